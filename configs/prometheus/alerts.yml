@@ -99,6 +99,25 @@ groups:
           summary: "SET NX calls pass without their queue"
           runbook: docs/runbooks/slow-upstream.md
 
+      - alert: LockgateReclaimConflicts
+        expr: sum(increase(lockgate_reclaim_conflicts_total[10m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "After a failover, locks had another holder before their leases could be written back"
+          runbook: docs/runbooks/reclaim.md
+
+      # Short holds leave the gauge at 0 in some scrapes. A node of format 1 counts even if none of its locks is known.
+      # The delay lets a rolling upgrade finish.
+      - alert: LockgateLocksUnprotected
+        expr: |
+          max by (reason) (max_over_time(lockgate_locks_unprotected[5m])) > 0
+            or label_replace(max(lockgate_nodes_format_1) > 0, "reason", "format_1", "", "")
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A failover can lose locks; the reason is {{ $labels.reason }}"
+          runbook: docs/runbooks/reclaim.md
+
       # Revocation lists are left out: they are normally issued for a few days.
       - alert: LockgateCertificateEnds
         expr: |
@@ -198,7 +217,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "The upstream has {{ $value }} replicas, and had more: a failover would lose locks"
+          summary: "The upstream has {{ $value }} replicas, and had more: a failover may be impossible, or lose more data"
           runbook: docs/runbooks/replication.md
 
       - alert: LockgateAppendOnlyFileFails

@@ -48,6 +48,7 @@ fn health_summary(admin: &SharedState, report: &HealthReport) -> (StatusCode, Js
         "status": report.status.name(),
         "health_score": report.score,
         "reasons": report.reasons.iter().map(reason_json).collect::<Value>(),
+        "unprotected_locks": report.unprotected_locks,
         "mode": admin.proxy.lock_service().mode().name(),
         "node": admin.proxy.lock_service().node_id(),
         "version": env!("CARGO_PKG_VERSION"),

@@ -139,6 +139,11 @@ impl Collector for MetricsSnapshot {
             ("events_dropped", "Events dropped because a buffer was full", stats.events_dropped),
             ("wrong_passwords", "Failed client authentications", self.auth_failures),
             ("calls_denied", "LOCK.* requests denied for missing permissions", stats.denied_calls),
+            (
+                "holds_untracked",
+                "Grants missing from statistics because the table of holds was full",
+                stats.untracked_holds,
+            ),
         ] {
             encode_metric(encoder, name, help, &ConstCounter::new(value))?;
         }
@@ -151,7 +156,7 @@ impl Collector for MetricsSnapshot {
             ("nodes", "Live Lockgate nodes, including this one", stats.live_nodes),
             ("nodes_lost", lost_help, stats.nodes_lost),
             ("mode", "Locking mode: 2 on, 1 shadow, 0 off", stats.global_rule_mode.metric_value()),
-            ("health_score", "Health of the upstream and the certificates, from 0 to 100", stats.health_score),
+            ("health_score", "Health of the node and its upstream, from 0 to 100", stats.health_score),
             ("clients_connected", "Client connections", self.client_count),
             ("redis_connections_active", "Upstream connections dedicated to one client", self.dedicated_links),
             ("audit_blocked", "1 while locks are refused because the audit log cannot be written", is_blocked),
@@ -162,6 +167,7 @@ impl Collector for MetricsSnapshot {
         let longest = ConstGauge::new(stats.longest_wait_ms as f64 / 1000.0);
         encode_metric(encoder, "lock_longest_wait_seconds", "Longest current wait at the head of a queue", &longest)?;
         self.encode_cert_expiry(encoder)?;
+        self.encode_reclaim(encoder)?;
         let (shadow, taken) = (stats.shadow_estimates.named_counts(), &self.dedicated_links_by_reason);
         for (name, help, label, counts) in [
             ("lock_results", "Lock requests by result", "result", &stats.requests_by_outcome[..]),
@@ -223,6 +229,38 @@ impl MetricsSnapshot {
         let help = "0 if a file that the setting names has expired or is not yet valid, else 1";
         let valid = by_setting.iter().map(|(setting, (_, is_valid))| (*setting, ConstGauge::new(i64::from(*is_valid))));
         family(encoder, "tls_valid", help, "setting", valid)
+    }
+
+    fn encode_reclaim(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let Metrics { reclaim, reclaim_bytes_max, unprotected_locks: unprotected, .. } = &self.lock_metrics;
+        for (name, help, value) in [
+            ("locks_reclaimed", "Leases written back to a new or restarted master", reclaim.reclaimed),
+            ("reclaim_conflicts", "Leases not written back because the key had another holder", reclaim.conflicts),
+            ("reclaim_recoveries", "Recoveries completed on a new or restarted master", reclaim.recoveries),
+        ] {
+            encode_metric(encoder, name, help, &ConstCounter::new(value))?;
+        }
+        let duration = ConstCounter::new(reclaim.recovery_us as f64 / 1e6);
+        encode_metric(encoder, "reclaim_duration_seconds", "Total duration of the completed recoveries", &duration)?;
+        for (name, help, value) in [
+            (
+                "reclaim_recovering_masters",
+                "Masters on which lock commands wait for a recovery",
+                reclaim.recovering_masters,
+            ),
+            ("reclaim_leases", "Leases that this node keeps in order to restore them", reclaim.protected_locks),
+            ("reclaim_memory_used_bytes", "Memory used by those leases", reclaim.registry_bytes),
+            ("reclaim_memory_max_bytes", "The setting failover.memory", *reclaim_bytes_max),
+            (
+                "nodes_format_1",
+                "Live nodes of format 1, whose locks are unprotected",
+                unprotected.format_1_nodes.len() as u64,
+            ),
+        ] {
+            encode_metric(encoder, name, help, &ConstGauge::new(value))?;
+        }
+        let counts = unprotected.counts_by_reason().into_iter().map(|(reason, count)| (reason, ConstGauge::new(count)));
+        family(encoder, "locks_unprotected", "Held locks that a failover can lose, by reason", "reason", counts)
     }
 
     fn encode_circuit_breakers(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {

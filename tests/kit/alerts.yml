@@ -153,7 +153,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
-              summary: "The upstream has 1 replicas, and had more: a failover would lose locks"
+              summary: "The upstream has 1 replicas, and had more: a failover may be impossible, or lose more data"
               runbook: docs/runbooks/replication.md
       - eval_time: 5m30s
         alertname: LockgateAppendOnlyFileFails
@@ -162,3 +162,45 @@ tests:
             exp_annotations:
               summary: "The upstream cannot write its append-only file: it refuses writes, and a restart loses what is new"
               runbook: docs/runbooks/restore.md
+
+  - name: A reclaim conflict is reported at once, and a reclaimed lock is not
+    interval: 15s
+    input_series:
+      - { series: 'lockgate_locks_reclaimed_total{instance="a"}', values: "0x4 500x116" }
+      - { series: 'lockgate_reclaim_conflicts_total{instance="a"}', values: "0x20 1x100" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: LockgateReclaimConflicts, exp_alerts: [] }
+      - eval_time: 5m30s
+        alertname: LockgateReclaimConflicts
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: After a failover, locks had another holder before their leases could be written back
+              runbook: docs/runbooks/reclaim.md
+      - { eval_time: 20m, alertname: LockgateReclaimConflicts, exp_alerts: [] }
+
+  - name: Unprotected locks are reported once per reason, also if they come and go or cannot be counted
+    interval: 1m
+    input_series:
+      - { series: 'lockgate_locks_unprotected{instance="a", reason="memory"}', values: "9 0 0 9 0 0 9 0 0 9 0 0 9 0 0 9 0 0 9" }
+      - { series: 'lockgate_locks_unprotected{instance="a", reason="permission"}', values: "0x18" }
+      - { series: 'lockgate_locks_unprotected{instance="a", reason="format_1"}', values: "0x8 3x2 0x6" }
+      - { series: 'lockgate_nodes_format_1{instance="a"}', values: "1x18" }
+      - { series: 'lockgate_nodes_format_1{instance="b"}', values: "1x18" }
+    alert_rule_test:
+      - { eval_time: 14m, alertname: LockgateLocksUnprotected, exp_alerts: [] }
+      - eval_time: 17m
+        alertname: LockgateLocksUnprotected
+        exp_alerts:
+          - exp_labels: { severity: warning, reason: memory }
+            exp_annotations: { summary: A failover can lose locks; the reason is memory, runbook: docs/runbooks/reclaim.md }
+          - exp_labels: { severity: warning, reason: format_1 }
+            exp_annotations: { summary: A failover can lose locks; the reason is format_1, runbook: docs/runbooks/reclaim.md }
+
+  - name: A rolling upgrade from format 1 fires no alert
+    interval: 1m
+    input_series:
+      - { series: 'lockgate_locks_unprotected{instance="a", reason="format_1"}', values: "4x8 0x30" }
+      - { series: 'lockgate_nodes_format_1{instance="a"}', values: "1x8 0x30" }
+    promql_expr_test:
+      - { expr: 'max_over_time(ALERTS{alertname="LockgateLocksUnprotected", alertstate="firing"}[1h])', eval_time: 35m, exp_samples: [] }

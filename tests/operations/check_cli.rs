@@ -24,6 +24,7 @@ fn check_evaluates_the_server_configuration() {
         assert_eq!(code, Some(0), "{good}");
         assert!(good.contains("ok        scripts: allowed"), "{good}");
         assert!(good.contains("ok        hints: tracking and pub/sub are allowed"), "{good}");
+        assert!(good.contains("ok        failover: running nodes reclaim their locks"), "{good}");
         client.run("CONFIG SET maxmemory 100mb");
         client.run("CONFIG SET maxmemory-policy allkeys-lru");
         client.run("SET job:lock w");
@@ -31,13 +32,14 @@ fn check_evaluates_the_server_configuration() {
         assert_eq!(code, Some(1), "{bad}");
         assert!(bad.contains("BLOCKER   memory: maxmemory 104857600 with maxmemory-policy allkeys-lru"), "{bad}");
         assert!(bad.contains("WARNING   expiry: 1 without expiry: job:lock"), "{bad}");
-        client.run("ACL SETUSER mean on >pw ~* &* +@all -eval -evalsha -config -subscribe -client|tracking");
+        client.run("ACL SETUSER mean on >pw ~* &* +@all -eval -evalsha -config -subscribe -client|tracking -info");
         let (code, mean) = report(&server.url().replace("redis://", "redis://mean:pw@"));
         assert_eq!(code, Some(1), "{mean}");
         for line in [
             "BLOCKER   scripts: NOPERM",
             "WARNING   tracking: NOPERM",
             "WARNING   pub/sub: NOPERM",
+            "WARNING   info: NOPERM",
             "note      settings: CONFIG GET is refused",
         ] {
             assert!(mean.contains(line), "{line} in {mean}");

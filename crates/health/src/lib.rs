@@ -8,6 +8,7 @@ mod measurements;
 mod probe;
 mod score;
 mod server_info;
+mod unprotected;
 mod votes;
 pub mod webhook;
 
@@ -27,6 +28,7 @@ pub use probe::HealthProber;
 pub(crate) use score::compute_health_report;
 pub use score::{HealthReason, HealthReport, HealthStatus};
 pub use server_info::ServerInfo;
+pub use unprotected::UnprotectedLocks;
 pub use votes::{QuorumVoteCheck, QuorumVoteProblem};
 
 use lockgate_core::domain::MonotonicTime;

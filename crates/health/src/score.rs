@@ -53,6 +53,8 @@ pub struct HealthReport {
     pub max_replicas_seen: u64,
     /// The number of slow commands between the last two checks.
     pub slow_command_count: Option<u64>,
+    /// Held locks that a failover can lose. Counted for the node, so always 0 in a master's own report.
+    pub unprotected_locks: u64,
     /// The address and report of each master of a cluster or a quorum; empty for a single master.
     pub master_reports: Vec<(String, HealthReport)>,
 }
@@ -187,7 +189,7 @@ fn add_server_info_reasons(
     }
     if *replicas_behind > 0 {
         let message =
-            format!("{replicas_behind} of {replicas} replicas are far behind: a failover to them loses locks");
+            format!("{replicas_behind} of {replicas} replicas are far behind: a failover to them loses recent writes");
         add_reason("replicas_behind", 15, message);
     }
     if !details.aof_write_ok {

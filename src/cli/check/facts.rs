@@ -24,7 +24,9 @@ const MAX_SAMPLE_KEYS: usize = 3;
 /// Collects a server's settings and measurements. Fails only on I/O errors; a refused command is recorded in the result.
 pub(super) fn gather_server_facts(connection: &DirectConnection, rules: &LockKeyRules) -> io::Result<ServerFacts> {
     let mut facts = ServerFacts::default();
-    if let Ok(Value::Bulk(info)) = decode(&connection.query(&["INFO", "everything"])?) {
+    let reply = connection.query(&["INFO", "everything"])?;
+    facts.info_error = error_text(&reply);
+    if let Ok(Value::Bulk(info)) = decode(&reply) {
         parse_info_reply(&mut facts, info);
     }
     read_redis_config(&mut facts, connection)?;

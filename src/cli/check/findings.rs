@@ -65,6 +65,7 @@ pub(super) struct ServerFacts {
     pub script_error: Option<String>,
     pub client_tracking_error: Option<String>,
     pub subscribe_error: Option<String>,
+    pub info_error: Option<String>,
     pub is_config_get_refused: bool,
     /// `PING` round-trip times, sorted.
     pub ping_round_trips: Vec<Duration>,
@@ -87,6 +88,10 @@ pub(super) fn evaluate_server_facts(facts: &ServerFacts) -> Vec<CheckFinding> {
     all.push(check_clock_skew(facts));
     all.extend(check_latency(facts));
     all.extend(check_locks_without_ttl(facts));
+    if let Some(line) = &facts.info_error {
+        let advice = "allow INFO: without it Lockgate cannot tell that the master has changed or restarted, and locks are unprotected";
+        all.push(finding(Warning, "info", line, advice));
+    }
     if facts.is_config_get_refused {
         let advice = "appendfsync, save, min-replicas-to-write and timeout were not checked";
         all.push(finding(Note, "settings", "CONFIG GET is refused", advice));
@@ -158,16 +163,16 @@ fn check_persistence(facts: &ServerFacts) -> CheckFinding {
     const TOPIC: &str = "persistence";
     match (facts.has_aof, facts.has_rdb, facts.appendfsync.as_deref()) {
         (Some(true), _, Some("no")) => {
-            let advice = "set appendfsync everysec: a power failure can lose the locks of the last 30 seconds";
+            let advice = "set appendfsync everysec: a power failure can lose the writes of the last 30 seconds, and the locks among them that no running node reclaims";
             finding(Warning, TOPIC, "appendonly yes, appendfsync no", advice)
         }
         (Some(true), _, _) => ok_finding(TOPIC, "appendonly yes"),
         (Some(false), Some(true), _) => {
-            let advice = "set appendonly yes: a restart loses the locks granted since the last snapshot, so they can be granted twice";
+            let advice = "set appendonly yes: a restart loses the writes since the last snapshot, and a lock that no running node reclaims can be granted twice";
             finding(Warning, TOPIC, "snapshots only", advice)
         }
         (Some(false), Some(false), _) => {
-            let advice = "set appendonly yes: a restart frees every lock while the holders keep working";
+            let advice = "set appendonly yes: a restart loses all data, and a lock that no running node reclaims can be granted twice";
             finding(Warning, TOPIC, "none", advice)
         }
         _ => finding(Note, TOPIC, "not reported by the server", "make sure appendonly is yes"),
@@ -179,7 +184,7 @@ fn check_replicas(facts: &ServerFacts) -> CheckFinding {
     match (facts.replicas, facts.min_replicas) {
         (Some(0), _) => finding(Note, TOPIC, "none", "no other server can take over if this one fails"),
         (Some(count), Some(0)) => {
-            let advice = "set min-replicas-to-write 1 and min-replicas-max-lag 10: a partitioned master keeps granting locks that are lost in the failover";
+            let advice = "set min-replicas-to-write 1 and min-replicas-max-lag 10: a partitioned master keeps accepting writes that the failover discards";
             finding(Warning, TOPIC, &format!("{count}, with min-replicas-to-write 0"), advice)
         }
         (Some(count), _) => ok_finding(TOPIC, &count.to_string()),

@@ -1,6 +1,7 @@
 //! `lockgate check`: reports whether the upstream's settings are safe for locks, what to change, and why.
 
 mod facts;
+mod failover;
 mod findings;
 mod quorum;
 
@@ -33,7 +34,12 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) fn run_upstream_check(sources: &ConfigSources, as_json: bool) -> CliResult {
     let config = load_config(sources)?.config;
     let (mut text, mut objects, mut has_blocker) = (format!("upstream: {}\n", config.upstream), Vec::new(), false);
-    for (server, findings) in check_all_servers(&config, Instant::now() + CHECK_TIMEOUT) {
+    let mut all = check_all_servers(&config, Instant::now() + CHECK_TIMEOUT);
+    // The first group is about the upstream as a whole.
+    if let Some((_, findings)) = all.first_mut() {
+        findings.extend(failover::check_failover_protection(&config));
+    }
+    for (server, findings) in all {
         text.extend(server.as_ref().map(|server| format!("\n{server}\n")));
         for CheckFinding { severity, topic, message, advice } in findings {
             has_blocker |= severity == Severity::Blocker;

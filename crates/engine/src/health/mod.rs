@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use lockgate_core::domain::Db;
 use lockgate_health::{
     Health, HealthProber, HealthReason, HealthReport, MultiMasterMode, ProbedMasters, QuorumVoteProblem,
-    combine_master_reports,
+    UnprotectedLocks, combine_master_reports,
 };
 use lockgate_store::ErrorKind;
 use lockgate_store::quorum::VoteEligibility;
@@ -25,6 +25,7 @@ use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
 
+use crate::reclaim::ReclaimStatus;
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::shared::NodeContext;
 
@@ -45,11 +46,24 @@ impl UpstreamHealth {
         &self.monitor
     }
 
-    /// The health of the upstream and of this node's certificates.
+    /// The health of the upstream, of this node's certificates and of its locks' protection.
     pub fn health_report(&self) -> HealthReport {
         let now_s = (self.shared.clock.now_unix_ms() / 1000).cast_signed();
         self.upstream_report()
             .with_certificate_reasons(&effective_validity_per_file(&self.monitor.certificate_validity(), now_s), now_s)
+            .with_unprotected_locks(&self.unprotected_locks(&self.shared.reclaim_status()))
+    }
+
+    pub(crate) fn unprotected_locks(&self, status: &ReclaimStatus) -> UnprotectedLocks {
+        let peers = if status.format_1_nodes.is_empty() { Vec::new() } else { self.shared.membership.peers() };
+        let of_format_1 = peers.iter().filter(|(id, _)| status.format_1_nodes.iter().any(|node| **node == **id));
+        UnprotectedLocks {
+            over_memory: status.locks_over_memory,
+            refusal: status.refusal.clone(),
+            refused: if status.refusal.is_some() { status.protected_locks } else { 0 },
+            format_1_nodes: status.format_1_nodes.clone(),
+            on_format_1_nodes: of_format_1.map(|(_, peer)| peer.status.renewed_locks).sum(),
+        }
     }
 
     /// Reports the upstream's health from cached data. Also keeps the cached `INFO` data refreshed for the next minute.
@@ -131,6 +145,7 @@ impl UpstreamHealth {
         fields.extend([("mode", bulk(mode.name())), ("node", bulk(self.shared.store.node()))]);
         fields.extend(health_metric_fields(&report));
         fields.push(("upstreams", array(servers.iter().map(|(server, report)| server_health_reply(server, report)))));
+        fields.push(("unprotected_locks", integer(report.unprotected_locks)));
         LockReply::Map(fields)
     }
 

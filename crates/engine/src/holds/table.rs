@@ -5,12 +5,14 @@ use std::num::NonZeroU64;
 use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime};
 use lockgate_core::locks::wait::{HeldBy, fingerprint};
 use lockgate_core::testing::injected_bug;
+use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::{Mutex, MutexGuard};
 
 /// Enough shards that workers rarely contend.
 const HOLD_TABLE_SHARDS: usize = 32;
-/// A full shard records no further grants. All shards together use at most 43 MB.
-const HOLDS_PER_SHARD_MAX: usize = 28_672;
+/// A full shard records no further grants. All shards together hold 3.67 million, more than fit into the default `failover.memory`, in
+/// at most 172 MB. Unit tests use a smaller table, which they can fill quickly.
+const HOLDS_PER_SHARD_MAX: usize = if cfg!(test) { 7168 } else { 114_688 };
 /// Limit on the ended holds that a shard keeps only to remember which connection acquired them.
 const ENDED_HOLDS_KEPT_MAX: usize = 2048;
 /// Minimum time between two sweeps of a full shard for expired holds.
@@ -114,6 +116,7 @@ pub enum EndedHoldStatus {
 #[derive(Debug, Default)]
 pub struct HoldTable {
     shards: [Mutex<HoldShard>; HOLD_TABLE_SHARDS],
+    untracked_grants: LogRateLimiter,
 }
 
 impl HoldTable {
@@ -141,8 +144,27 @@ impl HoldTable {
         }
         if shard.make_room(now) {
             shard.records.insert(hash, record);
+        } else {
+            drop(shard);
+            self.count_untracked_grant();
         }
         true
+    }
+
+    #[cold]
+    fn count_untracked_grant(&self) {
+        if let Some(times) = self.untracked_grants.record_occurrence() {
+            tracing::warn!(
+                times,
+                "the table of held locks is full: further locks work, but statistics, deadlock detection and max_hold \
+                 can miss them; spread the locks over more nodes"
+            );
+        }
+    }
+
+    /// The grants that were not recorded because their shard was full.
+    pub fn untracked_count(&self) -> u64 {
+        self.untracked_grants.occurrence_count()
     }
 
     pub fn record_extension(&self, key: &LockKey, lease_ms: u64, now: MonotonicTime) {
@@ -252,6 +274,7 @@ mod tests {
         (0..max + max / 10).for_each(|number| grant(number, MonotonicTime::default()));
         let full = holds.count_live_holds(MonotonicTime::default());
         assert!(full <= max && full > max * 9 / 10, "{full}");
+        assert_eq!(holds.untracked_count(), (max + max / 10 - full) as u64);
         let later = MonotonicTime::default().plus_ms(20_000);
         (0..1000).for_each(|number| grant(max * 2 + number, later));
         assert_eq!(holds.count_live_holds(later), 1000);

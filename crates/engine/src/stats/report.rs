@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use lockgate_config::Mode;
+use lockgate_health::UnprotectedLocks;
 use lockgate_telemetry::events::LockCallOutcome;
 
 use super::counters::{DurationHistogram, DurationMetric, GrantCounts, GrantCountsByName, LatencySummary};
 use super::shadow::{ShadowCounts, ShadowModeEstimator};
 use crate::health::UpstreamHealth;
 use crate::peers::{DATA_FORMAT_VERSION, Peer};
+use crate::reclaim::ReclaimStatus;
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::shared::NodeContext;
 
@@ -32,6 +34,8 @@ pub struct Metrics {
     pub longest_wait_ms: u64,
     /// Locks granted by this node that are still held, as far as it knows.
     pub active_locks: u64,
+    /// Grants that are missing from `active_locks`, because the table of holds was full.
+    pub untracked_holds: u64,
     /// The number of KEEPALIVE and EPHEMERAL locks that this node renews.
     pub renewed_locks: u64,
     /// Live nodes, including this one.
@@ -46,6 +50,10 @@ pub struct Metrics {
     /// Locks are refused because the audit log cannot be written.
     pub is_audit_blocked: bool,
     pub health_score: u64,
+    pub reclaim: ReclaimStatus,
+    /// `failover.memory`.
+    pub reclaim_bytes_max: u64,
+    pub unprotected_locks: UnprotectedLocks,
     /// Time from a call's arrival to its grant.
     pub acquire_latency: DurationHistogram,
     /// Wait times of blocking calls, granted or not.
@@ -70,6 +78,7 @@ impl NodeReports<'_> {
         let ends = |end: LockCallOutcome| counts.outcomes[end as usize];
         let peers = membership.roster().peers().len();
         let nodes_lost = membership.roster().dead_peer_count(now);
+        let reclaim = self.shared.reclaim_status();
         Metrics {
             requests: counts.requests,
             requests_by_outcome: [
@@ -86,6 +95,7 @@ impl NodeReports<'_> {
             queue_depth: shards.total_waiters(),
             longest_wait_ms: shards.longest_wait_ms(now),
             active_locks: holds.by_key.count_live_holds(now) as u64,
+            untracked_holds: holds.by_key.untracked_count(),
             renewed_locks: keepalives.count() as u64,
             live_nodes: peers as u64 + 1,
             nodes_lost: nodes_lost as u64,
@@ -95,6 +105,9 @@ impl NodeReports<'_> {
             denied_calls: stats.denied_count.load(Ordering::Relaxed),
             is_audit_blocked: self.shared.is_audit_blocked(),
             health_score: u64::from(self.upstream_health.health_report().score),
+            unprotected_locks: self.upstream_health.unprotected_locks(&reclaim),
+            reclaim,
+            reclaim_bytes_max: settings.failover.memory_bytes,
             acquire_latency: counts.duration_histogram(DurationMetric::Acquisition),
             wait_time: counts.duration_histogram(DurationMetric::Wait),
             hold_time: counts.duration_histogram(DurationMetric::Hold),
@@ -105,7 +118,7 @@ impl NodeReports<'_> {
     /// Builds the `LOCK.STATS` reply.
     pub fn stats_reply(&self) -> LockReply {
         let NodeContext { clock, settings, store, shards, keepalives, holds, stats, .. } = self.shared;
-        let counts = stats.counters.sum();
+        let (counts, reclaim) = (stats.counters.sum(), self.shared.reclaim_status());
         let mut rules = sorted_grant_counts(&counts.grants_by_rule);
         // Also list rules that no call has matched, since their pattern may be wrong.
         let all: Vec<Arc<str>> =
@@ -143,6 +156,8 @@ impl NodeReports<'_> {
             ("rules", grant_counts_reply("match", &rules)),
             ("roles", grant_counts_reply("role", &sorted_grant_counts(&counts.grants_by_user))),
             ("shadow", self.shadow_reply()),
+            ("reclaimed", integer(reclaim.reclaimed)),
+            ("reclaim_conflicts", integer(reclaim.conflicts)),
         ])
     }
 
@@ -186,6 +201,9 @@ impl NodeReports<'_> {
         line("locks_expired", &metrics.expired_leases);
         line("deadlocks", &metrics.deadlocks);
         line("fallbacks", &metrics.set_nx_fallbacks);
+        line("reclaimed", &metrics.reclaim.reclaimed);
+        line("reclaim_conflicts", &metrics.reclaim.conflicts);
+        line("unprotected_locks", &health.unprotected_locks);
         section
     }
 

@@ -1,0 +1,115 @@
+//! Health reasons for locks that a failover can lose, because reclaim cannot restore them. No I/O.
+
+use super::{HealthReason, HealthReport};
+
+/// Points off the health score. Locks still work, so the status stays `ok` and the node stays ready.
+const UNPROTECTED_PENALTY: u8 = 15;
+/// Lower, because every rolling upgrade from format 1 passes through this state.
+const FORMAT_1_PENALTY: u8 = 5;
+/// Maximum node IDs in one message.
+const NAMED_NODES_MAX: usize = 5;
+
+/// The held locks that reclaim cannot restore, by cause.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UnprotectedLocks {
+    /// This node's locks that did not fit into `failover.memory`.
+    pub over_memory: u64,
+    /// The upstream's error, while it refuses a command that reclaim needs.
+    pub refusal: Option<String>,
+    /// This node's locks that are unprotected only because of `refusal`.
+    pub refused: u64,
+    /// The IDs of the live peers of format 1.
+    pub format_1_nodes: Vec<String>,
+    /// A lower bound on those peers' locks: they report only the locks that they renew.
+    pub on_format_1_nodes: u64,
+}
+
+impl UnprotectedLocks {
+    /// The counts with their metric labels.
+    pub fn counts_by_reason(&self) -> [(&'static str, u64); 3] {
+        [("memory", self.over_memory), ("permission", self.refused), ("format_1", self.on_format_1_nodes)]
+    }
+
+    pub fn total(&self) -> u64 {
+        self.counts_by_reason().iter().map(|(_, count)| count).sum()
+    }
+
+    /// The most serious first.
+    fn reasons(&self) -> Vec<HealthReason> {
+        let mut reasons = Vec::new();
+        if let Some(refusal) = &self.refusal {
+            let message = format!(
+                "{} unprotected against a failover, because the upstream refuses a command that reclaim needs \
+                 ({refusal}); give the URL's user the permissions in docs/operations.md",
+                count_of_locks(self.refused)
+            );
+            reasons.push(HealthReason { code: "unprotected_permission", penalty: UNPROTECTED_PENALTY, message });
+        }
+        if self.over_memory > 0 {
+            let message = format!(
+                "{} unprotected against a failover, because failover.memory is full; raise it and restart this node",
+                count_of_locks(self.over_memory)
+            );
+            reasons.push(HealthReason { code: "unprotected_memory", penalty: UNPROTECTED_PENALTY, message });
+        }
+        if !self.format_1_nodes.is_empty() {
+            let (named, others) = self.format_1_nodes.split_at(self.format_1_nodes.len().min(NAMED_NODES_MAX));
+            let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+            let message = format!(
+                "all locks taken through nodes of format 1 ({}{others}) are unprotected against a failover, including \
+                 {} that they renew; upgrade these nodes",
+                named.join(", "),
+                self.on_format_1_nodes
+            );
+            reasons.push(HealthReason { code: "unprotected_format_1", penalty: FORMAT_1_PENALTY, message });
+        }
+        reasons
+    }
+}
+
+fn count_of_locks(count: u64) -> String {
+    if count == 1 { "1 lock is".to_owned() } else { format!("{count} locks are") }
+}
+
+impl HealthReport {
+    /// Adds a reason for each cause of unprotected locks. Only the most serious one lowers the score.
+    pub fn with_unprotected_locks(self, unprotected: &UnprotectedLocks) -> HealthReport {
+        let mut added = unprotected.reasons();
+        added.iter_mut().skip(1).for_each(|reason| reason.penalty = 0);
+        let reasons = [self.reasons.as_slice(), &added].concat();
+        HealthReport { unprotected_locks: unprotected.total(), ..self.with_reasons(reasons) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::HealthStatus;
+
+    #[test]
+    fn protected_locks_cost_nothing() {
+        let report = HealthReport::default().with_unprotected_locks(&UnprotectedLocks::default());
+        assert_eq!((report.score, report.unprotected_locks, report.reasons), (100, 0, vec![]));
+    }
+
+    #[test]
+    fn each_cause_has_a_count_and_a_fix_and_the_status_stays_ok() {
+        let report = HealthReport::default().with_unprotected_locks(&UnprotectedLocks {
+            over_memory: 1,
+            refusal: Some("NOPERM info".into()),
+            refused: 20,
+            format_1_nodes: (1..=7).map(|number| format!("n{number}")).collect(),
+            on_format_1_nodes: 300,
+        });
+        assert_eq!((report.status, report.score, report.unprotected_locks), (HealthStatus::Ok, 85, 321));
+        let expected = [
+            ("unprotected_permission", ["20 locks are unprotected", "(NOPERM info); give"]),
+            ("unprotected_memory", ["1 lock is unprotected", "failover.memory is full; raise it"]),
+            ("unprotected_format_1", ["(n1, n2, n3, n4, n5 and 2 more)", "300 that they renew; upgrade"]),
+        ];
+        assert_eq!(report.reasons.len(), expected.len());
+        for (reason, (code, parts)) in report.reasons.iter().zip(expected) {
+            assert!(reason.code == code && parts.iter().all(|part| reason.message.contains(part)), "{reason:?}");
+        }
+    }
+}
