@@ -1,5 +1,6 @@
 //! Loading the configuration from a file, the environment and flags, and the errors for invalid settings.
 
+mod failover;
 mod spellings;
 
 use std::collections::HashMap;
