@@ -3,7 +3,7 @@
 -- If the new values are bridges (provisional holds), the call can still fail in another slot, and locks that the asker holds stay as they are.
 -- KEYS: lock 1 … n, queue 1 … n, fence counter
 -- ARGV: fence floor, owner, lease in ms, what follows the fence in a new value, µs by which fences run ahead of the upstream's clock,
---   then for each lock '1' where a rule takes the key for a lock
+--   then for each lock '1' where a rule takes the key for a lock, then for each lock the lowest fence that its holder may keep
 -- Returns: 'granted', then for each lock its fence as an integer where it was free, or {value before, value now} where the asker
 --   held it
 --   'in the way', number, is bridge   another holds that lock (1: as a bridge), or it is free and somebody waits for it; the first
@@ -55,6 +55,12 @@ for i = 1, n do
     local _, fence, level, acquired_at, call, meta = Value.parse(mine[i])
     -- A `+` says that the call only repeats, see acquire.lua. No client was told of a bridge, so replacing one is no repeat.
     if Value.marks_provisional(meta) then call, meta = own_call, '' end
+    if tonumber(fence) < tonumber(ARGV[5 + n + i]) then
+      -- A failover may have brought it back after others were told of higher fences, and after its end.
+      fence = fence_after(counter, floor, tonumber(ARGV[5]), tonumber(fence))
+      if type(fence) == 'table' then return refused(fence, i - 1) end
+      fence = string.format('%.0f', fence)
+    end
     local now = Value.encode(owner, fence, level, acquired_at, call == own_call and call or Value.mark_repeat(own_call), meta)
     local written = redis.pcall('SET', KEYS[i], now, 'PX', lease_ms)
     if written.err then return refused(written, i - 1) end

@@ -81,12 +81,12 @@ local function release_own(call, at)
   local value = command('GET', keys[call])
   if not value then return -1 end
   if type(value) == 'table' then return nil end
-  local holder, held_fence, since = Value.parse_hold(value)
+  local holder, held_fence = Value.parse_hold(value)
   if holder ~= args[at] then return nil end
   local terms = args[at + 1]
   local is_any_fence = terms == '\0311\0310' or terms == '\0310\0310'
   if not is_any_fence and terms:match('^(%d+)\31%d\0310$') ~= held_fence then return nil end
-  if command('DEL', keys[call]) == 1 then return math.max(since, 1) end
+  if command('DEL', keys[call]) == 1 then return value end
 end
 
 -- Calls that do not wait create no queue, so this holds to the end of the batch.

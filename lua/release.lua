@@ -2,8 +2,8 @@
 -- KEYS: lock, fence counter, queue
 -- ARGV: fence floor, context (see turn.lua), owner, then in one, with 0x1F between them: fence ('' for any), '1' where a rule takes the
 --   key for a lock, '1' to take it from whoever holds it; this node's best waiters (0 to 2)
--- Returns: 1 released, 0 another holds it (or another fence), -1 nobody does; {'no lock'} for data. Instead of 1 stands since when it was
---   held (Unix ms), where the value says so. Where somebody waits, and where it was taken from its holder:
+-- Returns: 1 released, 0 another holds it (or another fence), -1 nobody does; {'no lock'} for data. Instead of 1 stands the value that
+--   has ended. Where somebody waits, and where it was taken from its holder:
 --   1 or -1, time, 'handed', fence, call, registered | 1 or -1, time, 'claimed', value, call, registered |
 --   1 or -1, time, 'free', registered
 --   and, where it was taken from its holder, the value that it held, behind all of it; and 0, time where other nodes have waiters.
@@ -13,11 +13,10 @@ local value = redis.pcall('GET', lock)
 if type(value) == 'table' then return value end
 -- By far the most frequent case is spared the making of functions: the owner holds it, and nobody waits anywhere.
 if value and not first and (terms == '\0311\0310' or terms == '\0310\0310') then
-  local since = Value.held_since(value, owner)
-  if since and redis.call('EXISTS', queue) == 0 then
+  if Value.held_since(value, owner) and redis.call('EXISTS', queue) == 0 then
     local deleted = redis.pcall('DEL', lock)
     if type(deleted) == 'table' then return deleted end
-    return math.max(tonumber(since), 1)
+    return value
   end
 end
 local fence, is_rule_key, is_forced = terms:match('^(%d*)\31(%d)\31(%d)$')
@@ -34,8 +33,8 @@ if value then
     outcome = holds(lock, value, owner, fence, is_rule_key)
     if outcome == 'no lock' then return {outcome} end
   end
-  -- bug release-without-compare: if true then outcome = math.max(tonumber(since) or 1, 1) end
-  if outcome ~= 0 then outcome = math.max(tonumber(since) or 1, 1) end
+  -- bug release-without-compare: if true then outcome = value end
+  if outcome ~= 0 then outcome = value end
 end
 local is_taken = value and is_forced == '1'
 -- A claim for another node's waiter took his registration with it, so that only that node knows who is next there: it becomes a claim of

@@ -336,12 +336,12 @@ fn locks_leave_nothing_behind_but_one_counter() {
     for i in 0..50 {
         client.acquires(&format!("orders:{i}"), "ann");
     }
-    assert!(fixture.direct_client().run("DBSIZE").int() <= 51, "one key a lock, and a counter");
+    assert!(fixture.direct_client().run("DBSIZE").int() <= 52, "one key a lock, a counter and the roster");
     for i in 0..50 {
         client.releases(&format!("orders:{i}"), "ann");
     }
     let keys = fixture.direct_client().run("KEYS *");
-    assert!(keys.items().len() <= 1, "{keys:?}");
+    assert!(keys.items().len() <= 2, "{keys:?}");
     assert!(keys.items().iter().all(|key| key.text().starts_with("lockgate:")), "{keys:?}");
 }
 

@@ -532,7 +532,7 @@ fn a_waiting_acquireall_holds_nothing() {
     let all = fences(&many.reply());
     assert!(all.len() == 3 && all.iter().all(|granted| *granted > fence));
     assert_eq!(many.run("LOCK.RELEASEALL 3 a b c many"), Reply::Int(3));
-    assert_eq!(fixture.direct_client().run("DBSIZE"), Reply::Int(1), "but for the counter of fences");
+    assert_eq!(fixture.direct_client().run("DBSIZE"), Reply::Int(2), "but for the counter of fences and the roster");
 }
 
 #[test]
@@ -609,7 +609,9 @@ fn crowds_that_want_overlapping_keys_all_get_their_turn() {
         }
     });
     let mut direct = fixture.direct_client();
-    eventually("nothing is left but the counter", || (direct.run("DBSIZE") == Reply::Int(1)).then_some(()));
+    eventually("nothing is left but the counter and the roster", || {
+        (direct.run("DBSIZE") == Reply::Int(2)).then_some(())
+    });
 }
 
 #[test]

@@ -210,7 +210,7 @@ fn cleanup_brings_back_what_a_crash_has_left() {
     }
     fixture.assert_no_leftover_keys();
     let after = fixture.server.wire().run("DBSIZE").int();
-    assert!(after <= before + 1, "{after} keys, {before} before: {:?}", fixture.companion_keys());
+    assert!(after <= before + 2, "{after} keys, {before} before: {:?}", fixture.companion_keys());
     fixture.nodes.truncate(1);
     assert_idle(&fixture);
 }

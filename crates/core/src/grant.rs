@@ -15,6 +15,7 @@ pub struct ScriptContext {
     /// A waiter that is registered upstream under this node's name, but that this process did not create.
     pub stale_waiter: Option<CallId>,
     /// The fence of a hold that this node granted and has not seen end. It tells that hold apart from an old one that a failover restored.
+    /// The store lowers it to the lowest fence that a holder may keep.
     pub current_hold_fence: Option<Fence>,
 }
 

@@ -3,6 +3,7 @@
 pub mod domain;
 pub mod grant;
 pub mod locks;
+pub mod reclaim;
 pub mod testing;
 pub mod text;
 pub mod value;

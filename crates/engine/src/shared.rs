@@ -12,6 +12,7 @@ use crate::clock::Clock;
 use crate::health::UpstreamCompatibility;
 use crate::holds::HoldRegistry;
 use crate::peers::{InheritedQueuePositions, LocalNode, Membership, NodeStatus, PeerRpc};
+use crate::reclaim_state::{ReclaimState, ReclaimStatus};
 use crate::renewal::KeepaliveRegistry;
 use crate::settings::{LockKeyRules, LockSettings};
 use crate::stats::LockStats;
@@ -36,6 +37,7 @@ pub struct NodeContext {
     pub inherited_positions: InheritedQueuePositions,
     pub holds: Arc<HoldRegistry>,
     pub stats: LockStats,
+    pub reclaim: ReclaimState,
 }
 
 impl NodeContext {
@@ -45,7 +47,8 @@ impl NodeContext {
         // A control character in the node name could end its field in a lock value.
         let node: Arc<str> = settings.node_id.replace(char::is_control, "").into();
         let store = Store::new(node.clone(), settings.clock.clone(), settings.queue_ttl_ms())
-            .with_key_layout(settings.key_layout);
+            .with_key_layout(settings.key_layout)
+            .with_lease_registry(settings.lease_registry());
         store.set_restart_guard_ms(settings.restart_quarantine_ms());
         let shards = WaitQueues::new(settings.queue_settings(), settings.waiter_bytes_max);
         shards.set_waiting_allowed(settings.lock_keys.read(LockKeyRules::allows_waiting), MonotonicTime::default());
@@ -66,6 +69,7 @@ impl NodeContext {
             call_ids: CallIdGenerator(AtomicU64::new(now_us)),
             tasks: Arc::default(),
             compatibility: UpstreamCompatibility::default(),
+            reclaim: ReclaimState::default(),
             keepalives: KeepaliveRegistry::new(
                 settings.waiter_bytes_max.saturating_mul(RENEWAL_TO_WAITER_MEMORY_RATIO),
             ),
@@ -89,8 +93,9 @@ impl NodeContext {
         self.events.audit().is_some_and(|audit| audit.should_refuse_commands())
     }
 
-    pub fn reclaim_status(&self) -> crate::ReclaimStatus {
-        crate::ReclaimStatus::default()
+    pub fn reclaim_status(&self) -> ReclaimStatus {
+        let old_peers = self.membership.peers().into_iter().filter(|(_, peer)| peer.format_version < 2);
+        self.reclaim.status(self.store.leases(), old_peers.map(|(id, _)| id.to_string()).collect())
     }
 
     /// The statistics and fence state that this node sends in its heartbeats.
@@ -103,6 +108,7 @@ impl NodeContext {
             renewed_locks,
             fence_offset_us,
             max_fence,
+            keeps_leases: self.store.leases().is_in_use(),
             subscribed_event_mask: self.events.local_subscriber_mask(),
         }
     }

@@ -62,6 +62,7 @@ impl SharedState {
             servers: self.servers.clone(),
             other_masters: self.topology.other_masters().to_vec(),
             cluster: self.topology.cluster().cloned(),
+            epoch_gate: self.lock_service.epoch_gate().cloned(),
             ..RouterContext::for_single_server(self.topology.endpoint().clone(), self.link_settings.clone())
         }
     }

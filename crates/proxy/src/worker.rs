@@ -10,6 +10,7 @@ use std::time::Instant;
 use crate::clients::{ClientInfo, ClientRegistry};
 use crate::shared::SharedState;
 use crate::wire::encoded;
+use lockgate_core::domain::LockKey;
 use lockgate_engine::{LockKeyRules, LockService};
 use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::{CallError, Caller};
@@ -59,6 +60,16 @@ impl Worker {
     /// it.
     pub fn run_notification_link(&self) -> impl Future<Output = ()> + 'static {
         self.lock_service().clone().run_background_tasks(self.router.clone())
+    }
+
+    /// Resolves when the master of `key` has recovered, or cannot be reached.
+    pub(crate) fn wait_for_recovery(&self, key: LockKey) -> impl Future<Output = ()> + 'static {
+        self.lock_service().wait_for_recovery(self.router.service_caller(key.db), key)
+    }
+
+    /// Passes this node's leases on, and leaves the masters' rosters. One worker calls it at shutdown, before the node says goodbye.
+    pub async fn hand_over_leases(&self) {
+        self.lock_service().hand_over_leases(&self.router).await;
     }
 
     /// This worker's connections to the current master.

@@ -18,6 +18,18 @@ pub(crate) const QUEUE_KEY_PREFIX: &[u8] = b"lockgate:q:";
 /// The key of the lease that makes one Lockgate node the leader. It is in the database that the upstream URL selects.
 pub const LEADER_LEASE_KEY: &[u8] = b"lockgate:leader";
 
+/// The hash in which a master lists the nodes that keep leases, and the hash with their notes during a recovery.
+const ROSTER_KEY: &[u8] = b"lockgate:nodes";
+const NOTES_KEY: &[u8] = b"lockgate:notes";
+
+/// Returns the names of a master's roster and notes. In a cluster they are in its `first_slot`.
+pub fn roster_keys(first_slot: Option<Slot>) -> [Vec<u8>; 2] {
+    [ROSTER_KEY, NOTES_KEY].map(|name| match first_slot {
+        Some(slot) => [name, b":{", slot.hash_tag().as_bytes(), b"}"].concat(),
+        None => name.to_vec(),
+    })
+}
+
 /// How the keys of fence counters and wait queues are named.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum KeyLayout {

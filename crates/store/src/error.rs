@@ -38,6 +38,20 @@ impl StoreError {
         matches!(self, StoreError::NoMajority(_)) || self.kind().is_some_and(ErrorKind::is_transient)
     }
 
+    /// Whether the upstream replied with an error that a prompt retry would get again.
+    pub fn is_permanent_refusal(&self) -> bool {
+        self.kind().is_some_and(|kind| !kind.is_transient())
+    }
+
+    /// Whether a cluster node has named another node for the key.
+    pub fn is_redirect(&self) -> bool {
+        matches!(self, StoreError::Refused(refusal) if refusal.line.starts_with("ASK ") || refusal.line.starts_with("MOVED "))
+    }
+
+    pub fn is_max_clients(&self) -> bool {
+        matches!(self, StoreError::Refused(refusal) if is_max_clients_error(refusal.line.as_bytes()))
+    }
+
     pub fn is_wrong_type(&self) -> bool {
         self.kind() == Some(ErrorKind::WrongType)
     }
@@ -53,7 +67,7 @@ impl StoreError {
     }
 
     /// Wraps the text of an error reply, given without the leading `-`.
-    pub(crate) fn from_error_line(line: impl Into<String>) -> StoreError {
+    pub fn from_error_line(line: impl Into<String>) -> StoreError {
         StoreError::Refused(UpstreamErrorReply::new(line))
     }
 

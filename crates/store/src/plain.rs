@@ -30,7 +30,7 @@ pub async fn is_setnx_permitted<C: Caller>(client: &C, key: &[u8]) -> bool {
 }
 
 /// Sends `SET … NX` or `SETNX` as the client's user. Returns whether the key was set.
-pub async fn send_native_set_nx<C: Caller>(
+pub(crate) async fn send_native_set_nx<C: Caller>(
     client: &C,
     service: &C,
     args: &SetNxArgs<'_>,

@@ -9,10 +9,13 @@ use crate::companion::KeyLayout;
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
 use crate::import::{ImportOutcome, ImportedLock};
+use crate::lease_registry::LeaseRegistry;
 use crate::lock_store::LockStore;
 use crate::nodes::CoordinationStore;
+use crate::plain::{self, NativeSetNxError};
 use crate::quorum::QuorumCommands;
 use crate::quorum::round::{Quorum, QuorumCaller};
+use crate::reclaim::ReclaimStore;
 use crate::reply::Reply;
 use crate::scan::{LockScanPage, ScanRequest};
 use crate::script::{self, ScriptArgs};
@@ -25,8 +28,11 @@ use lockgate_core::domain::{Db, Fence, LockKey, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::{CandidateWaiter, HandOverTask, LocalGrantee};
 use lockgate_resp::commands::lock_args::LockListArgs;
+use lockgate_resp::commands::set_nx::SetNxArgs;
+use lockgate_upstream::call::CallError;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::cluster::slot::Slot;
+use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 
 /// Calls and awaits a [`LockStore`] method: on the quorum if `$caller` has several masters, and otherwise as a single script.
 macro_rules! dispatch {
@@ -53,13 +59,28 @@ impl Store {
         let fences = Arc::new(FenceAllocator::new(clock));
         let quorum = Arc::new(Quorum::new(node.clone(), fences.clone()));
         let decoder = ScriptReplyDecoder { node: node.clone(), fences: fences.clone() };
-        let script_runner = ScriptRunner { fences: fences.clone(), readonly_error_seen: Notify::new() };
+        let script_runner =
+            ScriptRunner { fences: fences.clone(), leases: Arc::default(), readonly_error_seen: Notify::new() };
         let encoder = ScriptEncoder { node, fences, key_layout: KeyLayout::Plain, queue_ttl_ms: queue_ttl_ms.into() };
         Store { encoder, decoder, script_runner, quorum_commands: QuorumCommands::new(quorum.clone()), quorum }
     }
 
     pub fn with_key_layout(self, key_layout: KeyLayout) -> Self {
         Store { encoder: ScriptEncoder { key_layout, ..self.encoder }, ..self }
+    }
+
+    /// Makes the store keep the leases that it acknowledges in `leases`.
+    pub fn with_lease_registry(self, leases: LeaseRegistry) -> Self {
+        Store { script_runner: ScriptRunner { leases: Arc::new(leases), ..self.script_runner }, ..self }
+    }
+
+    #[inline]
+    pub fn leases(&self) -> &Arc<LeaseRegistry> {
+        &self.script_runner.leases
+    }
+
+    pub fn reclaim_store(&self) -> ReclaimStore<'_> {
+        ReclaimStore { runner: &self.script_runner, key_layout: self.key_layout() }
     }
 
     pub fn key_layout(&self) -> KeyLayout {
@@ -217,7 +238,10 @@ impl Store {
     ) -> Result<AcquireScriptReply> {
         let input = GrantInput { key, is_rule_key, offered_waiters, context };
         match reply {
-            ScriptReply::Raw(reply) => self.decoder.decode_acquire(&reply, &input, attempt),
+            ScriptReply::Raw(reply, receipt) => {
+                let reply = self.decoder.decode_acquire(&reply, &input, attempt)?;
+                self.script_runner.recorder(&receipt).acquire(&input, attempt, &reply).map(|()| reply)
+            }
             ScriptReply::Acquire(result) => Ok(*result),
             ScriptReply::Release(_) => Err(unexpected_reply()),
         }
@@ -235,7 +259,10 @@ impl Store {
     ) -> Result<ReleaseScriptReply> {
         let input = GrantInput { key, is_rule_key: false, offered_waiters, context };
         match reply {
-            ScriptReply::Raw(reply) => self.decoder.decode_release(&reply, &input, is_forced),
+            ScriptReply::Raw(reply, receipt) => {
+                let reply = self.decoder.decode_release(&reply, &input, is_forced)?;
+                self.script_runner.recorder(&receipt).release(&input, &reply).map(|()| reply)
+            }
             ScriptReply::Release(result) => Ok(*result),
             ScriptReply::Acquire(_) => Err(unexpected_reply()),
         }
@@ -346,15 +373,45 @@ impl Store {
         value: &[u8],
         left_max_ms: Option<u64>,
     ) -> Result<bool> {
-        let mut args = ScriptArgs::new(&[&key.name], &[value]);
-        Ok(self.script_runner.run(&script::UNDO, caller, args.push_optional(left_max_ms)).await?.as_integer()? == 1)
+        let encode = |_| {
+            let mut args = ScriptArgs::new(&[&key.name], &[value]);
+            args.push_optional(left_max_ms);
+            Ok((&*script::UNDO, args))
+        };
+        let (reply, receipt) = self.script_runner.run_admitted(caller, &key.name, encode).await?;
+        if reply?.as_integer()? != 1 {
+            return Ok(false);
+        }
+        self.script_runner.recorder(&receipt).end(key, Fence(0)).map(|()| true)
+    }
+
+    /// Sends a client's `SET NX` without a script, once the key's master has recovered. Returns whether the key was set.
+    pub async fn send_native_set_nx<C: Caller>(
+        &self,
+        (client, service): (&C, &C),
+        key: &LockKey,
+        args: &SetNxArgs<'_>,
+    ) -> Result<bool, NativeSetNxError> {
+        let mut epoch = None;
+        if self.leases().gate().is_some() {
+            match self.script_runner.admit(client, &key.name).await {
+                Ok(admitted) => epoch = admitted.epoch,
+                Err(StoreError::Call(error)) => return Err(NativeSetNxError::Call(error)),
+                Err(error) => return Err(NativeSetNxError::Refused(error.to_string())),
+            }
+        }
+        let sent_at = self.leases().now();
+        if !plain::send_native_set_nx(client, service, args).await? {
+            return Ok(false);
+        }
+        let receipt = self.leases().receipt(epoch, sent_at);
+        let recorded = self.script_runner.recorder(&receipt).set_nx(key, args.value, args.lease);
+        recorded.map(|()| true).map_err(|_| NativeSetNxError::Call(CallError::Lost(MASTER_CHANGED_MESSAGE.into())))
     }
 
     /// Writes a lock if its key does not exist. Fences issued afterwards are higher than the imported one.
     pub async fn import(&self, caller: &impl Caller, key: &LockKey, lock: &ImportedLock<'_>) -> Result<ImportOutcome> {
-        let caller = &self.script_runner.pin_to_identified_master(caller, &key.name).await?;
-        parse_import_outcome(
-            &self.script_runner.run(&script::IMPORT, caller, &self.encoder.encode_lock_import(key, lock)).await?,
-        )
+        let encode = |_| Ok((&*script::IMPORT, self.encoder.encode_lock_import(key, lock)));
+        parse_import_outcome(&self.script_runner.run_admitted(caller, &key.name, encode).await?.0?)
     }
 }

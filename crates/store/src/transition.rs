@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::error::{Result, StoreError};
+use crate::lease_registry::Receipt;
 use crate::reply::Reply;
 use lockgate_core::domain::{CallId, Fence, LockKey, PriorityLevel};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
@@ -124,6 +125,8 @@ pub struct ReleaseScriptReply {
     pub registered_waiter: Option<RegisteredWaiter>,
     /// When the released lock was acquired, in Unix ms, as recorded in its value.
     pub acquired_at_ms: Option<u64>,
+    /// The fence of the hold that has ended; 0 if it had none.
+    pub ended_fence: Fence,
     /// The full value that a forced release removed.
     pub forced_value: Option<Arc<[u8]>>,
     /// Time of the release, in Unix µs on the upstream's clock. Reported only if other nodes have waiters.
@@ -138,6 +141,7 @@ impl ReleaseScriptReply {
             acquired_at_ms,
             hand_over: None,
             registered_waiter: None,
+            ended_fence: Fence(0),
             forced_value: None,
             released_at_us: None,
         }
@@ -255,7 +259,7 @@ pub enum BatchOperation<'a> {
 #[derive(Debug)]
 pub enum ScriptReply {
     /// The reply of a lock script, not yet decoded.
-    Raw(Reply),
+    Raw(Reply, Receipt),
     /// The decoded result of an acquire on a quorum. Boxed to keep the enum small.
     Acquire(Box<AcquireScriptReply>),
     Release(Box<ReleaseScriptReply>),

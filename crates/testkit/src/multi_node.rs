@@ -122,13 +122,15 @@ impl MultiNodeFixture {
         names
     }
 
-    /// Waits until the only `lockgate:*` keys are the fence counter and the leader key.
+    /// Waits until the only `lockgate:*` keys are the fence counter, the leader key and the roster.
     #[track_caller]
     pub fn assert_no_leftover_keys(&self) {
         let mut last = Vec::new();
         let found = super::poll_until(super::TIMEOUT, || {
             last = self.companion_keys();
-            last.iter().all(|name| name == "lockgate:fence" || name == "lockgate:leader").then_some(())
+            last.iter()
+                .all(|name| ["lockgate:fence", "lockgate:leader", "lockgate:nodes"].contains(&name.as_str()))
+                .then_some(())
         });
         assert!(found.is_some(), "left behind: {last:?}");
     }

@@ -2,14 +2,16 @@
 //!
 //! From the bottom up: `transport` has sockets, `connect` opens a connection, `link` runs one, and `links` manages all of a worker's links
 //! to one server. `cluster` presents many servers as one, `topology` finds the master, `router` follows it, and `call` sends single
-//! commands.
+//! commands. `epoch` holds lock scripts back from a master that may have lost writes.
 
 pub mod call;
 pub mod cluster;
 pub mod connect;
 pub mod embedded;
+pub mod epoch;
 pub mod link;
 pub mod links;
+pub mod lock_masters;
 pub mod router;
 pub mod servers;
 pub mod topology;

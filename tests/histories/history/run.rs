@@ -367,7 +367,9 @@ fn leftovers(asks: &mut dyn FnMut(&[&str]) -> Reply) -> Vec<String> {
     let keys = asks(&["KEYS", "*"]);
     let mut names: Vec<String> = keys.items().iter().map(Reply::text).collect();
     names.retain(|name| {
-        !["lockgate:fence", "lockgate:leader", "lockgate:life", "data:"].iter().any(|stays| name.starts_with(stays))
+        !["lockgate:fence", "lockgate:leader", "lockgate:life", "lockgate:nodes", "data:"]
+            .iter()
+            .any(|stays| name.starts_with(stays))
     });
     names.sort();
     let tells = |name: String| {

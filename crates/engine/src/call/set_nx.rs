@@ -239,12 +239,15 @@ impl<C: Caller> SetNxCall<'_, C> {
         let SetNxCall { components, ctx, key, set_nx: &SetNxRequest { ref value, lease, command_form, .. } } = *self;
         // Check the audit log again, because it may have become blocked while the call waited.
         admission::ensure_audit_log_writable(&components.shared)?;
-        if !plain::send_native_set_nx(
-            &ctx.client_link,
-            &ctx.service_link,
-            &SetNxArgs { key: &key.name, value, lease, syntax: command_form },
-        )
-        .await?
+        if !components
+            .shared
+            .store
+            .send_native_set_nx(
+                (&ctx.client_link, &ctx.service_link),
+                key,
+                &SetNxArgs { key: &key.name, value, lease, syntax: command_form },
+            )
+            .await?
         {
             return Ok(false);
         }

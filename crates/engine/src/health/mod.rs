@@ -25,7 +25,7 @@ use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
 
-use crate::reclaim::ReclaimStatus;
+use crate::reclaim_state::ReclaimStatus;
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::shared::NodeContext;
 

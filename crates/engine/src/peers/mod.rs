@@ -17,7 +17,7 @@ pub use inherited_positions::{InheritedQueuePositions, send_queue_positions};
 pub use leadership::Leadership;
 pub use membership::Membership;
 pub use presence::{DATA_FORMAT_VERSION, LocalNode, NodeStatus, Peer};
-pub use roster::{NodeMessageAction, PeerIntroduction};
+pub use roster::{NodeMessageAction, PeerIntroduction, run_name};
 pub use rpc::{PeerRpc, RPC_TIMEOUT, RpcResponses};
 pub use signing::SigningKey;
 pub use wire::{

@@ -44,6 +44,8 @@ pub struct NodeStatus {
     pub max_fence: u64,
     /// The bit mask of event kinds that the node's clients subscribe to.
     pub subscribed_event_mask: u8,
+    /// The node has been asked for a lock, so a recovery must wait for it.
+    pub keeps_leases: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -82,7 +84,7 @@ pub fn encode_presence(
     knows_recipient: bool,
 ) -> Vec<u8> {
     let flag = |condition: bool| if condition { "1" } else { "0" };
-    let NodeStatus { waiters, renewed_locks, fence_offset_us, max_fence, subscribed_event_mask } = load;
+    let NodeStatus { waiters, renewed_locks, fence_offset_us, max_fence, subscribed_event_mask, keeps_leases } = load;
     let numbers = [
         REQUIRED_DATA_FORMAT,
         READABLE_DATA_FORMAT_MAX,
@@ -99,7 +101,7 @@ pub fn encode_presence(
         kind, "format", &format, "reads", &reads, "version", env!("CARGO_PKG_VERSION"), "started", &started,
         "address", &me.address, "waiters", &waiters, "locks", &locks, "leads", flag(is_leader), "ahead", &ahead,
         "fence", &fence, "knows", flag(knows_recipient), "listens", &event_mask,
-        "writes", &DATA_FORMAT_VERSION.to_string(),
+        "writes", &DATA_FORMAT_VERSION.to_string(), "leases", flag(keeps_leases),
     ];
     encode_resp_array(&fields)
 }
@@ -153,6 +155,7 @@ impl<'a> NodeMessage<'a> {
                 renewed_locks: self.number_field("locks"),
                 fence_offset_us: self.number_field("ahead"),
                 max_fence: self.number_field("fence"),
+                keeps_leases: self.number_field("leases") == 1,
                 subscribed_event_mask: u8::try_from(self.number_field("listens")).unwrap_or(0),
             },
             leader_since: is_leader.then(|| before.and_then(|before| before.leader_since).unwrap_or(now)),

@@ -34,6 +34,10 @@ pub struct PeerRoster {
     departed_peer_sequences: FastMap<(Arc<str>, u64), u64>,
     /// The peers that were declared dead, and when. Oldest first, and at most `PEERS_MAX`.
     dead_peers: VecDeque<(Arc<str>, MonotonicTime)>,
+    /// The nodes that kept leases and have died or restarted without a goodbye, as [`run_name`]s. A recovery waits for them once.
+    lost_lease_keepers: VecDeque<String>,
+    /// How many other connections received this node's latest announcement; `None` until the upstream has said so.
+    other_subscribers: Option<usize>,
     /// Identifies this node's current pub/sub subscription, and only increases. A peer must include it in its introduction.
     subscription_id: u64,
     /// When this node's current pub/sub subscription was confirmed. `None` while it has none.
@@ -136,6 +140,8 @@ impl PeerRoster {
     fn on_goodbye(&mut self, envelope: &MessageEnvelope<'_>) {
         if let Some(peer) = self.peers.get(envelope.from).filter(|peer| peer.is_fresh_message(envelope)) {
             tracing::info!(node = %envelope.from, "a node has left");
+            let name = run_name(envelope.from, envelope.run_id);
+            self.lost_lease_keepers.retain(|lost| *lost != name);
             // The peer answered its waiters at shutdown, but may have failed to remove their registrations.
             self.needs_queue_cleanup |= peer.status.waiters > 0;
             self.remove_peer(envelope.from);
@@ -147,6 +153,9 @@ impl PeerRoster {
         let (envelope, is_full) = (&message.envelope, self.peers.len() >= PEERS_MAX);
         if self.is_replay(envelope) {
             return None;
+        }
+        if self.peers.get(envelope.from).is_some_and(|known| known.run_id < envelope.run_id) {
+            self.remember_lease_keeper(envelope.from);
         }
         match self.peers.get_mut(envelope.from) {
             // The message is a replay, or was sent before the peer restarted.
@@ -198,7 +207,7 @@ impl PeerRoster {
     pub fn begin_subscription(&mut self, now_us: u64) {
         self.subscription_id = now_us.max(self.subscription_id + 1);
         self.last_own_message_at = None;
-        self.must_announce_self = true;
+        (self.must_announce_self, self.other_subscribers) = (true, None);
         self.peers.values_mut().for_each(|peer| peer.has_completed_handshake = false);
     }
 
@@ -210,6 +219,7 @@ impl PeerRoster {
         for id in &dead {
             let timeout_ms = self.local_node.peer_timeout_ms;
             tracing::warn!(node = %id, timeout_ms, "a node missed its heartbeats and is considered dead");
+            self.remember_lease_keeper(id);
             self.remove_peer(id);
             if self.dead_peers.len() == PEERS_MAX {
                 self.dead_peers.pop_front();
@@ -317,6 +327,47 @@ impl PeerRoster {
         self.subscribed_since.is_some() && self.last_own_message_at.is_some_and(is_current)
     }
 
+    /// The nodes that may have leases to restore, as [`run_name`]s.
+    pub fn lease_keepers(&self) -> Vec<String> {
+        let live = self.peers.iter().filter(|(_, peer)| peer.status.keeps_leases);
+        let mut names: Vec<String> = live.map(|(id, peer)| run_name(id, peer.run_id)).collect();
+        names.extend(self.lost_lease_keepers.iter().cloned());
+        names.sort();
+        names.dedup();
+        names
+    }
+
+    pub fn has_lease_keepers(&self) -> bool {
+        !self.lost_lease_keepers.is_empty() || self.peers.values().any(|peer| peer.status.keeps_leases)
+    }
+
+    pub fn mark_lease_keeper(&mut self, id: &str) {
+        self.peers.get_mut(id).into_iter().for_each(|peer| peer.status.keeps_leases = true);
+    }
+
+    /// Forgets a lost node for which a recovery has waited in vain.
+    pub fn forget_lease_keeper(&mut self, name: &str) {
+        self.lost_lease_keepers.retain(|lost| lost != name);
+    }
+
+    fn remember_lease_keeper(&mut self, id: &str) {
+        let Some(peer) = self.peers.get(id).filter(|peer| peer.status.keeps_leases) else { return };
+        if self.lost_lease_keepers.len() == PEERS_MAX {
+            self.lost_lease_keepers.pop_front();
+        }
+        self.lost_lease_keepers.push_back(run_name(id, peer.run_id));
+    }
+
+    /// Records how many connections received a message of this node. The first message of a subscription is its announcement.
+    pub fn record_receivers(&mut self, count: usize) {
+        self.other_subscribers.get_or_insert(count.saturating_sub(1));
+    }
+
+    /// Whether as many peers are known as have received this node's announcement.
+    pub fn has_met_subscribers(&self) -> bool {
+        self.other_subscribers.is_some_and(|count| self.peers.len() >= count)
+    }
+
     /// Removes a peer and remembers its last sequence number.
     fn remove_peer(&mut self, id: &str) {
         let Some((id, peer)) = self.peers.remove_entry(id) else { return };
@@ -343,6 +394,11 @@ impl PeerRoster {
         self.introduction_rate_window.1 += 1;
         self.introduction_rate_window.1 <= PEERS_MAX
     }
+}
+
+/// Names one run of a node. A restarted node cannot restore the leases of its predecessor.
+pub fn run_name(id: &str, run_id: u64) -> String {
+    format!("{id}:{run_id}")
 }
 
 fn introduction_for_sender(to: &MessageEnvelope<'_>, knows_recipient: bool) -> PeerIntroduction {
@@ -393,8 +449,14 @@ mod tests {
         MonotonicTime::default().plus_ms(ms)
     }
 
-    const LOAD: NodeStatus =
-        NodeStatus { waiters: 2, renewed_locks: 1, fence_offset_us: 0, max_fence: 0, subscribed_event_mask: 0 };
+    const LOAD: NodeStatus = NodeStatus {
+        waiters: 2,
+        renewed_locks: 1,
+        fence_offset_us: 0,
+        max_fence: 0,
+        subscribed_event_mask: 0,
+        keeps_leases: false,
+    };
 
     fn presence_of(node: &Membership, kind: &str) -> Vec<u8> {
         node.presence_message(kind, LOAD, at(0))

@@ -2,6 +2,7 @@
 
 mod calls;
 mod control;
+mod leases;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use crate::holds::ExpiryWatcher;
 use crate::peers::{DeadNodeCleanup, Leadership, PeerConfigSync, PeerRpcHandler, RpcArgs, RpcOrigin, RpcRequest};
 use crate::query::{WaiterCommands, queue_lengths};
 use crate::quorum::QuorumWrites;
+use crate::reclaim::{self, follow_masters, maintain_registry};
 use crate::settings::LockSettings;
 use crate::shared::NodeContext;
 use crate::stats::{NodeReports, ShadowModeEstimator};
@@ -40,7 +42,9 @@ pub struct LockService {
 type StartBackgroundTask = for<'a> fn(&'a LockService, &'a Rc<Router>) -> BoxedTask<'a>;
 
 /// The node's background tasks other than the key watcher, with the names that they have in the log.
-const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 4] = [
+const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 6] = [
+    ("reclaim", |node, router| Box::pin(follow_masters(&node.shared, router))),
+    ("lease checks", |node, router| Box::pin(maintain_registry(&node.shared, router))),
     ("node housekeeping", |node, router| Box::pin(node.leadership.run_election_and_cleanup(router))),
     ("deadlock detection", |node, router| {
         let (LockComponents { shared, deadlocks, queues, .. }, history) = (&*node.components, &node.deadlock_history);
@@ -87,6 +91,7 @@ impl LockService {
                 async || watch_upstream(&self.shared, self.upstream_health.monitor(), &router, &mut driver).await;
             restart_on_panic("upstream watch", watch).await;
             drop(tasks);
+            self.shared.store.leases().gate().inspect(|gate| gate.stop());
             self.queue_cleanup.fail_pending_commands();
             self.leadership.resign_leadership(&router).await;
         })
@@ -103,6 +108,7 @@ impl LockService {
             .or_else(|| components.grants.answer_fence_offset_rpc(request))
             .or_else(|| self.queue_queries.answer_peer_rpc(request, origin))
             .or_else(|| self.deadlock_history.answer_peer_rpc(request))
+            .or_else(|| reclaim::answer_peer_rpc(shared, request, origin))
             .or_else(|| self.leadership.answer_peer_rpc(request))
             .or_else(|| self.peer_config.answer_peer_rpc(request, origin))
     }

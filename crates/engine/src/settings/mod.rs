@@ -15,7 +15,7 @@ use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::testing::injected_bug;
 use lockgate_health as health;
 use lockgate_health::webhook::Webhook;
-use lockgate_store::KeyLayout;
+use lockgate_store::{KeyLayout, LeaseRegistry};
 
 use crate::peers::SigningKey;
 
@@ -226,6 +226,14 @@ impl LockSettings {
         match self.master_mode {
             MasterMode::Quorum { are_persistent: false } => self.max_ttl_ms.get(),
             MasterMode::Quorum { are_persistent: true } | MasterMode::One => 0,
+        }
+    }
+
+    /// A quorum does not reclaim: its other masters keep a lock that one of them loses.
+    pub(crate) fn lease_registry(&self) -> LeaseRegistry {
+        match self.failover.reclaims && self.master_mode == MasterMode::One {
+            true => LeaseRegistry::new(self.failover.memory_bytes, self.max_ttl_ms.get()),
+            false => LeaseRegistry::default(),
         }
     }
 

@@ -126,6 +126,20 @@ impl LockKeyRules {
         self.rules.iter().any(|rule| rule.pattern.matches(name)) && !companion::is_reserved_key(name)
     }
 
+    /// Whether a `SET NX` of some user on this key goes through the lock engine.
+    #[inline]
+    pub fn is_intercepted(&self, name: &[u8]) -> bool {
+        let intercepts =
+            |rule: &LockKeyRule| !rule.bypasses_queue && rule.effect_on_set_nx(name) == RuleEffect::Enforced;
+        self.rules.iter().any(|rule| rule.pattern.matches(name) && intercepts(rule))
+            && !companion::is_reserved_key(name)
+    }
+
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.rules.is_empty()
+    }
+
     pub(crate) fn all(&self) -> &[LockKeyRule] {
         &self.rules
     }

@@ -12,7 +12,7 @@ use super::counters::{DurationHistogram, DurationMetric, GrantCounts, GrantCount
 use super::shadow::{ShadowCounts, ShadowModeEstimator};
 use crate::health::UpstreamHealth;
 use crate::peers::{DATA_FORMAT_VERSION, Peer};
-use crate::reclaim::ReclaimStatus;
+use crate::reclaim_state::ReclaimStatus;
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::shared::NodeContext;
 

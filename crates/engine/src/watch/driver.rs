@@ -129,6 +129,7 @@ impl WatchLinkDriver {
             }
             () = connection.links.connector.demoted() => return Err(WatchLinkEnd::Lost("another server has become the master".into())),
             () = self.queue_driver.watched_keys.key_added.notified() => {}
+            () = self.shared.store.leases().check_requested.notified() => {}
             () = self.shared.rpc.message_queued.notified() => {}
             () = self.shared.membership.wake_watch_link.notified() => {}
             () = self.event_publisher.wait_for_events(now) => {}
@@ -146,10 +147,12 @@ impl WatchLinkDriver {
         WatchConnection { link, retry_subscribe_at, .. }: &mut WatchConnection<'_>,
     ) -> MonotonicTime {
         // `CLIENT TRACKING` starts with the first lock call. Check the master then, because an idle node may have missed a failover.
-        if self.shared.membership.has_lock_traffic() && self.key_tracking.enable(link) {
+        let has_locks = self.shared.membership.has_lock_traffic() || self.key_tracking.lease_checks.has_leases();
+        if has_locks && self.key_tracking.enable(link) {
             self.probes.check_master_role(link);
         }
         self.key_tracking.send_key_reads(link);
+        self.key_tracking.send_lease_checks(link);
         #[cfg(feature = "testing")]
         lockgate_telemetry::panic_guard::failpoint::hit("upstream watch");
         self.node_messages.send_rpc_messages(link);
@@ -232,6 +235,7 @@ impl WatchLinkDriver {
             WatchEvent::KeysChanged(names) => names.iter().for_each(|name| self.key_tracking.on_key_changed(name)),
             WatchEvent::AllKeysChanged => {
                 self.queue_driver.watched_keys.on_all_keys_changed();
+                self.key_tracking.lease_checks.on_all_keys_changed();
                 // All keys are invalidated by a flush or by a full sync from another master, so check for a failover.
                 self.probes.check_master_role(&mut connection.link);
             }
@@ -247,6 +251,7 @@ impl WatchLinkDriver {
         }
         self.event_publisher.report_membership_changes();
         self.probes.adopt_peer_fences();
+        self.shared.store.leases().set_has_peers(self.shared.membership.roster().has_lease_keepers());
     }
 
     fn on_reply(&mut self, connection: &mut WatchConnection<'_>, kind: WatchReply, reply: Option<&Value<'_>>) {
@@ -270,10 +275,11 @@ impl WatchLinkDriver {
             WatchReply::Ignored => {}
             WatchReply::Event => event_publisher.on_published(),
             WatchReply::Subscription => node_messages.on_subscription_reply(refusal, now),
-            WatchReply::Published => node_messages.on_publish_reply(refusal, now),
+            WatchReply::Published => node_messages.on_publish_reply(reply, now),
             WatchReply::Tracking => key_tracking.on_tracking_reply(refusal),
             WatchReply::Database(db) => key_tracking.on_select_reply(db, refusal),
             WatchReply::Value(key) => key_tracking.on_get_reply(key, reply),
+            WatchReply::LeaseCheck(checks) => key_tracking.on_lease_check_reply(checks, reply),
             WatchReply::Lease => key_tracking.on_pttl_reply(reply),
             WatchReply::Registration => key_tracking.on_queue_entry_reply(reply),
             WatchReply::ScriptProbe | WatchReply::Info | WatchReply::SlowLog => probes.on_reply(&kind, reply, now),

@@ -1,6 +1,7 @@
 //! The reply tags and retry delays that all users of the watch link share.
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
+use lockgate_core::reclaim::DueCheck;
 use lockgate_upstream::link::watch::WatchLink;
 
 /// The delay before retrying a denied CLIENT TRACKING or SUBSCRIBE, in ms. The ACL may have changed by then.
@@ -18,6 +19,8 @@ pub enum WatchReply {
     Value(LockKey),
     Lease,
     Registration,
+    /// The values of keys on which this node has leases.
+    LeaseCheck(Vec<DueCheck>),
     /// The reply to `INFO replication`, with the time at which the request was sent.
     Replication(MonotonicTime),
     Counter,

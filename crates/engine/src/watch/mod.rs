@@ -3,6 +3,7 @@
 
 mod driver;
 mod events;
+mod lease_checks;
 mod link;
 mod node_messages;
 mod probes;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::testing::injected_bug;
+use lockgate_resp::protocol::frame::Value;
 use lockgate_upstream::router::Router;
 
 use super::link::{NodeWatchLink, WatchReply, retry_time_after_error};
@@ -119,8 +120,10 @@ impl NodeMessenger {
         }
     }
 
-    pub fn on_publish_reply(&mut self, refusal: Option<&[u8]>, now: MonotonicTime) {
-        let Some(line) = refusal else { return };
+    pub fn on_publish_reply(&mut self, reply: Option<&Value<'_>>, now: MonotonicTime) {
+        let receivers = reply.and_then(Value::as_integer).and_then(|count| usize::try_from(count).ok());
+        self.shared.membership.roster().record_receivers(receivers.unwrap_or(0));
+        let Some(line) = reply.and_then(Value::as_error) else { return };
         self.warn_pubsub_denied(line);
         if !self.shared.membership.roster().may_be_known_to_peers() {
             self.next_announcement_at = retry_time_after_error(line, now);

@@ -10,6 +10,7 @@ use lockgate_health::newest_slow_log_id;
 use lockgate_resp::protocol::frame::Value;
 use lockgate_store::{ErrorKind, companion, parse_replication_id};
 use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
+use lockgate_upstream::epoch::MasterIdentity;
 use lockgate_upstream::links::ServerLinks;
 
 use super::link::{NodeWatchLink, WatchReply};
@@ -93,6 +94,9 @@ impl ServerProbes {
                 links.on_replica_role_seen(self.server.run_id.clone());
             }
             self.shared.compatibility.record(CompatibilityCheck::Role, incompatibility);
+            if let Some(gate) = self.shared.store.leases().gate().filter(|_| links.cluster().is_none()) {
+                gate.observe(&links.endpoint().address, MasterIdentity::new(self.server.run_id.as_deref(), text));
+            }
         }
         self.server.is_verified_master =
             is_master || refusal.is_some_and(|line| ErrorKind::from_line(line).is_noperm());

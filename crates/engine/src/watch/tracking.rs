@@ -13,12 +13,14 @@ use lockgate_store::nodes::parse_waiter_call_id;
 use lockgate_store::{ErrorKind, HeldLock};
 use lockgate_upstream::connect::ConnectError;
 
+use super::lease_checks::LeaseChecks;
 use super::link::{NodeWatchLink, WatchReply, is_transient_error};
 use crate::call::{LockComponents, QueueDriver};
 use crate::deadlock::DeadlockDetector;
 use crate::settings::MasterMode;
 use crate::shared::NodeContext;
 use crate::value::to_observed_lock;
+use lockgate_core::reclaim::DueCheck;
 
 const KEY_READS_IN_FLIGHT_MAX: usize = 512;
 
@@ -49,6 +51,7 @@ struct TrackingLinkState {
 
 pub struct KeyTracking {
     link_state: TrackingLinkState,
+    pub lease_checks: LeaseChecks,
     has_logged_link_refusal: bool,
     has_logged_refusal: bool,
     has_logged_read_error: bool,
@@ -63,6 +66,7 @@ impl KeyTracking {
         let (link_state, has_logged_link_refusal, has_logged_refusal, has_logged_read_error) = Default::default();
         KeyTracking {
             link_state,
+            lease_checks: LeaseChecks::new(shared.clone()),
             has_logged_link_refusal,
             has_logged_refusal,
             has_logged_read_error,
@@ -79,7 +83,8 @@ impl KeyTracking {
     }
 
     /// Switches all queues to polling.
-    pub fn on_link_lost(&self) {
+    pub fn on_link_lost(&mut self) {
+        self.lease_checks.on_link_lost();
         self.queue_driver.watched_keys.on_link_lost(|key| self.queue_driver.mark_key_unwatched(key));
     }
 
@@ -100,7 +105,10 @@ impl KeyTracking {
     pub fn on_key_changed(&self, name: &[u8]) {
         match self.shared.store.key_layout().lock_name_of_queue(name) {
             Some(lock) => self.queue_driver.watched_keys.on_queue_changed(lock),
-            None => self.queue_driver.watched_keys.on_lock_changed(name),
+            None => {
+                self.queue_driver.watched_keys.on_lock_changed(name);
+                self.lease_checks.on_key_changed(name);
+            }
         }
     }
 
@@ -141,16 +149,32 @@ impl KeyTracking {
             && let Some(key) =
                 self.queue_driver.watched_keys.take_next_to_read(|key| self.shared.shards.waiter_count(key) > 0)
         {
-            if self.link_state.next_request_db != Some(key.db) {
-                link.send(&[b"SELECT", key.db.to_string().as_bytes()], WatchReply::Database(key.db));
-                self.link_state.next_request_db = Some(key.db);
-            }
+            self.select(link, key.db);
             let queue = self.shared.store.key_layout().queue_key(&key);
             link.send(&[b"GET", &key.name], WatchReply::Value(key.clone()));
             link.send(&[b"PTTL", &key.name], WatchReply::Lease);
             link.send(&[b"HGET", &queue, self.shared.store.node().as_bytes()], WatchReply::Registration);
             self.link_state.reads_in_flight += 1;
         }
+    }
+
+    fn select(&mut self, link: &mut NodeWatchLink, db: Db) {
+        if self.link_state.next_request_db.replace(db) != Some(db) {
+            link.send(&[b"SELECT", db.to_string().as_bytes()], WatchReply::Database(db));
+        }
+    }
+
+    /// Reads the keys whose leases are due for a check.
+    pub fn send_lease_checks(&mut self, link: &mut NodeWatchLink) {
+        for checks in self.lease_checks.take_due() {
+            self.select(link, checks[0].key.db);
+            LeaseChecks::send(link, checks);
+        }
+    }
+
+    pub fn on_lease_check_reply(&mut self, checks: Vec<DueCheck>, reply: Option<&Value<'_>>) {
+        let reply = reply.filter(|_| self.link_state.next_reply_db == checks.first().map(|check| check.key.db));
+        self.lease_checks.on_reply(checks, reply, self.link_state.is_tracking_confirmed);
     }
 
     /// Handles the first reply of a key read.

@@ -112,6 +112,7 @@ async fn run_worker(
     // Before exiting, wait for the release of the disconnected clients' `EPHEMERAL` locks, and of locks granted too late to reach them.
     let _ = tokio::time::timeout(SHUTDOWN_UNLOCK_TIMEOUT, worker.lock_service().wait_until_idle()).await;
     if let Some(watch) = watch {
+        worker.hand_over_leases().await;
         worker.lock_service().membership().announce_shutdown();
         let _ = tokio::time::timeout(SHUTDOWN_UNLOCK_TIMEOUT, watch).await;
     }

@@ -167,7 +167,7 @@ fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
     let (mut seen, mut has_fenced) = (Vec::new(), false);
     for (index, (step, reply)) in steps.iter().zip(replies).enumerate() {
         seen.push(match &reply {
-            Ok(ScriptReply::Raw(reply)) => masked(reply),
+            Ok(ScriptReply::Raw(reply, _)) => masked(reply),
             Ok(other) => panic!("a script's reply is raw: {other:?}"),
             Err(error) => error.to_string(),
         });

@@ -92,5 +92,6 @@ script!("Reads the holder if the user may modify the queue.", MAY_CHANGE, "may_c
 script!("Acquires, renews or gives up the leader lease.", LEAD, "lead.lua", Writes);
 script!("Writes an imported lock.", IMPORT, "import.lua", Writes);
 script!("Removes registrations that have no waiter.", CLEAN, "clean.lua", Writes);
+script!("Reads locks on which this node has a lease.", INSPECT, "inspect.lua", Reads);
 script!("Casts one master's vote in a quorum step.", BALLOT, "ballot.lua", Writes);
 script!("Records the other masters' run IDs on a new master.", FOUND, "found.lua", Writes);

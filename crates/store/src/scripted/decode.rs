@@ -89,14 +89,14 @@ impl ScriptReplyDecoder {
     }
 
     pub fn decode_release(&self, reply: &Reply, input: &GrantInput<'_>, is_forced: bool) -> Result<ReleaseScriptReply> {
-        if let Integer(code) = reply {
-            return parse_release_code(*code);
+        if let Integer(_) | Text(_) = reply {
+            return parse_release_outcome(reply);
         }
-        let [Integer(code), Text(secs), Text(micros), parts @ ..] = reply.as_array()? else {
+        let [outcome, Text(secs), Text(micros), parts @ ..] = reply.as_array()? else {
             return Err(error_for_non_lock_reply(input.key, reply));
         };
         let released_at_us = if secs.is_empty() { None } else { Some(parse_time_us(secs, micros)?) };
-        let result = ReleaseScriptReply { released_at_us, ..parse_release_code(*code)? };
+        let result = ReleaseScriptReply { released_at_us, ..parse_release_outcome(outcome)? };
         let (parts, forced_value) = match (is_forced, parts.split_last(), result.outcome) {
             (_, _, HolderOutcome::HeldByAnother) => return Ok(result),
             (true, Some((Text(value), parts)), HolderOutcome::Applied) => (parts, Some(value.as_slice().into())),
@@ -138,6 +138,7 @@ impl ScriptReplyDecoder {
         }
         let [Text(before), Text(current)] = entry.as_array()? else { return Err(unexpected_reply()) };
         let grant = parse_grant(current)?;
+        self.fences.observe_stored_fence(grant.fence);
         // If the previous lock value has this call's ID, an earlier try of the same call acquired the lock and its reply was lost.
         let is_new =
             self.local_call_in_lock_value(before).is_some_and(|named| named.call == value.call && !named.is_reacquired);
@@ -216,12 +217,18 @@ fn parse_grant(value: &[u8]) -> Result<Grant> {
     Ok(Grant { fence: LockValue::parse(value).ok_or_else(unexpected_reply)?.fence, value: value.into() })
 }
 
-/// Parses a release script's result code. A code above 1 means success, and is the time of the acquisition in Unix ms.
-fn parse_release_code(code: i64) -> Result<ReleaseScriptReply> {
-    match code {
-        2.. => Ok(ReleaseScriptReply::new(HolderOutcome::Applied, Some(code.unsigned_abs()))),
-        _ => Ok(ReleaseScriptReply::new(parse_hold_outcome(code)?, None)),
-    }
+/// Parses a release script's outcome: the value that has ended, or a result code.
+fn parse_release_outcome(outcome: &Reply) -> Result<ReleaseScriptReply> {
+    let Text(value) = outcome else {
+        return Ok(ReleaseScriptReply::new(parse_hold_outcome(outcome.as_integer()?)?, None));
+    };
+    let (ended_fence, acquired_at_ms) = parse_fence_and_start(value).unwrap_or((Fence(0), 0));
+    let acquired_at_ms = Some(acquired_at_ms).filter(|at_ms| *at_ms > 1);
+    Ok(ReleaseScriptReply { ended_fence, ..ReleaseScriptReply::new(HolderOutcome::Applied, acquired_at_ms) })
+}
+
+fn parse_fence_and_start(value: &[u8]) -> Option<(Fence, u64)> {
+    LockValue::parse(value).map(|fields| (fields.fence, fields.acquired_at_ms))
 }
 
 pub fn parse_hold_outcome(code: i64) -> Result<HolderOutcome> {

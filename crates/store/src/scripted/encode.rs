@@ -114,8 +114,8 @@ impl ScriptEncoder {
         (&script::BATCH, args)
     }
 
-    /// Encodes the arguments of `lua/acquire_all.lua`. `input.keys` must not be empty.
-    pub fn encode_acquire_all(&self, input: &AcquireAllInput<'_>) -> ScriptArgs {
+    /// Encodes the arguments of `lua/acquire_all.lua`. `input.keys` must not be empty. `min_fence` is the lowest fence that a holder may keep.
+    pub fn encode_acquire_all(&self, input: &AcquireAllInput<'_>, min_fence: impl Fn(&LockKey) -> u64) -> ScriptArgs {
         let AcquireAllInput { keys, value, lease_ms, .. } = *input;
         let mut args = ScriptArgs::with_capacity(2 * keys.len() + 1, BUFFER_BYTES_PER_LOCK_CALL * keys.len());
         for key in keys {
@@ -129,6 +129,9 @@ impl ScriptEncoder {
         args.push_with(|out| value.write_after_fence(out)).push_number(self.fences.failover_offset_us());
         for is_rule_key in &input.is_rule_key {
             args.push_flag(*is_rule_key);
+        }
+        for key in keys {
+            args.push_number(min_fence(key));
         }
         args
     }
@@ -180,10 +183,7 @@ impl ScriptEncoder {
             if let Some(stale_call) = stale_waiter {
                 fields.append_call_id(stale_call);
             }
-            let failover_floor = self.fences.min_fence_since_failover();
-            fields
-                .end_field()
-                .append_number(current_hold_fence.map_or(failover_floor, |fence| failover_floor.min(fence.0)));
+            fields.end_field().append_number(current_hold_fence.map_or(0, |fence| fence.0));
         });
     }
 

@@ -2,5 +2,6 @@
 
 pub(crate) mod decode;
 pub(crate) mod encode;
+pub(crate) mod record;
 pub(crate) mod runner;
 pub(crate) mod store;

@@ -1,31 +1,68 @@
-//! Runs lock scripts after checking the master's replication ID, so that a failover is noticed before a script issues too low a fence.
+//! Runs lock scripts on an identified master whose epoch is open. A failover is then noticed before a script issues too low a fence, or
+//! grants a lock that the master has lost.
 
 use std::sync::Arc;
 
 use tokio::sync::Notify;
 
+use super::record::ReplyRecorder;
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
 use crate::fences::{FenceAllocator, parse_replication_id};
+use crate::lease_registry::{LeaseRegistry, Receipt};
 use crate::reply::Reply;
 use crate::script::{Script, ScriptArgs};
 use crate::transition::{BatchReplies, ScriptReply};
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_core::testing::injected_bug;
+use lockgate_upstream::call::{Admission, CallError, Caller};
+use lockgate_upstream::epoch::{AdmissionError, Epoch};
+use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
+
+/// How often a call identifies its master before it gives up. Every attempt but the last is due to a failover or a recovery.
+const ADMISSION_ATTEMPTS_MAX: usize = 8;
 
 pub struct ScriptRunner {
     pub fences: Arc<FenceAllocator>,
+    pub leases: Arc<LeaseRegistry>,
     /// Notified when the upstream replies `-READONLY`.
     pub readonly_error_seen: Notify,
 }
 
+/// A caller that is pinned to a master on which lock scripts may run.
+pub struct Admitted<C> {
+    pub caller: C,
+    /// `None` without reclaim.
+    pub epoch: Option<Arc<Epoch>>,
+}
+
 impl ScriptRunner {
-    /// Pins `caller` to one connection, and checks that master's replication ID, which may raise the fence floor. A script that can issue a
-    /// fence must read the floor afterwards and run on the returned caller.
+    /// Pins `caller` to one connection, and checks that master's replication ID, which may raise the fence floor.
     pub async fn pin_to_identified_master<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<C> {
         let caller = caller.pin_to_link();
         if let Some(info) = caller.identify_master(key).await? {
             self.observe_replication_info(&info)?;
         }
         Ok(caller)
+    }
+
+    /// Like [`Self::pin_to_identified_master`], and waits until the master's epoch is open.
+    pub async fn admit<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<Admitted<C>> {
+        for _ in 0..ADMISSION_ATTEMPTS_MAX {
+            let caller = self.pin_to_identified_master(caller, key).await?;
+            match caller.admission(key) {
+                Admission::Ungated => return Ok(Admitted { caller, epoch: None }),
+                Admission::Epoch(epoch) if epoch.is_open() => return Ok(Admitted { caller, epoch: Some(epoch) }),
+                Admission::Epoch(epoch) => caller.wait_for_epoch(key, epoch).await.map_err(|error| match error {
+                    AdmissionError::Unavailable(why) => CallError::Unavailable(why).into(),
+                    AdmissionError::Refused(line) => StoreError::from_error_line(line),
+                })?,
+                Admission::Unidentified => {}
+            }
+        }
+        Err(CallError::Unavailable("no master is known for this key".into()).into())
+    }
+
+    pub fn recorder<'a>(&'a self, receipt: &'a Receipt) -> ReplyRecorder<'a> {
+        ReplyRecorder { leases: &self.leases, fences: &self.fences, receipt }
     }
 
     fn observe_replication_info(&self, info: &[u8]) -> Result<()> {
@@ -36,32 +73,49 @@ impl ScriptRunner {
         Ok(())
     }
 
+    /// Runs the script that `encode` returns on the master of `key`, once that is admitted. `encode` gets the lowest fence that a holder may
+    /// keep, and must read the fence floor itself, because it is called again if the script could not be sent.
+    pub async fn run_admitted<C: Caller>(
+        &self,
+        caller: &C,
+        key: &[u8],
+        mut encode: impl FnMut(u64) -> Result<(&'static Script, ScriptArgs)>,
+    ) -> Result<(Result<Reply>, Receipt)> {
+        let (position, mut is_retry) = (caller.pipeline_position(), false);
+        loop {
+            let Admitted { caller, epoch } = self.admit(caller, key).await?;
+            let min_trusted_fence = epoch.as_ref().and_then(|epoch| epoch.min_trusted_fence());
+            let (script, args) = encode(min_trusted_fence.unwrap_or_else(|| self.fences.min_fence_since_failover()))?;
+            let sent_at = self.leases.now();
+            let reply = self.run(script, &caller, &args).await;
+            // A link can close before the script is fully sent, for example after a long pause. In a cluster the script is returned if its
+            // slot has failed over, but it must not be sent behind the client's later commands.
+            let is_in_order = || position.as_ref().is_none_or(|position| !position.needs_no_retry());
+            let may_retry = || caller.has_lost_link() || (epoch.is_some() && is_master_change(&reply) && is_in_order());
+            if !is_retry && matches!(reply, Err(StoreError::Call(CallError::Unavailable(_)))) && may_retry() {
+                is_retry = true;
+                continue;
+            }
+            return Ok((
+                reply,
+                self.leases.receipt(epoch.filter(|_| !injected_bug("ledger-records-nothing")), sent_at),
+            ));
+        }
+    }
+
     /// Runs `script` and parses its reply. An error reply from the upstream is returned as `Err`.
     pub async fn run(&self, script: &Script, caller: &impl Caller, args: &ScriptArgs) -> Result<Reply> {
-        let failover_floor = self.fences.min_fence_since_failover();
-        // Used if the connection closed before the script was fully sent, for example after a long pause. The fence floor in `args` is
-        // still valid unless a failover has happened since `args` was encoded.
-        let retry_on_another_link = async || -> Result<Vec<u8>> {
-            let caller = self.pin_to_identified_master(caller, args.first_key()).await?;
-            if self.fences.min_fence_since_failover() != failover_floor {
-                return Err(CallError::Unavailable("another master has taken over".into()).into());
-            }
-            Ok(script.run_with_encoded_args(&caller, args).await?)
-        };
-        let raw = match script.run_with_encoded_args(caller, args).await {
-            Err(CallError::Unavailable(_)) if caller.has_lost_link() => Box::pin(retry_on_another_link()).await?,
-            outcome => outcome?,
-        };
+        let raw = script.run_with_encoded_args(caller, args).await?;
         self.check_error_reply(Reply::parse(&raw).ok_or_else(unexpected_reply)?)
     }
 
     /// Splits the reply to a batch into one result for each of its `count` calls. A batch of one call ran as an ordinary script, so its
     /// reply or error belongs to that call.
-    pub fn split_batch_reply(&self, result: Result<Reply>, count: usize) -> Result<BatchReplies> {
+    pub fn split_batch_reply(&self, result: Result<Reply>, count: usize, receipt: Receipt) -> Result<BatchReplies> {
         if count == 1 {
-            return Ok(vec![result.map(ScriptReply::Raw)]);
+            return Ok(vec![result.map(|reply| ScriptReply::Raw(reply, receipt))]);
         }
-        let check = |reply| self.check_error_reply(reply).map(ScriptReply::Raw);
+        let check = |reply| self.check_error_reply(reply).map(|reply| ScriptReply::Raw(reply, receipt.clone()));
         match result? {
             Reply::Array(replies) if replies.len() == count => Ok(replies.into_iter().map(check).collect()),
             _ => Err(unexpected_reply()),
@@ -76,4 +130,8 @@ impl ScriptRunner {
         }
         Err(error)
     }
+}
+
+fn is_master_change(reply: &Result<Reply>) -> bool {
+    matches!(reply, Err(StoreError::Call(CallError::Unavailable(why))) if why == MASTER_CHANGED_MESSAGE)
 }

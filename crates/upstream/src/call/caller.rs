@@ -3,9 +3,11 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use super::{BindToRunError, Caller, ServerRun};
+use super::identify::query_master_identity;
+use super::{Admission, BindToRunError, Caller, ServerRun};
 use crate::cluster::NO_SLOT_MAP_REASON;
-use crate::connect::{Identity, LinkKey};
+use crate::connect::LinkKey;
+use crate::epoch::{AdmissionError, Epoch};
 use crate::link::Link;
 use crate::link::reply_slot::{CallError, CallResult};
 use crate::link::scripts::PipelinePosition;
@@ -14,8 +16,9 @@ use crate::links::pools::{Lane, LinkPool};
 use crate::links::replicas::ReplicationStatus;
 use crate::links::{ClusterNodes, LinkOrUnavailable, ServerLinks, UpstreamUnavailable};
 use crate::router::Router;
-use crate::wire::is_busy_error;
+use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::{Db, ReplicaRequirement};
+use std::sync::Arc;
 
 /// Sends single commands over the shared links of one pool.
 #[derive(Clone)]
@@ -105,6 +108,16 @@ impl LinkCaller {
     pub fn pin_to_current_master(&self) -> LinkCaller {
         let (links, pool) = self.target.resolve();
         LinkCaller::new(CallTarget::Fixed(links, pool))
+    }
+
+    /// The epoch of the master for `key`, if that master is identified on an open link. Sends nothing.
+    pub fn identified_epoch(&self, key: &[u8]) -> Option<Arc<Epoch>> {
+        let (links, pool) = self.target.resolve();
+        let pinned = self.pin_to_link();
+        match pinned.admission(key) {
+            Admission::Epoch(epoch) if pinned.unidentified_master(&links, &pool, key).is_none() => Some(epoch),
+            _ => None,
+        }
     }
 
     /// Returns a caller that pipelines its first command on `link`, and the pipeline state of that command.
@@ -261,6 +274,40 @@ impl Caller for LinkCaller {
         }
     }
 
+    fn admission(&self, key: &[u8]) -> Admission {
+        let (links, pool) = self.target.resolve();
+        if links.epoch_gate().is_none() {
+            return Admission::Ungated;
+        }
+        let epoch = match links.cluster() {
+            Some(cluster) => cluster.cached_master_for_key(key).and_then(|node| node.shared.epoch.borrow().clone()),
+            None => self.link_for_next_command(&links, &pool).ok().and_then(|link| link.epoch.borrow().clone()),
+        };
+        epoch.map_or(Admission::Unidentified, Admission::Epoch)
+    }
+
+    fn wait_for_epoch(&self, key: &[u8], epoch: Arc<Epoch>) -> LocalBoxFuture<'static, Result<(), AdmissionError>> {
+        let ((links, _), link) = (self.target.resolve(), self.pinned_link.clone());
+        let node = links.cluster().and_then(|cluster| cluster.cached_master_for_key(key));
+        Box::pin(async move {
+            let (Some(gate), master) = (links.epoch_gate(), node.as_ref().unwrap_or(&links)) else { return Ok(()) };
+            tokio::select! {
+                biased;
+                () = master.connector.demoted() => return Ok(()),
+                decision = gate.wait_for_decision(&epoch) => decision?,
+            }
+            if epoch.is_left() {
+                node.inspect(|node| node.shared.set_master_identified(false));
+                if let Some(link) = link.filter(|link| link.is_open()) {
+                    // The address may lead to another server now, although this link still reaches the old one.
+                    link.retire();
+                    links.on_replica_role_seen(link.server_run_id.borrow().clone());
+                }
+            }
+            Ok(())
+        })
+    }
+
     fn call(&self, request: Vec<u8>) -> impl Future<Output = CallResult> + 'static {
         let (links, pool) = self.target.resolve();
         let link = self.link_for_next_command(&links, &pool);
@@ -282,36 +329,5 @@ impl Caller for LinkCaller {
         };
         let pending = master.map(|master| master.replica_waits.wait(pool.key().db, key, replicas));
         async move { pending.ok_or_else(|| CallError::Unavailable(NO_SLOT_MAP_REASON.to_owned()))?.await.map(Some) }
-    }
-}
-
-/// The command that reads the master's replication ID.
-const INFO_REPLICATION_COMMAND: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
-
-/// Sends `INFO replication` on `link`, and records that `master` is identified: on the link, or on the node if the upstream is a cluster.
-/// If the user of `key` gets `NOPERM`, the command is repeated as Lockgate's own user.
-fn query_master_identity(
-    links: Rc<ServerLinks>,
-    master: Rc<ServerLinks>,
-    link: LinkOrUnavailable,
-    key: &LinkKey,
-) -> impl Future<Output = CallResult> + use<> {
-    let (is_service, db) = (key.identity == Identity::Service, key.db);
-    let pending = call_on_link(master.clone(), link.clone(), INFO_REPLICATION_COMMAND);
-    async move {
-        let mut info = pending.await?;
-        if !is_service && info.starts_with(b"-NOPERM") {
-            info = master.call_as_service(db, INFO_REPLICATION_COMMAND).await.unwrap_or(info);
-        }
-        match links.cluster() {
-            // The server is busy with a script. Record nothing, so that the next call asks again.
-            _ if is_busy_error(&info) => {}
-            None => link.iter().for_each(|link| link.is_master_identified.set(true)),
-            Some(cluster) => {
-                master.shared.mark_master_identified();
-                info = cluster.record_replication_info(&master.endpoint().address, &info);
-            }
-        }
-        Ok(info)
     }
 }

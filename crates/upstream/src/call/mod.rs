@@ -1,8 +1,12 @@
 //! The interface through which the lock engine uses the upstream: one command in, one complete raw reply out.
 
 pub mod caller;
+mod identify;
 
+use crate::epoch::{AdmissionError, Epoch};
+use futures_util::future::LocalBoxFuture;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::link::Link;
@@ -26,6 +30,17 @@ pub enum BindToRunError {
     Unavailable(String),
     /// The server rejected the connection with this raw reply.
     Refused(Vec<u8>),
+}
+
+/// Whether a lock script may be sent to a key's master.
+#[derive(Debug, Clone)]
+pub enum Admission {
+    /// Lock scripts never wait for a recovery.
+    Ungated,
+    /// Scripts may be sent while this epoch is open.
+    Epoch(Arc<Epoch>),
+    /// The master has changed since [`Caller::identify_master`].
+    Unidentified,
 }
 
 /// Sends commands to the upstream as one user and in one database. Cheap to clone, and bound to its worker thread.
@@ -77,6 +92,16 @@ pub trait Caller: Clone + 'static {
     /// Even an open link may need the query, because another command may have opened it to a new master.
     fn identify_master(&self, _key: &[u8]) -> impl Future<Output = Result<Option<Vec<u8>>, CallError>> + 'static {
         std::future::ready(Ok(None))
+    }
+
+    /// The epoch of the master for `key`. Call [`Caller::identify_master`] first.
+    fn admission(&self, _key: &[u8]) -> Admission {
+        Admission::Ungated
+    }
+
+    /// Waits until `epoch` is open, or until the master for `key` has to be identified again.
+    fn wait_for_epoch(&self, _key: &[u8], _epoch: Arc<Epoch>) -> LocalBoxFuture<'static, Result<(), AdmissionError>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     /// Waits until replicas acknowledge all earlier writes, then reads `key` on the same connection, so no restart can come in between.

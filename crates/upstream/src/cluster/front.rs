@@ -1,10 +1,12 @@
 //! Implements the traits through which the rest of this crate uses a cluster as if it were one server.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 
 use super::connection;
+use super::map::SlotMap;
 use super::nodes::{Cluster, NO_SLOT_MAP_REASON};
 use super::slot::Slot;
 use super::stream::ClusterStream;
@@ -44,6 +46,14 @@ impl ClusterNodes for Cluster {
     fn masters(&self) -> Vec<Rc<ServerLinks>> {
         self.apply_latest_map();
         self.known_masters().iter().map(|node| node.links.clone()).collect()
+    }
+
+    fn slot_map_and_masters(&self) -> (Arc<SlotMap>, Vec<Rc<ServerLinks>>) {
+        (self.slot_map(), self.known_masters().iter().map(|node| node.links.clone()).collect())
+    }
+
+    fn slot_map_changed(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.wait_for_map_change())
     }
 
     fn default_master(&self) -> Option<Rc<ServerLinks>> {

@@ -10,10 +10,12 @@ mod sink;
 pub(crate) mod stuck;
 pub mod watch;
 
+use crate::epoch::Epoch;
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
@@ -23,6 +25,7 @@ use tokio::time::Instant;
 
 use self::deferred::{DeferredRequest, LockCallBatching};
 use self::scripts::ScriptSupport;
+use self::sink::CallbackSink;
 pub(crate) use self::sink::PushListener;
 pub use self::sink::{ReplyLoss, ReplySink};
 use self::stuck::{StuckLinkDetector, StuckLinkMonitor};
@@ -123,6 +126,8 @@ pub struct Link {
     /// The upstream was busy with a script during the handshake, so the IDs needed for `CLIENT KILL` are unknown.
     opened_while_busy: Cell<bool>,
     pub(crate) is_master_identified: Cell<bool>,
+    /// The epoch of the master, once that is identified.
+    pub(crate) epoch: RefCell<Option<Arc<Epoch>>>,
     script_support: ScriptSupport,
     socket_read_count: Cell<u64>,
     kill_handle: RefCell<Option<Rc<KillHandle>>>,
@@ -277,6 +282,20 @@ impl Link {
         if was_empty {
             self.wake();
         }
+    }
+
+    /// Sends `count` of Lockgate's own requests behind those of a client. `on_replies` gets their replies in one piece, unless any is lost.
+    pub fn send_behind(&self, requests: &[u8], count: u32, on_replies: Box<dyn FnOnce(&[u8])>) {
+        let sink: Rc<dyn ReplySink> = Rc::new(CallbackSink::new(count, on_replies));
+        match self.cluster_router() {
+            Some(stream) => stream.send(requests, &sink, true),
+            None => self.send(requests, &sink, count),
+        }
+    }
+
+    /// Whether the link may lead to the master of `epoch`.
+    pub fn leads_to(&self, epoch: &Epoch) -> bool {
+        self.server_run_id.borrow().as_deref().is_none_or(|id| id == epoch.identity.run_id.as_bytes())
     }
 
     /// Makes `request` the link's next request, to be sent later. `is_new` is `false` if it just came from [`Link::take_deferred`].

@@ -1,5 +1,6 @@
 //! The traits that receive replies and pushes from an upstream link.
 
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::task::Waker;
 
@@ -35,4 +36,49 @@ pub enum ReplyLoss {
 pub trait PushListener {
     /// Receives one complete push frame, or `None` when the link has closed.
     fn on_push(&self, push: Option<Vec<u8>>);
+}
+
+/// Size limit of the replies that a [`CallbackSink`] collects.
+const CALLBACK_REPLY_BYTES_MAX: usize = 64 << 10;
+
+type RepliesCallback = Box<dyn FnOnce(&[u8])>;
+
+/// Collects a number of replies and passes them to a callback. Drops them if they are too long.
+pub(super) struct CallbackSink {
+    replies_left: Cell<u32>,
+    bytes: RefCell<Vec<u8>>,
+    callback: Cell<Option<RepliesCallback>>,
+}
+
+impl CallbackSink {
+    pub fn new(replies: u32, callback: RepliesCallback) -> CallbackSink {
+        CallbackSink {
+            replies_left: Cell::new(replies),
+            bytes: RefCell::default(),
+            callback: Cell::new(Some(callback)),
+        }
+    }
+}
+
+impl ReplySink for CallbackSink {
+    fn deliver(&self, bytes: &[u8], completed: u32) {
+        let mut collected = self.bytes.borrow_mut();
+        if collected.len() + bytes.len() > CALLBACK_REPLY_BYTES_MAX {
+            return self.callback.set(None);
+        }
+        self.replies_left.update(|left| left.saturating_sub(completed));
+        let is_whole = collected.is_empty() && self.replies_left.get() == 0;
+        if !is_whole {
+            collected.extend_from_slice(bytes);
+        }
+        if self.replies_left.get() == 0
+            && let Some(callback) = self.callback.take()
+        {
+            callback(if is_whole { bytes } else { &collected });
+        }
+    }
+
+    fn on_replies_lost(&self, _replies: u32, _is_partial: bool, _why: &ReplyLoss) {
+        self.callback.set(None);
+    }
 }

@@ -21,7 +21,7 @@ use lockgate_telemetry::panic_guard::spawn_background;
 /// How long the links to a former master stay open for their pending replies.
 const OLD_MASTER_REPLY_GRACE: Duration = Duration::from_millis(500);
 /// Minimum interval between two checks of whether the address now leads to another server.
-const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const REPLACEMENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Closes one worker's links to a server that was demoted or replaced.
 pub struct FailoverHandler {

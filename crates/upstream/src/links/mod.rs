@@ -38,7 +38,9 @@ use self::settings::RouterContext;
 pub use self::shared::LinkAvailability;
 use self::shared::SharedLinks;
 use self::upstream_info::UpstreamInfo;
+use crate::cluster::map::SlotMap;
 use crate::connect::{ConnectResult, HandshakeMode, Identity, LinkKey};
+use crate::epoch::EpochGate;
 use crate::link::RetryPolicy;
 use crate::link::dedicated::ReadonlyErrorHandler;
 use crate::link::reply_slot::CallResult;
@@ -59,6 +61,10 @@ pub trait ClusterNodes: ClusterTransport {
     /// Resolves once the slot map has at least one master.
     fn wait_for_slot_map(&self) -> LocalBoxFuture<'_, ()>;
     fn masters(&self) -> Vec<Rc<ServerLinks>>;
+    /// The latest slot map, and the links to its masters in the map's order.
+    fn slot_map_and_masters(&self) -> (Arc<SlotMap>, Vec<Rc<ServerLinks>>);
+    /// Resolves when there is a newer map than the one last applied.
+    fn slot_map_changed(&self) -> LocalBoxFuture<'_, ()>;
     /// The master for commands without keys.
     fn default_master(&self) -> Option<Rc<ServerLinks>>;
     /// The master that serves `key`, according to the slot map that this worker last applied.
@@ -226,6 +232,16 @@ impl ServerLinks {
 
     pub fn server_health(&self) -> &Arc<ServerHealth> {
         &self.connector.server_health
+    }
+
+    /// Asks the Sentinels or cluster nodes for the master at once.
+    pub fn report_possible_failover(&self) {
+        (self.connector.context.on_possible_failover)(());
+    }
+
+    #[inline]
+    pub(crate) fn epoch_gate(&self) -> Option<&Arc<EpochGate>> {
+        self.connector.context.epoch_gate.as_ref()
     }
 
     pub fn is_available(&self) -> bool {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::upstream_info::RawUpstreamInfo;
 use crate::cluster::state::ClusterState;
 use crate::connect::{ConnectOptions, ConnectResult, Connector, Credentials, HandshakeMode, LinkKey, open_connection};
+use crate::epoch::EpochGate;
 use crate::servers::Servers;
 use lockgate_config::url::Endpoint;
 
@@ -92,6 +93,8 @@ pub struct RouterContext {
     pub on_upstream_info: Option<UpstreamInfoCallback>,
     pub on_possible_failover: Rc<dyn Fn(())>,
     pub cluster: Option<Arc<ClusterState>>,
+    /// `None` if lock scripts need not wait for a recovery.
+    pub epoch_gate: Option<Arc<EpochGate>>,
 }
 
 impl RouterContext {
@@ -109,6 +112,7 @@ impl RouterContext {
             on_possible_failover: Rc::new(|()| {}),
             on_upstream_info: None,
             cluster: None,
+            epoch_gate: None,
         }
     }
 }

@@ -1,8 +1,10 @@
 //! One worker's shared links to one server: picks a link for the next requests, and opens and closes links as needed.
 
+use crate::epoch::Epoch;
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::auth_check::AuthCheck;
@@ -41,6 +43,8 @@ pub struct SharedLinks {
     /// Whether this cluster node's replication ID has been read since the last link opened; `None` before the first link. Each new link
     /// resets it, because the server may have restarted.
     is_master_known: Cell<Option<bool>>,
+    /// This cluster node's epoch, as of when it was last identified.
+    pub(crate) epoch: RefCell<Option<Arc<Epoch>>>,
 }
 
 impl AsRef<DeadLinkDetector> for SharedLinks {
@@ -51,10 +55,18 @@ impl AsRef<DeadLinkDetector> for SharedLinks {
 
 impl SharedLinks {
     pub(super) fn new(reachability: Rc<Reachability>, auth_check: Rc<AuthCheck>) -> Rc<SharedLinks> {
-        let (pools, stuck_monitor, is_master_known) = Default::default();
+        let (pools, stuck_monitor, is_master_known, epoch) = Default::default();
         let (connector, link_liveness) = (reachability.connector.clone(), DeadLinkDetector::new(reachability.clone()));
-        let this =
-            Rc::new(Self { connector, reachability, auth_check, link_liveness, pools, stuck_monitor, is_master_known });
+        let this = Rc::new(Self {
+            connector,
+            reachability,
+            auth_check,
+            link_liveness,
+            pools,
+            stuck_monitor,
+            is_master_known,
+            epoch,
+        });
         let (weak, monitor) = (Rc::downgrade(&this), this.stuck_monitor.clone());
         spawn_restart_on_panic("detecting stuck links", async move || {
             monitor.run(|| Some(weak.upgrade()?.bypass_stuck_links())).await
@@ -215,8 +227,8 @@ impl SharedLinks {
         self.is_master_known.get() == Some(true)
     }
 
-    pub fn mark_master_identified(&self) {
-        self.is_master_known.update(|is_identified| is_identified.map(|_| true));
+    pub fn set_master_identified(&self, is_identified: bool) {
+        self.is_master_known.update(|known| known.map(|_| is_identified));
     }
 
     /// If the worker has too many shared links, retires the longest-idle one. If no link is idle, the limit is exceeded.

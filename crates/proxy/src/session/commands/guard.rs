@@ -58,6 +58,9 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs) -> Seri
     }
     let mut failure = "";
     for _ in 0..GUARD_ATTEMPTS_MAX {
+        // A master that is still recovering may lack this hold, or have one that has ended.
+        let recovered = conn.worker().wait_for_recovery(LockKey::new(key.db, &guard.key));
+        conn.while_connected(recovered).await?;
         let links = conn.worker().links();
         let link = conn.while_connected(links.try_take_dedicated(&key)).await?.map_err(SerialError::reply)?;
         conn.worker().registry().count_dedicated_link(DedicatedReason::Watch);

@@ -133,6 +133,10 @@ impl DedicatedForwarder<'_> {
                 {
                     return Err(Interruption::SerialCommand(frame.into_frame(), None).into());
                 }
+                if let Some(write) = self.context.lease_write(command, &frame, self.backend.effective_db(auth.key().db))
+                {
+                    write.report_unobserved();
+                }
                 client.info().record_command(&command[frame.name_range.clone()]);
                 client.info().count_commands(ExecutionPath::Dedicated, 1);
             }

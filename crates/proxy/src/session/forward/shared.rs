@@ -8,7 +8,7 @@ use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, w
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
-use crate::session::locks::{PipelineOutcome, Route, SetNxMatch};
+use crate::session::locks::{LeaseWrite, PipelineOutcome, Route, SetNxMatch};
 use crate::session::{Client, LockClient, SessionAuth, SharedLinks};
 use crate::wire::error_reply;
 use lockgate_acl::{AuthorizedFrame, Refusal};
@@ -122,7 +122,12 @@ impl SharedForwarder<'_> {
                 }
             };
             match lock_filter.route(table, command, &frame) {
-                Route::Other(Handling::Shared) if is_plain => run.add_command(&frame),
+                Route::Other(Handling::Shared) if is_plain => {
+                    match self.context.lease_write(command, &frame, auth.key().db) {
+                        None => run.add_command(&frame),
+                        Some(write) => room = self.forward_lease_write(cx, run, &frame, &write)?.unwrap_or(room),
+                    }
+                }
                 // Scripts use separate links, so a script first waits for earlier replies. Later commands follow on its link, in order.
                 Route::Other(Handling::Script) if is_plain => {
                     if self.links.lane != Lane::Scripts && (run.count > 0 || client.output.pending_replies() > 0) {
@@ -130,7 +135,10 @@ impl SharedForwarder<'_> {
                         break wait_for_replies(&client.output, 0);
                     }
                     self.links.switch_lane(Lane::Scripts);
-                    run.add_command(&frame);
+                    match self.context.lease_write(command, &frame, auth.key().db) {
+                        None => run.add_command(&frame),
+                        Some(write) => room = self.forward_lease_write(cx, run, &frame, &write)?.unwrap_or(room),
+                    }
                 }
                 Route::Other(Handling::Disconnect) => break Err(ForwardStop::Close),
                 Route::Other(Handling::Local(LocalCommand::Lock)) if is_plain => {
@@ -214,6 +222,35 @@ impl SharedForwarder<'_> {
         self.scanner.mark_forwarded(rest.len());
         run.skip_bytes(rest.len());
         Ok(())
+    }
+
+    /// Adds a command that can end or extend a lease. If it may concern one, sends it with the reads that show its effect, and returns how
+    /// many more commands may be sent.
+    fn forward_lease_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        run: &mut CommandSpan<'_>,
+        frame: &AuthorizedFrame,
+        write: &LeaseWrite<'_>,
+    ) -> ForwardResult<Option<u64>> {
+        if write.is_flush() {
+            write.report_unobserved();
+        }
+        let Poll::Ready(observed) = self.locks.poll_lease_write(cx, self.context.client, self.context.auth, write)
+        else {
+            self.send_span(cx, run)?;
+            *self.scanner = RequestScanner::new();
+            return Err(ForwardStop::Wait);
+        };
+        run.add_command(frame);
+        if observed.is_empty() {
+            return Ok(None);
+        }
+        self.send_span(cx, run)?;
+        if let Some(link) = self.links.bound_link.as_ref().filter(|link| link.is_usable()) {
+            observed.into_iter().for_each(|observed| write.leases.observe_write(link, observed));
+        }
+        Ok(Some(self.window_room()))
     }
 
     /// Sends the collected commands, and starts the next one as a pipelined lock call. Returns how many more commands may be sent.

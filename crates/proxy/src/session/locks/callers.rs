@@ -20,7 +20,7 @@ use lockgate_upstream::router::Router;
 /// A session's two handles for sending lock scripts upstream: one with the client's identity and one with Lockgate's.
 pub struct LockCallers {
     pub as_client: LinkCaller,
-    as_service: LinkCaller,
+    pub as_service: LinkCaller,
     pub event_client: EventClient,
     db: Db,
     pub resp: Resp,

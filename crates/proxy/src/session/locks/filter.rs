@@ -169,6 +169,12 @@ impl LockCommandFilter {
             .filter(|(_, effect)| !rule.bypasses_queue && *effect != RuleEffect::Disabled)
     }
 
+    /// The lock rules, unless the client is unauthenticated.
+    #[inline]
+    pub fn rules(&self) -> Option<&LockKeyRules> {
+        self.rules.as_deref()
+    }
+
     /// The lock rules, if the upstream is a quorum. They then apply to every user, because any user can write another user's lock key.
     pub fn quorum_rules(&self) -> Option<&LockKeyRules> {
         self.rules.as_deref().filter(|_| self.is_quorum())

@@ -6,6 +6,7 @@ mod batch;
 mod callers;
 mod command;
 mod filter;
+mod lease_writes;
 mod pause;
 mod permissions;
 mod pipelined;
@@ -18,7 +19,7 @@ mod shadow;
 mod wait;
 
 use std::rc::Rc;
-use std::task::Context;
+use std::task::{Context, Poll};
 
 use smallvec::SmallVec;
 
@@ -26,13 +27,15 @@ use self::batch::UnsentLockBatch;
 pub use self::callers::run_as_service;
 use self::callers::{LockCallers, SetNxExecution};
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
+pub use self::lease_writes::LeaseWrite;
+use self::lease_writes::RecoveryWait;
 use self::pipelined::PipelinedLockCalls;
 pub use self::quorum::{StreamedKeyScanner, is_exec_with_lock_writes, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;
 pub use self::shadow::shadow_mode_sink;
 use super::{Client, Connection, SessionAuth, SharedLinks};
 use crate::clients::ExecutionPath;
-use lockgate_engine::{LockService, Request, RequestContext, RuleCounts};
+use lockgate_engine::{ForwardedWrite, LockService, Request, RequestContext, RuleCounts};
 use lockgate_resp::commands::lock_args::{LockCommand, LockRequest};
 use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::protocol::args::args;
@@ -51,6 +54,7 @@ pub struct LockClient {
     pub pipelined_calls: Option<Rc<PipelinedLockCalls>>,
     /// Cached until the identity, database or protocol changes.
     callers: Option<Rc<LockCallers>>,
+    recovery_wait: RecoveryWait,
 }
 
 /// The result of trying to pipeline a lock command.
@@ -70,6 +74,27 @@ impl LockClient {
             pipelined.poll(cx);
             self.collect_set_nx_holds();
         }
+    }
+
+    /// Returns the effects of `write` that the lease registry has to learn, once the masters of its keys have recovered.
+    pub fn poll_lease_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &Client,
+        auth: &SessionAuth,
+        write: &LeaseWrite<'_>,
+    ) -> Poll<Vec<ForwardedWrite>> {
+        let keys = write.leased_keys(|key| self.pipelined_calls.as_ref().is_some_and(|calls| calls.has_call_on(key)));
+        if keys.is_empty() {
+            self.recovery_wait = RecoveryWait::default();
+            return Poll::Ready(Vec::new());
+        }
+        self.recovery_wait.poll(
+            cx,
+            write,
+            keys,
+            &LockCallers::get_or_refresh(&mut self.callers, client, auth).as_service,
+        )
     }
 
     /// Records the holds that pipelined `SET NX` calls have acquired.

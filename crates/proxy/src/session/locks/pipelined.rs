@@ -21,7 +21,7 @@ use super::requester::SessionRequester;
 use super::set_nx_holds::SetNxHold;
 use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
-use lockgate_core::domain::FastSet;
+use lockgate_core::domain::{FastSet, LockKey};
 use lockgate_core::testing::injected_bug;
 use lockgate_engine::{KeepaliveLocks, LockAnswer, RequestContext, SentRequest, SubmittedCall};
 use lockgate_upstream::call::caller::LinkCaller;
@@ -99,6 +99,10 @@ impl PipelinedLockCalls {
             self.needs_wake.set(true);
         }
         has_room
+    }
+
+    pub fn has_call_on(&self, key: &LockKey) -> bool {
+        self.key_hashes.borrow().contains(&key.cached_hash())
     }
 
     /// Registers a lock call whose script is at `position` in the pipeline, and reserves the place of its reply.

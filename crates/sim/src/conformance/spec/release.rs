@@ -196,6 +196,7 @@ fn release_result(outcome: HolderOutcome) -> ReleaseScriptReply {
         hand_over: None,
         registered_waiter: None,
         acquired_at_ms: None,
+        ended_fence: lockgate_core::domain::Fence(0),
         forced_value: None,
         released_at_us: None,
     }

@@ -124,6 +124,11 @@ impl ClusterStream {
             (None, Destination::Slot(slot)) => self.cluster.known_master_of(*slot),
             (None, Destination::DefaultNode) => self.cluster.keyless_node(),
         };
+        if let (Some(node), Destination::Slot(_)) = (&node, &to)
+            && self.hold_for_recovery(state, part_id, node, ask_target)
+        {
+            return;
+        }
         let can_skip =
             matches!(self.retry_policy.get(), RetryPolicy::Deadline(_)) || state.queue.is_reply_optional(part_id);
         if can_skip || to == Destination::DefaultNode {

@@ -38,7 +38,8 @@ impl ClusterRouter for Rc<ClusterStream> {
                 RetryPolicy::Hold | RetryPolicy::FailFast => None,
             };
             let start = state.queue.next_seq();
-            state.queue.begin_batch(requests, sink.clone(), fail_fast, deadline);
+            let gate = self.cluster.context.epoch_gate.as_ref().filter(|gate| fail_fast && gate.is_active());
+            state.queue.begin_batch(requests, sink.clone(), (fail_fast, gate.map(|gate| gate.left_count())), deadline);
             self.dispatch(state, requests, deadline.is_some());
             state.queue.end_batch(start);
         });

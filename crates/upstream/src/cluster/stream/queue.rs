@@ -49,6 +49,8 @@ pub(super) struct RequestBatch {
     pub sink: Rc<dyn ReplySink>,
     /// Fail these commands at once if their node is down, instead of waiting for it.
     pub fail_fast: bool,
+    /// For Lockgate's own commands while epochs are followed: how many epochs the node had left when they were submitted.
+    pub epochs_left: Option<u64>,
     /// Commands that are still unanswered at this time fail with an error.
     pub deadline: Option<Instant>,
     /// The sequence number that follows the batch's last command.
@@ -188,12 +190,20 @@ impl ReplyQueue {
         &mut self,
         bytes: &[u8],
         sink: Rc<dyn ReplySink>,
-        fail_fast: bool,
+        (fail_fast, epochs_left): (bool, Option<u64>),
         deadline: Option<Instant>,
     ) {
         let (mut requests, replies) = std::mem::take(&mut self.spare_buffers);
         requests.extend_from_slice(bytes);
-        self.batches.push_back(RequestBatch { sink, fail_fast, deadline, end_seq: u64::MAX, requests, replies });
+        self.batches.push_back(RequestBatch {
+            sink,
+            fail_fast,
+            epochs_left,
+            deadline,
+            end_seq: u64::MAX,
+            requests,
+            replies,
+        });
     }
 
     #[inline]

@@ -7,9 +7,11 @@ use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, ReplyQueue, SubrequestId};
 use super::retry_schedule::{RetryMode, RetrySchedule};
 use super::{ClusterStream, StreamState};
+use crate::cluster::nodes::ClusterNode;
 use crate::cluster::redirect::Redirect;
 use crate::cluster::route::{can_run_on_any_node, split_per_key};
 use crate::link::{ReplyLoss, RetryPolicy};
+use crate::links::MASTER_CHANGED_MESSAGE;
 use lockgate_config::url::Address;
 use lockgate_resp::commands::lock_writes::is_script_command;
 use lockgate_resp::protocol::args::args;
@@ -87,6 +89,34 @@ impl ClusterStream {
         {
             self.fail_subrequest(queue, part_id, loss);
         }
+    }
+
+    /// Keeps one of Lockgate's own commands from being rerouted to a master whose epoch is not open. Returns whether it has scheduled a
+    /// retry or failed the request instead.
+    pub(super) fn hold_for_recovery(
+        self: &Rc<Self>,
+        state: &mut StreamState,
+        part_id: SubrequestId,
+        node: &ClusterNode,
+        ask_target: Option<&Address>,
+    ) -> bool {
+        let epochs_left = state.queue.batch_of(part_id.command_seq).and_then(|batch| batch.epochs_left);
+        let Some((gate, epochs_left)) = self.cluster.context.epoch_gate.as_ref().zip(epochs_left) else { return false };
+        // A master that imports its first slot has no locks to recover.
+        let has_slots = || self.cluster.slot_map().masters.iter().any(|master| master.address == node.address);
+        let is_open = gate.is_open_at(&node.address) || (ask_target.is_some() && !has_slots());
+        // After a failover a lock script has to be encoded again, with the new master's fence floor.
+        let is_outdated = gate.left_count() != epochs_left;
+        if (is_open && !is_outdated) || !node.links.is_available() {
+            return false;
+        }
+        if !is_open {
+            gate.request_opening();
+        }
+        if is_outdated || !state.retries.add(&state.queue, part_id, RetryMode::Later, REDIRECT_TIMEOUT) {
+            self.fail_subrequest(&mut state.queue, part_id, ReplyLoss::NotSent(MASTER_CHANGED_MESSAGE.into()));
+        }
+        true
     }
 
     /// How long a request waits for a node that is down.

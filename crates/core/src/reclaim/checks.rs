@@ -1,0 +1,113 @@
+//! Keeps a ledger true. A hold can end without this node: by expiry, through another node, or around Lockgate. So a lease that outlives
+//! its first second is read once, which makes the upstream report the key's next change.
+
+use super::entry::{EntryKind, Tracking};
+use super::ledger::Ledger;
+use crate::domain::{LockKey, MonotonicTime};
+use crate::value::is_same_hold;
+
+/// A lease that the upstream has confirmed this recently is not read yet.
+const RECENTLY_CONFIRMED_MS: u64 = 500;
+/// With peers, an entry is kept at least this long. A peer may still have a lease for an ended hold, or have extended a library's lease.
+const NOTE_RETENTION_MS: u64 = 60_000;
+/// One sweep visits this fraction of the entries.
+const SWEEP_DIVISOR: usize = 8;
+const SWEEP_ENTRIES_MIN: usize = 1024;
+
+/// A key that has to be read on the link that tracks changes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DueCheck {
+    pub key: LockKey,
+    /// The remaining lease has to be read too, because it may have changed.
+    pub needs_lease: bool,
+}
+
+impl Ledger {
+    /// Moves due checks to `due`, until that has `count_max`. Their keys count as tracked from now on.
+    pub fn take_due_checks(&mut self, now: MonotonicTime, count_max: usize, due: &mut Vec<DueCheck>) {
+        while due.len() < count_max
+            && let Some(at) = self.checks.pop_due(now)
+        {
+            let Some(entry) = self.entries.get_mut(at) else { continue };
+            let is_recent = now < entry.replied_at.plus_ms(RECENTLY_CONFIRMED_MS);
+            match std::mem::replace(&mut entry.tracking, Tracking::Idle) {
+                Tracking::Idle => {}
+                _ if !entry.is_lease() => {}
+                Tracking::Queued if entry.until <= now => {}
+                Tracking::Queued if is_recent => self.checks.schedule(at, entry, now),
+                queued => due.push(DueCheck { key: entry.key(), needs_lease: queued == Tracking::QueuedWithLease }),
+            }
+        }
+    }
+
+    /// Whether `value` belongs to this node's lease on `key`, or there is no such lease.
+    pub fn agrees_with(&self, key: &LockKey, value: Option<&[u8]>) -> bool {
+        let lease = self.find(key).map(|at| &self.entries[at]).filter(|entry| entry.is_lease());
+        lease.is_none_or(|lease| value.is_some_and(|value| is_same_hold(value, lease.value())))
+    }
+
+    /// Schedules a check of a key that may have changed. Returns whether this node has a lease on it.
+    pub fn on_key_changed(&mut self, key: &LockKey) -> bool {
+        let Some(at) = self.find(key) else { return false };
+        match &mut self.entries[at] {
+            // A library changes its lease with ordinary commands.
+            entry if entry.kind == EntryKind::LibraryLease => self.checks.schedule_with_lease(at, entry),
+            entry => self.checks.schedule_urgently(at, entry),
+        }
+        self.entries[at].is_lease()
+    }
+
+    /// Schedules another check, because this one failed or armed no tracking.
+    pub fn repeat_check(&mut self, key: &LockKey, now: MonotonicTime) {
+        if let Some(at) = self.find(key) {
+            self.checks.schedule(at, &mut self.entries[at], now);
+        }
+    }
+
+    /// Schedules a check of every lease: the upstream has stopped tracking them. With `were_flushed` the checks are due at once.
+    pub fn on_tracking_lost(&mut self, were_flushed: bool, now: MonotonicTime) {
+        for (at, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.is_lease()) {
+            if were_flushed && matches!(entry.tracking, Tracking::Idle | Tracking::Queued) {
+                entry.tracking = Tracking::QueuedAtOnce;
+                self.checks.urgent.push(at as u32);
+            } else {
+                self.checks.schedule(at, entry, now);
+            }
+        }
+    }
+
+    /// Drops a share of the entries that are no longer needed. Call it periodically.
+    pub fn sweep(&mut self, now: MonotonicTime, has_peers: bool) {
+        let (capacity, start) = (self.entries.capacity(), self.checks.sweep_cursor);
+        let end = (start + (capacity / SWEEP_DIVISOR).max(SWEEP_ENTRIES_MIN)).min(capacity);
+        for at in start..end {
+            let Some(entry) = self.entries.get_mut(at).filter(|entry| entry.until <= now) else { continue };
+            if has_peers && entry.kind == EntryKind::LibraryLease && !entry.is_expiry_checked {
+                entry.is_expiry_checked = true;
+                self.checks.schedule_with_lease(at, entry);
+                continue;
+            }
+            let is_note = has_peers && now < entry.replied_at.plus_ms(NOTE_RETENTION_MS);
+            if entry.keep_until <= now && (entry.kind == EntryKind::FencedLease || !is_note) {
+                self.remove(at);
+            }
+        }
+        self.checks.sweep_cursor = if end < capacity { end } else { 0 };
+        if end == capacity {
+            self.trim(now);
+            // Without a link that takes the checks, the indexes of dropped entries would pile up.
+            let (entries, checks) = (&self.entries, &mut self.checks);
+            if checks.delayed.len() + checks.urgent.len() > 2 * entries.len() {
+                let mut seen = vec![false; entries.capacity()];
+                let mut is_first =
+                    |at: u32| entries.contains(at as usize) && !std::mem::replace(&mut seen[at as usize], true);
+                checks.urgent.retain(|at| is_first(*at));
+                checks.delayed.retain(|(at, _)| is_first(*at));
+            }
+            if checks.delayed.len() * 4 < checks.delayed.capacity() {
+                checks.delayed.shrink_to_fit();
+                checks.urgent.shrink_to_fit();
+            }
+        }
+    }
+}

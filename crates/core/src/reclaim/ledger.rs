@@ -1,0 +1,411 @@
+//! The leases that a node has acknowledged, and the holds that it knows to have ended.
+
+use std::collections::VecDeque;
+use std::hash::BuildHasher;
+
+use hashbrown::HashTable;
+use slab::Slab;
+
+use super::check_queue::CheckQueue;
+use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, RoundTrip, entry_bytes};
+use crate::domain::{Db, FastHasher, FastMap, Fence, LockKey, MonotonicTime};
+use crate::testing::injected_bug;
+use crate::value::{LockValue, is_same_hold};
+
+/// Entries without a lease may use this fraction of the memory. The values of ended `SET NX` locks may use as much again.
+const ENDED_MEMORY_DIVISOR: usize = 16;
+/// Locks that do not fit are counted individually up to this number, and beyond it until the last of their leases has ended.
+const UNPROTECTED_KEYS_MAX: usize = 4096;
+
+/// What a reply of the upstream says about a key.
+#[derive(Debug, Clone, Copy)]
+pub enum Fact<'a> {
+    /// The key has `value`, with a lease of `lease_ms`. `fence` is 0 for a library's lock. A renewal never shortens a lease.
+    Lease { value: &'a [u8], fence: Fence, lease_ms: u64, is_renewal: bool },
+    /// The hold with this fence has ended; 0 stands for a library's lock. Its lease was at most `lease_max_ms`.
+    Ended { fence: Fence, lease_max_ms: u64 },
+    /// The key was read. `is_overwrite` means that a client has just written data to it.
+    Read { state: KeyState<'a>, is_overwrite: bool },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyState<'a> {
+    Absent,
+    /// A key with an expiry. `value` is `None` if it was not read.
+    Expiring {
+        value: Option<&'a [u8]>,
+        left_ms: u64,
+    },
+    /// A key that is not a string, or has no expiry.
+    Data,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LedgerUsage {
+    pub entries: usize,
+    pub leases: usize,
+    pub bytes: usize,
+    /// Locks that were granted while the ledger was full.
+    pub unprotected: usize,
+    /// A hold may have come back that this ledger no longer knows to have ended.
+    pub has_forgotten_ends: bool,
+}
+
+/// A lease that a stopping node passes to a peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InheritedLease {
+    pub key: LockKey,
+    pub value: Vec<u8>,
+    pub left_ms: u64,
+    /// How long ago it was acknowledged, in µs.
+    pub age_us: u64,
+}
+
+/// A value of a `SET NX` lock that was replaced in its entry. A master that has lost writes can have any of them.
+#[derive(Debug)]
+pub(super) struct EndedValue {
+    pub key_and_value_hash: u64,
+    pub until: MonotonicTime,
+}
+
+/// The locks for which a ledger had no room.
+#[derive(Debug, Default)]
+struct UnprotectedLocks {
+    until_by_key: FastMap<u64, MonotonicTime>,
+    overflow_count: usize,
+    overflow_until: MonotonicTime,
+}
+
+/// One entry for each lock key, within a memory limit. Leases displace the other entries.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    pub(super) entries: Slab<Entry>,
+    index_by_key: HashTable<u32>,
+    pub(super) checks: CheckQueue,
+    pub(super) ended_values: VecDeque<EndedValue>,
+    hasher: FastHasher,
+    unprotected: UnprotectedLocks,
+    bytes_max: usize,
+    lease_count: usize,
+    lease_bytes: usize,
+    other_bytes: usize,
+    /// Until when an entry that was dropped for lack of memory would have been needed.
+    forgotten_until: MonotonicTime,
+}
+
+impl Ledger {
+    pub fn new(bytes_max: usize) -> Ledger {
+        Ledger { bytes_max, ..Ledger::default() }
+    }
+
+    /// Records what the request `trip` has shown about `key`.
+    pub fn record(&mut self, key: &LockKey, fact: Fact<'_>, trip: RoundTrip) {
+        match fact {
+            Fact::Lease { value, fence: Fence(0), lease_ms, .. } if value.len() > LIBRARY_VALUE_BYTES_MAX => {
+                self.record_read(key, KeyState::Expiring { value: Some(value), left_ms: lease_ms }, false, trip);
+            }
+            Fact::Lease { value, fence, lease_ms, is_renewal } => {
+                self.record_lease(key, (value, fence.0), trip.replied_at.plus_ms(lease_ms), is_renewal, trip);
+            }
+            Fact::Ended { fence, lease_max_ms } => self.record_end(key, fence.0, lease_max_ms, trip),
+            Fact::Read { state, is_overwrite } => self.record_read(key, state, is_overwrite, trip),
+        }
+    }
+
+    fn record_lease(
+        &mut self,
+        key: &LockKey,
+        (value, fence): (&[u8], u64),
+        until: MonotonicTime,
+        is_renewal: bool,
+        trip: RoundTrip,
+    ) {
+        let found = self.find(key);
+        let replaced = found.map(|at| &self.entries[at]).filter(|entry| entry.is_lease());
+        let added_bytes = entry_bytes(key.name.len() + value.len());
+        if self.lease_bytes + added_bytes > self.bytes_max + replaced.map_or(0, Entry::size_bytes) {
+            let left_ms = until.micros_since(trip.replied_at) / 1000;
+            self.record_read(key, KeyState::Expiring { value: Some(value), left_ms }, false, trip);
+            return self.unprotected.insert(key, until);
+        }
+        let at = found.unwrap_or_else(|| self.insert(key, value));
+        let entry = &self.entries[at];
+        let is_same_hold = match entry.kind {
+            EntryKind::FencedLease => entry.fence == fence,
+            EntryKind::LibraryLease => fence == 0 && entry.value() == value,
+            EntryKind::LibraryEnded | EntryKind::NoLease => false,
+        };
+        let is_later = entry.precedes(trip);
+        // Of two overlapping requests, the higher fence is the later one. Without fences, keeping the longer lease is safe.
+        let is_outdated = match fence {
+            _ if is_later || is_same_hold => false,
+            0 => entry.is_lease() && until < entry.until,
+            _ => fence <= entry.fence,
+        };
+        if is_outdated {
+            return;
+        }
+        if entry.has_library_value() && entry.value() != value {
+            self.remember_ended_value(at);
+        }
+        self.update(at, |entry| {
+            let may_be_longer = is_same_hold && (is_renewal || !is_later);
+            entry.set_lease_end(if may_be_longer { until.max(entry.until) } else { until });
+            if found.is_some() {
+                entry.set_value(value);
+            }
+            entry.kind = if fence > 0 { EntryKind::FencedLease } else { EntryKind::LibraryLease };
+            entry.fence = if fence > 0 { fence } else { entry.fence };
+            entry.set_round_trip(RoundTrip { replied_at: trip.replied_at.max(entry.replied_at), ..trip });
+        });
+        self.checks.schedule(at, &mut self.entries[at], trip.replied_at);
+        self.unprotected.remove(key);
+        self.enforce_memory_limit();
+    }
+
+    fn record_end(&mut self, key: &LockKey, fence: u64, lease_max_ms: u64, trip: RoundTrip) {
+        if injected_bug("ledger-ignores-releases") {
+            return;
+        }
+        self.unprotected.remove(key);
+        let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
+        self.update(at, |entry| {
+            let is_own_hold = entry.kind == EntryKind::FencedLease && entry.fence == fence;
+            let is_current = match entry.kind {
+                EntryKind::FencedLease if fence > 0 && entry.fence <= fence => true,
+                _ => entry.precedes(trip),
+            };
+            if is_current {
+                entry.end_lease();
+                entry.set_round_trip(trip);
+            }
+            if entry.kind != EntryKind::FencedLease {
+                entry.fence = entry.fence.max(fence);
+            }
+            if fence > 0 && !is_own_hold && !entry.has_library_value() {
+                entry.keep_until = entry.keep_until.max(trip.replied_at.plus_ms(lease_max_ms));
+            }
+        });
+        self.enforce_memory_limit();
+    }
+
+    fn record_read(&mut self, key: &LockKey, state: KeyState<'_>, is_overwrite: bool, trip: RoundTrip) {
+        let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
+        let entry = &mut self.entries[at];
+        let is_undecided = entry.is_lease() && matches!(state, KeyState::Expiring { value: None, .. });
+        if !entry.precedes(trip) || is_undecided {
+            return self.checks.schedule_with_lease(at, entry);
+        }
+        self.update(at, |entry| {
+            let (value, until) = match state {
+                KeyState::Expiring { value, left_ms } => (value, trip.replied_at.plus_ms(left_ms + 1)),
+                KeyState::Absent | KeyState::Data => (None, MonotonicTime(0)),
+            };
+            if entry.is_lease() {
+                if value.is_some_and(|value| is_same_hold(value, entry.value())) {
+                    // The time stays that of the acknowledgement. A master that has been replaced unnoticed confirms any old lease.
+                    return entry.set_lease_end(until);
+                }
+                entry.end_lease();
+                // `SET NX pending` followed by `SET done` is data. If the second write is lost, the first must not be deleted.
+                if state == KeyState::Data || (is_overwrite && state != KeyState::Absent) {
+                    entry.kind = EntryKind::NoLease;
+                }
+            }
+            entry.until = until;
+            entry.set_round_trip(trip);
+        });
+        if state == KeyState::Absent {
+            self.unprotected.remove(key);
+        }
+        self.enforce_memory_limit();
+    }
+
+    pub fn has_lease(&self, key: &LockKey) -> bool {
+        self.find(key).is_some_and(|at| self.entries[at].is_lease())
+    }
+
+    /// Forgets the leases that `was_flushed` selects by database and that were acknowledged before `trip`.
+    pub fn record_flush(&mut self, was_flushed: impl Fn(Db) -> bool, trip: RoundTrip) {
+        for at in self.indexes(|entry| entry.is_lease() && was_flushed(entry.db) && entry.precedes(trip)) {
+            self.update(at, Entry::end_lease);
+        }
+        self.enforce_memory_limit();
+    }
+
+    pub fn leases(&self, now: MonotonicTime) -> Vec<InheritedLease> {
+        let live = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_lease() && entry.until > now);
+        live.map(|entry| InheritedLease {
+            key: entry.key(),
+            value: entry.value().to_vec(),
+            left_ms: entry.until.micros_since(now).div_ceil(1000),
+            age_us: now.micros_since(entry.replied_at),
+        })
+        .collect()
+    }
+
+    /// Keeps a lease of another node, unless this ledger certainly knows better.
+    pub fn inherit(&mut self, InheritedLease { key, value, left_ms, age_us }: &InheritedLease, now: MonotonicTime) {
+        let replied_at = MonotonicTime(now.0.saturating_sub(*age_us).max(1));
+        if self.find(key).is_none_or(|at| self.entries[at].sent_at() <= replied_at) {
+            let fence = LockValue::parse(value).map_or(0, |fields| fields.fence.0);
+            self.record_lease(
+                key,
+                (value, fence),
+                now.plus_ms(*left_ms),
+                true,
+                RoundTrip { sent_at: MonotonicTime(0), replied_at },
+            );
+        }
+    }
+
+    pub fn usage(&self, now: MonotonicTime) -> LedgerUsage {
+        LedgerUsage {
+            entries: self.entries.len(),
+            leases: self.lease_count,
+            bytes: self.lease_bytes + self.other_bytes + self.ended_values.len() * size_of::<EndedValue>(),
+            unprotected: self.unprotected.count(now),
+            has_forgotten_ends: now < self.forgotten_until,
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn find(&self, key: &LockKey) -> Option<usize> {
+        let is_match = |at: &u32| {
+            let entry = &self.entries[*at as usize];
+            entry.key_hash == key.cached_hash() && entry.db == key.db && entry.name() == &*key.name
+        };
+        self.index_by_key.find(key.cached_hash(), is_match).map(|at| *at as usize)
+    }
+
+    pub(super) fn indexes(&self, select: impl Fn(&Entry) -> bool) -> Vec<usize> {
+        self.entries.iter().filter(|(_, entry)| select(entry)).map(|(at, _)| at).collect()
+    }
+
+    fn insert(&mut self, key: &LockKey, value: &[u8]) -> usize {
+        let entry = Entry::new(key, value);
+        self.other_bytes += entry.size_bytes();
+        let (at, entries) = (self.entries.insert(entry), &self.entries);
+        self.index_by_key.insert_unique(key.cached_hash(), at as u32, |at| entries[*at as usize].key_hash);
+        at
+    }
+
+    /// Changes an entry, and keeps the totals right.
+    #[inline]
+    pub(super) fn update(&mut self, at: usize, change: impl FnOnce(&mut Entry)) {
+        self.subtract_from_totals(at);
+        let entry = &mut self.entries[at];
+        change(entry);
+        if entry.is_lease() {
+            self.lease_count += 1;
+            self.lease_bytes += entry.size_bytes();
+        } else {
+            self.other_bytes += entry.size_bytes();
+        }
+    }
+
+    #[inline]
+    fn subtract_from_totals(&mut self, at: usize) {
+        let entry = &self.entries[at];
+        if entry.is_lease() {
+            self.lease_count -= 1;
+            self.lease_bytes -= entry.size_bytes();
+        } else {
+            self.other_bytes -= entry.size_bytes();
+        }
+    }
+
+    pub(super) fn remove(&mut self, at: usize) {
+        self.subtract_from_totals(at);
+        let entry = self.entries.remove(at);
+        if let Ok(slot) = self.index_by_key.find_entry(entry.key_hash, |index| *index as usize == at) {
+            slot.remove();
+        }
+    }
+
+    pub(super) fn key_and_value_hash(&self, entry: &Entry, value: &[u8]) -> u64 {
+        self.hasher.hash_one((entry.key_hash, value))
+    }
+
+    fn remember_ended_value(&mut self, at: usize) {
+        let entry = &self.entries[at];
+        let ended =
+            EndedValue { key_and_value_hash: self.key_and_value_hash(entry, entry.value()), until: entry.keep_until };
+        if self.ended_values.len() * size_of::<EndedValue>() >= self.bytes_max / ENDED_MEMORY_DIVISOR {
+            self.ended_values.pop_front();
+        }
+        self.ended_values.push_back(ended);
+    }
+
+    #[inline]
+    fn enforce_memory_limit(&mut self) {
+        let room = self.bytes_max.saturating_sub(self.lease_bytes).min(self.bytes_max / ENDED_MEMORY_DIVISOR);
+        // Dropping entries scans the whole ledger, so a nearly full ledger tolerates a few of them.
+        if self.other_bytes > room.max(self.lease_bytes / 256) {
+            self.drop_oldest_ends();
+        }
+    }
+
+    /// Drops the older half of the entries without a lease.
+    #[cold]
+    fn drop_oldest_ends(&mut self) {
+        let mut ended = self.indexes(|entry| !entry.is_lease());
+        let count = ended.len().div_ceil(2);
+        if count < ended.len() {
+            ended.select_nth_unstable_by_key(count, |at| self.entries[*at].replied_at);
+        }
+        for at in ended.into_iter().take(count) {
+            self.forgotten_until = self.forgotten_until.max(self.entries[at].keep_until);
+            self.remove(at);
+        }
+    }
+
+    /// Forgets what has run out besides the entries, and returns unused memory.
+    pub(super) fn trim(&mut self, now: MonotonicTime) {
+        while self.ended_values.front().is_some_and(|ended| ended.until <= now) {
+            self.ended_values.pop_front();
+        }
+        self.unprotected.drop_expired(now);
+        if self.ended_values.len() * 4 < self.ended_values.capacity() {
+            self.ended_values.shrink_to_fit();
+        }
+        if self.entries.len() * 4 < self.index_by_key.capacity() {
+            let entries = &mut self.entries;
+            entries.shrink_to_fit();
+            self.index_by_key.shrink_to_fit(|at| entries[*at as usize].key_hash);
+        }
+    }
+}
+
+impl UnprotectedLocks {
+    fn insert(&mut self, key: &LockKey, until: MonotonicTime) {
+        if self.until_by_key.len() < UNPROTECTED_KEYS_MAX {
+            self.until_by_key.insert(key.cached_hash(), until);
+        } else {
+            self.overflow_count += 1;
+            self.overflow_until = self.overflow_until.max(until);
+        }
+    }
+
+    #[inline]
+    fn remove(&mut self, key: &LockKey) {
+        if !self.until_by_key.is_empty() {
+            self.until_by_key.remove(&key.cached_hash());
+        }
+    }
+
+    fn drop_expired(&mut self, now: MonotonicTime) {
+        self.until_by_key.retain(|_, until| *until > now);
+        if self.overflow_until <= now {
+            self.overflow_count = 0;
+        }
+    }
+
+    fn count(&self, now: MonotonicTime) -> usize {
+        let overflow = if self.overflow_until > now { self.overflow_count } else { 0 };
+        self.until_by_key.values().filter(|until| **until > now).count() + overflow
+    }
+}

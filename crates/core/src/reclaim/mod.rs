@@ -1,0 +1,19 @@
+//! The logic of reclaim. A node keeps the leases that it acknowledged in a [`Ledger`], and writes them back to a master that may have lost
+//! them. Before that, nodes exchange [`Note`]s about holds that have ended. The [`Roster`] on the master keeps them in step.
+
+mod check_queue;
+mod checks;
+mod entry;
+mod ledger;
+mod notes;
+mod recovery;
+mod roster;
+#[cfg(test)]
+mod tests;
+
+pub use checks::DueCheck;
+pub use entry::{LIBRARY_VALUE_BYTES_MAX, RoundTrip};
+pub use ledger::{Fact, InheritedLease, KeyState, Ledger, LedgerUsage};
+pub use notes::{ClockSample, Note, NoteSet, encode_notes};
+pub use recovery::{LostLease, RecoveryStep, Verdict};
+pub use roster::{NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, SilenceTimers};

@@ -1,0 +1,154 @@
+//! What nodes tell each other before they restore their leases. A hold can end or be extended through another node than the one that
+//! acknowledged it, which learns of that only after a delay.
+//!
+//! Fences order `LOCK.*` holds. A library's values have no order, so notes also have times. Each node converts its own monotonic times
+//! through the new master's clock, and rounds so that a note outdates a lease only if it is certainly the later one.
+
+use super::entry::{Entry, EntryKind, RoundTrip};
+use crate::domain::{Db, FastMap, LockKey, MonotonicTime};
+
+const NOTE_FIELDS: usize = 5;
+/// Stands for the value of any `LOCK.*` hold, which its fence identifies.
+const FENCED_VALUE_HASH: u64 = 1;
+/// Two monotonic clocks are assumed to drift apart by at most this fraction of the elapsed time, which is the kernel's limit for NTP.
+const CLOCK_DRIFT_DIVISOR: u64 = 2000;
+
+/// A reading of the master's clock, in Unix µs.
+#[derive(Debug, Clone, Copy)]
+pub struct ClockSample {
+    pub trip: RoundTrip,
+    pub master_time_us: u64,
+}
+
+impl ClockSample {
+    /// The earliest that the master's clock can have shown at `at`.
+    fn earliest(&self, at: MonotonicTime) -> u64 {
+        let reference = self.trip.replied_at;
+        (self.master_time_us + at.0).saturating_sub(reference.0 + at.0.abs_diff(reference.0) / CLOCK_DRIFT_DIVISOR)
+    }
+
+    /// The latest that the master's clock can have shown at `at`.
+    fn latest(&self, at: MonotonicTime) -> u64 {
+        let reference = self.trip.sent_at;
+        let drift_us = at.0.abs_diff(reference.0) / CLOCK_DRIFT_DIVISOR;
+        self.master_time_us.saturating_add(at.0).saturating_add(drift_us).saturating_sub(reference.0)
+    }
+
+    /// The latest local time at which the master's clock shows `master_time_us`.
+    fn latest_local(&self, master_time_us: u64) -> MonotonicTime {
+        MonotonicTime(self.trip.replied_at.0.saturating_add(master_time_us).saturating_sub(self.master_time_us))
+    }
+}
+
+/// One node's latest knowledge of a key. Times are on the master's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Note {
+    key_hash: u64,
+    /// The highest fence that has ended, or 0.
+    ended_fence: u64,
+    /// The key was in this state at this time or later.
+    pub seen_at_us: u64,
+    /// Until when the key is held; 0 if every earlier hold had ended.
+    held_until_us: u64,
+    /// The hash of the holder's value; 0 if unknown.
+    value_hash: u64,
+}
+
+/// What the notes of other nodes mean for a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NoteEffect {
+    /// The hold has ended. `has_successor` means that another hold may have followed it.
+    Ended {
+        has_successor: bool,
+    },
+    Extended(MonotonicTime),
+}
+
+impl Note {
+    pub(super) fn of(entry: &Entry, clock: &ClockSample) -> Note {
+        Note {
+            key_hash: key_hash(entry.db, entry.name()),
+            ended_fence: entry.fence - u64::from(entry.kind == EntryKind::FencedLease),
+            seen_at_us: clock.earliest(entry.sent_at()),
+            held_until_us: if entry.until.0 == 0 { 0 } else { clock.latest(entry.until) },
+            value_hash: match entry.kind {
+                EntryKind::FencedLease => FENCED_VALUE_HASH,
+                EntryKind::LibraryLease => stable_hash(&[entry.value()]),
+                EntryKind::LibraryEnded | EntryKind::NoLease => 0,
+            },
+        }
+    }
+
+    fn effect_on(&self, lease: &Entry, clock: &ClockSample) -> Option<NoteEffect> {
+        if lease.kind == EntryKind::FencedLease && self.ended_fence >= lease.fence {
+            return Some(NoteEffect::Ended { has_successor: self.ended_fence > lease.fence || self.value_hash != 0 });
+        }
+        if lease.kind == EntryKind::FencedLease && self.ended_fence > 0 && self.value_hash <= FENCED_VALUE_HASH {
+            return None;
+        }
+        let is_other_value = self.value_hash != 0 && self.value_hash != stable_hash(&[lease.value()]);
+        let is_later = self.seen_at_us > clock.latest(lease.replied_at);
+        match self.held_until_us {
+            0 => is_later.then_some(NoteEffect::Ended { has_successor: true }),
+            _ if is_other_value => is_later.then_some(NoteEffect::Ended { has_successor: true }),
+            // An extension counts unless it is certainly the earlier one, because a lease that is too short is unsafe.
+            until_us => {
+                let may_be_later = self.seen_at_us + EXTENSION_ORDER_MARGIN_US > clock.earliest(lease.sent_at());
+                may_be_later.then(|| NoteEffect::Extended(clock.latest_local(until_us)))
+            }
+        }
+    }
+}
+
+/// A note's time is that of its request. The upstream is assumed to have run it at most this much later.
+const EXTENSION_ORDER_MARGIN_US: u64 = 1_000_000;
+
+pub fn encode_notes(notes: &[Note]) -> Vec<u8> {
+    let fields = |note: &Note| [note.key_hash, note.ended_fence, note.seen_at_us, note.held_until_us, note.value_hash];
+    notes.iter().flat_map(fields).flat_map(u64::to_le_bytes).collect()
+}
+
+/// The notes of the other nodes, by key.
+#[derive(Debug, Default)]
+pub struct NoteSet(FastMap<u64, Vec<Note>>);
+
+impl NoteSet {
+    /// Adds the output of [`encode_notes`].
+    pub fn add_encoded(&mut self, encoded: &[u8]) {
+        for fields in encoded.as_chunks::<8>().0.as_chunks::<NOTE_FIELDS>().0 {
+            let [key_hash, ended_fence, seen_at_us, held_until_us, value_hash] = fields.map(u64::from_le_bytes);
+            let seen_at_us = seen_at_us.min(u64::MAX / 2);
+            let note = Note { key_hash, ended_fence, seen_at_us, held_until_us, value_hash };
+            self.0.entry(key_hash).or_default().push(note);
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether another node has a lease on `key` with this library value.
+    pub fn has_holder(&self, key: &LockKey, value: &[u8]) -> bool {
+        let mut notes = self.0.get(&key_hash(key.db, &key.name)).into_iter().flatten();
+        notes.any(|note| note.value_hash == stable_hash(&[value]))
+    }
+
+    pub(super) fn effects_on<'a>(
+        &'a self,
+        lease: &'a Entry,
+        clock: &'a ClockSample,
+    ) -> impl Iterator<Item = NoteEffect> {
+        let notes = self.0.get(&key_hash(lease.db, lease.name())).into_iter().flatten();
+        notes.filter_map(|note| note.effect_on(lease, clock))
+    }
+}
+
+fn key_hash(db: Db, name: &[u8]) -> u64 {
+    stable_hash(&[&db.to_le_bytes(), name])
+}
+
+/// FNV-1a. It is part of the format, so it must be the same on every node and in every version.
+fn stable_hash(parts: &[&[u8]]) -> u64 {
+    let bytes = parts.iter().copied().flatten();
+    bytes.fold(0xCBF2_9CE4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01B3))
+}

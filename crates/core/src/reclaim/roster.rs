@@ -1,0 +1,270 @@
+//! The list of nodes that keep leases, as it is stored on a master, and the rules by which they recover together.
+//!
+//! A recovery is a *round*. Each node passes through the [`Phase`]s, and begins one only after all others have completed the one before.
+//! Nobody grants until all are done. A node that shows no progress for the grace period is marked silent, and is no longer waited for.
+
+use std::collections::BTreeMap;
+
+use super::entry::RoundTrip;
+use crate::domain::MonotonicTime;
+use crate::value::MAX_FENCE;
+
+const ROUND_FIELD: &str = "round";
+const NODE_FIELD_PREFIX: &str = "node:";
+/// Beyond this number of nodes, those that started first are dropped.
+const NODES_MAX: usize = 256;
+
+/// What a node has completed in a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Phase {
+    #[default]
+    Expected,
+    /// Its notes are posted.
+    Noted,
+    /// It has deleted the values that it knows to have ended.
+    Cleared,
+    /// Its leases are on the master.
+    Done,
+    Silent,
+}
+
+const PHASE_NAMES: [(Phase, &str); 5] = [
+    (Phase::Expected, "expected"),
+    (Phase::Noted, "noted"),
+    (Phase::Cleared, "cleared"),
+    (Phase::Done, "done"),
+    (Phase::Silent, "silent"),
+];
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Round {
+    /// The master's epoch.
+    pub epoch: String,
+    pub number: u64,
+    /// An earlier round was completed in this epoch, so nodes may have granted in it.
+    pub is_late: bool,
+    /// All fences of earlier epochs are lower than this, and none of this epoch is. 0 if no failover is known.
+    pub first_fence: u64,
+    /// A hold with a lower fence may have ended and come back, because a recovery missed a node.
+    pub min_trusted_fence: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct NodeRecord {
+    pub round: u64,
+    pub phase: Phase,
+    /// Increases while the node works or waits.
+    pub progress: u64,
+    /// The node lacked memory for some of what it acknowledged, or knows of a node that restores nothing.
+    pub is_incomplete: bool,
+    /// How far the node's fences are ahead of the clock, in µs.
+    pub fence_offset_us: u64,
+    pub fence_floor: u64,
+}
+
+/// What limits the values that a node may replace or delete in a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RoundState {
+    pub is_late: bool,
+    pub first_fence: u64,
+    /// Some leases are not written back, because a node is silent, of format 1, or lacked memory.
+    pub has_missed_node: bool,
+}
+
+/// A change of one field, which applies only if the field still has the value `expected`. An empty string stands for no field.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RosterEdit {
+    pub field: Vec<u8>,
+    pub expected: Vec<u8>,
+    pub new: Vec<u8>,
+}
+
+/// The content of the hash. A node's name is its ID, a colon and its start time. Fields that cannot be parsed count as absent.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Roster {
+    fields: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+impl Round {
+    pub fn encode(&self) -> String {
+        let Round { epoch, number, is_late, first_fence, min_trusted_fence } = self;
+        format!("{epoch} {number} {} {first_fence} {min_trusted_fence}", u8::from(*is_late))
+    }
+
+    fn parse(text: &[u8]) -> Option<Round> {
+        let mut words = str::from_utf8(text).ok()?.split(' ');
+        let epoch = words.next()?.to_owned();
+        let mut number = || parse_number(words.next());
+        Some(Round {
+            epoch,
+            number: number()?,
+            is_late: number()? == 1,
+            first_fence: number()?,
+            min_trusted_fence: number()?,
+        })
+    }
+}
+
+impl NodeRecord {
+    fn encode(&self) -> String {
+        let NodeRecord { round, progress, is_incomplete, fence_offset_us, fence_floor, .. } = *self;
+        let phase = PHASE_NAMES[self.phase as usize].1;
+        format!("{phase} {round} {progress} {} {fence_offset_us} {fence_floor}", u8::from(is_incomplete))
+    }
+
+    fn parse(text: &[u8]) -> Option<NodeRecord> {
+        let mut words = str::from_utf8(text).ok()?.split(' ');
+        let name = words.next()?;
+        let phase = PHASE_NAMES.iter().find(|(_, known)| *known == name)?.0;
+        let mut number = || parse_number(words.next());
+        let (round, progress, is_incomplete) = (number()?, number()?, number()? == 1);
+        Some(NodeRecord { round, phase, progress, is_incomplete, fence_offset_us: number()?, fence_floor: number()? })
+    }
+}
+
+fn parse_number(word: Option<&str>) -> Option<u64> {
+    word?.parse().ok().filter(|number| *number <= MAX_FENCE)
+}
+
+impl FromIterator<(Vec<u8>, Vec<u8>)> for Roster {
+    fn from_iter<T: IntoIterator<Item = (Vec<u8>, Vec<u8>)>>(fields: T) -> Roster {
+        Roster { fields: fields.into_iter().collect() }
+    }
+}
+
+impl Roster {
+    pub fn round(&self) -> Option<Round> {
+        Round::parse(self.fields.get(ROUND_FIELD.as_bytes())?)
+    }
+
+    /// Every node's record. One that was written in an earlier round has the phase `Expected`.
+    pub fn nodes(&self) -> impl Iterator<Item = (&str, NodeRecord)> {
+        let round = self.round().map(|round| round.number);
+        self.stored_records().map(move |(node, record)| match record {
+            _ if Some(record.round) == round => (node, record),
+            _ => (node, NodeRecord { phase: Phase::Expected, is_incomplete: false, ..record }),
+        })
+    }
+
+    fn stored_records(&self) -> impl Iterator<Item = (&str, NodeRecord)> {
+        self.fields.iter().filter_map(|(field, text)| {
+            Some((str::from_utf8(field).ok()?.strip_prefix(NODE_FIELD_PREFIX)?, NodeRecord::parse(text)?))
+        })
+    }
+
+    pub fn phase_of(&self, node: &str) -> Option<Phase> {
+        self.nodes().find(|(name, _)| *name == node).map(|(_, record)| record.phase)
+    }
+
+    /// The nodes that have not completed `phase`.
+    pub fn nodes_before(&self, phase: Phase) -> impl Iterator<Item = (&str, NodeRecord)> {
+        self.nodes().filter(move |(_, record)| record.phase < phase)
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.nodes_before(Phase::Done).next().is_none()
+    }
+
+    /// Without a round, a node recovers alone and must assume the worst of the others.
+    pub fn round_state(&self) -> RoundState {
+        let Some(Round { is_late, first_fence, .. }) = self.round() else {
+            return RoundState { is_late: false, first_fence: 0, has_missed_node: true };
+        };
+        let has_missed_node = self.nodes().any(|(_, record)| record.phase == Phase::Silent || record.is_incomplete);
+        RoundState { is_late, first_fence, has_missed_node }
+    }
+
+    /// The lowest fence that a holder may keep when it asks again.
+    pub fn min_trusted_fence(&self) -> u64 {
+        let RoundState { first_fence, has_missed_node, .. } = self.round_state();
+        self.round().map_or(0, |round| round.min_trusted_fence).max(if has_missed_node { first_fence } else { 0 })
+    }
+
+    /// The edits that start a round in `epoch`. They drop the nodes that were silent in the last one, except `peers`. `fence_floor` is this node's, and
+    /// `min_trusted_fence` is what it remembers, in case the master has lost that.
+    pub fn start_round(
+        &self,
+        epoch: &str,
+        peers: &[String],
+        fence_floor: u64,
+        min_trusted_fence: u64,
+    ) -> (Round, Vec<RosterEdit>) {
+        let before = self.round().unwrap_or_default();
+        let (is_same_epoch, number) = (before.epoch == epoch, before.number % MAX_FENCE + 1);
+        let is_late = is_same_epoch && (before.is_late || self.is_complete());
+        let first_fence = if is_same_epoch { before.first_fence } else { fence_floor };
+        let round = Round {
+            epoch: epoch.to_owned(),
+            number,
+            is_late,
+            first_fence,
+            min_trusted_fence: self.min_trusted_fence().max(min_trusted_fence),
+        };
+        let mut edits = vec![self.edit(ROUND_FIELD, round.encode())];
+        let is_peer = |node: &str| peers.iter().any(|peer| peer == node);
+        let silent = self.nodes().filter(|(node, record)| record.phase == Phase::Silent && !is_peer(node));
+        edits.extend(silent.map(|(node, _)| self.remove_node(node)));
+        (round, edits)
+    }
+
+    /// The edits that make the round wait for those of `peers` that are not listed. The master may have lost their records.
+    pub fn add_peers(&self, peers: &[String]) -> Vec<RosterEdit> {
+        let unlisted = peers.iter().filter(|peer| self.phase_of(peer).is_none());
+        unlisted.map(|peer| self.set_node(peer, NodeRecord::default())).collect()
+    }
+
+    /// The edit that changes nothing, and fails if another round has begun.
+    pub fn require_round(&self) -> RosterEdit {
+        let edit = self.edit(ROUND_FIELD, String::new());
+        RosterEdit { new: edit.expected.clone(), ..edit }
+    }
+
+    /// The edit that changes nothing, and fails if the round has been completed. `None` if it is complete already.
+    pub fn require_incomplete(&self) -> Option<RosterEdit> {
+        let edit = self.remove_node(self.nodes_before(Phase::Done).next()?.0);
+        Some(RosterEdit { new: edit.expected.clone(), ..edit })
+    }
+
+    pub fn set_node(&self, node: &str, record: NodeRecord) -> RosterEdit {
+        self.edit(&format!("{NODE_FIELD_PREFIX}{node}"), record.encode())
+    }
+
+    pub fn remove_node(&self, node: &str) -> RosterEdit {
+        self.edit(&format!("{NODE_FIELD_PREFIX}{node}"), String::new())
+    }
+
+    /// The edit that keeps the roster within its limit when a node joins. Nodes that crashed stay listed until the next recovery.
+    pub fn make_room(&self) -> Option<RosterEdit> {
+        let started_at = |node: &str| parse_number(node.rsplit(':').next());
+        let oldest = self.stored_records().map(|(node, _)| node).min_by_key(|node| started_at(node));
+        oldest.filter(|_| self.stored_records().count() >= NODES_MAX).map(|node| self.remove_node(node))
+    }
+
+    fn edit(&self, field: &str, new: String) -> RosterEdit {
+        let expected = self.fields.get(field.as_bytes()).cloned().unwrap_or_default();
+        RosterEdit { field: field.into(), expected, new: new.into() }
+    }
+}
+
+/// Measures on the local clock how long each node's record has been unchanged.
+#[derive(Debug, Default)]
+pub struct SilenceTimers(BTreeMap<String, (NodeRecord, MonotonicTime)>);
+
+impl SilenceTimers {
+    /// Returns the edits that mark nodes as silent. `roster` is the reply to the request `trip`.
+    pub fn mark_silent(&mut self, roster: &Roster, me: &str, trip: RoundTrip, grace_ms: u64) -> Vec<RosterEdit> {
+        let round = roster.round().unwrap_or_default().number;
+        let mut edits = Vec::new();
+        for (node, record) in roster.nodes_before(Phase::Done).filter(|(node, _)| *node != me) {
+            let (known, since) = self.0.entry(node.to_owned()).or_insert((record, trip.replied_at));
+            if *known != record {
+                (*known, *since) = (record, trip.replied_at);
+            }
+            // The send time counts, because this process may have been paused before it saw the reply.
+            if since.plus_ms(grace_ms) <= trip.sent_at {
+                edits.push(roster.set_node(node, NodeRecord { round, phase: Phase::Silent, ..record }));
+            }
+        }
+        edits
+    }
+}

@@ -1,0 +1,167 @@
+//! Follows the epochs of one master: notices a new one, verifies it on a new connection, recovers it and opens it.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::recovery::Recovery;
+use crate::shared::NodeContext;
+use lockgate_config::url::Address;
+use lockgate_store::reclaim::MasterConnection;
+use lockgate_store::{StoreError, companion, parse_replication_id};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::cluster::slot::Slot;
+use lockgate_upstream::epoch::{AdmissionError, EpochGate};
+use lockgate_upstream::lock_masters::LockMaster;
+use lockgate_upstream::router::Router;
+
+/// How often the master is identified. That costs a request only if the link to it is new.
+const IDENTIFY_INTERVAL: Duration = Duration::from_millis(250);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(20);
+/// When a master that has refused a command is asked again.
+const REFUSAL_RETRY: Duration = Duration::from_secs(5);
+const PERMISSION_RETRY: Duration = Duration::from_secs(60);
+const READONLY_ERROR: &str = "READONLY You can't write against a read only replica.";
+
+pub struct MasterFollower<'a> {
+    shared: &'a NodeContext,
+    router: &'a Rc<Router>,
+    gate: &'a EpochGate,
+    address: &'a Address,
+    /// When this node's record in the master's roster has to be written, even if the epoch is open.
+    report_at: Option<Instant>,
+    /// The slot in which this node has joined the roster.
+    roster_slot: Option<Slot>,
+}
+
+impl<'a> MasterFollower<'a> {
+    pub fn new(shared: &'a NodeContext, router: &'a Rc<Router>, gate: &'a EpochGate, address: &'a Address) -> Self {
+        MasterFollower { shared, router, gate, address, report_at: None, roster_slot: None }
+    }
+
+    pub async fn run(mut self) {
+        let (mut requests, mut rounds) = (self.gate.watch_requests(), self.shared.reclaim.rounds_announced.subscribe());
+        let (mut is_requested, mut identify_at) = (true, Instant::now());
+        self.report_at = self.is_awaited().then(Instant::now);
+        while !self.gate.is_stopped() {
+            let Some(master) =
+                self.router.lock_masters().into_iter().find(|master| master.links.endpoint().address == *self.address)
+            else {
+                tokio::time::sleep(IDENTIFY_INTERVAL).await;
+                continue;
+            };
+            let is_closed = self.gate.epochs_at(self.address).iter().any(|epoch| !epoch.is_open());
+            let has_roster_moved = self.roster_slot.is_some_and(|slot| master.keys.first_slot() != Some(slot));
+            let is_report_due = has_roster_moved || self.report_at.is_some_and(|at| at <= Instant::now());
+            if ((is_closed && (is_requested || self.is_awaited())) || is_report_due)
+                && let Err(error) = self.verify_and_open(&master).await
+            {
+                tracing::debug!(master = %self.address, %error, "could not recover a master; trying again");
+                self.gate.fail_waiting_calls(self.address, &to_admission_error(error, &master));
+                tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+            }
+            is_requested = false;
+            tokio::select! {
+                biased;
+                _ = rounds.changed() => self.report_at = Some(Instant::now()),
+                _ = requests.changed() => is_requested = true,
+                () = self.identify(&master, identify_at) => identify_at = Instant::now() + IDENTIFY_INTERVAL,
+            }
+        }
+    }
+
+    /// Whether a recovery has to happen even if no client asks for a lock.
+    fn is_awaited(&self) -> bool {
+        !self.shared.store.leases().is_empty() || self.shared.store.leases().has_peers()
+    }
+
+    /// Identifies the master at `at`, which enters a new epoch into the gate.
+    async fn identify(&self, master: &LockMaster, at: Instant) {
+        tokio::time::sleep_until(at).await;
+        if self.is_awaited() {
+            self.identify_now(master).await;
+        }
+    }
+
+    async fn identify_now(&self, master: &LockMaster) {
+        let ([roster, _], service) =
+            (companion::roster_keys(master.keys.first_slot()), self.router.service_caller(self.router.default_db()));
+        if self.shared.store.reclaim_store().identify(&service, &roster).await.is_err() {
+            master.links.report_possible_failover();
+        }
+    }
+
+    async fn verify_and_open(&mut self, master: &LockMaster) -> Result<(), StoreError> {
+        let (known, fences) = (self.gate.epochs_at(self.address), self.shared.store.fences());
+        let connect = async {
+            let mut connection = MasterConnection::open(master, self.shared.store.leases().clone()).await?;
+            Ok::<_, StoreError>((connection.identify().await?, connection))
+        };
+        let ((identity, replication_info), connection) = match connect.await {
+            // A server that is full has to be asked again only if there is something to restore.
+            Err(error) if error.is_permanent_refusal() || (error.is_max_clients() && !self.is_awaited()) => {
+                known.iter().for_each(|epoch| self.gate.open(epoch, None));
+                self.on_refusal(Some(&error));
+                return Ok(());
+            }
+            connected => connected?,
+        };
+        if identity.is_replica {
+            return Err(StoreError::from_error_line(READONLY_ERROR));
+        }
+        let epoch = self.gate.epoch(self.address, identity);
+        for other in known.iter().filter(|other| !Arc::ptr_eq(other, &epoch)) {
+            self.shared.reclaim.remember_trusted_fence(other.min_trusted_fence());
+            self.gate.leave(other);
+        }
+        let recovery = Recovery::new(self.shared, self.router, master, connection, &epoch.identity.epoch_name);
+        let refusal = if epoch.is_recovered() {
+            self.gate.open(&epoch, epoch.min_trusted_fence());
+            recovery.report().await?
+        } else {
+            // Fences have to jump before this node tells the others about them.
+            match master.keys.first_slot() {
+                Some(_) => self.identify_now(master).await,
+                None => {
+                    fences.observe_replication_id(parse_replication_id(&replication_info), fences.upstream_now_us())
+                }
+            }
+            let (min_trusted_fence, refusal) = recovery.run(self.gate.left_count() > 0).await?;
+            self.gate.open(&epoch, min_trusted_fence);
+            refusal
+        };
+        self.roster_slot = master.keys.first_slot();
+        self.on_refusal(refusal.as_ref());
+        Ok(())
+    }
+
+    /// Shows in health what the master has refused, and schedules another attempt.
+    fn on_refusal(&mut self, refusal: Option<&StoreError>) {
+        let retry_after =
+            |error: &StoreError| if error.is_permission_denied() { PERMISSION_RETRY } else { REFUSAL_RETRY };
+        self.report_at = refusal.map(|error| Instant::now() + retry_after(error));
+        let is_news = self.shared.reclaim.set_refusal(self.address.to_string(), refusal.map(StoreError::to_string));
+        match refusal.filter(|_| self.shared.compatibility.is_compatible()) {
+            Some(error) if is_news => tracing::warn!(
+                master = %self.address, %error,
+                "a failover can lose locks, because the upstream refuses a command of reclaim; see 'Upstream permissions' in \
+                 docs/operations.md"
+            ),
+            _ => {}
+        }
+    }
+}
+
+/// A client gets the error that its own script would have got, except for those that concern a cluster's routing.
+fn to_admission_error(error: StoreError, master: &LockMaster) -> AdmissionError {
+    match error {
+        StoreError::Call(CallError::Unavailable(why) | CallError::Lost(why)) => AdmissionError::Unavailable(why),
+        error if master.keys.first_slot().is_some() && (error.is_redirect() || error.to_string() == READONLY_ERROR) => {
+            master.links.report_possible_failover();
+            AdmissionError::Unavailable("the slot's master is changing".into())
+        }
+        error => AdmissionError::Refused(error.to_string()),
+    }
+}

@@ -1,0 +1,85 @@
+//! Runs a follower for each master, and leaves the epochs of servers that are no longer masters.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::follower::MasterFollower;
+use super::messages::announce_leases;
+use crate::shared::NodeContext;
+use lockgate_config::url::Address;
+use lockgate_telemetry::panic_guard::boxed_restart_on_panic;
+use lockgate_upstream::epoch::EpochGate;
+use lockgate_upstream::router::Router;
+
+/// How long replies of a former master still count after the last script was sent to it.
+const DRAIN_TIME: Duration = Duration::from_millis(30);
+/// Another worker may know of a new master before this one does, so an epoch at an unknown address is kept this long.
+const UNKNOWN_MASTER_PATIENCE: Duration = Duration::from_secs(1);
+const MASTER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Resolves when this node has been asked for its first lock, and never without reclaim.
+pub async fn wait_until_in_use(shared: &NodeContext) -> &Arc<EpochGate> {
+    let Some(gate) = shared.store.leases().gate() else { return std::future::pending().await };
+    let _ = gate.watch_requests().wait_for(|()| gate.is_active()).await;
+    gate
+}
+
+/// Opens the epochs of all masters, until dropped.
+pub async fn follow_masters(shared: &Arc<NodeContext>, router: &Rc<Router>) {
+    let gate = wait_until_in_use(shared).await;
+    announce_leases(shared).await;
+    let (mut requests, mut tasks) = (gate.watch_requests(), JoinSet::new());
+    let mut followers: HashMap<Address, AbortHandle> = HashMap::new();
+    loop {
+        let addresses: Vec<Address> =
+            router.lock_masters().iter().map(|master| master.links.endpoint().address.clone()).collect();
+        for (address, follower) in followers.extract_if(|address, _| !addresses.contains(address)) {
+            follower.abort();
+            shared.reclaim.set_refusal(address.to_string(), None);
+        }
+        while tasks.try_join_next().is_some() {}
+        // While the Sentinels name no master, the old one may yet stay.
+        if !addresses.is_empty() && leave_former_masters(shared, gate, router, &addresses).await {
+            continue;
+        }
+        for address in addresses {
+            followers.entry(address.clone()).or_insert_with(|| {
+                let (shared, router, gate) = (shared.clone(), router.clone(), gate.clone());
+                let follow = async move || MasterFollower::new(&shared, &router, &gate, &address).run().await;
+                tasks.spawn_local(boxed_restart_on_panic("reclaim", Box::new(follow)))
+            });
+        }
+        tokio::select! {
+            biased;
+            () = router.masters_changed() => {}
+            _ = requests.changed() => {}
+            () = tokio::time::sleep(MASTER_POLL_INTERVAL) => {}
+        }
+    }
+}
+
+/// Returns whether it has waited, in which case the masters may have changed again.
+async fn leave_former_masters(shared: &NodeContext, gate: &EpochGate, router: &Router, masters: &[Address]) -> bool {
+    let others = gate.epochs().into_iter().filter(|epoch| !masters.contains(&epoch.address));
+    let (former, unknown): (Vec<_>, Vec<_>) = others.partition(|epoch| epoch.is_recovered());
+    for epoch in unknown {
+        router.master().report_possible_failover();
+        if epoch.seen_at.elapsed() >= UNKNOWN_MASTER_PATIENCE {
+            gate.leave(&epoch);
+        }
+    }
+    if former.is_empty() {
+        return false;
+    }
+    former.iter().for_each(|epoch| gate.drain(epoch));
+    tokio::time::sleep(DRAIN_TIME).await;
+    for epoch in &former {
+        shared.reclaim.remember_trusted_fence(epoch.min_trusted_fence());
+        gate.leave(epoch);
+    }
+    true
+}

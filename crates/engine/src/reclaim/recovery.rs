@@ -1,0 +1,270 @@
+//! Brings one master up to date with this node's ledgers, in step with the other nodes: post notes, delete what has ended, restore leases.
+
+use std::cmp::Reverse;
+use std::rc::Rc;
+
+use super::round::{RoundError, RoundMember};
+use crate::reclaim_state::RecoveryTotals;
+use crate::shared::NodeContext;
+use lockgate_core::reclaim::{ClockSample, Ledger, LostLease, NoteSet, Phase, RecoveryStep, Verdict, encode_notes};
+use lockgate_core::testing::injected_bug;
+use lockgate_core::value::owner_of;
+use lockgate_store::StoreError;
+use lockgate_store::reclaim::{MasterConnection, StepOutcome};
+use lockgate_telemetry::events::SystemEvent;
+use lockgate_upstream::lock_masters::LockMaster;
+use lockgate_upstream::router::Router;
+
+/// A node posts at most this many notes, the newest ones. Its peers have learnt of older changes from their own checks.
+const NOTES_MAX: usize = 1 << 17;
+/// The keys of one round trip. Other clients' commands run between the round trips.
+const STEPS_PER_ROUND_TRIP: usize = 1024;
+/// How often a key is tried if its value keeps changing.
+const STEP_ATTEMPTS_MAX: usize = 4;
+/// Further conflicts of one recovery are only counted.
+const CONFLICTS_LOGGED_MAX: u64 = 20;
+
+pub struct Recovery<'a> {
+    member: RoundMember<'a>,
+    totals: RecoveryTotals,
+    peer_notes: NoteSet,
+    /// Why some or all leases are unprotected.
+    refusal: Option<StoreError>,
+    master: &'a LockMaster,
+    router: &'a Rc<Router>,
+    shared: &'a NodeContext,
+}
+
+impl<'a> Recovery<'a> {
+    pub fn new(
+        shared: &'a NodeContext,
+        router: &'a Rc<Router>,
+        master: &'a LockMaster,
+        connection: MasterConnection,
+        epoch: &'a str,
+    ) -> Self {
+        let member = RoundMember::new(shared, connection, epoch);
+        Recovery {
+            member,
+            totals: RecoveryTotals::default(),
+            peer_notes: NoteSet::default(),
+            refusal: None,
+            master,
+            router,
+            shared,
+        }
+    }
+
+    /// Recovers a new epoch. Returns the lowest fence that a holder may keep, unless the nodes could not recover together, and what the
+    /// master has refused. `has_failed_over` says that this node has known an earlier epoch.
+    pub async fn run(mut self, has_failed_over: bool) -> Result<(Option<u64>, Option<StoreError>), StoreError> {
+        let (started_at, leases) = (self.shared.now(), self.shared.store.leases());
+        let restores =
+            leases.ledgers().iter().any(|ledger| ledger.lock().has_entry_in(&|key| self.master.keys.contains(key)));
+        let min_trusted_fence = loop {
+            match self.take_part(restores, has_failed_over).await {
+                Ok(()) => break Some(self.min_trusted_fence(has_failed_over)),
+                Err(RoundError::Superseded) => {}
+                Err(RoundError::Store(error)) if is_roster_refusal(&error) => {
+                    self.refusal = Some(error);
+                    self.member.go_alone();
+                    if let Err(RoundError::Store(error)) = self.clear_and_restore().await {
+                        return Err(error);
+                    }
+                    break None;
+                }
+                Err(RoundError::Store(error)) => return Err(error),
+            }
+        };
+        let (silent, round) = (self.member.forget_silent_nodes(), self.member.roster.round_state());
+        for ledger in leases.ledgers() {
+            ledger.lock().on_recovered(&|key| self.master.keys.contains(key), &round);
+        }
+        let RecoveryTotals { restored, removed, conflicts } = self.totals;
+        if has_failed_over || restored + removed + conflicts > 0 {
+            let duration_us = self.shared.now().micros_since(started_at);
+            self.shared.reclaim.count_recovery(duration_us);
+            let (upstream, duration_ms) = (self.master.links.endpoint().address.to_string(), duration_us / 1000);
+            tracing::info!(master = %upstream, restored, removed, conflicts, ?silent, duration_ms, "recovered the locks on a new master");
+            let (upstream, silent_nodes) = (&*upstream, silent.len() as u64);
+            let event = SystemEvent::Reclaimed { upstream, restored, removed, conflicts, silent_nodes, duration_ms };
+            self.shared.events.emit_system_event(&event, self.shared.clock.steady_unix_ms());
+        }
+        Ok((min_trusted_fence, self.refusal))
+    }
+
+    /// The roster's limit, or a higher one that the master has lost or the round's starter did not know.
+    fn min_trusted_fence(&self, has_failed_over: bool) -> u64 {
+        let round = self.member.roster.round_state();
+        let is_unrecorded = has_failed_over && round.has_missed_node && round.first_fence == 0;
+        let own = if is_unrecorded { self.shared.store.fences().min_fence_since_failover() } else { 0 };
+        self.member.roster.min_trusted_fence().max(self.shared.reclaim.min_trusted_fence()).max(own)
+    }
+
+    async fn take_part(&mut self, restores: bool, has_failed_over: bool) -> Result<(), RoundError> {
+        self.member.read().await?;
+        if !self.member.is_epoch_listed() && !has_failed_over {
+            self.member.wait_for_introductions().await;
+        }
+        let needs_new_round = restores && self.member.own_phase() != Some(Phase::Expected);
+        let is_in_progress = needs_new_round || !self.member.is_epoch_listed() || !self.member.roster.is_complete();
+        let exchanges_notes = is_in_progress && !self.member.is_alone();
+        let clock = if exchanges_notes && restores { Some(self.member.connection.sample_clock().await?) } else { None };
+        let notes = clock.map(|clock| self.notes(&clock));
+        self.member
+            .join(if restores { Phase::Noted } else { Phase::Done }, notes.as_deref(), needs_new_round, has_failed_over)
+            .await?;
+        if restores {
+            self.member.wait_for_all(Phase::Noted).await?;
+            if let Some(clock) = clock {
+                self.apply_notes(&clock).await?;
+            }
+            self.clear_and_restore().await?;
+        }
+        self.member.wait_for_all(Phase::Done).await?;
+        if exchanges_notes {
+            self.member.delete_notes().await;
+        }
+        Ok(())
+    }
+
+    /// Lists this node in the roster of an epoch that is open here. If a late node has started a round, it gets this node's notes.
+    pub async fn report(mut self) -> Result<Option<StoreError>, StoreError> {
+        loop {
+            match self.try_report().await {
+                Ok(()) => return Ok(None),
+                Err(RoundError::Superseded) => {}
+                Err(RoundError::Store(error)) if is_roster_refusal(&error) => return Ok(Some(error)),
+                Err(RoundError::Store(error)) => return Err(error),
+            }
+        }
+    }
+
+    async fn try_report(&mut self) -> Result<(), RoundError> {
+        self.member.read().await?;
+        if self.member.own_phase() == Some(Phase::Done) {
+            return Ok(());
+        }
+        let is_awaited = self.member.is_epoch_listed() && !self.member.roster.is_complete();
+        let notes = if is_awaited { Some(self.member.connection.sample_clock().await?) } else { None }
+            .map(|clock| self.notes(&clock));
+        self.member.join(Phase::Done, notes.as_deref(), false, false).await?;
+        if is_awaited {
+            self.member.delete_notes().await;
+        }
+        Ok(())
+    }
+
+    fn notes(&self, clock: &ClockSample) -> Vec<u8> {
+        let mut notes = Vec::new();
+        for ledger in self.shared.store.leases().ledgers() {
+            ledger.lock().collect_notes(&|key| self.master.keys.contains(key), clock, &mut notes);
+            if notes.len() > NOTES_MAX {
+                notes.select_nth_unstable_by_key(NOTES_MAX, |note| Reverse(note.seen_at_us));
+                notes.truncate(NOTES_MAX);
+            }
+        }
+        self.member.tag_notes(encode_notes(&notes))
+    }
+
+    async fn apply_notes(&mut self, clock: &ClockSample) -> Result<(), RoundError> {
+        let mut notes = NoteSet::default();
+        for node in self.member.other_nodes() {
+            let posted = self.member.connection.read_notes(&node).await?;
+            notes.add_encoded(self.member.untag_notes(&posted));
+        }
+        for ledger in self.shared.store.leases().ledgers().iter().filter(|_| !notes.is_empty()) {
+            let lost = ledger.lock().apply_notes(&notes, clock, self.member.roster.round_state().is_late);
+            lost.iter().for_each(|lease| self.on_lease_lost(lease));
+            self.member.report_progress().await?;
+        }
+        self.peer_notes = notes;
+        Ok(())
+    }
+
+    /// Ended values go first, on all nodes: a library's value that has ended can equal one that another node restores.
+    async fn clear_and_restore(&mut self) -> Result<(), RoundError> {
+        let (keys, leases) = (&self.master.keys, self.shared.store.leases());
+        self.run_steps(&|ledger| ledger.removal_steps(&|key| keys.contains(key))).await?;
+        self.member.report(Phase::Cleared).await?;
+        self.member.wait_for_all(Phase::Cleared).await?;
+        if !injected_bug("recovery-restores-nothing") {
+            self.run_steps(&|ledger| ledger.restore_steps(&|key| keys.contains(key), leases.now())).await?;
+        }
+        self.member.report(Phase::Done).await
+    }
+
+    /// Runs the steps that `plan` returns for each ledger.
+    async fn run_steps(&mut self, plan: &dyn Fn(&Ledger) -> Vec<RecoveryStep>) -> Result<(), RoundError> {
+        let (ledgers, mut steps) = (self.shared.store.leases().ledgers(), Vec::new());
+        for (index, ledger) in ledgers.iter().enumerate() {
+            steps.extend(plan(&ledger.lock()));
+            if steps.len() < STEPS_PER_ROUND_TRIP && index + 1 < ledgers.len() {
+                continue;
+            }
+            for _ in 0..STEP_ATTEMPTS_MAX {
+                let mut due = std::mem::take(&mut steps);
+                self.member.connection.sort_steps(&mut due);
+                let by_db = due.chunk_by(|one, next| one.key.db == next.key.db);
+                for batch in by_db.flat_map(|steps| steps.chunks(STEPS_PER_ROUND_TRIP)) {
+                    self.member.report_progress().await?;
+                    steps.extend(self.run_batch(batch).await?);
+                }
+            }
+            steps.clear();
+        }
+        Ok(())
+    }
+
+    /// Runs steps of one database, and returns those that follow from them.
+    async fn run_batch(&mut self, steps: &[RecoveryStep]) -> Result<Vec<RecoveryStep>, StoreError> {
+        let (leases, router) = (self.shared.store.leases(), self.router.service_caller(steps[0].key.db));
+        let (outcomes, trip) = self.member.connection.run_steps(steps, &router).await?;
+        let (mut found, mut retries) = (Vec::new(), Vec::new());
+        for (step, outcome) in steps.iter().zip(&outcomes) {
+            match outcome {
+                StepOutcome::Applied if step.lease.is_some() => {
+                    self.totals.restored += 1;
+                    self.shared.reclaim.count_restored(1, 0);
+                }
+                StepOutcome::Applied => self.totals.removed += 1,
+                StepOutcome::Refused(error) => self.refusal = Some(error.clone()),
+                outcome => found.extend(outcome.found_state().map(|state| (&step.key, state))),
+            }
+        }
+        found.sort_by_key(|(key, _)| leases.ledger_index(key));
+        for found in found.chunk_by(|one, next| leases.ledger_index(one.0) == leases.ledger_index(next.0)) {
+            let verdicts = leases.ledger(found[0].0).judge(found, trip, &self.member.roster.round_state());
+            for verdict in verdicts {
+                match verdict {
+                    // The other node deletes the value itself if its hold has ended, and might not live to write it back.
+                    Verdict::Retry(RecoveryStep { key, expected: Some(value), lease: None })
+                        if self.peer_notes.has_holder(&key, &value) => {}
+                    Verdict::Retry(step) => retries.push(step),
+                    Verdict::Lost(lease) => self.on_lease_lost(&lease),
+                    Verdict::Keep => {}
+                }
+            }
+        }
+        Ok(retries)
+    }
+
+    /// Makes a connection that renews the lease find out that it is gone, and tell its client.
+    fn on_lease_lost(&mut self, LostLease { key, value, is_conflict }: &LostLease) {
+        self.shared.keepalives.request_recheck(key, owner_of(value));
+        if *is_conflict {
+            self.totals.conflicts += 1;
+            self.shared.reclaim.count_restored(0, 1);
+            if self.totals.conflicts <= CONFLICTS_LOGGED_MAX {
+                let owner = owner_of(value).escape_ascii();
+                tracing::warn!(%key, %owner, "a lock could not be restored after a failover, because its key has had another holder");
+            }
+        }
+    }
+}
+
+/// Whether locking has to go on without the roster: the master refuses it for good, or its slot is being moved.
+fn is_roster_refusal(error: &StoreError) -> bool {
+    let line = error.to_string();
+    line.starts_with("TRYAGAIN ") || (error.is_permanent_refusal() && !line.starts_with("MOVED "))
+}

@@ -1,0 +1,253 @@
+//! This node's part in a master's roster: joins or starts a round, reports its phases, and waits for the other nodes.
+
+use std::time::Duration;
+
+use super::messages::announce_round;
+use crate::peers::{RPC_TIMEOUT, run_name};
+use crate::shared::NodeContext;
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::reclaim::{NodeRecord, Phase, Roster, RosterEdit, Round, RoundTrip, SilenceTimers};
+use lockgate_core::testing::injected_bug;
+use lockgate_store::StoreError;
+use lockgate_store::reclaim::{MasterConnection, NotesChange};
+
+/// A node that works or waits shows progress this often per grace period.
+const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(1);
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// Why a node cannot go on in its round.
+#[derive(Debug)]
+pub enum RoundError {
+    /// Another round has begun, or this node was marked silent. It has to join again.
+    Superseded,
+    Store(StoreError),
+}
+
+impl From<StoreError> for RoundError {
+    fn from(error: StoreError) -> Self {
+        RoundError::Store(error)
+    }
+}
+
+pub fn own_name(shared: &NodeContext) -> String {
+    let me = shared.membership.local_node();
+    run_name(&me.id, me.run_id)
+}
+
+pub struct RoundMember<'a> {
+    pub connection: MasterConnection,
+    /// As of the latest reply.
+    pub roster: Roster,
+    last_trip: RoundTrip,
+    /// `None` until this node has joined.
+    round: Option<Round>,
+    name: String,
+    record: NodeRecord,
+    reported_at: MonotonicTime,
+    timers: SilenceTimers,
+    epoch: &'a str,
+    shared: &'a NodeContext,
+}
+
+impl<'a> RoundMember<'a> {
+    pub fn new(shared: &'a NodeContext, connection: MasterConnection, epoch: &'a str) -> Self {
+        let (roster, last_trip, round, record, reported_at, timers) = Default::default();
+        RoundMember {
+            connection,
+            roster,
+            last_trip,
+            round,
+            name: own_name(shared),
+            record,
+            reported_at,
+            timers,
+            epoch,
+            shared,
+        }
+    }
+
+    pub async fn read(&mut self) -> Result<(), StoreError> {
+        self.update(&[], NotesChange::None).await.map(drop)
+    }
+
+    async fn update(&mut self, edits: &[RosterEdit], notes: NotesChange<'_>) -> Result<bool, StoreError> {
+        let is_applied;
+        (is_applied, self.roster, self.last_trip) = self.connection.update_roster(edits, notes).await?;
+        Ok(is_applied)
+    }
+
+    /// Gives up the roster. Reports and waits then do nothing.
+    pub fn go_alone(&mut self) {
+        (self.roster, self.round) = Default::default();
+    }
+
+    pub fn is_epoch_listed(&self) -> bool {
+        self.roster.round().is_some_and(|round| round.epoch == self.epoch)
+    }
+
+    pub fn own_phase(&self) -> Option<Phase> {
+        self.roster.phase_of(&self.name).filter(|_| self.is_epoch_listed())
+    }
+
+    /// The other nodes that take part in the round.
+    pub fn other_nodes(&self) -> Vec<String> {
+        let others = self.roster.nodes().filter(|(node, record)| *node != self.name && record.phase != Phase::Silent);
+        others.map(|(node, _)| node.to_owned()).collect()
+    }
+
+    /// A node that has just started knows no peers yet. The upstream says how many have heard its announcement, and those answer promptly.
+    pub async fn wait_for_introductions(&self) {
+        let introduced = async {
+            while !self.shared.membership.roster().has_met_subscribers() {
+                tokio::time::sleep(POLL_PAUSE_MIN).await;
+            }
+        };
+        let _ = tokio::time::timeout(RPC_TIMEOUT, introduced).await;
+    }
+
+    /// Notes can reach a later master by replication, where their times mean nothing. So they start with the epoch.
+    pub fn tag_notes(&self, notes: Vec<u8>) -> Vec<u8> {
+        [self.epoch.as_bytes(), b" ", &notes].concat()
+    }
+
+    pub fn untag_notes<'b>(&self, posted: &'b [u8]) -> &'b [u8] {
+        posted.strip_prefix(self.epoch.as_bytes()).and_then(|rest| rest.strip_prefix(b" ")).unwrap_or_default()
+    }
+
+    /// Whether joining would make this node the only one in its round.
+    pub fn is_alone(&self) -> bool {
+        self.other_nodes().is_empty() && !self.shared.membership.roster().has_lease_keepers()
+    }
+
+    /// Joins the current round with `phase`, or starts one if this epoch has none or `needs_new_round`. `has_failed_over` says that this
+    /// node has known an earlier epoch.
+    pub async fn join(
+        &mut self,
+        phase: Phase,
+        notes: Option<&[u8]>,
+        needs_new_round: bool,
+        has_failed_over: bool,
+    ) -> Result<(), RoundError> {
+        let (fences, peers) = (self.shared.store.fences(), self.shared.membership.roster().lease_keepers());
+        let follows_other_epoch = self.roster.round().is_some() && !self.is_epoch_listed();
+        let listed_offset_us = self.roster.nodes().map(|(_, record)| record.fence_offset_us).max().unwrap_or(0);
+        self.adopt_fences();
+        // Only the roster shows a node that has just started that there was a failover.
+        if follows_other_epoch && fences.failover_offset_us() <= listed_offset_us {
+            fences.raise_floor_on_connect(fences.upstream_now_us(), true);
+        }
+        let starts_round = needs_new_round || !self.is_epoch_listed();
+        let (round, mut edits) = match self.roster.round() {
+            Some(round) if !starts_round => (round, vec![self.roster.require_round()]),
+            _ => {
+                let first_fence = if follows_other_epoch || has_failed_over { fences.fence_floor() } else { 0 };
+                self.roster.start_round(self.epoch, &peers, first_fence, self.shared.reclaim.min_trusted_fence())
+            }
+        };
+        if (starts_round || !self.roster.is_complete()) && !injected_bug("recovery-ignores-unlisted-peers") {
+            edits.extend(self.roster.add_peers(&peers));
+        }
+        // Whether the round is complete decides whether a new one is late, so that must not change unseen.
+        edits.splice(..0, self.roster.require_incomplete());
+        edits.extend(self.roster.make_room());
+        let (usage, has_old_peers) =
+            (self.shared.store.leases().usage(), !self.shared.reclaim_status().format_1_nodes.is_empty());
+        self.record.round = round.number;
+        self.record.is_incomplete = usage.unprotected > 0 || usage.has_forgotten_ends || has_old_peers;
+        edits.push(self.next_record(phase));
+        let name = self.name.clone();
+        if !self
+            .update(&edits, notes.map_or(NotesChange::None, |notes| NotesChange::Post { node: &name, notes }))
+            .await?
+        {
+            return Err(RoundError::Superseded);
+        }
+        self.round = Some(round);
+        if starts_round && !self.roster.is_complete() {
+            announce_round(self.shared);
+        }
+        Ok(())
+    }
+
+    fn next_record(&mut self, phase: Phase) -> RosterEdit {
+        let fences = self.shared.store.fences();
+        let (fence_offset_us, fence_floor) = (fences.failover_offset_us(), fences.fence_floor());
+        self.record =
+            NodeRecord { phase, progress: self.record.progress + 1, fence_offset_us, fence_floor, ..self.record };
+        self.reported_at = self.shared.store.leases().now();
+        self.roster.set_node(&self.name, self.record)
+    }
+
+    /// Raises this node's fences above those of all listed nodes.
+    fn adopt_fences(&self) {
+        let fences = self.shared.store.fences();
+        for (_, record) in self.roster.nodes() {
+            fences.adopt_peer_offset(record.fence_offset_us, fences.upstream_now_us());
+            fences.observe_fence(record.fence_floor.saturating_sub(1), fences.upstream_now_us());
+        }
+    }
+
+    /// Applies `edits` if the round still stands. They may fail even so, if another node has changed their fields.
+    async fn update_in_round(&mut self, mut edits: Vec<RosterEdit>) -> Result<bool, RoundError> {
+        edits.push(self.roster.require_round());
+        let is_applied = self.update(&edits, NotesChange::None).await?;
+        let is_member =
+            self.roster.round() == self.round && self.own_phase().is_some_and(|phase| phase != Phase::Silent);
+        if is_member { Ok(is_applied) } else { Err(RoundError::Superseded) }
+    }
+
+    pub async fn report(&mut self, phase: Phase) -> Result<(), RoundError> {
+        if self.round.is_none() {
+            return Ok(());
+        }
+        let edit = self.next_record(phase);
+        if self.update_in_round(vec![edit]).await? { Ok(()) } else { Err(RoundError::Superseded) }
+    }
+
+    /// Shows the other nodes that this one is still at work, unless it has done so recently.
+    pub async fn report_progress(&mut self) -> Result<(), RoundError> {
+        let due = self.reported_at.plus_ms(self.shared.settings.failover.grace_ms / PROGRESS_REPORTS_PER_GRACE);
+        if self.record.phase < Phase::Done && due <= self.shared.store.leases().now() {
+            self.report(self.record.phase).await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Resolves when every node has completed `phase`, or has been silent for the grace period.
+    pub async fn wait_for_all(&mut self, phase: Phase) -> Result<(), RoundError> {
+        let mut pause = POLL_PAUSE_MIN;
+        while self.roster.nodes_before(phase).next().is_some() && !injected_bug("recovery-waits-for-nobody") {
+            let silent = self.timers.mark_silent(
+                &self.roster,
+                &self.name,
+                self.last_trip,
+                self.shared.settings.failover.grace_ms,
+            );
+            if silent.is_empty() {
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(POLL_PAUSE_MAX);
+            }
+            self.update_in_round(silent).await?;
+            self.report_progress().await?;
+        }
+        self.adopt_fences();
+        Ok(())
+    }
+
+    /// Returns the nodes that were silent, which later rounds do not wait for unless they show up.
+    pub fn forget_silent_nodes(&self) -> Vec<String> {
+        let silent = self.roster.nodes().filter(|(_, record)| record.phase == Phase::Silent);
+        let names: Vec<String> = silent.map(|(node, _)| node.to_owned()).collect();
+        names.iter().for_each(|name| self.shared.membership.roster().forget_lease_keeper(name));
+        names
+    }
+
+    /// Deletes the notes once every node has used them. They also expire.
+    pub async fn delete_notes(&mut self) {
+        if self.round.is_some() && self.roster.is_complete() {
+            let _ = self.connection.update_roster(&[self.roster.require_round()], NotesChange::DeleteAll).await;
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! The state that the parts of reclaim share, and what they report to statistics, metrics and health.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use lockgate_core::domain::{Db, LockKey, MonotonicTime};
+use lockgate_core::reclaim::RoundTrip;
+use lockgate_store::LeaseRegistry;
+
+/// A client's flush explains an invalidation of all keys for this long.
+const FLUSH_REPLY_TIMEOUT_MS: u64 = 1000;
+const PENDING_FLUSHES_MAX: usize = 64;
+
+/// A snapshot of this node's reclaim state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReclaimStatus {
+    /// Leases that were written back or lengthened on a new master.
+    pub reclaimed: u64,
+    /// Leases that could not be written back, because the key had another holder.
+    pub conflicts: u64,
+    /// Recoveries that this node has completed, and their total duration.
+    pub recoveries: u64,
+    pub recovery_us: u64,
+    /// The masters on which lock commands are waiting for a recovery.
+    pub recovering_masters: u64,
+    /// The leases in this node's registry.
+    pub protected_locks: u64,
+    /// The registry's size, which `failover.memory` limits.
+    pub registry_bytes: u64,
+    /// Held locks that did not fit into the registry.
+    pub locks_over_memory: u64,
+    /// The live peers of format 1. A failover can lose the locks that they acknowledge.
+    pub format_1_nodes: Vec<String>,
+    /// Set while the upstream refuses a command that reclaim needs. The locks in the registry are then unprotected.
+    pub refusal: Option<String>,
+}
+
+/// What one recovery has done.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RecoveryTotals {
+    pub restored: u64,
+    pub removed: u64,
+    pub conflicts: u64,
+}
+
+#[derive(Debug, Default)]
+pub struct ReclaimState {
+    counters: Mutex<ReclaimStatus>,
+    /// What each master refuses, by its address.
+    refusals: Mutex<BTreeMap<String, String>>,
+    /// Changes when a peer has started a round.
+    pub rounds_announced: watch::Sender<()>,
+    keys_to_inspect: Mutex<Vec<LockKey>>,
+    pub inspection_requested: Notify,
+    /// The database (`None` for all) and time of each flush that a client has just sent.
+    pending_flushes: Mutex<Vec<(Option<Db>, MonotonicTime)>>,
+    /// How many holds had begun when a database was last flushed, which may have deleted a roster.
+    hold_count_at_flush: Mutex<Option<u64>>,
+    has_inherited_leases: AtomicBool,
+    /// The highest limit on trusted fences of any epoch that this node has left. A new master may have lost it.
+    min_trusted_fence: AtomicU64,
+}
+
+impl ReclaimState {
+    pub fn status(&self, leases: &LeaseRegistry, format_1_nodes: Vec<String>) -> ReclaimStatus {
+        let Some(gate) = leases.gate() else { return ReclaimStatus::default() };
+        let (usage, mut closed) = (leases.usage(), gate.epochs());
+        closed.retain(|epoch| !epoch.is_open() && !epoch.is_ending() && !gate.is_open_at(&epoch.address));
+        closed.dedup_by(|one, other| one.address == other.address);
+        ReclaimStatus {
+            recovering_masters: closed.len() as u64,
+            protected_locks: usage.leases as u64,
+            registry_bytes: usage.bytes as u64,
+            locks_over_memory: usage.unprotected as u64,
+            format_1_nodes,
+            refusal: self.refusals.lock().values().next().cloned(),
+            ..self.counters.lock().clone()
+        }
+    }
+
+    pub fn count_restored(&self, restored: u64, conflicts: u64) {
+        let mut counters = self.counters.lock();
+        counters.reclaimed += restored;
+        counters.conflicts += conflicts;
+    }
+
+    pub fn count_recovery(&self, duration_us: u64) {
+        let mut counters = self.counters.lock();
+        counters.recoveries += 1;
+        counters.recovery_us += duration_us;
+    }
+
+    /// Records what the master at `address` refuses, or that it refuses nothing. Returns whether that is news.
+    pub fn set_refusal(&self, address: String, refusal: Option<String>) -> bool {
+        let mut refusals = self.refusals.lock();
+        match refusal {
+            Some(refusal) => refusals.insert(address, refusal).is_none(),
+            None => refusals.remove(&address).is_some(),
+        }
+    }
+
+    pub fn remember_trusted_fence(&self, min_fence: Option<u64>) {
+        self.min_trusted_fence.fetch_max(min_fence.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    pub fn min_trusted_fence(&self) -> u64 {
+        self.min_trusted_fence.load(Ordering::Relaxed)
+    }
+
+    pub fn request_inspection(&self, key: LockKey) {
+        self.keys_to_inspect.lock().push(key);
+        self.inspection_requested.notify_one();
+    }
+
+    pub fn inspection_count(&self) -> usize {
+        self.keys_to_inspect.lock().len()
+    }
+
+    pub fn take_inspections(&self) -> Vec<LockKey> {
+        std::mem::take(&mut self.keys_to_inspect.lock())
+    }
+
+    /// Records that a client has sent `FLUSHDB` for `db`, or `FLUSHALL`.
+    pub fn on_flush_sent(&self, db: Option<Db>, now: MonotonicTime) {
+        let mut pending = self.pending_flushes.lock();
+        pending.retain(|(_, sent_at)| now < sent_at.plus_ms(FLUSH_REPLY_TIMEOUT_MS));
+        if pending.len() < PENDING_FLUSHES_MAX {
+            pending.push((db, now));
+        }
+    }
+
+    /// Handles an invalidation of all keys. If a client's flush explains it, the leases end without waiting for their checks.
+    pub fn on_flush(&self, leases: &LeaseRegistry, hold_count: u64) {
+        *self.hold_count_at_flush.lock() = Some(hold_count);
+        let (pending, replied_at) = (std::mem::take(&mut *self.pending_flushes.lock()), leases.now());
+        // Of several flushes, the upstream may have refused some.
+        if let [(db, sent_at)] = pending[..]
+            && replied_at < sent_at.plus_ms(FLUSH_REPLY_TIMEOUT_MS)
+        {
+            for ledger in leases.ledgers() {
+                ledger
+                    .lock()
+                    .record_flush(|flushed| db.is_none_or(|db| db == flushed), RoundTrip { sent_at, replied_at });
+            }
+        }
+    }
+
+    /// Whether a lock was granted since the last flush. Only then is the roster written again, so that a flushed database stays empty.
+    pub fn take_lock_after_flush(&self, hold_count: u64) -> bool {
+        self.hold_count_at_flush.lock().take_if(|count| *count != hold_count).is_some()
+    }
+
+    pub fn mark_leases_inherited(&self) {
+        self.has_inherited_leases.store(true, Ordering::Relaxed);
+    }
+
+    pub fn has_inherited_leases(&self) -> bool {
+        self.has_inherited_leases.load(Ordering::Relaxed)
+    }
+}

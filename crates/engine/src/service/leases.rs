@@ -1,0 +1,37 @@
+//! What sessions and workers contribute to reclaim.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+
+use super::LockService;
+use crate::reclaim::LeaseKeeping;
+use lockgate_core::domain::LockKey;
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::epoch::EpochGate;
+use lockgate_upstream::router::Router;
+
+impl LockService {
+    /// The gate that this node's links must pass before they send lock scripts; `None` without reclaim.
+    pub fn epoch_gate(&self) -> Option<&Arc<EpochGate>> {
+        self.shared.store.leases().gate()
+    }
+
+    /// `None` while neither this node nor a peer keeps leases.
+    #[inline]
+    pub fn lease_keeping(&self) -> Option<LeaseKeeping<'_>> {
+        let leases = self.shared.store.leases();
+        (leases.is_in_use() || (leases.has_peers() && leases.gate().is_some())).then_some(LeaseKeeping(&self.shared))
+    }
+
+    /// Resolves when the master of `key` has recovered, or cannot be reached. `service` is Lockgate's own caller.
+    pub fn wait_for_recovery(&self, service: LinkCaller, key: LockKey) -> LocalBoxFuture<'static, ()> {
+        LeaseKeeping(&self.shared).wait_for_recovery(service, key)
+    }
+
+    /// Passes this node's leases to a peer, waits briefly until replicas have them, and leaves the masters' rosters.
+    pub fn hand_over_leases<'a>(&'a self, router: &'a Rc<Router>) -> LocalBoxFuture<'a, ()> {
+        Box::pin(crate::reclaim::hand_over_leases(&self.shared, router))
+    }
+}

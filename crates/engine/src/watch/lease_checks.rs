@@ -1,0 +1,120 @@
+//! Reads the keys of this node's leases on the watch link, so that the upstream reports when they change. The watch link may lead to any
+//! epoch, so a reply that disagrees with a lease is only a reason to inspect the key.
+
+use std::sync::Arc;
+
+use super::link::{NodeWatchLink, WatchReply};
+use crate::shared::NodeContext;
+use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::reclaim::DueCheck;
+use lockgate_resp::protocol::frame::Value;
+use lockgate_store::{ErrorKind, KeyLayout};
+
+const KEYS_PER_READ_MAX: usize = 256;
+const KEYS_IN_FLIGHT_MAX: usize = 1024;
+
+pub struct LeaseChecks {
+    keys_in_flight: usize,
+    /// The ledger at which the search for due checks starts, so that none is starved.
+    next_ledger: usize,
+    /// An invalidation names no database, so it counts for all in which a lease was checked.
+    checked_databases: Vec<Db>,
+    /// `MGET` is not among the required permissions, and in a cluster its keys would have to share a slot.
+    may_use_mget: bool,
+    shared: Arc<NodeContext>,
+}
+
+impl LeaseChecks {
+    pub fn new(shared: Arc<NodeContext>) -> LeaseChecks {
+        let may_use_mget = shared.store.key_layout() == KeyLayout::Plain;
+        LeaseChecks { keys_in_flight: 0, next_ledger: 0, checked_databases: Vec::new(), may_use_mget, shared }
+    }
+
+    pub fn has_leases(&self) -> bool {
+        self.shared.reclaim.has_inherited_leases() || !self.checked_databases.is_empty()
+    }
+
+    /// Returns the due checks, in groups that one command can read.
+    pub fn take_due(&mut self) -> Vec<Vec<DueCheck>> {
+        let (leases, reclaim, mut due) = (self.shared.store.leases(), &self.shared.reclaim, Vec::new());
+        let room = KEYS_IN_FLIGHT_MAX.saturating_sub(self.keys_in_flight + reclaim.inspection_count());
+        if room < KEYS_PER_READ_MAX || !leases.take_check_request() {
+            return Vec::new();
+        }
+        let (ledgers, now) = (leases.ledgers(), leases.now());
+        self.next_ledger = (self.next_ledger + 1) % ledgers.len();
+        for ledger in ledgers.iter().cycle().skip(self.next_ledger).take(ledgers.len()) {
+            ledger.lock().take_due_checks(now, room, &mut due);
+        }
+        if due.len() == room {
+            leases.request_checks();
+        }
+        self.keys_in_flight += due.len();
+        due.sort_by_key(|check| check.key.db);
+        let (group_len_max, mut groups) =
+            (if self.may_use_mget { KEYS_PER_READ_MAX } else { 1 }, Vec::<Vec<DueCheck>>::new());
+        for check in due {
+            match groups.last_mut().filter(|group| group[0].key.db == check.key.db && group.len() < group_len_max) {
+                Some(group) => group.push(check),
+                None => {
+                    if !self.checked_databases.contains(&check.key.db) {
+                        self.checked_databases.push(check.key.db);
+                    }
+                    groups.push(vec![check]);
+                }
+            }
+        }
+        groups
+    }
+
+    pub fn send(link: &mut NodeWatchLink, checks: Vec<DueCheck>) {
+        let names: Vec<Arc<[u8]>> = checks.iter().map(|check| check.key.name.clone()).collect();
+        let mut command: Vec<&[u8]> = vec![if names.len() == 1 { b"GET" } else { b"MGET" }];
+        command.extend(names.iter().map(|name| &**name));
+        link.send(&command, WatchReply::LeaseCheck(checks));
+    }
+
+    /// Without `is_tracked`, the upstream reports no changes, and the keys are polled instead.
+    pub fn on_reply(&mut self, checks: Vec<DueCheck>, reply: Option<&Value<'_>>, is_tracked: bool) {
+        self.keys_in_flight = self.keys_in_flight.saturating_sub(checks.len());
+        let (leases, error) = (self.shared.store.leases(), reply.and_then(Value::as_error).map(ErrorKind::from_line));
+        let values = match reply {
+            Some(value) if checks.len() == 1 && error.is_none_or(|kind| kind == ErrorKind::WrongType) => {
+                std::slice::from_ref(value)
+            }
+            reply => reply.and_then(Value::as_array).unwrap_or_default(),
+        };
+        self.may_use_mget &= checks.len() == 1 || !error.is_some_and(ErrorKind::is_permission_denied);
+        let now = leases.now();
+        for (index, DueCheck { key, needs_lease }) in checks.into_iter().enumerate() {
+            let (mut ledger, value) = (leases.ledger(&key), values.get(index));
+            if value.is_none() || !is_tracked {
+                ledger.repeat_check(&key, now);
+            }
+            let value = value.map(|value| if let Value::Bulk(value) = value { Some(*value) } else { None });
+            if needs_lease || value.is_some_and(|value| !ledger.agrees_with(&key, value)) {
+                self.shared.reclaim.request_inspection(key);
+            }
+        }
+    }
+
+    pub fn on_key_changed(&self, name: &[u8]) {
+        for db in &self.checked_databases {
+            self.shared.store.reclaim_store().request_check(&LockKey::new(*db, name));
+        }
+    }
+
+    /// A database was flushed or replaced.
+    pub fn on_all_keys_changed(&self) {
+        let leases = self.shared.store.leases();
+        self.shared.reclaim.on_flush(leases, self.shared.holds.started_hold_count());
+        leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(true, leases.now()));
+        leases.request_checks();
+    }
+
+    pub fn on_link_lost(&mut self) {
+        let leases = self.shared.store.leases();
+        self.keys_in_flight = 0;
+        leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(false, leases.now()));
+    }
+}

@@ -1,0 +1,157 @@
+//! The ledgers of all keys, shared by the workers. A fact enters only from an epoch that this node has not left.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::error::Result;
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::reclaim::{Fact, Ledger, LedgerUsage, RoundTrip};
+use lockgate_core::testing::injected_bug;
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::epoch::{Epoch, EpochGate};
+use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
+
+/// Enough shards that workers rarely contend, and that a recovery copies only a small part of the leases at a time.
+const LEDGER_SHARDS: usize = 32;
+/// Each shard gets at least this much memory, so a very small limit has fewer shards.
+const SHARD_BYTES_MIN: u64 = 1 << 20;
+
+/// Where and when a request ran.
+#[derive(Debug, Clone)]
+pub struct Receipt {
+    /// `None` without reclaim.
+    epoch: Option<Arc<Epoch>>,
+    trip: RoundTrip,
+}
+
+/// The default registry keeps nothing.
+#[derive(Debug)]
+pub struct LeaseRegistry {
+    gate: Option<Arc<EpochGate>>,
+    ledgers: Box<[Mutex<Ledger>]>,
+    started_at: Instant,
+    /// The longest lease that another node may have granted.
+    pub(crate) lease_max_ms: u64,
+    has_peers: AtomicBool,
+    is_check_due: AtomicBool,
+    /// Notified when checks may be due.
+    pub check_requested: Notify,
+}
+
+impl Default for LeaseRegistry {
+    fn default() -> Self {
+        LeaseRegistry { gate: None, ..LeaseRegistry::new(0, 0) }
+    }
+}
+
+impl LeaseRegistry {
+    pub fn new(bytes_max: u64, lease_max_ms: u64) -> LeaseRegistry {
+        let shards = usize::try_from(bytes_max / SHARD_BYTES_MIN).unwrap_or(usize::MAX).clamp(1, LEDGER_SHARDS);
+        let shards = 1 << shards.ilog2();
+        let shard_bytes = usize::try_from(bytes_max).unwrap_or(usize::MAX) / shards;
+        LeaseRegistry {
+            gate: Some(Arc::default()),
+            ledgers: (0..shards).map(|_| Mutex::new(Ledger::new(shard_bytes))).collect(),
+            started_at: Instant::now(),
+            lease_max_ms,
+            has_peers: AtomicBool::new(false),
+            is_check_due: AtomicBool::new(false),
+            check_requested: Notify::new(),
+        }
+    }
+
+    /// The gate that lock scripts must pass; `None` without reclaim.
+    #[inline]
+    pub fn gate(&self) -> Option<&Arc<EpochGate>> {
+        self.gate.as_ref()
+    }
+
+    /// Whether this node has been asked for a lock, and so takes part in recoveries.
+    #[inline]
+    pub fn is_in_use(&self) -> bool {
+        self.gate.as_ref().is_some_and(|gate| gate.is_active())
+    }
+
+    /// Whether other nodes keep leases.
+    #[inline]
+    pub fn has_peers(&self) -> bool {
+        self.has_peers.load(Ordering::Relaxed)
+    }
+
+    pub fn set_has_peers(&self, has_peers: bool) {
+        self.has_peers.store(has_peers, Ordering::Relaxed);
+    }
+
+    /// Asks the watch link to take the checks that are due.
+    pub fn request_checks(&self) {
+        self.is_check_due.store(true, Ordering::SeqCst);
+        self.check_requested.notify_one();
+    }
+
+    pub fn take_check_request(&self) -> bool {
+        self.is_check_due.swap(false, Ordering::SeqCst)
+    }
+
+    /// The time on the ledgers' clock, which is never 0.
+    #[inline]
+    pub fn now(&self) -> MonotonicTime {
+        let elapsed = self.started_at.elapsed();
+        MonotonicTime((elapsed.as_secs() + 1) * 1_000_000 + u64::from(elapsed.subsec_micros()))
+    }
+
+    /// The receipt for a request to `epoch` that has just been answered.
+    #[inline]
+    pub fn receipt(&self, epoch: Option<Arc<Epoch>>, sent_at: MonotonicTime) -> Receipt {
+        Receipt { epoch, trip: RoundTrip { sent_at, replied_at: self.now() } }
+    }
+
+    /// Records `fact`, unless this node has left the epoch. The request then counts as unanswered, because its effect is not restored.
+    #[inline]
+    pub fn record(&self, key: &LockKey, fact: Fact<'_>, receipt: &Receipt) -> Result<()> {
+        let Some(epoch) = &receipt.epoch else { return Ok(()) };
+        // A recovery leaves the epoch before it locks the ledger, so it either finds this fact or has caused its rejection.
+        let mut ledger = self.ledger(key);
+        if epoch.is_left() {
+            let is_ignored = injected_bug("acknowledge-reply-from-left-epoch");
+            return if is_ignored { Ok(()) } else { Err(CallError::Lost(MASTER_CHANGED_MESSAGE.into()).into()) };
+        }
+        ledger.record(key, fact, receipt.trip);
+        Ok(())
+    }
+
+    #[inline]
+    pub fn ledger(&self, key: &LockKey) -> MutexGuard<'_, Ledger> {
+        self.ledgers[self.ledger_index(key)].lock()
+    }
+
+    #[inline]
+    pub fn ledger_index(&self, key: &LockKey) -> usize {
+        // The ledger's table uses the low and the highest bits of the hash.
+        (key.cached_hash() >> 32) as usize & (self.ledgers.len() - 1)
+    }
+
+    pub fn ledgers(&self) -> &[Mutex<Ledger>] {
+        &self.ledgers
+    }
+
+    pub fn usage(&self) -> LedgerUsage {
+        let now = self.now();
+        self.ledgers.iter().map(|ledger| ledger.lock().usage(now)).fold(LedgerUsage::default(), |all, one| {
+            LedgerUsage {
+                entries: all.entries + one.entries,
+                leases: all.leases + one.leases,
+                bytes: all.bytes + one.bytes,
+                unprotected: all.unprotected + one.unprotected,
+                has_forgotten_ends: all.has_forgotten_ends || one.has_forgotten_ends,
+            }
+        })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.ledgers.iter().all(|ledger| ledger.lock().is_empty())
+    }
+}

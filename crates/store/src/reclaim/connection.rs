@@ -1,0 +1,172 @@
+//! The connection on which a node recovers one master. It is new, so it leads to the server that has the address now, and everything on it
+//! runs in one epoch.
+
+use std::rc::Rc;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use crate::companion;
+use crate::error::{Result, StoreError, unexpected_reply};
+use crate::lease_registry::LeaseRegistry;
+use crate::reply::{Reply, parse_time_us};
+use crate::script::loader::assemble_script;
+use lockgate_core::domain::{Db, MonotonicTime};
+use lockgate_core::reclaim::{ClockSample, Roster, RosterEdit, RoundTrip};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::connect::ConnectError;
+use lockgate_upstream::epoch::MasterIdentity;
+use lockgate_upstream::link::watch::{WatchEvent, WatchLink};
+use lockgate_upstream::links::ServerLinks;
+use lockgate_upstream::lock_masters::LockMaster;
+
+static ROSTER_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("roster.lua"));
+/// The clock is read this often, and the fastest round trip counts.
+const CLOCK_SAMPLES: usize = 3;
+
+/// What a change of the roster does with the notes.
+#[derive(Debug, Clone, Copy)]
+pub enum NotesChange<'a> {
+    None,
+    Post { node: &'a str, notes: &'a [u8] },
+    DeleteAll,
+}
+
+pub struct MasterConnection {
+    link: WatchLink<()>,
+    links: Rc<ServerLinks>,
+    pub(super) leases: Arc<LeaseRegistry>,
+    selected_db: Db,
+    roster_keys: [Vec<u8>; 2],
+    pub(super) is_cluster_node: bool,
+    /// The master has the script that restores leases.
+    pub(super) has_reclaim_script: bool,
+}
+
+impl MasterConnection {
+    pub async fn open(master: &LockMaster, leases: Arc<LeaseRegistry>) -> Result<MasterConnection> {
+        let (links, first_slot) = (master.links.clone(), master.keys.first_slot());
+        if !links.is_available() {
+            return Err(CallError::Unavailable("the master is down".into()).into());
+        }
+        let connected =
+            links.reachability.connect(&links.connector.service_link_key()).await.map_err(|error| match error {
+                ConnectError::Refused(line) => StoreError::from_raw_reply(&line),
+                ConnectError::Unreachable(why) => CallError::Unavailable(why.to_string()).into(),
+            })?;
+        Ok(MasterConnection {
+            link: WatchLink::new(connected),
+            selected_db: links.default_db(),
+            roster_keys: companion::roster_keys(first_slot),
+            is_cluster_node: first_slot.is_some(),
+            has_reclaim_script: false,
+            links,
+            leases,
+        })
+    }
+
+    /// Returns the master's identity and the text of `INFO replication`.
+    pub async fn identify(&mut self) -> Result<(MasterIdentity, Vec<u8>)> {
+        self.send(&[b"INFO", b"server"]);
+        self.send(&[b"INFO", b"replication"]);
+        match (self.receive().await, self.receive().await) {
+            (Ok(Reply::Text(server)), Ok(Reply::Text(replication))) => {
+                Ok((MasterIdentity::from_info(&server, &replication), replication))
+            }
+            (Err(error), _) | (_, Err(error)) => Err(error),
+            _ => Err(unexpected_reply()),
+        }
+    }
+
+    /// Applies all of `edits` or none. Returns whether they were applied, and the roster as it is afterwards.
+    pub async fn update_roster(
+        &mut self,
+        edits: &[RosterEdit],
+        notes: NotesChange<'_>,
+    ) -> Result<(bool, Roster, RoundTrip)> {
+        self.select(self.links.default_db()).await?;
+        let notes: [&[u8]; 3] = match notes {
+            NotesChange::None => [b"", b"", b""],
+            NotesChange::Post { node, notes } => [b"post", node.as_bytes(), notes],
+            NotesChange::DeleteAll => [b"delete", b"", b""],
+        };
+        let [roster, notes_key] = self.roster_keys.clone();
+        let mut command: Vec<&[u8]> = vec![b"EVAL", ROSTER_SCRIPT.as_bytes(), b"2", &roster, &notes_key];
+        command.extend(notes);
+        command.extend(edits.iter().flat_map(|edit| [&edit.field[..], &edit.expected, &edit.new]));
+        let (reply, trip) = self.call(&command).await?;
+        let [Reply::Integer(is_applied), fields @ ..] = reply.as_array()? else { return Err(unexpected_reply()) };
+        let pair = |pair: &[Reply]| match pair {
+            [Reply::Text(field), Reply::Text(value)] => Some((field.clone(), value.clone())),
+            _ => None,
+        };
+        Ok((*is_applied == 1, fields.chunks(2).filter_map(pair).collect(), trip))
+    }
+
+    /// Reads the notes that `node` has posted; empty if there are none.
+    pub async fn read_notes(&mut self, node: &str) -> Result<Vec<u8>> {
+        self.select(self.links.default_db()).await?;
+        let key = self.roster_keys[1].clone();
+        Ok(if let (Reply::Text(notes), _) = self.call(&[b"HGET", &key, node.as_bytes()]).await? {
+            notes
+        } else {
+            Vec::new()
+        })
+    }
+
+    pub async fn sample_clock(&mut self) -> Result<ClockSample> {
+        let mut samples = Vec::new();
+        for _ in 0..CLOCK_SAMPLES {
+            let (reply, trip) = self.call(&[b"TIME"]).await?;
+            let [Reply::Text(secs), Reply::Text(micros)] = reply.as_array()? else { return Err(unexpected_reply()) };
+            samples.push(ClockSample { trip, master_time_us: parse_time_us(secs, micros)? });
+        }
+        let round_trip_us = |sample: &ClockSample| sample.trip.replied_at.micros_since(sample.trip.sent_at);
+        samples.into_iter().min_by_key(round_trip_us).ok_or_else(unexpected_reply)
+    }
+
+    /// Waits until all connected replicas have this connection's last write and everything before it, for at most `limit`.
+    pub async fn wait_for_replicas(&mut self, limit: Duration) -> Result<()> {
+        let (_, info) = self.identify().await?;
+        let replicas =
+            info.split(|byte| *byte == b'\n').find_map(|line| line.trim_ascii().strip_prefix(b"connected_slaves:"));
+        if let Some(replicas) = replicas.filter(|count| *count != b"0") {
+            self.call(&[b"WAIT", replicas, limit.as_millis().to_string().as_bytes()]).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn select(&mut self, db: Db) -> Result<()> {
+        if self.selected_db != db {
+            self.call(&[b"SELECT", db.to_string().as_bytes()]).await?;
+            self.selected_db = db;
+        }
+        Ok(())
+    }
+
+    async fn call(&mut self, command: &[&[u8]]) -> Result<(Reply, RoundTrip)> {
+        let sent_at = self.send(command);
+        let reply = self.receive().await?;
+        Ok((reply, RoundTrip { sent_at, replied_at: self.leases.now() }))
+    }
+
+    /// Queues `command`, and returns the time.
+    pub(super) fn send(&mut self, command: &[&[u8]]) -> MonotonicTime {
+        self.link.send(command, ());
+        self.leases.now()
+    }
+
+    /// Waits for the next reply. An error reply is returned as `Err`.
+    pub(super) async fn receive(&mut self) -> Result<Reply> {
+        let limit = self.links.connector.silence_timeout();
+        let event = tokio::time::timeout(limit, self.link.recv())
+            .await
+            .unwrap_or_else(|_| Err(format!("no reply within {limit:?}")));
+        let WatchEvent::Reply((), Some(raw)) = event.map_err(CallError::Unavailable)? else {
+            return Err(unexpected_reply());
+        };
+        match Reply::parse(&raw).ok_or_else(unexpected_reply)? {
+            Reply::Error(line) => Err(StoreError::from_error_line(line)),
+            reply => Ok(reply),
+        }
+    }
+}

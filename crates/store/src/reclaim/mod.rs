@@ -1,0 +1,33 @@
+//! The upstream operations of reclaim: those of a recovery on a connection of its own, and the reads that keep the registry true.
+
+mod connection;
+mod observe;
+mod steps;
+
+pub use connection::{MasterConnection, NotesChange};
+pub use observe::{ForwardedWrite, ReclaimStore};
+pub use steps::StepOutcome;
+
+use crate::error::{Result, unexpected_reply};
+use crate::reply::Reply;
+use lockgate_core::reclaim::KeyState;
+
+/// Parses what `lua/inspect.lua` and `lua/reclaim.lua` report about a key.
+fn parse_key_state(reply: &Reply) -> Result<KeyState<'_>> {
+    match reply {
+        Reply::Integer(0) => Ok(KeyState::Absent),
+        Reply::Integer(-1) => Ok(KeyState::Data),
+        reply => match reply.as_array()? {
+            [Reply::Text(value), Reply::Integer(pttl)] => Ok(key_state(Some(value), *pttl)),
+            _ => Err(unexpected_reply()),
+        },
+    }
+}
+
+fn key_state(value: Option<&[u8]>, pttl: i64) -> KeyState<'_> {
+    match pttl {
+        0.. => KeyState::Expiring { value, left_ms: pttl.unsigned_abs() },
+        -1 => KeyState::Data,
+        _ => KeyState::Absent,
+    }
+}

@@ -1,0 +1,128 @@
+//! Enters what a lock script has done into the lease registry, before any client hears of it.
+
+use crate::error::Result;
+use crate::fences::FenceAllocator;
+use crate::lease_registry::{LeaseRegistry, Receipt};
+use crate::transition::*;
+use lockgate_core::domain::{Fence, LockKey, SetNxExpiry};
+use lockgate_core::grant::AcquireAttempt;
+use lockgate_core::locks::{Grant, GrantRecipient, HandOverTask, ValueSpec};
+use lockgate_core::reclaim::{Fact, KeyState};
+use lockgate_core::value::LockValue;
+
+/// Records the effects of one reply. Every method fails if the reply came from an epoch that this node has left.
+pub struct ReplyRecorder<'a> {
+    pub leases: &'a LeaseRegistry,
+    pub fences: &'a FenceAllocator,
+    pub receipt: &'a Receipt,
+}
+
+impl ReplyRecorder<'_> {
+    #[inline]
+    pub(crate) fn acquire(
+        &self,
+        input: &GrantInput<'_>,
+        attempt: &AcquireAttempt,
+        reply: &AcquireScriptReply,
+    ) -> Result<()> {
+        match reply {
+            // The script leaves a hold as it is if `LOCK.ACQUIREALL` asks for it.
+            AcquireScriptReply::Repeated(grant, before)
+                if attempt.value_spec.is_provisional() && grant.value == *before =>
+            {
+                Ok(())
+            }
+            AcquireScriptReply::Granted(grant, _) | AcquireScriptReply::Repeated(grant, _) => {
+                self.grant(input.key, grant, &attempt.value_spec)
+            }
+            AcquireScriptReply::HandedToWaiter(recipient, ..) => self.recipient(input, recipient),
+            AcquireScriptReply::Refused(..) | AcquireScriptReply::NotSet => Ok(()),
+        }
+    }
+
+    pub(crate) fn hand_over(
+        &self,
+        input: &GrantInput<'_>,
+        task: &HandOverTask,
+        reply: &HandOverScriptReply,
+    ) -> Result<()> {
+        if let (HandOverTask::Undo(value), HandOverScriptReply::Free(_) | HandOverScriptReply::HandedToWaiter(..)) =
+            (task, reply)
+            && let Some(undone) = LockValue::parse(value).filter(|undone| !undone.is_claim)
+        {
+            self.end(input.key, undone.fence)?;
+        }
+        match (reply, task) {
+            (HandOverScriptReply::HandedToWaiter(recipient, _), _) => self.recipient(input, recipient),
+            (HandOverScriptReply::Confirmed(grant, _), HandOverTask::Confirm { offer, .. }) => {
+                self.grant(input.key, grant, &offer.value_spec)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn release(&self, input: &GrantInput<'_>, reply: &ReleaseScriptReply) -> Result<()> {
+        if reply.outcome == HolderOutcome::Applied {
+            self.end(input.key, reply.ended_fence)?;
+        }
+        reply.hand_over.as_ref().map_or(Ok(()), |recipient| self.recipient(input, recipient))
+    }
+
+    pub(crate) fn acquire_all(&self, input: &AcquireAllInput<'_>, reply: &AcquireAllReply) -> Result<()> {
+        let AcquireAllReply::Granted(locks) = reply else { return Ok(()) };
+        let is_provisional = input.value.meta == input.value.provisional().meta;
+        let mut written =
+            input.keys.iter().zip(locks).filter(|(_, lock)| !is_provisional || lock.previous_value.is_none());
+        written.try_for_each(|(key, lock)| self.lease(key, &lock.grant.value, input.lease_ms))
+    }
+
+    pub fn lease(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<()> {
+        self.record(key, Fact::Lease { value, fence: fence_of(value), lease_ms, is_renewal: false })
+    }
+
+    pub fn renewal(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<()> {
+        self.record(key, Fact::Lease { value, fence: fence_of(value), lease_ms, is_renewal: true })
+    }
+
+    #[inline]
+    pub fn end(&self, key: &LockKey, fence: Fence) -> Result<()> {
+        self.record(key, Fact::Ended { fence, lease_max_ms: self.leases.lease_max_ms })
+    }
+
+    #[inline]
+    pub fn set_nx(&self, key: &LockKey, value: &[u8], expiry: SetNxExpiry) -> Result<()> {
+        let lease_ms = match expiry {
+            SetNxExpiry::AfterMs(ms) => ms,
+            SetNxExpiry::AtUnixMs(at_ms) => at_ms.saturating_sub(self.fences.upstream_now_us() / 1000),
+            SetNxExpiry::Never => return self.record(key, Fact::Read { state: KeyState::Data, is_overwrite: false }),
+        };
+        self.record(key, Fact::Lease { value, fence: Fence(0), lease_ms, is_renewal: false })
+    }
+
+    #[inline]
+    fn grant(&self, key: &LockKey, Grant { fence, value }: &Grant, spec: &ValueSpec) -> Result<()> {
+        match *spec {
+            ValueSpec::Lock { lease_ms, .. } => {
+                self.record(key, Fact::Lease { value, fence: *fence, lease_ms, is_renewal: false })
+            }
+            ValueSpec::SetNx { lease, .. } => self.set_nx(key, value, lease),
+        }
+    }
+
+    /// A claim is no lease yet; it is recorded when its node confirms it.
+    fn recipient(&self, input: &GrantInput<'_>, recipient: &GrantRecipient) -> Result<()> {
+        let GrantRecipient::LocalWaiter { call, grant } = recipient else { return Ok(()) };
+        let offer = input.offered_waiters.iter().find(|offer| offer.call == *call);
+        offer.map_or(Ok(()), |offer| self.grant(input.key, grant, &offer.value_spec))
+    }
+
+    #[inline]
+    fn record(&self, key: &LockKey, fact: Fact<'_>) -> Result<()> {
+        self.leases.record(key, fact, self.receipt)
+    }
+}
+
+fn fence_of(value: &[u8]) -> Fence {
+    LockValue::parse(value).map_or(Fence(0), |fields| fields.fence)
+}

@@ -1,0 +1,8 @@
+//! A master's *epoch* is a period in which it cannot have lost writes. Lock scripts are sent only to an epoch that this node has opened,
+//! which it does after all nodes have written their leases back there.
+
+mod gate;
+mod identity;
+
+pub use gate::{AdmissionError, Epoch, EpochGate};
+pub use identity::MasterIdentity;

@@ -1,0 +1,55 @@
+//! The masters that store locks, and the keys that each of them serves.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use crate::cluster::map::SlotMap;
+use crate::cluster::slot::Slot;
+use crate::links::ServerLinks;
+use crate::router::Router;
+
+/// The keys of one master: all keys, or those of its slots in a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct KeyRange(Option<(Arc<SlotMap>, usize)>);
+
+impl KeyRange {
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.0.as_ref().is_none_or(|(map, index)| map.master_index(Slot::for_key(key)) == Some(*index))
+    }
+
+    /// The master's lowest slot, if it is part of a cluster.
+    pub fn first_slot(&self) -> Option<Slot> {
+        self.0.as_ref().map(|(map, index)| map.masters[*index].first_slot)
+    }
+}
+
+#[derive(Clone)]
+pub struct LockMaster {
+    pub links: Rc<ServerLinks>,
+    pub keys: KeyRange,
+}
+
+impl Router {
+    /// The current master, or each master of a cluster. Empty while no master is known.
+    pub fn lock_masters(&self) -> Vec<LockMaster> {
+        let links = self.master();
+        match links.cluster() {
+            Some(cluster) => {
+                let (map, masters) = cluster.slot_map_and_masters();
+                let master = |(index, links)| LockMaster { links, keys: KeyRange(Some((map.clone(), index))) };
+                masters.into_iter().enumerate().map(master).collect()
+            }
+            None if links.connector.is_address_unknown() => Vec::new(),
+            None => vec![LockMaster { links, keys: KeyRange::default() }],
+        }
+    }
+
+    /// Resolves when [`Router::lock_masters`] may have changed.
+    pub async fn masters_changed(&self) {
+        let links = self.master();
+        match links.cluster() {
+            Some(cluster) => cluster.slot_map_changed().await,
+            None => links.connector.demoted().await,
+        }
+    }
+}

@@ -1,0 +1,37 @@
+-- Writes leases back to a master that may have lost them, and deletes holds that have ended. A key changes only if it is absent, or has
+-- the value that is to be written, or has the expected value.
+-- KEYS: lock 1 … n
+-- ARGV: for each lock: '=' and the expected value ('' for none), the value to write, its lease in ms (0 to delete the expected value)
+-- Returns, for each lock: 0 nothing was missing, 1 it was written, lengthened or deleted, -1 the key is not a string, or
+--   {value, pttl} if it has another value. Only the start of a long value is returned and compared.
+local VALUE_BYTES_MAX = 65536
+-- A node knows the end of a lease only to within a round trip, so a small difference does not count as a lost extension.
+local LOST_LEASE_MIN_MS = 100
+
+local function apply(lock, expected, value, lease_ms)
+  local found = redis.pcall('GET', lock)
+  if type(found) == 'table' then return found.err:find('WRONGTYPE', 1, true) and -1 or found end
+  local is_expected = found and expected == '=' .. found:sub(1, VALUE_BYTES_MAX)
+  if lease_ms == '0' then
+    if not found then return 0 end
+    if is_expected then return redis.pcall('DEL', lock) end
+  elseif found == value then
+    local left_ms = redis.call('PTTL', lock)
+    if left_ms < 0 or left_ms >= tonumber(lease_ms) then return 0 end
+    local extended = redis.pcall('PEXPIRE', lock, lease_ms)
+    if type(extended) == 'table' then return extended end
+    return lease_ms - left_ms >= LOST_LEASE_MIN_MS and 1 or 0
+  elseif not found or is_expected then
+    local written = redis.pcall('SET', lock, value, 'PX', lease_ms)
+    return written.err and written or 1
+  end
+  return {found:sub(1, VALUE_BYTES_MAX), redis.call('PTTL', lock)}
+end
+
+local replies = {}
+for i = 1, #KEYS do
+  local reply = apply(KEYS[i], ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i])
+  if type(reply) == 'table' and reply.err then return reply end
+  replies[i] = reply
+end
+return replies
