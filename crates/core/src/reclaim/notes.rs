@@ -5,7 +5,7 @@
 //! through the new master's clock, and rounds so that a note outdates a lease only if it is certainly the later one.
 
 use super::entry::{Entry, EntryKind, RoundTrip};
-use crate::domain::{Db, FastMap, LockKey, MonotonicTime};
+use crate::domain::{Db, FastMap, MonotonicTime};
 
 const NOTE_FIELDS: usize = 5;
 /// Stands for the value of any `LOCK.*` hold, which its fence identifies.
@@ -127,10 +127,11 @@ impl NoteSet {
         self.0.is_empty()
     }
 
-    /// Whether another node has a lease on `key` with this library value.
-    pub fn has_holder(&self, key: &LockKey, value: &[u8]) -> bool {
-        let mut notes = self.0.get(&key_hash(key.db, &key.name)).into_iter().flatten();
-        notes.any(|note| note.value_hash == stable_hash(&[value]))
+    /// Whether another node has a lease with the library value `value`, which may have begun after what `entry` knows.
+    pub(super) fn has_later_holder(&self, entry: &Entry, value: &[u8], clock: &ClockSample) -> bool {
+        let free_since_us = if entry.until.0 == 0 { clock.earliest(entry.sent_at()) } else { 0 };
+        let mut notes = self.0.get(&key_hash(entry.db, entry.name())).into_iter().flatten();
+        notes.any(|note| note.value_hash == stable_hash(&[value]) && note.seen_at_us >= free_since_us)
     }
 
     pub(super) fn effects_on<'a>(

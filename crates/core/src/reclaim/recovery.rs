@@ -56,7 +56,7 @@ impl Ledger {
     }
 
     /// Forgets what a later recovery must not act on, after one in which nodes did not all know of each other's holds.
-    pub fn on_recovered(&mut self, is_in_scope: &dyn Fn(&[u8]) -> bool, round: &RoundState) {
+    pub fn forget_uncertain_ends(&mut self, is_in_scope: &dyn Fn(&[u8]) -> bool, round: &RoundState) {
         if !round.is_late && !round.has_missed_node {
             return;
         }
@@ -71,6 +71,11 @@ impl Ledger {
                 entry.set_round_trip(RoundTrip { sent_at: MonotonicTime(0), replied_at: entry.replied_at });
             }
         }
+    }
+
+    /// Whether another node's note claims the library value `value` for a later hold than the one that this ledger knows to have ended.
+    pub fn is_held_by_peer(&self, key: &LockKey, value: &[u8], notes: &NoteSet, clock: &ClockSample) -> bool {
+        self.find(key).is_some_and(|at| notes.has_later_holder(&self.entries[at], value, clock))
     }
 
     /// Ends or extends leases as other nodes' notes say. `is_late` means that those nodes may have granted in the new epoch.

@@ -6,7 +6,10 @@ use std::rc::Rc;
 use super::round::{RoundError, RoundMember};
 use crate::reclaim_state::RecoveryTotals;
 use crate::shared::NodeContext;
-use lockgate_core::reclaim::{ClockSample, Ledger, LostLease, NoteSet, Phase, RecoveryStep, Verdict, encode_notes};
+use lockgate_core::domain::LockKey;
+use lockgate_core::reclaim::{
+    ClockSample, Ledger, LostLease, NoteSet, Phase, RecoveryStep, RoundState, Verdict, encode_notes,
+};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::owner_of;
 use lockgate_store::StoreError;
@@ -27,7 +30,7 @@ const CONFLICTS_LOGGED_MAX: u64 = 20;
 pub struct Recovery<'a> {
     member: RoundMember<'a>,
     totals: RecoveryTotals,
-    peer_notes: NoteSet,
+    peer_notes: Option<(NoteSet, ClockSample)>,
     /// Why some or all leases are unprotected.
     refusal: Option<StoreError>,
     master: &'a LockMaster,
@@ -44,15 +47,7 @@ impl<'a> Recovery<'a> {
         epoch: &'a str,
     ) -> Self {
         let member = RoundMember::new(shared, connection, epoch);
-        Recovery {
-            member,
-            totals: RecoveryTotals::default(),
-            peer_notes: NoteSet::default(),
-            refusal: None,
-            master,
-            router,
-            shared,
-        }
+        Recovery { member, totals: RecoveryTotals::default(), peer_notes: None, refusal: None, master, router, shared }
     }
 
     /// Recovers a new epoch. Returns the lowest fence that a holder may keep, unless the nodes could not recover together, and what the
@@ -76,10 +71,8 @@ impl<'a> Recovery<'a> {
                 Err(RoundError::Store(error)) => return Err(error),
             }
         };
-        let (silent, round) = (self.member.forget_silent_nodes(), self.member.roster.round_state());
-        for ledger in leases.ledgers() {
-            ledger.lock().on_recovered(&|key| self.master.keys.contains(key), &round);
-        }
+        let silent = self.member.forget_silent_nodes();
+        self.forget_uncertain_ends(&self.member.roster.round_state());
         let RecoveryTotals { restored, removed, conflicts } = self.totals;
         if has_failed_over || restored + removed + conflicts > 0 {
             let duration_us = self.shared.now().micros_since(started_at);
@@ -91,6 +84,12 @@ impl<'a> Recovery<'a> {
             self.shared.events.emit_system_event(&event, self.shared.clock.steady_unix_ms());
         }
         Ok((min_trusted_fence, self.refusal))
+    }
+
+    fn forget_uncertain_ends(&self, round: &RoundState) {
+        for ledger in self.shared.store.leases().ledgers() {
+            ledger.lock().forget_uncertain_ends(&|key| self.master.keys.contains(key), round);
+        }
     }
 
     /// The roster's limit, or a higher one that the master has lost or the round's starter did not know.
@@ -105,6 +104,9 @@ impl<'a> Recovery<'a> {
         self.member.read().await?;
         if !self.member.is_epoch_listed() && !has_failed_over {
             self.member.wait_for_introductions().await;
+        }
+        if self.member.was_marked_silent() {
+            self.forget_uncertain_ends(&RoundState { is_late: true, ..self.member.roster.round_state() });
         }
         let needs_new_round = restores && self.member.own_phase() != Some(Phase::Expected);
         let is_in_progress = needs_new_round || !self.member.is_epoch_listed() || !self.member.roster.is_complete();
@@ -178,7 +180,7 @@ impl<'a> Recovery<'a> {
             lost.iter().for_each(|lease| self.on_lease_lost(lease));
             self.member.report_progress().await?;
         }
-        self.peer_notes = notes;
+        self.peer_notes = Some((notes, *clock));
         Ok(())
     }
 
@@ -239,7 +241,7 @@ impl<'a> Recovery<'a> {
                 match verdict {
                     // The other node deletes the value itself if its hold has ended, and might not live to write it back.
                     Verdict::Retry(RecoveryStep { key, expected: Some(value), lease: None })
-                        if self.peer_notes.has_holder(&key, &value) => {}
+                        if self.is_held_by_peer(&key, &value) => {}
                     Verdict::Retry(step) => retries.push(step),
                     Verdict::Lost(lease) => self.on_lease_lost(&lease),
                     Verdict::Keep => {}
@@ -247,6 +249,11 @@ impl<'a> Recovery<'a> {
             }
         }
         Ok(retries)
+    }
+
+    fn is_held_by_peer(&self, key: &LockKey, value: &[u8]) -> bool {
+        let ledger = self.shared.store.leases().ledger(key);
+        self.peer_notes.as_ref().is_some_and(|(notes, clock)| ledger.is_held_by_peer(key, value, notes, clock))
     }
 
     /// Makes a connection that renews the lease find out that it is gone, and tell its client.

@@ -90,6 +90,11 @@ impl<'a> RoundMember<'a> {
         self.roster.phase_of(&self.name).filter(|_| self.is_epoch_listed())
     }
 
+    /// Whether the others have gone on without this node, in this epoch or in the one before.
+    pub fn was_marked_silent(&self) -> bool {
+        self.roster.phase_of(&self.name) == Some(Phase::Silent)
+    }
+
     /// The other nodes that take part in the round.
     pub fn other_nodes(&self) -> Vec<String> {
         let others = self.roster.nodes().filter(|(node, record)| *node != self.name && record.phase != Phase::Silent);
@@ -149,7 +154,9 @@ impl<'a> RoundMember<'a> {
             edits.extend(self.roster.add_peers(&peers));
         }
         // Whether the round is complete decides whether a new one is late, so that must not change unseen.
-        edits.splice(..0, self.roster.require_incomplete());
+        if self.own_phase() != Some(Phase::Expected) {
+            edits.splice(..0, self.roster.require_incomplete());
+        }
         edits.extend(self.roster.make_room());
         let (usage, has_old_peers) =
             (self.shared.store.leases().usage(), !self.shared.reclaim_status().format_1_nodes.is_empty());
