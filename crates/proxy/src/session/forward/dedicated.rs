@@ -7,7 +7,7 @@ use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption};
 use crate::clients::ExecutionPath;
 use crate::session::backend::{DedicatedBackend, ForwardOutcome, plan_dedicated_command};
 use crate::session::commands::reveals_server_addresses;
-use crate::session::locks::{StreamedKeyScanner, is_exec_with_lock_writes};
+use crate::session::locks::{LeaseWrite, LockClient, StreamedKeyScanner, is_exec_with_lock_writes};
 use crate::wire::{BUFFERED_REQUEST_MAX_BYTES, split_args};
 use lockgate_acl::AuthorizedFrame;
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
@@ -18,6 +18,7 @@ pub struct DedicatedForwarder<'a> {
     pub context: ForwardContext<'a>,
     pub scanner: &'a mut RequestScanner,
     pub backend: &'a mut DedicatedBackend,
+    pub locks: &'a mut LockClient,
     pub big_request_acl: &'a mut BigRequestAcl,
     pub lock_key_scanner: &'a mut Option<Box<StreamedKeyScanner>>,
 }
@@ -33,13 +34,13 @@ impl DedicatedForwarder<'_> {
             return (0, Err(Interruption::NeedsAuthCheck.into()));
         }
         let mut rest = bytes;
-        let flow = self.forward(&mut rest);
+        let flow = self.forward(cx, &mut rest);
         self.backend.link.poll_flush(cx);
         (bytes.len() - rest.len(), flow)
     }
 
     /// Forwards the commands in `rest`, and advances `rest` past them.
-    fn forward(&mut self, rest: &mut &[u8]) -> ForwardResult {
+    fn forward(&mut self, cx: &mut Context<'_>, rest: &mut &[u8]) -> ForwardResult {
         if self.backend.modes().is_raw_stream {
             self.backend.link.queue_request(std::mem::take(rest));
             return Ok(());
@@ -53,7 +54,7 @@ impl DedicatedForwarder<'_> {
                 return self.stream_partial_command(rest);
             };
             let (command, after) = rest.split_at(frame.len);
-            self.send(command, frame)?;
+            self.send(cx, command, frame)?;
             *rest = after;
         }
         Err(ForwardStop::Wait)
@@ -112,7 +113,7 @@ impl DedicatedForwarder<'_> {
     }
 
     /// Sends or denies the complete `command`.
-    fn send(&mut self, command: &[u8], frame: RequestFrame) -> ForwardResult {
+    fn send(&mut self, cx: &mut Context<'_>, command: &[u8], frame: RequestFrame) -> ForwardResult {
         let ForwardContext { client, auth, table, authorizer, are_writes_paused, .. } = self.context;
         if let Some(refusal) = self.big_request_acl.finish() {
             self.backend.deny_by_acl(&refusal, command);
@@ -128,15 +129,19 @@ impl DedicatedForwarder<'_> {
         }
         match authorizer.authorize(command, frame, self.backend.effective_db(auth.key().db)) {
             Ok(frame) => {
+                let lease_write = self.context.lease_write(command, &frame, self.backend.effective_db(auth.key().db));
+                if let Some(write) = lease_write.as_ref().filter(|_| !self.backend.state.is_multi)
+                    && self.locks.poll_lease_write(cx, client, auth, write).is_pending()
+                {
+                    *self.scanner = RequestScanner::new();
+                    return Err(ForwardStop::Wait);
+                }
                 if self.must_run_serially(command, &frame)
                     || self.backend.forward(table, command, &frame, are_writes_paused) != ForwardOutcome::Sent
                 {
                     return Err(Interruption::SerialCommand(frame.into_frame(), None).into());
                 }
-                if let Some(write) = self.context.lease_write(command, &frame, self.backend.effective_db(auth.key().db))
-                {
-                    write.report_unobserved();
-                }
+                lease_write.inspect(LeaseWrite::report_unobserved);
                 client.info().record_command(&command[frame.name_range.clone()]);
                 client.info().count_commands(ExecutionPath::Dedicated, 1);
             }

@@ -104,7 +104,7 @@ impl Forwarder {
                 SharedForwarder { context, scanner, links, locks, reply_window, big_request_acl }.run(cx, bytes)
             }
             Backend::Dedicated(dedicated) => {
-                DedicatedForwarder { context, scanner, backend: dedicated, big_request_acl, lock_key_scanner }
+                DedicatedForwarder { context, scanner, backend: dedicated, locks, big_request_acl, lock_key_scanner }
                     .run(cx, bytes)
             }
         }
