@@ -25,7 +25,7 @@ if [ ${#python[@]} -gt 0 ]; then
     need_venv "$TOOLS/python" scripts/lint/requirements.txt
     "$TOOLS/python/bin/ruff" check --no-cache "${python[@]}"
     for file in "${typed[@]}"; do
-        "$TOOLS/python/bin/mypy" --strict --follow-imports=silent --cache-dir "$TOOLS/mypy-cache" "$file"
+        MYPYPATH=bench "$TOOLS/python/bin/mypy" --strict --follow-imports=silent --cache-dir "$TOOLS/mypy-cache" "$file"
     done
 fi
 

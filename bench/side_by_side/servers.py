@@ -125,6 +125,12 @@ class Field:
             "--io-threads", "1", "--daemonize", "no", "--protected-mode", "no", *options,
         ])
 
+    def restart_redis(self, target: Target) -> Target:
+        """Kills a Redis, and starts it again on its port without its data."""
+        target.process.kill()
+        self.stop(target)
+        return self._spawn(DIRECT, target.port, target.process.args)
+
     def start_sentinel(self, settings: str) -> Target:
         port = free_port()
         config = self.folder / f"sentinel-{port}.conf"

@@ -1,0 +1,1 @@
+"""What reclaim costs: memory, upstream traffic, and the time that a recovery takes."""

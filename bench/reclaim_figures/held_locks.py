@@ -1,0 +1,65 @@
+"""Two Lockgate nodes that hold many locks on one Redis."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from unittest.mock import patch
+
+from lock_figures import wire
+from lock_figures.memory import LONG_LEASE, OWNER
+from side_by_side import servers
+from topology_figures.clusters import wait_until
+
+CONNECTIONS = 10
+# How many locks are requested at a time, which bounds the buffers that would otherwise count as their memory.
+BATCH = 10_000
+
+
+def key(number: int) -> bytes:
+    return b"orders:%09d" % number
+
+
+@dataclass
+class Nodes:
+    field: servers.Field
+    redis: servers.Target
+    # The first node grants the held locks. The second one has to wait for them after a restart.
+    holder: servers.Target
+    peer: servers.Target
+
+    def acquire(self, numbers: range) -> None:
+        """Takes these locks through the first node."""
+        for start in range(0, len(numbers), BATCH):
+            batch = numbers[start : start + BATCH]
+            connections = CONNECTIONS if len(batch) % CONNECTIONS == 0 else 1
+            streams = [
+                b"".join(servers.request(b"LOCK.ACQUIRE", key(number), OWNER, b"TTL", LONG_LEASE) for number in batch[at::connections])
+                for at in range(connections)
+            ]
+            wire.pour(self.holder, streams, len(batch) // connections, b":")
+
+    def restart_redis_empty(self) -> None:
+        """Kills Redis, and returns when a new one answers on its port."""
+        self.redis = self.field.restart_redis(self.redis)
+
+
+@contextmanager
+def start(binary: Path, reclaims: bool) -> Iterator[Nodes]:
+    # Frequent reconnection keeps the random backoff out of the recovery times.
+    settings = {
+        "LOCKGATE_FAILOVER__RECLAIM": str(reclaims).lower(),
+        "LOCKGATE_LINKS__RETRY_BASE": "10ms",
+        "LOCKGATE_LINKS__RETRY_MAX": "20ms",
+        "LOCKGATE_ADMIN": "off",
+    }
+    with servers.Field(binary) as field, patch.dict(os.environ, settings):
+        assert field.redis
+        nodes = Nodes(field, field.redis, field.start(servers.LOCKGATE), field.start(servers.LOCKGATE))
+        for client in map(wire.Client, (nodes.holder, nodes.peer)):
+            client.call(b"LOCK.ACQUIRE", b"first", OWNER)
+            client.call(b"LOCK.RELEASE", b"first", OWNER)
+            client.close()
+        wait_until("the nodes know each other", lambda: all("discovered another node" in field.log_of(node) for node in (nodes.holder, nodes.peer)))
+        yield nodes

@@ -1,0 +1,41 @@
+"""What it costs to hold locks while nothing fails."""
+
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from lock_figures import wire
+from side_by_side import machine
+
+from . import held_locks
+
+IDLE_S = 10.0
+
+
+@dataclass(frozen=True)
+class Holding:
+    # The growth of the node's resident memory.
+    bytes_per_lock: float
+    # The upstream's commands, those inside scripts included, until the locks have been held for some seconds.
+    commands_per_lock: float
+    # The traffic of both nodes after that.
+    idle_commands_per_s: float
+    idle_bytes_per_s: float
+
+
+def measure(binary: Path, reclaims: bool, count: int) -> Holding:
+    with held_locks.start(binary, reclaims) as nodes:
+        side = wire.Client(nodes.redis)
+        resident, traffic = machine.resident_bytes_at_rest(nodes.holder.pid), _traffic(side)
+        nodes.acquire(range(count))
+        growth = machine.resident_bytes_at_rest(nodes.holder.pid) - resident
+        held = _traffic(side)
+        time.sleep(IDLE_S)
+        idle = _traffic(side)
+        return Holding(growth / count, (held[0] - traffic[0]) / count, (idle[0] - held[0]) / IDLE_S, (idle[1] - held[1]) / IDLE_S)
+
+
+def _traffic(side: wire.Client) -> tuple[int, int]:
+    """The commands that the server has run, and the bytes that it has received."""
+    stats = dict(line.split(":", 1) for line in side.text(b"INFO", b"stats").decode().splitlines() if ":" in line)
+    return int(stats["total_commands_processed"]), int(stats["total_net_input_bytes"])
