@@ -180,10 +180,32 @@ impl RedisServer {
 
     /// Like [`Self::restart`], but deletes the persisted data first.
     pub fn restart_empty(&mut self) {
+        self.restart_empty_with(&[]);
+    }
+
+    /// Like [`Self::restart_empty`], with additional arguments for this run only.
+    pub fn restart_empty_with(&mut self, more: &[&str]) {
         self.kill();
         let _ = std::fs::remove_file(self.folder.path().join("dump.rdb"));
         let _ = std::fs::remove_dir_all(self.folder.path().join("appendonlydir"));
-        self.restart();
+        self.restart_with(more);
+    }
+
+    /// Disconnects this replica from its master and keeps it from reconnecting. It stays a replica, and can be promoted.
+    pub fn stop_replicating(&self) {
+        let mut wire = self.side_wire();
+        assert_eq!(wire.run("CONFIG SET masterauth wrong").text(), "OK");
+        wire.run("CLIENT KILL TYPE master");
+    }
+
+    /// Undoes [`Self::stop_replicating`].
+    pub fn resume_replicating(&self) {
+        // A Sentinel closes all connections of a server whose role it changes.
+        eventually("the replica may connect again", || {
+            let mut wire = self.side_wire();
+            wire.ask(&["CONFIG", "SET", "masterauth", ""]);
+            wire.try_frame(super::wait::TIMEOUT).ok().filter(|reply| reply == b"+OK\r\n")
+        });
     }
 
     /// Suspends the process with `SIGSTOP`, to simulate a hung machine.

@@ -1,10 +1,10 @@
-//! Injects faults, chosen by the seed, one at a time. Each is recorded with an interval that covers it completely.
+//! Injects faults, chosen by the seed, one at a time or a node's together with the master's. Each is recorded with an interval that covers it completely.
 
-use super::faulty_relay::{Direction, FaultyRelay, Flow};
-use super::record::{Fault, Loss, Record, Recorder};
+use super::record::{Absence, Fault, Loss, Record, Recorder};
 use super::servers::{DirectClient, Persistence, Servers};
 use fastrand::Rng;
-use lockgate_testkit::{Lockgate, Reply, tools};
+use lockgate_testkit::faulty_relay::{Direction, FaultyRelay, Flow};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, tools};
 use nix::sys::signal::Signal;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -57,8 +57,12 @@ enum FaultKind {
     ServerShutDown,
     ServerEmptied,
     ServerFlushed,
+    /// The server restarts from a snapshot of this age.
+    ServerRolledBack(Duration),
     /// Replication was interrupted for this long before the replica took over.
     FailedOver(Duration),
+    /// The replica is promoted beside the running master, and the nodes move to it this far apart.
+    NameMoved(Duration),
     UpstreamCut,
     UpstreamHeld(Direction),
     UpstreamLost(Direction),
@@ -82,8 +86,21 @@ impl FaultTargets {
             let fault = self.choose_fault(&mut rng);
             let duration = Duration::from_millis(rng.u64(50..1800));
             let from_us = self.recorder.now_us();
-            let of = if fault.affects_all_nodes() { None } else { Some(node) };
-            if !self.inject(fault, node, duration) {
+            // The fault that hits the node just before the master fails, if any.
+            let node_fault = match rng.u8(..9) {
+                0 => Some(FaultKind::Killed { same_name: rng.bool() }),
+                1 => Some(FaultKind::Stopped),
+                2 => Some(FaultKind::UpstreamCut),
+                _ => None,
+            };
+            let mut node_failed_us = None;
+            let before_master_fails = || {
+                node_failed_us = node_fault.map(|fault| (fault, self.recorder.now_us()));
+                node_fault.into_iter().for_each(|fault| self.inject(fault, node));
+            };
+            if !fault.replaces_master() {
+                self.inject(fault, node);
+            } else if !self.fail_server(fault, node, duration, before_master_fails) {
                 continue;
             }
             if fault.needs_repair() {
@@ -91,21 +108,46 @@ impl FaultTargets {
             }
             renamed += 1;
             self.repair(fault, node, renamed);
-            let until_us = self.recorder.now_us();
-            let (what, loses) = (format!("{fault:?}"), fault.data_loss());
-            self.recorder.record(Record::Fault(Fault { what, node: of, from_us, until_us, loses }));
-            if matches!(fault, FaultKind::FailedOver(_)) {
+            self.record(fault, node, from_us);
+            if let Some((node_fault, from_us)) = node_failed_us {
+                // The node may come back within the grace period, or after it.
+                std::thread::sleep(duration * 5 / 2);
+                self.repair(node_fault, node, renamed);
+                self.record(node_fault, node, from_us);
+            }
+            if matches!(fault, FaultKind::FailedOver(_) | FaultKind::NameMoved(_)) {
                 self.servers.ensure_replica();
             }
         }
     }
 
-    /// Kills a random node with `SIGKILL`, and restarts it after the given time.
-    pub fn kill_a_node(&self, duration: Duration, rng: &mut Rng) {
-        let (killed, node) = (FaultKind::Killed { same_name: rng.bool() }, rng.usize(..self.nodes.len()));
-        self.inject(killed, node, duration);
-        std::thread::sleep(duration);
-        self.repair(killed, node, 1);
+    /// Kills a node with `SIGKILL`, runs the closure, and restarts the node.
+    pub fn while_node_is_dead(&self, node: usize, same_name: bool, action: impl FnOnce()) {
+        self.during(FaultKind::Killed { same_name }, node, action);
+    }
+
+    /// Pauses a node with `SIGSTOP` while the closure runs.
+    pub fn while_node_is_paused(&self, node: usize, action: impl FnOnce()) {
+        self.during(FaultKind::Stopped, node, action);
+    }
+
+    fn during(&self, fault: FaultKind, node: usize, action: impl FnOnce()) {
+        let from_us = self.recorder.now_us();
+        self.inject(fault, node);
+        action();
+        self.repair(fault, node, self.recorder.next_id());
+        self.record(fault, node, from_us);
+    }
+
+    fn record(&self, fault: FaultKind, node: usize, from_us: u64) {
+        self.recorder.record(Record::Fault(Fault {
+            what: format!("{fault:?}"),
+            node: (!fault.affects_all_nodes()).then_some(node),
+            from_us,
+            until_us: self.recorder.now_us(),
+            loses: fault.data_loss(),
+            absence: fault.absence(),
+        }));
     }
 
     fn choose_fault(&self, rng: &mut Rng) -> FaultKind {
@@ -118,10 +160,14 @@ impl FaultTargets {
             (ServerFaults::Restarts, 0..4) if self.servers.persistence == Persistence::AppendOnly => {
                 return if rng.bool() { FaultKind::ServerCrashed } else { FaultKind::ServerShutDown };
             }
-            (ServerFaults::Restarts, 0..4) => return FaultKind::ServerShutDown,
+            (ServerFaults::Restarts, 0) => return FaultKind::ServerShutDown,
+            (ServerFaults::Restarts, 1..4) => {
+                return FaultKind::ServerRolledBack(Duration::from_millis(rng.u64(5..600)));
+            }
             (ServerFaults::Restarts, 4..6) => return FaultKind::ServerEmptied,
             (ServerFaults::Restarts, 6) => return FaultKind::ServerFlushed,
-            (ServerFaults::Failovers, 0..6) => {
+            (ServerFaults::Failovers, 0..2) => return FaultKind::NameMoved(Duration::from_millis(rng.u64(5..900))),
+            (ServerFaults::Failovers, 2..7) => {
                 // Some failovers lose no writes.
                 let replication_gap_ms = if rng.u32(..4) == 0 { 0 } else { rng.u64(5..600) };
                 return FaultKind::FailedOver(Duration::from_millis(replication_gap_ms));
@@ -144,8 +190,43 @@ impl FaultTargets {
         }
     }
 
-    /// Starts the fault. Returns false if it could not be injected.
-    fn inject(&self, fault: FaultKind, node: usize, duration: Duration) -> bool {
+    /// Restarts or replaces the master. Returns false if that was not possible.
+    fn fail_server(&self, fault: FaultKind, node: usize, duration: Duration, before_failure: impl FnOnce()) -> bool {
+        let after = |gap| {
+            move || {
+                std::thread::sleep(gap);
+                before_failure();
+            }
+        };
+        let move_name = |master: &RedisServer, delay| {
+            for upstream in [&self.upstreams[1 - node], &self.upstreams[node]] {
+                upstream.set_target(master.addr());
+                upstream.close_links();
+                std::thread::sleep(delay);
+            }
+        };
+        match fault {
+            FaultKind::FailedOver(gap) => {
+                return self.servers.fail_over(false, after(gap), |master| move_name(master, Duration::ZERO));
+            }
+            FaultKind::NameMoved(delay) => {
+                return self.servers.fail_over(true, after(Duration::ZERO), |master| move_name(master, delay));
+            }
+            FaultKind::ServerRolledBack(age) => self.servers.restart_from_snapshot(after(age)),
+            _ => {
+                after(Duration::ZERO)();
+                match fault {
+                    FaultKind::ServerCrashed => self.servers.crash_and_restart(duration / 4),
+                    FaultKind::ServerShutDown => self.servers.shut_down_and_restart(duration / 4),
+                    _ => self.servers.restart_empty(duration / 4),
+                }
+            }
+        }
+        true
+    }
+
+    /// Starts a fault that leaves the master in place.
+    fn inject(&self, fault: FaultKind, node: usize) {
         let parts = &self.nodes[node];
         match fault {
             FaultKind::Killed { .. } => {
@@ -156,18 +237,7 @@ impl FaultTargets {
             }
             FaultKind::Stopped => self.signal(node, Signal::SIGSTOP),
             FaultKind::ServerStopped => tools::signal(self.servers.pid(), Signal::SIGSTOP),
-            FaultKind::ServerCrashed => self.servers.crash_and_restart(duration / 4),
-            FaultKind::ServerShutDown => self.servers.shut_down_and_restart(duration / 4),
-            FaultKind::ServerEmptied => self.servers.restart_empty(duration / 4),
             FaultKind::ServerFlushed => drop(self.side.lock().unwrap().call(&["FLUSHALL"])),
-            FaultKind::FailedOver(replication_gap) => {
-                return self.servers.fail_over(replication_gap, |master| {
-                    for upstream in &self.upstreams {
-                        upstream.set_target(master.addr());
-                        upstream.drop_links();
-                    }
-                });
-            }
             FaultKind::UpstreamCut => self.upstreams[node].cut(),
             FaultKind::UpstreamHeld(direction) => self.upstreams[node].set(direction, Flow::Buffer),
             FaultKind::UpstreamLost(direction) => self.upstreams[node].set(direction, Flow::Discard),
@@ -178,11 +248,11 @@ impl FaultTargets {
             FaultKind::ScriptsFlushed => drop(self.side.lock().unwrap().call(&["SCRIPT", "FLUSH"])),
             FaultKind::LinksKilled => self.kill_links(),
             FaultKind::PacketsLost(direction) => super::namespace::drop_packets(node, direction),
+            _ => unreachable!("{fault:?} replaces the master"),
         }
-        true
     }
 
-    fn repair(&self, fault: FaultKind, node: usize, number: usize) {
+    fn repair(&self, fault: FaultKind, node: usize, number: u64) {
         let parts = &self.nodes[node];
         match fault {
             FaultKind::Killed { same_name } => {
@@ -212,6 +282,8 @@ impl FaultTargets {
             | FaultKind::ServerShutDown
             | FaultKind::ServerEmptied
             | FaultKind::ServerFlushed
+            | FaultKind::ServerRolledBack(_)
+            | FaultKind::NameMoved(_)
             | FaultKind::FailedOver(_) => {}
         }
     }
@@ -245,6 +317,8 @@ impl FaultKind {
             | Self::ServerShutDown
             | Self::ServerEmptied
             | Self::ServerFlushed
+            | Self::ServerRolledBack(_)
+            | Self::NameMoved(_)
             | Self::FailedOver(_)
             | Self::ScriptsFlushed
             | Self::LinksKilled => true,
@@ -268,6 +342,8 @@ impl FaultKind {
             | Self::ServerShutDown
             | Self::ServerEmptied
             | Self::ServerFlushed
+            | Self::ServerRolledBack(_)
+            | Self::NameMoved(_)
             | Self::FailedOver(_)
             | Self::ScriptsFlushed
             | Self::LinksKilled
@@ -287,8 +363,26 @@ impl FaultKind {
 
     fn data_loss(self) -> Option<Loss> {
         match self {
-            Self::ServerEmptied | Self::ServerFlushed => Some(Loss::Everything),
-            Self::FailedOver(_) => Some(Loss::Newest),
+            Self::ServerCrashed | Self::ServerShutDown => Some(Loss::Nothing),
+            Self::ServerEmptied => Some(Loss::Everything),
+            Self::ServerFlushed => Some(Loss::Flushed),
+            Self::ServerRolledBack(_) | Self::FailedOver(_) | Self::NameMoved(_) => Some(Loss::Newest),
+            _ => None,
+        }
+    }
+
+    fn replaces_master(self) -> bool {
+        self.data_loss().is_some_and(|loss| loss != Loss::Flushed)
+    }
+
+    fn absence(self) -> Option<Absence> {
+        match self {
+            Self::Killed { .. } => Some(Absence::Killed),
+            Self::Stopped
+            | Self::UpstreamCut
+            | Self::UpstreamHeld(_)
+            | Self::UpstreamLost(_)
+            | Self::PacketsLost(_) => Some(Absence::Unreachable),
             _ => None,
         }
     }

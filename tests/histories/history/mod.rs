@@ -3,14 +3,13 @@
 pub mod check;
 mod client;
 mod faults;
-mod faulty_relay;
 mod libraries;
 pub mod linearizability;
+mod losses;
 pub mod multi_server;
 mod namespace;
 mod observers;
 pub mod record;
 pub mod run;
 mod servers;
-mod tap;
 mod workload;

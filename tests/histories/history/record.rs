@@ -34,6 +34,9 @@ pub struct Setup {
     pub place_kept_ms: u64,
     #[serde(default)]
     pub topology: Topology,
+    /// How long a recovery waits for a silent node.
+    #[serde(default)]
+    pub grace_ms: u64,
 }
 
 /// The kind of upstream.
@@ -166,17 +169,33 @@ pub struct Fault {
     pub node: Option<usize>,
     pub from_us: u64,
     pub until_us: u64,
-    /// The data that the server lost in this fault.
+    /// Set if the server restarted, failed over or was flushed.
     #[serde(default)]
     pub loses: Option<Loss>,
+    /// Set if the fault keeps the affected node out of a recovery.
+    #[serde(default)]
+    pub absence: Option<Absence>,
+}
+
+/// Why a node cannot take part in a recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Absence {
+    Killed,
+    /// The node is paused or cut off, and keeps its leases.
+    Unreachable,
 }
 
 /// Which data the server lost in a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Loss {
+    /// The server restarted or changed its role with all its data. The nodes cannot know that, and reclaim their leases.
+    Nothing,
     /// All data.
     Everything,
+    /// All data, by a deliberate flush.
+    Flushed,
     /// Writes made during the fault. Earlier writes survive.
     Newest,
     /// Like `Newest`, but `wait_replicas` preserves the grants that clients received.

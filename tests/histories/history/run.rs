@@ -4,7 +4,6 @@
 use super::check;
 use super::client::Client;
 use super::faults::{FaultTargets, NodeHandle, ServerFaults};
-use super::faulty_relay::FaultyRelay;
 use super::libraries;
 use super::linearizability;
 use super::multi_server::{KeyReader, MultiServerUpstream};
@@ -17,6 +16,7 @@ use super::workload::{
     SET_NX_WAIT_MS, TICKET_KEY, TICKET_MS, Workload, WorkloadClient, WorkloadProfile, data_key, guarded_key,
 };
 use fastrand::Rng;
+use lockgate_testkit::faulty_relay::FaultyRelay;
 use lockgate_testkit::{Lockgate, Reply, ServerKind, Wire, poll_until};
 use std::net::SocketAddr;
 use std::panic::catch_unwind;
@@ -107,6 +107,7 @@ impl RunConfig {
 }
 
 const NODE_TIMEOUT_MS: u64 = 1000;
+const GRACE_MS: u64 = 3000;
 const POSITION_RESERVED_MS: u64 = 5000;
 const CLIENT_COUNT: usize = 10;
 const QUIET_CLIENT_COUNT: usize = 7;
@@ -155,8 +156,10 @@ impl Run {
         let has_replica = variant.server_faults == ServerFaults::Failovers;
         let extra: &[&str] = if variant.in_namespace { &bind } else { &[] };
         let servers = Arc::new(Servers::start(variant.server, keeps, has_replica, extra));
+        // Any one seed runs with `wait_replicas` on one topology, and without it on the other.
+        let waits_for_replicas = (seed % 2 == 1) == (variant.topology == Topology::Sentinel);
         let fleet = (variant.topology != Topology::Single)
-            .then(|| MultiServerUpstream::start(variant.topology, variant.server, seed % 2 == 1));
+            .then(|| MultiServerUpstream::start(variant.topology, variant.server, waits_for_replicas));
         let recorder = Arc::new(Recorder::new(Setup {
             seed,
             variant: variant.name.into(),
@@ -164,6 +167,7 @@ impl Run {
             node_timeout_ms: NODE_TIMEOUT_MS,
             place_kept_ms: POSITION_RESERVED_MS,
             topology: variant.topology,
+            grace_ms: GRACE_MS,
         }));
         let upstreams: Vec<FaultyRelay> = (0..2).map(|number| upstream(number, variant, servers.port())).collect();
         let nodes = (0..2).map(|number| match &fleet {
@@ -401,6 +405,7 @@ fn node(number: usize, url: String, settings: String) -> NodeHandle {
 fn config(name: &str) -> String {
     format!(
         "admin = \"off\"\n[nodes]\nid = \"{name}\"\nheartbeat = \"200ms\"\ntimeout = \"{NODE_TIMEOUT_MS}ms\"\n\
+         [failover]\ngrace = \"{GRACE_MS}ms\"\n\
          [links]\nconnect_timeout = \"1s\"\nreply_timeout = \"1s\"\nretry_base = \"20ms\"\nretry_max = \"300ms\"\n\
          [[lock_keys]]\nmatch = \"h:*\"\nwait = \"{SET_NX_WAIT_MS}ms\"\n\
          [[lock_keys]]\nmatch = \"{TICKET_KEY}\"\npoll_ticket = \"{TICKET_MS}ms\"\n"

@@ -1,6 +1,6 @@
 //! The single upstream server, with restarts that keep or lose its data, and failovers to a replica.
 
-use super::faulty_relay::{Direction, FaultyRelay, Flow};
+use lockgate_testkit::faulty_relay::{Direction, FaultyRelay, Flow};
 use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire, eventually, poll_until};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -82,9 +82,23 @@ impl Servers {
         master.restart_empty();
     }
 
-    /// Interrupts replication for the given time, kills the master, promotes the replica and passes it to the callback. Writes made before
-    /// this call survive, and those during it are lost. Returns false, without any change, if the replica is out of sync.
-    pub fn fail_over(&self, replication_gap: Duration, on_promoted: impl FnOnce(&RedisServer)) -> bool {
+    /// Saves a snapshot, runs the closure, kills the server and restarts it from that snapshot.
+    pub fn restart_from_snapshot(&self, before_crash: impl FnOnce()) {
+        let mut master = self.master.lock().unwrap();
+        assert_eq!(master.side_wire().run("SAVE").text(), "OK");
+        before_crash();
+        master.restart();
+    }
+
+    /// Interrupts replication, runs the first closure, promotes the replica and passes it to the second. The master is killed before the
+    /// promotion, or at the end if it is planned. Writes made before this call survive, and the old master's during it are lost. Returns
+    /// false, without any change, if the replica is out of sync.
+    pub fn fail_over(
+        &self,
+        is_planned: bool,
+        before_promotion: impl FnOnce(),
+        on_promoted: impl FnOnce(&RedisServer),
+    ) -> bool {
         let (mut master, mut replica) = (self.master.lock().unwrap(), self.replica.lock().unwrap());
         let mut side = master.side_wire();
         // `WAIT` only covers its own connection's writes. This write makes it cover all earlier ones too.
@@ -92,8 +106,10 @@ impl Servers {
         let follows = side.call(&["WAIT", "1", REPLICA_ACK_TIMEOUT_MS]) == b":1\r\n";
         let Some(promoted) = replica.take_if(|_| follows) else { return false };
         promoted.link.set(Direction::Both, Flow::Discard);
-        std::thread::sleep(replication_gap);
-        master.kill();
+        before_promotion();
+        if !is_planned {
+            master.kill();
+        }
         let mut wire = promoted.server.side_wire();
         assert_eq!(wire.call(&["REPLICAOF", "NO", "ONE"]), b"+OK\r\n");
         *self.socket.lock().unwrap() = promoted.server.socket();

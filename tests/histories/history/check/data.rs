@@ -25,7 +25,7 @@ pub fn check(history_index: &HistoryIndex, grants: &BTreeMap<&str, Vec<Grant>>, 
             if !write.was_taken {
                 let description = format!("{write:?}: the data had seen a higher fence");
                 violations.push(Violation { rule: "a holder was fenced off", description });
-            } else if history_index.losses.survives_until((write.from_us, write.until_us)) < u64::MAX {
+            } else if !history_index.losses.data_survives((write.from_us, write.until_us)) {
                 // The server may have lost this write in a fault.
             } else if let Some(other) = wrote.insert(write.wrote, write) {
                 violations
@@ -33,7 +33,7 @@ pub fn check(history_index: &HistoryIndex, grants: &BTreeMap<&str, Vec<Grant>>, 
             }
         }
         let all_within =
-            writes.iter().all(|write| is_within(write) && write.was_taken) && history_index.losses.is_empty();
+            writes.iter().all(|write| is_within(write) && write.was_taken) && !history_index.losses.loses_data();
         let is_force = |call: &&Call| matches!(call.op, Op::Force | Op::Del);
         let was_forced = history_index.calls.get(key).is_some_and(|calls| calls.iter().any(is_force));
         let total = history_index.end.and_then(|end| end.data.get(key)).copied();
@@ -54,16 +54,13 @@ fn check_guarded_writes(history_index: &HistoryIndex, violations: &mut Vec<Viola
     for (key, writes) in by_key {
         let taken = writes.iter().copied().filter(|write| write.was_taken);
         let mut wrote: HashMap<i64, &Write> = HashMap::new();
-        for write in taken
-            .clone()
-            .filter(|write| history_index.losses.survives_until((write.from_us, write.until_us)) == u64::MAX)
-        {
+        for write in taken.clone().filter(|write| history_index.losses.data_survives((write.from_us, write.until_us))) {
             if let Some(other) = wrote.insert(write.wrote, write) {
                 let description = format!("{other:?}\n    and {write:?}");
                 violations.push(Violation { rule: "a guarded update was lost", description });
             }
         }
-        let Some(end) = history_index.end.filter(|_| history_index.losses.is_empty()) else { continue };
+        let Some(end) = history_index.end.filter(|_| !history_index.losses.loses_data()) else { continue };
         let total = end.guarded.get(key).copied().unwrap_or(0);
         let (least, unknown) = (taken.count() as i64, writes.iter().filter(|write| write.is_unknown).count() as i64);
         if total < least || total > least + unknown {

@@ -69,7 +69,7 @@ fn check_reuse_after_release(history_index: &HistoryIndex, violations: &mut Vec<
     for calls in history_index.calls.values() {
         for release in calls {
             let Op::Release { fence: Some(fence) } = release.op else { continue };
-            if release.outcome != Outcome::Int(1) || history_index.losses.may_undo(release.from_us, release.until_us) {
+            if release.outcome != Outcome::Int(1) || history_index.losses.may_undo(release) {
                 continue;
             }
             let again = calls.iter().find(|call| fence_of(call) == Some(fence) && call.from_us > release.until_us);

@@ -107,7 +107,7 @@ fn set_nx_grant<'a>(history_index: &HistoryIndex<'a>, calls: &[&'a Call], call: 
     let Op::SetNx { ttl_ms, .. } = call.op else { unreachable!("a SET NX") };
     let since_us = (call.from_us, call.until_us);
     let lease_us = since_us.0 + ttl_ms * 1000 - margin_us(ttl_ms).min(ttl_ms * 1000);
-    let lease_us = lease_us.min(history_index.losses.grant_survives_until(since_us));
+    let lease_us = lease_us.min(history_index.losses.grant_survives_until(call, since_us));
     let mut grant = Grant {
         owner: &call.owner,
         fence: None,
@@ -116,7 +116,8 @@ fn set_nx_grant<'a>(history_index: &HistoryIndex<'a>, calls: &[&'a Call], call: 
         lease_end_us: lease_us,
         held_until_us: 0,
     };
-    grant.held_until_us = earliest_release_us(history_index, calls, &grant, None).min(lease_us);
+    grant.lease_end_us = lease_us.min(earliest_conflict_us(history_index, calls, &grant));
+    grant.held_until_us = earliest_release_us(history_index, calls, &grant, None).min(grant.lease_end_us);
     grant
 }
 
@@ -147,10 +148,23 @@ fn fenced_grant<'a>(
         held_until_us: 0,
     };
     // Until the client got the reply, the grant may have been a claim or a provisional hold.
-    let lost_us = history_index.losses.grant_survives_until((since_us.0, first_told));
+    let survives_until = |call: &&Call| history_index.losses.grant_survives_until(call, (since_us.0, call.until_us));
+    let lost_us = grant.calls.iter().map(survives_until).min().unwrap_or(0);
+    let lost_us = lost_us.min(earliest_conflict_us(history_index, calls, &grant));
     grant.lease_end_us = earliest_expiry_us(history_index, calls, &grant).min(lost_us);
     grant.held_until_us = earliest_release_us(history_index, calls, &grant, None).min(grant.lease_end_us);
     grant
+}
+
+/// Returns from when the grant may have lost a conflict in a recovery: an earlier hold is back, and no node knows that it has ended. Two
+/// fences show that by themselves, so this needs a library's lock.
+fn earliest_conflict_us(history_index: &HistoryIndex, calls: &[&Call], grant: &Grant) -> u64 {
+    let may_conflict = |call: &&&Call| {
+        let is_library = matches!(call.op, Op::SetNx { .. } | Op::CompareAndDelete | Op::Del | Op::Force);
+        (is_library || grant.fence.is_none()) && call.from_us < grant.granted_between_us.1
+    };
+    let conflict_us = |call: &&Call| history_index.losses.conflict_us(call, grant.granted_between_us);
+    calls.iter().filter(may_conflict).filter_map(conflict_us).min().unwrap_or(u64::MAX)
 }
 
 /// A call that set the lease to `ttl_ms`, or may have, at some time between `from_us` and `until_us`.
@@ -191,7 +205,7 @@ fn earliest_expiry_us(history_index: &HistoryIndex, calls: &[&Call], grant: &Gra
         if until_us < granted_from {
             continue;
         }
-        let is_certain = is_certain && !history_index.losses.may_undo(call.from_us, until_us);
+        let is_certain = is_certain && !history_index.losses.may_undo(call);
         updates.push(LeaseUpdate { from_us: call.from_us.max(granted_from), until_us, ttl_ms, is_certain });
     }
     let is_past = |one: &LeaseUpdate| updates.iter().any(|other| other.is_certain && other.from_us > one.until_us);
@@ -230,6 +244,12 @@ fn latest_effect_us(calls: &[&Call], call: &Call) -> u64 {
 
 /// Returns the earliest time at which a call, other than the excluded one, may have ended the hold before its lease expired.
 fn earliest_release_us(history_index: &HistoryIndex, calls: &[&Call], grant: &Grant, ignored_call: Option<u64>) -> u64 {
+    let may_renew_fence = |call: &Call| {
+        let is_higher = grant.fence.is_some()
+            && call.outcome != Outcome::Nil
+            && fence_of(call).is_none_or(|fence| Some(fence) > grant.fence);
+        is_higher && history_index.losses.may_renew_fence(&call.key, (grant.granted_between_us.0, call.until_us))
+    };
     let ends = calls.iter().filter(|call| Some(call.id) != ignored_call).filter_map(|call| {
         let is_of_owner = call.owner == grant.owner;
         let is_under = |fence: &Option<i64>| fence.is_none() || *fence == grant.fence;
@@ -239,6 +259,7 @@ fn earliest_release_us(history_index: &HistoryIndex, calls: &[&Call], grant: &Gr
             Op::Transfer { fence, .. } => is_of_owner && is_under(fence) && call.outcome != Outcome::Nil,
             Op::CompareAndDelete => is_of_owner && grant.fence.is_none() && !matches!(call.outcome, Outcome::Int(..=0)),
             Op::Force | Op::Del => !matches!(call.outcome, Outcome::Int(..=0)),
+            Op::Acquire { .. } | Op::AcquireAll { .. } if is_of_owner && may_renew_fence(call) => true,
             Op::Acquire { bond: Renewal::Ephemeral, .. } if is_of_owner && grant.fence.is_some() => {
                 return ephemeral_release_us(history_index, call, grant);
             }

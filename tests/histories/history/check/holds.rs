@@ -1,7 +1,7 @@
 //! Checks mutual exclusion: a key has at most one live lease, and its stored value names that holder.
 
 use super::{FaultFreePeriods, Grant, HistoryIndex, Violation, describe_call};
-use crate::history::record::{Call, Held, Op, Outcome};
+use crate::history::record::{Call, Held, Op, Outcome, Topology};
 use std::collections::{BTreeMap, HashSet};
 
 /// No call waits or holds for longer than this, so grants that are further apart cannot overlap.
@@ -19,7 +19,11 @@ pub fn check(history_index: &HistoryIndex, grants: &BTreeMap<&str, Vec<Grant>>, 
     for (key, grants) in grants {
         check_overlaps(grants, violations);
         let held = history_index.observed_values.get(key).map_or(&[][..], Vec::as_slice);
-        check_stored_values(grants, held, violations);
+        check_stored_values(history_index, grants, held, violations);
+        // The masters of a quorum are read one after the other, and one that restarts can have a released lock.
+        if history_index.setup.topology != Topology::Quorum {
+            check_released_locks(history_index, grants, held, violations);
+        }
     }
     check_orphaned_grants(history_index, grants, violations);
 }
@@ -83,7 +87,12 @@ pub fn parse_value(value: &str) -> LockValue<'_> {
     }
 }
 
-fn check_stored_values(grants: &[Grant], held: &[&Held], violations: &mut Vec<Violation>) {
+fn check_stored_values(
+    history_index: &HistoryIndex,
+    grants: &[Grant],
+    held: &[&Held],
+    violations: &mut Vec<Violation>,
+) {
     for grant in grants {
         let (from, until) = (grant.granted_between_us.1, grant.held_until_us);
         if from >= until {
@@ -99,9 +108,10 @@ fn check_stored_values(grants: &[Grant], held: &[&Held], violations: &mut Vec<Vi
             None => false,
         };
         let seen_then = |held: &&&Held| {
-            let within = |(before, after): (u64, u64)| from < before && after < until;
+            let is_settled = |read_us| !history_index.losses.is_recovering(&held.key, read_us);
+            let within = |read_us @ (before, after): (u64, u64)| from < before && after < until && is_settled(read_us);
             let spans = held.first_us.0 <= from && until <= held.last_us.1 && until - from > 2 * held.gap_us;
-            within(held.first_us) || within(held.last_us) || spans
+            within(held.first_us) || within(held.last_us) || spans && is_settled((from, until))
         };
         if let Some(other) = held.iter().filter(seen_then).find(|held| !is_same_owner(held)) {
             let description = format!(
@@ -112,6 +122,41 @@ fn check_stored_values(grants: &[Grant], held: &[&Held], violations: &mut Vec<Vi
                 other.value
             );
             violations.push(Violation { rule: "the key is not the holder's", description });
+        }
+    }
+}
+
+/// Reports a hold that the server has although its release was acknowledged.
+fn check_released_locks(
+    history_index: &HistoryIndex,
+    grants: &[Grant],
+    held: &[&Held],
+    violations: &mut Vec<Violation>,
+) {
+    for held in held {
+        let Some(value) = held.value.as_deref().map(parse_value) else { continue };
+        let is_stored = |grant: &&Grant| match value {
+            LockValue::Lock { fence, .. } => grant.fence == Some(fence),
+            LockValue::Plain(value) => grant.fence.is_none() && grant.owner == value,
+        };
+        let Some(grant) = grants.iter().rfind(is_stored) else { continue };
+        let ends_it = |call: &&&Call| {
+            let is_release = match call.op {
+                Op::Release { fence } => grant.fence.is_some() && (fence.is_none() || fence == grant.fence),
+                _ => call.op == Op::CompareAndDelete && grant.fence.is_none(),
+            };
+            is_release
+                && (call.owner.as_str(), &call.outcome) == (grant.owner, &Outcome::Int(1))
+                && grant.granted_between_us.1 < call.from_us
+                && call.until_us < held.last_us.0
+        };
+        if let Some(release) = history_index.calls[held.key.as_str()].iter().find(ends_it)
+            && !history_index.losses.may_undo(release)
+            && !history_index.losses.is_recovering(&held.key, held.last_us)
+        {
+            let description =
+                format!("{}\n    but at {} µs the key held {:?}", describe_call(release), held.last_us.0, held.value);
+            violations.push(Violation { rule: "a released lock came back", description });
         }
     }
 }

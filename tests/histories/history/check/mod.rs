@@ -1,7 +1,7 @@
 //! The history checker: finds violations in a recording. It uses only bounds that follow from the clients' replies and the recorder's
 //! clock, so a slow machine cannot cause false positives.
 //!
-//! - `holds`: overlapping leases, a value that does not name the holder, and grants to disconnected clients.
+//! - `holds`: overlapping leases, a value that does not name the holder, a released lock that came back, and grants to disconnected clients.
 //! - `fences`: fences that do not increase or are issued twice.
 //! - `order`: a waiter that is overtaken by a later one without a higher priority.
 //! - `liveness`: missing, late or unsolicited replies, waiters blocked on a free key, and leftover keys.
@@ -9,7 +9,7 @@
 //!   cycle.
 //! - `data`: lost updates under the lock.
 //!
-//! Only `losses` excuses anomalies that the server's data loss causes.
+//! Only `history::losses` excuses anomalies that the server's data loss causes.
 
 mod data;
 mod fault_free;
@@ -17,17 +17,16 @@ mod fences;
 mod grants;
 mod holds;
 mod liveness;
-mod losses;
 mod order;
 mod refusals;
 #[cfg(test)]
 mod tests;
 mod waiters;
 
-use super::record::{Call, Closed, End, Fault, Held, Op, Outcome, Record, Setup, Stray, Write};
+use super::losses::Losses;
+use super::record::{Call, Closed, End, Fault, Held, Loss, Op, Outcome, Record, Setup, Stray, Write};
 use fault_free::FaultFreePeriods;
 use grants::Grant;
-use losses::Losses;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 
@@ -101,7 +100,7 @@ struct HistoryIndex<'a> {
     ticks: Vec<&'a Call>,
     closed: HashMap<u64, &'a Closed>,
     faults: Vec<&'a Fault>,
-    losses: Losses,
+    losses: Losses<'a>,
     observed_values: BTreeMap<&'a str, Vec<&'a Held>>,
     writes: Vec<&'a Write>,
     unsolicited_frames: Vec<&'a Stray>,
@@ -183,7 +182,7 @@ impl HistoryIndex<'_> {
             faults: self.faults.len(),
             writes: self.writes.len(),
             ordered_pairs: checked_count,
-            losses: self.faults.iter().filter(|fault| fault.loses.is_some()).count(),
+            losses: self.faults.iter().filter(|fault| fault.loses.is_some_and(|loss| loss != Loss::Nothing)).count(),
             guards: count_calls(&|call| matches!(call.op, Op::Guard { .. }) && is_answered(call)),
             sets: count_calls(&|call| {
                 matches!(&call.op, Op::AcquireAll { keys, .. } if keys.len() > 1) && fence_of(call).is_some()

@@ -4,6 +4,7 @@
 use super::grants::Grant;
 use super::waiters;
 use super::{FaultFreePeriods, HistoryIndex, Violation, describe_call};
+use crate::history::losses::MAX_LEASE_US;
 use crate::history::record::{Call, Op, Outcome};
 use crate::history::workload::is_fenced;
 use std::collections::BTreeMap;
@@ -68,11 +69,14 @@ fn stale_guard_reason(history_index: &HistoryIndex, calls: &[&Call], grants: &[G
     if !matches!(call.outcome, Outcome::Int(_) | Outcome::Ok | Outcome::Nil) {
         return None;
     }
+    // If a failover undid the end of the hold, its fence may be valid again.
+    let may_be_restored = calls.iter().any(|other| {
+        let is_near = other.from_us < call.until_us && call.from_us < other.until_us + MAX_LEASE_US;
+        is_near && history_index.losses.may_undo(other)
+    });
     let was_past = |grant: &&Grant| {
         let is_anothers = grant.fence != Some(fence) && grant.granted_between_us.1 < call.from_us;
-        // If a failover rolled back the newer grant, the older fence may be valid again.
-        let is_older = grant.fence.is_some_and(|other| other > fence)
-            && !history_index.losses.may_undo(grant.granted_between_us.0, grant.granted_between_us.1);
+        let is_older = grant.fence.is_some_and(|other| other > fence) && !may_be_restored;
         is_anothers && (is_older || call.until_us < grant.held_until_us)
     };
     if let Some(grant) = grants.iter().find(was_past) {
@@ -82,7 +86,7 @@ fn stale_guard_reason(history_index: &HistoryIndex, calls: &[&Call], grants: &[G
         release.op == Op::Release { fence: Some(fence) }
             && release.outcome == Outcome::Int(1)
             && release.until_us < call.from_us
-            && !history_index.losses.may_undo(release.from_us, release.until_us)
+            && !history_index.losses.may_undo(release)
     };
     calls.iter().find(was_released).map(|release| format!("it had been released: {}", describe_call(release)))
 }
@@ -181,6 +185,6 @@ fn was_released_by(history_index: &HistoryIndex, taken: &Call, taker: &str, by_u
             && call.outcome == Outcome::Int(1)
             && call.from_us > taken.until_us
             && call.until_us < by_us
-            && !history_index.losses.may_undo(call.from_us, call.until_us)
+            && !history_index.losses.may_undo(call)
     })
 }

@@ -1,8 +1,8 @@
 //! An independent check with the WGL linearizability checker of todc-utils: can the replies for each key be explained by some order of
-//! operations on one fenced lock ([`lock`])? It shares only the recording with `history::check`.
+//! operations on one fenced lock ([`lock`])? It shares only the recording and `history::losses` with `history::check`.
 //!
 //! Uncertainty is resolved in Lockgate's favour, so there are no false positives. An unanswered call may take effect at any later time, a
-//! lease may end at any time after its earliest expiry, and only fences are checked around a data loss.
+//! lease may end at any time after its earliest expiry, and only fences are checked on a key and in an interval that a data loss excuses.
 
 mod lock;
 mod translate;

@@ -1,7 +1,7 @@
 //! Tests the linearizability check on valid and invalid synthetic histories.
 
 use super::check_linearizability;
-use crate::history::record::{Call, Fault, Loss, Op, Outcome, Record, Renewal};
+use crate::history::record::{Absence, Call, Fault, Loss, Op, Outcome, Record, Renewal};
 
 struct HistoryBuilder(Vec<Record>);
 
@@ -33,7 +33,15 @@ impl HistoryBuilder {
 
     fn lost(mut self, what: Loss, from_ms: u64, until_ms: u64) -> Self {
         let (from_us, until_us) = (from_ms * 1000, until_ms * 1000);
-        self.0.push(Record::Fault(Fault { what: "test".into(), node: None, from_us, until_us, loses: Some(what) }));
+        let fault = Fault { what: "test".into(), node: None, from_us, until_us, loses: Some(what), absence: None };
+        self.0.push(Record::Fault(fault));
+        self
+    }
+
+    /// Kills a node during the last fault.
+    fn with_dead_node(mut self, node: usize) -> Self {
+        let Some(Record::Fault(last)) = self.0.last().cloned() else { panic!("the last record is no fault") };
+        self.0.push(Record::Fault(Fault { node: Some(node), loses: None, absence: Some(Absence::Killed), ..last }));
         self
     }
 
@@ -87,11 +95,21 @@ fn a_fence_that_falls_or_repeats_is_caught() {
 
 #[test]
 fn a_fence_that_falls_is_caught_beside_a_loss_as_well() {
-    let lost = |what| history().granted("ann", 0, 1, 1000, 5).lost(what, 10, 20);
+    let lost = |what| history().granted("ann", 0, 1, 1000, 5).lost(what, 10, 20).with_dead_node(0);
     lost(Loss::Everything).granted("bob", 30, 31, 1000, 6).assert_valid();
     lost(Loss::Newest).granted("bob", 30, 31, 1000, 6).assert_valid();
     lost(Loss::Everything).granted("bob", 30, 31, 1000, 4).assert_not_linearizable();
     lost(Loss::Newest).granted("bob", 30, 31, 1000, 4).assert_not_linearizable();
+}
+
+#[test]
+fn a_loss_excuses_a_second_holder_only_if_the_node_of_the_first_is_dead() {
+    let lost = |what| history().granted("ann", 11, 12, 1000, 5).lost(what, 10, 20);
+    for what in [Loss::Everything, Loss::Newest] {
+        lost(what).granted("bob", 30, 31, 1000, 6).assert_not_linearizable();
+    }
+    lost(Loss::Newest).with_dead_node(1).granted("bob", 30, 31, 1000, 6).assert_not_linearizable();
+    lost(Loss::Flushed).granted("bob", 30, 31, 1000, 6).assert_valid();
 }
 
 #[test]

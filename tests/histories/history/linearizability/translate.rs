@@ -2,14 +2,13 @@
 
 use super::lock::{Effect, Operation, Owner};
 use crate::history::check::TICK_KEY_PREFIX;
+use crate::history::losses::{Losses, MAX_LEASE_US};
 use crate::history::record::{Call, Fault, Loss, Op, Outcome, Record, Renewal};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 
 /// An unanswered call takes effect at most this long after it ended, because by then its upstream link has been killed.
 const MAX_LATE_EFFECT_US: u64 = 15_000_000;
-/// After a failover, a previous holder may reappear until its lease ends. No lease is longer than this.
-const MAX_LEASE_US: u64 = 15_000_000;
 /// The provisional lease of a key that a multi-key call holds while it acquires its other keys.
 const PROVISIONAL_LEASE_MS: u64 = 2000;
 
@@ -58,13 +57,15 @@ pub fn by_key(history: &[Record]) -> BTreeMap<&str, Vec<TimedOperation>> {
 /// The faults and disconnects of a recording, and its end time.
 struct RunEvents<'a> {
     faults: Vec<&'a Fault>,
+    losses: Losses<'a>,
     closed_us: HashMap<u64, u64>,
     end_us: u64,
 }
 
 impl<'a> RunEvents<'a> {
     fn of(history: &'a [Record]) -> Self {
-        let mut events = RunEvents { faults: Vec::new(), closed_us: HashMap::new(), end_us: 0 };
+        let mut events =
+            RunEvents { faults: Vec::new(), losses: Losses::of(history), closed_us: HashMap::new(), end_us: 0 };
         for record in history {
             let at_us = match record {
                 Record::Call(call) => call.until_us,
@@ -89,27 +90,30 @@ impl<'a> RunEvents<'a> {
         let mut operations: Vec<TimedOperation> =
             calls.iter().filter_map(|call| self.operation(&mut owners, calls, call)).collect();
         operations.extend(calls.iter().filter_map(|call| self.end_of_ephemeral(&mut owners, call)));
-        operations.extend(self.faults.iter().filter(|fault| fault.loses.is_some()).map(|fault| TimedOperation {
-            operation: simple_operation(Effect::Lost, fault.until_us),
-            from_us: fault.from_us,
-            until_us: fault.until_us,
-            description: format!("the server loses data: {}", fault.what),
-        }));
-        for timed in &mut operations {
-            timed.operation.is_near_data_loss |= self.touches_a_loss(timed);
+        drop_ineffective(&mut operations);
+        for (kind, from_us, until_us) in self.losses.excusing(calls) {
+            let description = format!("the server may lose the lock: {kind:?}");
+            let operation = simple_operation(Effect::Lost, until_us);
+            operations.push(TimedOperation { operation, from_us, until_us, description });
+            // A previous holder may reappear until its lease ends.
+            let until_us = if kind == Loss::Flushed { until_us } else { until_us + MAX_LEASE_US };
+            for timed in &mut operations {
+                timed.operation.is_near_data_loss |= timed.from_us <= until_us && timed.until_us >= from_us;
+            }
         }
         operations
     }
 
-    fn touches_a_loss(&self, timed: &TimedOperation) -> bool {
-        self.faults.iter().any(|fault| {
-            let until_us = match fault.loses {
-                None => return false,
-                Some(Loss::Everything) => fault.until_us,
-                Some(Loss::Newest | Loss::Unconfirmed) => fault.until_us + MAX_LEASE_US,
-            };
-            timed.from_us <= until_us && timed.until_us >= fault.from_us
-        })
+    /// Returns true if `call` may repeat a hold from before a recovery that missed a node, which gives it a new fence.
+    fn may_renew_fence(&self, calls: &[&Call], call: &Call) -> bool {
+        let acquires = |call: &Call| matches!(call.op, Op::Acquire { .. } | Op::AcquireAll { .. });
+        let is_repeated = |earlier: &&Call| {
+            let holder = if let Op::Transfer { to, .. } = &earlier.op { to } else { &earlier.owner };
+            *holder == call.owner
+                && earlier.id != call.id
+                && self.losses.may_renew_fence(&call.key, (earlier.from_us, call.until_us))
+        };
+        acquires(call) && calls.iter().any(is_repeated)
     }
 
     fn operation(&self, owners: &mut Owners, calls: &[&Call], call: &Call) -> Option<TimedOperation> {
@@ -127,7 +131,7 @@ impl<'a> RunEvents<'a> {
                 until_us,
                 lease_end_us: lease_end_us(call),
                 may_hold_unreported: may_hold_unreported(calls, call),
-                is_near_data_loss: false,
+                is_near_data_loss: self.may_renew_fence(calls, call),
             },
             from_us: call.from_us,
             until_us,
@@ -147,6 +151,21 @@ impl<'a> RunEvents<'a> {
         let description = format!("the connection of '{}' may have ended", call.owner);
         Some(TimedOperation { operation: simple_operation(effect, until_us), from_us, until_us, description })
     }
+}
+
+/// Drops the uncertain operations of owners that never hold the lock. They change nothing, but the search would try them in every order.
+fn drop_ineffective(operations: &mut Vec<TimedOperation>) {
+    let holder = |timed: &TimedOperation| match timed.operation.effect {
+        Effect::Granted { owner, .. } | Effect::Transferred { owner, .. } => Some(owner),
+        _ => None,
+    };
+    let holders: HashSet<Owner> = operations.iter().filter_map(holder).collect();
+    operations.retain(|timed| match timed.operation.effect {
+        Effect::MayRelease { owner, .. } | Effect::MayShorten { owner } | Effect::MayTransfer { owner } => {
+            holders.contains(&owner)
+        }
+        _ => true,
+    });
 }
 
 fn simple_operation(effect: Effect, until_us: u64) -> Operation {

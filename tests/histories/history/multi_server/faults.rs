@@ -1,10 +1,11 @@
 //! Faults of multi-server upstreams. Each run injects all of them, in an order chosen by the seed. All errors come from real servers.
 
-use super::{FAILOVER_DOWN_AFTER_MS, MultiServerUpstream, wait_until};
+use super::{FAILOVER_DOWN_AFTER_MS, Members, MultiServerUpstream, wait_until};
 use crate::history::faults::FaultTargets;
-use crate::history::faulty_relay::{Direction, FaultyRelay, Flow};
-use crate::history::record::{Fault, Loss, Record, Topology};
+use crate::history::record::{Absence, Fault, Loss, Record, Topology};
 use fastrand::Rng;
+use lockgate_testkit::faulty_relay::{Direction, FaultyRelay, Flow};
+use lockgate_testkit::sentinels::MASTER_NAME;
 use lockgate_testkit::{RedisServer, Reply, poll_until};
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -21,6 +22,12 @@ const DISK_BYTES: &str = "16384";
 pub enum MultiServerFault {
     /// `kill -9` of a master. A member of a quorum comes back with its data or empty.
     Killed,
+    /// `kill -9` of a master, just after a Lockgate node was killed or paused.
+    KilledWithNode,
+    /// A master restarts without its data, before anybody notices that it was down.
+    Emptied,
+    /// A replica is promoted while the master still accepts writes: `SENTINEL FAILOVER` or `CLUSTER FAILOVER TAKEOVER`.
+    TakenOver,
     /// `SIGSTOP` of a master.
     Stopped,
     /// Links drop all traffic, and neither end sees a FIN.
@@ -54,6 +61,9 @@ impl MultiServerFault {
             DiskFull,
             NodeKilled,
         ];
+        if topology != Topology::Quorum {
+            all.extend([KilledWithNode, Emptied, TakenOver]);
+        }
         all.extend((topology == Topology::Cluster).then_some(Resharded));
         all
     }
@@ -72,9 +82,14 @@ impl MultiServerFault {
         }
     }
 
+    fn breaks_links(self) -> bool {
+        matches!(self, Self::BlackHole | Self::HalfClosed | Self::SlowReplies)
+    }
+
     fn fails_over(self, topology: Topology) -> bool {
         match self {
             Self::Killed | Self::Stopped => topology != Topology::Quorum,
+            Self::KilledWithNode | Self::Emptied | Self::TakenOver => true,
             Self::ReadOnly => topology == Topology::Cluster,
             _ => false,
         }
@@ -111,9 +126,18 @@ impl MultiServerUpstream {
         if fails_over || matches!(fault, MultiServerFault::ReadOnly | MultiServerFault::Loading) {
             self.settle();
         }
-        let loses = fails_over.then_some(if self.waits_for_replicas { Loss::Unconfirmed } else { Loss::Newest });
+        let loses = match fault {
+            _ if self.topology == Topology::Quorum => None,
+            MultiServerFault::Emptied => Some(Loss::Everything),
+            // The old master's other replica can confirm what the promoted one lacks.
+            MultiServerFault::TakenOver => Some(Loss::Newest),
+            _ if fails_over => Some(if self.waits_for_replicas { Loss::Unconfirmed } else { Loss::Newest }),
+            MultiServerFault::ReadOnly | MultiServerFault::Loading => Some(Loss::Nothing),
+            _ => None,
+        };
+        let absence = fault.breaks_links().then_some(Absence::Unreachable);
         let (what, until_us) = (format!("{fault:?} at server {master}"), parts.recorder.now_us());
-        parts.recorder.record(Record::Fault(Fault { what, node: None, from_us, until_us, loses }));
+        parts.recorder.record(Record::Fault(Fault { what, node: None, from_us, until_us, loses, absence }));
     }
 
     /// Waits for the replicas to catch up, so that a failover can lose only later writes, and shortens the failure timeout.
@@ -136,7 +160,34 @@ impl MultiServerUpstream {
             self.run_ok(master, ends);
         };
         match fault {
-            MultiServerFault::Killed => self.kill(master, key, duration, rng),
+            MultiServerFault::Killed => {
+                self.stall_replication(master, duration / 4);
+                self.kill(master, key, duration, rng);
+            }
+            MultiServerFault::KilledWithNode => {
+                self.stall_replication(master, duration / 4);
+                match (rng.usize(..2), rng.bool(), rng.bool()) {
+                    (node, true, same_name) => {
+                        parts.while_node_is_dead(node, same_name, || self.kill(master, key, duration, rng))
+                    }
+                    (node, false, _) => parts.while_node_is_paused(node, || {
+                        self.kill(master, key, duration, rng);
+                        // The node may come back within the grace period, or after it.
+                        sleep(duration * 3);
+                    }),
+                }
+            }
+            MultiServerFault::Emptied => {
+                let role: &[&str] =
+                    if self.topology == Topology::Sentinel { &["--replicaof", "no", "one"] } else { &[] };
+                self.with_server(master, |server| server.restart_empty_with(role));
+            }
+            MultiServerFault::TakenOver if self.topology == Topology::Cluster => {
+                self.stall_replication(master, duration / 4);
+                self.swap_with_replica(master, "CLUSTER FAILOVER TAKEOVER");
+                self.resume_replication();
+            }
+            MultiServerFault::TakenOver => self.fail_over_by_sentinel(master),
             MultiServerFault::Stopped => self.with_server(master, |server| {
                 server.freeze();
                 sleep(SUSPEND_DURATION);
@@ -145,14 +196,16 @@ impl MultiServerUpstream {
             MultiServerFault::BlackHole | MultiServerFault::HalfClosed | MultiServerFault::SlowReplies => {
                 self.break_links(fault, master, duration, rng)
             }
-            MultiServerFault::ReadOnly if self.topology == Topology::Cluster => self.swap_with_replica(master),
+            MultiServerFault::ReadOnly if self.topology == Topology::Cluster => {
+                self.swap_with_replica(master, "CLUSTER FAILOVER")
+            }
             MultiServerFault::ReadOnly => meanwhile("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE"),
             MultiServerFault::Loading => self.reload(master, duration),
             MultiServerFault::OutOfMemory => meanwhile("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0"),
             MultiServerFault::NoScript => drop(self.run_ok(master, "SCRIPT FLUSH")),
             MultiServerFault::DiskFull => self.fill_disk(master, duration),
             MultiServerFault::Resharded => self.reshard(key, master, rng),
-            MultiServerFault::NodeKilled => parts.kill_a_node(duration, rng),
+            MultiServerFault::NodeKilled => parts.while_node_is_dead(rng.usize(..2), rng.bool(), || sleep(duration)),
         }
     }
 
@@ -164,6 +217,30 @@ impl MultiServerUpstream {
         }
         let forgets = self.topology != Topology::Cluster && rng.bool();
         self.with_server(master, if forgets { RedisServer::restart_empty } else { RedisServer::restart });
+        self.resume_replication();
+    }
+
+    /// Disconnects the replicas of `master` and waits, so that its failure loses the writes of that time.
+    fn stall_replication(&self, master: usize, duration: Duration) {
+        let follows = format!("master_port:{}\r", self.with_server(master, |server| server.port()));
+        for replica in self.server_indexes().filter(|server| self.reply_contains(*server, "INFO replication", &follows))
+        {
+            self.with_server(replica, |server| server.stop_replicating());
+        }
+        sleep(duration);
+    }
+
+    fn resume_replication(&self) {
+        self.server_indexes().for_each(|server| self.with_server(server, |server| server.resume_replicating()));
+    }
+
+    fn fail_over_by_sentinel(&self, master: usize) {
+        wait_until("a Sentinel promotes a replica", || {
+            if let Members::Sentinel(watched) = &*self.members.lock().unwrap() {
+                watched.sentinels[0].wire().run(&format!("SENTINEL FAILOVER {MASTER_NAME}"));
+            }
+            poll_until(Duration::from_secs(3), || self.masters().into_iter().find(|other| *other != master))
+        });
     }
 
     /// Breaks one node's links to the master, both nodes' links to it, or one node's links to all servers.

@@ -8,9 +8,9 @@ mod resharding;
 pub use faults::MultiServerFault;
 pub use key_reader::KeyReader;
 
-use super::faulty_relay::FaultyRelay;
 use super::record::Topology;
-use super::tap::Tap;
+use lockgate_testkit::faulty_relay::FaultyRelay;
+use lockgate_testkit::tap::Tap;
 use lockgate_testkit::{
     Cluster, RedisServer, Reply, SentinelDeployment, ServerKind, TIMEOUT, Wire, poll_until, sentinels,
 };

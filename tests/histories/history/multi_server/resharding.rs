@@ -43,8 +43,8 @@ impl MultiServerUpstream {
         first.is_some() && self.server_indexes().skip(1).all(|server| view(server) == first)
     }
 
-    /// Runs a planned failover to the replica of `master`.
-    pub(super) fn swap_with_replica(&self, master: usize) {
+    /// Promotes the replica of `master` by sending it `command`.
+    pub(super) fn swap_with_replica(&self, master: usize, command: &str) {
         let follows = format!("master_port:{}\r", self.with_server(master, |server| server.port()));
         let replica = wait_until("it has a replica", || {
             self.server_indexes().find(|server| self.reply_contains(*server, "INFO replication", &follows))
@@ -53,7 +53,7 @@ impl MultiServerUpstream {
         wait_until("the replica takes over", || {
             // Repeat the request, because the cluster aborts a manual failover after five seconds.
             if polls % 100 == 0 {
-                self.run(replica, &["CLUSTER FAILOVER"]);
+                self.run(replica, &[command]);
             }
             polls += 1;
             self.reply_contains(replica, "INFO replication", "role:master").then_some(())

@@ -6,7 +6,9 @@ mod sets;
 mod topologies;
 
 use super::check;
-use crate::history::record::{Call, Closed, End, Fault, Held, Loss, Op, Outcome, Record, Renewal, Setup, Stray, Write};
+use crate::history::record::{
+    Absence, Call, Closed, End, Fault, Held, Loss, Op, Outcome, Record, Renewal, Setup, Stray, Write,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Builds a history from times in milliseconds.
@@ -17,7 +19,12 @@ const BOTH_KEYS: [&str; 2] = [KEY, "l"];
 
 impl HistoryBuilder {
     fn new() -> Self {
-        HistoryBuilder(vec![Record::Run(Setup { node_timeout_ms: 1000, place_kept_ms: 5000, ..Setup::default() })])
+        HistoryBuilder(vec![Record::Run(Setup {
+            node_timeout_ms: 1000,
+            place_kept_ms: 5000,
+            grace_ms: 3000,
+            ..Setup::default()
+        })])
     }
 
     fn call(mut self, owner: &str, op: Op, from_ms: u64, until_ms: u64, outcome: Outcome) -> Self {
@@ -109,7 +116,14 @@ impl HistoryBuilder {
 
     fn fault(mut self, from_ms: u64, until_ms: u64) -> Self {
         let (from_us, until_us) = (from_ms * 1000, until_ms * 1000);
-        self.0.push(Record::Fault(Fault { what: "test".into(), node: None, from_us, until_us, loses: None }));
+        self.0.push(Record::Fault(Fault {
+            what: "test".into(),
+            node: None,
+            from_us,
+            until_us,
+            loses: None,
+            absence: None,
+        }));
         self
     }
 
@@ -120,6 +134,20 @@ impl HistoryBuilder {
             fault.loses = Some(what);
         }
         self
+    }
+
+    /// Adds a fault that keeps a node out of recoveries.
+    fn absent(mut self, node: usize, absence: Absence, from_ms: u64, until_ms: u64) -> Self {
+        self = self.fault(from_ms, until_ms);
+        if let Some(Record::Fault(fault)) = self.0.last_mut() {
+            (fault.node, fault.absence) = (Some(node), Some(absence));
+        }
+        self
+    }
+
+    /// Adds a fault in which the server loses data, and the node of all calls so far dies.
+    fn lost_with_node(self, what: Loss, from_ms: u64, until_ms: u64) -> Self {
+        self.lost(what, from_ms, until_ms).absent(0, Absence::Killed, from_ms, until_ms)
     }
 
     /// Adds a data write under `LOCK.GUARD`.

@@ -23,7 +23,10 @@ fn fences_are_compared_where_keys_share_a_counter() {
 #[test]
 fn a_failover_does_not_excuse_the_loss_of_a_confirmed_grant() {
     let history = |loss| {
-        HistoryBuilder::new().lost(loss, 0, 50).granted("ann", 10, 11, 5000, 1).granted("bob", 100, 101, 5000, 2)
+        HistoryBuilder::new()
+            .lost_with_node(loss, 0, 50)
+            .granted("ann", 10, 11, 5000, 1)
+            .granted("bob", 100, 101, 5000, 2)
     };
     assert_eq!(rules(Topology::Sentinel, history(Loss::Unconfirmed)), ["two holders"]);
     assert!(rules(Topology::Sentinel, history(Loss::Newest)).is_empty());

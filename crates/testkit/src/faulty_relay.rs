@@ -143,6 +143,12 @@ impl FaultyRelay {
         self.shared.changed.notify_all();
     }
 
+    /// Closes all current links. A relay that is cut stays so.
+    pub fn close_links(&self) {
+        let is_cut = self.shared.state.lock().unwrap().is_cut;
+        self.shared.cut(is_cut);
+    }
+
     /// Closes all current links, but accepts new ones.
     pub fn drop_links(&self) {
         self.shared.cut(false);
