@@ -53,6 +53,7 @@ DAYS ?= 20000
 SEEDS ?= 1000000
 TOPOLOGY_SEEDS ?= 100000
 MINUTES ?= 30
+FAILOVERS ?= 200
 CONVERSATIONS ?= 100000
 # How many Lua mutants, and how many Rust mutants, the tests must notice. Another seed draws others.
 MUTANTS ?= 6
@@ -76,6 +77,7 @@ test-long: test-release ## The long form: Redis' own suite and redis-py's tests 
 	LOCKGATE_PAIRS=2000000 $(CARGO) test --release --locked --test locks residue::
 	LOCKGATE_HANDSHAKES=50000 $(CARGO) test --release --locked --test security handshakes_leave
 	LOCKGATE_HISTORY_MINUTES=$(MINUTES) $(CARGO) test --release --locked --test histories
+	LOCKGATE_FAILOVERS=$(FAILOVERS) $(CARGO) test --release --locked --test upstream many_failovers_of_mixed -- --ignored --nocapture
 	tests/mutants/run lua --sample $(MUTANTS) --seed $(MUTANTS_SEED)
 	tests/mutants/run rust --sample $(MUTANTS) --seed $(MUTANTS_SEED)
 
@@ -100,6 +102,7 @@ bench: ## Measure side by side with direct Redis, HAProxy and twemproxy, and wha
 	$(CARGO) build --release --locked
 	@bench/run
 	@bench/locks --docs
+	@bench/reclaim --docs
 	@bench/topologies --docs
 
 docker: ## Build the container image

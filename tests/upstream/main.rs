@@ -9,6 +9,7 @@ mod cluster_clients;
 mod lost_links;
 mod outages;
 mod quorum;
+mod reclaim;
 mod sentinel;
 mod sentinel_clients;
 mod split_brain;

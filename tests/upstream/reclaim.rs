@@ -1,0 +1,15 @@
+//! A lock survives a master that fails over, restarts empty or restarts from older data.
+
+mod bound_holders;
+mod client;
+mod deployment;
+mod ended_locks;
+mod late_nodes;
+mod library_locks;
+mod load;
+mod orderly_stop;
+mod recovery;
+mod topologies;
+mod under_load;
+mod unprotected;
+mod upstream;

@@ -1,0 +1,120 @@
+//! A lock that has ended stays ended, and old data does not bring it back.
+
+use super::client::{LONG_MS, key};
+use super::deployment::{Deployment, NOTICE_TIME};
+use super::upstream::{Failure, Topology};
+use lockgate_testkit::{Reply, eventually};
+
+#[test]
+fn an_old_snapshot_brings_no_lock_back_however_often_it_is_loaded() {
+    let mut deployment = Deployment::start(Topology::Single);
+    let [mut a, mut b] = deployment.clients();
+    for name in ["released", "retaken", "released-later"] {
+        a.acquire(name, "ann");
+        b.set_nx(&format!("library-{name}"), "first", LONG_MS);
+    }
+    deployment.upstream.stop_replication();
+    for name in ["released", "retaken"] {
+        b.release(name, "ann");
+        a.release_by_script(&format!("library-{name}"), "first");
+    }
+    b.acquire("retaken", "bob");
+    a.set_nx("library-retaken", "second", LONG_MS);
+    std::thread::sleep(NOTICE_TIME);
+    let mut fence = 0;
+    for is_second_restart in [false, true] {
+        deployment.upstream.fail(Failure::Crash);
+        let earlier_fence = std::mem::replace(&mut fence, deployment.await_grants(0));
+        assert!(fence > earlier_fence);
+        assert_eq!([a.get("released"), a.get("library-released")], [Reply::Nil, Reply::Nil]);
+        a.assert_held("retaken", "bob");
+        b.assert_held("library-retaken", "second");
+        if !is_second_restart {
+            b.release("released-later", "ann");
+            a.release_by_script("library-released-later", "first");
+        }
+    }
+    assert_eq!([a.get("released-later"), a.get("library-released-later")], [Reply::Nil, Reply::Nil]);
+}
+
+#[test]
+fn a_lock_that_ended_around_lockgate_or_through_a_lost_node_is_not_restored() {
+    let mut deployment = Deployment::start(Topology::Single);
+    let [mut a, mut b] = deployment.clients();
+    let mut master = deployment.upstream.master().side_wire();
+    for name in ["held", "deleted", "deleted-later", "released-elsewhere"] {
+        a.acquire(name, "ann");
+        a.set_nx(&format!("library-{name}"), "token", LONG_MS);
+    }
+    master.run(&format!("DEL {} {}", key("deleted"), key("library-deleted")));
+    // From now on the node learns of changes by notification.
+    std::thread::sleep(NOTICE_TIME);
+    master.run(&format!("DEL {} {}", key("deleted-later"), key("library-deleted-later")));
+    b.release("released-elsewhere", "ann");
+    b.release_by_script("library-released-elsewhere", "token");
+    deployment.nodes[1].terminate();
+    deployment.nodes[1].exit();
+    std::thread::sleep(NOTICE_TIME);
+    deployment.upstream.fail(Failure::EmptyRestart);
+    a.assert_held("held", "ann");
+    a.assert_held("library-held", "token");
+    for name in ["deleted", "deleted-later", "released-elsewhere"] {
+        a.assert_free(name);
+        a.assert_free(&format!("library-{name}"));
+    }
+}
+
+#[test]
+fn an_expired_or_shortened_lease_is_not_restored() {
+    let mut deployment = Deployment::start(Topology::Single);
+    let [mut a, mut b] = deployment.clients();
+    a.run(&format!("LOCK.ACQUIRE {} ann TTL 50", key("expired"))).int();
+    a.acquire("shortened", "ann");
+    assert_eq!(b.run(&format!("LOCK.EXTEND {} ann 50", key("shortened"))), Reply::Int(1));
+    a.set_nx("library-shortened", "token", LONG_MS);
+    b.renew_by_script("library-shortened", "token", 50);
+    let names = ["expired", "shortened", "library-shortened"];
+    eventually("the leases end", || names.iter().all(|name| a.get(name) == Reply::Nil).then_some(()));
+    deployment.upstream.fail(Failure::EmptyRestart);
+    deployment.await_grants(0);
+    eventually("the leases stay ended", || names.iter().all(|name| a.get(name) == Reply::Nil).then_some(()));
+}
+
+#[test]
+fn a_flush_is_not_undone_and_later_locks_are_protected() {
+    for is_through_lockgate in [true, false] {
+        let mut deployment = Deployment::start(Topology::Single);
+        let [mut a, mut b] = deployment.clients();
+        a.acquire("of-a", "ann");
+        b.acquire("of-b", "bob");
+        b.set_nx("library", "token", LONG_MS);
+        if is_through_lockgate {
+            a.run("FLUSHALL");
+        } else {
+            deployment.upstream.master().side_wire().run("FLUSHALL");
+            std::thread::sleep(NOTICE_TIME);
+        }
+        a.acquire("later-of-a", "ann");
+        b.acquire("later-of-b", "bob");
+        let flushed = ["of-a", "of-b", "library"];
+        flushed.iter().for_each(|name| assert_eq!(a.get(name), Reply::Nil, "{name}"));
+        deployment.upstream.fail(Failure::EmptyRestart);
+        a.assert_held("later-of-b", "bob");
+        b.assert_held("later-of-a", "ann");
+        flushed.iter().for_each(|name| assert_eq!(a.get(name), Reply::Nil, "{name}, {is_through_lockgate}"));
+    }
+}
+
+#[test]
+fn a_flush_of_one_database_leaves_the_others_protected() {
+    for (flushed_db, kept_db) in [(1, 0), (0, 1)] {
+        let mut deployment = Deployment::start(Topology::Single);
+        let [mut flushed, mut kept] = [flushed_db, kept_db].map(|db| deployment.client(0).in_db(db));
+        flushed.acquire("held", "ann");
+        kept.acquire("held", "ann");
+        flushed.run("FLUSHDB");
+        deployment.upstream.fail(Failure::EmptyRestart);
+        deployment.client(1).in_db(kept_db).assert_held("held", "ann");
+        flushed.assert_free("held");
+    }
+}

@@ -1,0 +1,96 @@
+//! A node that misses a recovery. Its leases can be granted again, but it displaces nobody and no fence falls.
+
+use super::client::{LONG_MS, key};
+use super::deployment::{Deployment, SHORT_GRACE};
+use super::upstream::{Failure, Topology, Upstream};
+use lockgate_testkit::{Reply, eventually};
+use std::time::{Duration, Instant};
+
+#[test]
+fn a_late_reclaim_displaces_nobody_and_its_holder_is_told() {
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, SHORT_GRACE);
+    let [mut a, mut b] = deployment.clients();
+    a.assert_free("first");
+    let mut bound = deployment.nodes[1].wire3();
+    let old_fence = bound.run(&format!("LOCK.ACQUIRE {} bob TTL {LONG_MS} KEEPALIVE", key("taken"))).int();
+    b.set_nx("library-taken", "first", LONG_MS);
+    b.acquire("untouched", "bob");
+    b.acquire("taken-and-released", "bob");
+    deployment.upstream.route(1).cut();
+    let failed_at = Instant::now();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    let fence = a.acquire("taken", "ann");
+    assert!(failed_at.elapsed() >= Duration::from_millis(500), "the grant did not wait for the grace period");
+    assert!(fence > old_fence);
+    a.set_nx("library-taken", "second", LONG_MS);
+    a.assert_free("taken-and-released");
+    deployment.upstream.route(1).heal();
+
+    let push = bound.reply();
+    assert_eq!(push.items()[..3], ["lock.lost", &key("taken"), "bob"].map(Reply::bulk));
+    b.assert_held("taken", "ann");
+    b.assert_held("library-taken", "second");
+    a.assert_held("untouched", "bob");
+    assert_eq!(a.get("taken-and-released"), Reply::Nil, "a fence below a later holder's is valid again");
+    assert!(b.run(&format!("LOCK.GUARD {} {old_fence} INCR data", key("taken"))).is_error("FENCED"));
+    eventually("the conflicts are counted", || (b.stat("reclaim_conflicts") >= 2).then_some(()));
+
+    // The loss is final, also after another restart.
+    a.release("taken", "ann");
+    a.release_by_script("library-taken", "second");
+    deployment.upstream.fail(Failure::EmptyRestart);
+    b.assert_free("taken");
+    b.assert_free("library-taken");
+}
+
+/// Ann's release and Bob's hold are not in the snapshot. Returns the fences of both.
+fn hand_over_after_the_snapshot(deployment: &Deployment) -> (i64, i64) {
+    let mut client = deployment.client(0);
+    let of_ann = client.acquire("job", "ann");
+    deployment.upstream.stop_replication();
+    client.release("job", "ann");
+    (of_ann, client.acquire("job", "bob"))
+}
+
+#[test]
+fn a_former_holder_is_refused_after_a_failover_and_a_restart_of_the_node() {
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Name), 1, SHORT_GRACE);
+    let (of_ann, _) = hand_over_after_the_snapshot(&deployment);
+    deployment.upstream.fail(Failure::Crash);
+    deployment.await_grants(0);
+    deployment.restart_node(0);
+    let mut client = deployment.client(0);
+    assert_eq!(client.try_acquire("job", "ann"), Reply::Nil);
+    assert!(client.run(&format!("LOCK.GUARD {} {of_ann} INCR data", key("job"))).is_error("FENCED"));
+    client.assert_held("job", "bob");
+}
+
+#[test]
+fn a_former_holder_gets_a_higher_fence_if_the_node_died_with_the_master() {
+    for restarts in [1, 2] {
+        let mut deployment = Deployment::start_with(Upstream::start(Topology::Name), 1, SHORT_GRACE);
+        let (of_ann, of_bob) = hand_over_after_the_snapshot(&deployment);
+        deployment.nodes[0].kill();
+        deployment.upstream.fail(Failure::Crash);
+        for _ in 0..restarts {
+            deployment.restart_node(0);
+            deployment.await_grants(0);
+        }
+        let mut client = deployment.client(0);
+        assert!(client.acquire("job", "ann") > of_bob, "after {restarts} restarts");
+        assert!(client.run(&format!("LOCK.GUARD {} {of_ann} INCR data", key("job"))).is_error("FENCED"));
+    }
+}
+
+#[test]
+fn with_wait_replicas_the_locks_of_a_dead_node_survive_a_promotion() {
+    let config = format!("{SHORT_GRACE}wait_replicas = 1");
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Name), 2, &config);
+    let [mut a, mut b] = deployment.clients();
+    b.acquire("held", "bob");
+    b.set_nx("library", "token", LONG_MS);
+    deployment.nodes[1].kill();
+    deployment.upstream.fail(Failure::Crash);
+    a.assert_held("held", "bob");
+    a.assert_held("library", "token");
+}

@@ -1,0 +1,119 @@
+//! Locks that libraries take with `SET NX`. They have no fence, and end by commands that Lockgate only forwards.
+
+use super::client::{LONG_MS, key};
+use super::deployment::{Deployment, LONG_GRACE};
+use super::upstream::{Failure, Topology, Upstream};
+use lockgate_testkit::{Reply, command, tools};
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+#[test]
+fn the_lock_of_redis_py_survives() {
+    let mut deployment = Deployment::start(Topology::Single);
+    let mut script = tools::client_script("reclaim.py");
+    script.args(deployment.nodes.iter().map(|node| node.port().to_string()));
+    let mut child = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let first_line = BufReader::new(child.stdout.take().unwrap()).lines().next();
+    assert!(first_line.is_some(), "the script failed: {:?}", child.wait());
+    deployment.upstream.fail(Failure::Crash);
+    // Closes the script's input, which lets it continue.
+    assert!(child.wait().unwrap().success());
+}
+
+#[test]
+fn holds_with_equal_values_are_told_apart() {
+    for failure in [Failure::Crash, Failure::EmptyRestart] {
+        let mut deployment = Deployment::start(Topology::Single);
+        let mut clients = deployment.clients();
+        // Each digit of a name is the node of one step: take, release, take, release.
+        let steps = |length: usize| (0..1 << length).map(move |nodes: u32| format!("{nodes:0length$b}"));
+        let names: Vec<String> = (2..=4).flat_map(steps).collect();
+        for step in 0..4 {
+            for name in names.iter().filter(|name| name.len() > step) {
+                let client = &mut clients[usize::from(name.as_bytes()[step] == b'1')];
+                match step {
+                    0 => client.set_nx(name, "1", LONG_MS / 2),
+                    2 => client.set_nx(name, "1", LONG_MS),
+                    _ => client.release_by_script(name, "1"),
+                }
+            }
+            if step == 0 {
+                deployment.upstream.stop_replication();
+            }
+        }
+        deployment.upstream.fail(failure);
+        deployment.await_grants(0);
+        for name in &names {
+            let ttl_ms = clients[0].run(&format!("PTTL {}", key(name))).int();
+            let is_right = if name.len() == 3 { ttl_ms > LONG_MS as i64 / 2 } else { ttl_ms == -2 };
+            assert!(is_right, "{failure:?}: '{name}' has PTTL {ttl_ms}");
+        }
+    }
+}
+
+#[test]
+fn a_marker_that_was_overwritten_is_data() {
+    let mut deployment = Deployment::start(Topology::Single);
+    let [mut a, mut b] = deployment.clients();
+    let names = ["same-node", "other-node", "expiring", "direct"];
+    names.iter().for_each(|name| a.set_nx(name, "pending", LONG_MS));
+    a.set_nx("persisted", "pending", LONG_MS);
+    a.run(&format!("SET {} done", key("same-node")));
+    b.run(&format!("SET {} done", key("other-node")));
+    b.run(&format!("SET {} done KEEPTTL", key("expiring")));
+    b.run(&format!("PERSIST {}", key("persisted")));
+    deployment.upstream.master().side_wire().run(&format!("SET {} done", key("direct")));
+    deployment.upstream.stop_replication();
+    deployment.upstream.fail(Failure::Crash);
+    deployment.await_grants(0);
+    names.iter().for_each(|name| assert_eq!(a.get(name), Reply::bulk("done"), "{name}"));
+    for name in ["same-node", "other-node", "direct", "persisted"] {
+        assert_eq!(a.run(&format!("PTTL {}", key(name))), Reply::Int(-1), "{name}");
+    }
+    deployment.upstream.fail(Failure::EmptyRestart);
+    deployment.await_grants(0);
+    names.iter().for_each(|name| assert_ne!(a.get(name), Reply::bulk("pending"), "{name}"));
+}
+
+#[test]
+fn a_waiter_keeps_its_lock_if_only_its_claim_was_replicated() {
+    let config = format!("{LONG_GRACE}lock_keys = [{{ match = 'lock:*', wait = '60s' }}]");
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, &config);
+    let mut a = deployment.client(0);
+    a.acquire("claimed", "ann");
+    let mut waiter =
+        deployment.enqueue(1, "claimed", "token", &format!("SET {} token NX PX {LONG_MS}", key("claimed")));
+    deployment.pause(1);
+    a.release("claimed", "ann");
+    // The claim must not expire while the server restarts.
+    deployment.upstream.master().side_wire().run(&format!("PEXPIRE {} 30000", key("claimed")));
+    deployment.upstream.stop_replication();
+    deployment.resume(1);
+    assert_eq!(waiter.reply().text(), "OK");
+    deployment.upstream.fail(Failure::Crash);
+    a.assert_held("claimed", "token");
+    assert_eq!(a.get("claimed"), Reply::bulk("token"));
+}
+
+#[test]
+fn only_small_intercepted_strings_with_an_expiry_are_protected() {
+    let rules = "lock_keys = [{ match = '*:barge', barge = true }, { match = '*:off', mode = 'off' }, \
+                 { match = '*:shadow', mode = 'shadow' }, { match = 'lock:*' }]";
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, rules);
+    let mut client = deployment.client(0);
+    let largest = "x".repeat(1024);
+    client.set_nx("largest", &largest, LONG_MS);
+    client.set_nx("too-large", &format!("{largest}x"), LONG_MS);
+    ["barge", "off", "shadow"].iter().for_each(|name| client.set_nx(name, "token", LONG_MS));
+    client.run(&format!("SET {} token NX", key("no-expiry")));
+    client.call(&["EVAL", "return redis.call('set', KEYS[1], 'data', 'px', 600000)", "1", &key("script")]);
+    let mut wire = deployment.nodes[0].wire();
+    let set_nx = ["SET", &key("multi"), "token", "NX", "PX", "600000"];
+    wire.send(&[command(&["MULTI"]), command(&set_nx), command(&["EXEC"])].concat());
+    wire.frames(3);
+    deployment.upstream.fail(Failure::EmptyRestart);
+    client.assert_held("largest", &largest);
+    for name in ["too-large", "barge", "off", "shadow", "no-expiry", "script", "multi"] {
+        assert_eq!(client.get(name), Reply::Nil, "{name}");
+    }
+}

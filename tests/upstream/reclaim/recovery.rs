@@ -1,0 +1,224 @@
+//! What waits during a recovery and what does not. A paused node keeps the recovery from ending.
+
+use super::client::{LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
+use super::deployment::{Deployment, LONG_GRACE};
+use super::upstream::{Failure, Topology, Upstream};
+use lockgate_testkit::{Reply, Wire, eventually};
+use std::time::Duration;
+
+/// Sends a command on a new connection, which is known to reach the master.
+fn send(deployment: &Deployment, node: usize, args: &[&str]) -> Wire {
+    deployment.client(node).run("GET {b}data");
+    let mut wire = deployment.nodes[node].wire();
+    wire.ask(args);
+    wire
+}
+
+fn send_line(deployment: &Deployment, node: usize, line: &str) -> Wire {
+    send(deployment, node, &line.split(' ').collect::<Vec<_>>())
+}
+
+#[test]
+fn lock_commands_and_the_commands_behind_them_wait_and_other_connections_do_not() {
+    let config = format!("{LONG_GRACE}links.hold = '200ms'\nlinks.reply_timeout = '500ms'");
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, &config);
+    let [mut a, mut b] = deployment.clients();
+    a.assert_free("first");
+    let fence = b.acquire("held", "bob");
+    b.acquire("released", "bob");
+    let mut waiter =
+        deployment.enqueue(0, "held", "cat", &format!("LOCK.ACQUIRE {} cat TTL {LONG_MS} WAIT 60000", key("held")));
+    deployment.pause(1);
+    deployment.begin_recovery();
+    let lines = [
+        (format!("LOCK.ACQUIRE {} ann", key("held")), Reply::Nil),
+        (format!("SET {} ann NX PX {LONG_MS}", key("held")), Reply::Nil),
+        (format!("LOCK.ACQUIREALL 2 {} {} ann", key("free"), key("held")), Reply::Nil),
+        (format!("LOCK.EXTEND {} bob {LONG_MS}", key("held")), Reply::Int(1)),
+        (format!("LOCK.GUARD {} {fence} INCR guarded", key("held")), Reply::Int(1)),
+        (format!("LOCK.RELEASE {} bob", key("released")), Reply::Int(1)),
+    ];
+    let mut calls = lines.map(|(line, reply)| (send_line(&deployment, 0, &line), line, reply));
+    calls.iter_mut().for_each(|(wire, ..)| wire.ask_line("INCR behind"));
+    // Longer than `links.hold` and `links.reply_timeout`.
+    std::thread::sleep(Duration::from_secs(1));
+    assert_eq!([a.run("INCR beside"), a.run("GET behind")], [Reply::Int(1), Reply::Nil]);
+    for (wire, line, _) in &mut calls {
+        assert!(wire.try_frame(Duration::from_millis(10)).is_err(), "{line} does not wait");
+    }
+    deployment.resume(1);
+    for (mut wire, line, reply) in calls {
+        assert_eq!(wire.reply(), reply, "{line}");
+        wire.reply().int();
+    }
+    a.assert_free("released");
+    waiter.assert_waiting();
+    b.release("held", "bob");
+    assert!(waiter.expect_grant() > fence);
+}
+
+#[test]
+fn a_library_releases_and_renews_its_lock_during_recovery() {
+    let mut deployment = Deployment::start(Topology::Single);
+    let [mut a, mut b] = deployment.clients();
+    a.set_nx("released", "token", LONG_MS);
+    b.set_nx("deleted", "token", LONG_MS);
+    b.set_nx("renewed", "token", LONG_MS / 2);
+    deployment.pause(1);
+    deployment.begin_recovery();
+    let calls = [
+        send(&deployment, 0, &["EVAL", RELEASE_SCRIPT, "1", &key("released"), "token"]),
+        send(&deployment, 0, &["DEL", &key("deleted")]),
+        send(&deployment, 0, &["EVAL", RENEW_SCRIPT, "1", &key("renewed"), "token", &LONG_MS.to_string()]),
+    ];
+    a.run("GET data");
+    deployment.resume(1);
+    assert_eq!(calls.map(|mut wire| wire.reply().int()), [1; 3]);
+    a.assert_free("released");
+    a.assert_free("deleted");
+    assert!(a.run(&format!("PTTL {}", key("renewed"))).int() > LONG_MS as i64 / 2);
+}
+
+#[test]
+fn a_node_that_starts_during_recovery_waits_for_it() {
+    let mut deployment = Deployment::start(Topology::Single);
+    deployment.client(0).assert_free("first");
+    deployment.client(1).acquire("held", "bob");
+    deployment.pause(1);
+    deployment.begin_recovery();
+    deployment.add_node();
+    let mut rival = send_line(&deployment, 2, &format!("LOCK.ACQUIRE {} rival", key("held")));
+    assert!(rival.try_frame(Duration::from_millis(500)).is_err());
+    deployment.resume(1);
+    assert_eq!(rival.reply(), Reply::Nil);
+}
+
+#[test]
+fn a_node_without_locks_waits_for_its_peers() {
+    let mut deployment = Deployment::start(Topology::Single);
+    deployment.client(1).acquire("held", "bob");
+    deployment.pause(1);
+    deployment.upstream.fail(Failure::EmptyRestart);
+    let mut rival = send_line(&deployment, 0, &format!("LOCK.ACQUIRE {} rival", key("held")));
+    assert_eq!(rival.try_frame(Duration::from_millis(500)).ok(), None);
+    deployment.resume(1);
+    assert_eq!(rival.reply(), Reply::Nil);
+}
+
+#[test]
+fn a_node_is_waited_for_although_its_heartbeats_have_timed_out() {
+    let config = format!("{LONG_GRACE}nodes.heartbeat = '200ms'\nnodes.timeout = '1s'");
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, &config);
+    let [mut a, mut b] = deployment.clients();
+    a.assert_free("first");
+    b.acquire("held", "bob");
+    deployment.upstream.route(1).cut();
+    eventually("the node counts as dead", || (a.run("LOCK.NODES").items().len() == 1).then_some(()));
+    deployment.begin_recovery();
+    let mut rival = send_line(&deployment, 0, &format!("LOCK.ACQUIRE {} rival", key("held")));
+    assert_eq!(rival.try_frame(Duration::from_millis(500)).ok(), None);
+    deployment.upstream.route(1).heal();
+    assert_eq!(rival.reply(), Reply::Nil);
+}
+
+#[test]
+fn a_node_that_starts_alone_against_an_empty_master_grants_at_once() {
+    let mut deployment = Deployment::start(Topology::Single);
+    deployment.clients().iter_mut().for_each(|client| client.assert_free("first"));
+    deployment.nodes.iter_mut().for_each(|node| node.kill());
+    deployment.upstream.fail(Failure::EmptyRestart);
+    deployment.restart_node(0);
+    deployment.client(0).assert_free("first");
+}
+
+#[test]
+fn a_second_failover_during_recovery_loses_nothing() {
+    for second in [Failure::EmptyRestart, Failure::Crash] {
+        let mut deployment = Deployment::start(Topology::Single);
+        let [mut a, mut b] = deployment.clients();
+        a.acquire("of-a", "ann");
+        a.acquire("released", "ann");
+        a.set_nx("library-released", "token", LONG_MS);
+        b.acquire("of-b", "bob");
+        b.release("released", "ann");
+        b.release_by_script("library-released", "token");
+        deployment.pause(1);
+        deployment.begin_recovery();
+        // After a crash, the server has the unfinished recovery of its previous run.
+        deployment.upstream.stop_replication();
+        deployment.upstream.fail(second);
+        let mut rival = send_line(&deployment, 0, &format!("LOCK.ACQUIRE {} rival", key("of-b")));
+        rival.assert_waiting();
+        deployment.resume(1);
+        assert_eq!(rival.reply(), Reply::Nil);
+        b.assert_held("of-a", "ann");
+        a.assert_free("released");
+        a.assert_free("library-released");
+    }
+}
+
+#[test]
+fn a_node_that_stays_on_the_old_master_keeps_what_it_grants_there() {
+    let mut deployment = Deployment::start(Topology::Name);
+    let [mut a, mut b] = deployment.clients();
+    a.assert_free("first");
+    b.acquire("released", "bob");
+    deployment.upstream.stop_replication();
+    deployment.upstream.promote_replica();
+    let switch = |node| {
+        deployment.upstream.route(node).set_target(deployment.upstream.master().addr());
+        deployment.upstream.route(node).drop_links();
+    };
+    switch(0);
+    let mut rival = send_line(&deployment, 0, &format!("LOCK.ACQUIRE {} rival", key("late")));
+    assert_eq!(rival.try_frame(Duration::from_millis(500)).ok(), None);
+    let fence = b.acquire("late", "bob");
+    b.release("released", "bob");
+    switch(1);
+    assert_eq!(rival.reply(), Reply::Nil);
+    assert!(a.acquire("released", "ann") > fence);
+}
+
+#[test]
+fn a_first_replica_and_a_lost_link_start_no_recovery() {
+    let deployment = Deployment::start(Topology::Single);
+    let [mut a, mut b] = deployment.clients();
+    let fence = a.acquire("held", "ann");
+    b.assert_free("first");
+    deployment.pause(1);
+    // The master draws a new replication ID for its first replica.
+    let replica = lockgate_testkit::RedisServer::start();
+    replica.side_wire().run(&format!("REPLICAOF 127.0.0.1 {}", deployment.upstream.master().port()));
+    eventually("the replica follows", || {
+        replica.side_wire().run("INFO replication").text().contains("master_link_status:up").then_some(())
+    });
+    deployment.upstream.route(0).drop_links();
+    a.assert_free("second");
+    assert_eq!(a.acquire("held", "ann"), fence);
+}
+
+#[test]
+fn the_recovery_of_one_shard_neither_delays_another_nor_changes_its_fences() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let [mut a, mut b] = deployment.clients();
+    let elsewhere = deployment.upstream.cluster().key_on(1, "lock");
+    let acquire = format!("LOCK.ACQUIRE {elsewhere} ann TTL {LONG_MS}");
+    let fence = b.run(&acquire).int();
+    a.assert_free("first");
+    deployment.upstream.stop_replication();
+    b.acquire("held", "bob");
+    deployment.pause(1);
+    deployment.upstream.fail(Failure::Takeover);
+    let mut master = deployment.upstream.master().side_wire();
+    eventually("the node follows the failover", || {
+        a.run("SET {b}data 1");
+        (master.run("EXISTS {b}data") == Reply::Int(1)).then_some(())
+    });
+    let mut rival = send_line(&deployment, 0, &format!("LOCK.ACQUIRE {} rival", key("held")));
+    assert_eq!(a.run(&acquire), Reply::Int(fence));
+    assert!(a.run(&format!("LOCK.ACQUIRE {{{elsewhere}}}:new ann")).int() > fence);
+    rival.assert_waiting();
+    deployment.resume(1);
+    assert_eq!(rival.reply(), Reply::Nil);
+    assert_eq!(b.run(&acquire), Reply::Int(fence));
+}

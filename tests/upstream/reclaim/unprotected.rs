@@ -1,0 +1,105 @@
+//! Locks that reclaim cannot protect, or is told not to. Locking goes on, and health says why.
+
+use super::client::{Client, LONG_MS, key};
+use super::deployment::{Deployment, LONG_GRACE};
+use super::upstream::{Failure, Topology, Upstream};
+use lockgate_testkit::{FakeNode, Lockgate, Reply, ServerKind, command, eventually};
+
+/// Returns the description of a health reason, if the node reports it.
+fn health_reason(client: &mut Client, code: &str) -> Option<String> {
+    let reasons = client.run("LOCK.HEALTH").field("reasons");
+    reasons.items().iter().find(|reason| reason.field("code").text() == code).map(|reason| reason.field("says").text())
+}
+
+#[test]
+fn a_full_registry_stops_no_lock_and_shows_in_health() {
+    const LOCKS: usize = 1000;
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, "failover.memory = '32kb'");
+    let (mut client, mut wire) = (deployment.client(0), deployment.nodes[0].wire());
+    client.acquire("first", "ann");
+    let mut on_all_keys = |args: &[&str]| {
+        let call = |number: usize| command(&[&[args[0], &key(&number.to_string())], &args[1..]].concat());
+        wire.send(&(0..LOCKS).flat_map(call).collect::<Vec<u8>>());
+        (0..LOCKS).for_each(|_| assert!(wire.reply().int() > 0));
+    };
+    on_all_keys(&["LOCK.ACQUIRE", "ann", "TTL", "600000"]);
+    let says = eventually("health reports the full registry", || health_reason(&mut client, "unprotected_memory"));
+    assert!(says.contains("failover.memory"), "{says}");
+    on_all_keys(&["LOCK.RELEASE", "ann"]);
+    eventually("health recovers", || health_reason(&mut client, "unprotected_memory").is_none().then_some(()));
+    client.acquire("later", "ann");
+    deployment.upstream.fail(Failure::EmptyRestart);
+    client.assert_held("first", "ann");
+    client.assert_held("later", "ann");
+    client.assert_free("0");
+}
+
+/// Starts a server on which the user `node` has these ACL rules, and a node that connects as that user.
+fn start_with_permissions(rules: &str) -> (Lockgate, Upstream) {
+    let user = format!("--user node on >secret {rules}");
+    let upstream = Upstream::start_with(Topology::Single, ServerKind::Redis70, &user.split(' ').collect::<Vec<_>>());
+    let url = upstream.url(0).replace("://", "://node:secret@");
+    (Lockgate::serve(&["--upstream", &url], Some(LONG_GRACE)), upstream)
+}
+
+#[test]
+fn the_documented_permissions_are_enough() {
+    let page = include_str!("../../../docs/operations.md").split_once("### Upstream permissions").unwrap().1;
+    let rules = page.split("```").nth(1).unwrap().replace("<lock keys>", "lock:*");
+    let (lockgate, mut upstream) = start_with_permissions(&rules.split_whitespace().collect::<Vec<_>>().join(" "));
+    let mut client = Client::new(&lockgate);
+    client.acquire("released", "ann");
+    upstream.stop_replication();
+    client.release("released", "ann");
+    client.acquire("held", "ann");
+    upstream.fail(Failure::Crash);
+    client.assert_held("held", "ann");
+    client.assert_free("released");
+    assert_eq!(health_reason(&mut client, "unprotected_permission"), None);
+}
+
+#[test]
+fn a_refused_permission_stops_no_lock_and_shows_in_health() {
+    let without_roster = "~lock:* ~lockgate:fence ~lockgate:q:* ~lockgate:leader &* +@all";
+    for rules in [without_roster, "~* &* +@all -info", "~* &* +@all -hset", "~* &* +@all -eval -evalsha"] {
+        let (lockgate, mut upstream) = start_with_permissions(rules);
+        let mut client = Client::new(&lockgate);
+        client.acquire("before", "ann");
+        upstream.fail(Failure::EmptyRestart);
+        client.acquire("after", "ann");
+        client.set_nx("library", "token", LONG_MS);
+        eventually(&format!("health reports the refusal of {rules}"), || {
+            health_reason(&mut client, "unprotected_permission")
+        });
+    }
+}
+
+#[test]
+fn a_node_of_format_1_is_not_waited_for_and_shows_in_health() {
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, LONG_GRACE);
+    let mut client = deployment.client(0);
+    client.acquire("held", "ann");
+    let mut old_node = FakeNode::new(deployment.upstream.master(), "old-node", 1);
+    let says = eventually("health reports the node", || {
+        old_node.send_heartbeat();
+        health_reason(&mut client, "unprotected_format_1")
+    });
+    assert!(says.contains("old-node"), "{says}");
+    deployment.upstream.fail(Failure::EmptyRestart);
+    client.assert_held("held", "ann");
+}
+
+#[test]
+fn without_reclaim_a_lost_lock_is_lost_and_nobody_waits() {
+    let config = format!("{LONG_GRACE}failover.reclaim = false");
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, &config);
+    let [mut a, mut b] = deployment.clients();
+    a.acquire("of-a", "ann");
+    let fence = b.acquire("of-b", "bob");
+    deployment.pause(1);
+    deployment.upstream.fail(Failure::EmptyRestart);
+    a.assert_free("of-a");
+    assert!(a.acquire("of-b", "ann") > fence);
+    assert_eq!(deployment.upstream.master().side_wire().run("KEYS lockgate:no*"), Reply::Array(Vec::new()));
+    assert_eq!(a.stat("reclaimed"), 0);
+}
