@@ -1,5 +1,7 @@
-//! With `wait_replicas`, a grant is reported only once the replicas have it. The tests use a real master with two replicas, which are
+//! With `wait_replicas`, a lease or a guarded write is reported only once the replicas have it. The tests use a real master with two replicas, which are
 //! suspended or killed.
+
+use std::time::{Duration, Instant};
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 
@@ -12,6 +14,10 @@ struct ReplicatedFixture {
 
 impl ReplicatedFixture {
     fn of(kind: ServerKind, wait_replicas: &str) -> Self {
+        Self::start(kind, &format!("wait_replicas = {wait_replicas}\n"))
+    }
+
+    fn start(kind: ServerKind, config: &str) -> Self {
         let quick = ["--repl-diskless-sync-delay", "0"];
         let master = RedisServer::start_with(kind, &quick);
         let port = master.port().to_string();
@@ -25,7 +31,7 @@ impl ReplicatedFixture {
         let mut direct = master.side_wire();
         direct.run("PUBLISH ready yes");
         assert_eq!(direct.run("WAIT 2 20000"), Reply::Int(2));
-        let lockgate = Lockgate::for_server_with(&master, &format!("wait_replicas = {wait_replicas}\n"));
+        let lockgate = Lockgate::for_server_with(&master, config);
         ReplicatedFixture { master, replicas, lockgate }
     }
 
@@ -111,23 +117,110 @@ fn what_too_few_replicas_have_is_taken_back() {
 }
 
 #[test]
-fn a_waiter_whose_grant_replicas_do_not_have_is_told_so_and_the_next_may_have_it() {
-    let fixture = ReplicatedFixture::of(ServerKind::Redis70, "1");
-    let (mut ann, mut bob, mut cat) = (fixture.client(), fixture.client(), fixture.client());
-    assert!(ann.run("LOCK.ACQUIRE lock:1 ann TTL 60000").int() > 0);
-    bob.ask_line("LOCK.ACQUIRE lock:1 bob TTL 60000 WAIT 60000");
-    eventually("bob waits", || (ann.run("LOCK.POSITION lock:1 bob") == Reply::Int(1)).then_some(()));
-    cat.ask_line("LOCK.ACQUIRE lock:1 cat TTL 60000 WAIT 60000");
-    eventually("cat waits", || (ann.run("LOCK.POSITION lock:1 cat") == Reply::Int(2)).then_some(()));
+fn a_waiter_whose_grant_is_not_confirmed_keeps_its_position() {
+    let fixture = ReplicatedFixture::start(
+        ServerKind::Redis70,
+        "wait_replicas = 1\n[[lock_keys]]\nmatch = \"lock:*\"\nwait = \"60s\"",
+    );
+    let other_node = Lockgate::for_server_with(&fixture.master, "wait_replicas = 1");
+    other_node.await_log("discovered another node");
+    let mut ann = fixture.client();
+    let requests = [
+        ("lock:1", "LOCK.ACQUIRE lock:1 bob TTL 3000 WAIT 60000"),
+        ("lock:2", "SET lock:2 bob NX PX 3000"),
+        ("lock:3", "LOCK.ACQUIREALL 2 lock:3 lock:free bob TTL 3000 WAIT 60000"),
+    ];
+    let mut waiters = requests.map(|(key, request)| {
+        assert!(ann.run(&format!("LOCK.ACQUIRE {key} ann TTL 60000")).int() > 0);
+        let (mut bob, mut cat) = (fixture.client(), other_node.wire());
+        bob.ask_line(request);
+        eventually("bob waits", || (ann.run(&format!("LOCK.POSITION {key} bob")) == Reply::Int(1)).then_some(()));
+        cat.ask_line(&format!("LOCK.ACQUIRE {key} cat TTL 60000 WAIT 60000"));
+        eventually("cat waits", || (ann.run(&format!("LOCK.POSITION {key} cat")) == Reply::Int(2)).then_some(()));
+        (key, bob, cat)
+    });
     fixture.freeze(2);
-    assert_eq!(ann.run("LOCK.RELEASE lock:1 ann"), Reply::Int(1), "a release waits for nobody");
-    assert_refused(&bob.reply(), "lock:1");
-    fixture.replicas[1].thaw();
-    // Cat's own one-second wait for the replicas may have timed out by then too.
-    match cat.reply() {
-        Reply::Int(fence) => assert!(fence > 0),
-        other => assert_refused(&other, "lock:1"),
+    for (key, ..) in &waiters {
+        assert_eq!(ann.run(&format!("LOCK.RELEASE {key} ann")), Reply::Int(1), "a release waits for nobody");
     }
+    assert!(waiters[0].1.try_frame(Duration::from_millis(3500)).is_err(), "bob waits for longer than his lease");
+    fixture.replicas[1].thaw();
+    for (key, bob, _) in &mut waiters {
+        let reply = bob.reply();
+        assert!(!matches!(reply, Reply::Error(_) | Reply::Nil), "{key}: {reply:?}");
+        assert_eq!(ann.run(&format!("LOCK.INFO {key}")).field("owner").text(), "bob");
+    }
+    for (key, _, cat) in &mut waiters {
+        ann.run(&format!("DEL {key}"));
+        assert!(cat.reply().int() > 0, "{key}");
+    }
+}
+
+#[test]
+fn the_wait_for_a_confirmed_grant_ends_at_its_deadline_or_on_cancel() {
+    let fixture = ReplicatedFixture::of(ServerKind::Redis70, "1");
+    let (mut ann, mut bob, mut operator) = (fixture.client(), fixture.client(), fixture.client());
+    fixture.freeze(2);
+    let sent_at = Instant::now();
+    ann.ask_line("LOCK.ACQUIRE lock:1 ann TTL 60000 WAIT 2500");
+    bob.ask_line("LOCK.ACQUIRE lock:2 bob TTL 60000 WAIT 60000");
+    assert_refused(&ann.reply(), "lock:1");
+    assert!(sent_at.elapsed() >= Duration::from_millis(2500));
+    assert_eq!(operator.run("LOCK.CANCEL lock:2 bob"), Reply::Int(1));
+    assert_eq!(bob.reply(), Reply::Nil);
+    fixture.await_free("lock:1");
+    fixture.await_free("lock:2");
+}
+
+#[test]
+fn an_extension_and_a_guarded_write_wait_for_replicas_and_stay_in_effect_without_them() {
+    let fixture = ReplicatedFixture::of(ServerKind::Redis70, "2");
+    let (mut ann, mut master) = (fixture.client(), fixture.master.side_wire());
+    let fence = ann.run("LOCK.ACQUIRE lock:1 ann TTL 60000").int();
+    assert_eq!(ann.run("LOCK.EXTEND lock:1 ann 600000"), Reply::Int(1));
+    assert_eq!(ann.run(&format!("LOCK.GUARD lock:1 {fence} INCR data")), Reply::Int(1));
+    for replica in &fixture.replicas {
+        assert!(replica.side_wire().run("PTTL lock:1").int() > 60_000);
+        assert_eq!(replica.side_wire().run("GET data"), Reply::bulk("1"));
+    }
+    fixture.freeze(1);
+    for line in ["LOCK.EXTEND lock:1 ann 6000000".to_owned(), format!("LOCK.GUARD lock:1 {fence} INCR data")] {
+        let Reply::Error(error) = ann.run(&line) else { panic!("{line} is acknowledged") };
+        assert!(error.starts_with("NOREPLICAS ") && error.contains("stays in effect"), "{error}");
+    }
+    assert!(master.run("PTTL lock:1").int() > 600_000);
+    assert_eq!(master.run("GET data"), Reply::bulk("2"));
+    assert_eq!(ann.run("LOCK.EXTEND lock:1 bob 1000"), Reply::Int(0), "a refusal waits for nobody");
+    assert!(ann.run("LOCK.GUARD lock:1 1 INCR data").is_error("FENCED"));
+    fixture.replicas[0].thaw();
+    assert_eq!(ann.run(&format!("LOCK.GUARD lock:1 {fence} DEL lock:1")), Reply::Int(1), "it may end its own lock");
+}
+
+#[test]
+fn an_unconfirmed_renewal_is_retried_until_the_last_confirmed_lease_ends() {
+    let fixture = ReplicatedFixture::of(ServerKind::Redis70, "1");
+    let (mut ann, mut bob) = (fixture.lockgate.wire3(), fixture.lockgate.wire3());
+    ann.run("LOCK.ACQUIRE lock:1 ann TTL 3000 KEEPALIVE").int();
+    bob.run("LOCK.ACQUIRE lock:2 bob TTL 9000 KEEPALIVE").int();
+    fixture.freeze(2);
+    let mut master = fixture.master.side_wire();
+    let first_lease_end = master.run("PEXPIRETIME lock:2");
+    assert_eq!(ann.reply(), Reply::Push(["lock.lost", "lock:1", "ann", "expired"].map(Reply::bulk).into()));
+    eventually("bob's lease is renewed", || (master.run("PEXPIRETIME lock:2") != first_lease_end).then_some(()));
+    assert!(bob.try_frame(Duration::from_millis(1200)).is_err(), "one wait for replicas has failed");
+    fixture.replicas[0].thaw();
+    fixture.await_free("lock:1");
+    assert!(bob.try_frame(Duration::from_secs(3)).is_err(), "bob holds the lock beyond his first lease");
+}
+
+#[test]
+fn a_waiter_is_refused_at_once_if_lockgate_may_not_wait_for_replicas() {
+    let server = RedisServer::start();
+    server.wire().run("ACL SETUSER default -wait");
+    let lockgate = Lockgate::for_server_with(&server, "wait_replicas = 1");
+    let reply = lockgate.wire().run("LOCK.ACQUIRE lock:1 ann WAIT 600000");
+    assert_refused(&reply, "lock:1");
+    assert!(format!("{reply:?}").contains("+append and +wait"), "{reply:?}");
 }
 
 #[test]

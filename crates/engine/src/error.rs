@@ -64,14 +64,9 @@ pub enum LockError {
     )]
     WaiterMemoryFull,
 
-    #[error("NOREPLICAS '{key}' is not granted: {why}; {consequence}, check INFO replication and wait_replicas")]
-    GrantNotReplicated { key: Box<LockKey>, why: Box<str>, consequence: &'static str },
-    /// Too few replicas confirmed a transfer. The transfer stays in effect, because undoing it would lower the fence.
-    #[error(
-        "NOREPLICAS '{key}' was transferred, but {why}: a failover would undo it; check LOCK.INFO, INFO replication and \
-             wait_replicas"
-    )]
-    TransferNotReplicated { key: Box<LockKey>, why: Box<str> },
+    /// The master has made `change`, but it cannot be acknowledged.
+    #[error("{}", .change.error_line(.key, .why))]
+    Unconfirmed { key: Box<LockKey>, change: UnconfirmedChange, why: Box<Unconfirmed> },
 
     #[error("{}", unavailable::unavailable_with_outcome(.reason, *.outcome))]
     Unavailable { reason: String, outcome: CommandOutcome },
@@ -97,6 +92,69 @@ pub enum LockError {
     CannotQueue(LockKey),
 }
 
+/// Why a write that the master has accepted cannot be acknowledged.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum Unconfirmed {
+    /// `is_lease_gone` means that the master itself no longer has the lease.
+    #[error("{acked} of {needed} replicas had it within a second")]
+    TooFewReplicas { acked: u64, needed: u64, is_lease_gone: bool },
+    /// The lock was freed or shortened meanwhile, or lost in a restart or failover.
+    #[error("the key no longer has this grant")]
+    LeaseGone,
+    #[error("the upstream refuses to wait for replicas: {0}; Lockgate's user needs +append and +wait")]
+    Denied(String),
+    #[error(transparent)]
+    Call(#[from] CallError),
+}
+
+impl Unconfirmed {
+    /// Whether a waiter should go on waiting. A grant that is gone although it cannot have expired was released or forced, which ends the
+    /// wait.
+    pub fn is_transient(&self, may_have_expired: bool) -> bool {
+        match self {
+            Unconfirmed::TooFewReplicas { is_lease_gone, .. } => !is_lease_gone || may_have_expired,
+            Unconfirmed::LeaseGone | Unconfirmed::Denied(_) => false,
+            Unconfirmed::Call(_) => true,
+        }
+    }
+}
+
+/// What became of a change that cannot be acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnconfirmedChange {
+    Grant,
+    Grants,
+    Repeat,
+    /// A transfer stays in effect, because undoing it would lower the fence.
+    Transfer,
+    Extension,
+    GuardedWrite,
+}
+
+impl UnconfirmedChange {
+    fn error_line(self, key: &LockKey, why: &Unconfirmed) -> String {
+        let (code, advice) = ("NOREPLICAS", "INFO replication and wait_replicas");
+        let not_granted = |consequence| format!("{code} '{key}' is not granted: {why}; {consequence}, check {advice}");
+        let in_effect = "it stays in effect, unless a failover undoes it";
+        match self {
+            UnconfirmedChange::Grant => not_granted("the grant was undone"),
+            UnconfirmedChange::Grants => not_granted("the new grants were undone"),
+            UnconfirmedChange::Repeat => not_granted("the existing hold is unchanged"),
+            UnconfirmedChange::Transfer => {
+                format!(
+                    "{code} '{key}' was transferred, but {why}: a failover would undo it; check LOCK.INFO, {advice}"
+                )
+            }
+            UnconfirmedChange::Extension => {
+                format!("{code} '{key}' was extended, but {why}: {in_effect}; check {advice}")
+            }
+            UnconfirmedChange::GuardedWrite => {
+                format!("{code} the command guarded by '{key}' has run, but {why}: {in_effect}; check {advice}")
+            }
+        }
+    }
+}
+
 /// How statistics and the audit log classify a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
@@ -118,8 +176,8 @@ impl LockError {
         LockError::Unavailable { reason: reason.to_string(), outcome }
     }
 
-    pub(crate) fn not_replicated(key: &LockKey, why: String, consequence: &'static str) -> Self {
-        LockError::GrantNotReplicated { key: key.clone().into(), why: why.into(), consequence }
+    pub(crate) fn unconfirmed(key: &LockKey, change: UnconfirmedChange, why: Unconfirmed) -> Self {
+        LockError::Unconfirmed { key: key.clone().into(), change, why: why.into() }
     }
 
     /// Converts the error of a failed script. If the upstream did not reply, the client is told that the result is `outcome`.

@@ -8,6 +8,7 @@
 
 mod call;
 mod clock;
+mod confirmation;
 mod context;
 mod deadlock;
 mod error;
@@ -34,6 +35,7 @@ pub use call::{
     BatchOutcome, BatchReplies, LockAnswer, LockCallBatch, Request, Requester, SentRequest, SetNxRequest, StopWaiting,
     SubmittedCall,
 };
+pub use confirmation::GuardedWrite;
 pub use context::RequestContext;
 pub use deadlock::PipelinedReleases;
 pub use error::{LockError, RESERVED_KEY_ERROR};

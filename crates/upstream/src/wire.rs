@@ -46,6 +46,13 @@ pub fn is_noauth(reply: &[u8]) -> bool {
     reply.starts_with(b"-NOAUTH")
 }
 
+/// The error line, if `reply` says that the user lacks a permission or a valid password, or that the command is disabled.
+pub(crate) fn denial_line(reply: &[u8]) -> Option<String> {
+    const DENIALS: [&[u8]; 4] = [b"NOPERM ", b"NOAUTH ", b"WRONGPASS ", b"ERR unknown command "];
+    let line = reply.strip_prefix(b"-")?.trim_ascii_end();
+    DENIALS.iter().any(|code| line.starts_with(code)).then(|| String::from_utf8_lossy(line).into_owned())
+}
+
 /// Whether `reply` rejects the whole connection, because the server's client limit is reached or protected mode is on.
 pub(crate) fn is_connection_rejection(reply: &[u8]) -> bool {
     is_max_clients_error(reply) || reply.starts_with(b"-DENIED ")

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use super::event::{
-    AcquireRequest, AcquireResult, Action, AttemptOutcome, Grant, LocalGrantee, Principal, RankInput, SentScript,
-};
+use super::event::{AcquireRequest, AcquireResult, Action, AttemptOutcome, Grant, LocalGrantee, RankInput, SentScript};
 use super::rank::QueuePosition;
 use super::state::{AcquireStage, AcquireState, QueuedState, WaitState, backoff_ms};
 use super::wait_queue::WaitQueue;
@@ -43,6 +41,7 @@ impl WaitQueue {
         let actor = call.request.caller.clone();
         // If the call inherits no queue position, the script takes the arrival time from the upstream's clock.
         let position = self
+            .calls
             .queued_position(&actor)
             .or_else(|| self.reserved_positions.get(&actor, now))
             .or(call.request.inherited_position);
@@ -211,7 +210,7 @@ impl WaitQueue {
     /// Answers the same caller's older calls with nil, and returns the queue position that they had.
     fn supersede_older_calls(&mut self, id: CallId, now: MonotonicTime) -> Option<QueuePosition> {
         let actor = &self.calls[id].request.caller;
-        let position = self.queued_position(actor);
+        let position = self.calls.queued_position(actor);
         for older in self.calls.pending_calls_of(actor).into_iter().take_while(|older| *older != id) {
             self.reject(older, AcquireResult::NotGranted, now);
         }
@@ -245,10 +244,6 @@ impl WaitQueue {
                 }
             }
         }
-    }
-
-    fn queued_position(&self, actor: &Principal) -> Option<QueuePosition> {
-        self.calls[self.calls.queued_call_of(actor)?].queue_position()
     }
 
     /// Whether the lock value that names this call has a fence that no client has received yet.

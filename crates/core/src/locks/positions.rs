@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::event::{AcquireResult, Action, GrantInput, Principal};
+use super::event::{AcquireRequest, AcquireResult, Action, GrantInput, Principal};
 use super::rank::QueuePosition;
-use super::state::AcquireState;
+use super::state::{AcquireStage, AcquireState, QueuedState, WaitState};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime, PriorityLevel};
 use crate::testing::injected_bug;
@@ -51,6 +51,27 @@ impl WaitQueue {
             let was_queued = self.ranked_waiters.remove(rank);
             assert!(was_queued, "a queued call is missing from the rank tree");
         }
+    }
+
+    /// Queues a call without an attempt. Its earlier grant has proved its permission.
+    pub(super) fn on_requeue(
+        &mut self,
+        request: AcquireRequest,
+        position: QueuePosition,
+        undo: Option<Arc<[u8]>>,
+        now: MonotonicTime,
+    ) {
+        let id = request.call;
+        self.calls.insert(request, now);
+        let call = &mut self.calls[id];
+        call.arrival.record_refusal(position.arrival_us);
+        call.stage =
+            AcquireStage::Waiting(QueuedState { position, wait_state: WaitState::Blocked, must_reacquire: false });
+        if let Some(value) = undo {
+            self.scripts.schedule_grant_undo(value, call.undo_window_ms(&self.settings), now);
+        }
+        self.enqueue(id);
+        self.check_backoff.request_check();
     }
 
     pub(super) fn on_promote(&mut self, owner: &[u8], level: PriorityLevel) {

@@ -73,6 +73,11 @@ impl WaitQueue {
         self.calls.has_caller(&actor) || self.reserved_positions.has_caller(&actor)
     }
 
+    /// Whether `caller` has a call that is unanswered, or whose acquire script is in flight.
+    pub fn has_active_call(&self, caller: &Principal) -> bool {
+        self.calls.has_active_call(caller)
+    }
+
     /// The rank of the queued call with this owner or `SET NX` value.
     pub fn rank_of(&self, owner: &[u8]) -> Option<WaiterRank> {
         self.calls[self.find_waiter(owner)?].rank(self.settings.promote_after_us)

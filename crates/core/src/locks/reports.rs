@@ -129,6 +129,10 @@ impl WaitQueue {
         }
         // The value can name a call that was never queued here, such as a LOCK.TRANSFER.
         let Some(call) = self.calls.get(named.call) else {
+            // A waiter that is back in the queue must not reacquire its own unconfirmed grant.
+            if self.is_undoing_grant(&observed_lock.value) {
+                return;
+            }
             return self.make_waiter_reacquire(observed_lock.owner.as_ref());
         };
         let grant = Grant { fence: named.fence, value: observed_lock.value.clone() };

@@ -60,6 +60,7 @@ impl WaitQueue {
         }
         match event {
             Event::Acquire(request) => self.on_acquire(request, now),
+            Event::Requeue { request, position, undo } => self.on_requeue(request, position, undo, now),
             Event::Retry(call) => self.on_retry(call, now),
             Event::AttemptReply { call, sent, outcome } => self.on_attempt_reply(call, sent, outcome, now),
             Event::Disconnect(call) => self.on_disconnect(call, now),

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lockgate_core::domain::{CallId, LockKey, MonotonicTime, ReplicaRequirement};
+use lockgate_core::domain::{CallId, LockKey, MonotonicTime};
 use lockgate_core::locks::{AcquireResult, Event, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::LockValue;
@@ -23,8 +23,9 @@ use super::acquire::{AcquireCall, enforce_max_hold};
 use super::requester::Requester;
 use super::waiter::{WaitContext, lease_ms_or_zero, wait_in_queue};
 use super::{LockComponents, admission};
+use crate::confirmation::{UNCONFIRMED_RETRY_INTERVAL_MS, WrittenLease, confirm_lease, needs_confirmation};
 use crate::context::RequestContext;
-use crate::error::LockError;
+use crate::error::{LockError, UnconfirmedChange};
 use crate::renewal::{InitialLease, LeaseOutcome};
 use crate::reply::{CallResult, LockReply, integer};
 use crate::shared::NodeContext;
@@ -133,7 +134,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
                     if let Some(provisional) = &mut provisional {
                         provisional.skip_undo_on_drop = true;
                     }
-                    return self.finish(&taken).await;
+                    return self.finish(&taken, deadline).await;
                 }
                 Ok(AcquireAllReply::Blocked { key_index, is_provisional }) => {
                     self.may_hold_locks = false;
@@ -201,9 +202,9 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
     }
 
     /// Confirms and records the grants. Replies with the fences in the client's key order.
-    async fn finish(&mut self, taken: &[AcquiredLock]) -> CallResult {
+    async fn finish(&mut self, taken: &[AcquiredLock], deadline: Option<MonotonicTime>) -> CallResult {
         self.may_hold_locks = true;
-        let confirmed = self.attempts.confirm_grants(taken).await;
+        let confirmed = self.attempts.confirm_grants(taken, deadline).await;
         self.may_hold_locks = false;
         if confirmed.is_err() || !self.requester.is_connected() {
             self.attempts.undo_new_grants(taken);
@@ -385,7 +386,8 @@ impl<C: Caller> AcquireAllAttempts<C> {
         let extensions: Vec<_> =
             renewed.map(|key| keepalives.begin_extension(key, attempt.owner, self.lease_ms, || clock.now())).collect();
         let taken = store.acquire_all(caller, keys, attempt, |key| settings.is_rule_key(key)).await;
-        let outcome = LeaseOutcome::of(&taken, |taken| matches!(taken, AcquireAllReply::Granted(_)));
+        let outcome = LeaseOutcome::of(&taken, |taken| matches!(taken, AcquireAllReply::Granted(_)))
+            .or_unconfirmed(&self.components.shared);
         extensions.into_iter().for_each(|extension| extension.finish(outcome));
         taken
     }
@@ -399,18 +401,31 @@ impl<C: Caller> AcquireAllAttempts<C> {
             && !self.components.shared.shards.read_queue(key, |queue| queue.is_undoing_grant(before)).unwrap_or(false)
     }
 
-    /// Waits until it is safe to report the grants: enough replicas have them, and the other nodes will issue only higher fences.
-    async fn confirm_grants(&self, taken: &[AcquiredLock]) -> Result<(), LockError> {
+    /// Waits until it is safe to report the grants: they are confirmed, and the other nodes will issue only higher fences. A call that may
+    /// wait keeps the keys, and with them its positions, and tries again until its `deadline`.
+    async fn confirm_grants(&self, taken: &[AcquiredLock], deadline: Option<MonotonicTime>) -> Result<(), LockError> {
+        let (shared, service) = (&*self.components.shared, &self.service_caller);
+        let grants = || self.keys.iter().zip(taken).map(|(key, taken)| (key, &*taken.grant.value));
         self.components.grants.announce_fence_offset().await;
-        if self.components.shared.settings.required_replicas == ReplicaRequirement::NotRequired {
-            return Ok(());
+        while needs_confirmation(shared) {
+            let retry_at = shared.now().plus_ms(UNCONFIRMED_RETRY_INTERVAL_MS);
+            let confirmations = grants().map(|(key, value)| async move {
+                confirm_lease(shared, service, key, WrittenLease::Granted(value)).await.err().map(|why| (key, why))
+            });
+            let failures = join_all(confirmations).await.into_iter().flatten();
+            let Some((key, why)) = failures.min_by_key(|(_, why)| why.is_transient(false)) else { break };
+            let is_overdue = deadline.is_none_or(|deadline| deadline <= shared.now().max(retry_at));
+            if is_overdue || !why.is_transient(false) || shared.shards.is_closing() {
+                return Err(LockError::unconfirmed(key, UnconfirmedChange::Grants, why));
+            }
+            shared.clock.sleep_until(retry_at).await;
+            // The client counts on a full lease.
+            let renewals = grants().map(|(key, value)| shared.store.renew_lease(service, key, value, self.lease_ms));
+            if !join_all(renewals).await.iter().all(|renewed| matches!(renewed, Ok(true))) {
+                return Err(LockError::unconfirmed(key, UnconfirmedChange::Grants, why));
+            }
         }
-        let replicated = self.keys.iter().zip(taken).map(|(key, taken)| async move {
-            let replicated =
-                self.components.grants.wait_for_replicas(key, &taken.grant.value, &self.service_caller).await;
-            replicated.map_err(|why| LockError::not_replicated(key, why, "the new grants were undone"))
-        });
-        join_all(replicated).await.into_iter().collect()
+        Ok(())
     }
 
     fn undo_grant(&self, key: &LockKey, value: &Arc<[u8]>) {

@@ -4,20 +4,19 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime, OwnerId, ReplicaRequirement, SetNxExpiry};
+use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime, OwnerId, SetNxExpiry};
 use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::locks::{Grant, ValueSpec};
 use lockgate_core::testing::injected_bug;
-use lockgate_core::value::is_same_hold;
-use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;
 
 use super::queue_driver::QueueDriver;
 use super::request::set_nx_lease_ms;
+use crate::confirmation::{WrittenLease, confirm_lease, needs_confirmation};
 use crate::context::RequestContext;
 use crate::deadlock::DeadlockDetector;
-use crate::error::LockError;
+use crate::error::{LockError, Unconfirmed, UnconfirmedChange};
 use crate::holds::HoldId;
 use crate::peers::{RpcArgs, RpcRequest, encode_number};
 use crate::shared::NodeContext;
@@ -25,6 +24,8 @@ use crate::value::parse_holder;
 
 /// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
 const GRANT_UNDO_TIMEOUT_MS: u64 = 60_000;
+/// How much of a lease is assumed to have passed when the confirmation of its grant begins, in ms.
+const GRANT_AGE_MAX_MS: u64 = 250;
 
 /// The RPC that announces the highest fence and how far fences lead the clock, in µs. The peer returns 1 once it has adopted both.
 const RPC_ANNOUNCE_FENCE_OFFSET: &str = "fences";
@@ -59,7 +60,7 @@ impl UnreportedFences {
 }
 
 /// A grant that is waiting for replicas or peers. Dropping it undoes the grant, unless a client has already received its fence.
-struct PendingGrant<'a, C: Caller> {
+pub struct PendingGrant<'a, C: Caller> {
     grants: &'a Arc<GrantRecorder>,
     key: &'a LockKey,
     grant: &'a Grant,
@@ -70,11 +71,49 @@ struct PendingGrant<'a, C: Caller> {
 }
 
 impl<C: Caller> PendingGrant<'_, C> {
-    fn commit(mut self) {
+    /// Waits until enough replicas have the grant and the other nodes know how far fences lead the clock.
+    pub async fn confirm(&self) -> Result<(), Unconfirmed> {
+        if !injected_bug("skip-fence-offset-announcement") {
+            self.grants.announce_fence_offset().await;
+        }
+        confirm_lease(&self.grants.shared, self.service_caller, self.key, WrittenLease::Granted(&self.grant.value))
+            .await
+    }
+
+    /// Keeps the grant, which is about to be reported.
+    pub fn commit(mut self) {
         if self.is_unreported {
             self.grants.unreported_fences.finish(self.key, self.grant.fence, true);
         }
         self.is_unreported = false;
+    }
+
+    /// Whether the grant is new, and another one could be confirmed later.
+    pub fn is_worth_retrying(&self, why: &Unconfirmed) -> bool {
+        let expires_at = |lease_ms: u64| self.granted_at.plus_ms(lease_ms.saturating_sub(GRANT_AGE_MAX_MS));
+        let may_have_expired = self.value_spec.lease_ms().is_some_and(|ms| expires_at(ms) <= self.grants.shared.now());
+        self.is_unreported && why.is_transient(may_have_expired)
+    }
+
+    /// Undoes the grant through `requeue`, which puts the call back into its queue, so that the undo hands the lock to it again. `requeue`
+    /// gets the value to undo, unless that is the value of a `SET NX`. Returns whether the call is back in its queue.
+    pub fn undo_and_requeue(mut self, requeue: impl FnOnce(Option<Arc<[u8]>>) -> bool) -> bool {
+        let ValueSpec::Lock { lease_ms, .. } = *self.value_spec else { return requeue(None) };
+        self.is_unreported = false;
+        if !self.grants.unreported_fences.finish(self.key, self.grant.fence, false) {
+            return false;
+        }
+        let is_requeued = requeue(Some(self.grant.value.clone()));
+        if !is_requeued {
+            self.grants.queues.undo_grant(self.key, self.grant.value.clone(), lease_ms, self.service_caller);
+        }
+        is_requeued
+    }
+
+    /// The error for a client whose grant was not confirmed.
+    pub fn to_error(&self, why: Unconfirmed) -> LockError {
+        let change = if self.is_unreported { UnconfirmedChange::Grant } else { UnconfirmedChange::Repeat };
+        LockError::unconfirmed(self.key, change, why)
     }
 }
 
@@ -141,40 +180,23 @@ impl GrantRecorder {
         Arc::new(GrantRecorder { unreported_fences, announced_fence_offset_us, shared, deadlocks, queues })
     }
 
-    /// Waits until enough replicas have `grant` and the other nodes know how far fences lead the clock. On failure, undoes the grant,
-    /// unless its owner already held the lock.
-    pub async fn confirm_grant<C: Caller>(
-        self: &Arc<Self>,
-        key: &LockKey,
-        (grant, is_new): (&Grant, bool),
-        value_spec: &ValueSpec,
-        service_caller: &C,
-    ) -> Result<(), LockError> {
-        if !self.needs_grant_confirmation() {
-            return Ok(());
-        }
+    /// Starts the confirmation of `grant`. The result must be committed before the grant is reported.
+    pub fn begin_confirmation<'a, C: Caller>(
+        self: &'a Arc<Self>,
+        key: &'a LockKey,
+        (grant, is_new): (&'a Grant, bool),
+        value_spec: &'a ValueSpec,
+        service_caller: &'a C,
+    ) -> PendingGrant<'a, C> {
         let is_plain = matches!(value_spec, ValueSpec::SetNx { .. });
         let is_unreported = is_plain || self.unreported_fences.register_call(key, grant.fence, is_new);
-        let pending = PendingGrant {
-            grants: self,
-            key,
-            grant,
-            value_spec,
-            service_caller,
-            granted_at: self.shared.now(),
-            is_unreported,
-        };
-        if !injected_bug("skip-fence-offset-announcement") {
-            self.announce_fence_offset().await;
-        }
-        let consequence = if is_unreported { "the grant was undone" } else { "the existing hold is unchanged" };
-        let replicated = self.wait_for_replicas(key, &grant.value, service_caller).await;
-        replicated.map(|()| pending.commit()).map_err(|why| LockError::not_replicated(key, why, consequence))
+        let granted_at = self.shared.now();
+        PendingGrant { grants: self, key, grant, value_spec, service_caller, granted_at, is_unreported }
     }
 
     /// Whether a grant must wait for replicas or peers before it is reported.
     pub fn needs_grant_confirmation(&self) -> bool {
-        self.shared.settings.required_replicas != ReplicaRequirement::NotRequired || self.has_unannounced_fence_offset()
+        needs_confirmation(&self.shared) || self.has_unannounced_fence_offset()
     }
 
     /// Whether fences lead the upstream's clock by more than the other nodes have been told, as can happen after a failover.
@@ -197,25 +219,6 @@ impl GrantRecorder {
                 ))
                 .await;
             self.announced_fence_offset_us.fetch_max(ahead_us, Ordering::Relaxed);
-        }
-    }
-
-    /// Waits until enough replicas have `value`. The error gives the reason for the failure.
-    pub async fn wait_for_replicas<C: Caller>(&self, key: &LockKey, value: &[u8], service: &C) -> Result<(), String> {
-        if self.shared.settings.required_replicas == ReplicaRequirement::NotRequired {
-            return Ok(());
-        }
-        let replicated = service.wait_for_replicas(&key.name, self.shared.settings.required_replicas).await;
-        let Some(replicated) = replicated.map_err(|error| error.to_string())? else { return Ok(()) };
-        let (acked, needed) = (replicated.replicas_acked, replicated.replicas_needed);
-        if acked < needed {
-            return Err(format!("{acked} of {needed} replicas had it within a second"));
-        }
-        match decode(&replicated.get_reply) {
-            Ok(Value::Bulk(now)) if is_same_hold(now, value) => Ok(()),
-            // The lock was freed meanwhile, or lost in a restart or failover.
-            Ok(_) => Err("the key no longer has this grant".into()),
-            Err(_) => Err("invalid reply from the upstream".into()),
         }
     }
 

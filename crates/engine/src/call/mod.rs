@@ -14,6 +14,7 @@ mod request;
 mod requester;
 pub mod set_nx;
 pub mod shards;
+mod unconfirmed_waiters;
 pub mod update;
 mod waiter;
 

@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use super::shards::WaitQueues;
 use super::shards::entry::{PendingHandOver, QueueEffects};
+use super::unconfirmed_waiters::UnconfirmedWaiters;
 use crate::deadlock::DeadlockDetector;
 use crate::shared::NodeContext;
 use crate::value::to_observed_lock;
@@ -20,13 +21,15 @@ use crate::watch::WatchedKeys;
 /// Passes events to the wait queues, and starts the timers and scripts that they ask for.
 pub struct QueueDriver {
     pub watched_keys: WatchedKeys,
+    pub unconfirmed_waiters: UnconfirmedWaiters,
     shared: Arc<NodeContext>,
     deadlocks: Arc<DeadlockDetector>,
 }
 
 impl QueueDriver {
     pub fn new(shared: Arc<NodeContext>, deadlocks: Arc<DeadlockDetector>) -> Arc<Self> {
-        Arc::new(QueueDriver { watched_keys: WatchedKeys::default(), shared, deadlocks })
+        let (watched_keys, unconfirmed_waiters) = Default::default();
+        Arc::new(QueueDriver { watched_keys, unconfirmed_waiters, shared, deadlocks })
     }
 
     /// Feeds an event to the queue of `key`, if there is one, and executes the effects.

@@ -253,7 +253,11 @@ impl<C: Caller> SetNxCall<'_, C> {
         }
         let grant = Grant { fence: Fence(0), value: value.clone() };
         let spec = ValueSpec::SetNx { value: value.clone(), lease };
-        components.grants.confirm_grant(key, (&grant, true), &spec, &ctx.service_link).await?;
+        if components.grants.needs_grant_confirmation() {
+            let pending = components.grants.begin_confirmation(key, (&grant, true), &spec, &ctx.service_link);
+            pending.confirm().await.map_err(|why| pending.to_error(why))?;
+            pending.commit();
+        }
         components.grants.record_set_nx(ctx, key, value, lease, components.shared.now());
         Ok(true)
     }

@@ -12,10 +12,11 @@ use lockgate_upstream::call::{CallError, Caller};
 
 use super::LockComponents;
 use super::queue_driver::LockAccess;
+use crate::confirmation::{WrittenLease, confirm_lease};
 use crate::context::RequestContext;
-use crate::error::LockError;
+use crate::error::{LockError, UnconfirmedChange};
 use crate::holds::HoldEndEvidence;
-use crate::renewal::extend_lease;
+use crate::renewal::LeaseOutcome;
 use crate::reply::{CallResult, LockReply, integer};
 use crate::shared::NodeContext;
 use crate::tasks::DetachOnDrop;
@@ -49,30 +50,36 @@ pub async fn extend<C: Caller>(
     let work = async move {
         let LockComponents { shared, queues, .. } = &*path;
         let (is_rule_key, mut attempts) = (shared.settings.is_rule_key(&key), 0);
-        let extended = loop {
+        let (extended, extension, sent_at) = loop {
             attempts += 1;
-            match extend_lease(shared, &caller, &key, &owner, fence, lease_ms, is_rule_key).await {
+            let sent_at = shared.now();
+            let extension = shared.keepalives.begin_extension(&key, owner.as_bytes(), lease_ms, || sent_at);
+            match shared.store.extend_lease(&caller, &key, owner.as_bytes(), fence, lease_ms, is_rule_key).await {
                 Err(StoreError::Call(CallError::Lost(_))) if attempts < MAX_EXTEND_ATTEMPTS => {}
-                extended => break extended,
+                extended => break (extended, extension, sent_at),
             }
         };
-        match extended {
-            Ok(HolderOutcome::Applied) => {
-                shared.holds.by_key.record_extension(&key, lease_ms, shared.now());
-                if shared.events.has_consumers() {
-                    shared.holds.by_expiry.on_extended(&key, shared.now().plus_ms(lease_ms));
-                }
-                // Reschedule the lock's automatic renewal, whose timer was set for the previous lease.
-                shared.keepalives.request_recheck(&key, owner.as_bytes());
-                queues.apply_event(&key, Event::Extended { lease_ms }, &service);
+        if !matches!(extended, Ok(HolderOutcome::Applied)) {
+            extension.finish(LeaseOutcome::of(&extended, |_| false));
+            if extended? == HolderOutcome::NotHeld {
+                queues.recheck_key(&key);
             }
-            Ok(HolderOutcome::NotHeld) => queues.recheck_key(&key),
-            _ => {}
+            return Ok(LockReply::Integer(0));
         }
-        extended
+        shared.holds.by_key.record_extension(&key, lease_ms, shared.now());
+        if shared.events.has_consumers() {
+            shared.holds.by_expiry.on_extended(&key, shared.now().plus_ms(lease_ms));
+        }
+        queues.apply_event(&key, Event::Extended { lease_ms }, &service);
+        let lease = WrittenLease::Extended { owner: owner.as_bytes(), fence, sent_at, lease_ms };
+        let confirmed = confirm_lease(shared, &service, &key, lease).await;
+        extension.finish(if confirmed.is_ok() { LeaseOutcome::Applied } else { LeaseOutcome::Unknown });
+        // Reschedule the lock's automatic renewal, whose timer was set for the previous lease.
+        shared.keepalives.request_recheck(&key, owner.as_bytes());
+        confirmed.map_err(|why| LockError::unconfirmed(&key, UnconfirmedChange::Extension, why))?;
+        Ok(LockReply::Integer(1))
     };
-    let outcome = DetachOnDrop::new(tasks, work).await?;
-    Ok(LockReply::Integer(i64::from(outcome == HolderOutcome::Applied)))
+    DetachOnDrop::new(tasks, work).await
 }
 
 pub async fn transfer<C: Caller>(
@@ -101,10 +108,9 @@ pub async fn transfer<C: Caller>(
     holds.remove_from_indexes(&key, Some(&from));
     path.grants.record_transfer(&ctx.user, &key, (&to, grant.fence), left_ms);
     path.grants.announce_fence_offset().await;
-    match path.grants.wait_for_replicas(&key, &grant.value, &ctx.service_link).await {
-        Ok(()) => Ok(integer(grant.fence.0)),
-        Err(why) => Err(LockError::TransferNotReplicated { key: key.into(), why: why.into() }),
-    }
+    let confirmed = confirm_lease(&path.shared, &ctx.service_link, &key, WrittenLease::Granted(&grant.value)).await;
+    confirmed.map_err(|why| LockError::unconfirmed(&key, UnconfirmedChange::Transfer, why))?;
+    Ok(integer(grant.fence.0))
 }
 
 fn send_transfer<C: Caller>(

@@ -6,7 +6,10 @@ use std::sync::Arc;
 
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_core::domain::{CallId, Fence, LockKey, MonotonicTime};
-use lockgate_core::locks::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantInput, RankInput, ValueSpec};
+use lockgate_core::locks::rank::QueuePosition;
+use lockgate_core::locks::{
+    AcquireRequest, AcquireResult, AttemptOutcome, Event, Grant, GrantInput, RankInput, ValueSpec,
+};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::LockValue;
 use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptContext, Store, StoreError};
@@ -18,6 +21,7 @@ use super::LockComponents;
 use super::queue_driver::QueuePanicGuard;
 use super::requester::{Requester, StopWaiting};
 use super::shards::entry::{CallNotification, NextAction, QueueEffects};
+use crate::confirmation::{UNCONFIRMED_RETRY_INTERVAL_MS, needs_confirmation};
 use crate::context::RequestContext;
 use crate::deadlock::WaitGraphGuard;
 use crate::error::LockError;
@@ -97,6 +101,17 @@ pub struct WaiterGuard<C: Caller> {
     undelivered_grant: Option<Arc<[u8]>>,
     /// The call's entry in the wait-for graph, while it waits.
     wait_graph_entry: Option<WaitGraphGuard>,
+    /// The position to which the call returns if its grant cannot be confirmed. Its `arrival_us` is 0 until the upstream has reported it.
+    position: QueuePosition,
+}
+
+/// How the confirmation of a grant ended.
+enum GrantConfirmation {
+    Confirmed,
+    /// `LOCK.CANCEL` ended the wait, and the grant was undone.
+    Cancelled,
+    /// The grant was undone, and the call is back in its queue. It fails with this error if its wait ends there.
+    Requeued(LockError),
 }
 
 impl<C: Caller> Drop for WaiterGuard<C> {
@@ -121,6 +136,7 @@ impl<C: Caller> WaiterGuard<C> {
     pub fn new(path: &Arc<LockComponents>, key: &LockKey, request: AcquireRequest, service: &C) -> Self {
         let (components, key, service_caller) = (path.clone(), key.clone(), service.clone());
         let (next_action, notify, is_answered, undelivered_grant, wait_graph_entry) = Default::default();
+        let position = QueuePosition { arrival_us: 0, first_call_id: request.call };
         WaiterGuard {
             components,
             key,
@@ -131,6 +147,7 @@ impl<C: Caller> WaiterGuard<C> {
             is_answered,
             undelivered_grant,
             wait_graph_entry,
+            position,
         }
     }
 
@@ -166,6 +183,9 @@ impl<C: Caller> WaiterGuard<C> {
 
     /// Handles a refused acquire attempt of a waiting call: reports the wait and the lock's holder to deadlock detection.
     fn on_attempt_refused(&mut self, connection: u64, AttemptRefusal { holder_value, arrival_us }: AttemptRefusal) {
+        if self.position.arrival_us == 0 {
+            self.position.arrival_us = arrival_us;
+        }
         let (LockComponents { shared, deadlocks, .. }, request, key) = (&*self.components, &self.request, &self.key);
         if self.wait_graph_entry.is_some() {
             deadlocks.on_holder_observed(key, holder_value.as_deref());
@@ -187,32 +207,116 @@ impl<C: Caller> WaiterGuard<C> {
         }
     }
 
-    /// Runs the call until it is answered. For a grant, also renews the lease and waits for replicas if necessary.
+    /// Runs the call until it is answered. For a grant, also renews the lease and waits for its confirmation if necessary.
     async fn wait_for_answer(&mut self, wait: &WaitContext<'_, C>) -> WaitResult {
-        let answer = self.run_attempts(wait.ctx, wait.stop_waiting).await;
-        self.is_answered = true;
-        self.wait_graph_entry = None;
-        let AcquireResult::Granted { grant, is_new } = &answer else { return Ok(Some(answer)) };
-        let (LockComponents { shared, grants, .. }, key, service) =
-            (&*self.components, &self.key, &self.service_caller);
-        if let Some(lease) = wait.lease.filter(|lease| lease.needs_renewal(shared)) {
-            self.undelivered_grant = is_new.then(|| grant.value.clone());
-            let renewal = lease.renew(shared, (service, &wait.ctx.user), (key, &grant.value), self.request.deadline);
-            if !Box::pin(renewal).await {
-                return Ok(Some(AcquireResult::Unavailable("the upstream did not confirm the lease in time".into())));
+        let mut unconfirmed: Option<Box<LockError>> = None;
+        loop {
+            let answer = self.run_attempts(wait.ctx, wait.stop_waiting).await;
+            self.is_answered = true;
+            self.wait_graph_entry = None;
+            let AcquireResult::Granted { grant, is_new } = &answer else {
+                return match unconfirmed {
+                    Some(error) if answer == AcquireResult::NotGranted && self.is_overdue() => Err(*error),
+                    _ => Ok(Some(answer)),
+                };
+            };
+            let (shared, key, service) = (&self.components.shared, &self.key, &self.service_caller);
+            if let Some(lease) = wait.lease.filter(|lease| lease.needs_renewal(shared)) {
+                self.undelivered_grant = is_new.then(|| grant.value.clone());
+                let renewal =
+                    lease.renew(shared, (service, &wait.ctx.user), (key, &grant.value), self.request.deadline);
+                if !Box::pin(renewal).await {
+                    return Ok(Some(AcquireResult::Unavailable(
+                        "the upstream did not confirm the lease in time".into(),
+                    )));
+                }
+                self.undelivered_grant = None;
             }
-            self.undelivered_grant = None;
-        }
-        if grants.needs_grant_confirmation() {
-            Box::pin(grants.confirm_grant(key, (grant, *is_new), &self.request.value_spec, service)).await?;
-        }
-        if !wait.requester.is_connected() {
-            if (*is_new || injected_bug("undo-repeated-grant")) && grant.fence.0 > 0 {
-                self.undo_grant(grant.value.clone());
+            // No client hears of a provisional hold. The grant that replaces it is confirmed.
+            if self.components.grants.needs_grant_confirmation() && !self.request.value_spec.is_provisional() {
+                match Box::pin(self.confirm_grant(wait, grant, *is_new)).await? {
+                    GrantConfirmation::Confirmed => {}
+                    GrantConfirmation::Cancelled => return Ok(Some(AcquireResult::NotGranted)),
+                    GrantConfirmation::Requeued(error) => {
+                        unconfirmed = Some(Box::new(error));
+                        continue;
+                    }
+                }
             }
-            return Ok(None);
+            if !wait.requester.is_connected() {
+                if (*is_new || injected_bug("undo-repeated-grant")) && grant.fence.0 > 0 {
+                    self.undo_grant(grant.value.clone());
+                }
+                return Ok(None);
+            }
+            return Ok(Some(answer));
         }
-        Ok(Some(answer))
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.request.deadline.is_none_or(|deadline| deadline <= self.components.shared.now())
+    }
+
+    /// Waits until `grant` may be reported. A waiter whose grant is not confirmed returns to its position in the queue.
+    async fn confirm_grant(
+        &mut self,
+        wait: &WaitContext<'_, C>,
+        grant: &Grant,
+        is_new: bool,
+    ) -> Result<GrantConfirmation, LockError> {
+        let (components, key, request) = (self.components.clone(), self.key.clone(), self.request.clone());
+        let LockComponents { shared, grants, queues, .. } = &*components;
+        let (started_at, upstream_time_us) = (shared.now(), shared.store.fences().upstream_now_us());
+        let pending = grants.begin_confirmation(&key, (grant, is_new), &request.value_spec, &wait.ctx.service_link);
+        let cancellable = (request.may_wait && is_new && needs_confirmation(shared))
+            .then(|| queues.unconfirmed_waiters.register(&key, request.call, request.value_spec.display_owner()));
+        let failure = pending.confirm().await.err();
+        let may_retry = request.may_wait && failure.as_ref().is_some_and(|why| pending.is_worth_retrying(why));
+        if may_retry {
+            // A confirmation can fail at once, and so can the next.
+            shared.clock.sleep_until(started_at.plus_ms(UNCONFIRMED_RETRY_INTERVAL_MS)).await;
+        }
+        if cancellable.is_some_and(|waiter| !waiter.unregister()) {
+            return Ok(GrantConfirmation::Cancelled);
+        }
+        let Some(why) = failure else {
+            pending.commit();
+            return Ok(GrantConfirmation::Confirmed);
+        };
+        let error = pending.to_error(why);
+        if !may_retry || self.is_overdue() || wait.stop_waiting.is_some_and(StopWaiting::is_triggered) {
+            return Err(error);
+        }
+        if self.position.arrival_us == 0 {
+            self.position.arrival_us = upstream_time_us;
+        }
+        // The value has the priority that `LOCK.PROMOTE` may have given the call.
+        let promoted = LockValue::parse(&grant.value).filter(|_| grant.fence.0 > 0).map(|fields| fields.priority);
+        self.request.priority = promoted.unwrap_or(request.priority);
+        match pending.undo_and_requeue(|value| self.requeue(wait.ctx.session_id, value)) {
+            true => Ok(GrantConfirmation::Requeued(error)),
+            false => Err(error),
+        }
+    }
+
+    /// Puts the call back into its queue, which then undoes the grant with `value`. Returns `false` if the queue does not take it.
+    fn requeue(&mut self, connection: u64, value: Option<Arc<[u8]>>) -> bool {
+        let components = self.components.clone();
+        let LockComponents { shared, deadlocks, .. } = &*components;
+        // Scripts in flight may still name the old call ID.
+        let request = AcquireRequest { call: shared.call_ids.next(), ..self.request.clone() };
+        let Some((notify, effects)) =
+            shared.shards.requeue_call(&self.key, request.clone(), self.position, value, shared.now())
+        else {
+            return false;
+        };
+        let granted_call = std::mem::replace(&mut self.request, request).call;
+        (self.notify, self.is_answered) = (Some(notify), false);
+        self.apply_effects(shared.shards.end_grant_delivery(&self.key, granted_call, shared.now()));
+        self.apply_effects(effects);
+        self.wait_graph_entry =
+            deadlocks.register_wait(&self.request, &self.key, connection, None, self.position.arrival_us);
+        true
     }
 
     /// Sends attempts, and waits if allowed, until the call is answered.
@@ -222,7 +326,12 @@ impl<C: Caller> WaiterGuard<C> {
         loop {
             match self.next_action.take() {
                 Some(NextAction::Answer(answer)) => return answer,
-                Some(NextAction::Attempt(rank_input, step)) => attempt = Some(self.send_attempt(ctx, rank_input, step)),
+                Some(NextAction::Attempt(rank_input, step)) => {
+                    if let Some(arrival_us) = rank_input.arrival_us {
+                        self.position = QueuePosition { arrival_us, first_call_id: rank_input.first_call_id };
+                    }
+                    attempt = Some(self.send_attempt(ctx, rank_input, step));
+                }
                 Some(NextAction::RetryAfterMs(after_ms)) => {
                     retry_at = Some(self.components.shared.now().plus_ms(after_ms))
                 }
@@ -292,7 +401,8 @@ impl<C: Caller> WaiterGuard<C> {
                 extension.finish(match &reply {
                     // An unchanged value is ambiguous: the script keeps the lease for `ACQUIREALL`, but sets it for a resent call.
                     Ok(AcquireScriptReply::Repeated(grant, before)) if grant.value == *before => LeaseOutcome::Unknown,
-                    reply => LeaseOutcome::of(reply, |reply| matches!(reply, AcquireScriptReply::Repeated(..))),
+                    reply => LeaseOutcome::of(reply, |reply| matches!(reply, AcquireScriptReply::Repeated(..)))
+                        .or_unconfirmed(&path.shared),
                 });
             }
             on_attempt_result(&path, &key, call, &step, reply, &service)

@@ -177,7 +177,8 @@ impl WaiterCommands {
         // Check and cancel atomically, so that a waiter that another worker has just granted is not reported as cancelled.
         let (NodeContext { shards, clock, .. }, event) = (&*self.shared, Event::Cancel(owner.into()));
         let effects = shards.dispatch_event_if(key, |queue| queue.has_cancellable_wait(owner), event, clock.now());
-        effects.map(|effects| self.queue_driver.execute_effects(effects, key, &service())).is_some()
+        let was_queued = effects.map(|effects| self.queue_driver.execute_effects(effects, key, &service())).is_some();
+        self.queue_driver.unconfirmed_waiters.cancel(key, owner) || was_queued
     }
 
     fn promote_local_waiter<C: Caller>(

@@ -9,6 +9,16 @@ use lockgate_core::domain::MonotonicTime;
 const LEASE_MARGIN_DIVISOR: u64 = 10;
 /// An unanswered request for a very short lease cannot make the lock count as lost sooner than this, because the upstream may refuse it.
 const REPLY_GRACE_US: u64 = 200_000;
+/// A default cluster takes 17 s and more to replace a master. Renewals leave this much time for that, if the lease is long enough.
+const FAILOVER_ALLOWANCE_MS: u64 = 21_000;
+/// The failover allowance never makes renewals more frequent than this.
+const EARLY_RENEWAL_MIN_MS: u64 = 5000;
+
+/// How long after its start a lease is renewed: halfway through, or sooner if the rest can then outlast a failover.
+pub fn renewal_interval_ms(lease_ms: u64) -> u64 {
+    let safe_ms = lease_ms - lease_ms / LEASE_MARGIN_DIVISOR;
+    safe_ms.saturating_sub(FAILOVER_ALLOWANCE_MS).max(EARLY_RENEWAL_MIN_MS).min(lease_ms / 2)
+}
 
 /// The time until which a holder can rely on a lease that was requested at `sent_at`.
 pub fn safe_lease_deadline(sent_at: MonotonicTime, lease_ms: u64) -> MonotonicTime {
@@ -130,6 +140,12 @@ mod tests {
 
     fn send(deadline: &mut LockLossDeadline, id: u64, sent_ms: u64, lease_ms: u64, can_shorten: bool) {
         deadline.begin_lease_request(id, at(sent_ms), safe_lease_deadline(at(sent_ms), lease_ms), can_shorten);
+    }
+
+    #[test]
+    fn a_lease_is_renewed_halfway_or_early_enough_for_a_failover() {
+        let intervals = [1000, 10_000, 20_000, 30_000, 40_000, 60_000].map(renewal_interval_ms);
+        assert_eq!(intervals, [500, 5000, 5000, 6000, 15_000, 30_000]);
     }
 
     #[test]

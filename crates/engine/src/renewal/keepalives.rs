@@ -11,7 +11,7 @@ use lockgate_upstream::call::Caller;
 
 use super::LOSS_REASON_EXPIRED;
 use super::connection::{ConnectionRenewals, LostLock};
-use super::deadline::safe_lease_deadline;
+use super::deadline::{renewal_interval_ms, safe_lease_deadline};
 use super::renewed::RenewedLock;
 use super::renewer::UpstreamRenewer;
 use crate::call::QueueDriver;
@@ -97,7 +97,7 @@ impl KeepaliveLocks {
             lease_ms,
             binding,
             max_hold_deadline,
-            next_renewal_at: earliest_lease_start.plus_ms(first_lease_ms / 2),
+            next_renewal_at: earliest_lease_start.plus_ms(renewal_interval_ms(first_lease_ms)),
         };
         shared.keepalives.register(
             &key,

@@ -19,6 +19,7 @@ use lockgate_core::domain::{Fence, LockKey, OwnerId};
 use lockgate_store::{HolderOutcome, StoreError};
 use lockgate_upstream::call::{CallError, Caller};
 
+use crate::confirmation::needs_confirmation;
 use crate::shared::NodeContext;
 
 /// The last lease of a hold outlasts `max_hold` by this margin, plus 1 % for clock drift.
@@ -26,7 +27,8 @@ const MAX_HOLD_LEASE_MARGIN_MS: u64 = 50;
 /// The loss reason when the deadline passed before a renewal was confirmed.
 const LOSS_REASON_EXPIRED: &str = "expired";
 
-/// [`Store::extend`](lockgate_store::Store::extend), which also moves the deadline of a renewed lock.
+/// [`Store::extend_lease`](lockgate_store::Store::extend_lease) for a lease that no client is told of. Also moves the deadline of a renewed
+/// lock.
 pub async fn extend_lease<C: Caller>(
     shared: &NodeContext,
     caller: &C,
@@ -38,7 +40,7 @@ pub async fn extend_lease<C: Caller>(
 ) -> Result<HolderOutcome, StoreError> {
     let extension = shared.keepalives.begin_extension(key, owner.as_bytes(), lease_ms, || shared.now());
     let extended = shared.store.extend_lease(caller, key, owner.as_bytes(), fence, lease_ms, is_rule_key).await;
-    extension.finish(LeaseOutcome::of(&extended, |outcome| *outcome == HolderOutcome::Applied));
+    extension.finish(LeaseOutcome::of(&extended, |outcome| *outcome == HolderOutcome::Applied).or_unconfirmed(shared));
     extended
 }
 
@@ -50,6 +52,11 @@ impl LeaseOutcome {
             Err(StoreError::Call(CallError::Lost(_)) | StoreError::NoMajority(_)) => LeaseOutcome::Unknown,
             _ => LeaseOutcome::NotApplied,
         }
+    }
+
+    /// A lease that has yet to be confirmed can shorten the holder's deadline, but not lengthen it.
+    pub(crate) fn or_unconfirmed(self, shared: &NodeContext) -> Self {
+        if self == LeaseOutcome::Applied && needs_confirmation(shared) { LeaseOutcome::Unknown } else { self }
     }
 }
 

@@ -12,11 +12,12 @@ use lockgate_telemetry::panic_guard::catch_panic;
 use lockgate_upstream::call::Caller;
 
 use super::connection::{ConnectionRenewals, LeaseRenewer};
-use super::deadline::{LeaseOutcome, safe_lease_deadline};
+use super::deadline::{LeaseOutcome, renewal_interval_ms, safe_lease_deadline};
 use super::registry::RenewalSignal;
 use super::renewed::RenewedLock;
 use super::{LOSS_REASON_EXPIRED, MAX_HOLD_LEASE_MARGIN_MS, renewal_retry_pause_ms};
 use crate::call::QueueDriver;
+use crate::confirmation::{WrittenLease, confirm_lease};
 use crate::holds::HoldEndEvidence;
 use crate::shared::NodeContext;
 use crate::tasks::BackgroundTasks;
@@ -104,14 +105,19 @@ impl<C: Caller> UpstreamRenewer<C> {
         let deadline_on_success = if is_last { hold_deadline } else { safe_lease_deadline(sent_at, lease_ms) };
         let renewal = shared.keepalives.begin_renewal(key, owner_of(&value), sent_at, deadline_on_success);
         let renewed = shared.store.renew_lease(&self.service_link, key, &value, lease_ms).await;
-        renewal.finish(if matches!(renewed, Ok(true)) { LeaseOutcome::Applied } else { LeaseOutcome::NotApplied });
         match renewed {
             Ok(true) => {
-                let now = shared.now();
-                shared.holds.by_key.record_extension(key, lease_ms, now);
+                shared.holds.by_key.record_extension(key, lease_ms, shared.now());
                 self.queue_driver.apply_event(key, Event::Extended { lease_ms }, &self.service_link);
-                let pause_ms = if is_last { lease_ms } else { lease_ms / 2 };
-                Some(pause_ms.saturating_sub(now.micros_since(sent_at) / 1000).max(1))
+                let (owner, fence) = (owner_of(&value), parse_fence(&value));
+                let lease = WrittenLease::Extended { owner, fence, sent_at, lease_ms };
+                if let Err(why) = confirm_lease(shared, &self.service_link, key, lease).await {
+                    tracing::debug!(%key, %why, "a renewal was not confirmed; retrying");
+                    return Some(renewal_retry_pause_ms(lease_ms));
+                }
+                renewal.finish(LeaseOutcome::Applied);
+                let pause_ms = if is_last { lease_ms } else { renewal_interval_ms(lease_ms) };
+                Some(pause_ms.saturating_sub(shared.now().micros_since(sent_at) / 1000).max(1))
             }
             Err(error) if !error.is_wrong_type() => {
                 tracing::debug!(%key, %error, "could not renew a lease; retrying");

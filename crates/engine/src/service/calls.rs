@@ -3,6 +3,7 @@
 //!
 //! The entry points take a [`LinkCaller`] and box their futures, so that the lock code is compiled and optimized once, in this crate.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
@@ -12,6 +13,7 @@ use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::router::Router;
 
 use super::LockService;
 use crate::call::acquire::AcquireCall;
@@ -21,6 +23,7 @@ use crate::call::{
     BatchOutcome, BatchReplies, CallStage, LockAnswer, LockCallBatch, Request, Requester, SentRequest, SubmittedCall,
     admission, release, update,
 };
+use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
 use crate::query::listing;
@@ -186,6 +189,11 @@ impl LockService {
             LockCommand::Graph => Ok(Box::pin(self.deadlock_history.wait_graph_reply()).await),
             LockCommand::Deadlocks { count } => Ok(Box::pin(self.deadlock_history.history_reply(count)).await),
         }
+    }
+
+    /// Prepares the wait for replicas of a `LOCK.GUARD` on `key`, before its command is sent. `None` without `wait_replicas`.
+    pub fn begin_guarded_write(&self, router: &Rc<Router>, db: Db, key: &[u8]) -> Option<GuardedWrite> {
+        GuardedWrite::begin(&self.shared, router, db, key)
     }
 
     /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.

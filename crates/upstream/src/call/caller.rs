@@ -13,7 +13,7 @@ use crate::link::reply_slot::{CallError, CallResult};
 use crate::link::scripts::PipelinePosition;
 use crate::links::liveness::call_on_link;
 use crate::links::pools::{Lane, LinkPool};
-use crate::links::replicas::ReplicationStatus;
+use crate::links::replicas::ReplicaWaitOutcome;
 use crate::links::{ClusterNodes, LinkOrUnavailable, ServerLinks, UpstreamUnavailable};
 use crate::router::Router;
 use futures_util::future::LocalBoxFuture;
@@ -321,7 +321,7 @@ impl Caller for LinkCaller {
         &self,
         key: &[u8],
         replicas: ReplicaRequirement,
-    ) -> impl Future<Output = Result<Option<ReplicationStatus>, CallError>> + 'static {
+    ) -> impl Future<Output = Result<Option<ReplicaWaitOutcome>, CallError>> + 'static {
         let (links, pool) = self.target.resolve();
         let master = match links.cluster() {
             Some(cluster) => pool_for_key(&**cluster, &pool, key).map(|(node, _)| node),

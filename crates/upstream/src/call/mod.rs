@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::link::Link;
 pub use crate::link::reply_slot::CallError;
 use crate::link::scripts::PipelinePosition;
-pub(crate) use crate::links::replicas::ReplicationStatus;
+pub use crate::links::replicas::ReplicaWaitOutcome;
 use lockgate_core::domain::ReplicaRequirement;
 
 /// One run of a server process, from start to exit.
@@ -110,7 +110,7 @@ pub trait Caller: Clone + 'static {
         &self,
         _key: &[u8],
         _replicas: ReplicaRequirement,
-    ) -> impl Future<Output = Result<Option<ReplicationStatus>, CallError>> + 'static {
+    ) -> impl Future<Output = Result<Option<ReplicaWaitOutcome>, CallError>> + 'static {
         std::future::ready(Ok(None))
     }
 }

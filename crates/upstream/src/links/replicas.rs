@@ -18,7 +18,7 @@ use crate::cluster::slot::Slot;
 use crate::connect::LinkKey;
 use crate::link::Link;
 use crate::link::reply_slot::CallError;
-use crate::wire::{command_bytes, info_field, parse_number};
+use crate::wire::{command_bytes, denial_line, info_field, parse_number};
 use lockgate_core::domain::{Db, FastMap, ReplicaRequirement};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::{Value, decode};
@@ -29,9 +29,9 @@ const REPLICA_COUNT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The key for the no-op write before `WAIT`. This counter exists wherever a lock was granted, and an empty `APPEND` leaves it unchanged.
 const FENCE_COUNTER_KEY: &str = "lockgate:fence";
 
-type ReplicaWaitResult = Result<ReplicationStatus, CallError>;
-/// One result per wait in the batch; `None` if a client has overwritten the fencing token counter with a non-string type.
-type ReplicaBatchResult = Result<Option<Vec<ReplicaWaitResult>>, CallError>;
+type ReplicaWaitResult = Result<ReplicaWaitOutcome, CallError>;
+/// One outcome per wait in the batch; `None` if a client has overwritten the fencing token counter with a non-string type.
+type ReplicaBatchResult = Result<Option<Vec<ReplicaWaitOutcome>>, CallError>;
 
 struct ReplicaWait {
     key: Vec<u8>,
@@ -40,13 +40,21 @@ struct ReplicaWait {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReplicaWaitOutcome {
+    Waited(ReplicationStatus),
+    /// Lockgate's user may not run `APPEND` or `WAIT`. Contains the error line.
+    Denied(String),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicationStatus {
     /// The number of replicas that acknowledged all earlier writes.
     pub replicas_acked: u64,
     /// The number of replicas that were required to acknowledge the writes.
     pub replicas_needed: u64,
-    /// The raw reply to a `GET` of the key, sent after `WAIT`.
+    /// The raw replies to a `GET` and a `PTTL` of the key, sent after `WAIT`.
     pub get_reply: Vec<u8>,
+    pub pttl_reply: Vec<u8>,
 }
 
 /// Collects the requests to wait for one server's replicas, and serves them with one `WAIT` per batch and database.
@@ -93,14 +101,17 @@ impl ReplicaWaitBatcher {
                 Some(wait) if !wait.is_empty() => std::mem::take(wait),
                 _ => return,
             };
-            let outcomes = self.wait_for_batch(db, &batch).await.unwrap_or_else(|error| vec![Err(error); batch.len()]);
+            let outcomes = match self.wait_for_batch(db, &batch).await {
+                Ok(outcomes) => outcomes.into_iter().map(Ok).collect(),
+                Err(error) => vec![Err(error); batch.len()],
+            };
             for (wait, outcome) in batch.into_iter().zip(outcomes) {
                 let _ = wait.reply_tx.send(outcome);
             }
         }
     }
 
-    async fn wait_for_batch(&self, db: Db, batch: &[ReplicaWait]) -> Result<Vec<ReplicaWaitResult>, CallError> {
+    async fn wait_for_batch(&self, db: Db, batch: &[ReplicaWait]) -> Result<Vec<ReplicaWaitOutcome>, CallError> {
         let pool = self.shared_links.pool(LinkKey::for_service_user(db)).for_lane(Lane::Replicas);
         let link = self.shared_links.pick_link(&pool)?;
         let counter = match batch.first().filter(|_| self.is_cluster_node) {
@@ -130,24 +141,27 @@ impl ReplicaWaitBatcher {
             self.replicas_counted_at.set(Some(Instant::now()));
         }
         let replicas_needed = replicas.required_acks(max_seen.load(Ordering::Relaxed));
-        // APPEND, WAIT and the GETs are pipelined in one write.
+        // APPEND, WAIT and the reads are pipelined in one write.
         let (counter, skips_write) = (counter.as_bytes(), injected_bug("wait-without-write"));
         let written = if skips_write { send(&[b"TOUCH", counter]) } else { send(&[b"APPEND", counter, b""]) };
         let waited = send(&[b"WAIT", replicas_needed.to_string().as_bytes(), REPLICA_WAIT_TIMEOUT_MS.as_bytes()]);
-        let values: Vec<_> = batch.iter().map(|wait| send(&[b"GET", &wait.key])).collect();
+        let reads: Vec<_> =
+            batch.iter().map(|wait| (send(&[b"GET", &wait.key]), send(&[b"PTTL", &wait.key]))).collect();
         let written = written.await?;
         if written.starts_with(b"-WRONGTYPE") {
             return Ok(None);
         }
+        let waited = waited.await?;
+        if let Some(line) = denial_line(&written).or_else(|| denial_line(&waited)) {
+            return Ok(Some(vec![ReplicaWaitOutcome::Denied(line); batch.len()]));
+        }
         parse_integer_reply(&written)?;
-        let replicas_acked = parse_integer_reply(&waited.await?)?;
+        let replicas_acked = parse_integer_reply(&waited)?;
         let mut outcomes = Vec::with_capacity(batch.len());
-        for value in values {
-            outcomes.push(value.await.map(|get_reply| ReplicationStatus {
-                replicas_acked,
-                replicas_needed,
-                get_reply,
-            }));
+        for (value, pttl) in reads {
+            let (get_reply, pttl_reply) = (value.await?, pttl.await?);
+            let status = ReplicationStatus { replicas_acked, replicas_needed, get_reply, pttl_reply };
+            outcomes.push(ReplicaWaitOutcome::Waited(status));
         }
         Ok(Some(outcomes))
     }
@@ -156,10 +170,9 @@ impl ReplicaWaitBatcher {
 fn parse_integer_reply(reply: &[u8]) -> Result<u64, CallError> {
     match decode(reply) {
         Ok(Value::Integer(number)) => Ok(u64::try_from(number).unwrap_or(0)),
-        Ok(Value::Error(line)) => Err(CallError::Unavailable(format!(
-            "it refuses to wait for replicas: {}; Lockgate's user needs +append and +wait",
-            String::from_utf8_lossy(line)
-        ))),
+        Ok(Value::Error(line)) => {
+            Err(CallError::Unavailable(format!("it cannot wait for replicas: {}", String::from_utf8_lossy(line))))
+        }
         _ => Err(CallError::Lost("invalid WAIT reply".into())),
     }
 }

@@ -6,6 +6,7 @@ use std::ops::{Index, IndexMut};
 use super::{AcquireStage, AcquireState, AttemptState, WaitState};
 use crate::domain::{CallId, FastMap, MonotonicTime};
 use crate::locks::event::{AcquireRequest, Principal};
+use crate::locks::rank::QueuePosition;
 
 /// The lock calls that one caller, such as an owner, has on the key.
 #[derive(Debug, Default)]
@@ -132,6 +133,14 @@ impl CallTable {
 
     pub fn get_mut(&mut self, id: CallId) -> Option<&mut AcquireState> {
         self.by_id.get_mut(&id)
+    }
+
+    pub fn queued_position(&self, caller: &Principal) -> Option<QueuePosition> {
+        self[self.queued_call_of(caller)?].queue_position()
+    }
+
+    pub fn has_active_call(&self, caller: &Principal) -> bool {
+        self.by_caller.get(caller).is_some_and(|calls| calls.has_attempt_in_flight || !calls.pending.is_empty())
     }
 
     /// All calls, in no particular order.

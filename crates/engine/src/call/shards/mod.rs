@@ -136,6 +136,28 @@ impl WaitQueues {
         EnqueueResult { notify: Some(notify), effects, is_over_memory_limit }
     }
 
+    /// Puts a waiter whose grant was not confirmed back at `position`, and undoes the grant with the value `undo`. Returns `None` without
+    /// doing either if waits are being ended, or if the same caller has made a newer call.
+    pub fn requeue_call(
+        &self,
+        key: &LockKey,
+        request: AcquireRequest,
+        position: QueuePosition,
+        undo: Option<Arc<[u8]>>,
+        now: MonotonicTime,
+    ) -> Option<(Arc<Notify>, Option<QueueEffects>)> {
+        let mut shard = self.lock_and_upgrade(key);
+        let is_superseded = shard.entries.get(key).is_some_and(|entry| entry.queue.has_active_call(&request.caller));
+        if is_superseded || self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
+            return None;
+        }
+        let (call, notify) = (request.call, Arc::new(Notify::new()));
+        let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
+        entry.mailboxes.insert(call, CallMailbox { notification: None, notify: notify.clone(), may_wait: true });
+        let event = Event::Requeue { request, position, undo };
+        Some((notify, self.apply_event(&mut shard, key, event, Some(call), true, now)))
+    }
+
     /// Registers a non-waiting call on an idle key without creating a queue, and returns its script input. `None` if it needs a queue.
     pub fn try_fast_path(
         &self,

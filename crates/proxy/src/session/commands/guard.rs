@@ -120,11 +120,22 @@ impl LockGuardAttempt {
             self.is_link_reusable = self.read_frame(conn).await.is_ok_and(|reply| !is_error(&reply));
             return Ok(());
         }
+        let write = conn.worker().lock_service().begin_guarded_write(&conn.worker().router, conn.key().db, &guard.key);
         self.link.queue_request(&encoded(&as_byte_slices(&guard.guarded_command)));
         self.link.queue_request(EXEC_COMMAND);
         self.was_command_sent = true;
         let queued = self.read_frame(conn).await?;
-        let exec_reply = self.read_exec_reply(conn).await?;
+        let exec_reply = self.read_exec_failure(conn).await?;
+        if exec_reply.is_none() {
+            if let Some(write) = write
+                && let Err(error) = conn.while_connected(write.confirm()).await.map_err(|_| GuardError::Disconnected)?
+            {
+                // The command's reply stays unread, so the link is not reused.
+                conn.send_reply(&error_reply(error.to_string()));
+                return Ok(());
+            }
+            self.forward_command_reply(conn).await?;
+        }
         // An `EXEC` error other than `EXECABORT` leaves the transaction open.
         self.is_link_reusable =
             is_known && exec_reply.as_ref().is_none_or(|reply| !is_error(reply) || reply.starts_with(b"-EXECABORT"));
@@ -138,9 +149,8 @@ impl LockGuardAttempt {
         Ok(())
     }
 
-    /// Reads the reply to `EXEC`. If the command ran, streams its reply to the client and returns `None`. Otherwise returns the whole
-    /// reply.
-    async fn read_exec_reply(&mut self, conn: &mut Connection) -> Result<Option<Vec<u8>>, GuardError> {
+    /// Reads the reply to `EXEC`, and returns it if the command did not run. Otherwise stops where the command's own reply begins.
+    async fn read_exec_failure(&mut self, conn: &Connection) -> Result<Option<Vec<u8>>, GuardError> {
         const HEADER: &[u8] = b"*1\r\n";
         while !self.reply_buffer.starts_with(HEADER) {
             if !HEADER.starts_with(&self.reply_buffer) {
@@ -150,6 +160,10 @@ impl LockGuardAttempt {
         }
         self.link.scanner.next(HEADER).map_err(invalid_reply_error)?;
         self.reply_buffer.drain(..HEADER.len());
+        Ok(None)
+    }
+
+    async fn forward_command_reply(&mut self, conn: &mut Connection) -> Result<(), GuardError> {
         let (replies_enabled, mut has_begun) = (conn.apply_reply_mode(), false);
         loop {
             if !self.reply_buffer.is_empty() {
@@ -160,7 +174,7 @@ impl LockGuardAttempt {
                 has_begun = true;
                 self.reply_buffer.drain(..used);
                 if head.is_some() {
-                    return Ok(None);
+                    return Ok(());
                 }
             }
             match self.read_bytes(conn, has_begun).await {
