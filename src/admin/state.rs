@@ -69,7 +69,7 @@ impl AdminState {
             return cause.map_or(Ok(()), |cause| Err(cause.message));
         }
         let is_reachable = self.run_on_admin_thread(ping_upstream).await == Some(true);
-        match health.unusable_reason() {
+        match health.unusable_reason().or_else(|| health.unconfirmed_reason()) {
             Some(reason) => Err(reason),
             None if is_reachable => Ok(()),
             None => Err("the upstream does not answer".to_owned()),

@@ -1,6 +1,7 @@
-//! A network partition with a node and a master on each side. Two clients then hold the same lock, as with any Redis, and the fence
-//! identifies the current holder.
+//! A network partition with a node and a master on each side. Behind a plain address, two clients then hold the same lock, as with any
+//! Redis, and the fence identifies the current holder.
 
+mod cut_off;
 mod refused_writes;
 
 use lockgate_testkit::network::{

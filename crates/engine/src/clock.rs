@@ -20,6 +20,11 @@ impl Clock {
         Clock { started_at_unix_us: wall_clock.unix_us(), started_at: Instant::now(), wall_clock }
     }
 
+    /// The start of [`MonotonicTime`].
+    pub fn origin(&self) -> Instant {
+        self.started_at
+    }
+
     pub fn now(&self) -> MonotonicTime {
         MonotonicTime(u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX))
     }

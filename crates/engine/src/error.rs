@@ -8,6 +8,7 @@ use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::StoreError;
 use lockgate_store::plain::NativeSetNxError;
 use lockgate_upstream::call::CallError;
+use lockgate_upstream::confirmation::MasterUnconfirmed;
 use lockgate_upstream::connect::incompatibility::Incompatibility;
 
 pub const RESERVED_KEY_ERROR: &str = "ERR keys that begin with 'lockgate:' are reserved and cannot be locks";
@@ -105,6 +106,8 @@ pub enum Unconfirmed {
     Denied(String),
     #[error(transparent)]
     Call(#[from] CallError),
+    #[error(transparent)]
+    Master(#[from] MasterUnconfirmed),
 }
 
 impl Unconfirmed {
@@ -114,7 +117,7 @@ impl Unconfirmed {
         match self {
             Unconfirmed::TooFewReplicas { is_lease_gone, .. } => !is_lease_gone || may_have_expired,
             Unconfirmed::LeaseGone | Unconfirmed::Denied(_) => false,
-            Unconfirmed::Call(_) => true,
+            Unconfirmed::Call(_) | Unconfirmed::Master(_) => true,
         }
     }
 }
@@ -133,7 +136,10 @@ pub enum UnconfirmedChange {
 
 impl UnconfirmedChange {
     fn error_line(self, key: &LockKey, why: &Unconfirmed) -> String {
-        let (code, advice) = ("NOREPLICAS", "INFO replication and wait_replicas");
+        let (code, advice) = match why {
+            Unconfirmed::Master(_) => ("UNAVAILABLE", "LOCK.HEALTH"),
+            _ => ("NOREPLICAS", "INFO replication and wait_replicas"),
+        };
         let not_granted = |consequence| format!("{code} '{key}' is not granted: {why}; {consequence}, check {advice}");
         let in_effect = "it stays in effect, unless a failover undoes it";
         match self {

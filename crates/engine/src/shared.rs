@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lockgate_core::domain::{CallId, MonotonicTime};
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
+use lockgate_upstream::confirmation::MasterConfirmation;
 
 use crate::call::WaitQueues;
 use crate::clock::Clock;
@@ -32,6 +33,7 @@ pub struct NodeContext {
     pub compatibility: UpstreamCompatibility,
     pub events: Arc<EventHub>,
     pub keepalives: KeepaliveRegistry,
+    pub master_confirmation: Arc<MasterConfirmation>,
     pub membership: Arc<Membership>,
     pub rpc: PeerRpc,
     pub inherited_positions: InheritedQueuePositions,
@@ -63,6 +65,7 @@ impl NodeContext {
         };
         let membership = Arc::new(Membership::new(me, settings.signing_key.clone()));
         let holds = Arc::new(HoldRegistry::new(clock.clone(), settings.clone()));
+        let master_confirmation = Arc::new(MasterConfirmation::new(clock.origin(), settings.failover.grace_ms));
         Arc::new(NodeContext {
             store,
             shards,
@@ -72,7 +75,9 @@ impl NodeContext {
             reclaim: ReclaimState::default(),
             keepalives: KeepaliveRegistry::new(
                 settings.waiter_bytes_max.saturating_mul(RENEWAL_TO_WAITER_MEMORY_RATIO),
-            ),
+            )
+            .with_confirmation(master_confirmation.clone(), settings.required_replicas),
+            master_confirmation,
             rpc: PeerRpc::new(clock.clone(), membership.clone()),
             inherited_positions: InheritedQueuePositions::default(),
             stats: LockStats::new(clock.clone(), events.clone(), holds.clone()),

@@ -8,6 +8,7 @@ mod measurements;
 mod probe;
 mod score;
 mod server_info;
+mod unconfirmed;
 mod unprotected;
 mod votes;
 pub mod webhook;

@@ -6,6 +6,7 @@
 
 pub mod call;
 pub mod cluster;
+pub mod confirmation;
 pub mod connect;
 pub mod embedded;
 pub mod epoch;

@@ -12,7 +12,7 @@ use lockgate_upstream::call::{CallError, Caller};
 
 use super::LockComponents;
 use super::queue_driver::LockAccess;
-use crate::confirmation::{WrittenLease, confirm_lease};
+use crate::confirmation::{WrittenLease, confirm_lease, ensure_not_cut_off};
 use crate::context::RequestContext;
 use crate::error::{LockError, UnconfirmedChange};
 use crate::holds::HoldEndEvidence;
@@ -34,6 +34,7 @@ pub async fn extend<C: Caller>(
     mut fence: Option<Fence>,
 ) -> CallResult {
     let NodeContext { settings, holds, tasks, .. } = &*path.shared;
+    ensure_not_cut_off(&path.shared, &key)?;
     let mut lease_ms = settings.lease_ms_for_key(&key, &ctx.user, Some(ttl_ms));
     if settings.hold_max_ms(&key, &ctx.user).is_some()
         && let Ok(Some(held)) = path.queues.read_lock(&ctx.client_link, &key, LockAccess::Read).await
@@ -90,6 +91,7 @@ pub async fn transfer<C: Caller>(
     let NodeContext { clock, keepalives, holds, stats, .. } = &*path.shared;
     let (key, from, to) =
         (LockKey::from_shared_name(ctx.db, args.key.clone()), args.from_owner.clone(), args.to_owner.clone());
+    ensure_not_cut_off(&path.shared, &key)?;
     let moved = send_transfer(path, ctx, key.clone(), args).await;
     let moved = moved.map_err(|error| LockError::from_unretried_script(error, "transferred"))?;
     let Some(TransferredLock { grant, left_ms, previous_acquired_at_ms: since_ms }) = moved else {

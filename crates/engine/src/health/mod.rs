@@ -21,6 +21,7 @@ use lockgate_store::quorum::VoteEligibility;
 use lockgate_telemetry::events::SystemEvent;
 use lockgate_tls::effective_validity_per_file;
 use lockgate_upstream::call::Caller;
+use lockgate_upstream::confirmation::MasterUnconfirmed;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
@@ -50,6 +51,7 @@ impl UpstreamHealth {
     pub fn health_report(&self) -> HealthReport {
         let now_s = (self.shared.clock.now_unix_ms() / 1000).cast_signed();
         self.upstream_report()
+            .with_confirmation(&self.shared.master_confirmation.report())
             .with_certificate_reasons(&effective_validity_per_file(&self.monitor.certificate_validity(), now_s), now_s)
             .with_unprotected_locks(&self.unprotected_locks(&self.shared.reclaim_status()))
     }
@@ -89,6 +91,12 @@ impl UpstreamHealth {
     pub fn unusable_reason(&self) -> Option<String> {
         self.incompatibility_reason()
             .or_else(|| self.monitor.server_statuses().into_iter().find_map(|server| server.login_rejection))
+    }
+
+    /// Why this node acknowledges no leases although the master replies. Applies to an upstream with a single master.
+    pub fn unconfirmed_reason(&self) -> Option<String> {
+        let is_cut_off = !self.shared.master_confirmation.report().cut_off_masters.is_empty();
+        is_cut_off.then(|| MasterUnconfirmed.to_string())
     }
 
     /// Whether the upstream is a cluster or a quorum.

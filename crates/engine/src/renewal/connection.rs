@@ -44,9 +44,13 @@ pub struct ConnectionRenewals {
 }
 
 impl ConnectionRenewals {
-    /// Starts the renewals that are due, and returns the time of the next one.
-    fn start_due_renewals(self: &Rc<Self>, shared: &NodeContext) -> Option<MonotonicTime> {
+    /// Starts the renewals that are due, and returns the time of the next one. `None` means that the connection has no renewed locks, and
+    /// `Some(None)` that all are being renewed. Their deadlines can still change meanwhile.
+    fn start_due_renewals(self: &Rc<Self>, shared: &NodeContext) -> Option<Option<MonotonicTime>> {
         let now = shared.now();
+        if self.timer_signal.get().is_some_and(|signal| signal.take_new_deadlines_flag()) {
+            self.advance_renewals_to_deadlines(shared, now);
+        }
         for key in self.timer_signal.get().map(|signal| signal.take_rechecks()).unwrap_or_default() {
             self.locks.borrow_mut().reschedule(&key, now);
         }
@@ -61,11 +65,21 @@ impl ConnectionRenewals {
                 renewer.renew(key, Rc::downgrade(self));
             }
         }
-        let next = self.locks.borrow_mut().next_renewal_at();
-        if next.is_none() {
-            self.has_timer_task.set(false);
+        let locks = self.locks.borrow();
+        self.has_timer_task.set(locks.len() > 0);
+        self.has_timer_task.get().then(|| locks.next_renewal_at())
+    }
+
+    /// Schedules each lock no later than its deadline, at which the renewal reports the loss.
+    fn advance_renewals_to_deadlines(&self, shared: &NodeContext, now: MonotonicTime) {
+        let mut locks = self.locks.borrow_mut();
+        let earlier = locks.iter().filter_map(|(key, lock)| {
+            let deadline = shared.keepalives.check_loss_deadline(key, owner_of(&lock.value), now);
+            (deadline < lock.next_renewal_at).then(|| (key.clone(), deadline))
+        });
+        for (key, deadline) in earlier.collect::<Vec<_>>() {
+            locks.reschedule(&key, deadline);
         }
-        next
     }
 
     pub fn timer_signal(&self) -> &Arc<RenewalSignal> {
@@ -98,12 +112,12 @@ impl ConnectionRenewals {
         }
         let (shared, connection, signal) = (shared.clone(), Rc::downgrade(self), signal.clone());
         tokio::task::spawn_local(restart_on_panic("lock renewal", async move || {
-            // Ends when the connection closes or has no renewal scheduled.
+            // Ends when the connection closes or has no renewed locks.
             while let Some(next) = connection.upgrade().and_then(|connection| connection.start_due_renewals(&shared)) {
                 tokio::select! {
                     biased;
                     () = signal.wake.notified() => {}
-                    () = shared.clock.sleep_until(next) => {}
+                    () = shared.clock.sleep_until(next.unwrap_or_default()), if next.is_some() => {}
                 }
             }
         }));

@@ -49,6 +49,10 @@ struct PendingLeaseRequests(Vec<PendingLeaseRequest>);
 #[derive(Debug, Default)]
 pub struct LockLossDeadline {
     confirmed_until: MonotonicTime,
+    /// When the latest lease was acknowledged.
+    acknowledged_at: MonotonicTime,
+    /// The deadline of the last lease that the replicas are known to have.
+    replicated_until: MonotonicTime,
     pending_requests: Option<Box<PendingLeaseRequests>>,
 }
 
@@ -59,6 +63,20 @@ impl LockLossDeadline {
             self.pending_requests.iter().flat_map(|all| &all.0).filter_map(|request| request.shortened_lease);
         let shortened = shortened.map(|(from, span_us)| MonotonicTime(from.0 + span_us.max(REPLY_GRACE_US)));
         shortened.fold(self.confirmed_until, MonotonicTime::min)
+    }
+
+    /// The deadline while the master may have been replaced. The replicas have what was acknowledged by `replicated_at`.
+    pub fn get_replicated(&self, replicated_at: Option<MonotonicTime>) -> MonotonicTime {
+        self.get().min(self.last_replicated_lease(replicated_at))
+    }
+
+    /// Call before a new lease is recorded as applied. The replicas have what was acknowledged by `replicated_at`.
+    pub fn begin_acknowledgement(&mut self, now: MonotonicTime, replicated_at: Option<MonotonicTime>) {
+        (self.replicated_until, self.acknowledged_at) = (self.last_replicated_lease(replicated_at), now);
+    }
+
+    fn last_replicated_lease(&self, replicated_at: Option<MonotonicTime>) -> MonotonicTime {
+        if Some(self.acknowledged_at) <= replicated_at { self.confirmed_until } else { self.replicated_until }
     }
 
     /// Sets the deadline after a grant has replaced the lease.
@@ -112,6 +130,7 @@ impl LockLossDeadline {
     /// Caps the deadline, and also the deadlines that pending requests would confirm: they may have run before the lease was shortened.
     fn shorten(&mut self, deadline: MonotonicTime) {
         self.confirmed_until = self.confirmed_until.min(deadline);
+        self.replicated_until = self.replicated_until.min(deadline);
         for request in self.pending_requests_mut() {
             request.deadline_on_success = request.deadline_on_success.min(deadline);
         }
@@ -188,6 +207,16 @@ mod tests {
                 assert_eq!(deadline.get(), at(expected_ms), "{order:?}");
             }
         }
+    }
+
+    #[test]
+    fn without_a_confirmed_master_only_a_replicated_lease_counts() {
+        let mut deadline = granted();
+        assert_eq!([None, Some(at(1))].map(|replicated_at| deadline.get_replicated(replicated_at)), [at(0), at(9000)]);
+        send(&mut deadline, 1, 5000, 10_000, false);
+        deadline.begin_acknowledgement(at(5001), Some(at(4500)));
+        deadline.finish_lease_request(1, Applied);
+        assert_eq!([5000, 5500].map(|ms| deadline.get_replicated(Some(at(ms)))), [at(9000), at(14_000)]);
     }
 
     #[test]

@@ -3,11 +3,12 @@
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use dashmap::DashMap;
 use dashmap::mapref::one::RefMut;
-use lockgate_core::domain::{FastHasher, LockKey, MonotonicTime};
+use lockgate_core::domain::{FastHasher, LockKey, MonotonicTime, ReplicaRequirement};
+use lockgate_upstream::confirmation::MasterConfirmation;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -26,12 +27,18 @@ pub struct RenewalSignal {
     pub wake: Notify,
     /// Locks that may have been lost or changed.
     keys_to_recheck: Mutex<Vec<LockKey>>,
+    /// The deadline of any lock may have become earlier.
+    has_new_deadlines: AtomicBool,
 }
 
 impl RenewalSignal {
     fn request_recheck(&self, key: &LockKey) {
         self.keys_to_recheck.lock().push(key.clone());
         self.wake.notify_one();
+    }
+
+    pub fn take_new_deadlines_flag(&self) -> bool {
+        self.has_new_deadlines.swap(false, Ordering::SeqCst)
     }
 
     pub fn take_rechecks(&self) -> Vec<LockKey> {
@@ -79,6 +86,9 @@ impl Drop for LeaseRequestGuard<'_> {
         if let Some((entry_hash, id)) = self.entry_and_request_id
             && let Some(mut lock) = self.registry.locks.get_mut(&entry_hash)
         {
+            if self.outcome == LeaseOutcome::Applied {
+                self.registry.begin_acknowledgement(self.key, &mut lock.deadline);
+            }
             lock.change_deadline(self.key, |deadline| deadline.finish_lease_request(id, self.outcome));
         }
     }
@@ -94,11 +104,18 @@ pub struct KeepaliveRegistry {
     /// The memory limit. Once it is reached, no further locks are accepted for renewal.
     bytes_max: AtomicU64,
     next_request_id: AtomicU64,
+    confirmation: Arc<MasterConfirmation>,
+    /// `wait_replicas` ensures that this many replicas have every acknowledged lease.
+    min_replicas_per_lease: u64,
 }
 
 impl KeepaliveRegistry {
     pub fn new(bytes_max: u64) -> KeepaliveRegistry {
         KeepaliveRegistry { bytes_max: AtomicU64::new(bytes_max), ..KeepaliveRegistry::default() }
+    }
+
+    pub fn with_confirmation(self, confirmation: Arc<MasterConfirmation>, replicas: ReplicaRequirement) -> Self {
+        KeepaliveRegistry { confirmation, min_replicas_per_lease: replicas.required_acks(0), ..self }
     }
 
     /// Changes the memory limit. Existing entries stay.
@@ -117,7 +134,11 @@ impl KeepaliveRegistry {
         self.count.fetch_add(1, Ordering::SeqCst);
         self.used_bytes.fetch_add(renewed_lock_bytes(key, owner), Ordering::Relaxed);
         let mut lock = self.locks.entry(self.entry_hash(key, owner)).or_default();
-        lock.was_released = false;
+        if std::mem::take(&mut lock.was_released) {
+            // What the replicas have of the previous hold does not protect this one.
+            lock.deadline.reset(MonotonicTime::default());
+        }
+        self.begin_acknowledgement(key, &mut lock.deadline);
         lock.change_deadline(key, |known| known.reset(deadline));
         let older = lock.timer_signals.last().filter(|older| !Arc::ptr_eq(older, signal)).cloned();
         lock.timer_signals = lock.timer_signals.iter().chain([signal]).cloned().collect();
@@ -144,11 +165,31 @@ impl KeepaliveRegistry {
     /// Returns the time at which the lock must be reported as lost. If that time has passed, the loss becomes final.
     pub fn check_loss_deadline(&self, key: &LockKey, owner: &[u8], now: MonotonicTime) -> MonotonicTime {
         let Some(mut lock) = self.locks.get_mut(&self.entry_hash(key, owner)) else { return now };
-        let deadline = lock.deadline.get();
+        let deadline = match self.confirmation.cut_off(&key.name) {
+            Some(cut_off) if cut_off.promotable_replicas as u64 > self.min_replicas_per_lease => {
+                lock.deadline.get_replicated(cut_off.replicated_at)
+            }
+            _ => lock.deadline.get(),
+        };
         if deadline <= now {
             lock.deadline.expire();
         }
         deadline
+    }
+
+    /// Makes every connection check the deadlines of its locks, after this node was cut off with a master.
+    pub fn request_deadline_checks(&self) {
+        for lock in &self.locks {
+            for signal in
+                lock.timer_signals.iter().filter(|signal| !signal.has_new_deadlines.swap(true, Ordering::SeqCst))
+            {
+                signal.wake.notify_one();
+            }
+        }
+    }
+
+    fn begin_acknowledgement(&self, key: &LockKey, deadline: &mut LockLossDeadline) {
+        deadline.begin_acknowledgement(self.confirmation.now(), self.confirmation.replicated_at(&key.name));
     }
 
     /// Call before sending an extension or a reacquisition. Both replace the lease with `lease_ms`, and so can shorten it.

@@ -90,6 +90,10 @@ impl RenewalHeap {
         Some(self.heap[at].0.clone())
     }
 
+    pub fn iter(&self) -> impl Iterator<Item = &(LockKey, RenewedLock)> {
+        self.heap.iter()
+    }
+
     pub fn into_locks(self) -> Vec<(LockKey, RenewedLock)> {
         self.heap
     }

@@ -99,6 +99,9 @@ impl<C: Caller> UpstreamRenewer<C> {
             self.end_at_max_hold(key, &value, connection);
             return None;
         }
+        if shared.master_confirmation.cut_off(&key.name).is_some() {
+            return Some(renewal_retry_pause_ms(lease_ms));
+        }
         // This node releases the lock at `max_hold`. If the process dies, the lease expires shortly afterwards.
         let last_ms = left_ms.saturating_add(MAX_HOLD_LEASE_MARGIN_MS + left_ms / 100);
         let (lease_ms, is_last) = (lease_ms.min(last_ms), last_ms < lease_ms);

@@ -11,8 +11,12 @@ use lockgate_health::webhook::Webhook;
 use lockgate_telemetry::events::EventHub;
 use lockgate_telemetry::panic_guard::BoxedTask;
 use lockgate_upstream::call::Caller;
+use lockgate_upstream::confirmation::MasterConfirmation;
+use lockgate_upstream::links::LinkSettings;
+use lockgate_upstream::topology::Topology;
 
 use super::LockService;
+use crate::confirmation::confirm_masters;
 use crate::context::RequestContext;
 use crate::health::{UpstreamHealth, run_event_webhook};
 use crate::peers::{Membership, PeerConfigSync, send_queue_positions};
@@ -103,6 +107,15 @@ impl LockService {
     /// Asks the connection that watches lock keys to check whether the master has changed.
     pub fn request_master_check(&self) {
         self.shared.store.readonly_error_seen().notify_one();
+    }
+
+    pub fn master_confirmation(&self) -> Arc<MasterConfirmation> {
+        self.shared.master_confirmation.clone()
+    }
+
+    /// Has the masters confirmed while this node has peers, until the returned task is dropped.
+    pub fn confirm_masters<'a>(&'a self, topology: &'a Topology, settings: LinkSettings) -> BoxedTask<'a> {
+        Box::pin(confirm_masters(&self.shared, topology, settings))
     }
 
     /// Refuses new waits, and answers every waiting call with `-UNAVAILABLE shutting down`.

@@ -186,6 +186,10 @@ fn spawn_upstream_monitors(shared: &Arc<SharedState>, router: &Rc<Router>) {
     }
     let state = shared.clone();
     spawn_restart_on_panic("following the topology", async move || {
-        state.topology.follow_master(state.link_settings.clone()).await;
+        state.topology.follow_master(state.link_settings.clone(), state.lock_service.master_confirmation()).await;
+    });
+    let state = shared.clone();
+    spawn_restart_on_panic("confirming the masters", async move || {
+        state.lock_service.confirm_masters(&state.topology, state.link_settings.clone()).await;
     });
 }

@@ -36,7 +36,16 @@ pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, stat
         let is_fast_refresh = refresh_requested_at.is_some_and(|since| since.elapsed() < FAST_REFRESH_DURATION);
         let known = state.map().borrow().clone();
         let refreshes = std::mem::take(&mut *state.refresh_waiters.lock());
-        let views = poller.poll_nodes(&known, is_fast_refresh || !known.is_complete() || !refreshes.is_empty()).await;
+        let query_all = is_fast_refresh || !known.is_complete() || !refreshes.is_empty();
+        let views = tokio::select! {
+            biased;
+            views = poller.poll_nodes(&known, query_all) => views,
+            // The one node that is being asked may be the master that has failed.
+            () = state.map_stale_notify.notified(), if !query_all => {
+                refresh_requested_at = Some(Instant::now());
+                continue;
+            }
+        };
         if !views.is_empty() {
             state.set_slot_map(SlotMap::from_views(&views));
         }
@@ -133,7 +142,7 @@ async fn fetch_cluster_view(
     Some((link, parse_nodes_reply(&reply, address, template)?))
 }
 
-fn parse_nodes_reply(reply: &[u8], address: &Address, template: &Endpoint) -> Option<ClusterView> {
+pub(crate) fn parse_nodes_reply(reply: &[u8], address: &Address, template: &Endpoint) -> Option<ClusterView> {
     let value = decode(reply).ok()?;
     let Some(text) = value.as_str() else {
         tracing::debug!(node = %address, reply = %reply.escape_ascii(), "a node did not report the cluster topology");

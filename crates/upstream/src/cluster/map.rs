@@ -110,6 +110,8 @@ struct ClusterNodesEntry {
     config_epoch: u64,
     /// Inclusive slot ranges; empty for a replica.
     slots: Vec<(u16, u16)>,
+    /// The ID of the master that this replica could replace. `None` if it never fails over, or if most masters report it as down.
+    promotable_for: Option<Box<str>>,
 }
 
 /// The cluster topology according to one node.
@@ -131,6 +133,18 @@ impl ClusterView {
         self.nodes.is_empty()
     }
 
+    /// The ID of each master that serves slots, with the replicas that could replace it.
+    pub(crate) fn promotable_replicas_by_master(&self) -> HashMap<Box<str>, Vec<Address>> {
+        let masters = self.nodes.iter().filter(|node| !node.slots.is_empty());
+        let mut by_master: HashMap<_, _> = masters.map(|master| (master.id.clone(), Vec::new())).collect();
+        for node in &self.nodes {
+            if let Some(replicas) = node.promotable_for.as_ref().and_then(|master| by_master.get_mut(master)) {
+                replicas.push(node.address.clone());
+            }
+        }
+        by_master
+    }
+
     /// Whether any node in the view serves a slot. False for a node that has not joined a cluster.
     pub fn has_slots(&self) -> bool {
         self.nodes.iter().any(|node| !node.slots.is_empty())
@@ -147,7 +161,7 @@ impl TopologyReport for ClusterView {
 /// Parses one `CLUSTER NODES` line: `id ip:port@cport[,name[,…]] flags master ping pong epoch link slot slot …`.
 fn parse_node_line(line: &str, queried: &Address, prefers_names: bool) -> Option<ClusterNodesEntry> {
     let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-    let [id, endpoint, flags, _master, _ping, _pong, epoch, _link, slots @ ..] = fields.as_slice() else { return None };
+    let [id, endpoint, flags, master, _ping, _pong, epoch, _link, slots @ ..] = fields.as_slice() else { return None };
     let has = |flag: &str| flags.split(',').any(|word| word == flag);
     if has("handshake") || has("noaddr") {
         return None;
@@ -166,7 +180,14 @@ fn parse_node_line(line: &str, queried: &Address, prefers_names: bool) -> Option
     let address = Address::Tcp { host: host.to_owned(), port: port.parse().ok()? };
     let slots =
         if has("master") { slots.iter().filter_map(|range| parse_slot_range(range)).collect() } else { Vec::new() };
-    Some(ClusterNodesEntry { id: (*id).into(), address, config_epoch: epoch.parse().unwrap_or(0), slots })
+    let promotable_for = (has("slave") && !has("nofailover") && !has("fail")).then(|| (*master).into());
+    Some(ClusterNodesEntry {
+        id: (*id).into(),
+        address,
+        config_epoch: epoch.parse().unwrap_or(0),
+        slots,
+        promotable_for,
+    })
 }
 
 /// Parses `5` or `5-17`. Bracketed migration entries are ignored, because a migrating slot is also listed normally.

@@ -12,6 +12,7 @@ use tokio::sync::{Notify, watch};
 pub(crate) use self::master::Master;
 use crate::cluster::follow::follow_slot_map;
 use crate::cluster::state::ClusterState;
+use crate::confirmation::{ConfirmationMonitor, MasterConfirmation, Peers};
 use crate::links::LinkSettings;
 use lockgate_config::url::{ClusterSeeds, Endpoint, QuorumMembers, Sentinels};
 
@@ -95,13 +96,35 @@ impl Topology {
         }
     }
 
+    /// Keeps `confirmation` up to date until the future is dropped, together with [`Topology::follow_master`] on the same worker. Does
+    /// nothing for a fixed address or a quorum, where nobody could confirm the master.
+    pub async fn confirm_masters(
+        &self,
+        settings: LinkSettings,
+        confirmation: Arc<MasterConfirmation>,
+        peers: &dyn Fn() -> Peers,
+        on_cut_off: &dyn Fn(),
+    ) {
+        if matches!(self.master_source, MasterSource::Sentinels(_) | MasterSource::Cluster(_)) {
+            let monitor =
+                ConfirmationMonitor::new(confirmation, self.endpoint().clone(), settings, self.cluster.clone());
+            monitor.run(peers, on_cut_off).await;
+        }
+    }
+
     /// Tracks the master until the future is dropped. Runs on one worker, within its `LocalSet`.
-    pub async fn follow_master(&self, settings: LinkSettings) {
+    pub async fn follow_master(&self, settings: LinkSettings, confirmation: Arc<MasterConfirmation>) {
         match &self.master_source {
             MasterSource::Single(_) | MasterSource::Quorum(_) => std::future::pending().await,
             MasterSource::Sentinels(sentinels) => {
-                sentinel::follow_sentinels(sentinels.clone(), settings, self.master_tx.clone(), &self.refresh_requested)
-                    .await
+                sentinel::follow_sentinels(
+                    sentinels.clone(),
+                    settings,
+                    self.master_tx.clone(),
+                    &self.refresh_requested,
+                    confirmation,
+                )
+                .await
             }
             MasterSource::Cluster(seeds) => {
                 if let Some(cluster) = &self.cluster {

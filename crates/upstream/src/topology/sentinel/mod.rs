@@ -1,11 +1,13 @@
 //! Follows the master that the Sentinels report. One worker polls each Sentinel: periodically, immediately after a failover event, and ten
 //! times a second while a failover is suspected. Each change of the master is published to all workers.
 
+mod majority;
 mod report;
 mod sentinel_set;
 mod vote;
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -16,6 +18,7 @@ use tokio::time::Instant;
 use self::report::SentinelReport;
 use self::sentinel_set::SentinelSet;
 use super::master::Master;
+use crate::confirmation::MasterConfirmation;
 use crate::connect::{Connector, Identity, LinkKey};
 use crate::link::watch::{WatchEvent, WatchLink};
 use crate::links::LinkSettings;
@@ -45,14 +48,16 @@ pub(crate) fn follow_sentinels(
     settings: LinkSettings,
     master: Sender<Master>,
     refresh: &Notify,
+    confirmation: Arc<MasterConfirmation>,
 ) -> BoxedTask<'_> {
     Box::pin(async move {
         let sentinel_set = Rc::new(SentinelSet::new(sentinels, master));
         let mut pollers = JoinSet::new();
         loop {
             for address in sentinel_set.awaiting_poller.take().into_iter().rev() {
-                let (sentinel_set, settings) = (sentinel_set.clone(), settings.clone());
-                let poll = async move || poll_sentinel(&sentinel_set, &address, &settings).await;
+                let (sentinel_set, settings, confirmation) =
+                    (sentinel_set.clone(), settings.clone(), confirmation.clone());
+                let poll = async move || poll_sentinel(&sentinel_set, &address, &settings, &confirmation).await;
                 pollers.spawn_local(boxed_restart_on_panic("talking to a Sentinel", Box::new(poll)));
             }
             tokio::select! {
@@ -69,7 +74,9 @@ pub async fn find_master(sentinels: &Sentinels, connector: &Connector, limit: Du
     let settings = LinkSettings { connector: connector.clone(), ..LinkSettings::for_one_off_requests(limit) };
     let tasks = tokio::task::LocalSet::new();
     let followed = sentinels.clone();
-    tasks.spawn_local(async move { follow_sentinels(followed, settings, master_tx, &Notify::new()).await });
+    tasks.spawn_local(
+        async move { follow_sentinels(followed, settings, master_tx, &Notify::new(), Arc::default()).await },
+    );
     let found = master_rx.wait_for(|master| matches!(master, Master::At(_)));
     let _ = tokio::time::timeout(limit, tasks.run_until(found)).await;
     match &*master_rx.borrow() {
@@ -78,7 +85,12 @@ pub async fn find_master(sentinels: &Sentinels, connector: &Connector, limit: Du
     }
 }
 
-async fn poll_sentinel(sentinel_set: &Rc<SentinelSet>, address: &Address, settings: &LinkSettings) {
+async fn poll_sentinel(
+    sentinel_set: &Rc<SentinelSet>,
+    address: &Address,
+    settings: &LinkSettings,
+    confirmation: &MasterConfirmation,
+) {
     let endpoint = sentinel_set.url_config.sentinel_endpoint(address.clone());
     let identity = if endpoint.password.is_some() { Identity::Service } else { Identity::Anonymous };
     let (key, limit) =
@@ -87,7 +99,7 @@ async fn poll_sentinel(sentinel_set: &Rc<SentinelSet>, address: &Address, settin
     loop {
         let started_at = Instant::now();
         let why = match settings.connect_for_discovery(&endpoint, &key, limit).await {
-            Ok(link) => poll_until_disconnected(sentinel_set, address, WatchLink::new(link)).await,
+            Ok(link) => poll_until_disconnected(sentinel_set, address, WatchLink::new(link), confirmation).await,
             Err(why) => why.to_string(),
         };
         sentinel_set.record_failure(address, &why);
@@ -107,19 +119,30 @@ async fn poll_sentinel(sentinel_set: &Rc<SentinelSet>, address: &Address, settin
 }
 
 /// Polls the Sentinel on `link` until the link is lost, and returns the reason.
-async fn poll_until_disconnected(sentinel_set: &SentinelSet, address: &Address, mut link: SentinelLink) -> String {
+async fn poll_until_disconnected(
+    sentinel_set: &SentinelSet,
+    address: &Address,
+    mut link: SentinelLink,
+    confirmation: &MasterConfirmation,
+) -> String {
     let name = sentinel_set.url_config.name.clone();
     link.subscribe(&FAILOVER_CHANNELS, None);
     loop {
-        let polled_at = Instant::now();
+        let (polled_at, sent_at) = (Instant::now(), confirmation.now());
         match tokio::time::timeout(SENTINEL_REPLY_TIMEOUT, request_sentinel_report(&mut link, &name)).await {
-            Ok(Ok(report)) => sentinel_set.record_report(address, report),
+            Ok(Ok(report)) => {
+                sentinel_set.record_report(address, report.clone());
+                if let Some(layout) = sentinel_set.count_confirmation(address, report, sent_at) {
+                    confirmation.set_only_layout(layout);
+                }
+            }
             Ok(Err(why)) => return why,
             Err(_) => return format!("no answer within {SENTINEL_REPLY_TIMEOUT:?}"),
         }
         loop {
             let every =
                 if sentinel_set.is_failover_suspected() { FAILOVER_POLL_INTERVAL } else { SENTINEL_POLL_INTERVAL };
+            let every = confirmation.poll_interval().map_or(every, |needed| needed.min(every));
             tokio::select! {
                 event = link.recv() => match event {
                     Ok(WatchEvent::Message { payload, .. }) if event_mentions_master(&payload, &name) => break,
@@ -128,6 +151,7 @@ async fn poll_until_disconnected(sentinel_set: &SentinelSet, address: &Address, 
                 },
                 () = tokio::time::sleep_until(polled_at + every) => break,
                 () = sentinel_set.fast_polling_started.notified() => {}
+                () = confirmation.poll_requested() => break,
             }
         }
     }

@@ -18,6 +18,10 @@ pub struct SentinelReport {
     pub monitored_master: Option<Address>,
     /// The known replicas, including former masters; `None` if the Sentinel refuses to list them.
     pub replicas: Option<Vec<Address>>,
+    /// Those with priority 0, which are never promoted.
+    pub excluded_replicas: Vec<Address>,
+    /// Those that the Sentinel cannot reach.
+    pub down_replicas: Vec<Address>,
 }
 
 impl SentinelReport {
@@ -58,11 +62,22 @@ pub fn parse_sentinel_report(
         is_promoting_replica: is_promoting_replica(&state),
         monitored_master: address_from_fields(&state),
         replicas: parse_address_list(replicas),
+        excluded_replicas: addresses_with(replicas, "slave-priority", "0"),
+        down_replicas: addresses_with(replicas, "flags", "s_down"),
     })
 }
 
 fn parse_address_list(reply: &[u8]) -> Option<Vec<Address>> {
     Some(decode_non_error(reply).ok()?.as_array()?.iter().filter_map(address_from_fields).collect())
+}
+
+/// The addresses of the listed servers whose comma-separated `field` contains `word`.
+fn addresses_with(reply: &[u8], field: &str, word: &str) -> Vec<Address> {
+    let list = decode(reply).unwrap_or(Value::Null);
+    let has_word = |server: &&Value<'_>| {
+        server.get(field).and_then(Value::as_str).is_some_and(|text| text.split(',').any(|part| part == word))
+    };
+    list.as_array().unwrap_or_default().iter().filter(has_word).filter_map(address_from_fields).collect()
 }
 
 /// Whether the Sentinel is promoting a replica. A manual failover does not count, because its old master is healthy until the switch.

@@ -6,14 +6,15 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::majority::{SENTINELS_MAX, SentinelMajority};
 use super::report::SentinelReport;
 use super::vote::{MasterVote, choose_master};
+use crate::confirmation::ShardLayout;
 use crate::topology::deployment::{TopologyReport, TopologyReports};
 use crate::topology::master::Master;
 use lockgate_config::url::{Address, Sentinels};
+use lockgate_core::domain::MonotonicTime;
 
-/// Maximum Sentinels to poll; a typical deployment has three or five.
-const SENTINELS_MAX: usize = 16;
 /// How long fast polling continues after the last sign that the master may have changed.
 const FAST_POLL_DURATION: Duration = Duration::from_secs(10);
 
@@ -53,6 +54,7 @@ pub(super) struct SentinelSet {
     master_tx: watch::Sender<Master>,
     failover_suspected_at: Cell<Option<Instant>>,
     pub fast_polling_started: Notify,
+    majority: RefCell<SentinelMajority>,
 }
 
 impl SentinelSet {
@@ -67,6 +69,7 @@ impl SentinelSet {
             // Poll fast at startup, because no master is known yet.
             failover_suspected_at: Cell::new(Some(Instant::now())),
             fast_polling_started: Notify::new(),
+            majority: RefCell::default(),
             url_config,
         };
         sentinel_set.url_config.addresses.iter().for_each(|address| sentinel_set.add_sentinel(address));
@@ -99,6 +102,19 @@ impl SentinelSet {
 
     pub(super) fn record_report(&self, address: &Address, report: SentinelReport) {
         self.record_poll_result(address, Ok(report));
+    }
+
+    /// Counts a recorded report towards the confirmation of the master. Returns what is known then, if there is a master.
+    pub(super) fn count_confirmation(
+        &self,
+        address: &Address,
+        report: SentinelReport,
+        sent_at: MonotonicTime,
+    ) -> Option<ShardLayout> {
+        let (accepted_report, mut majority) = (self.accepted_report.borrow(), self.majority.borrow_mut());
+        let accepted = accepted_report.as_ref()?;
+        majority.record(address, report, sent_at, accepted);
+        Some(majority.layout(accepted, self.url_config.addresses.len()))
     }
 
     /// Removes an unresponsive Sentinel that neither the URL nor a responding peer lists, and returns whether it did. If such Sentinels
@@ -256,6 +272,8 @@ mod tests {
             is_promoting_replica: false,
             monitored_master: Some(at(master)),
             replicas: Some((first..first + 3).filter(|port| *port != master).map(at).collect()),
+            excluded_replicas: Vec::new(),
+            down_replicas: Vec::new(),
         }
     }
 

@@ -1,0 +1,84 @@
+//! Counts which shards the masters of a cluster confirm in their `CLUSTER NODES` replies. No I/O.
+
+use std::collections::HashMap;
+
+use super::shard::{PromotableReplicas, ShardLayout};
+use crate::cluster::map::{ClusterView, SlotMap, SlotMaster};
+use lockgate_config::url::Address;
+use lockgate_core::domain::MonotonicTime;
+
+/// A view that is older than the newest by this much no longer adds replicas.
+const VIEW_AGE_MAX_MS: u64 = 2000;
+
+/// The promotable replicas of each master that serves slots, by its node ID.
+type ReplicasByMaster = HashMap<Box<str>, Vec<Address>>;
+
+/// Each master's latest view, with the send time of its query.
+#[derive(Debug, Default)]
+pub struct ClusterViews(HashMap<Address, (MonotonicTime, ReplicasByMaster)>);
+
+impl ClusterViews {
+    /// Records the view of `server`. Returns whether it has the same masters as `map`.
+    pub fn record(&mut self, server: &Address, view: &ClusterView, sent_at: MonotonicTime, map: &SlotMap) -> bool {
+        let masters = view.promotable_replicas_by_master();
+        let agrees = masters.len() == map.masters.len() && map.masters.iter().all(|own| masters.contains_key(&own.id));
+        self.0.retain(|address, _| map.masters.iter().any(|master| master.address == *address));
+        self.0.insert(server.clone(), (sent_at, masters));
+        agrees
+    }
+
+    /// One layout for each master of `map`.
+    pub fn layouts(&self, map: &SlotMap) -> Vec<ShardLayout> {
+        let mut views: Vec<_> = map.masters.iter().filter_map(|master| self.0.get(&master.address)).collect();
+        views.sort_by_key(|(sent_at, _)| std::cmp::Reverse(*sent_at));
+        let layout = |master: &SlotMaster| {
+            let agreeing: Vec<_> = views.iter().filter_map(|(at, view)| Some((*at, view.get(&master.id)?))).collect();
+            let replicas = agreeing.first().map_or(PromotableReplicas::Unknown, |(newest_at, _)| {
+                let mut replicas = Vec::new();
+                let recent = agreeing.iter().take_while(|(at, _)| at.plus_ms(VIEW_AGE_MAX_MS) >= *newest_at);
+                for replica in recent.flat_map(|(_, replicas)| *replicas) {
+                    if !replicas.contains(replica) {
+                        replicas.push(replica.clone());
+                    }
+                }
+                PromotableReplicas::Known(replicas)
+            });
+            let majority_at = agreeing.get(map.masters.len() / 2).map(|(at, _)| *at);
+            ShardLayout { master: master.address.clone(), replicas, majority_at }
+        };
+        map.masters.iter().map(layout).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn server(port: u16) -> Address {
+        Address::Tcp { host: "h".into(), port }
+    }
+
+    fn view(first_shard: &str) -> ClusterView {
+        let others = "b h:2@1 master - 0 0 2 up 1\nc h:3@1 master - 0 0 3 up 2\n\
+                      e h:5@1 slave,fail b 0 0 2 up\nf h:6@1 slave,nofailover b 0 0 2 up\ng h:7@1 slave,fail? c 0 0 3 up";
+        ClusterView::parse(&format!("{first_shard}\n{others}"), &server(1), false)
+    }
+
+    #[test]
+    fn a_shard_is_confirmed_by_the_masters_that_know_no_successor() {
+        let stable = view("a h:1@1 master - 0 0 1 up 0\nd h:4@1 slave a 0 0 1 up");
+        let failed_over = view("a h:1@1 master,fail - 0 0 1 up\nd h:4@1 master - 0 0 7 up 0");
+        let (map, mut views) = (SlotMap::from_views(std::slice::from_ref(&stable)), ClusterViews::default());
+        let majority_at = |views: &ClusterViews| -> Vec<_> {
+            views.layouts(&map).iter().map(|layout| layout.majority_at.map(|at| at.0)).collect()
+        };
+        assert!(views.record(&server(1), &stable, MonotonicTime(10), &map));
+        assert_eq!(majority_at(&views), [None; 3]);
+        assert!(!views.record(&server(2), &failed_over, MonotonicTime(20), &map));
+        assert_eq!(majority_at(&views), [None, Some(10), Some(10)]);
+        views.record(&server(3), &stable, MonotonicTime(30), &map);
+        assert_eq!(majority_at(&views), [Some(10), Some(20), Some(20)]);
+        let replicas: Vec<_> = views.layouts(&map).into_iter().map(|layout| layout.replicas).collect();
+        assert_eq!(replicas, [vec![server(4)], vec![], vec![server(7)]].map(PromotableReplicas::Known));
+    }
+}

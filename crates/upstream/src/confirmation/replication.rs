@@ -1,0 +1,94 @@
+//! Reads `INFO replication`, and turns replication offsets into times. No I/O.
+
+use std::collections::VecDeque;
+
+use crate::wire::{denial_line, info_field, parse_number};
+use lockgate_config::url::Address;
+use lockgate_core::domain::MonotonicTime;
+
+/// How many of a master's offsets are kept. A replica that lags behind all of them shows no progress.
+const OFFSET_SAMPLES_MAX: usize = 32;
+
+/// A position in a replication stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamPosition {
+    pub replication_id: Vec<u8>,
+    pub offset: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReplicationReport {
+    Master(StreamPosition),
+    Replica {
+        master: Address,
+        position: StreamPosition,
+    },
+    /// Lockgate's user may not ask. Contains the error line.
+    Denied(String),
+}
+
+impl ReplicationReport {
+    /// `None` for any other reply, such as `-BUSY`.
+    pub fn parse(reply: &[u8]) -> Option<Self> {
+        if let Some(line) = denial_line(reply) {
+            return Some(ReplicationReport::Denied(line));
+        }
+        let field = |name| info_field(reply, name);
+        let position = |offset_field| {
+            let (replication_id, offset) = (field("master_replid")?.to_vec(), field(offset_field)?);
+            Some(StreamPosition { replication_id, offset: parse_number(offset).unwrap_or(0) })
+        };
+        if field("role")? == b"master" {
+            return position("master_repl_offset").map(ReplicationReport::Master);
+        }
+        let host = String::from_utf8_lossy(field("master_host")?).into_owned();
+        let master = Address::Tcp { host, port: parse_number(field("master_port")?)? };
+        Some(ReplicationReport::Replica { master, position: position("slave_repl_offset")? })
+    }
+}
+
+/// A master's recent offsets, oldest first, each with the send time of its query.
+#[derive(Debug, Default)]
+pub struct OffsetHistory {
+    replication_id: Vec<u8>,
+    samples: VecDeque<(MonotonicTime, u64)>,
+}
+
+impl OffsetHistory {
+    pub fn record(&mut self, position: StreamPosition, sent_at: MonotonicTime) {
+        if position.replication_id != self.replication_id {
+            *self = OffsetHistory { replication_id: position.replication_id, samples: VecDeque::new() };
+        }
+        if self.samples.len() == OFFSET_SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples.push_back((sent_at, position.offset));
+    }
+
+    pub fn is_same_stream(&self, position: &StreamPosition) -> bool {
+        position.replication_id == self.replication_id
+    }
+
+    /// A replica at `position` has every write that the master had answered by the returned time.
+    pub fn replicated_at(&self, position: &StreamPosition) -> Option<MonotonicTime> {
+        let reached = self.samples.iter().rev().find(|(_, offset)| *offset <= position.offset);
+        reached.filter(|_| self.is_same_stream(position)).map(|(sent_at, _)| *sent_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_roles_and_a_denial_are_recognized() {
+        let position = StreamPosition { replication_id: b"a".to_vec(), offset: 7 };
+        let master = b"$9\r\nrole:master\r\nmaster_replid:a\r\nmaster_replid2:0\r\nmaster_repl_offset:7\r\n";
+        assert_eq!(ReplicationReport::parse(master), Some(ReplicationReport::Master(position.clone())));
+        let replica = b"role:slave\r\nmaster_host:h\r\nmaster_port:1\r\nslave_repl_offset:7\r\nmaster_replid:a\r\n";
+        let master = Address::Tcp { host: "h".into(), port: 1 };
+        assert_eq!(ReplicationReport::parse(replica), Some(ReplicationReport::Replica { master, position }));
+        assert_eq!(ReplicationReport::parse(b"-NOPERM no\r\n"), Some(ReplicationReport::Denied("NOPERM no".into())));
+        assert_eq!(ReplicationReport::parse(b"-BUSY Redis is busy\r\n"), None);
+    }
+}
