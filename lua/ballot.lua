@@ -1,15 +1,15 @@
 -- One master's part in a step on a lock that several independent masters decide about: ends a hold if it is the one that is meant, and
 -- writes the next one where the lock is free then; in the place of a whole value only where that stood.
--- KEYS: lock, fence counter, life, low fence
+-- KEYS: lock, fence counter, life, low fence, and optionally turns
 -- ARGV: what ends ('' nothing | 'owner' | 'anybody' | 'value'), whose hold or which whole value, under which fence ('' for any), '1' where a rule
 --   takes the key for a lock; the next value, its lease (L or P and ms, A and Unix ms, N for none; '' where nothing is written), its fence
 --   (0 where it has none); the life of this server as the node knows it, for how many ms its word does not count after it has begun
 --   anew; for the hold of an owner or of anybody the node that asks, and the highest fence that it knew then; '1' where a
 --   majority has shown the next fence to be high enough; for how many ms its word does not count if it has kept its data from another life;
---   '1' where what ends is only to be replaced
+--   '1' where what ends is only to be replaced; optionally those of lib/turns.lua
 -- Returns: 1 ended, 0 another hold stands, -1 there was none, -2 it is data; the value that stood there and its pttl (-2 for none);
 --   1 where the next value stands now; the highest fence before; in how many ms this server's word counts; its life where it has
---   never counted, '' otherwise, or where nothing was to be written
+--   never counted, '' otherwise, or where nothing was to be written; what lib/turns.lua appends
 local lock, counter, life, low = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local ends, whom, fence, is_rule_key = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local next_value, lease, next_fence = ARGV[5], ARGV[6], tonumber(ARGV[7])
@@ -40,13 +40,14 @@ if value then
     if node and given ~= fence and not is_known then ended = 0 end
   end
 end
+-- include lib/turns.lua
 if lease == '' then
   if ended == 1 then
     -- bug release-keeps-low-fence-marker: local deleted = redis.pcall('DEL', lock)
     local deleted = redis.pcall('DEL', lock, low)
     if type(deleted) == 'table' then return deleted end
   end
-  return {ended, value or '', left, 0, 0, 0, ''}
+  return with_turns({ended, value or '', left, 0, 0, 0, ''})
 end
 -- A server that has begun anew may have forgotten locks, and must not say of them that they are free. What it was told last stands beside
 -- the locks: its life, until when its word does not count (Unix ms), whether it never counted, and what found.lua keeps there.
@@ -72,7 +73,12 @@ local counts_in_ms, newborn = math.max(until_ms - now_ms, 0), is_new == '1' and 
 -- A value takes the place of another only where that stood: an expired hold must not come back.
 -- bug replace-expired-value: if ended == 0 or ended == -2 then
 if ended == 0 or ended == -2 or (ends == 'value' and ended ~= 1) then
-  return {ended, value or '', left, 0, 0, counts_in_ms, newborn}
+  return with_turns({ended, value or '', left, 0, 0, counts_in_ms, newborn})
+end
+if must_yield then
+  local deleted = ended == 1 and redis.pcall('DEL', lock, low)
+  if type(deleted) == 'table' then return deleted end
+  return with_turns({ended, value or '', left, 0, 0, counts_in_ms, newborn})
 end
 local kind, ms = lease:sub(1, 1), lease:sub(2)
 local function set_leased(key, text)
@@ -86,7 +92,7 @@ local function not_written(failure)
   -- Out of memory, say: the holder can let go all the same.
   local deleted = redis.pcall('DEL', lock, low)
   if type(deleted) == 'table' then return deleted end
-  return {ended, value, left, 0, 0, counts_in_ms, newborn}
+  return with_turns({ended, value, left, 0, 0, counts_in_ms, newborn})
 end
 local last = 0
 if next_fence > 0 then
@@ -113,4 +119,4 @@ if next_fence > 0 and next_fence <= last and ARGV[12] ~= '1' then
 elseif ended == 1 then
   redis.pcall('DEL', low)
 end
-return {ended, value or '', left, 1, last, counts_in_ms, newborn}
+return with_turns({ended, value or '', left, 1, last, counts_in_ms, newborn})

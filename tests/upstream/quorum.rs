@@ -1,9 +1,12 @@
 //! Locks on a quorum of three independent masters.
 
 mod commands;
+mod first_master;
 mod health;
 mod known_bugs;
 mod objections;
+mod restarts;
+mod turns;
 
 use lockgate_testkit::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, poll_until, tools};
 use std::process::Command;

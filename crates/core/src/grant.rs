@@ -1,4 +1,4 @@
-//! Chooses the waiter that gets a free lock when waiters exist only in this process, as in quorum mode. The rule matches `lua/turn.lua`, so
+//! Chooses the waiter that gets a free lock among this node's waiters, as a quorum needs it. The rule matches `lua/turn.lua`, so
 //! a wait queue behaves the same with either kind of upstream.
 
 use crate::domain::{CallId, Fence, PriorityLevel};
@@ -46,11 +46,11 @@ pub struct InMemoryWaiter {
 }
 
 impl InMemoryWaiter {
-    /// Builds the waiter that is queued if `attempt` is refused.
-    pub fn from_attempt(attempt: &AcquireAttempt, context: ScriptContext) -> InMemoryWaiter {
+    /// Builds the waiter that is queued if `attempt` is refused. It arrives at `now_us`, unless it inherits a position.
+    pub fn from_attempt(attempt: &AcquireAttempt, context: ScriptContext, now_us: u64) -> InMemoryWaiter {
         let AcquireAttempt { call, priority, rank_input, .. } = *attempt;
         let RankInput { first_call_id, arrival_us, promote_after_us, claim_ms, .. } = rank_input;
-        let position = QueuePosition { arrival_us: arrival_us.unwrap_or(context.sent_at_us), first_call_id };
+        let position = QueuePosition { arrival_us: arrival_us.unwrap_or(now_us), first_call_id };
         let rank = WaiterRank::new(priority, position, promote_after_us);
         let offer = CandidateWaiter { call, rank, priority, value_spec: attempt.value_spec.clone(), claim_ms };
         InMemoryWaiter { offer, attempt_sent_at_us: context.sent_at_us }
@@ -97,6 +97,10 @@ impl GrantCandidates {
 
     pub fn best(&self) -> Option<&InMemoryWaiter> {
         self.0.first()
+    }
+
+    pub fn second(&self) -> Option<&InMemoryWaiter> {
+        self.0.get(1)
     }
 
     /// The second-best waiter if `call` is the best one, and otherwise the best waiter.

@@ -93,6 +93,16 @@ pub(crate) fn low_fence_marker_key(key: &LockKey) -> Vec<u8> {
     [b"lockgate:low:", &key.name[..]].concat()
 }
 
+/// Returns the key in which the nodes of a quorum register the ranks of their best waiters for `key`.
+pub(crate) fn turn_key(key: &LockKey) -> Vec<u8> {
+    [b"lockgate:turn:", &key.name[..]].concat()
+}
+
+/// Returns the key by which `node` recognizes that a quorum master has restarted with its recent data.
+pub(crate) fn restart_mark_key(node: &str) -> Vec<u8> {
+    [b"lockgate:mark:", node.as_bytes()].concat()
+}
+
 /// Returns the fence counter for `key` on the masters of a quorum. The mapping must be the same on every node and in every version.
 pub fn quorum_fence_counter_key(key: &LockKey) -> Vec<u8> {
     let hash = key.name.iter().fold(0x811C_9DC5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));

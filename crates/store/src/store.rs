@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, broadcast};
 
 use crate::companion::KeyLayout;
 use crate::error::{Result, StoreError, unexpected_reply};
@@ -13,8 +13,8 @@ use crate::lease_registry::LeaseRegistry;
 use crate::lock_store::LockStore;
 use crate::nodes::CoordinationStore;
 use crate::plain::{self, NativeSetNxError};
-use crate::quorum::QuorumCommands;
 use crate::quorum::round::{Quorum, QuorumCaller};
+use crate::quorum::{GuardReview, QuorumCommands, TurnNotice};
 use crate::reclaim::ReclaimStore;
 use crate::reply::Reply;
 use crate::scan::{LockScanPage, ScanRequest};
@@ -51,6 +51,7 @@ pub struct Store {
     script_runner: ScriptRunner,
     quorum: Arc<Quorum>,
     quorum_commands: QuorumCommands,
+    guard_review: GuardReview,
 }
 
 impl Store {
@@ -62,7 +63,8 @@ impl Store {
         let script_runner =
             ScriptRunner { fences: fences.clone(), leases: Arc::default(), readonly_error_seen: Notify::new() };
         let encoder = ScriptEncoder { node, fences, key_layout: KeyLayout::Plain, queue_ttl_ms: queue_ttl_ms.into() };
-        Store { encoder, decoder, script_runner, quorum_commands: QuorumCommands::new(quorum.clone()), quorum }
+        let (quorum_commands, guard_review) = (QuorumCommands::new(quorum.clone()), GuardReview::new(quorum.clone()));
+        Store { encoder, decoder, script_runner, quorum, quorum_commands, guard_review }
     }
 
     pub fn with_key_layout(self, key_layout: KeyLayout) -> Self {
@@ -103,6 +105,15 @@ impl Store {
 
     pub fn quorum_commands(&self) -> &QuorumCommands {
         &self.quorum_commands
+    }
+
+    pub fn guard_review(&self) -> &GuardReview {
+        &self.guard_review
+    }
+
+    /// On a quorum, the notices that this node has for other nodes from now on. Each receiver gets all of them.
+    pub fn turn_notices(&self) -> broadcast::Receiver<TurnNotice> {
+        self.quorum.turns.subscribe()
     }
 
     /// Notified when the upstream replies `-READONLY`, so that the master is identified again.

@@ -4,6 +4,7 @@
 //! to one server. `cluster` presents many servers as one, `topology` finds the master, `router` follows it, and `call` sends single
 //! commands. `epoch` holds lock scripts back from a master that may have lost writes.
 
+mod any_master;
 pub mod call;
 pub mod cluster;
 pub mod confirmation;

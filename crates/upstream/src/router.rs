@@ -3,9 +3,11 @@
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 
+use crate::any_master::SlowMasters;
 use crate::cluster::Cluster;
 use crate::connect::LinkKey;
 use crate::link::dedicated::DedicatedLink;
@@ -35,6 +37,7 @@ pub struct Router {
     former_masters: RefCell<Vec<Rc<ServerLinks>>>,
     /// The links to each master of a quorum except the one that holds the data; empty for other topologies.
     pub(crate) other_masters: Vec<Rc<ServerLinks>>,
+    slow_masters: SlowMasters,
 }
 
 impl Router {
@@ -44,8 +47,8 @@ impl Router {
         let first = new_master_links(&context, &topology.borrow_and_update());
         let other_masters =
             context.other_masters.iter().map(|other| new_quorum_member_links(&context, other)).collect();
-        let router =
-            Rc::new(Router { context, master: first.into(), former_masters: RefCell::default(), other_masters });
+        let (former_masters, slow_masters) = Default::default();
+        let router = Rc::new(Router { context, master: first.into(), former_masters, other_masters, slow_masters });
         let weak = Rc::downgrade(&router);
         spawn_restart_on_panic("following the master", async move || follow_topology(&weak, &mut topology).await);
         router
@@ -61,11 +64,28 @@ impl Router {
         self.master.borrow().clone()
     }
 
-    /// The links to the master. If that master is unavailable and the upstream is a quorum, the links to another available master.
+    /// The links to the master, followed by those to the other masters of a quorum.
+    pub fn masters(&self) -> Vec<Rc<ServerLinks>> {
+        std::iter::once(self.master()).chain(self.other_masters.iter().cloned()).collect()
+    }
+
+    /// The links to the master. If that master is unavailable or slow and the upstream is a quorum, the links to another available master.
     pub fn available_master(&self) -> Rc<ServerLinks> {
-        let first = self.master();
-        let other = self.other_masters.iter().find(|other| !first.is_available() && other.is_available());
-        other.cloned().unwrap_or(first)
+        let preferred = self.is_quorum().then(|| self.slow_masters.by_preference(self.masters()).into_iter().next());
+        preferred.flatten().unwrap_or_else(|| self.master())
+    }
+
+    /// On a quorum, returns the result of `attempt` on the first master that has one soon. It may run on several, so it must be harmless to
+    /// repeat. `None` if the upstream is not a quorum, or if no attempt has a result.
+    pub async fn try_on_any_master<T, F: Future<Output = Option<T>>>(
+        &self,
+        attempt: impl Fn(Rc<ServerLinks>) -> F,
+    ) -> Option<T> {
+        if !self.is_quorum() {
+            return None;
+        }
+        // Boxed, so that sessions on other upstreams do not reserve memory for it.
+        Box::pin(self.slow_masters.first_result(self.masters(), attempt)).await
     }
 
     /// Whether the upstream is a quorum: several independent masters, of which a majority must grant each lock.
@@ -121,8 +141,16 @@ impl Router {
         }
     }
 
-    /// Sends one command to [`Router::available_master`]. An unsent command is retried for up to `links.hold`, and follows a failover.
+    /// Sends one command to [`Router::available_master`]. An unsent command is retried for up to `links.hold`, and follows a failover. On
+    /// a quorum, the command may run on several masters.
     pub async fn call(self: Rc<Self>, key: LinkKey, request: Vec<u8>) -> CallResult {
+        let on_master = |master: Rc<ServerLinks>| {
+            let link = master.shared.pick_link(&master.pool(key.clone()));
+            call_on_link(master, link, &request).map(Result::ok)
+        };
+        if let Some(reply) = self.try_on_any_master(on_master).await {
+            return Ok(reply);
+        }
         let is_unsent = |error: &_| matches!(error, CallError::Unavailable(_));
         loop {
             let master = self.available_master();

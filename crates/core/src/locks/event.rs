@@ -302,6 +302,8 @@ pub enum Event {
     Unwatched,
     /// The key may have changed, and its new value is unknown.
     KeyChanged,
+    /// A client or another node may have freed the key. Unlike a change notification, this is never caused by the queue's own scripts.
+    PossiblyFreed,
     /// The time that [`WaitQueue::wake_at`](super::WaitQueue::wake_at) returned has come.
     Tick,
     /// All waits must end, because the node is shutting down or waiting was disabled.

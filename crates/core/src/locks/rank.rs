@@ -22,6 +22,10 @@ pub struct WaiterRank {
 }
 
 impl WaiterRank {
+    /// Ranks behind every waiter.
+    pub const LAST: WaiterRank =
+        WaiterRank { priority_tier: 9, effective_arrival_us: 0, levels_below_critical: 0, first_call_id: CallId(0) };
+
     /// If `promote_after_us` is 0, a higher priority always ranks first. Otherwise each priority level counts as arriving
     /// `promote_after_us` earlier, so a waiter that has waited long enough beats newer waiters of higher priority.
     pub fn new(level: PriorityLevel, position: QueuePosition, promote_after_us: u64) -> Self {

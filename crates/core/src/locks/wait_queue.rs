@@ -89,7 +89,7 @@ impl WaitQueue {
                 (self.key_state.is_watched, self.key_state.last_value) = (false, None);
                 self.check_backoff.request_check();
             }
-            Event::KeyChanged => self.check_backoff.request_check(),
+            Event::KeyChanged | Event::PossiblyFreed => self.check_backoff.request_check(),
             Event::Tick => {
                 self.reserved_positions.drop_expired(now);
                 self.expire_poll_tickets(now);
@@ -168,5 +168,13 @@ fn resets_check_backoff(event: &Event) -> bool {
 }
 
 fn may_send_script_after(event: &Event) -> bool {
-    !matches!(event, Event::KeyChanged | Event::Observed { .. } | Event::Watched | Event::Unwatched | Event::Shutdown)
+    !matches!(
+        event,
+        Event::KeyChanged
+            | Event::PossiblyFreed
+            | Event::Observed { .. }
+            | Event::Watched
+            | Event::Unwatched
+            | Event::Shutdown
+    )
 }

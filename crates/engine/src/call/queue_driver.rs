@@ -67,6 +67,11 @@ impl QueueDriver {
         self.shared.shards.dispatch_without_link(key, Event::KeyChanged, self.shared.now());
     }
 
+    /// Like [`Self::recheck_key`], but also if earlier checks made no progress.
+    pub fn recheck_freed_key(&self, key: &LockKey) {
+        self.shared.shards.dispatch_without_link(key, Event::PossiblyFreed, self.shared.now());
+    }
+
     /// Starts watching `key`, which has gained its first waiter. If `sees_all_changes` is false, the queue also keeps polling the key.
     fn watch_key(&self, key: &LockKey, sees_all_changes: bool) {
         let report = |is_watched| match is_watched {

@@ -17,7 +17,7 @@ use crate::health::{UpstreamHealth, run_health_alerts};
 use crate::holds::ExpiryWatcher;
 use crate::peers::{DeadNodeCleanup, Leadership, PeerConfigSync, PeerRpcHandler, RpcArgs, RpcOrigin, RpcRequest};
 use crate::query::{WaiterCommands, queue_lengths};
-use crate::quorum::QuorumWrites;
+use crate::quorum::{QuorumWrites, watch_quorum_masters};
 use crate::reclaim::{self, follow_masters, maintain_registry};
 use crate::settings::LockSettings;
 use crate::shared::NodeContext;
@@ -42,7 +42,7 @@ pub struct LockService {
 type StartBackgroundTask = for<'a> fn(&'a LockService, &'a Rc<Router>) -> BoxedTask<'a>;
 
 /// The node's background tasks other than the key watcher, with the names that they have in the log.
-const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 6] = [
+const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 7] = [
     ("reclaim", |node, router| Box::pin(follow_masters(&node.shared, router))),
     ("lease checks", |node, router| Box::pin(maintain_registry(&node.shared, router))),
     ("node housekeeping", |node, router| Box::pin(node.leadership.run_election_and_cleanup(router))),
@@ -50,6 +50,7 @@ const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 6] = [
         let (LockComponents { shared, deadlocks, queues, .. }, history) = (&*node.components, &node.deadlock_history);
         Box::pin(DeadlockSearch { shared, deadlocks, history, queue_driver: queues, router }.run())
     }),
+    ("quorum masters", |node, router| Box::pin(watch_quorum_masters(&node.shared, &node.components.queues, router))),
     ("expiry events", |node, router| Box::pin(ExpiryWatcher { shared: &node.shared, router }.run())),
     ("health alerts", |node, _| Box::pin(run_health_alerts(&node.shared, &node.upstream_health))),
 ];

@@ -60,15 +60,16 @@ pub async fn check_liveness(world: &Rc<Simulation>, nodes: &[Rc<Store>]) {
     }
 }
 
-/// Asserts that only the run record and the fence counters remain on each master.
+/// Asserts that only the run record, restart marks and the fence counters remain on each master.
 pub fn check_leftovers(world: &Simulation) {
     for master in &world.masters {
         let mut server = master.server.borrow_mut();
         server.set_time(world.now_us());
         server.remove_expired();
         let keys = server.keys().into_iter().map(|(_, key)| key.escape_ascii().to_string());
-        let left: Vec<_> =
-            keys.filter(|key| key.as_bytes() != RESTART_RECORD_KEY && !key.starts_with("lockgate:fence:")).collect();
+        let may_stay =
+            |key: &str| ["lockgate:life", "lockgate:mark:", "lockgate:fence:"].iter().any(|kind| key.starts_with(kind));
+        let left: Vec<_> = keys.filter(|key| !may_stay(key)).collect();
         assert!(left.is_empty(), "{left:?}");
     }
 }

@@ -6,6 +6,7 @@
 
 mod checks;
 mod damage;
+mod restarts;
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -20,8 +21,9 @@ use tokio::time::Instant;
 
 use crate::redis::server::{Server, Snapshot};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, WallClock};
-use lockgate_core::locks::{Grant, RankInput, ValueSpec};
+use lockgate_core::locks::{Grant, HandOverTask, RankInput, ValueSpec};
 use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_store::quorum::LockKeySettings;
 use lockgate_store::quorum::fan_out::{MasterIndexAndReply, PendingReplies};
 use lockgate_store::quorum::round::Quorum;
 use lockgate_store::{
@@ -54,6 +56,11 @@ struct Scenario {
     damages_one_master: bool,
     /// Whether all clocks agree and all durations are round numbers, which produces equal fences, leases and guards.
     has_ties: bool,
+    max_lease_ms: u64,
+    /// Whether refused owners register as waiters until their next attempt, so that other nodes yield.
+    has_waiters: bool,
+    /// Whether two of the nodes shorten restart guards, and some masters restart from older data.
+    reviews_guards: bool,
 }
 
 const LONG_SCENARIO: Scenario = Scenario {
@@ -67,6 +74,9 @@ const LONG_SCENARIO: Scenario = Scenario {
     guard_ms: MAX_LEASE_MS,
     damages_one_master: false,
     has_ties: false,
+    max_lease_ms: MAX_LEASE_MS,
+    has_waiters: false,
+    reviews_guards: false,
 };
 /// Most requests in a long run are refusals that change nothing. A short run has many more faults per request.
 const SHORT_SCENARIO: Scenario = Scenario {
@@ -90,10 +100,21 @@ struct Master {
     /// If set, the master answers every request with this error.
     error: Cell<Option<&'static str>>,
     was_emptied: Cell<bool>,
+    /// The data with which the master last restarted, if it may go back to that.
+    older_data: RefCell<Option<Snapshot>>,
     /// Requests fail until this time.
     unavailable_until: Cell<Instant>,
     /// Requests are delayed until this time.
     frozen_until: Cell<Instant>,
+}
+
+impl Master {
+    fn restart_with(&self, data: Snapshot, available_at: Instant) {
+        self.server.borrow_mut().replace_with(data);
+        self.run_number.set(self.run_number.get() + 1);
+        self.started.set(Instant::now());
+        self.unavailable_until.set(available_at);
+    }
 }
 
 struct Simulation {
@@ -372,13 +393,23 @@ async fn lock_repeatedly(
         }
         let store = any_node();
         call += 1;
-        let lease_ms = sim.random_duration_ms(50, MAX_LEASE_MS);
-        let attempt = new_attempt(CallId(call), &owner, lease_ms);
+        let lease_ms = sim.random_duration_ms(50, sim.scenario.max_lease_ms);
+        let mut attempt = new_attempt(CallId(call), &owner, lease_ms);
+        attempt.rank_input.may_queue = sim.scenario.has_waiters;
         let (sent, before) = (Instant::now(), checker.highest_fence.borrow().clone());
         let grant = match store.acquire(&link, &key, &attempt, &[], script_context(&sim), false).await {
             Ok(AcquireScriptReply::Granted(grant, _) | AcquireScriptReply::Repeated(grant, _)) => grant,
             _ => {
                 tokio::time::sleep(Duration::from_millis(sim.random_duration_ms(1, sim.scenario.retry_max_ms))).await;
+                // Withdraw the waiter, as a wait queue does after its last call has left.
+                while sim.scenario.has_waiters
+                    && store
+                        .hand_over(&link, &key, &HandOverTask::Check, &[], script_context(&sim), false)
+                        .await
+                        .is_err()
+                {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
                 continue;
             }
         };
@@ -415,7 +446,7 @@ async fn use_lock(
     let mut name = owner.to_owned();
     for _ in 0..sim.random_range(0, 3) {
         tokio::time::sleep(Duration::from_millis(sim.random_duration_ms(0, lease_ms))).await;
-        let (lease_ms, sent) = (sim.random_duration_ms(50, MAX_LEASE_MS), Instant::now());
+        let (lease_ms, sent) = (sim.random_duration_ms(50, sim.scenario.max_lease_ms), Instant::now());
         match sim.random_range(0, 5) {
             0 => {
                 // EXTEND can shorten the lease, even if its reply is lost.
@@ -461,13 +492,13 @@ async fn inject_faults(sim: Rc<Simulation>, nodes: Vec<Rc<Store>>) {
     while !sim.faults_disabled.get() {
         tokio::time::sleep(Duration::from_millis(sim.random_duration_ms(100, max_fault_interval_ms))).await;
         let count = sim.masters.len() as u64;
-        let master = &sim.masters[usize::try_from(sim.random_range(0, count)).expect("a small index")];
+        let index = usize::try_from(sim.random_range(0, count)).expect("a small index");
+        let master = &sim.masters[index];
         let until = Instant::now() + Duration::from_millis(sim.random_duration_ms(10, fault_max_ms));
         match required_faults.pop().unwrap_or_else(|| sim.random_range(0, if has_clock_jumps { 5 } else { 4 })) {
             0 => master.unavailable_until.set(until),
             1 => master.frozen_until.set(until),
             kind @ (2 | 3) => {
-                let mut server = master.server.borrow_mut();
                 // If all data is lost, only a node that has seen the quorum in use can distinguish it from a new one.
                 let has_seen_quorum = |node: &Rc<Store>| node.quorum().has_seen_used_master(0);
                 // A deleted record looks like an operator's reset, regardless of what the nodes have seen.
@@ -475,11 +506,13 @@ async fn inject_faults(sim: Rc<Simulation>, nodes: Vec<Rc<Store>>) {
                     || sim.masters.iter().any(|other| !std::ptr::eq(other, master) && !other.was_emptied.get());
                 let is_emptied = kind == 2 && is_remembered;
                 master.was_emptied.set(master.was_emptied.get() || is_emptied);
-                let kept = if is_emptied { Snapshot::default() } else { server.snapshot() };
-                server.replace_with(kept);
-                master.run_number.set(master.run_number.get() + 1);
-                master.started.set(Instant::now());
-                master.unavailable_until.set(until);
+                let older = master.older_data.borrow().clone().filter(|_| sim.chance(500));
+                let kept = if is_emptied { older.unwrap_or_default() } else { master.server.borrow_mut().snapshot() };
+                if sim.scenario.reviews_guards {
+                    master.older_data.replace(Some(kept.clone()));
+                }
+                master.restart_with(kept, until);
+                nodes.iter().for_each(|node| node.guard_review().on_connection_lost(index));
             }
             _ => {
                 let jump_us = sim.random_range(0, 5_000_000);
@@ -505,6 +538,7 @@ fn new_simulation_with(seed: u64, scenario: Scenario) -> Rc<Simulation> {
         guard_until_ms: Cell::new(0),
         error: Cell::new(None),
         was_emptied: Cell::new(false),
+        older_data: RefCell::default(),
         unavailable_until: Cell::new(started_at),
         frozen_until: Cell::new(started_at),
     };
@@ -516,7 +550,7 @@ fn new_simulation_with(seed: u64, scenario: Scenario) -> Rc<Simulation> {
         rng: RefCell::new(rng),
         started_at,
         faults_disabled: Cell::new(true),
-        has_probes: seed % 2 == 1,
+        has_probes: seed % 2 == 1 || scenario.reviews_guards,
         reply_delay: Cell::default(),
     })
 }
@@ -555,6 +589,12 @@ fn start_node(sim: &Rc<Simulation>, number: usize) -> Rc<Store> {
     store
 }
 
+fn spawn_guard_review(sim: &Rc<Simulation>, node: &Rc<Store>) {
+    let (node, link) = (node.clone(), SimulatedLink::to_quorum(sim));
+    let lock_keys = LockKeySettings { is_rule_key: &|_| false, max_owner_bytes: &|| 1024 };
+    tokio::task::spawn_local(async move { node.guard_review().run(|_| link.clone(), 0, lock_keys).await });
+}
+
 fn run_scenario(seed: u64, scenario: Scenario) -> u64 {
     block_on_paused(async move {
         let sim = new_simulation_with(seed, scenario);
@@ -573,13 +613,15 @@ fn run_scenario(seed: u64, scenario: Scenario) -> u64 {
         if scenario.damages_one_master {
             tasks.push(tokio::task::spawn_local(damage::damage_one_master(sim.clone())));
         }
+        nodes.iter().skip(2).filter(|_| scenario.reviews_guards).for_each(|node| spawn_guard_review(&sim, node));
         tasks.push(tokio::task::spawn_local(inject_faults(sim.clone(), nodes.clone())));
         tokio::time::sleep(scenario.duration).await;
         sim.faults_disabled.set(true);
         for one in tasks {
             one.await.expect("no task panics");
         }
-        tokio::time::sleep(Duration::from_millis(2 * MAX_LEASE_MS + 20_000)).await;
+        tokio::time::sleep(Duration::from_millis(scenario.max_lease_ms + scenario.guard_ms.max(MAX_LEASE_MS) + 20_000))
+            .await;
         checks::check_leftovers(&sim);
         checks::check_liveness(&sim, &nodes).await;
         checker.grant_count.get()
@@ -770,6 +812,27 @@ fn a_repeat_that_sees_its_own_value_in_a_late_vote_is_not_granted_after_its_leas
         let again = node.acquire(&all, &key, &attempt, &[], script_context(&sim), false).await;
         assert!(!matches!(again, Ok(AcquireScriptReply::Repeated(..))), "{again:?}");
     });
+}
+
+#[test]
+fn invariants_hold_while_nodes_yield_to_each_other() {
+    each_seed(10, |seed| run_scenario(seed, Scenario { has_waiters: true, retry_max_ms: 300, ..SHORT_SCENARIO }));
+}
+
+#[test]
+fn invariants_hold_while_restart_guards_are_shortened() {
+    let scenario = Scenario {
+        duration: Duration::from_secs(100),
+        retry_max_ms: 3000,
+        max_fault_interval_ms: 8000,
+        fault_max_ms: 1500,
+        lost_per_mille: 40,
+        max_lease_ms: 40_000,
+        guard_ms: 40_000,
+        reviews_guards: true,
+        ..SHORT_SCENARIO
+    };
+    each_seed(2, |seed| run_scenario(seed, scenario));
 }
 
 #[test]

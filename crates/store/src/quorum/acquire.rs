@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::vote_request::TargetHold;
+use super::turns::{Turn, another_node, rank_of};
+use super::vote_request::{TargetHold, VoteRequest};
 use super::votes::VoteOutcome;
 use super::write::{LockWrite, QuorumKey, VoteResult};
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
@@ -10,7 +11,7 @@ use crate::lease::Lease;
 use crate::transition::{AcquireScriptReply, GrantInput, HandOverScriptReply, HeldLock};
 use lockgate_core::domain::Fence;
 use lockgate_core::grant::{AcquireAttempt, GrantCandidates, InMemoryWaiter};
-use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, ValueSpec};
+use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RegisteredWaiter, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{GrantKind, LockValue, NewValue};
 
@@ -35,11 +36,16 @@ fn cap_ttl_after_split_vote(held: HeldLock) -> HeldLock {
 }
 
 impl<'a> QuorumKey<'a> {
-    pub async fn acquire(&mut self, input: &GrantInput<'_>, attempt: &'a AcquireAttempt) -> Result<AcquireScriptReply> {
+    pub async fn acquire(
+        &mut self,
+        input: &GrantInput<'_>,
+        attempt: &'a AcquireAttempt,
+        arrival_us: u64,
+    ) -> Result<AcquireScriptReply> {
         let GrantInput { key, offered_waiters, context, .. } = *input;
         let (is_set_nx, may_queue) = (attempt.value_spec.is_set_nx(), attempt.rank_input.may_queue);
         let (is_lock, at_ms) = (input.is_rule_key || is_set_nx, context.sent_at_us / 1000);
-        let requester = InMemoryWaiter::from_attempt(attempt, context);
+        let requester = InMemoryWaiter::from_attempt(attempt, context, arrival_us);
         let mut retries = 0;
         loop {
             let mut waiters =
@@ -49,7 +55,8 @@ impl<'a> QuorumKey<'a> {
                 Some(best) => LockWrite::for_waiter(best, self.node(), at_ms),
                 None => self.value_for_acquire(attempt, at_ms),
             };
-            let result = self.end_hold_and_write(TargetHold::FreeKey, is_lock, Some(&next)).await;
+            let turn = self.turn_for_acquire(&waiters, &requester, may_queue);
+            let result = self.end_hold_and_write(TargetHold::FreeKey, is_lock, Some(&next), Some(turn)).await;
             if let Some(grant) = result.grant {
                 if ahead.is_none() {
                     let has_waiters = self.key_guard.state().best_local_waiter.is_some() || waiters.best().is_some();
@@ -61,10 +68,14 @@ impl<'a> QuorumKey<'a> {
                     waiters.insert(requester);
                 }
                 let registered = self.key_guard.set_best_waiter(waiters.best());
-                return Ok(AcquireScriptReply::HandedToWaiter(recipient, registered, context.sent_at_us));
+                return Ok(AcquireScriptReply::HandedToWaiter(recipient, registered, arrival_us));
             }
             let holder = match result.votes.outcome() {
                 VoteOutcome::Held(holder) => holder,
+                VoteOutcome::Yielded => {
+                    let registered = self.register_if_best(may_queue.then_some(requester));
+                    return Ok(AcquireScriptReply::HandedToWaiter(another_node(), registered, arrival_us));
+                }
                 VoteOutcome::Split(_) if retries < MAX_SPLIT_VOTE_RETRIES => {
                     sleep_with_backoff(retries).await;
                     retries += 1;
@@ -90,15 +101,28 @@ impl<'a> QuorumKey<'a> {
                 return Ok(AcquireScriptReply::NotSet);
             }
             let holder = holder.ensure_is_lock(key, is_lock)?;
-            let registered = may_queue.then(|| {
-                let state = self.key_guard.state();
-                if state.best_local_waiter.as_ref().is_none_or(|best| requester.offer.rank < best.offer.rank) {
-                    state.best_local_waiter = Some(requester);
-                }
-                state.best_local_waiter.as_ref().map(|best| best.offer.call)
-            });
-            return Ok(AcquireScriptReply::Refused(holder, registered, context.sent_at_us));
+            let registered = may_queue.then(|| self.register_if_best(Some(requester)));
+            return Ok(AcquireScriptReply::Refused(holder, registered, arrival_us));
         }
+    }
+
+    /// Returns the turn of an attempt, which registers on the masters what `acquire` records as this node's best waiter.
+    fn turn_for_acquire(&mut self, waiters: &GrantCandidates, requester: &InMemoryWaiter, may_queue: bool) -> Turn {
+        let own_rank = requester.offer.rank;
+        let with_requester = |waiter| rank_of(waiter).into_iter().chain(may_queue.then_some(own_rank)).min();
+        let (rank, next_if_written) = match waiters.best_if_ahead_of(requester) {
+            Some(best) => (best.offer.rank, with_requester(waiters.second())),
+            None => (own_rank, rank_of(waiters.best())),
+        };
+        let next_otherwise = with_requester(self.key_guard.state().best_local_waiter.as_ref());
+        Turn { rank: Some(rank), next_if_written, next_otherwise }
+    }
+
+    /// Makes a refused `requester` this node's best waiter if it outranks the current one. Returns the best waiter.
+    fn register_if_best(&mut self, requester: Option<InMemoryWaiter>) -> RegisteredWaiter {
+        let best = &mut self.key_guard.state().best_local_waiter;
+        *best = best.take().into_iter().chain(requester).min_by_key(|waiter| waiter.offer.rank);
+        best.as_ref().map(|best| best.offer.call)
     }
 
     /// Returns the lock value and lease to write for `attempt` if the key is free.
@@ -178,11 +202,12 @@ impl<'a> QuorumKey<'a> {
         }
         let target = if let HandOverTask::Undo(value) = task { TargetHold::Value(value) } else { TargetHold::FreeKey };
         let next = waiters.best().map(|best| LockWrite::for_waiter(best, self.node(), input.context.sent_at_us / 1000));
-        let mut result = self.end_hold_and_write(target, is_lock, next.as_ref()).await;
+        let turn = Some(Turn::for_waiters(waiters.best(), waiters.second()));
+        let mut result = self.end_hold_and_write(target, is_lock, next.as_ref(), turn).await;
         if result.grant.is_none() && matches!(task, HandOverTask::Undo(_)) && result.votes.most_common_hold().is_none()
         {
             // The value to undo was already gone, so try to grant the free lock to the next waiter.
-            result = self.end_hold_and_write(TargetHold::FreeKey, is_lock, next.as_ref()).await;
+            result = self.end_hold_and_write(TargetHold::FreeKey, is_lock, next.as_ref(), turn).await;
         }
         if let Some(grant) = result.grant {
             let recipient = waiters.grant_to_best(grant);
@@ -192,6 +217,10 @@ impl<'a> QuorumKey<'a> {
             // There is no waiter to grant the lock to, so only report the current holder.
             (None, _) => result.votes.current_holder(key)?,
             (Some(_), VoteOutcome::Held(holder)) => Some(holder),
+            (Some(_), VoteOutcome::Yielded) => {
+                let registered = self.key_guard.set_best_waiter(waiters.best());
+                return Ok(HandOverScriptReply::HandedToWaiter(another_node(), registered));
+            }
             (Some(_), VoteOutcome::Split(holder)) => Some(cap_ttl_after_split_vote(holder)),
             _ => return Err(result.to_error(key)),
         };
@@ -213,7 +242,8 @@ impl<'a> QuorumKey<'a> {
             return Ok(Some(HandOverScriptReply::Expired(self.key_guard.set_best_waiter(successor))));
         }
         let grant = offer.value_spec.grant_from_claim(claim).ok_or_else(unexpected_reply)?;
-        let result = self.replace_value(claim, &LockWrite::Literal(grant.value.clone(), lease)).await;
+        let step = VoteRequest { turn: Some(Turn::keeping(None, successor)), ..VoteRequest::replace_value(claim) };
+        let result = self.write_to_majority(step, &LockWrite::Literal(grant.value.clone(), lease)).await;
         match result.grant {
             Some(_) => Ok(Some(HandOverScriptReply::Confirmed(grant, self.key_guard.set_best_waiter(successor)))),
             None if result.votes.has_majority_voted() => Ok(None),

@@ -1,6 +1,7 @@
 //! Acquires several locks on a quorum, all or none. Every caller takes them one by one in key order.
 
 use super::fan_out::ALL_MASTERS;
+use super::turns::Turn;
 use super::vote_request::{TargetHold, VoteRequest};
 use super::votes::VoteOutcome;
 use super::write::{LockWrite, QuorumKey};
@@ -8,6 +9,7 @@ use crate::error::Result;
 use crate::lease::Lease;
 use crate::transition::{AcquireAllInput, AcquireAllReply, AcquiredLock, HeldLock};
 use lockgate_core::locks::Grant;
+use lockgate_core::locks::rank::WaiterRank;
 use lockgate_core::value::{GrantKind, LockValue, NewValue};
 
 enum KeyOutcome {
@@ -54,7 +56,9 @@ impl QuorumKey<'_> {
         let next = LockWrite::Fenced(input.value, Lease::LockMs(input.lease_ms));
         // If a waiter is queued for the key, that waiter goes first, so read the key without writing.
         let next = self.key_guard.state().best_local_waiter.is_none().then_some(&next);
-        let result = self.end_hold_and_write(TargetHold::FreeKey, is_rule_key, next).await;
+        // So does any waiter of another node.
+        let turn = Turn::keeping(Some(WaiterRank::LAST), self.key_guard.state().best_local_waiter.as_ref());
+        let result = self.end_hold_and_write(TargetHold::FreeKey, is_rule_key, next, next.map(|_| turn)).await;
         if let Some(grant) = result.grant {
             let lock = AcquiredLock { grant, is_new: true, previous_value: None };
             return Ok(KeyOutcome::Acquired(AcquiredKey { lock, previous_lease_left_ms: None }));
@@ -62,6 +66,7 @@ impl QuorumKey<'_> {
         let holder = match (next, result.votes.outcome()) {
             (None, _) => result.votes.current_holder(&self.key_guard.key)?,
             (Some(_), VoteOutcome::Held(holder) | VoteOutcome::Split(holder)) => Some(holder),
+            (Some(_), VoteOutcome::Yielded) => None,
             _ => return Err(result.to_error(&self.key_guard.key)),
         };
         let Some(holder) = holder else { return Ok(KeyOutcome::Blocked { is_provisional: false }) };

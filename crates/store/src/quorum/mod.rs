@@ -1,11 +1,12 @@
 //! Locks that are held on a majority of independent masters. Each lock operation is sent to all masters (`round.rs`), and their votes are
-//! counted (`votes.rs`). Waiters are known only to this process. The results have the same form as those of a single master, so the crates
-//! above the store need no special case.
+//! counted (`votes.rs`). The masters know only the rank of each node's best waiter (`turns.rs`). The results have the same form as those of
+//! a single master, so the crates above the store need no special case.
 
 mod acquire;
 mod acquire_all;
 mod client_keys;
 pub mod fan_out;
+mod guard_review;
 mod key_guards;
 mod release;
 mod repair;
@@ -13,6 +14,7 @@ mod restart_guard;
 pub mod round;
 mod runs;
 mod store;
+mod turns;
 mod unconfirmed;
 mod vote_request;
 mod votes;
@@ -22,3 +24,5 @@ pub(crate) use client_keys::QuorumCommands;
 pub use client_keys::{
     CommandRoute, KeyChange, MasterCallers, PendingReplication, VoteEligibility, key_snapshot_request, split_exec_reply,
 };
+pub use guard_review::{GuardReview, LockKeySettings};
+pub use turns::TurnNotice;

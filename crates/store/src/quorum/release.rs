@@ -1,7 +1,8 @@
 //! Releases a lock on a quorum of masters.
 
+use super::turns::{Turn, another_node};
 use super::vote_request::{HoldSelector, TargetHold};
-use super::votes::HoldState;
+use super::votes::{HoldState, VoteOutcome};
 use super::write::{LockWrite, QuorumKey, VoteResult};
 use crate::error::{Result, StoreError};
 use crate::transition::{GrantInput, HoldFilter, HolderOutcome, ReleaseScriptReply};
@@ -19,16 +20,16 @@ impl QuorumKey<'_> {
         let mut waiters =
             GrantCandidates::new(offered_waiters, self.key_guard.state().best_local_waiter.as_ref(), context);
         let next = waiters.best().map(|best| LockWrite::for_waiter(best, self.node(), context.sent_at_us / 1000));
-        let quorum = &self.quorum.shared;
+        let (quorum, turn) = (&self.quorum.shared, Some(Turn::for_waiters(waiters.best(), waiters.second())));
         let target = |fence| {
             let sender_and_max_fence = (&*quorum.node, quorum.fences.max_seen_fence());
             TargetHold::Hold(HoldSelector { owner, fence, sender_and_max_fence })
         };
-        let mut result = self.end_hold_and_write(target(fence), is_rule_key, next.as_ref()).await;
+        let mut result = self.end_hold_and_write(target(fence), is_rule_key, next.as_ref(), turn).await;
         if fence.is_none()
             && let Some(remaining) = fence_of_unreleased_hold(&result, owner)
         {
-            result = self.end_hold_and_write(target(Some(remaining)), is_rule_key, next.as_ref()).await;
+            result = self.end_hold_and_write(target(Some(remaining)), is_rule_key, next.as_ref(), turn).await;
         }
         let votes = &result.votes;
         let (matched, other_holds) =
@@ -52,7 +53,10 @@ impl QuorumKey<'_> {
             ReleaseScriptReply::new(HolderOutcome::NotHeld, None)
         };
         let has_waiters = self.key_guard.state().best_local_waiter.is_some() || waiters.best().is_some();
-        reply.hand_over = result.grant.map(|grant| waiters.grant_to_best(grant));
+        reply.hand_over = match result.grant {
+            Some(grant) => Some(waiters.grant_to_best(grant)),
+            None => (waiters.best().is_some() && votes.outcome() == VoteOutcome::Yielded).then(another_node),
+        };
         reply.registered_waiter = has_waiters.then_some(self.key_guard.set_best_waiter(waiters.best()));
         Ok(reply)
     }

@@ -19,20 +19,28 @@ use lockgate_core::domain::Db;
 use lockgate_core::testing::injected_bug;
 use lockgate_upstream::call::CallError;
 
-/// The value of a master's `lockgate:life` key, from which restarts are detected. Written by `lua/ballot.lua` and `lua/found.lua`.
-struct RestartRecord {
-    run_id: String,
-    is_new_master: bool,
+/// The value of a master's `lockgate:life` key, from which restarts are detected. Written by `lua/ballot.lua`, `lua/found.lua` and
+/// `guard_review`.
+pub(super) struct RestartRecord {
+    pub run_id: String,
+    /// Unix time on the master's clock.
+    pub guard_end_ms: u64,
+    pub is_new_master: bool,
     /// The run IDs that all masters had when the quorum granted its first lock.
-    bootstrap_run_ids: Vec<String>,
+    pub bootstrap_run_ids: Vec<String>,
 }
 
 impl RestartRecord {
-    fn parse(text: &[u8]) -> Option<RestartRecord> {
+    pub fn parse(text: &[u8]) -> Option<RestartRecord> {
         let mut fields = std::str::from_utf8(text).ok()?.split(' ');
-        let (recorded_run, _, is_new) = (fields.next()?, fields.next()?, fields.next()?);
+        let (run_id, guard_end_ms, is_new) = (fields.next()?.to_owned(), fields.next()?.parse().ok()?, fields.next()?);
         let bootstrap_run_ids = fields.filter(|run| *run != UNKNOWN_RUN_ID).map(str::to_owned).collect();
-        Some(RestartRecord { run_id: recorded_run.to_owned(), is_new_master: is_new == "1", bootstrap_run_ids })
+        Some(RestartRecord { run_id, guard_end_ms, is_new_master: is_new == "1", bootstrap_run_ids })
+    }
+
+    pub fn to_text(&self) -> String {
+        let founders: String = self.bootstrap_run_ids.iter().flat_map(|run| [" ", run]).collect();
+        format!("{} {} {}{founders}", self.run_id, self.guard_end_ms, u8::from(self.is_new_master))
     }
 }
 

@@ -7,12 +7,11 @@ use std::sync::atomic::Ordering;
 use futures_util::stream::StreamExt;
 use tokio::sync::watch;
 
-use super::fan_out::{
-    ALL_MASTERS, InFlightCounters, MasterIndexAndReply, PendingReplies, QuorumMasters, collect_until,
-};
+use super::fan_out::{ALL_MASTERS, InFlightCounters, MasterIndexAndReply, PendingReplies, QuorumMasters};
 use super::key_guards::{KeyGuard, KeyMutexTable};
 use super::restart_guard::RestartGuard;
 use super::runs::{restart_guard_left_ms, run_id_or_placeholder};
+use super::turns::Turns;
 use super::unconfirmed::UnconfirmedWrites;
 use super::vote_request::{VoteRequest, parse_vote_reply};
 use super::votes::{HoldState, MasterResponse, Vote, Votes};
@@ -34,13 +33,14 @@ pub struct Quorum {
     pub key_mutexes: Arc<KeyMutexTable>,
     pub(crate) restart_guard: RestartGuard,
     pub(super) unconfirmed_writes: UnconfirmedWrites,
+    pub(crate) turns: Turns,
     in_flight_counters: Arc<InFlightCounters>,
 }
 
 impl Quorum {
     pub fn new(node: Arc<str>, fences: Arc<FenceAllocator>) -> Quorum {
-        let (key_mutexes, restart_guard, unconfirmed_writes, in_flight_counters) = Default::default();
-        Quorum { node, fences, key_mutexes, restart_guard, unconfirmed_writes, in_flight_counters }
+        let (key_mutexes, restart_guard, unconfirmed_writes, turns, in_flight_counters) = Default::default();
+        Quorum { node, fences, key_mutexes, restart_guard, unconfirmed_writes, turns, in_flight_counters }
     }
 
     #[cfg(feature = "testing")]
@@ -92,7 +92,9 @@ impl QuorumCaller {
         let record = |votes: &mut Votes, (index, reply): MasterIndexAndReply| {
             votes.0[index] = Some(MasterResponse::parse(reply, reply_to_vote))
         };
-        collect_until(&mut pending, &mut votes, record, is_decided).await;
+        // A lease that one master has set may depend on the last master's reply.
+        let can_conclude = |votes: &Votes| votes.count_in_state(HoldState::Matched) == 0;
+        self.masters.collect_votes((&mut votes, &mut pending), record, is_decided, can_conclude).await;
         (votes, pending)
     }
 
@@ -100,7 +102,8 @@ impl QuorumCaller {
     pub fn send_vote_request(&self, targets: &[usize], key: &LockKey, step: VoteRequest<'_>) -> PendingReplies {
         let RestartGuard { duration_ms, used_run_ids } = &self.shared.restart_guard;
         let (guard_ms, runs_in_use) = (duration_ms.load(Ordering::Relaxed), used_run_ids.clone());
-        let (encoded, db, writes) = (step.encode(key, guard_ms), key.db, step.new_value.is_some());
+        let encoded = step.encode(key, guard_ms, (&self.shared.node, &self.shared.turns));
+        let (db, writes) = (key.db, step.new_value.is_some());
         self.masters.send_with_run_id(targets, async move |index, master, run| {
             let args = encoded.args_for_master(run_id_or_placeholder(&run), restart_guard_left_ms(guard_ms, &run));
             let reply = BALLOT.run_with_encoded_args(&master, &args).await?;
@@ -119,7 +122,9 @@ impl QuorumCaller {
             (self.send_vote_request(targets, key, step), Votes::new(self.masters.count(), targets));
         let record =
             |votes: &mut Votes, (index, reply): MasterIndexAndReply| votes.0[index] = Some(parse_vote_reply(reply));
-        collect_until(&mut pending, &mut votes, record, |votes| step.is_decided(votes)).await;
+        let (is_decided, can_conclude) =
+            (|votes: &Votes| step.is_decided(votes), |votes: &Votes| step.can_conclude(votes));
+        self.masters.collect_votes((&mut votes, &mut pending), record, is_decided, can_conclude).await;
         (votes, pending)
     }
 

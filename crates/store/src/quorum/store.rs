@@ -29,7 +29,10 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
             if Lease::of(&attempt.value_spec).is_past_deadline(self.shared.fences.upstream_now_us() / 1000) {
                 return Ok(AcquireScriptReply::NotSet);
             }
-            QuorumKey::new(self, input.key).await?.acquire(input, attempt).await
+            let clock = &self.shared.turns.clock;
+            clock.advance_to(input.context.sent_at_us);
+            let arrival_us = clock.now_us();
+            QuorumKey::new(self, input.key).await?.acquire(input, attempt, arrival_us).await
         })
     }
 

@@ -1,6 +1,7 @@
 //! Encodes the request on which each quorum master votes, and parses the vote: the arguments and reply of `lua/ballot.lua`. No I/O.
 
-use super::votes::{HoldState, MasterResponse, Vote, Votes};
+use super::turns::{Turn, Turns};
+use super::votes::{HoldState, MasterResponse, Rival, Vote, Votes};
 use crate::any_caller::RawReply;
 use crate::companion;
 use crate::lease::Lease;
@@ -8,6 +9,7 @@ use crate::reply::Reply::{self, Integer, Text};
 use crate::script::ScriptArgs;
 use crate::transition::HeldLock;
 use lockgate_core::domain::{Fence, LockKey};
+use lockgate_core::locks::rank::WaiterRank;
 
 /// The existing hold that a vote request removes or replaces.
 #[derive(Clone, Copy)]
@@ -43,16 +45,23 @@ pub struct VoteRequest<'a> {
     pub new_value: Option<(&'a [u8], Lease, Fence)>,
     /// Whether the targeted hold must exist. If so, a master on which the key is free does not vote for the new value.
     pub requires_existing_hold: bool,
+    /// `None` if the request neither yields to other nodes nor changes this node's registration.
+    pub turn: Option<Turn>,
 }
 
 impl<'a> VoteRequest<'a> {
     /// Creates a request that removes the `target` hold and writes nothing.
     pub fn without_write(target_hold: TargetHold<'a>, is_rule_key: bool) -> VoteRequest<'a> {
-        VoteRequest { target_hold, is_rule_key, new_value: None, requires_existing_hold: false }
+        VoteRequest { target_hold, is_rule_key, new_value: None, requires_existing_hold: false, turn: None }
     }
 
     pub fn delete_value(value: &'a [u8]) -> VoteRequest<'a> {
         VoteRequest::without_write(TargetHold::Value(value), true)
+    }
+
+    /// Creates a request whose write replaces the value `current`, and nothing else.
+    pub fn replace_value(current: &'a [u8]) -> VoteRequest<'a> {
+        VoteRequest { requires_existing_hold: true, ..VoteRequest::delete_value(current) }
     }
 
     /// Creates a request that writes `value`, without a new fence, on the masters where the key is free.
@@ -78,12 +87,18 @@ impl<'a> VoteRequest<'a> {
         let is_done = match (self.new_value, self.requires_existing_hold) {
             (None, _) => votes.has_majority_in_state(HoldState::Matched) || is_free,
             (Some(_), true) => votes.has_majority_replaced_value() || is_free,
-            (Some(_), false) => votes.has_write_majority(),
+            (Some(_), false) => votes.has_write_majority() || votes.count(Vote::has_yielded) >= votes.majority_size(),
         };
         is_done || votes.has_majority_holder()
     }
 
-    pub fn encode(&self, key: &LockKey, restart_guard_ms: u64) -> EncodedVoteRequest {
+    /// Whether the votes of a majority give a result other than an error, although further votes could change it.
+    pub fn can_conclude(&self, votes: &Votes) -> bool {
+        let is_contended = || votes.most_common_hold().is_some() || votes.count(Vote::has_yielded) > 0;
+        self.new_value.is_none() || (!self.requires_existing_hold && is_contended())
+    }
+
+    pub fn encode(&self, key: &LockKey, restart_guard_ms: u64, (me, turns): (&str, &Turns)) -> EncodedVoteRequest {
         let (kind, target, fence, (node, known_fence)) = match self.target_hold {
             TargetHold::FreeKey => ("", &b""[..], None, ("", 0)),
             TargetHold::Hold(HoldSelector { owner: Some(owner), fence, sender_and_max_fence }) => {
@@ -95,7 +110,9 @@ impl<'a> VoteRequest<'a> {
             TargetHold::Value(value) | TargetHold::LowFence(value) => ("value", value, None, ("", 0)),
         };
         let (counter, low_fence) = (companion::quorum_fence_counter_key(key), companion::low_fence_marker_key(key));
-        let mut args = ScriptArgs::new(&[&key.name, &counter, companion::RESTART_RECORD_KEY, &low_fence], &[]);
+        let turn_key = self.turn.map(|_| companion::turn_key(key)).unwrap_or_default();
+        let keys: [&[u8]; 5] = [&key.name, &counter, companion::RESTART_RECORD_KEY, &low_fence, &turn_key];
+        let mut args = ScriptArgs::new(&keys[..4 + usize::from(self.turn.is_some())], &[]);
         args.push(kind.as_bytes()).push(target).push_optional(fence.map(|fence| fence.0)).push_flag(self.is_rule_key);
         match self.new_value {
             Some((value, lease, fence)) => args.push(value).push_with(|out| lease.write(out)).push_number(fence.0),
@@ -106,6 +123,15 @@ impl<'a> VoteRequest<'a> {
         args.push_flag(matches!(self.target_hold, TargetHold::LowFence(_)));
         let restart_guard_arg_offset = args.next_arg_offset();
         args.push_flag(self.requires_existing_hold);
+        if let Some(Turn { rank, next_if_written, next_otherwise }) = self.turn {
+            let [written, otherwise] =
+                [next_if_written, next_otherwise].map(|next| next.filter(|_| turns.may_register()));
+            args.push(me.as_bytes());
+            for rank in [rank, written, otherwise] {
+                args.push(rank.as_ref().map(WaiterRank::encode).unwrap_or_default().as_bytes());
+            }
+            args.push_number(turns.clock.now_us());
+        }
         EncodedVoteRequest { args, run_id_arg_offset, restart_guard_arg_offset }
     }
 }
@@ -128,7 +154,18 @@ impl EncodedVoteRequest {
 pub fn parse_vote_reply(response: RawReply) -> MasterResponse {
     MasterResponse::parse(response, |reply: &Reply| {
         let [Integer(code), Text(value), Integer(pttl), rest @ ..] = reply.as_array().ok()? else { return None };
-        let [Integer(is_written), Integer(max_fence), Integer(guard_left_ms), Text(run)] = rest else { return None };
+        let [Integer(is_written), Integer(max_fence), Integer(guard_left_ms), Text(run), rival @ ..] = rest else {
+            return None;
+        };
+        let rival = match rival {
+            [] => None,
+            [Text(node), Text(clock), Integer(goes_first)] => Some(Rival {
+                node: String::from_utf8_lossy(node).into(),
+                clock_us: String::from_utf8_lossy(clock).parse().unwrap_or(0),
+                goes_first: *goes_first == 1,
+            }),
+            _ => return None,
+        };
         Some(Vote {
             hold_state: HoldState::from_script_code(*code),
             previous_hold: (*pttl != -2).then(|| HeldLock::new(value, *pttl)),
@@ -136,6 +173,7 @@ pub fn parse_vote_reply(response: RawReply) -> MasterResponse {
             max_fence: u64::try_from(*max_fence).unwrap_or(0),
             restart_guard_left_ms: u64::try_from(*guard_left_ms).unwrap_or(0),
             run_id_if_new_master: (!run.is_empty()).then(|| String::from_utf8_lossy(run).into()),
+            rival,
         })
     })
 }

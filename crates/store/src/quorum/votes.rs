@@ -48,6 +48,17 @@ pub(crate) struct Vote {
     pub restart_guard_left_ms: u64,
     /// The master's run ID if its vote has never counted before. `None` otherwise, and for requests that write no value.
     pub run_id_if_new_master: Option<Arc<str>>,
+    /// The other node with the best waiter. Reported only for a request with a turn.
+    pub rival: Option<Rival>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Rival {
+    pub node: Arc<str>,
+    /// That node's clock when it last registered its waiter, in Unix µs.
+    pub clock_us: u64,
+    /// Whether its waiter ranks ahead of the one that the request was for, if any.
+    pub goes_first: bool,
 }
 
 impl Vote {
@@ -60,7 +71,14 @@ impl Vote {
             max_fence: 0,
             restart_guard_left_ms: 0,
             run_id_if_new_master: None,
+            rival: None,
         }
+    }
+
+    /// Whether the key is free on this master, which keeps it for another node's waiter.
+    pub fn has_yielded(&self) -> bool {
+        let is_free = !self.wrote_value && matches!(self.hold_state, HoldState::Free | HoldState::Matched);
+        is_free && self.rival.as_ref().is_some_and(|rival| rival.goes_first)
     }
 
     /// Whether this vote on a delete request proves that the master no longer has `value`.
@@ -117,6 +135,8 @@ pub(crate) enum VoteOutcome {
     Won,
     /// Another owner holds the lock, or may hold it.
     Held(HeldLock),
+    /// The lock is free, but another node's waiter goes first.
+    Yielded,
     /// Concurrent attempts split the vote, so no value has a majority. Contains the value that the most masters have.
     Split(HeldLock),
     Refused(UpstreamErrorReply),
@@ -163,6 +183,11 @@ impl Votes {
 
     pub fn iter(&self) -> impl Iterator<Item = &Vote> {
         self.0.iter().flatten().filter_map(MasterResponse::vote)
+    }
+
+    /// The indices of the masters whose response is outstanding.
+    pub fn outstanding(&self) -> impl Iterator<Item = usize> {
+        (0..self.0.len()).filter(|index| self.0[*index].is_none())
     }
 
     fn error_replies(&self) -> impl Iterator<Item = &UpstreamErrorReply> {
@@ -246,6 +271,7 @@ impl Votes {
         let guarded_writes = self.count(|vote| vote.wrote_value && !vote.is_in_favor());
         match self.most_common_hold() {
             Some((held, count)) if self.could_reach_majority(count + guarded_writes) => VoteOutcome::Held(held),
+            _ if self.has_majority_voted() && self.count(Vote::has_yielded) > 0 => VoteOutcome::Yielded,
             Some((held, _)) => VoteOutcome::Split(held),
             None => self.error_replies().next().cloned().map_or(VoteOutcome::Unknown, VoteOutcome::Refused),
         }
@@ -309,6 +335,7 @@ mod tests {
         max_fence: 0,
         restart_guard_left_ms: 0,
         run_id_if_new_master: None,
+        rival: None,
     };
 
     fn held(value: &str, left_ms: u64) -> Vote {
@@ -355,6 +382,18 @@ mod tests {
             |third| votes(&[Some(Vote { hold_state: HoldState::Matched, ..FREE }), Some(replaced.clone()), third]);
         assert!(!with(None).has_majority_replaced_value() && !with(Some(held("w2", 70))).has_majority_replaced_value());
         assert!(with(Some(Vote { wrote_value: false, ..FREE })).has_majority_replaced_value());
+    }
+
+    #[test]
+    fn a_write_yields_only_if_it_lacks_a_majority() {
+        let rival = Some(Rival { node: "n2".into(), clock_us: 0, goes_first: true });
+        let yielded = Some(Vote { wrote_value: false, rival, ..FREE });
+        assert_eq!(votes(&[Some(FREE), Some(FREE), yielded.clone()]).outcome(), VoteOutcome::Won);
+        assert_eq!(votes(&[Some(FREE), yielded.clone(), None]).outcome(), VoteOutcome::Yielded);
+        assert_eq!(votes(&[None, yielded.clone(), None]).outcome(), VoteOutcome::Unknown);
+        let VoteOutcome::Held(_) = votes(&[Some(held("w2", 70)), yielded, None]).outcome() else {
+            panic!("the silent master may also have w2's lock")
+        };
     }
 
     #[test]

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::fan_out::ALL_MASTERS;
 use super::key_guards::KeyGuard;
 use super::round::QuorumCaller;
+use super::turns::Turn;
 use super::vote_request::{TargetHold, VoteRequest};
 use super::votes::{HoldState, Votes};
 use crate::error::StoreError;
@@ -73,14 +74,15 @@ impl<'a> QuorumKey<'a> {
         &self.quorum.shared.node
     }
 
-    /// Ends the hold selected by `target`, and writes `next` on the masters where the key is then free.
+    /// Ends the hold selected by `target`, and writes `next` on the masters where the key is then free and no other node goes first.
     pub async fn end_hold_and_write(
         &mut self,
         target: TargetHold<'_>,
         is_lock: bool,
         next: Option<&LockWrite<'_>>,
+        turn: Option<Turn>,
     ) -> VoteResult {
-        let step = VoteRequest::without_write(target, is_lock);
+        let step = VoteRequest { turn, ..VoteRequest::without_write(target, is_lock) };
         if let Some(next) = next {
             return self.write_to_majority(step, next).await;
         }
@@ -90,17 +92,19 @@ impl<'a> QuorumKey<'a> {
             guard.state().last_written_value = None;
         }
         quorum.process_late_replies(guard, late, b"");
+        if turn.is_some() {
+            quorum.shared.turns.on_votes(&guard.key, &votes, false);
+        }
         VoteResult { votes, grant: None, lease_expired: false }
     }
 
     /// Writes `next` only on the masters that have `current`.
     pub async fn replace_value(&mut self, current: &[u8], next: &LockWrite<'_>) -> VoteResult {
-        let step = VoteRequest { requires_existing_hold: true, ..VoteRequest::delete_value(current) };
-        self.write_to_majority(step, next).await
+        self.write_to_majority(VoteRequest::replace_value(current), next).await
     }
 
     /// Sends the vote request with `next` as the value to write. A write that reaches no majority is undone.
-    async fn write_to_majority(&mut self, step: VoteRequest<'_>, next: &LockWrite<'_>) -> VoteResult {
+    pub async fn write_to_majority(&mut self, step: VoteRequest<'_>, next: &LockWrite<'_>) -> VoteResult {
         let (quorum, fences) = (self.quorum, &self.quorum.shared.fences);
         let (started_at, key, lease, replaces) =
             (Instant::now(), self.key_guard.key.clone(), next.lease(), step.requires_existing_hold);
@@ -130,7 +134,7 @@ impl<'a> QuorumKey<'a> {
             let higher = value.to_grant(fences.issue_fence());
             let (target_hold, new_value) =
                 (TargetHold::LowFence(&grant.value), Some((&*higher.value, lease, higher.fence)));
-            let raise_round = VoteRequest { target_hold, new_value, requires_existing_hold: true, ..step };
+            let raise_round = VoteRequest { target_hold, new_value, requires_existing_hold: true, turn: None, ..step };
             let (raised, others) = quorum.run_vote(ALL_MASTERS, &key, raise_round).await;
             has_won = raised.has_majority_replaced_value();
             late.push((others, higher.value.clone()));
@@ -158,6 +162,9 @@ impl<'a> QuorumKey<'a> {
         }
         for (late, value) in late {
             quorum.process_late_replies(&mut self.key_guard, late, &value);
+        }
+        if step.turn.is_some() {
+            quorum.shared.turns.on_votes(&key, &votes, is_committed);
         }
         VoteResult { votes, grant: is_committed.then_some(grant), lease_expired }
     }

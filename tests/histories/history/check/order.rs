@@ -3,7 +3,7 @@
 
 use super::waiters::{self, Waiter};
 use super::{FaultFreePeriods, Grant, HistoryIndex, Violation, describe_call};
-use crate::history::record::{Op, Outcome, Topology};
+use crate::history::record::{Op, Outcome};
 use std::collections::BTreeMap;
 
 /// How long a queue may take to regain its order after a fault has ended.
@@ -28,10 +28,6 @@ pub fn check<'a>(
         for first in waiters.iter().filter(|waiter| waiter.queued_since_us.is_some()) {
             // Skip calls that were sent after the first waiter had finished.
             for second in waiters.iter().filter(|second| second.call.from_us < first.until_us.max(first.replied_us)) {
-                // A quorum promises order within one node only.
-                if history_index.setup.topology == Topology::Quorum && first.call.node != second.call.node {
-                    continue;
-                }
                 let Some(passed) = overtake_result(first, second) else { continue };
                 let (from, until) = (
                     first.call.from_us.min(second.call.from_us),

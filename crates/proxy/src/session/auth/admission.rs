@@ -99,7 +99,12 @@ pub async fn sync_upstream_identity(conn: &mut Connection) -> SerialResult {
     if needs_upstream_user(user, users.catalog()) {
         let service = service_credentials(conn.worker().links().endpoint());
         let mirrored = accounts.mirror_user_credentials(users, user, service.as_ref());
-        match conn.while_connected(upstream(conn).call(mirrored.create_user_command.clone())).await? {
+        let (router, command) = (conn.worker().router.clone(), mirrored.create_user_command.clone());
+        let created = match router.is_quorum() {
+            true => conn.while_connected(router.call(LinkKey::for_service_user(conn.key().db), command)).await?,
+            false => conn.while_connected(upstream(conn).call(command)).await?,
+        };
+        match created {
             Ok(reply) if reply.starts_with(b"-") => scripts = report_mirror_user_failure(user, &reply),
             // If the upstream is unavailable, each link creates the mirror user when it reconnects.
             _ => identity = Identity::Mirrored(Rc::new(mirrored)),

@@ -33,6 +33,8 @@ use lockgate_telemetry::events::{AuditEvent, EventClient};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::connect::{Credentials, Identity, LinkKey};
+use lockgate_upstream::link::dedicated::DedicatedLink;
+use lockgate_upstream::links::{DedicatedLinkError, ServerLinks};
 use lockgate_upstream::router::Router;
 
 /// The limits on a command from an unauthenticated client, as in Redis.
@@ -233,8 +235,7 @@ impl SessionAuth {
         } else {
             self.validation_link_key()
         };
-        let (links, mut link) = router.take_dedicated_link_to(Router::available_master, &link_key).await?;
-        let reply = link.request(&request).await.map_err(SerialError::link_lost)?;
+        let (links, mut link, reply) = request_on_new_link(router, &link_key, &request).await?;
         if !is_error(&reply) {
             if changes_identity {
                 self.worker.shared.auth_throttle.record_success(&key.identity);
@@ -322,6 +323,27 @@ impl SessionAuth {
         })?;
         Ok(())
     }
+}
+
+/// Sends `request` on a dedicated link to any master that answers. Returns that master, the link and the reply.
+async fn request_on_new_link(
+    router: Rc<Router>,
+    key: &LinkKey,
+    request: &[u8],
+) -> SerialResult<(Rc<ServerLinks>, DedicatedLink, Vec<u8>)> {
+    let on_master = |links: Rc<ServerLinks>| async move {
+        match links.try_take_dedicated(key).await {
+            Ok(mut link) => link.request(request).await.ok().map(|reply| Ok((links, link, reply))),
+            Err(DedicatedLinkError::Unavailable(_)) => None,
+            Err(error) => Some(Err(error)),
+        }
+    };
+    if let Some(answered) = router.try_on_any_master(on_master).await {
+        return Ok(answered?);
+    }
+    let (links, mut link) = router.take_dedicated_link_to(Router::available_master, key).await?;
+    let reply = link.request(request).await.map_err(SerialError::link_lost)?;
+    Ok((links, link, reply))
 }
 
 /// The link settings of a new connection. If the client's TLS certificate names a `user`, the client acts as that user, provided that the

@@ -1,6 +1,7 @@
 //! The specification of one master's vote, based on docs/quorum.md and the header of `lua/ballot.lua`.
 
 use super::keyspace::{CommandFailure, ExpectedReply, KeyExpiry, KeyspaceModel, decimal};
+use super::turns::{BallotTurn, Registrations};
 
 pub const LOCK_KEY: &str = "job";
 pub const COUNTER_KEY: &str = "lockgate:fence:3";
@@ -66,6 +67,15 @@ pub const BRANCHES: &[&str] = &[
     "marker: set",
     "marker: not set for a raised fence",
     "marker: ends with its hold",
+    "turn: a registration is not in force",
+    "turn: nothing to register",
+    "turn: registers",
+    "turn: withdraws",
+    "turn: the last one withdraws",
+    "turn: cannot be written",
+    "turn: equal ranks",
+    "turn: yields a free key",
+    "turn: yields, and the hold ends",
 ];
 
 /// The hold that a ballot ends.
@@ -106,6 +116,7 @@ pub struct BallotCall {
     pub guard_ms: u64,
     /// The remaining restart guard, counted from when the node first saw this run.
     pub guard_left_ms: u64,
+    pub turn: Option<BallotTurn>,
 }
 
 /// The parts of `owner␟fence␟level␟acquired_at␟node:call␟meta` that a vote depends on.
@@ -179,6 +190,8 @@ pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<ExpectedRepl
         }
     };
     let (mut counter_before, mut guard_ms, mut new_run) = (None, 0, String::new());
+    let registrations = call.turn.as_ref().map(|turn| Registrations::read(model, turn));
+    let must_yield = registrations.as_ref().is_some_and(Registrations::must_yield);
     match &call.write {
         None if state == TargetState::Ended => {
             let branch = if model.keys.contains_key(LOW_FENCE_KEY) {
@@ -197,11 +210,16 @@ pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<ExpectedRepl
             match (state, &call.target) {
                 (TargetState::Other | TargetState::Data, _) => model.cover("write: refused"),
                 (TargetState::Free, BallotTarget::Value(_)) => model.cover("write: the value to replace is gone"),
+                (TargetState::Free, _) if must_yield => model.cover("turn: yields a free key"),
+                _ if must_yield => {
+                    model.delete(&[LOCK_KEY, LOW_FENCE_KEY])?;
+                    model.cover("turn: yields, and the hold ends");
+                }
                 _ => counter_before = write_or_release(model, write, state == TargetState::Ended)?,
             }
         }
     }
-    Ok(ExpectedReply::Array(vec![
+    let mut reply = vec![
         ExpectedReply::Integer(state as i64),
         ExpectedReply::Text(before.unwrap_or_default()),
         time_left,
@@ -209,7 +227,11 @@ pub fn vote(model: &mut KeyspaceModel, call: &BallotCall) -> Result<ExpectedRepl
         counter_before.unwrap_or(0).into(),
         guard_ms.into(),
         ExpectedReply::Text(new_run),
-    ]))
+    ];
+    // A script that has deleted a key may write although the server is out of memory.
+    model.faults.is_out_of_memory &= state != TargetState::Ended;
+    reply.extend(registrations.iter().flat_map(|registrations| registrations.update(model, counter_before.is_some())));
+    Ok(ExpectedReply::Array(reply))
 }
 
 fn match_target(model: &KeyspaceModel, call: &BallotCall, value: &str) -> (TargetState, &'static str) {

@@ -10,17 +10,21 @@ use super::ballot::{
 };
 use super::harness::{LEASES_MS, ScriptHarness, any_expiry};
 use super::keyspace::{FAR_FUTURE_MS, KeyContent, KeyExpiry, KeyspaceModel, decimal};
+use super::turns::{BallotTurn, TURN_KEY, mutate_registrations};
 
 /// Owner names that are prefixes of each other, differ only in case, or contain Lua pattern characters. A claim for a `SET NX` has an empty
 /// owner.
 const OWNERS: [&str; 7] = ["ann", "ann2", "an", "Ann", "a.n", "", "b\0%b?"];
 const NODES: [&str; 5] = ["n", "n:1", "n1", "m", ""];
 
-const DENIALS: [(&str, Option<&str>); 13] = [
+const DENIALS: [(&str, Option<&str>); 16] = [
     ("get", Some(LOCK_KEY)),
     ("get", Some(COUNTER_KEY)),
     ("get", Some(RUN_RECORD_KEY)),
     ("get", Some(LOW_FENCE_KEY)),
+    ("get", Some(TURN_KEY)),
+    ("set", Some(TURN_KEY)),
+    ("del", Some(TURN_KEY)),
     ("set", None),
     ("set", Some(LOCK_KEY)),
     ("set", Some(COUNTER_KEY)),
@@ -39,10 +43,14 @@ pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
     }
     mutate_master(harness, rng);
     mutate_lock(&mut harness.model, rng);
+    mutate_registrations(&mut harness.model, rng);
     harness.choose_faults(rng, &DENIALS);
     let call = random_call(&harness.model, rng);
-    let arguments = arguments(&call, &harness.model.run_id, rng);
-    harness.compare(&[LOCK_KEY, COUNTER_KEY, RUN_RECORD_KEY, LOW_FENCE_KEY], &arguments, |model| vote(model, &call));
+    let mut arguments = arguments(&call, &harness.model.run_id, rng);
+    arguments.extend(call.turn.iter().flat_map(BallotTurn::arguments));
+    harness.compare(&[LOCK_KEY, COUNTER_KEY, RUN_RECORD_KEY, LOW_FENCE_KEY, TURN_KEY], &arguments, |model| {
+        vote(model, &call)
+    });
 }
 
 fn near(rng: &mut Rng, number: u64) -> u64 {
@@ -146,7 +154,8 @@ fn random_call(model: &KeyspaceModel, rng: &mut Rng) -> BallotCall {
     let write = (rng.u8(..4) > 0).then(|| random_write(model, &target, rng));
     let guard_ms = one_of(rng, &[0, 1, 2, 1000, 5000, 7_200_000]);
     let guard_left_ms = one_of(rng, &[0, guard_ms / 2, guard_ms]);
-    BallotCall { target, write, is_rule_key: rng.bool(), guard_ms, guard_left_ms }
+    let turn = rng.bool().then(|| BallotTurn::random(rng));
+    BallotCall { target, write, is_rule_key: rng.bool(), guard_ms, guard_left_ms, turn }
 }
 
 fn random_release(held: &str, rng: &mut Rng) -> BallotRelease {

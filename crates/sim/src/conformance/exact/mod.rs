@@ -9,6 +9,7 @@ mod found;
 mod harness;
 mod import;
 mod keyspace;
+mod turns;
 
 use std::collections::BTreeSet;
 

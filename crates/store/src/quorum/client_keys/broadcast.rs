@@ -1,14 +1,21 @@
 //! Sends a client's write command on lock keys to every master of the quorum, and returns the majority's reply.
 
+use std::cell::Cell;
+
 use futures_util::stream::StreamExt;
 
 use super::script_cache::ScriptCache;
+use crate::companion::turn_key;
 use crate::error::{BoxedResult, StoreError};
-use crate::quorum::fan_out::{ALL_MASTERS, collect_until};
+use crate::quorum::fan_out::{ALL_MASTERS, MasterIndexAndReply, collect_until};
 use crate::quorum::round::QuorumCaller;
+use crate::reply::{Reply, send};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::protocol::args::args;
 use lockgate_upstream::call::{CallError, Caller};
+
+/// For a command with more keys, other nodes find the remaining locks free by polling.
+const MAX_NOTIFIED_KEYS: usize = 16;
 
 /// Runs `command` on every master and returns the majority's raw reply. The replies of the `ignored` masters do not count.
 pub(super) fn broadcast_command<'a>(
@@ -41,7 +48,14 @@ pub(super) fn broadcast_command<'a>(
         let has_majority = |replies: &Vec<Vec<u8>>| {
             replies.iter().any(|reply| replies.iter().filter(|other| *other == reply).count() >= majority)
         };
-        collect_until(&mut pending, &mut replies, |replies, (_, reply)| replies.extend(reply), has_majority).await;
+        let last_to_reply = Cell::new(None);
+        let record = |replies: &mut Vec<Vec<u8>>, (index, reply): MasterIndexAndReply| {
+            replies.extend(reply.inspect(|_| last_to_reply.set(Some(index))))
+        };
+        collect_until(&mut pending, &mut replies, record, has_majority).await;
+        if let Some(index) = last_to_reply.get() {
+            keys.iter().take(MAX_NOTIFIED_KEYS).for_each(|key| notify_waiting_nodes(&quorum, index, key));
+        }
         let outcome = majority_reply(&replies, total, only_deletes);
         // The client's command may have overwritten the lock value that this node wrote.
         guards.iter_mut().for_each(|guard| guard.state().last_written_value = None);
@@ -63,6 +77,17 @@ pub(super) fn broadcast_command<'a>(
             })
         })
     })
+}
+
+/// Tells the nodes that the master at `index` lists as waiting that the command may have freed `key`. Runs in the background.
+fn notify_waiting_nodes(quorum: &QuorumCaller, index: usize, key: &LockKey) {
+    let (master, shared, key) = (quorum.masters.callers[index].clone(), quorum.shared.clone(), key.clone());
+    tokio::task::spawn_local(async move {
+        let reply = send(&master, &[b"GET", &turn_key(&key)]).await;
+        if let Some(Reply::Text(registrations)) = reply.ok().and_then(|raw| Reply::parse(&raw)) {
+            shared.turns.notify_registered_nodes(&key, &registrations, &shared.node);
+        }
+    });
 }
 
 /// Whether `command` only deletes keys. A delete cannot grant a lock, so it is safe to assume that a silent master had the key.

@@ -124,7 +124,7 @@ impl QuorumRouter<'_> {
         }
         let Ok(mut locked) = QuorumKey::new(quorum, key).await else { return votes };
         let probe = LockWrite::Literal(b"probe"[..].into(), EXPIRED_LEASE);
-        locked.end_hold_and_write(TargetHold::FreeKey, true, Some(&probe)).await;
+        locked.end_hold_and_write(TargetHold::FreeKey, true, Some(&probe), None).await;
         drop(locked);
         self.probe_vote_eligibility(quorum, key).await.0
     }

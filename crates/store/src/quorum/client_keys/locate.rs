@@ -13,7 +13,7 @@ use super::plan::{KeyLocation, KeyPlacement, PlacementHints};
 use super::state::{KEY_STATE_SCRIPT, KeyState, key_state_script_args};
 use crate::any_caller::{RawReply, TypeErasedCaller};
 use crate::error::{BoxedResult, StoreError};
-use crate::quorum::fan_out::{ALL_MASTERS, MAX_MASTERS, PendingReplies};
+use crate::quorum::fan_out::{ALL_MASTERS, MAX_MASTERS, MAX_VOTE_AGE, PendingReplies};
 use crate::quorum::round::QuorumCaller;
 use crate::script::ScriptArgs;
 use lockgate_core::domain::LockKey;
@@ -130,7 +130,8 @@ impl QuorumRouter<'_> {
     ) -> MasterReplies {
         let (stalled, count) = (self.stalled_masters.clone(), self.as_service_user.masters.count());
         let mut replies: MasterReplies = vec![None; count];
-        let (mut deadline, mut has_required) = (Instant::now() + MAJORITY_REPLY_TIMEOUT, false);
+        let started_at = Instant::now();
+        let (mut deadline, mut has_required) = (started_at + MAJORITY_REPLY_TIMEOUT, false);
         loop {
             let outstanding = || (0..count).filter(|index| replies[*index].is_none());
             if has_required && outstanding().all(|index| stalled[index].load(Ordering::Relaxed)) {
@@ -140,7 +141,7 @@ impl QuorumRouter<'_> {
                 outstanding().for_each(|index| stalled[index].store(true, Ordering::Relaxed));
                 break;
             };
-            let Some(next) = next else { break };
+            let Some(next) = next.filter(|_| started_at.elapsed() <= MAX_VOTE_AGE) else { break };
             // Drain all ready replies. This polls every lazy request future, so all requests are sent before the loop can end.
             for (index, reply) in std::iter::once(next).chain(std::iter::from_fn(|| pending.next().now_or_never()?)) {
                 stalled[index].store(false, Ordering::Relaxed);

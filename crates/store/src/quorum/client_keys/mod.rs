@@ -17,6 +17,7 @@ mod state;
 pub use eligibility::VoteEligibility;
 pub use replicate::PendingReplication;
 pub use route::CommandRoute;
+pub(super) use state::compare_and_set_request;
 pub use state::{KeyChange, key_snapshot_request, split_exec_reply};
 
 use std::sync::Arc;

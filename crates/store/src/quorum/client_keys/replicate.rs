@@ -4,12 +4,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
 use super::locate::{MasterReplies, QuorumRouter};
 use super::plan::{KeyLocation, KeyPlacement};
 use super::state::{KeyChange, KeyState};
 use crate::error::{BoxedResult, Result, StoreError};
-use crate::quorum::fan_out::ALL_MASTERS;
+use crate::quorum::fan_out::{ALL_MASTERS, MAX_VOTE_AGE};
 use crate::quorum::key_guards::KeyGuard;
 use crate::script::ScriptArgs;
 use lockgate_core::domain::LockKey;
@@ -26,6 +27,8 @@ pub struct PendingReplication {
     pub(super) key_locations: Vec<KeyLocation>,
     pub(super) key_usage: LockKeyUse,
     pub(super) key_guards: Vec<KeyGuard>,
+    /// A time before the command ran.
+    pub(super) routed_at: Instant,
 }
 
 impl PendingReplication {
@@ -73,7 +76,7 @@ impl QuorumRouter<'_> {
     }
 
     async fn copy_changes_to_masters(&self, pending: PendingReplication, changes: Vec<KeyChange>) -> Result<()> {
-        let PendingReplication { keys, key_locations, key_usage, mut key_guards } = pending;
+        let PendingReplication { keys, key_locations, key_usage, mut key_guards, routed_at } = pending;
         let mut copies = Vec::new();
         for ((key, location), change) in keys.iter().zip(&key_locations).zip(changes) {
             let (exists, was_quorum) = (change.after.exists(), matches!(location.placement, KeyPlacement::Quorum(_)));
@@ -98,7 +101,8 @@ impl QuorumRouter<'_> {
         };
         let mut unconfirmed = None;
         for batch in copies.chunks(MAX_CONCURRENT_KEY_COPIES) {
-            let confirmed = join_all(batch.iter().map(|(key, change)| self.copy_change(key, change, &ignored))).await;
+            let confirmed = batch.iter().map(|(key, change)| self.copy_change(key, change, &ignored, routed_at));
+            let confirmed = join_all(confirmed).await;
             unconfirmed =
                 unconfirmed.or(confirmed.iter().position(|is_confirmed| !is_confirmed).map(|index| batch[index].0));
         }
@@ -110,7 +114,7 @@ impl QuorumRouter<'_> {
     }
 
     /// Copies one change and returns whether a majority has it. A key that was created on too few masters is deleted again.
-    async fn copy_change(&self, key: &LockKey, change: &KeyChange, ignored: &[usize]) -> bool {
+    async fn copy_change(&self, key: &LockKey, change: &KeyChange, ignored: &[usize], routed_at: Instant) -> bool {
         let (KeyChange { before, after }, count) = (change, self.as_service_user.masters.count());
         if after.exists() {
             self.placement_history.record_replicated(key, &after.digest);
@@ -120,6 +124,8 @@ impl QuorumRouter<'_> {
         replies[0] = Some(Ok(b":1\r\n".to_vec()));
         let reply = |index: usize| replies[index].as_ref().and_then(|reply| reply.as_deref().ok());
         let confirms = |index: &usize| match reply(*index) {
+            // The data master may have restarted since, and its guard may have ended before the other masters got the lock.
+            _ if *index == 0 && after.exists() && routed_at.elapsed() > MAX_VOTE_AGE => false,
             // The master did not have the old value. That is a success only if the change deletes the key.
             Some(b":0\r\n") => !after.exists(),
             Some(b":1\r\n") => before.exists() || !ignored.contains(index),

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::locate::QuorumRouter;
 use super::plan::{self, KeyLocation, RoutePlan};
 use super::replicate::PendingReplication;
@@ -60,6 +62,7 @@ impl QuorumRouter<'_> {
                         key_locations,
                         key_usage,
                         key_guards,
+                        routed_at: Instant::now(),
                     }));
                 }
                 RoutePlan::Refused(refusal) => return Err(refusal.into_store_error(keys)),

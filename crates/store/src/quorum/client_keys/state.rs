@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use crate::reply::Reply;
-use crate::script::source::ScriptSource;
+use crate::script::source::{ScriptSource, sha1_hex};
 use crate::script::{ScriptArgs, loader};
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::cursor::{ReplyCursor, RespToken};
@@ -88,6 +88,13 @@ impl KeyChange {
 /// Encodes the command that takes a snapshot of `keys`. It uses `EVAL`, because a transaction cannot retry after `NOSCRIPT`.
 pub fn key_snapshot_request(keys: &[LockKey]) -> Vec<u8> {
     KEY_STATE_SCRIPT.eval_request(&key_state_script_args(keys, b"snapshot"))
+}
+
+/// Encodes the command that writes the string `new` to `key`, without expiry, if the key still has `old`. It returns 1 or 0.
+pub fn compare_and_set_request(key: &[u8], old: Option<&[u8]>, new: &[u8]) -> Vec<u8> {
+    let (old_type, old_digest) = old.map_or(("none", String::new()), |old| ("string", sha1_hex(old)));
+    let args = [b"replace", old_type.as_bytes(), old_digest.as_bytes(), b"string", b"-1", new];
+    KEY_STATE_SCRIPT.eval_request(&ScriptArgs::new(&[key], &args))
 }
 
 pub fn key_state_script_args(keys: &[LockKey], operation: &[u8]) -> ScriptArgs {

@@ -33,7 +33,7 @@ fn a_failover_does_not_excuse_the_loss_of_a_confirmed_grant() {
 }
 
 #[test]
-fn a_quorum_keeps_order_within_a_node() {
+fn a_quorum_keeps_order_too() {
     let history = HistoryBuilder::new().waited("ann", 1, (0, 10, 300), 2).waited("bob", 1, (50, 60, 200), 1);
     assert_eq!(rules(Topology::Quorum, history), ["passed in line"]);
 }

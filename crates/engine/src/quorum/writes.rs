@@ -47,7 +47,7 @@ impl QuorumWrites {
         }
         let reply = self.shared.store.quorum_commands().broadcast(caller, keys, command, ignored).await;
         // Recheck the keys now, so that their waiters need not wait for a change notification.
-        keys.iter().for_each(|key| self.queue_driver.recheck_key(key));
+        keys.iter().for_each(|key| self.queue_driver.recheck_freed_key(key));
         reply.map_err(store_error_reply)
     }
 
@@ -60,7 +60,7 @@ impl QuorumWrites {
     ) -> Result<(), String> {
         let keys = pending.keys().to_vec();
         let outcome = self.shared.store.quorum_commands().replicate_changes(masters, pending, changes).await;
-        keys.iter().for_each(|key| self.queue_driver.recheck_key(key));
+        keys.iter().for_each(|key| self.queue_driver.recheck_freed_key(key));
         outcome.map_err(store_error_reply)
     }
 
