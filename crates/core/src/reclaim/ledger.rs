@@ -10,7 +10,7 @@ use super::check_queue::CheckQueue;
 use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, RoundTrip, entry_bytes};
 use crate::domain::{Db, FastHasher, FastMap, Fence, LockKey, MonotonicTime};
 use crate::testing::injected_bug;
-use crate::value::{LockValue, is_same_hold};
+use crate::value::is_same_hold;
 
 /// Entries without a lease may use this fraction of the memory. The values of ended `SET NX` locks may use as much again.
 const ENDED_MEMORY_DIVISOR: usize = 16;
@@ -49,16 +49,6 @@ pub struct LedgerUsage {
     pub unprotected: usize,
     /// A hold may have come back that this ledger no longer knows to have ended.
     pub has_forgotten_ends: bool,
-}
-
-/// A lease that a stopping node passes to a peer.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InheritedLease {
-    pub key: LockKey,
-    pub value: Vec<u8>,
-    pub left_ms: u64,
-    /// How long ago it was acknowledged, in µs.
-    pub age_us: u64,
 }
 
 /// A value of a `SET NX` lock that was replaced in its entry. A master that has lost writes can have any of them.
@@ -112,7 +102,7 @@ impl Ledger {
         }
     }
 
-    fn record_lease(
+    pub(super) fn record_lease(
         &mut self,
         key: &LockKey,
         (value, fence): (&[u8], u64),
@@ -233,32 +223,6 @@ impl Ledger {
         self.enforce_memory_limit();
     }
 
-    pub fn leases(&self, now: MonotonicTime) -> Vec<InheritedLease> {
-        let live = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_lease() && entry.until > now);
-        live.map(|entry| InheritedLease {
-            key: entry.key(),
-            value: entry.value().to_vec(),
-            left_ms: entry.until.micros_since(now).div_ceil(1000),
-            age_us: now.micros_since(entry.replied_at),
-        })
-        .collect()
-    }
-
-    /// Keeps a lease of another node, unless this ledger certainly knows better.
-    pub fn inherit(&mut self, InheritedLease { key, value, left_ms, age_us }: &InheritedLease, now: MonotonicTime) {
-        let replied_at = MonotonicTime(now.0.saturating_sub(*age_us).max(1));
-        if self.find(key).is_none_or(|at| self.entries[at].sent_at() <= replied_at) {
-            let fence = LockValue::parse(value).map_or(0, |fields| fields.fence.0);
-            self.record_lease(
-                key,
-                (value, fence),
-                now.plus_ms(*left_ms),
-                true,
-                RoundTrip { sent_at: MonotonicTime(0), replied_at },
-            );
-        }
-    }
-
     pub fn usage(&self, now: MonotonicTime) -> LedgerUsage {
         LedgerUsage {
             entries: self.entries.len(),
@@ -285,7 +249,7 @@ impl Ledger {
         self.entries.iter().filter(|(_, entry)| select(entry)).map(|(at, _)| at).collect()
     }
 
-    fn insert(&mut self, key: &LockKey, value: &[u8]) -> usize {
+    pub(super) fn insert(&mut self, key: &LockKey, value: &[u8]) -> usize {
         let entry = Entry::new(key, value);
         self.other_bytes += entry.size_bytes();
         let (at, entries) = (self.entries.insert(entry), &self.entries);
@@ -332,8 +296,13 @@ impl Ledger {
 
     fn remember_ended_value(&mut self, at: usize) {
         let entry = &self.entries[at];
-        let ended =
-            EndedValue { key_and_value_hash: self.key_and_value_hash(entry, entry.value()), until: entry.keep_until };
+        self.push_ended_value(EndedValue {
+            key_and_value_hash: self.key_and_value_hash(entry, entry.value()),
+            until: entry.keep_until,
+        });
+    }
+
+    pub(super) fn push_ended_value(&mut self, ended: EndedValue) {
         if self.ended_values.len() * size_of::<EndedValue>() >= self.bytes_max / ENDED_MEMORY_DIVISOR {
             self.ended_values.pop_front();
         }
@@ -341,7 +310,7 @@ impl Ledger {
     }
 
     #[inline]
-    fn enforce_memory_limit(&mut self) {
+    pub(super) fn enforce_memory_limit(&mut self) {
         let room = self.bytes_max.saturating_sub(self.lease_bytes).min(self.bytes_max / ENDED_MEMORY_DIVISOR);
         // Dropping entries scans the whole ledger, so a nearly full ledger tolerates a few of them.
         if self.other_bytes > room.max(self.lease_bytes / 256) {

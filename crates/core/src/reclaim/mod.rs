@@ -4,6 +4,7 @@
 mod check_queue;
 mod checks;
 mod entry;
+mod inheritance;
 mod ledger;
 mod notes;
 mod recovery;
@@ -13,7 +14,8 @@ mod tests;
 
 pub use checks::DueCheck;
 pub use entry::{LIBRARY_VALUE_BYTES_MAX, RoundTrip};
-pub use ledger::{Fact, InheritedLease, KeyState, Ledger, LedgerUsage};
+pub use inheritance::InheritedHold;
+pub use ledger::{Fact, KeyState, Ledger, LedgerUsage};
 pub use notes::{ClockSample, Note, NoteSet, encode_notes};
 pub use recovery::{LostLease, RecoveryStep, Verdict};
 pub use roster::{NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, SilenceTimers};

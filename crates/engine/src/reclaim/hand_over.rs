@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use super::messages::{Inheritance, reclaiming_peers, send_leases};
 use super::round::own_name;
 use crate::shared::NodeContext;
+use lockgate_core::reclaim::Ledger;
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::{MasterConnection, NotesChange};
 use lockgate_upstream::epoch::EpochGate;
@@ -22,14 +23,14 @@ const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub async fn hand_over_leases(shared: &NodeContext, router: &Rc<Router>) {
     let leases = shared.store.leases();
     let Some(gate) = leases.gate().filter(|gate| gate.is_active()) else { return };
-    let has_leases = leases.usage().leases > 0;
-    if has_leases {
+    let has_entries = !leases.is_empty();
+    if has_entries {
         let _ = tokio::time::timeout(PASS_ON_TIMEOUT, pass_to_a_peer(shared, gate)).await;
     }
     gate.stop();
     let mut masters = router.lock_masters();
     masters.retain(|master| master.links.is_available() && gate.is_open_at(&master.links.endpoint().address));
-    let left = join_all(masters.iter().map(|master| leave_roster(shared, master, has_leases)));
+    let left = join_all(masters.iter().map(|master| leave_roster(shared, master, has_entries)));
     for error in tokio::time::timeout(LEAVE_TIMEOUT, left).await.into_iter().flatten().filter_map(Result::err) {
         tracing::debug!(%error, "could not leave a master's roster; the next recovery will wait for this node once");
     }
@@ -38,9 +39,11 @@ pub async fn hand_over_leases(shared: &NodeContext, router: &Rc<Router>) {
 async fn pass_to_a_peer(shared: &NodeContext, gate: &EpochGate) {
     let leases = shared.store.leases();
     'peers: for peer in reclaiming_peers(shared) {
-        for ledger in leases.ledgers() {
+        // The leases go first, in case time runs out.
+        let parts = [Ledger::leases, Ledger::ends].into_iter();
+        for (select, ledger) in parts.flat_map(|select| leases.ledgers().iter().map(move |ledger| (select, ledger))) {
             loop {
-                let held = ledger.lock().leases(leases.now());
+                let held = select(&ledger.lock(), leases.now());
                 match send_leases(shared, gate, &peer, &held).await {
                     Inheritance::Accepted => break,
                     Inheritance::Refused => continue 'peers,
@@ -52,11 +55,11 @@ async fn pass_to_a_peer(shared: &NodeContext, gate: &EpochGate) {
     }
 }
 
-async fn leave_roster(shared: &NodeContext, master: &LockMaster, has_leases: bool) -> Result<(), StoreError> {
+async fn leave_roster(shared: &NodeContext, master: &LockMaster, has_entries: bool) -> Result<(), StoreError> {
     let mut connection = MasterConnection::open(master, shared.store.leases().clone()).await?;
     let (_, roster, _) = connection.update_roster(&[], NotesChange::None).await?;
     connection.update_roster(&[roster.remove_node(&own_name(shared))], NotesChange::None).await?;
-    if has_leases {
+    if has_entries {
         connection.wait_for_replicas(REPLICATION_TIMEOUT).await?;
     }
     Ok(())

@@ -6,15 +6,15 @@ use std::time::Duration;
 use crate::peers::{RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number, parse_number};
 use crate::shared::NodeContext;
 use lockgate_core::domain::LockKey;
-use lockgate_core::reclaim::InheritedLease;
+use lockgate_core::reclaim::InheritedHold;
 use lockgate_upstream::epoch::EpochGate;
 
 /// Says that the sender keeps leases from now on. The response is empty.
 const RPC_KEEPS_LEASES: &str = "keeps";
 /// The one-way RPC that says that a round has begun on some master.
 const RPC_ROUND_STARTED: &str = "round";
-/// Passes on the leases of a node that is stopping: its open epochs, then the database, key, value, remaining ms and age in µs
-/// of each. The response is an [`Inheritance`].
+/// Passes on the leases of a node that is stopping: its open epochs, then the database, key, value, remaining ms, age in µs
+/// and ended fence (empty for a lease) of each. The response is an [`Inheritance`].
 const RPC_INHERIT_LEASES: &str = "leases";
 const INHERIT_RPC_BYTES_MAX: usize = 256 << 10;
 const INHERIT_RPC_TIMEOUT: Duration = Duration::from_millis(500);
@@ -59,12 +59,13 @@ pub async fn send_leases(
     shared: &NodeContext,
     gate: &EpochGate,
     peer: &Arc<str>,
-    leases: &[InheritedLease],
+    leases: &[InheritedHold],
 ) -> Inheritance {
     let mut rest = leases.iter().peekable();
     while rest.peek().is_some() {
         let (mut args, mut bytes) = (vec![open_epoch_names(gate).into_bytes()], 0);
-        while let Some(InheritedLease { key, value, left_ms, age_us }) = rest.next_if(|_| bytes < INHERIT_RPC_BYTES_MAX)
+        while let Some(InheritedHold { key, ended_fence, value, left_ms, age_us }) =
+            rest.next_if(|_| bytes < INHERIT_RPC_BYTES_MAX)
         {
             bytes += key.name.len() + value.len();
             args.extend([
@@ -73,6 +74,7 @@ pub async fn send_leases(
                 value.clone(),
                 encode_number(left_ms),
                 encode_number(age_us),
+                ended_fence.map(encode_number).unwrap_or_default(),
             ]);
         }
         let request = RpcRequest::new(RPC_INHERIT_LEASES, args);
@@ -111,10 +113,11 @@ fn inherit_leases(shared: &NodeContext, args: &[Vec<u8>]) -> Option<Inheritance>
     if !gate.epochs().iter().all(|epoch| epoch.is_open() && is_open_at_sender(&epoch.identity.epoch_name)) {
         return Some(Inheritance::Later);
     }
-    for [db, name, value, left_ms, age_us] in args.as_chunks().0 {
+    for [db, name, value, left_ms, age_us, ended_fence] in args.as_chunks().0 {
         let key = LockKey::new(parse_number(db)?, name);
-        let lease = InheritedLease {
+        let lease = InheritedHold {
             key,
+            ended_fence: if ended_fence.is_empty() { None } else { Some(parse_number(ended_fence)?) },
             value: value.clone(),
             left_ms: parse_number(left_ms)?,
             age_us: parse_number(age_us)?,

@@ -1,0 +1,91 @@
+//! Passes a stopping node's ledger to a peer: its leases, and the ends of holds that older data could bring back.
+
+use super::entry::{EntryKind, RoundTrip};
+use super::ledger::{EndedValue, Ledger};
+use crate::domain::{LockKey, MonotonicTime};
+use crate::value::LockValue;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InheritedHold {
+    pub key: LockKey,
+    /// `None` for a lease. Otherwise the highest fence that has ended on this key, or 0.
+    pub ended_fence: Option<u64>,
+    /// The value of the lease, or that of a library's lock that has ended, or empty.
+    pub value: Vec<u8>,
+    /// The rest of the lease, or how long an ended hold can still come back.
+    pub left_ms: u64,
+    /// How long ago it was acknowledged, in µs.
+    pub age_us: u64,
+}
+
+impl Ledger {
+    pub fn leases(&self, now: MonotonicTime) -> Vec<InheritedHold> {
+        let live = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_lease() && entry.until > now);
+        live.map(|entry| InheritedHold {
+            key: entry.key(),
+            ended_fence: None,
+            value: entry.value().to_vec(),
+            left_ms: entry.until.micros_since(now).div_ceil(1000),
+            age_us: now.micros_since(entry.replied_at),
+        })
+        .collect()
+    }
+
+    pub fn ends(&self, now: MonotonicTime) -> Vec<InheritedHold> {
+        let entries = self.entries.iter().map(|(_, entry)| entry);
+        let ended = entries.filter(|entry| !entry.is_lease() && entry.keep_until > now);
+        let ended = ended.filter(|entry| entry.fence > 0 || entry.has_library_value());
+        ended
+            .map(|entry| InheritedHold {
+                key: entry.key(),
+                ended_fence: Some(entry.fence),
+                value: if entry.has_library_value() { entry.value().to_vec() } else { Vec::new() },
+                left_ms: entry.keep_until.micros_since(now).div_ceil(1000),
+                age_us: now.micros_since(entry.replied_at),
+            })
+            .collect()
+    }
+
+    /// Keeps what another node knew about a key, unless this ledger certainly knows better.
+    pub fn inherit(&mut self, hold: &InheritedHold, now: MonotonicTime) {
+        let InheritedHold { key, value, left_ms, age_us, .. } = hold;
+        // The message's delay is unknown, so there is no earliest time.
+        let replied_at = MonotonicTime(now.0.saturating_sub(*age_us).max(1));
+        let (trip, until) = (RoundTrip { sent_at: MonotonicTime(0), replied_at }, now.plus_ms(*left_ms));
+        if let Some(fence) = hold.ended_fence {
+            self.inherit_end(key, (value, fence), until, trip);
+        } else if self.find(key).is_none_or(|at| self.entries[at].sent_at() <= replied_at) {
+            let fence = LockValue::parse(value).map_or(0, |fields| fields.fence.0);
+            self.record_lease(key, (value, fence), until, true, trip);
+        }
+    }
+
+    fn inherit_end(&mut self, key: &LockKey, (value, fence): (&[u8], u64), keep_until: MonotonicTime, trip: RoundTrip) {
+        let found = self.find(key);
+        let at = found.unwrap_or_else(|| self.insert(key, b""));
+        let is_value_unused = self.entries[at].kind == EntryKind::NoLease;
+        if !value.is_empty() && !is_value_unused {
+            let key_and_value_hash = self.key_and_value_hash(&self.entries[at], value);
+            self.push_ended_value(EndedValue { key_and_value_hash, until: keep_until });
+        }
+        self.update(at, |entry| {
+            if found.is_none() {
+                entry.set_round_trip(trip);
+            }
+            if entry.kind == EntryKind::FencedLease && entry.fence <= fence {
+                entry.end_lease();
+            }
+            if entry.kind != EntryKind::FencedLease {
+                entry.fence = entry.fence.max(fence);
+            }
+            if !value.is_empty() && is_value_unused {
+                entry.set_value(value);
+                entry.kind = EntryKind::LibraryEnded;
+            }
+            entry.keep_until = entry.keep_until.max(keep_until);
+        });
+        // Nothing orders the end against a library's lease here, so the upstream decides.
+        self.on_key_changed(key);
+        self.enforce_memory_limit();
+    }
+}
