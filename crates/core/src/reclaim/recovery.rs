@@ -44,6 +44,10 @@ fn lost(entry: &Entry, is_conflict: bool) -> LostLease {
     LostLease { key: entry.key(), value: entry.value().to_vec(), is_conflict }
 }
 
+fn live_lease(entry: &Entry, now: MonotonicTime) -> Option<(Vec<u8>, MonotonicTime)> {
+    (entry.is_lease() && entry.until > now).then(|| (entry.value().to_vec(), entry.until))
+}
+
 impl Ledger {
     pub fn has_entry_in(&self, is_in_scope: &dyn Fn(&[u8]) -> bool) -> bool {
         self.entries.iter().any(|(_, entry)| is_in_scope(entry.name()))
@@ -100,22 +104,18 @@ impl Ledger {
         lost_leases
     }
 
-    /// The steps that read each key in scope on which this node has no lease, in order to delete values that have ended. A lease that has
-    /// run out is not known to have ended, because another node may have extended it.
-    pub fn removal_steps(&self, is_in_scope: &dyn Fn(&[u8]) -> bool) -> Vec<RecoveryStep> {
-        let ended = self.entries.iter().map(|(_, entry)| entry).filter(|entry| !entry.is_lease());
+    /// The steps that read each key in scope on which this node has no live lease, in order to delete values that have ended. A lease that
+    /// has run out is not known to have ended, because another node may have extended it, but the holds before it are.
+    pub fn removal_steps(&self, is_in_scope: &dyn Fn(&[u8]) -> bool, now: MonotonicTime) -> Vec<RecoveryStep> {
+        let ended = self.entries.iter().map(|(_, entry)| entry).filter(|entry| live_lease(entry, now).is_none());
         let ended = ended.filter(|entry| is_in_scope(entry.name()) && !injected_bug("reclaim-keeps-ended-holds"));
         ended.map(|entry| RecoveryStep { key: entry.key(), expected: None, lease: None }).collect()
     }
 
-    /// The steps that write back each lease in scope.
+    /// The steps that write back each lease in scope. One may have run out since the removal steps, so its key is read.
     pub fn restore_steps(&self, is_in_scope: &dyn Fn(&[u8]) -> bool, now: MonotonicTime) -> Vec<RecoveryStep> {
-        let leases = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_lease() && entry.until > now);
-        let step = |entry: &Entry| RecoveryStep {
-            key: entry.key(),
-            expected: None,
-            lease: Some((entry.value().to_vec(), entry.until)),
-        };
+        let leases = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_lease());
+        let step = |entry: &Entry| RecoveryStep { key: entry.key(), expected: None, lease: live_lease(entry, now) };
         leases.filter(|entry| is_in_scope(entry.name())).map(step).collect()
     }
 
@@ -141,6 +141,7 @@ impl Ledger {
         round: &RoundState,
     ) -> Verdict {
         let entry = &self.entries[at];
+        let lease = live_lease(entry, trip.sent_at);
         let (mut held_until, mut is_conflict) = (MonotonicTime(0), true);
         if let KeyState::Expiring { value: Some(value), left_ms } = state {
             let expires_at = trip.sent_at.plus_ms(left_ms);
@@ -148,6 +149,9 @@ impl Ledger {
                 |lease| Verdict::Retry(RecoveryStep { key: entry.key(), expected: Some(value.to_vec()), lease });
             let has_ended = match LockValue::parse(value) {
                 Some(found) if entry.kind == EntryKind::FencedLease && found.fence.0 == entry.fence => {
+                    if lease.is_none() {
+                        return Verdict::Keep;
+                    }
                     // The same hold. A repeat's value is the later one.
                     let is_repeat = LockValue::parse(entry.value()).is_some_and(|own| own.is_reacquired);
                     let later = if found.is_reacquired && !is_repeat { value } else { entry.value() };
@@ -156,13 +160,15 @@ impl Ledger {
                 }
                 // No client has been told of a claim, and one for a `SET NX` has no fence.
                 Some(found) if found.is_claim && (found.fence.0 == 0 || entry.kind == EntryKind::LibraryLease) => {
-                    entry.is_lease()
+                    lease.is_some()
                 }
                 Some(found) => {
                     let gap = found.fence.0.saturating_sub(entry.fence);
                     is_conflict = round.is_late || entry.kind != EntryKind::FencedLease || gap >= FENCE_GAP_OF_FAILOVER;
                     gap == 0 && found.fence.0 > 0 && (!round.is_late || found.fence.0 < round.first_fence)
                 }
+                // This node's own lease, which has run out unless another node has extended it.
+                None if entry.kind == EntryKind::LibraryLease && entry.value() == value => false,
                 // Nothing shows whether a library's value was written in this epoch.
                 None if round.is_late => false,
                 // Many clients write the same short value, and a node that is missing would not write its own hold back.
@@ -177,12 +183,12 @@ impl Ledger {
                         .is_some_and(|until| expires_at <= until.plus_ms(ENDED_VALUE_EXPIRY_SLACK_MS))
                 }
             };
-            if has_ended || (entry.is_lease() && injected_bug("reclaim-displaces-holder")) {
-                return retry(entry.is_lease().then(|| (entry.value().to_vec(), entry.until)));
+            if has_ended || (lease.is_some() && injected_bug("reclaim-displaces-holder")) {
+                return retry(lease);
             }
             held_until = trip.replied_at.plus_ms(left_ms);
         }
-        if !entry.is_lease() {
+        if lease.is_none() {
             return Verdict::Keep;
         }
         let verdict = Verdict::Lost(lost(entry, is_conflict));

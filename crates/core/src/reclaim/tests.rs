@@ -101,8 +101,13 @@ fn ended_hold_is_deleted_but_an_expired_one_is_not() {
     let released = || ledger(&[(10, ended(500))]);
     assert_eq!(judge(&mut released(), &hold(500), 50, ROUND), "delete");
     assert_eq!(judge(&mut released(), &hold(501), 50, ROUND), "keep");
-    let expired = ledger(&[(10, Fact::Lease { value: &hold(5), fence: Fence(5), lease_ms: 1, is_renewal: false })]);
-    assert!(expired.removal_steps(ALL).is_empty() && restored(&expired).is_none());
+    let mut expired = ledger(&[(10, Fact::Lease { value: &hold(5), fence: Fence(5), lease_ms: 1, is_renewal: false })]);
+    for _ in ["before a sweep", "after it"] {
+        assert!(expired.removal_steps(ALL, at(100)).len() == 1 && restored(&expired).is_none());
+        assert_eq!(judge(&mut expired, &hold(5), 50, ROUND), "keep");
+        assert_eq!(judge(&mut expired, &hold(4), 50, ROUND), "delete");
+        expired.sweep(at(100), true);
+    }
 }
 
 #[test]

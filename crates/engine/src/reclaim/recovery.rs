@@ -187,7 +187,7 @@ impl<'a> Recovery<'a> {
     /// Ended values go first, on all nodes: a library's value that has ended can equal one that another node restores.
     async fn clear_and_restore(&mut self) -> Result<(), RoundError> {
         let (keys, leases) = (&self.master.keys, self.shared.store.leases());
-        self.run_steps(&|ledger| ledger.removal_steps(&|key| keys.contains(key))).await?;
+        self.run_steps(&|ledger| ledger.removal_steps(&|key| keys.contains(key), leases.now())).await?;
         self.member.report(Phase::Cleared).await?;
         self.member.wait_for_all(Phase::Cleared).await?;
         if !injected_bug("recovery-restores-nothing") {
