@@ -167,6 +167,11 @@ fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
     let (mut seen, mut has_fenced) = (Vec::new(), false);
     for (index, (step, reply)) in steps.iter().zip(replies).enumerate() {
         seen.push(match &reply {
+            Ok(ScriptReply::Raw(value @ Reply::Text(_), _))
+                if matches!(step.operation, BatchOperation::Release(..)) =>
+            {
+                format!("released {}", masked(value))
+            }
             Ok(ScriptReply::Raw(reply, _)) => masked(reply),
             Ok(other) => panic!("a script's reply is raw: {other:?}"),
             Err(error) => error.to_string(),
@@ -208,7 +213,7 @@ fn a_batch_matches_its_calls_sent_one_by_one() {
         assert_eq!(seen, run_calls(seed, &link, 1), "seed {seed}");
         kinds.extend(seen.iter().filter_map(|line| line.split(' ').next().map(str::to_owned)));
     }
-    for kind in ["fence", "granted", "claimed", "repeat", "held", "no", "WRONGTYPE", "Integer(5000)", "Integer(0)"] {
+    for kind in ["fence", "granted", "claimed", "repeat", "held", "no", "WRONGTYPE", "released", "Integer(0)"] {
         assert!(kinds.contains(kind), "no reply began with {kind}");
     }
 }

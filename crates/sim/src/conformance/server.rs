@@ -266,6 +266,29 @@ pub fn poll_ready<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
+#[test]
+fn the_model_answers_the_commands_of_reclaim_like_a_server() {
+    let server = Server::start();
+    let link = server.link();
+    for line in [
+        "SET a one PX 200000",
+        "HSET h round 1",
+        "MGET a h missing a",
+        "SET a probe NX",
+        "SET h probe NX",
+        "SET missing probe XX",
+        "HGET a round",
+        "HGET h missing",
+        "PEXPIRE h 600000",
+        "HDEL h round",
+        "MGET a h missing",
+        "PTTL h",
+        "PUBLISH lockgate:nodes hello",
+    ] {
+        link.run(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    }
+}
+
 /// Reproduces a stall of one millisecond in the middle of a `PEXPIRE`.
 #[test]
 fn the_model_expires_a_key_that_the_server_deleted_early() {

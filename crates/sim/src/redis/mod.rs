@@ -1,7 +1,7 @@
 //! A simulated upstream: a model of the parts of Redis that Lockgate uses, which runs the real Lua scripts, behind a network that delays
 //! data and breaks connections. It uses tokio's clock, which tests can advance, and seeded randomness.
 //!
-//! `src/store/conformance` compares the model with a real redis-server.
+//! `conformance` compares the model with a real redis-server.
 
 pub mod data;
 pub mod lua;

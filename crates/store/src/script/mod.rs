@@ -93,5 +93,10 @@ script!("Acquires, renews or gives up the leader lease.", LEAD, "lead.lua", Writ
 script!("Writes an imported lock.", IMPORT, "import.lua", Writes);
 script!("Removes registrations that have no waiter.", CLEAN, "clean.lua", Writes);
 script!("Reads locks on which this node has a lease.", INSPECT, "inspect.lua", Reads);
+// A recovery sends these two on a connection of its own.
+#[cfg(feature = "testing")]
+script!("Restores leases and deletes holds that have ended.", RECLAIM, "reclaim.lua", Reads);
+#[cfg(feature = "testing")]
+script!("Changes and reads the roster.", ROSTER, "roster.lua", Reads);
 script!("Casts one master's vote in a quorum step.", BALLOT, "ballot.lua", Writes);
 script!("Records the other masters' run IDs on a new master.", FOUND, "found.lua", Writes);

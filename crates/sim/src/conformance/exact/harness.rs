@@ -11,8 +11,8 @@ use fastrand::Rng;
 use super::super::generate::one_of;
 use super::super::server::{Server, poll_ready};
 use super::keyspace::{
-    CallFaults, CommandFailure, ExpectedReply, FAR_FUTURE_MS, KeyContent, KeyExpiry, KeyspaceModel, MAX_FENCE_LEAD_US,
-    StoredKeys,
+    CallFaults, CommandFailure, ExpectedReply, FAR_FUTURE_MS, HashFields, KeyContent, KeyExpiry, KeyspaceModel,
+    MAX_FENCE_LEAD_US, StoredKeys,
 };
 use lockgate_resp::protocol::args::{args, encode_command};
 use lockgate_resp::protocol::reply::ReplyScanner;
@@ -26,9 +26,10 @@ const FIXED_CLOCK: &str = "local real, us, seconds = redis, table.remove(ARGV), 
     if name == 'TIME' and not reply.err then return {seconds, us} end return reply end end \
     local redis = setmetatable({call = with_clock(real.call), pcall = with_clock(real.pcall)}, {__index = real}) ";
 
-/// Lua script that returns the name, string value (0 for another type) and expiry of every key.
-const DUMP_SCRIPT: &str = "local all = {} for _, key in ipairs(redis.call('KEYS', '*')) do local text = redis.pcall('GET', key) \
-    all[#all + 1] = {key, type(text) == 'string' and text or 0, redis.call('PEXPIRETIME', key)} end return all";
+/// Lua script that returns the name, expiry and content of every key: a string, a hash's names and values, or nothing for a list.
+const DUMP_SCRIPT: &str = "local all = {} for _, key in ipairs(redis.call('KEYS', '*')) do local kind = redis.call('TYPE', key).ok \
+    local content = kind == 'string' and {redis.call('GET', key)} or kind == 'hash' and redis.call('HGETALL', key) or {} \
+    all[#all + 1] = {key, redis.call('PEXPIRETIME', key), unpack(content)} end return all";
 
 /// Long enough that no key expires during a test, in ms.
 pub const LEASES_MS: [u64; 3] = [3_600_000, 7_200_000, 7_200_001];
@@ -122,6 +123,10 @@ impl ScriptHarness {
             commands.push(match &entry.0 {
                 KeyContent::Text(text) => owned_args(&["SET", key, text]),
                 KeyContent::List => owned_args(&["RPUSH", key, "item"]),
+                KeyContent::Hash(fields) => {
+                    let pairs = fields.iter().flat_map(|(name, value)| [name.clone(), value.clone()]);
+                    owned_args(&["HSET", key]).into_iter().chain(pairs).collect()
+                }
             });
             if let KeyExpiry::At(ms) = entry.1 {
                 commands.push(owned_args(&["PEXPIREAT", key, &ms.to_string()]));
@@ -155,6 +160,7 @@ impl ScriptHarness {
         let context: Vec<u64> = replies.iter().filter_map(time_ms).collect();
         let during = (context[0], context[1]);
 
+        self.model.call_time_ms = during;
         let expected = specification(&mut self.model);
         let is_same_reply = match (&expected, &reply) {
             (Err(failure), Reply::Error(line)) => is_failure(*failure, line),
@@ -246,11 +252,23 @@ fn read_dump(dump: &Reply) -> StoredKeys {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let read = |entry: &Reply| {
         let Reply::Array(parts) = entry else { panic!("{entry:?}") };
-        let [Reply::Text(key), content, Reply::Integer(expiry)] = &parts[..] else { panic!("{entry:?}") };
-        let content = if let Reply::Text(bytes) = content { KeyContent::Text(text(bytes)) } else { KeyContent::List };
+        let [Reply::Text(key), Reply::Integer(expiry), content @ ..] = &parts[..] else { panic!("{entry:?}") };
+        let content = match content {
+            [] => KeyContent::List,
+            [Reply::Text(bytes)] => KeyContent::Text(text(bytes)),
+            pairs => KeyContent::Hash(read_fields(pairs)),
+        };
         (text(key), (content, u64::try_from(*expiry).map_or(KeyExpiry::Never, KeyExpiry::At)))
     };
     entries.iter().map(read).collect()
+}
+
+fn read_fields(pairs: &[Reply]) -> HashFields {
+    let text = |reply: &Reply| match reply {
+        Reply::Text(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
+        other => panic!("{other:?} is no name or value"),
+    };
+    pairs.chunks(2).map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
 }
 
 fn is_failure(failure: CommandFailure, line: &str) -> bool {
@@ -272,6 +290,9 @@ fn is_expected(expected: &ExpectedReply, reply: &Reply, (from_ms, to_ms): (u64, 
         (ExpectedReply::TimeLeft(KeyExpiry::Never), Reply::Integer(left)) => *left == -1,
         (ExpectedReply::TimeLeft(KeyExpiry::At(end)), Reply::Integer(left @ 0..)) => {
             (end - to_ms..=end - from_ms).contains(&left.unsigned_abs())
+        }
+        (ExpectedReply::IntegerAndFields(expected, fields), Reply::Array(parts)) => {
+            matches!(&parts[..], [Reply::Integer(number), pairs @ ..] if number == expected && read_fields(pairs) == *fields)
         }
         (ExpectedReply::Array(expected), Reply::Array(parts)) => {
             expected.len() == parts.len()

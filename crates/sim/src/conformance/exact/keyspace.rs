@@ -10,7 +10,10 @@ pub const MAX_FENCE_LEAD_US: u64 = 1 << 52;
 pub enum KeyContent {
     Text(String),
     List,
+    Hash(HashFields),
 }
+
+pub type HashFields = BTreeMap<String, String>;
 
 /// When a key expires. Expiry follows the server's real clock, not the one that scripts read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +47,8 @@ pub enum ExpectedReply {
     /// The `PTTL` of a key with this expiry.
     TimeLeft(KeyExpiry),
     Array(Vec<ExpectedReply>),
+    /// An array of a number, and of a hash's names and values in any order.
+    IntegerAndFields(i64, HashFields),
 }
 
 impl From<u64> for ExpectedReply {
@@ -66,6 +71,8 @@ pub struct KeyspaceModel {
     pub keys: StoredKeys,
     /// The time that `TIME` returns.
     pub now_us: u64,
+    /// The real clock before and after the call, in Unix ms.
+    pub call_time_ms: (u64, u64),
     pub run_id: String,
     pub faults: CallFaults,
     /// How often the specification took each branch.
@@ -108,7 +115,7 @@ impl KeyspaceModel {
     pub fn get(&self, key: &str) -> Result<Option<String>, CommandFailure> {
         self.check_permission("get", key)?;
         match self.keys.get(key) {
-            Some((KeyContent::List, _)) => Err(CommandFailure::WrongType),
+            Some((KeyContent::List | KeyContent::Hash(_), _)) => Err(CommandFailure::WrongType),
             _ => Ok(self.text(key).map(str::to_owned)),
         }
     }
@@ -122,6 +129,11 @@ impl KeyspaceModel {
             _ => self.put(key, text, expiry),
         }
         Ok(())
+    }
+
+    /// Records that the script has written. The server ignores `maxmemory` from then on.
+    pub fn record_write(&mut self) {
+        self.faults.is_out_of_memory = false;
     }
 
     pub fn delete(&mut self, keys: &[&str]) -> Result<(), CommandFailure> {

@@ -1,4 +1,4 @@
-//! Checks `lua/ballot.lua`, `lua/found.lua` and `lua/import.lua` against their specifications, on a real server whose `TIME` the test sets.
+//! Checks the scripts of the quorum, of reclaim and of `locks import` against their specifications, on a real server whose `TIME` the test sets.
 //!
 //! After each call, the reply and the whole keyspace with its expiries must match. The fixed clock makes every fence and guard exact, so
 //! that random inputs can hit boundary cases. Faults are real: the server is out of memory, or its ACL denies a command on one key.
@@ -9,6 +9,8 @@ mod found;
 mod harness;
 mod import;
 mod keyspace;
+mod reclaim;
+mod roster;
 mod turns;
 
 use std::collections::BTreeSet;
@@ -17,7 +19,7 @@ use fastrand::Rng;
 
 use super::each_seed;
 use harness::ScriptHarness;
-use lockgate_store::script::{BALLOT, FOUND, IMPORT, Script};
+use lockgate_store::script::{BALLOT, FOUND, IMPORT, INSPECT, RECLAIM, ROSTER, Script};
 
 /// The number of calls per seed.
 const STEPS: usize = 250;
@@ -52,4 +54,19 @@ fn found_matches_its_specification() {
 #[test]
 fn import_matches_its_specification() {
     check(&IMPORT, 16, import::BRANCHES, import::step);
+}
+
+#[test]
+fn reclaim_matches_its_specification() {
+    check(&RECLAIM, 8, reclaim::RECLAIM_BRANCHES, reclaim::reclaim_step);
+}
+
+#[test]
+fn inspect_matches_its_specification() {
+    check(&INSPECT, 2, reclaim::INSPECT_BRANCHES, reclaim::inspect_step);
+}
+
+#[test]
+fn roster_matches_its_specification() {
+    check(&ROSTER, 4, roster::BRANCHES, roster::step);
 }

@@ -158,6 +158,7 @@ impl Spec {
                 self.ending_fence = fields.map(|fields| fields.fence.0);
                 ReleaseScriptReply {
                     acquired_at_ms: since_ms,
+                    ended_fence: fields.map_or(Fence(0), |fields| fields.fence),
                     forced_value: taken,
                     ..release_result(HolderOutcome::Applied)
                 }
@@ -196,7 +197,7 @@ fn release_result(outcome: HolderOutcome) -> ReleaseScriptReply {
         hand_over: None,
         registered_waiter: None,
         acquired_at_ms: None,
-        ended_fence: lockgate_core::domain::Fence(0),
+        ended_fence: Fence(0),
         forced_value: None,
         released_at_us: None,
     }
