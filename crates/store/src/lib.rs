@@ -27,7 +27,7 @@ pub use lease_registry::LeaseRegistry;
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 pub use scan::LockScanPage;
 #[cfg(feature = "testing")]
-pub use script::inspect::{is_renew_script_call, is_transfer_script_call, releases_in_command};
+pub use script::inspect::{is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command};
 pub use scripted::store::MAX_BATCH_CALLS;
 pub use store::Store;
 pub use transition::{

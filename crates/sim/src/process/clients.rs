@@ -56,6 +56,9 @@ impl Client {
             }
             self.perform_random_action().await;
             self.sleep_randomly(400).await;
+            if self.world.plan.has_frequent_reconnects && self.rng.u8(..4) == 0 {
+                self.disconnect();
+            }
         }
         while !self.held.is_empty() && self.conn.is_some() {
             self.release_random_hold().await;
@@ -159,6 +162,12 @@ impl Client {
             0 => format!("p{}", self.rng.usize(..self.world.plan.client_count)).into_bytes(),
             _ => self.pick_owner(),
         }
+    }
+
+    /// A new value for `SET NX`.
+    fn next_value(&mut self) -> String {
+        self.value_count += 1;
+        format!("p{}.{}.{}{}", self.id, self.connection_id, self.value_count, self.world.plan.value_suffix)
     }
 
     fn pick_key(&mut self) -> Vec<u8> {

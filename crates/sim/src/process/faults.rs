@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{QUEUE_PREFIX, World};
+use super::{World, failovers};
 
 /// The kinds of fault that are enabled in a run.
 #[derive(Debug, Clone, Copy)]
@@ -16,6 +16,8 @@ pub struct Faults {
     pauses: bool,
     /// The upstream fails over to a stale replica, is flushed or restarts.
     pub data_loss: bool,
+    /// Most faults are data losses.
+    has_frequent_data_loss: bool,
 }
 
 impl Faults {
@@ -23,7 +25,12 @@ impl Faults {
     pub fn random(rng: &mut fastrand::Rng) -> Faults {
         let has_any = rng.u8(..3) > 0;
         let mut draw = |of: u8| has_any && rng.u8(..of) == 0;
-        Faults { network: draw(2), has_crashes: draw(3), pauses: draw(3), data_loss: draw(4) }
+        let (network, has_crashes, pauses, data_loss) = (draw(2), draw(3), draw(3), draw(4));
+        Faults { network, has_crashes, pauses, data_loss, has_frequent_data_loss: false }
+    }
+
+    pub fn random_with_failovers(rng: &mut fastrand::Rng) -> Faults {
+        Faults { data_loss: true, has_frequent_data_loss: true, ..Faults::random(rng) }
     }
 
     /// Whether clocks can jump.
@@ -41,7 +48,7 @@ const FAULT_FREE_TAIL_MS: u64 = 5000;
 /// The minimum time between two data loss faults.
 const DATA_LOSS_GAP_MS: u64 = 6000;
 
-async fn ms(ms: u64) {
+pub async fn ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
@@ -61,47 +68,31 @@ pub async fn inject_faults(world: Rc<World>, seed: u64) {
             return;
         }
         let node_index = rng.usize(..world.plan.node_count);
-        match rng.u8(..10) {
+        let is_data_loss = faults.has_frequent_data_loss && rng.u8(..4) > 0;
+        let may_lose_data = is_data_loss || (faults.data_loss && now_us > last_data_loss_us + DATA_LOSS_GAP_MS * 1000);
+        match if is_data_loss { 9 } else { rng.u8(..10) } {
             0..2 if faults.network => {
                 let target_node = rng.bool().then_some(node_index);
                 world.checker(|checker| {
                     checker.set_fault_active(true, &format!("connections of {target_node:?} break"))
                 });
                 let percent = rng.u8(20..=100);
-                world.net.cut_connections(target_node, percent);
+                cut_connections(&world, target_node, percent);
             }
             2 if faults.network => drop_replies(&world, &mut rng).await,
-            3 if faults.network => {
-                let (duration_ms, should_cut) = (rng.u64(10..6000), rng.bool());
-                world.checker(|checker| {
-                    checker.set_fault_active(
-                        true,
-                        &format!("the network stalls for node {node_index} for {duration_ms} ms"),
-                    )
-                });
-                world.net.set_stalled(node_index, true);
-                ms(duration_ms).await;
-                if should_cut {
-                    world.net.cut_connections(Some(node_index), 100);
-                }
-                world.net.set_stalled(node_index, false);
+            3 if faults.network => stall_node(&world, node_index, rng.u64(10..6000), rng.bool()).await,
+            4..6 if faults.has_crashes => {
+                stop_node(&world, node_index, rng.u8(..3) == 0).await;
+                ms(rng.u64(..4000)).await;
+                start_replacement(&world, node_index, &mut rng);
             }
-            4..6 if faults.has_crashes => restart_node(&world, node_index, &mut rng).await,
-            6 if faults.pauses => {
-                let duration_ms = rng.u64(10..5000);
-                world.checker(|checker| {
-                    checker.set_fault_active(true, &format!("node {node_index} is paused for {duration_ms} ms"))
-                });
-                if let Some(process) = &world.processes.borrow()[node_index] {
-                    process.pause(duration_ms);
-                }
-                ms(duration_ms).await;
-            }
+            6 if faults.pauses => pause_node(&world, node_index, rng.u64(10..5000)).await,
             7 if faults.pauses => {
                 let duration_ms = rng.u64(10..2500);
                 world.checker(|checker| {
                     checker.set_fault_active(true, &format!("the server is paused for {duration_ms} ms"))
                 });
+                world.checker(|checker| checker.on_outage(None, duration_ms));
                 world.net.set_frozen(true);
                 ms(duration_ms).await;
                 world.net.set_frozen(false);
@@ -118,8 +109,8 @@ pub async fn inject_faults(world: Rc<World>, seed: u64) {
                 world.checker(|checker| checker.on_clock_step(node_index, step_us));
                 world.bug_triggers.borrow_mut().has_lost_scripts = true;
             }
-            9 if faults.data_loss && now_us > last_data_loss_us + DATA_LOSS_GAP_MS * 1000 => {
-                inject_data_loss(&world, &mut rng).await;
+            9 if may_lose_data => {
+                failovers::inject_data_loss(&world, &mut rng).await;
                 last_data_loss_us = world.net.unix_us();
             }
             _ => continue,
@@ -134,24 +125,56 @@ async fn drop_replies(world: &Rc<World>, rng: &mut fastrand::Rng) {
     for _ in 0..rng.u8(1..4) {
         let change = if rng.bool() { world.multi_key_written.notified() } else { world.lock_changed.notified() };
         if tokio::time::timeout(Duration::from_millis(1500), change).await.is_ok() {
-            world.net.cut_connections(None, 100);
+            cut_connections(world, None, 100);
         }
     }
 }
 
-async fn restart_node(world: &Rc<World>, node_index: usize, rng: &mut fastrand::Rng) {
-    let is_graceful = rng.u8(..3) == 0;
-    let how = if is_graceful { "leaves" } else { "is killed" };
+fn cut_connections(world: &World, node_index: Option<usize>, percent: u8) {
+    world.checker(|checker| checker.on_outage(node_index, 0));
+    world.net.cut_connections(node_index, percent);
+}
+
+/// Delays all of a node's traffic. With `should_cut` it never arrives.
+pub async fn stall_node(world: &World, node_index: usize, duration_ms: u64, should_cut: bool) {
+    world.checker(|checker| {
+        checker.set_fault_active(true, &format!("the network stalls for node {node_index} for {duration_ms} ms"));
+        checker.on_outage(Some(node_index), duration_ms);
+    });
+    world.net.set_stalled(node_index, true);
+    ms(duration_ms).await;
+    if should_cut {
+        world.net.cut_connections(Some(node_index), 100);
+    }
+    world.net.set_stalled(node_index, false);
+}
+
+pub async fn pause_node(world: &World, node_index: usize, duration_ms: u64) {
+    world.checker(|checker| {
+        checker.set_fault_active(true, &format!("node {node_index} is paused for {duration_ms} ms"));
+        checker.on_outage(Some(node_index), duration_ms);
+    });
+    if let Some(process) = &world.processes.borrow()[node_index] {
+        process.pause(duration_ms);
+    }
+    ms(duration_ms).await;
+}
+
+pub async fn stop_node(world: &World, node_index: usize, is_orderly: bool) {
+    let how = if is_orderly { "leaves" } else { "is killed" };
     world.checker(|checker| checker.set_fault_active(true, &format!("node {node_index} {how}")));
     let stopped = world.processes.borrow_mut()[node_index].take();
-    if let Some(process) = stopped {
-        if is_graceful {
-            process.shut_down().await;
-        }
-        world.net.cut_connections(Some(node_index), 100);
-        process.kill();
+    let Some(process) = stopped else { return };
+    world.checker(|checker| checker.on_node_stopped(node_index, is_orderly));
+    if is_orderly {
+        process.shut_down().await;
     }
-    ms(rng.u64(..4000)).await;
+    world.net.cut_connections(Some(node_index), 100);
+    process.kill();
+}
+
+/// Starts a node in the place of a stopped one, under the same ID or a new one.
+pub fn start_replacement(world: &World, node_index: usize, rng: &mut fastrand::Rng) {
     let has_counter = world.net.with_server(|server| server.keys().iter().any(|(_, key)| key == b"lockgate:fence"));
     if !has_counter && world.processes.borrow().iter().all(Option::is_none) {
         world.checker(|checker| checker.lower_fence_floor_to_clock());
@@ -159,47 +182,4 @@ async fn restart_node(world: &Rc<World>, node_index: usize, rng: &mut fastrand::
     let name = if rng.bool() { format!("n{node_index}") } else { format!("n{node_index}-{}", world.start_count.get()) };
     world.checker(|checker| checker.trace(|| format!("---- {name} starts as node {node_index}")));
     world.start_node(node_index, name, rng.i64(-2_000_000..2_000_000));
-}
-
-async fn inject_data_loss(world: &Rc<World>, rng: &mut fastrand::Rng) {
-    world.bug_triggers.borrow_mut().has_lost_data = true;
-    match rng.u8(..4) {
-        0 => {
-            world.checker(|checker| checker.set_fault_active(true, "FLUSHALL"));
-            world.net.with_server(|server| server.flush());
-        }
-        kind => {
-            let (lag_ms, downtime_ms) = (rng.u64(..400), rng.u64(..1500));
-            let descriptions = ["", "a stale replica takes over", "the server restarts", "the server restarts, empty"];
-            world.checker(|checker| {
-                checker.set_fault_active(true, &format!("{}, {lag_ms} ms behind", descriptions[usize::from(kind)]))
-            });
-            let stale_snapshot = world.net.with_server(|server| server.snapshot());
-            if kind == 1 {
-                ms(lag_ms).await;
-            }
-            world.net.set_refusing(true);
-            world.net.cut_connections(None, 100);
-            let current_snapshot = world.net.with_server(|server| server.snapshot());
-            world.net.with_server(|server| {
-                server.replace_with(match kind {
-                    1 => stale_snapshot,
-                    2 => current_snapshot,
-                    _ => Default::default(),
-                });
-            });
-            world.checker(|checker| checker.on_failover());
-            if kind == 1 {
-                world.restored_queues.replace(world.upstream_keys(QUEUE_PREFIX));
-            }
-            ms(downtime_ms).await;
-            world.net.set_refusing(false);
-            // Sometimes flush the new server too, so that the fence counter is lost twice in a row.
-            if rng.u8(..3) == 0 {
-                ms(rng.u64(..1500)).await;
-                world.checker(|checker| checker.set_fault_active(true, "FLUSHALL, too"));
-                world.net.with_server(|server| server.flush());
-            }
-        }
-    }
 }

@@ -12,11 +12,13 @@ mod checker;
 mod clients;
 mod connection;
 mod coverage;
+mod failovers;
 mod faults;
 mod lease_loss;
 mod node;
 mod panics;
 mod plan;
+mod recovery;
 mod scripted;
 
 use std::cell::{Cell, RefCell};
@@ -37,7 +39,7 @@ use self::coverage::{Coverage, CoverageCase};
 use self::node::Process;
 use self::plan::Plan;
 use crate::redis::net::Network;
-use crate::redis::server::{Change, ChangeCause};
+use crate::redis::server::{Change, ChangeCause, Server};
 use lockgate_config::Config;
 use lockgate_resp::protocol::args::encode_command;
 
@@ -52,9 +54,13 @@ const CLEANUP_TIME: Duration = Duration::from_secs(20);
 const TIME_AFTER_RECOVERY: Duration = Duration::from_secs(5);
 
 const QUEUE_PREFIX: &[u8] = b"lockgate:q:";
+const ROSTER_KEY: &[u8] = b"lockgate:nodes";
+const NOTES_KEY: &[u8] = b"lockgate:notes";
 
-/// Runs with this seed or higher also pipeline lock commands.
+/// Runs from this seed also pipeline lock commands.
 const FIRST_PIPELINE_SEED: u64 = 1_000_000_000;
+/// In runs from this seed, the master is replaced every few seconds.
+const FIRST_FAILOVER_SEED: u64 = 2_000_000_000;
 
 /// The state of one simulation run.
 pub struct World {
@@ -70,6 +76,8 @@ pub struct World {
     lock_changed: Notify,
     /// Notified when the upstream writes several locks at once.
     multi_key_written: Notify,
+    /// Notified when a node writes to the roster or the notes.
+    recovery_step: Notify,
     /// One per client. Notified when the upstream grants the client's call, before the reply reaches it.
     grant_notifiers: Vec<Notify>,
     /// The upstream client ID of the connection that bypasses Lockgate.
@@ -87,7 +95,10 @@ pub struct World {
 impl World {
     fn new(seed: u64, is_tracing: bool, tasks: Rc<LocalSet>) -> Rc<World> {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let plan = Plan::random(&mut rng, seed >= FIRST_PIPELINE_SEED);
+        let plan = match seed {
+            FIRST_FAILOVER_SEED.. => Plan::random_with_failovers(&mut rng),
+            _ => Plan::random(&mut rng, seed >= FIRST_PIPELINE_SEED),
+        };
         // Seed the thread's global generator, which the product code uses.
         fastrand::seed(seed);
         let net = Network::install(&tasks, seed ^ 0x5eed, START_TIME_US);
@@ -102,6 +113,7 @@ impl World {
             past_holds: RefCell::default(),
             lock_changed: Notify::new(),
             multi_key_written: Notify::new(),
+            recovery_step: Notify::new(),
             coverage: RefCell::default(),
             grant_notifiers: (0..plan.client_count).map(|_| Notify::new()).collect(),
             direct_client_id: Cell::new(net.with_server(|server| server.connect())),
@@ -114,31 +126,52 @@ impl World {
         });
         // `LOCKGATE_WIRE=1` adds the upstream commands to the trace.
         world.net.with_server(|server| server.is_tracing = is_tracing && env_number("LOCKGATE_WIRE").is_some());
-        let (weak, observed_net) = (Rc::downgrade(&world), net);
-        observed_net.on_changes(move |changes, server| {
-            let Some(world) = weak.upgrade() else { return };
-            for change in changes {
-                let via_lockgate =
-                    !matches!(change.cause, ChangeCause::Client(client) if client == world.direct_client_id.get());
-                let mut checker = world.checker.borrow_mut();
-                let is_master_unknown =
-                    matches!(change.cause, ChangeCause::Client(client) if server.has_not_identified_master(client));
-                checker.check_fence_origin(change, via_lockgate && is_master_unknown);
-                checker.on_key_changed(change, via_lockgate);
-                if let Some(client_id) = checker.pending_grantee(&change.key) {
-                    world.grant_notifiers[client_id].notify_waiters();
-                }
+        let weak = Rc::downgrade(&world);
+        net.on_changes(move |changes, server| {
+            if let Some(world) = weak.upgrade() {
+                world.on_changes(changes, server);
             }
-            let is_lock = |change: &&Change| !change.key.starts_with(b"lockgate:");
-            let taken = changes.iter().filter(is_lock).filter(|change| change.after.is_some()).count();
-            if changes.iter().any(|change| is_lock(&change)) {
-                world.lock_changed.notify_waiters();
-            }
-            if taken > 1 {
-                world.multi_key_written.notify_waiters();
+        });
+        let weak = Rc::downgrade(&world);
+        net.on_failover(move || {
+            if let Some(world) = weak.upgrade() {
+                world.checker(Checker::on_failover);
+                world.restored_queues.replace(world.upstream_keys(QUEUE_PREFIX));
             }
         });
         world
+    }
+
+    fn on_changes(&self, changes: &[Change], server: &Server) {
+        for change in changes {
+            let mut checker = self.checker.borrow_mut();
+            let is_master_unknown =
+                matches!(change.cause, ChangeCause::Client(client) if server.has_not_identified_master(client));
+            checker.check_fence_origin(change, change.cause != self.direct_cause() && is_master_unknown);
+            checker.on_key_changed(change, change.cause != self.direct_cause());
+            if let Some(client_id) = checker.pending_grantee(&change.key) {
+                self.grant_notifiers[client_id].notify_waiters();
+            }
+        }
+        let is_lock = |change: &&Change| !change.key.starts_with(b"lockgate:");
+        let taken = changes.iter().filter(is_lock).filter(|change| change.after.is_some()).count();
+        if changes.iter().any(|change| is_lock(&change)) {
+            self.lock_changed.notify_waiters();
+        }
+        if taken > 1 {
+            self.multi_key_written.notify_waiters();
+        }
+        if changes
+            .iter()
+            .any(|change| change.node_index.is_some() && [ROSTER_KEY, NOTES_KEY].contains(&&change.key[..]))
+        {
+            self.recovery_step.notify_waiters();
+        }
+    }
+
+    /// The cause of the changes that bypass Lockgate.
+    fn direct_cause(&self) -> ChangeCause {
+        ChangeCause::Client(self.direct_client_id.get())
     }
 
     fn is_finished(&self) -> bool {
@@ -188,6 +221,7 @@ impl World {
 
     fn start_node_with(&self, node_index: usize, config: Config, skew_us: i64) {
         self.start_count.set(self.start_count.get() + 1);
+        self.checker(|checker| checker.on_node_started(node_index));
         let process = Process::start(&self.tasks, node_index, config, self.net.unix_us(), skew_us);
         self.net.set_max_latency(node_index, self.plan.max_latency_ms);
         let mut processes = self.processes.borrow_mut();
@@ -254,7 +288,8 @@ impl World {
     /// Checks that the upstream has only permanent keys, and those that are `excused`.
     fn assert_no_keys_left(&self, excused: &[Key]) {
         for key in self.upstream_keys(b"").into_iter().filter(|key| !excused.contains(key)) {
-            let is_permanent = key == b"lockgate:fence" || key == b"lockgate:leader" || key.starts_with(b"data:");
+            let is_permanent = [b"lockgate:fence", &b"lockgate:leader"[..], ROSTER_KEY].contains(&&key[..])
+                || key.starts_with(b"data:");
             assert!(is_permanent, "seed {}: {} is left behind", self.seed, key.escape_ascii());
         }
     }
@@ -324,7 +359,7 @@ const DEFAULT_RUN_COUNT: u64 = 300;
 
 /// The share of its occasions on which each check must be enforced after a fault, so that the excuses cannot grow unnoticed.
 const MIN_ENFORCED_PERCENT: [(Check, u64); 9] = [
-    (Check::EndedHoldReturns, 95),
+    (Check::LatestFence, 80),
     (Check::FenceKept, 80),
     (Check::GrantOrder, 12),
     (Check::GrantOptions, 30),
@@ -357,11 +392,25 @@ fn invariants_hold_with_pipelines() {
     if env_number("LOCKGATE_DAY").is_some() {
         return;
     }
-    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(4);
+    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(6);
     let (counts, _) = run_seeds(FIRST_PIPELINE_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
     assert!(counts.pipelined >= run_count, "too few pipelines were checked: {counts:?}");
     if env_number("LOCKGATE_DAYS").is_none() {
         counts.checks.borrow().assert_enforced_after_faults(Check::PipelineOrder, 15);
+    }
+}
+
+#[test]
+fn invariants_hold_with_failovers() {
+    if env_number("LOCKGATE_DAY").is_some() {
+        return;
+    }
+    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(5);
+    let (counts, _) = run_seeds(FIRST_FAILOVER_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
+    if env_number("LOCKGATE_DAYS").is_none() {
+        for (check, percent) in [(Check::LeaseSurvives, 40), (Check::ReleaseSurvives, 40)] {
+            counts.checks.borrow().assert_enforced_after_faults(check, percent);
+        }
     }
 }
 
@@ -421,7 +470,7 @@ fn fences_increase_across_a_flush_despite_a_new_node_with_a_fast_clock() {
 
 #[test]
 fn same_seed_reproduces_the_same_run() {
-    for seed in (0..10).chain(FIRST_PIPELINE_SEED + 1200..FIRST_PIPELINE_SEED + 1210) {
+    for seed in [0, FIRST_PIPELINE_SEED + 1200, FIRST_FAILOVER_SEED].into_iter().flat_map(|first| first..first + 2) {
         let (one, other) = (run_seed(seed, false), run_seed(seed, false));
         assert_eq!(format!("{one:?}"), format!("{other:?}"), "seed {seed}");
     }

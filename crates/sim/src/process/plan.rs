@@ -117,6 +117,12 @@ pub struct Plan {
     victim: VictimConfig,
     pub promote_after_ms: u64,
     pub faults: Faults,
+    /// Clients often reconnect, so that their locks end through another node than the one that granted them.
+    pub has_frequent_reconnects: bool,
+    /// The setting `failover.reclaim`.
+    pub reclaims: bool,
+    /// What clients append to a `SET NX` value. Lockgate takes a long value for a unique one.
+    pub value_suffix: &'static str,
 }
 
 impl Plan {
@@ -143,6 +149,9 @@ impl Plan {
             faults: Faults::random(rng),
             has_pipelines,
             set_nx_waits: !has_pipelines || rng.bool(),
+            has_frequent_reconnects: false,
+            reclaims: rng.u8(..8) > 0,
+            value_suffix: if rng.bool() { ".0123456789abcdef" } else { "" },
         };
         // With users, a rule makes `c` a lock key, so any string in it counts as a lock and not as data.
         let has_data = plan.has_data && !plan.has_users;
@@ -154,6 +163,18 @@ impl Plan {
         // Half of the runs with tickets also have waits.
         let set_nx_waits = plan.set_nx_waits && (!plan.has_tickets || plan.duration_ms.is_multiple_of(2));
         Plan { has_advanced_commands, has_data, keys, set_nx_waits, ..plan }
+    }
+
+    /// A plan in which the master is replaced every few seconds.
+    pub fn random_with_failovers(rng: &mut fastrand::Rng) -> Plan {
+        let has_pipelines = rng.u8(..4) == 0;
+        let plan = Plan::random(rng, has_pipelines);
+        Plan {
+            faults: Faults::random_with_failovers(rng),
+            duration_ms: rng.u64(9000..16_000),
+            has_frequent_reconnects: rng.bool(),
+            ..plan
+        }
     }
 
     /// The upstream user of a client.
@@ -216,6 +237,7 @@ impl Plan {
     pub fn config(&self, name: String) -> Config {
         let mut config = Config::default();
         config.nodes.id = Some(name);
+        config.failover.reclaim = self.reclaims;
         config.deadlock.mode = self.deadlock_mode;
         config.deadlock.victim = self.victim;
         config.promote_after = (self.promote_after_ms > 0).then(|| Duration::from_millis(self.promote_after_ms));

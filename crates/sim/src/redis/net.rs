@@ -1,9 +1,12 @@
 //! The simulated network between Lockgate and the upstream. It delays data, stalls, and breaks connections.
 //!
 //! Data on one connection arrives in order. There is no ordering between connections.
+//!
+//! During a failover there are two servers. The old one stays the master, whose changes are reported, until a lock is used on its
+//! successor. Locks therefore have a single history, although the nodes reach the successor at different times.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -45,15 +48,26 @@ struct Connection {
     is_cut: Cell<bool>,
 }
 
+/// A server that is about to replace the master.
+struct Successor {
+    server: Server,
+    /// The nodes whose new connections reach it.
+    nodes: BTreeSet<NodeIndex>,
+    /// A request that contains one of these uses a lock.
+    lock_patterns: Vec<Vec<u8>>,
+}
+
 /// A simulated server and all connections to it.
 pub struct Network {
     /// Weak, because the tasks hold the network.
     tasks: Weak<LocalSet>,
     server: RefCell<Server>,
+    successor: RefCell<Option<Successor>>,
     rng: RefCell<fastrand::Rng>,
     connections: RefCell<BTreeMap<u64, Rc<Connection>>>,
     conditions: RefCell<BTreeMap<NodeIndex, Rc<Conditions>>>,
     on_change: RefCell<Option<ChangeCallback>>,
+    on_failover: RefCell<Option<Box<dyn FnMut()>>>,
     /// The server processes no commands while this is set.
     is_frozen: Cell<bool>,
     /// New connections are refused while this is set.
@@ -79,10 +93,12 @@ impl Network {
         let net = Rc::new(Network {
             tasks: Rc::downgrade(tasks),
             server: RefCell::default(),
+            successor: RefCell::default(),
             rng: RefCell::new(fastrand::Rng::with_seed(seed)),
             connections: RefCell::default(),
             conditions: RefCell::default(),
             on_change: RefCell::default(),
+            on_failover: RefCell::default(),
             is_frozen: Cell::new(false),
             is_refusing: Cell::new(false),
             resumed: Notify::new(),
@@ -104,6 +120,11 @@ impl Network {
         *self.on_change.borrow_mut() = Some(Box::new(callback));
     }
 
+    /// Sets the callback that runs when the master has been replaced, after its changes have been reported.
+    pub fn on_failover(&self, callback: impl FnMut() + 'static) {
+        *self.on_failover.borrow_mut() = Some(Box::new(callback));
+    }
+
     /// The simulation's reference time in Unix µs, without any node's skew.
     pub fn unix_us(&self) -> u64 {
         self.origin_us + u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX)
@@ -112,11 +133,7 @@ impl Network {
     /// Runs `work` on the server immediately, then reports the data changes and wakes the connections that have output.
     pub fn with_server<T>(&self, work: impl FnOnce(&mut Server) -> T) -> T {
         let mut server = self.server.borrow_mut();
-        // Give every server operation a distinct timestamp.
-        let now_us = self.unix_us().max(self.last_us.get() + 1);
-        self.last_us.set(now_us);
-        server.set_time(now_us);
-        server.remove_expired();
+        self.update_time(&mut server);
         let outcome = work(&mut server);
         let changes = server.take_changes();
         if !changes.is_empty()
@@ -124,12 +141,84 @@ impl Network {
         {
             callback(&changes, &server);
         }
-        for connection in self.connections.borrow().values() {
-            if !server.has_client(connection.client) || server.has_output(connection.client) {
+        drop(server);
+        self.wake_connections();
+        outcome
+    }
+
+    /// Runs `work` on the successor, or else on the master.
+    fn with_successor<T>(&self, work: impl FnOnce(&mut Server) -> T) -> T {
+        let mut slot = self.successor.borrow_mut();
+        let Some(Successor { server, .. }) = &mut *slot else {
+            drop(slot);
+            return self.with_server(work);
+        };
+        self.update_time(server);
+        let outcome = work(server);
+        drop(slot);
+        self.wake_connections();
+        outcome
+    }
+
+    /// Runs `work` on the server that the client is connected to.
+    fn with_server_of<T>(&self, client: u64, work: impl FnOnce(&mut Server) -> T) -> T {
+        let is_on_master = self.server.borrow().has_client(client);
+        if is_on_master { self.with_server(work) } else { self.with_successor(work) }
+    }
+
+    /// Like `with_server_of`, without advancing the time or reporting anything.
+    fn peek_server_of<T>(&self, client: u64, work: impl FnOnce(&mut Server) -> T) -> T {
+        match &mut *self.successor.borrow_mut() {
+            Some(Successor { server, .. }) if server.has_client(client) => work(server),
+            _ => work(&mut self.server.borrow_mut()),
+        }
+    }
+
+    /// Gives every server operation a distinct timestamp.
+    fn update_time(&self, server: &mut Server) {
+        let now_us = self.unix_us().max(self.last_us.get() + 1);
+        self.last_us.set(now_us);
+        server.set_time(now_us);
+        server.remove_expired();
+    }
+
+    fn wake_connections(&self) {
+        for (&client, connection) in self.connections.borrow().iter() {
+            if self.peek_server_of(client, |server| !server.has_client(client) || server.has_output(client)) {
                 connection.output_ready.notify_one();
             }
         }
-        outcome
+    }
+
+    /// Starts a second server. It replaces the master at `complete_failover`, or at the first request to it that contains one of the
+    /// `lock_patterns`, other than the reads of a watch link.
+    pub fn begin_failover(&self, server: Server, lock_patterns: Vec<Vec<u8>>) {
+        self.successor.replace(Some(Successor { server, nodes: BTreeSet::new(), lock_patterns }));
+    }
+
+    /// Sends the node's new connections to the successor, and breaks each of those to the old master with a probability of `percent`.
+    pub fn move_to_successor(&self, node_index: NodeIndex, percent: u8) {
+        if let Some(successor) = &mut *self.successor.borrow_mut() {
+            successor.nodes.insert(node_index);
+            let master = self.server.borrow();
+            self.cut(|connection| connection.node_index == node_index && master.has_client(connection.client), percent);
+        }
+    }
+
+    /// Ends the old master. The replies that it has sent still arrive.
+    pub fn complete_failover(&self) {
+        let Some(successor) = self.successor.take() else { return };
+        self.with_server(|server| server.become_successor(successor.server));
+        if let Some(callback) = &mut *self.on_failover.borrow_mut() {
+            callback();
+        }
+    }
+
+    fn uses_lock_on_successor(&self, client: u64, bytes: &[u8]) -> bool {
+        self.successor.borrow().as_ref().is_some_and(|Successor { server, lock_patterns, .. }| {
+            let is_in_request = |pattern: &Vec<u8>| bytes.windows(pattern.len()).any(|window| window == pattern);
+            server.has_client(client) && !server.is_listening(client) && lock_patterns.iter().any(is_in_request)
+        })
     }
 
     /// Sets the maximum one-way latency between a node and the server.
@@ -158,10 +247,12 @@ impl Network {
     /// Breaks each connection of a node (of all nodes for `None`) with a probability of `percent`. Requests in flight may still reach the
     /// server, but their replies are lost.
     pub fn cut_connections(&self, node_index: Option<NodeIndex>, percent: u8) {
+        self.cut(|connection| node_index.is_none_or(|node_index| node_index == connection.node_index), percent);
+    }
+
+    fn cut(&self, is_target: impl Fn(&Connection) -> bool, percent: u8) {
         for connection in self.connections.borrow().values() {
-            if node_index.is_none_or(|node_index| node_index == connection.node_index)
-                && self.rng.borrow_mut().u8(..100) < percent
-            {
+            if is_target(connection) && self.rng.borrow_mut().u8(..100) < percent {
                 connection.is_cut.set(true);
                 connection.server_end.close();
                 connection.output_ready.notify_one();
@@ -209,7 +300,9 @@ impl Network {
         }
         let tasks = self.tasks.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let (client_end, server_end) = pipe();
-        let client = self.with_server(Server::connect);
+        let has_moved = self.successor.borrow().as_ref().is_some_and(|next| next.nodes.contains(&node_index));
+        let connect = |server: &mut Server| server.connect_node(node_index);
+        let client = if has_moved { self.with_successor(connect) } else { self.with_server(connect) };
         let connection = Rc::new(Connection {
             node_index,
             client,
@@ -231,22 +324,24 @@ impl Network {
                 break;
             }
             self.wait_until_resumed().await;
-            if !self.with_server(|server| server.receive(connection.client, &bytes)) {
+            if self.uses_lock_on_successor(connection.client, &bytes) {
+                self.complete_failover();
+            }
+            if !self.with_server_of(connection.client, |server| server.receive(connection.client, &bytes)) {
                 break;
             }
         }
         self.delay(connection.node_index).await;
         self.wait_until_resumed().await;
-        self.with_server(|server| server.disconnect(connection.client));
+        self.with_server_of(connection.client, |server| server.disconnect(connection.client));
     }
 
     /// Delivers the server's output to a connection.
     async fn forward_replies(self: Rc<Self>, connection: Rc<Connection>) {
         loop {
-            let (bytes, is_connected) = {
-                let mut server = self.server.borrow_mut();
-                (server.take_output(connection.client), server.has_client(connection.client))
-            };
+            let client = connection.client;
+            let (bytes, is_connected) =
+                self.peek_server_of(client, |server| (server.take_output(client), server.has_client(client)));
             if !bytes.is_empty() {
                 self.delay(connection.node_index).await;
                 let is_broken = connection.is_cut.get() || connection.server_end.outgoing.try_write(&bytes).is_err();

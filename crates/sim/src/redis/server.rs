@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 
 use super::data::{Database, StoredValue};
 use super::lua;
@@ -20,11 +21,31 @@ pub enum ChangeCause {
     /// A command or script of the client with this ID.
     Client(u64),
     Expiry,
-    /// A flush, restart or failover.
+    Flush,
+    /// A restart or failover.
     DataLoss,
 }
 
-/// A change to a key that held a string before or holds one afterwards.
+/// How a server comes to replace the master.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Succession {
+    /// A new process that has never been a replica.
+    Restart,
+    /// Another process, which was a replica.
+    Promotion,
+    /// The same process, which has been a replica in between. Its run ID stays.
+    Failback,
+}
+
+/// The numbers behind `run_id`, `master_replid` and `master_replid2`.
+#[derive(Debug, Clone, Copy, Default)]
+struct Identity {
+    run: u64,
+    replication: u64,
+    previous_replication: Option<u64>,
+}
+
+/// A change to a key that held a string before or holds one afterwards, or a write to a hash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     /// Unix time in µs.
@@ -36,6 +57,8 @@ pub struct Change {
     /// The new expiry in Unix ms; `None` if there is none.
     pub expires_at_ms: Option<u64>,
     pub cause: ChangeCause,
+    /// The node whose connection caused the change.
+    pub node_index: Option<usize>,
     /// The encoded command that caused the change; empty if there was none.
     pub request: Vec<u8>,
 }
@@ -43,8 +66,12 @@ pub struct Change {
 /// A command's name and arguments.
 type CommandArgs = Vec<Vec<u8>>;
 
+/// A key's value, if it is a string.
+type Text = Option<Vec<u8>>;
+
 #[derive(Debug, Default)]
 struct Client {
+    node_index: Option<usize>,
     db: Db,
     resp: Resp,
     input: Vec<u8>,
@@ -62,19 +89,26 @@ struct Client {
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot(BTreeMap<Db, Database>);
 
+impl Snapshot {
+    /// The names of the fields of a hash in database 0.
+    pub fn field_names(&self, key: &[u8]) -> BTreeSet<Vec<u8>> {
+        let fields = self.0.get(&0).and_then(|data| data.get_hash(key).ok()).unwrap_or_default();
+        fields.iter().map(|(name, _)| name.clone()).collect()
+    }
+}
+
 /// A simulated Redis server.
 #[derive(Debug, Default)]
 pub struct Server {
     now_us: u64,
     databases: BTreeMap<Db, Database>,
-    scripts: HashMap<String, Vec<u8>>,
+    scripts: HashMap<String, Arc<[u8]>>,
     clients: BTreeMap<u64, Client>,
     last_client_id: u64,
     /// For each key, the tracking clients that get an invalidation when it changes.
     tracked: BTreeMap<Vec<u8>, BTreeSet<u64>>,
     changes: Vec<Change>,
-    /// The number of restarts and failovers. It determines the run ID and replication ID.
-    restart_count: u64,
+    identity: Identity,
     is_in_script: bool,
     /// The encoded command that is being executed.
     request: Vec<u8>,
@@ -86,6 +120,9 @@ pub struct Server {
 
 /// The error for a nested `EVAL`.
 const NOT_ALLOWED_IN_SCRIPT: &str = "ERR This Redis command is not allowed from script";
+
+/// How far the client IDs of a successor start above those of its predecessor, so that an ID tells the two apart.
+const SUCCESSOR_CLIENT_ID_GAP: u64 = 10_000;
 
 const LIMITS: RequestLimits = RequestLimits { args_max: 1 << 20, bulk_max_bytes: 512 << 20, is_unauthenticated: false };
 
@@ -100,6 +137,18 @@ impl Server {
         self.last_client_id += 1;
         self.clients.insert(self.last_client_id, Client::default());
         self.last_client_id
+    }
+
+    /// Adds a connection of a node, to which its changes are attributed.
+    pub fn connect_node(&mut self, node_index: usize) -> u64 {
+        let client = self.connect();
+        self.clients.insert(client, Client { node_index: Some(node_index), ..Client::default() });
+        client
+    }
+
+    /// Whether the client has subscribed to a channel or enabled tracking, as a watch link does.
+    pub fn is_listening(&self, client: u64) -> bool {
+        self.clients.get(&client).is_some_and(|client| client.is_tracking || !client.channels.is_empty())
     }
 
     pub fn disconnect(&mut self, client: u64) {
@@ -153,14 +202,36 @@ impl Server {
         self.databases.values().any(|data| data.expired_keys(from_ms).len() != data.expired_keys(to_ms).len())
     }
 
-    /// Simulates a restart or failover to a server with this data. Connections, scripts and tracking state are lost, and the run ID and
-    /// replication ID change.
+    /// Creates the server that will replace this one. It has this data, and no connections or scripts.
+    pub fn successor(&self, snapshot: Snapshot, succession: Succession) -> Server {
+        let Identity { run, replication, .. } = self.identity;
+        let identity = Identity {
+            run: if succession == Succession::Failback { run } else { replication + 1 },
+            replication: replication + 1,
+            previous_replication: (succession != Succession::Restart).then_some(replication),
+        };
+        Server {
+            now_us: self.now_us,
+            databases: snapshot.0,
+            last_client_id: self.last_client_id + SUCCESSOR_CLIENT_ID_GAP,
+            identity,
+            replicas: self.replicas,
+            is_tracing: self.is_tracing,
+            ..Server::default()
+        }
+    }
+
+    /// Simulates a restart with this data.
     pub fn replace_with(&mut self, snapshot: Snapshot) {
-        let before = std::mem::replace(&mut self.databases, snapshot.0);
-        self.clients.clear();
-        self.scripts.clear();
-        self.tracked.clear();
-        self.restart_count += 1;
+        self.become_successor(self.successor(snapshot, Succession::Restart));
+    }
+
+    /// Replaces this server, and records a change for each key of either.
+    pub fn become_successor(&mut self, mut successor: Server) {
+        successor.set_time(self.now_us);
+        successor.remove_expired();
+        successor.changes = self.take_changes();
+        let before = std::mem::replace(self, successor).databases;
         let mut names: BTreeSet<(Db, Vec<u8>)> = BTreeSet::new();
         for data in [&before, &self.databases] {
             names.extend(data.iter().flat_map(|(db, data)| data.key_names().map(|name| (*db, name.clone()))));
@@ -187,7 +258,7 @@ impl Server {
         for (db, data) in before {
             for name in data.key_names() {
                 self.invalidate(db, name);
-                self.record_change(db, name, data.get(name).cloned(), ChangeCause::DataLoss);
+                self.record_change(db, name, data.get(name).cloned(), ChangeCause::Flush);
             }
         }
         self.tracked.clear();
@@ -289,7 +360,7 @@ impl Server {
     fn reset_client(&mut self, client: u64) -> Option<Reply> {
         let state = self.clients.get_mut(&client)?;
         let (input, output) = (std::mem::take(&mut state.input), std::mem::take(&mut state.output));
-        *state = Client { input, output, ..Client::default() };
+        *state = Client { node_index: state.node_index, input, output, ..Client::default() };
         self.tracked.values_mut().for_each(|clients| _ = clients.remove(&client));
         Some(Reply::Simple("RESET".into()))
     }
@@ -364,7 +435,7 @@ impl Server {
             (b"PUBLISH", [channel, payload]) => Reply::Integer(self.publish(channel, payload)),
             (b"EVAL", [text, rest @ ..]) if !self.is_in_script => {
                 let digest = sha1_smol::Sha1::from(text).digest().to_string();
-                self.scripts.insert(digest.clone(), text.to_vec());
+                self.scripts.insert(digest.clone(), Arc::from(*text));
                 self.run_script(client, &digest, rest)?
             }
             (b"EVALSHA", [digest, rest @ ..]) if !self.is_in_script => {
@@ -373,7 +444,7 @@ impl Server {
             }
             (b"EVAL" | b"EVALSHA", _) => return Err(Reply::Error(NOT_ALLOWED_IN_SCRIPT.into())),
             (b"HGET" | b"HGETALL" | b"HSET" | b"HDEL", args) => return self.hash_command(client, &name, args),
-            (b"GET" | b"GETRANGE" | b"EXISTS" | b"PTTL" | b"TYPE" | b"SCAN", args) => {
+            (b"GET" | b"MGET" | b"GETRANGE" | b"EXISTS" | b"PTTL" | b"TYPE" | b"SCAN", args) => {
                 return self.read_command(client, &name, args);
             }
             (_, args) => return self.write_command(client, &name, args),
@@ -392,6 +463,11 @@ impl Server {
                 let reply = Reply::bulk_or_nil(data.get_string(key)?);
                 self.track_read(client, key);
                 reply
+            }
+            (b"MGET", keys @ [_, ..]) => {
+                let values = keys.iter().map(|key| Reply::bulk_or_nil(data.get_string(key).unwrap_or(None))).collect();
+                keys.iter().for_each(|key| self.track_read(client, key));
+                Reply::Array(values)
             }
             (b"GETRANGE", [key, _, end]) => {
                 let text = data.get_string(key)?.unwrap_or_default();
@@ -503,6 +579,7 @@ impl Server {
                     new += data.set_field(key, pair[0], pair[1])?;
                 }
                 self.invalidate(db, key);
+                self.push_change(db, key, (None, None), ChangeCause::Client(client));
                 Reply::Integer(new)
             }
             (b"HDEL", [key, fields @ ..]) => {
@@ -588,12 +665,14 @@ impl Server {
         match section.to_ascii_lowercase().as_slice() {
             b"server" => format!(
                 "# Server\r\nredis_version:7.0.15\r\nrun_id:{:040x}\r\nserver_time_usec:{}\r\n",
-                self.restart_count + 1,
+                self.identity.run + 1,
                 self.now_us
             ),
-            b"replication" => {
-                format!("# Replication\r\nrole:master\r\nmaster_replid:{:040x}\r\n", self.restart_count + 1)
-            }
+            b"replication" => format!(
+                "# Replication\r\nrole:master\r\nmaster_replid:{:040x}\r\nmaster_replid2:{:040x}\r\n",
+                self.identity.replication + 1,
+                self.identity.previous_replication.map_or(0, |number| number + 1)
+            ),
             b"keyspace" => {
                 let dbs = self.databases.iter().filter(|(_, data)| !data.is_empty());
                 let lines = dbs.map(|(db, data)| format!("db{db}:keys={},expires=0,avg_ttl=0\r\n", data.len()));
@@ -636,17 +715,26 @@ impl Server {
         };
         let (before, after) = (text(before.as_ref()), text(self.databases.get(&db).and_then(|data| data.get(key))));
         if before.is_some() || after.is_some() {
-            self.changes.push(Change {
-                at_us: self.now_us,
-                db,
-                key: key.to_vec(),
-                before,
-                after,
-                expires_at_ms: self.databases.get(&db).and_then(|data| data.expires_at_ms(key)).flatten(),
-                cause,
-                request: self.request.clone(),
-            });
+            self.push_change(db, key, (before, after), cause);
         }
+    }
+
+    fn push_change(&mut self, db: Db, key: &[u8], (before, after): (Text, Text), cause: ChangeCause) {
+        let node_index = match cause {
+            ChangeCause::Client(client) => self.clients.get(&client).and_then(|client| client.node_index),
+            _ => None,
+        };
+        self.changes.push(Change {
+            at_us: self.now_us,
+            db,
+            key: key.to_vec(),
+            before,
+            after,
+            expires_at_ms: self.databases.get(&db).and_then(|data| data.expires_at_ms(key)).flatten(),
+            cause,
+            node_index,
+            request: self.request.clone(),
+        });
     }
 }
 

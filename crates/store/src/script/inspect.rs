@@ -1,6 +1,6 @@
 //! Recognizes lock scripts in the commands that a test sees on the wire.
 
-use super::{BATCH, RELEASE, RENEW, Script, TRANSFER};
+use super::{BATCH, RECLAIM, RELEASE, RENEW, Script, TRANSFER};
 
 /// Returns the owner (`None` for `LOCK.FORCE`) and fence of each release of `key` in a release or batch command.
 pub fn releases_in_command<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
@@ -28,4 +28,8 @@ pub fn is_renew_script_call(argv: &[&[u8]]) -> bool {
 
 pub fn is_transfer_script_call(argv: &[&[u8]]) -> bool {
     argv.get(1).is_some_and(|script| TRANSFER.source.matches_text_or_sha(script))
+}
+
+pub fn is_reclaim_script_call(argv: &[&[u8]]) -> bool {
+    argv.get(1).is_some_and(|script| RECLAIM.source.matches_text_or_sha(script))
 }

@@ -120,6 +120,9 @@ impl Checker {
 
     /// Retires a release intent whose command was answered, so that it cannot justify a later release.
     pub fn finish_release_intent(&mut self, intent: u64, did_release: bool) {
+        if did_release {
+            self.mark_release_answered(intent);
+        }
         let Some(at) = self.release_intents.iter().position(|known| known.id == intent) else {
             self.consumed_intents.retain(|known| known.id != intent);
             return;
@@ -152,7 +155,7 @@ impl Checker {
                 Some(value) => HoldId::SetNx(value.clone()),
                 None => HoldId::Fenced(request.owner.clone(), *fence),
             };
-            self.on_hold_reported(key, &hold_id, Some(request.client_id));
+            self.on_hold_reported(key, &hold_id, Some(request.client_id), since_us);
         }
         self.update_cycles();
     }
@@ -169,7 +172,7 @@ impl Checker {
     }
 
     /// Checks and records that a hold was reported to a client.
-    pub fn on_hold_reported(&mut self, key: &[u8], hold_id: &HoldId, client_id: Option<ClientId>) {
+    pub fn on_hold_reported(&mut self, key: &[u8], hold_id: &HoldId, client_id: Option<ClientId>, sent_us: u64) {
         self.trace(|| format!("granted: {hold_id} holds {}", key.escape_ascii()));
         let lock = self.locks.entry(key.to_vec()).or_default();
         let present = lock.hold.as_mut().filter(|hold| hold.hold_id == *hold_id);
@@ -180,6 +183,7 @@ impl Checker {
         let connection = client_id.and_then(|client_id| self.connections.get(&client_id).copied());
         hold.is_shared |= hold.reported_on.is_some() && hold.reported_on != connection;
         hold.reported_on = connection;
+        hold.reported_us.get_or_insert(self.now_us);
         let (was_reported, hold_copy) = (std::mem::replace(&mut hold.is_reported, true), hold.clone());
         if hold_copy.is_claim {
             self.fail(format!("{hold_id} was granted {} while it was only a claim", key.escape_ascii()));
@@ -197,6 +201,7 @@ impl Checker {
             }
             self.max_returned_fence = self.max_returned_fence.max(*fence);
         }
+        self.on_lease_granted(key, hold_id, sent_us);
     }
 
     /// Checks and records a call that ended without a lock.
@@ -299,6 +304,7 @@ impl Checker {
         if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(holds) {
             self.fail(format!("{hold_id} holds {} and was told that it does not", key.escape_ascii()));
         }
+        self.check_not_lost(key, &hold_id);
     }
 
     pub(super) fn had_fault_since(&self, us: u64) -> bool {

@@ -1,22 +1,29 @@
 //! Checks that each change to a lock on the upstream is allowed.
 
-use super::holds::{Hold, HoldId, KeyVersion, LockRecord};
+use super::holds::{EndCause, Hold, HoldEnd, HoldId, KeyVersion, LockRecord, Writer};
 use super::{Check, Checker, ReleaseIntent};
 use crate::process::plan::PRIVATE_PREFIX;
 use crate::redis::server::{Change, ChangeCause};
 use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::args::args;
-use lockgate_store::{is_renew_script_call, is_transfer_script_call, releases_in_command};
+use lockgate_store::{is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command};
 
 impl Checker {
     /// Checks and records a change to a key. `via_lockgate` is false for commands sent directly to the upstream.
     pub fn on_key_changed(&mut self, change: &Change, via_lockgate: bool) {
-        if change.key.starts_with(b"lockgate:") || change.key.starts_with(PRIVATE_PREFIX.as_bytes()) {
+        if change.key.starts_with(b"lockgate:") {
             return;
         }
         self.advance_to(change.at_us);
+        let writer = self.writer(change, via_lockgate);
+        if self.is_lock_write(change, writer) {
+            self.check_recovered();
+        }
+        if change.key.starts_with(PRIVATE_PREFIX.as_bytes()) {
+            return;
+        }
         if let Some(lock) = change.key.strip_prefix(b"data:") {
-            if change.cause != ChangeCause::DataLoss {
+            if matches!(change.cause, ChangeCause::Client(_)) {
                 self.counts.writes += 1;
                 self.check_guarded_write(change, lock);
             }
@@ -28,14 +35,20 @@ impl Checker {
             let shown = after.as_ref().map_or("nobody".into(), |(hold_id, is_claim)| {
                 format!("{hold_id}{}", if *is_claim { " (claim)" } else { "" })
             });
-            format!("{} -> {shown} by {:?}", change.key.escape_ascii(), change.cause)
+            let lease_ms = change.expires_at_ms.map(|until_ms| until_ms.saturating_sub(change.at_us / 1000));
+            format!("{} -> {shown} by {:?}, {writer:?}, lease {lease_ms:?}", change.key.escape_ascii(), change.cause)
         });
         let mut lock = self.locks.remove(&change.key).unwrap_or_default();
         self.check_lease_change(change, &lock);
+        if let Writer::Reclaim(run) = writer {
+            self.check_restored_lease(change, run, &lock);
+        }
         lock.history.push(KeyVersion {
             since_us: change.at_us,
             value: change.after.clone(),
             expires_at_ms: change.expires_at_ms,
+            writer,
+            is_answered: false,
         });
         let before = lock.hold.take();
         match (before, after) {
@@ -44,7 +57,7 @@ impl Checker {
                     self.fail(format!("{hold_id} held {} and has only a claim now", change.key.escape_ascii()));
                 }
                 if !hold.is_claim && matches!(hold_id, HoldId::Fenced(..)) {
-                    self.enforces(Check::FenceKept, hold.predates_failover);
+                    self.enforces(Check::FenceKept, self.may_get_new_fence(&hold));
                 }
                 hold.is_claim = is_claim;
                 hold.may_be_orphaned |= change.cause == ChangeCause::DataLoss;
@@ -61,19 +74,39 @@ impl Checker {
                     lock.forced_us = Some(self.now_us);
                 }
                 if let Some(hold) = before {
-                    self.end_hold(change, hold, &mut lock, via_lockgate);
+                    self.end_hold(change, hold, &mut lock, writer);
                 }
                 match after {
                     None => lock.free_since_us = change.at_us,
                     Some((hold_id, is_claim)) => {
                         let is_provisional = is_provisional(change.after.as_deref());
-                        lock.hold = Some(self.begin_hold(change, hold_id, (is_claim, is_provisional), &mut lock));
+                        let hold = self.begin_hold(change, hold_id, (is_claim, is_provisional), &mut lock, writer);
+                        lock.hold = Some(hold);
                     }
                 }
             }
         }
         self.locks.insert(change.key.clone(), lock);
         self.update_cycles();
+    }
+
+    fn writer(&self, change: &Change, via_lockgate: bool) -> Writer {
+        match (change.cause, change.node_index.filter(|_| via_lockgate)) {
+            (ChangeCause::DataLoss, _) => Writer::Failover,
+            (_, Some(node_index)) => {
+                let run = self.availability.run_of(node_index);
+                let is_reclaim = is_reclaim_script_call(&args(&change.request).collect::<Vec<_>>());
+                if is_reclaim { Writer::Reclaim(run) } else { Writer::Node(run) }
+            }
+            _ => Writer::Upstream,
+        }
+    }
+
+    /// Whether the change is a grant, extension or guarded write, which no node may make during a recovery.
+    fn is_lock_write(&self, change: &Change, writer: Writer) -> bool {
+        let is_shared_key = self.plan.keys.contains(&change.key);
+        let is_lock = |value: &[u8]| !is_shared_key || self.is_intercepted(&change.key, &HoldId::parse(value).0);
+        matches!(writer, Writer::Node(_)) && change.after.as_deref().is_some_and(is_lock)
     }
 
     /// Checks that a new fence is issued only over a link that has identified its master, since any other link may have missed a failover.
@@ -117,15 +150,16 @@ impl Checker {
         }
     }
 
-    fn end_hold(&mut self, change: &Change, mut hold: Hold, lock: &mut LockRecord, via_lockgate: bool) {
+    fn end_hold(&mut self, change: &Change, mut hold: Hold, lock: &mut LockRecord, writer: Writer) {
         let owner = hold.hold_id.owner();
-        let is_by_node = via_lockgate && matches!(change.cause, ChangeCause::Client(_));
+        let is_by_node = matches!(writer, Writer::Node(_));
+        let mut intent = None;
         let is_owners_hold = |(hold_id, is_claim): (HoldId, bool)| !is_claim && hold_id.owner() == owner;
         // A hold from before a failover continues with a new fence when its owner acquires again.
         let continues = is_by_node
             && !hold.is_claim
             && change.after.as_deref().map(HoldId::parse).is_some_and(is_owners_hold)
-            && !self.enforces(Check::FenceKept, hold.predates_failover);
+            && !self.enforces(Check::FenceKept, self.may_get_new_fence(&hold));
         if is_by_node && !hold.is_claim && !hold.is_provisional && !continues {
             let fence = match hold.hold_id {
                 HoldId::Fenced(_, fence) => Some(fence),
@@ -153,7 +187,10 @@ impl Checker {
                     }
             };
             match self.release_intents.iter().position(is_match) {
-                Some(at) => self.consumed_intents.push(self.release_intents.remove(at)),
+                Some(at) => {
+                    intent = Some(self.release_intents[at].id);
+                    self.consumed_intents.push(self.release_intents.remove(at));
+                }
                 None if hold.is_reported => {
                     let (key, request) = (change.key.escape_ascii(), words.join(&b' '));
                     self.fail(format!(
@@ -165,6 +202,20 @@ impl Checker {
                 None => hold.undone_us = Some(self.now_us),
             }
         }
+        let cause = match writer {
+            Writer::Node(run) => Some(EndCause::Node { run, intent, is_answered: false }),
+            Writer::Reclaim(_) => {
+                self.check_replaceable(change, &hold);
+                None
+            }
+            Writer::Failover => None,
+            // A lease that expires early, because a failover lost its extension, has not ended.
+            Writer::Upstream if change.cause == ChangeCause::Expiry => (hold.end.is_none()
+                && self.live_lease(lock, &hold, self.now_us).is_none())
+            .then_some(EndCause::Upstream),
+            Writer::Upstream => Some(EndCause::Upstream),
+        };
+        hold.end = cause.map(|cause| HoldEnd { at_us: self.now_us, cause }).or(hold.end);
         lock.past_holds.push(hold);
     }
 
@@ -174,11 +225,13 @@ impl Checker {
         hold_id: HoldId,
         (is_claim, is_provisional): (bool, bool),
         lock: &mut LockRecord,
+        writer: Writer,
     ) -> Hold {
-        let (key, cause) = (&change.key[..], change.cause);
-        // Only a stale replica may bring back a hold that has ended.
-        let is_restored = cause == ChangeCause::DataLoss;
-        let must_be_new = matches!(hold_id, HoldId::Fenced(..)) && self.enforces(Check::EndedHoldReturns, is_restored);
+        let key = &change.key[..];
+        self.record_rival(key, &hold_id, lock, writer);
+        // `check_recovered` decides whether a hold that comes back in this way may stay.
+        let is_restored = matches!(writer, Writer::Failover | Writer::Reclaim(_));
+        let must_be_new = matches!(hold_id, HoldId::Fenced(..)) && !is_restored;
         if let Some(at) = lock.past_holds.iter().position(|past| past.hold_id == hold_id) {
             if must_be_new {
                 self.fail(format!("{hold_id} holds {} once more, after it had ended", key.escape_ascii()));
@@ -190,11 +243,16 @@ impl Checker {
                 started_us,
                 undone_us: None,
                 may_be_orphaned: is_restored,
+                predates_failover: is_restored,
+                end: past.end.filter(|_| is_restored),
                 ..past
             };
         }
+        if matches!(writer, Writer::Reclaim(_)) {
+            self.fail(format!("{hold_id} is restored to {}, and never held it", key.escape_ascii()));
+        }
         if let HoldId::Fenced(_, fence) = hold_id
-            && cause != ChangeCause::DataLoss
+            && !is_restored
             && fence <= self.max_returned_fence
         {
             self.fail(format!(
@@ -205,7 +263,7 @@ impl Checker {
         }
         // TRANSFER is allowed to overtake waiters.
         let is_transferred = is_transfer_script_call(&args(&change.request).collect::<Vec<_>>());
-        if cause != ChangeCause::DataLoss && !is_provisional && !is_transferred {
+        if !is_restored && !is_provisional && !is_transferred {
             self.check_grant_order(key, &hold_id, lock);
         }
         Hold {
@@ -217,8 +275,14 @@ impl Checker {
             reported_on: None,
             is_shared: false,
             undone_us: None,
-            predates_failover: false,
+            // Without reclaim, nodes find out about a failover one by one.
+            predates_failover: !self.plan.reclaims && self.availability.has_failovers() && !self.is_fault_free_for(0),
             may_be_orphaned: false,
+            end: None,
+            first_written_us: change.at_us,
+            reported_us: None,
+            rivals: Vec::new(),
+            is_forfeited: false,
         }
     }
 

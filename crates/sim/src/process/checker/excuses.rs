@@ -9,10 +9,14 @@ const MAX_TRIPS: u64 = 30;
 /// The checks that can be excused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Check {
-    /// Counted for each hold that begins: it is not one that has ended.
-    EndedHoldReturns,
     /// Counted for each write to a hold that leaves it with its owner: the fence stays the same.
     FenceKept,
+    /// Counted for each lease that a failover lost or shortened: it is back before locks are granted again.
+    LeaseSurvives,
+    /// Counted for each ended hold that a failover brought back: it is gone before locks are granted again.
+    ReleaseSurvives,
+    /// Counted for each grant: no higher fence of its key was returned before the call.
+    LatestFence,
     /// Counted for each new hold: it overtakes no waiter.
     GrantOrder,
     /// A grant has the lease, priority and META of its call.
@@ -48,11 +52,6 @@ impl Checker {
     /// Records that this owner may have received the lock without knowing it.
     pub fn mark_outcome_unknown(&mut self, key: &[u8], owner: &[u8]) {
         self.unknown_outcomes.push(UnknownOutcome { key: key.to_vec(), owner: owner.to_vec(), since_us: self.now_us });
-    }
-
-    /// Records that another server has taken over. The holds that it has now may get a new fence when their owners ask again.
-    pub fn on_failover(&mut self) {
-        self.locks.values_mut().filter_map(|lock| lock.hold.as_mut()).for_each(|hold| hold.predates_failover = true);
     }
 
     /// Drops the excuses whose commands can no longer be running. A fault can delay any command, so it postpones that until the recovery.

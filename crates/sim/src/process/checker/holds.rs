@@ -1,6 +1,7 @@
 //! The checker's records of holds and of each key's history.
 
 use super::Lease;
+use super::availability::RunId;
 use lockgate_core::value::LockValue;
 
 /// Identifies a hold by its owner and fence, or by the whole value of a `SET NX`.
@@ -62,6 +63,45 @@ pub struct Hold {
     pub predates_failover: bool,
     /// No node can be expected to undo the hold: it may belong to a call with an unknown outcome, or a stale replica restored it.
     pub may_be_orphaned: bool,
+    /// `None` for a live hold, even if the master has lost it. A current hold with an end has come back.
+    pub end: Option<HoldEnd>,
+    /// Unlike `started_us`, it stays when the hold comes back.
+    pub first_written_us: u64,
+    /// When the hold was first reported.
+    pub reported_us: Option<u64>,
+    /// The other holds that had the key while the master had lost this one, without having been granted there.
+    pub rivals: Vec<HoldId>,
+    /// Something that reclaim does not cover has removed the hold or taken its key, so it need not be restored.
+    pub is_forfeited: bool,
+}
+
+/// How a hold ended.
+#[derive(Debug, Clone, Copy)]
+pub struct HoldEnd {
+    pub at_us: u64,
+    pub cause: EndCause,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EndCause {
+    /// A command through this node. `is_answered` is set when the client of `intent` has the reply.
+    Node { run: RunId, intent: Option<u64>, is_answered: bool },
+    /// Expiry, a flush, or a command that bypassed Lockgate.
+    Upstream,
+    /// The master lost the hold and this node gave the key to another.
+    Superseded(RunId),
+}
+
+/// What wrote a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Writer {
+    /// A lock script or a forwarded command.
+    Node(RunId),
+    /// A node's recovery.
+    Reclaim(RunId),
+    Failover,
+    /// Expiry, a flush, or a command that bypassed Lockgate.
+    Upstream,
 }
 
 /// A key's value and expiry from `since_us` until the next change.
@@ -72,9 +112,32 @@ pub struct KeyVersion {
     pub value: Option<Vec<u8>>,
     /// The expiry in Unix ms; `None` if there is none.
     pub expires_at_ms: Option<u64>,
+    pub writer: Writer,
+    /// A client has the reply to the command that wrote it.
+    pub is_answered: bool,
 }
 
 impl KeyVersion {
+    /// The state of a key that was never written.
+    pub const INITIAL: KeyVersion =
+        KeyVersion { since_us: 0, value: None, expires_at_ms: None, writer: Writer::Upstream, is_answered: false };
+
+    /// Whether the value is this hold, and not only its claim or provisional hold.
+    pub fn is_hold(&self, hold_id: &HoldId) -> bool {
+        match (self.fields(), hold_id) {
+            (Some(fields), HoldId::Fenced(owner, fence)) => {
+                fields.fence.0 == *fence && fields.owner == owner && !fields.is_claim && !fields.is_provisional()
+            }
+            (None, HoldId::SetNx(value)) => self.value.as_ref() == Some(value),
+            _ => false,
+        }
+    }
+
+    /// Whether the value is this hold, with a lease that lasts until `until_ms`.
+    pub fn covers(&self, hold_id: &HoldId, until_ms: u64) -> bool {
+        self.is_hold(hold_id) && self.expires_at_ms >= Some(until_ms)
+    }
+
     /// The lease that was written, in ms.
     pub fn lease_ms(&self) -> Option<u64> {
         self.expires_at_ms.map(|until| until.saturating_sub(self.since_us / 1000))
@@ -133,4 +196,18 @@ impl LockRecord {
     /// The record of a key that was never held.
     pub const NEVER_HELD: LockRecord =
         LockRecord { hold: None, history: Vec::new(), past_holds: Vec::new(), free_since_us: 0, forced_us: None };
+
+    /// The holds that have not ended, whether or not the master still has them.
+    pub fn live_holds(&self) -> impl Iterator<Item = &Hold> {
+        self.past_holds.iter().chain(&self.hold).filter(|hold| hold.end.is_none())
+    }
+
+    /// The current hold, if a client has had it and it has ended before.
+    pub fn returned_hold(&self) -> Option<(&Hold, HoldEnd)> {
+        self.hold.as_ref().filter(|hold| hold.is_reported).and_then(|hold| Some((hold, hold.end?)))
+    }
+
+    pub fn find(&self, hold_id: &HoldId) -> Option<&Hold> {
+        self.hold.iter().chain(self.past_holds.iter().rev()).find(|hold| hold.hold_id == *hold_id)
+    }
 }

@@ -1,5 +1,6 @@
 //! The checker observes every upstream change, request and reply as it happens, and fails the run at the first violation.
 
+mod availability;
 mod calls;
 mod changes;
 mod counts;
@@ -10,11 +11,13 @@ mod liveness;
 mod order;
 mod positions;
 mod replies;
+mod survival;
 mod waiter_updates;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use availability::Availability;
 pub use counts::RunStats;
 pub use excuses::Check;
 use excuses::UnknownOutcome;
@@ -145,6 +148,9 @@ pub struct Checker {
     written_fences: BTreeSet<u64>,
     last_fault_us: u64,
     is_fault_active: bool,
+    availability: Availability,
+    /// What the last failover has lost, until its recovery is over.
+    losses: Vec<(Key, HoldId, survival::Loss)>,
     plan: Plan,
     /// The sum of the forward jumps of each node's clock, in µs.
     clock_jumps_us: BTreeMap<usize, u64>,
@@ -177,6 +183,8 @@ impl Checker {
             written_fences: BTreeSet::new(),
             last_fault_us: 0,
             is_fault_active: false,
+            availability: Availability::new(plan.max_latency_ms),
+            losses: Vec::new(),
             plan,
             clock_jumps_us: BTreeMap::new(),
             waiter_updates: Vec::new(),
@@ -197,6 +205,9 @@ impl Checker {
         self.check_no_lasting_deadlock();
         self.check_no_orphaned_holds();
         self.check_no_overdue_replies();
+        if self.is_fault_free_for(0) {
+            self.check_recovered();
+        }
     }
 
     /// Advances the checker's time, which never goes backwards.
@@ -236,6 +247,24 @@ impl Checker {
         self.counts.checks.get_mut().record_fault();
         self.is_fault_active = is_fault_active;
         self.last_fault_us = self.now_us;
+    }
+
+    pub fn on_node_started(&mut self, node_index: usize) {
+        self.availability.on_started(node_index, self.now_us);
+    }
+
+    pub fn on_node_stopped(&mut self, node_index: usize, is_orderly: bool) {
+        self.availability.on_stopped(node_index, is_orderly, self.now_us);
+    }
+
+    /// Records that a node, or every node, cannot reach the master from now on for `duration_ms`.
+    pub fn on_outage(&mut self, node_index: Option<usize>, duration_ms: u64) {
+        self.availability.on_outage(node_index, self.now_us, self.now_us + duration_ms * 1000);
+    }
+
+    /// Records that another server starts to take over. `has_roster` says that it lists every node that the old master does.
+    pub fn on_failover_begun(&mut self, has_roster: bool) {
+        self.availability.on_failover_begun(has_roster, self.now_us);
     }
 
     pub fn on_clock_step(&mut self, node_index: usize, step_us: i64) {

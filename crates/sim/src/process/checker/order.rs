@@ -1,7 +1,7 @@
 //! Checks the grant order, allowing for priorities, arrival times, PROMOTE, `promote_after` and poll tickets.
 
 use super::holds::{HoldId, LockRecord};
-use super::{AcquireRequest, Call, Check, Checker, EndedCall, PROPAGATION_US, client_of_owner};
+use super::{AcquireRequest, Call, Check, Checker, EndedCall, PROPAGATION_US};
 
 /// How long order checks are suspended after a forced release. It may remove a claim, whose waiter is unregistered until its node notices.
 const FORCED_RELEASE_GRACE_US: u64 = 1_500_000;
@@ -94,8 +94,7 @@ impl Checker {
     pub(super) fn check_grant_order(&self, key: &[u8], hold_id: &HoldId, lock: &LockRecord) {
         let was_forced = lock.forced_us.is_some_and(|at| self.now_us < at + FORCED_RELEASE_GRACE_US);
         // A `SET NX` on a key without a rule is passed through and ignores the queue.
-        let is_passthrough = matches!(hold_id, HoldId::SetNx(_))
-            && !client_of_owner(hold_id.owner()).is_some_and(|client_id| self.plan.is_lock_key(key, client_id));
+        let is_passthrough = !self.is_intercepted(key, hold_id);
         // If an owner's lease expired before all nodes knew of the grant, a poll sent earlier may grant it the lock again.
         let was_recent_holder = lock.past_holds.last().is_some_and(|past| {
             past.hold_id.owner() == hold_id.owner() && past.started_us + PROPAGATION_US > self.now_us

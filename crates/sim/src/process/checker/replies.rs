@@ -15,10 +15,9 @@ impl Checker {
     pub(super) fn history_since(&self, key: &[u8], from_us: u64) -> Vec<KeyVersion> {
         let history = self.locks.get(key).map_or(&[][..], |lock| &lock.history);
         let start = history.iter().rposition(|state| state.since_us < from_us);
-        let free = KeyVersion { since_us: 0, value: None, expires_at_ms: None };
         match start {
             Some(at) => history[at..].to_vec(),
-            None => std::iter::once(free).chain(history.iter().cloned()).collect(),
+            None => std::iter::once(KeyVersion::INITIAL).chain(history.iter().cloned()).collect(),
         }
     }
 
@@ -136,6 +135,9 @@ impl Checker {
         self.counts.extensions += u64::from(was_extended);
         let holds = |state: &KeyVersion| state.is_held_by(owner, fence);
         let has_lease = |state: &KeyVersion| holds(state) && state.lease_ms() == Some(lease_ms);
+        if was_extended {
+            self.mark_answered(key, sent_us, has_lease);
+        }
         let (owner_name, key_name) = (owner.escape_ascii(), key.escape_ascii());
         match was_extended {
             true if !self.was_ever(key, sent_us, has_lease) => {
@@ -156,6 +158,7 @@ impl Checker {
         if !self.was_ever(key, sent_us, |state| !holds(state)) {
             self.fail(format!("{hold_id} holds {}, and a guarded command was refused", key.escape_ascii()));
         }
+        self.check_not_lost(key, hold_id);
     }
 
     /// Checks the reply to RELEASE.
@@ -211,7 +214,7 @@ impl Checker {
             let (history, owner_name) = (self.history_since(key, sent_us), owner.escape_ascii());
             self.fail(format!("{hold_id} is given {} by {owner_name} ({fence:?}): {history:?}", key.escape_ascii()));
         }
-        self.on_hold_reported(key, hold_id, None);
+        self.on_hold_reported(key, hold_id, None, sent_us);
     }
 
     /// Checks a TRANSFER that returned nil: at some moment the sender did not hold the lock with that fence.

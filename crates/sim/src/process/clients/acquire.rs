@@ -203,10 +203,7 @@ impl Client {
         let (option, time, lease) = self.pick_expiry(is_lock_key, default_ms);
         let value = match self.pending_poll.take().filter(|(polled, _)| *polled == key) {
             Some((_, value)) => value,
-            None => {
-                self.value_count += 1;
-                format!("p{}.{}.{}", self.id, self.connection_id, self.value_count).into_bytes()
-            }
+            None => self.next_value().into_bytes(),
         };
         let time = time.to_string();
         let args: Vec<&[u8]> = match option {

@@ -164,8 +164,7 @@ impl Client {
             self.new_request(vec![key.clone()], owner.to_vec(), world.plan.default_level(&key, self.id), 0);
         // No rule caps a lease this short.
         request.leases = vec![Lease::Ms(ttl_ms)];
-        self.value_count += 1;
-        let value = format!("p{}.{}.{}", self.id, self.connection_id, self.value_count);
+        let value = self.next_value();
         let line = match self.rng.u8(..10) {
             0 => return (format!("ECHO {value}"), PipelinedCommand::Echo(value)),
             1 => {

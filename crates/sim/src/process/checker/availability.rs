@@ -1,0 +1,172 @@
+//! Records when each node ran and could reach the master. Reclaim's guarantees depend on that.
+
+/// Identifies one run of a node, from its start to its stop.
+pub type RunId = usize;
+
+/// The default of `failover.grace`.
+const GRACE_US: u64 = 3_000_000;
+/// The longest pause between two connection attempts.
+const RECONNECT_US: u64 = 1_000_000;
+/// The one-way trips that a node needs to connect to a master and report there.
+const REPORT_TRIPS: u64 = 8;
+/// The time within which a node learns of an end that bypassed it.
+const CONTACT_US: u64 = 2_000_000;
+/// How long an orderly stop takes at most, without faults.
+const ORDERLY_STOP_US: u64 = 2_000_000;
+
+#[derive(Debug)]
+struct Run {
+    node_index: usize,
+    started_us: u64,
+    stopped_us: Option<u64>,
+    /// After an orderly stop, the peers that may have taken over its leases.
+    heirs: Vec<RunId>,
+}
+
+/// A time during which a node, or every node, could not reach the master. A broken connection is an outage of no length.
+#[derive(Debug)]
+struct Outage {
+    node_index: Option<usize>,
+    from_us: u64,
+    to_us: u64,
+}
+
+/// From the moment at which a node could reach the new master, until the old one was gone.
+#[derive(Debug)]
+struct Failover {
+    from_us: u64,
+    to_us: u64,
+    /// The new master's roster lists every node that the old one's did.
+    has_roster: bool,
+}
+
+#[derive(Debug)]
+pub struct Availability {
+    runs: Vec<Run>,
+    outages: Vec<Outage>,
+    failovers: Vec<Failover>,
+    max_latency_us: u64,
+}
+
+impl Availability {
+    pub fn new(max_latency_ms: u64) -> Self {
+        // Timers fire up to a millisecond late.
+        let max_latency_us = (max_latency_ms + 1) * 1000;
+        Availability { runs: Vec::new(), outages: Vec::new(), failovers: Vec::new(), max_latency_us }
+    }
+
+    pub fn on_started(&mut self, node_index: usize, now_us: u64) {
+        self.runs.push(Run { node_index, started_us: now_us, stopped_us: None, heirs: Vec::new() });
+    }
+
+    pub fn on_stopped(&mut self, node_index: usize, is_orderly: bool, now_us: u64) {
+        let run = self.run_of(node_index);
+        self.runs[run].stopped_us = Some(now_us);
+        if is_orderly {
+            self.runs[run].heirs = (0..self.runs.len()).filter(|peer| self.runs[*peer].stopped_us.is_none()).collect();
+        }
+    }
+
+    pub fn on_outage(&mut self, node_index: Option<usize>, from_us: u64, to_us: u64) {
+        self.outages.push(Outage { node_index, from_us, to_us });
+    }
+
+    pub fn on_failover_begun(&mut self, has_roster: bool, now_us: u64) {
+        self.failovers.push(Failover { from_us: now_us, to_us: u64::MAX, has_roster });
+    }
+
+    pub fn on_failover_completed(&mut self, now_us: u64) {
+        self.failovers.last_mut().expect("a failover has begun").to_us = now_us;
+    }
+
+    pub fn has_failovers(&self) -> bool {
+        !self.failovers.is_empty()
+    }
+
+    /// The latest run of a node.
+    pub fn run_of(&self, node_index: usize) -> RunId {
+        self.runs.iter().rposition(|run| run.node_index == node_index).expect("the node has started")
+    }
+
+    fn outages_between(&self, run: RunId, from_us: u64, to_us: u64) -> impl Iterator<Item = &Outage> {
+        self.outages.iter().filter(move |outage| {
+            outage.node_index.is_none_or(|node_index| node_index == self.runs[run].node_index)
+                && outage.from_us <= to_us
+                && outage.to_us >= from_us
+        })
+    }
+
+    pub fn had_outage(&self, run: RunId, from_us: u64, to_us: u64) -> bool {
+        self.outages_between(run, from_us, to_us).next().is_some()
+    }
+
+    /// Whether the node ran and kept its connections to one master throughout this time.
+    pub fn is_undisturbed(&self, run: RunId, from_us: u64, to_us: u64) -> bool {
+        self.runs[run].stopped_us.is_none_or(|stopped_us| stopped_us > to_us)
+            && !self.had_outage(run, from_us, to_us)
+            && !self.failovers.iter().any(|failover| failover.from_us <= to_us && failover.to_us >= from_us)
+    }
+
+    /// Whether the node is certain to have read the reply to a command that ran at `ran_us`.
+    pub fn has_reply(&self, run: RunId, ran_us: u64, now_us: u64) -> bool {
+        // It may be queued behind other replies.
+        let arrived_us = ran_us + 2 * self.max_latency_us;
+        arrived_us <= now_us && self.is_undisturbed(run, ran_us, arrived_us)
+    }
+
+    /// Whether the node had enough contact with the master to learn of a change at `changed_us`, or has had nothing but contact since.
+    pub fn had_contact(&self, run: RunId, changed_us: u64) -> bool {
+        // Contact resumes only after the recovery from an earlier fault.
+        let recovery_us = GRACE_US + RECONNECT_US + 2 * REPORT_TRIPS * self.max_latency_us;
+        self.is_undisturbed(run, changed_us.saturating_sub(recovery_us), changed_us + CONTACT_US)
+    }
+
+    /// Like `is_in_time`, for a lease, which a node passes to a peer when it stops in an orderly way.
+    pub fn keeps_lease(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
+        let Run { stopped_us, heirs, .. } = &self.runs[run];
+        let Some(stopped_us) = stopped_us.filter(|stopped_us| *stopped_us <= at_us) else {
+            return self.is_in_time(run, known_us, at_us);
+        };
+        let is_heir = |heir: &RunId| {
+            self.runs[*heir].started_us + CONTACT_US < stopped_us
+                && self.had_contact(*heir, stopped_us)
+                && self.keeps_lease(*heir, stopped_us, at_us)
+        };
+        !heirs.is_empty()
+            && heirs.iter().all(is_heir)
+            && !self.had_outage(run, stopped_us.saturating_sub(GRACE_US + RECONNECT_US), stopped_us + ORDERLY_STOP_US)
+            && self.is_in_time(run, known_us, stopped_us - 1)
+    }
+
+    /// Whether what the node knew at `known_us` must have reached every master that it has had until `at_us`: it has been running, and
+    /// could reach each within `grace`.
+    pub fn is_in_time(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
+        let first_failover = self.failovers.iter().find(|failover| failover.to_us >= known_us);
+        let from_us = first_failover.map_or(known_us, |failover| failover.from_us);
+        let report_us = REPORT_TRIPS * self.max_latency_us;
+        let outages = self.outages_between(run, from_us, at_us);
+        let away_us: u64 =
+            outages.map(|outage| outage.to_us.min(at_us) - outage.from_us.max(from_us).min(at_us) + report_us).sum();
+        self.runs[run].stopped_us.is_none_or(|stopped_us| stopped_us > at_us)
+            && away_us + RECONNECT_US + report_us < GRACE_US
+            && !self.may_be_unknown(run, known_us, at_us)
+    }
+
+    /// Whether another node has started against a master without a roster. If it heard no peer, it has granted at once.
+    fn may_be_unknown(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
+        let introduction_us = 2 * REPORT_TRIPS * self.max_latency_us;
+        let mut failovers = self.failovers.iter().filter(|failover| !failover.has_roster && failover.to_us >= known_us);
+        failovers.any(|failover| {
+            let starts = failover.from_us.saturating_sub(introduction_us)..=at_us;
+            self.runs
+                .iter()
+                .enumerate()
+                .any(|(other, Run { started_us, .. })| other != run && starts.contains(started_us))
+        })
+    }
+
+    /// Whether a recovery since `since_us` may have gone on without some node that had been running.
+    pub fn may_have_missed_a_node(&self, since_us: u64, now_us: u64) -> bool {
+        (0..self.runs.len()).any(|run| !self.is_in_time(run, since_us, now_us))
+    }
+}

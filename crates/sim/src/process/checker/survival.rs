@@ -1,0 +1,286 @@
+//! Checks what reclaim guarantees: an acknowledged lease survives a failover, and a released lock stays released.
+//!
+//! A hold that the master loses stays live in the checker's records, and one that comes back keeps its end. Either must be put right
+//! before the next lock is granted, unless the node that knew better did not reach the master in time.
+
+use super::availability::RunId;
+use super::holds::{EndCause, Hold, HoldEnd, HoldId, KeyVersion, LockRecord, Writer};
+use super::{Check, Checker, client_of_owner};
+use crate::redis::server::Change;
+use lockgate_core::locks::MIN_UNIQUE_SET_NX_BYTES;
+
+/// Leases are rounded to milliseconds on the node and on the master.
+const ROUNDING_MS: u64 = 3;
+/// The one-way trips by which a restored lease may end later than the original one.
+const RESTORE_TRIPS: u64 = 12;
+/// The one-way trips within which two nodes cannot order what they have seen, because they compare times through the master's clock.
+const ORDER_TRIPS: u64 = 6;
+
+/// The latest lease that a node acknowledged for a hold.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AcknowledgedLease {
+    run: RunId,
+    written_us: u64,
+    /// Its end, or the earlier one of a later command whose outcome is unknown.
+    until_ms: u64,
+}
+
+/// What a failover has lost of a hold.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Loss {
+    Lease(AcknowledgedLease),
+    End(HoldEnd),
+}
+
+impl Checker {
+    /// Records that another server has taken over.
+    pub fn on_failover(&mut self) {
+        self.trace(|| "---- the old master is gone".into());
+        self.availability.on_failover_completed(self.now_us);
+        self.locks.values_mut().filter_map(|lock| lock.hold.as_mut()).for_each(|hold| hold.predates_failover = true);
+        let mut losses = Vec::new();
+        for (key, lock) in &self.locks {
+            let missing =
+                lock.live_holds().filter_map(|hold| Some((hold, Loss::Lease(self.missing_lease(lock, hold)?))));
+            let returned = lock.returned_hold().map(|(hold, end)| (hold, Loss::End(end)));
+            losses.extend(missing.chain(returned).map(|(hold, loss)| (key.clone(), hold.hold_id.clone(), loss)));
+        }
+        self.losses = losses;
+    }
+
+    /// Records a flush. It is deliberate, so it also covers the leases that a recovery has not restored yet.
+    pub fn on_flush(&mut self) {
+        self.locks.values_mut().flat_map(|lock| &mut lock.past_holds).for_each(|hold| hold.is_forfeited = true);
+    }
+
+    /// Whether Lockgate treats the hold as a lock, instead of forwarding its `SET NX`.
+    pub(super) fn is_intercepted(&self, key: &[u8], hold_id: &HoldId) -> bool {
+        !matches!(hold_id, HoldId::SetNx(_))
+            || client_of_owner(hold_id.owner()).is_some_and(|client_id| self.plan.is_lock_key(key, client_id))
+    }
+
+    /// Whether a repeat may give the hold a new fence, because another may have been issued for its key.
+    pub(super) fn may_get_new_fence(&self, hold: &Hold) -> bool {
+        let since_us = hold.reported_us.unwrap_or(0);
+        hold.predates_failover
+            && (!self.plan.reclaims
+                || !hold.is_reported
+                || hold.end.is_some()
+                || self.availability.may_have_missed_a_node(since_us, self.now_us))
+    }
+
+    /// Records that a client has the reply to a command sent at `sent_us`, whose write satisfies `is_match`. It is not recorded if several
+    /// nodes have made such a write.
+    pub(super) fn mark_answered(&mut self, key: &[u8], sent_us: u64, is_match: impl Fn(&KeyVersion) -> bool) {
+        let Some(lock) = self.locks.get_mut(key) else { return };
+        let mut writes = lock.history.iter_mut().filter(|version| {
+            version.since_us >= sent_us && matches!(version.writer, Writer::Node(_)) && is_match(version)
+        });
+        let Some(first) = writes.next() else { return };
+        first.is_answered |= writes.all(|other| other.writer == first.writer);
+    }
+
+    pub(super) fn mark_release_answered(&mut self, answered: u64) {
+        for end in self.locks.values_mut().flat_map(|lock| &mut lock.past_holds).filter_map(|hold| hold.end.as_mut()) {
+            if let EndCause::Node { intent, is_answered, .. } = &mut end.cause {
+                *is_answered |= *intent == Some(answered);
+            }
+        }
+    }
+
+    /// Checks and records the reply to a grant, repeat or transfer.
+    pub(super) fn on_lease_granted(&mut self, key: &[u8], hold_id: &HoldId, sent_us: u64) {
+        self.mark_answered(key, sent_us, |version| version.is_hold(hold_id));
+        let lock = &self.locks[key];
+        if let HoldId::Fenced(_, fence) = hold_id {
+            let is_later = |other: &&Hold| {
+                matches!(other.hold_id, HoldId::Fenced(_, later) if later > *fence)
+                    && other.reported_us.is_some_and(|reported_us| reported_us < sent_us)
+            };
+            let is_excused = !self.plan.reclaims && self.availability.has_failovers();
+            if self.enforces(Check::LatestFence, is_excused)
+                && let Some(later) = lock.past_holds.iter().find(is_later)
+                && later.reported_us > lock.find(hold_id).map(|hold| hold.first_written_us)
+            {
+                self.fail(format!("{hold_id} was granted {} after {}", key.escape_ascii(), later.hold_id));
+            }
+        }
+        // The reply may come from a master that has since been replaced.
+        if let Some(hold) = lock.find(hold_id)
+            && let Some(HoldEnd { at_us, cause: EndCause::Superseded(_) }) = hold.end
+            && self.live_lease(lock, hold, self.now_us).is_some_and(|lease| self.is_protected(key, hold, lease, at_us))
+        {
+            self.fail(format!("{hold_id} was granted {}, which the new master has given away", key.escape_ascii()));
+        }
+    }
+
+    /// Records for each lost hold of the key that another hold begins.
+    pub(super) fn record_rival(&self, key: &[u8], rival: &HoldId, lock: &mut LockRecord, writer: Writer) {
+        for hold in lock.past_holds.iter_mut().filter(|hold| hold.end.is_none() && hold.hold_id != *rival) {
+            match writer {
+                Writer::Failover | Writer::Reclaim(_) => hold.rivals.push(rival.clone()),
+                Writer::Node(run) if self.is_intercepted(key, rival) => {
+                    hold.end = Some(HoldEnd { at_us: self.now_us, cause: EndCause::Superseded(run) });
+                }
+                Writer::Node(_) | Writer::Upstream => hold.is_forfeited = true,
+            }
+        }
+    }
+
+    /// Checks that the master has every protected lease, and no hold that must stay released.
+    pub(super) fn check_recovered(&mut self) {
+        if !self.availability.has_failovers() {
+            return;
+        }
+        self.count_losses();
+        for (key, lock) in &self.locks {
+            for hold in lock.live_holds() {
+                if let Some(lease) = self.missing_lease(lock, hold)
+                    && self.is_protected(key, hold, lease, self.now_us)
+                {
+                    let (hold_id, key) = (&hold.hold_id, key.escape_ascii());
+                    self.fail(format!("the recovery is over, and {key} lacks the lease of {hold_id}: {lease:?}"));
+                }
+            }
+            if let Some((hold, end)) = lock.returned_hold()
+                && self.is_end_known(key, hold, end)
+            {
+                self.fail(format!(
+                    "the recovery is over, and {} is back on {}: {end:?}",
+                    hold.hold_id,
+                    key.escape_ascii()
+                ));
+            }
+        }
+    }
+
+    /// The hold's live lease, if the master lacks it or has a shorter one.
+    fn missing_lease(&self, lock: &LockRecord, hold: &Hold) -> Option<AcknowledgedLease> {
+        let lease = self.live_lease(lock, hold, self.now_us)?;
+        lock.history.last().is_none_or(|version| !version.covers(&hold.hold_id, lease.until_ms)).then_some(lease)
+    }
+
+    /// Checks a reply that denies a hold which the master has lost.
+    pub(super) fn check_not_lost(&self, key: &[u8], hold_id: &HoldId) {
+        if let Some(lock) = self.locks.get(key)
+            && let Some(hold) = lock.past_holds.iter().find(|hold| hold.hold_id == *hold_id && hold.end.is_none())
+            && self
+                .live_lease(lock, hold, self.now_us)
+                .is_some_and(|lease| self.is_protected(key, hold, lease, self.now_us))
+        {
+            self.fail(format!("{hold_id} was told that it has lost {}, which must be restored", key.escape_ascii()));
+        }
+    }
+
+    /// The hold's latest acknowledged lease, if it lasts beyond `at_us`.
+    pub(super) fn live_lease(&self, lock: &LockRecord, hold: &Hold, at_us: u64) -> Option<AcknowledgedLease> {
+        if !hold.is_reported {
+            return None;
+        }
+        let mut until_ms = u64::MAX;
+        let versions = lock.history.iter().rev().take_while(|version| version.since_us >= hold.first_written_us);
+        for version in versions.filter(|version| version.is_hold(&hold.hold_id)) {
+            let Writer::Node(run) = version.writer else { continue };
+            until_ms = until_ms.min(version.expires_at_ms?.saturating_sub(ROUNDING_MS));
+            if version.is_answered || self.availability.has_reply(run, version.since_us, self.now_us) {
+                let lease = AcknowledgedLease { run, written_us: version.since_us, until_ms };
+                return (until_ms * 1000 > at_us).then_some(lease);
+            }
+        }
+        None
+    }
+
+    /// Whether a recovery that ended by `at_us` must have restored the lease.
+    fn is_protected(&self, key: &[u8], hold: &Hold, lease: AcknowledgedLease, at_us: u64) -> bool {
+        // Reclaim leaves a value alone unless it is known to have ended. A claim or a lower fence is.
+        let is_conflict = |rival: &HoldId| match (rival, &hold.hold_id) {
+            (HoldId::Claimed(_), _) | (HoldId::Fenced(..), HoldId::Fenced(..)) => false,
+            _ => !self
+                .locks
+                .get(key)
+                .and_then(|lock| lock.find(rival))
+                .is_some_and(|rival| rival.end.is_some_and(|end| self.is_end_known(key, rival, end))),
+        };
+        self.plan.reclaims
+            && self.is_intercepted(key, &hold.hold_id)
+            && !hold.is_forfeited
+            && self.availability.keeps_lease(lease.run, lease.written_us, at_us)
+            && !hold.rivals.iter().any(is_conflict)
+    }
+
+    /// Whether a node that knows of the hold's end has taken part in every recovery since.
+    fn is_end_known(&self, key: &[u8], hold: &Hold, end: HoldEnd) -> bool {
+        let nodes = &self.availability;
+        let is_known_to_ender = match end.cause {
+            EndCause::Node { run, is_answered, .. } => {
+                (is_answered || nodes.has_reply(run, end.at_us, self.now_us))
+                    && nodes.is_in_time(run, end.at_us, self.now_us)
+            }
+            EndCause::Upstream | EndCause::Superseded(_) => false,
+        };
+        // The node that acknowledged the lease watches it.
+        let is_known_to_grantor = || {
+            let lease = self.locks.get(key).and_then(|lock| self.live_lease(lock, hold, end.at_us));
+            !matches!(end.cause, EndCause::Superseded(_))
+                && lease.is_some_and(|AcknowledgedLease { run, .. }| {
+                    nodes.had_contact(run, end.at_us) && nodes.is_in_time(run, end.at_us, self.now_us)
+                })
+        };
+        self.plan.reclaims
+            && self.is_intercepted(key, &hold.hold_id)
+            && (is_known_to_ender || is_known_to_grantor())
+            && !self.is_library_end_ambiguous(key, hold, end)
+    }
+
+    /// A library's values have no fences. Whether nodes cannot tell that the hold has ended, and so have to keep it.
+    fn is_library_end_ambiguous(&self, key: &[u8], hold: &Hold, end: HoldEnd) -> bool {
+        let HoldId::SetNx(value) = &hold.hold_id else { return false };
+        // A node that is missing may have granted an equal value.
+        let may_be_reused =
+            value.len() < MIN_UNIQUE_SET_NX_BYTES && self.availability.may_have_missed_a_node(end.at_us, self.now_us);
+        let grant =
+            self.locks.get(key).and_then(|lock| lock.history.iter().find(|version| version.is_hold(&hold.hold_id)));
+        let is_concurrent = grant.is_some_and(|grant| {
+            matches!((grant.writer, end.cause), (Writer::Node(grantor), EndCause::Node { run, .. }) if grantor != run)
+                && end.at_us < grant.since_us + ORDER_TRIPS * (self.plan.max_latency_ms + 1) * 1000
+        });
+        may_be_reused || is_concurrent
+    }
+
+    /// Checks that a recovery replaces or deletes only a hold that has ended.
+    pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold) {
+        if hold.end.is_none() {
+            self.fail(format!("a recovery takes {} from {}", change.key.escape_ascii(), hold.hold_id));
+        }
+    }
+
+    /// Checks that a recovery does not give a lease more time than it had.
+    pub(super) fn check_restored_lease(&self, change: &Change, run: RunId, lock: &LockRecord) {
+        let Some((hold_id, _)) = change.after.as_deref().map(HoldId::parse) else { return };
+        let Some(hold) = lock.find(&hold_id) else { return };
+        let versions = lock.history.iter().filter(|version| version.is_hold(&hold_id));
+        let Some(longest_ms) = versions.filter_map(|version| version.expires_at_ms).max() else { return };
+        // The node counts a lease from its reply, and the master from the request that restores it.
+        let slack_ms = RESTORE_TRIPS * (self.plan.max_latency_ms + 1) + ROUNDING_MS;
+        if !self.availability.had_outage(run, hold.first_written_us, self.now_us)
+            && change.expires_at_ms.is_none_or(|until_ms| until_ms > longest_ms + slack_ms)
+        {
+            let (key, until_ms) = (change.key.escape_ascii(), change.expires_at_ms);
+            self.fail(format!("{hold_id} is restored to {key} until {until_ms:?}, and had it until {longest_ms}"));
+        }
+    }
+
+    /// Counts the leases and ends that a failover has lost, and how many of them the recovery had to put right.
+    fn count_losses(&mut self) {
+        for (key, hold_id, loss) in std::mem::take(&mut self.losses) {
+            let Some(hold) = self.locks.get(&key).and_then(|lock| lock.find(&hold_id)) else { continue };
+            match loss {
+                Loss::Lease(lease) if lease.until_ms * 1000 > self.now_us => {
+                    self.enforces(Check::LeaseSurvives, !self.is_protected(&key, hold, lease, self.now_us));
+                }
+                Loss::Lease(_) => {}
+                Loss::End(end) => _ = self.enforces(Check::ReleaseSurvives, !self.is_end_known(&key, hold, end)),
+            }
+        }
+    }
+}

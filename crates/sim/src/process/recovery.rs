@@ -1,0 +1,124 @@
+//! Scripted failovers: what a recovery restores and deletes, and how long lock commands wait for it.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::connection::Reply;
+use super::faults::{pause_node, stop_node};
+use super::scripted::{connect, run, sleep_ms, text};
+use super::{World, with_world};
+use crate::redis::server::{Snapshot, Succession};
+use lockgate_config::Config;
+
+const GRACE: Duration = Duration::from_secs(3);
+/// The time for a recovery that waits for nobody, including the reconnection.
+const PROMPT: Duration = Duration::from_millis(500);
+
+/// Starts two nodes without latency, each of which holds one lock. Returns the master's data from before those were granted.
+async fn start_two_holders(world: &World) -> Snapshot {
+    for node_index in 0..2 {
+        let mut config = Config::default();
+        config.nodes.id = Some(format!("n{node_index}"));
+        world.start_node_with(node_index, config, 0);
+        world.net.set_max_latency(node_index, 0);
+        run(&mut connect(world, node_index), &format!("LOCK.ACQUIRE warm-up-{node_index} ann TTL 1")).await;
+    }
+    sleep_ms(5000).await;
+    let stale = world.net.with_server(|server| server.snapshot());
+    for node_index in 0..2 {
+        run(&mut connect(world, node_index), &format!("LOCK.ACQUIRE k{node_index} ann TTL 60000")).await;
+    }
+    stale
+}
+
+/// Promotes a replica with this data. Returns node 0's reply to a call for `key`, and how long that took.
+async fn fail_over_and_acquire(world: &World, data: Snapshot, key: &str) -> (Reply, Duration) {
+    let began = Instant::now();
+    world.checker(|checker| checker.on_failover_begun(false));
+    world.net.begin_failover(world.net.with_server(|server| server.successor(data, Succession::Promotion)), Vec::new());
+    world.net.complete_failover();
+    sleep_ms(10).await;
+    (run(&mut connect(world, 0), &format!("LOCK.ACQUIRE {key} bob")).await, began.elapsed())
+}
+
+#[test]
+fn calls_do_not_wait_for_grace_if_every_node_reports() {
+    with_world(0, false, |world| async move {
+        let stale = start_two_holders(&world).await;
+        for data in [stale, Snapshot::default()] {
+            let (reply, waited) = fail_over_and_acquire(&world, data, "k1").await;
+            assert!(reply == Reply::Nil && waited < PROMPT, "{reply:?} after {waited:?}");
+        }
+    });
+}
+
+#[test]
+fn calls_wait_for_a_slow_node_even_if_the_master_has_lost_its_roster() {
+    for has_roster in [true, false] {
+        with_world(0, false, |world| async move {
+            let stale = start_two_holders(&world).await;
+            let data = if has_roster { stale } else { Snapshot::default() };
+            let ((), (reply, waited)) =
+                tokio::join!(biased; pause_node(&world, 1, 2000), fail_over_and_acquire(&world, data, "k1"));
+            assert!(reply == Reply::Nil && waited < Duration::from_secs(2) + PROMPT, "{reply:?} after {waited:?}");
+        });
+    }
+}
+
+#[test]
+fn calls_wait_for_a_dead_node_once() {
+    with_world(0, false, |world| async move {
+        let stale = start_two_holders(&world).await;
+        stop_node(&world, 1, false).await;
+        let (reply, waited) = fail_over_and_acquire(&world, stale, "k1").await;
+        assert!(matches!(reply, Reply::Integer(_)), "{reply:?}");
+        assert!((GRACE..GRACE + PROMPT).contains(&waited), "{waited:?}");
+        sleep_ms(20_000).await;
+        let (reply, waited) =
+            fail_over_and_acquire(&world, world.net.with_server(|server| server.snapshot()), "k0").await;
+        assert!(reply == Reply::Nil && waited < PROMPT, "{reply:?} after {waited:?}");
+    });
+}
+
+#[test]
+fn calls_do_not_wait_for_a_node_that_has_left_and_its_lease_survives() {
+    with_world(0, false, |world| async move {
+        start_two_holders(&world).await;
+        stop_node(&world, 1, true).await;
+        let (reply, waited) = fail_over_and_acquire(&world, Snapshot::default(), "k1").await;
+        assert!(reply == Reply::Nil && waited < PROMPT, "{reply:?} after {waited:?}");
+    });
+}
+
+#[test]
+fn released_lock_stays_released_through_any_node_and_with_any_data() {
+    for (node_index, is_replicated) in [(0, false), (0, true), (1, false), (1, true)] {
+        for has_successor in [false, true] {
+            with_world(0, false, |world| async move {
+                let stale = start_two_holders(&world).await;
+                let data = if is_replicated { world.net.with_server(|server| server.snapshot()) } else { stale };
+                let mut ann = connect(&world, node_index);
+                // A shorter lease and a later hold must not make the node forget the release.
+                assert!(matches!(run(&mut ann, "LOCK.ACQUIRE k0 ann TTL 50").await, Reply::Integer(_)));
+                assert_eq!(run(&mut ann, "LOCK.RELEASE k0 ann").await, Reply::Integer(1));
+                if has_successor {
+                    assert!(matches!(run(&mut ann, "LOCK.ACQUIRE k0 cat TTL 50").await, Reply::Integer(_)));
+                }
+                sleep_ms(600).await;
+                let (reply, _) = fail_over_and_acquire(&world, data, "k0").await;
+                assert!(matches!(reply, Reply::Integer(_)), "{node_index} {is_replicated} {has_successor}: {reply:?}");
+            });
+        }
+    }
+}
+
+#[test]
+fn recovery_leaves_a_value_that_was_written_around_lockgate() {
+    with_world(0, false, |world| async move {
+        let stale = start_two_holders(&world).await;
+        let write = async { world.run_directly(&[b"SET", b"k1", b"intruder", b"PX", b"60000"]) };
+        tokio::join!(biased; fail_over_and_acquire(&world, stale, "k0"), write);
+        assert_eq!(run(&mut connect(&world, 0), "GET k1").await, text("intruder"));
+    });
+}
