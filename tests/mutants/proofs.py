@@ -74,6 +74,7 @@ WITH_SERVERS = {
     "crates/core/src/locks/wait_graph": ("locks/deadlocks",),
     "crates/engine/src/query/listing": ("locks/lock_commands", "operations/locks_cli", "upstream/quorum"),
     "crates/engine/src/call/grants": ("locks/wait_replicas",),
+    "crates/engine/src/confirmation": ("locks/wait_replicas", "upstream/split_brain"),
     "crates/engine/src/stats/report": ("operations/config", "operations/health", "operations/admin"),
     "crates/engine/src/stats/shadow": ("locks/modes", "locks/set_nx"),
     "crates/engine/src/stats": ("operations/events", "operations/admin", "locks/lock_commands"),

@@ -183,3 +183,19 @@ fn a_confirmed_extension_postpones_the_push_and_a_refused_one_does_not_cause_it(
         assert!(matches!(ann.read_reply().await, Some(Reply::Array(_))) && is_held(&world));
     });
 }
+
+#[test]
+fn a_lease_that_is_shortened_during_its_renewal_is_reported_in_time() {
+    with_holder(0, |world, mut ann| async move {
+        acquire(&world, &mut ann, LeaseSource::FreeLock, "KEEPALIVE").await;
+        let mut other = connect(&world, 0);
+        run(&mut other, "LOCK.EXTEND warm-up ann 1").await;
+        sleep_ms(LEASE_MS / 2 - 200).await;
+        OutageKind::Frozen.set(&world, true);
+        sleep_ms(300).await;
+        assert!(other.send(&["LOCK.EXTEND", "k", "ann", "500"]));
+        let push = timeout(Duration::from_millis(500), ann.read_reply()).await;
+        assert_eq!(push, Ok(Some(Reply::Array(["lock.lost", "k", "ann", "expired"].map(text).into()))));
+        OutageKind::Frozen.set(&world, false);
+    });
+}
