@@ -76,6 +76,7 @@ test-long: test-release ## The long form: Redis' own suite and redis-py's tests 
 	LOCKGATE_DAYS=$(DAYS) $(CARGO) test --release --locked -p lockgate-sim process::
 	LOCKGATE_PAIRS=2000000 $(CARGO) test --release --locked --test locks residue::
 	LOCKGATE_HANDSHAKES=50000 $(CARGO) test --release --locked --test security handshakes_leave
+	$(CARGO) test --release --locked --test operations exec::nodes -- --ignored
 	LOCKGATE_HISTORY_MINUTES=$(MINUTES) $(CARGO) test --release --locked --test histories
 	LOCKGATE_FAILOVERS=$(FAILOVERS) $(CARGO) test --release --locked --test upstream many_failovers_of_mixed -- --ignored --nocapture
 	tests/mutants/run lua --sample $(MUTANTS) --seed $(MUTANTS_SEED)

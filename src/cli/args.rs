@@ -53,7 +53,7 @@ pub(super) enum CliCommand {
     ///
     /// Exits with the command's status, or 75 if the wait timed out. The fencing token is in LOCKGATE_FENCE. The lock is
     /// held until the command and everything it started have exited. If it is lost or cannot be renewed, they get SIGTERM,
-    /// then SIGKILL after the grace period.
+    /// then SIGKILL after the grace period. If the node stops or fails, the lock moves to another node.
     Exec(ExecOptions),
     /// Check that the upstream's settings are safe for locks and suggest changes
     Check {
@@ -170,9 +170,9 @@ pub(super) struct ExecOptions {
 /// Which running Lockgate is asked.
 #[derive(Args, Clone)]
 pub(super) struct ConnectArgs {
-    /// The Lockgate to connect to [env: LOCKGATE_CONNECT] [default: the listen address]
+    /// The Lockgate to connect to; repeat it or use commas for several nodes [env: LOCKGATE_CONNECT] [default: the listen address]
     #[arg(long, value_name = "URL")]
-    pub connect: Option<String>,
+    pub connect: Vec<String>,
     /// CA certificates for a rediss:// URL [default: the system trust store]
     #[arg(long = "connect-ca", value_name = "FILE")]
     pub ca: Option<PathBuf>,

@@ -4,6 +4,7 @@ mod args;
 mod bench;
 mod check;
 mod config;
+mod connect;
 mod direct;
 mod exec;
 mod learn;
@@ -22,14 +23,11 @@ use clap::{CommandFactory, Parser};
 
 use crate::app::{self, ServeError};
 use args::{AuditCommand, CliArgs, CliCommand, ConfigCommand, ConnectArgs};
-use lockgate_client::ServerTarget;
 use lockgate_client::bench::Benchmark;
-use lockgate_config::url::{Endpoint, Upstream};
-use lockgate_config::{CONNECT_URL_ENV_VAR, CliFlags, Config, ConfigSources, UpstreamTlsConfig};
+use lockgate_config::{CONNECT_URL_ENV_VAR, CliFlags, Config, ConfigSources};
 use lockgate_engine::LockKeyRules;
 use lockgate_telemetry::audit::{self, AuditChainStatus};
-use lockgate_tls::ClientTls;
-use output::{CliResult, EXIT_USAGE, fail, load_config, print, report_config_problems, usage_error};
+use output::{CliResult, EXIT_USAGE, fail, load_config, print, report_config_problems};
 
 /// Runs the subcommand that the arguments select. The exit code is 0 for success, 1 for a failure and 2 for a usage error.
 pub fn run() -> ExitCode {
@@ -50,7 +48,8 @@ pub fn run() -> ExitCode {
 }
 
 fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
-    let resolve = |connect: &ConnectArgs| resolve_lockgate_server(sources, connect);
+    let resolve = |connect: &ConnectArgs| connect::resolve_nodes(sources, connect);
+    let select = |connect: &ConnectArgs| connect::select_node(&resolve(connect)?).map_err(fail);
     match command {
         CliCommand::Serve { hint, take_over } => app::serve(sources, hint, take_over).map_err(|error| match error {
             ServeError::Config(problems) => report_config_problems(&problems),
@@ -60,12 +59,12 @@ fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
         CliCommand::Config { command: ConfigCommand::Dump { defaults } } => config::print_config(sources, defaults),
         CliCommand::Check { json } => check::run_upstream_check(sources, json),
         CliCommand::Bench { duration, connections, rate: request_rate, json, connect } => {
-            bench::run_benchmark(&Benchmark { server: resolve(&connect)?, connections, request_rate }, duration, json)
+            bench::run_benchmark(&Benchmark { server: select(&connect)?, connections, request_rate }, duration, json)
         }
         CliCommand::Learn { duration, json, connect } => {
             // Falls back to the default lock rules if the configuration cannot be loaded.
             let config = lockgate_config::load(sources).map_or_else(|_| Config::default(), |loaded| loaded.config);
-            learn::detect_lock_keys(&resolve(&connect)?, duration, &LockKeyRules::from_config(&config.lock_keys), json)
+            learn::detect_lock_keys(&select(&connect)?, duration, &LockKeyRules::from_config(&config.lock_keys), json)
         }
         CliCommand::Top { every, json, connect } => top::run_top_command(&resolve(&connect)?, every, json),
         CliCommand::Locks { command } => locks::run_locks_command(sources, command),
@@ -80,11 +79,13 @@ fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
         CliCommand::Audit { command: AuditCommand::Verify { files } } => verify_audit_log(&files),
         CliCommand::Ping { timeout, strict, live, connect } => {
             let reply = match (live, strict) {
-                (true, _) => ping::check_lockgate_alive(&resolve(&connect)?, timeout).map(|()| "+OK".to_owned()),
-                (false, false) if connect_url(sources, &connect).is_none() => {
+                (true, _) => connect::ask_any_node(&resolve(&connect)?, move |node| {
+                    ping::check_lockgate_alive(node, timeout).map(|()| "+OK".to_owned())
+                }),
+                (false, false) if connect::connect_urls(sources, &connect).is_empty() => {
                     ping::ping_with_upstream(load_config(sources)?.config, timeout)
                 }
-                _ => ping::ping_server(&resolve(&connect)?, timeout, strict),
+                _ => connect::ask_any_node(&resolve(&connect)?, move |node| ping::ping_server(node, timeout, strict)),
             };
             print(&(reply.map_err(fail)? + "\n"))
         }
@@ -108,25 +109,4 @@ fn verify_audit_log(files: &[PathBuf]) -> CliResult {
             Err(fail(format!("cannot read {} ({error}); check the path and its permissions", file.display())))
         }
     }
-}
-
-fn connect_url<'a>(sources: &'a ConfigSources, connect: &'a ConnectArgs) -> Option<&'a str> {
-    connect.connect.as_deref().or(sources.env_var(CONNECT_URL_ENV_VAR))
-}
-
-/// The Lockgate to connect to: `--connect`, else `LOCKGATE_CONNECT`, else the configured listen address. Its certificate is verified
-/// against `--connect-ca`, or else the system trust store.
-fn resolve_lockgate_server(sources: &ConfigSources, connect: &ConnectArgs) -> CliResult<ServerTarget> {
-    let endpoint = match connect_url(sources, connect).map(Upstream::parse) {
-        None => Endpoint::from_address(ping::wildcard_to_loopback(load_config(sources)?.config.listen)),
-        Some(Ok(Upstream::Standalone(endpoint))) => endpoint,
-        Some(Ok(_)) => {
-            let forms = "redis://[user:password@]host:port, rediss:// or unix:///path";
-            return Err(usage_error(&format!("--connect must point to one Lockgate node; use {forms}")));
-        }
-        Some(Err(error)) => return Err(usage_error(&format!("the URL of --connect {error}"))),
-    };
-    let settings = UpstreamTlsConfig { ca: connect.ca.clone(), ..UpstreamTlsConfig::default() };
-    let tls = endpoint.is_tls.then(|| ClientTls::load(&settings)).transpose().map_err(fail)?;
-    Ok(ServerTarget { endpoint, tls })
 }

@@ -1,6 +1,7 @@
 //! `lockgate exec`, which runs a command under a lock.
 
 mod leases;
+mod nodes;
 mod processes;
 mod terminal;
 

@@ -4,6 +4,7 @@ pub mod bench;
 mod connection;
 mod monitor_line;
 pub mod outage;
+pub mod race;
 pub mod traffic;
 
 pub use self::connection::{

@@ -31,6 +31,11 @@ pub struct ReconnectNotification {
     pub address: Option<String>,
 }
 
+impl ReconnectNotification {
+    /// Leaves it to the client to choose an address.
+    pub const WITHOUT_ADDRESS: Self = ReconnectNotification { ttl_s: MOVING_RECONNECT_TTL_S, address: None };
+}
+
 impl ShutdownRedirect {
     /// Whether an idle connection of this age may be closed. `notified_at` is when its client was sent `MOVING`.
     pub fn may_close_connection(&self, age: Duration, notified_at: Option<Instant>) -> bool {
@@ -40,7 +45,7 @@ impl ShutdownRedirect {
     /// Builds the `MOVING` notification for a client; `None` if Lockgate knows no address that the client can reach.
     pub fn notification_for(&self, client: &ClientOrigin, wants_address: bool) -> Option<ReconnectNotification> {
         if self.has_successor_process && !wants_address {
-            return Some(ReconnectNotification { ttl_s: MOVING_RECONNECT_TTL_S, address: None });
+            return Some(ReconnectNotification::WITHOUT_ADDRESS);
         }
         let (peer, local) = (client.peer.parse::<SocketAddr>().ok()?, client.local_addr.parse::<SocketAddr>().ok()?);
         // Behind NAT or in a container, this socket's local address may be reachable only for a client on the same host.

@@ -10,8 +10,8 @@ use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp, getpid, getppid, setsid};
 
-use super::lock::ExecLockRequest;
 use super::process_tree::{self, send_sigkill};
+use super::request::ExecLockRequest;
 use super::signals::{ReceivedSignal, shell_exit_code};
 use super::wrapper::SupervisorArgs;
 use crate::cli::args::EXEC_CHILD_SUBCOMMAND;

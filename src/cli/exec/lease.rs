@@ -4,6 +4,10 @@ use std::time::{Duration, Instant};
 
 /// The minimum time between SIGKILL and the end of the lease, to allow for scheduling delays. Capped at a sixth of the lease.
 const MIN_LEASE_SAFETY_MARGIN: Duration = Duration::from_millis(250);
+/// How long after the last extension a job should still run. A cluster with default timers promotes a replica 16 to 21 s after a crash.
+const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(24);
+/// The shortest grace period that [`FAILOVER_ALLOWANCE`] may leave.
+const MIN_GRACE_AFTER_FAILOVER: Duration = Duration::from_secs(3);
 
 /// A lease that the upstream has confirmed.
 #[derive(Debug, Clone, Copy)]
@@ -20,9 +24,12 @@ impl ConfirmedLease {
         self.instant_before_expiry(self.safety_margin())
     }
 
-    /// When the command gets SIGTERM. `grace` is capped at a fifth of the lease, so that a short outage does not stop the command.
+    /// When the command gets SIGTERM. `grace` is capped at a fifth of the lease, so that a short outage does not stop the command, and
+    /// further if that lets the command outlast a failover.
     pub fn sigterm_deadline(&self, grace: Duration) -> Instant {
-        self.instant_before_expiry(self.safety_margin() + grace.min(self.duration / 5))
+        let left_after_failover = self.duration.saturating_sub(self.safety_margin() + FAILOVER_ALLOWANCE);
+        let grace_max = (self.duration / 5).min(left_after_failover.max(MIN_GRACE_AFTER_FAILOVER));
+        self.instant_before_expiry(self.safety_margin() + grace.min(grace_max))
     }
 
     fn safety_margin(&self) -> Duration {
@@ -134,7 +141,7 @@ mod tests {
 
     #[test]
     fn the_job_is_killed_before_the_lease_ends_whatever_the_grace_period() {
-        for (grace_s, terminate_s) in [(1, 26), (10, 21), (u64::MAX, 21)] {
+        for (grace_s, terminate_s) in [(1, 26), (10, 24), (u64::MAX, 24)] {
             let (mut schedule, at) = schedule(grace_s);
             assert_eq!(schedule.due_action(at(20)), (ChildProcessAction::Run, Some(at(terminate_s))));
             assert_eq!(schedule.due_action(at(terminate_s)), (ChildProcessAction::Terminate, Some(at(27))));
@@ -143,13 +150,25 @@ mod tests {
     }
 
     #[test]
+    fn the_grace_period_is_a_fifth_of_the_lease_unless_a_failover_needs_the_time() {
+        for (lease_s, grace_s) in [(10, 2), (20, 3), (30, 3), (40, 8), (600, 10)] {
+            let lease = ConfirmedLease {
+                duration: Duration::from_secs(lease_s),
+                ends_at: Instant::now() + Duration::from_secs(lease_s),
+            };
+            let grace = lease.sigkill_deadline() - lease.sigterm_deadline(Duration::from_secs(10));
+            assert_eq!(grace, Duration::from_secs(grace_s), "{lease_s}");
+        }
+    }
+
+    #[test]
     fn a_renewal_moves_the_deadlines_but_does_not_undo_a_loss() {
         let (mut schedule, at) = schedule(10);
         schedule.lease = lease_until(at(50));
-        assert_eq!(schedule.due_action(at(40)), (ChildProcessAction::Run, Some(at(41))));
-        assert_eq!(schedule.due_action(at(41)), (ChildProcessAction::Terminate, Some(at(47))));
+        assert_eq!(schedule.due_action(at(40)), (ChildProcessAction::Run, Some(at(44))));
+        assert_eq!(schedule.due_action(at(44)), (ChildProcessAction::Terminate, Some(at(47))));
         schedule.lease = lease_until(at(72));
-        assert_eq!(schedule.due_action(at(47)), (ChildProcessAction::Terminate, Some(at(51))));
+        assert_eq!(schedule.due_action(at(47)), (ChildProcessAction::Terminate, Some(at(54))));
         assert!(schedule.lock_loss.is_some());
     }
 

@@ -8,11 +8,17 @@
 //! - The *job* is the command with all its descendants. It stays in the wrapper's process group, so the terminal and the shell's job
 //!   control treat it as if it had been started directly.
 
+mod acquire;
 mod job;
 mod lease;
-mod lock;
 mod monitor;
+mod nodes;
 mod process_tree;
+mod progress;
+mod release;
+mod renewal;
+mod request;
+mod resume;
 mod signals;
 mod supervisor;
 mod wrapper;
@@ -32,7 +38,7 @@ const MIN_EXEC_LOCK_TTL: Duration = Duration::from_secs(1);
 /// because the configuration may come from a pipe, which can be read only once.
 pub(super) fn run_command_under_lock(
     options: ExecOptions,
-    resolve: &dyn Fn(&ConnectArgs) -> CliResult<ServerTarget>,
+    resolve: &dyn Fn(&ConnectArgs) -> CliResult<Vec<ServerTarget>>,
 ) -> ExitCode {
     if options.key.is_empty() {
         return usage_error("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");
@@ -40,7 +46,9 @@ pub(super) fn run_command_under_lock(
     let options = ExecOptions { ttl: options.ttl.max(MIN_EXEC_LOCK_TTL), ..options };
     let outcome = match wrapper::SupervisorArgs::from_environment() {
         None => wrapper::run_exec_parent(&options, &|| resolve(&options.connect).ok()),
-        Some(handoff) => resolve(&options.connect).map_or_else(Ok, |server| supervisor::run(options, server, handoff)),
+        Some(handoff) => {
+            resolve(&options.connect).map_or_else(Ok, |servers| supervisor::run(options, servers, handoff))
+        }
     };
     outcome.unwrap_or_else(|error| fail(format!("cannot start the command: {error}")))
 }

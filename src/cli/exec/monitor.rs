@@ -1,24 +1,31 @@
-//! The supervisor's connection thread: acquires the lock, confirms its lease periodically, and releases it. This thread may block
-//! indefinitely, because the main thread enforces the deadlines.
+//! The supervisor's connection thread: acquires the lock, confirms its lease periodically, moves it to another node if need be, and releases
+//! it. This thread may block and retry indefinitely, because the main thread enforces the deadlines.
 
-use std::collections::VecDeque;
 use std::io::{self, PipeReader};
+use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
+use super::acquire::{AcquireError, acquire_lock};
 use super::lease::{ConfirmedLease, LockLoss};
-use super::lock::{
-    self, AcquireError, ExecLockRequest, HeldExecLock, NONBLOCKING_READ_TIMEOUT, REPLY_TIMEOUT, ReleaseOutcome,
+use super::nodes::Node;
+use super::release::{ReleaseOutcome, release_lock};
+use super::renewal::{LeaseRenewal, LeaseRequest};
+use super::request::{
+    ExecLockRequest, NONBLOCKING_READ_TIMEOUT, NodeConnection, REPLY_TIMEOUT, RETRY_DELAY, wait_until_readable,
 };
+use super::resume::{ResumeOutcome, race_to_resume};
 use super::signals::ReceivedSignal;
-use lockgate_client::lossy_text;
+use lockgate_client::race::Race;
+use lockgate_client::{BlockingClient, lossy_text};
 use lockgate_resp::protocol::frame::{Value, decode};
 
-/// Maximum interval between checks that the lock is still held. It bounds how long a command runs without the lock.
-const LOCK_HELD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const MIN_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// How often `exec` extends the lock per lease period. Lockgate's own renewal at half time would leave less lease to survive an outage.
-const RENEWALS_PER_LEASE: u32 = 10;
+/// How long the last replies on a connection are awaited.
+const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often a search for another node is polled.
+const SEARCH_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause between rounds of a search while the node is still connected. Usually the upstream is down then, and no node can help.
+const CONNECTED_SEARCH_PAUSE: Duration = Duration::from_secs(1);
 
 /// An event that the connection thread or a signal thread sends to the main thread of the `lockgate exec` supervisor.
 pub(super) enum SupervisorEvent {
@@ -34,102 +41,94 @@ pub(super) enum SupervisorEvent {
 
 /// Acquires and monitors the lock, and releases it when the other end of `job_running` is closed.
 pub(super) fn acquire_and_monitor_lock(
-    lock_request: &ExecLockRequest,
+    request: &Arc<ExecLockRequest>,
     events: &Sender<SupervisorEvent>,
     job_running: &PipeReader,
 ) {
     let send = |event| drop(events.send(event));
-    let release = |client, fence| {
-        send(SupervisorEvent::Released(lock_request.release(client, fence, Instant::now() + REPLY_TIMEOUT)))
+    let release = |connection, fence| {
+        send(SupervisorEvent::Released(release_lock(request, connection, fence, Instant::now() + REPLY_TIMEOUT)))
     };
-    let lock = match lock::acquire_lock(lock_request, job_running) {
-        Ok(lock) => lock,
+    let (connection, fence) = match acquire_lock(request, job_running) {
+        Ok(granted) => granted,
         Err(AcquireError::Cancelled) => return release(None, None),
         Err(reason) => return send(SupervisorEvent::NotAcquired(reason)),
     };
-    send(SupervisorEvent::Acquired { fence: lock.fence });
-    let (pending_requests, now) = (VecDeque::new(), Instant::now());
-    let mut monitor = LeaseMonitor {
-        lock_request,
-        lock,
-        pending_requests,
-        lease_duration: None,
-        next_request_at: now,
-        next_extension_at: now,
-    };
+    send(SupervisorEvent::Acquired { fence });
+    let renewal = LeaseRenewal::new(request.options.ttl, fence, Instant::now());
+    let mut monitor = LeaseMonitor { request, fence, renewal, connection: Some(connection), search: None };
     match monitor.renew_until_done(job_running, |lease| send(SupervisorEvent::Confirmed(lease))) {
-        Ok(()) => {
-            let fence = monitor.lock.fence;
-            // Reads outstanding replies first, so that none is mistaken for the reply to `LOCK.RELEASE`.
-            release(monitor.drain_replies().ok().map(|()| monitor.lock.client), Some(fence));
-        }
+        Ok(()) => release(monitor.take_idle_connection(), Some(fence)),
         Err(loss) => {
+            drop(monitor);
             send(SupervisorEvent::Lost(loss));
             let _ = io::copy(&mut &*job_running, &mut io::sink());
-            // Releases without a fence, because reconnecting may have acquired the lock anew with a different one.
+            // Releases without a fence, because resuming on a node of an older version may have acquired the lock anew.
             release(None, None);
         }
     }
 }
 
-#[derive(Clone, Copy)]
-enum LeaseRequest {
-    /// `LOCK.POSITION`: whether the lock is still held.
-    Position,
-    /// `LOCK.EXTEND`. Its reply does not say how long the lease is, so `Info` follows.
-    Extend,
-    /// `LOCK.INFO`: how much of the lease is left.
-    Info,
-}
-
 struct LeaseMonitor<'a> {
-    lock_request: &'a ExecLockRequest,
-    lock: HeldExecLock,
-    /// The requests that still await a reply, each with the time it was sent.
-    pending_requests: VecDeque<(LeaseRequest, Instant)>,
-    /// The longest remaining lease that the server has reported, capped at `--ttl`. It estimates the full lease duration.
-    lease_duration: Option<Duration>,
-    next_request_at: Instant,
-    next_extension_at: Instant,
+    request: &'a Arc<ExecLockRequest>,
+    fence: i64,
+    renewal: LeaseRenewal,
+    connection: Option<NodeConnection>,
+    /// Runs while there is no connection, and beside one whose node is failing. Whichever confirms the lock first is kept.
+    search: Option<Race<Node, ResumeOutcome>>,
 }
 
 impl LeaseMonitor<'_> {
     /// Extends and checks the lease until the command has ended (`Ok`) or the lock is lost (`Err`).
     fn renew_until_done(&mut self, job_running: &PipeReader, confirm: impl Fn(ConfirmedLease)) -> Result<(), LockLoss> {
         loop {
-            if self.pending_requests.is_empty()
-                && self.next_request_at <= Instant::now()
-                && let Err(error) = self.extend_or_check_lease()
-            {
-                self.reconnect(error.to_string(), None)?;
+            while let Some(frame) = self.exchange_frames() {
+                self.handle_frame(&frame)?.into_iter().for_each(&confirm);
             }
-            let request_due_at = self.pending_requests.is_empty().then_some(self.next_request_at);
-            match self.lock.client.read_frame(Instant::now() + NONBLOCKING_READ_TIMEOUT) {
-                Ok(frame) => self.handle_frame(&frame)?.into_iter().for_each(&confirm),
-                Err(error) if error.kind() != io::ErrorKind::TimedOut => self.reconnect(error.to_string(), None)?,
-                Err(_) if lock::wait_until_readable(&self.lock.client, job_running, request_due_at) => {}
-                Err(_) => return Ok(()),
+            self.poll_search()?;
+            let deadline = self.renewal.next_deadline().filter(|_| self.search.is_none());
+            let client = self.connection.as_ref().map(|connection| &connection.client);
+            if !wait_until_readable(client, job_running, deadline.unwrap_or(Instant::now() + SEARCH_POLL_INTERVAL)) {
+                return Ok(());
             }
         }
     }
 
-    fn extend_or_check_lease(&mut self) -> io::Result<()> {
-        let ExecLockRequest { options: exec, owner, .. } = self.lock_request;
-        let (key, owner, now) = (exec.key.as_bytes(), owner.as_bytes(), Instant::now());
-        self.next_request_at = now + self.extension_interval().min(LOCK_HELD_CHECK_INTERVAL);
-        if now < self.next_extension_at {
-            self.pending_requests.push_back((LeaseRequest::Position, now));
-            return self.lock.client.send(&[b"LOCK.POSITION", key, owner]);
+    /// Sends the requests that are due, and returns a frame if one has arrived. Drops a broken connection.
+    fn exchange_frames(&mut self) -> Option<Vec<u8>> {
+        let client = &mut self.connection.as_mut()?.client;
+        let may_list_nodes = self.request.nodes.lock().may_list_nodes;
+        let due = self.renewal.take_due_requests(may_list_nodes, Instant::now());
+        let sent = due.into_iter().try_for_each(|due| send_request(client, self.request, self.fence, due));
+        match sent.map(|()| client.read_frame(Instant::now() + NONBLOCKING_READ_TIMEOUT)) {
+            Ok(Ok(frame)) => return Some(frame),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut => {}
+            _ => (self.connection, self.search) = (None, None),
         }
-        let (ttl, fence) = (exec.ttl.as_millis().to_string(), self.lock.fence.to_string());
-        self.pending_requests.extend([(LeaseRequest::Extend, now), (LeaseRequest::Info, now)]);
-        self.lock.client.send(&[b"LOCK.EXTEND", key, owner, ttl.as_bytes(), b"FENCE", fence.as_bytes()])?;
-        self.lock.client.send(&[b"LOCK.INFO", key])
+        None
     }
 
-    fn extension_interval(&self) -> Duration {
-        (self.lease_duration.unwrap_or(self.lock_request.options.ttl) / RENEWALS_PER_LEASE)
-            .max(MIN_LEASE_CHECK_INTERVAL)
+    /// Starts, continues or ends the search for another node.
+    fn poll_search(&mut self) -> Result<(), LockLoss> {
+        let now = Instant::now();
+        if self.connection.is_some() && !self.renewal.is_node_failing(now) {
+            self.search = None;
+            return Ok(());
+        }
+        let search = self.search.get_or_insert_with(|| {
+            let failing = self.connection.as_ref().map(|connection| &connection.server);
+            let pause = if failing.is_some() { CONNECTED_SEARCH_PAUSE } else { RETRY_DELAY };
+            race_to_resume(self.request, self.fence, failing, pause.min(self.renewal.lease_duration() / 16))
+        });
+        match std::iter::from_fn(|| search.next_result(now)).find_map(|(_, result)| result.ok()) {
+            Some(ResumeOutcome::Held { connection, is_renewed }) => {
+                (self.connection, self.search) = (Some(*connection), None);
+                self.renewal.restart(is_renewed, Instant::now());
+                Ok(())
+            }
+            Some(ResumeOutcome::Lost) => Err(LockLoss::revoked()),
+            None => Ok(()),
+        }
     }
 
     /// Handles one reply or push message. Returns the remaining lease if the frame confirms that the lock is still held.
@@ -138,34 +137,10 @@ impl LeaseMonitor<'_> {
         if let Value::Push(parts) = &reply {
             return self.handle_push(parts).map(|()| None);
         }
-        let Some((request, sent_at)) = self.pending_requests.pop_front() else { return Ok(None) };
-        let ttl = self.lock_request.options.ttl;
-        let remaining = match (request, &reply) {
-            (LeaseRequest::Position, Value::Null | Value::Integer(1..)) => return Err(LockLoss::revoked()),
-            // The user lacks permission for `LOCK.INFO`, so half a lease is assumed to remain: Lockgate renews the lock at half time, and
-            // pushes `lock.lost` if it cannot.
-            (LeaseRequest::Info, Value::Error(line)) if line.starts_with(b"NOPERM") => {
-                self.lease_duration = Some(ttl);
-                ttl / 2
-            }
-            // These replies say nothing about the lease, so the last confirmed one still applies.
-            (LeaseRequest::Position | LeaseRequest::Extend, _) | (_, Value::Error(_)) => return Ok(None),
-            (LeaseRequest::Info, info) => {
-                if info.get("fence").and_then(Value::as_integer) != Some(self.lock.fence) {
-                    return Err(LockLoss::revoked());
-                }
-                // A lock without expiry has a `ttl` of -1.
-                let remaining_ms = info.get("ttl").and_then(Value::as_integer).unwrap_or(0);
-                u64::try_from(remaining_ms).map_or(ttl, Duration::from_millis).min(ttl)
-            }
-        };
-        let lease_duration = self.lease_duration.unwrap_or_default().max(remaining);
-        self.lease_duration = Some(lease_duration);
-        // If the remaining lease shows that `LOCK.EXTEND` had no effect (the upstream may refuse writes), the next request extends again.
-        let was_extended = remaining >= lease_duration - lease_duration / RENEWALS_PER_LEASE;
-        self.next_extension_at = if was_extended { sent_at + self.extension_interval() } else { sent_at };
-        self.next_request_at = self.next_request_at.min(sent_at + self.extension_interval());
-        Ok(Some(ConfirmedLease { duration: lease_duration, ends_at: sent_at + remaining }))
+        if let (Some(LeaseRequest::Nodes), Some(connection)) = (self.renewal.next_reply(), &self.connection) {
+            self.request.record_node_list(&connection.server, frame);
+        }
+        self.renewal.on_reply(&reply)
     }
 
     fn handle_push(&mut self, parts: &[Value<'_>]) -> Result<(), LockLoss> {
@@ -175,19 +150,55 @@ impl LeaseMonitor<'_> {
                 Some(reason) if reason == "expired" || reason == "max_hold" => LockLoss::Expired(reason),
                 reason => reason.map_or_else(LockLoss::revoked, LockLoss::Revoked),
             }),
-            Some(b"MOVING") => self.reconnect("Lockgate is shutting down".to_owned(), detail.as_deref()),
+            Some(b"MOVING") => {
+                self.leave_node(detail.as_deref());
+                Ok(())
+            }
             _ => Ok(()),
         }
     }
 
-    fn reconnect(&mut self, cause: String, replacement: Option<&str>) -> Result<(), LockLoss> {
-        self.lock = lock::reconnect_and_reacquire(self.lock_request, self.lock.fence, replacement, cause)?;
-        self.pending_requests.clear();
-        Ok(())
+    /// Asks a node that is shutting down for its peers, since one may have just started to replace it, and disconnects.
+    fn leave_node(&mut self, redirect: Option<&str>) {
+        let Some(server) = self.connection.as_ref().map(|connection| connection.server.clone()) else { return };
+        let may_list_nodes = self.request.nodes.lock().may_list_nodes;
+        if let Some(NodeConnection { mut client, .. }) = self.take_idle_connection()
+            && may_list_nodes
+            && let Ok(reply) = client.call_until(&[b"LOCK.NODES"], self.last_replies_deadline())
+        {
+            self.request.record_node_list(&server, &reply);
+        }
+        if let Some(address) = redirect {
+            self.request.nodes.lock().record_redirect(&server, address, Instant::now());
+        }
     }
 
-    fn drain_replies(&mut self) -> io::Result<()> {
-        let deadline = Instant::now() + LOCK_HELD_CHECK_INTERVAL;
-        self.pending_requests.drain(..).try_for_each(|_| self.lock.client.read_reply(deadline).map(drop))
+    /// Takes the connection after reading its outstanding replies, so that none is mistaken for the reply to the next command.
+    fn take_idle_connection(&mut self) -> Option<NodeConnection> {
+        self.search = None;
+        let (mut connection, deadline) = (self.connection.take()?, self.last_replies_deadline());
+        (0..self.renewal.pending_count()).all(|_| connection.client.read_reply(deadline).is_ok()).then_some(connection)
+    }
+
+    fn last_replies_deadline(&self) -> Instant {
+        Instant::now() + LAST_REPLIES_TIMEOUT.min(self.renewal.lease_duration() / 10)
+    }
+}
+
+fn send_request(
+    client: &mut BlockingClient,
+    lock: &ExecLockRequest,
+    fence: i64,
+    request: LeaseRequest,
+) -> io::Result<()> {
+    let (key, owner) = (lock.options.key.as_bytes(), lock.owner.as_bytes());
+    match request {
+        LeaseRequest::Position => client.send(&[b"LOCK.POSITION", key, owner]),
+        LeaseRequest::Extend => {
+            let (ttl, fence) = (lock.options.ttl.as_millis().to_string(), fence.to_string());
+            client.send(&[b"LOCK.EXTEND", key, owner, ttl.as_bytes(), b"FENCE", fence.as_bytes()])
+        }
+        LeaseRequest::Info => client.send(&[b"LOCK.INFO", key]),
+        LeaseRequest::Nodes => client.send(&[b"LOCK.NODES"]),
     }
 }

@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
 
+use super::acquire::AcquireError;
 use super::job::{START_COMMAND_SIGNAL, SupervisedJob};
 use super::lease::{ChildProcessAction, ConfirmedLease, KillSchedule, LockLoss};
-use super::lock::{AcquireError, ExecLockRequest, REPLY_TIMEOUT, ReleaseOutcome};
 use super::monitor::{self, SupervisorEvent};
 use super::process_tree;
+use super::release::ReleaseOutcome;
+use super::request::{ExecLockRequest, REPLY_TIMEOUT};
 use super::signals::{self, ReceivedSignal, SignalReader};
 use super::wrapper::{SUPERVISOR_PROCESS_NAME, SupervisorArgs};
 use crate::cli::args::ExecOptions;
@@ -39,14 +41,14 @@ struct JobSupervisor {
     lock_loss_printer: Option<JoinHandle<()>>,
 }
 
-pub(super) fn run(options: ExecOptions, server: ServerTarget, handoff: SupervisorArgs) -> io::Result<ExitCode> {
+pub(super) fn run(options: ExecOptions, servers: Vec<ServerTarget>, handoff: SupervisorArgs) -> io::Result<ExitCode> {
     let _ = prctl::set_name(SUPERVISOR_PROCESS_NAME);
     let reader = SignalReader::new()?;
     SigSet::from(START_COMMAND_SIGNAL).thread_block()?;
     // Reopens the inherited pipe with close-on-exec, so that the user's command does not inherit it.
     let wrapper = File::open(format!("/proc/self/fd/{}", handoff.signal_pipe))?;
     nix::unistd::close(handoff.signal_pipe)?;
-    let lock_request = Arc::new(ExecLockRequest { options, server, owner: handoff.lock_owner });
+    let lock_request = ExecLockRequest::new(options, servers, handoff.lock_owner);
     let ((sender, events), (job_ended, job_running)) = (mpsc::channel(), io::pipe()?);
     let (own_signals, wrapper_signals, monitored) = (sender.clone(), sender.clone(), lock_request.clone());
     thread::Builder::new().spawn(move || relay_own_signals(&reader, &own_signals))?;

@@ -11,8 +11,9 @@ use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpid, getsid};
 
-use super::lock::{self, ExecLockRequest};
 use super::process_tree;
+use super::release::release_lock;
+use super::request::{self, ExecLockRequest};
 use super::signals::{self, FORWARDED_SIGNALS, SignalReader};
 use crate::cli::args::ExecOptions;
 use crate::cli::output::fail;
@@ -42,9 +43,12 @@ impl SupervisorArgs {
     }
 }
 
-pub(super) fn run_exec_parent(exec: &ExecOptions, server: &dyn Fn() -> Option<ServerTarget>) -> io::Result<ExitCode> {
+pub(super) fn run_exec_parent(
+    exec: &ExecOptions,
+    servers: &dyn Fn() -> Option<Vec<ServerTarget>>,
+) -> io::Result<ExitCode> {
     signals::stop_ignoring_sigchld()?;
-    let (reader, owner) = (SignalReader::new()?, lock::owner());
+    let (reader, owner) = (SignalReader::new()?, request::owner());
     // Remembers existing children so that they are never killed. A shell that exec'd this process may have left some, such as a `tee`.
     let inherited = process_tree::child_pids();
     prctl::set_child_subreaper(true)?;
@@ -56,9 +60,9 @@ pub(super) fn run_exec_parent(exec: &ExecOptions, server: &dyn Fn() -> Option<Se
     }
     if status.signal().is_some() {
         kill_orphaned_processes(supervisor, &inherited);
-        if let Some(server) = server() {
-            let target = ExecLockRequest { options: exec.clone(), server, owner };
-            target.release(None, None, Instant::now() + LOCK_RELEASE_TIMEOUT);
+        if let Some(servers) = servers() {
+            let request = ExecLockRequest::new(exec.clone(), servers, owner);
+            release_lock(&request, None, None, Instant::now() + LOCK_RELEASE_TIMEOUT);
         }
         return Ok(fail(format!("the supervisor of '{}' died; the command was killed", exec.key)));
     }

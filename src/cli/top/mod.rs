@@ -10,6 +10,7 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 use serde_json::json;
 
+use super::connect::select_node;
 use super::output::{CliResult, fail, print, print_json};
 use super::table::format_table;
 use lockgate_client::{BlockingClient, ServerTarget};
@@ -22,14 +23,15 @@ use view::{LOCK_TABLE_HEADERS, TopView, lock_table_cells};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the live view until the user quits, or prints one snapshot for JSON output or without a terminal.
-pub(super) fn run_top_command(server: &ServerTarget, interval: Duration, as_json: bool) -> CliResult {
+pub(super) fn run_top_command(nodes: &[ServerTarget], interval: Duration, as_json: bool) -> CliResult {
+    let server = select_node(nodes).map_err(fail)?;
     let report = |error| fail(server.diagnose_error(&error));
     let mut client = server.connect(REPLY_TIMEOUT).map_err(report)?;
     let mut view = TopView::new(server.to_string());
     if !as_json && io::stdout().is_terminal() && io::stdin().is_terminal() {
         // Switches to the alternate screen only after connecting, so that a connection error stays visible.
         let mut terminal = ratatui::init();
-        let result = run_live_view(&mut terminal, server, client, &mut view, interval);
+        let result = run_live_view(&mut terminal, nodes, client, &mut view, interval);
         ratatui::restore();
         drop(terminal);
         return result.map_err(report);
@@ -59,7 +61,7 @@ pub(super) fn run_top_command(server: &ServerTarget, interval: Duration, as_json
 
 fn run_live_view(
     terminal: &mut DefaultTerminal,
-    server: &ServerTarget,
+    nodes: &[ServerTarget],
     client: BlockingClient,
     view: &mut TopView,
     interval: Duration,
@@ -67,7 +69,7 @@ fn run_live_view(
     let (mut client, mut refresh_at) = (Some(client), Instant::now());
     loop {
         if refresh_at <= Instant::now() {
-            view.refresh_error = refresh_top_view(server, &mut client, view).err().map(|error| error.to_string());
+            view.refresh_error = refresh_top_view(nodes, &mut client, view).err().map(|error| error.to_string());
             refresh_at = Instant::now() + interval;
         }
         terminal.draw(|frame| view.draw(frame))?;
@@ -87,9 +89,16 @@ fn run_live_view(
     }
 }
 
-/// Fetches a new snapshot. After an error the connection is dropped, and the next refresh reconnects.
-fn refresh_top_view(server: &ServerTarget, client: &mut Option<BlockingClient>, view: &mut TopView) -> io::Result<()> {
-    let mut open = client.take().map_or_else(|| server.connect(REPLY_TIMEOUT), Ok)?;
+/// Fetches a new snapshot. After an error the connection is dropped, and the next refresh connects to a node that answers.
+fn refresh_top_view(nodes: &[ServerTarget], client: &mut Option<BlockingClient>, view: &mut TopView) -> io::Result<()> {
+    let mut open = match client.take() {
+        Some(open) => open,
+        None => {
+            let server = select_node(nodes).map_err(io::Error::other)?;
+            view.server_address = server.to_string();
+            server.connect(REPLY_TIMEOUT)?
+        }
+    };
     let snapshot = fetch_snapshot(&mut open, view.selected_lock_key().as_deref())?;
     *client = Some(open);
     let TopSnapshot { grant_count, uptime_s, .. } = view.snapshot;

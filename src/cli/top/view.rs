@@ -38,7 +38,7 @@ pub(super) struct TopView {
     selected_row: usize,
     /// The error of the last refresh, if it failed.
     pub refresh_error: Option<String>,
-    server_address: String,
+    pub server_address: String,
 }
 
 impl TopView {

@@ -5,10 +5,13 @@ use nix::sys::signal::Signal;
 use crate::exec::{JobFolder, exec, exec_at, state, wait_for_exit};
 use lockgate_testkit::{Fixture, Lockgate, Reply, eventually, tools};
 
-/// Runs a job that ignores SIGTERM, applies `fault`, and checks that a waiter on another node is granted only after the job's death.
+/// Runs a job that ignores SIGTERM, applies `fault`, and checks that a waiter on another node is granted only after the job's death. That
+/// node announces an address that never answers, so the job cannot move there.
 fn assert_killed_before_the_next_grant(url: impl FnOnce(&Fixture) -> String, fault: impl FnOnce(&Fixture)) {
     let (fixture, folder) = (Fixture::new(), JobFolder::new());
-    let other = Lockgate::for_server(&fixture.server);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let config = format!("[nodes]\nannounce = \"{}\"", silent.local_addr().unwrap());
+    let other = Lockgate::for_server_with(&fixture.server, &config);
     let options = ["--ttl", "8s", "--grace", "10m"];
     let wrapper = folder.spawn(exec_at(&url(&fixture), &options, &["sh", "stubborn", "job"]));
     let job = folder.pid("job");
@@ -50,15 +53,14 @@ fn the_job_is_killed_in_time_if_its_node_is_cut_off_from_the_upstream() {
     });
 }
 
-const UNTIL_FINISH: &str = "echo $$ > job.pid; while [ ! -e finish ]; do sleep 0.02; done";
+pub(super) const UNTIL_FINISH: &str = "echo $$ > job.pid; while [ ! -e finish ]; do sleep 0.02; done";
 
 #[test]
 fn the_job_survives_a_short_outage_and_a_broken_connection() {
     let (fixture, folder) = (Fixture::new(), JobFolder::new());
     let wrapper = folder.spawn(exec(&fixture, &["--ttl", "60s"], &["sh", "-c", UNTIL_FINISH]));
     folder.pid("job");
-    let value = || fixture.direct_client().run("GET deploy");
-    let granted = value();
+    let requests = || fixture.client().run("LOCK.STATS").field("total_requests").int();
     fixture.server.freeze();
     let mut probe = fixture.client();
     probe.ask_line("LOCK.INFO deploy");
@@ -66,8 +68,9 @@ fn the_job_survives_a_short_outage_and_a_broken_connection() {
     fixture.server.thaw();
     fixture.direct_client().run("CLIENT KILL TYPE normal SKIPME yes");
     eventually("the node is back", || matches!(probe.run("LOCK.ACQUIRE other ann"), Reply::Int(_)).then_some(()));
+    let before = requests();
     fixture.client().run("CLIENT KILL TYPE normal SKIPME yes");
-    eventually("the call is repeated on a new connection", || (value() != granted).then_some(()));
+    eventually("the lock is resumed on a new connection", || (requests() > before).then_some(()));
     folder.touch("finish");
     assert_eq!(wait_for_exit(wrapper), (Some(0), String::new()));
     assert_eq!(fixture.holder("deploy"), None);

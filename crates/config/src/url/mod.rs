@@ -4,6 +4,7 @@ mod address;
 mod credentials;
 mod endpoint;
 mod error;
+mod node_list;
 mod options;
 mod parse;
 mod scheme;
@@ -17,6 +18,7 @@ pub use self::endpoint::Endpoint;
 pub(crate) use self::endpoint::Secret;
 pub(crate) use self::error::UrlError;
 
+pub use self::node_list::{NodeListError, parse_node_list};
 pub use self::upstream::{ClusterSeeds, QuorumMembers, Sentinels, Upstream};
 
 #[cfg(test)]

@@ -38,6 +38,11 @@ impl Upstream {
 }
 
 fn parse_upstream_url(text: &str) -> Result<ParsedUrl, UrlError> {
+    parse_url_with_default_kind(text, UpstreamKind::Standalone)
+}
+
+/// Reads `text` as an upstream of `default_kind`, unless its scheme names a kind other than a standalone server.
+pub(super) fn parse_url_with_default_kind(text: &str, default_kind: UpstreamKind) -> Result<ParsedUrl, UrlError> {
     let trimmed = without_quotes(text.trim_start_matches('\u{feff}').trim());
     if text.is_empty() || trimmed.eq_ignore_ascii_case("embedded") {
         return Ok((Upstream::Embedded, Vec::new()));
@@ -48,7 +53,11 @@ fn parse_upstream_url(text: &str) -> Result<ParsedUrl, UrlError> {
         return Err(UrlError::NoScheme);
     }
     let keep_trailing_whitespace = options::ends_with_password_option(text) && trimmed == text.trim();
-    let (scheme, rest) = UrlScheme::split_from_url(if keep_trailing_whitespace { text.trim_start() } else { trimmed })?;
+    let (mut scheme, rest) =
+        UrlScheme::split_from_url(if keep_trailing_whitespace { text.trim_start() } else { trimmed })?;
+    if scheme.upstream_kind == UpstreamKind::Standalone {
+        scheme.upstream_kind = default_kind;
+    }
     if let Some((hosts, options)) = split_connection_string(scheme, rest) {
         let options = UrlOptions::from_connection_string(options, scheme.upstream_kind)?;
         let default_port = match options.tls {

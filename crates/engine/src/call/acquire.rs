@@ -12,6 +12,7 @@ use lockgate_upstream::call::Caller;
 
 use super::pending::CallStage;
 use super::requester::Requester;
+use super::resume::resume_hold;
 use super::waiter::{WaitContext, lease_ms_or_zero, wait_in_queue};
 use super::{LockComponents, admission};
 use crate::context::RequestContext;
@@ -70,6 +71,12 @@ impl<C: Caller> AcquireCall<'_, C> {
     async fn acquire(&self, stage: CallStage<C>, lease: &mut InitialLease, requester: &dyn Requester) -> CallResult {
         let AcquireCall { components, ctx, key, args } = *self;
         let shared = &*components.shared;
+        if let (CallStage::Admitted, Some(fence)) = (&stage, args.fence) {
+            let lease_ms = shared.settings.lease_ms_for_key(key, &ctx.user, args.ttl_ms);
+            *lease = InitialLease::new(lease_ms, args.binding, shared.now());
+            let answer = Box::pin(resume_hold(components, ctx, key, &args.owner, fence, lease_ms)).await?;
+            return self.record_and_reply(lease, answer, shared.now());
+        }
         let _limit_guard;
         let answer = match stage {
             CallStage::Refused(error) => return Err(*error),

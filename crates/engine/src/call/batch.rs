@@ -109,7 +109,9 @@ impl LockCallBatch {
             }
             // Reacquiring an auto-renewed lock must reschedule its renewal, which batched calls cannot do.
             Request::Lock(Some(key), LockCommand::Acquire(args))
-                if args.wait_ms == 0 && !shared.keepalives.is_renewed(&key, args.owner.as_bytes()) =>
+                if args.wait_ms == 0
+                    && args.fence.is_none()
+                    && !shared.keepalives.is_renewed(&key, args.owner.as_bytes()) =>
             {
                 let (request, rule, is_rule_key) = shared.settings.lock_keys.read(|rules| {
                     let rule = rules.find(&key.name, user);

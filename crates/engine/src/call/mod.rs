@@ -12,6 +12,7 @@ mod queue_driver;
 pub mod release;
 mod request;
 mod requester;
+mod resume;
 pub mod set_nx;
 pub mod shards;
 mod unconfirmed_waiters;

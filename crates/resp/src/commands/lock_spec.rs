@@ -122,7 +122,7 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         keys: KeySpecLayout::First(UPDATE_KEY_FLAGS),
         summary: "Acquires the lock on a key, optionally waiting in its queue. Safe to repeat.",
         complexity: O_LOG_WAITERS_DOC,
-        arguments: &[KEY_ARG, OWNER_ARG, TTL_ARG, WAIT_ARG, PRIORITY_ARG, META_ARG, KEEPALIVE_OR_EPHEMERAL],
+        arguments: &[KEY_ARG, OWNER_ARG, TTL_ARG, WAIT_ARG, PRIORITY_ARG, META_ARG, KEEPALIVE_OR_EPHEMERAL, FENCE_ARG],
         ..BLOCKING_SPEC
     },
     LockSpec {

@@ -29,13 +29,15 @@ impl MaintNotifications {
     }
 
     /// Returns the `MOVING` push (a shutdown warning), at most once. A very new connection does not get it yet, because its client library
-    /// may not be ready to handle pushes.
-    pub fn take_moving_push(&mut self, worker: &Worker, info: &ClientInfo) -> Option<Vec<u8>> {
+    /// may not be ready to handle pushes. A client with renewed locks that needs no address is always warned, so that it can look for
+    /// another node while this one still answers.
+    pub fn take_moving_push(&mut self, worker: &Worker, info: &ClientInfo, has_renewed_locks: bool) -> Option<Vec<u8>> {
         if self.notified_at.is_some() || info.connected_at.elapsed() < NEW_CONNECTION_GRACE {
             return None;
         }
-        let ReconnectNotification { ttl_s, address } =
-            worker.shared.shutdown_redirect.get()?.notification_for(&info.origin, self.wants_new_address)?;
+        let redirect = worker.shared.shutdown_redirect.get()?.notification_for(&info.origin, self.wants_new_address);
+        let warning = (has_renewed_locks && !self.wants_new_address).then_some(ReconnectNotification::WITHOUT_ADDRESS);
+        let ReconnectNotification { ttl_s, address } = redirect.or(warning)?;
         let mut push = start_push_frame("MOVING", 3);
         // A unique sequence number: clients treat pushes with the same number as duplicates.
         frame::write_integer(i64::try_from(worker.lock_service().unix_ms()).unwrap_or_default(), &mut push);

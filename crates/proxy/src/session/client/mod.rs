@@ -104,7 +104,7 @@ impl Client {
     /// Sends the `MOVING` push, which warns of a shutdown, if it is due. No frame may be partly written.
     pub fn send_moving_push(&self) {
         if let Some(mut notifications) = self.maint_notifications.get()
-            && let Some(push) = notifications.take_moving_push(&self.worker, self.info())
+            && let Some(push) = notifications.take_moving_push(&self.worker, self.info(), !self.keepalives.is_empty())
         {
             self.output.send(&push);
             self.maint_notifications.set(Some(notifications));

@@ -9,6 +9,8 @@ use crate::protocol::args::lowercase_into;
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
 
 const OPTION_NAME_MAX_BYTES: usize = "keepalive".len();
+const FENCE_OPTIONS_ERROR: &str =
+    "ERR syntax error: FENCE resumes a held lock; it needs KEEPALIVE, and allows only TTL besides";
 
 /// Whether a lock is tied to the connection that acquired it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -35,6 +37,8 @@ pub struct AcquireArgs {
     /// Free-form metadata, visible to every client that can read the key.
     pub meta: Arc<[u8]>,
     pub binding: LockConnectionBinding,
+    /// If set, the call only resumes the owner's hold with this fencing token, and never takes the lock.
+    pub fence: Option<Fence>,
 }
 
 impl AcquireArgs {
@@ -47,7 +51,7 @@ impl AcquireArgs {
     ) -> Result<Self, String> {
         let owner = parse_owner(owner)?;
         let (mut ttl_ms, mut wait_ms, mut level, mut meta, mut binding) = (None, None, None, None, None);
-        let mut remaining = options.iter();
+        let (mut remaining, mut fence) = (options.iter(), None);
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
             match lowercase_into(option, &mut [0; OPTION_NAME_MAX_BYTES]).unwrap_or_default() {
@@ -56,11 +60,16 @@ impl AcquireArgs {
                 b"priority" if positional_level.is_none() => {
                     set_option_once(&mut level, option, parse_priority(value()?))?
                 }
+                b"fence" if positional_level.is_none() => set_option_once(&mut fence, option, parse_fence(value()?))?,
                 b"meta" => set_option_once(&mut meta, option, Ok(value()?))?,
                 b"keepalive" => set_option_once(&mut binding, option, Ok(LockConnectionBinding::KeepAlive))?,
                 b"ephemeral" => set_option_once(&mut binding, option, Ok(LockConnectionBinding::Ephemeral))?,
                 _ => return Err(syntax_error(option)),
             }
+        }
+        let describes_new_hold = wait_ms.is_some() || level.is_some() || meta.is_some();
+        if fence.is_some() && (describes_new_hold || binding != Some(LockConnectionBinding::KeepAlive)) {
+            return Err(FENCE_OPTIONS_ERROR.to_owned());
         }
         Ok(AcquireArgs {
             key: key.into(),
@@ -70,6 +79,7 @@ impl AcquireArgs {
             priority: positional_level.or(level),
             meta: meta.map(Arc::from).unwrap_or_default(),
             binding: binding.unwrap_or_default(),
+            fence,
         })
     }
 }

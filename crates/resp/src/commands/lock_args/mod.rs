@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! LOCK.ACQUIRE    key owner [TTL ms] [WAIT ms] [PRIORITY level] [META text] [KEEPALIVE | EPHEMERAL]
+//! LOCK.ACQUIRE    key owner [TTL ms] FENCE n KEEPALIVE
 //! LOCK.PRIORITY   key owner level [TTL ms] [WAIT ms] [META text] [KEEPALIVE | EPHEMERAL]
 //! LOCK.RELEASE    key owner [FENCE n]
 //! LOCK.EXTEND     key owner ttl [FENCE n]          (also LOCK.REFRESH)

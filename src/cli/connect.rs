@@ -1,0 +1,56 @@
+//! Which Lockgate nodes a subcommand connects to.
+
+use std::io;
+use std::time::Duration;
+
+use super::args::ConnectArgs;
+use super::output::{CliResult, fail, load_config, usage_error};
+use super::ping::{check_lockgate_alive, wildcard_to_loopback};
+use lockgate_client::ServerTarget;
+use lockgate_client::race::Race;
+use lockgate_config::url::{Endpoint, parse_node_list};
+use lockgate_config::{CONNECT_URL_ENV_VAR, ConfigSources, UpstreamTlsConfig};
+use lockgate_tls::ClientTls;
+
+/// How long a node may take to answer when one of several is selected.
+const SELECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The values of `--connect`, or else that of `LOCKGATE_CONNECT`.
+pub(super) fn connect_urls<'a>(sources: &'a ConfigSources, connect: &'a ConnectArgs) -> Vec<&'a str> {
+    match connect.connect.is_empty() {
+        true => sources.env_var(CONNECT_URL_ENV_VAR).into_iter().collect(),
+        false => connect.connect.iter().map(String::as_str).collect(),
+    }
+}
+
+/// The nodes in [`connect_urls`], or else the configured listen address; never empty. Their certificates are verified against
+/// `--connect-ca`, or else the system trust store.
+pub(super) fn resolve_nodes(sources: &ConfigSources, connect: &ConnectArgs) -> CliResult<Vec<ServerTarget>> {
+    let endpoints = match &connect_urls(sources, connect)[..] {
+        [] => vec![Endpoint::from_address(wildcard_to_loopback(load_config(sources)?.config.listen))],
+        urls => parse_node_list(urls).map_err(|error| usage_error(&error.to_string()))?,
+    };
+    let settings = UpstreamTlsConfig { ca: connect.ca.clone(), ..UpstreamTlsConfig::default() };
+    let uses_tls = endpoints.iter().any(|endpoint| endpoint.is_tls);
+    let tls = uses_tls.then(|| ClientTls::load(&settings)).transpose().map_err(fail)?;
+    let to_target = |endpoint: Endpoint| ServerTarget { tls: tls.clone().filter(|_| endpoint.is_tls), endpoint };
+    Ok(endpoints.into_iter().map(to_target).collect())
+}
+
+/// The first of `nodes` that answers. A single node is returned unasked.
+pub(super) fn select_node(nodes: &[ServerTarget]) -> Result<ServerTarget, String> {
+    match nodes {
+        [node] => Ok(node.clone()),
+        _ => ask_any_node(nodes, |node| check_lockgate_alive(node, SELECT_TIMEOUT).map(|()| node.clone())),
+    }
+}
+
+/// The first success of `ask` on any of `nodes`, or else all its errors.
+pub(super) fn ask_any_node<T: Send + 'static>(
+    nodes: &[ServerTarget],
+    ask: impl Fn(&ServerTarget) -> Result<T, String> + Send + Sync + 'static,
+) -> Result<T, String> {
+    Race::new(nodes.to_vec(), move |node| ask(node).map_err(io::Error::other))
+        .first_success()
+        .map_err(|failures| failures.iter().map(|(_, error)| error.to_string()).collect::<Vec<_>>().join("; "))
+}
