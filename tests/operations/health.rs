@@ -2,6 +2,7 @@
 
 mod certificates;
 mod ping;
+mod reclaim;
 
 use lockgate_testkit::{Admin, Certificates, Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 use std::io::{Read, Write};

@@ -179,3 +179,26 @@ fn either_build_takes_over_from_the_other_and_serves_its_exec() {
         assert_eq!(after.wire().run("EXISTS job"), Reply::Int(0));
     }
 }
+
+#[test]
+#[ignore = "needs the released binary: make test-release"]
+fn a_released_node_shows_in_health_and_a_recovery_does_not_wait_for_it() {
+    let mut server = RedisServer::start();
+    // Waiting for this grace period would exceed every timeout of the test.
+    let today = Build::today().serve(&server.url(), &format!("failover.grace = '1h'\n{}", config("new")));
+    let released = Build::released().serve(&server.url(), &config("old"));
+    [&today, &released].iter().for_each(|node| await_nodes(node, 2));
+    let fence = today.wire().run("LOCK.ACQUIRE protected ann TTL 600000").int();
+    let mut bob = released.wire();
+    bob.run("LOCK.ACQUIRE unprotected bob TTL 600000 KEEPALIVE").int();
+    let names_it = |reason: &Reply| reason.field("says").text().contains("format 1 (old)");
+    let health = await_reply(&today, "LOCK.HEALTH", |health| health.field("unprotected_locks") == Reply::Int(1));
+    assert!(health.field("reasons").items().iter().any(names_it), "{health:?}");
+
+    server.restart_empty();
+    await_reply(&today, "LOCK.ACQUIRE next cat", |reply| matches!(reply, Reply::Int(next) if *next > fence));
+    assert_eq!(today.wire().run("LOCK.INFO protected").field("fence"), Reply::Int(fence));
+    await_reply(&released, "LOCK.ACQUIRE protected bob", |reply| *reply == Reply::Nil);
+    stop(released);
+    await_reply(&today, "LOCK.HEALTH", |health| !health.field("reasons").items().iter().any(names_it));
+}
