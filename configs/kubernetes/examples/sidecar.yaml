@@ -18,6 +18,8 @@ spec:
           env:
             - { name: LOCKGATE_LISTEN, value: "127.0.0.1:7379" }
             - { name: LOCKGATE_UPSTREAM, value: "redis://redis.example:6379" }
+            # The default exceeds this container's memory limit.
+            - { name: LOCKGATE_FAILOVER__MEMORY, value: 64mb }
             - { name: LOCKGATE_NODES__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
           # --live, because a failed startup probe restarts the container, and a Redis outage is no reason for that.
           startupProbe: { exec: { command: [lockgate, ping, --live] }, periodSeconds: 1, timeoutSeconds: 4, failureThreshold: 30 }
