@@ -101,6 +101,25 @@ fn a_password_that_is_taken_away_lets_in_whoever_is_there() {
     });
 }
 
+/// The client's first link is opened when the password is gone, but before Lockgate knows that.
+#[test]
+fn a_link_opened_without_a_password_does_not_serve_unauthenticated_clients() {
+    for request in [&b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n"[..], b"GET k\r\n"] {
+        let server = RedisServer::start();
+        let lockgate = Lockgate::for_server_with(&server, "workers = 1\n");
+        let mut admin = server.wire();
+        assert!(is_ok(&admin.run("CONFIG SET requirepass pw")));
+        let mut client = lockgate.wire();
+        // Lockgate answers this command itself.
+        assert!(client.run("LOCK.INFO k").is_error("NOAUTH"));
+        assert!(no_password(&mut admin));
+        client.send(request);
+        assert_eq!(client.reply(), Reply::Nil);
+        assert!(is_ok(&admin.run("CONFIG SET requirepass pw")));
+        assert_needs_auth(&lockgate, "with the password set again");
+    }
+}
+
 #[test]
 fn reset_repeats_the_admission_check() {
     on_each_server(|kind, server, lockgate| {

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use super::auth::{
-    AccountOutcome, UNAUTHENTICATED_LIMITS, check_auth_required, handle_account_command, run_auth, run_hello,
-    run_reset, run_select,
+    AccountOutcome, UNAUTHENTICATED_LIMITS, check_auth_required, forward_stateless, handle_account_command, run_auth,
+    run_hello, run_reset, run_select,
 };
 use super::backend::is_write_command;
 use super::commands::{
@@ -137,7 +137,7 @@ async fn inline_to_multibulk(conn: &mut Connection, line: &[u8]) -> SerialResult
     };
     // Forward the line unchanged: as a multibulk it would exceed the unauthenticated limits and get a different error.
     if conn.auth.needs_upstream_login() && exceeds_unauthenticated_limits(&argv) {
-        return conn.forward_stateless(line, None).await.map(|()| None);
+        return forward_stateless(conn, line, None).await.map(|()| None);
     }
     let command = encoded(&as_byte_slices(&argv));
     Ok(parse_request_frame(&command).map(|frame| (command, frame)))
@@ -193,7 +193,7 @@ async fn run_on_shared_link(
         }
         _ => {}
     }
-    conn.forward_stateless(command, sink).await
+    forward_stateless(conn, command, sink).await
 }
 
 async fn run_on_dedicated_link(

@@ -4,6 +4,7 @@
 //! run as Lockgate, as that user (`upstream_auth = "passthrough"`), or as a *mirror user*: an upstream user with the same permissions,
 //! which lets the upstream authorize scripts.
 
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use lockgate_resp::protocol::request::RequestScanner;
 use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::{Credentials, Identity, LinkKey, auth_check_command, is_noauth, service_credentials};
+use lockgate_upstream::link::ReplySink;
 use lockgate_upstream::links::auth_check::AnonymousAccess;
 
 /// How long the first client waits for the upstream's command table. After that, Lockgate authorizes commands without the table.
@@ -56,6 +58,15 @@ async fn query_auth_required(conn: &mut Connection) -> SerialResult {
     let identity = if is_allowed { Identity::Anonymous } else { Identity::Unauthenticated };
     if identity != conn.key().identity {
         conn.set_link_key(LinkKey { identity, ..conn.key().clone() });
+    }
+    Ok(())
+}
+
+/// Forwards a stateless command unchanged on the current link. On a shared link, the reply passes through `sink` if one is given.
+pub async fn forward_stateless(conn: &mut Connection, command: &[u8], sink: Option<Rc<dyn ReplySink>>) -> SerialResult {
+    // Once the upstream stops requiring a password, no unauthenticated link can be opened, so the client needs its new identity.
+    while !poll_fn(|cx| conn.poll_forward_stateless(cx, command, sink.as_ref())).await? {
+        check_auth_required(conn).await?;
     }
     Ok(())
 }

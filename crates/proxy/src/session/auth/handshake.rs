@@ -1,6 +1,6 @@
 //! `HELLO`, `AUTH`, `SELECT` and `RESET`, which set a session's identity, database and protocol once the upstream has validated them.
 
-use super::admission::check_auth_required;
+use super::admission::{check_auth_required, forward_stateless};
 use super::parse::{HelloCommand, auth_credentials, parse_db_number, replace_hello_client_id};
 use super::{SessionAuth, UNAUTHENTICATED_LINK_KEY, initial_link_key};
 use crate::session::backend::SessionChange;
@@ -140,7 +140,7 @@ pub async fn run_reset(conn: &mut Connection, args: &[&[u8]]) -> SerialResult {
 /// Forwards a command that the upstream should reject. It avoids shared links, whose state would change if the command succeeded.
 pub async fn forward_on_separate_link(conn: &mut Connection, command: &[u8]) -> SerialResult {
     if conn.dedicated().is_some() {
-        return conn.forward_stateless(command, None).await;
+        return forward_stateless(conn, command, None).await;
     }
     check_auth_required(conn).await?;
     let reply = conn.call_on_separate_link(Router::available_master, conn.auth.validation_link_key(), command).await?;

@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use self::account::{ClientAccount, client_info_line};
-pub use self::admission::{check_auth_required, skips_auth_check, switch_to_dedicated_link, sync_upstream_identity};
+pub use self::admission::{
+    check_auth_required, forward_stateless, skips_auth_check, switch_to_dedicated_link, sync_upstream_identity,
+};
 pub use self::handshake::{forward_on_separate_link, run_auth, run_hello, run_reset, run_select};
 pub use self::login::{AccountOutcome, handle_account_command};
 pub use self::parse::{

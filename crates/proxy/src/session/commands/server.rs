@@ -2,6 +2,7 @@
 
 use super::acl::disconnect_deleted_users;
 use super::addresses::announced_address;
+use crate::session::auth::forward_stateless;
 use crate::session::{Connection, SerialResult};
 use crate::wire::bulk_text;
 use lockgate_core::domain::Resp;
@@ -44,7 +45,7 @@ fn append_info_section(reply: &[u8], section: &str) -> Vec<u8> {
 /// Runs `COMMAND …`, adding the `LOCK.*` commands to the reply.
 pub async fn run_command_introspection(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> SerialResult {
     let IntrospectionPlan::Rewrite { request, merge } = plan_introspection(args, conn.key().resp) else {
-        return conn.forward_stateless(command, None).await;
+        return forward_stateless(conn, command, None).await;
     };
     let reply = conn.call_upstream(request).await?;
     conn.send_reply(&merge.rewrite(reply));
@@ -55,7 +56,7 @@ pub async fn run_command_introspection(conn: &mut Connection, command: &[u8], ar
 pub async fn run_deluser(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> SerialResult {
     // If the client is unauthenticated or its user is unknown, only its current link has the right permissions.
     if conn.auth.must_authenticate() || conn.is_user_unknown() {
-        return conn.forward_stateless(command, None).await;
+        return forward_stateless(conn, command, None).await;
     }
     let reply = conn.run_admin_command(command).await?;
     match disconnect_deleted_users(&conn.client, args, &reply) {

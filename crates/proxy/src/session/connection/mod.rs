@@ -125,20 +125,26 @@ impl Connection {
         Ok(self.while_connected(self.auth.call_upstream(request)).await??)
     }
 
-    /// Forwards a stateless command unchanged on the current link. On a shared link, the reply passes through `sink` if one is given.
-    pub async fn forward_stateless(&mut self, command: &[u8], sink: Option<Rc<dyn ReplySink>>) -> SerialResult {
-        poll_fn(|cx| {
-            self.notify_lost_locks();
-            self.client.try_flush(cx)?;
-            match &mut self.backend {
-                Backend::Shared(links) => {
-                    ready!(links.poll_send(cx, &self.client, &self.auth, command, 1, sink.as_ref()))?
+    /// Sends a stateless command on the current link. Returns `false`, without sending it, if the client's identity must be checked first.
+    pub fn poll_forward_stateless(
+        &mut self,
+        cx: &mut Context<'_>,
+        command: &[u8],
+        sink: Option<&Rc<dyn ReplySink>>,
+    ) -> Poll<Result<bool, Disconnected>> {
+        self.notify_lost_locks();
+        self.client.try_flush(cx)?;
+        match &mut self.backend {
+            Backend::Shared(links) => {
+                let sent = links.poll_send(cx, &self.client, &self.auth, command, 1, sink);
+                if sent.is_pending() && self.auth.needs_auth_check() {
+                    return Poll::Ready(Ok(false));
                 }
-                Backend::Dedicated(dedicated) => dedicated.forward_with_effect(command, CommandEffect::Plain),
+                ready!(sent)?;
             }
-            Poll::Ready(Ok(()))
-        })
-        .await
+            Backend::Dedicated(dedicated) => dedicated.forward_with_effect(command, CommandEffect::Plain),
+        }
+        Poll::Ready(Ok(true))
     }
 
     /// Forwards data from the dedicated link to the client, and releases the link when it is no longer needed.

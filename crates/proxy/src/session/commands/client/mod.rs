@@ -9,7 +9,7 @@ pub use self::redirect::TrackingRedirect;
 use self::redirect::UNKNOWN_REDIRECT_ERROR;
 use super::LocalReply;
 use super::stand_ins::{CLIENT_REPLY_ON, client_setting_effect, parse_reply_mode, unknown_subcommand_error};
-use crate::session::auth::forward_on_separate_link;
+use crate::session::auth::{forward_on_separate_link, forward_stateless};
 use crate::session::backend::ReplyMode;
 use crate::session::{Connection, DedicatedBackend, SerialError, SerialResult};
 use crate::wire::error_text;
@@ -20,7 +20,7 @@ use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, client_subcomma
 pub async fn run_client_command(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> SerialResult {
     let Some(subcommand) = args.get(1).filter(|_| !conn.auth.must_authenticate()).map(|arg| arg.to_ascii_lowercase())
     else {
-        return conn.forward_stateless(command, None).await;
+        return forward_stateless(conn, command, None).await;
     };
     conn.info().record_command(&[b"client|", &*subcommand].concat());
     if let Some(call) = ClientSubcommand::parse(args) {
@@ -41,7 +41,7 @@ pub async fn run_client_command(conn: &mut Connection, command: &[u8], args: &[&
         b"tracking" | b"no-evict" | b"no-touch" | b"caching" | b"import-source" => {
             forward_client_setting(conn, command, args).await
         }
-        _ => conn.forward_stateless(command, None).await,
+        _ => forward_stateless(conn, command, None).await,
     }
 }
 
