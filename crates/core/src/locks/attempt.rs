@@ -82,7 +82,7 @@ impl WaitQueue {
             AttemptOutcome::Reacquired { grant, previous_value, was_claim, local_call } => {
                 let is_new = was_claim
                     || self.calls[id].unreported_grant.matches_value(&previous_value)
-                    || local_call.is_some_and(|local_call| self.is_grant_unreported(local_call))
+                    || local_call.is_some_and(|local_call| self.is_grant_unreported(local_call, id))
                     || self.is_undoing_grant(&previous_value);
                 self.on_attempt_granted(id, grant, is_new, now);
             }
@@ -246,10 +246,12 @@ impl WaitQueue {
         }
     }
 
-    /// Whether the lock value that names this call has a fence that no client has received yet.
-    fn is_grant_unreported(&self, named: LocalGrantee) -> bool {
-        let call = self.calls.get(named.call);
+    /// Whether the lock value that names this call, and that the call `newer` has overwritten, has a fence that no client has received yet.
+    fn is_grant_unreported(&self, named: LocalGrantee, newer: CallId) -> bool {
         !named.is_reacquired
-            && call.is_some_and(|call| !matches!(call.stage, AcquireStage::Granted(fence) if fence == named.fence))
+            && match self.calls.get(named.call) {
+                Some(call) => !matches!(call.stage, AcquireStage::Granted(fence) if fence == named.fence),
+                None => self.calls[newer].unreported_grant.ended_calls.contains(&named.call),
+            }
     }
 }

@@ -2,9 +2,9 @@
 //! gives a free lock to the best waiter, and updates this node's entry in the upstream queue.
 
 use super::event::{AcquireResult, Action, HandOverOutcome, HandOverTask, ObservedLock, SentScript};
-use super::state::{LockClaim, QueueScript};
+use super::state::{AcquireStage, LockClaim, QueueScript};
 use super::wait_queue::WaitQueue;
-use crate::domain::MonotonicTime;
+use crate::domain::{CallId, MonotonicTime};
 use crate::testing::injected_bug;
 
 impl WaitQueue {
@@ -116,9 +116,22 @@ impl WaitQueue {
         {
             newer.unreported_grant.replaced_value = Some(undo.value.clone());
         }
+        if let Some(named) = observed_lock.local_grantee.filter(|named| named.is_reacquired) {
+            self.record_possibly_replaced_grants(named.call);
+        }
         // Record the holder first: the value may name a call that the next line removes from the call table.
         self.record_holder(observed_lock, now);
         self.on_script_succeeded(now);
+    }
+
+    /// The call `newer` has reacquired the lock, so the key no longer shows whether one of the calls being verified had been granted it.
+    /// Only the reply to that call's acquire script does.
+    fn record_possibly_replaced_grants(&mut self, newer: CallId) {
+        let has_ended = |id: &CallId| matches!(self.calls[*id].stage, AcquireStage::Ended { .. });
+        let ended: Vec<CallId> = self.unverified_grants.being_checked().filter(has_ended).collect();
+        if let Some(call) = self.calls.get_mut(newer).filter(|call| call.has_attempt_in_flight()) {
+            call.unreported_grant.ended_calls.extend(ended);
+        }
     }
 
     fn on_script_succeeded(&mut self, now: MonotonicTime) {

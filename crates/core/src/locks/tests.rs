@@ -413,6 +413,17 @@ fn a_watched_key_is_not_polled() {
 }
 
 #[test]
+fn a_key_that_is_no_longer_watched_is_checked_at_once_and_then_polled() {
+    let mut scenario = Scenario::new();
+    scenario.enqueue("ann");
+    scenario.step(Event::Watched);
+    scenario.step(Event::Unwatched);
+    assert_eq!(scenario.advance_ms(0), ["check for ann"]);
+    assert_eq!(scenario.reply_held(held_by_other()), [""; 0]);
+    assert_eq!(scenario.advance_ms(SETTINGS.poll_interval_ms), ["check for ann"]);
+}
+
+#[test]
 fn a_change_notification_schedules_one_check_at_a_time() {
     let mut scenario = Scenario::new();
     scenario.enqueue("ann");
@@ -678,6 +689,28 @@ fn an_attempt_in_flight_defers_the_owners_newer_call() {
         local_call: None,
     };
     assert_eq!(scenario.complete_attempt("ann'", outcome), ["undo new"], "no client has received this fence");
+}
+
+#[test]
+fn a_lost_grant_is_undone_if_a_check_overtakes_the_reply_to_its_repeat() {
+    for is_repeated_elsewhere in [false, true] {
+        let mut scenario = Scenario::new();
+        scenario.start_acquire("ann", PriorityLevel::Normal, false);
+        assert_eq!(scenario.complete_attempt("ann", AttemptOutcome::ReplyLost("lost".into())), ["ann retries later"]);
+        assert_eq!(scenario.start_acquire("ann'", PriorityLevel::Normal, false), ["ann' tries"]);
+        assert_eq!(scenario.disconnect("ann"), ["check"]);
+        let local_grantee = Some(LocalGrantee { is_reacquired: true, ..call_ref(&scenario, "ann'", 101) });
+        assert_eq!(scenario.reply_held(ObservedLock { local_grantee, ..held_by_other() }), [""; 0]);
+        scenario.disconnect("ann'");
+        let outcome = AttemptOutcome::Reacquired {
+            grant: Grant { fence: Fence(101), value: Arc::from(&b"new"[..]) },
+            previous_value: Arc::from(&b"101"[..]),
+            was_claim: false,
+            local_call: (!is_repeated_elsewhere).then(|| call_ref(&scenario, "ann", 101)),
+        };
+        let expected: &[&str] = if is_repeated_elsewhere { &[] } else { &["undo new"] };
+        assert_eq!(scenario.complete_attempt("ann'", outcome), expected);
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::domain::{Fence, MonotonicTime};
+use crate::domain::{CallId, Fence, MonotonicTime};
 use crate::locks::event::{AcquireRequest, AcquireResult, CandidateWaiter};
 use crate::locks::rank::{QueuePosition, WaiterRank};
 use crate::locks::settings::QueueSettings;
@@ -117,6 +117,9 @@ pub struct UnreportedGrant {
     pub inherited_value: Option<Arc<[u8]>>,
     /// A lock value that the queue failed to undo, because this call had just overwritten it by reacquiring the lock.
     pub replaced_value: Option<Arc<[u8]>>,
+    /// Calls that ended without the lock after a lost reply, and that the queue may forget before this call's reacquisition returns. If the
+    /// overwritten value was granted to one of them, no client received it.
+    pub ended_calls: Vec<CallId>,
 }
 
 impl UnreportedGrant {

@@ -36,6 +36,11 @@ impl UnverifiedGrants {
         self.awaiting_check.append(&mut self.being_checked);
     }
 
+    /// The calls that the hand-over script in flight is verifying.
+    pub fn being_checked(&self) -> impl Iterator<Item = CallId> {
+        self.being_checked.keys().copied()
+    }
+
     /// Removes and returns the calls that the completed hand-over script has verified.
     pub fn take_checked(&mut self) -> impl Iterator<Item = CallId> {
         std::mem::take(&mut self.being_checked).into_keys()
