@@ -197,6 +197,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_fence_floor_follows_the_upstreams_clock_if_the_nodes_is_fast() {
+        const UPSTREAM_US: u64 = 1_700_000_000_000_000;
+        let fences = FenceAllocator::new(WallClock::new(|| UPSTREAM_US + 5_000_000));
+        fences.observe_upstream_time(UPSTREAM_US);
+        fences.raise_floor_on_connect(fences.upstream_now_us(), false);
+        assert_eq!(fences.fence_floor(), UPSTREAM_US);
+    }
+
+    #[test]
     fn replication_id_is_parsed_from_info() {
         let info = b"# Replication\r\nrole:master\r\nmaster_replid:ab12\r\nmaster_replid2:0000\r\n";
         assert_eq!(parse_replication_id(info), Some(&b"ab12"[..]));

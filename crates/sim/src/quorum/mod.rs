@@ -712,8 +712,15 @@ fn a_value_left_on_one_master_is_not_a_lock() {
             encode_command(&["SET", "job", &value(owner), "PX", "60000"], &mut set);
             assert_eq!(link.execute(&set), b"+OK\r\n");
         }
-        for owner in ["w1", "w2", "w3", "w4", "w5"] {
-            let (attempt, key) = (new_attempt(CallId(7), owner, MAX_LEASE_MS), LockKey::new(0, b"job"));
+        // The first phase of a multi-key acquire does not rewrite its owner's hold, so no second vote would show that it is none.
+        let metas = [&b""[..], b"lockgate:bridge"];
+        for (owner, meta) in
+            ["w1", "w2", "w3", "w4", "w5"].into_iter().flat_map(|owner| metas.map(|meta| (owner, meta)))
+        {
+            let (mut attempt, key) = (new_attempt(CallId(7), owner, MAX_LEASE_MS), LockKey::new(0, b"job"));
+            if let ValueSpec::Lock { meta: attempt_meta, .. } = &mut attempt.value_spec {
+                *attempt_meta = meta.into();
+            }
             let result =
                 store.acquire(&SimulatedLink::to_quorum(&sim), &key, &attempt, &[], script_context(&sim), false).await;
             assert!(
