@@ -29,9 +29,9 @@ class Proof:
     limit_s: int = 300
 
 
-CONFORMANCE = ("random_calls", "claims", "denied_commands", "foreign_data")
+CONFORMANCE = ("every_script", "claims", "denied_commands", "foreign_data")
 SCRIPTS = Proof("scripts", tuple(f"conformance::{name}" for name in CONFORMANCE))
-LIVES_BY_SCRIPTS = Proof("model of the scripts", ("conformance::simulation_model",))
+LIVES_BY_SCRIPTS = Proof("model of the scripts", ("conformance::the_model_of_the_scripts",))
 DAYS = Proof("days", ("process::invariants_hold",), (("LOCKGATE_DAYS", "40"),), cpu_s=300, limit_s=600)
 EXACT = Proof("exact models", ("conformance::exact",))
 FOR_LUA = [SCRIPTS, LIVES_BY_SCRIPTS, EXACT, DAYS]
@@ -171,7 +171,10 @@ def passes(proof, programs, folder, environment):
         child.wait()
     told.seek(0)
     has_ended = status not in (None, -signal.SIGXCPU, -signal.SIGKILL)
-    return status == 0, has_ended, told.read().decode(errors="replace")
+    output = told.read().decode(errors="replace")
+    if "running 0 tests" in output:
+        sys.exit(f"no test of {proof.program} matches {proof.words}")
+    return status == 0, has_ended, output
 
 
 def shown_to(proofs, programs, folder, environment):
