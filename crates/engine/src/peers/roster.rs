@@ -36,6 +36,8 @@ pub struct PeerRoster {
     dead_peers: VecDeque<(Arc<str>, MonotonicTime)>,
     /// The nodes that kept leases and have died or restarted without a goodbye, as [`run_name`]s. A recovery waits for them once.
     lost_lease_keepers: VecDeque<String>,
+    /// The nodes that have said goodbye, as [`run_name`]s. Older data can still list them.
+    stopped_nodes: VecDeque<String>,
     /// How many other connections received this node's latest announcement; `None` until the upstream has said so.
     other_subscribers: Option<usize>,
     /// Identifies this node's current pub/sub subscription, and only increases. A peer must include it in its introduction.
@@ -142,6 +144,10 @@ impl PeerRoster {
             tracing::info!(node = %envelope.from, "a node has left");
             let name = run_name(envelope.from, envelope.run_id);
             self.lost_lease_keepers.retain(|lost| *lost != name);
+            if self.stopped_nodes.len() == PEERS_MAX {
+                self.stopped_nodes.pop_front();
+            }
+            self.stopped_nodes.push_back(name);
             // The peer answered its waiters at shutdown, but may have failed to remove their registrations.
             self.needs_queue_cleanup |= peer.status.waiters > 0;
             self.remove_peer(envelope.from);
@@ -339,6 +345,11 @@ impl PeerRoster {
 
     pub fn has_lease_keepers(&self) -> bool {
         !self.lost_lease_keepers.is_empty() || self.peers.values().any(|peer| peer.status.keeps_leases)
+    }
+
+    /// Whether the node with this [`run_name`] has stopped in an orderly way.
+    pub fn has_stopped(&self, name: &str) -> bool {
+        self.stopped_nodes.iter().any(|stopped| stopped == name)
     }
 
     pub fn mark_lease_keeper(&mut self, id: &str) {

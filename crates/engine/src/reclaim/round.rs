@@ -13,6 +13,7 @@ use lockgate_store::reclaim::{MasterConnection, NotesChange};
 
 /// A node that works or waits shows progress this often per grace period.
 const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
+const ANNOUNCE_INTERVAL_MS: u64 = 100;
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(1);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(20);
 
@@ -157,6 +158,10 @@ impl<'a> RoundMember<'a> {
         if self.own_phase() != Some(Phase::Expected) {
             edits.splice(..0, self.roster.require_incomplete());
         }
+        // The master may have lost the write with which a node left.
+        let listed = self.roster.nodes().map(|(node, _)| node);
+        let stopped = listed.filter(|node| self.shared.membership.roster().has_stopped(node));
+        edits.extend(stopped.map(|node| self.roster.remove_node(node)));
         edits.extend(self.roster.make_room());
         let (usage, has_old_peers) =
             (self.shared.store.leases().usage(), !self.shared.reclaim_status().format_1_nodes.is_empty());
@@ -224,7 +229,7 @@ impl<'a> RoundMember<'a> {
 
     /// Resolves when every node has completed `phase`, or has been silent for the grace period.
     pub async fn wait_for_all(&mut self, phase: Phase) -> Result<(), RoundError> {
-        let mut pause = POLL_PAUSE_MIN;
+        let (mut pause, mut announced_at) = (POLL_PAUSE_MIN, self.last_trip.replied_at);
         while self.roster.nodes_before(phase).next().is_some() && !injected_bug("recovery-waits-for-nobody") {
             let silent = self.timers.mark_silent(
                 &self.roster,
@@ -235,6 +240,13 @@ impl<'a> RoundMember<'a> {
             if silent.is_empty() {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(POLL_PAUSE_MAX);
+            }
+            // An open node learns of a late round only by message, and a node that has just reconnected may not have reached it.
+            if self.roster.round_state().is_late
+                && announced_at.plus_ms(ANNOUNCE_INTERVAL_MS) <= self.last_trip.replied_at
+            {
+                announced_at = self.last_trip.replied_at;
+                announce_round(self.shared);
             }
             self.update_in_round(silent).await?;
             self.report_progress().await?;
