@@ -2,6 +2,7 @@
 Prints a line when the server is to be restarted, and continues when standard input ends."""
 
 import sys
+import time
 
 import redis
 from redis.lock import Lock
@@ -25,6 +26,8 @@ def through_second_node(lock: Lock) -> Lock:
 extended, released = take("lock:extended"), take("lock:released")
 first.save()
 new = take("lock:new")
+# Two nodes cannot order a grant and a release that are only a few round trips apart.
+time.sleep(0.3)
 through_second_node(extended).extend(300)
 through_second_node(released).release()
 print("ready", flush=True)

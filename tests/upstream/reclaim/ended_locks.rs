@@ -1,7 +1,7 @@
 //! A lock that has ended stays ended, and old data does not bring it back.
 
-use super::client::{LONG_MS, key};
-use super::deployment::{Deployment, NOTICE_TIME};
+use super::client::{Client, LONG_MS, key};
+use super::deployment::{Deployment, NOTICE_TIME, ORDERED_GAP};
 use super::upstream::{Failure, Topology};
 use lockgate_testkit::{Reply, eventually};
 
@@ -14,6 +14,7 @@ fn an_old_snapshot_brings_no_lock_back_however_often_it_is_loaded() {
         b.set_nx(&format!("library-{name}"), "first", LONG_MS);
     }
     deployment.upstream.stop_replication();
+    std::thread::sleep(ORDERED_GAP);
     for name in ["released", "retaken"] {
         b.release(name, "ann");
         a.release_by_script(&format!("library-{name}"), "first");
@@ -69,11 +70,18 @@ fn an_expired_or_shortened_lease_is_not_restored() {
     let mut deployment = Deployment::start(Topology::Single);
     let [mut a, mut b] = deployment.clients();
     a.run(&format!("LOCK.ACQUIRE {} ann TTL 50", key("expired"))).int();
-    a.acquire("shortened", "ann");
-    assert_eq!(b.run(&format!("LOCK.EXTEND {} ann 50", key("shortened"))), Reply::Int(1));
-    a.set_nx("library-shortened", "token", LONG_MS);
-    b.renew_by_script("library-shortened", "token", 50);
-    let names = ["expired", "shortened", "library-shortened"];
+    let mut shorten = |client: Option<&mut Client>, name: &str| {
+        let library_name = format!("library-{name}");
+        a.acquire(name, "ann");
+        a.set_nx(&library_name, "token", LONG_MS);
+        let client = client.unwrap_or(&mut a);
+        assert_eq!(client.run(&format!("LOCK.EXTEND {} ann 50", key(name))), Reply::Int(1));
+        client.renew_by_script(&library_name, "token", 50);
+    };
+    shorten(Some(&mut b), "elsewhere");
+    std::thread::sleep(NOTICE_TIME);
+    shorten(None, "here");
+    let names = ["expired", "elsewhere", "library-elsewhere", "here", "library-here"];
     eventually("the leases end", || names.iter().all(|name| a.get(name) == Reply::Nil).then_some(()));
     deployment.upstream.fail(Failure::EmptyRestart);
     deployment.await_grants(0);
@@ -92,8 +100,8 @@ fn a_flush_is_not_undone_and_later_locks_are_protected() {
             a.run("FLUSHALL");
         } else {
             deployment.upstream.master().side_wire().run("FLUSHALL");
-            std::thread::sleep(NOTICE_TIME);
         }
+        std::thread::sleep(NOTICE_TIME);
         a.acquire("later-of-a", "ann");
         b.acquire("later-of-b", "bob");
         let flushed = ["of-a", "of-b", "library"];
@@ -113,6 +121,7 @@ fn a_flush_of_one_database_leaves_the_others_protected() {
         flushed.acquire("held", "ann");
         kept.acquire("held", "ann");
         flushed.run("FLUSHDB");
+        std::thread::sleep(NOTICE_TIME);
         deployment.upstream.fail(Failure::EmptyRestart);
         deployment.client(1).in_db(kept_db).assert_held("held", "ann");
         flushed.assert_free("held");

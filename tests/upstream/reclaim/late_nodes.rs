@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 #[test]
 fn a_late_reclaim_displaces_nobody_and_its_holder_is_told() {
-    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, SHORT_GRACE);
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, "");
     let [mut a, mut b] = deployment.clients();
     a.assert_free("first");
     let mut bound = deployment.nodes[1].wire3();
@@ -20,7 +20,7 @@ fn a_late_reclaim_displaces_nobody_and_its_holder_is_told() {
     let failed_at = Instant::now();
     deployment.upstream.fail(Failure::EmptyRestart);
     let fence = a.acquire("taken", "ann");
-    assert!(failed_at.elapsed() >= Duration::from_millis(500), "the grant did not wait for the grace period");
+    assert!(failed_at.elapsed() >= Duration::from_secs(3), "the grant did not wait for the grace period");
     assert!(fence > old_fence);
     a.set_nx("library-taken", "second", LONG_MS);
     a.assert_free("taken-and-released");

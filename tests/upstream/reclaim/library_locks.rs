@@ -1,7 +1,7 @@
 //! Locks that libraries take with `SET NX`. They have no fence, and end by commands that Lockgate only forwards.
 
 use super::client::{LONG_MS, key};
-use super::deployment::{Deployment, LONG_GRACE};
+use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Reply, command, tools};
 use std::io::{BufRead, BufReader};
@@ -37,6 +37,7 @@ fn holds_with_equal_values_are_told_apart() {
                     _ => client.release_by_script(name, "1"),
                 }
             }
+            std::thread::sleep(ORDERED_GAP);
             if step == 0 {
                 deployment.upstream.stop_replication();
             }
@@ -58,6 +59,7 @@ fn a_marker_that_was_overwritten_is_data() {
     let names = ["same-node", "other-node", "expiring", "direct"];
     names.iter().for_each(|name| a.set_nx(name, "pending", LONG_MS));
     a.set_nx("persisted", "pending", LONG_MS);
+    std::thread::sleep(ORDERED_GAP);
     a.run(&format!("SET {} done", key("same-node")));
     b.run(&format!("SET {} done", key("other-node")));
     b.run(&format!("SET {} done KEEPTTL", key("expiring")));

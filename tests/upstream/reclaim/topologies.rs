@@ -1,7 +1,7 @@
 //! On every topology, the new master gets each kind of change to a lock that the old one did not pass on.
 
 use super::client::{Client, LONG_MS, key};
-use super::deployment::{Deployment, LONG_GRACE};
+use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Lockgate, Reply, ServerKind, eventually, tools};
 use nix::sys::signal::Signal;
@@ -52,6 +52,8 @@ fn change_locks(deployment: &Deployment, [a, b]: &mut [Client; 2]) -> i64 {
     a.acquire("brief", "ann");
     b.release("brief", "ann");
 
+    a.set_nx("library-brief", "first", LONG_MS);
+    std::thread::sleep(ORDERED_GAP);
     a.set_nx("library-new", "second", LONG_MS);
     a.renew_by_script("library-renewed", "first", LONG_MS);
     b.release_by_script("library-retaken", "first");
@@ -62,7 +64,6 @@ fn change_locks(deployment: &Deployment, [a, b]: &mut [Client; 2]) -> i64 {
     assert_eq!(waiter.reply().text(), "OK");
     a.release_by_script("library-released", "first");
     assert_eq!(a.run(&format!("DEL {}", key("library-deleted"))), Reply::Int(1));
-    a.set_nx("library-brief", "first", LONG_MS);
     b.release_by_script("library-brief", "first");
     a.release("before-library", "ann");
     b.set_nx("before-library", "second", LONG_MS);

@@ -16,6 +16,7 @@ pub struct Hold {
     pub fence: Option<i64>,
     /// The earliest end of the lease.
     pub until: Instant,
+    pub acknowledged_at: Instant,
 }
 
 impl Hold {

@@ -3,7 +3,7 @@
 mod checker;
 
 use super::client::{Client, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
-use super::deployment::Deployment;
+use super::deployment::{Deployment, ORDERED_GAP};
 use checker::{Checker, Hold, StoredLock};
 use lockgate_testkit::{RedisServer, Reply, SetOnDrop, eventually};
 use std::collections::HashMap;
@@ -151,7 +151,7 @@ impl Worker<'_> {
                 return None;
             }
         };
-        let hold = Hold { key: key.into(), owner, fence, until };
+        let hold = Hold { key: key.into(), owner, fence, until, acknowledged_at: Instant::now() };
         self.load.checker().record_grant(hold.clone(), fence_floor, Instant::now());
         Some(hold)
     }
@@ -164,7 +164,7 @@ impl Worker<'_> {
         };
         match self.clients[fastrand::usize(..2)].try_call(args) {
             Ok(Reply::Int(1)) => {
-                hold.until = until;
+                (hold.until, hold.acknowledged_at) = (until, Instant::now());
                 self.load.checker().record_extension(hold);
             }
             Ok(_) => self.load.checker().record_refusal(hold, "an extension", Instant::now()),
@@ -174,7 +174,8 @@ impl Worker<'_> {
 
     fn release(&mut self, hold: &Hold) {
         let args = release_args(&hold.key, &hold.owner, hold.fence.is_none());
-        let client = &mut self.clients[fastrand::usize(..2)];
+        let is_ordered = hold.fence.is_some() || hold.acknowledged_at.elapsed() >= 2 * ORDERED_GAP;
+        let client = &mut self.clients[if is_ordered { fastrand::usize(..2) } else { self.node }];
         self.load.checker().begin_release(hold);
         match client.try_call(&args) {
             Ok(Reply::Int(1)) => {}
