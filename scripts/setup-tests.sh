@@ -16,6 +16,9 @@ have redis-server || apt_install redis-server
 # A browser for the page.
 have chromium || apt_install chromium fonts-dejavu-core
 
+# The model checker for tests/model.
+have spin || apt_install spin
+
 # What checks configs/ and runs it: the tools that its files are for.
 have promtool || apt_install prometheus
 have amtool || apt_install prometheus-alertmanager

@@ -14,6 +14,7 @@ mod health;
 mod kit;
 mod lifecycle;
 mod locks_cli;
+mod model;
 mod openapi;
 mod page;
 mod take_over;
