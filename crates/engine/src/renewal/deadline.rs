@@ -9,8 +9,8 @@ use lockgate_core::domain::MonotonicTime;
 const LEASE_MARGIN_DIVISOR: u64 = 10;
 /// An unanswered request for a very short lease cannot make the lock count as lost sooner than this, because the upstream may refuse it.
 const REPLY_GRACE_US: u64 = 200_000;
-/// A default cluster takes 17 s and more to replace a master. Renewals leave this much time for that, if the lease is long enough.
-const FAILOVER_ALLOWANCE_MS: u64 = 21_000;
+/// A default cluster takes 16 to 21 s to replace a master. Renewals leave this much time for that, if the lease is long enough.
+const FAILOVER_ALLOWANCE_MS: u64 = 22_000;
 /// The failover allowance never makes renewals more frequent than this.
 const EARLY_RENEWAL_MIN_MS: u64 = 5000;
 
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn a_lease_is_renewed_halfway_or_early_enough_for_a_failover() {
         let intervals = [1000, 10_000, 20_000, 30_000, 40_000, 60_000].map(renewal_interval_ms);
-        assert_eq!(intervals, [500, 5000, 5000, 6000, 15_000, 30_000]);
+        assert_eq!(intervals, [500, 5000, 5000, 5000, 14_000, 30_000]);
     }
 
     #[test]
