@@ -4,6 +4,7 @@
 -- expires (Unix ms on this server). A node refreshes its line with every ballot, so a dead node delays the others for TURN_MS at most.
 -- ARGV from 15: this node; the rank of the waiter that the write is for ('' if the write never yields); the rank to register if the value
 --   is written, and the one if it is not ('' for none); this node's clock. Without them, the ballot ignores turns.
+-- luacheck: ignore 211/with_turns
 local TURN_MS = 1500
 local turns, me, rank = KEYS[5], ARGV[15], ARGV[16]
 
