@@ -79,6 +79,8 @@ impl Engine {
                 })?;
                 redis.raw_set(name, redis_call)?;
             }
+            let sha1hex = |_: &Lua, text: Value| Ok(sha1_smol::Sha1::from(to_arg(&text)?).digest().to_string());
+            redis.raw_set("sha1hex", scope.create_function(sha1hex)?)?;
             // The model has no ACL.
             redis.raw_set("acl_check_cmd", scope.create_function(|_, _: MultiValue| Ok(true))?)?;
             lua.globals().raw_set("redis", redis)?;
