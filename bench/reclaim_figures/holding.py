@@ -16,8 +16,8 @@ IDLE_S = 10.0
 class Holding:
     # The growth of the node's resident memory.
     bytes_per_lock: float
-    # The upstream's commands, those inside scripts included, until the locks have been held for some seconds.
-    commands_per_lock: float
+    # The upstream's key reads, those inside scripts included, until the locks have been held for some seconds.
+    reads_per_lock: float
     # The traffic of both nodes after that.
     idle_commands_per_s: float
     idle_bytes_per_s: float
@@ -32,10 +32,10 @@ def measure(binary: Path, reclaims: bool, count: int) -> Holding:
         held = _traffic(side)
         time.sleep(IDLE_S)
         idle = _traffic(side)
-        return Holding(growth / count, (held[0] - traffic[0]) / count, (idle[0] - held[0]) / IDLE_S, (idle[1] - held[1]) / IDLE_S)
+        return Holding(growth / count, (held[2] - traffic[2]) / count, (idle[0] - held[0]) / IDLE_S, (idle[1] - held[1]) / IDLE_S)
 
 
-def _traffic(side: wire.Client) -> tuple[int, int]:
-    """The commands that the server has run, and the bytes that it has received."""
+def _traffic(side: wire.Client) -> tuple[int, int, int]:
+    """The commands that the server has run, the bytes that it has received, and the keys that it has read."""
     stats = dict(line.split(":", 1) for line in side.text(b"INFO", b"stats").decode().splitlines() if ":" in line)
-    return int(stats["total_commands_processed"]), int(stats["total_net_input_bytes"])
+    return int(stats["total_commands_processed"]), int(stats["total_net_input_bytes"]), int(stats["keyspace_hits"]) + int(stats["keyspace_misses"])

@@ -30,7 +30,7 @@ def markdown(about: dict[str, str], results: Results) -> str:
     missing = results.many - many.restored + sum(results.few - one.restored for one in results.few_restored[0])
     targets = [
         ("bytes that reclaim adds to a held lock", 200, on.bytes_per_lock - off.bytes_per_lock),
-        ("upstream commands that it adds to a lease", 1, round(on.commands_per_lock - off.commands_per_lock, 1)),
+        ("upstream key reads that it adds to a lease", 1, round(on.reads_per_lock - off.reads_per_lock, 1)),
         (f"ms by which grants resume later, {results.few:,} locks", 300, resume_ms[0] - resume_ms[1]),
         (f"seconds to restore {results.many:,} locks", 10, many.first_grant_s),
         ("locks missing at the first grant", 0, missing),
@@ -42,7 +42,7 @@ def markdown(about: dict[str, str], results: Results) -> str:
         ]),
         table(f"Holding {results.many:,} locks", ("", "reclaim", "`reclaim = false`"), [
             ("the node's memory per lock, bytes", *(f"{one.bytes_per_lock:.0f}" for one in results.holding)),
-            ("upstream commands per lock", *(f"{one.commands_per_lock:.2f}" for one in results.holding)),
+            ("upstream key reads per lock", *(f"{one.reads_per_lock:.2f}" for one in results.holding)),
             ("upstream commands per second afterwards", *(f"{one.idle_commands_per_s:.1f}" for one in results.holding)),
             ("bytes sent upstream per second afterwards", *(f"{one.idle_bytes_per_s:.0f}" for one in results.holding)),
         ]),
