@@ -48,6 +48,10 @@ impl StoreError {
         matches!(self, StoreError::Refused(refusal) if refusal.line.starts_with("ASK ") || refusal.line.starts_with("MOVED "))
     }
 
+    pub fn is_out_of_memory(&self) -> bool {
+        matches!(self, StoreError::Refused(refusal) if refusal.line.starts_with("OOM "))
+    }
+
     pub fn is_max_clients(&self) -> bool {
         matches!(self, StoreError::Refused(refusal) if is_max_clients_error(refusal.line.as_bytes()))
     }

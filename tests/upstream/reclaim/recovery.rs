@@ -159,6 +159,27 @@ fn a_second_failover_during_recovery_loses_nothing() {
 }
 
 #[test]
+fn a_master_that_is_full_gets_the_leases_before_it_grants_again() {
+    let mut deployment = Deployment::start(Topology::Single);
+    let [mut a, mut b] = deployment.clients();
+    a.acquire("of-a", "ann");
+    b.acquire("of-b", "bob");
+    (0..2).for_each(|node| deployment.upstream.route(node).cut());
+    deployment.upstream.fail(Failure::EmptyRestart);
+    let mut master = deployment.upstream.master().side_wire();
+    master.run("CONFIG SET maxmemory 1");
+    for (node, client) in [&mut a, &mut b].into_iter().enumerate() {
+        deployment.upstream.route(node).heal();
+        eventually("the master's error reaches the client", || {
+            client.try_call(&["LOCK.ACQUIRE", &key("new"), "cat"]).err().filter(|error| error.starts_with("OOM"))
+        });
+    }
+    master.run("CONFIG SET maxmemory 0");
+    a.assert_held("of-b", "bob");
+    b.assert_held("of-a", "ann");
+}
+
+#[test]
 fn a_node_that_stays_on_the_old_master_keeps_what_it_grants_there() {
     let mut deployment = Deployment::start(Topology::Name);
     let [mut a, mut b] = deployment.clients();

@@ -60,6 +60,8 @@ impl<'a> Recovery<'a> {
             match self.take_part(restores, has_failed_over).await {
                 Ok(()) => break Some(self.min_trusted_fence(has_failed_over)),
                 Err(RoundError::Superseded) => {}
+                // A full master grants nothing, and must not begin to before the leases are back.
+                Err(RoundError::Store(error)) if has_failed_over && error.is_out_of_memory() => return Err(error),
                 Err(RoundError::Store(error)) if is_roster_refusal(&error) => {
                     self.refusal = Some(error);
                     self.member.go_alone();
@@ -230,6 +232,7 @@ impl<'a> Recovery<'a> {
                     self.shared.reclaim.count_restored(1, 0);
                 }
                 StepOutcome::Applied => self.totals.removed += 1,
+                StepOutcome::Refused(error) if error.is_out_of_memory() => return Err(error.clone()),
                 StepOutcome::Refused(error) => self.refusal = Some(error.clone()),
                 outcome => found.extend(outcome.found_state().map(|state| (&step.key, state))),
             }
