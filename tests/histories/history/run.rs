@@ -370,8 +370,9 @@ impl Run {
 fn leftovers(asks: &mut dyn FnMut(&[&str]) -> Reply) -> Vec<String> {
     let keys = asks(&["KEYS", "*"]);
     let mut names: Vec<String> = keys.items().iter().map(Reply::text).collect();
+    // The notes of an interrupted recovery stay until they expire.
     names.retain(|name| {
-        !["lockgate:fence", "lockgate:leader", "lockgate:life", "lockgate:nodes", "data:"]
+        !["lockgate:fence", "lockgate:leader", "lockgate:life", "lockgate:nodes", "lockgate:notes", "data:"]
             .iter()
             .any(|stays| name.starts_with(stays))
     });
