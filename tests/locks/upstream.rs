@@ -102,8 +102,11 @@ fn while_the_upstream_is_away_calls_end_quickly_and_waiting_ones_go_on() {
         assert!(started_at.elapsed() < Duration::from_secs(8), "{line}: {:?}", started_at.elapsed());
     }
     bob.assert_waiting();
-    // The server restarts empty, so the lock is lost and the waiter gets it.
+    // The server restarts empty. The lock is restored, and the waiter is still next.
     fixture.server.restart();
+    eventually("ann releases her lock", || {
+        (fixture.client().try_reply("LOCK.RELEASE orders:1 ann")? == Reply::Int(1)).then_some(())
+    });
     bob.expect_grant();
     assert_eq!(fixture.holder("orders:1").as_deref(), Some("bob"));
 }

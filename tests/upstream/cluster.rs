@@ -96,9 +96,12 @@ fn locks_work_on_every_key_with_what_belongs_to_them_in_their_slot() {
         assert!(bob.reply().int() > fence);
         assert_eq!(Reply::parse(&bob.call(&[b"LOCK.RELEASE", key, b"bob"])), Reply::Int(1));
     }
-    eventually("nothing but counters is left", || {
+    eventually("nothing but counters and rosters is left", || {
         let keys = ann.run("KEYS *");
-        keys.items().iter().all(|key| key.text().starts_with("lockgate:fence:{")).then_some(())
+        keys.items()
+            .iter()
+            .all(|key| ["lockgate:fence:{", "lockgate:nodes:{"].iter().any(|name| key.text().starts_with(name)))
+            .then_some(())
     });
 }
 

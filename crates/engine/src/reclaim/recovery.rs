@@ -54,8 +54,10 @@ impl<'a> Recovery<'a> {
     /// master has refused. `has_failed_over` says that this node has known an earlier epoch.
     pub async fn run(mut self, has_failed_over: bool) -> Result<(Option<u64>, Option<StoreError>), StoreError> {
         let (started_at, leases) = (self.shared.now(), self.shared.store.leases());
-        let restores =
-            leases.ledgers().iter().any(|ledger| ledger.lock().has_entry_in(&|key| self.master.keys.contains(key)));
+        // A master that this node meets for the first time has lost nothing, even if a slot with its leases has just moved there.
+        let may_have_lost = has_failed_over || self.shared.reclaim.has_inherited_leases();
+        let restores = may_have_lost
+            && leases.ledgers().iter().any(|ledger| ledger.lock().has_entry_in(&|key| self.master.keys.contains(key)));
         let min_trusted_fence = loop {
             match self.take_part(restores, has_failed_over).await {
                 Ok(()) => break Some(self.min_trusted_fence(has_failed_over)),
