@@ -66,7 +66,7 @@ impl<'a> MasterFollower<'a> {
             tokio::select! {
                 biased;
                 _ = rounds.changed() => self.report_at = Some(Instant::now()),
-                _ = requests.changed() => is_requested = true,
+                () = requests.changed() => is_requested = true,
                 () = self.identify(&master, identify_at) => identify_at = Instant::now() + IDENTIFY_INTERVAL,
             }
         }

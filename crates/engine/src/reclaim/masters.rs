@@ -24,7 +24,10 @@ const MASTER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Resolves when this node has been asked for its first lock, and never without reclaim.
 pub async fn wait_until_in_use(shared: &NodeContext) -> &Arc<EpochGate> {
     let Some(gate) = shared.store.leases().gate() else { return std::future::pending().await };
-    let _ = gate.watch_requests().wait_for(|()| gate.is_active()).await;
+    let mut requests = gate.watch_requests();
+    while !gate.is_active() {
+        requests.changed().await;
+    }
     gate
 }
 
@@ -56,7 +59,7 @@ pub async fn follow_masters(shared: &Arc<NodeContext>, router: &Rc<Router>) {
         tokio::select! {
             biased;
             () = router.masters_changed() => {}
-            _ = requests.changed() => {}
+            () = requests.changed() => {}
             () = tokio::time::sleep(MASTER_POLL_INTERVAL) => {}
         }
     }

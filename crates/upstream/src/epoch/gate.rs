@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::identity::MasterIdentity;
+use super::signal::{Signal, SignalListener};
 use lockgate_config::url::Address;
 
 const CLOSED: u8 = 0;
@@ -70,10 +70,10 @@ impl Epoch {
 #[derive(Debug, Default)]
 pub struct EpochGate {
     epochs: Mutex<Vec<Arc<Epoch>>>,
-    /// Changes whenever an epoch opens, fails or is left.
-    decisions: watch::Sender<()>,
-    /// Changes whenever a caller waits for an epoch that is not open.
-    requests: watch::Sender<()>,
+    /// Raised whenever an epoch opens, fails or is left.
+    decisions: Signal,
+    /// Raised whenever a caller waits for an epoch that is not open.
+    requests: Signal,
     /// A lock has been requested. Until then the node neither writes to a master nor follows its epochs.
     is_active: AtomicBool,
     is_stopped: AtomicBool,
@@ -126,10 +126,10 @@ impl EpochGate {
     /// Asks the lock engine to verify and open the closed epochs.
     pub fn request_opening(&self) {
         self.is_active.store(true, Ordering::Relaxed);
-        self.requests.send_replace(());
+        self.requests.raise();
     }
 
-    pub fn watch_requests(&self) -> watch::Receiver<()> {
+    pub fn watch_requests(&self) -> SignalListener<'_> {
         self.requests.subscribe()
     }
 
@@ -146,8 +146,7 @@ impl EpochGate {
             {
                 return Err(error.clone());
             }
-            // `self` owns the sender, so the channel cannot close.
-            let _ = decisions.changed().await;
+            decisions.changed().await;
         }
         Ok(())
     }
@@ -172,7 +171,7 @@ impl EpochGate {
         epoch.min_trusted_fence.store(min_trusted_fence.unwrap_or(u64::MAX), Ordering::Relaxed);
         epoch.is_recovered.store(true, Ordering::SeqCst);
         let _ = epoch.state.compare_exchange(CLOSED, OPEN, Ordering::SeqCst, Ordering::SeqCst);
-        self.decisions.send_replace(());
+        self.decisions.raise();
     }
 
     /// Fails the calls that are waiting for an epoch at `address`.
@@ -181,7 +180,7 @@ impl EpochGate {
             let mut failures = epoch.failures.lock();
             *failures = (failures.0 + 1, Some(error.clone()));
         }
-        self.decisions.send_replace(());
+        self.decisions.raise();
     }
 
     /// Stops sending scripts to `epoch`, which is about to be left.
@@ -194,7 +193,7 @@ impl EpochGate {
         if epoch.state.swap(LEFT, Ordering::SeqCst) != LEFT && epoch.is_recovered() {
             self.left_count.fetch_add(1, Ordering::SeqCst);
         }
-        self.decisions.send_replace(());
+        self.decisions.raise();
     }
 
     pub fn is_stopped(&self) -> bool {
@@ -204,6 +203,6 @@ impl EpochGate {
     /// Fails all present and future waits, because nothing opens epochs any more.
     pub fn stop(&self) {
         self.is_stopped.store(true, Ordering::SeqCst);
-        self.decisions.send_replace(());
+        self.decisions.raise();
     }
 }

@@ -3,6 +3,8 @@
 
 mod gate;
 mod identity;
+mod signal;
 
 pub use gate::{AdmissionError, Epoch, EpochGate};
 pub use identity::MasterIdentity;
+pub use signal::SignalListener;
