@@ -10,6 +10,11 @@ use super::scripted::{connect, run, sleep_ms, text};
 use super::{World, with_world};
 use crate::redis::server::{Snapshot, Succession};
 use lockgate_config::Config;
+use lockgate_config::url::Address;
+use lockgate_core::domain::{Fence, LockKey};
+use lockgate_core::reclaim::Fact;
+use lockgate_store::LeaseRegistry;
+use lockgate_upstream::epoch::MasterIdentity;
 
 const GRACE: Duration = Duration::from_secs(3);
 /// The time for a recovery that waits for nobody, including the reconnection.
@@ -121,4 +126,17 @@ fn recovery_leaves_a_value_that_was_written_around_lockgate() {
         tokio::join!(biased; fail_over_and_acquire(&world, stale, "k0"), write);
         assert_eq!(run(&mut connect(&world, 0), "GET k1").await, text("intruder"));
     });
+}
+
+/// Only a short race in a whole process reaches this, so the registry is tested alone.
+#[test]
+fn reply_from_an_epoch_that_the_node_has_left_is_not_acknowledged() {
+    let (leases, key) = (LeaseRegistry::new(1 << 20, 60_000), LockKey::new(0, b"k"));
+    let gate = leases.gate().expect("reclaim is on");
+    let epoch = gate.epoch(&Address::Tcp { host: "upstream".into(), port: 6379 }, MasterIdentity::default());
+    let receipt = leases.receipt(Some(epoch.clone()), leases.now());
+    let lease = Fact::Lease { value: b"token", fence: Fence(0), lease_ms: 1000, is_renewal: false };
+    assert!(leases.record(&key, lease, &receipt).is_ok());
+    gate.leave(&epoch);
+    assert!(leases.record(&key, lease, &receipt).is_err());
 }

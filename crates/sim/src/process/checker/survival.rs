@@ -258,7 +258,10 @@ impl Checker {
     pub(super) fn check_restored_lease(&self, change: &Change, run: RunId, lock: &LockRecord) {
         let Some((hold_id, _)) = change.after.as_deref().map(HoldId::parse) else { return };
         let Some(hold) = lock.find(&hold_id) else { return };
-        let versions = lock.history.iter().filter(|version| version.is_hold(&hold_id));
+        // Of two overlapping requests a node keeps the longer lease, which may be that of a provisional hold.
+        let is_same =
+            |version: &&KeyVersion| version.value.as_deref().is_some_and(|value| HoldId::parse(value).0 == hold_id);
+        let versions = lock.history.iter().filter(is_same);
         let Some(longest_ms) = versions.filter_map(|version| version.expires_at_ms).max() else { return };
         // The node counts a lease from its reply, and the master from the request that restores it.
         let slack_ms = RESTORE_TRIPS * (self.plan.max_latency_ms + 1) + ROUNDING_MS;
