@@ -557,7 +557,7 @@ fn a_server_that_cannot_start_is_retried_and_its_output_is_logged() {
 }
 
 /// The invariants that the simulations and histories check. Each needs an injected bug that violates it.
-const INVARIANTS: [&str; 10] = [
+const INVARIANTS: [&str; 11] = [
     "one holder per key",
     "fences increase",
     "grants follow rank order",
@@ -568,6 +568,7 @@ const INVARIANTS: [&str; 10] = [
     "no victim without a cycle",
     "no leaked key",
     "bounded memory",
+    "released locks stay released",
 ];
 
 /// The IDs of the failpoints in the Rust and Lua files below `path`.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::event::{AcquireRequest, AcquireResult, Action, AttemptOutcome, Grant, LocalGrantee, RankInput, SentScript};
+use super::event::{AcquireRequest, AcquireResult, Action, AttemptOutcome, Grant, RankInput, SentScript};
 use super::rank::QueuePosition;
 use super::state::{AcquireStage, AcquireState, QueuedState, WaitState, backoff_ms};
 use super::wait_queue::WaitQueue;
@@ -82,7 +82,7 @@ impl WaitQueue {
             AttemptOutcome::Reacquired { grant, previous_value, was_claim, local_call } => {
                 let is_new = was_claim
                     || self.calls[id].unreported_grant.matches_value(&previous_value)
-                    || local_call.is_some_and(|local_call| self.is_grant_unreported(local_call, id))
+                    || local_call.is_some_and(|local_call| self.calls.is_grant_unreported(local_call, id))
                     || self.is_undoing_grant(&previous_value);
                 self.on_attempt_granted(id, grant, is_new, now);
             }
@@ -244,14 +244,5 @@ impl WaitQueue {
                 }
             }
         }
-    }
-
-    /// Whether the lock value that names this call, and that the call `newer` has overwritten, has a fence that no client has received yet.
-    fn is_grant_unreported(&self, named: LocalGrantee, newer: CallId) -> bool {
-        !named.is_reacquired
-            && match self.calls.get(named.call) {
-                Some(call) => !matches!(call.stage, AcquireStage::Granted(fence) if fence == named.fence),
-                None => self.calls[newer].unreported_grant.ended_calls.contains(&named.call),
-            }
     }
 }

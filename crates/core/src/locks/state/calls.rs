@@ -5,7 +5,7 @@ use std::ops::{Index, IndexMut};
 
 use super::{AcquireStage, AcquireState, AttemptState, WaitState};
 use crate::domain::{CallId, FastMap, MonotonicTime};
-use crate::locks::event::{AcquireRequest, Principal};
+use crate::locks::event::{AcquireRequest, LocalGrantee, Principal};
 use crate::locks::rank::QueuePosition;
 
 /// The lock calls that one caller, such as an owner, has on the key.
@@ -45,6 +45,15 @@ impl IndexMut<CallId> for CallTable {
 }
 
 impl CallTable {
+    /// Whether the lock value that names this call, and that the call `newer` has overwritten, has a fence that no client has received yet.
+    pub fn is_grant_unreported(&self, named: LocalGrantee, newer: CallId) -> bool {
+        !named.is_reacquired
+            && match self.get(named.call) {
+                Some(call) => !matches!(call.stage, AcquireStage::Granted(fence) if fence == named.fence),
+                None => self[newer].unreported_grant.ended_calls.contains(&named.call),
+            }
+    }
+
     /// Adds a call. Its acquire script is deferred if an older call of the same caller has one in flight or deferred.
     pub fn insert(&mut self, request: AcquireRequest, now: MonotonicTime) {
         let actor_calls = self.by_caller.entry(request.caller.clone()).or_default();
