@@ -4,22 +4,25 @@ use super::client::{Client, LONG_MS};
 use super::deployment::{Deployment, LONG_GRACE};
 use super::upstream::{Failure, Topology, Upstream};
 
+/// A peer that has not used locks yet forgets the ends of shorter values, which many clients may share.
+const TOKEN: &str = "a-token-of-16-bytes";
+
 /// Changes locks through `node` that the snapshot lacks, lets `stop` end the node, and checks them after a restart.
 fn assert_locks_outlive(mut deployment: Deployment, node: usize, stop: impl FnOnce(&mut Deployment)) {
     let mut client = deployment.client(node);
     client.acquire("released", "ann");
-    client.set_nx("library-released", "token", LONG_MS);
+    client.set_nx("library-released", TOKEN, LONG_MS);
     deployment.upstream.stop_replication();
     client.release("released", "ann");
-    client.release_by_script("library-released", "token");
+    client.release_by_script("library-released", TOKEN);
     let fence = client.acquire("held", "ann");
-    client.set_nx("library-held", "token", LONG_MS);
+    client.set_nx("library-held", TOKEN, LONG_MS);
     drop(client);
     stop(&mut deployment);
     deployment.upstream.fail(Failure::Crash);
     let mut client = Client::new(&deployment.nodes[0]);
     client.assert_held("held", "ann");
-    client.assert_held("library-held", "token");
+    client.assert_held("library-held", TOKEN);
     client.assert_free("released");
     client.assert_free("library-released");
     assert_eq!(client.acquire("held", "ann"), fence);
