@@ -50,6 +50,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// All leases, queue positions and registrations expire within this time after the last client disconnects.
 const CLEANUP_TIME: Duration = Duration::from_secs(20);
 
+/// A server that is saturated for this long in one run is being sent requests in a loop.
+const BUSY_MS_MAX: usize = 500;
+
 /// How much longer clients act in a run with faults. The planned run ends about when the last fault stops excusing the liveness checks.
 const TIME_AFTER_RECOVERY: Duration = Duration::from_secs(5);
 
@@ -268,6 +271,7 @@ impl World {
             tokio::time::sleep(CHECK_INTERVAL).await;
             self.net.with_server(|_| ());
             self.restored_queues.borrow_mut().retain(|key| self.upstream_keys(QUEUE_PREFIX).contains(key));
+            assert!(self.net.busy_ms() < BUSY_MS_MAX, "seed {}: a node sends requests in a loop", self.seed);
             let now_us = self.net.unix_us();
             let run_checks = std::panic::AssertUnwindSafe(|| {
                 self.inject_upstream_bugs();

@@ -25,6 +25,10 @@ pub type NodeIndex = usize;
 /// A callback that receives every change to the server's data.
 type ChangeCallback = Box<dyn FnMut(&[Change], &Server)>;
 
+/// After this many server operations in one instant, data takes a millisecond. Otherwise the clock could stand still while a node repeats
+/// a request until it is later than another.
+const INSTANT_OPERATIONS_MAX: u64 = 200;
+
 thread_local! {
     static NET: RefCell<Option<Rc<Network>>> = const { RefCell::new(None) };
 }
@@ -76,6 +80,8 @@ pub struct Network {
     origin: Instant,
     origin_us: u64,
     last_us: Cell<u64>,
+    /// The instants that reached `INSTANT_OPERATIONS_MAX`.
+    busy_instants: RefCell<BTreeSet<u64>>,
 }
 
 /// Connects a node to the server through this thread's network.
@@ -105,6 +111,7 @@ impl Network {
             origin: Instant::now(),
             origin_us: now_us,
             last_us: Cell::new(0),
+            busy_instants: RefCell::default(),
         });
         NET.set(Some(net.clone()));
         net
@@ -221,6 +228,11 @@ impl Network {
         })
     }
 
+    /// In how many milliseconds the server has had more operations than it can run without delay.
+    pub fn busy_ms(&self) -> usize {
+        self.busy_instants.borrow().len()
+    }
+
     /// Sets the maximum one-way latency between a node and the server.
     pub fn set_max_latency(&self, node_index: NodeIndex, max_latency_ms: u64) {
         self.conditions(node_index).max_latency_ms.set(max_latency_ms);
@@ -279,6 +291,12 @@ impl Network {
         for _ in 0..yields {
             tokio::task::yield_now().await;
         }
+        // Each operation takes one µs of the server's time.
+        let is_busy = self.last_us.get() > self.unix_us() + INSTANT_OPERATIONS_MAX;
+        if is_busy {
+            self.busy_instants.borrow_mut().insert(self.unix_us());
+        }
+        let ms = ms.max(u64::from(is_busy));
         if ms > 0 {
             tokio::time::sleep(Duration::from_millis(ms)).await;
         }
