@@ -52,7 +52,8 @@ pub fn masked(frame: &[u8], ids: &Ids) -> Option<Vec<u8>> {
         None => {
             let frame = mask_unordered(frame);
             let compared = command_listing_offset(&frame).unwrap_or(frame.len());
-            Some(rewritten(&frame[..compared], ids))
+            // A `BCAST` client is also told of writes to the companion keys, which `rewritten` leaves out.
+            Some(rewritten(&frame[..compared], ids)).filter(|frame| !frame.ends_with(b"invalidate\r\n*0\r\n"))
         }
     }
 }
