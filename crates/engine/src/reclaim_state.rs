@@ -7,11 +7,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
-use lockgate_core::reclaim::RoundTrip;
+use lockgate_core::reclaim::{DueCheck, RoundTrip};
 use lockgate_store::LeaseRegistry;
 
 /// A client's flush explains an invalidation of all keys for this long.
 const FLUSH_REPLY_TIMEOUT_MS: u64 = 1000;
+/// How long checks are screened after one has found its key absent.
+const SCREENING_MS: u64 = 60_000;
 const PENDING_FLUSHES_MAX: usize = 64;
 
 /// A snapshot of this node's reclaim state.
@@ -46,6 +48,15 @@ pub struct RecoveryTotals {
     pub conflicts: u64,
 }
 
+/// The upstream tracks a key that was read until it changes, which an absent key may never do. So while locks end unseen by this node, a
+/// key is inspected on an ordinary link first, and read on the watch link only if its lease still stands.
+#[derive(Debug, Default)]
+struct CheckScreening {
+    until: MonotonicTime,
+    waiting: Vec<DueCheck>,
+    passed: Vec<DueCheck>,
+}
+
 #[derive(Debug, Default)]
 pub struct ReclaimState {
     counters: Mutex<ReclaimStatus>,
@@ -54,6 +65,7 @@ pub struct ReclaimState {
     /// Changes when a peer has started a round.
     pub rounds_announced: watch::Sender<()>,
     keys_to_inspect: Mutex<Vec<LockKey>>,
+    screening: Mutex<CheckScreening>,
     pub inspection_requested: Notify,
     /// The database (`None` for all) and time of each flush that a client has just sent.
     pending_flushes: Mutex<Vec<(Option<Db>, MonotonicTime)>>,
@@ -116,11 +128,43 @@ impl ReclaimState {
     }
 
     pub fn inspection_count(&self) -> usize {
-        self.keys_to_inspect.lock().len()
+        self.keys_to_inspect.lock().len() + self.screening.lock().waiting.len()
     }
 
     pub fn take_inspections(&self) -> Vec<LockKey> {
         std::mem::take(&mut self.keys_to_inspect.lock())
+    }
+
+    pub fn on_leased_key_absent(&self, now: MonotonicTime) {
+        self.screening.lock().until = now.plus_ms(SCREENING_MS);
+    }
+
+    /// Returns the checks to read on the watch link now: those that have passed the screening, and `due` unless it has to be screened.
+    pub fn screen_checks(&self, mut due: Vec<DueCheck>, now: MonotonicTime) -> Vec<DueCheck> {
+        let mut screening = self.screening.lock();
+        if now < screening.until && !due.is_empty() {
+            screening.waiting.append(&mut due);
+            self.inspection_requested.notify_one();
+        }
+        due.append(&mut screening.passed);
+        due
+    }
+
+    pub fn take_checks_to_screen(&self) -> Vec<DueCheck> {
+        std::mem::take(&mut self.screening.lock().waiting)
+    }
+
+    /// Passes on those of `checks` whose leases have survived their inspection.
+    pub fn finish_screening(&self, checks: Vec<DueCheck>, leases: &LeaseRegistry) {
+        let (held, ended): (Vec<_>, Vec<_>) =
+            checks.into_iter().partition(|check| leases.ledger(&check.key).has_lease(&check.key));
+        if !ended.is_empty() {
+            self.on_leased_key_absent(leases.now());
+        }
+        if !held.is_empty() {
+            self.screening.lock().passed.extend(held);
+            leases.request_checks();
+        }
     }
 
     /// Records that a client has sent `FLUSHDB` for `db`, or `FLUSHALL`.

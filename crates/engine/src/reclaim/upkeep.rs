@@ -37,11 +37,13 @@ async fn inspect_changed_keys(shared: &NodeContext, router: &Rc<Router>) {
     let store = shared.store.reclaim_store();
     loop {
         shared.reclaim.inspection_requested.notified().await;
-        let mut keys = shared.reclaim.take_inspections();
+        let (mut keys, screened) = (shared.reclaim.take_inspections(), shared.reclaim.take_checks_to_screen());
+        keys.extend(screened.iter().map(|check| check.key.clone()));
         // The watch link may have been waiting for room.
         shared.store.leases().request_checks();
         keys.sort_by_key(|key| key.db);
         let groups = keys.chunk_by(|one, next| one.db == next.db).flat_map(|keys| keys.chunks(KEYS_PER_INSPECTION_MAX));
         join_all(groups.map(async |keys| store.inspect(&router.service_caller(keys[0].db), keys).await)).await;
+        shared.reclaim.finish_screening(screened, shared.store.leases());
     }
 }

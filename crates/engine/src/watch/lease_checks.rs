@@ -49,6 +49,7 @@ impl LeaseChecks {
         if due.len() == room {
             leases.request_checks();
         }
+        let mut due = reclaim.screen_checks(due, now);
         self.keys_in_flight += due.len();
         due.sort_by_key(|check| check.key.db);
         let (group_len_max, mut groups) =
@@ -92,6 +93,9 @@ impl LeaseChecks {
                 ledger.repeat_check(&key, now);
             }
             let value = value.map(|value| if let Value::Bulk(value) = value { Some(*value) } else { None });
+            if value == Some(None) {
+                self.shared.reclaim.on_leased_key_absent(now);
+            }
             if needs_lease || value.is_some_and(|value| !ledger.agrees_with(&key, value)) {
                 self.shared.reclaim.request_inspection(key);
             }
