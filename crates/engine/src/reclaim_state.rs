@@ -72,6 +72,8 @@ pub struct ReclaimState {
     /// How many holds had begun when a database was last flushed, which may have deleted a roster.
     hold_count_at_flush: Mutex<Option<u64>>,
     has_inherited_leases: AtomicBool,
+    /// A server has stopped being a master. It may have had leases of this node even if the node never opened it, through a slot move.
+    was_master_replaced: AtomicBool,
     /// The highest limit on trusted fences of any epoch that this node has left. A new master may have lost it.
     min_trusted_fence: AtomicU64,
 }
@@ -195,6 +197,14 @@ impl ReclaimState {
     /// Whether a lock was granted since the last flush. Only then is the roster written again, so that a flushed database stays empty.
     pub fn take_lock_after_flush(&self, hold_count: u64) -> bool {
         self.hold_count_at_flush.lock().take_if(|count| *count != hold_count).is_some()
+    }
+
+    pub fn mark_master_replaced(&self) {
+        self.was_master_replaced.store(true, Ordering::Relaxed);
+    }
+
+    pub fn was_master_replaced(&self) -> bool {
+        self.was_master_replaced.load(Ordering::Relaxed)
     }
 
     pub fn mark_leases_inherited(&self) {

@@ -121,6 +121,7 @@ impl<'a> MasterFollower<'a> {
             self.gate.open(&epoch, epoch.min_trusted_fence());
             recovery.report().await?
         } else {
+            let has_failed_over = self.gate.left_count() > 0 || self.shared.reclaim.was_master_replaced();
             // Fences have to jump before this node tells the others about them.
             match master.keys.first_slot() {
                 Some(_) => self.identify_now(master).await,
@@ -128,7 +129,7 @@ impl<'a> MasterFollower<'a> {
                     fences.observe_replication_id(parse_replication_id(&replication_info), fences.upstream_now_us())
                 }
             }
-            let (min_trusted_fence, refusal) = recovery.run(self.gate.left_count() > 0).await?;
+            let (min_trusted_fence, refusal) = recovery.run(has_failed_over).await?;
             self.gate.open(&epoch, min_trusted_fence);
             refusal
         };

@@ -42,6 +42,7 @@ pub async fn follow_masters(shared: &Arc<NodeContext>, router: &Rc<Router>) {
             router.lock_masters().iter().map(|master| master.links.endpoint().address.clone()).collect();
         for (address, follower) in followers.extract_if(|address, _| !addresses.contains(address)) {
             follower.abort();
+            shared.reclaim.mark_master_replaced();
             shared.reclaim.set_refusal(address.to_string(), None);
         }
         while tasks.try_join_next().is_some() {}

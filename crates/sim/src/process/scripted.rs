@@ -347,6 +347,8 @@ fn queue_reports_each_waiters_node_and_wait_time() {
     with_nodes(2, default_config, |world| async move {
         let (mut ann, bob, cat) = (connect(&world, 0), connect(&world, 0), connect(&world, 1));
         run(&mut ann, "LOCK.ACQUIRE a ann TTL 60000").await;
+        // A node's first lock takes longer, because the node joins the roster.
+        run(&mut connect(&world, 1), "LOCK.ACQUIRE b dan TTL 1000").await;
         send_blocking(&bob, "LOCK.ACQUIRE a bob WAIT 60000 META m").await;
         send_blocking(&cat, "LOCK.ACQUIRE a cat WAIT 30000 PRIORITY high").await;
         sleep_ms(5000).await;
