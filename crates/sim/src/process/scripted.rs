@@ -345,6 +345,7 @@ fn acquireall_with_a_lost_reply_is_undone_after_reconnecting() {
 #[test]
 fn queue_reports_each_waiters_node_and_wait_time() {
     with_nodes(2, default_config, |world| async move {
+        (0..2).for_each(|node_index| world.net.set_max_latency(node_index, 0));
         let (mut ann, bob, cat) = (connect(&world, 0), connect(&world, 0), connect(&world, 1));
         run(&mut ann, "LOCK.ACQUIRE a ann TTL 60000").await;
         // A node's first lock takes longer, because the node joins the roster.
