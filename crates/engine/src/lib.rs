@@ -29,7 +29,7 @@ mod tasks;
 mod value;
 mod watch;
 
-#[cfg(feature = "testing")]
+#[cfg(any(test, feature = "testing"))]
 pub use call::shards::failpoint;
 pub use call::{
     BatchOutcome, BatchReplies, LockAnswer, LockCallBatch, Request, Requester, SentRequest, SetNxRequest, StopWaiting,

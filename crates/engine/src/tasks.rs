@@ -69,7 +69,7 @@ impl BackgroundTasks {
         BackgroundTaskGuard(self.clone())
     }
 
-    #[cfg(feature = "testing")]
+    #[cfg(any(test, feature = "testing"))]
     pub fn count(&self) -> usize {
         self.in_flight.load(Ordering::SeqCst)
     }

@@ -44,7 +44,8 @@ pub struct LeaseRegistry {
 
 impl Default for LeaseRegistry {
     fn default() -> Self {
-        LeaseRegistry { gate: None, ..LeaseRegistry::new(0, 0) }
+        let without_room = LeaseRegistry::new(0, 0);
+        LeaseRegistry { gate: None, ..without_room }
     }
 }
 

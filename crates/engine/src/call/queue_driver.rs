@@ -141,7 +141,7 @@ impl Drop for QueuePanicGuard<'_> {
 /// Runs one queue's timer until the queue stops needing it.
 async fn run_queue_timer<C: Caller>(driver: &Arc<QueueDriver>, key: &LockKey, notify: &Arc<Notify>, service: &C) {
     while let Some(at) = driver.shared.shards.next_timer_deadline(key, notify) {
-        #[cfg(feature = "testing")]
+        #[cfg(any(test, feature = "testing"))]
         lockgate_telemetry::panic_guard::failpoint::hit("queue timer");
         match at {
             Some(at) => tokio::select! {

@@ -83,7 +83,7 @@ impl DeadlockDetector {
         }
     }
 
-    #[cfg(feature = "testing")]
+    #[cfg(any(test, feature = "testing"))]
     pub fn wait_count(&self) -> usize {
         self.wait_count.load(Ordering::SeqCst)
     }

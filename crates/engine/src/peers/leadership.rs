@@ -45,7 +45,7 @@ impl Leadership {
                 () = self.shared.membership.wake_housekeeping.notified() => {}
                 () = self.shared.clock.sleep_until(wake_at) => {}
             }
-            #[cfg(feature = "testing")]
+            #[cfg(any(test, feature = "testing"))]
             lockgate_telemetry::panic_guard::failpoint::hit("node housekeeping");
             if self.must_resign.swap(false, Ordering::SeqCst) {
                 self.resign_leadership(router).await;

@@ -54,7 +54,7 @@ impl ConnectionRenewals {
         for key in self.timer_signal.get().map(|signal| signal.take_rechecks()).unwrap_or_default() {
             self.locks.borrow_mut().reschedule(&key, now);
         }
-        #[cfg(feature = "testing")]
+        #[cfg(any(test, feature = "testing"))]
         if self.locks.borrow_mut().next_renewal_at().is_some_and(|due| due <= now) {
             lockgate_telemetry::panic_guard::failpoint::hit("lock renewal");
         }

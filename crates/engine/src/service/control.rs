@@ -142,7 +142,7 @@ impl LockService {
     }
 
     /// Describes the resources still held for calls and connections. Must be empty once they have all ended.
-    #[cfg(feature = "testing")]
+    #[cfg(any(test, feature = "testing"))]
     pub fn leaked_resources(&self) -> Vec<String> {
         let counts = [
             ("queues", self.shared.shards.len()),

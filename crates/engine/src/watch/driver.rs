@@ -153,7 +153,7 @@ impl WatchLinkDriver {
         }
         self.key_tracking.send_key_reads(link);
         self.key_tracking.send_lease_checks(link);
-        #[cfg(feature = "testing")]
+        #[cfg(any(test, feature = "testing"))]
         lockgate_telemetry::panic_guard::failpoint::hit("upstream watch");
         self.node_messages.send_rpc_messages(link);
         self.node_messages.send_requested_heartbeat(link);

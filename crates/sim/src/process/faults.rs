@@ -53,7 +53,6 @@ pub async fn ms(ms: u64) {
 }
 
 /// Injects faults one at a time until the fault-free end of the run.
-#[expect(clippy::too_many_lines, reason = "one branch for each kind of fault")]
 pub async fn inject_faults(world: Rc<World>, seed: u64) {
     let (faults, mut rng) = (world.plan.faults, fastrand::Rng::with_seed(seed));
     if !faults.has_any() {

@@ -25,8 +25,8 @@ use tokio::time::Instant;
 
 use self::deferred::{DeferredRequest, LockCallBatching};
 use self::scripts::ScriptSupport;
-use self::sink::CallbackSink;
 pub(crate) use self::sink::PushListener;
+use self::sink::{CallbackSink, RepliesCallback};
 pub use self::sink::{ReplyLoss, ReplySink};
 use self::stuck::{StuckLinkDetector, StuckLinkMonitor};
 use crate::connect::kill::{KillHandle, SuspectLink};
@@ -285,7 +285,7 @@ impl Link {
     }
 
     /// Sends `count` of Lockgate's own requests behind those of a client. `on_replies` gets their replies in one piece, unless any is lost.
-    pub fn send_behind(&self, requests: &[u8], count: u32, on_replies: Box<dyn FnOnce(&[u8])>) {
+    pub fn send_behind(&self, requests: &[u8], count: u32, on_replies: RepliesCallback) {
         let sink: Rc<dyn ReplySink> = Rc::new(CallbackSink::new(count, on_replies));
         match self.cluster_router() {
             Some(stream) => stream.send(requests, &sink, true),

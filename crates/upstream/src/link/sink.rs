@@ -41,7 +41,7 @@ pub trait PushListener {
 /// Size limit of the replies that a [`CallbackSink`] collects.
 const CALLBACK_REPLY_BYTES_MAX: usize = 64 << 10;
 
-type RepliesCallback = Box<dyn FnOnce(&[u8])>;
+pub type RepliesCallback = Box<dyn FnOnce(&[u8])>;
 
 /// Collects a number of replies and passes them to a callback. Drops them if they are too long.
 pub(super) struct CallbackSink {

@@ -128,7 +128,7 @@ impl QueueEntry {
         can_send: bool,
         now: MonotonicTime,
     ) -> QueueEffects {
-        #[cfg(feature = "testing")]
+        #[cfg(any(test, feature = "testing"))]
         super::failpoint::panic_if_armed(&event);
         let mut effects = QueueEffects::default();
         let Some(event) = self.grant_deliveries.defer_if_reacquisition(event) else { return effects };

@@ -2,7 +2,7 @@
 
 mod deliveries;
 pub mod entry;
-#[cfg(feature = "testing")]
+#[cfg(any(test, feature = "testing"))]
 pub mod failpoint;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -197,7 +197,7 @@ impl WaitQueues {
         call: CallId,
         outcome: AttemptOutcome,
     ) -> Result<AcquireResult, AttemptOutcome> {
-        #[cfg(feature = "testing")]
+        #[cfg(any(test, feature = "testing"))]
         if failpoint::is_queue_panic_armed() {
             return Err(outcome);
         }
@@ -438,7 +438,7 @@ impl WaitQueues {
     }
 
     /// Bytes held for calls and reserved positions.
-    #[cfg(feature = "testing")]
+    #[cfg(any(test, feature = "testing"))]
     pub fn total_bytes(&self) -> u64 {
         self.totals.bytes.load(Ordering::Relaxed)
     }

@@ -31,13 +31,7 @@ impl Checker {
         }
         self.counts.changes += 1;
         let after = change.after.as_deref().map(HoldId::parse);
-        self.trace(|| {
-            let shown = after.as_ref().map_or("nobody".into(), |(hold_id, is_claim)| {
-                format!("{hold_id}{}", if *is_claim { " (claim)" } else { "" })
-            });
-            let lease_ms = change.expires_at_ms.map(|until_ms| until_ms.saturating_sub(change.at_us / 1000));
-            format!("{} -> {shown} by {:?}, {writer:?}, lease {lease_ms:?}", change.key.escape_ascii(), change.cause)
-        });
+        self.trace_change(change, after.as_ref(), writer);
         let mut lock = self.locks.remove(&change.key).unwrap_or_default();
         self.check_lease_change(change, &lock);
         if let Writer::Reclaim(run) = writer {
@@ -88,6 +82,16 @@ impl Checker {
         }
         self.locks.insert(change.key.clone(), lock);
         self.update_cycles();
+    }
+
+    fn trace_change(&self, change: &Change, after: Option<&(HoldId, bool)>, writer: Writer) {
+        self.trace(|| {
+            let shown = after.map_or("nobody".into(), |(hold_id, is_claim)| {
+                format!("{hold_id}{}", if *is_claim { " (claim)" } else { "" })
+            });
+            let lease_ms = change.expires_at_ms.map(|until_ms| until_ms.saturating_sub(change.at_us / 1000));
+            format!("{} -> {shown} by {:?}, {writer:?}, lease {lease_ms:?}", change.key.escape_ascii(), change.cause)
+        });
     }
 
     fn writer(&self, change: &Change, via_lockgate: bool) -> Writer {
