@@ -54,12 +54,13 @@ impl<'a> MasterFollower<'a> {
             };
             let is_closed = self.gate.epochs_at(self.address).iter().any(|epoch| !epoch.is_open());
             let has_roster_moved = self.roster_slot.is_some_and(|slot| master.keys.first_slot() != Some(slot));
-            let is_report_due = has_roster_moved || self.report_at.is_some_and(|at| at <= Instant::now());
+            let now = Instant::now();
+            let is_report_due = has_roster_moved || self.report_at.is_some_and(|at| at <= now);
             if ((is_closed && (is_requested || self.is_awaited())) || is_report_due)
                 && let Err(error) = self.verify_and_open(&master).await
             {
                 tracing::debug!(master = %self.address, %error, "could not recover a master; trying again");
-                self.gate.fail_waiting_calls(self.address, &to_admission_error(error, &master));
+                self.gate.fail_waiting_calls(self.address, &to_admission_error(error, &master), now);
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
             }
             is_requested = false;

@@ -36,8 +36,8 @@ pub struct Epoch {
     is_recovered: AtomicBool,
     /// The lowest fence that a holder keeps when it asks again; `u64::MAX` if the nodes could not recover together.
     min_trusted_fence: AtomicU64,
-    /// How often verification or recovery has failed, and why it last did.
-    failures: Mutex<(u64, Option<AdmissionError>)>,
+    /// How often verification or recovery has failed, and why it last did and when that attempt began.
+    failures: Mutex<(u64, Option<(AdmissionError, Instant)>)>,
 }
 
 impl Epoch {
@@ -136,13 +136,16 @@ impl EpochGate {
     /// Resolves when `epoch` is open or has been left, or when an attempt to open it has failed.
     pub async fn wait_for_decision(&self, epoch: &Epoch) -> Result<(), AdmissionError> {
         let (mut decisions, failures_before) = (self.decisions.subscribe(), epoch.failures.lock().0);
+        let arrived_at = Instant::now();
         self.request_opening();
         while !epoch.is_open() && !epoch.is_left() {
             if self.is_stopped() {
                 return Err(AdmissionError::Unavailable("Lockgate is shutting down".into()));
             }
-            if let (count, Some(error)) = &*epoch.failures.lock()
+            // An attempt that began earlier may have been refused for a reason that the caller knows to be gone.
+            if let (count, Some((error, attempted_at))) = &*epoch.failures.lock()
                 && *count > failures_before
+                && (*attempted_at >= arrived_at || matches!(error, AdmissionError::Unavailable(_)))
             {
                 return Err(error.clone());
             }
@@ -175,10 +178,10 @@ impl EpochGate {
     }
 
     /// Fails the calls that are waiting for an epoch at `address`.
-    pub fn fail_waiting_calls(&self, address: &Address, error: &AdmissionError) {
+    pub fn fail_waiting_calls(&self, address: &Address, error: &AdmissionError, attempted_at: Instant) {
         for epoch in self.epochs_at(address) {
             let mut failures = epoch.failures.lock();
-            *failures = (failures.0 + 1, Some(error.clone()));
+            *failures = (failures.0 + 1, Some((error.clone(), attempted_at)));
         }
         self.decisions.raise();
     }

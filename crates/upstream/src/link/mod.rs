@@ -53,6 +53,8 @@ pub enum RetryPolicy {
 pub trait ClusterRouter {
     /// Sends complete commands, whose replies go to `sink`. With `fail_fast`, a command that cannot be sent now fails immediately.
     fn send(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, fail_fast: bool);
+    /// Keeps the commands that were sent last from being rerouted to a master that has not recovered its locks.
+    fn hold_last_send_for_recovery(&self);
     fn set_retry_policy(&self, retry_policy: RetryPolicy);
     fn pending_replies(&self) -> usize;
     /// The largest number of unwritten bytes on any node link that this router uses.

@@ -243,11 +243,12 @@ impl SharedForwarder<'_> {
             return Err(ForwardStop::Wait);
         };
         run.add_command(frame);
-        if observed.is_empty() {
-            return Ok(None);
-        }
+        let Some(observed) = observed else { return Ok(None) };
         self.send_span(cx, run)?;
         if let Some(link) = self.links.bound_link.as_ref().filter(|link| link.is_usable()) {
+            if let Some(cluster) = link.cluster_router() {
+                cluster.hold_last_send_for_recovery();
+            }
             observed.into_iter().for_each(|observed| write.leases.observe_write(link, observed));
         }
         Ok(Some(self.window_room()))

@@ -76,25 +76,22 @@ impl LockClient {
         }
     }
 
-    /// Returns the effects of `write` that the lease registry has to learn, once the masters of its keys have recovered.
+    /// Returns the effects of `write` that the lease registry has to learn, once the masters of its keys have recovered. `None` if it
+    /// concerns no lease.
     pub fn poll_lease_write(
         &mut self,
         cx: &mut Context<'_>,
         client: &Client,
         auth: &SessionAuth,
         write: &LeaseWrite<'_>,
-    ) -> Poll<Vec<ForwardedWrite>> {
+    ) -> Poll<Option<Vec<ForwardedWrite>>> {
         let keys = write.leased_keys(|key| self.pipelined_calls.as_ref().is_some_and(|calls| calls.has_call_on(key)));
         if keys.is_empty() {
             self.recovery_wait = RecoveryWait::default();
-            return Poll::Ready(Vec::new());
+            return Poll::Ready(None);
         }
-        self.recovery_wait.poll(
-            cx,
-            write,
-            keys,
-            &LockCallers::get_or_refresh(&mut self.callers, client, auth).as_service,
-        )
+        let service = &LockCallers::get_or_refresh(&mut self.callers, client, auth).as_service;
+        self.recovery_wait.poll(cx, write, keys, service).map(Some)
     }
 
     /// Records the holds that pipelined `SET NX` calls have acquired.

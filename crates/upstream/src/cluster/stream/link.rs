@@ -45,6 +45,10 @@ impl ClusterRouter for Rc<ClusterStream> {
         });
     }
 
+    fn hold_last_send_for_recovery(&self) {
+        self.state.borrow_mut().queue.hold_last_batch_for_recovery();
+    }
+
     fn set_retry_policy(&self, retry_policy: RetryPolicy) {
         self.retry_policy.set(retry_policy);
     }

@@ -51,6 +51,8 @@ pub(super) struct RequestBatch {
     pub fail_fast: bool,
     /// For Lockgate's own commands while epochs are followed: how many epochs the node had left when they were submitted.
     pub epochs_left: Option<u64>,
+    /// The batch has a client's command on a lock, which is rerouted only to a master that has recovered.
+    pub awaits_recovery: bool,
     /// Commands that are still unanswered at this time fail with an error.
     pub deadline: Option<Instant>,
     /// The sequence number that follows the batch's last command.
@@ -199,6 +201,7 @@ impl ReplyQueue {
             sink,
             fail_fast,
             epochs_left,
+            awaits_recovery: false,
             deadline,
             end_seq: u64::MAX,
             requests,
@@ -218,6 +221,12 @@ impl ReplyQueue {
         match self.batches.back_mut() {
             Some(batch) if end > start => batch.end_seq = end,
             _ => drop(self.batches.pop_back()),
+        }
+    }
+
+    pub(super) fn hold_last_batch_for_recovery(&mut self) {
+        if let Some(batch) = self.batches.back_mut() {
+            batch.awaits_recovery = true;
         }
     }
 

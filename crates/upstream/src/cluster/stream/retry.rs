@@ -91,7 +91,7 @@ impl ClusterStream {
         }
     }
 
-    /// Keeps one of Lockgate's own commands from being rerouted to a master whose epoch is not open. Returns whether it has scheduled a
+    /// Keeps a command on a lock from being rerouted to a master whose epoch is not open. Returns whether it has scheduled a
     /// retry or failed the request instead.
     pub(super) fn hold_for_recovery(
         self: &Rc<Self>,
@@ -100,13 +100,15 @@ impl ClusterStream {
         node: &ClusterNode,
         ask_target: Option<&Address>,
     ) -> bool {
-        let epochs_left = state.queue.batch_of(part_id.command_seq).and_then(|batch| batch.epochs_left);
+        let batch = state.queue.batch_of(part_id.command_seq);
+        let gated = batch.filter(|batch| batch.epochs_left.is_some() || batch.awaits_recovery);
+        let epochs_left = gated.map(|batch| batch.epochs_left);
         let Some((gate, epochs_left)) = self.cluster.context.epoch_gate.as_ref().zip(epochs_left) else { return false };
         // A master that imports its first slot has no locks to recover.
         let has_slots = || self.cluster.slot_map().masters.iter().any(|master| master.address == node.address);
         let is_open = gate.is_open_at(&node.address) || (ask_target.is_some() && !has_slots());
         // After a failover a lock script has to be encoded again, with the new master's fence floor.
-        let is_outdated = gate.left_count() != epochs_left;
+        let is_outdated = epochs_left.is_some_and(|count| count != gate.left_count());
         if (is_open && !is_outdated) || !node.links.is_available() {
             return false;
         }
