@@ -198,7 +198,9 @@ fn check_connection_open(conn: &mut Connection) -> Result<(), Disconnected> {
     let is_drained = conn.worker().is_draining()
         && conn.is_idle()
         && conn.input.buffered().is_empty()
-        && conn.client.may_close_for_drain();
+        && conn.client.may_close_for_drain()
+        // Checked last, because the push becomes due at the same age at which the connection may be closed.
+        && !(conn.key().resp == Resp::V3 && conn.client.is_moving_push_due());
     if is_drained || conn.client.is_disconnected() {
         return Err(Disconnected);
     }

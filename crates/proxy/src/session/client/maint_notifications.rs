@@ -28,16 +28,21 @@ impl MaintNotifications {
         is_on.then_some(MaintNotifications { wants_new_address: !wants_none, notified_at: None })
     }
 
-    /// Returns the `MOVING` push (a shutdown warning), at most once. A very new connection does not get it yet, because its client library
-    /// may not be ready to handle pushes. A client with renewed locks that needs no address is always warned, so that it can look for
-    /// another node while this one still answers.
-    pub fn take_moving_push(&mut self, worker: &Worker, info: &ClientInfo, has_renewed_locks: bool) -> Option<Vec<u8>> {
+    /// Returns the shutdown warning that is due now. A very new connection does not get it yet, because its client library may not be ready
+    /// to handle pushes. A client with renewed locks that needs no address is always warned, so that it can look for another node while
+    /// this one still answers.
+    pub fn due(&self, worker: &Worker, info: &ClientInfo, has_renewed_locks: bool) -> Option<ReconnectNotification> {
         if self.notified_at.is_some() || info.connected_at.elapsed() < NEW_CONNECTION_GRACE {
             return None;
         }
         let redirect = worker.shared.shutdown_redirect.get()?.notification_for(&info.origin, self.wants_new_address);
         let warning = (has_renewed_locks && !self.wants_new_address).then_some(ReconnectNotification::WITHOUT_ADDRESS);
-        let ReconnectNotification { ttl_s, address } = redirect.or(warning)?;
+        redirect.or(warning)
+    }
+
+    /// Returns the `MOVING` push for the warning that is due, at most once.
+    pub fn take_moving_push(&mut self, worker: &Worker, info: &ClientInfo, has_renewed_locks: bool) -> Option<Vec<u8>> {
+        let ReconnectNotification { ttl_s, address } = self.due(worker, info, has_renewed_locks)?;
         let mut push = start_push_frame("MOVING", 3);
         // A unique sequence number: clients treat pushes with the same number as duplicates.
         frame::write_integer(i64::try_from(worker.lock_service().unix_ms()).unwrap_or_default(), &mut push);

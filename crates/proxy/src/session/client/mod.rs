@@ -116,4 +116,9 @@ impl Client {
         let notified_at = self.maint_notifications.get().and_then(|notifications| notifications.notified_at);
         self.worker.may_close_for_drain(self.info(), notified_at)
     }
+
+    pub fn is_moving_push_due(&self) -> bool {
+        let Some(notifications) = self.maint_notifications.get() else { return false };
+        notifications.due(&self.worker, self.info(), !self.keepalives.is_empty()).is_some()
+    }
 }
