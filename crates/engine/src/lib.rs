@@ -44,7 +44,7 @@ pub use lockgate_store::reclaim::ForwardedWrite;
 pub use peers::{Membership, PeerConfigSync, signing};
 pub use query::QueueLengths;
 pub use quorum::QuorumWrites;
-pub use reclaim::LeaseKeeping;
+pub use reclaim::{LeaseKeeping, RecoveredEpochs};
 pub use reclaim_state::ReclaimStatus;
 pub use renewal::{KeepaliveLocks, LostLock};
 pub use reply::LockReply;

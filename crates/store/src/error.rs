@@ -9,6 +9,9 @@ use lockgate_upstream::connect::is_max_clients_error;
 
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 
+/// What a replica answers to a write, without the leading `-`.
+pub const READONLY_ERROR: &str = "READONLY You can't write against a read only replica.";
+
 /// A boxed future, so that the async function is compiled once, in this crate, and not again in each crate that awaits it.
 pub(crate) type BoxedResult<'a, T> = LocalBoxFuture<'a, Result<T>>;
 

@@ -21,7 +21,7 @@ mod store;
 mod transition;
 
 pub use companion::KeyLayout;
-pub use error::{ErrorKind, StoreError, UpstreamErrorReply};
+pub use error::{ErrorKind, READONLY_ERROR, StoreError, UpstreamErrorReply};
 pub use fences::{FenceAllocator, parse_replication_id};
 pub use lease_registry::LeaseRegistry;
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};

@@ -29,6 +29,11 @@ impl Reply {
         rest.is_empty().then_some(reply)
     }
 
+    /// Parses the first reply in `bytes`, and advances past it.
+    pub(crate) fn parse_next(bytes: &mut &[u8]) -> Option<Reply> {
+        parse_next_reply(bytes, MAX_ARRAY_DEPTH)
+    }
+
     pub(crate) fn as_integer(&self) -> Result<i64> {
         if let Reply::Integer(number) = self { Ok(*number) } else { Err(unexpected_reply()) }
     }

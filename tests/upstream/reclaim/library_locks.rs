@@ -1,9 +1,9 @@
 //! Locks that libraries take with `SET NX`. They have no fence, and end by commands that Lockgate only forwards.
 
-use super::client::{LONG_MS, key};
+use super::client::{FAILOVER_TIMEOUT, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
 use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP};
 use super::upstream::{Failure, Topology, Upstream};
-use lockgate_testkit::{Reply, command, tools};
+use lockgate_testkit::{Reply, command, eventually, tools};
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
@@ -49,6 +49,75 @@ fn holds_with_equal_values_are_told_apart() {
             let is_right = if name.len() == 3 { ttl_ms > LONG_MS as i64 / 2 } else { ttl_ms == -2 };
             assert!(is_right, "{failure:?}: '{name}' has PTTL {ttl_ms}");
         }
+    }
+}
+
+#[test]
+fn a_demoted_master_neither_ends_a_lock_nor_denies_it() {
+    let mut deployment = Deployment::start(Topology::Name);
+    let mut clients = deployment.clients();
+    clients[1].acquire("other", "bob");
+    deployment.upstream.stop_replication();
+    clients[0].set_nx("lost", "token", LONG_MS);
+    std::thread::sleep(ORDERED_GAP);
+    deployment.upstream.promote_replica();
+    deployment.upstream.repair();
+    // The name still leads to the former master, which no longer has the lock.
+    std::thread::scope(|scope| {
+        for (client, script) in clients.iter_mut().zip([RENEW_SCRIPT, RELEASE_SCRIPT]) {
+            scope.spawn(move || {
+                let error = client.try_call(&["EVAL", script, "1", &key("lost"), "token", "600000"]).unwrap_err();
+                assert!(error.starts_with("READONLY"), "{error}");
+            });
+        }
+    });
+    deployment.upstream.move_name();
+    clients[1].assert_held("lost", "token");
+    clients[0].release_by_script("lost", "token");
+}
+
+#[test]
+fn a_release_on_a_master_that_the_node_has_left_is_not_acknowledged() {
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Name), 1, LONG_GRACE);
+    let (mut client, mut releaser) = (deployment.client(0), deployment.nodes[0].wire());
+    deployment.upstream.stop_replication();
+    client.set_nx("held", "token", LONG_MS);
+    let mut old_master = deployment.upstream.master().side_wire();
+    old_master.run("CLIENT PAUSE 600000 WRITE");
+    releaser.ask(&["EVAL", RELEASE_SCRIPT, "1", &key("held"), "token"]);
+    let is_paused = |line: &str| line.contains("flags=b") && line.contains("cmd=eval");
+    eventually("the release has arrived", || old_master.run("CLIENT LIST").text().lines().any(is_paused).then_some(()));
+    deployment.upstream.promote_replica();
+    deployment.upstream.move_name();
+    // The watch link reconnects, and so finds the new master.
+    old_master.run("CLIENT KILL TYPE pubsub");
+    eventually("the node has recovered", || (client.stat("reclaimed") > 0).then_some(()));
+    old_master.run("CLIENT UNPAUSE");
+    assert!(releaser.try_frame(FAILOVER_TIMEOUT).is_err(), "the connection closes, as for any lost reply");
+    client.release_by_script("held", "token");
+}
+
+#[test]
+fn a_release_during_an_outage_runs_after_the_recovery() {
+    let config = format!("{LONG_GRACE}links.hold = '60s'");
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, &config);
+    let mut client = deployment.client(0);
+    let names: Vec<String> = (0..20).map(|number| number.to_string()).collect();
+    names.iter().for_each(|name| client.set_nx(name, "token", LONG_MS));
+    let mut releasers: Vec<_> = names.iter().map(|_| deployment.nodes[0].wire()).collect();
+    releasers.iter_mut().for_each(|wire| assert_eq!(wire.run("PING").text(), "PONG"));
+    deployment.upstream.route(0).cut();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    for wire in &mut releasers {
+        let extend = format!("LOCK.EXTEND {} nobody 1000", key("probe"));
+        eventually("the outage is known", || wire.run(&extend).text().contains("try again").then_some(()));
+    }
+    for (name, wire) in names.iter().zip(&mut releasers) {
+        wire.ask(&["EVAL", RELEASE_SCRIPT, "1", &key(name), "token"]);
+    }
+    deployment.upstream.route(0).heal();
+    for (name, wire) in names.iter().zip(&mut releasers) {
+        assert_eq!((wire.reply(), client.get(name)), (Reply::Int(1), Reply::Nil), "{name}");
     }
 }
 

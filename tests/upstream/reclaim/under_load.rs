@@ -23,10 +23,11 @@ fn run(topology: Topology, config: &str, failovers: &[Failover]) -> (usize, usiz
                 std::thread::sleep(*stall);
             }
             deployment.upstream.fail(*failure);
+            // The former master stays dead, or goes on as a master, for a while.
+            std::thread::sleep(Duration::from_millis(fastrand::u64(..500)));
+            deployment.upstream.repair();
             deployment.await_grants(fastrand::usize(..2));
             load.await_grants(10);
-            deployment.upstream.repair();
-            deployment.await_grants(0);
             let violations = load.violations_on(deployment.upstream.master());
             assert!(violations.is_empty(), "{topology:?}, failover {number}, {failover:?}: {violations:#?}");
         }

@@ -4,13 +4,15 @@ use super::client::FAILOVER_TIMEOUT;
 use lockgate_testkit::faulty_relay::FaultyRelay;
 use lockgate_testkit::sentinels::MASTER_NAME;
 use lockgate_testkit::{Cluster, RedisServer, Reply, SentinelDeployment, ServerKind, TIMEOUT, Wire, poll_until};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const MAX_NODES: usize = 3;
 /// The failure detection timeout while a master is meant to be found dead.
 const SHORT_DOWN_AFTER_MS: u64 = 1000;
 /// The timeout at all other times, so that a busy machine causes no failover.
 const LONG_DOWN_AFTER_MS: u64 = 60_000;
+/// How long the servers usually take to agree on a master.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// How long after the demotion of a master its name moves.
 const NAME_DELAY: Duration = Duration::from_secs(1);
 
@@ -179,11 +181,14 @@ impl Upstream {
         if matches!(self.members, Members::Plain(_)) {
             self.demote_others();
         }
-        self.set_down_after(LONG_DOWN_AFTER_MS);
-        let master = wait_until("the servers agree on a master", || {
+        let started_at = Instant::now();
+        self.master = wait_until("the servers agree on a master", || {
+            // Sentinels that have failed over twice can name a replica, until they find it down.
+            let is_stuck = started_at.elapsed() > SETTLE_TIME;
+            self.set_down_after(if is_stuck { SHORT_DOWN_AFTER_MS } else { LONG_DOWN_AFTER_MS });
             self.shard.iter().copied().find(|at| self.is_settled_master(&self.servers()[*at]))
         });
-        self.master = master;
+        self.set_down_after(LONG_DOWN_AFTER_MS);
     }
 
     fn servers(&self) -> &[RedisServer] {
@@ -211,7 +216,7 @@ impl Upstream {
         self.shard.iter().filter(|at| **at != self.master).map(|at| &self.servers()[*at])
     }
 
-    fn move_name(&self) {
+    pub fn move_name(&self) {
         self.routes.iter().for_each(|route| route.set_target(self.master().addr()));
     }
 
@@ -228,7 +233,12 @@ impl Upstream {
         };
         let master = wait_until("a replica is promoted", || {
             request(self);
-            poll_until(Duration::from_secs(3), || self.shard.iter().copied().find(is_promoted))
+            let promoted = poll_until(Duration::from_secs(3), || self.shard.iter().copied().find(is_promoted));
+            // A cluster's masters vote again for a shard only after twice the timeout.
+            if promoted.is_none() {
+                self.set_down_after(SHORT_DOWN_AFTER_MS);
+            }
+            promoted
         });
         self.master = master;
     }

@@ -10,7 +10,7 @@ use super::recovery::Recovery;
 use crate::shared::NodeContext;
 use lockgate_config::url::Address;
 use lockgate_store::reclaim::MasterConnection;
-use lockgate_store::{StoreError, companion, parse_replication_id};
+use lockgate_store::{READONLY_ERROR, StoreError, companion, parse_replication_id};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::{AdmissionError, EpochGate};
@@ -23,7 +23,6 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(20);
 /// When a master that has refused a command is asked again.
 const REFUSAL_RETRY: Duration = Duration::from_secs(5);
 const PERMISSION_RETRY: Duration = Duration::from_secs(60);
-const READONLY_ERROR: &str = "READONLY You can't write against a read only replica.";
 
 pub struct MasterFollower<'a> {
     shared: &'a NodeContext,

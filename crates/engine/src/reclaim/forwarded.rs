@@ -1,16 +1,24 @@
 //! Lock libraries end and extend their locks with ordinary commands and scripts, which are forwarded unchanged. Sessions report those
 //! here.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, try_join_all};
 
 use crate::shared::NodeContext;
 use lockgate_core::domain::{Db, LockKey};
+use lockgate_store::StoreError;
 use lockgate_store::reclaim::ForwardedWrite;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::Epoch;
-use lockgate_upstream::link::Link;
+use lockgate_upstream::link::{Link, ReplyLoss};
+
+const RECOVERY_RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Each key with the open epoch of its master, which is `None` without reclaim.
+pub type RecoveredEpochs = Result<Vec<(LockKey, Option<Arc<Epoch>>)>, StoreError>;
 
 /// A session's access to the lease registry.
 #[derive(Clone, Copy)]
@@ -31,15 +39,41 @@ impl LeaseKeeping<'_> {
         self.0.store.reclaim_store().open_epoch(service, &key.name)
     }
 
-    /// Resolves when the master of `key` has recovered, or cannot be reached.
-    pub fn wait_for_recovery(self, service: LinkCaller, key: LockKey) -> LocalBoxFuture<'static, ()> {
+    /// Resolves when the masters of `keys` have recovered, with the epoch of each key. A master that is unavailable is waited for as long as
+    /// any forwarded command would wait.
+    pub fn wait_for_recovery(
+        self,
+        service: LinkCaller,
+        keys: Vec<LockKey>,
+    ) -> LocalBoxFuture<'static, RecoveredEpochs> {
         let shared = self.0.clone();
-        Box::pin(async move { drop(shared.store.reclaim_store().wait_for_recovery(&service, &key.name).await) })
+        Box::pin(async move {
+            let (store, mut hold) = (shared.store.reclaim_store(), pin!(service.hold_timer()));
+            loop {
+                let error =
+                    match try_join_all(keys.iter().map(|key| store.wait_for_recovery(&service, &key.name))).await {
+                        Ok(epochs) => return Ok(keys.iter().cloned().zip(epochs).collect()),
+                        Err(error) if error.is_permanent_refusal() => return Err(error),
+                        Err(error) => error,
+                    };
+                tokio::select! {
+                    biased;
+                    () = &mut hold => return Err(error),
+                    () = tokio::time::sleep(RECOVERY_RETRY_PAUSE) => {}
+                }
+            }
+        })
     }
 
-    /// Reads the effect of `write`, which has just been sent on `link`.
-    pub fn observe_write(self, link: &Link, write: ForwardedWrite) {
-        self.0.store.reclaim_store().observe_write(link, write);
+    /// Reads the effect of `writes`, whose command has just been sent on `link`. `settle` learns whether its reply counts as lost.
+    pub fn observe_writes(
+        self,
+        service: &LinkCaller,
+        link: &Link,
+        writes: Vec<ForwardedWrite>,
+        settle: impl FnOnce(Option<ReplyLoss>) + 'static,
+    ) {
+        self.0.store.reclaim_store().observe_writes(service, link, writes, settle);
     }
 
     /// Has `key` read soon, because a command that cannot be observed may change it.

@@ -12,7 +12,7 @@ mod recovery;
 mod round;
 mod upkeep;
 
-pub use forwarded::LeaseKeeping;
+pub use forwarded::{LeaseKeeping, RecoveredEpochs};
 pub use hand_over::hand_over_leases;
 pub use masters::follow_masters;
 pub use messages::answer_peer_rpc;

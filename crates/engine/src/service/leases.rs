@@ -27,7 +27,8 @@ impl LockService {
 
     /// Resolves when the master of `key` has recovered, or cannot be reached. `service` is Lockgate's own caller.
     pub fn wait_for_recovery(&self, service: LinkCaller, key: LockKey) -> LocalBoxFuture<'static, ()> {
-        LeaseKeeping(&self.shared).wait_for_recovery(service, key)
+        let shared = self.shared.clone();
+        Box::pin(async move { drop(shared.store.reclaim_store().wait_for_recovery(&service, &key.name).await) })
     }
 
     /// Passes this node's leases to a peer, waits briefly until replicas have them, and leaves the masters' rosters.

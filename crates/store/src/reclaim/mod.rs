@@ -1,11 +1,13 @@
 //! The upstream operations of reclaim: those of a recovery on a connection of its own, and the reads that keep the registry true.
 
 mod connection;
+mod forwarded;
 mod observe;
 mod steps;
 
 pub use connection::{MasterConnection, NotesChange};
-pub use observe::{ForwardedWrite, ReclaimStore};
+pub use forwarded::ForwardedWrite;
+pub use observe::ReclaimStore;
 pub use steps::StepOutcome;
 
 use crate::error::{Result, unexpected_reply};

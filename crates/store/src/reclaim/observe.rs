@@ -5,31 +5,17 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 
-use super::{key_state, parse_key_state};
+use super::parse_key_state;
 use crate::companion::KeyLayout;
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::lease_registry::LeaseRegistry;
-use crate::reply::Reply;
 use crate::script::{self, ScriptArgs};
 use crate::scripted::runner::ScriptRunner;
 use lockgate_core::domain::LockKey;
-use lockgate_core::reclaim::{Fact, KeyState};
-use lockgate_resp::protocol::args::encode_command;
+use lockgate_core::reclaim::Fact;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{Admission, Caller};
 use lockgate_upstream::epoch::Epoch;
-use lockgate_upstream::link::Link;
-
-/// A client's command that is forwarded unchanged, and may end or extend a lease on `key`.
-#[derive(Debug)]
-pub struct ForwardedWrite {
-    pub key: LockKey,
-    /// The command replaces the value, so a different value afterwards is the client's data.
-    pub is_overwrite: bool,
-    /// This node has a lease on the key. Otherwise only its peers are interested, and the value is not read.
-    pub has_lease: bool,
-    pub epoch: Arc<Epoch>,
-}
 
 pub struct ReclaimStore<'a> {
     pub(crate) runner: &'a ScriptRunner,
@@ -43,12 +29,12 @@ impl ReclaimStore<'_> {
         Ok(if let Admission::Epoch(epoch) = caller.admission(key) { Some(epoch) } else { None })
     }
 
-    /// Resolves when the master of `key` has recovered.
-    pub async fn wait_for_recovery(&self, caller: &LinkCaller, key: &[u8]) -> Result<()> {
-        if self.runner.leases.gate().is_some() {
-            self.runner.admit(caller, key).await?;
+    /// Resolves when the master of `key` has recovered. Returns its epoch, or `None` without reclaim.
+    pub async fn wait_for_recovery(&self, caller: &LinkCaller, key: &[u8]) -> Result<Option<Arc<Epoch>>> {
+        if self.runner.leases.gate().is_none() {
+            return Ok(None);
         }
-        Ok(())
+        Ok(self.runner.admit(caller, key).await?.epoch)
     }
 
     /// The epoch of the master of `key`, if it is known without a request and open.
@@ -81,47 +67,13 @@ impl ReclaimStore<'_> {
         Ok(())
     }
 
-    /// Reads the key of `write` on the `link` that has just carried it. The replies arrive together with the client's, so the registry
-    /// knows the effect before the client can act on it.
-    pub fn observe_write(&self, link: &Link, write: ForwardedWrite) {
-        let (leases, mut requests) = (self.runner.leases.clone(), Vec::new());
-        if !link.leads_to(&write.epoch) {
-            return;
-        }
-        encode_command(&[b"PTTL", &*write.key.name], &mut requests);
-        if write.has_lease {
-            encode_command(&[b"GET", &*write.key.name], &mut requests);
-        }
-        let (sent_at, count) = (leases.now(), 1 + u32::from(write.has_lease));
-        let on_replies = move |replies: &[u8]| {
-            let (pttl, value) = replies.split_at(memchr::memchr(b'\n', replies).map_or(0, |end| end + 1));
-            let (value, ForwardedWrite { key, is_overwrite, epoch, .. }) = (Reply::parse(value), write);
-            let state = match (Reply::parse(pttl), &value) {
-                // A link to a demoted master still answers reads.
-                _ if !epoch.is_open() => None,
-                (Some(Reply::Integer(_)), Some(Reply::Nil)) => Some(KeyState::Absent),
-                (Some(Reply::Integer(pttl)), Some(Reply::Text(value))) => Some(key_state(Some(value), pttl)),
-                (_, Some(Reply::Error(line))) if ErrorKind::from_line(line.as_bytes()) == ErrorKind::WrongType => {
-                    Some(KeyState::Data)
-                }
-                (Some(Reply::Integer(pttl)), _) => Some(key_state(None, pttl)),
-                _ => None,
-            };
-            let receipt = leases.receipt(Some(epoch), sent_at);
-            if state.is_none_or(|state| leases.record(&key, Fact::Read { state, is_overwrite }, &receipt).is_err()) {
-                request_check(&leases, &key);
-            }
-        };
-        link.send_behind(&requests, count, Box::new(on_replies));
-    }
-
     /// Schedules a read of `key`, whose change could not be observed.
     pub fn request_check(&self, key: &LockKey) {
         request_check(&self.runner.leases, key);
     }
 }
 
-fn request_check(leases: &LeaseRegistry, key: &LockKey) {
+pub(super) fn request_check(leases: &LeaseRegistry, key: &LockKey) {
     if leases.ledger(key).on_key_changed(key) {
         leases.request_checks();
     }

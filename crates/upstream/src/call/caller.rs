@@ -120,6 +120,17 @@ impl LinkCaller {
         }
     }
 
+    /// Handles a `link` that leads to another server than the master of `epoch`. Either may be the one that has the address now.
+    pub fn replace_stale_links(&self, link: &Link, epoch: &Epoch) {
+        link.retire();
+        self.target.resolve().0.on_replica_role_seen(Some(epoch.identity.run_id.as_bytes().into()));
+    }
+
+    /// A timer for how long a command may wait for an unavailable master (`links.hold`).
+    pub fn hold_timer(&self) -> tokio::time::Sleep {
+        self.target.resolve().0.reachability.recovery_wait_timer()
+    }
+
     /// Returns a caller that pipelines its first command on `link`, and the pipeline state of that command.
     pub fn pipelined_on(self, link: &Rc<Link>) -> (LinkCaller, Rc<PipelinePosition>) {
         let position = Rc::<PipelinePosition>::default();

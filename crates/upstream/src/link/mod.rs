@@ -27,7 +27,7 @@ use self::deferred::{DeferredRequest, LockCallBatching};
 use self::scripts::ScriptSupport;
 pub(crate) use self::sink::PushListener;
 use self::sink::{CallbackSink, RepliesCallback};
-pub use self::sink::{ReplyLoss, ReplySink};
+pub use self::sink::{CollectedReplies, ReplyLoss, ReplySink};
 use self::stuck::{StuckLinkDetector, StuckLinkMonitor};
 use crate::connect::kill::{KillHandle, SuspectLink};
 use crate::transport::write_buffer::WriteBuffer;
@@ -286,7 +286,7 @@ impl Link {
         }
     }
 
-    /// Sends `count` of Lockgate's own requests behind those of a client. `on_replies` gets their replies in one piece, unless any is lost.
+    /// Sends `count` of Lockgate's own requests behind those of a client. `on_replies` gets their replies in one piece.
     pub fn send_behind(&self, requests: &[u8], count: u32, on_replies: RepliesCallback) {
         let sink: Rc<dyn ReplySink> = Rc::new(CallbackSink::new(count, on_replies));
         match self.cluster_router() {
@@ -297,7 +297,8 @@ impl Link {
 
     /// Whether the link may lead to the master of `epoch`.
     pub fn leads_to(&self, epoch: &Epoch) -> bool {
-        self.server_run_id.borrow().as_deref().is_none_or(|id| id == epoch.identity.run_id.as_bytes())
+        let run_id = epoch.identity.run_id.as_bytes();
+        run_id.is_empty() || self.server_run_id.borrow().as_deref().is_none_or(|id| id == run_id)
     }
 
     /// Makes `request` the link's next request, to be sent later. `is_new` is `false` if it just came from [`Link::take_deferred`].

@@ -41,9 +41,17 @@ pub trait PushListener {
 /// Size limit of the replies that a [`CallbackSink`] collects.
 const CALLBACK_REPLY_BYTES_MAX: usize = 64 << 10;
 
-pub type RepliesCallback = Box<dyn FnOnce(&[u8])>;
+/// What became of the replies that a [`CallbackSink`] waited for.
+#[derive(Clone, Copy, Debug)]
+pub enum CollectedReplies<'a> {
+    Complete(&'a [u8]),
+    TooLong,
+    Lost(&'a ReplyLoss),
+}
 
-/// Collects a number of replies and passes them to a callback. Drops them if they are too long.
+pub type RepliesCallback = Box<dyn FnOnce(CollectedReplies<'_>)>;
+
+/// Collects a number of replies and passes them to a callback, which is called exactly once.
 pub(super) struct CallbackSink {
     replies_left: Cell<u32>,
     bytes: RefCell<Vec<u8>>,
@@ -58,27 +66,31 @@ impl CallbackSink {
             callback: Cell::new(Some(callback)),
         }
     }
+
+    fn finish(&self, replies: CollectedReplies<'_>) {
+        if let Some(callback) = self.callback.take() {
+            callback(replies);
+        }
+    }
 }
 
 impl ReplySink for CallbackSink {
     fn deliver(&self, bytes: &[u8], completed: u32) {
         let mut collected = self.bytes.borrow_mut();
         if collected.len() + bytes.len() > CALLBACK_REPLY_BYTES_MAX {
-            return self.callback.set(None);
+            return self.finish(CollectedReplies::TooLong);
         }
         self.replies_left.update(|left| left.saturating_sub(completed));
         let is_whole = collected.is_empty() && self.replies_left.get() == 0;
         if !is_whole {
             collected.extend_from_slice(bytes);
         }
-        if self.replies_left.get() == 0
-            && let Some(callback) = self.callback.take()
-        {
-            callback(if is_whole { bytes } else { &collected });
+        if self.replies_left.get() == 0 {
+            self.finish(CollectedReplies::Complete(if is_whole { bytes } else { &collected }));
         }
     }
 
-    fn on_replies_lost(&self, _replies: u32, _is_partial: bool, _why: &ReplyLoss) {
-        self.callback.set(None);
+    fn on_replies_lost(&self, _replies: u32, _is_partial: bool, why: &ReplyLoss) {
+        self.finish(CollectedReplies::Lost(why));
     }
 }

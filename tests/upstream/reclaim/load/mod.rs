@@ -5,6 +5,7 @@ mod checker;
 use super::client::{Client, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
 use super::deployment::{Deployment, ORDERED_GAP};
 use checker::{Checker, Hold, StoredLock};
+use lockgate_core::value::LockValue;
 use lockgate_testkit::{RedisServer, Reply, SetOnDrop, eventually};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -76,9 +77,13 @@ fn read_locks(master: &RedisServer) -> HashMap<String, StoredLock> {
     let read = |key: String| {
         let Reply::Bulk(value) = wire.run(&format!("GET {key}")) else { return None };
         let ttl = Duration::from_millis(wire.run(&format!("PTTL {key}")).int().try_into().ok()?);
-        let value = String::from_utf8(value).unwrap();
-        let mut fields = value.split('\x1f');
-        let (owner, fence) = (fields.next()?.to_owned(), fields.next().map(|fence| fence.parse().unwrap()));
+        let (owner, fence) = match LockValue::parse(&value) {
+            // Older data can list a waiter that has gone. Its node gives the claim up, and no client is told of it.
+            Some(lock) if lock.is_claim => return None,
+            Some(lock) => (lock.owner, Some(lock.fence.0 as i64)),
+            None => (&value[..], None),
+        };
+        let owner = String::from_utf8(owner.to_vec()).unwrap();
         Some((key, StoredLock { owner, fence, until: Instant::now() + ttl }))
     };
     keys.items().iter().map(Reply::text).filter_map(read).collect()

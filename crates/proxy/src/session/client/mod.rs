@@ -4,6 +4,7 @@ mod input;
 mod maint_notifications;
 mod output;
 mod reply_order;
+mod withheld_reply;
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -15,6 +16,7 @@ pub use self::input::ClientInput;
 use self::maint_notifications::MaintNotifications;
 pub use self::output::{BIG_REPLY_BYTES, ClientOutput};
 pub use self::reply_order::ReplySlot;
+pub use self::withheld_reply::WithheldReply;
 use super::error::Disconnected;
 use crate::clients::{ClientInfo, ClientOutputBuffer, ClientRegistration};
 use crate::wire::start_push_frame;

@@ -214,6 +214,16 @@ impl ClientOutput {
         Rc::new(ObservedSink(self.clone(), observe))
     }
 
+    /// The error that replaces a lost reply, or `None` if the connection is to be closed instead.
+    pub fn error_for_loss(&self, loss: &ReplyLoss) -> Option<Vec<u8>> {
+        Some(match loss {
+            ReplyLoss::Refused(line) => [line, &b"\r\n"[..]].concat(),
+            _ if self.disconnect_on_outage => return None,
+            ReplyLoss::NotSent(loss) => error_reply(unavailable_with_outcome(loss, CommandOutcome::Reconnecting)),
+            ReplyLoss::Unknown(loss) => error_reply(unavailable_with_outcome(loss, CommandOutcome::MaybeRun)),
+        })
+    }
+
     fn disconnect_slow_client(&self) {
         static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
         if let Some(clients) = LOG_LIMITER.record_occurrence() {
@@ -290,12 +300,7 @@ impl ReplySink for ClientOutput {
 
     fn on_replies_lost(&self, replies: u32, is_partial: bool, loss: &ReplyLoss) {
         self.pending_replies.set(self.pending_replies.get() - u64::from(replies));
-        let line = match loss {
-            ReplyLoss::Refused(line) => [line, &b"\r\n"[..]].concat(),
-            _ if self.disconnect_on_outage => return self.close_after_flush(),
-            ReplyLoss::NotSent(loss) => error_reply(unavailable_with_outcome(loss, CommandOutcome::Reconnecting)),
-            ReplyLoss::Unknown(loss) => error_reply(unavailable_with_outcome(loss, CommandOutcome::MaybeRun)),
-        };
+        let Some(line) = self.error_for_loss(loss) else { return self.close_after_flush() };
         if is_partial {
             // Part of a reply was already sent, so the client could not parse anything after it.
             self.state.set(OutputState::Broken);

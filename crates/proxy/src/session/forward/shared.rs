@@ -1,6 +1,7 @@
 //! Forwards stateless commands unchanged on a shared link, and handles the lock calls and denied commands between them.
 
 use std::ops::Range;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
@@ -8,14 +9,15 @@ use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, w
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
-use crate::session::locks::{LeaseWrite, PipelineOutcome, Route, SetNxMatch};
+use crate::session::client::WithheldReply;
+use crate::session::locks::{LeaseWrite, LeaseWritePlan, PipelineOutcome, Route, SetNxMatch};
 use crate::session::{Client, LockClient, SessionAuth, SharedLinks};
 use crate::wire::error_reply;
 use lockgate_acl::{AuthorizedFrame, Refusal};
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::{Handling, LocalCommand};
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
-use lockgate_upstream::link::BACKLOG_MAX_BYTES;
+use lockgate_upstream::link::{BACKLOG_MAX_BYTES, ReplySink};
 use lockgate_upstream::links::pools::Lane;
 use lockgate_upstream::transport::budget::yield_to_other_tasks;
 
@@ -181,11 +183,21 @@ impl SharedForwarder<'_> {
 
     /// Sends the collected commands. If that is not possible yet, resets the scanner so that they are parsed again.
     fn send_span(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
+        self.send_span_to(cx, run, None)
+    }
+
+    /// Like [`Self::send_span`]. The replies go to `sink`, if there is one.
+    fn send_span_to(
+        &mut self,
+        cx: &mut Context<'_>,
+        run: &mut CommandSpan<'_>,
+        sink: Option<&Rc<dyn ReplySink>>,
+    ) -> ForwardResult {
         if run.count > 0 {
             let ForwardContext { client, auth, .. } = self.context;
             client.info().record_command(&run.bytes[run.last_name_range.clone()]);
             let sent = match self.locks.prepare_send_after_calls(self.links) {
-                true => self.links.poll_send(cx, client, auth, &run.bytes[run.start..run.end], run.count, None),
+                true => self.links.poll_send(cx, client, auth, &run.bytes[run.start..run.end], run.count, sink),
                 false => Poll::Pending,
             };
             if !matches!(sent, Poll::Ready(Ok(()))) {
@@ -200,10 +212,15 @@ impl SharedForwarder<'_> {
 
     /// Queues the denial of `command` after the pending replies.
     fn queue_acl_denial(&mut self, cx: &mut Context<'_>, refusal: &Refusal, command: &[u8]) {
-        let output = &self.context.client.output;
         self.context.auth.log_denial(refusal, false, command);
+        self.queue_error(cx, &error_reply(&refusal.error_text));
+    }
+
+    /// Queues the reply `error` after the pending replies.
+    fn queue_error(&mut self, cx: &mut Context<'_>, error: &[u8]) {
+        let output = &self.context.client.output;
         self.links.mark_reply_boundary(output);
-        output.fill_reply_slot(output.reserve_reply_slot(), &error_reply(&refusal.error_text));
+        output.fill_reply_slot(output.reserve_reply_slot(), error);
         output.poll_flush(cx);
     }
 
@@ -236,20 +253,35 @@ impl SharedForwarder<'_> {
         if write.is_flush() {
             write.report_unobserved();
         }
-        let Poll::Ready(observed) = self.locks.poll_lease_write(cx, self.context.client, self.context.auth, write)
-        else {
+        let ForwardContext { client, auth, .. } = self.context;
+        let plan = self.locks.poll_lease_write(cx, client, auth, write);
+        if !matches!(plan, Poll::Ready(LeaseWritePlan::Plain)) {
             self.send_span(cx, run)?;
-            *self.scanner = RequestScanner::new();
-            return Err(ForwardStop::Wait);
-        };
-        run.add_command(frame);
-        let Some(observed) = observed else { return Ok(None) };
-        self.send_span(cx, run)?;
-        if let Some(link) = self.links.bound_link.as_ref().filter(|link| link.is_usable()) {
-            if let Some(cluster) = link.cluster_router() {
-                cluster.hold_last_send_for_recovery();
+        }
+        match plan {
+            Poll::Ready(LeaseWritePlan::Plain) => {
+                run.add_command(frame);
+                return Ok(None);
             }
-            observed.into_iter().for_each(|observed| write.leases.observe_write(link, observed));
+            Poll::Ready(LeaseWritePlan::Observe(writes)) => {
+                let reply = Rc::new(WithheldReply::new(client.output.clone()));
+                run.add_command(frame);
+                self.send_span_to(cx, run, Some(&(reply.clone() as _)))?;
+                if let Some(link) = self.links.bound_link.as_ref().filter(|link| link.is_usable()) {
+                    link.cluster_router().inspect(|cluster| cluster.hold_last_send_for_recovery());
+                    let service = self.locks.service_caller(client, auth);
+                    write.leases.observe_writes(service, link, writes, move |loss| reply.settle(loss));
+                }
+            }
+            Poll::Ready(LeaseWritePlan::Fail(loss)) => {
+                let Some(error) = client.output.error_for_loss(&loss) else { return Err(ForwardStop::Close) };
+                self.queue_error(cx, &error);
+                run.skip_bytes(frame.len);
+            }
+            Poll::Pending => {
+                *self.scanner = RequestScanner::new();
+                return Err(ForwardStop::Wait);
+            }
         }
         Ok(Some(self.window_room()))
     }

@@ -7,9 +7,12 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::worker::Worker;
 use lockgate_core::domain::{Db, LockKey};
-use lockgate_engine::{ForwardedWrite, LeaseKeeping, LockKeyRules};
+use lockgate_engine::{ForwardedWrite, LeaseKeeping, LockKeyRules, RecoveredEpochs};
 use lockgate_resp::protocol::args::args;
+use lockgate_store::StoreError;
+use lockgate_upstream::call::CallError;
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::link::ReplyLoss;
 
 /// The keys of one command that are observed. Changes of further keys are noticed through tracking.
 const OBSERVED_KEYS_MAX: usize = 64;
@@ -125,37 +128,62 @@ impl<'a> LeaseWrite<'a> {
     }
 }
 
+/// How a command that can change leases is sent.
+pub enum LeaseWritePlan {
+    /// It concerns no lease, or its master refuses to recover.
+    Plain,
+    /// Its effect on these keys has to be read.
+    Observe(Vec<ForwardedWrite>),
+    /// It is not sent, because its master has not recovered in time.
+    Fail(ReplyLoss),
+}
+
 /// Holds a session's next command back until the masters of its keys have recovered.
 #[derive(Default)]
-pub struct RecoveryWait(Option<LocalBoxFuture<'static, ()>>);
+pub struct RecoveryWait(Option<LocalBoxFuture<'static, RecoveredEpochs>>);
 
 impl RecoveryWait {
-    /// Returns the writes to observe. A key whose master cannot be reached is left out, and its command fares like any other.
     pub fn poll(
         &mut self,
         cx: &mut Context<'_>,
         write: &LeaseWrite<'_>,
-        keys: Vec<(LockKey, bool)>,
+        keys: &[(LockKey, bool)],
         service: &LinkCaller,
-    ) -> Poll<Vec<ForwardedWrite>> {
-        let leases = write.leases;
-        let epochs = || keys.iter().map(|(key, _)| leases.open_epoch(service, key)).collect::<Vec<_>>();
-        let mut open = epochs();
-        if open.iter().any(Option::is_none) {
-            let waiting = self.0.get_or_insert_with(|| {
-                let waits: Vec<_> =
-                    keys.iter().map(|(key, _)| leases.wait_for_recovery(service.clone(), key.clone())).collect();
-                Box::pin(async move { drop(futures_util::future::join_all(waits).await) })
-            });
-            ready!(waiting.as_mut().poll(cx));
-            open = epochs();
+    ) -> Poll<LeaseWritePlan> {
+        let (is_overwrite, mut recovered) = (write.kind == KeyWrite::Overwrite, Vec::new());
+        loop {
+            let observe = |(key, has_lease): &(LockKey, bool)| {
+                let awaited = || {
+                    recovered.iter().find_map(|(other, epoch)| if other == key { Option::clone(epoch) } else { None })
+                };
+                let epoch = write.leases.open_epoch(service, key).or_else(awaited).filter(|epoch| epoch.is_open())?;
+                Some(ForwardedWrite { key: key.clone(), is_overwrite, has_lease: *has_lease, epoch })
+            };
+            if let Some(writes) = keys.iter().map(observe).collect() {
+                self.0 = None;
+                return Poll::Ready(LeaseWritePlan::Observe(writes));
+            }
+            let start =
+                || write.leases.wait_for_recovery(service.clone(), keys.iter().map(|(key, _)| key.clone()).collect());
+            let outcome = ready!(self.0.get_or_insert_with(start).as_mut().poll(cx));
+            self.0 = None;
+            recovered = match outcome {
+                Ok(epochs) if epochs.iter().all(|(_, epoch)| epoch.is_some()) => epochs,
+                Ok(_) => return Poll::Ready(LeaseWritePlan::Plain),
+                Err(error) => return Poll::Ready(plan_without_recovery(error)),
+            };
         }
-        self.0 = None;
-        let is_overwrite = write.kind == KeyWrite::Overwrite;
-        let observed = |((key, has_lease), epoch): ((LockKey, bool), Option<_>)| {
-            Some(ForwardedWrite { key, is_overwrite, has_lease, epoch: epoch? })
-        };
-        Poll::Ready(keys.into_iter().zip(open).filter_map(observed).collect())
+    }
+}
+
+fn plan_without_recovery(error: StoreError) -> LeaseWritePlan {
+    match error {
+        // A `DEL` is what frees a master that is full.
+        error if error.is_permanent_refusal() => LeaseWritePlan::Plain,
+        StoreError::Call(CallError::Unavailable(why) | CallError::Lost(why)) => {
+            LeaseWritePlan::Fail(ReplyLoss::NotSent(why.into()))
+        }
+        error => LeaseWritePlan::Fail(ReplyLoss::Refused(format!("-{error}").as_bytes().into())),
     }
 }
 

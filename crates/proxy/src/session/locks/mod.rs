@@ -27,15 +27,15 @@ use self::batch::UnsentLockBatch;
 pub use self::callers::run_as_service;
 use self::callers::{LockCallers, SetNxExecution};
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
-pub use self::lease_writes::LeaseWrite;
 use self::lease_writes::RecoveryWait;
+pub use self::lease_writes::{LeaseWrite, LeaseWritePlan};
 use self::pipelined::PipelinedLockCalls;
 pub use self::quorum::{StreamedKeyScanner, is_exec_with_lock_writes, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;
 pub use self::shadow::shadow_mode_sink;
 use super::{Client, Connection, SessionAuth, SharedLinks};
 use crate::clients::ExecutionPath;
-use lockgate_engine::{ForwardedWrite, LockService, Request, RequestContext, RuleCounts};
+use lockgate_engine::{LockService, Request, RequestContext, RuleCounts};
 use lockgate_resp::commands::lock_args::{LockCommand, LockRequest};
 use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::protocol::args::args;
@@ -76,22 +76,26 @@ impl LockClient {
         }
     }
 
-    /// Returns the effects of `write` that the lease registry has to learn, once the masters of its keys have recovered. `None` if it
-    /// concerns no lease.
+    /// Decides how `write` is sent, once the masters of its keys have recovered.
     pub fn poll_lease_write(
         &mut self,
         cx: &mut Context<'_>,
         client: &Client,
         auth: &SessionAuth,
         write: &LeaseWrite<'_>,
-    ) -> Poll<Option<Vec<ForwardedWrite>>> {
+    ) -> Poll<LeaseWritePlan> {
         let keys = write.leased_keys(|key| self.pipelined_calls.as_ref().is_some_and(|calls| calls.has_call_on(key)));
         if keys.is_empty() {
             self.recovery_wait = RecoveryWait::default();
-            return Poll::Ready(None);
+            return Poll::Ready(LeaseWritePlan::Plain);
         }
         let service = &LockCallers::get_or_refresh(&mut self.callers, client, auth).as_service;
-        self.recovery_wait.poll(cx, write, keys, service).map(Some)
+        self.recovery_wait.poll(cx, write, &keys, service)
+    }
+
+    /// Lockgate's own caller.
+    pub fn service_caller(&mut self, client: &Client, auth: &SessionAuth) -> &LinkCaller {
+        &LockCallers::get_or_refresh(&mut self.callers, client, auth).as_service
     }
 
     /// Records the holds that pipelined `SET NX` calls have acquired.

@@ -1,0 +1,118 @@
+//! Learns what a client's forwarded command has done to leases, from reads that follow it on its link.
+
+use std::sync::Arc;
+
+use super::key_state;
+use super::observe::{ReclaimStore, request_check};
+use crate::error::{ErrorKind, READONLY_ERROR};
+use crate::lease_registry::LeaseRegistry;
+use crate::reply::Reply;
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::reclaim::{Fact, KeyState};
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::link::{CollectedReplies, Link, ReplyLoss};
+use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
+
+/// `HELLO` without arguments changes nothing, needs no permission, and reports the server's role.
+const ROLE_QUERY: &[u8] = b"*1\r\n$5\r\nHELLO\r\n";
+const REPLICA_ROLE: &[u8] = b"$4\r\nrole\r\n$7\r\nreplica\r\n";
+
+/// A client's command that is forwarded unchanged, and may end or extend a lease on `key`.
+#[derive(Debug)]
+pub struct ForwardedWrite {
+    pub key: LockKey,
+    /// The command replaces the value, so a different value afterwards is the client's data.
+    pub is_overwrite: bool,
+    /// This node has a lease on the key. Otherwise only its peers are interested, and the value is not read.
+    pub has_lease: bool,
+    pub epoch: Arc<Epoch>,
+}
+
+impl ReclaimStore<'_> {
+    /// Reads the keys of `writes` on the `link` that has just carried their command, and records what it finds. `settle` then learns
+    /// whether the command's reply counts. It does not if a recovery would undo the effect, or if a demoted master has answered.
+    pub fn observe_writes(
+        &self,
+        service: &LinkCaller,
+        link: &Link,
+        writes: Vec<ForwardedWrite>,
+        settle: impl FnOnce(Option<ReplyLoss>) + 'static,
+    ) {
+        let (leases, mut requests, mut count) = (self.runner.leases.clone(), Vec::new(), 0);
+        for write in &writes {
+            encode_command(&[b"PTTL", &*write.key.name], &mut requests);
+            if write.has_lease {
+                encode_command(&[b"GET", &*write.key.name], &mut requests);
+            }
+            count += 1 + u32::from(write.has_lease);
+        }
+        // A demoted master still answers reads, unless it is part of a cluster.
+        if link.cluster_router().is_none() {
+            requests.extend_from_slice(ROLE_QUERY);
+            count += 1;
+        }
+        let missed_epoch = writes.iter().map(|write| &write.epoch).find(|epoch| !link.leads_to(epoch)).cloned();
+        let (sent_at, is_other_server) = (leases.now(), missed_epoch.is_some());
+        let on_replies = move |replies: CollectedReplies<'_>| {
+            settle(match replies {
+                _ if is_other_server => Some(master_changed()),
+                CollectedReplies::Complete(replies) => record_reads(&leases, writes, replies, sent_at),
+                CollectedReplies::Lost(loss @ ReplyLoss::Unknown(_)) => Some(loss.clone()),
+                // A cluster sends the command on to a new master, but not the reads.
+                CollectedReplies::Lost(_) | CollectedReplies::TooLong => {
+                    writes.iter().for_each(|write| request_check(&leases, &write.key));
+                    None
+                }
+            });
+        };
+        link.send_behind(&requests, count, Box::new(on_replies));
+        if let Some(epoch) = missed_epoch {
+            service.replace_stale_links(link, &epoch);
+        }
+    }
+}
+
+/// Returns what the client gets instead of the command's reply, if that does not count.
+fn record_reads(
+    leases: &LeaseRegistry,
+    writes: Vec<ForwardedWrite>,
+    mut replies: &[u8],
+    sent_at: MonotonicTime,
+) -> Option<ReplyLoss> {
+    let mut read = |write: &ForwardedWrite| {
+        (Reply::parse_next(&mut replies), write.has_lease.then(|| Reply::parse_next(&mut replies)).flatten())
+    };
+    let reads: Vec<_> = writes.iter().map(&mut read).collect();
+    if memchr::memmem::find(replies, REPLICA_ROLE).is_some() {
+        return Some(ReplyLoss::Refused(format!("-{READONLY_ERROR}").as_bytes().into()));
+    }
+    let mut loss = None;
+    for (ForwardedWrite { key, is_overwrite, epoch, .. }, (pttl, value)) in writes.into_iter().zip(&reads) {
+        let Some(state) = parse_reads(pttl.as_ref(), value.as_ref()) else {
+            request_check(leases, &key);
+            continue;
+        };
+        if leases.record(&key, Fact::Read { state, is_overwrite }, &leases.receipt(Some(epoch), sent_at)).is_err() {
+            loss = Some(master_changed());
+        }
+    }
+    loss
+}
+
+fn parse_reads<'a>(pttl: Option<&Reply>, value: Option<&'a Reply>) -> Option<KeyState<'a>> {
+    match (pttl?, value) {
+        (Reply::Integer(_), Some(Reply::Nil)) => Some(KeyState::Absent),
+        (Reply::Integer(pttl), Some(Reply::Text(value))) => Some(key_state(Some(value), *pttl)),
+        (_, Some(Reply::Error(line))) if ErrorKind::from_line(line.as_bytes()) == ErrorKind::WrongType => {
+            Some(KeyState::Data)
+        }
+        (Reply::Integer(pttl), _) => Some(key_state(None, *pttl)),
+        _ => None,
+    }
+}
+
+fn master_changed() -> ReplyLoss {
+    ReplyLoss::Unknown(MASTER_CHANGED_MESSAGE.into())
+}
