@@ -53,6 +53,34 @@ fn holds_with_equal_values_are_told_apart() {
 }
 
 #[test]
+fn a_lock_that_is_released_through_another_node_at_once_stays_released() {
+    for failure in [Failure::Crash, Failure::EmptyRestart] {
+        let mut deployment = Deployment::start(Topology::Single);
+        let [mut a, mut b] = deployment.clients();
+        a.acquire("first", "ann");
+        b.acquire("second", "bob");
+        deployment.upstream.stop_replication();
+        let names: Vec<String> = (0..100).map(|number| number.to_string()).collect();
+        for (number, name) in names.iter().enumerate() {
+            a.set_nx(name, "1", LONG_MS);
+            match number % 2 {
+                0 => b.release_by_script(name, "1"),
+                _ => assert_eq!(b.run(&format!("DEL {}", key(name))), Reply::Int(1)),
+            }
+            // A new hold with the same value and lease must not be taken for the released one.
+            if number % 3 == 0 {
+                a.set_nx(name, "1", LONG_MS);
+            }
+        }
+        deployment.upstream.fail(failure);
+        deployment.await_grants(0);
+        for (number, name) in names.iter().enumerate() {
+            assert_eq!(a.get(name) != Reply::Nil, number % 3 == 0, "{failure:?}: {name}");
+        }
+    }
+}
+
+#[test]
 fn a_demoted_master_neither_ends_a_lock_nor_denies_it() {
     let mut deployment = Deployment::start(Topology::Name);
     let mut clients = deployment.clients();

@@ -88,9 +88,9 @@ impl Ledger {
                 continue;
             }
             let is_note = has_peers && now < entry.replied_at.plus_ms(NOTE_RETENTION_MS);
-            if entry.keep_until <= now && !is_note {
+            if entry.keep_until() <= now && !is_note {
                 self.remove(at);
-            } else if entry.keep_until <= now && entry.kind == EntryKind::FencedLease {
+            } else if entry.keep_until() <= now && entry.kind == EntryKind::FencedLease {
                 // A peer may have extended this hold, but the earlier ones have ended.
                 self.update(at, |entry| {
                     entry.end_lease();

@@ -57,8 +57,8 @@ pub(super) struct Entry {
     pub fence: u64,
     /// The latest time at which the lease ends. Without a lease: until when the key was seen to exist, or 0 if it was free.
     pub until: MonotonicTime,
-    /// The latest end of any lease that this key had. Until then, an older copy of the data can bring a hold back.
-    pub keep_until: MonotonicTime,
+    /// The latest end of any lease that this key had before the current one.
+    pub earlier_until: MonotonicTime,
     /// When the reply arrived on which the entry is based.
     pub replied_at: MonotonicTime,
     round_trip_us: u32,
@@ -78,7 +78,7 @@ impl Entry {
             short_key_hash: key.cached_hash() as u32,
             fence: 0,
             until: MonotonicTime(0),
-            keep_until: MonotonicTime(0),
+            earlier_until: MonotonicTime(0),
             replied_at: MonotonicTime(0),
             round_trip_us: 0,
             kind: EntryKind::NoLease,
@@ -127,6 +127,11 @@ impl Entry {
         matches!(self.kind, EntryKind::FencedLease | EntryKind::LibraryLease)
     }
 
+    /// The latest end of any lease that this key had. Until then, an older copy of the data can bring a hold back.
+    pub fn keep_until(&self) -> MonotonicTime {
+        if self.is_lease() { self.earlier_until.max(self.until) } else { self.earlier_until }
+    }
+
     pub fn has_library_value(&self) -> bool {
         matches!(self.kind, EntryKind::LibraryLease | EntryKind::LibraryEnded)
     }
@@ -143,6 +148,10 @@ impl Entry {
         MonotonicTime(self.replied_at.0.saturating_sub(self.round_trip_us.into()))
     }
 
+    pub fn round_trip(&self) -> RoundTrip {
+        RoundTrip { sent_at: self.sent_at(), replied_at: self.replied_at }
+    }
+
     /// Whether the request `later` certainly ran after the one on which this entry is based. Replies on different links arrive in any
     /// order.
     pub fn precedes(&self, later: RoundTrip) -> bool {
@@ -156,7 +165,7 @@ impl Entry {
 
     pub fn set_lease_end(&mut self, until: MonotonicTime) {
         self.is_expiry_checked &= until <= self.until;
-        (self.until, self.keep_until) = (until, self.keep_until.max(until));
+        (self.earlier_until, self.until) = (self.earlier_until.max(self.until), until);
     }
 
     /// Makes this the lease of a hold with `fence`, or of a library's lock for 0.
@@ -167,6 +176,7 @@ impl Entry {
 
     /// Marks the lease as ended, so that its value is deleted wherever it comes back.
     pub fn end_lease(&mut self) {
+        self.earlier_until = self.keep_until();
         self.kind = if self.has_library_value() { EntryKind::LibraryEnded } else { EntryKind::NoLease };
         self.until = MonotonicTime(0);
     }

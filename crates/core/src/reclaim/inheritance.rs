@@ -33,14 +33,14 @@ impl Ledger {
 
     pub fn ends(&self, now: MonotonicTime) -> Vec<InheritedHold> {
         let entries = self.entries.iter().map(|(_, entry)| entry);
-        let ended = entries.filter(|entry| !entry.is_lease() && entry.keep_until > now);
+        let ended = entries.filter(|entry| !entry.is_lease() && entry.keep_until() > now);
         let ended = ended.filter(|entry| entry.fence > 0 || entry.has_library_value());
         ended
             .map(|entry| InheritedHold {
                 key: entry.key(),
                 ended_fence: Some(entry.fence),
                 value: if entry.has_library_value() { entry.value().to_vec() } else { Vec::new() },
-                left_ms: entry.keep_until.micros_since(now).div_ceil(1000),
+                left_ms: entry.keep_until().micros_since(now).div_ceil(1000),
                 age_us: now.micros_since(entry.replied_at),
             })
             .collect()
@@ -82,7 +82,7 @@ impl Ledger {
                 entry.set_value(value);
                 entry.kind = EntryKind::LibraryEnded;
             }
-            entry.keep_until = entry.keep_until.max(keep_until);
+            entry.earlier_until = entry.earlier_until.max(keep_until);
         });
         // Nothing orders the end against a library's lease here, so the upstream decides.
         self.on_key_changed(key);

@@ -8,6 +8,7 @@ use slab::Slab;
 
 use super::check_queue::CheckQueue;
 use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, RoundTrip, entry_bytes, index_hash};
+use super::notes::{DeletedHold, EXPIRY_ROUNDING_MS};
 use crate::domain::{Db, FastHasher, FastMap, Fence, LockKey, MonotonicTime};
 use crate::testing::injected_bug;
 use crate::value::is_same_hold;
@@ -24,6 +25,8 @@ pub enum Fact<'a> {
     Lease { value: &'a [u8], fence: Fence, lease_ms: u64, is_renewal: bool },
     /// The hold with this fence has ended; 0 stands for a library's lock. Its lease was at most `lease_max_ms`.
     Ended { fence: Fence, lease_max_ms: u64 },
+    /// A client's command has deleted the key, which had `left_ms` to live.
+    Deleted { left_ms: u64 },
     /// The key was read. `is_overwrite` means that a client has just written data to it.
     Read { state: KeyState<'a>, is_overwrite: bool },
 }
@@ -73,6 +76,8 @@ pub struct Ledger {
     index_by_key: HashTable<u32>,
     pub(super) checks: CheckQueue,
     pub(super) ended_values: VecDeque<EndedValue>,
+    /// By entry, the last hold of another node that was deleted through this one.
+    pub(super) deleted_holds: FastMap<usize, DeletedHold>,
     hasher: FastHasher,
     unprotected: UnprotectedLocks,
     bytes_max: usize,
@@ -99,6 +104,7 @@ impl Ledger {
                 self.record_lease(key, (value, fence.0), trip.replied_at.plus_ms(lease_ms), is_renewal, trip);
             }
             Fact::Ended { fence, lease_max_ms } => self.record_end(key, fence.0, lease_max_ms, trip),
+            Fact::Deleted { left_ms } => self.record_deletion(key, left_ms, trip),
             Fact::Read { state, is_overwrite } => self.record_read(key, state, is_overwrite, trip),
         }
     }
@@ -197,10 +203,20 @@ impl Ledger {
                 entry.fence = entry.fence.max(fence);
             }
             if fence > 0 && !is_own_hold && !entry.has_library_value() {
-                entry.keep_until = entry.keep_until.max(trip.replied_at.plus_ms(lease_max_ms));
+                entry.earlier_until = entry.earlier_until.max(trip.replied_at.plus_ms(lease_max_ms));
             }
         });
         self.enforce_memory_limit();
+    }
+
+    fn record_deletion(&mut self, key: &LockKey, left_ms: u64, trip: RoundTrip) {
+        let known_until = self.find(key).map(|at| self.entries[at].keep_until().max(self.entries[at].until));
+        let is_unknown_hold =
+            known_until.is_none_or(|until| until.plus_ms(EXPIRY_ROUNDING_MS) < trip.sent_at.plus_ms(left_ms));
+        self.record_read(key, KeyState::Absent, false, trip);
+        if is_unknown_hold && let Some(at) = self.find(key) {
+            self.deleted_holds.insert(at, DeletedHold { trip, left_ms });
+        }
     }
 
     fn record_read(&mut self, key: &LockKey, state: KeyState<'_>, is_overwrite: bool, trip: RoundTrip) {
@@ -251,7 +267,10 @@ impl Ledger {
         LedgerUsage {
             entries: self.entries.len(),
             leases: self.lease_count,
-            bytes: self.lease_bytes + self.other_bytes + self.ended_values.len() * size_of::<EndedValue>(),
+            bytes: self.lease_bytes
+                + self.other_bytes
+                + self.ended_values.len() * size_of::<EndedValue>()
+                + self.deleted_holds.len() * size_of::<(usize, DeletedHold)>(),
             unprotected: self.unprotected.count(now),
             has_forgotten_ends: now < self.forgotten_until,
         }
@@ -317,6 +336,7 @@ impl Ledger {
     pub(super) fn remove(&mut self, at: usize) {
         self.subtract_from_totals(at);
         let entry = self.entries.remove(at);
+        self.deleted_holds.remove(&at);
         if let Ok(slot) = self.index_by_key.find_entry(entry.index_hash(), |index| *index as usize == at) {
             slot.remove();
         }
@@ -330,7 +350,7 @@ impl Ledger {
         let entry = &self.entries[at];
         self.push_ended_value(EndedValue {
             key_and_value_hash: self.key_and_value_hash(entry, entry.value()),
-            until: entry.keep_until,
+            until: entry.keep_until(),
         });
     }
 
@@ -359,7 +379,7 @@ impl Ledger {
             ended.select_nth_unstable_by_key(count, |at| self.entries[*at].replied_at);
         }
         for at in ended.into_iter().take(count) {
-            self.forgotten_until = self.forgotten_until.max(self.entries[at].keep_until);
+            self.forgotten_until = self.forgotten_until.max(self.entries[at].keep_until());
             self.remove(at);
         }
     }
@@ -376,6 +396,7 @@ impl Ledger {
         if self.entries.len() * 4 < self.index_by_key.capacity() {
             let entries = &mut self.entries;
             entries.shrink_to_fit();
+            self.deleted_holds.shrink_to_fit();
             self.index_by_key.shrink_to_fit(|at| entries[*at as usize].index_hash());
         }
     }

@@ -3,11 +3,16 @@
 //!
 //! Fences order `LOCK.*` holds. A library's values have no order, so notes also have times. Each node converts its own monotonic times
 //! through the new master's clock, and rounds so that a note outdates a lease only if it is certainly the later one.
+//!
+//! A lock that is released through another node right after its grant is too close for that. Its expiry identifies it instead, provided that
+//! no node knows another hold of the key that could have had the same one.
 
 use super::entry::{Entry, EntryKind, RoundTrip};
 use crate::domain::{Db, FastMap, MonotonicTime};
 
-const NOTE_FIELDS: usize = 5;
+const NOTE_FIELDS: usize = 7;
+/// Redis counts expiries in whole milliseconds, when it sets one and when it reports one.
+pub(super) const EXPIRY_ROUNDING_MS: u64 = 1;
 /// Stands for the value of any `LOCK.*` hold, which its fence identifies.
 const FENCED_VALUE_HASH: u64 = 1;
 /// Two monotonic clocks are assumed to drift apart by at most this fraction of the elapsed time, which is the kernel's limit for NTP.
@@ -34,10 +39,27 @@ impl ClockSample {
         self.master_time_us.saturating_add(at.0).saturating_add(drift_us).saturating_sub(reference.0)
     }
 
+    /// The earliest expiry of a key that had `left_us` to live during `trip`.
+    fn earliest_expiry(&self, trip: RoundTrip, left_us: u64) -> u64 {
+        self.earliest(trip.sent_at).saturating_add(left_us).saturating_sub(EXPIRY_ROUNDING_MS * 1000)
+    }
+
+    /// The latest expiry of a key that a reply at `replied_at` showed to live until `until` at most.
+    fn latest_expiry(&self, replied_at: MonotonicTime, until: MonotonicTime) -> u64 {
+        self.latest(replied_at).saturating_add(until.plus_ms(EXPIRY_ROUNDING_MS).0).saturating_sub(replied_at.0)
+    }
+
     /// The latest local time at which the master's clock shows `master_time_us`.
     fn latest_local(&self, master_time_us: u64) -> MonotonicTime {
         MonotonicTime(self.trip.replied_at.0.saturating_add(master_time_us).saturating_sub(self.master_time_us))
     }
+}
+
+/// A hold that a client's command deleted during `trip`. It would have outlasted every hold of its key that this node knew.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DeletedHold {
+    pub trip: RoundTrip,
+    pub left_ms: u64,
 }
 
 /// One node's latest knowledge of a key. Times are on the master's clock.
@@ -52,6 +74,10 @@ pub struct Note {
     held_until_us: u64,
     /// The hash of the holder's value; 0 if unknown.
     value_hash: u64,
+    /// The latest expiry of any hold of the key that the node knows.
+    latest_expiry_us: u64,
+    /// The earliest expiry of the [`DeletedHold`], if that is the node's latest knowledge; otherwise 0.
+    deleted_expiry_us: u64,
 }
 
 /// What the notes of other nodes mean for a lease.
@@ -65,8 +91,14 @@ pub(super) enum NoteEffect {
 }
 
 impl Note {
-    pub(super) fn of(entry: &Entry, clock: &ClockSample) -> Note {
+    pub(super) fn of(entry: &Entry, deleted: Option<&DeletedHold>, clock: &ClockSample) -> Note {
+        let deleted_until = deleted.map(|hold| hold.trip.replied_at.plus_ms(hold.left_ms)).unwrap_or_default();
+        let latest_until = entry.keep_until().max(entry.until).max(deleted_until);
+        let deleted = deleted.filter(|hold| hold.trip == entry.round_trip());
         Note {
+            latest_expiry_us: clock.latest_expiry(entry.replied_at, latest_until),
+            deleted_expiry_us: deleted
+                .map_or(0, |hold| clock.earliest_expiry(hold.trip, hold.left_ms.saturating_mul(1000))),
             key_hash: key_hash(entry.db, entry.name()),
             ended_fence: entry.fence - u64::from(entry.kind == EntryKind::FencedLease),
             seen_at_us: clock.earliest(entry.sent_at()),
@@ -104,7 +136,11 @@ impl Note {
 const EXTENSION_ORDER_MARGIN_US: u64 = 1_000_000;
 
 pub fn encode_notes(notes: &[Note]) -> Vec<u8> {
-    let fields = |note: &Note| [note.key_hash, note.ended_fence, note.seen_at_us, note.held_until_us, note.value_hash];
+    let fields = |note: &Note| {
+        let Note { key_hash, ended_fence, seen_at_us, held_until_us, value_hash, latest_expiry_us, deleted_expiry_us } =
+            *note;
+        [key_hash, ended_fence, seen_at_us, held_until_us, value_hash, latest_expiry_us, deleted_expiry_us]
+    };
     notes.iter().flat_map(fields).flat_map(u64::to_le_bytes).collect()
 }
 
@@ -116,9 +152,18 @@ impl NoteSet {
     /// Adds the output of [`encode_notes`].
     pub fn add_encoded(&mut self, encoded: &[u8]) {
         for fields in encoded.as_chunks::<8>().0.as_chunks::<NOTE_FIELDS>().0 {
-            let [key_hash, ended_fence, seen_at_us, held_until_us, value_hash] = fields.map(u64::from_le_bytes);
+            let [key_hash, ended_fence, seen_at_us, held_until_us, value_hash, latest_expiry_us, deleted_expiry_us] =
+                fields.map(u64::from_le_bytes);
             let seen_at_us = seen_at_us.min(u64::MAX / 2);
-            let note = Note { key_hash, ended_fence, seen_at_us, held_until_us, value_hash };
+            let note = Note {
+                key_hash,
+                ended_fence,
+                seen_at_us,
+                held_until_us,
+                value_hash,
+                latest_expiry_us,
+                deleted_expiry_us,
+            };
             self.0.entry(key_hash).or_default().push(note);
         }
     }
@@ -132,6 +177,21 @@ impl NoteSet {
         let free_since_us = if entry.until.0 == 0 { clock.earliest(entry.sent_at()) } else { 0 };
         let mut notes = self.0.get(&key_hash(entry.db, entry.name())).into_iter().flatten();
         notes.any(|note| note.value_hash == stable_hash(&[value]) && note.seen_at_us >= free_since_us)
+    }
+
+    /// Whether another node has deleted a hold at about the time of the grant of `lease`, which by its expiry can only have been that one.
+    pub(super) fn has_deletion_of(&self, lease: &Entry, clock: &ClockSample) -> bool {
+        let notes = self.0.get(&key_hash(lease.db, lease.name())).into_iter().flatten();
+        let Some(deletion) = notes.clone().max_by_key(|note| note.latest_expiry_us) else { return false };
+        let (from_us, to_us, trip) = (deletion.deleted_expiry_us, deletion.latest_expiry_us, lease.round_trip());
+        let is_only_candidate = clock.latest_expiry(trip.replied_at, lease.earlier_until) < from_us
+            && notes.filter(|note| note.latest_expiry_us >= from_us).count() == 1;
+        let has_same_expiry = from_us <= clock.latest_expiry(trip.replied_at, lease.until)
+            && clock.earliest_expiry(trip, lease.until.micros_since(trip.replied_at)) <= to_us;
+        let may_be_later =
+            deletion.seen_at_us.saturating_add(to_us.saturating_sub(from_us)) >= clock.earliest(trip.sent_at);
+        // An inherited lease has no send time, and its former node knew the earlier holds.
+        trip.sent_at.0 > 0 && is_only_candidate && has_same_expiry && may_be_later
     }
 
     pub(super) fn effects_on<'a>(

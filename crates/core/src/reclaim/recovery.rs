@@ -55,8 +55,8 @@ impl Ledger {
 
     /// Adds a note on each key in scope to `notes`.
     pub fn collect_notes(&self, is_in_scope: &dyn Fn(&[u8]) -> bool, clock: &ClockSample, notes: &mut Vec<Note>) {
-        let in_scope = self.entries.iter().map(|(_, entry)| entry).filter(|entry| is_in_scope(entry.name()));
-        notes.extend(in_scope.map(|entry| Note::of(entry, clock)));
+        let in_scope = self.entries.iter().filter(|(_, entry)| is_in_scope(entry.name()));
+        notes.extend(in_scope.map(|(at, entry)| Note::of(entry, self.deleted_holds.get(&at), clock)));
     }
 
     /// Forgets what a later recovery must not act on, after one in which nodes did not all know of each other's holds.
@@ -82,11 +82,14 @@ impl Ledger {
         self.find(key).is_some_and(|at| notes.has_later_holder(&self.entries[at], value, clock))
     }
 
-    /// Ends or extends leases as other nodes' notes say. `is_late` means that those nodes may have granted in the new epoch.
-    pub fn apply_notes(&mut self, notes: &NoteSet, clock: &ClockSample, is_late: bool) -> Vec<LostLease> {
+    /// Ends or extends leases as other nodes' notes say.
+    pub fn apply_notes(&mut self, notes: &NoteSet, clock: &ClockSample, round: &RoundState) -> Vec<LostLease> {
         let mut lost_leases = Vec::new();
         for at in self.indexes(Entry::is_lease) {
-            let effects: Vec<NoteEffect> = notes.effects_on(&self.entries[at], clock).collect();
+            let mut effects: Vec<NoteEffect> = notes.effects_on(&self.entries[at], clock).collect();
+            if !round.is_late && !round.has_missed_node && notes.has_deletion_of(&self.entries[at], clock) {
+                effects.push(NoteEffect::Ended { has_successor: false });
+            }
             self.update(at, |entry| {
                 for effect in effects {
                     match effect {
@@ -94,7 +97,7 @@ impl Ledger {
                         NoteEffect::Extended(until) => entry.set_lease_end(until.max(entry.until)),
                         NoteEffect::Ended { has_successor } => {
                             let is_live = entry.until > clock.trip.replied_at;
-                            lost_leases.push(lost(entry, is_late && has_successor && is_live));
+                            lost_leases.push(lost(entry, round.is_late && has_successor && is_live));
                             entry.end_lease();
                         }
                     }
@@ -178,7 +181,7 @@ impl Ledger {
                     let earlier = ended_values.get(&self.key_and_value_hash(entry, value)).copied();
                     // A value that expires later than the ended hold would have is another hold.
                     is_own
-                        .then_some(entry.keep_until)
+                        .then_some(entry.keep_until())
                         .or(earlier)
                         .is_some_and(|until| expires_at <= until.plus_ms(ENDED_VALUE_EXPIRY_SLACK_MS))
                 }

@@ -59,10 +59,16 @@ fn judge(ledger: &mut Ledger, value: &[u8], left_ms: u64, round: RoundState) -> 
 
 /// Applies the notes of `other` to `own`. The two nodes' clocks differ.
 fn exchange_notes(own: &mut Ledger, other: &Ledger) {
+    exchange_notes_in_round(own, &[other], ROUND);
+}
+
+fn exchange_notes_in_round(own: &mut Ledger, others: &[&Ledger], round: RoundState) {
     let (mut notes, mut set) = (Vec::new(), NoteSet::default());
-    other.collect_notes(ALL, &ClockSample { trip: trip(5100), master_time_us: 1 << 50 }, &mut notes);
+    for other in others {
+        other.collect_notes(ALL, &ClockSample { trip: trip(5100), master_time_us: 1 << 50 }, &mut notes);
+    }
     set.add_encoded(&encode_notes(&notes));
-    own.apply_notes(&set, &ClockSample { trip: trip(100), master_time_us: 1 << 50 }, false);
+    own.apply_notes(&set, &ClockSample { trip: trip(100), master_time_us: 1 << 50 }, &round);
 }
 
 #[test]
@@ -148,6 +154,34 @@ fn note_ends_a_lease_only_if_it_is_certainly_later() {
         exchange_notes(&mut own, &ledger(&[(5090, ended(ended_fence))]));
         assert_eq!(restored(&own).is_some(), is_restored, "{ended_fence}");
     }
+}
+
+#[test]
+fn deletion_right_after_the_grant_ends_the_lease_with_its_expiry() {
+    let is_restored = |own: &[(u64, Fact<'_>)], others: &[&[(u64, Fact<'_>)]], round| {
+        let (mut own, others) = (ledger(own), others.iter().map(|facts| ledger(facts)).collect::<Vec<_>>());
+        exchange_notes_in_round(&mut own, &others.iter().collect::<Vec<_>>(), round);
+        restored(&own).is_some()
+    };
+    let (granted, deleted) = ((50, lease(TOKEN)), (5051, Fact::Deleted { left_ms: 9999 }));
+    assert!(!is_restored(&[granted], &[&[deleted]], ROUND));
+    assert!(!is_restored(
+        &[(10, lease(TOKEN)), granted],
+        &[&[(5020, lease(b"x")), deleted], &[(5030, lease(b"y"))]],
+        ROUND
+    ));
+
+    // Each of these may be the deletion of an earlier hold.
+    assert!(is_restored(&[granted], &[&[(5051, Fact::Deleted { left_ms: 9900 })]], ROUND));
+    assert!(is_restored(&[granted], &[&[(5010, Fact::Deleted { left_ms: 10_040 })]], ROUND));
+    assert!(is_restored(&[(48, lease(b"x")), granted], &[&[deleted]], ROUND));
+    assert!(is_restored(&[granted], &[&[(5049, lease(b"x")), deleted]], ROUND));
+    assert!(is_restored(&[granted], &[&[deleted], &[(5048, lease(b"x"))]], ROUND));
+    let extended = Fact::Read { state: KeyState::Expiring { value: None, left_ms: 10_000 }, is_overwrite: false };
+    assert!(is_restored(&[granted], &[&[(5049, extended), deleted]], ROUND));
+    assert!(is_restored(&[(48, extended), granted], &[&[deleted]], ROUND));
+    assert!(is_restored(&[granted], &[&[deleted]], RoundState { has_missed_node: true, ..ROUND }));
+    assert!(is_restored(&[granted], &[&[deleted]], RoundState { is_late: true, ..ROUND }));
 }
 
 #[test]

@@ -65,15 +65,15 @@ impl LeaseKeeping<'_> {
         })
     }
 
-    /// Reads the effect of `writes`, whose command has just been sent on `link`. `settle` learns whether its reply counts as lost.
-    pub fn observe_writes(
+    /// Runs `send`, which sends the command of `writes` on `link`, and reads its effect. `settle` learns whether its reply counts as lost.
+    pub fn send_observed(
         self,
-        service: &LinkCaller,
-        link: &Link,
+        (service, link): (&LinkCaller, &Link),
         writes: Vec<ForwardedWrite>,
+        send: impl FnOnce(),
         settle: impl FnOnce(Option<ReplyLoss>) + 'static,
     ) {
-        self.0.store.reclaim_store().observe_writes(service, link, writes, settle);
+        self.0.store.reclaim_store().send_observed((service, link), writes, send, settle);
     }
 
     /// Has `key` read soon, because a command that cannot be observed may change it.

@@ -180,7 +180,7 @@ impl<'a> Recovery<'a> {
             notes.add_encoded(self.member.untag_notes(&posted));
         }
         for ledger in self.shared.store.leases().ledgers().iter().filter(|_| !notes.is_empty()) {
-            let lost = ledger.lock().apply_notes(&notes, clock, self.member.roster.round_state().is_late);
+            let lost = ledger.lock().apply_notes(&notes, clock, &self.member.roster.round_state());
             lost.iter().for_each(|lease| self.on_lease_lost(lease));
             self.member.report_progress().await?;
         }

@@ -1,5 +1,7 @@
-//! Learns what a client's forwarded command has done to leases, from reads that follow it on its link.
+//! Learns what a client's forwarded command has done to leases, from reads around it on its link.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use super::key_state;
@@ -31,16 +33,19 @@ pub struct ForwardedWrite {
 }
 
 impl ReclaimStore<'_> {
-    /// Reads the keys of `writes` on the `link` that has just carried their command, and records what it finds. `settle` then learns
-    /// whether the command's reply counts. It does not if a recovery would undo the effect, or if a demoted master has answered.
-    pub fn observe_writes(
+    /// Runs `send`, which sends the command of `writes` on `link`, between reads of their keys, and records what those find. `settle`
+    /// then learns whether the command's reply counts. It does not if a recovery would undo the effect, or if a demoted master has answered.
+    pub fn send_observed(
         &self,
-        service: &LinkCaller,
-        link: &Link,
+        (service, link): (&LinkCaller, &Link),
         writes: Vec<ForwardedWrite>,
+        send: impl FnOnce(),
         settle: impl FnOnce(Option<ReplyLoss>) + 'static,
     ) {
         let (leases, mut requests, mut count) = (self.runner.leases.clone(), Vec::new(), 0);
+        let sent_at = leases.now();
+        let pttls_before = if leases.has_peers() { read_pttls(link, &writes) } else { Rc::default() };
+        send();
         for write in &writes {
             encode_command(&[b"PTTL", &*write.key.name], &mut requests);
             if write.has_lease {
@@ -54,11 +59,13 @@ impl ReclaimStore<'_> {
             count += 1;
         }
         let missed_epoch = writes.iter().map(|write| &write.epoch).find(|epoch| !link.leads_to(epoch)).cloned();
-        let (sent_at, is_other_server) = (leases.now(), missed_epoch.is_some());
+        let is_other_server = missed_epoch.is_some();
         let on_replies = move |replies: CollectedReplies<'_>| {
             settle(match replies {
                 _ if is_other_server => Some(master_changed()),
-                CollectedReplies::Complete(replies) => record_reads(&leases, writes, replies, sent_at),
+                CollectedReplies::Complete(replies) => {
+                    record_reads(&leases, writes, (&pttls_before.take(), replies), sent_at)
+                }
                 CollectedReplies::Lost(loss @ ReplyLoss::Unknown(_)) => Some(loss.clone()),
                 // A cluster sends the command on to a new master, but not the reads.
                 CollectedReplies::Lost(_) | CollectedReplies::TooLong => {
@@ -67,18 +74,32 @@ impl ReclaimStore<'_> {
                 }
             });
         };
-        link.send_behind(&requests, count, Box::new(on_replies));
+        link.send_own(&requests, count, Box::new(on_replies));
         if let Some(epoch) = missed_epoch {
             service.replace_stale_links(link, &epoch);
         }
     }
 }
 
+/// Reads how long the keys have to live. That tells a peer which of its holds a command has deleted.
+fn read_pttls(link: &Link, writes: &[ForwardedWrite]) -> Rc<Cell<Vec<Reply>>> {
+    let (pttls, mut requests) = (Rc::<Cell<Vec<Reply>>>::default(), Vec::new());
+    writes.iter().for_each(|write| encode_command(&[b"PTTL", &*write.key.name], &mut requests));
+    let result = pttls.clone();
+    let on_replies = move |replies: CollectedReplies<'_>| {
+        if let CollectedReplies::Complete(mut replies) = replies {
+            pttls.set(std::iter::from_fn(|| Reply::parse_next(&mut replies)).collect());
+        }
+    };
+    link.send_own(&requests, writes.len() as u32, Box::new(on_replies));
+    result
+}
+
 /// Returns what the client gets instead of the command's reply, if that does not count.
 fn record_reads(
     leases: &LeaseRegistry,
     writes: Vec<ForwardedWrite>,
-    mut replies: &[u8],
+    (pttls_before, mut replies): (&[Reply], &[u8]),
     sent_at: MonotonicTime,
 ) -> Option<ReplyLoss> {
     let mut read = |write: &ForwardedWrite| {
@@ -89,12 +110,18 @@ fn record_reads(
         return Some(ReplyLoss::Refused(format!("-{READONLY_ERROR}").as_bytes().into()));
     }
     let mut loss = None;
-    for (ForwardedWrite { key, is_overwrite, epoch, .. }, (pttl, value)) in writes.into_iter().zip(&reads) {
-        let Some(state) = parse_reads(pttl.as_ref(), value.as_ref()) else {
-            request_check(leases, &key);
-            continue;
+    for (index, (write, (pttl, value))) in writes.into_iter().zip(&reads).enumerate() {
+        let fact = match (parse_reads(pttl.as_ref(), value.as_ref()), pttls_before.get(index)) {
+            (Some(KeyState::Absent), Some(&Reply::Integer(left_ms @ 0..))) => {
+                Fact::Deleted { left_ms: left_ms.unsigned_abs() }
+            }
+            (Some(state), _) => Fact::Read { state, is_overwrite: write.is_overwrite },
+            (None, _) => {
+                request_check(leases, &write.key);
+                continue;
+            }
         };
-        if leases.record(&key, Fact::Read { state, is_overwrite }, &leases.receipt(Some(epoch), sent_at)).is_err() {
+        if leases.record(&write.key, fact, &leases.receipt(Some(write.epoch), sent_at)).is_err() {
             loss = Some(master_changed());
         }
     }

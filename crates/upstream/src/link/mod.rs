@@ -286,8 +286,8 @@ impl Link {
         }
     }
 
-    /// Sends `count` of Lockgate's own requests behind those of a client. `on_replies` gets their replies in one piece.
-    pub fn send_behind(&self, requests: &[u8], count: u32, on_replies: RepliesCallback) {
+    /// Sends `count` of Lockgate's own requests between those of a client. `on_replies` gets their replies in one piece.
+    pub fn send_own(&self, requests: &[u8], count: u32, on_replies: RepliesCallback) {
         let sink: Rc<dyn ReplySink> = Rc::new(CallbackSink::new(count, on_replies));
         match self.cluster_router() {
             Some(stream) => stream.send(requests, &sink, true),

@@ -16,7 +16,6 @@ pub struct Hold {
     pub fence: Option<i64>,
     /// The earliest end of the lease.
     pub until: Instant,
-    pub acknowledged_at: Instant,
 }
 
 impl Hold {

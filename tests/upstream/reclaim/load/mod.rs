@@ -3,7 +3,7 @@
 mod checker;
 
 use super::client::{Client, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
-use super::deployment::{Deployment, ORDERED_GAP};
+use super::deployment::Deployment;
 use checker::{Checker, Hold, StoredLock};
 use lockgate_core::value::LockValue;
 use lockgate_testkit::{RedisServer, Reply, SetOnDrop, eventually};
@@ -156,7 +156,7 @@ impl Worker<'_> {
                 return None;
             }
         };
-        let hold = Hold { key: key.into(), owner, fence, until, acknowledged_at: Instant::now() };
+        let hold = Hold { key: key.into(), owner, fence, until };
         self.load.checker().record_grant(hold.clone(), fence_floor, Instant::now());
         Some(hold)
     }
@@ -169,7 +169,7 @@ impl Worker<'_> {
         };
         match self.clients[fastrand::usize(..2)].try_call(args) {
             Ok(Reply::Int(1)) => {
-                (hold.until, hold.acknowledged_at) = (until, Instant::now());
+                hold.until = until;
                 self.load.checker().record_extension(hold);
             }
             Ok(_) => self.load.checker().record_refusal(hold, "an extension", Instant::now()),
@@ -179,8 +179,9 @@ impl Worker<'_> {
 
     fn release(&mut self, hold: &Hold) {
         let args = release_args(&hold.key, &hold.owner, hold.fence.is_none());
-        let is_ordered = hold.fence.is_some() || hold.acknowledged_at.elapsed() >= 2 * ORDERED_GAP;
-        let client = &mut self.clients[if is_ordered { fastrand::usize(..2) } else { self.node }];
+        // Neither its time nor its expiry identifies a short library hold on a key that has `LOCK.*` holds too.
+        let may_change_node = hold.fence.is_some() || !hold.key.contains("contended");
+        let client = &mut self.clients[if may_change_node { fastrand::usize(..2) } else { self.node }];
         self.load.checker().begin_release(hold);
         match client.try_call(&args) {
             Ok(Reply::Int(1)) => {}

@@ -127,16 +127,16 @@ impl SharedLinks {
         }
     }
 
-    /// Sends `count` complete commands, or answers them with errors. If `sink` is given, it receives the replies and forwards them to the
+    /// Lets `send` send `count` complete commands on a link, or answers them with errors. It gets the sink that forwards replies to the
     /// client. `Pending` means that nothing was sent yet.
+    #[inline]
     pub fn poll_send(
         &mut self,
         cx: &mut Context<'_>,
         client: &Client,
         auth: &SessionAuth,
-        commands: &[u8],
         count: u32,
-        sink: Option<&Rc<dyn ReplySink>>,
+        send: impl FnOnce(&Link, &Rc<dyn ReplySink>),
     ) -> Poll<Result<(), Disconnected>> {
         let output = &client.output;
         let next = match &self.bound_link {
@@ -146,7 +146,7 @@ impl SharedLinks {
         let error = match next {
             Ok(link) => {
                 output.expect_replies(u64::from(count));
-                link.send(commands, sink.unwrap_or(&self.reply_sink), count);
+                send(&link, &self.reply_sink);
                 self.bound_link = Some(link);
                 return Poll::Ready(Ok(()));
             }

@@ -136,7 +136,8 @@ impl Connection {
         self.client.try_flush(cx)?;
         match &mut self.backend {
             Backend::Shared(links) => {
-                let sent = links.poll_send(cx, &self.client, &self.auth, command, 1, sink);
+                let sent = links
+                    .poll_send(cx, &self.client, &self.auth, 1, |link, own| link.send(command, sink.unwrap_or(own), 1));
                 if sent.is_pending() && self.auth.needs_auth_check() {
                     return Poll::Ready(Ok(false));
                 }

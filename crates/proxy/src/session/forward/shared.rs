@@ -9,7 +9,6 @@ use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, w
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
-use crate::session::client::WithheldReply;
 use crate::session::locks::{LeaseWrite, LeaseWritePlan, PipelineOutcome, Route, SetNxMatch};
 use crate::session::{Client, LockClient, SessionAuth, SharedLinks};
 use crate::wire::error_reply;
@@ -17,7 +16,7 @@ use lockgate_acl::{AuthorizedFrame, Refusal};
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::{Handling, LocalCommand};
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
-use lockgate_upstream::link::{BACKLOG_MAX_BYTES, ReplySink};
+use lockgate_upstream::link::{BACKLOG_MAX_BYTES, Link, ReplySink};
 use lockgate_upstream::links::pools::Lane;
 use lockgate_upstream::transport::budget::yield_to_other_tasks;
 
@@ -183,21 +182,23 @@ impl SharedForwarder<'_> {
 
     /// Sends the collected commands. If that is not possible yet, resets the scanner so that they are parsed again.
     fn send_span(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
-        self.send_span_to(cx, run, None)
+        let (commands, count) = (&run.bytes[run.start..run.end], run.count);
+        self.send_span_with(cx, run, |_, link, sink| link.send(commands, sink, count))
     }
 
-    /// Like [`Self::send_span`]. The replies go to `sink`, if there is one.
-    fn send_span_to(
+    /// Like [`Self::send_span`], with `send` to put the commands on the link.
+    #[inline]
+    fn send_span_with(
         &mut self,
         cx: &mut Context<'_>,
         run: &mut CommandSpan<'_>,
-        sink: Option<&Rc<dyn ReplySink>>,
+        send: impl FnOnce(&mut LockClient, &Link, &Rc<dyn ReplySink>),
     ) -> ForwardResult {
         if run.count > 0 {
             let ForwardContext { client, auth, .. } = self.context;
             client.info().record_command(&run.bytes[run.last_name_range.clone()]);
             let sent = match self.locks.prepare_send_after_calls(self.links) {
-                true => self.links.poll_send(cx, client, auth, &run.bytes[run.start..run.end], run.count, sink),
+                true => self.links.poll_send(cx, client, auth, run.count, |link, sink| send(self.locks, link, sink)),
                 false => Poll::Pending,
             };
             if !matches!(sent, Poll::Ready(Ok(()))) {
@@ -264,14 +265,10 @@ impl SharedForwarder<'_> {
                 return Ok(None);
             }
             Poll::Ready(LeaseWritePlan::Observe(writes)) => {
-                let reply = Rc::new(WithheldReply::new(client.output.clone()));
                 run.add_command(frame);
-                self.send_span_to(cx, run, Some(&(reply.clone() as _)))?;
-                if let Some(link) = self.links.bound_link.as_ref().filter(|link| link.is_usable()) {
-                    link.cluster_router().inspect(|cluster| cluster.hold_last_send_for_recovery());
-                    let service = self.locks.service_caller(client, auth);
-                    write.leases.observe_writes(service, link, writes, move |loss| reply.settle(loss));
-                }
+                self.send_span_with(cx, run, |locks, link, _| {
+                    write.send_observed(locks.service_caller(client, auth), link, writes, &client.output);
+                })?;
             }
             Poll::Ready(LeaseWritePlan::Fail(loss)) => {
                 let Some(error) = client.output.error_for_loss(&loss) else { return Err(ForwardStop::Close) };

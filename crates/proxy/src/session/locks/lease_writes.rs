@@ -1,10 +1,12 @@
 //! A lock library ends or extends its lock with an ordinary command or script. Such a command is forwarded unchanged, but only after the
 //! master has recovered, and the lease registry learns its effect.
 
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use futures_util::future::LocalBoxFuture;
 
+use crate::session::client::{ClientOutput, WithheldReply};
 use crate::worker::Worker;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_engine::{ForwardedWrite, LeaseKeeping, LockKeyRules, RecoveredEpochs};
@@ -12,7 +14,7 @@ use lockgate_resp::protocol::args::args;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::link::ReplyLoss;
+use lockgate_upstream::link::{Link, ReplyLoss, ReplySink};
 
 /// The keys of one command that are observed. Changes of further keys are noticed through tracking.
 const OBSERVED_KEYS_MAX: usize = 64;
@@ -78,7 +80,7 @@ impl KeyWrite {
 
 /// One command that may change leases.
 pub struct LeaseWrite<'a> {
-    pub leases: LeaseKeeping<'a>,
+    leases: LeaseKeeping<'a>,
     rules: &'a LockKeyRules,
     kind: KeyWrite,
     command: &'a [u8],
@@ -113,6 +115,23 @@ impl<'a> LeaseWrite<'a> {
 
     pub fn is_flush(&self) -> bool {
         matches!(self.kind, KeyWrite::FlushDb | KeyWrite::FlushAll)
+    }
+
+    /// Sends the command on `link`. Its reply goes to `output` once the lease registry has learnt its effect on `writes`.
+    pub fn send_observed(
+        &self,
+        service: &LinkCaller,
+        link: &Link,
+        writes: Vec<ForwardedWrite>,
+        output: &Rc<ClientOutput>,
+    ) {
+        let reply = Rc::new(WithheldReply::new(output.clone()));
+        let sink: Rc<dyn ReplySink> = reply.clone();
+        let send = || {
+            link.send(self.command, &sink, 1);
+            link.cluster_router().inspect(|cluster| cluster.hold_last_send_for_recovery());
+        };
+        self.leases.send_observed((service, link), writes, send, move |loss| reply.settle(loss));
     }
 
     /// Reports a command that is sent where its effect cannot be read.

@@ -238,11 +238,20 @@ impl Checker {
         // A node that is missing may have granted an equal value.
         let may_be_reused =
             value.len() < MIN_UNIQUE_SET_NX_BYTES && self.availability.may_have_missed_a_node(end.at_us, self.now_us);
-        let grant =
-            self.locks.get(key).and_then(|lock| lock.history.iter().find(|version| version.is_hold(&hold.hold_id)));
-        let is_concurrent = grant.is_some_and(|grant| {
+        let Some(lock) = self.locks.get(key) else { return may_be_reused };
+        let window_ms = ORDER_TRIPS * (self.plan.max_latency_ms + 1);
+        let is_concurrent = lock.history.iter().find(|version| version.is_hold(&hold.hold_id)).is_some_and(|grant| {
+            // Nodes then go by the expiry. They know only an upper limit for that of another node's `LOCK.*` hold.
+            let has_rival_expiry = |other: &KeyVersion| {
+                let is_fenced =
+                    other.value.as_deref().is_some_and(|value| !matches!(HoldId::parse(value).0, HoldId::SetNx(_)));
+                let latest_ms = other.expires_at_ms.map(|at_ms| at_ms + 2 * (window_ms + ROUNDING_MS));
+                !other.is_hold(&hold.hold_id) && (is_fenced || latest_ms >= grant.expires_at_ms)
+            };
             matches!((grant.writer, end.cause), (Writer::Node(grantor), EndCause::Node { run, .. }) if grantor != run)
-                && end.at_us < grant.since_us + ORDER_TRIPS * (self.plan.max_latency_ms + 1) * 1000
+                && end.at_us < grant.since_us + window_ms * 1000
+                && (lock.history.iter().any(has_rival_expiry)
+                    || self.availability.may_have_missed_a_node(end.at_us, self.now_us))
         });
         may_be_reused || is_concurrent
     }
