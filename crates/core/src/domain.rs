@@ -144,10 +144,18 @@ pub enum PriorityLevel {
 }
 
 impl PriorityLevel {
+    const ALL: [Self; 4] = [Self::Low, Self::Normal, Self::High, Self::Critical];
+
     /// Parses `low`, `normal`, `high` or `critical` (case-insensitive), or a number from 0 to 3.
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let mut levels = [Self::Low, Self::Normal, Self::High, Self::Critical].into_iter();
-        levels.find(|level| text == [b'0' + level.number()] || text.eq_ignore_ascii_case(level.name().as_bytes()))
+        match text {
+            [digit] => Self::from_digit(*digit),
+            name => Self::ALL.into_iter().find(|level| name.eq_ignore_ascii_case(level.name().as_bytes())),
+        }
+    }
+
+    pub(crate) fn from_digit(digit: u8) -> Option<Self> {
+        Self::ALL.get(usize::from(digit.wrapping_sub(b'0'))).copied()
     }
 
     /// The priority as a number from 0 to 3, as stored in a lock's value.
@@ -234,15 +242,15 @@ impl CallId {
 
     #[inline]
     fn to_base36(self, digits: &mut [u8; 13]) -> &[u8] {
-        let (mut at, mut rest) = (digits.len(), self.0);
-        loop {
-            at -= 1;
+        let mut rest = self.0;
+        for at in (0..digits.len()).rev() {
             digits[at] = b"0123456789abcdefghijklmnopqrstuvwxyz"[(rest % 36) as usize];
             rest /= 36;
             if rest == 0 {
                 return &digits[at..];
             }
         }
+        digits
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use crate::decimal;
 use crate::domain::{CallId, FIELD_SEPARATOR, Fence, OwnerId, PriorityLevel};
 use crate::locks::{Grant, LocalGrantee, ValueSpec};
 
@@ -41,13 +42,12 @@ pub struct LockValue<'a> {
 impl<'a> LockValue<'a> {
     /// Parses `value`. Returns `None` if it has another format, in which case the whole value is the owner.
     pub fn parse(value: &'a [u8]) -> Option<Self> {
-        let mut parts = value.splitn(6, |byte| *byte == FIELD_SEPARATOR);
-        let owner = parts.next()?;
-        let fence = parse_decimal(parts.next()?).filter(|fence| *fence <= MAX_FENCE)?;
-        let priority = parts.next().filter(|digit| digit.len() == 1).and_then(PriorityLevel::parse)?;
-        let acquired_at_ms = parse_decimal(parts.next()?)?;
-        let grantor = parts.next()?;
-        let meta = parts.next()?;
+        let (owner, rest) = split_field(value)?;
+        let (fence, rest) = split_number_field(rest).filter(|(fence, _)| *fence <= MAX_FENCE)?;
+        let [digit, FIELD_SEPARATOR, rest @ ..] = rest else { return None };
+        let priority = PriorityLevel::from_digit(*digit)?;
+        let (acquired_at_ms, rest) = split_number_field(rest)?;
+        let (grantor, meta) = split_field(rest)?;
         let strip = |text: &'a [u8], marker| text.strip_suffix(marker).map_or((text, false), |rest| (rest, true));
         let (grantor, is_claim) = strip(grantor, LOCK_CLAIM_MARKER);
         let (node_and_call, is_reacquired) = strip(grantor, REACQUIRED_MARKER);
@@ -136,7 +136,7 @@ impl<'a> NewValue<'a> {
     #[inline]
     pub fn write_after_fence(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&[FIELD_SEPARATOR, b'0' + self.priority.number(), FIELD_SEPARATOR]);
-        out.extend_from_slice(itoa::Buffer::new().format(self.acquired_at_ms).as_bytes());
+        decimal::write(self.acquired_at_ms, out);
         out.push(FIELD_SEPARATOR);
         write_node_and_call_id(self.node, self.call, out);
         match self.kind {
@@ -154,7 +154,7 @@ impl<'a> NewValue<'a> {
             Vec::with_capacity(self.owner.len() + self.node.len() + self.meta.len() + MAX_VALUE_OVERHEAD_BYTES);
         value.extend_from_slice(self.owner);
         value.push(FIELD_SEPARATOR);
-        value.extend_from_slice(itoa::Buffer::new().format(fence.0).as_bytes());
+        decimal::write(fence.0, &mut value);
         self.write_after_fence(&mut value);
         Grant { fence, value: value.into() }
     }
@@ -201,9 +201,15 @@ pub fn owner_of(value: &[u8]) -> &[u8] {
     LockValue::parse(value).map_or(value, |fields| fields.owner)
 }
 
-fn parse_decimal(text: &[u8]) -> Option<u64> {
-    let is_plain = !text.is_empty() && text.iter().all(u8::is_ascii_digit);
-    if is_plain { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
+/// Splits `text` at its first separator.
+fn split_field(text: &[u8]) -> Option<(&[u8], &[u8])> {
+    let end = text.iter().position(|byte| *byte == FIELD_SEPARATOR)?;
+    Some((&text[..end], &text[end + 1..]))
+}
+
+fn split_number_field(text: &[u8]) -> Option<(u64, &[u8])> {
+    let (number, rest) = decimal::split_number(text)?;
+    Some((number, rest.strip_prefix(&[FIELD_SEPARATOR])?))
 }
 
 /// Whether two lock values belong to the same hold. A reacquisition changes the call ID in the value, but keeps the owner and fence.

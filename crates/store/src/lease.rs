@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use lockgate_core::decimal;
 use lockgate_core::domain::SetNxExpiry;
 use lockgate_core::locks::ValueSpec;
-use lockgate_resp::protocol::number;
 
 /// Fixed allowance for clock drift during a lease, in addition to 1 % of the lease.
 const CLOCK_DRIFT_MARGIN_MS: u64 = 2;
@@ -36,7 +36,7 @@ impl Lease {
             Lease::SetNx(SetNxExpiry::Never) => return out.push(b'N'),
         };
         out.push(kind);
-        number::write_unsigned(ms, 1, out);
+        decimal::write(ms, out);
     }
 
     /// The duration of the lease in ms; `None` if the lease never expires or ends at an absolute time.

@@ -2,7 +2,7 @@
 
 use crate::error::{Result, unexpected_reply};
 use lockgate_resp::protocol::args::encode_command;
-use lockgate_resp::protocol::number::parse_length_line;
+use lockgate_resp::protocol::number::{parse_length_line, split_bulk_string};
 use lockgate_resp::protocol::script_error;
 use lockgate_upstream::call::{CallError, Caller};
 
@@ -67,6 +67,10 @@ fn parse_next_reply(rest: &mut &[u8], depth: usize) -> Option<Reply> {
         *rest = &rest[len..];
         return i64::try_from(integer).ok().map(Reply::Integer);
     }
+    if let Some((text, after)) = split_bulk_string(rest) {
+        *rest = after;
+        return Some(Reply::Text(text.to_vec()));
+    }
     let line = take_line(rest)?;
     let (&kind, text) = line.split_first()?;
     match kind {
@@ -75,12 +79,6 @@ fn parse_next_reply(rest: &mut &[u8], depth: usize) -> Option<Reply> {
         b'-' => Some(Reply::Error(script_error::unwrap_script_error(&String::from_utf8_lossy(text)).into_owned())),
         b'_' => Some(Reply::Nil),
         b'$' | b'*' if text == b"-1" => Some(Reply::Nil),
-        b'$' => {
-            let len = usize::try_from(parse_integer(text)?).ok()?;
-            let body = rest.get(..len)?;
-            *rest = rest.get(len.checked_add(2)?..)?;
-            Some(Reply::Text(body.to_vec()))
-        }
         b'*' if depth > 0 => {
             let len = usize::try_from(parse_integer(text)?).ok().filter(|len| *len <= rest.len())?;
             let mut elements = Vec::with_capacity(len);

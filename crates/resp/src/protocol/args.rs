@@ -1,9 +1,11 @@
 //! Iterates over the arguments of an encoded command, and encodes commands.
 
 use super::number;
+use lockgate_core::decimal;
 
 /// Iterates without copying over the arguments of a complete multibulk command, starting with its name. On malformed or truncated input,
 /// iteration stops after the last complete argument.
+#[inline]
 pub fn args(frame: &[u8]) -> impl Iterator<Item = &[u8]> {
     let (args_left, unread_input) = match number::parse_length_line(frame) {
         Some((count, len)) if frame[0] == b'*' => (count, &frame[len..]),
@@ -33,7 +35,7 @@ struct CommandArgsIter<'a> {
 impl<'a> Iterator for CommandArgsIter<'a> {
     type Item = &'a [u8];
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<&'a [u8]> {
         if self.args_left == 0 || *self.unread_input.first()? != b'$' {
             return None;
@@ -76,10 +78,19 @@ pub fn encode_command<I: AsRef<[u8]>>(args: &[I], out: &mut Vec<u8>) {
 }
 
 /// Appends a type byte, a length and CRLF.
-pub(super) fn push_length_line(kind: u8, len: usize, out: &mut Vec<u8>) {
+#[inline(always)]
+pub fn push_length_line(kind: u8, len: usize, out: &mut Vec<u8>) {
+    // Nearly all lengths have one or two digits.
+    match u8::try_from(len) {
+        Ok(len @ ..10) => out.extend_from_slice(&[kind, b'0' + len, b'\r', b'\n']),
+        Ok(len @ ..100) => out.extend_from_slice(&[kind, b'0' + len / 10, b'0' + len % 10, b'\r', b'\n']),
+        _ => push_long_length_line(kind, len, out),
+    }
+}
+
+fn push_long_length_line(kind: u8, len: usize, out: &mut Vec<u8>) {
     out.push(kind);
-    // The cast is safe: no slice is longer than `isize::MAX`.
-    number::write_decimal(len as i64, out);
+    decimal::write(len as u64, out);
     out.extend_from_slice(b"\r\n");
 }
 

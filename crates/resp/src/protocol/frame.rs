@@ -298,7 +298,14 @@ impl<'a> ReplyDecoder<'a> {
         let len = Self::parse_length(kind, line)?;
         let mut elements = Vec::with_capacity(self.bounded_capacity(len));
         for _ in 0..len {
-            elements.push(self.read_value(depth)?);
+            // Long arrays, such as the reply to `MGET`, consist of bulk strings.
+            match number::split_bulk_string(self.unread_input).filter(|_| depth > 0) {
+                Some((payload, rest)) => {
+                    self.unread_input = rest;
+                    elements.push(Value::Bulk(payload));
+                }
+                None => elements.push(self.read_value(depth)?),
+            }
         }
         Ok(elements)
     }

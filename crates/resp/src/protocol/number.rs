@@ -1,5 +1,7 @@
 //! Parses and formats decimal integers in the canonical form that Redis requires.
 
+use lockgate_core::decimal;
+
 /// Parses a canonical integer: no plus sign, leading zero, `-0` or whitespace.
 pub fn parse_i64(text: &[u8]) -> Option<i64> {
     let (is_negative, digits) = match text {
@@ -34,7 +36,7 @@ pub(crate) fn parse_unsigned(text: &[u8]) -> Option<u64> {
     if matches!(text, [] | [b'0', _, ..]) {
         return None;
     }
-    text.iter().try_fold(0u64, |value, byte| value.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into()))
+    decimal::split_number(text).and_then(|(number, rest)| rest.is_empty().then_some(number))
 }
 
 /// Parses exactly `N` bytes from pairs of hex digits in either case.
@@ -50,28 +52,37 @@ pub fn parse_hex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
     Some(bytes)
 }
 
-/// Maximum number of digits in a length on the fast path. Any real length fits, and adding 2 for the CRLF cannot overflow.
-const LENGTH_DIGITS_MAX: usize = 18;
+/// The largest length on the fast path, which has 18 digits. Any real length fits, and adding 2 for the CRLF cannot overflow.
+const LENGTH_MAX: u64 = 10u64.pow(18) - 1;
 
 /// Quickly parses a length line such as `$5\r\n` at the start of `input`, without checking the type byte or the LF. Returns the number and
 /// the line's size in bytes, or `None` if the line is incomplete or not in canonical form.
 #[inline]
 pub fn parse_length_line(input: &[u8]) -> Option<(u64, usize)> {
-    let mut value = 0u64;
-    let mut at = 1;
-    loop {
-        let digit = input.get(at)?.wrapping_sub(b'0');
-        if digit > 9 {
-            break;
+    match *input {
+        [_, ones @ b'0'..=b'9', b'\r', _, ..] => Some((u64::from(ones - b'0'), 4)),
+        [_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', _, ..] => {
+            Some((u64::from((tens - b'0') * 10 + (ones - b'0')), 5))
         }
-        if at > LENGTH_DIGITS_MAX {
-            return None;
-        }
-        value = value * 10 + u64::from(digit);
-        at += 1;
+        [_, b'1'..=b'9', ..] => parse_long_length_line(input),
+        _ => None,
     }
-    let is_canonical = input[at] == b'\r' && at > 1 && input.len() > at + 1 && (input[1] != b'0' || at == 2);
-    is_canonical.then_some((value, at + 2))
+}
+
+fn parse_long_length_line(input: &[u8]) -> Option<(u64, usize)> {
+    let (number, rest) = decimal::split_number(input.get(1..)?)?;
+    let [b'\r', _, rest @ ..] = rest else { return None };
+    (number <= LENGTH_MAX).then_some((number, input.len() - rest.len()))
+}
+
+/// Splits `input` into the payload of the bulk string that it starts with and the rest. Returns `None` for any other frame, and for one
+/// that is incomplete or not in canonical form.
+#[inline]
+pub fn split_bulk_string(input: &[u8]) -> Option<(&[u8], &[u8])> {
+    let [b'$', ..] = input else { return None };
+    let (len, line) = parse_length_line(input)?;
+    let (payload, rest) = input.get(line - 1..)?.strip_prefix(b"\n")?.split_at_checked(usize::try_from(len).ok()?)?;
+    Some((payload, rest.strip_prefix(b"\r\n")?))
 }
 
 /// Appends `number` in decimal.
@@ -79,26 +90,7 @@ pub fn write_decimal(number: i64, out: &mut Vec<u8>) {
     if number < 0 {
         out.push(b'-');
     }
-    write_unsigned(number.unsigned_abs(), 1, out);
-}
-
-/// Appends `number` in decimal, zero-padded to at least `digits` digits.
-#[inline]
-pub fn write_unsigned(number: u64, digits: usize, out: &mut Vec<u8>) {
-    match u8::try_from(number) {
-        Ok(digit @ ..10) if digits <= 1 => out.push(b'0' + digit),
-        _ => write_padded_digits(number, digits, out),
-    }
-}
-
-fn write_padded_digits(number: u64, digits: usize, out: &mut Vec<u8>) {
-    // `itoa` is used for speed: each lock command formats about a dozen long numbers.
-    let mut text = itoa::Buffer::new();
-    let text = text.format(number).as_bytes();
-    if digits > text.len() {
-        out.resize(out.len() + digits - text.len(), b'0');
-    }
-    out.extend_from_slice(text);
+    decimal::write(number.unsigned_abs(), out);
 }
 
 #[cfg(test)]
@@ -114,17 +106,18 @@ mod tests {
             write_decimal(number, &mut pushed);
             assert_eq!(pushed, text.as_bytes());
         }
-        for (number, digits, text) in
-            [(0, 1, "0"), (0, 3, "000"), (17, 1, "17"), (17, 4, "0017"), (u64::MAX, 20, "18446744073709551615")]
-        {
-            let mut pushed = Vec::new();
-            write_unsigned(number, digits, &mut pushed);
-            assert_eq!(pushed, text.as_bytes());
-        }
         for invalid in
             ["", "-", "-0", "+1", "01", "-01", " 1", "1 ", "1a", "9223372036854775808", "-9223372036854775809"]
         {
             assert_eq!(parse_i64(invalid.as_bytes()), None, "{invalid:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_complete_canonical_bulk_string_is_split_off() {
+        assert_eq!(split_bulk_string(b"$2\r\n\r\n\r\nrest"), Some((&b"\r\n"[..], &b"rest"[..])));
+        for other in ["", "$-1\r\n", "*1\r\na\r\n", "$1\rxa\r\n", "$1\r\na\r", "$1\r\nab\r\n", "$01\r\na\r\n"] {
+            assert_eq!(split_bulk_string(other.as_bytes()), None, "{other:?}");
         }
     }
 

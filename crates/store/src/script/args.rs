@@ -1,6 +1,8 @@
 //! Encodes a script's `KEYS` and `ARGV` as RESP while they are built, so that a request needs only one more copy.
 
+use lockgate_core::decimal;
 use lockgate_core::domain::{CallId, FIELD_SEPARATOR};
+use lockgate_resp::protocol::args::push_length_line;
 use lockgate_resp::protocol::number;
 
 /// Initial buffer size, enough for the keys and arguments of most scripts.
@@ -108,7 +110,7 @@ impl ScriptArgs {
     /// Encodes the full request. `prefix` is the command and its script or digest, as two bulk strings.
     pub fn to_request(&self, prefix: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(prefix.len() + self.resp_bytes.len() + RESP_HEADER_BYTES);
-        push_length_header(&mut out, b'*', 3 + self.count);
+        push_length_line(b'*', 3 + self.count, &mut out);
         out.extend_from_slice(prefix);
         push_bulk_string(&mut out, itoa::Buffer::new().format(self.key_count).as_bytes());
         out.extend_from_slice(&self.resp_bytes);
@@ -126,12 +128,13 @@ impl FieldWriter<'_> {
     }
 
     pub fn append_number(&mut self, number: u64) -> &mut Self {
-        self.append_padded(number, 1)
+        decimal::write(number, self.0);
+        self
     }
 
     /// Appends a decimal number, zero-padded to at least `digits` digits.
     pub fn append_padded(&mut self, number: u64, digits: usize) -> &mut Self {
-        number::write_unsigned(number, digits, self.0);
+        decimal::write_padded(number, digits, self.0);
         self
     }
 
@@ -152,23 +155,8 @@ impl FieldWriter<'_> {
 }
 
 fn push_bulk_string(out: &mut Vec<u8>, arg: &[u8]) {
-    push_length_header(out, b'$', arg.len());
+    push_length_line(b'$', arg.len(), out);
     out.extend_from_slice(arg);
-    out.extend_from_slice(b"\r\n");
-}
-
-#[inline]
-fn push_length_header(out: &mut Vec<u8>, kind: u8, length: usize) {
-    // Fast path: nearly all lengths have one or two digits.
-    if let Ok(length @ ..100) = u8::try_from(length) {
-        let (tens, ones) = (b'0' + length / 10, b'0' + length % 10);
-        return match length {
-            ..10 => out.extend_from_slice(&[kind, ones, b'\r', b'\n']),
-            _ => out.extend_from_slice(&[kind, tens, ones, b'\r', b'\n']),
-        };
-    }
-    out.push(kind);
-    number::write_decimal(length as i64, out);
     out.extend_from_slice(b"\r\n");
 }
 
