@@ -27,15 +27,25 @@ impl KeyGlob {
     }
 
     /// Whether the pattern matches the whole of `name`.
+    #[inline]
     pub fn matches(&self, name: &[u8]) -> bool {
         match self {
             KeyGlob::Literal(literal) => name == &**literal,
             KeyGlob::PrefixSuffix { prefix, suffix } => {
-                name.len() >= prefix.len() + suffix.len() && name.starts_with(prefix) && name.ends_with(suffix)
+                name.len() >= prefix.len() + suffix.len() && has_prefix(name, prefix) && has_suffix(name, suffix)
             }
-            KeyGlob::Glob { prefix, glob } => name.starts_with(prefix) && glob::matches(glob, name),
+            KeyGlob::Glob { prefix, glob } => has_prefix(name, prefix) && glob::matches(glob, name),
         }
     }
+}
+
+/// Like `starts_with`, but spares most mismatches and an empty prefix the call to `memcmp`.
+fn has_prefix(name: &[u8], prefix: &[u8]) -> bool {
+    prefix.is_empty() || (name.first() == prefix.first() && name.starts_with(prefix))
+}
+
+fn has_suffix(name: &[u8], suffix: &[u8]) -> bool {
+    suffix.is_empty() || (name.last() == suffix.last() && name.ends_with(suffix))
 }
 
 #[cfg(test)]

@@ -1,8 +1,11 @@
 //! Metadata for the `LOCK.*` commands, as reported by `COMMAND` and `COMMAND DOCS` and used by redis-cli for completion and hints. To add a
 //! command, add an entry to [`LOCK_COMMANDS`].
 
+use std::sync::LazyLock;
+
 pub use super::argument::{ArgumentDoc, ArgumentKind};
 use super::argument::{keyword_arg, keyword_option, optional_arg, repeated_arg, required_arg, subcommand_arg};
+use super::packed_name::{PackedCommandName, pack_command_name};
 
 /// Metadata for one `LOCK.*` command.
 #[derive(Debug)]
@@ -354,7 +357,12 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
 
 /// Looks up a `LOCK.*` command by name, ignoring case.
 pub(crate) fn find_lock_command(name: &[u8]) -> Option<&'static LockSpec> {
-    LOCK_COMMANDS.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
+    static PACKED_NAMES: LazyLock<Vec<PackedCommandName>> =
+        LazyLock::new(|| LOCK_COMMANDS.iter().map(|spec| pack_command_name(spec.name.as_bytes())).collect());
+    let packed = pack_command_name(name);
+    let index = PACKED_NAMES.iter().position(|known| *known == packed)?;
+    // A name with trailing NUL bytes packs to the same value.
+    LOCK_COMMANDS.get(index).filter(|spec| spec.name.len() == name.len())
 }
 
 impl KeySpecLayout {
@@ -377,6 +385,16 @@ impl LockSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::packed_name::PACKED_NAME_MAX_BYTES;
+
+    #[test]
+    fn a_command_is_found_by_its_exact_name_in_any_case() {
+        for LockSpec { name, .. } in LOCK_COMMANDS {
+            assert!(name.len() <= PACKED_NAME_MAX_BYTES, "{name}");
+            assert_eq!(find_lock_command(name.to_uppercase().as_bytes()).map(|spec| spec.name), Some(*name));
+            assert!(find_lock_command(format!("{name}\0").as_bytes()).is_none(), "{name}");
+        }
+    }
 
     /// The minimum and maximum number of command arguments that `argument` can expand to.
     fn arg_count_range(argument: &ArgumentDoc) -> (usize, usize) {

@@ -18,6 +18,7 @@ pub mod lock_permissions;
 pub mod lock_scripts;
 pub mod lock_spec;
 pub mod lock_writes;
+mod packed_name;
 pub mod sentinel;
 pub mod set_nx;
 mod table;

@@ -9,6 +9,7 @@ use super::errors::arity_allows;
 use super::flags::CommandFlags;
 use super::handling::{ConnectionEffect, DedicatedReason, Handling, LocalCommand};
 use super::lock_spec::LOCK_COMMANDS;
+use super::packed_name::{PACKED_NAME_MAX_BYTES, PackedCommandName, pack_command_name};
 use crate::protocol::args::lowercase_into;
 
 /// The metadata of one command in a [`CommandTable`].
@@ -58,11 +59,6 @@ pub struct CommandTable {
     /// Entry indices for names longer than 16 bytes.
     index_by_long_name: HashMap<Box<str>, u16>,
 }
-
-/// A lowercase command name of up to 16 bytes, zero-padded.
-type PackedCommandName = [u64; 2];
-
-const PACKED_NAME_MAX_BYTES: usize = 16;
 
 /// A command name longer than this is treated as unknown without a lookup.
 const COMMAND_NAME_MAX_BYTES: usize = 128;
@@ -226,35 +222,6 @@ fn classify_unknown_command(reported: CommandEntry) -> CommandEntry {
         (false, _) => return reported,
     };
     CommandEntry { handling, effect: ConnectionEffect::None, ..reported }
-}
-
-/// Packs a name of up to 16 bytes into two lowercase `u64`s. A longer name gives zero. Uses overlapping reads instead of a
-/// byte loop, because it runs for every command.
-fn pack_command_name(name: &[u8]) -> PackedCommandName {
-    let word = |at: usize| u64::from_le_bytes(name[at..at + 8].try_into().unwrap_or_default());
-    let half = |at: usize| u64::from(u32::from_le_bytes(name[at..at + 4].try_into().unwrap_or_default()));
-    let length = name.len();
-    let words = match length {
-        8 => [word(0), 0],
-        9..=16 => [word(0), word(length - 8) >> (8 * (16 - length))],
-        4..8 => [half(0) | half(length - 4) << (8 * (length - 4)), 0],
-        1..4 => {
-            let byte = |at: usize| u64::from(name[at]) << (8 * at);
-            [byte(0) | byte(length / 2) | byte(length - 1), 0]
-        }
-        _ => [0, 0],
-    };
-    [lowercase_eight_bytes(words[0]), lowercase_eight_bytes(words[1])]
-}
-
-/// Lowercases eight ASCII bytes at once by setting bit 0x20 in those from `A` to `Z`.
-fn lowercase_eight_bytes(word: u64) -> u64 {
-    const ONES: u64 = u64::MAX / 255;
-    let ascii = !word & (ONES * 0x80);
-    let low = word & (ONES * 0x7f);
-    let from_a = low + ONES * (0x80 - b'A' as u64);
-    let past_z = low + ONES * (0x80 - b'Z' as u64 - 1);
-    word | (from_a & !past_z & ascii) >> 2
 }
 
 /// Hashes a command name by multiplication. Returns the product's top 20 bits, which depend on every byte and can index the largest table.
