@@ -1,11 +1,18 @@
 //! What a node knows about one lock key.
 
+use std::ops::Range;
+
 use crate::domain::{Db, LockKey, MonotonicTime};
 
 /// A library's lock with a longer value is not protected.
 pub const LIBRARY_VALUE_BYTES_MAX: usize = 1024;
-/// The memory of an entry besides its key and value: its slot, its index and its place in a check queue.
-const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>() + 24;
+/// The memory of an entry besides its key and value: its slot, its index, its place in a check queue and their spare capacity.
+const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>() + 32;
+/// Stands for the length of a name that has this many bytes or more.
+const LONG_NAME: u8 = u8::MAX;
+
+// A larger entry would bring a held lock with a typical key and owner to 200 bytes.
+const _: () = assert!(size_of::<Entry>() <= 64);
 
 /// When a request was sent and answered. The upstream ran it in between.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -41,11 +48,11 @@ pub(super) enum Tracking {
 
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// The key's name, followed by the value. One allocation keeps a held lock below 200 bytes.
+    /// The key's name, followed by the value. A `LONG_NAME` is preceded by its length, as a `u32`.
     bytes: Box<[u8]>,
-    name_len: u32,
+    name_len: u8,
     pub db: Db,
-    pub key_hash: u64,
+    short_key_hash: u32,
     /// The fence of a `FencedLease`. Otherwise the highest fence that is known to have ended, or 0.
     pub fence: u64,
     /// The latest time at which the lease ends. Without a lease: until when the key was seen to exist, or 0 if it was free.
@@ -62,12 +69,13 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    #[inline]
     pub fn new(key: &LockKey, value: &[u8]) -> Entry {
         Entry {
             bytes: join(&key.name, value),
-            name_len: key.name.len() as u32,
+            name_len: u8::try_from(key.name.len()).unwrap_or(LONG_NAME),
             db: key.db,
-            key_hash: key.cached_hash(),
+            short_key_hash: key.cached_hash() as u32,
             fence: 0,
             until: MonotonicTime(0),
             keep_until: MonotonicTime(0),
@@ -79,8 +87,24 @@ impl Entry {
         }
     }
 
+    fn name_range(&self) -> Range<usize> {
+        match (self.name_len, self.bytes.first_chunk()) {
+            (LONG_NAME, Some(len)) => len.len()..len.len() + u32::from_le_bytes(*len) as usize,
+            (len, _) => 0..len.into(),
+        }
+    }
+
     pub fn name(&self) -> &[u8] {
-        &self.bytes[..self.name_len as usize]
+        &self.bytes[self.name_range()]
+    }
+
+    pub fn has_key(&self, key: &LockKey) -> bool {
+        self.short_key_hash == key.cached_hash() as u32 && self.db == key.db && self.name() == &*key.name
+    }
+
+    /// The [`index_hash`] of the key.
+    pub fn index_hash(&self) -> u64 {
+        index_hash(self.short_key_hash.into())
     }
 
     pub fn key(&self) -> LockKey {
@@ -88,11 +112,12 @@ impl Entry {
     }
 
     pub fn value(&self) -> &[u8] {
-        &self.bytes[self.name_len as usize..]
+        &self.bytes[self.name_range().end..]
     }
 
     pub fn set_value(&mut self, value: &[u8]) {
-        match &mut self.bytes[self.name_len as usize..] {
+        let start = self.name_range().end;
+        match &mut self.bytes[start..] {
             old if old.len() == value.len() => old.copy_from_slice(value),
             _ => self.bytes = join(self.name(), value),
         }
@@ -107,7 +132,7 @@ impl Entry {
     }
 
     pub fn size_bytes(&self) -> usize {
-        entry_bytes(self.bytes.len())
+        with_overhead(self.bytes.len())
     }
 
     /// The earliest time at which the upstream was in the state that this entry describes.
@@ -134,6 +159,12 @@ impl Entry {
         (self.until, self.keep_until) = (until, self.keep_until.max(until));
     }
 
+    /// Makes this the lease of a hold with `fence`, or of a library's lock for 0.
+    pub fn set_hold(&mut self, fence: u64) {
+        self.kind = if fence > 0 { EntryKind::FencedLease } else { EntryKind::LibraryLease };
+        self.fence = if fence > 0 { fence } else { self.fence };
+    }
+
     /// Marks the lease as ended, so that its value is deleted wherever it comes back.
     pub fn end_lease(&mut self) {
         self.kind = if self.has_library_value() { EntryKind::LibraryEnded } else { EntryKind::NoLease };
@@ -141,13 +172,55 @@ impl Entry {
     }
 }
 
-pub(super) fn entry_bytes(name_and_value_bytes: usize) -> usize {
-    ENTRY_OVERHEAD_BYTES + name_and_value_bytes.next_multiple_of(16)
+/// The hash under which a ledger indexes a key. An entry keeps only the lower half of the key's hash, and the index uses both ends.
+pub(super) fn index_hash(key_hash: u64) -> u64 {
+    (key_hash << 32) | (key_hash & u64::from(u32::MAX))
 }
 
+/// The [`Entry::size_bytes`] of an entry with this name and value.
+pub(super) fn entry_bytes(name: &[u8], value: &[u8]) -> usize {
+    with_overhead(joined_len(name, value))
+}
+
+fn with_overhead(joined_len: usize) -> usize {
+    ENTRY_OVERHEAD_BYTES + joined_len.next_multiple_of(16)
+}
+
+fn is_long(name: &[u8]) -> bool {
+    name.len() >= LONG_NAME.into()
+}
+
+fn joined_len(name: &[u8], value: &[u8]) -> usize {
+    usize::from(is_long(name)) * size_of::<u32>() + name.len() + value.len()
+}
+
+#[inline]
 fn join(name: &[u8], value: &[u8]) -> Box<[u8]> {
-    let mut bytes = Vec::with_capacity(name.len() + value.len());
+    let mut bytes = Vec::with_capacity(joined_len(name, value));
+    if is_long(name) {
+        bytes.extend_from_slice(&(name.len() as u32).to_le_bytes());
+    }
     bytes.extend_from_slice(name);
     bytes.extend_from_slice(value);
     bytes.into_boxed_slice()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_of_any_length_is_kept_apart_from_its_value() {
+        for len in [0, 1, 254, 255, 256, 70_000] {
+            let key = LockKey::new(3, &vec![b'k'; len]);
+            let mut entry = Entry::new(&key, b"");
+            for value in [&b"one"[..], b"two", b"a longer value", b""] {
+                entry.set_value(value);
+                assert_eq!((entry.key(), entry.value()), (key.clone(), value));
+                assert_eq!(entry.size_bytes(), entry_bytes(&key.name, value));
+            }
+            assert!(entry.has_key(&key));
+            assert_eq!(entry.index_hash(), index_hash(key.cached_hash()));
+        }
+    }
 }

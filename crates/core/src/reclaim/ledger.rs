@@ -7,7 +7,7 @@ use hashbrown::HashTable;
 use slab::Slab;
 
 use super::check_queue::CheckQueue;
-use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, RoundTrip, entry_bytes};
+use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, RoundTrip, entry_bytes, index_hash};
 use crate::domain::{Db, FastHasher, FastMap, Fence, LockKey, MonotonicTime};
 use crate::testing::injected_bug;
 use crate::value::is_same_hold;
@@ -89,6 +89,7 @@ impl Ledger {
     }
 
     /// Records what the request `trip` has shown about `key`.
+    #[inline]
     pub fn record(&mut self, key: &LockKey, fact: Fact<'_>, trip: RoundTrip) {
         match fact {
             Fact::Lease { value, fence: Fence(0), lease_ms, .. } if value.len() > LIBRARY_VALUE_BYTES_MAX => {
@@ -112,13 +113,40 @@ impl Ledger {
     ) {
         let found = self.find(key);
         let replaced = found.map(|at| &self.entries[at]).filter(|entry| entry.is_lease());
-        let added_bytes = entry_bytes(key.name.len() + value.len());
+        let added_bytes = entry_bytes(&key.name, value);
         if self.lease_bytes + added_bytes > self.bytes_max + replaced.map_or(0, Entry::size_bytes) {
             let left_ms = until.micros_since(trip.replied_at) / 1000;
             self.record_read(key, KeyState::Expiring { value: Some(value), left_ms }, false, trip);
             return self.unprotected.insert(key, until);
         }
-        let at = found.unwrap_or_else(|| self.insert(key, value));
+        match found {
+            None => {
+                let mut entry = Entry::new(key, value);
+                entry.set_hold(fence);
+                entry.set_lease_end(until);
+                entry.set_round_trip(trip);
+                self.checks.schedule(self.entries.vacant_key(), &mut entry, trip.replied_at);
+                self.insert_entry(entry);
+            }
+            Some(at) => {
+                if !self.replace_lease(at, (value, fence), until, is_renewal, trip) {
+                    return;
+                }
+            }
+        }
+        self.unprotected.remove(key);
+        self.enforce_memory_limit();
+    }
+
+    /// Gives an entry this lease. Returns `false` if the entry has later knowledge, which it then keeps.
+    fn replace_lease(
+        &mut self,
+        at: usize,
+        (value, fence): (&[u8], u64),
+        until: MonotonicTime,
+        is_renewal: bool,
+        trip: RoundTrip,
+    ) -> bool {
         let entry = &self.entries[at];
         let is_same_hold = match entry.kind {
             EntryKind::FencedLease => entry.fence == fence,
@@ -133,7 +161,7 @@ impl Ledger {
             _ => fence <= entry.fence,
         };
         if is_outdated {
-            return;
+            return false;
         }
         if entry.has_library_value() && entry.value() != value {
             self.remember_ended_value(at);
@@ -141,16 +169,12 @@ impl Ledger {
         self.update(at, |entry| {
             let may_be_longer = is_same_hold && (is_renewal || !is_later);
             entry.set_lease_end(if may_be_longer { until.max(entry.until) } else { until });
-            if found.is_some() {
-                entry.set_value(value);
-            }
-            entry.kind = if fence > 0 { EntryKind::FencedLease } else { EntryKind::LibraryLease };
-            entry.fence = if fence > 0 { fence } else { entry.fence };
+            entry.set_value(value);
+            entry.set_hold(fence);
             entry.set_round_trip(RoundTrip { replied_at: trip.replied_at.max(entry.replied_at), ..trip });
         });
         self.checks.schedule(at, &mut self.entries[at], trip.replied_at);
-        self.unprotected.remove(key);
-        self.enforce_memory_limit();
+        true
     }
 
     fn record_end(&mut self, key: &LockKey, fence: u64, lease_max_ms: u64, trip: RoundTrip) {
@@ -237,12 +261,10 @@ impl Ledger {
         self.entries.is_empty()
     }
 
+    #[inline]
     pub(super) fn find(&self, key: &LockKey) -> Option<usize> {
-        let is_match = |at: &u32| {
-            let entry = &self.entries[*at as usize];
-            entry.key_hash == key.cached_hash() && entry.db == key.db && entry.name() == &*key.name
-        };
-        self.index_by_key.find(key.cached_hash(), is_match).map(|at| *at as usize)
+        let is_match = |at: &u32| self.entries[*at as usize].has_key(key);
+        self.index_by_key.find(index_hash(key.cached_hash()), is_match).map(|at| *at as usize)
     }
 
     pub(super) fn indexes(&self, select: impl Fn(&Entry) -> bool) -> Vec<usize> {
@@ -250,10 +272,15 @@ impl Ledger {
     }
 
     pub(super) fn insert(&mut self, key: &LockKey, value: &[u8]) -> usize {
-        let entry = Entry::new(key, value);
-        self.other_bytes += entry.size_bytes();
+        self.insert_entry(Entry::new(key, value))
+    }
+
+    #[inline]
+    fn insert_entry(&mut self, entry: Entry) -> usize {
+        let hash = entry.index_hash();
         let (at, entries) = (self.entries.insert(entry), &self.entries);
-        self.index_by_key.insert_unique(key.cached_hash(), at as u32, |at| entries[*at as usize].key_hash);
+        self.index_by_key.insert_unique(hash, at as u32, |at| entries[*at as usize].index_hash());
+        self.add_to_totals(at);
         at
     }
 
@@ -261,8 +288,13 @@ impl Ledger {
     #[inline]
     pub(super) fn update(&mut self, at: usize, change: impl FnOnce(&mut Entry)) {
         self.subtract_from_totals(at);
-        let entry = &mut self.entries[at];
-        change(entry);
+        change(&mut self.entries[at]);
+        self.add_to_totals(at);
+    }
+
+    #[inline]
+    fn add_to_totals(&mut self, at: usize) {
+        let entry = &self.entries[at];
         if entry.is_lease() {
             self.lease_count += 1;
             self.lease_bytes += entry.size_bytes();
@@ -285,13 +317,13 @@ impl Ledger {
     pub(super) fn remove(&mut self, at: usize) {
         self.subtract_from_totals(at);
         let entry = self.entries.remove(at);
-        if let Ok(slot) = self.index_by_key.find_entry(entry.key_hash, |index| *index as usize == at) {
+        if let Ok(slot) = self.index_by_key.find_entry(entry.index_hash(), |index| *index as usize == at) {
             slot.remove();
         }
     }
 
     pub(super) fn key_and_value_hash(&self, entry: &Entry, value: &[u8]) -> u64 {
-        self.hasher.hash_one((entry.key_hash, value))
+        self.hasher.hash_one((entry.db, entry.name(), value))
     }
 
     fn remember_ended_value(&mut self, at: usize) {
@@ -344,7 +376,7 @@ impl Ledger {
         if self.entries.len() * 4 < self.index_by_key.capacity() {
             let entries = &mut self.entries;
             entries.shrink_to_fit();
-            self.index_by_key.shrink_to_fit(|at| entries[*at as usize].key_hash);
+            self.index_by_key.shrink_to_fit(|at| entries[*at as usize].index_hash());
         }
     }
 }
