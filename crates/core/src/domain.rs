@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
-use std::hash::{BuildHasher, Hash, Hasher};
+use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher};
 use std::sync::{Arc, LazyLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -18,6 +18,30 @@ pub type FastHasher = foldhash::quality::FixedState;
 /// A hash map for hot paths, and for code that must iterate in a reproducible order in tests.
 pub type FastMap<K, V> = HashMap<K, V, FastHasher>;
 pub type FastSet<K> = HashSet<K, FastHasher>;
+
+/// A map whose keys are [`LockKey`]s or their cached hashes, which it does not hash again.
+pub type KeyHashMap<K, V> = HashMap<K, V, BuildHasherDefault<CachedHash>>;
+pub type KeyHashSet = HashSet<u64, BuildHasherDefault<CachedHash>>;
+
+#[derive(Debug, Default)]
+pub struct CachedHash(u64);
+
+impl Hasher for CachedHash {
+    fn write(&mut self, _: &[u8]) {
+        unreachable!("a cached hash is written as one `u64`");
+    }
+
+    #[inline]
+    fn write_u64(&mut self, hash: u64) {
+        // The lowest bits select a shard, so they are equal within a map.
+        self.0 = hash ^ (hash >> 32);
+    }
+
+    #[inline]
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
 
 /// Identifies a lock: a Redis key in one logical database. The name is binary-safe and may be empty.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]

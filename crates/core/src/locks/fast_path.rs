@@ -1,15 +1,20 @@
 //! The fast path serves a non-waiting call on a key that has no other calls on this node. The acquire script alone decides the result, so
 //! no `WaitQueue` is needed. If a second call arrives, the first one is moved into a new queue.
 
-use super::event::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantInput, RankInput};
+use super::event::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantInput, Principal, RankInput, ValueSpec};
 use super::settings::QueueSettings;
 use super::wait_queue::WaitQueue;
-use crate::domain::{CallId, MonotonicTime};
+use crate::domain::{CallId, MonotonicTime, PriorityLevel};
 
 /// A non-waiting lock call that has no wait queue, and whose acquire script is in flight.
 #[derive(Debug)]
 pub struct FastPathCall {
-    request: AcquireRequest,
+    // These are the fields of an `AcquireRequest` that apply to a call that cannot be queued.
+    call: CallId,
+    caller: Principal,
+    value_spec: ValueSpec,
+    priority: PriorityLevel,
+    max_waiters_override: Option<u64>,
     started_at: MonotonicTime,
     /// The ID reserved for the wait queue that is created if another call arrives for the key.
     queue_id: u64,
@@ -20,25 +25,53 @@ impl FastPathCall {
     #[inline]
     pub fn new(request: &AcquireRequest, queue_id: u64, now: MonotonicTime) -> Option<FastPathCall> {
         let may_queue = request.may_wait || request.ticket_ms > 0 || request.inherited_position.is_some();
-        (!may_queue).then(|| FastPathCall { request: request.clone(), started_at: now, queue_id })
+        (!may_queue).then(|| FastPathCall {
+            call: request.call,
+            caller: request.caller.clone(),
+            value_spec: request.value_spec.clone(),
+            priority: request.priority,
+            max_waiters_override: request.max_waiters_override,
+            started_at: now,
+            queue_id,
+        })
     }
 
     pub fn call_id(&self) -> CallId {
-        self.request.call
+        self.call
+    }
+
+    pub fn queue_id(&self) -> u64 {
+        self.queue_id
     }
 
     #[inline]
-    pub fn acquire_script_args(&self, settings: &QueueSettings) -> (RankInput, GrantInput) {
-        let (QueueSettings { promote_after_us, claim_ms, .. }, first_call_id) = (*settings, self.request.call);
+    pub fn rank_input(&self, settings: &QueueSettings) -> RankInput {
+        let QueueSettings { promote_after_us, claim_ms, .. } = *settings;
+        RankInput { first_call_id: self.call, arrival_us: None, promote_after_us, may_queue: false, claim_ms }
+    }
+
+    #[inline]
+    pub fn grant_input(&self) -> GrantInput {
         let FastPathCall { started_at: sent_at, queue_id, .. } = *self;
-        let rank_input = RankInput { first_call_id, arrival_us: None, promote_after_us, may_queue: false, claim_ms };
-        (rank_input, GrantInput { sent_at, attempts_known_until: sent_at, queue_id, ..GrantInput::default() })
+        GrantInput { sent_at, attempts_known_until: sent_at, queue_id, ..GrantInput::default() }
     }
 
     /// Creates a wait queue that contains this call, with its acquire script in flight. Used when another call touches the key.
     pub fn into_wait_queue(self, settings: QueueSettings) -> WaitQueue {
-        let mut queue = WaitQueue::with_id(settings, self.queue_id, self.started_at);
-        queue.handle_event(Event::Acquire(self.request), self.started_at);
+        let FastPathCall { call, caller, value_spec, priority, max_waiters_override, started_at, queue_id } = self;
+        let request = AcquireRequest {
+            call,
+            caller,
+            value_spec,
+            priority,
+            may_wait: false,
+            ticket_ms: 0,
+            max_waiters_override,
+            inherited_position: None,
+            deadline: None,
+        };
+        let mut queue = WaitQueue::with_id(settings, queue_id, started_at);
+        queue.handle_event(Event::Acquire(request), started_at);
         queue
     }
 }
@@ -64,8 +97,8 @@ impl AttemptOutcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::{Fence, OwnerId, PriorityLevel};
-    use crate::locks::{Action, Grant, LocalGrantee, ObservedLock, Principal, ValueSpec};
+    use crate::domain::{Fence, OwnerId};
+    use crate::locks::{Action, Grant, LocalGrantee, ObservedLock};
 
     const SETTINGS: QueueSettings = QueueSettings {
         promote_after_us: 7,
@@ -116,7 +149,7 @@ mod tests {
             };
             let fast_call = FastPathCall::new(&request(), 4, NOW).expect("it does not wait");
             assert_eq!(
-                format!("{:?}", fast_call.acquire_script_args(&SETTINGS)),
+                format!("{:?}", (fast_call.rank_input(&SETTINGS), fast_call.grant_input())),
                 format!("{:?}", (rank_input, &grant_input))
             );
             let event =
@@ -146,7 +179,7 @@ mod tests {
     #[test]
     fn a_fast_path_call_converted_to_a_queue_is_answered_by_the_queue() {
         let fast_call = FastPathCall::new(&request(), 4, NOW).expect("it does not wait");
-        let (_, grant_input) = fast_call.acquire_script_args(&SETTINGS);
+        let grant_input = fast_call.grant_input();
         let mut queue = fast_call.into_wait_queue(SETTINGS);
         assert_eq!(queue.id(), 4);
         let actions = queue.handle_event(

@@ -99,6 +99,7 @@ impl<C: Caller> AcquireCall<'_, C> {
         self.record_and_reply(lease, answer, shared.now())
     }
 
+    #[inline]
     pub fn build_request(&self) -> AcquireRequest {
         let AcquireCall { components, ctx, key, args } = *self;
         let (shared, user) = (&*components.shared, &*ctx.user);

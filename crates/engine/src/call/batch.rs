@@ -30,8 +30,8 @@ use crate::shared::NodeContext;
 use crate::stats::{RequestTracker, TrackedRequest};
 use crate::tasks::BackgroundTaskGuard;
 
-/// Room for a typical pipeline. A batched call is a large struct, so growing the vector is costly.
-const INITIAL_BATCH_CAPACITY: usize = 16;
+/// A batch has room for this many calls at first, and then for all. A batched call is a large struct, so growing in steps is costly.
+const SMALL_BATCH_CALLS: usize = 4;
 
 /// Lock calls that are sent in one script, to one master and database, as one user. A batch must be sent and each reply handled.
 pub struct LockCallBatch {
@@ -85,7 +85,7 @@ pub enum BatchOutcome<C: Caller> {
 
 impl LockCallBatch {
     pub(crate) fn new(started_at: MonotonicTime) -> Self {
-        LockCallBatch { started_at, calls: Vec::new() }
+        LockCallBatch { started_at, calls: Vec::with_capacity(SMALL_BATCH_CALLS) }
     }
 
     #[inline]
@@ -100,10 +100,15 @@ impl LockCallBatch {
 
     /// Adds an admitted request to the batch. Returns the request if it cannot be batched.
     pub(crate) fn add(&mut self, shared: &NodeContext, user: &[u8], request: Request) -> Option<Request> {
-        let (key, is_rule_key, command) = match request {
+        if self.calls.len() == SMALL_BATCH_CALLS {
+            self.calls.reserve_exact(MAX_BATCH_CALLS - SMALL_BATCH_CALLS);
+        }
+        let call = match request {
             Request::SetNx(key, set_nx) if !shared.inherited_positions.has_entries() => {
                 match self.enter_fast_path(shared, user, &key, set_nx::build_request(shared, &key, &set_nx, true)) {
-                    Some(first) => (key, true, BatchedCommand::SetNx(set_nx, first)),
+                    Some(first) => {
+                        BatchedCall { key, is_rule_key: true, command: BatchedCommand::SetNx(set_nx, first) }
+                    }
                     None => return Some(Request::SetNx(key, set_nx)),
                 }
             }
@@ -119,20 +124,19 @@ impl LockCallBatch {
                     (request, rule.map(|rule| rule.name.clone()), rule.is_some() || rules.matches(&key.name))
                 });
                 match self.enter_fast_path(shared, user, &key, request) {
-                    Some(first) => (key, is_rule_key, BatchedCommand::Acquire(args, rule, first)),
+                    Some(first) => {
+                        BatchedCall { key, is_rule_key, command: BatchedCommand::Acquire(args, rule, first) }
+                    }
                     None => return Some(Request::Lock(Some(key), LockCommand::Acquire(args))),
                 }
             }
             Request::Lock(Some(key), LockCommand::Release { owner, fence, .. }) if shared.shards.is_key_idle(&key) => {
                 let is_rule_key = shared.settings.is_rule_key(&key);
-                (key, is_rule_key, BatchedCommand::Release(owner, fence))
+                BatchedCall { key, is_rule_key, command: BatchedCommand::Release(owner, fence) }
             }
             request => return Some(request),
         };
-        if self.calls.is_empty() {
-            self.calls.reserve(INITIAL_BATCH_CAPACITY);
-        }
-        self.calls.push(BatchedCall { key, is_rule_key, command });
+        self.calls.push(call);
         None
     }
 
@@ -149,10 +153,10 @@ impl LockCallBatch {
         if needs_context || shared.settings.user_limits.has_lock_limit(user) {
             return None;
         }
-        let (rank_input, grant_input) = shared.shards.try_fast_path(key, &new, self.started_at)?;
+        let (rank_input, queue_id) = shared.shards.try_fast_path(key, &new, self.started_at)?;
         let script_args =
             AcquireAttempt { call: new.call, value_spec: new.value_spec, priority: new.priority, rank_input };
-        Some(FastPathAttempt { script_args, queue_id: grant_input.queue_id })
+        Some(FastPathAttempt { script_args, queue_id })
     }
 
     /// Sends the batch and collects its replies. The future must be polled to completion.

@@ -182,21 +182,16 @@ impl SentRelease<'_> {
         match freed.outcome {
             HolderOutcome::Applied => {
                 holds.remove_from_indexes(key, owner);
-                let held_us = holds.record_hold_end(key, HoldEndEvidence::Confirmed { since_ms: freed.acquired_at_ms });
+                let now = clock.now();
+                let held_us =
+                    holds.record_hold_end(key, HoldEndEvidence::Confirmed { since_ms: freed.acquired_at_ms }, now);
                 let kind = match owner {
                     Some(_) => LockEventKind::Released { held_us },
                     None => LockEventKind::Forced { held_us },
                 };
                 let taken = freed.forced_value.as_deref();
                 let owner = owner.map(OwnerId::as_bytes).or(taken.map(owner_of)).unwrap_or_default();
-                stats.emit_client_event(
-                    Some(client),
-                    kind,
-                    key,
-                    owner,
-                    fence.or(taken.and_then(parse_fence)),
-                    clock.now(),
-                );
+                stats.emit_client_event(Some(client), kind, key, owner, fence.or(taken.and_then(parse_fence)), now);
             }
             HolderOutcome::NotHeld => {
                 holds.remove_from_indexes(key, owner);

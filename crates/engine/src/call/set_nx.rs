@@ -46,6 +46,7 @@ impl LockKeyRule {
     }
 }
 
+#[inline]
 pub fn set_nx_from_rule(
     NodeContext { clock, settings, .. }: &NodeContext,
     rule: &LockKeyRule,
@@ -69,6 +70,7 @@ pub fn set_nx_from_rule(
 }
 
 /// Builds the wait queue's request for a `SET NX`. If `may_queue` is false, the request neither waits nor keeps a queue position.
+#[inline]
 pub fn build_request(shared: &NodeContext, key: &LockKey, set_nx: &SetNxRequest, may_queue: bool) -> AcquireRequest {
     let NodeContext { clock, call_ids, inherited_positions, .. } = shared;
     let (call, value, lease) = (call_ids.next(), &set_nx.value, set_nx.lease);

@@ -104,7 +104,7 @@ pub async fn transfer<C: Caller>(
         tracing::info!(%key, %from, %to, fence, by, %user, "a renewed lock was transferred over another connection");
     }
     keepalives.mark_released(&key, from.as_bytes());
-    let held_us = holds.record_hold_end(&key, HoldEndEvidence::Confirmed { since_ms });
+    let held_us = holds.record_hold_end(&key, HoldEndEvidence::Confirmed { since_ms }, clock.now());
     let kind = LockEventKind::Transferred { to: to.as_bytes(), held_us };
     stats.emit_client_event(Some(&ctx.client_identity()), kind, &key, from.as_bytes(), Some(grant.fence), clock.now());
     holds.remove_from_indexes(&key, Some(&from));

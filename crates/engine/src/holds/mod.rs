@@ -82,8 +82,7 @@ impl HoldRegistry {
 
     /// Records a release and returns how long the lock was held in µs, if known. A hold that another node granted is also counted as
     /// started, so that releases never outnumber holds.
-    pub fn record_hold_end(&self, key: &LockKey, ended: HoldEndEvidence) -> Option<u64> {
-        let now = self.clock.now();
+    pub fn record_hold_end(&self, key: &LockKey, ended: HoldEndEvidence, now: MonotonicTime) -> Option<u64> {
         let us = match (self.by_key.record_end(key, now), ended) {
             (EndedHoldStatus::Held(us), _) => Some(us),
             (_, HoldEndEvidence::Unconfirmed) => return None,

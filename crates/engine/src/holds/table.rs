@@ -1,8 +1,9 @@
 //! One 40-byte record for each granted key: which hold it is, when it began, when it expires and which connection took it.
 
+use std::collections::hash_map::Entry;
 use std::num::NonZeroU64;
 
-use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime};
+use lockgate_core::domain::{Fence, KeyHashMap, LockKey, MonotonicTime};
 use lockgate_core::locks::wait::{HeldBy, fingerprint};
 use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
@@ -69,7 +70,7 @@ impl HoldRecord {
 #[derive(Debug, Default)]
 struct HoldShard {
     /// Keyed by the hash of the lock key. If two keys collide, the later grant wins.
-    records: FastMap<u64, HoldRecord>,
+    records: KeyHashMap<u64, HoldRecord>,
     sweep_at_len: usize,
     /// The earliest time at which a full shard is swept again.
     next_sweep: MonotonicTime,
@@ -84,7 +85,7 @@ impl HoldShard {
             lingering += usize::from(!hold.is_live(now) && hold.connection.is_some());
         }
         let may_linger = lingering < ENDED_HOLDS_KEPT_MAX && live + lingering < HOLDS_PER_SHARD_MAX;
-        if !injected_bug("keep-expired-hold-records") {
+        if live < self.records.len() && !injected_bug("keep-expired-hold-records") {
             self.records.retain(|_, hold| hold.is_live(now) || (may_linger && hold.connection.is_some()));
         }
         self.sweep_at_len = (self.records.len() * 2).clamp(SHARD_SWEEP_MIN_HOLDS, HOLDS_PER_SHARD_MAX);
@@ -133,22 +134,25 @@ impl HoldTable {
         let connection = connection.and_then(|number| NonZeroU64::new(number.wrapping_add(1)));
         let record = HoldRecord { id, granted_at: now, expires_at, connection };
         let (hash, mut shard) = self.shard(key);
-        if let Some(hold) = shard.records.get_mut(&hash) {
-            // A slow reply can deliver an older grant after a newer one. Keep the one with the higher fence.
-            if hold.is_live(now) && id.fence().zip(hold.id.fence()).is_some_and(|(late, known)| late.0 < known.0) {
-                return true;
-            }
-            let is_repeat = hold.id == id && id.fence().is_some() && hold.expires_at.is_some();
-            *hold = HoldRecord { granted_at: if is_repeat { hold.granted_at } else { now }, ..record };
-            return !is_repeat;
-        }
-        if shard.make_room(now) {
-            shard.records.insert(hash, record);
-        } else {
+        if !shard.make_room(now) && !shard.records.contains_key(&hash) {
             drop(shard);
             self.count_untracked_grant();
+            return true;
         }
-        true
+        let hold = match shard.records.entry(hash) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(slot) => {
+                slot.insert(record);
+                return true;
+            }
+        };
+        // A slow reply can deliver an older grant after a newer one. Keep the one with the higher fence.
+        if hold.is_live(now) && id.fence().zip(hold.id.fence()).is_some_and(|(late, known)| late.0 < known.0) {
+            return true;
+        }
+        let is_repeat = hold.id == id && id.fence().is_some() && hold.expires_at.is_some();
+        *hold = HoldRecord { granted_at: if is_repeat { hold.granted_at } else { now }, ..record };
+        !is_repeat
     }
 
     #[cold]

@@ -46,7 +46,7 @@ impl<C: Caller> LeaseRenewer for UpstreamRenewer<C> {
         if lock.binding != LockConnectionBinding::Ephemeral {
             return;
         }
-        let held_us = shared.holds.record_hold_end(key, HoldEndEvidence::Unconfirmed);
+        let held_us = shared.holds.record_hold_end(key, HoldEndEvidence::Unconfirmed, shared.now());
         shared.stats.emit_event(LockEventKind::Released { held_us }, key, owner, parse_fence(&lock.value));
         self.queue_driver.undo_grant(key, lock.value.clone(), lock.lease_ms, &self.service_link);
     }

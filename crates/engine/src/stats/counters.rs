@@ -65,7 +65,45 @@ impl GrantCounts {
     }
 }
 
-pub type GrantCountsByName = FastMap<Box<[u8]>, GrantCounts>;
+/// The counts of each rule or each user.
+#[derive(Debug, Default)]
+pub struct GrantCountsByName {
+    counts: Vec<(Box<[u8]>, GrantCounts)>,
+    index_by_name: FastMap<Box<[u8]>, usize>,
+    /// The index that was used last. Consecutive requests mostly have the same rule and user, and then need no hashing.
+    latest: usize,
+}
+
+impl GrantCountsByName {
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], GrantCounts)> {
+        self.counts.iter().map(|(name, counts)| (&**name, *counts))
+    }
+
+    /// Adds to the counts of `name`, or to the shared ones if there are too many names.
+    #[inline]
+    fn add(&mut self, name: &[u8], more: GrantCounts) {
+        if self.counts.get(self.latest).is_none_or(|(latest, _)| **latest != *name) {
+            let has_room = self.counts.len() < COUNTER_LABELS_MAX || self.index_by_name.contains_key(name);
+            self.latest = self.find_or_insert(if has_room { name } else { OVERFLOW_LABEL });
+        }
+        self.counts[self.latest].1.add(more);
+    }
+
+    fn merge(&mut self, other: &GrantCountsByName) {
+        for (name, more) in other.iter() {
+            let index = self.find_or_insert(name);
+            self.counts[index].1.add(more);
+        }
+    }
+
+    fn find_or_insert(&mut self, name: &[u8]) -> usize {
+        self.index_by_name.get(name).copied().unwrap_or_else(|| {
+            self.index_by_name.insert(name.into(), self.counts.len());
+            self.counts.push((name.into(), GrantCounts::default()));
+            self.counts.len() - 1
+        })
+    }
+}
 
 /// The counters of one worker, or the sum of all.
 #[derive(Debug, Default)]
@@ -121,7 +159,7 @@ impl LockCounters {
     pub fn record_request(&mut self, rule: Option<&str>) {
         self.requests += 1;
         if let Some(rule) = rule {
-            add_grant_counts(&mut self.grants_by_rule, rule.as_bytes(), GrantCounts { requests: 1, granted: 0 });
+            self.grants_by_rule.add(rule.as_bytes(), GrantCounts { requests: 1, granted: 0 });
         }
     }
 
@@ -130,13 +168,13 @@ impl LockCounters {
         self.outcomes[end as usize] += 1;
         let granted = u64::from(end == LockCallOutcome::Granted);
         if let Some(role) = role {
-            add_grant_counts(&mut self.grants_by_user, role, GrantCounts { requests: 1, granted });
+            self.grants_by_user.add(role, GrantCounts { requests: 1, granted });
         }
         if granted == 0 {
             return;
         }
         if let Some(rule) = rule {
-            add_grant_counts(&mut self.grants_by_rule, rule.as_bytes(), GrantCounts { requests: 0, granted });
+            self.grants_by_rule.add(rule.as_bytes(), GrantCounts { requests: 0, granted });
         }
         self.record_duration(DurationMetric::Acquisition, took_us);
     }
@@ -152,7 +190,7 @@ impl LockCounters {
         self.requests += 1;
         if let Some(rule) = rule {
             let granted = u64::from(end == LockCallOutcome::Granted);
-            add_grant_counts(&mut self.grants_by_rule, rule.as_bytes(), GrantCounts { requests: 1, granted });
+            self.grants_by_rule.add(rule.as_bytes(), GrantCounts { requests: 1, granted });
         }
         self.record_outcome(None, role, end, took_us);
     }
@@ -172,11 +210,8 @@ impl LockCounters {
             let _ = self.histograms[at].get_or_insert_with(new_histogram).add(&**span);
             self.duration_totals_us[at] = self.duration_totals_us[at].saturating_add(other.duration_totals_us[at]);
         }
-        for (sum, shares) in
-            [(&mut self.grants_by_rule, &other.grants_by_rule), (&mut self.grants_by_user, &other.grants_by_user)]
-        {
-            shares.iter().for_each(|(name, share)| sum.entry(name.clone()).or_default().add(*share));
-        }
+        self.grants_by_rule.merge(&other.grants_by_rule);
+        self.grants_by_user.merge(&other.grants_by_user);
     }
 
     pub fn latency_summary(&self, span: DurationMetric) -> LatencySummary {
@@ -193,14 +228,6 @@ impl LockCounters {
         }
         buckets.push((f64::INFINITY, count.saturating_sub(below)));
         DurationHistogram { sum_seconds: self.duration_totals_us[span as usize] as f64 / 1e6, count, buckets }
-    }
-}
-
-fn add_grant_counts(shares: &mut GrantCountsByName, name: &[u8], more: GrantCounts) {
-    let name = if shares.len() < COUNTER_LABELS_MAX || shares.contains_key(name) { name } else { OVERFLOW_LABEL };
-    match shares.get_mut(name) {
-        Some(share) => share.add(more),
-        None => drop(shares.insert(name.into(), more)),
     }
 }
 
@@ -253,7 +280,7 @@ mod tests {
         assert_eq!((sum.requests, sum.expired_leases), (404, 4));
         assert_eq!(sum.outcomes, [200, 204, 0, 0, 0]);
         for (shares, name) in [(&sum.grants_by_rule, &b"lock:*"[..]), (&sum.grants_by_user, &b"app"[..])] {
-            assert_eq!((shares.len(), shares[name]), (1, GrantCounts { requests: 400, granted: 200 }));
+            assert_eq!(shares.iter().collect::<Vec<_>>(), [(name, GrantCounts { requests: 400, granted: 200 })]);
         }
         let wait = sum.latency_summary(DurationMetric::Wait);
         assert_eq!(wait.count, 400);
@@ -282,7 +309,10 @@ mod tests {
             );
         }
         let sum = counters.sum();
-        assert_eq!(sum.grants_by_user.len(), COUNTER_LABELS_MAX + 1);
-        assert_eq!(sum.grants_by_user.values().map(|share| share.requests).sum::<u64>(), COUNTER_LABELS_MAX as u64 * 3);
+        assert_eq!(sum.grants_by_user.iter().count(), COUNTER_LABELS_MAX + 1);
+        assert_eq!(
+            sum.grants_by_user.iter().map(|(_, share)| share.requests).sum::<u64>(),
+            COUNTER_LABELS_MAX as u64 * 3
+        );
     }
 }

@@ -242,7 +242,7 @@ impl NodeReports<'_> {
 }
 
 fn sorted_grant_counts(shares: &GrantCountsByName) -> Vec<(&[u8], GrantCounts)> {
-    let mut shares: Vec<_> = shares.iter().map(|(name, share)| (&**name, *share)).collect();
+    let mut shares: Vec<_> = shares.iter().collect();
     shares.sort_by_key(|(name, _)| *name);
     shares
 }

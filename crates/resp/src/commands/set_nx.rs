@@ -127,6 +127,7 @@ impl ExpiryOption {
     }
 
     /// Converts the option's value to an expiry. Returns `None` if Redis would reject it or Lua cannot represent it exactly.
+    #[inline]
     fn to_expiry(self, time: &[u8]) -> Option<SetNxExpiry> {
         let time = parse_safe_integer(time, 1)?;
         let ms = match self {

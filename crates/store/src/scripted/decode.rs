@@ -25,6 +25,7 @@ impl ScriptReplyDecoder {
         fields.local_call(&self.node)
     }
 
+    #[inline]
     pub fn decode_acquire(
         &self,
         reply: &Reply,

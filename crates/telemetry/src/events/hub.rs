@@ -169,6 +169,7 @@ impl EventHub {
     }
 
     /// Whether events have any consumer: a subscriber, the audit log or the webhook.
+    #[inline]
     pub fn has_consumers(&self) -> bool {
         self.has_subscribers() || self.audit.get().is_some() || self.webhook_queue.get().is_some()
     }

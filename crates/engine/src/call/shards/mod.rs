@@ -5,15 +5,15 @@ pub mod entry;
 #[cfg(any(test, feature = "testing"))]
 pub mod failpoint;
 
+use std::collections::hash_map::Entry;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use lockgate_core::domain::{CallId, FastMap, LockKey, MonotonicTime};
+use lockgate_core::domain::{CallId, FastMap, KeyHashMap, LockKey, MonotonicTime};
 use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{
-    AcquireRequest, AcquireResult, AttemptOutcome, Event, FastPathCall, Grant, GrantInput, QueueSettings, RankInput,
-    WaitQueue,
+    AcquireRequest, AcquireResult, AttemptOutcome, Event, FastPathCall, Grant, QueueSettings, RankInput, WaitQueue,
 };
 use lockgate_core::testing::injected_bug;
 use parking_lot::{Mutex, MutexGuard};
@@ -49,7 +49,7 @@ pub struct WaiterPosition {
 struct WaitQueueShard {
     entries: FastMap<LockKey, QueueEntry>,
     /// Calls on keys that have no queue.
-    fast_path_calls: FastMap<LockKey, FastPathCall>,
+    fast_path_calls: KeyHashMap<LockKey, FastPathCall>,
     /// Undelivered answers for calls whose queue was aborted.
     aborted_queue_answers: FastMap<CallId, CallNotification>,
 }
@@ -112,9 +112,9 @@ impl WaitQueues {
     /// Adds a call to the queue of `key`, or to the fast path.
     pub fn add_call(&self, key: &LockKey, mut request: AcquireRequest, now: MonotonicTime) -> EnqueueResult {
         let mut shard = self.lock_shard(key);
-        if let Some((rank_input, grant_input)) = self.try_fast_path_locked(&mut shard, key, &request, now) {
+        if let Some(call) = self.try_fast_path_locked(&mut shard, key, &request, now) {
             let effects = QueueEffects {
-                next_call_action: Some(NextAction::Attempt(rank_input, grant_input)),
+                next_call_action: Some(NextAction::Attempt(call.rank_input(&self.settings()), call.grant_input())),
                 ..QueueEffects::default()
             };
             return EnqueueResult { notify: None, effects, is_over_memory_limit: false };
@@ -158,14 +158,18 @@ impl WaitQueues {
         Some((notify, self.apply_event(&mut shard, key, event, Some(call), true, now)))
     }
 
-    /// Registers a non-waiting call on an idle key without creating a queue, and returns its script input. `None` if it needs a queue.
+    /// Registers a non-waiting call on an idle key without creating a queue, and returns its rank input and queue ID. `None` if it needs a
+    /// queue.
+    #[inline]
     pub fn try_fast_path(
         &self,
         key: &LockKey,
         request: &AcquireRequest,
         now: MonotonicTime,
-    ) -> Option<(RankInput, GrantInput)> {
-        self.try_fast_path_locked(&mut self.lock_shard(key), key, request, now)
+    ) -> Option<(RankInput, u64)> {
+        let mut shard = self.lock_shard(key);
+        let call = self.try_fast_path_locked(&mut shard, key, request, now)?;
+        Some((call.rank_input(&self.settings()), call.queue_id()))
     }
 
     /// Whether `key` has neither a queue nor a fast-path call on this node.
@@ -173,24 +177,24 @@ impl WaitQueues {
         self.lock_shard(key).is_key_idle(key)
     }
 
-    fn try_fast_path_locked(
+    #[inline]
+    fn try_fast_path_locked<'a>(
         &self,
-        shard: &mut WaitQueueShard,
+        shard: &'a mut WaitQueueShard,
         key: &LockKey,
         request: &AcquireRequest,
         now: MonotonicTime,
-    ) -> Option<(RankInput, GrantInput)> {
-        if !shard.is_key_idle(key) {
+    ) -> Option<&'a FastPathCall> {
+        if shard.entries.contains_key(key) {
             return None;
         }
-        let fast_path = FastPathCall::new(request, self.last_queue_id.fetch_add(1, Ordering::Relaxed) + 1, now)?;
-        let first_attempt = fast_path.acquire_script_args(&self.settings());
-        shard.fast_path_calls.insert(key.clone(), fast_path);
-        Some(first_attempt)
+        let Entry::Vacant(slot) = shard.fast_path_calls.entry(key.clone()) else { return None };
+        Some(slot.insert(FastPathCall::new(request, self.last_queue_id.fetch_add(1, Ordering::Relaxed) + 1, now)?))
     }
 
     /// Returns the answer of a fast-path call, if `outcome` affects no other call. Otherwise returns `outcome`, which must be fed to the
     /// queue.
+    #[inline]
     pub fn finish_fast_path(
         &self,
         key: &LockKey,
@@ -540,7 +544,7 @@ mod tests {
     use super::*;
     use crate::LockSettings;
     use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
-    use lockgate_core::locks::{AttemptOutcome, HandOverTask, ObservedLock, Principal, ValueSpec};
+    use lockgate_core::locks::{AttemptOutcome, GrantInput, HandOverTask, ObservedLock, Principal, ValueSpec};
 
     const NOW: MonotonicTime = MonotonicTime(1_000_000);
 

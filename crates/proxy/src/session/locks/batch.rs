@@ -31,6 +31,7 @@ pub struct UnsentLockBatch {
 impl UnsentLockBatch {
     /// Takes the open batch of `link` if it accepts another call, and otherwise opens one. Returns `None` if the session's next call has to
     /// wait for the reply to its previous one.
+    #[inline]
     pub fn take_or_create(
         lock_service: &Arc<LockService>,
         link: &Rc<Link>,
@@ -67,6 +68,7 @@ impl UnsentLockBatch {
 
     /// Leaves the batch on `link` if more calls can join it, or else sends it. `is_followed` means that another command is likely to
     /// follow.
+    #[inline]
     pub fn defer_or_send(self: Box<Self>, link: &Link, is_followed: bool) {
         // In a cluster the keys of a script have to share a slot, so each call is sent separately.
         if link.cluster_router().is_none() && link.is_master_identified() {

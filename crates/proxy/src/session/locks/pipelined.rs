@@ -21,7 +21,7 @@ use super::requester::SessionRequester;
 use super::set_nx_holds::SetNxHold;
 use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
-use lockgate_core::domain::{FastSet, LockKey};
+use lockgate_core::domain::{KeyHashSet, LockKey};
 use lockgate_core::testing::injected_bug;
 use lockgate_engine::{KeepaliveLocks, LockAnswer, RequestContext, SentRequest, SubmittedCall};
 use lockgate_upstream::call::caller::LinkCaller;
@@ -51,7 +51,7 @@ pub struct PipelinedLockCalls {
     /// The lock calls that were sent individually. Batched calls are stored in their batch.
     unbatched_calls: RefCell<FuturesUnordered<LockCallFuture>>,
     /// The key hashes of all calls in flight. A collision only makes a command wait for an earlier one.
-    key_hashes: RefCell<FastSet<u64>>,
+    key_hashes: RefCell<KeyHashSet>,
     /// The latest lock call, until it is answered. Only its script can still be resent, so later commands need to wait only for it.
     newest_call: RefCell<Option<(ReplySlot, Rc<PipelinePosition>)>>,
     /// A command had to wait for the latest lock call, so that call's reply wakes the session. Stays set after the reply.
@@ -91,6 +91,7 @@ impl PipelinedLockCalls {
     }
 
     /// Returns whether a lock call on this key may start now. If not, the session is woken when a call in flight ends.
+    #[inline]
     pub fn check_capacity(&self, key_hash: u64) -> bool {
         let keys = self.key_hashes.borrow();
         let has_room = keys.len() < PIPELINED_CALLS_MAX
@@ -106,6 +107,7 @@ impl PipelinedLockCalls {
     }
 
     /// Registers a lock call whose script is at `position` in the pipeline, and reserves the place of its reply.
+    #[inline]
     pub fn begin_call(
         self: &Rc<Self>,
         callers: &Rc<LockCallers>,
