@@ -91,11 +91,14 @@ impl<'a> SetNxArgs<'a> {
             // As in Redis, the last value of a repeated option wins, and earlier values are not validated.
             expiry = Some((option, args.next()?));
         }
+        if !has_nx {
+            return None;
+        }
         let lease = match expiry {
             None => SetNxExpiry::Never,
             Some((option, time)) => option.to_expiry(time)?,
         };
-        has_nx.then_some(SetNxArgs { key, value, lease, syntax: SetNxSyntax::Set })
+        Some(SetNxArgs { key, value, lease, syntax: SetNxSyntax::Set })
     }
 
     /// Parses the arguments of `SETNX`, excluding the name. Returns `None` unless there are exactly two.

@@ -7,10 +7,7 @@ use lockgate_core::decimal;
 /// iteration stops after the last complete argument.
 #[inline]
 pub fn args(frame: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let (args_left, unread_input) = match number::parse_length_line(frame) {
-        Some((count, len)) if frame[0] == b'*' => (count, &frame[len..]),
-        _ => (0, &frame[..0]),
-    };
+    let (args_left, unread_input) = number::split_length_line(frame, b'*').unwrap_or_default();
     CommandArgsIter { args_left, unread_input }
 }
 
@@ -37,14 +34,13 @@ impl<'a> Iterator for CommandArgsIter<'a> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<&'a [u8]> {
-        if self.args_left == 0 || *self.unread_input.first()? != b'$' {
+        if self.args_left == 0 {
             return None;
         }
-        let (len, line) = number::parse_length_line(self.unread_input)?;
-        let end = line.checked_add(usize::try_from(len).ok()?)?;
-        let arg = self.unread_input.get(line..end)?;
+        let (len, payload) = number::split_length_line(self.unread_input, b'$')?;
+        let (arg, rest) = payload.split_at_checked(usize::try_from(len).ok()?)?;
         // Like Redis, skip the two bytes after an argument without checking that they are CRLF.
-        self.unread_input = self.unread_input.get(end + 2..)?;
+        self.unread_input = rest.get(2..)?;
         self.args_left -= 1;
         Some(arg)
     }

@@ -59,20 +59,25 @@ const LENGTH_MAX: u64 = 10u64.pow(18) - 1;
 /// the line's size in bytes, or `None` if the line is incomplete or not in canonical form.
 #[inline]
 pub fn parse_length_line(input: &[u8]) -> Option<(u64, usize)> {
-    match *input {
-        [_, ones @ b'0'..=b'9', b'\r', _, ..] => Some((u64::from(ones - b'0'), 4)),
-        [_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', _, ..] => {
-            Some((u64::from((tens - b'0') * 10 + (ones - b'0')), 5))
+    split_length_line(input, *input.first()?).map(|(number, rest)| (number, input.len() - rest.len()))
+}
+
+/// Like [`parse_length_line`], for a line with the type byte `kind`. Returns the number and the input after the line.
+#[inline(always)]
+pub(super) fn split_length_line(input: &[u8], kind: u8) -> Option<(u64, &[u8])> {
+    match input.strip_prefix(&[kind])? {
+        [ones @ b'0'..=b'9', b'\r', _, rest @ ..] => Some((u64::from(ones - b'0'), rest)),
+        [tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', _, rest @ ..] => {
+            Some((u64::from((tens - b'0') * 10 + (ones - b'0')), rest))
         }
-        [_, b'1'..=b'9', ..] => parse_long_length_line(input),
-        _ => None,
+        line => split_long_length(line),
     }
 }
 
-fn parse_long_length_line(input: &[u8]) -> Option<(u64, usize)> {
-    let (number, rest) = decimal::split_number(input.get(1..)?)?;
-    let [b'\r', _, rest @ ..] = rest else { return None };
-    (number <= LENGTH_MAX).then_some((number, input.len() - rest.len()))
+fn split_long_length(line: &[u8]) -> Option<(u64, &[u8])> {
+    let [b'1'..=b'9', ..] = line else { return None };
+    let (number @ ..=LENGTH_MAX, [b'\r', _, rest @ ..]) = decimal::split_number(line)? else { return None };
+    Some((number, rest))
 }
 
 /// Splits `input` into the payload of the bulk string that it starts with and the rest. Returns `None` for any other frame, and for one

@@ -119,15 +119,21 @@ impl LockCommandFilter {
         self.parse_set_nx(command_kind(table, &command[frame.name_range.clone()])?, command, frame.arg_count)
     }
 
-    /// Parses `command` if it acquires a lock key. The argument count and key are checked first, which rules out most commands cheaply.
+    /// Parses `command` if it acquires a lock key. The argument count is checked first, which rules out most commands cheaply.
     fn parse_set_nx<'a>(&'a self, set_kind: ArgDependent, command: &'a [u8], arg_count: u32) -> Option<SetNxMatch<'a>> {
-        let (rule, effect) = self.matching_rule(set_kind, arg_count, command)?;
-        let LockScriptCall { set_nx_args, holder_token } = match set_kind {
-            ArgDependent::LockScript => self.rules.as_ref()?.known_lock_scripts().parse_eval(args(command))?,
-            ArgDependent::Set => {
-                LockScriptCall { set_nx_args: SetNxArgs::parse_set(args(command).skip(1))?, holder_token: None }
-            }
-            _ => LockScriptCall { set_nx_args: SetNxArgs::parse_setnx(args(command).skip(1))?, holder_token: None },
+        let rules = self.rules.as_ref().filter(|_| has_lock_arity(set_kind, arg_count))?;
+        let (LockScriptCall { set_nx_args, holder_token }, (rule, effect)) = if set_kind == ArgDependent::LockScript {
+            // The key comes first, because recognizing a script may need its digest.
+            let rule = self.matching_rule(lock_key(set_kind, command)?)?;
+            (rules.known_lock_scripts().parse_eval(args(command))?, rule)
+        } else {
+            let mut params = args(command);
+            params.next()?;
+            let set_nx_args = match set_kind {
+                ArgDependent::Set => SetNxArgs::parse_set(params)?,
+                _ => SetNxArgs::parse_setnx(params)?,
+            };
+            (LockScriptCall { set_nx_args, holder_token: None }, self.matching_rule(set_nx_args.key)?)
         };
         Some(SetNxMatch {
             rule,
@@ -139,26 +145,14 @@ impl LockCommandFilter {
 
     /// Whether the incomplete command that starts with `bytes` could be a lock acquisition that Lockgate executes itself.
     pub fn may_intercept(&self, table: &CommandTable, name: &[u8], arg_count: u32, bytes: &[u8]) -> bool {
-        let rule = command_kind(table, name).and_then(|set_kind| self.matching_rule(set_kind, arg_count, bytes));
+        let set_kind = command_kind(table, name).filter(|set_kind| has_lock_arity(*set_kind, arg_count));
+        let rule = set_kind.and_then(|set_kind| self.matching_rule(lock_key(set_kind, bytes)?));
         rule.is_some_and(|(_, effect)| effect == RuleEffect::Enforced)
     }
 
-    /// The lock rule that matches the command's key, and its effect. `None` if no rule matches or the rule is disabled for that key.
-    fn matching_rule(
-        &self,
-        set_kind: ArgDependent,
-        arg_count: u32,
-        command: &[u8],
-    ) -> Option<(&LockKeyRule, RuleEffect)> {
-        // Rule out a `SET` without options first: it is the most common write, and cannot have `NX`.
-        let has_valid_arity = match set_kind {
-            ArgDependent::Set => arg_count >= 4,
-            ArgDependent::LockScript => arg_count >= 5,
-            _ => arg_count == 3,
-        };
-        let rules = self.rules.as_ref().filter(|_| has_valid_arity)?;
-        // In a script call, the key follows the script and the key count.
-        let key = args(command).nth(if set_kind == ArgDependent::LockScript { 3 } else { 1 })?;
+    /// The lock rule that matches `key`, and its effect. `None` if no rule matches or the rule is disabled for that key.
+    fn matching_rule(&self, key: &[u8]) -> Option<(&LockKeyRule, RuleEffect)> {
+        let rules = self.rules.as_ref()?;
         let local_user = self.permissions.as_ref().map(|permissions| permissions.user().name());
         let rule = rules.find(key, local_user.unwrap_or_else(|| upstream_user(&self.identity)))?;
         // On a quorum every rule is enforced, because no single master can decide a lock.
@@ -204,6 +198,20 @@ fn command_kind(table: &CommandTable, name: &[u8]) -> Option<ArgDependent> {
         Handling::ByArgs(set_kind @ (ArgDependent::Set | ArgDependent::SetNx)) => Some(set_kind),
         _ => None,
     }
+}
+
+/// Whether a command with `arg_count` arguments can acquire a lock. A `SET` without options, the most common write, cannot.
+fn has_lock_arity(set_kind: ArgDependent, arg_count: u32) -> bool {
+    match set_kind {
+        ArgDependent::Set => arg_count >= 4,
+        ArgDependent::LockScript => arg_count >= 5,
+        _ => arg_count == 3,
+    }
+}
+
+fn lock_key(set_kind: ArgDependent, command: &[u8]) -> Option<&[u8]> {
+    // In a script call, the key follows the script and the key count.
+    args(command).nth(if set_kind == ArgDependent::LockScript { 3 } else { 1 })
 }
 
 /// These commands only test liveness, so any master of a quorum can answer them.
