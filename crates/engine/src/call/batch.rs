@@ -141,7 +141,7 @@ impl LockCallBatch {
     }
 
     /// Registers the call without a wait queue. Returns `None` if it needs a queue, a `max_locks` check or a fence check after a failover.
-    #[inline]
+    #[inline(always)]
     fn enter_fast_path(
         &self,
         shared: &NodeContext,
@@ -258,6 +258,7 @@ struct BatchReplyHandler<'a> {
 
 impl BatchReplyHandler<'_> {
     /// Returns the call's answer if the client can have it at once. Otherwise returns the stage from which the call must continue.
+    #[inline(always)]
     fn answer_or_suspend(
         &self,
         first: &FastPathAttempt,
@@ -294,6 +295,7 @@ impl BatchReplyHandler<'_> {
     }
 
     /// Passes the reply to the call's queue, and returns the call's next action.
+    #[inline(always)]
     fn pass_reply_to_queue(&self, first: &FastPathAttempt, reply: BatchReply) -> Option<NextAction> {
         let BatchReplyHandler { components, ctx, key, is_rule_key, started_at } = *self;
         let attempt = &first.script_args;
@@ -319,6 +321,7 @@ impl BatchReplyHandler<'_> {
         WaiterGuard::new(self.components, self.key, request, &self.ctx.service_link)
     }
 
+    #[inline(always)]
     fn track<'a>(&'a self, first: &'a FastPathAttempt, rule_pattern: Option<Arc<str>>) -> RequestTracker<'a> {
         let (keys, owner) = (slice::from_ref(self.key), first.script_args.value_spec.display_owner());
         let (client, arrived_at) = (self.ctx.client_identity(), self.started_at);

@@ -425,7 +425,7 @@ struct AttemptRefusal {
 }
 
 /// Passes the reply of a call's acquire script to its wait queue, and returns what the call must do next.
-#[inline]
+#[inline(always)]
 pub fn on_attempt_result<C: Caller>(
     LockComponents { shared, queues, .. }: &LockComponents,
     key: &LockKey,

@@ -80,13 +80,17 @@ impl GrantCountsByName {
     }
 
     /// Adds to the counts of `name`, or to the shared ones if there are too many names.
-    #[inline]
+    #[inline(always)]
     fn add(&mut self, name: &[u8], more: GrantCounts) {
         if self.counts.get(self.latest).is_none_or(|(latest, _)| **latest != *name) {
-            let has_room = self.counts.len() < COUNTER_LABELS_MAX || self.index_by_name.contains_key(name);
-            self.latest = self.find_or_insert(if has_room { name } else { OVERFLOW_LABEL });
+            self.latest = self.index_within_limit(name);
         }
         self.counts[self.latest].1.add(more);
+    }
+
+    fn index_within_limit(&mut self, name: &[u8]) -> usize {
+        let has_room = self.counts.len() < COUNTER_LABELS_MAX || self.index_by_name.contains_key(name);
+        self.find_or_insert(if has_room { name } else { OVERFLOW_LABEL })
     }
 
     fn merge(&mut self, other: &GrantCountsByName) {

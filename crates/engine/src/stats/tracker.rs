@@ -32,7 +32,7 @@ pub struct RequestTracker<'a> {
 }
 
 impl LockStats {
-    #[inline]
+    #[inline(always)]
     pub fn track<'a>(&'a self, request: TrackedRequest<'a>) -> RequestTracker<'a> {
         let rule = request.rule_pattern.as_deref();
         if !request.is_counted_after_reply {

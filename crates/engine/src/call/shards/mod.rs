@@ -160,7 +160,7 @@ impl WaitQueues {
 
     /// Registers a non-waiting call on an idle key without creating a queue, and returns its rank input and queue ID. `None` if it needs a
     /// queue.
-    #[inline]
+    #[inline(always)]
     pub fn try_fast_path(
         &self,
         key: &LockKey,
@@ -177,7 +177,7 @@ impl WaitQueues {
         self.lock_shard(key).is_key_idle(key)
     }
 
-    #[inline]
+    #[inline(always)]
     fn try_fast_path_locked<'a>(
         &self,
         shard: &'a mut WaitQueueShard,
@@ -194,7 +194,7 @@ impl WaitQueues {
 
     /// Returns the answer of a fast-path call, if `outcome` affects no other call. Otherwise returns `outcome`, which must be fed to the
     /// queue.
-    #[inline]
+    #[inline(always)]
     pub fn finish_fast_path(
         &self,
         key: &LockKey,
