@@ -98,6 +98,8 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     let drain_timeout = live.read(|config| config.drain_timeout);
     offer.close_listeners();
     let admin = admin.filter(|_| !was_taken_over);
+    // The process is about to exit, so its leases, of which there may be millions, need not be freed one by one.
+    std::mem::forget(running.handle().lock_service().clone());
     running.drain(drain_timeout, was_taken_over);
     drop(admin);
     if let Some(embedded) = embedded {
