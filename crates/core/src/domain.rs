@@ -261,26 +261,42 @@ impl CallId {
 
     #[inline]
     pub fn append_base36(self, out: &mut Vec<u8>) {
-        out.extend_from_slice(self.to_base36(&mut [0; 13]));
+        out.extend_from_slice(self.to_base36(&mut Base36Buffer::default()));
     }
 
+    /// Writes two digits per division, because each grant encodes its call ID twice.
     #[inline]
-    fn to_base36(self, digits: &mut [u8; 13]) -> &[u8] {
-        let mut rest = self.0;
-        for at in (0..digits.len()).rev() {
-            digits[at] = b"0123456789abcdefghijklmnopqrstuvwxyz"[(rest % 36) as usize];
-            rest /= 36;
-            if rest == 0 {
-                return &digits[at..];
-            }
+    fn to_base36(self, buffer: &mut Base36Buffer) -> &[u8] {
+        let (mut at, mut rest) = (buffer.len(), self.0);
+        while at > 0 && rest > 0 {
+            at -= 1;
+            buffer[at] = BASE36_PAIRS[(rest % BASE36_PAIRS.len() as u64) as usize];
+            rest /= BASE36_PAIRS.len() as u64;
         }
-        digits
+        match buffer[at..].as_flattened() {
+            [] => b"0",
+            [b'0', digits @ ..] | digits => digits,
+        }
     }
 }
 
+/// Room for the 13 digits of `u64::MAX`, in pairs.
+type Base36Buffer = [[u8; 2]; 7];
+
+/// The numbers below 36², each as two digits.
+static BASE36_PAIRS: [[u8; 2]; 36 * 36] = {
+    let digits = b"0123456789abcdefghijklmnopqrstuvwxyz";
+    let (mut pairs, mut number) = ([[0; 2]; 36 * 36], 0);
+    while number < pairs.len() {
+        pairs[number] = [digits[number / 36], digits[number % 36]];
+        number += 1;
+    }
+    pairs
+};
+
 impl fmt::Display for CallId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(std::str::from_utf8(self.to_base36(&mut [0; 13])).unwrap_or_default())
+        f.write_str(std::str::from_utf8(self.to_base36(&mut Base36Buffer::default())).unwrap_or_default())
     }
 }
 
@@ -293,6 +309,7 @@ mod tests {
         for number in [0, 35, 36, 1_763_740_000_000_000, u64::MAX] {
             assert_eq!(CallId::parse(CallId(number).to_string().as_bytes()), Some(CallId(number)));
         }
+        assert_eq!([0, 35, 36, 1295, 1296].map(|number| CallId(number).to_string()), ["0", "z", "10", "zz", "100"]);
         for text in ["", "+1", "A", "1 ", "zzzzzzzzzzzzzzzz"] {
             assert_eq!(CallId::parse(text.as_bytes()), None, "{text:?}");
         }

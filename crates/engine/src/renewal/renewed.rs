@@ -98,7 +98,12 @@ impl RenewalHeap {
         self.heap
     }
 
+    #[inline]
     fn index_of(&self, key: &LockKey) -> Option<usize> {
+        // Every grant and release asks, and most connections renew nothing.
+        if self.heap.is_empty() {
+            return None;
+        }
         self.index_by_key.find(key.cached_hash(), |at| self.heap[*at as usize].0 == *key).map(|at| *at as usize)
     }
 

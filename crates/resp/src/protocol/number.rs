@@ -26,9 +26,14 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
 /// The largest duration or fencing token, 2^53 - 1. Lua and clients that use floating-point numbers represent it exactly.
 pub(crate) const MAX_SAFE_INTEGER: u64 = (1 << 53) - 1;
 
-/// Parses an integer from `min` to [`MAX_SAFE_INTEGER`].
+/// Parses a canonical integer from `min` to [`MAX_SAFE_INTEGER`].
 pub(crate) fn parse_safe_integer(text: &[u8], min: u64) -> Option<u64> {
-    parse_unsigned(text).filter(|value| (min..=MAX_SAFE_INTEGER).contains(value))
+    // The length check rules out an overflow.
+    if matches!(text, [] | [b'0', _, ..]) || text.len() > MAX_SAFE_INTEGER.ilog10() as usize + 1 {
+        return None;
+    }
+    let add_digit = |value: u64, byte: &u8| byte.is_ascii_digit().then(|| value * 10 + u64::from(byte - b'0'));
+    text.iter().try_fold(0, add_digit).filter(|value| (min..=MAX_SAFE_INTEGER).contains(value))
 }
 
 /// Parses a canonical unsigned integer: no sign, whitespace or leading zeros.
