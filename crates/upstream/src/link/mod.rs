@@ -270,7 +270,7 @@ impl Link {
         self.send_deferred();
         let mut out = self.out.borrow_mut();
         let was_empty = out.len() == 0;
-        out.bytes.extend_from_slice(requests);
+        out.append(requests);
         drop(out);
         let mut pending = self.pending_by_sink.borrow_mut();
         match pending.back_mut() {
