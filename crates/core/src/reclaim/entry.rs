@@ -204,7 +204,7 @@ fn joined_len(name: &[u8], value: &[u8]) -> usize {
     usize::from(is_long(name)) * size_of::<u32>() + name.len() + value.len()
 }
 
-#[inline]
+#[inline(always)]
 fn join(name: &[u8], value: &[u8]) -> Box<[u8]> {
     let mut bytes = Vec::with_capacity(joined_len(name, value));
     if is_long(name) {

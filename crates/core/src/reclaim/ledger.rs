@@ -294,7 +294,7 @@ impl Ledger {
         self.insert_entry(Entry::new(key, value))
     }
 
-    #[inline]
+    #[inline(always)]
     fn insert_entry(&mut self, entry: Entry) -> usize {
         let hash = entry.index_hash();
         let (at, entries) = (self.entries.insert(entry), &self.entries);
