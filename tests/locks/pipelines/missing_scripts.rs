@@ -123,19 +123,23 @@ fn the_first_master_of_a_quorum_needs_no_second_request_for_a_missing_script() {
     let quorum = Quorum::with(ServerKind::Redis70, "", "workers = 1\n");
     let (mut client, mut first) = (quorum.lockgate.wire(), quorum.masters[0].side_wire());
     let release = Reply::parse(&client.call(&["SCRIPT", "LOAD", "return redis.call('DEL', KEYS[1])"])).text();
-    for (key, is_flushed) in [("lock:a", false), ("lock:b", true)] {
+    first.run("CONFIG SET slowlog-log-slower-than 0");
+    // Returns whether the first master lacked a script for the acquire.
+    let mut lock_and_release = |is_flushed: bool| {
         if is_flushed {
             first.run("SCRIPT FLUSH");
             first.run("CONFIG RESETSTAT");
         }
-        assert_eq!(client.run(&format!("SET {key} t NX PX 600000")).text(), "OK");
-        eventually("all have it", || quorum.holders(key).iter().all(Option::is_some).then_some(()));
+        assert_eq!(client.run("SET lock:a t NX PX 600000").text(), "OK");
+        eventually("all have it", || quorum.holders("lock:a").iter().all(Option::is_some).then_some(()));
         let errors = first.run("INFO errorstats").text();
-        assert!(!is_flushed || !errors.contains("NOSCRIPT"), "{errors}");
-        first.run("CONFIG SET slowlog-log-slower-than 0");
-        assert_eq!(client.run(&format!("EVALSHA {release} 1 {key}")), Reply::Int(1));
-        eventually("none has it", || quorum.holders(key).iter().all(Option::is_none).then_some(()));
-    }
+        assert_eq!(client.run(&format!("EVALSHA {release} 1 lock:a")), Reply::Int(1));
+        eventually("none has it", || quorum.holders("lock:a").iter().all(Option::is_none).then_some(()));
+        errors.contains("NOSCRIPT")
+    };
+    lock_and_release(false);
+    // The node's background tasks run scripts too, and one of them can meet a flush. A retried acquire would meet every flush.
+    assert!((0..5).any(|_| !lock_and_release(true)));
     let commands = String::from_utf8_lossy(&first.call(&["SLOWLOG", "GET", "128"])).into_owned();
     assert!(commands.contains("redis.call('DEL', KEYS[1])") && !commands.contains(&release), "{commands}");
 }
