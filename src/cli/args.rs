@@ -31,6 +31,9 @@ pub(super) struct CliArgs {
     /// The upstream: redis://, rediss://, redis-sentinel://, redis-cluster://, redis-quorum://, unix:///path or embedded [default: embedded]
     #[arg(long, global = true, value_name = "URL")]
     pub upstream: Option<String>,
+    /// Serve clients that retry a lock on these keys in order of arrival, such as '*'; can be repeated
+    #[arg(long, global = true, value_name = "GLOB")]
+    pub fair: Vec<String>,
 }
 
 #[derive(Subcommand)]

@@ -214,6 +214,8 @@ settings! {
         waiting_per_connection: usize = 1000, range(1, 10_000_000), applies(Never);
         /// Memory for the keys, owners and META of waiting calls; further waits get QUEUEFULL.
         waiting_bytes: ByteSize = ByteSize(64 << 20), range(ByteSize(64 << 10), ByteSize(1 << 40)), applies(AtRunTime);
+        /// Memory for the scripts, tokens and pollers of fair rules; beyond it, calls are not ordered.
+        fair_memory: ByteSize = ByteSize(32 << 20), range(ByteSize(64 << 10), ByteSize(1 << 40));
         /// Maximum length of an owner.
         owner: ByteSize = ByteSize(1 << 10), range(ByteSize(1), ByteSize(1 << 20)), applies(AtRunTime);
         /// Maximum length of META.
@@ -368,6 +370,10 @@ settings! {
         pattern: String = String::new(), name("match");
         /// How long a SET NX on a held lock queues before returning nil; 0s does not wait.
         wait: Option<Duration> = None;
+        /// Serves clients that retry in the order of their first attempts, and answers first attempts at once. Excludes wait.
+        fair: bool = false;
+        /// Longest delay of one retry under fair; 0s keeps the order without delaying any call.
+        fair_hold: Option<Duration> = Some(millis(250));
         /// Default priority: low, normal, high or critical.
         priority: Option<PriorityLevel> = None;
         /// Whether the rule is active (on), only observes (shadow) or is disabled (off).

@@ -22,6 +22,11 @@ pub fn split_number(text: &[u8]) -> Option<(u64, &[u8])> {
     (rest.len() < text.len()).then_some((number, rest))
 }
 
+/// Parses a text that consists of one number.
+pub fn parse_decimal(text: &[u8]) -> Option<u64> {
+    split_number(text).filter(|(_, rest)| rest.is_empty()).map(|(number, _)| number)
+}
+
 /// Appends `number`.
 #[inline]
 pub fn write(number: u64, out: &mut Vec<u8>) {

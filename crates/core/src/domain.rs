@@ -61,9 +61,14 @@ impl LockKey {
     /// Like [`LockKey::new`], without copying the name.
     #[inline]
     pub fn from_shared_name(db: Db, name: Arc<[u8]>) -> Self {
+        LockKey { db, hash: LockKey::hash_of(db, &name), name }
+    }
+
+    /// The [`LockKey::cached_hash`] of a key, without creating it.
+    #[inline]
+    pub fn hash_of(db: Db, name: &[u8]) -> u64 {
         static HASHER: LazyLock<FastHasher> = LazyLock::new(FastHasher::default);
-        let hash = HASHER.hash_one((db, &*name));
-        LockKey { db, name, hash }
+        HASHER.hash_one((db, name))
     }
 
     pub fn cached_hash(&self) -> u64 {

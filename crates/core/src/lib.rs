@@ -2,6 +2,7 @@
 
 pub mod decimal;
 pub mod domain;
+pub mod fair;
 pub mod grant;
 pub mod locks;
 pub mod reclaim;

@@ -10,6 +10,7 @@ use lockgate_upstream::confirmation::MasterConfirmation;
 
 use crate::call::WaitQueues;
 use crate::clock::Clock;
+use crate::fair::FairTable;
 use crate::health::UpstreamCompatibility;
 use crate::holds::HoldRegistry;
 use crate::peers::{InheritedQueuePositions, LocalNode, Membership, NodeStatus, PeerRpc};
@@ -40,6 +41,7 @@ pub struct NodeContext {
     pub holds: Arc<HoldRegistry>,
     pub stats: LockStats,
     pub reclaim: ReclaimState,
+    pub fair: FairTable,
 }
 
 impl NodeContext {
@@ -73,6 +75,7 @@ impl NodeContext {
             tasks: Arc::default(),
             compatibility: UpstreamCompatibility::default(),
             reclaim: ReclaimState::default(),
+            fair: FairTable::new(settings.fair_bytes_max),
             keepalives: KeepaliveRegistry::new(
                 settings.waiter_bytes_max.saturating_mul(RENEWAL_TO_WAITER_MEMORY_RATIO),
             )

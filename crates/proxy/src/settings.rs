@@ -87,6 +87,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         max_wait_ms: limits.max_wait_ms.into(),
         max_queue: limits.max_queue,
         waiter_bytes_max: limits.waiter_bytes_max,
+        fair_bytes_max: config.limits.fair_memory.0 as u64,
         owner_bytes_max: limits.owner_bytes_max.into(),
         meta_bytes_max: limits.meta_bytes_max.into(),
         promote_after_ms: limits.promote_after_ms,

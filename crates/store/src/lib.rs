@@ -11,6 +11,7 @@ mod lease_registry;
 mod lock_store;
 pub mod nodes;
 pub mod plain;
+pub mod probe;
 pub mod quorum;
 pub mod reclaim;
 pub mod reply;

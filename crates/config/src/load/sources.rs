@@ -15,6 +15,8 @@ pub struct CliFlags {
     pub listen: Option<String>,
     pub admin: Option<String>,
     pub upstream: Option<String>,
+    /// The patterns of `--fair`.
+    pub fair: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default)]

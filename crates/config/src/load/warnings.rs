@@ -123,6 +123,9 @@ fn ineffective_rule_setting(rule: &RuleConfig) -> Option<(&'static str, &'static
     let barges = "has no effect because barge forwards SET NX as a plain command; keep one of them";
     let needs_wait = "has no effect without a wait; set one, or remove this key";
     match rule.wait {
+        _ if !rule.fair && rule.fair_hold != RuleConfig::default().fair_hold => {
+            Some(("fair_hold", "has no effect without fair; set fair = true, or remove this key"))
+        }
         Some(_) if rule.barge => Some(("wait", barges)),
         Some(_) if rule.mode == Mode::Off => Some(("wait", "has no effect because the rule's mode is \"off\"")),
         Some(_) if rule.percent == 0 => {
@@ -136,7 +139,7 @@ fn ineffective_rule_setting(rule: &RuleConfig) -> Option<(&'static str, &'static
 }
 
 /// Whether `later` is unreachable, because `earlier` matches all of its keys and users first.
-fn shadows_later_rule(earlier: &RuleConfig, later: &RuleConfig) -> bool {
+pub(super) fn shadows_later_rule(earlier: &RuleConfig, later: &RuleConfig) -> bool {
     let has_all_users = earlier.users.is_empty()
         || (!later.users.is_empty() && later.users.iter().all(|user| earlier.users.contains(user)));
     has_all_users

@@ -13,6 +13,7 @@ pub mod release;
 mod request;
 mod requester;
 mod resume;
+mod retry;
 pub mod set_nx;
 pub mod shards;
 mod unconfirmed_waiters;

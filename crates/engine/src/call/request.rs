@@ -28,7 +28,7 @@ impl Request {
     pub fn may_wait(&self) -> bool {
         match self {
             Request::Lock(_, command) => command.may_wait(),
-            Request::SetNx(_, set_nx) => set_nx.wait_ms > 0,
+            Request::SetNx(_, set_nx) => set_nx.wait_ms > 0 || set_nx.fair_role == Some(FairRole::Retry),
         }
     }
 }
@@ -50,6 +50,14 @@ pub struct SetNxRequest {
     pub ticket_ms: u64,
     /// Overrides the global limit on the key's waiters on this node.
     pub max_waiters: Option<u64>,
+    /// `None` unless the rule is `fair`. For a retry, `wait_ms` is the limit of its hold.
+    pub fair_role: Option<FairRole>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FairRole {
+    FirstAttempt,
+    Retry,
 }
 
 /// Whether a `SET NX` set its key.

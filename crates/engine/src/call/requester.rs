@@ -17,6 +17,11 @@ pub trait Requester {
         None
     }
 
+    /// Whether the connection has used a blocking command, so that its client may retry only when a release wakes it.
+    fn may_wait_for_signal(&self) -> bool {
+        false
+    }
+
     /// Checks whether this connection still holds a lock that it could not release while waiting. `None` if it acquired no such lock.
     fn check_self_deadlock(&self) -> Option<LocalBoxFuture<'_, bool>> {
         None

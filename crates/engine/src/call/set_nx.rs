@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
+use lockgate_core::fair::{HoldEnd, hold_limit_ms};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Grant, MIN_UNIQUE_SET_NX_BYTES, Principal, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
@@ -16,12 +17,13 @@ use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::is_max_clients_error;
 
 use super::pending::CallStage;
-use super::request::{SetNxRequest, SetNxResult};
+use super::request::{FairRole, SetNxRequest, SetNxResult, set_nx_lease_ms};
 use super::requester::{Requester, StopWaiting};
 use super::waiter::{WaitContext, WaitResult, wait_in_queue};
 use super::{LockComponents, admission};
 use crate::context::RequestContext;
 use crate::error::{LockError, is_permission_error};
+use crate::fair::HeldRetry;
 use crate::settings::LockKeyRule;
 use crate::shared::NodeContext;
 use crate::stats::TrackedRequest;
@@ -48,7 +50,8 @@ impl LockKeyRule {
 
 #[inline]
 pub fn set_nx_from_rule(
-    NodeContext { clock, settings, .. }: &NodeContext,
+    NodeContext { clock, settings, fair, .. }: &NodeContext,
+    key: &LockKey,
     rule: &LockKeyRule,
     args: &SetNxArgs<'_>,
 ) -> SetNxRequest {
@@ -66,7 +69,14 @@ pub fn set_nx_from_rule(
     let (priority, ticket_ms, max_waiters) =
         (rule.default_priority.unwrap_or_default(), rule.poller_reservation_ms, rule.max_waiters);
     let (value, command_form, rule_pattern) = (args.value.into(), args.syntax, rule.name.clone());
-    SetNxRequest { value, lease, command_form, rule_pattern, wait_ms, priority, ticket_ms, max_waiters }
+    let (fair_role, wait_ms) = match rule.fair_hold_ms {
+        None => (None, wait_ms),
+        Some(hold_ms) if fair.is_retry(key.cached_hash(), args.value) => {
+            (Some(FairRole::Retry), settings.cap_wait_ms(hold_limit_ms(hold_ms, set_nx_lease_ms(lease, latest_ms))))
+        }
+        Some(_) => (Some(FairRole::FirstAttempt), 0),
+    };
+    SetNxRequest { value, lease, command_form, rule_pattern, wait_ms, priority, ticket_ms, max_waiters, fair_role }
 }
 
 /// Builds the wait queue's request for a `SET NX`. If `may_queue` is false, the request neither waits nor keeps a queue position.
@@ -109,7 +119,7 @@ impl<C: Caller> SetNxCall<'_, C> {
         let (keys, owner, client) = (slice::from_ref(self.key), &*set_nx.value, self.ctx.client_identity());
         let (rule_pattern, wait_ms, arrived_at) =
             (Some(set_nx.rule_pattern.clone()), set_nx.wait_ms, stage.started_at(clock));
-        let tracker = stats.track(TrackedRequest {
+        let mut tracker = stats.track(TrackedRequest {
             keys,
             owner,
             client,
@@ -118,27 +128,42 @@ impl<C: Caller> SetNxCall<'_, C> {
             arrived_at,
             is_counted_after_reply: false,
         });
-        let result = self.run_with_retries(stage, requester).await;
+        let is_retry = set_nx.fair_role == Some(FairRole::Retry) && matches!(stage, CallStage::Admitted);
+        let retry = is_retry.then(|| self.begin_retry().map(Box::new)).flatten();
+        let first_attempt_at = retry.as_ref().map(|retry| retry.first_attempt.at);
+        let result = self.run_with_retries(stage, retry, requester).await;
+        if is_retry {
+            tracker.count_as_retry(first_attempt_at.filter(|_| matches!(result, Ok(true))));
+        }
         tracker.finish_set_nx(&result, set_nx.lease, clock.now());
         result
     }
 
     /// Runs the call, and falls back to a plain `SET NX` if it cannot be queued. If the upstream was unreachable, retries once it recovers.
-    async fn run_with_retries(&self, stage: CallStage<C>, requester: &dyn Requester) -> SetNxResult {
+    async fn run_with_retries(
+        &self,
+        stage: CallStage<C>,
+        retry: Option<Box<HeldRetry<'_>>>,
+        requester: &dyn Requester,
+    ) -> SetNxResult {
         let mut result = match stage {
             CallStage::Refused(error) => return Err(*error),
             // Send the plain SETNX, so that the client gets the upstream's own permission error.
             CallStage::Admitted if self.lacks_setnx_permission().await => {
+                retry.into_iter().for_each(|retry| retry.end(HoldEnd::NotAPoller));
                 return Box::pin(self.send_without_script()).await;
             }
-            CallStage::Admitted => self.acquire_or_wait(requester, requester.check_self_deadlock()).await,
+            CallStage::Admitted => match retry {
+                Some(retry) => Box::pin(self.run_retry(*retry, requester)).await,
+                None => self.acquire_or_wait(requester, requester.check_self_deadlock()).await,
+            },
             CallStage::Attempted(suspended) => {
                 let wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None };
                 self.record_result((suspended.resume_fn)(wait).await, self.components.shared.now())
             }
         };
         // A call that may wait has already been retried by its queue until its deadline, so it is not retried here.
-        if self.set_nx.wait_ms > 0 && never_reached_upstream(&result) {
+        if self.set_nx.wait_ms > 0 && self.set_nx.fair_role.is_none() && never_reached_upstream(&result) {
             return result;
         }
         loop {
@@ -172,6 +197,18 @@ impl<C: Caller> SetNxCall<'_, C> {
         own_holds: Option<LocalBoxFuture<'_, bool>>,
     ) -> SetNxResult {
         let mut wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None };
+        if let Some(role) = self.set_nx.fair_role {
+            let result = self.enter_queue(false, &wait).await;
+            // A call that was taken for a retry too late is a first attempt.
+            if let (FairRole::Retry, Ok(false)) = (role, &result) {
+                self.components.shared.record_refused_attempt(
+                    self.key,
+                    &self.set_nx.value,
+                    self.components.shared.now(),
+                );
+            }
+            return result;
+        }
         if self.set_nx.wait_ms == 0 {
             return self.enter_queue(true, &wait).await;
         }
@@ -200,11 +237,14 @@ impl<C: Caller> SetNxCall<'_, C> {
         }
     }
 
-    async fn enter_queue(&self, may_queue: bool, wait: &WaitContext<'_, C>) -> SetNxResult {
-        let SetNxCall { components, ctx, key, set_nx } = *self;
+    pub(super) async fn enter_queue(&self, may_queue: bool, wait: &WaitContext<'_, C>) -> SetNxResult {
+        self.run_request(build_request(&self.components.shared, self.key, self.set_nx, may_queue), wait).await
+    }
+
+    pub(super) async fn run_request(&self, request: AcquireRequest, wait: &WaitContext<'_, C>) -> SetNxResult {
+        let SetNxCall { components, ctx, key, .. } = *self;
         let _limit_guard = admission::reserve_lock_quota(&components.shared, ctx, slice::from_ref(key)).await?;
-        let answer =
-            wait_in_queue(components, key, build_request(&components.shared, key, set_nx, may_queue), wait).await;
+        let answer = wait_in_queue(components, key, request, wait).await;
         self.record_result(answer, components.shared.now())
     }
 
@@ -221,6 +261,10 @@ impl<C: Caller> SetNxCall<'_, C> {
             AcquireResult::Granted { .. } => {
                 components.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
                 Ok(true)
+            }
+            AcquireResult::NotGranted if set_nx.fair_role == Some(FairRole::FirstAttempt) => {
+                components.shared.record_refused_attempt(key, &set_nx.value, now);
+                Ok(false)
             }
             // Shutdown also gives nil, because a lock library then retries, and reaches another node.
             AcquireResult::NotGranted | AcquireResult::ShuttingDown => Ok(false),

@@ -26,6 +26,7 @@ use crate::call::{
 use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
+use crate::fair::{FairLocks, FairStatus};
 use crate::query::listing;
 use crate::reply::{CallResult, LockReply};
 use crate::settings::LockKeyRule;
@@ -34,7 +35,18 @@ impl LockService {
     /// Builds the lock request for a `SET NX` on a key that matches the `[[lock_keys]]` rule `rule`.
     #[inline]
     pub fn set_nx_request(&self, db: Db, rule: &LockKeyRule, args: &SetNxArgs<'_>) -> Request {
-        Request::SetNx(LockKey::new(db, args.key), set_nx::set_nx_from_rule(&self.shared, rule, args))
+        let key = LockKey::new(db, args.key);
+        let set_nx = set_nx::set_nx_from_rule(&self.shared, &key, rule, args);
+        Request::SetNx(key, set_nx)
+    }
+
+    #[inline]
+    pub fn fair_locks(&self) -> FairLocks<'_> {
+        FairLocks(&self.shared)
+    }
+
+    pub fn fair_status(&self) -> FairStatus {
+        self.shared.fair.status()
     }
 
     /// Admits or refuses a request of `user`. A refusal is answered, counted and audited when the call runs.

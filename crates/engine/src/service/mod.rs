@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 
 use crate::call::{LockComponents, admission, release};
 use crate::deadlock::{DeadlockHistory, DeadlockSearch};
+use crate::fair;
 use crate::health::{UpstreamHealth, run_health_alerts};
 use crate::holds::ExpiryWatcher;
 use crate::peers::{DeadNodeCleanup, Leadership, PeerConfigSync, PeerRpcHandler, RpcArgs, RpcOrigin, RpcRequest};
@@ -42,7 +43,8 @@ pub struct LockService {
 type StartBackgroundTask = for<'a> fn(&'a LockService, &'a Rc<Router>) -> BoxedTask<'a>;
 
 /// The node's background tasks other than the key watcher, with the names that they have in the log.
-const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 7] = [
+const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 8] = [
+    ("pollers", |node, _| Box::pin(node.shared.sweep_fair_table())),
     ("reclaim", |node, router| Box::pin(follow_masters(&node.shared, router))),
     ("lease checks", |node, router| Box::pin(maintain_registry(&node.shared, router))),
     ("node housekeeping", |node, router| Box::pin(node.leadership.run_election_and_cleanup(router))),
@@ -110,6 +112,7 @@ impl LockService {
             .or_else(|| self.queue_queries.answer_peer_rpc(request, origin))
             .or_else(|| self.deadlock_history.answer_peer_rpc(request))
             .or_else(|| reclaim::answer_peer_rpc(shared, request, origin))
+            .or_else(|| fair::answer_peer_rpc(shared, request, origin))
             .or_else(|| self.leadership.answer_peer_rpc(request))
             .or_else(|| self.peer_config.answer_peer_rpc(request, origin))
     }

@@ -71,6 +71,8 @@ pub struct LockSettings {
     pub max_queue: u64,
     /// Limit on the total size of the keys, owners and META of all waiting calls on this node.
     pub waiter_bytes_max: u64,
+    /// Limit on the memory of the scripts, tokens and pollers of `fair` rules.
+    pub fair_bytes_max: u64,
     pub owner_bytes_max: LiveSetting,
     pub meta_bytes_max: LiveSetting,
     /// Priority aging: waiting this long makes up for one step of priority. 0 keeps priorities strict.
@@ -122,6 +124,7 @@ impl Default for LockSettings {
             max_wait_ms: LiveSetting::from(10 * 60 * 1000),
             max_queue: 1000,
             waiter_bytes_max: 64 << 20,
+            fair_bytes_max: 32 << 20,
             owner_bytes_max: LiveSetting::from(1 << 10),
             meta_bytes_max: LiveSetting::from(4 << 10),
             promote_after_ms: 0,

@@ -26,6 +26,7 @@ use super::pattern::KeyGlob;
 pub struct LockKeyRules {
     global_mode: Mode,
     rules: Vec<LockKeyRule>,
+    has_fair_rules: bool,
     known_lock_scripts: Arc<LockScripts>,
 }
 
@@ -43,6 +44,8 @@ pub struct LockKeyRule {
     rollout_percent: u64,
     /// How long a `SET NX` waits in the queue if the lock is held.
     pub(crate) set_nx_wait_ms: u64,
+    /// How long a poller's retry may be held; `None` unless the rule is `fair`.
+    pub fair_hold_ms: Option<u64>,
     pub(crate) default_priority: Option<PriorityLevel>,
     /// How long a client that polls with `SET NX` keeps its queue position between polls.
     pub poller_reservation_ms: u64,
@@ -86,8 +89,9 @@ impl LockKeyRules {
 
     /// Compiles `rules` with the global mode `general`.
     pub fn with_global_mode(general: Mode, rules: &[config::RuleConfig]) -> Self {
+        let has_fair_rules = rules.iter().any(|rule| rule.fair);
         let rules = rules.iter().map(|rule| LockKeyRule::from_config(rule, general)).collect();
-        LockKeyRules { global_mode: general, rules, known_lock_scripts: Arc::default() }
+        LockKeyRules { global_mode: general, rules, has_fair_rules, known_lock_scripts: Arc::default() }
     }
 
     #[must_use]
@@ -140,6 +144,11 @@ impl LockKeyRules {
         self.rules.is_empty()
     }
 
+    #[inline]
+    pub fn has_fair_rules(&self) -> bool {
+        self.has_fair_rules
+    }
+
     pub(crate) fn all(&self) -> &[LockKeyRule] {
         &self.rules
     }
@@ -161,6 +170,7 @@ impl LockKeyRule {
             set_nx_mode: rule.mode.max(general),
             rollout_percent: rule.percent as u64,
             set_nx_wait_ms: rule.wait.map_or(0, ms),
+            fair_hold_ms: rule.fair.then(|| rule.fair_hold.map_or(0, ms)),
             default_priority: rule.priority,
             poller_reservation_ms: rule.poll_ticket.map_or(0, ms),
             wait_while_holding: rule.wait_while_holding,

@@ -61,6 +61,13 @@ impl RequestTracker<'_> {
         self.record_reply(reply.as_ref().map(|reply| !matches!(reply, LockReply::Nil)), now);
     }
 
+    /// Makes a poller's granted retry count as a wait since `first_attempt_at`. Without that time it counts as a call that does not wait,
+    /// because the end of a hold is no timeout.
+    pub fn count_as_retry(&mut self, first_attempt_at: Option<MonotonicTime>) {
+        self.request.wait_ms = first_attempt_at.map_or(0, |_| u64::MAX);
+        self.request.arrived_at = first_attempt_at.unwrap_or(self.request.arrived_at);
+    }
+
     /// Records the answer to a `SET NX`.
     pub fn finish_set_nx(mut self, result: &SetNxResult, lease: SetNxExpiry, now: MonotonicTime) {
         match (result, self.request.keys) {

@@ -12,13 +12,14 @@ use super::commands::{
     RESERVED_CHANNEL_ERROR, forward_serially_on_dedicated, handle_address_command, reveals_server_addresses,
     run_client_command, run_command_introspection, run_deluser, run_info,
 };
-use super::locks::{LockCommandFilter, Route, route_quorum_command, shadow_mode_sink};
+use super::locks::{LockCommandFilter, Route, plan_fair_command, route_quorum_command, shadow_mode_sink};
 use super::{Backend, Connection, Disconnected, LockClient, SerialError, SerialResult};
 use crate::clients::ExecutionPath;
 use crate::wire::{
     OK_REPLY, as_byte_slices, build_frame, encoded, error_reply, parse_request_frame, split_args, with_crlf_endings,
 };
 use lockgate_acl::{AuthorizedFrame, Refusal};
+use lockgate_engine::ScriptPlan;
 use lockgate_resp::commands::lock_args::LockRequest;
 use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::commands::{ArgDependent, DedicatedReason, Handling, LocalCommand};
@@ -97,6 +98,13 @@ async fn route_serial_command(
         Some(found) if Box::pin(locks.intercept_set_nx(conn, command, found)).await? => return Ok(()),
         _ => {}
     }
+    if let ScriptPlan::RunSerially(call) = plan_fair_command(conn.worker(), &filter, name, command, conn.key().db)
+        && conn.dedicated().is_none()
+        && !frame.has_non_crlf_ending
+        && Box::pin(locks.run_lock_script(conn, command, &call)).await?
+    {
+        return Ok(());
+    }
     if (reveals_server_addresses(name) && Box::pin(handle_address_command(conn, name, command)).await?)
         || (filter.is_quorum() && Box::pin(route_quorum_command(conn, locks, &filter, command)).await?)
         || (conn.dedicated().is_some() && Box::pin(forward_serially_on_dedicated(conn, command, frame)).await?)
@@ -125,6 +133,7 @@ async fn route_serial_command(
         _ if frame.has_non_crlf_ending => DedicatedReason::Unknown,
         _ => return Box::pin(run_on_shared_link(conn, handling, command, sink)).await,
     };
+    locks.has_used_blocking_command |= handling == Handling::Dedicated(DedicatedReason::Blocking);
     Box::pin(run_on_dedicated_link(conn, reason, command, frame)).await
 }
 

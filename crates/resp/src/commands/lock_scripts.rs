@@ -85,10 +85,7 @@ impl LockScripts {
         if count != b"1" {
             return None;
         }
-        let sha1 = match name.len() {
-            4 => Sha1::from(script).digest().bytes(),
-            _ => parse_sha1(script)?,
-        };
+        let sha1 = script_digest(name, script)?;
         let script = self.0.iter().find(|known| known.sha1 == sha1)?;
         let arguments: Vec<&[u8]> = args.take(script.arg_count + 1).collect();
         if arguments.len() != script.arg_count {
@@ -119,6 +116,11 @@ impl Default for LockScripts {
 /// Whether `name` is `EVAL` or `EVALSHA`, the commands that can run a lock script.
 pub fn is_eval_command(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"eval") || name.eq_ignore_ascii_case(b"evalsha")
+}
+
+/// The SHA1 of the script that the command `name`, `EVAL` or `EVALSHA`, names with its first argument.
+pub fn script_digest(name: &[u8], script: &[u8]) -> Option<[u8; 20]> {
+    if name.len() == "eval".len() { Some(Sha1::from(script).digest().bytes()) } else { parse_sha1(script) }
 }
 
 /// Parses a SHA1 digest from 40 hex digits in either case.

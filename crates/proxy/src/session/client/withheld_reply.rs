@@ -15,20 +15,26 @@ pub struct WithheldReply {
     /// `None` once the reply is being passed on.
     bytes: RefCell<Option<Vec<u8>>>,
     is_complete: Cell<bool>,
+    is_error: Cell<bool>,
     /// The link has finished its deliveries to this sink, and will not flush it again.
     was_flushed: Cell<bool>,
 }
 
 impl WithheldReply {
     pub fn new(output: Rc<ClientOutput>) -> WithheldReply {
-        let (is_complete, was_flushed) = Default::default();
-        WithheldReply { output, bytes: RefCell::new(Some(Vec::new())), is_complete, was_flushed }
+        let (is_complete, is_error, was_flushed) = Default::default();
+        WithheldReply { output, bytes: RefCell::new(Some(Vec::new())), is_complete, is_error, was_flushed }
+    }
+
+    /// Whether the reply is an error, or has not arrived.
+    pub fn has_failed(&self) -> bool {
+        self.is_error.get() || !self.is_complete.get()
     }
 
     /// Passes the reply on, or reports `loss` in its place. An error reply acknowledges nothing, so it is always passed on.
     pub fn settle(&self, loss: Option<ReplyLoss>) {
         let Some(reply) = self.bytes.take().filter(|_| self.is_complete.get()) else { return };
-        match loss.filter(|_| !reply.starts_with(b"-")) {
+        match loss.filter(|_| !self.is_error.get()) {
             Some(loss) => self.output.on_replies_lost(1, false, &loss),
             None => self.output.deliver(&reply, 1),
         }
@@ -44,6 +50,7 @@ impl ReplySink for WithheldReply {
         if let Some(reply) = withheld.as_mut().filter(|reply| reply.len() + bytes.len() <= WITHHELD_BYTES_MAX) {
             reply.extend_from_slice(bytes);
             self.was_flushed.set(false);
+            self.is_error.set(reply.starts_with(b"-"));
             return self.is_complete.set(completed > 0);
         }
         if let Some(start) = withheld.take().filter(|start| !start.is_empty()) {

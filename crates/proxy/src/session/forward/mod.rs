@@ -3,6 +3,7 @@
 mod big_request;
 mod context;
 mod dedicated;
+mod observed;
 mod shared;
 mod window;
 

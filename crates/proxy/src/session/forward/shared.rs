@@ -6,14 +6,16 @@ use std::task::{Context, Poll};
 
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
 use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, wait_for_replies};
+use super::observed::Observers;
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
-use crate::session::locks::{LeaseWrite, LeaseWritePlan, PipelineOutcome, Route, SetNxMatch};
+use crate::session::locks::{LeaseWrite, LeaseWritePlan, PipelineOutcome, Route, SetNxMatch, plan_fair_command};
 use crate::session::{Client, LockClient, SessionAuth, SharedLinks};
 use crate::wire::error_reply;
 use lockgate_acl::{AuthorizedFrame, Refusal};
 use lockgate_core::domain::Resp;
+use lockgate_engine::{Observation, ScriptPlan};
 use lockgate_resp::commands::{Handling, LocalCommand};
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
 use lockgate_upstream::link::{BACKLOG_MAX_BYTES, Link, ReplySink};
@@ -124,10 +126,7 @@ impl SharedForwarder<'_> {
             };
             match lock_filter.route(table, command, &frame) {
                 Route::Other(Handling::Shared) if is_plain => {
-                    match self.context.lease_write(command, &frame, auth.key().db) {
-                        None => run.add_command(&frame),
-                        Some(write) => room = self.forward_lease_write(cx, run, &frame, &write)?.unwrap_or(room),
-                    }
+                    room = self.add_command(cx, run, frame)?.unwrap_or(room);
                 }
                 // Scripts use separate links, so a script first waits for earlier replies. Later commands follow on its link, in order.
                 Route::Other(Handling::Script) if is_plain => {
@@ -136,10 +135,7 @@ impl SharedForwarder<'_> {
                         break wait_for_replies(&client.output, 0);
                     }
                     self.links.switch_lane(Lane::Scripts);
-                    match self.context.lease_write(command, &frame, auth.key().db) {
-                        None => run.add_command(&frame),
-                        Some(write) => room = self.forward_lease_write(cx, run, &frame, &write)?.unwrap_or(room),
-                    }
+                    room = self.add_command(cx, run, frame)?.unwrap_or(room);
                 }
                 Route::Other(Handling::Disconnect) => break Err(ForwardStop::Close),
                 Route::Other(Handling::Local(LocalCommand::Lock)) if is_plain => {
@@ -242,44 +238,71 @@ impl SharedForwarder<'_> {
         Ok(())
     }
 
-    /// Adds a command that can end or extend a lease. If it may concern one, sends it with the reads that show its effect, and returns how
-    /// many more commands may be sent.
-    fn forward_lease_write(
+    /// Adds the next command to `run`, unless it concerns a lock. Returns how many more commands may be sent if it has sent any.
+    #[inline]
+    fn add_command(
+        &mut self,
+        cx: &mut Context<'_>,
+        run: &mut CommandSpan<'_>,
+        frame: AuthorizedFrame,
+    ) -> ForwardResult<Option<u64>> {
+        let ForwardContext { client, auth, lock_filter, .. } = self.context;
+        let (command, db) = (&run.bytes[run.end..run.end + frame.len], auth.key().db);
+        let fair_plan = plan_fair_command(&client.worker, lock_filter, &command[frame.name_range.clone()], command, db);
+        match (self.context.lease_write(command, &frame, db), fair_plan) {
+            (None, ScriptPlan::Forward) => {
+                run.add_command(&frame);
+                Ok(None)
+            }
+            (_, ScriptPlan::RunSerially(_)) => {
+                self.send_span(cx, run)?;
+                Err(Interruption::SerialCommand(frame.into_frame(), None).into())
+            }
+            (write, ScriptPlan::Forward) => self.forward_lock_write(cx, run, &frame, write.as_ref(), None),
+            (write, ScriptPlan::Observe(observation)) => {
+                self.forward_lock_write(cx, run, &frame, write.as_ref(), Some(observation))
+            }
+        }
+    }
+
+    /// Forwards a command that can change a lease or a `fair` key, with the reads that show its effect.
+    fn forward_lock_write(
         &mut self,
         cx: &mut Context<'_>,
         run: &mut CommandSpan<'_>,
         frame: &AuthorizedFrame,
-        write: &LeaseWrite<'_>,
+        write: Option<&LeaseWrite<'_>>,
+        observation: Option<Box<Observation>>,
     ) -> ForwardResult<Option<u64>> {
-        if write.is_flush() {
-            write.report_unobserved();
-        }
         let ForwardContext { client, auth, .. } = self.context;
-        let plan = self.locks.poll_lease_write(cx, client, auth, write);
-        if !matches!(plan, Poll::Ready(LeaseWritePlan::Plain)) {
-            self.send_span(cx, run)?;
+        write.filter(|write| write.is_flush()).inspect(|write| write.report_unobserved());
+        let plan = write
+            .map_or(Poll::Ready(LeaseWritePlan::Plain), |write| self.locks.poll_lease_write(cx, client, auth, write));
+        if matches!(plan, Poll::Ready(LeaseWritePlan::Plain)) && observation.is_none() {
+            run.add_command(frame);
+            return Ok(None);
         }
-        match plan {
-            Poll::Ready(LeaseWritePlan::Plain) => {
-                run.add_command(frame);
-                return Ok(None);
-            }
-            Poll::Ready(LeaseWritePlan::Observe(writes)) => {
-                run.add_command(frame);
-                self.send_span_with(cx, run, |locks, link, _| {
-                    write.send_observed(locks.service_caller(client, auth), link, writes, &client.output);
-                })?;
-            }
+        self.send_span(cx, run)?;
+        let lease_writes = match plan {
+            Poll::Ready(LeaseWritePlan::Plain) => None,
+            Poll::Ready(LeaseWritePlan::Observe(writes)) => write.map(|write| (write, writes)),
             Poll::Ready(LeaseWritePlan::Fail(loss)) => {
                 let Some(error) = client.output.error_for_loss(&loss) else { return Err(ForwardStop::Close) };
                 self.queue_error(cx, &error);
                 run.skip_bytes(frame.len);
+                return Ok(Some(self.window_room()));
             }
             Poll::Pending => {
                 *self.scanner = RequestScanner::new();
                 return Err(ForwardStop::Wait);
             }
-        }
+        };
+        let command = &run.bytes[run.end..run.end + frame.len];
+        run.add_command(frame);
+        self.send_span_with(cx, run, |locks, link, _| {
+            let observers = Observers { lease_writes, observation };
+            observers.send(command, (locks.service_caller(client, auth), link), &client.output);
+        })?;
         Ok(Some(self.window_room()))
     }
 

@@ -163,6 +163,18 @@ impl LockCommandFilter {
             .filter(|(_, effect)| !rule.bypasses_queue && *effect != RuleEffect::Disabled)
     }
 
+    /// Whether scripts can be fair. A quorum runs only known scripts as locks.
+    #[inline]
+    pub fn has_fair_rules(&self) -> bool {
+        self.rules.as_ref().is_some_and(|rules| rules.has_fair_rules()) && !self.is_quorum()
+    }
+
+    #[inline]
+    pub fn fair_rule(&self, key: &[u8]) -> Option<&LockKeyRule> {
+        let (rule, effect) = self.matching_rule(key)?;
+        (effect == RuleEffect::Enforced && rule.fair_hold_ms.is_some()).then_some(rule)
+    }
+
     /// The lock rules, unless the client is unauthenticated.
     #[inline]
     pub fn rules(&self) -> Option<&LockKeyRules> {

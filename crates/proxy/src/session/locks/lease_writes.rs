@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::session::client::{ClientOutput, WithheldReply};
+use crate::session::client::WithheldReply;
 use crate::worker::Worker;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_engine::{ForwardedWrite, LeaseKeeping, LockKeyRules, RecoveredEpochs};
@@ -14,7 +14,7 @@ use lockgate_resp::protocol::args::args;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::link::{Link, ReplyLoss, ReplySink};
+use lockgate_upstream::link::{Link, ReplyLoss};
 
 /// The keys of one command that are observed. Changes of further keys are noticed through tracking.
 const OBSERVED_KEYS_MAX: usize = 64;
@@ -117,18 +117,16 @@ impl<'a> LeaseWrite<'a> {
         matches!(self.kind, KeyWrite::FlushDb | KeyWrite::FlushAll)
     }
 
-    /// Sends the command on `link`. Its reply goes to `output` once the lease registry has learnt its effect on `writes`.
+    /// Runs `send`, which sends the command on `link`. Its `reply` is passed on once the lease registry has learnt the effect on `writes`.
     pub fn send_observed(
         &self,
-        service: &LinkCaller,
-        link: &Link,
+        (service, link): (&LinkCaller, &Link),
         writes: Vec<ForwardedWrite>,
-        output: &Rc<ClientOutput>,
+        send: impl FnOnce(),
+        reply: Rc<WithheldReply>,
     ) {
-        let reply = Rc::new(WithheldReply::new(output.clone()));
-        let sink: Rc<dyn ReplySink> = reply.clone();
         let send = || {
-            link.send(self.command, &sink, 1);
+            send();
             link.cluster_router().inspect(|cluster| cluster.hold_last_send_for_recovery());
         };
         self.leases.send_observed((service, link), writes, send, move |loss| reply.settle(loss));

@@ -5,6 +5,7 @@
 mod batch;
 mod callers;
 mod command;
+mod fair_scripts;
 mod filter;
 mod lease_writes;
 mod pause;
@@ -26,6 +27,7 @@ use smallvec::SmallVec;
 use self::batch::UnsentLockBatch;
 pub use self::callers::run_as_service;
 use self::callers::{LockCallers, SetNxExecution};
+pub use self::fair_scripts::plan_fair_command;
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
 use self::lease_writes::RecoveryWait;
 pub use self::lease_writes::{LeaseWrite, LeaseWritePlan};
@@ -55,6 +57,8 @@ pub struct LockClient {
     /// Cached until the identity, database or protocol changes.
     callers: Option<Rc<LockCallers>>,
     recovery_wait: RecoveryWait,
+    /// The connection has sent a command such as `BLPOP`.
+    pub has_used_blocking_command: bool,
 }
 
 /// The result of trying to pipeline a lock command.
@@ -156,7 +160,7 @@ impl LockClient {
             }
         };
         let key_hash = match &request {
-            Request::SetNx(key, set_nx) if set_nx.wait_ms == 0 => key.cached_hash(),
+            Request::SetNx(key, _) if !request.may_wait() => key.cached_hash(),
             Request::Lock(Some(key), _) => key.cached_hash(),
             _ => return PipelineOutcome::RunSerially(None),
         };

@@ -141,6 +141,7 @@ impl LockClient {
             output: conn.client.output.clone(),
             identity: conn.key().identity.clone(),
             stop_waiting: StopWaiting::default(),
+            has_used_blocking_command: self.has_used_blocking_command,
             own_holds: match found.rule.wait_while_holding {
                 true => self.set_nx_holds.for_key(conn.key().db, found.args.key),
                 // The newest hold is the most likely to be still held.

@@ -32,6 +32,26 @@ pub async fn run_lock_call_serially(
     let (waiting_command, is_set_nx) = (request.may_wait().then_some(command), matches!(request, Request::SetNx(..)));
     let lock_service = conn.worker().lock_service().clone();
     let call = lock_service.run(context, lock_service.submit(&context.user, request), requester);
+    let outcome = drive_serially(conn, call, waiting_command, stop_waiting).await;
+    // If a new Lockgate process has taken over this address, disconnect an interrupted waiter instead of replying. Its client then
+    // reconnects, usually automatically, and keeps its queue position.
+    let is_moving = waiting_command.is_some()
+        && conn.worker().shared.shutdown_redirect.get().is_some_and(|drain| drain.has_successor_process);
+    match outcome? {
+        Some(LockAnswer::Reply(LockReply::Nil) | LockAnswer::NotSet(_)) if is_moving => Err(SerialError::Disconnected),
+        Some(LockAnswer::Error(_)) if is_moving && !is_set_nx => Err(SerialError::Disconnected),
+        Some(LockAnswer::Error(error)) if error.is_set_nx_outage() => Err(SerialError::Unavailable(error.to_string())),
+        answer => Ok(answer),
+    }
+}
+
+/// Runs `call`, as a blocking command if `waiting_command` is given. Returns `None` after `CLIENT UNBLOCK … TIMEOUT`.
+pub async fn drive_serially<T>(
+    conn: &mut Connection,
+    call: LocalBoxFuture<'_, T>,
+    waiting_command: Option<&[u8]>,
+    stop_waiting: Option<&StopWaiting>,
+) -> SerialResult<Option<T>> {
     if waiting_command.is_some() {
         conn.info().clear_control_request();
         conn.info().status.is_waiting_for_lock.store(true, Ordering::Release);
@@ -45,25 +65,16 @@ pub async fn run_lock_call_serially(
     }
     conn.info().status.is_waiting_for_lock.store(false, Ordering::Release);
     conn.info().clear_control_request();
-    // If a new Lockgate process has taken over this address, disconnect an interrupted waiter instead of replying. Its client then
-    // reconnects, usually automatically, and keeps its queue position.
-    let is_moving = waiting_command.is_some()
-        && conn.worker().shared.shutdown_redirect.get().is_some_and(|drain| drain.has_successor_process);
-    match outcome? {
-        Some(LockAnswer::Reply(LockReply::Nil) | LockAnswer::NotSet(_)) if is_moving => Err(SerialError::Disconnected),
-        Some(LockAnswer::Error(_)) if is_moving && !is_set_nx => Err(SerialError::Disconnected),
-        Some(LockAnswer::Error(error)) if error.is_set_nx_outage() => Err(SerialError::Unavailable(error.to_string())),
-        answer => Ok(answer),
-    }
+    outcome
 }
 
 /// Polls the lock `call` while watching for a disconnect or `CLIENT UNBLOCK`. Returning early drops the call, which cancels it.
-async fn drive_lock_call(
+async fn drive_lock_call<T>(
     conn: &mut Connection,
-    mut call: LocalBoxFuture<'_, LockAnswer>,
+    mut call: LocalBoxFuture<'_, T>,
     waiting_command: Option<&[u8]>,
     stop_waiting: Option<&StopWaiting>,
-) -> SerialResult<Option<LockAnswer>> {
+) -> SerialResult<Option<T>> {
     let (may_wait, output) = (waiting_command.is_some(), conn.client.output.clone());
     let mut closed = pin!(output.writer.closed_by_peer());
     let mut read_ahead = if may_wait && stop_waiting.is_none() { ReadAhead::start(&conn.client) } else { None };

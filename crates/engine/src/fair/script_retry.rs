@@ -1,0 +1,154 @@
+//! The retry of a lock script. Lockgate cannot know the script's reply to a refusal, so the retry always ends with a run of the script.
+
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+
+use super::observe::record_attempt;
+use super::retry::HeldRetry;
+use crate::call::StopWaiting;
+use crate::context::RequestContext;
+use crate::shared::NodeContext;
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::fair::{HoldEnd, KeyProbe, ScriptDigest, Turn};
+use lockgate_store::probe::ProbeRequest;
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::call::{CallError, Caller};
+
+/// How long a first attempt lets a held retry go first on a free lock. That takes a round trip or two.
+const FIRST_ATTEMPT_DELAY_MAX_MS: u64 = 5;
+
+/// A call of a lock script that depends on the key's pollers.
+pub struct LockScriptCall {
+    pub(super) shared: Arc<NodeContext>,
+    pub(super) key: LockKey,
+    pub(super) token: Arc<[u8]>,
+    pub(super) digest: ScriptDigest,
+    pub(super) is_retry: bool,
+    pub(super) hold_ms: u64,
+    pub(super) pollers_max: Option<u64>,
+}
+
+/// The client's command, and a caller with its identity and protocol.
+#[derive(Clone, Copy)]
+struct ClientCommand<'a> {
+    bytes: &'a [u8],
+    caller: &'a LinkCaller,
+    service: &'a LinkCaller,
+}
+
+impl LockScriptCall {
+    pub fn is_retry(&self) -> bool {
+        self.is_retry
+    }
+
+    /// Runs the client's `command` through `caller` when its turn has come or its hold is over, and returns the reply.
+    pub fn run<'a>(
+        &'a self,
+        ctx: &'a RequestContext<LinkCaller>,
+        (command, caller): (&'a [u8], &'a LinkCaller),
+        stop_waiting: &'a StopWaiting,
+    ) -> LocalBoxFuture<'a, Result<Vec<u8>, CallError>> {
+        let command = ClientCommand { bytes: command, caller, service: &ctx.service_link };
+        Box::pin(async move {
+            let limit = (self.shared.fair.hash(&self.digest), self.hold_ms);
+            let begin = || {
+                HeldRetry::begin(&self.shared, (&self.key, &self.token), ctx.client_identity(), limit, self.pollers_max)
+            };
+            match self.is_retry.then(begin).flatten() {
+                Some(retry) => self.run_retry(retry, command, stop_waiting).await,
+                None => {
+                    self.let_held_retry_pass().await;
+                    self.attempt(command, true).await.0
+                }
+            }
+        })
+    }
+
+    async fn let_held_retry_pass(&self) {
+        let (shared, key_hash) = (&self.shared, self.key.cached_hash());
+        let deadline = shared.now().plus_ms(FIRST_ATTEMPT_DELAY_MAX_MS);
+        let Some(changed) = shared.fair.read(key_hash, |state| state.changed.clone()) else { return };
+        loop {
+            let (change, now) = (changed.notified(), shared.now());
+            if now >= deadline
+                || shared.fair.read(key_hash, |state| state.queue.is_about_to_be_taken(now)) != Some(true)
+            {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = change => {}
+                () = shared.clock.sleep_until(deadline) => {}
+            }
+        }
+    }
+
+    async fn run_retry(
+        &self,
+        mut retry: HeldRetry<'_>,
+        command: ClientCommand<'_>,
+        stop_waiting: &StopWaiting,
+    ) -> Result<Vec<u8>, CallError> {
+        let Some(mut key) = self.read_key(&mut retry, command.service).await.filter(|key| !key.has_token(0)) else {
+            retry.end(HoldEnd::NotAPoller);
+            return self.attempt(command, false).await.0;
+        };
+        // A poller that is not first runs halfway through its hold, unless the lock is free. The first then has time to wake up and take it.
+        let halfway = MonotonicTime(retry.started_at.0.midpoint(retry.deadline.0));
+        loop {
+            let (turn, now) = (retry.turn(), self.shared.now());
+            let state = self
+                .shared
+                .fair
+                .read(self.key.cached_hash(), |state| (state.queue.is_free(), state.queue.is_known_full()));
+            let (is_free, is_full) = state.unwrap_or_default();
+            let is_last = retry.is_over(stop_waiting) || (turn != Turn::First && !is_free && now >= halfway);
+            if is_last || (turn == Turn::First && (is_free || (key.is_collection() && !is_full))) {
+                let (reply, after) = self.attempt(command, false).await;
+                let end = match after {
+                    Some(after) if after.has_token(0) => HoldEnd::Granted,
+                    Some(after) if after.size == 0 => HoldEnd::RefusedWhileFree,
+                    Some(_) if !is_last => continue,
+                    _ => HoldEnd::Refused,
+                };
+                retry.end(end);
+                return reply;
+            }
+            if turn != Turn::BehindHeld && now >= retry.next_read_at() {
+                key = self.read_key(&mut retry, command.service).await.unwrap_or(key);
+                continue;
+            }
+            let until = if turn == Turn::BehindHeld { retry.deadline } else { retry.next_read_at() };
+            retry.wait(stop_waiting, if now < halfway { until.min(halfway) } else { until }).await;
+        }
+    }
+
+    async fn read_key(&self, retry: &mut HeldRetry<'_>, service: &LinkCaller) -> Option<KeyProbe> {
+        let (sent_at, key) = (self.shared.now(), self.probe(service).await);
+        // A key that cannot be read counts as held.
+        retry.on_size_read(key.as_ref().map_or(u32::MAX, |key| key.size), sent_at);
+        key
+    }
+
+    async fn probe(&self, service: &LinkCaller) -> Option<KeyProbe> {
+        ProbeRequest::new(&self.key.name, [&*self.token], 0).run(service).await.ok()
+    }
+
+    /// Runs the script. Returns its reply, and the state of the key afterwards unless the script or the read has failed.
+    async fn attempt(
+        &self,
+        command: ClientCommand<'_>,
+        is_first: bool,
+    ) -> (Result<Vec<u8>, CallError>, Option<KeyProbe>) {
+        let reply = command.caller.call(command.bytes.to_vec()).await;
+        if !reply.as_ref().is_ok_and(|reply| !reply.starts_with(b"-")) {
+            return (reply, None);
+        }
+        let (sent_at, after) = (self.shared.now(), self.probe(command.service).await);
+        after
+            .as_ref()
+            .inspect(|after| record_attempt(&self.shared, (&self.key, &self.token), after, sent_at, is_first));
+        (reply, after)
+    }
+}

@@ -1,0 +1,293 @@
+//! What a node remembers for `fair` rules, within `limits.fair_memory`: scripts, refused first attempts, and each key's pollers and tokens.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::messages::HeadMessage;
+use crate::shared::NodeContext;
+use lockgate_core::domain::{FastHasher, FastMap, KeyHashMap, LockKey, MonotonicTime};
+use lockgate_core::fair::{
+    FirstAttempt, HeadPoller, LockScriptShape, PollerQueue, RecentRefusals, ScriptCatalog, ScriptDigest, is_token,
+};
+use lockgate_telemetry::events::EventClient;
+
+const SHARDS: usize = 16;
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+/// The catalog is checked for room once in this many sweeps, which bounds how often scripts are sampled anew.
+const SWEEPS_PER_CATALOG_CHECK: u64 = 120;
+/// How long holds stay shorter after a client has disconnected during one.
+const SHORTER_HOLDS_MS: u64 = 600_000;
+/// The memory of a key's state and of a stored token, besides their texts.
+const KEY_BYTES: usize = 512;
+const STORED_TOKEN_BYTES: usize = 160;
+
+/// The client of a poller's latest retry.
+#[derive(Debug, Clone)]
+pub struct PollerClient {
+    pub client: EventClient,
+    /// Notified when the held retry's turn may have changed.
+    pub turn_changed: Arc<Notify>,
+}
+
+/// A token that a script has stored in a key.
+#[derive(Debug)]
+pub(super) struct StoredToken {
+    pub token: Arc<[u8]>,
+    pub until: MonotonicTime,
+    /// The script, unless it is known to be a lock. It is one if a call that carries the token removes it.
+    pub unproven_script: Option<(ScriptDigest, LockScriptShape)>,
+}
+
+#[derive(Debug)]
+pub(super) struct KeyState {
+    key: LockKey,
+    pub queue: PollerQueue<PollerClient>,
+    pub tokens: Vec<StoredToken>,
+    /// Notified after every change.
+    pub changed: Arc<Notify>,
+    /// A lock was granted, which the peers have yet to hear.
+    pub has_new_grant: bool,
+    announced_head: Option<HeadPoller>,
+    counted_bytes: usize,
+}
+
+impl KeyState {
+    fn size_bytes(&self) -> usize {
+        if self.queue.is_empty() && self.tokens.is_empty() {
+            return 0;
+        }
+        let tokens: usize = self.tokens.iter().map(|stored| STORED_TOKEN_BYTES + stored.token.len()).sum();
+        KEY_BYTES + self.key.name.len() + self.queue.size_bytes() + tokens
+    }
+}
+
+#[derive(Debug)]
+struct Shard {
+    keys: KeyHashMap<u64, KeyState>,
+    refusals: RecentRefusals,
+}
+
+/// The figures of `fair` rules on this node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FairStatus {
+    pub pollers: u64,
+    pub lock_scripts: u64,
+    pub bytes: u64,
+    pub retries: u64,
+    /// Calls that were forwarded without order, and refusals that were forgotten, for lack of memory.
+    pub over_limit: u64,
+}
+
+#[derive(Debug)]
+pub struct FairTable {
+    shards: [Mutex<Shard>; SHARDS],
+    pub(super) catalog: Mutex<ScriptCatalog>,
+    /// By a hash of the rule or script: the limit in ms after a disconnect, and when it ends.
+    shortened_holds: Mutex<FastMap<u64, (u64, MonotonicTime)>>,
+    hasher: FastHasher,
+    key_bytes: AtomicUsize,
+    key_bytes_max: usize,
+    pub(super) retries: AtomicU64,
+    over_limit: AtomicU64,
+    /// Notified when there is something to expire.
+    has_entries: Notify,
+}
+
+impl FairTable {
+    /// Half of the memory is for keys, and a quarter each for refusals and scripts.
+    pub fn new(bytes_max: u64) -> FairTable {
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        let shard = |_| {
+            Mutex::new(Shard { keys: KeyHashMap::default(), refusals: RecentRefusals::new(bytes_max / 4 / SHARDS) })
+        };
+        let (shortened_holds, hasher, key_bytes, retries, over_limit, has_entries) = Default::default();
+        FairTable {
+            shards: std::array::from_fn(shard),
+            catalog: Mutex::new(ScriptCatalog::new(bytes_max / 4)),
+            key_bytes_max: bytes_max / 2,
+            shortened_holds,
+            hasher,
+            key_bytes,
+            retries,
+            over_limit,
+            has_entries,
+        }
+    }
+
+    #[inline]
+    fn shard(&self, key_hash: u64) -> &Mutex<Shard> {
+        &self.shards[(key_hash >> 32) as usize % SHARDS]
+    }
+
+    #[inline]
+    pub fn hash(&self, bytes: &[u8]) -> u64 {
+        self.hasher.hash_one(bytes)
+    }
+
+    fn attempt_hash(&self, key_hash: u64, token: &[u8]) -> u64 {
+        self.hasher.hash_one((key_hash, token))
+    }
+
+    #[inline]
+    pub fn has_keys(&self) -> bool {
+        self.key_bytes.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether another poller or token may be kept. Counts the call as over the limit if not.
+    pub(super) fn reserve_room(&self) -> bool {
+        let has_room = self.key_bytes.load(Ordering::Relaxed) < self.key_bytes_max;
+        self.count_over_limit(usize::from(!has_room));
+        has_room
+    }
+
+    pub(super) fn count_over_limit(&self, count: usize) {
+        if count > 0 {
+            self.over_limit.fetch_add(count as u64, Ordering::Relaxed);
+            self.has_entries.notify_one();
+        }
+    }
+
+    /// Whether an attempt with `token` may repeat a refused one.
+    #[inline]
+    pub fn is_retry(&self, key_hash: u64, token: &[u8]) -> bool {
+        is_token(token) && {
+            let shard = self.shard(key_hash).lock();
+            shard.refusals.contains(self.attempt_hash(key_hash, token))
+                || shard.keys.get(&key_hash).is_some_and(|state| state.queue.contains(token))
+        }
+    }
+
+    pub(super) fn take_refusal(&self, key: &LockKey, token: &[u8], now: MonotonicTime) -> Option<FirstAttempt> {
+        self.shard(key.cached_hash()).lock().refusals.take(self.attempt_hash(key.cached_hash(), token), now)
+    }
+
+    pub(super) fn read<T>(&self, key_hash: u64, read: impl FnOnce(&KeyState) -> T) -> Option<T> {
+        self.shard(key_hash).lock().keys.get(&key_hash).map(read)
+    }
+
+    /// Halves the holds of the rule or script `source`, after a client has disconnected during one of `hold_ms`.
+    pub(super) fn shorten_holds(&self, source: u64, hold_ms: u64, now: MonotonicTime) {
+        let mut shortened = self.shortened_holds.lock();
+        let limit_ms = shortened.get(&source).map_or(u64::MAX, |(limit_ms, _)| *limit_ms).min(hold_ms / 2);
+        shortened.insert(source, (limit_ms, now.plus_ms(SHORTER_HOLDS_MS)));
+    }
+
+    pub(super) fn shortened_hold_ms(&self, source: u64) -> Option<u64> {
+        self.shortened_holds.lock().get(&source).map(|(limit_ms, _)| *limit_ms)
+    }
+
+    pub fn status(&self) -> FairStatus {
+        let (mut pollers, mut bytes) = (0, self.key_bytes.load(Ordering::Relaxed));
+        for shard in self.shards.iter().map(Mutex::lock) {
+            pollers += shard.keys.values().map(|state| state.queue.listed().count() as u64).sum::<u64>();
+            bytes += shard.refusals.size_bytes();
+        }
+        let catalog = self.catalog.lock();
+        FairStatus {
+            pollers,
+            lock_scripts: catalog.lock_script_count() as u64,
+            bytes: (bytes + catalog.size_bytes()) as u64,
+            retries: self.retries.load(Ordering::Relaxed),
+            over_limit: self.over_limit.load(Ordering::Relaxed),
+        }
+    }
+}
+
+impl NodeContext {
+    /// Remembers that a first attempt with `token`, which arrived at `at`, was refused.
+    pub fn record_refused_attempt(&self, key: &LockKey, token: &[u8], at: MonotonicTime) {
+        if !is_token(token) {
+            return;
+        }
+        let arrival_us = self.store.fences().upstream_now_us().saturating_sub(self.now().micros_since(at));
+        let (table, key_hash) = (&self.fair, key.cached_hash());
+        let forgotten = table
+            .shard(key_hash)
+            .lock()
+            .refusals
+            .insert(table.attempt_hash(key_hash, token), FirstAttempt { arrival_us, at });
+        table.count_over_limit(forgotten);
+        table.has_entries.notify_one();
+    }
+
+    /// Changes the state of `key`. Then wakes the retries whose turn may have changed, and tells the peers of a new first poller.
+    pub(super) fn update_fair_key<T>(&self, key: &LockKey, change: impl FnOnce(&mut KeyState) -> T) -> T {
+        self.update_fair_key_as(key, None, change)
+    }
+
+    /// Like [`Self::update_fair_key`], without waking the retry that waits on `own`.
+    pub(super) fn update_fair_key_as<T>(
+        &self,
+        key: &LockKey,
+        own: Option<&Arc<Notify>>,
+        change: impl FnOnce(&mut KeyState) -> T,
+    ) -> T {
+        let (table, mut shard) = (&self.fair, self.fair.shard(key.cached_hash()).lock());
+        let state = shard.keys.entry(key.cached_hash()).or_insert_with(|| {
+            let (queue, tokens, changed, has_new_grant, announced_head, counted_bytes) = Default::default();
+            KeyState { key: key.clone(), queue, tokens, changed, has_new_grant, announced_head, counted_bytes }
+        });
+        let result = change(state);
+        // Only the first held retry can act. The second may have been the first until now.
+        let others = state.queue.held_clients().take(2).map(|client| &client.turn_changed);
+        others.filter(|notify| own.is_none_or(|own| !Arc::ptr_eq(own, notify))).for_each(|notify| notify.notify_one());
+        state.changed.notify_waiters();
+        let (head, is_granted) = (state.queue.head(), std::mem::take(&mut state.has_new_grant));
+        let is_news = head != std::mem::replace(&mut state.announced_head, head)
+            || (is_granted && state.queue.has_peer_pollers());
+        // The shard stays locked, so that the messages about one key keep their order.
+        if is_news && !self.membership.is_alone() {
+            self.rpc.broadcast(&HeadMessage { head, is_granted }.encode(key, self.now()));
+        }
+        let bytes = state.size_bytes();
+        table.key_bytes.fetch_add(bytes.wrapping_sub(state.counted_bytes), Ordering::Relaxed);
+        match std::mem::replace(&mut state.counted_bytes, bytes) {
+            _ if bytes == 0 => drop(shard.keys.remove(&key.cached_hash())),
+            0 => table.has_entries.notify_one(),
+            _ => {}
+        }
+        result
+    }
+
+    /// Like [`Self::update_fair_key`], for a change that concerns no other retry. Does nothing if the key has no state.
+    pub(super) fn inspect_fair_key<T>(&self, key: &LockKey, change: impl FnOnce(&mut KeyState) -> T) -> Option<T> {
+        self.fair.shard(key.cached_hash()).lock().keys.get_mut(&key.cached_hash()).map(change)
+    }
+
+    /// Drops what has expired from the table, until dropped.
+    pub async fn sweep_fair_table(&self) {
+        let table = &self.fair;
+        for sweep in 1.. {
+            if !table.has_keys() && table.shards.iter().all(|shard| shard.lock().refusals.size_bytes() == 0) {
+                table.has_entries.notified().await;
+            }
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            let now = self.now();
+            for shard in &table.shards {
+                shard.lock().refusals.expire(now);
+                let is_due = |state: &&KeyState| {
+                    !state.queue.is_empty() || state.tokens.iter().any(|stored| stored.until <= now)
+                };
+                let keys: Vec<LockKey> =
+                    shard.lock().keys.values().filter(is_due).map(|state| state.key.clone()).collect();
+                for key in keys {
+                    self.update_fair_key(&key, |state| {
+                        state.queue.expire(now);
+                        state.tokens.retain(|stored| now < stored.until);
+                    });
+                }
+                let keys = &mut shard.lock().keys;
+                keys.shrink_to(2 * keys.len());
+            }
+            table.shortened_holds.lock().retain(|_, (_, until)| now < *until);
+            if sweep % SWEEPS_PER_CATALOG_CHECK == 0 {
+                table.catalog.lock().make_room();
+            }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Finds the scripts and deletions on the keys of `fair` rules, and runs the retry of a lock script.
+
+use super::LockClient;
+use super::filter::LockCommandFilter;
+use super::wait::drive_serially;
+use crate::session::auth::check_auth_required;
+use crate::session::{Connection, SerialError, SerialResult};
+use crate::worker::Worker;
+use lockgate_core::domain::Db;
+use lockgate_engine::{KeyCall, LockScriptCall, ScriptPlan, StopWaiting};
+use lockgate_resp::commands::lock_scripts::is_eval_command;
+use lockgate_resp::protocol::args::args;
+use lockgate_resp::protocol::number::parse_safe_integer;
+use lockgate_resp::protocol::unavailable::{CommandOutcome, unavailable_with_outcome};
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::links::pools::Lane;
+
+/// The commands other than scripts with which libraries release a lock.
+const RELEASE_COMMANDS: [&str; 5] = ["del", "unlink", "hdel", "zrem", "delex"];
+
+/// Decides how the complete `command` is sent if its first key matches a `fair` rule.
+#[inline]
+pub fn plan_fair_command(
+    worker: &Worker,
+    filter: &LockCommandFilter,
+    name: &[u8],
+    command: &[u8],
+    db: Db,
+) -> ScriptPlan {
+    if !filter.has_fair_rules() {
+        return ScriptPlan::Forward;
+    }
+    let (fair, is_script) = (worker.lock_service().fair_locks(), is_eval_command(name));
+    let may_release =
+        || fair.has_keys() && RELEASE_COMMANDS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()));
+    let plan = || {
+        let mut args = args(command);
+        args.next()?;
+        let (script, key_count) = match is_script {
+            true => (Some((name, args.next()?)), parse_safe_integer(args.next()?, 1)?),
+            false => (None, 1),
+        };
+        let key = args.next()?;
+        let args = args.skip(usize::try_from(key_count).ok()? - 1);
+        Some(fair.plan(filter.fair_rule(key)?, KeyCall { db, key, script, args }))
+    };
+    (is_script || may_release()).then(plan).flatten().unwrap_or(ScriptPlan::Forward)
+}
+
+impl LockClient {
+    /// Runs a lock script that depends on its key's pollers, after all earlier replies. Returns `false` if it has to be forwarded instead.
+    pub async fn run_lock_script(
+        &mut self,
+        conn: &mut Connection,
+        command: &[u8],
+        call: &LockScriptCall,
+    ) -> SerialResult<bool> {
+        conn.drain_replies().await?;
+        check_auth_required(conn).await?;
+        if conn.dedicated().is_some()
+            || conn.auth.must_authenticate()
+            || conn.worker().shared.client_pause.are_writes_paused()
+        {
+            return Ok(false);
+        }
+        let (context, stop_waiting) = (self.request_context(conn), StopWaiting::default());
+        let caller = conn.worker().router.caller(conn.key().clone(), Lane::Scripts);
+        let run = call.run(&context, (command, &caller), &stop_waiting);
+        let (why, outcome) =
+            match drive_serially(conn, run, call.is_retry().then_some(command), Some(&stop_waiting)).await? {
+                Some(Ok(reply)) => {
+                    conn.send_reply(&reply);
+                    return Ok(true);
+                }
+                None => return Err(SerialError::reply("UNBLOCKED client unblocked via CLIENT UNBLOCK")),
+                Some(Err(CallError::Unavailable(why))) => (why, CommandOutcome::NotRun),
+                Some(Err(CallError::Lost(why))) => (why, CommandOutcome::MaybeRun),
+            };
+        Err(SerialError::Unavailable(unavailable_with_outcome(why, outcome)))
+    }
+}

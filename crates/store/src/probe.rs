@@ -1,0 +1,71 @@
+//! Reads a library's lock, which can be a string, a hash or a sorted set.
+
+use std::sync::LazyLock;
+
+use crate::error::{Result, StoreError, unexpected_reply};
+use crate::reply::{Reply, command_to_resp};
+use crate::script::loader::assemble_script;
+use lockgate_core::fair::{KeyKind, KeyProbe};
+use lockgate_upstream::call::Caller;
+use lockgate_upstream::link::{CollectedReplies, Link};
+
+/// The script is always sent as text, because a probe between a client's commands cannot be repeated in its place.
+static PROBE_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("probe.lua"));
+
+/// A read of one key.
+#[derive(Debug, Clone)]
+pub struct ProbeRequest(Vec<u8>);
+
+impl ProbeRequest {
+    /// Looks for `tokens` in the key `name`, and returns up to `members_max` of its members.
+    pub fn new<'a>(name: &'a [u8], tokens: impl IntoIterator<Item = &'a [u8]>, members_max: usize) -> ProbeRequest {
+        let members_max = members_max.to_string();
+        let mut command: Vec<&[u8]> = vec![b"EVAL", PROBE_SCRIPT.as_bytes(), b"1", name, members_max.as_bytes()];
+        for token in tokens {
+            command.push(token);
+        }
+        ProbeRequest(command_to_resp(&command))
+    }
+
+    pub fn run<C: Caller>(self, caller: &C) -> impl Future<Output = Result<KeyProbe>> + use<'_, C> {
+        let reply = caller.call(self.0);
+        async move { parse_probe(&reply.await?) }
+    }
+
+    /// Sends the read between a client's commands on `link`. `on_result` gets `None` if it fails.
+    pub fn send_on(&self, link: &Link, on_result: impl FnOnce(Option<KeyProbe>) + 'static) {
+        if !link.is_usable() {
+            return on_result(None);
+        }
+        let on_replies = |replies: CollectedReplies<'_>| {
+            on_result(if let CollectedReplies::Complete(reply) = replies { parse_probe(reply).ok() } else { None });
+        };
+        link.send_own(&self.0, 1, Box::new(on_replies));
+    }
+}
+
+fn parse_probe(raw: &[u8]) -> Result<KeyProbe> {
+    let reply = Reply::parse(raw).ok_or_else(unexpected_reply)?;
+    if let Reply::Error(line) = reply {
+        return Err(StoreError::from_error_line(line));
+    }
+    let [Reply::Text(kind), Reply::Integer(size), Reply::Integer(pttl), Reply::Integer(stored), members @ ..] =
+        reply.as_array()?
+    else {
+        return Err(unexpected_reply());
+    };
+    let text = |member: &Reply| if let Reply::Text(text) = member { Some(text.clone()) } else { None };
+    Ok(KeyProbe {
+        kind: match &kind[..] {
+            b"none" => KeyKind::Absent,
+            b"string" => KeyKind::String,
+            b"hash" => KeyKind::Hash,
+            b"zset" => KeyKind::SortedSet,
+            _ => KeyKind::Other,
+        },
+        size: u32::try_from(*size).unwrap_or(u32::MAX),
+        left_ms: u64::try_from(*pttl).ok(),
+        stored_mask: u32::try_from(*stored).unwrap_or(0),
+        members: members.iter().filter_map(text).collect(),
+    })
+}
