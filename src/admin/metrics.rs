@@ -137,6 +137,7 @@ impl Collector for MetricsSnapshot {
             ),
             ("deadlocks_detected", "Deadlocks detected and broken", stats.deadlocks),
             ("events_dropped", "Events dropped because a buffer was full", stats.events_dropped),
+            ("history_events_dropped", "Events dropped because history.memory was full", stats.history_events_dropped),
             ("wrong_passwords", "Failed client authentications", self.auth_failures),
             ("calls_denied", "LOCK.* requests denied for missing permissions", stats.denied_calls),
             (

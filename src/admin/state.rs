@@ -97,7 +97,7 @@ impl AdminState {
 
 /// The identity of the current HTTP connection for events, the audit log and lock rules.
 fn current_client() -> EventClient {
-    EventClient { session_id: CLIENT_ID.get(), user: "(admin)".as_bytes().into() }
+    EventClient::new(CLIENT_ID.get(), b"(admin)")
 }
 
 async fn ping_upstream(router: Rc<Router>) -> bool {

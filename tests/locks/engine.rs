@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use lockgate_acl::Authorizer;
 use lockgate_core::domain::Resp;
-use lockgate_engine::{KeepaliveLocks, LockReply, LockService, LockSettings, RequestContext};
+use lockgate_engine::{EventClient, KeepaliveLocks, LockReply, LockService, LockSettings, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_testkit::reply::frame_len;
 use lockgate_testkit::{RedisServer, ServerKind, TIMEOUT};
@@ -220,6 +220,7 @@ impl Client {
         let asker = RequestContext {
             db: 0,
             session_id: self.session,
+            client: EventClient::new(self.session, b"default").into(),
             user,
             client_link,
             service_link,
@@ -800,6 +801,7 @@ fn a_grant_whose_client_is_gone_when_it_comes_goes_on_unless_another_call_was_to
                 db: 0,
                 session_id: 1,
                 user: (*b"default").into(),
+                client: EventClient::new(1, b"default").into(),
                 client_link,
                 service_link,
                 keepalives: KeepaliveLocks::default(),

@@ -27,8 +27,9 @@ pub use load::{LoadedConfig, load, load_despite_errors};
 pub use lockgate_core::locks::victim::VictimPolicy as VictimConfig;
 pub use networks::IpNetworkSet;
 pub use settings::{
-    AclConfig, AuditConfig, Config, FailoverConfig, HealthConfig, KEYS, LOCK_RULE_SETTINGS, LimitsConfig, LinksConfig,
-    ListenerTlsConfig, LogConfig, NodesConfig, RuleConfig, ScriptConfig, UpstreamTlsConfig, UserLimitsConfig,
+    AclConfig, AuditConfig, Config, FailoverConfig, HealthConfig, HistoryConfig, KEYS, LOCK_RULE_SETTINGS,
+    LimitsConfig, LinksConfig, ListenerTlsConfig, LogConfig, NodesConfig, RuleConfig, ScriptConfig, UpstreamTlsConfig,
+    UserLimitsConfig,
 };
 
 pub use tree::{ConfigProblem, SettingOrigin};

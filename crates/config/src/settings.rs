@@ -27,6 +27,7 @@ pub static KEYS: LazyLock<Vec<&SettingSpec<Config>>> = LazyLock::new(|| {
         LinksConfig::KEYS,
         NodesConfig::KEYS,
         FailoverConfig::KEYS,
+        HistoryConfig::KEYS,
         DeadlockSection::KEYS,
         LimitsConfig::KEYS,
         HealthConfig::KEYS,
@@ -114,6 +115,7 @@ settings! {
         links: LinksConfig = LinksConfig::default();
         nodes: NodesConfig = NodesConfig::default();
         failover: FailoverConfig = FailoverConfig::default();
+        history: HistoryConfig = HistoryConfig::default();
         deadlock: DeadlockSection = DeadlockSection::default();
         limits: LimitsConfig = LimitsConfig::default();
         health: HealthConfig = HealthConfig::default();
@@ -191,6 +193,14 @@ settings! {
         grace: Duration = secs(3), range(millis(100), DAY);
         /// Memory for the leases that this node keeps in order to restore them; further locks are unprotected.
         memory: ByteSize = ByteSize(512 << 20), range(ByteSize(1 << 10), ByteSize(1 << 40));
+    }
+}
+
+settings! {
+    /// The recent events of each lock, for LOCK.HISTORY.
+    pub struct HistoryConfig in [history] {
+        /// Memory for this node's events; the oldest are dropped, and 0 turns the history off.
+        memory: ByteSize = ByteSize(32 << 20), range(ByteSize(0), ByteSize(1 << 40));
     }
 }
 

@@ -1,5 +1,6 @@
 //! Lock logic without I/O: domain types, the lock value, the wait queue of a key, the grant rule and deadlock detection. Time is passed in.
 
+pub mod client;
 pub mod decimal;
 pub mod domain;
 pub mod grant;

@@ -16,6 +16,8 @@ pub struct RequestContext<C> {
     pub session_id: u64,
     /// The upstream user name, for per-user rules and limits.
     pub user: Arc<[u8]>,
+    /// The client as holds, waiters and events show it. A session shares one among its calls.
+    pub client: Arc<EventClient>,
     /// The upstream link that is authenticated as the client, so the upstream's ACL applies.
     pub client_link: C,
     /// The upstream link that is authenticated as Lockgate's own user, in the client's database.
@@ -28,7 +30,7 @@ pub struct RequestContext<C> {
 
 impl<C> RequestContext<C> {
     /// The client's identity for events and the audit log.
-    pub(crate) fn client_identity(&self) -> EventClient {
-        EventClient { session_id: self.session_id, user: self.user.clone() }
+    pub(crate) fn client_identity(&self) -> &EventClient {
+        &self.client
     }
 }

@@ -98,6 +98,11 @@ impl NodeContext {
         self.events.audit().is_some_and(|audit| audit.should_refuse_commands())
     }
 
+    /// Whether sessions read what a library's `DEL` or script has done to its lock. They do so for reclaim.
+    pub fn observes_lease_writes(&self) -> bool {
+        self.store.leases().gate().is_some()
+    }
+
     pub fn reclaim_status(&self) -> ReclaimStatus {
         let old_peers = self.membership.peers().into_iter().filter(|(_, peer)| peer.format_version < 2);
         self.reclaim.status(self.store.leases(), old_peers.map(|(id, _)| id.to_string()).collect())

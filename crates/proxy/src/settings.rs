@@ -98,6 +98,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
             grace_ms: duration_ms(config.failover.grace),
             memory_bytes: config.failover.memory.0 as u64,
         },
+        history_bytes_max: config.history.memory.0 as u64,
         master_mode: match &config.upstream {
             Upstream::Quorum(members) => MasterMode::Quorum { are_persistent: members.has_durable_masters },
             _ => MasterMode::One,

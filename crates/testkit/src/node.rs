@@ -6,7 +6,7 @@ use super::wait::TIMEOUT;
 use lockgate_acl::Authorizer;
 use lockgate_config::url::Upstream;
 use lockgate_engine::signing::SigningKey;
-use lockgate_engine::{KeepaliveLocks, LockReply, LockService, LockSettings, RequestContext};
+use lockgate_engine::{EventClient, KeepaliveLocks, LockReply, LockService, LockSettings, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::links::LinkSettings;
@@ -217,6 +217,7 @@ fn request_context(router: &Rc<Router>, db: u32) -> RequestContext<LinkCaller> {
         db,
         session_id: 1,
         user: b"default".to_vec().into(),
+        client: EventClient::new(1, b"default").into(),
         client_link: caller.clone(),
         service_link: caller,
         keepalives: KeepaliveLocks::default(),

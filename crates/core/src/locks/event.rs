@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::rank::{QueuePosition, WaiterRank};
+use crate::client::ClientLabel;
 use crate::domain::{CallId, Fence, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry};
 
 /// A granted lock. Renewing or undoing a grant compares the full value, not just owner and fence. A reacquisition has the same owner and
@@ -92,6 +93,8 @@ pub struct AcquireRequest {
     pub inherited_position: Option<QueuePosition>,
     /// When the wait times out. The queue only displays this time; the call's own timer enforces it.
     pub deadline: Option<MonotonicTime>,
+    /// The client to show while the request is queued.
+    pub client: Option<ClientLabel>,
 }
 
 impl AcquireRequest {

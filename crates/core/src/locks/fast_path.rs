@@ -69,6 +69,7 @@ impl FastPathCall {
             max_waiters_override,
             inherited_position: None,
             deadline: None,
+            client: None,
         };
         let mut queue = WaitQueue::with_id(settings, queue_id, started_at);
         queue.handle_event(Event::Acquire(request), started_at);
@@ -124,6 +125,7 @@ mod tests {
             max_waiters_override: None,
             inherited_position: None,
             deadline: None,
+            client: None,
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::event::Principal;
 use super::rank::WaiterRank;
 use super::wait_queue::WaitQueue;
+use crate::client::ClientLabel;
 use crate::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel};
 
 /// A waiter as `LOCK.QUEUE` shows it.
@@ -19,6 +20,7 @@ pub struct Waiter {
     /// The time until the waiter's deadline in ms, if it has one.
     pub remaining_wait_ms: Option<u64>,
     pub meta: Arc<[u8]>,
+    pub client: Option<ClientLabel>,
 }
 
 impl WaitQueue {
@@ -35,6 +37,7 @@ impl WaitQueue {
                 waited_ms: now.micros_since(call.requested_at) / 1000,
                 remaining_wait_ms: until.map(|until| until.micros_since(now) / 1000),
                 meta: call.request.value_spec.display_meta().into(),
+                client: call.request.client.clone(),
             }
         });
         waiters.collect()
@@ -155,6 +158,7 @@ mod tests {
             max_waiters_override,
             inherited_position,
             deadline,
+            client: None,
         };
         queue.handle_event(Event::Acquire(request), now);
         let observed_lock =

@@ -250,6 +250,7 @@ fn request(call: CallId, name: &str, priority: PriorityLevel) -> AcquireRequest 
         max_waiters_override: None,
         inherited_position: None,
         deadline: None,
+        client: None,
     }
 }
 

@@ -176,6 +176,7 @@ pub fn build_request(
         max_waiters_override: rule.and_then(|rule| rule.max_waiters),
         inherited_position: deadline.and_then(|_| inherited_positions.take(key, args.owner.as_bytes(), clock.now())),
         deadline,
+        client: None,
     }
 }
 

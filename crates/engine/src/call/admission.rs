@@ -158,14 +158,14 @@ pub fn record_denial<C>(shared: &NodeContext, ctx: &RequestContext<C>, key: Opti
     let Err(error) = result else { return };
     shared.stats.denied_count.fetch_add(u64::from(error.kind() == ErrorKind::Permission), Ordering::Relaxed);
     if let Some(key) = key.filter(|_| error.kind().is_access_denial()) {
-        shared.stats.emit_denial(&ctx.client_identity(), key, &error.to_string());
+        shared.stats.emit_denial(ctx.client_identity(), key, &error.to_string());
     }
 }
 
 /// Emits an audit event if `command` changed something that affects other clients.
 pub fn audit_command<C>(shared: &NodeContext, ctx: &RequestContext<C>, command: LockCommand, reply: &LockReply) {
     if let Some(event) = audit_event(ctx.db, command, reply) {
-        shared.events.emit_audit_event(&event, &ctx.client_identity(), shared.clock.now_unix_ms());
+        shared.events.emit_audit_event(&event, ctx.client_identity(), shared.clock.now_unix_ms());
     }
 }
 

@@ -317,6 +317,7 @@ impl BatchReplyHandler<'_> {
             max_waiters_override: None,
             inherited_position: None,
             deadline: None,
+            client: None,
         };
         WaiterGuard::new(self.components, self.key, request, &self.ctx.service_link)
     }
@@ -339,7 +340,7 @@ impl BatchReplyHandler<'_> {
     fn finish_release(&self, owner: &OwnerId, fence: Option<Fence>, reply: BatchReply) -> LockAnswer {
         let BatchReplyHandler { components, ctx, key, started_at, .. } = *self;
         let shared = &*components.shared;
-        let (grant_input, client) = (&empty_grant_input(started_at, 0), &ctx.client_identity());
+        let (grant_input, client) = (&empty_grant_input(started_at, 0), ctx.client_identity());
         let times = shared.clock.script_context(grant_input);
         let freed = reply.and_then(|reply| shared.store.parse_release_reply(reply, key, false, &[], times));
         let ended = SentRelease { components, client, key, owner: Some(owner), fence, grant_input }

@@ -8,6 +8,7 @@ use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime, OwnerId, Set
 use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::locks::{Grant, ValueSpec};
 use lockgate_core::testing::injected_bug;
+use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;
 
@@ -17,7 +18,9 @@ use crate::confirmation::{WrittenLease, confirm_lease, needs_confirmation};
 use crate::context::RequestContext;
 use crate::deadlock::DeadlockDetector;
 use crate::error::{LockError, Unconfirmed, UnconfirmedChange};
-use crate::holds::HoldId;
+use crate::history::{HistoryEvent, HistoryKind};
+use crate::hold_id::HoldId;
+use crate::holds::NewHold;
 use crate::peers::{RpcArgs, RpcRequest, encode_number};
 use crate::shared::NodeContext;
 use crate::value::parse_holder;
@@ -232,16 +235,27 @@ impl GrantRecorder {
         now: MonotonicTime,
     ) {
         // Deadlock detection needs the connection only if SET NX can wait, since only that can block the owner's release on it.
-        let connection = self.shared.settings.lock_keys.lets_set_nx_wait().then_some(ctx.session_id);
-        self.record_hold(key, HoldId::from_fence(fence), connection, Some(lease_ms), now);
+        let tracks_connection = self.shared.settings.lock_keys.lets_set_nx_wait();
+        let (id, client) = (HoldId::from_fence(fence), &ctx.client);
+        self.record_hold(key, NewHold { id, client, tracks_connection, lease_ms: Some(lease_ms) }, now);
         self.index_hold(&ctx.user, key, (owner, fence), Some(lease_ms), now);
     }
 
-    /// Records the hold that a transfer begins. It counts against the limit of `user`, who made the transfer.
-    pub fn record_transfer(&self, user: &Arc<[u8]>, key: &LockKey, to: (&OwnerId, Fence), left_ms: Option<u64>) {
+    /// Records the hold that a transfer begins. It counts against the limit of `client`, who made the transfer.
+    pub fn record_transfer(
+        &self,
+        client: &Arc<EventClient>,
+        key: &LockKey,
+        to: (&OwnerId, Fence),
+        left_ms: Option<u64>,
+    ) {
         let now = self.shared.now();
-        self.record_hold(key, HoldId::from_fence(to.1), None, left_ms, now);
-        self.index_hold(user, key, to, left_ms, now);
+        let id = HoldId::from_fence(to.1);
+        self.record_hold(key, NewHold { id, client, tracks_connection: false, lease_ms: left_ms }, now);
+        self.index_hold(&client.user, key, to, left_ms, now);
+        let event = HistoryEvent::new(HistoryKind::Acquired, to.0.as_bytes(), now);
+        let event = HistoryEvent { hold: Some(id), elapsed_us: Some(0), client: Some(&client.label), ..event };
+        self.shared.holds.history.record(key, &event);
     }
 
     /// Records a successful `SET NX`. Call it before dropping the guard from `reserve_locks`.
@@ -254,7 +268,8 @@ impl GrantRecorder {
         now: MonotonicTime,
     ) {
         let lease_ms = set_nx_lease_ms(lease, self.shared.clock.unix_ms_at(now));
-        self.record_hold(key, HoldId::from_set_nx_value(value), Some(ctx.session_id), lease_ms, now);
+        let id = HoldId::from_set_nx_value(value);
+        self.record_hold(key, NewHold { id, client: &ctx.client, tracks_connection: true, lease_ms }, now);
         if self.shared.settings.user_limits.has_lock_limit(&ctx.user)
             && let Some(by) = parse_holder(value)
         {
@@ -262,12 +277,11 @@ impl GrantRecorder {
         }
     }
 
-    /// Records the start of a hold. `client` is the connection that acquired the lock.
-    fn record_hold(&self, key: &LockKey, id: HoldId, client: Option<u64>, lease_ms: Option<u64>, now: MonotonicTime) {
-        let connection = client.filter(|_| !self.deadlocks.is_off());
-        self.shared.holds.record_grant(key, id, connection, lease_ms, now);
-        if let Some(connection) = connection {
-            self.deadlocks.record_hold_connection(key, id, connection);
+    fn record_hold(&self, key: &LockKey, mut hold: NewHold<'_>, now: MonotonicTime) {
+        hold.tracks_connection = hold.tracks_connection && !self.deadlocks.is_off();
+        self.shared.holds.record_grant(key, hold, now);
+        if hold.tracks_connection {
+            self.deadlocks.record_hold_connection(key, hold.id, hold.client.session_id);
         }
     }
 

@@ -15,6 +15,8 @@ use super::LockComponents;
 use super::queue_driver::{QueuePanicGuard, empty_grant_input};
 use crate::context::RequestContext;
 use crate::error::LockError;
+use crate::history::{HistoryEvent, HistoryKind};
+use crate::hold_id::HoldId;
 use crate::holds::HoldEndEvidence;
 use crate::peers::{RpcOrigin, RpcRequest, encode_number};
 use crate::reply::{CallResult, LockReply, integer};
@@ -114,7 +116,7 @@ fn end_hold<C: Caller>(
     }
     let grant_input = grant_input.unwrap_or_else(|| empty_grant_input(shared.now(), 0));
     let (path, caller, service, by) =
-        (path.clone(), ctx.client_link.clone(), ctx.service_link.clone(), ctx.client_identity());
+        (path.clone(), ctx.client_link.clone(), ctx.service_link.clone(), ctx.client.clone());
     DetachOnDrop::new(&shared.tasks, async move {
         let NodeContext { clock, settings, store, shards, .. } = &*path.shared;
         let (key, owner, grant_input) = (&key, owner.as_ref(), &grant_input);
@@ -185,13 +187,18 @@ impl SentRelease<'_> {
                 let now = clock.now();
                 let held_us =
                     holds.record_hold_end(key, HoldEndEvidence::Confirmed { since_ms: freed.acquired_at_ms }, now);
-                let kind = match owner {
-                    Some(_) => LockEventKind::Released { held_us },
-                    None => LockEventKind::Forced { held_us },
+                let (kind, history_kind) = match owner {
+                    Some(_) => (LockEventKind::Released { held_us }, HistoryKind::Released),
+                    None => (LockEventKind::Forced { held_us }, HistoryKind::Forced),
                 };
                 let taken = freed.forced_value.as_deref();
                 let owner = owner.map(OwnerId::as_bytes).or(taken.map(owner_of)).unwrap_or_default();
                 stats.emit_client_event(Some(client), kind, key, owner, fence.or(taken.and_then(parse_fence)), now);
+                let (event, hold) =
+                    (HistoryEvent::new(history_kind, owner, now), HoldId::from_number(freed.ended_fence.0));
+                holds
+                    .history
+                    .record(key, &HistoryEvent { hold, elapsed_us: held_us, client: Some(&client.label), ..event });
             }
             HolderOutcome::NotHeld => {
                 holds.remove_from_indexes(key, owner);

@@ -60,6 +60,9 @@ pub async fn wait_in_queue<C: Caller>(
             Some(Ok(limit_guard)) => limit_guard,
             None => None,
         };
+    if request.may_wait || request.ticket_ms > 0 {
+        request.client = Some(wait.ctx.client.label.clone());
+    }
     let mut waiter = {
         let entered = path.shared.shards.add_call(key, request.clone(), path.shared.now());
         if entered.is_over_memory_limit && request.may_wait {

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::DeadlockDetector;
 use super::codec::RPC_WAIT_EDGES;
+use crate::history::{HistoryEvent, HistoryKind};
 use crate::peers::{RpcArgs, RpcRequest, encode_number, parse_number};
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::settings::DeadlockMode;
@@ -49,6 +50,8 @@ impl DeadlockHistory {
         );
         let what = LockEventKind::Deadlock { cycle: line, policy };
         self.shared.stats.emit_event(what, &victim.key, &victim.display_name, None);
+        let event = HistoryEvent::new(HistoryKind::Deadlock, &victim.display_name, self.shared.now());
+        self.shared.holds.history.record(&victim.key, &event);
         let mut history = self.entries.lock();
         history.truncate(HISTORY_MAX - 1);
         history.push_front([encode_number(at_ms), line.into(), victim.display_name.to_vec(), policy.into()]);

@@ -24,7 +24,7 @@ use lockgate_core::testing::injected_bug;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::holds::HoldId;
+use crate::hold_id::HoldId;
 use crate::peers::{RpcArgs, RpcRequest, encode_number};
 use crate::settings::DeadlockMode;
 use crate::shared::NodeContext;

@@ -6,14 +6,16 @@
 //! The registry is a hint. Locks also end by expiry, by `DEL` or through another node, so read the key before acting on an entry.
 
 mod expiry;
+pub mod forwarded;
 mod index;
 mod leases;
+mod record;
 mod table;
 
 pub use expiry::ExpiryWatcher;
 pub use index::HolderIndex;
 pub use leases::TrackedLease;
-pub use table::HoldId;
+pub use record::NewHold;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,6 +25,7 @@ use lockgate_core::testing::injected_bug;
 use lockgate_core::value::LockValue;
 
 use crate::clock::Clock;
+use crate::history::HistoryLog;
 use crate::settings::LockSettings;
 use leases::ExpirySchedule;
 use table::{EndedHoldStatus, HoldTable};
@@ -35,6 +38,7 @@ pub struct HoldRegistry {
     pub by_user: HolderIndex<Arc<[u8]>>,
     /// Leases to check for expiry. Filled only while events have a subscriber or an audit log.
     pub by_expiry: ExpirySchedule,
+    pub history: Arc<HistoryLog>,
     /// Holds that began on this node, plus holds that began elsewhere and ended here.
     holds_started: AtomicU64,
     /// The number of holds that were released or transferred through this node.
@@ -54,8 +58,10 @@ pub enum HoldEndEvidence {
 
 impl HoldRegistry {
     pub fn new(clock: Clock, settings: Arc<LockSettings>) -> Self {
-        let (by_key, by_owner, by_user, by_expiry, holds_started, holds_released) = Default::default();
-        HoldRegistry { by_key, by_owner, by_user, by_expiry, holds_started, holds_released, clock, settings }
+        let history = Arc::new(HistoryLog::new(settings.history_bytes_max));
+        let by_key = HoldTable::new(history.clone());
+        let (by_owner, by_user, by_expiry, holds_started, holds_released) = Default::default();
+        HoldRegistry { by_key, by_owner, by_user, by_expiry, history, holds_started, holds_released, clock, settings }
     }
 
     pub fn started_hold_count(&self) -> u64 {
@@ -67,15 +73,8 @@ impl HoldRegistry {
     }
 
     /// Records a new grant or a reacquisition by the holder.
-    pub fn record_grant(
-        &self,
-        key: &LockKey,
-        id: HoldId,
-        client: Option<u64>,
-        lease_ms: Option<u64>,
-        now: MonotonicTime,
-    ) {
-        if self.by_key.record_grant(key, id, client, lease_ms, now) {
+    pub fn record_grant(&self, key: &LockKey, hold: NewHold<'_>, now: MonotonicTime) {
+        if self.by_key.record_grant(key, hold, now) {
             self.holds_started.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -64,7 +64,7 @@ impl PeerConfigSync {
         if let Err(why) = apply(&pairs) {
             return Some(vec![why.into_bytes()]);
         }
-        let author = EventClient { session_id: 0, user: format!("(node {})", origin.sender_id).as_bytes().into() };
+        let author = EventClient::new(0, format!("(node {})", origin.sender_id).as_bytes());
         for (name, value) in &pairs {
             let audit_event = AuditEvent::Configured { name: name.clone(), value: value.clone() };
             self.shared.events.emit_audit_event(&audit_event, &author, self.shared.clock.now_unix_ms());

@@ -1,5 +1,8 @@
 //! Commands that inspect locks and their queues, on all nodes.
 
+mod clients;
+pub mod history;
+pub mod holders;
 pub mod listing;
 pub mod queue_lengths;
 mod waiters;

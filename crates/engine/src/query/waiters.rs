@@ -1,8 +1,11 @@
 //! `LOCK.POSITION`, `LOCK.QUEUE`, `LOCK.CANCEL` and `LOCK.PROMOTE`. Each node knows only its own waiters, so these commands query the
 //! peers. The waiters of a peer that does not respond are left out.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::future::join;
+use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{LockKey, OwnerId, PriorityLevel};
 use lockgate_core::locks::rank::WaiterRank;
 use lockgate_core::locks::{Event, Waiter};
@@ -11,10 +14,13 @@ use lockgate_core::value::owner_of;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
+use super::clients::{client_fields, query_current_peers};
 use crate::call::{LockAccess, QueueDriver};
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::peers::{RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcOrigin, RpcRequest, RpcResponses, encode_number, parse_number};
+use crate::peers::{
+    RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcOrigin, RpcRequest, RpcResponses, encode_number, parse_number, take_up_to_bytes,
+};
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
 use crate::shared::NodeContext;
 
@@ -24,6 +30,8 @@ const RPC_WAITER_RANK: &str = "place";
 const RPC_COUNT_WAITERS_AHEAD: &str = "before";
 /// Asks a peer for its waiters on a key. The argument limits their number.
 const RPC_LIST_WAITERS: &str = "queue";
+/// Like `RPC_LIST_WAITERS`, for each waiter's rank and client. It is separate because format 1 fixes the fields of that response.
+const RPC_LIST_WAITER_CLIENTS: &str = "queue_clients";
 /// Asks a peer to cancel an owner's waiter. The response is 1, or 0 if there is no such waiter.
 const RPC_CANCEL_WAITER: &str = "cancel";
 /// Asks a peer to set the priority of an owner's waiter. The response is the new rank, or empty if there is no such waiter.
@@ -128,13 +136,21 @@ impl WaiterCommands {
         let mut listed: Vec<_> =
             self.local_waiters(&key, count).into_iter().map(|waiter| (waiter, me.clone())).collect();
         let request = RpcRequest::for_key(RPC_LIST_WAITERS, &key, [encode_number(count)]);
-        let RpcResponses { received, mut silent_peers } = self.shared.rpc.query_all(request).await;
+        let clients = query_current_peers(
+            &self.shared,
+            RpcRequest::for_key(RPC_LIST_WAITER_CLIENTS, &key, [encode_number(count)]),
+        );
+        let (RpcResponses { received, mut silent_peers }, clients) =
+            join(self.shared.rpc.query_all(request), clients).await;
         let mut last_known_rank: Option<WaiterRank> = None;
         for (node, args) in received {
-            let Some((waiters, is_truncated)) = decode_waiters(&args) else {
+            let Some((mut waiters, is_truncated)) = decode_waiters(&args) else {
                 silent_peers.push(node);
                 continue;
             };
+            if let Some((_, clients)) = clients.received.iter().find(|(from, _)| *from == node) {
+                add_clients(&mut waiters, clients);
+            }
             if let Some(last) = waiters.last().filter(|_| is_truncated) {
                 last_known_rank = Some(last_known_rank.map_or(last.rank, |end| end.min(last.rank)));
             }
@@ -204,6 +220,9 @@ impl WaiterCommands {
                 let count: usize = parse_number(arg)?;
                 encode_waiters(&self.local_waiters(key, count.min(RPC_LIST_ENTRIES_MAX)), count)
             }
+            RPC_LIST_WAITER_CLIENTS => {
+                encode_clients(&self.local_waiters(key, RPC_LIST_ENTRIES_MAX.min(parse_number(arg)?)))
+            }
             RPC_CANCEL_WAITER => vec![encode_number(u8::from(self.cancel_local_waiter(key, arg, service)))],
             RPC_PROMOTE_WAITER if injected_bug("ignore-remote-promote") => rank(self.local_rank(key, arg)),
             RPC_PROMOTE_WAITER => {
@@ -221,6 +240,7 @@ fn best_waiter_rank(responses: &RpcResponses) -> Option<WaiterRank> {
 /// The `LOCK.QUEUE` entry for a waiter, or for a silent node.
 fn waiter_reply(waiter: Option<&Waiter>, node: &str) -> LockReply {
     let field = |read: fn(&Waiter) -> LockReply| waiter.map_or(LockReply::Nil, read);
+    let [client, client_name, user] = client_fields(waiter.and_then(|waiter| waiter.client.as_ref()));
     LockReply::Map(vec![
         ("owner", field(|waiter| bulk(&waiter.owner))),
         ("priority", field(|waiter| bulk(waiter.priority.name()))),
@@ -228,6 +248,9 @@ fn waiter_reply(waiter: Option<&Waiter>, node: &str) -> LockReply {
         ("deadline", field(|waiter| waiter.remaining_wait_ms.map_or(LockReply::Nil, integer))),
         ("node", bulk(node)),
         ("meta", field(|waiter| bulk(&waiter.meta))),
+        client,
+        client_name,
+        user,
     ])
 }
 
@@ -251,6 +274,21 @@ fn encode_waiters(waiters: &[Waiter], count: usize) -> RpcArgs {
     args
 }
 
+fn encode_clients(waiters: &[Waiter]) -> RpcArgs {
+    let clients = waiters.iter().filter_map(|waiter| Some((waiter.rank, waiter.client.as_ref()?.as_bytes())));
+    let clients = take_up_to_bytes(clients, RPC_RESPONSE_BYTES_MAX, |(_, client)| client.len());
+    clients.flat_map(|(rank, client)| [rank.encode().into_bytes(), client.to_vec()]).collect()
+}
+
+/// Gives each waiter the client that its node has sent for its rank.
+fn add_clients(waiters: &mut [Waiter], args: &[Vec<u8>]) {
+    let clients: BTreeMap<_, _> =
+        args.chunks_exact(2).filter_map(|pair| Some((WaiterRank::parse(&pair[0])?, &pair[1]))).collect();
+    for waiter in waiters {
+        waiter.client = clients.get(&waiter.rank).map(|client| ClientLabel::from_bytes(client));
+    }
+}
+
 fn decode_waiters(args: &[Vec<u8>]) -> Option<(Vec<Waiter>, bool)> {
     let (is_truncated, waiters) = args.split_first()?;
     let read = |args: &[Vec<u8>]| {
@@ -262,6 +300,7 @@ fn decode_waiters(args: &[Vec<u8>]) -> Option<(Vec<Waiter>, bool)> {
             waited_ms: parse_number(waited)?,
             remaining_wait_ms: parse_number(left),
             meta: meta.as_slice().into(),
+            client: None,
         })
     };
     Some((waiters.chunks(RPC_FIELDS_PER_WAITER).map(read).collect::<Option<_>>()?, is_truncated == b"1"))
@@ -281,6 +320,7 @@ mod tests {
             waited_ms: 7,
             remaining_wait_ms: left_ms,
             meta,
+            client: None,
         }
     }
 

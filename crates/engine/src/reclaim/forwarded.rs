@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, try_join_all};
 
+use crate::holds::forwarded::HoldObserver;
 use crate::shared::NodeContext;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_store::StoreError;
-use lockgate_store::reclaim::ForwardedWrite;
+use lockgate_store::reclaim::{ForwardedWrite, WriteEffect};
+use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::link::{Link, ReplyLoss};
@@ -27,6 +29,11 @@ pub struct LeaseKeeping<'a>(pub(crate) &'a Arc<NodeContext>);
 impl LeaseKeeping<'_> {
     pub fn has_lease(self, key: &LockKey) -> bool {
         self.0.store.leases().ledger(key).has_lease(key)
+    }
+
+    /// Whether this node has granted `key`, and believes that it is held. Such a hold may have no lease in the registry.
+    pub fn has_hold(self, key: &LockKey) -> bool {
+        self.0.holds.by_key.open_hold(key).is_some_and(|hold| hold.is_unlimited() || hold.is_live(self.0.now()))
     }
 
     /// Whether another node may have a lease that a command on this node ends.
@@ -69,16 +76,20 @@ impl LeaseKeeping<'_> {
     pub fn send_observed(
         self,
         (service, link): (&LinkCaller, &Link),
+        client: &Arc<EventClient>,
         writes: Vec<ForwardedWrite>,
         send: impl FnOnce(),
         settle: impl FnOnce(Option<ReplyLoss>) + 'static,
     ) {
-        self.0.store.reclaim_store().send_observed((service, link), writes, send, settle);
+        let observer = HoldObserver::new(self.0, client, writes.iter().map(|write| &write.key));
+        let on_effect = move |index: usize, effect: &WriteEffect<'_>| observer.on_effect(index, effect);
+        self.0.store.reclaim_store().send_observed((service, link), writes, send, on_effect, settle);
     }
 
     /// Has `key` read soon, because a command that cannot be observed may change it.
     pub fn request_check(self, key: &LockKey) {
         self.0.store.reclaim_store().request_check(key);
+        self.0.holds.by_key.mark_unverified(key);
     }
 
     /// Records that a client is sending `FLUSHDB` for `db`, or `FLUSHALL`.

@@ -14,6 +14,8 @@ use lockgate_telemetry::panic_guard::restart_on_panic;
 
 use super::registry::RenewalSignal;
 use super::renewed::{RenewalHeap, RenewedLock};
+use crate::history::{HistoryEvent, HistoryKind};
+use crate::hold_id::HoldId;
 use crate::shared::NodeContext;
 use crate::tasks::BackgroundTasks;
 use crate::value::parse_fence;
@@ -139,6 +141,8 @@ impl ConnectionRenewals {
         shared.holds.by_key.record_end(key, shared.now());
         let fence = parse_fence(&lock.value);
         shared.stats.emit_event(LockEventKind::Lost { reason }, key, owner.as_bytes(), fence);
+        let event = HistoryEvent::new(HistoryKind::Lost, owner.as_bytes(), shared.now());
+        shared.holds.history.record(key, &HistoryEvent { hold: fence.map(HoldId::from_fence), ..event });
         let fence = fence.map_or(0, |fence| fence.0);
         tracing::warn!(%key, owner = %owner.as_bytes().escape_ascii(), fence, reason, "a renewed lock was lost");
         if !injected_bug("skip-lost-lock-notification") {

@@ -18,6 +18,8 @@ use super::renewed::RenewedLock;
 use super::{LOSS_REASON_EXPIRED, MAX_HOLD_LEASE_MARGIN_MS, renewal_retry_pause_ms};
 use crate::call::QueueDriver;
 use crate::confirmation::{WrittenLease, confirm_lease};
+use crate::history::{HistoryEvent, HistoryKind};
+use crate::hold_id::HoldId;
 use crate::holds::HoldEndEvidence;
 use crate::shared::NodeContext;
 use crate::tasks::BackgroundTasks;
@@ -48,6 +50,9 @@ impl<C: Caller> LeaseRenewer for UpstreamRenewer<C> {
         }
         let held_us = shared.holds.record_hold_end(key, HoldEndEvidence::Unconfirmed, shared.now());
         shared.stats.emit_event(LockEventKind::Released { held_us }, key, owner, parse_fence(&lock.value));
+        let (event, hold) =
+            (HistoryEvent::new(HistoryKind::Released, owner, shared.now()), HoldId::from_value(&lock.value));
+        shared.holds.history.record(key, &HistoryEvent { hold: Some(hold), elapsed_us: held_us, ..event });
         self.queue_driver.undo_grant(key, lock.value.clone(), lock.lease_ms, &self.service_link);
     }
 

@@ -26,7 +26,7 @@ use crate::call::{
 use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
-use crate::query::listing;
+use crate::query::{history, listing};
 use crate::reply::{CallResult, LockReply};
 use crate::settings::LockKeyRule;
 
@@ -172,6 +172,9 @@ impl LockService {
                 Box::pin(queries.promote(ctx, at(key), owner, priority)).await
             }
             LockCommand::Queue { key, count } => Box::pin(queries.list_waiters(ctx, at(key), count)).await,
+            LockCommand::History { key, count } => {
+                Box::pin(history::run_lock_history(components, &ctx.client_link, at(key), count)).await
+            }
             LockCommand::List(args) => Box::pin(listing::run_lock_list(shared, ctx, args)).await,
             LockCommand::Force { key } => Box::pin(release::force(components, ctx, at(key))).await,
             LockCommand::AcquireAll(args) => {

@@ -3,6 +3,7 @@
 mod calls;
 mod control;
 mod leases;
+mod library_holds;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::deadlock::{DeadlockHistory, DeadlockSearch};
 use crate::health::{UpstreamHealth, run_health_alerts};
 use crate::holds::ExpiryWatcher;
 use crate::peers::{DeadNodeCleanup, Leadership, PeerConfigSync, PeerRpcHandler, RpcArgs, RpcOrigin, RpcRequest};
-use crate::query::{WaiterCommands, queue_lengths};
+use crate::query::{WaiterCommands, history, holders, queue_lengths};
 use crate::quorum::{QuorumWrites, watch_quorum_masters};
 use crate::reclaim::{self, follow_masters, maintain_registry};
 use crate::settings::LockSettings;
@@ -104,6 +105,8 @@ impl LockService {
         release::on_peer_release(components, request, origin);
         admission::answer_user_locks_rpc(shared, request)
             .or_else(|| queue_lengths::answer_queue_length_rpc(shared, request))
+            .or_else(|| holders::answer_holders_rpc(shared, request))
+            .or_else(|| history::answer_history_rpc(shared, request))
             .or_else(|| shared.inherited_positions.answer_peer_rpc(request, reserved_ms, shared.now()))
             .or_else(|| components.deadlocks.answer_peer_rpc(request))
             .or_else(|| components.grants.answer_fence_offset_rpc(request))

@@ -100,6 +100,8 @@ pub struct LockSettings {
     /// How many replicas must have a grant before it is reported.
     pub required_replicas: ReplicaRequirement,
     pub failover: FailoverSettings,
+    /// Limit on the memory of the events for `LOCK.HISTORY`; 0 for no history.
+    pub history_bytes_max: u64,
     pub master_mode: MasterMode,
     pub health_limits: health::HealthThresholds,
     pub health_webhook: Option<Webhook>,
@@ -141,6 +143,7 @@ impl Default for LockSettings {
             health_webhook: None,
             required_replicas: ReplicaRequirement::NotRequired,
             failover: FailoverSettings::default(),
+            history_bytes_max: 32 << 20,
             master_mode: MasterMode::One,
             allows_plain_set_nx: true,
             deadlock_mode: DeadlockMode::Detect,

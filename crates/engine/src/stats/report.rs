@@ -36,6 +36,8 @@ pub struct Metrics {
     pub active_locks: u64,
     /// Grants that are missing from `active_locks`, because the table of holds was full.
     pub untracked_holds: u64,
+    /// Events that were dropped because `history.memory` was full.
+    pub history_events_dropped: u64,
     /// The number of KEEPALIVE and EPHEMERAL locks that this node renews.
     pub renewed_locks: u64,
     /// Live nodes, including this one.
@@ -96,6 +98,7 @@ impl NodeReports<'_> {
             longest_wait_ms: shards.longest_wait_ms(now),
             active_locks: holds.by_key.count_live_holds(now) as u64,
             untracked_holds: holds.by_key.untracked_count(),
+            history_events_dropped: holds.history.dropped_count(),
             renewed_locks: keepalives.count() as u64,
             live_nodes: peers as u64 + 1,
             nodes_lost: nodes_lost as u64,

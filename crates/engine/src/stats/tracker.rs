@@ -9,6 +9,8 @@ use lockgate_telemetry::events::{EventClient, LockCallOutcome, LockEventKind};
 use super::LockStats;
 use crate::call::{SetNxResult, set_nx_lease_ms};
 use crate::error::{ErrorKind, LockError};
+use crate::history::{HistoryEvent, HistoryKind};
+use crate::hold_id::HoldId;
 use crate::reply::{CallResult, LockReply};
 
 /// A lock request, as statistics and events describe it.
@@ -16,7 +18,7 @@ pub struct TrackedRequest<'a> {
     /// A request for several keys is counted under its first key.
     pub keys: &'a [LockKey],
     pub owner: &'a [u8],
-    pub client: EventClient,
+    pub client: &'a EventClient,
     pub rule_pattern: Option<Arc<str>>,
     pub wait_ms: u64,
     pub arrived_at: MonotonicTime,
@@ -40,7 +42,7 @@ impl LockStats {
         }
         if let Some(key) = request.keys.first().filter(|_| self.events.has_consumers()) {
             // The audit log names this client if its wait ends in a deadlock.
-            let by = (request.wait_ms > 0).then_some(&request.client);
+            let by = (request.wait_ms > 0).then_some(request.client);
             self.emit_client_event(by, LockEventKind::Requested { rule }, key, request.owner, None, request.arrived_at);
         }
         RequestTracker { stats: self, request, has_ended: false }
@@ -68,7 +70,7 @@ impl RequestTracker<'_> {
                 self.emit_grant(key, None, set_nx_lease_ms(lease, self.stats.clock.unix_ms_at(now)), now)
             }
             (Err(error), [key]) if error.kind().is_access_denial() => {
-                self.stats.emit_denial(&self.request.client, key, &error.to_string());
+                self.stats.emit_denial(self.request.client, key, &error.to_string());
             }
             _ => {}
         }
@@ -76,9 +78,30 @@ impl RequestTracker<'_> {
     }
 
     fn emit_grant(&self, key: &LockKey, fence: Option<Fence>, lease_ms: Option<u64>, now: MonotonicTime) {
-        let TrackedRequest { owner, ref client, wait_ms, arrived_at, .. } = self.request;
-        let kind = LockEventKind::Acquired { waited_us: (wait_ms > 0).then(|| now.micros_since(arrived_at)), lease_ms };
-        self.stats.emit_client_event(Some(client), kind, key, owner, fence, now);
+        let TrackedRequest { owner, client, wait_ms, arrived_at, .. } = self.request;
+        let waited_us = (wait_ms > 0).then(|| now.micros_since(arrived_at));
+        self.stats.emit_client_event(
+            Some(client),
+            LockEventKind::Acquired { waited_us, lease_ms },
+            key,
+            owner,
+            fence,
+            now,
+        );
+        self.record_history(key, HistoryKind::Acquired, fence, waited_us.unwrap_or(0), now);
+    }
+
+    fn record_history(
+        &self,
+        key: &LockKey,
+        kind: HistoryKind,
+        fence: Option<Fence>,
+        waited_us: u64,
+        at: MonotonicTime,
+    ) {
+        let (TrackedRequest { owner, client, .. }, hold) = (&self.request, fence.map(HoldId::from_fence));
+        let event = HistoryEvent { kind, at, owner, hold, elapsed_us: Some(waited_us), client: Some(&client.label) };
+        self.stats.holds.history.record(key, &event);
     }
 
     fn record_reply(&mut self, is_granted: Result<bool, &LockError>, now: MonotonicTime) {
@@ -96,13 +119,17 @@ impl RequestTracker<'_> {
 
     fn record_outcome(&mut self, outcome: LockCallOutcome, is_answered: bool, now: MonotonicTime) {
         self.has_ended = true;
-        let TrackedRequest { keys, owner, ref client, ref rule_pattern, wait_ms, arrived_at, is_counted_after_reply } =
+        let TrackedRequest { keys, owner, client, ref rule_pattern, wait_ms, arrived_at, is_counted_after_reply } =
             self.request;
         let (by, rule) = (is_answered.then_some(client), rule_pattern.as_deref());
         let (user, elapsed_us, may_wait) = (by.map(|by| &*by.user), now.micros_since(arrived_at), wait_ms > 0);
         match is_counted_after_reply {
             true => self.stats.counters.lock_thread_shard().record_ended_request(rule, user, outcome, elapsed_us),
             false => self.stats.counters.lock_thread_shard().record_outcome(rule, user, outcome, elapsed_us),
+        }
+        if may_wait && matches!(outcome, LockCallOutcome::TimedOut | LockCallOutcome::Cancelled) {
+            let kind = if outcome == LockCallOutcome::TimedOut { HistoryKind::Timeout } else { HistoryKind::Cancelled };
+            keys.iter().for_each(|key| self.record_history(key, kind, None, elapsed_us, now));
         }
         // The end of a call that cannot wait is neither logged nor timed.
         if let Some(key) = keys.first().filter(|_| may_wait || self.stats.events.has_consumers()) {

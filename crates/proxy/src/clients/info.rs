@@ -114,6 +114,8 @@ pub struct ClientInfo {
     pub origin: ClientOrigin,
     pub connected_at: Instant,
     profile: Mutex<ClientProfile>,
+    /// Incremented whenever the name is set, so that copies of the old name are detected as stale.
+    name_version: AtomicU32,
     /// When the client last sent a command, in ms after `connected_at`.
     last_command_ms: AtomicU64,
     /// When the client was last seen in a long-running operation, in ms after `connected_at`.
@@ -144,6 +146,7 @@ impl ClientInfo {
             origin,
             connected_at: Instant::now(),
             profile: Mutex::new(profile),
+            name_version: AtomicU32::new(0),
             last_command_ms: AtomicU64::new(0),
             last_busy_ms: AtomicU64::new(0),
             is_idle_candidate: AtomicBool::new(false),
@@ -165,6 +168,15 @@ impl ClientInfo {
 
     pub fn profile(&self) -> MutexGuard<'_, ClientProfile> {
         self.profile.lock()
+    }
+
+    pub fn set_name(&self, name: Vec<u8>) {
+        self.profile().name = name;
+        self.name_version.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn name_version(&self) -> u32 {
+        self.name_version.load(Ordering::Relaxed)
     }
 
     /// Records the name and time of the client's latest command.

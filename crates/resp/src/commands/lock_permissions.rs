@@ -51,6 +51,7 @@ pub fn required_permission(request: &LockRequest) -> Option<RequiredPermission> 
         | LockCommand::Cancel { .. }
         | LockCommand::Promote { .. }
         | LockCommand::Queue { .. }
+        | LockCommand::History { .. }
         | LockCommand::List(_)
         | LockCommand::AcquireAll(_)
         | LockCommand::ReleaseAll { .. } => None,

@@ -238,6 +238,16 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         ..SLOW_READ_SPEC
     },
     LockSpec {
+        name: "lock.history",
+        arity: -2,
+        keys: KeySpecLayout::First(READ_KEY_FLAGS),
+        summary: "Lists a lock's latest events on all nodes, newest first.",
+        since_version: "0.2.0",
+        complexity: "O(N) with N being the number of events that a node keeps",
+        arguments: &[KEY_ARG, COUNT_ARG],
+        ..SLOW_READ_SPEC
+    },
+    LockSpec {
         name: "lock.list",
         arity: -2,
         summary: "Iterates over the locks in the database, like SCAN.",

@@ -163,6 +163,7 @@ impl ModelComparison {
             max_waiters_override: None,
             inherited_position: None,
             deadline: None,
+            client: None,
         };
         let script = Script::Acquire { request, rank_input, grant_input };
         let ModelReply::Acquire(modelled) = self.model.run(node, &script, MonotonicTime(arrival)) else {

@@ -182,6 +182,7 @@ impl Simulation {
             max_waiters_override,
             inherited_position: None,
             deadline: None,
+            client: None,
         };
         self.step(node, Event::Acquire(request));
         if may_wait {

@@ -640,6 +640,7 @@ impl Simulation {
                         max_waiters_override: None,
                         inherited_position: None,
                         deadline: None,
+                        client: None,
                     };
                     self.send(node, Script::Acquire { request, rank_input, grant_input }, ScriptPurpose::Attempt(call));
                 }

@@ -32,14 +32,25 @@ pub struct ForwardedWrite {
     pub epoch: Arc<Epoch>,
 }
 
+/// What the reads around a forwarded command have shown about one of its keys.
+#[derive(Debug)]
+pub struct WriteEffect<'a> {
+    pub write: &'a ForwardedWrite,
+    /// Read only while there are peers.
+    pub existed_before: Option<bool>,
+    pub after: KeyState<'a>,
+}
+
 impl ReclaimStore<'_> {
     /// Runs `send`, which sends the command of `writes` on `link`, between reads of their keys, and records what those find. `settle`
     /// then learns whether the command's reply counts. It does not if a recovery would undo the effect, or if a demoted master has answered.
+    /// Before that, `on_effect` gets each effect that counts, with its index in `writes`.
     pub fn send_observed(
         &self,
         (service, link): (&LinkCaller, &Link),
         writes: Vec<ForwardedWrite>,
         send: impl FnOnce(),
+        on_effect: impl Fn(usize, &WriteEffect<'_>) + 'static,
         settle: impl FnOnce(Option<ReplyLoss>) + 'static,
     ) {
         let (leases, mut requests, mut count) = (self.runner.leases.clone(), Vec::new(), 0);
@@ -64,7 +75,7 @@ impl ReclaimStore<'_> {
             settle(match replies {
                 _ if is_other_server => Some(master_changed()),
                 CollectedReplies::Complete(replies) => {
-                    record_reads(&leases, writes, (&pttls_before.take(), replies), sent_at)
+                    record_reads(&leases, &writes, (&pttls_before.take(), replies), sent_at, on_effect)
                 }
                 CollectedReplies::Lost(loss @ ReplyLoss::Unknown(_)) => Some(loss.clone()),
                 // A cluster sends the command on to a new master, but not the reads.
@@ -98,9 +109,10 @@ fn read_pttls(link: &Link, writes: &[ForwardedWrite]) -> Rc<Cell<Vec<Reply>>> {
 /// Returns what the client gets instead of the command's reply, if that does not count.
 fn record_reads(
     leases: &LeaseRegistry,
-    writes: Vec<ForwardedWrite>,
+    writes: &[ForwardedWrite],
     (pttls_before, mut replies): (&[Reply], &[u8]),
     sent_at: MonotonicTime,
+    on_effect: impl Fn(usize, &WriteEffect<'_>),
 ) -> Option<ReplyLoss> {
     let mut read = |write: &ForwardedWrite| {
         (Reply::parse_next(&mut replies), write.has_lease.then(|| Reply::parse_next(&mut replies)).flatten())
@@ -110,19 +122,20 @@ fn record_reads(
         return Some(ReplyLoss::Refused(format!("-{READONLY_ERROR}").as_bytes().into()));
     }
     let mut loss = None;
-    for (index, (write, (pttl, value))) in writes.into_iter().zip(&reads).enumerate() {
-        let fact = match (parse_reads(pttl.as_ref(), value.as_ref()), pttls_before.get(index)) {
-            (Some(KeyState::Absent), Some(&Reply::Integer(left_ms @ 0..))) => {
-                Fact::Deleted { left_ms: left_ms.unsigned_abs() }
-            }
-            (Some(state), _) => Fact::Read { state, is_overwrite: write.is_overwrite },
-            (None, _) => {
-                request_check(leases, &write.key);
-                continue;
-            }
+    for (index, (write, (pttl, value))) in writes.iter().zip(&reads).enumerate() {
+        let Some(after) = parse_reads(pttl.as_ref(), value.as_ref()) else {
+            request_check(leases, &write.key);
+            continue;
         };
-        if leases.record(&write.key, fact, &leases.receipt(Some(write.epoch), sent_at)).is_err() {
-            loss = Some(master_changed());
+        let before = parse_reads(pttls_before.get(index), None);
+        let fact = match (before, after) {
+            (Some(KeyState::Expiring { left_ms, .. }), KeyState::Absent) => Fact::Deleted { left_ms },
+            _ => Fact::Read { state: after, is_overwrite: write.is_overwrite },
+        };
+        let existed_before = before.map(|state| state != KeyState::Absent);
+        match leases.record(&write.key, fact, &leases.receipt(Some(write.epoch.clone()), sent_at)) {
+            Ok(()) => on_effect(index, &WriteEffect { write, existed_before, after }),
+            Err(_) => loss = Some(master_changed()),
         }
     }
     loss

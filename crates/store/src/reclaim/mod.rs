@@ -6,7 +6,7 @@ mod observe;
 mod steps;
 
 pub use connection::{MasterConnection, NotesChange};
-pub use forwarded::ForwardedWrite;
+pub use forwarded::{ForwardedWrite, WriteEffect};
 pub use observe::ReclaimStore;
 pub use steps::StepOutcome;
 

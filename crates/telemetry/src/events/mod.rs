@@ -15,6 +15,7 @@ pub(crate) use outbox::WebhookOutbox;
 
 use std::sync::Arc;
 
+use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{Fence, LockKey, PriorityLevel};
 
 /// How a request to acquire a lock ended.
@@ -115,6 +116,14 @@ pub struct EventClient {
     /// The client's ID in Lockgate.
     pub session_id: u64,
     pub user: Arc<[u8]>,
+    pub label: ClientLabel,
+}
+
+impl EventClient {
+    /// A client without an address or a name.
+    pub fn new(session_id: u64, user: &[u8]) -> Self {
+        EventClient { session_id, user: user.into(), label: ClientLabel::new(b"", b"", user) }
+    }
 }
 
 /// An event on one lock.

@@ -564,6 +564,7 @@ mod tests {
             max_waiters_override: None,
             inherited_position: None,
             deadline: None,
+            client: None,
         }
     }
 

@@ -39,7 +39,7 @@ pub async fn run_hello(conn: &mut Connection, command: &[u8], args: &[&[u8]]) ->
     if let Some(name) = hello.client_name()
         && (!is_error(&reply) || (reply.starts_with(b"-NOAUTH") && sets_name_before_auth()))
     {
-        conn.info().profile().name = name.to_vec();
+        conn.info().set_name(name.to_vec());
     }
     conn.send_reply(&replace_hello_client_id(reply, conn.info().id));
     Ok(())

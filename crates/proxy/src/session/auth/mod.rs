@@ -103,6 +103,10 @@ impl SessionAuth {
         self.link_key_version
     }
 
+    pub fn name_version(&self) -> u32 {
+        self.info.name_version()
+    }
+
     /// Sets the identity, database and protocol, and copies them to the client's `CLIENT LIST` entry.
     pub fn set_link_key(&mut self, key: LinkKey) {
         let previous = std::mem::replace(&mut self.key, key);
@@ -122,7 +126,7 @@ impl SessionAuth {
     /// Resets the client name, the user and the authentication check, as for a new connection.
     pub fn reset(&mut self) {
         self.auth_check = AuthCheckStatus::Unchecked;
-        self.info.profile().name.clear();
+        self.info.set_name(Vec::new());
         if let Some(account) = &mut self.account {
             *account = ClientAccount::new(&account.user_store, self.certificate_user.as_deref());
         }
@@ -143,7 +147,7 @@ impl SessionAuth {
                     key.resp = resp.unwrap_or(key.resp);
                     key.identity = auth.map_or(key.identity, |credentials| Identity::Named(credentials.into()));
                     if let Some(name) = name {
-                        self.info.profile().name = name;
+                        self.info.set_name(name);
                     }
                 }
             }
@@ -279,7 +283,7 @@ impl SessionAuth {
     pub fn audit(&self, event: &AuditEvent, user: &[u8]) {
         let lock_service = self.worker.lock_service();
         if lock_service.events().audit().is_some() {
-            let by = EventClient { session_id: self.info.id, user: user.into() };
+            let by = EventClient::new(self.info.id, user);
             lock_service.events().emit_audit_event(event, &by, lock_service.unix_ms());
         }
     }
@@ -297,7 +301,7 @@ impl SessionAuth {
         if let Ok(request) = LockRequest::parse(&argv)
             && let Some(key) = request.keys().first()
         {
-            let by = EventClient { session_id: self.info.id, user: self.user().into() };
+            let by = EventClient::new(self.info.id, self.user());
             lock_service.record_acl_denial(&by, self.key.db, key, &String::from_utf8_lossy(&refusal.error_text));
         } else if let Some(name) = argv.first() {
             self.audit(&AuditEvent::denied(name, &refusal.error_text), self.user());

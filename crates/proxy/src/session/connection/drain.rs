@@ -171,7 +171,7 @@ impl Connection {
             if let Some(name) =
                 self.dedicated_mut().and_then(|dedicated| dedicated.state.session_changes.verify_name(&reply))
             {
-                self.info().profile().name = name;
+                self.info().set_name(name);
             }
         }
         self.apply_session_changes();

@@ -267,7 +267,7 @@ impl SharedForwarder<'_> {
             Poll::Ready(LeaseWritePlan::Observe(writes)) => {
                 run.add_command(frame);
                 self.send_span_with(cx, run, |locks, link, _| {
-                    write.send_observed(locks.service_caller(client, auth), link, writes, &client.output);
+                    write.send_observed(locks.callers(client, auth), link, writes, &client.output);
                 })?;
             }
             Poll::Ready(LeaseWritePlan::Fail(loss)) => {

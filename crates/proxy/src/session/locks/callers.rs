@@ -8,6 +8,7 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::session::{Client, SessionAuth};
 use lockgate_acl::Authorizer;
+use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{Db, Resp};
 use lockgate_engine::{KeepaliveLocks, LockReply, LockService, Request, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
@@ -21,10 +22,11 @@ use lockgate_upstream::router::Router;
 pub struct LockCallers {
     pub as_client: LinkCaller,
     pub as_service: LinkCaller,
-    pub event_client: EventClient,
+    pub event_client: Arc<EventClient>,
     db: Db,
     pub resp: Resp,
     link_key_version: u64,
+    name_version: u32,
     pub set_nx_execution: Cell<SetNxExecution>,
 }
 
@@ -43,27 +45,31 @@ impl LockCallers {
         let (router, &LinkKey { db, resp, .. }) = (&client.worker.router, auth.key());
         // Lockgate has already authorized its own user, so the script runs as Lockgate instead of as the user's upstream copy.
         let identity = if auth.uses_mirror_user() { Identity::Service } else { auth.key().identity.clone() };
+        let info = client.info();
+        let label = ClientLabel::new(info.origin.peer.as_bytes(), &info.profile().name, auth.user());
         LockCallers {
             // Lockgate parses the script replies itself, so RESP2 works for any client protocol.
             as_client: router.caller(LinkKey { resp: Resp::V2, identity, db }, Lane::Locks),
             as_service: router.service_caller(db),
-            event_client: EventClient { session_id: client.info().id, user: auth.user().into() },
+            event_client: Arc::new(EventClient { session_id: info.id, user: auth.user().into(), label }),
             db,
             resp,
             link_key_version: auth.link_key_version(),
+            name_version: auth.name_version(),
             set_nx_execution: Cell::default(),
         }
     }
 
-    /// Whether the client's identity, database and protocol are unchanged since these handles were created.
+    /// Whether the client's identity, name, database and protocol are unchanged since these handles were created.
     pub fn is_current(&self, auth: &SessionAuth) -> bool {
-        self.link_key_version == auth.link_key_version()
+        self.link_key_version == auth.link_key_version() && self.name_version == auth.name_version()
     }
 
     pub fn request_context(&self, keepalives: KeepaliveLocks, authorizer: Authorizer) -> RequestContext<LinkCaller> {
-        let EventClient { session_id, user } = self.event_client.clone();
+        let (client, session_id, user) =
+            (self.event_client.clone(), self.event_client.session_id, self.event_client.user.clone());
         let (client_link, service_link) = (self.as_client.clone(), self.as_service.clone());
-        RequestContext { db: self.db, session_id, user, client_link, service_link, keepalives, authorizer }
+        RequestContext { db: self.db, session_id, user, client, client_link, service_link, keepalives, authorizer }
     }
 }
 
@@ -85,15 +91,16 @@ pub fn run_as_service(
     lock_service: Arc<LockService>,
     router: &Rc<Router>,
     db: Db,
-    EventClient { session_id, user }: EventClient,
+    client: EventClient,
     command: LockCommand,
 ) -> LocalBoxFuture<'static, LockReply> {
     let (service_link, keepalives, authorizer) =
         (router.service_caller(db), KeepaliveLocks::default(), Authorizer::Upstream);
     let context = RequestContext {
         db,
-        session_id,
-        user,
+        session_id: client.session_id,
+        user: client.user.clone(),
+        client: Arc::new(client),
         client_link: service_link.clone(),
         service_link,
         keepalives,

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::LocalBoxFuture;
 
+use super::callers::LockCallers;
 use crate::session::client::{ClientOutput, WithheldReply};
 use crate::worker::Worker;
 use lockgate_core::domain::{Db, LockKey};
@@ -102,13 +103,14 @@ impl<'a> LeaseWrite<'a> {
         (write.is_flush() || !write.rules.is_empty()).then_some(write)
     }
 
-    /// The keys on which this node has a lease (`true`), or a peer may have one. `is_being_acquired` tells the keys for which the session has
-    /// a lock call in flight.
+    /// The keys on which this node has a lease (`true`) or a hold without one, or a peer may have one. `is_being_acquired` tells the keys for
+    /// which the session has a lock call in flight.
     pub fn leased_keys(&self, is_being_acquired: impl Fn(&LockKey) -> bool) -> Vec<(LockKey, bool)> {
-        let may_concern_peers = self.kind != KeyWrite::Overwrite && self.leases.has_peers();
+        let may_end_other_hold =
+            |key: &LockKey| self.kind != KeyWrite::Overwrite && (self.leases.has_peers() || self.leases.has_hold(key));
         let keys = self.kind.lock_keys(self.command, self.rules).map(|name| LockKey::new(self.db, name));
         keys.map(|key| (self.leases.has_lease(&key) || is_being_acquired(&key), key))
-            .filter(|(is_own, _)| *is_own || may_concern_peers)
+            .filter(|(is_own, key)| *is_own || may_end_other_hold(key))
             .map(|(is_own, key)| (key, is_own))
             .collect()
     }
@@ -120,7 +122,7 @@ impl<'a> LeaseWrite<'a> {
     /// Sends the command on `link`. Its reply goes to `output` once the lease registry has learnt its effect on `writes`.
     pub fn send_observed(
         &self,
-        service: &LinkCaller,
+        callers: &LockCallers,
         link: &Link,
         writes: Vec<ForwardedWrite>,
         output: &Rc<ClientOutput>,
@@ -131,7 +133,9 @@ impl<'a> LeaseWrite<'a> {
             link.send(self.command, &sink, 1);
             link.cluster_router().inspect(|cluster| cluster.hold_last_send_for_recovery());
         };
-        self.leases.send_observed((service, link), writes, send, move |loss| reply.settle(loss));
+        self.leases.send_observed((&callers.as_service, link), &callers.event_client, writes, send, move |loss| {
+            reply.settle(loss)
+        });
     }
 
     /// Reports a command that is sent where its effect cannot be read.

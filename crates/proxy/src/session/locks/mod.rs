@@ -52,7 +52,7 @@ pub struct LockClient {
     set_nx_holds: SetNxHolds,
     /// The pipelined lock calls in flight, created on first use. They must also be polled while the session runs another command.
     pub pipelined_calls: Option<Rc<PipelinedLockCalls>>,
-    /// Cached until the identity, database or protocol changes.
+    /// Cached until the identity, name, database or protocol changes.
     callers: Option<Rc<LockCallers>>,
     recovery_wait: RecoveryWait,
 }
@@ -93,9 +93,9 @@ impl LockClient {
         self.recovery_wait.poll(cx, write, &keys, service)
     }
 
-    /// Lockgate's own caller.
-    pub fn service_caller(&mut self, client: &Client, auth: &SessionAuth) -> &LinkCaller {
-        &LockCallers::get_or_refresh(&mut self.callers, client, auth).as_service
+    /// The session's current callers and identity.
+    pub fn callers(&mut self, client: &Client, auth: &SessionAuth) -> &LockCallers {
+        LockCallers::get_or_refresh(&mut self.callers, client, auth)
     }
 
     /// Records the holds that pipelined `SET NX` calls have acquired.

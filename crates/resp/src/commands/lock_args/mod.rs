@@ -13,6 +13,7 @@
 //! LOCK.POSITION   key owner
 //! LOCK.INFO       key
 //! LOCK.QUEUE      key [COUNT n]
+//! LOCK.HISTORY    key [COUNT n]
 //! LOCK.LIST       cursor [MATCH glob] [COUNT n] [OWNER owner]
 //! LOCK.FORCE      key
 //! LOCK.ACQUIREALL numkeys key… owner [TTL ms] [WAIT ms] [PRIORITY level]
@@ -110,6 +111,7 @@ pub enum LockCommand {
     Cancel { key: Arc<[u8]>, owner: OwnerId },
     Promote { key: Arc<[u8]>, owner: OwnerId, priority: PriorityLevel },
     Queue { key: Arc<[u8]>, count: Option<u64> },
+    History { key: Arc<[u8]>, count: Option<u64> },
     List(LockListArgs),
     Force { key: Arc<[u8]> },
     AcquireAll(AcquireAllArgs),
@@ -159,6 +161,10 @@ impl LockCommand {
             "lock.queue" => {
                 let count = parse_single_option("count", &params[1..])?.map(parse_count).transpose()?;
                 LockCommand::Queue { key: key(), count }
+            }
+            "lock.history" => {
+                let count = parse_single_option("count", &params[1..])?.map(parse_count).transpose()?;
+                LockCommand::History { key: key(), count }
             }
             "lock.list" => LockCommand::List(LockListArgs::parse(params)?),
             "lock.force" => LockCommand::Force { key: key() },
@@ -243,6 +249,7 @@ impl LockCommand {
             | LockCommand::Cancel { key, .. }
             | LockCommand::Promote { key, .. }
             | LockCommand::Queue { key, .. }
+            | LockCommand::History { key, .. }
             | LockCommand::Force { key } => slice::from_ref(key),
             LockCommand::AcquireAll(args) => &args.keys,
             LockCommand::ReleaseAll { keys, .. } => keys,
@@ -288,6 +295,7 @@ impl LockCommand {
             | LockCommand::Promote { owner, .. } => [Some(owner), None],
             LockCommand::Info { .. }
             | LockCommand::Queue { .. }
+            | LockCommand::History { .. }
             | LockCommand::Force { .. }
             | LockCommand::List(_)
             | LockCommand::SlowLog(_)

@@ -261,10 +261,15 @@ impl Checker {
                     ]
                 });
             let names = ["fence", "priority", "acquired_at", "meta", "node"];
+            // A `SET NX` value has neither field, so they come from the granting node if it remembers them.
+            let is_from_node = |name| value.is_some() && fields.is_none() && matches!(name, "acquired_at" | "node");
             *reply_field("held") == Reply::Integer(i64::from(value.is_some()))
                 && *reply_field("owner") == owner.map_or(Reply::Nil, bulk)
                 && ttl_matches
-                && names.into_iter().zip(expected_fields).all(|(name, expected)| *reply_field(name) == expected)
+                && names
+                    .into_iter()
+                    .zip(expected_fields)
+                    .all(|(name, expected)| *reply_field(name) == expected || is_from_node(name))
         };
         self.check_waiter_count(key, sent_us, reply_field("waiters"));
         if !self.was_ever(key, sent_us, is_match) {

@@ -39,7 +39,7 @@ pub async fn execute_subcommand(conn: &Connection, call: ClientSubcommand<'_>, u
             reply =
                 build_frame(|out| if name.is_empty() { frame::write_null(resp, out) } else { frame::bulk(name, out) });
         }
-        ClientSubcommand::SetName(name) => info.profile().name = truncate_client_name(name).to_vec(),
+        ClientSubcommand::SetName(name) => info.set_name(truncate_client_name(name).to_vec()),
         ClientSubcommand::SetInfo(field, value) => match field.to_ascii_lowercase().as_slice() {
             b"lib-name" => info.profile().lib_name = truncate_client_name(value).to_vec(),
             b"lib-ver" => info.profile().lib_ver = truncate_client_name(value).to_vec(),

@@ -1,0 +1,82 @@
+//! The events of a lock's history, as they are recorded and as they are read.
+
+use std::sync::Arc;
+
+use lockgate_core::client::ClientLabel;
+use lockgate_core::domain::MonotonicTime;
+
+use crate::hold_id::HoldId;
+
+/// A node counts a lease from the reply, so by its clock the lease ends this much later than on the upstream, at most.
+pub const LEASE_END_LAG_MS: u64 = 50;
+
+/// Refused attempts are not among these, because a single polling client would displace all other events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HistoryKind {
+    Acquired,
+    Released,
+    Forced,
+    Transferred,
+    /// As recorded: the lease ended, and this node saw no release. The timeline checks that against the other nodes' events.
+    Expired,
+    Lost,
+    Timeout,
+    Cancelled,
+    Deadlock,
+}
+
+impl HistoryKind {
+    /// Indexed by discriminant.
+    pub const ALL: [(HistoryKind, &'static str); 9] = [
+        (HistoryKind::Acquired, "acquired"),
+        (HistoryKind::Released, "released"),
+        (HistoryKind::Forced, "forced"),
+        (HistoryKind::Transferred, "transferred"),
+        (HistoryKind::Expired, "expired"),
+        (HistoryKind::Lost, "lost"),
+        (HistoryKind::Timeout, "timeout"),
+        (HistoryKind::Cancelled, "cancelled"),
+        (HistoryKind::Deadlock, "deadlock"),
+    ];
+
+    pub fn name(self) -> &'static str {
+        Self::ALL[self as usize].1
+    }
+
+    pub fn parse(name: &[u8]) -> Option<Self> {
+        Self::ALL.iter().find(|(_, known)| known.as_bytes() == name).map(|(kind, _)| *kind)
+    }
+}
+
+/// An event to record. For the end of a hold, what is unknown is taken from its grant when the history is read.
+#[derive(Debug, Clone, Copy)]
+pub struct HistoryEvent<'a> {
+    pub kind: HistoryKind,
+    pub at: MonotonicTime,
+    /// Empty if unknown.
+    pub owner: &'a [u8],
+    /// Not needed for the grant of a `SET NX`, whose owner determines it.
+    pub hold: Option<HoldId>,
+    /// How long the call waited or the hold lasted.
+    pub elapsed_us: Option<u64>,
+    pub client: Option<&'a ClientLabel>,
+}
+
+impl<'a> HistoryEvent<'a> {
+    pub fn new(kind: HistoryKind, owner: &'a [u8], at: MonotonicTime) -> Self {
+        HistoryEvent { kind, at, owner, hold: None, elapsed_us: None, client: None }
+    }
+}
+
+/// An event that was read from the history of `node`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HistoryEntry {
+    pub kind: HistoryKind,
+    /// Unix time.
+    pub at_us: u64,
+    pub owner: Vec<u8>,
+    pub hold: Option<HoldId>,
+    pub elapsed_ms: Option<u64>,
+    pub client: ClientLabel,
+    pub node: Arc<str>,
+}

@@ -1,0 +1,65 @@
+//! This node's history: rings of events, sharded by key.
+
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use parking_lot::Mutex;
+
+use super::event::HistoryEvent;
+use super::ring::{EventRing, Record};
+
+/// Enough shards that workers rarely contend, and that a query scans only a small part.
+const SHARDS_MAX: usize = 16;
+const SHARD_BYTES_MIN: usize = 64 << 10;
+
+/// Keys are stored as their 64-bit hashes. Those are seeded per process, so a client cannot choose a key that collides with another.
+#[derive(Debug, Default)]
+pub struct HistoryLog {
+    /// Their number is a power of two, or 0 if the history is off.
+    shards: Box<[Mutex<EventRing>]>,
+}
+
+impl HistoryLog {
+    pub fn new(bytes_max: u64) -> Self {
+        let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        let count = match bytes_max {
+            0 => 0,
+            _ => 1usize << (bytes_max / SHARD_BYTES_MIN).clamp(1, SHARDS_MAX).ilog2(),
+        };
+        HistoryLog { shards: (0..count).map(|_| Mutex::new(EventRing::new(bytes_max / count))).collect() }
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        !self.shards.is_empty()
+    }
+
+    #[inline]
+    pub fn record(&self, key: &LockKey, event: &HistoryEvent<'_>) {
+        self.record_by_hash(key.cached_hash(), event);
+    }
+
+    pub fn record_by_hash(&self, key_hash: u64, event: &HistoryEvent<'_>) {
+        if let Some(shard) = self.shard(key_hash) {
+            shard.lock().push(key_hash, event);
+        }
+    }
+
+    /// The last `count` events of `key`, in the order in which they were recorded.
+    pub fn read<T>(&self, key: &LockKey, count: usize, convert: impl Fn(Record<'_>) -> T) -> Vec<T> {
+        let Some(shard) = self.shard(key.cached_hash()) else { return Vec::new() };
+        let mut events: Vec<T> = shard.lock().records(key.cached_hash()).take(count).map(convert).collect();
+        events.reverse();
+        events
+    }
+
+    /// The time up to which events of `key` may have been dropped.
+    pub fn dropped_until(&self, key: &LockKey) -> Option<MonotonicTime> {
+        self.shard(key.cached_hash())?.lock().dropped_until
+    }
+
+    pub fn dropped_count(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.lock().dropped_count).sum()
+    }
+
+    fn shard(&self, key_hash: u64) -> Option<&Mutex<EventRing>> {
+        self.shards.get(key_hash as usize & self.shards.len().wrapping_sub(1))
+    }
+}

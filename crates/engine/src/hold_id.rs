@@ -1,0 +1,46 @@
+//! Identifies one hold of a key, in the same way on all nodes.
+
+use std::num::NonZeroU64;
+
+use lockgate_core::domain::Fence;
+use lockgate_core::locks::wait::{HeldBy, fingerprint};
+use lockgate_core::value::LockValue;
+
+/// Distinguishes the holds of one key: the fence, or a hash of the value of a `SET NX`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HoldId(pub u64);
+
+impl HoldId {
+    /// Marks the ID of a `SET NX` hold. Fences are below 2^53, so they never have this bit.
+    const SET_NX_FLAG: u64 = 1 << 63;
+
+    /// The ID of a hold that a `LOCK.*` command acquired.
+    pub fn from_fence(fence: Fence) -> Self {
+        HoldId(fence.0)
+    }
+
+    pub fn from_set_nx_value(value: &[u8]) -> Self {
+        HoldId(fingerprint(value) | Self::SET_NX_FLAG)
+    }
+
+    /// The ID of the hold that a lock key with this value has.
+    pub fn from_value(value: &[u8]) -> Self {
+        LockValue::parse(value).map_or_else(|| Self::from_set_nx_value(value), |fields| Self::from_fence(fields.fence))
+    }
+
+    pub fn from_holder(by: &HeldBy) -> Self {
+        match by {
+            HeldBy::Owner { fence, .. } => HoldId::from_fence(*fence),
+            HeldBy::SetNx { fingerprint, .. } => HoldId(fingerprint | Self::SET_NX_FLAG),
+        }
+    }
+
+    /// Decodes a number in which 0 stands for no hold.
+    pub fn from_number(number: u64) -> Option<Self> {
+        NonZeroU64::new(number).map(|number| HoldId(number.get()))
+    }
+
+    pub fn fence(self) -> Option<Fence> {
+        (self.0 & Self::SET_NX_FLAG == 0).then_some(Fence(self.0))
+    }
+}

@@ -1,0 +1,109 @@
+//! What a node remembers about one hold.
+
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use lockgate_core::domain::MonotonicTime;
+use lockgate_telemetry::events::EventClient;
+
+use crate::history::{HistoryEvent, HistoryKind, LEASE_END_LAG_MS};
+use crate::hold_id::HoldId;
+
+/// The flags share a word with the time of the grant, which keeps a record at 32 bytes.
+const FLAG_BITS: u32 = 3;
+const TRACKS_CONNECTION: u64 = 1;
+const ENDED: u64 = 2;
+const UNVERIFIED: u64 = 4;
+
+/// A grant, or a reacquisition by the holder.
+#[derive(Debug, Clone, Copy)]
+pub struct NewHold<'a> {
+    pub id: HoldId,
+    pub client: &'a Arc<EventClient>,
+    /// Deadlock detection needs the client's connection.
+    pub tracks_connection: bool,
+    pub lease_ms: Option<u64>,
+}
+
+#[derive(Debug, Clone)]
+pub struct HoldRecord {
+    pub id: HoldId,
+    granted_at_and_flags: u64,
+    /// `None` after a release, or if the lock has no lease.
+    expires_at: Option<NonZeroU64>,
+    /// The client that acquired the lock, or repeated that last.
+    pub client: Arc<EventClient>,
+}
+
+impl HoldRecord {
+    #[inline]
+    pub fn new(hold: NewHold<'_>, granted_at: MonotonicTime, now: MonotonicTime) -> Self {
+        let flags = if hold.tracks_connection { TRACKS_CONNECTION } else { 0 };
+        HoldRecord {
+            id: hold.id,
+            granted_at_and_flags: (granted_at.0 << FLAG_BITS) | flags,
+            expires_at: hold.lease_ms.and_then(|ms| NonZeroU64::new(now.plus_ms(ms).0)),
+            client: hold.client.clone(),
+        }
+    }
+
+    pub fn granted_at(&self) -> MonotonicTime {
+        MonotonicTime(self.granted_at_and_flags >> FLAG_BITS)
+    }
+
+    pub fn expires_at(&self) -> Option<MonotonicTime> {
+        self.expires_at.map(|until| MonotonicTime(until.get()))
+    }
+
+    /// Two grants can have the same ID if they write the same `SET NX` value.
+    pub fn is_same_grant(&self, other: &HoldRecord) -> bool {
+        self.id == other.id && self.granted_at() == other.granted_at()
+    }
+
+    /// Whether the hold has a lease that has not ended.
+    pub fn is_live(&self, now: MonotonicTime) -> bool {
+        self.expires_at.is_some_and(|until| until.get() > now.0)
+    }
+
+    /// Whether this node has seen the hold end.
+    pub fn is_ended(&self) -> bool {
+        self.granted_at_and_flags & ENDED != 0
+    }
+
+    /// Whether the hold has no lease and has not ended, so that no time will end it.
+    pub fn is_unlimited(&self) -> bool {
+        self.expires_at.is_none() && !self.is_ended()
+    }
+
+    /// Whether a command whose effect was not read may have ended or extended the hold.
+    pub fn is_unverified(&self) -> bool {
+        self.granted_at_and_flags & UNVERIFIED != 0
+    }
+
+    /// The ID of the acquiring connection, if deadlock detection needs it.
+    pub fn connection(&self) -> Option<u64> {
+        (self.granted_at_and_flags & TRACKS_CONNECTION != 0).then(|| self.client.session_id)
+    }
+
+    pub fn extend(&mut self, until: MonotonicTime) {
+        if !self.is_ended() {
+            self.expires_at = NonZeroU64::new(until.0);
+        }
+    }
+
+    pub fn mark_ended(&mut self) {
+        self.expires_at = None;
+        self.granted_at_and_flags |= ENDED;
+    }
+
+    pub fn mark_unverified(&mut self) {
+        self.granted_at_and_flags |= UNVERIFIED;
+    }
+
+    /// The event for the end of the lease, if that has come on the upstream and this node has seen no release.
+    pub fn lease_end_event(&self, now: MonotonicTime) -> Option<HistoryEvent<'static>> {
+        let until =
+            self.expires_at().filter(|until| *until <= now.plus_ms(LEASE_END_LAG_MS) && !self.is_unverified())?;
+        Some(HistoryEvent { hold: Some(self.id), ..HistoryEvent::new(HistoryKind::Expired, b"", until.min(now)) })
+    }
+}

@@ -1,0 +1,169 @@
+//! Finds the client that holds a lock. Only the granting node knows it, and that node's record may be of an earlier hold, so each record is
+//! checked against what was just read from the key.
+
+use std::sync::Arc;
+
+use lockgate_core::client::ClientLabel;
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::locks::MIN_UNIQUE_SET_NX_BYTES;
+use lockgate_core::value::LockValue;
+use lockgate_store::HeldLock;
+
+use super::clients::query_current_peers;
+use super::history::history_since_us;
+use crate::hold_id::HoldId;
+use crate::peers::{RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, encode_number, parse_number, take_up_to_bytes};
+use crate::shared::NodeContext;
+
+/// Asks a peer what it knows about the holders of locks. Request and response have one group of fields per lock.
+const RPC_FIND_HOLDERS: &str = "holders";
+/// Database, key, hold, remaining lease, whether the value is unique, and the node in the value.
+const REQUEST_FIELDS: usize = 6;
+/// Start of the history, whether the lease matches, lease end, time of the grant, and client.
+const RESPONSE_FIELDS: usize = 5;
+/// Two lease ends count as the same if they differ by at most this and a thousandth of the hold's age, for round trips and clock drift.
+const LEASE_END_TOLERANCE_US: u64 = 250_000;
+
+/// A lock as it was read from the upstream.
+#[derive(Debug)]
+pub struct HolderQuery {
+    key: LockKey,
+    /// `None` if the lock is free.
+    hold: Option<HoldId>,
+    left_ms: Option<u64>,
+    /// The `SET NX` value is long enough to be a token that no other client writes.
+    is_unique: bool,
+    /// The node that a `LOCK.*` value names.
+    node: Vec<u8>,
+}
+
+#[derive(Debug)]
+pub struct Holder {
+    pub client: ClientLabel,
+    pub node: Arc<str>,
+    /// Unix time.
+    pub granted_at_us: u64,
+    /// The key has the lease that this node gave it last.
+    has_same_lease: bool,
+    /// Unix time, or 0 without a lease.
+    lease_end_us: u64,
+}
+
+/// What the nodes know about a lock besides its value.
+#[derive(Debug, Default)]
+pub struct HolderReport {
+    pub holder: Option<Holder>,
+    /// The Unix time since which all nodes that keep a history have all events of the key.
+    pub history_since_us: Option<u64>,
+}
+
+impl HolderQuery {
+    pub fn new(key: &LockKey, held: Option<&HeldLock>) -> Self {
+        let held = held.filter(|held| !held.is_reserved_for_waiter());
+        let fields = held.and_then(|held| LockValue::parse(&held.value));
+        HolderQuery {
+            key: key.clone(),
+            hold: held.map(|held| HoldId::from_value(&held.value)),
+            left_ms: held.and_then(|held| held.left_ms),
+            is_unique: held.is_some_and(|held| held.value.len() >= MIN_UNIQUE_SET_NX_BYTES),
+            node: fields.map(|fields| fields.node.to_vec()).unwrap_or_default(),
+        }
+    }
+
+    fn encode(&self) -> [Vec<u8>; REQUEST_FIELDS] {
+        let (hold, left) = (self.hold.map_or(0, |hold| hold.0), self.left_ms.map(encode_number).unwrap_or_default());
+        let (db, is_unique) = (encode_number(self.key.db), encode_number(u8::from(self.is_unique)));
+        [db, self.key.name.to_vec(), encode_number(hold), left, is_unique, self.node.clone()]
+    }
+
+    fn decode(fields: &[Vec<u8>]) -> Option<Self> {
+        let [db, name, hold, left, is_unique, node] = fields else { return None };
+        let (key, hold) = (LockKey::new(parse_number(db)?, name), HoldId::from_number(parse_number(hold)?));
+        Some(HolderQuery { key, hold, left_ms: parse_number(left), is_unique: is_unique == b"1", node: node.clone() })
+    }
+
+    fn answer(&self, shared: &NodeContext, now: MonotonicTime) -> HolderReport {
+        HolderReport { holder: self.local_holder(shared, now), history_since_us: history_since_us(shared, &self.key) }
+    }
+
+    fn local_holder(&self, shared: &NodeContext, now: MonotonicTime) -> Option<Holder> {
+        let NodeContext { clock, holds, membership, .. } = shared;
+        let record = holds.by_key.open_hold(&self.key).filter(|record| Some(record.id) == self.hold)?;
+        let tolerance_us = LEASE_END_TOLERANCE_US + now.micros_since(record.granted_at()) / 1000;
+        let has_same_lease = match (record.expires_at(), self.left_ms) {
+            (Some(until), Some(left_ms)) => until.0.abs_diff(now.plus_ms(left_ms).0) <= tolerance_us,
+            (until, left_ms) => until.is_none() && left_ms.is_none(),
+        };
+        let node = membership.local_node().id.clone();
+        // Another lease means an extension that this node did not see, or that someone else has written the same value.
+        let is_same_client = match record.id.fence() {
+            Some(_) => self.node == node.as_bytes(),
+            None => {
+                self.is_unique && (record.is_unverified() || !membership.is_alone() || !shared.observes_lease_writes())
+            }
+        };
+        (has_same_lease || is_same_client).then(|| Holder {
+            client: record.client.label.clone(),
+            node,
+            granted_at_us: clock.unix_us_at(record.granted_at()),
+            has_same_lease,
+            lease_end_us: record.expires_at().map_or(0, |until| clock.unix_us_at(until)),
+        })
+    }
+}
+
+impl HolderReport {
+    /// Of several nodes that know the hold, the one that granted or repeated it last has the current client.
+    fn merge(&mut self, other: HolderReport) {
+        let holders = [self.holder.take(), other.holder].into_iter().flatten();
+        self.holder = holders.max_by_key(|holder| (holder.has_same_lease, holder.lease_end_us, holder.granted_at_us));
+        self.history_since_us = self.history_since_us.max(other.history_since_us);
+    }
+
+    fn encode(&self) -> [Vec<u8>; RESPONSE_FIELDS] {
+        let since = self.history_since_us.map(encode_number).unwrap_or_default();
+        let Some(holder) = &self.holder else { return [since, vec![], vec![], vec![], vec![]] };
+        let numbers = [u64::from(holder.has_same_lease), holder.lease_end_us, holder.granted_at_us];
+        let [has_same_lease, lease_end, granted_at] = numbers.map(encode_number);
+        [since, has_same_lease, lease_end, granted_at, holder.client.as_bytes().to_vec()]
+    }
+
+    fn decode(fields: &[Vec<u8>], node: &Arc<str>) -> Self {
+        let [since, has_same_lease, lease_end, granted_at, client] = fields else { return HolderReport::default() };
+        let holder =
+            parse_number(lease_end).zip(parse_number(granted_at)).map(|(lease_end_us, granted_at_us)| Holder {
+                client: ClientLabel::from_bytes(client),
+                node: node.clone(),
+                granted_at_us,
+                has_same_lease: has_same_lease == b"1",
+                lease_end_us,
+            });
+        HolderReport { holder, history_since_us: parse_number(since) }
+    }
+}
+
+/// One report for each of `queries`, from all nodes that respond.
+pub async fn find_holders(shared: &NodeContext, queries: &[HolderQuery]) -> Vec<HolderReport> {
+    let now = shared.now();
+    let mut reports: Vec<_> = queries.iter().map(|query| query.answer(shared, now)).collect();
+    if queries.is_empty() || shared.membership.is_alone() {
+        return reports;
+    }
+    let sent = take_up_to_bytes(queries, RPC_RESPONSE_BYTES_MAX, |query| query.key.name.len());
+    let request = RpcRequest::new(RPC_FIND_HOLDERS, sent.flat_map(HolderQuery::encode).collect::<RpcArgs>());
+    for (node, fields) in query_current_peers(shared, request).await.received {
+        for (report, fields) in reports.iter_mut().zip(fields.chunks(RESPONSE_FIELDS)) {
+            report.merge(HolderReport::decode(fields, &node));
+        }
+    }
+    reports
+}
+
+pub fn answer_holders_rpc(shared: &NodeContext, request: &RpcRequest) -> Option<RpcArgs> {
+    if request.method != RPC_FIND_HOLDERS {
+        return None;
+    }
+    let queries: Vec<_> = request.args.chunks(REQUEST_FIELDS).map(HolderQuery::decode).collect::<Option<_>>()?;
+    let now = shared.now();
+    Some(queries.iter().flat_map(|query| query.answer(shared, now).encode()).collect())
+}
