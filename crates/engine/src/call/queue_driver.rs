@@ -14,6 +14,7 @@ use super::shards::WaitQueues;
 use super::shards::entry::{PendingHandOver, QueueEffects};
 use super::unconfirmed_waiters::UnconfirmedWaiters;
 use crate::deadlock::DeadlockDetector;
+use crate::query::library_locks::read_collection_lock;
 use crate::shared::NodeContext;
 use crate::value::to_observed_lock;
 use crate::watch::WatchedKeys;
@@ -91,6 +92,19 @@ impl QueueDriver {
 
     /// Reads a lock as the client's upstream user. If the lock is free and has waiters, triggers a hand-over.
     pub async fn read_lock<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        access: LockAccess,
+    ) -> Result<Option<HeldLock>, StoreError> {
+        match self.read_string_lock(caller, key, access).await {
+            Err(error) => read_collection_lock(&self.shared, caller, key, error).await.map(|lock| Some(lock.held)),
+            read => read,
+        }
+    }
+
+    /// Like [`Self::read_lock`], but fails for a library's hash or sorted set.
+    pub async fn read_string_lock<C: Caller>(
         &self,
         caller: &C,
         key: &LockKey,

@@ -19,7 +19,13 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
     pub(super) fn begin_retry(&self) -> Option<HeldRetry<'a>> {
         let (shared, set_nx) = (&*self.components.shared, self.set_nx);
         let limit = (shared.fair.hash(set_nx.rule_pattern.as_bytes()), set_nx.wait_ms);
-        HeldRetry::begin(shared, (self.key, &set_nx.value), self.ctx.client_identity(), limit, set_nx.max_waiters)
+        HeldRetry::begin(
+            shared,
+            (self.key, &set_nx.value),
+            (&self.ctx.client, set_nx.priority),
+            limit,
+            set_nx.max_waiters,
+        )
     }
 
     pub(super) async fn run_retry(&self, mut retry: HeldRetry<'_>, requester: &dyn Requester) -> SetNxResult {

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::FairLocks;
+use super::attempt::{Attempt, AttemptKind, record_acquired, record_released, token_expiry};
 use super::messages::{announce_lock_script, announce_size};
 use super::script_retry::LockScriptCall;
 use super::table::{KeyState, StoredToken};
@@ -18,15 +19,13 @@ use lockgate_core::fair::{
 };
 use lockgate_resp::commands::lock_scripts::script_digest;
 use lockgate_store::probe::ProbeRequest;
+use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::link::Link;
 
 /// Tokens and leases are looked for among this many arguments.
 const ARGS_SEARCHED_MAX: usize = 16;
-/// The tokens kept for one key: of holders, and of scripts that may be locks.
-const HOLDER_TOKENS_MAX: usize = 256;
+/// The tokens that are kept for one key while their scripts are not known to be locks.
 const UNPROVEN_TOKENS_MAX: usize = 8;
-/// How long a token in a key without an expiry is kept.
-const TOKEN_KEPT_MS: u64 = 600_000;
 /// A profile is recognized by this many members.
 const PROFILE_MEMBERS: usize = 4;
 
@@ -160,7 +159,13 @@ impl FairLocks<'_> {
 impl Observation {
     /// Runs `send`, which sends the command on `link`, between the reads. When they are done, `finish` is called and returns whether the
     /// command's reply was an error.
-    pub fn send(self: Box<Self>, link: &Link, send: impl FnOnce(), finish: impl FnOnce() -> bool + 'static) {
+    pub fn send(
+        self: Box<Self>,
+        link: &Link,
+        client: Arc<EventClient>,
+        send: impl FnOnce(),
+        finish: impl FnOnce() -> bool + 'static,
+    ) {
         let members_max = if matches!(self.purpose, Purpose::Sample(_)) { PROFILE_MEMBERS } else { 0 };
         let request = ProbeRequest::new(&self.key.name, self.tokens.iter().map(|(_, token)| &**token), members_max);
         let (before, sent_at) = (Rc::new(Cell::new(None)), self.shared.now());
@@ -171,29 +176,40 @@ impl Observation {
         send();
         request.send_on(link, move |after| {
             if let (false, Some(after)) = (finish(), after) {
-                self.record(before.take().as_ref(), &after, sent_at);
+                self.record(&client, before.take().as_ref(), &after, sent_at);
             }
         });
     }
 
-    fn record(&self, before: Option<&KeyProbe>, after: &KeyProbe, sent_at: MonotonicTime) {
+    fn record(&self, client: &Arc<EventClient>, before: Option<&KeyProbe>, after: &KeyProbe, sent_at: MonotonicTime) {
         let Observation { shared, key, tokens, .. } = self;
         if let Purpose::FirstAttempt = self.purpose {
-            return record_attempt(shared, (key, &tokens[0].1), after, sent_at, true);
+            return Attempt { key, token: &tokens[0].1, client, kind: AttemptKind::First, sent_at }
+                .record(shared, after);
         }
         let (now, mut proven) = (shared.now(), Vec::new());
         let has_peer_pollers = shared.update_fair_key(key, |state| {
             state.tokens.retain_mut(|stored| {
-                let Some(at) = tokens.iter().position(|(_, token)| *token == stored.token) else {
-                    return after.size > 0;
-                };
-                let is_removed = before.is_some_and(|before| before.has_token(at)) && !after.has_token(at);
-                proven.extend(stored.unproven_script.filter(|(digest, _)| is_removed && Some(*digest) != self.script));
-                stored.until = token_expiry(after, now);
-                after.has_token(at)
+                let at = tokens.iter().position(|(_, token)| *token == stored.token);
+                if at.map_or(after.size > 0, |at| after.has_token(at)) {
+                    stored.until = at.map_or(stored.until, |_| token_expiry(after, now));
+                    return true;
+                }
+                let was_stored = at.zip(before).is_some_and(|(at, before)| before.has_token(at));
+                let script = stored.unproven_script.filter(|(digest, _)| was_stored && Some(*digest) != self.script);
+                if script.is_some() {
+                    record_acquired(shared, key, stored, None);
+                }
+                // With peers, the reads for reclaim record the deletion of any key.
+                let is_recorded = after.size == 0 && shared.store.leases().has_peers();
+                if (script.is_some() || stored.unproven_script.is_none()) && now < stored.until && !is_recorded {
+                    record_released(shared, key, stored, client, sent_at);
+                }
+                proven.extend(script);
+                false
             });
             if let (Purpose::Sample(numbers), Some(before), Some(digest)) = (&self.purpose, before, self.script) {
-                proven.extend(self.record_sample(state, (digest, numbers), before, after));
+                proven.extend(self.record_sample(state, client, (digest, numbers), before, after));
             }
             state.queue.on_size_read(after.size, sent_at, now);
             state.queue.has_peer_pollers()
@@ -213,6 +229,7 @@ impl Observation {
     fn record_sample(
         &self,
         state: &mut KeyState,
+        client: &Arc<EventClient>,
         (digest, numbers): (ScriptDigest, &[(u8, u64)]),
         before: &KeyProbe,
         after: &KeyProbe,
@@ -224,53 +241,19 @@ impl Observation {
         let script = (digest, LockScriptShape { token_arg, lease: LeaseArg::infer(numbers, after.left_ms) });
         let has_profile = LibraryProfile::of_key(after).is_some();
         if state.tokens.len() < UNPROVEN_TOKENS_MAX && self.shared.fair.reserve_room() {
-            let until = token_expiry(after, self.shared.now());
-            state.tokens.push(StoredToken { token, until, unproven_script: Some(script).filter(|_| !has_profile) });
+            let (stored_at, unproven_script) = (self.shared.now(), Some(script).filter(|_| !has_profile));
+            let stored = StoredToken {
+                token,
+                client: client.clone(),
+                stored_at,
+                until: token_expiry(after, stored_at),
+                unproven_script,
+            };
+            if has_profile {
+                record_acquired(&self.shared, &self.key, &stored, None);
+            }
+            state.tokens.push(stored);
         }
         Some(script).filter(|_| has_profile)
     }
-}
-
-/// Records the outcome of a lock script, from a read of its token that followed it.
-pub(super) fn record_attempt(
-    shared: &NodeContext,
-    (key, token): (&LockKey, &Arc<[u8]>),
-    after: &KeyProbe,
-    sent_at: MonotonicTime,
-    is_first_attempt: bool,
-) {
-    let now = shared.now();
-    if !after.has_token(0) {
-        if after.size > 0 {
-            if is_first_attempt {
-                shared.record_refused_attempt(key, token, sent_at);
-            }
-            shared.inspect_fair_key(key, |state| state.queue.on_refusal(after.size, sent_at));
-        }
-        return;
-    }
-    shared.update_fair_key(key, |state| {
-        let until = token_expiry(after, now);
-        if let Some(stored) = state.tokens.iter_mut().find(|stored| stored.token == *token) {
-            (stored.until, stored.unproven_script) = (until, None);
-        } else {
-            // Earlier holders may have been released through another node.
-            state
-                .tokens
-                .drain(..(state.tokens.len() + 1).saturating_sub((after.size as usize).clamp(1, HOLDER_TOKENS_MAX)));
-            state.tokens.extend(shared.fair.reserve_room().then(|| StoredToken {
-                token: token.clone(),
-                until,
-                unproven_script: None,
-            }));
-        }
-        if is_first_attempt && state.queue.is_free() {
-            state.queue.on_grant(now);
-            state.has_new_grant = true;
-        }
-    });
-}
-
-fn token_expiry(key: &KeyProbe, now: MonotonicTime) -> MonotonicTime {
-    now.plus_ms(key.left_ms.unwrap_or(TOKEN_KEPT_MS))
 }

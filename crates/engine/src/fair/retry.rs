@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use super::table::{KeyState, PollerClient};
 use crate::call::StopWaiting;
 use crate::shared::NodeContext;
-use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel};
 use lockgate_core::fair::{FirstAttempt, HoldEnd, Turn};
 use lockgate_telemetry::events::EventClient;
 
@@ -37,14 +37,14 @@ impl<'a> HeldRetry<'a> {
     pub fn begin(
         shared: &'a NodeContext,
         (key, token): (&'a LockKey, &'a Arc<[u8]>),
-        client: EventClient,
+        (client, priority): (&Arc<EventClient>, PriorityLevel),
         (source, limit_ms): (u64, u64),
         pollers_max: Option<u64>,
     ) -> Option<HeldRetry<'a>> {
         let (table, now, turn_changed) = (&shared.fair, shared.now(), Arc::new(Notify::new()));
         let limit_ms = table.shortened_hold_ms(source).map_or(limit_ms, |shorter_ms| shorter_ms.min(limit_ms));
         let refusal = table.take_refusal(key, token, now).filter(|_| table.reserve_room());
-        let client = PollerClient { client, turn_changed: turn_changed.clone() };
+        let client = PollerClient { client: client.clone(), priority, turn_changed: turn_changed.clone() };
         let (first_attempt, deadline) =
             shared.update_fair_key_as(key, Some(&turn_changed), |KeyState { queue, .. }| {
                 if let Some(first_attempt) = refusal.filter(|_| !queue.contains(token)) {

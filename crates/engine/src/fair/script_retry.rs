@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 
-use super::observe::record_attempt;
+use super::attempt::{Attempt, AttemptKind};
 use super::retry::HeldRetry;
 use crate::call::StopWaiting;
 use crate::context::RequestContext;
 use crate::shared::NodeContext;
-use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel};
 use lockgate_core::fair::{HoldEnd, KeyProbe, ScriptDigest, Turn};
 use lockgate_store::probe::ProbeRequest;
+use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{CallError, Caller};
 
@@ -35,6 +36,7 @@ struct ClientCommand<'a> {
     bytes: &'a [u8],
     caller: &'a LinkCaller,
     service: &'a LinkCaller,
+    client: &'a Arc<EventClient>,
 }
 
 impl LockScriptCall {
@@ -49,17 +51,23 @@ impl LockScriptCall {
         (command, caller): (&'a [u8], &'a LinkCaller),
         stop_waiting: &'a StopWaiting,
     ) -> LocalBoxFuture<'a, Result<Vec<u8>, CallError>> {
-        let command = ClientCommand { bytes: command, caller, service: &ctx.service_link };
+        let command = ClientCommand { bytes: command, caller, service: &ctx.service_link, client: &ctx.client };
         Box::pin(async move {
             let limit = (self.shared.fair.hash(&self.digest), self.hold_ms);
             let begin = || {
-                HeldRetry::begin(&self.shared, (&self.key, &self.token), ctx.client_identity(), limit, self.pollers_max)
+                HeldRetry::begin(
+                    &self.shared,
+                    (&self.key, &self.token),
+                    (&ctx.client, PriorityLevel::Normal),
+                    limit,
+                    self.pollers_max,
+                )
             };
             match self.is_retry.then(begin).flatten() {
                 Some(retry) => self.run_retry(retry, command, stop_waiting).await,
                 None => {
                     self.let_held_retry_pass().await;
-                    self.attempt(command, true).await.0
+                    self.attempt(command, AttemptKind::First).await.0
                 }
             }
         })
@@ -92,7 +100,7 @@ impl LockScriptCall {
     ) -> Result<Vec<u8>, CallError> {
         let Some(mut key) = self.read_key(&mut retry, command.service).await.filter(|key| !key.has_token(0)) else {
             retry.end(HoldEnd::NotAPoller);
-            return self.attempt(command, false).await.0;
+            return self.attempt(command, AttemptKind::ByHolder).await.0;
         };
         // A poller that is not first runs halfway through its hold, unless the lock is free. The first then has time to wake up and take it.
         let halfway = MonotonicTime(retry.started_at.0.midpoint(retry.deadline.0));
@@ -105,7 +113,7 @@ impl LockScriptCall {
             let (is_free, is_full) = state.unwrap_or_default();
             let is_last = retry.is_over(stop_waiting) || (turn != Turn::First && !is_free && now >= halfway);
             if is_last || (turn == Turn::First && (is_free || (key.is_collection() && !is_full))) {
-                let (reply, after) = self.attempt(command, false).await;
+                let (reply, after) = self.attempt(command, AttemptKind::Retry { since: retry.first_attempt.at }).await;
                 let end = match after {
                     Some(after) if after.has_token(0) => HoldEnd::Granted,
                     Some(after) if after.size == 0 => HoldEnd::RefusedWhileFree,
@@ -139,16 +147,17 @@ impl LockScriptCall {
     async fn attempt(
         &self,
         command: ClientCommand<'_>,
-        is_first: bool,
+        kind: AttemptKind,
     ) -> (Result<Vec<u8>, CallError>, Option<KeyProbe>) {
         let reply = command.caller.call(command.bytes.to_vec()).await;
         if !reply.as_ref().is_ok_and(|reply| !reply.starts_with(b"-")) {
             return (reply, None);
         }
         let (sent_at, after) = (self.shared.now(), self.probe(command.service).await);
-        after
-            .as_ref()
-            .inspect(|after| record_attempt(&self.shared, (&self.key, &self.token), after, sent_at, is_first));
+        if let Some(after) = &after {
+            Attempt { key: &self.key, token: &self.token, client: command.client, kind, sent_at }
+                .record(&self.shared, after);
+        }
         (reply, after)
     }
 }

@@ -9,10 +9,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::messages::HeadMessage;
+use crate::hold_id::HoldId;
 use crate::shared::NodeContext;
-use lockgate_core::domain::{FastHasher, FastMap, KeyHashMap, LockKey, MonotonicTime};
+use lockgate_core::domain::{FastHasher, FastMap, KeyHashMap, LockKey, MonotonicTime, PriorityLevel};
 use lockgate_core::fair::{
-    FirstAttempt, HeadPoller, LockScriptShape, PollerQueue, RecentRefusals, ScriptCatalog, ScriptDigest, is_token,
+    FirstAttempt, HeadPoller, ListedPoller, LockScriptShape, PollerQueue, RecentRefusals, ScriptCatalog, ScriptDigest,
+    is_token,
 };
 use lockgate_telemetry::events::EventClient;
 
@@ -29,7 +31,8 @@ const STORED_TOKEN_BYTES: usize = 160;
 /// The client of a poller's latest retry.
 #[derive(Debug, Clone)]
 pub struct PollerClient {
-    pub client: EventClient,
+    pub client: Arc<EventClient>,
+    pub priority: PriorityLevel,
     /// Notified when the held retry's turn may have changed.
     pub turn_changed: Arc<Notify>,
 }
@@ -38,6 +41,8 @@ pub struct PollerClient {
 #[derive(Debug)]
 pub(super) struct StoredToken {
     pub token: Arc<[u8]>,
+    pub client: Arc<EventClient>,
+    pub stored_at: MonotonicTime,
     pub until: MonotonicTime,
     /// The script, unless it is known to be a lock. It is one if a call that carries the token removes it.
     pub unproven_script: Option<(ScriptDigest, LockScriptShape)>,
@@ -168,6 +173,35 @@ impl FairTable {
 
     pub(super) fn read<T>(&self, key_hash: u64, read: impl FnOnce(&KeyState) -> T) -> Option<T> {
         self.shard(key_hash).lock().keys.get(&key_hash).map(read)
+    }
+
+    pub fn map_pollers<T>(&self, key: &LockKey, map: impl FnMut(ListedPoller<'_, PollerClient>) -> T) -> Vec<T> {
+        self.read(key.cached_hash(), |state| state.queue.listed().map(map).collect()).unwrap_or_default()
+    }
+
+    pub fn keys_with_pollers(&self) -> Vec<LockKey> {
+        let mut keys = Vec::new();
+        for shard in self.shards.iter().map(Mutex::lock) {
+            keys.extend(
+                shard.keys.values().filter(|state| state.queue.head().is_some()).map(|state| state.key.clone()),
+            );
+        }
+        keys
+    }
+
+    /// The client to which a lock script has granted `key` under the token of `hold`, the time of that grant, and the end of its lease.
+    pub fn script_holder(
+        &self,
+        key: &LockKey,
+        hold: HoldId,
+    ) -> Option<(Arc<EventClient>, MonotonicTime, MonotonicTime)> {
+        let is_holder = |stored: &&StoredToken| {
+            stored.unproven_script.is_none() && HoldId::from_set_nx_value(&stored.token) == hold
+        };
+        let holder = |state: &KeyState| {
+            state.tokens.iter().find(is_holder).map(|stored| (stored.client.clone(), stored.stored_at, stored.until))
+        };
+        self.read(key.cached_hash(), holder)?
     }
 
     /// Halves the holds of the rule or script `source`, after a client has disconnected during one of `hold_ms`.

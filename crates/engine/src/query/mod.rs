@@ -1,6 +1,11 @@
 //! Commands that inspect locks and their queues, on all nodes.
 
+mod clients;
+pub mod history;
+pub mod holders;
+pub mod library_locks;
 pub mod listing;
+mod pollers;
 pub mod queue_lengths;
 mod waiters;
 

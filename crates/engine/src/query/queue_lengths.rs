@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{FastMap, LockKey};
 
+use super::pollers::{local_queue_lengths, local_waiter_count};
 use super::waiters::RPC_LIST_ENTRIES_MAX;
 use crate::call::shards::longest_queues;
 use crate::peers::{
@@ -29,7 +30,7 @@ pub struct QueueLengths {
 
 /// Up to `max` keys that have waiters on any node.
 pub async fn list_queues(shared: &NodeContext, max: usize) -> QueueLengths {
-    let local = shared.shards.queue_lengths(max).into_iter().collect();
+    let local = local_queue_lengths(shared, max).into_iter().collect();
     let responses = shared.rpc.query_all(RpcRequest::new(RPC_LIST_QUEUES, [encode_number(max)])).await;
     let queues: Vec<_> = merge_waiter_counts(local, &responses).into_iter().collect();
     let total_waiters = queues.iter().fold(0, |sum: u64, (_, count)| sum.saturating_add(*count));
@@ -38,7 +39,7 @@ pub async fn list_queues(shared: &NodeContext, max: usize) -> QueueLengths {
 
 /// The number of waiters for `key` on all nodes that respond.
 pub async fn count_waiters(shared: &NodeContext, key: &LockKey) -> u64 {
-    shared.shards.waiter_count(key) as u64
+    local_waiter_count(shared, key)
         + shared.rpc.query_all(RpcRequest::for_key(RPC_COUNT_WAITERS, key, [])).await.sum_counts()
 }
 
@@ -49,11 +50,11 @@ pub async fn count_waiters_on_peers(shared: &NodeContext) -> FastMap<LockKey, u6
     )
 }
 
-pub fn answer_queue_length_rpc(NodeContext { shards, .. }: &NodeContext, request: &RpcRequest) -> Option<RpcArgs> {
+pub fn answer_queue_length_rpc(shared: &NodeContext, request: &RpcRequest) -> Option<RpcArgs> {
     Some(match &*request.method {
-        RPC_COUNT_WAITERS => vec![encode_number(shards.waiter_count(&request.key))],
+        RPC_COUNT_WAITERS => vec![encode_number(local_waiter_count(shared, &request.key))],
         RPC_LIST_QUEUES => {
-            let queues = shards.queue_lengths(RPC_LIST_ENTRIES_MAX.min(request.numeric_arg(0)?));
+            let queues = local_queue_lengths(shared, RPC_LIST_ENTRIES_MAX.min(request.numeric_arg(0)?));
             let queues = take_up_to_bytes(queues, RPC_RESPONSE_BYTES_MAX, |(key, _)| key.name.len());
             queues
                 .flat_map(|(key, waiting)| [encode_number(key.db), key.name.to_vec(), encode_number(waiting)])

@@ -102,6 +102,8 @@ pub struct LockSettings {
     /// How many replicas must have a grant before it is reported.
     pub required_replicas: ReplicaRequirement,
     pub failover: FailoverSettings,
+    /// Limit on the memory of the events for `LOCK.HISTORY`; 0 for no history.
+    pub history_bytes_max: u64,
     pub master_mode: MasterMode,
     pub health_limits: health::HealthThresholds,
     pub health_webhook: Option<Webhook>,
@@ -144,6 +146,7 @@ impl Default for LockSettings {
             health_webhook: None,
             required_replicas: ReplicaRequirement::NotRequired,
             failover: FailoverSettings::default(),
+            history_bytes_max: 32 << 20,
             master_mode: MasterMode::One,
             allows_plain_set_nx: true,
             deadlock_mode: DeadlockMode::Detect,
@@ -211,6 +214,16 @@ impl LockSettings {
     #[inline]
     pub(crate) fn is_rule_key(&self, key: &LockKey) -> bool {
         self.lock_keys.matches(&key.name[..])
+    }
+
+    pub(crate) fn is_fair_key(&self, key: &LockKey) -> bool {
+        self.lock_keys.read(|rules| rules.all_matching(&key.name).any(|rule| rule.fair_hold_ms.is_some()))
+    }
+
+    /// Whether a rule applies to the key, and all that can are `fair`. Such a rule does not say that each of its keys is a lock.
+    pub(crate) fn has_only_fair_rules(&self, key: &LockKey) -> bool {
+        self.is_fair_key(key)
+            && self.lock_keys.read(|rules| rules.all_matching(&key.name).all(|rule| rule.fair_hold_ms.is_some()))
     }
 
     /// The pause after `failures` consecutive failures, which doubles with each.

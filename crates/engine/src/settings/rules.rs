@@ -130,6 +130,13 @@ impl LockKeyRules {
         self.rules.iter().any(|rule| rule.pattern.matches(name)) && !companion::is_reserved_key(name)
     }
 
+    /// The rules that apply to the key for some user.
+    pub(crate) fn all_matching(&self, name: &[u8]) -> impl Iterator<Item = &LockKeyRule> {
+        let mut is_reachable = !companion::is_reserved_key(name);
+        let matching = self.rules.iter().filter(move |rule| rule.pattern.matches(name));
+        matching.take_while(move |rule| std::mem::replace(&mut is_reachable, !rule.users.is_empty()))
+    }
+
     /// Whether a `SET NX` of some user on this key goes through the lock engine.
     #[inline]
     pub fn is_intercepted(&self, name: &[u8]) -> bool {

@@ -4,9 +4,8 @@
 use std::rc::Rc;
 
 use crate::session::client::{ClientOutput, WithheldReply};
-use crate::session::locks::LeaseWrite;
+use crate::session::locks::{LeaseWrite, LockCallers};
 use lockgate_engine::{ForwardedWrite, Observation};
-use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::{Link, ReplySink};
 
 /// The parts of Lockgate that follow one command. At least one is set.
@@ -16,7 +15,7 @@ pub struct Observers<'a> {
 }
 
 impl Observers<'_> {
-    pub fn send(self, command: &[u8], (service, link): (&LinkCaller, &Link), output: &Rc<ClientOutput>) {
+    pub fn send(self, command: &[u8], callers: &LockCallers, link: &Link, output: &Rc<ClientOutput>) {
         let reply = Rc::new(WithheldReply::new(output.clone()));
         let sink: Rc<dyn ReplySink> = reply.clone();
         let (has_lease_reads, observed_reply) = (self.lease_writes.is_some(), reply.clone());
@@ -28,13 +27,11 @@ impl Observers<'_> {
         };
         // A cluster holds back the last command that was sent, so the lease reads have to be the inner ones.
         let send = || match self.lease_writes {
-            Some((write, writes)) => {
-                write.send_observed((service, link), writes, || link.send(command, &sink, 1), reply)
-            }
+            Some((write, writes)) => write.send_observed(callers, link, writes, || link.send(command, &sink, 1), reply),
             None => link.send(command, &sink, 1),
         };
         match self.observation {
-            Some(observation) => observation.send(link, send, finish),
+            Some(observation) => observation.send(link, callers.event_client.clone(), send, finish),
             None => send(),
         }
     }

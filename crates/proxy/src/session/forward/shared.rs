@@ -301,7 +301,7 @@ impl SharedForwarder<'_> {
         run.add_command(frame);
         self.send_span_with(cx, run, |locks, link, _| {
             let observers = Observers { lease_writes, observation };
-            observers.send(command, (locks.service_caller(client, auth), link), &client.output);
+            observers.send(command, locks.callers(client, auth), link, &client.output);
         })?;
         Ok(Some(self.window_room()))
     }
