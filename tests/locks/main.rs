@@ -9,6 +9,8 @@ mod edge_cases;
 mod engine;
 mod grant;
 mod hints;
+mod history;
+mod holders;
 mod lock_commands;
 mod lock_scripts;
 mod migration;

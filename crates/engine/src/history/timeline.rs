@@ -52,6 +52,8 @@ pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: Option<HoldId>) -
             (HistoryKind::Expired, Some(at)) => holds[at].lease_end = Some(entry),
             // Without the grant, the release may be missing too.
             (HistoryKind::Expired, None) => {}
+            // For example, the connection of an `EPHEMERAL` lock closes after another one has released it.
+            (HistoryKind::Released, Some(at)) if holds[at].is_released => {}
             (HistoryKind::Released | HistoryKind::Forced | HistoryKind::Transferred, Some(at)) => {
                 // The reply to the next grant can be handled before the reply to the release.
                 if let Some(next) = holds.get(at + 1).filter(|_| holds[at].id.fence().is_some()) {

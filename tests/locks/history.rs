@@ -1,0 +1,154 @@
+//! `LOCK.HISTORY`: the events of a key from all nodes, who may read them, and their memory limit.
+
+use crate::holders::{RELEASE_SCRIPT, RULES, address, named_client, two_nodes};
+use lockgate_testkit::{Admin, Lockgate, MultiNodeFixture, RedisServer, Reply, ServerKind, Wire, command, eventually};
+
+/// The events of `key` as `event owner node`, oldest first.
+fn events(client: &mut Wire, key: &str) -> Vec<String> {
+    let describe = |event: &Reply| {
+        let fields = ["event", "owner", "node"].map(|name| event.field(name));
+        Vec::from_iter(fields.iter().filter(|field| **field != Reply::Nil).map(Reply::text)).join(" ")
+    };
+    client.run(&format!("LOCK.HISTORY {key}")).items().iter().rev().map(describe).collect()
+}
+
+#[test]
+fn the_events_of_all_nodes_are_listed_newest_first() {
+    let fixture = two_nodes();
+    let (mut ann, mut other) = (named_client(&fixture, 0, "worker"), fixture.client(1));
+    assert_eq!(events(&mut ann, "k"), [""; 0]);
+    let fence = ann.run("LOCK.ACQUIRE k ann TTL 60000");
+    assert_eq!(other.run("LOCK.ACQUIRE k refused"), Reply::Nil);
+    assert_eq!(other.run("LOCK.ACQUIRE k late WAIT 20"), Reply::Nil);
+    let mut bob = fixture.enqueue(1, "k", "bob", "TTL 60000");
+    ann.run("LOCK.RELEASE k ann");
+    bob.reply();
+    bob.run("LOCK.TRANSFER k bob cat");
+    ann.run("LOCK.FORCE k");
+    let expected = [
+        "acquired ann n0",
+        "timeout late n1",
+        "released ann n0",
+        "acquired bob n1",
+        "transferred bob n1",
+        "acquired cat n1",
+        "forced cat n0",
+    ];
+    assert_eq!(events(&mut ann, "k"), expected);
+    assert_eq!(events(&mut other, "k"), expected);
+
+    let history = other.run("LOCK.HISTORY k");
+    let [.., released, timeout, acquired] = history.items() else { panic!("{history:?}") };
+    for event in [acquired, released] {
+        let fields = ["fence", "client", "client_name", "user"].map(|name| event.field(name));
+        assert_eq!(fields, [fence.clone(), address(&ann), Reply::bulk("worker"), Reply::bulk("default")]);
+    }
+    assert!(timeout.field("ms").int() >= 20 && released.field("ms").int() >= 20, "{history:?}");
+    assert!(other.run("LOCK.INFO k").field("history_since").int() <= acquired.field("at").int());
+    assert_eq!(other.run("LOCK.HISTORY k COUNT 2").items(), &history.items()[..2]);
+    assert!(other.run("LOCK.HISTORY k COUNT 0").is_error("ERR"));
+    other.run("SELECT 1");
+    assert_eq!(events(&mut other, "k"), [""; 0]);
+}
+
+#[test]
+fn a_library_releases_its_lock_with_a_command_or_a_script_on_any_node() {
+    for count in [1, 2] {
+        let fixture = MultiNodeFixture::start_with(ServerKind::Redis70, count, RULES);
+        let (mut ann, mut bob, last) = (fixture.client(0), fixture.client(count - 1), count - 1);
+        ann.run("SET lock:1 a NX PX 60000");
+        ann.call(&["EVAL", RELEASE_SCRIPT, "1", "lock:1", "wrong"]);
+        ann.call(&["EVAL", RELEASE_SCRIPT, "1", "lock:1", "a"]);
+        ann.run("SET lock:1 b NX PX 60000");
+        bob.run("DEL lock:1");
+        bob.run("DEL lock:1");
+        ann.run("SETNX lock:1 c");
+        ann.run("DEL lock:1");
+        ann.send(&[command(&["SET", "lock:1", "d", "NX", "PX", "60000"]), command(&["DEL", "lock:1"])].concat());
+        ann.frames(2);
+        let pair = |(owner, node)| [format!("acquired {owner} n0"), format!("released {owner} n{node}")];
+        assert_eq!(events(&mut ann, "lock:1"), [("a", 0), ("b", last), ("c", 0), ("d", 0)].map(pair).concat());
+        assert_eq!(ann.run("LOCK.HISTORY lock:1").items()[4].field("client"), address(&bob));
+    }
+}
+
+#[test]
+fn a_lease_that_ends_without_a_release_is_listed_as_expired() {
+    let fixture = two_nodes();
+    let (mut ann, mut bob) = (fixture.client(0), fixture.client(1));
+    ann.run("LOCK.ACQUIRE k ann TTL 20");
+    bob.run("LOCK.ACQUIRE k bob TTL 60000 WAIT 60000");
+    assert_eq!(events(&mut bob, "k"), ["acquired ann n0", "expired ann n0", "acquired bob n1"]);
+    assert_eq!(bob.run("LOCK.HISTORY k").items()[1].field("client"), address(&ann));
+
+    ann.run("SET lock:1 a NX PX 20");
+    eventually("the lease ends", || (ann.run("SET lock:1 b NX PX 60000") != Reply::Nil).then_some(()));
+    assert_eq!(events(&mut bob, "lock:1"), ["acquired a n0", "expired a n0", "acquired b n0"]);
+}
+
+#[test]
+fn a_node_that_is_silent_or_has_restarted_is_named() {
+    let mut fixture = two_nodes();
+    let mut ann = fixture.client(0);
+    ann.run("LOCK.ACQUIRE k ann TTL 60000");
+    fixture.suspend(1);
+    assert_eq!(events(&mut ann, "k"), ["history_missing n1", "acquired ann n0"]);
+    fixture.resume(1);
+    fixture.restart(1);
+    eventually("it answers", || (events(&mut ann, "k") == ["history_start n1", "acquired ann n0"]).then_some(()));
+}
+
+#[test]
+fn a_user_reads_only_the_history_of_keys_that_it_may_read() {
+    let rules = "on >change-me ~a:* ~lockgate:* +@all";
+    for config in [String::new(), format!("[acl]\nusers = ['user default on nopass ~* &* +@all', 'user ann {rules}']")]
+    {
+        let server = RedisServer::start();
+        server.wire().run(&format!("ACL SETUSER ann {rules}"));
+        let node = Lockgate::for_server_with(&server, &config);
+        let mut ann = node.wire();
+        ann.run("AUTH ann change-me");
+        ann.run("LOCK.ACQUIRE a:1 job");
+        node.wire().run("LOCK.ACQUIRE b:1 job");
+        node.wire().run("LOCK.RELEASE b:1 job");
+        assert_eq!(ann.run("LOCK.INFO a:1").field("user"), Reply::bulk("ann"));
+        assert_eq!(ann.run("LOCK.HISTORY a:1").items()[0].field("user"), Reply::bulk("ann"));
+        let denied = ann.run("LOCK.HISTORY b:1");
+        assert!(denied.is_error("NOPERM"), "{denied:?}");
+    }
+}
+
+#[test]
+fn a_full_history_drops_its_oldest_events_and_says_so() {
+    let server = RedisServer::start();
+    let node =
+        Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some("history.memory = '4kb'"));
+    let mut ann = node.wire();
+    ann.run("LOCK.ACQUIRE old ann TTL 60000");
+    (0..200).for_each(|_| assert_eq!(ann.run("LOCK.ACQUIRE old bob"), Reply::Nil));
+    assert_eq!(events(&mut ann, "old").len(), 1, "refused attempts take no room");
+    for number in 0..100 {
+        ann.run(&format!("LOCK.ACQUIRE k owner{number}"));
+        ann.run(&format!("LOCK.RELEASE k owner{number}"));
+    }
+    let history = ann.run("LOCK.HISTORY k COUNT 1000");
+    let [kept @ .., start] = history.items() else { panic!("{history:?}") };
+    assert!((30..100).contains(&kept.len()) && kept[0].field("owner") == Reply::bulk("owner99"), "{history:?}");
+    assert_eq!(start.field("event"), Reply::bulk("history_start"));
+    assert_eq!(ann.run("LOCK.HISTORY old").items(), std::slice::from_ref(start));
+    let info = ann.run("LOCK.INFO old");
+    assert_eq!((info.field("history_since"), info.field("client")), (start.field("at"), address(&ann)));
+    let metrics = Admin::of(&node).ask("GET", "/metrics").body;
+    assert!(metrics.contains(&format!("lockgate_history_events_dropped_total {}\n", 201 - kept.len())), "{metrics}");
+}
+
+#[test]
+fn without_memory_there_is_no_history_but_holders_are_known() {
+    let server = RedisServer::start();
+    let node = Lockgate::for_server_with(&server, "history.memory = 0");
+    let mut ann = node.wire();
+    ann.run("LOCK.ACQUIRE k ann");
+    assert_eq!(events(&mut ann, "k"), [""; 0]);
+    let info = ann.run("LOCK.INFO k");
+    assert_eq!((info.field("history_since"), info.field("client")), (Reply::Nil, address(&ann)));
+}
