@@ -169,6 +169,7 @@ impl Collector for MetricsSnapshot {
         encode_metric(encoder, "lock_longest_wait_seconds", "Longest current wait at the head of a queue", &longest)?;
         self.encode_cert_expiry(encoder)?;
         self.encode_reclaim(encoder)?;
+        self.encode_fair(encoder)?;
         let (shadow, taken) = (stats.shadow_estimates.named_counts(), &self.dedicated_links_by_reason);
         for (name, help, label, counts) in [
             ("lock_results", "Lock requests by result", "result", &stats.requests_by_outcome[..]),
@@ -230,6 +231,28 @@ impl MetricsSnapshot {
         let help = "0 if a file that the setting names has expired or is not yet valid, else 1";
         let valid = by_setting.iter().map(|(setting, (_, is_valid))| (*setting, ConstGauge::new(i64::from(*is_valid))));
         family(encoder, "tls_valid", help, "setting", valid)
+    }
+
+    fn encode_fair(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let fair = &self.lock_metrics.fair;
+        for (name, help, value) in [
+            ("fair_retries", "Retries of pollers that were put in order", fair.retries),
+            (
+                "fair_over_limit",
+                "Calls left unordered because limits.fair_memory or max_queue was reached",
+                fair.over_limit,
+            ),
+        ] {
+            encode_metric(encoder, name, help, &ConstCounter::new(value))?;
+        }
+        for (name, help, value) in [
+            ("fair_pollers", "Clients that keep a position between their retries", fair.pollers),
+            ("fair_lock_scripts", "Scripts that were recognized as acquiring locks", fair.lock_scripts),
+            ("fair_memory_used_bytes", "Memory used for scripts, tokens and pollers", fair.bytes),
+        ] {
+            encode_metric(encoder, name, help, &ConstGauge::new(value))?;
+        }
+        Ok(())
     }
 
     fn encode_reclaim(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {

@@ -7,6 +7,7 @@ mod crash;
 mod deadlocks;
 mod edge_cases;
 mod engine;
+mod fair;
 mod grant;
 mod hints;
 mod history;

@@ -10,7 +10,7 @@ mod refusals;
 mod tests;
 
 pub use catalog::{LeaseArg, LockScriptShape, ScriptCatalog, ScriptClass, ScriptDigest};
-pub use pollers::{HeadPoller, HoldEnd, ListedPoller, PollerQueue, Turn, hold_limit_ms};
+pub use pollers::{HeadPoller, HoldEnd, ListedPoller, PollerQueue, ScriptHold, ScriptStep, Turn, hold_limit_ms};
 pub use probe::{KeyKind, KeyProbe};
 pub use profile::LibraryProfile;
 pub use refusals::{FirstAttempt, RecentRefusals};

@@ -20,6 +20,8 @@ const POSITION_KEPT_MS: u64 = 60_000;
 const TIMED_RETRIES_MIN: u32 = 2;
 /// How long before the expected release a poller should be back from its sleep.
 const RETURN_MARGIN_MS: u64 = 30;
+/// A release that is expected within this time can come at any moment.
+const SHORT_TENURE_MS: u64 = 50;
 /// A library may count its lease from before its call, so a hold may use only this share of it.
 const HOLD_PERCENT_OF_LEASE: u64 = 3;
 /// Timers fire late, and the last attempt takes a round trip.
@@ -46,6 +48,8 @@ struct Poller<C> {
     presence: Presence,
     /// Later pollers do not wait for this one until it retries.
     is_skipped: bool,
+    /// It sleeps in a blocking command, from which the server wakes one client for each release. Waiting for it would be in vain.
+    sleeps_until_signal: bool,
     timed_retries: u32,
     client: C,
 }
@@ -74,6 +78,26 @@ pub enum Turn {
     /// Only sleepers and other nodes' pollers are ahead. It has to read the key, because they are skipped only while the lock is free.
     BehindSleepers,
     BehindHeld,
+}
+
+/// The state of a script's held retry.
+#[derive(Debug, Clone, Copy)]
+pub struct ScriptHold {
+    pub turn: Turn,
+    pub is_over: bool,
+    /// The script has run during this hold, and was refused.
+    pub has_refusal: bool,
+    /// The key is a hash or a sorted set.
+    pub is_collection: bool,
+    pub halfway: MonotonicTime,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ScriptStep {
+    Run,
+    /// The client gets the refusal that its script has already got.
+    Refuse,
+    Wait,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -160,7 +184,18 @@ impl<C> PollerQueue<C> {
         let at = self.pollers.partition_point(|poller| poller.first_attempt.arrival_us <= first_attempt.arrival_us);
         let presence = Presence::Sleeping { since: first_attempt.at };
         self.token_bytes += token.len();
-        self.pollers.insert(at, Poller { token, first_attempt, presence, is_skipped: false, timed_retries: 0, client });
+        self.pollers.insert(
+            at,
+            Poller {
+                token,
+                first_attempt,
+                presence,
+                is_skipped: false,
+                sleeps_until_signal: false,
+                timed_retries: 0,
+                client,
+            },
+        );
     }
 
     /// Begins to hold a retry, for at most `limit_ms`. Returns the poller's first attempt and the end of the hold, or `None` if the token is
@@ -176,18 +211,23 @@ impl<C> PollerQueue<C> {
         let Presence::Sleeping { since } = self.pollers[at].presence else { return None };
         let sleep_us = now.micros_since(since);
         self.longest_sleep_us = self.longest_sleep_us.max(sleep_us.min(SLEEPERS_DELAY_MAX_MS * 1000));
-        let until = self.hold_end(now.plus_ms(limit_ms), sleep_us, now);
+        let until = self.hold_end(now.plus_ms(limit_ms), now);
         let poller = &mut self.pollers[at];
         (poller.presence, poller.is_skipped, poller.client) = (Presence::Held { until }, false, client);
         Some((poller.first_attempt, until))
     }
 
     /// Ends a hold before its `limit` if the poller would otherwise sleep through the expected release. A first attempt could then pass it.
-    fn hold_end(&self, limit: MonotonicTime, sleep_us: u64, now: MonotonicTime) -> MonotonicTime {
-        let Some(release_at) = self.expected_release_at else { return limit };
-        let latest_end = MonotonicTime(release_at.0.saturating_sub(sleep_us + RETURN_MARGIN_MS * 1000));
-        let is_missed = limit < release_at.plus_ms(RETURN_MARGIN_MS) && now.0 + sleep_us < release_at.0;
-        if is_missed { latest_end.clamp(now, limit) } else { limit }
+    fn hold_end(&self, limit: MonotonicTime, now: MonotonicTime) -> MonotonicTime {
+        let Some(release_at) = self.expected_release_at.filter(|release_at| limit < *release_at) else { return limit };
+        MonotonicTime(release_at.0.saturating_sub(self.longest_sleep_us + RETURN_MARGIN_MS * 1000)).clamp(now, limit)
+    }
+
+    /// Records whether the poller's retry has followed a blocking command.
+    pub fn set_sleeps_until_signal(&mut self, token: &[u8], sleeps_until_signal: bool) {
+        if let Some(at) = self.index_of(token) {
+            self.pollers[at].sleeps_until_signal = sleeps_until_signal;
+        }
     }
 
     /// Records that a retry has found the lock held.
@@ -197,9 +237,10 @@ impl<C> PollerQueue<C> {
         }
     }
 
-    /// Whether the poller has been seen to retry without being woken by a release.
+    /// Whether the poller retries by itself, without being woken by a release.
     pub fn has_timed_retry(&self, token: &[u8]) -> bool {
-        self.index_of(token).is_some_and(|at| self.pollers[at].timed_retries > 0)
+        self.index_of(token)
+            .is_some_and(|at| self.pollers[at].timed_retries > 0 && !self.pollers[at].sleeps_until_signal)
     }
 
     pub fn end_hold(&mut self, token: &[u8], end: HoldEnd, now: MonotonicTime) {
@@ -249,9 +290,20 @@ impl<C> PollerQueue<C> {
         self.free_since.is_some()
     }
 
-    /// Whether an attempt has been refused since the last grant. Until then a lock with several holders may admit another.
-    pub fn is_known_full(&self) -> bool {
-        self.refusing_size.is_some() && !self.is_free()
+    /// Decides what a held script does next. One that is not first runs while the lock is held, to have a refusal for the end of its hold.
+    pub fn script_step(&self, hold: ScriptHold, now: MonotonicTime) -> ScriptStep {
+        // Until it has refused somebody, a lock with several holders may admit another.
+        let may_have_room = self.is_free() || (hold.is_collection && self.refusing_size.is_none());
+        // A run can meet a release, and then passes the queue. That is likely if holds are short, and so is a turn before the hold ends.
+        let is_release_near = self.expected_release_at.is_some_and(|at| at.0.abs_diff(now.0) < SHORT_TENURE_MS * 1000);
+        match hold {
+            ScriptHold { turn: Turn::First, .. } if may_have_room => ScriptStep::Run,
+            ScriptHold { is_over: true, has_refusal: true, .. } => ScriptStep::Refuse,
+            ScriptHold { is_over: true, .. } => ScriptStep::Run,
+            ScriptHold { turn: Turn::First, .. } | ScriptHold { has_refusal: true, .. } => ScriptStep::Wait,
+            _ if self.is_free() || (is_release_near && now < hold.halfway) => ScriptStep::Wait,
+            _ => ScriptStep::Run,
+        }
     }
 
     /// Skips the overdue sleepers ahead of the held poller with `token`, and returns its turn.
@@ -269,7 +321,7 @@ impl<C> PollerQueue<C> {
         let mut is_first = true;
         for poller in &mut self.pollers[..at] {
             poller.is_skipped |= is_overdue(poller.due_at(sleep_ms));
-            is_first &= poller.is_skipped;
+            is_first &= !poller.is_awaited();
         }
         for peer in self.peers.iter_mut().filter(|peer| peer.head.arrival_us < arrival_us) {
             peer.is_skipped |= is_overdue(peer.head.due_at);
@@ -282,9 +334,9 @@ impl<C> PollerQueue<C> {
         (self.longest_sleep_us * 3 / 2 / 1000).max(EXPECTED_SLEEP_MIN_MS)
     }
 
-    /// This node's first poller that is not skipped.
+    /// This node's first poller that later ones wait for.
     pub fn head(&self) -> Option<HeadPoller> {
-        self.pollers.iter().find(|poller| !poller.is_skipped).map(|poller| HeadPoller {
+        self.pollers.iter().find(|poller| poller.is_awaited()).map(|poller| HeadPoller {
             arrival_us: poller.first_attempt.arrival_us,
             is_held: matches!(poller.presence, Presence::Held { .. }),
             due_at: poller.due_at(self.expected_sleep_ms()),
@@ -339,6 +391,10 @@ impl<C> PollerQueue<C> {
 }
 
 impl<C> Poller<C> {
+    fn is_awaited(&self) -> bool {
+        matches!(self.presence, Presence::Held { .. }) || !(self.is_skipped || self.sleeps_until_signal)
+    }
+
     fn due_at(&self, expected_sleep_ms: u64) -> MonotonicTime {
         match self.presence {
             Presence::Held { until } => until,

@@ -82,6 +82,16 @@ fn only_an_earlier_poller_of_a_peer_is_waited_for() {
 }
 
 #[test]
+fn a_poller_that_sleeps_in_a_blocking_command_is_listed_but_not_waited_for() {
+    let mut queue = sleepers(&["a", "b"]);
+    queue.set_sleeps_until_signal(b"a", true);
+    hold(&mut queue, "b", 200);
+    assert_eq!((queue.turn(b"b", at(200)), queue.listed().count()), (Turn::First, 2));
+    hold(&mut queue, "a", 201);
+    assert_eq!(queue.turn(b"b", at(201)), Turn::BehindHeld);
+}
+
+#[test]
 fn a_poller_that_a_free_lock_refuses_delays_nobody() {
     let mut queue = sleepers(&["a", "b"]);
     hold(&mut queue, "a", 200);
@@ -90,16 +100,34 @@ fn a_poller_that_a_free_lock_refuses_delays_nobody() {
     assert_eq!(queue.turn(b"b", at(201)), Turn::First);
 }
 
+fn script(turn: Turn) -> ScriptHold {
+    ScriptHold { turn, is_over: false, has_refusal: false, is_collection: true, halfway: at(325) }
+}
+
 #[test]
-fn a_semaphore_has_room_once_it_is_smaller_than_when_it_refused() {
+fn a_semaphore_has_room_until_it_refuses_and_once_it_is_smaller_again() {
     let mut queue = sleepers(&["a"]);
     read(&mut queue, 3, 200);
-    assert!(!queue.is_free() && !queue.is_known_full());
+    assert_eq!(queue.script_step(script(Turn::First), at(200)), ScriptStep::Run);
     queue.on_refusal(3, at(201));
     read(&mut queue, 2, 200);
-    assert!(queue.is_known_full(), "a read that was overtaken counts for nothing");
+    assert_eq!(queue.script_step(script(Turn::First), at(201)), ScriptStep::Wait, "that read was overtaken");
     read(&mut queue, 2, 202);
-    assert!(queue.is_free());
+    assert_eq!(queue.script_step(script(Turn::First), at(202)), ScriptStep::Run);
+}
+
+#[test]
+fn a_script_behind_others_gets_its_refusal_while_the_lock_is_held() {
+    let (mut queue, behind) = (sleepers(&["a", "b"]), script(Turn::BehindSleepers));
+    read(&mut queue, 1, 200);
+    assert_eq!(queue.script_step(behind, at(200)), ScriptStep::Run);
+    queue.on_grant(at(190));
+    queue.on_grant(at(200));
+    assert_eq!([200, 325].map(|ms| queue.script_step(behind, at(ms))), [ScriptStep::Wait, ScriptStep::Run]);
+    read(&mut queue, 0, 330);
+    assert_eq!(queue.script_step(behind, at(330)), ScriptStep::Wait);
+    let step = |has_refusal| queue.script_step(ScriptHold { is_over: true, has_refusal, ..behind }, at(450));
+    assert_eq!([true, false].map(step), [ScriptStep::Refuse, ScriptStep::Run]);
 }
 
 #[test]

@@ -17,8 +17,13 @@ pub trait Requester {
         None
     }
 
-    /// Whether the connection has used a blocking command, so that its client may retry only when a release wakes it.
-    fn may_wait_for_signal(&self) -> bool {
+    /// Whether the connection has sent a blocking command since its last retry, so that its client may retry only when a release wakes it.
+    fn follows_blocking_command(&self) -> bool {
+        false
+    }
+
+    /// Whether the call is the retry of a poller under a `fair` rule.
+    fn is_held_retry(&self) -> bool {
         false
     }
 

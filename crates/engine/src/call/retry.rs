@@ -14,6 +14,19 @@ use super::waiter::WaitContext;
 use crate::error::LockError;
 use crate::fair::HeldRetry;
 
+/// The session of a held retry.
+struct Poller<'a>(&'a dyn Requester);
+
+impl Requester for Poller<'_> {
+    fn is_connected(&self) -> bool {
+        self.0.is_connected()
+    }
+
+    fn is_held_retry(&self) -> bool {
+        true
+    }
+}
+
 impl<'a, C: Caller> SetNxCall<'a, C> {
     /// `None` if the call is no retry after all.
     pub(super) fn begin_retry(&self) -> Option<HeldRetry<'a>> {
@@ -31,6 +44,7 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
     pub(super) async fn run_retry(&self, mut retry: HeldRetry<'_>, requester: &dyn Requester) -> SetNxResult {
         let (never, wait) =
             (StopWaiting::default(), WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None });
+        retry.set_sleeps_until_signal(requester.follows_blocking_command());
         if !self.read_key(&mut retry).await {
             retry.end(HoldEnd::NotAPoller);
             return self.enter_queue(false, &wait).await;
@@ -45,7 +59,9 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
                 },
                 // A client that only a release wakes would sleep for a whole lease if it were refused a free lock.
                 _ if is_over => {
-                    match !requester.may_wait_for_signal() && (stop_waiting.is_triggered() || retry.has_timed_retry()) {
+                    match !requester.follows_blocking_command()
+                        && (stop_waiting.is_triggered() || retry.has_timed_retry())
+                    {
                         true => break Ok(false),
                         false => break self.enter_queue(false, &wait).await,
                     }
@@ -95,7 +111,8 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
             leave.trigger();
             pending().await
         };
-        let wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: Some(&leave) };
+        let wait =
+            WaitContext { ctx: self.ctx, requester: &Poller(requester), lease: None, stop_waiting: Some(&leave) };
         tokio::select! {
             biased;
             result = self.run_request(request, &wait) => match result {

@@ -261,6 +261,9 @@ impl<C: Caller> SetNxCall<'_, C> {
         match answer {
             AcquireResult::Granted { .. } => {
                 components.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
+                if set_nx.fair_role == Some(FairRole::FirstAttempt) {
+                    components.shared.record_granted_attempt(key, now);
+                }
                 Ok(true)
             }
             AcquireResult::NotGranted if set_nx.fair_role == Some(FairRole::FirstAttempt) => {

@@ -92,6 +92,12 @@ impl<'a> HeldRetry<'a> {
         });
     }
 
+    /// Records whether the client has slept in a blocking command since its last attempt.
+    pub fn set_sleeps_until_signal(&self, sleeps_until_signal: bool) {
+        self.shared
+            .inspect_fair_key(self.key, |state| state.queue.set_sleeps_until_signal(self.token, sleeps_until_signal));
+    }
+
     /// When the key is to be read again.
     pub fn next_read_at(&self) -> MonotonicTime {
         self.read_at.map_or(self.started_at, |at| at.plus_ms(READ_INTERVAL_MS))

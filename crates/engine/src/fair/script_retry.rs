@@ -1,4 +1,4 @@
-//! The retry of a lock script. Lockgate cannot know the script's reply to a refusal, so the retry always ends with a run of the script.
+//! The retry of a lock script. Lockgate cannot know the script's reply to a refusal, so the client gets the reply of a run during its call.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::call::StopWaiting;
 use crate::context::RequestContext;
 use crate::shared::NodeContext;
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel};
-use lockgate_core::fair::{HoldEnd, KeyProbe, ScriptDigest, Turn};
+use lockgate_core::fair::{HoldEnd, KeyProbe, ScriptDigest, ScriptHold, ScriptStep, Turn};
 use lockgate_store::probe::ProbeRequest;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
@@ -49,6 +49,7 @@ impl LockScriptCall {
         &'a self,
         ctx: &'a RequestContext<LinkCaller>,
         (command, caller): (&'a [u8], &'a LinkCaller),
+        follows_blocking_command: bool,
         stop_waiting: &'a StopWaiting,
     ) -> LocalBoxFuture<'a, Result<Vec<u8>, CallError>> {
         let command = ClientCommand { bytes: command, caller, service: &ctx.service_link, client: &ctx.client };
@@ -64,7 +65,10 @@ impl LockScriptCall {
                 )
             };
             match self.is_retry.then(begin).flatten() {
-                Some(retry) => self.run_retry(retry, command, stop_waiting).await,
+                Some(retry) => {
+                    retry.set_sleeps_until_signal(follows_blocking_command);
+                    self.run_retry(retry, command, stop_waiting).await
+                }
                 None => {
                     self.let_held_retry_pass().await;
                     self.attempt(command, AttemptKind::First).await.0
@@ -102,26 +106,33 @@ impl LockScriptCall {
             retry.end(HoldEnd::NotAPoller);
             return self.attempt(command, AttemptKind::ByHolder).await.0;
         };
-        // A poller that is not first runs halfway through its hold, unless the lock is free. The first then has time to wake up and take it.
-        let halfway = MonotonicTime(retry.started_at.0.midpoint(retry.deadline.0));
+        let (mut refusal, halfway) = (None, MonotonicTime(retry.started_at.0.midpoint(retry.deadline.0)));
         loop {
             let (turn, now) = (retry.turn(), self.shared.now());
-            let state = self
-                .shared
-                .fair
-                .read(self.key.cached_hash(), |state| (state.queue.is_free(), state.queue.is_known_full()));
-            let (is_free, is_full) = state.unwrap_or_default();
-            let is_last = retry.is_over(stop_waiting) || (turn != Turn::First && !is_free && now >= halfway);
-            if is_last || (turn == Turn::First && (is_free || (key.is_collection() && !is_full))) {
-                let (reply, after) = self.attempt(command, AttemptKind::Retry { since: retry.first_attempt.at }).await;
-                let end = match after {
-                    Some(after) if after.has_token(0) => HoldEnd::Granted,
-                    Some(after) if after.size == 0 => HoldEnd::RefusedWhileFree,
-                    Some(_) if !is_last => continue,
-                    _ => HoldEnd::Refused,
-                };
-                retry.end(end);
-                return reply;
+            let (is_over, has_refusal) = (retry.is_over(stop_waiting), refusal.is_some());
+            let hold = ScriptHold { turn, is_over, has_refusal, is_collection: key.is_collection(), halfway };
+            let step = self.shared.fair.read(self.key.cached_hash(), |state| state.queue.script_step(hold, now));
+            match step.unwrap_or(ScriptStep::Run) {
+                ScriptStep::Run => {
+                    let (reply, after) =
+                        self.attempt(command, AttemptKind::Retry { since: retry.first_attempt.at }).await;
+                    let end = match after {
+                        Some(after) if after.has_token(0) => HoldEnd::Granted,
+                        Some(after) if after.size == 0 => HoldEnd::RefusedWhileFree,
+                        Some(_) if !is_over => {
+                            refusal = reply.ok();
+                            continue;
+                        }
+                        _ => HoldEnd::Refused,
+                    };
+                    retry.end(end);
+                    return reply;
+                }
+                ScriptStep::Refuse => {
+                    retry.end(HoldEnd::Refused);
+                    return Ok(refusal.unwrap_or_default());
+                }
+                ScriptStep::Wait => {}
             }
             if turn != Turn::BehindHeld && now >= retry.next_read_at() {
                 key = self.read_key(&mut retry, command.service).await.unwrap_or(key);

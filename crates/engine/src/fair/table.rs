@@ -183,7 +183,11 @@ impl FairTable {
         let mut keys = Vec::new();
         for shard in self.shards.iter().map(Mutex::lock) {
             keys.extend(
-                shard.keys.values().filter(|state| state.queue.head().is_some()).map(|state| state.key.clone()),
+                shard
+                    .keys
+                    .values()
+                    .filter(|state| state.queue.listed().next().is_some())
+                    .map(|state| state.key.clone()),
             );
         }
         keys
@@ -247,6 +251,17 @@ impl NodeContext {
             .insert(table.attempt_hash(key_hash, token), FirstAttempt { arrival_us, at });
         table.count_over_limit(forgotten);
         table.has_entries.notify_one();
+    }
+
+    /// Tells the pollers of `key` that a first attempt has got the lock.
+    #[inline]
+    pub fn record_granted_attempt(&self, key: &LockKey, now: MonotonicTime) {
+        if self.fair.has_keys() && self.fair.read(key.cached_hash(), |state| !state.queue.is_empty()) == Some(true) {
+            self.update_fair_key(key, |state| {
+                state.queue.on_grant(now);
+                state.has_new_grant = true;
+            });
+        }
     }
 
     /// Changes the state of `key`. Then wakes the retries whose turn may have changed, and tells the peers of a new first poller.

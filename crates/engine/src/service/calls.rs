@@ -26,7 +26,7 @@ use crate::call::{
 use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
-use crate::fair::{FairLocks, FairStatus};
+use crate::fair::FairLocks;
 use crate::query::{history, listing};
 use crate::reply::{CallResult, LockReply};
 use crate::settings::LockKeyRule;
@@ -43,10 +43,6 @@ impl LockService {
     #[inline]
     pub fn fair_locks(&self) -> FairLocks<'_> {
         FairLocks(&self.shared)
-    }
-
-    pub fn fair_status(&self) -> FairStatus {
-        self.shared.fair.status()
     }
 
     /// Admits or refuses a request of `user`. A refusal is answered, counted and audited when the call runs.

@@ -10,6 +10,7 @@ use lockgate_telemetry::events::LockCallOutcome;
 
 use super::counters::{DurationHistogram, DurationMetric, GrantCounts, GrantCountsByName, LatencySummary};
 use super::shadow::{ShadowCounts, ShadowModeEstimator};
+use crate::fair::FairStatus;
 use crate::health::UpstreamHealth;
 use crate::peers::{DATA_FORMAT_VERSION, Peer};
 use crate::reclaim_state::ReclaimStatus;
@@ -52,6 +53,7 @@ pub struct Metrics {
     /// Locks are refused because the audit log cannot be written.
     pub is_audit_blocked: bool,
     pub health_score: u64,
+    pub fair: FairStatus,
     pub reclaim: ReclaimStatus,
     /// `failover.memory`.
     pub reclaim_bytes_max: u64,
@@ -109,6 +111,7 @@ impl NodeReports<'_> {
             is_audit_blocked: self.shared.is_audit_blocked(),
             health_score: u64::from(self.upstream_health.health_report().score),
             unprotected_locks: self.upstream_health.unprotected_locks(&reclaim),
+            fair: self.shared.fair.status(),
             reclaim,
             reclaim_bytes_max: settings.failover.memory_bytes,
             acquire_latency: counts.duration_histogram(DurationMetric::Acquisition),

@@ -65,7 +65,8 @@ impl LockClient {
         }
         let (context, stop_waiting) = (self.request_context(conn), StopWaiting::default());
         let caller = conn.worker().router.caller(conn.key().clone(), Lane::Scripts);
-        let run = call.run(&context, (command, &caller), &stop_waiting);
+        let run =
+            call.run(&context, (command, &caller), std::mem::take(&mut self.has_used_blocking_command), &stop_waiting);
         let (why, outcome) =
             match drive_serially(conn, run, call.is_retry().then_some(command), Some(&stop_waiting)).await? {
                 Some(Ok(reply)) => {

@@ -57,7 +57,7 @@ pub struct LockClient {
     /// Cached until the identity, name, database or protocol changes.
     callers: Option<Rc<LockCallers>>,
     recovery_wait: RecoveryWait,
-    /// The connection has sent a command such as `BLPOP`.
+    /// The connection has sent a command such as `BLPOP` since its last retry of a lock.
     pub has_used_blocking_command: bool,
 }
 

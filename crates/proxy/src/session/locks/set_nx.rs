@@ -132,7 +132,7 @@ impl LockClient {
         Ok(())
     }
 
-    fn prepare_set_nx_wait(&self, conn: &Connection, found: &SetNxMatch<'_>) -> SetNxWait {
+    fn prepare_set_nx_wait(&mut self, conn: &Connection, found: &SetNxMatch<'_>) -> SetNxWait {
         if injected_bug("waiting-set-nx-blocks-shared-link") {
             let (links, blpop) = (conn.worker().links(), encoded(&[b"BLPOP", b"lockgate:wait", b"60"]));
             drop(links.caller(&links.pool(conn.key().clone())).call(blpop));
@@ -141,7 +141,7 @@ impl LockClient {
             output: conn.client.output.clone(),
             identity: conn.key().identity.clone(),
             stop_waiting: StopWaiting::default(),
-            has_used_blocking_command: self.has_used_blocking_command,
+            follows_blocking_command: std::mem::take(&mut self.has_used_blocking_command),
             own_holds: match found.rule.wait_while_holding {
                 true => self.set_nx_holds.for_key(conn.key().db, found.args.key),
                 // The newest hold is the most likely to be still held.
