@@ -36,7 +36,11 @@ impl HoldObserver {
     pub fn on_effect(&self, index: usize, effect: &WriteEffect<'_>) {
         let (key, table) = (&effect.write.key, &self.shared.holds.by_key);
         match (effect.after, &self.holds[index]) {
-            (KeyState::Absent, None) if effect.write.has_lease => self.record_after_pipelined_grant(effect),
+            (KeyState::Absent, hold)
+                if effect.write.has_lease && !hold.as_ref().is_some_and(|hold| hold.is_held(self.sent_at)) =>
+            {
+                self.record_after_pipelined_grant(effect);
+            }
             (KeyState::Absent, hold) => self.record_deletion(key, hold.as_ref(), effect.existed_before),
             (KeyState::Expiring { value, left_ms }, Some(hold))
                 if value.map_or(hold.is_unlimited(), |value| HoldId::from_value(value) == hold.id) =>
@@ -47,7 +51,7 @@ impl HoldObserver {
         }
     }
 
-    /// The command was pipelined behind the client's own lock call, whose task has been woken but may not have recorded the grant yet.
+    /// The command may have been pipelined behind the client's own lock call, whose task has been woken but may not have recorded the grant yet.
     fn record_after_pipelined_grant(&self, effect: &WriteEffect<'_>) {
         let (shared, client) = (self.shared.clone(), self.client.clone());
         let (key, existed_before, sent_at) = (effect.write.key.clone(), effect.existed_before, self.sent_at);
@@ -61,7 +65,7 @@ impl HoldObserver {
 
     fn record_deletion(&self, key: &LockKey, hold: Option<&HoldRecord>, existed_before: Option<bool>) {
         let holds = &self.shared.holds;
-        let held = hold.filter(|hold| hold.is_live(self.sent_at) || hold.is_unlimited());
+        let held = hold.filter(|hold| hold.is_held(self.sent_at));
         if existed_before.unwrap_or(held.is_some()) {
             let elapsed_us = held.map(|hold| self.sent_at.micros_since(hold.granted_at()));
             let event = HistoryEvent::new(HistoryKind::Released, b"", self.sent_at);

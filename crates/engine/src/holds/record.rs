@@ -75,6 +75,10 @@ impl HoldRecord {
         self.expires_at.is_none() && !self.is_ended()
     }
 
+    pub fn is_held(&self, now: MonotonicTime) -> bool {
+        self.is_live(now) || self.is_unlimited()
+    }
+
     /// Whether a command whose effect was not read may have ended or extended the hold.
     pub fn is_unverified(&self) -> bool {
         self.granted_at_and_flags & UNVERIFIED != 0

@@ -33,7 +33,7 @@ impl LeaseKeeping<'_> {
 
     /// Whether this node has granted `key`, and believes that it is held. Such a hold may have no lease in the registry.
     pub fn has_hold(self, key: &LockKey) -> bool {
-        self.0.holds.by_key.open_hold(key).is_some_and(|hold| hold.is_unlimited() || hold.is_live(self.0.now()))
+        self.0.holds.by_key.open_hold(key).is_some_and(|hold| hold.is_held(self.0.now()))
     }
 
     /// Whether another node may have a lease that a command on this node ends.
