@@ -52,12 +52,14 @@ fn normalize(frame: &[u8]) -> String {
     };
     let lines = text.split("\r\n").map(|line| line.split('\x1f').map(field).collect::<Vec<_>>().join("|"));
     // Remaining TTLs and bulk lengths differ too.
-    lines.filter(|line| !line.starts_with('$') && line.parse::<u64>().is_err()).map(ttl).collect::<Vec<_>>().join("\n")
+    lines.filter(|line| !line.starts_with('$') && line.parse::<u64>().is_err()).map(mask).collect::<Vec<_>>().join("\n")
 }
 
-fn ttl(line: String) -> String {
+/// Masks long times and the client's address.
+fn mask(line: String) -> String {
     match line.strip_prefix(':').and_then(|number| number.parse::<u64>().ok()) {
         Some(number) if number > 1000 => ":some".into(),
+        None if line.starts_with("127.0.0.1:") => "address".into(),
         _ => line,
     }
 }
