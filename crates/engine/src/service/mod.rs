@@ -3,7 +3,6 @@
 mod calls;
 mod control;
 mod leases;
-mod library_holds;
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -106,13 +106,18 @@ impl<'a> LeaseWrite<'a> {
     /// The keys on which this node has a lease (`true`) or a hold without one, or a peer may have one. `is_being_acquired` tells the keys for
     /// which the session has a lock call in flight.
     pub fn leased_keys(&self, is_being_acquired: impl Fn(&LockKey) -> bool) -> Vec<(LockKey, bool)> {
-        let may_end_other_hold =
-            |key: &LockKey| self.kind != KeyWrite::Overwrite && (self.leases.has_peers() || self.leases.has_hold(key));
+        // A fair rule often matches every key of a job queue's scripts. A lock is a script's first key.
+        let peer_keys_max = if self.kind == KeyWrite::Script && self.rules.has_fair_rules() { 1 } else { usize::MAX };
+        let may_end_other_hold = |at: usize, key: &LockKey| {
+            self.kind != KeyWrite::Overwrite
+                && ((at < peer_keys_max && self.leases.has_peers()) || self.leases.has_hold(key))
+        };
         let keys = self.kind.lock_keys(self.command, self.rules).map(|name| LockKey::new(self.db, name));
-        keys.map(|key| (self.leases.has_lease(&key) || is_being_acquired(&key), key))
-            .filter(|(is_own, key)| *is_own || may_end_other_hold(key))
-            .map(|(is_own, key)| (key, is_own))
-            .collect()
+        let observed = |(at, key): (usize, LockKey)| {
+            let is_own = self.leases.has_lease(&key) || is_being_acquired(&key);
+            (is_own || may_end_other_hold(at, &key)).then_some((key, is_own))
+        };
+        keys.enumerate().filter_map(observed).collect()
     }
 
     pub fn is_flush(&self) -> bool {
