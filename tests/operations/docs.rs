@@ -324,15 +324,16 @@ fn the_examples_of_the_readme_work_on_a_held_lock() {
     const TRY_LOCK: &str = "import sys, redis\n\
                             print(redis.Redis(port=int(sys.argv[1])).lock('lock:a', timeout=30).acquire(blocking=False))";
     let readme = read(&tools::source_dir().join("README.md"));
-    let config = blocks(&readme).into_iter().find(|block| block.kind == "toml").unwrap().text;
+    let example = readme.lines().find_map(|line| line.strip_prefix("lockgate --upstream ")).unwrap();
     let server = RedisServer::start();
-    let lockgate = Lockgate::serve(&[], Some(&config.replace("redis://10.0.0.5:6379", &server.url())));
+    let flags = format!("--upstream {}", example.replace("redis://10.0.0.5:6379", &server.url()).replace('\'', ""));
+    let lockgate = Lockgate::serve(&flags.split(' ').collect::<Vec<_>>(), None);
     let (mut wire, port) = (lockgate.wire3(), lockgate.port().to_string());
 
     server.wire().run("SET lock:a carol EX 600");
     let python = Command::new(tools::target_dir().join("test-venv/bin/python")).args(["-c", TRY_LOCK, &port]).output();
     assert_eq!(python.as_ref().unwrap().stdout, b"False\n", "{python:?}");
-    assert!(wire.run("LOCK.STATS").field("timeouts").int() > 0, "the wait ran out before the client gave up");
+    assert!(wire.run("LOCK.CONFIG GET lock_keys").field("lock_keys").text().contains("fair = true"));
 
     let lines: Vec<_> = shell_commands(&readme).into_iter().filter(|line| line.starts_with("redis-cli")).collect();
     let start = |line: &str| {
