@@ -31,7 +31,7 @@ pub(super) async fn detailed_health(State(admin): State<SharedState>) -> (Status
     let servers = lock_service.upstream_health().health_by_server(&report).into_iter().map(|(server, report)| {
         json!({
             "upstream": server.server, "breaker": server.breaker_state.name(), "failures": server.failures, "openings": server.breaker_open_count,
-            "status": report.status.name(), "health_score": report.score,
+            "status": report.status.name(), "health_score": report.score, "unreachable_ms": report.unreachable_ms,
             "reasons": report.reasons.iter().map(reason_json).collect::<Value>(), "details": upstream_health_json(report),
         })
     });

@@ -119,6 +119,7 @@ impl Health {
     pub fn mark_connected(&self) {
         let mut measurements = self.measurements.lock();
         (measurements.unreachable_reason, measurements.was_connected, measurements.probe_sent_at) = (None, true, None);
+        measurements.unreachable_since = None;
     }
 
     fn set_unusable_reason(&self, reason: Option<&'static str>) {
@@ -129,6 +130,7 @@ impl Health {
     pub fn record_connection_failure(&self, reason: &str, now: MonotonicTime) {
         let mut measurements = self.measurements.lock();
         (measurements.unreachable_reason, measurements.probe_sent_at) = (Some(reason.to_owned()), None);
+        measurements.unreachable_since.get_or_insert(now);
         if measurements.failure_times.len() == MAX_RECORDED_FAILURES {
             measurements.failure_times.pop_front();
         }

@@ -40,6 +40,8 @@ impl Default for HealthThresholds {
 pub struct UpstreamMeasurements {
     /// Why the server is unreachable; `None` while the monitoring connection is up.
     pub unreachable_reason: Option<String>,
+    /// When the monitoring connection first failed; `None` while it is up.
+    pub unreachable_since: Option<MonotonicTime>,
     /// Why a reachable server cannot grant locks, for example because it is a replica.
     pub unusable_reason: Option<&'static str>,
     pub was_connected: bool,

@@ -48,6 +48,8 @@ pub struct HealthReport {
     /// The problems that lower the score, highest penalty first.
     pub reasons: Vec<HealthReason>,
     pub round_trip_ms: Option<f64>,
+    /// How long the server has been unreachable.
+    pub unreachable_ms: Option<u64>,
     /// The latest `INFO` reply: its age in ms, and its parsed fields.
     pub server_info: Option<(u64, ServerInfo)>,
     pub max_replicas_seen: u64,
@@ -126,6 +128,7 @@ pub fn compute_health_report(
     let report = HealthReport {
         round_trip_ms: measurements.round_trips_us.back().map(|us| *us as f64 / 1000.0),
         server_info: measurements.server_info.clone().map(|(at, details)| (now.micros_since(at) / 1000, details)),
+        unreachable_ms: measurements.unreachable_since.map(|at| now.micros_since(at) / 1000),
         max_replicas_seen: measurements.max_replicas_seen,
         slow_command_count: measurements.slow_command_count,
         ..HealthReport::default()

@@ -186,6 +186,7 @@ fn server_health_reply(server: &ServerStatus, report: &HealthReport) -> LockRepl
     ];
     fields.extend(health_score_fields(report));
     fields.extend(health_metric_fields(report));
+    fields.push(("unreachable_ms", report.unreachable_ms.map_or(LockReply::Nil, integer)));
     LockReply::Map(fields)
 }
 
