@@ -66,6 +66,7 @@ pub(super) struct LockUrlParams {
     key: Option<String>,
     owner: Option<String>,
     level: Option<String>,
+    count: Option<String>,
     wait: Option<String>,
     ttl: Option<String>,
 }
@@ -81,12 +82,17 @@ impl LockUrlParams {
     }
 }
 
-/// Responds with a lock's holder and wait queue.
+/// Responds with a lock's holder and wait queue, or with its history. A key's own slashes are percent-encoded.
 pub(super) async fn inspect_lock(
     State(admin): State<SharedState>,
     uri: Uri,
     Query(query): Query<LockUrlParams>,
 ) -> ApiResult {
+    if let Ok(key) = query.key(&uri, "/api/locks/", "/history") {
+        let mut args: Vec<&[u8]> = vec![b"LOCK.HISTORY", &key];
+        args.extend(query.count.iter().flat_map(|count| [&b"COUNT"[..], count.as_bytes()]));
+        return admin.run_lock_command(query.db, &args).await.map(Json);
+    }
     let key = query.key(&uri, "/api/locks/", "")?;
     let info = admin.run_lock_command(query.db, &[b"LOCK.INFO", &key]).await;
     let queue = admin.run_lock_command(query.db, &[b"LOCK.QUEUE", &key]).await;

@@ -17,7 +17,7 @@ const CSS_MIME: &str = "text/css; charset=utf-8";
 const JS_MIME: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and text of each file.
-const DASHBOARD_FILES: [(&str, &str, &str); 15] = [
+const DASHBOARD_FILES: [(&str, &str, &str); 18] = [
     ("/", HTML_MIME, include_str!("page/index.html")),
     ("/page/page.css", CSS_MIME, include_str!("page/page.css")),
     ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -30,6 +30,9 @@ const DASHBOARD_FILES: [(&str, &str, &str); 15] = [
     ("/page/graph.js", JS_MIME, include_str!("page/graph.js")),
     ("/page/model.js", JS_MIME, include_str!("page/model.js")),
     ("/page/panels.js", JS_MIME, include_str!("page/panels.js")),
+    ("/page/route.js", JS_MIME, include_str!("page/route.js")),
+    ("/page/tiles.js", JS_MIME, include_str!("page/tiles.js")),
+    ("/page/timeline.js", JS_MIME, include_str!("page/timeline.js")),
     ("/page/table.js", JS_MIME, include_str!("page/table.js")),
     ("/page/uPlot.iife.min.js", JS_MIME, include_str!("page/uPlot.iife.min.js")),
     ("/page/uPlot.min.css", CSS_MIME, include_str!("page/uPlot.min.css")),

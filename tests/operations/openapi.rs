@@ -165,6 +165,8 @@ fn the_server_answers_as_the_file_says() {
     for path in ["/api/cluster/status", "/api/cluster/nodes", "/api/queue-status"] {
         ask("GET", path, "", "", 200);
     }
+    ask("GET", "/api/locks/{key}/history", "?count=5", "", 200);
+    ask("GET", "/api/locks/{key}/history", "?count=many", "", 400);
     ask("GET", "/api/queue-status", "?show=3", "", 200);
     ask("GET", "/api/locks", "?db=x", "", 400);
     ask("POST", "/api/locks/{key}/promote", "?owner=cat&level=high", "", 200);
@@ -212,7 +214,7 @@ fn the_file_the_page_of_docs_and_the_routes_name_the_same_paths() {
         .collect();
     // The routes match `/` and the suffix after a key in other ways.
     let known: BTreeSet<String> =
-        in_file.into_iter().filter(|path| path != "/" && path != "/api/locks/{key}/promote").collect();
+        in_file.into_iter().filter(|path| path != "/" && !path.starts_with("/api/locks/{key}/")).collect();
     assert_eq!(in_routes, known);
 }
 

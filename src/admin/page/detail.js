@@ -1,8 +1,10 @@
 // One lock: who holds it, who waits, and what can be done about it.
 
 import * as api from './api.js';
-import { $, h, idOf, plural, say, shown, ticking, toast } from './dom.js';
+import { $, clientShown, clockTime, h, idOf, plural, say, shown, ticking, toast } from './dom.js';
 import { level } from './panels.js';
+import { lockUrl, navigate } from './route.js';
+import { EVENTS_SHOWN, timeline } from './timeline.js';
 
 const LEVELS = ['low', 'normal', 'high', 'critical'];
 const EVERY = 1000;
@@ -16,12 +18,19 @@ export class Detail {
     this.dialog.addEventListener('click', (event) => event.target === this.dialog && this.dialog.close());
   }
 
+  /** Shows the lock, and puts its URL in the address bar. */
+  visit(key, db) {
+    navigate(lockUrl(key, db));
+    this.open(key, db);
+  }
+
   open(key, db) {
     this.key = key;
     this.db = db;
     this.parts = {
       facts: h('dl.facts'),
       queue: h('div'),
+      history: h('div', { id: 'history' }),
       force: h('button.danger', { type: 'button', click: () => this.force() }, 'Force release …'),
     };
     this.dialog.replaceChildren(
@@ -29,15 +38,23 @@ export class Detail {
         h('button.quiet.close', { type: 'button', 'aria-label': 'Close', click: () => this.dialog.close() }, '✕')),
       this.parts.facts,
       h('h3', {}, 'Queue'), this.parts.queue,
-      h('div.acts', {}, this.parts.force));
-    this.dialog.showModal();
+      h('div.acts', {}, h('a.permalink', { href: lockUrl(key, db) }, 'Link to this lock'), this.parts.force),
+      h('h3', {}, 'Timeline'), this.parts.history);
+    this.parts.force.disabled = true;
+    document.title = `${shown(key)} · Lockgate`;
+    if (!this.dialog.open) this.dialog.showModal();
+    clearInterval(this.timer);
     this.timer = setInterval(() => this.look(), EVERY);
     this.look();
   }
 
   closed() {
+    // The event comes late, and another lock may have been opened since.
+    if (this.dialog.open) return;
     clearInterval(this.timer);
     this.key = undefined;
+    document.title = 'Lockgate';
+    navigate('/');
   }
 
   concerns(event) { return this.key !== undefined && idOf(event.key) === idOf(this.key) && event.db === this.db; }
@@ -47,21 +64,39 @@ export class Detail {
   }
 
   async look() {
-    if (this.key === undefined) return;
-    const key = this.key;
-    try {
-      const told = await api.get(api.lockPath(key, this.db));
-      if (key === this.key) this.show(told);
-    } catch (error) {
-      if (key === this.key) this.parts.facts.replaceChildren(h('p.bad', {}, error.message));
-    }
+    // During an outage a request takes seconds, and a browser has few connections.
+    if (this.key === undefined || document.hidden || this.loading === this.parts) return;
+    const { key, db, parts } = this;
+    this.loading = parts;
+    const [lock, events] = await Promise.allSettled([api.get(api.lockPath(key, db)), api.get(api.lockPath(key, db, `/history?count=${EVENTS_SHOWN}`))]);
+    if (parts !== this.parts) return;
+    this.loading = null;
+    if (lock.reason) this.showUnknown(lock.reason);
+    else this.show(lock.value);
+    this.showHistory(events, lock.value?.history_since);
+  }
+
+  showUnknown(error) {
+    this.parts.facts.replaceChildren(h('p.bad', {}, `The holder is unknown: ${shown(error.message)}`));
+    this.parts.queue.replaceChildren(h('p.empty', {}, 'Unknown.'));
+    this.parts.force.disabled = true;
+  }
+
+  /** Replaces the timeline only if it has changed, so that text in it can be selected. */
+  showHistory({ value, reason }, since) {
+    const signature = JSON.stringify(value ?? reason.message);
+    if (signature === this.parts.shownHistory) return;
+    this.parts.shownHistory = signature;
+    this.parts.history.replaceChildren(reason ? h('p.bad', {}, `The history is unknown: ${shown(reason.message)}`) : timeline(value, since));
   }
 
   show(told) {
     this.told = told;
     const facts = told.held
       ? [['Holder', h('bdi', {}, shown(told.owner))],
-        ['Held for', told.acquired_at ? ticking(Date.now() - told.acquired_at) : 'unknown (acquired with SET NX or directly on the upstream)'],
+        ['Client', told.client ? h('bdi', {}, shown(told.client)) : 'unknown (not taken through a running node)'],
+        ['Client name', h('bdi', {}, shown(told.client_name) || '–')], ['User', h('bdi', {}, shown(told.user) || '–')],
+        ['Held for', told.acquired_at ? `${ticking(Date.now() - told.acquired_at)}, since ${clockTime(told.acquired_at)}` : 'unknown'],
         ['Lease left', told.ttl < 0 ? h('b.bad', {}, 'no expiry: stays locked if the holder crashes') : ticking(told.ttl)],
         ['Fence', told.fence ?? 'none'], ['Priority', told.priority ? level(told.priority) : '–'],
         ['Granted by', told.node ? shown(told.node) : '–'],
@@ -81,9 +116,10 @@ export class Detail {
     if (!waiters.length && !silent.length) return void place.replaceChildren(h('p.empty', {}, 'No waiters.'));
     place.replaceChildren(
       h('table.queue', {},
-        h('thead', {}, h('tr', {}, ['#', 'Owner', 'Waited', 'Times out in', 'Priority'].map((title) => h('th', { scope: 'col' }, title)))),
+        h('thead', {}, h('tr', {}, ['#', 'Owner and client', 'Waited', 'Times out in', 'Priority'].map((title) => h('th', { scope: 'col' }, title)))),
         h('tbody', {}, waiters.slice(0, 200).map((waiter, index) => h('tr', {},
-          h('td.number', {}, String(index + 1)), h('th', { scope: 'row' }, h('bdi', {}, shown(waiter.owner))),
+          h('td.number', {}, String(index + 1)), h('th', { scope: 'row' }, h('bdi', {}, shown(waiter.owner)),
+            h('span.client', {}, h('bdi', {}, clientShown(waiter)), waiter.node ? ` on ${shown(waiter.node)}` : '')),
           h('td', {}, ticking(waiter.waited)), h('td', {}, waiter.deadline === null ? '–' : ticking(waiter.deadline)),
           h('td', {}, this.promoter(waiter)))))),
       waiters.length > 200 ? h('p.faint', {}, `and ${waiters.length - 200} more`) : '',

@@ -77,6 +77,19 @@ export function time(ms) {
 /** The same to whole seconds, for what ticks. */
 export const ticking = (ms) => (ms < 60_000 ? `${Math.max(0, Math.floor(ms / 1000))} s` : time(ms));
 
+/** The local time of day, with the date unless it is today. */
+export function clockTime(unixMs) {
+  const date = new Date(unixMs);
+  const day = date.toDateString() === new Date().toDateString() ? '' : `${date.toLocaleDateString('en', { month: 'short', day: 'numeric' })} `;
+  return day + date.toTimeString().slice(0, 8);
+}
+
+/** The connection behind a holder or a waiter, such as `billing (app@10.0.0.7:51234)`. The user `default` identifies nobody. */
+export function clientShown({ client, client_name: name, user }) {
+  const origin = [user === 'default' ? '' : user, client].filter(Boolean).map(shown).join('@');
+  return name && origin ? `${shown(name)} (${origin})` : shown(name) || origin;
+}
+
 export function bytes(count) {
   if (!Number.isFinite(count)) return '–';
   const units = ['B', 'KB', 'MB', 'GB', 'TB'];

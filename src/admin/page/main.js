@@ -7,7 +7,9 @@ import { $, idOf, plural, say, shown, toast } from './dom.js';
 import { draw as drawGraph } from './graph.js';
 import { Locks } from './model.js';
 import * as panels from './panels.js';
+import { lockInQuery } from './route.js';
 import { Table } from './table.js';
+import { showTiles } from './tiles.js';
 
 const QUEUES_SHOWN = 8;
 /** The whole is asked for again after so long, or after thirty times what it took. */
@@ -17,11 +19,11 @@ const LOOK_EVERY = 2000;
 const LOOK_SOON = 150;
 const OVERDUE_MAX = 20;
 
-const state = { db: Number($('db').value), locks: new Locks(), view: { search: '', owner: '', which: 'all', sort: 'key', down: false }, nodes: null };
+const state = { db: Number($('db').value), locks: new Locks(), view: { search: '', owner: '', which: 'all', sort: 'waiters', down: true }, nodes: null };
 const charts = new Charts();
 const detail = new Detail(() => looksSoon());
 const table = new Table({
-  onOpen: (lock) => detail.open(lock.key, state.db),
+  onOpen: (lock) => detail.visit(lock.key, state.db),
   onSort: (by) => { Object.assign(state.view, { sort: by, down: state.view.sort === by ? !state.view.down : !['key', 'owner', 'node'].includes(by) }); show(); },
   onOwner: (lock) => { state.view.owner = $('owner').value = lock.ownerText; show(); },
 });
@@ -40,10 +42,10 @@ function show() {
     table.sorted(view.sort, view.down);
     table.show(found);
     const all = locks.byId.size;
-    say($('locks-count'), found.length === all ? plural(all, 'lock') : `${found.length.toLocaleString('en')} of ${plural(all, 'lock')}`);
+    say($('locks-count'), state.listError ? 'unknown' : found.length === all ? plural(all, 'lock') : `${found.length.toLocaleString('en')} of ${plural(all, 'lock')}`);
     $('empty').hidden = found.length > 0;
     const none = all ? 'No matching locks.' : 'No locks are held. Try: lockgate exec demo -- sleep 60';
-    if (!found.length) say($('empty'), state.isListed ? none : state.listError ? '' : 'Loading …');
+    if (!found.length) say($('empty'), state.listError ? '' : state.isListed ? none : 'Loading …');
     $('stale').hidden = !state.listError;
     say($('stale'), state.listError ? `This list may be incomplete or out of date: ${state.listError}` : '');
     say($('endless-count'), locks.endless() ? `· ${locks.endless().toLocaleString('en')}` : '');
@@ -88,8 +90,11 @@ async function listAgainAndAgain() {
 
 /** Leases that are over by what was known: lengthened meanwhile, or gone. */
 async function lookAtOverdue() {
+  if (state.outage || state.listError) return;
   const late = state.locks.overdue(Date.now());
   if (late.length > OVERDUE_MAX) return void state.listNow?.();
+  // Locks known from an event only are completed too, as far as the limit allows.
+  late.push(...state.locks.incomplete(Date.now()).filter((lock) => !late.includes(lock)).slice(0, OVERDUE_MAX - late.length));
   const asked = Date.now();
   await Promise.all(late.map(async (lock) => {
     const told = await api.get(api.lockPath(lock.key, state.db)).catch(() => null);
@@ -102,21 +107,20 @@ async function lookAtOverdue() {
 
 let lastStats = null;
 function tiles() {
-  if (!state.stats) return;
-  const { locks, stats, nodes, queues } = state;
-  panels.tiles({ stats, held: locks.byId.size, endless: locks.endless(), rate: state.rate ?? 0, nodes, queues });
+  showTiles(state);
+  if (state.stats) panels.header(state);
 }
 
 async function looks() {
   const [stats, queues, graph, deadlocks] = await Promise.all([
-    api.get('/api/stats'), api.get(`/api/queue-status?show=${QUEUES_SHOWN}`), api.get('/api/graph'), api.get('/api/deadlocks'),
+    api.get('/api/stats'), api.get(`/api/queue-status?show=${state.outage ? 0 : QUEUES_SHOWN}`), api.get('/api/graph'), api.get('/api/deadlocks'),
   ]);
-  Object.assign(state, { stats, queues });
+  Object.assign(state, { stats, queues, deadlocks });
   state.locks.waited(queues.queues, state.db);
-  panels.queues(queues, (queue) => detail.open(queue.key, queue.db), ({ key, db }) => (db === state.db ? state.locks.byId.get(idOf(key)) : undefined));
-  say($('graph-count'), graph.length ? plural(graph.length, 'wait') : '');
+  panels.queues(queues, Boolean(state.outage), (queue) => detail.visit(queue.key, queue.db), ({ key, db }) => (db === state.db ? state.locks.byId.get(idOf(key)) : undefined));
+  say($('graph-count'), state.outage ? 'this node only' : graph.length ? plural(graph.length, 'wait') : '');
   drawGraph($('graph-drawn'), graph);
-  panels.deadlocks(deadlocks);
+  panels.deadlocks(deadlocks, Boolean(state.outage));
   show();
 }
 
@@ -130,10 +134,16 @@ async function looksAtRest() {
 
 async function looksAtHealth() {
   try {
-    panels.health(await api.get('/api/health/detailed'));
+    const health = await api.get('/api/health/detailed');
+    const isOutage = health.status === 'down' && health.upstreams.some(({ unreachable_ms: ms }) => typeof ms === 'number');
+    Object.assign(state, { outage: isOutage ? 'upstream' : null, lostAt: null });
+    panels.health(health);
   } catch (error) {
-    if (!(error instanceof api.Refused)) panels.health(null);
+    if (error instanceof api.Refused) return;
+    Object.assign(state, { outage: 'lockgate', lostAt: state.lostAt ?? Date.now() });
+    panels.health(null, state.lostAt);
   }
+  tiles();
 }
 
 let soon = null;
@@ -154,7 +164,7 @@ function passes() {
   table.draw();
   lookAtOverdue();
   const stats = state.stats;
-  if (!stats) return;
+  if (!stats || state.outage === 'lockgate') return;
   const now = performance.now();
   if (lastStats && stats !== lastStats.stats) {
     const seconds = (now - lastStats.at) / 1000;
@@ -219,7 +229,15 @@ function isLive(how) {
 
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
+/** Shows the lock that the URL names, or none. */
+function followUrl() {
+  const lock = lockInQuery(location.search, state.db);
+  if (lock) detail.open(lock.key, lock.db);
+  else $('detail').close();
+}
+
 function wire() {
+  window.addEventListener('popstate', followUrl);
   for (const name of ['search', 'owner']) {
     $(name).addEventListener('input', (event) => { state.view[name] = event.target.value.trim(); $('scroll').scrollTop = 0; show(); });
   }
@@ -265,6 +283,7 @@ function wire() {
 
 wire();
 api.onTokenNeeded(askToken);
+followUrl();
 api.listen({ onEvents: heard, onState: isLive });
 listAgainAndAgain();
 looks().catch(() => {}).then(() => looksAtRest().catch(() => {}));

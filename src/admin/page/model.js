@@ -1,6 +1,6 @@
 // What is known of the locks of one database. Pure: no network, no page. Times are the browser's.
 
-import { idOf, shown } from './dom.js';
+import { clientShown, idOf, shown } from './dom.js';
 
 export class Locks {
   constructor() {
@@ -38,6 +38,9 @@ export class Locks {
       text: known?.text ?? shown(told.key),
       owner: told.owner,
       ownerText: shown(told.owner),
+      clientText: clientShown(told),
+      // An event does not say who the client is.
+      heardAt: 'client' in told ? null : now,
       fence: told.fence,
       until: told.ttl < 0 ? Infinity : now + told.ttl,
       since: told.acquired_at,
@@ -68,7 +71,7 @@ export class Locks {
         if (!known || (event.fence && known.fence && known.fence > event.fence)) return false;
         return this.byId.delete(id);
       case 'transferred':
-        if (known) Object.assign(known, { owner: event.to, ownerText: shown(event.to), fence: event.fence, since: event.at_ms });
+        if (known) Object.assign(known, { owner: event.to, ownerText: shown(event.to), clientText: '', heardAt: now, fence: event.fence, since: event.at_ms });
         return Boolean(known);
       default:
         return false;
@@ -84,6 +87,9 @@ export class Locks {
   /** Those whose lease should be over by now: they were lengthened, or are gone. */
   overdue(now) { return [...this.byId.values()].filter((lock) => lock.until < now - 250); }
 
+  /** Those that are known from an event only, and have been held long enough to be worth a request. */
+  incomplete(now) { return [...this.byId.values()].filter((lock) => lock.heardAt !== null && lock.heardAt < now - 500); }
+
   endless() {
     let count = 0;
     for (const lock of this.byId.values()) if (lock.until === Infinity) count++;
@@ -98,7 +104,7 @@ export class Locks {
     for (const lock of this.byId.values()) {
       if (which === 'waited' && !lock.waiters) continue;
       if (which === 'endless' && lock.until !== Infinity) continue;
-      if (fits(lock.text) && ofOwner(lock.ownerText)) found.push(lock);
+      if (fits(lock.text) && (ofOwner(lock.ownerText) || ofOwner(lock.clientText))) found.push(lock);
     }
     const by = ORDERS[sort](now);
     const sign = down ? -1 : 1;
@@ -116,7 +122,6 @@ const ORDERS = {
   until: () => (a, b) => compare(a.until, b.until),
   priority: () => (a, b) => compare(LEVELS[a.priority] ?? -1, LEVELS[b.priority] ?? -1),
   waiters: () => (a, b) => a.waiters - b.waiters,
-  fence: () => (a, b) => compare(a.fence ?? 0, b.fence ?? 0),
   node: () => (a, b) => compare(a.node ?? '', b.node ?? ''),
 };
 

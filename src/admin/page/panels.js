@@ -1,7 +1,7 @@
 // Everything beside the list of locks: figures, queues, deadlocks, nodes, the upstream.
 
 import { compact } from './charts.js';
-import { $, bytes, h, plural, say, shown, ticking, time } from './dom.js';
+import { $, bytes, clockTime, h, plural, say, shown, ticking, time } from './dom.js';
 
 /** So many of those who are next are told with a queue. */
 const NEXT_MAX = 6;
@@ -16,20 +16,8 @@ function put(place, signature, make) {
   if (at) [...place.querySelectorAll('[data-at]')].find((element) => element.dataset.at === at)?.focus();
 }
 
-export function tiles({ stats, held, endless, rate, nodes, queues }) {
-  say($('t-held'), held.toLocaleString('en'));
-  say($('t-held-more'), endless ? `${endless.toLocaleString('en')} without expiry` : 'all with an expiry');
-  $('t-held').parentElement.classList.toggle('warm', endless > 0);
-  const depth = queues?.queue_depth ?? stats.queue_depth;
-  say($('t-waiting'), depth.toLocaleString('en'));
-  say($('t-waiting-more'), queues ? `for ${plural(queues.queues.length, 'key')}` : '\u00a0');
-  say($('t-rate'), compact(rate));
-  say($('t-rate-more'), `${compact(stats.successful_acquires)} total · ${compact(stats.refused)} refused`);
-  say($('t-wait'), stats.wait_ms.count ? time(stats.wait_ms.p95) : '–');
-  say($('t-wait-more'), stats.wait_ms.count ? `p50 ${time(stats.wait_ms.p50)} · ${compact(stats.timeouts)} timed out` : 'no completed waits');
-  say($('t-deadlocks'), stats.deadlocks.toLocaleString('en'));
-  $('t-deadlocks').parentElement.classList.toggle('warm', stats.deadlocks > 0);
-  say($('node'), stats.node);
+export function header({ stats, nodes }) {
+  say($('node'), shown(stats.node));
   mode(stats);
   say($('nodes-count'), nodes ? plural(nodes.length, 'node') : '');
   $('grid').classList.toggle('of-one-node', nodes?.length === 1);
@@ -45,10 +33,10 @@ function mode({ mode, shadow }) {
 }
 
 /** `holderOf` tells the lock that a queue waits for, where it is known. */
-export function queues(told, onOpen, holderOf) {
+export function queues(told, isDown, onOpen, holderOf) {
   const shownQueues = told.queues.filter((queue) => queue.next?.length);
-  const none = told.queues.some((queue) => !queue.next) ? 'The waiters cannot be listed right now.' : 'No lock has waiters.';
-  say($('queues-count'), told.queues.length ? `${plural(told.queue_depth, 'waiter')} for ${plural(told.queues.length, 'key')}` : '');
+  const none = isDown || told.queues.some((queue) => !queue.next) ? 'The waiters cannot be listed right now.' : 'No lock has waiters.';
+  say($('queues-count'), told.queues.length && !isDown ? `${plural(told.queue_depth, 'waiter')} for ${plural(told.queues.length, 'key')}` : '');
   put($('queue-list'), [none, shownQueues.map(({ key, db, waiters, next }) => [key, db, waiters, next.map((w) => [w.owner, w.priority, Math.floor(w.waited / 1000)]), holderOf({ key, db })?.ownerText])], () => {
     if (!shownQueues.length) return h('p.empty', {}, none);
     return h('ul.queues', {}, shownQueues.map((queue) => h('li', {},
@@ -81,10 +69,10 @@ export function cycleShown(cycle, victim) {
   ]));
 }
 
-export function deadlocks(found) {
-  say($('deadlocks-count'), found.length ? plural(found.length, 'found', 'found') : '');
-  put($('deadlock-list'), found.slice(0, 20), () => {
-    if (!found.length) return h('p.empty', {}, 'None so far.');
+export function deadlocks(found, isDown) {
+  say($('deadlocks-count'), isDown ? 'this node only' : found.length ? plural(found.length, 'found', 'found') : '');
+  put($('deadlock-list'), [isDown, found.slice(0, 20)], () => {
+    if (!found.length) return h('p.empty', {}, isDown ? 'None on this node.' : 'None so far.');
     return h('ul.plain.deadlocks', {}, found.slice(0, 20).map((one) => h('li', {},
       h('p.when', {}, h('time', { datetime: new Date(one.when).toISOString() }, new Date(one.when).toLocaleString()),
         h('span.faint', {}, ' · victim: '), h('b', {}, h('bdi', {}, shown(one.victim))), h('span.faint', {}, ` (${String(one.policy).replace(/_/g, ' ')})`)),
@@ -108,16 +96,16 @@ const STATES = { ok: 'healthy', degraded: 'degraded', down: 'down' };
 const sentence = (text) => text[0].toUpperCase() + text.slice(1);
 
 /** The upstream's health; `null` where Lockgate itself does not answer. */
-export function health(told) {
+export function health(told, lostAt) {
   const state = told ? STATES[told.status] ?? told.status : 'unknown';
-  say($('t-health'), told ? String(told.health_score) : '–');
+  say($('t-health'), told ? String(told.health_score) : 'unknown');
   say($('t-health-more'), told?.reasons?.[0]?.says ?? (told ? 'no problems' : 'Lockgate is unreachable'));
   $('t-health').parentElement.dataset.state = told?.status ?? 'down';
   say($('health-state'), state);
   const banner = $('banner');
   banner.hidden = told?.status === 'ok';
   banner.dataset.state = told?.status ?? 'down';
-  if (!banner.hidden) say(banner, bannerText(told));
+  if (!banner.hidden) say(banner, bannerText(told, lostAt));
   if (!told) return;
   const figures = healthFigures(told);
   put($('health-list'), [told.status, told.health_score, told.reasons, figures, told.upstreams.map(masterCells)], () => [
@@ -129,9 +117,17 @@ export function health(told) {
   ]);
 }
 
-function bannerText(health) {
-  if (!health) return 'Lockgate is unreachable. Showing the last known state.';
-  const cause = sentence(health.reasons[0].says);
+/** When each unreachable master was lost. It is kept, because the banner is read aloud whenever its text changes. */
+let lostAtByMaster = new Map();
+
+function bannerText(health, lostAt) {
+  if (!health) return `Lockgate at ${location.host} is unreachable since ${clockTime(lostAt)}. Showing the last known state.`;
+  lostAtByMaster = new Map(health.upstreams.filter(({ unreachable_ms: ms }) => typeof ms === 'number').map(({ upstream, unreachable_ms: ms }) => {
+    const [known, at] = [lostAtByMaster.get(upstream), Date.now() - ms];
+    return [upstream, Math.abs(known - at) < 2000 ? known : at];
+  }));
+  const outages = [...lostAtByMaster].map(([upstream, at]) => `Upstream ${shown(upstream)} is unreachable since ${clockTime(at)}. `).join('');
+  const cause = outages + sentence(health.reasons[0].says);
   return health.status === 'down' ? `${cause}. No locks can be granted.` : `The upstream is degraded. ${cause}.`;
 }
 

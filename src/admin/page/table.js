@@ -1,13 +1,13 @@
 // The list of locks. However many there are, only the rows that can be seen exist; they are used again as the list is scrolled.
 
-import { $, h, say, ticking } from './dom.js';
+import { $, h, say, shown, ticking } from './dom.js';
 
-const ROW = 38;
+const ROW = 44;
 const SPARE = 6;
 const ROWS_MIN = 6;
 const COLUMNS = [
-  ['key', 'Key'], ['owner', 'Owner'], ['since', 'Held for'], ['until', 'Lease left'],
-  ['waiters', 'Waiting'], ['priority', 'Priority'], ['fence', 'Fence'], ['node', 'Node'],
+  ['key', 'Key'], ['owner', 'Owner and client'], ['since', 'Held for'], ['until', 'Lease left'],
+  ['waiters', 'Waiting'], ['priority', 'Priority'], ['node', 'Node'],
 ];
 
 export class Table {
@@ -82,7 +82,8 @@ export class Table {
     cells.until.append(text, cells.bar);
     cells.left = text;
     const owner = h('button.owner-name', { type: 'button', tabindex: -1 });
-    cells.owner.append(owner);
+    cells.client = h('span.client');
+    cells.owner.append(owner, cells.client);
     cells.ownerName = owner;
     const element = h('div.row', { role: 'row', id: `row-${this.rows.length}` }, COLUMNS.map(([name]) => cells[name]));
     this.long.append(element);
@@ -102,6 +103,8 @@ export class Table {
     cells.key.title = lock.text;
     say(cells.ownerName, lock.ownerText);
     cells.ownerName.title = `Only locks of ${lock.ownerText}`;
+    say(cells.client, lock.clientText);
+    cells.client.title = lock.clientText;
     say(cells.since, lock.since ? ticking(now - lock.since) : '–');
     const left = lock.until - now;
     const endless = lock.until === Infinity;
@@ -114,8 +117,8 @@ export class Table {
     cells.waiters.classList.toggle('some', lock.waiters > 0);
     say(cells.priority, lock.priority ?? '–');
     cells.priority.dataset.level = lock.priority ?? '';
-    say(cells.fence, lock.fence ? String(lock.fence) : '–');
-    say(cells.node, lock.node?.replace?.(/:\d+\??$/, '') ?? '–');
+    say(cells.node, shown(lock.node) || '–');
+    cells.node.title = shown(lock.node);
   }
 
   click(event) {

@@ -31,13 +31,13 @@ const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const pictures = process.env.LOCKGATE_PICTURES;
 
 /** Checks that the page fits its window and that every control has a name for screen readers; saves a screenshot if requested. */
-async function inspect(page, name, { width = 1440, height } = {}) {
+async function inspect(page, name, { width = 1440, height, controls: controlsMin = 15 } = {}) {
   const resize = (height) => page.send('Emulation.setDeviceMetricsOverride', { width, height, deviceScaleFactor: 1, mobile: false });
   await resize(height ?? 960);
   await page.until(`${name}: no horizontal scrolling`, `document.documentElement.scrollWidth <= ${width}`);
   const { nodes } = await page.send('Accessibility.getFullAXTree');
   const controls = nodes.filter(({ ignored, role }) => !ignored && /^(button|link|searchbox|spinbutton|combobox|grid|meter|image)$/.test(role.value));
-  assert.ok(controls.length > 15);
+  assert.ok(controls.length > controlsMin);
   assert.deepEqual(controls.filter((control) => !control.name?.value), []);
   if (!pictures) return;
   await pause(2500);
@@ -51,6 +51,7 @@ async function makeBusy() {
   const levels = ['normal', 'high', 'normal', 'low', 'critical'];
   const connect = () => redis.duplicate().on('error', () => {});
   const wait = (key, owner, level) => connect().call('LOCK.ACQUIRE', key, owner, 'WAIT', 300_000, 'PRIORITY', level).catch(() => {});
+  await redis.client('SETNAME', 'shop');
   const keys = ['deploy:production', 'invoices:2041', 'orders:1007', 'orders:1012', 'reports:daily', 'stock:berlin', 'stock:lisbon'];
   for (const [at, key] of keys.entries()) await redis.call('LOCK.ACQUIRE', key, `worker-${at + 1}`, 'TTL', 200_000 + at * 70_000, 'PRIORITY', levels[at % 5]);
   await redis.set('lock:legacy-import', 'cron-7', 'NX');
@@ -81,22 +82,34 @@ const stories = {
     await page.until('queues are shown', shows('queue-list', 'ci-418'));
     await page.until('the lock without expiry is counted', shows('t-held-more', '1 without expiry'));
     await page.until('hand-overs are charted', shows('chart-hand_over', 'p50'));
+    await page.until('the most contended lock is first', `${rows('true')}[0].querySelector('.key').textContent === 'orders:1007'`);
+    await page.until('its client is named', `${rows('true')}[0].querySelector('.client').textContent.startsWith('shop (127.0.0.1:')`);
     if (pictures) await pause(25_000);
     await inspect(page, 'busy');
     if (pictures) await inspect(page, '../page', { height: 900 });
     await inspect(page, 'phone', { width: 390, height: 1300 });
+    await page.send('Page.navigate', { url: `http://${admin}/?lock=orders%3A1007` });
+    await page.until('the URL shows the holder, the queue and the timeline', ['worker-3', 'shop', 'checkout-5', 'acquired worker-3'].map((text) => shows('detail', text)).join(' && '));
+    await inspect(page, 'lock', { height: 900, controls: 5 });
+    await inspect(page, 'lock-phone', { width: 390, height: 1100, controls: 5 });
+    await page.until('the lock fits a phone', 'document.getElementById("detail").scrollWidth <= 390');
+    await page.press('Escape');
+    await page.until('the URL is that of the list', 'location.search === ""');
     await page.dark(true);
     await page.until('the page is dark', 'getComputedStyle(document.body).backgroundColor === "rgb(13, 15, 22)"');
     await inspect(page, 'dark');
     await page.dark(false);
     await Promise.race([wait('stock:berlin', 'worker-7', 'low'), wait('stock:lisbon', 'worker-6', 'normal')]);
     await page.until('the deadlock is listed', shows('deadlock-list', 'victim: worker-7'));
+    await page.until('and counted', shows('t-deadlocks', '1'));
     await inspect(page, 'deadlock');
     process.kill(Number(upstreamPid), 'SIGKILL');
     await page.until('the outage is announced', shows('banner', 'No locks can be granted'));
     await page.until('the list is marked as stale', shows('stale', 'out of date'));
     await page.until('it no longer claims to be live', shows('live', 'no events'));
     await page.until('the queues are not shown as empty', shows('queue-list', 'cannot be listed'));
+    await page.until('the upstream is named', `/127\\.0\\.0\\.1:\\d+ is unreachable since \\d\\d:/.test(document.getElementById('banner').innerText)`);
+    for (const tile of ['t-held', 't-waiting', 't-deadlocks']) await page.until(`${tile} is unknown`, shows(tile, 'unknown'));
     await inspect(page, 'down');
     await isSafe(page);
   },
@@ -152,8 +165,16 @@ const stories = {
     await page.press('Enter');
     assert.ok(await granted, 'the next one gets the lock');
     await page.until('the new holder is shown', 'document.querySelector("#detail .facts").textContent.includes("<u>next</u>")');
+    await page.until('the timeline shows the force', shows('history', `forced <b>${hostile[0]}</b>`));
+    assert.equal(await page.run('document.querySelectorAll("#detail img, #detail u").length'), 0);
     await page.press('Escape');
-    await page.until('it is closed', '!document.getElementById("detail").open');
+    await page.until('it is closed', '!document.getElementById("detail").open && location.search === ""');
+    await page.run('history.back()');
+    await page.until('the back button opens it again', `document.getElementById("detail").open && ${shows('detail-title', hostile[0])}`);
+    for (const [query, owner] of [['a%ff%3c', 'bytes'], ['.', '<b>.</b>']]) {
+      await page.send('Page.navigate', { url: `http://${admin}/?lock=${query}` });
+      await page.until(`the URL of '${query}' shows its holder`, shows('detail', `acquired ${owner}`));
+    }
     await isSafe(page);
     const cross = await fetch(`http://${admin}/api/locks/x`, { method: 'DELETE', headers: { origin: 'http://evil.example', authorization: `Bearer ${token}` } });
     assert.equal(cross.status, 403);

@@ -1,0 +1,60 @@
+// The summary tiles. Each says whose figure it shows, and shows a figure that cannot be known as unknown.
+
+import { compact } from './charts.js';
+import { $, plural, say, shown, time } from './dom.js';
+
+/** The most deadlocks that the API lists. */
+const DEADLOCKS_MAX = 100;
+const UNKNOWN = 'unknown';
+
+const number = (count) => count.toLocaleString('en');
+
+function setTile(name, figure, note, isWarning = false) {
+  const tile = $(`t-${name}`).parentElement;
+  say($(`t-${name}`), figure);
+  say($(`t-${name}-more`), note || '\u00a0');
+  $(`t-${name}-more`).title = note;
+  tile.classList.toggle('warm', isWarning);
+  tile.classList.toggle('unknown', figure === UNKNOWN);
+}
+
+/** `outage` is `'upstream'` or `'lockgate'` while that is unreachable. */
+export function showTiles(state) {
+  if (state.outage === 'lockgate') {
+    for (const name of ['held', 'waiting', 'rate', 'wait', 'deadlocks']) setTile(name, UNKNOWN, '');
+    return;
+  }
+  showLocks(state);
+  if (!state.stats) return;
+  showWaiters(state);
+  showDeadlocks(state);
+  showOwnFigures(state);
+}
+
+function showLocks({ locks, isListed, listError, outage }) {
+  const [held, endless] = [locks.byId.size, locks.endless()];
+  if (listError || outage) setTile('held', UNKNOWN, isListed ? `${number(held)} when last listed` : 'cannot be listed');
+  else if (!isListed) setTile('held', '–', 'loading');
+  else setTile('held', number(held), endless ? `${number(endless)} without expiry` : 'all with an expiry', endless > 0);
+}
+
+function showWaiters({ stats, queues, outage }) {
+  const silent = queues.silent_nodes;
+  if (outage) setTile('waiting', UNKNOWN, `${number(stats.queue_depth)} on this node`);
+  else if (silent.length) setTile('waiting', `${number(queues.queue_depth)}+`, `no answer from ${silent.map(shown).join(', ')}`, true);
+  else setTile('waiting', number(queues.queue_depth), `for ${plural(queues.queues.length, 'key')}`);
+}
+
+function showDeadlocks({ stats, deadlocks, queues, outage }) {
+  if (outage) return setTile('deadlocks', UNKNOWN, `${number(stats.deadlocks)} on this node`);
+  const isPartial = deadlocks.length >= DEADLOCKS_MAX || queues.silent_nodes.length > 0;
+  const latest = deadlocks.length ? `latest ${time(Math.max(1000, Date.now() - deadlocks[0].when))} ago` : '';
+  return setTile('deadlocks', `${deadlocks.length}${isPartial ? '+' : ''}`, latest, deadlocks.length > 0);
+}
+
+function showOwnFigures({ stats, rate }) {
+  const waits = stats.wait_ms;
+  setTile('rate', rate === undefined ? '–' : compact(rate), `${compact(stats.successful_acquires)} total · ${compact(stats.refused)} refused`);
+  if (waits.count) setTile('wait', time(waits.p95), `p50 ${time(waits.p50)} · ${compact(stats.timeouts)} timed out`);
+  else setTile('wait', '–', 'no completed waits');
+}
