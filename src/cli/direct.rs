@@ -22,8 +22,8 @@ pub(super) struct DirectConnection {
     pub db: Db,
 }
 
-/// One page of `SCAN` results: the string keys with their values, and the next cursor unless the scan is complete.
-type ScanPage = (Vec<ScannedStringKey>, Option<Vec<u8>>);
+/// One page of `SCAN` results: the keys, and the next cursor unless the scan is complete.
+type ScanPage<Key> = (Vec<Key>, Option<Vec<u8>>);
 
 pub(super) struct ScannedStringKey {
     pub key: Vec<u8>,
@@ -63,38 +63,45 @@ impl DirectConnection {
         self.client.borrow_mut().call_until(&args, Instant::now() + REPLY_TIMEOUT)
     }
 
-    /// Runs one `SCAN` with `options`, and reads the TTL and the first `max_bytes` of each string key found. Skips Lockgate's internal
-    /// keys. The outer error is an I/O error; the inner one is the server's error reply.
-    pub(super) fn scan_string_keys(
-        &self,
-        cursor: &[u8],
-        options: &[&str],
-        max_bytes: usize,
-    ) -> io::Result<Result<ScanPage, String>> {
+    /// Runs one `SCAN` with `options`, and skips Lockgate's internal keys. The outer error is an I/O error; the inner one is the server's
+    /// error reply.
+    pub(super) fn scan_keys(&self, cursor: &[u8], options: &[&str]) -> io::Result<Result<ScanPage<Vec<u8>>, String>> {
         let options = options.iter().map(|option| option.as_bytes());
         let reply = self.query(&[b"SCAN", cursor].into_iter().chain(options).collect::<Vec<_>>())?;
         let page = decode(&reply).unwrap_or(Value::Null);
         let Some([next, Value::Array(keys)]) = page.as_array() else {
             return Ok(Err(error_text(&reply).unwrap_or_else(|| "unexpected reply to SCAN".to_owned())));
         };
-        let keys: Vec<&[u8]> =
-            keys.iter().filter_map(Value::as_bytes).filter(|key| !companion::is_reserved_key(key)).collect();
+        let keys = keys.iter().filter_map(Value::as_bytes).filter(|key| !companion::is_reserved_key(key));
+        Ok(Ok((keys.map(<[u8]>::to_vec).collect(), next.as_bytes().filter(|next| *next != b"0").map(<[u8]>::to_vec))))
+    }
+
+    /// Like [`Self::scan_keys`], and reads the TTL and the first `max_bytes` of each string key found.
+    pub(super) fn scan_string_keys(
+        &self,
+        cursor: &[u8],
+        options: &[&str],
+        max_bytes: usize,
+    ) -> io::Result<Result<ScanPage<ScannedStringKey>, String>> {
+        let (keys, next) = match self.scan_keys(cursor, options)? {
+            Ok(page) => page,
+            Err(error) => return Ok(Err(error)),
+        };
         let end = (max_bytes - 1).to_string();
-        let reads = keys.iter().flat_map(|&key| [vec![b"GETRANGE", key, b"0", end.as_bytes()], vec![b"PTTL", key]]);
+        let reads = keys
+            .iter()
+            .map(Vec::as_slice)
+            .flat_map(|key| [vec![b"GETRANGE", key, b"0", end.as_bytes()], vec![b"PTTL", key]]);
         let replies = self.pipeline(&reads.collect::<Vec<Vec<&[u8]>>>())?;
         let mut strings = Vec::new();
         for (key, replies) in keys.iter().zip(replies.chunks_exact(2)) {
             // Skips a key that was deleted or changed its type since the scan.
             if let (Ok(Value::Bulk(value)), Ok(Value::Integer(ttl @ -1..))) = (decode(&replies[0]), decode(&replies[1]))
             {
-                strings.push(ScannedStringKey {
-                    key: key.to_vec(),
-                    value: value.to_vec(),
-                    ttl_ms: ttl.try_into().ok(),
-                });
+                strings.push(ScannedStringKey { key: key.clone(), value: value.to_vec(), ttl_ms: ttl.try_into().ok() });
             }
         }
-        Ok(Ok((strings, next.as_bytes().filter(|next| *next != b"0").map(<[u8]>::to_vec))))
+        Ok(Ok((strings, next)))
     }
 }
 

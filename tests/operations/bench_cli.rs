@@ -98,9 +98,10 @@ fn learn_proposes_rules_and_knows_what_is_queued() {
     client.run("LOCK.ACQUIRE deploy ann TTL 1000");
     let output = child.wait_with_output().unwrap();
     let report = String::from_utf8(output.stdout).unwrap();
-    for part in ["[[lock_keys]]\nmatch = \"orders:*\"\nwait = \"2s\"", "failed attempts: 1 "] {
+    for part in ["[[lock_keys]]\nmatch = \"orders:*\"\nfair = true", "--fair 'orders:*'", "failed attempts: 1 "] {
         assert!(report.contains(part), "{part} in {report}");
     }
+    assert!(!report.contains("wait") && !report.contains("lockgate:"), "{report}");
     for name in ["deploy", "job:lock"] {
         assert!(
             report.lines().any(|line| line.starts_with(name) && line.ends_with("queued by Lockgate")),

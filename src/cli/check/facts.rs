@@ -4,25 +4,20 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use super::findings::ServerFacts;
-use crate::cli::direct::{DirectConnection, ScannedStringKey};
-use crate::cli::table::escape_truncated;
+use super::keys::scan_keys;
+use crate::cli::direct::DirectConnection;
 use lockgate_client::{error_text, lossy_text};
+use lockgate_config::RuleConfig;
 use lockgate_core::domain::WallClock;
-use lockgate_core::value::LockValue;
-use lockgate_engine::LockKeyRules;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::connect::incompatibility::{info_shows_cluster, script_probe_command};
 
 const LATENCY_PING_COUNT: usize = 100;
 /// Time limit for all pings together, in case the server is far away.
 const PING_TIME_LIMIT: Duration = Duration::from_millis(800);
-/// Time limit of the scan for locks without an expiry.
-const SCAN_TIME_LIMIT: Duration = Duration::from_millis(1200);
-/// Maximum locks without an expiry that the report lists by name.
-const MAX_SAMPLE_KEYS: usize = 3;
 
 /// Collects a server's settings and measurements. Fails only on I/O errors; a refused command is recorded in the result.
-pub(super) fn gather_server_facts(connection: &DirectConnection, rules: &LockKeyRules) -> io::Result<ServerFacts> {
+pub(super) fn gather_server_facts(connection: &DirectConnection, rules: &[RuleConfig]) -> io::Result<ServerFacts> {
     let mut facts = ServerFacts::default();
     let reply = connection.query(&["INFO", "everything"])?;
     facts.info_error = error_text(&reply);
@@ -54,7 +49,7 @@ pub(super) fn gather_server_facts(connection: &DirectConnection, rules: &LockKey
         }
     }
     facts.ping_round_trips.sort();
-    scan_locks_without_expiry(&mut facts, connection, rules)?;
+    scan_keys(&mut facts, connection, rules)?;
     Ok(facts)
 }
 
@@ -91,32 +86,6 @@ fn read_redis_config(facts: &mut ServerFacts, connection: &DirectConnection) -> 
     facts.has_rdb = save.map(|save| !save.is_empty());
     facts.min_replicas = parse_number(min_replicas);
     facts.idle_timeout_s = parse_number(timeout);
-    Ok(())
-}
-
-fn scan_locks_without_expiry(
-    facts: &mut ServerFacts,
-    connection: &DirectConnection,
-    rules: &LockKeyRules,
-) -> io::Result<()> {
-    let (started_at, mut cursor) = (Instant::now(), b"0".to_vec());
-    while let Ok((strings, next)) =
-        connection.scan_string_keys(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)?
-    {
-        for ScannedStringKey { key, value, .. } in strings.iter().filter(|string| string.ttl_ms.is_none()) {
-            if LockValue::parse(value).is_some() || rules.find(key, b"").is_some() {
-                let (samples, count) = &mut facts.locks_without_expiry;
-                *count += 1;
-                samples.extend((samples.len() < MAX_SAMPLE_KEYS).then(|| escape_truncated(key, 60)));
-            }
-        }
-        let Some(next) = next else { break };
-        if started_at.elapsed() > SCAN_TIME_LIMIT {
-            facts.did_key_scan_time_out = true;
-            break;
-        }
-        cursor = next;
-    }
     Ok(())
 }
 

@@ -73,6 +73,10 @@ pub(super) struct ServerFacts {
     pub locks_without_expiry: (Vec<String>, usize),
     /// The scan for locks without an expiry reached its time limit.
     pub did_key_scan_time_out: bool,
+    /// Keys of libraries that only try a lock.
+    pub try_only_keys: Vec<Vec<u8>>,
+    /// Hashes and sorted sets with the layout of a lock library.
+    pub collection_locks: Vec<Vec<u8>>,
 }
 
 /// Roughly how many upstream connections a Lockgate with two worker threads opens.

@@ -3,7 +3,9 @@
 mod facts;
 mod failover;
 mod findings;
+mod keys;
 mod quorum;
+mod rules;
 
 use std::process::ExitCode;
 use std::sync::mpsc;
@@ -19,9 +21,8 @@ use super::upstream::{
 use findings::{CheckFinding, Severity, evaluate_server_facts, finding, ok_finding};
 use lockgate_client::ServerTarget;
 use lockgate_config::url::{ClusterSeeds, Sentinels, Upstream};
-use lockgate_config::{Config, ConfigSources};
+use lockgate_config::{Config, ConfigSources, RuleConfig};
 use lockgate_core::text::escape;
-use lockgate_engine::LockKeyRules;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::cluster::map::SlotMap;
 
@@ -38,6 +39,7 @@ pub(super) fn run_upstream_check(sources: &ConfigSources, as_json: bool) -> CliR
     // The first group is about the upstream as a whole.
     if let Some((_, findings)) = all.first_mut() {
         findings.extend(failover::check_failover_protection(&config));
+        findings.extend(rules::check_rules(&config.lock_keys));
     }
     for (server, findings) in all {
         text.extend(server.as_ref().map(|server| format!("\n{server}\n")));
@@ -58,7 +60,7 @@ type ServerFindings = (Option<String>, Vec<CheckFinding>);
 
 /// Checks every server that stores locks.
 fn check_all_servers(config: &Config, deadline: Instant) -> Vec<ServerFindings> {
-    let rules = &LockKeyRules::from_config(&config.lock_keys);
+    let rules = &config.lock_keys;
     let tls = load_upstream_tls(config).ok().flatten();
     match &config.upstream {
         Upstream::Quorum(members) => {
@@ -105,10 +107,13 @@ fn slot_coverage_finding(slots: &SlotMap) -> CheckFinding {
 }
 
 /// Connects to one server and evaluates its settings.
-fn check_server(server: &ServerTarget, rules: &LockKeyRules) -> Result<Vec<CheckFinding>, String> {
+fn check_server(server: &ServerTarget, rules: &[RuleConfig]) -> Result<Vec<CheckFinding>, String> {
     let facts = DirectConnection::connect(server, CONNECT_TIMEOUT)
-        .and_then(|direct| facts::gather_server_facts(&direct, rules));
-    facts.map(|facts| evaluate_server_facts(&facts)).map_err(|error| format!("{server}: {error}"))
+        .and_then(|direct| facts::gather_server_facts(&direct, rules))
+        .map_err(|error| format!("{server}: {error}"))?;
+    let mut findings = evaluate_server_facts(&facts);
+    findings.extend(rules::check_library_keys(&facts, rules));
+    Ok(findings)
 }
 
 fn unreachable_finding(reason: &str) -> CheckFinding {
@@ -127,8 +132,8 @@ fn spawn_with_deadline<T: Send + 'static>(
 }
 
 /// Starts checking a single-master upstream on a thread. The returned function waits for the findings.
-fn spawn_master_check(config: &Config, rules: &LockKeyRules, deadline: Instant) -> impl FnOnce() -> Vec<CheckFinding> {
-    let (config, rules) = (config.clone(), rules.clone());
+fn spawn_master_check(config: &Config, rules: &[RuleConfig], deadline: Instant) -> impl FnOnce() -> Vec<CheckFinding> {
+    let (config, rules) = (config.clone(), rules.to_vec());
     let check = move || check_server(&resolve_master(&config, load_upstream_tls(&config)?)?, &rules);
     let result = spawn_with_deadline(deadline, check);
     || result().flatten().unwrap_or_else(|reason| vec![unreachable_finding(&reason)])
@@ -136,11 +141,11 @@ fn spawn_master_check(config: &Config, rules: &LockKeyRules, deadline: Instant) 
 
 fn check_servers_in_parallel(
     servers: Vec<ServerTarget>,
-    rules: &LockKeyRules,
+    rules: &[RuleConfig],
     deadline: Instant,
 ) -> Vec<ServerFindings> {
     let start = |server: ServerTarget| {
-        let (address, rules) = (server.to_string(), rules.clone());
+        let (address, rules) = (server.to_string(), rules.to_vec());
         let result = spawn_with_deadline(deadline, move || check_server(&server, &rules));
         || (Some(address), result().flatten().unwrap_or_else(|reason| vec![unreachable_finding(&reason)]))
     };

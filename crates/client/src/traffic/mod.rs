@@ -1,0 +1,95 @@
+//! Detects lock keys in the output of `MONITOR`.
+
+mod collections;
+mod group;
+mod key_pattern;
+mod retries;
+mod strings;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+pub use self::collections::{SYMFONY_WRITE_MEMBER, is_redisson_holder};
+pub use self::group::{KeyType, LockKeyGroup};
+pub use self::key_pattern::key_to_glob;
+use crate::monitor_line::MonitorLine;
+use collections::CollectionLocks;
+use group::LockUsage;
+use key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
+use strings::StringLocks;
+
+/// Accumulates per-key statistics from `MONITOR` lines.
+#[derive(Default)]
+pub struct TrafficAnalysis {
+    strings: StringLocks,
+    collections: CollectionLocks,
+    /// Keys that Lockgate already queues, recognized because they were passed to its own scripts. Their usage is not visible.
+    lockgate_managed_keys: HashMap<Vec<u8>, LockUsage>,
+    /// The `MONITOR` lines being read come from one of Lockgate's own Lua scripts.
+    is_in_lockgate_script: bool,
+    command_count: u64,
+    first_command_us: Option<u64>,
+    last_command_us: u64,
+}
+
+pub struct TrafficReport {
+    pub command_count: u64,
+    /// Time between the first and the last observed command.
+    pub duration_us: u64,
+    /// Those with the most failed acquire attempts come first.
+    pub locks: Vec<LockKeyGroup>,
+    /// Keys on which `SET NX` was refused although they are no locks, such as duplicate filters.
+    pub refusing_non_locks: Vec<LockKeyGroup>,
+}
+
+impl TrafficAnalysis {
+    /// Updates the statistics with one frame of `MONITOR` output. Any other frame is ignored.
+    pub fn record_monitor_frame(&mut self, frame: &[u8]) {
+        let text = frame.strip_prefix(b"+").and_then(|text| text.strip_suffix(b"\r\n"));
+        let Some(line) = &text.and_then(MonitorLine::parse) else { return };
+        self.command_count += 1;
+        self.first_command_us.get_or_insert(line.timestamp_us);
+        self.last_command_us = self.last_command_us.max(line.timestamp_us);
+        if !line.is_from_script {
+            self.record_script_end();
+            let is_lockgate_key = |arg: &Vec<u8>| arg.starts_with(b"lockgate:fence") || arg.starts_with(b"lockgate:q:");
+            self.is_in_lockgate_script = line.args.iter().any(is_lockgate_key);
+            if self.is_in_lockgate_script
+                && line.args[0].starts_with(b"EVAL")
+                && self.lockgate_managed_keys.len() < MAX_TRACKED_KEYS
+            {
+                self.lockgate_managed_keys.extend(line.args.get(3).map(|key| (key.clone(), LockUsage::default())));
+            }
+        }
+        if !self.is_in_lockgate_script {
+            let args: Vec<&[u8]> = line.args.iter().map(Vec::as_slice).collect();
+            self.strings.record_command(line, &args);
+            self.collections.record_command(line, &args);
+        }
+    }
+
+    fn record_script_end(&mut self) {
+        self.strings.record_script_end();
+        self.collections.record_script_end();
+    }
+
+    pub fn finish(mut self) -> TrafficReport {
+        self.record_script_end();
+        let end_us = self.last_command_us;
+        let (mut locks, refusing_non_locks) = self.strings.locks_and_refusing_non_locks(end_us);
+        locks.extend(self.collections.lock_groups(end_us));
+        let mut queued = group_by_pattern(&self.lockgate_managed_keys);
+        for group in &mut locks {
+            group.is_queued_by_lockgate = queued.remove(&group.pattern).is_some();
+        }
+        locks.extend(queued.into_iter().map(|(pattern, keys)| LockKeyGroup {
+            is_queued_by_lockgate: true,
+            ..LockKeyGroup::summarize(pattern, &keys, end_us)
+        }));
+        locks.sort_by_key(|group| (Reverse((group.failed_attempts, group.acquire_count)), group.pattern.clone()));
+        let duration_us = self.first_command_us.map_or(0, |first| end_us - first);
+        TrafficReport { command_count: self.command_count, duration_us, locks, refusing_non_locks }
+    }
+}

@@ -1,0 +1,135 @@
+use super::*;
+
+fn analyze(transcript: &str) -> TrafficReport {
+    let mut analysis = TrafficAnalysis::default();
+    for (at, line) in transcript.lines().map(str::trim).filter(|line| !line.is_empty()).enumerate() {
+        let (from, args) = line.split_once(": ").expect("a line of the form `source: command`");
+        let args: String = args.split(' ').map(|arg| format!(" \"{arg}\"")).collect();
+        let text = format!("+{}.0 [0 {from}]{args}\r\n", at + 1);
+        analysis.record_monitor_frame(text.as_bytes());
+        assert_eq!(analysis.command_count, at as u64 + 1, "{text} is a valid line");
+    }
+    analysis.finish()
+}
+
+fn patterns(transcript: &str) -> Vec<String> {
+    analyze(transcript).locks.into_iter().map(|group| group.pattern).collect()
+}
+
+#[test]
+fn lock_library_traffic_is_detected() {
+    for transcript in [
+        // redis-py and ioredis' redlock: compare-and-delete in a script.
+        "a: SET orders:17 x1 NX PX 5000\n a: EVALSHA f 1 orders:17 x1\n lua: GET orders:17\n lua: DEL orders:17",
+        // Redis 8.4 and Valkey 9.
+        "a: SET orders:17 x1 NX PX 5000\n a: DELEX orders:17 IFEQ x1",
+        "a: SET orders:17 x1 NX PX 5000\n a: DELIFEQ orders:17 x1",
+        // Hand-written locking.
+        "a: SETNX orders:17 host1\n b: SETNX orders:17 host2\n a: DEL orders:17",
+        "a: SET orders:17 x1 NX EX 5\n a: WATCH orders:17\n a: GET orders:17\n a: DEL orders:17",
+        // Polled with GET, then released by a script.
+        "a: SET orders:17 x1 NX PX 5000\n a: GET orders:17\n b: GET orders:17\n a: EVALSHA f 1 orders:17 x1\n lua: GET orders:17\n \
+         lua: DEL orders:17",
+        // npm's redlock: EXISTS instead of NX, and renewal by rewriting the same value.
+        "a: EVALSHA f 1 orders:17 x1\n lua: EXISTS orders:17\n lua: SET orders:17 x1 PX 5000\n a: EVALSHA g 1 orders:17 x1\n \
+         lua: GET orders:17\n lua: SET orders:17 x1 PX 5000\n a: EVALSHA h 1 orders:17 x1\n lua: GET orders:17\n lua: DEL orders:17",
+        // A constant value, but contended and always released.
+        "a: SET orders:17 true NX PX 5000\n b: SET orders:17 true NX PX 5000\n a: DEL orders:17\n a: SET orders:17 true NX PX 5000\n \
+         a: DEL orders:17",
+        // Spring's lock registry: GET instead of NX.
+        "a: EVALSHA f 1 orders:17 x1\n lua: GET orders:17\n lua: SET orders:17 x1 PX 5000\n b: EVALSHA f 1 orders:17 x2\n \
+         lua: GET orders:17\n a: EVALSHA g 1 orders:17 x1\n lua: GET orders:17\n lua: UNLINK orders:17",
+        // A job that one of several hosts runs. Its key is never deleted and only expires.
+        "a: SET orders:17 web-a NX EX 60\n b: SET orders:17 web-b NX EX 60",
+    ] {
+        assert_eq!(patterns(transcript), ["orders:*"], "{transcript}");
+    }
+    assert_eq!(
+        patterns("a: SET cron:lock h1 NX EX 60\n b: SET cron:lock h2 NX EX 60"),
+        ["cron:lock"],
+        "it only expires"
+    );
+}
+
+#[test]
+fn caches_and_markers_are_not_locks() {
+    for transcript in [
+        "a: SET page:1 html EX 60\n a: GET page:1\n a: DEL page:1",
+        "a: SET page:1 html NX EX 60\n a: GET page:1\n b: GET page:1\n a: DEL page:1",
+        "a: SET seen:8f3a 1 NX EX 86400\n a: SET seen:8f3b 1 NX EX 86400",
+        "a: SETNX counter:1 0\n a: INCR counter:1\n a: DEL counter:1",
+        "a: GET k\n a: DEL k",
+        // One-time passwords, and "done" markers of which some are deleted.
+        "a: SET otp:1 123456 NX EX 60\n a: GET otp:1\n a: DEL otp:1\n a: SET otp:2 654321 NX EX 60\n a: GET otp:2\n a: DEL otp:2",
+        "a: SET done:1 a NX\n a: SET done:2 b NX\n a: SET done:3 c NX\n a: DEL done:3",
+        // A rate limiter, a cache that a script fills, and a key named "block".
+        "a: SET mail:1 1797950371 NX EX 60\n a: SET mail:1 1797950372 NX EX 60",
+        "a: EVALSHA f 1 page:1 html\n lua: GET page:1\n lua: SET page:1 html EX 60\n b: EVALSHA f 1 page:1 html\n lua: GET page:1",
+        "a: SET block:1 data NX\n a: GET block:1\n a: GET block:1",
+    ] {
+        assert_eq!(patterns(transcript), [""; 0], "{transcript}");
+    }
+}
+
+#[test]
+fn failed_attempts_and_hold_times_are_counted() {
+    let transcript = "a: SET job:1:lock x NX PX 60000\n b: SET job:1:lock y NX PX 60000\n b: SET job:1:lock y NX PX 60000\n \
+                 a: EVALSHA f 1 job:1:lock x\n lua: GET job:1:lock\n lua: DEL job:1:lock\n b: SET job:1:lock y NX PX 60000";
+    let [group] = &analyze(transcript).locks[..] else { panic!("expected one key group") };
+    assert_eq!((group.acquire_count, group.failed_attempts, group.median_hold_us), (2, 2, Some(5_000_000)));
+    assert!(!group.is_queued_by_lockgate);
+}
+
+#[test]
+fn a_script_that_finds_the_lock_held_is_a_failed_attempt() {
+    let transcript = "a: EVALSHA f 1 k:1 x\n lua: exists k:1\n lua: set k:1 x PX 60000\n b: EVALSHA f 1 k:1 y\n lua: exists k:1\n \
+                 a: EVALSHA h 1 k:1 x\n lua: get k:1\n lua: del k:1";
+    let [group] = &analyze(transcript).locks[..] else { panic!("expected one key group") };
+    assert_eq!((group.acquire_count, group.failed_attempts, group.median_hold_us), (1, 1, Some(5_000_000)));
+}
+
+#[test]
+fn clients_that_retry_are_told_from_those_that_only_try() {
+    let counts = |transcript: &str| {
+        let [group] = &analyze(transcript).locks[..] else { panic!("expected one key group") };
+        (group.retried, group.tried_once)
+    };
+    assert_eq!(counts("a: SET k:lock x NX\n b: SET k:lock y NX\n a: DEL k:lock\n b: SET k:lock y NX"), (1, 0));
+    assert_eq!(counts("a: SET k:lock x NX\n b: SET k:lock y NX\n b: SET k:lock z NX"), (0, 2));
+    assert_eq!(counts("a: SET k:lock x NX\n b: SET k:lock y NX\n c: SET k:lock z NX\n c: SET k:lock z NX"), (1, 1));
+}
+
+#[test]
+fn queues_rate_limiters_and_internal_keys_are_not_locks() {
+    for transcript in [
+        "a: EVALSHA f 1 delayed j1\n lua: EXISTS delayed\n lua: ZADD delayed 5 j1\n b: EVALSHA g 1 delayed j1\n lua: ZREM delayed j1",
+        "a: EVALSHA f 1 rate:1 r1\n lua: ZCARD rate:1\n lua: ZADD rate:1 5 r1\n lua: PEXPIRE rate:1 1000",
+        "a: SET lockgate:leader n1 NX PX 5000\n b: SET lockgate:leader n2 NX PX 5000",
+        "a: EVALSHA f 2 lockgate:nodes lockgate:fence n1",
+    ] {
+        assert_eq!(patterns(transcript), [""; 0], "{transcript}");
+    }
+}
+
+#[test]
+fn keys_queued_by_lockgate_are_recognized() {
+    let transcript = "a: EVALSHA f 3 job:1:lock lockgate:fence lockgate:q:job:1:lock w\n lua: SET job:1:lock w PX 5000";
+    let [group] = &analyze(transcript).locks[..] else { panic!("expected one key group") };
+    assert!(group.is_queued_by_lockgate && group.pattern == "job:*:lock", "{group:?}");
+}
+
+#[test]
+fn names_that_differ_only_in_ids_share_a_pattern() {
+    for (name, expected) in [
+        ("orders:17", "orders:*"),
+        ("lock:6f1c0d6e-1111-4222-8333-94f5d0a1b2c3:x", "lock:*:x"),
+        ("lock:abcdefab-cafe-beef-babe-deadbeefcafe", "lock:*"),
+        ("order-7-exclusive", "order-*-exclusive"),
+        ("über-7-ü", "über-*-ü"),
+        ("user_42.cart", "user_*.cart"),
+        ("deploy", "deploy"),
+        ("a[1]", "a\\[*\\]"),
+    ] {
+        assert_eq!(key_to_glob(name.as_bytes()), expected);
+    }
+}

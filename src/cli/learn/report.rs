@@ -1,0 +1,115 @@
+//! Turns observed traffic into the report of `lockgate learn`, with advice on the rules. No I/O.
+
+use std::fmt::Write;
+
+use serde_json::json;
+
+use crate::cli::rules::{fair_flag, find_rule, has_wait};
+use crate::cli::table::{escape_truncated, format_duration_ms, format_table};
+use lockgate_client::traffic::{KeyType, LockKeyGroup, TrafficReport};
+use lockgate_config::RuleConfig;
+use lockgate_config::units::format_duration;
+use lockgate_core::text::{escape, escape_json};
+use lockgate_telemetry::events::bytes_to_json;
+
+/// Printed above the suggested rules. It is a TOML comment, so that users can paste it along with them.
+const RULE_ORDER_HINT: &str = "# The first matching rule applies, and any rule replaces the default ones.";
+
+pub(super) fn report_json(report: &TrafficReport, rules: &[RuleConfig]) -> serde_json::Value {
+    let to_json = |group: &LockKeyGroup| {
+        let rule = find_rule(rules, &group.example_key);
+        json!({
+            "match": group.pattern, "example": bytes_to_json(&group.example_key), "keys": group.key_count,
+            "type": group.key_type.name(), "taken": group.acquire_count, "refused": group.failed_attempts,
+            "retried": group.retried, "tried_once": group.tried_once, "median_hold_ms": group.median_hold_us.map(|us| us / 1000),
+            "queued": group.is_queued_by_lockgate, "rule": rule.map(|rule| &rule.pattern),
+            "recommend": needs_fair_rule(group, rule).then_some("fair"),
+        })
+    };
+    report.locks.iter().map(to_json).collect()
+}
+
+pub(super) fn format_report(report: &TrafficReport, rules: &[RuleConfig]) -> String {
+    let seconds = report.duration_us as f64 / 1e6;
+    let mut out = format!("{} commands in {seconds:.1} s\n", report.command_count);
+    if report.locks.is_empty() {
+        out += "no locks detected (keys that are set with NX or by a script, and then released)\n";
+    } else {
+        let rows: Vec<_> = report.locks.iter().map(|group| table_cells(group, rules, seconds)).collect();
+        out += &format_table(&["LOCKS", "KEYS", "TAKEN", "REFUSED", "HELD", "TYPE", ""], &[1, 2, 3, 4], &rows);
+        let refused: u64 = report.locks.iter().map(|group| group.failed_attempts).sum();
+        let percent = refused as f64 * 100.0 / report.command_count.max(1) as f64;
+        let _ = writeln!(out, "\nfailed attempts: {refused} ({percent:.1} % of all commands)");
+    }
+    for warning in try_lock_warnings(report, rules) {
+        let _ = writeln!(out, "\nwarning: {warning}");
+    }
+    out + &format_proposal(report, rules)
+}
+
+fn table_cells(group: &LockKeyGroup, rules: &[RuleConfig], seconds: f64) -> Vec<String> {
+    let per_second = if seconds > 0.0 { group.failed_attempts as f64 / seconds } else { 0.0 };
+    let [taken, refused] = match group.is_queued_by_lockgate {
+        true => ["-", "-"].map(str::to_owned),
+        false => [group.acquire_count.to_string(), format!("{} ({per_second:.1}/s)", group.failed_attempts)],
+    };
+    let status = match find_rule(rules, &group.example_key) {
+        _ if group.is_queued_by_lockgate => "queued by Lockgate".to_owned(),
+        Some(rule) if rule.fair => format!("fair rule '{}' matches", rule.pattern),
+        Some(rule) => format!("rule '{}' matches", rule.pattern),
+        None => "no rule".to_owned(),
+    };
+    let held = group.median_hold_us.map_or(String::new(), |us| format_duration_ms(us / 1000));
+    let pattern = escape_truncated(group.pattern.as_bytes(), 60);
+    vec![pattern, group.key_count.to_string(), taken, refused, held, group.key_type.name().to_owned(), status]
+}
+
+fn needs_fair_rule(group: &LockKeyGroup, rule: Option<&RuleConfig>) -> bool {
+    match rule {
+        // Without a rule, only `LOCK.*` commands reach Lockgate's scripts, and those always queue.
+        None => !group.is_queued_by_lockgate,
+        Some(rule) if has_wait(rule) => group.key_type != KeyType::String || group.tried_once > 0,
+        Some(rule) => !rule.fair,
+    }
+}
+
+fn format_proposal(report: &TrafficReport, rules: &[RuleConfig]) -> String {
+    let groups = report.locks.iter().filter(|group| needs_fair_rule(group, find_rule(rules, &group.example_key)));
+    let patterns: Vec<&str> = groups.map(|group| group.pattern.as_str()).collect();
+    if patterns.is_empty() {
+        return String::new();
+    }
+    let flags: Vec<String> = patterns.iter().map(|pattern| fair_flag(pattern)).collect();
+    let mut out = "\nTo grant these locks in order of arrival, with try-locks still answered at once, run\n".to_owned();
+    let _ = write!(out, "\n  lockgate {}\n\nor add these rules:\n\n{RULE_ORDER_HINT}", escape(flags.join(" ")));
+    for pattern in patterns {
+        let _ = writeln!(out, "\n[[lock_keys]]\nmatch = {}\nfair = true", escape_json(&json!(pattern).to_string()));
+    }
+    out
+}
+
+/// One warning for each group of keys on which a rule's `wait` delays clients that want an answer at once.
+pub(super) fn try_lock_warnings(report: &TrafficReport, rules: &[RuleConfig]) -> Vec<String> {
+    let warn = |group: &LockKeyGroup, is_lock: bool| {
+        let rule = find_rule(rules, &group.example_key).filter(|rule| has_wait(rule))?;
+        let (pattern, tried_once) = (&group.pattern, group.tried_once);
+        let observation = match group.key_type {
+            KeyType::Hash | KeyType::SortedSet => return None,
+            _ if !is_lock => format!("'{pattern}' is no lock, but probably a duplicate filter or a cache"),
+            _ if tried_once > 0 => {
+                format!("on '{pattern}', {tried_once} refused attempts were only tries, never repeated")
+            }
+            _ if group.is_queued_by_lockgate => {
+                format!("MONITOR cannot show whether the clients of '{pattern}' only try")
+            }
+            _ => return None,
+        };
+        Some(escape(format!(
+            "{observation}. The wait ({}) of rule '{}' makes such calls block, and can let a duplicate through; replace it with fair = true",
+            format_duration(rule.wait?),
+            rule.pattern,
+        )))
+    };
+    let locks = report.locks.iter().filter_map(|group| warn(group, true));
+    locks.chain(report.refusing_non_locks.iter().filter_map(|group| warn(group, false))).collect()
+}
