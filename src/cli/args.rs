@@ -12,6 +12,8 @@ const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"
 /// A hidden subcommand through which `lockgate exec` starts the user's command. It unblocks signals first, because a child inherits its
 /// parent's signal mask and only the child can reset it.
 pub(super) const EXEC_CHILD_SUBCOMMAND: &str = "exec-command";
+/// `EX_TEMPFAIL` from sysexits.h.
+const EXIT_WAIT_TIMED_OUT: u8 = 75;
 
 /// A Redis-protocol lock proxy: queues, priorities and fencing for locks, everything else passes untouched.
 #[derive(Parser)]
@@ -55,6 +57,16 @@ pub(super) enum CliCommand {
     /// held until the command and everything it started have exited. If it is lost or cannot be renewed, they get SIGTERM,
     /// then SIGKILL after the grace period. If the node stops or fails, the lock moves to another node.
     Exec(ExecOptions),
+    /// Show the health, the nodes and the most contended locks of a running Lockgate
+    ///
+    /// Exits with 1 if Lockgate does not answer or cannot grant locks.
+    Status {
+        /// Print the status as JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        connect: ConnectArgs,
+    },
     /// Check that the upstream's settings are safe for locks and suggest changes
     Check {
         /// Print the findings as JSON
@@ -102,8 +114,14 @@ pub(super) enum CliCommand {
         #[command(flatten)]
         connect: ConnectArgs,
     },
-    /// Manage locks directly on the upstream; needs no running Lockgate
+    /// Manage locks, directly on the upstream or through a running Lockgate
     Locks {
+        /// Go through this Lockgate instead of the upstream; repeat it or use commas for several nodes
+        #[arg(long, global = true, value_name = "URL", display_order = 50)]
+        connect: Vec<String>,
+        /// CA certificates for a rediss:// URL in --connect [default: the system trust store]
+        #[arg(long = "connect-ca", global = true, value_name = "FILE", display_order = 50)]
+        ca: Option<PathBuf>,
         #[command(subcommand)]
         command: LocksCommand,
     },
@@ -151,6 +169,18 @@ pub(super) struct ExecOptions {
     /// How long to wait for the lock
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration_allow_zero)]
     pub wait: Duration,
+    /// Do not wait; the same as --wait 0s
+    #[arg(short, long, aliases = ["nb", "nonblocking"], conflicts_with_all = ["wait", "timeout"])]
+    pub nonblock: bool,
+    /// Like --wait, but a plain number means seconds, as in flock
+    #[arg(short = 'w', long, value_name = "SECONDS", value_parser = parse_seconds, conflicts_with = "wait")]
+    pub timeout: Option<Duration>,
+    /// The exit status if the lock is not acquired in time
+    #[arg(short = 'E', long, value_name = "N", default_value_t = EXIT_WAIT_TIMED_OUT)]
+    pub conflict_exit_code: u8,
+    /// Text to store with the lock, such as a job's URL; anyone who can read the key sees it
+    #[arg(long, value_name = "TEXT")]
+    pub meta: Option<String>,
     /// low, normal, high or critical
     #[arg(long, value_name = "LEVEL")]
     pub priority: Option<String>,
@@ -193,10 +223,24 @@ pub(super) enum LocksCommand {
         #[command(flatten)]
         filter: LockFilter,
     },
-    /// Create locks from JSON lines on standard input; existing keys are skipped
+    /// Create locks from JSON lines; existing keys are skipped
     ///
     /// A line needs key, owner and ttl_ms. Without a fence the lock gets a new one; with "fence": null it is written as SET NX writes it.
-    Import,
+    Import {
+        /// The file to read; "-" is standard input [default: standard input]
+        file: Option<PathBuf>,
+    },
+    /// Show a lock's latest events on all nodes, newest first; needs a running Lockgate
+    History {
+        /// The lock
+        key: String,
+        /// The maximum number of events
+        #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+        count: u32,
+        /// Print the events as JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Force-release locks; each goes to its next waiter
     Force {
         /// The lock keys
@@ -243,6 +287,13 @@ fn parse_connection_count(text: &str) -> Result<usize, &'static str> {
 
 fn parse_duration_allow_zero(text: &str) -> Result<Duration, String> {
     units::try_parse_duration(text).map_err(|cause| format!("{cause}; use a duration such as \"500ms\" or \"3s\""))
+}
+
+fn parse_seconds(text: &str) -> Result<Duration, String> {
+    let is_plain_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    let duration = if is_plain_number { format!("0{text}s") } else { text.to_owned() };
+    units::try_parse_duration(&duration)
+        .map_err(|cause| format!("{cause}; use seconds such as 10 or 0.5, or a duration such as \"5m\""))
 }
 
 fn duration(text: &str) -> Result<Duration, String> {

@@ -7,10 +7,17 @@ mod config;
 mod connect;
 mod direct;
 mod exec;
+mod fields;
+mod health;
+mod help;
 mod learn;
+mod lock_list;
 mod locks;
 mod output;
 mod ping;
+mod rules;
+mod snapshot;
+mod status;
 mod table;
 mod top;
 mod upstream;
@@ -19,19 +26,18 @@ mod usage;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
+use clap::FromArgMatches;
 
 use crate::app::{self, ServeError};
 use args::{AuditCommand, CliArgs, CliCommand, ConfigCommand, ConnectArgs};
 use lockgate_client::bench::Benchmark;
 use lockgate_config::{CONNECT_URL_ENV_VAR, CliFlags, Config, ConfigSources};
-use lockgate_engine::LockKeyRules;
 use lockgate_telemetry::audit::{self, AuditChainStatus};
 use output::{CliResult, EXIT_USAGE, fail, load_config, print, report_config_problems};
 
 /// Runs the subcommand that the arguments select. The exit code is 0 for success, 1 for a failure and 2 for a usage error.
 pub fn run() -> ExitCode {
-    let CliArgs { command, config, listen, admin, upstream } = match CliArgs::try_parse() {
+    let CliArgs { command, config, listen, admin, upstream } = match parse_arguments() {
         Ok(arguments) => arguments,
         Err(error) => {
             let raw_args: Vec<String> = std::env::args_os().map(|text| text.to_string_lossy().into_owned()).collect();
@@ -45,6 +51,10 @@ pub fn run() -> ExitCode {
     sources.environment.retain(|name, value| name != CONNECT_URL_ENV_VAR || !value.is_empty());
     let command = command.unwrap_or(CliCommand::Serve { hint: false, take_over: false });
     run_subcommand(command, &sources).err().unwrap_or(ExitCode::SUCCESS)
+}
+
+fn parse_arguments() -> Result<CliArgs, clap::Error> {
+    CliArgs::from_arg_matches(&help::command().try_get_matches()?)
 }
 
 fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
@@ -64,17 +74,20 @@ fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
         CliCommand::Learn { duration, json, connect } => {
             // Falls back to the default lock rules if the configuration cannot be loaded.
             let config = lockgate_config::load(sources).map_or_else(|_| Config::default(), |loaded| loaded.config);
-            learn::detect_lock_keys(&select(&connect)?, duration, &LockKeyRules::from_config(&config.lock_keys), json)
+            learn::detect_lock_keys(&select(&connect)?, duration, &config.lock_keys, json)
         }
         CliCommand::Top { every, json, connect } => top::run_top_command(&resolve(&connect)?, every, json),
-        CliCommand::Locks { command } => locks::run_locks_command(sources, command),
+        CliCommand::Status { json, connect } => status::print_status(&select(&connect)?, json),
+        CliCommand::Locks { connect, ca, command } => {
+            locks::run_locks_command(sources, &ConnectArgs { connect, ca }, &command)
+        }
         CliCommand::Completions { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut CliArgs::command(), "lockgate", &mut script);
+            clap_complete::generate(shell, &mut help::command(), "lockgate", &mut script);
             print(&String::from_utf8_lossy(&script))
         }
         CliCommand::Man { folder } => std::fs::create_dir_all(&folder)
-            .and_then(|()| clap_mangen::generate_to(CliArgs::command(), &folder))
+            .and_then(|()| clap_mangen::generate_to(help::command(), &folder))
             .map_err(|error| fail(format!("cannot write to {}: {error}", folder.display()))),
         CliCommand::Audit { command: AuditCommand::Verify { files } } => verify_audit_log(&files),
         CliCommand::Ping { timeout, strict, live, connect } => {

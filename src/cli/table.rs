@@ -1,7 +1,12 @@
 //! Formats tables, times and untrusted text for a terminal.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use lockgate_core::domain::WallClock;
 use lockgate_core::text::escape;
+
+/// The end of the year 9999.
+const MAX_PRINTABLE_UNIX_MS: u64 = 253_402_300_799_000;
 
 /// Formats a table whose columns fit their widest cell. The columns listed in `right_aligned` are aligned to the right.
 pub(super) fn format_table(headers: &[&str], right_aligned: &[usize], rows: &[Vec<String>]) -> String {
@@ -31,6 +36,12 @@ pub(super) fn format_duration_ms(ms: u64) -> String {
         3_600_000..86_400_000 => format!("{h}h{:02}m", m % 60),
         _ => format!("{d}d{:02}h", h % 24),
     }
+}
+
+/// Formats a Unix time as `2026-12-27T09:48:05Z`.
+pub(super) fn format_utc(unix_ms: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(MAX_PRINTABLE_UNIX_MS)))
+        .to_string()
 }
 
 /// Escapes bytes for a terminal and truncates the result to `max_chars`.

@@ -1,5 +1,6 @@
 //! `lockgate exec`, which runs a command under a lock.
 
+mod flags;
 mod leases;
 mod nodes;
 mod processes;

@@ -1,5 +1,7 @@
 //! `lockgate locks`, which works on the upstream directly, without a running Lockgate.
 
+mod through_node;
+
 use lockgate_testkit::{Fixture, Reply};
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -83,6 +85,19 @@ fn a_table_of_locks_is_imported_and_later_fences_come_after_it() {
     let wrong = locks(&fixture, &["import"], b"{\"key\":\"e\"}\n");
     assert_eq!(wrong.status.code(), Some(1));
     assert!(text(&wrong.stderr).starts_with("lockgate: line 1: has no owner"), "{}", text(&wrong.stderr));
+}
+
+#[test]
+fn import_reads_a_file() {
+    let (fixture, folder) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let file = folder.path().join("locks.jsonl");
+    let missing = locks(&fixture, &["import", file.to_str().unwrap()], b"");
+    assert_eq!(missing.status.code(), Some(1));
+    assert!(text(&missing.stderr).contains(&format!("cannot read {}", file.display())), "{missing:?}");
+    std::fs::write(&file, r#"{"key":"a","owner":"ann","ttl_ms":60000}"#).unwrap();
+    stdout_of(&locks(&fixture, &["import", file.to_str().unwrap()], b""));
+    stdout_of(&locks(&fixture, &["import", "-"], br#"{"key":"b","owner":"bob","ttl_ms":60000}"#));
+    assert_eq!(["a", "b"].map(|key| fixture.holder(key).unwrap()), ["ann", "bob"]);
 }
 
 #[test]

@@ -98,6 +98,12 @@ fn flags(facts: &mut Facts, build: &Build, subcommand: &str) {
         let names = line.split([' ', ',']).filter(|word| !word.is_empty()).take_while(|word| word.starts_with('-'));
         names.filter(|name| name.len() > 1).for_each(|name| facts.add(format!("flag lockgate{subcommand} {name}")));
     }
+    // A subcommand accepts these even if its help omits them for having no effect.
+    for name in ["--config", "--listen", "--admin", "--upstream"] {
+        if build.command(&format!("{subcommand} {name} value --help")).output().unwrap().status.success() {
+            facts.add(format!("flag lockgate{subcommand} {name}"));
+        }
+    }
     let listed = help.split_once("Commands:\n").map_or("", |(_, rest)| rest.split("\n\n").next().unwrap());
     let names =
         listed.lines().filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next());

@@ -137,6 +137,9 @@ fn request_lock(
     if let Some(priority) = &exec.priority {
         args.extend([b"PRIORITY", priority.as_bytes()]);
     }
+    if let Some(meta) = &exec.meta {
+        args.extend([b"META", meta.as_bytes()]);
+    }
     connection.client.send(&args).map_err(disconnected)?;
     let deadline = Instant::now() + wait + REPLY_TIMEOUT;
     let (waiting, wait_ended) = mpsc::channel();

@@ -43,7 +43,8 @@ pub(super) fn run_command_under_lock(
     if options.key.is_empty() {
         return usage_error("the key is empty; name the lock, as in `lockgate exec deploy -- COMMAND`");
     }
-    let options = ExecOptions { ttl: options.ttl.max(MIN_EXEC_LOCK_TTL), ..options };
+    let wait = if options.nonblock { Duration::ZERO } else { options.timeout.unwrap_or(options.wait) };
+    let options = ExecOptions { wait, ttl: options.ttl.max(MIN_EXEC_LOCK_TTL), ..options };
     let outcome = match wrapper::SupervisorArgs::from_environment() {
         None => wrapper::run_exec_parent(&options, &|| resolve(&options.connect).ok()),
         Some(handoff) => {

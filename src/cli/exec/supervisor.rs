@@ -27,8 +27,6 @@ use lockgate_client::ServerTarget;
 use lockgate_config::units::format_duration;
 use lockgate_telemetry::log::print_error;
 
-/// Exit code for a wait that timed out: `EX_TEMPFAIL` from `sysexits.h`.
-const EXIT_WAIT_TIMED_OUT: u8 = 75;
 /// How long exiting waits for `LOCK.RELEASE` after the lock was lost or the wait for it was interrupted.
 const RELEASE_ON_ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -104,7 +102,7 @@ impl JobSupervisor {
                     let within =
                         if wait.is_zero() { String::new() } else { format!(" within {}", format_duration(wait)) };
                     print_error(format!("'{}' was not free{within}", self.lock_request.options.key));
-                    return Err(ExitCode::from(EXIT_WAIT_TIMED_OUT));
+                    return Err(ExitCode::from(self.lock_request.options.conflict_exit_code));
                 }
                 Some(SupervisorEvent::NotAcquired(AcquireError::Refused(why) | AcquireError::Disconnected(why))) => {
                     return Err(fail(why));

@@ -63,7 +63,10 @@ impl LockRecord {
             return Err("is not a JSON object; `jq -c '.[]'` turns an array into one object per line".into());
         };
         const KNOWN_FIELDS: [&str; 7] = ["key", "owner", "ttl_ms", "fence", "priority", "meta", "acquired_at"];
-        if let Some(unknown) = object.keys().find(|name| !KNOWN_FIELDS.contains(&name.as_str())) {
+        // `locks list --json` prints these too.
+        const IGNORED_FIELDS: [&str; 4] = ["waiters", "client", "client_name", "user"];
+        let is_unknown = |name: &&String| !KNOWN_FIELDS.iter().chain(&IGNORED_FIELDS).any(|known| known == name);
+        if let Some(unknown) = object.keys().find(is_unknown) {
             return Err(format!("has an unknown field '{unknown}'; the fields are {}", KNOWN_FIELDS.join(", ")));
         }
         let key = json_bytes_field(&object, "key")?.ok_or("has no key")?;

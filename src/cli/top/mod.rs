@@ -1,6 +1,5 @@
 //! `lockgate top`: a live view of the locks of a running Lockgate. Without a terminal, it prints one table.
 
-mod snapshot;
 mod view;
 
 use std::io::{self, IsTerminal};
@@ -8,15 +7,13 @@ use std::time::{Duration, Instant};
 
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
-use serde_json::json;
 
 use super::connect::select_node;
 use super::output::{CliResult, fail, print, print_json};
-use super::table::format_table;
+use super::snapshot::{LockRow, Snapshot, fetch_snapshot};
+use super::table::{format_table, now_ms};
 use lockgate_client::{BlockingClient, ServerTarget};
-use lockgate_telemetry::events::bytes_to_json;
 use lockgate_telemetry::log::print_error;
-use snapshot::{LockRow, TopSnapshot, fetch_snapshot};
 use view::{LOCK_TABLE_HEADERS, TopView, lock_table_cells};
 
 /// Timeout for connecting and for each reply.
@@ -36,24 +33,18 @@ pub(super) fn run_top_command(nodes: &[ServerTarget], interval: Duration, as_jso
         drop(terminal);
         return result.map_err(report);
     }
-    let snapshot = fetch_snapshot(&mut client, None);
+    let snapshot = fetch_snapshot(&mut client, None, None);
     drop(client);
     view.snapshot = snapshot.map_err(report)?;
     if let Some(error) = view.snapshot.lock_list_error.take() {
-        return Err(report(io::Error::other(error)));
+        let problem = view.snapshot.health.and_then(|health| health.problem(now_ms()));
+        return Err(report(io::Error::other(problem.map_or(error.clone(), |problem| format!("{error}; {problem}")))));
     }
     if view.snapshot.is_lock_list_truncated {
         print_error("the list is truncated; 'lockgate locks list' prints all locks");
     }
     if as_json {
-        let locks = view.visible_locks().into_iter().map(|lock| {
-            let LockRow { key, owner, fence, priority, waiters, ttl_ms, held_ms, meta } = lock;
-            json!({
-                "key": bytes_to_json(key), "owner": bytes_to_json(owner), "fence": fence, "priority": priority, "waiters": waiters,
-                "ttl_ms": ttl_ms, "held_ms": held_ms, "meta": bytes_to_json(meta),
-            })
-        });
-        return print_json(locks.collect());
+        return print_json(view.visible_locks().into_iter().map(LockRow::to_json).collect());
     }
     let rows: Vec<Vec<String>> = view.visible_locks().into_iter().map(|lock| lock_table_cells(lock).to_vec()).collect();
     print(&format_table(&LOCK_TABLE_HEADERS, &[2, 6], &rows))
@@ -99,9 +90,9 @@ fn refresh_top_view(nodes: &[ServerTarget], client: &mut Option<BlockingClient>,
             server.connect(REPLY_TIMEOUT)?
         }
     };
-    let snapshot = fetch_snapshot(&mut open, view.selected_lock_key().as_deref())?;
+    let snapshot = fetch_snapshot(&mut open, view.selected_lock_key().as_deref(), None)?;
     *client = Some(open);
-    let TopSnapshot { grant_count, uptime_s, .. } = view.snapshot;
+    let Snapshot { grant_count, uptime_s, .. } = view.snapshot;
     let seconds = snapshot.uptime_s.saturating_sub(uptime_s);
     let is_same_process = uptime_s > 0 && snapshot.grant_count >= grant_count;
     if is_same_process && seconds > 0 {

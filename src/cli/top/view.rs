@@ -10,8 +10,8 @@ use ratatui::style::{Style, Stylize};
 use ratatui::text::Line;
 use ratatui::widgets::{Block, Paragraph, Row, Table, TableState};
 
-use super::snapshot::{LockRow, TopSnapshot, WaitEdge};
-use crate::cli::table::{escape_truncated, format_duration_ms};
+use crate::cli::snapshot::{LockRow, Snapshot, WaitEdge};
+use crate::cli::table::{escape_truncated, format_duration_ms, now_ms};
 use lockgate_core::text::escape;
 
 type LockRowComparator = fn(&LockRow, &LockRow) -> Ordering;
@@ -27,7 +27,7 @@ const LOCK_SORT_ORDERS: [(&str, LockRowComparator); 4] = [
 /// The data, sort order, filter and selection of the `lockgate top` screen.
 #[derive(Default)]
 pub(super) struct TopView {
-    pub snapshot: TopSnapshot,
+    pub snapshot: Snapshot,
     pub grants_per_second: Option<f64>,
     /// An index into [`LOCK_SORT_ORDERS`].
     sort_order_index: usize,
@@ -71,7 +71,9 @@ impl TopView {
         let needle = self.filter.to_lowercase();
         let matches_filter = |bytes: &[u8]| String::from_utf8_lossy(bytes).to_lowercase().contains(&needle);
         let mut locks: Vec<&LockRow> = self.snapshot.locks.iter().collect();
-        locks.retain(|lock| matches_filter(&lock.key) || matches_filter(&lock.owner) || matches_filter(&lock.meta));
+        locks.retain(|lock| {
+            [&lock.key, &lock.owner, &lock.meta, &lock.client.describe()].iter().any(|text| matches_filter(text))
+        });
         let (_, compare) = LOCK_SORT_ORDERS[self.sort_order_index];
         locks.sort_by(|one, other| compare(one, other).then_with(|| one.key.cmp(&other.key)));
         locks
@@ -83,7 +85,7 @@ impl TopView {
     }
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
-        let heights = [Length(3), Min(5), Length(if self.shows_wait_graph { 0 } else { 9 }), Length(1)];
+        let heights = [Length(4), Min(5), Length(if self.shows_wait_graph { 0 } else { 9 }), Length(1)];
         let [head, body, queue, footer] = Layout::vertical(heights).areas(frame.area());
         frame.render_widget(Paragraph::new(self.header_lines()), head);
         if self.shows_wait_graph {
@@ -101,44 +103,38 @@ impl TopView {
     }
 
     fn header_lines(&self) -> Vec<Line<'static>> {
-        let TopSnapshot {
-            version,
-            uptime_s,
-            grant_count,
-            timeouts,
-            deadlocks,
-            waiter_count,
-            hand_over_p50_p99_ms: [p50, p99],
-            ..
-        } = &self.snapshot;
-        let first = match &self.refresh_error {
-            Some(reason) => format!("{}: {reason}", self.server_address),
-            None => {
-                format!("Lockgate {version} at {}, up {}", self.server_address, format_duration_ms(uptime_s * 1000))
-            }
-        };
+        let Snapshot { version, uptime_s, grant_count, timeouts, hand_over_p50_p99_ms: [p50, p99], .. } =
+            &self.snapshot;
+        let address = &self.server_address;
+        if let Some(reason) = &self.refresh_error {
+            let note = "the figures are unknown; the tables show the last known state";
+            return vec![Line::from(escape(format!("{address}: {reason}"))).bold(), Line::from(note).reversed()];
+        }
+        let title = format!("Lockgate {version} at {address}, up {}", format_duration_ms(uptime_s * 1000));
         let rate = self.grants_per_second.map_or(String::new(), |rate| format!(" ({rate:.0}/s)"));
-        let second = format!(
-            "locks {}{}   waiting {waiter_count}   granted {grant_count}{rate}   timed out {timeouts}   deadlocks {deadlocks}   hand-over {p50} ms, p99 {p99} ms",
-            self.snapshot.locks.len(),
-            if self.snapshot.is_lock_list_truncated { "+" } else { "" },
-        );
-        let health = match self.snapshot.health_problem.as_ref().or(self.snapshot.lock_list_error.as_ref()) {
-            Some(problem) => Line::from(escape(problem)).reversed(),
-            None if self.refresh_error.is_some() => Line::default(),
-            None => Line::from("the upstream is healthy"),
-        };
-        vec![Line::from(escape(first)).bold(), Line::from(escape(second)), health]
+        let Snapshot { health, health_error, lock_list_error, .. } = &self.snapshot;
+        let problem = health.as_ref().and_then(|health| health.problem(now_ms()));
+        vec![
+            Line::from(escape(title)).bold(),
+            Line::from(format!("all nodes: {}", self.snapshot.format_totals())),
+            Line::from(format!(
+                "this node: granted {grant_count}{rate}   timed out {timeouts}   hand-over {p50} ms, p99 {p99} ms"
+            )),
+            match problem.as_ref().or(lock_list_error.as_ref()).or(health_error.as_ref()) {
+                Some(problem) => Line::from(escape(problem)).reversed(),
+                None => Line::from("the upstream is healthy"),
+            },
+        ]
     }
 
     fn draw_locks(&self, frame: &mut Frame<'_>, area: Rect) {
         let rows = self.visible_locks().into_iter().map(|lock| {
-            let row = Row::new(lock_table_cells(lock));
+            let row = Row::new(without_fence(lock_table_cells(lock)));
             if lock.ttl_ms.is_none() { row.italic() } else { row }
         });
-        let widths = [Fill(3), Fill(2), Length(7), Length(7), Length(7), Length(8), Length(17)];
+        let widths = [Fill(1), Fill(1), Length(7), Length(7), Length(7), Length(8), Fill(1)];
         let table = Table::new(rows, widths)
-            .header(Row::new(LOCK_TABLE_HEADERS).bold())
+            .header(Row::new(without_fence(LOCK_TABLE_HEADERS)).bold())
             .row_highlight_style(Style::new().reversed())
             .block(Block::bordered().title(format!("locks, by {}", LOCK_SORT_ORDERS[self.sort_order_index].0)));
         frame.render_stateful_widget(table, area, &mut TableState::new().with_selected(Some(self.selected_row)));
@@ -153,18 +149,22 @@ impl TopView {
                 format_duration_ms(waiter.waited_ms),
                 format_duration_ms(waiter.wait_left_ms),
                 escape_truncated(&waiter.node, 40),
+                escape_truncated(&waiter.client.describe(), 60),
             ])
         });
-        let title_suffix =
-            self.selected_lock_key().map_or(String::new(), |key| format!(" for {}", escape_truncated(&key, 60)));
-        let table = Table::new(rows, [Length(4), Fill(2), Length(8), Length(7), Length(9), Fill(1)])
-            .header(Row::new(["", "WAITER", "PRIORITY", "WAITED", "TIMEOUT", "NODE"]).bold())
+        let title_suffix = self.visible_locks().get(self.selected_row).map_or(String::new(), |lock| {
+            let fence = if lock.fence == 0 { String::new() } else { format!(", held under fence {}", lock.fence) };
+            format!(" for {}{fence}", escape_truncated(&lock.key, 60))
+        });
+        let table = Table::new(rows, [Length(4), Fill(2), Length(8), Length(7), Length(9), Fill(1), Fill(2)])
+            .header(Row::new(["", "WAITER", "PRIORITY", "WAITED", "TIMEOUT", "NODE", "CLIENT"]).bold())
             .block(Block::bordered().title(format!("queue{title_suffix}")));
         frame.render_widget(table, area);
     }
 
     fn draw_wait_graph(&self, frame: &mut Frame<'_>, area: Rect) {
         let lines: Vec<Line<'static>> = match self.snapshot.wait_for_edges.is_empty() {
+            true if self.snapshot.is_outage() => vec![Line::from("unknown")],
             true => vec![Line::from("no waiters")],
             false => format_wait_graph(&self.snapshot.wait_for_edges).into_iter().map(Line::from).collect(),
         };
@@ -172,9 +172,15 @@ impl TopView {
     }
 }
 
-pub(super) const LOCK_TABLE_HEADERS: [&str; 7] = ["KEY", "OWNER", "WAITERS", "HELD", "EXPIRES", "PRIORITY", "FENCE"];
+pub(super) const LOCK_TABLE_HEADERS: [&str; 8] =
+    ["KEY", "OWNER", "WAITERS", "HELD", "EXPIRES", "PRIORITY", "FENCE", "CLIENT"];
 
-pub(super) fn lock_table_cells(lock: &LockRow) -> [String; 7] {
+/// The live view shows only the selected lock's fence, which leaves room for owners and clients.
+fn without_fence<T>([key, owner, waiters, held, expires, priority, _, client]: [T; 8]) -> [T; 7] {
+    [key, owner, waiters, held, expires, priority, client]
+}
+
+pub(super) fn lock_table_cells(lock: &LockRow) -> [String; 8] {
     [
         escape_truncated(&lock.key, 80),
         escape_truncated(&lock.owner, 60),
@@ -183,6 +189,7 @@ pub(super) fn lock_table_cells(lock: &LockRow) -> [String; 7] {
         lock.ttl_ms.map_or("never".to_owned(), format_duration_ms),
         lock.priority.clone(),
         if lock.fence == 0 { String::new() } else { lock.fence.to_string() },
+        escape_truncated(&lock.client.describe(), 60),
     ]
 }
 
@@ -233,7 +240,7 @@ mod tests {
     use ratatui::backend::TestBackend;
 
     use super::*;
-    use crate::cli::top::snapshot::WaiterRow;
+    use crate::cli::snapshot::WaiterRow;
 
     fn lock(key: &str, owner: &str, waiters: u64, held_ms: u64) -> LockRow {
         let (key, owner, held_ms) = (key.into(), owner.into(), Some(held_ms));
@@ -251,7 +258,7 @@ mod tests {
 
     fn view() -> TopView {
         let mut view = TopView::new("here".into());
-        view.snapshot = TopSnapshot {
+        view.snapshot = Snapshot {
             locks: vec![
                 lock("orders:1", "ann", 0, 9000),
                 lock("deploy", "bob", 2, 500),
@@ -259,7 +266,7 @@ mod tests {
             ],
             selected_lock_waiters: vec![WaiterRow { owner: b"dan".to_vec(), waited_ms: 1500, ..WaiterRow::default() }],
             wait_for_edges: vec![edge("dan", "deploy", "bob"), edge("eve", "orders:2", "dan")],
-            ..TopSnapshot::default()
+            ..Snapshot::default()
         };
         view
     }
@@ -314,6 +321,18 @@ mod tests {
         for part in ["locks, by waiters", "KEY", "deploy", "bob", "queue for deploy", "dan", "1.5s", "q quit"] {
             assert!(rendered.contains(part), "{part} in\n{rendered}");
         }
+    }
+
+    #[test]
+    fn the_header_says_whose_figures_it_shows_and_which_are_unknown() {
+        let mut view = view();
+        let rendered = screen(&view);
+        assert!(
+            rendered.contains("all nodes: locks 3   waiting 3 ") && rendered.contains("this node: granted"),
+            "{rendered}"
+        );
+        view.snapshot = Snapshot { lock_list_error: Some("UNAVAILABLE".into()), ..Snapshot::default() };
+        assert!(screen(&view).contains("locks unknown   waiting unknown   deadlocks unknown"));
     }
 
     #[test]

@@ -1,0 +1,75 @@
+//! Reads the fields of the maps that `LOCK.*` commands return. A field that an older node lacks reads as unknown.
+
+use lockgate_client::lossy_text;
+use lockgate_core::text::escape;
+use lockgate_resp::protocol::frame::Value;
+use lockgate_telemetry::events::bytes_to_json;
+
+pub(super) fn map_bytes(map: &Value<'_>, name: &str) -> Option<Vec<u8>> {
+    map.get(name)?.as_bytes().map(<[u8]>::to_vec)
+}
+
+/// The field as text that is safe for a terminal; empty if it is unknown.
+pub(super) fn map_text(map: &Value<'_>, name: &str) -> String {
+    match map.get(name) {
+        Some(Value::Double(digits)) => lossy_text(digits),
+        Some(Value::Integer(number)) => number.to_string(),
+        Some(value) => value.as_bytes().map(escape).unwrap_or_default(),
+        None => String::new(),
+    }
+}
+
+pub(super) fn map_u64(map: &Value<'_>, name: &str) -> Option<u64> {
+    match map.get(name)? {
+        Value::Integer(number) => u64::try_from(*number).ok(),
+        value => value.as_str()?.parse().ok(),
+    }
+}
+
+pub(super) fn map_items<'a, 'b>(map: &'a Value<'b>, name: &str) -> &'a [Value<'b>] {
+    map.get(name).and_then(Value::as_array).unwrap_or_default()
+}
+
+/// Converts a RESP3 reply as the HTTP API does.
+pub(super) fn reply_to_json(value: &Value<'_>) -> serde_json::Value {
+    match value {
+        Value::Integer(number) => (*number).into(),
+        Value::Array(items) => items.iter().map(reply_to_json).collect(),
+        Value::Map(pairs) => {
+            pairs.iter().filter_map(|(name, value)| Some((name.as_str()?, reply_to_json(value)))).collect()
+        }
+        _ => value.as_bytes().map(bytes_to_json).into(),
+    }
+}
+
+/// The connection behind a holder or a waiter.
+#[derive(Default)]
+pub(super) struct ClientIdentity {
+    address: Option<Vec<u8>>,
+    name: Option<Vec<u8>>,
+    user: Option<Vec<u8>>,
+}
+
+impl ClientIdentity {
+    pub(super) fn from_map(map: &Value<'_>) -> Self {
+        let [address, name, user] = ["client", "client_name", "user"].map(|field| map_bytes(map, field));
+        ClientIdentity { address, name, user }
+    }
+
+    /// Such as `billing (app@10.0.0.7:51234)`; not escaped. The user `default` is left out, because it identifies nobody.
+    pub(super) fn describe(&self) -> Vec<u8> {
+        let user = self.user.as_deref().filter(|user| !matches!(*user, b"" | b"default"));
+        let origin = user.into_iter().chain(self.address.as_deref()).collect::<Vec<_>>().join(&b'@');
+        match self.name.as_deref().unwrap_or_default() {
+            [] => origin,
+            name if origin.is_empty() => name.to_vec(),
+            name => [name, b" (", &origin, b")"].concat(),
+        }
+    }
+
+    pub(super) fn add_to_json(&self, object: &mut serde_json::Value) {
+        for (field, value) in [("client", &self.address), ("client_name", &self.name), ("user", &self.user)] {
+            object[field] = value.as_deref().map(bytes_to_json).into();
+        }
+    }
+}

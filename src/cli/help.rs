@@ -1,0 +1,38 @@
+//! Which of the configuration flags each subcommand's help lists. Every subcommand accepts all of them.
+
+use clap::{Arg, Command, CommandFactory};
+
+use super::args::CliArgs;
+
+/// Lists the configuration flags after a subcommand's own.
+const CONFIG_FLAG_DISPLAY_ORDER: usize = 100;
+
+/// The command line's definition, for parsing, help, completions and man pages.
+pub(super) fn command() -> Command {
+    let root = CliArgs::command();
+    let flags: Vec<Arg> = root.get_arguments().filter(|flag| flag.is_global_set()).cloned().collect();
+    root.mut_subcommands(|subcommand| add_config_flags(subcommand, &[], &flags))
+}
+
+/// Clap copies a global flag only to subcommands that lack it, so each gets its own copy, hidden or not.
+fn add_config_flags(command: Command, parents: &[&str], flags: &[Arg]) -> Command {
+    let name = command.get_name().to_owned();
+    let path = [parents, &[&name]].concat();
+    let copy = |flag: &Arg| {
+        flag.clone().hide(!has_effect(flag.get_id().as_str(), &path)).display_order(CONFIG_FLAG_DISPLAY_ORDER)
+    };
+    command.args(flags.iter().map(copy)).mut_subcommands(|subcommand| add_config_flags(subcommand, &path, flags))
+}
+
+fn has_effect(flag: &str, subcommand: &[&str]) -> bool {
+    let flags: &[&str] = match subcommand {
+        ["serve" | "config", ..] => return true,
+        ["exec" | "bench" | "top" | "status"] | ["locks", "history"] => &["config", "listen"],
+        ["ping"] => &["config", "listen", "upstream"],
+        ["learn"] => &["config", "listen", "fair"],
+        ["locks", "import"] => &["config", "upstream"],
+        ["check" | "locks", ..] => &["config", "upstream", "fair"],
+        _ => &[],
+    };
+    flags.contains(&flag)
+}

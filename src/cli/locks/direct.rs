@@ -1,0 +1,106 @@
+//! Lists and force-releases locks directly on the upstream. Needs no running Lockgate.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use super::listing::{LockVisitor, report_io_error, table_cell};
+use super::record::{LockKind, LockRecord};
+use crate::cli::args::LockFilter;
+use crate::cli::output::{CliResult, fail, print};
+use crate::cli::upstream::{MasterConnections, block_on};
+use lockgate_core::domain::{LockKey, WallClock};
+use lockgate_core::text::escape;
+use lockgate_engine::LockKeyRules;
+use lockgate_resp::commands::glob;
+use lockgate_store::companion::KeyLayout;
+use lockgate_store::{HolderOutcome, ScriptContext, Store};
+
+/// A value of this many bytes or more is data, not a lock, and is not read in full.
+const MAX_LOCK_VALUE_BYTES: usize = 64 << 10;
+
+pub(super) struct DirectLocks<'a> {
+    pub masters: &'a MasterConnections,
+    pub rules: LockKeyRules,
+}
+
+impl DirectLocks<'_> {
+    /// Releases each lock regardless of its holder, and hands it over to the next waiter.
+    pub(super) fn force(&self, keys: &[String]) -> CliResult {
+        let DirectLocks { masters, rules } = self;
+        let (store, mut status) = (new_lock_store(key_layout(masters.cluster_slots.is_some())), Ok(()));
+        for name in keys {
+            let connection = masters.master_for_key(name.as_bytes());
+            let key = LockKey::new(connection.db, name.as_bytes());
+            let sent_at_us = WallClock::default().unix_us();
+            let times = ScriptContext {
+                sent_at_us,
+                attempts_known_until_us: sent_at_us,
+                stale_waiter: None,
+                current_hold_fence: None,
+            };
+            let is_rule_key = rules.find(&key.name, b"").is_some();
+            match block_on(store.release(connection, &key, None, None, &[], times, is_rule_key)) {
+                Ok(freed) if freed.outcome == HolderOutcome::Applied => {
+                    let record =
+                        freed.forced_value.and_then(|value| LockRecord::from_redis_value(&key.name, &value, None));
+                    let owner = record.map_or_else(|| "a pending grant".to_owned(), |record| table_cell(&record.owner));
+                    let next = if freed.hand_over.is_some() { "; the next waiter has it" } else { "" };
+                    let _ = print(&format!("{}: freed; {owner} held it{next}\n", escape(name)));
+                }
+                Ok(_) => _ = print(&format!("{}: not held\n", escape(name))),
+                Err(reason) => status = Err(fail(format!("{name}: {reason}"))),
+            }
+        }
+        status
+    }
+
+    /// Calls `visit` with each lock that matches `filter`. A string key counts as a lock if its value has Lockgate's format or its name
+    /// matches a rule.
+    pub(super) fn for_each(&self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
+        let DirectLocks { masters, rules } = self;
+        let is_selected = |record: &LockRecord| {
+            (matches!(record.kind, LockKind::Fenced { .. }) || rules.find(&record.key, b"").is_some())
+                && filter.owner.as_ref().is_none_or(|owner| owner.as_bytes() == record.owner)
+                && filter.pattern.as_ref().is_none_or(|glob| glob::matches(glob.as_bytes(), &record.key))
+        };
+        let mut options = vec!["COUNT", "1000", "TYPE", "string"];
+        options.extend(filter.pattern.iter().flat_map(|pattern| ["MATCH", pattern]));
+        // Tracks which masters have each lock and which keys were visited, because `SCAN` may return a key twice, even with different holders.
+        let (mut masters_by_hold, mut visited) = (HashMap::<_, HashSet<usize>>::new(), HashSet::new());
+        for (master, connection) in masters.connections.iter().enumerate() {
+            let mut next = Some(b"0".to_vec());
+            while let Some(cursor) = next {
+                let (strings, next_cursor) = match connection.scan_string_keys(&cursor, &options, MAX_LOCK_VALUE_BYTES)
+                {
+                    Ok(page) => page.map_err(fail)?,
+                    Err(error) => return report_io_error(&error),
+                };
+                let strings = strings.iter().filter(|string| string.value.len() < MAX_LOCK_VALUE_BYTES);
+                let records = strings
+                    .filter_map(|string| LockRecord::from_redis_value(&string.key, &string.value, string.ttl_ms));
+                for record in records.filter(is_selected) {
+                    let hold = (record.key.clone(), record.owner.clone(), record.kind.clone());
+                    let holding = masters_by_hold.entry(hold).or_default();
+                    holding.insert(master);
+                    if holding.len() == masters.quorum_size
+                        && visited.insert(record.key.clone())
+                        && let Err(error) = visit(record.into())
+                    {
+                        return report_io_error(&error);
+                    }
+                }
+                next = next_cursor;
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn key_layout(is_cluster: bool) -> KeyLayout {
+    if is_cluster { KeyLayout::BySlot } else { KeyLayout::Plain }
+}
+
+/// Creates the lock store for this subcommand. It writes under a node ID that no running Lockgate uses.
+pub(super) fn new_lock_store(layout: KeyLayout) -> Store {
+    Store::new(Arc::from("lockgate-locks"), WallClock::default(), 60_000).with_key_layout(layout)
+}

@@ -1,0 +1,77 @@
+//! `lockgate locks import`: creates locks from JSON lines.
+
+use std::fs::File;
+use std::io::{self, BufRead};
+use std::path::Path;
+use std::process::ExitCode;
+
+use super::direct::new_lock_store;
+use super::listing::{report_io_error, table_cell};
+use super::record::{LockKind, LockRecord};
+use crate::cli::output::{CliResult, EXIT_FAILURE, fail};
+use crate::cli::table::now_ms;
+use crate::cli::upstream::{MasterConnections, block_on};
+use lockgate_config::text_file;
+use lockgate_core::domain::{LockKey, OwnerId};
+use lockgate_core::text;
+use lockgate_store::Store;
+use lockgate_store::companion::{self, KeyLayout};
+use lockgate_store::import::{ImportOutcome, ImportedLock};
+use lockgate_telemetry::log::print_error;
+
+/// Reads the lines that `export` writes, from `file` or else from standard input. Existing keys are skipped.
+pub(super) fn import_locks(file: Option<&Path>, masters: &MasterConnections, layout: KeyLayout) -> CliResult {
+    let store = new_lock_store(layout);
+    let (mut written, mut skipped, mut failed_count) = (0, 0, 0);
+    for (at, line) in open_input(file)?.split(b'\n').enumerate() {
+        let line = match line.as_deref().map(|line| text::strip_bom(line).trim_ascii()) {
+            Ok([] | [b'#', ..] | [b'/', b'/', ..]) => continue,
+            Ok(line) => str::from_utf8(line),
+            Err(error) => return report_io_error(error),
+        };
+        let line = line
+            .map_err(|_| "is not UTF-8; save the file as UTF-8, and write other bytes as {\"base64\": …}".to_owned());
+        let import = |record: LockRecord| Ok((import_record(&store, masters, &record)?, record.key));
+        match line.and_then(LockRecord::from_json).and_then(import) {
+            Ok((ImportOutcome::Written(_), _)) => written += 1,
+            Ok((ImportOutcome::KeyExists, key)) => {
+                skipped += 1;
+                print_error(format_args!("line {}: '{}' already exists; skipped", at + 1, table_cell(&key)));
+            }
+            Err(reason) => {
+                failed_count += 1;
+                print_error(format_args!("line {}: {reason}", at + 1));
+            }
+        }
+    }
+    eprintln!("{written} written, {skipped} skipped, {failed_count} failed");
+    if skipped + failed_count == 0 { Ok(()) } else { Err(ExitCode::from(EXIT_FAILURE)) }
+}
+
+fn open_input(file: Option<&Path>) -> CliResult<Box<dyn BufRead>> {
+    match file.filter(|file| *file != Path::new("-")) {
+        Some(file) => File::open(file).and_then(text_file::utf8_reader).map_err(|error| {
+            fail(format!("cannot read {} ({error}); check the path and its permissions", file.display()))
+        }),
+        None => text_file::utf8_reader(io::stdin().lock())
+            .map_err(|error| fail(format!("cannot read standard input: {error}"))),
+    }
+}
+
+fn import_record(store: &Store, masters: &MasterConnections, record: &LockRecord) -> Result<ImportOutcome, String> {
+    if companion::is_reserved_key(&record.key) {
+        return Err("has a key with the reserved prefix lockgate:".into());
+    }
+    let owner = &record.owner;
+    let import = match &record.kind {
+        LockKind::SetNx => ImportedLock::Plain { value: owner, lease_ms: record.ttl_ms },
+        LockKind::Fenced { fence, level, acquired_at_ms, meta } => {
+            OwnerId::new(owner).ok_or("has an invalid owner: too long, or contains the byte 0x1F")?;
+            let acquired_at_ms = acquired_at_ms.unwrap_or_else(now_ms);
+            let lease_ms = record.ttl_ms.unwrap_or_default();
+            ImportedLock::Fenced { owner, fence: *fence, level: *level, acquired_at_ms, meta, lease_ms }
+        }
+    };
+    let connection = masters.master_for_key(&record.key);
+    block_on(store.import(connection, &LockKey::new(connection.db, &record.key), &import))
+}

@@ -1,0 +1,157 @@
+//! Lists and force-releases locks through a running Lockgate, with its rules and the user's permissions.
+
+use std::collections::HashSet;
+
+use super::listing::{ListedLock, LockVisitor, report_io_error, table_cell};
+use super::record::{LockKind, LockRecord};
+use crate::cli::args::LockFilter;
+use crate::cli::direct::{DirectConnection, REPLY_TIMEOUT};
+use crate::cli::fields::{ClientIdentity, map_bytes, map_text, map_u64};
+use crate::cli::lock_list::{FIRST_CURSOR, read_lock_page};
+use crate::cli::output::{CliResult, fail, print};
+use crate::cli::upstream::MasterConnections;
+use lockgate_client::{BlockingClient, ServerTarget, error_text};
+use lockgate_core::domain::{Fence, PriorityLevel};
+use lockgate_core::text::escape;
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_telemetry::log::print_error;
+
+/// `LOCK.LIST` reads only 4096 bytes of a value. A lock whose owner and metadata are shorter than this is certainly complete.
+const MAX_COMPLETE_LISTED_BYTES: usize = 2048;
+
+pub(super) struct NodeLocks<'a> {
+    server: &'a ServerTarget,
+    client: BlockingClient,
+}
+
+impl<'a> NodeLocks<'a> {
+    pub(super) fn connect(server: &'a ServerTarget) -> CliResult<Self> {
+        let client = server.connect(REPLY_TIMEOUT).map_err(|error| fail(server.diagnose_error(&error)))?;
+        Ok(NodeLocks { server, client })
+    }
+
+    /// Returns the raw reply. Fails on an error reply.
+    pub(super) fn call(&mut self, args: &[&[u8]]) -> CliResult<Vec<u8>> {
+        let reply = self.client.call(args).map_err(|error| fail(self.server.diagnose_error(&error)))?;
+        match error_text(&reply) {
+            Some(error) => Err(self.report_error_reply(&error)),
+            None => Ok(reply),
+        }
+    }
+
+    fn report_error_reply(&self, error: &str) -> std::process::ExitCode {
+        let hint = match error.starts_with("ERR unknown command") {
+            true => "; --connect needs a current Lockgate, and --upstream takes a Redis",
+            false => "",
+        };
+        fail(format!("{}: {}{hint}", self.server, error.trim_end()))
+    }
+
+    pub(super) fn for_each(&mut self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
+        self.scan(filter, visit, |_, lock| Ok(Some(lock)))
+    }
+
+    /// Visits the locks that `import` can write again, each with its whole value.
+    pub(super) fn for_each_string(&mut self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
+        self.scan(filter, visit, |node, lock| {
+            let LockRecord { key, owner, kind, .. } = &lock.record;
+            let meta_len = match kind {
+                LockKind::Fenced { meta, .. } => meta.len(),
+                LockKind::SetNx if matches!(&node.call(&[b"TYPE", key])?[..], b"+hash\r\n" | b"+zset\r\n") => {
+                    print_error(format_args!("'{}' is not a string and cannot be exported; skipped", table_cell(key)));
+                    return Ok(None);
+                }
+                LockKind::SetNx => 0,
+            };
+            if owner.len() + meta_len < MAX_COMPLETE_LISTED_BYTES {
+                return Ok(Some(lock));
+            }
+            Ok(decode(&node.call(&[b"LOCK.INFO", key])?).ok().as_ref().and_then(parse_lock))
+        })
+    }
+
+    fn scan(
+        &mut self,
+        filter: &LockFilter,
+        visit: LockVisitor<'_>,
+        prepare: impl Fn(&mut Self, ListedLock) -> CliResult<Option<ListedLock>>,
+    ) -> CliResult {
+        let options = [("MATCH", &filter.pattern), ("OWNER", &filter.owner)];
+        let options: Vec<&[u8]> = options
+            .iter()
+            .flat_map(|(name, value)| value.iter().flat_map(|value| [name.as_bytes(), value.as_bytes()]))
+            .collect();
+        // A scan may return a key twice.
+        let (mut next, mut visited) = (Some(FIRST_CURSOR.to_vec()), HashSet::new());
+        while let Some(cursor) = next {
+            let mut locks = Vec::new();
+            next = read_lock_page(&mut self.client, &cursor, &options, |lock| locks.extend(parse_lock(lock)))
+                .map_err(|error| fail(self.server.diagnose_error(&error)))?
+                .map_err(|error| self.report_error_reply(&error))?;
+            for lock in locks.into_iter().filter(|lock| visited.insert(lock.record.key.clone())) {
+                if let Some(Err(error)) = prepare(self, lock)?.map(&mut *visit) {
+                    return report_io_error(&error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Releases each lock regardless of its holder. Continues after a key that fails.
+    pub(super) fn force(&mut self, keys: &[String]) -> CliResult {
+        let mut status = Ok(());
+        for key in keys {
+            let outcome = match self.call(&[b"LOCK.FORCE", key.as_bytes()]) {
+                Ok(reply) if reply == b":0\r\n" => "not held",
+                Ok(_) => "freed",
+                Err(code) => {
+                    status = Err(code);
+                    continue;
+                }
+            };
+            print(&format!("{}: {outcome}\n", escape(key)))?;
+        }
+        status
+    }
+
+    /// Since when the history of `key` is complete, if that can be read.
+    pub(super) fn history_since_ms(&mut self, key: &[u8]) -> Option<u64> {
+        map_u64(&decode(&self.client.call(&[b"LOCK.INFO", key]).ok()?).ok()?, "history_since")
+    }
+
+    /// Whether the node's upstream is a cluster. Fails for a quorum, where the import's script would reach only one master.
+    pub(super) fn is_cluster_for_import(&mut self) -> CliResult<bool> {
+        let reply = self.call(&[b"LOCK.CONFIG", b"GET", b"upstream"])?;
+        let url = decode(&reply).map(|config| map_text(&config, "upstream")).map_err(fail)?;
+        let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
+        if scheme.contains("quorum") {
+            return Err(fail("not supported on a quorum; take the locks with LOCK.ACQUIRE"));
+        }
+        Ok(scheme.contains("cluster"))
+    }
+
+    /// The node as the only master, because it routes each script to the right one.
+    pub(super) fn as_single_master(&self) -> CliResult<MasterConnections> {
+        let connection = DirectConnection::connect(self.server, REPLY_TIMEOUT)
+            .map_err(|error| fail(self.server.diagnose_error(&error)))?;
+        Ok(MasterConnections { connections: vec![connection], quorum_size: 1, cluster_slots: None })
+    }
+}
+
+/// Parses a `LOCK.INFO` map. Returns `None` if the lock is not held.
+fn parse_lock(info: &Value<'_>) -> Option<ListedLock> {
+    let acquired_at_ms = map_u64(info, "acquired_at");
+    let kind = map_u64(info, "fence").map_or(LockKind::SetNx, |fence| LockKind::Fenced {
+        fence: Some(Fence(fence)),
+        level: map_bytes(info, "priority").and_then(|name| PriorityLevel::parse(&name)).unwrap_or_default(),
+        acquired_at_ms,
+        meta: map_bytes(info, "meta").unwrap_or_default(),
+    });
+    let (key, owner) = (map_bytes(info, "key")?, map_bytes(info, "owner")?);
+    Some(ListedLock {
+        record: LockRecord { key, owner, ttl_ms: map_u64(info, "ttl"), kind },
+        acquired_at_ms,
+        waiters: map_u64(info, "waiters").unwrap_or(0),
+        client: ClientIdentity::from_map(info),
+    })
+}

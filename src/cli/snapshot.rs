@@ -1,0 +1,268 @@
+//! Fetches a snapshot of the locks, queues and statistics of a running Lockgate.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use super::fields::{ClientIdentity, map_bytes, map_text, map_u64};
+use super::health::NodeHealth;
+use super::lock_list::{FIRST_CURSOR, read_lock_page};
+use super::table::now_ms;
+use lockgate_client::{BlockingClient, error_text, unexpected_reply};
+use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_telemetry::events::bytes_to_json;
+
+const MAX_LISTED_LOCKS: usize = 1000;
+/// Maximum locks with waiters that are added to a truncated list.
+const MAX_EXTRA_CONTENDED_LOCKS: usize = 100;
+/// The most deadlocks that `LOCK.DEADLOCKS` returns.
+const MAX_LISTED_DEADLOCKS: u64 = 100;
+
+#[derive(Default)]
+pub(super) struct LockRow {
+    pub key: Vec<u8>,
+    pub owner: Vec<u8>,
+    pub fence: u64,
+    pub priority: String,
+    pub waiters: u64,
+    /// The remaining lease; `None` for a lock without expiry.
+    pub ttl_ms: Option<u64>,
+    pub held_ms: Option<u64>,
+    pub meta: Vec<u8>,
+    pub client: ClientIdentity,
+}
+
+impl LockRow {
+    pub(super) fn to_json(&self) -> serde_json::Value {
+        let LockRow { key, owner, fence, priority, waiters, ttl_ms, held_ms, meta, client } = self;
+        let mut json = json!({
+            "key": bytes_to_json(key), "owner": bytes_to_json(owner), "fence": fence, "priority": priority, "waiters": waiters,
+            "ttl_ms": ttl_ms, "held_ms": held_ms, "meta": bytes_to_json(meta),
+        });
+        client.add_to_json(&mut json);
+        json
+    }
+}
+
+pub(super) struct NodeRow {
+    pub id: String,
+    pub address: String,
+    pub version: String,
+    pub is_leader: bool,
+    pub uptime_ms: u64,
+    pub last_seen_ms: u64,
+}
+
+/// One row of the selected lock's queue.
+#[derive(Default)]
+pub(super) struct WaiterRow {
+    pub owner: Vec<u8>,
+    pub priority: String,
+    pub waited_ms: u64,
+    /// Time until the wait times out.
+    pub wait_left_ms: u64,
+    pub node: Vec<u8>,
+    pub client: ClientIdentity,
+}
+
+/// An edge of the wait-for graph: `waiter` waits for `resource`, which `holder` holds.
+pub(super) struct WaitEdge {
+    pub waiter: Vec<u8>,
+    pub lock_key: Vec<u8>,
+    pub holder: Vec<u8>,
+    pub waited_ms: u64,
+}
+
+/// What `status` prints, and what `top` fetches for one screen refresh.
+#[derive(Default)]
+pub(super) struct Snapshot {
+    pub locks: Vec<LockRow>,
+    /// There are more locks than are shown.
+    pub is_lock_list_truncated: bool,
+    /// Why the locks could not be listed.
+    pub lock_list_error: Option<String>,
+    pub health: Option<NodeHealth>,
+    /// The error reply to `LOCK.HEALTH`.
+    pub health_error: Option<String>,
+    pub nodes: Vec<NodeRow>,
+    pub wait_for_edges: Vec<WaitEdge>,
+    /// The wait queue of the selected lock.
+    pub selected_lock_waiters: Vec<WaiterRow>,
+    /// The recent deadlocks of all nodes.
+    pub deadlock_count: Option<u64>,
+    // The remaining fields describe the connected node only.
+    pub node_id: String,
+    pub version: String,
+    pub mode: String,
+    pub uptime_s: u64,
+    pub grant_count: u64,
+    pub timeouts: u64,
+    /// The median and 99th percentile of the time from a release to the next waiter's grant, in ms, as text from the server.
+    pub hand_over_p50_p99_ms: [String; 2],
+}
+
+impl Snapshot {
+    pub(super) fn is_outage(&self) -> bool {
+        self.health.as_ref().is_some_and(NodeHealth::is_outage)
+    }
+
+    pub(super) fn lock_count(&self) -> Option<u64> {
+        self.lock_list_error.is_none().then_some(self.locks.len() as u64)
+    }
+
+    /// The waiters for the listed locks, on all nodes.
+    pub(super) fn waiter_count(&self) -> Option<u64> {
+        self.lock_list_error.is_none().then(|| self.locks.iter().map(|lock| lock.waiters).sum())
+    }
+
+    /// The figures of all nodes in one line. A `+` marks a lower bound.
+    pub(super) fn format_totals(&self) -> String {
+        let format = |count: Option<u64>, is_partial: bool| {
+            count.map_or("unknown".to_owned(), |count| format!("{count}{}", if is_partial { "+" } else { "" }))
+        };
+        format!(
+            "locks {}   waiting {}   deadlocks {}",
+            format(self.lock_count(), self.is_lock_list_truncated),
+            format(self.waiter_count(), self.is_lock_list_truncated),
+            format(self.deadlock_count, self.deadlock_count >= Some(MAX_LISTED_DEADLOCKS)),
+        )
+    }
+}
+
+/// Fetches a snapshot, including the wait queue of `selected`. The list of locks is truncated after `scan_time_limit`.
+pub(super) fn fetch_snapshot(
+    client: &mut BlockingClient,
+    selected: Option<&[u8]>,
+    scan_time_limit: Option<Duration>,
+) -> io::Result<Snapshot> {
+    let (now_ms, mut snapshot) = (now_ms(), fetch_node_state(client)?);
+    // Errors are ignored from here on, so that a user without permission for a command still sees the rest.
+    if let Ok(Value::Array(nodes)) = decode(&client.call(&[b"LOCK.NODES"])?) {
+        snapshot.nodes = nodes.iter().map(|node| parse_node_row(node, now_ms)).collect();
+    }
+    // The remaining commands would only wait for the upstream, through which the other nodes are reached too.
+    if snapshot.is_outage() {
+        snapshot.lock_list_error = Some("locks cannot be listed while the upstream is down".to_owned());
+        return Ok(snapshot);
+    }
+    fetch_locks(client, &mut snapshot, now_ms, scan_time_limit.map(|limit| Instant::now() + limit))?;
+    if let Ok(Value::Array(deadlocks)) = decode(&client.call(&[b"LOCK.DEADLOCKS"])?) {
+        snapshot.deadlock_count = Some(deadlocks.len() as u64);
+    }
+    if let Ok(Value::Array(edges)) = decode(&client.call(&[b"LOCK.GRAPH"])?) {
+        snapshot.wait_for_edges = edges.iter().map(parse_wait_edge).collect();
+    }
+    if snapshot.is_lock_list_truncated {
+        add_contended_locks(client, &mut snapshot, now_ms)?;
+    }
+    if let Some(key) = selected
+        && let Ok(Value::Array(waiters)) = decode(&client.call(&[b"LOCK.QUEUE", key, b"COUNT", b"100"])?)
+    {
+        snapshot.selected_lock_waiters = waiters.iter().filter_map(parse_waiter_row).collect();
+    }
+    Ok(snapshot)
+}
+
+fn fetch_node_state(client: &mut BlockingClient) -> io::Result<Snapshot> {
+    let reply = client.call(&[b"LOCK.STATS"])?;
+    let Ok(stats @ (Value::Map(_) | Value::Array(_))) = decode(&reply) else { return Err(unexpected_reply(&reply)) };
+    let count = |name| map_u64(&stats, name).unwrap_or(0);
+    let hand_over = stats.get("hand_over_ms").unwrap_or(&Value::Null);
+    let health = client.call(&[b"LOCK.HEALTH"])?;
+    Ok(Snapshot {
+        node_id: map_text(&stats, "node"),
+        version: map_text(&stats, "version"),
+        mode: map_text(&stats, "mode"),
+        uptime_s: count("uptime"),
+        grant_count: count("successful_acquires"),
+        timeouts: count("timeouts"),
+        hand_over_p50_p99_ms: ["p50", "p99"].map(|name| map_text(hand_over, name)),
+        health: NodeHealth::parse(&health),
+        health_error: error_text(&health),
+        ..Snapshot::default()
+    })
+}
+
+fn fetch_locks(
+    client: &mut BlockingClient,
+    snapshot: &mut Snapshot,
+    now_ms: u64,
+    deadline: Option<Instant>,
+) -> io::Result<()> {
+    let mut cursor = FIRST_CURSOR.to_vec();
+    loop {
+        match read_lock_page(client, &cursor, &[], |lock| snapshot.locks.extend(parse_lock_row(lock, now_ms)))? {
+            Ok(Some(next)) => cursor = next,
+            Ok(None) => return Ok(()),
+            Err(error) => {
+                snapshot.lock_list_error = Some(error);
+                break;
+            }
+        }
+        if snapshot.locks.len() >= MAX_LISTED_LOCKS || deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            break;
+        }
+    }
+    snapshot.is_lock_list_truncated = true;
+    snapshot.locks.truncate(MAX_LISTED_LOCKS);
+    Ok(())
+}
+
+/// Adds locks that have waiters but are missing from the truncated lock list, because an operator most needs to see those.
+fn add_contended_locks(client: &mut BlockingClient, snapshot: &mut Snapshot, now_ms: u64) -> io::Result<()> {
+    let mut missing: BTreeSet<&[u8]> = snapshot.wait_for_edges.iter().map(|edge| &edge.lock_key[..]).collect();
+    for lock in &snapshot.locks {
+        missing.remove(&lock.key[..]);
+    }
+    for key in missing.into_iter().take(MAX_EXTRA_CONTENDED_LOCKS) {
+        let reply = client.call(&[b"LOCK.INFO", key])?;
+        let info = decode(&reply).ok().filter(|info| map_u64(info, "held") == Some(1));
+        snapshot.locks.extend(info.and_then(|info| parse_lock_row(&info, now_ms)));
+    }
+    Ok(())
+}
+
+fn parse_lock_row(value: &Value<'_>, now_ms: u64) -> Option<LockRow> {
+    Some(LockRow {
+        key: map_bytes(value, "key")?,
+        owner: map_bytes(value, "owner").unwrap_or_default(),
+        fence: map_u64(value, "fence").unwrap_or(0),
+        priority: map_text(value, "priority"),
+        waiters: map_u64(value, "waiters").unwrap_or(0),
+        ttl_ms: map_u64(value, "ttl"),
+        held_ms: map_u64(value, "acquired_at").filter(|at| *at > 0).map(|at| now_ms.saturating_sub(at)),
+        meta: map_bytes(value, "meta").unwrap_or_default(),
+        client: ClientIdentity::from_map(value),
+    })
+}
+
+fn parse_waiter_row(value: &Value<'_>) -> Option<WaiterRow> {
+    Some(WaiterRow {
+        owner: map_bytes(value, "owner")?,
+        priority: map_text(value, "priority"),
+        waited_ms: map_u64(value, "waited").unwrap_or(0),
+        wait_left_ms: map_u64(value, "deadline").unwrap_or(0),
+        node: map_bytes(value, "node").unwrap_or_default(),
+        client: ClientIdentity::from_map(value),
+    })
+}
+
+fn parse_node_row(value: &Value<'_>, now_ms: u64) -> NodeRow {
+    let [id, address, version] = ["id", "address", "version"].map(|name| map_text(value, name));
+    NodeRow {
+        id,
+        address,
+        version,
+        is_leader: map_u64(value, "is_leader") == Some(1),
+        uptime_ms: map_u64(value, "started_at").map_or(0, |at| now_ms.saturating_sub(at)),
+        last_seen_ms: map_u64(value, "last_seen").unwrap_or(0),
+    }
+}
+
+fn parse_wait_edge(value: &Value<'_>) -> WaitEdge {
+    let [waiter, lock_key, holder] =
+        ["waiter", "resource", "holder"].map(|name| map_bytes(value, name).unwrap_or_default());
+    WaitEdge { waiter, lock_key, holder, waited_ms: map_u64(value, "waited").unwrap_or(0) }
+}
