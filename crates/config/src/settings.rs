@@ -27,6 +27,7 @@ pub static KEYS: LazyLock<Vec<&SettingSpec<Config>>> = LazyLock::new(|| {
         LinksConfig::KEYS,
         NodesConfig::KEYS,
         FailoverConfig::KEYS,
+        HistoryConfig::KEYS,
         DeadlockSection::KEYS,
         LimitsConfig::KEYS,
         HealthConfig::KEYS,
@@ -114,6 +115,7 @@ settings! {
         links: LinksConfig = LinksConfig::default();
         nodes: NodesConfig = NodesConfig::default();
         failover: FailoverConfig = FailoverConfig::default();
+        history: HistoryConfig = HistoryConfig::default();
         deadlock: DeadlockSection = DeadlockSection::default();
         limits: LimitsConfig = LimitsConfig::default();
         health: HealthConfig = HealthConfig::default();
@@ -195,6 +197,14 @@ settings! {
 }
 
 settings! {
+    /// The recent events of each lock, for LOCK.HISTORY.
+    pub struct HistoryConfig in [history] {
+        /// Memory for this node's events; the oldest are dropped, and 0 turns the history off.
+        memory: ByteSize = ByteSize(32 << 20), range(ByteSize(0), ByteSize(1 << 40));
+    }
+}
+
+settings! {
     pub struct DeadlockSection in [deadlock] {
         /// Deadlocks are broken (detect), refused (prevent), or left to time out (off).
         mode: DeadlockModeConfig = DeadlockModeConfig::Detect, applies(AtRunTime);
@@ -214,6 +224,8 @@ settings! {
         waiting_per_connection: usize = 1000, range(1, 10_000_000), applies(Never);
         /// Memory for the keys, owners and META of waiting calls; further waits get QUEUEFULL.
         waiting_bytes: ByteSize = ByteSize(64 << 20), range(ByteSize(64 << 10), ByteSize(1 << 40)), applies(AtRunTime);
+        /// Memory for the scripts, tokens and pollers of fair rules; beyond it, calls are not ordered.
+        fair_memory: ByteSize = ByteSize(32 << 20), range(ByteSize(64 << 10), ByteSize(1 << 40));
         /// Maximum length of an owner.
         owner: ByteSize = ByteSize(1 << 10), range(ByteSize(1), ByteSize(1 << 20)), applies(AtRunTime);
         /// Maximum length of META.
@@ -368,6 +380,10 @@ settings! {
         pattern: String = String::new(), name("match");
         /// How long a SET NX on a held lock queues before returning nil; 0s does not wait.
         wait: Option<Duration> = None;
+        /// Serves clients that retry in the order of their first attempts, and answers first attempts at once. Excludes wait.
+        fair: bool = false;
+        /// Longest delay of one retry under fair; 0s keeps the order without delaying any call.
+        fair_hold: Option<Duration> = Some(millis(250));
         /// Default priority: low, normal, high or critical.
         priority: Option<PriorityLevel> = None;
         /// Whether the rule is active (on), only observes (shadow) or is disabled (off).

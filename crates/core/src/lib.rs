@@ -1,7 +1,9 @@
 //! Lock logic without I/O: domain types, the lock value, the wait queue of a key, the grant rule and deadlock detection. Time is passed in.
 
+pub mod client;
 pub mod decimal;
 pub mod domain;
+pub mod fair;
 pub mod grant;
 pub mod locks;
 pub mod reclaim;

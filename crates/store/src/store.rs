@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::{Notify, broadcast};
 
+use crate::any_caller::TypeErasedCaller;
 use crate::companion::KeyLayout;
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
@@ -357,6 +358,22 @@ impl Store {
         is_rule_key: bool,
     ) -> Result<Option<HeldLock>> {
         dispatch!(self, caller, read_holder(key, ReadMode::ForUpdate, is_rule_key))
+    }
+
+    /// Like [`Store::list_locks`], and also returns the page's hashes and sorted sets, unless the upstream is a quorum.
+    pub async fn list_locks_and_collections(
+        &self,
+        caller: &impl Caller,
+        db: Db,
+        args: &LockListArgs,
+        is_rule_key: impl Fn(&LockKey) -> bool,
+    ) -> Result<(LockScanPage, Vec<LockKey>)> {
+        if !Store::has_single_master(caller) {
+            return Ok((self.list_locks(caller, db, args, is_rule_key).await?, Vec::new()));
+        }
+        ScanRequest { db, args, is_rule_key: &is_rule_key }
+            .scan_locks_and_collections(TypeErasedCaller::new(caller.clone()))
+            .await
     }
 
     /// Returns one page of the held locks in `db`. The caller must apply the owner filter in `args` itself.

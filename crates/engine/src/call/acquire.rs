@@ -99,6 +99,7 @@ impl<C: Caller> AcquireCall<'_, C> {
         self.record_and_reply(lease, answer, shared.now())
     }
 
+    #[inline]
     pub fn build_request(&self) -> AcquireRequest {
         let AcquireCall { components, ctx, key, args } = *self;
         let (shared, user) = (&*components.shared, &*ctx.user);
@@ -175,6 +176,7 @@ pub fn build_request(
         max_waiters_override: rule.and_then(|rule| rule.max_waiters),
         inherited_position: deadline.and_then(|_| inherited_positions.take(key, args.owner.as_bytes(), clock.now())),
         deadline,
+        client: None,
     }
 }
 

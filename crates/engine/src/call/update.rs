@@ -15,6 +15,7 @@ use super::queue_driver::LockAccess;
 use crate::confirmation::{WrittenLease, confirm_lease, ensure_not_cut_off};
 use crate::context::RequestContext;
 use crate::error::{LockError, UnconfirmedChange};
+use crate::history::{HistoryEvent, HistoryKind};
 use crate::holds::HoldEndEvidence;
 use crate::renewal::LeaseOutcome;
 use crate::reply::{CallResult, LockReply, integer};
@@ -104,11 +105,13 @@ pub async fn transfer<C: Caller>(
         tracing::info!(%key, %from, %to, fence, by, %user, "a renewed lock was transferred over another connection");
     }
     keepalives.mark_released(&key, from.as_bytes());
-    let held_us = holds.record_hold_end(&key, HoldEndEvidence::Confirmed { since_ms });
+    let held_us = holds.record_hold_end(&key, HoldEndEvidence::Confirmed { since_ms }, clock.now());
     let kind = LockEventKind::Transferred { to: to.as_bytes(), held_us };
-    stats.emit_client_event(Some(&ctx.client_identity()), kind, &key, from.as_bytes(), Some(grant.fence), clock.now());
+    stats.emit_client_event(Some(ctx.client_identity()), kind, &key, from.as_bytes(), Some(grant.fence), clock.now());
+    let event = HistoryEvent::new(HistoryKind::Transferred, from.as_bytes(), clock.now());
+    holds.history.record(&key, &HistoryEvent { elapsed_us: held_us, client: Some(&ctx.client.label), ..event });
     holds.remove_from_indexes(&key, Some(&from));
-    path.grants.record_transfer(&ctx.user, &key, (&to, grant.fence), left_ms);
+    path.grants.record_transfer(&ctx.client, &key, (&to, grant.fence), left_ms);
     path.grants.announce_fence_offset().await;
     let confirmed = confirm_lease(&path.shared, &ctx.service_link, &key, WrittenLease::Granted(&grant.value)).await;
     confirmed.map_err(|why| LockError::unconfirmed(&key, UnconfirmedChange::Transfer, why))?;

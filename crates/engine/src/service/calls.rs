@@ -26,7 +26,8 @@ use crate::call::{
 use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
-use crate::query::listing;
+use crate::fair::{FairLocks, FairStatus};
+use crate::query::{history, listing};
 use crate::reply::{CallResult, LockReply};
 use crate::settings::LockKeyRule;
 
@@ -34,7 +35,18 @@ impl LockService {
     /// Builds the lock request for a `SET NX` on a key that matches the `[[lock_keys]]` rule `rule`.
     #[inline]
     pub fn set_nx_request(&self, db: Db, rule: &LockKeyRule, args: &SetNxArgs<'_>) -> Request {
-        Request::SetNx(LockKey::new(db, args.key), set_nx::set_nx_from_rule(&self.shared, rule, args))
+        let key = LockKey::new(db, args.key);
+        let set_nx = set_nx::set_nx_from_rule(&self.shared, &key, rule, args);
+        Request::SetNx(key, set_nx)
+    }
+
+    #[inline]
+    pub fn fair_locks(&self) -> FairLocks<'_> {
+        FairLocks(&self.shared)
+    }
+
+    pub fn fair_status(&self) -> FairStatus {
+        self.shared.fair.status()
     }
 
     /// Admits or refuses a request of `user`. A refusal is answered, counted and audited when the call runs.
@@ -172,6 +184,9 @@ impl LockService {
                 Box::pin(queries.promote(ctx, at(key), owner, priority)).await
             }
             LockCommand::Queue { key, count } => Box::pin(queries.list_waiters(ctx, at(key), count)).await,
+            LockCommand::History { key, count } => {
+                Box::pin(history::run_lock_history(components, &ctx.client_link, at(key), count)).await
+            }
             LockCommand::List(args) => Box::pin(listing::run_lock_list(shared, ctx, args)).await,
             LockCommand::Force { key } => Box::pin(release::force(components, ctx, at(key))).await,
             LockCommand::AcquireAll(args) => {

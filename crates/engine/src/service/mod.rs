@@ -3,6 +3,7 @@
 mod calls;
 mod control;
 mod leases;
+mod library_holds;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,10 +14,11 @@ use tokio::task::JoinSet;
 
 use crate::call::{LockComponents, admission, release};
 use crate::deadlock::{DeadlockHistory, DeadlockSearch};
+use crate::fair;
 use crate::health::{UpstreamHealth, run_health_alerts};
 use crate::holds::ExpiryWatcher;
 use crate::peers::{DeadNodeCleanup, Leadership, PeerConfigSync, PeerRpcHandler, RpcArgs, RpcOrigin, RpcRequest};
-use crate::query::{WaiterCommands, queue_lengths};
+use crate::query::{WaiterCommands, history, holders, queue_lengths};
 use crate::quorum::{QuorumWrites, watch_quorum_masters};
 use crate::reclaim::{self, follow_masters, maintain_registry};
 use crate::settings::LockSettings;
@@ -42,7 +44,8 @@ pub struct LockService {
 type StartBackgroundTask = for<'a> fn(&'a LockService, &'a Rc<Router>) -> BoxedTask<'a>;
 
 /// The node's background tasks other than the key watcher, with the names that they have in the log.
-const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 7] = [
+const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 8] = [
+    ("pollers", |node, _| Box::pin(node.shared.sweep_fair_table())),
     ("reclaim", |node, router| Box::pin(follow_masters(&node.shared, router))),
     ("lease checks", |node, router| Box::pin(maintain_registry(&node.shared, router))),
     ("node housekeeping", |node, router| Box::pin(node.leadership.run_election_and_cleanup(router))),
@@ -104,12 +107,15 @@ impl LockService {
         release::on_peer_release(components, request, origin);
         admission::answer_user_locks_rpc(shared, request)
             .or_else(|| queue_lengths::answer_queue_length_rpc(shared, request))
+            .or_else(|| holders::answer_holders_rpc(shared, request))
+            .or_else(|| history::answer_history_rpc(shared, request))
             .or_else(|| shared.inherited_positions.answer_peer_rpc(request, reserved_ms, shared.now()))
             .or_else(|| components.deadlocks.answer_peer_rpc(request))
             .or_else(|| components.grants.answer_fence_offset_rpc(request))
             .or_else(|| self.queue_queries.answer_peer_rpc(request, origin))
             .or_else(|| self.deadlock_history.answer_peer_rpc(request))
             .or_else(|| reclaim::answer_peer_rpc(shared, request, origin))
+            .or_else(|| fair::answer_peer_rpc(shared, request, origin))
             .or_else(|| self.leadership.answer_peer_rpc(request))
             .or_else(|| self.peer_config.answer_peer_rpc(request, origin))
     }

@@ -5,6 +5,7 @@
 mod batch;
 mod callers;
 mod command;
+mod fair_scripts;
 mod filter;
 mod lease_writes;
 mod pause;
@@ -24,8 +25,9 @@ use std::task::{Context, Poll};
 use smallvec::SmallVec;
 
 use self::batch::UnsentLockBatch;
-pub use self::callers::run_as_service;
-use self::callers::{LockCallers, SetNxExecution};
+use self::callers::SetNxExecution;
+pub use self::callers::{LockCallers, run_as_service};
+pub use self::fair_scripts::plan_fair_command;
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
 use self::lease_writes::RecoveryWait;
 pub use self::lease_writes::{LeaseWrite, LeaseWritePlan};
@@ -52,9 +54,11 @@ pub struct LockClient {
     set_nx_holds: SetNxHolds,
     /// The pipelined lock calls in flight, created on first use. They must also be polled while the session runs another command.
     pub pipelined_calls: Option<Rc<PipelinedLockCalls>>,
-    /// Cached until the identity, database or protocol changes.
+    /// Cached until the identity, name, database or protocol changes.
     callers: Option<Rc<LockCallers>>,
     recovery_wait: RecoveryWait,
+    /// The connection has sent a command such as `BLPOP`.
+    pub has_used_blocking_command: bool,
 }
 
 /// The result of trying to pipeline a lock command.
@@ -93,9 +97,9 @@ impl LockClient {
         self.recovery_wait.poll(cx, write, &keys, service)
     }
 
-    /// Lockgate's own caller.
-    pub fn service_caller(&mut self, client: &Client, auth: &SessionAuth) -> &LinkCaller {
-        &LockCallers::get_or_refresh(&mut self.callers, client, auth).as_service
+    /// The session's current callers and identity.
+    pub fn callers(&mut self, client: &Client, auth: &SessionAuth) -> &LockCallers {
+        LockCallers::get_or_refresh(&mut self.callers, client, auth)
     }
 
     /// Records the holds that pipelined `SET NX` calls have acquired.
@@ -156,7 +160,7 @@ impl LockClient {
             }
         };
         let key_hash = match &request {
-            Request::SetNx(key, set_nx) if set_nx.wait_ms == 0 => key.cached_hash(),
+            Request::SetNx(key, _) if !request.may_wait() => key.cached_hash(),
             Request::Lock(Some(key), _) => key.cached_hash(),
             _ => return PipelineOutcome::RunSerially(None),
         };
