@@ -15,6 +15,12 @@ pub(super) fn has_wait(rule: &RuleConfig) -> bool {
     rule.wait.is_some_and(|wait| !wait.is_zero()) && !rule.barge && rule.mode != Mode::Off
 }
 
+/// Whether the rules make a string that Lockgate did not write a lock. A fair rule for all keys does not, because it is meant for a
+/// server that also stores data.
+pub(super) fn is_lock_by_name(rules: &[RuleConfig], key: &[u8]) -> bool {
+    find_rule(rules, key).is_some_and(|rule| !(rule.fair && rule.pattern == "*"))
+}
+
 /// The `--fair` flag for `pattern`, quoted for a shell.
 pub(super) fn fair_flag(pattern: &str) -> String {
     format!("--fair '{}'", pattern.replace('\'', r"'\''"))

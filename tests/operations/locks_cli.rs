@@ -45,6 +45,7 @@ fn list_shows_only_locks() {
     for arg in ["orders:1", "ann", &fence.to_string(), "high", "batch"] {
         assert!(lines[2].contains(arg), "{arg} in {list}");
     }
+    assert!(!stdout_of(&locks(&fixture, &["list", "--fair", "*"], b"")).contains("session:1"));
     assert_eq!(stdout_of(&locks(&fixture, &["list", "--owner", "bob"], b"")).lines().count(), 1);
     assert_eq!(stdout_of(&locks(&fixture, &["list", "--match", "orders:?"], b"")).lines().count(), 2);
 }

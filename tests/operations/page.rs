@@ -12,11 +12,13 @@ fn run_scenario(scenario: &str) {
         "run scripts/setup-tests.sh first: no chromium"
     );
     let server = RedisServer::start();
-    let lockgate =
-        Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some("admin_token = 's3cret'\n"));
+    let config = "admin_token = 's3cret'\n[nodes]\nid = 'lock-1'\n";
+    let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(config));
+    let peer = (scenario == "states").then(|| Lockgate::for_server_with(&server, "[nodes]\nid = 'lock-2'\n"));
     let admin = Admin::of(&lockgate).0.to_string();
     let mut child = tools::client_script("page.mjs")
         .args([&lockgate.port().to_string(), scenario, &admin, "s3cret", &server.pid().to_string()])
+        .args(peer.as_ref().map(|peer| peer.port().to_string()))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -93,7 +93,7 @@ export class Detail {
   show(told) {
     this.told = told;
     const facts = told.held
-      ? [['Holder', h('bdi', {}, shown(told.owner))],
+      ? [[told.owners.length > 1 ? plural(told.owners.length, 'holder') : 'Holder', told.owners.map((owner) => h('p', {}, h('bdi', {}, shown(owner))))],
         ['Client', told.client ? h('bdi', {}, shown(told.client)) : 'unknown (not taken through a running node)'],
         ['Client name', h('bdi', {}, shown(told.client_name) || '–')], ['User', h('bdi', {}, shown(told.user) || '–')],
         ['Held for', told.acquired_at ? `${ticking(Date.now() - told.acquired_at)}, since ${clockTime(told.acquired_at)}` : 'unknown'],

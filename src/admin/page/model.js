@@ -6,6 +6,8 @@ export class Locks {
   constructor() {
     this.byId = new Map();
     this.listing = 0;
+    /** Waiter counts by key. They outlast a hand-over, so that a busy lock keeps its row. */
+    this.waiting = new Map();
     /** When something last happened to a key: an answer that was asked for before is older. */
     this.touched = new Map();
   }
@@ -38,6 +40,7 @@ export class Locks {
       text: known?.text ?? shown(told.key),
       owner: told.owner,
       ownerText: shown(told.owner),
+      otherOwners: Math.max(0, (told.owners?.length ?? 0) - 1),
       clientText: clientShown(told),
       // An event does not say who the client is.
       heardAt: 'client' in told ? null : now,
@@ -47,7 +50,7 @@ export class Locks {
       priority: told.priority,
       node: told.node,
       meta: told.meta,
-      waiters: known?.waiters ?? told.waiters ?? 0,
+      waiters: known?.waiters ?? told.waiters ?? this.waiting.get(id) ?? 0,
       seen: this.listing,
     });
   }
@@ -63,7 +66,7 @@ export class Locks {
           key: event.key, held: 1, owner: event.owner, fence: event.fence, ttl: event.ttl_ms ?? -1,
           acquired_at: known?.fence === event.fence && known?.since ? known.since : event.at_ms,
           priority: known?.fence === event.fence ? known?.priority : null,
-          node: event.node, meta: known?.fence === event.fence ? known?.meta : null, waiters: known?.waiters ?? 0,
+          node: event.node, meta: known?.fence === event.fence ? known?.meta : null,
         }, now);
         return true;
       case 'released': case 'forced': case 'expired':
@@ -80,8 +83,8 @@ export class Locks {
 
   /** How many wait for each key, of all nodes. */
   waited(queues, db) {
-    const counts = new Map(queues.filter((queue) => queue.db === db).map((queue) => [idOf(queue.key), queue.waiters]));
-    for (const lock of this.byId.values()) lock.waiters = counts.get(lock.id) ?? 0;
+    this.waiting = new Map(queues.filter((queue) => queue.db === db).map((queue) => [idOf(queue.key), queue.waiters]));
+    for (const lock of this.byId.values()) lock.waiters = this.waiting.get(lock.id) ?? 0;
   }
 
   /** Those whose lease should be over by now: they were lengthened, or are gone. */

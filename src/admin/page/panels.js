@@ -127,7 +127,7 @@ function bannerText(health, lostAt) {
     return [upstream, Math.abs(known - at) < 2000 ? known : at];
   }));
   const outages = [...lostAtByMaster].map(([upstream, at]) => `Upstream ${shown(upstream)} is unreachable since ${clockTime(at)}. `).join('');
-  const cause = outages + sentence(health.reasons[0].says);
+  const cause = outages + sentence(health.reasons[0].says.replace(outages ? /^the upstream cannot be reached: / : '', ''));
   return health.status === 'down' ? `${cause}. No locks can be granted.` : `The upstream is degraded. ${cause}.`;
 }
 
@@ -146,7 +146,7 @@ const masters = (upstreams) => h('div.wide.masters', {}, h('table', {},
 
 function healthFigures({ upstreams, pool }) {
   const distinct = (read) => [...new Set(upstreams.map(({ details }) => read(details)).filter(Boolean))].join('; ');
-  const slow = upstreams.map(({ details }) => details.slow_commands).filter((count) => count !== null);
+  const slow = upstreams.filter(({ status }) => status !== 'down').map(({ details }) => details.slow_commands).filter((count) => count !== null);
   return [
     ['Server', distinct(({ server }) => server)],
     ['Persistence', distinct(({ persistence }) => persistence && `append-only file ${persistence.append_only_file}, snapshot ${persistence.snapshot}`)],

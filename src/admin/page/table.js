@@ -103,7 +103,7 @@ export class Table {
     cells.key.title = lock.text;
     say(cells.ownerName, lock.ownerText);
     cells.ownerName.title = `Only locks of ${lock.ownerText}`;
-    say(cells.client, lock.clientText);
+    say(cells.client, [lock.otherOwners ? `and ${lock.otherOwners} more` : '', lock.clientText].filter(Boolean).join(' · '));
     cells.client.title = lock.clientText;
     say(cells.since, lock.since ? ticking(now - lock.since) : '–');
     const left = lock.until - now;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::findings::ServerFacts;
 use super::rules::try_only_library;
 use crate::cli::direct::{DirectConnection, ScannedStringKey};
-use crate::cli::rules::find_rule;
+use crate::cli::rules::is_lock_by_name;
 use crate::cli::table::escape_truncated;
 use lockgate_client::traffic::{SYMFONY_WRITE_MEMBER, is_redisson_holder};
 use lockgate_config::RuleConfig;
@@ -38,14 +38,12 @@ pub(super) fn scan_keys(
 }
 
 fn scan_strings(facts: &mut ServerFacts, connection: &DirectConnection, rules: &[RuleConfig]) -> io::Result<()> {
-    // A fair rule for all keys is meant for a server that also stores data, so it does not make a string a lock.
-    let is_lock_key = |key: &[u8]| find_rule(rules, key).is_some_and(|rule| !(rule.fair && rule.pattern == "*"));
     let (started_at, mut cursor) = (Instant::now(), b"0".to_vec());
     while let Ok((strings, next)) =
         connection.scan_string_keys(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)?
     {
         for ScannedStringKey { key, value, ttl_ms } in strings {
-            if ttl_ms.is_none() && (LockValue::parse(&value).is_some() || is_lock_key(&key)) {
+            if ttl_ms.is_none() && (LockValue::parse(&value).is_some() || is_lock_by_name(rules, &key)) {
                 let (samples, count) = &mut facts.locks_without_expiry;
                 *count += 1;
                 samples.extend((samples.len() < MAX_SAMPLE_KEYS).then(|| escape_truncated(&key, 60)));

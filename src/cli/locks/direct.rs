@@ -7,10 +7,11 @@ use super::listing::{LockVisitor, report_io_error, table_cell};
 use super::record::{LockKind, LockRecord};
 use crate::cli::args::LockFilter;
 use crate::cli::output::{CliResult, fail, print};
+use crate::cli::rules::{find_rule, is_lock_by_name};
 use crate::cli::upstream::{MasterConnections, block_on};
+use lockgate_config::RuleConfig;
 use lockgate_core::domain::{LockKey, WallClock};
 use lockgate_core::text::escape;
-use lockgate_engine::LockKeyRules;
 use lockgate_resp::commands::glob;
 use lockgate_store::companion::KeyLayout;
 use lockgate_store::{HolderOutcome, ScriptContext, Store};
@@ -20,7 +21,7 @@ const MAX_LOCK_VALUE_BYTES: usize = 64 << 10;
 
 pub(super) struct DirectLocks<'a> {
     pub masters: &'a MasterConnections,
-    pub rules: LockKeyRules,
+    pub rules: &'a [RuleConfig],
 }
 
 impl DirectLocks<'_> {
@@ -38,7 +39,7 @@ impl DirectLocks<'_> {
                 stale_waiter: None,
                 current_hold_fence: None,
             };
-            let is_rule_key = rules.find(&key.name, b"").is_some();
+            let is_rule_key = find_rule(rules, &key.name).is_some();
             match block_on(store.release(connection, &key, None, None, &[], times, is_rule_key)) {
                 Ok(freed) if freed.outcome == HolderOutcome::Applied => {
                     let record =
@@ -59,7 +60,7 @@ impl DirectLocks<'_> {
     pub(super) fn for_each(&self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
         let DirectLocks { masters, rules } = self;
         let is_selected = |record: &LockRecord| {
-            (matches!(record.kind, LockKind::Fenced { .. }) || rules.find(&record.key, b"").is_some())
+            (matches!(record.kind, LockKind::Fenced { .. }) || is_lock_by_name(rules, &record.key))
                 && filter.owner.as_ref().is_none_or(|owner| owner.as_bytes() == record.owner)
                 && filter.pattern.as_ref().is_none_or(|glob| glob::matches(glob.as_bytes(), &record.key))
         };

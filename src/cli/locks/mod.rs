@@ -15,7 +15,6 @@ use direct::DirectLocks;
 use listing::{LockPrinter, OutputFormat};
 use lockgate_config::url::Upstream;
 use lockgate_config::{Config, ConfigSources};
-use lockgate_engine::LockKeyRules;
 use node::NodeLocks;
 
 pub(super) fn run_locks_command(sources: &ConfigSources, connect: &ConnectArgs, command: &LocksCommand) -> CliResult {
@@ -35,7 +34,7 @@ pub(super) fn run_locks_command(sources: &ConfigSources, connect: &ConnectArgs, 
 fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {
     let masters =
         MasterConnections::connect(config).map_err(|reason| fail(format!("could not query the upstream: {reason}")))?;
-    let locks = DirectLocks { masters: &masters, rules: LockKeyRules::from_config(&config.lock_keys) };
+    let locks = DirectLocks { masters: &masters, rules: &config.lock_keys };
     let list = |filter, format| LockPrinter::new(format, false).print_all(|visit| locks.for_each(filter, visit));
     match command {
         LocksCommand::List { filter, json: false } => list(filter, OutputFormat::Table),

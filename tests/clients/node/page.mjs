@@ -1,10 +1,10 @@
-// The page of the admin server, driven as a person would: node page.mjs PORT WHAT ADMIN TOKEN UPSTREAM_PID. Ends with "seen" when all was as it should be.
+// The page of the admin server, driven as a person would: node page.mjs PORT WHAT ADMIN TOKEN UPSTREAM_PID [PEER_PORT]. Ends with "seen" when all was as it should be.
 
 import assert from 'node:assert/strict';
 import Redis from 'ioredis6';
 import { Browser } from './browser.mjs';
 
-const [port, what, admin, token, upstreamPid] = process.argv.slice(2);
+const [port, what, admin, token, upstreamPid, peerPort] = process.argv.slice(2);
 const redis = new Redis({ port: Number(port), host: '127.0.0.1' });
 const browser = new Browser();
 
@@ -46,15 +46,16 @@ async function inspect(page, name, { width = 1440, height, controls: controlsMin
   await page.picture(`${pictures}/${name}.webp`, 'webp', 80);
 }
 
-/** Holds locks, queues waiters and keeps one lock changing hands until the process exits. */
+/** Holds locks, queues waiters on the other node and keeps one lock changing hands until the process exits. */
 async function makeBusy() {
   const levels = ['normal', 'high', 'normal', 'low', 'critical'];
-  const connect = () => redis.duplicate().on('error', () => {});
+  const connect = () => redis.duplicate({ port: Number(peerPort) }).on('error', () => {});
   const wait = (key, owner, level) => connect().call('LOCK.ACQUIRE', key, owner, 'WAIT', 300_000, 'PRIORITY', level).catch(() => {});
   await redis.client('SETNAME', 'shop');
   const keys = ['deploy:production', 'invoices:2041', 'orders:1007', 'orders:1012', 'reports:daily', 'stock:berlin', 'stock:lisbon'];
   for (const [at, key] of keys.entries()) await redis.call('LOCK.ACQUIRE', key, `worker-${at + 1}`, 'TTL', 200_000 + at * 70_000, 'PRIORITY', levels[at % 5]);
   await redis.set('lock:legacy-import', 'cron-7', 'NX');
+  await connect().call('LOCK.ACQUIRE', 'orders:1007', 'checkout-9', 'WAIT', 1);
   levels.forEach((level, at) => wait('orders:1007', `checkout-${at + 1}`, level));
   wait('deploy:production', 'ci-418', 'normal');
   wait('invoices:2041', 'worker-3', 'high');
@@ -77,6 +78,7 @@ const stories = {
     const page = await open();
     await page.until('the list is empty', shows('empty', 'No locks are held'));
     await page.until('the master is listed', shows('health-list', 'healthy'));
+    await page.until('both nodes are known', shows('nodes-count', '2 nodes'));
     await inspect(page, 'empty');
     const wait = await makeBusy();
     await page.until('queues are shown', shows('queue-list', 'ci-418'));

@@ -47,6 +47,18 @@ fn an_export_through_a_node_is_imported_through_a_node() {
 }
 
 #[test]
+fn a_hash_lock_is_listed_but_not_exported() {
+    let fixture = Fixture::with_config("[[lock_keys]]\nmatch = '*'\nfair = true\n");
+    let script = "if redis.call('exists', KEYS[1]) == 1 then return redis.call('pttl', KEYS[1]) end \
+                  redis.call('hincrby', KEYS[1], ARGV[2], 1) redis.call('pexpire', KEYS[1], ARGV[1])";
+    fixture.client().call(&["EVAL", script, "1", "cart:1", "60000", "6f1c0d6e-1111-4222-8333-94f5d0a1b2c3:1"]);
+    let node = fixture.lockgate.addr();
+    eventually("it is listed", || stdout_of(&through(node, &["list"])).contains("cart:1").then_some(()));
+    let export = through(node, &["export"]);
+    assert!(export.stdout.is_empty() && text(&export.stderr).contains("'cart:1' is not a string"), "{export:?}");
+}
+
+#[test]
 fn the_environment_selects_a_node_unless_an_upstream_is_named() {
     let (fixture, other) = (Fixture::new(), RedisServer::start());
     fixture.client().acquires("orders:1", "ann");
