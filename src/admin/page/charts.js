@@ -94,7 +94,7 @@ export class Charts {
     const data = [at, grants, waiting];
     const known = this.charts.get('live');
     const line = $('chart-live').querySelector('.quantiles');
-    say(line, `${compact(grants.at(-1))} grants/s · ${plural(waiting.at(-1), 'waiter')}`);
+    say(line, `${compact(grants.at(-1))} grants/s · ${waiting.at(-1) === null ? 'waiters unknown' : plural(waiting.at(-1), 'waiter')}`);
     if (known) return void known.setData(data);
     const axis = { stroke: css('--faint'), ticks: { show: false }, font: '11px system-ui', gap: 2 };
     const options = {

@@ -40,7 +40,7 @@ function show() {
     const { locks, view } = state;
     const found = locks.view(view, Date.now());
     table.sorted(view.sort, view.down);
-    table.show(found);
+    table.show(found, state.outage ? 'unknown' : state.queues?.silent_nodes.length ? 'partial' : 'complete');
     const all = locks.byId.size;
     say($('locks-count'), state.listError ? 'unknown' : found.length === all ? plural(all, 'lock') : `${found.length.toLocaleString('en')} of ${plural(all, 'lock')}`);
     $('empty').hidden = found.length > 0;
@@ -116,7 +116,7 @@ async function looks() {
     api.get('/api/stats'), api.get(`/api/queue-status?show=${state.outage ? 0 : QUEUES_SHOWN}`), api.get('/api/graph'), api.get('/api/deadlocks'),
   ]);
   Object.assign(state, { stats, queues, deadlocks });
-  state.locks.waited(queues.queues, state.db);
+  if (!state.outage) state.locks.waited(queues.queues, state.db);
   panels.queues(queues, Boolean(state.outage), (queue) => detail.visit(queue.key, queue.db), ({ key, db }) => (db === state.db ? state.locks.byId.get(idOf(key)) : undefined));
   say($('graph-count'), state.outage ? 'this node only' : graph.length ? plural(graph.length, 'wait') : '');
   drawGraph($('graph-drawn'), graph);
@@ -143,7 +143,7 @@ async function looksAtHealth() {
     Object.assign(state, { outage: 'lockgate', lostAt: state.lostAt ?? Date.now() });
     panels.health(null, state.lostAt);
   }
-  tiles();
+  show();
 }
 
 let soon = null;
@@ -171,7 +171,7 @@ function passes() {
     state.rate = Math.max(0, (stats.successful_acquires - lastStats.stats.successful_acquires) / seconds);
   }
   if (!lastStats || stats !== lastStats.stats) lastStats = { stats, at: now };
-  charts.passed(Math.round(state.rate ?? 0), state.queues?.queue_depth ?? stats.queue_depth);
+  charts.passed(Math.round(state.rate ?? 0), state.outage ? null : state.queues.queue_depth);
   tiles();
 }
 

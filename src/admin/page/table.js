@@ -44,7 +44,9 @@ export class Table {
     }
   }
 
-  show(locks) {
+  /** `waiterCounts` is 'complete', 'partial' while a node does not answer, or 'unknown'. */
+  show(locks, waiterCounts) {
+    this.waiterCounts = waiterCounts;
     const current = this.locks[this.at]?.id;
     this.locks = locks;
     // The row that was chosen stays chosen where it has moved to.
@@ -113,7 +115,7 @@ export class Table {
     const whole = lock.since ? lock.until - lock.since : 0;
     cells.bar.style.width = endless || !whole ? '0' : `${Math.max(0, Math.min(100, (100 * left) / whole)).toFixed(1)}%`;
     cells.bar.classList.toggle('soon', left < 5000);
-    say(cells.waiters, lock.waiters ? String(lock.waiters) : '·');
+    say(cells.waiters, { complete: String(lock.waiters || '·'), partial: `${lock.waiters}+`, unknown: '?' }[this.waiterCounts]);
     cells.waiters.classList.toggle('some', lock.waiters > 0);
     say(cells.priority, lock.priority ?? '–');
     cells.priority.dataset.level = lock.priority ?? '';

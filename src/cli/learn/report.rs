@@ -80,8 +80,14 @@ fn format_proposal(report: &TrafficReport, rules: &[RuleConfig]) -> String {
         return String::new();
     }
     let flags: Vec<String> = patterns.iter().map(|pattern| fair_flag(pattern)).collect();
-    let mut out = "\nTo grant these locks in order of arrival, with try-locks still answered at once, run\n".to_owned();
-    let _ = write!(out, "\n  lockgate {}\n\nor add these rules:\n\n{RULE_ORDER_HINT}", escape(flags.join(" ")));
+    let mut out =
+        "\nTo grant these locks in order of arrival, with try-locks still answered at once, start Lockgate with\n"
+            .to_owned();
+    let _ = write!(
+        out,
+        "\n  {}\n\nor, if your configuration has rules, put these before them:\n\n{RULE_ORDER_HINT}",
+        escape(flags.join(" "))
+    );
     for pattern in patterns {
         let _ = writeln!(out, "\n[[lock_keys]]\nmatch = {}\nfair = true", escape_json(&json!(pattern).to_string()));
     }

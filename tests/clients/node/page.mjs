@@ -49,7 +49,7 @@ async function inspect(page, name, { width = 1440, height, controls: controlsMin
 /** Holds locks, queues waiters on the other node and keeps one lock changing hands until the process exits. */
 async function makeBusy() {
   const levels = ['normal', 'high', 'normal', 'low', 'critical'];
-  const connect = () => redis.duplicate({ port: Number(peerPort) }).on('error', () => {});
+  const connect = (node = peerPort) => redis.duplicate({ port: Number(node) }).on('error', () => {});
   const wait = (key, owner, level) => connect().call('LOCK.ACQUIRE', key, owner, 'WAIT', 300_000, 'PRIORITY', level).catch(() => {});
   await redis.client('SETNAME', 'shop');
   const keys = ['deploy:production', 'invoices:2041', 'orders:1007', 'orders:1012', 'reports:daily', 'stock:berlin', 'stock:lisbon'];
@@ -60,7 +60,7 @@ async function makeBusy() {
   wait('deploy:production', 'ci-418', 'normal');
   wait('invoices:2041', 'worker-3', 'high');
   for (const owner of ['mailer-1', 'mailer-2']) {
-    const client = connect();
+    const client = connect(port);
     (async () => {
       for (;;) {
         await client.call('LOCK.ACQUIRE', 'mail:outbox', owner, 'WAIT', 60_000);
@@ -112,6 +112,7 @@ const stories = {
     await page.until('the queues are not shown as empty', shows('queue-list', 'cannot be listed'));
     await page.until('the upstream is named', `/127\\.0\\.0\\.1:\\d+ is unreachable since \\d\\d:/.test(document.getElementById('banner').innerText)`);
     for (const tile of ['t-held', 't-waiting', 't-deadlocks']) await page.until(`${tile} is unknown`, shows(tile, 'unknown'));
+    await page.until('so are the waiters of each lock', `${rows("row.querySelector('.waiters').textContent !== '?'")}.length === 0`);
     await inspect(page, 'down');
     await isSafe(page);
   },
