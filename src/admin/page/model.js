@@ -1,11 +1,13 @@
 // What is known of the locks of one database. Pure: no network, no page. Times are the browser's.
 
-import { idOf, shown } from './dom.js';
+import { clientShown, idOf, shown } from './dom.js';
 
 export class Locks {
   constructor() {
     this.byId = new Map();
     this.listing = 0;
+    /** Waiter counts by key. They outlast a hand-over, so that a busy lock keeps its row. */
+    this.waiting = new Map();
     /** When something last happened to a key: an answer that was asked for before is older. */
     this.touched = new Map();
   }
@@ -38,13 +40,17 @@ export class Locks {
       text: known?.text ?? shown(told.key),
       owner: told.owner,
       ownerText: shown(told.owner),
+      otherOwners: Math.max(0, (told.owners?.length ?? 0) - 1),
+      clientText: clientShown(told),
+      // An event does not say who the client is.
+      heardAt: 'client' in told ? null : now,
       fence: told.fence,
       until: told.ttl < 0 ? Infinity : now + told.ttl,
       since: told.acquired_at,
       priority: told.priority,
       node: told.node,
       meta: told.meta,
-      waiters: known?.waiters ?? told.waiters ?? 0,
+      waiters: known?.waiters ?? told.waiters ?? this.waiting.get(id) ?? 0,
       seen: this.listing,
     });
   }
@@ -60,7 +66,7 @@ export class Locks {
           key: event.key, held: 1, owner: event.owner, fence: event.fence, ttl: event.ttl_ms ?? -1,
           acquired_at: known?.fence === event.fence && known?.since ? known.since : event.at_ms,
           priority: known?.fence === event.fence ? known?.priority : null,
-          node: event.node, meta: known?.fence === event.fence ? known?.meta : null, waiters: known?.waiters ?? 0,
+          node: event.node, meta: known?.fence === event.fence ? known?.meta : null,
         }, now);
         return true;
       case 'released': case 'forced': case 'expired':
@@ -68,7 +74,7 @@ export class Locks {
         if (!known || (event.fence && known.fence && known.fence > event.fence)) return false;
         return this.byId.delete(id);
       case 'transferred':
-        if (known) Object.assign(known, { owner: event.to, ownerText: shown(event.to), fence: event.fence, since: event.at_ms });
+        if (known) Object.assign(known, { owner: event.to, ownerText: shown(event.to), clientText: '', heardAt: now, fence: event.fence, since: event.at_ms });
         return Boolean(known);
       default:
         return false;
@@ -77,12 +83,15 @@ export class Locks {
 
   /** How many wait for each key, of all nodes. */
   waited(queues, db) {
-    const counts = new Map(queues.filter((queue) => queue.db === db).map((queue) => [idOf(queue.key), queue.waiters]));
-    for (const lock of this.byId.values()) lock.waiters = counts.get(lock.id) ?? 0;
+    this.waiting = new Map(queues.filter((queue) => queue.db === db).map((queue) => [idOf(queue.key), queue.waiters]));
+    for (const lock of this.byId.values()) lock.waiters = this.waiting.get(lock.id) ?? 0;
   }
 
   /** Those whose lease should be over by now: they were lengthened, or are gone. */
   overdue(now) { return [...this.byId.values()].filter((lock) => lock.until < now - 250); }
+
+  /** Those that are known from an event only, and have been held long enough to be worth a request. */
+  incomplete(now) { return [...this.byId.values()].filter((lock) => lock.heardAt !== null && lock.heardAt < now - 500); }
 
   endless() {
     let count = 0;
@@ -98,7 +107,7 @@ export class Locks {
     for (const lock of this.byId.values()) {
       if (which === 'waited' && !lock.waiters) continue;
       if (which === 'endless' && lock.until !== Infinity) continue;
-      if (fits(lock.text) && ofOwner(lock.ownerText)) found.push(lock);
+      if (fits(lock.text) && (ofOwner(lock.ownerText) || ofOwner(lock.clientText))) found.push(lock);
     }
     const by = ORDERS[sort](now);
     const sign = down ? -1 : 1;
@@ -116,7 +125,6 @@ const ORDERS = {
   until: () => (a, b) => compare(a.until, b.until),
   priority: () => (a, b) => compare(LEVELS[a.priority] ?? -1, LEVELS[b.priority] ?? -1),
   waiters: () => (a, b) => a.waiters - b.waiters,
-  fence: () => (a, b) => compare(a.fence ?? 0, b.fence ?? 0),
   node: () => (a, b) => compare(a.node ?? '', b.node ?? ''),
 };
 
