@@ -23,7 +23,7 @@ use super::waiter::{WaitContext, WaitResult, wait_in_queue};
 use super::{LockComponents, admission};
 use crate::context::RequestContext;
 use crate::error::{LockError, is_permission_error};
-use crate::fair::HeldRetry;
+use crate::fair::{HeldRetry, record_granted_attempt, record_refused_attempt};
 use crate::settings::LockKeyRule;
 use crate::shared::NodeContext;
 use crate::stats::TrackedRequest;
@@ -202,7 +202,8 @@ impl<C: Caller> SetNxCall<'_, C> {
             let result = self.enter_queue(false, &wait).await;
             // A call that was taken for a retry too late is a first attempt.
             if let (FairRole::Retry, Ok(false)) = (role, &result) {
-                self.components.shared.record_refused_attempt(
+                record_refused_attempt(
+                    &self.components.shared,
                     self.key,
                     &self.set_nx.value,
                     self.components.shared.now(),
@@ -262,12 +263,12 @@ impl<C: Caller> SetNxCall<'_, C> {
             AcquireResult::Granted { .. } => {
                 components.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
                 if set_nx.fair_role == Some(FairRole::FirstAttempt) {
-                    components.shared.record_granted_attempt(key, now);
+                    record_granted_attempt(&components.shared, key, now);
                 }
                 Ok(true)
             }
             AcquireResult::NotGranted if set_nx.fair_role == Some(FairRole::FirstAttempt) => {
-                components.shared.record_refused_attempt(key, &set_nx.value, now);
+                record_refused_attempt(&components.shared, key, &set_nx.value, now);
                 Ok(false)
             }
             // Shutdown also gives nil, because a lock library then retries, and reaches another node.

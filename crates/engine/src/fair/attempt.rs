@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::keys::{inspect_fair_key, record_refused_attempt, update_fair_key};
 use super::table::{KeyState, StoredToken};
 use crate::history::{HistoryEvent, HistoryKind};
 use crate::hold_id::HoldId;
@@ -38,13 +39,13 @@ impl Attempt<'_> {
     /// `after` is a read of the call's token that followed it.
     pub fn record(&self, shared: &NodeContext, after: &KeyProbe) {
         if after.has_token(0) {
-            return shared.update_fair_key(self.key, |state| self.record_grant(shared, state, after));
+            return update_fair_key(shared, self.key, |state| self.record_grant(shared, state, after));
         }
         if after.size > 0 {
             if self.kind == AttemptKind::First {
-                shared.record_refused_attempt(self.key, self.token, self.sent_at);
+                record_refused_attempt(shared, self.key, self.token, self.sent_at);
             }
-            shared.inspect_fair_key(self.key, |state| state.queue.on_refusal(after.size, self.sent_at));
+            inspect_fair_key(shared, self.key, |state| state.queue.on_refusal(after.size, self.sent_at));
         }
     }
 

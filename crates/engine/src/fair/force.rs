@@ -7,6 +7,7 @@ use lockgate_store::reply::Reply;
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::Caller;
 
+use super::keys::update_fair_key;
 use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::query::holders::{HolderQuery, find_holders};
@@ -46,7 +47,7 @@ pub async fn force_fair_key<C: Caller>(
     tracing::warn!(%key, %owner, by, %user, "a lock was taken from its holder (LOCK.FORCE)");
     let (kind, now) = (LockEventKind::Forced { held_us: None }, shared.now());
     shared.stats.emit_client_event(Some(&ctx.client), kind, key, &held.value, None, now);
-    shared.update_fair_key(key, |state| {
+    update_fair_key(shared, key, |state| {
         state.tokens.clear();
         state.queue.on_size_read(0, now, now);
     });

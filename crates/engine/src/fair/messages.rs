@@ -1,17 +1,17 @@
 //! The node messages of `fair` rules. None has a response, and a lost one costs only order.
 
-use crate::peers::{RpcArgs, RpcOrigin, RpcRequest, encode_number};
+use crate::peers::{RpcArgs, RpcRequest, encode_number};
 use crate::shared::NodeContext;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{HeadPoller, LeaseArg, LockScriptShape, ScriptDigest};
 
 /// Names the sender's first poller of a key: whether a lock was just granted, then nothing or its arrival, whether it is held, and in how
 /// many ms it is due.
-const RPC_FIRST_POLLER: &str = "poller";
+pub(super) const RPC_FIRST_POLLER: &str = "poller";
 /// Says how many members a key has after a client's command.
-const RPC_KEY_SIZE: &str = "size";
+pub(super) const RPC_KEY_SIZE: &str = "size";
 /// Describes a lock script: its digest, the index of its token, and the kind and number of its [`LeaseArg`].
-const RPC_LOCK_SCRIPT: &str = "script";
+pub(super) const RPC_LOCK_SCRIPT: &str = "script";
 
 pub(super) struct HeadMessage {
     pub head: Option<HeadPoller>,
@@ -25,7 +25,7 @@ impl HeadMessage {
         RpcRequest::for_key(RPC_FIRST_POLLER, key, numbers.map(encode_number).collect::<RpcArgs>())
     }
 
-    fn decode(request: &RpcRequest, now: MonotonicTime) -> HeadMessage {
+    pub fn decode(request: &RpcRequest, now: MonotonicTime) -> HeadMessage {
         let number = |index| request.numeric_arg::<u64>(index);
         let head =
             || Some(HeadPoller { arrival_us: number(1)?, is_held: number(2)? == 1, due_at: now.plus_ms(number(3)?) });
@@ -48,7 +48,7 @@ pub(super) fn announce_lock_script(shared: &NodeContext, digest: ScriptDigest, s
     shared.rpc.broadcast(&RpcRequest::new(RPC_LOCK_SCRIPT, args));
 }
 
-fn decode_lock_script(request: &RpcRequest) -> Option<(ScriptDigest, LockScriptShape)> {
+pub(super) fn decode_lock_script(request: &RpcRequest) -> Option<(ScriptDigest, LockScriptShape)> {
     let lease = match request.arg(2)? {
         b"ms" => LeaseArg::Millis(request.numeric_arg(3)?),
         b"s" => LeaseArg::Seconds(request.numeric_arg(3)?),
@@ -56,30 +56,4 @@ fn decode_lock_script(request: &RpcRequest) -> Option<(ScriptDigest, LockScriptS
         _ => LeaseArg::None,
     };
     Some((request.arg(0)?.try_into().ok()?, LockScriptShape { token_arg: request.numeric_arg(1)?, lease }))
-}
-
-pub fn answer_peer_rpc(shared: &NodeContext, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
-    let (key, now) = (&request.key, shared.now());
-    match &*request.method {
-        RPC_FIRST_POLLER => {
-            let HeadMessage { head, is_granted } = HeadMessage::decode(request, now);
-            let head = head.filter(|_| shared.fair.reserve_room());
-            shared.update_fair_key(key, |state| {
-                state.queue.set_peer_head(origin.sender_id, head);
-                if is_granted {
-                    state.queue.on_grant(now);
-                }
-            });
-        }
-        RPC_KEY_SIZE => {
-            let size = request.numeric_arg(0)?;
-            shared.update_fair_key(key, |state| state.queue.on_size_read(size, now, now));
-        }
-        RPC_LOCK_SCRIPT => {
-            let (digest, shape) = decode_lock_script(request)?;
-            shared.fair.catalog.lock().learn(digest, shape);
-        }
-        _ => {}
-    }
-    None
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::FairLocks;
 use super::attempt::{Attempt, AttemptKind, record_acquired, record_released, token_expiry};
+use super::keys::update_fair_key;
 use super::messages::{announce_lock_script, announce_size};
 use super::script_retry::LockScriptCall;
 use super::table::{KeyState, StoredToken};
@@ -33,8 +34,8 @@ const PROFILE_MEMBERS: usize = 4;
 pub struct KeyCall<'a, I> {
     pub db: Db,
     pub key: &'a [u8],
-    /// The command's name and its first argument, if it is `EVAL` or `EVALSHA`.
-    pub script: Option<(&'a [u8], &'a [u8])>,
+    /// The result of [`FairLocks::classify`], if the command is a script.
+    pub script: Option<(ScriptDigest, ScriptClass)>,
     /// The arguments behind the keys.
     pub args: I,
 }
@@ -75,17 +76,19 @@ impl FairLocks<'_> {
         self.0.fair.has_keys()
     }
 
+    /// Counts a call of the script that the `EVAL` or `EVALSHA` command `name` has as its first argument. `None` if it cannot be kept.
+    #[inline]
+    pub fn classify(self, name: &[u8], script: &[u8]) -> Option<(ScriptDigest, ScriptClass)> {
+        let table = &self.0.fair;
+        let known = table.catalog.lock().classify(table.hash(script), || script_digest(name, script));
+        table.count_over_limit(usize::from(known.is_none()));
+        known
+    }
+
     #[inline]
     pub fn plan<'a>(self, rule: &LockKeyRule, call: KeyCall<'a, impl Iterator<Item = &'a [u8]> + Clone>) -> ScriptPlan {
         let table = &self.0.fair;
-        let classify = |(command, script): (&[u8], &[u8])| {
-            let known = table.catalog.lock().classify(table.hash(script), || script_digest(command, script));
-            known.or_else(|| {
-                table.count_over_limit(1);
-                None
-            })
-        };
-        match call.script.and_then(classify) {
+        match call.script {
             Some((digest, ScriptClass::Lock(shape))) => self.plan_attempt(rule, call, digest, shape),
             Some((digest, ScriptClass::Sampled)) => self.plan_write(call, Some(digest), true),
             _ if !table.has_keys() => ScriptPlan::Forward,
@@ -137,7 +140,7 @@ impl FairLocks<'_> {
             let is_unproven =
                 |stored: &StoredToken| stored.unproven_script.is_some_and(|(digest, _)| Some(digest) != script);
             let has_holder = state.tokens.iter().any(|stored| stored.unproven_script.is_none());
-            (!state.queue.is_empty() || has_holder, carried().any(is_unproven))
+            (!state.queue.is_empty() || has_holder, state.tokens.iter().any(is_unproven) && carried().any(is_unproven))
         };
         let (is_lock, may_prove) = self.0.fair.read(LockKey::hash_of(call.db, call.key), interest).unwrap_or_default();
         let is_sampled = is_sampled && tokens().next().is_some();
@@ -188,7 +191,7 @@ impl Observation {
                 .record(shared, after);
         }
         let (now, mut proven) = (shared.now(), Vec::new());
-        let has_peer_pollers = shared.update_fair_key(key, |state| {
+        let has_peer_pollers = update_fair_key(shared, key, |state| {
             state.tokens.retain_mut(|stored| {
                 let at = tokens.iter().position(|(_, token)| *token == stored.token);
                 if at.map_or(after.size > 0, |at| after.has_token(at)) {

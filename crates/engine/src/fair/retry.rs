@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
+use super::keys::{inspect_fair_key, update_fair_key_as};
 use super::table::{KeyState, PollerClient};
 use crate::call::StopWaiting;
 use crate::shared::NodeContext;
@@ -46,7 +47,7 @@ impl<'a> HeldRetry<'a> {
         let refusal = table.take_refusal(key, token, now).filter(|_| table.reserve_room());
         let client = PollerClient { client: client.clone(), priority, turn_changed: turn_changed.clone() };
         let (first_attempt, deadline) =
-            shared.update_fair_key_as(key, Some(&turn_changed), |KeyState { queue, .. }| {
+            update_fair_key_as(shared, key, Some(&turn_changed), |KeyState { queue, .. }| {
                 if let Some(first_attempt) = refusal.filter(|_| !queue.contains(token)) {
                     match (queue.len() as u64) < pollers_max.unwrap_or(shared.settings.max_queue) {
                         true => queue.insert(token.clone(), first_attempt, client.clone()),
@@ -73,12 +74,12 @@ impl<'a> HeldRetry<'a> {
     }
 
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut KeyState) -> T) -> T {
-        self.shared.update_fair_key_as(self.key, Some(&self.turn_changed), change)
+        update_fair_key_as(self.shared, self.key, Some(&self.turn_changed), change)
     }
 
     pub fn turn(&self) -> Turn {
         let turn = |state: &mut KeyState| state.queue.turn(self.token, self.shared.now());
-        self.shared.inspect_fair_key(self.key, turn).unwrap_or(Turn::First)
+        inspect_fair_key(self.shared, self.key, turn).unwrap_or(Turn::First)
     }
 
     /// Records that a read, sent at `sent_at`, has found `size` members in the key.
@@ -94,8 +95,9 @@ impl<'a> HeldRetry<'a> {
 
     /// Records whether the client has slept in a blocking command since its last attempt.
     pub fn set_sleeps_until_signal(&self, sleeps_until_signal: bool) {
-        self.shared
-            .inspect_fair_key(self.key, |state| state.queue.set_sleeps_until_signal(self.token, sleeps_until_signal));
+        inspect_fair_key(self.shared, self.key, |state| {
+            state.queue.set_sleeps_until_signal(self.token, sleeps_until_signal)
+        });
     }
 
     /// When the key is to be read again.

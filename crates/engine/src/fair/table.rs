@@ -3,14 +3,11 @@
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::messages::HeadMessage;
 use crate::hold_id::HoldId;
-use crate::shared::NodeContext;
 use lockgate_core::domain::{FastHasher, FastMap, KeyHashMap, LockKey, MonotonicTime, PriorityLevel};
 use lockgate_core::fair::{
     FirstAttempt, HeadPoller, ListedPoller, LockScriptShape, PollerQueue, RecentRefusals, ScriptCatalog, ScriptDigest,
@@ -19,9 +16,6 @@ use lockgate_core::fair::{
 use lockgate_telemetry::events::EventClient;
 
 const SHARDS: usize = 16;
-const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
-/// The catalog is checked for room once in this many sweeps, which bounds how often scripts are sampled anew.
-const SWEEPS_PER_CATALOG_CHECK: u64 = 120;
 /// How long holds stay shorter after a client has disconnected during one.
 const SHORTER_HOLDS_MS: u64 = 600_000;
 /// The memory of a key's state and of a stored token, besides their texts.
@@ -50,19 +44,19 @@ pub(super) struct StoredToken {
 
 #[derive(Debug)]
 pub(super) struct KeyState {
-    key: LockKey,
+    pub(super) key: LockKey,
     pub queue: PollerQueue<PollerClient>,
     pub tokens: Vec<StoredToken>,
     /// Notified after every change.
     pub changed: Arc<Notify>,
     /// A lock was granted, which the peers have yet to hear.
     pub has_new_grant: bool,
-    announced_head: Option<HeadPoller>,
-    counted_bytes: usize,
+    pub(super) announced_head: Option<HeadPoller>,
+    pub(super) counted_bytes: usize,
 }
 
 impl KeyState {
-    fn size_bytes(&self) -> usize {
+    pub(super) fn size_bytes(&self) -> usize {
         if self.queue.is_empty() && self.tokens.is_empty() {
             return 0;
         }
@@ -72,9 +66,9 @@ impl KeyState {
 }
 
 #[derive(Debug)]
-struct Shard {
-    keys: KeyHashMap<u64, KeyState>,
-    refusals: RecentRefusals,
+pub(super) struct Shard {
+    pub(super) keys: KeyHashMap<u64, KeyState>,
+    pub(super) refusals: RecentRefusals,
 }
 
 /// The figures of `fair` rules on this node.
@@ -90,17 +84,17 @@ pub struct FairStatus {
 
 #[derive(Debug)]
 pub struct FairTable {
-    shards: [Mutex<Shard>; SHARDS],
+    pub(super) shards: [Mutex<Shard>; SHARDS],
     pub(super) catalog: Mutex<ScriptCatalog>,
     /// By a hash of the rule or script: the limit in ms after a disconnect, and when it ends.
-    shortened_holds: Mutex<FastMap<u64, (u64, MonotonicTime)>>,
+    pub(super) shortened_holds: Mutex<FastMap<u64, (u64, MonotonicTime)>>,
     hasher: FastHasher,
-    key_bytes: AtomicUsize,
+    pub(super) key_bytes: AtomicUsize,
     key_bytes_max: usize,
     pub(super) retries: AtomicU64,
     over_limit: AtomicU64,
     /// Notified when there is something to expire.
-    has_entries: Notify,
+    pub(super) has_entries: Notify,
 }
 
 impl FairTable {
@@ -125,7 +119,7 @@ impl FairTable {
     }
 
     #[inline]
-    fn shard(&self, key_hash: u64) -> &Mutex<Shard> {
+    pub(super) fn shard(&self, key_hash: u64) -> &Mutex<Shard> {
         &self.shards[(key_hash >> 32) as usize % SHARDS]
     }
 
@@ -134,7 +128,7 @@ impl FairTable {
         self.hasher.hash_one(bytes)
     }
 
-    fn attempt_hash(&self, key_hash: u64, token: &[u8]) -> u64 {
+    pub(super) fn attempt_hash(&self, key_hash: u64, token: &[u8]) -> u64 {
         self.hasher.hash_one((key_hash, token))
     }
 
@@ -232,111 +226,6 @@ impl FairTable {
             bytes: (bytes + catalog.size_bytes()) as u64,
             retries: self.retries.load(Ordering::Relaxed),
             over_limit: self.over_limit.load(Ordering::Relaxed),
-        }
-    }
-}
-
-impl NodeContext {
-    /// Remembers that a first attempt with `token`, which arrived at `at`, was refused.
-    pub fn record_refused_attempt(&self, key: &LockKey, token: &[u8], at: MonotonicTime) {
-        if !is_token(token) {
-            return;
-        }
-        let arrival_us = self.store.fences().upstream_now_us().saturating_sub(self.now().micros_since(at));
-        let (table, key_hash) = (&self.fair, key.cached_hash());
-        let forgotten = table
-            .shard(key_hash)
-            .lock()
-            .refusals
-            .insert(table.attempt_hash(key_hash, token), FirstAttempt { arrival_us, at });
-        table.count_over_limit(forgotten);
-        table.has_entries.notify_one();
-    }
-
-    /// Tells the pollers of `key` that a first attempt has got the lock.
-    #[inline]
-    pub fn record_granted_attempt(&self, key: &LockKey, now: MonotonicTime) {
-        if self.fair.has_keys() && self.fair.read(key.cached_hash(), |state| !state.queue.is_empty()) == Some(true) {
-            self.update_fair_key(key, |state| {
-                state.queue.on_grant(now);
-                state.has_new_grant = true;
-            });
-        }
-    }
-
-    /// Changes the state of `key`. Then wakes the retries whose turn may have changed, and tells the peers of a new first poller.
-    pub(super) fn update_fair_key<T>(&self, key: &LockKey, change: impl FnOnce(&mut KeyState) -> T) -> T {
-        self.update_fair_key_as(key, None, change)
-    }
-
-    /// Like [`Self::update_fair_key`], without waking the retry that waits on `own`.
-    pub(super) fn update_fair_key_as<T>(
-        &self,
-        key: &LockKey,
-        own: Option<&Arc<Notify>>,
-        change: impl FnOnce(&mut KeyState) -> T,
-    ) -> T {
-        let (table, mut shard) = (&self.fair, self.fair.shard(key.cached_hash()).lock());
-        let state = shard.keys.entry(key.cached_hash()).or_insert_with(|| {
-            let (queue, tokens, changed, has_new_grant, announced_head, counted_bytes) = Default::default();
-            KeyState { key: key.clone(), queue, tokens, changed, has_new_grant, announced_head, counted_bytes }
-        });
-        let result = change(state);
-        // Only the first held retry can act. The second may have been the first until now.
-        let others = state.queue.held_clients().take(2).map(|client| &client.turn_changed);
-        others.filter(|notify| own.is_none_or(|own| !Arc::ptr_eq(own, notify))).for_each(|notify| notify.notify_one());
-        state.changed.notify_waiters();
-        let (head, is_granted) = (state.queue.head(), std::mem::take(&mut state.has_new_grant));
-        let is_news = head != std::mem::replace(&mut state.announced_head, head)
-            || (is_granted && state.queue.has_peer_pollers());
-        // The shard stays locked, so that the messages about one key keep their order.
-        if is_news && !self.membership.is_alone() {
-            self.rpc.broadcast(&HeadMessage { head, is_granted }.encode(key, self.now()));
-        }
-        let bytes = state.size_bytes();
-        table.key_bytes.fetch_add(bytes.wrapping_sub(state.counted_bytes), Ordering::Relaxed);
-        match std::mem::replace(&mut state.counted_bytes, bytes) {
-            _ if bytes == 0 => drop(shard.keys.remove(&key.cached_hash())),
-            0 => table.has_entries.notify_one(),
-            _ => {}
-        }
-        result
-    }
-
-    /// Like [`Self::update_fair_key`], for a change that concerns no other retry. Does nothing if the key has no state.
-    pub(super) fn inspect_fair_key<T>(&self, key: &LockKey, change: impl FnOnce(&mut KeyState) -> T) -> Option<T> {
-        self.fair.shard(key.cached_hash()).lock().keys.get_mut(&key.cached_hash()).map(change)
-    }
-
-    /// Drops what has expired from the table, until dropped.
-    pub async fn sweep_fair_table(&self) {
-        let table = &self.fair;
-        for sweep in 1.. {
-            if !table.has_keys() && table.shards.iter().all(|shard| shard.lock().refusals.size_bytes() == 0) {
-                table.has_entries.notified().await;
-            }
-            tokio::time::sleep(SWEEP_INTERVAL).await;
-            let now = self.now();
-            for shard in &table.shards {
-                shard.lock().refusals.expire(now);
-                let is_due = |state: &&KeyState| {
-                    !state.queue.is_empty() || state.tokens.iter().any(|stored| stored.until <= now)
-                };
-                let keys: Vec<LockKey> =
-                    shard.lock().keys.values().filter(is_due).map(|state| state.key.clone()).collect();
-                for key in keys {
-                    self.update_fair_key(&key, |state| {
-                        state.queue.expire(now);
-                        state.tokens.retain(|stored| now < stored.until);
-                    });
-                }
-                let keys = &mut shard.lock().keys;
-                keys.shrink_to(2 * keys.len());
-            }
-            table.shortened_holds.lock().retain(|_, (_, until)| now < *until);
-            if sweep % SWEEPS_PER_CATALOG_CHECK == 0 {
-                table.catalog.lock().make_room();
-            }
         }
     }
 }

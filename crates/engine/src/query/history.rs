@@ -7,6 +7,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_upstream::call::Caller;
 
 use super::clients::{client_fields, query_current_peers};
+use super::holders::history_since_us;
 use crate::call::{LockAccess, LockComponents};
 use crate::history::{HistoryEntry, HistoryKind, merge_timeline};
 use crate::hold_id::HoldId;
@@ -103,12 +104,6 @@ fn event_reply(name: &str, at_us: Option<u64>, node: &str, entry: Option<&Histor
         client_name,
         user,
     ])
-}
-
-/// The Unix time since which this node has all its events of `key`. `None` if it keeps no history.
-pub fn history_since_us(shared: &NodeContext, key: &LockKey) -> Option<u64> {
-    let history = &shared.holds.history;
-    history.is_enabled().then(|| shared.clock.unix_us_at(history.dropped_until(key).unwrap_or_default()))
 }
 
 pub fn answer_history_rpc(shared: &NodeContext, request: &RpcRequest) -> Option<RpcArgs> {

@@ -10,7 +10,6 @@ use lockgate_core::value::LockValue;
 use lockgate_store::HeldLock;
 
 use super::clients::query_current_peers;
-use super::history::history_since_us;
 use crate::hold_id::HoldId;
 use crate::peers::{RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, encode_number, parse_number, take_up_to_bytes};
 use crate::shared::NodeContext;
@@ -148,6 +147,12 @@ impl HolderReport {
             });
         HolderReport { holder, history_since_us: parse_number(since) }
     }
+}
+
+/// The Unix time since which this node has all its events of `key`. `None` if it keeps no history.
+pub fn history_since_us(shared: &NodeContext, key: &LockKey) -> Option<u64> {
+    let history = &shared.holds.history;
+    history.is_enabled().then(|| shared.clock.unix_us_at(history.dropped_until(key).unwrap_or_default()))
 }
 
 /// One report for each of `queries`, from all nodes that respond.

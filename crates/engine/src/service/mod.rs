@@ -44,7 +44,7 @@ type StartBackgroundTask = for<'a> fn(&'a LockService, &'a Rc<Router>) -> BoxedT
 
 /// The node's background tasks other than the key watcher, with the names that they have in the log.
 const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 8] = [
-    ("pollers", |node, _| Box::pin(node.shared.sweep_fair_table())),
+    ("pollers", |node, _| Box::pin(fair::sweep_fair_table(&node.shared))),
     ("reclaim", |node, router| Box::pin(follow_masters(&node.shared, router))),
     ("lease checks", |node, router| Box::pin(maintain_registry(&node.shared, router))),
     ("node housekeeping", |node, router| Box::pin(node.leadership.run_election_and_cleanup(router))),

@@ -12,7 +12,7 @@ use super::commands::{
     RESERVED_CHANNEL_ERROR, forward_serially_on_dedicated, handle_address_command, reveals_server_addresses,
     run_client_command, run_command_introspection, run_deluser, run_info,
 };
-use super::locks::{LockCommandFilter, Route, plan_fair_command, route_quorum_command, shadow_mode_sink};
+use super::locks::{LockCommandFilter, Route, plan_fair_script, route_quorum_command, shadow_mode_sink};
 use super::{Backend, Connection, Disconnected, LockClient, SerialError, SerialResult};
 use crate::clients::ExecutionPath;
 use crate::wire::{
@@ -98,7 +98,9 @@ async fn route_serial_command(
         Some(found) if Box::pin(locks.intercept_set_nx(conn, command, found)).await? => return Ok(()),
         _ => {}
     }
-    if let ScriptPlan::RunSerially(call) = plan_fair_command(conn.worker(), &filter, name, command, conn.key().db)
+    if let Route::FairScript(script) = filter.route(&upstream.table, command, frame)
+        && let (ScriptPlan::RunSerially(call), _) =
+            plan_fair_script(conn.worker(), &filter, name, script, conn.key().db)
         && conn.dedicated().is_none()
         && !frame.has_non_crlf_ending
         && Box::pin(locks.run_lock_script(conn, command, &call)).await?
@@ -114,6 +116,7 @@ async fn route_serial_command(
     // The command needs no lock or quorum handling, so forward it like any other.
     let handling = match filter.route(&upstream.table, command, frame) {
         Route::SetNx(found) if matches!(found.args.syntax, SetNxSyntax::Script(_)) => Handling::Script,
+        Route::FairScript(_) => Handling::Script,
         Route::SetNx(_) => Handling::Shared,
         Route::Quorum(handling) | Route::Other(handling) => handling,
     };

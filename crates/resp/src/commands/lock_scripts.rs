@@ -78,6 +78,11 @@ impl LockScripts {
         LockScripts(extra.into_iter().chain(known).collect())
     }
 
+    #[inline]
+    pub fn contains(&self, sha1: &[u8; 20]) -> bool {
+        self.0.iter().any(|known| known.sha1[0] == sha1[0] && known.sha1 == *sha1)
+    }
+
     /// Parses an `EVAL` or `EVALSHA` command, including its name. Returns `None` unless it calls a recognized script with one key and valid
     /// arguments.
     pub fn parse_eval<'a>(&self, mut args: impl Iterator<Item = &'a [u8]>) -> Option<LockScriptCall<'a>> {

@@ -6,7 +6,7 @@ use lockgate_core::decimal;
 /// Iterates without copying over the arguments of a complete multibulk command, starting with its name. On malformed or truncated input,
 /// iteration stops after the last complete argument.
 #[inline]
-pub fn args(frame: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
+pub fn args(frame: &[u8]) -> CommandArgsIter<'_> {
     let (args_left, unread_input) = number::split_length_line(frame, b'*').unwrap_or_default();
     CommandArgsIter { args_left, unread_input }
 }
@@ -24,8 +24,9 @@ pub fn peek_command(input: &[u8]) -> Option<(&[u8], &[u8], usize)> {
     Some((name, first, input.len() - iter.unread_input.len()))
 }
 
+/// The arguments of a command that have not been read yet.
 #[derive(Clone)]
-struct CommandArgsIter<'a> {
+pub struct CommandArgsIter<'a> {
     args_left: u64,
     unread_input: &'a [u8],
 }

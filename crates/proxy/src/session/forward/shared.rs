@@ -10,7 +10,9 @@ use super::observed::Observers;
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
-use crate::session::locks::{LeaseWrite, LeaseWritePlan, PipelineOutcome, Route, SetNxMatch, plan_fair_command};
+use crate::session::locks::{
+    LeaseWrite, LeaseWritePlan, PipelineOutcome, Route, SetNxMatch, plan_fair_release, plan_fair_script,
+};
 use crate::session::{Client, LockClient, SessionAuth, SharedLinks};
 use crate::wire::error_reply;
 use lockgate_acl::{AuthorizedFrame, Refusal};
@@ -124,18 +126,27 @@ impl SharedForwarder<'_> {
                     continue;
                 }
             };
+            let (name, db) = (&command[frame.name_range.clone()], auth.key().db);
             match lock_filter.route(table, command, &frame) {
                 Route::Other(Handling::Shared) if is_plain => {
-                    room = self.add_command(cx, run, frame)?.unwrap_or(room);
+                    let plan = plan_fair_release(&client.worker, lock_filter, name, command, db);
+                    room = self.add_command(cx, run, frame, plan)?.unwrap_or(room);
                 }
-                // Scripts use separate links, so a script first waits for earlier replies. Later commands follow on its link, in order.
                 Route::Other(Handling::Script) if is_plain => {
-                    if self.links.lane != Lane::Scripts && (run.count > 0 || client.output.pending_replies() > 0) {
-                        *self.scanner = RequestScanner::new();
+                    if !self.try_use_script_lane(run) {
                         break wait_for_replies(&client.output, 0);
                     }
-                    self.links.switch_lane(Lane::Scripts);
-                    room = self.add_command(cx, run, frame)?.unwrap_or(room);
+                    room = self.add_command(cx, run, frame, ScriptPlan::Forward)?.unwrap_or(room);
+                }
+                Route::FairScript(script) if is_plain => {
+                    let (plan, may_be_known) = plan_fair_script(&client.worker, lock_filter, name, script, db);
+                    if may_be_known && let Some(found) = lock_filter.find_set_nx(table, command, &frame) {
+                        room = self.forward_lock_call(cx, run, frame, Some(&found))?;
+                    } else if self.try_use_script_lane(run) {
+                        room = self.add_command(cx, run, frame, plan)?.unwrap_or(room);
+                    } else {
+                        break wait_for_replies(&client.output, 0);
+                    }
                 }
                 Route::Other(Handling::Disconnect) => break Err(ForwardStop::Close),
                 Route::Other(Handling::Local(LocalCommand::Lock)) if is_plain => {
@@ -238,17 +249,28 @@ impl SharedForwarder<'_> {
         Ok(())
     }
 
-    /// Adds the next command to `run`, unless it concerns a lock. Returns how many more commands may be sent if it has sent any.
+    /// Scripts use separate links, so a script first waits for earlier replies. Later commands follow on its link, in order.
     #[inline]
+    fn try_use_script_lane(&mut self, run: &CommandSpan<'_>) -> bool {
+        let must_wait =
+            self.links.lane != Lane::Scripts && (run.count > 0 || self.context.client.output.pending_replies() > 0);
+        match must_wait {
+            true => *self.scanner = RequestScanner::new(),
+            false => self.links.switch_lane(Lane::Scripts),
+        }
+        !must_wait
+    }
+
+    /// Adds the next command to `run`, unless it concerns a lock. Returns how many more commands may be sent if it has sent any.
+    #[inline(always)]
     fn add_command(
         &mut self,
         cx: &mut Context<'_>,
         run: &mut CommandSpan<'_>,
         frame: AuthorizedFrame,
+        fair_plan: ScriptPlan,
     ) -> ForwardResult<Option<u64>> {
-        let ForwardContext { client, auth, lock_filter, .. } = self.context;
-        let (command, db) = (&run.bytes[run.end..run.end + frame.len], auth.key().db);
-        let fair_plan = plan_fair_command(&client.worker, lock_filter, &command[frame.name_range.clone()], command, db);
+        let (command, db) = (&run.bytes[run.end..run.end + frame.len], self.context.auth.key().db);
         match (self.context.lease_write(command, &frame, db), fair_plan) {
             (None, ScriptPlan::Forward) => {
                 run.add_command(&frame);

@@ -1,16 +1,14 @@
 //! Finds the scripts and deletions on the keys of `fair` rules, and runs the retry of a lock script.
 
 use super::LockClient;
-use super::filter::LockCommandFilter;
+use super::filter::{FairScript, LockCommandFilter};
 use super::wait::drive_serially;
 use crate::session::auth::check_auth_required;
 use crate::session::{Connection, SerialError, SerialResult};
 use crate::worker::Worker;
 use lockgate_core::domain::Db;
 use lockgate_engine::{KeyCall, LockScriptCall, ScriptPlan, StopWaiting};
-use lockgate_resp::commands::lock_scripts::is_eval_command;
 use lockgate_resp::protocol::args::args;
-use lockgate_resp::protocol::number::parse_safe_integer;
 use lockgate_resp::protocol::unavailable::{CommandOutcome, unavailable_with_outcome};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::links::pools::Lane;
@@ -18,33 +16,39 @@ use lockgate_upstream::links::pools::Lane;
 /// The commands other than scripts with which libraries release a lock.
 const RELEASE_COMMANDS: [&str; 5] = ["del", "unlink", "hdel", "zrem", "delex"];
 
-/// Decides how the complete `command` is sent if its first key matches a `fair` rule.
+/// Decides how a call of a script is sent. Also returns whether it is a known lock script, which may run as a `SET NX` instead.
 #[inline]
-pub fn plan_fair_command(
+pub fn plan_fair_script(
+    worker: &Worker,
+    filter: &LockCommandFilter,
+    name: &[u8],
+    call: FairScript<'_>,
+    db: Db,
+) -> (ScriptPlan, bool) {
+    let (fair, FairScript { rule, script, key, other_key_count, rest }) = (worker.lock_service().fair_locks(), call);
+    let script = fair.classify(name, script);
+    let may_be_known = script
+        .is_none_or(|(digest, _)| filter.rules().is_some_and(|rules| rules.known_lock_scripts().contains(&digest)));
+    (fair.plan(rule, KeyCall { db, key, script, args: rest.skip(other_key_count) }), may_be_known)
+}
+
+/// Decides how a command other than a script is sent, which may release a lock of a `fair` rule.
+#[inline]
+pub fn plan_fair_release(
     worker: &Worker,
     filter: &LockCommandFilter,
     name: &[u8],
     command: &[u8],
     db: Db,
 ) -> ScriptPlan {
-    if !filter.has_fair_rules() {
-        return ScriptPlan::Forward;
-    }
-    let (fair, is_script) = (worker.lock_service().fair_locks(), is_eval_command(name));
-    let may_release =
-        || fair.has_keys() && RELEASE_COMMANDS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()));
+    let fair = worker.lock_service().fair_locks();
+    let is_release = || RELEASE_COMMANDS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()));
     let plan = || {
         let mut args = args(command);
-        args.next()?;
-        let (script, key_count) = match is_script {
-            true => (Some((name, args.next()?)), parse_safe_integer(args.next()?, 1)?),
-            false => (None, 1),
-        };
-        let key = args.next()?;
-        let args = args.skip(usize::try_from(key_count).ok()? - 1);
-        Some(fair.plan(filter.fair_rule(key)?, KeyCall { db, key, script, args }))
+        let key = args.nth(1)?;
+        Some(fair.plan(filter.fair_rule(key)?, KeyCall { db, key, script: None, args }))
     };
-    (is_script || may_release()).then(plan).flatten().unwrap_or(ScriptPlan::Forward)
+    (filter.has_fair_rules() && fair.has_keys() && is_release()).then(plan).flatten().unwrap_or(ScriptPlan::Forward)
 }
 
 impl LockClient {

@@ -14,7 +14,8 @@ use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_resp::commands::{
     ArgDependent, CommandTable, DedicatedReason, Handling, LocalCommand, is_reserved_channel, resolve_handling,
 };
-use lockgate_resp::protocol::args::args;
+use lockgate_resp::protocol::args::{CommandArgsIter, args};
+use lockgate_resp::protocol::number::parse_safe_integer;
 use lockgate_resp::protocol::request::RequestFrame;
 use lockgate_upstream::connect::Identity;
 use lockgate_upstream::links::upstream_info::UpstreamInfo;
@@ -23,9 +24,21 @@ use lockgate_upstream::links::upstream_info::UpstreamInfo;
 pub enum Route<'a> {
     /// The lock client intercepts the command, or observes it in shadow mode.
     SetNx(SetNxMatch<'a>),
+    /// An `EVAL` or `EVALSHA` whose first key matches a `fair` rule.
+    FairScript(FairScript<'a>),
     /// The command may need several masters of a quorum. If the data master alone is enough, this handling applies.
     Quorum(Handling),
     Other(Handling),
+}
+
+pub struct FairScript<'a> {
+    pub rule: &'a LockKeyRule,
+    /// The script's text or digest.
+    pub script: &'a [u8],
+    pub key: &'a [u8],
+    pub other_key_count: usize,
+    /// The arguments behind the first key.
+    pub rest: CommandArgsIter<'a>,
 }
 
 /// A parsed `SET NX`, `SETNX` or lock script whose key matches a lock rule.
@@ -76,6 +89,9 @@ impl LockCommandFilter {
                 }
             }
             Handling::Script if is_eval_command(name) => {
+                if let Some(script) = self.find_fair_script(command) {
+                    return Route::FairScript(script);
+                }
                 match self.parse_set_nx(ArgDependent::LockScript, command, frame.arg_count) {
                     Some(found) => return Route::SetNx(found),
                     None => Handling::Script,
@@ -167,6 +183,15 @@ impl LockCommandFilter {
     #[inline]
     pub fn has_fair_rules(&self) -> bool {
         self.rules.as_ref().is_some_and(|rules| rules.has_fair_rules()) && !self.is_quorum()
+    }
+
+    /// Parses an `EVAL` or `EVALSHA` if its first key matches a `fair` rule.
+    #[inline]
+    fn find_fair_script<'a>(&'a self, command: &'a [u8]) -> Option<FairScript<'a>> {
+        let mut rest = self.has_fair_rules().then(|| args(command))?;
+        let (_, script, key_count, key) = (rest.next()?, rest.next()?, rest.next()?, rest.next()?);
+        let other_key_count = usize::try_from(parse_safe_integer(key_count, 1)? - 1).ok()?;
+        Some(FairScript { rule: self.fair_rule(key)?, script, key, other_key_count, rest })
     }
 
     #[inline]

@@ -27,7 +27,7 @@ use smallvec::SmallVec;
 use self::batch::UnsentLockBatch;
 use self::callers::SetNxExecution;
 pub use self::callers::{LockCallers, run_as_service};
-pub use self::fair_scripts::plan_fair_command;
+pub use self::fair_scripts::{plan_fair_release, plan_fair_script};
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
 use self::lease_writes::RecoveryWait;
 pub use self::lease_writes::{LeaseWrite, LeaseWritePlan};
