@@ -87,9 +87,13 @@ pub struct ScriptHold {
     pub is_over: bool,
     /// The script has run during this hold, and was refused.
     pub has_refusal: bool,
+    /// The client retries by itself, so that refusal may be its reply even if the lock has become free since.
+    pub may_reuse_refusal: bool,
     /// The key is a hash or a sorted set.
     pub is_collection: bool,
     pub halfway: MonotonicTime,
+    /// Half the length of the hold.
+    pub half_us: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -294,14 +298,16 @@ impl<C> PollerQueue<C> {
     pub fn script_step(&self, hold: ScriptHold, now: MonotonicTime) -> ScriptStep {
         // Until it has refused somebody, a lock with several holders may admit another.
         let may_have_room = self.is_free() || (hold.is_collection && self.refusing_size.is_none());
-        // A run can meet a release, and then passes the queue. That is likely if holds are short, and so is a turn before the hold ends.
+        // A run can meet a release, and then passes the queue. So it is put off while the first poller can wake in the second half of the
+        // hold, and while releases are frequent, when the turn is likely to come sooner.
         let is_release_near = self.expected_release_at.is_some_and(|at| at.0.abs_diff(now.0) < SHORT_TENURE_MS * 1000);
+        let may_put_off = now < hold.halfway && (is_release_near || self.longest_sleep_us < hold.half_us);
         match hold {
             ScriptHold { turn: Turn::First, .. } if may_have_room => ScriptStep::Run,
-            ScriptHold { is_over: true, has_refusal: true, .. } => ScriptStep::Refuse,
+            ScriptHold { is_over: true, has_refusal: true, may_reuse_refusal: true, .. } => ScriptStep::Refuse,
             ScriptHold { is_over: true, .. } => ScriptStep::Run,
             ScriptHold { turn: Turn::First, .. } | ScriptHold { has_refusal: true, .. } => ScriptStep::Wait,
-            _ if self.is_free() || (is_release_near && now < hold.halfway) => ScriptStep::Wait,
+            _ if self.is_free() || may_put_off => ScriptStep::Wait,
             _ => ScriptStep::Run,
         }
     }

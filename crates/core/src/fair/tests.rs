@@ -101,7 +101,15 @@ fn a_poller_that_a_free_lock_refuses_delays_nobody() {
 }
 
 fn script(turn: Turn) -> ScriptHold {
-    ScriptHold { turn, is_over: false, has_refusal: false, is_collection: true, halfway: at(325) }
+    ScriptHold {
+        turn,
+        is_over: false,
+        has_refusal: false,
+        may_reuse_refusal: true,
+        is_collection: true,
+        halfway: at(325),
+        half_us: 50_000,
+    }
 }
 
 #[test]
@@ -121,6 +129,7 @@ fn a_script_behind_others_gets_its_refusal_while_the_lock_is_held() {
     let (mut queue, behind) = (sleepers(&["a", "b"]), script(Turn::BehindSleepers));
     read(&mut queue, 1, 200);
     assert_eq!(queue.script_step(behind, at(200)), ScriptStep::Run);
+    assert_eq!(queue.script_step(ScriptHold { half_us: 125_000, ..behind }, at(200)), ScriptStep::Wait);
     queue.on_grant(at(190));
     queue.on_grant(at(200));
     assert_eq!([200, 325].map(|ms| queue.script_step(behind, at(ms))), [ScriptStep::Wait, ScriptStep::Run]);
@@ -128,6 +137,8 @@ fn a_script_behind_others_gets_its_refusal_while_the_lock_is_held() {
     assert_eq!(queue.script_step(behind, at(330)), ScriptStep::Wait);
     let step = |has_refusal| queue.script_step(ScriptHold { is_over: true, has_refusal, ..behind }, at(450));
     assert_eq!([true, false].map(step), [ScriptStep::Refuse, ScriptStep::Run]);
+    let woken = ScriptHold { is_over: true, has_refusal: true, may_reuse_refusal: false, ..behind };
+    assert_eq!(queue.script_step(woken, at(450)), ScriptStep::Run);
 }
 
 #[test]

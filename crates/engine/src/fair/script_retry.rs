@@ -110,7 +110,11 @@ impl LockScriptCall {
         loop {
             let (turn, now) = (retry.turn(), self.shared.now());
             let (is_over, has_refusal) = (retry.is_over(stop_waiting), refusal.is_some());
-            let hold = ScriptHold { turn, is_over, has_refusal, is_collection: key.is_collection(), halfway };
+            let may_reuse_refusal = is_over
+                && !refusal.as_deref().is_some_and(is_time_to_sleep)
+                && (stop_waiting.is_triggered() || retry.has_timed_retry());
+            let (is_collection, half_us) = (key.is_collection(), halfway.micros_since(retry.started_at));
+            let hold = ScriptHold { turn, is_over, has_refusal, may_reuse_refusal, is_collection, halfway, half_us };
             let step = self.shared.fair.read(self.key.cached_hash(), |state| state.queue.script_step(hold, now));
             match step.unwrap_or(ScriptStep::Run) {
                 ScriptStep::Run => {
@@ -171,4 +175,9 @@ impl LockScriptCall {
         }
         (reply, after)
     }
+}
+
+/// Whether a refusal is a number other than a flag. That is the holder's lease, for which the client sleeps unless a message wakes it.
+fn is_time_to_sleep(reply: &[u8]) -> bool {
+    reply.starts_with(b":") && !matches!(reply, b":0\r\n" | b":1\r\n" | b":-1\r\n")
 }
