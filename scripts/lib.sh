@@ -55,6 +55,14 @@ need_redis_server() {
     have redis-server || have valkey-server || apt_install redis-server
 }
 
+have_php_libraries() {
+    have php && php -r '
+        foreach (["Illuminate/Cache", "Illuminate/Redis", "Symfony/Component/Lock"] as $library) {
+            stream_resolve_include_path("$library/autoload.php") or exit(1);
+        }
+        exit(extension_loaded("redis") ? 0 : 1);'
+}
+
 # need_venv folder requirements: a Python environment with these packages. It is made again when the list changes.
 need_venv() {
     local folder=$1 requirements=$2

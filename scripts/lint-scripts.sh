@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
-# Lints the Python, JavaScript and Lua files that are not listed in scripts/lint/exempt.txt, and type-checks the Python that is no test.
+# Lints the Python, JavaScript, Lua and PHP files that are not listed in scripts/lint/exempt.txt, and type-checks the Python that is no test.
 # The linters are installed when a file first needs them.
 # shellcheck source=scripts/lib.sh
 source "$(dirname "$0")/lib.sh"
 
 TOOLS=${CARGO_TARGET_DIR:-target}/lint-tools
 
-python=() typed=() javascript=() lua=()
+python=() typed=() javascript=() lua=() php=()
 while IFS= read -r file; do
     [ -f "$file" ] || continue
     case "$file" in
         *.js | *.mjs | *.cjs) javascript+=("$file") ;;
         *.lua) lua+=("$file") ;;
+        *.php) php+=("$file") ;;
         *)
             if [[ $file == *.py ]] || head -n 1 "$file" | grep -aq '^#!.*python'; then
                 python+=("$file")
@@ -25,7 +26,7 @@ if [ ${#python[@]} -gt 0 ]; then
     need_venv "$TOOLS/python" scripts/lint/requirements.txt
     "$TOOLS/python/bin/ruff" check --no-cache "${python[@]}"
     for file in "${typed[@]}"; do
-        MYPYPATH=bench "$TOOLS/python/bin/mypy" --strict --follow-imports=silent --cache-dir "$TOOLS/mypy-cache" "$file"
+        MYPYPATH=bench:tests/clients/python "$TOOLS/python/bin/mypy" --strict --follow-imports=silent --cache-dir "$TOOLS/mypy-cache" "$file"
     done
 fi
 
@@ -39,3 +40,8 @@ if [ ${#lua[@]} -gt 0 ]; then
     # The script loader supplies Value, from lua/lib/value.lua.
     luacheck --quiet --std lua51 --read-globals redis KEYS ARGV cjson Value --no-max-line-length -- "${lua[@]}"
 fi
+
+for file in "${php[@]}"; do
+    have php || apt_install php-cli
+    php --syntax-check "$file"
+done

@@ -30,6 +30,11 @@ have bwrap || apt_install bubblewrap
 have kubectl || apt_install kubernetes-client
 have systemd-analyze || apt_install systemd
 
+# The PHP lock libraries. Their tests are skipped on a system without Debian's packages.
+if ! have_php_libraries && have apt-get; then
+    apt_install php-cli php-redis php-illuminate-cache php-illuminate-redis php-symfony-lock
+fi
+
 need_venv "$VENV" "$PYTHON_LIST"
 
 if [ -x "$SERVERS" ]; then

@@ -20,6 +20,14 @@ pub fn binary() -> PathBuf {
     std::env::var_os("LOCKGATE_BINARY").map_or_else(|| profile_dir().join("lockgate"), PathBuf::from)
 }
 
+/// Returns a program from `crates/testkit/examples`. Cargo builds these with the tests, unless `--test` selects one test program.
+#[track_caller]
+pub fn example(name: &str) -> PathBuf {
+    let program = profile_dir().join("examples").join(name);
+    assert!(program.exists(), "{} is missing: use tests/run, which builds it", program.display());
+    program
+}
+
 /// Returns the root directory of the repository.
 pub fn source_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
