@@ -9,6 +9,7 @@ mod edge_cases;
 mod engine;
 mod grant;
 mod hints;
+mod libraries;
 mod lock_commands;
 mod lock_scripts;
 mod migration;
