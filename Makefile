@@ -89,7 +89,7 @@ test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky o
 	@scripts/setup-tests.sh
 	tests/run --beside-build --stress-count $(RUNS) --test-threads 8 --status-level fail
 
-lint: ## rustfmt and clippy, warnings as errors; ruff, mypy, ESLint and luacheck for other languages
+lint: ## rustfmt and clippy, warnings as errors; ruff, mypy, ESLint, luacheck and php -l for other languages
 	@scripts/setup-rust.sh
 	@scripts/lint-scripts.sh
 	@scripts/check_structure.py
@@ -101,10 +101,13 @@ audit: ## Check dependencies with cargo-deny: advisories, banned crates, sources
 
 bench: ## Measure side by side with direct Redis, HAProxy and twemproxy, and what locks cost; writes docs/benchmarks.md
 	@scripts/setup-bench.sh
+	@scripts/setup-tests.sh
 	$(CARGO) build --release --locked
+	$(CARGO) build --locked --workspace --profile suite --example rslock_driver
 	@bench/run
 	@bench/locks --docs
 	@bench/reclaim --docs
+	@bench/fair --docs
 	@bench/topologies --docs
 
 docker: ## Build the container image

@@ -88,10 +88,10 @@ class Field:
             self.stop(target)
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def start(self, kind: Kind, under: tuple[str, ...] = ()) -> Target:
+    def start(self, kind: Kind, under: tuple[str, ...] = (), options: tuple[str, ...] = ()) -> Target:
         """A fresh process of this kind in front of the one Redis; for `direct` that Redis itself.
 
-        `under` is a command that runs it, such as a profiler.
+        `under` is a command that runs it, such as a profiler. `options` are further flags of `lockgate serve`.
         """
         assert self.redis, "the field is entered before anything is started in it"
         if kind is DIRECT:
@@ -100,7 +100,7 @@ class Field:
             return self._start_haproxy(under)
         if kind is TWEMPROXY:
             return self._start_twemproxy(under)
-        return self.start_lockgate(f"redis://127.0.0.1:{self.redis.port}", kind, under)
+        return self.start_lockgate(f"redis://127.0.0.1:{self.redis.port}", kind, under, options)
 
     def stop(self, target: Target) -> None:
         """Asks the process to end, insists after a while, and waits until it is gone."""
@@ -137,7 +137,7 @@ class Field:
         config.write_text(f"port {port}\nbind 127.0.0.1\n{settings}")
         return self._spawn(DIRECT, port, ["redis-server", str(config), "--sentinel"])
 
-    def start_lockgate(self, upstream: str, kind: Kind = LOCKGATE, under: tuple[str, ...] = ()) -> Target:
+    def start_lockgate(self, upstream: str, kind: Kind = LOCKGATE, under: tuple[str, ...] = (), options: tuple[str, ...] = ()) -> Target:
         port = free_port()
         environment = {
             "LOCKGATE_WORKERS": str(kind.workers),
@@ -145,7 +145,7 @@ class Field:
         }
         return self._spawn(kind, port, [
             *under, str(self.binaries[kind]), "serve", "--listen", f"127.0.0.1:{port}",
-            "--upstream", upstream,
+            "--upstream", upstream, *options,
         ], environment)
 
     def _start_haproxy(self, under: tuple[str, ...]) -> Target:
