@@ -17,7 +17,7 @@ from lock_libraries.driver import RUST_DRIVER, DriverError, Drivers
 from redis import ResponseError
 
 LIBRARIES_AT_ONCE = 6
-# A failure does not count if the machine stalled for this long.
+# A failure does not count if the machine stalled for this long. A timeout always counts.
 STALL_S = 0.05
 MAX_RUNS = 10
 
@@ -50,7 +50,7 @@ async def passes(scenario, library, drivers, deployment, options):
         if failure is None:
             return True
         stall_s = await deployment.longest_stall_s(started)
-        failures += stall_s < STALL_S
+        failures += stall_s < STALL_S or time.monotonic() - started >= options.timeout
         print(f"{label} on {lock.key}: {failure} (longest stall: {1000 * stall_s:.0f} ms)")
         if failures == options.failures:
             break
@@ -74,7 +74,10 @@ async def check(libraries, options):
         probe = tasks.create_task(deployment.measure_stalls())
         results = await asyncio.gather(*map(check_library, libraries))
         probe.cancel()
-    return all(results)
+    # No contender waits while it holds a lock, also where many share a connection.
+    if deadlocks := sum([await node.deadlocks() for node in deployment.nodes]):
+        print(f"FAILED: the nodes have reported {deadlocks} deadlocks")
+    return all(results) and not deadlocks
 
 
 def main():

@@ -30,6 +30,9 @@ class Node:
         """The owners that wait for `key`, in grant order. An entry without an owner stands for a node that did not reply in time."""
         return [waiter[b"owner"] for waiter in await self.client.execute_command("LOCK.QUEUE", key) if waiter.get(b"owner")]
 
+    async def deadlocks(self):
+        return (await self.client.execute_command("LOCK.STATS"))[b"deadlocks"]
+
     async def locks(self, pattern):
         """All of LOCK.LIST, by key."""
         locks, cursor = {}, 0
