@@ -128,9 +128,9 @@ async def measure(results: list[Comparison], direct_port: int, node_ports: list[
     """Adds a sample per round to each comparison. Only the libraries that are queued have a longest wait to compare."""
     queued = [result for result in results if result.library.waiters == "queued"]
 
-    async def compare(load: Load, result: Comparison, is_direct_first: bool, slots: asyncio.Semaphore) -> None:
+    async def compare(load: Load, drivers: Drivers, result: Comparison, is_direct_first: bool, slots: asyncio.Semaphore) -> None:
         sides = [([direct_port], result.direct), (node_ports, result.fair)]
-        async with slots, Drivers() as drivers:
+        async with slots:
             for ports, samples in sides if is_direct_first else reversed(sides):
                 await _run(load, drivers, result.library, ports, samples)
 
@@ -144,4 +144,5 @@ async def measure(results: list[Comparison], direct_port: int, node_ports: list[
         for title, load, selected, limit in stages:
             tell(f"round {number + 1} of {rounds}: {title}")
             slots = asyncio.Semaphore(limit)
-            await asyncio.gather(*(compare(load, result, number % 2 == 0, slots) for result in selected))
+            async with Drivers() as drivers:
+                await asyncio.gather(*(compare(load, drivers, result, number % 2 == 0, slots) for result in selected))
