@@ -56,6 +56,7 @@ need_redis_server() {
 }
 
 have_php_libraries() {
+    # shellcheck disable=SC2016 # The variable is PHP's.
     have php && php -r '
         foreach (["Illuminate/Cache", "Illuminate/Redis", "Symfony/Component/Lock"] as $library) {
             stream_resolve_include_path("$library/autoload.php") or exit(1);
