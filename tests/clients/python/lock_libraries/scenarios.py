@@ -117,6 +117,7 @@ async def _try_held_then_free(lock, holder_port, port):
     expect(await lock.nodes[0].queue(lock.key) == [], "a single try is listed as a waiter")
     await holders.pop().release()
     expect(await second.try_lock(), "a try on a free lock was refused")
+    grant.stop_recording()
     for holder in [second, *holders]:
         await holder.release()
     return refusal, grant

@@ -22,11 +22,15 @@ class Tap:
     def __init__(self, name, server_port):
         self.name, self.server_port = name.encode(), server_port
         self.calls = []
+        self._is_recording = True
 
     async def listen(self):
         """Returns the port for the client."""
         self.listener = await asyncio.start_server(self._relay, HOST, 0)
         return self.listener.sockets[0].getsockname()[1]
+
+    def stop_recording(self):
+        self._is_recording = False
 
     def replies(self):
         """The replies so far, without what differs from run to run: remaining leases, tokens, and scripts that had to be loaded."""
@@ -41,7 +45,7 @@ class Tap:
         pending = []
 
         def on_request(data):
-            if self.name in data:
+            if self._is_recording and self.name in data:
                 pending.append(Call(time.monotonic()))
                 self.calls.append(pending[-1])
 
