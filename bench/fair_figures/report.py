@@ -36,7 +36,10 @@ def _waits(result: Comparison) -> tuple[str, ...]:
     short = result.direct.longest_wait_short_s, result.fair.longest_wait_short_s
     long = result.direct.longest_wait_long_s, result.fair.longest_wait_long_s
     over_perfect = median(long[1]) / result.perfect_wait_s()
-    return _title(result), _pair_ms(*short), _ratio(*short), _pair_ms(*long), _judged(f"{over_perfect:.2f}", over_perfect <= MAX_OVER_PERFECT)
+    return (
+        _title(result), _pair_ms(*short), _ratio(*short, has_target=not result.library.has_own_queue),
+        _pair_ms(*long), _judged(f"{over_perfect:.2f}", over_perfect <= MAX_OVER_PERFECT),
+    )
 
 
 def _drain(result: Comparison) -> tuple[str, ...]:

@@ -28,7 +28,8 @@ async def run_once(scenario, lock, timeout_s):
         async with asyncio.timeout(timeout_s):
             await scenario(lock)
     except TimeoutError:
-        errors = [repr(acquire.exception()) for acquire in lock.acquires if acquire.done() and acquire.exception()]
+        ended = [acquire for acquire in lock.acquires if acquire.done() and not acquire.cancelled()]
+        errors = [repr(acquire.exception()) for acquire in ended if acquire.exception()]
         return " ".join([f"timed out waiting for {lock.step}", *errors])
     except (scenarios.Failure, DriverError, ResponseError) as failure:
         return f"{failure} (while waiting for {lock.step})" if isinstance(failure, ResponseError) else str(failure)

@@ -210,6 +210,25 @@ async def lease(lock):
         expect(held_s <= 0.03 * SHORT_LEASE_MS / 1000 + ROUND_TRIP_S, f"a retry for a lease of {SHORT_LEASE_MS} ms was held for {held_s:.3f} s")
 
 
+async def paused_waiter(lock):
+    """The first waiter stops retrying. Those behind it are granted, although some libraries retry only after another release."""
+    holders = await lock.take_all_permits(lock.nodes[0].port)
+    first, tap = await lock.open_tapped(lock.nodes[0].port)
+    lock.start_acquire(first)
+    await lock.until_queued(1)
+    waiting = [await _add_waiter(lock, node.port, position) for position, node in enumerate(lock.nodes, start=2)]
+    tap.drop_requests()
+    await lock.until_answered(lambda: tap.calls)
+
+    async def release_when_granted(contender, acquire):
+        await acquire
+        await contender.release()
+
+    lock.step = "the grants to those behind the paused waiter"
+    await holders.pop().release()
+    await asyncio.gather(*itertools.starmap(release_when_granted, waiting))
+
+
 async def readers(lock):
     """Readers that wait for a writer hold the lock together after its release, and the next writer waits for all of them."""
     (writer,) = await lock.take_all_permits(lock.nodes[0].port)
@@ -234,4 +253,12 @@ async def readers(lock):
 
 
 def for_library(library):
-    return [warm_up, *([try_lock] if library.has_try_lock else []), order, lease, *([readers] if library.read_adapter else [])]
+    applies = {
+        warm_up: True,
+        try_lock: library.has_try_lock,
+        order: True,
+        lease: True,
+        paused_waiter: library.waiters == "queued" and not library.shares_connection and not library.has_own_queue,
+        readers: library.read_adapter,
+    }
+    return [scenario for scenario in applies if applies[scenario]]

@@ -30,6 +30,8 @@ class Library:
     read_adapter: str = ""
     # All contenders of a node use the same connection.
     shares_connection: bool = False
+    # It keeps its waiters in order on Redis too, where a paused waiter therefore blocks the others.
+    has_own_queue: bool = False
     # It asks for a long lease, and sets the real one after the grant, so a held retry cannot shorten it.
     renews_after_grant: bool = False
 

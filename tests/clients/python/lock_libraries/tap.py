@@ -23,6 +23,7 @@ class Tap:
         self.name, self.server_port = name.encode(), server_port
         self.calls = []
         self._is_recording = True
+        self._drops_requests = False
 
     async def listen(self):
         """Returns the port for the client."""
@@ -31,6 +32,10 @@ class Tap:
 
     def stop_recording(self):
         self._is_recording = False
+
+    def drop_requests(self):
+        """From now on the server sees a client that is connected but paused."""
+        self._drops_requests = True
 
     def replies(self):
         """The replies so far, without what differs from run to run: remaining leases, tokens, and scripts that had to be loaded."""
@@ -45,14 +50,18 @@ class Tap:
         pending = []
 
         def on_request(data):
+            if self._drops_requests:
+                return b""
             if self._is_recording and self.name in data:
                 pending.append(Call(time.monotonic()))
                 self.calls.append(pending[-1])
+            return data
 
         def on_reply(data):
             while pending:
                 call = pending.pop()
                 call.reply, call.duration_s = data, time.monotonic() - call.sent_at
+            return data
 
         # The harness ends by cancelling its relays, which asyncio would log as an error.
         with contextlib.suppress(asyncio.CancelledError):
@@ -60,8 +69,7 @@ class Tap:
             await asyncio.gather(_copy(from_client, to_server, on_request), _copy(from_server, to_client, on_reply))
 
 
-async def _copy(reader, writer, observe):
+async def _copy(reader, writer, process):
     with contextlib.closing(writer), contextlib.suppress(ConnectionError):
         while data := await reader.read(65536):
-            observe(data)
-            writer.write(data)
+            writer.write(process(data))
