@@ -25,13 +25,20 @@ _numbers = itertools.count()
 
 
 @dataclass
+class LoopSamples:
+    longest_wait_s: list[float] = field(default_factory=list)
+    # From a release to the next grant to somebody who was waiting then. A releaser that takes the lock again does not count.
+    hand_over_s: list[float] = field(default_factory=list)
+
+
+@dataclass
 class Samples:
     """One value per round."""
 
     drain_s: list[float] = field(default_factory=list)
-    hand_over_s: list[float] = field(default_factory=list)
-    longest_wait_short_s: list[float] = field(default_factory=list)
-    longest_wait_long_s: list[float] = field(default_factory=list)
+    drain_hand_over_s: list[float] = field(default_factory=list)
+    short_holds: LoopSamples = field(default_factory=LoopSamples)
+    long_holds: LoopSamples = field(default_factory=LoopSamples)
 
 
 @dataclass
@@ -82,31 +89,36 @@ async def _drain(contenders: list[Contender], library: Library, samples: Samples
         await asyncio.sleep(0.037 * len(waiters) + SETTLE_S)
         await asyncio.gather(*map(release, holders))
     samples.drain_s.append(releases[-1] - releases[0])
-    samples.hand_over_s.append(median(granted - released for released, granted in zip(releases, grants, strict=False)))
+    samples.drain_hand_over_s.append(median(granted - released for released, granted in zip(releases, grants, strict=False)))
 
 
-async def _longest_wait_s(contenders: list[Contender], hold_s: float, duration_s: float) -> float:
+async def _contend(contenders: list[Contender], hold_s: float, duration_s: float, samples: LoopSamples) -> None:
     """Everybody asks again right after its release, until the time is up. Those that wait by then still get their turn."""
     ends = time.monotonic() + duration_s
+    # When each acquire was asked for and granted, in grant order.
+    waits: list[tuple[float, float]] = []
+    releases: list[float] = []
 
-    async def contend(contender: Contender) -> float:
-        longest_s = 0.0
+    async def contend(contender: Contender) -> None:
         while (asked := time.monotonic()) < ends:
             await contender.acquire()
-            longest_s = max(longest_s, time.monotonic() - asked)
+            waits.append((asked, time.monotonic()))
             await asyncio.sleep(hold_s)
+            releases.append(time.monotonic())
             await contender.release()
-        return longest_s
 
-    return max(await asyncio.gather(*map(contend, contenders)))
+    await asyncio.gather(*map(contend, contenders))
+    samples.longest_wait_s.append(max(granted - asked for asked, granted in waits))
+    hand_overs = (next((granted - released for asked, granted in waits if asked < released < granted), None) for released in releases)
+    samples.hand_over_s.append(median(time_s for time_s in hand_overs if time_s is not None))
 
 
 async def _short_holds(contenders: list[Contender], _: Library, samples: Samples) -> None:
-    samples.longest_wait_short_s.append(await _longest_wait_s(contenders, SHORT_HOLD_S, 4))
+    await _contend(contenders, SHORT_HOLD_S, 4, samples.short_holds)
 
 
 async def _long_holds(contenders: list[Contender], _: Library, samples: Samples) -> None:
-    samples.longest_wait_long_s.append(await _longest_wait_s(contenders, LONG_HOLD_S, 2 * CONTENDERS * LONG_HOLD_S))
+    await _contend(contenders, LONG_HOLD_S, 2 * CONTENDERS * LONG_HOLD_S, samples.long_holds)
 
 
 async def _run(load: Load, drivers: Drivers, library: Library, ports: list[int], samples: Samples) -> None:
@@ -145,4 +157,7 @@ async def measure(results: list[Comparison], direct_port: int, node_ports: list[
             tell(f"round {number + 1} of {rounds}: {title}")
             slots = asyncio.Semaphore(limit)
             async with Drivers() as drivers:
+                # A driver stalls all its contenders while it imports a library.
+                for result in selected:
+                    await drivers.open(result.library.driver, result.library.adapter, direct_port, "import", LEASE_MS)
                 await asyncio.gather(*(compare(load, drivers, result, number % 2 == 0, slots) for result in selected))

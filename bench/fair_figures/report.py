@@ -33,8 +33,8 @@ def _title(result: Comparison) -> str:
 
 
 def _waits(result: Comparison) -> tuple[str, ...]:
-    short = result.direct.longest_wait_short_s, result.fair.longest_wait_short_s
-    long = result.direct.longest_wait_long_s, result.fair.longest_wait_long_s
+    short = result.direct.short_holds.longest_wait_s, result.fair.short_holds.longest_wait_s
+    long = result.direct.long_holds.longest_wait_s, result.fair.long_holds.longest_wait_s
     over_perfect = median(long[1]) / result.perfect_wait_s()
     return (
         _title(result), _pair_ms(*short), _ratio(*short, has_target=not result.library.has_own_queue),
@@ -42,25 +42,31 @@ def _waits(result: Comparison) -> tuple[str, ...]:
     )
 
 
+def _hand_overs(result: Comparison) -> tuple[str, ...]:
+    short = result.direct.short_holds.hand_over_s, result.fair.short_holds.hand_over_s
+    long = result.direct.long_holds.hand_over_s, result.fair.long_holds.hand_over_s
+    has_target = not result.library.has_own_queue
+    return _title(result), _pair_ms(*short, digits=1), _ratio(*short, has_target), _pair_ms(*long, digits=1), _ratio(*long, has_target)
+
+
 def _drain(result: Comparison) -> tuple[str, ...]:
-    hand_over = result.direct.hand_over_s, result.fair.hand_over_s
     drain = result.direct.drain_s, result.fair.drain_s
     added_s = median(fair - direct for direct, fair in zip(*drain, strict=True))
-    # A library that is woken by a message hands over within a round trip on Redis too.
-    is_polling = result.library.waiters == "queued" and result.library.waits_by != "on a message"
-    return (
-        _title(result), _pair_ms(*hand_over, digits=1), _ratio(*hand_over, has_target=is_polling),
-        _pair_ms(*drain), _judged(f"{1000 * added_s:+,.0f}", added_s <= MAX_ADDED_DRAIN_S),
-    )
+    hand_over = _pair_ms(result.direct.drain_hand_over_s, result.fair.drain_hand_over_s, digits=1)
+    return _title(result), hand_over, _pair_ms(*drain), _judged(f"{1000 * added_s:+,.0f}", added_s <= MAX_ADDED_DRAIN_S)
 
 
 def markdown(about: dict[str, str], rounds: int, results: list[Comparison], attempts: dict[str, tuple[float, float]]) -> str:
+    queued = [result for result in results if result.library.waiters == "queued"]
     return "\n\n".join([
         f"{about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}. {rounds} rounds, medians.",
         table("Longest wait, Redis / Lockgate in ms", ("library", "5 ms holds", "÷ Redis", "500 ms holds", "÷ perfect order"), [
-            _waits(result) for result in results if result.fair.longest_wait_short_s
+            _waits(result) for result in queued
         ]),
-        table("Draining the waiters, Redis / Lockgate in ms", ("library", "hand-over", "÷ Redis", "all waiters", "added"), [
+        table("Hand-over, Redis / Lockgate in ms", ("library", "5 ms holds", "÷ Redis", "500 ms holds", "÷ Redis"), [
+            _hand_overs(result) for result in queued
+        ]),
+        table("Draining the waiters, Redis / Lockgate in ms", ("library", "hand-over", "all waiters", "added"), [
             _drain(result) for result in results
         ]),
         table("A first attempt, µs", ("", "without `fair`", "with `fair`", "added"), [
