@@ -12,6 +12,7 @@ mod grant;
 mod hints;
 mod history;
 mod holders;
+mod libraries;
 mod lock_commands;
 mod lock_scripts;
 mod migration;
