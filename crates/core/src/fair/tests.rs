@@ -146,7 +146,7 @@ fn a_hold_ends_early_so_that_the_poller_is_back_for_the_expected_release() {
     let mut queue = sleepers(&["a"]);
     queue.on_grant(at(0));
     queue.on_grant(at(500));
-    for (ms, until_ms) in [(550, 800), (750, 870), (970, 1220)] {
+    for (ms, until_ms) in [(550, 800), (700, 870), (970, 1220)] {
         queue.end_hold(b"a", HoldEnd::Refused, at(ms - 100));
         assert_eq!(hold(&mut queue, "a", ms), at(until_ms));
     }

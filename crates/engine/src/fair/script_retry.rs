@@ -6,6 +6,7 @@ use futures_util::future::LocalBoxFuture;
 
 use super::attempt::{Attempt, AttemptKind};
 use super::retry::HeldRetry;
+use super::table::KeyState;
 use crate::call::StopWaiting;
 use crate::context::RequestContext;
 use crate::shared::NodeContext;
@@ -110,20 +111,29 @@ impl LockScriptCall {
         loop {
             let (turn, now) = (retry.turn(), self.shared.now());
             let (is_over, has_refusal) = (retry.is_over(stop_waiting), refusal.is_some());
-            let may_reuse_refusal = is_over
-                && !refusal.as_deref().is_some_and(is_time_to_sleep)
-                && (stop_waiting.is_triggered() || retry.has_timed_retry());
+            let is_reusable =
+                |refusal: &[u8]| !is_time_to_sleep(refusal) && (stop_waiting.is_triggered() || retry.has_timed_retry());
+            let may_reuse_refusal = refusal.as_deref().is_some_and(is_reusable);
             let (is_collection, half_us) = (key.is_collection(), halfway.micros_since(retry.started_at));
             let hold = ScriptHold { turn, is_over, has_refusal, may_reuse_refusal, is_collection, halfway, half_us };
-            let step = self.shared.fair.read(self.key.cached_hash(), |state| state.queue.script_step(hold, now));
-            match step.unwrap_or(ScriptStep::Run) {
+            let decide = |state: &KeyState| (state.queue.script_step(hold, now), state.queue.is_free());
+            let (step, was_free) =
+                self.shared.fair.read(self.key.cached_hash(), decide).unwrap_or((ScriptStep::Run, true));
+            match step {
                 ScriptStep::Run => {
                     let (reply, after) =
                         self.attempt(command, AttemptKind::Retry { since: retry.first_attempt.at }).await;
                     let end = match after {
                         Some(after) if after.has_token(0) => HoldEnd::Granted,
-                        Some(after) if after.size == 0 => HoldEnd::RefusedWhileFree,
-                        Some(_) if !is_over => {
+                        Some(after) if after.size == 0 && was_free => HoldEnd::RefusedWhileFree,
+                        // The lock was released right after the refusal, and the client may have missed the message.
+                        Some(after) if after.size == 0 => {
+                            retry.on_size_read(0, self.shared.now());
+                            refusal = reply.ok();
+                            continue;
+                        }
+                        // Without a refusal that keeps, a hold that went on might end just as the lock is free for an earlier poller.
+                        Some(_) if !is_over && (turn == Turn::First || reply.as_deref().is_ok_and(is_reusable)) => {
                             refusal = reply.ok();
                             continue;
                         }

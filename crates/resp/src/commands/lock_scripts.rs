@@ -30,7 +30,7 @@ const OK_OR_NIL: LockScriptReplies = LockScriptReplies { granted: LockScriptRepl
 const ONE_OR_ZERO_REPLIES: LockScriptReplies =
     LockScriptReplies { granted: LockScriptReply::Integer(1), refused: LockScriptReply::Integer(0) };
 
-/// The built-in scripts: npm `redlock` 2 to 5, and bsm/redislock for Go 0.9.4 and later.
+/// The built-in scripts: npm `redlock` 2 to 5, and some versions of bsm/redislock for Go, from 0.9.4.
 pub(crate) const KNOWN_LOCK_SCRIPTS: [(&str, LockScript); 8] = [
     ("862f31bf38e9b63ce28d6e9e5143551bb34ef981", redlock_script(OK_OR_NIL)),
     ("d01fb69e6ecc8bad3ca9bacba9f4f9e96862313f", redlock_script(ONE_OR_ZERO_REPLIES)),
