@@ -134,6 +134,8 @@ pub struct PollerQueue<C> {
     /// When the latest read or grant was sent. Replies on different links arrive in any order.
     observed_at: MonotonicTime,
     longest_sleep_us: u64,
+    /// The pollers sleep until a message announces a release, so their sleeps say nothing about their next retry.
+    are_woken_by_message: bool,
     last_grant_at: Option<MonotonicTime>,
     /// The last grant plus the time between the last two.
     expected_release_at: Option<MonotonicTime>,
@@ -151,6 +153,7 @@ impl<C> Default for PollerQueue<C> {
             refusing_size,
             observed_at,
             longest_sleep_us,
+            are_woken_by_message: false,
             last_grant_at,
             expected_release_at,
         }
@@ -301,7 +304,8 @@ impl<C> PollerQueue<C> {
         // A run can meet a release, and then passes the queue. So it is put off while the first poller can wake in the second half of the
         // hold, and while releases are frequent, when the turn is likely to come sooner.
         let is_release_near = self.expected_release_at.is_some_and(|at| at.0.abs_diff(now.0) < SHORT_TENURE_MS * 1000);
-        let may_put_off = now < hold.halfway && (is_release_near || self.longest_sleep_us < hold.half_us);
+        let may_put_off = now < hold.halfway
+            && (is_release_near || self.are_woken_by_message || self.longest_sleep_us < hold.half_us);
         match hold {
             ScriptHold { turn: Turn::First, .. } if may_have_room => ScriptStep::Run,
             ScriptHold { is_over: true, has_refusal: true, may_reuse_refusal: true, .. } => ScriptStep::Refuse,
@@ -336,7 +340,14 @@ impl<C> PollerQueue<C> {
         if is_first { Turn::First } else { Turn::BehindSleepers }
     }
 
+    pub fn mark_woken_by_message(&mut self) {
+        self.are_woken_by_message = true;
+    }
+
     fn expected_sleep_ms(&self) -> u64 {
+        if self.are_woken_by_message {
+            return 0;
+        }
         (self.longest_sleep_us * 3 / 2 / 1000).max(EXPECTED_SLEEP_MIN_MS)
     }
 
@@ -384,11 +395,12 @@ impl<C> PollerQueue<C> {
 
     /// Skips the pollers that have given up, and forgets those that have been gone for long.
     pub fn expire(&mut self, now: MonotonicTime) {
-        let sleep_ms = self.expected_sleep_ms();
+        let (sleep_ms, are_timed) = (self.expected_sleep_ms(), !self.are_woken_by_message);
         self.pollers.retain_mut(|poller| {
             let Presence::Sleeping { since } = poller.presence else { return true };
-            poller.is_skipped |=
-                poller.timed_retries >= TIMED_RETRIES_MIN && now >= since.plus_ms(sleep_ms + GIVEN_UP_AFTER_MS);
+            poller.is_skipped |= are_timed
+                && poller.timed_retries >= TIMED_RETRIES_MIN
+                && now >= since.plus_ms(sleep_ms + GIVEN_UP_AFTER_MS);
             now < since.plus_ms(POSITION_KEPT_MS)
         });
         self.token_bytes = self.pollers.iter().map(|poller| poller.token.len()).sum();

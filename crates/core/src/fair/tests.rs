@@ -56,6 +56,19 @@ fn a_sleeper_is_skipped_only_while_the_lock_is_free_and_keeps_its_position() {
 }
 
 #[test]
+fn a_sleeper_that_a_message_wakes_is_waited_for_only_briefly_and_stays_listed() {
+    let mut queue = sleepers(&["a", "b"]);
+    queue.mark_woken_by_message();
+    hold(&mut queue, "b", 110);
+    read(&mut queue, 0, 110);
+    assert_eq!([209, 210].map(|ms| queue.turn(b"b", at(ms))), [Turn::BehindSleepers, Turn::First]);
+    (0..2).for_each(|_| queue.count_timed_retry(b"b"));
+    queue.end_hold(b"b", HoldEnd::Refused, at(210));
+    queue.expire(at(30_000));
+    assert_eq!(queue.listed().count(), 1);
+}
+
+#[test]
 fn all_sleepers_together_delay_a_free_lock_by_at_most_a_second() {
     let mut queue = sleepers(&["a", "b", "c"]);
     for token in ["a", "b"] {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::future::LocalBoxFuture;
 
 use super::attempt::{Attempt, AttemptKind};
+use super::keys::inspect_fair_key;
 use super::retry::HeldRetry;
 use super::table::KeyState;
 use crate::call::StopWaiting;
@@ -180,6 +181,9 @@ impl LockScriptCall {
         }
         let (sent_at, after) = (self.shared.now(), self.probe(command.service).await);
         if let Some(after) = &after {
+            if !after.has_token(0) && reply.as_deref().is_ok_and(is_time_to_sleep) {
+                inspect_fair_key(&self.shared, &self.key, |state| state.queue.mark_woken_by_message());
+            }
             Attempt { key: &self.key, token: &self.token, client: command.client, kind, sent_at }
                 .record(&self.shared, after);
         }
