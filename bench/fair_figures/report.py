@@ -59,7 +59,8 @@ def _drain(result: Comparison) -> tuple[str, ...]:
 def markdown(about: dict[str, str], rounds: int, results: list[Comparison], attempts: dict[str, tuple[float, float]]) -> str:
     queued = [result for result in results if result.library.waiters == "queued"]
     return "\n\n".join([
-        f"{about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}. {rounds} rounds, medians.",
+        f"{about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}. "
+        + (f"{rounds} rounds, medians." if rounds > 1 else "One round."),
         table("Longest wait, Redis / Lockgate in ms", ("library", "5 ms holds", "÷ Redis", "500 ms holds", "÷ perfect order"), [
             _waits(result) for result in queued
         ]),

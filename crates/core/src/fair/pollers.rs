@@ -304,8 +304,13 @@ impl<C> PollerQueue<C> {
         // A run can meet a release, and then passes the queue. So it is put off while the first poller can wake in the second half of the
         // hold, and while releases are frequent, when the turn is likely to come sooner.
         let is_release_near = self.expected_release_at.is_some_and(|at| at.0.abs_diff(now.0) < SHORT_TENURE_MS * 1000);
-        let may_put_off = now < hold.halfway
-            && (is_release_near || self.are_woken_by_message || self.longest_sleep_us < hold.half_us);
+        // A message wakes the first poller at once, so behind it the whole hold can be used for that.
+        let may_put_off = match now < hold.halfway {
+            true => is_release_near || self.are_woken_by_message || self.longest_sleep_us < hold.half_us,
+            false => {
+                self.are_woken_by_message && self.last_grant_at.is_some_and(|at| now < at.plus_ms(SHORT_TENURE_MS))
+            }
+        };
         match hold {
             ScriptHold { turn: Turn::First, .. } if may_have_room => ScriptStep::Run,
             ScriptHold { is_over: true, has_refusal: true, may_reuse_refusal: true, .. } => ScriptStep::Refuse,

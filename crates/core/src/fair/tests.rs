@@ -155,6 +155,14 @@ fn a_script_behind_others_gets_its_refusal_while_the_lock_is_held() {
 }
 
 #[test]
+fn a_script_that_a_message_wakes_does_not_run_right_after_a_grant() {
+    let (mut queue, behind) = (sleepers(&["a", "b"]), script(Turn::BehindHeld));
+    queue.mark_woken_by_message();
+    queue.on_grant(at(320));
+    assert_eq!([369, 370].map(|ms| queue.script_step(behind, at(ms))), [ScriptStep::Wait, ScriptStep::Run]);
+}
+
+#[test]
 fn a_hold_ends_early_so_that_the_poller_is_back_for_the_expected_release() {
     let mut queue = sleepers(&["a"]);
     queue.on_grant(at(0));

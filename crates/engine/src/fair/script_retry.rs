@@ -20,6 +20,8 @@ use lockgate_upstream::call::{CallError, Caller};
 
 /// How long a first attempt lets a held retry go first on a free lock. That takes a round trip or two.
 const FIRST_ATTEMPT_DELAY_MAX_MS: u64 = 5;
+/// How often a retry in the second half of its hold checks whether it may run for a refusal.
+const PUT_OFF_RUN_CHECK_MS: u64 = 20;
 
 /// A call of a lock script that depends on the key's pollers.
 pub struct LockScriptCall {
@@ -153,7 +155,11 @@ impl LockScriptCall {
                 key = self.read_key(&mut retry, command.service).await.unwrap_or(key);
                 continue;
             }
-            let until = if turn == Turn::BehindHeld { retry.deadline } else { retry.next_read_at() };
+            let until = match turn {
+                Turn::BehindHeld if has_refusal => retry.deadline,
+                Turn::BehindHeld => halfway.max(now.plus_ms(PUT_OFF_RUN_CHECK_MS)),
+                _ => retry.next_read_at(),
+            };
             retry.wait(stop_waiting, if now < halfway { until.min(halfway) } else { until }).await;
         }
     }

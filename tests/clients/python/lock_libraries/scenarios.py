@@ -78,6 +78,11 @@ class Lock:
         owners = await self.until(f"{count} waiters in LOCK.QUEUE", lambda: self.nodes[0].queue(self.key), lambda seen: len(seen) == count)
         return await self.until(f"{owners} on the other node", lambda: self.nodes[1].queue(self.key), lambda seen: seen == owners)
 
+    async def until_subscribed(self, count):
+        """Waits until a release would wake `count` waiters, if the library subscribes only after a refusal."""
+        if channel := self.library.late_channel.format(self.name):
+            await self.until(f"{count} subscribers", lambda: self.deployment.upstream.pubsub_numsub(channel), lambda seen: seen[0][1] == count)
+
     async def until_answered(self, calls):
         async def replies():
             return [call.reply for call in calls()]
@@ -165,6 +170,7 @@ async def order(lock):
     while waiting:
         if any(acquire.done() and not acquire.exception() for acquire in waiting):
             raise TooManyHolders(f"a waiter was granted a held lock, after {granted}")
+        await lock.until_subscribed(len(waiting))
         lock.step = f"the next grant after {granted}"
         await holders.pop(0).release()
         done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -194,6 +200,7 @@ async def lease(lock):
     # The retry that made it a waiter is held for as long as Lockgate allows.
     calls = len(tap.calls) if is_queued else 1
     await lock.until_answered(lambda: tap.calls[:calls])
+    await lock.until_subscribed(1)
     expect(not acquire.done(), "the holder's lease ended before its release")
 
     lock.step = "the grant"
@@ -217,6 +224,7 @@ async def paused_waiter(lock):
     lock.start_acquire(first)
     await lock.until_queued(1)
     waiting = [await _add_waiter(lock, node.port, position) for position, node in enumerate(lock.nodes, start=2)]
+    await lock.until_subscribed(1 + len(waiting))
     tap.drop_requests()
     await lock.until_answered(lambda: tap.calls)
 

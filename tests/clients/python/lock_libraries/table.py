@@ -34,6 +34,8 @@ class Library:
     has_own_queue: bool = False
     # It asks for a long lease, and sets the real one after the grant, so a held retry cannot shorten it.
     renews_after_grant: bool = False
+    # The channel that it subscribes to after each refusal. On Redis too, it misses a release that comes before the subscription.
+    late_channel: str = ""
 
     def row(self) -> str:
         title = self.title.format(version=self.version)
