@@ -81,6 +81,27 @@ fn a_lock_that_is_released_through_another_node_at_once_stays_released() {
 }
 
 #[test]
+fn a_lock_that_another_node_has_just_extended_stays_released() {
+    let mut deployment = Deployment::start(Topology::Single);
+    let [mut a, mut b] = deployment.clients();
+    a.acquire("first", "ann");
+    b.acquire("second", "bob");
+    let names = ["released-here", "released-there", "taken-again"];
+    for name in names {
+        a.set_nx(name, "ann", LONG_MS);
+        assert_eq!(b.run(&format!("PEXPIRE {} {}", key(name), 2 * LONG_MS)), Reply::Int(1));
+    }
+    deployment.upstream.stop_replication();
+    a.release_by_script("released-here", "ann");
+    b.release_by_script("released-there", "ann");
+    b.release_by_script("taken-again", "ann");
+    a.set_nx("taken-again", "bob", LONG_MS);
+    deployment.upstream.fail(Failure::Crash);
+    deployment.await_grants(0);
+    assert_eq!(names.map(|name| a.get(name)), [Reply::Nil, Reply::Nil, Reply::Bulk(b"bob".to_vec())]);
+}
+
+#[test]
 fn a_demoted_master_neither_ends_a_lock_nor_denies_it() {
     let mut deployment = Deployment::start(Topology::Name);
     let mut clients = deployment.clients();

@@ -168,6 +168,11 @@ impl Entry {
         (self.earlier_until, self.until) = (self.earlier_until.max(self.until), until);
     }
 
+    /// Records that a hold which has ended would have lasted `until` then.
+    pub fn add_ended_hold(&mut self, until: MonotonicTime) {
+        self.earlier_until = self.earlier_until.max(until);
+    }
+
     /// Makes this the lease of a hold with `fence`, or of a library's lock for 0.
     pub fn set_hold(&mut self, fence: u64) {
         self.kind = if fence > 0 { EntryKind::FencedLease } else { EntryKind::LibraryLease };

@@ -214,8 +214,13 @@ impl Ledger {
         let is_unknown_hold =
             known_until.is_none_or(|until| until.plus_ms(EXPIRY_ROUNDING_MS) < trip.sent_at.plus_ms(left_ms));
         self.record_read(key, KeyState::Absent, false, trip);
-        if is_unknown_hold && let Some(at) = self.find(key) {
+        let Some(at) = self.find(key) else { return };
+        if is_unknown_hold {
             self.deleted_holds.insert(at, DeletedHold { trip, left_ms });
+        }
+        // Another node may have extended this node's hold unnoticed.
+        if self.entries[at].kind == EntryKind::LibraryEnded {
+            self.entries[at].add_ended_hold(trip.replied_at.plus_ms(left_ms));
         }
     }
 
@@ -241,6 +246,8 @@ impl Ledger {
                 if state == KeyState::Data || (is_overwrite && state != KeyState::Absent) {
                     entry.kind = EntryKind::NoLease;
                 }
+            } else if state == KeyState::Absent {
+                entry.add_ended_hold(entry.until);
             }
             entry.until = until;
             entry.set_round_trip(trip);

@@ -194,6 +194,14 @@ impl NoteSet {
         trip.sent_at.0 > 0 && is_only_candidate && has_same_expiry && may_be_later
     }
 
+    /// The latest expiry that other nodes know for an ended hold of the key of `entry`. They may have extended such a hold unnoticed.
+    pub(super) fn ended_holds_until(&self, entry: &Entry, clock: &ClockSample) -> Option<MonotonicTime> {
+        let notes = self.0.get(&key_hash(entry.db, entry.name())).into_iter().flatten();
+        let is_other_hold = |note: &Note| note.value_hash != 0 && note.value_hash != stable_hash(&[entry.value()]);
+        let ended = notes.filter(|note| note.held_until_us == 0 || is_other_hold(note));
+        ended.map(|note| clock.latest_local(note.latest_expiry_us)).max()
+    }
+
     pub(super) fn effects_on<'a>(
         &'a self,
         lease: &'a Entry,

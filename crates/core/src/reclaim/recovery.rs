@@ -104,6 +104,11 @@ impl Ledger {
                 }
             });
         }
+        for (_, entry) in self.entries.iter_mut() {
+            if let Some(until) = notes.ended_holds_until(entry, clock) {
+                entry.add_ended_hold(until);
+            }
+        }
         lost_leases
     }
 
@@ -178,7 +183,8 @@ impl Ledger {
                 None if round.has_missed_node && value.len() < MIN_UNIQUE_SET_NX_BYTES => false,
                 None => {
                     let is_own = entry.kind == EntryKind::LibraryEnded && entry.value() == value;
-                    let earlier = ended_values.get(&self.key_and_value_hash(entry, value)).copied();
+                    let earlier = ended_values.get(&self.key_and_value_hash(entry, value));
+                    let earlier = earlier.map(|until| entry.earlier_until.max(*until));
                     // A value that expires later than the ended hold would have is another hold.
                     is_own
                         .then_some(entry.keep_until())

@@ -185,6 +185,27 @@ fn deletion_right_after_the_grant_ends_the_lease_with_its_expiry() {
 }
 
 #[test]
+fn released_value_is_removed_although_another_node_had_extended_it_unnoticed() {
+    let extended = Fact::Read { state: KeyState::Expiring { value: None, left_ms: 60_000 }, is_overwrite: false };
+    let (granted, deleted) = ((10, lease(TOKEN)), Fact::Deleted { left_ms: 59_980 });
+    let verdict = |own: &[(u64, Fact<'_>)], other: &[(u64, Fact<'_>)], left_ms| {
+        let mut own = ledger(own);
+        exchange_notes(&mut own, &ledger(other));
+        judge(&mut own, TOKEN, left_ms, ROUND)
+    };
+    let released = [(5030, extended), (5050, deleted)];
+    assert_eq!(verdict(&[granted], &released, 59_930), "delete");
+    assert_eq!(verdict(&[granted, (60, ABSENT)], &released, 59_930), "delete");
+    assert_eq!(verdict(&[granted, (60, lease(b"next"))], &released, 59_930), "replace");
+    assert_eq!(verdict(&[granted], &[released[0], released[1], (5060, lease(b"next"))], 59_930), "delete");
+    assert_eq!(verdict(&[granted, (50, deleted)], &[released[0]], 59_930), "delete");
+
+    // Each of these is a later hold with the same value.
+    assert_eq!(verdict(&[granted], &released, 62_000), "keep");
+    assert_eq!(verdict(&[granted, (20, ABSENT)], &[released[0]], 59_930), "keep");
+}
+
+#[test]
 fn note_extends_a_lease_that_another_node_has_renewed() {
     let (mut own, state) = (ledger(&[(50, lease(TOKEN))]), KeyState::Expiring { value: None, left_ms: 60_000 });
     exchange_notes(&mut own, &ledger(&[(5060, Fact::Read { state, is_overwrite: false })]));
