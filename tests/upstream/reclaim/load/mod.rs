@@ -105,15 +105,17 @@ impl Worker<'_> {
     fn hold_new_locks(&mut self) {
         let mut holds: Vec<Hold> = Vec::new();
         while self.next_step() {
-            if let Some(hold) = self.acquire(&key(&format!("new:{}", fastrand::u64(..))), LONG_MS, 0) {
-                *self.load.newest_keys[self.node].lock().unwrap() = Some(hold.key.clone());
-                holds.push(hold);
-            }
+            let new_key = key(&format!("new:{}", fastrand::u64(..)));
+            holds.extend(self.acquire(&new_key, LONG_MS, 0));
             let Some(at) = fastrand::choice(0..holds.len()) else { continue };
             if holds.len() > MAX_HELD || fastrand::u8(..4) == 0 {
-                self.release(&holds.swap_remove(at));
+                self.release(&holds.swap_remove(at), fastrand::usize(..2));
             } else {
                 self.extend(&mut holds[at]);
+            }
+            // A key that was released at once gets no further hold; see `release_shared`.
+            if holds.iter().any(|hold| hold.key == new_key) {
+                *self.load.newest_keys[self.node].lock().unwrap() = Some(new_key);
             }
         }
     }
@@ -123,7 +125,7 @@ impl Worker<'_> {
             let key = key(&format!("contended:{}", fastrand::usize(..CONTENDED_KEYS)));
             if let Some(hold) = self.acquire(&key, CONTENDED_LEASE_MS, 500) {
                 std::thread::sleep(STEP_INTERVAL);
-                self.release(&hold);
+                self.release_shared(&hold);
             }
         }
     }
@@ -133,7 +135,7 @@ impl Worker<'_> {
         while self.next_step() {
             let newest_key = self.load.newest_keys[1 - self.node].lock().unwrap().clone();
             if let Some(hold) = newest_key.and_then(|key| self.acquire(&key, LONG_MS, 0)) {
-                self.release(&hold);
+                self.release_shared(&hold);
             }
         }
     }
@@ -177,11 +179,15 @@ impl Worker<'_> {
         }
     }
 
-    fn release(&mut self, hold: &Hold) {
+    /// Releases a short hold of a key that has other holds too. Through another node, a library's hold could not be told from those
+    /// (docs/failover.md, "Corner cases").
+    fn release_shared(&mut self, hold: &Hold) {
+        self.release(hold, if hold.fence.is_some() { fastrand::usize(..2) } else { self.node });
+    }
+
+    fn release(&mut self, hold: &Hold, node: usize) {
         let args = release_args(&hold.key, &hold.owner, hold.fence.is_none());
-        // Neither its time nor its expiry identifies a short library hold on a key that has `LOCK.*` holds too.
-        let may_change_node = hold.fence.is_some() || !hold.key.contains("contended");
-        let client = &mut self.clients[if may_change_node { fastrand::usize(..2) } else { self.node }];
+        let client = &mut self.clients[node];
         self.load.checker().begin_release(hold);
         match client.try_call(&args) {
             Ok(Reply::Int(1)) => {}
