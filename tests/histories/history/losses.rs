@@ -6,9 +6,12 @@
 //! - the node was killed after the call and before the first grant on the new master, or
 //! - it was paused or cut off in that recovery, and the grace period has passed before that grant.
 //!
+//! A released library value under 16 bytes may also come back if any other node missed the recovery.
+//!
 //! A flush is deliberate, so it excuses every lock. Fence violations are never excused.
 
 use super::record::{Absence, Call, Fault, Loss, Op, Outcome, Record, Setup};
+use lockgate_core::locks::MIN_UNIQUE_SET_NX_BYTES;
 use std::collections::HashMap;
 
 /// No lease in a history is longer than this.
@@ -112,6 +115,16 @@ impl<'a> Losses<'a> {
     /// Returns true if the effect of `call` on a lock, such as its end or a new lease, may have been undone.
     pub fn may_undo(&self, call: &Call) -> bool {
         self.losses.iter().any(|loss| self.undoes(loss, call))
+    }
+
+    /// Returns true if a recovery may leave the library value that `release` has deleted. It does so if it misses any node and the value is
+    /// too short to be unique, because that node may have granted an equal one.
+    pub fn may_keep_short_value(&self, release: &Call) -> bool {
+        let misses_a_node =
+            |loss: &ServerLoss| self.absences.iter().any(|fault| self.is_absent(fault, loss, &release.key, 0));
+        release.op == Op::CompareAndDelete
+            && release.owner.len() < MIN_UNIQUE_SET_NX_BYTES
+            && self.losses.iter().any(|loss| loss.restores((release.from_us, release.until_us)) && misses_a_node(loss))
     }
 
     /// Returns the start of the first fault that may both undo `call` and lose a grant that was written in this interval.

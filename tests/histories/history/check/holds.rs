@@ -152,6 +152,7 @@ fn check_released_locks(
         };
         if let Some(release) = history_index.calls[held.key.as_str()].iter().find(ends_it)
             && !history_index.losses.may_undo(release)
+            && !history_index.losses.may_keep_short_value(release)
             && !history_index.losses.is_recovering(&held.key, held.last_us)
         {
             let description =
