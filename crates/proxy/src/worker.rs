@@ -14,6 +14,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_engine::{LockKeyRules, LockService};
 use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::links::ServerLinks;
 use lockgate_upstream::router::{Router, RouterContext, UpstreamInfoCallback};
 use lockgate_upstream::transport::budget::TaskBudget;
@@ -63,7 +64,7 @@ impl Worker {
     }
 
     /// Resolves when the master of `key` has recovered, or cannot be reached.
-    pub(crate) fn wait_for_recovery(&self, key: LockKey) -> impl Future<Output = ()> + 'static {
+    pub(crate) fn wait_for_recovery(&self, key: LockKey) -> impl Future<Output = Option<Arc<Epoch>>> + 'static {
         self.lock_service().wait_for_recovery(self.router.service_caller(key.db), key)
     }
 

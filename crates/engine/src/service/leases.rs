@@ -9,6 +9,7 @@ use super::LockService;
 use crate::reclaim::LeaseKeeping;
 use lockgate_core::domain::LockKey;
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::epoch::EpochGate;
 use lockgate_upstream::router::Router;
 
@@ -26,9 +27,12 @@ impl LockService {
     }
 
     /// Resolves when the master of `key` has recovered, or cannot be reached. `service` is Lockgate's own caller.
-    pub fn wait_for_recovery(&self, service: LinkCaller, key: LockKey) -> LocalBoxFuture<'static, ()> {
+    /// Returns the master's epoch if that is open.
+    pub fn wait_for_recovery(&self, service: LinkCaller, key: LockKey) -> LocalBoxFuture<'static, Option<Arc<Epoch>>> {
         let shared = self.shared.clone();
-        Box::pin(async move { drop(shared.store.reclaim_store().wait_for_recovery(&service, &key.name).await) })
+        Box::pin(
+            async move { shared.store.reclaim_store().wait_for_recovery(&service, &key.name).await.ok().flatten() },
+        )
     }
 
     /// Passes this node's leases to a peer, waits briefly until replicas have them, and leaves the masters' rosters.

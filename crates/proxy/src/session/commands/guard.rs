@@ -3,6 +3,7 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::sync::Arc;
 use std::task::{Poll, ready};
 
 use crate::session::{Connection, SerialError, SerialResult};
@@ -19,6 +20,7 @@ use lockgate_resp::protocol::frame::{self, Value};
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 use lockgate_store::{StoreError, companion};
 use lockgate_upstream::connect::Identity;
+use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::link::dedicated::DedicatedLink;
 
 /// Maximum attempts of a `LOCK.GUARD`. It retries if the lock changes (for example, by a renewal) or the link breaks before the command
@@ -37,6 +39,8 @@ enum GuardError {
     Link(io::Error),
     /// The lock changed before `EXEC`, so the command did not run.
     LockChanged,
+    /// The lock may have been read on a new master before that had recovered, so the command was not sent.
+    MasterChanged,
 }
 
 pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs) -> SerialResult {
@@ -60,12 +64,17 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs) -> Seri
     for _ in 0..GUARD_ATTEMPTS_MAX {
         // A master that is still recovering may lack this hold, or have one that has ended.
         let recovered = conn.worker().wait_for_recovery(LockKey::new(key.db, &guard.key));
-        conn.while_connected(recovered).await?;
+        let epoch = conn.while_connected(recovered).await?;
         let links = conn.worker().links();
         let link = conn.while_connected(links.try_take_dedicated(&key)).await?.map_err(SerialError::reply)?;
         conn.worker().registry().count_dedicated_link(DedicatedReason::Watch);
-        let mut attempt =
-            LockGuardAttempt { link, reply_buffer: Vec::new(), is_link_reusable: false, was_command_sent: false };
+        let mut attempt = LockGuardAttempt {
+            link,
+            epoch,
+            reply_buffer: Vec::new(),
+            is_link_reusable: false,
+            was_command_sent: false,
+        };
         let outcome = attempt.run(conn, &guard, entry.is_some()).await;
         if attempt.is_link_reusable && attempt.reply_buffer.is_empty() && attempt.link.scanner.is_between_frames() {
             links.dedicated.put_back(attempt.link);
@@ -74,6 +83,7 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs) -> Seri
             Ok(()) => return Ok(()),
             Err(GuardError::Disconnected) => return Err(SerialError::Disconnected),
             Err(GuardError::LockChanged) => "the lock changed during every attempt",
+            Err(GuardError::MasterChanged) => "the master changed during every attempt",
             Err(GuardError::Link(error)) if attempt.was_command_sent => {
                 let cause = format!("the link to the upstream broke: {error}");
                 return Err(SerialError::reply(unavailable::unavailable_with_outcome(cause, CommandOutcome::MaybeRun)));
@@ -88,6 +98,8 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs) -> Seri
 /// One attempt to run the guarded command, on a borrowed dedicated link.
 struct LockGuardAttempt {
     link: DedicatedLink,
+    /// The master's open epoch before the attempt.
+    epoch: Option<Arc<Epoch>>,
     reply_buffer: Vec<u8>,
     /// The link has no transaction, watched keys or pending replies.
     is_link_reusable: bool,
@@ -113,6 +125,11 @@ impl LockGuardAttempt {
             // The link's state is unknown, so it is not reused.
             conn.send_reply(error);
             return Ok(());
+        }
+        let recovered = conn.worker().wait_for_recovery(LockKey::new(conn.key().db, &guard.key));
+        let epoch = conn.while_connected(recovered).await.map_err(|_| GuardError::Disconnected)?;
+        if epoch.as_ref().map(Arc::as_ptr) != self.epoch.as_ref().map(Arc::as_ptr) {
+            return Err(GuardError::MasterChanged);
         }
         if let Some(message) = fence_error(conn.worker().lock_service(), conn.key().db, guard, &first[1], &first[2]) {
             conn.send_reply(&error_reply(message));
