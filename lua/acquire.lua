@@ -10,11 +10,13 @@
 --   'repeat', value before, value now                   the asker held it; acquired_at stands
 --   'held', value, pttl, registered, time               another holds it
 -- time is two elements, the upstream's seconds and microseconds.
+-- shared: include shared/join.lua
 local lock, counter, queue = KEYS[1], KEYS[2], KEYS[3]
 local first, second = ARGV[7], ARGV[8]
 local exists = redis.pcall('EXISTS', lock, queue)
 if type(exists) == 'table' then return exists end
 -- frozen: exists = 1
+-- shared: if wanted then exists = 1 end
 if exists == 0 and not first then
   -- By far the most frequent case is spared the making of functions: what fence.lua does where the counter is behind the clock.
   local time = redis.call('TIME')
@@ -34,6 +36,7 @@ if type(value) == 'table' then return value end
 -- include lib/queue.lua
 -- include turn.lua
 -- include ask.lua
+-- shared: include shared/ask.lua
 if not value then
   local function take()
     local fence = next_fence()

@@ -10,6 +10,7 @@
 -- Returns: 1 ended, 0 another hold stands, -1 there was none, -2 it is data; the value that stood there and its pttl (-2 for none);
 --   1 where the next value stands now; the highest fence before; in how many ms this server's word counts; its life where it has
 --   never counted, '' otherwise, or where nothing was to be written; what lib/turns.lua appends
+-- shared: include shared/view.lua
 local lock, counter, life, low = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local ends, whom, fence, is_rule_key = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local next_value, lease, next_fence = ARGV[5], ARGV[6], tonumber(ARGV[7])

@@ -9,12 +9,14 @@
 --   'confirmed', registered | 'free', registered | 'held', value, pttl, registered
 --   'over', registered     the moment until which the confirmed call wanted the lock has passed by the upstream's clock; the claim
 --     stands until its node takes it back
+-- shared: include shared/undo.lua
 local lock = KEYS[1]
 local what, expected, confirmed, lease, confirmed_call = ARGV[3], ARGV[4], ARGV[5], ARGV[6], ARGV[7]
 local value = redis.pcall('GET', lock)
 -- include lib/fence.lua
 -- include lib/queue.lua
 -- include turn.lua
+-- shared: include shared/hand_over.lua
 if type(value) == 'table' then
   -- No lock: nobody waits for it any more.
   redis.pcall('HDEL', KEYS[3], me)

@@ -2,6 +2,7 @@
 -- KEYS: lock, fence counter
 -- ARGV: fence floor, lease in ms ('' for none), fence ('' for a new one, 'none' for a lock of SET NX), owner, what follows the fence in the value
 -- Returns: the fence (0 for a lock of SET NX), -1 where something stands there, or -2 where the fence is one that nobody can have given out
+-- shared: include shared/view.lua
 local lock, counter = KEYS[1], KEYS[2]
 local lease, fence, owner, rest = ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 if redis.call('EXISTS', lock) == 1 then return -1 end

@@ -1,6 +1,7 @@
 -- Reads locks on which this node has a lease. Fails on a replica, whose data may lack leases that are yet to be written back.
 -- KEYS: lock 1 … n
 -- Returns, for each lock: 0 it is free, -1 it is not a string, or {value, pttl}. Only the start of a long value is returned.
+-- shared: include shared/view.lua
 local VALUE_BYTES_MAX = 65536
 -- Only a write shows that a master was demoted under an open link. This one changes nothing.
 local probe = redis.pcall('SET', KEYS[1], '', redis.pcall('EXISTS', KEYS[1]) == 0 and 'XX' or 'NX')

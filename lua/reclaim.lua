@@ -4,6 +4,7 @@
 -- ARGV: for each lock: '=' and the expected value ('' for none), the value to write, its lease in ms (0 to delete the expected value)
 -- Returns, for each lock: 0 nothing was missing, 1 it was written, lengthened or deleted, -1 the key is not a string, or
 --   {value, pttl} if it has another value. Only the start of a long value is returned and compared.
+-- shared: include shared/view.lua
 local VALUE_BYTES_MAX = 65536
 -- A node knows the end of a lease only to within a round trip, so a small difference does not count as a lost extension.
 local LOST_LEASE_MIN_MS = 100

@@ -2,12 +2,13 @@
 -- KEYS: lock, fence counter, queue
 -- ARGV: fence floor, context (see turn.lua), owner, then in one, with 0x1F between them: fence ('' for any), '1' where a rule takes the
 --   key for a lock, '1' to take it from whoever holds it; this node's best waiters (0 to 2)
--- Returns: 1 released, 0 another holds it (or another fence), -1 nobody does; {'no lock'} for data. Instead of 1 stands the value that
---   has ended. Where somebody waits, and where it was taken from its holder:
+-- Returns: 1 released, 0 another holds it (or another fence), -1 nobody does; {'no lock'} for data; {'group'} where the shared form is
+--   needed. Instead of 1 stands the value that has ended. Where somebody waits, and where it was taken from its holder:
 --   1 or -1, time, 'handed', fence, call, registered | 1 or -1, time, 'claimed', value, call, registered |
 --   1 or -1, time, 'free', registered
 --   and, where it was taken from its holder, the value that it held, behind all of it; and 0, time where other nodes have waiters.
 --   time is two elements, the upstream's seconds and microseconds, both empty where no other node has a waiter.
+-- shared: include shared/leave.lua
 local lock, queue, owner, terms, first = KEYS[1], KEYS[3], ARGV[3], ARGV[4], ARGV[5]
 local value = redis.pcall('GET', lock)
 if type(value) == 'table' then return value end
@@ -21,6 +22,8 @@ if value and not first and (terms == '\0311\0310' or terms == '\0310\0310') then
 end
 local fence, is_rule_key, is_forced = terms:match('^(%d*)\31(%d)\31(%d)$')
 local outcome = -1
+-- shared: if ended then outcome, value = ended, false end
+-- plain: if value and Value.is_marker(value) then return {'group'} end
 local _, level, since, grantor
 if value then
   _, _, level, since, grantor = Value.parse(value)
@@ -36,7 +39,7 @@ if value then
   -- bug release-without-compare: if true then outcome = value end
   if outcome ~= 0 then outcome = value end
 end
-if outcome == 0 or not value then
+if outcome == 0 or outcome == -1 then
   -- include lib/demoted.lua
 end
 local is_taken = value and is_forced == '1'
@@ -54,6 +57,9 @@ end
 -- include lib/fence.lua
 -- include lib/queue.lua
 -- include turn.lua
+-- shared: include shared/admit.lua
+-- shared: local give_alone = take_turns
+-- shared: function take_turns(best, second, held) return admit_waiters(5, held) or give_alone(best, second, held) end
 -- When it was released, for the other nodes: their calls of this owner end with it.
 local function now()
   if not others_wait then return '', '' end

@@ -1,6 +1,7 @@
 -- Renews the lease of one grant, known by its whole value. Never shortens what the owner has extended himself, and never
 -- touches a newer grant of the same owner.
 -- KEYS: lock   ARGV: value, lease in ms   Returns: 1, or 0 when the lock holds another value or none.
+-- shared: include shared/view.lua
 local lock, mine, lease_ms = KEYS[1], ARGV[1], ARGV[2]
 local value = redis.pcall('GET', lock)
 if type(value) == 'table' then return value end

@@ -48,4 +48,19 @@ function Value.join(owner, fence, suffix) return (owner .. '\31' .. fence .. suf
 -- Like `join`, for a fence in two parts. Joining those first would create another string.
 function Value.join_digits(owner, tens, ones, suffix) return (owner .. '\31' .. tens .. ones .. suffix) end
 
+-- In a shared or counted hold, `*limit,permits` follows the call. Returns those two.
+function Value.mode(grantor) return grantor:match('%*(%d+),(%d+)[+?]?$') end
+
+function Value.mode_suffix(grantor) return (grantor:match('(%*%d+,%d+)[+?]?$') or '') end
+
+function Value.with_mode(grantor, limit, permits) return (grantor .. '*' .. limit .. ',' .. permits) end
+
+-- A group's marker has no owner and no fence. Its grantor is the node that has the turn, and its meta has the totals.
+function Value.is_marker(value) return value:find('^\0310\0311\31%d+\31[^\31]*:0\31lockgate:group ') end
+
+-- Returns since, turn, limit, count, used, latest, revision, first_end, last_end and turn_end; see crates/core/src/group.rs.
+function Value.parse_marker(value) return value:match('^\0310\0311\31(%d+)\31([^\31]*):0\31lockgate:group (%d+) (%d+) (%d+) (%d+) (%d+) (%d+) (%d+) (%d+)$') end
+
+function Value.encode_marker(since, turn, limit, count, used, latest, revision, first_end, last_end, turn_end) return ('\0310\0311\31' .. since .. '\31' .. turn .. ':0\31lockgate:group ' .. limit .. ' ' .. count .. ' ' .. used .. ' ' .. latest .. ' ' .. revision .. ' ' .. first_end .. ' ' .. last_end .. ' ' .. turn_end) end
+
 return Value

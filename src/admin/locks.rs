@@ -90,6 +90,9 @@ pub(super) async fn inspect_lock(
     let queue = admin.run_lock_command(query.db, &[b"LOCK.QUEUE", &key]).await;
     let mut lock = info?;
     lock["queue"] = queue?;
+    if lock["mode"] == "shared" || lock["mode"] == "counted" {
+        lock["holds"] = admin.run_lock_command(query.db, &[b"LOCK.HOLDERS", &key]).await?;
+    }
     Ok(Json(lock))
 }
 

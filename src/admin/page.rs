@@ -17,7 +17,7 @@ const CSS_MIME: &str = "text/css; charset=utf-8";
 const JS_MIME: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and text of each file.
-const DASHBOARD_FILES: [(&str, &str, &str); 19] = [
+const DASHBOARD_FILES: [(&str, &str, &str); 20] = [
     ("/", HTML_MIME, include_str!("page/index.html")),
     ("/page/page.css", CSS_MIME, include_str!("page/page.css")),
     ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -29,6 +29,7 @@ const DASHBOARD_FILES: [(&str, &str, &str); 19] = [
     ("/page/dom.js", JS_MIME, include_str!("page/dom.js")),
     ("/page/freezes.js", JS_MIME, include_str!("page/freezes.js")),
     ("/page/graph.js", JS_MIME, include_str!("page/graph.js")),
+    ("/page/holds.js", JS_MIME, include_str!("page/holds.js")),
     ("/page/model.js", JS_MIME, include_str!("page/model.js")),
     ("/page/panels.js", JS_MIME, include_str!("page/panels.js")),
     ("/page/route.js", JS_MIME, include_str!("page/route.js")),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 
 use lockgate_config::units;
+use lockgate_core::mode::LIMIT_MAX;
 
 /// The `--version` text. `build.rs` supplies the commit.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILT_FROM"), ")");
@@ -184,6 +185,15 @@ pub(super) struct ExecOptions {
     /// Text to store with the lock, such as a job's URL; anyone who can read the key sees it
     #[arg(long, value_name = "TEXT")]
     pub meta: Option<String>,
+    /// Run beside other commands that have this flag, but never beside one without it
+    #[arg(short, long, conflicts_with = "limit")]
+    pub shared: bool,
+    /// Run beside other commands with the same limit, as long as their permits add up to at most N
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(LIMIT_MAX)))]
+    pub limit: Option<u32>,
+    /// How much of --limit this command takes [default: 1]
+    #[arg(long, value_name = "K", requires = "limit", value_parser = clap::value_parser!(u32).range(1..))]
+    pub permits: Option<u32>,
     /// low, normal, high or critical
     #[arg(long, value_name = "LEVEL")]
     pub priority: Option<String>,

@@ -26,6 +26,17 @@ pub(super) fn map_u64(map: &Value<'_>, name: &str) -> Option<u64> {
     }
 }
 
+/// The owner in a `LOCK.INFO` map, or a summary of the holders of a shared or counted lock. `None` if the lock is free.
+pub(super) fn describe_holders(info: &Value<'_>) -> Option<Vec<u8>> {
+    let share = match (map_u64(info, "permits"), map_u64(info, "limit")) {
+        (Some(used), Some(limit)) => format!("{used} of {limit} permits: "),
+        _ if map_text(info, "mode") == "shared" => format!("{} shared: ", map_u64(info, "holders")?),
+        _ => return map_bytes(info, "owner"),
+    };
+    let owners: Vec<&[u8]> = map_items(info, "owners").iter().filter_map(Value::as_bytes).collect();
+    Some([share.into_bytes(), owners.join(&b", "[..])].concat())
+}
+
 pub(super) fn map_items<'a, 'b>(map: &'a Value<'b>, name: &str) -> &'a [Value<'b>] {
     map.get(name).and_then(Value::as_array).unwrap_or_default()
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
+use super::fields::describe_holders;
 use super::fields::{ClientIdentity, map_bytes, map_text, map_u64};
 use super::health::NodeHealth;
 use super::lock_list::{FIRST_CURSOR, read_lock_page};
@@ -227,7 +228,7 @@ fn add_contended_locks(client: &mut BlockingClient, snapshot: &mut Snapshot, now
 fn parse_lock_row(value: &Value<'_>, now_ms: u64) -> Option<LockRow> {
     Some(LockRow {
         key: map_bytes(value, "key")?,
-        owner: map_bytes(value, "owner").unwrap_or_default(),
+        owner: describe_holders(value).unwrap_or_default(),
         fence: map_u64(value, "fence").unwrap_or(0),
         priority: map_text(value, "priority"),
         waiters: map_u64(value, "waiters").unwrap_or(0),

@@ -30,6 +30,7 @@ mod residue;
 mod self_repair;
 mod set_nx;
 mod set_nx_queue;
+mod shared;
 mod topologies;
 mod upstream;
 mod wait_replicas;

@@ -202,3 +202,31 @@ fn a_released_node_shows_in_health_and_a_recovery_does_not_wait_for_it() {
     stop(released);
     await_reply(&today, "LOCK.HEALTH", |health| !health.field("reasons").items().iter().any(names_it));
 }
+
+#[test]
+#[ignore = "needs the released binary: make test-release"]
+fn shared_locks_begin_when_the_last_released_node_has_left() {
+    let server = RedisServer::start();
+    let today = Build::today().serve(&server.url(), &config("new"));
+    let released = Build::released().serve(&server.url(), &config("old"));
+    [&today, &released].iter().for_each(|node| await_nodes(node, 2));
+    released.wire().run("LOCK.ACQUIRE k writer TTL 600000").int();
+    assert!(today.wire().run("LOCK.ACQUIRE k ann SHARED").is_error("ERR node 'old' is of version 0.1.0"));
+    stop(released);
+    await_reply(&today, "LOCK.ACQUIRE k ann SHARED", |reply| *reply == Reply::Nil);
+    let mut ann = enqueue(&today, "LOCK.ACQUIRE k ann SHARED TTL 600000 WAIT 600000", 1);
+    ann.assert_waiting();
+    today.wire().releases("k", "writer");
+    let fence = ann.expect_grant();
+
+    // After a rollback, the released node sees a held lock and waits for it.
+    let released = Build::released().serve(&server.url(), &config("old"));
+    await_nodes(&released, 2);
+    for refused in ["LOCK.ACQUIRE k bob", "SET k token NX PX 1000"] {
+        assert_eq!(released.wire().run(refused), Reply::Nil);
+    }
+    assert_eq!(released.wire().run("LOCK.RELEASE k ann"), Reply::Int(0));
+    let mut bob = enqueue(&released, "LOCK.ACQUIRE k bob WAIT 600000", 1);
+    ann.releases("k", "ann");
+    assert!(bob.expect_grant() > fence);
+}

@@ -9,6 +9,7 @@ mod library_locks;
 mod load;
 mod orderly_stop;
 mod recovery;
+mod shared_locks;
 mod topologies;
 mod under_load;
 mod unprotected;

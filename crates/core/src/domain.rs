@@ -1,10 +1,14 @@
 //! Core domain types: lock keys, owners, fences, priority levels and clocks. Raw bytes are parsed into these once, at the boundary.
 
+use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher};
 use std::sync::{Arc, LazyLock};
 use std::time::{SystemTime, UNIX_EPOCH};
+
+use crate::mode::LockMode;
+use crate::value::LockValue;
 
 /// A Redis logical database, as `SELECT` numbers it.
 pub type Db = u32;
@@ -74,6 +78,60 @@ impl LockKey {
     pub fn cached_hash(&self) -> u64 {
         self.hash
     }
+
+    /// The *hold key* of `owner`'s shared or counted hold of this lock. Tables that keep one hold per key keep such a hold under it. Its name
+    /// is reserved, and is never sent upstream.
+    pub fn for_holder(&self, owner: &[u8]) -> LockKey {
+        LockKey::new(self.db, &[HOLD_KEY_PREFIX, owner, &[FIELD_SEPARATOR], self.lock_name()].concat())
+    }
+
+    /// The key of the hold that has `value`: its hold key if it is shared or counted, and otherwise the lock's.
+    #[inline]
+    pub fn for_value(&self, value: &[u8]) -> Cow<'_, LockKey> {
+        match LockValue::parse(value).filter(|fields| !fields.mode().is_exclusive()) {
+            Some(fields) => Cow::Owned(self.for_holder(fields.owner)),
+            None => self.lock(),
+        }
+    }
+
+    /// The key of a hold that `owner` has in `mode`.
+    #[inline]
+    pub fn for_mode(&self, mode: LockMode, owner: &[u8]) -> Cow<'_, LockKey> {
+        if mode.is_exclusive() { Cow::Borrowed(self) } else { Cow::Owned(self.for_holder(owner)) }
+    }
+
+    /// The owner, if this is a hold key.
+    #[inline]
+    pub fn holder(&self) -> Option<&[u8]> {
+        split_hold_key(&self.name).map(|(owner, _)| owner)
+    }
+
+    #[inline]
+    pub fn lock_name(&self) -> &[u8] {
+        lock_name_of(&self.name)
+    }
+
+    /// This key, or the lock of this hold key.
+    #[inline]
+    pub fn lock(&self) -> Cow<'_, LockKey> {
+        split_hold_key(&self.name).map_or(Cow::Borrowed(self), |(_, name)| Cow::Owned(LockKey::new(self.db, name)))
+    }
+}
+
+const HOLD_KEY_PREFIX: &[u8] = b"lockgate:hold\x1f";
+
+/// The owner and the lock's name in the name of a hold key.
+#[inline]
+fn split_hold_key(name: &[u8]) -> Option<(&[u8], &[u8])> {
+    let rest = name.strip_prefix(HOLD_KEY_PREFIX)?;
+    let end = rest.iter().position(|byte| *byte == FIELD_SEPARATOR)?;
+    Some((&rest[..end], &rest[end + 1..]))
+}
+
+/// [`LockKey::lock_name`] for the name of a key.
+#[inline]
+pub fn lock_name_of(name: &[u8]) -> &[u8] {
+    split_hold_key(name).map_or(name, |(_, name)| name)
 }
 
 impl Hash for LockKey {
@@ -91,7 +149,7 @@ impl fmt::Debug for LockKey {
 
 impl fmt::Display for LockKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.name.escape_ascii())
+        write!(f, "{}", self.lock_name().escape_ascii())
     }
 }
 

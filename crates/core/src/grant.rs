@@ -32,8 +32,9 @@ impl AcquireAttempt {
     /// The lock value that `node` writes if this `LOCK.*` attempt succeeds. `at_ms` is Unix time.
     #[inline]
     pub fn new_lock_value<'a>(&'a self, node: &'a str, at_ms: u64) -> NewValue<'a> {
-        NewValue::new(self.value_spec.display_owner(), self.priority, at_ms, node, self.call)
-            .with_meta(self.value_spec.display_meta())
+        let (owner, meta, mode) =
+            (self.value_spec.display_owner(), self.value_spec.display_meta(), self.value_spec.mode());
+        NewValue { meta, mode, ..NewValue::new(owner, self.priority, at_ms, node, self.call) }
     }
 }
 
@@ -67,7 +68,12 @@ impl InMemoryWaiter {
         let CandidateWaiter { call, priority, value_spec, .. } = &self.offer;
         let owner = if value_spec.is_set_nx() { b"" } else { value_spec.display_owner() };
         let kind = if self.needs_lock_claim() { GrantKind::Claim } else { GrantKind::First };
-        NewValue { kind, meta: value_spec.display_meta(), ..NewValue::new(owner, *priority, at_ms, node, *call) }
+        NewValue {
+            kind,
+            meta: value_spec.display_meta(),
+            mode: value_spec.mode(),
+            ..NewValue::new(owner, *priority, at_ms, node, *call)
+        }
     }
 }
 
@@ -138,7 +144,7 @@ mod tests {
     fn offer(call: u64, priority: PriorityLevel) -> CandidateWaiter {
         let owner = OwnerId::new(format!("w{call}").as_bytes()).expect("a valid owner");
         let position = QueuePosition { arrival_us: call, first_call_id: CallId(call) };
-        let form = ValueSpec::Lock { owner, lease_ms: 5000, meta: b"m"[..].into() };
+        let form = ValueSpec::Lock { owner, lease_ms: 5000, meta: b"m"[..].into(), mode: Default::default() };
         CandidateWaiter {
             call: CallId(call),
             rank: WaiterRank::new(priority, position, 0),

@@ -6,12 +6,15 @@ use std::sync::Arc;
 use crate::decimal;
 use crate::domain::{CallId, FIELD_SEPARATOR, Fence, OwnerId, PriorityLevel};
 use crate::locks::{Grant, LocalGrantee, ValueSpec};
+use crate::mode::LockMode;
 
 /// The metadata that marks a provisional hold: a short hold on one key while `LOCK.ACQUIREALL` tries to get all of its keys.
 const PROVISIONAL_HOLD_META: &[u8] = b"lockgate:bridge";
 /// The suffixes that mark a lock value's `node:call` field as a reservation or as a reacquisition.
 const LOCK_CLAIM_MARKER: &[u8] = b"?";
 const REACQUIRED_MARKER: &[u8] = b"+";
+/// Separates the call from the mode of a shared or counted hold.
+const MODE_SEPARATOR: u8 = b'*';
 /// Upper bound on the bytes that the numbers, separators and marker add to a lock value.
 const MAX_VALUE_OVERHEAD_BYTES: usize = 64;
 
@@ -29,7 +32,7 @@ pub struct LockValue<'a> {
     pub acquired_at_ms: u64,
     /// The node that granted the lock.
     pub node: &'a [u8],
-    /// The ID of the granted call on that node, in base 36.
+    /// The ID of the granted call on that node, in base 36, followed by the mode unless that is exclusive.
     pub call_id: &'a [u8],
     /// Whether the owner reacquired the lock, so that an earlier call was the first to get this fence.
     pub is_reacquired: bool,
@@ -70,7 +73,20 @@ impl<'a> LockValue<'a> {
 
     /// Returns the call ID if `node` granted this lock.
     pub fn call_id_on_node(&self, node: &str) -> Option<CallId> {
-        if self.node == node.as_bytes() { CallId::parse(self.call_id) } else { None }
+        if self.node == node.as_bytes() { CallId::parse(self.call_and_mode().0) } else { None }
+    }
+
+    #[inline]
+    pub fn mode(&self) -> LockMode {
+        self.call_and_mode().1.and_then(LockMode::parse).unwrap_or_default()
+    }
+
+    #[inline]
+    fn call_and_mode(&self) -> (&'a [u8], Option<&'a [u8]>) {
+        match self.call_id.iter().position(|byte| *byte == MODE_SEPARATOR) {
+            Some(at) => (&self.call_id[..at], Some(&self.call_id[at + 1..])),
+            None => (self.call_id, None),
+        }
     }
 
     /// Returns the call that the lock was granted to, if it was granted by `node`.
@@ -112,6 +128,7 @@ pub struct NewValue<'a> {
     pub node: &'a str,
     pub call: CallId,
     pub kind: GrantKind,
+    pub mode: LockMode,
     pub meta: &'a [u8],
 }
 
@@ -119,7 +136,16 @@ impl<'a> NewValue<'a> {
     /// Creates the value for a newly acquired lock, without metadata.
     #[inline]
     pub fn new(owner: &'a [u8], priority: PriorityLevel, acquired_at_ms: u64, node: &'a str, call: CallId) -> Self {
-        NewValue { owner, priority, acquired_at_ms, node, call, kind: GrantKind::First, meta: b"" }
+        NewValue {
+            owner,
+            priority,
+            acquired_at_ms,
+            node,
+            call,
+            kind: GrantKind::First,
+            mode: LockMode::EXCLUSIVE,
+            meta: b"",
+        }
     }
 
     #[inline]
@@ -139,6 +165,10 @@ impl<'a> NewValue<'a> {
         decimal::write(self.acquired_at_ms, out);
         out.push(FIELD_SEPARATOR);
         write_node_and_call_id(self.node, self.call, out);
+        if !self.mode.is_exclusive() {
+            out.push(MODE_SEPARATOR);
+            self.mode.write(out);
+        }
         match self.kind {
             GrantKind::First => {}
             GrantKind::Reacquisition => out.extend_from_slice(REACQUIRED_MARKER),
@@ -170,7 +200,7 @@ pub fn write_node_and_call_id(node: &str, call: CallId, out: &mut Vec<u8>) {
 impl ValueSpec {
     /// Requests a provisional hold; see [`LockValue::is_provisional`].
     pub fn provisional(owner: OwnerId, lease_ms: u64) -> ValueSpec {
-        ValueSpec::Lock { owner, lease_ms, meta: PROVISIONAL_HOLD_META.into() }
+        ValueSpec::Lock { owner, lease_ms, meta: PROVISIONAL_HOLD_META.into(), mode: Default::default() }
     }
 
     pub fn is_provisional(&self) -> bool {
@@ -199,6 +229,11 @@ impl ValueSpec {
 /// Returns the owner that `value` names, which is the whole value unless it has the lock format.
 pub fn owner_of(value: &[u8]) -> &[u8] {
     LockValue::parse(value).map_or(value, |fields| fields.owner)
+}
+
+/// The mode of the hold that has `value`.
+pub fn mode_of(value: &[u8]) -> LockMode {
+    LockValue::parse(value).map(|fields| fields.mode()).unwrap_or_default()
 }
 
 /// Splits `text` at its first separator.
@@ -245,7 +280,12 @@ mod tests {
         assert_eq!(*encode(first.provisional()), *b"ann\x1f17\x1f2\x1f5\x1fhost:a:1z\x1flockgate:bridge");
         assert!(LockValue::parse(&encode(first.provisional())).unwrap().is_provisional());
 
-        let spec = ValueSpec::Lock { owner: OwnerId::new(b"ann").unwrap(), lease_ms: 1, meta: Arc::default() };
+        let spec = ValueSpec::Lock {
+            owner: OwnerId::new(b"ann").unwrap(),
+            lease_ms: 1,
+            meta: Arc::default(),
+            mode: Default::default(),
+        };
         assert_eq!(spec.grant_from_claim(&claim), Some(first.to_grant(Fence(17))));
         assert_eq!(spec.grant_from_claim(&repeat), None);
     }

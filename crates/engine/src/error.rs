@@ -69,6 +69,12 @@ pub enum LockError {
     #[error("ERR node '{node}' is of version 0.1.0, which knows no {feature}; upgrade or stop it first")]
     NodeTooOld { node: String, feature: &'static str },
 
+    #[error(
+        "ERR LIMIT needs one master per lock: each master of a quorum would count by itself, and together they could admit too many; \
+             use SHARED, or one lock per permit"
+    )]
+    LimitOnQuorum,
+
     #[error("QUEUEFULL '{key}' already has {waiting} waiters; raise max_queue or lower the load")]
     QueueFull { key: LockKey, waiting: usize },
     #[error(

@@ -14,6 +14,9 @@ impl HoldId {
     /// Marks the ID of a `SET NX` hold. Fences are below 2^53, so they never have this bit.
     const SET_NX_FLAG: u64 = 1 << 63;
 
+    /// Marks a shared or counted hold in the history, where it overlaps others.
+    const IN_GROUP_FLAG: u64 = 1 << 62;
+
     /// The ID of a hold that a `LOCK.*` command acquired.
     pub fn from_fence(fence: Fence) -> Self {
         HoldId(fence.0)
@@ -31,6 +34,7 @@ impl HoldId {
     pub fn from_holder(by: &HeldBy) -> Self {
         match by {
             HeldBy::Owner { fence, .. } => HoldId::from_fence(*fence),
+            HeldBy::Readers { .. } => HoldId(0),
             HeldBy::SetNx { fingerprint, .. } => HoldId(fingerprint | Self::SET_NX_FLAG),
         }
     }
@@ -41,6 +45,14 @@ impl HoldId {
     }
 
     pub fn fence(self) -> Option<Fence> {
-        (self.0 & Self::SET_NX_FLAG == 0).then_some(Fence(self.0))
+        (self.0 & Self::SET_NX_FLAG == 0).then_some(Fence(self.0 & !Self::IN_GROUP_FLAG))
+    }
+
+    pub fn in_group(self) -> Self {
+        HoldId(self.0 | Self::IN_GROUP_FLAG)
+    }
+
+    pub fn is_in_group(self) -> bool {
+        self.0 & (Self::SET_NX_FLAG | Self::IN_GROUP_FLAG) == Self::IN_GROUP_FLAG
     }
 }

@@ -12,6 +12,7 @@ use lockgate_upstream::confirmation::MasterConfirmation;
 
 use crate::call::WaitQueues;
 use crate::clock::Clock;
+use crate::error::LockError;
 use crate::fair::FairTable;
 use crate::health::UpstreamCompatibility;
 use crate::holds::HoldRegistry;
@@ -21,6 +22,7 @@ use crate::renewal::KeepaliveRegistry;
 use crate::settings::{LockKeyRules, LockSettings};
 use crate::stats::LockStats;
 use crate::tasks::BackgroundTasks;
+use lockgate_core::text::escape;
 
 /// Renewed locks may use this multiple of the memory limit for waiting calls.
 pub const RENEWAL_TO_WAITER_MEMORY_RATIO: u64 = 16;
@@ -120,6 +122,13 @@ impl NodeContext {
         let (roster, leases) = (self.membership.roster(), self.store.leases());
         leases.set_knows_other_nodes(!roster.peers().is_empty());
         leases.set_has_peers(roster.has_lease_keepers());
+    }
+
+    /// Refuses `feature` while a node of format 1 is alive.
+    pub fn require_format_2(&self, feature: &'static str) -> Result<(), LockError> {
+        let roster = self.membership.roster();
+        let old_peer = roster.peers().iter().find(|(_, peer)| peer.format_version < 2);
+        old_peer.map_or(Ok(()), |(node, _)| Err(LockError::NodeTooOld { node: escape(&**node), feature }))
     }
 
     pub fn reclaim_status(&self) -> ReclaimStatus {

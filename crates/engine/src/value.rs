@@ -1,6 +1,7 @@
 //! Interprets lock values for the queues and the wait-for graph.
 
 use lockgate_core::domain::{Fence, OwnerId};
+use lockgate_core::group::GroupMarker;
 use lockgate_core::locks::ObservedLock;
 use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::value::LockValue;
@@ -10,12 +11,18 @@ pub fn to_observed_lock(store: &Store, held: HeldLock) -> ObservedLock {
     let fields = LockValue::parse(&held.value).filter(|fields| !fields.is_claim);
     let (owner, local_grantee) =
         (fields.and_then(|fields| OwnerId::new(fields.owner)), store.local_call_in_lock_value(&held.value));
-    ObservedLock { local_grantee, owner, value: held.value, remaining_ms: held.left_ms }
+    let marker = GroupMarker::parse(&held.value);
+    let remaining_ms = held.left_ms.map(|left_ms| marker.map_or(left_ms, |marker| marker.next_change_in_ms(left_ms)));
+    ObservedLock { local_grantee, owner, value: held.value, remaining_ms }
 }
 
 /// The holder named in a lock value. `None` if the lock is only reserved for a waiter. Also `None` for a provisional hold of
-/// `LOCK.ACQUIREALL`, which cannot cause a deadlock because it is released before its owner waits again.
+/// `LOCK.ACQUIREALL`, which cannot cause a deadlock because it is released before its owner waits again, and for
+/// the group of a counted lock, because a wait for that ends when any holder leaves.
 pub fn parse_holder(value: &[u8]) -> Option<HeldBy> {
+    if let Some(GroupMarker { limit, since_ms, .. }) = GroupMarker::parse(value) {
+        return limit.is_none().then_some(HeldBy::Readers { since_ms });
+    }
     match LockValue::parse(value) {
         Some(fields) if fields.is_claim || fields.is_provisional() => None,
         Some(LockValue { owner, fence, acquired_at_ms, .. }) => {

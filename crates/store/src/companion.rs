@@ -2,7 +2,8 @@
 
 use std::borrow::Cow;
 
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{CallId, LockKey};
+use lockgate_core::locks::wait::fingerprint;
 use lockgate_core::testing::injected_bug;
 use lockgate_upstream::capabilities::{Capabilities, Capability};
 use lockgate_upstream::cluster::slot::Slot;
@@ -15,6 +16,10 @@ pub const FENCE_COUNTER_KEY: &[u8] = b"lockgate:fence";
 
 /// The prefix of wait queue keys, in which nodes register their waiters.
 pub(crate) const QUEUE_KEY_PREFIX: &[u8] = b"lockgate:q:";
+
+/// The prefixes of the sorted set with a lock's shared or counted holds, and of the keys that `LOCK.GUARD` watches for them.
+const HOLDS_KEY_PREFIX: &[u8] = b"lockgate:h:";
+const GUARD_KEY_PREFIX: &[u8] = b"lockgate:g:";
 
 /// The key of the lease that makes one Lockgate node the leader. It is in the database that the upstream URL selects.
 pub const LEADER_LEASE_KEY: &[u8] = b"lockgate:leader";
@@ -86,13 +91,31 @@ impl KeyLayout {
     /// Returns the name of the Redis hash in which each node registers its next waiter for `key`. The hash exists only while there are
     /// waiters.
     pub fn queue_key(self, key: &LockKey) -> Vec<u8> {
+        self.key_beside(QUEUE_KEY_PREFIX, key)
+    }
+
+    pub fn holds_key(self, key: &LockKey) -> Vec<u8> {
+        self.key_beside(HOLDS_KEY_PREFIX, key)
+    }
+
+    /// The owner is hashed, because it could contain a hash tag. The empty owner stands for all.
+    pub fn guard_key(self, key: &LockKey, owner: &[u8]) -> Vec<u8> {
+        let mut name = self.key_beside(GUARD_KEY_PREFIX, key);
+        name.push(b':');
+        CallId(fingerprint(owner)).append_base36(&mut name);
+        name
+    }
+
+    /// A name in the slot of `key`.
+    #[inline]
+    fn key_beside(self, prefix: &[u8], key: &LockKey) -> Vec<u8> {
         match self {
-            KeyLayout::Plain => queue_key(key),
-            KeyLayout::Sharded if has_hash_tag(&key.name) => [QUEUE_KEY_PREFIX, OWN_TAG_MARK, &key.name].concat(),
+            KeyLayout::Plain => [prefix, &*key.name].concat(),
+            KeyLayout::Sharded if has_hash_tag(&key.name) => [prefix, OWN_TAG_MARK, &key.name].concat(),
             KeyLayout::BySlot | KeyLayout::Sharded => {
                 let tag = Slot::for_key(&key.name).hash_tag();
                 let tag: &[u8] = if injected_bug("tag-queue-with-lock-name") { &key.name[..] } else { tag.as_bytes() };
-                [QUEUE_KEY_PREFIX, b"{", tag, b"}:", &key.name].concat()
+                [prefix, b"{", tag, b"}:", &key.name].concat()
             }
         }
     }
@@ -177,7 +200,9 @@ mod tests {
             let slot = Slot::for_key(&name);
             for layout in [KeyLayout::BySlot, KeyLayout::Sharded] {
                 let queue_key = layout.queue_key(&key);
-                prop_assert_eq!(Slot::for_key(&queue_key), slot);
+                for companion in [&queue_key, &layout.holds_key(&key), &layout.guard_key(&key, b"{a}")] {
+                    prop_assert_eq!(Slot::for_key(companion), slot);
+                }
                 prop_assert_eq!(Slot::for_key(&layout.fence_counter_key(&key)), slot);
                 prop_assert_eq!(layout.lock_name_of_queue(&queue_key), Some(&name[..]));
             }

@@ -22,6 +22,9 @@ pub enum StoreError {
     /// The key holds data: a string that has no expiry, is not in the lock format and matches no lock rule.
     #[error("ERR '{0}' is not a lock")]
     NotALock(LockKey),
+    /// The request contradicts the lock's present holds.
+    #[error("ERR {0}")]
+    Conflict(String),
     /// Too few masters of a quorum agree.
     #[error("{}", unavailable::unavailable_message(.0))]
     NoMajority(String),

@@ -1,6 +1,7 @@
 //! A lock that was exported from another upstream.
 
 use lockgate_core::domain::{Fence, PriorityLevel};
+use lockgate_core::mode::LockMode;
 
 #[derive(Debug, Clone, Copy)]
 pub enum ImportedLock<'a> {
@@ -12,6 +13,7 @@ pub enum ImportedLock<'a> {
         /// The fence that the holder was given. With `None`, the import issues a new fence.
         fence: Option<Fence>,
         level: PriorityLevel,
+        mode: LockMode,
         /// When the lock was acquired, in Unix ms.
         acquired_at_ms: u64,
         meta: &'a [u8],
@@ -24,6 +26,6 @@ pub enum ImportedLock<'a> {
 pub enum ImportOutcome {
     /// The lock was written with this fence (0 for a `SET NX` lock).
     Written(Fence),
-    /// The key already exists and was left unchanged.
+    /// The key already exists, and has no room for the hold. It was left unchanged.
     KeyExists,
 }

@@ -7,6 +7,7 @@ pub mod companion;
 mod error;
 mod fences;
 pub mod freezes;
+mod group;
 pub mod import;
 mod lease;
 mod lease_registry;
@@ -28,6 +29,7 @@ pub use change_hints::ChangeHints;
 pub use companion::KeyLayout;
 pub use error::{ErrorKind, READONLY_ERROR, StoreError, UpstreamErrorReply};
 pub use fences::{FenceAllocator, parse_replication_id};
+pub use group::{HoldSelection, LockHolds};
 pub use lease_registry::LeaseRegistry;
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 pub use scan::LockScanPage;
@@ -38,6 +40,6 @@ pub use self_test::SelfTestFailure;
 pub use store::Store;
 pub use transition::{
     AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, AcquiredLock, ArrivalTimeUs, BatchOperation,
-    BatchScriptCall, HandOverScriptReply, HeldLock, HolderOutcome, ReleaseScriptReply, ScriptReply, TransferRequest,
-    TransferredLock,
+    BatchScriptCall, GroupStep, HandOverScriptReply, HeldLock, HolderOutcome, ReleaseScriptReply, ScriptReply,
+    TransferRequest, TransferredLock,
 };

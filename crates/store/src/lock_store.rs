@@ -1,6 +1,7 @@
 //! The lock operations that every kind of upstream supports.
 
 use crate::error::Result;
+use crate::group::{HoldSelection, LockHolds};
 use crate::scan::{LockScanPage, ScanRequest};
 use crate::transition::*;
 use lockgate_core::domain::LockKey;
@@ -20,13 +21,15 @@ pub(crate) trait LockStore<'a> {
 
     async fn acquire_all(self, input: &'a AcquireAllInput<'a>) -> Result<AcquireAllReply>;
 
-    async fn extend(self, input: ExtendLeaseInput<'a>) -> Result<HolderOutcome>;
+    async fn extend(self, input: ExtendLeaseInput<'a>) -> Result<Extension>;
 
     async fn renew(self, key: &'a LockKey, value: &'a [u8], lease_ms: u64) -> Result<bool>;
 
     async fn transfer(self, input: LockTransferInput<'a>) -> Result<Option<TransferredLock>>;
 
     async fn list_locks(self, request: &'a ScanRequest<'a>) -> Result<LockScanPage>;
+
+    async fn read_holds(self, key: &'a LockKey, selection: HoldSelection) -> Result<LockHolds>;
 
     async fn read_holder(self, key: &'a LockKey, mode: ReadMode, is_rule_key: bool) -> Result<Option<HeldLock>>;
 }

@@ -97,7 +97,7 @@ mod tests {
         let call = CallId(1_763_740_000_000_123);
         let rank = WaiterRank::new(PriorityLevel::High, QueuePosition { arrival_us: 17, first_call_id: call }, 0);
         let owner = OwnerId::new(b"ann").expect("a valid owner");
-        let form = ValueSpec::Lock { owner, lease_ms: 1000, meta: b"x"[..].into() };
+        let form = ValueSpec::Lock { owner, lease_ms: 1000, meta: b"x"[..].into(), mode: Default::default() };
         let offer = CandidateWaiter { call, rank, priority: PriorityLevel::High, value_spec: form, claim_ms: 1000 };
         let mut written = ScriptArgs::with_capacity(1, 0);
         crate::scripted::encode::push_offered_waiters(&mut written, &[offer]);

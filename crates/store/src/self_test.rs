@@ -99,7 +99,7 @@ fn attempt(number: u64, owner: &[u8], now_us: u64) -> AcquireAttempt {
     let (call, owner) = (CallId(number), OwnerId::new(owner).expect("a valid owner"));
     AcquireAttempt {
         call,
-        value_spec: ValueSpec::Lock { owner, lease_ms: TEST_LEASE_MS, meta: Arc::default() },
+        value_spec: ValueSpec::Lock { owner, lease_ms: TEST_LEASE_MS, meta: Arc::default(), mode: Default::default() },
         priority: PriorityLevel::Normal,
         rank_input: RankInput {
             first_call_id: call,

@@ -11,6 +11,7 @@ use crate::companion::KeyLayout;
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
 use crate::freezes::{FreezeStore, Freezes};
+use crate::group::{HoldSelection, LockHolds, join_options};
 use crate::import::{ImportOutcome, ImportedLock};
 use crate::lease_registry::LeaseRegistry;
 use crate::lock_store::LockStore;
@@ -31,6 +32,7 @@ use crate::transition::*;
 use lockgate_core::domain::{Db, Fence, LockKey, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::{CandidateWaiter, HandOverTask, LocalGrantee};
+use lockgate_core::value::owner_of;
 use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_upstream::call::CallError;
@@ -73,6 +75,7 @@ impl Store {
             capabilities: capabilities.clone(),
             change_hints,
             freezes,
+            groups: quorum.groups.clone(),
             readonly_error_seen,
         };
         let (configured_layout, queue_ttl_ms) = (KeyLayout::Plain, queue_ttl_ms.into());
@@ -96,7 +99,7 @@ impl Store {
     }
 
     pub fn reclaim_store(&self) -> ReclaimStore<'_> {
-        ReclaimStore { runner: &self.script_runner, key_layout: self.key_layout() }
+        ReclaimStore { runner: &self.script_runner, key_layout: self.key_layout(), node: self.node() }
     }
 
     #[inline]
@@ -351,6 +354,19 @@ impl Store {
         lease_ms: u64,
         is_rule_key: bool,
     ) -> Result<HolderOutcome> {
+        Ok(self.extend_hold(caller, key, owner, fence, lease_ms, is_rule_key).await?.0)
+    }
+
+    /// Like [`Store::extend_lease`], and also says which hold was extended.
+    pub async fn extend_hold(
+        &self,
+        caller: &impl Caller,
+        key: &LockKey,
+        owner: &[u8],
+        fence: Option<Fence>,
+        lease_ms: u64,
+        is_rule_key: bool,
+    ) -> Result<Extension> {
         dispatch!(self, caller, extend(ExtendLeaseInput { key, is_rule_key, owner, fence, lease_ms }))
     }
 
@@ -370,7 +386,34 @@ impl Store {
         dispatch!(self, caller, transfer(LockTransferInput { key, is_rule_key, request }))
     }
 
-    /// Reads the holder of `key`, or `None` if the lock is free.
+    /// Whether `key` may have shared or counted holds, so that it cannot be part of a batch.
+    #[inline]
+    pub fn may_have_group(&self, key: &LockKey) -> bool {
+        self.script_runner.groups.contains(key)
+    }
+
+    /// Reads a lock, and holds of its group if it has one.
+    pub async fn read_holds(&self, caller: &impl Caller, key: &LockKey, selection: HoldSelection) -> Result<LockHolds> {
+        dispatch!(self, caller, read_holds(key, selection))
+    }
+
+    /// Checks that the group of `key` has a hold with `fence`. Returns the keys of which one changes, from now on, when that hold ends.
+    pub async fn prepare_guard(
+        &self,
+        caller: &impl Caller,
+        key: &LockKey,
+        fence: Fence,
+    ) -> Result<Option<[Vec<u8>; 2]>> {
+        let holds = self.read_holds(caller, key, HoldSelection::WithFence(fence)).await?.holds;
+        let Some(owner) = holds.first().map(|hold| owner_of(&hold.value)) else { return Ok(None) };
+        let guard_keys = [&b""[..], owner].map(|owner| self.key_layout().guard_key(key, owner));
+        let mut args = ScriptArgs::new(&[&key.name, &guard_keys[0]], &[]);
+        self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, fence.0.to_string().as_bytes());
+        let script = self.script_runner.with_available_clock(&script::GUARD, &mut args);
+        Ok((self.script_runner.run(script, caller, &args).await?.as_integer()? == 1).then_some(guard_keys))
+    }
+
+    /// Reads the holder of `key`, or `None` if the lock is free. For a hold key, that is the hold or else the lock's exclusive holder.
     pub async fn read_holder(
         &self,
         caller: &impl Caller,
@@ -475,7 +518,16 @@ impl Store {
 
     /// Writes a lock if its key does not exist. Fences issued afterwards are higher than the imported one.
     pub async fn import(&self, caller: &impl Caller, key: &LockKey, lock: &ImportedLock<'_>) -> Result<ImportOutcome> {
-        let encode = |_| Ok((&*script::IMPORT, self.encoder.encode_lock_import(key, lock)));
+        let encode = |_| {
+            let mut args = self.encoder.encode_lock_import(key, lock);
+            match *lock {
+                ImportedLock::Fenced { owner, mode, .. } if !mode.is_exclusive() => {
+                    self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, &join_options(mode));
+                    Ok((script::IMPORT.shared(), args))
+                }
+                _ => Ok((&*script::IMPORT, args)),
+            }
+        };
         parse_import_outcome(&self.script_runner.run_admitted(caller, &key.name, encode).await?.0?)
     }
 }

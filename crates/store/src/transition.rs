@@ -11,6 +11,9 @@ use lockgate_core::locks::{CandidateWaiter, Grant, GrantRecipient, RegisteredWai
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, NewValue};
 
+/// The outcome of an extension, and the key of the hold if it was applied: a hold key, or else the lock's.
+pub type Extension = (HolderOutcome, Option<LockKey>);
+
 /// The input that acquire, release and hand-over share, because each of them can grant the lock to a waiter.
 #[derive(Clone, Copy)]
 pub(crate) struct GrantInput<'a> {
@@ -131,6 +134,19 @@ pub struct ReleaseScriptReply {
     pub forced_value: Option<Arc<[u8]>>,
     /// Time of the release, in Unix µs on the upstream's clock. Reported only if other nodes have waiters.
     pub released_at_us: Option<u64>,
+    /// The values of the shared or counted holds that have ended.
+    pub ended_shared: Vec<Arc<[u8]>>,
+    /// The key's group afterwards, if it has one and there are waiters.
+    pub group: Option<Box<GroupStep>>,
+}
+
+/// What a script has done for this node's waiters on a lock that now has a group.
+#[derive(Debug, Clone)]
+pub struct GroupStep {
+    pub marker: HeldLock,
+    pub registered: RegisteredWaiter,
+    /// The holds that it has granted, or was asked to look for.
+    pub holds: Vec<HeldLock>,
 }
 
 impl ReleaseScriptReply {
@@ -144,6 +160,8 @@ impl ReleaseScriptReply {
             ended_fence: Fence(0),
             forced_value: None,
             released_at_us: None,
+            ended_shared: Vec::new(),
+            group: None,
         }
     }
 }
@@ -159,6 +177,7 @@ pub enum HandOverScriptReply {
     /// The waiter asked for an absolute expiry that has already passed, so its reservation was not confirmed. The reservation remains.
     Expired(RegisteredWaiter),
     StillHeld(HeldLock, RegisteredWaiter),
+    Group(Box<GroupStep>),
 }
 
 #[derive(Debug, Clone, Copy)]

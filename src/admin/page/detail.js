@@ -2,6 +2,7 @@
 
 import * as api from './api.js';
 import { $, clientShown, clockTime, h, idOf, plural, say, shown, ticking, toast } from './dom.js';
+import { holdsTable, isGroup, modeShown } from './holds.js';
 import { level } from './panels.js';
 import { lockUrl, navigate } from './route.js';
 import { EVENTS_SHOWN, timeline } from './timeline.js';
@@ -29,6 +30,7 @@ export class Detail {
     this.db = db;
     this.parts = {
       facts: h('dl.facts'),
+      holds: h('div', { id: 'holds' }),
       queue: h('div'),
       history: h('div', { id: 'history' }),
       force: h('button.danger', { type: 'button', click: () => this.force() }, 'Force release …'),
@@ -36,7 +38,7 @@ export class Detail {
     this.dialog.replaceChildren(
       h('div.head', {}, h('h2', { id: 'detail-title' }, h('bdi', {}, shown(key))),
         h('button.quiet.close', { type: 'button', 'aria-label': 'Close', click: () => this.dialog.close() }, '✕')),
-      this.parts.facts,
+      this.parts.facts, this.parts.holds,
       h('h3', {}, 'Queue'), this.parts.queue,
       h('div.acts', {}, h('a.permalink', { href: lockUrl(key, db) }, 'Link to this lock'), this.parts.force),
       h('h3', {}, 'Timeline'), this.parts.history);
@@ -78,6 +80,7 @@ export class Detail {
 
   showUnknown(error) {
     this.parts.facts.replaceChildren(h('p.bad', {}, `The holder is unknown: ${shown(error.message)}`));
+    this.parts.holds.replaceChildren();
     this.parts.queue.replaceChildren(h('p.empty', {}, 'Unknown.'));
     this.parts.force.disabled = true;
   }
@@ -92,7 +95,10 @@ export class Detail {
 
   show(told) {
     this.told = told;
-    const facts = told.held
+    this.parts.holds.replaceChildren(...(isGroup(told) ? holdsTable(told) : []));
+    const facts = isGroup(told)
+      ? [['Mode', modeShown(told)], ['Holders', String(told.holders)], ['Longest lease left', ticking(told.ttl)]]
+      : told.held
       ? [[told.owners.length > 1 ? plural(told.owners.length, 'holder') : 'Holder', told.owners.map((owner) => h('p', {}, h('bdi', {}, shown(owner))))],
         ['Client', told.client ? h('bdi', {}, shown(told.client)) : 'unknown (not taken through a running node)'],
         ['Client name', h('bdi', {}, shown(told.client_name) || '–')], ['User', h('bdi', {}, shown(told.user) || '–')],
@@ -148,9 +154,10 @@ export class Detail {
   async force() {
     const { key, db, told } = this;
     const waiting = told.queue.filter((waiter) => waiter.owner !== null).length;
+    const holder = isGroup(told) ? plural(told.holders, 'holder') : shown(told.owner);
     const sure = await asked({
       title: 'Force-release this lock?',
-      says: [h('p', {}, h('b', {}, h('bdi', {}, shown(key))), ' will be taken from ', h('b', {}, h('bdi', {}, shown(told.owner))), '. ',
+      says: [h('p', {}, h('b', {}, h('bdi', {}, shown(key))), ' will be taken from ', h('b', {}, h('bdi', {}, holder)), '. ',
         waiting ? `The next of ${plural(waiting, 'waiter')} gets it at once.` : 'It has no waiters.'),
       h('p.faint', {}, 'Its holder may still believe that it has the lock. Only fences protect what it writes.')],
       yes: 'Force release', danger: true,
@@ -160,7 +167,7 @@ export class Detail {
       const current = await api.get(api.lockPath(key, db));
       if (current.fence !== told.fence || idOf(current.owner) !== idOf(told.owner)) throw new Error('The holder has changed; nothing was released.');
       await api.change('DELETE', api.lockPath(key, db));
-      toast(`${shown(key)} was taken from ${shown(told.owner)}.`);
+      toast(`${shown(key)} was taken from ${holder}.`);
     } catch (error) {
       toast(error.message, 'bad');
     }

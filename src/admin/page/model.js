@@ -1,6 +1,7 @@
 // What is known of the locks of one database. Pure: no network, no page. Times are the browser's.
 
 import { clientShown, idOf, shown } from './dom.js';
+import { isGroup, modeShown } from './holds.js';
 
 export class Locks {
   constructor() {
@@ -39,9 +40,10 @@ export class Locks {
       key: told.key,
       text: known?.text ?? shown(told.key),
       owner: told.owner,
-      ownerText: shown(told.owner),
-      otherOwners: Math.max(0, (told.owners?.length ?? 0) - 1),
-      clientText: clientShown(told),
+      ownerText: shown(told.owner ?? told.owners?.[0]),
+      otherOwners: Math.max(0, (told.holders ?? 1) - 1),
+      isGroup: isGroup(told),
+      clientText: isGroup(told) ? modeShown(told) : clientShown(told),
       // An event does not say who the client is.
       heardAt: 'client' in told ? null : now,
       fence: told.fence,
@@ -60,10 +62,15 @@ export class Locks {
     const id = idOf(event.key);
     const known = this.byId.get(id);
     this.touched.set(id, now);
+    // An event does not say what the other holders of a shared or counted lock are doing.
+    if (known?.isGroup) {
+      known.heardAt ??= now;
+      return false;
+    }
     switch (event.event) {
       case 'acquired':
         this.put({
-          key: event.key, held: 1, owner: event.owner, fence: event.fence, ttl: event.ttl_ms ?? -1,
+          key: event.key, held: 1, owner: event.owner, fence: event.fence, ttl: event.ttl_ms ?? -1, mode: event.mode,
           acquired_at: known?.fence === event.fence && known?.since ? known.since : event.at_ms,
           priority: known?.fence === event.fence ? known?.priority : null,
           node: event.node, meta: known?.fence === event.fence ? known?.meta : null,

@@ -135,6 +135,7 @@ fn request_lock(
     let (ttl, wait_ms) = (exec.ttl.as_millis().to_string(), wait.as_millis().to_string());
     let mut args: Vec<&[u8]> = vec![b"LOCK.ACQUIRE", exec.key.as_bytes(), owner.as_bytes(), b"TTL", ttl.as_bytes()];
     args.extend([b"WAIT", wait_ms.as_bytes(), b"KEEPALIVE"]);
+    args.extend(request.mode_options.iter().map(String::as_bytes));
     if let Some(priority) = &exec.priority {
         args.extend([b"PRIORITY", priority.as_bytes()]);
     }

@@ -198,6 +198,7 @@ fn send_request(
             let (ttl, fence) = (lock.options.ttl.as_millis().to_string(), fence.to_string());
             client.send(&[b"LOCK.EXTEND", key, owner, ttl.as_bytes(), b"FENCE", fence.as_bytes()])
         }
+        LeaseRequest::Info if !lock.mode_options.is_empty() => client.send(&[b"LOCK.HOLDERS", key, b"OWNER", owner]),
         LeaseRequest::Info => client.send(&[b"LOCK.INFO", key]),
         LeaseRequest::Nodes => client.send(&[b"LOCK.NODES"]),
     }

@@ -5,6 +5,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 
 use super::request::{ExecLockRequest, REPLY_TIMEOUT};
+use crate::cli::fields::describe_holders;
 use crate::cli::table::{escape_truncated, format_duration_ms, now_ms};
 use lockgate_client::ServerTarget;
 use lockgate_core::text::escape;
@@ -44,7 +45,7 @@ fn describe_freeze(info: &[u8]) -> Option<String> {
 /// Describes the holder and its hold time at `now_ms`, from a `LOCK.INFO` reply.
 fn describe_lock_holder(info: &[u8], now_ms: u64) -> Option<String> {
     let info = decode(info).ok()?;
-    let owner = escape_truncated(info.get("owner")?.as_bytes()?, MAX_HOLDER_NAME_CHARS);
+    let owner = escape_truncated(&describe_holders(&info)?, MAX_HOLDER_NAME_CHARS);
     let since_ms = info.get("acquired_at").and_then(Value::as_integer).and_then(|at| u64::try_from(at).ok());
     let held = since_ms.map(|at| format!(" for {}", format_duration_ms(now_ms.saturating_sub(at))));
     Some(format!("; held by {owner}{}", held.unwrap_or_default()))

@@ -80,7 +80,9 @@ impl Release {
     /// Releases the lock without permission for `LOCK.RELEASE`: reacquires it as `EPHEMERAL`, so that it is freed when `client` is dropped.
     fn make_ephemeral(&self, client: &mut BlockingClient, deadline: Instant) -> io::Result<ReleaseOutcome> {
         let (key, owner) = (self.request.options.key.as_bytes(), self.request.owner.as_bytes());
-        Ok(match decode(&client.call_until(&[b"LOCK.ACQUIRE", key, owner, b"EPHEMERAL"], deadline)?) {
+        let mut args: Vec<&[u8]> = vec![b"LOCK.ACQUIRE", key, owner, b"EPHEMERAL"];
+        args.extend(self.request.mode_options.iter().map(String::as_bytes));
+        Ok(match decode(&client.call_until(&args, deadline)?) {
             Ok(Value::Integer(_)) => ReleaseOutcome::Released,
             Ok(Value::Null) => ReleaseOutcome::NotHeld,
             _ => ReleaseOutcome::Failed,

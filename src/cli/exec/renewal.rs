@@ -26,7 +26,7 @@ pub(super) enum LeaseRequest {
     Position,
     /// `LOCK.EXTEND`. Its reply does not say how long the lease is, so `Info` follows.
     Extend,
-    /// `LOCK.INFO`: how much of the lease is left.
+    /// `LOCK.INFO`, or `LOCK.HOLDERS` for a shared or counted hold: how much of the lease is left.
     Info,
     /// `LOCK.NODES`: where else the lock can be reached.
     Nodes,
@@ -152,6 +152,7 @@ impl LeaseRenewal {
             }
             (LeaseRequest::Info, Value::Error(_)) => {}
             (LeaseRequest::Info, info) => {
+                let info = if let Some([hold]) = info.as_array() { hold } else { info };
                 if info.get("fence").and_then(Value::as_integer) != Some(self.fence) {
                     return Err(LockLoss::revoked());
                 }

@@ -25,6 +25,8 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 pub(super) struct ExecLockRequest {
     pub options: ExecOptions,
     pub owner: String,
+    /// The options of `LOCK.ACQUIRE` for a shared or counted hold. Empty for an exclusive one.
+    pub mode_options: Vec<String>,
     pub nodes: Mutex<NodeDirectory>,
 }
 
@@ -35,7 +37,11 @@ pub(super) struct NodeConnection {
 
 impl ExecLockRequest {
     pub fn new(options: ExecOptions, servers: Vec<ServerTarget>, owner: String) -> Arc<Self> {
-        Arc::new(ExecLockRequest { options, owner, nodes: Mutex::new(NodeDirectory::new(servers)) })
+        let counts = [("LIMIT", options.limit), ("PERMITS", options.permits)];
+        let counts =
+            counts.into_iter().filter_map(|(name, count)| Some([name.to_owned(), count?.to_string()])).flatten();
+        let mode_options = options.shared.then(|| "SHARED".to_owned()).into_iter().chain(counts).collect();
+        Arc::new(ExecLockRequest { options, owner, mode_options, nodes: Mutex::new(NodeDirectory::new(servers)) })
     }
 
     /// Fails unless `client`, which is connected to `node`, is known to reach the lock's upstream.

@@ -56,7 +56,7 @@ fn resume_hold(
     let with_fence: [&[u8]; 2] = [b"FENCE", fence_text.as_bytes()];
     let mut reply = client.call(&[&repeat[..], &with_fence].concat())?;
     // A node of an older version knows `FENCE` only as an option of `LOCK.EXTEND`.
-    if reply.starts_with(b"-ERR syntax error") {
+    if reply.starts_with(b"-ERR syntax error") && request.mode_options.is_empty() {
         let extend: [&[u8]; 4] = [b"LOCK.EXTEND", key, owner, ttl.as_bytes()];
         reply = client.call(&[&extend[..], &with_fence].concat())?;
         if let Ok(Value::Integer(extended)) = decode(&reply) {

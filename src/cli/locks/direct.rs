@@ -10,9 +10,12 @@ use crate::cli::rules::{find_rule, is_lock_by_name};
 use crate::cli::upstream::{MasterConnections, block_on};
 use lockgate_config::RuleConfig;
 use lockgate_core::domain::{LockKey, WallClock};
+use lockgate_core::group::is_group_marker;
+use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::text::escape;
+use lockgate_core::value::owner_of;
 use lockgate_resp::commands::glob;
-use lockgate_store::{HolderOutcome, ScriptContext};
+use lockgate_store::{HeldLock, HoldSelection, HolderOutcome, ScriptContext};
 
 /// A value of this many bytes or more is data, not a lock, and is not read in full.
 const MAX_LOCK_VALUE_BYTES: usize = 64 << 10;
@@ -43,6 +46,11 @@ impl DirectLocks<'_> {
                     let record =
                         freed.forced_value.and_then(|value| LockRecord::from_redis_value(&key.name, &value, None));
                     let owner = record.map_or_else(|| "a pending grant".to_owned(), |record| table_cell(&record.owner));
+                    let owner = match freed.ended_shared.len() {
+                        0 => owner,
+                        1 => table_cell(owner_of(&freed.ended_shared[0])),
+                        count => format!("{count} owners"),
+                    };
                     let next = if freed.hand_over.is_some() { "; the next waiter has it" } else { "" };
                     let _ = print(&format!("{}: freed; {owner} held it{next}\n", escape(name)));
                 }
@@ -75,14 +83,29 @@ impl DirectLocks<'_> {
                     Err(error) => return report_io_error(&error),
                 };
                 let strings = strings.iter().filter(|string| string.value.len() < MAX_LOCK_VALUE_BYTES);
-                let records = strings
-                    .filter_map(|string| LockRecord::from_redis_value(&string.key, &string.value, string.ttl_ms));
-                for record in records.filter(is_selected) {
+                let mut records = Vec::new();
+                for string in strings {
+                    let mut holds = vec![HeldLock { value: string.value[..].into(), left_ms: string.ttl_ms }];
+                    if is_group_marker(&string.value) {
+                        let (key, all) = (LockKey::new(connection.db, &string.key), HoldSelection::Some(HOLDERS_MAX));
+                        let store = masters.lock_store(masters.cluster_slots.is_some()).map_err(fail)?;
+                        holds = block_on(store.read_holds(connection, &key, all)).map_err(fail)?.holds;
+                    }
+                    records.extend(
+                        holds
+                            .iter()
+                            .filter_map(|hold| LockRecord::from_redis_value(&string.key, &hold.value, hold.left_ms)),
+                    );
+                }
+                for record in records.into_iter().filter(is_selected) {
                     let hold = (record.key.clone(), record.owner.clone(), record.kind.clone());
                     let holding = masters_by_hold.entry(hold).or_default();
                     holding.insert(master);
                     if holding.len() == masters.quorum_size
-                        && visited.insert(record.key.clone())
+                        && visited.insert((
+                            record.key.clone(),
+                            Some(record.owner.clone()).filter(|_| !record.mode().is_exclusive()),
+                        ))
                         && let Err(error) = visit(record.into())
                     {
                         return report_io_error(&error);

@@ -64,11 +64,11 @@ fn import_record(store: &Store, masters: &MasterConnections, record: &LockRecord
     let owner = &record.owner;
     let import = match &record.kind {
         LockKind::SetNx => ImportedLock::Plain { value: owner, lease_ms: record.ttl_ms },
-        LockKind::Fenced { fence, level, acquired_at_ms, meta } => {
+        LockKind::Fenced { fence, level, acquired_at_ms, meta, mode } => {
             OwnerId::new(owner).ok_or("has an invalid owner: too long, or contains the byte 0x1F")?;
             let acquired_at_ms = acquired_at_ms.unwrap_or_else(now_ms);
             let lease_ms = record.ttl_ms.unwrap_or_default();
-            ImportedLock::Fenced { owner, fence: *fence, level: *level, acquired_at_ms, meta, lease_ms }
+            ImportedLock::Fenced { owner, fence: *fence, level: *level, mode: *mode, acquired_at_ms, meta, lease_ms }
         }
     };
     let connection = masters.master_for_key(&record.key);

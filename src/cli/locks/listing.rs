@@ -92,7 +92,12 @@ fn table_cells(ListedLock { record, acquired_at_ms, waiters, client }: &ListedLo
     };
     let held = acquired_at_ms.map(|at| format_duration_ms(now_ms().saturating_sub(at))).unwrap_or_default();
     let expires = record.ttl_ms.map_or("never".to_owned(), format_duration_ms);
-    let (key, owner) = (table_cell(&record.key), table_cell(&record.owner));
+    let share = match (record.mode().is_exclusive(), record.mode().limit()) {
+        (true, _) => String::new(),
+        (false, None) => " (shared)".to_owned(),
+        (false, Some(limit)) => format!(" ({} of {limit})", record.mode().permits()),
+    };
+    let (key, owner) = (table_cell(&record.key), table_cell(&record.owner) + &share);
     vec![key, owner, fence, level, held, expires, meta, waiters.to_string(), table_cell(&client.describe())]
 }
 

@@ -12,6 +12,7 @@ use crate::cli::output::{CliResult, fail, print};
 use crate::cli::upstream::MasterConnections;
 use lockgate_client::{BlockingClient, ServerTarget, error_text};
 use lockgate_core::domain::{Fence, PriorityLevel};
+use lockgate_core::mode::LockMode;
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::log::print_error;
@@ -63,7 +64,7 @@ impl<'a> NodeLocks<'a> {
                 }
                 LockKind::SetNx => 0,
             };
-            if owner.len() + meta_len < MAX_COMPLETE_LISTED_BYTES {
+            if owner.len() + meta_len < MAX_COMPLETE_LISTED_BYTES || !lock.record.mode().is_exclusive() {
                 return Ok(Some(lock));
             }
             Ok(decode(&node.call(&[b"LOCK.INFO", key])?).ok().as_ref().and_then(parse_lock))
@@ -84,11 +85,30 @@ impl<'a> NodeLocks<'a> {
         // A scan may return a key twice.
         let (mut next, mut visited) = (Some(FIRST_CURSOR.to_vec()), HashSet::new());
         while let Some(cursor) = next {
-            let mut locks = Vec::new();
-            next = read_lock_page(&mut self.client, &cursor, &options, |lock| locks.extend(parse_lock(lock)))
+            let (mut locks, mut groups) = (Vec::new(), Vec::new());
+            let sort = |info: &Value<'_>| match &*map_text(info, "mode") {
+                "shared" | "counted" => groups.push((
+                    map_bytes(info, "key").unwrap_or_default(),
+                    map_u64(info, "limit"),
+                    map_u64(info, "waiters"),
+                )),
+                _ => locks.extend(parse_lock(info)),
+            };
+            next = read_lock_page(&mut self.client, &cursor, &options, sort)
                 .map_err(|error| fail(self.server.diagnose_error(&error)))?
                 .map_err(|error| self.report_error_reply(&error))?;
-            for lock in locks.into_iter().filter(|lock| visited.insert(lock.record.key.clone())) {
+            locks.retain(|lock| visited.insert(lock.record.key.clone()));
+            for (key, limit, waiters) in groups.into_iter().filter(|(key, ..)| visited.insert(key.clone())) {
+                let mut args: Vec<&[u8]> = vec![b"LOCK.HOLDERS", &key];
+                args.extend(filter.owner.iter().flat_map(|owner| [b"OWNER", owner.as_bytes()]));
+                let reply = self.call(&args)?;
+                for hold in decode(&reply).map_err(fail)?.as_array().unwrap_or_default() {
+                    let counted = limit.and_then(|limit| LockMode::counted(limit, map_u64(hold, "permits")?));
+                    let lock = parse_hold(hold, key.clone(), counted.unwrap_or(LockMode::SHARED));
+                    locks.extend(lock.map(|lock| ListedLock { waiters: waiters.unwrap_or(0), ..lock }));
+                }
+            }
+            for lock in locks {
                 if let Some(Err(error)) = prepare(self, lock)?.map(&mut *visit) {
                     return report_io_error(&error);
                 }
@@ -140,14 +160,20 @@ impl<'a> NodeLocks<'a> {
 
 /// Parses a `LOCK.INFO` map. Returns `None` if the lock is not held.
 fn parse_lock(info: &Value<'_>) -> Option<ListedLock> {
+    parse_hold(info, map_bytes(info, "key")?, LockMode::EXCLUSIVE)
+}
+
+/// Parses the fields that `LOCK.INFO` and `LOCK.HOLDERS` have in common.
+fn parse_hold(info: &Value<'_>, key: Vec<u8>, mode: LockMode) -> Option<ListedLock> {
     let acquired_at_ms = map_u64(info, "acquired_at");
     let kind = map_u64(info, "fence").map_or(LockKind::SetNx, |fence| LockKind::Fenced {
         fence: Some(Fence(fence)),
         level: map_bytes(info, "priority").and_then(|name| PriorityLevel::parse(&name)).unwrap_or_default(),
         acquired_at_ms,
         meta: map_bytes(info, "meta").unwrap_or_default(),
+        mode,
     });
-    let (key, owner) = (map_bytes(info, "key")?, map_bytes(info, "owner")?);
+    let owner = map_bytes(info, "owner")?;
     Some(ListedLock {
         record: LockRecord { key, owner, ttl_ms: map_u64(info, "ttl"), kind },
         acquired_at_ms,

@@ -4,6 +4,7 @@ use base64::Engine;
 use serde_json::{Map, Value, json};
 
 use lockgate_core::domain::{Fence, PriorityLevel};
+use lockgate_core::mode::{LIMIT_MAX, LockMode};
 use lockgate_core::value::{LockValue, MAX_FENCE};
 use lockgate_telemetry::events::bytes_to_json;
 
@@ -23,7 +24,7 @@ pub(super) enum LockKind {
     /// Acquired with `SET NX`. The value is the owner.
     SetNx,
     /// Acquired with `LOCK.*`. If `fence` is `None`, the import assigns a new one.
-    Fenced { fence: Option<Fence>, level: PriorityLevel, acquired_at_ms: Option<u64>, meta: Vec<u8> },
+    Fenced { fence: Option<Fence>, level: PriorityLevel, acquired_at_ms: Option<u64>, meta: Vec<u8>, mode: LockMode },
 }
 
 impl LockRecord {
@@ -38,6 +39,7 @@ impl LockRecord {
             level: priority,
             acquired_at_ms: Some(acquired_at_ms),
             meta: meta.into(),
+            mode: fields.mode(),
         };
         (!is_claim).then(|| LockRecord { key: key.into(), owner: owner.into(), ttl_ms, kind })
     }
@@ -45,14 +47,25 @@ impl LockRecord {
     pub(super) fn to_json(&self) -> Value {
         let (fence, level, at, meta) = match &self.kind {
             LockKind::SetNx => (Value::Null, Value::Null, Value::Null, Value::Null),
-            LockKind::Fenced { fence, level, acquired_at_ms, meta } => {
+            LockKind::Fenced { fence, level, acquired_at_ms, meta, .. } => {
                 (json!(fence.map(|fence| fence.0)), json!(level.name()), json!(acquired_at_ms), bytes_to_json(meta))
             }
         };
-        json!({
+        let mut json = json!({
             "key": bytes_to_json(&self.key), "owner": bytes_to_json(&self.owner), "ttl_ms": self.ttl_ms,
             "fence": fence, "priority": level, "meta": meta, "acquired_at": at,
-        })
+        });
+        if !self.mode().is_exclusive() {
+            json["mode"] = self.mode().name().into();
+        }
+        if let Some(limit) = self.mode().limit() {
+            (json["limit"], json["permits"]) = (limit.into(), self.mode().permits().into());
+        }
+        json
+    }
+
+    pub(super) fn mode(&self) -> LockMode {
+        if let LockKind::Fenced { mode, .. } = self.kind { mode } else { LockMode::EXCLUSIVE }
     }
 
     /// Parses one line of an import file. If `fence` is absent, the import assigns one; `"fence": null` means a plain `SET NX` lock.
@@ -62,7 +75,8 @@ impl LockRecord {
         let Value::Object(object) = value else {
             return Err("is not a JSON object; `jq -c '.[]'` turns an array into one object per line".into());
         };
-        const KNOWN_FIELDS: [&str; 7] = ["key", "owner", "ttl_ms", "fence", "priority", "meta", "acquired_at"];
+        const KNOWN_FIELDS: [&str; 10] =
+            ["key", "owner", "ttl_ms", "fence", "priority", "meta", "acquired_at", "mode", "limit", "permits"];
         // `locks list --json` prints these too.
         const IGNORED_FIELDS: [&str; 4] = ["waiters", "client", "client_name", "user"];
         let is_unknown = |name: &&String| !KNOWN_FIELDS.iter().chain(&IGNORED_FIELDS).any(|known| known == name);
@@ -77,6 +91,10 @@ impl LockRecord {
         let ttl_ms = json_number_field(&object, "ttl_ms")?;
         if ttl_ms == Some(0) {
             return Err("has a ttl_ms of 0; leave such locks out".into());
+        }
+        let mode = json_mode(&object)?;
+        if is_set_nx && !mode.is_exclusive() {
+            return Err("has a mode, which a SET NX lock (\"fence\": null) cannot have".into());
         }
         if is_set_nx {
             return Ok(LockRecord { key, owner, ttl_ms, kind: LockKind::SetNx });
@@ -94,7 +112,19 @@ impl LockRecord {
         }
         let meta = json_bytes_field(&object, "meta")?.unwrap_or_default();
         let acquired_at_ms = json_number_field(&object, "acquired_at")?;
-        Ok(LockRecord { key, owner, ttl_ms, kind: LockKind::Fenced { fence, level, acquired_at_ms, meta } })
+        Ok(LockRecord { key, owner, ttl_ms, kind: LockKind::Fenced { fence, level, acquired_at_ms, meta, mode } })
+    }
+}
+
+/// A `limit` implies the mode `counted`.
+fn json_mode(object: &Map<String, Value>) -> Result<LockMode, String> {
+    let name = json_bytes_field(object, "mode")?.map(|name| name.trim_ascii().to_ascii_lowercase());
+    match (name.as_deref(), json_number_field(object, "limit")?, json_number_field(object, "permits")?) {
+        (None | Some(b"exclusive"), None, None | Some(1)) => Ok(LockMode::EXCLUSIVE),
+        (Some(b"shared"), None, None | Some(1)) => Ok(LockMode::SHARED),
+        (None | Some(b"counted"), Some(limit), permits) => LockMode::counted(limit, permits.unwrap_or(1))
+            .ok_or_else(|| format!("needs a limit from 1 to {LIMIT_MAX}, and permits from 1 to that limit")),
+        _ => Err("has an invalid mode; use exclusive, shared, or counted with a limit and optional permits".into()),
     }
 }
 
@@ -132,6 +162,7 @@ mod tests {
             level: PriorityLevel::High,
             acquired_at_ms: Some(5),
             meta: b"\xff".into(),
+            mode: LockMode::counted(5, 2).unwrap(),
         };
         for kind in [LockKind::SetNx, fenced] {
             let record = LockRecord { key: b"k\xff".into(), owner: "Ä\n".into(), ttl_ms: Some(1500), kind };
@@ -142,8 +173,13 @@ mod tests {
     #[test]
     fn the_fence_is_optional_on_import() {
         let read = LockRecord::from_json(r#"{"key": "k", "owner": "w1", "ttl_ms": 60000}"#);
-        let kind =
-            LockKind::Fenced { fence: None, level: PriorityLevel::Normal, acquired_at_ms: None, meta: Vec::new() };
+        let kind = LockKind::Fenced {
+            fence: None,
+            level: PriorityLevel::Normal,
+            acquired_at_ms: None,
+            meta: Vec::new(),
+            mode: LockMode::EXCLUSIVE,
+        };
         assert_eq!(read, Ok(LockRecord { key: b"k".into(), owner: b"w1".into(), ttl_ms: Some(60_000), kind }));
     }
 
@@ -160,7 +196,7 @@ mod tests {
             ),
             (
                 r#"{"key": "a", "owner": "b", "ttl": 5}"#,
-                "has an unknown field 'ttl'; the fields are key, owner, ttl_ms, fence, priority, meta, acquired_at",
+                "has an unknown field 'ttl'; the fields are key, owner, ttl_ms, fence, priority, meta, acquired_at, mode, limit, permits",
             ),
             (
                 r#"{"key": "a", "owner": "b"}"#,

@@ -63,6 +63,8 @@ impl WaitQueue {
         let (sent_at, free_count_at_send) = self.calls.end_attempt(id);
         let would_register = self.upstream_entry.on_attempt_returned(id, sent_at);
         let actor = self.calls[id].request.caller.clone();
+        let mode = self.mode_of(id);
+        let is_granted = matches!(reply, AttemptOutcome::Granted { .. } | AttemptOutcome::Reacquired { .. });
         match reply {
             AttemptOutcome::Granted { grant, registered } => {
                 if let Some(registered) = registered {
@@ -101,6 +103,12 @@ impl WaitQueue {
                 self.record_holder(&observed_lock, now);
                 self.on_attempt_refused(id, arrival_us, free_count_at_send, now);
             }
+            AttemptOutcome::Conflict(error) => {
+                if would_register {
+                    self.upstream_entry.invalidate();
+                }
+                self.reject(id, AcquireResult::Failed(error), now);
+            }
             AttemptOutcome::NotSet => self.reject(id, AcquireResult::NotGranted, now),
             AttemptOutcome::Failed { error, is_temporary } if is_temporary && self.calls[id].request.may_wait => {
                 self.on_attempt_failed(id, false, error, now);
@@ -115,6 +123,9 @@ impl WaitQueue {
                 self.record_lost_reply(&sent, now);
                 self.on_attempt_failed(id, true, reason, now);
             }
+        }
+        if is_granted {
+            self.check_after_grant(mode);
         }
         self.calls.unpin(sent.candidate_calls);
         self.actions.extend(self.calls.find_pending(&actor, AcquireState::is_deferred).map(Action::ResumeAttempt));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::rank::{QueuePosition, WaiterRank};
 use crate::client::ClientLabel;
 use crate::domain::{CallId, Fence, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry};
+use crate::mode::LockMode;
 
 /// A granted lock. Renewing or undoing a grant compares the full value, not just owner and fence. A reacquisition has the same owner and
 /// fence, so comparing only those could free a lock that a client has just been granted.
@@ -41,7 +42,7 @@ impl Principal {
 #[derive(Debug, Clone)]
 pub enum ValueSpec {
     /// A `LOCK.*` value, which gets a fence when it is written.
-    Lock { owner: OwnerId, lease_ms: u64, meta: Arc<[u8]> },
+    Lock { owner: OwnerId, lease_ms: u64, meta: Arc<[u8]>, mode: LockMode },
     /// The unmodified value and expiry of a `SET NX`.
     SetNx { value: Arc<[u8]>, lease: SetNxExpiry },
 }
@@ -62,6 +63,14 @@ impl ValueSpec {
         match self {
             ValueSpec::Lock { meta, .. } => meta,
             ValueSpec::SetNx { .. } => b"",
+        }
+    }
+
+    #[inline]
+    pub fn mode(&self) -> LockMode {
+        match self {
+            ValueSpec::Lock { mode, .. } => *mode,
+            ValueSpec::SetNx { .. } => LockMode::EXCLUSIVE,
         }
     }
 
@@ -172,7 +181,7 @@ pub struct RankInput {
 #[derive(Debug, Clone)]
 pub struct ObservedLock {
     pub value: Arc<[u8]>,
-    /// The remaining lease in ms; `None` if the key has no expiry.
+    /// The remaining lease in ms, or the time until a group's next change; `None` if the key has no expiry.
     pub remaining_ms: Option<u64>,
     /// The call that the lock was granted to, if that call was made on this node.
     pub local_grantee: Option<LocalGrantee>,
@@ -225,6 +234,8 @@ pub enum AttemptOutcome {
     Refused { observed_lock: ObservedLock, registered: Option<RegisteredWaiter>, arrival_us: u64 },
     /// A `SET NX` that does not wait was refused. The script reports nothing else.
     NotSet,
+    /// The request contradicts the present holds. An earlier script of the attempt may have registered it.
+    Conflict(Arc<str>),
     /// An error reply. If it is temporary (LOADING, for example), a call that may wait retries.
     Failed { error: Arc<str>, is_temporary: bool },
     /// The upstream is unreachable and the attempt was not sent.
@@ -237,6 +248,8 @@ pub enum AttemptOutcome {
 pub enum ReleaseScriptOutcome {
     /// The key is free, or was handed over to `recipient`. `registered` is `None` if the key has no waiters on any node.
     Freed { recipient: Option<GrantRecipient>, registered: Option<RegisteredWaiter> },
+    /// The key has a group, which has admitted the waiters that fit.
+    Group { observed_lock: ObservedLock, registered: RegisteredWaiter },
     /// The script changed nothing.
     Unchanged,
     /// The reply was lost: the key may be free or handed over to a waiter.
@@ -297,6 +310,8 @@ pub enum Event {
     Extended { lease_ms: u64 },
     /// The script of an [`Action::SendHandOver`] has returned or failed.
     HandOverReply { sent: SentScript, outcome: HandOverOutcome },
+    /// A script has granted or found these shared or counted holds of this node's calls. The script's reply follows.
+    HoldsFound(Vec<ObservedLock>),
     /// The key was read and is now watched for changes. `observed_lock` is `None` if the key is free.
     Observed { observed_lock: Option<ObservedLock>, registered: RegisteredWaiter },
     /// The key was already being watched for changes before this queue was created.
@@ -362,7 +377,9 @@ pub enum AcquireResult {
 pub enum HandOverTask {
     /// Only check the key.
     Check,
-    /// Remove the key if it has exactly this value.
+    /// Check the key, and report the shared or counted holds of these owners, which a script whose reply was lost may have granted.
+    Verify(Vec<OwnerId>),
+    /// Remove the hold that has exactly this value.
     Undo(Arc<[u8]>),
     /// Turn a waiter's claim (a short reservation of the lock) into a hold.
     Confirm { claim: Arc<[u8]>, offer: CandidateWaiter },

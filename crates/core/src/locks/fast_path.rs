@@ -89,7 +89,7 @@ impl AttemptOutcome {
                 Ok(AcquireResult::NotGranted)
             }
             AttemptOutcome::NotSet => Ok(AcquireResult::NotGranted),
-            AttemptOutcome::Failed { error, .. } => Ok(AcquireResult::Failed(error)),
+            AttemptOutcome::Failed { error, .. } | AttemptOutcome::Conflict(error) => Ok(AcquireResult::Failed(error)),
             needs_queue => Err(needs_queue),
         }
     }
@@ -118,7 +118,7 @@ mod tests {
         AcquireRequest {
             call: CallId(3),
             caller: Principal::Owner(owner.clone()),
-            value_spec: ValueSpec::Lock { owner, lease_ms: 1000, meta: b""[..].into() },
+            value_spec: ValueSpec::Lock { owner, lease_ms: 1000, meta: b""[..].into(), mode: Default::default() },
             priority: PriorityLevel::High,
             may_wait: false,
             ticket_ms: 0,

@@ -22,7 +22,7 @@ impl WaitQueue {
         self.unverified_grants.begin_check();
         let (job, task) = self.take_next_script(now);
         self.scripts.mark_in_flight(job, self.key_state.lease_version);
-        let grant_input = self.build_grant_input(None, now);
+        let grant_input = self.build_admission_input(None, now);
         self.actions.push(Action::SendHandOver { task, grant_input });
     }
 
@@ -39,6 +39,9 @@ impl WaitQueue {
     }
 
     fn take_next_script(&mut self, now: MonotonicTime) -> (QueueScript, HandOverTask) {
+        if let Some(task) = self.verification_task() {
+            return (QueueScript::Check, task);
+        }
         loop {
             let job = self.scripts.pop();
             match job.clone() {
@@ -110,6 +113,13 @@ impl WaitQueue {
     }
 
     fn on_script_found_holder(&mut self, job: &QueueScript, observed_lock: &ObservedLock, now: MonotonicTime) {
+        self.record_replaced_grants(job, observed_lock);
+        // Record the holder first: the value may name a call that the next line removes from the call table.
+        self.record_holder(observed_lock, now);
+        self.on_script_succeeded(now);
+    }
+
+    pub(super) fn record_replaced_grants(&mut self, job: &QueueScript, observed_lock: &ObservedLock) {
         // The undo may have missed because a newer call of the owner reacquired the lock. That call must undo it if its client leaves too.
         if let QueueScript::Undo(undo) = job
             && let Some(newer) = observed_lock.local_grantee.and_then(|local_call| self.calls.get_mut(local_call.call))
@@ -119,9 +129,6 @@ impl WaitQueue {
         if let Some(named) = observed_lock.local_grantee.filter(|named| named.is_reacquired) {
             self.record_possibly_replaced_grants(named.call);
         }
-        // Record the holder first: the value may name a call that the next line removes from the call table.
-        self.record_holder(observed_lock, now);
-        self.on_script_succeeded(now);
     }
 
     /// The call `newer` has reacquired the lock, so the key no longer shows whether one of the calls being verified had been granted it.

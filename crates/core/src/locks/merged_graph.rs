@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::victim::{VictimCandidate, VictimPolicy, choose_victim};
 use super::wait::{DependencyKind, HeldBy, Hold, LockWait, WaitEdge, WaitId, WaitReport};
-use crate::domain::{FastMap, FastSet};
+use crate::domain::{FastMap, FastSet, LockKey};
 use crate::text::escape;
 
 /// Names in a cycle's description are truncated to this many bytes.
@@ -16,6 +16,8 @@ const MAX_LISTED_CYCLE_WAITS: usize = 64;
 pub struct DeadlockEdge {
     pub wait: LockWait,
     pub holder: HeldBy,
+    /// The holder is one of several that share the lock.
+    pub is_shared: bool,
     /// Why the hold cannot end before the next wait does.
     pub dependency: DependencyKind,
 }
@@ -32,6 +34,8 @@ pub struct MergedWaitGraph {
     edges: FastMap<Hold, Vec<WaitEdge>>,
     /// For each held lock, the `(node, connection)` pairs that report having acquired it.
     holder_connections: FastMap<Hold, FastSet<(Arc<str>, u64)>>,
+    /// The holders of each shared lock.
+    readers: FastMap<Hold, Vec<HeldBy>>,
 }
 
 impl MergedWaitGraph {
@@ -50,6 +54,22 @@ impl MergedWaitGraph {
     /// Records that `connection` on `node` acquired a lock with the value of `hold`, now or in the past.
     pub fn record_holder_connection(&mut self, hold: Hold, node: Arc<str>, connection: u64) {
         self.holder_connections.entry(hold).or_default().insert((node, connection));
+    }
+
+    /// Records the holders behind `group`, whose holder is [`HeldBy::Readers`].
+    pub fn set_readers(&mut self, group: Hold, readers: Vec<HeldBy>) {
+        self.readers.insert(group, readers);
+    }
+
+    /// The holds that must all end before the call of `report` can be granted.
+    fn holds_awaited_by(&self, report: &WaitReport) -> Vec<Hold> {
+        let Some(hold) = report.awaited_hold() else { return Vec::new() };
+        match self.readers.get(&hold) {
+            Some(readers) => {
+                readers.iter().map(|holder| Hold { key: hold.key.clone(), holder: holder.clone() }).collect()
+            }
+            None => vec![hold],
+        }
     }
 
     /// The holds that the reported waits are waiting for.
@@ -79,13 +99,12 @@ impl MergedWaitGraph {
         let mut visited = WaitPredecessors::default();
         let mut pending: Vec<&WaitReport> = vec![start];
         while let Some(at) = pending.pop() {
-            let Some(hold) = at.awaited_hold() else { continue };
-            for edge in self.edges_from(&hold, &at.wait) {
+            for edge in self.holds_awaited_by(at).iter().flat_map(|hold| self.edges_from(hold, &at.wait)) {
                 if edge.blocking_wait.wait.id == start.wait.id {
-                    return build_cycle(start, (at, edge.dependency), &visited);
+                    return build_cycle(start, (at, edge), &visited);
                 }
                 if !visited.contains_key(&edge.blocking_wait.wait.id) {
-                    visited.insert(&edge.blocking_wait.wait.id, (at, edge.dependency));
+                    visited.insert(&edge.blocking_wait.wait.id, (at, edge));
                     pending.push(&edge.blocking_wait);
                 }
             }
@@ -94,29 +113,37 @@ impl MergedWaitGraph {
     }
 }
 
-/// Maps each wait that the cycle search has visited to the previous wait on the search path, and the kind of edge between them.
-type WaitPredecessors<'a> = FastMap<&'a WaitId, (&'a WaitReport, DependencyKind)>;
+/// Maps each wait that the cycle search has visited to the previous wait on the search path, and the edge between them.
+type WaitPredecessors<'a> = FastMap<&'a WaitId, (&'a WaitReport, &'a WaitEdge)>;
 
 /// Builds the cycle by following the search path backwards from `last` to `start`.
-fn build_cycle(
+fn build_cycle<'a>(
     start: &WaitReport,
-    last: (&WaitReport, DependencyKind),
-    visited: &WaitPredecessors<'_>,
+    last: (&'a WaitReport, &'a WaitEdge),
+    visited: &WaitPredecessors<'a>,
 ) -> Option<DeadlockCycle> {
-    let (mut at, mut dependency) = last;
+    let (mut at, mut edge) = last;
     let mut edges = Vec::new();
     loop {
-        edges.push(DeadlockEdge { wait: at.wait.clone(), holder: at.holder.clone()?, dependency });
+        let (holder, is_shared) = (edge.hold.holder.clone(), matches!(at.holder, Some(HeldBy::Readers { .. })));
+        edges.push(DeadlockEdge { wait: at.wait.clone(), holder, is_shared, dependency: edge.dependency });
         if at.wait.id == start.wait.id {
             break;
         }
-        (at, dependency) = *visited.get(&at.wait.id)?;
+        (at, edge) = *visited.get(&at.wait.id)?;
     }
     edges.reverse();
     // Start at the lowest ID, so that the cycle is the same wherever the search started.
     let first = (0..edges.len()).min_by_key(|index| &edges[*index].wait.id)?;
     edges.rotate_left(first);
     Some(DeadlockCycle { edges })
+}
+
+impl DeadlockEdge {
+    /// The key under which the awaited hold can be read.
+    pub fn hold_key(&self) -> LockKey {
+        if self.is_shared { self.wait.key.for_holder(self.holder.display_name()) } else { self.wait.key.clone() }
+    }
 }
 
 impl DeadlockCycle {

@@ -5,6 +5,7 @@ mod claim;
 mod end_call;
 pub(crate) mod event;
 mod fast_path;
+mod groups;
 mod hand_over;
 pub mod merged_graph;
 mod positions;

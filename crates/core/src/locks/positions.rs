@@ -31,17 +31,27 @@ impl WaitQueue {
 
     /// Builds a script's input from the two best waiters other than `actor`. Their calls stay in the table until the script replies.
     pub(super) fn build_grant_input(&mut self, actor: Option<&Principal>, now: MonotonicTime) -> GrantInput {
+        self.offer_waiters(actor, 2, now)
+    }
+
+    /// Like [`Self::build_grant_input`], with all the waiters that a script could admit together.
+    pub(super) fn build_admission_input(&mut self, actor: Option<&Principal>, now: MonotonicTime) -> GrantInput {
+        self.offer_waiters(actor, self.candidate_count(|id| Some(&self.calls[id].request.caller) == actor), now)
+    }
+
+    fn offer_waiters(&mut self, actor: Option<&Principal>, count: usize, now: MonotonicTime) -> GrantInput {
         let offers = (0..).map_while(|before| self.ranked_waiters.nth(before)).filter_map(|(_, id)| {
             let call = &mut self.calls[id];
             if Some(&call.request.caller) == actor { None } else { call.pin_as_candidate(&self.settings) }
         });
-        self.upstream_entry.grant_input(offers.take(2).collect(), self.id, now)
+        self.upstream_entry.grant_input(offers.take(count).collect(), self.id, now)
     }
 
     pub(super) fn enqueue(&mut self, id: CallId) {
         let rank = self.calls[id].rank(self.settings.promote_after_us).expect("only a waiting call is queued");
         self.upstream_entry.on_queue_changed();
         self.ranked_waiters.insert(rank, id);
+        self.on_waiter_inserted(id);
     }
 
     /// Removes the call from the ranked waiters, if it is among them.

@@ -7,6 +7,7 @@ use super::rank::WaiterRank;
 use super::wait_queue::WaitQueue;
 use crate::client::ClientLabel;
 use crate::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel};
+use crate::mode::LockMode;
 
 /// A waiter as `LOCK.QUEUE` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,6 +42,11 @@ impl WaitQueue {
             }
         });
         waiters.collect()
+    }
+
+    /// The best waiter's rank, and whether it is shared.
+    pub fn first_waiter(&self) -> Option<(WaiterRank, bool)> {
+        self.ranked_waiters.nth(0).map(|(rank, id)| (rank, self.mode_of(id) == LockMode::SHARED))
     }
 
     pub fn waiter_count(&self) -> usize {
@@ -144,8 +150,12 @@ mod tests {
     fn enqueue_waiter(queue: &mut WaitQueue, number: u64, name: &str, priority: PriorityLevel) {
         let (call, now) = (CallId(number), MonotonicTime::default().plus_ms(number));
         let owner = OwnerId::new(name.as_bytes()).expect("a plain name");
-        let value_spec =
-            ValueSpec::Lock { owner: owner.clone(), lease_ms: 1000, meta: format!("of {name}").into_bytes().into() };
+        let value_spec = ValueSpec::Lock {
+            owner: owner.clone(),
+            lease_ms: 1000,
+            meta: format!("of {name}").into_bytes().into(),
+            mode: Default::default(),
+        };
         let (caller, deadline) = (Principal::Owner(owner), Some(now.plus_ms(500)));
         let (may_wait, ticket_ms, max_waiters_override, inherited_position) = (true, 0, None, None);
         let request = AcquireRequest {

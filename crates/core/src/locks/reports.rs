@@ -7,6 +7,7 @@ use super::event::{
 use super::state::AcquireStage;
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime, OwnerId};
+use crate::group::{GroupMarker, is_group_marker};
 use crate::testing::injected_bug;
 
 impl WaitQueue {
@@ -20,6 +21,11 @@ impl WaitQueue {
                     Some(recipient) => self.record_hand_over(recipient, now),
                     None => self.record_key_free(),
                 }
+            }
+            ReleaseScriptOutcome::Group { observed_lock, registered } => {
+                self.record_registered_waiter(registered, &sent);
+                self.key_state.record_lease_from_attempt(observed_lock.remaining_ms, now);
+                self.record_holder(&observed_lock, now);
             }
             ReleaseScriptOutcome::Unchanged => {}
             ReleaseScriptOutcome::ReplyLost => {
@@ -36,6 +42,9 @@ impl WaitQueue {
         registered: RegisteredWaiter,
         now: MonotonicTime,
     ) {
+        if let Some((lock, marker)) = holder.as_ref().and_then(|lock| Some((lock, GroupMarker::parse(&lock.value)?))) {
+            self.on_group_observed(lock, &marker);
+        }
         (self.key_state.is_watched, self.key_state.last_value) = (true, holder.as_ref().map(|lock| lock.value.clone()));
         self.upstream_entry.on_watch_report(registered, &self.calls);
         match &holder {
@@ -77,7 +86,11 @@ impl WaitQueue {
     /// Records that a script of this node gave the key to a waiter.
     pub(super) fn record_hand_over(&mut self, recipient: GrantRecipient, now: MonotonicTime) {
         match recipient {
-            GrantRecipient::LocalWaiter { call, grant } => self.grant_to_waiter(call, grant, true, now),
+            GrantRecipient::LocalWaiter { call, grant } => {
+                let mode = self.mode_of(call);
+                self.grant_to_waiter(call, grant, true, now);
+                self.check_after_grant(mode);
+            }
             GrantRecipient::Claimed { call, value } => {
                 let claim_ms = call.and_then(|id| self.calls.get(id)).map(|call| call.claim_ms(&self.settings));
                 self.key_state.record_grant(Some(claim_ms.unwrap_or(self.settings.claim_ms)), now);
@@ -121,6 +134,10 @@ impl WaitQueue {
     /// Records the lock's current holder. If that is a pending call of this node, the reply with its grant is lost or still in flight.
     pub(super) fn record_holder(&mut self, observed_lock: &ObservedLock, now: MonotonicTime) {
         self.resolve_unconfirmed_claims(Some(&observed_lock.value), now);
+        self.key_state.has_group = is_group_marker(&observed_lock.value);
+        if self.key_state.has_group {
+            return self.record_group(observed_lock);
+        }
         let Some(named) = observed_lock.local_grantee else {
             return self.make_waiter_reacquire(observed_lock.owner.as_ref());
         };
@@ -163,7 +180,11 @@ impl WaitQueue {
         let Some(id) = owner.and_then(|owner| self.calls.queued_call_of(&Principal::Owner(owner.clone()))) else {
             return;
         };
-        if self.calls[id].has_attempt_in_flight() || self.scripts.is_confirming_claim(id) {
+        // A shared request would downgrade a hold that another call relies on.
+        if self.calls[id].has_attempt_in_flight()
+            || self.scripts.is_confirming_claim(id)
+            || !self.mode_of(id).is_exclusive()
+        {
             return;
         }
         if let Some(in_queue) = self.calls[id].queued_state_mut().filter(|in_queue| !in_queue.must_reacquire) {

@@ -98,7 +98,9 @@ impl Scenario {
                 AcquireResult::ShuttingDown => format!("{} gets shutdown error", name(&call)),
             },
             Action::SendRelease(grant_input) => format!("release{}", to(grant_input)),
-            Action::SendHandOver { task: HandOverTask::Check, grant_input } => format!("check{}", to(grant_input)),
+            Action::SendHandOver { task: HandOverTask::Check | HandOverTask::Verify(_), grant_input } => {
+                format!("check{}", to(grant_input))
+            }
             Action::SendHandOver { task: HandOverTask::Undo(value), grant_input } => {
                 format!("undo {}{}", String::from_utf8_lossy(&value), to(grant_input))
             }
@@ -239,7 +241,8 @@ fn owner(name: &str) -> OwnerId {
 }
 
 fn request(call: CallId, name: &str, priority: PriorityLevel) -> AcquireRequest {
-    let value_spec = ValueSpec::Lock { owner: owner(name), lease_ms: LEASE_MS, meta: Arc::from(&b""[..]) };
+    let value_spec =
+        ValueSpec::Lock { owner: owner(name), lease_ms: LEASE_MS, meta: Arc::from(&b""[..]), mode: Default::default() };
     AcquireRequest {
         call,
         caller: Principal::Owner(owner(name)),

@@ -33,6 +33,8 @@ pub enum HeldBy {
     Owner { owner: OwnerId, fence: Fence, since_ms: u64 },
     /// A `SET NX` client. `display_name` is the start of its value, and `fingerprint` is a hash of the whole value.
     SetNx { display_name: Arc<[u8]>, fingerprint: u64 },
+    /// The holders of a shared lock together, since this Unix time. A search replaces them with their holds.
+    Readers { since_ms: u64 },
 }
 
 /// `SET NX` values are truncated to this many bytes for display.
@@ -52,6 +54,7 @@ impl HeldBy {
                 fingerprint(owner.as_bytes()) ^ fence.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)
             }
             HeldBy::SetNx { fingerprint, .. } => *fingerprint,
+            HeldBy::Readers { since_ms } => *since_ms,
         }
     }
 
@@ -60,6 +63,7 @@ impl HeldBy {
         match self {
             HeldBy::Owner { owner, .. } => owner.as_bytes(),
             HeldBy::SetNx { display_name, .. } => display_name,
+            HeldBy::Readers { .. } => b"(shared holders)",
         }
     }
 }

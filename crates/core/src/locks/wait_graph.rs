@@ -10,6 +10,8 @@
 //! a shorter form through the holder, unless the waiter ahead is in several queues at once. That cycle is not a deadlock while the holder
 //! is outside it: the holder releases, the queue moves, and the edge then leads to a holder. No call is aborted because of an order that
 //! could still change.
+//!
+//! A shared lock is the exception: a reader waits for its holders only through a writer ahead of it. The search checks that there is one.
 
 use std::collections::{HashMap, HashSet};
 
@@ -142,7 +144,7 @@ impl WaitGraph {
                 ]
             }
             Some(HeldBy::SetNx { .. }) => [taken_by, None, None],
-            None => [None, None, None],
+            Some(HeldBy::Readers { .. }) | None => [None, None, None],
         };
         let awaited = &self.keys[index];
         let name = |party: Option<usize>| party.map(|party| &self.parties[party].name);
@@ -191,6 +193,11 @@ impl WaitGraph {
         let Some(index) = self.by_call.get(&call) else { return false };
         let entry = &self.waits[*index];
         entry.owner.into_iter().chain([entry.connection]).any(|party| self.parties[party].hold_count > 0)
+    }
+
+    /// Whether a call waits for a shared lock. This graph does not know its holders, so it cannot rule out a deadlock then.
+    pub fn has_wait_for_readers(&self) -> bool {
+        self.keys.iter().any(|(_, awaited)| matches!(awaited.held_by, Some(HeldBy::Readers { .. })))
     }
 
     /// Finds a deadlock cycle that includes `call`, and returns its calls, starting with `call`.
@@ -299,6 +306,7 @@ impl WaitGraph {
                     ]
                 }
                 HeldBy::SetNx { .. } => vec![(DependencyKind::SetNxConnection, taken_by)],
+                HeldBy::Readers { .. } => Vec::new(),
             };
             for (dependency, party) in parties {
                 let Some(party) = party.and_then(|party| self.by_party.get(&party)) else { continue };

@@ -69,7 +69,7 @@ impl WaitQueue {
             Event::Cancel(owner) => self.on_cancel(&owner, now),
             Event::Promote { owner, level } => self.on_promote(&owner, level),
             Event::Release { owner } => {
-                let grant_input = self.build_grant_input(owner.map(Principal::Owner).as_ref(), now);
+                let grant_input = self.build_admission_input(owner.map(Principal::Owner).as_ref(), now);
                 self.actions.push(Action::SendRelease(grant_input));
             }
             Event::ReleaseReply { ends_calls_of, sent, outcome } => {
@@ -82,6 +82,7 @@ impl WaitQueue {
             Event::UndoGrant { value, lease_ms } => self.scripts.schedule_grant_undo(value, lease_ms, now),
             Event::Extended { lease_ms } => self.key_state.record_extension(lease_ms, now),
             Event::HandOverReply { sent, outcome } => self.on_hand_over_reply(sent, outcome, now),
+            Event::HoldsFound(holds) => self.on_holds_found(&holds, now),
             Event::Observed { observed_lock, registered } => self.on_key_observed(observed_lock, registered, now),
             Event::Watched => self.key_state.is_watched = true,
             Event::Unwatched if injected_bug("ignore-lost-watch-link") => {}
@@ -172,6 +173,7 @@ fn may_send_script_after(event: &Event) -> bool {
         event,
         Event::KeyChanged
             | Event::PossiblyFreed
+            | Event::HoldsFound(_)
             | Event::Observed { .. }
             | Event::Watched
             | Event::Unwatched

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::trip::{MasterTime, RoundTrip};
-use crate::domain::{Db, LockKey, MonotonicTime};
+use crate::domain::{Db, LockKey, MonotonicTime, lock_name_of};
 
 /// A library's lock with a longer value is not protected.
 pub const LIBRARY_VALUE_BYTES_MAX: usize = 1024;
@@ -92,6 +92,15 @@ impl Entry {
 
     pub fn name(&self) -> &[u8] {
         &self.bytes[self.name_range()]
+    }
+
+    /// The name of the lock, which differs from [`Self::name`] for a hold key.
+    pub fn lock_name(&self) -> &[u8] {
+        lock_name_of(self.name())
+    }
+
+    pub fn is_for_hold_key(&self) -> bool {
+        self.lock_name().len() < self.name().len()
     }
 
     pub fn has_key(&self, key: &LockKey) -> bool {

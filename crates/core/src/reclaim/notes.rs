@@ -187,7 +187,11 @@ impl NoteSet {
         clock: &'a ClockSample,
     ) -> impl Iterator<Item = NoteEffect> {
         let notes = self.0.get(&key_hash(lease.db, lease.name())).into_iter().flatten();
-        notes.filter_map(|note| note.effect_on(lease, clock))
+        // An exclusive hold with a higher fence began after a shared or counted one had ended.
+        let of_lock = lease.is_for_hold_key().then(|| self.0.get(&key_hash(lease.db, lease.lock_name()))).flatten();
+        let is_followed = of_lock.is_some_and(|notes| notes.iter().any(|note| note.ended_fence > lease.fence));
+        let followed = is_followed.then_some(NoteEffect::Ended { has_successor: true });
+        notes.filter_map(|note| note.effect_on(lease, clock)).chain(followed)
     }
 }
 

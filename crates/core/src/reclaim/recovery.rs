@@ -6,9 +6,10 @@ use super::notes::{ClockSample, Note, NoteEffect, NoteSet};
 use super::roster::RoundState;
 use super::trip::RoundTrip;
 use crate::domain::{FastMap, LockKey, MonotonicTime};
+use crate::group::GroupMarker;
 use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
 use crate::testing::injected_bug;
-use crate::value::LockValue;
+use crate::value::{LockValue, mode_of};
 
 /// How much later than its lease a copy of an ended value may expire. Clocks differ, and Redis 6.2 replicates relative expiries.
 const ENDED_VALUE_EXPIRY_SLACK_MS: u64 = 1000;
@@ -49,14 +50,27 @@ fn live_lease(entry: &Entry, now: MonotonicTime) -> Option<(Vec<u8>, MonotonicTi
     (entry.is_lease() && entry.until > now).then(|| (entry.value().to_vec(), entry.until))
 }
 
+/// Whether a step for `entry` may change the key, which has a group.
+fn may_change_group(marker: &GroupMarker, entry: &Entry, has_lease: bool, round: &RoundState) -> bool {
+    let is_older = marker.latest_fence.0 < entry.fence && (!round.is_late || marker.latest_fence.0 < round.first_fence);
+    match entry.is_for_hold_key() {
+        // Holds that began before an exclusive one have ended.
+        false => is_older,
+        true if !has_lease => false,
+        // The group may be full of holds that have ended. More holds than permits only keep others waiting.
+        true if mode_of(entry.value()).limit() == marker.limit => !round.is_late,
+        true => is_older,
+    }
+}
+
 impl Ledger {
     pub fn has_entry_in(&self, is_in_scope: &dyn Fn(&[u8]) -> bool) -> bool {
-        self.entries.iter().any(|(_, entry)| is_in_scope(entry.name()))
+        self.entries.iter().any(|(_, entry)| is_in_scope(entry.lock_name()))
     }
 
     /// Adds a note on each key in scope to `notes`.
     pub fn collect_notes(&self, is_in_scope: &dyn Fn(&[u8]) -> bool, clock: &ClockSample, notes: &mut Vec<Note>) {
-        let in_scope = self.entries.iter().filter(|(_, entry)| is_in_scope(entry.name()));
+        let in_scope = self.entries.iter().filter(|(_, entry)| is_in_scope(entry.lock_name()));
         notes.extend(in_scope.map(|(_, entry)| Note::of(entry, clock)));
     }
 
@@ -64,13 +78,15 @@ impl Ledger {
     pub fn forget_uncertain_ends(&mut self, is_in_scope: &dyn Fn(&[u8]) -> bool, round: &RoundState) {
         // The former master may yet be seen without these leases, which then says nothing about them.
         let leases = self.entries.iter_mut().filter(|(_, entry)| entry.ran_at.is_some() && entry.is_lease());
-        leases.filter(|(_, entry)| is_in_scope(entry.name())).for_each(|(_, entry)| entry.ran_at = None);
+        leases.filter(|(_, entry)| is_in_scope(entry.lock_name())).for_each(|(_, entry)| entry.ran_at = None);
         if !round.is_late && !round.has_missed_node {
             return;
         }
         // A missing node may since have granted an equal value.
         self.ended_values.clear();
-        for (_, entry) in self.entries.iter_mut().filter(|(_, entry)| !entry.is_lease() && is_in_scope(entry.name())) {
+        for (_, entry) in
+            self.entries.iter_mut().filter(|(_, entry)| !entry.is_lease() && is_in_scope(entry.lock_name()))
+        {
             if entry.value().len() < MIN_UNIQUE_SET_NX_BYTES {
                 entry.kind = EntryKind::NoLease;
             }
@@ -117,7 +133,7 @@ impl Ledger {
     /// has run out is not known to have ended, because another node may have extended it, but the holds before it are.
     pub fn removal_steps(&self, is_in_scope: &dyn Fn(&[u8]) -> bool, now: MonotonicTime) -> Vec<RecoveryStep> {
         let ended = self.entries.iter().map(|(_, entry)| entry).filter(|entry| live_lease(entry, now).is_none());
-        let ended = ended.filter(|entry| is_in_scope(entry.name()) && !injected_bug("reclaim-keeps-ended-holds"));
+        let ended = ended.filter(|entry| is_in_scope(entry.lock_name()) && !injected_bug("reclaim-keeps-ended-holds"));
         ended.map(|entry| RecoveryStep { key: entry.key(), expected: None, lease: None }).collect()
     }
 
@@ -125,7 +141,7 @@ impl Ledger {
     pub fn restore_steps(&self, is_in_scope: &dyn Fn(&[u8]) -> bool, now: MonotonicTime) -> Vec<RecoveryStep> {
         let leases = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_lease());
         let step = |entry: &Entry| RecoveryStep { key: entry.key(), expected: None, lease: live_lease(entry, now) };
-        leases.filter(|entry| is_in_scope(entry.name())).map(step).collect()
+        leases.filter(|entry| is_in_scope(entry.lock_name())).map(step).collect()
     }
 
     /// Decides about each key that a step found in an unexpected state.
@@ -156,7 +172,13 @@ impl Ledger {
             let expires_at = trip.sent_at.plus_ms(left_ms);
             let retry =
                 |lease| Verdict::Retry(RecoveryStep { key: entry.key(), expected: Some(value.to_vec()), lease });
+            let marker = GroupMarker::parse(value);
             let has_ended = match LockValue::parse(value) {
+                Some(_) if marker.is_some() => marker.is_some_and(|marker| {
+                    let gap = marker.latest_fence.0.saturating_sub(entry.fence);
+                    is_conflict = round.is_late || gap >= FENCE_GAP_OF_FAILOVER;
+                    may_change_group(&marker, entry, lease.is_some(), round)
+                }),
                 Some(found) if entry.kind == EntryKind::FencedLease && found.fence.0 == entry.fence => {
                     if lease.is_none() {
                         return Verdict::Keep;

@@ -4,8 +4,9 @@ use std::pin::pin;
 use std::slice;
 use std::sync::Arc;
 
-use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
+use lockgate_core::domain::{Fence, LockKey, MonotonicTime, OwnerId};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Principal, ValueSpec};
+use lockgate_core::value::mode_of;
 use lockgate_resp::commands::lock_args::{AcquireArgs, LockConnectionBinding};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_upstream::call::Caller;
@@ -64,7 +65,7 @@ impl<C: Caller> AcquireCall<'_, C> {
         });
         let mut lease = InitialLease::new(0, args.binding, arrived_at);
         let result = self.acquire(stage, &mut lease, requester).await;
-        tracker.finish(&result, lease.lease_ms, clock.now());
+        tracker.with_mode(lease.mode.get()).finish(&result, lease.lease_ms, clock.now());
         result
     }
 
@@ -83,7 +84,12 @@ impl<C: Caller> AcquireCall<'_, C> {
             CallStage::Refused(error) => return Err(*error),
             CallStage::Admitted => {
                 let request = self.build_request();
-                _limit_guard = admission::reserve_lock_quota(shared, ctx, slice::from_ref(key)).await?;
+                _limit_guard = admission::reserve_lock_quota(
+                    shared,
+                    ctx,
+                    slice::from_ref(&key.for_mode(args.mode, args.owner.as_bytes())),
+                )
+                .await?;
                 *lease = InitialLease::new(lease_ms_or_zero(&request.value_spec), args.binding, shared.now());
                 let wait = WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None };
                 wait_in_queue(components, key, request, &wait).await?
@@ -114,20 +120,26 @@ impl<C: Caller> AcquireCall<'_, C> {
         match answer {
             AcquireResult::Granted { grant, .. } => {
                 let (lease_ms, earliest_lease_start) = (lease.lease_ms, lease.earliest_start());
-                components.grants.record_grant(ctx, key, (&args.owner, grant.fence), lease_ms, now);
+                // A resumed hold has whatever mode it had.
+                lease.mode.set(if args.fence.is_some() { mode_of(&grant.value) } else { args.mode });
+                let hold_key = key.for_mode(lease.mode.get(), args.owner.as_bytes());
+                if !lease.mode.get().is_exclusive() {
+                    self.end_downgraded_hold(grant.fence, now);
+                }
+                components.grants.record_grant(ctx, &hold_key, (&args.owner, grant.fence), lease_ms, now);
                 let reply = integer(grant.fence.0);
                 if args.binding == LockConnectionBinding::None {
-                    ctx.keepalives.stop_renewing(shared, key, &args.owner);
+                    ctx.keepalives.stop_renewing(shared, &hold_key, &args.owner);
                     // Another connection of the owner may still renew the lock.
                     shared.keepalives.request_recheck(key, args.owner.as_bytes());
                 } else {
-                    let (key, owner, service_link) = (key.clone(), args.owner.clone(), ctx.service_link.clone());
-                    let left_ms = shared.holds.remaining_hold_ms(&key, &ctx.user, &grant.value);
+                    let (owner, service_link) = (args.owner.clone(), ctx.service_link.clone());
+                    let left_ms = shared.holds.remaining_hold_ms(key, &ctx.user, &grant.value);
                     let max_hold_deadline = left_ms.map(|left_ms| shared.now().plus_ms(left_ms));
                     let (value, binding) = (grant.value, args.binding);
-                    let release_delay_ms = shared.settings.release_delay_ms(&key, &ctx.user);
+                    let release_delay_ms = shared.settings.release_delay_ms(key, &ctx.user);
                     let grant = RenewableGrant {
-                        key,
+                        key: hold_key.into_owned(),
                         owner,
                         value,
                         lease_ms,
@@ -156,6 +168,18 @@ impl<C: Caller> AcquireCall<'_, C> {
             }
         }
     }
+
+    /// Forgets the owner's exclusive hold under `fence`, if the shared hold with that fence has replaced one.
+    fn end_downgraded_hold(&self, fence: Fence, now: MonotonicTime) {
+        let AcquireCall { components, ctx, key, args } = *self;
+        let holds = &components.shared.holds;
+        ctx.keepalives.stop_renewing(&components.shared, key, &args.owner);
+        if holds.by_key.fence(key, now) == Some(fence) {
+            holds.by_key.record_end(key, now);
+            holds.by_expiry.remove(key);
+            holds.remove_from_indexes(key, Some(&args.owner));
+        }
+    }
 }
 
 /// Builds the queue's request from the arguments, the matching `rule` and the user's limits.
@@ -175,7 +199,7 @@ pub fn build_request(
     AcquireRequest {
         call: call_ids.next(),
         caller: Principal::Owner(args.owner.clone()),
-        value_spec: ValueSpec::Lock { owner: args.owner.clone(), lease_ms, meta: args.meta.clone() },
+        value_spec: ValueSpec::Lock { owner: args.owner.clone(), lease_ms, meta: args.meta.clone(), mode: args.mode },
         priority: limits.priority_max.map_or(level, |max| level.min(max)),
         may_wait: wait_ms > 0,
         ticket_ms: 0,

@@ -253,7 +253,17 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
         let (AcquireAllAttempts { components, args: all, .. }, ctx) = (&*self.attempts, self.ctx);
         let (owner, ttl_ms, binding) = (all.owner.clone(), Some(PROVISIONAL_LEASE_MS), LockConnectionBinding::None);
         let (priority, meta) = (all.priority, Arc::default());
-        let args = &AcquireArgs { key: key.name.clone(), owner, ttl_ms, wait_ms, priority, meta, binding, fence: None };
+        let args = &AcquireArgs {
+            mode: Default::default(),
+            key: key.name.clone(),
+            owner,
+            ttl_ms,
+            wait_ms,
+            priority,
+            meta,
+            binding,
+            fence: None,
+        };
         let call = AcquireCall { components, ctx, key, args };
         let mut request = call.build_request();
         request.value_spec = ValueSpec::provisional(all.owner.clone(), lease_ms_or_zero(&request.value_spec));

@@ -18,9 +18,10 @@ use crate::deadlock::{decode_holds, encode_holds};
 use crate::error::{ErrorKind, LockError};
 use crate::peers::{self, RpcArgs};
 use crate::reply::{CallResult, LockReply};
-use crate::settings::UserLimitGuard;
+use crate::settings::{MasterMode, UserLimitGuard};
 use crate::shared::NodeContext;
 use crate::value::parse_holder;
+use lockgate_core::mode::LockMode;
 
 /// The RPC that asks another node which locks a given user has acquired through it.
 const RPC_LOCKS_OF_USER: &str = "heldby";
@@ -67,6 +68,11 @@ fn admit_command(
     {
         return Err(LockError::Incompatible(found.into()));
     }
+    if let LockCommand::Acquire(args) = command
+        && !args.mode.is_exclusive()
+    {
+        admit_mode(shared, args.mode)?;
+    }
     if let (Some(key), LockCommand::Acquire(args)) = (key, command)
         && args.binding != LockConnectionBinding::None
         && !keepalives.has_room(key, args.owner.as_bytes())
@@ -74,6 +80,13 @@ fn admit_command(
         return Err(LockError::RenewalMemoryFull);
     }
     Ok(())
+}
+
+fn admit_mode(shared: &NodeContext, mode: LockMode) -> Result<(), LockError> {
+    if mode.limit().is_some() && shared.settings.master_mode != MasterMode::One {
+        return Err(LockError::LimitOnQuorum);
+    }
+    shared.require_format_2("shared or counted locks")
 }
 
 /// The user's limits cap the lease and the priority instead of refusing the call, because a lock library could not handle the error.

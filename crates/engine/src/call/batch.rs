@@ -103,10 +103,10 @@ impl LockCallBatch {
         if self.calls.len() == SMALL_BATCH_CALLS {
             self.calls.reserve_exact(MAX_BATCH_CALLS - SMALL_BATCH_CALLS);
         }
-        // The batch script knows no freezes.
+        // The batch script knows no freezes and no groups.
         let freezes = shared.store.freezes();
         if !freezes.is_loaded()
-            || matches!(&request, Request::SetNx(key, _) | Request::Lock(Some(key), _) if freezes.is_frozen(key))
+            || matches!(&request, Request::SetNx(key, _) | Request::Lock(Some(key), _) if freezes.is_frozen(key) || shared.store.may_have_group(key))
         {
             return Some(request);
         }
@@ -123,6 +123,7 @@ impl LockCallBatch {
             Request::Lock(Some(key), LockCommand::Acquire(args))
                 if args.wait_ms == 0
                     && args.fence.is_none()
+                    && args.mode.is_exclusive()
                     && !shared.keepalives.is_renewed(&key, args.owner.as_bytes()) =>
             {
                 let (request, rule, is_rule_key) = shared.settings.lock_keys.read(|rules| {

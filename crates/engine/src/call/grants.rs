@@ -1,6 +1,7 @@
 //! Makes a grant safe before the client hears of it. Other nodes must know how far fences have run ahead of the clock and, with
 //! `wait_replicas`, replicas must have the grant. A grant that is not replicated in time is undone.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -74,19 +75,28 @@ pub struct PendingGrant<'a, C: Caller> {
 }
 
 impl<C: Caller> PendingGrant<'_, C> {
+    fn hold_key(&self) -> Cow<'_, LockKey> {
+        self.key.for_mode(self.value_spec.mode(), self.value_spec.display_owner())
+    }
+
     /// Waits until enough replicas have the grant and the other nodes know how far fences lead the clock.
     pub async fn confirm(&self) -> Result<(), Unconfirmed> {
         if !injected_bug("skip-fence-offset-announcement") {
             self.grants.announce_fence_offset().await;
         }
-        confirm_lease(&self.grants.shared, self.service_caller, self.key, WrittenLease::Granted(&self.grant.value))
-            .await
+        confirm_lease(
+            &self.grants.shared,
+            self.service_caller,
+            &self.hold_key(),
+            WrittenLease::Granted(&self.grant.value),
+        )
+        .await
     }
 
     /// Keeps the grant, which is about to be reported.
     pub fn commit(mut self) {
         if self.is_unreported {
-            self.grants.unreported_fences.finish(self.key, self.grant.fence, true);
+            self.grants.unreported_fences.finish(&self.hold_key(), self.grant.fence, true);
         }
         self.is_unreported = false;
     }
@@ -103,7 +113,7 @@ impl<C: Caller> PendingGrant<'_, C> {
     pub fn undo_and_requeue(mut self, requeue: impl FnOnce(Option<Arc<[u8]>>) -> bool) -> bool {
         let ValueSpec::Lock { lease_ms, .. } = *self.value_spec else { return requeue(None) };
         self.is_unreported = false;
-        if !self.grants.unreported_fences.finish(self.key, self.grant.fence, false) {
+        if !self.grants.unreported_fences.finish(&self.hold_key(), self.grant.fence, false) {
             return false;
         }
         let is_requeued = requeue(Some(self.grant.value.clone()));
@@ -130,7 +140,9 @@ impl<C: Caller> Drop for PendingGrant<'_, C> {
             let undo =
                 undo_set_nx(grants.clone(), key.clone(), value.clone(), *lease, granted_at, service_caller.clone());
             grants.shared.tasks.spawn(Box::pin(undo));
-        } else if grants.unreported_fences.finish(key, grant.fence, false) && !injected_bug("keep-unreplicated-grant") {
+        } else if grants.unreported_fences.finish(&self.hold_key(), grant.fence, false)
+            && !injected_bug("keep-unreplicated-grant")
+        {
             grants.queues.undo_grant(
                 key,
                 grant.value.clone(),
@@ -192,7 +204,12 @@ impl GrantRecorder {
         service_caller: &'a C,
     ) -> PendingGrant<'a, C> {
         let is_plain = matches!(value_spec, ValueSpec::SetNx { .. });
-        let is_unreported = is_plain || self.unreported_fences.register_call(key, grant.fence, is_new);
+        let is_unreported = is_plain
+            || self.unreported_fences.register_call(
+                &key.for_mode(value_spec.mode(), value_spec.display_owner()),
+                grant.fence,
+                is_new,
+            );
         let granted_at = self.shared.now();
         PendingGrant { grants: self, key, grant, value_spec, service_caller, granted_at, is_unreported }
     }

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::locks::{Event, GrantInput, HandOverOutcome};
-use lockgate_store::{HandOverScriptReply, HeldLock, Store, StoreError};
+use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
+use lockgate_core::group::is_group_marker;
+use lockgate_core::locks::{Event, GrantInput, HandOverOutcome, ObservedLock};
+use lockgate_store::{GroupStep, HandOverScriptReply, HeldLock, Store, StoreError};
 use lockgate_telemetry::panic_guard::restart_on_panic;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::call::{CallError, Caller};
@@ -56,6 +57,18 @@ impl QueueDriver {
         if let Some(hand_over) = effects.hand_over {
             self.shared.tasks.spawn(Box::pin(run_hand_overs(self.clone(), key.clone(), hand_over, service.clone())));
         }
+    }
+
+    /// Passes on the holds in `step`, before the reply of its script, which was sent at `sent_at`. Returns the group's marker.
+    pub fn apply_group_step(&self, key: &LockKey, step: &GroupStep, sent_at: MonotonicTime) -> ObservedLock {
+        let NodeContext { store, shards, stats, .. } = &*self.shared;
+        if !step.holds.is_empty() {
+            let holds = step.holds.iter().map(|hold| to_observed_lock(store, hold.clone())).collect();
+            shards.dispatch_without_link(key, Event::HoldsFound(holds), self.shared.now());
+            stats.emit_hand_over(key, sent_at, self.shared.now());
+        }
+        self.deadlocks.on_holder_observed(key, Some(&step.marker.value));
+        to_observed_lock(store, step.marker.clone())
     }
 
     /// Undoes a grant by its full value, and hands the key to the next waiter.
@@ -118,6 +131,21 @@ impl QueueDriver {
         match self.read_string_lock(caller, key, access).await {
             Err(error) => read_collection_lock(&self.shared, caller, key, error).await.map(|lock| Some(lock.held)),
             read => read,
+        }
+    }
+
+    /// Like [`Self::read_lock`], but returns the hold of `owner` in place of a group's marker.
+    pub async fn read_hold_of<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        owner: &OwnerId,
+    ) -> Result<Option<HeldLock>, StoreError> {
+        match self.read_lock(caller, key, LockAccess::Read).await? {
+            Some(held) if is_group_marker(&held.value) => {
+                self.shared.store.read_holder(caller, &key.for_holder(owner.as_bytes()), true).await
+            }
+            held => Ok(held),
         }
     }
 
@@ -210,6 +238,10 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
                 driver.deadlocks.on_holder_observed(&key, Some(&held.value));
                 HandOverOutcome::Held { observed_lock: to_observed_lock(store, held), registered }
             }
+            Ok(HandOverScriptReply::Group(step)) => HandOverOutcome::Held {
+                observed_lock: driver.apply_group_step(&key, &step, since),
+                registered: step.registered,
+            },
             Err(StoreError::Call(CallError::Unavailable(_))) => HandOverOutcome::NotSent,
             Err(StoreError::Call(CallError::Lost(_))) => HandOverOutcome::ReplyLost,
             Err(error) => {

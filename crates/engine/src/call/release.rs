@@ -1,12 +1,14 @@
 //! `LOCK.RELEASE`, `LOCK.RELEASEALL` and `LOCK.FORCE`: a hold ends, and the lock goes to the next waiter in the same script.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lockgate_core::domain::{Fence, LockKey, OwnerId};
+use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::{Event, GrantInput, ReleaseScriptOutcome};
 use lockgate_core::testing::injected_bug;
-use lockgate_core::value::owner_of;
+use lockgate_core::value::{LockValue, owner_of};
 use lockgate_store::{HolderOutcome, ReleaseScriptReply, StoreError};
 use lockgate_telemetry::events::{EventClient, LockEventKind};
 use lockgate_upstream::call::{CallError, Caller};
@@ -30,8 +32,8 @@ const RPC_LOCK_RELEASED: &str = "released";
 /// The one-way RPC that reports a `LOCK.FORCE`, so that the connection that renews the former owner's lock rechecks it.
 const RPC_FORCE_RELEASED: &str = "taken";
 
-/// The outcome of a release and, for `LOCK.FORCE`, the lock value that it removed.
-type ReleaseResult = Result<(HolderOutcome, Option<Arc<[u8]>>), LockError>;
+/// The outcome of a release, and the values that have ended if it was forced or they were shared or counted.
+type ReleaseResult = Result<(HolderOutcome, Vec<Arc<[u8]>>), LockError>;
 
 pub async fn release<C: Caller>(
     path: &Arc<LockComponents>,
@@ -52,9 +54,11 @@ pub fn release_reply<C>(
     owner: &OwnerId,
     ended: ReleaseResult,
 ) -> CallResult {
-    Ok(LockReply::Integer(match ended?.0 {
+    let (outcome, values) = ended?;
+    Ok(LockReply::Integer(match outcome {
         HolderOutcome::Applied => {
-            ctx.keepalives.stop_renewing(shared, key, owner);
+            let hold_key = values.first().map_or(Cow::Borrowed(key), |value| key.for_value(value));
+            ctx.keepalives.stop_renewing(shared, &hold_key, owner);
             shared.keepalives.mark_released(key, owner.as_bytes());
             1
         }
@@ -87,7 +91,7 @@ pub async fn force<C: Caller>(path: &Arc<LockComponents>, ctx: &RequestContext<C
         return Ok(reply);
     }
     let (outcome, taken) = end_hold(path, ctx, key.clone(), None, None).await?;
-    if let Some(value) = taken {
+    for value in taken {
         let fence = parse_fence(&value).map_or(0, |fence| fence.0);
         let (owner, by, user) = (owner_of(&value).escape_ascii(), ctx.session_id, ctx.user.escape_ascii());
         tracing::warn!(%key, %owner, fence, by, %user, "a lock was taken from its holder (LOCK.FORCE)");
@@ -155,6 +159,10 @@ impl SentRelease<'_> {
             self.record_outcome(freed);
         }
         let outcome = match &freed {
+            Ok(ReleaseScriptReply { group: Some(step), .. }) => {
+                let observed_lock = components.queues.apply_group_step(key, step, grant_input.sent_at);
+                ReleaseScriptOutcome::Group { observed_lock, registered: step.registered }
+            }
             Ok(freed) if freed.outcome != HolderOutcome::HeldByAnother => {
                 ReleaseScriptOutcome::Freed { recipient: freed.hand_over.clone(), registered: freed.registered_waiter }
             }
@@ -177,34 +185,30 @@ impl SentRelease<'_> {
         let event = Event::ReleaseReply { ends_calls_of, sent: grant_input.to_sent_script(), outcome };
         components.queues.apply_event(key, event, service);
         let freed = freed.map_err(|error| LockError::from_unretried_script(error, "released"))?;
-        Ok((freed.outcome, freed.forced_value))
+        let mut values = freed.ended_shared;
+        if let Some(value) = freed.forced_value.filter(|value| !is_group_marker(value)) {
+            values.push(value);
+        }
+        Ok((freed.outcome, values))
     }
 
     /// Records the release in this node's list of holds and its statistics, and emits the lock event.
     fn record_outcome(&self, freed: &ReleaseScriptReply) {
-        let SentRelease { components, client, key, owner, fence, grant_input } = *self;
-        let NodeContext { clock, holds, stats, .. } = &*components.shared;
+        let SentRelease { components, key, owner, grant_input, .. } = *self;
+        let NodeContext { holds, stats, .. } = &*components.shared;
         if let Some(recipient) = &freed.hand_over {
             stats.record_hand_over(key, recipient, grant_input.sent_at);
         }
         match freed.outcome {
+            HolderOutcome::Applied if freed.ended_shared.is_empty() => {
+                self.record_end(key, freed.ended_fence, freed.acquired_at_ms, freed.forced_value.as_deref());
+            }
             HolderOutcome::Applied => {
-                holds.remove_from_indexes(key, owner);
-                let now = clock.now();
-                let held_us =
-                    holds.record_hold_end(key, HoldEndEvidence::Confirmed { since_ms: freed.acquired_at_ms }, now);
-                let (kind, history_kind) = match owner {
-                    Some(_) => (LockEventKind::Released { held_us }, HistoryKind::Released),
-                    None => (LockEventKind::Forced { held_us }, HistoryKind::Forced),
-                };
-                let taken = freed.forced_value.as_deref();
-                let owner = owner.map(OwnerId::as_bytes).or(taken.map(owner_of)).unwrap_or_default();
-                stats.emit_client_event(Some(client), kind, key, owner, fence.or(taken.and_then(parse_fence)), now);
-                let (event, hold) =
-                    (HistoryEvent::new(history_kind, owner, now), HoldId::from_number(freed.ended_fence.0));
-                holds
-                    .history
-                    .record(key, &HistoryEvent { hold, elapsed_us: held_us, client: Some(&client.label), ..event });
+                for (value, hold) in
+                    freed.ended_shared.iter().filter_map(|value| Some((value, LockValue::parse(value)?)))
+                {
+                    self.record_end(&key.for_holder(hold.owner), hold.fence, Some(hold.acquired_at_ms), Some(value));
+                }
             }
             HolderOutcome::NotHeld => {
                 holds.remove_from_indexes(key, owner);
@@ -215,6 +219,24 @@ impl SentRelease<'_> {
             }
             HolderOutcome::HeldByAnother => {}
         }
+    }
+
+    /// Records the end of one hold. `key` is the lock or a hold key.
+    #[inline]
+    fn record_end(&self, key: &LockKey, ended_fence: Fence, since_ms: Option<u64>, value: Option<&[u8]>) {
+        let SentRelease { components, client, owner, fence, .. } = *self;
+        let NodeContext { clock, holds, stats, .. } = &*components.shared;
+        holds.remove_from_indexes(key, owner);
+        let now = clock.now();
+        let held_us = holds.record_hold_end(key, HoldEndEvidence::Confirmed { since_ms }, now);
+        let (kind, history_kind) = match owner {
+            Some(_) => (LockEventKind::Released { held_us }, HistoryKind::Released),
+            None => (LockEventKind::Forced { held_us }, HistoryKind::Forced),
+        };
+        let owner = owner.map(OwnerId::as_bytes).or(value.map(owner_of)).unwrap_or_default();
+        stats.emit_client_event(Some(client), kind, key, owner, fence.or(value.and_then(parse_fence)), now);
+        let (event, hold) = (HistoryEvent::new(history_kind, owner, now), HoldId::from_number(ended_fence.0));
+        holds.history.record(key, &HistoryEvent { hold, elapsed_us: held_us, client: Some(&client.label), ..event });
     }
 }
 

@@ -8,7 +8,7 @@ use lockgate_core::locks::{AcquireResult, Grant};
 use lockgate_core::value::owner_of;
 use lockgate_upstream::call::Caller;
 
-use super::{LockAccess, LockComponents, update};
+use super::{LockComponents, update};
 use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::reply::LockReply;
@@ -28,7 +28,7 @@ pub async fn resume_hold<C: Caller>(
         return Ok(AcquireResult::NotGranted);
     }
     // Renewals compare the full value, which only the upstream knows.
-    Ok(match components.queues.read_lock(&ctx.client_link, key, LockAccess::Read).await? {
+    Ok(match components.queues.read_hold_of(&ctx.client_link, key, owner).await? {
         Some(held) if owner_of(&held.value) == owner.as_bytes() && parse_fence(&held.value) == Some(fence) => {
             AcquireResult::Granted { grant: Grant { fence, value: held.value }, is_new: false }
         }

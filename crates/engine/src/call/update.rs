@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use crate::freeze::ensure_not_frozen;
-use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId};
+use lockgate_core::domain::{Fence, LockKey, OwnerId};
+use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::{Event, Grant};
-use lockgate_core::value::{LockValue, owner_of};
+use lockgate_core::value::{LockValue, mode_of, owner_of};
 use lockgate_resp::commands::lock_args::LockTransferArgs;
 use lockgate_store::{HolderOutcome, Store, StoreError, TransferRequest, TransferredLock};
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::{CallError, Caller};
 
 use super::LockComponents;
-use super::queue_driver::LockAccess;
 use crate::confirmation::{WrittenLease, confirm_lease, ensure_not_cut_off};
 use crate::context::RequestContext;
 use crate::error::{LockError, UnconfirmedChange};
@@ -39,7 +39,7 @@ pub async fn extend<C: Caller>(
     ensure_not_cut_off(&path.shared, &key)?;
     let mut lease_ms = settings.lease_ms_for_key(&key, &ctx.user, Some(ttl_ms));
     if settings.hold_max_ms(&key, &ctx.user).is_some()
-        && let Ok(Some(held)) = path.queues.read_lock(&ctx.client_link, &key, LockAccess::Read).await
+        && let Ok(Some(held)) = path.queues.read_hold_of(&ctx.client_link, &key, &owner).await
         && owner_of(&held.value) == owner.as_bytes()
     {
         let left_ms = holds.remaining_hold_ms(&key, &ctx.user, &held.value).unwrap_or(u64::MAX);
@@ -57,25 +57,25 @@ pub async fn extend<C: Caller>(
             attempts += 1;
             let sent_at = shared.now();
             let extension = shared.keepalives.begin_extension(&key, owner.as_bytes(), lease_ms, || sent_at);
-            match shared.store.extend_lease(&caller, &key, owner.as_bytes(), fence, lease_ms, is_rule_key).await {
+            match shared.store.extend_hold(&caller, &key, owner.as_bytes(), fence, lease_ms, is_rule_key).await {
                 Err(StoreError::Call(CallError::Lost(_))) if attempts < MAX_EXTEND_ATTEMPTS => {}
                 extended => break (extended, extension, sent_at),
             }
         };
-        if !matches!(extended, Ok(HolderOutcome::Applied)) {
+        let Ok((HolderOutcome::Applied, Some(hold_key))) = &extended else {
             extension.finish(LeaseOutcome::of(&extended, |_| false));
-            if extended? == HolderOutcome::NotHeld {
+            if extended?.0 == HolderOutcome::NotHeld {
                 queues.recheck_key(&key);
             }
             return Ok(LockReply::Integer(0));
-        }
-        shared.holds.by_key.record_extension(&key, lease_ms, shared.now());
+        };
+        shared.holds.by_key.record_extension(hold_key, lease_ms, shared.now());
         if shared.events.has_consumers() {
-            shared.holds.by_expiry.on_extended(&key, shared.now().plus_ms(lease_ms));
+            shared.holds.by_expiry.on_extended(hold_key, shared.now().plus_ms(lease_ms));
         }
         queues.apply_event(&key, Event::Extended { lease_ms }, &service);
         let lease = WrittenLease::Extended { owner: owner.as_bytes(), fence, sent_at, lease_ms };
-        let confirmed = confirm_lease(shared, &service, &key, lease).await;
+        let confirmed = confirm_lease(shared, &service, hold_key, lease).await;
         extension.finish(if confirmed.is_ok() { LeaseOutcome::Applied } else { LeaseOutcome::Unknown });
         // Reschedule the lock's automatic renewal, whose timer was set for the previous lease.
         shared.keepalives.request_recheck(&key, owner.as_bytes());
@@ -101,22 +101,25 @@ pub async fn transfer<C: Caller>(
     let Some(TransferredLock { grant, left_ms, previous_acquired_at_ms: since_ms }) = moved else {
         return Ok(LockReply::Nil);
     };
-    let was_renewed_here = ctx.keepalives.stop_renewing(&path.shared, &key, &from);
+    let (given, received) = (key.for_mode(mode_of(&grant.value), from.as_bytes()), key.for_value(&grant.value));
+    let was_renewed_here = ctx.keepalives.stop_renewing(&path.shared, &given, &from);
     if !was_renewed_here && keepalives.is_renewed(&key, from.as_bytes()) {
         // The renewing connection gets no notification of this transfer, so log it.
         let (fence, by, user) = (grant.fence.0, ctx.session_id, ctx.user.escape_ascii());
         tracing::info!(%key, %from, %to, fence, by, %user, "a renewed lock was transferred over another connection");
     }
     keepalives.mark_released(&key, from.as_bytes());
-    let held_us = holds.record_hold_end(&key, HoldEndEvidence::Confirmed { since_ms }, clock.now());
+    let hold = given.holder().and_then(|_| holds.by_key.open_hold(&given)).map(|hold| hold.id);
+    let held_us = holds.record_hold_end(&given, HoldEndEvidence::Confirmed { since_ms }, clock.now());
     let kind = LockEventKind::Transferred { to: to.as_bytes(), held_us };
-    stats.emit_client_event(Some(ctx.client_identity()), kind, &key, from.as_bytes(), Some(grant.fence), clock.now());
+    stats.emit_client_event(Some(ctx.client_identity()), kind, &given, from.as_bytes(), Some(grant.fence), clock.now());
     let event = HistoryEvent::new(HistoryKind::Transferred, from.as_bytes(), clock.now());
-    holds.history.record(&key, &HistoryEvent { elapsed_us: held_us, client: Some(&ctx.client.label), ..event });
-    holds.remove_from_indexes(&key, Some(&from));
-    path.grants.record_transfer(&ctx.client, &key, (&to, grant.fence), left_ms);
+    holds.history.record(&given, &HistoryEvent { hold, elapsed_us: held_us, client: Some(&ctx.client.label), ..event });
+    holds.remove_from_indexes(&given, Some(&from));
+    path.grants.record_transfer(&ctx.client, &received, (&to, grant.fence), left_ms);
     path.grants.announce_fence_offset().await;
-    let confirmed = confirm_lease(&path.shared, &ctx.service_link, &key, WrittenLease::Granted(&grant.value)).await;
+    let confirmed =
+        confirm_lease(&path.shared, &ctx.service_link, &received, WrittenLease::Granted(&grant.value)).await;
     confirmed.map_err(|why| LockError::unconfirmed(&key, UnconfirmedChange::Transfer, why))?;
     Ok(integer(grant.fence.0))
 }
@@ -137,7 +140,7 @@ fn send_transfer<C: Caller>(
         let transfer = TransferRequest { from_owner, fence, to_owner, lease_ms, call_id, now_ms };
         let moved = match store.transfer_lock(&caller, &key, &transfer, settings.is_rule_key(&key)).await {
             Err(error @ StoreError::Call(CallError::Lost(_))) => {
-                verify_lost_transfer(store, &caller, &key, call_id).await.map(Some).ok_or(error)
+                verify_lost_transfer(store, &caller, &key, &transfer).await.map(Some).ok_or(error)
             }
             moved => moved,
         };
@@ -148,14 +151,17 @@ fn send_transfer<C: Caller>(
     })
 }
 
-/// After a lost reply, reads the key to see whether the transfer `call` took effect. `None` means that the outcome is unknown.
+/// After a lost reply, reads the key to see whether `transfer` took effect. `None` means that the outcome is unknown.
 async fn verify_lost_transfer<C: Caller>(
     store: &Store,
     caller: &C,
     key: &LockKey,
-    call: CallId,
+    transfer: &TransferRequest<'_>,
 ) -> Option<TransferredLock> {
-    let held = store.read_holder(caller, key, true).await.ok()??;
+    let (mut held, call) = (store.read_holder(caller, key, true).await.ok()??, transfer.call_id);
+    if is_group_marker(&held.value) {
+        held = store.read_holder(caller, &key.for_holder(transfer.to_owner), true).await.ok()??;
+    }
     let fields = LockValue::parse(&held.value).filter(|fields| fields.call_id_on_node(store.node()) == Some(call))?;
     let grant = Grant { fence: fields.fence, value: held.value.clone() };
     Some(TransferredLock { grant, left_ms: held.left_ms, previous_acquired_at_ms: None })

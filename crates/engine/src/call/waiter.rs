@@ -392,7 +392,10 @@ impl<C: Caller> WaiterGuard<C> {
         DetachOnDrop::new(&self.components.shared.tasks, async move {
             let NodeContext { clock, settings, store, shards, keepalives, .. } = &*path.shared;
             let _panic_guard = QueuePanicGuard::new(shards, &key, step.queue_id);
-            let active_fence = current_hold_fence(&path.shared, &key);
+            let active_fence = current_hold_fence(
+                &path.shared,
+                &key.for_mode(attempt.value_spec.mode(), attempt.value_spec.display_owner()),
+            );
             let times = ScriptContext { current_hold_fence: active_fence, ..clock.script_context(&step) };
             // If the owner already holds the lock, the script replaces the lease, so automatic renewal must be told.
             let extension = match &attempt.value_spec {
@@ -481,6 +484,7 @@ fn to_attempt_outcome(store: &Store, reply: Result<AcquireScriptReply, StoreErro
         Ok(AcquireScriptReply::NotSet) => AttemptOutcome::NotSet,
         Err(StoreError::Call(error @ CallError::Unavailable(_))) => AttemptOutcome::NotSent(error.to_string().into()),
         Err(StoreError::Call(error @ CallError::Lost(_))) => AttemptOutcome::ReplyLost(error.to_string().into()),
+        Err(error @ StoreError::Conflict(_)) => AttemptOutcome::Conflict(error.to_string().into()),
         Err(error) => AttemptOutcome::Failed { is_temporary: error.is_transient(), error: error.to_string().into() },
     }
 }

@@ -25,7 +25,7 @@ pub fn needs_confirmation(shared: &NodeContext) -> bool {
         || !shared.master_confirmation.are_all_confirmed()
 }
 
-/// Waits until `lease`, which the master has written to `key`, may be acknowledged.
+/// Waits until `lease`, which the master has written to `key` (a lock or a hold key), may be acknowledged.
 pub async fn confirm_lease<C: Caller>(
     shared: &NodeContext,
     service: &C,
@@ -36,7 +36,7 @@ pub async fn confirm_lease<C: Caller>(
         Box::pin(replicas::wait_for_lease(shared, service, key, lease)).await?;
     }
     if !shared.master_confirmation.are_all_confirmed() {
-        Box::pin(shared.master_confirmation.confirm(&key.name)).await?;
+        Box::pin(shared.master_confirmation.confirm(key.lock_name())).await?;
     }
     Ok(())
 }

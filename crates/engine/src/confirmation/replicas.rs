@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use lockgate_core::domain::{Db, Fence, LockKey, MonotonicTime, ReplicaRequirement};
+use lockgate_core::group::GroupMarker;
 use lockgate_core::value::{is_same_hold, owner_of};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::caller::LinkCaller;
@@ -49,8 +50,20 @@ pub async fn wait_for_lease<C: Caller>(
     key: &LockKey,
     lease: WrittenLease<'_>,
 ) -> Result<(), Unconfirmed> {
-    let outcome = service.wait_for_replicas(&key.name, shared.settings.required_replicas).await?;
-    check_outcome(outcome, |value, pttl| lease.is_in(value, pttl, shared.now()))
+    let outcome = service.wait_for_replicas(key.lock_name(), shared.settings.required_replicas).await?;
+    if key.holder().is_none() || outcome.is_none() {
+        return check_outcome(outcome, |value, pttl| lease.is_in(value, pttl, shared.now()));
+    }
+    // The marker shows that the server which has waited had the group up to this hold. The hold itself needs another read.
+    let hold =
+        shared.store.read_holder(service, key, true).await.map_err(|error| CallError::Lost(error.to_string()))?;
+    let fence = hold.as_ref().and_then(|hold| parse_fence(&hold.value));
+    let (value, left_ms) =
+        (hold.as_ref().map(|hold| &*hold.value), hold.as_ref().and_then(|hold| hold.left_ms).unwrap_or(0));
+    check_outcome(outcome, |marker, pttl| {
+        let has_group = marker.and_then(GroupMarker::parse).map(|marker| marker.latest_fence) >= fence;
+        has_group && lease.is_in(value, pttl.min(left_ms.cast_signed()), shared.now())
+    })
 }
 
 /// The command of a `LOCK.GUARD`, whose reply must wait for replicas.

@@ -15,6 +15,8 @@ pub const RPC_LOCKS_OF_OWNER: &str = "locks";
 pub const RPC_VERIFY_VICTIM: &str = "suspect";
 /// Asks a peer for the edges of its wait-for graph.
 pub const RPC_WAIT_EDGES: &str = "waits";
+/// Asks a peer for the rank of its best waiter for a key, and whether that is shared. The response is empty if it has none.
+pub const RPC_FIRST_WAITER: &str = "first";
 
 pub const HOLDS_PER_REQUEST_MAX: usize = 1024;
 /// Limit on the total size of the key names and holder names in one RPC request.
@@ -48,6 +50,7 @@ fn encode_holder(by: Option<&HeldBy>) -> [Vec<u8>; 4] {
     let (kind, name, first, second): (_, &[u8], _, _) = match by {
         Some(HeldBy::Owner { owner, fence, since_ms }) => (b"o", owner.as_bytes(), fence.0, *since_ms),
         Some(HeldBy::SetNx { display_name, fingerprint }) => (b"p", display_name, *fingerprint, 0),
+        Some(HeldBy::Readers { since_ms }) => (b"r", b"", 0, *since_ms),
         None => (b"n", b"", 0, 0),
     };
     [kind.to_vec(), name.to_vec(), encode_number(first), encode_number(second)]
@@ -81,6 +84,7 @@ fn decode_holder<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<Option
     match kind {
         b"o" => Some(Some(HeldBy::Owner { owner: OwnerId::new(name)?, fence: Fence(first), since_ms: second })),
         b"p" => Some(Some(HeldBy::SetNx { display_name: name.into(), fingerprint: first })),
+        b"r" => Some(Some(HeldBy::Readers { since_ms: second })),
         b"n" => Some(None),
         _ => None,
     }

@@ -19,7 +19,7 @@ use lockgate_core::domain::{CallId, FastSet, LockKey, MonotonicTime, OwnerId, Pr
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{Hold, LockWait, WaitEdge, WaitId, WaitReport};
 use lockgate_core::locks::wait_graph::WaitGraph;
-use lockgate_core::locks::{AcquireRequest, ValueSpec};
+use lockgate_core::locks::{AcquireRequest, ValueSpec, WaitQueue};
 use lockgate_core::testing::injected_bug;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -125,7 +125,8 @@ impl DeadlockDetector {
         value: Option<&[u8]>,
         arrival_us: u64,
     ) -> Option<WaitGraphGuard> {
-        if self.is_off() {
+        // A wait for a counted lock is never reported as a deadlock.
+        if self.is_off() || request.value_spec.mode().limit().is_some() {
             return None;
         }
         let owner = match &request.value_spec {
@@ -263,6 +264,13 @@ impl DeadlockDetector {
             codec::RPC_LOCKS_OF_OWNER => encode_lock_keys(&self.keys_held_by(&OwnerId::new(request.arg(0)?)?)),
             codec::RPC_VERIFY_VICTIM => {
                 vec![encode_number(u8::from(self.on_suspected_victim(CallId(request.numeric_arg(0)?))))]
+            }
+            codec::RPC_FIRST_WAITER => {
+                let first = self.shared.shards.read_queue(&request.key, WaitQueue::first_waiter).flatten();
+                first
+                    .into_iter()
+                    .flat_map(|(rank, is_shared)| [rank.encode().into_bytes(), encode_number(u8::from(is_shared))])
+                    .collect()
             }
             codec::RPC_WAIT_EDGES => encode_graph_rows(self.local_graph_rows()),
             _ => return None,

@@ -11,11 +11,15 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lockgate_core::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
-use lockgate_core::locks::Event;
-use lockgate_core::locks::merged_graph::{DeadlockCycle, MergedWaitGraph};
+use lockgate_core::locks::merged_graph::{DeadlockCycle, DeadlockEdge, MergedWaitGraph};
+use lockgate_core::locks::rank::WaiterRank;
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{HeldBy, Hold, LockWait, WaitReport};
+use lockgate_core::locks::{Event, WaitQueue};
+use lockgate_core::mode::{HOLDERS_MAX, LockMode};
 use lockgate_core::testing::injected_bug;
+use lockgate_core::value::mode_of;
+use lockgate_store::HoldSelection;
 use lockgate_upstream::router::Router;
 
 use super::DeadlockDetector;
@@ -113,8 +117,9 @@ impl DeadlockSearch<'_> {
         let is_alone = self.shared.membership.is_alone();
         let starts: Vec<WaitReport> = {
             let mut graph = self.deadlocks.graph.lock();
+            let is_complete = is_alone && !graph.has_wait_for_readers();
             let mut may_be_in_cycle =
-                |call: &CallId| !is_alone || (graph.is_caller_awaited(*call) && graph.find_cycle(*call).is_some());
+                |call: &CallId| !is_complete || (graph.is_caller_awaited(*call) && graph.find_cycle(*call).is_some());
             let starts: Vec<CallId> = starts.iter().copied().filter(|call| may_be_in_cycle(call)).collect();
             starts.into_iter().filter_map(|call| graph.wait_report(call)).collect::<Vec<WaitReport>>()
         };
@@ -137,7 +142,7 @@ impl DeadlockSearch<'_> {
         }
         let read = self.read_cycle_holders(&cycles).await;
         let is_intact = |cycle: &DeadlockCycle| {
-            cycle.edges().iter().all(|step| read.get(&step.wait.key) == Some(&step.holder))
+            cycle.edges().iter().all(|step| read.get(&step.hold_key()) == Some(&step.holder))
                 && self.local_waits(cycle).all(|wait| self.is_still_waiting(wait))
         };
         is_partial |= retain_reporting_removal(&mut cycles, is_intact);
@@ -150,7 +155,14 @@ impl DeadlockSearch<'_> {
         let (mut queried, mut silent) = (FastSet::default(), Vec::new());
         let mut todo: FastSet<Hold> = starts.iter().filter_map(WaitReport::awaited_hold).collect();
         for _ in 0..SEARCH_RPC_ROUNDS_MAX {
-            let holds: Vec<Hold> = todo.drain().collect();
+            let (groups, mut holds): (Vec<Hold>, Vec<Hold>) =
+                todo.drain().partition(|hold| matches!(hold.holder, HeldBy::Readers { .. }));
+            for group in groups {
+                let readers = self.read_awaited_readers(&group.key).await;
+                holds.extend(readers.iter().map(|holder| Hold { key: group.key.clone(), holder: holder.clone() }));
+                merged.set_readers(group.clone(), readers);
+                queried.insert(group);
+            }
             merge_node_waits(
                 &mut merged,
                 &self.shared.membership.local_node().id,
@@ -184,6 +196,24 @@ impl DeadlockSearch<'_> {
         (merged, !silent.is_empty())
     }
 
+    /// The holders of the shared lock `key`, if its first waiter is not shared. That waiter, and all behind it, then wait for each of them.
+    async fn read_awaited_readers(&self, key: &LockKey) -> Vec<HeldBy> {
+        let responses = self.shared.rpc.query_all(RpcRequest::for_key(codec::RPC_FIRST_WAITER, key, [])).await;
+        let remote = responses
+            .received
+            .iter()
+            .filter_map(|(_, args)| Some((WaiterRank::parse(args.first()?)?, args.get(1)? == b"1")));
+        let first = remote.chain(self.shared.shards.read_queue(key, WaitQueue::first_waiter).flatten()).min();
+        if first.is_none_or(|(_, is_shared)| is_shared && !injected_bug("readers-wait-for-readers")) {
+            return Vec::new();
+        }
+        let service = self.router.service_caller(key.db);
+        let read =
+            self.shared.store.read_holds(&service, key, HoldSelection::Some(HOLDERS_MAX)).await.unwrap_or_default();
+        let shared = read.holds.iter().filter(|hold| mode_of(&hold.value) == LockMode::SHARED);
+        shared.filter_map(|hold| parse_holder(&hold.value)).collect()
+    }
+
     fn is_still_waiting(&self, wait: &LockWait) -> bool {
         self.shared.shards.read_queue(&wait.key, |queue| queue.is_waiting(wait.id.call)).unwrap_or(false)
     }
@@ -198,8 +228,8 @@ impl DeadlockSearch<'_> {
 
     /// Reads the current holder of each key in `cycles` from the upstream. Keys that cannot be read are omitted.
     async fn read_cycle_holders(&self, cycles: &[DeadlockCycle]) -> FastMap<LockKey, HeldBy> {
-        let keys: FastSet<&LockKey> = cycles.iter().flat_map(DeadlockCycle::edges).map(|step| &step.wait.key).collect();
-        let keys: Vec<&LockKey> = keys.into_iter().collect();
+        let keys: FastSet<LockKey> = cycles.iter().flat_map(DeadlockCycle::edges).map(DeadlockEdge::hold_key).collect();
+        let keys: Vec<&LockKey> = keys.iter().collect();
         let (store, service) = (&self.shared.store, |key: &LockKey| self.router.service_caller(key.db));
         let mut read = FastMap::default();
         for chunk in keys.chunks(HOLDER_READ_BATCH_SIZE) {
@@ -257,7 +287,7 @@ impl DeadlockSearch<'_> {
             keys.extend(responses.received.iter().flat_map(|(_, args)| decode_lock_keys(args)));
             // The owner also holds the keys that others in the cycle wait for.
             let awaited = cycle.edges().iter().filter(|step| step.holder.display_name() == owner.as_bytes());
-            keys.extend(awaited.map(|step| step.wait.key.clone()));
+            keys.extend(awaited.map(DeadlockEdge::hold_key));
             let keys: Vec<LockKey> = keys.into_iter().collect();
             let mut held = 0;
             for chunk in keys.chunks(HOLDER_READ_BATCH_SIZE) {

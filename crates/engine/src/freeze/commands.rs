@@ -20,9 +20,7 @@ pub async fn freeze<C>(
     ctx: &RequestContext<C>,
     FreezeArgs { pattern, reason, ttl_ms }: FreezeArgs,
 ) -> CallResult {
-    if let Some((node, _)) = shared.membership.peers().into_iter().find(|(_, peer)| peer.format_version < 2) {
-        return Err(LockError::NodeTooOld { node: escape(&*node), feature: "freezes" });
-    }
+    shared.require_format_2("freezes")?;
     shared.store.freezes().request_sync().await?;
     let active = shared.store.freezes().active();
     if active.iter().filter(|other| (other.db, &other.pattern) != (ctx.db, &pattern)).count() >= FREEZES_MAX {

@@ -1,10 +1,11 @@
 //! This node's history: rings of events, sharded by key.
 
-use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::domain::{KeyHashSet, LockKey, MonotonicTime};
 use parking_lot::Mutex;
 
 use super::event::HistoryEvent;
 use super::ring::{EventRing, Record};
+use crate::hold_id::HoldId;
 
 /// Enough shards that workers rarely contend, and that a query scans only a small part.
 const SHARDS_MAX: usize = 16;
@@ -31,9 +32,16 @@ impl HistoryLog {
         !self.shards.is_empty()
     }
 
+    /// The event of a hold key goes to its lock.
     #[inline]
     pub fn record(&self, key: &LockKey, event: &HistoryEvent<'_>) {
-        self.record_by_hash(key.cached_hash(), event);
+        match key.holder() {
+            None => self.record_by_hash(key.cached_hash(), event),
+            Some(_) => self.record_by_hash(
+                key.lock().cached_hash(),
+                &HistoryEvent { hold: event.hold.map(HoldId::in_group), ..*event },
+            ),
+        }
     }
 
     pub fn record_by_hash(&self, key_hash: u64, event: &HistoryEvent<'_>) {
@@ -45,9 +53,18 @@ impl HistoryLog {
     /// The last `count` events of `key`, in the order in which they were recorded.
     pub fn read<T>(&self, key: &LockKey, count: usize, convert: impl Fn(Record<'_>) -> T) -> Vec<T> {
         let Some(shard) = self.shard(key.cached_hash()) else { return Vec::new() };
-        let mut events: Vec<T> = shard.lock().records(key.cached_hash()).take(count).map(convert).collect();
+        let mut events: Vec<T> =
+            shard.lock().records(|hash| hash == key.cached_hash()).take(count).map(convert).collect();
         events.reverse();
         events
+    }
+
+    /// The events that were recorded under any of `key_hashes`, in no particular order.
+    pub fn read_all<T>(&self, key_hashes: &KeyHashSet, convert: impl Fn(Record<'_>) -> T) -> Vec<T> {
+        let shards = self.shards.iter().filter(|_| !key_hashes.is_empty());
+        shards
+            .flat_map(|shard| shard.lock().records(|hash| key_hashes.contains(&hash)).map(&convert).collect::<Vec<_>>())
+            .collect()
     }
 
     /// The time up to which events of `key` may have been dropped.

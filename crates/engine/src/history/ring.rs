@@ -104,11 +104,11 @@ impl EventRing {
         self.dropped_until = self.dropped_until.max(Some(latest_at));
     }
 
-    /// The records of one key, the last recorded first.
-    pub fn records(&self, key_hash: u64) -> impl Iterator<Item = Record<'_>> {
+    /// The records of the keys whose hashes are selected, the last recorded first.
+    pub fn records(&self, is_selected: impl Fn(u64) -> bool) -> impl Iterator<Item = Record<'_>> {
         self.full_blocks.iter().chain([&self.current]).rev().flat_map(move |block| {
             let mut rest = &block.bytes[..];
-            let records = std::iter::from_fn(|| decode_record(&mut rest)).filter(|record| record.key_hash == key_hash);
+            let records = std::iter::from_fn(|| decode_record(&mut rest)).filter(|record| is_selected(record.key_hash));
             let mut records: Vec<_> = records.collect();
             records.reverse();
             records
@@ -144,7 +144,8 @@ mod tests {
             let (hold, elapsed_us) = (Some(HoldId(9)), Some(2500));
             ring.push(1, &HistoryEvent { hold, elapsed_us, client: Some(&client), ..event });
             ring.push(2, &HistoryEvent::new(kind, b"", MonotonicTime(8)));
-            let (full, bare) = (ring.records(1).next().unwrap(), ring.records(2).next().unwrap());
+            let (full, bare) =
+                (ring.records(|hash| hash == 1).next().unwrap(), ring.records(|hash| hash == 2).next().unwrap());
             assert_eq!((full.kind.name(), full.at.0, full.hold, full.elapsed_ms), (name, 7, hold, Some(2)));
             assert_eq!((full.owner.len(), full.client), (OWNER_BYTES_MAX, client.as_bytes()));
             assert_eq!((bare.hold, bare.elapsed_ms, bare.owner, bare.client), (None, None, &b""[..], &b""[..]));
@@ -157,7 +158,7 @@ mod tests {
             let mut ring = EventRing::new(bytes_max);
             (1..=1000)
                 .for_each(|at| ring.push(1, &HistoryEvent::new(HistoryKind::Acquired, b"ann", MonotonicTime(at))));
-            let kept: Vec<u64> = ring.records(1).map(|record| record.at.0).collect();
+            let kept: Vec<u64> = ring.records(|hash| hash == 1).map(|record| record.at.0).collect();
             assert_eq!(kept, Vec::from_iter((ring.dropped_count + 1..=1000).rev()));
             assert_eq!(ring.dropped_until, Some(MonotonicTime(ring.dropped_count)));
             assert!(ring.allocated_bytes <= bytes_max && kept.len() >= bytes_max / 50);

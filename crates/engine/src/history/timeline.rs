@@ -35,12 +35,16 @@ impl Hold {
     }
 }
 
-/// Returns the events to show, newest first. Each node's `entries` must be in the order of recording. `current` is the key's present hold.
-pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: Option<HoldId>) -> Vec<HistoryEntry> {
+/// Returns the events to show, newest first. Each node's `entries` must be in the order of recording. `current` has the key's present holds.
+pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: &[HoldId]) -> Vec<HistoryEntry> {
     entries.sort_by_key(|entry| entry.at_us);
     let (mut holds, mut timeline) = (Vec::<Hold>::new(), Vec::new());
     for mut entry in entries {
         match (entry.kind, find_hold(&holds, &entry)) {
+            (HistoryKind::Acquired, Some(at)) if holds[at].id.is_in_group() && entry.hold.is_some() => {
+                holds[at].grant.client = entry.client.clone();
+                timeline.push(entry);
+            }
             (HistoryKind::Acquired, _) => {
                 let id = entry.hold.unwrap_or_else(|| HoldId::from_set_nx_value(&entry.owner));
                 match holds.last_mut().filter(|hold| hold.id == id && id.fence().is_some()) {
@@ -56,7 +60,7 @@ pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: Option<HoldId>) -
             (HistoryKind::Released, Some(at)) if holds[at].is_released => {}
             (HistoryKind::Released | HistoryKind::Forced | HistoryKind::Transferred, Some(at)) => {
                 // The reply to the next grant can be handled before the reply to the release.
-                if let Some(next) = holds.get(at + 1).filter(|_| holds[at].id.fence().is_some()) {
+                if let Some(next) = successor(&holds, at).filter(|_| holds[at].id.fence().is_some()) {
                     entry.at_us = next.grant.at_us.saturating_sub(1).max(holds[at].grant.at_us);
                 }
                 holds[at].is_released = true;
@@ -68,10 +72,15 @@ pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: Option<HoldId>) -
             _ => timeline.push(entry),
         }
     }
-    timeline.extend(holds.iter().enumerate().filter_map(|(at, hold)| expiry(hold, holds.get(at + 1), current)));
+    timeline.extend(holds.iter().enumerate().filter_map(|(at, hold)| expiry(hold, successor(&holds, at), current)));
     timeline.sort_by_key(|entry| entry.at_us);
     timeline.reverse();
     timeline
+}
+
+/// The next hold that cannot overlap the one at `at`.
+fn successor(holds: &[Hold], at: usize) -> Option<&Hold> {
+    holds[at + 1..].iter().take(HOLDS_SEARCHED_MAX).find(|next| !next.id.is_in_group() || !holds[at].id.is_in_group())
 }
 
 /// The index of the hold that `entry` is about. An event that names none is about the latest, if that is still held.
@@ -86,12 +95,12 @@ fn find_hold(holds: &[Hold], entry: &HistoryEntry) -> Option<usize> {
 }
 
 /// The expiry of `hold`, unless it was released, is still held, or was followed by `next` before its lease ended.
-fn expiry(hold: &Hold, next: Option<&Hold>, current: Option<HoldId>) -> Option<HistoryEntry> {
+fn expiry(hold: &Hold, next: Option<&Hold>, current: &[HoldId]) -> Option<HistoryEntry> {
     let mut end = hold.lease_end.clone().filter(|_| !hold.is_released)?;
     match next {
         Some(next) if next.grant.at_us.saturating_add(LEASE_END_LAG_MS * 1000) < end.at_us => return None,
         Some(next) => end.at_us = end.at_us.min(next.grant.at_us.saturating_sub(1)),
-        None if current == Some(hold.id) => return None,
+        None if current.contains(&hold.id) => return None,
         None => {}
     }
     Some(hold.complete(end))
@@ -109,7 +118,7 @@ mod tests {
 
     fn shown(entries: &[HistoryEntry], current: Option<HoldId>) -> Vec<String> {
         let describe = |entry: &HistoryEntry| format!("{} {}", entry.kind.name(), entry.owner.escape_ascii());
-        merge_timeline(entries.to_vec(), current).iter().rev().map(describe).collect()
+        merge_timeline(entries.to_vec(), current.as_slice()).iter().rev().map(describe).collect()
     }
 
     #[test]
@@ -124,7 +133,7 @@ mod tests {
     fn a_deletion_is_the_release_of_the_open_hold_or_is_left_out() {
         let entries = [entry(Acquired, 1, "token", None), entry(Released, 6, "", None), entry(Released, 7, "", None)];
         assert_eq!(shown(&entries, None), ["acquired token", "released token"]);
-        assert_eq!(merge_timeline(entries.to_vec(), None)[0].elapsed_ms, Some(5));
+        assert_eq!(merge_timeline(entries.to_vec(), &[])[0].elapsed_ms, Some(5));
     }
 
     #[test]

@@ -4,9 +4,11 @@
 use std::rc::Rc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::group::is_group_marker;
+use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_resp::commands::lock_args::LockListArgs;
-use lockgate_store::{HeldLock, Store};
+use lockgate_store::{HeldLock, HoldSelection, Store};
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::router::Router;
 
@@ -70,7 +72,19 @@ impl ExpiryWatcher<'_> {
             let (begun, sent_at) = (tokio::time::Instant::now(), self.shared.now());
             let page = store.list_locks(&service, db, &args, |key| settings.is_rule_key(key)).await;
             let Ok((next, locks)) = page else { return };
-            locks.into_iter().for_each(|(key, held)| self.track_scanned_lock(&key, &held, sent_at));
+            for (key, held) in locks {
+                let holds = match is_group_marker(&held.value) {
+                    true => {
+                        store
+                            .read_holds(&service, &key, HoldSelection::Some(HOLDERS_MAX))
+                            .await
+                            .unwrap_or_default()
+                            .holds
+                    }
+                    false => vec![held],
+                };
+                holds.iter().for_each(|hold| self.track_scanned_lock(&key.for_value(&hold.value), hold, sent_at));
+            }
             args.cursor = parse_number(&next).unwrap_or(0);
             if args.cursor == 0 {
                 return;

@@ -107,7 +107,7 @@ impl HoldRegistry {
 
     /// The time in ms until the hold with this `value` reaches `max_hold`. `None` if there is no limit or its start is unknown.
     pub fn remaining_hold_ms(&self, key: &LockKey, user: &[u8], value: &[u8]) -> Option<u64> {
-        let max_hold_ms = self.settings.hold_max_ms(key, user)?;
+        let max_hold_ms = self.settings.hold_max_ms(&key.lock(), user)?;
         let now = self.clock.now();
         // A `SET NX` value has no timestamp, so only the granting node knows when the hold began.
         let since_ms = match LockValue::parse(value) {

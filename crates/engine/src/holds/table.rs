@@ -204,7 +204,8 @@ impl HoldTable {
 
     /// The ID of the local connection through which the holder `by` acquired `key`.
     pub fn holder_connection(&self, key: &LockKey, by: &HeldBy) -> Option<u64> {
-        self.read(key, |hold| hold.connection().filter(|_| hold.id == HoldId::from_holder(by)))
+        let connection = |hold: &HoldRecord| hold.connection().filter(|_| hold.id == HoldId::from_holder(by));
+        self.read(key, connection).or_else(|| self.read(&key.for_holder(by.display_name()), connection))
     }
 
     /// The key's latest hold, unless this node has seen it end. Its lease may be over.

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{FastSet, LockKey};
+use lockgate_core::group::is_group_marker;
+use lockgate_core::mode::HOLDERS_MAX;
+use lockgate_store::HoldSelection;
 use lockgate_upstream::call::Caller;
 
 use super::clients::{client_fields, query_current_peers};
@@ -47,6 +50,11 @@ pub async fn run_lock_history<C: Caller>(
 ) -> CallResult {
     // The read also makes the upstream check that the client may read the key.
     let held = queues.read_lock(caller, &key, LockAccess::Read).await?;
+    let mut current: Vec<HoldId> = held.iter().map(|held| HoldId::from_value(&held.value)).collect();
+    if held.is_some_and(|held| is_group_marker(&held.value)) {
+        let holds = shared.store.read_holds(caller, &key, HoldSelection::Some(HOLDERS_MAX)).await?.holds;
+        current = holds.iter().map(|hold| HoldId::from_value(&hold.value).in_group()).collect();
+    }
     let count = count.unwrap_or(DEFAULT_COUNT).min(COUNT_MAX);
     let request = RpcRequest::for_key(RPC_READ_HISTORY, &key, [encode_number(count)]);
     let local = (shared.membership.local_node().id.clone(), NodeHistory::read(shared, &key, count));
@@ -63,15 +71,10 @@ pub async fn run_lock_history<C: Caller>(
         return Ok(array([]));
     }
     missing.sort();
-    Ok(history_reply(histories, &missing, held.map(|held| HoldId::from_value(&held.value)), count as usize))
+    Ok(history_reply(histories, &missing, &current, count as usize))
 }
 
-fn history_reply(
-    mut histories: Vec<NodeHistory>,
-    missing: &[Arc<str>],
-    current: Option<HoldId>,
-    count: usize,
-) -> LockReply {
+fn history_reply(mut histories: Vec<NodeHistory>, missing: &[Arc<str>], current: &[HoldId], count: usize) -> LockReply {
     let mut entries: Vec<_> = histories.iter_mut().flat_map(|history| std::mem::take(&mut history.entries)).collect();
     // A missing node may have seen the release.
     entries.retain(|entry| missing.is_empty() || entry.kind != HistoryKind::Expired);
@@ -131,6 +134,17 @@ impl NodeHistory {
         });
         let lease_end = holds.by_key.open_hold(key).and_then(|hold| hold.lease_end_event(clock.now()));
         entries.extend(lease_end.map(|event| entry(event.kind, event.at, event.hold)));
+        // The ends of shared and counted leases are kept under their hold keys.
+        let grants = entries
+            .iter()
+            .filter(|entry| entry.kind == HistoryKind::Acquired && entry.hold.is_some_and(HoldId::is_in_group));
+        let hold_keys: FastSet<LockKey> = grants.map(|grant| key.for_holder(&grant.owner)).collect();
+        let open = hold_keys.iter().filter_map(|key| holds.by_key.open_hold(key)?.lease_end_event(clock.now()));
+        entries.extend(open.map(|event| entry(event.kind, event.at, event.hold.map(HoldId::in_group))));
+        let hashes = hold_keys.iter().map(LockKey::cached_hash).collect();
+        entries.extend(
+            holds.history.read_all(&hashes, |record| entry(record.kind, record.at, record.hold.map(HoldId::in_group))),
+        );
         if !shared.observes_lease_writes() {
             // Every release by a library would look like an expiry.
             entries.retain(|entry| entry.kind != HistoryKind::Expired || entry.hold.and_then(HoldId::fence).is_some());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::MIN_UNIQUE_SET_NX_BYTES;
 use lockgate_core::value::LockValue;
 use lockgate_store::HeldLock;
@@ -58,7 +59,7 @@ pub struct HolderReport {
 
 impl HolderQuery {
     pub fn new(key: &LockKey, held: Option<&HeldLock>) -> Self {
-        let held = held.filter(|held| !held.is_reserved_for_waiter());
+        let held = held.filter(|held| !held.is_reserved_for_waiter() && !is_group_marker(&held.value));
         let fields = held.and_then(|held| LockValue::parse(&held.value));
         HolderQuery {
             key: key.clone(),

@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use lockgate_core::domain::LockKey;
+use lockgate_core::group::{GroupMarker, is_group_marker};
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_resp::commands::lock_args::LockListArgs;
-use lockgate_store::{HeldLock, StoreError};
+use lockgate_store::{HeldLock, HoldSelection, LockHolds, StoreError};
 use lockgate_upstream::call::Caller;
 
 use super::clients::client_fields;
@@ -24,8 +25,53 @@ use crate::shared::NodeContext;
 /// A lock's holder, and its owners if it is no string.
 pub(super) type LockState = (Option<HeldLock>, Vec<Arc<[u8]>>);
 
+/// `LOCK.INFO` names this many owners of a group.
+const LISTED_OWNERS_MAX: usize = 100;
+
+struct DescribedLock {
+    held: Option<HeldLock>,
+    /// Empty if the value names the only owner.
+    owners: Vec<Arc<[u8]>>,
+    /// A group's marker, with the totals of the holds that have not expired.
+    group: Option<GroupMarker>,
+}
+
+impl DescribedLock {
+    async fn read<C: Caller>(
+        shared: &NodeContext,
+        caller: &C,
+        key: &LockKey,
+        (held, owners): LockState,
+    ) -> Result<Self, StoreError> {
+        if !held.as_ref().is_some_and(|held| is_group_marker(&held.value)) {
+            return Ok(DescribedLock { held, owners, group: None });
+        }
+        let LockHolds { lock, holds, holder_count, used_permits } =
+            shared.store.read_holds(caller, key, HoldSelection::Some(LISTED_OWNERS_MAX)).await?;
+        let mut group = lock.as_ref().and_then(|lock| GroupMarker::parse(&lock.value));
+        if let Some(group) = &mut group {
+            (group.holders, group.used_permits) = (holder_count, used_permits);
+            // The masters of a quorum each have their own time.
+            let first_hold_at_ms =
+                holds.iter().filter_map(|hold| Some(LockValue::parse(&hold.value)?.acquired_at_ms)).min();
+            group.since_ms = Some(group.since_ms).filter(|at_ms| *at_ms > 0).or(first_hold_at_ms).unwrap_or(0);
+        }
+        let owners = holds.iter().take(LISTED_OWNERS_MAX).map(|hold| owner_of(&hold.value).into()).collect();
+        Ok(DescribedLock { held: lock, owners, group })
+    }
+
+    async fn is_held_by<C: Caller>(&self, shared: &NodeContext, caller: &C, key: &LockKey, owner: &Arc<[u8]>) -> bool {
+        let is_named =
+            self.held.as_ref().is_some_and(|held| owner_of(&held.value) == &**owner) || self.owners.contains(owner);
+        let has_unnamed = self.group.is_some_and(|group| group.holders > self.owners.len() as u64);
+        let is_own = |held: Option<HeldLock>| held.is_some_and(|held| owner_of(&held.value) == &**owner);
+        is_named
+            || (has_unnamed && shared.store.read_holder(caller, &key.for_holder(owner), true).await.is_ok_and(is_own))
+    }
+}
+
 pub async fn run_lock_info<C: Caller>(components: &LockComponents, caller: &C, key: LockKey) -> CallResult {
-    Ok(describe_lock(&components.shared, &key, read_lock_state(components, caller, &key).await?).await)
+    describe_lock(&components.shared, caller, &key, read_lock_state(components, caller, &key).await?).await
 }
 
 pub(super) async fn read_lock_state<C: Caller>(
@@ -40,14 +86,20 @@ pub(super) async fn read_lock_state<C: Caller>(
 }
 
 /// The reply of `LOCK.INFO`.
-pub(super) async fn describe_lock(shared: &NodeContext, key: &LockKey, (held, owners): LockState) -> LockReply {
-    let queries = [HolderQuery::new(key, held.as_ref())];
+pub(super) async fn describe_lock<C: Caller>(
+    shared: &NodeContext,
+    caller: &C,
+    key: &LockKey,
+    state: LockState,
+) -> CallResult {
+    let lock = DescribedLock::read(shared, caller, key, state).await?;
+    let queries = [HolderQuery::new(key, lock.held.as_ref())];
     let ((waiters, mut reports), ()) = join(
         join(count_waiters(shared, key), find_holders(shared, &queries)),
         shared.store.freezes().wait_until_loaded(),
     )
     .await;
-    lock_info_reply(shared, key, (held.as_ref(), &owners), waiters, &reports.pop().unwrap_or_default())
+    Ok(lock_info_reply(shared, key, &lock, waiters, &reports.pop().unwrap_or_default()))
 }
 
 pub async fn run_lock_list<C: Caller>(shared: &NodeContext, ctx: &RequestContext<C>, args: LockListArgs) -> CallResult {
@@ -60,37 +112,50 @@ pub async fn run_lock_list<C: Caller>(shared: &NodeContext, ctx: &RequestContext
     let collections = read_collection_locks(shared, caller, collections).await;
     let mut found: Vec<_> = strings.into_iter().map(|(key, held)| (key, held, Vec::new())).collect();
     found.extend(collections.into_iter().map(|(key, lock)| (key, lock.held, lock.owners)));
-    found.retain(|(key, held, owners)| {
-        let has_owner = |owner: &Arc<[u8]>| owner_of(&held.value) == &**owner || owners.contains(owner);
-        ctx.authorizer.can_read_key(&key.name, ctx.db) && args.owner.as_ref().is_none_or(has_owner)
-    });
-    let queries: Vec<_> = found.iter().map(|(key, held, _)| HolderQuery::new(key, Some(held))).collect();
+    found.retain(|(key, ..)| ctx.authorizer.can_read_key(&key.name, ctx.db));
+    let describe = async |(key, held, owners): (LockKey, HeldLock, _)| {
+        let lock = DescribedLock::read(shared, caller, &key, (Some(held), owners)).await?;
+        let is_selected = match &args.owner {
+            Some(owner) => lock.is_held_by(shared, caller, &key, owner).await,
+            None => lock.held.is_some(),
+        };
+        Ok(is_selected.then_some((key, lock)))
+    };
+    let found = join_all(found.into_iter().map(describe)).await.into_iter().filter_map(Result::transpose);
+    let found: Vec<(LockKey, DescribedLock)> = found.collect::<Result<_, StoreError>>()?;
+    let queries: Vec<_> = found.iter().map(|(key, lock)| HolderQuery::new(key, lock.held.as_ref())).collect();
     let (on_peers, reports) = join(count_waiters_on_peers(shared), find_holders(shared, &queries)).await;
     let waiting = |key| on_peers.get(key).unwrap_or(&0).saturating_add(local_waiter_count(shared, key));
     let locks = found
         .iter()
         .zip(&reports)
-        .filter(|((key, held, owners), report)| !owners.is_empty() || is_string_lock(shared, key, held, report))
-        .map(|((key, held, owners), report)| lock_info_reply(shared, key, (Some(held), owners), waiting(key), report));
+        .filter(|((key, lock), report)| {
+            !lock.owners.is_empty() || lock.held.as_ref().is_some_and(|held| is_string_lock(shared, key, held, report))
+        })
+        .map(|((key, lock), report)| lock_info_reply(shared, key, lock, waiting(key), report));
     Ok(array([LockReply::Bulk(cursor), array(locks)]))
 }
 
-/// Builds the reply map for one key, whose `owners` are given if it is no string. It has nil for unknown fields. A key that is only reserved for a waiter is reported as not held.
+/// Builds the reply map for one key. It has nil for unknown fields, and for those that differ among the holds of a group. A key that is only
+/// reserved for a waiter is reported as not held.
 fn lock_info_reply(
     shared: &NodeContext,
     key: &LockKey,
-    (held, owners): (Option<&HeldLock>, &[Arc<[u8]>]),
+    DescribedLock { held, owners, group }: &DescribedLock,
     waiters: u64,
     report: &HolderReport,
 ) -> LockReply {
-    let held = held.filter(|held| !held.is_reserved_for_waiter());
-    let value = held.map(|held| &*held.value);
+    let held = held.as_ref().filter(|held| !held.is_reserved_for_waiter());
+    let value = held.map(|held| &*held.value).filter(|_| group.is_none());
     let fields = value.and_then(LockValue::parse);
     let field = |read: fn(&LockValue<'_>) -> LockReply| fields.as_ref().map_or(LockReply::Nil, read);
     let owner = fields.as_ref().map(|fields| fields.owner).or(value);
     let holder = report.holder.as_ref();
-    let acquired_at_ms =
-        fields.as_ref().map(|fields| fields.acquired_at_ms).or(holder.map(|holder| holder.granted_at_us / 1000));
+    let acquired_at_ms = fields
+        .as_ref()
+        .map(|fields| fields.acquired_at_ms)
+        .or(group.map(|group| group.since_ms))
+        .or(holder.map(|holder| holder.granted_at_us / 1000));
     let node = fields.as_ref().map(|fields| fields.node).or(holder.map(|holder| holder.node.as_bytes()));
     let [client, client_name, user] = client_fields(holder.map(|holder| &holder.client));
     let (frozen_by, frozen_reason) =
@@ -113,5 +178,12 @@ fn lock_info_reply(
         ("owners", if owners.is_empty() { array(owner.map(bulk)) } else { array(owners.iter().map(bulk)) }),
         ("frozen_by", frozen_by.map_or(LockReply::Nil, bulk)),
         ("frozen_reason", frozen_reason.map_or(LockReply::Nil, bulk)),
+        ("mode", held.map_or(LockReply::Nil, |_| bulk(group.map_or("exclusive", |group| group.mode_name())))),
+        ("holders", integer(group.map_or(owners.len().max(held.is_some().into()) as u64, |group| group.holders))),
+        ("limit", group.and_then(|group| group.limit).map_or(LockReply::Nil, integer)),
+        (
+            "permits",
+            group.filter(|group| group.limit.is_some()).map_or(LockReply::Nil, |group| integer(group.used_permits)),
+        ),
     ])
 }

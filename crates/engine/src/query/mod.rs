@@ -2,6 +2,7 @@
 
 mod clients;
 pub mod history;
+pub mod holder_list;
 pub mod holders;
 pub mod library_locks;
 pub mod listing;

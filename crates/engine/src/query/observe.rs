@@ -1,6 +1,7 @@
 //! `LOCK.OBSERVE`. The watch link only says when to look: each observer reads the lock itself, under its client's identity.
 
 use lockgate_core::domain::LockKey;
+use lockgate_core::group::is_group_marker;
 use lockgate_store::{HeldLock, Store, StoreError};
 use lockgate_upstream::call::Caller;
 
@@ -13,9 +14,9 @@ use crate::value::parse_fence;
 /// How often a lock is read while its changes are not reported.
 const POLL_INTERVAL_MS: u64 = 250;
 
-/// The holder's fence: 0 for no holder, and -1 for a holder without one.
+/// The exclusive holder's fence: 0 for no holder, and -1 for a holder without one.
 fn fence_of(held: Option<&HeldLock>) -> i64 {
-    let holder = held.filter(|held| !held.is_reserved_for_waiter());
+    let holder = held.filter(|held| !held.is_reserved_for_waiter() && !is_group_marker(&held.value));
     holder.map_or(0, |held| {
         parse_fence(&held.value).filter(|fence| fence.0 > 0).map_or(-1, |fence| fence.0.cast_signed())
     })
@@ -35,7 +36,7 @@ pub async fn run_lock_observe<C: Caller>(
         let (now, is_over) = (shared.now(), shared.now() >= deadline);
         let look_in_ms = match state {
             Ok(state) if fence_of(state.0.as_ref()) != seen_fence => {
-                return Ok(describe_lock(shared, &key, state).await);
+                return describe_lock(shared, caller, &key, state).await;
             }
             Ok(_) if is_over => return Ok(LockReply::Nil),
             Ok((held, _)) => held.and_then(|held| held.left_ms).map(|left_ms| left_ms + 1),

@@ -83,7 +83,7 @@ impl WaiterCommands {
         key: &LockKey,
         owner: &OwnerId,
     ) -> Result<bool, StoreError> {
-        let held = self.queue_driver.read_lock(caller, key, LockAccess::Read).await?;
+        let held = self.queue_driver.read_hold_of(caller, key, owner).await?;
         Ok(held.is_some_and(|held| !held.is_reserved_for_waiter() && owner_of(&held.value) == owner.as_bytes()))
     }
 

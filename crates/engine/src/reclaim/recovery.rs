@@ -225,7 +225,8 @@ impl<'a> Recovery<'a> {
     /// Runs steps of one database, and returns those that follow from them.
     async fn run_batch(&mut self, steps: &[RecoveryStep]) -> Result<Vec<RecoveryStep>, StoreError> {
         let (leases, router) = (self.shared.store.leases(), self.router.service_caller(steps[0].key.db));
-        let (outcomes, trip) = self.member.connection.run_steps(steps, &router).await?;
+        let (outcomes, trip) =
+            self.member.connection.run_steps(steps, (&self.shared.store.reclaim_store(), &router)).await?;
         let (mut found, mut retries) = (Vec::new(), Vec::new());
         for (step, outcome) in steps.iter().zip(&outcomes) {
             match outcome {

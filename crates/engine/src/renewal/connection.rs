@@ -146,7 +146,7 @@ impl ConnectionRenewals {
         let fence = fence.map_or(0, |fence| fence.0);
         tracing::warn!(%key, owner = %owner.as_bytes().escape_ascii(), fence, reason, "a renewed lock was lost");
         if !injected_bug("skip-lost-lock-notification") {
-            self.lost_locks.add(LostLock { key: key.name.clone(), owner, reason }, self.locks.borrow().len());
+            self.lost_locks.add(LostLock { key: key.lock().name.clone(), owner, reason }, self.locks.borrow().len());
         }
     }
 }

@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::mode::LockMode;
 use lockgate_core::value::is_same_hold;
 use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_store::StoreError;
@@ -20,6 +21,8 @@ const FIRST_RENEWAL_TIMEOUT_MIN_MS: u64 = 1000;
 /// The duration and the earliest possible start of the lease that an acquire call will be granted.
 pub struct InitialLease {
     pub lease_ms: u64,
+    /// Set with the grant.
+    pub mode: Cell<LockMode>,
     is_auto_renewed: bool,
     earliest_start: Cell<MonotonicTime>,
 }
@@ -29,6 +32,7 @@ impl InitialLease {
     pub fn new(lease_ms: u64, binding: LockConnectionBinding, start: MonotonicTime) -> Self {
         InitialLease {
             lease_ms,
+            mode: Cell::default(),
             is_auto_renewed: binding != LockConnectionBinding::None,
             earliest_start: Cell::new(start),
         }
@@ -93,7 +97,7 @@ impl InitialLease {
                 Err(error) => return Err(error),
             }
             // The owner may have reacquired the lock in another call, which changes the stored value.
-            match shared.store.read_holder(service, key, true).await? {
+            match shared.store.read_holder(service, &key.for_value(&value), true).await? {
                 Some(held) if held.value != value && is_same_hold(&held.value, &value) => value = held.value,
                 _ => return Ok(()),
             }

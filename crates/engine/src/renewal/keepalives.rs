@@ -24,6 +24,7 @@ use crate::value::parse_fence;
 pub struct KeepaliveLocks(Rc<ConnectionRenewals>);
 
 pub struct RenewableGrant<C> {
+    /// The lock, or a hold key.
     pub key: LockKey,
     pub owner: OwnerId,
     pub value: Arc<[u8]>,

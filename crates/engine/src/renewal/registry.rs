@@ -50,6 +50,8 @@ impl RenewalSignal {
 struct RenewalEntry {
     /// One for each connection that renews this owner's lock, the newest last.
     timer_signals: Box<[Arc<RenewalSignal>]>,
+    /// The key under which connections renew the owner's hold if it is shared or counted.
+    hold_key: Option<Box<LockKey>>,
     /// The owner has released the lock since it was last granted.
     was_released: bool,
     deadline: LockLossDeadline,
@@ -61,8 +63,13 @@ impl RenewalEntry {
         let before = self.deadline.get();
         change(&mut self.deadline);
         if self.deadline.get() < before {
-            self.timer_signals.iter().for_each(|signal| signal.request_recheck(key));
+            self.timer_signals.iter().for_each(|signal| self.request_recheck(signal, key));
         }
+    }
+
+    fn request_recheck(&self, signal: &RenewalSignal, key: &LockKey) {
+        signal.request_recheck(&key.lock());
+        self.hold_key.iter().for_each(|hold_key| signal.request_recheck(hold_key));
     }
 }
 
@@ -134,6 +141,9 @@ impl KeepaliveRegistry {
         self.count.fetch_add(1, Ordering::SeqCst);
         self.used_bytes.fetch_add(renewed_lock_bytes(key, owner), Ordering::Relaxed);
         let mut lock = self.locks.entry(self.entry_hash(key, owner)).or_default();
+        if key.holder().is_some() {
+            lock.hold_key = Some(Box::new(key.clone()));
+        }
         if std::mem::take(&mut lock.was_released) {
             // What the replicas have of the previous hold does not protect this one.
             lock.deadline.reset(MonotonicTime::default());
@@ -142,10 +152,9 @@ impl KeepaliveRegistry {
         lock.change_deadline(key, |known| known.reset(deadline));
         let older = lock.timer_signals.last().filter(|older| !Arc::ptr_eq(older, signal)).cloned();
         lock.timer_signals = lock.timer_signals.iter().chain([signal]).cloned().collect();
-        drop(lock);
         // Alert the connection that renewed the lock so far: the lock has a new value, and perhaps a shorter lease.
         if let Some(older) = older {
-            older.request_recheck(key);
+            lock.request_recheck(&older, key);
         }
     }
 
@@ -165,7 +174,7 @@ impl KeepaliveRegistry {
     /// Returns the time at which the lock must be reported as lost. If that time has passed, the loss becomes final.
     pub fn check_loss_deadline(&self, key: &LockKey, owner: &[u8], now: MonotonicTime) -> MonotonicTime {
         let Some(mut lock) = self.locks.get_mut(&self.entry_hash(key, owner)) else { return now };
-        let deadline = match self.confirmation.cut_off(&key.name) {
+        let deadline = match self.confirmation.cut_off(key.lock_name()) {
             Some(cut_off) if cut_off.promotable_replicas as u64 > self.min_replicas_per_lease => {
                 lock.deadline.get_replicated(cut_off.replicated_at)
             }
@@ -189,7 +198,7 @@ impl KeepaliveRegistry {
     }
 
     fn begin_acknowledgement(&self, key: &LockKey, deadline: &mut LockLossDeadline) {
-        deadline.begin_acknowledgement(self.confirmation.now(), self.confirmation.replicated_at(&key.name));
+        deadline.begin_acknowledgement(self.confirmation.now(), self.confirmation.replicated_at(key.lock_name()));
     }
 
     /// Call before sending an extension or a reacquisition. Both replace the lease with `lease_ms`, and so can shorten it.
@@ -242,8 +251,8 @@ impl KeepaliveRegistry {
 
     /// Makes the renewing connection check the lock immediately, after a forced release or a change of its lease.
     pub fn request_recheck(&self, key: &LockKey, owner: &[u8]) {
-        if let Some(signal) = self.entry(key, owner).and_then(|lock| lock.timer_signals.last().cloned()) {
-            signal.request_recheck(key);
+        if let Some(lock) = self.entry(key, owner) {
+            lock.timer_signals.last().inspect(|signal| lock.request_recheck(signal, key));
         }
     }
 
@@ -267,7 +276,7 @@ impl KeepaliveRegistry {
     }
 
     fn entry_hash(&self, key: &LockKey, owner: &[u8]) -> u64 {
-        self.hasher.hash_one((key, owner))
+        self.hasher.hash_one((key.db, key.lock_name(), owner))
     }
 }
 

@@ -65,7 +65,7 @@ impl<C: Caller> UpstreamRenewer<C> {
         shared.stats.emit_event(LockEventKind::Released { held_us }, key, owner, parse_fence(value));
         let (event, hold) = (HistoryEvent::new(HistoryKind::Released, owner, shared.now()), HoldId::from_value(value));
         shared.holds.history.record(key, &HistoryEvent { hold: Some(hold), elapsed_us: held_us, ..event });
-        self.queue_driver.undo_grant(key, value.clone(), lease_ms, &self.service_link);
+        self.queue_driver.undo_grant(&key.lock(), value.clone(), lease_ms, &self.service_link);
     }
 
     /// Makes the lease last for at least `delay_ms`, and ends the hold then. Both steps compare the whole value, so an owner that has
@@ -131,7 +131,7 @@ impl<C: Caller> UpstreamRenewer<C> {
             self.end_at_max_hold(key, &value, connection);
             return None;
         }
-        if shared.master_confirmation.cut_off(&key.name).is_some() {
+        if shared.master_confirmation.cut_off(key.lock_name()).is_some() {
             return Some(renewal_retry_pause_ms(lease_ms));
         }
         // This node releases the lock at `max_hold`. If the process dies, the lease expires shortly afterwards.
@@ -143,7 +143,7 @@ impl<C: Caller> UpstreamRenewer<C> {
         match renewed {
             Ok(true) => {
                 shared.holds.by_key.record_extension(key, lease_ms, shared.now());
-                self.queue_driver.apply_event(key, Event::Extended { lease_ms }, &self.service_link);
+                self.queue_driver.apply_event(&key.lock(), Event::Extended { lease_ms }, &self.service_link);
                 let (owner, fence) = (owner_of(&value), parse_fence(&value));
                 let lease = WrittenLease::Extended { owner, fence, sent_at, lease_ms };
                 if let Err(why) = confirm_lease(shared, &self.service_link, key, lease).await {
@@ -172,7 +172,7 @@ impl<C: Caller> UpstreamRenewer<C> {
         shared.keepalives.unregister(key, owner_of(value), connection.timer_signal());
         shared.holds.remove_from_indexes(key, None);
         connection.report_loss(shared, key, &lock, "max_hold");
-        self.queue_driver.undo_grant(key, value.clone(), lock.lease_ms, &self.service_link);
+        self.queue_driver.undo_grant(&key.lock(), value.clone(), lock.lease_ms, &self.service_link);
     }
 
     /// Handles a renewal that did not find `value` in the key. Returns the delay in ms if renewal continues.

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
-use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::domain::{Db, Fence, LockKey};
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_telemetry::events::EventClient;
@@ -26,9 +26,10 @@ use crate::call::{
 use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
+use crate::error::LockError;
 use crate::fair::FairLocks;
 use crate::freeze;
-use crate::query::{history, listing, observe};
+use crate::query::{history, holder_list, listing, observe};
 use crate::reply::{CallResult, LockReply};
 use crate::settings::LockKeyRule;
 
@@ -175,6 +176,9 @@ impl LockService {
             // Boxed, to keep the future small for the frequent commands above.
             LockCommand::Transfer(args) => Box::pin(update::transfer(components, ctx, args)).await,
             LockCommand::Info { key } => Box::pin(listing::run_lock_info(components, &ctx.client_link, at(key))).await,
+            LockCommand::Holders { key, owner } => {
+                Box::pin(holder_list::run_lock_holders(components, &ctx.client_link, at(key), owner)).await
+            }
             LockCommand::Observe { key, seen_fence, wait_ms } => {
                 Box::pin(observe::run_lock_observe(components, &ctx.client_link, at(key), seen_fence, wait_ms)).await
             }
@@ -207,6 +211,16 @@ impl LockService {
             LockCommand::Graph => Ok(Box::pin(self.deadlock_history.wait_graph_reply()).await),
             LockCommand::Deadlocks { count } => Ok(Box::pin(self.deadlock_history.history_reply(count)).await),
         }
+    }
+
+    /// For a `LOCK.GUARD` on a lock with a group: `None` unless a hold has `fence`, and otherwise the keys to watch for its end.
+    pub fn prepare_group_guard<'a>(
+        &'a self,
+        caller: &'a LinkCaller,
+        key: &'a LockKey,
+        fence: Fence,
+    ) -> LocalBoxFuture<'a, Result<Option<[Vec<u8>; 2]>, LockError>> {
+        Box::pin(async move { Ok(self.shared.store.prepare_guard(caller, key, fence).await?) })
     }
 
     /// Prepares the wait for replicas of a `LOCK.GUARD` on `key`, before its command is sent. `None` without `wait_replicas`.

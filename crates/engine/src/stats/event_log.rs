@@ -36,7 +36,7 @@ pub fn log_lock_event(
     let (owner, fence, client) = (owner.escape_ascii(), fence.map(|fence| fence.0), by.map(|by| by.session_id));
     let ms = |us: &Option<u64>| us.map(|us| us / 1000);
     match kind {
-        LockEventKind::Acquired { waited_us, lease_ms } => {
+        LockEventKind::Acquired { waited_us, lease_ms, .. } => {
             let waited_ms = ms(waited_us);
             tracing::debug!(%key, db = key.db, %owner, fence, client, waited_ms, lease_ms, "a lock was granted");
         }

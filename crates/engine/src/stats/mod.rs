@@ -95,7 +95,7 @@ impl LockStats {
         self.emit_client_event(Some(by), LockEventKind::Denied { reason }, key, b"", None, self.clock.now());
     }
 
-    /// Logs, counts and publishes an event. `by` is the client that caused it.
+    /// Logs, counts and publishes an event. `by` is the client that caused it. `key` is a hold key if the event is about such a hold.
     pub fn emit_client_event(
         &self,
         by: Option<&EventClient>,
@@ -106,7 +106,7 @@ impl LockStats {
         now: MonotonicTime,
     ) {
         event_log::log_lock_event(by, &kind, key, owner, fence);
-        let event = LockEvent { kind, key, owner, fence, at_ms: self.clock.unix_ms_at(now), client: by };
+        let event = LockEvent { kind, key: &key.lock(), owner, fence, at_ms: self.clock.unix_ms_at(now), client: by };
         self.count_event(&event);
         if !self.events.has_consumers() {
             return;
@@ -185,14 +185,14 @@ impl LockStats {
         self.emit_hand_over(key, known.unwrap_or(since), now);
     }
 
-    fn emit_hand_over(&self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
+    pub fn emit_hand_over(&self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
         let kind = LockEventKind::HandedOver { elapsed_us: now.micros_since(since) };
         self.emit_client_event(None, kind, key, b"", None, now);
     }
 
     fn publish_expiry(&self, TrackedLease { key, owner, fence, .. }: &TrackedLease, now: MonotonicTime) {
         let (kind, at_ms) = (LockEventKind::Expired, self.clock.unix_ms_at(now));
-        self.events.emit_lock_event(&LockEvent { kind, key, owner, fence: *fence, at_ms, client: None });
+        self.events.emit_lock_event(&LockEvent { kind, key: &key.lock(), owner, fence: *fence, at_ms, client: None });
     }
 }
 

@@ -4,6 +4,7 @@ use std::slice;
 use std::sync::Arc;
 
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
+use lockgate_core::mode::LockMode;
 use lockgate_telemetry::events::{EventClient, LockCallOutcome, LockEventKind};
 
 use super::LockStats;
@@ -30,6 +31,7 @@ pub struct TrackedRequest<'a> {
 pub struct RequestTracker<'a> {
     stats: &'a LockStats,
     request: TrackedRequest<'a>,
+    mode: LockMode,
     has_ended: bool,
 }
 
@@ -45,11 +47,16 @@ impl LockStats {
             let by = (request.wait_ms > 0).then_some(request.client);
             self.emit_client_event(by, LockEventKind::Requested { rule }, key, request.owner, None, request.arrived_at);
         }
-        RequestTracker { stats: self, request, has_ended: false }
+        RequestTracker { stats: self, request, mode: LockMode::EXCLUSIVE, has_ended: false }
     }
 }
 
 impl RequestTracker<'_> {
+    pub fn with_mode(mut self, mode: LockMode) -> Self {
+        self.mode = mode;
+        self
+    }
+
     /// Records the reply to a `LOCK.*` request: nil, or a fence for each key.
     pub fn finish(mut self, reply: &CallResult, lease_ms: u64, now: MonotonicTime) {
         let fences = match reply {
@@ -86,10 +93,11 @@ impl RequestTracker<'_> {
 
     fn emit_grant(&self, key: &LockKey, fence: Option<Fence>, lease_ms: Option<u64>, now: MonotonicTime) {
         let TrackedRequest { owner, client, wait_ms, arrived_at, .. } = self.request;
+        let key = &key.for_mode(self.mode, owner);
         let waited_us = (wait_ms > 0).then(|| now.micros_since(arrived_at));
         self.stats.emit_client_event(
             Some(client),
-            LockEventKind::Acquired { waited_us, lease_ms },
+            LockEventKind::Acquired { waited_us, lease_ms, mode: self.mode },
             key,
             owner,
             fence,

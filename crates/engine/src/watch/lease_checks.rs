@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::group_leases::GroupLeases;
 use super::link::{NodeWatchLink, WatchReply};
 use crate::shared::NodeContext;
 use lockgate_core::domain::{Db, LockKey};
@@ -21,12 +22,20 @@ pub struct LeaseChecks {
     checked_databases: Vec<Db>,
     /// `MGET` is not among the required permissions.
     may_use_mget: bool,
+    groups: GroupLeases,
     shared: Arc<NodeContext>,
 }
 
 impl LeaseChecks {
     pub fn new(shared: Arc<NodeContext>) -> LeaseChecks {
-        LeaseChecks { keys_in_flight: 0, next_ledger: 0, checked_databases: Vec::new(), may_use_mget: true, shared }
+        LeaseChecks {
+            keys_in_flight: 0,
+            next_ledger: 0,
+            checked_databases: Vec::new(),
+            may_use_mget: true,
+            groups: GroupLeases::default(),
+            shared,
+        }
     }
 
     pub fn has_leases(&self) -> bool {
@@ -49,6 +58,7 @@ impl LeaseChecks {
             leases.request_checks();
         }
         let mut due = reclaim.screen_checks(due, now);
+        due.extend(self.groups.take_changed().map(|key| DueCheck { key, needs_lease: false }));
         self.keys_in_flight += due.len();
         due.sort_by_key(|check| check.key.db);
         let may_group = self.may_use_mget && self.shared.store.key_layout() == KeyLayout::Plain;
@@ -68,7 +78,7 @@ impl LeaseChecks {
     }
 
     pub fn send(link: &mut NodeWatchLink, checks: Vec<DueCheck>) {
-        let names: Vec<Arc<[u8]>> = checks.iter().map(|check| check.key.name.clone()).collect();
+        let names: Vec<Arc<[u8]>> = checks.iter().map(|check| check.key.lock().name.clone()).collect();
         let mut command: Vec<&[u8]> = vec![if names.len() == 1 { b"GET" } else { b"MGET" }];
         command.extend(names.iter().map(|name| &**name));
         link.send(&command, WatchReply::LeaseCheck(checks));
@@ -95,15 +105,23 @@ impl LeaseChecks {
             if value == Some(None) {
                 self.shared.reclaim.on_leased_key_absent(now);
             }
-            if needs_lease || value.is_some_and(|value| !ledger.agrees_with(&key, value)) {
+            // A marker agrees with no lease, so each check of a shared or counted hold leads to an inspection.
+            let needs_inspection = needs_lease || value.is_some_and(|value| !ledger.agrees_with(&key, value));
+            drop(ledger);
+            let outdated =
+                self.groups.on_read(&key, value.flatten(), |hold_key| leases.ledger(hold_key).has_lease(hold_key));
+            outdated.iter().for_each(|hold_key| self.shared.store.reclaim_store().request_check(hold_key));
+            if needs_inspection {
                 self.shared.reclaim.request_inspection(key);
             }
         }
     }
 
-    pub fn on_key_changed(&self, name: &[u8]) {
+    pub fn on_key_changed(&mut self, name: &[u8]) {
         for db in &self.checked_databases {
-            self.shared.store.reclaim_store().request_check(&LockKey::new(*db, name));
+            let key = LockKey::new(*db, name);
+            self.groups.on_key_changed(&key);
+            self.shared.store.reclaim_store().request_check(&key);
         }
     }
 
@@ -118,6 +136,7 @@ impl LeaseChecks {
     pub fn on_link_lost(&mut self) {
         let leases = self.shared.store.leases();
         self.keys_in_flight = 0;
+        self.groups.clear();
         leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(false, leases.now()));
     }
 }

@@ -4,6 +4,7 @@
 mod capabilities;
 mod driver;
 mod events;
+mod group_leases;
 mod lease_checks;
 mod link;
 mod node_messages;

@@ -102,7 +102,7 @@ impl KeyTracking {
         self.link_state.is_tracking_requested = self.link_state.is_tracking_confirmed;
     }
 
-    pub fn on_key_changed(&self, name: &[u8]) {
+    pub fn on_key_changed(&mut self, name: &[u8]) {
         match self.shared.store.key_layout().lock_name_of_queue(name) {
             Some(lock) => self.queue_driver.watched_keys.on_queue_changed(lock),
             None => {

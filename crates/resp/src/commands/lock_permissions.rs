@@ -49,6 +49,7 @@ pub fn required_permission(request: &LockRequest) -> Option<RequiredPermission> 
         | LockCommand::Extend { .. }
         | LockCommand::Transfer(_)
         | LockCommand::Info { .. }
+        | LockCommand::Holders { .. }
         | LockCommand::Observe { .. }
         | LockCommand::Position { .. }
         | LockCommand::Cancel { .. }

@@ -62,6 +62,18 @@ const KEEPALIVE_OR_EPHEMERAL: ArgumentDoc = optional_arg(
     "binding",
     ArgumentKind::OneOf(&[keyword_arg("keepalive", "KEEPALIVE"), keyword_arg("ephemeral", "EPHEMERAL")]),
 );
+const MODE_ARG: ArgumentDoc = optional_arg(
+    "mode",
+    ArgumentKind::OneOf(&[
+        keyword_arg("shared", "SHARED"),
+        required_arg(
+            "counted",
+            ArgumentKind::Block(&[LIMIT_ARG, keyword_option("PERMITS", "permits", ArgumentKind::Integer)]),
+        ),
+    ]),
+);
+const LIMIT_ARG: ArgumentDoc =
+    ArgumentDoc { is_optional: false, ..keyword_option("LIMIT", "limit", ArgumentKind::Integer) };
 const FENCE_ARG: ArgumentDoc = keyword_option("FENCE", "fence", ArgumentKind::Integer);
 const COUNT_ARG: ArgumentDoc = keyword_option("COUNT", "count", ArgumentKind::Integer);
 const NUMKEYS_ARG: ArgumentDoc = required_arg("numkeys", ArgumentKind::Integer);
@@ -126,7 +138,17 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         keys: KeySpecLayout::First(UPDATE_KEY_FLAGS),
         summary: "Acquires the lock on a key, optionally waiting in its queue. Safe to repeat.",
         complexity: O_LOG_WAITERS_DOC,
-        arguments: &[KEY_ARG, OWNER_ARG, TTL_ARG, WAIT_ARG, PRIORITY_ARG, META_ARG, KEEPALIVE_OR_EPHEMERAL, FENCE_ARG],
+        arguments: &[
+            KEY_ARG,
+            OWNER_ARG,
+            TTL_ARG,
+            WAIT_ARG,
+            PRIORITY_ARG,
+            META_ARG,
+            KEEPALIVE_OR_EPHEMERAL,
+            MODE_ARG,
+            FENCE_ARG,
+        ],
         ..BLOCKING_SPEC
     },
     LockSpec {
@@ -143,6 +165,7 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
             WAIT_ARG,
             META_ARG,
             KEEPALIVE_OR_EPHEMERAL,
+            MODE_ARG,
         ],
         ..BLOCKING_SPEC
     },
@@ -228,6 +251,16 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
         summary: "Returns a lock's holder, remaining lease and number of waiters.",
         arguments: &[KEY_ARG],
         ..FAST_READ_SPEC
+    },
+    LockSpec {
+        name: "lock.holders",
+        arity: -2,
+        keys: KeySpecLayout::First(READ_KEY_FLAGS),
+        summary: "Lists a lock's holders in the order of their fences.",
+        since_version: "0.2.0",
+        complexity: "O(N) with N being the number of holders returned",
+        arguments: &[KEY_ARG, keyword_option("OWNER", "owner", ArgumentKind::String)],
+        ..SLOW_READ_SPEC
     },
     LockSpec {
         name: "lock.observe",

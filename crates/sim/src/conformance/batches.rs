@@ -110,9 +110,12 @@ fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
             lease: [SetNxExpiry::Never, SetNxExpiry::AtUnixMs(HOUR_MS)][rng.usize(..2)],
         },
         1..=3 => ValueSpec::SetNx { value: owner.into(), lease: SetNxExpiry::AfterMs(lease_ms) },
-        _ => {
-            ValueSpec::Lock { owner: OwnerId::new(owner).unwrap(), lease_ms, meta: b"a\n\x1f"[rng.usize(..4)..].into() }
-        }
+        _ => ValueSpec::Lock {
+            owner: OwnerId::new(owner).unwrap(),
+            lease_ms,
+            meta: b"a\n\x1f"[rng.usize(..4)..].into(),
+            mode: Default::default(),
+        },
     };
     let rank_input =
         RankInput { first_call_id: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: HOUR_MS };

@@ -75,6 +75,7 @@ impl Fixture {
             owner: OwnerId::new(owner.as_bytes()).expect("a valid owner"),
             lease_ms: LEASE_MS,
             meta: Arc::from(&b""[..]),
+            mode: Default::default(),
         };
         let rank_input = RankInput {
             first_call_id: call,

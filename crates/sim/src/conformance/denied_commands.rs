@@ -160,9 +160,12 @@ impl Fixture {
 fn new_attempt(owner: &[u8], waits: bool, is_plain: bool, lease_ms: u64) -> AcquireAttempt {
     let value_spec = match is_plain {
         true => ValueSpec::SetNx { value: Arc::from(owner), lease: SetNxExpiry::AfterMs(lease_ms) },
-        false => {
-            ValueSpec::Lock { owner: OwnerId::new(owner).expect("a valid owner"), lease_ms, meta: Arc::from(&b""[..]) }
-        }
+        false => ValueSpec::Lock {
+            owner: OwnerId::new(owner).expect("a valid owner"),
+            lease_ms,
+            meta: Arc::from(&b""[..]),
+            mode: Default::default(),
+        },
     };
     let call = CallId(8);
     let rank_input =
@@ -198,6 +201,7 @@ fn hand_over_label(result: Result<HandOverScriptReply, StoreError>) -> Result<&'
         HandOverScriptReply::Free(_) => "free",
         HandOverScriptReply::Expired(..) => "over",
         HandOverScriptReply::StillHeld(..) => "held",
+        HandOverScriptReply::Group(_) => "shared",
     })
 }
 

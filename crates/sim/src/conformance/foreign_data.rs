@@ -70,7 +70,8 @@ fn classify_with_each_command(link: &MirroredLink) -> Vec<(&'static str, bool)> 
             claim_ms: 200_000,
         };
         let owner = OwnerId::new(b"eve").expect("a valid owner");
-        let value_spec = ValueSpec::Lock { owner, lease_ms: LEASE_MS, meta: b"".as_slice().into() };
+        let value_spec =
+            ValueSpec::Lock { owner, lease_ms: LEASE_MS, meta: b"".as_slice().into(), mode: Default::default() };
         poll_ready(store.acquire(
             link,
             &key,

@@ -76,7 +76,7 @@ pub fn form(rng: &mut fastrand::Rng, now_ms: u64) -> ValueSpec {
         };
     }
     let meta = one_of(rng, &[&b""[..], b"", b"note\x1f\x00?", PROVISIONAL_META, b"?"]);
-    ValueSpec::Lock { owner: owner(rng), lease_ms: lease_ms(rng), meta: meta.into() }
+    ValueSpec::Lock { owner: owner(rng), lease_ms: lease_ms(rng), meta: meta.into(), mode: Default::default() }
 }
 
 /// Generates a level and rank input. One call in five gets a fixed rank, so that waiters on different nodes tie and the node name decides.

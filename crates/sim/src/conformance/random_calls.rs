@@ -290,6 +290,7 @@ impl<'a> ConformanceRun<'a> {
             Ok(HandOverScriptReply::Free(_)) => "free",
             Ok(HandOverScriptReply::Expired(_)) => "over",
             Ok(HandOverScriptReply::StillHeld(..)) => "held",
+            Ok(HandOverScriptReply::Group(_)) => "shared",
             Err(refusal) => refusal.label(),
         };
         self.coverage.record(label, state, outcome);
@@ -402,6 +403,7 @@ impl<'a> ConformanceRun<'a> {
                 acquired_at_ms: now_us / 1000,
                 meta: b"note",
                 lease_ms,
+                mode: Default::default(),
             },
         };
         self.log_call(setup, &import);

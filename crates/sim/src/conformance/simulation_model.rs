@@ -95,7 +95,12 @@ impl ModelComparison {
             ValueSpec::SetNx { value: SET_NX_VALUE.into(), lease }
         } else {
             let meta: &[u8] = if self.rng.bool() { b"" } else { b"note\x1f\x00?" };
-            ValueSpec::Lock { owner: owner_id(self.rng.u64(1..4)), lease_ms: LEASE_MS, meta: meta.into() }
+            ValueSpec::Lock {
+                owner: owner_id(self.rng.u64(1..4)),
+                lease_ms: LEASE_MS,
+                meta: meta.into(),
+                mode: Default::default(),
+            }
         }
     }
 
@@ -293,6 +298,7 @@ impl ModelComparison {
                     _ => panic!("{trace}"),
                 }
             }
+            ReleaseScriptOutcome::Group { .. } => unreachable!("this test shares no lock"),
             ReleaseScriptOutcome::ReplyLost => unreachable!("this test loses no replies"),
         }
     }

@@ -158,7 +158,10 @@ impl Simulation {
             (actor, ValueSpec::SetNx { value, lease: self.random_set_nx_lease(lease_ms) })
         } else {
             let owner = owner_id(owner);
-            (Principal::Owner(owner.clone()), ValueSpec::Lock { owner, lease_ms, meta: Arc::from(&b""[..]) })
+            (
+                Principal::Owner(owner.clone()),
+                ValueSpec::Lock { owner, lease_ms, meta: Arc::from(&b""[..]), mode: Default::default() },
+            )
         };
         let owner = if is_set_nx { 1_000_000 + call } else { owner };
         let client = Client {

@@ -8,9 +8,11 @@ use super::votes::VoteOutcome;
 use super::write::{LockWrite, QuorumKey, VoteResult};
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
 use crate::lease::Lease;
-use crate::transition::{AcquireScriptReply, GrantInput, HandOverScriptReply, HeldLock};
+use crate::lock_store::LockStore;
+use crate::transition::{AcquireScriptReply, GrantInput, GroupStep, HandOverScriptReply, HeldLock, ReadMode};
 use lockgate_core::domain::Fence;
 use lockgate_core::grant::{AcquireAttempt, GrantCandidates, InMemoryWaiter};
+use lockgate_core::group::ANY_SHARED_GROUP;
 use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RegisteredWaiter, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{GrantKind, LockValue, NewValue};
@@ -46,11 +48,16 @@ impl<'a> QuorumKey<'a> {
         let (is_set_nx, may_queue) = (attempt.value_spec.is_set_nx(), attempt.rank_input.may_queue);
         let (is_lock, at_ms) = (input.is_rule_key || is_set_nx, context.sent_at_us / 1000);
         let requester = InMemoryWaiter::from_attempt(attempt, context, arrival_us);
+        if !attempt.value_spec.mode().is_exclusive() {
+            self.quorum.shared.groups.insert(key);
+        }
         let mut retries = 0;
         loop {
+            let (had_seen_group, is_holder) =
+                (self.quorum.has_seen_group(key), self.quorum.is_holder(key, attempt).await?);
             let mut waiters =
                 GrantCandidates::new(offered_waiters, self.key_guard.state().best_local_waiter.as_ref(), context);
-            let ahead = waiters.best_if_ahead_of(&requester);
+            let ahead = waiters.best_if_ahead_of(&requester).filter(|_| !is_holder);
             let next = match ahead {
                 Some(best) => LockWrite::for_waiter(best, self.node(), at_ms),
                 None => self.value_for_acquire(attempt, at_ms),
@@ -71,6 +78,8 @@ impl<'a> QuorumKey<'a> {
                 return Ok(AcquireScriptReply::HandedToWaiter(recipient, registered, arrival_us));
             }
             let holder = match result.votes.outcome() {
+                // The owner may be among the group's holders.
+                VoteOutcome::Held(_) if !had_seen_group && self.quorum.has_seen_group(key) => continue,
                 VoteOutcome::Held(holder) => holder,
                 VoteOutcome::Yielded => {
                     let registered = self.register_if_best(may_queue.then_some(requester));
@@ -194,6 +203,19 @@ impl<'a> QuorumKey<'a> {
             self.key_guard.state().best_local_waiter.as_ref(),
             input.context,
         );
+        if let HandOverTask::Verify(owners) = task {
+            let mut holds = Vec::new();
+            for owner in owners {
+                holds.extend(self.quorum.read_holder(&key.for_holder(owner.as_bytes()), ReadMode::Plain, true).await?);
+            }
+            // The short lease makes the queue look again at once.
+            let registered = self.key_guard.set_best_waiter(waiters.best());
+            return Ok(HandOverScriptReply::Group(Box::new(GroupStep {
+                marker: HeldLock::new(ANY_SHARED_GROUP, 0),
+                registered,
+                holds,
+            })));
+        }
         if let HandOverTask::Confirm { claim, offer } = task
             && let Some(confirmed) =
                 self.confirm_waiter_claim(claim, offer, waiters.best_other_than(offer.call)).await?
@@ -203,10 +225,12 @@ impl<'a> QuorumKey<'a> {
         let target = if let HandOverTask::Undo(value) = task { TargetHold::Value(value) } else { TargetHold::FreeKey };
         let next = waiters.best().map(|best| LockWrite::for_waiter(best, self.node(), input.context.sent_at_us / 1000));
         let turn = Some(Turn::for_waiters(waiters.best(), waiters.second()));
-        let mut result = self.end_hold_and_write(target, is_lock, next.as_ref(), turn).await;
-        if result.grant.is_none() && matches!(task, HandOverTask::Undo(_)) && result.votes.most_common_hold().is_none()
-        {
-            // The value to undo was already gone, so try to grant the free lock to the next waiter.
+        // A ballot is about one hold of a group.
+        let (is_undo, has_seen_group) = (matches!(task, HandOverTask::Undo(_)), self.quorum.has_seen_group(key));
+        let mut result =
+            self.end_hold_and_write(target, is_lock, next.as_ref().filter(|_| !is_undo || !has_seen_group), turn).await;
+        if result.grant.is_none() && is_undo && (has_seen_group || result.votes.most_common_hold().is_none()) {
+            // The value to undo is gone, so try to grant the lock to the next waiter.
             result = self.end_hold_and_write(TargetHold::FreeKey, is_lock, next.as_ref(), turn).await;
         }
         if let Some(grant) = result.grant {

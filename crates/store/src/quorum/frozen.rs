@@ -2,8 +2,7 @@
 
 use super::round::QuorumCaller;
 use crate::error::Result;
-use crate::lock_store::LockStore;
-use crate::transition::{GrantInput, HeldLock, ReadMode};
+use crate::transition::{GrantInput, HeldLock};
 use lockgate_core::grant::AcquireAttempt;
 use lockgate_core::value::LockValue;
 
@@ -24,7 +23,10 @@ impl QuorumCaller {
             return Ok(None);
         }
         let is_set_nx = attempt.value_spec.is_set_nx();
-        let holder = match self.read_holder(input.key, ReadMode::Plain, input.is_rule_key || is_set_nx).await {
+        let holder = match self
+            .read_hold_of(input.key, attempt.value_spec.display_owner(), input.is_rule_key || is_set_nx)
+            .await
+        {
             Err(error) if is_set_nx && error.is_wrong_type() => None,
             holder => holder?,
         };

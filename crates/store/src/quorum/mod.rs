@@ -7,6 +7,7 @@ mod acquire_all;
 mod client_keys;
 pub mod fan_out;
 mod frozen;
+mod groups;
 mod guard_review;
 mod key_guards;
 mod release;

@@ -8,7 +8,7 @@ use crate::error::{Result, StoreError};
 use crate::transition::{GrantInput, HoldFilter, HolderOutcome, ReleaseScriptReply};
 use lockgate_core::domain::Fence;
 use lockgate_core::grant::GrantCandidates;
-use lockgate_core::value::LockValue;
+use lockgate_core::value::{LockValue, mode_of};
 
 impl QuorumKey<'_> {
     pub async fn release(
@@ -25,7 +25,20 @@ impl QuorumKey<'_> {
             let sender_and_max_fence = (&*quorum.node, quorum.fences.max_seen_fence());
             TargetHold::Hold(HoldSelector { owner, fence, sender_and_max_fence })
         };
+        let forced_holds =
+            if owner.is_none() { self.quorum.list_holds(key).await.unwrap_or_default().holds } else { Vec::new() };
+        // A ballot is about one hold of a group, so the queue hands such a lock over afterwards.
+        let had_seen_group = self.quorum.has_seen_group(key);
+        let mut next = next.filter(|_| !had_seen_group);
         let mut result = self.end_hold_and_write(target(fence), is_rule_key, next.as_ref(), turn).await;
+        if !had_seen_group
+            && self.quorum.has_seen_group(key)
+            && result.grant.is_none()
+            && !result.votes.has_majority_in_state(HoldState::Matched)
+        {
+            next = None;
+            result = self.end_hold_and_write(target(fence), is_rule_key, None, turn).await;
+        }
         if fence.is_none()
             && let Some(remaining) = fence_of_unreleased_hold(&result, owner)
         {
@@ -46,7 +59,9 @@ impl QuorumKey<'_> {
             let at_ms =
                 value.and_then(|value| Some(LockValue::parse(value)?.acquired_at_ms)).filter(|at_ms| *at_ms > 1);
             let forced_value = value.filter(|_| owner.is_none()).cloned();
-            ReleaseScriptReply { forced_value, ..ReleaseScriptReply::new(HolderOutcome::Applied, at_ms) }
+            let own = value.filter(|value| !mode_of(value).is_exclusive()).cloned();
+            let ended_shared = forced_holds.into_iter().map(|hold| hold.value).chain(own).collect();
+            ReleaseScriptReply { forced_value, ended_shared, ..ReleaseScriptReply::new(HolderOutcome::Applied, at_ms) }
         } else if other_holds > 0 && votes.could_reach_majority(other_holds) {
             return Ok(ReleaseScriptReply::new(HolderOutcome::HeldByAnother, None));
         } else {

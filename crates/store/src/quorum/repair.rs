@@ -7,18 +7,20 @@ use super::round::QuorumCaller;
 use super::vote_request::VoteRequest;
 use super::votes::{HoldState, Votes};
 use crate::lease::Lease;
-use crate::script::{LOOK, ScriptArgs};
-use crate::transition::HeldLock;
+use crate::transition::{HeldLock, ReadMode};
 use lockgate_core::domain::LockKey;
+use lockgate_core::group::is_group_marker;
 
 impl QuorumCaller {
     /// Copies the majority's lock, with its remaining lease, to the masters where the key is free. Those masters are a minority, so the
     /// copy cannot revive a lock that is released concurrently.
     async fn copy_lock_to_minority(&self, key: &LockKey) {
-        let Ok(mut guard) = self.shared.key_mutexes.lock(key).await else { return };
+        let Ok(mut guard) = self.shared.key_mutexes.lock(&key.lock()).await else { return };
         let is_decided = |votes: &Votes| votes.has_majority_holder() || votes.has_majority_in_state(HoldState::Free);
-        let (votes, _pending) = self.run_script(&LOOK, ScriptArgs::new(&[&key.name], &[]), is_decided).await;
-        let Some((HeldLock { value, left_ms }, _)) = votes.most_common_hold().filter(|_| votes.has_majority_holder())
+        let (script, args) = self.read_script(key, ReadMode::Plain);
+        let (votes, _pending) = self.run_script(script, args, is_decided).await;
+        let Some((HeldLock { value, left_ms }, _)) =
+            votes.most_common_hold().filter(|(held, _)| votes.has_majority_holder() && !is_group_marker(&held.value))
         else {
             return;
         };
@@ -27,7 +29,7 @@ impl QuorumCaller {
         let step = VoteRequest::write_if_free(&value, Lease::from_remaining_ms(left_ms));
         guard.state().last_written_value = Some(value.clone());
         // Handle the replies in the background, so that a slow master does not delay the next operation on the lock.
-        self.process_late_replies(&mut guard, self.send_vote_request(&missing, key, step), &value);
+        self.process_late_replies(&mut guard, self.send_vote_request(&missing, &key.lock(), step), &value);
     }
 
     /// Copies the lock, in the background, to masters that may have lost it in a restart. Does so only if `has_mismatch` is set or a `late`

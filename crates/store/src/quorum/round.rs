@@ -8,6 +8,7 @@ use futures_util::stream::StreamExt;
 use tokio::sync::watch;
 
 use super::fan_out::{ALL_MASTERS, InFlightCounters, MasterIndexAndReply, PendingReplies, QuorumMasters};
+use super::groups::comparable;
 use super::key_guards::{KeyGuard, KeyMutexTable};
 use super::restart_guard::RestartGuard;
 use super::runs::{restart_guard_left_ms, run_id_or_placeholder};
@@ -16,12 +17,16 @@ use super::unconfirmed::UnconfirmedWrites;
 use super::vote_request::{VoteRequest, parse_vote_reply};
 use super::votes::{HoldState, MasterResponse, Vote, Votes};
 use crate::any_caller::TypeErasedCaller;
+use crate::companion::KeyLayout;
 use crate::fences::FenceAllocator;
 use crate::freezes::Freezes;
+use crate::group::{GroupArgs, KnownGroups, LockHolds};
 use crate::reply::Reply;
-use crate::script::{BALLOT, Script, ScriptArgs};
+use crate::script::{BALLOT, Form, Script, ScriptArgs};
 use crate::scripted::decode::parse_holder;
+use crate::transition::HeldLock;
 use lockgate_core::domain::LockKey;
+use lockgate_core::group::ANY_SHARED_GROUP;
 use lockgate_upstream::call::Caller;
 
 /// The votes so far, and the requests that are still outstanding.
@@ -32,6 +37,7 @@ pub struct Quorum {
     pub(super) node: Arc<str>,
     pub(super) fences: Arc<FenceAllocator>,
     pub(super) freezes: Arc<Freezes>,
+    pub(crate) groups: Arc<KnownGroups>,
     pub key_mutexes: Arc<KeyMutexTable>,
     pub(crate) restart_guard: RestartGuard,
     pub(super) unconfirmed_writes: UnconfirmedWrites,
@@ -42,7 +48,17 @@ pub struct Quorum {
 impl Quorum {
     pub fn new(node: Arc<str>, fences: Arc<FenceAllocator>, freezes: Arc<Freezes>) -> Quorum {
         let (key_mutexes, restart_guard, unconfirmed_writes, turns, in_flight_counters) = Default::default();
-        Quorum { node, fences, freezes, key_mutexes, restart_guard, unconfirmed_writes, turns, in_flight_counters }
+        Quorum {
+            node,
+            fences,
+            freezes,
+            groups: Arc::default(),
+            key_mutexes,
+            restart_guard,
+            unconfirmed_writes,
+            turns,
+            in_flight_counters,
+        }
     }
 
     #[cfg(feature = "testing")]
@@ -106,9 +122,16 @@ impl QuorumCaller {
         let (guard_ms, runs_in_use) = (duration_ms.load(Ordering::Relaxed), used_run_ids.clone());
         let encoded = step.encode(key, guard_ms, (&self.shared.node, &self.shared.turns));
         let (db, writes) = (key.db, step.new_value.is_some());
+        let (node, subject) = (self.shared.node.clone(), step.group_subject(key, self.has_seen_group(key)));
         self.masters.send_with_run_id(targets, async move |index, master, run| {
-            let args = encoded.args_for_master(run_id_or_placeholder(&run), restart_guard_left_ms(guard_ms, &run));
-            let reply = BALLOT.run_with_encoded_args(&master, &args).await?;
+            let mut args = encoded.args_for_master(run_id_or_placeholder(&run), restart_guard_left_ms(guard_ms, &run));
+            if let Some((key, options)) = &subject {
+                GroupArgs { layout: KeyLayout::Plain, node: &node, key }.append_to(&mut args, options);
+            }
+            let reply = BALLOT
+                .in_form(Form { is_frozen: false, is_shared: subject.is_some() })
+                .run_with_encoded_args(&master, &args)
+                .await?;
             let is_in_use =
                 || parse_vote_reply(Ok(reply.clone())).vote().is_some_and(|vote| vote.run_id_if_new_master.is_none());
             if writes && !runs_in_use.contains(db, index, &run) && is_in_use() {
@@ -127,6 +150,7 @@ impl QuorumCaller {
         let (is_decided, can_conclude) =
             (|votes: &Votes| step.is_decided(votes), |votes: &Votes| step.can_conclude(votes));
         self.masters.collect_votes((&mut votes, &mut pending), record, is_decided, can_conclude).await;
+        self.note_groups(key, &votes);
         (votes, pending)
     }
 
@@ -197,11 +221,19 @@ impl QuorumCaller {
 }
 
 /// Converts a master's reply to an ordinary lock script into a vote.
-fn reply_to_vote(reply: &Reply) -> Option<Vote> {
+pub(super) fn reply_to_vote(reply: &Reply) -> Option<Vote> {
+    if matches!(reply.as_array(), Ok([Reply::Text(status), ..]) if status == b"group") {
+        // The plain form of a script says nothing more about a group.
+        let held = LockHolds::parse(reply)
+            .ok()
+            .filter(LockHolds::has_group)
+            .map_or(Some(HeldLock::new(ANY_SHARED_GROUP, 0)), LockHolds::into_hold);
+        return Some(Vote::without_write(if held.is_some() { HoldState::OtherHold } else { HoldState::Free }, held));
+    }
     Some(match (reply, parse_holder(reply)) {
         (Reply::Integer(code), _) => Vote::without_write(HoldState::from_script_code(*code), None),
         (_, Ok(None)) => Vote::without_write(HoldState::Free, None),
-        (_, Ok(held)) => Vote::without_write(HoldState::OtherHold, held),
+        (_, Ok(held)) => Vote::without_write(HoldState::OtherHold, held.map(comparable)),
         (Reply::Array(_), Err(_)) => Vote::without_write(HoldState::Data, None),
         _ => return None,
     })

@@ -10,6 +10,7 @@ use super::votes::{HoldState, Votes};
 use super::write::{LockWrite, QuorumKey};
 use crate::companion::KeyLayout;
 use crate::error::{BoxedResult, Result, StoreError};
+use crate::group::{HoldSelection, LockHolds};
 use crate::lease::Lease;
 use crate::lock_store::LockStore;
 use crate::reply::send;
@@ -21,7 +22,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::HandOverTask;
 use lockgate_core::testing::injected_bug;
-use lockgate_core::value::{LockValue, NewValue};
+use lockgate_core::value::{LockValue, NewValue, mode_of, owner_of};
 
 #[allow(refining_impl_trait, reason = "these futures are large, so boxing them also keeps those of `Store` small")]
 impl<'a> LockStore<'a> for &'a QuorumCaller {
@@ -89,22 +90,31 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
         })
     }
 
-    fn extend(self, mut input: ExtendLeaseInput<'a>) -> BoxedResult<'a, HolderOutcome> {
+    fn extend(self, mut input: ExtendLeaseInput<'a>) -> BoxedResult<'a, Extension> {
         Box::pin(async move {
-            let mut locked = QuorumKey::new(self, input.key).await?;
-            // Always send a fence, so that a master that receives the request late cannot shorten a later hold of the same owner.
-            if input.fence.is_none() {
-                let held = self.read_holder(input.key, ReadMode::Plain, input.is_rule_key).await?;
-                input.fence = held.and_then(|held| Some(LockValue::parse(&held.value)?.fence));
+            let (mut locked, mut hold) = (QuorumKey::new(self, input.key).await?, input.key.clone());
+            loop {
+                let had_seen_group = self.has_seen_group(input.key);
+                // Always send a fence, so that a master that receives the request late cannot shorten a later hold of the same owner.
+                if (input.fence.is_none() || had_seen_group)
+                    && let Some(held) = self.read_hold_of(input.key, input.owner, input.is_rule_key).await?
+                {
+                    input.fence = input.fence.or(LockValue::parse(&held.value).map(|fields| fields.fence));
+                    hold = input.key.for_value(&held.value).into_owned();
+                }
+                let outcome =
+                    locked.set_lease(&hold, &script::EXTEND, extend_script_args(input), input.lease_ms).await?;
+                if outcome == HolderOutcome::Applied || had_seen_group || !self.has_seen_group(input.key) {
+                    return Ok((outcome, Some(hold).filter(|_| outcome == HolderOutcome::Applied)));
+                }
             }
-            locked.set_lease(&script::EXTEND, extend_script_args(input), input.lease_ms).await
         })
     }
 
     fn renew(self, key: &'a LockKey, value: &'a [u8], lease_ms: u64) -> BoxedResult<'a, bool> {
         Box::pin(async move {
             let (mut locked, args) = (QuorumKey::new(self, key).await?, renew_script_args(key, value, lease_ms));
-            Ok(locked.set_lease(&script::RENEW, args, lease_ms).await? == HolderOutcome::Applied)
+            Ok(locked.set_lease(&key.for_value(value), &script::RENEW, args, lease_ms).await? == HolderOutcome::Applied)
         })
     }
 
@@ -113,7 +123,7 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
             let LockTransferInput { key, is_rule_key, request } = input;
             let TransferRequest { from_owner, fence, to_owner, lease_ms, call_id, now_ms } = *request;
             let mut locked = QuorumKey::new(self, key).await?;
-            let Some(holder) = self.read_holder(key, ReadMode::Plain, is_rule_key).await? else { return Ok(None) };
+            let Some(holder) = self.read_hold_of(key, from_owner, is_rule_key).await? else { return Ok(None) };
             let fields = LockValue::parse(&holder.value);
             let is_holder = match &fields {
                 Some(fields) => {
@@ -129,7 +139,11 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
             }
             let (level, meta) = fields.map(|fields| (fields.priority, fields.meta)).unwrap_or_default();
             let left_ms = lease_ms.or(holder.left_ms);
-            let value = NewValue::new(to_owner, level, now_ms, locked.node(), call_id).with_meta(meta);
+            let value = NewValue {
+                meta,
+                mode: mode_of(&holder.value),
+                ..NewValue::new(to_owner, level, now_ms, locked.node(), call_id)
+            };
             let result =
                 locked.replace_value(&holder.value, &LockWrite::Fenced(value, Lease::from_remaining_ms(left_ms))).await;
             let Some(grant) = result.grant else { return Err(result.to_error(key)) };
@@ -168,10 +182,19 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
         })
     }
 
+    fn read_holds(self, key: &'a LockKey, _: HoldSelection) -> BoxedResult<'a, LockHolds> {
+        Box::pin(async move {
+            let mut read = self.list_holds(&key.lock()).await?;
+            read.holds.retain(|hold| key.holder().is_none_or(|owner| owner == owner_of(&hold.value)));
+            Ok(read)
+        })
+    }
+
     fn read_holder(self, key: &'a LockKey, mode: ReadMode, is_rule_key: bool) -> BoxedResult<'a, Option<HeldLock>> {
         Box::pin(async move {
-            let (script, args) = read_holder_script(key, mode, KeyLayout::Plain);
+            let (script, args) = self.read_script(key, mode);
             let (votes, _) = self.run_script(script, args, majority_agrees).await;
+            self.note_groups(key, &votes);
             match votes.current_holder(key) {
                 Ok(None) => Ok(None),
                 Ok(Some(held)) if mode != ReadMode::Confirmed || votes.has_majority_holder() => {
@@ -184,11 +207,28 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
     }
 }
 
+impl QuorumCaller {
+    /// The script that reads the holder of a lock, or the hold of a hold key.
+    pub(super) fn read_script(&self, key: &LockKey, mode: ReadMode) -> (&'static Script, ScriptArgs) {
+        match key.holder() {
+            Some(_) => self.read_group_script(key, HoldSelection::OfHolder),
+            None => read_holder_script(key, mode, KeyLayout::Plain),
+        }
+    }
+}
+
 impl QuorumKey<'_> {
-    /// Runs a script that sets a lock's lease on all masters. Fails unless it is certain whether a majority set the lease in time.
-    async fn set_lease(&mut self, script: &'static Script, args: ScriptArgs, lease_ms: u64) -> Result<HolderOutcome> {
-        let (started_at, key) = (Instant::now(), &self.key_guard.key.clone());
+    /// Runs a script that sets the lease of `key`, a lock or a hold key, on all masters. Fails unless it is certain whether a majority set the lease in time.
+    async fn set_lease(
+        &mut self,
+        key: &LockKey,
+        script: &'static Script,
+        args: ScriptArgs,
+        lease_ms: u64,
+    ) -> Result<HolderOutcome> {
+        let (started_at, (script, args)) = (Instant::now(), self.quorum.on_hold(key, script, args));
         let (votes, pending) = self.quorum.run_script(script, args, majority_agrees).await;
+        self.quorum.note_groups(key, &votes);
         let matched = votes.count_in_state(HoldState::Matched);
         if matched >= votes.majority_size() {
             // Copy the renewed lock to any master that lacks it, even if that master replies last.

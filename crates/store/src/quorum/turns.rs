@@ -102,15 +102,20 @@ impl Turns {
         !self.is_cut_off.load(Ordering::Relaxed)
     }
 
-    /// Handles the `votes` on a ballot with a turn, after any failed write has been undone.
-    pub fn on_votes(&self, key: &LockKey, votes: &Votes, is_granted: bool) {
+    /// Handles the `votes` on a ballot with a turn, after any failed write has been undone. `is_taken` means an exclusive grant.
+    pub fn on_votes(&self, key: &LockKey, votes: &Votes, is_taken: bool) {
         self.is_cut_off.store(!votes.has_majority_voted(), Ordering::Relaxed);
         let mut notified: Vec<&str> = Vec::new();
         for rival in votes.iter().filter_map(|vote| vote.rival.as_ref()) {
             if rival.clock_us <= self.clock.now_us().saturating_add(MAX_CLOCK_LEAD_US) {
                 self.clock.advance_to(rival.clock_us);
             }
-            if rival.goes_first && !is_granted && !notified.contains(&&*rival.node) && !votes.has_majority_holder() {
+            let has_joined = votes.has_write_majority();
+            if (rival.goes_first || has_joined)
+                && !is_taken
+                && !notified.contains(&&*rival.node)
+                && !votes.has_majority_holder()
+            {
                 notified.push(&rival.node);
                 self.notify(rival.node.clone(), key);
             }

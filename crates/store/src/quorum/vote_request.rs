@@ -1,15 +1,18 @@
 //! Encodes the request on which each quorum master votes, and parses the vote: the arguments and reply of `lua/ballot.lua`. No I/O.
 
+use super::groups::comparable;
 use super::turns::{Turn, Turns};
 use super::votes::{HoldState, MasterResponse, Rival, Vote, Votes};
 use crate::any_caller::RawReply;
 use crate::companion;
+use crate::group::join_options;
 use crate::lease::Lease;
 use crate::reply::Reply::{self, Integer, Text};
 use crate::script::ScriptArgs;
 use crate::transition::HeldLock;
 use lockgate_core::domain::{Fence, LockKey};
 use lockgate_core::locks::rank::WaiterRank;
+use lockgate_core::value::mode_of;
 
 /// The existing hold that a vote request removes or replaces.
 #[derive(Clone, Copy)]
@@ -98,6 +101,24 @@ impl<'a> VoteRequest<'a> {
         self.new_value.is_none() || (!self.requires_existing_hold && is_contended())
     }
 
+    /// The hold key that the request is about and the options of `lua/shared/view.lua`, or `None` if it needs no shared form.
+    pub fn group_subject(&self, key: &LockKey, may_have_group: bool) -> Option<(LockKey, Vec<u8>)> {
+        match (self.shared_value(), self.target_hold) {
+            (Some(value), _) => Some((key.for_value(value).into_owned(), join_options(mode_of(value)))),
+            (None, _) if !may_have_group => None,
+            (None, TargetHold::Hold(HoldSelector { owner: Some(owner), .. })) => {
+                Some((key.for_holder(owner), Vec::new()))
+            }
+            (None, _) => Some((key.clone(), Vec::new())),
+        }
+    }
+
+    /// The value of a shared hold that the request ends, or else writes.
+    fn shared_value(&self) -> Option<&'a [u8]> {
+        let target = if let TargetHold::Value(value) = self.target_hold { Some(value) } else { None };
+        target.into_iter().chain(self.new_value.map(|(value, ..)| value)).find(|value| !mode_of(value).is_exclusive())
+    }
+
     pub fn encode(&self, key: &LockKey, restart_guard_ms: u64, (me, turns): (&str, &Turns)) -> EncodedVoteRequest {
         let (kind, target, fence, (node, known_fence)) = match self.target_hold {
             TargetHold::FreeKey => ("", &b""[..], None, ("", 0)),
@@ -109,7 +130,9 @@ impl<'a> VoteRequest<'a> {
             }
             TargetHold::Value(value) | TargetHold::LowFence(value) => ("value", value, None, ("", 0)),
         };
-        let (counter, low_fence) = (companion::quorum_fence_counter_key(key), companion::low_fence_marker_key(key));
+        let hold = self.group_subject(key, false).map(|(hold, _)| hold);
+        let (counter, low_fence) =
+            (companion::quorum_fence_counter_key(key), companion::low_fence_marker_key(hold.as_ref().unwrap_or(key)));
         let turn_key = self.turn.map(|_| companion::turn_key(key)).unwrap_or_default();
         let keys: [&[u8]; 5] = [&key.name, &counter, companion::RESTART_RECORD_KEY, &low_fence, &turn_key];
         let mut args = ScriptArgs::new(&keys[..4 + usize::from(self.turn.is_some())], &[]);
@@ -168,7 +191,7 @@ pub fn parse_vote_reply(response: RawReply) -> MasterResponse {
         };
         Some(Vote {
             hold_state: HoldState::from_script_code(*code),
-            previous_hold: (*pttl != -2).then(|| HeldLock::new(value, *pttl)),
+            previous_hold: (*pttl != -2).then(|| comparable(HeldLock::new(value, *pttl))),
             wrote_value: *is_written == 1,
             max_fence: u64::try_from(*max_fence).unwrap_or(0),
             restart_guard_left_ms: u64::try_from(*guard_left_ms).unwrap_or(0),

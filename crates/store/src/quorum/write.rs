@@ -17,7 +17,7 @@ use lockgate_core::domain::{Fence, LockKey};
 use lockgate_core::grant::InMemoryWaiter;
 use lockgate_core::locks::Grant;
 use lockgate_core::testing::injected_bug;
-use lockgate_core::value::{LockValue, NewValue};
+use lockgate_core::value::{LockValue, NewValue, mode_of};
 
 /// A lock value to write on the masters, and its lease.
 pub enum LockWrite<'a> {
@@ -67,7 +67,7 @@ pub struct QuorumKey<'a> {
 
 impl<'a> QuorumKey<'a> {
     pub async fn new(quorum: &'a QuorumCaller, key: &LockKey) -> Result<Self, StoreError> {
-        Ok(QuorumKey { quorum, key_guard: quorum.shared.key_mutexes.lock(key).await? })
+        Ok(QuorumKey { quorum, key_guard: quorum.shared.key_mutexes.lock(&key.lock()).await? })
     }
 
     pub fn node(&self) -> &'a str {
@@ -161,10 +161,12 @@ impl<'a> QuorumKey<'a> {
             self.key_guard.state().last_written_value = is_committed.then(|| grant.value.clone());
         }
         for (late, value) in late {
-            quorum.process_late_replies(&mut self.key_guard, late, &value);
+            // A later grant does not end a shared hold, so a late write of one stays.
+            let is_kept = is_committed && value == grant.value && !mode_of(&value).is_exclusive();
+            quorum.process_late_replies(&mut self.key_guard, late, if is_kept { b"" } else { &value });
         }
         if step.turn.is_some() {
-            quorum.shared.turns.on_votes(&key, &votes, is_committed);
+            quorum.shared.turns.on_votes(&key, &votes, is_committed && mode_of(&grant.value).is_exclusive());
         }
         VoteResult { votes, grant: is_committed.then_some(grant), lease_expired }
     }
@@ -195,7 +197,12 @@ mod tests {
     fn a_claim_has_its_own_lease() {
         let (call, priority) = (CallId(7), PriorityLevel::High);
         let rank = WaiterRank::new(priority, QueuePosition { arrival_us: 7, first_call_id: call }, 0);
-        let value_spec = ValueSpec::Lock { owner: OwnerId::new(b"ann").unwrap(), lease_ms: 5000, meta: Arc::default() };
+        let value_spec = ValueSpec::Lock {
+            owner: OwnerId::new(b"ann").unwrap(),
+            lease_ms: 5000,
+            meta: Arc::default(),
+            mode: Default::default(),
+        };
         let offer = CandidateWaiter { call, rank, priority, value_spec, claim_ms: 300 };
         let lease = |attempt_sent_at_us| {
             LockWrite::for_waiter(&InMemoryWaiter { offer: offer.clone(), attempt_sent_at_us }, "n", 1000).lease()

@@ -8,11 +8,13 @@ use futures_util::future::join_all;
 use super::parse_key_state;
 use crate::companion::KeyLayout;
 use crate::error::Result;
+use crate::group::GroupArgs;
 use crate::lease_registry::LeaseRegistry;
 use crate::script::{self, ScriptArgs};
 use crate::scripted::runner::ScriptRunner;
 use lockgate_core::domain::LockKey;
-use lockgate_core::reclaim::Fact;
+use lockgate_core::group::is_group_marker;
+use lockgate_core::reclaim::{Fact, KeyState};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{Admission, Caller};
 use lockgate_upstream::epoch::Epoch;
@@ -20,6 +22,7 @@ use lockgate_upstream::epoch::Epoch;
 pub struct ReclaimStore<'a> {
     pub(crate) runner: &'a ScriptRunner,
     pub(crate) key_layout: KeyLayout,
+    pub(crate) node: &'a str,
 }
 
 impl ReclaimStore<'_> {
@@ -53,15 +56,28 @@ impl ReclaimStore<'_> {
                     .for_each(|key| leases.ledger(key).repeat_check(key, leases.now()));
             })
         };
-        join_all(keys.chunks(keys_per_script).map(inspect)).await;
+        let by_kind = keys.chunk_by(|one, next| one.holder().is_none() && next.holder().is_none());
+        join_all(by_kind.flat_map(|keys| keys.chunks(keys_per_script)).map(inspect)).await;
     }
 
     async fn inspect_in_one_script(&self, caller: &LinkCaller, keys: &[LockKey]) -> Result<()> {
-        let names: Vec<&[u8]> = keys.iter().map(|key| &*key.name).collect();
-        let encode = |_| Ok((&*script::INSPECT, ScriptArgs::new(&names, &[])));
+        let names: Vec<&[u8]> = keys.iter().map(LockKey::lock_name).collect();
+        let is_hold_key = keys[0].holder().is_some();
+        let encode = |_| {
+            let mut args = ScriptArgs::new(&names, &[]);
+            if is_hold_key {
+                GroupArgs { layout: self.key_layout, node: self.node, key: &keys[0] }.append_to(&mut args, b"");
+            }
+            Ok((if is_hold_key { script::INSPECT.shared() } else { &*script::INSPECT }, args))
+        };
         let (reply, receipt) = self.runner.run_admitted(caller, names[0], encode).await?;
         for (key, reply) in keys.iter().zip(reply?.as_array()?) {
-            let state = parse_key_state(reply)?;
+            let state = match parse_key_state(reply)? {
+                KeyState::Expiring { value: Some(value), .. } if is_hold_key && is_group_marker(value) => {
+                    KeyState::Absent
+                }
+                state => state,
+            };
             self.runner.leases.record(key, Fact::Read { state, is_overwrite: false }, &receipt)?;
         }
         Ok(())

@@ -1,25 +1,20 @@
 //! Runs the writes of a recovery, many keys to a script and several scripts to a round trip.
 
-use std::sync::LazyLock;
-
 use super::connection::MasterConnection;
-use super::parse_key_state;
+use super::{ReclaimStore, parse_key_state};
 use crate::error::{Result, StoreError, unexpected_reply};
-use crate::reply::{Reply, command_to_resp};
-use crate::script::loader::assemble_script;
-use crate::script::source::sha1_hex;
+use crate::group::{GroupArgs, join_options};
+use crate::reply::Reply;
+use crate::script::{RECLAIM, ScriptArgs};
 use lockgate_core::domain::MonotonicTime;
+use lockgate_core::group::is_group_marker;
 use lockgate_core::reclaim::{KeyState, RecoveryStep, RoundTrip};
+use lockgate_core::value::mode_of;
+use lockgate_resp::protocol::args::args;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
 
-/// The script's text and digest.
-static RECLAIM_SCRIPT: LazyLock<[String; 2]> = LazyLock::new(|| {
-    let text = assemble_script("reclaim.lua");
-    let digest = sha1_hex(text.as_bytes());
-    [text, digest]
-});
 /// One script blocks the master for about a millisecond.
 const KEYS_PER_SCRIPT_MAX: usize = 256;
 
@@ -51,18 +46,18 @@ impl StepOutcome {
 impl MasterConnection {
     /// Sorts `steps` so that those that can share a script are adjacent.
     pub fn sort_steps(&self, steps: &mut [RecoveryStep]) {
-        steps.sort_by_cached_key(|step| (step.key.db, self.slot_of(step)));
+        steps.sort_by_cached_key(|step| (step.key.db, step.key.holder().is_some(), self.slot_of(step)));
     }
 
     fn slot_of(&self, step: &RecoveryStep) -> Option<Slot> {
-        self.has_slots.then(|| Slot::for_key(&step.key.name))
+        self.has_slots.then(|| Slot::for_key(step.key.lock_name()))
     }
 
     /// Runs `steps`, which must be in one database, and returns an outcome for each. `router` follows a key whose slot is being moved.
     pub async fn run_steps(
         &mut self,
         steps: &[RecoveryStep],
-        router: &LinkCaller,
+        (store, router): (&ReclaimStore<'_>, &LinkCaller),
     ) -> Result<(Vec<StepOutcome>, RoundTrip)> {
         let Some(first) = steps.first() else { return Ok(Default::default()) };
         let sent_at = self.leases.now();
@@ -73,14 +68,16 @@ impl MasterConnection {
             }
             selected => {
                 selected?;
-                let by_slot = steps.chunk_by(|one, next| self.slot_of(one) == self.slot_of(next));
+                let by_slot = steps.chunk_by(|one, next| {
+                    self.slot_of(one) == self.slot_of(next) && one.key.holder().is_none() && next.key.holder().is_none()
+                });
                 let scripts: Vec<&[RecoveryStep]> =
                     by_slot.flat_map(|steps| steps.chunks(KEYS_PER_SCRIPT_MAX)).collect();
-                for (steps, reply) in scripts.iter().zip(self.run_scripts(&scripts).await?) {
+                for (steps, reply) in scripts.iter().zip(self.run_scripts(&scripts, store).await?) {
                     match reply {
                         Ok(replies) => outcomes.extend(replies),
                         // One key can fail the script, by its permissions or by being on another node.
-                        Err(_) => outcomes.extend(self.run_singly(steps, router).await?),
+                        Err(_) => outcomes.extend(self.run_singly(steps, (store, router)).await?),
                     }
                 }
             }
@@ -88,13 +85,17 @@ impl MasterConnection {
         Ok((outcomes, RoundTrip::new(sent_at, self.leases.now())))
     }
 
-    async fn run_singly(&mut self, steps: &[RecoveryStep], router: &LinkCaller) -> Result<Vec<StepOutcome>> {
+    async fn run_singly(
+        &mut self,
+        steps: &[RecoveryStep],
+        (store, router): (&ReclaimStore<'_>, &LinkCaller),
+    ) -> Result<Vec<StepOutcome>> {
         let (scripts, mut outcomes): (Vec<_>, _) = (steps.chunks(1).collect(), Vec::new());
         // If the script was refused, the master may not have it.
         self.has_reclaim_script = false;
-        for (step, mut reply) in scripts.iter().zip(self.run_scripts(&scripts).await?) {
+        for (step, mut reply) in scripts.iter().zip(self.run_scripts(&scripts, store).await?) {
             if reply.as_ref().is_err_and(StoreError::is_redirect) {
-                let request = with_command(step, false, self.leases.now(), command_to_resp);
+                let request = encode_request(store, step, false, self.leases.now());
                 // Trouble on another master must not keep this one closed.
                 let raw = router.call(request).await.map_err(StoreError::from);
                 let routed = raw.and_then(|raw| parse_outcomes(Reply::parse(&raw).ok_or_else(unexpected_reply)?, 1));
@@ -110,11 +111,18 @@ impl MasterConnection {
     }
 
     /// Pipelines one script for each of `scripts`. Fails only if the connection does.
-    async fn run_scripts(&mut self, scripts: &[&[RecoveryStep]]) -> Result<Vec<Result<Vec<StepOutcome>>>> {
+    async fn run_scripts(
+        &mut self,
+        scripts: &[&[RecoveryStep]],
+        store: &ReclaimStore<'_>,
+    ) -> Result<Vec<Result<Vec<StepOutcome>>>> {
         let (now, mut replies) = (self.leases.now(), Vec::new());
-        let may_use_digest = self.has_reclaim_script;
+        let mut has_shared_form = false;
         for steps in scripts {
-            with_command(steps, may_use_digest, now, |command| self.send(command));
+            let is_shared = steps[0].key.holder().is_some();
+            let may_use_digest =
+                if is_shared { std::mem::replace(&mut has_shared_form, true) } else { self.has_reclaim_script };
+            self.send(&args(&encode_request(store, steps, may_use_digest, now)).collect::<Vec<_>>());
         }
         for steps in scripts {
             match self.receive().await {
@@ -122,7 +130,8 @@ impl MasterConnection {
                 reply => replies.push(reply.and_then(|reply| parse_outcomes(reply, steps.len()))),
             }
         }
-        self.has_reclaim_script = replies.iter().any(Result::is_ok);
+        self.has_reclaim_script =
+            scripts.iter().zip(&replies).any(|(steps, reply)| reply.is_ok() && steps[0].key.holder().is_none());
         Ok(replies)
     }
 }
@@ -135,25 +144,25 @@ fn parse_outcomes(reply: Reply, count: usize) -> Result<Vec<StepOutcome>> {
     }
 }
 
-/// Calls `send` with the command that runs `steps`.
-fn with_command<T>(
-    steps: &[RecoveryStep],
-    uses_digest: bool,
-    now: MonotonicTime,
-    send: impl FnOnce(&[&[u8]]) -> T,
-) -> T {
-    let expected =
-        |step: &RecoveryStep| step.expected.as_ref().map(|value| [b"=", &value[..]].concat()).unwrap_or_default();
-    let lease_ms =
-        |step: &RecoveryStep| step.lease.as_ref().map_or(0, |(_, until)| until.micros_since(now).div_ceil(1000).max(1));
-    let texts: Vec<(Vec<u8>, String)> = steps.iter().map(|step| (expected(step), lease_ms(step).to_string())).collect();
-    let ([text, digest], key_count) = (&*RECLAIM_SCRIPT, steps.len().to_string());
-    let mut command: Vec<&[u8]> =
-        if uses_digest { vec![b"EVALSHA", digest.as_bytes()] } else { vec![b"EVAL", text.as_bytes()] };
-    command.push(key_count.as_bytes());
-    command.extend(steps.iter().map(|step| &*step.key.name));
-    for (step, (expected, lease_ms)) in steps.iter().zip(&texts) {
-        command.extend([&expected[..], step.lease.as_ref().map_or(&[][..], |(value, _)| value), lease_ms.as_bytes()]);
+/// The command that runs `steps`: one on a hold key, or several on locks.
+fn encode_request(store: &ReclaimStore<'_>, steps: &[RecoveryStep], uses_digest: bool, now: MonotonicTime) -> Vec<u8> {
+    let names: Vec<&[u8]> = steps.iter().map(|step| step.key.lock_name()).collect();
+    let mut args = ScriptArgs::new(&names, &[]);
+    for RecoveryStep { expected, lease, .. } in steps {
+        args.push(&expected.as_ref().map(|value| [b"=", &value[..]].concat()).unwrap_or_default());
+        args.push(lease.as_ref().map_or(&[][..], |(value, _)| value));
+        args.push_number(lease.as_ref().map_or(0, |(_, until)| until.micros_since(now).div_ceil(1000).max(1)));
     }
-    send(&command)
+    let RecoveryStep { key, expected, lease } = &steps[0];
+    if key.holder().is_none() {
+        return RECLAIM.to_request(&args, uses_digest);
+    }
+    let mode = lease.as_ref().map(|(value, _)| mode_of(value)).unwrap_or_default();
+    // A marker changes while other nodes restore their holds, so it cannot be compared.
+    let options = match expected {
+        Some(value) if is_group_marker(value) => format!("{},any", mode.limit().unwrap_or(0)).into_bytes(),
+        _ => join_options(mode),
+    };
+    GroupArgs { layout: store.key_layout, node: store.node, key }.append_to(&mut args, &options);
+    store.runner.with_available_clock(RECLAIM.shared(), &mut args).to_request(&args, uses_digest)
 }

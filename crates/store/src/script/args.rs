@@ -101,6 +101,19 @@ impl ScriptArgs {
         copy
     }
 
+    /// Adds `keys` behind the present ones.
+    pub fn add_keys(&mut self, keys: &[&[u8]]) -> &mut ScriptArgs {
+        let mut rest = &self.resp_bytes[..];
+        for _ in 0..self.key_count {
+            rest = number::split_bulk_string(rest).map_or(rest, |(_, rest)| rest);
+        }
+        let (end, mut added) = (self.resp_bytes.len() - rest.len(), Vec::new());
+        keys.iter().for_each(|key| push_bulk_string(&mut added, key));
+        self.resp_bytes.splice(end..end, added);
+        (self.count, self.key_count) = (self.count + keys.len(), self.key_count + keys.len());
+        self
+    }
+
     /// The script's first key, which selects the master in a cluster. Empty if the script has no keys.
     pub fn first_key(&self) -> &[u8] {
         let header = number::parse_length_line(&self.resp_bytes).filter(|_| self.key_count > 0);

@@ -4,7 +4,7 @@
 //! - `Value.NAME(…)` is replaced by the body of that function in `lib/value.lua`. A server creates each of a script's functions on every
 //!   call, so the codec would otherwise slow down every lock.
 //! - `-- bug ID: CODE` replaces the next line of code while that bug is injected, and is dropped otherwise.
-//! - `-- frozen: CODE` is code in the form of a script that runs on a frozen lock, and is dropped otherwise.
+//! - `-- frozen: CODE`, `-- shared: CODE` and `-- plain: CODE` are code or an `include` in that [`Form`] of a script, and dropped otherwise.
 //! - Comment lines and indentation are removed, because the server hashes the whole text of every `EVAL`.
 
 use lockgate_core::testing::injected_bug_name;
@@ -18,23 +18,29 @@ const LUA_FILES: &[(&str, &str)] = files! {
     "acquire.lua" "acquire_all.lua" "ask.lua" "ballot.lua" "batch.lua" "clean.lua" "extend.lua" "found.lua" "hand_over.lua" "import.lua" "inspect.lua"
     "key_state.lua" "lead.lua" "look.lua" "may_batch.lua" "may_change.lua" "probe.lua" "ready.lua" "reclaim.lua" "release.lua" "renew.lua" "roster.lua" "set_nx.lua" "swap.lua" "timed.lua"
     "transfer.lua" "turn.lua" "undo.lua" "lib/demoted.lua" "lib/fence.lua" "lib/holds.lua" "lib/queue.lua" "lib/turns.lua" "lib/value.lua"
+    "guard.lua" "read_group.lua" "shared/admit.lua" "shared/ask.lua" "shared/changes.lua" "shared/group.lua" "shared/hand_over.lua" "shared/join.lua"
+    "shared/leave.lua" "shared/undo.lua" "shared/view.lua"
 };
 
 const LUA_VALUE_CODEC_PREFIX: &str = "Value.";
 
+/// A variant of a script.
+#[derive(Clone, Copy, Default)]
+pub struct Form {
+    /// It grants nothing new.
+    pub is_frozen: bool,
+    /// It knows shared and counted holds, and takes the further keys and arguments of `lua/shared/group.lua`.
+    pub is_shared: bool,
+}
+
 /// Returns the script in `file` as it is sent to the upstream.
 pub fn assemble_script(file: &str) -> String {
-    assemble(file, false)
+    assemble_form(file, Form::default())
 }
 
-/// Returns the form of the script in `file` that grants nothing new.
-pub(super) fn assemble_frozen_script(file: &str) -> String {
-    assemble(file, true)
-}
-
-fn assemble(file: &str, is_frozen: bool) -> String {
+pub fn assemble_form(file: &str, form: Form) -> String {
     let [mut text, codec] =
-        [file, "lib/value.lua"].map(|file| preprocess_lua(&read_lua_file(file), injected_bug_name(), is_frozen));
+        [file, "lib/value.lua"].map(|file| preprocess_lua(&read_lua_file(file), injected_bug_name(), form));
     // Inline the `Value.` calls from last to first, so that a nested call is inlined before the call that contains it.
     while let Some(start) = text.rfind(LUA_VALUE_CODEC_PREFIX) {
         let inlined = inline_lua_call(&text[start..], &codec).expect("lib/value.lua defines the function");
@@ -53,15 +59,21 @@ fn read_lua_file(file: &str) -> String {
 }
 
 /// Expands `-- include` lines, applies the `-- bug` lines of the injected `bug`, and blanks comment lines.
-fn preprocess_lua(source: &str, bug: Option<&str>, is_frozen: bool) -> String {
+fn preprocess_lua(source: &str, bug: Option<&str>, form: Form) -> String {
     let (mut text, mut replacement) = (String::new(), None);
     for line in source.lines().map(str::trim) {
+        let tags = [("-- frozen: ", form.is_frozen), ("-- shared: ", form.is_shared), ("-- plain: ", !form.is_shared)];
+        let tagged = tags.into_iter().find_map(|(tag, is_kept)| Some((line.strip_prefix(tag)?, is_kept)));
         if let Some((id, code)) = line.strip_prefix("-- bug ").and_then(|marker| marker.split_once(':')) {
             replacement = replacement.or((bug == Some(id)).then(|| code.trim()));
         } else if let Some(file) = line.strip_prefix("-- include ") {
-            text += &preprocess_lua(&read_lua_file(file), bug, is_frozen);
-        } else if let Some(code) = line.strip_prefix("-- frozen: ") {
-            text.extend(if is_frozen { [code, "\n"] } else { [""; 2] });
+            text += &preprocess_lua(&read_lua_file(file), bug, form);
+        } else if let Some((code, is_kept)) = tagged {
+            match code.strip_prefix("include ") {
+                _ if !is_kept => {}
+                Some(file) => text += &preprocess_lua(&read_lua_file(file), bug, form),
+                None => text.extend([code, "\n"]),
+            }
         } else {
             text.extend([if line.starts_with("--") { "" } else { replacement.take().unwrap_or(line) }, "\n"]);
         }
@@ -130,15 +142,19 @@ mod tests {
     #[test]
     fn a_bug_marker_replaces_the_next_line_only_while_it_is_active() {
         let source = "a()\n  -- bug one: x:b(1)\n  -- bug two:\n  b()\nc()\n";
-        assert_eq!(preprocess_lua(source, None, false), "a()\nb()\nc()\n");
-        assert_eq!(preprocess_lua(source, Some("one"), false), "a()\nx:b(1)\nc()\n");
-        assert_eq!(preprocess_lua(source, Some("two"), false), "a()\n\nc()\n");
+        assert_eq!(preprocess_lua(source, None, Form::default()), "a()\nb()\nc()\n");
+        assert_eq!(preprocess_lua(source, Some("one"), Form::default()), "a()\nx:b(1)\nc()\n");
+        assert_eq!(preprocess_lua(source, Some("two"), Form::default()), "a()\n\nc()\n");
     }
 
     #[test]
-    fn frozen_code_is_only_in_the_frozen_form() {
-        let forms = [false, true].map(|is_frozen| preprocess_lua("a()\n  -- frozen: b()\nc()\n", None, is_frozen));
-        assert_eq!(forms, ["a()\nc()\n", "a()\nb()\nc()\n"]);
+    fn tagged_code_is_only_in_its_form() {
+        let source = "a()\n  -- frozen: b()\n-- shared: c()\n-- plain: d()\n";
+        let text = |is_frozen, is_shared| preprocess_lua(source, None, Form { is_frozen, is_shared });
+        assert_eq!(
+            [text(false, false), text(true, false), text(true, true)],
+            ["a()\nd()\n", "a()\nb()\nd()\n", "a()\nb()\nc()\n"]
+        );
     }
 
     #[test]

@@ -10,6 +10,7 @@ pub(crate) mod source;
 use std::sync::{LazyLock, OnceLock};
 
 pub(crate) use args::{FieldWriter, ScriptArgs};
+pub(crate) use loader::Form;
 use lockgate_resp::protocol::number::parse_length_line;
 use lockgate_upstream::call::{CallError, Caller};
 use min_replicas::{REDIS_6_CHECK_LUA, REDIS_6_DETECTED_REPLIES};
@@ -22,7 +23,10 @@ pub struct Script {
     /// The text for Redis 6, where the script runs in a transaction to obey `min-replicas-to-write`.
     unchecked: ScriptSource,
     effect: ScriptEffect,
+    file: &'static str,
     text: String,
+    /// The frozen form, the shared form, and the one that is both.
+    forms: [OnceLock<Box<Script>>; 3],
     timed: OnceLock<Box<Script>>,
     clockless: OnceLock<Box<Script>>,
 }
@@ -37,25 +41,42 @@ enum ScriptEffect {
 }
 
 impl Script {
-    fn new(text: String, effect: ScriptEffect) -> Self {
+    fn new(file: &'static str, text: String, effect: ScriptEffect) -> Self {
         let check = if effect == ScriptEffect::Reads { "" } else { REDIS_6_CHECK_LUA };
         let (source, unchecked) = (ScriptSource::new(&format!("{check}{text}")), ScriptSource::new(&text));
-        Script { source, unchecked, effect, text, timed: OnceLock::new(), clockless: OnceLock::new() }
+        let (forms, timed, clockless) = Default::default();
+        Script { source, unchecked, effect, file, text, forms, timed, clockless }
+    }
+
+    #[inline]
+    pub(crate) fn in_form(&self, form: Form) -> &Script {
+        let index = (usize::from(form.is_frozen) + 2 * usize::from(form.is_shared)).checked_sub(1);
+        let build = || Box::new(Script::new(self.file, loader::assemble_form(self.file, form), self.effect));
+        index.map_or(self, |index| self.forms[index].get_or_init(build))
+    }
+
+    pub(crate) fn shared(&self) -> &Script {
+        self.in_form(Form { is_frozen: false, is_shared: true })
     }
 
     /// The same script with the master's time before its reply, which [`split_timed_reply`] reads.
     pub(crate) fn timed(&self) -> &Script {
         let text = || format!("local function run()\n{}end\n{}", self.text, loader::assemble_script("timed.lua"));
-        self.timed.get_or_init(|| Box::new(Script::new(text(), self.effect)))
+        self.timed.get_or_init(|| Box::new(Script::new(self.file, text(), self.effect)))
     }
 
     /// The same script for an upstream that denies it `TIME`. It takes the seconds and microseconds as two further arguments instead.
     pub(crate) fn clockless(&self) -> &Script {
         let text = || {
             let body = self.text.replace("redis.call('TIME')", "NOW").replace("command('TIME')", "NOW");
-            format!("local NOW = {{table.remove(ARGV, #ARGV - 1), table.remove(ARGV)}} {body}")
+            format!("local NOW = {{table.remove(ARGV, #ARGV - 1), table.remove(ARGV), is_estimate = true}} {body}")
         };
-        self.clockless.get_or_init(|| Box::new(Script::new(text(), self.effect)))
+        self.clockless.get_or_init(|| Box::new(Script::new(self.file, text(), self.effect)))
+    }
+
+    /// The request for a caller that has a connection of its own, and knows whether the server has the script.
+    pub(crate) fn to_request(&self, args: &ScriptArgs, uses_digest: bool) -> Vec<u8> {
+        if uses_digest { self.source.evalsha_request(args) } else { self.source.eval_request(args) }
     }
 
     /// Runs the script and returns its raw reply.
@@ -97,12 +118,9 @@ pub(crate) fn split_timed_reply(raw: &[u8]) -> (Option<u64>, &[u8]) {
 
 macro_rules! script {
     ($doc:literal, $name:ident, $file:literal, $effect:ident) => {
-        script!($doc, $name, $file, $effect, assemble_script);
-    };
-    ($doc:literal, $name:ident, $file:literal, $effect:ident, $assemble:ident) => {
         #[doc = $doc]
         pub static $name: LazyLock<Script> =
-            LazyLock::new(|| Script::new(loader::$assemble($file), ScriptEffect::$effect));
+            LazyLock::new(|| Script::new($file, loader::assemble_script($file), ScriptEffect::$effect));
     };
 }
 
@@ -110,10 +128,8 @@ script!("Attempts to acquire a lock.", ACQUIRE, "acquire.lua", Grants);
 script!("Runs `SET NX` on a lock key.", SET_NX, "set_nx.lua", Grants);
 script!("Confirms a claim, undoes a grant or checks the key.", HAND_OVER, "hand_over.lua", Writes);
 script!("Releases a lock and hands it over atomically.", RELEASE, "release.lua", Writes);
-script!("[`ACQUIRE`] on a frozen lock.", FROZEN_ACQUIRE, "acquire.lua", Grants, assemble_frozen_script);
-script!("[`SET_NX`] on a frozen lock.", FROZEN_SET_NX, "set_nx.lua", Grants, assemble_frozen_script);
-script!("[`HAND_OVER`] on a frozen lock.", FROZEN_HAND_OVER, "hand_over.lua", Writes, assemble_frozen_script);
-script!("[`RELEASE`] on a frozen lock.", FROZEN_RELEASE, "release.lua", Writes, assemble_frozen_script);
+script!("Reads shared or counted holds.", READ_GROUP, "read_group.lua", Reads);
+script!("Prepares the keys that a guard of a shared or counted hold watches.", GUARD, "guard.lua", Reads);
 script!("Replaces the stored freezes.", SWAP, "swap.lua", Writes);
 script!("Runs several non-waiting acquires and releases.", BATCH, "batch.lua", Writes);
 script!("Checks whether the user may run batches.", MAY_BATCH, "may_batch.lua", Reads);
@@ -130,7 +146,6 @@ script!("Writes an imported lock.", IMPORT, "import.lua", Writes);
 script!("Removes registrations that have no waiter.", CLEAN, "clean.lua", Writes);
 script!("Reads locks on which this node has a lease.", INSPECT, "inspect.lua", Reads);
 // A recovery sends these two on a connection of its own.
-#[cfg(feature = "testing")]
 script!("Restores leases and deletes holds that have ended.", RECLAIM, "reclaim.lua", Reads);
 #[cfg(feature = "testing")]
 script!("Changes and reads the roster.", ROSTER, "roster.lua", Reads);

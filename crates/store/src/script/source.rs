@@ -24,6 +24,10 @@ impl ScriptSource {
         args.to_request(&self.eval_prefix)
     }
 
+    pub fn evalsha_request(&self, args: &ScriptArgs) -> Vec<u8> {
+        args.to_request(&self.evalsha_prefix)
+    }
+
     /// Runs the script through `send`. `support` records which script commands the connection's user may run. Pass `may_be_final = false`
     /// if the caller may retry the script; no command may then be pipelined behind `position`.
     pub async fn run<E>(
@@ -55,7 +59,7 @@ impl ScriptSource {
                 }
             }
         }
-        let reply = send(args.to_request(&self.evalsha_prefix)).await?;
+        let reply = send(self.evalsha_request(args)).await?;
         if !reply.starts_with(b"-NOSCRIPT") || injected_bug("no-retry-after-noscript") {
             return Ok(reply);
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
+use crate::group::{Conflict, parse_holds};
 use crate::import::ImportOutcome;
 use crate::reply::Reply::{self, Integer, Text};
 use crate::reply::parse_time_us;
@@ -46,6 +47,9 @@ impl ScriptReplyDecoder {
             [Text(status), Integer(fence), Text(registered)] if status == b"granted" => {
                 Ok(AcquireScriptReply::Granted(grant(*fence)?, Some(CallId::parse(registered))))
             }
+            [Text(status), Text(reason), Integer(number)] if status == b"conflict" => {
+                Err(Conflict::parse(reason, *number)?.to_error(input.key, sent.value_spec.mode()))
+            }
             [Text(status), Text(before), Text(current)] if status == b"repeat" => {
                 Ok(AcquireScriptReply::Repeated(parse_grant(current)?, before.as_slice().into()))
             }
@@ -82,6 +86,9 @@ impl ScriptReplyDecoder {
                 let held = HeldLock::new(value, *pttl).ensure_is_lock(input.key, input.treats_any_value_as_lock())?;
                 HandOverScriptReply::StillHeld(held, CallId::parse(registered))
             }
+            [Text(status), parts @ ..] if status == b"group" => {
+                HandOverScriptReply::Group(self.decode_group_step(parts)?)
+            }
             parts => {
                 let (recipient, registered) = self.recipient(parts, input)?;
                 HandOverScriptReply::HandedToWaiter(recipient, registered)
@@ -105,9 +112,22 @@ impl ScriptReplyDecoder {
         };
         let (hand_over, registered) = match parts {
             [Text(status), Text(registered)] if status == b"free" => (None, CallId::parse(registered)),
+            [Text(status), parts @ ..] if status == b"group" => {
+                return Ok(ReleaseScriptReply { group: Some(self.decode_group_step(parts)?), forced_value, ..result });
+            }
             parts => self.recipient(parts, input).map(|(recipient, registered)| (Some(recipient), registered))?,
         };
         Ok(ReleaseScriptReply { hand_over, registered_waiter: Some(registered), forced_value, ..result })
+    }
+
+    /// Decodes what `lua/shared/admit.lua` returns.
+    fn decode_group_step(&self, parts: &[Reply]) -> Result<Box<GroupStep>> {
+        let [Text(marker), Integer(pttl), Text(registered), holds @ ..] = parts else { return Err(unexpected_reply()) };
+        let holds = parse_holds(holds)?;
+        if let Some(highest) = holds.iter().filter_map(|hold| Some(LockValue::parse(&hold.value)?.fence)).max() {
+            self.fences.observe_fence(highest.0, self.fences.upstream_now_us());
+        }
+        Ok(Box::new(GroupStep { marker: HeldLock::new(marker, *pttl), registered: CallId::parse(registered), holds }))
     }
 
     /// Decodes the reply of `lua/acquire_all.lua`. `value` is the lock value that the script wrote to free keys.
@@ -216,6 +236,14 @@ fn parse_fence(fence: i64) -> Result<Fence> {
 
 fn parse_grant(value: &[u8]) -> Result<Grant> {
     Ok(Grant { fence: LockValue::parse(value).ok_or_else(unexpected_reply)?.fence, value: value.into() })
+}
+
+/// The value that a release script's reply says has ended.
+pub fn ended_value(reply: &Reply) -> Option<&[u8]> {
+    match reply {
+        Text(value) => Some(value),
+        reply => reply.as_array().ok()?.first().and_then(ended_value),
+    }
 }
 
 /// Parses a release script's outcome: the value that has ended, or a result code.

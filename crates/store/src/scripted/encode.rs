@@ -6,14 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::companion::{KeyLayout, QUEUE_KEY_PREFIX};
 use crate::error::{Result, unexpected_reply};
 use crate::fences::FenceAllocator;
+use crate::group::GroupArgs;
 use crate::import::ImportedLock;
 use crate::lease::Lease;
 use crate::script::{self, FieldWriter, Script, ScriptArgs};
 use crate::transition::*;
-use lockgate_core::domain::{CallId, LockKey, PriorityLevel};
+use lockgate_core::domain::{CallId, LockKey, OwnerId, PriorityLevel};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
-use lockgate_core::locks::rank::{self, PriorityRankParts};
+use lockgate_core::locks::rank::{self, PriorityRankParts, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RankInput, ValueSpec};
+use lockgate_core::mode::{LockMode, admissible_prefix};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{NewValue, write_node_and_call_id};
 use lockgate_upstream::capabilities::Capabilities;
@@ -36,6 +38,10 @@ impl ScriptEncoder {
         self.configured_layout.adapted_to(&self.capabilities)
     }
 
+    pub fn group_args<'a>(&'a self, key: &'a LockKey) -> GroupArgs<'a> {
+        GroupArgs { layout: self.key_layout(), node: &self.node, key }
+    }
+
     pub fn encode_acquire(&self, input: &GrantInput<'_>, attempt: &AcquireAttempt) -> (&'static Script, ScriptArgs) {
         let mut args = self.common_grant_args(input);
         self.push_value_and_lease(&mut args, attempt, input.context);
@@ -54,7 +60,11 @@ impl ScriptEncoder {
         let replacement = self.fences.undo_task_for_stale_claim(task);
         let (mut args, mut confirmed) = (self.common_grant_args(input), None);
         match replacement.as_ref().unwrap_or(task) {
-            HandOverTask::Check => args.push_all(&[b"", b"", b"", b"", b""]),
+            HandOverTask::Check | HandOverTask::Verify(_) => args.push_all(&[b"", b"", b"", b"", b""]),
+            // The script admits a shared or counted waiter, and those behind it, as on a free lock.
+            HandOverTask::Confirm { claim, offer } if !offer.value_spec.mode().is_exclusive() => {
+                args.push_all(&[b"back", claim, b"", b"", b""])
+            }
             HandOverTask::Undo(value) => args.push_all(&[b"back", value, b"", b"", b""]),
             HandOverTask::Confirm { claim, offer } => {
                 let grant = confirmed.insert(offer.value_spec.grant_from_claim(claim).ok_or_else(unexpected_reply)?);
@@ -162,8 +172,9 @@ impl ScriptEncoder {
         args.push_number(self.fences.fence_floor());
         match *lock {
             ImportedLock::Plain { value, lease_ms } => args.push_optional(lease_ms).push_all(&[b"none", value, b""]),
-            ImportedLock::Fenced { owner, fence, level, acquired_at_ms, meta, lease_ms } => {
-                let value = NewValue::new(owner, level, acquired_at_ms, &self.node, CallId(0)).with_meta(meta);
+            ImportedLock::Fenced { owner, fence, level, mode, acquired_at_ms, meta, lease_ms } => {
+                let value =
+                    NewValue { mode, meta, ..NewValue::new(owner, level, acquired_at_ms, &self.node, CallId(0)) };
                 args.push_number(lease_ms).push_optional(fence.map(|fence| fence.0)).push(owner);
                 args.push_with(|out| value.write_after_fence(out))
             }
@@ -210,13 +221,13 @@ impl ScriptEncoder {
 pub(crate) fn extend_script_args(
     ExtendLeaseInput { key, owner, fence, lease_ms, is_rule_key }: ExtendLeaseInput<'_>,
 ) -> ScriptArgs {
-    let mut args = ScriptArgs::new(&[&key.name], &[owner]);
+    let mut args = ScriptArgs::new(&[key.lock_name()], &[owner]);
     args.push_optional(fence.map(|fence| fence.0)).push_number(lease_ms).push_flag(is_rule_key);
     args
 }
 
 pub(crate) fn renew_script_args(key: &LockKey, value: &[u8], lease_ms: u64) -> ScriptArgs {
-    ScriptArgs::new(&[&key.name], &[value, itoa::Buffer::new().format(lease_ms).as_bytes()])
+    ScriptArgs::new(&[key.lock_name()], &[value, itoa::Buffer::new().format(lease_ms).as_bytes()])
 }
 
 /// Returns the script that reads the holder of `key`, and its keys.
@@ -237,27 +248,58 @@ fn write_waiter_rank(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: b
     fields.append_number(tier.into()).end_field().append_number(head_start_us).end_field();
     fields.append_number(levels_below_critical.into()).append_padded(first_call_id.0, rank::CALL_ID_DIGITS);
     if may_queue {
-        write_waiter_fields(out, attempt.call, attempt.priority, &attempt.value_spec, claim_ms);
+        write_waiter_fields(out, attempt.call, attempt.priority, (&attempt.value_spec, None), claim_ms);
     }
 }
 
 /// Pushes one argument per waiter, in the format of a wait queue entry.
 pub(crate) fn push_offered_waiters(args: &mut ScriptArgs, offers: &[CandidateWaiter]) {
-    for offer in offers {
+    let is_shared = |offer: &&CandidateWaiter| offer.value_spec.mode() == LockMode::SHARED;
+    let readers = offers.iter().take_while(is_shared).count();
+    for (at, offer) in offers.iter().enumerate() {
+        let last_reader = offers[..readers].last().filter(|_| at < readers).map(|offer| offer.rank);
         args.push_with(|out| {
             FieldWriter(out).append(offer.rank.encode().as_bytes()).end_field().append_number(0);
-            write_waiter_fields(out, offer.call, offer.priority, &offer.value_spec, offer.claim_ms);
+            write_waiter_fields(out, offer.call, offer.priority, (&offer.value_spec, last_reader), offer.claim_ms);
         });
     }
 }
 
-/// Writes the fields of a wait queue entry that follow the rank and the timestamp; see `lua/lib/queue.lua`.
-fn write_waiter_fields(out: &mut Vec<u8>, call: CallId, level: PriorityLevel, spec: &ValueSpec, claim_ms: u64) {
+/// Writes the fields of a wait queue entry that follow the rank and the timestamp; see `lua/lib/queue.lua` and
+/// `lua/shared/admit.lua`. `last_reader` is the rank up to which all waiters of this node are shared.
+fn write_waiter_fields(
+    out: &mut Vec<u8>,
+    call: CallId,
+    level: PriorityLevel,
+    (spec, last_reader): (&ValueSpec, Option<WaiterRank>),
+    claim_ms: u64,
+) {
     let (mut fields, owner) = (FieldWriter(out), spec.display_owner());
     fields.end_field().append_number(claim_ms).end_field();
-    Lease::of(spec).write(fields.0);
+    match *spec {
+        ValueSpec::Lock { lease_ms, mode, .. } if !mode.is_exclusive() => {
+            fields
+                .append(b"N")
+                .append_padded(lease_ms, 16)
+                .append_padded(mode.limit().unwrap_or(0), 9)
+                .append_padded(mode.permits(), 9);
+            fields.append(last_reader.as_ref().map(WaiterRank::encode).unwrap_or_default().as_bytes());
+        }
+        _ => Lease::of(spec).write(fields.0),
+    }
     fields.end_field().append_number(level.number().into()).end_field().append_call_id(call).end_field();
     fields.append_number(owner.len() as u64).end_field().append(owner).append(spec.display_meta());
+}
+
+/// The options of `lua/shared/admit.lua` and `lua/shared/hand_over.lua`.
+pub(crate) fn admission_options(offers: &[CandidateWaiter], owners_to_verify: &[OwnerId]) -> Vec<u8> {
+    let mut options = Vec::new();
+    let mut fields = FieldWriter(&mut options);
+    fields.append_number(admissible_prefix(offers.iter().map(|offer| offer.value_spec.mode())) as u64);
+    for owner in owners_to_verify {
+        fields.end_field().append(owner.as_bytes());
+    }
+    options
 }
 
 /// Pushes the owner and the other conditions of a release; see `lua/release.lua`.

@@ -7,9 +7,10 @@ use crate::lease_registry::{LeaseRegistry, Receipt};
 use crate::transition::*;
 use lockgate_core::domain::{Fence, LockKey, SetNxExpiry};
 use lockgate_core::grant::AcquireAttempt;
+use lockgate_core::group::GroupMarker;
 use lockgate_core::locks::{Grant, GrantRecipient, HandOverTask, ValueSpec};
 use lockgate_core::reclaim::{Fact, KeyState};
-use lockgate_core::value::LockValue;
+use lockgate_core::value::{LockValue, is_same_hold, mode_of};
 
 /// Records the effects of one reply. Every method fails if the reply came from an epoch that this node has left.
 pub struct ReplyRecorder<'a> {
@@ -35,6 +36,10 @@ impl ReplyRecorder<'_> {
             {
                 Ok(())
             }
+            AcquireScriptReply::Repeated(grant, before) if mode_of(before) != attempt.value_spec.mode() => {
+                self.end_hold(input.key, before)?;
+                self.grant(input.key, grant, &attempt.value_spec)
+            }
             AcquireScriptReply::Granted(grant, _) | AcquireScriptReply::Repeated(grant, _) => {
                 self.grant(input.key, grant, &attempt.value_spec)
             }
@@ -49,25 +54,35 @@ impl ReplyRecorder<'_> {
         task: &HandOverTask,
         reply: &HandOverScriptReply,
     ) -> Result<()> {
-        if let (HandOverTask::Undo(value), HandOverScriptReply::Free(_) | HandOverScriptReply::HandedToWaiter(..)) =
-            (task, reply)
-            && let Some(undone) = LockValue::parse(value).filter(|undone| !undone.is_claim)
+        let has_ended = |undone: &[u8]| match reply {
+            HandOverScriptReply::Free(_) | HandOverScriptReply::HandedToWaiter(..) => true,
+            HandOverScriptReply::Group(step) => !step.holds.iter().any(|hold| is_same_hold(&hold.value, undone)),
+            _ => false,
+        };
+        if let HandOverTask::Undo(value) = task
+            && has_ended(value)
         {
-            self.end(input.key, undone.fence)?;
+            self.end_hold(input.key, value)?;
         }
         match (reply, task) {
             (HandOverScriptReply::HandedToWaiter(recipient, _), _) => self.recipient(input, recipient),
             (HandOverScriptReply::Confirmed(grant, _), HandOverTask::Confirm { offer, .. }) => {
                 self.grant(input.key, grant, &offer.value_spec)
             }
+            (HandOverScriptReply::Group(step), _) => self.group_step(input.key, step),
             _ => Ok(()),
         }
     }
 
     #[inline]
     pub(crate) fn release(&self, input: &GrantInput<'_>, reply: &ReleaseScriptReply) -> Result<()> {
-        if reply.outcome == HolderOutcome::Applied {
+        if !reply.ended_shared.is_empty() {
+            reply.ended_shared.iter().try_for_each(|value| self.end_hold(input.key, value))?;
+        } else if reply.outcome == HolderOutcome::Applied {
             self.end(input.key, reply.ended_fence)?;
+        }
+        if let Some(step) = &reply.group {
+            self.group_step(input.key, step)?;
         }
         reply.hand_over.as_ref().map_or(Ok(()), |recipient| self.recipient(input, recipient))
     }
@@ -81,11 +96,25 @@ impl ReplyRecorder<'_> {
     }
 
     pub fn lease(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<()> {
-        self.record(key, Fact::Lease { value, fence: fence_of(value), lease_ms, is_renewal: false })
+        self.record(&key.for_value(value), Fact::Lease { value, fence: fence_of(value), lease_ms, is_renewal: false })
     }
 
     pub fn renewal(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<()> {
-        self.record(key, Fact::Lease { value, fence: fence_of(value), lease_ms, is_renewal: true })
+        self.record(&key.for_value(value), Fact::Lease { value, fence: fence_of(value), lease_ms, is_renewal: true })
+    }
+
+    /// Records the end of the `LOCK.*` hold that had `value`.
+    fn end_hold(&self, key: &LockKey, value: &[u8]) -> Result<()> {
+        let hold = LockValue::parse(value).filter(|hold| !hold.is_claim);
+        hold.map_or(Ok(()), |hold| self.end(&key.for_value(value), hold.fence))
+    }
+
+    fn group_step(&self, key: &LockKey, step: &GroupStep) -> Result<()> {
+        // Without tracking, a node has to be told that it has the turn.
+        if GroupMarker::parse(&step.marker.value).is_some_and(|marker| marker.has_turn()) {
+            self.change_hints.inspect(|hints| hints.add(&key.name));
+        }
+        step.holds.iter().try_for_each(|hold| self.lease(key, &hold.value, hold.left_ms.unwrap_or(0)))
     }
 
     #[inline]
@@ -106,6 +135,7 @@ impl ReplyRecorder<'_> {
     #[inline]
     fn grant(&self, key: &LockKey, Grant { fence, value }: &Grant, spec: &ValueSpec) -> Result<()> {
         match *spec {
+            ValueSpec::Lock { lease_ms, mode, .. } if !mode.is_exclusive() => self.lease(key, value, lease_ms),
             ValueSpec::Lock { lease_ms, .. } => {
                 self.record(key, Fact::Lease { value, fence: *fence, lease_ms, is_renewal: false })
             }

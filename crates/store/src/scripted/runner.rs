@@ -10,6 +10,7 @@ use crate::change_hints::ChangeHints;
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
 use crate::fences::{FenceAllocator, parse_replication_id};
 use crate::freezes::Freezes;
+use crate::group::KnownGroups;
 use crate::lease_registry::{LeaseRegistry, Receipt, Timing};
 use crate::reply::Reply;
 use crate::script::{Script, ScriptArgs, split_timed_reply};
@@ -29,6 +30,7 @@ pub struct ScriptRunner {
     pub capabilities: Arc<Capabilities>,
     pub change_hints: ChangeHints,
     pub freezes: Arc<Freezes>,
+    pub groups: Arc<KnownGroups>,
     /// Notified when the upstream replies `-READONLY`.
     pub readonly_error_seen: Notify,
 }

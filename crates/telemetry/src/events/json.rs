@@ -88,8 +88,13 @@ fn serialize_event_kind_fields<M: SerializeMap>(kind: &LockEventKind<'_>, map: &
     let ms = |us: &Option<u64>| us.map(|us| us / 1000);
     match kind {
         LockEventKind::Queued { level } => map.serialize_entry("priority", level.name()),
-        LockEventKind::Acquired { waited_us, lease_ms } => {
+        LockEventKind::Acquired { waited_us, lease_ms, mode } => {
             map.serialize_entry("waited_ms", &ms(waited_us))?;
+            if !mode.is_exclusive() {
+                map.serialize_entry("mode", mode.name())?;
+                map.serialize_entry("limit", &mode.limit())?;
+                map.serialize_entry("permits", &mode.permits())?;
+            }
             map.serialize_entry("ttl_ms", lease_ms)
         }
         LockEventKind::Ended { elapsed_us, may_wait, .. } => {
@@ -153,7 +158,7 @@ mod tests {
     #[test]
     fn an_event_includes_kind_time_lock_and_node() {
         let key = LockKey::new(3, b"orders:1");
-        let kind = LockEventKind::Acquired { waited_us: Some(1500), lease_ms: Some(30_000) };
+        let kind = LockEventKind::Acquired { waited_us: Some(1500), lease_ms: Some(30_000), mode: Default::default() };
         let event = LockEvent { kind, key: &key, owner: b"ann", fence: Some(Fence(7)), at_ms: 5, client: None };
         let json_event: Value = serde_json::from_str(&lock_event_json(&event, "n1").expect("an event")).expect("JSON");
         assert_eq!(

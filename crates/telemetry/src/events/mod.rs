@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{Fence, LockKey, PriorityLevel};
+use lockgate_core::mode::LockMode;
 
 /// How a request to acquire a lock ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +38,7 @@ pub enum LockEventKind<'a> {
     Queued { level: PriorityLevel },
     /// A lock was acquired or reacquired. `waited_us` is `None` if the request was not allowed to wait. `lease_ms` is `None` if the lock
     /// has no expiry.
-    Acquired { waited_us: Option<u64>, lease_ms: Option<u64> },
+    Acquired { waited_us: Option<u64>, lease_ms: Option<u64>, mode: LockMode },
     /// A lock call has arrived. A call for several keys is reported under its first key. `rule` is the pattern of the matching rule.
     Requested { rule: Option<&'a str> },
     /// A lock call has ended, `elapsed_us` after it arrived.

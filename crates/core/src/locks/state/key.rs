@@ -13,6 +13,8 @@ pub struct ObservedKeyState {
     pub is_watched: bool,
     /// The last value read by the connection that watches the key. Script replies may report older values.
     pub last_value: Option<Arc<[u8]>>,
+    /// The key was last seen with shared or counted holds, whose leases end one by one.
+    pub has_group: bool,
     expires_at: Option<MonotonicTime>,
     /// When the key's holder was last read.
     pub checked_at: MonotonicTime,
@@ -32,7 +34,7 @@ impl ObservedKeyState {
 
     pub fn record_extension(&mut self, lease_ms: u64, now: MonotonicTime) {
         self.lease_version += 1;
-        self.set_expiry(Some(lease_ms), now);
+        self.set_earlier_expiry(self.expires_at.filter(|_| self.has_group), Some(lease_ms), now);
     }
 
     /// Records that the key is free, or may be.

@@ -88,6 +88,10 @@ impl ScriptBacklog {
         !self.grants_to_undo.is_empty() || self.claim_to_confirm.is_some()
     }
 
+    pub fn script_in_flight(&self) -> Option<&QueueScript> {
+        self.in_flight.as_ref().map(|(job, _)| job)
+    }
+
     pub fn claim_in_flight(&self) -> Option<&LockClaim> {
         if let Some((QueueScript::Confirm(claim), _)) = &self.in_flight { Some(claim) } else { None }
     }

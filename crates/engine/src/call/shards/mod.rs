@@ -557,7 +557,7 @@ mod tests {
         AcquireRequest {
             call: CallId(call),
             caller: Principal::Owner(owner.clone()),
-            value_spec: ValueSpec::Lock { owner, lease_ms: 1000, meta: b""[..].into() },
+            value_spec: ValueSpec::Lock { owner, lease_ms: 1000, meta: b""[..].into(), mode: Default::default() },
             priority: PriorityLevel::Normal,
             may_wait: true,
             ticket_ms: 0,

@@ -12,6 +12,7 @@ use crate::wire::{
     encoded, error_reply, is_error, is_nil,
 };
 use lockgate_core::domain::{Db, Fence, LockKey};
+use lockgate_core::group::is_group_marker;
 use lockgate_core::value::LockValue;
 use lockgate_engine::{LockService, RESERVED_KEY_ERROR};
 use lockgate_resp::commands::lock_args::LockGuardArgs;
@@ -19,6 +20,7 @@ use lockgate_resp::commands::{CommandTable, ConnectionEffect, DedicatedReason, H
 use lockgate_resp::protocol::frame::{self, Value};
 use lockgate_resp::protocol::unavailable::{self, CommandOutcome};
 use lockgate_store::{StoreError, companion};
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::connect::Identity;
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::link::dedicated::DedicatedLink;
@@ -26,6 +28,9 @@ use lockgate_upstream::link::dedicated::DedicatedLink;
 /// Maximum attempts of a `LOCK.GUARD`. It retries if the lock changes (for example, by a renewal) or the link breaks before the command
 /// ran.
 const GUARD_ATTEMPTS_MAX: u32 = 8;
+
+/// The same for a shared or counted hold. A mirror user has to watch the lock itself, which changes with every other holder.
+const GROUP_GUARD_ATTEMPTS_MAX: u32 = 64;
 
 /// Connection commands that change no state, but still cannot be guarded.
 const UNGUARDABLE_COMMANDS: [&str; 3] = ["echo", "ping", "readwrite"];
@@ -43,7 +48,7 @@ enum GuardError {
     MasterChanged,
 }
 
-pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs) -> SerialResult {
+pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs, lock_link: &LinkCaller) -> SerialResult {
     if conn.worker().router.is_quorum() {
         return Err(SerialError::reply(GUARD_ON_QUORUM_ERROR));
     }
@@ -57,11 +62,15 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs) -> Seri
     let entry = guard.guarded_command.first().and_then(|name| table.find(name));
     let mut key = conn.key().clone();
     // Only a script needs the mirror user (the upstream copy of the client's user). Lockgate has already authorized other commands.
-    if conn.auth.uses_mirror_user() && entry.is_none_or(|entry| entry.handling != Handling::Script) {
+    let is_mirrored = conn.auth.uses_mirror_user() && entry.is_some_and(|entry| entry.handling == Handling::Script);
+    if conn.auth.uses_mirror_user() && !is_mirrored {
         key.identity = Identity::Service;
     }
-    let mut failure = "";
-    for _ in 0..GUARD_ATTEMPTS_MAX {
+    let (mut failure, mut hold_guard_keys) = ("", None);
+    for attempts in 0..GROUP_GUARD_ATTEMPTS_MAX {
+        if attempts >= GUARD_ATTEMPTS_MAX && hold_guard_keys.is_none() {
+            break;
+        }
         // A master that is still recovering may lack this hold, or have one that has ended.
         let recovered = conn.worker().wait_for_recovery(LockKey::new(key.db, &guard.key));
         let epoch = conn.while_connected(recovered).await?;
@@ -71,11 +80,14 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs) -> Seri
         let mut attempt = LockGuardAttempt {
             link,
             epoch,
+            lock_link,
+            hold_guard_keys: hold_guard_keys.take().filter(|_| !is_mirrored),
             reply_buffer: Vec::new(),
             is_link_reusable: false,
             was_command_sent: false,
         };
         let outcome = attempt.run(conn, &guard, entry.is_some()).await;
+        hold_guard_keys = attempt.hold_guard_keys;
         if attempt.is_link_reusable && attempt.reply_buffer.is_empty() && attempt.link.scanner.is_between_frames() {
             links.dedicated.put_back(attempt.link);
         }
@@ -96,8 +108,11 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs) -> Seri
 }
 
 /// One attempt to run the guarded command, on a borrowed dedicated link.
-struct LockGuardAttempt {
+struct LockGuardAttempt<'a> {
     link: DedicatedLink,
+    lock_link: &'a LinkCaller,
+    /// The keys that change when the shared or counted hold ends. An attempt finds them, and the next watches them in place of the lock.
+    hold_guard_keys: Option<[Vec<u8>; 2]>,
     /// The master's open epoch before the attempt.
     epoch: Option<Arc<Epoch>>,
     reply_buffer: Vec<u8>,
@@ -107,12 +122,15 @@ struct LockGuardAttempt {
     was_command_sent: bool,
 }
 
-impl LockGuardAttempt {
+impl LockGuardAttempt<'_> {
     /// Runs the guarded command and replies to the client. After an unknown command, which may leave state, the link is not reused.
     async fn run(&mut self, conn: &mut Connection, guard: &LockGuardArgs, is_known: bool) -> Result<(), GuardError> {
         // Read enough for any owner name but no more, because the key may be a large data value.
         let end = BUFFERED_REQUEST_MAX_BYTES.to_string();
-        self.link.queue_request(&encoded(&[b"WATCH", &guard.key]));
+        self.link.queue_request(&match &self.hold_guard_keys {
+            Some([all, own]) => encoded(&[b"WATCH", all, own]),
+            None => encoded(&[b"WATCH", &guard.key]),
+        });
         self.link.queue_request(&encoded(&[b"GETRANGE", &guard.key, b"0", end.as_bytes()]));
         self.link.queue_request(&encoded(&[b"PTTL", &guard.key]));
         // Check the reply to `MULTI` before sending the command, which would run unguarded if `MULTI` were denied.
@@ -126,12 +144,16 @@ impl LockGuardAttempt {
             conn.send_reply(error);
             return Ok(());
         }
+        let refusal = match frame::decode(&first[1]) {
+            Ok(Value::Bulk(value)) if is_group_marker(value) => self.check_group(conn, guard).await?,
+            _ => fence_error(conn.worker().lock_service(), conn.key().db, guard, &first[1], &first[2]),
+        };
         let recovered = conn.worker().wait_for_recovery(LockKey::new(conn.key().db, &guard.key));
         let epoch = conn.while_connected(recovered).await.map_err(|_| GuardError::Disconnected)?;
         if epoch.as_ref().map(Arc::as_ptr) != self.epoch.as_ref().map(Arc::as_ptr) {
             return Err(GuardError::MasterChanged);
         }
-        if let Some(message) = fence_error(conn.worker().lock_service(), conn.key().db, guard, &first[1], &first[2]) {
+        if let Some(message) = refusal {
             conn.send_reply(&error_reply(message));
             self.link.queue_request(DISCARD_COMMAND);
             self.is_link_reusable = self.read_frame(conn).await.is_ok_and(|reply| !is_error(&reply));
@@ -164,6 +186,20 @@ impl LockGuardAttempt {
             None => {}
         }
         Ok(())
+    }
+
+    /// The error line unless a hold of the lock's group has the guard's fence.
+    async fn check_group(&mut self, conn: &Connection, guard: &LockGuardArgs) -> Result<Option<String>, GuardError> {
+        let key = LockKey::new(conn.key().db, &guard.key);
+        let prepared = conn.worker().lock_service().prepare_group_guard(self.lock_link, &key, guard.fence);
+        Ok(match conn.while_connected(prepared).await.map_err(|_| GuardError::Disconnected)? {
+            Ok(None) => Some(format!("FENCED invalid token {}: '{key}' is not held under it", guard.fence.0)),
+            Ok(keys) => {
+                self.hold_guard_keys = keys;
+                None
+            }
+            Err(error) => Some(error.to_string()),
+        })
     }
 
     /// Reads the reply to `EXEC`, and returns it if the command did not run. Otherwise stops where the command's own reply begins.

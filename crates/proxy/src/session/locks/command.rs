@@ -35,7 +35,10 @@ impl LockClient {
         }
         let answer = match request {
             LockRequest::Engine(call) => Box::pin(self.call_lock_engine(conn, command, call)).await?,
-            LockRequest::Guard(guard) => return Box::pin(run_lock_guard(conn, guard)).await,
+            LockRequest::Guard(guard) => {
+                let lock_link = self.request_context(conn).client_link;
+                return Box::pin(run_lock_guard(conn, guard, &lock_link)).await;
+            }
             LockRequest::Config(args) => {
                 LockAnswer::Reply(conn.while_connected(Box::pin(lock_config_reply(conn, args))).await?)
             }

@@ -6,7 +6,9 @@ use super::values::{
     parse_fence, parse_owner, parse_priority, parse_ttl, parse_wait_ms, set_option_once, syntax_error,
 };
 use crate::protocol::args::lowercase_into;
+use crate::protocol::number::parse_safe_integer;
 use lockgate_core::domain::{Fence, OwnerId, PriorityLevel};
+use lockgate_core::mode::{LIMIT_MAX, LockMode};
 
 const OPTION_NAME_MAX_BYTES: usize = "keepalive".len();
 const FENCE_OPTIONS_ERROR: &str =
@@ -37,6 +39,7 @@ pub struct AcquireArgs {
     /// Free-form metadata, visible to every client that can read the key.
     pub meta: Arc<[u8]>,
     pub binding: LockConnectionBinding,
+    pub mode: LockMode,
     /// If set, the call only resumes the owner's hold with this fencing token, and never takes the lock.
     pub fence: Option<Fence>,
 }
@@ -52,6 +55,7 @@ impl AcquireArgs {
         let owner = parse_owner(owner)?;
         let (mut ttl_ms, mut wait_ms, mut level, mut meta, mut binding) = (None, None, None, None, None);
         let (mut remaining, mut fence) = (options.iter(), None);
+        let (mut shared, mut limit, mut permits) = (None, None, None);
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
             match lowercase_into(option, &mut [0; OPTION_NAME_MAX_BYTES]).unwrap_or_default() {
@@ -61,13 +65,17 @@ impl AcquireArgs {
                     set_option_once(&mut level, option, parse_priority(value()?))?
                 }
                 b"fence" if positional_level.is_none() => set_option_once(&mut fence, option, parse_fence(value()?))?,
+                b"shared" => set_option_once(&mut shared, option, Ok(()))?,
+                b"limit" => set_option_once(&mut limit, option, parse_permit_count("LIMIT", value()?))?,
+                b"permits" => set_option_once(&mut permits, option, parse_permit_count("PERMITS", value()?))?,
                 b"meta" => set_option_once(&mut meta, option, Ok(value()?))?,
                 b"keepalive" => set_option_once(&mut binding, option, Ok(LockConnectionBinding::KeepAlive))?,
                 b"ephemeral" => set_option_once(&mut binding, option, Ok(LockConnectionBinding::Ephemeral))?,
                 _ => return Err(syntax_error(option)),
             }
         }
-        let describes_new_hold = wait_ms.is_some() || level.is_some() || meta.is_some();
+        let mode = to_mode(shared.is_some(), limit, permits)?;
+        let describes_new_hold = wait_ms.is_some() || level.is_some() || meta.is_some() || !mode.is_exclusive();
         if fence.is_some() && (describes_new_hold || binding != Some(LockConnectionBinding::KeepAlive)) {
             return Err(FENCE_OPTIONS_ERROR.to_owned());
         }
@@ -79,8 +87,33 @@ impl AcquireArgs {
             priority: positional_level.or(level),
             meta: meta.map(Arc::from).unwrap_or_default(),
             binding: binding.unwrap_or_default(),
+            mode,
             fence,
         })
+    }
+}
+
+fn parse_permit_count(name: &str, text: &[u8]) -> Result<u64, String> {
+    let count = parse_safe_integer(text, 1).filter(|count| *count <= LIMIT_MAX.into());
+    count.ok_or_else(|| format!("ERR {name} must be an integer from 1 to {LIMIT_MAX}"))
+}
+
+fn to_mode(is_shared: bool, limit: Option<u64>, permits: Option<u64>) -> Result<LockMode, String> {
+    match (is_shared, limit, permits) {
+        (true, Some(_), _) => {
+            Err("ERR SHARED and LIMIT exclude each other; use SHARED for any number of holders, or LIMIT".into())
+        }
+        (_, None, Some(_)) => {
+            Err("ERR PERMITS needs LIMIT, the number of permits that all holders have together".into())
+        }
+        (true, None, None) => Ok(LockMode::SHARED),
+        (false, None, None) => Ok(LockMode::EXCLUSIVE),
+        (false, Some(limit), permits) => {
+            let permits = permits.unwrap_or(1);
+            LockMode::counted(limit, permits).ok_or_else(|| {
+                format!("ERR PERMITS {permits} is above LIMIT {limit}, and could never be granted; ask for fewer")
+            })
+        }
     }
 }
 

@@ -1,9 +1,9 @@
 //! Parses `LOCK.*` commands into typed requests.
 //!
 //! ```text
-//! LOCK.ACQUIRE    key owner [TTL ms] [WAIT ms] [PRIORITY level] [META text] [KEEPALIVE | EPHEMERAL]
+//! LOCK.ACQUIRE    key owner [TTL ms] [WAIT ms] [PRIORITY level] [META text] [KEEPALIVE | EPHEMERAL] [SHARED | LIMIT n [PERMITS k]]
 //! LOCK.ACQUIRE    key owner [TTL ms] FENCE n KEEPALIVE
-//! LOCK.PRIORITY   key owner level [TTL ms] [WAIT ms] [META text] [KEEPALIVE | EPHEMERAL]
+//! LOCK.PRIORITY   key owner level [TTL ms] [WAIT ms] [META text] [KEEPALIVE | EPHEMERAL] [SHARED | LIMIT n [PERMITS k]]
 //! LOCK.RELEASE    key owner [FENCE n]
 //! LOCK.EXTEND     key owner ttl [FENCE n]          (also LOCK.REFRESH)
 //! LOCK.GUARD      key fence command [arg …]
@@ -12,6 +12,7 @@
 //! LOCK.PROMOTE    key owner level
 //! LOCK.POSITION   key owner
 //! LOCK.INFO       key
+//! LOCK.HOLDERS    key [OWNER owner]
 //! LOCK.OBSERVE    key fence [WAIT ms]
 //! LOCK.QUEUE      key [COUNT n]
 //! LOCK.HISTORY    key [COUNT n]
@@ -112,6 +113,7 @@ pub enum LockCommand {
     Extend { key: Arc<[u8]>, owner: OwnerId, ttl_ms: u64, fence: Option<Fence> },
     Transfer(LockTransferArgs),
     Info { key: Arc<[u8]> },
+    Holders { key: Arc<[u8]>, owner: Option<OwnerId> },
     Observe { key: Arc<[u8]>, seen_fence: i64, wait_ms: u64 },
     Position { key: Arc<[u8]>, owner: OwnerId },
     Cancel { key: Arc<[u8]>, owner: OwnerId },
@@ -160,6 +162,10 @@ impl LockCommand {
             }
             "lock.transfer" => LockCommand::Transfer(LockTransferArgs::parse(params)?),
             "lock.info" => LockCommand::Info { key: key() },
+            "lock.holders" => LockCommand::Holders {
+                key: key(),
+                owner: parse_single_option("owner", &params[1..])?.map(parse_owner).transpose()?,
+            },
             "lock.observe" => {
                 let wait_ms = parse_single_option("wait", &params[2..])?.map(parse_wait_ms).transpose()?.unwrap_or(0);
                 LockCommand::Observe { key: key(), seen_fence: parse_seen_fence(params[1])?, wait_ms }
@@ -264,6 +270,7 @@ impl LockCommand {
             LockCommand::Release { key, .. }
             | LockCommand::Extend { key, .. }
             | LockCommand::Info { key }
+            | LockCommand::Holders { key, .. }
             | LockCommand::Observe { key, .. }
             | LockCommand::Position { key, .. }
             | LockCommand::Cancel { key, .. }
@@ -317,6 +324,7 @@ impl LockCommand {
             | LockCommand::Cancel { owner, .. }
             | LockCommand::Promote { owner, .. } => [Some(owner), None],
             LockCommand::Info { .. }
+            | LockCommand::Holders { .. }
             | LockCommand::Queue { .. }
             | LockCommand::History { .. }
             | LockCommand::Force { .. }

@@ -41,7 +41,7 @@ impl Spec {
             return Ok(self.acquire_free_key(key, sender, attempt, (requester, offers), arrival_us));
         };
         match &attempt.value_spec {
-            ValueSpec::Lock { owner, lease_ms, meta } => {
+            ValueSpec::Lock { owner, lease_ms, meta, .. } => {
                 if let Some(fields) = LockValue::parse(&value).filter(|fields| fields.owner == owner.as_bytes()) {
                     // A provisional request only checks the holder, and leaves the hold unchanged.
                     if **meta == *PROVISIONAL_META && !fields.is_claim {
@@ -124,7 +124,7 @@ impl Spec {
 
     fn grant_to_caller(&mut self, key: &[u8], sender: &Sender, attempt: &AcquireAttempt) -> Grant {
         match &attempt.value_spec {
-            ValueSpec::Lock { owner, lease_ms, meta } => {
+            ValueSpec::Lock { owner, lease_ms, meta, .. } => {
                 let fence = self.next_fence(sender.floor, sender.ahead_us);
                 let name = format_call_field(&sender.node, attempt.call);
                 let value =

@@ -65,7 +65,7 @@ impl Spec {
         let at_ms = sender.sent_us / 1000;
         let name = format_call_field(waiter_node, *call);
         match form {
-            ValueSpec::Lock { owner, lease_ms, meta } => {
+            ValueSpec::Lock { owner, lease_ms, meta, .. } => {
                 let fence = self.next_fence(sender.floor, sender.ahead_us);
                 if is_own && waiter.sent_us == 0 {
                     let value = encode_lock_value(owner.as_bytes(), fence, *priority, at_ms, &name, meta);

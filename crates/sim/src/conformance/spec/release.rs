@@ -200,5 +200,7 @@ fn release_result(outcome: HolderOutcome) -> ReleaseScriptReply {
         ended_fence: Fence(0),
         forced_value: None,
         released_at_us: None,
+        ended_shared: Vec::new(),
+        group: None,
     }
 }

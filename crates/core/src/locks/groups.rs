@@ -1,0 +1,84 @@
+//! How a wait queue follows a lock that has a group. Room can appear while the key stays held, so the queue reads the marker to see when a
+//! script of its own may admit waiters.
+
+use super::event::{HandOverTask, ObservedLock, ValueSpec};
+use super::state::QueueScript;
+use super::wait_queue::WaitQueue;
+use crate::domain::{CallId, MonotonicTime};
+use crate::group::GroupMarker;
+use crate::mode::{LockMode, admissible_prefix};
+use crate::testing::injected_bug;
+use crate::value::owner_of;
+
+impl WaitQueue {
+    /// How many waiters a script needs: those that it could grant the lock to, and the one that it then registers.
+    pub(super) fn candidate_count(&self, is_skipped: impl Fn(CallId) -> bool) -> usize {
+        let waiters = (0..).map_while(|before| self.ranked_waiters.nth(before)).filter(|(_, id)| !is_skipped(*id));
+        admissible_prefix(waiters.map(|(_, id)| self.mode_of(id))).max(1) + 1
+    }
+
+    pub(super) fn mode_of(&self, id: CallId) -> LockMode {
+        self.calls[id].request.value_spec.mode()
+    }
+
+    pub(super) fn on_holds_found(&mut self, holds: &[ObservedLock], now: MonotonicTime) {
+        let job = self.scripts.script_in_flight().cloned();
+        for hold in holds {
+            let is_about_owner = |job: &&QueueScript| match job {
+                QueueScript::Undo(undo) => owner_of(&undo.value) == owner_of(&hold.value),
+                _ => true,
+            };
+            if let Some(job) = job.as_ref().filter(is_about_owner) {
+                self.record_replaced_grants(job, hold);
+            }
+            self.record_holder(hold, now);
+        }
+    }
+
+    /// Handles a marker in a script's reply or from the key watcher.
+    pub(super) fn record_group(&mut self, marker: &ObservedLock) {
+        let has_turn = marker.local_grantee.is_some();
+        if has_turn && !injected_bug("ignore-group-turn") {
+            self.key_state.mark_possibly_freed();
+            self.check_backoff.request_check();
+        }
+    }
+
+    /// Handles a marker that the key watcher has read, before it becomes the last value.
+    pub(super) fn on_group_observed(&mut self, observed_lock: &ObservedLock, marker: &GroupMarker) {
+        if observed_lock.local_grantee.is_some() && self.key_state.last_value.as_ref() != Some(&observed_lock.value) {
+            self.check_backoff.record_progress();
+        }
+        // A registration that kept this node's waiter out may have been removed without a script, as that of a dead node is.
+        if !marker.has_turn() && self.best_waiter().is_some_and(|best| marker.has_room_for(self.mode_of(best))) {
+            self.check_backoff.request_check();
+        }
+    }
+
+    /// After a script has granted one shared or counted hold without looking further, the next waiter may fit too.
+    pub(super) fn check_after_grant(&mut self, mode: LockMode) {
+        if !mode.is_exclusive() && !self.ranked_waiters.is_empty() {
+            self.check_backoff.record_progress();
+            self.check_backoff.request_check();
+        }
+    }
+
+    /// A shared waiter's registration promises that the waiters behind it are shared too, up to some rank. `id` may have broken that.
+    pub(super) fn on_waiter_inserted(&mut self, id: CallId) {
+        let is_last = || self.ranked_waiters.nth(self.ranked_waiters.len() - 1).is_some_and(|(_, last)| last == id);
+        let is_behind_reader = self.best_waiter().is_some_and(|best| self.mode_of(best) == LockMode::SHARED);
+        if is_behind_reader && self.mode_of(id) != LockMode::SHARED && !is_last() {
+            self.upstream_entry.invalidate();
+        }
+    }
+
+    /// The key's value does not show a shared or counted hold, so the script has to look for those of the calls that are being verified.
+    pub(super) fn verification_task(&self) -> Option<HandOverTask> {
+        let owners = self.unverified_grants.being_checked().filter_map(|id| match &self.calls[id].request.value_spec {
+            ValueSpec::Lock { owner, mode, .. } if !mode.is_exclusive() => Some(owner.clone()),
+            _ => None,
+        });
+        let owners: Vec<_> = owners.collect();
+        (!owners.is_empty() && !injected_bug("skip-group-verification")).then_some(HandOverTask::Verify(owners))
+    }
+}

@@ -1,0 +1,74 @@
+//! `LOCK.HOLDERS`: every hold of a lock, in any mode.
+
+use lockgate_core::domain::{LockKey, OwnerId};
+use lockgate_core::group::is_group_marker;
+use lockgate_core::mode::HOLDERS_MAX;
+use lockgate_core::value::{LockValue, owner_of};
+use lockgate_store::{HeldLock, HoldSelection};
+use lockgate_upstream::call::Caller;
+
+use super::clients::client_fields;
+use super::holders::{HolderQuery, HolderReport, find_holders};
+use super::listing::read_lock_state;
+use crate::call::LockComponents;
+use crate::reply::{CallResult, LockReply, array, bulk, integer};
+
+/// The holds that the other nodes are asked about in one request.
+const HOLDS_PER_QUERY_MAX: usize = 1000;
+
+pub async fn run_lock_holders<C: Caller>(
+    components: &LockComponents,
+    caller: &C,
+    key: LockKey,
+    owner: Option<OwnerId>,
+) -> CallResult {
+    let shared = &*components.shared;
+    let (held, owners) = read_lock_state(components, caller, &key).await?;
+    let mut holds = match held {
+        Some(held) if is_group_marker(&held.value) => {
+            let read = match &owner {
+                Some(owner) => {
+                    shared.store.read_holds(caller, &key.for_holder(owner.as_bytes()), HoldSelection::OfHolder).await?
+                }
+                None => shared.store.read_holds(caller, &key, HoldSelection::Some(HOLDERS_MAX)).await?,
+            };
+            if read.has_group() { read.holds } else { read.lock.into_iter().collect() }
+        }
+        Some(held) if !owners.is_empty() => owners.into_iter().map(|value| HeldLock { value, ..held }).collect(),
+        held => held.into_iter().collect(),
+    };
+    holds.retain(|hold| {
+        !hold.is_reserved_for_waiter() && owner.as_ref().is_none_or(|owner| owner.as_bytes() == owner_of(&hold.value))
+    });
+    let mut replies = Vec::with_capacity(holds.len());
+    for holds in holds.chunks(HOLDS_PER_QUERY_MAX) {
+        let queries: Vec<_> =
+            holds.iter().map(|hold| HolderQuery::new(&key.for_value(&hold.value), Some(hold))).collect();
+        replies.extend(
+            holds.iter().zip(find_holders(shared, &queries).await).map(|(hold, report)| holder_reply(hold, &report)),
+        );
+    }
+    Ok(array(replies))
+}
+
+fn holder_reply(hold: &HeldLock, HolderReport { holder, .. }: &HolderReport) -> LockReply {
+    let (fields, holder) = (LockValue::parse(&hold.value), holder.as_ref());
+    let field = |read: fn(LockValue<'_>) -> LockReply| fields.map_or(LockReply::Nil, read);
+    let acquired_at_ms =
+        fields.map(|fields| fields.acquired_at_ms).or(holder.map(|holder| holder.granted_at_us / 1000));
+    let node = fields.map(|fields| fields.node).or(holder.map(|holder| holder.node.as_bytes()));
+    let [client, client_name, user] = client_fields(holder.map(|holder| &holder.client));
+    LockReply::Map(vec![
+        ("owner", bulk(fields.map_or(&*hold.value, |fields| fields.owner))),
+        ("fence", field(|fields| integer(fields.fence.0))),
+        ("ttl", hold.left_ms.map_or(LockReply::Integer(-1), integer)),
+        ("permits", integer(fields.map_or(1, |fields| fields.mode().permits()))),
+        ("acquired_at", acquired_at_ms.map_or(LockReply::Nil, integer)),
+        ("meta", field(|fields| bulk(fields.meta))),
+        client,
+        client_name,
+        user,
+        ("priority", field(|fields| bulk(fields.priority.name()))),
+        ("node", node.map_or(LockReply::Nil, bulk)),
+    ])
+}

@@ -1,0 +1,77 @@
+//! Shared and counted holds survive a failover one by one.
+
+use super::client::{Client, LONG_MS, key};
+use super::deployment::{Deployment, NOTICE_TIME, ORDERED_GAP};
+use super::upstream::{Failure, Topology};
+use lockgate_testkit::Reply;
+
+const MODES: [(&str, &str); 2] = [("data", "SHARED"), ("jobs", "LIMIT 3")];
+
+fn try_hold(client: &mut Client, name: &str, owner: &str, mode: &str) -> Reply {
+    client.run(format!("LOCK.ACQUIRE {} {owner} TTL {LONG_MS} {mode}", key(name)).trim_end())
+}
+
+fn holds(client: &mut Client, name: &str) -> Vec<(String, i64)> {
+    let listed = client.run(&format!("LOCK.HOLDERS {}", key(name)));
+    listed.items().iter().map(|hold| (hold.field("owner").text(), hold.field("fence").int())).collect()
+}
+
+fn holds_survive(topology: Topology, failure: Failure) {
+    let mut deployment = Deployment::start(topology);
+    let [mut a, mut b] = deployment.clients();
+    for (name, mode) in MODES {
+        for owner in ["kept", "released", "released-elsewhere"] {
+            try_hold(&mut a, name, owner, mode).int();
+        }
+    }
+    a.acquire("downgraded", "ann");
+    a.acquire("was-exclusive", "ann");
+    try_hold(&mut b, "was-shared", "bob", "SHARED").int();
+    deployment.upstream.stop_replication();
+    std::thread::sleep(ORDERED_GAP);
+    for (name, mode) in MODES {
+        a.release(name, "released");
+        b.release(name, "released-elsewhere");
+        try_hold(&mut a, name, "near", mode).int();
+        try_hold(&mut b, name, "far", mode).int();
+    }
+    try_hold(&mut a, "downgraded", "ann", "SHARED").int();
+    a.release("was-exclusive", "ann");
+    b.release("was-shared", "bob");
+    ["downgraded", "was-exclusive"].iter().for_each(|name| assert!(try_hold(&mut b, name, "bob", "SHARED").int() > 0));
+    a.acquire("was-shared", "ann");
+    let names = ["data", "jobs", "downgraded", "was-exclusive", "was-shared"];
+    let before = names.map(|name| holds(&mut a, name));
+    let mut waiter =
+        deployment.enqueue(1, "jobs", "waiter", &format!("LOCK.ACQUIRE {} waiter LIMIT 3 WAIT 200000", key("jobs")));
+    std::thread::sleep(NOTICE_TIME);
+
+    deployment.upstream.fail(failure);
+    deployment.await_grants(0);
+    assert_eq!(names.map(|name| holds(&mut b, name)), before);
+    assert_eq!(try_hold(&mut a, "data", "writer", ""), Reply::Nil);
+    assert_eq!(try_hold(&mut a, "jobs", "fourth", "LIMIT 3"), Reply::Nil);
+    waiter.assert_waiting();
+    a.release("jobs", "far");
+    assert!(waiter.expect_grant() > before[1][2].1);
+}
+
+#[test]
+fn holds_survive_a_restart_from_an_old_snapshot() {
+    holds_survive(Topology::Single, Failure::Crash);
+}
+
+#[test]
+fn holds_survive_an_empty_restart() {
+    holds_survive(Topology::Single, Failure::EmptyRestart);
+}
+
+#[test]
+fn holds_survive_a_sentinel_failover() {
+    holds_survive(Topology::Sentinel, Failure::Crash);
+}
+
+#[test]
+fn holds_survive_a_cluster_failover() {
+    holds_survive(Topology::Cluster, Failure::Crash);
+}
