@@ -91,7 +91,7 @@ impl Seeds {
         let (runs, count, found, faults) = all.into_inner().unwrap();
         println!("{:?}, {runs} histories: {count:?} {faults:?}", self.topology);
         assert!(found.is_empty(), "{} of {runs} histories went wrong:\n{}", found.len(), found.join("\n"));
-        assert!(count.grants > 0, "nobody was ever granted anything");
+        assert!(count.grants > 0 && count.grants_in_all_modes > 0, "nobody was ever granted anything");
         faults
     }
 }

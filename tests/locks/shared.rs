@@ -3,6 +3,7 @@
 mod bad_input;
 mod contention;
 mod holds;
+mod model;
 mod order;
 mod tools;
 

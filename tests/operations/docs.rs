@@ -316,6 +316,8 @@ fn the_tutorials_do_what_they_say() {
     run_tutorial("ioredis.md", 1, &[]);
     run_tutorial("leader-election.md", 1, &[]);
     run_tutorial("shell.md", 3, &[]);
+    run_tutorial("readers-and-writer.md", 1, &[]);
+    run_tutorial("job-limit.md", 3, &[]);
 }
 
 #[test]

@@ -197,6 +197,9 @@ impl Conflict {
                 format!("this owner holds '{key}' exclusively; release it before asking with {asked}")
             }
             Conflict::Limit(0) => format!("this owner holds '{key}' as SHARED; release it before asking with {asked}"),
+            Conflict::Limit(limit) if wanted.limit().is_none() => {
+                format!("this owner holds '{key}' with LIMIT {limit}; release it before asking with {asked}")
+            }
             Conflict::Limit(limit) => {
                 format!(
                     "the holders of '{key}' have LIMIT {limit}, not {asked}; use theirs, or try again when they have all left"

@@ -78,8 +78,20 @@ impl Client {
         outcomes
     }
 
+    /// Sends a command with further options, and returns the call without recording it.
+    pub fn call_unrecorded(&mut self, key: &str, owner: &str, op: Op, options: &str) -> Call {
+        let mut args = command_args(key, owner, &op);
+        args.extend(options.split_whitespace().map(str::to_owned));
+        let exchange = self.exchange(&args, None);
+        self.to_call(&exchange, key, owner, op, exchange.result.as_ref().map_or_else(Clone::clone, outcome))
+    }
+
     fn record_call(&self, exchange: &Exchange, key: &str, owner: &str, op: Op, outcome: Outcome) {
-        self.recorder.record(Record::Call(Call {
+        self.recorder.record(Record::Call(self.to_call(exchange, key, owner, op, outcome)));
+    }
+
+    fn to_call(&self, exchange: &Exchange, key: &str, owner: &str, op: Op, outcome: Outcome) -> Call {
+        Call {
             id: exchange.id,
             conn: exchange.conn,
             node: Some(self.node),
@@ -89,7 +101,7 @@ impl Client {
             from_us: exchange.from_us,
             until_us: exchange.until_us,
             outcome,
-        }));
+        }
     }
 
     fn exchange(&mut self, args: &[String], timeout: Option<Duration>) -> Exchange {

@@ -6,6 +6,7 @@ mod faults;
 mod libraries;
 pub mod linearizability;
 mod losses;
+mod modes;
 pub mod multi_server;
 mod namespace;
 mod observers;

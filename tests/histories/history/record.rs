@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub enum Record {
     Run(Setup),
     Call(Call),
+    Round(Box<Round>),
     Closed(Closed),
     Fault(Fault),
     Held(Held),
@@ -59,6 +60,28 @@ impl Topology {
             Self::Quorum => key,
         }
     }
+}
+
+/// The calls of one owner on the lock that is taken in all modes.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Round {
+    pub mode: Mode,
+    pub acquire: Call,
+    /// `None` if the lock was not granted, or the lease was left to expire.
+    pub release: Option<Call>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Mode {
+    Exclusive,
+    Shared,
+    /// This many permits of [`Mode::LIMIT`].
+    Counted(u64),
+}
+
+impl Mode {
+    pub const LIMIT: u64 = 3;
 }
 
 /// One command of one client.

@@ -6,6 +6,7 @@ use super::client::Client;
 use super::faults::{FaultTargets, NodeHandle, ServerFaults};
 use super::libraries;
 use super::linearizability;
+use super::modes;
 use super::multi_server::{KeyReader, MultiServerUpstream};
 use super::namespace;
 use super::observers;
@@ -244,7 +245,11 @@ impl Run {
                 };
                 scope.spawn(|| workload_client.run())
             });
-            let clients: Vec<_> = clients.collect();
+            let mut clients: Vec<_> = clients.collect();
+            clients.extend((0..modes::CLIENT_COUNT).map(|number| {
+                let (world, client, rng) = (&world, client(number % 2), self.rng(200 + number as u64));
+                scope.spawn(move || modes::run_rounds(world, client, rng))
+            }));
             let libraries = self.variant.has_libraries.then(|| {
                 scope.spawn(|| {
                     libraries::run_library_clients(&self.recorder, self.seed, &node_addrs, &keys, self.duration)

@@ -20,7 +20,7 @@ fn a_bad_request_says_why_and_changes_nothing() {
         ("jobs bob LIMIT 7", &["7", "5"]),
         ("jobs bob LIMIT 7 WAIT 60000", &["7", "5"]),
         ("jobs ann LIMIT 5 PERMITS 3", &["2", "3"]),
-        ("jobs ann SHARED", &["jobs"]),
+        ("jobs ann SHARED", &["this owner holds", "LIMIT 5"]),
         ("jobs ann", &["jobs"]),
         ("alone ann LIMIT 5", &["alone"]),
     ] {
@@ -38,7 +38,7 @@ fn a_bad_request_says_why_and_changes_nothing() {
 }
 
 #[test]
-fn a_waiter_fails_when_the_lock_gets_another_limit() {
+fn a_waiter_with_another_limit_is_granted_when_the_holders_have_left() {
     let fixture = Fixture::new();
     let mut wire = fixture.client();
     hold(&mut wire, "k", "writer", "");
@@ -46,8 +46,31 @@ fn a_waiter_fails_when_the_lock_gets_another_limit() {
         [("ann", "LIMIT 2"), ("bob", "LIMIT 3")].map(|(owner, mode)| enqueue(&fixture.lockgate, "k", owner, mode));
     wire.releases("k", "writer");
     ann.expect_grant();
+    assert_eq!(holders(&mut wire, "k"), ["ann"]);
     wire.releases("k", "ann");
-    assert!(matches!(bob.reply(), Reply::Int(_) | Reply::Error(_)));
+    bob.expect_grant();
+    assert_eq!(wire.run("LOCK.INFO k").field("limit"), Reply::Int(3));
+}
+
+#[test]
+fn a_user_needs_the_documented_sorted_set_commands() {
+    let fixture = Fixture::new();
+    let rules =
+        "on >pw ~* +@connection +evalsha +eval +exists +get +set +del +pexpire +pttl +time +hget +hset +hdel +hgetall";
+    let client = |user: &str, more: &str| {
+        fixture.direct_client().run(format!("ACL SETUSER {user} {rules} {more}").trim_end());
+        let mut wire = fixture.client();
+        assert!(!wire.run(&format!("AUTH {user} pw")).is_error(""));
+        wire
+    };
+    let (mut ann, mut bob) = (client("ann", "+zadd +zrem +zcard +zrange"), client("bob", ""));
+    for held_by in [&[][..], &["ann"]] {
+        assert!(bob.run("LOCK.ACQUIRE k bob LIMIT 2").is_error(""));
+        assert_eq!(holders(&mut ann, "k"), held_by);
+        hold(&mut ann, "k", "ann", "LIMIT 2");
+    }
+    ann.releases("k", "ann");
+    bob.acquires("k", "bob");
 }
 
 #[test]
@@ -95,7 +118,7 @@ fn damage_admits_nobody_beyond_the_limit_and_heals() {
         assert_eq!(wire.run(&format!("LOCK.ACQUIRE {key} cat")), Reply::Nil, "{damage}");
     }
     wire.run("LOCK.ACQUIRE short ann LIMIT 1 TTL 1000").int();
-    direct.run("DEL lockgate:h:short lockgate:h:{short}short");
+    assert_eq!(direct.run("DEL lockgate:h:short"), Reply::Int(1));
     wire.run("LOCK.ACQUIRE short bob LIMIT 1 TTL 600000 WAIT 15000").int();
     await_holders(&mut wire, "short", &["bob"]);
 }

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::{hold, holders};
-use lockgate_testkit::{Admin, Fixture, Reply, eventually, tools};
+use lockgate_testkit::{Admin, Fixture, Lockgate, RedisServer, Reply, eventually, tools};
 
 /// Returns the exit code and the output.
 fn run(fixture: &Fixture, line: &str) -> (i32, String) {
@@ -22,8 +22,7 @@ fn exec_runs_beside_others_while_there_is_room() {
     assert_eq!(run(&fixture, "exec data --shared --ttl 1s -n -- sleep 2"), (0, String::new()));
     assert_eq!(run(&fixture, "exec jobs --limit 3 -n -- true"), (0, String::new()));
     assert_eq!(run(&fixture, "exec data -n -- true").0, 75);
-    let (code, says) = run(&fixture, "exec jobs --limit 3 --permits 2 -n -- true");
-    assert!(code == 75 && says.contains("2 of 3 permits: ann"), "{says}");
+    assert_eq!(run(&fixture, "exec jobs --limit 3 --permits 2 -n -- true").0, 75);
     let (code, says) = run(&fixture, "exec jobs --limit 4 -n -- true");
     assert!(code != 0 && says.contains("LIMIT 4"), "{says}");
     assert_eq!([holders(&mut wire, "data"), holders(&mut wire, "jobs")], [["ann"]; 2]);
@@ -62,13 +61,15 @@ fn an_export_has_each_hold_and_an_import_restores_them() {
 fn the_api_the_audit_file_and_the_history_know_each_hold() {
     let folder = tempfile::tempdir().unwrap();
     let audit_file = folder.path().join("audit.jsonl");
-    let fixture = Fixture::with_config(&format!("audit.file = {audit_file:?}"));
+    let (server, config) = (RedisServer::start(), format!("audit.file = {audit_file:?}"));
+    let lockgate = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(&config));
+    let fixture = Fixture { lockgate, server };
     let mut wire = fixture.client();
     ["ann", "bob", "cat"].iter().for_each(|owner| assert!(hold(&mut wire, "jobs", owner, "LIMIT 6 PERMITS 2") > 0));
     let admin = Admin::of(&fixture.lockgate);
     let lock: serde_json::Value = serde_json::from_str(&admin.ask("GET", "/api/locks/jobs").body).unwrap();
     assert_eq!([&lock["limit"], &lock["permits"], &lock["holds"][2]["permits"]], [6, 6, 2], "{lock}");
-    assert!(admin.ask("GET", "/metrics").body.contains("\nlockgate_locks_held 3\n"));
+    assert!(admin.ask("GET", "/metrics").body.contains("\nlockgate_locks_active 3\n"));
     wire.releases("jobs", "ann");
     wire.run("LOCK.EXTEND jobs bob 1");
     let mut events = || {

@@ -37,8 +37,9 @@ impl WaitQueue {
         if !self.calls.begin_attempt(id, self.key_state.times_freed, now) {
             return;
         }
+        let actor = self.calls[id].request.caller.clone();
+        self.calls[id].unreported_grant.may_await_undo = self.may_have_abandoned_hold(&actor);
         let call = &self.calls[id];
-        let actor = call.request.caller.clone();
         // If the call inherits no queue position, the script takes the arrival time from the upstream's clock.
         let position = self
             .calls
@@ -107,7 +108,7 @@ impl WaitQueue {
                 if would_register {
                     self.upstream_entry.invalidate();
                 }
-                self.reject(id, AcquireResult::Failed(error), now);
+                self.on_attempt_conflict(id, error, now);
             }
             AttemptOutcome::NotSet => self.reject(id, AcquireResult::NotGranted, now),
             AttemptOutcome::Failed { error, is_temporary } if is_temporary && self.calls[id].request.may_wait => {

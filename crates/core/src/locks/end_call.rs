@@ -21,6 +21,10 @@ impl WaitQueue {
                 }
             }
             AcquireStage::Attempting { .. } if has_attempt_in_flight => call.request.may_wait = false,
+            // The call met a hold that is being undone, so its next attempt decides.
+            AcquireStage::Attempting { last_error: None, .. } if call.unreported_grant.may_await_undo => {
+                call.request.may_wait = false
+            }
             AcquireStage::Attempting { last_error, .. } if !is_deferred => {
                 let reason = last_error.take().unwrap_or_else(|| "it did not answer while the call waited".into());
                 let answer = call.result_without_reply(reason);

@@ -1,8 +1,10 @@
 //! How a wait queue follows a lock that has a group. Room can appear while the key stays held, so the queue reads the marker to see when a
 //! script of its own may admit waiters.
 
-use super::event::{HandOverTask, ObservedLock, ValueSpec};
-use super::state::QueueScript;
+use std::sync::Arc;
+
+use super::event::{AcquireResult, Action, HandOverTask, ObservedLock, Principal, ValueSpec};
+use super::state::{AcquireStage, QueueScript, backoff_ms};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
 use crate::group::GroupMarker;
@@ -19,6 +21,24 @@ impl WaitQueue {
 
     pub(super) fn mode_of(&self, id: CallId) -> LockMode {
         self.calls[id].request.value_spec.mode()
+    }
+
+    /// Whether the upstream may have a hold of `caller` that no client knows of, and that this queue will undo.
+    pub(super) fn may_have_abandoned_hold(&self, caller: &Principal) -> bool {
+        let Principal::Owner(owner) = caller else { return false };
+        self.calls.has_ended_call(caller) || self.scripts.is_undoing_grant(|value| owner_of(value) == owner.as_bytes())
+    }
+
+    /// Fails a call that cannot be granted beside the present holds, unless the hold in its way may be about to be undone.
+    pub(super) fn on_attempt_conflict(&mut self, id: CallId, error: Arc<str>, now: MonotonicTime) {
+        let call = &self.calls[id];
+        match call.stage {
+            AcquireStage::Attempting { attempts, .. } if call.unreported_grant.may_await_undo => {
+                let after_ms = backoff_ms(&self.settings, attempts, id.0);
+                self.actions.push(Action::RetryLater { call: id, after_ms });
+            }
+            _ => self.reject(id, AcquireResult::Failed(error), now),
+        }
     }
 
     pub(super) fn on_holds_found(&mut self, holds: &[ObservedLock], now: MonotonicTime) {

@@ -15,6 +15,7 @@ mod coverage;
 mod failovers;
 mod faults;
 mod lease_loss;
+mod modes;
 mod node;
 mod panics;
 mod plan;
@@ -199,10 +200,14 @@ impl World {
 
     /// Connects to a random running node.
     fn connect_to_random_node(&self, rng: &mut fastrand::Rng) -> Option<Connection> {
+        Some(self.connect_to_random_node_index(rng)?.1)
+    }
+
+    fn connect_to_random_node_index(&self, rng: &mut fastrand::Rng) -> Option<(usize, Connection)> {
         let processes = self.processes.borrow();
         let running: Vec<usize> = (0..processes.len()).filter(|at| processes[*at].is_some()).collect();
         let node = *running.get(rng.usize(..running.len().max(1)))?;
-        processes[node].as_ref()?.connect()
+        Some((node, processes[node].as_ref()?.connect()?))
     }
 
     /// Runs a command directly on the upstream, bypassing Lockgate.

@@ -1,6 +1,6 @@
 //! The simulated server's keyspace: values and their expiry times.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::reply::Reply;
 
@@ -10,6 +10,8 @@ pub enum StoredValue {
     Text(Vec<u8>),
     /// The fields are in insertion order.
     Hash(Vec<Field>),
+    /// All members have the score 0, so they are in lexical order.
+    SortedSet(BTreeSet<Vec<u8>>),
 }
 
 /// A hash field's name and value.
@@ -56,21 +58,21 @@ impl Database {
         self.keys.get(key).map(|entry| &entry.value)
     }
 
-    /// Returns the key's string value, or a `WRONGTYPE` error for a hash.
+    /// Returns the key's string value, or a `WRONGTYPE` error.
     pub fn get_string(&self, key: &[u8]) -> Result<Option<&[u8]>, Reply> {
         match self.get(key) {
             None => Ok(None),
             Some(StoredValue::Text(text)) => Ok(Some(text)),
-            Some(StoredValue::Hash(_)) => Err(Reply::Error(WRONG_TYPE.into())),
+            Some(_) => Err(Reply::Error(WRONG_TYPE.into())),
         }
     }
 
-    /// Returns the key's hash fields (empty if the key is missing), or a `WRONGTYPE` error for a string.
+    /// Returns the key's hash fields (empty if the key is missing), or a `WRONGTYPE` error.
     pub fn get_hash(&self, key: &[u8]) -> Result<&[Field], Reply> {
         match self.get(key) {
             None => Ok(&[]),
             Some(StoredValue::Hash(fields)) => Ok(fields),
-            Some(StoredValue::Text(_)) => Err(Reply::Error(WRONG_TYPE.into())),
+            Some(_) => Err(Reply::Error(WRONG_TYPE.into())),
         }
     }
 
@@ -92,7 +94,7 @@ impl Database {
     pub fn set_field(&mut self, key: &[u8], field: &[u8], value: &[u8]) -> Result<i64, Reply> {
         let new = || Entry { value: StoredValue::Hash(Vec::new()), expires_at_ms: None };
         match &mut self.keys.entry(key.to_vec()).or_insert_with(new).value {
-            StoredValue::Text(_) => Err(Reply::Error(WRONG_TYPE.into())),
+            StoredValue::Text(_) | StoredValue::SortedSet(_) => Err(Reply::Error(WRONG_TYPE.into())),
             StoredValue::Hash(fields) => match fields.iter_mut().find(|(name, _)| name == field) {
                 Some((_, known)) => {
                     *known = value.to_vec();
@@ -104,6 +106,19 @@ impl Database {
                 }
             },
         }
+    }
+
+    /// Runs `work` on the members of a sorted set, which exists for as long as it has any.
+    pub fn with_members<T>(&mut self, key: &[u8], work: impl FnOnce(&mut BTreeSet<Vec<u8>>) -> T) -> Result<T, Reply> {
+        let new = || Entry { value: StoredValue::SortedSet(BTreeSet::new()), expires_at_ms: None };
+        let StoredValue::SortedSet(members) = &mut self.keys.entry(key.to_vec()).or_insert_with(new).value else {
+            return Err(Reply::Error(WRONG_TYPE.into()));
+        };
+        let outcome = work(members);
+        if members.is_empty() {
+            self.keys.remove(key);
+        }
+        Ok(outcome)
     }
 
     /// Removes a hash field, and the key if it was the last field. Returns 1 if the field existed, otherwise 0.

@@ -8,3 +8,4 @@ pub mod lua;
 pub mod net;
 pub mod reply;
 pub mod server;
+mod sorted_set;

@@ -8,8 +8,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use super::data::{Database, StoredValue};
-use super::lua;
 use super::reply::Reply;
+use super::{lua, sorted_set};
 use lockgate_core::domain::{Db, Resp};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame;
@@ -180,6 +180,11 @@ impl Server {
     pub fn keys(&self) -> Vec<(Db, Vec<u8>)> {
         let all = self.databases.iter().flat_map(|(db, data)| data.key_names().map(|name| (*db, name.clone())));
         all.collect()
+    }
+
+    /// The value of a key in database 0.
+    pub fn value(&self, key: &[u8]) -> Option<&StoredValue> {
+        self.databases.get(&0)?.get(key)
     }
 
     pub fn remove_expired(&mut self) {
@@ -444,6 +449,11 @@ impl Server {
             }
             (b"EVAL" | b"EVALSHA", _) => return Err(Reply::Error(NOT_ALLOWED_IN_SCRIPT.into())),
             (b"HGET" | b"HGETALL" | b"HSET" | b"HDEL", args) => return self.hash_command(client, &name, args),
+            (b"ZADD" | b"ZREM" | b"ZCARD" | b"ZRANGE", [key, args @ ..]) => {
+                let data = self.databases.entry(self.db_of(client)).or_default();
+                let reply = data.with_members(key, |members| sorted_set::execute(members, &name, args))?;
+                reply.ok_or_else(|| unknown_command(&name))?
+            }
             (b"GET" | b"MGET" | b"GETRANGE" | b"EXISTS" | b"PTTL" | b"TYPE" | b"SCAN", args) => {
                 return self.read_command(client, &name, args);
             }
@@ -489,6 +499,7 @@ impl Server {
                     None => "none",
                     Some(StoredValue::Text(_)) => "string",
                     Some(StoredValue::Hash(_)) => "hash",
+                    Some(StoredValue::SortedSet(_)) => "zset",
                 }
                 .into(),
             ),

@@ -5,7 +5,7 @@ use crate::history::record::{Call, Op, Outcome, Renewal};
 use std::collections::BTreeMap;
 
 /// Returns the tolerance for a lease's end, because the server rounds to milliseconds and clocks drift.
-fn margin_us(ttl_ms: u64) -> u64 {
+pub fn margin_us(ttl_ms: u64) -> u64 {
     5_000 + ttl_ms
 }
 

@@ -7,6 +7,7 @@
 //! - `liveness`: missing, late or unsolicited replies, waiters blocked on a free key, and leftover keys.
 //! - `refusals`: a holder that is rejected, a stale holder that is accepted, partial multi-key grants, and deadlock victims without a
 //!   cycle.
+//! - `modes`: capacity, fences and order on the lock that is also shared and counted.
 //! - `data`: lost updates under the lock.
 //!
 //! Only `history::losses` excuses anomalies that the server's data loss causes.
@@ -17,6 +18,7 @@ mod fences;
 mod grants;
 mod holds;
 mod liveness;
+mod modes;
 mod order;
 mod refusals;
 #[cfg(test)]
@@ -24,7 +26,7 @@ mod tests;
 mod waiters;
 
 use super::losses::Losses;
-use super::record::{Call, Closed, End, Fault, Held, Loss, Op, Outcome, Record, Setup, Stray, Write};
+use super::record::{Call, Closed, End, Fault, Held, Loss, Op, Outcome, Record, Round, Setup, Stray, Write};
 use fault_free::FaultFreePeriods;
 use grants::Grant;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -68,6 +70,8 @@ pub struct RunStats {
     pub promoted: usize,
     /// Refused `SET NX` calls that got a poll ticket.
     pub tickets: usize,
+    /// Grants of the lock that is taken in all modes.
+    pub grants_in_all_modes: usize,
     /// Operations that the linearizability checker examined.
     pub linearized: usize,
     /// Keys on which the linearizability checker gave up.
@@ -87,6 +91,7 @@ impl std::ops::AddAssign for RunStats {
         self.sets += other.sets;
         self.promoted += other.promoted;
         self.tickets += other.tickets;
+        self.grants_in_all_modes += other.grants_in_all_modes;
         self.linearized += other.linearized;
         self.undecided += other.undecided;
     }
@@ -98,6 +103,7 @@ struct HistoryIndex<'a> {
     /// The calls on each key, in the order in which they were sent.
     calls: BTreeMap<&'a str, Vec<&'a Call>>,
     ticks: Vec<&'a Call>,
+    rounds: Vec<&'a Round>,
     closed: HashMap<u64, &'a Closed>,
     faults: Vec<&'a Fault>,
     losses: Losses<'a>,
@@ -113,6 +119,7 @@ impl<'a> HistoryIndex<'a> {
             setup: Setup::default(),
             calls: BTreeMap::new(),
             ticks: Vec::new(),
+            rounds: Vec::new(),
             closed: HashMap::new(),
             faults: Vec::new(),
             losses: Losses::of(history),
@@ -126,6 +133,7 @@ impl<'a> HistoryIndex<'a> {
                 Record::Run(setup) => history_index.setup = setup.clone(),
                 Record::Call(call) if call.key.starts_with(TICK_KEY_PREFIX) => history_index.ticks.push(call),
                 Record::Call(call) => history_index.calls.entry(&call.key).or_default().push(call),
+                Record::Round(round) => history_index.rounds.push(round),
                 Record::Closed(closed) => drop(history_index.closed.insert(closed.conn, closed)),
                 Record::Fault(fault) => history_index.faults.push(fault),
                 Record::Held(held) => history_index.observed_values.entry(&held.key).or_default().push(held),
@@ -160,6 +168,7 @@ pub fn check(history: &[Record]) -> (Vec<Violation>, RunStats) {
     let checked_count = order::check(&history_index, &grants, &mut violations);
     liveness::check(&history_index, &grants, &mut violations);
     data::check(&history_index, &grants, &mut violations);
+    modes::check(&history_index, &mut violations);
     (violations, history_index.stats(&grants, checked_count))
 }
 
@@ -191,6 +200,7 @@ impl HistoryIndex<'_> {
             tickets: count_calls(&|call| {
                 matches!((&call.op, &call.outcome), (Op::SetNx { ticket_ms: 1.., .. }, Outcome::Nil))
             }),
+            grants_in_all_modes: self.rounds.iter().filter(|round| fence_of(&round.acquire).is_some()).count(),
             linearized: 0,
             undecided: 0,
         }

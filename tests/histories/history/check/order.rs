@@ -7,9 +7,9 @@ use crate::history::record::{Op, Outcome};
 use std::collections::BTreeMap;
 
 /// How long a queue may take to regain its order after a fault has ended.
-const FAULT_RECOVERY_US: u64 = 5_000_000;
+pub const FAULT_RECOVERY_US: u64 = 5_000_000;
 /// A machine stall longer than this is treated as a fault.
-const STALL_US: u64 = 250_000;
+pub const STALL_US: u64 = 250_000;
 /// The longest time that a healthy node takes to notice that its claim was deleted.
 const CLAIM_LOSS_DETECTION_US: u64 = 1_000_000;
 /// The longest time that a healthy node takes to register a waiter's new priority upstream.

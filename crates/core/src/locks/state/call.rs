@@ -120,6 +120,9 @@ pub struct UnreportedGrant {
     /// Calls that ended without the lock after a lost reply, and that the queue may forget before this call's reacquisition returns. If the
     /// overwritten value was granted to one of them, no client received it.
     pub ended_calls: Vec<CallId>,
+    /// When the acquire script was last sent, a grant to an ended call of the same owner could still have to be undone. A conflict with
+    /// the owner's hold is then not final.
+    pub may_await_undo: bool,
 }
 
 impl UnreportedGrant {

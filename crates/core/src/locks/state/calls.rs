@@ -152,6 +152,11 @@ impl CallTable {
         self.by_caller.get(caller).is_some_and(|calls| calls.has_attempt_in_flight || !calls.pending.is_empty())
     }
 
+    /// Whether a script may still refer to a call of `caller` that has been answered.
+    pub fn has_ended_call(&self, caller: &Principal) -> bool {
+        self.by_caller.get(caller).is_some_and(|calls| calls.count > calls.pending.len())
+    }
+
     /// All calls, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &AcquireState> {
         self.by_id.values()

@@ -83,6 +83,15 @@ impl Availability {
         !self.failovers.is_empty()
     }
 
+    pub fn had_failover_since(&self, since_us: u64) -> bool {
+        self.failovers.last().is_some_and(|failover| failover.to_us >= since_us)
+    }
+
+    /// Whether the node still runs, and the master has stayed the same since `since_us`.
+    pub fn has_run_on_one_master(&self, run: RunId, since_us: u64) -> bool {
+        self.runs[run].stopped_us.is_none() && !self.had_failover_since(since_us)
+    }
+
     /// The latest run of a node.
     pub fn run_of(&self, node_index: usize) -> RunId {
         self.runs.iter().rposition(|run| run.node_index == node_index).expect("the node has started")

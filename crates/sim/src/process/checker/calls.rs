@@ -307,7 +307,7 @@ impl Checker {
         self.check_not_lost(key, &hold_id);
     }
 
-    pub(super) fn had_fault_since(&self, us: u64) -> bool {
+    pub fn had_fault_since(&self, us: u64) -> bool {
         self.is_fault_active || self.last_fault_us + RECOVERY_US > us
     }
 }

@@ -18,6 +18,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use availability::Availability;
+pub use availability::RunId;
 pub use counts::RunStats;
 pub use excuses::Check;
 use excuses::UnknownOutcome;
@@ -148,10 +149,14 @@ pub struct Checker {
     written_fences: BTreeSet<u64>,
     last_fault_us: u64,
     is_fault_active: bool,
-    availability: Availability,
+    pub availability: Availability,
     /// What the last failover has lost, until its recovery is over.
     losses: Vec<(Key, HoldId, survival::Loss)>,
     plan: Plan,
+    /// When the server was last flushed, or 0.
+    pub flushed_us: u64,
+    /// When the lead of fences over the clock was last forgotten, or 0.
+    pub fence_lead_lost_us: u64,
     /// The sum of the forward jumps of each node's clock, in µs.
     clock_jumps_us: BTreeMap<usize, u64>,
     /// Every CANCEL and PROMOTE of the run.
@@ -186,6 +191,8 @@ impl Checker {
             availability: Availability::new(plan.max_latency_ms),
             losses: Vec::new(),
             plan,
+            flushed_us: 0,
+            fence_lead_lost_us: 0,
             clock_jumps_us: BTreeMap::new(),
             waiter_updates: Vec::new(),
             unknown_outcomes: Vec::new(),
@@ -275,6 +282,7 @@ impl Checker {
     /// ahead of the clock (docs/locks.md, "Corner cases").
     pub fn lower_fence_floor_to_clock(&mut self) {
         self.max_returned_fence = self.max_returned_fence.min(self.now_us);
+        self.fence_lead_lost_us = self.now_us;
     }
 
     pub(super) fn is_fault_free_for(&self, us: u64) -> bool {
@@ -285,6 +293,13 @@ impl Checker {
     /// followed it.
     pub fn keeps_pipeline_order(&self, sent_us: u64) -> bool {
         self.enforces(Check::PipelineOrder, self.had_fault_since(sent_us))
+    }
+
+    /// Whether reclaim or the lack of any data loss guarantees, at present, a lease that `run` wrote at `since_us` or later.
+    pub fn guarantees_lease(&self, run: RunId, since_us: u64) -> bool {
+        self.flushed_us < since_us
+            && (!self.availability.had_failover_since(since_us)
+                || (self.plan.reclaims && self.availability.keeps_lease(run, since_us, self.now_us)))
     }
 
     /// Checks that no call is unanswered at the end of the run.

@@ -50,6 +50,7 @@ impl Checker {
 
     /// Records a flush. It is deliberate, so it also covers the leases that a recovery has not restored yet.
     pub fn on_flush(&mut self) {
+        self.flushed_us = self.now_us;
         self.locks.values_mut().flat_map(|lock| &mut lock.past_holds).for_each(|hold| hold.is_forfeited = true);
     }
 

@@ -1,6 +1,7 @@
 //! Tests the checker on synthetic histories: valid ones must pass, and each kind of violation must be detected.
 
 mod losses;
+mod modes;
 mod order;
 mod sets;
 mod topologies;

@@ -1,0 +1,107 @@
+//! Runs in which clients take exclusive, shared and counted holds on the same locks, under the faults of the other runs. The checks use
+//! only what the clients are told, and the holds that the upstream has.
+
+mod client;
+mod deadlocks;
+mod history;
+mod liveness;
+mod safety;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+
+use self::history::{Check, History};
+use super::plan::PRIVATE_PREFIX;
+use super::{CHECK_INTERVAL, CLEANUP_TIME, FIRST_FAILOVER_SEED, World, env_number, faults, with_world};
+use crate::check_counts::CheckCounts;
+
+/// The `LIMIT` of every counted request.
+const LIMIT: u64 = 3;
+const KEY_COUNT: usize = 2;
+/// How much longer than planned the clients act, so that the checks that faults excuse apply again.
+const EXTRA_TIME_MS: u64 = 4000;
+/// The number of runs of each kind, unless `LOCKGATE_DAYS` is set.
+const DEFAULT_RUN_COUNT: u64 = 60;
+
+/// The share of its occasions on which each check must be enforced after a fault.
+const MIN_ENFORCED_PERCENT: [(Check, u64); 7] = [
+    (Check::Capacity, 80),
+    (Check::FenceGrows, 80),
+    (Check::LeaseSurvives, 80),
+    (Check::GrantOrder, 10),
+    (Check::RoomIsUsed, 10),
+    (Check::DeadlockIsReal, 10),
+    (Check::NoOrphan, 10),
+];
+
+fn key_name(key: usize) -> String {
+    format!("{PRIVATE_PREFIX}{key}")
+}
+
+async fn run(world: Rc<World>) -> CheckCounts<Check> {
+    let mut rng = fastrand::Rng::with_seed(world.seed ^ 0x30de);
+    for node_index in 0..world.plan.node_count {
+        world.start_node(node_index, format!("n{node_index}"), rng.i64(-2_000_000..2_000_000));
+    }
+    let history = Rc::new(RefCell::new(History::new(world.clone())));
+    let mut tasks: Vec<_> = (0..world.plan.client_count + 2)
+        .map(|id| world.tasks.spawn_local(client::run(world.clone(), history.clone(), id, rng.u64(..))))
+        .collect();
+    tasks.push(world.tasks.spawn_local(faults::inject_faults(world.clone(), rng.u64(..))));
+    let end_us = world.net.unix_us() + (world.plan.duration_ms + EXTRA_TIME_MS) * 1000;
+    while !tasks.iter().all(JoinHandle::is_finished) {
+        world.is_finished.set(world.net.unix_us() >= end_us);
+        world.advance(CHECK_INTERVAL).await;
+        history.borrow_mut().check_liveness();
+    }
+    for task in tasks {
+        if let Err(error) = task.await {
+            std::panic::resume_unwind(error.into_panic());
+        }
+    }
+    world.advance(CLEANUP_TIME + Duration::from_secs(1)).await;
+    world.assert_no_leftovers().await;
+    history.borrow_mut().check_order();
+    std::mem::take(&mut history.borrow_mut().counts)
+}
+
+/// Runs seeds from `first`, and returns how often each check was enforced.
+fn run_seeds(first: u64) -> CheckCounts<Check> {
+    let first = first + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
+    let (mut counts, mut failed) = (CheckCounts::default(), Vec::new());
+    for seed in first..first + env_number("LOCKGATE_DAYS").map_or(DEFAULT_RUN_COUNT, |runs| runs.div_ceil(5)) {
+        match std::panic::catch_unwind(|| with_world(seed, false, run)) {
+            Ok(run_counts) => counts.merge(run_counts),
+            Err(_) => failed.push(seed),
+        }
+    }
+    println!("{counts}");
+    assert!(failed.is_empty(), "seeds {failed:?} failed; LOCKGATE_DAY=n prints the trace of one");
+    counts
+}
+
+#[test]
+fn invariants_hold_in_all_modes() {
+    if let Some(seed) = env_number("LOCKGATE_DAY") {
+        return eprintln!("{}", with_world(seed, true, run));
+    }
+    let counts = run_seeds(0);
+    for (check, percent) in MIN_ENFORCED_PERCENT.into_iter().filter(|_| env_number("LOCKGATE_DAYS").is_none()) {
+        counts.assert_enforced_after_faults(check, percent);
+    }
+}
+
+#[test]
+fn invariants_hold_in_all_modes_with_failovers() {
+    if env_number("LOCKGATE_DAY").is_some() {
+        return;
+    }
+    let counts = run_seeds(FIRST_FAILOVER_SEED);
+    if env_number("LOCKGATE_DAYS").is_none() {
+        counts.assert_enforced_after_faults(Check::Capacity, 40);
+        counts.assert_enforced_after_faults(Check::LeaseSurvives, 60);
+    }
+}
