@@ -2,6 +2,7 @@
 -- subject's guard key is deleted when its hold is cut short, and expires no later than the hold. The other is deleted by LOCK.FORCE.
 -- KEYS: lock, the guard key of all holds   Options (see shared/group.lua): the fence
 -- Returns: 1, or 0 if the subject has no hold under that fence
+-- luacheck: read globals find group guard_key now_ms options subject
 -- include shared/group.lua
 local GUARD_MS = 1000
 local hold = group and find(subject)

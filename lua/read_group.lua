@@ -2,6 +2,7 @@
 -- KEYS: lock   Options (see shared/group.lua): '' for the subject's hold, 'f' and a fence, or 'n' and how many holds to list
 -- Returns: 'free' | 'held', value, pttl for a lock without a group | 'group', marker, pttl, holders, permits in use, then the value and
 --   remaining lease of each hold
+-- luacheck: read globals after find group members now_ms options parse_member stored subject
 -- include shared/group.lua
 if type(stored) == 'table' then return stored end
 if not stored then return {'free'} end

@@ -3,6 +3,10 @@
 --
 -- A shared or counted waiter is registered like a SET NX without expiry, so every script and version gives it a claim on a free lock.
 -- Digits follow the N: its lease (16), limit (9) and permits (9), and a rank up to which all of its node's waiters are shared.
+-- luacheck: read globals RANK add after call_of change find fits goes_before me next_fence now_ms options register save sent_us stored
+-- luacheck: read globals to_hold waiters_in with_newcomer
+-- luacheck: globals group is_changed others_wait
+-- luacheck: ignore 211/admit_waiters
 
 local function request_of(waiter)
   local sent, claim_ms, terms, level, call, length, rest = waiter:match('^%d+\31(%d+)\31(%d+)\31N(%d+)\31(%d)\31([^\31]*)\31(%d+)\31(.*)$')

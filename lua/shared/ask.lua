@@ -1,5 +1,7 @@
 -- Included behind ask.lua in the shared form of acquire.lua: places a request that join.lua has left open. An exclusive request for a lock
 -- without a group goes on in acquire.lua.
+-- luacheck: read globals ask_free ask_held asker call_of first goes_before group is_next is_waiting join may_join pass_turn read_queue
+-- luacheck: read globals register registration second stored value wanted with_newcomer
 -- include shared/admit.lua
 if group then
   read_queue()

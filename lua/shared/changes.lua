@@ -1,5 +1,8 @@
 -- Included by the scripts that change a group. Ends the holds that have expired, and repairs a sorted set that disagrees with the marker.
 -- A change takes effect in `save`, which leaves the lock's value in `stored`.
+-- luacheck: read globals find guard_key holds_key members members_of now_ms parse_member this_node to_hold
+-- luacheck: globals group is_changed stored
+-- luacheck: ignore 211/change 211/discard
 -- include shared/group.lua
 
 local function add(hold)

@@ -3,6 +3,7 @@
 -- Takes from the end of KEYS: the sorted set, the guard key of the owner (see guard.lua)
 -- Takes from the end of ARGV: the owner that the call is about, this node, options that depend on the script
 -- Times are Unix ms as 16 digits, and a limit of 0 stands for a shared lock.
+-- luacheck: ignore 211/after 211/find 211/fits 211/guard_key 211/is_changed 211/members_of 211/options 211/subject 211/this_node
 local HOLDERS_MAX = 20000
 local guard_key, holds_key = table.remove(KEYS), table.remove(KEYS)
 local options, this_node, subject = table.remove(ARGV), table.remove(ARGV), table.remove(ARGV)

@@ -1,5 +1,7 @@
 -- Included behind turn.lua in the shared form of hand_over.lua. Behind the number of waiters to admit, the options name the owners whose
 -- calls a lost reply may have granted; their holds are reported.
+-- luacheck: read globals admit_waiters find group kept me options report
+-- luacheck: globals take_turns
 -- include shared/admit.lua
 if group then
   if kept then report(kept) end

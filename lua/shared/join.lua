@@ -1,6 +1,7 @@
 -- Begins the shared form of acquire.lua. Settles what needs no place in the queue: repeats, downgrades, requests that are errors, and
 -- grants while nobody waits. Leaves `wanted`, the hold that is asked for (nil for an exclusive one), and `join`, which grants it.
 -- Returns what acquire.lua does, or 'conflict' and the reason.
+-- luacheck: read globals HOLDERS_MAX add after change fence_after find fits group save stored subject to_hold
 -- include shared/changes.lua
 -- include lib/fence.lua
 local wanted = to_hold(Value.join(subject, '0', ARGV[5]), after(ARGV[4]), '0')

@@ -1,4 +1,7 @@
 -- Begins the shared form of release.lua: ends the owner's hold in the group, and leaves its value in `ended`. A forced release ends all.
+-- luacheck: read globals change discard find group save subject
+-- luacheck: globals ARGV
+-- luacheck: ignore 231/ended
 -- include shared/changes.lua
 local ended
 if group then

@@ -1,6 +1,8 @@
 -- Begins the shared form of a script that acts on one hold. The script then sees the subject's hold in the group as the lock: it reads,
 -- extends, replaces and deletes it with the commands that it uses for an exclusive one. Without such a hold it sees the marker, or a free
 -- lock if the options name a limit and permits (or 'any') for which there is room.
+-- luacheck: read globals add after change discard find fits group now_ms options save stored subject to_hold
+-- luacheck: ignore 211/redis
 -- include shared/changes.lua
 local server, hold = redis, group and subject ~= '' and find(subject)
 local wanted_limit, wanted_permits = options:match('^(%d+),(%w+)$')

@@ -8,7 +8,6 @@ use std::sync::{Arc, LazyLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::mode::LockMode;
-use crate::value::LockValue;
 
 /// A Redis logical database, as `SELECT` numbers it.
 pub type Db = u32;
@@ -83,15 +82,6 @@ impl LockKey {
     /// is reserved, and is never sent upstream.
     pub fn for_holder(&self, owner: &[u8]) -> LockKey {
         LockKey::new(self.db, &[HOLD_KEY_PREFIX, owner, &[FIELD_SEPARATOR], self.lock_name()].concat())
-    }
-
-    /// The key of the hold that has `value`: its hold key if it is shared or counted, and otherwise the lock's.
-    #[inline]
-    pub fn for_value(&self, value: &[u8]) -> Cow<'_, LockKey> {
-        match LockValue::parse(value).filter(|fields| !fields.mode().is_exclusive()) {
-            Some(fields) => Cow::Owned(self.for_holder(fields.owner)),
-            None => self.lock(),
-        }
     }
 
     /// The key of a hold that `owner` has in `mode`.

@@ -1,10 +1,11 @@
 //! The format of a lock's value: `owner 0x1F fence 0x1F level 0x1F acquired_at 0x1F node:call 0x1F meta`. Any other value, such as one
 //! written by `SET NX`, is itself the owner. `lua/lib/value.lua` is the same codec for the scripts.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use crate::decimal;
-use crate::domain::{CallId, FIELD_SEPARATOR, Fence, OwnerId, PriorityLevel};
+use crate::domain::{CallId, FIELD_SEPARATOR, Fence, LockKey, OwnerId, PriorityLevel};
 use crate::locks::{Grant, LocalGrantee, ValueSpec};
 use crate::mode::LockMode;
 
@@ -223,6 +224,17 @@ impl ValueSpec {
             }
         };
         Some(Grant { fence: LockValue::parse(&value).map_or(Fence(0), |fields| fields.fence), value })
+    }
+}
+
+impl LockKey {
+    /// The key of the hold that has `value`: its hold key if it is shared or counted, and otherwise the lock's.
+    #[inline]
+    pub fn for_value(&self, value: &[u8]) -> Cow<'_, LockKey> {
+        match LockValue::parse(value).filter(|fields| !fields.mode().is_exclusive()) {
+            Some(fields) => Cow::Owned(self.for_holder(fields.owner)),
+            None => self.lock(),
+        }
     }
 }
 

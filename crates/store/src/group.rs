@@ -8,7 +8,7 @@ use crate::reply::Reply::{self, Integer, Text};
 use crate::script::ScriptArgs;
 use crate::transition::HeldLock;
 use lockgate_core::domain::{Fence, LockKey};
-use lockgate_core::group::is_group_marker;
+use lockgate_core::group::{ANY_SHARED_GROUP, is_group_marker};
 use lockgate_core::mode::LockMode;
 use lockgate_core::value::LockValue;
 
@@ -85,6 +85,11 @@ pub(crate) fn shows_group(reply: &Reply) -> bool {
         [Text(status), Text(value), ..] => status == b"held" && is_group_marker(value),
         _ => false,
     }
+}
+
+/// `held`, with the same value on every master of a quorum if it is a marker.
+pub(crate) fn comparable(held: HeldLock) -> HeldLock {
+    if is_group_marker(&held.value) { HeldLock { value: ANY_SHARED_GROUP.into(), ..held } } else { held }
 }
 
 /// Which holds of a group to read.

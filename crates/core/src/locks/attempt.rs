@@ -64,7 +64,7 @@ impl WaitQueue {
         let (sent_at, free_count_at_send) = self.calls.end_attempt(id);
         let would_register = self.upstream_entry.on_attempt_returned(id, sent_at);
         let actor = self.calls[id].request.caller.clone();
-        let mode = self.mode_of(id);
+        let mode = self.calls.mode_of(id);
         let is_granted = matches!(reply, AttemptOutcome::Granted { .. } | AttemptOutcome::Reacquired { .. });
         match reply {
             AttemptOutcome::Granted { grant, registered } => {

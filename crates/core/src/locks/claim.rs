@@ -43,7 +43,7 @@ impl WaitQueue {
             }
             self.key_state.record_grant(call.request.value_spec.lease_ms(), now);
         } else {
-            let mode = self.mode_of(id);
+            let mode = self.calls.mode_of(id);
             self.grant_to_waiter(id, grant, true, now);
             self.check_after_grant(mode);
         }

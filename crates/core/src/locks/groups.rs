@@ -16,11 +16,7 @@ impl WaitQueue {
     /// How many waiters a script needs: those that it could grant the lock to, and the one that it then registers.
     pub(super) fn candidate_count(&self, is_skipped: impl Fn(CallId) -> bool) -> usize {
         let waiters = (0..).map_while(|before| self.ranked_waiters.nth(before)).filter(|(_, id)| !is_skipped(*id));
-        admissible_prefix(waiters.map(|(_, id)| self.mode_of(id))).max(1) + 1
-    }
-
-    pub(super) fn mode_of(&self, id: CallId) -> LockMode {
-        self.calls[id].request.value_spec.mode()
+        admissible_prefix(waiters.map(|(_, id)| self.calls.mode_of(id))).max(1) + 1
     }
 
     /// Whether the upstream may have a hold of `caller` that no client knows of, and that this queue will undo.
@@ -70,7 +66,7 @@ impl WaitQueue {
             self.check_backoff.record_progress();
         }
         // A registration that kept this node's waiter out may have been removed without a script, as that of a dead node is.
-        if !marker.has_turn() && self.best_waiter().is_some_and(|best| marker.has_room_for(self.mode_of(best))) {
+        if !marker.has_turn() && self.best_waiter().is_some_and(|best| marker.has_room_for(self.calls.mode_of(best))) {
             self.check_backoff.request_check();
         }
     }
@@ -86,8 +82,8 @@ impl WaitQueue {
     /// A shared waiter's registration promises that the waiters behind it are shared too, up to some rank. `id` may have broken that.
     pub(super) fn on_waiter_inserted(&mut self, id: CallId) {
         let is_last = || self.ranked_waiters.nth(self.ranked_waiters.len() - 1).is_some_and(|(_, last)| last == id);
-        let is_behind_reader = self.best_waiter().is_some_and(|best| self.mode_of(best) == LockMode::SHARED);
-        if is_behind_reader && self.mode_of(id) != LockMode::SHARED && !is_last() {
+        let is_behind_reader = self.best_waiter().is_some_and(|best| self.calls.mode_of(best) == LockMode::SHARED);
+        if is_behind_reader && self.calls.mode_of(id) != LockMode::SHARED && !is_last() {
             self.upstream_entry.invalidate();
         }
     }

@@ -16,15 +16,6 @@ pub const MIN_UNIQUE_SET_NX_BYTES: usize = 16;
 const POLL_TICKET_EXTENSION_MS: u64 = 100;
 
 impl WaitQueue {
-    /// The owner and queue position of each waiter. Skips `SET NX` values that are too short to identify a client on another node.
-    pub fn positions_by_owner(&self) -> Vec<(Arc<[u8]>, QueuePosition)> {
-        let position = |call: &AcquireState| {
-            let (name, position) = (call.request.value_spec.display_owner(), call.queue_position()?);
-            (!call.is_set_nx() || name.len() >= MIN_UNIQUE_SET_NX_BYTES).then(|| (name.into(), position))
-        };
-        self.calls.iter().filter_map(position).collect()
-    }
-
     pub(super) fn best_waiter(&self) -> Option<CallId> {
         self.ranked_waiters.nth(0).map(|(_, id)| id)
     }

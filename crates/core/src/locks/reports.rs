@@ -87,7 +87,7 @@ impl WaitQueue {
     pub(super) fn record_hand_over(&mut self, recipient: GrantRecipient, now: MonotonicTime) {
         match recipient {
             GrantRecipient::LocalWaiter { call, grant } => {
-                let mode = self.mode_of(call);
+                let mode = self.calls.mode_of(call);
                 self.grant_to_waiter(call, grant, true, now);
                 self.check_after_grant(mode);
             }
@@ -183,7 +183,7 @@ impl WaitQueue {
         // A shared request would downgrade a hold that another call relies on.
         if self.calls[id].has_attempt_in_flight()
             || self.scripts.is_confirming_claim(id)
-            || !self.mode_of(id).is_exclusive()
+            || !self.calls.mode_of(id).is_exclusive()
         {
             return;
         }

@@ -256,7 +256,7 @@ pub fn on_peer_release(
     {
         let event = Event::ReleasedElsewhere { owner: owner.clone(), at_us };
         if let Some(effects) =
-            shared.shards.dispatch_event_if(key, |queue| queue.has_owner(&owner), event, shared.now())
+            shared.shards.dispatch_event_if(key, |queue| queue.view().has_owner(&owner), event, shared.now())
         {
             queues.execute_effects(effects, key, &origin.router.service_caller(key.db));
         }

@@ -203,7 +203,8 @@ impl DeadlockSearch<'_> {
             .received
             .iter()
             .filter_map(|(_, args)| Some((WaiterRank::parse(args.first()?)?, args.get(1)? == b"1")));
-        let first = remote.chain(self.shared.shards.read_queue(key, WaitQueue::first_waiter).flatten()).min();
+        let first =
+            remote.chain(self.shared.shards.read_queue(key, |queue| queue.view().first_waiter()).flatten()).min();
         if first.is_none_or(|(_, is_shared)| is_shared && !injected_bug("readers-wait-for-readers"))
             || injected_bug("miss-deadlock-through-readers")
         {

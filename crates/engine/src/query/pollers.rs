@@ -23,7 +23,7 @@ pub fn unqueued_pollers(shared: &NodeContext, key: &LockKey) -> Vec<Waiter> {
         }
     });
     if !pollers.is_empty() {
-        shared.shards.read_queue(key, |queue| pollers.retain(|poller| queue.rank_of(&poller.owner).is_none()));
+        shared.shards.read_queue(key, |queue| pollers.retain(|poller| queue.view().rank_of(&poller.owner).is_none()));
     }
     pollers
 }

@@ -183,19 +183,22 @@ impl WaiterCommands {
     }
 
     fn queued_rank(&self, key: &LockKey, owner: &[u8]) -> Option<WaiterRank> {
-        self.shared.shards.read_queue(key, |queue| queue.rank_of(owner)).flatten()
+        self.shared.shards.read_queue(key, |queue| queue.view().rank_of(owner)).flatten()
     }
 
     fn local_waiters_ahead(&self, key: &LockKey, rank: WaiterRank) -> u64 {
         let pollers = unqueued_pollers(&self.shared, key).iter().filter(|poller| poller.rank < rank).count();
-        (self.shared.shards.read_queue(key, |queue| queue.waiters_ahead_of(rank)).unwrap_or(0) + pollers) as u64
+        (self.shared.shards.read_queue(key, |queue| queue.view().waiters_ahead_of(rank)).unwrap_or(0) + pollers) as u64
     }
 
     fn local_waiters(&self, key: &LockKey, count: usize) -> Vec<Waiter> {
         let mut waiters = unqueued_pollers(&self.shared, key);
         // A poller can enter the queue between the two reads.
-        let queued =
-            self.shared.shards.read_queue(key, |queue| queue.waiters(count, self.shared.now())).unwrap_or_default();
+        let queued = self
+            .shared
+            .shards
+            .read_queue(key, |queue| queue.view().waiters(count, self.shared.now()))
+            .unwrap_or_default();
         waiters.retain(|poller| queued.iter().all(|waiter| waiter.owner != poller.owner));
         waiters.extend(queued);
         waiters.sort_by_key(|waiter| waiter.rank);
@@ -207,7 +210,8 @@ impl WaiterCommands {
     fn cancel_local_waiter<C: Caller>(&self, key: &LockKey, owner: &[u8], service: impl FnOnce() -> C) -> bool {
         // Check and cancel atomically, so that a waiter that another worker has just granted is not reported as cancelled.
         let (NodeContext { shards, clock, .. }, event) = (&*self.shared, Event::Cancel(owner.into()));
-        let effects = shards.dispatch_event_if(key, |queue| queue.has_cancellable_wait(owner), event, clock.now());
+        let effects =
+            shards.dispatch_event_if(key, |queue| queue.view().has_cancellable_wait(owner), event, clock.now());
         let was_queued = effects.map(|effects| self.queue_driver.execute_effects(effects, key, &service())).is_some();
         self.queue_driver.unconfirmed_waiters.cancel(key, owner) || was_queued
     }

@@ -16,14 +16,9 @@ use crate::script::{self, Script, ScriptArgs};
 use crate::transition::{HeldLock, ReadMode};
 use lockgate_core::domain::{FastMap, LockKey};
 use lockgate_core::grant::AcquireAttempt;
-use lockgate_core::group::{ANY_SHARED_GROUP, is_group_marker};
+use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::value::{LockValue, mode_of};
-
-/// `held`, with the same value on every master if it is a marker.
-pub fn comparable(held: HeldLock) -> HeldLock {
-    if is_group_marker(&held.value) { HeldLock { value: ANY_SHARED_GROUP.into(), ..held } } else { held }
-}
 
 impl QuorumCaller {
     pub(super) fn has_seen_group(&self, key: &LockKey) -> bool {

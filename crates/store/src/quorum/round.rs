@@ -8,7 +8,6 @@ use futures_util::stream::StreamExt;
 use tokio::sync::watch;
 
 use super::fan_out::{ALL_MASTERS, InFlightCounters, MasterIndexAndReply, PendingReplies, QuorumMasters};
-use super::groups::comparable;
 use super::key_guards::{KeyGuard, KeyMutexTable};
 use super::restart_guard::RestartGuard;
 use super::runs::{restart_guard_left_ms, run_id_or_placeholder};
@@ -20,6 +19,7 @@ use crate::any_caller::TypeErasedCaller;
 use crate::companion::KeyLayout;
 use crate::fences::FenceAllocator;
 use crate::freezes::Freezes;
+use crate::group::comparable;
 use crate::group::{GroupArgs, KnownGroups, LockHolds};
 use crate::reply::Reply;
 use crate::script::{BALLOT, Form, Script, ScriptArgs};

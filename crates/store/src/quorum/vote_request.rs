@@ -1,10 +1,10 @@
 //! Encodes the request on which each quorum master votes, and parses the vote: the arguments and reply of `lua/ballot.lua`. No I/O.
 
-use super::groups::comparable;
 use super::turns::{Turn, Turns};
 use super::votes::{HoldState, MasterResponse, Rival, Vote, Votes};
 use crate::any_caller::RawReply;
 use crate::companion;
+use crate::group::comparable;
 use crate::group::join_options;
 use crate::lease::Lease;
 use crate::reply::Reply::{self, Integer, Text};

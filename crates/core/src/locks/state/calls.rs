@@ -7,6 +7,7 @@ use super::{AcquireStage, AcquireState, AttemptState, WaitState};
 use crate::domain::{CallId, FastMap, MonotonicTime};
 use crate::locks::event::{AcquireRequest, LocalGrantee, Principal};
 use crate::locks::rank::QueuePosition;
+use crate::mode::LockMode;
 
 /// The lock calls that one caller, such as an owner, has on the key.
 #[derive(Debug, Default)]
@@ -142,6 +143,10 @@ impl CallTable {
 
     pub fn get_mut(&mut self, id: CallId) -> Option<&mut AcquireState> {
         self.by_id.get_mut(&id)
+    }
+
+    pub fn mode_of(&self, id: CallId) -> LockMode {
+        self[id].request.value_spec.mode()
     }
 
     pub fn queued_position(&self, caller: &Principal) -> Option<QueuePosition> {
