@@ -91,6 +91,11 @@ impl RunConfig {
         }
     }
 
+    fn client_count(self) -> usize {
+        let is_light = matches!(self.profile, WorkloadProfile::Quiet | WorkloadProfile::Paced);
+        if is_light { QUIET_CLIENT_COUNT } else { CLIENT_COUNT }
+    }
+
     /// Returns the base name of the run's files.
     fn file_stem(self, seed: u64) -> String {
         if self.topology == Topology::Single { seed.to_string() } else { format!("{}-{seed}", self.name) }
@@ -228,12 +233,7 @@ impl Run {
                     scope.spawn(move || observers::poll_positions(world, client, rng, stop_observers));
                 }
             }
-            let clients = if matches!(self.variant.profile, WorkloadProfile::Quiet | WorkloadProfile::Paced) {
-                QUIET_CLIENT_COUNT
-            } else {
-                CLIENT_COUNT
-            };
-            let clients = (0..clients).map(|number| {
+            let clients = (0..self.variant.client_count()).map(|number| {
                 let workload_client = WorkloadClient {
                     workload: Arc::clone(&world),
                     number,

@@ -19,7 +19,7 @@ use lockgate_core::domain::{CallId, FastSet, LockKey, MonotonicTime, OwnerId, Pr
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{Hold, LockWait, WaitEdge, WaitId, WaitReport};
 use lockgate_core::locks::wait_graph::WaitGraph;
-use lockgate_core::locks::{AcquireRequest, ValueSpec, WaitQueue};
+use lockgate_core::locks::{AcquireRequest, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lockgate_core::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
+use lockgate_core::locks::Event;
 use lockgate_core::locks::merged_graph::{DeadlockCycle, DeadlockEdge, MergedWaitGraph};
 use lockgate_core::locks::rank::WaiterRank;
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{HeldBy, Hold, LockWait, WaitReport};
-use lockgate_core::locks::{Event, WaitQueue};
 use lockgate_core::mode::{HOLDERS_MAX, LockMode};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::mode_of;
