@@ -383,7 +383,11 @@ fn leftovers(asks: &mut dyn FnMut(&[&str]) -> Reply) -> Vec<String> {
     });
     names.sort();
     let tells = |name: String| {
-        let read = if name.starts_with("lockgate:q:") { "HGETALL" } else { "GET" };
+        let read = match name.get(.."lockgate:q:".len()) {
+            Some("lockgate:q:") => "HGETALL",
+            Some("lockgate:h:") => "ZCARD",
+            _ => "GET",
+        };
         format!("{name} = {:?}", asks(&[read, &name]))
     };
     names.into_iter().map(tells).collect()
