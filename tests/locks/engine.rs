@@ -389,7 +389,7 @@ fn info_tells_of_every_kind_of_holder() {
         assert_eq!((field(&around, "fence"), field(&around, "node")), (LockReply::Nil, LockReply::Nil));
         let mut wire = Vec::new();
         held.encode(Resp::V3, &mut wire);
-        assert!(wire.starts_with(b"%17\r\n$3\r\nkey\r\n"));
+        assert!(wire.starts_with(b"%21\r\n$3\r\nkey\r\n"));
         node
     });
 }
