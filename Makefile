@@ -1,13 +1,15 @@
 # Two commands are enough: `make run` serves on 127.0.0.1:7379, `make test` runs every test.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help run build install uninstall deb static test test-release test-long test-repeat lint audit bench docker clean
+.PHONY: help run build install uninstall deb static test test-release test-long test-repeat lint audit bench bench-tools docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet.
 export PATH := $(PATH):$(HOME)/.cargo/bin
 CARGO ?= cargo
 # Where `make run` listens.
 LISTEN ?= 127.0.0.1:7379
+# Selects the benchmarks' load generator, which is outside the workspace.
+DRIVER = --locked --manifest-path bench/driver/Cargo.toml --target-dir target/driver
 
 help: ## Say what there is
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 18
@@ -97,17 +99,25 @@ lint: ## rustfmt and clippy, warnings as errors; ruff, mypy, ESLint, luacheck an
 	@scripts/check_structure.py
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+	@scripts/setup-protobuf.sh
+	$(CARGO) fmt --check --manifest-path bench/driver/Cargo.toml
+	$(CARGO) clippy $(DRIVER) -- -D warnings
 
 audit: ## Check dependencies with cargo-deny: advisories, banned crates, sources
 	@scripts/check-dependencies.sh
 
-bench: ## Measure side by side with direct Redis, HAProxy and twemproxy, and what locks cost; writes docs/benchmarks.md
+bench-tools: ## Install and build what the benchmarks need
 	@scripts/setup-bench.sh
-	@scripts/setup-tests.sh
 	$(CARGO) build --release --locked
+	$(CARGO) build --release $(DRIVER)
+
+bench: bench-tools ## Measure side by side with direct Redis, other proxies and other lock systems; writes docs/benchmarks*.md
+	@scripts/setup-tests.sh
 	$(CARGO) build --locked --workspace --profile suite --example rslock_driver
 	@bench/run
 	@bench/locks --docs
+	@bench/modes
+	@bench/compare --docs
 	@bench/reclaim --docs
 	@bench/fair --docs
 	@bench/topologies --docs

@@ -8,3 +8,9 @@ have redis-benchmark || apt_install redis-tools
 have haproxy || apt_install haproxy
 have nutcracker || apt_install nutcracker
 have python3 || apt_install python3
+have etcd || apt_install etcd-server
+have gnuplot || apt_install gnuplot-nox
+have pgrep || apt_install procps
+[ -f /usr/share/java/zookeeper.jar ] || apt_install zookeeper
+compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || apt_install postgresql
+scripts/setup-protobuf.sh

@@ -1,0 +1,1 @@
+"""Lockgate beside other lock systems; see bench/compare."""
