@@ -107,7 +107,13 @@ fn one_that_stands_still_holds_up_nobody() {
         }
         println!("100 steps without master {frozen}: {:?}", started_at.elapsed());
         quorum.masters[frozen].thaw();
-        // The requests that the resumed master runs late leave no lock behind.
+        // The resumed master's key is also free before it has run the delayed requests. A new lock reaches it only after them.
+        eventually("the delayed requests leave no lock behind", || {
+            ann.acquires("job", "probe");
+            let has_arrived = quorum.holders("job") == everywhere(Some("probe"));
+            ann.releases("job", "probe");
+            has_arrived.then_some(())
+        });
         eventually("nothing is left there", || (quorum.holders("job") == everywhere(None)).then_some(()));
     }
 }
