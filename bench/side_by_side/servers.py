@@ -117,10 +117,10 @@ class Field:
     def log_of(self, target: Target) -> str:
         return self._log(target.kind, target.port).read_text(errors="replace")
 
-    def start_redis(self, *options: str) -> Target:
+    def start_redis(self, *options: str, under: tuple[str, ...] = ()) -> Target:
         port = free_port()
         return self._spawn(DIRECT, port, [
-            "redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no",
+            *under, "redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no",
             "--dir", str(self.folder), "--maxclients", str(CONNECTIONS_MAX), "--tcp-backlog", "4096",
             "--io-threads", "1", "--daemonize", "no", "--protected-mode", "no", *options,
         ])

@@ -914,6 +914,28 @@ fn an_acquire_with_unknown_outcome_fails_and_is_undone() {
 }
 
 #[test]
+fn a_shared_or_counted_acquire_with_unknown_outcome_is_undone() {
+    run_scenario(async |server| {
+        let node = Node::new(server).warmed_up().await;
+        for (key, mode) in [("data", "SHARED"), ("jobs", "LIMIT 2")] {
+            let members = || server.side_wire().run(&format!("ZCARD lockgate:h:{key}")).int();
+            node.fence(&format!("LOCK.ACQUIRE {key} bob TTL 600000 {mode}")).await;
+            let of_one_hold = members();
+            node.caller.set_state(LinkState::LosesReplies);
+            node.service.set_state(LinkState::Unavailable);
+            assert!(
+                error(node.run(&format!("LOCK.ACQUIRE {key} ann TTL 600000 {mode}")).await).starts_with("UNAVAILABLE")
+            );
+            assert_eq!(members(), 2 * of_one_hold);
+            node.caller.set_state(LinkState::Healthy);
+            node.service.set_state(LinkState::Healthy);
+            wait_until("only bob's hold is left", async || members() == of_one_hold).await;
+        }
+        node
+    });
+}
+
+#[test]
 fn a_lost_repeat_does_not_end_the_hold() {
     run_scenario(async |server| {
         let node = Node::new(server).warmed_up().await;

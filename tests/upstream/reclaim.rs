@@ -7,6 +7,7 @@ mod ended_locks;
 mod late_nodes;
 mod library_locks;
 mod load;
+mod lost_replies;
 mod orderly_stop;
 mod recovery;
 mod shared_locks;

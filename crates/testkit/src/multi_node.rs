@@ -20,7 +20,7 @@ impl MultiNodeFixture {
         Self::start_with(ServerKind::Redis70, count, "")
     }
 
-    /// Starts `count` nodes in front of a server of this kind. `config` is prepended to each node's configuration.
+    /// Starts `count` nodes in front of a server of this kind. `config` is appended to each node's configuration.
     pub fn start_with(kind: ServerKind, count: usize, config: &str) -> Self {
         let server = RedisServer::start_with(kind, &[]);
         let url = server.url();
@@ -154,6 +154,6 @@ impl MultiNodeFixture {
 }
 
 fn start_node(url: &str, number: usize, config: &str) -> Lockgate {
-    let config = format!("{config}\n[nodes]\nid = \"n{number}\"\n");
+    let config = format!("nodes.id = \"n{number}\"\n{config}\n");
     Lockgate::serve(&["--upstream", url], Some(&config))
 }

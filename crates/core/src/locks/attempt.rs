@@ -80,7 +80,7 @@ impl WaitQueue {
             {
                 // The lock value names this call. Marking the call as granted keeps the queue from undoing that value.
                 self.calls[id].stage = AcquireStage::Granted(grant.fence);
-                self.grant_to_waiter(local_call.call, grant, !local_call.is_reacquired, now);
+                self.grant_to_waiter(local_call.call, grant, (!local_call.is_reacquired, false), now);
             }
             AttemptOutcome::Reacquired { grant, previous_value, was_claim, local_call } => {
                 let is_new = was_claim
@@ -141,7 +141,8 @@ impl WaitQueue {
         if call.is_pending() {
             self.supersede_older_calls(id, now);
             self.end_call(id, AcquireStage::Granted(grant.fence), now);
-            self.actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
+            let answer = AcquireResult::Granted { grant, is_new, is_observed: false };
+            self.actions.push(Action::Reply { call: id, answer });
             return;
         }
         // The queue may have read the key and reported this grant while the acquire script was still in flight.

@@ -82,7 +82,9 @@ impl AttemptOutcome {
     #[inline]
     pub fn into_fast_path_result(self) -> Result<AcquireResult, AttemptOutcome> {
         match self {
-            AttemptOutcome::Granted { grant, registered: None } => Ok(AcquireResult::Granted { grant, is_new: true }),
+            AttemptOutcome::Granted { grant, registered: None } => {
+                Ok(AcquireResult::Granted { grant, is_new: true, is_observed: false })
+            }
             AttemptOutcome::Refused { observed_lock, registered: None, .. }
                 if observed_lock.local_grantee.is_none() =>
             {

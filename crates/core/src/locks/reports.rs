@@ -88,7 +88,7 @@ impl WaitQueue {
         match recipient {
             GrantRecipient::LocalWaiter { call, grant } => {
                 let mode = self.calls.mode_of(call);
-                self.grant_to_waiter(call, grant, true, now);
+                self.grant_to_waiter(call, grant, (true, false), now);
                 self.check_after_grant(mode);
             }
             GrantRecipient::Claimed { call, value } => {
@@ -102,7 +102,13 @@ impl WaitQueue {
     }
 
     /// Answers a waiter that was granted the lock by another script, such as a release. Undoes the grant if the waiter has left.
-    pub(super) fn grant_to_waiter(&mut self, id: CallId, grant: Grant, is_new: bool, now: MonotonicTime) {
+    pub(super) fn grant_to_waiter(
+        &mut self,
+        id: CallId,
+        grant: Grant,
+        (is_new, is_observed): (bool, bool),
+        now: MonotonicTime,
+    ) {
         let call = &self.calls[id];
         let lease_ms = call.request.value_spec.lease_ms();
         match call.stage {
@@ -115,7 +121,8 @@ impl WaitQueue {
                         *owner_was_granted = has_attempt_in_flight;
                     }
                 }
-                self.actions.push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new } });
+                self.actions
+                    .push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new, is_observed } });
             }
             AcquireStage::Attempting { .. } => {
                 unreachable!("a call is offered only after its own attempt has returned")
@@ -159,7 +166,7 @@ impl WaitQueue {
             AcquireStage::Waiting(_)
                 if named.is_reacquired && call.has_attempt_in_flight() && !injected_bug("report-repeat-early") => {}
             AcquireStage::Waiting(_) => {
-                self.grant_to_waiter(named.call, grant, is_new, now);
+                self.grant_to_waiter(named.call, grant, (is_new, true), now);
                 self.key_state.set_expiry(observed_lock.remaining_ms, now);
             }
             AcquireStage::Ended { .. } if is_new && !call.has_attempt_in_flight() => {

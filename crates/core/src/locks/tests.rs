@@ -86,7 +86,7 @@ impl Scenario {
             Action::RetryLater { call, .. } => format!("{} retries later", name(&call)),
             Action::ResumeAttempt(call) => format!("{} resumes", name(&call)),
             Action::Reply { call, answer } => match answer {
-                AcquireResult::Granted { grant, is_new } => {
+                AcquireResult::Granted { grant, is_new, .. } => {
                     format!("{} has {}{}", name(&call), grant.fence.0, if is_new { "" } else { " still" })
                 }
                 AcquireResult::NotGranted => format!("{} gets nil", name(&call)),

@@ -264,6 +264,11 @@ impl Ledger {
         self.find(key).is_some_and(|at| self.entries[at].is_lease())
     }
 
+    /// Whether the hold with `fence`, its end or a later hold has been recorded.
+    pub fn knows_fence(&self, key: &LockKey, fence: Fence) -> bool {
+        self.find(key).is_some_and(|at| self.entries[at].fence >= fence.0)
+    }
+
     /// Forgets the leases that `was_flushed` selects by database and that were acknowledged before `trip`.
     pub fn record_flush(&mut self, was_flushed: impl Fn(Db) -> bool, trip: RoundTrip) {
         for at in self.indexes(|entry| entry.is_lease() && was_flushed(entry.db) && entry.precedes(trip)) {

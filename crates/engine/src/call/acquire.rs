@@ -100,7 +100,7 @@ impl<C: Caller> AcquireCall<'_, C> {
             }
         };
         let Some(answer) = answer else { return Ok(LockReply::Nil) };
-        if let AcquireResult::Granted { grant, is_new: false } = &answer {
+        if let AcquireResult::Granted { grant, is_new: false, .. } = &answer {
             Box::pin(enforce_max_hold(shared, ctx, key, &args.owner, lease.lease_ms, &grant.value)).await;
         }
         self.record_and_reply(lease, answer, shared.now())

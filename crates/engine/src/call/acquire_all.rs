@@ -272,7 +272,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
             (wait_in_queue(components, key, request, &wait).await.map_err(Err)?, components.shared.now());
         match answer {
             None => Err(Ok(LockReply::Nil)),
-            Some(AcquireResult::Granted { grant, is_new }) => Ok(is_new.then(|| {
+            Some(AcquireResult::Granted { grant, is_new, .. }) => Ok(is_new.then(|| {
                 self.attempts.provisional_values.record(key, &grant.value);
                 let (attempts, key) = (self.attempts.clone(), key.clone());
                 ProvisionalHold { attempts, key, value: grant.value, acquired_at: now, skip_undo_on_drop: false }

@@ -31,6 +31,9 @@ const GRANT_UNDO_TIMEOUT_MS: u64 = 60_000;
 /// How much of a lease is assumed to have passed when the confirmation of its grant begins, in ms.
 const GRANT_AGE_MAX_MS: u64 = 250;
 
+/// How often the renewal of an observed grant is sent. The link that has lost the grant's reply can lose the first one too.
+const OBSERVED_GRANT_ATTEMPTS: u32 = 4;
+
 /// The RPC that announces the highest fence and how far fences lead the clock, in µs. The peer returns 1 once it has adopted both.
 const RPC_ANNOUNCE_FENCE_OFFSET: &str = "fences";
 
@@ -212,6 +215,35 @@ impl GrantRecorder {
             );
         let granted_at = self.shared.now();
         PendingGrant { grants: self, key, grant, value_spec, service_caller, granted_at, is_unreported }
+    }
+
+    /// Enters a grant that was read from the key into the reclaim ledger, by renewing it. Only script replies enter the ledger, and the
+    /// reply with this grant was lost or is late. Returns `false` if the grant must not be reported.
+    pub async fn protect_observed_grant(
+        &self,
+        key: &LockKey,
+        grant: &Grant,
+        value_spec: &ValueSpec,
+        service: &impl Caller,
+    ) -> bool {
+        let (store, leases) = (&self.shared.store, self.shared.store.leases());
+        let is_recorded = || leases.ledger(key).knows_fence(key, grant.fence);
+        // Shared and counted holds are not in the key's value, so a script has reported them.
+        if leases.gate().is_none()
+            || !value_spec.mode().is_exclusive()
+            || is_recorded()
+            || injected_bug("report-unrecorded-grant")
+        {
+            return true;
+        }
+        let lease_ms = value_spec.lease_ms().unwrap_or_default();
+        for failures in 1..=OBSERVED_GRANT_ATTEMPTS {
+            match store.renew_lease(service, key, &grant.value, lease_ms).await {
+                Ok(is_renewed) => return is_renewed || is_recorded(),
+                Err(_) => self.shared.clock.sleep_ms(self.shared.settings.retry_delay_ms(failures), None).await,
+            }
+        }
+        is_recorded()
     }
 
     /// Whether a grant must wait for replicas or peers before it is reported.

@@ -30,7 +30,7 @@ pub async fn resume_hold<C: Caller>(
     // Renewals compare the full value, which only the upstream knows.
     Ok(match components.queues.read_hold_of(&ctx.client_link, key, owner).await? {
         Some(held) if owner_of(&held.value) == owner.as_bytes() && parse_fence(&held.value) == Some(fence) => {
-            AcquireResult::Granted { grant: Grant { fence, value: held.value }, is_new: false }
+            AcquireResult::Granted { grant: Grant { fence, value: held.value }, is_new: false, is_observed: false }
         }
         _ => AcquireResult::NotGranted,
     })

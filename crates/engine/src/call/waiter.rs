@@ -220,13 +220,21 @@ impl<C: Caller> WaiterGuard<C> {
             let answer = self.run_attempts(wait.ctx, wait.stop_waiting).await;
             self.is_answered = true;
             self.wait_graph_entry = None;
-            let AcquireResult::Granted { grant, is_new } = &answer else {
+            let AcquireResult::Granted { grant, is_new, is_observed } = &answer else {
                 return match unconfirmed {
                     Some(error) if answer == AcquireResult::NotGranted && self.is_overdue() => Err(*error),
                     _ => Ok(Some(answer)),
                 };
             };
             let (shared, key, service) = (&self.components.shared, &self.key, &self.service_caller);
+            if *is_observed {
+                self.undelivered_grant = is_new.then(|| grant.value.clone());
+                let spec = &self.request.value_spec;
+                if !Box::pin(self.components.grants.protect_observed_grant(key, grant, spec, service)).await {
+                    return Ok(Some(AcquireResult::Unavailable("the upstream did not confirm the grant".into())));
+                }
+                self.undelivered_grant = None;
+            }
             if let Some(lease) = wait.lease.filter(|lease| lease.needs_renewal(shared)) {
                 self.undelivered_grant = is_new.then(|| grant.value.clone());
                 let renewal =

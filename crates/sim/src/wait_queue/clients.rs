@@ -230,7 +230,7 @@ impl Simulation {
         );
         client.state = ClientState::Done;
         self.waiting.remove(&call.0);
-        let AcquireResult::Granted { grant, is_new } = answer else { return };
+        let AcquireResult::Granted { grant, is_new, .. } = answer else { return };
         let is_set_nx = matches!(client.value_spec, ValueSpec::SetNx { .. });
         let lease_ms = client.value_spec.lease_ms().unwrap_or(CLAIM_MS);
         let fence = grant.fence.0;

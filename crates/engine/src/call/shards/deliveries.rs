@@ -29,7 +29,7 @@ impl GrantDeliveries {
 
     /// Starts tracking `answer` if it is a new `LOCK.*` grant, which must be undone if its client has disconnected.
     pub fn begin(&mut self, call: CallId, answer: &AcquireResult) {
-        if let AcquireResult::Granted { grant, is_new: true } = answer
+        if let AcquireResult::Granted { grant, is_new: true, .. } = answer
             && grant.fence.0 > 0
         {
             self.0.push(GrantDelivery { call, value: grant.value.clone(), deferred_reacquisition: None });

@@ -365,7 +365,7 @@ impl WaitQueues {
         };
         match notification {
             // A `SET NX` is never undone, because its value does not identify the call.
-            Some(CallNotification::Answer(AcquireResult::Granted { grant, is_new: true })) if grant.fence.0 > 0 => {
+            Some(CallNotification::Answer(AcquireResult::Granted { grant, is_new: true, .. })) if grant.fence.0 > 0 => {
                 let event = Event::UndoGrant { value: grant.value, lease_ms };
                 Some(self.create_and_apply(&mut shard, key, event, true, now))
             }

@@ -129,7 +129,8 @@ impl Session {
                 Outcome::Refused
             }
             Some(_) if !history.had_fault_since(asked_us) => history.fail(format!("{owner} gets {reply:?}")),
-            _ => Outcome::Unknown,
+            Some(_) => Outcome::Failed,
+            None => Outcome::Unknown,
         };
         history.end_call(index, outcome);
         let Outcome::Granted(fence) = outcome else { return (outcome == Outcome::Refused).then_some(None) };

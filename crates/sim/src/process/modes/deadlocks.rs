@@ -64,7 +64,7 @@ impl History {
         let Call { sent_us, was_in_cycle, .. } = self.calls[index];
         // A node may not know yet that a client has gone.
         let has_left = |call: &Call| {
-            matches!(call.end, Some((at_us, Outcome::Unknown)) if at_us + self.propagation_us() > sent_us)
+            matches!(call.end, Some((at_us, Outcome::Failed | Outcome::Unknown)) if at_us + self.propagation_us() > sent_us)
                 && self.holds.iter().any(|hold| hold.owner == call.owner && hold.ends_by_us > sent_us)
         };
         let is_excused = self.had_fault_since(sent_us) || (!was_in_cycle && self.calls.iter().any(has_left));

@@ -30,7 +30,7 @@ pub enum Check {
     DeadlockIsFound,
     /// Counted for each `DEADLOCK` reply: its call was in a cycle.
     DeadlockIsReal,
-    /// Counted for each refused call: it leaves no hold.
+    /// Counted for each refused or failed call: it leaves no hold.
     NoOrphan,
 }
 
@@ -39,7 +39,9 @@ pub enum Outcome {
     Granted(u64),
     /// Nil or `DEADLOCK`.
     Refused,
-    /// The connection was closed, or the upstream was unavailable.
+    /// An error, such as an unavailable upstream.
+    Failed,
+    /// The connection was closed.
     Unknown,
 }
 

@@ -62,7 +62,7 @@ impl History {
         }
         for index in 0..self.calls.len() {
             let call = self.calls[index].clone();
-            let is_due = matches!(call.end, Some((at_us, Outcome::Refused)) if now_us > at_us + self.propagation_us());
+            let is_due = matches!(call.end, Some((at_us, Outcome::Refused | Outcome::Failed)) if now_us > at_us + self.propagation_us());
             if call.key != key || call.is_orphan_checked || !is_due {
                 continue;
             }
@@ -75,7 +75,7 @@ impl History {
             if self.enforces(Check::NoOrphan, is_forgotten)
                 && holds.iter().any(|(owner, _)| owner == call.owner.as_bytes())
             {
-                self.fail(format!("{call:?} was refused, and has a hold"));
+                self.fail(format!("{call:?} was not granted, and has a hold"));
             }
         }
     }
