@@ -3,7 +3,7 @@
 -- case runs the script of the single call.
 -- KEYS: the lock of each call, the queue of each call, fence counter
 -- ARGV: fence floor, context (see turn.lua), one letter for each call (A acquire, S SET NX, R release), one line for each call (its
---   ARGV 6; empty for a release), then for each call its ARGV 3 and 4, and for an acquire its ARGV 5
+--   ARGV 6; empty for a release, or if the last one applies), then for each call its ARGV 3 and 4, and for an acquire its ARGV 5
 -- Returns: an array with the reply of each call; an error ends only its own call.
 local redis = redis
 local function acquire(KEYS, ARGV)
@@ -29,7 +29,7 @@ local function alone(script, call, at)
   if script ~= release then
     if not standings then
       standings = {}
-      for line in args[4]:gmatch('([^\n]*)\n') do standings[#standings + 1] = line end
+      for line in args[4]:gmatch('([^\n]*)\n') do standings[#standings + 1] = line ~= '' and line or standings[#standings] or '' end
     end
     own[5], own[6] = script == acquire and args[at + 2] or '', standings[call]
   end
@@ -89,11 +89,10 @@ local function release_own(call, at)
     return -1
   end
   if type(value) == 'table' then return nil end
-  local holder, held_fence = Value.parse_hold(value)
-  if holder ~= args[at] then return nil end
-  local terms = args[at + 1]
+  local owner, terms = args[at], args[at + 1]
+  if not Value.is_hold_of(value, owner) then return nil end
   local is_any_fence = terms == '\0311\0310' or terms == '\0310\0310'
-  if not is_any_fence and terms:match('^(%d+)\31%d\0310$') ~= held_fence then return nil end
+  if not is_any_fence and terms:match('^(%d+)\31%d\0310$') ~= Value.fence(value) then return nil end
   if command('DEL', keys[call]) == 1 then return value end
 end
 

@@ -14,7 +14,7 @@ local value = redis.pcall('GET', lock)
 if type(value) == 'table' then return value end
 -- By far the most frequent case is spared the making of functions: the owner holds it, and nobody waits anywhere.
 if value and not first and (terms == '\0311\0310' or terms == '\0310\0310') then
-  if Value.held_since(value, owner) and redis.call('EXISTS', queue) == 0 then
+  if Value.is_hold_of(value, owner) and redis.call('EXISTS', queue) == 0 then
     local deleted = redis.pcall('DEL', lock)
     if type(deleted) == 'table' then return deleted end
     return value
@@ -45,7 +45,7 @@ end
 local is_taken = value and is_forced == '1'
 -- A claim for another node's waiter took his registration with it, so that only that node knows who is next there: it becomes a claim of
 -- no call's (`0`), which that node hands on. If it does not, that claim lapses, or is taken by the next who asks.
-local claimant = grantor and outcome ~= 0 and Value.claimant(grantor)
+local claimant = grantor and outcome ~= 0 and Value.marks_claim(grantor) and Value.claimant(grantor)
 -- bug release-skips-claiming-node: local is_claimed = false
 local is_claimed = claimant and claimant ~= ARGV[2]:match('^%d+\31([^\31]*)\31') and redis.call('PTTL', lock) >= 0
 if not is_claimed and not first and redis.call('EXISTS', queue) == 0 then

@@ -44,7 +44,7 @@ local function goes_before(waiter, other)
 end
 
 local function call_of(waiter)
-  return waiter and waiter:match('^%d+\31%d+\31%d+\31%w+\31%d\31([^\31]*)\31') or ''
+  return waiter and waiter:match('^\31%d+\31%d+\31%w+\31%d\31([^\31]*)\31', RANK + 1) or ''
 end
 
 -- This node's best waiter is `waiter` from here on (nil for nobody), where `mine` was. A queue outlives its nodes by its expiry
@@ -67,7 +67,7 @@ end
 -- Returns {'handed', fence, call} or {'claimed', value, call, or '' for another node's}, or the upstream's error.
 local function give(waiter, node, is_newcomer, held)
   local claim_ms, lease, level, call, length, rest =
-    waiter:match('^%d+\31%d+\31(%d+)\31(%w+)\31(%d)\31([^\31]*)\31(%d+)\31(.*)$')
+    waiter:match('^\31%d+\31(%d+)\31(%w+)\31(%d)\31([^\31]*)\31(%d+)\31(.*)$', RANK + 1)
   local owner, meta = rest:sub(1, tonumber(length)), rest:sub(tonumber(length) + 1)
   local is_own, is_plain = node == me, lease:sub(1, 1) ~= 'L'
   local fence = 0
@@ -94,7 +94,7 @@ end
 -- This node's two best waiters, as the script brought them, and the one who was registered by a try whose reply was still on its way
 -- when the script was sent: its node did not know of him yet.
 local function with_newcomer(first, second, mine)
-  local sent = mine and tonumber(mine:match('^%d+\31(%d+)'))
+  local sent = mine and tonumber(mine:match('^\31(%d+)', RANK + 1))
   if not sent or sent <= tonumber(knows_until) then return first, second end
   local call = call_of(mine)
   -- bug stale-registration-as-newcomer: if call == call_of(first) or call == call_of(second) then return first, second end
@@ -118,7 +118,7 @@ local function take_turns(first, second, held)
   local is_own = first and not (goes_before(other, first) or (other and other:sub(1, RANK) == first:sub(1, RANK) and other_node < me))
   local given
   if is_own then
-    given = give(first, me, first:match('^%d+\31(%d+)') ~= '0', held)
+    given = give(first, me, first:match('^\31(%d+)', RANK + 1) ~= '0', held)
   else
     given = give(other, other_node, false, held)
   end

@@ -8,9 +8,6 @@ local Value = {}
 -- Returns owner, fence, level, acquired_at, grantor and meta, or nil for a value in another format.
 function Value.parse(value) return value:match('^([^\31]*)\31(%d+)\31([0-3])\31(%d+)\31([^\31]*)\31(.*)$') end
 
--- Returns owner, fence and acquired_at, or nil for a claim or a value in another format.
-function Value.parse_hold(value) return value:match('^([^\31]*)\31(%d+)\31[0-3]\31(%d+)\31[^\31?]*\31') end
-
 -- Returns level, grantor and meta.
 function Value.parse_suffix(suffix) return suffix:match('^\31([0-3])\31%d+\31([^\31]*)\31(.*)$') end
 
@@ -24,8 +21,8 @@ function Value.fence(value) return value:match('^[^\31]*\31(%d+)\31') end
 -- Returns the fence if the value is a hold or claim of `owner`.
 function Value.fence_of_owner(value, owner) return (value:sub(1, #owner) == owner and value:match('^\31(%d+)\31[0-3]\31%d+\31[^\31]*\31', #owner + 1)) end
 
--- Returns acquired_at if the value is a hold of `owner`.
-function Value.held_since(value, owner) return (value:sub(1, #owner) == owner and value:match('^\31%d+\31[0-3]\31(%d+)\31[^\31?]*\31', #owner + 1)) end
+-- A pattern costs some 50 instructions for each byte, and more for each capture, so the owner is compared without one.
+function Value.is_hold_of(value, owner) return (value:sub(1, #owner) == owner and value:find('^\31%d+\31[0-3]\31%d+\31[^\31?]*\31', #owner + 1)) end
 
 -- Whether `meta` marks a hold that LOCK.ACQUIREALL keeps only until it attempts all of its keys.
 function Value.marks_provisional(meta) return (meta == 'lockgate:bridge') end

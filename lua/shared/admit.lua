@@ -9,7 +9,7 @@
 -- luacheck: ignore 211/admit_waiters
 
 local function request_of(waiter)
-  local sent, claim_ms, terms, level, call, length, rest = waiter:match('^%d+\31(%d+)\31(%d+)\31N(%d+)\31(%d)\31([^\31]*)\31(%d+)\31(.*)$')
+  local sent, claim_ms, terms, level, call, length, rest = waiter:match('^\31(%d+)\31(%d+)\31N(%d+)\31(%d)\31([^\31]*)\31(%d+)\31(.*)$', RANK + 1)
   return terms and #terms >= 34 and {
     is_known = sent == '0', claim_ms = claim_ms, level = level, call = call, owner = rest:sub(1, tonumber(length)),
     meta = rest:sub(length + 1), lease_ms = terms:sub(1, 16), limit = tonumber(terms:sub(17, 25)), permits = tonumber(terms:sub(26, 34)),
@@ -102,7 +102,7 @@ local function admit_waiters(at, held)
     if not request or not request.is_known or not is_next(best, request.limit) then break end
     local fence, is_issued = admit(request, last, has_fence)
     if not fence then break end
-    if request.call == call_of(newcomer) then newcomer = nil end
+    if newcomer and request.call == call_of(newcomer) then newcomer = nil end
     last, has_fence, at = fence, is_issued, at + 1
     best = with_newcomer(ARGV[at], ARGV[at + 1], newcomer)
   end

@@ -21,7 +21,7 @@ end
 
 -- The owner's present hold, in any mode.
 local own = group and find(subject)
-if wanted and not group and type(stored) == 'string' and Value.held_since(stored, subject) then
+if wanted and not group and type(stored) == 'string' and Value.is_hold_of(stored, subject) then
   local _, fence, _, since, grantor, meta = Value.parse(stored)
   own = not Value.marks_provisional(meta) and {value = stored, fence = fence, since = since, grantor = grantor}
 end

@@ -250,7 +250,7 @@ pub fn mode_of(value: &[u8]) -> LockMode {
 
 /// Splits `text` at its first separator.
 fn split_field(text: &[u8]) -> Option<(&[u8], &[u8])> {
-    let end = text.iter().position(|byte| *byte == FIELD_SEPARATOR)?;
+    let end = memchr::memchr(FIELD_SEPARATOR, text)?;
     Some((&text[..end], &text[end + 1..]))
 }
 

@@ -13,12 +13,10 @@
 //!
 //! A shared lock is the exception: a reader waits for its holders only through a writer ahead of it. The search checks that there is one.
 
-use std::collections::{HashMap, HashSet};
-
 use slab::Slab;
 
 use super::wait::{DependencyKind, HeldBy, Hold, LockWait, WaitEdge, WaitReport};
-use crate::domain::{CallId, LockKey, OwnerId};
+use crate::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
 use crate::testing::injected_bug;
 
 /// Maximum number of releases that are tracked in the pipeline behind one blocked call.
@@ -75,12 +73,12 @@ pub struct WaitGraph {
     waits: Slab<WaitEntry>,
     keys: Slab<AwaitedKey>,
     parties: Slab<WaitGraphParty>,
-    by_call: HashMap<CallId, usize>,
-    by_key: HashMap<LockKey, usize>,
-    by_party: HashMap<OwnerOrConnection, usize>,
+    by_call: FastMap<CallId, usize>,
+    by_key: FastMap<LockKey, usize>,
+    by_party: FastMap<OwnerOrConnection, usize>,
     /// Releases pipelined behind a blocked call, by connection.
-    pipelined_releases: HashMap<u64, Vec<(LockKey, OwnerId)>>,
-    release_connection_by_hold: HashMap<(LockKey, OwnerId), u64>,
+    pipelined_releases: FastMap<u64, Vec<(LockKey, OwnerId)>>,
+    release_connection_by_hold: FastMap<(LockKey, OwnerId), u64>,
     search_id: u32,
     /// The waits that a search has yet to visit. Kept between searches to save an allocation.
     search_stack: Vec<usize>,
@@ -292,7 +290,7 @@ impl WaitGraph {
     /// `taking_connection` returns the local connection that acquired a lock.
     pub fn hold_dependencies(&self, holds: &[Hold], taking_connection: impl Fn(&Hold) -> Option<u64>) -> Vec<WaitEdge> {
         let mut edges = Vec::new();
-        let mut visited: HashSet<Hold> = holds.iter().cloned().collect();
+        let mut visited: FastSet<Hold> = holds.iter().cloned().collect();
         let mut pending: Vec<Hold> = holds.to_vec();
         while let Some(hold) = pending.pop() {
             let taken_by = taking_connection(&hold).map(OwnerOrConnection::Connection);

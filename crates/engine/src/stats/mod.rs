@@ -12,11 +12,10 @@ pub use report::{Metrics, NodeReports};
 pub use shadow::{ShadowCounts, ShadowModeEstimator, ShadowedSetNx};
 pub use tracker::{RequestTracker, TrackedRequest};
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use lockgate_core::domain::{Fence, LockKey, MonotonicTime};
+use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime};
 use lockgate_core::locks::GrantRecipient;
 use lockgate_telemetry::events::{EventClient, EventHub, LockEvent, LockEventKind};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
@@ -34,7 +33,7 @@ const HAND_OVER_AGE_MAX_US: u64 = 10_000_000;
 
 /// When each unconfirmed hand-over began. A hand-over is unconfirmed while the lock is only reserved for the next waiter.
 #[derive(Debug, Default)]
-struct HandOverStartTimes(HashMap<LockKey, MonotonicTime>);
+struct HandOverStartTimes(FastMap<LockKey, MonotonicTime>);
 
 impl HandOverStartTimes {
     fn insert(&mut self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {

@@ -113,9 +113,14 @@ impl ScriptEncoder {
         };
         args.push_with(|out| out.extend(calls.iter().map(kind)));
         args.push_with(|out| {
+            let mut previous = None;
             for call in calls {
                 if let BatchOperation::Acquire(attempt) = call.operation {
-                    write_waiter_rank(out, attempt, call.is_rule_key);
+                    let standing = newcomer_standing(attempt, call.is_rule_key);
+                    if standing.is_none() || standing != previous {
+                        write_waiter_rank(out, attempt, call.is_rule_key);
+                    }
+                    previous = standing;
                 }
                 out.push(b'\n');
             }
@@ -236,6 +241,14 @@ pub(crate) fn read_holder_script(key: &LockKey, mode: ReadMode, layout: KeyLayou
         ReadMode::ForUpdate => (&script::MAY_CHANGE, ScriptArgs::new(&[&key.name, &layout.queue_key(key)], &[])),
         ReadMode::Plain | ReadMode::Confirmed => (&script::LOOK, ScriptArgs::new(&[&key.name], &[])),
     }
+}
+
+/// What decides the rank of a call that arrives now and does not wait, apart from its ID. That only breaks ties within a microsecond.
+fn newcomer_standing(attempt: &AcquireAttempt, is_rule_key: bool) -> Option<(PriorityLevel, u64, bool)> {
+    let RankInput { arrival_us: None, may_queue: false, promote_after_us, .. } = attempt.rank_input else {
+        return None;
+    };
+    Some((attempt.priority, promote_after_us, is_rule_key || attempt.value_spec.is_set_nx()))
 }
 
 /// Writes the fields from which `lua/ask.lua` computes the caller's position in the wait queue.

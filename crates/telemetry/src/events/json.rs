@@ -1,7 +1,7 @@
 //! Formats lock events and system events as JSON objects.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde::ser::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::{LockEvent, LockEventKind, SystemEvent};
@@ -25,99 +25,96 @@ pub fn bytes_to_json(bytes: &[u8]) -> Value {
 
 /// Formats an event on `node` as one line of JSON; `None` if its kind is not published.
 pub(super) fn lock_event_json(event: &LockEvent<'_>, node: &str) -> Option<String> {
-    to_json_string(&LockEventJson {
-        event,
-        event_name: event.kind.name()?,
-        node,
-        is_for_audit_log: false,
-        client_address: None,
-    })
+    lock_event_object(event, event.kind.name()?, node).finish()
 }
 
 /// Formats an event for the audit log, including the client that caused it; `None` if its kind is not audited.
 pub(super) fn audit_json(event: &LockEvent<'_>, node: &str, client_address: Option<&str>) -> Option<String> {
-    to_json_string(&LockEventJson {
-        event,
-        event_name: event.kind.audit_name()?,
-        node,
-        is_for_audit_log: true,
-        client_address,
-    })
+    let mut object = lock_event_object(event, event.kind.audit_name()?, node);
+    object.field("user", &event.client.map(|client| TextOrBase64(&client.user)));
+    object.field("client", &event.client.map(|client| client.session_id)).field("addr", &client_address);
+    object.finish()
 }
 
-fn to_json_string(json_event: &LockEventJson<'_>) -> Option<String> {
-    // Serializing these fields cannot fail.
-    let mut text = Vec::with_capacity(256);
-    serde_json::to_writer(&mut text, json_event).ok()?;
-    String::from_utf8(text).ok()
-}
+/// Writes a JSON object. With a subscriber that happens for every grant, so text that needs no escaping is only copied.
+struct ObjectWriter(Vec<u8>);
 
-/// Serializes a lock event as JSON. It avoids building a `serde_json::Value`, because with a subscriber it runs for every grant.
-struct LockEventJson<'a> {
-    event: &'a LockEvent<'a>,
-    event_name: &'static str,
-    node: &'a str,
-    /// Whether the JSON also names the client that caused the event, and that client's address.
-    is_for_audit_log: bool,
-    client_address: Option<&'a str>,
-}
-
-impl Serialize for LockEventJson<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let LockEvent { kind, key, owner, fence, at_ms, client } = self.event;
-        let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("event", self.event_name)?;
-        map.serialize_entry("db", &key.db)?;
-        map.serialize_entry("key", &TextOrBase64(&key.name))?;
-        map.serialize_entry("owner", &Some(TextOrBase64(owner)).filter(|_| !owner.is_empty()))?;
-        map.serialize_entry("fence", &fence.map(|fence| fence.0))?;
-        map.serialize_entry("node", self.node)?;
-        map.serialize_entry("at_ms", at_ms)?;
-        serialize_event_kind_fields(kind, &mut map)?;
-        if self.is_for_audit_log {
-            map.serialize_entry("user", &client.map(|client| TextOrBase64(&client.user)))?;
-            map.serialize_entry("client", &client.map(|client| client.session_id))?;
-            map.serialize_entry("addr", &self.client_address)?;
-        }
-        map.end()
+impl ObjectWriter {
+    /// `name` must need no escaping.
+    #[inline(always)]
+    fn begin_field(&mut self, name: &'static str) {
+        self.0.extend_from_slice(if self.0.is_empty() { b"{\"" } else { b",\"" });
+        self.0.extend_from_slice(name.as_bytes());
+        self.0.extend_from_slice(b"\":");
     }
+
+    #[inline]
+    fn field(&mut self, name: &'static str, value: &impl Serialize) -> &mut Self {
+        self.begin_field(name);
+        serde_json::to_writer(&mut self.0, value).expect("an event has no map whose keys are not strings");
+        self
+    }
+
+    fn text(&mut self, name: &'static str, text: &[u8]) -> &mut Self {
+        // Without an early exit, the compiler tests many bytes at once.
+        let is_plain = |byte: u8| matches!(byte, b' '..=b'~') & (byte != b'"') & (byte != b'\\');
+        if !text.iter().fold(true, |are_plain, byte| are_plain & is_plain(*byte)) {
+            return self.field(name, &TextOrBase64(text));
+        }
+        self.begin_field(name);
+        self.0.push(b'"');
+        self.0.extend_from_slice(text);
+        self.0.push(b'"');
+        self
+    }
+
+    fn finish(mut self) -> Option<String> {
+        self.0.push(b'}');
+        String::from_utf8(self.0).ok()
+    }
+}
+
+fn lock_event_object(event: &LockEvent<'_>, event_name: &str, node: &str) -> ObjectWriter {
+    let LockEvent { kind, key, owner, fence, at_ms, .. } = event;
+    let mut object = ObjectWriter(Vec::with_capacity(256));
+    object.text("event", event_name.as_bytes()).field("db", &key.db).text("key", &key.name);
+    if owner.is_empty() {
+        object.field("owner", &Value::Null);
+    } else {
+        object.text("owner", owner);
+    }
+    object.field("fence", &fence.map(|fence| fence.0)).text("node", node.as_bytes()).field("at_ms", at_ms);
+    write_event_kind_fields(kind, &mut object);
+    object
 }
 
 /// Writes the fields that are specific to this kind of event.
-fn serialize_event_kind_fields<M: SerializeMap>(kind: &LockEventKind<'_>, map: &mut M) -> Result<(), M::Error> {
+fn write_event_kind_fields(kind: &LockEventKind<'_>, object: &mut ObjectWriter) {
     let ms = |us: &Option<u64>| us.map(|us| us / 1000);
     match kind {
-        LockEventKind::Queued { level } => map.serialize_entry("priority", level.name()),
+        LockEventKind::Queued { level } => object.field("priority", &level.name()),
         LockEventKind::Acquired { waited_us, lease_ms, mode } => {
-            map.serialize_entry("waited_ms", &ms(waited_us))?;
+            object.field("waited_ms", &ms(waited_us));
             if !mode.is_exclusive() {
-                map.serialize_entry("mode", mode.name())?;
-                map.serialize_entry("limit", &mode.limit())?;
-                map.serialize_entry("permits", &mode.permits())?;
+                object.field("mode", &mode.name()).field("limit", &mode.limit()).field("permits", &mode.permits());
             }
-            map.serialize_entry("ttl_ms", lease_ms)
+            object.field("ttl_ms", lease_ms)
         }
         LockEventKind::Ended { elapsed_us, may_wait, .. } => {
-            map.serialize_entry("waited_ms", &ms(&may_wait.then_some(*elapsed_us)))
+            object.field("waited_ms", &ms(&may_wait.then_some(*elapsed_us)))
         }
         LockEventKind::Released { held_us } | LockEventKind::Forced { held_us } => {
-            map.serialize_entry("held_ms", &ms(held_us))
+            object.field("held_ms", &ms(held_us))
         }
-        LockEventKind::Transferred { to, held_us } => {
-            map.serialize_entry("to", &TextOrBase64(to))?;
-            map.serialize_entry("held_ms", &ms(held_us))
-        }
+        LockEventKind::Transferred { to, held_us } => object.text("to", to).field("held_ms", &ms(held_us)),
         LockEventKind::Expired
         | LockEventKind::Requested { .. }
         | LockEventKind::HandedOver { .. }
-        | LockEventKind::ReleasedAfterExpiry => Ok(()),
-        LockEventKind::Denied { reason } => map.serialize_entry("why", reason),
-        LockEventKind::Lost { reason } => map.serialize_entry("reason", reason),
-        LockEventKind::Deadlock { cycle, policy } => {
-            map.serialize_entry("cycle", cycle)?;
-            map.serialize_entry("policy", policy)
-        }
-    }
+        | LockEventKind::ReleasedAfterExpiry => object,
+        LockEventKind::Denied { reason } => object.field("why", reason),
+        LockEventKind::Lost { reason } => object.field("reason", reason),
+        LockEventKind::Deadlock { cycle, policy } => object.field("cycle", cycle).field("policy", policy),
+    };
 }
 
 /// Formats a system event seen by `node` as one line of JSON.
@@ -174,6 +171,15 @@ mod tests {
         let json_event: Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!((&json_event["key"], &json_event["owner"]), (&json!({"base64": "/wo="}), &json!("\"")));
         assert!(json_event["fence"].is_null() && json_event["held_ms"].is_null());
+    }
+
+    #[test]
+    fn text_is_written_as_by_the_library() {
+        for text in (0..=u8::MAX).map(|byte| [b'a', byte]).chain([*b"\xc3\xa4"]) {
+            let mut object = ObjectWriter(Vec::new());
+            object.text("key", &text);
+            assert_eq!(object.finish(), Some(json!({ "key": bytes_to_json(&text) }).to_string()));
+        }
     }
 
     #[test]
