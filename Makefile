@@ -118,6 +118,7 @@ bench: bench-tools ## Measure side by side with direct Redis, other proxies and 
 	@bench/locks --docs
 	@bench/modes
 	@bench/compare --docs
+	@bench/scale --docs
 	@bench/reclaim --docs
 	@bench/fair --docs
 	@bench/topologies --docs

@@ -14,12 +14,13 @@ from . import paths
 Counts = dict[str, dict[str, int]]
 
 WARM_UP_ROUNDS = 20
-# Periodic work would count as much more often as the machine is slower, so it is made rare.
+# Periodic work would count as much more often as the machine is slower, so it is made rare, or left out.
 QUIET_LOCKGATE = "admin = 'off'\nnodes.heartbeat = '1m'\nnodes.timeout = '5m'\n"
 
 
 def _under_callgrind(folder: Path, process: str) -> tuple[str, ...]:
-    return ("valgrind", "--tool=callgrind", f"--callgrind-out-file={folder / process}")
+    without_sweeps = ("--toggle-collect=*Ledger*::sweep", "--collect-atstart=yes")
+    return ("valgrind", "--tool=callgrind", *without_sweeps, f"--callgrind-out-file={folder / process}")
 
 
 def _control(option: str, targets: dict[str, servers.Target]) -> None:

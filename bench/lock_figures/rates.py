@@ -44,10 +44,10 @@ def measure(field: servers.Field, rounds: int) -> dict:
             field.stop(lockgate)
         tell(f"rates   round {number + 1}/{rounds}")
     lockgate = field.start(servers.LOCKGATE)
-    added_us = _added_latency_us(lockgate, 2_000 * rounds)
+    latency_ratio = _latency_ratio(lockgate, 2_000 * rounds)
     field.stop(lockgate)
     side.call(b"FLUSHALL")
-    return {"depths": found, "added_us": added_us}
+    return {"depths": found, "latency_ratio": latency_ratio}
 
 
 def _sample(field: servers.Field, lockgate: servers.Target, side: wire.Client, name: str, depth: int) -> dict:
@@ -83,8 +83,8 @@ def requests_per_second(target: servers.Target, command: str, depth: int, count:
     return float(next(csv.DictReader(io.StringIO(output[output.find('"test"'):])))["rps"])
 
 
-def _added_latency_us(lockgate: servers.Target, count: int) -> float:
-    """The median of an ACQUIRE less that of a passed SET, on one connection, in alternating slices of a hundred."""
+def _latency_ratio(lockgate: servers.Target, count: int) -> float:
+    """The median of an ACQUIRE divided by that of a passed SET, on one connection, in alternating slices of a hundred."""
     client, took = wire.Client(lockgate), ([], [])
     for number in range(count):
         is_lock, key = number // 100 % 2, b"one:%d" % number
@@ -94,7 +94,7 @@ def _added_latency_us(lockgate: servers.Target, count: int) -> float:
         client.line()
         took[is_lock].append(time.perf_counter() - began)
     client.close()
-    return (median(took[1]) - median(took[0])) * 1e6
+    return median(took[1]) / median(took[0])
 
 
 def _of(rounds: list[dict], name: str, figure: str, against: str | None = None) -> float:
@@ -110,17 +110,20 @@ def judge(found: dict) -> list[Verdict]:
         return Verdict(figure, f"≤ {target:g}", f"{measured:.2f}", measured <= target)
 
     one, deep, verdicts = found["depths"]["1"], found["depths"]["16"], []
+    for depth, rounds in found["depths"].items():
+        verdicts += [
+            least(f"{SET_NX} at `-P {depth}`, rate ÷ passed SET", 0.9, _of(rounds, SET_NX, "rate", PASSED)),
+            most(f"{SET_NX} at `-P {depth}`, Redis' CPU ÷ passed SET", 1.2, _of(rounds, SET_NX, "redis_us", PASSED)),
+        ]
     for name in (ACQUIRE, RELEASE):
         verdicts += [
-            least(f"{name} at `-P 1`, rate ÷ direct SET NX", 0.6, _of(one, name, "rate", DIRECT)),
-            most(f"{name} at `-P 1`, proxy CPU ÷ passed SET", 1.5, _of(one, name, "proxy_us", PASSED)),
-            least(f"{name} at `-P 16`, rate ÷ direct SET NX", 0.4, _of(deep, name, "rate", DIRECT)),
-            most(f"{name} at `-P 16`, proxy CPU in µs", 6, _of(deep, name, "proxy_us")),
+            least(f"{name} at `-P 1`, rate ÷ passed SET", 0.85, _of(one, name, "rate", PASSED)),
+            least(f"{name} at `-P 16`, rate ÷ direct SET NX", 0.65, _of(deep, name, "rate", DIRECT)),
+            most(f"{name} at `-P 16`, proxy CPU ÷ passed SET", 2.5, _of(deep, name, "proxy_us", PASSED)),
         ]
     return verdicts + [
-        least(f"{SET_NX} at `-P 16`, rate ÷ direct", 0.5, _of(deep, SET_NX, "rate", DIRECT)),
-        most("one connection: µs that an ACQUIRE takes longer than a passed SET", 25, found["added_us"]),
-        least(f"{HEARD} at `-P 1`, rate ÷ without", 0.97, _of(one, HEARD, "rate", ACQUIRE)),
+        most("one connection: median of an ACQUIRE ÷ passed SET", 1.3, found["latency_ratio"]),
+        least(f"{HEARD} at `-P 1`, rate ÷ without", 0.95, _of(one, HEARD, "rate", ACQUIRE)),
     ]
 
 

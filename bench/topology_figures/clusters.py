@@ -33,7 +33,7 @@ LOCKS = Load(rates.COMMANDS[rates.ACQUIRE], 16, 64_000, (SINGLE, *MASTERS))
 
 def measure(field: servers.Field, rounds: int) -> dict[Load, list[dict]]:
     """For each load a list of rounds; a round has a sample of each upstream, taken in random order."""
-    clusters = {count: _cluster(field, count) for count in MASTERS}
+    clusters = {count: start_cluster(field, count) for count in MASTERS}
     for master in sum(clusters.values(), []):
         client = wire.Client(master)
         wait_until("the cluster is up", lambda: b"cluster_state:ok" in client.text(b"CLUSTER", b"INFO"))
@@ -54,7 +54,7 @@ def wait_until(what: str, holds: Callable[[], bool]) -> None:
         time.sleep(0.005)
 
 
-def _cluster(field: servers.Field, count: int) -> list[servers.Target]:
+def start_cluster(field: servers.Field, count: int) -> list[servers.Target]:
     masters, buses = [], []
     for place in range(count):
         buses.append(servers.free_port())

@@ -1,0 +1,1 @@
+"""How the cost of locks grows, and what a rate needs."""
