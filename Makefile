@@ -1,7 +1,7 @@
 # Two commands are enough: `make run` serves on 127.0.0.1:7379, `make test` runs every test.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help run build install uninstall deb static test test-release test-long test-repeat lint audit bench bench-tools docker clean
+.PHONY: help run build install uninstall deb static test test-release test-budgets test-long test-repeat lint audit bench bench-tools docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet.
 export PATH := $(PATH):$(HOME)/.cargo/bin
@@ -50,6 +50,10 @@ test-release: ## Build the released commit and run it beside today's build
 	LOCKGATE_RELEASED_SOURCE=target/released LOCKGATE_RELEASED_BINARY=target/released/target/debug/lockgate \
 		$(CARGO) test --locked --profile suite --test release -- --include-ignored --skip record_fixtures
 
+test-budgets: build ## Count the instructions of the hot paths, and compare them with their budgets
+	@scripts/setup-budgets.sh
+	bench/budgets
+
 # The amounts for `make test-long`. DAYS counts runs of the process simulation, and SEEDS those of the wait queue simulation.
 DAYS ?= 20000
 SEEDS ?= 1000000
@@ -61,7 +65,7 @@ CONVERSATIONS ?= 100000
 MUTANTS ?= 6
 MUTANTS_SEED ?= 1
 
-test-long: test-release ## The long form: Redis' own suite and redis-py's tests through Lockgate, long simulations and histories; hours
+test-long: test-release test-budgets ## The long form: Redis' own suite and redis-py's tests through Lockgate, long simulations and histories; hours
 	@scripts/setup-tests.sh
 	@scripts/setup-suites.sh
 	@scripts/setup-mutants.sh
