@@ -19,6 +19,9 @@ use lockgate_core::locks::Grant;
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, NewValue, mode_of};
 
+/// How often a shared hold's fence is raised before the write counts as failed.
+const FENCE_RAISES_MAX: usize = 32;
+
 /// A lock value to write on the masters, and its lease.
 pub enum LockWrite<'a> {
     /// A value that still needs a fence, which is issued just before the write.
@@ -127,8 +130,9 @@ impl<'a> QuorumKey<'a> {
         }
         let (mut has_won, mut is_undone) = (has_majority(&votes), true);
         let mut late = vec![(late, grant.value.clone())];
-        if let LockWrite::Fenced(value, _) = next
-            && let Some(max_known_fence) = votes.conflicting_fence(grant.fence.0).filter(|_| has_won)
+        let mut conflict = votes.conflicting_fence(grant.fence.0);
+        while let LockWrite::Fenced(value, _) = next
+            && let Some(max_known_fence) = conflict.filter(|_| has_won)
         {
             fences.raise_max_seen_fence(max_known_fence);
             let higher = value.to_grant(fences.issue_fence());
@@ -136,7 +140,9 @@ impl<'a> QuorumKey<'a> {
                 (TargetHold::LowFence(&grant.value), Some((&*higher.value, lease, higher.fence)));
             let raise_round = VoteRequest { target_hold, new_value, requires_existing_hold: true, turn: None, ..step };
             let (raised, others) = quorum.run_vote(ALL_MASTERS, &key, raise_round).await;
-            has_won = raised.has_majority_replaced_value();
+            // An exclusive hold keeps rivals from raising their fences too. Shared holds can be raised to the same one at the same time.
+            conflict = raised.conflicting_fence(higher.fence.0).filter(|_| !value.mode.is_exclusive());
+            has_won = raised.has_majority_replaced_value() && (conflict.is_none() || late.len() < FENCE_RAISES_MAX);
             late.push((others, higher.value.clone()));
             if !has_won {
                 is_undone = quorum.undo_write(&votes.masters_that_wrote(), &key, &grant.value).await;
