@@ -24,6 +24,9 @@ fn steps() -> Vec<Vec<(String, &'static str)>> {
         few(&[("LOCK.RELEASE lock:{a} ann", "1"), ("EXISTS lock:{a}", "0")]),
         many("LOCK.ACQUIRE lock:{a}:# ann TTL 600000", "fence").chain([(exists.clone(), "70")]).collect(),
         many("LOCK.RELEASE lock:{a}:# ann", "1").chain([(exists, "0")]).collect(),
+        // In a cluster these are sent by digest, many at a time.
+        many("LOCK.ACQUIRE lock:# ann TTL 600000", "fence").chain(many("EXISTS lock:#", "1")).collect(),
+        many("LOCK.RELEASE lock:# ann", "1").chain(many("EXISTS lock:#", "0")).collect(),
     ]
 }
 
@@ -99,6 +102,52 @@ fn a_cluster_keeps_the_order_after_a_flush_and_after_a_slot_has_moved() {
         flush();
         cluster.migrate_slot("a", 1 - cluster.master_of("a"));
     });
+}
+
+/// Takes and releases locks in many slots until no call needs its script's text.
+fn await_digests(client: &mut Wire, cluster: &Cluster) {
+    let ask_all =
+        |line: &str| -> Vec<_> { cluster.servers.iter().map(|server| server.side_wire().run(line)).collect() };
+    eventually("a round sends no script text", || {
+        ask_all("CONFIG RESETSTAT");
+        pipelined(client, &numbered("LOCK.ACQUIRE lock:# ann", 70));
+        pipelined(client, &numbered("LOCK.RELEASE lock:# ann", 70));
+        ask_all("INFO commandstats").iter().all(|stats| !stats.text().contains("cmdstat_eval:")).then_some(())
+    });
+}
+
+#[test]
+fn lock_calls_in_different_slots_go_by_digest_without_waiting_for_each_other() {
+    let cluster = Cluster::with(ServerKind::Valkey91, 2, false, &[]);
+    let lockgate = cluster.lockgate();
+    let mut client = lockgate.wire();
+    await_digests(&mut client, &cluster);
+    let (paused, keys) = (cluster.master_of("lock:a"), numbered("lock:#", 70));
+    let other = keys.iter().find(|key| cluster.master_of(key) != paused).unwrap();
+    let [mut paused, mut running] = [paused, 1 - paused].map(|master| cluster.servers[master].side_wire());
+    paused.run("CLIENT PAUSE 600000 WRITE");
+    client.send(&["lock:a", other].map(|key| command(&["LOCK.ACQUIRE", key, "ann", "TTL", "600000"])).concat());
+    eventually("the second call has run", || (running.run(&format!("EXISTS {other}")) == Reply::Int(1)).then_some(()));
+    paused.run("CLIENT UNPAUSE");
+    assert_eq!([client.reply(), client.reply()].each_ref().map(shown), ["fence", "fence"]);
+}
+
+#[test]
+fn lock_calls_in_one_slot_keep_their_order_when_only_the_first_script_is_missing() {
+    let cluster = Cluster::with(ServerKind::Valkey91, 2, false, &[]);
+    let lockgate = cluster.lockgate();
+    let mut client = lockgate.wire();
+    await_digests(&mut client, &cluster);
+    assert_eq!(shown(&client.run("LOCK.ACQUIRE {a}old ann TTL 600000")), "fence");
+    let mut master = cluster.servers[cluster.master_of("a")].side_wire();
+    master.run("SCRIPT FLUSH");
+    assert_eq!(client.run("LOCK.RELEASE {a}none ann"), Reply::Int(-1));
+    master.run("CONFIG SET notify-keyspace-events Kg$");
+    master.run("PSUBSCRIBE __keyspace@0__:{a}*");
+    let lines = ["LOCK.ACQUIRE {a}new ann TTL 600000", "LOCK.RELEASE {a}old ann"].map(str::to_owned);
+    assert_eq!(pipelined(&mut client, &lines).iter().map(shown).collect::<Vec<_>>(), ["fence", "1"]);
+    let first_change = master.reply().items()[2].text();
+    assert!(first_change.contains("{a}new"), "{first_change}");
 }
 
 #[test]

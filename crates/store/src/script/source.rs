@@ -39,11 +39,12 @@ impl ScriptSource {
         send: impl AsyncFn(Vec<u8>) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
         if let Some((support, position)) = support.zip(position) {
-            let is_final = may_be_final
-                && position.has_later_command()
-                && support.eval_permission.get() == CommandPermission::Allowed;
+            let has_choice = may_be_final && support.eval_permission.get() == CommandPermission::Allowed;
+            let is_final = has_choice && position.has_later_command();
             if is_final {
                 position.mark_no_retry_needed();
+            } else if has_choice {
+                position.mark_sent_by_digest();
             }
             // The first script on a connection uses `EVAL`, to find out whether the connection's user may run that command.
             if is_final || support.eval_permission.get() == CommandPermission::Unknown {

@@ -30,6 +30,7 @@ pub struct PipelinePosition {
     /// The script has been sent.
     pub(crate) is_request_sent: Cell<bool>,
     needs_no_retry: Cell<bool>,
+    is_sent_by_digest: Cell<bool>,
 }
 
 impl PipelinePosition {
@@ -45,6 +46,15 @@ impl PipelinePosition {
     /// Records that the script was sent in a form that needs no retry, so later commands can be sent at once.
     pub fn mark_no_retry_needed(&self) {
         self.needs_no_retry.set(true);
+    }
+
+    /// Records that the script was sent by digest, and that only `NOSCRIPT` or a failover can cause a retry.
+    pub fn mark_sent_by_digest(&self) {
+        self.is_sent_by_digest.set(true);
+    }
+
+    pub fn is_sent_by_digest(&self) -> bool {
+        self.is_sent_by_digest.get()
     }
 
     pub fn needs_no_retry(&self) -> bool {

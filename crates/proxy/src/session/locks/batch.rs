@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::callers::LockCallers;
 use super::pipelined::{LockReplyTarget, PipelinedLockCalls};
+use super::script_order::CallSlot;
 use lockgate_acl::Authorizer;
 use lockgate_engine::{BatchOutcome, BatchReplies, LockCallBatch, LockService};
 use lockgate_telemetry::panic_guard::spawn_background;
@@ -37,6 +38,7 @@ impl UnsentLockBatch {
         link: &Rc<Link>,
         pipelined: &PipelinedLockCalls,
         callers: &LockCallers,
+        slot: CallSlot,
     ) -> Option<Box<UnsentLockBatch>> {
         let mut open = link.take_deferred::<UnsentLockBatch>();
         if let Some(complete) =
@@ -49,12 +51,11 @@ impl UnsentLockBatch {
             }
         }
         if !open.as_ref().is_some_and(|open| pipelined.is_newest_call_in(&open.pipeline_position))
-            && pipelined.must_await_newest_call()
+            && !pipelined.check_order(slot)
         {
             if let Some(open) = open {
                 link.defer_request(open, false);
             }
-            pipelined.was_stalled.set(true);
             return None;
         }
         open.or_else(|| {

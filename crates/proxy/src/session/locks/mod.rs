@@ -14,6 +14,7 @@ mod pipelined;
 mod quorum;
 mod read_ahead;
 mod requester;
+mod script_order;
 mod set_nx;
 mod set_nx_holds;
 mod shadow;
@@ -44,6 +45,7 @@ use lockgate_resp::protocol::args::args;
 use lockgate_store::quorum::MasterCallers;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::link::deferred::DeferredRequest;
 use lockgate_upstream::link::scripts::PipelinePosition;
 
@@ -113,9 +115,7 @@ impl LockClient {
 
     /// Whether the next command is still waiting for the latest lock call's reply, so that the input need not be scanned again.
     pub fn is_pipeline_stalled(&self) -> bool {
-        self.pipelined_calls
-            .as_ref()
-            .is_some_and(|pipelined| pipelined.was_stalled.get() && pipelined.must_await_newest_call())
+        self.pipelined_calls.as_ref().is_some_and(|pipelined| pipelined.is_stalled())
     }
 
     /// Returns whether other commands can be sent now without overtaking a pipelined lock call. Sends a deferred lock call first.
@@ -123,7 +123,7 @@ impl LockClient {
         self.pipelined_calls
             .as_ref()
             .zip(links.bound_link.as_ref())
-            .is_none_or(|(pipelined, link)| pipelined.prepare_send_after_calls(link))
+            .is_none_or(|(pipelined, link)| pipelined.prepare_send_after_calls(link, None))
     }
 
     /// Starts `command` as a pipelined lock call if possible. It is a `SET NX` if `set_nx` is given, and otherwise a `LOCK.*` command. All
@@ -159,30 +159,29 @@ impl LockClient {
                 }
             }
         };
-        let key_hash = match &request {
-            Request::SetNx(key, _) if !request.may_wait() => key.cached_hash(),
-            Request::Lock(Some(key), _) => key.cached_hash(),
+        let key = match &request {
+            Request::SetNx(key, _) if !request.may_wait() => key,
+            Request::Lock(Some(key), _) => key,
             _ => return PipelineOutcome::RunSerially(None),
         };
         let pipelined = &*self.pipelined_calls.get_or_insert_with(|| Rc::new(PipelinedLockCalls::new(client)));
-        if !pipelined.check_capacity(key_hash) {
+        if !pipelined.check_capacity(key.cached_hash()) {
             return PipelineOutcome::Blocked;
         }
         let Some(link) = links.pick_lock_link(&client.output) else { return PipelineOutcome::RunSerially(None) };
         let callers = LockCallers::get_or_refresh(&mut self.callers, client, auth);
-        // The next command may not have been read yet. Assume that one follows if the client has been pipelining.
-        let is_followed = client.output.pending_replies() > 0 || pipelined.was_stalled.get();
+        let (key_hash, slot) = (key.cached_hash(), link.cluster_router().map(|_| Slot::for_key(&key.name)));
         let begin_call = |position: &Rc<PipelinePosition>| {
             if let Some(found) = set_nx {
                 RuleCounts::increment(&found.rule.counts.intercepted_set_nx);
             }
             client.info().count_commands(ExecutionPath::Serial, 1);
-            pipelined.begin_call(callers, key_hash, position)
+            pipelined.begin_call(callers, (key_hash, slot), position)
         };
-        let Some(mut open) = UnsentLockBatch::take_or_create(lock_service, link, pipelined, callers) else {
+        let Some(mut open) = UnsentLockBatch::take_or_create(lock_service, link, pipelined, callers, slot) else {
             return PipelineOutcome::Blocked;
         };
-        let user = &callers.event_client.user;
+        let (user, is_followed) = (&callers.event_client.user, pipelined.expects_later_command(slot));
         let Some(call) = lock_service.add_to_batch(&mut open.batch, user, lock_service.submit(user, request)) else {
             open.reply_targets.push(begin_call(&open.pipeline_position));
             open.defer_or_send(link, is_followed);
@@ -191,7 +190,7 @@ impl LockClient {
         // The call cannot be batched, and needs its own future.
         pipelined.mark_command_follows();
         open.send();
-        if !pipelined.prepare_send_after_calls(link) {
+        if !pipelined.prepare_send_after_calls(link, slot) {
             return PipelineOutcome::Blocked;
         }
         let context = callers.request_context(client.keepalives.clone(), auth.authorizer());

@@ -3,10 +3,8 @@
 //! order as on a direct connection.
 //!
 //! The pipeline stalls when order cannot be kept: for a call that may wait, a call that cannot be sent immediately, and a second call on a
-//! key that has one in flight, which the lock engine would treat as the owner's newer call.
-//!
-//! A script sent by digest may have to be resent, so nothing follows it until its reply arrives. If the session already has the next
-//! command, the script is sent as text instead ([`PipelinePosition`]).
+//! key that has one in flight, which the lock engine would treat as the owner's newer call. It can also stall behind a script that may have to
+//! be resent ([`ScriptOrder`]).
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -18,6 +16,7 @@ use futures_util::stream::{FuturesUnordered, Stream};
 
 use super::callers::LockCallers;
 use super::requester::SessionRequester;
+use super::script_order::{CallSlot, ScriptOrder};
 use super::set_nx_holds::SetNxHold;
 use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
@@ -52,10 +51,9 @@ pub struct PipelinedLockCalls {
     unbatched_calls: RefCell<FuturesUnordered<LockCallFuture>>,
     /// The key hashes of all calls in flight. A collision only makes a command wait for an earlier one.
     key_hashes: RefCell<KeyHashSet>,
-    /// The latest lock call, until it is answered. Only its script can still be resent, so later commands need to wait only for it.
-    newest_call: RefCell<Option<(ReplySlot, Rc<PipelinePosition>)>>,
-    /// A command had to wait for the latest lock call, so that call's reply wakes the session. Stays set after the reply.
-    pub was_stalled: Cell<bool>,
+    order: RefCell<ScriptOrder>,
+    /// The command that had to wait for a script, whose reply therefore wakes the session. Stays set after the reply.
+    stalled_command: Cell<Option<CallSlot>>,
     /// The session has to be woken when a batch has been answered.
     needs_wake: Cell<bool>,
     /// Holds acquired by `SET NX` calls that the session has not collected yet.
@@ -70,8 +68,8 @@ impl PipelinedLockCalls {
             keepalives: client.keepalives.clone(),
             unbatched_calls: RefCell::default(),
             key_hashes: RefCell::default(),
-            newest_call: RefCell::default(),
-            was_stalled: Cell::new(false),
+            order: RefCell::default(),
+            stalled_command: Cell::new(None),
             needs_wake: Cell::new(false),
             new_set_nx_holds: RefCell::default(),
         }
@@ -111,47 +109,57 @@ impl PipelinedLockCalls {
     pub fn begin_call(
         self: &Rc<Self>,
         callers: &Rc<LockCallers>,
-        key_hash: u64,
+        (key_hash, slot): (u64, CallSlot),
         position: &Rc<PipelinePosition>,
     ) -> LockReplyTarget {
         self.key_hashes.borrow_mut().insert(key_hash);
         let reply_slot = self.output.reserve_reply_slot();
-        match &mut *self.newest_call.borrow_mut() {
-            _ if injected_bug("overtake-unsent-lock-call") => {}
-            Some((newest_slot, newest)) if Rc::ptr_eq(newest, position) => *newest_slot = reply_slot,
-            newest => *newest = Some((reply_slot, position.clone())),
-        }
-        self.was_stalled.set(false);
+        self.order.borrow_mut().on_call(reply_slot, position, slot);
+        self.stalled_command.set(None);
         LockReplyTarget { session_calls: Rc::downgrade(self), callers: callers.clone(), reply_slot, key_hash }
     }
 
     /// Whether the latest lock call is part of the script at `position`.
     pub fn is_newest_call_in(&self, position: &Rc<PipelinePosition>) -> bool {
-        self.newest_call.borrow().as_ref().is_some_and(|(_, newest)| Rc::ptr_eq(newest, position))
+        self.order.borrow().newest().is_some_and(|newest| Rc::ptr_eq(newest, position))
     }
 
     /// Records that another command will follow the latest lock call, whose script must therefore be sent as text instead of by SHA.
     pub fn mark_command_follows(&self) {
-        self.newest_call.borrow().as_ref().inspect(|(_, position)| position.mark_later_command());
+        self.order.borrow().newest().inspect(|position| position.mark_later_command());
     }
 
-    /// Whether a command sent now could overtake the latest lock call, whose script is unsent or may have to be resent.
-    pub fn must_await_newest_call(&self) -> bool {
-        self.newest_call.borrow().as_ref().is_some_and(|(_, position)| !position.needs_no_retry())
+    /// Whether a lock call in `slot` is likely to be followed by a command that depends on it. The next command may not have been read yet,
+    /// so one is assumed to follow if the client has been pipelining.
+    #[inline]
+    pub fn expects_later_command(&self, slot: CallSlot) -> bool {
+        (self.output.pending_replies() > 0 || self.stalled_command.get().is_some())
+            && self.order.borrow().expects_dependent(slot)
     }
 
-    /// Sends the latest lock call if `link` still holds it back for batching. Returns `false` if the next command has to wait for that
-    /// call's reply, which wakes the session.
-    pub fn prepare_send_after_calls(&self, link: &Link) -> bool {
-        if self.must_await_newest_call() {
-            self.mark_command_follows();
-            link.send_deferred();
-        }
-        let must_wait = self.must_await_newest_call();
+    /// Returns whether a command in `slot` can be sent without overtaking a lock call. If not, the session is woken by that call's reply.
+    #[inline]
+    pub fn check_order(&self, slot: CallSlot) -> bool {
+        let must_wait = self.order.borrow_mut().must_wait(slot);
         if must_wait {
-            self.was_stalled.set(true);
+            self.stalled_command.set(Some(slot));
         }
         !must_wait
+    }
+
+    /// Whether the command that had to wait still has to.
+    pub fn is_stalled(&self) -> bool {
+        self.stalled_command.get().is_some_and(|slot| self.order.borrow_mut().must_wait(slot))
+    }
+
+    /// Like [`Self::check_order`], but first sends the latest lock call if `link` still holds it back for batching.
+    pub fn prepare_send_after_calls(&self, link: &Link, slot: CallSlot) -> bool {
+        if !self.order.borrow_mut().must_wait(slot) {
+            return true;
+        }
+        self.mark_command_follows();
+        link.send_deferred();
+        self.check_order(slot)
     }
 
     /// Sends `call` outside a batch; [`Self::poll`] delivers its reply later. Returns `false` if the call was answered immediately.
@@ -178,9 +186,7 @@ impl PipelinedLockCalls {
     /// Writes `answer` to its reserved place in the client's output. `out` is a scratch buffer.
     pub fn deliver_reply(&self, recipient: &LockReplyTarget, answer: &LockAnswer, out: &mut Vec<u8>) {
         self.key_hashes.borrow_mut().remove(&recipient.key_hash);
-        if self.newest_call.borrow_mut().take_if(|(slot, _)| *slot == recipient.reply_slot).is_some()
-            && self.was_stalled.get()
-        {
+        if self.order.borrow_mut().on_reply(recipient.reply_slot) && self.stalled_command.get().is_some() {
             self.needs_wake.set(true);
         }
         match answer {
