@@ -7,6 +7,7 @@
 mod checks;
 mod damage;
 mod restarts;
+mod shared;
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;

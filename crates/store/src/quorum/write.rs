@@ -141,7 +141,8 @@ impl<'a> QuorumKey<'a> {
             let raise_round = VoteRequest { target_hold, new_value, requires_existing_hold: true, turn: None, ..step };
             let (raised, others) = quorum.run_vote(ALL_MASTERS, &key, raise_round).await;
             // An exclusive hold keeps rivals from raising their fences too. Shared holds can be raised to the same one at the same time.
-            conflict = raised.conflicting_fence(higher.fence.0).filter(|_| !value.mode.is_exclusive());
+            let has_rivals = !value.mode.is_exclusive() && !injected_bug("shared-holds-share-a-fence");
+            conflict = raised.conflicting_fence(higher.fence.0).filter(|_| has_rivals);
             has_won = raised.has_majority_replaced_value() && (conflict.is_none() || late.len() < FENCE_RAISES_MAX);
             late.push((others, higher.value.clone()));
             if !has_won {
