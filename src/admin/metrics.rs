@@ -154,6 +154,7 @@ impl Collector for MetricsSnapshot {
             ("lock_queue_depth", "Requests waiting for a lock", stats.queue_depth),
             ("locks_active", "Locks granted by this node and not known to have ended", stats.active_locks),
             ("locks_bound", "Locks that are renewed for a connection", stats.renewed_locks),
+            ("freezes", "Freezes that this node enforces", stats.freezes),
             ("nodes", "Live Lockgate nodes, including this one", stats.live_nodes),
             ("nodes_lost", lost_help, stats.nodes_lost),
             ("mode", "Locking mode: 2 on, 1 shadow, 0 off", stats.global_rule_mode.metric_value()),
@@ -173,6 +174,7 @@ impl Collector for MetricsSnapshot {
         let (shadow, taken) = (stats.shadow_estimates.named_counts(), &self.dedicated_links_by_reason);
         for (name, help, label, counts) in [
             ("lock_results", "Lock requests by result", "result", &stats.requests_by_outcome[..]),
+            ("lock_group_grants", "New shared and counted holds", "mode", &stats.group_grants_by_mode),
             ("shadow", "What queueing would have done to SET NX requests in shadow mode", "what", &shadow),
             ("commands", "Client commands by processing path", "path", &self.command_counts),
             ("sessions_own_link", "Dedicated upstream connections taken, by reason", "reason", taken),

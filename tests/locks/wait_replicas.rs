@@ -57,6 +57,25 @@ fn assert_refused(reply: &Reply, key: &str) {
 }
 
 #[test]
+fn a_shared_or_counted_hold_that_the_replicas_lack_is_undone_and_the_others_stay() {
+    let fixture = ReplicatedFixture::of(ServerKind::Redis70, "2");
+    let mut client = fixture.client();
+    let modes = [("readers", "SHARED"), ("jobs", "LIMIT 2")];
+    for (key, mode) in modes {
+        assert!(client.run(&format!("LOCK.ACQUIRE {key} ann TTL 600000 {mode}")).int() > 0);
+        assert_eq!(fixture.replicas[1].side_wire().run(&format!("EXISTS {key}")), Reply::Int(1));
+    }
+    fixture.freeze(1);
+    for (key, mode) in modes {
+        assert_refused(&client.run(&format!("LOCK.ACQUIRE {key} bob TTL 600000 {mode}")), key);
+        eventually("only the first hold is left", || {
+            let holders = client.run(&format!("LOCK.HOLDERS {key}"));
+            (Vec::from_iter(holders.items().iter().map(|hold| hold.field("owner").text())) == ["ann"]).then_some(())
+        });
+    }
+}
+
+#[test]
 fn replicas_have_a_grant_before_the_client_does() {
     for kind in ServerKind::ALL {
         let fixture = ReplicatedFixture::of(kind, "2");

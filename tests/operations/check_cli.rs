@@ -48,6 +48,18 @@ fn check_evaluates_the_server_configuration() {
 }
 
 #[test]
+fn a_user_that_cannot_take_shared_locks_gets_a_note() {
+    let server = RedisServer::start();
+    assert!(!report(&server.url()).1.contains("shared:"));
+    assert_eq!(server.wire().run("DBSIZE").int(), 0);
+    for command in ["zadd", "zrem", "zcard", "zrange"] {
+        server.wire().run(&format!("ACL SETUSER few reset on >pw ~* &* +@all -{command}"));
+        let (code, text) = report(&server.url().replace("redis://", "redis://few:pw@"));
+        assert!(code == Some(0) && text.contains("note      shared: could not"), "{command}: {text}");
+    }
+}
+
+#[test]
 fn the_report_is_json_for_programs_too() {
     let server = RedisServer::start();
     let output = lockgate(&["check", "--json", "--upstream", &server.url()]);

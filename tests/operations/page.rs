@@ -45,6 +45,11 @@ fn a_freeze_is_begun_and_ended_and_its_reason_is_escaped() {
 }
 
 #[test]
+fn the_holders_of_a_counted_lock_and_its_permits_are_shown() {
+    run_scenario("holders");
+}
+
+#[test]
 fn a_change_is_seen_within_half_a_second() {
     run_scenario("quick");
 }

@@ -12,6 +12,7 @@ use lockgate_core::domain::{CallId, LockKey, OwnerId, PriorityLevel};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, GrantRecipient, RankInput, ValueSpec};
+use lockgate_core::mode::LockMode;
 use lockgate_upstream::call::Caller;
 
 /// Whatever a test that is cut short leaves behind expires after this long.
@@ -25,6 +26,9 @@ pub struct SelfTestFailure {
     step: &'static str,
     cause: StoreError,
 }
+
+/// Why the upstream cannot serve shared and counted locks, although exclusive ones work.
+pub type SharedLockFailure = Option<SelfTestFailure>;
 
 pub struct SelfTest<'a> {
     pub(crate) store: &'a Store,
@@ -43,12 +47,20 @@ impl SelfTest<'_> {
         self.runner.run(script, caller, &args).await.map(drop)
     }
 
-    /// Takes, queues for, extends, renews, hands over and releases `key` with the real scripts, and removes what that has created.
-    pub async fn run_lock_cycle(&self, caller: &impl Caller, key: &LockKey) -> Result<(), SelfTestFailure> {
+    /// Takes, queues for, extends, renews, hands over and releases `key` with the real scripts, then shares it, and removes what that has
+    /// created.
+    pub async fn run_lock_cycle(
+        &self,
+        caller: &impl Caller,
+        key: &LockKey,
+    ) -> Result<SharedLockFailure, SelfTestFailure> {
         let (layout, fences) = (self.store.key_layout(), self.store.fences());
         let counter = layout.fence_counter_key(key);
         let is_counter_new = send(caller, &[b"EXISTS", &counter]).await.is_ok_and(|reply| reply == b":0\r\n");
-        let outcome = self.run_steps(caller, key).await;
+        let outcome = match self.run_exclusive_steps(caller, key).await {
+            Ok(()) => Ok(self.run_shared_steps(caller, key).await.err()),
+            Err(failure) => Err(failure),
+        };
         // Whatever cannot be deleted expires, except for the counter, which is the one that nodes use.
         let _ = send(caller, &[b"DEL", &key.name, &layout.queue_key(key)]).await;
         if is_counter_new {
@@ -58,15 +70,11 @@ impl SelfTest<'_> {
         outcome
     }
 
-    async fn run_steps(&self, caller: &impl Caller, key: &LockKey) -> Result<(), SelfTestFailure> {
+    async fn run_exclusive_steps(&self, caller: &impl Caller, key: &LockKey) -> Result<(), SelfTestFailure> {
         let (store, now_us) = (self.store, self.store.fences().upstream_now_us());
-        let context = ScriptContext {
-            sent_at_us: now_us,
-            attempts_known_until_us: now_us,
-            stale_waiter: None,
-            current_hold_fence: None,
-        };
-        let (holder, waiter) = (attempt(1, HOLDER, now_us), attempt(2, WAITER, now_us));
+        let context = script_context(now_us);
+        let [holder, waiter] =
+            [(1, HOLDER), (2, WAITER)].map(|(call, owner)| attempt(call, owner, LockMode::EXCLUSIVE, now_us));
 
         let taken = store.acquire(caller, key, &holder, &[], context, true).await;
         let grant = expect("take a lock", taken, |reply| match reply {
@@ -93,13 +101,34 @@ impl SelfTest<'_> {
         let released = store.release(caller, key, Some(WAITER), None, &[], context, true).await;
         expect("release a lock", released, |reply| is_applied(reply.outcome))
     }
+
+    async fn run_shared_steps(&self, caller: &impl Caller, key: &LockKey) -> Result<(), SelfTestFailure> {
+        let (store, now_us) = (self.store, self.store.fences().upstream_now_us());
+        let context = script_context(now_us);
+        for (call, owner) in [(3, HOLDER), (4, WAITER)] {
+            let taken =
+                store.acquire(caller, key, &attempt(call, owner, LockMode::SHARED, now_us), &[], context, true).await;
+            expect("take a shared lock", taken, |reply| {
+                matches!(reply, AcquireScriptReply::Granted(..)).then_some(())
+            })?;
+        }
+        for owner in [HOLDER, WAITER] {
+            let released = store.release(caller, key, Some(owner), None, &[], context, true).await;
+            expect("release a shared lock", released, |reply| (reply.outcome == HolderOutcome::Applied).then_some(()))?;
+        }
+        Ok(())
+    }
 }
 
-fn attempt(number: u64, owner: &[u8], now_us: u64) -> AcquireAttempt {
+fn script_context(now_us: u64) -> ScriptContext {
+    ScriptContext { sent_at_us: now_us, attempts_known_until_us: now_us, stale_waiter: None, current_hold_fence: None }
+}
+
+fn attempt(number: u64, owner: &[u8], mode: LockMode, now_us: u64) -> AcquireAttempt {
     let (call, owner) = (CallId(number), OwnerId::new(owner).expect("a valid owner"));
     AcquireAttempt {
         call,
-        value_spec: ValueSpec::Lock { owner, lease_ms: TEST_LEASE_MS, meta: Arc::default(), mode: Default::default() },
+        value_spec: ValueSpec::Lock { owner, lease_ms: TEST_LEASE_MS, meta: Arc::default(), mode },
         priority: PriorityLevel::Normal,
         rank_input: RankInput {
             first_call_id: call,

@@ -76,6 +76,7 @@ pub(super) struct ServerFacts {
     pub missing_capabilities: Vec<(Capability, String)>,
     /// `None` if no lock was tried.
     pub lock_cycle: Option<Result<(), String>>,
+    pub shared_lock_error: Option<String>,
     pub has_run_id: bool,
     pub info_error: Option<String>,
     pub is_config_get_refused: bool,
@@ -100,6 +101,10 @@ pub(super) fn evaluate_server_facts(facts: &ServerFacts) -> Vec<CheckFinding> {
     all.extend(check_server_role(facts));
     all.extend([check_memory(facts), check_persistence(facts), check_replicas(facts), check_lua_allowed(facts)]);
     all.extend(check_lock_cycle(facts));
+    if let Some(failure) = &facts.shared_lock_error {
+        let advice = "to use SHARED and LIMIT, allow ZADD, ZREM, ZCARD and ZRANGE";
+        all.push(finding(Note, "shared", failure, advice));
+    }
     all.extend(check_capabilities(facts));
     all.extend(check_connection_limits(facts));
     all.push(check_clock_skew(facts));

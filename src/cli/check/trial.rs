@@ -43,7 +43,9 @@ pub(super) fn run_trial(
     let cannot_lock = facts.is_replica || facts.script_error.is_some() || (facts.is_cluster && slot.is_none());
     if !cannot_lock {
         let key = LockKey::new(connection.db, &name);
-        facts.lock_cycle = Some(block_on(store.self_test().run_lock_cycle(connection, &key)));
+        let outcome = block_on(store.self_test().run_lock_cycle(connection, &key));
+        facts.shared_lock_error = outcome.as_ref().ok().and_then(Option::as_ref).map(ToString::to_string);
+        facts.lock_cycle = Some(outcome.map(drop));
     }
     capabilities.record_probe_reply(Capability::Reset, &connection.query(&["RESET"])?);
     facts.missing_capabilities = capabilities.missing();

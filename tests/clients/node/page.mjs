@@ -138,6 +138,19 @@ const stories = {
     assert.ok(await redis.call('LOCK.ACQUIRE', 'deploy:web', 'ann'));
   },
 
+  async holders() {
+    const owners = ['deploy-web', '<img src=x onerror="window.wasHere=1">'];
+    for (const owner of owners) await redis.call('LOCK.ACQUIRE', 'deploys', owner, 'TTL', 600000, 'LIMIT', 5, 'PERMITS', 2);
+    const page = await open();
+    await page.until('the lock is listed once', `${showsKey('deploys')} && ${count} === 1`);
+    await page.click('#long .row:not([hidden])');
+    for (const text of ['4 of 5 permits in use', ...owners]) await page.until(`'${text}' is shown`, shows('detail', text));
+    await inspect(page, 'holders', { height: 760, controls: 1 });
+    await redis.call('LOCK.RELEASE', 'deploys', owners[0]);
+    await page.until('the release is shown', shows('detail', '2 of 5 permits in use'));
+    await isSafe(page);
+  },
+
   /** Keys and owners that would like to be markup are text; searching, filtering, and taking a lock away with the token. */
   async hostile() {
     const hostile = [

@@ -69,7 +69,16 @@ fn the_api_the_audit_file_and_the_history_know_each_hold() {
     let admin = Admin::of(&fixture.lockgate);
     let lock: serde_json::Value = serde_json::from_str(&admin.ask("GET", "/api/locks/jobs").body).unwrap();
     assert_eq!([&lock["limit"], &lock["permits"], &lock["holds"][2]["permits"]], [6, 6, 2], "{lock}");
-    assert!(admin.ask("GET", "/metrics").body.contains("\nlockgate_locks_active 3\n"));
+    wire.run("LOCK.FREEZE other:* why");
+    let metrics = admin.ask("GET", "/metrics").body;
+    for series in [
+        "locks_active 3",
+        "lock_group_grants_total{mode=\"counted\"} 3",
+        "lock_group_grants_total{mode=\"shared\"} 0",
+        "freezes 1",
+    ] {
+        assert!(metrics.contains(&format!("\nlockgate_{series}\n")), "{series} in {metrics}");
+    }
     wire.releases("jobs", "ann");
     wire.run("LOCK.EXTEND jobs bob 1");
     let mut events = || {

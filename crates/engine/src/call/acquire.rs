@@ -118,13 +118,16 @@ impl<C: Caller> AcquireCall<'_, C> {
         let AcquireCall { components, ctx, key, args } = *self;
         let shared = &components.shared;
         match answer {
-            AcquireResult::Granted { grant, .. } => {
+            AcquireResult::Granted { grant, is_new, .. } => {
                 let (lease_ms, earliest_lease_start) = (lease.lease_ms, lease.earliest_start());
                 // A resumed hold has whatever mode it had.
                 lease.mode.set(if args.fence.is_some() { mode_of(&grant.value) } else { args.mode });
                 let hold_key = key.for_mode(lease.mode.get(), args.owner.as_bytes());
                 if !lease.mode.get().is_exclusive() {
                     self.end_downgraded_hold(grant.fence, now);
+                    if is_new {
+                        shared.stats.count_group_grant(lease.mode.get());
+                    }
                 }
                 components.grants.record_grant(ctx, &hold_key, (&args.owner, grant.fence), lease_ms, now);
                 let reply = integer(grant.fence.0);

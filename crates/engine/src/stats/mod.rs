@@ -13,10 +13,11 @@ pub use shadow::{ShadowCounts, ShadowModeEstimator, ShadowedSetNx};
 pub use tracker::{RequestTracker, TrackedRequest};
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime};
 use lockgate_core::locks::GrantRecipient;
+use lockgate_core::mode::LockMode;
 use lockgate_telemetry::events::{EventClient, EventHub, LockEvent, LockEventKind};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::Mutex;
@@ -59,6 +60,10 @@ pub struct LockStats {
     pub denied_count: AtomicU64,
     /// Deadlocks whose victim was on this node.
     pub deadlock_count: AtomicU64,
+    /// New shared holds.
+    pub shared_grant_count: AtomicU64,
+    /// New counted holds.
+    pub counted_grant_count: AtomicU64,
     /// Counts the `SET NX` calls that could not be queued, and limits their log lines.
     pub set_nx_fallbacks: LogRateLimiter,
     pub slow_log: SlowLog,
@@ -73,6 +78,8 @@ impl LockStats {
         let (counters, denied_count, deadlock_count, slow_log, hand_over_start_times) = Default::default();
         let set_nx_fallbacks = LogRateLimiter::new();
         LockStats {
+            shared_grant_count: AtomicU64::new(0),
+            counted_grant_count: AtomicU64::new(0),
             counters,
             denied_count,
             deadlock_count,
@@ -83,6 +90,12 @@ impl LockStats {
             events,
             holds,
         }
+    }
+
+    /// Counts a new hold in `mode`, which is shared or counted.
+    pub fn count_group_grant(&self, mode: LockMode) {
+        let count = if mode.limit().is_some() { &self.counted_grant_count } else { &self.shared_grant_count };
+        count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Emits an event that happens now and that no client caused.

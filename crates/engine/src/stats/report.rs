@@ -24,6 +24,10 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub struct Metrics {
     pub requests: u64,
     pub requests_by_outcome: [(&'static str, u64); 5],
+    /// New shared and counted holds.
+    pub group_grants_by_mode: [(&'static str, u64); 2],
+    /// Freezes in force, in all databases.
+    pub freezes: u64,
     pub expired_leases: u64,
     /// Holds that were released or transferred.
     pub released_holds: u64,
@@ -92,6 +96,9 @@ impl NodeReports<'_> {
                 ("cancelled", ends(LockCallOutcome::Cancelled)),
                 ("failed", ends(LockCallOutcome::Failed)),
             ],
+            group_grants_by_mode: [("shared", &stats.shared_grant_count), ("counted", &stats.counted_grant_count)]
+                .map(|(mode, count)| (mode, count.load(Ordering::Relaxed))),
+            freezes: self.shared.store.freezes().active().len() as u64,
             expired_leases: counts.expired_leases,
             released_holds: holds.released_hold_count(),
             set_nx_fallbacks: stats.set_nx_fallbacks.occurrence_count(),
