@@ -41,7 +41,6 @@ def _await_idle(node: servers.Target) -> None:
 def _held_locks(binary: Path) -> Iterator[Point]:
     with deployment.start(binary) as started:
         node = started.nodes[0]
-        wire.Client(started.masters[0]).call(b"CONFIG", b"SET", b"tracking-table-max-keys", b"0")
         for held, count in zip((0, *LOCKS), LOCKS, strict=False):
             streams = [
                 b"".join(servers.request(b"LOCK.ACQUIRE", b"held:%011d" % at, wire.OWNER, b"TTL", b"600000") for at in range(held + first, count, CONNECTIONS_TO_FILL))

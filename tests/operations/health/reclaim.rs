@@ -101,3 +101,22 @@ fn a_node_of_format_1_is_named_in_health() {
     assert_eq!(metric(&node, "nodes_format_1"), 1.0);
     await_ready(&node);
 }
+
+#[test]
+fn a_full_tracking_table_is_reported_and_slows_the_checks_down() {
+    let server = RedisServer::start();
+    let (node, mut direct) = (serve(&server.url(), ""), server.wire());
+    direct.run("CONFIG SET tracking-table-max-keys 100");
+    let mut client = node.wire();
+    (0..300).for_each(|number| assert!(client.run(&format!("LOCK.ACQUIRE lock:{number} ann TTL 600000")).int() > 0));
+    node.await_log("raise its tracking-table-max-keys");
+    eventually("the node reads no more than all its keys five times a second", || {
+        direct.run("CONFIG RESETSTAT");
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        let stats = direct.run("INFO stats").text();
+        let reads: u64 = stats.lines().find_map(|line| line.strip_prefix("keyspace_hits:"))?.parse().ok()?;
+        (reads <= 5 * 300).then_some(())
+    });
+    (0..10).for_each(|number| drop(direct.run(&format!("DEL lock:{number}"))));
+    eventually("changes are still noticed", || (metric(&node, "reclaim_leases") == 290.0).then_some(()));
+}

@@ -4,6 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{Stream, StreamExt};
+
 use super::capabilities::CapabilityProbes;
 use super::polling::KeyPolling;
 use lockgate_core::domain::MonotonicTime;
@@ -19,6 +21,7 @@ use super::link::{NodeWatchLink, WatchReply, retry_time_after_error};
 use super::node_messages::NodeMessenger;
 use super::probes::ServerProbes;
 use super::tracking::KeyTracking;
+use super::wakeups::{Wakeup, wakeups};
 use crate::call::{LockComponents, QueueDriver};
 use crate::health::UpstreamHealth;
 use crate::peers::{NodeMessageAction, PeerRpcHandler};
@@ -98,10 +101,12 @@ impl WatchLinkDriver {
         probes.probe_script_permission(&mut link);
         self.capability_probes.on_connected(&mut link);
         let mut connection = WatchConnection { link, links, router, retry_subscribe_at: None, is_upstream_busy: false };
+        let (shared, queue_driver) = (self.shared.clone(), self.queue_driver.clone());
+        let mut wakeups = wakeups(&shared, &queue_driver.watched_keys);
         // The guard handles the loss of the link even after a panic, or when this worker's runtime shuts down.
         let guard = WatchLinkLossGuard(self);
         while !guard.0.shared.membership.is_shutting_down() {
-            if let Err(end) = guard.0.handle_next_event(&mut connection).await {
+            if let Err(end) = guard.0.handle_next_event(&mut connection, &mut wakeups).await {
                 return end;
             }
         }
@@ -109,7 +114,11 @@ impl WatchLinkDriver {
     }
 
     /// Sends the pending requests, then waits for one reply, timer or wake-up and handles it.
-    async fn handle_next_event(&mut self, connection: &mut WatchConnection<'_>) -> Result<(), WatchLinkEnd> {
+    async fn handle_next_event(
+        &mut self,
+        connection: &mut WatchConnection<'_>,
+        wakeups: &mut (impl Stream<Item = Wakeup> + Unpin),
+    ) -> Result<(), WatchLinkEnd> {
         if connection.is_upstream_busy {
             return Err(WatchLinkEnd::Busy);
         }
@@ -138,17 +147,15 @@ impl WatchLinkDriver {
                 }
             }
             () = connection.links.connector.demoted() => return Err(WatchLinkEnd::Lost("another server has become the master".into())),
-            () = self.queue_driver.watched_keys.key_added.notified() => {}
+            Some(wakeup) = wakeups.next() => match wakeup {
+                Wakeup::WorkPending => {}
+                Wakeup::ProbesRequested => self.capability_probes.repeat(&mut connection.link),
+                Wakeup::SubscriptionsChanged => self.shared.membership.request_heartbeat(),
+                Wakeup::ReadOnlyErrorSeen => self.probes.check_role_and_clock(&mut connection.link),
+            },
             () = self.key_polling.queue_reads(&self.shared, &self.queue_driver.watched_keys) => {}
-            () = self.shared.store.capabilities().probes_requested.notified() => self.capability_probes.repeat(&mut connection.link),
-            () = self.shared.store.leases().check_requested.notified() => {}
-            () = self.shared.rpc.message_queued.notified() => {}
-            () = self.shared.membership.wake_watch_link.notified() => {}
             () = self.event_publisher.wait_for_events(now) => {}
-            () = self.shared.events.subscriptions_changed.notified() => self.shared.membership.request_heartbeat(),
-            () = self.shared.membership.shutdown_started.notified() => {}
             () = self.upstream_health.monitor().info_requested() => {}
-            () = self.shared.store.readonly_error_seen().notified() => self.probes.check_role_and_clock(&mut connection.link),
         }
         Ok(())
     }
@@ -295,6 +302,8 @@ impl WatchLinkDriver {
             WatchReply::Database(db) => key_tracking.on_select_reply(db, refusal),
             WatchReply::Value(key) => key_tracking.on_get_reply(key, reply),
             WatchReply::LeaseCheck(checks) => key_tracking.on_lease_check_reply(checks, reply),
+            WatchReply::TrackingLimit => key_tracking.lease_checks.limit.on_setting_reply(reply),
+            WatchReply::TrackedKeyCount => key_tracking.lease_checks.limit.on_stats_reply(reply),
             WatchReply::Lease => key_tracking.on_pttl_reply(reply),
             WatchReply::Registration => key_tracking.on_queue_entry_reply(reply),
             WatchReply::ScriptProbe | WatchReply::Info | WatchReply::SlowLog => probes.on_reply(&kind, reply, now),

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use super::group_leases::GroupLeases;
 use super::link::{NodeWatchLink, WatchReply};
+use super::tracking_limit::{LIMIT_SETTING, TrackingLimit};
 use crate::shared::NodeContext;
 use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::group::is_group_marker;
 use lockgate_core::reclaim::DueCheck;
 use lockgate_resp::protocol::frame::Value;
 use lockgate_store::{ErrorKind, KeyLayout};
@@ -23,6 +25,7 @@ pub struct LeaseChecks {
     /// `MGET` is not among the required permissions.
     may_use_mget: bool,
     groups: GroupLeases,
+    pub limit: TrackingLimit,
     shared: Arc<NodeContext>,
 }
 
@@ -34,6 +37,7 @@ impl LeaseChecks {
             checked_databases: Vec::new(),
             may_use_mget: true,
             groups: GroupLeases::default(),
+            limit: TrackingLimit::default(),
             shared,
         }
     }
@@ -50,6 +54,10 @@ impl LeaseChecks {
             return Vec::new();
         }
         let (ledgers, now) = (leases.ledgers(), leases.now());
+        // The registry's next sweep repeats the request.
+        if self.limit.is_paused(now) {
+            return Vec::new();
+        }
         self.next_ledger = (self.next_ledger + 1) % ledgers.len();
         for ledger in ledgers.iter().cycle().skip(self.next_ledger).take(ledgers.len()) {
             ledger.lock().take_due_checks(now, room, &mut due);
@@ -77,6 +85,14 @@ impl LeaseChecks {
         groups
     }
 
+    /// Asks whether the upstream's tracking table is full, if the reads suggest it.
+    pub fn send_limit_query(&mut self, link: &mut NodeWatchLink) {
+        if self.limit.take_due_query(self.shared.store.leases().now()) {
+            link.send(&[b"CONFIG", b"GET", LIMIT_SETTING.as_bytes()], WatchReply::TrackingLimit);
+            link.send(&[b"INFO", b"stats"], WatchReply::TrackedKeyCount);
+        }
+    }
+
     pub fn send(link: &mut NodeWatchLink, checks: Vec<DueCheck>) {
         let names: Vec<Arc<[u8]>> = checks.iter().map(|check| check.key.lock().name.clone()).collect();
         let mut command: Vec<&[u8]> = vec![if names.len() == 1 { b"GET" } else { b"MGET" }];
@@ -95,7 +111,7 @@ impl LeaseChecks {
             reply => reply.and_then(Value::as_array).unwrap_or_default(),
         };
         self.may_use_mget &= checks.len() == 1 || !error.is_some_and(ErrorKind::is_permission_denied);
-        let now = leases.now();
+        let (now, count, mut has_change) = (leases.now(), checks.len(), false);
         for (index, DueCheck { key, needs_lease }) in checks.into_iter().enumerate() {
             let (mut ledger, value) = (leases.ledger(&key), values.get(index));
             if value.is_none() || !is_tracked {
@@ -106,14 +122,18 @@ impl LeaseChecks {
                 self.shared.reclaim.on_leased_key_absent(now);
             }
             // A marker agrees with no lease, so each check of a shared or counted hold leads to an inspection.
-            let needs_inspection = needs_lease || value.is_some_and(|value| !ledger.agrees_with(&key, value));
+            let disagrees = value.is_some_and(|value| !ledger.agrees_with(&key, value));
             drop(ledger);
+            has_change |= disagrees && !value.flatten().is_some_and(is_group_marker);
             let outdated =
                 self.groups.on_read(&key, value.flatten(), |hold_key| leases.ledger(hold_key).has_lease(hold_key));
             outdated.iter().for_each(|hold_key| self.shared.store.reclaim_store().request_check(hold_key));
-            if needs_inspection {
+            if needs_lease || disagrees {
                 self.shared.reclaim.request_inspection(key);
             }
+        }
+        if is_tracked {
+            self.limit.on_keys_read(count, has_change, now);
         }
     }
 
@@ -126,8 +146,9 @@ impl LeaseChecks {
     }
 
     /// A database was flushed or replaced.
-    pub fn on_all_keys_changed(&self) {
+    pub fn on_all_keys_changed(&mut self) {
         let leases = self.shared.store.leases();
+        self.limit = TrackingLimit::default();
         self.shared.reclaim.on_flush(leases, self.shared.holds.started_hold_count());
         leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(true, leases.now()));
         leases.request_checks();
@@ -135,7 +156,7 @@ impl LeaseChecks {
 
     pub fn on_link_lost(&mut self) {
         let leases = self.shared.store.leases();
-        self.keys_in_flight = 0;
+        (self.keys_in_flight, self.limit) = (0, TrackingLimit::default());
         self.groups.clear();
         leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(false, leases.now()));
     }

@@ -22,6 +22,10 @@ pub enum WatchReply {
     Registration,
     /// The values of keys on which this node has leases.
     LeaseCheck(Vec<DueCheck>),
+    /// The upstream's `tracking-table-max-keys`.
+    TrackingLimit,
+    /// The reply to `INFO stats`.
+    TrackedKeyCount,
     /// The reply to `INFO replication`, with the time at which the request was sent.
     Replication(MonotonicTime),
     Counter,

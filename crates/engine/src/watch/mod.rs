@@ -11,6 +11,8 @@ mod node_messages;
 mod polling;
 mod probes;
 mod tracking;
+mod tracking_limit;
+mod wakeups;
 mod watched_keys;
 
 pub use driver::WatchLinkDriver;

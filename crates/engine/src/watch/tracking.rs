@@ -166,6 +166,7 @@ impl KeyTracking {
         for checks in self.lease_checks.take_due() {
             self.select(link, checks[0].key.db);
             LeaseChecks::send(link, checks);
+            self.lease_checks.send_limit_query(link);
         }
     }
 

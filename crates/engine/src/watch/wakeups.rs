@@ -1,0 +1,37 @@
+//! The signals with which other tasks wake the watch link. They stay registered between its events, which costs less than waiting anew.
+
+use futures_util::stream::{Stream, select_all, unfold};
+use tokio::sync::Notify;
+
+use super::watched_keys::WatchedKeys;
+use crate::shared::NodeContext;
+
+#[derive(Clone, Copy)]
+pub enum Wakeup {
+    /// There may be something to send, or the node is shutting down.
+    WorkPending,
+    ProbesRequested,
+    SubscriptionsChanged,
+    ReadOnlyErrorSeen,
+}
+
+/// The stream never ends. A signal that it has not yielded when it is dropped stays pending.
+pub fn wakeups<'a>(shared: &'a NodeContext, keys: &'a WatchedKeys) -> impl Stream<Item = Wakeup> + Unpin + 'a {
+    let NodeContext { store, rpc, membership, events, .. } = shared;
+    let signals: [(&Notify, Wakeup); 8] = [
+        (&keys.key_added, Wakeup::WorkPending),
+        (&store.leases().check_requested, Wakeup::WorkPending),
+        (&rpc.message_queued, Wakeup::WorkPending),
+        (&membership.wake_watch_link, Wakeup::WorkPending),
+        (&membership.shutdown_started, Wakeup::WorkPending),
+        (&store.capabilities().probes_requested, Wakeup::ProbesRequested),
+        (&events.subscriptions_changed, Wakeup::SubscriptionsChanged),
+        (store.readonly_error_seen(), Wakeup::ReadOnlyErrorSeen),
+    ];
+    select_all(signals.map(|(signal, wakeup)| {
+        Box::pin(unfold((), move |()| async move {
+            signal.notified().await;
+            Some((wakeup, ()))
+        }))
+    }))
+}
