@@ -39,9 +39,9 @@ if type(value) == 'table' then return value end
 -- shared: include shared/ask.lua
 if not value then
   local function take()
-    local fence = next_fence()
+    local fence, text = next_fence()
     if type(fence) == 'table' then return fence end
-    local written = redis.pcall('SET', lock, Value.join(ARGV[3], string.format('%.0f', fence), ARGV[5]), 'PX', ARGV[4])
+    local written = redis.pcall('SET', lock, Value.join(ARGV[3], text, ARGV[5]), 'PX', ARGV[4])
     if written.err then return written end
     return fence
   end

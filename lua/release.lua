@@ -24,9 +24,9 @@ local fence, is_rule_key, is_forced = terms:match('^(%d*)\31(%d)\31(%d)$')
 local outcome = -1
 -- shared: if ended then outcome, value = ended, false end
 -- plain: if value and Value.is_marker(value) then return {'group'} end
-local _, level, since, grantor
+local _, held_fence, level, since, grantor
 if value then
-  _, _, level, since, grantor = Value.parse(value)
+  _, held_fence, level, since, grantor = Value.parse(value)
   if is_forced == '1' then
     -- What only looks like a lock because it has an expiry (a session, say) is nobody's to free.
     -- bug force-deletes-any-expiring-key:
@@ -80,7 +80,7 @@ local function back_to_its_node()
   register(waiter, mine)
   return {'claimed', turn, '', call_of(waiter)}
 end
-local given = is_claimed and back_to_its_node() or take_turns(first, ARGV[6], value and tonumber(Value.fence(value)))
+local given = is_claimed and back_to_its_node() or take_turns(first, ARGV[6], value and tonumber(held_fence or Value.fence(value)))
 -- A counter that cannot be raised (out of memory, say) must not keep the holder from releasing.
 if not given or given.err then
   if value then

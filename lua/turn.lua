@@ -68,18 +68,19 @@ end
 local function give(waiter, node, is_newcomer, held)
   local claim_ms, lease, level, call, length, rest =
     waiter:match('^\31%d+\31(%d+)\31(%w+)\31(%d)\31([^\31]*)\31(%d+)\31(.*)$', RANK + 1)
-  local owner, meta = rest:sub(1, tonumber(length)), rest:sub(tonumber(length) + 1)
+  length = tonumber(length)
+  local owner, meta = rest:sub(1, length), rest:sub(length + 1)
   local is_own, is_plain = node == me, lease:sub(1, 1) ~= 'L'
-  local fence = 0
+  local fence, fence_text = 0, '0'
   if is_plain then
     owner = ''
   else
-    fence = next_fence(held)
+    fence, fence_text = next_fence(held)
     if type(fence) == 'table' then return fence end
   end
   local is_claim = is_plain or not is_own or is_newcomer
-  local acquired_at = string.format('%.0f', math.floor(sent_us / 1000))
-  local value = Value.encode(owner, string.format('%.0f', fence), level, acquired_at, Value.grantor(node, call, is_claim), meta)
+  local acquired_at = #sent_us > 3 and sent_us:sub(1, -4) or '0'
+  local value = Value.encode(owner, fence_text, level, acquired_at, Value.grantor(node, call, is_claim), meta)
   -- bug claim-without-expiry: local written = is_claim and redis.pcall('SET', KEYS[1], value) or redis.pcall('SET', KEYS[1], value, 'PX', lease:sub(2))
   local written = redis.pcall('SET', KEYS[1], value, 'PX', is_claim and claim_ms or lease:sub(2))
   if written.err then return written end

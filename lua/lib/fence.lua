@@ -6,8 +6,8 @@ local FENCE_AHEAD_MAX = 4503599627370496
 
 -- The next fence: above the counter, above `floor` (what this node has seen) and `held` (the fence of the hold that ends, if there is
 -- one), and never below the upstream's clock, ahead of which fences run since failovers. So fences grow also where the counter was
--- deleted, flushed, overwritten, or came from another database. %.0f, because `..` and tostring would round 16 digits. Returns it, or
--- the upstream's error as a table.
+-- deleted, flushed, overwritten, or came from another database. %.0f, because `..` and tostring would round 16 digits. Returns it and
+-- its text, or the upstream's error as a table.
 local function fence_after(counter, floor, ahead_us, held)
   local time = redis.call('TIME')
   local now_us = time[1] * 1000000 + time[2]
@@ -15,7 +15,8 @@ local function fence_after(counter, floor, ahead_us, held)
   -- bug fences-ignore-clock: local fence = floor
   local fence = math.max(now_us + ahead_us, floor)
   if held and held < now_us + FENCE_AHEAD_MAX then fence = math.max(fence, held + 1) end
-  local last = redis.pcall('SET', counter, string.format('%.0f', fence), 'GET')
+  local text = string.format('%.0f', fence)
+  local last = redis.pcall('SET', counter, text, 'GET')
   local is_written = true
   if type(last) == 'table' then
     -- Something else stands there: it is written over.
@@ -30,8 +31,9 @@ local function fence_after(counter, floor, ahead_us, held)
     end
   end
   if not is_written then
-    local written = redis.pcall('SET', counter, string.format('%.0f', fence))
+    text = string.format('%.0f', fence)
+    local written = redis.pcall('SET', counter, text)
     if written.err then return written end
   end
-  return fence
+  return fence, text
 end

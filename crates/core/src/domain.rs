@@ -307,9 +307,15 @@ pub struct CallId(pub u64);
 impl CallId {
     /// Parses the base-36 form used in a lock's value.
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let is_canonical = !text.is_empty() && text.iter().all(|b| b.is_ascii_digit() || b.is_ascii_lowercase());
-        let number = u64::from_str_radix(std::str::from_utf8(text).ok()?, 36).ok()?;
-        is_canonical.then_some(CallId(number))
+        let push_digit = |number: u64, byte: &u8| {
+            let digit = match byte {
+                b'0'..=b'9' => byte - b'0',
+                b'a'..=b'z' => byte - b'a' + 10,
+                _ => return None,
+            };
+            number.checked_mul(36)?.checked_add(digit.into())
+        };
+        text.iter().try_fold(0, push_digit).filter(|_| !text.is_empty()).map(CallId)
     }
 
     #[inline]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::locks::Event;
 use lockgate_core::reclaim::KeyState;
 use lockgate_store::reclaim::WriteEffect;
 use lockgate_telemetry::events::EventClient;
@@ -35,8 +36,8 @@ impl HoldObserver {
     /// Handles the effect on the command's key number `index`.
     pub fn on_effect(&self, index: usize, effect: &WriteEffect<'_>) {
         let (key, table) = (&effect.write.key, &self.shared.holds.by_key);
-        if let Some(hints) = self.shared.change_hints().filter(|_| effect.after == KeyState::Absent) {
-            hints.add(&key.name);
+        if effect.after == KeyState::Absent {
+            self.report_freed_key(key);
         }
         match (effect.after, &self.holds[index]) {
             (KeyState::Absent, hold)
@@ -52,6 +53,15 @@ impl HoldObserver {
             }
             _ => {}
         }
+    }
+
+    /// Starts the hand-over to this node's waiters, one round trip before the watch link could.
+    fn report_freed_key(&self, key: &LockKey) {
+        let NodeContext { shards, .. } = &*self.shared;
+        if shards.total_waiters() > 0 && shards.waiter_count(key) > 0 {
+            shards.dispatch_without_link(key, Event::PossiblyFreed, self.shared.now());
+        }
+        self.shared.change_hints().inspect(|hints| hints.add(&key.name));
     }
 
     /// The command may have been pipelined behind the client's own lock call, whose task has been woken but may not have recorded the grant yet.

@@ -2,7 +2,9 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+
+use memchr::memmem::Finder;
 
 use super::observe::{ReclaimStore, request_check};
 use super::{TIME_SCRIPT, key_state};
@@ -20,7 +22,7 @@ use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 
 /// `HELLO` without arguments changes nothing, needs no permission, and reports the server's role.
 const ROLE_QUERY: &[u8] = b"*1\r\n$5\r\nHELLO\r\n";
-const REPLICA_ROLE: &[u8] = b"$4\r\nrole\r\n$7\r\nreplica\r\n";
+static REPLICA_ROLE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(b"$4\r\nrole\r\n$7\r\nreplica\r\n"));
 
 /// A client's command that is forwarded unchanged, and may end or extend a lease on `key`.
 #[derive(Debug)]
@@ -131,7 +133,7 @@ fn record_reads(
             .map(|is_sent| is_sent.then(|| Reply::parse_next(&mut replies)).flatten())
     };
     let reads: Vec<_> = writes.iter().map(&mut read).collect();
-    if memchr::memmem::find(replies, REPLICA_ROLE).is_some() {
+    if REPLICA_ROLE.find(replies).is_some() {
         return Some(ReplyLoss::Refused(format!("-{READONLY_ERROR}").as_bytes().into()));
     }
     let mut loss = None;
