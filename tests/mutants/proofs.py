@@ -34,6 +34,8 @@ SCRIPTS = Proof("scripts", tuple(f"conformance::{name}" for name in CONFORMANCE)
 LIVES_BY_SCRIPTS = Proof("model of the scripts", ("conformance::the_model_of_the_scripts",))
 DAYS = Proof("days", ("process::invariants_hold",), (("LOCKGATE_DAYS", "40"),), cpu_s=300, limit_s=600)
 EXACT = Proof("exact models", ("conformance::exact",))
+MODES = Proof("modes", ("process::modes",), cpu_s=300, limit_s=600)
+SHARED_QUORUM = Proof("readers on a quorum", ("quorum::shared",))
 FOR_LUA = [SCRIPTS, LIVES_BY_SCRIPTS, EXACT, DAYS]
 
 
@@ -41,7 +43,7 @@ def for_lua(file: str) -> list[Proof]:
     """A script with an exact model of its own must be caught by that alone."""
     if file in lua.EXACTLY_MODELLED:
         return [dataclasses.replace(EXACT, words=(f"{EXACT.words[0]}::{file.removesuffix('.lua')}",))]
-    return FOR_LUA
+    return [MODES, SHARED_QUORUM] if file.startswith("shared/") else FOR_LUA
 
 
 UNITS = [Proof("unit tests", (), program=f"lockgate_{crate}") for crate in ("core", "store", "engine")]
