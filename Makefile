@@ -50,8 +50,9 @@ test-release: ## Build the released commit and run it beside today's build
 	LOCKGATE_RELEASED_SOURCE=target/released LOCKGATE_RELEASED_BINARY=target/released/target/debug/lockgate \
 		$(CARGO) test --locked --profile suite --test release -- --include-ignored --skip record_fixtures
 
-test-budgets: build ## Count the instructions of the hot paths, and compare them with their budgets
+test-budgets: ## Count the instructions of the hot paths, and compare them with their budgets
 	@scripts/setup-budgets.sh
+	$(CARGO) test --locked --workspace --profile suite --no-run --quiet
 	bench/budgets
 
 # The amounts for `make test-long`. DAYS counts runs of the process simulation, and SEEDS those of the wait queue simulation.
@@ -65,7 +66,7 @@ CONVERSATIONS ?= 100000
 MUTANTS ?= 6
 MUTANTS_SEED ?= 1
 
-test-long: test-release test-budgets ## The long form: Redis' own suite and redis-py's tests through Lockgate, long simulations and histories; hours
+test-long: test-release ## The long form: Redis' own suite and redis-py's tests through Lockgate, long simulations and histories; hours
 	@scripts/setup-tests.sh
 	@scripts/setup-suites.sh
 	@scripts/setup-mutants.sh

@@ -1,5 +1,6 @@
 """Runs the hot paths with Lockgate and Redis under callgrind."""
 
+import itertools
 import re
 import shutil
 import subprocess
@@ -7,6 +8,7 @@ from pathlib import Path
 
 from lock_figures.wire import Client
 from side_by_side import servers
+from topology_figures import clusters
 
 from . import paths
 
@@ -16,11 +18,12 @@ Counts = dict[str, dict[str, int]]
 WARM_UP_ROUNDS = 20
 # Periodic work would count as much more often as the machine is slower, so it is made rare, or left out.
 QUIET_LOCKGATE = "admin = 'off'\nnodes.heartbeat = '1m'\nnodes.timeout = '5m'\n"
+PERIODIC_FUNCTIONS = ("*Ledger*::sweep", "*SlotMap::from_views")
 
 
 def _under_callgrind(folder: Path, process: str) -> tuple[str, ...]:
-    without_sweeps = ("--toggle-collect=*Ledger*::sweep", "--collect-atstart=yes")
-    return ("valgrind", "--tool=callgrind", *without_sweeps, f"--callgrind-out-file={folder / process}")
+    left_out = [f"--toggle-collect={function}" for function in PERIODIC_FUNCTIONS]
+    return ("valgrind", "--tool=callgrind", *left_out, "--collect-atstart=yes", f"--callgrind-out-file={folder / process}")
 
 
 def _control(option: str, targets: dict[str, servers.Target]) -> None:
@@ -39,18 +42,35 @@ def _take_total(folder: Path, process: str, copy: Path | None) -> int:
     return int(found[1])
 
 
-def run(binary: Path, only: str, profiles: Path | None) -> Counts:
+def _start(field: servers.Field, is_cluster: bool) -> dict[str, servers.Target]:
+    config = field.folder / "lockgate.toml"
+    config.write_text(QUIET_LOCKGATE)
+    cluster_options = ("--cluster-enabled", "yes", "--cluster-port", str(servers.free_port())) if is_cluster else ()
+    redis = field.start_redis("--hz", "1", *cluster_options, under=_under_callgrind(field.folder, "Redis"))
+    if is_cluster:
+        side = Client(redis)
+        side.call(b"CLUSTER", b"ADDSLOTSRANGE", b"0", b"%d" % (clusters.SLOTS - 1))
+        clusters.wait_until("the cluster is up", lambda: b"cluster_state:ok" in side.text(b"CLUSTER", b"INFO"))
+    url = f"redis{'-cluster' if is_cluster else ''}://127.0.0.1:{redis.port}"
+    node = field.start_lockgate(url, under=_under_callgrind(field.folder, "Lockgate"), options=("--config", str(config)))
+    return {"Lockgate": node, "Redis": redis}
+
+
+def run(binary: Path, selected: list[paths.HotPath], profiles: Path | None) -> Counts:
     servers.STARTED_WITHIN_S = 120.0
     counts: Counts = {}
+    for is_cluster, group in itertools.groupby(selected, lambda path: path.is_on_cluster):
+        counts |= _run_on(binary, is_cluster, list(group), profiles)
+    return counts
+
+
+def _run_on(binary: Path, is_cluster: bool, selected: list[paths.HotPath], profiles: Path | None) -> Counts:
+    counts: Counts = {}
     with servers.Field(binary) as field:
-        config = field.folder / "lockgate.toml"
-        config.write_text(QUIET_LOCKGATE)
-        redis = field.start_redis("--hz", "1", under=_under_callgrind(field.folder, "Redis"))
-        node = field.start_lockgate(f"redis://127.0.0.1:{redis.port}", under=_under_callgrind(field.folder, "Lockgate"), options=("--config", str(config)))
-        targets = {"Lockgate": node, "Redis": redis}
-        for path in (path for path in paths.ALL if only in path.name):
+        targets = _start(field, is_cluster)
+        for path in selected:
             clients: list[Client] = []
-            run_round = path.connect(node, clients)
+            run_round = path.connect(targets["Lockgate"], clients)
             for number in range(WARM_UP_ROUNDS):
                 run_round(number)
             _control("--zero", targets)

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from lock_figures.wire import OWNER, Client
 from side_by_side.servers import Target, request
@@ -21,6 +21,7 @@ class HotPath:
     name: str
     rounds: int
     connect: Callable[[Target, list[Client]], Round]
+    is_on_cluster: bool = False
 
 
 def _connect(target: Target, clients: list[Client]) -> Client:
@@ -102,4 +103,5 @@ ALL = [
     HotPath("a wait and its hand-over", 150, _hand_over),
     _pipelines("pairs with a subscriber", 16, [_acquire(), _release], is_heard=True),
     _pipelines("shared acquire and release", 1, [_acquire(b"SHARED"), _release], b"shared"),
+    replace(_pipelines("pairs on a cluster", 16, [_acquire(), _release]), is_on_cluster=True),
 ]
