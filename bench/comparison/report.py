@@ -89,7 +89,7 @@ def plot(found: AllResults, path: Path) -> None:
     """Draws the rates against the number of clients, in one panel for each number of keys."""
     lines = [
         'set terminal svg size 960,380 font "sans-serif,12" background "white"', f'set output "{path}"', "set multiplot layout 1,4",
-        "set logscale xy", "set grid", "set yrange [100:100000]", "set xrange [1.5:1400]", f"set xtics ({', '.join(map(str, CLIENTS))})",
+        "set logscale xy", "set grid", "set yrange [10:100000]", "set xrange [1.5:1400]", f"set xtics ({', '.join(map(str, CLIENTS))})",
         'set xlabel "clients"', 'set format y "%.0s%c"', "unset key",
     ]
     styles = [f"with linespoints linewidth 2 linetype {at + 1} title '{system.name.replace('`', '')}'" for at, system in enumerate(found)]
