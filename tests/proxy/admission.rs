@@ -111,7 +111,8 @@ fn a_link_opened_without_a_password_does_not_serve_unauthenticated_clients() {
         assert!(is_ok(&admin.run("CONFIG SET requirepass pw")));
         let mut client = lockgate.wire();
         // Lockgate answers this command itself.
-        assert!(client.run("LOCK.INFO k").is_error("NOAUTH"));
+        let reply = client.run("LOCK.INFO k");
+        assert!(reply.is_error("NOAUTH"), "{reply:?}\n{}", lockgate.output());
         assert!(no_password(&mut admin));
         client.send(request);
         assert_eq!(client.reply(), Reply::Nil);

@@ -27,14 +27,15 @@ pub(crate) struct AuthCheck {
     reachability: Rc<Reachability>,
     checks_started: Cell<u64>,
     checks_finished: Cell<u64>,
-    last_error: RefCell<Option<ConnectError>>,
+    /// Whether the latest check needed a password. `Reachability` can already have the answer of an older connection that took longer.
+    last_outcome: RefCell<Option<Result<bool, ConnectError>>>,
     check_finished: Notify,
 }
 
 impl AuthCheck {
     pub(super) fn new(reachability: Rc<Reachability>) -> Rc<AuthCheck> {
-        let (checks_started, checks_finished, last_error, check_finished) = Default::default();
-        Rc::new(AuthCheck { reachability, checks_started, checks_finished, last_error, check_finished })
+        let (checks_started, checks_finished, last_outcome, check_finished) = Default::default();
+        Rc::new(AuthCheck { reachability, checks_started, checks_finished, last_outcome, check_finished })
     }
 
     /// Checks whether a new client may run commands without authenticating. Clients that arrive during a check all wait for the next check.
@@ -52,19 +53,19 @@ impl AuthCheck {
             }
             finished.await;
         }
-        let is_allowed = !self.reachability.auth_required();
-        match &*self.last_error.borrow() {
-            None => AnonymousAccess::Confirmed(is_allowed),
-            Some(ConnectError::Refused(line)) => AnonymousAccess::Rejected(line.clone()),
-            Some(ConnectError::Unreachable(_)) => AnonymousAccess::Assumed(is_allowed),
+        match &*self.last_outcome.borrow() {
+            Some(Ok(is_required)) => AnonymousAccess::Confirmed(!is_required),
+            Some(Err(ConnectError::Refused(line))) => AnonymousAccess::Rejected(line.clone()),
+            Some(Err(ConnectError::Unreachable(_))) | None => {
+                AnonymousAccess::Assumed(!self.reachability.auth_required())
+            }
         }
     }
 
     /// Runs one check and wakes the waiting clients, even if the check panics.
     async fn run(self: Rc<Self>) {
-        if let Ok(outcome) = catch_panic(self.reachability.check_auth_required()).await {
-            self.last_error.replace(outcome.err());
-        }
+        let outcome = catch_panic(self.reachability.check_auth_required()).await;
+        self.last_outcome.replace(outcome.ok());
         self.checks_finished.set(self.checks_started.get());
         self.check_finished.notify_waiters();
     }

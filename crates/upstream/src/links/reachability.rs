@@ -108,11 +108,11 @@ impl Reachability {
     }
 
     /// Tests on a new connection whether the server requires authentication.
-    pub(super) async fn check_auth_required(self: &Rc<Self>) -> ConnectResult<()> {
+    pub(super) async fn check_auth_required(self: &Rc<Self>) -> ConnectResult<bool> {
         let key = LinkKey { identity: Identity::Unauthenticated, ..self.connector.service_link_key() };
         let outcome = self.connector.connect(HandshakeMode::AuthCheck, &key, self.connector.silence_timeout()).await;
         self.record_connect_result(outcome.as_ref().err());
-        outcome.map(|connected| self.auth_required.set(connected.needs_auth))
+        outcome.map(|connected| connected.needs_auth).inspect(|is_required| self.auth_required.set(*is_required))
     }
 
     #[inline]
