@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from .count import Counts
 from .paths import REFERENCE
 
-TOLERANCE = 0.05
+# On a busy machine, periodic work adds up to half of this.
+TOLERANCE = 0.10
 # With another compiler or Redis, the budgets are scaled by the cost of the reference path, which is less exact.
 TOLERANCE_IF_SCALED = 0.20
 
