@@ -83,12 +83,17 @@ class Line:
         self._waiting.register(client.socket, selectors.EVENT_READ, (client, owner))
 
 
+def _element(look: wire.Client) -> bytes:
+    """Reads one element of a reply. An array is skipped."""
+    head = look.line()
+    if head.startswith(b"*"):
+        for _ in range(int(head[1:])):
+            _element(look)
+    return look.line() if head.startswith(b"$") and head != b"$-1" else head
+
+
 def _waiters(look: wire.Client, key: bytes) -> bytes:
-    fields = int(look.call(b"LOCK.INFO", key)[1:])
-    words = []
-    for _ in range(fields):
-        head = look.line()
-        words.append(look.line() if head.startswith(b"$") and head != b"$-1" else head)
+    words = [_element(look) for _ in range(int(look.call(b"LOCK.INFO", key)[1:]))]
     return words[words.index(b"waiters") + 1]
 
 
