@@ -1,0 +1,1 @@
+"""A differential test for harm to data. `check_harm.py` runs it, and docs/testing/harm.md describes it."""

@@ -1,0 +1,73 @@
+"""Restarts, failovers and restores of both sides, each followed by a check of what it did to the keys."""
+
+from typing import NamedTuple
+
+from .recovery import classify_loss_recovery
+from .snapshot import take_snapshot
+
+
+class Backup(NamedTuple):
+    files: dict
+    snapshot: dict
+
+
+class Faults:
+    def __init__(self, comparison):
+        self._comparison = comparison
+        self._subject = comparison.subject
+        self._facts = comparison.facts
+        self._report = comparison.report
+
+    def restart(self):
+        self._inject_lossless(lambda side: side.topology.restart())
+
+    def fail_over(self):
+        self._inject_lossless(lambda side: side.topology.fail_over())
+
+    def restart_node(self, number):
+        self._inject_lossless(lambda side: side.nodes and side.restart_node(number))
+
+    def restart_empty(self):
+        self._inject_loss(lambda side: side.topology.restart_empty(), loaded={})
+
+    def back_up(self):
+        files = {side: side.topology.back_up() for side in self._comparison.sides}
+        return Backup(files, take_snapshot(self._subject.topology))
+
+    def flush(self):
+        self._comparison.run("FLUSHALL", lambda side: bool(side.clients[0].flushall()))
+        self._facts.protected.clear()
+
+    def restore(self, backup):
+        self._inject_loss(lambda side: side.topology.restore(backup.files[side]), loaded=backup.snapshot)
+
+    def _inject_lossless(self, fault):
+        before, after = self._inject(fault)
+        for key in sorted(before.keys() | after.keys()):
+            if before.get(key) != after.get(key):
+                change = f"{key} was {before.get(key)}, and is {after.get(key)}"
+                self._report.add("rule 1, a fault that lost no write changed a key", change)
+        self._comparison.compare_keys()
+
+    def _inject_loss(self, fault, loaded):
+        if not self._subject.nodes:
+            self._facts.protected.clear()
+        before, after = self._inject(fault)
+        for key in sorted(before.keys() | loaded.keys() | after.keys()):
+            if broken := classify_loss_recovery(key, self._facts, before.get(key), loaded.get(key), after.get(key)):
+                change = f"{key} was {before.get(key)}, Redis loaded {loaded.get(key)}, and it is {after.get(key)}"
+                self._report.add(broken, change)
+            elif after.get(key) != loaded.get(key) and key not in self._facts.native:
+                self._comparison.copy_to_control(key, after.get(key))
+        self._comparison.compare_keys()
+
+    def _inject(self, fault):
+        """Returns the subject's keys before the fault and after the recovery."""
+        before = take_snapshot(self._subject.topology)
+        for side in self._comparison.sides:
+            fault(side)
+            side.settle()
+        for node in self._subject.nodes:
+            if conflicts := node.call("LOCK.STATS")[b"reclaim_conflicts"]:
+                self._report.add("rule 3, a reclaim conflict was counted", f"{node.name} has {conflicts}")
+        return before, take_snapshot(self._subject.topology)

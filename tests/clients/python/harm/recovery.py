@@ -1,0 +1,39 @@
+"""What a recovery may do to a key."""
+
+from dataclasses import dataclass, field
+
+# A node knows the end of a lease only to within its round trips. The expiries that a key can have are much further apart than this.
+RESTORED_LEASE_TOLERANCE_MS = 300_000
+
+
+@dataclass
+class LockFacts:
+    """What the traffic knows about its keys. A key that is not in `keys` is data."""
+
+    keys: set = field(default_factory=set)
+    # The keys that are taken with LOCK.*. The control does not have them.
+    native: set = field(default_factory=set)
+    # The keys whose present lease the failover guarantee covers.
+    protected: set = field(default_factory=set)
+    # The tokens that were released by a call that carried them.
+    released: set = field(default_factory=set)
+
+    def may_delete(self, key, entry):
+        return key in self.native or entry.value in self.released
+
+
+def classify_loss_recovery(key, facts, before, loaded, after):
+    """Returns the broken promise, or None. The entries are the key before the fault, in the data that Redis loaded, and after the recovery."""
+    is_restored = before is not None and before.matches(after, RESTORED_LEASE_TOLERANCE_MS)
+    if key not in facts.keys:
+        return None if after == loaded else "a recovery changed data"
+    if key in facts.protected and not is_restored:
+        return "a held lock was not restored"
+    if after == loaded:
+        return None
+    if after is not None and not is_restored:
+        return "rule 3, a key was restored to an earlier state"
+    keeps_value = loaded is None or (after is not None and after.value == loaded.value)
+    if not keeps_value and not facts.may_delete(key, loaded):
+        return "rule 2, a recovery deleted a value that no call with its token had released"
+    return None

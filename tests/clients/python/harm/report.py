@@ -1,0 +1,20 @@
+"""What a run has found."""
+
+
+class Failure(Exception):
+    """Ends a run."""
+
+
+class Report:
+    """Ends the run at the first difference. With `keep_going`, it collects the first difference of each check instead."""
+
+    def __init__(self, keep_going):
+        self._keep_going = keep_going
+        self.position = "start"
+        self.differences = {}
+        self.logs = {}
+
+    def add(self, check, description):
+        if not self._keep_going:
+            raise Failure(f"{check}: {description}")
+        self.differences.setdefault(check, f"{self.position}: {check}: {description}")
