@@ -41,8 +41,8 @@ export class Browser {
     return new Promise((resolve, reject) => this.open.set(id, { resolve, reject }));
   }
 
-  async page(url, { width = 1440, height = 960, dark = false, phone = false } = {}) {
-    const { targetId } = await this.send('Target.createTarget', { url: 'about:blank' });
+  async page(url, { width = 1440, height = 960, dark = false, phone = false, newWindow = false } = {}) {
+    const { targetId } = await this.send('Target.createTarget', { url: 'about:blank', ...(newWindow && { newWindow }) });
     const { sessionId } = await this.send('Target.attachToTarget', { targetId, flatten: true });
     const page = new Page(this, sessionId);
     this.heard.push((message) => message.sessionId === sessionId && page.told(message));
