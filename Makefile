@@ -126,6 +126,7 @@ bench: bench-tools ## Measure side by side with direct Redis, other proxies and 
 	@bench/scale --docs
 	@bench/reclaim --docs
 	@bench/fair --docs
+	@bench/data --docs
 	@bench/topologies --docs
 
 docker: ## Build the container image

@@ -21,16 +21,16 @@ QUIET_LOCKGATE = "admin = 'off'\nnodes.heartbeat = '1m'\nnodes.timeout = '5m'\n"
 PERIODIC_FUNCTIONS = ("*Ledger*::sweep", "*SlotMap::from_views")
 
 
-def _under_callgrind(folder: Path, process: str) -> tuple[str, ...]:
+def under_callgrind(folder: Path, process: str) -> tuple[str, ...]:
     left_out = [f"--toggle-collect={function}" for function in PERIODIC_FUNCTIONS]
     return ("valgrind", "--tool=callgrind", *left_out, "--collect-atstart=yes", f"--callgrind-out-file={folder / process}")
 
 
-def _control(option: str, targets: dict[str, servers.Target]) -> None:
+def control(option: str, targets: dict[str, servers.Target]) -> None:
     subprocess.run(["callgrind_control", option, *(str(target.pid) for target in targets.values())], capture_output=True, check=True)
 
 
-def _take_total(folder: Path, process: str, copy: Path | None) -> int:
+def take_total(folder: Path, process: str, copy: Path | None) -> int:
     (dump,) = folder.glob(f"{process}.[0-9]*")
     found = re.search(r"^(?:totals|summary): (\d+)", dump.read_text(errors="replace"), re.MULTILINE)
     if not found:
@@ -46,13 +46,13 @@ def _start(field: servers.Field, is_cluster: bool) -> dict[str, servers.Target]:
     config = field.folder / "lockgate.toml"
     config.write_text(QUIET_LOCKGATE)
     cluster_options = ("--cluster-enabled", "yes", "--cluster-port", str(servers.free_port())) if is_cluster else ()
-    redis = field.start_redis("--hz", "1", *cluster_options, under=_under_callgrind(field.folder, "Redis"))
+    redis = field.start_redis("--hz", "1", *cluster_options, under=under_callgrind(field.folder, "Redis"))
     if is_cluster:
         side = Client(redis)
         side.call(b"CLUSTER", b"ADDSLOTSRANGE", b"0", b"%d" % (clusters.SLOTS - 1))
         clusters.wait_until("the cluster is up", lambda: b"cluster_state:ok" in side.text(b"CLUSTER", b"INFO"))
     url = f"redis{'-cluster' if is_cluster else ''}://127.0.0.1:{redis.port}"
-    node = field.start_lockgate(url, under=_under_callgrind(field.folder, "Lockgate"), options=("--config", str(config)))
+    node = field.start_lockgate(url, under=under_callgrind(field.folder, "Lockgate"), options=("--config", str(config)))
     return {"Lockgate": node, "Redis": redis}
 
 
@@ -73,11 +73,11 @@ def _run_on(binary: Path, is_cluster: bool, selected: list[paths.HotPath], profi
             run_round = path.connect(targets["Lockgate"], clients)
             for number in range(WARM_UP_ROUNDS):
                 run_round(number)
-            _control("--zero", targets)
+            control("--zero", targets)
             requests = sum(run_round(WARM_UP_ROUNDS + number) for number in range(path.rounds))
-            _control("--dump", targets)
+            control("--dump", targets)
             counts[path.name] = {
-                process: _take_total(field.folder, process, profiles and profiles / f"{process} {path.name}") // requests for process in targets
+                process: take_total(field.folder, process, profiles and profiles / f"{process} {path.name}") // requests for process in targets
             }
             for client in clients:
                 client.close()
