@@ -41,6 +41,9 @@ class Process:
 
     def terminate(self):
         self._child.terminate()
+        self.await_exit()
+
+    def await_exit(self):
         self._child.wait(TIMEOUT_S)
 
     def log(self):

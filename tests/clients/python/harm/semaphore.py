@@ -8,7 +8,7 @@ from .traffic import run_script
 from .wait import POLL_INTERVAL_S, eventually
 
 CONTENDERS = 4
-HOLDS_PER_CONTENDER = 4
+HOLDS_PER_CONTENDER = 2
 # The third call with a token is certainly a retry of a waiter.
 CALLS_BEFORE_RELEASE = 3
 

@@ -48,9 +48,9 @@ class Server(_RedisProcess):
         return (self.folder / "dump.rdb").read_bytes()
 
     def shut_down(self):
-        """Stops the server, which saves its data as its last act."""
-        self.client.config_set("save", "3600 1000000")
-        self.terminate()
+        """Stops the server, which saves its data as its last act. SIGTERM would leave the nodes up to 100 ms to catch up."""
+        self.client.shutdown(save=True)
+        self.await_exit()
 
     def replace_data(self, backup):
         """Sets what the stopped server loads at its next start: a backup, or nothing."""
