@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from .recovery import classify_loss_recovery
+from .recovery import classify_loss_recovery, is_same_lease
 from .snapshot import take_snapshot
 
 
@@ -37,6 +37,7 @@ class Faults:
     def flush(self):
         self._comparison.run("FLUSHALL", lambda side: bool(side.clients[0].flushall()))
         self._facts.protected.clear()
+        self._facts.lost_writes.clear()
 
     def restore(self, backup):
         self._inject_loss(lambda side: side.topology.restore(backup.files[side]), loaded=backup.snapshot)
@@ -59,6 +60,8 @@ class Faults:
                 self._report.add(broken, change)
             elif after.get(key) != loaded.get(key) and key not in self._facts.native:
                 self._comparison.copy_to_control(key, after.get(key))
+            if key in before and not is_same_lease(before[key], after.get(key)):
+                self._facts.lost_writes.setdefault(key, before[key])
         self._comparison.compare_keys()
 
     def _inject(self, fault):

@@ -38,6 +38,7 @@ class Locks:
         elif self._call("acquire", key, native, acquire, succeeds=key not in self.tokens):
             self.tokens[key] = token
             self._facts.protected.add(key)
+            self._facts.lost_writes.pop(key, None)
 
     def extend(self, key):
         native = ["LOCK.EXTEND", key, self.tokens[key], 2 * LEASE_S * 1000]

@@ -17,14 +17,20 @@ class LockFacts:
     protected: set = field(default_factory=set)
     # The tokens that were released by a call that carried them.
     released: set = field(default_factory=set)
+    # For a key whose latest write Redis lost in an earlier fault: what that write had made of it.
+    lost_writes: dict = field(default_factory=dict)
 
     def may_delete(self, key, entry):
         return key in self.native or entry.value in self.released
 
 
+def is_same_lease(entry, other):
+    return entry is not None and entry.matches(other, RESTORED_LEASE_TOLERANCE_MS)
+
+
 def classify_loss_recovery(key, facts, before, loaded, after):
     """Returns the broken promise, or None. The entries are the key before the fault, in the data that Redis loaded, and after the recovery."""
-    is_restored = before is not None and before.matches(after, RESTORED_LEASE_TOLERANCE_MS)
+    is_restored = is_same_lease(before, after) or is_same_lease(facts.lost_writes.get(key), after)
     if key not in facts.keys:
         return None if after == loaded else "a recovery changed data"
     if key in facts.protected and not is_restored:
