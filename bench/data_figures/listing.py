@@ -11,7 +11,7 @@ from pathlib import Path
 
 from application.dashboards import open_dashboards
 from lock_figures import wire
-from side_by_side import servers
+from side_by_side import machine, servers
 from side_by_side.tell import tell
 
 from . import nodes
@@ -32,6 +32,8 @@ class Listing:
     api_s: float | None
     top_s: float | None
     dashboard_commands: int
+    # One SCAN can cost as much as a thousand other commands.
+    dashboard_redis_cpu_s: float
     dashboard_rows: int
     # Of SAMPLED_KEYS cache keys.
     idle_times_reset: int
@@ -57,11 +59,13 @@ def _measure_under(rules: nodes.Rules, binary: Path, field: servers.Field) -> Li
     api_s = _time_api(first, keys)
     top_s = _time_top(binary, second, keys)
     before = wire.commands(field.redis)
+    cpu_before_s = machine.cpu_seconds(field.redis.pid)
     with open_dashboards([first.admin_port], field.folder) as dashboards:
         time.sleep(DASHBOARD_S)
         commands = sum(wire.calls_between(before, wire.commands(field.redis)).values())
+        cpu_s = machine.cpu_seconds(field.redis.pid) - cpu_before_s
         rows = dashboards.views()[0].row_count
-    return Listing(api_s, top_s, commands, rows, _count_keys_read_since(field.redis, started))
+    return Listing(api_s, top_s, commands, cpu_s, rows, _count_keys_read_since(field.redis, started))
 
 
 def _cache_key(number: int) -> bytes:

@@ -43,7 +43,8 @@ def listing_table(by_rules: dict[Rules, listing.Listing]) -> str:
         ("`/api/locks` has returned them, s", *(_seconds(one.api_s) for one in found), f"≤ {LISTED_WITHIN_S}"),
         ("`lockgate top` shows them, s", *(_seconds(one.top_s) for one in found), f"≤ {LISTED_WITHIN_S}"),
         (f"Redis' commands in {listing.DASHBOARD_S} s of an open dashboard", *(f"{one.dashboard_commands:,}" for one in found), ""),
-        ("locks that it then shows", *(_judged(f"{one.dashboard_rows:,}", one.dashboard_rows == listing.LOCKS) for one in found), f"{listing.LOCKS}"),
+        ("Redis' CPU meanwhile, s", *(f"{one.dashboard_redis_cpu_s:.1f}" for one in found), ""),
+        ("locks that the dashboard then shows", *(_judged(f"{one.dashboard_rows:,}", one.dashboard_rows == listing.LOCKS) for one in found), f"{listing.LOCKS}"),
         (f"idle times reset, of {listing.SAMPLED_KEYS:,}", *(_judged(f"{one.idle_times_reset:,}", not one.idle_times_reset) for one in found), "0"),
     ])
 
