@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+from harm.report import Failure
 from harm.wait import eventually
 
 from .expect import expect_equal
@@ -28,8 +29,7 @@ class Counter:
 
     def check_still_locked(self):
         for shop in self._shops:
-            answer = eventually(f"{shop.name} reaches Redis", lambda shop=shop: shop.call("try_lock", key=LOCK))
-            expect_equal(f"a try-lock of the held counter by {shop.name}", answer, "refused")
+            eventually(f"{shop.name} reaches Redis", lambda shop=shop: _is_refused(shop))
 
     def resume_holder(self):
         self._shops[0].call("resume")
@@ -39,6 +39,13 @@ class Counter:
         counts = sorted(count for visitor in self._visitors for count in visitor.result())
         expect_equal("the counts that the visitors got", counts, list(range(1, len(counts) + 1)))
         expect_equal("the stored count", self._shops[1].call("read", key="visits"), len(counts))
+
+
+def _is_refused(shop):
+    answer = shop.call("try_lock", key=LOCK)
+    if answer == "granted":
+        raise Failure(f"{shop.name} got the counter's lock while it was held")
+    return answer == "refused"
 
 
 def _visit(shop, visits):
