@@ -8,6 +8,8 @@
 local VALUE_BYTES_MAX = 65536
 -- A node knows the end of a lease only to within a round trip, so a small difference does not count as a lost extension.
 local LOST_LEASE_MIN_MS = 100
+-- Up to half that difference, a key is left as it is if it ends within the part of the lease by which clocks may drift.
+local CLOCK_DRIFT_DIVISOR = 2000
 
 local function apply(lock, expected, value, lease_ms)
   local found = redis.pcall('GET', lock)
@@ -18,7 +20,8 @@ local function apply(lock, expected, value, lease_ms)
     if is_expected then return redis.pcall('DEL', lock) end
   elseif found == value then
     local left_ms = redis.call('PTTL', lock)
-    if left_ms < 0 or left_ms >= tonumber(lease_ms) then return 0 end
+    local drift_ms = math.min(math.floor(lease_ms / CLOCK_DRIFT_DIVISOR), LOST_LEASE_MIN_MS / 2)
+    if left_ms < 0 or left_ms + drift_ms >= tonumber(lease_ms) then return 0 end
     local extended = redis.pcall('PEXPIRE', lock, lease_ms)
     if type(extended) == 'table' then return extended end
     return lease_ms - left_ms >= LOST_LEASE_MIN_MS and 1 or 0

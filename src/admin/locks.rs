@@ -1,5 +1,7 @@
 //! `/api/locks`: lists locks, and operates on one lock, whose key is percent-encoded in the path.
 
+use std::time::{Duration, Instant};
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -16,6 +18,8 @@ const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 1000;
 /// Maximum `LOCK.LIST` calls per HTTP request. Like `SCAN`, one call covers part of the keyspace and often finds nothing.
 const MAX_SCANS_PER_PAGE: usize = 16;
+/// Locks that have been found wait at most this long for a full page.
+const PAGE_FILL_TIME: Duration = Duration::from_millis(50);
 
 #[derive(Deserialize)]
 pub(super) struct ListLocksParams {
@@ -27,11 +31,12 @@ pub(super) struct ListLocksParams {
     count: Option<usize>,
 }
 
-/// Lists one page of locks. Calls `LOCK.LIST` until the page is full, the scan ends or the call limit is reached.
+/// Lists one page of locks. Calls `LOCK.LIST` until the page is full, the scan ends or a limit is reached.
 pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Query<ListLocksParams>) -> ApiResult {
     let count = query.count.unwrap_or(DEFAULT_PAGE_SIZE).min(MAX_PAGE_SIZE);
     let options = [("MATCH", query.glob), ("OWNER", query.owner), ("COUNT", Some(count.to_string()))];
     let (mut cursor, mut locks) = (query.cursor.unwrap_or_else(|| "0".to_owned()), Vec::new());
+    let started_at = Instant::now();
     for _ in 0..MAX_SCANS_PER_PAGE {
         let mut args = vec![b"LOCK.LIST", cursor.as_bytes()];
         for (name, value) in &options {
@@ -45,7 +50,7 @@ pub(super) async fn list_locks(State(admin): State<SharedState>, Query(query): Q
         };
         cursor = page[0].as_str().unwrap_or_default().to_owned();
         locks.append(page[1].as_array_mut().unwrap_or(&mut Vec::new()));
-        if cursor == "0" || locks.len() >= count {
+        if cursor == "0" || locks.len() >= count || (!locks.is_empty() && started_at.elapsed() > PAGE_FILL_TIME) {
             break;
         }
     }

@@ -39,6 +39,11 @@ impl DirectConnection {
         Ok(DirectConnection { client: Rc::new(RefCell::new(client)), db: server.endpoint.db })
     }
 
+    /// Asks the server not to count this connection's reads as uses of keys, on which eviction depends. One before Redis 7.2 refuses.
+    pub(super) fn keep_idle_times(&self) -> io::Result<()> {
+        self.query(&["CLIENT", "NO-TOUCH", "ON"]).map(drop)
+    }
+
     /// Pipelines the commands and returns their raw replies in order.
     pub(super) fn pipeline(&self, commands: &[Vec<&[u8]>]) -> io::Result<Vec<Vec<u8>>> {
         let mut client = self.client.borrow_mut();

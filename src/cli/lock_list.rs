@@ -1,6 +1,7 @@
 //! Pages through `LOCK.LIST`.
 
 use std::io;
+use std::time::{Duration, Instant};
 
 use lockgate_client::{BlockingClient, error_text, unexpected_reply};
 use lockgate_resp::protocol::frame::{Value, decode};
@@ -26,4 +27,94 @@ pub(super) fn read_lock_page(
     };
     locks.iter().for_each(visit);
     Ok(Ok((*next != FIRST_CURSOR).then(|| next.to_vec())))
+}
+
+/// Scans for locks in a keyspace that may be mostly data. The first page has the locks that the nodes know if locks are rare, so the rest of
+/// the scan is finished only if it finds more.
+pub(super) struct LockScan {
+    time_limit: Duration,
+    /// The time limit holds even if later pages have locks.
+    is_strict: bool,
+    /// Where the last scan ran out of time. The next one searches on from there.
+    resume_at: Option<Vec<u8>>,
+    has_later_locks: bool,
+    /// Every page has been read at least once.
+    has_covered_all: bool,
+}
+
+impl LockScan {
+    /// A scan that ends after `time_limit`, unless pages behind the first have locks.
+    pub(super) fn while_finding(time_limit: Duration) -> LockScan {
+        LockScan { time_limit, is_strict: false, resume_at: None, has_later_locks: false, has_covered_all: false }
+    }
+
+    pub(super) fn within(time_limit: Duration) -> LockScan {
+        LockScan { is_strict: true, ..LockScan::while_finding(time_limit) }
+    }
+
+    /// `read_page` adds the locks of the page at a cursor to the list, and returns the next cursor. Returns whether the list is complete.
+    pub(super) fn run<T, E>(
+        &mut self,
+        locks: &mut Vec<T>,
+        locks_max: usize,
+        mut read_page: impl FnMut(&[u8], &mut Vec<T>) -> Result<Option<Vec<u8>>, E>,
+    ) -> Result<bool, E> {
+        let deadline = Instant::now() + self.time_limit;
+        let Some(second_page) = read_page(FIRST_CURSOR, locks)? else { return Ok(true) };
+        let (known_count, must_finish) = (locks.len(), std::mem::take(&mut self.has_later_locks));
+        let mut is_resumed = self.resume_at.is_some();
+        let mut cursor = self.resume_at.take().unwrap_or_else(|| second_page.clone());
+        while locks.len() < locks_max {
+            let next = read_page(&cursor, locks)?;
+            self.has_later_locks |= locks.len() > known_count;
+            if self.has_later_locks && std::mem::take(&mut is_resumed) {
+                locks.truncate(known_count);
+                cursor.clone_from(&second_page);
+                continue;
+            }
+            let Some(next) = next else {
+                self.has_covered_all = true;
+                return Ok(true);
+            };
+            if Instant::now() >= deadline && (self.is_strict || !(must_finish || self.has_later_locks)) {
+                self.resume_at = Some(next);
+                return Ok(self.has_covered_all);
+            }
+            cursor = next;
+        }
+        Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Scans `pages`, and returns the locks, whether they are complete, and how many pages were read.
+    fn run(scan: &mut LockScan, pages: &[&str]) -> (String, bool, usize) {
+        let (mut locks, mut read_count) = (Vec::new(), 0);
+        let is_complete = scan.run(&mut locks, 10, |cursor, locks| {
+            let at = usize::from(cursor[0] - b'0');
+            read_count += 1;
+            locks.extend(pages[at].chars());
+            Ok::<_, ()>((at + 1 < pages.len()).then(|| vec![cursor[0] + 1]))
+        });
+        (locks.into_iter().collect(), is_complete.unwrap(), read_count)
+    }
+
+    #[test]
+    fn successive_scans_cover_a_keyspace_of_data() {
+        let (mut scan, pages) = (LockScan::while_finding(Duration::ZERO), ["ab", "", "", ""]);
+        let results: Vec<_> = (0..4).map(|_| run(&mut scan, &pages)).collect();
+        assert_eq!(results, [false, false, true, true].map(|is_complete| ("ab".to_owned(), is_complete, 2)));
+    }
+
+    #[test]
+    fn a_lock_on_a_later_page_stays_in_the_list() {
+        let (mut scan, pages) = (LockScan::while_finding(Duration::ZERO), ["a", "", "b", "", "c"]);
+        assert_eq!(run(&mut scan, &pages), ("a".to_owned(), false, 2));
+        assert_eq!(run(&mut scan, &pages), ("abc".to_owned(), true, 6));
+        assert_eq!(run(&mut scan, &pages), ("abc".to_owned(), true, 5));
+        assert_eq!(run(&mut LockScan::within(Duration::ZERO), &["a", "b", "c"]), ("ab".to_owned(), false, 2));
+    }
 }

@@ -4,10 +4,15 @@ use lockgate_config::{Mode, RuleConfig};
 use lockgate_resp::commands::glob;
 use lockgate_store::companion;
 
+/// The rules that match `key` for every user.
+fn matching_rules<'a>(rules: &'a [RuleConfig], key: &[u8]) -> impl Iterator<Item = &'a RuleConfig> {
+    let matches = move |rule: &&RuleConfig| rule.users.is_empty() && glob::matches(rule.pattern.as_bytes(), key);
+    rules.iter().filter(matches).filter(|_| !companion::is_reserved_key(key))
+}
+
 /// The first rule that matches `key` for every user.
 pub(super) fn find_rule<'a>(rules: &'a [RuleConfig], key: &[u8]) -> Option<&'a RuleConfig> {
-    let matches = |rule: &&RuleConfig| rule.users.is_empty() && glob::matches(rule.pattern.as_bytes(), key);
-    rules.iter().find(matches).filter(|_| !companion::is_reserved_key(key))
+    matching_rules(rules, key).next()
 }
 
 /// Whether the rule delays a refusal, now or once it leaves shadow mode.
@@ -15,10 +20,9 @@ pub(super) fn has_wait(rule: &RuleConfig) -> bool {
     rule.wait.is_some_and(|wait| !wait.is_zero()) && !rule.barge && rule.mode != Mode::Off
 }
 
-/// Whether the rules make a string that Lockgate did not write a lock. A fair rule for all keys does not, because it is meant for a
-/// server that also stores data.
+/// Whether a rule declares `key` to be a lock for every user. One that detects does not, because it is meant for data too.
 pub(super) fn is_lock_by_name(rules: &[RuleConfig], key: &[u8]) -> bool {
-    find_rule(rules, key).is_some_and(|rule| !(rule.fair && rule.pattern == "*"))
+    matching_rules(rules, key).any(|rule| !rule.detects())
 }
 
 /// The `--fair` flag for `pattern`, quoted for a shell.

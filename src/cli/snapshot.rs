@@ -2,20 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use super::fields::describe_holders;
-use super::fields::{ClientIdentity, map_bytes, map_text, map_u64};
+use super::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
 use super::health::NodeHealth;
-use super::lock_list::{FIRST_CURSOR, read_lock_page};
+use super::lock_list::{LockScan, read_lock_page};
 use super::table::now_ms;
 use lockgate_client::{BlockingClient, error_text, unexpected_reply};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::events::bytes_to_json;
 
-const MAX_LISTED_LOCKS: usize = 1000;
+pub(super) const MAX_LISTED_LOCKS: usize = 1000;
 /// Maximum locks with waiters that are added to a truncated list.
 const MAX_EXTRA_CONTENDED_LOCKS: usize = 100;
 /// The most deadlocks that `LOCK.DEADLOCKS` returns.
@@ -93,6 +92,9 @@ pub(super) struct Snapshot {
     pub selected_lock_waiters: Vec<WaiterRow>,
     /// The recent deadlocks of all nodes.
     pub deadlock_count: Option<u64>,
+    /// The patterns of the key families that were detected as locks, and their number, which may be larger.
+    pub detected_families: Vec<Vec<u8>>,
+    pub detected_family_count: u64,
     // The remaining fields describe the connected node only.
     pub node_id: String,
     pub version: String,
@@ -132,11 +134,11 @@ impl Snapshot {
     }
 }
 
-/// Fetches a snapshot, including the wait queue of `selected`. The list of locks is truncated after `scan_time_limit`.
+/// Fetches a snapshot, including the wait queue of `selected`.
 pub(super) fn fetch_snapshot(
     client: &mut BlockingClient,
     selected: Option<&[u8]>,
-    scan_time_limit: Option<Duration>,
+    scan: &mut LockScan,
 ) -> io::Result<Snapshot> {
     let (now_ms, mut snapshot) = (now_ms(), fetch_node_state(client)?);
     // Errors are ignored from here on, so that a user without permission for a command still sees the rest.
@@ -148,7 +150,7 @@ pub(super) fn fetch_snapshot(
         snapshot.lock_list_error = Some("locks cannot be listed while the upstream is down".to_owned());
         return Ok(snapshot);
     }
-    fetch_locks(client, &mut snapshot, now_ms, scan_time_limit.map(|limit| Instant::now() + limit))?;
+    fetch_locks(client, &mut snapshot, now_ms, scan)?;
     if let Ok(Value::Array(deadlocks)) = decode(&client.call(&[b"LOCK.DEADLOCKS"])?) {
         snapshot.deadlock_count = Some(deadlocks.len() as u64);
     }
@@ -179,6 +181,12 @@ fn fetch_node_state(client: &mut BlockingClient) -> io::Result<Snapshot> {
         uptime_s: count("uptime"),
         grant_count: count("successful_acquires"),
         timeouts: count("timeouts"),
+        detected_families: map_items(&stats, "detected_families")
+            .iter()
+            .filter_map(Value::as_bytes)
+            .map(<[u8]>::to_vec)
+            .collect(),
+        detected_family_count: count("detected_family_count"),
         hand_over_p50_p99_ms: ["p50", "p99"].map(|name| map_text(hand_over, name)),
         health: NodeHealth::parse(&health),
         health_error: error_text(&health),
@@ -190,24 +198,19 @@ fn fetch_locks(
     client: &mut BlockingClient,
     snapshot: &mut Snapshot,
     now_ms: u64,
-    deadline: Option<Instant>,
+    scan: &mut LockScan,
 ) -> io::Result<()> {
-    let mut cursor = FIRST_CURSOR.to_vec();
-    loop {
-        match read_lock_page(client, &cursor, &[], |lock| snapshot.locks.extend(parse_lock_row(lock, now_ms)))? {
-            Ok(Some(next)) => cursor = next,
-            Ok(None) => return Ok(()),
-            Err(error) => {
-                snapshot.lock_list_error = Some(error);
-                break;
-            }
-        }
-        if snapshot.locks.len() >= MAX_LISTED_LOCKS || deadline.is_some_and(|deadline| Instant::now() > deadline) {
-            break;
-        }
+    let outcome = scan.run(&mut snapshot.locks, MAX_LISTED_LOCKS, |cursor, locks| {
+        read_lock_page(client, cursor, &[], |lock| locks.extend(parse_lock_row(lock, now_ms))).map_err(Err)?.map_err(Ok)
+    });
+    snapshot.is_lock_list_truncated = !matches!(outcome, Ok(true));
+    snapshot.lock_list_error = outcome.err().transpose()?;
+    // Like `SCAN`, the list may name a key twice.
+    let mut seen = BTreeSet::new();
+    snapshot.locks.retain(|lock| seen.insert(lock.key.clone()));
+    if snapshot.is_lock_list_truncated {
+        snapshot.locks.truncate(MAX_LISTED_LOCKS);
     }
-    snapshot.is_lock_list_truncated = true;
-    snapshot.locks.truncate(MAX_LISTED_LOCKS);
     Ok(())
 }
 

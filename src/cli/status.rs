@@ -8,21 +8,24 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::health::NodeHealth;
+use super::lock_list::LockScan;
 use super::output::{CliResult, EXIT_FAILURE, fail, print, print_json};
 use super::snapshot::{LockRow, NodeRow, Snapshot, fetch_snapshot};
 use super::table::{escape_truncated, format_duration_ms, format_table, now_ms};
 use lockgate_client::{BlockingClient, ServerTarget};
+use lockgate_telemetry::events::bytes_to_json;
 
 /// Timeout for connecting and for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Counting locks scans the keyspace, which may be mostly data.
 const SCAN_TIME_LIMIT: Duration = Duration::from_secs(2);
 const MAX_CONTENDED_LOCKS: usize = 5;
+const MAX_DETECTED_FAMILIES: usize = 20;
 
 /// Prints the summary. Exits with 1 if the node does not answer or cannot grant locks.
 pub(super) fn print_status(server: &ServerTarget, as_json: bool) -> CliResult {
     let snapshot = connect(server)
-        .and_then(|mut client| fetch_snapshot(&mut client, None, Some(SCAN_TIME_LIMIT)))
+        .and_then(|mut client| fetch_snapshot(&mut client, None, &mut LockScan::within(SCAN_TIME_LIMIT)))
         .map_err(|error| fail(server.diagnose_error(&error)))?;
     let address = server.to_string();
     if as_json { print_json(status_json(&address, &snapshot)) } else { print(&format_status(&address, &snapshot)) }?;
@@ -54,6 +57,9 @@ fn format_status(address: &str, snapshot: &Snapshot) -> String {
     line("all nodes", &snapshot.format_totals());
     snapshot.lock_list_error.iter().for_each(|error| line("", error));
     line("this node", &format!("granted {grant_count}   timed out {timeouts}"));
+    for (at, text) in detected_family_lines(snapshot).enumerate() {
+        line(if at == 0 { "detected" } else { "" }, &text);
+    }
     if !snapshot.nodes.is_empty() {
         let rows: Vec<_> = snapshot.nodes.iter().map(node_cells).collect();
         out += &format!("\n{}", format_table(&["NODE", "ADDRESS", "VERSION", "UP", "LAST SEEN", ""], &[], &rows));
@@ -63,6 +69,14 @@ fn format_status(address: &str, snapshot: &Snapshot) -> String {
         out += &format!("\n{}", format_table(&["MOST CONTENDED", "WAITERS", "HELD", "OWNER", "CLIENT"], &[1], &rows));
     }
     out
+}
+
+fn detected_family_lines(snapshot: &Snapshot) -> impl Iterator<Item = String> {
+    let shown = snapshot.detected_families.iter().take(MAX_DETECTED_FAMILIES);
+    let other_count = snapshot.detected_family_count.saturating_sub(shown.len() as u64);
+    shown
+        .map(|pattern| escape_truncated(pattern, 100))
+        .chain((other_count > 0).then(|| format!("and {other_count} more")))
 }
 
 fn node_cells(node: &NodeRow) -> Vec<String> {
@@ -111,6 +125,8 @@ fn status_json(address: &str, snapshot: &Snapshot) -> serde_json::Value {
         "upstreams": upstreams.collect::<Vec<_>>(), "nodes": nodes.collect::<Vec<_>>(),
         "locks": snapshot.lock_count(), "waiters": snapshot.waiter_count(), "is_partial": snapshot.is_lock_list_truncated,
         "deadlocks": snapshot.deadlock_count,
+        "detected_families": snapshot.detected_families.iter().map(|pattern| bytes_to_json(pattern)).collect::<Vec<_>>(),
+        "detected_family_count": snapshot.detected_family_count,
         "contended": most_contended_locks(snapshot).into_iter().map(LockRow::to_json).collect::<Vec<_>>(),
     })
 }

@@ -218,6 +218,7 @@ impl Client {
         let (client_link, service_link) = (self.node.caller.clone(), self.node.service.clone());
         let (user, judge) = ((*b"default").into(), Authorizer::Upstream);
         let asker = RequestContext {
+            may_see_data: true,
             db: 0,
             session_id: self.session,
             client: EventClient::new(self.session, b"default").into(),
@@ -798,6 +799,7 @@ fn a_grant_whose_client_is_gone_when_it_comes_goes_on_unless_another_call_was_to
             let command = LockCommand::parse(&args).expect("a command");
             let (client_link, service_link) = (node.caller.clone(), node.service.clone());
             let asker = RequestContext {
+                may_see_data: true,
                 db: 0,
                 session_id: 1,
                 user: (*b"default").into(),

@@ -6,7 +6,7 @@ use lockgate_testkit::{
     Admin, Cluster, Fixture, Lockgate, MultiNodeFixture, Quorum, Reply, ServerKind, Wire, eventually, tools,
 };
 
-const RULES: &str = "lock_keys = [{ match = '*', fair = true, fair_hold = '60s' }]\n";
+const RULES: &str = "lock_keys = [{ match = '*', fair = true, detect = false, fair_hold = '60s' }]\n";
 const LEASE_MS: &str = "3600000";
 
 /// A lock that is a hash of its holder's token. It returns nil or the holder's lease, as Redisson's does.
@@ -319,7 +319,7 @@ fn beyond_the_memory_limit_retries_are_answered_as_by_redis() {
     let fixture = Fixture::new();
     let node = with_admin(
         &fixture,
-        "limits.fair_memory = '64kb'\nlock_keys = [{ match = '*', fair = true, fair_hold = '0s' }]",
+        "limits.fair_memory = '64kb'\nlock_keys = [{ match = 'job', fair = true, fair_hold = '0s' }]",
     );
     let mut client = node.wire();
     client.run(&set_nx("holder"));
@@ -342,7 +342,8 @@ fn the_flag_adds_a_rule_and_a_rule_cannot_also_wait() {
             |line: &&str| line.starts_with("match") || line.starts_with("fair =") || line.contains("both");
         (output.status.success(), text.lines().filter(is_rule_line).collect::<Vec<_>>().join("; "))
     };
-    assert_eq!(dump("", &["--fair", "*"]), (true, "match = \"*\"; fair = true".into()));
+    let defaults = "match = \"lock:*\"; match = \"locks:*\"; match = \"redlock:*\"; match = \"*:lock\"";
+    assert_eq!(dump("", &["--fair", "*"]), (true, format!("match = \"*\"; fair = true; {defaults}")));
     let (_, rules) = dump("", &["--fair", "a:*", "--fair", "lock*"]);
     assert_eq!(
         rules,

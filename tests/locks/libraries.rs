@@ -16,7 +16,9 @@ fn assert_succeeds(command: &mut Command) {
 fn run_against_fair_nodes(script: &str, arguments: &[&str]) {
     let direct = RedisServer::start();
     let server = RedisServer::start();
-    let nodes = (0..2).map(|_| Lockgate::serve(&["--upstream", &server.url(), "--fair", "*"], None)).collect();
+    // The keys of Verrou and redis-lock, whose locks cannot be detected.
+    let rules = ["--fair", "*", "--fair", "verrou.*", "--fair", "lock.redis-lock.*"];
+    let nodes = (0..2).map(|_| Lockgate::serve(&[&["--upstream", &server.url()], &rules[..]].concat(), None)).collect();
     let fair = MultiNodeFixture { nodes, server };
     fair.await_discovery();
     let ports = [direct.port(), fair.server.port(), fair.nodes[0].port(), fair.nodes[1].port()];

@@ -4,6 +4,7 @@
 
 mod clients_queued;
 mod crash;
+mod data;
 mod deadlocks;
 mod edge_cases;
 mod engine;

@@ -244,7 +244,7 @@ settings! {
         waiting_per_connection: usize = 1000, range(1, 10_000_000), applies(Never);
         /// Memory for the keys, owners and META of waiting calls; further waits get QUEUEFULL.
         waiting_bytes: ByteSize = ByteSize(64 << 20), range(ByteSize(64 << 10), ByteSize(1 << 40)), applies(AtRunTime);
-        /// Memory for the scripts, tokens and pollers of fair rules; beyond it, calls are not ordered.
+        /// Memory for the pollers of fair rules and for detecting locks; beyond it, calls are forwarded without order.
         fair_memory: ByteSize = ByteSize(32 << 20), range(ByteSize(64 << 10), ByteSize(1 << 40));
         /// Maximum length of an owner.
         owner: ByteSize = ByteSize(1 << 10), range(ByteSize(1), ByteSize(1 << 20)), applies(AtRunTime);
@@ -409,6 +409,8 @@ settings! {
         fair: bool = false;
         /// Longest delay of one retry under fair; 0s keeps the order without delaying any call.
         fair_hold: Option<Duration> = Some(millis(250));
+        /// Treats a key as a lock only once it was used like one. Needs fair; empty means true for match = "*" only.
+        detect: Option<bool> = None;
         /// Default priority: low, normal, high or critical.
         priority: Option<PriorityLevel> = None;
         /// Whether the rule is active (on), only observes (shadow) or is disabled (off).
@@ -442,6 +444,11 @@ impl RuleConfig {
     /// A rule for the keys that match `pattern`, with nothing else set.
     pub fn for_pattern(pattern: &str) -> Self {
         RuleConfig { pattern: pattern.to_owned(), ..RuleConfig::default() }
+    }
+
+    /// Whether the rule's keys are data until they are detected as locks. Any other rule declares its keys to be locks.
+    pub fn detects(&self) -> bool {
+        self.fair && self.detect.unwrap_or(self.pattern == "*")
     }
 }
 

@@ -205,6 +205,15 @@ impl SettingValue for bool {
     }
 }
 
+impl SettingValue for Option<bool> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
+        if value.as_text() == Some("") { Ok(None) } else { bool::from_toml(value).map(Some) }
+    }
+    fn to_toml(&self) -> String {
+        self.map_or_else(|| toml_quoted(""), |flag| flag.to_toml())
+    }
+}
+
 impl SettingValue for Percent {
     fn from_toml(value: &RawValue) -> Result<Self, String> {
         let number = value.as_text().and_then(|text| text.trim().strip_suffix('%')?.trim_end().parse().ok());

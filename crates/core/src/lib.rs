@@ -2,10 +2,12 @@
 
 pub mod client;
 pub mod decimal;
+pub mod detect;
 pub mod domain;
 pub mod fair;
 pub mod grant;
 pub mod group;
+pub mod hash;
 pub mod locks;
 pub mod mode;
 pub mod reclaim;

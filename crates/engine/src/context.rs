@@ -26,6 +26,8 @@ pub struct RequestContext<C> {
     pub keepalives: KeepaliveLocks,
     /// Decides which locks the client may list.
     pub authorizer: Authorizer,
+    /// The client may read a key that it names, so it is also told about one that is no lock. A user of the admin server may not.
+    pub may_see_data: bool,
 }
 
 impl<C> RequestContext<C> {

@@ -11,8 +11,10 @@ mod clock;
 mod confirmation;
 mod context;
 mod deadlock;
+mod detection;
 mod error;
 mod fair;
+mod forwarded;
 mod freeze;
 mod health;
 mod history;
@@ -30,6 +32,7 @@ mod settings;
 mod shared;
 mod stats;
 mod tasks;
+mod unlisted;
 mod value;
 mod watch;
 
@@ -43,14 +46,15 @@ pub use confirmation::GuardedWrite;
 pub use context::RequestContext;
 pub use deadlock::PipelinedReleases;
 pub use error::{LockError, RESERVED_KEY_ERROR};
-pub use fair::{FairLocks, FairStatus, KeyCall, LockScriptCall, Observation, ScriptPlan};
+pub use fair::{FairStatus, LockScriptCall};
+pub use forwarded::{Observation, WriteCommand, WriteObserver, WritePlan, WriteSource};
 pub use health::{UpstreamHealth, exchange_http};
-pub use lockgate_store::reclaim::ForwardedWrite;
+
 pub use lockgate_telemetry::events::EventClient;
 pub use peers::{Membership, PeerConfigSync, signing};
 pub use query::QueueLengths;
 pub use quorum::QuorumWrites;
-pub use reclaim::{LeaseKeeping, RecoveredEpochs};
+
 pub use reclaim_state::ReclaimStatus;
 pub use renewal::{KeepaliveLocks, LostLock};
 pub use reply::LockReply;

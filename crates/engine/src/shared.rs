@@ -1,5 +1,10 @@
 //! The state and services that all components of a node have in common.
 
+use crate::detection::DetectionTable;
+use crate::settings::MasterMode;
+use crate::unlisted::UnlistedLocks;
+use lockgate_core::detect::KeyScope;
+use lockgate_core::domain::LockKey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -46,6 +51,8 @@ pub struct NodeContext {
     pub stats: LockStats,
     pub reclaim: ReclaimState,
     pub fair: FairTable,
+    pub detection: DetectionTable,
+    pub unlisted: UnlistedLocks,
 }
 
 impl NodeContext {
@@ -82,6 +89,8 @@ impl NodeContext {
             compatibility: UpstreamCompatibility::default(),
             reclaim: ReclaimState::default(),
             fair: FairTable::new(settings.fair_bytes_max),
+            detection: DetectionTable::new(settings.fair_bytes_max),
+            unlisted: UnlistedLocks::default(),
             keepalives: KeepaliveRegistry::new(
                 settings.waiter_bytes_max.saturating_mul(RENEWAL_TO_WAITER_MEMORY_RATIO),
             )
@@ -113,9 +122,14 @@ impl NodeContext {
         self.events.audit().is_some_and(|audit| audit.should_refuse_commands())
     }
 
-    /// Whether sessions read what a library's `DEL` or script has done to its lock. They do so for reclaim.
+    /// What the rules and the detected families say about `key`.
+    pub fn key_scope(&self, key: &LockKey) -> KeyScope {
+        self.settings.lock_keys.read(|rules| self.detection.key_scope(rules, key.db, &key.name))
+    }
+
+    /// Whether sessions read what any command has done to a library's lock, also to its lease. On a quorum they only see it end.
     pub fn observes_lease_writes(&self) -> bool {
-        self.store.leases().gate().is_some()
+        self.settings.master_mode == MasterMode::One
     }
 
     pub fn report_peers_to_registry(&self) {

@@ -4,6 +4,7 @@
 mod alerts;
 mod capabilities;
 mod certificates;
+mod detection;
 mod masters;
 mod measurements;
 mod probe;
@@ -23,6 +24,7 @@ use tokio::sync::Notify;
 
 pub use alerts::AlertTracker;
 pub(crate) use alerts::HealthAlert;
+pub use detection::DetectionProblems;
 pub use masters::{MasterHealthList, MultiMasterMode, ProbedMasters, combine_master_reports};
 pub use measurements::HealthThresholds;
 pub(crate) use measurements::{LinkPoolUsage, UpstreamMeasurements};

@@ -1,5 +1,7 @@
 //! The ledgers of all keys, shared by the workers. A fact enters only from an epoch that this node has not left.
 
+use lockgate_core::domain::Db;
+use lockgate_core::reclaim::KeyState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -47,6 +49,8 @@ pub struct LeaseRegistry {
     is_check_due: AtomicBool,
     /// Notified when checks may be due.
     pub check_requested: Notify,
+    is_mark_due: AtomicBool,
+    mark_requested: Notify,
 }
 
 impl Default for LeaseRegistry {
@@ -70,6 +74,8 @@ impl LeaseRegistry {
             knows_other_nodes: AtomicBool::new(false),
             is_check_due: AtomicBool::new(false),
             check_requested: Notify::new(),
+            is_mark_due: AtomicBool::new(false),
+            mark_requested: Notify::new(),
         }
     }
 
@@ -93,6 +99,12 @@ impl LeaseRegistry {
 
     pub fn set_has_peers(&self, has_peers: bool) {
         self.has_peers.store(has_peers, Ordering::Relaxed);
+    }
+
+    /// Whether another node can have granted a lock. Without reclaim, nodes do not say whether they have.
+    #[inline]
+    pub fn may_peers_have_locks(&self) -> bool {
+        self.has_peers() || (self.gate.is_none() && self.knows_other_nodes.load(Ordering::Relaxed))
     }
 
     pub fn set_knows_other_nodes(&self, knows_other_nodes: bool) {
@@ -119,8 +131,30 @@ impl LeaseRegistry {
         self.check_requested.notify_one();
     }
 
+    /// Schedules a read of `key`, whose change could not be observed.
+    pub fn request_check(&self, key: &LockKey) {
+        if self.ledger(key).on_key_changed(key) {
+            self.request_checks();
+        }
+    }
+
     pub fn take_check_request(&self) -> bool {
         self.is_check_due.swap(false, Ordering::SeqCst)
+    }
+
+    /// Asks for a new mark on the masters, because a write was acknowledged.
+    #[inline]
+    pub fn request_mark(&self) {
+        if !self.is_mark_due.load(Ordering::Relaxed) && !self.is_mark_due.swap(true, Ordering::AcqRel) {
+            self.mark_requested.notify_one();
+        }
+    }
+
+    /// Resolves when a mark was requested since the last call resolved.
+    pub async fn wait_for_mark_request(&self) {
+        while !self.is_mark_due.swap(false, Ordering::AcqRel) {
+            self.mark_requested.notified().await;
+        }
     }
 
     /// The time on the ledgers' clock, which is never 0.
@@ -147,6 +181,10 @@ impl LeaseRegistry {
             return if is_ignored { Ok(()) } else { Err(CallError::Lost(MASTER_CHANGED_MESSAGE.into()).into()) };
         }
         ledger.record(key, fact, receipt.trip);
+        // A check that finds a lock gone may follow a flush, after which the database should stay empty.
+        if !matches!(fact, Fact::Read(KeyState::Absent)) {
+            self.request_mark();
+        }
         Ok(())
     }
 
@@ -157,8 +195,19 @@ impl LeaseRegistry {
 
     #[inline]
     pub fn ledger_index(&self, key: &LockKey) -> usize {
+        self.index_of_hash(key.cached_hash())
+    }
+
+    #[inline]
+    fn index_of_hash(&self, key_hash: u64) -> usize {
         // The ledger's table uses the low and the highest bits of the hash.
-        (key.cached_hash() >> 32) as usize & (self.ledgers.len() - 1)
+        (key_hash >> 32) as usize & (self.ledgers.len() - 1)
+    }
+
+    /// Passes the value of this node's lease on a key with this [`LockKey::hash_of`] to `read`.
+    #[inline]
+    pub fn read_lease<T>(&self, key_hash: u64, db: Db, name: &[u8], read: impl FnOnce(&[u8]) -> T) -> Option<T> {
+        self.ledgers[self.index_of_hash(key_hash)].lock().lease_value(key_hash, db, name).map(read)
     }
 
     pub fn ledgers(&self) -> &[Mutex<Ledger>] {

@@ -4,8 +4,10 @@
 mod any_caller;
 mod change_hints;
 pub mod companion;
+pub mod detected;
 mod error;
 mod fences;
+pub mod forwarded;
 pub mod freezes;
 mod group;
 pub mod import;
@@ -24,6 +26,7 @@ mod scripted;
 mod self_test;
 mod store;
 mod transition;
+pub mod unlisted;
 
 pub use change_hints::ChangeHints;
 pub use companion::KeyLayout;
@@ -32,7 +35,7 @@ pub use fences::{FenceAllocator, parse_replication_id};
 pub use group::{HoldSelection, LockHolds};
 pub use lease_registry::LeaseRegistry;
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};
-pub use scan::LockScanPage;
+pub use scan::{KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, scan_count};
 #[cfg(feature = "testing")]
 pub use script::inspect::{is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command};
 pub use scripted::store::MAX_BATCH_CALLS;

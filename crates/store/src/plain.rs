@@ -1,5 +1,7 @@
-//! Sends a client's `SET … NX` or `SETNX` as a native command, for a user that may not run the lock scripts.
+//! Sends native commands instead of scripts, above all the `SET … NX` or `SETNX` of a user that may not run the lock scripts.
 
+use crate::error::{StoreError, unexpected_reply};
+use crate::reply::Reply;
 use crate::reply::{command_to_resp, send};
 use lockgate_core::domain::SetNxExpiry;
 use lockgate_core::testing::injected_bug;
@@ -20,6 +22,14 @@ pub enum NativeSetNxError {
     /// The upstream replied with this error.
     Refused(String),
     InvalidReply,
+}
+
+/// Sends one command. An error reply is returned as `Err`.
+pub async fn call(caller: &impl Caller, command: &[&[u8]]) -> Result<Reply, StoreError> {
+    match Reply::parse(&send(caller, command).await?) {
+        Some(Reply::Error(line)) => Err(StoreError::from_error_line(line)),
+        reply => reply.ok_or_else(unexpected_reply),
+    }
 }
 
 /// Whether the user of `client` may run `SETNX` on `key`, which is a separate permission from `SET`. Returns `true` if this cannot be

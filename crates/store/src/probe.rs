@@ -7,7 +7,6 @@ use crate::reply::{Reply, command_to_resp};
 use crate::script::loader::assemble_script;
 use lockgate_core::fair::{KeyKind, KeyProbe};
 use lockgate_upstream::call::Caller;
-use lockgate_upstream::link::{CollectedReplies, Link};
 
 /// The script is always sent as text, because a probe between a client's commands cannot be repeated in its place.
 static PROBE_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("probe.lua"));
@@ -29,23 +28,15 @@ impl ProbeRequest {
 
     pub fn run<C: Caller>(self, caller: &C) -> impl Future<Output = Result<KeyProbe>> + use<'_, C> {
         let reply = caller.call(self.0);
-        async move { parse_probe(&reply.await?) }
+        async move { parse_probe_reply(Reply::parse(&reply.await?).ok_or_else(unexpected_reply)?) }
     }
 
-    /// Sends the read between a client's commands on `link`. `on_result` gets `None` if it fails.
-    pub fn send_on(&self, link: &Link, on_result: impl FnOnce(Option<KeyProbe>) + 'static) {
-        if !link.is_usable() {
-            return on_result(None);
-        }
-        let on_replies = |replies: CollectedReplies<'_>| {
-            on_result(if let CollectedReplies::Complete(reply) = replies { parse_probe(reply).ok() } else { None });
-        };
-        link.send_own(&self.0, 1, Box::new(on_replies));
+    pub(crate) fn into_bytes(self) -> Vec<u8> {
+        self.0
     }
 }
 
-fn parse_probe(raw: &[u8]) -> Result<KeyProbe> {
-    let reply = Reply::parse(raw).ok_or_else(unexpected_reply)?;
+pub(crate) fn parse_probe_reply(reply: Reply) -> Result<KeyProbe> {
     if let Reply::Error(line) = reply {
         return Err(StoreError::from_error_line(line));
     }
@@ -66,6 +57,7 @@ fn parse_probe(raw: &[u8]) -> Result<KeyProbe> {
         size: u32::try_from(*size).unwrap_or(u32::MAX),
         left_ms: u64::try_from(*pttl).ok(),
         stored_mask: u32::try_from(*stored).unwrap_or(0),
-        members: members.iter().filter_map(text).collect(),
+        members: members.iter().filter(|_| kind != b"string").filter_map(text).collect(),
+        value: members.first().filter(|_| kind == b"string").and_then(text),
     })
 }

@@ -1,5 +1,7 @@
 //! The crate's entry point: runs each lock operation on the [`LockStore`] that fits the caller's upstream.
 
+use crate::scan::keep_if_held;
+use futures_util::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -29,11 +31,10 @@ use crate::scripted::runner::ScriptRunner;
 use crate::scripted::store::ScriptedStore;
 use crate::self_test::SelfTest;
 use crate::transition::*;
-use lockgate_core::domain::{Db, Fence, LockKey, WallClock};
+use lockgate_core::domain::{Fence, LockKey, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::{CandidateWaiter, HandOverTask, LocalGrantee};
 use lockgate_core::value::owner_of;
-use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::call::Caller;
@@ -439,31 +440,27 @@ impl Store {
         dispatch!(self, caller, read_holder(key, ReadMode::ForUpdate, is_rule_key))
     }
 
-    /// Like [`Store::list_locks`], and also returns the page's hashes and sorted sets, unless the upstream is a quorum.
-    pub async fn list_locks_and_collections(
+    /// Reads those of `keys` that `request` selects, as [`Store::list_locks`] does with the keys of a page.
+    pub async fn read_locks(
         &self,
         caller: &impl Caller,
-        db: Db,
-        args: &LockListArgs,
-        is_rule_key: impl Fn(&LockKey) -> bool,
-    ) -> Result<(LockScanPage, Vec<LockKey>)> {
-        if !Store::has_single_master(caller) {
-            return Ok((self.list_locks(caller, db, args, is_rule_key).await?, Vec::new()));
+        request: &ScanRequest<'_>,
+        keys: Vec<LockKey>,
+    ) -> Result<LockScanPage> {
+        if Store::has_single_master(caller) {
+            return request.read_selected(&TypeErasedCaller::new(caller.clone()), keys).await;
         }
-        ScanRequest { db, args, is_rule_key: &is_rule_key }
-            .scan_locks_and_collections(TypeErasedCaller::new(caller.clone()))
-            .await
+        let reads = keys.into_iter().map(async |key| {
+            let held = self.read_holder(caller, &key, true).await;
+            keep_if_held(key, held)
+        });
+        let strings = join_all(reads).await.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
+        Ok(LockScanPage { strings, ..LockScanPage::default() })
     }
 
-    /// Returns one page of the held locks in `db`. The caller must apply the owner filter in `args` itself.
-    pub async fn list_locks(
-        &self,
-        caller: &impl Caller,
-        db: Db,
-        args: &LockListArgs,
-        is_rule_key: impl Fn(&LockKey) -> bool,
-    ) -> Result<LockScanPage> {
-        dispatch!(self, caller, list_locks(&ScanRequest { db, args, is_rule_key: &is_rule_key }))
+    /// Returns the selected keys of one page. The caller must decide which are locks, and apply the owner filter itself.
+    pub async fn list_locks(&self, caller: &impl Caller, request: &ScanRequest<'_>) -> Result<LockScanPage> {
+        dispatch!(self, caller, list_locks(request))
     }
 
     /// Whether each lock is stored on one master and not on a quorum, so that a native `SET NX` or `EVAL` can acquire it.

@@ -221,6 +221,7 @@ fn request_context(router: &Rc<Router>, db: u32) -> RequestContext<LinkCaller> {
         service_link: caller,
         keepalives: KeepaliveLocks::default(),
         authorizer: Authorizer::Upstream,
+        may_see_data: true,
     }
 }
 

@@ -1,5 +1,6 @@
 //! The masters that store locks, and the keys that each of them serves.
 
+use lockgate_core::hash::stable_hash;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -15,6 +16,21 @@ pub struct KeyRange(Option<(Arc<SlotMap>, usize)>);
 impl KeyRange {
     pub fn contains(&self, key: &[u8]) -> bool {
         self.0.as_ref().is_none_or(|(map, index)| map.master_index(Slot::for_key(key)) == Some(*index))
+    }
+
+    /// Identifies the master's slots, whichever server has them. It takes a pass over all slots.
+    pub fn slots_hash(&self) -> u64 {
+        let Some((map, index)) = &self.0 else { return 0 };
+        let slots = (0..).map_while(Slot::from_number).map(|slot| u8::from(map.master_index(slot) == Some(*index)));
+        stable_hash(&[&slots.collect::<Vec<u8>>()])
+    }
+
+    /// Whether both are from the same reading of the slot map. If not, they may still have the same keys.
+    pub fn is_same(&self, other: &KeyRange) -> bool {
+        match (&self.0, &other.0) {
+            (Some((map, index)), Some((other_map, other_index))) => Arc::ptr_eq(map, other_map) && index == other_index,
+            (own, other) => own.is_none() && other.is_none(),
+        }
     }
 
     /// The master's lowest slot, if it is part of a cluster.

@@ -44,8 +44,8 @@ export class Locks {
       otherOwners: Math.max(0, (told.holders ?? 1) - 1),
       isGroup: isGroup(told),
       clientText: isGroup(told) ? modeShown(told) : clientShown(told),
-      // An event does not say who the client is.
-      heardAt: 'client' in told ? null : now,
+      // An event does not say who the client is, and no event ends a lock that no node has granted.
+      heardAt: !('client' in told) ? now : told.node || isGroup(told) ? null : now + 1000,
       fence: told.fence,
       until: told.ttl < 0 ? Infinity : now + told.ttl,
       since: told.acquired_at,
@@ -79,6 +79,8 @@ export class Locks {
       case 'released': case 'forced': case 'expired':
         // The next holder's grant may have been told first, by another node.
         if (!known || (event.fence && known.fence && known.fence > event.fence)) return false;
+        // A library's lock has no fence.
+        if (!event.fence && known.since > event.at_ms) return false;
         return this.byId.delete(id);
       case 'transferred':
         if (known) Object.assign(known, { owner: event.to, ownerText: shown(event.to), clientText: '', heardAt: now, fence: event.fence, since: event.at_ms });
@@ -97,8 +99,10 @@ export class Locks {
   /** Those whose lease should be over by now: they were lengthened, or are gone. */
   overdue(now) { return [...this.byId.values()].filter((lock) => lock.until < now - 250); }
 
-  /** Those that are known from an event only, and have been held long enough to be worth a request. */
-  incomplete(now) { return [...this.byId.values()].filter((lock) => lock.heardAt !== null && lock.heardAt < now - 500); }
+  /** Those that events do not cover, and that have been held long enough to be worth a request. The oldest come first. */
+  incomplete(now) {
+    return [...this.byId.values()].filter((lock) => lock.heardAt !== null && lock.heardAt < now - 500).sort((a, b) => a.heardAt - b.heardAt);
+  }
 
   endless() {
     let count = 0;

@@ -34,7 +34,7 @@ export function showTiles(state) {
 function showLocks({ locks, isListed, listError, outage }) {
   const [held, endless] = [locks.byId.size, locks.endless()];
   if (listError || outage) setTile('held', UNKNOWN, isListed ? `${number(held)} when last listed` : 'cannot be listed');
-  else if (!isListed) setTile('held', '–', 'loading');
+  else if (!isListed) setTile('held', held ? `${number(held)}+` : '–', 'loading');
   else setTile('held', number(held), endless ? `${number(endless)} without expiry` : 'all with an expiry', endless > 0);
 }
 

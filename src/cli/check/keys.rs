@@ -24,6 +24,7 @@ pub(super) fn scan_keys(
     connection: &DirectConnection,
     rules: &[RuleConfig],
 ) -> io::Result<()> {
+    connection.keep_idle_times()?;
     scan_strings(facts, connection, rules)?;
     // A read/write lock has the field `mode` beside its holders, so two fields include a holder.
     let has_redisson_holder = |_: &[u8], fields: &Value<'_>| {

@@ -9,13 +9,16 @@ use crate::cli::output::{CliResult, fail, print};
 use crate::cli::rules::{find_rule, is_lock_by_name};
 use crate::cli::upstream::{MasterConnections, block_on};
 use lockgate_config::RuleConfig;
+use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, WallClock};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::text::escape;
 use lockgate_core::value::owner_of;
 use lockgate_resp::commands::glob;
-use lockgate_store::{HeldLock, HoldSelection, HolderOutcome, ScriptContext};
+use lockgate_store::companion::DETECTED_KEY;
+use lockgate_store::detected::read_detected;
+use lockgate_store::{HeldLock, HoldSelection, HolderOutcome, ScriptContext, Store};
 
 /// A value of this many bytes or more is data, not a lock, and is not read in full.
 const MAX_LOCK_VALUE_BYTES: usize = 64 << 10;
@@ -40,7 +43,7 @@ impl DirectLocks<'_> {
                 stale_waiter: None,
                 current_hold_fence: None,
             };
-            let is_rule_key = find_rule(rules, &key.name).is_some();
+            let is_rule_key = is_lock_by_name(rules, &key.name) || self.is_detected_lock(&store, &key);
             match block_on(store.release(connection, &key, None, None, &[], times, is_rule_key)) {
                 Ok(freed) if freed.outcome == HolderOutcome::Applied => {
                     let record =
@@ -61,6 +64,18 @@ impl DirectLocks<'_> {
         status
     }
 
+    /// Whether `key` is of a family that the nodes have detected, and has a token and an expiry.
+    fn is_detected_lock(&self, store: &Store, key: &LockKey) -> bool {
+        let is_in_family = || {
+            let (families, _) = block_on(read_detected(self.masters.master_for_key(DETECTED_KEY))).unwrap_or_default();
+            families.iter().any(|family| family.db == key.db && glob::matches(&family.glob, &key.name))
+        };
+        let read = || block_on(store.read_holder(self.masters.master_for_key(&key.name), key, true)).ok().flatten();
+        find_rule(self.rules, &key.name).is_some()
+            && is_in_family()
+            && read().is_some_and(|held| KeyScope::Detected.is_lock_attempt(&held.value, held.left_ms.is_some(), false))
+    }
+
     /// Calls `visit` with each lock that matches `filter`. A string key counts as a lock if its value has Lockgate's format or its name
     /// matches a rule.
     pub(super) fn for_each(&self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
@@ -75,6 +90,9 @@ impl DirectLocks<'_> {
         // Tracks which masters have each lock and which keys were visited, because `SCAN` may return a key twice, even with different holders.
         let (mut masters_by_hold, mut visited) = (HashMap::<_, HashSet<usize>>::new(), HashSet::new());
         for (master, connection) in masters.connections.iter().enumerate() {
+            if let Err(error) = connection.keep_idle_times() {
+                return report_io_error(&error);
+            }
             let mut next = Some(b"0".to_vec());
             while let Some(cursor) = next {
                 let (strings, next_cursor) = match connection.scan_string_keys(&cursor, &options, MAX_LOCK_VALUE_BYTES)

@@ -16,12 +16,14 @@ use lockgate_core::text;
 use lockgate_store::Store;
 use lockgate_store::companion;
 use lockgate_store::import::{ImportOutcome, ImportedLock};
+use lockgate_store::unlisted::announce_import;
 use lockgate_telemetry::log::print_error;
 
 /// Reads the lines that `export` writes, from `file` or else from standard input. Existing keys are skipped.
 pub(super) fn import_locks(file: Option<&Path>, masters: &MasterConnections, is_cluster: bool) -> CliResult {
     let store = masters.lock_store(is_cluster).map_err(fail)?;
     let (mut written, mut skipped, mut failed_count) = (0, 0, 0);
+    let mut longest_native_lease_ms = None;
     for (at, line) in open_input(file)?.split(b'\n').enumerate() {
         let line = match line.as_deref().map(|line| text::strip_bom(line).trim_ascii()) {
             Ok([] | [b'#', ..] | [b'/', b'/', ..]) => continue,
@@ -30,7 +32,13 @@ pub(super) fn import_locks(file: Option<&Path>, masters: &MasterConnections, is_
         };
         let line = line
             .map_err(|_| "is not UTF-8; save the file as UTF-8, and write other bytes as {\"base64\": …}".to_owned());
-        let import = |record: LockRecord| Ok((import_record(&store, masters, &record)?, record.key));
+        let import = |record: LockRecord| {
+            let outcome = import_record(&store, masters, &record)?;
+            if matches!((&outcome, &record.kind), (ImportOutcome::Written(_), LockKind::Fenced { .. })) {
+                longest_native_lease_ms = longest_native_lease_ms.max(record.ttl_ms);
+            }
+            Ok((outcome, record.key))
+        };
         match line.and_then(LockRecord::from_json).and_then(import) {
             Ok((ImportOutcome::Written(_), _)) => written += 1,
             Ok((ImportOutcome::KeyExists, key)) => {
@@ -42,6 +50,14 @@ pub(super) fn import_locks(file: Option<&Path>, masters: &MasterConnections, is_
                 print_error(format_args!("line {}: {reason}", at + 1));
             }
         }
+    }
+    if let Some(lease_ms) = longest_native_lease_ms
+        && let Err(error) =
+            block_on(announce_import(masters.master_for_key(companion::IMPORTED_KEY), now_ms(), lease_ms))
+    {
+        print_error(format_args!(
+            "the nodes could not be told about the import ({error}); they list only the locks that match a rule"
+        ));
     }
     eprintln!("{written} written, {skipped} skipped, {failed_count} failed");
     if skipped + failed_count == 0 { Ok(()) } else { Err(ExitCode::from(EXIT_FAILURE)) }

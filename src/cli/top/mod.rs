@@ -9,8 +9,9 @@ use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 
 use super::connect::select_node;
+use super::lock_list::LockScan;
 use super::output::{CliResult, fail, print, print_json};
-use super::snapshot::{LockRow, Snapshot, fetch_snapshot};
+use super::snapshot::{LockRow, MAX_LISTED_LOCKS, Snapshot, fetch_snapshot};
 use super::table::{format_table, now_ms};
 use lockgate_client::{BlockingClient, ServerTarget};
 use lockgate_telemetry::log::print_error;
@@ -18,6 +19,9 @@ use view::{LOCK_TABLE_HEADERS, TopView, lock_table_cells};
 
 /// Timeout for connecting and for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long pages without locks are read, for a single table and for each refresh.
+const TABLE_SCAN_TIME: Duration = Duration::from_millis(500);
+const REFRESH_SCAN_TIME: Duration = Duration::from_millis(100);
 
 /// Runs the live view until the user quits, or prints one snapshot for JSON output or without a terminal.
 pub(super) fn run_top_command(nodes: &[ServerTarget], interval: Duration, as_json: bool) -> CliResult {
@@ -33,7 +37,7 @@ pub(super) fn run_top_command(nodes: &[ServerTarget], interval: Duration, as_jso
         drop(terminal);
         return result.map_err(report);
     }
-    let snapshot = fetch_snapshot(&mut client, None, None);
+    let snapshot = fetch_snapshot(&mut client, None, &mut LockScan::while_finding(TABLE_SCAN_TIME));
     drop(client);
     view.snapshot = snapshot.map_err(report)?;
     if let Some(error) = view.snapshot.lock_list_error.take() {
@@ -41,7 +45,11 @@ pub(super) fn run_top_command(nodes: &[ServerTarget], interval: Duration, as_jso
         return Err(report(io::Error::other(problem.map_or(error.clone(), |problem| format!("{error}; {problem}")))));
     }
     if view.snapshot.is_lock_list_truncated {
-        print_error("the list is truncated; 'lockgate locks list' prints all locks");
+        let problem = match view.snapshot.locks.len() < MAX_LISTED_LOCKS {
+            true => "not all keys were scanned, so locks that were taken around Lockgate may be missing",
+            false => "the list is truncated",
+        };
+        print_error(format_args!("{problem}; 'lockgate locks list' prints all locks"));
     }
     if as_json {
         return print_json(view.visible_locks().into_iter().map(LockRow::to_json).collect());
@@ -58,9 +66,11 @@ fn run_live_view(
     interval: Duration,
 ) -> io::Result<()> {
     let (mut client, mut refresh_at) = (Some(client), Instant::now());
+    let mut scan = LockScan::while_finding(REFRESH_SCAN_TIME);
     loop {
         if refresh_at <= Instant::now() {
-            view.refresh_error = refresh_top_view(nodes, &mut client, view).err().map(|error| error.to_string());
+            view.refresh_error =
+                refresh_top_view(nodes, &mut client, &mut scan, view).err().map(|error| error.to_string());
             refresh_at = Instant::now() + interval;
         }
         terminal.draw(|frame| view.draw(frame))?;
@@ -81,7 +91,12 @@ fn run_live_view(
 }
 
 /// Fetches a new snapshot. After an error the connection is dropped, and the next refresh connects to a node that answers.
-fn refresh_top_view(nodes: &[ServerTarget], client: &mut Option<BlockingClient>, view: &mut TopView) -> io::Result<()> {
+fn refresh_top_view(
+    nodes: &[ServerTarget],
+    client: &mut Option<BlockingClient>,
+    scan: &mut LockScan,
+    view: &mut TopView,
+) -> io::Result<()> {
     let mut open = match client.take() {
         Some(open) => open,
         None => {
@@ -90,7 +105,7 @@ fn refresh_top_view(nodes: &[ServerTarget], client: &mut Option<BlockingClient>,
             server.connect(REPLY_TIMEOUT)?
         }
     };
-    let snapshot = fetch_snapshot(&mut open, view.selected_lock_key().as_deref(), None)?;
+    let snapshot = fetch_snapshot(&mut open, view.selected_lock_key().as_deref(), scan)?;
     *client = Some(open);
     let Snapshot { grant_count, uptime_s, .. } = view.snapshot;
     let seconds = snapshot.uptime_s.saturating_sub(uptime_s);

@@ -1,7 +1,7 @@
 //! Locks that libraries take with `SET NX`. They have no fence, and end by commands that Lockgate only forwards.
 
 use super::client::{Client, FAILOVER_TIMEOUT, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
-use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP};
+use super::deployment::{Deployment, LONG_GRACE, NOTICE_TIME, ORDERED_GAP};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Reply, command, eventually, tools};
 use std::io::{BufRead, BufReader};
@@ -32,9 +32,9 @@ fn holds_with_equal_values_are_told_apart() {
             for name in names.iter().filter(|name| name.len() > step) {
                 let client = &mut clients[usize::from(name.as_bytes()[step] == b'1')];
                 match step {
-                    0 => client.set_nx(name, "1", LONG_MS / 2),
-                    2 => client.set_nx(name, "1", LONG_MS),
-                    _ => client.release_by_script(name, "1"),
+                    0 => client.set_nx(name, "ann", LONG_MS / 2),
+                    2 => client.set_nx(name, "ann", LONG_MS),
+                    _ => client.release_by_script(name, "ann"),
                 }
             }
             std::thread::sleep(ORDERED_GAP);
@@ -221,6 +221,8 @@ fn a_marker_that_was_overwritten_is_data() {
     for name in ["same-node", "other-node", "direct", "persisted"] {
         assert_eq!(a.run(&format!("PTTL {}", key(name))), Reply::Int(-1), "{name}");
     }
+    // The node has yet to notice the write around it.
+    std::thread::sleep(NOTICE_TIME);
     deployment.upstream.fail(Failure::EmptyRestart);
     deployment.await_grants(0);
     names.iter().for_each(|name| assert_ne!(a.get(name), Reply::bulk("pending"), "{name}"));

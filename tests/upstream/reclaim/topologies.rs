@@ -16,7 +16,7 @@ const MAX_ADDED_LEASE: Duration = Duration::from_secs(30);
 
 const HELD: &str = "kept new-0 new-1 all-0 all-1 extended repeated transferred retaken handed-over library-kept library-new \
                     library-renewed library-retaken library-handed-over after-library before-library";
-const FREE: &str = "released released-elsewhere forced brief library-released library-deleted library-brief";
+const FREE: &str = "released released-elsewhere forced brief library-released library-brief";
 
 /// The locks that the replicas get.
 fn take_locks([a, b]: &mut [Client; 2]) {
@@ -100,6 +100,12 @@ fn assert_locks_survive(upstream: Upstream, failure: Failure) {
     for name in FREE.split(' ') {
         assert_eq!(read_lease(&deployment.upstream, name).0, Reply::Nil, "{name}");
     }
+    let deleted = read_lease(&deployment.upstream, "library-deleted").0;
+    assert_eq!(
+        deleted == Reply::Nil,
+        failure == Failure::EmptyRestart,
+        "a `DEL` carries no token, so it is not repeated"
+    );
     assert!(deployment.await_grants(1) > highest_fence);
     let [a, b] = &mut clients;
     assert_eq!(a.acquire("after-library", "ann"), highest_fence, "a holder keeps its fence");

@@ -1,10 +1,11 @@
 //! Detects locks in hashes and sorted sets. A script tests the key, stores a token from its arguments and sets an expiry, and a later call
 //! that carries the token removes it. Job queues set no expiry, and rate limiters never remove a token by name.
 
+use lockgate_core::detect::starts_with_uuid;
 use std::collections::HashMap;
 
 use super::group::{KeyType, LockKeyGroup, LockUsage};
-use super::key_pattern::{MAX_TRACKED_KEYS, group_by_pattern, starts_with_uuid};
+use super::key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
 use crate::monitor_line::MonitorLine;
 
 /// Bounds the memory for tokens that are never removed, as those of a rate limiter.
@@ -15,7 +16,7 @@ pub const SYMFONY_WRITE_MEMBER: &[u8] = b"__write__";
 
 /// Whether a hash field names a holder as Redisson does: a client's UUID, a colon and a thread.
 pub fn is_redisson_holder(field: &[u8]) -> bool {
-    field.get(36) == Some(&b':') && str::from_utf8(field).is_ok_and(starts_with_uuid)
+    field.get(36) == Some(&b':') && starts_with_uuid(field)
 }
 
 #[derive(Default)]

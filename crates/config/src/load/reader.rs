@@ -43,6 +43,7 @@ pub(super) fn read_all_sources(file: Option<&Path>, sources: &ConfigSources) -> 
         }
     }
     flags.fair.iter().for_each(|pattern| reader.add_fair_rule(pattern));
+    reader.check_detection();
     (reader.config, reader.diagnostics)
 }
 
@@ -51,6 +52,7 @@ pub(crate) fn set_list_setting(config: &mut Config, name: &str, text: &str) -> R
     let mut reader = ConfigReader { config: config.clone(), ..ConfigReader::default() };
     let node = parse_inline_toml(text, &SettingOrigin::Default).map_err(|message| format!("{name}: {message}"))?;
     reader.apply_setting(name, &node.origin, &node);
+    reader.check_detection();
     if let Some(problem) = reader.diagnostics.problems.first() {
         return Err(problem.to_string());
     }
@@ -276,6 +278,28 @@ impl ConfigReader {
         if let Some((key, _)) = excluded.into_iter().find(|(_, is_set)| *is_set && rule.fair) {
             let message = format!("the rule for '{}' has both fair and {key}; remove one of them", rule.pattern);
             self.diagnostics.add_error_at(origin, "lock_keys.fair", message);
+        }
+    }
+
+    /// Runs after all sources, because `--fair` can make a rule fair and `--upstream` can name a quorum.
+    fn check_detection(&mut self) {
+        let is_quorum = matches!(self.config.upstream, Upstream::Quorum(_));
+        for (index, rule) in self.config.lock_keys.iter().enumerate() {
+            let problem = if rule.detect == Some(true) && !rule.fair {
+                "has detect without fair; set fair = true, or remove detect"
+            } else if rule.detects() && is_quorum {
+                "would detect locks among data, which a quorum cannot do: it keeps data on one master and locks on all, so it has to \
+                 know a lock from its first command; name the lock keys, as in --fair 'orders:*', or set detect = false if the \
+                 servers hold nothing but locks"
+            } else {
+                continue;
+            };
+            let origin = self.diagnostics.lock_rule_origins.get(index).cloned().unwrap_or(SettingOrigin::Default);
+            self.diagnostics.add_error_at(
+                &origin,
+                "lock_keys.detect",
+                format!("the rule for '{}' {problem}", rule.pattern),
+            );
         }
     }
 

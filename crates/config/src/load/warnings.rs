@@ -147,8 +147,13 @@ fn ineffective_rule_setting(rule: &RuleConfig) -> Option<(&'static str, &'static
     }
 }
 
-/// Whether `later` is unreachable, because `earlier` matches all of its keys and users first.
+/// Whether `later` has no effect, because `earlier` matches all of its keys and users first. Behind a rule that detects, a rule without
+/// further settings still declares its keys.
 pub(super) fn shadows_later_rule(earlier: &RuleConfig, later: &RuleConfig) -> bool {
+    let bare = RuleConfig { fair: later.fair, detect: later.detect, ..RuleConfig::for_pattern(&later.pattern) };
+    if earlier.detects() && !later.detects() && *later == bare {
+        return false;
+    }
     let has_all_users = earlier.users.is_empty()
         || (!later.users.is_empty() && later.users.iter().all(|user| earlier.users.contains(user)));
     has_all_users

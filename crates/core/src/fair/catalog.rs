@@ -55,27 +55,84 @@ pub struct LockScriptShape {
     pub lease: LeaseArg,
 }
 
+impl LockScriptShape {
+    /// The index of the token, and the kind and number of the lease, as nodes exchange and store them.
+    pub fn to_words(self) -> [Vec<u8>; 3] {
+        let (kind, number) = match self.lease {
+            LeaseArg::Millis(at) => ("ms", at.into()),
+            LeaseArg::Seconds(at) => ("s", at.into()),
+            LeaseArg::Fixed(ms) => ("fixed", ms),
+            LeaseArg::None => ("none", 0),
+        };
+        [self.token_arg.to_string(), kind.to_owned(), number.to_string()].map(String::into_bytes)
+    }
+
+    pub fn from_words(words: &[impl AsRef<[u8]>]) -> Option<LockScriptShape> {
+        let [token_arg, kind, number, ..] = words else { return None };
+        let number = parse_decimal(number.as_ref())?;
+        let lease = match kind.as_ref() {
+            b"ms" => LeaseArg::Millis(number.try_into().ok()?),
+            b"s" => LeaseArg::Seconds(number.try_into().ok()?),
+            b"fixed" => LeaseArg::Fixed(number),
+            _ => LeaseArg::None,
+        };
+        Some(LockScriptShape { token_arg: parse_decimal(token_arg.as_ref())?.try_into().ok()?, lease })
+    }
+}
+
+/// How far a script that stores a token has shown itself to be a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ScriptRole {
+    /// It has added a token to a hash or a sorted set, as a shopping cart does too.
+    Adds,
+    /// It has created a string, or has refused a token. A release of one of its tokens makes it a lock.
+    Excludes,
+    Lock,
+}
+
+/// What is known about the script of one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ScriptClass {
-    Lock(LockScriptShape),
+pub struct ScriptFacts {
+    pub digest: ScriptDigest,
+    /// `None` unless it was seen to store a token.
+    pub role: Option<(ScriptRole, LockScriptShape)>,
     /// The effect of this call is to be read.
-    Sampled,
-    Other,
+    pub is_sampled: bool,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Sampler {
+    calls: u64,
+    next_sample: u64,
+}
+
+impl Sampler {
+    /// Counts a call, and returns whether it is sampled.
+    fn count_call(&mut self) -> bool {
+        self.calls += 1;
+        let is_sampled = self.calls >= self.next_sample;
+        if is_sampled {
+            // An odd interval does not keep hitting the same step of a client's cycle.
+            self.next_sample = self.calls + ((self.calls / FIRST_SAMPLES).min(SAMPLE_INTERVAL_MAX) | 1);
+        }
+        is_sampled
+    }
 }
 
 #[derive(Debug)]
 struct KnownScript {
     digest: ScriptDigest,
-    calls: u64,
-    next_sample: u64,
-    shape: Option<LockScriptShape>,
+    role: Option<(ScriptRole, LockScriptShape)>,
+    on_locks: Sampler,
+    /// A release script that is busy with known locks must not miss the first release in a new family.
+    on_undetected_keys: Sampler,
 }
 
 #[derive(Debug, Default)]
 pub struct ScriptCatalog {
     /// By a hash of the argument that names the script, which is its text or its digest.
     by_name: KeyHashMap<u64, KnownScript>,
-    lock_scripts: FastMap<ScriptDigest, LockScriptShape>,
+    roles: FastMap<ScriptDigest, (ScriptRole, LockScriptShape)>,
     len_max: usize,
 }
 
@@ -84,64 +141,80 @@ impl ScriptCatalog {
         ScriptCatalog { len_max: bytes_max / ENTRY_BYTES, ..ScriptCatalog::default() }
     }
 
+    /// The digest of a script, which `digest` computes only for a new name.
+    #[inline]
+    pub fn digest(&mut self, name_hash: u64, digest: impl FnOnce() -> Option<ScriptDigest>) -> Option<ScriptDigest> {
+        match self.by_name.get(&name_hash) {
+            Some(script) => Some(script.digest),
+            None => digest().inspect(|digest| _ = self.insert(name_hash, *digest)),
+        }
+    }
+
     /// Counts a call. `digest` is called only for a new name. Returns `None` if that name is invalid or there is no room for it.
     #[inline]
     pub fn classify(
         &mut self,
         name_hash: u64,
+        is_key_undetected: bool,
         digest: impl FnOnce() -> Option<ScriptDigest>,
-    ) -> Option<(ScriptDigest, ScriptClass)> {
+    ) -> Option<ScriptFacts> {
         let script = match self.by_name.get_mut(&name_hash) {
             Some(script) => script,
             None => self.insert(name_hash, digest()?)?,
         };
-        script.calls += 1;
-        let class = match script.shape {
-            Some(shape) => ScriptClass::Lock(shape),
-            None if script.calls < script.next_sample => ScriptClass::Other,
-            None => {
-                // An odd interval does not keep hitting the same step of a client's cycle.
-                script.next_sample = script.calls + ((script.calls / FIRST_SAMPLES).min(SAMPLE_INTERVAL_MAX) | 1);
-                ScriptClass::Sampled
-            }
-        };
-        Some((script.digest, class))
+        let sampler = if is_key_undetected { &mut script.on_undetected_keys } else { &mut script.on_locks };
+        Some(ScriptFacts { digest: script.digest, role: script.role, is_sampled: sampler.count_call() })
     }
 
     #[cold]
     fn insert(&mut self, name_hash: u64, digest: ScriptDigest) -> Option<&mut KnownScript> {
-        let shape = self.lock_scripts.get(&digest).copied();
+        let role = self.roles.get(&digest).copied();
         // A lock script has two names, and room for them is kept.
-        let has_room = self.by_name.len() < self.len_max / if shape.is_some() { 1 } else { 2 };
-        has_room
-            .then(|| self.by_name.entry(name_hash).or_insert(KnownScript { digest, calls: 0, next_sample: 0, shape }))
+        let has_room = self.by_name.len() < self.len_max / if is_lock(role) { 1 } else { 2 };
+        let script = KnownScript { digest, role, on_locks: Sampler::default(), on_undetected_keys: Sampler::default() };
+        has_room.then(|| self.by_name.entry(name_hash).or_insert(script))
     }
 
-    /// Records that a script acquires locks. Returns whether that is new and there was room for it.
-    pub fn learn(&mut self, digest: ScriptDigest, shape: LockScriptShape) -> bool {
-        if self.lock_scripts.contains_key(&digest) || self.lock_scripts.len() >= self.len_max / 4 {
+    pub fn role(&self, digest: &ScriptDigest) -> Option<(ScriptRole, LockScriptShape)> {
+        self.roles.get(digest).copied()
+    }
+
+    /// Raises a script to `role`. Returns whether that is new and there was room for it.
+    pub fn learn(&mut self, digest: ScriptDigest, role: ScriptRole, shape: LockScriptShape) -> bool {
+        let has_room = self.roles.len() < self.len_max / if role == ScriptRole::Lock { 4 } else { 8 };
+        if self.role(&digest).map_or(!has_room, |(known, _)| known >= role) {
             return false;
         }
-        self.lock_scripts.insert(digest, shape);
+        self.roles.insert(digest, (role, shape));
         self.by_name
             .values_mut()
             .filter(|script| script.digest == digest)
-            .for_each(|script| script.shape = Some(shape));
+            .for_each(|script| script.role = Some((role, shape)));
         true
+    }
+
+    /// Samples the script's next calls on undetected keys, because one of them has detected a lock.
+    pub fn resample(&mut self, name_hash: u64) {
+        self.by_name.entry(name_hash).and_modify(|script| script.on_undetected_keys = Sampler::default());
     }
 
     /// Forgets the scripts that are no locks if they leave no room for new ones, as when a client puts values into a script's text.
     pub fn make_room(&mut self) {
-        if self.by_name.len() >= self.len_max / 2 {
-            self.by_name.retain(|_, script| script.shape.is_some());
+        if self.by_name.len() >= self.len_max / 2 || self.roles.len() >= self.len_max / 8 {
+            self.by_name.retain(|_, script| is_lock(script.role));
+            self.roles.retain(|_, role| is_lock(Some(*role)));
         }
     }
 
-    pub fn lock_script_count(&self) -> usize {
-        self.lock_scripts.len()
+    pub fn lock_scripts(&self) -> impl Iterator<Item = (ScriptDigest, LockScriptShape)> {
+        self.roles.iter().filter(|(_, role)| is_lock(Some(**role))).map(|(digest, (_, shape))| (*digest, *shape))
     }
 
     pub fn size_bytes(&self) -> usize {
         self.by_name.len() * ENTRY_BYTES
     }
+}
+
+fn is_lock(role: Option<(ScriptRole, LockScriptShape)>) -> bool {
+    matches!(role, Some((ScriptRole::Lock, _)))
 }

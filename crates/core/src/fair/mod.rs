@@ -9,11 +9,11 @@ mod refusals;
 #[cfg(test)]
 mod tests;
 
-pub use catalog::{LeaseArg, LockScriptShape, ScriptCatalog, ScriptClass, ScriptDigest};
+pub use catalog::{LeaseArg, LockScriptShape, ScriptCatalog, ScriptDigest, ScriptFacts, ScriptRole};
 pub use pollers::{HeadPoller, HoldEnd, ListedPoller, PollerQueue, ScriptHold, ScriptStep, Turn, hold_limit_ms};
 pub use probe::{KeyKind, KeyProbe};
 pub use profile::LibraryProfile;
-pub use refusals::{FirstAttempt, RecentRefusals};
+pub use refusals::{FirstAttempt, RETRY_WINDOW_MS, RecentRefusals, RefusalReply};
 
 /// A longer argument is not taken for a token.
 pub const TOKEN_BYTES_MAX: usize = 1024;

@@ -1,6 +1,7 @@
 //! The pollers of one key in order of arrival. A poller is *held* while Lockgate delays one of its retries, and *sleeps* between them. Only
 //! the first may take the lock. One that sleeps is waited for while its retry is due, and then skipped.
 
+use super::refusals::RefusalReply;
 use std::sync::Arc;
 
 use super::refusals::FirstAttempt;
@@ -85,21 +86,17 @@ pub enum Turn {
 pub struct ScriptHold {
     pub turn: Turn,
     pub is_over: bool,
-    /// The script has run during this hold, and was refused.
-    pub has_refusal: bool,
-    /// The client retries by itself, so that refusal may be its reply even if the lock has become free since.
-    pub may_reuse_refusal: bool,
+    /// The client retries by itself, and has had a refusal that it may get again, even if the lock has become free since.
+    pub may_repeat_refusal: bool,
     /// The key is a hash or a sorted set.
     pub is_collection: bool,
-    pub halfway: MonotonicTime,
-    /// Half the length of the hold.
-    pub half_us: u64,
+    pub deadline: MonotonicTime,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScriptStep {
     Run,
-    /// The client gets the refusal that its script has already got.
+    /// The script does not run, and the client gets its earlier refusal.
     Refuse,
     Wait,
 }
@@ -182,14 +179,18 @@ impl<C> PollerQueue<C> {
         self.index_of(token).is_some()
     }
 
+    pub fn is_held(&self, token: &[u8]) -> bool {
+        self.index_of(token).is_some_and(|at| matches!(self.pollers[at].presence, Presence::Held { .. }))
+    }
+
     fn index_of(&self, token: &[u8]) -> Option<usize> {
         self.pollers.iter().position(|poller| *poller.token == *token)
     }
 
-    /// Adds a poller that has slept since its `first_attempt`.
-    pub fn insert(&mut self, token: Arc<[u8]>, first_attempt: FirstAttempt, client: C) {
+    /// Adds a poller that has slept `since` its last attempt.
+    pub fn insert(&mut self, token: Arc<[u8]>, first_attempt: FirstAttempt, since: MonotonicTime, client: C) {
         let at = self.pollers.partition_point(|poller| poller.first_attempt.arrival_us <= first_attempt.arrival_us);
-        let presence = Presence::Sleeping { since: first_attempt.at };
+        let presence = Presence::Sleeping { since };
         self.token_bytes += token.len();
         self.pollers.insert(
             at,
@@ -297,27 +298,29 @@ impl<C> PollerQueue<C> {
         self.free_since.is_some()
     }
 
-    /// Decides what a held script does next. One that is not first runs while the lock is held, to have a refusal for the end of its hold.
+    /// Decides what a held script does next. It runs once at most, so a run ends the hold.
     pub fn script_step(&self, hold: ScriptHold, now: MonotonicTime) -> ScriptStep {
         // Until it has refused somebody, a lock with several holders may admit another.
         let may_have_room = self.is_free() || (hold.is_collection && self.refusing_size.is_none());
-        // A run can meet a release, and then passes the queue. So it is put off while the first poller can wake in the second half of the
-        // hold, and while releases are frequent, when the turn is likely to come sooner.
-        let is_release_near = self.expected_release_at.is_some_and(|at| at.0.abs_diff(now.0) < SHORT_TENURE_MS * 1000);
-        // A message wakes the first poller at once, so behind it the whole hold can be used for that.
-        let may_put_off = match now < hold.halfway {
-            true => is_release_near || self.are_woken_by_message || self.longest_sleep_us < hold.half_us,
-            false => {
-                self.are_woken_by_message && self.last_grant_at.is_some_and(|at| now < at.plus_ms(SHORT_TENURE_MS))
-            }
-        };
+        // A script that has to run for its refusal passes the queue if it meets a release. Between frequent releases that is likely, so
+        // it runs a little early, at a moment when the lock has been held for a while.
+        let is_lock_busy = self.last_grant_at.is_some_and(|at| now < at.plus_ms(SHORT_TENURE_MS));
+        let is_ending = hold.deadline <= now.plus_ms(SHORT_TENURE_MS);
         match hold {
             ScriptHold { turn: Turn::First, .. } if may_have_room => ScriptStep::Run,
-            ScriptHold { is_over: true, has_refusal: true, may_reuse_refusal: true, .. } => ScriptStep::Refuse,
+            ScriptHold { turn: Turn::First, is_over: true, .. } => ScriptStep::Run,
+            ScriptHold { is_over: true, may_repeat_refusal: true, .. } => ScriptStep::Refuse,
             ScriptHold { is_over: true, .. } => ScriptStep::Run,
-            ScriptHold { turn: Turn::First, .. } | ScriptHold { has_refusal: true, .. } => ScriptStep::Wait,
-            _ if self.is_free() || may_put_off => ScriptStep::Wait,
-            _ => ScriptStep::Run,
+            ScriptHold { turn: Turn::First, .. } | ScriptHold { may_repeat_refusal: true, .. } => ScriptStep::Wait,
+            _ if is_ending && !self.is_free() && !is_lock_busy => ScriptStep::Run,
+            _ => ScriptStep::Wait,
+        }
+    }
+
+    /// Keeps the reply with which the poller's script was refused.
+    pub fn set_refusal_reply(&mut self, token: &[u8], reply: Option<RefusalReply>) {
+        if let Some(at) = self.index_of(token) {
+            self.pollers[at].first_attempt.reply = reply;
         }
     }
 

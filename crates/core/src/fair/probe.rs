@@ -8,6 +8,8 @@ pub enum KeyKind {
     Hash,
     SortedSet,
     Other,
+    /// The key exists, and only its expiry was read.
+    Unknown,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -21,6 +23,8 @@ pub struct KeyProbe {
     pub stored_mask: u32,
     /// The first fields or members, if they were requested.
     pub members: Vec<Vec<u8>>,
+    /// The value of a string, if it was read. A long one may be truncated.
+    pub value: Option<Vec<u8>>,
 }
 
 impl KeyProbe {

@@ -1,6 +1,7 @@
 //! The lock libraries whose hashes and sorted sets are recognized by their content. That does not depend on a version of their scripts.
 
 use super::probe::{KeyKind, KeyProbe};
+use crate::detect::starts_with_uuid;
 
 /// The field in which Redisson's read/write lock keeps its mode.
 const REDISSON_MODE_FIELD: &[u8] = b"mode";
@@ -53,10 +54,8 @@ impl LibraryProfile {
     }
 }
 
-/// Whether `field` is a UUID, a colon and a thread's ID.
+/// Whether `field` is a UUID, a colon and a thread's ID, which is a number or another UUID.
 fn is_redisson_holder(field: &[u8]) -> bool {
-    let is_uuid_byte = |(at, byte): (usize, &u8)| {
-        if matches!(at, 8 | 13 | 18 | 23) { *byte == b'-' } else { byte.is_ascii_hexdigit() }
-    };
-    matches!(field.split_at_checked(UUID_BYTES), Some((uuid, [b':', _, ..])) if uuid.iter().enumerate().all(is_uuid_byte))
+    let is_thread = |id: &[u8]| id[0].is_ascii_digit() || starts_with_uuid(id);
+    starts_with_uuid(field) && matches!(&field[UUID_BYTES..], [b':', id @ ..] if !id.is_empty() && is_thread(id))
 }

@@ -3,7 +3,7 @@
 use crate::domain::{KeyHashMap, MonotonicTime};
 
 /// An attempt that comes later than this after a refusal is a first attempt again.
-const RETRY_WINDOW_MS: u64 = 5000;
+pub const RETRY_WINDOW_MS: u64 = 5000;
 /// The memory of one entry, with the spare capacity of its map.
 const ENTRY_BYTES: usize = 2 * size_of::<(u64, FirstAttempt)>();
 
@@ -12,6 +12,34 @@ pub struct FirstAttempt {
     /// Unix µs by the upstream's clock.
     pub arrival_us: u64,
     pub at: MonotonicTime,
+    /// What a script has answered. Its client has retried after this reply, so it is certain to read it as a refusal again.
+    pub reply: Option<RefusalReply>,
+}
+
+/// A short RESP reply, such as nil or 0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RefusalReply {
+    bytes: [u8; 6],
+    len: u8,
+}
+
+impl RefusalReply {
+    /// `None` for a reply that cannot be given again later, because it may say more than that the lock is held.
+    pub fn new(reply: &[u8]) -> Option<RefusalReply> {
+        let mut bytes = [0; 6];
+        bytes.get_mut(..reply.len())?.copy_from_slice(reply);
+        (!reply.is_empty() && !RefusalReply::is_time_to_sleep(reply))
+            .then_some(RefusalReply { bytes, len: reply.len() as u8 })
+    }
+
+    /// Whether a refusal is a number other than a flag. That is the holder's lease, for which the client sleeps unless a message wakes it.
+    pub fn is_time_to_sleep(reply: &[u8]) -> bool {
+        reply.starts_with(b":") && !matches!(reply, b":0\r\n" | b":1\r\n" | b":-1\r\n")
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes[..self.len.into()]
+    }
 }
 
 /// Refusals by a hash of their key and token. The older generation is dropped as a whole, so expiry costs no scan.

@@ -6,14 +6,14 @@ fn at(ms: u64) -> MonotonicTime {
 }
 
 fn attempt(ms: u64) -> FirstAttempt {
-    FirstAttempt { arrival_us: ms * 1000, at: at(ms) }
+    FirstAttempt { arrival_us: ms * 1000, at: at(ms), reply: None }
 }
 
 /// Pollers whose first attempts were a millisecond apart. Each has retried once, 100 ms later, and has slept since then.
 fn sleepers(tokens: &[&str]) -> PollerQueue<()> {
     let mut queue = PollerQueue::default();
     for (ms, token) in tokens.iter().enumerate().rev() {
-        queue.insert(token.as_bytes().into(), attempt(ms as u64), ());
+        queue.insert(token.as_bytes().into(), attempt(ms as u64), at(ms as u64), ());
         queue.begin_hold(token.as_bytes(), (), 0, at(100)).unwrap();
         queue.end_hold(token.as_bytes(), HoldEnd::Refused, at(100));
     }
@@ -114,15 +114,7 @@ fn a_poller_that_a_free_lock_refuses_delays_nobody() {
 }
 
 fn script(turn: Turn) -> ScriptHold {
-    ScriptHold {
-        turn,
-        is_over: false,
-        has_refusal: false,
-        may_reuse_refusal: true,
-        is_collection: true,
-        halfway: at(325),
-        half_us: 50_000,
-    }
+    ScriptHold { turn, is_over: false, may_repeat_refusal: false, is_collection: true, deadline: at(450) }
 }
 
 #[test]
@@ -138,28 +130,33 @@ fn a_semaphore_has_room_until_it_refuses_and_once_it_is_smaller_again() {
 }
 
 #[test]
-fn a_script_behind_others_gets_its_refusal_while_the_lock_is_held() {
+fn a_script_behind_others_gets_its_earlier_refusal_or_runs_while_the_lock_is_held() {
     let (mut queue, behind) = (sleepers(&["a", "b"]), script(Turn::BehindSleepers));
+    let refused_before = ScriptHold { may_repeat_refusal: true, ..behind };
     read(&mut queue, 1, 200);
-    assert_eq!(queue.script_step(behind, at(200)), ScriptStep::Run);
-    assert_eq!(queue.script_step(ScriptHold { half_us: 125_000, ..behind }, at(200)), ScriptStep::Wait);
-    queue.on_grant(at(190));
-    queue.on_grant(at(200));
-    assert_eq!([200, 325].map(|ms| queue.script_step(behind, at(ms))), [ScriptStep::Wait, ScriptStep::Run]);
-    read(&mut queue, 0, 330);
-    assert_eq!(queue.script_step(behind, at(330)), ScriptStep::Wait);
-    let step = |has_refusal| queue.script_step(ScriptHold { is_over: true, has_refusal, ..behind }, at(450));
-    assert_eq!([true, false].map(step), [ScriptStep::Refuse, ScriptStep::Run]);
-    let woken = ScriptHold { is_over: true, has_refusal: true, may_reuse_refusal: false, ..behind };
-    assert_eq!(queue.script_step(woken, at(450)), ScriptStep::Run);
+    assert_eq!([200, 400].map(|ms| queue.script_step(behind, at(ms))), [ScriptStep::Wait, ScriptStep::Run]);
+    assert_eq!(queue.script_step(refused_before, at(400)), ScriptStep::Wait);
+    read(&mut queue, 0, 410);
+    assert_eq!(queue.script_step(behind, at(410)), ScriptStep::Wait);
+    let at_end = [refused_before, behind].map(|hold| queue.script_step(ScriptHold { is_over: true, ..hold }, at(450)));
+    assert_eq!(at_end, [ScriptStep::Refuse, ScriptStep::Run]);
 }
 
 #[test]
-fn a_script_that_a_message_wakes_does_not_run_right_after_a_grant() {
+fn only_a_refusal_that_says_nothing_else_is_repeated() {
+    for reply in ["$-1\r\n", "_\r\n", ":0\r\n", "#f\r\n"] {
+        assert_eq!(RefusalReply::new(reply.as_bytes()).unwrap().as_bytes(), reply.as_bytes());
+    }
+    for reply in [":29\r\n", "*1\r\n:0\r\n", ""] {
+        assert_eq!(RefusalReply::new(reply.as_bytes()), None);
+    }
+}
+
+#[test]
+fn a_script_behind_others_does_not_run_right_after_a_grant() {
     let (mut queue, behind) = (sleepers(&["a", "b"]), script(Turn::BehindHeld));
-    queue.mark_woken_by_message();
-    queue.on_grant(at(320));
-    assert_eq!([369, 370].map(|ms| queue.script_step(behind, at(ms))), [ScriptStep::Wait, ScriptStep::Run]);
+    queue.on_grant(at(380));
+    assert_eq!([429, 430].map(|ms| queue.script_step(behind, at(ms))), [ScriptStep::Wait, ScriptStep::Run]);
 }
 
 #[test]
@@ -200,29 +197,41 @@ fn refusals_expire_and_stay_within_their_memory() {
 }
 
 #[test]
-fn a_script_is_sampled_ever_more_rarely_until_it_is_known_as_a_lock() {
+fn a_script_is_sampled_ever_more_rarely_until_it_detects_a_lock() {
     let mut catalog = ScriptCatalog::new(1 << 20);
-    let mut samples =
-        |calls| (0..calls).filter(|_| catalog.classify(1, || Some([1; 20])).unwrap().1 == ScriptClass::Sampled).count();
-    assert_eq!(samples(32), 32);
-    samples(50_000);
-    assert!((90..110).contains(&samples(100_000)));
-    let shape = LockScriptShape { token_arg: 1, lease: LeaseArg::Millis(0) };
-    assert!(catalog.learn([1; 20], shape) && !catalog.learn([1; 20], shape));
+    let samples = |catalog: &mut ScriptCatalog, is_undetected, calls| {
+        (0..calls).filter(|_| catalog.classify(1, is_undetected, || Some([1; 20])).unwrap().is_sampled).count()
+    };
+    assert_eq!(samples(&mut catalog, true, 32), 32);
+    samples(&mut catalog, true, 50_000);
+    assert!((90..110).contains(&samples(&mut catalog, true, 100_000)));
+    assert_eq!(samples(&mut catalog, false, 32), 32);
+    catalog.resample(1);
+    assert_eq!(samples(&mut catalog, true, 32), 32);
+}
+
+#[test]
+fn the_role_of_a_script_only_rises_and_applies_to_both_of_its_names() {
+    let (mut catalog, shape) =
+        (ScriptCatalog::new(1 << 20), LockScriptShape { token_arg: 1, lease: LeaseArg::Millis(0) });
+    catalog.classify(1, true, || Some([1; 20]));
+    let roles = [ScriptRole::Adds, ScriptRole::Lock, ScriptRole::Lock, ScriptRole::Excludes];
+    assert_eq!(roles.map(|role| catalog.learn([1; 20], role, shape)), [true, true, false, false]);
     for name in [1, 2] {
-        assert_eq!(catalog.classify(name, || Some([1; 20])), Some(([1; 20], ScriptClass::Lock(shape))));
+        assert_eq!(catalog.classify(name, true, || Some([1; 20])).unwrap().role, Some((ScriptRole::Lock, shape)));
     }
 }
 
 #[test]
 fn a_full_catalog_keeps_its_lock_scripts() {
     let (mut catalog, shape) = (ScriptCatalog::new(10_000), LockScriptShape { token_arg: 0, lease: LeaseArg::None });
-    catalog.learn([0; 20], shape);
-    let known = (1..200u8).filter(|name| catalog.classify((*name).into(), || Some([*name; 20])).is_some()).count();
+    catalog.learn([0; 20], ScriptRole::Lock, shape);
+    let known =
+        (1..200u8).filter(|name| catalog.classify((*name).into(), true, || Some([*name; 20])).is_some()).count();
     assert!(known < 100 && catalog.size_bytes() <= 10_000);
-    assert_eq!(catalog.classify(0, || Some([0; 20])).unwrap().1, ScriptClass::Lock(shape));
+    assert_eq!(catalog.classify(0, true, || Some([0; 20])).unwrap().role, Some((ScriptRole::Lock, shape)));
     catalog.make_room();
-    assert!(catalog.classify(199, || Some([199; 20])).is_some());
+    assert!(catalog.classify(199, true, || Some([199; 20])).is_some());
 }
 
 #[test]
@@ -242,7 +251,7 @@ fn a_library_is_recognized_by_the_content_of_its_key() {
     const HOLDER: &str = "6f1c2d9e-3b4a-4c5d-8e6f-0a1b2c3d4e5f:17";
     let profile = |kind, members: &[&str], left_ms| {
         let (size, members) = (members.len() as u32, members.iter().map(|member| member.as_bytes().to_vec()).collect());
-        LibraryProfile::of_key(&KeyProbe { kind, size, left_ms, stored_mask: 0, members })
+        LibraryProfile::of_key(&KeyProbe { kind, size, left_ms, members, ..KeyProbe::default() })
     };
     assert_eq!(profile(KeyKind::Hash, &[HOLDER], Some(1)), Some(LibraryProfile::Redisson));
     assert_eq!(profile(KeyKind::Hash, &["mode", HOLDER], Some(1)), Some(LibraryProfile::RedissonReadWrite));

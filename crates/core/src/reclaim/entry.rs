@@ -1,5 +1,7 @@
 //! What a node knows about one lock key.
 
+use crate::hash::stable_hash;
+use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
 use std::ops::Range;
 
 use super::trip::{MasterTime, RoundTrip};
@@ -12,8 +14,14 @@ const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>() + 32;
 /// Stands for the length of a name that has this many bytes or more.
 const LONG_NAME: u8 = u8::MAX;
 
-// A larger entry would bring a held lock with a typical key and owner to 200 bytes.
-const _: () = assert!(size_of::<Entry>() <= 72);
+// With this size, a held lock with a typical key and owner costs about 200 bytes.
+const _: () = assert!(size_of::<Entry>() <= 80);
+
+/// Whether a call that carries `value` and deletes a key with that value has released one hold. A short number may be a counter's amount.
+pub fn can_identify_hold(value: &[u8]) -> bool {
+    let is_number = || value.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'-' | b'.'));
+    value.len() <= LIBRARY_VALUE_BYTES_MAX && (value.len() >= MIN_UNIQUE_SET_NX_BYTES || !is_number())
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EntryKind {
@@ -21,8 +29,12 @@ pub(super) enum EntryKind {
     FencedLease,
     /// The lease of a `SET NX`.
     LibraryLease,
-    /// The value is that of a `SET NX` that has ended.
+    /// The value is that of a `SET NX` that has ended. An equal value may be another hold, or data, so it is never deleted.
     LibraryEnded,
+    /// The value is a token that was released by a call that carried it.
+    LibraryReleased,
+    /// The key was read with a value for which this node has no lease. The value is the [`stable_hash`] of that one.
+    OtherValue,
     /// This node has no lease on the key, and the value means nothing.
     NoLease,
 }
@@ -55,6 +67,8 @@ pub(super) struct Entry {
     pub earlier_until: MonotonicTime,
     /// When the reply arrived on which the entry is based.
     pub replied_at: MonotonicTime,
+    /// When the latest reply about the key arrived. A master whose mark is later has every write that the entry knows of.
+    pub changed_at: MonotonicTime,
     round_trip_us: u32,
     pub ran_at: Option<MasterTime>,
     pub kind: EntryKind,
@@ -75,6 +89,7 @@ impl Entry {
             until: MonotonicTime(0),
             earlier_until: MonotonicTime(0),
             replied_at: MonotonicTime(0),
+            changed_at: MonotonicTime(0),
             round_trip_us: 0,
             ran_at: None,
             kind: EntryKind::NoLease,
@@ -138,7 +153,21 @@ impl Entry {
     }
 
     pub fn has_library_value(&self) -> bool {
-        matches!(self.kind, EntryKind::LibraryLease | EntryKind::LibraryEnded)
+        matches!(self.kind, EntryKind::LibraryLease | EntryKind::LibraryEnded | EntryKind::LibraryReleased)
+    }
+
+    /// The hash of the library value that the key had last. `None` if it was free, or its value was not read.
+    pub fn held_value_hash(&self) -> Option<u64> {
+        match self.kind {
+            EntryKind::LibraryLease => Some(stable_hash(&[self.value()])),
+            EntryKind::OtherValue => self.value().try_into().ok().map(u64::from_le_bytes),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    pub fn mark_changed(&mut self, at: MonotonicTime) {
+        self.changed_at = self.changed_at.max(at);
     }
 
     pub fn size_bytes(&self) -> usize {
@@ -165,6 +194,7 @@ impl Entry {
 
     pub fn set_round_trip(&mut self, RoundTrip { sent_at, replied_at, ran_at }: RoundTrip) {
         (self.replied_at, self.ran_at) = (replied_at, ran_at);
+        self.mark_changed(replied_at);
         self.round_trip_us = u32::try_from(replied_at.micros_since(sent_at)).unwrap_or(u32::MAX);
     }
 
@@ -184,10 +214,14 @@ impl Entry {
         self.fence = if fence > 0 { fence } else { self.fence };
     }
 
-    /// Marks the lease as ended, so that its value is deleted wherever it comes back.
+    /// Marks the lease as ended, so that it is not restored.
     pub fn end_lease(&mut self) {
         self.earlier_until = self.keep_until();
-        self.kind = if self.has_library_value() { EntryKind::LibraryEnded } else { EntryKind::NoLease };
+        self.kind = match self.kind {
+            EntryKind::LibraryLease | EntryKind::LibraryEnded => EntryKind::LibraryEnded,
+            EntryKind::LibraryReleased => EntryKind::LibraryReleased,
+            _ => EntryKind::NoLease,
+        };
         // The key was not free at the time of the lease.
         (self.until, self.ran_at) = (MonotonicTime(0), None);
     }

@@ -1,9 +1,10 @@
 //! Passes a stopping node's ledger to a peer: its leases, and the ends of holds that older data could bring back.
 
-use super::entry::EntryKind;
-use super::ledger::{EndedValue, Ledger};
+use super::entry::{Entry, EntryKind, can_identify_hold};
+use super::ledger::Ledger;
 use super::trip::RoundTrip;
 use crate::domain::{LockKey, MonotonicTime};
+use crate::hash::stable_hash;
 use crate::value::LockValue;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,7 +12,7 @@ pub struct InheritedHold {
     pub key: LockKey,
     /// `None` for a lease. Otherwise the highest fence that has ended on this key, or 0.
     pub ended_fence: Option<u64>,
-    /// The value of the lease, or that of a library's lock that has ended, or empty.
+    /// The value of the lease, or a library's token that was released, or empty.
     pub value: Vec<u8>,
     /// The rest of the lease, or how long an ended hold can still come back.
     pub left_ms: u64,
@@ -35,12 +36,12 @@ impl Ledger {
     pub fn ends(&self, now: MonotonicTime) -> Vec<InheritedHold> {
         let entries = self.entries.iter().map(|(_, entry)| entry);
         let ended = entries.filter(|entry| !entry.is_lease() && entry.keep_until() > now);
-        let ended = ended.filter(|entry| entry.fence > 0 || entry.has_library_value());
+        let ended = ended.filter(|entry| entry.fence > 0 || entry.kind == EntryKind::LibraryReleased);
         ended
             .map(|entry| InheritedHold {
                 key: entry.key(),
                 ended_fence: Some(entry.fence),
-                value: if entry.has_library_value() { entry.value().to_vec() } else { Vec::new() },
+                value: if entry.kind == EntryKind::LibraryReleased { entry.value().to_vec() } else { Vec::new() },
                 left_ms: entry.keep_until().micros_since(now).div_ceil(1000),
                 age_us: now.micros_since(entry.replied_at),
             })
@@ -55,9 +56,24 @@ impl Ledger {
         let (trip, until) = (RoundTrip::new(MonotonicTime(0), replied_at), now.plus_ms(*left_ms));
         if let Some(fence) = hold.ended_fence {
             self.inherit_end(key, (value, fence), until, trip);
-        } else if self.find(key).is_none_or(|at| self.entries[at].sent_at() <= replied_at) {
+        } else {
             let fence = LockValue::parse(value).map_or(0, |fields| fields.fence.0);
-            self.record_lease(key, (value, fence), until, true, trip);
+            // This node has seen the key later if it has forwarded an extension.
+            let may_be_same_hold = |entry: &Entry| match entry.kind {
+                EntryKind::OtherValue => entry.held_value_hash() == Some(stable_hash(&[value])),
+                kind => kind == EntryKind::NoLease && entry.fence < fence,
+            };
+            match self.find(key).map(|at| &self.entries[at]).filter(|entry| entry.sent_at() > replied_at) {
+                None => self.record_lease(key, (value, fence), until, true, trip),
+                Some(entry) if entry.until > now && may_be_same_hold(entry) => {
+                    self.record_lease(key, (value, fence), entry.until, true, entry.round_trip());
+                }
+                Some(_) => {}
+            }
+        }
+        // The other node may have learnt of later changes than the acknowledgement.
+        if let Some(at) = self.find(key) {
+            self.entries[at].mark_changed(now);
         }
     }
 
@@ -65,9 +81,8 @@ impl Ledger {
         let found = self.find(key);
         let at = found.unwrap_or_else(|| self.insert(key, b""));
         let is_value_unused = self.entries[at].kind == EntryKind::NoLease;
-        if !value.is_empty() && !is_value_unused {
-            let key_and_value_hash = self.key_and_value_hash(&self.entries[at], value);
-            self.push_ended_value(EndedValue { key_and_value_hash, until: keep_until });
+        if can_identify_hold(value) && !is_value_unused {
+            self.push_ended_value(at, value, keep_until, true);
         }
         self.update(at, |entry| {
             if found.is_none() {
@@ -79,9 +94,9 @@ impl Ledger {
             if entry.kind != EntryKind::FencedLease {
                 entry.fence = entry.fence.max(fence);
             }
-            if !value.is_empty() && is_value_unused {
+            if can_identify_hold(value) && is_value_unused {
                 entry.set_value(value);
-                entry.kind = EntryKind::LibraryEnded;
+                entry.kind = EntryKind::LibraryReleased;
             }
             entry.earlier_until = entry.earlier_until.max(keep_until);
         });

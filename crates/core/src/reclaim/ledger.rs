@@ -1,5 +1,7 @@
 //! The leases that a node has acknowledged, and the holds that it knows to have ended.
 
+use crate::hash::stable_hash;
+use crate::value::LockValue;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
@@ -7,7 +9,7 @@ use hashbrown::HashTable;
 use slab::Slab;
 
 use super::check_queue::CheckQueue;
-use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, entry_bytes, index_hash};
+use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, can_identify_hold, entry_bytes, index_hash};
 use super::trip::RoundTrip;
 use crate::domain::{Db, FastHasher, FastMap, Fence, LockKey, MonotonicTime};
 use crate::testing::injected_bug;
@@ -17,18 +19,31 @@ use crate::value::is_same_hold;
 const ENDED_MEMORY_DIVISOR: usize = 16;
 /// Locks that do not fit are counted individually up to this number, and beyond it until the last of their leases has ended.
 const UNPROTECTED_KEYS_MAX: usize = 4096;
+/// Limit on the locks that have lost their expiry and were not collected yet.
+const PERSISTED_KEYS_MAX: usize = 32;
 
 /// What a reply of the upstream says about a key.
 #[derive(Debug, Clone, Copy)]
 pub enum Fact<'a> {
     /// The key has `value`, with a lease of `lease_ms`. `fence` is 0 for a library's lock. A renewal never shortens a lease.
-    Lease { value: &'a [u8], fence: Fence, lease_ms: u64, is_renewal: bool },
+    Lease {
+        value: &'a [u8],
+        fence: Fence,
+        lease_ms: u64,
+        is_renewal: bool,
+    },
     /// The hold with this fence has ended; 0 stands for a library's lock. Its lease was at most `lease_max_ms`.
-    Ended { fence: Fence, lease_max_ms: u64 },
-    /// A client's command has deleted the key, which had `left_ms` to live.
-    Deleted { left_ms: u64 },
-    /// The key was read. `is_overwrite` means that a client has just written data to it.
-    Read { state: KeyState<'a>, is_overwrite: bool },
+    Ended {
+        fence: Fence,
+        lease_max_ms: u64,
+    },
+    /// A client's command has deleted the key, which had `left_ms` to live, or 0 if that is unknown. `token` is the deleted value, if the
+    /// command carried it.
+    Deleted {
+        left_ms: u64,
+        token: Option<&'a [u8]>,
+    },
+    Read(KeyState<'a>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +74,9 @@ pub struct LedgerUsage {
 pub(super) struct EndedValue {
     pub key_and_value_hash: u64,
     pub until: MonotonicTime,
+    pub db: Db,
+    /// See [`EntryKind::LibraryReleased`].
+    pub is_released: bool,
 }
 
 /// The locks for which a ledger had no room.
@@ -78,6 +96,7 @@ pub struct Ledger {
     pub(super) ended_values: VecDeque<EndedValue>,
     hasher: FastHasher,
     unprotected: UnprotectedLocks,
+    persisted: Vec<LockKey>,
     bytes_max: usize,
     lease_count: usize,
     lease_bytes: usize,
@@ -96,14 +115,14 @@ impl Ledger {
     pub fn record(&mut self, key: &LockKey, fact: Fact<'_>, trip: RoundTrip) {
         match fact {
             Fact::Lease { value, fence: Fence(0), lease_ms, .. } if value.len() > LIBRARY_VALUE_BYTES_MAX => {
-                self.record_read(key, KeyState::Expiring { value: Some(value), left_ms: lease_ms }, false, trip);
+                self.record_read(key, KeyState::Expiring { value: Some(value), left_ms: lease_ms }, trip);
             }
             Fact::Lease { value, fence, lease_ms, is_renewal } => {
                 self.record_lease(key, (value, fence.0), trip.replied_at.plus_ms(lease_ms), is_renewal, trip);
             }
             Fact::Ended { fence, lease_max_ms } => self.record_end(key, fence.0, lease_max_ms, trip),
-            Fact::Deleted { left_ms } => self.record_deletion(key, left_ms, trip),
-            Fact::Read { state, is_overwrite } => self.record_read(key, state, is_overwrite, trip),
+            Fact::Deleted { left_ms, token } => self.record_deletion(key, left_ms, token, trip),
+            Fact::Read(state) => self.record_read(key, state, trip),
         }
     }
 
@@ -120,7 +139,7 @@ impl Ledger {
         let added_bytes = entry_bytes(&key.name, value);
         if self.lease_bytes + added_bytes > self.bytes_max + replaced.map_or(0, Entry::size_bytes) {
             let left_ms = until.micros_since(trip.replied_at) / 1000;
-            self.record_read(key, KeyState::Expiring { value: Some(value), left_ms }, false, trip);
+            self.record_read(key, KeyState::Expiring { value: Some(value), left_ms }, trip);
             return self.unprotected.insert(key, until);
         }
         match found {
@@ -151,11 +170,12 @@ impl Ledger {
         is_renewal: bool,
         trip: RoundTrip,
     ) -> bool {
+        self.entries[at].mark_changed(trip.replied_at);
         let entry = &self.entries[at];
         let is_same_hold = match entry.kind {
             EntryKind::FencedLease => entry.fence == fence,
             EntryKind::LibraryLease => fence == 0 && entry.value() == value,
-            EntryKind::LibraryEnded | EntryKind::NoLease => false,
+            _ => false,
         };
         let is_later = entry.precedes(trip);
         let is_earlier = !is_later && trip.precedes(entry.round_trip());
@@ -167,8 +187,7 @@ impl Ledger {
         };
         if is_outdated {
             if fence == 0 && is_earlier {
-                let key_and_value_hash = self.key_and_value_hash(entry, value);
-                self.push_ended_value(EndedValue { key_and_value_hash, until });
+                self.push_ended_value(at, value, until, false);
             }
             return false;
         }
@@ -178,7 +197,7 @@ impl Ledger {
             () if is_earlier => entry.ran_at,
             () => None,
         };
-        if entry.has_library_value() && entry.value() != value {
+        if entry.kind == EntryKind::LibraryReleased || (entry.has_library_value() && entry.value() != value) {
             self.remember_ended_value(at);
         }
         self.update(at, |entry| {
@@ -204,7 +223,13 @@ impl Ledger {
                 EntryKind::FencedLease if fence > 0 && entry.fence <= fence => true,
                 _ => entry.precedes(trip),
             };
+            entry.mark_changed(trip.replied_at);
             if is_current {
+                // `LOCK.RELEASE` names the token as the owner, and `LOCK.FORCE` reads it in its script.
+                if fence == 0 && entry.kind == EntryKind::LibraryLease && can_identify_hold(entry.value()) {
+                    entry.earlier_until = entry.keep_until();
+                    entry.kind = EntryKind::LibraryReleased;
+                }
                 entry.end_lease();
                 entry.set_round_trip(trip);
             }
@@ -218,42 +243,66 @@ impl Ledger {
         self.enforce_memory_limit();
     }
 
-    fn record_deletion(&mut self, key: &LockKey, left_ms: u64, trip: RoundTrip) {
-        self.record_read(key, KeyState::Absent, false, trip);
+    fn record_deletion(&mut self, key: &LockKey, left_ms: u64, token: Option<&[u8]>, trip: RoundTrip) {
+        self.record_read(key, KeyState::Absent, trip);
+        let (Some(at), until) = (self.find(key), trip.replied_at.plus_ms(left_ms)) else { return };
+        let entry = &mut self.entries[at];
         // The hold may have been extended without the knowledge of the node that has its value.
-        if let Some(entry) = self.find(key).map(|at| &mut self.entries[at]).filter(|entry| !entry.is_lease()) {
-            entry.add_ended_hold(trip.replied_at.plus_ms(left_ms));
+        if !entry.is_lease() {
+            entry.add_ended_hold(until);
         }
+        let Some(token) = token.filter(|token| can_identify_hold(token)) else { return };
+        // The reply to the next grant may have arrived first.
+        if entry.is_lease() || entry.kind == EntryKind::OtherValue {
+            let until = until.max(entry.earlier_until);
+            return self.push_ended_value(at, token, until, true);
+        }
+        if entry.has_library_value() && entry.value() != token {
+            self.remember_ended_value(at);
+        }
+        self.update(at, |entry| {
+            entry.set_value(token);
+            entry.kind = EntryKind::LibraryReleased;
+        });
     }
 
-    fn record_read(&mut self, key: &LockKey, state: KeyState<'_>, is_overwrite: bool, trip: RoundTrip) {
+    fn record_read(&mut self, key: &LockKey, state: KeyState<'_>, trip: RoundTrip) {
         let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
         let entry = &mut self.entries[at];
+        entry.mark_changed(trip.replied_at);
         let is_undecided = entry.is_lease() && matches!(state, KeyState::Expiring { value: None, .. });
         if !entry.precedes(trip) || is_undecided {
             return self.checks.schedule_with_lease(at, entry);
         }
+        let (value, until) = match state {
+            KeyState::Expiring { value, left_ms } => (value, trip.replied_at.plus_ms(left_ms + 1)),
+            KeyState::Absent | KeyState::Data => (None, MonotonicTime(0)),
+        };
+        if entry.is_lease() && value.is_some_and(|value| is_same_hold(value, entry.value())) {
+            // The time stays that of the acknowledgement. A master that has been replaced unnoticed confirms any old lease.
+            return entry.set_lease_end(until);
+        }
+        if entry.is_lease() && state == KeyState::Data && self.persisted.len() < PERSISTED_KEYS_MAX {
+            self.persisted.push(key.clone());
+        }
         self.update(at, |entry| {
-            let (value, until) = match state {
-                KeyState::Expiring { value, left_ms } => (value, trip.replied_at.plus_ms(left_ms + 1)),
-                KeyState::Absent | KeyState::Data => (None, MonotonicTime(0)),
-            };
-            if entry.is_lease() {
-                if value.is_some_and(|value| is_same_hold(value, entry.value())) {
-                    // The time stays that of the acknowledgement. A master that has been replaced unnoticed confirms any old lease.
-                    return entry.set_lease_end(until);
-                }
-                entry.end_lease();
-                // `SET NX pending` followed by `SET done` is data. If the second write is lost, the first must not be deleted.
-                if state == KeyState::Data || (is_overwrite && state != KeyState::Absent) {
-                    entry.kind = EntryKind::NoLease;
-                }
-            } else if state == KeyState::Absent {
+            if state == KeyState::Absent {
                 entry.add_ended_hold(entry.until);
             }
+            entry.end_lease();
             entry.until = until;
             entry.set_round_trip(trip);
         });
+        // A peer that has a lease on the key has to learn whether this is its value. Fences say that of a `LOCK.*` value.
+        if let Some(value) = value.filter(|value| LockValue::parse(value).is_none()) {
+            if self.entries[at].has_library_value() {
+                self.remember_ended_value(at);
+            }
+            self.update(at, |entry| {
+                entry.set_value(&stable_hash(&[value]).to_le_bytes());
+                entry.kind = EntryKind::OtherValue;
+            });
+        }
         if state == KeyState::Absent {
             self.unprotected.remove(key);
         }
@@ -261,7 +310,28 @@ impl Ledger {
     }
 
     pub fn has_lease(&self, key: &LockKey) -> bool {
-        self.find(key).is_some_and(|at| self.entries[at].is_lease())
+        self.lease_value(key.cached_hash(), key.db, &key.name).is_some()
+    }
+
+    /// The value of this node's lease on a key with this [`LockKey::hash_of`].
+    #[inline]
+    pub fn lease_value(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<&[u8]> {
+        let is_match = |at: &u32| self.entries[*at as usize].db == db && self.entries[*at as usize].name() == name;
+        let entry = &self.entries[*self.index_by_key.find(index_hash(key_hash), is_match)? as usize];
+        entry.is_lease().then(|| entry.value())
+    }
+
+    /// The names of the locks in `db` on which this node has a lease. One that seems to have run out may have been extended elsewhere.
+    pub fn leased_names(&self, db: Db) -> impl Iterator<Item = &[u8]> {
+        self.entries
+            .iter()
+            .filter(move |(_, entry)| entry.is_lease() && entry.db == db)
+            .map(|(_, entry)| entry.lock_name())
+    }
+
+    /// The keys whose leases have ended since the last call because they lost their expiry. They may still be held.
+    pub fn take_persisted_keys(&mut self) -> Vec<LockKey> {
+        std::mem::take(&mut self.persisted)
     }
 
     /// Whether the hold with `fence`, its end or a later hold has been recorded.
@@ -269,11 +339,17 @@ impl Ledger {
         self.find(key).is_some_and(|at| self.entries[at].fence >= fence.0)
     }
 
-    /// Forgets the leases that `was_flushed` selects by database and that were acknowledged before `trip`.
+    /// Ends the leases that `was_flushed` selects by database and that were acknowledged before `trip`. Library values are forgotten, so
+    /// that a restore of the flushed data keeps them.
     pub fn record_flush(&mut self, was_flushed: impl Fn(Db) -> bool, trip: RoundTrip) {
-        for at in self.indexes(|entry| entry.is_lease() && was_flushed(entry.db) && entry.precedes(trip)) {
-            self.update(at, Entry::end_lease);
+        for at in self.indexes(|entry| was_flushed(entry.db) && entry.precedes(trip)) {
+            self.update(at, |entry| {
+                entry.end_lease();
+                entry.kind = EntryKind::NoLease;
+                entry.mark_changed(trip.replied_at);
+            });
         }
+        self.ended_values.retain(|ended| !was_flushed(ended.db));
         self.enforce_memory_limit();
     }
 
@@ -356,15 +432,24 @@ impl Ledger {
         self.hasher.hash_one((entry.db, entry.name(), value))
     }
 
+    /// Keeps the library value of an entry that is about to get another.
     fn remember_ended_value(&mut self, at: usize) {
         let entry = &self.entries[at];
-        self.push_ended_value(EndedValue {
+        self.keep_ended_value(EndedValue {
             key_and_value_hash: self.key_and_value_hash(entry, entry.value()),
             until: entry.keep_until(),
+            db: entry.db,
+            is_released: entry.kind == EntryKind::LibraryReleased,
         });
     }
 
-    pub(super) fn push_ended_value(&mut self, ended: EndedValue) {
+    pub(super) fn push_ended_value(&mut self, at: usize, value: &[u8], until: MonotonicTime, is_released: bool) {
+        let entry = &self.entries[at];
+        let key_and_value_hash = self.key_and_value_hash(entry, value);
+        self.keep_ended_value(EndedValue { key_and_value_hash, until, db: entry.db, is_released });
+    }
+
+    fn keep_ended_value(&mut self, ended: EndedValue) {
         if self.ended_values.len() * size_of::<EndedValue>() >= self.bytes_max / ENDED_MEMORY_DIVISOR {
             self.ended_values.pop_front();
         }
@@ -390,8 +475,8 @@ impl Ledger {
         }
         for at in ended.into_iter().take(count) {
             let entry = &self.entries[at];
-            // Any other entry is about a key that a client has deleted, and which may have been no lock.
-            if entry.fence > 0 || entry.has_library_value() {
+            // Any other entry is about a value that no recovery deletes.
+            if entry.fence > 0 || entry.kind == EntryKind::LibraryReleased {
                 self.forgotten_until = self.forgotten_until.max(entry.keep_until());
             }
             self.remove(at);

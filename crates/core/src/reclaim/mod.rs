@@ -14,16 +14,10 @@ mod tests;
 mod trip;
 
 pub use checks::DueCheck;
-pub use entry::LIBRARY_VALUE_BYTES_MAX;
+pub use entry::{LIBRARY_VALUE_BYTES_MAX, can_identify_hold};
 pub use inheritance::InheritedHold;
 pub use ledger::{Fact, KeyState, Ledger, LedgerUsage};
 pub use notes::{ClockSample, Note, NoteSet, encode_notes};
-pub use recovery::{LostLease, RecoveryStep, Verdict};
-pub use roster::{NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, SilenceTimers};
+pub use recovery::{LostLease, RecoveryScope, RecoveryStep, Verdict};
+pub use roster::{Mark, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, SilenceTimers};
 pub use trip::{MasterTime, RoundTrip};
-
-/// FNV-1a. It is part of the format, so it must be the same on every node and in every version.
-fn stable_hash(parts: &[&[u8]]) -> u64 {
-    let bytes = parts.iter().copied().flatten();
-    bytes.fold(0xCBF2_9CE4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01B3))
-}

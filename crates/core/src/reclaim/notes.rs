@@ -8,9 +8,9 @@
 //! requests orders those.
 
 use super::entry::{Entry, EntryKind};
-use super::stable_hash;
 use super::trip::{CLOCK_DRIFT_DIVISOR, MasterTime, RoundTrip};
-use crate::domain::{Db, FastMap, MonotonicTime};
+use crate::domain::{FastMap, MonotonicTime};
+use crate::hash::{stable_hash, stable_key_hash};
 
 const NOTE_FIELDS: usize = 8;
 /// Redis counts expiries in whole milliseconds, when it sets one and when it reports one.
@@ -68,32 +68,35 @@ pub struct Note {
     replied_at_us: u64,
     /// When that request ran, by the clock of the master of that time.
     ran_at: Option<MasterTime>,
+    /// The node's mark proves that the new master has every write that the note knows of.
+    is_on_master: bool,
 }
 
 /// What the notes of other nodes mean for a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NoteEffect {
     /// The hold has ended. `has_successor` means that another hold may have followed it.
-    Ended {
-        has_successor: bool,
-    },
+    Ended { has_successor: bool },
+    /// The hold lasts until then, or longer.
     Extended(MonotonicTime),
+    /// The hold was given this end after everything that the lease's node knows, so it may have become shorter.
+    Renewed(MonotonicTime),
 }
 
 impl Note {
-    pub(super) fn of(entry: &Entry, clock: &ClockSample) -> Note {
+    pub(super) fn of(entry: &Entry, clock: &ClockSample, mark: MonotonicTime) -> Note {
         Note {
+            is_on_master: entry.changed_at < mark,
             latest_expiry_us: clock.latest_expiry(entry.replied_at, entry.keep_until().max(entry.until)),
             replied_at_us: clock.latest(entry.replied_at),
             ran_at: entry.ran_at,
-            key_hash: key_hash(entry.db, entry.name()),
+            key_hash: stable_key_hash(entry.db, entry.name()),
             ended_fence: entry.fence - u64::from(entry.kind == EntryKind::FencedLease),
             seen_at_us: clock.earliest(entry.sent_at()),
-            held_until_us: if entry.until.0 == 0 { 0 } else { clock.latest(entry.until) },
+            held_until_us: if entry.until.0 == 0 { 0 } else { clock.latest_expiry(entry.replied_at, entry.until) },
             value_hash: match entry.kind {
                 EntryKind::FencedLease => FENCED_VALUE_HASH,
-                EntryKind::LibraryLease => stable_hash(&[entry.value()]),
-                EntryKind::LibraryEnded | EntryKind::NoLease => 0,
+                _ => entry.held_value_hash().unwrap_or(0),
             },
         }
     }
@@ -111,11 +114,21 @@ impl Note {
         ]
     }
 
-    fn from_fields(fields: [u64; NOTE_FIELDS]) -> Note {
+    fn from_fields(fields: [u64; NOTE_FIELDS], is_on_master: bool) -> Note {
         let [key_hash, ended_fence, seen_at_us, held_until_us, value_hash, latest_expiry_us, replied_at_us, ran_at] =
             fields;
         let (seen_at_us, ran_at) = (seen_at_us.min(u64::MAX / 2), MasterTime::decode(ran_at));
-        Note { key_hash, ended_fence, seen_at_us, held_until_us, value_hash, latest_expiry_us, replied_at_us, ran_at }
+        Note {
+            key_hash,
+            ended_fence,
+            seen_at_us,
+            held_until_us,
+            value_hash,
+            latest_expiry_us,
+            replied_at_us,
+            ran_at,
+            is_on_master,
+        }
     }
 
     fn effect_on(&self, lease: &Entry, clock: &ClockSample) -> Option<NoteEffect> {
@@ -133,6 +146,12 @@ impl Note {
         match self.held_until_us {
             0 => is_later.then_some(NoteEffect::Ended { has_successor: true }),
             _ if is_other_value => is_later.then_some(NoteEffect::Ended { has_successor: true }),
+            until_us
+                if self.seen_at_us > clock.latest(lease.changed_at)
+                    || (ran_later && lease.changed_at <= lease.replied_at) =>
+            {
+                Some(NoteEffect::Renewed(clock.latest_local(until_us)))
+            }
             // An extension counts unless it is certainly the earlier one, because a lease that is too short is unsafe.
             until_us => {
                 let may_be_later = self.seen_at_us + EXTENSION_ORDER_MARGIN_US > clock.earliest(lease.sent_at());
@@ -145,8 +164,11 @@ impl Note {
 /// A note's time is that of its request. The upstream is assumed to have run it at most this much later.
 const EXTENSION_ORDER_MARGIN_US: u64 = 1_000_000;
 
+/// The notes that are on the master come first, and their number follows the last note. Format 2 has no such number, and ignores it.
 pub fn encode_notes(notes: &[Note]) -> Vec<u8> {
-    notes.iter().copied().flat_map(Note::to_fields).flat_map(u64::to_le_bytes).collect()
+    let (on_master, others): (Vec<Note>, Vec<Note>) = notes.iter().partition(|note| note.is_on_master);
+    let count = on_master.len() as u64;
+    on_master.into_iter().chain(others).flat_map(Note::to_fields).chain([count]).flat_map(u64::to_le_bytes).collect()
 }
 
 /// The notes of the other nodes, by key.
@@ -156,10 +178,22 @@ pub struct NoteSet(FastMap<u64, Vec<Note>>);
 impl NoteSet {
     /// Adds the output of [`encode_notes`].
     pub fn add_encoded(&mut self, encoded: &[u8]) {
-        for fields in encoded.as_chunks::<8>().0.as_chunks::<NOTE_FIELDS>().0 {
-            let note = Note::from_fields(fields.map(u64::from_le_bytes));
+        let (notes, trailer) = encoded.as_chunks::<8>().0.as_chunks::<NOTE_FIELDS>();
+        let on_master_count = trailer.first().map_or(0, |count| u64::from_le_bytes(*count));
+        for (index, fields) in (0..).zip(notes) {
+            let note = Note::from_fields(fields.map(u64::from_le_bytes), index < on_master_count);
             self.0.entry(note.key_hash).or_default().push(note);
         }
+    }
+
+    fn about(&self, entry: &Entry) -> impl Iterator<Item = &Note> + Clone + use<'_> {
+        self.0.get(&stable_key_hash(entry.db, entry.name())).into_iter().flatten()
+    }
+
+    /// Whether another node knows of a write to the key of `entry` that the master may have lost.
+    pub(super) fn has_unconfirmed_write(&self, entry: &Entry) -> bool {
+        let of_lock = self.0.get(&stable_key_hash(entry.db, entry.lock_name())).into_iter().flatten();
+        self.about(entry).chain(of_lock).any(|note| !note.is_on_master)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -168,16 +202,16 @@ impl NoteSet {
 
     /// Whether another node has a lease with the library value `value`, which may have begun after what `entry` knows.
     pub(super) fn has_later_holder(&self, entry: &Entry, value: &[u8], clock: &ClockSample) -> bool {
-        let free_since_us = if entry.until.0 == 0 { clock.earliest(entry.sent_at()) } else { 0 };
-        let mut notes = self.0.get(&key_hash(entry.db, entry.name())).into_iter().flatten();
-        notes.any(|note| note.value_hash == stable_hash(&[value]) && note.seen_at_us >= free_since_us)
+        let value_hash = stable_hash(&[value]);
+        let was_gone = entry.until.0 == 0 || entry.held_value_hash().is_some_and(|held| held != value_hash);
+        let gone_since_us = if was_gone { clock.earliest(entry.sent_at()) } else { 0 };
+        self.about(entry).any(|note| note.value_hash == value_hash && note.seen_at_us >= gone_since_us)
     }
 
     /// The latest expiry that other nodes know for an ended hold of the key of `entry`. They may have extended such a hold unnoticed.
     pub(super) fn ended_holds_until(&self, entry: &Entry, clock: &ClockSample) -> Option<MonotonicTime> {
-        let notes = self.0.get(&key_hash(entry.db, entry.name())).into_iter().flatten();
         let is_other_hold = |note: &Note| note.value_hash != 0 && note.value_hash != stable_hash(&[entry.value()]);
-        let ended = notes.filter(|note| note.held_until_us == 0 || is_other_hold(note));
+        let ended = self.about(entry).filter(|note| note.held_until_us == 0 || is_other_hold(note));
         ended.map(|note| clock.latest_local(note.latest_expiry_us)).max()
     }
 
@@ -186,15 +220,12 @@ impl NoteSet {
         lease: &'a Entry,
         clock: &'a ClockSample,
     ) -> impl Iterator<Item = NoteEffect> {
-        let notes = self.0.get(&key_hash(lease.db, lease.name())).into_iter().flatten();
+        let notes = self.about(lease);
         // An exclusive hold with a higher fence began after a shared or counted one had ended.
-        let of_lock = lease.is_for_hold_key().then(|| self.0.get(&key_hash(lease.db, lease.lock_name()))).flatten();
+        let of_lock =
+            lease.is_for_hold_key().then(|| self.0.get(&stable_key_hash(lease.db, lease.lock_name()))).flatten();
         let is_followed = of_lock.is_some_and(|notes| notes.iter().any(|note| note.ended_fence > lease.fence));
         let followed = is_followed.then_some(NoteEffect::Ended { has_successor: true });
         notes.filter_map(|note| note.effect_on(lease, clock)).chain(followed)
     }
-}
-
-fn key_hash(db: Db, name: &[u8]) -> u64 {
-    stable_hash(&[&db.to_le_bytes(), name])
 }

@@ -1,4 +1,5 @@
-//! Compares a ledger with a master that may have lost writes. Only a value that is known to have ended is replaced or deleted.
+//! Compares a ledger with a master that may have lost writes. A master keeps a prefix of its writes, so only the entries that have changed
+//! since this node's *mark* there are looked at. A value is replaced or deleted only if it can be one hold alone, which has ended.
 
 use super::entry::{Entry, EntryKind};
 use super::ledger::{KeyState, Ledger};
@@ -39,7 +40,30 @@ pub struct LostLease {
 pub enum Verdict {
     Retry(RecoveryStep),
     Lost(LostLease),
+    /// An earlier value may not be deleted. The step lengthens it, so that it keeps later clients out until the lease would have ended.
+    Blocked(RecoveryStep, LostLease),
     Keep,
+}
+
+/// The part of a ledger that a recovery compares with one master.
+#[derive(Clone, Copy)]
+pub struct RecoveryScope<'a> {
+    pub has_key: &'a dyn Fn(&[u8]) -> bool,
+    /// The master has every write that was answered before this time. 0 if nothing is known.
+    pub mark: MonotonicTime,
+}
+
+impl RecoveryScope<'_> {
+    fn may_be_lost(&self, entry: &Entry) -> bool {
+        entry.changed_at >= self.mark && (self.has_key)(entry.lock_name())
+    }
+}
+
+/// What is known about a library value that has ended.
+#[derive(Debug, Clone, Copy, Default)]
+struct KnownEnd {
+    until: MonotonicTime,
+    is_released: bool,
 }
 
 fn lost(entry: &Entry, is_conflict: bool) -> LostLease {
@@ -69,9 +93,9 @@ impl Ledger {
     }
 
     /// Adds a note on each key in scope to `notes`.
-    pub fn collect_notes(&self, is_in_scope: &dyn Fn(&[u8]) -> bool, clock: &ClockSample, notes: &mut Vec<Note>) {
-        let in_scope = self.entries.iter().filter(|(_, entry)| is_in_scope(entry.lock_name()));
-        notes.extend(in_scope.map(|(_, entry)| Note::of(entry, clock)));
+    pub fn collect_notes(&self, scope: RecoveryScope<'_>, clock: &ClockSample, notes: &mut Vec<Note>) {
+        let in_scope = self.entries.iter().filter(|(_, entry)| (scope.has_key)(entry.lock_name()));
+        notes.extend(in_scope.map(|(_, entry)| Note::of(entry, clock, scope.mark)));
     }
 
     /// Forgets, after a recovery, what a later one must not act on.
@@ -87,7 +111,7 @@ impl Ledger {
         for (_, entry) in
             self.entries.iter_mut().filter(|(_, entry)| !entry.is_lease() && is_in_scope(entry.lock_name()))
         {
-            if entry.value().len() < MIN_UNIQUE_SET_NX_BYTES {
+            if entry.has_library_value() && entry.value().len() < MIN_UNIQUE_SET_NX_BYTES {
                 entry.kind = EntryKind::NoLease;
             }
             // A late node has seen the old master at times when the new one was already granting.
@@ -106,12 +130,18 @@ impl Ledger {
     pub fn apply_notes(&mut self, notes: &NoteSet, clock: &ClockSample, round: &RoundState) -> Vec<LostLease> {
         let mut lost_leases = Vec::new();
         for at in self.indexes(Entry::is_lease) {
-            let effects: Vec<NoteEffect> = notes.effects_on(&self.entries[at], clock).collect();
+            let mut effects: Vec<NoteEffect> = notes.effects_on(&self.entries[at], clock).collect();
+            // The order of the notes is not known, so the latest of their ends counts.
+            effects.sort_by_key(|effect| match *effect {
+                NoteEffect::Renewed(until) => (0, until),
+                _ => (1, MonotonicTime(0)),
+            });
             self.update(at, |entry| {
                 for effect in effects {
                     match effect {
                         _ if !entry.is_lease() || injected_bug("reclaim-ignores-notes") => {}
                         NoteEffect::Extended(until) => entry.set_lease_end(until.max(entry.until)),
+                        NoteEffect::Renewed(until) => entry.set_lease_end(until),
                         NoteEffect::Ended { has_successor } => {
                             let is_live = entry.until > clock.trip.replied_at;
                             lost_leases.push(lost(entry, round.is_late && has_successor && is_live));
@@ -122,6 +152,9 @@ impl Ledger {
             });
         }
         for (_, entry) in self.entries.iter_mut() {
+            if notes.has_unconfirmed_write(entry) {
+                entry.mark_changed(clock.trip.replied_at);
+            }
             if let Some(until) = notes.ended_holds_until(entry, clock) {
                 entry.add_ended_hold(until);
             }
@@ -131,43 +164,76 @@ impl Ledger {
 
     /// The steps that read each key in scope on which this node has no live lease, in order to delete values that have ended. A lease that
     /// has run out is not known to have ended, because another node may have extended it, but the holds before it are.
-    pub fn removal_steps(&self, is_in_scope: &dyn Fn(&[u8]) -> bool, now: MonotonicTime) -> Vec<RecoveryStep> {
+    pub fn removal_steps(&self, scope: RecoveryScope<'_>, now: MonotonicTime) -> Vec<RecoveryStep> {
         let ended = self.entries.iter().map(|(_, entry)| entry).filter(|entry| live_lease(entry, now).is_none());
-        let ended = ended.filter(|entry| is_in_scope(entry.lock_name()) && !injected_bug("reclaim-keeps-ended-holds"));
+        let ended = ended.filter(|entry| scope.may_be_lost(entry) && !injected_bug("reclaim-keeps-ended-holds"));
         ended.map(|entry| RecoveryStep { key: entry.key(), expected: None, lease: None }).collect()
     }
 
     /// The steps that write back each lease in scope. One may have run out since the removal steps, so its key is read.
-    pub fn restore_steps(&self, is_in_scope: &dyn Fn(&[u8]) -> bool, now: MonotonicTime) -> Vec<RecoveryStep> {
+    pub fn restore_steps(&self, scope: RecoveryScope<'_>, now: MonotonicTime) -> Vec<RecoveryStep> {
         let leases = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_lease());
         let step = |entry: &Entry| RecoveryStep { key: entry.key(), expected: None, lease: live_lease(entry, now) };
-        leases.filter(|entry| is_in_scope(entry.lock_name())).map(step).collect()
+        leases.filter(|entry| scope.may_be_lost(entry)).map(step).collect()
     }
 
-    /// Decides about each key that a step found in an unexpected state.
-    pub fn judge(&mut self, found: &[(&LockKey, KeyState<'_>)], trip: RoundTrip, scope: &RoundState) -> Vec<Verdict> {
-        let mut ended_values = FastMap::default();
-        if found.iter().any(|(_, state)| matches!(state, KeyState::Expiring { .. })) {
-            ended_values.extend(self.ended_values.iter().map(|ended| (ended.key_and_value_hash, ended.until)));
+    /// Decides about each key that a step found in an unexpected state. `peer_notes` are those that [`Self::apply_notes`] has got.
+    pub fn judge(
+        &mut self,
+        found: &[(&LockKey, KeyState<'_>)],
+        trip: RoundTrip,
+        round: &RoundState,
+        peer_notes: Option<&(NoteSet, ClockSample)>,
+    ) -> Vec<Verdict> {
+        let mut ended_values = FastMap::<u64, KnownEnd>::default();
+        let has_values = found.iter().any(|(_, state)| matches!(state, KeyState::Expiring { .. }));
+        for ended in self.ended_values.iter().filter(|_| has_values) {
+            let known = ended_values.entry(ended.key_and_value_hash).or_default();
+            *known =
+                KnownEnd { until: known.until.max(ended.until), is_released: known.is_released || ended.is_released };
         }
-        let judge = |(key, state): &(&LockKey, KeyState<'_>)| match self.find(key) {
-            Some(at) => self.judge_key(at, *state, &ended_values, trip, scope),
-            None => Verdict::Keep,
+        let judge = |(key, state): &(&LockKey, KeyState<'_>)| {
+            let Some(at) = self.find(key) else { return Verdict::Keep };
+            let end = match state {
+                KeyState::Expiring { value: Some(value), .. } => self.find_end(at, value, &ended_values, peer_notes),
+                _ => None,
+            };
+            self.judge_key(at, *state, end, trip, round)
         };
         found.iter().map(judge).collect()
+    }
+
+    /// What is known about the end of `value` on the key of an entry. Of a value that another node has granted, only its time can be.
+    fn find_end(
+        &self,
+        at: usize,
+        value: &[u8],
+        ended_values: &FastMap<u64, KnownEnd>,
+        peer_notes: Option<&(NoteSet, ClockSample)>,
+    ) -> Option<KnownEnd> {
+        let entry = &self.entries[at];
+        let earlier = ended_values.get(&self.key_and_value_hash(entry, value));
+        if entry.has_library_value() && entry.value() == value {
+            let is_released = entry.kind == EntryKind::LibraryReleased || earlier.is_some_and(|end| end.is_released);
+            return Some(KnownEnd { until: entry.keep_until(), is_released });
+        }
+        let of_peer = || peer_notes.and_then(|(notes, clock)| notes.ended_holds_until(entry, clock));
+        let earlier = earlier.map(|end| KnownEnd { until: entry.earlier_until.max(end.until), ..*end });
+        earlier.or_else(|| of_peer().map(|until| KnownEnd { until, is_released: false }))
     }
 
     fn judge_key(
         &mut self,
         at: usize,
         state: KeyState<'_>,
-        ended_values: &FastMap<u64, MonotonicTime>,
+        end: Option<KnownEnd>,
         trip: RoundTrip,
         round: &RoundState,
     ) -> Verdict {
         let entry = &self.entries[at];
         let lease = live_lease(entry, trip.sent_at);
         let (mut held_until, mut is_conflict) = (MonotonicTime(0), true);
+        let mut lengthening = None;
         if let KeyState::Expiring { value: Some(value), left_ms } = state {
             let expires_at = trip.sent_at.plus_ms(left_ms);
             let retry =
@@ -202,17 +268,15 @@ impl Ledger {
                 None if entry.kind == EntryKind::LibraryLease && entry.value() == value => false,
                 // Nothing shows whether a library's value was written in this epoch.
                 None if round.is_late => false,
-                // Many clients write the same short value, and a node that is missing would not write its own hold back.
-                None if round.has_missed_node && value.len() < MIN_UNIQUE_SET_NX_BYTES => false,
                 None => {
-                    let is_own = entry.kind == EntryKind::LibraryEnded && entry.value() == value;
-                    let earlier = ended_values.get(&self.key_and_value_hash(entry, value));
-                    let earlier = earlier.map(|until| entry.earlier_until.max(*until));
                     // A value that expires later than the ended hold would have is another hold.
-                    is_own
-                        .then_some(entry.keep_until())
-                        .or(earlier)
-                        .is_some_and(|until| expires_at <= until.plus_ms(ENDED_VALUE_EXPIRY_SLACK_MS))
+                    let end = end.filter(|end| expires_at <= end.until.plus_ms(ENDED_VALUE_EXPIRY_SLACK_MS));
+                    lengthening = end.and(lease.as_ref()).map(|(_, until)| RecoveryStep {
+                        key: entry.key(),
+                        expected: Some(value.to_vec()),
+                        lease: Some((value.to_vec(), *until)),
+                    });
+                    end.is_some_and(|end| end.is_released)
                 }
             };
             if has_ended || (lease.is_some() && injected_bug("reclaim-displaces-holder")) {
@@ -223,7 +287,13 @@ impl Ledger {
         if lease.is_none() {
             return Verdict::Keep;
         }
-        let verdict = Verdict::Lost(lost(entry, is_conflict));
+        let verdict = match lengthening {
+            Some(step) => {
+                held_until = held_until.max(entry.until);
+                Verdict::Blocked(step, lost(entry, false))
+            }
+            None => Verdict::Lost(lost(entry, is_conflict)),
+        };
         self.update(at, |entry| {
             entry.end_lease();
             // The key has a holder, whose lease this entry must not outdate in a later recovery.

@@ -11,6 +11,7 @@ use crate::value::MAX_FENCE;
 
 const ROUND_FIELD: &str = "round";
 const NODE_FIELD_PREFIX: &str = "node:";
+const MARK_FIELD_PREFIX: &str = "mark:";
 /// Beyond this number of nodes, those that started first are dropped.
 const NODES_MAX: usize = 256;
 
@@ -60,6 +61,28 @@ pub struct NodeRecord {
     /// How far the node's fences are ahead of the clock, in µs.
     pub fence_offset_us: u64,
     pub fence_floor: u64,
+}
+
+/// A node writes its mark behind its lock writes. Replication and persistence keep a prefix of all writes, so a master that has the mark
+/// has every write that was answered before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mark {
+    /// On the node's own clock.
+    pub at: MonotonicTime,
+    /// Identifies the master's slots at that time. The keys of a slot that it has got since then are later writes.
+    pub slots_hash: u64,
+}
+
+impl Mark {
+    /// The field and the value that store the mark of `node`.
+    pub fn encode(&self, node: &str) -> (String, String) {
+        (format!("{MARK_FIELD_PREFIX}{node}"), format!("{} {:x}", self.at.0, self.slots_hash))
+    }
+
+    fn parse(text: &[u8]) -> Option<Mark> {
+        let (at, slots_hash) = str::from_utf8(text).ok()?.split_once(' ')?;
+        Some(Mark { at: MonotonicTime(at.parse().ok()?), slots_hash: u64::from_str_radix(slots_hash, 16).ok()? })
+    }
 }
 
 /// What limits the values that a node may replace or delete in a round.
@@ -150,6 +173,17 @@ impl Roster {
         self.fields.iter().filter_map(|(field, text)| {
             Some((str::from_utf8(field).ok()?.strip_prefix(NODE_FIELD_PREFIX)?, NodeRecord::parse(text)?))
         })
+    }
+
+    pub fn mark_of(&self, node: &str) -> Option<Mark> {
+        Mark::parse(self.fields.get(format!("{MARK_FIELD_PREFIX}{node}").as_bytes())?)
+    }
+
+    /// The edits that delete the marks of the nodes that `is_gone` selects.
+    pub fn remove_marks(&self, is_gone: impl Fn(&str) -> bool) -> Vec<RosterEdit> {
+        let fields = self.fields.keys().filter_map(|field| str::from_utf8(field).ok());
+        let gone = fields.filter(|field| field.strip_prefix(MARK_FIELD_PREFIX).is_some_and(&is_gone));
+        gone.map(|field| self.edit(field, String::new())).collect()
     }
 
     pub fn phase_of(&self, node: &str) -> Option<Phase> {

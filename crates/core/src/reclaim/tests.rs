@@ -4,7 +4,7 @@ use crate::value::NewValue;
 
 const ROUND: RoundState = RoundState { is_late: false, first_fence: 1000, has_missed_node: false };
 const TOKEN: &[u8] = b"a token that looks unique";
-const ALL: &dyn Fn(&[u8]) -> bool = &|_| true;
+const ALL: RecoveryScope<'static> = RecoveryScope { has_key: &|_| true, mark: MonotonicTime(0) };
 
 fn at(ms: u64) -> MonotonicTime {
     MonotonicTime(ms * 1000)
@@ -32,7 +32,15 @@ fn ended(fence: u64) -> Fact<'static> {
     Fact::Ended { fence: Fence(fence), lease_max_ms: 60_000 }
 }
 
-const ABSENT: Fact<'static> = Fact::Read { state: KeyState::Absent, is_overwrite: false };
+const ABSENT: Fact<'static> = Fact::Read(KeyState::Absent);
+
+fn released(token: &[u8]) -> Fact<'_> {
+    Fact::Deleted { left_ms: 0, token: Some(token) }
+}
+
+fn seen(value: &[u8], left_ms: u64) -> Fact<'_> {
+    Fact::Read(KeyState::Expiring { value: Some(value), left_ms })
+}
 
 /// A ledger with `facts` about one key, each at its time in ms.
 fn ledger(facts: &[(u64, Fact<'_>)]) -> Ledger {
@@ -48,21 +56,28 @@ fn restored(ledger: &Ledger) -> Option<(Vec<u8>, MonotonicTime)> {
 /// What `ledger` does when it finds `value` on the master at 100 ms.
 fn judge(ledger: &mut Ledger, value: &[u8], left_ms: u64, round: RoundState) -> &'static str {
     let state = KeyState::Expiring { value: Some(value), left_ms };
-    match ledger.judge(&[(&key(), state)], trip(100), &round).remove(0) {
+    match ledger.judge(&[(&key(), state)], trip(100), &round, None).remove(0) {
         Verdict::Retry(RecoveryStep { lease: Some(_), .. }) => "replace",
         Verdict::Retry(_) => "delete",
         Verdict::Lost(LostLease { is_conflict: true, .. }) => "conflict",
         Verdict::Lost(_) => "outdated",
+        Verdict::Blocked(..) => "lengthen",
         Verdict::Keep => "keep",
     }
 }
 
 /// Applies the notes of `other` to `own`. The two nodes' clocks differ.
 fn exchange_notes(own: &mut Ledger, other: &Ledger) {
+    exchange_notes_in(ALL, own, other);
+}
+
+fn exchange_notes_in(scope_of_other: RecoveryScope<'_>, own: &mut Ledger, other: &Ledger) -> (NoteSet, ClockSample) {
     let (mut notes, mut set) = (Vec::new(), NoteSet::default());
-    other.collect_notes(ALL, &ClockSample { trip: trip(5100), master_time_us: 1 << 50 }, &mut notes);
+    other.collect_notes(scope_of_other, &ClockSample { trip: trip(5100), master_time_us: 1 << 50 }, &mut notes);
     set.add_encoded(&encode_notes(&notes));
-    own.apply_notes(&set, &ClockSample { trip: trip(100), master_time_us: 1 << 50 }, &ROUND);
+    let clock = ClockSample { trip: trip(100), master_time_us: 1 << 50 };
+    own.apply_notes(&set, &clock, &ROUND);
+    (set, clock)
 }
 
 #[test]
@@ -111,27 +126,72 @@ fn ended_hold_is_deleted_but_an_expired_one_is_not() {
 }
 
 #[test]
-fn every_earlier_value_of_a_library_is_known_to_have_ended() {
-    let busy = || ledger(&[(10, lease(b"first")), (20, ABSENT), (30, lease(b"second")), (40, lease(b"third"))]);
-    assert_eq!(judge(&mut busy(), b"first", 9000, ROUND), "replace");
-    assert_eq!(judge(&mut busy(), b"second", 9000, ROUND), "replace");
+fn only_a_released_token_is_replaced_and_any_other_earlier_value_is_lengthened() {
+    let busy = || ledger(&[(10, lease(TOKEN)), (20, released(TOKEN)), (30, lease(b"second")), (40, lease(b"third"))]);
+    assert_eq!(judge(&mut busy(), TOKEN, 9000, ROUND), "replace");
+    assert_eq!(judge(&mut busy(), b"second", 9000, ROUND), "lengthen");
     assert_eq!(judge(&mut busy(), b"other", 9000, ROUND), "conflict");
 }
 
 #[test]
-fn equal_value_that_may_be_another_hold_is_kept() {
-    let released = |value| ledger(&[(10, lease(value)), (20, ABSENT)]);
-    assert_eq!(judge(&mut released(b"1"), b"1", 9000, ROUND), "delete");
-    assert_eq!(judge(&mut released(b"1"), b"1", 20_000, ROUND), "keep");
-    assert_eq!(judge(&mut released(b"1"), b"1", 9000, RoundState { has_missed_node: true, ..ROUND }), "keep");
-    assert_eq!(judge(&mut released(TOKEN), TOKEN, 9000, RoundState { has_missed_node: true, ..ROUND }), "delete");
-    assert_eq!(judge(&mut released(TOKEN), TOKEN, 9000, RoundState { is_late: true, ..ROUND }), "keep");
+fn value_that_ended_through_another_node_is_lengthened_to_the_end_of_the_lease() {
+    let mut own = ledger(&[(60, lease(b"next"))]);
+    let notes = exchange_notes_in(ALL, &mut own, &ledger(&[(5010, lease(b"1")), (5020, ABSENT)]));
+    let found = KeyState::Expiring { value: Some(b"1"), left_ms: 9000 };
+    let verdict = own.judge(&[(&key(), found)], trip(100), &ROUND, Some(&notes)).remove(0);
+    let Verdict::Blocked(step, lost) = verdict else { panic!("{verdict:?}") };
+    assert_eq!((step.lease, lost.is_conflict), (Some((b"1".to_vec(), at(10_061))), false));
+}
+
+#[test]
+fn only_a_token_whose_release_carried_it_is_deleted() {
+    let ended_by = |value, end| ledger(&[(10, lease(value)), (20, end)]);
+    assert_eq!(judge(&mut ended_by(b"1", ABSENT), b"1", 9000, ROUND), "keep");
+    assert_eq!(judge(&mut ended_by(b"1", released(b"1")), b"1", 9000, ROUND), "keep");
+    assert_eq!(judge(&mut ended_by(TOKEN, ABSENT), TOKEN, 9000, ROUND), "keep");
+    let token = || ended_by(TOKEN, released(TOKEN));
+    assert_eq!(judge(&mut token(), TOKEN, 9000, ROUND), "delete");
+    assert_eq!(judge(&mut token(), TOKEN, 20_000, ROUND), "keep");
+    assert_eq!(judge(&mut token(), TOKEN, 9000, RoundState { has_missed_node: true, ..ROUND }), "delete");
+    assert_eq!(judge(&mut token(), TOKEN, 9000, RoundState { is_late: true, ..ROUND }), "keep");
+    let mut flushed = token();
+    flushed.record_flush(|_| true, trip(30));
+    assert_eq!(judge(&mut flushed, TOKEN, 9000, ROUND), "keep");
+}
+
+#[test]
+fn nothing_before_the_mark_is_looked_at() {
+    let marked = |ms| RecoveryScope { mark: at(ms), ..ALL };
+    let steps = |ledger: &Ledger, ms| {
+        ledger.restore_steps(marked(ms), at(100)).len() + ledger.removal_steps(marked(ms), at(100)).len()
+    };
+    for later in [lease(TOKEN), released(TOKEN), seen(TOKEN, 60_000), ABSENT] {
+        let ledger = ledger(&[(10, lease(TOKEN)), (20, later)]);
+        assert_eq!([15, 21, 22].map(|ms| steps(&ledger, ms)), [1, 1, 0], "{later:?}");
+    }
+    for (mark_of_other_ms, count) in [(5050, 1), (5070, 0)] {
+        let mut own = ledger(&[(10, lease(TOKEN))]);
+        exchange_notes_in(marked(mark_of_other_ms), &mut own, &ledger(&[(5060, seen(TOKEN, 60_000))]));
+        assert_eq!(steps(&own, 50), count, "an extension through another node");
+    }
+}
+
+#[test]
+fn change_through_another_node_is_not_undone() {
+    let after = |own: &[(u64, Fact<'_>)], change| {
+        let mut own = ledger(own);
+        exchange_notes(&mut own, &ledger(&[(5060, change)]));
+        restored(&own).map(|(_, until)| until.0 / 1_000_000)
+    };
+    let granted = (10, lease(b"0"));
+    assert_eq!(after(&[granted], seen(b"1", 9000)), None);
+    assert_eq!(after(&[granted], seen(b"0", 2000)), Some(2));
+    assert_eq!(after(&[granted, (70, seen(b"0", 30_000))], seen(b"0", 2000)), Some(30), "this node extended it later");
 }
 
 #[test]
 fn overwritten_value_is_neither_restored_nor_deleted() {
-    let state = KeyState::Expiring { value: Some(b"done"), left_ms: 500 };
-    let mut data = ledger(&[(10, lease(b"pending")), (20, Fact::Read { state, is_overwrite: true })]);
+    let mut data = ledger(&[(10, lease(b"pending")), (20, seen(b"done", 500))]);
     assert_eq!(restored(&data), None);
     assert_eq!(judge(&mut data, b"pending", 9000, ROUND), "keep");
 }
@@ -167,7 +227,7 @@ fn clock_of_the_master_orders_a_note_that_is_close_to_the_lease() {
         restored(&own).is_some()
     };
     let other = |facts: &[(u64, Fact<'_>)]| timed_ledger(5050, "old", facts);
-    let (fenced, earlier, next, deleted) = (hold(5), hold(4), hold(6), Fact::Deleted { left_ms: 9999 });
+    let (fenced, earlier, next, deleted) = (hold(5), hold(4), hold(6), Fact::Deleted { left_ms: 9999, token: None });
     for granted in [(500, lease(TOKEN)), (500, lease(b"1")), (500, lease(&fenced))] {
         assert!(!is_restored(&[granted], other(&[(501, deleted)])));
         assert!(!is_restored(&[(400, granted.1), granted], other(&[(450, deleted), (501, deleted)])));
@@ -187,7 +247,7 @@ fn clock_of_the_master_orders_a_note_that_is_close_to_the_lease() {
 #[test]
 fn clock_of_a_former_master_does_not_end_a_restored_lease() {
     let mut own = timed_ledger(50, "old", &[(500, lease(&hold(5)))]);
-    own.forget_uncertain_ends(ALL, &ROUND);
+    own.forget_uncertain_ends(ALL.has_key, &ROUND);
     exchange_notes(&mut own, &timed_ledger(5060, "old", &[(100, ended(4)), (600, ABSENT)]));
     assert!(restored(&own).is_some());
 }
@@ -196,34 +256,28 @@ fn clock_of_a_former_master_does_not_end_a_restored_lease() {
 fn library_value_whose_reply_was_overtaken_is_known_to_have_ended() {
     let mut own = timed_ledger(50, "old", &[(500, lease(b"second")), (400, lease(b"first"))]);
     assert_eq!(restored(&own).unwrap().0, b"second");
-    assert_eq!(judge(&mut own, b"first", 9000, ROUND), "replace");
+    assert_eq!(judge(&mut own, b"first", 9000, ROUND), "lengthen");
 }
 
 #[test]
-fn released_value_is_removed_although_another_node_had_extended_it_unnoticed() {
-    let extended = Fact::Read { state: KeyState::Expiring { value: None, left_ms: 60_000 }, is_overwrite: false };
-    let (granted, deleted) = ((10, lease(TOKEN)), Fact::Deleted { left_ms: 59_980 });
-    let verdict = |own: &[(u64, Fact<'_>)], other: &[(u64, Fact<'_>)], left_ms| {
-        let mut own = ledger(own);
-        exchange_notes(&mut own, &ledger(other));
-        judge(&mut own, TOKEN, left_ms, ROUND)
-    };
-    let released = [(5030, extended), (5050, deleted)];
-    assert_eq!(verdict(&[granted], &released, 59_930), "delete");
-    assert_eq!(verdict(&[granted, (60, ABSENT)], &released, 59_930), "delete");
-    assert_eq!(verdict(&[granted, (60, lease(b"next"))], &released, 59_930), "replace");
-    assert_eq!(verdict(&[granted], &[released[0], released[1], (5060, lease(b"next"))], 59_930), "delete");
-    assert_eq!(verdict(&[granted, (50, deleted)], &[released[0]], 59_930), "delete");
-
-    // Each of these is a later hold with the same value.
-    assert_eq!(verdict(&[granted], &released, 62_000), "keep");
-    assert_eq!(verdict(&[granted, (20, ABSENT)], &[released[0]], 59_930), "keep");
+fn released_token_is_removed_by_the_node_that_saw_its_release() {
+    let (granted, extended) = ((10, lease(TOKEN)), (30, seen(TOKEN, 60_000)));
+    let release = (50, Fact::Deleted { left_ms: 59_980, token: Some(TOKEN) });
+    let verdict = |facts: &[(u64, Fact<'_>)], left_ms| judge(&mut ledger(facts), TOKEN, left_ms, ROUND);
+    for before in [&[][..], &[granted], &[extended]] {
+        let with = |later: &[_]| [before, &[release], later].concat();
+        assert_eq!(verdict(&with(&[]), 59_930), "delete");
+        assert_eq!(verdict(&with(&[(60, seen(b"next", 500))]), 59_930), "delete");
+        assert_eq!(verdict(&with(&[(60, lease(b"next"))]), 59_930), "replace");
+        assert_eq!(verdict(&with(&[]), 62_000), "keep", "a later hold with the same value");
+    }
+    assert_eq!(verdict(&[(60, lease(b"next")), release], 59_930), "replace", "replies out of order");
 }
 
 #[test]
 fn note_extends_a_lease_that_another_node_has_renewed() {
     let (mut own, state) = (ledger(&[(50, lease(TOKEN))]), KeyState::Expiring { value: None, left_ms: 60_000 });
-    exchange_notes(&mut own, &ledger(&[(5060, Fact::Read { state, is_overwrite: false })]));
+    exchange_notes(&mut own, &ledger(&[(5060, Fact::Read(state))]));
     assert!((at(60_060)..at(60_200)).contains(&restored(&own).unwrap().1));
 }
 

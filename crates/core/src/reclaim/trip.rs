@@ -2,8 +2,8 @@
 
 use std::num::NonZeroU64;
 
-use super::stable_hash;
 use crate::domain::MonotonicTime;
+use crate::hash::stable_hash;
 
 /// Two clocks are assumed to drift apart by at most this fraction of the elapsed time, which is the kernel's limit for NTP.
 pub(super) const CLOCK_DRIFT_DIVISOR: u64 = 2000;

@@ -129,7 +129,11 @@ impl LockCallBatch {
                 let (request, rule, is_rule_key) = shared.settings.lock_keys.read(|rules| {
                     let rule = rules.find(&key.name, user);
                     let request = acquire::build_request(shared, &args, &key, user, rule);
-                    (request, rule.map(|rule| rule.name.clone()), rule.is_some() || rules.matches(&key.name))
+                    (
+                        request,
+                        rule.map(|rule| rule.name.clone()),
+                        rule.is_some_and(|rule| !rule.detects) || rules.matches(&key.name),
+                    )
                 });
                 match self.enter_fast_path(shared, user, &key, request) {
                     Some(first) => {

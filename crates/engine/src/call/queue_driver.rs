@@ -129,7 +129,9 @@ impl QueueDriver {
         access: LockAccess,
     ) -> Result<Option<HeldLock>, StoreError> {
         match self.read_string_lock(caller, key, access).await {
-            Err(error) => read_collection_lock(&self.shared, caller, key, error).await.map(|lock| Some(lock.held)),
+            Err(error) => {
+                read_collection_lock(&self.shared, caller, key, error, true).await.map(|lock| Some(lock.held))
+            }
             read => read,
         }
     }

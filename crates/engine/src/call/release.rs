@@ -132,8 +132,9 @@ fn end_hold<C: Caller>(
         let (key, owner, grant_input) = (&key, owner.as_ref(), &grant_input);
         let _panic_guard = QueuePanicGuard::new(shards, key, grant_input.queue_id);
         let (name, times) = (owner.map(OwnerId::as_bytes), clock.script_context(grant_input));
-        let freed =
-            store.release(&caller, key, name, fence, &grant_input.candidates, times, settings.is_rule_key(key)).await;
+        // `force` has found that a key of a fair rule is a lock.
+        let is_lock = settings.is_rule_key(key) || (owner.is_none() && settings.is_fair_key(key));
+        let freed = store.release(&caller, key, name, fence, &grant_input.candidates, times, is_lock).await;
         SentRelease { components: &path, client: &by, key, owner, fence, grant_input }.on_result(freed, &service)
     })
 }

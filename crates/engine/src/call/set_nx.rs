@@ -1,5 +1,6 @@
 //! Runs `SET … NX`, `SETNX` and known lock scripts on lock keys through the wait queue. Falls back to the plain command if queueing fails.
 
+use crate::detection::on_lock_attempt;
 use std::future::pending;
 use std::slice;
 use std::sync::Arc;
@@ -50,12 +51,11 @@ impl LockKeyRule {
 }
 
 #[inline]
-pub fn set_nx_from_rule(
-    NodeContext { clock, settings, fair, .. }: &NodeContext,
-    key: &LockKey,
-    rule: &LockKeyRule,
-    args: &SetNxArgs<'_>,
-) -> SetNxRequest {
+pub fn set_nx_from_rule(shared: &NodeContext, key: &LockKey, rule: &LockKeyRule, args: &SetNxArgs<'_>) -> SetNxRequest {
+    let NodeContext { clock, settings, fair, .. } = shared;
+    if rule.detects {
+        on_lock_attempt(shared, key);
+    }
     let wait_ms = settings.cap_wait_ms(rule.set_nx_wait_ms);
     // Only an absolute expiry needs the clock.
     let is_absolute = matches!(args.lease, SetNxExpiry::AtUnixMs(_));
@@ -220,6 +220,7 @@ impl<C: Caller> SetNxCall<'_, C> {
                     self.key,
                     &self.set_nx.value,
                     self.components.shared.now(),
+                    None,
                 );
             }
             return result;
@@ -281,7 +282,7 @@ impl<C: Caller> SetNxCall<'_, C> {
                 Ok(true)
             }
             AcquireResult::NotGranted if set_nx.fair_role == Some(FairRole::FirstAttempt) => {
-                record_refused_attempt(&components.shared, key, &set_nx.value, now);
+                record_refused_attempt(&components.shared, key, &set_nx.value, now, None);
                 Ok(false)
             }
             // Shutdown also gives nil, because a lock library then retries, and reaches another node.

@@ -8,7 +8,7 @@ use crate::history::{HistoryEvent, HistoryKind};
 use crate::hold_id::HoldId;
 use crate::shared::NodeContext;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::fair::KeyProbe;
+use lockgate_core::fair::{KeyProbe, RefusalReply};
 use lockgate_telemetry::events::EventClient;
 
 /// The holders of one key whose clients are kept.
@@ -17,7 +17,7 @@ const HOLDER_TOKENS_MAX: usize = 256;
 const TOKEN_KEPT_MS: u64 = 3_600_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AttemptKind {
+pub enum AttemptKind {
     First,
     /// The poller's first attempt was at `since`.
     Retry {
@@ -27,7 +27,7 @@ pub(super) enum AttemptKind {
 }
 
 /// A call of a lock script.
-pub(super) struct Attempt<'a> {
+pub struct Attempt<'a> {
     pub key: &'a LockKey,
     pub token: &'a Arc<[u8]>,
     pub client: &'a Arc<EventClient>,
@@ -36,20 +36,23 @@ pub(super) struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// `after` is a read of the call's token that followed it.
-    pub fn record(&self, shared: &NodeContext, after: &KeyProbe) {
-        if after.has_token(0) {
-            return update_fair_key(shared, self.key, |state| self.record_grant(shared, state, after));
+    /// `after` is a read that followed the call, and `has_token` says whether it found the call's token. `reply` is the script's.
+    pub fn record(&self, shared: &NodeContext, after: &KeyProbe, has_token: bool, reply: Option<RefusalReply>) {
+        if has_token {
+            return update_fair_key(shared, self.key, |state| self.record_grant(shared, state, after, shared.now()));
         }
         if after.size > 0 {
             if self.kind == AttemptKind::First {
-                record_refused_attempt(shared, self.key, self.token, self.sent_at);
+                record_refused_attempt(shared, self.key, self.token, self.sent_at, reply);
             }
-            inspect_fair_key(shared, self.key, |state| state.queue.on_refusal(after.size, self.sent_at));
+            inspect_fair_key(shared, self.key, |state| {
+                state.queue.on_refusal(after.size, self.sent_at);
+                state.queue.set_refusal_reply(self.token, reply);
+            });
         }
     }
 
-    fn record_grant(&self, shared: &NodeContext, state: &mut KeyState, after: &KeyProbe) {
+    fn record_grant(&self, shared: &NodeContext, state: &mut KeyState, after: &KeyProbe, granted_at: MonotonicTime) {
         let now = shared.now();
         if self.kind == AttemptKind::First && state.queue.is_free() {
             state.queue.on_grant(now);
@@ -57,19 +60,14 @@ impl Attempt<'_> {
         }
         let until = token_expiry(after, now);
         if let Some(stored) = state.tokens.iter_mut().find(|stored| stored.token == *self.token) {
-            (stored.until, stored.unproven_script) = (until, None);
+            stored.until = until;
             return;
         }
         // Earlier holders may have been released through another node.
         let others_max = (after.size as usize).clamp(1, HOLDER_TOKENS_MAX) - 1;
         state.tokens.drain(..state.tokens.len().saturating_sub(others_max));
-        let stored = StoredToken {
-            token: self.token.clone(),
-            client: self.client.clone(),
-            stored_at: now,
-            until,
-            unproven_script: None,
-        };
+        let stored =
+            StoredToken { token: self.token.clone(), client: self.client.clone(), stored_at: granted_at, until };
         let waited_us = if let AttemptKind::Retry { since } = self.kind { Some(now.micros_since(since)) } else { None };
         record_acquired(shared, self.key, &stored, waited_us);
         if shared.fair.reserve_room() {
@@ -78,7 +76,33 @@ impl Attempt<'_> {
     }
 }
 
-pub(super) fn record_acquired(shared: &NodeContext, key: &LockKey, stored: &StoredToken, waited_us: Option<u64>) {
+/// Records a holder whose script ran at `granted_at`, before it was known to take a lock. `probe` has found its token.
+pub fn record_script_holder(
+    shared: &NodeContext,
+    key: &LockKey,
+    (token, client): (&Arc<[u8]>, &Arc<EventClient>),
+    granted_at: MonotonicTime,
+    probe: &KeyProbe,
+) {
+    let attempt = Attempt { key, token, client, kind: AttemptKind::First, sent_at: granted_at };
+    update_fair_key(shared, key, |state| attempt.record_grant(shared, state, probe, granted_at));
+}
+
+/// Records a hold that has ended before its script was known to take a lock.
+pub fn record_script_hold(
+    shared: &NodeContext,
+    key: &LockKey,
+    (token, client): (&Arc<[u8]>, &Arc<EventClient>),
+    granted_at: MonotonicTime,
+    (released_by, released_at): (&EventClient, MonotonicTime),
+) {
+    let stored =
+        StoredToken { token: token.clone(), client: client.clone(), stored_at: granted_at, until: released_at };
+    record_acquired(shared, key, &stored, None);
+    record_released(shared, key, &stored, released_by, released_at);
+}
+
+fn record_acquired(shared: &NodeContext, key: &LockKey, stored: &StoredToken, waited_us: Option<u64>) {
     let event = HistoryEvent::new(HistoryKind::Acquired, &stored.token, stored.stored_at);
     let (hold, client) = (Some(HoldId::from_set_nx_value(&stored.token)), Some(&stored.client.label));
     shared.holds.history.record(key, &HistoryEvent { hold, client, elapsed_us: waited_us, ..event });
@@ -96,6 +120,7 @@ pub(super) fn record_released(
     shared.holds.history.record(key, &HistoryEvent { hold, client: Some(&by.label), elapsed_us, ..event });
 }
 
-pub(super) fn token_expiry(key: &KeyProbe, now: MonotonicTime) -> MonotonicTime {
+/// Until when a token is kept that was read in `key` at `now`.
+pub fn token_expiry(key: &KeyProbe, now: MonotonicTime) -> MonotonicTime {
     now.plus_ms(key.left_ms.unwrap_or(TOKEN_KEPT_MS))
 }

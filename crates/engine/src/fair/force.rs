@@ -1,8 +1,8 @@
 //! `LOCK.FORCE` on the keys of `fair` rules, where a key can be data or a library's hash or sorted set.
 
 use lockgate_core::domain::LockKey;
-use lockgate_resp::protocol::args::encode_command;
 use lockgate_store::StoreError;
+use lockgate_store::plain::call;
 use lockgate_store::reply::Reply;
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::Caller;
@@ -31,7 +31,7 @@ pub async fn force_fair_key<C: Caller>(
                 Err(StoreError::NotALock(key.clone()).into())
             };
         }
-        Err(error) => read_collection_lock(shared, &ctx.client_link, key, error).await?,
+        Err(error) => read_collection_lock(shared, &ctx.client_link, key, error, false).await?,
     };
     let CollectionLock { held, profile: Some(profile), .. } = lock else {
         let line = format!(
@@ -56,13 +56,4 @@ pub async fn force_fair_key<C: Caller>(
         let _ = call(&ctx.client_link, &[b"PUBLISH", &channel, message]).await;
     }
     Ok(Some(LockReply::Integer(1)))
-}
-
-async fn call(caller: &impl Caller, command: &[&[u8]]) -> Result<Reply, StoreError> {
-    let mut request = Vec::new();
-    encode_command(command, &mut request);
-    match Reply::parse(&caller.call(request).await?) {
-        Some(Reply::Error(line)) => Err(StoreError::from_error_line(line)),
-        reply => Ok(reply.unwrap_or(Reply::Nil)),
-    }
 }

@@ -7,29 +7,61 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::messages::HeadMessage;
-use super::table::KeyState;
+use super::table::{KeyState, PollerClient};
 use crate::shared::NodeContext;
-use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::fair::{FirstAttempt, is_token};
+use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel};
+use lockgate_core::fair::{FirstAttempt, HoldEnd, RefusalReply, is_token};
+use lockgate_telemetry::events::EventClient;
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// The catalog is checked for room once in this many sweeps, which bounds how often scripts are sampled anew.
 const SWEEPS_PER_CATALOG_CHECK: u64 = 120;
 
-/// Remembers that a first attempt with `token`, which arrived at `at`, was refused.
-pub fn record_refused_attempt(shared: &NodeContext, key: &LockKey, token: &[u8], at: MonotonicTime) {
+/// Remembers that a first attempt with `token`, which arrived at `at`, was refused. `reply` is that of a script.
+pub fn record_refused_attempt(
+    shared: &NodeContext,
+    key: &LockKey,
+    token: &[u8],
+    at: MonotonicTime,
+    reply: Option<RefusalReply>,
+) {
     if !is_token(token) {
         return;
     }
-    let arrival_us = shared.store.fences().upstream_now_us().saturating_sub(shared.now().micros_since(at));
     let (table, key_hash) = (&shared.fair, key.cached_hash());
-    let forgotten = table
-        .shard(key_hash)
-        .lock()
-        .refusals
-        .insert(table.attempt_hash(key_hash, token), FirstAttempt { arrival_us, at });
+    let attempt = first_attempt(shared, at, reply);
+    let forgotten = table.shard(key_hash).lock().refusals.insert(table.attempt_hash(key_hash, token), attempt);
     table.count_over_limit(forgotten);
     table.has_entries.notify_one();
+}
+
+fn first_attempt(shared: &NodeContext, at: MonotonicTime, reply: Option<RefusalReply>) -> FirstAttempt {
+    let arrival_us = shared.store.fences().upstream_now_us().saturating_sub(shared.now().micros_since(at));
+    FirstAttempt { arrival_us, at, reply }
+}
+
+/// Gives a client the position of its attempt at `first_at`, which came before `key` was known to be a lock. One that has retried
+/// becomes a poller at once, so that later ones wait for it.
+pub fn record_waiter(
+    shared: &NodeContext,
+    key: &LockKey,
+    (token, client): (&Arc<[u8]>, &Arc<EventClient>),
+    first_at: MonotonicTime,
+    retried_at: Option<MonotonicTime>,
+) {
+    let Some(retried_at) = retried_at else { return record_refused_attempt(shared, key, token, first_at, None) };
+    let client = PollerClient { client: client.clone(), priority: PriorityLevel::Normal, turn_changed: Arc::default() };
+    update_fair_key(shared, key, |KeyState { queue, .. }| {
+        if !queue.contains(token) && (queue.len() as u64) < shared.settings.max_queue && shared.fair.reserve_room() {
+            queue.insert(token.clone(), first_attempt(shared, first_at, None), retried_at, client);
+        }
+    });
+}
+
+/// Forgets that the client with `token` waits for `key`, because it has turned out to hold it.
+pub fn remove_poller(shared: &NodeContext, key: &LockKey, token: &[u8]) {
+    shared.fair.take_refusal(key, token, shared.now());
+    update_fair_key(shared, key, |state| state.queue.end_hold(token, HoldEnd::NotAPoller, shared.now()));
 }
 
 /// Tells the pollers of `key` that a first attempt has got the lock.

@@ -3,14 +3,14 @@
 use crate::peers::{RpcArgs, RpcRequest, encode_number};
 use crate::shared::NodeContext;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::fair::{HeadPoller, LeaseArg, LockScriptShape, ScriptDigest};
+use lockgate_core::fair::{HeadPoller, LockScriptShape, ScriptDigest};
 
 /// Names the sender's first poller of a key: whether a lock was just granted, then nothing or its arrival, whether it is held, and in how
 /// many ms it is due.
 pub(super) const RPC_FIRST_POLLER: &str = "poller";
 /// Says how many members a key has after a client's command.
 pub(super) const RPC_KEY_SIZE: &str = "size";
-/// Describes a lock script: its digest, the index of its token, and the kind and number of its [`LeaseArg`].
+/// Describes a lock script: its digest and the words of its [`LockScriptShape`].
 pub(super) const RPC_LOCK_SCRIPT: &str = "script";
 
 pub(super) struct HeadMessage {
@@ -37,23 +37,10 @@ pub(super) fn announce_size(shared: &NodeContext, key: &LockKey, size: u32) {
     shared.rpc.broadcast(&RpcRequest::for_key(RPC_KEY_SIZE, key, [encode_number(size)]));
 }
 
-pub(super) fn announce_lock_script(shared: &NodeContext, digest: ScriptDigest, shape: LockScriptShape) {
-    let (kind, number): (&[u8], u64) = match shape.lease {
-        LeaseArg::Millis(at) => (b"ms", at.into()),
-        LeaseArg::Seconds(at) => (b"s", at.into()),
-        LeaseArg::Fixed(ms) => (b"fixed", ms),
-        LeaseArg::None => (b"none", 0),
-    };
-    let args = [digest.to_vec(), encode_number(shape.token_arg), kind.to_vec(), encode_number(number)];
-    shared.rpc.broadcast(&RpcRequest::new(RPC_LOCK_SCRIPT, args));
+pub fn announce_lock_script(shared: &NodeContext, digest: ScriptDigest, shape: LockScriptShape) {
+    shared.rpc.broadcast(&RpcRequest::new(RPC_LOCK_SCRIPT, [&[digest.to_vec()][..], &shape.to_words()].concat()));
 }
 
 pub(super) fn decode_lock_script(request: &RpcRequest) -> Option<(ScriptDigest, LockScriptShape)> {
-    let lease = match request.arg(2)? {
-        b"ms" => LeaseArg::Millis(request.numeric_arg(3)?),
-        b"s" => LeaseArg::Seconds(request.numeric_arg(3)?),
-        b"fixed" => LeaseArg::Fixed(request.numeric_arg(3)?),
-        _ => LeaseArg::None,
-    };
-    Some((request.arg(0)?.try_into().ok()?, LockScriptShape { token_arg: request.numeric_arg(1)?, lease }))
+    Some((request.arg(0)?.try_into().ok()?, LockScriptShape::from_words(&request.args[1..])?))
 }

@@ -4,6 +4,7 @@ use super::keys::update_fair_key;
 use super::messages::{HeadMessage, RPC_FIRST_POLLER, RPC_KEY_SIZE, RPC_LOCK_SCRIPT, decode_lock_script};
 use crate::peers::{RpcArgs, RpcOrigin, RpcRequest};
 use crate::shared::NodeContext;
+use lockgate_core::fair::ScriptRole;
 
 pub fn answer_peer_rpc(shared: &NodeContext, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
     let (key, now) = (&request.key, shared.now());
@@ -24,7 +25,7 @@ pub fn answer_peer_rpc(shared: &NodeContext, request: &RpcRequest, origin: &RpcO
         }
         RPC_LOCK_SCRIPT => {
             let (digest, shape) = decode_lock_script(request)?;
-            shared.fair.catalog.lock().learn(digest, shape);
+            shared.fair.learn_script(digest, ScriptRole::Lock, shape);
         }
         _ => {}
     }

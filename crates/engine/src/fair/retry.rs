@@ -50,7 +50,7 @@ impl<'a> HeldRetry<'a> {
             update_fair_key_as(shared, key, Some(&turn_changed), |KeyState { queue, .. }| {
                 if let Some(first_attempt) = refusal.filter(|_| !queue.contains(token)) {
                     match (queue.len() as u64) < pollers_max.unwrap_or(shared.settings.max_queue) {
-                        true => queue.insert(token.clone(), first_attempt, client.clone()),
+                        true => queue.insert(token.clone(), first_attempt, first_attempt.at, client.clone()),
                         false => table.count_over_limit(1),
                     }
                 }

@@ -1,4 +1,5 @@
-//! The retry of a lock script. Lockgate cannot know the script's reply to a refusal, so the client gets the reply of a run during its call.
+//! The retry of a lock script. It runs once at most, because a script can do more than take a lock. A retry that is refused without running
+//! gets the reply that its client has had before.
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use super::table::KeyState;
 use crate::call::StopWaiting;
 use crate::context::RequestContext;
 use crate::shared::NodeContext;
-use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel};
-use lockgate_core::fair::{HoldEnd, KeyProbe, ScriptDigest, ScriptHold, ScriptStep, Turn};
+use lockgate_core::domain::{LockKey, PriorityLevel};
+use lockgate_core::fair::{HoldEnd, KeyProbe, RefusalReply, ScriptDigest, ScriptHold, ScriptStep, Turn};
 use lockgate_store::probe::ProbeRequest;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
@@ -20,18 +21,18 @@ use lockgate_upstream::call::{CallError, Caller};
 
 /// How long a first attempt lets a held retry go first on a free lock. That takes a round trip or two.
 const FIRST_ATTEMPT_DELAY_MAX_MS: u64 = 5;
-/// How often a retry in the second half of its hold checks whether it may run for a refusal.
-const PUT_OFF_RUN_CHECK_MS: u64 = 20;
+/// How often a retry that has to run for its refusal checks for a good moment.
+const RUN_CHECK_INTERVAL_MS: u64 = 10;
 
 /// A call of a lock script that depends on the key's pollers.
 pub struct LockScriptCall {
-    pub(super) shared: Arc<NodeContext>,
-    pub(super) key: LockKey,
-    pub(super) token: Arc<[u8]>,
-    pub(super) digest: ScriptDigest,
-    pub(super) is_retry: bool,
-    pub(super) hold_ms: u64,
-    pub(super) pollers_max: Option<u64>,
+    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) key: LockKey,
+    pub(crate) token: Arc<[u8]>,
+    pub(crate) digest: ScriptDigest,
+    pub(crate) is_retry: bool,
+    pub(crate) hold_ms: u64,
+    pub(crate) pollers_max: Option<u64>,
 }
 
 /// The client's command, and a caller with its identity and protocol.
@@ -87,9 +88,7 @@ impl LockScriptCall {
         let Some(changed) = shared.fair.read(key_hash, |state| state.changed.clone()) else { return };
         loop {
             let (change, now) = (changed.notified(), shared.now());
-            if now >= deadline
-                || shared.fair.read(key_hash, |state| state.queue.is_about_to_be_taken(now)) != Some(true)
-            {
+            if now >= deadline || !shared.fair.is_about_to_be_taken(key_hash, now) {
                 return;
             }
             tokio::select! {
@@ -110,57 +109,48 @@ impl LockScriptCall {
             retry.end(HoldEnd::NotAPoller);
             return self.attempt(command, AttemptKind::ByHolder).await.0;
         };
-        let (mut refusal, halfway) = (None, MonotonicTime(retry.started_at.0.midpoint(retry.deadline.0)));
+        let refusal = retry.first_attempt.reply;
         loop {
-            let (turn, now) = (retry.turn(), self.shared.now());
-            let (is_over, has_refusal) = (retry.is_over(stop_waiting), refusal.is_some());
-            let is_reusable =
-                |refusal: &[u8]| !is_time_to_sleep(refusal) && (stop_waiting.is_triggered() || retry.has_timed_retry());
-            let may_reuse_refusal = refusal.as_deref().is_some_and(is_reusable);
-            let (is_collection, half_us) = (key.is_collection(), halfway.micros_since(retry.started_at));
-            let hold = ScriptHold { turn, is_over, has_refusal, may_reuse_refusal, is_collection, halfway, half_us };
+            let turn = retry.turn();
+            let now = self.shared.now();
+            let hold = ScriptHold {
+                turn,
+                is_over: retry.is_over(stop_waiting),
+                may_repeat_refusal: refusal.is_some() && (stop_waiting.is_triggered() || retry.has_timed_retry()),
+                is_collection: key.is_collection(),
+                deadline: retry.deadline,
+            };
             let decide = |state: &KeyState| (state.queue.script_step(hold, now), state.queue.is_free());
             let (step, was_free) =
                 self.shared.fair.read(self.key.cached_hash(), decide).unwrap_or((ScriptStep::Run, true));
-            match step {
-                ScriptStep::Run => {
+            match (step, refusal) {
+                (ScriptStep::Wait, _) => {}
+                (ScriptStep::Refuse, Some(refusal)) => {
+                    retry.end(HoldEnd::Refused);
+                    return Ok(refusal.as_bytes().to_vec());
+                }
+                _ => {
                     let (reply, after) =
                         self.attempt(command, AttemptKind::Retry { since: retry.first_attempt.at }).await;
-                    let end = match after {
+                    retry.end(match after {
                         Some(after) if after.has_token(0) => HoldEnd::Granted,
                         Some(after) if after.size == 0 && was_free => HoldEnd::RefusedWhileFree,
-                        // The lock was released right after the refusal, and the client may have missed the message.
-                        Some(after) if after.size == 0 => {
-                            retry.on_size_read(0, self.shared.now());
-                            refusal = reply.ok();
-                            continue;
-                        }
-                        // Without a refusal that keeps, a hold that went on might end just as the lock is free for an earlier poller.
-                        Some(_) if !is_over && (turn == Turn::First || reply.as_deref().is_ok_and(is_reusable)) => {
-                            refusal = reply.ok();
-                            continue;
-                        }
                         _ => HoldEnd::Refused,
-                    };
-                    retry.end(end);
+                    });
                     return reply;
                 }
-                ScriptStep::Refuse => {
-                    retry.end(HoldEnd::Refused);
-                    return Ok(refusal.unwrap_or_default());
-                }
-                ScriptStep::Wait => {}
             }
             if turn != Turn::BehindHeld && now >= retry.next_read_at() {
                 key = self.read_key(&mut retry, command.service).await.unwrap_or(key);
                 continue;
             }
-            let until = match turn {
-                Turn::BehindHeld if has_refusal => retry.deadline,
-                Turn::BehindHeld => halfway.max(now.plus_ms(PUT_OFF_RUN_CHECK_MS)),
-                _ => retry.next_read_at(),
+            let read_at = if turn == Turn::BehindHeld { retry.deadline } else { retry.next_read_at() };
+            let check_at = if turn == Turn::First || hold.may_repeat_refusal {
+                read_at
+            } else {
+                now.plus_ms(RUN_CHECK_INTERVAL_MS)
             };
-            retry.wait(stop_waiting, if now < halfway { until.min(halfway) } else { until }).await;
+            retry.wait(stop_waiting, read_at.min(check_at)).await;
         }
     }
 
@@ -187,17 +177,16 @@ impl LockScriptCall {
         }
         let (sent_at, after) = (self.shared.now(), self.probe(command.service).await);
         if let Some(after) = &after {
-            if !after.has_token(0) && reply.as_deref().is_ok_and(is_time_to_sleep) {
+            if !after.has_token(0) && reply.as_deref().is_ok_and(RefusalReply::is_time_to_sleep) {
                 inspect_fair_key(&self.shared, &self.key, |state| state.queue.mark_woken_by_message());
             }
-            Attempt { key: &self.key, token: &self.token, client: command.client, kind, sent_at }
-                .record(&self.shared, after);
+            Attempt { key: &self.key, token: &self.token, client: command.client, kind, sent_at }.record(
+                &self.shared,
+                after,
+                after.has_token(0),
+                reply.as_deref().ok().and_then(RefusalReply::new),
+            );
         }
         (reply, after)
     }
-}
-
-/// Whether a refusal is a number other than a flag. That is the holder's lease, for which the client sleeps unless a message wakes it.
-fn is_time_to_sleep(reply: &[u8]) -> bool {
-    reply.starts_with(b":") && !matches!(reply, b":0\r\n" | b":1\r\n" | b":-1\r\n")
 }

@@ -1,5 +1,7 @@
 //! What a node remembers for `fair` rules, within `limits.fair_memory`: scripts, refused first attempts, and each key's pollers and tokens.
 
+use lockgate_core::domain::Db;
+use lockgate_core::fair::{ScriptFacts, ScriptRole};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -31,15 +33,13 @@ pub struct PollerClient {
     pub turn_changed: Arc<Notify>,
 }
 
-/// A token that a script has stored in a key.
+/// A token that a lock script has stored in a key.
 #[derive(Debug)]
 pub(super) struct StoredToken {
     pub token: Arc<[u8]>,
     pub client: Arc<EventClient>,
     pub stored_at: MonotonicTime,
     pub until: MonotonicTime,
-    /// The script, unless it is known to be a lock. It is one if a call that carries the token removes it.
-    pub unproven_script: Option<(ScriptDigest, LockScriptShape)>,
 }
 
 #[derive(Debug)]
@@ -98,17 +98,17 @@ pub struct FairTable {
 }
 
 impl FairTable {
-    /// Half of the memory is for keys, and a quarter each for refusals and scripts.
+    /// Of the memory, 7/16 are for keys, and 1/8 each for refusals and scripts. Detection has the rest.
     pub fn new(bytes_max: u64) -> FairTable {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let shard = |_| {
-            Mutex::new(Shard { keys: KeyHashMap::default(), refusals: RecentRefusals::new(bytes_max / 4 / SHARDS) })
+            Mutex::new(Shard { keys: KeyHashMap::default(), refusals: RecentRefusals::new(bytes_max / 8 / SHARDS) })
         };
         let (shortened_holds, hasher, key_bytes, retries, over_limit, has_entries) = Default::default();
         FairTable {
             shards: std::array::from_fn(shard),
-            catalog: Mutex::new(ScriptCatalog::new(bytes_max / 4)),
-            key_bytes_max: bytes_max / 2,
+            catalog: Mutex::new(ScriptCatalog::new(bytes_max / 8)),
+            key_bytes_max: bytes_max / 16 * 7,
             shortened_holds,
             hasher,
             key_bytes,
@@ -169,6 +169,62 @@ impl FairTable {
         self.shard(key_hash).lock().keys.get(&key_hash).map(read)
     }
 
+    /// Whether `key` has pollers on any node, and whether it has the token of a lock script.
+    pub fn interest_in(&self, key_hash: u64) -> (bool, bool) {
+        self.read(key_hash, |state| (!state.queue.is_empty(), !state.tokens.is_empty())).unwrap_or_default()
+    }
+
+    /// Whether a free lock is about to go to a held retry.
+    pub fn is_about_to_be_taken(&self, key_hash: u64, now: MonotonicTime) -> bool {
+        self.read(key_hash, |state| state.queue.is_about_to_be_taken(now)) == Some(true)
+    }
+
+    /// The keys in `db` that have the token of a lock script.
+    pub fn keys_with_tokens(&self, db: Db) -> Vec<LockKey> {
+        let held = |state: &KeyState| (state.key.db == db && !state.tokens.is_empty()).then(|| state.key.clone());
+        self.shards.iter().flat_map(|shard| shard.lock().keys.values().filter_map(held).collect::<Vec<_>>()).collect()
+    }
+
+    /// Whether the poller with `token` is in a retry.
+    pub fn is_retrying(&self, key: &LockKey, token: &[u8]) -> bool {
+        self.read(key.cached_hash(), |state| state.queue.is_held(token)) == Some(true)
+    }
+
+    /// The digest of the script that a command names with the argument `name`. `digest` computes it.
+    #[inline]
+    pub fn script_digest(&self, name: &[u8], digest: impl FnOnce() -> Option<ScriptDigest>) -> Option<ScriptDigest> {
+        self.catalog.lock().digest(self.hash(name), digest)
+    }
+
+    /// Counts a call of the script with the [`Self::hash`] `name_hash`. `None` if it cannot be kept.
+    pub fn classify_script(
+        &self,
+        name_hash: u64,
+        is_key_undetected: bool,
+        digest: impl FnOnce() -> Option<ScriptDigest>,
+    ) -> Option<ScriptFacts> {
+        let facts = self.catalog.lock().classify(name_hash, is_key_undetected, digest);
+        self.count_over_limit(usize::from(facts.is_none()));
+        facts
+    }
+
+    pub fn script_role(&self, digest: &ScriptDigest) -> Option<(ScriptRole, LockScriptShape)> {
+        self.catalog.lock().role(digest)
+    }
+
+    /// Returns whether the role is news.
+    pub fn learn_script(&self, digest: ScriptDigest, role: ScriptRole, shape: LockScriptShape) -> bool {
+        self.catalog.lock().learn(digest, role, shape)
+    }
+
+    pub fn resample_script(&self, name_hash: u64) {
+        self.catalog.lock().resample(name_hash);
+    }
+
+    pub fn lock_scripts(&self) -> Vec<(ScriptDigest, LockScriptShape)> {
+        self.catalog.lock().lock_scripts().collect()
+    }
+
     pub fn map_pollers<T>(&self, key: &LockKey, map: impl FnMut(ListedPoller<'_, PollerClient>) -> T) -> Vec<T> {
         self.read(key.cached_hash(), |state| state.queue.listed().map(map).collect()).unwrap_or_default()
     }
@@ -193,9 +249,7 @@ impl FairTable {
         key: &LockKey,
         hold: HoldId,
     ) -> Option<(Arc<EventClient>, MonotonicTime, MonotonicTime)> {
-        let is_holder = |stored: &&StoredToken| {
-            stored.unproven_script.is_none() && HoldId::from_set_nx_value(&stored.token) == hold
-        };
+        let is_holder = |stored: &&StoredToken| HoldId::from_set_nx_value(&stored.token) == hold;
         let holder = |state: &KeyState| {
             state.tokens.iter().find(is_holder).map(|stored| (stored.client.clone(), stored.stored_at, stored.until))
         };
@@ -222,7 +276,7 @@ impl FairTable {
         let catalog = self.catalog.lock();
         FairStatus {
             pollers,
-            lock_scripts: catalog.lock_script_count() as u64,
+            lock_scripts: catalog.lock_scripts().count() as u64,
             bytes: (bytes + catalog.size_bytes()) as u64,
             retries: self.retries.load(Ordering::Relaxed),
             over_limit: self.over_limit.load(Ordering::Relaxed),

@@ -1,5 +1,6 @@
 //! Keeps this node's freezes in step with the stored ones and the peers'. While nothing is frozen, it reads them only on request.
 
+use crate::query::known_locks::check_for_earlier_locks;
 use std::rc::Rc;
 
 use lockgate_store::freezes::FreezeSet;
@@ -24,6 +25,8 @@ pub async fn follow_freezes(shared: &NodeContext, queues: &QueueDriver, router: 
             () = freezes.sync_requested.notified() => {}
             () = shared.clock.sleep_ms(SYNC_INTERVAL_MS, None), if has_failed || gets_no_messages || !active.is_empty() => {}
         }
+        // The first lock waits for the first sync.
+        check_for_earlier_locks(shared, router).await;
         let outcome = shared.store.freeze_store().sync(&router.service_caller(router.default_db())).await;
         let before = std::mem::replace(&mut active, freezes.active());
         if before.iter().any(|freeze| !active.contains(freeze)) {

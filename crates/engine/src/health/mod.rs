@@ -60,6 +60,7 @@ impl UpstreamHealth {
             .with_certificate_reasons(&effective_validity_per_file(&self.monitor.certificate_validity(), now_s), now_s)
             .with_unprotected_locks(&self.unprotected_locks(&self.shared.reclaim_status()))
             .with_missing_capabilities(&self.shared.store.capabilities().missing())
+            .with_detection_problems(&self.shared.detection.problems(self.shared.now()))
     }
 
     /// Why no lock can be granted now, if so. One master that would grant a lock of Lockgate's own is enough. A quorum's votes are in the report.

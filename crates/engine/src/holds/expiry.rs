@@ -1,6 +1,9 @@
 //! Tracks lease ends to produce expiry events, while there is a subscriber or an audit log. Nothing else notices the expiry of a lock that
 //! is not released, renewed or waited for. Each node tracks its own grants, and the leader tracks those of dead or unknown nodes.
 
+use crate::hold_id::HoldId;
+use crate::query::lock_scan::LockScanner;
+use lockgate_core::detect::KeyContent;
 use std::rc::Rc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
@@ -13,7 +16,6 @@ use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::router::Router;
 
 use super::leases::{ExpiryCheckStage, TrackedLease};
-use crate::peers::parse_number;
 use crate::shared::NodeContext;
 use crate::value::parse_fence;
 
@@ -27,6 +29,7 @@ const PAUSE_PER_SCAN_TIME: u32 = 4;
 /// Reads locks around the end of their leases, and reports those that expire.
 pub struct ExpiryWatcher<'a> {
     pub shared: &'a NodeContext,
+    pub scanner: &'a LockScanner,
     pub router: &'a Rc<Router>,
 }
 
@@ -65,14 +68,16 @@ impl ExpiryWatcher<'_> {
 
     /// Scans the upstream for held locks and tracks their leases. Does nothing on a cluster or a quorum.
     async fn track_existing_locks(&self) {
-        let (NodeContext { store, settings, .. }, db) = (self.shared, self.router.default_db());
+        let (store, db) = (&self.shared.store, self.router.default_db());
         let service = self.router.service_caller(db);
         let mut args = LockListArgs { cursor: 0, pattern: None, count: Some(KEYS_PER_SCAN_PAGE), owner: None };
         while self.shared.events.has_consumers() && Store::has_single_master(&service) {
             let (begun, sent_at) = (tokio::time::Instant::now(), self.shared.now());
-            let page = store.list_locks(&service, db, &args, |key| settings.is_rule_key(key)).await;
-            let Ok((next, locks)) = page else { return };
-            for (key, held) in locks {
+            let Ok(page) = self.scanner.scan(self.shared, (&service, &service), db, &args).await else { return };
+            for (key, held) in page.strings {
+                if !self.is_lock(&key, &held) {
+                    continue;
+                }
                 let holds = match is_group_marker(&held.value) {
                     true => {
                         store
@@ -85,12 +90,19 @@ impl ExpiryWatcher<'_> {
                 };
                 holds.iter().for_each(|hold| self.track_scanned_lock(&key.for_value(&hold.value), hold, sent_at));
             }
-            args.cursor = parse_number(&next).unwrap_or(0);
+            args.cursor = page.next_cursor;
             if args.cursor == 0 {
                 return;
             }
             tokio::time::sleep(begun.elapsed() * PAUSE_PER_SCAN_TIME).await;
         }
+    }
+
+    /// A library's lock that only another node knows to be one is that node's to report.
+    fn is_lock(&self, key: &LockKey, held: &HeldLock) -> bool {
+        let has_known_holder =
+            self.shared.holds.by_key.open_hold(key).is_some_and(|hold| hold.id == HoldId::from_value(&held.value));
+        self.shared.key_scope(key).is_lock(KeyContent::String { value: &held.value, has_known_holder })
     }
 
     fn track_scanned_lock(&self, key: &LockKey, HeldLock { value, left_ms }: &HeldLock, read_at: MonotonicTime) {

@@ -65,6 +65,10 @@ struct LeaseCheckQueue {
 }
 
 impl LeaseCheckQueue {
+    fn get(&self, key: &LockKey) -> Option<&TrackedLease> {
+        self.by_check_time.get(&(*self.check_time_by_key.get(key)?, key.clone()))
+    }
+
     fn remove(&mut self, key: &LockKey) -> Option<TrackedLease> {
         let due = self.check_time_by_key.remove(key)?;
         self.by_check_time.remove(&(due, key.clone()))
@@ -94,6 +98,19 @@ impl ExpirySchedule {
     /// Stops tracking a released or transferred lock, and returns its lease.
     pub fn remove(&self, key: &LockKey) -> Option<TrackedLease> {
         self.queue.lock().remove(key)
+    }
+
+    /// Like [`Self::remove`], unless the lease is that of a later holder than `owner`.
+    pub fn remove_of(&self, key: &LockKey, owner: &[u8]) {
+        let mut schedule = self.queue.lock();
+        if schedule.get(key).is_some_and(|lease| *lease.owner == *owner) {
+            schedule.remove(key);
+        }
+    }
+
+    /// The owner of the tracked lease on `key`.
+    pub fn owner(&self, key: &LockKey) -> Option<Arc<[u8]>> {
+        self.queue.lock().get(key).map(|lease| lease.owner.clone())
     }
 
     /// Records an extension that shortens the lease to `until`. A longer lease is noticed when the lock is next read.

@@ -6,10 +6,10 @@
 //! The registry is a hint. Locks also end by expiry, by `DEL` or through another node, so read the key before acting on an entry.
 
 mod expiry;
-pub mod forwarded;
 mod index;
 mod leases;
 mod record;
+pub mod releases;
 mod table;
 
 pub use expiry::ExpiryWatcher;
@@ -59,7 +59,7 @@ pub enum HoldEndEvidence {
 impl HoldRegistry {
     pub fn new(clock: Clock, settings: Arc<LockSettings>) -> Self {
         let history = Arc::new(HistoryLog::new(settings.history_bytes_max));
-        let by_key = HoldTable::new(history.clone());
+        let by_key = HoldTable::new(history.clone(), !settings.reclaims());
         let (by_owner, by_user, by_expiry, holds_started, holds_released) = Default::default();
         HoldRegistry { by_key, by_owner, by_user, by_expiry, history, holds_started, holds_released, clock, settings }
     }
@@ -95,6 +95,12 @@ impl HoldRegistry {
         };
         self.holds_released.fetch_add(1, Ordering::Relaxed);
         us
+    }
+
+    /// Counts a release whose hold is already out of the table. `is_foreign` means that it began on another node.
+    pub fn count_release(&self, is_foreign: bool) {
+        self.holds_started.fetch_add(is_foreign.into(), Ordering::Relaxed);
+        self.holds_released.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Removes an ended hold from the per-user index, and from the index of `owner`.

@@ -55,11 +55,6 @@ impl HoldRecord {
         self.expires_at.map(|until| MonotonicTime(until.get()))
     }
 
-    /// Two grants can have the same ID if they write the same `SET NX` value.
-    pub fn is_same_grant(&self, other: &HoldRecord) -> bool {
-        self.id == other.id && self.granted_at() == other.granted_at()
-    }
-
     /// Whether the hold has a lease that has not ended.
     pub fn is_live(&self, now: MonotonicTime) -> bool {
         self.expires_at.is_some_and(|until| until.get() > now.0)

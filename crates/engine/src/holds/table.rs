@@ -1,5 +1,7 @@
 //! One 40-byte record for each granted key: which hold it is, when it began, when it expires and which client took it.
 
+use lockgate_core::domain::Db;
+use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
@@ -24,11 +26,18 @@ const ENDED_HOLDS_KEPT_MAX: usize = 2048;
 const SHARD_SWEEP_INTERVAL_MS: u64 = 1000;
 /// A shard with at least this many records is swept for expired holds whenever it has doubled in size.
 const SHARD_SWEEP_MIN_HOLDS: usize = 64;
+/// Limit on the replaced holds that a shard keeps.
+const REPLACED_HOLDS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 struct HoldShard {
     /// Keyed by the hash of the lock key. If two keys collide, the later grant wins.
     records: KeyHashMap<u64, HoldRecord>,
+    /// The keys of the records, if no lease registry has them.
+    keys: KeyHashMap<u64, LockKey>,
+    /// The latest `SET NX` holds that a grant has replaced, with their key's hash and the time. The next grant can be recorded before the
+    /// release that made room for it.
+    replaced: VecDeque<(u64, HoldRecord, MonotonicTime)>,
     sweep_at_len: usize,
     /// The earliest time at which a full shard is swept again.
     next_sweep: MonotonicTime,
@@ -58,7 +67,22 @@ impl HoldShard {
         self.sweep_at_len = (self.records.len() * 2).clamp(SHARD_SWEEP_MIN_HOLDS, HOLDS_PER_SHARD_MAX);
         self.next_sweep = now.plus_ms(SHARD_SWEEP_INTERVAL_MS);
         self.records.shrink_to(self.sweep_at_len);
+        self.keys.retain(|hash, _| self.records.contains_key(hash));
+        self.keys.shrink_to(self.sweep_at_len.min(2 * self.keys.len()));
         live
+    }
+
+    /// Deadlock detection may still need the connection of a hold that has ended.
+    #[inline]
+    fn end(&mut self, hash: u64) {
+        if !self.keys.is_empty() {
+            self.keys.remove(&hash);
+        }
+        match self.records.entry(hash) {
+            Entry::Occupied(mut hold) if hold.get().connection().is_some() => hold.get_mut().mark_ended(),
+            Entry::Occupied(hold) => drop(hold.remove()),
+            Entry::Vacant(_) => {}
+        }
     }
 
     fn make_room(&mut self, history: &HistoryLog, now: MonotonicTime) -> bool {
@@ -93,11 +117,12 @@ pub struct HoldTable {
     shards: [Mutex<HoldShard>; HOLD_TABLE_SHARDS],
     untracked_grants: LogRateLimiter,
     history: Arc<HistoryLog>,
+    keeps_keys: bool,
 }
 
 impl HoldTable {
-    pub fn new(history: Arc<HistoryLog>) -> Self {
-        HoldTable { history, ..HoldTable::default() }
+    pub fn new(history: Arc<HistoryLog>, keeps_keys: bool) -> Self {
+        HoldTable { history, keeps_keys, ..HoldTable::default() }
     }
 
     /// Records a grant. Returns `false` if the holder merely reacquired the recorded hold. A `SET NX` is always a new hold.
@@ -107,6 +132,10 @@ impl HoldTable {
             drop(shard);
             self.count_untracked_grant();
             return true;
+        }
+        let shard = &mut *shard;
+        if self.keeps_keys {
+            shard.keys.entry(hash).or_insert_with(|| key.clone());
         }
         let hold = match shard.records.entry(hash) {
             Entry::Occupied(known) => known.into_mut(),
@@ -123,7 +152,14 @@ impl HoldTable {
         if !is_repeat {
             record_lease_end(&self.history, hash, hold, now);
         }
-        *hold = HoldRecord::new(new, if is_repeat { hold.granted_at() } else { now }, now);
+        let replaced =
+            std::mem::replace(hold, HoldRecord::new(new, if is_repeat { hold.granted_at() } else { now }, now));
+        if replaced.id.fence().is_none() && !replaced.is_ended() {
+            if shard.replaced.len() == REPLACED_HOLDS_MAX {
+                shard.replaced.pop_front();
+            }
+            shard.replaced.push_back((hash, replaced, now));
+        }
         !is_repeat
     }
 
@@ -152,43 +188,63 @@ impl HoldTable {
         self.update(key, HoldRecord::mark_unverified);
     }
 
-    /// Applies `change` to the key's record, unless another grant has replaced the one of `known`.
-    pub fn update_if_unchanged(&self, key: &LockKey, known: &HoldRecord, change: impl FnOnce(&mut HoldRecord)) {
+    /// Records that a client's command has left the hold `id` with a lease `until` then.
+    pub fn record_lease_end(&self, key: &LockKey, id: HoldId, until: MonotonicTime) {
         self.update(key, |hold| {
-            if hold.is_same_grant(known) {
-                change(hold);
+            if hold.id == id {
+                hold.extend(until);
             }
         });
     }
 
-    pub fn record_end(&self, key: &LockKey, now: MonotonicTime) -> EndedHoldStatus {
-        self.record_end_if(key, now, |_| true)
-    }
-
-    pub fn record_end_if(
+    /// Ends and returns the hold of `key` that a command, sent at `sent_at`, has released. `is_released` gets each hold that it can be, and
+    /// whether another has followed it.
+    pub fn take_released(
         &self,
         key: &LockKey,
-        now: MonotonicTime,
-        is_ending: impl FnOnce(&HoldRecord) -> bool,
-    ) -> EndedHoldStatus {
+        sent_at: MonotonicTime,
+        is_released: impl Fn(&HoldRecord, bool) -> bool,
+    ) -> Option<HoldRecord> {
         let (hash, mut shard) = self.shard(key);
-        let Some(mut hold) = shard.records.remove(&hash) else { return EndedHoldStatus::Unknown };
-        if !is_ending(&hold) {
-            shard.records.insert(hash, hold);
-            return EndedHoldStatus::Unknown;
+        let is_match = |(of_key, hold, at): &(u64, HoldRecord, MonotonicTime)| {
+            *of_key == hash && sent_at <= *at && is_released(hold, true)
+        };
+        if let Some(index) = shard.replaced.iter().position(is_match) {
+            return shard.replaced.remove(index).map(|(_, hold, _)| hold);
         }
+        let hold = shard.records.get(&hash).filter(|hold| !hold.is_ended() && is_released(hold, false))?.clone();
+        shard.end(hash);
+        Some(hold)
+    }
+
+    /// The keys in `db` that this node may hold, if it keeps them. A lease that seems to have run out may have been extended elsewhere.
+    pub fn held_keys(&self, db: Db) -> Vec<LockKey> {
+        let mut keys = Vec::new();
+        for shard in self.shards.iter().map(Mutex::lock) {
+            let is_open = |hash| shard.records.get(hash).is_some_and(|hold| !hold.is_ended());
+            keys.extend(
+                shard
+                    .keys
+                    .iter()
+                    .filter(|(hash, key)| key.db == db && is_open(*hash))
+                    .map(|(_, key)| key.lock().into_owned()),
+            );
+        }
+        keys
+    }
+
+    pub fn record_end(&self, key: &LockKey, now: MonotonicTime) -> EndedHoldStatus {
+        let (hash, mut shard) = self.shard(key);
+        let Some(hold) = shard.records.get(&hash) else { return EndedHoldStatus::Unknown };
         let status = match hold.expires_at() {
             Some(_) if hold.is_live(now) => EndedHoldStatus::Held(now.micros_since(hold.granted_at())),
             Some(_) => {
-                record_lease_end(&self.history, hash, &hold, now);
+                record_lease_end(&self.history, hash, hold, now);
                 EndedHoldStatus::Expired
             }
             None => EndedHoldStatus::Unknown,
         };
-        if hold.connection().is_some() {
-            hold.mark_ended();
-            shard.records.insert(hash, hold);
-        }
+        shard.end(hash);
         status
     }
 
@@ -211,6 +267,13 @@ impl HoldTable {
     /// The key's latest hold, unless this node has seen it end. Its lease may be over.
     pub fn open_hold(&self, key: &LockKey) -> Option<HoldRecord> {
         self.read(key, |hold| (!hold.is_ended()).then(|| hold.clone()))
+    }
+
+    /// The ID of the hold of the key with this hash, if this node believes that it is held.
+    #[inline]
+    pub fn held_id(&self, key_hash: u64, now: impl FnOnce() -> MonotonicTime) -> Option<HoldId> {
+        let shard = self.shards[key_hash as usize % HOLD_TABLE_SHARDS].lock();
+        shard.records.get(&key_hash).filter(|hold| hold.is_held(now())).map(|hold| hold.id)
     }
 
     pub fn count_live_holds(&self, now: MonotonicTime) -> usize {

@@ -10,7 +10,7 @@ use super::signing::MessageEnvelope;
 use super::wire::{encode_resp_array, parse_number};
 
 /// The version of the shared upstream data and node messages that this release writes. Announced as `writes`.
-pub const DATA_FORMAT_VERSION: u64 = 2;
+pub const DATA_FORMAT_VERSION: u64 = 3;
 /// The format that a peer must understand to share an upstream with this node. Announced as `format`. Format 2 only adds keys and
 /// messages, which a node of format 1 ignores.
 const REQUIRED_DATA_FORMAT: u64 = 1;

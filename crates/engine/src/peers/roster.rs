@@ -5,6 +5,7 @@
 //! A peer counts as alive only after it has addressed this node's current subscription, and its sequence numbers must increase. So a
 //! replayed message cannot revive a dead node, remove a live one or repeat a request.
 
+use lockgate_core::domain::FastSet;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -38,6 +39,8 @@ pub struct PeerRoster {
     lost_lease_keepers: VecDeque<String>,
     /// The nodes that have said goodbye, as [`run_name`]s. Older data can still list them.
     stopped_nodes: VecDeque<String>,
+    clean_departures: FastSet<Arc<str>>,
+    locks_lost_at: Option<MonotonicTime>,
     /// How many other connections received this node's latest announcement; `None` until the upstream has said so.
     other_subscribers: Option<usize>,
     /// Identifies this node's current pub/sub subscription, and only increases. A peer must include it in its introduction.
@@ -161,6 +164,7 @@ impl PeerRoster {
             return None;
         }
         if self.peers.get(envelope.from).is_some_and(|known| known.run_id < envelope.run_id) {
+            self.record_departure(envelope.from);
             self.remember_lease_keeper(envelope.from);
         }
         match self.peers.get_mut(envelope.from) {
@@ -380,7 +384,24 @@ impl PeerRoster {
     }
 
     /// Removes a peer and remembers its last sequence number.
+    /// Records that the peer `id` is about to stop, and leaves no lock that the live nodes do not know.
+    pub fn expect_clean_departure(&mut self, id: &str) {
+        self.clean_departures.extend(self.peers.get_key_value(id).map(|(id, _)| id.clone()));
+    }
+
+    /// When a peer was last heard that may have left locks which no live node knows.
+    pub fn locks_lost_at(&self) -> Option<MonotonicTime> {
+        self.locks_lost_at
+    }
+
+    fn record_departure(&mut self, id: &str) {
+        if !self.clean_departures.remove(id) {
+            self.locks_lost_at = self.locks_lost_at.max(self.peers.get(id).map(|peer| peer.last_seen));
+        }
+    }
+
     fn remove_peer(&mut self, id: &str) {
+        self.record_departure(id);
         let Some((id, peer)) = self.peers.remove_entry(id) else { return };
         if self.departed_peer_sequences.len() >= PEERS_MAX {
             self.departed_peer_sequences.clear();
@@ -767,7 +788,7 @@ mod tests {
         let envelope = MessageEnvelope { from: "old", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
         a.on_message(&SigningKey::default().sign(&envelope), at(0));
         let formats: Vec<_> = a.peers().iter().map(|(_, peer)| (peer.format_version, peer.is_compatible)).collect();
-        assert_eq!(formats, [(2, true), (1, true)]);
+        assert_eq!(formats, [(3, true), (1, true)]);
     }
 
     #[test]

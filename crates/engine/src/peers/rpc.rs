@@ -86,6 +86,15 @@ impl PeerRpc {
         responses
     }
 
+    /// Sends `request` to the peers that have at least `format`. The others would not respond, so they are reported as silent at once.
+    pub async fn query_since_format(&self, format: u64, request: RpcRequest) -> RpcResponses {
+        let old_peers = self.membership.peers().into_iter().filter(|(_, peer)| peer.format_version < format);
+        let old_peers: Vec<Arc<str>> = old_peers.map(|(id, _)| id).collect();
+        let mut responses = self.query_all_except(request, &old_peers).await;
+        responses.silent_peers.extend(old_peers);
+        responses
+    }
+
     /// Splits the peers, without those in `except`, into those that can be queried and those that cannot.
     pub fn split_by_reachability(&self, except: &[Arc<str>]) -> (Vec<Arc<str>>, Vec<Arc<str>>) {
         let peers = self.membership.peers().into_iter().filter(|(id, _)| !except.contains(id));

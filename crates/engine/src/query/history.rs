@@ -1,5 +1,9 @@
 //! `LOCK.HISTORY`: collects one key's events from all nodes.
 
+use super::listing::{hide_data, read_lock_state};
+use crate::context::RequestContext;
+use crate::detection::TakeAttempt;
+use lockgate_core::detect::KeyScope;
 use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
@@ -11,7 +15,7 @@ use lockgate_upstream::call::Caller;
 
 use super::clients::{client_fields, query_current_peers};
 use super::holders::history_since_us;
-use crate::call::{LockAccess, LockComponents};
+use crate::call::LockComponents;
 use crate::history::{HistoryEntry, HistoryKind, merge_timeline};
 use crate::hold_id::HoldId;
 use crate::peers::{
@@ -43,13 +47,15 @@ struct NodeHistory {
 }
 
 pub async fn run_lock_history<C: Caller>(
-    LockComponents { shared, queues, .. }: &LockComponents,
-    caller: &C,
+    components: &LockComponents,
+    ctx: &RequestContext<C>,
     key: LockKey,
     count: Option<u64>,
 ) -> CallResult {
+    let (shared, caller) = (&*components.shared, &ctx.client_link);
     // The read also makes the upstream check that the client may read the key.
-    let held = queues.read_lock(caller, &key, LockAccess::Read).await?;
+    let state = read_lock_state(components, caller, &key).await;
+    let (held, _) = if ctx.may_see_data { state? } else { hide_data(shared, &key, state).await? };
     let mut current: Vec<HoldId> = held.iter().map(|held| HoldId::from_value(&held.value)).collect();
     if held.is_some_and(|held| is_group_marker(&held.value)) {
         let holds = shared.store.read_holds(caller, &key, HoldSelection::Some(HOLDERS_MAX)).await?.holds;
@@ -71,6 +77,15 @@ pub async fn run_lock_history<C: Caller>(
         return Ok(array([]));
     }
     missing.sort();
+    // Of the attempts on a key that is not known to be a lock, only the one whose token it has is known to have been granted.
+    if shared.key_scope(&key) == KeyScope::Undetected {
+        let is_shown = |entry: &HistoryEntry| {
+            entry.elapsed_ms.is_some()
+                || entry.kind != HistoryKind::Acquired
+                || entry.hold.is_some_and(|hold| current.contains(&hold))
+        };
+        histories.iter_mut().for_each(|history| history.entries.retain(is_shown));
+    }
     Ok(history_reply(histories, &missing, &current, count as usize))
 }
 
@@ -132,6 +147,14 @@ impl NodeHistory {
             client: ClientLabel::from_bytes(record.client),
             ..entry(record.kind, record.at, record.hold)
         });
+        if shared.key_scope(key) == KeyScope::Undetected {
+            let to_entry = |attempt: &TakeAttempt| HistoryEntry {
+                owner: attempt.token.to_vec(),
+                client: attempt.client.label.clone(),
+                ..entry(HistoryKind::Acquired, attempt.last_at, Some(HoldId::from_set_nx_value(&attempt.token)))
+            };
+            shared.detection.read_attempts(key.db, &key.name, |attempts| entries.extend(attempts.iter().map(to_entry)));
+        }
         let lease_end = holds.by_key.open_hold(key).and_then(|hold| hold.lease_end_event(clock.now()));
         entries.extend(lease_end.map(|event| entry(event.kind, event.at, event.hold)));
         // The ends of shared and counted leases are kept under their hold keys.

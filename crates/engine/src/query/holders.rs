@@ -1,6 +1,7 @@
 //! Finds the client that holds a lock. Only the granting node knows it, and that node's record may be of an earlier hold, so each record is
 //! checked against what was just read from the key.
 
+use lockgate_core::detect::KeyScope;
 use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
@@ -41,7 +42,7 @@ pub struct HolderQuery {
 pub struct Holder {
     pub client: ClientLabel,
     pub node: Arc<str>,
-    /// Unix time.
+    /// Unix time, or 0 if unknown.
     pub granted_at_us: u64,
     /// The key has the lease that this node gave it last.
     has_same_lease: bool,
@@ -83,7 +84,11 @@ impl HolderQuery {
     }
 
     fn answer(&self, shared: &NodeContext, now: MonotonicTime) -> HolderReport {
-        let holder = self.local_holder(shared, now).or_else(|| self.script_holder(shared));
+        let holder = self
+            .local_holder(shared, now)
+            .or_else(|| self.script_holder(shared))
+            .or_else(|| self.undetected_holder(shared))
+            .or_else(|| self.inherited_holder(shared));
         HolderReport { holder, history_since_us: history_since_us(shared, &self.key) }
     }
 
@@ -92,6 +97,38 @@ impl HolderQuery {
         let [granted_at_us, lease_end_us] = [granted_at, until].map(|at| shared.clock.unix_us_at(at));
         let node = shared.membership.local_node().id.clone();
         Some(Holder { client: client.label.clone(), node, granted_at_us, has_same_lease: true, lease_end_us })
+    }
+
+    /// The client that has stored the value of a key that is not known to be a lock.
+    fn undetected_holder(&self, shared: &NodeContext) -> Option<Holder> {
+        let hold = self.hold.filter(|_| shared.key_scope(&self.key) == KeyScope::Undetected)?;
+        shared.detection.read_attempts(self.key.db, &self.key.name, |attempts| {
+            let attempt = attempts.iter().find(|attempt| HoldId::from_set_nx_value(&attempt.token) == hold)?;
+            Some(Holder {
+                client: attempt.client.label.clone(),
+                node: shared.membership.local_node().id.clone(),
+                granted_at_us: shared.clock.unix_us_at(attempt.last_at),
+                has_same_lease: false,
+                lease_end_us: 0,
+            })
+        })
+    }
+
+    /// A library's lock that a stopping node has passed to this one. Its client is unknown.
+    fn inherited_holder(&self, shared: &NodeContext) -> Option<Holder> {
+        let hold = self
+            .hold
+            .filter(|hold| hold.fence().is_none() && self.is_unique && shared.reclaim.has_inherited_leases())?;
+        let leased =
+            shared.store.leases().read_lease(self.key.cached_hash(), self.key.db, &self.key.name, HoldId::from_value);
+        let node = shared.membership.local_node().id.clone();
+        (leased == Some(hold)).then(|| Holder {
+            client: ClientLabel::default(),
+            node,
+            granted_at_us: 0,
+            has_same_lease: false,
+            lease_end_us: 0,
+        })
     }
 
     fn local_holder(&self, shared: &NodeContext, now: MonotonicTime) -> Option<Holder> {

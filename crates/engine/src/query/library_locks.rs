@@ -1,12 +1,12 @@
-//! Tells locks from data under a `fair` rule, whose pattern often matches every key. A key is a lock there if a profile recognizes it, or if
-//! a live node has granted it to one of its holders.
+//! Gathers what [`KeyScope`] needs in order to tell a library's lock from data: whether a node knows its holder, and a profile its content.
 
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use lockgate_core::detect::{KeyContent, KeyScope};
 use lockgate_core::domain::LockKey;
 use lockgate_core::fair::{KeyProbe, LibraryProfile};
-use lockgate_core::value::LockValue;
+use lockgate_core::group::is_group_marker;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::{HeldLock, StoreError};
 use lockgate_upstream::call::Caller;
@@ -27,14 +27,17 @@ pub struct CollectionLock {
 
 /// Whether a string is a lock, given what the nodes know about its holder.
 pub fn is_string_lock(shared: &NodeContext, key: &LockKey, held: &HeldLock, report: &HolderReport) -> bool {
-    report.holder.is_some() || LockValue::parse(&held.value).is_some() || !shared.settings.has_only_fair_rules(key)
+    let content = KeyContent::String { value: &held.value, has_known_holder: report.holder.is_some() };
+    is_group_marker(&held.value) || shared.key_scope(key).is_lock(content)
 }
 
-/// Reads `keys`, which are no strings, and returns those that are locks. A key that the caller may not read is left out.
+/// Reads `keys`, which are no strings, and returns those that are locks, or with `accepts_undetected` may yet turn out to be. A key that
+/// the caller may not read is left out.
 pub async fn read_collection_locks<C: Caller>(
     shared: &NodeContext,
     caller: &C,
     mut keys: Vec<LockKey>,
+    accepts_undetected: bool,
 ) -> Vec<(LockKey, CollectionLock)> {
     keys.retain(|key| shared.settings.is_fair_key(key));
     let probes = join_all(keys.iter().map(|key| ProbeRequest::new(&key.name, [], HOLDERS_MAX).run(caller))).await;
@@ -52,7 +55,11 @@ pub async fn read_collection_locks<C: Caller>(
         let owners: Vec<Arc<[u8]>> = LibraryProfile::holders(&probe).map(Arc::from).collect();
         let is_known: Vec<bool> = reports.by_ref().take(owners.len()).map(|report| report.holder.is_some()).collect();
         let profile = LibraryProfile::of_key(&probe);
-        let shown = is_known.iter().position(|is_known| *is_known).or(profile.map(|_| 0))?;
+        let known = is_known.iter().position(|is_known| *is_known);
+        let scope =
+            shared.key_scope(&key).max(if accepts_undetected { KeyScope::Detected } else { KeyScope::Unmatched });
+        let content = KeyContent::Collection { has_profile: profile.is_some(), has_known_holder: known.is_some() };
+        let shown = scope.is_lock(content).then(|| known.unwrap_or(0))?;
         Some((key, CollectionLock { held: to_held_lock(&owners[shown], &probe), owners, profile }))
     };
     found.into_iter().filter_map(to_lock).collect()
@@ -64,11 +71,12 @@ pub async fn read_collection_lock<C: Caller>(
     caller: &C,
     key: &LockKey,
     error: StoreError,
+    accepts_undetected: bool,
 ) -> Result<CollectionLock, StoreError> {
     if !error.is_wrong_type() || caller.quorum_callers().is_some() {
         return Err(error);
     }
-    let mut locks = Box::pin(read_collection_locks(shared, caller, vec![key.clone()])).await;
+    let mut locks = Box::pin(read_collection_locks(shared, caller, vec![key.clone()], accepts_undetected)).await;
     locks.pop().map(|(_, lock)| lock).ok_or(error)
 }
 

@@ -14,19 +14,23 @@ use lockgate_upstream::call::Caller;
 use super::clients::client_fields;
 use super::holders::{HolderQuery, HolderReport, find_holders};
 use super::library_locks::{is_string_lock, read_collection_lock, read_collection_locks};
+use super::lock_scan::LockScanner;
 use super::pollers::local_waiter_count;
 use super::queue_lengths::{count_waiters, count_waiters_on_peers};
 use crate::call::{LockAccess, LockComponents};
 use crate::context::RequestContext;
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
-use crate::settings::LockKeyRules;
 use crate::shared::NodeContext;
+use lockgate_core::detect::KeyContent;
+use lockgate_store::LockScanPage;
 
 /// A lock's holder, and its owners if it is no string.
 pub(super) type LockState = (Option<HeldLock>, Vec<Arc<[u8]>>);
 
 /// `LOCK.INFO` names this many owners of a group.
 const LISTED_OWNERS_MAX: usize = 100;
+/// It does not repeat the name, which can be a secret such as a session's ID.
+const DATA_KEY_ERROR: &str = "ERR this key is not a lock";
 
 struct DescribedLock {
     held: Option<HeldLock>,
@@ -70,8 +74,42 @@ impl DescribedLock {
     }
 }
 
-pub async fn run_lock_info<C: Caller>(components: &LockComponents, caller: &C, key: LockKey) -> CallResult {
-    describe_lock(&components.shared, caller, &key, read_lock_state(components, caller, &key).await?).await
+pub async fn run_lock_info<C: Caller>(
+    components: &LockComponents,
+    ctx: &RequestContext<C>,
+    key: LockKey,
+) -> CallResult {
+    let shared = &components.shared;
+    let state = read_lock_state(components, &ctx.client_link, &key).await;
+    let state = if ctx.may_see_data { state? } else { hide_data(shared, &key, state).await? };
+    describe_lock(shared, &ctx.client_link, &key, state).await
+}
+
+/// Fails for a key that holds data. If `LOCK.*` calls wait for it, it is shown as held, without its value.
+pub(super) async fn hide_data(
+    shared: &NodeContext,
+    key: &LockKey,
+    state: Result<LockState, StoreError>,
+) -> Result<LockState, StoreError> {
+    let refusal = || StoreError::from_error_line(DATA_KEY_ERROR);
+    let (held, owners) = match state {
+        Ok((Some(held), owners)) => (held, owners),
+        Err(error) if error.is_wrong_type() || matches!(error, StoreError::NotALock(_)) => return Err(refusal()),
+        free_or_failed => return free_or_failed,
+    };
+    let is_lock = if owners.is_empty() {
+        let report = find_holders(shared, &[HolderQuery::new(key, Some(&held))]).await.pop().unwrap_or_default();
+        is_string_lock(shared, key, &held, &report)
+    } else {
+        shared.key_scope(key).has_library_locks()
+    };
+    match is_lock {
+        true => Ok((Some(held), owners)),
+        false if count_waiters(shared, key).await > 0 => {
+            Ok((Some(HeldLock { value: Arc::default(), ..held }), Vec::new()))
+        }
+        false => Err(refusal()),
+    }
 }
 
 pub(super) async fn read_lock_state<C: Caller>(
@@ -81,7 +119,9 @@ pub(super) async fn read_lock_state<C: Caller>(
 ) -> Result<LockState, StoreError> {
     match queues.read_string_lock(caller, key, LockAccess::Read).await {
         Ok(held) => Ok((held, Vec::new())),
-        Err(error) => read_collection_lock(shared, caller, key, error).await.map(|lock| (Some(lock.held), lock.owners)),
+        Err(error) => {
+            read_collection_lock(shared, caller, key, error, true).await.map(|lock| (Some(lock.held), lock.owners))
+        }
     }
 }
 
@@ -102,14 +142,20 @@ pub(super) async fn describe_lock<C: Caller>(
     Ok(lock_info_reply(shared, key, &lock, waiters, &reports.pop().unwrap_or_default()))
 }
 
-pub async fn run_lock_list<C: Caller>(shared: &NodeContext, ctx: &RequestContext<C>, args: LockListArgs) -> CallResult {
-    let (NodeContext { store, settings, .. }, caller) = (shared, &ctx.client_link);
-    let is_rule_key = |key: &LockKey| settings.is_rule_key(key);
-    let ((cursor, strings), collections) = match settings.lock_keys.read(LockKeyRules::has_fair_rules) {
-        true => store.list_locks_and_collections(caller, ctx.db, &args, is_rule_key).await?,
-        false => (store.list_locks(caller, ctx.db, &args, is_rule_key).await?, Vec::new()),
-    };
-    let collections = read_collection_locks(shared, caller, collections).await;
+pub async fn run_lock_list<C: Caller>(
+    shared: &NodeContext,
+    scanner: &LockScanner,
+    ctx: &RequestContext<C>,
+    args: LockListArgs,
+) -> CallResult {
+    let caller = &ctx.client_link;
+    let LockScanPage { next_cursor, mut strings, collections } =
+        scanner.scan(shared, (caller, &ctx.service_link), ctx.db, &args).await?;
+    // The peers are asked about the rest by name, so what cannot be a lock is dropped first.
+    strings.retain(|(key, held)| {
+        shared.key_scope(key).is_lock(KeyContent::String { value: &held.value, has_known_holder: true })
+    });
+    let collections = read_collection_locks(shared, caller, collections, false).await;
     let mut found: Vec<_> = strings.into_iter().map(|(key, held)| (key, held, Vec::new())).collect();
     found.extend(collections.into_iter().map(|(key, lock)| (key, lock.held, lock.owners)));
     found.retain(|(key, ..)| ctx.authorizer.can_read_key(&key.name, ctx.db));
@@ -123,6 +169,9 @@ pub async fn run_lock_list<C: Caller>(shared: &NodeContext, ctx: &RequestContext
     };
     let found = join_all(found.into_iter().map(describe)).await.into_iter().filter_map(Result::transpose);
     let found: Vec<(LockKey, DescribedLock)> = found.collect::<Result<_, StoreError>>()?;
+    if found.is_empty() {
+        return Ok(array([bulk(next_cursor.to_string()), array([])]));
+    }
     let queries: Vec<_> = found.iter().map(|(key, lock)| HolderQuery::new(key, lock.held.as_ref())).collect();
     let (on_peers, reports) = join(count_waiters_on_peers(shared), find_holders(shared, &queries)).await;
     let waiting = |key| on_peers.get(key).unwrap_or(&0).saturating_add(local_waiter_count(shared, key));
@@ -133,7 +182,7 @@ pub async fn run_lock_list<C: Caller>(shared: &NodeContext, ctx: &RequestContext
             !lock.owners.is_empty() || lock.held.as_ref().is_some_and(|held| is_string_lock(shared, key, held, report))
         })
         .map(|((key, lock), report)| lock_info_reply(shared, key, lock, waiting(key), report));
-    Ok(array([LockReply::Bulk(cursor), array(locks)]))
+    Ok(array([bulk(next_cursor.to_string()), array(locks)]))
 }
 
 /// Builds the reply map for one key. It has nil for unknown fields, and for those that differ among the holds of a group. A key that is only
@@ -155,7 +204,7 @@ fn lock_info_reply(
         .as_ref()
         .map(|fields| fields.acquired_at_ms)
         .or(group.map(|group| group.since_ms))
-        .or(holder.map(|holder| holder.granted_at_us / 1000));
+        .or(holder.map(|holder| holder.granted_at_us / 1000).filter(|at_ms| *at_ms > 0));
     let node = fields.as_ref().map(|fields| fields.node).or(holder.map(|holder| holder.node.as_bytes()));
     let [client, client_name, user] = client_fields(holder.map(|holder| &holder.client));
     let (frozen_by, frozen_reason) =

@@ -1,5 +1,8 @@
 //! Adds the pollers of `fair` rules to this node's waiters. The first poller of a key is in its wait queue while its retry is held.
 
+use crate::detection::TakeAttempt;
+use lockgate_core::detect::KeyScope;
+use lockgate_core::domain::PriorityLevel;
 use lockgate_core::domain::{CallId, FastMap, LockKey};
 use lockgate_core::locks::Waiter;
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
@@ -26,6 +29,35 @@ pub fn unqueued_pollers(shared: &NodeContext, key: &LockKey) -> Vec<Waiter> {
         shared.shards.read_queue(key, |queue| pollers.retain(|poller| queue.view().rank_of(&poller.owner).is_none()));
     }
     pollers
+}
+
+/// The clients that keep retrying a key which is not known to be a lock. One of them may have got it by now.
+pub fn undetected_waiters(shared: &NodeContext, key: &LockKey) -> Vec<Waiter> {
+    if shared.key_scope(key) != KeyScope::Undetected {
+        return Vec::new();
+    }
+    let now = shared.now();
+    let to_waiter = |attempt: &TakeAttempt| {
+        let waited_us = now.micros_since(attempt.first_at);
+        let arrival_us = shared.store.fences().upstream_now_us().saturating_sub(waited_us);
+        let position = QueuePosition { arrival_us, first_call_id: CallId(0) };
+        Waiter {
+            rank: WaiterRank::new(
+                PriorityLevel::Normal,
+                position,
+                shared.settings.promote_after_ms.saturating_mul(1000),
+            ),
+            owner: attempt.token.clone(),
+            priority: PriorityLevel::Normal,
+            waited_ms: waited_us / 1000,
+            remaining_wait_ms: None,
+            meta: Default::default(),
+            client: Some(attempt.client.label.clone()),
+        }
+    };
+    shared.detection.read_attempts(key.db, &key.name, |attempts| {
+        attempts.iter().filter(|attempt| attempt.has_retried() && attempt.is_recent(now)).map(to_waiter).collect()
+    })
 }
 
 pub fn local_waiter_count(shared: &NodeContext, key: &LockKey) -> u64 {

@@ -1,6 +1,8 @@
 //! `LOCK.POSITION`, `LOCK.QUEUE`, `LOCK.CANCEL` and `LOCK.PROMOTE`. Each node knows only its own waiters, so these commands query the
 //! peers. The waiters of a peer that does not respond are left out.
 
+use super::pollers::undetected_waiters;
+use lockgate_core::detect::KeyScope;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -131,7 +133,7 @@ impl WaiterCommands {
         key: LockKey,
         count: Option<u64>,
     ) -> CallResult {
-        self.queue_driver.read_lock(&ctx.client_link, &key, LockAccess::Read).await?;
+        let held = self.queue_driver.read_lock(&ctx.client_link, &key, LockAccess::Read).await?;
         let count = count.map_or(usize::MAX, |count| usize::try_from(count).unwrap_or(usize::MAX));
         let me = &self.shared.membership.local_node().id;
         let mut listed: Vec<_> =
@@ -156,6 +158,11 @@ impl WaiterCommands {
                 last_known_rank = Some(last_known_rank.map_or(last.rank, |end| end.min(last.rank)));
             }
             listed.extend(waiters.into_iter().map(|waiter| (waiter, node.clone())));
+        }
+        // Only a poller has no deadline. On an undetected key, its token is data, and it may be the holder by now.
+        if self.shared.key_scope(&key) == KeyScope::Undetected {
+            let is_waiting = |token| ctx.may_see_data && held.as_ref().is_some_and(|held| held.value != token);
+            listed.retain(|(waiter, _)| waiter.remaining_wait_ms.is_some() || is_waiting(waiter.owner.clone()));
         }
         if !injected_bug("skip-queue-merge-sort") {
             listed.sort_by(|a, b| (a.0.rank, &a.1).cmp(&(b.0.rank, &b.1)));
@@ -193,6 +200,7 @@ impl WaiterCommands {
 
     fn local_waiters(&self, key: &LockKey, count: usize) -> Vec<Waiter> {
         let mut waiters = unqueued_pollers(&self.shared, key);
+        waiters.extend(undetected_waiters(&self.shared, key));
         // A poller can enter the queue between the two reads.
         let queued = self
             .shared

@@ -1,5 +1,11 @@
 //! Routes and replicates a client's ordinary Redis commands on lock keys when the upstream is a quorum of masters.
 
+use crate::hold_id::HoldId;
+use crate::holds::releases::Release;
+use futures_util::future::join_all;
+use lockgate_core::detect::KeyScope;
+use lockgate_telemetry::events::EventClient;
+use lockgate_upstream::call::caller::LinkCaller;
 use std::sync::Arc;
 
 use lockgate_core::domain::LockKey;
@@ -62,6 +68,29 @@ impl QuorumWrites {
         let outcome = self.shared.store.quorum_commands().replicate_changes(masters, pending, changes).await;
         keys.iter().for_each(|key| self.queue_driver.recheck_freed_key(key));
         outcome.map_err(store_error_reply)
+    }
+
+    /// Returns what to call once a client's command that may release `keys` has run. It reads them, and reports the holds that have ended.
+    pub fn watch_releases(
+        &self,
+        service: LinkCaller,
+        client: Arc<EventClient>,
+        keys: Vec<LockKey>,
+    ) -> impl FnOnce() + use<> {
+        let shared = self.shared.clone();
+        let sent_at = shared.now();
+        move || {
+            shared.tasks.clone().spawn(Box::pin(async move {
+                let has_peers = !shared.membership.is_alone();
+                let keys = keys.into_iter().filter(|key| has_peers || shared.holds.by_key.open_hold(key).is_some());
+                let report = async |key: LockKey| {
+                    let Ok(held) = shared.store.read_holder(&service, &key, true).await else { return };
+                    let release = Release { key, value: None, client: client.clone(), sent_at };
+                    release.report(&shared, KeyScope::Declared, held.map(|held| HoldId::from_value(&held.value)));
+                };
+                join_all(keys.map(report)).await;
+            }));
+        }
     }
 
     /// Records the values that a client's write has left in `keys` on the masters, for later quorum decisions.

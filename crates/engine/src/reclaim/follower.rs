@@ -131,6 +131,9 @@ impl<'a> MasterFollower<'a> {
             }
             let (min_trusted_fence, refusal) = recovery.run(has_failed_over).await?;
             self.gate.open(&epoch, min_trusted_fence);
+            if !self.shared.store.leases().is_empty() {
+                self.shared.store.leases().request_mark();
+            }
             refusal
         };
         self.roster_slot = master.keys.first_slot();

@@ -1,5 +1,6 @@
 //! An orderly stop. The node's leases stay protected, and later recoveries do not wait for it.
 
+use crate::query::known_locks::announce_departure;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -22,11 +23,13 @@ const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn hand_over_leases(shared: &NodeContext, router: &Rc<Router>) {
     let leases = shared.store.leases();
-    let Some(gate) = leases.gate().filter(|gate| gate.is_active()) else { return };
+    let Some(gate) = leases.gate().filter(|gate| gate.is_active()) else {
+        return announce_departure(shared, false).await;
+    };
     let has_entries = !leases.is_empty();
-    if has_entries {
-        let _ = tokio::time::timeout(PASS_ON_TIMEOUT, pass_to_a_peer(shared, gate)).await;
-    }
+    let is_passed_on =
+        !has_entries || tokio::time::timeout(PASS_ON_TIMEOUT, pass_to_a_peer(shared, gate)).await == Ok(true);
+    announce_departure(shared, is_passed_on).await;
     gate.stop();
     let mut masters = router.lock_masters();
     masters.retain(|master| master.links.is_available() && gate.is_open_at(&master.links.endpoint().address));
@@ -36,7 +39,8 @@ pub async fn hand_over_leases(shared: &NodeContext, router: &Rc<Router>) {
     }
 }
 
-async fn pass_to_a_peer(shared: &NodeContext, gate: &EpochGate) {
+/// Returns whether a peer has accepted them.
+async fn pass_to_a_peer(shared: &NodeContext, gate: &EpochGate) -> bool {
     let leases = shared.store.leases();
     'peers: for peer in reclaiming_peers(shared) {
         // The leases go first, in case time runs out.
@@ -51,14 +55,18 @@ async fn pass_to_a_peer(shared: &NodeContext, gate: &EpochGate) {
                 }
             }
         }
-        return tracing::info!(node = %peer, "passed this node's leases on");
+        tracing::info!(node = %peer, "passed this node's leases on");
+        return true;
     }
+    false
 }
 
 async fn leave_roster(shared: &NodeContext, master: &LockMaster, has_entries: bool) -> Result<(), StoreError> {
     let mut connection = MasterConnection::open(master, shared.store.leases().clone()).await?;
     let (_, roster, _) = connection.update_roster(&[], NotesChange::None).await?;
-    connection.update_roster(&[roster.remove_node(&own_name(shared))], NotesChange::None).await?;
+    let name = own_name(shared);
+    let edits = [roster.remove_marks(|node| node == name), vec![roster.remove_node(&name)]].concat();
+    connection.update_roster(&edits, NotesChange::None).await?;
     if has_entries {
         connection.wait_for_replicas(REPLICATION_TIMEOUT).await?;
     }

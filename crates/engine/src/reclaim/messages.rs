@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use crate::peers::{RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number, parse_number};
 use crate::shared::NodeContext;
-use lockgate_core::domain::LockKey;
+use futures_util::future::LocalBoxFuture;
+use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::reclaim::InheritedHold;
 use lockgate_upstream::epoch::EpochGate;
 
@@ -13,6 +14,8 @@ use lockgate_upstream::epoch::EpochGate;
 const RPC_KEEPS_LEASES: &str = "keeps";
 /// The one-way RPC that says that a round has begun on some master.
 const RPC_ROUND_STARTED: &str = "round";
+/// Says that the sender is about to forward a flush of this database, or of all if there is no argument. The response is empty.
+const RPC_FLUSH: &str = "flush";
 /// Passes on the leases of a node that is stopping: its open epochs, then the database, key, value, remaining ms, age in µs
 /// and ended fence (empty for a lease) of each. The response is an [`Inheritance`].
 const RPC_INHERIT_LEASES: &str = "leases";
@@ -38,6 +41,23 @@ pub async fn announce_leases(shared: &NodeContext) {
 pub fn announce_round(shared: &NodeContext) {
     if !shared.membership.is_alone() {
         shared.rpc.broadcast(&RpcRequest::new(RPC_ROUND_STARTED, []));
+    }
+}
+
+/// A client's flush that the peers have to expect, so that their leases end with it even if the master fails right afterwards.
+pub struct FlushNotice {
+    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) db: Option<Db>,
+}
+
+impl FlushNotice {
+    pub fn send(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.shared
+                .rpc
+                .query_since_format(3, RpcRequest::new(RPC_FLUSH, Vec::from_iter(self.db.map(encode_number))))
+                .await;
+        })
     }
 }
 
@@ -94,19 +114,27 @@ pub fn answer_peer_rpc(shared: &NodeContext, request: &RpcRequest, origin: &RpcO
             shared.store.leases().set_has_peers(true);
             Some(Vec::new())
         }
+        RPC_FLUSH => {
+            let db = request.args.first().map_or(Some(None), |db| parse_number(db).map(Some))?;
+            shared.reclaim.on_flush_sent(db, shared.store.leases().now());
+            Some(Vec::new())
+        }
         RPC_ROUND_STARTED => {
             origin.router.master().report_possible_failover();
             shared.reclaim.rounds_announced.send_replace(());
             None
         }
-        RPC_INHERIT_LEASES => {
-            Some(vec![encode_number(inherit_leases(shared, &request.args).unwrap_or(Inheritance::Refused) as u8)])
-        }
+        RPC_INHERIT_LEASES => Some(vec![encode_number(
+            inherit_leases(shared, origin.sender_id, &request.args).unwrap_or(Inheritance::Refused) as u8,
+        )]),
         _ => None,
     }
 }
 
-fn inherit_leases(shared: &NodeContext, args: &[Vec<u8>]) -> Option<Inheritance> {
+fn inherit_leases(shared: &NodeContext, sender: &str, args: &[Vec<u8>]) -> Option<Inheritance> {
+    // Format 2 also sends the values that have ended otherwise, which must not be deleted.
+    let sends_only_released =
+        shared.membership.roster().peers().get(sender).is_some_and(|peer| peer.format_version >= 3);
     let leases = shared.store.leases();
     let (gate, (epoch_names, args)) = leases.gate().filter(|_| !shared.shards.is_closing()).zip(args.split_first())?;
     let is_open_at_sender = |name: &str| epoch_names.split(|byte| *byte == b' ').any(|open| open == name.as_bytes());
@@ -118,13 +146,14 @@ fn inherit_leases(shared: &NodeContext, args: &[Vec<u8>]) -> Option<Inheritance>
         let lease = InheritedHold {
             key,
             ended_fence: if ended_fence.is_empty() { None } else { Some(parse_number(ended_fence)?) },
-            value: value.clone(),
+            value: if ended_fence.is_empty() || sends_only_released { value.clone() } else { Vec::new() },
             left_ms: parse_number(left_ms)?,
             age_us: parse_number(age_us)?,
         };
         leases.ledger(&lease.key).inherit(&lease, leases.now());
     }
     shared.reclaim.mark_leases_inherited();
+    leases.request_mark();
     gate.request_opening();
     Some(Inheritance::Accepted)
 }

@@ -1,19 +1,20 @@
 //! Reclaim: writes this node's leases back to a master that may have lost them, before any node grants there.
 //!
 //! `masters` runs a `follower` for each master, which opens its epochs. For a new epoch that takes a `recovery`, in which nodes keep in
-//! step through a `round`. Meanwhile `upkeep` and `forwarded` keep the registry true, and at shutdown `hand_over` passes it on.
+//! step through a `round`. Meanwhile `upkeep` keeps the registry true and `marks` records how far each master has got. At shutdown
+//! `hand_over` passes the registry on.
 
 mod follower;
-mod forwarded;
 mod hand_over;
+mod marks;
 mod masters;
 mod messages;
 mod recovery;
 mod round;
 mod upkeep;
 
-pub use forwarded::{LeaseKeeping, RecoveredEpochs};
 pub use hand_over::hand_over_leases;
+pub use marks::write_marks;
 pub use masters::follow_masters;
-pub use messages::answer_peer_rpc;
+pub use messages::{FlushNotice, answer_peer_rpc};
 pub use upkeep::maintain_registry;

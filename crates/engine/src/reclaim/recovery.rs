@@ -1,5 +1,9 @@
 //! Brings one master up to date with this node's ledgers, in step with the other nodes: post notes, delete what has ended, restore leases.
 
+use super::round::own_name;
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::reclaim::{Mark, RecoveryScope};
+use lockgate_store::KeyLayout;
 use std::cmp::Reverse;
 use std::rc::Rc;
 
@@ -31,6 +35,8 @@ pub struct Recovery<'a> {
     member: RoundMember<'a>,
     totals: RecoveryTotals,
     peer_notes: Option<(NoteSet, ClockSample)>,
+    /// The master has every write that was answered before this time.
+    mark: MonotonicTime,
     /// Why some or all leases are unprotected.
     refusal: Option<StoreError>,
     master: &'a LockMaster,
@@ -47,7 +53,16 @@ impl<'a> Recovery<'a> {
         epoch: &'a str,
     ) -> Self {
         let member = RoundMember::new(shared, connection, epoch);
-        Recovery { member, totals: RecoveryTotals::default(), peer_notes: None, refusal: None, master, router, shared }
+        Recovery {
+            member,
+            totals: RecoveryTotals::default(),
+            peer_notes: None,
+            mark: MonotonicTime(0),
+            refusal: None,
+            master,
+            router,
+            shared,
+        }
     }
 
     /// Recovers a new epoch. Returns the lowest fence that a holder may keep, unless the nodes could not recover together, and what the
@@ -104,8 +119,18 @@ impl<'a> Recovery<'a> {
         self.member.roster.min_trusted_fence().max(self.shared.reclaim.min_trusted_fence()).max(own)
     }
 
-    async fn take_part(&mut self, restores: bool, has_failed_over: bool) -> Result<(), RoundError> {
+    async fn read_roster(&mut self) -> Result<(), StoreError> {
         self.member.read().await?;
+        let mark = self.member.roster.mark_of(&own_name(self.shared));
+        let is_valid = |mark: &Mark| {
+            mark.slots_hash == self.master.keys.slots_hash() && self.shared.store.key_layout() != KeyLayout::Sharded
+        };
+        self.mark = mark.filter(is_valid).map_or(MonotonicTime(0), |mark| mark.at);
+        Ok(())
+    }
+
+    async fn take_part(&mut self, restores: bool, has_failed_over: bool) -> Result<(), RoundError> {
+        self.read_roster().await?;
         if !self.member.is_epoch_listed() && !has_failed_over {
             self.member.wait_for_introductions().await;
         }
@@ -147,7 +172,7 @@ impl<'a> Recovery<'a> {
     }
 
     async fn try_report(&mut self) -> Result<(), RoundError> {
-        self.member.read().await?;
+        self.read_roster().await?;
         if self.member.own_phase() == Some(Phase::Done) {
             return Ok(());
         }
@@ -164,7 +189,11 @@ impl<'a> Recovery<'a> {
     fn notes(&self, clock: &ClockSample) -> Vec<u8> {
         let mut notes = Vec::new();
         for ledger in self.shared.store.leases().ledgers() {
-            ledger.lock().collect_notes(&|key| self.master.keys.contains(key), clock, &mut notes);
+            ledger.lock().collect_notes(
+                RecoveryScope { has_key: &|key| self.master.keys.contains(key), mark: self.mark },
+                clock,
+                &mut notes,
+            );
             if notes.len() > NOTES_MAX {
                 notes.select_nth_unstable_by_key(NOTES_MAX, |note| Reverse(note.seen_at_us));
                 notes.truncate(NOTES_MAX);
@@ -188,14 +217,15 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// Ended values go first, on all nodes: a library's value that has ended can equal one that another node restores.
+    /// Ended values go first, on all nodes: a token that was released can have been used again through another node.
     async fn clear_and_restore(&mut self) -> Result<(), RoundError> {
         let (keys, leases) = (&self.master.keys, self.shared.store.leases());
-        self.run_steps(&|ledger| ledger.removal_steps(&|key| keys.contains(key), leases.now())).await?;
+        let scope = RecoveryScope { has_key: &|key| keys.contains(key), mark: self.mark };
+        self.run_steps(&|ledger| ledger.removal_steps(scope, leases.now())).await?;
         self.member.report(Phase::Cleared).await?;
         self.member.wait_for_all(Phase::Cleared).await?;
         if !injected_bug("recovery-restores-nothing") {
-            self.run_steps(&|ledger| ledger.restore_steps(&|key| keys.contains(key), leases.now())).await?;
+            self.run_steps(&|ledger| ledger.restore_steps(scope, leases.now())).await?;
         }
         self.member.report(Phase::Done).await
     }
@@ -242,14 +272,23 @@ impl<'a> Recovery<'a> {
         }
         found.sort_by_key(|(key, _)| leases.ledger_index(key));
         for found in found.chunk_by(|one, next| leases.ledger_index(one.0) == leases.ledger_index(next.0)) {
-            let verdicts = leases.ledger(found[0].0).judge(found, trip, &self.member.roster.round_state());
+            let verdicts = leases.ledger(found[0].0).judge(
+                found,
+                trip,
+                &self.member.roster.round_state(),
+                self.peer_notes.as_ref(),
+            );
             for verdict in verdicts {
                 match verdict {
-                    // The other node deletes the value itself if its hold has ended, and might not live to write it back.
+                    // The other node might not live to write it back.
                     Verdict::Retry(RecoveryStep { key, expected: Some(value), lease: None })
                         if self.is_held_by_peer(&key, &value) => {}
                     Verdict::Retry(step) => retries.push(step),
                     Verdict::Lost(lease) => self.on_lease_lost(&lease),
+                    Verdict::Blocked(step, lease) => {
+                        self.on_lease_lost(&lease);
+                        retries.push(step);
+                    }
                     Verdict::Keep => {}
                 }
             }

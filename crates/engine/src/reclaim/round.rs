@@ -163,6 +163,11 @@ impl<'a> RoundMember<'a> {
         let stopped = listed.filter(|node| self.shared.membership.roster().has_stopped(node));
         edits.extend(stopped.map(|node| self.roster.remove_node(node)));
         edits.extend(self.roster.make_room());
+        // The edit would fail on a mark that is still being written, so only those of nodes that are gone are removed.
+        let is_gone = |node: &str| {
+            node != self.name && self.roster.phase_of(node).is_none() && !peers.iter().any(|peer| peer == node)
+        };
+        edits.extend(self.roster.remove_marks(is_gone));
         let (usage, has_old_peers) =
             (self.shared.store.leases().usage(), !self.shared.reclaim_status().format_1_nodes.is_empty());
         self.record.round = round.number;

@@ -27,7 +27,7 @@ use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
 use crate::error::LockError;
-use crate::fair::FairLocks;
+use crate::forwarded::WriteObserver;
 use crate::freeze;
 use crate::query::{history, holder_list, listing, observe};
 use crate::reply::{CallResult, LockReply};
@@ -43,8 +43,8 @@ impl LockService {
     }
 
     #[inline]
-    pub fn fair_locks(&self) -> FairLocks<'_> {
-        FairLocks(&self.shared)
+    pub fn write_observer(&self) -> WriteObserver<'_> {
+        WriteObserver(&self.shared)
     }
 
     /// Admits or refuses a request of `user`. A refusal is answered, counted and audited when the call runs.
@@ -175,7 +175,7 @@ impl LockService {
             }
             // Boxed, to keep the future small for the frequent commands above.
             LockCommand::Transfer(args) => Box::pin(update::transfer(components, ctx, args)).await,
-            LockCommand::Info { key } => Box::pin(listing::run_lock_info(components, &ctx.client_link, at(key))).await,
+            LockCommand::Info { key } => Box::pin(listing::run_lock_info(components, ctx, at(key))).await,
             LockCommand::Holders { key, owner } => {
                 Box::pin(holder_list::run_lock_holders(components, &ctx.client_link, at(key), owner)).await
             }
@@ -192,9 +192,9 @@ impl LockService {
             }
             LockCommand::Queue { key, count } => Box::pin(queries.list_waiters(ctx, at(key), count)).await,
             LockCommand::History { key, count } => {
-                Box::pin(history::run_lock_history(components, &ctx.client_link, at(key), count)).await
+                Box::pin(history::run_lock_history(components, ctx, at(key), count)).await
             }
-            LockCommand::List(args) => Box::pin(listing::run_lock_list(shared, ctx, args)).await,
+            LockCommand::List(args) => Box::pin(listing::run_lock_list(shared, &self.scanner, ctx, args)).await,
             LockCommand::Force { key } => Box::pin(release::force(components, ctx, at(key))).await,
             LockCommand::AcquireAll(args) => {
                 let (may_wait, mut call) = (args.wait_ms > 0, Box::pin(acquire_all(components, ctx, args, requester)));

@@ -58,6 +58,7 @@ impl LockService {
     pub fn set_rules(&self, rules: LockKeyRules) {
         let (before, now, may_wait) = (self.mode(), rules.global_mode(), rules.allows_waiting());
         self.shared.settings.lock_keys.replace(rules);
+        self.shared.detection.request_sync();
         let waiting = self.shared.shards.total_waiters();
         self.shared.shards.set_waiting_allowed(may_wait, self.shared.now());
         if before != now {
@@ -104,7 +105,7 @@ impl LockService {
         &self.shared.settings.user_limits
     }
 
-    /// Whether any `[[lock_keys]]` rule matches the key's name.
+    /// Whether a `[[lock_keys]]` rule declares the key to be a lock.
     pub fn is_lock_key(&self, key: &LockKey) -> bool {
         self.shared.settings.is_rule_key(key)
     }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures_util::future::LocalBoxFuture;
 
 use super::LockService;
-use crate::reclaim::LeaseKeeping;
 use lockgate_core::domain::LockKey;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::Epoch;
@@ -17,13 +16,6 @@ impl LockService {
     /// The gate that this node's links must pass before they send lock scripts; `None` without reclaim.
     pub fn epoch_gate(&self) -> Option<&Arc<EpochGate>> {
         self.shared.store.leases().gate()
-    }
-
-    /// `None` while neither this node nor a peer keeps leases.
-    #[inline]
-    pub fn lease_keeping(&self) -> Option<LeaseKeeping<'_>> {
-        let leases = self.shared.store.leases();
-        (leases.is_in_use() || (leases.has_peers() && leases.gate().is_some())).then_some(LeaseKeeping(&self.shared))
     }
 
     /// Resolves when the master of `key` has recovered, or cannot be reached. `service` is Lockgate's own caller.

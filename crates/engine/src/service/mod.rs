@@ -4,6 +4,10 @@ mod calls;
 mod control;
 mod leases;
 
+use crate::detection;
+use crate::holds::releases::answer_release_rpc;
+use crate::query::known_locks::answer_known_locks_rpc;
+use crate::query::lock_scan::LockScanner;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -30,6 +34,7 @@ pub struct LockService {
     shared: Arc<NodeContext>,
     components: Arc<LockComponents>,
     queue_queries: WaiterCommands,
+    scanner: LockScanner,
     deadlock_history: DeadlockHistory,
     queue_cleanup: Arc<DeadNodeCleanup>,
     leadership: Leadership,
@@ -43,7 +48,10 @@ pub struct LockService {
 type StartBackgroundTask = for<'a> fn(&'a LockService, &'a Rc<Router>) -> BoxedTask<'a>;
 
 /// The node's background tasks other than the key watcher, with the names that they have in the log.
-const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 9] = [
+const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 12] = [
+    ("detection", |node, router| Box::pin(detection::sync_detected(&node.shared, router))),
+    ("adoption", |node, router| Box::pin(detection::adopt_holders(&node.shared, router))),
+    ("marks", |node, router| Box::pin(reclaim::write_marks(&node.shared, router))),
     ("freezes", |node, router| Box::pin(freeze::follow_freezes(&node.shared, &node.components.queues, router))),
     ("pollers", |node, _| Box::pin(fair::sweep_fair_table(&node.shared))),
     ("reclaim", |node, router| Box::pin(follow_masters(&node.shared, router))),
@@ -54,7 +62,9 @@ const BACKGROUND_TASKS: [(&str, StartBackgroundTask); 9] = [
         Box::pin(DeadlockSearch { shared, deadlocks, history, queue_driver: queues, router }.run())
     }),
     ("quorum masters", |node, router| Box::pin(watch_quorum_masters(&node.shared, &node.components.queues, router))),
-    ("expiry events", |node, router| Box::pin(ExpiryWatcher { shared: &node.shared, router }.run())),
+    ("expiry events", |node, router| {
+        Box::pin(ExpiryWatcher { shared: &node.shared, scanner: &node.scanner, router }.run())
+    }),
     ("health alerts", |node, _| Box::pin(run_health_alerts(&node.shared, &node.upstream_health))),
 ];
 
@@ -65,6 +75,7 @@ impl LockService {
         components.deadlocks.configure(shared.settings.deadlock_mode, shared.settings.victim_policy);
         Arc::new(LockService {
             queue_queries: WaiterCommands { shared: shared.clone(), queue_driver: components.queues.clone() },
+            scanner: LockScanner::default(),
             deadlock_history: DeadlockHistory::new(shared.clone(), components.deadlocks.clone()),
             leadership: Leadership::new(shared.clone(), queue_cleanup.clone()),
             peer_config: PeerConfigSync::new(shared.clone()),
@@ -117,6 +128,9 @@ impl LockService {
             .or_else(|| self.deadlock_history.answer_peer_rpc(request))
             .or_else(|| reclaim::answer_peer_rpc(shared, request, origin))
             .or_else(|| fair::answer_peer_rpc(shared, request, origin))
+            .or_else(|| detection::answer_detection_rpc(shared, request))
+            .or_else(|| answer_release_rpc(shared, request))
+            .or_else(|| answer_known_locks_rpc(shared, request, origin))
             .or_else(|| freeze::answer_freeze_rpc(shared, request))
             .or_else(|| self.leadership.answer_peer_rpc(request))
             .or_else(|| self.peer_config.answer_peer_rpc(request, origin))

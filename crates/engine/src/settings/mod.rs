@@ -71,7 +71,7 @@ pub struct LockSettings {
     pub max_queue: u64,
     /// Limit on the total size of the keys, owners and META of all waiting calls on this node.
     pub waiter_bytes_max: u64,
-    /// Limit on the memory of the scripts, tokens and pollers of `fair` rules.
+    /// Limit on the memory of the pollers of `fair` rules, and of detection.
     pub fair_bytes_max: u64,
     pub owner_bytes_max: LiveSetting,
     pub meta_bytes_max: LiveSetting,
@@ -233,10 +233,10 @@ impl LockSettings {
         self.lock_keys.read(|rules| rules.all_matching(&key.name).any(|rule| rule.fair_hold_ms.is_some()))
     }
 
-    /// Whether a rule applies to the key, and all that can are `fair`. Such a rule does not say that each of its keys is a lock.
-    pub(crate) fn has_only_fair_rules(&self, key: &LockKey) -> bool {
-        self.is_fair_key(key)
-            && self.lock_keys.read(|rules| rules.all_matching(&key.name).all(|rule| rule.fair_hold_ms.is_some()))
+    /// The longest lease that any rule allows a `LOCK.*` call.
+    pub(crate) fn longest_lease_ms(&self) -> u64 {
+        let of_rules = self.lock_keys.read(|rules| rules.all().iter().filter_map(|rule| rule.max_ttl_ms).max());
+        self.max_ttl_ms.get().max(of_rules.unwrap_or(0))
     }
 
     /// The pause after `failures` consecutive failures, which doubles with each.
@@ -259,8 +259,12 @@ impl LockSettings {
     }
 
     /// A quorum does not reclaim: its other masters keep a lock that one of them loses.
+    pub(crate) fn reclaims(&self) -> bool {
+        self.failover.reclaims && self.master_mode == MasterMode::One
+    }
+
     pub(crate) fn lease_registry(&self) -> LeaseRegistry {
-        match self.failover.reclaims && self.master_mode == MasterMode::One {
+        match self.reclaims() {
             true => LeaseRegistry::new(self.failover.memory_bytes, self.max_ttl_ms.get()),
             false => LeaseRegistry::default(),
         }

@@ -7,6 +7,7 @@
 //!
 //! The first row uses the less active of the global mode and the rule's mode. The second uses only the global mode.
 
+use lockgate_core::detect::KeyScope;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -46,6 +47,8 @@ pub struct LockKeyRule {
     pub(crate) set_nx_wait_ms: u64,
     /// How long a poller's retry may be held; `None` unless the rule is `fair`.
     pub fair_hold_ms: Option<u64>,
+    /// The rule's keys are data until they are detected as locks.
+    pub detects: bool,
     pub(crate) default_priority: Option<PriorityLevel>,
     /// How long a client that polls with `SET NX` keeps its queue position between polls.
     pub poller_reservation_ms: u64,
@@ -127,9 +130,26 @@ impl LockKeyRules {
         self.find(name, user).filter(|rule| rule.is_enforced(name))
     }
 
-    /// Whether any rule matches the key, regardless of its mode and users.
+    /// Whether any rule declares the key to be a lock, regardless of its mode and users.
     pub fn matches(&self, name: &[u8]) -> bool {
-        self.rules.iter().any(|rule| rule.pattern.matches(name)) && !companion::is_reserved_key(name)
+        self.scope(name).is_declared()
+    }
+
+    /// What the rules say about the key, regardless of their modes and users. A rule that detects gives [`KeyScope::Undetected`].
+    #[inline]
+    pub fn scope(&self, name: &[u8]) -> KeyScope {
+        let mut scope = KeyScope::Unmatched;
+        for rule in self.rules.iter().filter(|rule| rule.pattern.matches(name)) {
+            scope = scope.max(match rule.fair_hold_ms {
+                _ if rule.detects => KeyScope::Undetected,
+                Some(_) => KeyScope::DeclaredFair,
+                None => KeyScope::Declared,
+            });
+            if !rule.detects && rule.users.is_empty() {
+                break;
+            }
+        }
+        if scope == KeyScope::Unmatched || companion::is_reserved_key(name) { KeyScope::Unmatched } else { scope }
     }
 
     /// The rules that apply to the key for some user.
@@ -158,6 +178,10 @@ impl LockKeyRules {
         self.has_fair_rules
     }
 
+    pub(crate) fn has_detecting_rules(&self) -> bool {
+        self.rules.iter().any(|rule| rule.detects)
+    }
+
     pub(crate) fn all(&self) -> &[LockKeyRule] {
         &self.rules
     }
@@ -180,6 +204,7 @@ impl LockKeyRule {
             rollout_percent: rule.percent as u64,
             set_nx_wait_ms: rule.wait.map_or(0, ms),
             fair_hold_ms: rule.fair.then(|| rule.fair_hold.map_or(0, ms)),
+            detects: rule.detects(),
             default_priority: rule.priority,
             poller_reservation_ms: rule.poll_ticket.map_or(0, ms),
             wait_while_holding: rule.wait_while_holding,

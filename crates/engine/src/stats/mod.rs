@@ -134,8 +134,8 @@ impl LockStats {
                     self.publish_expiry(&before, now);
                 }
             }
-            LockEventKind::Released { .. }
-            | LockEventKind::Forced { .. }
+            LockEventKind::Released { .. } => self.holds.by_expiry.remove_of(key, owner),
+            LockEventKind::Forced { .. }
             | LockEventKind::Transferred { .. }
             | LockEventKind::Expired
             | LockEventKind::Lost { .. } => {

@@ -18,6 +18,7 @@ use crate::reply::{LockReply, array, bulk, integer};
 use crate::shared::NodeContext;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const LISTED_FAMILIES_MAX: usize = 100;
 
 /// A snapshot of this node's metrics. Counters are totals since the node started.
 #[derive(Debug, Clone, PartialEq)]
@@ -87,6 +88,7 @@ impl NodeReports<'_> {
         let peers = membership.roster().peers().len();
         let nodes_lost = membership.roster().dead_peer_count(now);
         let reclaim = self.shared.reclaim_status();
+        let fair = self.shared.fair.status();
         Metrics {
             requests: counts.requests,
             requests_by_outcome: [
@@ -118,7 +120,7 @@ impl NodeReports<'_> {
             is_audit_blocked: self.shared.is_audit_blocked(),
             health_score: u64::from(self.upstream_health.health_report().score),
             unprotected_locks: self.upstream_health.unprotected_locks(&reclaim),
-            fair: self.shared.fair.status(),
+            fair: FairStatus { bytes: fair.bytes + self.shared.detection.size_bytes() as u64, ..fair },
             reclaim,
             reclaim_bytes_max: settings.failover.memory_bytes,
             acquire_latency: counts.duration_histogram(DurationMetric::Acquisition),
@@ -132,6 +134,7 @@ impl NodeReports<'_> {
     pub fn stats_reply(&self) -> LockReply {
         let NodeContext { clock, settings, store, shards, keepalives, holds, stats, .. } = self.shared;
         let (counts, reclaim) = (stats.counters.sum(), self.shared.reclaim_status());
+        let families = self.shared.detection.list_families(LISTED_FAMILIES_MAX);
         let mut rules = sorted_grant_counts(&counts.grants_by_rule);
         // Also list rules that no call has matched, since their pattern may be wrong.
         let all: Vec<Arc<str>> =
@@ -171,6 +174,8 @@ impl NodeReports<'_> {
             ("shadow", self.shadow_reply()),
             ("reclaimed", integer(reclaim.reclaimed)),
             ("reclaim_conflicts", integer(reclaim.conflicts)),
+            ("detected_families", array(families.iter().map(|family| bulk(&family.glob)))),
+            ("detected_family_count", integer(self.shared.detection.family_count() as u64)),
         ])
     }
 

@@ -127,7 +127,7 @@ impl LeaseChecks {
             has_change |= disagrees && !value.flatten().is_some_and(is_group_marker);
             let outdated =
                 self.groups.on_read(&key, value.flatten(), |hold_key| leases.ledger(hold_key).has_lease(hold_key));
-            outdated.iter().for_each(|hold_key| self.shared.store.reclaim_store().request_check(hold_key));
+            outdated.iter().for_each(|hold_key| self.shared.store.leases().request_check(hold_key));
             if needs_lease || disagrees {
                 self.shared.reclaim.request_inspection(key);
             }
@@ -141,7 +141,7 @@ impl LeaseChecks {
         for db in &self.checked_databases {
             let key = LockKey::new(*db, name);
             self.groups.on_key_changed(&key);
-            self.shared.store.reclaim_store().request_check(&key);
+            self.shared.store.leases().request_check(&key);
         }
     }
 
@@ -150,6 +150,7 @@ impl LeaseChecks {
         let leases = self.shared.store.leases();
         self.limit = TrackingLimit::default();
         self.shared.reclaim.on_flush(leases, self.shared.holds.started_hold_count());
+        self.shared.detection.on_flush();
         leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(true, leases.now()));
         leases.request_checks();
     }

@@ -111,6 +111,7 @@ impl NodeMessenger {
             None => self.shared.membership.roster().on_subscribed(now),
             Some(line) => self.shared.store.capabilities().mark_missing(Capability::PubSub, line),
         }
+        self.shared.detection.request_sync();
         // A message about a freeze may have been missed, or the master may have lost one.
         if self.shared.store.freezes().is_loaded() {
             self.shared.store.freezes().sync_requested.notify_one();

@@ -129,7 +129,12 @@ impl Session {
     async fn handle_interruption(&mut self, pause: Interruption) -> Result<(), Disconnected> {
         let conn = &mut self.conn;
         let outcome = match pause {
-            Interruption::SerialCommand(frame, parsed) => run_serially(conn, &mut self.locks, frame, parsed).await,
+            Interruption::SerialCommand(frame, parsed) => {
+                run_serially(conn, &mut self.locks, frame, parsed, None).await
+            }
+            Interruption::SerialWrite(frame, plan) => {
+                Box::pin(run_serially(conn, &mut self.locks, frame, None, Some(plan))).await
+            }
             Interruption::NeedsDedicatedLink(reason) => Box::pin(switch_to_dedicated_link(conn, reason)).await,
             Interruption::BigRequest => {
                 // If no link is available, disconnect: skipping this big command would require reading all of it.

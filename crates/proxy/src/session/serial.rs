@@ -4,22 +4,24 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use super::auth::{
-    AccountOutcome, UNAUTHENTICATED_LIMITS, check_auth_required, forward_stateless, handle_account_command, run_auth,
-    run_hello, run_reset, run_select,
+    AccountOutcome, UNAUTHENTICATED_LIMITS, check_auth_required, forward_stateless, forward_stateless_with,
+    handle_account_command, run_auth, run_hello, run_reset, run_select,
 };
 use super::backend::is_write_command;
 use super::commands::{
     RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, forward_serially_on_dedicated, handle_address_command,
     reveals_server_addresses, run_client_command, run_command_introspection, run_deluser, run_info,
 };
-use super::locks::{LockCommandFilter, Route, plan_fair_script, route_quorum_command, shadow_mode_sink};
-use super::{Backend, Connection, Disconnected, LockClient, SerialError, SerialResult};
+use super::locks::{
+    LockCommandFilter, Route, Sender, read_around, route_quorum_command, send_observed, shadow_mode_sink,
+};
+use super::{Backend, Connection, DedicatedBackend, Disconnected, LockClient, SerialError, SerialResult};
 use crate::clients::ExecutionPath;
 use crate::wire::{
     OK_REPLY, as_byte_slices, build_frame, encoded, error_reply, parse_request_frame, split_args, with_crlf_endings,
 };
 use lockgate_acl::{AuthorizedFrame, Refusal};
-use lockgate_engine::ScriptPlan;
+use lockgate_engine::{Observation, WritePlan};
 use lockgate_resp::commands::lock_args::LockRequest;
 use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::commands::{ArgDependent, DedicatedReason, Handling, LocalCommand};
@@ -27,19 +29,21 @@ use lockgate_resp::protocol::error::ProtocolError;
 use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::request::RequestFrame;
 use lockgate_upstream::connect::Identity;
-use lockgate_upstream::link::ReplySink;
+use lockgate_upstream::link::{Link, ReplySink};
 use lockgate_upstream::links::pools::Lane;
 
 /// A command that makes the session panic, for tests.
 #[cfg(feature = "testing")]
 pub const PANIC_TEST_COMMAND: &[u8] = b"fault.for.a.test";
 
-/// Runs the command at the front of the input. `parsed` is set for a `LOCK.*` command that the fast path has parsed and could not pipeline.
+/// Runs the command at the front of the input. `parsed` is set for a `LOCK.*` command that the fast path has parsed and could not pipeline,
+/// and `plan` for a write that it has planned.
 pub async fn run_serially(
     conn: &mut Connection,
     locks: &mut LockClient,
     frame: RequestFrame,
     parsed: Option<Box<LockRequest>>,
+    plan: Option<WritePlan>,
 ) -> SerialResult {
     conn.worker().task_budget.requests.consume_serial_command();
     let bytes = conn.input.take_command(frame.len);
@@ -73,7 +77,7 @@ pub async fn run_serially(
     }
     match parsed {
         Some(parsed) => Box::pin(run_local_command(conn, locks, LocalCommand::Lock, &command, Some(parsed))).await,
-        None => route_serial_command(conn, locks, &command, &frame).await,
+        None => route_serial_command(conn, locks, &command, &frame, plan).await,
     }
 }
 
@@ -83,6 +87,7 @@ async fn route_serial_command(
     locks: &mut LockClient,
     command: &[u8],
     frame: &AuthorizedFrame,
+    plan: Option<WritePlan>,
 ) -> SerialResult {
     let (name, upstream) = (&command[frame.name_range.clone()], conn.worker().links().upstream_info());
     conn.client.record_writes(command, frame);
@@ -105,32 +110,109 @@ async fn route_serial_command(
         Some(found) if Box::pin(locks.intercept_set_nx(conn, command, found)).await? => return Ok(()),
         _ => {}
     }
-    if let Route::FairScript(script) = filter.route(&upstream.table, command, frame)
-        && let (ScriptPlan::RunSerially(call), _) =
-            plan_fair_script(conn.worker(), &filter, name, script, conn.key().db)
-        && conn.dedicated().is_none()
-        && !frame.has_non_crlf_ending
-        && Box::pin(locks.run_lock_script(conn, command, &call)).await?
-    {
-        return Ok(());
+    let plan = plan.unwrap_or_else(|| {
+        let sender = Sender { client: &conn.client, auth: &conn.auth, filter: &filter, dedicated: conn.dedicated() };
+        locks.plan_write(&sender, upstream.table.find(name), command, frame.arg_count)
+    });
+    let serial = SerialCommand { bytes: command, frame, filter: &filter };
+    match plan {
+        WritePlan::RunSerially(call)
+            if !frame.has_non_crlf_ending && Box::pin(locks.run_lock_script(conn, command, &call)).await? =>
+        {
+            return Ok(());
+        }
+        WritePlan::NotifyPeers(notice) => conn.while_connected(notice.send()).await?,
+        WritePlan::Observe(observation) => return Box::pin(forward_observed(conn, locks, serial, observation)).await,
+        _ => {}
     }
+    if conn.dedicated().is_some_and(|dedicated| dedicated.is_observed_exec(name)) {
+        return Box::pin(exec_observed(conn, locks, serial)).await;
+    }
+    forward(conn, locks, serial, &mut |link, own| link.send(command, sink.as_ref().unwrap_or(own), 1)).await
+}
+
+/// An authorized command that Lockgate does not execute as a lock call.
+#[derive(Clone, Copy)]
+struct SerialCommand<'a> {
+    bytes: &'a [u8],
+    frame: &'a AuthorizedFrame,
+    filter: &'a LockCommandFilter,
+}
+
+/// Forwards a write that concerns a lock, once the lock's master has recovered.
+async fn forward_observed(
+    conn: &mut Connection,
+    locks: &mut LockClient,
+    command: SerialCommand<'_>,
+    mut observation: Box<Observation>,
+) -> SerialResult {
+    let send_plain = &mut |link: &Link, sink: &_| link.send(command.bytes, sink, 1);
+    if let Some(queued) = conn.dedicated_mut().and_then(DedicatedBackend::queued_writes) {
+        queued.add(*observation, command.bytes.len());
+        return forward(conn, locks, command, send_plain).await;
+    }
+    conn.drain_replies().await?;
+    if !locks.wait_for_recovery(conn, &mut observation).await? {
+        return forward(conn, locks, command, send_plain).await;
+    }
+    let is_paused = conn.worker().shared.client_pause.are_writes_paused();
+    if conn.dedicated().is_some() || is_paused || command.frame.has_non_crlf_ending {
+        return read_around(conn, &[*observation], async |conn| forward(conn, locks, command, send_plain).await).await;
+    }
+    let (callers, output) = (locks.callers(&conn.client, &conn.auth).clone(), conn.client.output.clone());
+    let mut observation = Some(observation);
+    let send = &mut |link: &Link, _: &_| {
+        observation.take().into_iter().for_each(|one| send_observed(one, command.bytes, &callers, link, &output));
+    };
+    forward(conn, locks, command, send).await?;
+    // A command that needs a link of its own has not been sent between its reads.
+    observation.inspect(|unused| unused.give_up());
+    Ok(())
+}
+
+/// Runs the `EXEC` of a transaction with commands that concern locks.
+async fn exec_observed(conn: &mut Connection, locks: &mut LockClient, command: SerialCommand<'_>) -> SerialResult {
+    // Writing to a client that has sent its transaction and gone would end the session before `EXEC`.
+    let is_blocked = conn.dedicated().is_some_and(|dedicated| dedicated.state.has_blocking_command());
+    let _delay = (!is_blocked).then(|| conn.client.output.delay_writes());
+    conn.drain_replies().await?;
+    let queued = conn
+        .dedicated_mut()
+        .and_then(DedicatedBackend::queued_writes)
+        .map(|writes| std::mem::take(&mut writes.observations));
+    let mut observations = Vec::new();
+    for mut observation in queued.unwrap_or_default() {
+        if locks.wait_for_recovery(conn, &mut observation).await? {
+            observations.push(observation);
+        }
+    }
+    let send = &mut |link: &Link, sink: &_| link.send(command.bytes, sink, 1);
+    read_around(conn, &observations, async |conn| forward(conn, locks, command, send).await).await
+}
+
+/// Hides addresses, asks the quorum, or else forwards `command` on the link that it needs. `send` puts it on a shared link.
+async fn forward(
+    conn: &mut Connection,
+    locks: &mut LockClient,
+    SerialCommand { bytes: command, frame, filter }: SerialCommand<'_>,
+    send: &mut dyn FnMut(&Link, &Rc<dyn ReplySink>),
+) -> SerialResult {
+    let (name, table) = (&command[frame.name_range.clone()], &filter.upstream().table);
     if (reveals_server_addresses(name) && Box::pin(handle_address_command(conn, name, command)).await?)
-        || (filter.is_quorum() && Box::pin(route_quorum_command(conn, locks, &filter, command)).await?)
+        || (filter.is_quorum() && Box::pin(route_quorum_command(conn, locks, filter, command)).await?)
         || (conn.dedicated().is_some() && Box::pin(forward_serially_on_dedicated(conn, command, frame)).await?)
     {
         return Ok(());
     }
-    // The command needs no lock or quorum handling, so forward it like any other.
-    let handling = match filter.route(&upstream.table, command, frame) {
+    let handling = match filter.route(table.find(name), command, frame) {
         Route::SetNx(found) if matches!(found.args.syntax, SetNxSyntax::Script(_)) => Handling::Script,
-        Route::FairScript(_) => Handling::Script,
         Route::SetNx(_) => Handling::Shared,
         Route::Quorum(handling) | Route::Other(handling) => handling,
     };
     // A command that `CLIENT PAUSE` blocks would block every other session on a shared link.
     let is_paused = conn.dedicated().is_none()
         && conn.worker().shared.client_pause.are_writes_paused()
-        && is_write_command(&upstream.table, name);
+        && is_write_command(table, name);
     let reason = match handling {
         Handling::Disconnect => return Err(SerialError::Disconnected),
         Handling::Local(local) if frame.has_non_crlf_ending => {
@@ -141,7 +223,7 @@ async fn route_serial_command(
         _ if is_paused => DedicatedReason::Blocking,
         // The upstream may close the connection for a line end other than CR LF, so the command must not use a shared link.
         _ if frame.has_non_crlf_ending => DedicatedReason::Unknown,
-        _ => return Box::pin(run_on_shared_link(conn, handling, command, sink)).await,
+        _ => return Box::pin(run_on_shared_link(conn, handling, command, send)).await,
     };
     locks.has_used_blocking_command |= handling == Handling::Dedicated(DedicatedReason::Blocking);
     Box::pin(run_on_dedicated_link(conn, reason, command, frame)).await
@@ -156,7 +238,7 @@ async fn inline_to_multibulk(conn: &mut Connection, line: &[u8]) -> SerialResult
     };
     // Forward the line unchanged: as a multibulk it would exceed the unauthenticated limits and get a different error.
     if conn.auth.needs_upstream_login() && exceeds_unauthenticated_limits(&argv) {
-        return forward_stateless(conn, line, None).await.map(|()| None);
+        return forward_stateless(conn, line).await.map(|()| None);
     }
     let command = encoded(&as_byte_slices(&argv));
     Ok(parse_request_frame(&command).map(|frame| (command, frame)))
@@ -195,7 +277,7 @@ async fn run_on_shared_link(
     conn: &mut Connection,
     handling: Handling,
     command: &[u8],
-    sink: Option<Rc<dyn ReplySink>>,
+    send: &mut dyn FnMut(&Link, &Rc<dyn ReplySink>),
 ) -> SerialResult {
     match handling {
         Handling::ByArgs(ArgDependent::AnyMaster) => {
@@ -212,7 +294,7 @@ async fn run_on_shared_link(
         }
         _ => {}
     }
-    forward_stateless(conn, command, sink).await
+    forward_stateless_with(conn, command, send).await
 }
 
 async fn run_on_dedicated_link(

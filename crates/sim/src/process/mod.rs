@@ -7,6 +7,7 @@
 //!
 //! `wait_queue` tests a single wait queue without a process, and covers far more event orders.
 
+mod application;
 mod bugs;
 mod checker;
 mod clients;
@@ -32,6 +33,7 @@ use tokio::sync::Notify;
 use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::Instant;
 
+use self::application::{APPLICATION_PREFIX, ApplicationLog, run_application};
 use self::bugs::BugTriggers;
 use self::checker::{Check, Checker, Key, RunStats};
 use self::clients::{Client, PastHold};
@@ -94,6 +96,7 @@ pub struct World {
     /// The queue keys that a stale replica has restored and that have existed ever since. They may stay until they expire.
     restored_queues: RefCell<Vec<Key>>,
     bug_triggers: RefCell<BugTriggers>,
+    application: RefCell<ApplicationLog>,
 }
 
 impl World {
@@ -126,6 +129,7 @@ impl World {
             start_count: Cell::new(0),
             restored_queues: RefCell::default(),
             bug_triggers: RefCell::default(),
+            application: RefCell::default(),
             plan,
         });
         // `LOCKGATE_WIRE=1` adds the upstream commands to the trace.
@@ -149,6 +153,10 @@ impl World {
     fn on_changes(&self, changes: &[Change], server: &Server) {
         for change in changes {
             let mut checker = self.checker.borrow_mut();
+            if change.key.starts_with(APPLICATION_PREFIX.as_bytes()) {
+                self.application.borrow_mut().check(change).unwrap_or_else(|violation| checker.fail(violation));
+                continue;
+            }
             let is_master_unknown =
                 matches!(change.cause, ChangeCause::Client(client) if server.has_not_identified_master(client));
             checker.check_fence_origin(change, change.cause != self.direct_cause() && is_master_unknown);
@@ -248,6 +256,8 @@ impl World {
             .map(|client_id| self.tasks.spawn_local(Client::new(self.clone(), client_id, rng.u64(..)).run()))
             .collect();
         let faults = self.tasks.spawn_local(faults::inject_faults(self.clone(), rng.u64(..)));
+        let application =
+            self.plan.has_data.then(|| self.tasks.spawn_local(run_application(self.clone(), rng.u64(..))));
         self.advance(Duration::from_millis(self.plan.duration_ms)).await;
         if self.checker(|checker| checker.counts.faults > 0) {
             self.advance(TIME_AFTER_RECOVERY).await;
@@ -255,6 +265,7 @@ impl World {
         self.is_finished.set(true);
         let mut tasks = clients;
         tasks.push(faults);
+        tasks.extend(application);
         while !tasks.iter().all(JoinHandle::is_finished) {
             self.advance(CHECK_INTERVAL).await;
         }
@@ -297,7 +308,8 @@ impl World {
     /// Checks that the upstream has only permanent keys, and those that are `excused`.
     fn assert_no_keys_left(&self, excused: &[Key]) {
         for key in self.upstream_keys(b"").into_iter().filter(|key| !excused.contains(key)) {
-            let is_permanent = [b"lockgate:fence", &b"lockgate:leader"[..], ROSTER_KEY].contains(&&key[..])
+            let is_permanent = [b"lockgate:fence", &b"lockgate:leader"[..], b"lockgate:detected", ROSTER_KEY]
+                .contains(&&key[..])
                 || key.starts_with(b"data:");
             assert!(is_permanent, "seed {}: {} is left behind", self.seed, key.escape_ascii());
         }

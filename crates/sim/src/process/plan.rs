@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::application::APPLICATION_PREFIX;
 use super::checker::ClientId;
 use super::faults::Faults;
 use lockgate_config::{Config, DeadlockModeConfig, RuleConfig, VictimConfig};
@@ -105,7 +106,7 @@ pub struct Plan {
     has_users: bool,
     /// Clients send some commands directly to the upstream.
     pub has_direct_commands: bool,
-    /// Clients sometimes store plain data under a key that others lock.
+    /// Clients sometimes store plain data under a key that others lock, and an application runs beside them.
     pub has_data: bool,
     /// Clients also pipeline lock commands.
     pub has_pipelines: bool,
@@ -245,6 +246,9 @@ impl Plan {
             (Duration::from_millis(DEFAULT_TTL_MS), Duration::from_millis(MAX_TTL_MS));
         config.lock_keys = self.rules().chain([&DEFAULT_RULE]).map(|rule| self.rule_config(rule)).collect();
         config.lock_keys.extend(self.has_pipelines.then(|| RuleConfig::for_pattern(&format!("{PRIVATE_PREFIX}*"))));
+        let application =
+            RuleConfig { fair: true, detect: Some(true), ..RuleConfig::for_pattern(&format!("{APPLICATION_PREFIX}*")) };
+        config.lock_keys.extend(self.has_data.then_some(application));
         config
     }
 

@@ -1,5 +1,6 @@
 //! Implements [`LockStore`] for a quorum of masters. Operations that need several rounds of voting have files of their own.
 
+use crate::scan::keep_if_held;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -153,7 +154,7 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
     }
 
     /// Scans the masters one after another; the cursor encodes the current master's index. A lock is listed only for the earliest master
-    /// that has it.
+    /// on which it is read. Only the first master has data, so the keys of the others are all read.
     fn list_locks(self, request: &'a ScanRequest<'a>) -> BoxedResult<'a, LockScanPage> {
         Box::pin(async move {
             let count = self.masters.count() as u64;
@@ -165,20 +166,21 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
                 page => page?,
             };
             let reads = keys.into_iter().map(async |key| {
-                for master in earlier {
+                let is_read_on_first = (request.select)(&key).as_string;
+                if index == 0 && !is_read_on_first {
+                    return Ok(None);
+                }
+                for master in earlier.iter().skip(usize::from(!is_read_on_first)) {
                     if send(master, &[b"EXISTS", &key.name]).await.is_ok_and(|reply| reply == b":1\r\n") {
                         return Ok(None);
                     }
                 }
-                let held = self.read_holder(&key, ReadMode::Plain, (request.is_rule_key)(&key)).await;
-                request.keep_if_lock(key, held)
+                let held = self.read_holder(&key, ReadMode::Plain, true).await;
+                keep_if_held(key, held)
             });
-            let locks = join_all(reads).await.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
-            let cursor = match String::from_utf8_lossy(&cursor).parse::<u64>() {
-                Ok(cursor @ 1..) => cursor * count + index,
-                _ => (index + 1) % count,
-            };
-            Ok((cursor.to_string().into_bytes(), locks))
+            let strings = join_all(reads).await.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
+            let next_cursor = if cursor > 0 { cursor * count + index } else { (index + 1) % count };
+            Ok(LockScanPage { next_cursor, strings, collections: Vec::new() })
         })
     }
 

@@ -1,12 +1,12 @@
 //! The upstream operations of reclaim: those of a recovery on a connection of its own, and the reads that keep the registry true.
 
 mod connection;
-mod forwarded;
+
 mod observe;
 mod steps;
 
 pub use connection::{MasterConnection, NotesChange};
-pub use forwarded::{ForwardedWrite, WriteEffect};
+
 pub use observe::ReclaimStore;
 pub use steps::StepOutcome;
 
@@ -15,7 +15,7 @@ use crate::reply::Reply;
 use lockgate_core::reclaim::KeyState;
 
 /// Reads the clock of the shard that has the script's key.
-const TIME_SCRIPT: &[u8] = b"return redis.call('TIME')";
+pub(crate) const TIME_SCRIPT: &[u8] = b"return redis.call('TIME')";
 
 /// Parses what `lua/inspect.lua` and `lua/reclaim.lua` report about a key.
 fn parse_key_state(reply: &Reply) -> Result<KeyState<'_>> {

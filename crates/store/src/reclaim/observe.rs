@@ -1,5 +1,10 @@
 //! Reads keys on which a lease may have changed without a lock script.
 
+use crate::companion;
+use crate::error::unexpected_reply;
+use crate::plain::call;
+use lockgate_core::reclaim::Mark;
+use lockgate_upstream::cluster::slot::Slot;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -9,7 +14,6 @@ use super::parse_key_state;
 use crate::companion::KeyLayout;
 use crate::error::Result;
 use crate::group::GroupArgs;
-use crate::lease_registry::LeaseRegistry;
 use crate::script::{self, ScriptArgs};
 use crate::scripted::runner::ScriptRunner;
 use lockgate_core::domain::LockKey;
@@ -78,19 +82,38 @@ impl ReclaimStore<'_> {
                 }
                 state => state,
             };
-            self.runner.leases.record(key, Fact::Read { state, is_overwrite: false }, &receipt)?;
+            self.runner.leases.record(key, Fact::Read(state), &receipt)?;
         }
         Ok(())
     }
 
-    /// Schedules a read of `key`, whose change could not be observed.
-    pub fn request_check(&self, key: &LockKey) {
-        request_check(&self.runner.leases, key);
+    /// Writes `node`'s mark into the roster of the master with `first_slot`, if its epoch is open. The mark goes over a link that was identified,
+    /// because on a master that is yet to be recovered it would vouch for lost writes.
+    pub async fn write_mark(
+        &self,
+        caller: &LinkCaller,
+        first_slot: Option<Slot>,
+        node: &str,
+        slots_hash: u64,
+    ) -> Result<()> {
+        let [roster, _] = companion::roster_keys(first_slot);
+        let caller = self.runner.pin_to_identified_master(caller, &roster).await?;
+        let pinned = if caller.is_cluster() { caller.pin_to_link_for_key(&roster) } else { Some(caller.clone()) };
+        let Some(pinned) = pinned.filter(|_| self.open_epoch(&caller, &roster).is_some()) else { return Ok(()) };
+        let (field, value) = Mark { at: self.runner.leases.now(), slots_hash }.encode(node);
+        call(&pinned, &[b"HSET", &roster, field.as_bytes(), value.as_bytes()]).await.map(drop)
     }
-}
 
-pub(super) fn request_check(leases: &LeaseRegistry, key: &LockKey) {
-    if leases.ledger(key).on_key_changed(key) {
-        leases.request_checks();
+    /// Enters a library's lock into the registry that was taken before it was known to be one. `tokens` are those that may hold it.
+    /// Returns the index of the one that does, and the rest of its lease.
+    pub async fn adopt(&self, caller: &LinkCaller, key: &LockKey, tokens: &[&[u8]]) -> Result<Option<(usize, u64)>> {
+        let encode = |_| Ok((&*script::INSPECT, ScriptArgs::new(&[&key.name], &[])));
+        let (reply, receipt) = self.runner.run_admitted(caller, &key.name, encode).await?;
+        let reply = reply?;
+        let state = parse_key_state(reply.as_array()?.first().ok_or_else(unexpected_reply)?)?;
+        let KeyState::Expiring { value: Some(value), left_ms } = state else { return Ok(None) };
+        let Some(index) = tokens.iter().position(|token| *token == value) else { return Ok(None) };
+        self.runner.recorder(&receipt).lease(key, value, left_ms)?;
+        Ok(Some((index, left_ms)))
     }
 }

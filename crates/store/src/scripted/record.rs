@@ -127,7 +127,7 @@ impl ReplyRecorder<'_> {
         let lease_ms = match expiry {
             SetNxExpiry::AfterMs(ms) => ms,
             SetNxExpiry::AtUnixMs(at_ms) => at_ms.saturating_sub(self.fences.upstream_now_us() / 1000),
-            SetNxExpiry::Never => return self.record(key, Fact::Read { state: KeyState::Data, is_overwrite: false }),
+            SetNxExpiry::Never => return self.record(key, Fact::Read(KeyState::Data)),
         };
         self.record(key, Fact::Lease { value, fence: Fence(0), lease_ms, is_renewal: false })
     }

@@ -19,7 +19,7 @@ use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::connect::{Credentials, Identity, LinkKey, auth_check_command, is_noauth, service_credentials};
-use lockgate_upstream::link::ReplySink;
+use lockgate_upstream::link::{Link, ReplySink};
 use lockgate_upstream::links::auth_check::AnonymousAccess;
 
 /// How long the first client waits for the upstream's command table. After that, Lockgate authorizes commands without the table.
@@ -64,9 +64,18 @@ async fn query_auth_required(conn: &mut Connection) -> SerialResult {
 }
 
 /// Forwards a stateless command unchanged on the current link. On a shared link, the reply passes through `sink` if one is given.
-pub async fn forward_stateless(conn: &mut Connection, command: &[u8], sink: Option<Rc<dyn ReplySink>>) -> SerialResult {
+pub async fn forward_stateless(conn: &mut Connection, command: &[u8]) -> SerialResult {
+    forward_stateless_with(conn, command, &mut |link, sink| link.send(command, sink, 1)).await
+}
+
+/// Like [`forward_stateless`]. On a shared link, `send` is called once with the link and the sink for the client's reply.
+pub async fn forward_stateless_with(
+    conn: &mut Connection,
+    command: &[u8],
+    send: &mut dyn FnMut(&Link, &Rc<dyn ReplySink>),
+) -> SerialResult {
     // Once the upstream stops requiring a password, no unauthenticated link can be opened, so the client needs its new identity.
-    while !poll_fn(|cx| conn.poll_forward_stateless(cx, command, sink.as_ref())).await? {
+    while !poll_fn(|cx| conn.poll_forward_stateless(cx, command, send)).await? {
         check_auth_required(conn).await?;
     }
     Ok(())

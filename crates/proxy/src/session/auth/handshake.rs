@@ -144,7 +144,7 @@ pub async fn run_reset(conn: &mut Connection, args: &[&[u8]]) -> SerialResult {
 /// Forwards a command that the upstream should reject. It avoids shared links, whose state would change if the command succeeded.
 pub async fn forward_on_separate_link(conn: &mut Connection, command: &[u8]) -> SerialResult {
     if conn.dedicated().is_some() {
-        return forward_stateless(conn, command, None).await;
+        return forward_stateless(conn, command).await;
     }
     check_auth_required(conn).await?;
     let reply = conn.call_on_separate_link(Router::available_master, conn.auth.validation_link_key(), command).await?;

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use super::acl_recheck::AclRecheckState;
 use super::plan::{DedicatedPlan, plan_dedicated_command};
+use super::queued_writes::QueuedWrites;
 use super::replies::ReplyReader;
 use super::state::{
     CommandEffect, ConnectionModes, ConnectionState, DeferredCommandArgs, ExpectedReply, LinkCleanup, StateChange,
@@ -49,6 +50,8 @@ pub struct DedicatedBackend {
     pub streamed_command: Option<(DedicatedPlan, PartialCommandPermit)>,
     /// Data for authorizing commands again when permissions change. Only for Lockgate's own users.
     pub acl_recheck: Option<Box<AclRecheckState>>,
+    /// Set from `MULTI` until `EXEC` or `DISCARD` is sent.
+    queued_writes: Option<QueuedWrites>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -72,6 +75,7 @@ impl DedicatedBackend {
             is_client_caching_pending: false,
             event_subscriptions: SubscriptionGuard::new(client.worker.lock_service().events()),
             streamed_command: None,
+            queued_writes: None,
             acl_recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.user_list_version))),
         }
     }
@@ -112,6 +116,18 @@ impl DedicatedBackend {
     /// Whether a push can be sent to the client without splitting a frame.
     pub fn is_between_frames(&self) -> bool {
         self.state.is_between_replies() && self.link.scanner.is_between_frames()
+    }
+
+    /// The writes of the transaction in which the next command is queued, if there is one or its `MULTI` is unanswered.
+    pub fn queued_writes(&mut self) -> Option<&mut QueuedWrites> {
+        self.queued_writes.take_if(|_| !self.state.is_multi && self.state.has_only_plain_pending());
+        self.queued_writes.as_mut()
+    }
+
+    /// Whether the command `name` is the `EXEC` of a transaction that concerns locks.
+    pub fn is_observed_exec(&self, name: &[u8]) -> bool {
+        self.queued_writes.as_ref().is_some_and(|writes| !writes.observations.is_empty())
+            && name.eq_ignore_ascii_case(b"exec")
     }
 
     /// Whether the user list has changed since the open transaction began.
@@ -218,6 +234,7 @@ impl DedicatedBackend {
 
     pub fn restart_transaction(&mut self) {
         self.discard_transaction(Vec::new());
+        self.queued_writes = Some(QueuedWrites::default());
         self.record_for_acl_recheck(ConnectionEffect::Multi, MULTI_COMMAND, &[]);
         self.send(MULTI_COMMAND, ExpectedReply::Multi);
     }
@@ -298,6 +315,13 @@ impl DedicatedBackend {
             }
         }
         self.link.queue_request(command);
+        match effect {
+            ConnectionEffect::Multi if self.queued_writes().is_none() => {
+                self.queued_writes = Some(QueuedWrites::default())
+            }
+            ConnectionEffect::Exec | ConnectionEffect::Discard => self.queued_writes = None,
+            _ => {}
+        }
         let args = argv.get(1..).unwrap_or_default();
         self.record_for_acl_recheck(effect, command, args);
         // A paused write counts as blocking: if the client disconnects meanwhile, the server must not run it.

@@ -3,6 +3,7 @@
 mod acl_recheck;
 mod dedicated;
 mod plan;
+mod queued_writes;
 mod replies;
 mod shared;
 mod state;

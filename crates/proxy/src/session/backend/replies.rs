@@ -19,6 +19,9 @@ const CAPTURED_REPLY_MAX_BYTES: usize = 16 << 20;
 /// Size limit of an array header, including a sign, 19 digits and CR LF.
 const ARRAY_HEADER_MAX_BYTES: usize = 24;
 
+/// What a client that tracks all keys would get after every lock write, because the node then writes its mark.
+const ROSTER_INVALIDATION: &[u8] = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$14\r\nlockgate:nodes\r\n";
+
 /// Splits the bytes from a dedicated link into RESP frames, and forwards, drops or buffers each frame.
 #[derive(Default)]
 pub struct ReplyReader {
@@ -78,10 +81,9 @@ impl ReplyReader {
         self.invalidation_to_hide.take().filter(|_| std::mem::take(&mut self.was_invalidation_hidden))
     }
 
-    /// Whether the current push, complete or partial, matches the invalidation to hide.
-    fn is_invalidation_to_hide(&self, rest: &[u8], is_complete: bool) -> bool {
-        let hidden = self.invalidation_to_hide.as_ref().filter(|_| !self.was_invalidation_hidden);
-        let missing = hidden.and_then(|push| push.strip_prefix(&*self.unrouted_bytes)?.strip_prefix(rest));
+    /// Whether the current push, complete or partial, matches `push`.
+    fn matches_push(&self, push: &[u8], rest: &[u8], is_complete: bool) -> bool {
+        let missing = push.strip_prefix(&*self.unrouted_bytes).and_then(|missing| missing.strip_prefix(rest));
         missing.is_some_and(|missing| !is_complete || missing.is_empty())
     }
 
@@ -229,11 +231,14 @@ impl ReplyReader {
                         || state.can_route_by_type_byte(kind)
                         || seen + used as u64 >= ConnectionState::FRAME_PREFIX_BYTES
                 };
-                let matches_suppressed =
-                    kind == Some(b'>') && self.is_invalidation_to_hide(&rest[..used], head.is_some());
+                let matches =
+                    |push: &[u8]| kind == Some(b'>') && self.matches_push(push, &rest[..used], head.is_some());
+                let is_own_write =
+                    !self.was_invalidation_hidden && self.invalidation_to_hide.as_deref().is_some_and(matches);
+                let matches_suppressed = is_own_write || matches(ROSTER_INVALIDATION);
                 if matches_suppressed && head.is_some() {
                     self.unrouted_bytes.clear();
-                    self.was_invalidation_hidden = true;
+                    self.was_invalidation_hidden |= is_own_write;
                     return Ok(progress);
                 }
                 let Some(kind) = kind.filter(|kind| !matches_suppressed && can_classify(*kind)) else {

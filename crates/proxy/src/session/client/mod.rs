@@ -87,6 +87,7 @@ impl Client {
     }
 
     pub async fn flush(&self) -> Result<(), Disconnected> {
+        self.output.is_delayed.set(false);
         poll_fn(|cx| {
             self.try_flush(cx)?;
             if self.output.is_flushed() { Poll::Ready(Ok(())) } else { Poll::Pending }

@@ -55,9 +55,21 @@ pub struct ClientOutput {
     is_mid_reply: Cell<bool>,
     /// A `lock.lost` push could not be sent yet. The session is woken to retry when more replies have arrived.
     pub(super) has_waiting_push: Cell<bool>,
+    /// A [`WriteDelay`] exists.
+    pub(super) is_delayed: Cell<bool>,
     had_big_reply: Cell<bool>,
     /// The number and total bytes of shared-link replies since the last `take_mean_reply_bytes`.
     reply_stats: Cell<(u64, u64)>,
+}
+
+/// While it exists, short output stays in the outbox.
+pub struct WriteDelay(Rc<ClientOutput>);
+
+impl Drop for WriteDelay {
+    fn drop(&mut self) {
+        self.0.is_delayed.set(false);
+        self.0.flush();
+    }
 }
 
 impl ClientOutput {
@@ -76,6 +88,7 @@ impl ClientOutput {
             current_reply_bytes: Cell::new(0),
             is_mid_reply: Cell::new(false),
             has_waiting_push: Cell::new(false),
+            is_delayed: Cell::new(false),
             had_big_reply: Cell::new(false),
             reply_stats: Cell::new((0, 0)),
         }
@@ -134,6 +147,11 @@ impl ClientOutput {
             drop(reply_order);
             self.disconnect_slow_client();
         }
+    }
+
+    pub fn delay_writes(self: &Rc<Self>) -> WriteDelay {
+        self.is_delayed.set(true);
+        WriteDelay(self.clone())
     }
 
     /// Drops all further output. Buffered output is still written.
@@ -245,6 +263,9 @@ impl ClientOutput {
     /// Writes as much as the socket accepts. Returns `false` if output remains buffered.
     pub fn flush_now(&self) -> bool {
         let mut outbox = self.outbox.borrow_mut();
+        if self.is_delayed.get() && outbox.has_room() && self.state.get() == OutputState::Open {
+            return true;
+        }
         let outcome = outbox.drain(|bytes| self.writer.try_write(bytes));
         if outbox.has_room()
             && let Some(link) = self.blocked_link_waker.take()

@@ -26,9 +26,9 @@ impl WithheldReply {
         WithheldReply { output, bytes: RefCell::new(Some(Vec::new())), is_complete, is_error, was_flushed }
     }
 
-    /// Whether the reply is an error, or has not arrived.
-    pub fn has_failed(&self) -> bool {
-        self.is_error.get() || !self.is_complete.get()
+    /// The reply, unless it is an error, is long or has not arrived.
+    pub fn success(&self) -> Option<Vec<u8>> {
+        self.bytes.borrow().clone().filter(|_| self.is_complete.get() && !self.is_error.get())
     }
 
     /// Passes the reply on, or reports `loss` in its place. An error reply acknowledges nothing, so it is always passed on.

@@ -45,7 +45,7 @@ fn append_info_section(reply: &[u8], section: &str) -> Vec<u8> {
 /// Runs `COMMAND …`, adding the `LOCK.*` commands to the reply.
 pub async fn run_command_introspection(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> SerialResult {
     let IntrospectionPlan::Rewrite { request, merge } = plan_introspection(args, conn.key().resp) else {
-        return forward_stateless(conn, command, None).await;
+        return forward_stateless(conn, command).await;
     };
     let reply = conn.call_upstream(request).await?;
     conn.send_reply(&merge.rewrite(reply));
@@ -56,7 +56,7 @@ pub async fn run_command_introspection(conn: &mut Connection, command: &[u8], ar
 pub async fn run_deluser(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> SerialResult {
     // If the client is unauthenticated or its user is unknown, only its current link has the right permissions.
     if conn.auth.must_authenticate() || conn.is_user_unknown() {
-        return forward_stateless(conn, command, None).await;
+        return forward_stateless(conn, command).await;
     }
     let reply = conn.run_admin_command(command).await?;
     match disconnect_deleted_users(&conn.client, args, &reply) {

@@ -19,7 +19,7 @@ use crate::clients::{ClientInfo, ControlRequest};
 use crate::wire::error_reply;
 use crate::worker::{Worker, spawn_with_result};
 use lockgate_upstream::connect::{Identity, LinkKey};
-use lockgate_upstream::link::ReplySink;
+use lockgate_upstream::link::{Link, ReplySink};
 
 /// A client's socket, authentication state and upstream links, as command handlers use them.
 pub struct Connection {
@@ -132,14 +132,13 @@ impl Connection {
         &mut self,
         cx: &mut Context<'_>,
         command: &[u8],
-        sink: Option<&Rc<dyn ReplySink>>,
+        send: &mut dyn FnMut(&Link, &Rc<dyn ReplySink>),
     ) -> Poll<Result<bool, Disconnected>> {
         self.notify_lost_locks();
         self.client.try_flush(cx)?;
         match &mut self.backend {
             Backend::Shared(links) => {
-                let sent = links
-                    .poll_send(cx, &self.client, &self.auth, 1, |link, own| link.send(command, sink.unwrap_or(own), 1));
+                let sent = links.poll_send(cx, &self.client, &self.auth, 1, send);
                 if sent.is_pending() && self.auth.needs_auth_check() {
                     return Poll::Ready(Ok(false));
                 }

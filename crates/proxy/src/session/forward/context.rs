@@ -1,10 +1,9 @@
 //! The inputs that both forwarders need, and the reasons for which forwarding stops.
 
-use crate::session::locks::LeaseWrite;
 use crate::session::locks::LockCommandFilter;
 use crate::session::{Client, ClientOutput, SessionAuth};
 use lockgate_acl::Authorizer;
-use lockgate_core::domain::Db;
+use lockgate_engine::WritePlan;
 use lockgate_resp::commands::lock_args::LockRequest;
 use lockgate_resp::commands::{CommandTable, DedicatedReason};
 use lockgate_resp::protocol::error::ProtocolError;
@@ -22,27 +21,12 @@ pub struct ForwardContext<'a> {
     pub are_writes_paused: bool,
 }
 
-impl<'a> ForwardContext<'a> {
-    /// `Some` if the complete `command` can end or extend a lease.
-    #[inline]
-    pub fn lease_write<'c>(&self, command: &'c [u8], frame: &RequestFrame, db: Db) -> Option<LeaseWrite<'c>>
-    where
-        'a: 'c,
-    {
-        LeaseWrite::of_command(
-            &self.client.worker,
-            self.lock_filter.rules(),
-            &command[frame.name_range.clone()],
-            command,
-            db,
-        )
-    }
-}
-
 /// Something that the session has to handle before it forwards more commands.
 pub enum Interruption {
     /// The next command must run alone, after all earlier replies. A `LOCK.*` command may come with its parsed form.
     SerialCommand(RequestFrame, Option<Box<LockRequest>>),
+    /// The next command is a write that must run alone, with this plan.
+    SerialWrite(RequestFrame, WritePlan),
     /// The next command is incomplete and large enough to be streamed.
     BigRequest,
     /// The following commands need a dedicated link.

@@ -1,5 +1,6 @@
 //! Forwards complete commands, and the received part of a big one, on a dedicated link.
 
+use lockgate_engine::WritePlan;
 use std::task::Context;
 
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
@@ -7,7 +8,7 @@ use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption};
 use crate::clients::ExecutionPath;
 use crate::session::backend::{DedicatedBackend, ForwardOutcome, plan_dedicated_command};
 use crate::session::commands::reveals_server_addresses;
-use crate::session::locks::{LeaseWrite, LockClient, StreamedKeyScanner, is_exec_with_lock_writes};
+use crate::session::locks::{LockClient, Sender, StreamedKeyScanner, is_exec_with_lock_writes};
 use crate::wire::{BUFFERED_REQUEST_MAX_BYTES, split_args};
 use lockgate_acl::AuthorizedFrame;
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
@@ -34,13 +35,13 @@ impl DedicatedForwarder<'_> {
             return (0, Err(Interruption::NeedsAuthCheck.into()));
         }
         let mut rest = bytes;
-        let flow = self.forward(cx, &mut rest);
+        let flow = self.forward(&mut rest);
         self.backend.link.poll_flush(cx);
         (bytes.len() - rest.len(), flow)
     }
 
     /// Forwards the commands in `rest`, and advances `rest` past them.
-    fn forward(&mut self, cx: &mut Context<'_>, rest: &mut &[u8]) -> ForwardResult {
+    fn forward(&mut self, rest: &mut &[u8]) -> ForwardResult {
         if self.backend.modes().is_raw_stream {
             self.backend.link.queue_request(std::mem::take(rest));
             return Ok(());
@@ -54,7 +55,7 @@ impl DedicatedForwarder<'_> {
                 return self.stream_partial_command(rest);
             };
             let (command, after) = rest.split_at(frame.len);
-            self.send(cx, command, frame)?;
+            self.send(command, frame)?;
             *rest = after;
         }
         Err(ForwardStop::Wait)
@@ -114,8 +115,8 @@ impl DedicatedForwarder<'_> {
     }
 
     /// Sends or denies the complete `command`.
-    fn send(&mut self, cx: &mut Context<'_>, command: &[u8], frame: RequestFrame) -> ForwardResult {
-        let ForwardContext { client, auth, table, authorizer, are_writes_paused, .. } = self.context;
+    fn send(&mut self, command: &[u8], frame: RequestFrame) -> ForwardResult {
+        let ForwardContext { client, auth, table, authorizer, are_writes_paused, lock_filter: filter } = self.context;
         if let Some(refusal) = self.big_request_acl.finish() {
             self.backend.deny_by_acl(&refusal, command);
             return Ok(());
@@ -131,19 +132,19 @@ impl DedicatedForwarder<'_> {
         match authorizer.authorize(command, frame, self.backend.effective_db(auth.key().db)) {
             Ok(frame) => {
                 client.record_writes(command, &frame);
-                let lease_write = self.context.lease_write(command, &frame, self.backend.effective_db(auth.key().db));
-                if let Some(write) = lease_write.as_ref().filter(|_| !self.backend.state.is_multi)
-                    && self.locks.poll_lease_write(cx, client, auth, write).is_pending()
-                {
-                    *self.scanner = RequestScanner::new();
-                    return Err(ForwardStop::Wait);
-                }
-                if self.must_run_serially(command, &frame)
-                    || self.backend.forward(table, command, &frame, are_writes_paused) != ForwardOutcome::Sent
-                {
+                if self.must_run_serially(command, &frame) {
                     return Err(Interruption::SerialCommand(frame.into_frame(), None).into());
                 }
-                lease_write.inspect(LeaseWrite::report_unobserved);
+                let sender = Sender { client, auth, filter, dedicated: Some(self.backend) };
+                let entry = table.find(&command[frame.name_range.clone()]);
+                match (self.locks.plan_write(&sender, entry, command, frame.arg_count), self.backend.queued_writes()) {
+                    (WritePlan::Forward, _) => {}
+                    (WritePlan::Observe(observation), Some(queued)) => queued.add(*observation, command.len()),
+                    (plan, _) => return Err(Interruption::SerialWrite(frame.into_frame(), plan).into()),
+                }
+                if self.backend.forward(table, command, &frame, are_writes_paused) != ForwardOutcome::Sent {
+                    return Err(Interruption::SerialCommand(frame.into_frame(), None).into());
+                }
                 client.info().record_command(&command[frame.name_range.clone()]);
                 client.info().count_commands(ExecutionPath::Dedicated, 1);
             }
@@ -171,6 +172,7 @@ impl DedicatedForwarder<'_> {
         match lock_filter.find_set_nx(table, command, frame) {
             Some(found) if !found.is_shadow_mode && self.may_be_answered_locally() => true,
             Some(found) if found.is_shadow_mode && !state.has_only_plain_pending() => true,
+            _ if self.backend.is_observed_exec(name) => true,
             _ if self.backend.is_relay => false,
             _ if reveals_server_addresses(name) && (self.may_be_answered_locally() || state.is_multi) => true,
             _ => lock_filter.needs_quorum(command) || is_exec_with_lock_writes(state, command),

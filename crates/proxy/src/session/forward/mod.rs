@@ -3,7 +3,6 @@
 mod big_request;
 mod context;
 mod dedicated;
-mod observed;
 mod shared;
 mod window;
 
@@ -98,7 +97,7 @@ impl Forwarder {
         let (worker, scanner) = (&client.worker, &mut input.scanner);
         let (lock_filter, authorizer) = (&LockCommandFilter::new(worker, auth), &auth.authorizer());
         let (table, are_writes_paused) =
-            (&worker.links().upstream_info().table, worker.shared.client_pause.are_writes_paused());
+            (&lock_filter.upstream().table, worker.shared.client_pause.are_writes_paused());
         let context = ForwardContext { client, auth, table, lock_filter, authorizer, are_writes_paused };
         match backend {
             Backend::Shared(links) => {

@@ -6,19 +6,16 @@ use std::task::{Context, Poll};
 
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
 use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, wait_for_replies};
-use super::observed::Observers;
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
-use crate::session::locks::{
-    LeaseWrite, LeaseWritePlan, PipelineOutcome, Route, SetNxMatch, plan_fair_release, plan_fair_script,
-};
+use crate::session::locks::{PipelineOutcome, Route, Sender, SetNxMatch, send_observed};
 use crate::session::{Client, LockClient, SessionAuth, SharedLinks};
 use crate::wire::error_reply;
 use lockgate_acl::{AuthorizedFrame, Refusal};
 use lockgate_core::domain::Resp;
-use lockgate_engine::{Observation, ScriptPlan};
-use lockgate_resp::commands::{Handling, LocalCommand};
+use lockgate_engine::WritePlan;
+use lockgate_resp::commands::{CommandEntry, Handling, LocalCommand};
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
 use lockgate_upstream::link::{BACKLOG_MAX_BYTES, Link, ReplySink};
 use lockgate_upstream::links::pools::Lane;
@@ -127,27 +124,13 @@ impl SharedForwarder<'_> {
                 }
             };
             self.context.client.record_writes(command, &frame);
-            let (name, db) = (&command[frame.name_range.clone()], auth.key().db);
-            match lock_filter.route(table, command, &frame) {
-                Route::Other(Handling::Shared) if is_plain => {
-                    let plan = plan_fair_release(&client.worker, lock_filter, name, command, db);
-                    room = self.add_command(cx, run, frame, plan)?.unwrap_or(room);
-                }
-                Route::Other(Handling::Script) if is_plain => {
-                    if !self.try_use_script_lane(run) {
+            let entry = table.find(&command[frame.name_range.clone()]);
+            match lock_filter.route(entry, command, &frame) {
+                Route::Other(handling @ (Handling::Shared | Handling::Script)) if is_plain => {
+                    if handling == Handling::Script && !self.try_use_script_lane(run) {
                         break wait_for_replies(&client.output, 0);
                     }
-                    room = self.add_command(cx, run, frame, ScriptPlan::Forward)?.unwrap_or(room);
-                }
-                Route::FairScript(script) if is_plain => {
-                    let (plan, may_be_known) = plan_fair_script(&client.worker, lock_filter, name, script, db);
-                    if may_be_known && let Some(found) = lock_filter.find_set_nx(table, command, &frame) {
-                        room = self.forward_lock_call(cx, run, frame, Some(&found))?;
-                    } else if self.try_use_script_lane(run) {
-                        room = self.add_command(cx, run, frame, plan)?.unwrap_or(room);
-                    } else {
-                        break wait_for_replies(&client.output, 0);
-                    }
+                    room = self.add_command(cx, run, frame, entry)?.unwrap_or(room);
                 }
                 Route::Other(Handling::Disconnect) => break Err(ForwardStop::Close),
                 Route::Other(Handling::Local(LocalCommand::Lock)) if is_plain => {
@@ -222,14 +205,9 @@ impl SharedForwarder<'_> {
     /// Queues the denial of `command` after the pending replies.
     fn queue_acl_denial(&mut self, cx: &mut Context<'_>, refusal: &Refusal, command: &[u8]) {
         self.context.auth.log_denial(refusal, false, command);
-        self.queue_error(cx, &error_reply(&refusal.error_text));
-    }
-
-    /// Queues the reply `error` after the pending replies.
-    fn queue_error(&mut self, cx: &mut Context<'_>, error: &[u8]) {
         let output = &self.context.client.output;
         self.links.mark_reply_boundary(output);
-        output.fill_reply_slot(output.reserve_reply_slot(), error);
+        output.fill_reply_slot(output.reserve_reply_slot(), &error_reply(&refusal.error_text));
         output.poll_flush(cx);
     }
 
@@ -269,64 +247,45 @@ impl SharedForwarder<'_> {
         cx: &mut Context<'_>,
         run: &mut CommandSpan<'_>,
         frame: AuthorizedFrame,
-        fair_plan: ScriptPlan,
+        entry: Option<&CommandEntry>,
     ) -> ForwardResult<Option<u64>> {
-        let (command, db) = (&run.bytes[run.end..run.end + frame.len], self.context.auth.key().db);
-        match (self.context.lease_write(command, &frame, db), fair_plan) {
-            (None, ScriptPlan::Forward) => {
+        let ForwardContext { client, auth, lock_filter: filter, .. } = self.context;
+        let (sender, command) =
+            (Sender { client, auth, filter, dedicated: None }, &run.bytes[run.end..run.end + frame.len]);
+        match self.locks.plan_write(&sender, entry, command, frame.arg_count) {
+            WritePlan::Forward => {
                 run.add_command(&frame);
                 Ok(None)
             }
-            (_, ScriptPlan::RunSerially(_)) => {
-                self.send_span(cx, run)?;
-                Err(Interruption::SerialCommand(frame.into_frame(), None).into())
-            }
-            (write, ScriptPlan::Forward) => self.forward_lock_write(cx, run, &frame, write.as_ref(), None),
-            (write, ScriptPlan::Observe(observation)) => {
-                self.forward_lock_write(cx, run, &frame, write.as_ref(), Some(observation))
-            }
+            plan => self.forward_lock_write(cx, run, frame, plan).map(Some),
         }
     }
 
-    /// Forwards a command that can change a lease or a `fair` key, with the reads that show its effect.
+    /// Forwards a command that concerns a lock, with the reads that show its effect. Returns how many more commands may be sent.
     fn forward_lock_write(
         &mut self,
         cx: &mut Context<'_>,
         run: &mut CommandSpan<'_>,
-        frame: &AuthorizedFrame,
-        write: Option<&LeaseWrite<'_>>,
-        observation: Option<Box<Observation>>,
-    ) -> ForwardResult<Option<u64>> {
+        frame: AuthorizedFrame,
+        mut plan: WritePlan,
+    ) -> ForwardResult<u64> {
         let ForwardContext { client, auth, .. } = self.context;
-        write.filter(|write| write.is_flush()).inspect(|write| write.report_unobserved());
-        let plan = write
-            .map_or(Poll::Ready(LeaseWritePlan::Plain), |write| self.locks.poll_lease_write(cx, client, auth, write));
-        if matches!(plan, Poll::Ready(LeaseWritePlan::Plain)) && observation.is_none() {
-            run.add_command(frame);
-            return Ok(None);
-        }
         self.send_span(cx, run)?;
-        let lease_writes = match plan {
-            Poll::Ready(LeaseWritePlan::Plain) => None,
-            Poll::Ready(LeaseWritePlan::Observe(writes)) => write.map(|write| (write, writes)),
-            Poll::Ready(LeaseWritePlan::Fail(loss)) => {
-                let Some(error) = client.output.error_for_loss(&loss) else { return Err(ForwardStop::Close) };
-                self.queue_error(cx, &error);
-                run.skip_bytes(frame.len);
-                return Ok(Some(self.window_room()));
-            }
-            Poll::Pending => {
-                *self.scanner = RequestScanner::new();
-                return Err(ForwardStop::Wait);
-            }
+        let service = &self.locks.callers(client, auth).as_service;
+        let has_recovered = match &mut plan {
+            WritePlan::Observe(observation) => observation.find_open_epochs(service),
+            _ => false,
+        };
+        let observation = match plan {
+            WritePlan::Observe(observation) if has_recovered => observation,
+            plan => return Err(Interruption::SerialWrite(frame.into_frame(), plan).into()),
         };
         let command = &run.bytes[run.end..run.end + frame.len];
-        run.add_command(frame);
+        run.add_command(&frame);
         self.send_span_with(cx, run, |locks, link, _| {
-            let observers = Observers { lease_writes, observation };
-            observers.send(command, locks.callers(client, auth), link, &client.output);
+            send_observed(observation, command, locks.callers(client, auth), link, &client.output);
         })?;
-        Ok(Some(self.window_room()))
+        Ok(self.window_room())
     }
 
     /// Sends the collected commands, and starts the next one as a pipelined lock call. Returns how many more commands may be sent.

@@ -69,7 +69,17 @@ impl LockCallers {
         let (client, session_id, user) =
             (self.event_client.clone(), self.event_client.session_id, self.event_client.user.clone());
         let (client_link, service_link) = (self.as_client.clone(), self.as_service.clone());
-        RequestContext { db: self.db, session_id, user, client, client_link, service_link, keepalives, authorizer }
+        RequestContext {
+            db: self.db,
+            session_id,
+            user,
+            client,
+            client_link,
+            service_link,
+            keepalives,
+            authorizer,
+            may_see_data: true,
+        }
     }
 }
 
@@ -105,6 +115,7 @@ pub fn run_as_service(
         service_link,
         keepalives,
         authorizer,
+        may_see_data: false,
     };
     Box::pin(async move {
         let call = lock_service.submit(&context.user, Request::from_command(db, command));

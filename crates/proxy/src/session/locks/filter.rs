@@ -7,15 +7,16 @@ use crate::session::auth::{SessionAuth, upstream_user};
 use crate::wire::split_args;
 use crate::worker::Worker;
 use lockgate_acl::ClientPermissions;
-use lockgate_engine::{LockKeyRule, LockKeyRules, RuleEffect};
+use lockgate_core::domain::{Db, SetNxExpiry};
+use lockgate_engine::{LockKeyRule, LockKeyRules, RuleEffect, WriteObserver};
 use lockgate_resp::commands::lock_scripts::{LockScriptCall, is_eval_command};
 use lockgate_resp::commands::lock_writes::loads_or_removes_scripts;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_resp::commands::{
-    ArgDependent, CommandTable, DedicatedReason, Handling, LocalCommand, is_reserved_channel, resolve_handling,
+    ArgDependent, CommandEntry, CommandTable, DedicatedReason, Handling, LocalCommand, is_reserved_channel,
+    resolve_handling,
 };
-use lockgate_resp::protocol::args::{CommandArgsIter, args};
-use lockgate_resp::protocol::number::parse_safe_integer;
+use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::RequestFrame;
 use lockgate_upstream::connect::Identity;
 use lockgate_upstream::links::upstream_info::UpstreamInfo;
@@ -24,21 +25,9 @@ use lockgate_upstream::links::upstream_info::UpstreamInfo;
 pub enum Route<'a> {
     /// The lock client intercepts the command, or observes it in shadow mode.
     SetNx(SetNxMatch<'a>),
-    /// An `EVAL` or `EVALSHA` whose first key matches a `fair` rule.
-    FairScript(FairScript<'a>),
     /// The command may need several masters of a quorum. If the data master alone is enough, this handling applies.
     Quorum(Handling),
     Other(Handling),
-}
-
-pub struct FairScript<'a> {
-    pub rule: &'a LockKeyRule,
-    /// The script's text or digest.
-    pub script: &'a [u8],
-    pub key: &'a [u8],
-    pub other_key_count: usize,
-    /// The arguments behind the first key.
-    pub rest: CommandArgsIter<'a>,
 }
 
 /// A parsed `SET NX`, `SETNX` or lock script whose key matches a lock rule.
@@ -58,29 +47,39 @@ pub struct LockCommandFilter {
     identity: Identity,
     /// The client's permissions, if it is a Lockgate user.
     permissions: Option<Rc<ClientPermissions>>,
-    /// The upstream's command table, used to find the keys of a command. Set only if the upstream is a quorum.
-    quorum_upstream_info: Option<Rc<UpstreamInfo>>,
+    worker: Rc<Worker>,
+    upstream: Rc<UpstreamInfo>,
+    db: Db,
+    is_quorum: bool,
 }
 
 impl LockCommandFilter {
-    pub fn new(worker: &Worker, auth: &SessionAuth) -> LockCommandFilter {
+    pub fn new(worker: &Rc<Worker>, auth: &SessionAuth) -> LockCommandFilter {
         LockCommandFilter {
             rules: (!auth.must_authenticate()).then(|| worker.lock_key_rules()),
             identity: auth.key().identity.clone(),
             permissions: auth.account().map(|account| account.permissions.clone()),
-            quorum_upstream_info: worker.router.is_quorum().then(|| worker.links().upstream_info()),
+            worker: worker.clone(),
+            upstream: worker.links().upstream_info(),
+            db: auth.key().db,
+            is_quorum: worker.router.is_quorum(),
         }
     }
 
     /// Whether locks are decided by a majority of several masters.
     pub fn is_quorum(&self) -> bool {
-        self.quorum_upstream_info.is_some()
+        self.is_quorum
     }
 
-    /// Decides how the complete `command` is handled.
-    pub fn route<'a>(&'a self, table: &CommandTable, command: &'a [u8], frame: &RequestFrame) -> Route<'a> {
+    #[inline]
+    pub fn upstream(&self) -> &UpstreamInfo {
+        &self.upstream
+    }
+
+    /// Decides how the complete `command` is handled. `entry` is its entry in the command table.
+    pub fn route<'a>(&'a self, entry: Option<&CommandEntry>, command: &'a [u8], frame: &RequestFrame) -> Route<'a> {
         let name = &command[frame.name_range.clone()];
-        let Some(entry) = table.find(name) else { return Route::Other(Handling::Dedicated(DedicatedReason::Unknown)) };
+        let Some(entry) = entry else { return Route::Other(Handling::Dedicated(DedicatedReason::Unknown)) };
         let handling = match entry.handling {
             Handling::ByArgs(kind @ (ArgDependent::Set | ArgDependent::SetNx)) => {
                 match self.parse_set_nx(kind, command, frame.arg_count) {
@@ -89,9 +88,6 @@ impl LockCommandFilter {
                 }
             }
             Handling::Script if is_eval_command(name) => {
-                if let Some(script) = self.find_fair_script(command) {
-                    return Route::FairScript(script);
-                }
                 match self.parse_set_nx(ArgDependent::LockScript, command, frame.arg_count) {
                     Some(found) => return Route::SetNx(found),
                     None => Handling::Script,
@@ -141,6 +137,11 @@ impl LockCommandFilter {
         let (LockScriptCall { set_nx_args, holder_token }, (rule, effect)) = if set_kind == ArgDependent::LockScript {
             // The key comes first, because recognizing a script may need its digest.
             let rule = self.matching_rule(lock_key(set_kind, command)?)?;
+            // A fair rule matches the keys of many other scripts, so their digests are kept.
+            let mut head = args(command);
+            if rule.0.fair_hold_ms.is_some() && !self.observer().is_known_script(rules, head.next()?, head.next()?) {
+                return None;
+            }
             (rules.known_lock_scripts().parse_eval(args(command))?, rule)
         } else {
             let mut params = args(command);
@@ -151,6 +152,18 @@ impl LockCommandFilter {
             };
             (LockScriptCall { set_nx_args, holder_token: None }, self.matching_rule(set_nx_args.key)?)
         };
+        let is_lock_attempt = || {
+            let (has_expiry, is_script) =
+                (set_nx_args.lease != SetNxExpiry::Never, set_kind == ArgDependent::LockScript);
+            self.observer().key_scope(rules, self.db, set_nx_args.key).is_lock_attempt(
+                set_nx_args.value,
+                has_expiry,
+                is_script,
+            )
+        };
+        if rule.detects && !is_lock_attempt() {
+            return None;
+        }
         Some(SetNxMatch {
             rule,
             args: set_nx_args,
@@ -162,12 +175,15 @@ impl LockCommandFilter {
     /// Whether the incomplete command that starts with `bytes` could be a lock acquisition that Lockgate executes itself.
     pub fn may_intercept(&self, table: &CommandTable, name: &[u8], arg_count: u32, bytes: &[u8]) -> bool {
         let set_kind = command_kind(table, name).filter(|set_kind| has_lock_arity(*set_kind, arg_count));
-        let rule = set_kind.and_then(|set_kind| self.matching_rule(lock_key(set_kind, bytes)?));
-        rule.is_some_and(|(_, effect)| effect == RuleEffect::Enforced)
+        let Some(key) = set_kind.and_then(|set_kind| lock_key(set_kind, bytes)) else { return false };
+        // A command of this size has no token as its value.
+        let is_declared =
+            |rule: &LockKeyRule| !rule.detects || self.rules.as_ref().is_some_and(|rules| rules.matches(key));
+        self.matching_rule(key).is_some_and(|(rule, effect)| effect == RuleEffect::Enforced && is_declared(rule))
     }
 
     /// The lock rule that matches `key`, and its effect. `None` if no rule matches or the rule is disabled for that key.
-    fn matching_rule(&self, key: &[u8]) -> Option<(&LockKeyRule, RuleEffect)> {
+    pub(super) fn matching_rule(&self, key: &[u8]) -> Option<(&LockKeyRule, RuleEffect)> {
         let rules = self.rules.as_ref()?;
         let local_user = self.permissions.as_ref().map(|permissions| permissions.user().name());
         let rule = rules.find(key, local_user.unwrap_or_else(|| upstream_user(&self.identity)))?;
@@ -179,31 +195,15 @@ impl LockCommandFilter {
             .filter(|(_, effect)| !rule.bypasses_queue && *effect != RuleEffect::Disabled)
     }
 
-    /// Whether scripts can be fair. A quorum runs only known scripts as locks.
     #[inline]
-    pub fn has_fair_rules(&self) -> bool {
-        self.rules.as_ref().is_some_and(|rules| rules.has_fair_rules()) && !self.is_quorum()
+    fn observer(&self) -> WriteObserver<'_> {
+        self.worker.lock_service().write_observer()
     }
 
-    /// Parses an `EVAL` or `EVALSHA` if its first key matches a `fair` rule.
+    /// The lock rules, if a write that is forwarded can concern a lock. On a quorum, such writes are not forwarded.
     #[inline]
-    fn find_fair_script<'a>(&'a self, command: &'a [u8]) -> Option<FairScript<'a>> {
-        let mut rest = self.has_fair_rules().then(|| args(command))?;
-        let (_, script, key_count, key) = (rest.next()?, rest.next()?, rest.next()?, rest.next()?);
-        let other_key_count = usize::try_from(parse_safe_integer(key_count, 1)? - 1).ok()?;
-        Some(FairScript { rule: self.fair_rule(key)?, script, key, other_key_count, rest })
-    }
-
-    #[inline]
-    pub fn fair_rule(&self, key: &[u8]) -> Option<&LockKeyRule> {
-        let (rule, effect) = self.matching_rule(key)?;
-        (effect == RuleEffect::Enforced && rule.fair_hold_ms.is_some()).then_some(rule)
-    }
-
-    /// The lock rules, unless the client is unauthenticated.
-    #[inline]
-    pub fn rules(&self) -> Option<&LockKeyRules> {
-        self.rules.as_deref()
+    pub(super) fn rules_for_writes(&self) -> Option<&LockKeyRules> {
+        self.rules.as_deref().filter(|rules| !self.is_quorum && self.observer().is_active(rules))
     }
 
     /// The lock rules, if the upstream is a quorum. They then apply to every user, because any user can write another user's lock key.
@@ -222,7 +222,7 @@ impl LockCommandFilter {
     }
 
     pub fn command_lock_keys(&self, command: &[u8]) -> Option<CommandLockKeys> {
-        find_lock_keys(self.quorum_upstream_info.as_ref()?, self.quorum_rules()?, command)
+        find_lock_keys(&self.upstream, self.quorum_rules()?, command)
     }
 }
 

@@ -1,13 +1,12 @@
 //! Turns a session's `LOCK.*` commands and its `SET NX` on lock keys into requests to the lock service. A request either runs alone, after
-//! all earlier replies ([`wait`], called by [`command`] and [`set_nx`]), or is [`pipelined`], possibly in a [`batch`]. On a quorum, other
-//! writes to lock keys go through [`quorum`].
+//! all earlier replies ([`wait`], called by [`command`] and [`set_nx`]), or is [`pipelined`], possibly in a [`batch`]. Other writes to
+//! lock keys are [`observed`], or go through [`quorum`].
 
 mod batch;
 mod callers;
 mod command;
-mod fair_scripts;
 mod filter;
-mod lease_writes;
+mod observed;
 mod pause;
 mod permissions;
 mod pipelined;
@@ -15,23 +14,22 @@ mod quorum;
 mod read_ahead;
 mod requester;
 mod script_order;
+mod script_retry;
 mod set_nx;
 mod set_nx_holds;
 mod shadow;
 mod wait;
 
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::Context;
 
 use smallvec::SmallVec;
 
 use self::batch::UnsentLockBatch;
 use self::callers::SetNxExecution;
 pub use self::callers::{LockCallers, run_as_service};
-pub use self::fair_scripts::{plan_fair_release, plan_fair_script};
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
-use self::lease_writes::RecoveryWait;
-pub use self::lease_writes::{LeaseWrite, LeaseWritePlan};
+pub use self::observed::{Sender, read_around, send_observed};
 use self::pipelined::PipelinedLockCalls;
 pub use self::quorum::{StreamedKeyScanner, is_exec_with_lock_writes, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;
@@ -58,7 +56,6 @@ pub struct LockClient {
     pub pipelined_calls: Option<Rc<PipelinedLockCalls>>,
     /// Cached until the identity, name, database or protocol changes.
     callers: Option<Rc<LockCallers>>,
-    recovery_wait: RecoveryWait,
     /// The connection has sent a command such as `BLPOP` since its last retry of a lock.
     pub has_used_blocking_command: bool,
 }
@@ -82,25 +79,8 @@ impl LockClient {
         }
     }
 
-    /// Decides how `write` is sent, once the masters of its keys have recovered.
-    pub fn poll_lease_write(
-        &mut self,
-        cx: &mut Context<'_>,
-        client: &Client,
-        auth: &SessionAuth,
-        write: &LeaseWrite<'_>,
-    ) -> Poll<LeaseWritePlan> {
-        let keys = write.leased_keys(|key| self.pipelined_calls.as_ref().is_some_and(|calls| calls.has_call_on(key)));
-        if keys.is_empty() {
-            self.recovery_wait = RecoveryWait::default();
-            return Poll::Ready(LeaseWritePlan::Plain);
-        }
-        let service = &LockCallers::get_or_refresh(&mut self.callers, client, auth).as_service;
-        self.recovery_wait.poll(cx, write, &keys, service)
-    }
-
     /// The session's current callers and identity.
-    pub fn callers(&mut self, client: &Client, auth: &SessionAuth) -> &LockCallers {
+    pub fn callers(&mut self, client: &Client, auth: &SessionAuth) -> &Rc<LockCallers> {
         LockCallers::get_or_refresh(&mut self.callers, client, auth)
     }
 

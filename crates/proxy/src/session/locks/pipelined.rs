@@ -20,7 +20,7 @@ use super::script_order::{CallSlot, ScriptOrder};
 use super::set_nx_holds::SetNxHold;
 use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
-use lockgate_core::domain::{KeyHashSet, LockKey};
+use lockgate_core::domain::KeyHashSet;
 use lockgate_core::testing::injected_bug;
 use lockgate_engine::{KeepaliveLocks, LockAnswer, RequestContext, SentRequest, SubmittedCall};
 use lockgate_upstream::call::caller::LinkCaller;
@@ -100,8 +100,9 @@ impl PipelinedLockCalls {
         has_room
     }
 
-    pub fn has_call_on(&self, key: &LockKey) -> bool {
-        self.key_hashes.borrow().contains(&key.cached_hash())
+    /// Whether a call on the key with this hash is in flight.
+    pub fn has_call_on(&self, key_hash: u64) -> bool {
+        self.key_hashes.borrow().contains(&key_hash)
     }
 
     /// Registers a lock call whose script is at `position` in the pipeline, and reserves the place of its reply.

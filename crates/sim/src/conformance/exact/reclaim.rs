@@ -14,6 +14,8 @@ const KEYS: [&str; 3] = ["a", "b", "c"];
 const VALUE_BYTES_MAX: usize = 65_536;
 /// A lease that is lengthened by less does not count as restored.
 const LOST_LEASE_MIN_MS: u64 = 100;
+/// A key may end earlier by this part of the lease.
+const CLOCK_DRIFT_DIVISOR: u64 = 2000;
 /// The lease of the keys that a call finds. None of them expires during a test.
 const LEASE_MS: u64 = 3_600_000;
 
@@ -95,8 +97,9 @@ fn apply(model: &mut KeyspaceModel, step: &Step) -> Result<ExpectedReply, Comman
 fn lengthen(model: &mut KeyspaceModel, step: &Step) -> Result<ExpectedReply, CommandFailure> {
     model.check_permission("pttl", step.key)?;
     let expiry = model.keys[step.key].1;
+    let drift_ms = (step.lease_ms / CLOCK_DRIFT_DIVISOR).min(LOST_LEASE_MIN_MS / 2);
     let branch_at = |now_ms: u64| match expiry {
-        KeyExpiry::At(end_ms) if end_ms >= now_ms + step.lease_ms => "same: lasts longer",
+        KeyExpiry::At(end_ms) if end_ms + drift_ms >= now_ms + step.lease_ms => "same: lasts longer",
         KeyExpiry::At(end_ms) if end_ms + LOST_LEASE_MIN_MS > now_ms + step.lease_ms => "same: a little shorter",
         KeyExpiry::At(_) => "same: much shorter",
         _ => "same: no expiry",
@@ -166,8 +169,10 @@ pub fn reclaim_step(harness: &mut ScriptHarness, rng: &mut Rng) {
         let found = harness.model.text(key);
         let mut pick = || found.filter(|_| rng.u8(..3) == 0).map_or_else(|| random_value(rng), str::to_owned);
         let (value, expected) = (pick(), prefix(&pick()).to_owned());
-        let lease_ms =
-            one_of(rng, &[0, 0, LEASE_MS / 2, LEASE_MS + 10, LEASE_MS + LOST_LEASE_MIN_MS + 10, 2 * LEASE_MS]);
+        let lease_ms = one_of(
+            rng,
+            &[0, 0, LEASE_MS / 2, LEASE_MS + 10, LEASE_MS + 60, LEASE_MS + LOST_LEASE_MIN_MS + 10, 2 * LEASE_MS],
+        );
         Step { key, expected: (rng.u8(..4) > 0).then_some(expected), value, lease_ms }
     };
     let steps: Vec<Step> = keys.iter().map(step).collect();

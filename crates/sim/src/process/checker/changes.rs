@@ -207,7 +207,12 @@ impl Checker {
             }
         }
         let cause = match writer {
-            Writer::Node(run) => Some(EndCause::Node { run, intent, is_answered: false }),
+            Writer::Node(run) => Some(EndCause::Node {
+                run,
+                intent,
+                is_answered: false,
+                carried_value: args(&change.request).last() == Some(owner),
+            }),
             Writer::Reclaim(_) => {
                 self.check_replaceable(change, &hold);
                 None

@@ -85,7 +85,7 @@ pub struct HoldEnd {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EndCause {
     /// A command through this node. `is_answered` is set when the client of `intent` has the reply.
-    Node { run: RunId, intent: Option<u64>, is_answered: bool },
+    Node { run: RunId, intent: Option<u64>, is_answered: bool, carried_value: bool },
     /// Expiry, a flush, or a command that bypassed Lockgate.
     Upstream,
     /// The master lost the hold and this node gave the key to another.

@@ -11,6 +11,8 @@ use lockgate_core::locks::MIN_UNIQUE_SET_NX_BYTES;
 
 /// Leases are rounded to milliseconds on the node and on the master.
 const ROUNDING_MS: u64 = 3;
+/// A lease is not lengthened if it is too short by only this part.
+const CLOCK_DRIFT_DIVISOR: u64 = 2000;
 /// The one-way trips by which a restored lease may end later than the original one.
 const RESTORE_TRIPS: u64 = 12;
 /// The one-way trips within which two nodes cannot order what they have seen, because they compare times through the master's clock.
@@ -182,7 +184,8 @@ impl Checker {
         let versions = lock.history.iter().rev().take_while(|version| version.since_us >= hold.first_written_us);
         for version in versions.filter(|version| version.is_hold(&hold.hold_id)) {
             let Writer::Node(run) = version.writer else { continue };
-            until_ms = until_ms.min(version.expires_at_ms?.saturating_sub(ROUNDING_MS));
+            let drift_ms = version.expires_at_ms?.saturating_sub(version.since_us / 1000) / CLOCK_DRIFT_DIVISOR;
+            until_ms = until_ms.min(version.expires_at_ms?.saturating_sub(ROUNDING_MS + drift_ms));
             if version.is_answered || self.availability.has_reply(run, version.since_us, self.now_us) {
                 let lease = AcknowledgedLease { run, written_us: version.since_us, until_ms };
                 return (until_ms * 1000 > at_us).then_some(lease);
@@ -236,9 +239,12 @@ impl Checker {
     /// A library's values have no fences. Whether nodes cannot tell that the hold has ended, and so have to keep it.
     fn is_library_end_ambiguous(&self, key: &[u8], hold: &Hold, end: HoldEnd) -> bool {
         let HoldId::SetNx(value) = &hold.hold_id else { return false };
+        // Only a token that was released by a call that carried it is deleted.
+        let is_released = matches!(end.cause, EndCause::Node { carried_value: true, .. });
         // A node that is missing may have granted an equal value.
-        let may_be_reused =
-            value.len() < MIN_UNIQUE_SET_NX_BYTES && self.availability.may_have_missed_a_node(end.at_us, self.now_us);
+        let may_be_reused = !is_released
+            || (value.len() < MIN_UNIQUE_SET_NX_BYTES
+                && self.availability.may_have_missed_a_node(end.at_us, self.now_us));
         let Some(lock) = self.locks.get(key) else { return may_be_reused };
         let window_ms = ORDER_TRIPS * (self.plan.max_latency_ms + 1);
         let is_concurrent = lock.history.iter().find(|version| version.is_hold(&hold.hold_id)).is_some_and(|grant| {
@@ -271,7 +277,9 @@ impl Checker {
         // Of two overlapping requests a node keeps the longer lease, which may be that of a provisional hold.
         let is_same =
             |version: &&KeyVersion| version.value.as_deref().is_some_and(|value| HoldId::parse(value).0 == hold_id);
-        let versions = lock.history.iter().filter(is_same);
+        // An ended value that may not be deleted stands in for a later lease.
+        let stands_in = hold.end.is_some() && matches!(hold_id, HoldId::SetNx(_)) && change.before == change.after;
+        let versions = lock.history.iter().filter(|version| stands_in || is_same(version));
         let Some(longest_ms) = versions.filter_map(|version| version.expires_at_ms).max() else { return };
         // The node counts a lease from its reply, and the master from the request that restores it.
         let slack_ms = RESTORE_TRIPS * (self.plan.max_latency_ms + 1) + ROUNDING_MS;

@@ -20,7 +20,7 @@ use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, client_subcomma
 pub async fn run_client_command(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> SerialResult {
     let Some(subcommand) = args.get(1).filter(|_| !conn.auth.must_authenticate()).map(|arg| arg.to_ascii_lowercase())
     else {
-        return forward_stateless(conn, command, None).await;
+        return forward_stateless(conn, command).await;
     };
     conn.info().record_command(&[b"client|", &*subcommand].concat());
     if let Some(call) = ClientSubcommand::parse(args) {
@@ -41,7 +41,7 @@ pub async fn run_client_command(conn: &mut Connection, command: &[u8], args: &[&
         b"tracking" | b"no-evict" | b"no-touch" | b"caching" | b"import-source" => {
             forward_client_setting(conn, command, args).await
         }
-        _ => forward_stateless(conn, command, None).await,
+        _ => forward_stateless(conn, command).await,
     }
 }
 

@@ -63,7 +63,13 @@ pub async fn route_quorum_command(
     }
     let request = with_crlf_endings(command);
     let reply = match lock_keys {
-        Some(lock_keys) => run_on_quorum(conn, locks.master_callers(conn), lock_keys, request).await?,
+        Some(lock_keys) => {
+            let report_releases =
+                locks.watch_releases(conn, lock_keys.keys_in_db(conn.key().db), lock_keys.usage.access);
+            let reply = run_on_quorum(conn, locks.master_callers(conn), lock_keys, request).await?;
+            report_releases.filter(|_| reply.is_some()).into_iter().for_each(|report| report());
+            reply
+        }
         None => Some(run_on_all_masters(conn, &[], &request, &[]).await?),
     };
     let Some(reply) = reply else { return Ok(false) };
@@ -72,6 +78,22 @@ pub async fn route_quorum_command(
     }
     conn.send_reply(&reply.unwrap_or_else(error_reply));
     Ok(true)
+}
+
+impl LockClient {
+    /// Returns what to call once a command with this `access` to `keys` has run, if it can end a hold.
+    fn watch_releases(
+        &mut self,
+        conn: &Connection,
+        keys: Vec<LockKey>,
+        access: KeyAccess,
+    ) -> Option<impl FnOnce() + use<>> {
+        let callers = self.callers(&conn.client, &conn.auth);
+        let (service, client) = (callers.as_service.clone(), callers.event_client.clone());
+        access
+            .writes_strings()
+            .then(|| conn.worker().lock_service().quorum_writes().watch_releases(service, client, keys))
+    }
 }
 
 /// Runs a command on the masters that its lock keys require. Returns `None` if it should be forwarded to the data master as usual.

@@ -114,7 +114,9 @@ pub async fn exec_with_lock_writes(conn: &mut Connection, locks: &mut LockClient
     };
     let reason = match route {
         Ok(CommandRoute::Replicated(pending)) => {
+            let report_releases = locks.watch_releases(conn, keys, strongest_access);
             let reply = exec_and_replicate(conn, masters, pending, &exec_indexes).await?;
+            report_releases.into_iter().for_each(|report| report());
             conn.send_reply(&reply.unwrap_or_else(error_reply));
             return Ok(true);
         }

@@ -1,0 +1,16 @@
+//! Tells locks from data. [`KeyScope`] is the one answer to "is this a lock?". Under a rule with `detect`, the [`Candidates`] remember who
+//! tried to take which key, [`Evidence`] says what a later call did with the token, and the [`Families`] keep the result.
+
+mod candidates;
+mod evidence;
+mod families;
+mod family;
+mod scope;
+#[cfg(test)]
+mod tests;
+
+pub use candidates::{Attempt, Candidate, Candidates};
+pub use evidence::Evidence;
+pub use families::{Families, FamilyChanges, StoredFamily};
+pub use family::{Family, starts_with_uuid, to_family_glob};
+pub use scope::{KeyContent, KeyScope};

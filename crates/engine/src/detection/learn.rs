@@ -1,0 +1,210 @@
+//! Draws conclusions from what a forwarded call has done with a token: which scripts take locks, and which families have them.
+
+use lockgate_telemetry::rate_limit::LogRateLimiter;
+use std::sync::Arc;
+
+use lockgate_core::detect::{Evidence, Family, KeyScope, StoredFamily, to_family_glob};
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::fair::{KeyProbe, LeaseArg, LibraryProfile, LockScriptShape, ScriptDigest, ScriptRole, is_token};
+use lockgate_core::hash::{stable_hash, stable_key_hash};
+use lockgate_telemetry::events::EventClient;
+
+use super::adoption::{adopt_family, record_holder, record_whole_hold};
+use super::table::TakeAttempt;
+use crate::fair::{announce_lock_script, token_expiry};
+use crate::peers::{RpcArgs, RpcRequest, encode_number};
+use crate::shared::NodeContext;
+
+/// The one-way RPC that says that a family has locks. Its key is the family's glob.
+const RPC_FAMILY_DETECTED: &str = "detected";
+/// Says that a call has released (1) or extended (0) a token that the sender has not seen stored: the hashes of the key and the token, that
+/// flag, and the call's script. It names nothing, because the key may be data. The response is 1 if the peer has detected a lock by it.
+const RPC_TOKEN_USED: &str = "token";
+
+/// A release or extension by a call that carried the stored token.
+struct TokenUse {
+    key_hash: u64,
+    token_hash: u64,
+    is_release: bool,
+    /// The caller's script, or what stands for its command.
+    script: ScriptDigest,
+}
+
+/// A call of a script, or a command that carries a token, on a key of a fair rule.
+pub struct LearningCall<'a> {
+    pub shared: &'a Arc<NodeContext>,
+    pub key: &'a LockKey,
+    pub scope: KeyScope,
+    pub client: &'a Arc<EventClient>,
+    pub sent_at: MonotonicTime,
+}
+
+impl LearningCall<'_> {
+    /// Remembers that the call tries to store `token` until then.
+    pub fn record_attempt(&self, token: Arc<[u8]>, script: Option<ScriptDigest>, until: MonotonicTime) {
+        let Some(family) = Family::of_key(self.key.db, &self.key.name) else { return };
+        self.shared.detection.record_attempt(self.key, family, self.to_attempt(token, script, until));
+        // Another worker may have detected the family since this one looked.
+        if self.scope == KeyScope::Undetected && self.shared.detection.has_family(family) {
+            adopt_family(self.shared, family);
+        }
+    }
+
+    fn to_attempt(&self, token: Arc<[u8]>, script: Option<ScriptDigest>, until: MonotonicTime) -> TakeAttempt {
+        TakeAttempt { token, client: self.client.clone(), script, first_at: self.sent_at, last_at: self.sent_at, until }
+    }
+
+    /// Learns from the reads around the call. `tokens` are its possible tokens and `numbers` its possible leases, with their indexes in
+    /// `ARGV`. `numbers` is `None` unless the call is one of a script that could take locks. `name_hash` is the script's in the catalog.
+    pub fn learn(
+        &self,
+        (name_hash, digest): (u64, ScriptDigest),
+        tokens: &[(u8, Arc<[u8]>)],
+        numbers: Option<&[(u8, u64)]>,
+        (before, after): (&KeyProbe, &KeyProbe),
+    ) {
+        let role = self.shared.fair.script_role(&digest);
+        // Only a rule can make a key without an expiry a lock.
+        let expires = |probe: &KeyProbe| probe.left_ms.is_some() || self.scope.is_declared();
+        for (index, (token_arg, token)) in tokens.iter().enumerate().filter(|(_, (_, token))| is_token(token)) {
+            let is_own_token = role.is_none_or(|(_, shape)| shape.token_arg == *token_arg);
+            match (Evidence::of(before, after, index), numbers, role) {
+                (Some(Evidence::Taken), Some(numbers), _) if is_own_token && expires(after) => {
+                    let shape =
+                        LockScriptShape { token_arg: *token_arg, lease: LeaseArg::infer(numbers, after.left_ms) };
+                    return self.on_taken(digest, shape, token, after);
+                }
+                (Some(Evidence::Refused), _, Some((ScriptRole::Adds, shape))) if is_own_token => {
+                    self.shared.fair.learn_script(digest, ScriptRole::Excludes, shape);
+                }
+                (Some(evidence @ (Evidence::Released | Evidence::Extended)), ..) if expires(before) => {
+                    let used = TokenUse {
+                        key_hash: stable_key_hash(self.key.db, &self.key.name),
+                        token_hash: stable_hash(&[token]),
+                        is_release: evidence == Evidence::Released,
+                        script: digest,
+                    };
+                    self.on_token_used(name_hash, used);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn on_taken(&self, digest: ScriptDigest, shape: LockScriptShape, token: &Arc<[u8]>, after: &KeyProbe) {
+        let until = token_expiry(after, self.sent_at);
+        if LibraryProfile::of_key(after).is_none() {
+            let role = if after.is_collection() { ScriptRole::Adds } else { ScriptRole::Excludes };
+            self.shared.fair.learn_script(digest, role, shape);
+            return self.record_attempt(token.clone(), Some(digest), until);
+        }
+        let key_hash = stable_key_hash(self.key.db, &self.key.name);
+        self.shared.detection.shard(key_hash).extract(key_hash, |attempt| attempt.token == *token);
+        learn_lock_script(self.shared, digest, shape);
+        detect_family(self.shared, self.key);
+        record_holder(self.shared, self.key, &self.to_attempt(token.clone(), Some(digest), until), after);
+    }
+
+    fn on_token_used(&self, name_hash: u64, used: TokenUse) {
+        let shared = self.shared;
+        match detect_by_token(shared, &used, Some((self.client, self.sent_at))) {
+            Some(true) => shared.fair.resample_script(name_hash),
+            None if self.scope == KeyScope::Undetected && !shared.membership.is_alone() => {
+                let numbers = [used.key_hash, used.token_hash, used.is_release.into()].map(encode_number);
+                let request = RpcRequest::new(RPC_TOKEN_USED, [&numbers[..], &[used.script.to_vec()]].concat());
+                let node = shared.clone();
+                shared.tasks.spawn(Box::pin(async move {
+                    if node.rpc.query_since_format(3, request).await.sum_counts() > 0 {
+                        node.fair.resample_script(name_hash);
+                    }
+                }));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Returns whether the use shows a lock, or `None` if this node has not seen the token stored. `by` is the caller, if it is on this node.
+fn detect_by_token(
+    shared: &NodeContext,
+    used: &TokenUse,
+    by: Option<(&Arc<EventClient>, MonotonicTime)>,
+) -> Option<bool> {
+    let found = |(key, attempt): (&LockKey, &TakeAttempt)| (key.clone(), attempt.clone());
+    let (key, attempt) = shared.detection.shard(used.key_hash).find(used.key_hash, used.token_hash).map(found)?;
+    if let Some(digest) = attempt.script {
+        // A cache script that refreshes its own value has not been given that value as a token.
+        let is_proof = |(role, _): &(ScriptRole, _)| {
+            digest != used.script
+                && (*role >= ScriptRole::Excludes || !shared.key_scope(&key).needs_exclusion(&key.name))
+        };
+        let Some((_, shape)) = shared.fair.script_role(&digest).filter(is_proof) else { return Some(false) };
+        learn_lock_script(shared, digest, shape);
+    }
+    if used.is_release {
+        shared.detection.shard(used.key_hash).extract(used.key_hash, |other| other.token == attempt.token);
+        record_whole_hold(shared, &key, &attempt, by.unwrap_or((&attempt.client, shared.now())));
+    }
+    detect_family(shared, &key);
+    Some(true)
+}
+
+fn learn_lock_script(shared: &NodeContext, digest: ScriptDigest, shape: LockScriptShape) {
+    if shared.fair.learn_script(digest, ScriptRole::Lock, shape) {
+        tracing::info!(sha1 = %digest.map(|byte| format!("{byte:02x}")).concat(), "recognized a lock script");
+        announce_lock_script(shared, digest, shape);
+        shared.detection.request_sync();
+    }
+}
+
+/// Records that `key` is a lock, and takes over the holders and waiters of its family on all nodes.
+fn detect_family(shared: &NodeContext, key: &LockKey) {
+    let Some(family) = Family::of_key(key.db, &key.name) else { return };
+    if !shared.key_scope(key).is_declared() {
+        let glob = LockKey::new(key.db, &to_family_glob(&key.name));
+        if add_family(shared, &glob, false) {
+            shared.detection.sync_requested.notify_one();
+        }
+        shared.rpc.broadcast(&RpcRequest::for_key(RPC_FAMILY_DETECTED, &glob, []));
+    }
+    adopt_family(shared, family);
+}
+
+fn add_family(shared: &NodeContext, glob: &LockKey, is_stored: bool) -> bool {
+    let family = StoredFamily { db: glob.db, glob: glob.name.to_vec(), used_at_s: shared.clock.now_unix_ms() / 1000 };
+    let is_new = shared.detection.update_families(shared.now(), |families| families.insert(family, is_stored));
+    static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+    if is_new && let Some(times) = LOG_LIMITER.record_occurrence() {
+        tracing::info!(family = %glob, db = glob.db, times, "detected a family of locks; 'lockgate status' lists them");
+    }
+    is_new
+}
+
+/// Handles a call that takes `key` as a lock under a rule that detects. A library's known script needs no further evidence.
+pub fn on_lock_attempt(shared: &NodeContext, key: &LockKey) {
+    if Family::of_key(key.db, &key.name).is_some_and(|family| !shared.detection.mark_used(family))
+        && shared.key_scope(key) == KeyScope::Undetected
+    {
+        detect_family(shared, key);
+    }
+}
+
+pub fn answer_detection_rpc(shared: &NodeContext, request: &RpcRequest) -> Option<RpcArgs> {
+    match &*request.method {
+        RPC_FAMILY_DETECTED => {
+            add_family(shared, &request.key, true);
+            adopt_family(shared, Family::of_glob(request.key.db, &request.key.name));
+            None
+        }
+        RPC_TOKEN_USED => {
+            let used = TokenUse {
+                key_hash: request.numeric_arg(0)?,
+                token_hash: request.numeric_arg(1)?,
+                is_release: request.arg(2)? == b"1",
+                script: request.arg(3)?.try_into().ok()?,
+            };
+            Some(vec![encode_number(u8::from(detect_by_token(shared, &used, None) == Some(true)))])
+        }
+        _ => None,
+    }
+}

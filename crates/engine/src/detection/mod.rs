@@ -1,0 +1,12 @@
+//! Runs [`lockgate_core::detect`] for all workers. `table` has the state, and `learn` changes it by what a forwarded call has done. Once a
+//! family is detected, `adoption` takes over its holders and waiters, and `sync` stores it.
+
+mod adoption;
+mod learn;
+mod sync;
+mod table;
+
+pub use adoption::adopt_holders;
+pub use learn::{LearningCall, answer_detection_rpc, on_lock_attempt};
+pub use sync::sync_detected;
+pub use table::{DetectionTable, TakeAttempt};

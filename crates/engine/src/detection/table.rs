@@ -1,0 +1,208 @@
+//! What a node remembers in order to tell locks from data, within its share of `limits.fair_memory`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use lockgate_core::detect::{Attempt, Candidate, Candidates, Families, Family, KeyScope, StoredFamily};
+use lockgate_core::domain::{Db, LockKey, MonotonicTime};
+use lockgate_core::hash::stable_key_hash;
+use lockgate_health::DetectionProblems;
+use lockgate_telemetry::events::EventClient;
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use tokio::sync::Notify;
+
+use crate::settings::LockKeyRules;
+
+const SHARDS: usize = 16;
+/// The candidates get this fraction of `limits.fair_memory`, and the families that one.
+const CANDIDATE_MEMORY_DIVISOR: usize = 4;
+const FAMILY_MEMORY_DIVISOR: usize = 16;
+/// How long health reports a problem after it last occurred.
+const PROBLEM_REPORTED_MS: u64 = 60_000;
+
+pub type TakeAttempt = Attempt<Arc<EventClient>>;
+pub type CandidateKey = Candidate<Arc<EventClient>>;
+
+#[derive(Debug, Default)]
+struct Problems {
+    full_until: MonotonicTime,
+    denial: Option<(String, MonotonicTime)>,
+    storage_refusal: Option<String>,
+}
+
+#[derive(Debug)]
+pub struct DetectionTable {
+    pub(super) families: RwLock<Families>,
+    /// Lets a command skip the search for its family.
+    has_families: AtomicBool,
+    candidates: [Mutex<Candidates<Arc<EventClient>>>; SHARDS],
+    /// The keys of detected families whose holders have yet to be found.
+    adoptions: Mutex<Vec<CandidateKey>>,
+    /// Those, and the keys that are being read.
+    adoption_count: AtomicUsize,
+    pub(super) adoption_requested: Notify,
+    /// The stored copy has to be read, and not just written to.
+    pub(super) needs_read: AtomicBool,
+    /// A flush may have deleted the stored copy. It is written again only with the next lock, so that a flushed database stays empty.
+    was_flushed: AtomicBool,
+    pub(super) sync_requested: Notify,
+    problems: Mutex<Problems>,
+}
+
+impl DetectionTable {
+    pub fn new(fair_bytes_max: u64) -> DetectionTable {
+        let bytes_max = usize::try_from(fair_bytes_max).unwrap_or(usize::MAX);
+        DetectionTable {
+            families: RwLock::new(Families::new(bytes_max / FAMILY_MEMORY_DIVISOR)),
+            has_families: AtomicBool::new(false),
+            candidates: std::array::from_fn(|_| {
+                Mutex::new(Candidates::new(bytes_max / CANDIDATE_MEMORY_DIVISOR / SHARDS))
+            }),
+            adoptions: Mutex::default(),
+            adoption_count: AtomicUsize::new(0),
+            adoption_requested: Notify::new(),
+            needs_read: AtomicBool::new(true),
+            was_flushed: AtomicBool::new(false),
+            sync_requested: Notify::new(),
+            problems: Mutex::default(),
+        }
+    }
+
+    /// What `rules` and the detected families say about a key.
+    #[inline]
+    pub fn key_scope(&self, rules: &LockKeyRules, db: Db, name: &[u8]) -> KeyScope {
+        match rules.scope(name) {
+            KeyScope::Undetected if self.has_families.load(Ordering::Acquire) && self.is_detected(db, name) => {
+                KeyScope::Detected
+            }
+            scope => scope,
+        }
+    }
+
+    fn is_detected(&self, db: Db, name: &[u8]) -> bool {
+        Family::of_key(db, name).is_some_and(|family| self.has_family(family))
+    }
+
+    pub(super) fn has_family(&self, family: Family) -> bool {
+        self.families.read().contains(family)
+    }
+
+    /// Records that a lock of `family` is being taken. Returns whether the family is known.
+    pub(super) fn mark_used(&self, family: Family) -> bool {
+        if self.was_flushed.load(Ordering::Relaxed) && self.was_flushed.swap(false, Ordering::Relaxed) {
+            self.request_sync();
+        }
+        self.families.read().mark_used(family)
+    }
+
+    /// Changes the families, and notes for health if that has evicted any.
+    pub(super) fn update_families<T>(&self, now: MonotonicTime, change: impl FnOnce(&mut Families) -> T) -> T {
+        let mut families = self.families.write();
+        let evicted_count = families.evicted_count();
+        let result = change(&mut families);
+        self.has_families.store(families.iter().len() > 0, Ordering::Release);
+        if families.evicted_count() > evicted_count {
+            self.mark_full(now);
+        }
+        result
+    }
+
+    /// Up to `count_max` families, in order.
+    pub fn list_families(&self, count_max: usize) -> Vec<StoredFamily> {
+        let families = self.families.read();
+        let mut sorted: Vec<&StoredFamily> = families.iter().collect();
+        sorted.sort_unstable_by_key(|family| (family.db, &family.glob));
+        sorted.into_iter().take(count_max).cloned().collect()
+    }
+
+    pub fn family_count(&self) -> usize {
+        self.families.read().iter().len()
+    }
+
+    pub(super) fn shard(&self, key_hash: u64) -> MutexGuard<'_, Candidates<Arc<EventClient>>> {
+        self.candidates[(key_hash >> 32) as usize % SHARDS].lock()
+    }
+
+    pub(super) fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, Candidates<Arc<EventClient>>>> {
+        self.candidates.iter().map(Mutex::lock)
+    }
+
+    pub(super) fn record_attempt(&self, key: &LockKey, family: Family, attempt: TakeAttempt) {
+        let key_hash = stable_key_hash(key.db, &key.name);
+        let now = attempt.last_at;
+        if self.shard(key_hash).record(key_hash, key.clone(), family, attempt) > 0 {
+            self.mark_full(now);
+        }
+    }
+
+    /// Passes the attempts on a key that is not known to be a lock to `read`.
+    pub fn read_attempts<T>(&self, db: Db, name: &[u8], read: impl FnOnce(&[TakeAttempt]) -> T) -> T {
+        let key_hash = stable_key_hash(db, name);
+        read(self.shard(key_hash).get(key_hash).map_or(&[], |candidate| &candidate.attempts))
+    }
+
+    pub fn expire_attempts(&self, now: MonotonicTime) {
+        self.shards().for_each(|mut shard| shard.expire(now));
+    }
+
+    pub(super) fn queue_adoptions(&self, keys: Vec<CandidateKey>) {
+        self.queue_adoptions_again(keys);
+        self.adoption_requested.notify_one();
+    }
+
+    pub(super) fn queue_adoptions_again(&self, keys: Vec<CandidateKey>) {
+        self.adoption_count.fetch_add(keys.len(), Ordering::Relaxed);
+        self.adoptions.lock().extend(keys);
+    }
+
+    /// The caller must pass their number to [`Self::finish_adoptions`].
+    pub(super) fn take_adoptions(&self) -> Vec<CandidateKey> {
+        std::mem::take(&mut self.adoptions.lock())
+    }
+
+    pub(super) fn finish_adoptions(&self, count: usize) {
+        self.adoption_count.fetch_sub(count, Ordering::Relaxed);
+    }
+
+    /// Whether this node may hold a lock of a detected family without having recorded it yet.
+    #[inline]
+    pub fn is_adopting(&self) -> bool {
+        self.adoption_count.load(Ordering::Relaxed) > 0
+    }
+
+    /// Has the stored families read again, because this node may have missed a message, or the master a write.
+    pub fn request_sync(&self) {
+        self.needs_read.store(true, Ordering::Relaxed);
+        self.sync_requested.notify_one();
+    }
+
+    pub fn on_flush(&self) {
+        self.was_flushed.store(true, Ordering::Relaxed);
+    }
+
+    fn mark_full(&self, now: MonotonicTime) {
+        self.problems.lock().full_until = now.plus_ms(PROBLEM_REPORTED_MS);
+    }
+
+    /// Records that the upstream has denied a client's user a read that detection needs.
+    pub fn report_denial(&self, error: String, now: MonotonicTime) {
+        self.problems.lock().denial = Some((error, now.plus_ms(PROBLEM_REPORTED_MS)));
+    }
+
+    pub(super) fn set_storage_refusal(&self, error: Option<String>) {
+        self.problems.lock().storage_refusal = error;
+    }
+
+    pub fn problems(&self, now: MonotonicTime) -> DetectionProblems {
+        let problems = self.problems.lock();
+        DetectionProblems {
+            is_full: now < problems.full_until,
+            denied_read: problems.denial.clone().filter(|(_, until)| now < *until).map(|(error, _)| error),
+            storage_refusal: problems.storage_refusal.clone(),
+        }
+    }
+
+    pub fn size_bytes(&self) -> usize {
+        self.families.read().size_bytes() + self.shards().map(|shard| shard.size_bytes()).sum::<usize>()
+    }
+}

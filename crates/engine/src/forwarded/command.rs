@@ -1,0 +1,177 @@
+//! The keys and tokens of a command that writes, by the upstream's command table. No I/O.
+
+use lockgate_acl::{Catalog, Categories, CommandLookup};
+use lockgate_core::decimal::parse_decimal;
+use lockgate_core::fair::is_token;
+use lockgate_core::reclaim::can_identify_hold;
+use lockgate_resp::commands::{CommandEntry, CommandFlags, Handling};
+use lockgate_resp::protocol::args::{args, is_one_of};
+
+/// Tokens and leases are looked for among this many arguments.
+const ARGS_SEARCHED_MAX: usize = 16;
+
+/// How a command can change its keys. Any write that is not named here is `Other`, and is read like the rest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WriteKind {
+    /// `EVAL` or `EVALSHA`, which can take a lock.
+    Script,
+    /// Another command that can name a token in order to release or extend it.
+    Conditional,
+    Delete,
+    /// It changes only the expiry.
+    Expire,
+    Other,
+    FlushDb,
+    FlushAll,
+}
+
+/// A complete command that may write.
+#[derive(Clone, Copy)]
+pub struct WriteCommand<'a> {
+    entry: &'a CommandEntry,
+    catalog: &'a Catalog,
+    bytes: &'a [u8],
+    pub(super) kind: WriteKind,
+    /// The arguments from `first_key` to before `keys_end` can be keys.
+    first_key: usize,
+    keys_end: usize,
+    key_step: usize,
+}
+
+impl<'a> WriteCommand<'a> {
+    /// Whether [`Self::parse`] is worth calling.
+    #[inline]
+    pub fn may_write(entry: &CommandEntry) -> bool {
+        entry.is_write() || entry.handling == Handling::Script
+    }
+
+    /// `bytes` is the command, which has `arg_count` arguments with its name.
+    #[inline]
+    pub fn parse(entry: &'a CommandEntry, catalog: &'a Catalog, bytes: &'a [u8], arg_count: usize) -> Option<Self> {
+        let kind = match &*entry.name {
+            "set" if arg_count > 4 && args(bytes).skip(3).any(|option| is_one_of(option, &["ifeq"])) => {
+                WriteKind::Conditional
+            }
+            "eval" | "evalsha" => WriteKind::Script,
+            "fcall" | "delex" | "delifeq" | "hdel" | "zrem" => WriteKind::Conditional,
+            "del" | "unlink" | "getdel" => WriteKind::Delete,
+            "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" | "getex" => WriteKind::Expire,
+            "flushdb" => WriteKind::FlushDb,
+            "flushall" => WriteKind::FlushAll,
+            _ if entry.is_write() => WriteKind::Other,
+            _ => return None,
+        };
+        let (first_key, keys_end, key_step) = if entry.handling == Handling::Script {
+            (3, 3 + usize::try_from(parse_decimal(args(bytes).nth(2)?)?).ok()?.min(arg_count), 1)
+        } else if entry.flags.contains(CommandFlags::MOVABLE_KEYS) {
+            (1, arg_count, 1)
+        } else {
+            let last_key = if entry.last_key < 0 { arg_count as i64 } else { 0 } + i64::from(entry.last_key);
+            let keys_end = if entry.first_key > 0 { usize::try_from(last_key + 1).ok()? } else { 0 };
+            (usize::try_from(entry.first_key).ok()?, keys_end, usize::try_from(entry.key_step).ok()?.max(1))
+        };
+        Some(WriteCommand { entry, catalog, bytes, kind, first_key, keys_end, key_step })
+    }
+
+    /// The keys. Where the table gives no fixed positions, every argument is taken for one.
+    #[inline]
+    pub(super) fn keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        args(self.bytes).take(self.keys_end).skip(self.first_key).step_by(self.key_step)
+    }
+
+    /// The first arguments behind the keys, with their indexes.
+    pub(super) fn arguments(&self) -> impl Iterator<Item = (u8, &'a [u8])> + use<'a> {
+        (0..).zip(args(self.bytes).skip(self.keys_end).take(ARGS_SEARCHED_MAX))
+    }
+
+    /// The arguments that may be the token of a lock.
+    pub(super) fn tokens(&self) -> impl Iterator<Item = (u8, &'a [u8])> + use<'a> {
+        let may_have_tokens = matches!(self.kind, WriteKind::Script | WriteKind::Conditional);
+        self.arguments().take_while(move |_| may_have_tokens).filter(|(_, arg)| is_token(arg))
+    }
+
+    /// [`Self::tokens`], and then the shorter arguments that may be the value of a declared lock.
+    pub(super) fn carried_values(&self) -> impl Iterator<Item = (u8, &'a [u8])> + use<'a> {
+        let may_have_tokens = matches!(self.kind, WriteKind::Script | WriteKind::Conditional);
+        let short = self
+            .arguments()
+            .take_while(move |_| may_have_tokens)
+            .filter(|(_, arg)| !is_token(arg) && can_identify_hold(arg));
+        self.tokens().chain(short)
+    }
+
+    pub(super) fn name(&self) -> &'a [u8] {
+        self.entry.name.as_bytes()
+    }
+
+    /// The arguments behind the name.
+    pub(super) fn parameters(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        args(self.bytes).skip(1)
+    }
+
+    /// The text, digest or name of the script or function that is called, or else the command's name.
+    pub(super) fn callee(&self) -> &'a [u8] {
+        self.parameters().next().filter(|_| self.entry.handling == Handling::Script).unwrap_or(self.name())
+    }
+
+    /// Whether the command can change a string. One on lists, hashes or sets fails there, unless it stores its result.
+    pub(super) fn can_change_string(&self) -> bool {
+        let is_of_collections = || {
+            let CommandLookup::Command(id) = self.catalog.find(&[self.name()]) else { return false };
+            let of_type = |name: &str| self.catalog.categories().find(name.as_bytes()).unwrap_or_default();
+            let types = ["hash", "list", "set", "sortedset", "stream", "geo"].map(of_type);
+            self.catalog
+                .command(id)
+                .categories
+                .intersects(types.into_iter().fold(Categories::default(), Categories::union))
+        };
+        let may_store = || {
+            self.entry.name.ends_with("store")
+                || self.entry.name.starts_with("georadius")
+                || &*self.entry.name == "sort"
+        };
+        !matches!(self.kind, WriteKind::Other | WriteKind::Conditional) || may_store() || !is_of_collections()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockgate_resp::commands::CommandTable;
+    use lockgate_resp::protocol::args::encode_command;
+
+    use super::*;
+
+    /// The keys and tokens of `line`, and whether it can change a string.
+    fn describe(line: &str) -> Option<(String, usize, bool)> {
+        let (table, catalog, argv) = (CommandTable::builtin(), Catalog::builtin(), line.split(' ').collect::<Vec<_>>());
+        let mut bytes = Vec::new();
+        encode_command(&argv, &mut bytes);
+        let command = WriteCommand::parse(table.find(argv[0].as_bytes())?, &catalog, &bytes, argv.len())?;
+        let keys = String::from_utf8(command.keys().collect::<Vec<_>>().join(&b' ')).unwrap();
+        Some((keys, command.tokens().count(), command.can_change_string()))
+    }
+
+    #[test]
+    fn the_keys_of_every_write_come_from_the_command_table() {
+        for (line, keys, tokens, can_change_string) in [
+            ("INCR a", "a", 0, true),
+            ("MSET a 1 b 2", "a b", 0, true),
+            ("rename a b", "a b", 0, true),
+            ("DEL a b c", "a b c", 0, true),
+            ("SET a 0123456789abcdef EX 5", "a", 0, true),
+            ("SET a 0123456789abcdef IFEQ 0123456789abcdef PX 5", "a", 2, true),
+            ("EVALSHA f 2 a b 0123456789abcdef 5", "a b", 1, true),
+            ("EVAL f 9 a", "a", 0, true),
+            ("ZREM a 0123456789abcdef", "a", 1, false),
+            ("LPUSH a 0123456789abcdef", "a", 0, false),
+            ("SUNIONSTORE a b", "a b", 0, true),
+            ("BLMPOP 0 1 a LEFT", "0 1 a LEFT", 0, false),
+            ("FLUSHALL", "", 0, true),
+        ] {
+            assert_eq!(describe(line), Some((keys.to_owned(), tokens, can_change_string)), "{line}");
+        }
+        for line in ["GET a", "EVAL_RO f 1 a", "EVAL f many a"] {
+            assert_eq!(describe(line), None, "{line}");
+        }
+    }
+}

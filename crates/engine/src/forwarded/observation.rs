@@ -1,0 +1,255 @@
+//! One forwarded command between the reads of its keys. The client gets its reply after them, so it cannot act on an effect that Lockgate
+//! does not know yet.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{LocalBoxFuture, try_join_all};
+use lockgate_core::detect::KeyScope;
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::fair::{KeyKind, KeyProbe, RefusalReply, ScriptDigest};
+use lockgate_store::StoreError;
+use lockgate_store::forwarded::{ObservedKey, ObservedWrite, ReadReplies, WriteEffect};
+use lockgate_telemetry::events::EventClient;
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::link::{Link, ReplyLoss};
+use lockgate_upstream::router::Router;
+
+use crate::detection::LearningCall;
+use crate::fair::{Attempt, AttemptKind, apply_write};
+use crate::hold_id::HoldId;
+use crate::holds::releases::{Release, report_freed_key};
+use crate::shared::NodeContext;
+
+const RECOVERY_RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Why a key is read.
+pub(super) struct KeyInterest {
+    pub scope: KeyScope,
+    /// Some node may have a hold on the key as a string.
+    pub may_change_hold: bool,
+    /// The value of this node's hold.
+    pub own_value: Option<Arc<[u8]>>,
+    /// The key has pollers, or the token of a lock script.
+    pub has_fair_state: bool,
+    /// The index of the token with which a lock script tries to take the key.
+    pub attempted_token: Option<usize>,
+    pub learning: Option<Learning>,
+}
+
+/// The script, function or command of a call that may show a lock.
+pub(super) struct Learning {
+    pub name_hash: u64,
+    pub digest: ScriptDigest,
+    /// The numbers among the arguments of a script.
+    pub numbers: Option<Vec<(u8, u64)>>,
+}
+
+/// Everything about a command that the store's reads do not need.
+struct Interests {
+    shared: Arc<NodeContext>,
+    client: Arc<EventClient>,
+    keys: Vec<KeyInterest>,
+    /// The possible tokens, with their indexes among the arguments.
+    tokens: Vec<(u8, Arc<[u8]>)>,
+    /// The command is of a kind that libraries release with.
+    is_release: bool,
+}
+
+pub struct Observation {
+    write: ObservedWrite,
+    interests: Interests,
+}
+
+impl Observation {
+    pub(super) fn new(
+        shared: Arc<NodeContext>,
+        client: Arc<EventClient>,
+        keys: Vec<(ObservedKey, KeyInterest)>,
+        tokens: Vec<(u8, Arc<[u8]>)>,
+        is_release: bool,
+    ) -> Observation {
+        let (keys, interests) = keys.into_iter().unzip();
+        let write = ObservedWrite { keys, tokens: tokens.iter().map(|(_, token)| token.clone()).collect() };
+        Observation { write, interests: Interests { shared, client, keys: interests, tokens, is_release } }
+    }
+
+    pub fn key_count(&self) -> usize {
+        self.write.keys.len()
+    }
+
+    /// The indexes of the keys whose effect goes into the lease registry.
+    fn leased_keys(&self) -> Vec<usize> {
+        let leases = self.interests.shared.store.leases();
+        let is_kept = leases.gate().is_some() && (leases.is_in_use() || leases.has_peers());
+        (0..self.write.keys.len()).filter(|at| is_kept && self.interests.keys[*at].may_change_hold).collect()
+    }
+
+    /// Returns whether the masters of the locks among the keys are known to have recovered, so that the command may be sent.
+    pub fn find_open_epochs(&mut self, service: &LinkCaller) -> bool {
+        self.leased_keys().into_iter().all(|at| {
+            let key = &mut self.write.keys[at];
+            let known = key.epoch.take().filter(|epoch| epoch.is_open());
+            key.epoch = self.interests.shared.store.reclaim_store().open_epoch(service, &key.key.name).or(known);
+            key.epoch.is_some()
+        })
+    }
+
+    /// Resolves when those masters have recovered. One that is unavailable is waited for as long as any forwarded command would wait.
+    pub fn wait_for_recovery<'a>(&'a mut self, service: &'a LinkCaller) -> LocalBoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            let shared = self.interests.shared.clone();
+            let (store, leased) = (shared.store.reclaim_store(), self.leased_keys());
+            let mut hold = pin!(service.hold_timer());
+            while !self.find_open_epochs(service) {
+                let waits = leased.iter().map(|at| store.wait_for_recovery(service, &self.write.keys[*at].key.name));
+                let error = match try_join_all(waits).await {
+                    Ok(epochs) => {
+                        for (at, epoch) in leased.iter().zip(epochs) {
+                            self.interests.keys[*at].may_change_hold &= epoch.is_some();
+                            self.write.keys[*at].epoch = epoch;
+                        }
+                        break;
+                    }
+                    Err(error) if error.is_permanent_refusal() => return Err(error),
+                    Err(error) => error,
+                };
+                tokio::select! {
+                    biased;
+                    () = &mut hold => return Err(error),
+                    () = tokio::time::sleep(RECOVERY_RETRY_PAUSE) => {}
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Runs `send`, which sends the command on `link`, between the reads. Then `reply` returns the command's reply, unless that is an error
+    /// or is long, and `settle` learns what the client gets instead of it, if anything.
+    pub fn send(
+        self: Box<Self>,
+        (service, link): (&LinkCaller, &Link),
+        send: impl FnOnce(),
+        reply: impl FnOnce() -> Option<Vec<u8>> + 'static,
+        settle: impl FnOnce(Option<ReplyLoss>) + 'static,
+    ) {
+        let Observation { write, interests } = *self;
+        let (shared, write) = (interests.shared.clone(), Rc::new(write));
+        let sent_at = shared.now();
+        let is_held_back = write.keys.iter().any(|key| key.epoch.is_some());
+        let send = || {
+            send();
+            link.cluster_router().filter(|_| is_held_back).inspect(|cluster| cluster.hold_last_send_for_recovery());
+        };
+        shared.store.reclaim_store().send_observed((service, link), write.clone(), send, move |outcome| {
+            settle(outcome.map(|effects| interests.apply(&write, &effects, reply().as_deref(), sent_at)).err());
+        });
+    }
+
+    /// Reads the keys of a command that is not sent on a shared link. `router` provides Lockgate's own links.
+    pub fn read_before<'a>(&'a self, router: &'a Rc<Router>) -> LocalBoxFuture<'a, (ReadReplies, MonotonicTime)> {
+        Box::pin(async move {
+            let shared = &self.interests.shared;
+            let before =
+                shared.store.reclaim_store().read_before(&self.write, |key| router.service_caller(key.db)).await;
+            (before, shared.now())
+        })
+    }
+
+    /// Reads the keys again once that command has been answered, and applies its effect. `before` is from [`Self::read_before`].
+    pub fn read_after<'a>(
+        &'a self,
+        router: &'a Rc<Router>,
+        (before, sent_at): (ReadReplies, MonotonicTime),
+    ) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async move {
+            let store = self.interests.shared.store.reclaim_store();
+            if let Ok(effects) = store.read_after(&self.write, before, |key| router.service_caller(key.db)).await {
+                self.interests.apply(&self.write, &effects, Some(b""), sent_at);
+            }
+        })
+    }
+
+    /// Has the keys read later, because the command is sent where its effect cannot be awaited.
+    pub fn give_up(&self) {
+        self.write.keys.iter().for_each(|key| self.interests.mark_unverified(&key.key));
+    }
+}
+
+impl Interests {
+    fn mark_unverified(&self, key: &LockKey) {
+        self.shared.store.leases().request_check(key);
+        self.shared.holds.by_key.mark_unverified(key);
+    }
+
+    /// `reply` is `None` if the command has failed, and empty if it is unknown.
+    fn apply(&self, write: &ObservedWrite, effects: &[WriteEffect], reply: Option<&[u8]>, sent_at: MonotonicTime) {
+        let Interests { shared, client, .. } = self;
+        for ((ObservedKey { key, .. }, interest), effect) in write.keys.iter().zip(&self.keys).zip(effects) {
+            if let Some(error) = effect.denial.as_ref().filter(|_| interest.learning.is_some() && reply.is_some()) {
+                shared.detection.report_denial(error.clone(), shared.now());
+            }
+            let Some(after) = &effect.after else {
+                shared.holds.by_key.mark_unverified(key);
+                continue;
+            };
+            if let Some(index) = interest.attempted_token {
+                let attempt = Attempt { key, token: &write.tokens[index], client, kind: AttemptKind::First, sent_at };
+                reply.inspect(|reply| attempt.record(shared, after, after.has_token(index), RefusalReply::new(reply)));
+                continue;
+            }
+            if let (Some(learning), Some(before), Some(_)) = (&interest.learning, &effect.before, reply) {
+                let call = LearningCall { shared, key, scope: interest.scope, client, sent_at };
+                call.learn(
+                    (learning.name_hash, learning.digest),
+                    &self.tokens,
+                    learning.numbers.as_deref(),
+                    (before, after),
+                );
+            }
+            // Detection may just have made pollers of the key's waiters.
+            let has_fair_state = interest.has_fair_state
+                || (interest.learning.is_some() && shared.fair.interest_in(key.cached_hash()).0);
+            let is_readable = !matches!(after.kind, KeyKind::Unknown | KeyKind::Other);
+            let has_ended_script_hold =
+                has_fair_state && is_readable && apply_write(shared, key, (&write.tokens, after), client, sent_at);
+            if interest.may_change_hold && !has_ended_script_hold {
+                self.apply_to_hold(key, interest, (effect.before.as_ref(), after), sent_at);
+            }
+            if after.kind == KeyKind::Absent {
+                report_freed_key(shared, key);
+            }
+        }
+    }
+
+    fn apply_to_hold(
+        &self,
+        key: &LockKey,
+        interest: &KeyInterest,
+        (before, after): (Option<&KeyProbe>, &KeyProbe),
+        sent_at: MonotonicTime,
+    ) {
+        let shared = &self.shared;
+        let present = after.value.as_deref().map(HoldId::from_value);
+        if let Some((id, left_ms)) = present.zip(after.left_ms) {
+            shared.holds.by_key.record_lease_end(key, id, shared.now().plus_ms(left_ms));
+        }
+        let value = match before {
+            Some(KeyProbe { kind: KeyKind::Absent, .. }) => return,
+            Some(KeyProbe { value: Some(value), .. }) => Some(Arc::from(&value[..])),
+            _ => interest.own_value.clone(),
+        };
+        // Unless both reads share a link with the command, the next holder can be there already.
+        let is_replaced =
+            self.is_release && value.as_deref().zip(present).is_some_and(|(value, id)| HoldId::from_value(value) != id);
+        if (after.kind == KeyKind::Absent && (value.is_some() || before.is_some())) || is_replaced {
+            Release { key: key.clone(), value, client: self.client.clone(), sent_at }.report(
+                shared,
+                interest.scope,
+                present,
+            );
+        }
+    }
+}

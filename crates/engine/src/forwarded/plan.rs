@@ -1,0 +1,366 @@
+//! Decides which keys of a forwarded command are read around it, and how much of them.
+
+use std::sync::Arc;
+
+use lockgate_core::decimal::parse_decimal;
+use lockgate_core::detect::KeyScope;
+use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::fair::{ScriptFacts, ScriptRole, hold_limit_ms, is_token};
+use lockgate_resp::commands::lock_scripts::script_digest;
+use lockgate_resp::commands::set_nx::SetNxArgs;
+use lockgate_store::forwarded::{KeyRead, ObservedKey};
+use lockgate_telemetry::events::EventClient;
+
+use super::command::{WriteCommand, WriteKind};
+use super::observation::{KeyInterest, Learning, Observation};
+use crate::call::set_nx_lease_ms;
+use crate::detection::{LearningCall, TakeAttempt, on_lock_attempt};
+use crate::fair::LockScriptCall;
+use crate::hold_id::HoldId;
+use crate::reclaim::FlushNotice;
+use crate::settings::{LockKeyRule, LockKeyRules, RuleEffect};
+use crate::shared::NodeContext;
+
+/// A profile is recognized by this many members.
+const PROFILE_MEMBERS: usize = 4;
+/// How long the attempt of a script without a lease is remembered.
+const ATTEMPT_KEPT_MS: u64 = 3_600_000;
+
+/// The session that sends a command.
+pub trait WriteSource {
+    fn rules(&self) -> &LockKeyRules;
+
+    /// The rule that applies to `key` for the session's user, unless it is disabled.
+    fn rule_for(&self, key: &[u8]) -> Option<(&LockKeyRule, RuleEffect)>;
+
+    /// Whether the session has a lock call in flight on the key with this [`LockKey::hash_of`].
+    fn has_call_on(&self, key_hash: u64) -> bool;
+
+    fn client(&self) -> Arc<EventClient>;
+
+    /// Whether the session can hold the retry of a lock script.
+    fn can_hold_retry(&self) -> bool;
+}
+
+pub enum WritePlan {
+    Forward,
+    /// The command is forwarded between reads of its keys.
+    Observe(Box<Observation>),
+    /// The command is a lock script's retry, or a first attempt that would overtake one.
+    RunSerially(Box<LockScriptCall>),
+    /// The command is a flush, and is forwarded after this notice.
+    NotifyPeers(Box<FlushNotice>),
+}
+
+/// A session's access to the observer.
+#[derive(Clone, Copy)]
+pub struct WriteObserver<'a>(pub(crate) &'a Arc<NodeContext>);
+
+impl WriteObserver<'_> {
+    /// Whether any write can concern a lock. Until then commands need no plan.
+    #[inline]
+    pub fn is_active(self, rules: &LockKeyRules) -> bool {
+        let shared = self.0;
+        let leases = shared.store.leases();
+        rules.has_fair_rules()
+            || leases.is_in_use()
+            || leases.may_peers_have_locks()
+            || shared.holds.started_hold_count() > 0
+            || shared.change_hints().is_some()
+    }
+
+    /// What `rules` and the detected families say about a key.
+    #[inline]
+    pub fn key_scope(self, rules: &LockKeyRules, db: Db, name: &[u8]) -> KeyScope {
+        self.0.detection.key_scope(rules, db, name)
+    }
+
+    /// Whether the `EVAL` or `EVALSHA` command `name` with the argument `script` runs one of the known acquire scripts in `rules`.
+    #[inline]
+    pub fn is_known_script(self, rules: &LockKeyRules, name: &[u8], script: &[u8]) -> bool {
+        let digest = self.0.fair.script_digest(script, || script_digest(name, script));
+        digest.is_some_and(|digest| rules.known_lock_scripts().contains(&digest))
+    }
+
+    pub fn plan(self, source: &dyn WriteSource, db: Db, command: &WriteCommand<'_>) -> WritePlan {
+        let shared = self.0;
+        if let WriteKind::FlushDb | WriteKind::FlushAll = command.kind {
+            let db = (command.kind == WriteKind::FlushDb).then_some(db);
+            shared.reclaim.on_flush_sent(db, shared.store.leases().now());
+            if shared.store.leases().has_peers() {
+                return WritePlan::NotifyPeers(Box::new(FlushNotice { shared: shared.clone(), db }));
+            }
+        }
+        let planner = Planner { shared, source, db, command };
+        let mut keys = Vec::new();
+        for (index, name) in command.keys().enumerate() {
+            let scope = self.key_scope(source.rules(), db, name);
+            let script = match index {
+                0 if scope != KeyScope::Unmatched => planner.plan_first_key(name, scope),
+                _ => ScriptPlan::None,
+            };
+            match script {
+                ScriptPlan::Retry(call) => return WritePlan::RunSerially(call),
+                script => keys.extend(planner.plan_key(name, scope, script)),
+            }
+        }
+        if keys.is_empty() {
+            return WritePlan::Forward;
+        }
+        let tokens = command.carried_values().map(|(at, token)| (at, token.into())).collect();
+        let is_release = matches!(command.kind, WriteKind::Delete | WriteKind::Script | WriteKind::Conditional);
+        WritePlan::Observe(Box::new(Observation::new(shared.clone(), source.client(), keys, tokens, is_release)))
+    }
+}
+
+/// What a fair rule needs to know about a command's first key.
+enum ScriptPlan {
+    None,
+    /// A lock script tries to take the key with the token that is this argument.
+    Attempt(u8),
+    Retry(Box<LockScriptCall>),
+    /// The command may show that the key is a lock. `is_string` means that it is known to be no hash or sorted set.
+    Learn {
+        learning: Learning,
+        is_string: bool,
+    },
+}
+
+/// What this node knows about its own hold on a key.
+#[derive(Default)]
+struct OwnHold {
+    /// It has a lease or a hold, or is about to.
+    exists: bool,
+    /// The value of the hold, if that is believed to be held.
+    value: Option<Arc<[u8]>>,
+    /// The index among the command's tokens of the value of the lease.
+    leased_token: Option<usize>,
+}
+
+struct Planner<'a> {
+    shared: &'a Arc<NodeContext>,
+    source: &'a dyn WriteSource,
+    db: Db,
+    command: &'a WriteCommand<'a>,
+}
+
+impl Planner<'_> {
+    fn plan_first_key(&self, name: &[u8], scope: KeyScope) -> ScriptPlan {
+        let is_set = scope == KeyScope::Undetected && self.command.name() == b"set";
+        let set_nx = is_set.then(|| SetNxArgs::parse_set(self.command.parameters())).flatten();
+        if set_nx.is_none() && self.command.tokens().next().is_none() {
+            return ScriptPlan::None;
+        }
+        // Shadow mode detects too, so that it counts locks and not data.
+        let applies = |(rule, effect): &(&LockKeyRule, RuleEffect)| {
+            rule.fair_hold_ms.is_some() && (*effect == RuleEffect::Enforced || scope == KeyScope::Undetected)
+        };
+        let Some((rule, _)) = self.source.rule_for(name).filter(applies) else { return ScriptPlan::None };
+        let Some(set_nx) = set_nx else { return self.plan_call_with_tokens(name, scope, rule) };
+        if is_token(set_nx.value)
+            && let Some(lease_ms) = set_nx_lease_ms(set_nx.lease, self.shared.clock.now_unix_ms())
+        {
+            self.record_attempt(&LockKey::new(self.db, name), scope, set_nx.value, None, lease_ms);
+        }
+        ScriptPlan::None
+    }
+
+    fn record_attempt(
+        &self,
+        key: &LockKey,
+        scope: KeyScope,
+        token: &[u8],
+        script: Option<&ScriptFacts>,
+        lease_ms: u64,
+    ) {
+        let sent_at = self.shared.now();
+        let call = LearningCall { shared: self.shared, key, scope, client: &self.source.client(), sent_at };
+        call.record_attempt(token.into(), script.map(|script| script.digest), sent_at.plus_ms(lease_ms));
+    }
+
+    fn plan_call_with_tokens(&self, name: &[u8], scope: KeyScope, rule: &LockKeyRule) -> ScriptPlan {
+        let Planner { shared, command, .. } = *self;
+        let is_script = command.kind == WriteKind::Script;
+        let name_hash = shared.fair.hash(command.callee());
+        // A function or a command gets the digest that its name would have as a script.
+        let digest = || script_digest(if is_script { command.name() } else { b"eval" }, command.callee());
+        let Some(script) = shared.fair.classify_script(name_hash, scope == KeyScope::Undetected, digest) else {
+            return ScriptPlan::None;
+        };
+        // Another command takes no lock, so it matters only if it releases one that another node has seen taken.
+        let mut is_sampled =
+            script.is_sampled && (is_script || (scope == KeyScope::Undetected && !shared.membership.is_alone()));
+        if let Some((role, shape)) = script.role
+            && let Some((_, token)) = command.tokens().find(|(at, _)| *at == shape.token_arg)
+        {
+            let key = LockKey::new(self.db, name);
+            let lease_ms = shape.lease.lease_ms(|at| command.arguments().nth(at).map(|(_, arg)| arg));
+            if role == ScriptRole::Lock && scope.is_lock_attempt(token, lease_ms.is_some(), false) {
+                return self.plan_attempt(key, rule, (shape.token_arg, token), &script, lease_ms);
+            }
+            self.record_attempt(&key, scope, token, Some(&script), lease_ms.unwrap_or(ATTEMPT_KEPT_MS));
+            // A profile may recognize the key.
+            is_sampled |= role == ScriptRole::Lock;
+        }
+        let carried = shared.detection.read_attempts(self.db, name, |attempts| {
+            attempts
+                .iter()
+                .find(|attempt| self.may_end_attempt(attempt, &script, scope.needs_exclusion(name)))
+                .map(|attempt| attempt.script)
+        });
+        if carried.is_none() && !is_sampled {
+            return ScriptPlan::None;
+        }
+        let numbers =
+            is_script.then(|| command.arguments().filter_map(|(at, arg)| Some((at, parse_decimal(arg)?))).collect());
+        ScriptPlan::Learn {
+            learning: Learning { name_hash, digest: script.digest, numbers },
+            is_string: carried == Some(None),
+        }
+    }
+
+    /// Whether the command carries the token of `attempt`, and would show a lock by releasing it.
+    fn may_end_attempt(&self, attempt: &TakeAttempt, script: &ScriptFacts, needs_exclusion: bool) -> bool {
+        let may_be_lock = |digest| {
+            let excludes =
+                || self.shared.fair.script_role(&digest).is_some_and(|(role, _)| role >= ScriptRole::Excludes);
+            digest != script.digest && (!needs_exclusion || excludes())
+        };
+        self.command.tokens().any(|(_, token)| *token == *attempt.token) && attempt.script.is_none_or(may_be_lock)
+    }
+
+    fn plan_attempt(
+        &self,
+        key: LockKey,
+        rule: &LockKeyRule,
+        (token_arg, token): (u8, &[u8]),
+        script: &ScriptFacts,
+        lease_ms: Option<u64>,
+    ) -> ScriptPlan {
+        let fair = &self.shared.fair;
+        if rule.detects {
+            on_lock_attempt(self.shared, &key);
+        }
+        let is_retry = fair.is_retry(key.cached_hash(), token);
+        if !self.source.can_hold_retry()
+            || !(is_retry || fair.is_about_to_be_taken(key.cached_hash(), self.shared.now()))
+        {
+            return ScriptPlan::Attempt(token_arg);
+        }
+        ScriptPlan::Retry(Box::new(LockScriptCall {
+            shared: self.shared.clone(),
+            key,
+            token: token.into(),
+            digest: script.digest,
+            is_retry,
+            hold_ms: hold_limit_ms(rule.fair_hold_ms.unwrap_or(0), lease_ms),
+            pollers_max: rule.max_waiters,
+        }))
+    }
+
+    /// `None` if nothing has to be read, as for all data.
+    #[inline]
+    fn plan_key(&self, name: &[u8], scope: KeyScope, script: ScriptPlan) -> Option<(ObservedKey, KeyInterest)> {
+        let Planner { shared, command, .. } = *self;
+        let key_hash = LockKey::hash_of(self.db, name);
+        let is_library_key = scope.has_library_locks() && self.source.rules().is_intercepted(name);
+        let own = self.own_hold(name, key_hash, is_library_key);
+        if !is_library_key && !own.exists && matches!(script, ScriptPlan::None) {
+            return None;
+        }
+        if command.kind != WriteKind::Other {
+            shared.change_hints().inspect(|hints| hints.add_unanswered(name));
+        }
+        let has_peers = shared.store.leases().may_peers_have_locks();
+        let is_held_elsewhere =
+            is_library_key && (has_peers || (scope == KeyScope::Detected && shared.detection.is_adopting()));
+        let may_change_hold = (own.exists || is_held_elsewhere) && command.can_change_string();
+        let may_free = !matches!(command.kind, WriteKind::Other | WriteKind::Expire) && shared.fair.has_keys();
+        let (has_pollers, has_script_holder) =
+            if may_free { shared.fair.interest_in(key_hash) } else { (false, false) };
+        let (mut before, mut after) =
+            if may_change_hold { self.reads_of_hold(&own, has_peers) } else { (KeyRead::Nothing, KeyRead::Nothing) };
+        if has_script_holder || (has_pollers && !own.exists) {
+            after = KeyRead::Content(0);
+        }
+        if has_script_holder || matches!(script, ScriptPlan::Attempt(_)) {
+            before = before.min(KeyRead::Expiry);
+        }
+        let mut interest = KeyInterest {
+            scope,
+            may_change_hold,
+            own_value: own.value,
+            has_fair_state: has_pollers || has_script_holder,
+            attempted_token: None,
+            learning: None,
+        };
+        match script {
+            ScriptPlan::Attempt(token_arg) => {
+                (before, after) = (KeyRead::Nothing, KeyRead::Content(0));
+                interest.attempted_token = command.tokens().position(|(at, _)| at == token_arg);
+            }
+            // The holder of a string that this node has granted is known, and nobody else can take it.
+            ScriptPlan::Learn { .. } if interest.own_value.is_some() => {}
+            ScriptPlan::Learn { learning, is_string } => {
+                before = if is_string { KeyRead::Value } else { KeyRead::Content(0) };
+                after = after.max(if is_string { KeyRead::Value } else { KeyRead::Content(PROFILE_MEMBERS) });
+                interest.learning = Some(learning);
+            }
+            ScriptPlan::None | ScriptPlan::Retry(_) => {}
+        }
+        let key = || ObservedKey {
+            key: LockKey::new(self.db, name),
+            before,
+            after,
+            epoch: None,
+            leased_token: own.leased_token,
+        };
+        (after > KeyRead::Nothing).then(|| (key(), interest))
+    }
+
+    #[inline]
+    fn own_hold(&self, name: &[u8], key_hash: u64, is_library_key: bool) -> OwnHold {
+        let shared = self.shared;
+        let leases = shared.store.leases();
+        let lease = leases
+            .is_in_use()
+            .then(|| leases.read_lease(key_hash, self.db, name, |value| Arc::<[u8]>::from(value)))
+            .flatten();
+        // With reclaim, any hold on another key has a lease.
+        let may_have_hold =
+            lease.is_some() || is_library_key || (leases.gate().is_none() && shared.holds.started_hold_count() > 0);
+        let hold = may_have_hold.then(|| shared.holds.by_key.held_id(key_hash, || shared.now())).flatten();
+        if lease.is_none() && hold.is_none() {
+            return OwnHold { exists: self.source.has_call_on(key_hash), ..OwnHold::default() };
+        }
+        let tokens = || self.command.carried_values().map(|(_, token)| token);
+        let is_held = |value: &[u8]| hold == Some(HoldId::from_value(value)) && !self.source.has_call_on(key_hash);
+        OwnHold {
+            exists: true,
+            leased_token: lease.as_ref().and_then(|value| tokens().position(|token| *token == **value)),
+            value: lease
+                .filter(|value| is_held(value))
+                .or_else(|| tokens().find(|token| is_held(token)).map(Arc::from)),
+        }
+    }
+
+    /// The reads that show whether the command has ended, changed or extended a hold on a string.
+    fn reads_of_hold(&self, own: &OwnHold, has_peers: bool) -> (KeyRead, KeyRead) {
+        let has_tokens = self.command.tokens().next().is_some();
+        // A value that is not this node's, and that the command does not name, may be large.
+        let value = if has_tokens || own.exists { KeyRead::Value } else { KeyRead::ValueStart };
+        let carried = || self.command.carried_values();
+        let is_value_known = own
+            .value
+            .as_ref()
+            .is_some_and(|own| carried().next().is_none() || carried().any(|(_, token)| *token == **own));
+        let before = match self.command.kind {
+            WriteKind::Expire | WriteKind::Other => KeyRead::Nothing,
+            // A peer may not know how long the hold would have lasted.
+            _ if is_value_known && has_peers => KeyRead::Expiry,
+            _ if is_value_known => KeyRead::Nothing,
+            _ => value,
+        };
+        (before, if self.command.kind == WriteKind::Delete && !own.exists { KeyRead::Expiry } else { value })
+    }
+}

@@ -1,0 +1,150 @@
+//! Connects a session to the engine's observer of forwarded writes. On a shared link the reads of a command's keys are sent with it. On a
+//! dedicated link, whose state belongs to the client, they use Lockgate's own links.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+
+use super::LockClient;
+use super::callers::LockCallers;
+use super::filter::LockCommandFilter;
+use super::pipelined::PipelinedLockCalls;
+use crate::session::client::{ClientOutput, WithheldReply};
+use crate::session::{Client, Connection, DedicatedBackend, SerialError, SerialResult, SessionAuth};
+use lockgate_core::domain::Db;
+use lockgate_engine::{
+    EventClient, LockKeyRule, LockKeyRules, Observation, RuleEffect, WriteCommand, WritePlan, WriteSource,
+};
+use lockgate_resp::commands::CommandEntry;
+use lockgate_store::StoreError;
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::link::{Link, ReplyLoss, ReplySink};
+
+/// The session that is about to forward a command.
+pub struct Sender<'a> {
+    pub client: &'a Client,
+    pub auth: &'a SessionAuth,
+    pub filter: &'a LockCommandFilter,
+    /// `None` on shared links.
+    pub dedicated: Option<&'a DedicatedBackend>,
+}
+
+struct SessionSource<'a> {
+    sender: &'a Sender<'a>,
+    rules: &'a LockKeyRules,
+    pipelined_calls: Option<&'a PipelinedLockCalls>,
+    callers: RefCell<&'a mut Option<Rc<LockCallers>>>,
+}
+
+impl WriteSource for SessionSource<'_> {
+    fn rules(&self) -> &LockKeyRules {
+        self.rules
+    }
+
+    fn rule_for(&self, key: &[u8]) -> Option<(&LockKeyRule, RuleEffect)> {
+        self.sender.filter.matching_rule(key)
+    }
+
+    fn has_call_on(&self, key_hash: u64) -> bool {
+        self.pipelined_calls.is_some_and(|calls| calls.has_call_on(key_hash))
+    }
+
+    fn client(&self) -> Arc<EventClient> {
+        let Sender { client, auth, .. } = self.sender;
+        LockCallers::get_or_refresh(&mut self.callers.borrow_mut(), client, auth).event_client.clone()
+    }
+
+    fn can_hold_retry(&self) -> bool {
+        self.sender.dedicated.is_none()
+    }
+}
+
+impl Sender<'_> {
+    fn db(&self) -> Db {
+        let db = self.auth.key().db;
+        self.dedicated.map_or(db, |dedicated| dedicated.effective_db(db))
+    }
+}
+
+impl LockClient {
+    /// Decides how the complete `command`, which is an `entry` with `arg_count` arguments, is forwarded.
+    #[inline]
+    pub fn plan_write(
+        &mut self,
+        sender: &Sender<'_>,
+        entry: Option<&CommandEntry>,
+        command: &[u8],
+        arg_count: u32,
+    ) -> WritePlan {
+        let Some(entry) = entry.filter(|entry| WriteCommand::may_write(entry)) else { return WritePlan::Forward };
+        let plan = |rules| self.plan_with_rules(sender, rules, (entry, command, arg_count));
+        sender.filter.rules_for_writes().and_then(plan).unwrap_or(WritePlan::Forward)
+    }
+
+    fn plan_with_rules(
+        &mut self,
+        sender: &Sender<'_>,
+        rules: &LockKeyRules,
+        (entry, command, arg_count): (&CommandEntry, &[u8], u32),
+    ) -> Option<WritePlan> {
+        let command = WriteCommand::parse(entry, &sender.filter.upstream().acl_catalog, command, arg_count as usize)?;
+        let (pipelined_calls, callers) = (self.pipelined_calls.as_deref(), RefCell::new(&mut self.callers));
+        let source = SessionSource { sender, rules, pipelined_calls, callers };
+        Some(sender.client.worker.lock_service().write_observer().plan(&source, sender.db(), &command))
+    }
+
+    /// Waits until the masters of the locks in `observation` have recovered. Returns `false` if they refuse to, so that the command is
+    /// forwarded as it is: a `DEL` is what frees a master that is full.
+    pub async fn wait_for_recovery(&mut self, conn: &Connection, observation: &mut Observation) -> SerialResult<bool> {
+        let service = self.callers(&conn.client, &conn.auth).as_service.clone();
+        let loss = match conn.while_connected(observation.wait_for_recovery(&service)).await? {
+            Ok(()) => return Ok(true),
+            Err(error) if error.is_permanent_refusal() || conn.dedicated().is_some() => {
+                observation.give_up();
+                return Ok(false);
+            }
+            Err(StoreError::Call(CallError::Unavailable(why) | CallError::Lost(why))) => ReplyLoss::NotSent(why.into()),
+            Err(error) => ReplyLoss::Refused(format!("-{error}").as_bytes().into()),
+        };
+        Err(conn.client.output.error_for_loss(&loss).map_or(SerialError::Disconnected, SerialError::Reply))
+    }
+}
+
+/// Sends `command` on a shared link between the reads of its keys. The client gets its reply after them.
+pub fn send_observed(
+    observation: Box<Observation>,
+    command: &[u8],
+    callers: &LockCallers,
+    link: &Link,
+    output: &Rc<ClientOutput>,
+) {
+    let reply = Rc::new(WithheldReply::new(output.clone()));
+    let (sink, withheld): (Rc<dyn ReplySink>, _) = (reply.clone(), reply.clone());
+    observation.send(
+        (&callers.as_service, link),
+        || link.send(command, &sink, 1),
+        move || withheld.success(),
+        move |loss| reply.settle(loss),
+    );
+}
+
+/// Runs `forward` between the reads of `observations`. The client gets its reply after them. No replies may be pending.
+pub async fn read_around(
+    conn: &mut Connection,
+    observations: &[Observation],
+    forward: impl AsyncFnOnce(&mut Connection) -> SerialResult,
+) -> SerialResult {
+    let router = conn.worker().router.clone();
+    let before = conn.while_connected(join_all(observations.iter().map(|one| one.read_before(&router)))).await?;
+    let _delay = conn.client.output.delay_writes();
+    let outcome = async {
+        forward(conn).await?;
+        conn.drain_replies().await.map_err(SerialError::from)
+    };
+    let outcome = outcome.await;
+    // The command may have run even if the client is gone.
+    join_all(observations.iter().zip(before).map(|(one, before)| one.read_after(&router, before))).await;
+    outcome
+}

@@ -1,0 +1,113 @@
+//! An application that keeps data and a library's locks under a rule that detects. Only its own commands may change the data, each at most
+//! once, and a recovery may delete a lock only if the application has released it with its token.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use fastrand::Rng;
+
+use super::World;
+use super::faults::ms;
+use crate::redis::server::{Change, ChangeCause};
+use lockgate_resp::protocol::args::{args, encode_command};
+use lockgate_store::is_reclaim_script_call;
+
+/// The prefix of the application's keys, which the checker of locks ignores.
+pub const APPLICATION_PREFIX: &str = "app:";
+const LOCK_PREFIX: &str = "app:order:";
+
+const RELEASE_SCRIPT: &str =
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
+const COMPARE_AND_SET_SCRIPT: &str = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3]) return 1";
+
+/// What the application has sent.
+#[derive(Default)]
+pub struct ApplicationLog {
+    /// The commands on data that have not had their effect yet. Equal ones are told apart by a number.
+    unapplied: BTreeSet<(Vec<u8>, u64)>,
+    released_tokens: BTreeSet<Vec<u8>>,
+    sent_count: u64,
+}
+
+impl ApplicationLog {
+    /// Returns what is wrong with `change` to one of the application's keys.
+    pub fn check(&mut self, change: &Change) -> Result<(), String> {
+        let (key, argv) = (change.key.escape_ascii(), args(&change.request).collect::<Vec<_>>());
+        if !matches!(change.cause, ChangeCause::Client(_)) {
+            return Ok(());
+        }
+        if change.key.starts_with(LOCK_PREFIX.as_bytes()) {
+            let removed =
+                change.before.as_ref().filter(|_| change.before != change.after && is_reclaim_script_call(&argv));
+            return match removed.filter(|token| !self.released_tokens.contains(*token)) {
+                Some(token) => Err(format!("a recovery takes {key} from {}", token.escape_ascii())),
+                None => Ok(()),
+            };
+        }
+        let sent = self.unapplied.iter().find(|(request, _)| *request == change.request).cloned();
+        match sent.is_some_and(|sent| self.unapplied.remove(&sent)) {
+            true => Ok(()),
+            false => Err(format!("the data in {key} is changed by {}", change.request.escape_ascii())),
+        }
+    }
+
+    fn record(&mut self, command: &[String]) {
+        let mut request = Vec::new();
+        encode_command(command, &mut request);
+        self.sent_count += 1;
+        self.unapplied.insert((request, self.sent_count));
+    }
+}
+
+pub async fn run_application(world: Rc<World>, seed: u64) {
+    let rng = &mut Rng::with_seed(seed);
+    while !world.is_finished() {
+        ms(rng.u64(20..400)).await;
+        let commands = if rng.u8(..3) == 0 { lock_commands(rng) } else { data_commands(rng) };
+        for command in commands {
+            // Each command may go through another node.
+            let Some(mut connection) = world.connect_to_random_node(rng) else { break };
+            match command.as_slice() {
+                [_, script, _, _, token] if script == RELEASE_SCRIPT => {
+                    world.application.borrow_mut().released_tokens.insert(token.clone().into_bytes());
+                }
+                _ => world.application.borrow_mut().record(&command),
+            }
+            connection.call(&command).await;
+            ms(rng.u64(..200)).await;
+        }
+    }
+}
+
+fn random_token(rng: &mut Rng) -> String {
+    format!("{:032x}", rng.u128(..))
+}
+
+fn to_commands(commands: &[&[&str]]) -> Vec<Vec<String>> {
+    commands.iter().map(|command| command.iter().map(|arg| (*arg).to_owned()).collect()).collect()
+}
+
+fn lock_commands(rng: &mut Rng) -> Vec<Vec<String>> {
+    let (key, token) = (&format!("{LOCK_PREFIX}{}", rng.u8(..3)), &random_token(rng));
+    let take: &[&str] = &["SET", key, token, "NX", "PX", "3000"];
+    match rng.u8(..6) {
+        0 => to_commands(&[take]),
+        _ => to_commands(&[take, &["EVAL", RELEASE_SCRIPT, "1", key, token]]),
+    }
+}
+
+/// Commands that look much like those of a lock.
+fn data_commands(rng: &mut Rng) -> Vec<Vec<String>> {
+    let (id, first, second) = (rng.u8(..3), &random_token(rng), &random_token(rng));
+    let [marker, session, version] =
+        &["paid", "session", "version"].map(|name| format!("{APPLICATION_PREFIX}{name}:{id}"));
+    match rng.u8(..3) {
+        0 => to_commands(&[&["SET", marker, "1", "NX", "PX", "4000"], &["PEXPIRE", marker, "2000"]]),
+        1 => to_commands(&[&["SET", session, first, "NX", "PX", "4000"], &["DEL", session]]),
+        _ => to_commands(&[
+            &["SET", version, first, "NX", "PX", "1500"],
+            &["EVAL", COMPARE_AND_SET_SCRIPT, "1", version, first, second, "1500"],
+            &["EVAL", COMPARE_AND_SET_SCRIPT, "1", version, first, second, "1500"],
+        ]),
+    }
+}

@@ -1,0 +1,418 @@
+//! Reads the keys of a client's forwarded command before and after it, and enters what they show into the lease registry.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::{Arc, LazyLock};
+
+use futures_util::future::{OptionFuture, join_all};
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX};
+use lockgate_core::reclaim::{Fact, KeyState};
+use lockgate_resp::protocol::args::encode_command;
+use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::link::{CollectedReplies, Link, ReplyLoss};
+use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
+use memchr::memmem::Finder;
+
+use crate::companion::KeyLayout;
+use crate::error::{ErrorKind, READONLY_ERROR};
+
+use crate::lease_registry::{LeaseRegistry, Timing};
+use crate::probe::{ProbeRequest, parse_probe_reply};
+use crate::reclaim::{ReclaimStore, TIME_SCRIPT};
+use crate::reply::{Reply, parse_time_us};
+
+/// `HELLO` without arguments changes nothing, needs no permission, and reports the server's role.
+const ROLE_QUERY: &[u8] = b"*1\r\n$5\r\nHELLO\r\n";
+static REPLICA_ROLE: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(b"$4\r\nrole\r\n$7\r\nreplica\r\n"));
+/// A link collects a limited number of bytes for one callback, so the reads of many keys are sent in groups.
+const KEYS_PER_GROUP_MAX: usize = 32;
+
+/// How much of a key is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeyRead {
+    Nothing,
+    Expiry,
+    /// Also as much of a string as a token can have. For a key that may hold a large value.
+    ValueStart,
+    /// Also the whole string.
+    Value,
+    /// The type and size of any key, the tokens in it, and up to this many members.
+    Content(usize),
+}
+
+/// One key of a forwarded command.
+#[derive(Debug)]
+pub struct ObservedKey {
+    pub key: LockKey,
+    pub before: KeyRead,
+    pub after: KeyRead,
+    /// Set if the effect goes into the lease registry.
+    pub epoch: Option<Arc<Epoch>>,
+    /// The index of the token that is the value of this node's lease, which saves reading the value before.
+    pub leased_token: Option<usize>,
+}
+
+/// The keys of one command, and the arguments that may be tokens.
+#[derive(Debug)]
+pub struct ObservedWrite {
+    pub keys: Vec<ObservedKey>,
+    pub tokens: Vec<Arc<[u8]>>,
+}
+
+/// What the reads have shown about one key. A read that was not made, or has failed, is `None`.
+#[derive(Debug, Default)]
+pub struct WriteEffect {
+    pub before: Option<KeyProbe>,
+    pub after: Option<KeyProbe>,
+    /// The index of the token that was the key's value, if the command has deleted it.
+    pub released_token: Option<usize>,
+    /// The upstream's error, if it has denied a read.
+    pub denial: Option<String>,
+}
+
+/// One effect for each key, or what the client gets instead of the command's reply. That reply does not count if a recovery would undo
+/// the effect, or if a demoted master has answered.
+pub type WriteOutcome = Result<Vec<WriteEffect>, ReplyLoss>;
+
+/// The replies to the reads on one side of the command. One that is missing is `None`.
+#[derive(Default)]
+pub struct ReadReplies(Vec<Option<Reply>>);
+
+/// The reads of one command, from before it is sent.
+struct PendingReads {
+    leases: Arc<LeaseRegistry>,
+    sent_at: MonotonicTime,
+    timing: Option<Timing>,
+}
+
+impl ObservedWrite {
+    /// Appends the commands for `read`, and returns their number.
+    fn encode_read(&self, name: &[u8], read: KeyRead, requests: &mut Vec<u8>) -> usize {
+        if let KeyRead::Content(members_max) = read {
+            requests
+                .extend(ProbeRequest::new(name, self.tokens.iter().map(|token| &**token), members_max).into_bytes());
+        } else if read > KeyRead::Nothing {
+            encode_command(&[b"PTTL", name], requests);
+        }
+        match read {
+            KeyRead::ValueStart => {
+                encode_command(&[b"GETRANGE", name, b"0", TOKEN_BYTES_MAX.to_string().as_bytes()], requests)
+            }
+            KeyRead::Value => encode_command(&[b"GET", name], requests),
+            _ => {}
+        }
+        command_count(read)
+    }
+
+    /// Takes the replies to `read` from `replies`.
+    fn parse_read(
+        &self,
+        read: KeyRead,
+        replies: &mut impl Iterator<Item = Option<Reply>>,
+        denial: &mut Option<String>,
+    ) -> Option<KeyProbe> {
+        let [first, value] =
+            [1, 2].map(|number| (number <= command_count(read)).then(|| replies.next().flatten()).flatten());
+        for reply in [&first, &value] {
+            if let Some(Reply::Error(line)) = reply
+                && ErrorKind::from_line(line.as_bytes()).is_permission_denied()
+            {
+                *denial = Some(line.clone());
+            }
+        }
+        let pttl = match (read, first?) {
+            (KeyRead::Content(_), reply) => return parse_probe_reply(reply).ok(),
+            (_, Reply::Integer(pttl)) => pttl,
+            _ => return None,
+        };
+        let mut probe =
+            KeyProbe { kind: KeyKind::Unknown, size: 1, left_ms: u64::try_from(pttl).ok(), ..KeyProbe::default() };
+        match value {
+            _ if pttl == -2 => return Some(KeyProbe::default()),
+            Some(Reply::Nil) => return Some(KeyProbe::default()),
+            Some(Reply::Text(value)) => {
+                let stored = self.tokens.iter().enumerate().filter(|(_, token)| ***token == *value);
+                probe.stored_mask = stored.map(|(index, _)| 1 << index).sum();
+                probe.kind = KeyKind::String;
+                probe.value = Some(value);
+            }
+            Some(Reply::Error(line)) if ErrorKind::from_line(line.as_bytes()) == ErrorKind::WrongType => {
+                probe.kind = KeyKind::Other;
+            }
+            _ => {}
+        }
+        Some(probe)
+    }
+
+    fn has_leases(&self) -> bool {
+        self.keys.iter().any(|key| key.epoch.is_some())
+    }
+}
+
+fn command_count(read: KeyRead) -> usize {
+    match read {
+        KeyRead::Nothing => 0,
+        KeyRead::Expiry | KeyRead::Content(_) => 1,
+        KeyRead::ValueStart | KeyRead::Value => 2,
+    }
+}
+
+impl ReclaimStore<'_> {
+    /// Runs `send`, which sends the command of `write` on `link`, between the reads of its keys.
+    pub fn send_observed(
+        &self,
+        (service, link): (&LinkCaller, &Link),
+        write: Rc<ObservedWrite>,
+        send: impl FnOnce(),
+        on_outcome: impl FnOnce(WriteOutcome) + 'static,
+    ) {
+        let reads = self.begin_reads();
+        let missed_epoch = write.keys.iter().filter_map(|key| key.epoch.clone()).find(|epoch| !link.leads_to(epoch));
+        let is_other_server = missed_epoch.is_some();
+        let timing = reads.timing;
+        let observed = write.clone();
+        let collector = Rc::new(Collector::new(move |before, after, loss| {
+            on_outcome(match loss.filter(|_| observed.has_leases()) {
+                _ if is_other_server => Err(master_changed()),
+                Some(loss) => Err(loss),
+                None => reads.record(&observed, before, after),
+            });
+        }));
+        collector.send_reads(link, &write, Side::Before, |key, requests| {
+            write.encode_read(&key.key.name, key.before, requests)
+        });
+        send();
+
+        collector
+            .send_reads(link, &write, Side::After, |key, requests| self.encode_after(&write, key, timing, requests));
+        // A demoted master still answers reads, unless it is part of a cluster.
+        if write.has_leases() && link.cluster_router().is_none() {
+            collector.send(link, ROLE_QUERY, 1, Side::Role);
+        }
+        collector.finish_part();
+        if let Some(epoch) = missed_epoch {
+            service.replace_stale_links(link, &epoch);
+        }
+    }
+
+    /// Reads the keys of a command that will not be sent on a shared link. `service` returns Lockgate's own caller for a key.
+    pub async fn read_before(&self, write: &ObservedWrite, service: impl Fn(&LockKey) -> LinkCaller) -> ReadReplies {
+        let encode = |key: &ObservedKey, requests: &mut Vec<u8>| write.encode_read(&key.key.name, key.before, requests);
+        read_separately(write, |key| Some(service(&key.key)), encode).await
+    }
+
+    /// Reads the keys of a command that has been answered, and records what they show.
+    pub async fn read_after(
+        &self,
+        write: &ObservedWrite,
+        before: ReadReplies,
+        service: impl Fn(&LockKey) -> LinkCaller,
+    ) -> WriteOutcome {
+        let reads = self.begin_reads();
+        // Another master than that of the epoch would show the key as it is before its recovery, so such a key is not read.
+        let pinned = |key: &ObservedKey| {
+            let caller = service(&key.key).pin_to_link();
+            let is_current =
+                |epoch| self.open_epoch(&caller, &key.key.name).is_some_and(|open| Arc::ptr_eq(&open, epoch));
+            key.epoch.as_ref().is_none_or(is_current).then_some(caller)
+        };
+        let after =
+            read_separately(write, pinned, |key, requests| self.encode_after(write, key, reads.timing, requests)).await;
+        reads.record(write, before, after)
+    }
+
+    fn begin_reads(&self) -> PendingReads {
+        PendingReads {
+            leases: self.runner.leases.clone(),
+            sent_at: self.runner.leases.now(),
+            timing: self.runner.timing(),
+        }
+    }
+
+    fn encode_after(
+        &self,
+        write: &ObservedWrite,
+        key: &ObservedKey,
+        timing: Option<Timing>,
+        requests: &mut Vec<u8>,
+    ) -> usize {
+        let is_timed = timing.is_some() && key.epoch.is_some();
+        match self.key_layout {
+            _ if !is_timed => {}
+            KeyLayout::Plain => encode_command(&[b"TIME"], requests),
+            // With several shards, only a command with a key is certain to reach its master.
+            _ => encode_command(&[b"EVAL", TIME_SCRIPT, b"1", &key.key.name], requests),
+        }
+        usize::from(is_timed) + write.encode_read(&key.key.name, key.after, requests)
+    }
+}
+
+async fn read_separately(
+    write: &ObservedWrite,
+    caller_for: impl Fn(&ObservedKey) -> Option<LinkCaller>,
+    encode: impl Fn(&ObservedKey, &mut Vec<u8>) -> usize,
+) -> ReadReplies {
+    let mut calls = Vec::new();
+    for key in &write.keys {
+        let (mut requests, caller) = (Vec::new(), caller_for(key));
+        encode(key, &mut requests);
+        let mut rest = &requests[..];
+        while let Some(request) = split_first_command(&mut rest) {
+            calls.push(OptionFuture::from(caller.as_ref().map(|caller| caller.call(request.to_vec()))));
+        }
+    }
+    ReadReplies(join_all(calls).await.into_iter().map(|raw| Reply::parse(&raw?.ok()?)).collect())
+}
+
+fn split_first_command<'a>(requests: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let all = *requests;
+    Reply::parse_next(requests)?;
+    Some(&all[..all.len() - requests.len()])
+}
+
+#[derive(Clone, Copy)]
+enum Side {
+    Before,
+    After,
+    Role,
+}
+
+type OnCollected = Box<dyn FnOnce(ReadReplies, ReadReplies, Option<ReplyLoss>)>;
+
+/// Collects the replies to the reads around one command on a link.
+struct Collector {
+    before: RefCell<ReadReplies>,
+    after: RefCell<ReadReplies>,
+    /// Why the command's own reply does not count.
+    loss: Cell<Option<ReplyLoss>>,
+    /// The groups of reads that are unanswered, and one more until all are sent.
+    open_parts: Cell<usize>,
+    on_collected: Cell<Option<OnCollected>>,
+}
+
+impl Collector {
+    fn new(on_collected: impl FnOnce(ReadReplies, ReadReplies, Option<ReplyLoss>) + 'static) -> Collector {
+        Collector {
+            before: RefCell::default(),
+            after: RefCell::default(),
+            loss: Cell::new(None),
+            open_parts: Cell::new(1),
+            on_collected: Cell::new(Some(Box::new(on_collected))),
+        }
+    }
+
+    fn send_reads(
+        self: &Rc<Self>,
+        link: &Link,
+        write: &ObservedWrite,
+        side: Side,
+        encode: impl Fn(&ObservedKey, &mut Vec<u8>) -> usize,
+    ) {
+        for keys in write.keys.chunks(KEYS_PER_GROUP_MAX) {
+            let mut requests = Vec::new();
+            let count = keys.iter().map(|key| encode(key, &mut requests)).sum();
+            if count > 0 {
+                self.send(link, &requests, count, side);
+            }
+        }
+    }
+
+    fn send(self: &Rc<Self>, link: &Link, requests: &[u8], count: usize, side: Side) {
+        self.open_parts.update(|parts| parts + 1);
+        let collector = self.clone();
+        link.send_own(requests, count as u32, Box::new(move |replies| collector.on_replies(replies, count, side)));
+    }
+
+    fn on_replies(&self, replies: CollectedReplies<'_>, count: usize, side: Side) {
+        let mut raw = match replies {
+            CollectedReplies::Complete(raw) => raw,
+            CollectedReplies::Lost(loss @ ReplyLoss::Unknown(_)) if !matches!(side, Side::Before) => {
+                self.loss.set(Some(loss.clone()));
+                &[]
+            }
+            // A cluster sends the command on to a new master, but not the reads.
+            CollectedReplies::Lost(_) | CollectedReplies::TooLong => &[],
+        };
+        match side {
+            Side::Before => self.before.borrow_mut().0.extend((0..count).map(|_| Reply::parse_next(&mut raw))),
+            Side::After => self.after.borrow_mut().0.extend((0..count).map(|_| Reply::parse_next(&mut raw))),
+            Side::Role if REPLICA_ROLE.find(raw).is_some() => {
+                self.loss.set(Some(ReplyLoss::Refused(format!("-{READONLY_ERROR}").as_bytes().into())));
+            }
+            Side::Role => {}
+        }
+        self.finish_part();
+    }
+
+    fn finish_part(&self) {
+        self.open_parts.update(|parts| parts - 1);
+        if self.open_parts.get() == 0
+            && let Some(on_collected) = self.on_collected.take()
+        {
+            on_collected(self.before.take(), self.after.take(), self.loss.take());
+        }
+    }
+}
+
+impl PendingReads {
+    fn record(&self, write: &ObservedWrite, before: ReadReplies, after: ReadReplies) -> WriteOutcome {
+        let (mut before, mut after) = (before.0.into_iter(), after.0.into_iter());
+        let (mut effects, mut is_lost) = (Vec::with_capacity(write.keys.len()), false);
+        for key in &write.keys {
+            let timing = self.timing.filter(|_| key.epoch.is_some());
+            let time_us = timing.and_then(|_| parse_time(&after.next().flatten()?));
+            let mut effect = WriteEffect::default();
+            effect.before = write.parse_read(key.before, &mut before, &mut effect.denial);
+            effect.after = write.parse_read(key.after, &mut after, &mut effect.denial);
+            effect.released_token = released_token(write, key, &effect);
+            if let Some(epoch) = &key.epoch {
+                let mut receipt = self.leases.receipt(Some(epoch.clone()), self.sent_at);
+                if let Some((timing, unix_us)) = timing.zip(time_us) {
+                    self.leases.add_master_time(&mut receipt, timing, unix_us);
+                }
+                match to_fact(write, &effect) {
+                    Some(fact) => is_lost |= self.leases.record(&key.key, fact, &receipt).is_err(),
+                    None => self.leases.request_check(&key.key),
+                }
+            }
+            effects.push(effect);
+        }
+        if is_lost { Err(master_changed()) } else { Ok(effects) }
+    }
+}
+
+fn released_token(write: &ObservedWrite, key: &ObservedKey, effect: &WriteEffect) -> Option<usize> {
+    effect.after.as_ref().filter(|after| after.kind == KeyKind::Absent)?;
+    match effect.before.as_ref().filter(|before| before.kind != KeyKind::Unknown) {
+        Some(before) => {
+            (0..write.tokens.len()).find(|index| before.kind == KeyKind::String && before.has_token(*index))
+        }
+        None => key.leased_token,
+    }
+}
+
+fn to_fact<'a>(write: &'a ObservedWrite, effect: &'a WriteEffect) -> Option<Fact<'a>> {
+    let after = effect.after.as_ref()?;
+    Some(match (after.kind, after.left_ms) {
+        (KeyKind::Absent, _) => Fact::Deleted {
+            left_ms: effect.before.as_ref().and_then(|before| before.left_ms).unwrap_or(0),
+            token: effect.released_token.map(|index| &*write.tokens[index]),
+        },
+        (KeyKind::String | KeyKind::Unknown, Some(left_ms)) => {
+            Fact::Read(KeyState::Expiring { value: after.value.as_deref(), left_ms })
+        }
+        _ => Fact::Read(KeyState::Data),
+    })
+}
+
+fn parse_time(reply: &Reply) -> Option<u64> {
+    let [Reply::Text(secs), Reply::Text(micros)] = reply.as_array().ok()? else { return None };
+    parse_time_us(secs, micros).ok()
+}
+
+fn master_changed() -> ReplyLoss {
+    ReplyLoss::Unknown(MASTER_CHANGED_MESSAGE.into())
+}

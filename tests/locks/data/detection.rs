@@ -1,0 +1,168 @@
+//! Which keys become locks, and when.
+
+use super::*;
+
+#[test]
+fn a_release_detects_its_family_on_all_nodes_and_for_later_ones() {
+    let MultiNodeFixture { nodes, server } = two_nodes(DETECT);
+    let mut client = nodes[0].wire();
+    assert_eq!(client.run(&set_nx("order:1", "ann")), ok());
+    assert_eq!(listed_keys(&nodes[1]), [""; 0]);
+    release(&mut nodes[1].wire(), "order:1", "ann");
+    nodes.iter().for_each(|node| await_family(node, "order:*"));
+    assert_eq!(client.run(&set_nx("order:9f3a", "bob")), ok());
+    assert_eq!(listed_keys(&nodes[1]), ["order:9f3a"]);
+
+    eventually("the family is stored", || {
+        (server.wire().run("HEXISTS lockgate:detected family:0:order:*").int() == 1).then_some(())
+    });
+    drop(nodes);
+    let later = start_node(&server, DETECT);
+    await_family(&later, "order:*");
+    let (_, status) = run_lockgate(&["status", "--connect", &later.addr().to_string()]);
+    assert!(status.contains("detected   order:*\n"), "{status}");
+}
+
+#[test]
+fn an_extension_detects_a_lock_that_is_still_held() {
+    let fixture = two_nodes(DETECT);
+    let mut client = fixture.client(0);
+    assert_eq!(client.run(&set_nx("leader", "ann")), ok());
+    assert_eq!(script(&mut client, EXTEND, &["leader", &token("ann"), "7200000"]), Reply::Int(1));
+    eventually("it is listed", || (listed_keys(&fixture.nodes[1]) == ["leader"]).then_some(()));
+}
+
+#[test]
+fn a_release_is_detected_in_a_transaction_on_a_dedicated_link_and_inline() {
+    let fixture = two_nodes(DETECT);
+    let mut client = fixture.client(0);
+    for key in ["queued:1", "watched:1", "inline:1"] {
+        assert_eq!(client.run(&set_nx(key, "ann")), ok());
+    }
+    client.run("MULTI");
+    script(&mut client, RELEASE, &["queued:1", &token("ann")]);
+    assert_eq!(client.run("EXEC").items(), [Reply::Int(1)]);
+    client.run("WATCH other");
+    release(&mut client, "watched:1", "ann");
+    client.run("UNWATCH");
+    client.send(format!("EVAL \"{RELEASE}\" 1 inline:1 {}\r\n", token("ann")).as_bytes());
+    assert_eq!(client.reply(), Reply::Int(1));
+    let mut found = families(&fixture.nodes[0]);
+    found.sort();
+    assert_eq!(found, ["inline:*", "queued:*", "watched:*"]);
+}
+
+#[test]
+fn detection_takes_over_the_present_holders_and_waiters() {
+    let fixture = two_nodes(DETECT);
+    let (mut holder, mut waiter) = (fixture.client(1), fixture.client(0));
+    assert_eq!(holder.run(&set_nx("order:2", "holder")), ok());
+    assert_eq!(waiter.run(&set_nx("order:2", "waiter")), Reply::Nil);
+    detect(&fixture.nodes, "order:1", "order:*");
+    eventually("the holder is listed", || (listed_keys(&fixture.nodes[0]) == ["order:2"]).then_some(()));
+    waiter.ask_line(&set_nx("order:2", "waiter"));
+    fixture.await_queued(1, "order:2", &token("waiter"));
+    release(&mut holder, "order:2", "holder");
+    assert_eq!(waiter.reply(), ok());
+}
+
+#[test]
+fn data_that_resembles_a_lock_is_not_detected_held_frozen_or_listed() {
+    const SWAP: &str = "if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end redis.call('set', KEYS[1], ARGV[2], 'EX', 3600) return 1";
+    const PUT: &str = "redis.call('hset', KEYS[1], ARGV[1], 1) return redis.call('pexpire', KEYS[1], 3600000)";
+    const REMOVE: &str = "return redis.call('hdel', KEYS[1], ARGV[1])";
+    let fixture = two_nodes(DETECT);
+    detect(&fixture.nodes, "order:1", "order:*");
+    let mut client = fixture.client(0);
+    assert_eq!(client.run("LOCK.FREEZE * maintenance"), ok());
+    for round in 0..3 {
+        let (session, version, cart) =
+            (format!("session:{round}"), format!("version:{round}"), format!("cart:{round}"));
+        // A retry that was held would not be answered within the test's timeout.
+        for (key, expected) in [(&session, ok()), (&session, Reply::Nil), (&version, ok())] {
+            assert_eq!(client.run(&set_nx(key, "a")), expected);
+        }
+        for _ in 0..3 {
+            assert_eq!(client.run(&set_nx(&session, "b")), Reply::Nil);
+        }
+        assert_eq!(client.run(&format!("DEL {session}")), Reply::Int(1));
+        for expected in [1, 0, 0] {
+            assert_eq!(script(&mut client, SWAP, &[&version, &token("a"), &token("b")]), Reply::Int(expected));
+        }
+        for (text, item) in [(PUT, "a"), (PUT, "b"), (REMOVE, "a")] {
+            assert_eq!(script(&mut client, text, &[&cart, &token(item)]), Reply::Int(1));
+        }
+    }
+    // A family of locks can have data too.
+    assert_eq!(client.run("SET order:7 10 NX EX 3600"), ok());
+    assert!(client.run(&set_nx("order:8", "ann")).is_error("FROZEN"));
+    assert_eq!(families(&fixture.nodes[0]), ["order:*"]);
+    assert_eq!(listed_keys(&fixture.nodes[1]), [""; 0]);
+    assert!(client.run("LOCK.FORCE version:0").is_error(""));
+    assert_eq!(client.run("EXISTS version:0"), Reply::Int(1));
+}
+
+#[test]
+fn a_later_rule_declares_its_keys() {
+    let server = RedisServer::start();
+    let node = Lockgate::serve(&["--upstream", &server.url(), "--fair", "*", "--fair", "job:*"], None);
+    for key in ["job:1", "lock:1", "other:1"] {
+        assert_eq!(node.wire().run(&format!("SET {key} 1 NX EX 3600")), ok());
+    }
+    assert_eq!(listed_keys(&node), ["job:1", "lock:1"]);
+}
+
+#[test]
+fn a_flood_of_data_is_forgotten_before_a_lock_and_health_says_so() {
+    let server = RedisServer::start();
+    let node = start_node(&server, &format!("{DETECT}limits.fair_memory = '1mb'\n"));
+    let mut client = node.wire();
+    assert_eq!(client.run(&set_nx("order:1", "ann")), ok());
+    for _ in 0..10 {
+        let keys: Vec<_> = (0..1000).map(|_| format!("session:{}", fastrand::u64(..))).collect();
+        keys.iter().for_each(|key| client.ask_line(&set_nx(key, "content")));
+        keys.iter().for_each(|_| assert_eq!(client.reply(), ok()));
+    }
+    eventually("health reports the limit", || health_codes(&node).contains("detection_memory").then_some(()));
+    release(&mut client, "order:1", "ann");
+    assert_eq!(families(&node), ["order:*"]);
+}
+
+#[test]
+fn a_user_who_may_not_read_is_served_as_on_redis_and_health_says_so() {
+    let server = RedisServer::start();
+    assert_eq!(server.wire().run("ACL SETUSER app on >secret ~* +@all -pttl"), ok());
+    let node = start_node(&server, DETECT);
+    let mut client = node.wire();
+    assert_eq!(client.run("AUTH app secret"), ok());
+    assert_eq!(client.run(&set_nx("order:1", "ann")), ok());
+    release(&mut client, "order:1", "ann");
+    eventually("health reports the denial", || health_codes(&node).contains("detection_denied").then_some(()));
+    assert_eq!(families(&node), [""; 0]);
+}
+
+#[test]
+fn a_quorum_refuses_to_detect_and_says_why() {
+    let upstream = "redis-quorum://127.0.0.1:1,127.0.0.1:2,127.0.0.1:3";
+    let (is_accepted, output) = run_lockgate(&["config", "check", "--upstream", upstream, "--fair", "*"]);
+    assert!(!is_accepted && output.contains("which a quorum cannot do"), "{output}");
+}
+
+#[test]
+fn a_semaphore_is_detected_by_a_refusal_or_by_its_name() {
+    const ACQUIRE: &str = "if redis.call('zcard', KEYS[1]) >= 1 then return 0 end \
+        redis.call('zadd', KEYS[1], 1, ARGV[1]) return redis.call('pexpire', KEYS[1], ARGV[2])";
+    for (key, is_contended, expected) in
+        [("pool", false, &[][..]), ("pool", true, &["pool"]), ("semaphore:1", false, &["semaphore:*"])]
+    {
+        let server = RedisServer::start();
+        let node = start_node(&server, DETECT);
+        let mut client = node.wire();
+        assert_eq!(script(&mut client, ACQUIRE, &[key, &token("ann"), LEASE_MS]), Reply::Int(1));
+        if is_contended {
+            assert_eq!(script(&mut client, ACQUIRE, &[key, &token("bob"), LEASE_MS]), Reply::Int(0));
+        }
+        assert_eq!(client.run(&format!("ZREM {key} {}", token("ann"))), Reply::Int(1));
+        assert_eq!(families(&node), expected, "{key}");
+    }
+}

@@ -1,0 +1,44 @@
+//! Published clients and applications through two nodes, with faults. The scripts start their own servers; see `docs/testing/harm.md`.
+
+use super::*;
+
+#[track_caller]
+fn run_script(file: &str, arguments: &[&str]) {
+    let mut command = tools::client_script(file);
+    let status = command.arg("--lockgate").arg(tools::binary()).args(arguments).status().unwrap();
+    assert!(status.success(), "{command:?} ended with {status}");
+}
+
+fn check_harm(scenario: &str) {
+    run_script("check_harm.py", &["--scenario", scenario]);
+}
+
+#[test]
+fn data_is_unharmed_on_one_server() {
+    check_harm("server");
+}
+
+#[test]
+fn data_is_unharmed_under_sentinel() {
+    check_harm("sentinel");
+}
+
+#[test]
+fn data_is_unharmed_in_a_cluster() {
+    check_harm("cluster");
+}
+
+#[test]
+fn a_rule_that_is_too_wide_loses_nothing_on_one_server() {
+    check_harm("rules");
+}
+
+#[test]
+fn a_rule_that_is_too_wide_loses_nothing_under_sentinel() {
+    check_harm("rules-sentinel");
+}
+
+#[test]
+fn django_and_bullmq_run_through_a_failover_and_the_dashboard_shows_their_locks() {
+    run_script("check_application.py", &[]);
+}
