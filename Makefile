@@ -44,11 +44,10 @@ test: ## Install what the tests need, run all of them
 	@scripts/setup-tests.sh
 	tests/run
 
-test-release: ## Build the released commit and run it beside today's build
+test-release: ## Build the released commits and run each beside today's build
 	@scripts/setup-tests.sh
 	@scripts/build-released.sh target/released
-	LOCKGATE_RELEASED_SOURCE=target/released LOCKGATE_RELEASED_BINARY=target/released/target/debug/lockgate \
-		$(CARGO) test --locked --profile suite --test release -- --include-ignored --skip record_fixtures
+	$(CARGO) test --locked --workspace --profile suite --test release -- --include-ignored --skip record_fixtures
 
 test-budgets: ## Count the instructions of the hot paths, and compare them with their budgets
 	@scripts/setup-budgets.sh

@@ -1,19 +1,23 @@
 #!/usr/bin/env bash
-# Extracts the released commit into the given folder and builds it there, for `make test-release`.
+# Extracts each released commit into FOLDER/COMMIT and builds it there, for `make test-release`.
 # shellcheck source=scripts/lib.sh
 source "$(dirname "$0")/lib.sh"
 
-RELEASED=adf7ccf
-folder=${1:?usage: build-released.sh FOLDER}
+parent=${1:?usage: build-released.sh FOLDER}
+commits=$(sed -nE 's/^release!\(.*"([0-9a-f]+)".*/\1/p' tests/release/main.rs)
+[ -n "$commits" ] || die "tests/release/main.rs lists no release"
 
 need_rust
-if [ ! -f "$folder/Cargo.toml" ]; then
-    git cat-file -e "$RELEASED^{commit}" 2>/dev/null ||
-        die "this clone lacks commit $RELEASED: run \`git fetch --unshallow\`, then try again"
-    mkdir -p "$folder.part"
-    git archive "$RELEASED" | tar -x -C "$folder.part"
-    # Below this repository, cargo would otherwise take it for a member of today's workspace.
-    printf '\n[workspace]\n' >>"$folder.part/Cargo.toml"
-    mv -T "$folder.part" "$folder"
-fi
-cargo build --locked --manifest-path "$folder/Cargo.toml" --target-dir "$folder/target"
+for commit in $commits; do
+    folder=$parent/$commit
+    if [ ! -f "$folder/Cargo.toml" ]; then
+        git cat-file -e "$commit^{commit}" 2>/dev/null ||
+            die "this clone lacks commit $commit: run \`git fetch --unshallow\`, then try again"
+        mkdir -p "$folder.part"
+        git archive "$commit" | tar -x -C "$folder.part"
+        # Below this repository, cargo would take a package without a workspace for a member of today's.
+        grep -qx '\[workspace\]' "$folder.part/Cargo.toml" || printf '\n[workspace]\n' >>"$folder.part/Cargo.toml"
+        mv -T "$folder.part" "$folder"
+    fi
+    cargo build --locked --package lockgate --manifest-path "$folder/Cargo.toml" --target-dir "$folder/target"
+done

@@ -1,5 +1,6 @@
-//! Today's binary and the released one.
+//! Today's binary and the released ones.
 
+use crate::Release;
 use lockgate_testkit::{Lockgate, Reply, eventually};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -12,10 +13,10 @@ impl Build {
         Build(std::env::var_os("LOCKGATE_BINARY").unwrap_or(env!("CARGO_BIN_EXE_lockgate").into()).into())
     }
 
-    pub fn released() -> Self {
-        let path =
-            std::env::var_os("LOCKGATE_RELEASED_BINARY").expect("`make test-release` builds the released commit");
-        Build(Path::new(&path).canonicalize().unwrap())
+    pub fn released(release: &Release) -> Self {
+        let path = released_source(release).join("target/debug/lockgate");
+        assert!(path.exists(), "{} is missing; `make test-release` builds it", path.display());
+        Build(path)
     }
 
     /// A node with an admin server.
@@ -50,6 +51,16 @@ impl Build {
     pub fn output(&self, line: &str) -> String {
         stdout(self.command(line).output().unwrap())
     }
+}
+
+/// The folder in which `scripts/build-released.sh` has extracted and built the release.
+pub fn released_source(release: &Release) -> PathBuf {
+    let folder = std::env::var_os("LOCKGATE_RELEASED").unwrap_or("target/released".into());
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(folder).join(release.commit)
+}
+
+pub fn both_orders(release: &Release) -> [[Build; 2]; 2] {
+    [[Build::today(), Build::released(release)], [Build::released(release), Build::today()]]
 }
 
 #[track_caller]

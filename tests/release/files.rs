@@ -1,20 +1,24 @@
 //! The files that users keep: configuration, saved ACL file, audit log, export and the embedded server's data folder.
 
-use crate::builds::{Build, stdout, stop};
-use crate::fixtures::{self, copy_folder, includes};
-use crate::keyspace::{self, CENTURY};
-use lockgate_testkit::{Lockgate, RedisServer, Reply, tools};
+use crate::Release;
+use crate::builds::{Build, released_source, stdout, stop};
+use crate::fixtures::{copy_folder, includes};
+use crate::keyspace::{self, CENTURY, Topology};
+use lockgate_testkit::{Lockgate, RedisServer, Reply};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-pub fn record(released: &Build) {
-    fixtures::write("dumped.toml", &dump(released, "written.toml"));
-    record_acl(released);
+pub fn record(release: &Release) {
+    let (released, fixtures) = (Build::released(release), release.fixtures());
+    for (written, dumped) in configurations(release) {
+        fixtures.write(&dumped, &dump(release, &released, &written));
+    }
+    record_acl(release, &released);
     let folder = tempfile::tempdir().unwrap();
-    write_audit(released, folder.path());
-    copy_folder(folder.path(), &fixtures::path("audit"));
-    record_data_folder_and_export(released);
+    write_audit(release, &released, folder.path());
+    copy_folder(folder.path(), &fixtures.path("audit"));
+    record_data_folder_and_export(release, &released);
 }
 
 // ---- configuration ----
@@ -36,41 +40,56 @@ pub fn flatten(config: &str) -> BTreeMap<String, String> {
     all
 }
 
-fn dump(build: &Build, fixture: &str) -> String {
+/// The name of each `written*.toml`, and of its dump. Settings that exclude each other need several files.
+fn configurations(release: &Release) -> Vec<(String, String)> {
+    let entries = std::fs::read_dir(release.fixtures().path("")).unwrap();
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let pairs: Vec<_> =
+        names.filter_map(|name| Some((name.clone(), format!("dumped{}", name.strip_prefix("written")?)))).collect();
+    assert!(!pairs.is_empty(), "written.toml is missing");
+    pairs
+}
+
+fn dump(release: &Release, build: &Build, fixture: &str) -> String {
     let mut command = build.command(&format!("config dump --config {fixture}"));
-    stdout(command.current_dir(fixtures::path("")).env("ADMIN_TOKEN", "a-long-token-for-the-admin").output().unwrap())
+    command.current_dir(release.fixtures().path("")).env("ADMIN_TOKEN", "a-long-token-for-the-admin");
+    stdout(command.output().unwrap())
 }
 
 #[track_caller]
-fn assert_has_released_settings(dumped: &str, is_expected: impl Fn(&str) -> bool) {
-    let today = flatten(dumped);
-    for (name, value) in flatten(&fixtures::read("dumped.toml")).iter().filter(|(name, _)| is_expected(name)) {
+fn assert_has_settings(today: &str, released: &str, is_expected: impl Fn(&str) -> bool) {
+    let today = flatten(today);
+    for (name, value) in flatten(released).iter().filter(|(name, _)| is_expected(name)) {
         assert_eq!(today.get(name), Some(value), "{name}");
     }
 }
 
-#[test]
-fn a_configuration_file_means_the_same() {
-    assert_has_released_settings(&dump(&Build::today(), "written.toml"), |_| true);
+pub fn a_configuration_file_means_the_same(release: &Release) {
+    for (written, dumped) in configurations(release) {
+        assert_has_settings(&dump(release, &Build::today(), &written), &release.fixtures().read(&dumped), |_| true);
+    }
 }
 
-#[test]
-fn the_same_settings_work_as_environment_variables() {
-    let mut settings = flatten(&fixtures::read("written.toml"));
-    settings
-        .retain(|name, value| !name.starts_with("lock_") && !name.starts_with("acl.limits") && !value.starts_with('['));
-    let mut command = Build::today().command("config dump --config /dev/null");
-    for (name, value) in &settings {
-        let value = value.trim_matches('"').replace("${ADMIN_TOKEN}", "a-long-token-for-the-admin");
-        command.env(format!("LOCKGATE_{}", name.replace('.', "__").to_uppercase()), value);
+pub fn the_same_settings_work_as_environment_variables(release: &Release) {
+    for (written, dumped) in configurations(release) {
+        let mut settings = flatten(&release.fixtures().read(&written));
+        settings.retain(|name, value| {
+            !name.starts_with("lock_") && !name.starts_with("acl.limits") && !value.starts_with('[')
+        });
+        let mut command = Build::today().command("config dump --config /dev/null");
+        for (name, value) in &settings {
+            let value = value.trim_matches('"').replace("${ADMIN_TOKEN}", "a-long-token-for-the-admin");
+            command.env(format!("LOCKGATE_{}", name.replace('.', "__").to_uppercase()), value);
+        }
+        command.env("LOCKGATE_LIMITS__PROXY_TRUSTED", "[\"unix\"]");
+        let today = stdout(command.output().unwrap());
+        assert_has_settings(&today, &release.fixtures().read(&dumped), |name| settings.contains_key(name));
     }
-    command.env("LOCKGATE_LIMITS__PROXY_TRUSTED", "[\"unix\"]");
-    assert_has_released_settings(&stdout(command.output().unwrap()), |name| settings.contains_key(name));
 }
 
 // ---- ACL file ----
 
-fn record_acl(released: &Build) {
+fn record_acl(release: &Release, released: &Build) {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let file = folder.path().join("users.acl");
     std::fs::write(&file, "user admin on >admin ~* &* +@all\n").unwrap();
@@ -81,27 +100,39 @@ fn record_acl(released: &Build) {
         "ACL SETUSER app on >first >second ~app:* %R~shared:* &news:* +@lock +@read +set -lock.transfer (~extra:* +del)",
         "ACL SETUSER locked off >locked +lock.config|get",
         "ACL SETUSER default off",
-        "ACL SAVE",
     ] {
         assert_eq!(admin.run(line).text(), "OK", "{line}");
     }
-    fixtures::write("users.acl", &std::fs::read_to_string(file).unwrap());
+    if release.format >= 2 {
+        let line =
+            "ACL SETUSER oncall on >oncall ~* +lock.freeze +lock.freezes +lock.history +lock.holders +lock.observe";
+        assert_eq!(admin.run(line).text(), "OK");
+    }
+    assert_eq!(admin.run("ACL SAVE").text(), "OK");
+    release.fixtures().write("users.acl", &std::fs::read_to_string(file).unwrap());
 }
 
-#[test]
-fn a_saved_acl_file_gives_the_same_permissions() {
+pub fn a_saved_acl_file_gives_the_same_permissions(release: &Release) {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
-    let (file, saved) = (folder.path().join("users.acl"), fixtures::read("users.acl"));
+    let (file, saved) = (folder.path().join("users.acl"), release.fixtures().read("users.acl"));
     std::fs::write(&file, &saved).unwrap();
     let node = Build::today().serve(&server.url(), &format!("acl.file = {file:?}"));
     let mut wire = node.wire();
     #[rustfmt::skip]
-    let steps = [
+    let mut steps = vec![
         ("GET app:1", Some("NOAUTH")), ("AUTH locked locked", Some("WRONGPASS")), ("AUTH app first", None), ("AUTH app second", None),
         ("LOCK.ACQUIRE app:1 ann", None), ("LOCK.ACQUIRE other ann", Some("NOPERM")), ("LOCK.TRANSFER app:1 ann bob", Some("NOPERM")),
         ("GET shared:1", None), ("SET shared:1 x", Some("NOPERM")), ("DEL extra:1", None), ("DEL app:1", Some("NOPERM")),
-        ("AUTH admin admin", None), ("ACL SAVE", None),
     ];
+    if release.format >= 2 {
+        #[rustfmt::skip]
+        steps.extend([
+            ("LOCK.ACQUIRE app:2 ann SHARED", None), ("LOCK.HISTORY other", Some("NOPERM")), ("AUTH oncall oncall", None),
+            ("LOCK.FREEZE app:* incident", None), ("LOCK.FREEZES", None), ("LOCK.THAW app:*", Some("NOPERM")),
+            ("LOCK.HISTORY app:1", None), ("LOCK.HOLDERS app:1", None), ("LOCK.OBSERVE app:1 0", None),
+        ]);
+    }
+    steps.extend([("AUTH admin admin", None), ("ACL SAVE", None)]);
     for (line, error) in steps {
         let reply = wire.run(line);
         assert!(error.map_or(!reply.is_error(""), |code| reply.is_error(code)), "{line}: {reply:?}");
@@ -112,20 +143,19 @@ fn a_saved_acl_file_gives_the_same_permissions() {
 // ---- audit log ----
 
 /// Writes enough to rotate the file.
-fn write_audit(build: &Build, folder: &Path) {
+fn write_audit(release: &Release, build: &Build, folder: &Path) {
     let server = RedisServer::start();
     let config = format!("nodes.id = 'old'\naudit = {{ file = {:?}, max_size = '4kb' }}", folder.join("audit.jsonl"));
     let node = build.serve(&server.url(), &config);
     let mut wire = node.wire();
     let rounds = std::fs::read_dir(folder).unwrap().count();
+    #[rustfmt::skip]
+    let mut lines = vec!["LOCK.ACQUIRE a ann", "LOCK.TRANSFER a ann bob", "LOCK.RELEASE a bob", "SETNX lock:1 x", "LOCK.FORCE lock:1"];
+    if release.format >= 2 {
+        lines.extend(["LOCK.ACQUIRE a ann SHARED", "LOCK.RELEASE a ann", "LOCK.ACQUIRE a ann LIMIT 3", "LOCK.FORCE a"]);
+    }
     lockgate_testkit::eventually("the audit log is rotated", || {
-        for line in [
-            "LOCK.ACQUIRE a ann",
-            "LOCK.TRANSFER a ann bob",
-            "LOCK.RELEASE a bob",
-            "SETNX lock:1 x",
-            "LOCK.FORCE lock:1",
-        ] {
+        for line in &lines {
             assert!(wire.run(line).int() > 0, "{line}");
         }
         std::thread::sleep(std::time::Duration::from_millis(100));
@@ -142,13 +172,12 @@ fn verify(build: &Build, folder: &Path) -> (usize, usize) {
     (report.split(' ').next().unwrap().parse().unwrap(), lines)
 }
 
-#[test]
-fn an_audit_log_verifies_and_its_chain_is_continued() {
+pub fn an_audit_log_verifies_and_its_chain_is_continued(release: &Release) {
     let (today, folder) = (Build::today(), tempfile::tempdir().unwrap());
-    copy_folder(&fixtures::path("audit"), folder.path());
+    copy_folder(&release.fixtures().path("audit"), folder.path());
     let (verified, before) = verify(&today, folder.path());
     assert!(verified == before && before > 0);
-    write_audit(&today, folder.path());
+    write_audit(release, &today, folder.path());
     let (verified, after) = verify(&today, folder.path());
     assert!(verified == after && after > before, "{verified} of {after} lines, {before} before");
 }
@@ -159,10 +188,10 @@ fn serve_embedded(build: &Build, folder: &Path) -> Lockgate {
     build.serve("embedded", &format!("data_dir = {folder:?}\n{}", keyspace::config("old")))
 }
 
-fn record_data_folder_and_export(released: &Build) {
+fn record_data_folder_and_export(release: &Release, released: &Build) {
     let folder = tempfile::tempdir().unwrap();
     let node = serve_embedded(released, folder.path());
-    keyspace::take_locks(&node);
+    keyspace::take_locks(release, Topology::Single, &node);
     // The rewrite moves the keys so far into the snapshot. The rest is in the incremental file.
     let mut wire = node.wire();
     wire.run("BGREWRITEAOF");
@@ -176,37 +205,37 @@ fn record_data_folder_and_export(released: &Build) {
     for line in ["SET data kept", "SELECT 1", &format!("LOCK.ACQUIRE elsewhere bob TTL {CENTURY}")] {
         assert!(!wire.run(line).is_error(""));
     }
-    fixtures::write("export.jsonl", &released.output(&format!("locks export --upstream {upstream}")));
-    fixtures::write_json("data-folder.json", &keyspace::describe_locks(&node));
+    release.fixtures().write("export.jsonl", &released.output(&format!("locks export --upstream {upstream}")));
     stop(node);
-    copy_folder(folder.path(), &fixtures::path("data-folder"));
+    copy_folder(folder.path(), &release.fixtures().path("data-folder"));
+    let node = serve_embedded(released, folder.path());
+    release.fixtures().write_json("data-folder.json", &keyspace::describe_locks(release, Topology::Single, &node));
+    stop(node);
 }
 
 /// A fence of the year 2100, which only the stored counter can exceed.
 const FENCE_AHEAD: i64 = 4_102_444_800_000_000;
 
-#[test]
-fn a_data_folder_opens_with_its_locks_data_and_fence_counter() {
+pub fn a_data_folder_opens_with_its_locks_data_and_fence_counter(release: &Release) {
     let folder = tempfile::tempdir().unwrap();
-    copy_folder(&fixtures::path("data-folder"), folder.path());
+    copy_folder(&release.fixtures().path("data-folder"), folder.path());
     let node = serve_embedded(&Build::today(), folder.path());
     let mut wire = node.wire();
     assert_eq!(wire.run("GET data"), Reply::bulk("kept"));
     assert!(wire.run("LOCK.ACQUIRE new cat").int() > FENCE_AHEAD);
-    keyspace::assert_locks_work(&node, &fixtures::read_json("data-folder.json"));
+    keyspace::assert_locks_work(release, Topology::Single, &node, &release.fixtures().read_json("data-folder.json"));
     wire.run("SELECT 1");
     assert_eq!(wire.run("LOCK.INFO elsewhere").field("owner"), Reply::bulk("bob"));
     stop(node);
 }
 
-#[test]
-fn an_export_file_imports_whole() {
+pub fn an_export_file_imports_whole(release: &Release) {
     let (today, server) = (Build::today(), RedisServer::start());
-    let released = fixtures::read("export.jsonl");
+    let released = release.fixtures().read("export.jsonl");
     stdout(today.run_with_input(&format!("locks import --upstream {}", server.url()), &released));
     let locks = |lines: &str| -> Value {
         let mut locks: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-        locks.sort_by_key(|lock| lock["key"].to_string());
+        locks.sort_by_key(|lock| (lock["key"].to_string(), lock["owner"].to_string()));
         locks.into()
     };
     let exported = locks(&today.output(&format!("locks export --upstream {}", server.url())));
@@ -214,18 +243,15 @@ fn an_export_file_imports_whole() {
     assert!(server.wire().run("PTTL job").int() > CENTURY / 2);
 }
 
-#[test]
-#[ignore = "needs the released binary: make test-release"]
-fn the_sample_configurations_of_the_release_still_load() {
-    let source = std::env::var_os("LOCKGATE_RELEASED_SOURCE").expect("`make test-release` sets it");
+pub fn the_sample_configurations_of_the_release_still_load(release: &Release) {
     for name in ["embedded", "lockgate", "socket", "standalone"] {
         let dump = |build: Build| {
             let mut command = build.command(&format!("config dump --config configs/{name}.toml"));
             command.env("REDIS_PASSWORD", "secret");
-            flatten(&stdout(command.current_dir(tools::source_dir().join(&source)).output().unwrap()))
+            flatten(&stdout(command.current_dir(released_source(release)).output().unwrap()))
         };
         let today = dump(Build::today());
-        dump(Build::released())
+        dump(Build::released(release))
             .iter()
             .for_each(|(key, value)| assert_eq!(today.get(key), Some(value), "{name}: {key}"));
     }

@@ -1,27 +1,39 @@
 //! Reads and writes the fixtures, and compares what differs from run to run only in its numbers.
 
-use lockgate_testkit::{Reply, tools};
+use crate::Release;
+use lockgate_testkit::Reply;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
-pub fn path(name: &str) -> PathBuf {
-    tools::source_dir().join("tests/release/format-1").join(name)
+/// The folder with the fixtures of one release.
+pub struct Fixtures(PathBuf);
+
+impl Release {
+    pub fn fixtures(&self) -> Fixtures {
+        Fixtures(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/release/format-{}", self.format)))
+    }
 }
 
-pub fn read(name: &str) -> String {
-    std::fs::read_to_string(path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
-}
+impl Fixtures {
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
 
-pub fn read_json(name: &str) -> Value {
-    serde_json::from_str(&read(name)).unwrap()
-}
+    pub fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+    }
 
-pub fn write(name: &str, text: &str) {
-    std::fs::write(path(name), text).unwrap();
-}
+    pub fn read_json(&self, name: &str) -> Value {
+        serde_json::from_str(&self.read(name)).unwrap()
+    }
 
-pub fn write_json(name: &str, value: &Value) {
-    write(name, &format!("{value:#}\n"));
+    pub fn write(&self, name: &str, text: &str) {
+        std::fs::write(self.path(name), text).unwrap();
+    }
+
+    pub fn write_json(&self, name: &str, value: &Value) {
+        self.write(name, &format!("{value:#}\n"));
+    }
 }
 
 /// Replaces the folder `to` with the regular files below `from`.

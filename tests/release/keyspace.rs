@@ -1,8 +1,10 @@
-//! What Lockgate stores on the upstream, on one server, a cluster and a quorum: lock values, queue entries and counters.
+//! What Lockgate stores on the upstream, on one server, a cluster and a quorum: lock values, groups, queue entries, counters, freezes and the roster.
 
+use crate::Release;
 use crate::builds::{Build, await_waiters, format_of};
-use crate::fixtures::{self, bytes, includes, latin1, mask_ids, to_json};
-use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, poll_until};
+use crate::fixtures::{bytes, includes, latin1, mask_ids, to_json};
+use crate::two_nodes::enqueue;
+use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, eventually, poll_until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -11,6 +13,8 @@ pub const CENTURY: i64 = 100 * 365 * 24 * 3600 * 1000;
 /// A key that is not UTF-8, as Latin-1.
 const BINARY_KEY: &str = "bin\u{ff}\u{0}\n";
 const LOCKS: [&str; 7] = ["job", "repeated", "transferred", "{tag}.first", "{tag}.second", BINARY_KEY, "lock:plain"];
+/// Of the sorted set beside a shared or counted lock.
+const MEMBERS_PER_HOLD: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Topology {
@@ -50,10 +54,19 @@ fn run(wire: &mut Wire, line: &str) -> Reply {
     Reply::parse(&wire.call(&line.split(' ').map(bytes).collect::<Vec<_>>()))
 }
 
-/// Takes one lock in each way that writes a value.
-pub fn take_locks(node: &Lockgate) {
+/// The keys of the shared and counted locks. A quorum has no counted ones.
+fn groups(release: &Release, topology: Topology) -> &'static [&'static str] {
+    match (release.format, topology) {
+        (1, _) => &[],
+        (_, Topology::Quorum) => &["readers"],
+        _ => &["readers", "pool"],
+    }
+}
+
+/// Takes one lock in each way that writes a value, and freezes others.
+pub fn take_locks(release: &Release, topology: Topology, node: &Lockgate) {
     let mut wire = node.wire();
-    for line in [
+    let mut lines = vec![
         format!("LOCK.ACQUIRE job ann TTL {CENTURY} WAIT 60000 PRIORITY high META a\u{1f}b\u{fe}"),
         format!("LOCK.ACQUIRE repeated bob TTL {CENTURY}"),
         format!("LOCK.ACQUIRE repeated bob TTL {CENTURY}"),
@@ -62,23 +75,56 @@ pub fn take_locks(node: &Lockgate) {
         format!("LOCK.ACQUIREALL 2 {{tag}}.first {{tag}}.second dan TTL {CENTURY}"),
         format!("LOCK.ACQUIRE {BINARY_KEY} \u{e9}ve TTL {CENTURY}"),
         format!("SET lock:plain token NX PX {CENTURY}"),
-    ] {
+    ];
+    if release.format >= 2 {
+        lines.extend([
+            format!("LOCK.ACQUIRE readers ann SHARED TTL {CENTURY} PRIORITY high META note"),
+            format!("LOCK.ACQUIRE readers bob SHARED TTL {CENTURY}"),
+            "LOCK.FREEZE frozen:* incident".to_owned(),
+            format!("LOCK.FREEZE paused:* maintenance TTL {CENTURY}"),
+        ]);
+    }
+    if groups(release, topology).contains(&"pool") {
+        lines.extend([
+            format!("LOCK.ACQUIRE pool ann LIMIT 4 PERMITS 2 TTL {CENTURY}"),
+            format!("LOCK.ACQUIRE pool bob LIMIT 4 TTL {CENTURY}"),
+        ]);
+    }
+    for line in lines {
         let reply = run(&mut wire, &line);
         assert!(reply != Reply::Nil && !reply.is_error(""), "{line}: {reply:?}");
     }
 }
 
-pub fn describe_locks(node: &Lockgate) -> Value {
+/// The replies that describe what `take_locks` left, beginning with one for each of `LOCKS`.
+pub fn describe_locks(release: &Release, topology: Topology, node: &Lockgate) -> Value {
+    let mut lines: Vec<String> = LOCKS.iter().map(|key| format!("LOCK.INFO {key}")).collect();
+    for key in groups(release, topology) {
+        lines.extend([format!("LOCK.INFO {key}"), format!("LOCK.HOLDERS {key}")]);
+    }
+    if release.format >= 2 {
+        lines.push("LOCK.FREEZES".to_owned());
+    }
     let mut wire = node.wire3();
-    LOCKS.iter().map(|key| to_json(&run(&mut wire, &format!("LOCK.INFO {key}")))).collect()
+    lines.iter().map(|line| to_json(&run(&mut wire, line))).collect()
 }
 
-/// Each lock reads as it did, excludes others, and can be extended and released by its holder.
-pub fn assert_locks_work(node: &Lockgate, released: &Value) {
-    let today = describe_locks(node);
-    assert!(includes(&today, released, &["ttl", "waiters"]), "{today:#}");
+/// Each lock reads as it did, excludes others, and can be extended and released by its holder. Each freeze applies until it is thawed.
+pub fn assert_locks_work(release: &Release, topology: Topology, node: &Lockgate, released: &Value) {
+    let today = describe_locks(release, topology, node);
+    assert!(includes(&today, released, &["ttl", "waiters", "history_since"]), "{today:#}");
     let mut wire = node.wire();
-    for lock in released.as_array().unwrap() {
+    for key in groups(release, topology) {
+        assert_group_works(&mut wire, key);
+    }
+    if release.format >= 2 {
+        for (key, pattern) in [("frozen:1", "frozen:*"), ("paused:1", "paused:*")] {
+            assert!(wire.run(&format!("LOCK.ACQUIRE {key} ann")).is_error("FROZEN"), "{key}");
+            assert_eq!(wire.run(&format!("LOCK.THAW {pattern}")), Reply::Int(1));
+            wire.acquires(key, "ann");
+        }
+    }
+    for lock in &released.as_array().unwrap()[..LOCKS.len()] {
         let (key, owner) = (lock["key"].as_str().unwrap(), lock["owner"].as_str().unwrap());
         let fence = lock["fence"].as_i64().map_or(String::new(), |fence| format!(" FENCE {fence}"));
         assert_eq!(run(&mut wire, &format!("LOCK.ACQUIRE {key} stranger")), Reply::Nil, "{key}");
@@ -87,16 +133,45 @@ pub fn assert_locks_work(node: &Lockgate, released: &Value) {
     }
 }
 
-/// Everything that a node of that build stores for `take_locks` and three waiters.
-fn store(build: &Build, topology: Topology) -> Value {
-    // A quorum's slowest master may receive two writes out of order, and then legitimately differs from the others for good.
-    (0..5).find_map(|_| try_store(build, topology)).expect("every server has its keys")
+fn assert_group_works(wire: &mut Wire, key: &str) {
+    let holds = wire.run(&format!("LOCK.HOLDERS {key}"));
+    assert_eq!(holds.items().len(), 2, "{key}");
+    // Its priority puts the new holder ahead of the stored waiter.
+    let mode = if key == "pool" { "LIMIT 4" } else { "SHARED" };
+    let newest = wire.run(&format!("LOCK.ACQUIRE {key} new {mode} PRIORITY critical")).int();
+    let excluded = if key == "pool" { mode } else { "" };
+    assert_eq!(wire.run(&format!("LOCK.ACQUIRE {key} stranger PRIORITY critical {excluded}")), Reply::Nil, "{key}");
+    for hold in holds.items() {
+        let (owner, fence) = (hold.field("owner").text(), hold.field("fence").int());
+        assert!(newest > fence, "{key}");
+        assert_eq!(wire.run(&format!("LOCK.EXTEND {key} {owner} 600000 FENCE {fence}")), Reply::Int(1), "{key}");
+        assert_eq!(wire.run(&format!("LOCK.RELEASE {key} {owner} FENCE {fence}")), Reply::Int(1), "{key}");
+    }
 }
 
-fn try_store(build: &Build, topology: Topology) -> Option<Value> {
+/// Everything that a node of that build stores for `take_locks` and its waiters.
+fn store(release: &Release, build: &Build, topology: Topology) -> Value {
+    // A quorum's slowest master may receive two writes out of order, and then legitimately differs from the others for good.
+    (0..5).find_map(|_| try_store(release, build, topology)).expect("every server has its keys")
+}
+
+/// A shared waiter, a counted one, and an exclusive one behind a group.
+fn wait_with_modes(release: &Release, topology: Topology, node: &Lockgate) -> Vec<Wire> {
+    let mut lines = Vec::new();
+    for key in groups(release, topology) {
+        lines.extend(match *key {
+            "pool" => vec!["LOCK.ACQUIRE pool hal LIMIT 4 PERMITS 3 WAIT 600000"],
+            _ => vec!["LOCK.ACQUIRE readers ida WAIT 600000", "LOCK.ACQUIRE transferred joe SHARED WAIT 600000"],
+        });
+    }
+    lines.iter().map(|line| enqueue(node, line, 1)).collect()
+}
+
+fn try_store(release: &Release, build: &Build, topology: Topology) -> Option<Value> {
     let (servers, url) = topology.start();
     let node = build.serve(&url, &config("old"));
-    take_locks(&node);
+    take_locks(release, topology, &node);
+    let _waiters_with_modes = wait_with_modes(release, topology, &node);
     let mut waiters = [node.wire(), node.wire()];
     waiters[0].ask_line("LOCK.ACQUIRE repeated fay WAIT 600000 TTL 5000 META note");
     waiters[1].ask_line("LOCK.ACQUIRE {tag}.first gus WAIT 600000 PRIORITY high");
@@ -106,13 +181,18 @@ fn try_store(build: &Build, topology: Topology) -> Option<Value> {
     let servers = poll_until(TIMEOUT / 4, || {
         let dumps: Vec<Value> = servers.iter().map(dump).collect();
         let has_locks = |dump: &Value| LOCKS.iter().all(|key| dump["keys"][key] == dumps[0]["keys"][key]);
-        let is_settled = |dump: &Value| has_locks(dump) && !dump["keys"].to_string().contains("lockgate:low:");
+        let has_groups = |dump: &Value| {
+            let members = |key: &&str| dump["keys"][format!("lockgate:h:{key}")]["value"].as_array().map(Vec::len);
+            groups(release, topology).iter().all(|key| members(key) == Some(2 * MEMBERS_PER_HOLD))
+        };
+        let is_settled =
+            |dump: &Value| has_locks(dump) && has_groups(dump) && !dump["keys"].to_string().contains("lockgate:low:");
         (topology != Topology::Quorum || dumps.iter().all(is_settled)).then_some(dumps)
     })?;
-    Some(json!({ "format": format_of(&node), "locks": describe_locks(&node), "servers": servers }))
+    Some(json!({ "format": format_of(&node), "servers": servers }))
 }
 
-fn run_id(server: &RedisServer) -> String {
+pub fn run_id(server: &RedisServer) -> String {
     server.side_wire().run("INFO server").text().split_once("run_id:").unwrap().1[..40].to_owned()
 }
 
@@ -122,8 +202,13 @@ fn dump(server: &RedisServer) -> Value {
     let keys = to_json(&wire.run("KEYS *"));
     let entry = |key: &Value| {
         let key = key.as_str().unwrap();
-        let read = if run(&mut wire, &format!("TYPE {key}")).text() == "hash" { "HGETALL" } else { "GET" };
-        let value = to_json(&run(&mut wire, &format!("{read} {key}")));
+        let read = match &*run(&mut wire, &format!("TYPE {key}")).text() {
+            "hash" => format!("HGETALL {key}"),
+            "zset" => format!("ZRANGE {key} 0 -1 WITHSCORES"),
+            // A later format may add keys of other types. Their value here is an error.
+            _ => format!("GET {key}"),
+        };
+        let value = to_json(&run(&mut wire, &read));
         (key.to_owned(), json!({ "value": value, "expires": run(&mut wire, &format!("PTTL {key}")).int() >= 0 }))
     };
     json!({ "run_id": run_id(server), "keys": keys.as_array().unwrap().iter().map(entry).collect::<Value>() })
@@ -139,12 +224,16 @@ fn restore(servers: &[RedisServer], dumps: &[Value]) {
     for (server, dump) in servers.iter().zip(dumps) {
         let mut wire = server.side_wire();
         for (key, entry) in dump["keys"].as_object().unwrap() {
-            let write = match entry["value"].as_object() {
-                Some(fields) => {
+            let write = match &entry["value"] {
+                Value::Object(fields) => {
                     let pairs = fields.iter().flat_map(|(name, value)| [bytes(name), text(value)]);
                     [bytes("HSET"), bytes(key)].into_iter().chain(pairs).collect()
                 }
-                None => vec![bytes("SET"), bytes(key), text(&entry["value"])],
+                Value::Array(members) => {
+                    let pairs = members.iter().flat_map(|member| [bytes(&member[1].to_string()), text(&member[0])]);
+                    [bytes("ZADD"), bytes(key)].into_iter().chain(pairs).collect()
+                }
+                value => vec![bytes("SET"), bytes(key), text(value)],
             };
             assert!(!wire.call(&write).starts_with(b"-"), "{key}");
             if entry["expires"] == true {
@@ -154,19 +243,26 @@ fn restore(servers: &[RedisServer], dumps: &[Value]) {
     }
 }
 
-pub fn record(released: &Build) {
-    TOPOLOGIES.iter().for_each(|topology| fixtures::write_json(&topology.fixture(), &store(released, *topology)));
+pub fn record(release: &Release) {
+    let released = Build::released(release);
+    for topology in TOPOLOGIES {
+        let mut stored = store(release, &released, topology);
+        // Another node describes the locks, because the granting one knows more about them than it stores.
+        let (servers, url) = topology.start();
+        restore(&servers, stored["servers"].as_array().unwrap());
+        stored["locks"] = describe_locks(release, topology, &released.serve(&url, &config("new")));
+        release.fixtures().write_json(&topology.fixture(), &stored);
+    }
 }
 
-#[test]
-fn stored_locks_and_queue_entries_are_honoured() {
+pub fn stored_locks_and_queue_entries_are_honoured(release: &Release) {
     for topology in TOPOLOGIES {
-        let ((servers, url), released) = (topology.start(), fixtures::read_json(&topology.fixture()));
+        let ((servers, url), released) = (topology.start(), release.fixtures().read_json(&topology.fixture()));
         restore(&servers, released["servers"].as_array().unwrap());
         let node = Build::today().serve(&url, &config("new"));
         let mut wire = node.wire();
         assert_eq!(wire.run("PING").text(), "PONG");
-        assert_locks_work(&node, &released["locks"]);
+        assert_locks_work(release, topology, &node, &released["locks"]);
         assert!(wire.run("LOCK.ACQUIRE job new").int() > released["locks"][0]["fence"].as_i64().unwrap());
         // A quorum stores no queues.
         if topology == Topology::Quorum {
@@ -185,6 +281,23 @@ fn stored_locks_and_queue_entries_are_honoured() {
     }
 }
 
+/// The recorded node never answers, so the recovery that waits for it ends by marking it silent.
+pub fn a_recovery_waits_for_the_node_in_a_stored_roster(release: &Release) {
+    let (servers, url) = Topology::Single.start();
+    let released = release.fixtures().read_json(&Topology::Single.fixture());
+    let mut dumps = released["servers"].as_array().unwrap().clone();
+    // With this, the roster keeps the epoch of the recorded server, as after a failover.
+    dumps[0]["run_id"] = json!(run_id(&servers[0]));
+    restore(&servers, &dumps);
+    let roster = dumps[0]["keys"]["lockgate:nodes"]["value"].as_object().unwrap();
+    let field = roster.keys().find(|field| field.starts_with("node:")).unwrap();
+    let node = Build::today().serve(&url, &config("new"));
+    let mut wire = node.wire();
+    eventually("the recovery ends", || matches!(wire.run("LOCK.ACQUIRE next cat"), Reply::Int(_)).then_some(()));
+    let record = servers[0].wire().run(&format!("HGET lockgate:nodes {field}"));
+    assert!(record.text().starts_with("silent "), "{record:?}");
+}
+
 /// The kind of a companion key, such as `q` for `lockgate:q:job`; `None` for a user's key.
 fn companion_kind(key: &str) -> Option<&str> {
     key.strip_prefix("lockgate:")?.split(':').next()
@@ -195,10 +308,9 @@ fn entries(stored: &Value) -> impl Iterator<Item = (&String, &Value)> {
 }
 
 /// A released node reads these keys. Later formats may only add kinds of companion keys that it does not use on that topology.
-#[test]
-fn what_format_1_stored_is_stored_in_the_same_form() {
+pub fn what_the_release_stored_is_stored_in_the_same_form(release: &Release) {
     for topology in TOPOLOGIES {
-        let (released, today) = (fixtures::read_json(&topology.fixture()), store(&Build::today(), topology));
+        let released = release.fixtures().read_json(&topology.fixture());
         let released_kinds: BTreeSet<_> = entries(&released).map(|(key, _)| companion_kind(key)).collect();
         let forms = |stored: &Value| -> BTreeSet<String> {
             entries(stored)
@@ -206,6 +318,13 @@ fn what_format_1_stored_is_stored_in_the_same_form() {
                 .map(|(key, entry)| mask_ids(&format!("{key:?} {}", entry.to_string().replace("\\u001f", "|"))))
                 .collect()
         };
-        assert_eq!(forms(&today), forms(&released), "{topology:?}: put new data into a new kind of companion key");
+        // On a stalled machine, a quorum's turn can lapse, and the roster's progress counter can run on.
+        let (expected, mut today) = (forms(&released), BTreeSet::new());
+        for _ in 0..3 {
+            if today != expected {
+                today = forms(&store(release, &Build::today(), topology));
+            }
+        }
+        assert_eq!(today, expected, "{topology:?}: put new data into a new kind of companion key");
     }
 }

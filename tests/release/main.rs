@@ -1,6 +1,6 @@
-//! Compatibility with the released commit: its interface still exists, what it stored still opens, and its nodes run beside today's.
+//! Compatibility with the released commits: their interface still exists, what they stored still opens, and their nodes run beside today's.
 //!
-//! The files in `release/format-1/` were written by that commit and must never be edited. These tests use only the binary, so that no
+//! The files in `release/format-N/` were written by those commits and must never be edited. These tests use only the binary, so that no
 //! change of the code can adjust them by accident. See `docs/testing/release.md`.
 
 #![allow(clippy::unwrap_used)]
@@ -11,14 +11,25 @@ mod fixtures;
 mod interface;
 mod keyspace;
 mod messages;
+mod reclaim;
+#[macro_use]
+mod suites;
 mod two_nodes;
 
-#[test]
-#[ignore = "overwrites the fixtures; needs the released binary, see docs/testing/release.md"]
-fn record_fixtures() {
-    let released = builds::Build::released();
-    interface::record(&released);
-    files::record(&released);
-    keyspace::record(&released);
-    messages::record(&released);
+/// A released commit. A scenario has steps for each format, and runs those up to the release's.
+pub struct Release {
+    /// The format of the data and messages that it writes.
+    format: i64,
+    commit: &'static str,
+}
+
+// Each line has a module name, the format, the commit and the suites that apply. `scripts/build-released.sh` reads the commits from here.
+release!(format_1, 1, "adf7ccf", [every_format, only_format_1]);
+release!(format_2, 2, "a039374", [every_format, since_format_2]);
+
+fn record_fixtures(release: &Release) {
+    interface::record(release);
+    files::record(release);
+    keyspace::record(release);
+    messages::record(release);
 }

@@ -1,10 +1,12 @@
 //! Messages between nodes. A recorded message cannot simply be replayed, because it is addressed to one subscription. So this file has
 //! its own copy of the released envelope, checks it against the recording, and sends the recorded bodies in new envelopes.
 
+use crate::Release;
 use crate::builds::{Build, await_nodes};
 use crate::fixtures::{self, bytes, latin1};
-use crate::two_nodes::{SECRET, await_reply, config, cooperate, enqueue, owners};
-use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, command};
+use crate::keyspace::run_id;
+use crate::two_nodes::{SECRET, TOKEN, await_reply, config, cooperate, enqueue, owners};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, command, eventually};
 use ring::{hmac, pbkdf2};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -21,7 +23,10 @@ static KEY: LazyLock<hmac::Key> = LazyLock::new(|| {
     hmac::Key::new(hmac::HMAC_SHA256, &key)
 });
 
-/// A message of format 1, with all text as Latin-1.
+/// The body of a question begins with `ask`, its ID, its name, a database and a key.
+const FIRST_ARGUMENT: usize = 5;
+
+/// A message in the envelope that all formats share, with all text as Latin-1.
 #[derive(Clone, Debug)]
 struct Message {
     from: String,
@@ -40,6 +45,15 @@ fn words(array: &[u8]) -> Vec<String> {
 
 fn array(words: &[String]) -> Vec<u8> {
     command(&words.iter().map(|word| bytes(word)).collect::<Vec<_>>())
+}
+
+fn without_port(word: &str) -> String {
+    match word.split_once("127.0.0.1:") {
+        Some((before, after)) => {
+            format!("{before}127.0.0.1:{}", after.trim_start_matches(|c: char| c.is_ascii_digit()))
+        }
+        None => word.to_owned(),
+    }
 }
 
 impl Message {
@@ -73,22 +87,22 @@ impl Message {
             && (&self.to, &self.body[1]) == (&question.from, &question.body[1])
     }
 
-    /// The body with each number as `#`. Ranks and other long numbers keep their length.
+    /// The body with each number as `#`, and without clients' ports. Ranks and other long numbers keep their length.
     fn form(&self) -> String {
         let mask = |word: &String| match word.len() {
             1..20 if word.bytes().all(|byte| byte.is_ascii_digit()) => "#".to_owned(),
-            _ => fixtures::mask_ids(word),
+            _ => fixtures::mask_ids(&without_port(word)),
         };
         self.body.iter().map(mask).collect::<Vec<_>>().join(" ")
     }
 }
 
 /// The payloads that two nodes of that build exchange.
-fn capture(build: &Build) -> Vec<Vec<u8>> {
+fn capture(release: &Release, build: &Build) -> Vec<Vec<u8>> {
     let server = RedisServer::start();
     let mut listener = server.wire();
     listener.run("PSUBSCRIBE lockgate:node*");
-    cooperate(&server.url(), build, build);
+    cooperate(release, &server.url(), build, build);
     listener.ask_line("PING");
     let payload =
         |reply: Reply| if let [_, _, _, Reply::Bulk(payload)] = reply.items() { Some(payload.clone()) } else { None };
@@ -98,16 +112,17 @@ fn capture(build: &Build) -> Vec<Vec<u8>> {
 /// Questions that the scenario causes in some runs only, depending on which node notices something first.
 const OCCASIONAL: [&str; 3] = ["suspect", "fences", "cede"];
 
-pub fn record(released: &Build) {
+pub fn record(release: &Release) {
+    let released = Build::released(release);
     let is_complete = |payloads: &Vec<Vec<u8>>| {
         OCCASIONAL.iter().all(|kind| payloads.iter().any(|payload| Message::open(payload).kind() == *kind))
     };
-    let payloads = (0..20).map(|_| capture(released)).find(is_complete).expect("a run with every question");
-    fixtures::write_json("messages.json", &payloads.iter().map(|payload| latin1(payload)).collect());
+    let payloads = (0..20).map(|_| capture(release, &released)).find(is_complete).expect("a run with every question");
+    release.fixtures().write_json("messages.json", &payloads.iter().map(|payload| latin1(payload)).collect());
 }
 
-fn recording() -> Vec<Message> {
-    let payloads = fixtures::read_json("messages.json");
+fn recording(release: &Release) -> Vec<Message> {
+    let payloads = release.fixtures().read_json("messages.json");
     payloads.as_array().unwrap().iter().map(|payload| Message::open(&bytes(payload.as_str().unwrap()))).collect()
 }
 
@@ -132,8 +147,8 @@ struct RecordedNode {
 }
 
 impl RecordedNode {
-    fn join(id: &str, server: &RedisServer, node: &Lockgate) -> Self {
-        let recording = recording();
+    fn join(release: &Release, id: &str, server: &RedisServer, node: &Lockgate) -> Self {
+        let recording = recording(release);
         let first = |kind: &str| recording.iter().find(|sent| sent.from == id && sent.kind() == kind).unwrap().clone();
         let (alive, meet) = (first("alive"), first("meet"));
         let (mut inbox, mut outbox) = (server.wire(), server.wire());
@@ -144,15 +159,16 @@ impl RecordedNode {
         let greeting = recorded.receive();
         assert_eq!(greeting.to_subscription, recorded.envelope.subscription);
         let fields: BTreeMap<&str, &str> = greeting.body[1..].chunks(2).map(|pair| (&*pair[0], &*pair[1])).collect();
-        assert_eq!((greeting.kind(), fields["format"]), ("meet", "1"), "a released node reads no other format");
-        assert!(fields["reads"].parse::<u64>().unwrap() >= 1);
+        assert_eq!((greeting.kind(), fields["format"]), ("meet", "1"), "a node of format 1 reads no other");
+        assert!(fields["reads"].parse::<i64>().unwrap() >= release.format);
         assert!(meet.body[1..].iter().step_by(2).all(|name| fields.contains_key(&**name)), "{fields:?}");
         (recorded.envelope.to, recorded.envelope.to_subscription) = (greeting.from, greeting.subscription);
         recorded.send(meet.body);
         await_nodes(node, 2);
         let nodes = node.wire().run("LOCK.NODES");
         for entry in nodes.items() {
-            assert_eq!(entry.field("format").int(), if entry.field("id") == Reply::bulk(id) { 1 } else { 2 });
+            let (format, is_recorded) = (entry.field("format").int(), entry.field("id") == Reply::bulk(id));
+            assert!(if is_recorded { format == release.format } else { format >= release.format }, "{entry:?}");
         }
         recorded
     }
@@ -165,6 +181,17 @@ impl RecordedNode {
             format!("lockgate:node:{}", self.envelope.to)
         };
         self.outbox.call(&[&b"PUBLISH"[..], channel.as_bytes(), &self.envelope.seal()]);
+    }
+
+    fn say_goodbye(&mut self) {
+        (self.envelope.to, self.envelope.to_subscription) = (String::new(), "0".into());
+        self.send(self.recording.iter().find(|sent| sent.kind() == "bye").unwrap().body.clone());
+    }
+
+    /// Sends a recorded question, and returns the fields of its answer.
+    fn ask(&mut self, question: &Message) -> Vec<String> {
+        self.send(question.body.clone());
+        std::iter::repeat_with(|| self.receive()).find(|sent| sent.answers(question)).unwrap().body.split_off(2)
     }
 
     fn receive(&mut self) -> Message {
@@ -183,32 +210,33 @@ impl RecordedNode {
     }
 }
 
-#[test]
-fn the_questions_of_a_released_node_are_answered_and_its_goodbye_is_heard() {
+pub fn the_questions_of_a_released_node_are_answered_and_its_goodbye_is_heard(release: &Release) {
     let server = RedisServer::start();
     let node = Build::today().serve(&server.url(), &config("b").replace("15s", "10m"));
-    let mut recorded = RecordedNode::join("a", &server, &node);
+    let mut recorded = RecordedNode::join(release, "a", &server, &node);
     node.wire().run("LOCK.ACQUIRE lock:1 ann TTL 600000");
     let mut eve = enqueue(&node, "LOCK.ACQUIRE lock:1 eve WAIT 600000", 1);
     let all = recorded.recording.clone();
     for question in all.iter().filter(|sent| sent.from == "a" && sent.body[0] == "ask") {
-        recorded.send(question.body.clone());
         if all.iter().any(|sent| sent.answers(question)) {
-            while !recorded.receive().answers(question) {}
+            recorded.ask(question);
+        } else {
+            recorded.send(question.body.clone());
         }
     }
     assert_eq!(eve.reply(), Reply::Nil, "the recorded LOCK.CANCEL");
     assert_eq!(node.wire().run("LOCK.CONFIG GET max_queue").field("max_queue"), Reply::bulk("77"));
-    (recorded.envelope.to, recorded.envelope.to_subscription) = (String::new(), "0".into());
-    recorded.send(all.iter().find(|sent| sent.kind() == "bye").unwrap().body.clone());
+    if release.format >= 2 {
+        assert!(node.wire().run("LOCK.ACQUIRE frozen:1 ann").is_error("FROZEN incident"), "the recorded LOCK.FREEZE");
+    }
+    recorded.say_goodbye();
     await_nodes(&node, 1);
 }
 
-#[test]
-fn the_answers_of_a_released_node_are_understood() {
+pub fn the_answers_of_a_released_node_are_understood(release: &Release) {
     let server = RedisServer::start();
     let node = Build::today().serve(&server.url(), &config("a").replace("15s", "10m"));
-    let mut recorded = RecordedNode::join("b", &server, &node);
+    let mut recorded = RecordedNode::join(release, "b", &server, &node);
     // It ends with the server's connection.
     std::thread::spawn(move || {
         while let Ok(frame) = recorded.inbox.try_frame(std::time::Duration::from_secs(600)) {
@@ -228,13 +256,45 @@ fn the_answers_of_a_released_node_are_understood() {
     let found = await_reply(&node, "LOCK.DEADLOCKS", |found| !found.items().is_empty());
     assert_eq!(found.items()[0].field("cycle"), Reply::bulk("bob -> left -> ann -> right -> bob"));
     await_reply(&node, "LOCK.CANCEL lock:1 eve", |reply| *reply == Reply::Int(1));
+    if release.format >= 2 {
+        await_reply(&node, "LOCK.QUEUE lock:1", |queue| {
+            queue.items().iter().any(|waiter| waiter.field("user") == Reply::bulk("default"))
+        });
+        await_reply(&node, "LOCK.HISTORY named", |events| {
+            events.items().iter().any(|event| event.field("client_name") == Reply::bulk("worker"))
+        });
+    }
+}
+
+pub fn the_leases_that_a_released_node_passed_on_are_reclaimed(release: &Release) {
+    let mut server = RedisServer::start();
+    let node = Build::today().serve(&server.url(), &config("a").replace("15s", "10m"));
+    node.wire().acquires("first", "ann");
+    let mut recorded = RecordedNode::join(release, "b", &server, &node);
+    for mut question in recording(release).into_iter().filter(|sent| sent.kind() == "leases") {
+        question.body[FIRST_ARGUMENT] = run_id(&server);
+        // The node checks what it inherits, and drops a lease that the server does not have.
+        for [_db, key, value, left_ms, _age_us, _ended_fence] in question.body[FIRST_ARGUMENT + 1..].as_chunks().0 {
+            if key.ends_with("named") {
+                server.wire().call(&["SET", key, value, "PX", left_ms].map(bytes));
+            }
+        }
+        assert_eq!(recorded.ask(&question), ["1"], "the leases are accepted");
+    }
+    recorded.say_goodbye();
+    await_nodes(&node, 1);
+    server.restart_empty();
+    eventually("the locks are back", || (server.wire().run("EXISTS named lock:named") == Reply::Int(2)).then_some(()));
+    assert_eq!(server.wire().run("GET lock:named"), Reply::bulk(TOKEN));
+    assert_eq!(await_reply(&node, "LOCK.INFO named", |info| !info.is_error("")).field("owner"), Reply::bulk("bob"));
 }
 
 /// Later formats may add kinds of questions, but a released node must understand those that it knows.
-#[test]
-fn the_questions_of_format_1_keep_their_form() {
-    let (released, today) =
-        (recording(), capture(&Build::today()).iter().map(|payload| Message::open(payload)).collect::<Vec<_>>());
+pub fn the_questions_of_the_release_keep_their_form(release: &Release) {
+    let (released, today) = (
+        recording(release),
+        capture(release, &Build::today()).iter().map(|payload| Message::open(payload)).collect::<Vec<_>>(),
+    );
     let today = exchanges(&today);
     for (kind, known) in exchanges(&released) {
         // How often a question is asked, and in which state, depends on timing. One exchange of each kind must be the same.

@@ -1,10 +1,14 @@
 //! Two nodes of any builds on one upstream. The scenario makes them exchange every kind of message.
 
-use crate::builds::{Build, await_nodes, await_waiters, stop};
+use crate::Release;
+use crate::builds::{Build, await_nodes, await_waiters, both_orders, stop};
 use crate::keyspace::{TOPOLOGIES, Topology};
 use lockgate_testkit::{Admin, Lockgate, RedisServer, Reply, Wire, eventually};
 
 pub const SECRET: &str = "the secret of the release test";
+/// Lock values as a library chooses them.
+pub const TOKEN: &str = "5f2b8c1e9d4a47b3a6c0";
+const OTHER_TOKEN: &str = "0c6a3b74a4d9e1c8b2f5";
 
 pub fn config(id: &str) -> String {
     format!(
@@ -34,12 +38,18 @@ pub fn owners(queue: &Reply) -> Vec<Reply> {
 }
 
 /// Node `a` asks, and node `b` answers and leaves in the end.
-pub fn cooperate(url: &str, a: &Build, b: &Build) {
+pub fn cooperate(release: &Release, url: &str, a: &Build, b: &Build) {
     let (a, b) = (a.serve(url, &config("a")), b.serve(url, &config("b")));
     [&a, &b].iter().for_each(|node| await_nodes(node, 2));
     share_a_queue(&a, &b);
     break_a_deadlock(&a, &b);
     administer(&a, &b);
+    if release.format >= 2 {
+        share_groups(&a, &b);
+        name_clients(&a, &b);
+        order_pollers(&a, &b);
+        freeze(&a, &b);
+    }
     if url.starts_with("redis://") {
         raise_fences(&a, &b);
     }
@@ -108,6 +118,76 @@ fn administer(a: &Lockgate, b: &Lockgate) {
     assert_eq!(Admin::of(if leads { b } else { a }).ask("POST", "/api/cluster/leader/election").status, 200);
 }
 
+fn share_groups(a: &Lockgate, b: &Lockgate) {
+    for (key, mode) in [("readers", "SHARED"), ("pool", "LIMIT 2")] {
+        for (node, owner) in [(a, "ann"), (b, "bob")] {
+            node.wire().run(&format!("LOCK.ACQUIRE {key} {owner} {mode} TTL 600000")).int();
+        }
+    }
+    let mut counted = enqueue(b, "LOCK.ACQUIRE pool cat LIMIT 2 WAIT 600000", 1);
+    a.wire().releases("pool", "ann");
+    counted.expect_grant();
+    // Whether the reader waits for the holders depends on the first waiter, so deadlock detection asks for it.
+    let mut writer = enqueue(b, "LOCK.ACQUIRE readers dan WAIT 600000", 1);
+    let mut reader = enqueue(a, "LOCK.ACQUIRE readers eve SHARED WAIT 600000", 2);
+    let is_readers = |edge: &Reply| edge.field("waiter") == Reply::bulk("eve");
+    await_reply(a, "LOCK.GRAPH", |graph| graph.items().iter().any(is_readers));
+    a.wire().releases("readers", "bob");
+    b.wire().releases("readers", "ann");
+    let fence = writer.expect_grant();
+    writer.releases("readers", "dan");
+    assert!(reader.expect_grant() > fence);
+}
+
+/// Only the granting node knows a lock's client and history.
+fn name_clients(a: &Lockgate, b: &Lockgate) {
+    let mut holder = b.wire();
+    holder.run("CLIENT SETNAME worker");
+    holder.run("LOCK.ACQUIRE named bob TTL 600000").int();
+    assert_eq!(holder.run(&format!("SET lock:named {TOKEN} NX PX 600000")).text(), "OK");
+    let is_worker = |entry: &Reply| entry.field("client_name") == Reply::bulk("worker");
+    await_reply(a, "LOCK.INFO named", is_worker);
+    await_reply(a, "LOCK.INFO lock:named", is_worker);
+    await_reply(a, "LOCK.HISTORY named", |events| events.items().iter().any(is_worker));
+}
+
+/// A library whose lock is a hash retries under a fair rule.
+fn order_pollers(a: &Lockgate, b: &Lockgate) {
+    const ACQUIRE: &str = "if redis.call('EXISTS', KEYS[1]) == 1 then return 0 end \
+        redis.call('HSET', KEYS[1], ARGV[1], 1) return redis.call('PEXPIRE', KEYS[1], ARGV[2])";
+    const RELEASE: &str = "return redis.call('HDEL', KEYS[1], ARGV[1])";
+    let rules = "[{ match = 'lock:*', wait = '10m' }, { match = 'fair:*', fair = true }]";
+    eventually("both nodes have the rule", || {
+        (a.wire().call(&["LOCK.CONFIG", "SETALL", "lock_keys", rules]) == b"+OK\r\n").then_some(())
+    });
+    let succeeds = |wire: &mut Wire, script: &str, token: &str| {
+        wire.call(&["EVAL", script, "1", "fair:1", token, "600000"]) == b":1\r\n"
+    };
+    let (mut holder, mut poller) = (a.wire(), b.wire());
+    // The first release shows that the script takes a lock.
+    for script in [ACQUIRE, RELEASE, ACQUIRE] {
+        assert!(succeeds(&mut holder, script, TOKEN));
+    }
+    eventually("the other node's poller is listed", || {
+        assert!(!succeeds(&mut poller, ACQUIRE, OTHER_TOKEN));
+        (a.wire().run("LOCK.INFO fair:1").maybe_field("waiters") == Some(Reply::Int(1))).then_some(())
+    });
+    assert!(succeeds(&mut holder, RELEASE, TOKEN));
+    eventually("the poller gets the lock", || succeeds(&mut poller, ACQUIRE, OTHER_TOKEN).then_some(()));
+    assert!(succeeds(&mut poller, RELEASE, OTHER_TOKEN));
+}
+
+/// Leaves `frozen:*` frozen.
+fn freeze(a: &Lockgate, b: &Lockgate) {
+    for (pattern, key) in [("frozen:*", "frozen:1"), ("thawed:*", "thawed:1")] {
+        assert_eq!(a.wire().run(&format!("LOCK.FREEZE {pattern} incident")).text(), "OK");
+        await_reply(b, &format!("LOCK.INFO {key}"), |info| info.field("frozen_reason") == Reply::bulk("incident"));
+        assert!(b.wire().run(&format!("LOCK.ACQUIRE {key} bob")).is_error("FROZEN incident"));
+    }
+    assert_eq!(b.wire().run("LOCK.THAW thawed:*"), Reply::Int(1));
+    await_reply(a, "LOCK.ACQUIRE thawed:1 ann", |reply| matches!(reply, Reply::Int(_)));
+}
+
 /// A new replication ID looks like a failover.
 fn raise_fences(a: &Lockgate, b: &Lockgate) {
     let before = a.wire().acquires("before", "ann");
@@ -121,27 +201,19 @@ fn raise_fences(a: &Lockgate, b: &Lockgate) {
     }
 }
 
-fn both_orders() -> [(Build, Build); 2] {
-    [(Build::today(), Build::released()), (Build::released(), Build::today())]
-}
-
-#[test]
-#[ignore = "needs the released binary: make test-release"]
-fn a_released_node_and_todays_cooperate() {
+pub fn a_released_node_and_todays_cooperate(release: &Release) {
     for topology in [Topology::Single, Topology::Cluster] {
-        for (a, b) in both_orders() {
+        for [a, b] in both_orders(release) {
             let (_servers, url) = topology.start();
-            cooperate(&url, &a, &b);
+            cooperate(release, &url, &a, &b);
         }
     }
 }
 
-#[test]
-#[ignore = "needs the released binary: make test-release"]
-fn a_released_node_and_todays_exclude_each_other_under_load() {
+pub fn a_released_node_and_todays_exclude_each_other_under_load(release: &Release) {
     for topology in TOPOLOGIES {
         let (_servers, url) = topology.start();
-        let nodes = [Build::today().serve(&url, &config("a")), Build::released().serve(&url, &config("b"))];
+        let nodes = [Build::today().serve(&url, &config("a")), Build::released(release).serve(&url, &config("b"))];
         nodes.iter().for_each(|node| await_nodes(node, 2));
         nodes[0].wire().run("MSET count 0 fence 0");
         std::thread::scope(|scope| {
@@ -163,10 +235,8 @@ fn a_released_node_and_todays_exclude_each_other_under_load() {
     }
 }
 
-#[test]
-#[ignore = "needs the released binary: make test-release"]
-fn either_build_takes_over_from_the_other_and_serves_its_exec() {
-    for (old, new) in both_orders() {
+pub fn either_build_takes_over_from_the_other_and_serves_its_exec(release: &Release) {
+    for [old, new] in both_orders(release) {
         let server = RedisServer::start();
         let listen = format!("127.0.0.1:{}", lockgate_testkit::server::free_port());
         let arguments = ["--upstream", &server.url(), "--take-over"];
@@ -180,13 +250,11 @@ fn either_build_takes_over_from_the_other_and_serves_its_exec() {
     }
 }
 
-#[test]
-#[ignore = "needs the released binary: make test-release"]
-fn a_released_node_shows_in_health_and_a_recovery_does_not_wait_for_it() {
+pub fn a_released_node_shows_in_health_and_a_recovery_does_not_wait_for_it(release: &Release) {
     let mut server = RedisServer::start();
     // Waiting for this grace period would exceed every timeout of the test.
     let today = Build::today().serve(&server.url(), &format!("failover.grace = '1h'\n{}", config("new")));
-    let released = Build::released().serve(&server.url(), &config("old"));
+    let released = Build::released(release).serve(&server.url(), &config("old"));
     [&today, &released].iter().for_each(|node| await_nodes(node, 2));
     let fence = today.wire().run("LOCK.ACQUIRE protected ann TTL 600000").int();
     let mut bob = released.wire();
@@ -203,12 +271,10 @@ fn a_released_node_shows_in_health_and_a_recovery_does_not_wait_for_it() {
     await_reply(&today, "LOCK.HEALTH", |health| !health.field("reasons").items().iter().any(names_it));
 }
 
-#[test]
-#[ignore = "needs the released binary: make test-release"]
-fn shared_locks_begin_when_the_last_released_node_has_left() {
+pub fn shared_locks_begin_when_the_last_released_node_has_left(release: &Release) {
     let server = RedisServer::start();
     let today = Build::today().serve(&server.url(), &config("new"));
-    let released = Build::released().serve(&server.url(), &config("old"));
+    let released = Build::released(release).serve(&server.url(), &config("old"));
     [&today, &released].iter().for_each(|node| await_nodes(node, 2));
     released.wire().run("LOCK.ACQUIRE k writer TTL 600000").int();
     assert!(today.wire().run("LOCK.ACQUIRE k ann SHARED").is_error("ERR node 'old' is of version 0.1.0"));
@@ -220,7 +286,7 @@ fn shared_locks_begin_when_the_last_released_node_has_left() {
     let fence = ann.expect_grant();
 
     // After a rollback, the released node sees a held lock and waits for it.
-    let released = Build::released().serve(&server.url(), &config("old"));
+    let released = Build::released(release).serve(&server.url(), &config("old"));
     await_nodes(&released, 2);
     for refused in ["LOCK.ACQUIRE k bob", "SET k token NX PX 1000"] {
         assert_eq!(released.wire().run(refused), Reply::Nil);

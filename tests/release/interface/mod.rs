@@ -1,7 +1,10 @@
 //! Everything that a program can rely on, as one line per fact. Today's build must have every line that the released one had.
 
+mod format_2;
+
+use crate::Release;
 use crate::builds::{Build, await_nodes, await_waiters, stop};
-use crate::fixtures::{self, to_json};
+use crate::fixtures::to_json;
 use lockgate_testkit::{Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -49,6 +52,30 @@ impl Facts {
         }
     }
 
+    /// Sends a request such as `GET /api/stats` to the admin server.
+    fn request(&mut self, node: &Lockgate, request: &str, headers: &[(&str, &str)], body: &str) {
+        let (method, path) = request.split_once(' ').unwrap();
+        let answer = Admin::of(node).ask_with(method, path, headers, body);
+        self.add(format!("route {request} -> {}", answer.status));
+        if let Ok(body) = serde_json::from_str(&answer.body) {
+            self.add_shape(&format!("route {request} ->"), &body);
+        }
+    }
+
+    /// Runs command lines, in which `NODE`, `SERVER` and `NOBODY` stand for URLs.
+    fn execute(&mut self, build: &Build, node: &Lockgate, server: &RedisServer, lines: &[&str]) {
+        let nobody = format!("redis://127.0.0.1:{}", lockgate_testkit::server::free_port());
+        let node = format!("redis://{}", node.addr());
+        for line in lines {
+            let actual = line.replace("NODE", &node).replace("SERVER", &server.url()).replace("NOBODY", &nobody);
+            let output = build.command(&actual).output().unwrap();
+            self.add(format!("exit lockgate {line} -> {}", output.status.code().unwrap()));
+            if let Ok(value) = serde_json::from_slice(&output.stdout) {
+                self.add_shape(&format!("output lockgate {line} ->"), &value);
+            }
+        }
+    }
+
     fn add_json_lines(&mut self, source: &str, lines: &str) {
         for line in lines.lines() {
             let value: Value = serde_json::from_str(line).unwrap();
@@ -57,7 +84,7 @@ impl Facts {
     }
 }
 
-fn collect(build: &Build) -> BTreeSet<String> {
+fn collect(release: &Release, build: &Build) -> BTreeSet<String> {
     let (mut facts, folder) = (Facts::default(), tempfile::tempdir().unwrap());
     flags(&mut facts, build, "");
     settings(&mut facts, build);
@@ -89,6 +116,9 @@ fn collect(build: &Build) -> BTreeSet<String> {
     stop(node);
     facts.add_json_lines("audit", &std::fs::read_to_string(audit).unwrap());
     quorum_metrics(&mut facts, build);
+    if release.format >= 2 {
+        format_2::collect(&mut facts, build);
+    }
     facts.0
 }
 
@@ -221,12 +251,7 @@ fn routes(facts: &mut Facts, node: &Lockgate) {
         "DELETE /api/terraform/state", "LOCK /api/terraform/held",
     ];
     for request in requests {
-        let (method, path) = request.split_once(' ').unwrap();
-        let answer = admin.ask_with(method, path, &[], if path.contains("terraform") { r#"{"ID":"run"}"# } else { "" });
-        facts.add(format!("route {request} -> {}", answer.status));
-        if let Ok(body) = serde_json::from_str(&answer.body) {
-            facts.add_shape(&format!("route {request} ->"), &body);
-        }
+        facts.request(node, request, &[], if request.contains("terraform") { r#"{"ID":"run"}"# } else { "" });
     }
     let mut status = String::new();
     std::io::BufRead::read_line(&mut admin.open("GET", "/api/events", &[], ""), &mut status).unwrap();
@@ -268,7 +293,6 @@ fn quorum_metrics(facts: &mut Facts, build: &Build) {
 }
 
 fn command_line(facts: &mut Facts, build: &Build, node: &Lockgate, server: &RedisServer) {
-    let nobody = format!("redis://127.0.0.1:{}", lockgate_testkit::server::free_port());
     #[rustfmt::skip]
     let lines = [
         "--version", "--no-such-flag", "config check", "config check --upstream nonsense://", "completions bash",
@@ -280,15 +304,7 @@ fn command_line(facts: &mut Facts, build: &Build, node: &Lockgate, server: &Redi
         "locks force lock:direct --upstream SERVER", "learn --json --duration 10ms --connect SERVER",
         "bench --json --duration 100ms --connections 2 --connect NODE",
     ];
-    for line in lines {
-        let node = format!("redis://{}", node.addr());
-        let actual = line.replace("NODE", &node).replace("SERVER", &server.url()).replace("NOBODY", &nobody);
-        let output = build.command(&actual).output().unwrap();
-        facts.add(format!("exit lockgate {line} -> {}", output.status.code().unwrap()));
-        if let Ok(value) = serde_json::from_slice(&output.stdout) {
-            facts.add_shape(&format!("output lockgate {line} ->"), &value);
-        }
-    }
+    facts.execute(build, node, server, &lines);
 }
 
 fn subscribe(node: &Lockgate) -> Wire {
@@ -315,18 +331,20 @@ fn events(facts: &mut Facts, subscriber: &mut Wire, last: &str) {
     }
 }
 
-pub fn record(released: &Build) {
-    fixtures::write("interface.txt", &collect(released).into_iter().map(|fact| fact + "\n").collect::<String>());
+/// Keeps only the facts that every run shows, since the others depend on timing.
+pub fn record(release: &Release) {
+    let runs = (0..3).map(|_| collect(release, &Build::released(release)));
+    let facts = runs.reduce(|common, run| &common & &run).unwrap();
+    release.fixtures().write("interface.txt", &facts.into_iter().map(|fact| fact + "\n").collect::<String>());
 }
 
-#[test]
-fn every_command_field_setting_flag_route_metric_and_event_still_exists() {
-    let released = fixtures::read("interface.txt");
+pub fn every_command_field_setting_flag_route_metric_and_event_still_exists(release: &Release) {
+    let released = release.fixtures().read("interface.txt");
     let mut missing: Vec<&str> = released.lines().collect();
     // On a stalled machine a run can lack an event or a measurement. A fact exists if any run shows it.
     for _ in 0..3 {
         if !missing.is_empty() {
-            let today = collect(&Build::today());
+            let today = collect(release, &Build::today());
             missing.retain(|fact| !today.contains(*fact));
         }
     }

@@ -1,0 +1,98 @@
+//! A released node and today's protect their locks together.
+
+use crate::Release;
+use crate::builds::{Build, await_nodes, both_orders, stop};
+use crate::two_nodes::await_reply;
+use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually};
+
+/// A recovery that waited for this grace period would exceed every timeout of the test, so the nodes must understand each other.
+fn serve_pair(server: &RedisServer, builds: &[Build; 2]) -> [Lockgate; 2] {
+    let nodes = [(&builds[0], "a"), (&builds[1], "b")].map(|(build, id)| {
+        build.serve(&server.url(), &format!("failover.grace = '1h'\nnodes = {{ id = '{id}', timeout = '15s' }}"))
+    });
+    nodes.iter().for_each(|node| await_nodes(node, 2));
+    nodes
+}
+
+/// An owner's native lock, library lock and hold of the shared lock.
+struct Locks {
+    owner: &'static str,
+    fence: i64,
+    shared_fence: i64,
+}
+
+impl Locks {
+    fn take(node: &Lockgate, owner: &'static str) -> Self {
+        let mut wire = node.wire();
+        let fence = wire.run(&format!("LOCK.ACQUIRE job:{owner} {owner} TTL 600000")).int();
+        let shared_fence = wire.run(&format!("LOCK.ACQUIRE readers {owner} SHARED TTL 600000")).int();
+        assert_eq!(wire.run(&format!("SET lock:{owner} {} NX PX 600000", token(owner))).text(), "OK");
+        Locks { owner, fence, shared_fence }
+    }
+
+    fn assert_held(&self, server: &RedisServer, node: &Lockgate) {
+        let (owner, mut wire) = (self.owner, node.wire());
+        assert_eq!(wire.run(&format!("LOCK.ACQUIRE job:{owner} stranger")), Reply::Nil, "{owner}");
+        assert_eq!(wire.run(&format!("SET lock:{owner} stranger NX PX 1000")), Reply::Nil, "{owner}");
+        assert_eq!(wire.run(&format!("LOCK.INFO job:{owner}")).field("fence"), Reply::Int(self.fence), "{owner}");
+        let holds = wire.run(&format!("LOCK.HOLDERS readers OWNER {owner}"));
+        assert_eq!(holds.items()[0].field("fence"), Reply::Int(self.shared_fence), "{owner}");
+        let mut direct = server.wire();
+        assert_eq!(direct.run(&format!("GET lock:{owner}")), Reply::bulk(token(owner)));
+        for key in [format!("job:{owner}"), format!("lock:{owner}")] {
+            assert!((1..=600_000 + LEASE_SLACK_MS).contains(&direct.run(&format!("PTTL {key}")).int()), "{key}");
+        }
+    }
+}
+
+/// A restored lease ends at the latest time at which the original could have ended.
+const LEASE_SLACK_MS: i64 = 20_000;
+
+fn token(owner: &str) -> String {
+    format!("5f2b8c1e9d4a47b3a6c0-{owner}")
+}
+
+/// Returns the first fence after the recovery.
+fn await_recovery(node: &Lockgate) -> i64 {
+    await_reply(node, "LOCK.ACQUIRE next cat", |reply| matches!(reply, Reply::Int(_))).int()
+}
+
+pub fn a_released_node_and_todays_reclaim_their_locks_together(release: &Release) {
+    for builds in both_orders(release) {
+        let mut server = RedisServer::start();
+        let [a, b] = serve_pair(&server, &builds);
+        let held = [Locks::take(&a, "ann"), Locks::take(&b, "bob")];
+        // Only the other node's notes say that these have ended.
+        Locks::take(&a, "gone");
+        b.wire().releases("job:gone", "gone");
+        assert_eq!(b.wire().run("DEL lock:gone"), Reply::Int(1));
+
+        server.restart_empty();
+        for node in [&a, &b] {
+            assert!(await_recovery(node) > held[1].shared_fence);
+            held.iter().for_each(|locks| locks.assert_held(&server, node));
+        }
+        assert_eq!(server.wire().run("EXISTS job:gone lock:gone"), Reply::Int(0));
+        for node in [&a, &b] {
+            let stats = await_reply(node, "LOCK.STATS", |stats| stats.field("reclaimed").int() >= 3);
+            assert_eq!(stats.field("reclaim_conflicts"), Reply::Int(0));
+        }
+    }
+}
+
+pub fn either_build_passes_its_leases_to_the_other_when_it_stops(release: &Release) {
+    for builds in both_orders(release) {
+        let mut server = RedisServer::start();
+        let [staying, leaving] = serve_pair(&server, &builds);
+        let held = [Locks::take(&staying, "ann"), Locks::take(&leaving, "bob")];
+        stop(leaving);
+        await_nodes(&staying, 1);
+
+        server.restart_empty();
+        eventually("the inherited locks are back without a client's call", || {
+            (server.wire().run("EXISTS job:bob lock:bob") == Reply::Int(2)).then_some(())
+        });
+        assert!(await_recovery(&staying) > held[1].shared_fence);
+        held.iter().for_each(|locks| locks.assert_held(&server, &staying));
+    }
+}
