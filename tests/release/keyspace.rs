@@ -307,7 +307,14 @@ fn entries(stored: &Value) -> impl Iterator<Item = (&String, &Value)> {
     stored["servers"].as_array().unwrap().iter().flat_map(|server| server["keys"].as_object().unwrap())
 }
 
-/// A released node reads these keys. Later formats may only add kinds of companion keys that it does not use on that topology.
+/// A released node skips the fields of a roster that it does not know.
+fn without_marks(entry: &Value) -> Value {
+    let mut entry = entry.clone();
+    entry["value"].as_object_mut().into_iter().for_each(|fields| fields.retain(|field, _| !field.starts_with("mark:")));
+    entry
+}
+
+/// A released node reads these keys. Later formats may only add kinds of companion keys that it does not use on that topology, and marks.
 pub fn what_the_release_stored_is_stored_in_the_same_form(release: &Release) {
     for topology in TOPOLOGIES {
         let released = release.fixtures().read_json(&topology.fixture());
@@ -315,7 +322,9 @@ pub fn what_the_release_stored_is_stored_in_the_same_form(release: &Release) {
         let forms = |stored: &Value| -> BTreeSet<String> {
             entries(stored)
                 .filter(|(key, _)| released_kinds.contains(&companion_kind(key)))
-                .map(|(key, entry)| mask_ids(&format!("{key:?} {}", entry.to_string().replace("\\u001f", "|"))))
+                .map(|(key, entry)| {
+                    mask_ids(&format!("{key:?} {}", without_marks(entry).to_string().replace("\\u001f", "|")))
+                })
                 .collect()
         };
         // On a stalled machine, a quorum's turn can lapse, and the roster's progress counter can run on.

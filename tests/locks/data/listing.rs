@@ -4,9 +4,11 @@ use super::*;
 
 const FILL: &str = "for i = 1, 20000 do redis.call('set', KEYS[1] .. i, 'x', 'EX', 3600) end";
 
-fn data_reads(server: &RedisServer) -> i64 {
-    let info = server.wire().run("INFO stats").text();
-    info.lines().find_map(|line| line.strip_prefix("keyspace_hits:")).unwrap().parse().unwrap()
+/// How many keys were read, as strings or for their type.
+fn read_count(server: &RedisServer) -> i64 {
+    let info = server.wire().run("INFO commandstats").text();
+    let calls = |name| info.split_once(&format!("cmdstat_{name}:calls="))?.1.split(',').next()?.parse::<i64>().ok();
+    ["get", "getrange", "pttl", "type"].into_iter().filter_map(calls).sum()
 }
 
 #[test]
@@ -19,12 +21,12 @@ fn the_first_page_has_the_locks_of_all_nodes_and_no_data_is_read() {
             fixture.client(number % 2).acquires(&format!("job:{number}"), "ann");
             expected.push(format!("job:{number}"));
         }
-        let reads_before = data_reads(&fixture.server);
+        let reads_before = read_count(&fixture.server);
         assert_eq!(fixture.client(0).run("LOCK.LIST 0").items()[1].items().len(), 10);
         assert_eq!(listed_keys(&fixture.nodes[1]), expected);
         let (_, table) = run_lockgate(&["top", "--connect", &fixture.nodes[0].addr().to_string()]);
         assert_eq!(table.matches("job:").count(), 10, "{table}");
-        assert!(data_reads(&fixture.server) - reads_before < 2000);
+        assert!(read_count(&fixture.server) - reads_before < 2000);
     }
 }
 

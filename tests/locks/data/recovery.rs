@@ -118,9 +118,6 @@ fn a_flush_through_another_node_is_not_undone() {
     save(&fixture);
     assert_eq!(fixture.client(0).run(&set_nx("later", "ann")), ok());
     assert_eq!(fixture.client(1).run("FLUSHALL"), ok());
-    eventually("the node has heard of it", || {
-        (fixture.client(0).run("LOCK.STATS").field("active_locks").int() == 0).then_some(())
-    });
     restart_and_recover(&mut fixture);
     assert_eq!(fixture.server.wire().run("MGET saved later").items(), [Reply::bulk(token("ann")), Reply::Nil]);
 }

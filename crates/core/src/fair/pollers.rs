@@ -190,6 +190,9 @@ impl<C> PollerQueue<C> {
     /// Adds a poller that has slept `since` its last attempt.
     pub fn insert(&mut self, token: Arc<[u8]>, first_attempt: FirstAttempt, since: MonotonicTime, client: C) {
         let at = self.pollers.partition_point(|poller| poller.first_attempt.arrival_us <= first_attempt.arrival_us);
+        if self.refusing_size.is_none() && first_attempt.key_size > 0 && Some(first_attempt.at) > self.last_grant_at {
+            self.refusing_size = Some(first_attempt.key_size);
+        }
         let presence = Presence::Sleeping { since };
         self.token_bytes += token.len();
         self.pollers.insert(
@@ -267,7 +270,9 @@ impl<C> PollerQueue<C> {
 
     /// Records that somebody has got the lock.
     pub fn on_grant(&mut self, now: MonotonicTime) {
-        (self.free_since, self.refusing_size, self.observed_at) = (None, None, now);
+        (self.free_since, self.observed_at) = (None, now);
+        // A lock that refuses with one member has one holder. Any other may admit more after this grant, as readers after a writer.
+        self.refusing_size = self.refusing_size.filter(|size| *size == 1);
         self.expected_release_at = self.last_grant_at.map(|last| MonotonicTime(now.0 + now.micros_since(last)));
         self.last_grant_at = Some(now);
     }

@@ -14,6 +14,8 @@ pub struct FirstAttempt {
     pub at: MonotonicTime,
     /// What a script has answered. Its client has retried after this reply, so it is certain to read it as a refusal again.
     pub reply: Option<RefusalReply>,
+    /// How many members the key had when a script was refused; 0 if that is unknown.
+    pub key_size: u32,
 }
 
 /// A short RESP reply, such as nil or 0.

@@ -6,7 +6,7 @@ fn at(ms: u64) -> MonotonicTime {
 }
 
 fn attempt(ms: u64) -> FirstAttempt {
-    FirstAttempt { arrival_us: ms * 1000, at: at(ms), reply: None }
+    FirstAttempt { arrival_us: ms * 1000, at: at(ms), reply: None, key_size: 0 }
 }
 
 /// Pollers whose first attempts were a millisecond apart. Each has retried once, 100 ms later, and has slept since then.

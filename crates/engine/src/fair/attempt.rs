@@ -43,7 +43,7 @@ impl Attempt<'_> {
         }
         if after.size > 0 {
             if self.kind == AttemptKind::First {
-                record_refused_attempt(shared, self.key, self.token, self.sent_at, reply);
+                record_refused_attempt(shared, self.key, self.token, self.sent_at, Some((reply, after.size)));
             }
             inspect_fair_key(shared, self.key, |state| {
                 state.queue.on_refusal(after.size, self.sent_at);

@@ -17,27 +17,28 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// The catalog is checked for room once in this many sweeps, which bounds how often scripts are sampled anew.
 const SWEEPS_PER_CATALOG_CHECK: u64 = 120;
 
-/// Remembers that a first attempt with `token`, which arrived at `at`, was refused. `reply` is that of a script.
+/// Remembers that a first attempt with `token`, which arrived at `at`, was refused. `script` has a script's reply and the key's size.
 pub fn record_refused_attempt(
     shared: &NodeContext,
     key: &LockKey,
     token: &[u8],
     at: MonotonicTime,
-    reply: Option<RefusalReply>,
+    script: Option<(Option<RefusalReply>, u32)>,
 ) {
     if !is_token(token) {
         return;
     }
     let (table, key_hash) = (&shared.fair, key.cached_hash());
-    let attempt = first_attempt(shared, at, reply);
+    let (reply, key_size) = script.unwrap_or_default();
+    let attempt = FirstAttempt { reply, key_size, ..first_attempt(shared, at) };
     let forgotten = table.shard(key_hash).lock().refusals.insert(table.attempt_hash(key_hash, token), attempt);
     table.count_over_limit(forgotten);
     table.has_entries.notify_one();
 }
 
-fn first_attempt(shared: &NodeContext, at: MonotonicTime, reply: Option<RefusalReply>) -> FirstAttempt {
+fn first_attempt(shared: &NodeContext, at: MonotonicTime) -> FirstAttempt {
     let arrival_us = shared.store.fences().upstream_now_us().saturating_sub(shared.now().micros_since(at));
-    FirstAttempt { arrival_us, at, reply }
+    FirstAttempt { arrival_us, at, reply: None, key_size: 0 }
 }
 
 /// Gives a client the position of its attempt at `first_at`, which came before `key` was known to be a lock. One that has retried
@@ -53,7 +54,7 @@ pub fn record_waiter(
     let client = PollerClient { client: client.clone(), priority: PriorityLevel::Normal, turn_changed: Arc::default() };
     update_fair_key(shared, key, |KeyState { queue, .. }| {
         if !queue.contains(token) && (queue.len() as u64) < shared.settings.max_queue && shared.fair.reserve_room() {
-            queue.insert(token.clone(), first_attempt(shared, first_at, None), retried_at, client);
+            queue.insert(token.clone(), first_attempt(shared, first_at), retried_at, client);
         }
     });
 }

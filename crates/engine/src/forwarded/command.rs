@@ -39,10 +39,10 @@ pub struct WriteCommand<'a> {
 }
 
 impl<'a> WriteCommand<'a> {
-    /// Whether [`Self::parse`] is worth calling.
+    /// Whether the command is forwarded and can write, so that [`Self::parse`] is worth calling.
     #[inline]
     pub fn may_write(entry: &CommandEntry) -> bool {
-        entry.is_write() || entry.handling == Handling::Script
+        (entry.is_write() && !matches!(entry.handling, Handling::Local(_))) || entry.handling == Handling::Script
     }
 
     /// `bytes` is the command, which has `arg_count` arguments with its name.

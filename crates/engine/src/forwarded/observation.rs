@@ -129,13 +129,13 @@ impl Observation {
     /// Runs `send`, which sends the command on `link`, between the reads. Then `reply` returns the command's reply, unless that is an error
     /// or is long, and `settle` learns what the client gets instead of it, if anything.
     pub fn send(
-        self: Box<Self>,
+        self,
         (service, link): (&LinkCaller, &Link),
         send: impl FnOnce(),
         reply: impl FnOnce() -> Option<Vec<u8>> + 'static,
         settle: impl FnOnce(Option<ReplyLoss>) + 'static,
     ) {
-        let Observation { write, interests } = *self;
+        let Observation { write, interests } = self;
         let (shared, write) = (interests.shared.clone(), Rc::new(write));
         let sent_at = shared.now();
         let is_held_back = write.keys.iter().any(|key| key.epoch.is_some());

@@ -162,7 +162,7 @@ async fn forward_observed(
     let (callers, output) = (locks.callers(&conn.client, &conn.auth).clone(), conn.client.output.clone());
     let mut observation = Some(observation);
     let send = &mut |link: &Link, _: &_| {
-        observation.take().into_iter().for_each(|one| send_observed(one, command.bytes, &callers, link, &output));
+        observation.take().into_iter().for_each(|one| send_observed(*one, command.bytes, &callers, link, &output));
     };
     forward(conn, locks, command, send).await?;
     // A command that needs a link of its own has not been sent between its reads.

@@ -320,6 +320,8 @@ fn acquireall_with_a_lost_reply_is_undone_after_reconnecting() {
     with_nodes(1, default_config, |world| async move {
         let (mut ann, mut bob) = (connect(&world, 0), connect(&world, 0));
         run(&mut ann, "LOCK.ACQUIREALL 2 warm warmer ann").await;
+        // The node writes its mark, behind which the script would wait in the network.
+        sleep_ms(1000).await;
         // The script reaches a frozen server, and runs only after the network has started blocking its reply.
         world.net.set_frozen(true);
         assert!(ann.send(&["LOCK.ACQUIREALL", "2", "a", "b", "ann", "TTL", "3600000"]));

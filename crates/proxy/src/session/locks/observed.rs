@@ -114,7 +114,7 @@ impl LockClient {
 
 /// Sends `command` on a shared link between the reads of its keys. The client gets its reply after them.
 pub fn send_observed(
-    observation: Box<Observation>,
+    observation: Observation,
     command: &[u8],
     callers: &LockCallers,
     link: &Link,
