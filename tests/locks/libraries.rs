@@ -1,9 +1,10 @@
 //! Unmodified lock libraries, job queues and rate limiters under `--fair '*'`, compared with a direct connection. The table and the checks are
 //! in `tests/clients/python/lock_libraries/`; this module only starts the servers.
 
+use std::process::Command;
+
 use lockgate_testkit::tools::{self, client_script};
 use lockgate_testkit::{Lockgate, MultiNodeFixture, RedisServer};
-use std::process::Command;
 
 #[track_caller]
 fn assert_succeeds(command: &mut Command) {

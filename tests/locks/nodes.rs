@@ -1,11 +1,12 @@
 //! Several nodes on one upstream: they see one another, answer for one another, and clean up after one another.
 
+use nix::sys::signal::Signal;
+use std::time::{Duration, Instant};
+
 use lockgate_engine::{LockReply, LockSettings};
 use lockgate_testkit::delaying_relay::{DelayingRelay, Intercept};
 use lockgate_testkit::node::{PendingCall, field, settings_without_polling, text};
 use lockgate_testkit::{FakeNode, Lockgate, Node, RedisServer, Reply, Wire, eventually};
-use nix::sys::signal::Signal;
-use std::time::{Duration, Instant};
 
 /// A heartbeat that a test need not wait for, and a timeout that a busy machine keeps.
 const FAST_HEARTBEATS: &str = "[nodes]\nheartbeat = \"100ms\"\ntimeout = \"1s\"\n";

@@ -1,10 +1,11 @@
 //! Today's binary and the released ones.
 
-use crate::Release;
-use lockgate_testkit::{Lockgate, Reply, eventually};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+
+use crate::Release;
+use lockgate_testkit::{Lockgate, Reply, eventually};
 
 pub struct Build(PathBuf);
 

@@ -1,13 +1,14 @@
 //! The files that users keep: configuration, saved ACL file, audit log, export and the embedded server's data folder.
 
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::Path;
+
 use crate::Release;
 use crate::builds::{Build, released_source, stdout, stop};
 use crate::fixtures::{copy_folder, includes};
 use crate::keyspace::{self, CENTURY, Topology};
 use lockgate_testkit::{Lockgate, RedisServer, Reply};
-use serde_json::Value;
-use std::collections::BTreeMap;
-use std::path::Path;
 
 pub fn record(release: &Release) {
     let (released, fixtures) = (Build::released(release), release.fixtures());

@@ -1,9 +1,10 @@
 //! Reads and writes the fixtures, and compares what differs from run to run only in its numbers.
 
-use crate::Release;
-use lockgate_testkit::Reply;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
+
+use crate::Release;
+use lockgate_testkit::Reply;
 
 /// The folder with the fixtures of one release.
 pub struct Fixtures(PathBuf);

@@ -1,12 +1,13 @@
 //! What Lockgate stores on the upstream, on one server, a cluster and a quorum: lock values, groups, queue entries, counters, freezes and the roster.
 
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
 use crate::Release;
 use crate::builds::{Build, await_waiters, format_of};
 use crate::fixtures::{bytes, includes, latin1, mask_ids, to_json};
 use crate::two_nodes::enqueue;
 use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, eventually, poll_until};
-use serde_json::{Value, json};
-use std::collections::BTreeSet;
 
 /// A lease that outlasts the fixtures, in ms.
 pub const CENTURY: i64 = 100 * 365 * 24 * 3600 * 1000;

@@ -1,15 +1,16 @@
 //! Messages between nodes. A recorded message cannot simply be replayed, because it is addressed to one subscription. So this file has
 //! its own copy of the released envelope, checks it against the recording, and sends the recorded bodies in new envelopes.
 
+use ring::{hmac, pbkdf2};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+
 use crate::Release;
 use crate::builds::{Build, await_nodes};
 use crate::fixtures::{self, bytes, latin1};
 use crate::keyspace::run_id;
 use crate::two_nodes::{SECRET, TOKEN, await_reply, config, cooperate, enqueue, owners};
 use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, command, eventually};
-use ring::{hmac, pbkdf2};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
 
 static KEY: LazyLock<hmac::Key> = LazyLock::new(|| {
     let (mut key, rounds) = ([0; 32], 100_000.try_into().unwrap());

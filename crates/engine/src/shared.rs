@@ -1,13 +1,10 @@
 //! The state and services that all components of a node have in common.
 
-use crate::detection::DetectionTable;
-use crate::settings::MasterMode;
-use crate::unlisted::UnlistedLocks;
-use lockgate_core::detect::KeyScope;
-use lockgate_core::domain::LockKey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use lockgate_core::detect::KeyScope;
+use lockgate_core::domain::LockKey;
 use lockgate_core::domain::{CallId, MonotonicTime};
 use lockgate_store::ChangeHints;
 use lockgate_store::Store;
@@ -17,6 +14,7 @@ use lockgate_upstream::confirmation::MasterConfirmation;
 
 use crate::call::WaitQueues;
 use crate::clock::Clock;
+use crate::detection::DetectionTable;
 use crate::error::LockError;
 use crate::fair::FairTable;
 use crate::health::UpstreamCompatibility;
@@ -24,9 +22,11 @@ use crate::holds::HoldRegistry;
 use crate::peers::{InheritedQueuePositions, LocalNode, Membership, NodeStatus, PeerRpc};
 use crate::reclaim_state::{ReclaimState, ReclaimStatus};
 use crate::renewal::KeepaliveRegistry;
+use crate::settings::MasterMode;
 use crate::settings::{LockKeyRules, LockSettings};
 use crate::stats::LockStats;
 use crate::tasks::BackgroundTasks;
+use crate::unlisted::UnlistedLocks;
 use lockgate_core::text::escape;
 
 /// Renewed locks may use this multiple of the memory limit for waiting calls.

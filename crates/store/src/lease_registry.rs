@@ -1,7 +1,5 @@
 //! The ledgers of all keys, shared by the workers. A fact enters only from an epoch that this node has not left.
 
-use lockgate_core::domain::Db;
-use lockgate_core::reclaim::KeyState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +8,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::error::Result;
+use lockgate_core::domain::Db;
 use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::reclaim::KeyState;
 use lockgate_core::reclaim::{Fact, Ledger, LedgerUsage, MasterTime, RoundTrip};
 use lockgate_core::testing::injected_bug;
 use lockgate_upstream::call::CallError;

@@ -1,6 +1,5 @@
 //! The crate's entry point: runs each lock operation on the [`LockStore`] that fits the caller's upstream.
 
-use crate::scan::keep_if_held;
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,6 +22,7 @@ use crate::quorum::round::{Quorum, QuorumCaller};
 use crate::quorum::{GuardReview, QuorumCommands, TurnNotice};
 use crate::reclaim::ReclaimStore;
 use crate::reply::Reply;
+use crate::scan::keep_if_held;
 use crate::scan::{LockScanPage, ScanRequest};
 use crate::script::{self, ScriptArgs};
 use crate::scripted::decode::{ScriptReplyDecoder, parse_import_outcome};

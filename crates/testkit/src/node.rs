@@ -1,6 +1,14 @@
 //! A Lockgate node inside the test's own process: the lock engine with its watch link, on a thread of its own, without a door for
 //! clients. It can be made never to look at a key by itself, stopped in its tracks, or dropped as by a crash.
 
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
 use super::server::RedisServer;
 use super::wait::TIMEOUT;
 use lockgate_acl::Authorizer;
@@ -11,13 +19,6 @@ use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::{Router, RouterContext};
-use std::pin::Pin;
-use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::thread::JoinHandle;
-use std::time::Duration;
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 type Work = Pin<Box<dyn Future<Output = ()>>>;
 type Job = Box<dyn FnOnce(Arc<LockService>, Rc<Router>) -> Work + Send>;

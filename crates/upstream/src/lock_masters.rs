@@ -1,6 +1,5 @@
 //! The masters that store locks, and the keys that each of them serves.
 
-use lockgate_core::hash::stable_hash;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -8,6 +7,7 @@ use crate::cluster::map::SlotMap;
 use crate::cluster::slot::Slot;
 use crate::links::ServerLinks;
 use crate::router::Router;
+use lockgate_core::hash::stable_hash;
 
 /// The keys of one master: all keys, or those of its slots in a cluster.
 #[derive(Clone, Debug, Default)]

@@ -2,12 +2,13 @@
 
 mod format_2;
 
+use serde_json::Value;
+use std::collections::BTreeSet;
+
 use crate::Release;
 use crate::builds::{Build, await_nodes, await_waiters, stop};
 use crate::fixtures::to_json;
 use lockgate_testkit::{Admin, Certificates, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
-use serde_json::Value;
-use std::collections::BTreeSet;
 
 #[derive(Default)]
 struct Facts(BTreeSet<String>);

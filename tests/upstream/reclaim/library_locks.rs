@@ -1,11 +1,12 @@
 //! Locks that libraries take with `SET NX`. They have no fence, and end by commands that Lockgate only forwards.
 
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
 use super::client::{Client, FAILOVER_TIMEOUT, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
 use super::deployment::{Deployment, LONG_GRACE, NOTICE_TIME, ORDERED_GAP};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Reply, command, eventually, tools};
-use std::io::{BufRead, BufReader};
-use std::process::Stdio;
 
 #[test]
 fn the_lock_of_redis_py_survives() {

@@ -1,11 +1,12 @@
 //! On every topology, the new master gets each kind of change to a lock that the old one did not pass on.
 
+use nix::sys::signal::Signal;
+use std::time::{Duration, Instant};
+
 use super::client::{Client, LONG_MS, key};
 use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Lockgate, Reply, ServerKind, eventually, tools};
-use nix::sys::signal::Signal;
-use std::time::{Duration, Instant};
 
 /// A lease that is later extended.
 const SHORT_MS: u64 = LONG_MS / 2;

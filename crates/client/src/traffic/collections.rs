@@ -1,12 +1,12 @@
 //! Detects locks in hashes and sorted sets. A script tests the key, stores a token from its arguments and sets an expiry, and a later call
 //! that carries the token removes it. Job queues set no expiry, and rate limiters never remove a token by name.
 
-use lockgate_core::detect::starts_with_uuid;
 use std::collections::HashMap;
 
 use super::group::{KeyType, LockKeyGroup, LockUsage};
 use super::key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
 use crate::monitor_line::MonitorLine;
+use lockgate_core::detect::starts_with_uuid;
 
 /// Bounds the memory for tokens that are never removed, as those of a rate limiter.
 const MAX_TRACKED_TOKENS: usize = 200_000;

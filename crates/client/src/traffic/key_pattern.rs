@@ -1,7 +1,8 @@
 //! Groups keys whose names differ only in IDs.
 
-use lockgate_core::detect::to_family_glob;
 use std::collections::{BTreeMap, HashMap};
+
+use lockgate_core::detect::to_family_glob;
 
 pub(super) const MAX_TRACKED_KEYS: usize = 200_000;
 /// The bookkeeping of Lockgate and Redisson, which is written much like a lock.

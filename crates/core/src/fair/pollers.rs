@@ -1,10 +1,10 @@
 //! The pollers of one key in order of arrival. A poller is *held* while Lockgate delays one of its retries, and *sleeps* between them. Only
 //! the first may take the lock. One that sleeps is waited for while its retry is due, and then skipped.
 
-use super::refusals::RefusalReply;
 use std::sync::Arc;
 
 use super::refusals::FirstAttempt;
+use super::refusals::RefusalReply;
 use crate::domain::MonotonicTime;
 
 /// The longest that sleeping pollers together delay a free lock.

@@ -1,11 +1,11 @@
 //! What a node knows about one lock key.
 
-use crate::hash::stable_hash;
-use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
 use std::ops::Range;
 
 use super::trip::{MasterTime, RoundTrip};
 use crate::domain::{Db, LockKey, MonotonicTime, lock_name_of};
+use crate::hash::stable_hash;
+use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
 
 /// A library's lock with a longer value is not protected.
 pub const LIBRARY_VALUE_BYTES_MAX: usize = 1024;

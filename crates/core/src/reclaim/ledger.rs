@@ -1,7 +1,5 @@
 //! The leases that a node has acknowledged, and the holds that it knows to have ended.
 
-use crate::hash::stable_hash;
-use crate::value::LockValue;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 
@@ -12,7 +10,9 @@ use super::check_queue::CheckQueue;
 use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, can_identify_hold, entry_bytes, index_hash};
 use super::trip::RoundTrip;
 use crate::domain::{Db, FastHasher, FastMap, Fence, LockKey, MonotonicTime};
+use crate::hash::stable_hash;
 use crate::testing::injected_bug;
+use crate::value::LockValue;
 use crate::value::is_same_hold;
 
 /// Entries without a lease may use this fraction of the memory. The values of ended `SET NX` locks may use as much again.

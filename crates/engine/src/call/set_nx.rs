@@ -1,6 +1,5 @@
 //! Runs `SET … NX`, `SETNX` and known lock scripts on lock keys through the wait queue. Falls back to the plain command if queueing fails.
 
-use crate::detection::on_lock_attempt;
 use std::future::pending;
 use std::slice;
 use std::sync::Arc;
@@ -23,6 +22,7 @@ use super::requester::{Requester, StopWaiting};
 use super::waiter::{WaitContext, WaitResult, wait_in_queue};
 use super::{LockComponents, admission};
 use crate::context::RequestContext;
+use crate::detection::on_lock_attempt;
 use crate::error::{LockError, is_permission_error};
 use crate::fair::{HeldRetry, record_granted_attempt, record_refused_attempt};
 use crate::freeze::ensure_not_frozen;

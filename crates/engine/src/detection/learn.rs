@@ -1,6 +1,5 @@
 //! Draws conclusions from what a forwarded call has done with a token: which scripts take locks, and which families have them.
 
-use lockgate_telemetry::rate_limit::LogRateLimiter;
 use std::sync::Arc;
 
 use lockgate_core::detect::{Evidence, Family, KeyScope, StoredFamily, to_family_glob};
@@ -8,6 +7,7 @@ use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyProbe, LeaseArg, LibraryProfile, LockScriptShape, ScriptDigest, ScriptRole, is_token};
 use lockgate_core::hash::{stable_hash, stable_key_hash};
 use lockgate_telemetry::events::EventClient;
+use lockgate_telemetry::rate_limit::LogRateLimiter;
 
 use super::adoption::{adopt_family, record_holder, record_whole_hold};
 use super::table::TakeAttempt;

@@ -1,7 +1,5 @@
 //! What a node remembers for `fair` rules, within `limits.fair_memory`: scripts, refused first attempts, and each key's pollers and tokens.
 
-use lockgate_core::domain::Db;
-use lockgate_core::fair::{ScriptFacts, ScriptRole};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -10,11 +8,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::hold_id::HoldId;
+use lockgate_core::domain::Db;
 use lockgate_core::domain::{FastHasher, FastMap, KeyHashMap, LockKey, MonotonicTime, PriorityLevel};
 use lockgate_core::fair::{
     FirstAttempt, HeadPoller, ListedPoller, LockScriptShape, PollerQueue, RecentRefusals, ScriptCatalog, ScriptDigest,
     is_token,
 };
+use lockgate_core::fair::{ScriptFacts, ScriptRole};
 use lockgate_telemetry::events::EventClient;
 
 const SHARDS: usize = 16;

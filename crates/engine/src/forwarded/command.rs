@@ -1,5 +1,7 @@
 //! The keys and tokens of a command that writes, by the upstream's command table. No I/O.
 
+use std::cell::OnceCell;
+
 use lockgate_acl::{Catalog, Categories, CommandLookup};
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::fair::is_token;
@@ -26,7 +28,6 @@ pub(super) enum WriteKind {
 }
 
 /// A complete command that may write.
-#[derive(Clone, Copy)]
 pub struct WriteCommand<'a> {
     entry: &'a CommandEntry,
     catalog: &'a Catalog,
@@ -36,6 +37,14 @@ pub struct WriteCommand<'a> {
     first_key: usize,
     keys_end: usize,
     key_step: usize,
+    carried: OnceCell<CarriedValues<'a>>,
+}
+
+/// The arguments that may be the value of a lock, with their indexes. The tokens come first.
+#[derive(Default)]
+struct CarriedValues<'a> {
+    values: Vec<(u8, &'a [u8])>,
+    token_count: usize,
 }
 
 impl<'a> WriteCommand<'a> {
@@ -70,7 +79,7 @@ impl<'a> WriteCommand<'a> {
             let keys_end = if entry.first_key > 0 { usize::try_from(last_key + 1).ok()? } else { 0 };
             (usize::try_from(entry.first_key).ok()?, keys_end, usize::try_from(entry.key_step).ok()?.max(1))
         };
-        Some(WriteCommand { entry, catalog, bytes, kind, first_key, keys_end, key_step })
+        Some(WriteCommand { entry, catalog, bytes, kind, first_key, keys_end, key_step, carried: OnceCell::new() })
     }
 
     /// The keys. Where the table gives no fixed positions, every argument is taken for one.
@@ -85,19 +94,31 @@ impl<'a> WriteCommand<'a> {
     }
 
     /// The arguments that may be the token of a lock.
-    pub(super) fn tokens(&self) -> impl Iterator<Item = (u8, &'a [u8])> + use<'a> {
-        let may_have_tokens = matches!(self.kind, WriteKind::Script | WriteKind::Conditional);
-        self.arguments().take_while(move |_| may_have_tokens).filter(|(_, arg)| is_token(arg))
+    pub(super) fn tokens(&self) -> &[(u8, &'a [u8])] {
+        let carried = self.carried();
+        &carried.values[..carried.token_count]
     }
 
     /// [`Self::tokens`], and then the shorter arguments that may be the value of a declared lock.
-    pub(super) fn carried_values(&self) -> impl Iterator<Item = (u8, &'a [u8])> + use<'a> {
-        let may_have_tokens = matches!(self.kind, WriteKind::Script | WriteKind::Conditional);
-        let short = self
-            .arguments()
-            .take_while(move |_| may_have_tokens)
-            .filter(|(_, arg)| !is_token(arg) && can_identify_hold(arg));
-        self.tokens().chain(short)
+    pub(super) fn carried_values(&self) -> &[(u8, &'a [u8])] {
+        &self.carried().values
+    }
+
+    fn carried(&self) -> &CarriedValues<'a> {
+        self.carried.get_or_init(|| {
+            let mut carried = CarriedValues::default();
+            if matches!(self.kind, WriteKind::Script | WriteKind::Conditional) {
+                for (at, arg) in self.arguments() {
+                    if is_token(arg) {
+                        carried.values.insert(carried.token_count, (at, arg));
+                        carried.token_count += 1;
+                    } else if can_identify_hold(arg) {
+                        carried.values.push((at, arg));
+                    }
+                }
+            }
+            carried
+        })
     }
 
     pub(super) fn name(&self) -> &'a [u8] {
@@ -148,7 +169,7 @@ mod tests {
         encode_command(&argv, &mut bytes);
         let command = WriteCommand::parse(table.find(argv[0].as_bytes())?, &catalog, &bytes, argv.len())?;
         let keys = String::from_utf8(command.keys().collect::<Vec<_>>().join(&b' ')).unwrap();
-        Some((keys, command.tokens().count(), command.can_change_string()))
+        Some((keys, command.tokens().len(), command.can_change_string()))
     }
 
     #[test]

@@ -96,7 +96,9 @@ impl WriteObserver<'_> {
         for (index, name) in command.keys().enumerate() {
             let scope = self.key_scope(source.rules(), db, name);
             let script = match index {
-                0 if scope != KeyScope::Unmatched => planner.plan_first_key(name, scope),
+                0 if scope != KeyScope::Unmatched && source.rules().has_fair_rules() => {
+                    planner.plan_first_key(name, scope)
+                }
                 _ => ScriptPlan::None,
             };
             match script {
@@ -107,7 +109,7 @@ impl WriteObserver<'_> {
         if keys.is_empty() {
             return WritePlan::Forward;
         }
-        let tokens = command.carried_values().map(|(at, token)| (at, token.into())).collect();
+        let tokens = command.carried_values().iter().map(|&(at, token)| (at, token.into())).collect();
         let is_release = matches!(command.kind, WriteKind::Delete | WriteKind::Script | WriteKind::Conditional);
         WritePlan::Observe(Box::new(Observation::new(shared.clone(), source.client(), keys, tokens, is_release)))
     }
@@ -137,18 +139,18 @@ struct OwnHold {
     leased_token: Option<usize>,
 }
 
-struct Planner<'a> {
+struct Planner<'a, 'b> {
     shared: &'a Arc<NodeContext>,
     source: &'a dyn WriteSource,
     db: Db,
-    command: &'a WriteCommand<'a>,
+    command: &'a WriteCommand<'b>,
 }
 
-impl Planner<'_> {
+impl Planner<'_, '_> {
     fn plan_first_key(&self, name: &[u8], scope: KeyScope) -> ScriptPlan {
         let is_set = scope == KeyScope::Undetected && self.command.name() == b"set";
         let set_nx = is_set.then(|| SetNxArgs::parse_set(self.command.parameters())).flatten();
-        if set_nx.is_none() && self.command.tokens().next().is_none() {
+        if set_nx.is_none() && self.command.tokens().is_empty() {
             return ScriptPlan::None;
         }
         // Shadow mode detects too, so that it counts locks and not data.
@@ -191,7 +193,7 @@ impl Planner<'_> {
         let mut is_sampled =
             script.is_sampled && (is_script || (scope == KeyScope::Undetected && !shared.membership.is_alone()));
         if let Some((role, shape)) = script.role
-            && let Some((_, token)) = command.tokens().find(|(at, _)| *at == shape.token_arg)
+            && let Some(&(_, token)) = command.tokens().iter().find(|(at, _)| *at == shape.token_arg)
         {
             let key = LockKey::new(self.db, name);
             let lease_ms = shape.lease.lease_ms(|at| command.arguments().nth(at).map(|(_, arg)| arg));
@@ -226,7 +228,8 @@ impl Planner<'_> {
                 || self.shared.fair.script_role(&digest).is_some_and(|(role, _)| role >= ScriptRole::Excludes);
             digest != script.digest && (!needs_exclusion || excludes())
         };
-        self.command.tokens().any(|(_, token)| *token == *attempt.token) && attempt.script.is_none_or(may_be_lock)
+        self.command.tokens().iter().any(|&(_, token)| *token == *attempt.token)
+            && attempt.script.is_none_or(may_be_lock)
     }
 
     fn plan_attempt(
@@ -297,7 +300,7 @@ impl Planner<'_> {
         match script {
             ScriptPlan::Attempt(token_arg) => {
                 (before, after) = (KeyRead::Nothing, KeyRead::Content(0));
-                interest.attempted_token = command.tokens().position(|(at, _)| at == token_arg);
+                interest.attempted_token = command.tokens().iter().position(|&(at, _)| at == token_arg);
             }
             // The holder of a string that this node has granted is known, and nobody else can take it.
             ScriptPlan::Learn { .. } if interest.own_value.is_some() => {}
@@ -333,7 +336,7 @@ impl Planner<'_> {
         if lease.is_none() && hold.is_none() {
             return OwnHold { exists: self.source.has_call_on(key_hash), ..OwnHold::default() };
         }
-        let tokens = || self.command.carried_values().map(|(_, token)| token);
+        let tokens = || self.command.carried_values().iter().map(|&(_, token)| token);
         let is_held = |value: &[u8]| hold == Some(HoldId::from_value(value)) && !self.source.has_call_on(key_hash);
         OwnHold {
             exists: true,
@@ -346,14 +349,14 @@ impl Planner<'_> {
 
     /// The reads that show whether the command has ended, changed or extended a hold on a string.
     fn reads_of_hold(&self, own: &OwnHold, has_peers: bool) -> (KeyRead, KeyRead) {
-        let has_tokens = self.command.tokens().next().is_some();
+        let has_tokens = !self.command.tokens().is_empty();
         // A value that is not this node's, and that the command does not name, may be large.
         let value = if has_tokens || own.exists { KeyRead::Value } else { KeyRead::ValueStart };
-        let carried = || self.command.carried_values();
+        let carried = self.command.carried_values();
         let is_value_known = own
             .value
             .as_ref()
-            .is_some_and(|own| carried().next().is_none() || carried().any(|(_, token)| *token == **own));
+            .is_some_and(|own| carried.is_empty() || carried.iter().any(|&(_, token)| *token == **own));
         let before = match self.command.kind {
             WriteKind::Expire | WriteKind::Other => KeyRead::Nothing,
             // A peer may not know how long the hold would have lasted.

@@ -1,6 +1,5 @@
 //! Keeps this node's freezes in step with the stored ones and the peers'. While nothing is frozen, it reads them only on request.
 
-use crate::query::known_locks::check_for_earlier_locks;
 use std::rc::Rc;
 
 use lockgate_store::freezes::FreezeSet;
@@ -10,6 +9,7 @@ use lockgate_upstream::router::Router;
 
 use crate::call::QueueDriver;
 use crate::peers::{RpcArgs, RpcRequest};
+use crate::query::known_locks::check_for_earlier_locks;
 use crate::shared::NodeContext;
 
 /// Carries a change. Without one it says that the sender has freezes, for a peer that has missed them.

@@ -1,11 +1,9 @@
 //! Tracks lease ends to produce expiry events, while there is a subscriber or an audit log. Nothing else notices the expiry of a lock that
 //! is not released, renewed or waited for. Each node tracks its own grants, and the leader tracks those of dead or unknown nodes.
 
-use crate::hold_id::HoldId;
-use crate::query::lock_scan::LockScanner;
-use lockgate_core::detect::KeyContent;
 use std::rc::Rc;
 
+use lockgate_core::detect::KeyContent;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
@@ -16,6 +14,8 @@ use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::router::Router;
 
 use super::leases::{ExpiryCheckStage, TrackedLease};
+use crate::hold_id::HoldId;
+use crate::query::lock_scan::LockScanner;
 use crate::shared::NodeContext;
 use crate::value::parse_fence;
 

@@ -1,10 +1,10 @@
 //! One 40-byte record for each granted key: which hold it is, when it began, when it expires and which client took it.
 
-use lockgate_core::domain::Db;
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
+use lockgate_core::domain::Db;
 use lockgate_core::domain::{Fence, KeyHashMap, LockKey, MonotonicTime};
 use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::testing::injected_bug;

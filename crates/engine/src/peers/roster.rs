@@ -5,10 +5,10 @@
 //! A peer counts as alive only after it has addressed this node's current subscription, and its sequence numbers must increase. So a
 //! replayed message cannot revive a dead node, remove a live one or repeat a request.
 
-use lockgate_core::domain::FastSet;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use lockgate_core::domain::FastSet;
 use lockgate_core::domain::{FastMap, MonotonicTime};
 use tokio::sync::Notify;
 

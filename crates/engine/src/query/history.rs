@@ -1,12 +1,9 @@
 //! `LOCK.HISTORY`: collects one key's events from all nodes.
 
-use super::listing::{hide_data, read_lock_state};
-use crate::context::RequestContext;
-use crate::detection::TakeAttempt;
-use lockgate_core::detect::KeyScope;
 use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
+use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{FastSet, LockKey};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
@@ -15,7 +12,10 @@ use lockgate_upstream::call::Caller;
 
 use super::clients::{client_fields, query_current_peers};
 use super::holders::history_since_us;
+use super::listing::{hide_data, read_lock_state};
 use crate::call::LockComponents;
+use crate::context::RequestContext;
+use crate::detection::TakeAttempt;
 use crate::history::{HistoryEntry, HistoryKind, merge_timeline};
 use crate::hold_id::HoldId;
 use crate::peers::{

@@ -1,10 +1,10 @@
 //! Finds the client that holds a lock. Only the granting node knows it, and that node's record may be of an earlier hold, so each record is
 //! checked against what was just read from the key.
 
-use lockgate_core::detect::KeyScope;
 use std::sync::Arc;
 
 use lockgate_core::client::ClientLabel;
+use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::MIN_UNIQUE_SET_NX_BYTES;

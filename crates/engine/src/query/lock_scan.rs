@@ -2,8 +2,6 @@
 //! read. Where locks are rare among data, the known ones come with the first page, so that nobody waits for the rest of the scan.
 
 use futures_util::future::join_all;
-use lockgate_store::plain::call;
-use lockgate_store::reply::Reply;
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
@@ -13,6 +11,8 @@ use lockgate_core::group::is_group_marker;
 use lockgate_core::value::LockValue;
 use lockgate_resp::commands::glob;
 use lockgate_resp::commands::lock_args::LockListArgs;
+use lockgate_store::plain::call;
+use lockgate_store::reply::Reply;
 use lockgate_store::{KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, StoreError, scan_count};
 use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;

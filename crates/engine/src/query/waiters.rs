@@ -1,13 +1,12 @@
 //! `LOCK.POSITION`, `LOCK.QUEUE`, `LOCK.CANCEL` and `LOCK.PROMOTE`. Each node knows only its own waiters, so these commands query the
 //! peers. The waiters of a peer that does not respond are left out.
 
-use super::pollers::undetected_waiters;
-use lockgate_core::detect::KeyScope;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join;
 use lockgate_core::client::ClientLabel;
+use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, OwnerId, PriorityLevel};
 use lockgate_core::locks::rank::WaiterRank;
 use lockgate_core::locks::{Event, Waiter};
@@ -17,6 +16,7 @@ use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
 use super::clients::{client_fields, query_current_peers};
+use super::pollers::undetected_waiters;
 use super::pollers::unqueued_pollers;
 use crate::call::{LockAccess, QueueDriver};
 use crate::context::RequestContext;

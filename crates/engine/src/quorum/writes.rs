@@ -1,21 +1,21 @@
 //! Routes and replicates a client's ordinary Redis commands on lock keys when the upstream is a quorum of masters.
 
-use crate::hold_id::HoldId;
-use crate::holds::releases::Release;
 use futures_util::future::join_all;
-use lockgate_core::detect::KeyScope;
-use lockgate_telemetry::events::EventClient;
-use lockgate_upstream::call::caller::LinkCaller;
 use std::sync::Arc;
 
+use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::LockKeyUse;
 use lockgate_store::StoreError;
 use lockgate_store::quorum::{CommandRoute, KeyChange, MasterCallers, PendingReplication};
+use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 use crate::call::QueueDriver;
 use crate::error::LockError;
+use crate::hold_id::HoldId;
+use crate::holds::releases::Release;
 use crate::shared::NodeContext;
 
 /// Keeps a client's own writes to lock keys consistent across the masters.

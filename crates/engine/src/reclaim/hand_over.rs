@@ -1,6 +1,5 @@
 //! An orderly stop. The node's leases stay protected, and later recoveries do not wait for it.
 
-use crate::query::known_locks::announce_departure;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use futures_util::future::join_all;
 
 use super::messages::{Inheritance, reclaiming_peers, send_leases};
 use super::round::own_name;
+use crate::query::known_locks::announce_departure;
 use crate::shared::NodeContext;
 use lockgate_core::reclaim::Ledger;
 use lockgate_store::StoreError;

@@ -1,21 +1,21 @@
 //! Brings one master up to date with this node's ledgers, in step with the other nodes: post notes, delete what has ended, restore leases.
 
-use super::round::own_name;
-use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::{Mark, RecoveryScope};
-use lockgate_store::KeyLayout;
 use std::cmp::Reverse;
 use std::rc::Rc;
 
+use super::round::own_name;
 use super::round::{RoundError, RoundMember};
 use crate::reclaim_state::RecoveryTotals;
 use crate::shared::NodeContext;
 use lockgate_core::domain::LockKey;
+use lockgate_core::domain::MonotonicTime;
 use lockgate_core::reclaim::{
     ClockSample, Ledger, LostLease, NoteSet, Phase, RecoveryStep, RoundState, Verdict, encode_notes,
 };
+use lockgate_core::reclaim::{Mark, RecoveryScope};
 use lockgate_core::testing::injected_bug;
 use lockgate_core::value::owner_of;
+use lockgate_store::KeyLayout;
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::{MasterConnection, StepOutcome};
 use lockgate_telemetry::events::SystemEvent;

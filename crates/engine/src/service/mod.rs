@@ -4,10 +4,6 @@ mod calls;
 mod control;
 mod leases;
 
-use crate::detection;
-use crate::holds::releases::answer_release_rpc;
-use crate::query::known_locks::answer_known_locks_rpc;
-use crate::query::lock_scan::LockScanner;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -17,9 +13,13 @@ use tokio::task::JoinSet;
 
 use crate::call::{LockComponents, admission, release};
 use crate::deadlock::{DeadlockHistory, DeadlockSearch};
+use crate::detection;
 use crate::health::{UpstreamHealth, run_health_alerts};
 use crate::holds::ExpiryWatcher;
+use crate::holds::releases::answer_release_rpc;
 use crate::peers::{DeadNodeCleanup, Leadership, PeerConfigSync, PeerRpcHandler, RpcArgs, RpcOrigin, RpcRequest};
+use crate::query::known_locks::answer_known_locks_rpc;
+use crate::query::lock_scan::LockScanner;
 use crate::query::{WaiterCommands, history, holders, queue_lengths};
 use crate::quorum::{QuorumWrites, watch_quorum_masters};
 use crate::reclaim::{self, follow_masters, maintain_registry};

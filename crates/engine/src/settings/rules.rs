@@ -7,13 +7,13 @@
 //!
 //! The first row uses the less active of the global mode and the rule's mode. The second uses only the global mode.
 
-use lockgate_core::detect::KeyScope;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use lockgate_config as config;
 use lockgate_config::Mode;
+use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::PriorityLevel;
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::lock_scripts::LockScripts;

@@ -4,6 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::{World, failovers};
+use crate::redis::data::StoredValue;
+use lockgate_core::decimal::parse_decimal;
 
 /// The kinds of fault that are enabled in a run.
 #[derive(Debug, Clone, Copy)]
@@ -174,9 +176,15 @@ pub async fn stop_node(world: &World, node_index: usize, is_orderly: bool) {
 
 /// Starts a node in the place of a stopped one, under the same ID or a new one.
 pub fn start_replacement(world: &World, node_index: usize, rng: &mut fastrand::Rng) {
-    let has_counter = world.net.with_server(|server| server.keys().iter().any(|(_, key)| key == b"lockgate:fence"));
-    if !has_counter && world.processes.borrow().iter().all(Option::is_none) {
-        world.checker(|checker| checker.lower_fence_floor_to_clock());
+    let counter = world.net.with_server(|server| match server.value(b"lockgate:fence") {
+        Some(StoredValue::Text(digits)) => parse_decimal(digits),
+        _ => None,
+    });
+    // Older data has lost the counter as much as an empty server.
+    if (counter.is_none() || world.bug_triggers.borrow().has_lost_data)
+        && world.processes.borrow().iter().all(Option::is_none)
+    {
+        world.checker(|checker| checker.lower_fence_floor(counter));
     }
     let name = if rng.bool() { format!("n{node_index}") } else { format!("n{node_index}-{}", world.start_count.get()) };
     world.checker(|checker| checker.trace(|| format!("---- {name} starts as node {node_index}")));

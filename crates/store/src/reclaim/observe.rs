@@ -1,26 +1,26 @@
 //! Reads keys on which a lease may have changed without a lock script.
 
-use crate::companion;
-use crate::error::unexpected_reply;
-use crate::plain::call;
-use lockgate_core::reclaim::Mark;
-use lockgate_upstream::cluster::slot::Slot;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 
 use super::parse_key_state;
+use crate::companion;
 use crate::companion::KeyLayout;
 use crate::error::Result;
+use crate::error::unexpected_reply;
 use crate::group::GroupArgs;
+use crate::plain::call;
 use crate::script::{self, ScriptArgs};
 use crate::scripted::runner::ScriptRunner;
 use lockgate_core::domain::LockKey;
 use lockgate_core::group::is_group_marker;
+use lockgate_core::reclaim::Mark;
 use lockgate_core::reclaim::{Fact, KeyState};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{Admission, Caller};
+use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::Epoch;
 
 pub struct ReclaimStore<'a> {

@@ -1,6 +1,5 @@
 //! Forwards complete commands, and the received part of a big one, on a dedicated link.
 
-use lockgate_engine::WritePlan;
 use std::task::Context;
 
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
@@ -11,6 +10,7 @@ use crate::session::commands::reveals_server_addresses;
 use crate::session::locks::{LockClient, Sender, StreamedKeyScanner, is_exec_with_lock_writes};
 use crate::wire::{BUFFERED_REQUEST_MAX_BYTES, split_args};
 use lockgate_acl::AuthorizedFrame;
+use lockgate_engine::WritePlan;
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
 

@@ -278,11 +278,13 @@ impl Checker {
         *self.clock_jumps_us.entry(node_index).or_default() += u64::try_from(step_us).unwrap_or(0);
     }
 
-    /// Lowers the required fence to the current time. Called when neither a node nor the server remembers how far a failover moved fences
+    /// Lowers the required fence to the server's `counter` or the current time. Called when no node remembers how far a failover moved fences
     /// ahead of the clock (docs/locks.md, "Corner cases").
-    pub fn lower_fence_floor_to_clock(&mut self) {
-        self.max_returned_fence = self.max_returned_fence.min(self.now_us);
-        self.fence_lead_lost_us = self.now_us;
+    pub fn lower_fence_floor(&mut self, counter: Option<u64>) {
+        if counter.is_none_or(|counter| counter < self.max_returned_fence) {
+            self.max_returned_fence = self.max_returned_fence.min(self.now_us.max(counter.unwrap_or(0)));
+            self.fence_lead_lost_us = self.now_us;
+        }
     }
 
     pub(super) fn is_fault_free_for(&self, us: u64) -> bool {
