@@ -314,8 +314,8 @@ impl Run {
         };
         let went = poll_until(CLEANUP_TIMEOUT, || is_clean().then_some(()));
         let has_replicas = matches!(self.variant.topology, Topology::Sentinel | Topology::Cluster);
-        if went.is_none() && (has_replicas || self.variant.server_faults == ServerFaults::Failovers) {
-            // A failover can bring back the registration of a waiter that has left, if its removal was not replicated.
+        if went.is_none() && (has_replicas || self.variant.server_faults != ServerFaults::Stops) {
+            // A failover or a restart from older data can bring back the registration of a waiter that has left.
             let before = self.leftovers(&mut DirectClient::new(&self.servers));
             let cleaned =
                 self.fault_targets.nodes.iter().map(|node| Wire::connect(node.client_relay.addr()).run("LOCK.CLEANUP"));
