@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs what the tests need: Debian's Redis, newer servers and Python clients under target, Node clients beside their
-# tests. Each part is done once, and then again only when its list of packages has changed.
+# Installs what the tests need: Debian's Redis, newer servers, Python clients and the Java and Go drivers under target, Node
+# clients beside their tests. Each part is done once, and then again only when its list of packages has changed.
 # shellcheck source=scripts/lib.sh
 source "$(dirname "$0")/lib.sh"
 
@@ -44,3 +44,5 @@ if [ -x "$SERVERS" ]; then
 fi
 
 need_node_modules "$NODE_FOLDER"
+
+scripts/build-drivers.sh

@@ -1,0 +1,214 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"math"
+	"time"
+
+	"github.com/bsm/redislock"
+	"github.com/go-redsync/redsync/v4"
+	"github.com/go-redsync/redsync/v4/redis/goredis/v9"
+	"github.com/redis/go-redis/v9"
+	"github.com/redis/rueidis"
+	"github.com/redis/rueidis/rueidislock"
+)
+
+type releaseFunc func() error
+
+// errRefused replaces the errors with which the libraries report a busy lock.
+var errRefused = errors.New("refused")
+
+// A lock adapts one library to the requests of the same names. A lock that was granted stays held when the context ends.
+type lock interface {
+	try(ctx context.Context) (releaseFunc, error)
+	acquire(ctx context.Context) (releaseFunc, error)
+	wait(ctx context.Context) (releaseFunc, error)
+	get(ctx context.Context, key string) error
+}
+
+// A lease of zero means the library's default.
+var adapters = map[string]func(c *client, name string, lease time.Duration) (lock, error){
+	"redsync":       newRedsyncLock,
+	"bsm-redislock": newBsmLock,
+	"rueidislock":   newRueidisLock,
+}
+
+type goRedisGetter struct {
+	pool redis.UniversalClient
+}
+
+func (g goRedisGetter) get(ctx context.Context, key string) error {
+	if err := g.pool.Get(ctx, key).Err(); !errors.Is(err, redis.Nil) {
+		return err
+	}
+	return nil
+}
+
+type redsyncLock struct {
+	goRedisGetter
+	limited   *redsync.Mutex
+	unlimited *redsync.Mutex
+}
+
+func newRedsyncLock(c *client, name string, lease time.Duration) (lock, error) {
+	pool, err := c.goRedis()
+	if err != nil {
+		return nil, err
+	}
+	library, err := shared(c, "redsync", func() (*redsync.Redsync, func() error, error) {
+		return redsync.New(goredis.NewPool(pool)), nil, nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	var options []redsync.Option
+	if lease > 0 {
+		options = append(options, redsync.WithExpiry(lease))
+	}
+	return redsyncLock{
+		goRedisGetter: goRedisGetter{pool},
+		limited:       library.NewMutex(name, options...),
+		unlimited:     library.NewMutex(name, append(options, redsync.WithTries(math.MaxInt))...),
+	}, nil
+}
+
+func (l redsyncLock) try(ctx context.Context) (releaseFunc, error) {
+	return redsyncResult(l.limited, l.limited.TryLockContext(ctx))
+}
+
+func (l redsyncLock) acquire(ctx context.Context) (releaseFunc, error) {
+	return redsyncResult(l.unlimited, l.unlimited.LockContext(ctx))
+}
+
+func (l redsyncLock) wait(ctx context.Context) (releaseFunc, error) {
+	return redsyncResult(l.limited, l.limited.LockContext(ctx))
+}
+
+func redsyncResult(mutex *redsync.Mutex, err error) (releaseFunc, error) {
+	if _, isTaken := errors.AsType[*redsync.ErrTaken](err); isTaken || errors.Is(err, redsync.ErrFailed) {
+		return nil, errRefused
+	}
+	if err != nil {
+		return nil, err
+	}
+	return func() error {
+		_, err := mutex.Unlock()
+		return err
+	}, nil
+}
+
+// bsm/redislock has no default lease, and does not retry by default.
+const (
+	bsmLease      = 30 * time.Second
+	bsmInterval   = 100 * time.Millisecond
+	bsmMaxRetries = 3
+)
+
+type bsmLock struct {
+	goRedisGetter
+	library *redislock.Client
+	name    string
+	lease   time.Duration
+}
+
+func newBsmLock(c *client, name string, lease time.Duration) (lock, error) {
+	pool, err := c.goRedis()
+	if err != nil {
+		return nil, err
+	}
+	library, err := shared(c, "redislock", func() (*redislock.Client, func() error, error) {
+		return redislock.New(pool), nil, nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return bsmLock{goRedisGetter{pool}, library, name, cmp.Or(lease, bsmLease)}, nil
+}
+
+func (l bsmLock) try(ctx context.Context) (releaseFunc, error) {
+	return l.obtain(ctx, redislock.NoRetry())
+}
+
+func (l bsmLock) acquire(ctx context.Context) (releaseFunc, error) {
+	// Without a deadline, the library gives up after one lease.
+	ctx, cancel := context.WithTimeout(ctx, 365*24*time.Hour)
+	defer cancel()
+	return l.obtain(ctx, redislock.LinearBackoff(bsmInterval))
+}
+
+func (l bsmLock) wait(ctx context.Context) (releaseFunc, error) {
+	return l.obtain(ctx, redislock.LimitRetry(redislock.LinearBackoff(bsmInterval), bsmMaxRetries))
+}
+
+func (l bsmLock) obtain(ctx context.Context, retry redislock.RetryStrategy) (releaseFunc, error) {
+	held, err := l.library.Obtain(ctx, l.name, l.lease, &redislock.Options{RetryStrategy: retry})
+	if errors.Is(err, redislock.ErrNotObtained) {
+		return nil, errRefused
+	}
+	if err != nil {
+		return nil, err
+	}
+	return func() error { return held.Release(context.Background()) }, nil
+}
+
+type rueidisLock struct {
+	locker rueidislock.Locker
+	name   string
+}
+
+func newRueidisLock(c *client, name string, lease time.Duration) (lock, error) {
+	// The lease is a setting of the Locker, which also owns its connection.
+	locker, err := shared(c, "rueidislock "+lease.String(), func() (rueidislock.Locker, func() error, error) {
+		locker, err := rueidislock.NewLocker(rueidislock.LockerOption{ClientOption: c.rueidisOption(), KeyValidity: lease})
+		return locker, func() error { locker.Close(); return nil }, err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return rueidisLock{locker, name}, nil
+}
+
+func (l rueidisLock) try(ctx context.Context) (releaseFunc, error) {
+	return rueidisResult(l.locker.TryWithContext(context.WithoutCancel(ctx), l.name))
+}
+
+// The library releases a lock when its context ends, so a cancellation is passed on only until the grant.
+func (l rueidisLock) acquire(ctx context.Context) (releaseFunc, error) {
+	untilGranted, cancel := context.WithCancel(context.Background())
+	stop := context.AfterFunc(ctx, cancel)
+	release, err := rueidisResult(l.locker.WithContext(untilGranted, l.name))
+	if !stop() && err == nil {
+		return nil, errors.Join(ctx.Err(), release())
+	}
+	return release, err
+}
+
+func (l rueidisLock) wait(ctx context.Context) (releaseFunc, error) {
+	return l.acquire(ctx)
+}
+
+func (l rueidisLock) get(ctx context.Context, key string) error {
+	connection := l.locker.Client()
+	if err := connection.Do(ctx, connection.B().Get().Key(key).Build()).Error(); !rueidis.IsRedisNil(err) {
+		return err
+	}
+	return nil
+}
+
+func rueidisResult(held context.Context, unlock context.CancelFunc, err error) (releaseFunc, error) {
+	if errors.Is(err, rueidislock.ErrNotLocked) {
+		return nil, errRefused
+	}
+	if err != nil {
+		return nil, err
+	}
+	return func() error {
+		defer unlock()
+		if held.Err() != nil {
+			return errors.New("the lock is no longer held")
+		}
+		return nil
+	}, nil
+}

@@ -1,0 +1,55 @@
+package lockgate.driver;
+
+import java.time.Duration;
+import java.util.concurrent.locks.Lock;
+import org.springframework.data.redis.connection.RedisConnectionFactory;
+import org.springframework.data.redis.core.StringRedisTemplate;
+import org.springframework.integration.redis.util.RedisLockRegistry;
+import org.springframework.integration.redis.util.RedisLockRegistry.RedisLockType;
+
+/** A lock of Spring Integration's RedisLockRegistry. */
+final class SpringAdapter implements Adapter {
+    private static final String REGISTRY_KEY = "registry";
+
+    private final StringRedisTemplate template;
+    private final Lock lock;
+
+    SpringAdapter(Client client, RedisLockType type, String name, Duration lease) {
+        RedisConnectionFactory connections = client.springOnLettuce();
+        // The type and the lease are settings of the registry.
+        RedisLockRegistry registry = client.shared(
+                "registry " + type + " " + lease,
+                RedisLockRegistry.class,
+                () -> createRegistry(connections, type, lease),
+                RedisLockRegistry::destroy);
+        this.template = new StringRedisTemplate(connections);
+        this.lock = registry.obtain(name);
+    }
+
+    private static RedisLockRegistry createRegistry(RedisConnectionFactory connections, RedisLockType type, Duration lease) {
+        RedisLockRegistry registry =
+                lease.isZero() ? new RedisLockRegistry(connections, REGISTRY_KEY) : new RedisLockRegistry(connections, REGISTRY_KEY, lease);
+        registry.setRedisLockType(type);
+        return registry;
+    }
+
+    @Override
+    public boolean tryLock() {
+        return lock.tryLock();
+    }
+
+    @Override
+    public void lockInterruptibly() throws InterruptedException {
+        lock.lockInterruptibly();
+    }
+
+    @Override
+    public void unlock() {
+        lock.unlock();
+    }
+
+    @Override
+    public void get(String key) {
+        template.opsForValue().get(key);
+    }
+}
