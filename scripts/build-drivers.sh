@@ -21,9 +21,12 @@ build_if_changed() {
     checksums=$(find "$2" scripts/build-drivers.sh scripts/lib-drivers.sh -type f -exec sha256sum {} + | LC_ALL=C sort)
     [ -x "$output/lock-driver" ] && cmp -s - "$output/sources.sha256" <<<"$checksums" && return
     say "building $2 …"
+    # Tests that are running keep the previous build until this one is complete.
+    rm -rf "$output.new"
+    "build_$1" "$output.new"
+    printf '%s\n' "$checksums" >"$output.new/sources.sha256"
     rm -rf "$output"
-    "build_$1" "$output"
-    printf '%s\n' "$checksums" >"$output/sources.sha256"
+    mv "$output.new" "$output"
 }
 
 # Test runs that start together must not build into the same folder.

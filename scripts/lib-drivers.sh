@@ -12,10 +12,10 @@ need_maven() {
     have mvn || apt_install maven
 }
 
-# maven output goal…: runs these goals on the Java driver, and writes only to the folder `output`.
+# maven output goal…: runs these goals on the Java driver, and builds in the folder `output`. --quiet would hide what PMD finds.
 maven() {
-    MAVEN_OPTS="-XX:TieredStopAtLevel=1 -XX:+UseSerialGC ${MAVEN_OPTS:-}" \
-        mvn --batch-mode --quiet --strict-checksums --file "$JAVA_DRIVER/pom.xml" -Doutput="$1" "${@:2}" >&2
+    MAVEN_OPTS="-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Dorg.slf4j.simpleLogger.defaultLogLevel=warn ${MAVEN_OPTS:-}" \
+        mvn --batch-mode --strict-checksums --file "$JAVA_DRIVER/pom.xml" -Doutput="$1" "${@:2}" >&2
 }
 
 # Go 1.21 and later can fetch the version that go.mod asks for. Earlier ones do not know -C or this go.mod.

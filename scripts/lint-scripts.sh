@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Lints the Python, JavaScript, Lua and PHP files that are not listed in scripts/lint/exempt.txt, and type-checks the Python that is no test.
+# Then lints the Go and Java drivers.
 # The linters are installed when a file first needs them.
-# shellcheck source=scripts/lib.sh
-source "$(dirname "$0")/lib.sh"
+# shellcheck source=scripts/lib-drivers.sh
+source "$(dirname "$0")/lib-drivers.sh"
 
 TOOLS=${CARGO_TARGET_DIR:-target}/lint-tools
 
@@ -45,3 +46,13 @@ for file in "${php[@]}"; do
     have php || apt_install php-cli
     php --syntax-check "$file"
 done
+
+need_go
+# The gofmt on the PATH can be older than the toolchain that go.mod selects.
+unformatted=$("$(go -C "$GO_DRIVER" env GOROOT)/bin/gofmt" -d "$GO_DRIVER" 2>&1) || true
+[ -z "$unformatted" ] || die "gofmt: $unformatted"
+go -C "$GO_DRIVER" vet ./...
+
+need_maven
+# pom.xml gives javac -Xlint:all -Werror. PMD uses the rules that come with its Maven plugin.
+maven "$(realpath -m "$TOOLS/java")" compile pmd:check

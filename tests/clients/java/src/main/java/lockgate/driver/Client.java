@@ -23,7 +23,7 @@ import org.springframework.data.redis.connection.lettuce.LettuceConnectionFactor
 
 /** What one application would have: the connections to one server, and the library objects on top of them. */
 final class Client {
-    private static final String HOST = "127.0.0.1";
+    private static final String HOST = "127.0.0.1"; // NOPMD: the tests start their servers there.
 
     private final Id id;
     private final Map<String, Object> objects = new HashMap<>();

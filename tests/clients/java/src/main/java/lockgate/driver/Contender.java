@@ -64,7 +64,6 @@ final class Contender {
         thread.execute(() -> replies.accept(answer(request)));
     }
 
-    @SuppressWarnings("PMD.AvoidCatchingGenericException") // Every request needs a reply, whatever a library throws.
     private static String answer(Callable<String> request) {
         try {
             return request.call();
@@ -94,7 +93,6 @@ final class Contender {
         return adapter;
     }
 
-    @SuppressWarnings("PMD.AvoidCatchingGenericException") // Each library wraps an interrupt during a command in an exception of its own.
     private String acquire(Cancellation cancellation) {
         try {
             cancellation.enter();
@@ -103,6 +101,7 @@ final class Contender {
         } catch (InterruptedException interrupt) {
             return "cancelled";
         } catch (RuntimeException error) {
+            // The libraries wrap an interrupt during a command in exceptions of their own.
             if (causes(error).anyMatch(InterruptedException.class::isInstance)) {
                 return "cancelled";
             }

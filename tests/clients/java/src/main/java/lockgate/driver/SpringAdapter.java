@@ -1,6 +1,8 @@
 package lockgate.driver;
 
 import java.time.Duration;
+import java.util.concurrent.Executor;
+import java.util.concurrent.Executors;
 import java.util.concurrent.locks.Lock;
 import org.springframework.data.redis.connection.RedisConnectionFactory;
 import org.springframework.data.redis.core.StringRedisTemplate;
@@ -10,6 +12,8 @@ import org.springframework.integration.redis.util.RedisLockRegistry.RedisLockTyp
 /** A lock of Spring Integration's RedisLockRegistry. */
 final class SpringAdapter implements Adapter {
     private static final String REGISTRY_KEY = "registry";
+    /** Like a registry's own executor, which stops before its subscription does and then logs an error for a late message. */
+    private static final Executor EXECUTOR = Executors.newCachedThreadPool();
 
     private final StringRedisTemplate template;
     private final Lock lock;
@@ -30,6 +34,7 @@ final class SpringAdapter implements Adapter {
         RedisLockRegistry registry =
                 lease.isZero() ? new RedisLockRegistry(connections, REGISTRY_KEY) : new RedisLockRegistry(connections, REGISTRY_KEY, lease);
         registry.setRedisLockType(type);
+        registry.setExecutor(EXECUTOR);
         return registry;
     }
 
