@@ -12,14 +12,15 @@ fn assert_succeeds(command: &mut Command) {
     assert!(status.success(), "{command:?} ended with {status}");
 }
 
-/// Runs a script against two fair nodes on one server, and a second server for comparison.
+/// A rule for all keys, and rules for the keys of Verrou, redis-lock and ShedLock, whose locks cannot be detected.
+const FAIR: [&str; 8] = ["--fair", "*", "--fair", "verrou.*", "--fair", "lock.redis-lock.*", "--fair", "job-lock:*"];
+
+/// Runs a script against two nodes on one server, and a second server for comparison.
 #[track_caller]
-fn run_against_fair_nodes(script: &str, arguments: &[&str]) {
+fn run_against_nodes(flags: &[&str], config: Option<&str>, script: &str, arguments: &[&str]) {
     let direct = RedisServer::start();
     let server = RedisServer::start();
-    // The keys of Verrou and redis-lock, whose locks cannot be detected.
-    let rules = ["--fair", "*", "--fair", "verrou.*", "--fair", "lock.redis-lock.*"];
-    let nodes = (0..2).map(|_| Lockgate::serve(&[&["--upstream", &server.url()], &rules[..]].concat(), None)).collect();
+    let nodes = (0..2).map(|_| Lockgate::serve(&[&["--upstream", &server.url()], flags].concat(), config)).collect();
     let fair = MultiNodeFixture { nodes, server };
     fair.await_discovery();
     let ports = [direct.port(), fair.server.port(), fair.nodes[0].port(), fair.nodes[1].port()];
@@ -27,39 +28,41 @@ fn run_against_fair_nodes(script: &str, arguments: &[&str]) {
 }
 
 #[track_caller]
-fn check_libraries(driver: &str) {
-    run_against_fair_nodes("check_libraries.py", &["--driver", driver]);
+fn check_libraries(arguments: &[&str]) {
+    run_against_nodes(&FAIR, None, "check_libraries.py", arguments);
 }
 
 #[test]
 fn python_libraries_are_fair_and_listed() {
-    check_libraries("python");
+    check_libraries(&["--driver", "python"]);
 }
 
 #[test]
 fn node_libraries_are_fair_and_listed() {
-    check_libraries("node");
+    check_libraries(&["--driver", "node"]);
 }
 
 #[test]
-fn php_libraries_are_fair_and_listed() {
-    check_libraries("php");
+fn java_libraries_are_fair_and_listed() {
+    check_libraries(&["--driver", "java"]);
 }
 
 #[test]
-fn rslock_is_fair_and_listed() {
+fn go_php_and_rust_libraries_are_fair_and_listed() {
     let driver = tools::example("rslock_driver");
-    run_against_fair_nodes("check_libraries.py", &["--driver", "rust", "--rust-driver", driver.to_str().unwrap()]);
+    check_libraries(&["--driver", "go", "php", "rust", "--rust-driver", driver.to_str().unwrap()]);
 }
 
 #[test]
-fn imitated_java_libraries_are_fair_and_listed() {
-    check_libraries("imitation");
+fn libraries_with_fair_hold_are_fair_and_listed() {
+    let config = "[[lock_keys]]\nmatch = '*'\nfair = true\nfair_hold = '250ms'\n";
+    let arguments = ["--fair-hold", "--only", "redis-py", "redlock-5", "symfony", "redisson", "redsync"];
+    run_against_nodes(&[], Some(config), "check_libraries.py", &arguments);
 }
 
 #[test]
 fn job_queues_rate_limiters_and_duplicate_filters_work_as_on_redis() {
-    run_against_fair_nodes("check_no_harm.py", &[]);
+    run_against_nodes(&FAIR, None, "check_no_harm.py", &[]);
 }
 
 #[test]

@@ -1,7 +1,8 @@
 // The Node.js driver of the lock library tests. python/lock_libraries/driver.py describes the line protocol.
 //
-// An adapter takes a port, the lock's name and the lease in ms, and returns `acquire(blocking)`. That resolves to a function which releases
-// the lock, or to nothing if it was refused. Each adapter keeps the library's default retry interval.
+// An adapter has two functions. `connect(port)` returns what the tasks of an application share: `redis`, `close()` and whatever the library
+// needs. `acquire(client, { name, leaseMs, verb, signal })` resolves to a function which releases the lock, or to nothing if it was refused.
+// Each adapter keeps the library's default retry interval. Only redis-semaphore can be cancelled.
 
 import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
@@ -11,21 +12,18 @@ const host = "127.0.0.1";
 const HOUR_MS = 3600000;
 
 async function ioredis(port) {
-    const client = new Redis({ host, port });
-    await client.ping();
-    return client;
-}
-
-const sharedClients = new Map();
-
-function sharedIoredis(port) {
-    if (!sharedClients.has(port)) sharedClients.set(port, ioredis(port));
-    return sharedClients.get(port);
+    const redis = new Redis({ host, port });
+    return { redis, close: () => redis.disconnect() };
 }
 
 async function nodeRedis(module, port) {
     const { createClient } = await import(module);
-    return createClient({ socket: { host, port } }).connect();
+    const redis = await createClient({ socket: { host, port } }).connect();
+    return { redis, close: () => redis.quit() };
+}
+
+function ioredisWith(module) {
+    return async (port) => ({ library: await import(module), ...(await ioredis(port)) });
 }
 
 // Turns the error with which a library reports a refusal into no result.
@@ -35,109 +33,170 @@ function unless(name) {
     };
 }
 
-function redlock5(load, connect) {
-    return async (port, name, leaseMs) => {
-        const Redlock = await load();
-        const redlock = new Redlock([await connect(port)]);
-        return async (blocking) => {
-            const lock = await redlock.acquire([name], leaseMs, { retryCount: blocking ? -1 : 0 }).catch(unless("ExecutionError"));
+const REDLOCK_RETRIES = { try: { retryCount: 0 }, acquire: { retryCount: -1 }, wait: {} };
+
+function redlock5(module, exported) {
+    return {
+        async connect(port) {
+            const { library, ...client } = await ioredisWith(module)(port);
+            return { ...client, redlock: new library[exported]([client.redis]) };
+        },
+        async acquire({ redlock }, { name, leaseMs, verb }) {
+            const lock = await redlock.acquire([name], leaseMs, REDLOCK_RETRIES[verb]).catch(unless("ExecutionError"));
             return lock && (() => lock.release());
-        };
+        },
     };
 }
 
-function redisSemaphore(create, connect) {
-    return async (port, name, lockTimeout) => {
-        const [library, client] = [await import("redis-semaphore"), await connect(port)];
-        return async (blocking) => {
-            const lock = create(library, client, name, { lockTimeout, acquireTimeout: HOUR_MS, acquireAttemptsLimit: blocking ? Infinity : 1 });
-            return (await lock.tryAcquire()) && (() => lock.release());
-        };
+function redisSemaphore(create) {
+    const limits = { try: { acquireAttemptsLimit: 1 }, acquire: { acquireTimeout: HOUR_MS }, wait: {} };
+    return {
+        connect: ioredisWith("redis-semaphore"),
+        async acquire({ library, redis }, { name, leaseMs, verb, signal }) {
+            const lock = create(library, redis, name, { lockTimeout: leaseMs, ...limits[verb] });
+            return (await lock.tryAcquire(signal)) && (() => lock.release());
+        },
     };
 }
-
-const loadRedlock5 = async () => (await import("redlock")).default;
-const mutex = ({ Mutex }, client, name, options) => new Mutex(client, name, options);
-const semaphore = ({ Semaphore }, client, name, options) => new Semaphore(client, name, 2, options);
 
 const adapters = {
-    "redlock-5": redlock5(loadRedlock5, ioredis),
-    "redlock-5-shared": redlock5(loadRedlock5, sharedIoredis),
-    "sesamecare-redlock": redlock5(async () => (await import("@sesamecare-oss/redlock")).Redlock, ioredis),
-    mutex: redisSemaphore(mutex, ioredis),
-    "mutex-shared": redisSemaphore(mutex, sharedIoredis),
-    semaphore: redisSemaphore(semaphore, ioredis),
+    "redlock-5": redlock5("redlock", "default"),
+    "sesamecare-redlock": redlock5("@sesamecare-oss/redlock", "Redlock"),
+    mutex: redisSemaphore(({ Mutex }, redis, name, options) => new Mutex(redis, name, options)),
+    semaphore: redisSemaphore(({ Semaphore }, redis, name, options) => new Semaphore(redis, name, 2, options)),
 
-    async "redlock-4"(port, name, leaseMs) {
-        const [{ default: Redlock }, client] = [await import("redlock4"), await ioredis(port)];
-        return async (blocking) => {
-            const lock = await new Redlock([client], { retryCount: blocking ? -1 : 0 }).lock(name, leaseMs).catch(unless("LockError"));
+    "redlock-4": {
+        connect: ioredisWith("redlock4"),
+        async acquire({ library: { default: Redlock }, redis }, { name, leaseMs, verb }) {
+            const lock = await new Redlock([redis], REDLOCK_RETRIES[verb]).lock(name, leaseMs).catch(unless("LockError"));
             return lock && (() => lock.unlock());
-        };
+        },
     },
 
-    async "ioredis-lock"(port, name, timeout) {
-        const [{ createLock }, client] = [await import("@microfleet/ioredis-lock"), await ioredis(port)];
-        return async (blocking) => {
-            const lock = await createLock(client, { timeout, retries: blocking ? Infinity : 0 }).acquire(name).catch(unless("LockAcquisitionError"));
+    "ioredis-lock": {
+        connect: ioredisWith("@microfleet/ioredis-lock"),
+        async acquire({ library, redis }, { name, leaseMs, verb }) {
+            const limit = { try: { retries: 0 }, acquire: { retries: Infinity }, wait: {} }[verb];
+            const lock = await library.createLock(redis, { timeout: leaseMs, ...limit }).acquire(name).catch(unless("LockAcquisitionError"));
             return lock && (() => lock.release());
-        };
+        },
     },
 
-    async verrou(port, name, leaseMs) {
-        const [{ LockFactory }, { RedisStore }] = [await import("@verrou/core"), await import("@verrou/core/drivers/redis")];
-        const factory = new LockFactory(new RedisStore({ connection: await ioredis(port) }));
-        return async (blocking) => {
+    verrou: {
+        async connect(port) {
+            const { library, ...client } = await ioredisWith("@verrou/core")(port);
+            const { RedisStore } = await import("@verrou/core/drivers/redis");
+            return { ...client, factory: new library.LockFactory(new RedisStore({ connection: client.redis })) };
+        },
+        async acquire({ factory }, { name, leaseMs, verb }) {
             const lock = factory.createLock(name, leaseMs);
-            return (await (blocking ? lock.acquire() : lock.acquireImmediately())) && (() => lock.release());
-        };
+            return (await (verb === "try" ? lock.acquireImmediately() : lock.acquire())) && (() => lock.release());
+        },
     },
 
-    async "node-redisson"(port, name, leaseMs) {
-        const { Redisson } = await import("node-redisson");
-        const redisson = new Redisson({ redis: { options: { host, port } } });
-        await redisson.redis.ping();
-        const lock = redisson.getLock(name);
-        return async (blocking) => (await lock.tryLock(blocking ? false : 0, leaseMs)) && (() => lock.unlock());
+    "node-redisson": {
+        async connect(port) {
+            const { Redisson } = await import("node-redisson");
+            const redisson = new Redisson({ redis: { options: { host, port } } });
+            // The timer of a past wait still unsubscribes, and would throw if the subscriber's connection were closed too.
+            return { redisson, redis: redisson.redis, close: () => redisson.redis.disconnect() };
+        },
+        async acquire({ redisson }, { name, leaseMs, verb }) {
+            const lock = redisson.getLock(name);
+            return (await lock.tryLock(verb === "try" ? 0 : false, leaseMs)) && (() => lock.unlock());
+        },
     },
 
-    async "redis-lock"(port, name, leaseMs) {
-        const { default: redisLock } = await import("redis-lock");
-        const lock = redisLock(await nodeRedis("redis4", port));
-        return () => lock(name, leaseMs);
+    "redis-lock": {
+        connect: async (port) => ({ library: await import("redis-lock"), ...(await nodeRedis("redis4", port)) }),
+        acquire: ({ library, redis }, { name, leaseMs }) => library.default(redis)(name, leaseMs),
     },
 
-    async "simple-redis-mutex"(port, name, timeout) {
-        // The module keeps one subscription, to the first server that it sees. Each contender gets its own, as in a process of its own.
-        const require = createRequire(import.meta.url);
-        delete require.cache[require.resolve("simple-redis-mutex")];
-        const [{ lock, tryLock }, client] = [require("simple-redis-mutex"), await nodeRedis("redis", port)];
-        return async (blocking) => {
-            if (blocking) return lock(client, name, { timeout });
-            const [isGranted, release] = await tryLock(client, name, { timeout });
+    "simple-redis-mutex": {
+        async connect(port) {
+            // The module keeps one subscription, to the first server that it sees. Each client gets its own, as in a process of its own.
+            const require = createRequire(import.meta.url);
+            delete require.cache[require.resolve("simple-redis-mutex")];
+            return { library: require("simple-redis-mutex"), ...(await nodeRedis("redis", port)) };
+        },
+        async acquire({ library, redis }, { name, leaseMs, verb }) {
+            if (verb !== "try") return library.lock(redis, name, { timeout: leaseMs });
+            const [isGranted, release] = await library.tryLock(redis, name, { timeout: leaseMs });
             return isGranted && release;
-        };
+        },
     },
 };
 
 const contenders = new Map();
+// For each client, its promise and the number of its contenders.
+const clients = new Map();
 
-async function run(id, verb, adapter, port, name, leaseMs) {
-    if (verb === "open") {
-        contenders.set(id, { acquire: await adapters[adapter](Number(port), name, Number(leaseMs)) });
-        return "opened";
+async function open(id, adapterName, port, name, leaseMs, clientName) {
+    const adapter = adapters[adapterName];
+    const clientKey = clientName ? `${adapterName} ${port} ${clientName}` : id;
+    if (!clients.has(clientKey)) clients.set(clientKey, { connecting: adapter.connect(Number(port)), users: 0 });
+    clients.get(clientKey).users += 1;
+    const client = await clients.get(clientKey).connecting;
+    await client.redis.ping();
+    contenders.set(id, { adapter, client, clientKey, name, leaseMs: Number(leaseMs) });
+    return "opened";
+}
+
+async function acquire(contender, verb) {
+    const { adapter, client, name, leaseMs } = contender;
+    contender.controller = new AbortController();
+    const { signal } = contender.controller;
+    try {
+        contender.release = await adapter.acquire(client, { name, leaseMs, verb, signal });
+    } catch (error) {
+        if (signal.aborted && (error === signal.reason || error.name === "AbortError")) return "cancelled";
+        throw error;
     }
+    if (contender.release) return "granted";
+    return verb === "try" ? "refused" : "gave-up";
+}
+
+async function close(id) {
+    const { client, clientKey } = contenders.get(id);
+    contenders.delete(id);
+    clients.get(clientKey).users -= 1;
+    if (clients.get(clientKey).users === 0) {
+        clients.delete(clientKey);
+        await client.close();
+    }
+    return "closed";
+}
+
+async function run(id, verb, ...args) {
     const contender = contenders.get(id);
-    if (verb === "release") {
-        await contender.release();
-        return "released";
+    switch (verb) {
+        case "open":
+            return open(id, ...args);
+        case "try":
+        case "acquire":
+        case "wait":
+            return acquire(contender, verb);
+        case "release":
+            await contender.release();
+            return "released";
+        case "get": {
+            const started = performance.now();
+            await contender.client.redis.get("unrelated");
+            return `got ${Math.round(1000 * (performance.now() - started))}`;
+        }
+        case "close":
+            return close(id);
+        default:
+            throw new Error(`unknown request '${verb}'`);
     }
-    contender.release = await contender.acquire(verb === "acquire");
-    return contender.release ? "granted" : "refused";
 }
 
 for await (const line of createInterface({ input: process.stdin })) {
     const [id, ...request] = line.split(" ");
+    if (request[0] === "cancel") {
+        contenders.get(id)?.controller?.abort();
+        continue;
+    }
     run(id, ...request)
         .catch((error) => `error ${JSON.stringify(String(error))}`)
         .then((reply) => console.log(`${id} ${reply}`));

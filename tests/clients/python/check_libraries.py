@@ -1,12 +1,13 @@
-"""Runs the scenarios of lock_libraries/scenarios.py for the libraries of lock_libraries/libraries.toml.
+"""Runs the scenarios of lock_libraries/scenarios/ for the libraries of lock_libraries/libraries.toml.
 
-Lockgate waits only briefly for a sleeping poller, so a stall of the machine can change the order, or look like a held call. A scenario that
-fails is therefore repeated, and each repeat is printed. It fails for good the third time that it fails without a measured stall.
+A free lock is kept for a poller only until it is overdue, so a stall of the machine can change the order. It can also look like a delayed
+call. A scenario that fails during a measured stall is therefore repeated, and each repeat is printed. Any other failure is final.
 """
 
 import argparse
 import asyncio
 import contextlib
+import functools
 import sys
 import time
 from pathlib import Path
@@ -14,67 +15,100 @@ from pathlib import Path
 from lock_libraries import scenarios, table
 from lock_libraries.deployment import Deployment, add_port_arguments
 from lock_libraries.driver import RUST_DRIVER, DriverError, Drivers
+from lock_libraries.lock import LONG_LEASE_MS, TooManyHolders
+from lock_libraries.stalls import Stalls
+from lock_libraries.trial import Failure, Trial
 from redis import ResponseError
 
-LIBRARIES_AT_ONCE = 6
-# A failure does not count if the machine stalled for this long. A timeout always counts.
+SCENARIOS_AT_ONCE = 12
 STALL_S = 0.05
-MAX_RUNS = 10
+MAX_RUNS = 5
 
 
-async def run_once(scenario, lock, timeout_s):
-    """Returns why the scenario has failed, or None."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            await scenario(lock)
-    except TimeoutError:
-        ended = [acquire for acquire in lock.acquires if acquire.done() and not acquire.cancelled()]
-        errors = [repr(acquire.exception()) for acquire in ended if acquire.exception()]
-        return " ".join([f"timed out waiting for {lock.step}", *errors])
-    except (scenarios.Failure, DriverError, ResponseError) as failure:
-        return f"{failure} (while waiting for {lock.step})" if isinstance(failure, ResponseError) else str(failure)
-    finally:
-        for acquire in lock.acquires:
-            acquire.cancel()
-    return None
+class FinalFailure(Exception):
+    """A failure that no stall explains."""
 
 
-async def passes(scenario, library, drivers, deployment, options):
-    label, failures = f"{library.adapter}, {scenario.__name__}", 0
-    for _ in range(MAX_RUNS):
-        started, lock = time.monotonic(), scenarios.Lock(library, drivers, deployment)
+def harmful_stall_s(library):
+    """A probe sees only the part of a stall that comes after its start."""
+    return library.short_timeout_ms / 1000 / 2 or STALL_S
+
+
+async def run_once(scenario, trial, timeout_s):
+    async with trial:
         try:
-            failure = await run_once(scenario, lock, options.timeout)
-        except scenarios.TooManyHolders as error:
-            print(f"FAILED {label} on {lock.key}: {error}")
-            return False
-        if failure is None:
-            return True
-        stall_s = await deployment.longest_stall_s(started)
-        failures += stall_s < STALL_S or time.monotonic() - started >= options.timeout
-        print(f"{label} on {lock.key}: {failure} (longest stall: {1000 * stall_s:.0f} ms)")
-        if failures == options.failures:
-            break
-    print(f"FAILED {label}")
-    return False
+            async with asyncio.timeout(timeout_s):
+                await scenario.run(trial)
+        except TimeoutError:
+            raise FinalFailure(" ".join([f"timed out waiting for {trial.step}", *trial.errors()])) from None
+        except (DriverError, ResponseError) as error:
+            raise Failure(f"{error} (while waiting for {trial.step})") from None
 
 
-async def check(libraries, options):
+class Checker:
+    def __init__(self, drivers, deployment, stalls, options):
+        self._drivers = drivers
+        self._deployment = deployment
+        self._stalls = stalls
+        self._options = options
+        self._slots = asyncio.Semaphore(SCENARIOS_AT_ONCE)
+        # The waiters in BLPOP can only be counted for the whole server, so the scenarios of those libraries take turns.
+        self._blpop_turn = asyncio.Lock()
+
+    async def run_stage(self, stage, libraries):
+        """Returns whether each run has passed."""
+        runs = [
+            self._passes(scenario, library, route)
+            for scenario in stage
+            for library in libraries
+            if scenario.applies_to(library)
+            for route in ([self._deployment.fair, self._deployment.direct] if scenario.has_control else [self._deployment.fair])
+        ]
+        return await asyncio.gather(*runs)
+
+    async def _passes(self, scenario, library, route):
+        label = f"{library.adapter}, {scenario.run.__name__}{'' if route.nodes else ' on Redis'}"
+        async with self._blpop_turn if library.waiters == "blpop" else contextlib.nullcontext(), self._slots:
+            for run in range(1, MAX_RUNS + 1):
+                started = time.monotonic()
+                trial = Trial(library, self._drivers, self._deployment, route)
+                try:
+                    await run_once(scenario, trial, self._options.timeout)
+                except (FinalFailure, TooManyHolders) as failure:
+                    print(f"FAILED {label} on {trial.key}: {failure}")
+                    return False
+                except Failure as failure:
+                    stall_s = await self._stalls.longest_s(started)
+                    is_final = stall_s < harmful_stall_s(library) or run == MAX_RUNS
+                    print(f"{'FAILED' if is_final else 'repeating'} {label} on {trial.key}: {failure} (longest stall: {1000 * stall_s:.0f} ms)")
+                    if is_final:
+                        return False
+                else:
+                    if self._options.verbose:
+                        print(f"ok {label} ({time.monotonic() - started:.1f} s)")
+                    return True
+
+
+async def open_probes(libraries, drivers, deployment):
+    """Reads that pass through each node, and through each driver."""
+    probes = [functools.partial(node.client.exists, "probe") for node in deployment.nodes]
+    for library in {library.driver: library for library in libraries}.values():
+        contender = await drivers.open(library.driver, library.adapter, deployment.direct_port, "probe", LONG_LEASE_MS)
+        probes.append(contender.time_get_s)
+    return probes
+
+
+async def check(libraries, stages, options):
     deployment = Deployment(options)
-    # The waiters in BLPOP can only be counted for the whole server, so those libraries take turns.
-    slots, blpop_turn = asyncio.Semaphore(LIBRARIES_AT_ONCE), asyncio.Lock()
-
-    async def check_library(library):
-        async with blpop_turn if library.waiters == "blpop" else contextlib.nullcontext(), slots:
-            started = time.monotonic()
-            results = [await passes(scenario, library, drivers, deployment, options) for scenario in scenarios.for_library(library)]
-            print(f"{'ok' if all(results) else 'FAILED'} {library.adapter} ({time.monotonic() - started:.1f} s)")
-            return all(results)
-
+    results = []
     async with Drivers(options.rust_driver) as drivers, asyncio.TaskGroup() as tasks:
-        probe = tasks.create_task(deployment.measure_stalls())
-        results = await asyncio.gather(*map(check_library, libraries))
-        probe.cancel()
+        stalls = Stalls(await open_probes(libraries, drivers, deployment))
+        measuring = tasks.create_task(stalls.measure())
+        checker = Checker(drivers, deployment, stalls, options)
+        for stage in stages:
+            results += await checker.run_stage(stage, libraries)
+        measuring.cancel()
+    print(f"{sum(results)} of {len(results)} scenarios have passed")
     # No contender waits while it holds a lock, also where many share a connection.
     if deadlocks := sum([await node.deadlocks() for node in deployment.nodes]):
         print(f"FAILED: the nodes have reported {deadlocks} deadlocks")
@@ -84,18 +118,25 @@ async def check(libraries, options):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     add_port_arguments(parser)
-    parser.add_argument("--driver", choices=table.LANGUAGES, help="only the libraries of this driver")
+    parser.add_argument("--driver", nargs="+", choices=table.LANGUAGES, help="only the libraries of these drivers")
     parser.add_argument("--only", nargs="+", metavar="ADAPTER", help="only these libraries")
-    parser.add_argument("--failures", type=int, default=3, help="how often a scenario must fail without a stall (default 3)")
-    parser.add_argument("--timeout", type=float, default=30, help="seconds for one scenario (default 30)")
+    parser.add_argument("--scenario", nargs="+", metavar="NAME", help="only these scenarios, after the warm-up")
+    parser.add_argument("--fair-hold", action="store_true", help='the scenarios for nodes whose rule has fair_hold = "250ms"')
+    parser.add_argument("--timeout", type=float, default=45, help="seconds for one scenario (default 45)")
+    parser.add_argument("--verbose", action="store_true", help="print the scenarios that pass too")
     parser.add_argument("--rust-driver", type=Path, default=RUST_DRIVER)
     options = parser.parse_args()
-    libraries = [library for library in table.load() if options.driver in (None, library.driver)]
+
+    libraries = [library for library in table.load() if not options.driver or library.driver in options.driver]
     libraries = [library for library in libraries if not options.only or library.adapter in options.only]
     if not libraries:
         parser.error("no library matches")
+    stages = scenarios.FAIR_HOLD_STAGES if options.fair_hold else scenarios.DEFAULT_STAGES
+    stages = [[scenario for scenario in stage if not options.scenario or scenario.run.__name__ in options.scenario] for stage in stages]
+    if not any(stages):
+        parser.error("no scenario matches")
     sys.stdout.reconfigure(line_buffering=True)
-    return 0 if asyncio.run(check(libraries, options)) else 1
+    return 0 if asyncio.run(check(libraries, [scenarios.WARM_UP, *stages], options)) else 1
 
 
 sys.exit(main())

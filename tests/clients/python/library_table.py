@@ -1,17 +1,25 @@
 """Writes the table of docs/libraries.md from lock_libraries/libraries.toml. With --check, fails if they differ instead."""
 
+import functools
 import json
+import subprocess
 import sys
 import tomllib
 from importlib import metadata
 
 from lock_libraries import table
-from lock_libraries.driver import CLIENTS
+from lock_libraries.driver import CLIENTS, built_driver
 
 ROOT = CLIENTS.parents[1]
 PAGE = ROOT / "docs/libraries.md"
 BEGIN = "<!-- libraries: begin (written by tests/clients/python/library_table.py) -->\n"
 END = "<!-- libraries: end -->"
+
+
+@functools.cache
+def versions_in_driver(language):
+    lines = subprocess.check_output([built_driver(language), "--versions"], text=True).splitlines()
+    return {package: version.removeprefix("v") for package, version in map(str.split, lines)}
 
 
 def installed_version(library):
@@ -20,6 +28,8 @@ def installed_version(library):
             return metadata.version(library.package)
         case "node":
             return json.loads((CLIENTS / "node/node_modules" / library.package / "package.json").read_text())["version"].removeprefix("v")
+        case "java" | "go":
+            return versions_in_driver(library.driver)[library.package]
         case "rust":
             crates = tomllib.loads((ROOT / "Cargo.lock").read_text())["package"]
             return next(crate["version"] for crate in crates if crate["name"] == library.package)

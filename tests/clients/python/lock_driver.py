@@ -1,94 +1,108 @@
 """The Python driver of the lock library tests. `lock_libraries/driver.py` describes the line protocol.
 
-An adapter takes a port, the lock's name and the lease in ms, and returns `acquire(blocking) -> bool` and `release()`. Each imports its
-library when it is first used, and keeps the library's default retry interval.
+An adapter is a pair of functions. The first connects a client to a port. The second takes that client, the lock's name and the lease in ms,
+and returns `acquire(verb) -> bool` and `release()`. Coroutines run on the event loop, and can be cancelled. Other functions run on a thread
+of their contender. Each adapter imports its library when it is first used, and keeps the library's default retry interval.
 """
 
 import asyncio
+import inspect
 import logging
 import os
-import queue
 import sys
-import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
-import imitations
 import redis
+import redis.asyncio
 
 HOST = "127.0.0.1"
+HOUR_S = 3600
 
 
-def connect(port, client_class=redis.Redis):
-    client = client_class(host=HOST, port=port)
-    client.ping()
-    return client
+async def connect_redis(port):
+    return redis.Redis(host=HOST, port=port)
 
 
-def redis_py(port, name, lease_ms):
-    lock = connect(port).lock(name, timeout=lease_ms / 1000)
-    return lambda blocking: lock.acquire(blocking=blocking), lock.release
+async def connect_asyncio(port):
+    return redis.asyncio.Redis(host=HOST, port=port)
 
 
-def redis_py_asyncio(port, name, lease_ms):
-    import redis.asyncio
+async def connect_cashews(port):
+    from cashews import Cache
 
-    run = asyncio.Runner().run
-    client = redis.asyncio.Redis(host=HOST, port=port)
-    run(client.initialize())
+    cache = Cache()
+    cache.setup(f"redis://{HOST}:{port}", suppress=False)
+    await cache.init()
+    return cache
+
+
+async def connect_walrus(port):
+    from walrus import Database
+
+    return Database(host=HOST, port=port)
+
+
+def redis_py(client, name, lease_ms):
     lock = client.lock(name, timeout=lease_ms / 1000)
+    return lambda verb: lock.acquire(blocking=verb != "try"), lock.release
+
+
+def redis_py_asyncio(client, name, lease_ms):
+    lock = client.lock(name, timeout=lease_ms / 1000)
+
+    async def acquire(verb):
+        return await lock.acquire(blocking=verb != "try")
 
     async def release():
         await lock.release()
 
-    return lambda blocking: run(lock.acquire(blocking=blocking)), lambda: run(release())
+    return acquire, release
 
 
-def cashews(port, name, lease_ms):
-    from cashews import Cache, LockedError
+def cashews(cache, name, lease_ms):
+    from cashews import LockedError
 
-    run = asyncio.Runner().run
-    cache = Cache()
-    cache.setup(f"redis://{HOST}:{port}", suppress=False)
-    run(cache.init())
     held = []
 
-    def acquire(blocking):
+    async def acquire(verb):
         # By default cashews retries without a pause.
-        lock = cache.lock(name, expire=lease_ms / 1000, wait=blocking, check_interval=0.1)
+        lock = cache.lock(name, expire=lease_ms / 1000, wait=verb != "try", check_interval=0.1)
         try:
-            run(lock.__aenter__())
+            await lock.__aenter__()
         except LockedError:
             return False
         held.append(lock)
         return True
 
-    return acquire, lambda: run(held.pop().__aexit__(None, None, None))
+    async def release():
+        await held.pop().__aexit__(None, None, None)
+
+    return acquire, release
 
 
-def pottery(port, name, lease_ms):
+def pottery(client, name, lease_ms):
     from pottery import Redlock
 
-    lock = Redlock(key=name, masters={connect(port)}, auto_release_time=lease_ms / 1000)
-    return lambda blocking: lock.acquire(blocking=blocking), lock.release
+    lock = Redlock(key=name, masters={client}, auto_release_time=lease_ms / 1000)
+    return lambda verb: lock.acquire(blocking=verb != "try"), lock.release
 
 
-def python_redis_lock(port, name, lease_ms):
+def python_redis_lock(client, name, lease_ms):
     from redis_lock import Lock
 
-    # The default read timeout would end the library's BLPOP.
-    client = redis.Redis(host=HOST, port=port, socket_timeout=None)
-    client.ping()
     lock = Lock(client, name, expire=lease_ms // 1000)
-    return lambda blocking: lock.acquire(blocking=blocking), lock.release
+    return lambda verb: lock.acquire(blocking=verb != "try"), lock.release
 
 
-def redlock_py(port, name, lease_ms):
+def redlock_py(client, name, lease_ms):
     from redlock import Redlock
 
-    client = connect(port)
+    attempts = {"try": 1, "acquire": sys.maxsize, "wait": None}
     held = []
 
-    def acquire(blocking):
-        lock = Redlock([client], retry_count=sys.maxsize if blocking else 1).lock(name, lease_ms)
+    def acquire(verb):
+        lock = Redlock([client], retry_count=attempts[verb]).lock(name, lease_ms)
         if lock:
             held.append(lock)
         return bool(lock)
@@ -96,83 +110,140 @@ def redlock_py(port, name, lease_ms):
     return acquire, lambda: Redlock([client]).unlock(held.pop())
 
 
-def sherlock(port, name, lease_ms):
-    from sherlock import RedisLock
+def sherlock(client, name, lease_ms):
+    from sherlock import LockTimeoutException, RedisLock
 
-    lock = RedisLock(name, client=connect(port), expire=lease_ms // 1000, timeout=3600)
-    return lambda blocking: lock.acquire(blocking=blocking), lock.release
+    lock = RedisLock(name, client=client, expire=lease_ms // 1000)
+    default_timeout_s = lock.timeout
+
+    def acquire(verb):
+        lock.timeout = HOUR_S if verb == "acquire" else default_timeout_s
+        try:
+            return lock.acquire(blocking=verb != "try")
+        except LockTimeoutException:
+            return False
+
+    return acquire, lock.release
 
 
-def walrus(port, name, lease_ms):
-    from walrus import Database
-
-    # The default read timeout would end the library's BLPOP.
-    database = Database(host=HOST, port=port, socket_timeout=None)
-    database.ping()
+def walrus(database, name, lease_ms):
     lock = database.lock(name, ttl=lease_ms)
-    return lambda blocking: lock.acquire(block=blocking), lock.release
-
-
-def imitation(lock_class):
-    def adapter(port, name, lease_ms):
-        lock = lock_class(connect(port), name, lease_ms)
-        return lock.acquire, lock.release
-
-    return adapter
+    return lambda verb: lock.acquire(block=verb != "try"), lock.release
 
 
 ADAPTERS = {
-    "redis-py": redis_py,
-    "redis-py-asyncio": redis_py_asyncio,
-    "cashews": cashews,
-    "pottery": pottery,
-    "python-redis-lock": python_redis_lock,
-    "redlock-py": redlock_py,
-    "sherlock": sherlock,
-    "walrus": walrus,
-    "redisson": imitation(imitations.RedissonLock),
-    "redisson-fair": imitation(imitations.RedissonFairLock),
-    "redisson-write": imitation(imitations.RedissonWriteLock),
-    "redisson-read": imitation(imitations.RedissonReadLock),
-    "redisson-fenced": imitation(imitations.RedissonFencedLock),
-    "spring": imitation(imitations.SpringSpinLock),
-    "spring-pubsub": imitation(imitations.SpringPubSubLock),
+    "redis-py": (connect_redis, redis_py),
+    "redis-py-asyncio": (connect_asyncio, redis_py_asyncio),
+    "cashews": (connect_cashews, cashews),
+    "pottery": (connect_redis, pottery),
+    "python-redis-lock": (connect_redis, python_redis_lock),
+    "redlock-py": (connect_redis, redlock_py),
+    "sherlock": (connect_redis, sherlock),
+    "walrus": (connect_walrus, walrus),
 }
 
-# Contenders are opened one at a time, because concurrent imports of one package can see it half initialized.
-opening = threading.Lock()
+
+class Clients:
+    """The open clients. Each is closed with its last contender."""
+
+    def __init__(self):
+        self._connecting = {}
+        self._users = {}
+
+    async def join(self, key, connect):
+        if key not in self._connecting:
+            self._connecting[key] = asyncio.create_task(connect())
+        self._users[key] = self._users.get(key, 0) + 1
+        return await self._connecting[key]
+
+    async def leave(self, key):
+        self._users[key] -= 1
+        if self._users[key] == 0:
+            del self._users[key]
+            client = self._connecting.pop(key).result()
+            closing = getattr(client, "aclose", client.close)()
+            if inspect.isawaitable(closing):
+                await closing
 
 
-def serve(contender, requests):
-    def reply(text):
-        os.write(sys.stdout.fileno(), f"{contender} {text}\n".encode())
+class Contender:
+    def __init__(self, name, clients):
+        self._name = name
+        self._clients = clients
+        # redis-py keeps a lock's token in a thread-local variable.
+        self._thread = ThreadPoolExecutor(1)
+        self._request = None
+        self._is_cancellable = False
 
-    while True:
-        try:
-            match requests.get():
-                case ["open", adapter, port, name, lease_ms]:
-                    with opening:
-                        acquire, release = ADAPTERS[adapter](int(port), name, int(lease_ms))
-                    reply("opened")
-                case ["release"]:
-                    release()
-                    reply("released")
-                case [verb]:
-                    reply("granted" if acquire(verb == "acquire") else "refused")
-        except Exception as error:  # noqa: BLE001 - the harness reports it
-            reply(f"error {error!r}")
+    def handle(self, verb, *arguments):
+        if verb != "cancel":
+            self._is_cancellable = verb in ("acquire", "wait") and self._is_async
+            self._request = asyncio.create_task(self._run(verb, arguments))
+            self._request.add_done_callback(self._reply)
+        elif self._is_cancellable:
+            self._request.cancel()
+
+    def _reply(self, request):
+        if request.cancelled():
+            reply = "cancelled"
+        else:
+            reply = f"error {request.exception()!r}" if request.exception() else request.result()
+        print(self._name, reply, flush=True)
+
+    async def _run(self, verb, arguments):
+        match verb:
+            case "open":
+                await self._open(*arguments)
+                return "opened"
+            case "try":
+                return "granted" if await self._call(self._acquire, verb) else "refused"
+            case "acquire" | "wait":
+                return "granted" if await self._call(self._acquire, verb) else "gave-up"
+            case "release":
+                await self._call(self._release)
+                return "released"
+            case "get":
+                return f"got {await self._time_get_us()}"
+            case "close":
+                self._thread.shutdown(wait=False)
+                await self._clients.leave(self._client_key)
+                return "closed"
+        raise ValueError(f"unknown request '{verb}'")
+
+    async def _open(self, adapter, port, name, lease_ms, client=None):
+        connect, create_lock = ADAPTERS[adapter]
+        self._client_key = (connect, port, client or self)
+        self._client = await self._clients.join(self._client_key, lambda: connect(int(port)))
+        self._acquire, self._release = create_lock(self._client, name, int(lease_ms))
+        self._is_async = inspect.iscoroutinefunction(self._acquire)
+        # The clients connect at their first command.
+        await self._time_get_us()
+
+    async def _call(self, function, *arguments):
+        if self._is_async:
+            return await function(*arguments)
+        return await asyncio.wrap_future(self._thread.submit(function, *arguments))
+
+    async def _time_get_us(self):
+        started = time.perf_counter()
+        await self._call(self._client.get, "unrelated")
+        return round(1e6 * (time.perf_counter() - started))
 
 
-def main():
+async def main():
     # python-redis-lock logs every refusal.
     logging.disable(logging.WARNING)
+    requests = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(requests), sys.stdin)
+    clients = Clients()
     contenders = {}
-    for line in sys.stdin:
-        contender, *request = line.split()
-        if contender not in contenders:
-            contenders[contender] = queue.SimpleQueue()
-            threading.Thread(target=serve, args=(contender, contenders[contender]), daemon=True).start()
-        contenders[contender].put(request)
+    async for line in requests:
+        name, *request = line.decode().split()
+        if name not in contenders:
+            contenders[name] = Contender(name, clients)
+        contenders[name].handle(*request)
+    # A normal exit would wait for the threads that are still acquiring.
+    os._exit(0)
 
 
-main()
+asyncio.run(main())

@@ -1,11 +1,6 @@
 """The servers of a test, and what they say about a lock."""
 
-import asyncio
-import time
-
 import redis.asyncio
-
-PROBE_INTERVAL_S = 0.025
 
 
 def add_port_arguments(parser):
@@ -43,38 +38,32 @@ class Node:
                 return locks
 
 
-class Deployment:
-    def __init__(self, ports):
-        self.direct_port = ports.direct
-        self.upstream = _connect(ports.upstream)
-        self.nodes = [Node(port) for port in ports.nodes]
-        self._stalls = []
+class Route:
+    """A way to a Redis: through two nodes, or directly. Clients alternate between the two `ports`."""
+
+    def __init__(self, redis_port, node_ports=()):
+        self.redis = _connect(redis_port)
+        self.nodes = [Node(port) for port in node_ports]
+        self.ports = list(node_ports) or [redis_port, redis_port]
 
     async def stored_tokens(self, key):
         """The value of a string, the fields of a hash, or the members of a sorted set."""
-        match await self.upstream.type(key):
+        match await self.redis.type(key):
             case b"hash":
-                return await self.upstream.hkeys(key)
+                return await self.redis.hkeys(key)
             case b"zset":
-                return await self.upstream.zrange(key, 0, -1)
+                return await self.redis.zrange(key, 0, -1)
             case _:
-                return [await self.upstream.get(key) or b""]
+                return [await self.redis.get(key) or b""]
 
     async def blocked_clients(self):
-        return (await self.upstream.info("clients"))["blocked_clients"]
+        return (await self.redis.info("clients"))["blocked_clients"]
 
-    async def measure_stalls(self):
-        """Runs until it is cancelled, and records how much later than planned each read through the nodes has ended."""
-        while True:
-            started = time.monotonic()
-            await asyncio.sleep(PROBE_INTERVAL_S)
-            for node in self.nodes:
-                await node.client.exists("probe")
-            self._stalls.append((time.monotonic(), time.monotonic() - started - PROBE_INTERVAL_S))
 
-    async def longest_stall_s(self, since):
-        """The longest stall of this process, a node or the upstream, including one that is not over yet."""
-        now = time.monotonic()
-        while not self._stalls or self._stalls[-1][0] < now:
-            await asyncio.sleep(PROBE_INTERVAL_S)
-        return max(stall_s for ended, stall_s in self._stalls if ended >= since)
+class Deployment:
+    def __init__(self, ports):
+        self.direct = Route(ports.direct)
+        self.fair = Route(ports.upstream, ports.nodes)
+        self.direct_port = ports.direct
+        self.upstream = self.fair.redis
+        self.nodes = self.fair.nodes

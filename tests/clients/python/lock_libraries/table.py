@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-LANGUAGES = {"python": "Python", "node": "Node.js", "php": "PHP", "rust": "Rust", "imitation": "Java"}
-WAITERS = {"queued": "queued", "blpop": "ordered by Redis", "unordered": "unordered"}
+LANGUAGES = {"python": "Python", "node": "Node.js", "php": "PHP", "rust": "Rust", "java": "Java", "go": "Go"}
+WAITERS = {"queued": "queued", "blpop": "ordered by Redis", "unordered": "unordered", "none": "none", "passthrough": "passed through"}
 
 
 @dataclass(frozen=True)
@@ -16,8 +16,8 @@ class Library:
     adapter: str
     locks_with: str
     waits_by: str
-    # What happens to its waiters under a fair rule. docs/libraries.md explains the three kinds.
-    waiters: Literal["queued", "blpop", "unordered"] = "queued"
+    # What happens to its waiters under a fair rule. docs/libraries.md explains the kinds.
+    waiters: Literal["queued", "blpop", "unordered", "none", "passthrough"] = "queued"
     # The pinned package and its version. Debian chooses the versions of the PHP packages.
     package: str = ""
     version: str = ""
@@ -28,8 +28,18 @@ class Library:
     permits: int = 1
     # The adapter of the library's read lock.
     read_adapter: str = ""
-    # All contenders of a node use the same connection.
-    shares_connection: bool = False
+    # The longest sleep between two attempts. 0 if it sleeps until a message arrives, or in BLPOP.
+    sleep_ms: int = 0
+    # How long it typically waits until it gives up, with default settings. 0 if it never does.
+    patience_ms: int = 0
+    # How many tasks ask at once in the loads. Redis serves as many within the library's patience, if each holds the lock for 10 ms.
+    tasks: int = 24
+    # Its default timeout for one call, if a short stall of the machine can exceed that.
+    short_timeout_ms: int = 0
+    # An application can cancel its blocking acquire.
+    can_cancel: bool = False
+    # The tasks of one client take turns within their process, so that Redis sees only one of them at a time.
+    locks_locally: bool = False
     # It keeps its waiters in order on Redis too, where a paused waiter therefore blocks the others.
     has_own_queue: bool = False
     # It asks for a long lease, and sets the real one after the grant, so a held retry cannot shorten it.
@@ -37,10 +47,19 @@ class Library:
     # The channel that it subscribes to after each refusal. On Redis too, it misses a release that comes before the subscription.
     late_channel: str = ""
 
+    @property
+    def can_share_client(self) -> bool:
+        return self.driver != "php"
+
+    @property
+    def is_redisson(self) -> bool:
+        return self.package == "redisson"
+
+    def full_title(self) -> str:
+        return self.title.format(version=self.version)
+
     def row(self) -> str:
-        title = self.title.format(version=self.version)
-        tested = "imitated" if self.driver == "imitation" else "run"
-        return f"| {title} | {LANGUAGES[self.driver]} | {self.locks_with} | {self.waits_by} | {WAITERS[self.waiters]} | {tested} |"
+        return f"| {self.full_title()} | {LANGUAGES[self.driver]} | {self.locks_with} | {self.waits_by} | {WAITERS[self.waiters]} |"
 
 
 def load() -> list[Library]:
@@ -49,5 +68,5 @@ def load() -> list[Library]:
 
 
 def markdown(libraries: list[Library]) -> str:
-    head = ["| Library | Language | Locks with | Retries | Waiters | Tested |", "|---|---|---|---|---|---|"]
+    head = ["| Library | Language | Locks with | Retries | Waiters |", "|---|---|---|---|---|"]
     return "\n".join(head + [library.row() for library in libraries])

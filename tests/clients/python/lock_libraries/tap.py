@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 
 HOST = "127.0.0.1"
+SLOT_OWNER_PORT = re.compile(rb"(?<=\r\n127\.0\.0\.1\r\n:)\d+")
 
 
 @dataclass
@@ -22,20 +23,26 @@ class Tap:
     def __init__(self, name, server_port):
         self.name, self.server_port = name.encode(), server_port
         self.calls = []
+        # Added to each request. It is not part of a call's duration.
+        self.latency_s = 0
         self._is_recording = True
-        self._drops_requests = False
+        self._is_forwarding = asyncio.Event()
+        self._is_forwarding.set()
 
     async def listen(self):
-        """Returns the port for the client."""
+        """Sets `port`, to which the client connects."""
         self.listener = await asyncio.start_server(self._relay, HOST, 0)
-        return self.listener.sockets[0].getsockname()[1]
+        self.port = self.listener.sockets[0].getsockname()[1]
 
     def stop_recording(self):
         self._is_recording = False
 
-    def drop_requests(self):
-        """From now on the server sees a client that is connected but paused."""
-        self._drops_requests = True
+    def pause(self):
+        """Until `resume`, the server sees a client that is connected but sends nothing."""
+        self._is_forwarding.clear()
+
+    def resume(self):
+        self._is_forwarding.set()
 
     def replies(self):
         """The replies so far, without what differs from run to run: remaining leases, tokens, and scripts that had to be loaded."""
@@ -49,19 +56,20 @@ class Tap:
     async def _relay(self, from_client, to_client):
         pending = []
 
-        def on_request(data):
-            if self._drops_requests:
-                return b""
+        async def on_request(data):
+            await self._is_forwarding.wait()
+            await asyncio.sleep(self.latency_s)
             if self._is_recording and self.name in data:
                 pending.append(Call(time.monotonic()))
                 self.calls.append(pending[-1])
             return data
 
-        def on_reply(data):
+        async def on_reply(data):
             while pending:
                 call = pending.pop()
                 call.reply, call.duration_s = data, time.monotonic() - call.sent_at
-            return data
+            # A cluster client would otherwise connect to the nodes in the reply to CLUSTER SLOTS.
+            return SLOT_OWNER_PORT.sub(b"%d" % self.port, data)
 
         # The harness ends by cancelling its relays, which asyncio would log as an error.
         with contextlib.suppress(asyncio.CancelledError):
@@ -72,4 +80,4 @@ class Tap:
 async def _copy(reader, writer, process):
     with contextlib.closing(writer), contextlib.suppress(ConnectionError):
         while data := await reader.read(65536):
-            writer.write(process(data))
+            writer.write(await process(data))
