@@ -40,18 +40,20 @@ async def run_once(scenario, trial, timeout_s):
             async with asyncio.timeout(timeout_s):
                 await scenario.run(trial)
         except TimeoutError:
-            raise FinalFailure(" ".join([f"timed out waiting for {trial.step}", *trial.errors()])) from None
+            message = " ".join([f"timed out waiting for {trial.step} ({await trial.describe()})", *trial.errors()])
+            # After a call has timed out, rueidislock can sleep although the lock is free, on Redis too.
+            raise (Failure if trial.library.short_timeout_ms else FinalFailure)(message) from None
         except (DriverError, ResponseError) as error:
             raise Failure(f"{error} (while waiting for {trial.step})") from None
 
 
 class Checker:
-    def __init__(self, drivers, deployment, stalls, options):
+    def __init__(self, drivers, deployment, stalls, options, at_once):
         self._drivers = drivers
         self._deployment = deployment
         self._stalls = stalls
         self._options = options
-        self._slots = asyncio.Semaphore(SCENARIOS_AT_ONCE)
+        self._slots = asyncio.Semaphore(at_once)
         # The waiters in BLPOP can only be counted for the whole server, so the scenarios of those libraries take turns.
         self._blpop_turn = asyncio.Lock()
 
@@ -104,9 +106,11 @@ async def check(libraries, stages, options):
     async with Drivers(options.rust_driver) as drivers, asyncio.TaskGroup() as tasks:
         stalls = Stalls(await open_probes(libraries, drivers, deployment))
         measuring = tasks.create_task(stalls.measure())
-        checker = Checker(drivers, deployment, stalls, options)
-        for stage in stages:
-            results += await checker.run_stage(stage, libraries)
+        # Concurrent scenarios delay one another by more than a short timeout, so such libraries run last, and alone.
+        for is_alone in (False, True):
+            checker = Checker(drivers, deployment, stalls, options, 1 if is_alone else SCENARIOS_AT_ONCE)
+            for stage in stages:
+                results += await checker.run_stage(stage, [library for library in libraries if bool(library.short_timeout_ms) == is_alone])
         measuring.cancel()
     print(f"{sum(results)} of {len(results)} scenarios have passed")
     # No contender waits while it holds a lock, also where many share a connection.

@@ -57,8 +57,8 @@ class Tap:
         pending = []
 
         async def on_request(data):
-            await self._is_forwarding.wait()
             await asyncio.sleep(self.latency_s)
+            await self._is_forwarding.wait()
             if self._is_recording and self.name in data:
                 pending.append(Call(time.monotonic()))
                 self.calls.append(pending[-1])

@@ -48,6 +48,11 @@ class Trial(Lock):
         ended = [acquire for acquire in self._acquires if acquire.done() and not acquire.cancelled()]
         return [repr(acquire.exception()) for acquire in ended if acquire.exception()]
 
+    async def describe(self):
+        """What Redis and the nodes say about the lock."""
+        queues = [await node.queue(self.key) for node in self.nodes]
+        return f"stored: {await self.route.stored_tokens(self.key)}; LOCK.QUEUE: {queues}"
+
     async def open_tapped(self, port, lease_ms=LONG_LEASE_MS, *, shares_client=False):
         tap = self._shared_taps.get(port) if shares_client else None
         if tap is None:

@@ -41,6 +41,7 @@ DEFAULT_STAGES = [
     [
         Scenario(order.across_nodes, _waits),
         Scenario(order.on_one_client, lambda library: _has_waiters_on_one_client(library) and not library.late_channel),
+        Scenario(order.holder_in_a_loop, _is_queued),
         Scenario(order.threads_of_one_client, lambda library: library.is_redisson, has_control=True),
         Scenario(order.readers, lambda library: library.read_adapter),
         Scenario(calls.listed_holder, lambda library: library.waiters == "none"),

@@ -12,14 +12,17 @@ THREADS_APART_S = 0.05
 READERS = 3
 
 
+def _longer_than_a_sleep_s(trial):
+    return SHORT_HOLD_S + (1.2 * trial.library.sleep_ms / 1000 if trial.is_queued else 0)
+
+
 async def _grant_all(trial, holders, waiting):
     """Holds and releases the lock until all of `waiting` were granted. Returns their positions, and the tokens that were stored for each."""
     waiting = {acquire: (position, contender) for position, (contender, acquire) in enumerate(waiting)}
-    hold_s = SHORT_HOLD_S + (1.2 * trial.library.sleep_ms / 1000 if trial.is_queued else 0)
     granted = []
     tokens = []
     while waiting:
-        await asyncio.sleep(hold_s)
+        await asyncio.sleep(_longer_than_a_sleep_s(trial))
         await trial.until_subscribed(len(waiting))
         trial.step = f"the next grant after {granted}"
         await trial.release(holders.pop(0))
@@ -59,6 +62,29 @@ async def across_nodes(trial):
 async def on_one_client(trial):
     """The same holds for tasks that share a client, and thus a connection or a pool."""
     await _listed_and_in_order(trial, [trial.ports[1]] * WAITERS, shares_client=True)
+
+
+async def holder_in_a_loop(trial):
+    """A holder that asks again right after its release does not pass the waiter, on the same node or on the other."""
+    for port in trial.ports:
+        waiter = await trial.open(port)
+        *others, holder = await trial.take_all_permits(trial.ports[0])
+        acquire = await trial.start_waiting(waiter, 1)
+        await asyncio.sleep(_longer_than_a_sleep_s(trial))
+        await trial.until_subscribed(1)
+        await trial.release(holder)
+        again = trial.start_acquire(holder)
+        trial.step = "the next grant"
+        await asyncio.wait([acquire, again], return_when=asyncio.FIRST_COMPLETED)
+        expect(acquire.done(), f"the former holder has passed a waiter on node {trial.ports.index(port)}")
+        await trial.until_queued(1)
+        await trial.until_subscribed(1)
+        await trial.serve(waiter, acquire)
+        trial.step = "the grant to the former holder"
+        await trial.serve(holder, again)
+        for other in others:
+            await trial.release(other)
+        await trial.until_queued(0)
 
 
 async def threads_of_one_client(trial):
