@@ -33,8 +33,10 @@ class Load:
     run: Callable[[Lock, list[int]], Awaitable[contention.Figures]]
     routes: tuple[Route, ...]
     applies_to: Callable[[Library], bool]
-    # The machine is almost idle during such a load, so its routes and more libraries run at the same time.
+    # The machine is almost idle during such a load, so its routes run at the same time.
     mostly_sleeps: bool = False
+    # The libraries of one driver share a process and delay one another, which only long waits can hide.
+    libraries_per_driver: int = 1
 
 
 def _is_queued(library: Library) -> bool:
@@ -49,7 +51,7 @@ LOADS = {
     "bursts": Load(contention.bursts, (Route.REDIS, Route.FAIR, Route.NO_RULE), lambda library: library.waiters != "none"),
     "overload": Load(contention.overload, (Route.REDIS, Route.FAIR), _can_be_overloaded),
     "short": Load(contention.short_holds, (Route.REDIS, Route.FAIR), _is_queued),
-    "long": Load(contention.long_holds, (Route.REDIS, Route.FAIR), _is_queued, mostly_sleeps=True),
+    "long": Load(contention.long_holds, (Route.REDIS, Route.FAIR), _is_queued, mostly_sleeps=True, libraries_per_driver=2),
     "hand-over": Load(contention.hand_over, (Route.REDIS, Route.FAIR, Route.FAIR_HOLD), _is_queued, mostly_sleeps=True),
 }
 
@@ -89,9 +91,7 @@ class Rounds:
             for number in range(rounds):
                 for name in load_names:
                     tell(f"round {number + 1} of {rounds}: {name}")
-                    slots = asyncio.Semaphore(self._at_once * (2 if LOADS[name].mostly_sleeps else 1))
-                    selected = [result for result in results if LOADS[name].applies_to(result.library)]
-                    await asyncio.gather(*(self._compare(name, result, number, slots) for result in selected))
+                    await self._compare_all(name, results, number)
 
     async def _warm_up(self, library: Library) -> None:
         """The driver loads the library, which stalls its other contenders, and each node learns the library's scripts."""
@@ -99,14 +99,20 @@ class Rounds:
             async with Lock(library, self._drivers) as lock:
                 await loads.open_tasks(lock, ports, len(ports), shares_client=False)
 
-    async def _compare(self, name: str, result: Comparison, round_number: int, slots: asyncio.Semaphore) -> None:
+    async def _compare_all(self, name: str, results: list[Comparison], round_number: int) -> None:
         load = LOADS[name]
-        async with slots:
-            if load.mostly_sleeps:
-                await asyncio.gather(*(self._run(name, result, route) for route in load.routes))
-            else:
-                for route in reversed(load.routes) if round_number % 2 else load.routes:
-                    await self._run(name, result, route)
+        slots = asyncio.Semaphore(self._at_once * load.libraries_per_driver)
+        driver_slots = {driver: asyncio.Semaphore(load.libraries_per_driver) for driver in table.LANGUAGES}
+
+        async def compare(result: Comparison) -> None:
+            async with driver_slots[result.library.driver], slots:
+                if load.mostly_sleeps:
+                    await asyncio.gather(*(self._run(name, result, route) for route in load.routes))
+                else:
+                    for route in reversed(load.routes) if round_number % 2 else load.routes:
+                        await self._run(name, result, route)
+
+        await asyncio.gather(*(compare(result) for result in results if load.applies_to(result.library)))
 
     async def _run(self, name: str, result: Comparison, route: Route) -> None:
         figures: contention.Figures = {}
