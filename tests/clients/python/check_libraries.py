@@ -1,7 +1,8 @@
 """Runs the scenarios of lock_libraries/scenarios/ for the libraries of lock_libraries/libraries.toml.
 
 A free lock is kept for a poller only until it is overdue, so a stall of the machine can change the order. It can also look like a delayed
-call. A scenario that fails during a measured stall is therefore repeated, and each repeat is printed. Any other failure is final.
+call. A scenario that fails during a measured stall is therefore repeated, and so is a control on Redis, which does not involve Lockgate.
+Each repeat is printed. Any other failure is final.
 """
 
 import argparse
@@ -23,6 +24,7 @@ from redis import ResponseError
 SCENARIOS_AT_ONCE = 12
 STALL_S = 0.05
 MAX_RUNS = 5
+CONTROL_TIMEOUT_S = 10
 
 
 class FinalFailure(Exception):
@@ -41,8 +43,10 @@ async def run_once(scenario, trial, timeout_s):
                 await scenario.run(trial)
         except TimeoutError:
             message = " ".join([f"timed out waiting for {trial.step} ({await trial.describe()})", *trial.errors()])
-            # After a call has timed out, rueidislock can sleep although the lock is free, on Redis too.
-            raise (Failure if trial.library.short_timeout_ms else FinalFailure)(message) from None
+            # On Redis, a library can miss the message that comes between its refusal and its sleep. After a call has timed out,
+            # rueidislock can sleep although the lock is free.
+            is_library_race = not trial.nodes or trial.library.short_timeout_ms
+            raise (Failure if is_library_race else FinalFailure)(message) from None
         except (DriverError, ResponseError) as error:
             raise Failure(f"{error} (while waiting for {trial.step})") from None
 
@@ -75,13 +79,13 @@ class Checker:
                 started = time.monotonic()
                 trial = Trial(library, self._drivers, self._deployment, route)
                 try:
-                    await run_once(scenario, trial, self._options.timeout)
+                    await run_once(scenario, trial, self._options.timeout if route.nodes else min(self._options.timeout, CONTROL_TIMEOUT_S))
                 except (FinalFailure, TooManyHolders) as failure:
                     print(f"FAILED {label} on {trial.key}: {failure}")
                     return False
                 except Failure as failure:
                     stall_s = await self._stalls.longest_s(started)
-                    is_final = stall_s < harmful_stall_s(library) or run == MAX_RUNS
+                    is_final = (route.nodes and stall_s < harmful_stall_s(library)) or run == MAX_RUNS
                     print(f"{'FAILED' if is_final else 'repeating'} {label} on {trial.key}: {failure} (longest stall: {1000 * stall_s:.0f} ms)")
                     if is_final:
                         return False
