@@ -97,7 +97,7 @@ test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky o
 	@scripts/setup-tests.sh
 	tests/run --beside-build --stress-count $(RUNS) --test-threads 8 --status-level fail
 
-lint: ## rustfmt and clippy, warnings as errors; ruff, mypy, ESLint, luacheck and php -l for other languages
+lint: ## rustfmt and clippy, warnings as errors; the usual linters and type checkers for other languages
 	@scripts/setup-rust.sh
 	@scripts/lint-scripts.sh
 	@scripts/check_structure.py

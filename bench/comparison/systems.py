@@ -34,7 +34,9 @@ def _endpoint(client: str, entries: list[servers.Target], behind: tuple[servers.
 
 
 def _start_lockgate(field: servers.Field, client: str, upstream: str) -> servers.Target:
-    return field.start_lockgate(upstream, options=("--admin", "off", *(("--fair", "*") if client == "set-nx" else ())))
+    config = field.folder / "fair.toml"
+    config.write_text('[[lock_keys]]\nmatch = "*"\nfair = true\nfair_hold = "250ms"\n')
+    return field.start_lockgate(upstream, options=("--admin", "off", *(("--config", str(config)) if client == "set-nx" else ())))
 
 
 def _lockgate(client: str, field: servers.Field, _: ExitStack) -> Endpoint:

@@ -240,6 +240,11 @@ impl MetricsSnapshot {
         for (name, help, value) in [
             ("fair_retries", "Retries of pollers that were put in order", fair.retries),
             (
+                "fair_order_given_up",
+                "Grants that passed an earlier poller, to keep the lock from standing free",
+                fair.order_given_up,
+            ),
+            (
                 "fair_over_limit",
                 "Calls left unordered because limits.fair_memory or max_queue was reached",
                 fair.over_limit,

@@ -12,7 +12,7 @@ const LEASE_MS: &str = "3600000";
 const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0";
 const EXTEND: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) end return 0";
-const DETECT: &str = "lock_keys = [{ match = '*', fair = true, fair_hold = '60s' }]\n";
+const DETECT: &str = "lock_keys = [{ match = '*', fair = true }]\n";
 const DECLARE_ALL: &str = "lock_keys = [{ match = '*', fair = true, detect = false }]\n";
 
 fn start_node(server: &RedisServer, config: &str) -> Lockgate {

@@ -407,8 +407,8 @@ settings! {
         wait: Option<Duration> = None;
         /// Serves clients that retry in the order of their first attempts, and answers first attempts at once. Excludes wait.
         fair: bool = false;
-        /// Longest delay of one retry under fair; 0s keeps the order without delaying any call.
-        fair_hold: Option<Duration> = Some(millis(250));
+        /// Longest delay of one retry under fair, for an immediate hand-over; 0s delays no call.
+        fair_hold: Option<Duration> = Some(Duration::ZERO);
         /// Treats a key as a lock only once it was used like one. Needs fair; empty means true for match = "*" only.
         detect: Option<bool> = None;
         /// Default priority: low, normal, high or critical.

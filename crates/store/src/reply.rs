@@ -38,7 +38,7 @@ impl Reply {
         if let Reply::Integer(number) = self { Ok(*number) } else { Err(unexpected_reply()) }
     }
 
-    pub(crate) fn as_array(&self) -> Result<&[Reply]> {
+    pub fn as_array(&self) -> Result<&[Reply]> {
         if let Reply::Array(elements) = self { Ok(elements) } else { Err(unexpected_reply()) }
     }
 }

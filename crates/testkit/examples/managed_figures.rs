@@ -65,7 +65,7 @@ fn main() {
     );
     for profile in Profile::selected() {
         let service = ManagedService::start(profile);
-        let nodes = service.two_nodes("[[lock_keys]]\nmatch = 'lock:*'\nfair = true\n");
+        let nodes = service.two_nodes("[[lock_keys]]\nmatch = 'lock:*'\nfair = true\nfair_hold = '250ms'\n");
         let [own, library] = [false, true].map(|is_library| median_ms(HAND_OVERS, || hand_over(&nodes, is_library)));
         let [through, direct] = [nodes.each_ref().map(Lockgate::addr), [service.addr(); 2]]
             .map(|addresses| median_ms(DRAINS, || drain(addresses)));

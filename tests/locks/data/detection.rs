@@ -60,14 +60,14 @@ fn detection_takes_over_the_present_holders_and_waiters() {
     assert_eq!(waiter.run(&set_nx("order:2", "waiter")), Reply::Nil);
     detect(&fixture.nodes, "order:1", "order:*");
     eventually("the holder is listed", || (listed_keys(&fixture.nodes[0]) == ["order:2"]).then_some(()));
-    waiter.ask_line(&set_nx("order:2", "waiter"));
+    assert_eq!(waiter.run(&set_nx("order:2", "waiter")), Reply::Nil);
     fixture.await_queued(1, "order:2", &token("waiter"));
     release(&mut holder, "order:2", "holder");
-    assert_eq!(waiter.reply(), ok());
+    assert_eq!(waiter.run(&set_nx("order:2", "waiter")), ok());
 }
 
 #[test]
-fn data_that_resembles_a_lock_is_not_detected_held_frozen_or_listed() {
+fn data_that_resembles_a_lock_is_not_detected_kept_frozen_or_listed() {
     const SWAP: &str = "if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end redis.call('set', KEYS[1], ARGV[2], 'EX', 3600) return 1";
     const PUT: &str = "redis.call('hset', KEYS[1], ARGV[1], 1) return redis.call('pexpire', KEYS[1], 3600000)";
     const REMOVE: &str = "return redis.call('hdel', KEYS[1], ARGV[1])";
@@ -78,7 +78,7 @@ fn data_that_resembles_a_lock_is_not_detected_held_frozen_or_listed() {
     for round in 0..3 {
         let (session, version, cart) =
             (format!("session:{round}"), format!("version:{round}"), format!("cart:{round}"));
-        // A retry that was held would not be answered within the test's timeout.
+
         for (key, expected) in [(&session, ok()), (&session, Reply::Nil), (&version, ok())] {
             assert_eq!(client.run(&set_nx(key, "a")), expected);
         }
@@ -86,6 +86,8 @@ fn data_that_resembles_a_lock_is_not_detected_held_frozen_or_listed() {
             assert_eq!(client.run(&set_nx(&session, "b")), Reply::Nil);
         }
         assert_eq!(client.run(&format!("DEL {session}")), Reply::Int(1));
+        // A lock would be kept for the client that has retried.
+        assert_eq!(client.run(&set_nx(&session, "c")), ok());
         for expected in [1, 0, 0] {
             assert_eq!(script(&mut client, SWAP, &[&version, &token("a"), &token("b")]), Reply::Int(expected));
         }

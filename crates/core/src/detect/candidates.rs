@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::family::Family;
 use crate::domain::{FastMap, LockKey, MonotonicTime};
-use crate::fair::{RETRY_WINDOW_MS, ScriptDigest};
+use crate::fair::{RETRY_WINDOW_MS, RefusalReply, ScriptDigest};
 use crate::hash::stable_hash;
 
 /// Beyond this number of tokens for one key, the one that was last sent longest ago is forgotten.
@@ -26,9 +26,13 @@ pub struct Attempt<C> {
     /// `None` for `SET NX`.
     pub script: Option<ScriptDigest>,
     pub first_at: MonotonicTime,
+    /// The call before the last.
+    pub previous_at: MonotonicTime,
     pub last_at: MonotonicTime,
     /// When the lease that the last call asked for ends.
     pub until: MonotonicTime,
+    /// How its script has refused it, if that was seen.
+    pub refusal: Option<RefusalReply>,
 }
 
 impl<C> Attempt<C> {
@@ -78,6 +82,12 @@ impl<C> Candidates<C> {
         Candidates { by_key: FastMap::default(), count_by_family: FastMap::default(), bytes: 0, bytes_max }
     }
 
+    /// Records the reply with which a script has refused `token`.
+    pub fn set_refusal(&mut self, key_hash: u64, token: &[u8], reply: Option<RefusalReply>) {
+        let attempts = self.by_key.get_mut(&key_hash).into_iter().flat_map(|candidate| &mut candidate.attempts);
+        attempts.filter(|attempt| *attempt.token == *token).for_each(|attempt| attempt.refusal = reply);
+    }
+
     /// Records a call. Returns how many keys had to be forgotten early to make room.
     pub fn record(&mut self, key_hash: u64, key: LockKey, family: Family, attempt: Attempt<C>) -> usize {
         let now = attempt.last_at;
@@ -88,7 +98,10 @@ impl<C> Candidates<C> {
         });
         let attempts = &mut candidate.attempts;
         if let Some(known) = attempts.iter_mut().find(|known| known.token == attempt.token) {
-            *known = Attempt { first_at: if known.is_recent(now) { known.first_at } else { now }, ..attempt };
+            let first_at = if known.is_recent(now) { known.first_at } else { now };
+            let is_retry = known.last_at.plus_ms(RETRY_INTERVAL_MIN_MS) <= now;
+            let previous_at = if is_retry { known.last_at } else { known.previous_at }.max(first_at);
+            *known = Attempt { first_at, previous_at, refusal: known.refusal, ..attempt };
             return 0;
         }
         // The first attempt is the likeliest holder.

@@ -95,7 +95,9 @@ fn record(candidates: &mut Candidates<()>, name: &str, token: &[u8], ms: u64) ->
         client: (),
         script: None,
         first_at: at(ms),
+        previous_at: at(ms),
         last_at: at(ms),
+        refusal: None,
         until: at(ms + 60_000),
     };
     candidates.record(stable_key_hash(0, name.as_bytes()), LockKey::new(0, name.as_bytes()), family(name), attempt)

@@ -1,19 +1,28 @@
-//! The logic of `fair` rules. A client that repeats a refused attempt is a *poller*, and a [`PollerQueue`] decides when its retries run.
+//! The logic of `fair` rules. A client that repeats a refused attempt is a *poller*, and a [`PollerQueue`] decides whose attempts run.
 //! They always run as the client sent them, so mutual exclusion never depends on anything here.
 
+mod budget;
 mod catalog;
+mod occupancy;
+mod poller;
 mod pollers;
 mod probe;
 mod profile;
 mod refusals;
+mod reply;
+mod rhythm;
 #[cfg(test)]
 mod tests;
+pub mod wake_channel;
 
 pub use catalog::{LeaseArg, LockScriptShape, ScriptCatalog, ScriptDigest, ScriptFacts, ScriptRole};
-pub use pollers::{HeadPoller, HoldEnd, ListedPoller, PollerQueue, ScriptHold, ScriptStep, Turn, hold_limit_ms};
+pub use occupancy::KeySize;
+pub use poller::{AwaitedPoller, ContenderId, Due, Poller, WaitStyle, hash_token};
+pub use pollers::{Contender, PollerQueue, Turn, WakeStep, delay_limit_ms};
 pub use probe::{KeyKind, KeyProbe};
 pub use profile::LibraryProfile;
-pub use refusals::{FirstAttempt, RETRY_WINDOW_MS, RecentRefusals, RefusalReply};
+pub use refusals::{FirstAttempt, RETRY_WINDOW_MS, RecentRefusals};
+pub use reply::RefusalReply;
 
 /// A longer argument is not taken for a token.
 pub const TOKEN_BYTES_MAX: usize = 1024;

@@ -7,7 +7,7 @@ use crate::detect::starts_with_uuid;
 const REDISSON_MODE_FIELD: &[u8] = b"mode";
 /// The member with which Symfony marks an exclusive lock.
 const SYMFONY_WRITE_MEMBER: &[u8] = b"__write__";
-const UUID_BYTES: usize = 36;
+pub(super) const UUID_BYTES: usize = 36;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LibraryProfile {
@@ -25,7 +25,7 @@ impl LibraryProfile {
         let mut holders = LibraryProfile::holders(key).peekable();
         key.left_ms.and(holders.peek())?;
         match key.kind {
-            KeyKind::Hash if !holders.all(is_redisson_holder) => None,
+            KeyKind::Hash if !holders.all(|holder| redisson_thread(holder).is_some()) => None,
             KeyKind::Hash if has_member(REDISSON_MODE_FIELD) => Some(LibraryProfile::RedissonReadWrite),
             KeyKind::Hash => (key.size == 1).then_some(LibraryProfile::Redisson),
             KeyKind::SortedSet => {
@@ -40,22 +40,10 @@ impl LibraryProfile {
         let members = key.members.iter().map(Vec::as_slice);
         members.filter(|member| *member != REDISSON_MODE_FIELD && *member != SYMFONY_WRITE_MEMBER)
     }
-
-    /// The channel and the message that wake the library's waiters when the lock `name` is free.
-    pub fn wake_message(self, name: &[u8]) -> Option<(Vec<u8>, &'static [u8])> {
-        let (prefix, message): (&[u8], &[u8]) = match self {
-            LibraryProfile::Redisson => (b"redisson_lock__channel:", b"0"),
-            LibraryProfile::RedissonReadWrite => (b"redisson_rwlock:", b"1"),
-            LibraryProfile::Symfony => return None,
-        };
-        // Redisson adds a hash tag unless the name has one.
-        let channel = if name.contains(&b'{') { [prefix, name].concat() } else { [prefix, b"{", name, b"}"].concat() };
-        Some((channel, message))
-    }
 }
 
-/// Whether `field` is a UUID, a colon and a thread's ID, which is a number or another UUID.
-fn is_redisson_holder(field: &[u8]) -> bool {
-    let is_thread = |id: &[u8]| id[0].is_ascii_digit() || starts_with_uuid(id);
-    starts_with_uuid(field) && matches!(&field[UUID_BYTES..], [b':', id @ ..] if !id.is_empty() && is_thread(id))
+/// What follows the UUID and the colon in a token of Redisson. It starts with the thread's ID, which is a number or another UUID.
+pub(super) fn redisson_thread(token: &[u8]) -> Option<&[u8]> {
+    let thread = token.get(UUID_BYTES..).filter(|_| starts_with_uuid(token))?.strip_prefix(b":")?;
+    (thread.first()?.is_ascii_digit() || starts_with_uuid(thread)).then_some(thread)
 }

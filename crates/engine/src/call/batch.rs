@@ -111,7 +111,9 @@ impl LockCallBatch {
             return Some(request);
         }
         let call = match request {
-            Request::SetNx(key, set_nx) if !shared.inherited_positions.has_entries() => {
+            Request::SetNx(key, set_nx)
+                if !shared.inherited_positions.has_entries() && set_nx.contender().is_none() =>
+            {
                 match self.enter_fast_path(shared, user, &key, set_nx::build_request(shared, &key, &set_nx, true)) {
                     Some(first) => {
                         BatchedCall { key, is_rule_key: true, command: BatchedCommand::SetNx(set_nx, first) }

@@ -17,7 +17,7 @@ use super::LockComponents;
 use super::queue_driver::{QueuePanicGuard, empty_grant_input};
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::fair::force_fair_key;
+use crate::fair::{force_fair_key, record_key_size};
 use crate::history::{HistoryEvent, HistoryKind};
 use crate::hold_id::HoldId;
 use crate::holds::HoldEndEvidence;
@@ -26,6 +26,7 @@ use crate::reply::{CallResult, LockReply, integer};
 use crate::shared::NodeContext;
 use crate::tasks::DetachOnDrop;
 use crate::value::parse_fence;
+use lockgate_core::fair::KeySize;
 
 /// The one-way RPC that reports an owner's release and its upstream time (Unix µs). Peers end that owner's earlier calls on the key.
 const RPC_LOCK_RELEASED: &str = "released";
@@ -90,7 +91,11 @@ pub async fn force<C: Caller>(path: &Arc<LockComponents>, ctx: &RequestContext<C
     {
         return Ok(reply);
     }
+    let sent_at = path.shared.now();
     let (outcome, taken) = end_hold(path, ctx, key.clone(), None, None).await?;
+    if outcome == HolderOutcome::Applied && path.shared.fair.has_keys() {
+        record_key_size(&path.shared, &key, KeySize::ABSENT, sent_at);
+    }
     for value in taken {
         let fence = parse_fence(&value).map_or(0, |fence| fence.0);
         let (owner, by, user) = (owner_of(&value).escape_ascii(), ctx.session_id, ctx.user.escape_ascii());

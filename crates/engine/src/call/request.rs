@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use lockgate_core::domain::{Db, LockKey, PriorityLevel, Resp, SetNxExpiry};
+use lockgate_core::fair::Contender;
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_resp::commands::set_nx::{LockScriptReply, SetNxSyntax};
 use lockgate_resp::protocol::frame;
@@ -28,8 +29,13 @@ impl Request {
     pub fn may_wait(&self) -> bool {
         match self {
             Request::Lock(_, command) => command.may_wait(),
-            Request::SetNx(_, set_nx) => set_nx.wait_ms > 0 || set_nx.fair_role == Some(FairRole::Retry),
+            Request::SetNx(_, set_nx) => set_nx.wait_ms > 0,
         }
+    }
+
+    /// Whether the call reads its key before it may write, so that later commands must not be sent yet.
+    pub fn reads_first(&self) -> bool {
+        matches!(self, Request::SetNx(_, set_nx) if set_nx.contender().is_some() && !set_nx.is_retry())
     }
 }
 
@@ -50,14 +56,28 @@ pub struct SetNxRequest {
     pub ticket_ms: u64,
     /// Overrides the global limit on the key's waiters on this node.
     pub max_waiters: Option<u64>,
-    /// `None` unless the rule is `fair`. For a retry, `wait_ms` is the limit of its hold.
+    /// `None` unless the rule is `fair`. For a retry, `wait_ms` is the limit of its delay.
     pub fair_role: Option<FairRole>,
+    /// The call is a retry, and its connection has sent a command such as `BLPOP` since the last.
+    pub follows_blocking_command: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub enum FairRole {
-    FirstAttempt,
-    Retry,
+    /// A first attempt that no poller is ahead of.
+    Unopposed,
+    /// A retry, or a first attempt behind a poller.
+    Contender(Box<Contender>),
+}
+
+impl SetNxRequest {
+    pub fn contender(&self) -> Option<&Contender> {
+        if let Some(FairRole::Contender(contender)) = &self.fair_role { Some(contender) } else { None }
+    }
+
+    pub fn is_retry(&self) -> bool {
+        self.contender().is_some_and(|contender| contender.first_attempt.is_some())
+    }
 }
 
 /// Whether a `SET NX` set its key.

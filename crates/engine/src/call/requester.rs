@@ -17,13 +17,8 @@ pub trait Requester {
         None
     }
 
-    /// Whether the connection has sent a blocking command since its last retry, so that its client may retry only when a release wakes it.
-    fn follows_blocking_command(&self) -> bool {
-        false
-    }
-
-    /// Whether the call is the retry of a poller under a `fair` rule.
-    fn is_held_retry(&self) -> bool {
+    /// Whether the call is a poller's retry that `fair_hold` delays.
+    fn is_delayed_retry(&self) -> bool {
         false
     }
 

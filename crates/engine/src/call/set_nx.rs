@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
-use lockgate_core::fair::{HoldEnd, hold_limit_ms};
+use lockgate_core::fair::{ContenderId, Turn, delay_limit_ms};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Grant, MIN_UNIQUE_SET_NX_BYTES, Principal, ValueSpec};
 use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
@@ -24,7 +24,7 @@ use super::{LockComponents, admission};
 use crate::context::RequestContext;
 use crate::detection::on_lock_attempt;
 use crate::error::{LockError, is_permission_error};
-use crate::fair::{HeldRetry, record_granted_attempt, record_refused_attempt};
+use crate::fair::{record_granted_attempt, record_refused_attempt};
 use crate::freeze::ensure_not_frozen;
 use crate::settings::LockKeyRule;
 use crate::shared::NodeContext;
@@ -70,14 +70,30 @@ pub fn set_nx_from_rule(shared: &NodeContext, key: &LockKey, rule: &LockKeyRule,
     let (priority, ticket_ms, max_waiters) =
         (rule.default_priority.unwrap_or_default(), rule.poller_reservation_ms, rule.max_waiters);
     let (value, command_form, rule_pattern) = (args.value.into(), args.syntax, rule.name.clone());
-    let (fair_role, wait_ms) = match rule.fair_hold_ms {
-        None => (None, wait_ms),
-        Some(hold_ms) if fair.is_retry(key.cached_hash(), args.value) => {
-            (Some(FairRole::Retry), settings.cap_wait_ms(hold_limit_ms(hold_ms, set_nx_lease_ms(lease, latest_ms))))
-        }
-        Some(_) => (Some(FairRole::FirstAttempt), 0),
+    let mut set_nx = SetNxRequest {
+        value,
+        lease,
+        command_form,
+        rule_pattern,
+        wait_ms,
+        priority,
+        ticket_ms,
+        max_waiters,
+        fair_role: None,
+        follows_blocking_command: false,
     };
-    SetNxRequest { value, lease, command_form, rule_pattern, wait_ms, priority, ticket_ms, max_waiters, fair_role }
+    if let Some(hold_ms) = rule.fair_hold_ms {
+        let found =
+            fair.find_contender(key.cached_hash(), args.value, || ContenderId::new(args.value, None), || clock.now());
+        let found = found.filter(|(contender, turn)| contender.first_attempt.is_some() || *turn != Turn::First);
+        set_nx.fair_role =
+            Some(found.map_or(FairRole::Unopposed, |(contender, _)| FairRole::Contender(contender.into())));
+        set_nx.wait_ms = match set_nx.is_retry() {
+            true => settings.cap_wait_ms(delay_limit_ms(hold_ms, set_nx_lease_ms(lease, latest_ms))),
+            false => 0,
+        };
+    }
+    set_nx
 }
 
 /// Builds the wait queue's request for a `SET NX`. If `may_queue` is false, the request neither waits nor keeps a queue position.
@@ -130,36 +146,27 @@ impl<C: Caller> SetNxCall<'_, C> {
             arrived_at,
             is_counted_after_reply: false,
         });
-        let is_retry = set_nx.fair_role == Some(FairRole::Retry) && matches!(stage, CallStage::Admitted);
-        let retry = is_retry.then(|| self.begin_retry().map(Box::new)).flatten();
-        let first_attempt_at = retry.as_ref().map(|retry| retry.first_attempt.at);
-        let mut result = self.run_with_retries(stage, retry, requester).await;
+        let mut result = self.run_with_retries(stage, requester).await;
         if matches!(result, Ok(false)) && self.components.shared.store.freezes().is_frozen(self.key) {
             result = Box::pin(self.answer_while_frozen()).await;
         }
-        if is_retry {
-            tracker.count_as_retry(first_attempt_at.filter(|_| matches!(result, Ok(true))));
+        if let Some(first_attempt) = set_nx.contender().and_then(|contender| contender.first_attempt) {
+            tracker.count_as_retry(matches!(result, Ok(true)).then_some(first_attempt.at));
         }
         tracker.finish_set_nx(&result, set_nx.lease, clock.now());
         result
     }
 
     /// Runs the call, and falls back to a plain `SET NX` if it cannot be queued. If the upstream was unreachable, retries once it recovers.
-    async fn run_with_retries(
-        &self,
-        stage: CallStage<C>,
-        retry: Option<Box<HeldRetry<'_>>>,
-        requester: &dyn Requester,
-    ) -> SetNxResult {
+    async fn run_with_retries(&self, stage: CallStage<C>, requester: &dyn Requester) -> SetNxResult {
         let mut result = match stage {
             CallStage::Refused(error) => return Err(*error),
             // Send the plain SETNX, so that the client gets the upstream's own permission error.
             CallStage::Admitted if self.lacks_setnx_permission().await => {
-                retry.into_iter().for_each(|retry| retry.end(HoldEnd::NotAPoller));
                 return Box::pin(self.send_without_script()).await;
             }
-            CallStage::Admitted => match retry {
-                Some(retry) => Box::pin(self.run_retry(*retry, requester)).await,
+            CallStage::Admitted => match self.set_nx.contender() {
+                Some(contender) => Box::pin(self.run_in_turn(*contender, requester)).await,
                 None => self.acquire_or_wait(requester, requester.check_self_deadlock()).await,
             },
             CallStage::Attempted(suspended) => {
@@ -211,19 +218,8 @@ impl<C: Caller> SetNxCall<'_, C> {
         own_holds: Option<LocalBoxFuture<'_, bool>>,
     ) -> SetNxResult {
         let mut wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None };
-        if let Some(role) = self.set_nx.fair_role {
-            let result = self.enter_queue(false, &wait).await;
-            // A call that was taken for a retry too late is a first attempt.
-            if let (FairRole::Retry, Ok(false)) = (role, &result) {
-                record_refused_attempt(
-                    &self.components.shared,
-                    self.key,
-                    &self.set_nx.value,
-                    self.components.shared.now(),
-                    None,
-                );
-            }
-            return result;
+        if self.set_nx.fair_role.is_some() {
+            return self.enter_queue(false, &wait).await;
         }
         if self.set_nx.wait_ms == 0 {
             return self.enter_queue(true, &wait).await;
@@ -276,12 +272,12 @@ impl<C: Caller> SetNxCall<'_, C> {
         match answer {
             AcquireResult::Granted { .. } => {
                 components.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
-                if set_nx.fair_role == Some(FairRole::FirstAttempt) {
-                    record_granted_attempt(&components.shared, key, now);
+                if matches!(set_nx.fair_role, Some(FairRole::Unopposed)) {
+                    record_granted_attempt(&components.shared, key, &set_nx.value, now);
                 }
                 Ok(true)
             }
-            AcquireResult::NotGranted if set_nx.fair_role == Some(FairRole::FirstAttempt) => {
+            AcquireResult::NotGranted if matches!(set_nx.fair_role, Some(FairRole::Unopposed)) => {
                 record_refused_attempt(&components.shared, key, &set_nx.value, now, None);
                 Ok(false)
             }

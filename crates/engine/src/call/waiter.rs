@@ -69,7 +69,7 @@ pub async fn wait_in_queue<C: Caller>(
             limit_error = Some(Box::new(LockError::WaiterMemoryFull));
         }
         let mut waiter = WaiterGuard::new(path, key, request, &wait.ctx.service_link);
-        (waiter.notify, waiter.is_held_retry) = (entered.notify, wait.requester.is_held_retry());
+        (waiter.notify, waiter.is_delayed_retry) = (entered.notify, wait.requester.is_delayed_retry());
         waiter.apply_effects(Some(entered.effects));
         waiter
     };
@@ -105,7 +105,7 @@ pub struct WaiterGuard<C: Caller> {
     /// The call's entry in the wait-for graph, while it waits.
     wait_graph_entry: Option<WaitGraphGuard>,
     /// A held retry ends by itself within moments, so it is part of no deadlock, and each of them is not a new wait.
-    is_held_retry: bool,
+    is_delayed_retry: bool,
     /// The position to which the call returns if its grant cannot be confirmed. Its `arrival_us` is 0 until the upstream has reported it.
     position: QueuePosition,
 }
@@ -152,7 +152,7 @@ impl<C: Caller> WaiterGuard<C> {
             is_answered,
             undelivered_grant,
             wait_graph_entry,
-            is_held_retry: false,
+            is_delayed_retry: false,
             position,
         }
     }
@@ -195,7 +195,7 @@ impl<C: Caller> WaiterGuard<C> {
         let (LockComponents { shared, deadlocks, .. }, request, key) = (&*self.components, &self.request, &self.key);
         if self.wait_graph_entry.is_some() {
             deadlocks.on_holder_observed(key, holder_value.as_deref());
-        } else if request.may_wait && !self.is_held_retry {
+        } else if request.may_wait && !self.is_delayed_retry {
             let kind = LockEventKind::Queued { level: request.priority };
             shared.stats.emit_event(kind, key, request.value_spec.display_owner(), None);
             self.wait_graph_entry =

@@ -40,8 +40,7 @@ pub(super) fn adopt_family(shared: &NodeContext, family: Family) {
     let now = shared.now();
     for CandidateKey { key, attempts, .. } in &keys {
         for attempt in attempts.iter().filter(|attempt| attempt.is_recent(now)) {
-            let retried_at = attempt.has_retried().then_some(attempt.last_at);
-            record_waiter(shared, key, (&attempt.token, &attempt.client), attempt.first_at, retried_at);
+            record_waiter(shared, key, attempt);
         }
     }
     if !keys.is_empty() {
@@ -130,7 +129,7 @@ async fn read_holders(
 pub(super) fn record_holder(shared: &NodeContext, key: &LockKey, attempt: &TakeAttempt, probe: &KeyProbe) {
     if is_enforced(shared, key) {
         remove_poller(shared, key, &attempt.token);
-        record_script_holder(shared, key, (&attempt.token, &attempt.client), attempt.last_at, probe);
+        record_script_holder(shared, key, (&attempt.token, &attempt.client), (attempt.last_at, None), probe);
     }
 }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use lockgate_core::detect::{Evidence, Family, KeyScope, StoredFamily, to_family_glob};
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::fair::{KeyProbe, LeaseArg, LibraryProfile, LockScriptShape, ScriptDigest, ScriptRole, is_token};
+use lockgate_core::fair::{
+    KeyProbe, LeaseArg, LibraryProfile, LockScriptShape, RefusalReply, ScriptDigest, ScriptRole, is_token,
+};
 use lockgate_core::hash::{stable_hash, stable_key_hash};
 use lockgate_telemetry::events::EventClient;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
@@ -51,7 +53,16 @@ impl LearningCall<'_> {
     }
 
     fn to_attempt(&self, token: Arc<[u8]>, script: Option<ScriptDigest>, until: MonotonicTime) -> TakeAttempt {
-        TakeAttempt { token, client: self.client.clone(), script, first_at: self.sent_at, last_at: self.sent_at, until }
+        TakeAttempt {
+            token,
+            client: self.client.clone(),
+            script,
+            first_at: self.sent_at,
+            previous_at: self.sent_at,
+            last_at: self.sent_at,
+            until,
+            refusal: None,
+        }
     }
 
     /// Learns from the reads around the call. `tokens` are its possible tokens and `numbers` its possible leases, with their indexes in
@@ -62,6 +73,7 @@ impl LearningCall<'_> {
         tokens: &[(u8, Arc<[u8]>)],
         numbers: Option<&[(u8, u64)]>,
         (before, after): (&KeyProbe, &KeyProbe),
+        reply: &[u8],
     ) {
         let role = self.shared.fair.script_role(&digest);
         // Only a rule can make a key without an expiry a lock.
@@ -74,8 +86,12 @@ impl LearningCall<'_> {
                         LockScriptShape { token_arg: *token_arg, lease: LeaseArg::infer(numbers, after.left_ms) };
                     return self.on_taken(digest, shape, token, after);
                 }
-                (Some(Evidence::Refused), _, Some((ScriptRole::Adds, shape))) if is_own_token => {
-                    self.shared.fair.learn_script(digest, ScriptRole::Excludes, shape);
+                (Some(Evidence::Refused), _, Some((role, shape))) if is_own_token => {
+                    let key_hash = stable_key_hash(self.key.db, &self.key.name);
+                    self.shared.detection.shard(key_hash).set_refusal(key_hash, token, RefusalReply::parse(reply));
+                    if role == ScriptRole::Adds {
+                        self.shared.fair.learn_script(digest, ScriptRole::Excludes, shape);
+                    }
                 }
                 (Some(evidence @ (Evidence::Released | Evidence::Extended)), ..) if expires(before) => {
                     let used = TokenUse {

@@ -1,126 +1,167 @@
-//! Records the outcome of a lock script, and the holds that scripts begin and end.
+//! One attempt to take a key of a fair rule that may depend on its pollers, from its arrival to its outcome.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use super::keys::{inspect_fair_key, record_refused_attempt, update_fair_key};
-use super::table::{KeyState, StoredToken};
-use crate::history::{HistoryEvent, HistoryKind};
-use crate::hold_id::HoldId;
-use crate::shared::NodeContext;
-use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::fair::{KeyProbe, RefusalReply};
+use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel};
+use lockgate_core::fair::{Contender, KeySize, RefusalReply, Turn};
 use lockgate_telemetry::events::EventClient;
+use tokio::sync::Notify;
 
-/// The holders of one key whose clients are kept.
-const HOLDER_TOKENS_MAX: usize = 256;
-/// How long a token in a key without an expiry is kept.
-const TOKEN_KEPT_MS: u64 = 3_600_000;
+use super::key_state::{Contention, KeyState, PollerClient};
+use super::keys::{record_refused_attempt, update_fair_key_as};
+use super::messages::KeyEvent;
+use super::peers::has_lock_waiters;
+use crate::shared::NodeContext;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AttemptKind {
-    First,
-    /// The poller's first attempt was at `since`.
-    Retry {
-        since: MonotonicTime,
-    },
+#[derive(Debug, Clone, Copy)]
+pub enum Outcome {
+    /// The key has this size afterwards.
+    Granted(KeySize),
+    /// The upstream has refused it, or would have. The read of this size was sent at `read_at`.
+    Refused { size: KeySize, read_at: MonotonicTime },
+    /// Lockgate has refused it, because an earlier poller is due.
+    NotItsTurn,
+    /// It has failed or was cancelled, which says nothing about the lock.
+    Unknown,
+    /// It came from the lock's holder.
     ByHolder,
 }
 
-/// A call of a lock script.
 pub struct Attempt<'a> {
+    pub shared: &'a NodeContext,
     pub key: &'a LockKey,
     pub token: &'a Arc<[u8]>,
     pub client: &'a Arc<EventClient>,
-    pub kind: AttemptKind,
-    pub sent_at: MonotonicTime,
+    pub contender: Contender,
+    pub priority: PriorityLevel,
+    /// Overrides `max_queue`.
+    pub pollers_max: Option<u64>,
+    /// The client has slept in a blocking command. Only a release wakes it from there, and the server chooses whom that wakes.
+    pub follows_blocking_command: bool,
+    /// When it arrived. `None` once its sleep is recorded.
+    pub arrived_at: Option<MonotonicTime>,
+    /// Notified when its turn may have changed, while it is delayed.
+    pub turn_changed: Option<Arc<Notify>>,
 }
 
 impl Attempt<'_> {
-    /// `after` is a read that followed the call, and `has_token` says whether it found the call's token. `reply` is the script's.
-    pub fn record(&self, shared: &NodeContext, after: &KeyProbe, has_token: bool, reply: Option<RefusalReply>) {
-        if has_token {
-            return update_fair_key(shared, self.key, |state| self.record_grant(shared, state, after, shared.now()));
-        }
-        if after.size > 0 {
-            if self.kind == AttemptKind::First {
-                record_refused_attempt(shared, self.key, self.token, self.sent_at, Some((reply, after.size)));
-            }
-            inspect_fair_key(shared, self.key, |state| {
-                state.queue.on_refusal(after.size, self.sent_at);
-                state.queue.set_refusal_reply(self.token, reply);
-            });
+    pub fn is_retry(&self) -> bool {
+        self.contender.first_attempt.is_some()
+    }
+
+    pub fn turn(&self) -> Turn {
+        match self.read(|contention| contention.queue.turn(&self.contender, self.shared.now())) {
+            None => Turn::First,
+            Some(Turn::Behind { .. }) if self.follows_blocking_command => Turn::Passes,
+            Some(turn) => turn,
         }
     }
 
-    fn record_grant(&self, shared: &NodeContext, state: &mut KeyState, after: &KeyProbe, granted_at: MonotonicTime) {
-        let now = shared.now();
-        if self.kind == AttemptKind::First && state.queue.is_free() {
-            state.queue.on_grant(now);
-            state.has_new_grant = true;
+    pub(super) fn read<T>(&self, read: impl FnOnce(&Contention) -> T) -> Option<T> {
+        self.shared.fair.read_contention(self.key.cached_hash(), read)
+    }
+
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut KeyState) -> T) -> T {
+        update_fair_key_as(self.shared, self.key, self.turn_changed.as_ref(), change)
+    }
+
+    /// Records that a read, sent at `sent_at`, has found the key with this size.
+    pub fn on_read(&self, size: KeySize, sent_at: MonotonicTime) {
+        self.update(|state| {
+            state.queue().map(|queue| queue.on_read(Some(size), sent_at, self.shared.now()));
+        });
+    }
+
+    /// Makes a poller of a retry's client, unless there is no room for it. Returns how long it has slept, the first time.
+    pub(super) fn enter(&mut self, state: &mut KeyState) -> Option<u64> {
+        let first_attempt = self.contender.first_attempt?;
+        let arrived_at = self.arrived_at.take()?;
+        let (table, id) = (&self.shared.fair, self.contender.id);
+        table.retries.fetch_add(1, Ordering::Relaxed);
+        let client = PollerClient {
+            client: self.client.clone(),
+            priority: self.priority,
+            turn_changed: self.turn_changed.clone(),
+        };
+        if state.queue().is_none_or(|queue| queue.get(id.token_hash).is_none()) {
+            let pollers_max = self.pollers_max.unwrap_or(self.shared.settings.max_queue);
+            state.add_poller(self.shared, (self.token, id), first_attempt, client.clone(), pollers_max)?;
         }
-        let until = token_expiry(after, now);
-        if let Some(stored) = state.tokens.iter_mut().find(|stored| stored.token == *self.token) {
-            stored.until = until;
+        Some(state.queue()?.on_retry(id, client, arrived_at))
+    }
+
+    /// Like [`Self::update`], after [`Self::enter`], whose result `change` gets.
+    pub(super) fn enter_and_update<T>(&mut self, change: impl FnOnce(&mut KeyState, Option<u64>) -> T) -> T {
+        if self.arrived_at.is_some() && self.is_retry() && !self.contender.has_retried {
+            self.shared.fair.remove_refusal(self.key.cached_hash(), self.token);
+        }
+        let own = self.turn_changed.clone();
+        update_fair_key_as(self.shared, self.key, own.as_ref(), |state| {
+            let slept_us = self.enter(state);
+            change(state, slept_us)
+        })
+    }
+
+    /// For how many ms the key's wait queue is to keep this poller's position if it is refused. `LOCK.*` waiters get a lock as soon as it
+    /// is released, so beside them a poller would never find it free.
+    pub fn reservation_ms(&mut self) -> u64 {
+        let (shared, token_hash) = (self.shared, self.contender.id.token_hash);
+        let has_peer_waiters = self.read(|contention| shared.now() < contention.peer_waiters_until) == Some(true);
+        if !has_peer_waiters && !has_lock_waiters(shared, self.key) {
+            return 0;
+        }
+        self.enter_and_update(|state, _| state.queue()?.reservation_ms(token_hash)).unwrap_or(0)
+    }
+
+    /// Records that the lock is reserved for the poller, which has just been refused.
+    pub fn on_reserved(&self) {
+        self.update(|state| state.queue().map(|queue| queue.on_reserved()));
+    }
+
+    /// `reply` is a script's refusal.
+    pub fn finish(&mut self, outcome: Outcome, reply: Option<RefusalReply>) {
+        let Attempt { shared, key, contender, follows_blocking_command, .. } = *self;
+        let (id, now) = (contender.id, shared.now());
+        let is_refused = matches!(outcome, Outcome::Refused { .. } | Outcome::NotItsTurn);
+        if is_refused && !self.is_retry() {
+            record_refused_attempt(shared, key, self.token, self.arrived_at.unwrap_or(now), reply);
+        }
+        if !self.is_retry() && self.read(|_| ()).is_none() {
             return;
         }
-        // Earlier holders may have been released through another node.
-        let others_max = (after.size as usize).clamp(1, HOLDER_TOKENS_MAX) - 1;
-        state.tokens.drain(..state.tokens.len().saturating_sub(others_max));
-        let stored =
-            StoredToken { token: self.token.clone(), client: self.client.clone(), stored_at: granted_at, until };
-        let waited_us = if let AttemptKind::Retry { since } = self.kind { Some(now.micros_since(since)) } else { None };
-        record_acquired(shared, self.key, &stored, waited_us);
-        if shared.fair.reserve_room() {
-            state.tokens.push(stored);
-        }
+        self.enter_and_update(|state, _| {
+            let Some(contention) = &mut state.contention else { return };
+            if let Some(reply) = reply.filter(|_| contender.first_attempt.is_some()) {
+                contention.set_refusal_reply(id.script, reply);
+            }
+            let queue = &mut contention.queue;
+            match outcome {
+                Outcome::Granted(size) => contention.on_grant(&shared.fair, &contender, size, now),
+                // It waits for something else, such as another key.
+                Outcome::Refused { size: KeySize::ABSENT, .. } => queue.on_sleep(id.token_hash, true, now),
+                Outcome::Refused { size, read_at } => {
+                    queue.on_upstream_refusal(id.script, size, read_at, now);
+                    queue.on_sleep(id.token_hash, follows_blocking_command, now);
+                    contention.event = (!queue.is_free()).then_some(KeyEvent::SeenHeld);
+                }
+                Outcome::NotItsTurn => {
+                    queue.on_kept_from(&contender, now);
+                    queue.on_sleep(id.token_hash, false, now);
+                }
+                Outcome::Unknown => queue.on_sleep(id.token_hash, follows_blocking_command, now),
+                Outcome::ByHolder => queue.remove(id.token_hash),
+            }
+        });
+        self.turn_changed = None;
     }
 }
 
-/// Records a holder whose script ran at `granted_at`, before it was known to take a lock. `probe` has found its token.
-pub fn record_script_holder(
-    shared: &NodeContext,
-    key: &LockKey,
-    (token, client): (&Arc<[u8]>, &Arc<EventClient>),
-    granted_at: MonotonicTime,
-    probe: &KeyProbe,
-) {
-    let attempt = Attempt { key, token, client, kind: AttemptKind::First, sent_at: granted_at };
-    update_fair_key(shared, key, |state| attempt.record_grant(shared, state, probe, granted_at));
-}
-
-/// Records a hold that has ended before its script was known to take a lock.
-pub fn record_script_hold(
-    shared: &NodeContext,
-    key: &LockKey,
-    (token, client): (&Arc<[u8]>, &Arc<EventClient>),
-    granted_at: MonotonicTime,
-    (released_by, released_at): (&EventClient, MonotonicTime),
-) {
-    let stored =
-        StoredToken { token: token.clone(), client: client.clone(), stored_at: granted_at, until: released_at };
-    record_acquired(shared, key, &stored, None);
-    record_released(shared, key, &stored, released_by, released_at);
-}
-
-fn record_acquired(shared: &NodeContext, key: &LockKey, stored: &StoredToken, waited_us: Option<u64>) {
-    let event = HistoryEvent::new(HistoryKind::Acquired, &stored.token, stored.stored_at);
-    let (hold, client) = (Some(HoldId::from_set_nx_value(&stored.token)), Some(&stored.client.label));
-    shared.holds.history.record(key, &HistoryEvent { hold, client, elapsed_us: waited_us, ..event });
-}
-
-pub(super) fn record_released(
-    shared: &NodeContext,
-    key: &LockKey,
-    stored: &StoredToken,
-    by: &EventClient,
-    at: MonotonicTime,
-) {
-    let (hold, elapsed_us) = (Some(HoldId::from_set_nx_value(&stored.token)), Some(at.micros_since(stored.stored_at)));
-    let event = HistoryEvent::new(HistoryKind::Released, &stored.token, at);
-    shared.holds.history.record(key, &HistoryEvent { hold, client: Some(&by.label), elapsed_us, ..event });
-}
-
-/// Until when a token is kept that was read in `key` at `now`.
-pub fn token_expiry(key: &KeyProbe, now: MonotonicTime) -> MonotonicTime {
-    now.plus_ms(key.left_ms.unwrap_or(TOKEN_KEPT_MS))
+/// A delayed retry is dropped when its client disconnects. The poller keeps its position.
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if self.turn_changed.is_some() {
+            self.finish(Outcome::Unknown, None);
+        }
+    }
 }

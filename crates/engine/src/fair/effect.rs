@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::fair::KeyProbe;
+use lockgate_core::fair::{KeyProbe, KeySize};
 use lockgate_telemetry::events::EventClient;
 
-use super::attempt::{record_released, token_expiry};
+use super::key_state::KeyState;
 use super::keys::update_fair_key;
-use super::messages::announce_size;
+use super::messages::RPC_KEY_SIZE;
+use super::script_holds::{record_released, token_expiry};
+use crate::peers::{RpcRequest, encode_number};
 use crate::shared::NodeContext;
 
 /// `after` is a read of the command's `tokens` that followed it. Returns whether the command has ended the hold of a lock script.
@@ -21,7 +23,7 @@ pub fn apply_write(
 ) -> bool {
     let now = shared.now();
     let mut has_released = false;
-    let has_peer_pollers = update_fair_key(shared, key, |state| {
+    update_fair_key(shared, key, |state| {
         state.tokens.retain_mut(|stored| {
             let at = tokens.iter().position(|token| *token == stored.token);
             // A grant that was recorded after the command was sent may have come after the read too.
@@ -35,11 +37,27 @@ pub fn apply_write(
             }
             false
         });
-        state.queue.on_size_read(after.size, sent_at, now);
-        state.queue.has_peer_pollers()
+        apply_size(shared, state, after.into(), sent_at);
     });
-    if has_peer_pollers {
-        announce_size(shared, key, after.size);
-    }
     has_released
+}
+
+/// Records that a command of Lockgate's own, sent at `sent_at`, has left `key` with this size.
+pub fn record_key_size(shared: &NodeContext, key: &LockKey, size: KeySize, sent_at: MonotonicTime) {
+    update_fair_key(shared, key, |state| {
+        state.tokens.retain(|stored| size.members > 0 || stored.stored_at > sent_at);
+        apply_size(shared, state, size, sent_at);
+    });
+}
+
+fn apply_size(shared: &NodeContext, state: &mut KeyState, size: KeySize, sent_at: MonotonicTime) {
+    let Some(queue) = state.queue() else { return };
+    let (members, was_free) = (queue.key_members(), queue.is_free());
+    queue.on_read(Some(size), sent_at, shared.now());
+    let is_news = queue.is_free() && (!was_free || queue.key_members() != members);
+    if is_news && !shared.membership.is_alone() {
+        let hold_us = shared.now().micros_since(queue.held_since());
+        let args = [size.members.into(), size.is_collection.into(), hold_us].map(encode_number);
+        shared.rpc.broadcast(&RpcRequest::for_key(RPC_KEY_SIZE, &state.key, args));
+    }
 }

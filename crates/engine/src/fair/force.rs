@@ -1,19 +1,25 @@
 //! `LOCK.FORCE` on the keys of `fair` rules, where a key can be data or a library's hash or sorted set.
 
+use futures_util::future::join_all;
 use lockgate_core::domain::LockKey;
+use lockgate_core::fair::wake_channel::{MessageLibrary, fair_lock_channel, fair_lock_queue};
+use lockgate_core::fair::{KeySize, LibraryProfile};
 use lockgate_store::StoreError;
 use lockgate_store::plain::call;
 use lockgate_store::reply::Reply;
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::Caller;
 
-use super::keys::update_fair_key;
+use super::effect::record_key_size;
 use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::query::holders::{HolderQuery, find_holders};
 use crate::query::library_locks::{CollectionLock, is_string_lock, read_collection_lock};
 use crate::reply::LockReply;
 use crate::shared::NodeContext;
+
+/// The index of the last waiter for Redisson's fair lock that is woken. Its script drops those that are gone.
+const LAST_WOKEN_WAITER: &[u8] = b"15";
 
 /// Frees a hash or sorted set, and refuses data. Returns `None` for a string lock or a free key, which the release script handles.
 pub async fn force_fair_key<C: Caller>(
@@ -47,13 +53,25 @@ pub async fn force_fair_key<C: Caller>(
     tracing::warn!(%key, %owner, by, %user, "a lock was taken from its holder (LOCK.FORCE)");
     let (kind, now) = (LockEventKind::Forced { held_us: None }, shared.now());
     shared.stats.emit_client_event(Some(&ctx.client), kind, key, &held.value, None, now);
-    update_fair_key(shared, key, |state| {
-        state.tokens.clear();
-        state.queue.on_size_read(0, now, now);
-    });
-    if let Some((channel, message)) = profile.wake_message(&key.name) {
-        // Without the message, the library's waiters wake when the lease would have ended.
-        let _ = call(&ctx.client_link, &[b"PUBLISH", &channel, message]).await;
+    record_key_size(shared, key, KeySize::ABSENT, now);
+    if profile != LibraryProfile::Symfony {
+        wake_redisson_waiters(&ctx.client_link, &key.name).await;
     }
     Ok(Some(LockReply::Integer(1)))
+}
+
+/// Sends the messages of Redisson's `forceUnlock()`, also to waiters that bypass Lockgate. If that fails, they wake when the lease would
+/// have ended.
+async fn wake_redisson_waiters(caller: &impl Caller, name: &[u8]) {
+    let queue = call(caller, &[b"LRANGE", &fair_lock_queue(name), b"0", LAST_WOKEN_WAITER]).await;
+    let queued = queue.iter().flat_map(|queue| queue.as_array().unwrap_or_default());
+    let own_channel =
+        |token: &Reply| if let Reply::Text(token) = token { Some(fair_lock_channel(name, token)) } else { None };
+    let shared_channels = MessageLibrary::Redisson.channels(name).into_iter().map(|channel| channel.name);
+    let publish = async |channel: Vec<u8>| {
+        // Readers have to be woken together, and otherwise one thread of each process is enough.
+        let message = if channel.starts_with(b"redisson_rwlock") { b"1" } else { b"0" };
+        call(caller, &[b"PUBLISH", &channel, message]).await
+    };
+    join_all(shared_channels.chain(queued.filter_map(own_channel)).map(publish)).await;
 }

@@ -1,23 +1,26 @@
-//! Runs the decisions of [`lockgate_core::fair`] for all workers. `table` has the state and `keys` changes it, `retry` holds a poller's retry,
-//! `effect` applies what a forwarded command has done, and `script_retry` runs the retry of a lock script. That of a `SET NX` is in
-//! `call::retry`.
+//! Runs the decisions of [`lockgate_core::fair`] for all workers. `table` has the state, and `keys` changes it. An `attempt` finds its turn
+//! and records its outcome, for `script_call` here and for a `SET NX` in `call::fair_set_nx`. `effect` applies what other commands have done.
 
 mod attempt;
+mod delay;
 mod effect;
 mod force;
+mod key_state;
 mod keys;
 mod messages;
 mod peers;
-mod retry;
-mod script_retry;
+mod script_call;
+mod script_holds;
 mod table;
+mod wake_up;
 
-pub use attempt::{Attempt, AttemptKind, record_script_hold, record_script_holder, token_expiry};
-pub use effect::apply_write;
+pub use attempt::{Attempt, Outcome};
+pub use delay::Delay;
+pub use effect::{apply_write, record_key_size};
 pub use force::force_fair_key;
 pub use keys::{record_granted_attempt, record_refused_attempt, record_waiter, remove_poller, sweep_fair_table};
 pub use messages::announce_lock_script;
 pub use peers::answer_peer_rpc;
-pub use retry::HeldRetry;
-pub use script_retry::LockScriptCall;
+pub use script_call::{LockScriptCall, ScriptAttempt};
+pub use script_holds::{record_script_hold, record_script_holder, token_expiry};
 pub use table::{FairStatus, FairTable};

@@ -1,28 +1,43 @@
 //! Applies the peers' messages about pollers and scripts.
 
 use super::keys::update_fair_key;
-use super::messages::{HeadMessage, RPC_FIRST_POLLER, RPC_KEY_SIZE, RPC_LOCK_SCRIPT, decode_lock_script};
+use super::messages::{
+    HeadMessage, KeyEvent, RPC_FIRST_POLLER, RPC_KEY_SIZE, RPC_LOCK_SCRIPT, RPC_LOCK_WAITERS, decode_lock_script,
+};
 use crate::peers::{RpcArgs, RpcOrigin, RpcRequest};
 use crate::shared::NodeContext;
-use lockgate_core::fair::ScriptRole;
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::fair::{KeySize, ScriptRole};
+
+/// How long a peer is taken to have `LOCK.*` waiters after it has said so. It repeats that after each retry of the first poller.
+const PEER_WAITERS_MS: u64 = 2000;
+/// Pollers can be in the wait queue too, so this many waiters are looked at.
+const WAITERS_SEARCHED: usize = 4;
 
 pub fn answer_peer_rpc(shared: &NodeContext, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
     let (key, now) = (&request.key, shared.now());
     match &*request.method {
         RPC_FIRST_POLLER => {
-            let HeadMessage { head, is_granted } = HeadMessage::decode(request, now);
-            let head = head.filter(|_| shared.fair.reserve_room());
-            update_fair_key(shared, key, |state| {
-                state.queue.set_peer_head(origin.sender_id, head);
-                if is_granted {
-                    state.queue.on_grant(now);
-                }
-            });
+            let message = HeadMessage::decode(request, now, shared.store.fences().upstream_now_us());
+            if message.head.is_some_and(|head| head.id.script == 0) && has_lock_waiters(shared, key) {
+                shared.rpc.broadcast(&RpcRequest::for_key(RPC_LOCK_WAITERS, key, []));
+            }
+            apply_head(shared, key, origin.sender_id, message);
         }
         RPC_KEY_SIZE => {
-            let size = request.numeric_arg(0)?;
-            update_fair_key(shared, key, |state| state.queue.on_size_read(size, now, now));
+            let size = KeySize { members: request.numeric_arg(0)?, is_collection: request.arg(1) != Some(b"0") };
+            let held_since = request.numeric_arg(2).map(|hold_us| MonotonicTime(now.0.saturating_sub(hold_us)));
+            update_fair_key(shared, key, |state| {
+                let Some(queue) = state.queue() else { return };
+                queue.on_hold_began(held_since.unwrap_or_default());
+                queue.on_read(Some(size), now, now);
+            });
         }
+        RPC_LOCK_WAITERS => update_fair_key(shared, key, |state| {
+            if let Some(contention) = &mut state.contention {
+                contention.peer_waiters_until = now.plus_ms(PEER_WAITERS_MS);
+            }
+        }),
         RPC_LOCK_SCRIPT => {
             let (digest, shape) = decode_lock_script(request)?;
             shared.fair.learn_script(digest, ScriptRole::Lock, shape);
@@ -30,4 +45,29 @@ pub fn answer_peer_rpc(shared: &NodeContext, request: &RpcRequest, origin: &RpcO
         _ => {}
     }
     None
+}
+
+fn apply_head(shared: &NodeContext, key: &LockKey, node: &str, message: HeadMessage) {
+    let now = shared.now();
+    let head = message.head.filter(|_| shared.fair.reserve_room());
+    update_fair_key(shared, key, |state| {
+        let Some(contention) = state.contend(shared, head.map_or(now, |head| head.arrived_at)) else { return };
+        if let Some((head, reply)) = head.zip(message.refusal_reply) {
+            contention.set_refusal_reply(head.id.script, reply);
+        }
+        let queue = &mut contention.queue;
+        queue.set_peer_head(node, head, message.mean_sleep_us, now);
+        match message.event {
+            Some(KeyEvent::Granted { token_hash }) => queue.on_grant(token_hash, None, now),
+            Some(KeyEvent::SeenHeld) => queue.on_reported_refusal(now),
+            None => {}
+        }
+    });
+}
+
+/// Whether this node's wait queue for `key` has a waiter that is no poller.
+pub(super) fn has_lock_waiters(shared: &NodeContext, key: &LockKey) -> bool {
+    let first = || shared.shards.read_queue(key, |queue| queue.view().waiters(WAITERS_SEARCHED, shared.now()));
+    let waiters = (shared.shards.total_waiters() > 0).then(first).flatten().unwrap_or_default();
+    waiters.iter().any(|waiter| !shared.fair.is_poller(key.cached_hash(), &waiter.owner))
 }

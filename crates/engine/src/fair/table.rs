@@ -7,63 +7,17 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::key_state::{Contention, KeyState, PollerClient, StoredToken};
 use crate::hold_id::HoldId;
 use lockgate_core::domain::Db;
-use lockgate_core::domain::{FastHasher, FastMap, KeyHashMap, LockKey, MonotonicTime, PriorityLevel};
+use lockgate_core::domain::{FastHasher, KeyHashMap, LockKey, MonotonicTime};
 use lockgate_core::fair::{
-    FirstAttempt, HeadPoller, ListedPoller, LockScriptShape, PollerQueue, RecentRefusals, ScriptCatalog, ScriptDigest,
-    is_token,
+    Contender, ContenderId, LockScriptShape, Poller, RecentRefusals, ScriptCatalog, ScriptDigest, ScriptFacts,
+    ScriptRole, Turn, hash_token, is_token,
 };
-use lockgate_core::fair::{ScriptFacts, ScriptRole};
 use lockgate_telemetry::events::EventClient;
 
 const SHARDS: usize = 16;
-/// How long holds stay shorter after a client has disconnected during one.
-const SHORTER_HOLDS_MS: u64 = 600_000;
-/// The memory of a key's state and of a stored token, besides their texts.
-const KEY_BYTES: usize = 512;
-const STORED_TOKEN_BYTES: usize = 160;
-
-/// The client of a poller's latest retry.
-#[derive(Debug, Clone)]
-pub struct PollerClient {
-    pub client: Arc<EventClient>,
-    pub priority: PriorityLevel,
-    /// Notified when the held retry's turn may have changed.
-    pub turn_changed: Arc<Notify>,
-}
-
-/// A token that a lock script has stored in a key.
-#[derive(Debug)]
-pub(super) struct StoredToken {
-    pub token: Arc<[u8]>,
-    pub client: Arc<EventClient>,
-    pub stored_at: MonotonicTime,
-    pub until: MonotonicTime,
-}
-
-#[derive(Debug)]
-pub(super) struct KeyState {
-    pub(super) key: LockKey,
-    pub queue: PollerQueue<PollerClient>,
-    pub tokens: Vec<StoredToken>,
-    /// Notified after every change.
-    pub changed: Arc<Notify>,
-    /// A lock was granted, which the peers have yet to hear.
-    pub has_new_grant: bool,
-    pub(super) announced_head: Option<HeadPoller>,
-    pub(super) counted_bytes: usize,
-}
-
-impl KeyState {
-    pub(super) fn size_bytes(&self) -> usize {
-        if self.queue.is_empty() && self.tokens.is_empty() {
-            return 0;
-        }
-        let tokens: usize = self.tokens.iter().map(|stored| STORED_TOKEN_BYTES + stored.token.len()).sum();
-        KEY_BYTES + self.key.name.len() + self.queue.size_bytes() + tokens
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct Shard {
@@ -78,6 +32,8 @@ pub struct FairStatus {
     pub lock_scripts: u64,
     pub bytes: u64,
     pub retries: u64,
+    /// Grants that have passed an earlier poller.
+    pub order_given_up: u64,
     /// Calls that were forwarded without order, and refusals that were forgotten, for lack of memory.
     pub over_limit: u64,
 }
@@ -86,12 +42,11 @@ pub struct FairStatus {
 pub struct FairTable {
     pub(super) shards: [Mutex<Shard>; SHARDS],
     pub(super) catalog: Mutex<ScriptCatalog>,
-    /// By a hash of the rule or script: the limit in ms after a disconnect, and when it ends.
-    pub(super) shortened_holds: Mutex<FastMap<u64, (u64, MonotonicTime)>>,
     hasher: FastHasher,
     pub(super) key_bytes: AtomicUsize,
     key_bytes_max: usize,
     pub(super) retries: AtomicU64,
+    pub(super) order_given_up: AtomicU64,
     over_limit: AtomicU64,
     /// Notified when there is something to expire.
     pub(super) has_entries: Notify,
@@ -104,17 +59,17 @@ impl FairTable {
         let shard = |_| {
             Mutex::new(Shard { keys: KeyHashMap::default(), refusals: RecentRefusals::new(bytes_max / 8 / SHARDS) })
         };
-        let (shortened_holds, hasher, key_bytes, retries, over_limit, has_entries) = Default::default();
+
         FairTable {
             shards: std::array::from_fn(shard),
             catalog: Mutex::new(ScriptCatalog::new(bytes_max / 8)),
             key_bytes_max: bytes_max / 16 * 7,
-            shortened_holds,
-            hasher,
-            key_bytes,
-            retries,
-            over_limit,
-            has_entries,
+            hasher: FastHasher::default(),
+            key_bytes: AtomicUsize::new(0),
+            retries: AtomicU64::new(0),
+            order_given_up: AtomicU64::new(0),
+            over_limit: AtomicU64::new(0),
+            has_entries: Notify::new(),
         }
     }
 
@@ -151,32 +106,58 @@ impl FairTable {
         }
     }
 
-    /// Whether an attempt with `token` may repeat a refused one.
+    /// The client of an attempt with `token`, and its turn. `None` for a first attempt on a key without pollers, as most are.
     #[inline]
-    pub fn is_retry(&self, key_hash: u64, token: &[u8]) -> bool {
-        is_token(token) && {
-            let shard = self.shard(key_hash).lock();
-            shard.refusals.contains(self.attempt_hash(key_hash, token))
-                || shard.keys.get(&key_hash).is_some_and(|state| state.queue.contains(token))
+    pub fn find_contender(
+        &self,
+        key_hash: u64,
+        token: &[u8],
+        id: impl FnOnce() -> ContenderId,
+        now: impl Fn() -> MonotonicTime,
+    ) -> Option<(Contender, Turn)> {
+        let shard = self.shard(key_hash).lock();
+        let refusal = is_token(token).then(|| shard.refusals.get(self.attempt_hash(key_hash, token), &now)).flatten();
+        let queue = shard.keys.get(&key_hash).and_then(|state| Some(&state.contention.as_ref()?.queue));
+        if refusal.is_none() && queue.is_none() {
+            return None;
         }
+        let id = id();
+        let poller = queue.and_then(|queue| queue.get(id.token_hash));
+        let first_attempt = poller.map(|poller| poller.first_attempt).or(refusal);
+        let contender = Contender { id, first_attempt, has_retried: poller.is_some() };
+        Some((contender, queue.map_or(Turn::First, |queue| queue.turn(&contender, now()))))
     }
 
-    pub(super) fn take_refusal(&self, key: &LockKey, token: &[u8], now: MonotonicTime) -> Option<FirstAttempt> {
-        self.shard(key.cached_hash()).lock().refusals.take(self.attempt_hash(key.cached_hash(), token), now)
+    pub(super) fn remove_refusal(&self, key_hash: u64, token: &[u8]) {
+        self.shard(key_hash).lock().refusals.remove(self.attempt_hash(key_hash, token));
     }
 
-    pub(super) fn read<T>(&self, key_hash: u64, read: impl FnOnce(&KeyState) -> T) -> Option<T> {
+    fn read<T>(&self, key_hash: u64, read: impl FnOnce(&KeyState) -> T) -> Option<T> {
         self.shard(key_hash).lock().keys.get(&key_hash).map(read)
     }
 
-    /// Whether `key` has pollers on any node, and whether it has the token of a lock script.
-    pub fn interest_in(&self, key_hash: u64) -> (bool, bool) {
-        self.read(key_hash, |state| (!state.queue.is_empty(), !state.tokens.is_empty())).unwrap_or_default()
+    #[inline]
+    pub(super) fn read_contention<T>(&self, key_hash: u64, read: impl FnOnce(&Contention) -> T) -> Option<T> {
+        self.has_keys().then(|| self.read(key_hash, |state| state.contention.as_deref().map(read))).flatten()?
     }
 
-    /// Whether a free lock is about to go to a held retry.
-    pub fn is_about_to_be_taken(&self, key_hash: u64, now: MonotonicTime) -> bool {
-        self.read(key_hash, |state| state.queue.is_about_to_be_taken(now)) == Some(true)
+    /// Whether `key` has had pollers lately on any node, and whether it has the token of a lock script.
+    pub fn interest_in(&self, key_hash: u64) -> (bool, bool) {
+        self.read(key_hash, |state| (state.contention.is_some(), !state.tokens.is_empty())).unwrap_or_default()
+    }
+
+    pub fn is_poller(&self, key_hash: u64, token: &[u8]) -> bool {
+        let token_hash = hash_token(token);
+        self.read_contention(key_hash, |contention| contention.queue.get(token_hash).is_some()) == Some(true)
+    }
+
+    pub fn has_timed_pollers(&self, key_hash: u64) -> bool {
+        self.read_contention(key_hash, Contention::is_timed) == Some(true)
+    }
+
+    /// Whether nobody has looked yet if the key's pollers wait for a message.
+    pub fn needs_watcher(&self, key_hash: u64) -> bool {
+        self.read_contention(key_hash, |contention| contention.watch.is_due()).unwrap_or(true)
     }
 
     /// The keys in `db` that have the token of a lock script.
@@ -185,9 +166,12 @@ impl FairTable {
         self.shards.iter().flat_map(|shard| shard.lock().keys.values().filter_map(held).collect::<Vec<_>>()).collect()
     }
 
-    /// Whether the poller with `token` is in a retry.
+    /// Whether the retry of the poller with `token` is being delayed.
     pub fn is_retrying(&self, key: &LockKey, token: &[u8]) -> bool {
-        self.read(key.cached_hash(), |state| state.queue.is_held(token)) == Some(true)
+        let token_hash = hash_token(token);
+        self.read_contention(key.cached_hash(), |contention| {
+            contention.queue.get(token_hash).is_some_and(Poller::is_delayed)
+        }) == Some(true)
     }
 
     /// The digest of the script that a command names with the argument `name`. `digest` computes it.
@@ -225,20 +209,15 @@ impl FairTable {
         self.catalog.lock().lock_scripts().collect()
     }
 
-    pub fn map_pollers<T>(&self, key: &LockKey, map: impl FnMut(ListedPoller<'_, PollerClient>) -> T) -> Vec<T> {
-        self.read(key.cached_hash(), |state| state.queue.listed().map(map).collect()).unwrap_or_default()
+    pub fn map_pollers<T>(&self, key: &LockKey, map: impl FnMut(&Poller<PollerClient>) -> T) -> Vec<T> {
+        self.read_contention(key.cached_hash(), |contention| contention.queue.listed().map(map).collect())
+            .unwrap_or_default()
     }
 
     pub fn keys_with_pollers(&self) -> Vec<LockKey> {
         let mut keys = Vec::new();
         for shard in self.shards.iter().map(Mutex::lock) {
-            keys.extend(
-                shard
-                    .keys
-                    .values()
-                    .filter(|state| state.queue.listed().next().is_some())
-                    .map(|state| state.key.clone()),
-            );
+            keys.extend(shard.keys.values().filter(|state| state.listed_count() > 0).map(|state| state.key.clone()));
         }
         keys
     }
@@ -256,21 +235,10 @@ impl FairTable {
         self.read(key.cached_hash(), holder)?
     }
 
-    /// Halves the holds of the rule or script `source`, after a client has disconnected during one of `hold_ms`.
-    pub(super) fn shorten_holds(&self, source: u64, hold_ms: u64, now: MonotonicTime) {
-        let mut shortened = self.shortened_holds.lock();
-        let limit_ms = shortened.get(&source).map_or(u64::MAX, |(limit_ms, _)| *limit_ms).min(hold_ms / 2);
-        shortened.insert(source, (limit_ms, now.plus_ms(SHORTER_HOLDS_MS)));
-    }
-
-    pub(super) fn shortened_hold_ms(&self, source: u64) -> Option<u64> {
-        self.shortened_holds.lock().get(&source).map(|(limit_ms, _)| *limit_ms)
-    }
-
     pub fn status(&self) -> FairStatus {
         let (mut pollers, mut bytes) = (0, self.key_bytes.load(Ordering::Relaxed));
         for shard in self.shards.iter().map(Mutex::lock) {
-            pollers += shard.keys.values().map(|state| state.queue.listed().count() as u64).sum::<u64>();
+            pollers += shard.keys.values().map(|state| state.listed_count() as u64).sum::<u64>();
             bytes += shard.refusals.size_bytes();
         }
         let catalog = self.catalog.lock();
@@ -279,6 +247,7 @@ impl FairTable {
             lock_scripts: catalog.lock_scripts().count() as u64,
             bytes: (bytes + catalog.size_bytes()) as u64,
             retries: self.retries.load(Ordering::Relaxed),
+            order_given_up: self.order_given_up.load(Ordering::Relaxed),
             over_limit: self.over_limit.load(Ordering::Relaxed),
         }
     }

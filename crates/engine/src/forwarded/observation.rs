@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::{LocalBoxFuture, try_join_all};
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::fair::{KeyKind, KeyProbe, RefusalReply, ScriptDigest};
+use lockgate_core::fair::{KeyKind, KeyProbe, ScriptDigest};
 use lockgate_store::StoreError;
 use lockgate_store::forwarded::{ObservedKey, ObservedWrite, ReadReplies, WriteEffect};
 use lockgate_telemetry::events::EventClient;
@@ -18,7 +18,7 @@ use lockgate_upstream::link::{Link, ReplyLoss};
 use lockgate_upstream::router::Router;
 
 use crate::detection::LearningCall;
-use crate::fair::{Attempt, AttemptKind, apply_write};
+use crate::fair::{ScriptAttempt, apply_write};
 use crate::hold_id::HoldId;
 use crate::holds::releases::{Release, report_freed_key};
 use crate::shared::NodeContext;
@@ -34,8 +34,8 @@ pub(super) struct KeyInterest {
     pub own_value: Option<Arc<[u8]>>,
     /// The key has pollers, or the token of a lock script.
     pub has_fair_state: bool,
-    /// The index of the token with which a lock script tries to take the key.
-    pub attempted_token: Option<usize>,
+    /// The call of a lock script that tries to take the key, and the index of its token.
+    pub attempt: Option<(usize, Box<ScriptAttempt>)>,
     pub learning: Option<Learning>,
 }
 
@@ -195,18 +195,20 @@ impl Interests {
                 shared.holds.by_key.mark_unverified(key);
                 continue;
             };
-            if let Some(index) = interest.attempted_token {
-                let attempt = Attempt { key, token: &write.tokens[index], client, kind: AttemptKind::First, sent_at };
-                reply.inspect(|reply| attempt.record(shared, after, after.has_token(index), RefusalReply::new(reply)));
+            if let Some((index, attempt)) = &interest.attempt {
+                if let Some(reply) = reply {
+                    attempt.record_forwarded(shared, (key, client), (after, after.has_token(*index)), reply, sent_at);
+                }
                 continue;
             }
-            if let (Some(learning), Some(before), Some(_)) = (&interest.learning, &effect.before, reply) {
+            if let (Some(learning), Some(before), Some(reply)) = (&interest.learning, &effect.before, reply) {
                 let call = LearningCall { shared, key, scope: interest.scope, client, sent_at };
                 call.learn(
                     (learning.name_hash, learning.digest),
                     &self.tokens,
                     learning.numbers.as_deref(),
                     (before, after),
+                    reply,
                 );
             }
             // Detection may just have made pollers of the key's waiters.

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{Db, LockKey};
-use lockgate_core::fair::{ScriptFacts, ScriptRole, hold_limit_ms, is_token};
+use lockgate_core::fair::wake_channel::{MessageLibrary, is_writer_token};
+use lockgate_core::fair::{Contender, ContenderId, ScriptFacts, ScriptRole, Turn, delay_limit_ms, is_token};
 use lockgate_resp::commands::lock_scripts::script_digest;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_store::forwarded::{KeyRead, ObservedKey};
@@ -15,7 +16,7 @@ use super::command::{WriteCommand, WriteKind};
 use super::observation::{KeyInterest, Learning, Observation};
 use crate::call::set_nx_lease_ms;
 use crate::detection::{LearningCall, TakeAttempt, on_lock_attempt};
-use crate::fair::LockScriptCall;
+use crate::fair::{LockScriptCall, ScriptAttempt};
 use crate::hold_id::HoldId;
 use crate::reclaim::FlushNotice;
 use crate::settings::{LockKeyRule, LockKeyRules, RuleEffect};
@@ -38,15 +39,18 @@ pub trait WriteSource {
 
     fn client(&self) -> Arc<EventClient>;
 
-    /// Whether the session can hold the retry of a lock script.
-    fn can_hold_retry(&self) -> bool;
+    /// Whether the session can answer a lock script without running it.
+    fn can_refuse_script(&self) -> bool;
+
+    /// Whether the connection has sent a command such as `BLPOP` since its last retry of a lock.
+    fn follows_blocking_command(&self) -> bool;
 }
 
 pub enum WritePlan {
     Forward,
     /// The command is forwarded between reads of its keys.
     Observe(Box<Observation>),
-    /// The command is a lock script's retry, or a first attempt that would overtake one.
+    /// The command is a lock script that may have to be refused or delayed for the key's pollers.
     RunSerially(Box<LockScriptCall>),
     /// The command is a flush, and is forwarded after this notice.
     NotifyPeers(Box<FlushNotice>),
@@ -102,7 +106,7 @@ impl WriteObserver<'_> {
                 _ => ScriptPlan::None,
             };
             match script {
-                ScriptPlan::Retry(call) => return WritePlan::RunSerially(call),
+                ScriptPlan::InTurn(call) => return WritePlan::RunSerially(call),
                 script => keys.extend(planner.plan_key(name, scope, script)),
             }
         }
@@ -119,8 +123,8 @@ impl WriteObserver<'_> {
 enum ScriptPlan {
     None,
     /// A lock script tries to take the key with the token that is this argument.
-    Attempt(u8),
-    Retry(Box<LockScriptCall>),
+    Attempt(u8, Box<ScriptAttempt>),
+    InTurn(Box<LockScriptCall>),
     /// The command may show that the key is a lock. `is_string` means that it is known to be no hash or sorted set.
     Learn {
         learning: Learning,
@@ -244,20 +248,34 @@ impl Planner<'_, '_> {
         if rule.detects {
             on_lock_attempt(self.shared, &key);
         }
-        let is_retry = fair.is_retry(key.cached_hash(), token);
-        if !self.source.can_hold_retry()
-            || !(is_retry || fair.is_about_to_be_taken(key.cached_hash(), self.shared.now()))
+        let is_reader =
+            !is_writer_token(token) && self.command.tokens().iter().any(|(_, other)| is_writer_token(other));
+        let id = ContenderId { is_reader, ..ContenderId::new(token, Some(&script.digest)) };
+        let (contender, turn) = fair
+            .find_contender(key.cached_hash(), token, || id, || self.shared.now())
+            .unwrap_or((Contender { id, first_attempt: None, has_retried: false }, Turn::First));
+        let attempt = ScriptAttempt { token: token.into(), contender, pollers_max: rule.max_waiters };
+        let is_retry = contender.first_attempt.is_some();
+        let delay_ms = if is_retry { delay_limit_ms(rule.fair_hold_ms.unwrap_or(0), lease_ms) } else { 0 };
+        let follows_blocking_command = is_retry && self.source.follows_blocking_command();
+        let needs_watcher =
+            || is_retry && MessageLibrary::of_token(token).is_some() && fair.needs_watcher(key.cached_hash());
+        // A release may be news to this node when its message has already woken the client, so only a timer's retry passes unread.
+        let may_run =
+            turn == Turn::First || (turn == Turn::Passes && is_retry && fair.has_timed_pollers(key.cached_hash()));
+        if !self.source.can_refuse_script()
+            || (may_run && delay_ms == 0 && !follows_blocking_command && !needs_watcher())
         {
-            return ScriptPlan::Attempt(token_arg);
+            return ScriptPlan::Attempt(token_arg, Box::new(attempt));
         }
-        ScriptPlan::Retry(Box::new(LockScriptCall {
-            shared: self.shared.clone(),
+        let shared = self.shared.clone();
+        ScriptPlan::InTurn(Box::new(LockScriptCall {
+            shared,
             key,
-            token: token.into(),
-            digest: script.digest,
-            is_retry,
-            hold_ms: hold_limit_ms(rule.fair_hold_ms.unwrap_or(0), lease_ms),
-            pollers_max: rule.max_waiters,
+            attempt,
+            lease_ms,
+            delay_ms,
+            follows_blocking_command,
         }))
     }
 
@@ -286,7 +304,7 @@ impl Planner<'_, '_> {
         if has_script_holder || (has_pollers && !own.exists) {
             after = KeyRead::Content(0);
         }
-        if has_script_holder || matches!(script, ScriptPlan::Attempt(_)) {
+        if has_script_holder || matches!(script, ScriptPlan::Attempt(..)) {
             before = before.min(KeyRead::Expiry);
         }
         let mut interest = KeyInterest {
@@ -294,13 +312,14 @@ impl Planner<'_, '_> {
             may_change_hold,
             own_value: own.value,
             has_fair_state: has_pollers || has_script_holder,
-            attempted_token: None,
+            attempt: None,
             learning: None,
         };
         match script {
-            ScriptPlan::Attempt(token_arg) => {
+            ScriptPlan::Attempt(token_arg, attempt) => {
                 (before, after) = (KeyRead::Nothing, KeyRead::Content(0));
-                interest.attempted_token = command.tokens().iter().position(|&(at, _)| at == token_arg);
+                interest.attempt =
+                    command.tokens().iter().position(|&(at, _)| at == token_arg).map(|index| (index, attempt));
             }
             // The holder of a string that this node has granted is known, and nobody else can take it.
             ScriptPlan::Learn { .. } if interest.own_value.is_some() => {}
@@ -309,7 +328,7 @@ impl Planner<'_, '_> {
                 after = after.max(if is_string { KeyRead::Value } else { KeyRead::Content(PROFILE_MEMBERS) });
                 interest.learning = Some(learning);
             }
-            ScriptPlan::None | ScriptPlan::Retry(_) => {}
+            ScriptPlan::None | ScriptPlan::InTurn(_) => {}
         }
         let key = || ObservedKey {
             key: LockKey::new(self.db, name),

@@ -1,4 +1,4 @@
-//! Adds the pollers of `fair` rules to this node's waiters. The first poller of a key is in its wait queue while its retry is held.
+//! Adds the pollers of `fair` rules to this node's waiters. A poller can also be in the key's wait queue, with a delayed retry or a ticket.
 
 use crate::detection::TakeAttempt;
 use lockgate_core::detect::KeyScope;

@@ -205,9 +205,14 @@ impl SharedForwarder<'_> {
     /// Queues the denial of `command` after the pending replies.
     fn queue_acl_denial(&mut self, cx: &mut Context<'_>, refusal: &Refusal, command: &[u8]) {
         self.context.auth.log_denial(refusal, false, command);
+        self.queue_reply(cx, &error_reply(&refusal.error_text));
+    }
+
+    /// Queues a reply of Lockgate's own after the pending ones.
+    fn queue_reply(&mut self, cx: &mut Context<'_>, reply: &[u8]) {
         let output = &self.context.client.output;
         self.links.mark_reply_boundary(output);
-        output.fill_reply_slot(output.reserve_reply_slot(), &error_reply(&refusal.error_text));
+        output.fill_reply_slot(output.reserve_reply_slot(), reply);
         output.poll_flush(cx);
     }
 
@@ -271,7 +276,16 @@ impl SharedForwarder<'_> {
     ) -> ForwardResult<u64> {
         let ForwardContext { client, auth, .. } = self.context;
         self.send_span(cx, run)?;
-        let service = &self.locks.callers(client, auth).as_service;
+        let callers = self.locks.callers(client, auth);
+        if let WritePlan::RunSerially(call) = &plan
+            && let Some(refusal) = call.try_refuse(&callers.event_client, callers.resp)
+        {
+            client.info().count_commands(ExecutionPath::Serial, 1);
+            self.queue_reply(cx, &refusal);
+            run.skip_bytes(frame.len);
+            return Ok(self.window_room());
+        }
+        let service = &callers.as_service;
         let has_recovered = match &mut plan {
             WritePlan::Observe(observation) => observation.find_open_epochs(service),
             _ => false,

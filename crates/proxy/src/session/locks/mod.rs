@@ -13,8 +13,8 @@ mod pipelined;
 mod quorum;
 mod read_ahead;
 mod requester;
+mod script_call;
 mod script_order;
-mod script_retry;
 mod set_nx;
 mod set_nx_holds;
 mod shadow;
@@ -140,7 +140,7 @@ impl LockClient {
             }
         };
         let key = match &request {
-            Request::SetNx(key, _) if !request.may_wait() => key,
+            Request::SetNx(key, _) if !request.may_wait() && !request.reads_first() => key,
             Request::Lock(Some(key), _) => key,
             _ => return PipelineOutcome::RunSerially(None),
         };
@@ -194,7 +194,10 @@ impl LockClient {
         let is_plain =
             !found.is_shadow_mode && found.args.syntax == SetNxSyntax::Set && found.rule.poller_reservation_ms == 0;
         let needs_hold_check = self.set_nx_holds.is_full() && lock_service.lock_key_rules().lets_set_nx_wait();
-        is_plain && !needs_hold_check && self.callers.as_deref().is_some_and(uses_engine)
+        is_plain
+            && !needs_hold_check
+            && !self.has_used_blocking_command
+            && self.callers.as_deref().is_some_and(uses_engine)
     }
 
     /// The identity and upstream callers for this session's lock requests.

@@ -36,6 +36,7 @@ struct SessionSource<'a> {
     rules: &'a LockKeyRules,
     pipelined_calls: Option<&'a PipelinedLockCalls>,
     callers: RefCell<&'a mut Option<Rc<LockCallers>>>,
+    follows_blocking_command: bool,
 }
 
 impl WriteSource for SessionSource<'_> {
@@ -56,8 +57,12 @@ impl WriteSource for SessionSource<'_> {
         LockCallers::get_or_refresh(&mut self.callers.borrow_mut(), client, auth).event_client.clone()
     }
 
-    fn can_hold_retry(&self) -> bool {
+    fn can_refuse_script(&self) -> bool {
         self.sender.dedicated.is_none()
+    }
+
+    fn follows_blocking_command(&self) -> bool {
+        self.follows_blocking_command
     }
 }
 
@@ -91,7 +96,13 @@ impl LockClient {
     ) -> Option<WritePlan> {
         let command = WriteCommand::parse(entry, &sender.filter.upstream().acl_catalog, command, arg_count as usize)?;
         let (pipelined_calls, callers) = (self.pipelined_calls.as_deref(), RefCell::new(&mut self.callers));
-        let source = SessionSource { sender, rules, pipelined_calls, callers };
+        let source = SessionSource {
+            sender,
+            rules,
+            pipelined_calls,
+            callers,
+            follows_blocking_command: self.has_used_blocking_command,
+        };
         Some(sender.client.worker.lock_service().write_observer().plan(&source, sender.db(), &command))
     }
 

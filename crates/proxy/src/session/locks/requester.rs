@@ -27,7 +27,7 @@ pub struct SetNxWait {
     pub output: Rc<ClientOutput>,
     pub identity: Identity,
     pub stop_waiting: StopWaiting,
-    pub follows_blocking_command: bool,
+
     /// The locks that this connection holds, and could not release while it waits.
     pub own_holds: Vec<SetNxHold>,
     /// The entries of `own_holds` that turned out to be released or expired.
@@ -47,10 +47,6 @@ impl Requester for SessionRequester<'_> {
 
     fn stop_waiting_signal(&self) -> Option<&StopWaiting> {
         self.set_nx_wait.map(|wait| &wait.stop_waiting)
-    }
-
-    fn follows_blocking_command(&self) -> bool {
-        self.set_nx_wait.is_some_and(|wait| wait.follows_blocking_command)
     }
 
     fn check_self_deadlock(&self) -> Option<LocalBoxFuture<'_, bool>> {

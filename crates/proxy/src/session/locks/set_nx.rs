@@ -95,9 +95,12 @@ impl LockClient {
         self.collect_set_nx_holds();
         let context = self.request_context(conn);
         let mut request = conn.worker().lock_service().set_nx_request(context.db, rule, args);
-        // Do not wait if the connection may hold locks that are not tracked: it could not release them while waiting.
-        if let (Request::SetNx(_, set_nx), true) = (&mut request, self.set_nx_holds.has_untracked_holds) {
-            set_nx.wait_ms = 0;
+        if let Request::SetNx(_, set_nx) = &mut request {
+            set_nx.follows_blocking_command = std::mem::take(&mut self.has_used_blocking_command) && set_nx.is_retry();
+            // Do not wait if the connection may hold locks that are not tracked: it could not release them while waiting.
+            if self.set_nx_holds.has_untracked_holds {
+                set_nx.wait_ms = 0;
+            }
         }
         let wait = request.may_wait().then(|| self.prepare_set_nx_wait(conn, found));
         // `NOLOOP` hides only a client's own writes. A waiting call may be granted by another client's script, so hide nothing then.
@@ -141,7 +144,7 @@ impl LockClient {
             output: conn.client.output.clone(),
             identity: conn.key().identity.clone(),
             stop_waiting: StopWaiting::default(),
-            follows_blocking_command: std::mem::take(&mut self.has_used_blocking_command),
+
             own_holds: match found.rule.wait_while_holding {
                 true => self.set_nx_holds.for_key(conn.key().db, found.args.key),
                 // The newest hold is the most likely to be still held.

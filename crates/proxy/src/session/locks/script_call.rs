@@ -1,4 +1,4 @@
-//! Runs the retry of a lock script, which waits for its turn among the key's pollers.
+//! Runs a lock script that may have to be refused or delayed for the key's pollers.
 
 use super::LockClient;
 use super::wait::drive_serially;
@@ -27,24 +27,24 @@ impl LockClient {
         }
         let (context, stop_waiting) = (self.request_context(conn), StopWaiting::default());
         let caller = conn.worker().router.caller(conn.key().clone(), Lane::Scripts);
-        let run =
-            call.run(&context, (command, &caller), std::mem::take(&mut self.has_used_blocking_command), &stop_waiting);
-        let (why, outcome) =
-            match drive_serially(conn, run, call.is_retry().then_some(command), Some(&stop_waiting)).await? {
-                // The script has not run. Forwarded, it gets a link that is still logged in, or closes the connection.
-                Some(Ok(reply))
-                    if is_wrong_password(&reply) && conn.worker().links().has_expired_credentials(conn.key()) =>
-                {
-                    return Ok(false);
-                }
-                Some(Ok(reply)) => {
-                    conn.send_reply(&reply);
-                    return Ok(true);
-                }
-                None => return Err(SerialError::reply("UNBLOCKED client unblocked via CLIENT UNBLOCK")),
-                Some(Err(CallError::Unavailable(why))) => (why, CommandOutcome::NotRun),
-                Some(Err(CallError::Lost(why))) => (why, CommandOutcome::MaybeRun),
-            };
+        self.has_used_blocking_command = false;
+        let run = call.run(&context, (command, &caller), conn.key().resp, &stop_waiting);
+        let (waiting_command, stop_waiting) = call.may_be_delayed().then_some((command, &stop_waiting)).unzip();
+        let (why, outcome) = match drive_serially(conn, run, waiting_command, stop_waiting).await? {
+            // The script has not run. Forwarded, it gets a link that is still logged in, or closes the connection.
+            Some(Ok(reply))
+                if is_wrong_password(&reply) && conn.worker().links().has_expired_credentials(conn.key()) =>
+            {
+                return Ok(false);
+            }
+            Some(Ok(reply)) => {
+                conn.send_reply(&reply);
+                return Ok(true);
+            }
+            None => return Err(SerialError::reply("UNBLOCKED client unblocked via CLIENT UNBLOCK")),
+            Some(Err(CallError::Unavailable(why))) => (why, CommandOutcome::NotRun),
+            Some(Err(CallError::Lost(why))) => (why, CommandOutcome::MaybeRun),
+        };
         Err(SerialError::Unavailable(unavailable_with_outcome(why, outcome)))
     }
 }

@@ -1,0 +1,121 @@
+//! Clients that sleep 50 to 250 ms and give up after 32 attempts, with and without order.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use super::*;
+use crate::hash::stable_hash;
+
+const ATTEMPTS_MAX: u32 = 32;
+
+#[derive(Clone, Copy)]
+struct Load {
+    clients: usize,
+    hold_ms: u64,
+    /// Until then a client asks again right after its release.
+    loop_until_ms: u64,
+    attempts_max: u32,
+}
+
+#[derive(Default)]
+struct Run {
+    grants: Vec<u64>,
+    gave_up: usize,
+    passes: usize,
+    /// The intervals in which the lock was held (`true`), or was free and refused somebody.
+    intervals: Vec<(u64, u64, bool)>,
+}
+
+impl Run {
+    fn total(&self) -> u64 {
+        self.grants.iter().sum()
+    }
+
+    fn jain_index(&self) -> f64 {
+        (self.total() as f64).powi(2)
+            / (self.grants.len() as u64 * self.grants.iter().map(|n| n * n).sum::<u64>()) as f64
+    }
+
+    /// The most by which the lock was kept for longer than it was held, in any interval.
+    fn worst_excess_ms(&self) -> i64 {
+        let add = |excess: &mut i64, &(from, to, is_held): &(u64, u64, bool)| {
+            *excess = (*excess + if is_held { from as i64 - to as i64 } else { to as i64 - from as i64 }).max(0);
+            Some(*excess)
+        };
+        self.intervals.iter().scan(0, add).max().unwrap_or(0)
+    }
+}
+
+fn run(load: Load, style: WaitStyle, seed: u64) -> Run {
+    let mut lock = Lock::new(style);
+    lock.release(0);
+    let mut run = Run { grants: vec![0; load.clients], ..Run::default() };
+    // The time, whether it is an attempt, the attempts of its client so far, and the client.
+    let mut events: BinaryHeap<_> = (0..load.clients).map(|client| Reverse((1, true, 0, client))).collect();
+    let (mut free_since, mut kept_until, mut calls) = (0, 0, vec![0; load.clients]);
+    while let Some(Reverse((ms, is_attempt, attempts, client))) = events.pop() {
+        let ask_again = |events: &mut BinaryHeap<_>, calls: &mut Vec<u64>| {
+            calls[client] += 1;
+            events.extend((ms < load.loop_until_ms).then_some(Reverse((ms, true, 0, client))));
+        };
+        if !is_attempt {
+            lock.release(ms);
+            lock.queue.expire(at(ms));
+            free_since = ms;
+            ask_again(&mut events, &mut calls);
+        } else if lock.attempt(&format!("{client} {}", calls[client]), ms) {
+            run.grants[client] += 1;
+            run.intervals.extend([(free_since, kept_until.max(free_since), false), (ms, ms + load.hold_ms, true)]);
+            events.push(Reverse((ms + load.hold_ms, false, 0, client)));
+        } else {
+            kept_until = if lock.is_held { kept_until } else { ms };
+            let random = stable_hash(&[format!("{seed} {client} {ms} sleep").as_bytes()]) >> 20;
+            if attempts + 1 < load.attempts_max {
+                events.push(Reverse((ms + 50 + random % 200, true, attempts + 1, client)));
+            } else {
+                run.gave_up += 1;
+                ask_again(&mut events, &mut calls);
+            }
+        }
+    }
+    Run { passes: lock.passes, ..run }
+}
+
+/// Calls `check` with the runs on Redis and with order, for several seeds.
+fn compare(load: Load, mut check: impl FnMut(&Run, &Run)) {
+    for seed in 0..10 {
+        let ordered = run(load, WaitStyle::Timer, seed);
+        assert!(ordered.worst_excess_ms() <= 1000, "seed {seed}: {}", ordered.worst_excess_ms());
+        check(&run(load, WaitStyle::Unordered, seed), &ordered);
+    }
+}
+
+#[test]
+fn of_a_crowd_with_short_holds_no_more_give_up_than_without_order() {
+    for attempts_max in [ATTEMPTS_MAX, 8] {
+        let mut gave_up = [0, 0];
+        compare(Load { clients: 100, hold_ms: 10, loop_until_ms: 0, attempts_max }, |redis, ordered| {
+            gave_up = [gave_up[0] + redis.gave_up, gave_up[1] + ordered.gave_up];
+        });
+        assert!(gave_up[1] <= gave_up[0] * 21 / 20, "{gave_up:?}");
+    }
+}
+
+#[test]
+fn short_holds_in_a_loop_keep_half_of_their_rate_and_starve_nobody() {
+    compare(Load { clients: 8, hold_ms: 10, loop_until_ms: 60_000, attempts_max: ATTEMPTS_MAX }, |redis, ordered| {
+        assert!(redis.gave_up > 0 && ordered.gave_up == 0 && ordered.passes > 0);
+        assert!(2 * ordered.total() >= redis.total(), "{} of {}", ordered.total(), redis.total());
+        assert!(ordered.jain_index() > 0.95, "{:?}", ordered.grants);
+    });
+}
+
+#[test]
+fn long_holds_in_a_loop_are_granted_in_turn() {
+    for hold_ms in [200, 300, 2000] {
+        compare(Load { clients: 8, hold_ms, loop_until_ms: 300 * hold_ms, attempts_max: 1000 }, |redis, ordered| {
+            assert!(redis.jain_index() < 0.5 && ordered.jain_index() > 0.99, "{:?}", ordered.grants);
+            assert!(hold_ms < 250 || ordered.passes == 0, "{} passes with holds of {hold_ms} ms", ordered.passes);
+        });
+    }
+}

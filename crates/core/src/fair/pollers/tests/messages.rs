@@ -1,0 +1,64 @@
+use super::*;
+
+/// Each of `names` tries twice, 10 ms after the one before, and then waits for a message.
+fn waiting(names: &[&str]) -> Lock {
+    let mut lock = Lock::new(WaitStyle::Message);
+    for (ms, name) in (0..).step_by(10).zip(names) {
+        assert!(!lock.attempt(name, ms) && !lock.attempt(name, ms + 1));
+    }
+    lock
+}
+
+/// When Lockgate next sends the message, from `from_ms` on.
+fn next_wake_ms(lock: &mut Lock, from_ms: u64) -> Option<u64> {
+    (from_ms..from_ms + 2000).find(|ms| lock.queue.next_wake_step(at(*ms)) == WakeStep::Wake)
+}
+
+#[test]
+fn a_release_whose_message_works_needs_no_other() {
+    let mut lock = waiting(&["ann", "bob"]);
+    lock.release(5000);
+    assert_eq!([lock.attempt("bob", 5001), lock.attempt("cat", 5001), lock.attempt("ann", 5002)], [false, false, true]);
+    assert_eq!(next_wake_ms(&mut lock, 5002), None);
+}
+
+#[test]
+fn a_waiter_that_was_refused_for_one_that_has_left_is_woken_again() {
+    let mut lock = waiting(&["gone", "bob"]);
+    lock.release(5000);
+    assert!(!lock.attempt("bob", 5001));
+    assert_eq!(next_wake_ms(&mut lock, 5001), Some(5010));
+    assert!(!lock.attempt("bob", 5011));
+    assert_eq!(next_wake_ms(&mut lock, 5011), Some(5060));
+    assert!(lock.attempt("bob", 5061));
+    lock.release(5062);
+    assert!(lock.attempt("cat", 5063) && lock.queue.listed().count() == 0);
+}
+
+#[test]
+fn a_waiter_that_has_missed_the_message_gets_it_again() {
+    let mut lock = waiting(&["a:gone", "a:2"]);
+    lock.release(5000);
+    assert!(!lock.attempt("a:2", 5001));
+    let wakes = std::iter::successors(Some(5001), |ms| next_wake_ms(&mut lock, *ms));
+    assert_eq!(wakes.skip(1).take(5).collect::<Vec<_>>(), [5001, 5051, 5112, 5234, 5478]);
+}
+
+#[test]
+fn the_wrong_thread_of_a_process_passes_after_a_short_hold_and_wakes_the_others_after_a_long_one() {
+    let mut lock = waiting(&["a:1", "a:2", "a:3"]);
+    lock.release(5000);
+    assert!(!lock.attempt("a:2", 5001));
+    assert_eq!(next_wake_ms(&mut lock, 5001), Some(5001));
+    assert_eq!([lock.attempt("a:3", 5002), lock.attempt("a:1", 5002), lock.attempt("a:2", 5002)], [false, true, false]);
+    lock.release(5007);
+    assert_eq!([lock.attempt("a:1", 5007), lock.attempt("a:1", 5007), lock.attempt("a:3", 5008)], [false, false, true]);
+}
+
+#[test]
+fn clients_that_have_not_subscribed_keep_nothing() {
+    let mut lock = waiting(&["ann"]);
+    lock.queue.on_no_subscribers();
+    lock.release(20);
+    assert!(lock.attempt("bob", 21));
+}

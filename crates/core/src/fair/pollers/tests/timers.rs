@@ -1,0 +1,101 @@
+use super::*;
+
+#[test]
+fn a_free_lock_is_kept_for_the_first_poller_from_retries_and_first_attempts() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    lock.poll(&[("ann", 0, 100), ("bob", 40, 100)], 420);
+    lock.release(420);
+    assert_eq!([lock.attempt("bob", 440), lock.attempt("cat", 450), lock.attempt("ann", 500)], [false, false, true]);
+    lock.release(510);
+    assert_eq!([lock.attempt("ann", 511), lock.attempt("bob", 540)], [false, true]);
+    assert_eq!(lock.passes, 0);
+}
+
+#[test]
+fn a_poller_that_gave_up_costs_about_one_of_its_own_intervals_once() {
+    for (interval_ms, attempts) in [(10, 30), (100, 2), (100, 9), (500, 4)] {
+        let mut lock = Lock::new(WaitStyle::Timer);
+        let last_ms = interval_ms * (attempts - 1);
+        lock.poll(&[("ann", 0, interval_ms as usize)], last_ms + 1);
+        lock.release(last_ms + 1);
+        let granted_ms = lock.first_try_that_succeeds(last_ms + 2);
+        assert_eq!(granted_ms - last_ms, interval_ms * 3 / 2 + 50);
+        lock.release(granted_ms + 1);
+        assert!(lock.attempt("bob", granted_ms + 2));
+    }
+}
+
+#[test]
+fn a_single_try_keeps_nothing() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    assert!(!lock.attempt("ann", 100));
+    lock.release(101);
+    assert!(lock.attempt("bob", 102));
+}
+
+#[test]
+fn a_poller_that_sleeps_beyond_the_budget_is_passed_for_one_that_is_due() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    lock.poll(&[("slow", 0, 3000), ("ann", 10, 100), ("bob", 50, 100)], 9020);
+    lock.release(9020);
+    assert_eq!([lock.attempt("bob", 9050), lock.attempt("ann", 9110)], [false, true]);
+    assert_eq!(lock.passes, 1);
+}
+
+#[test]
+fn a_poller_that_backs_off_is_waited_for() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    [0, 100, 300, 700].into_iter().for_each(|ms| assert!(!lock.attempt("ann", ms)));
+    lock.release(750);
+    assert_eq!([lock.attempt("bob", 1490), lock.attempt("ann", 1500)], [false, true]);
+}
+
+#[test]
+fn a_retry_that_a_release_has_caused_shows_no_rhythm() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    lock.poll(&[("ann", 0, 1), ("bob", 0, 1)], 2);
+    lock.release(300);
+    assert_eq!([lock.attempt("ann", 301), lock.attempt("bob", 302)], [true, false]);
+    lock.release(600);
+    assert!(lock.attempt("cat", 601));
+}
+
+#[test]
+fn only_an_earlier_poller_of_a_peer_is_waited_for_and_never_the_client_itself() {
+    for (name, arrival_ms, is_granted) in [("ann", 10, false), ("ann", 30, true), ("bob", 10, true)] {
+        let mut lock = Lock::new(WaitStyle::Timer);
+        lock.poll(&[("bob", 20, 100)], 400);
+        let due = Due::Sleeping { latest_at: at(490), overdue_at: at(590) };
+        let id = ContenderId::new(name.as_bytes(), None);
+        let head = AwaitedPoller { id, arrival_us: arrival_ms * 1000, arrived_at: at(arrival_ms), due };
+        lock.queue.set_peer_head("peer", Some(head), 100_000, at(390));
+        lock.release(400);
+        assert_eq!(lock.attempt("bob", 420), is_granted, "{name} at {arrival_ms}");
+    }
+}
+
+#[test]
+fn a_semaphore_is_kept_while_it_is_smaller_than_when_it_refused_the_same_script() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    lock.poll(&[("ann", 0, 100)], 400);
+    let size = |members| KeySize { members, is_collection: true };
+    let newcomer = |script| Contender {
+        id: ContenderId { script, ..ContenderId::default() },
+        first_attempt: None,
+        has_retried: false,
+    };
+    lock.queue.on_upstream_refusal(7, size(2), at(300), at(300));
+    assert!(!lock.queue.is_free());
+    lock.queue.on_read(Some(size(1)), at(350), at(350));
+    assert!(lock.queue.is_free() && matches!(lock.queue.turn(&newcomer(7), at(360)), Turn::Behind { .. }));
+    assert_eq!(lock.queue.turn(&newcomer(8), at(360)), Turn::Unknown);
+}
+
+#[test]
+fn pollers_that_are_gone_are_forgotten_and_then_the_queue() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    lock.poll(&[("timed", 0, 100), ("unknown", 150, 100)], 300);
+    assert!(lock.queue.expire(at(2000)));
+    assert_eq!(lock.queue.listed().map(|poller| poller.token.to_vec()).collect::<Vec<_>>(), [b"unknown"]);
+    assert!(!lock.queue.expire(at(61_000)) && lock.queue.size_bytes() == 0);
+}

@@ -1,0 +1,172 @@
+//! Decides whether an attempt may run, or the lock is kept for an earlier poller.
+//!
+//! Strict order leaves the lock free for about half a sleep at each hand-over. That is affordable after a long hold, and for pollers that
+//! do not sleep. Between short holds it would halve the rate at which a crowd is served, and clients would run out of retries. There
+//! the lock is kept only from those who came much later, such as a client that asks again right after its release.
+
+use super::PollerQueue;
+use crate::domain::MonotonicTime;
+use crate::fair::budget::BUDGET_MAX_US;
+use crate::fair::poller::{AwaitedPoller, ContenderId, Due};
+use crate::fair::refusals::FirstAttempt;
+
+/// A hold is long if it lasts this share of the pollers' mean sleep.
+const LONG_HOLD_PERCENT: u64 = 75;
+/// Between short holds, a client may pass the first poller if it has waited this share of that poller's time.
+const SAME_AGE_PERCENT: u64 = 75;
+/// A retry behind other pollers does not run if the lock was seen held this recently.
+const SEEN_HELD_MS: u64 = 5;
+/// The longest that a free lock waits for a poller that a message wakes, in case the node that has to wake it does not.
+pub(super) const MESSAGE_WAIT_MAX_MS: u64 = 250;
+/// Waking all threads of a process pays after a hold of this length, plus that much for each waiter.
+const WAKE_ALL_HOLD_US: u64 = 20_000;
+const WAKE_ALL_HOLD_PER_WAITER_US: u64 = 1000;
+
+/// The client of one attempt.
+#[derive(Debug, Clone, Copy)]
+pub struct Contender {
+    pub id: ContenderId,
+    /// `None` if this is its first attempt.
+    pub first_attempt: Option<FirstAttempt>,
+    /// It has retried before, so if its library waits for a message, one has woken it.
+    pub has_retried: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Turn {
+    /// No earlier poller is due.
+    First,
+    /// It may run although an earlier poller is due.
+    Passes,
+    /// It does not get the lock now. If that is free, it is kept until then at the latest.
+    Behind { until: MonotonicTime },
+    /// The lock may have room for it beside its holders. A read can show that it has none.
+    Unknown,
+}
+
+impl<C> PollerQueue<C> {
+    pub fn turn(&self, contender: &Contender, now: MonotonicTime) -> Turn {
+        let Some(ahead) = self.first_due(Some(contender), now) else { return Turn::First };
+        if !self.occupancy.predicts(contender.id) {
+            return Turn::Unknown;
+        }
+        if !self.is_free() && now < self.budget.free_since().plus_ms(SEEN_HELD_MS) {
+            return Turn::Behind { until: now };
+        }
+        let age_us = contender.first_attempt.map_or(0, |first| now.micros_since(first.at));
+        let may_pass = match ahead.due {
+            _ if contender.id.is_reader && ahead.id.is_reader => true,
+            Due::Delayed { .. } => false,
+            Due::OnMessage => is_woken_instead(contender, &ahead) && !self.can_afford_waking_all(),
+            Due::Sleeping { .. } => {
+                !self.is_strict(&ahead) && 100 * age_us >= SAME_AGE_PERCENT * now.micros_since(ahead.arrived_at)
+            }
+        };
+        match self.kept_until(&ahead).filter(|until| now < *until && !may_pass) {
+            Some(until) => Turn::Behind { until },
+            None => Turn::Passes,
+        }
+    }
+
+    /// Whether the lock is free, or may have room for `id` beside its holders.
+    pub fn may_admit(&self, id: ContenderId) -> bool {
+        self.is_free() || !self.occupancy.predicts(id)
+    }
+
+    /// Records that Lockgate has refused `contender` for an earlier poller.
+    pub fn on_kept_from(&mut self, contender: &Contender, now: MonotonicTime) {
+        if let Some(ahead) = self.first_due(Some(contender), now) {
+            self.budget.on_kept(self.is_strict(&ahead));
+            self.needs_wake_up |= self.is_free() && is_woken_instead(contender, &ahead);
+        }
+    }
+
+    /// Whether a grant to `contender` gives up the order.
+    pub fn is_passing(&self, contender: &Contender, now: MonotonicTime) -> bool {
+        self.earlier_pollers(Some(contender), now).any(|ahead| !(ahead.id.is_reader && contender.id.is_reader))
+    }
+
+    /// For how many ms the lock may be reserved for a poller that was just refused, against waiters that do not sleep. The reservation
+    /// is paid for by a whole sleep.
+    pub fn reservation_ms(&self, token_hash: u64) -> Option<u64> {
+        let prediction = self.get(token_hash)?.rhythm.predict(self.usual_sleep)?;
+        (prediction.latest_us <= self.budget.available_us(true))
+            .then_some(prediction.overdue_us.min(BUDGET_MAX_US) / 1000)
+    }
+
+    /// Records that the lock is reserved as [`Self::reservation_ms`] allows.
+    pub fn on_reserved(&mut self) {
+        self.budget.on_kept(true);
+    }
+
+    /// The first poller before `contender` that can be back within the largest budget.
+    pub(super) fn first_due(&self, contender: Option<&Contender>, now: MonotonicTime) -> Option<AwaitedPoller> {
+        let limit = MonotonicTime(self.budget.free_since().0 + BUDGET_MAX_US);
+        self.earlier_pollers(contender, now)
+            .filter(|poller| !matches!(poller.due, Due::Sleeping { latest_at, .. } if latest_at > limit))
+            .min_by_key(|poller| (poller.arrival_us, poller.id.token_hash))
+    }
+
+    /// The pollers of all nodes that arrived before `contender` and are not overdue.
+    fn earlier_pollers(
+        &self,
+        contender: Option<&Contender>,
+        now: MonotonicTime,
+    ) -> impl Iterator<Item = AwaitedPoller> {
+        let own_hash = contender.map(|contender| contender.id.token_hash);
+        let peers = || self.peer_heads();
+        // A client whose calls go through several nodes has the earliest of its positions.
+        let elsewhere = peers().filter(|peer| Some(peer.id.token_hash) == own_hash).map(|peer| peer.arrival_us);
+        let here = contender.and_then(|contender| contender.first_attempt).map(|first| first.arrival_us);
+        let arrival_us = elsewhere.chain(here).min().unwrap_or(u64::MAX);
+        let local = self.local_awaited().take_while(move |poller| poller.arrival_us < arrival_us);
+        local.chain(peers().filter(move |peer| peer.arrival_us < arrival_us)).filter(move |poller| {
+            Some(poller.id.token_hash) != own_hash && self.overdue_at(poller).is_none_or(|at| now < at)
+        })
+    }
+
+    pub(super) fn overdue_at(&self, poller: &AwaitedPoller) -> Option<MonotonicTime> {
+        match poller.due {
+            Due::Delayed { until } => Some(until),
+            Due::Sleeping { overdue_at, .. } => Some(overdue_at),
+            Due::OnMessage => self.is_free().then(|| self.budget.free_since().plus_ms(MESSAGE_WAIT_MAX_MS)),
+        }
+    }
+
+    /// Until when the lock is kept for `poller`. `None` if the budget would end before it is back, and so is better saved.
+    pub(super) fn kept_until(&self, poller: &AwaitedPoller) -> Option<MonotonicTime> {
+        let budget_end = self.budget.ends_at(self.is_strict(poller));
+        match poller.due {
+            Due::Delayed { until } => Some(until),
+            Due::Sleeping { latest_at, overdue_at } => (latest_at <= budget_end).then(|| overdue_at.min(budget_end)),
+            Due::OnMessage => Some(self.overdue_at(poller).map_or(budget_end, |at| at.min(budget_end))),
+        }
+    }
+
+    fn is_strict(&self, poller: &AwaitedPoller) -> bool {
+        !matches!(poller.due, Due::Sleeping { .. })
+            || self.long_hold_until.is_some_and(|until| poller.arrived_at <= until)
+    }
+
+    fn can_afford_waking_all(&self) -> bool {
+        self.budget.hold_us() >= WAKE_ALL_HOLD_US + self.pollers.len() as u64 * WAKE_ALL_HOLD_PER_WAITER_US
+    }
+
+    /// Called when the present hold is seen to go on or to end.
+    pub(super) fn update_strictness(&mut self, now: MonotonicTime) {
+        let (hold_us, sleep_us) = (self.budget.hold_us(), self.usual_sleep.mean_us);
+        if sleep_us > 0 && 100 * hold_us >= LONG_HOLD_PERCENT * sleep_us {
+            self.long_hold_until = Some(now);
+        } else if let Some(until) = self.long_hold_until.filter(|_| self.is_free()) {
+            let waiting = self.pollers.iter().filter(|poller| poller.first_attempt.at <= until).count() as u64;
+            if waiting * (sleep_us / 2).saturating_sub(hold_us) > self.budget.available_us(true) {
+                self.long_hold_until = None;
+            }
+        }
+    }
+}
+
+/// Whether the message has woken `contender` and left `ahead` asleep, because it wakes one thread of each process.
+fn is_woken_instead(contender: &Contender, ahead: &AwaitedPoller) -> bool {
+    contender.has_retried && contender.id.process_hash != 0 && contender.id.process_hash == ahead.id.process_hash
+}

@@ -1,0 +1,66 @@
+//! Predicts a poller's next retry from its earlier sleeps.
+
+/// What a retry may be late by, on top of half its sleep, before its poller is overdue.
+const LATENESS_US: u64 = 50_000;
+/// Sleeps are regular if this many of them differ by at most a quarter, or by the jitter of a timer.
+const REGULAR_SLEEPS_MIN: u32 = 3;
+const TIMER_JITTER_US: u64 = 5000;
+
+/// The sleeps of one poller.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Rhythm {
+    count: u32,
+    shortest_us: u64,
+    longest_us: u64,
+    last_us: u64,
+}
+
+/// The recent sleeps of all pollers of a key. They usually run the same library, so these stand in for a poller's own.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct UsualSleep {
+    pub mean_us: u64,
+    longest_us: u64,
+}
+
+/// When a retry comes, counted from the previous refusal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Prediction {
+    pub latest_us: u64,
+    pub overdue_us: u64,
+}
+
+impl Rhythm {
+    pub fn sleep_count(&self) -> u32 {
+        self.count
+    }
+
+    pub fn record(&mut self, sleep_us: u64) {
+        self.shortest_us = if self.count == 0 { sleep_us } else { self.shortest_us.min(sleep_us) };
+        self.longest_us = self.longest_us.max(sleep_us);
+        self.last_us = sleep_us;
+        self.count = self.count.saturating_add(1);
+    }
+
+    fn is_steady(&self) -> bool {
+        self.longest_us - self.shortest_us <= self.longest_us / 4 + TIMER_JITTER_US
+    }
+
+    pub fn regular_sleep_us(&self) -> Option<u64> {
+        (self.is_steady() && self.count >= REGULAR_SLEEPS_MIN).then_some(self.longest_us)
+    }
+
+    /// `None` if nobody was seen to sleep on the key.
+    pub fn predict(&self, usual: UsualSleep) -> Option<Prediction> {
+        let latest_us = self.regular_sleep_us().unwrap_or(self.longest_us.max(usual.longest_us));
+        let may_back_off = !self.is_steady() && self.last_us == self.longest_us;
+        let overdue_us = (latest_us * 3 / 2).max(if may_back_off { 2 * self.last_us } else { 0 }) + LATENESS_US;
+        (self.count > 0 || latest_us > 0).then_some(Prediction { latest_us, overdue_us })
+    }
+}
+
+impl UsualSleep {
+    pub fn record(&mut self, sleep_us: u64) {
+        self.mean_us = if self.mean_us == 0 { sleep_us } else { (7 * self.mean_us + sleep_us) / 8 };
+        self.longest_us = sleep_us.max(self.longest_us - self.longest_us / 64);
+    }
+}
