@@ -15,7 +15,7 @@ pub struct Budget {
     pub held_since: MonotonicTime,
     seen_held_at: MonotonicTime,
     is_free: bool,
-    /// Whether the order was strict for which Lockgate has refused somebody since `seen_held_at`.
+    /// Set if the lock has been kept since `seen_held_at`, and whether that was for strict order.
     is_kept_strictly: Option<bool>,
 }
 

@@ -79,8 +79,17 @@ pub enum WaitStyle {
     Timer,
     /// It waits for a message that Lockgate can send, and somebody has subscribed to that.
     Message,
+    /// Like `Message`, but its waiters may miss messages. They are woken, and are never refused a free lock.
+    UnreliableMessage,
     /// Its waiters would have subscribed, so its pollers are try-locks, or are ordered by the library itself.
     Unordered,
+}
+
+impl WaitStyle {
+    /// Whether Lockgate sends the library's message when the lock stays free.
+    pub fn is_woken(self) -> bool {
+        matches!(self, WaitStyle::Message | WaitStyle::UnreliableMessage)
+    }
 }
 
 #[derive(Debug)]
@@ -124,7 +133,7 @@ impl<C> Poller<C> {
         let due = match (self.delayed_until, style) {
             (Some(until), _) => Due::Delayed { until },
             _ if self.is_skipped || self.missed_wake_ups >= MISSED_WAKE_UPS_MAX => return None,
-            (None, WaitStyle::Unordered) => return None,
+            (None, WaitStyle::Unordered | WaitStyle::UnreliableMessage) => return None,
             (None, WaitStyle::Message) => Due::OnMessage,
             (None, WaitStyle::Timer) => {
                 let prediction = self.rhythm.predict(usual)?;

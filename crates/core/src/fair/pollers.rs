@@ -82,6 +82,7 @@ impl<C> PollerQueue<C> {
             released_at: Default::default(),
             needs_wake_up: false,
             woken_at: MonotonicTime::default(),
+
             contended_at: now,
         }
     }
@@ -251,6 +252,7 @@ impl<C> PollerQueue<C> {
 
     /// Records a grant, after which the key has this size if that is known.
     pub fn on_grant(&mut self, token_hash: u64, size: Option<KeySize>, now: MonotonicTime) {
+        self.charge_free_time();
         if self.get(token_hash).is_some() {
             self.contended_at = now;
         }

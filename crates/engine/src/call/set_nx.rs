@@ -273,7 +273,7 @@ impl<C: Caller> SetNxCall<'_, C> {
             AcquireResult::Granted { .. } => {
                 components.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
                 if matches!(set_nx.fair_role, Some(FairRole::Unopposed)) {
-                    record_granted_attempt(&components.shared, key, &set_nx.value, now);
+                    record_granted_attempt(&components.shared, key, &set_nx.value);
                 }
                 Ok(true)
             }

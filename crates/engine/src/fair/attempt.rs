@@ -8,9 +8,9 @@ use lockgate_core::fair::{Contender, KeySize, RefusalReply, Turn};
 use lockgate_telemetry::events::EventClient;
 use tokio::sync::Notify;
 
-use super::key_state::{Contention, KeyState, PollerClient};
+use super::contention::{add_poller, record_grant};
+use super::key_state::{Contention, KeyEvent, KeyState, PollerClient};
 use super::keys::{record_refused_attempt, update_fair_key_as};
-use super::messages::KeyEvent;
 use super::peers::has_lock_waiters;
 use crate::shared::NodeContext;
 
@@ -68,9 +68,7 @@ impl Attempt<'_> {
 
     /// Records that a read, sent at `sent_at`, has found the key with this size.
     pub fn on_read(&self, size: KeySize, sent_at: MonotonicTime) {
-        self.update(|state| {
-            state.queue().map(|queue| queue.on_read(Some(size), sent_at, self.shared.now()));
-        });
+        self.update(|state| state.queue().map(|queue| queue.on_read(Some(size), sent_at, self.shared.now())));
     }
 
     /// Makes a poller of a retry's client, unless there is no room for it. Returns how long it has slept, the first time.
@@ -86,7 +84,7 @@ impl Attempt<'_> {
         };
         if state.queue().is_none_or(|queue| queue.get(id.token_hash).is_none()) {
             let pollers_max = self.pollers_max.unwrap_or(self.shared.settings.max_queue);
-            state.add_poller(self.shared, (self.token, id), first_attempt, client.clone(), pollers_max)?;
+            add_poller(self.shared, state, (self.token, id), first_attempt, client.clone(), pollers_max)?;
         }
         Some(state.queue()?.on_retry(id, client, arrived_at))
     }
@@ -137,7 +135,7 @@ impl Attempt<'_> {
             }
             let queue = &mut contention.queue;
             match outcome {
-                Outcome::Granted(size) => contention.on_grant(&shared.fair, &contender, size, now),
+                Outcome::Granted(size) => record_grant(shared, contention, &contender, size),
                 // It waits for something else, such as another key.
                 Outcome::Refused { size: KeySize::ABSENT, .. } => queue.on_sleep(id.token_hash, true, now),
                 Outcome::Refused { size, read_at } => {

@@ -1,23 +1,16 @@
 //! What a node remembers about one key of a fair rule.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel};
-use lockgate_core::fair::wake_channel::MessageLibrary;
-use lockgate_core::fair::{
-    AwaitedPoller, Contender, ContenderId, Due, FirstAttempt, KeySize, PollerQueue, RefusalReply, WaitStyle,
-};
+use lockgate_core::fair::{AwaitedPoller, Due, PollerQueue, RefusalReply, WaitStyle};
 use lockgate_telemetry::events::EventClient;
 use tokio::sync::Notify;
 
-use super::messages::KeyEvent;
-use super::table::FairTable;
-use crate::shared::NodeContext;
-
-/// The memory of a key's state, of its contention with a watcher, and of a stored token, besides their texts.
+/// The memory of a key's state, of its contention, of a watcher and of a stored token, besides their texts.
 const KEY_BYTES: usize = 256;
-const CONTENTION_BYTES: usize = 1536;
+const CONTENTION_BYTES: usize = 512;
+const WATCHER_BYTES: usize = 2048;
 const STORED_TOKEN_BYTES: usize = 160;
 /// A read/write lock has two acquire scripts, and its clients may run two versions.
 const REFUSAL_REPLIES_MAX: usize = 4;
@@ -64,6 +57,12 @@ pub(super) struct Contention {
     pub announced_head: Option<AwaitedPoller>,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyEvent {
+    Granted { token_hash: u64 },
+    SeenHeld,
+}
+
 /// Whether a task looks after pollers that wait for a message.
 #[derive(Debug)]
 pub(super) enum Watch {
@@ -96,65 +95,32 @@ impl KeyState {
         self.contention.as_ref().map_or(0, |contention| contention.queue.listed().count())
     }
 
-    /// The contention for a key that has refused somebody at `held_since`. `None` if it is new and there is no room for it.
-    pub fn contend(&mut self, shared: &NodeContext, held_since: MonotonicTime) -> Option<&mut Contention> {
-        if self.contention.is_none() && shared.fair.reserve_room() {
-            let granted_at = shared.holds.by_key.open_hold(&self.key).map(|hold| hold.granted_at());
-            let held_since =
-                self.tokens.iter().map(|stored| stored.stored_at).chain(granted_at).fold(held_since, Ord::max);
-            self.contention = Some(Box::new(Contention {
-                queue: PollerQueue::new(held_since, shared.now()),
-                refusal_replies: Vec::new(),
-                watch: Watch::Due,
-                has_new_poller: false,
-                peer_waiters_until: MonotonicTime::default(),
-                event: None,
-                announced_head: None,
-            }));
-        }
-        self.contention.as_deref_mut()
-    }
-
-    /// `None` if there is no room for it.
-    pub fn add_poller(
-        &mut self,
-        shared: &NodeContext,
-        (token, id): (&Arc<[u8]>, ContenderId),
-        first_attempt: FirstAttempt,
-        client: PollerClient,
-        pollers_max: u64,
-    ) -> Option<()> {
-        let contention = self.contend(shared, first_attempt.at)?;
-        if contention.queue.pollers().len() as u64 >= pollers_max {
-            shared.fair.count_over_limit(1);
-            return None;
-        }
-        shared.fair.reserve_room().then_some(())?;
-        let subscribes =
-            id.script != 0 && MessageLibrary::of_token(token).is_some_and(MessageLibrary::always_subscribes);
-        if subscribes && contention.queue.style() == WaitStyle::Timer {
-            contention.queue.set_style(WaitStyle::Unordered);
-        }
-        if let Some(reply) = first_attempt.reply {
-            contention.set_refusal_reply(id.script, reply);
-        }
-        contention.queue.insert(token.clone(), id, first_attempt, client);
-        contention.has_new_poller = true;
-        Some(())
-    }
-
     pub fn size_bytes(&self) -> usize {
         if self.contention.is_none() && self.tokens.is_empty() {
             return 0;
         }
         let tokens: usize = self.tokens.iter().map(|stored| STORED_TOKEN_BYTES + stored.token.len()).sum();
-        let contention =
-            self.contention.as_ref().map_or(0, |contention| CONTENTION_BYTES + contention.queue.size_bytes());
+        let contention = self.contention.as_ref().map_or(0, |contention| {
+            let watcher = if matches!(contention.watch, Watch::Running(_)) { WATCHER_BYTES } else { 0 };
+            CONTENTION_BYTES + watcher + contention.queue.size_bytes()
+        });
         KEY_BYTES + self.key.name.len() + contention + tokens
     }
 }
 
 impl Contention {
+    pub fn new(held_since: MonotonicTime, now: MonotonicTime) -> Contention {
+        Contention {
+            queue: PollerQueue::new(held_since, now),
+            refusal_replies: Vec::new(),
+            watch: Watch::Due,
+            has_new_poller: false,
+            peer_waiters_until: MonotonicTime::default(),
+            event: None,
+            announced_head: None,
+        }
+    }
+
     pub fn refusal_reply(&self, script: u64) -> Option<RefusalReply> {
         self.refusal_replies.iter().find(|(of, _)| *of == script).map(|(_, reply)| *reply)
     }
@@ -175,14 +141,5 @@ impl Contention {
 
     pub fn is_timed(&self) -> bool {
         self.queue.style() == WaitStyle::Timer && !self.is_woken()
-    }
-
-    /// Records a grant through this node, after which the key has this size.
-    pub fn on_grant(&mut self, table: &FairTable, contender: &Contender, size: KeySize, now: MonotonicTime) {
-        if self.queue.is_passing(contender, now) {
-            table.order_given_up.fetch_add(1, Ordering::Relaxed);
-        }
-        self.queue.on_grant(contender.id.token_hash, Some(size), now);
-        self.event = Some(KeyEvent::Granted { token_hash: contender.id.token_hash });
     }
 }

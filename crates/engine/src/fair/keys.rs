@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::key_state::{Contention, KeyState, PollerClient, Watch};
-use super::messages::{HeadMessage, KeyEvent};
+use super::contention::{add_poller, record_grant};
+use super::key_state::{Contention, KeyEvent, KeyState, PollerClient, Watch};
+use super::messages::HeadMessage;
 use crate::hold_id::HoldId;
 use crate::shared::NodeContext;
 use lockgate_core::detect;
@@ -54,7 +55,7 @@ pub fn record_waiter(shared: &NodeContext, key: &LockKey, attempt: &detect::Atte
     let first_attempt = FirstAttempt { reply: attempt.refusal, ..first_attempt(shared, attempt.first_at) };
     update_fair_key(shared, key, |state| {
         if state.queue().is_none_or(|queue| queue.get(id.token_hash).is_none()) {
-            state.add_poller(shared, (token, id), first_attempt, client.clone(), shared.settings.max_queue)?;
+            add_poller(shared, state, (token, id), first_attempt, client.clone(), shared.settings.max_queue)?;
             let queue = state.queue()?;
             queue.on_sleep(id.token_hash, false, attempt.previous_at);
             queue.on_retry(id, client, attempt.last_at);
@@ -72,14 +73,11 @@ pub fn remove_poller(shared: &NodeContext, key: &LockKey, token: &[u8]) {
 
 /// Tells the pollers of `key` that the first attempt of a `SET NX` has got the lock.
 #[inline]
-pub fn record_granted_attempt(shared: &NodeContext, key: &LockKey, token: &[u8], now: MonotonicTime) {
+pub fn record_granted_attempt(shared: &NodeContext, key: &LockKey, token: &[u8]) {
     if shared.fair.read_contention(key.cached_hash(), |_| ()).is_some() {
         let contender = Contender { id: ContenderId::new(token, None), first_attempt: None, has_retried: false };
         update_fair_key(shared, key, |state| {
-            state
-                .contention
-                .as_mut()
-                .map(|contention| contention.on_grant(&shared.fair, &contender, KeySize::STRING, now))
+            state.contention.as_mut().map(|contention| record_grant(shared, contention, &contender, KeySize::STRING))
         });
     }
 }

@@ -1,5 +1,6 @@
 //! The node messages of `fair` rules. None has a response, and a lost one costs only order.
 
+use super::key_state::KeyEvent;
 use crate::peers::{RpcArgs, RpcRequest, encode_number};
 use crate::shared::NodeContext;
 use lockgate_core::domain::{LockKey, MonotonicTime, Resp};
@@ -16,12 +17,6 @@ pub(super) const RPC_LOCK_SCRIPT: &str = "script";
 
 /// How long a node of format 2 is to wait for a poller that a message wakes.
 const MESSAGE_DUE_MS: u64 = 100;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum KeyEvent {
-    Granted { token_hash: u64 },
-    SeenHeld,
-}
 
 /// Names the sender's first poller of a key. Format 2 has the first four arguments, and those of an absent poller are empty.
 ///

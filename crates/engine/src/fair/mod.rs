@@ -2,6 +2,7 @@
 //! and records its outcome, for `script_call` here and for a `SET NX` in `call::fair_set_nx`. `effect` applies what other commands have done.
 
 mod attempt;
+mod contention;
 mod delay;
 mod effect;
 mod force;

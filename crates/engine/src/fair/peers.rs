@@ -1,8 +1,10 @@
 //! Applies the peers' messages about pollers and scripts.
 
+use super::contention::contend;
+use super::key_state::KeyEvent;
 use super::keys::update_fair_key;
 use super::messages::{
-    HeadMessage, KeyEvent, RPC_FIRST_POLLER, RPC_KEY_SIZE, RPC_LOCK_SCRIPT, RPC_LOCK_WAITERS, decode_lock_script,
+    HeadMessage, RPC_FIRST_POLLER, RPC_KEY_SIZE, RPC_LOCK_SCRIPT, RPC_LOCK_WAITERS, decode_lock_script,
 };
 use crate::peers::{RpcArgs, RpcOrigin, RpcRequest};
 use crate::shared::NodeContext;
@@ -51,16 +53,17 @@ fn apply_head(shared: &NodeContext, key: &LockKey, node: &str, message: HeadMess
     let now = shared.now();
     let head = message.head.filter(|_| shared.fair.reserve_room());
     update_fair_key(shared, key, |state| {
-        let Some(contention) = state.contend(shared, head.map_or(now, |head| head.arrived_at)) else { return };
+        let Some(contention) = contend(shared, state, head.map_or(now, |head| head.arrived_at)) else { return };
         if let Some((head, reply)) = head.zip(message.refusal_reply) {
             contention.set_refusal_reply(head.id.script, reply);
         }
         let queue = &mut contention.queue;
+        if let Some(KeyEvent::Granted { token_hash }) = message.event {
+            queue.on_grant(token_hash, None, now);
+        }
         queue.set_peer_head(node, head, message.mean_sleep_us, now);
-        match message.event {
-            Some(KeyEvent::Granted { token_hash }) => queue.on_grant(token_hash, None, now),
-            Some(KeyEvent::SeenHeld) => queue.on_reported_refusal(now),
-            None => {}
+        if message.event == Some(KeyEvent::SeenHeld) {
+            queue.on_reported_refusal(now);
         }
     });
 }

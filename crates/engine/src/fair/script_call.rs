@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use futures_util::future::{LocalBoxFuture, OptionFuture, join3};
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel, Resp};
-use lockgate_core::fair::{Contender, KeyProbe, RefusalReply, Turn};
+use lockgate_core::fair::wake_channel::MessageLibrary;
+use lockgate_core::fair::{Contender, KeyProbe, RefusalReply, Turn, WaitStyle};
 use lockgate_store::plain;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_telemetry::events::EventClient;
@@ -14,6 +15,7 @@ use lockgate_upstream::call::{CallError, Caller};
 
 use super::attempt::{Attempt, Outcome};
 use super::delay::Delay;
+use super::key_state::Contention;
 use super::script_holds::record_script_holder;
 use super::wake_up::{check_subscribers, watch_waiters};
 use crate::call::StopWaiting;
@@ -97,18 +99,25 @@ impl LockScriptCall {
         self.delay_ms > 0
     }
 
-    /// Refuses the retry of a poller that sleeps on a timer and is not next. The reply is the same whether the lock is held or kept for
-    /// another, so the key is not read.
+    fn lease_ms(&self) -> u64 {
+        self.lease_ms.unwrap_or(DEFAULT_LEASE_MS)
+    }
+
+    /// Refuses the retry of a poller that is not next, without a read. The reply is the same whether the lock is held or kept for another,
+    /// unless it has the holder's lease. A waiter of Redisson can do without that, because its watcher wakes it when the lease ends.
     pub fn try_refuse(&self, client: &Arc<EventClient>, resp: Resp) -> Option<Vec<u8>> {
         if !self.attempt.contender.has_retried || self.may_be_delayed() || self.follows_blocking_command {
             return None;
         }
         let mut attempt = self.attempt.begin(&self.shared, &self.key, client, self.shared.now());
-        let is_timed = self.shared.fair.has_timed_pollers(self.key.cached_hash());
-        let reply = self.refusal_reply(&attempt).filter(|reply| is_timed && !reply.has_lease())?;
-        matches!(attempt.turn(), Turn::Behind { .. }).then(|| {
+        let reply = self.refusal_reply(&attempt)?;
+        let needs_no_read = |contention: &Contention| match contention.queue.style() {
+            WaitStyle::Message => MessageLibrary::of_token(&self.attempt.token) != Some(MessageLibrary::RedissonPort),
+            _ => contention.is_timed() && !reply.has_lease(),
+        };
+        (attempt.read(needs_no_read)? && matches!(attempt.turn(), Turn::Behind { .. })).then(|| {
             attempt.finish(Outcome::NotItsTurn, Some(reply));
-            reply.encode(resp, 0)
+            reply.encode(resp, self.lease_ms())
         })
     }
 
@@ -130,7 +139,7 @@ impl LockScriptCall {
                 }
                 None => self.run_script(&mut attempt, command, caller, &ctx.service_link).await,
             };
-            watch_waiters(&self.shared, &self.key, &self.attempt.token, &ctx.client_link);
+            watch_waiters(&self.shared, &self.key, &self.attempt.token, self.lease_ms(), &ctx.client_link);
             reply
         })
     }
@@ -164,7 +173,7 @@ impl LockScriptCall {
             // The script knows best how to refuse a first attempt.
             _ if !is_free && !attempt.is_retry() => return None,
             Some(left_ms) if !is_free => left_ms,
-            _ if is_watched => self.lease_ms.unwrap_or(DEFAULT_LEASE_MS),
+            _ if is_watched => self.lease_ms(),
             // Nobody would wake the client if the earlier poller does not come.
             _ => until.micros_since(self.shared.now()) / 1000 + 1,
         };

@@ -15,9 +15,8 @@ use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use tokio::sync::Notify;
 
-use super::key_state::{Contention, Watch};
+use super::key_state::{Contention, KeyEvent, Watch};
 use super::keys::{update_fair_key, update_fair_key_as};
-use super::messages::KeyEvent;
 use crate::shared::NodeContext;
 
 /// The key and its subscribers are read this often. Until somebody has subscribed, the interval grows from the first to the second.
@@ -27,16 +26,31 @@ const CHECK_INTERVAL_MS: u64 = 1000;
 const SUBSCRIBE_MS: u64 = 200;
 /// How many waiters of Redisson's fair lock are looked for on their own channels.
 const OWN_CHANNELS_MAX: usize = 16;
+/// The share of its lease for which the port of Redisson is ordered under steady contention.
+const PORT_ORDERED_PERCENT_OF_LEASE: u64 = 80;
 
-/// Starts to watch `key` if it has a poller with `token` that may wait for a message.
-pub(super) fn watch_waiters(shared: &Arc<NodeContext>, key: &LockKey, token: &[u8], caller: &LinkCaller) {
+/// Starts to watch `key` if its poller with `token`, which asks for `lease_ms`, may wait for a message.
+pub(super) fn watch_waiters(
+    shared: &Arc<NodeContext>,
+    key: &LockKey,
+    token: &[u8],
+    lease_ms: u64,
+    caller: &LinkCaller,
+) {
     let Some(library) = MessageLibrary::of_token(token) else { return };
     let is_due = |contention: &Contention| contention.watch.is_due() && !contention.queue.pollers().is_empty();
     if shared.fair.read_contention(key.cached_hash(), is_due) != Some(true) {
         return;
     }
-    let changed = Arc::new(Notify::new());
-    let watcher = Watcher { shared: shared.clone(), key: key.clone(), library, caller: caller.clone(), changed };
+
+    let watcher = Watcher {
+        shared: shared.clone(),
+        key: key.clone(),
+        library,
+        caller: caller.clone(),
+        changed: Arc::default(),
+        port_ordered_until: shared.now().plus_ms(lease_ms / 100 * PORT_ORDERED_PERCENT_OF_LEASE),
+    };
     let start = |contention: &mut Contention| {
         is_due(contention).then(|| contention.watch = Watch::Running(watcher.changed.clone())).is_some()
     };
@@ -75,6 +89,7 @@ struct Watcher {
     library: MessageLibrary,
     caller: LinkCaller,
     changed: Arc<Notify>,
+    port_ordered_until: MonotonicTime,
 }
 
 impl Watcher {
@@ -98,12 +113,8 @@ impl Watcher {
         let (mut check_at, mut interval_ms) = (self.shared.now(), FIRST_CHECK_INTERVAL_MS);
         loop {
             let step = |contention: &mut Contention| {
-                // The pattern has another subscriber, and these clients use the spin lock.
-                if self.library == MessageLibrary::Spring && contention.queue.has_regular_poller() {
-                    contention.queue.set_style(WaitStyle::Timer);
-                    contention.watch = Watch::NotNeeded;
-                }
-                let is_unconfirmed = contention.queue.style() != WaitStyle::Message;
+                self.correct_style(contention);
+                let is_unconfirmed = !contention.queue.style().is_woken();
                 (
                     contention.queue.next_wake_step(self.shared.now()),
                     is_unconfirmed && std::mem::take(&mut contention.has_new_poller),
@@ -126,8 +137,7 @@ impl Watcher {
                     if self.library != MessageLibrary::Spring {
                         channel = self.find_redisson_channel().await.or(channel);
                     }
-                    let is_confirmed =
-                        self.update(|contention| contention.queue.style() == WaitStyle::Message) == Some(true);
+                    let is_confirmed = self.update(|contention| contention.queue.style().is_woken()) == Some(true);
                     interval_ms =
                         if is_confirmed { CHECK_INTERVAL_MS } else { (4 * interval_ms).min(CHECK_INTERVAL_MS) };
                     let left_ms = if is_confirmed { self.read_lease_ms().await } else { None };
@@ -136,6 +146,25 @@ impl Watcher {
                 (WakeStep::Wait(until), _) => self.wait(until.map_or(check_at, |until| until.min(check_at))).await,
                 (WakeStep::Wake, None) => {}
             }
+        }
+    }
+
+    /// Changes how the key's waiters are treated if their library calls for it.
+    fn correct_style(&self, contention: &mut Contention) {
+        match self.library {
+            // The pattern has another subscriber, and these clients use the spin lock.
+            MessageLibrary::Spring if contention.queue.has_regular_poller() => {
+                contention.queue.set_style(WaitStyle::Timer);
+                contention.watch = Watch::NotNeeded;
+            }
+            // The timer of each earlier sleep unsubscribes the client, so once a lock has been contended for a lease, any waiter can
+            // miss messages. If the last one that gets them were refused, the lock would stand free.
+            MessageLibrary::RedissonPort
+                if self.shared.now() >= self.port_ordered_until && contention.queue.style().is_woken() =>
+            {
+                contention.queue.set_style(WaitStyle::UnreliableMessage);
+            }
+            _ => {}
         }
     }
 
@@ -188,7 +217,7 @@ impl Watcher {
         let subscribed_by = MonotonicTime(sent_at.0.saturating_sub(SUBSCRIBE_MS * 1000));
         self.update(|Contention { queue, .. }| {
             if found.is_some() {
-                return queue.set_style(WaitStyle::Message);
+                return queue.set_style(if queue.style().is_woken() { queue.style() } else { WaitStyle::Message });
             }
             // The port has no subscription between a message and its next refusal.
             if self.library == MessageLibrary::Redisson {

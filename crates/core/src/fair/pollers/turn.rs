@@ -81,6 +81,13 @@ impl<C> PollerQueue<C> {
         }
     }
 
+    /// Charges the time until a grant to the budget if a poller was due, because any node may have kept the lock for it.
+    pub(super) fn charge_free_time(&mut self) {
+        if let Some(first) = self.first_due(None, self.budget.free_since()).filter(|_| self.is_free()) {
+            self.budget.on_kept(self.is_strict(&first));
+        }
+    }
+
     /// Whether a grant to `contender` gives up the order.
     pub fn is_passing(&self, contender: &Contender, now: MonotonicTime) -> bool {
         self.earlier_pollers(Some(contender), now).any(|ahead| !(ahead.id.is_reader && contender.id.is_reader))

@@ -3,7 +3,7 @@
 
 use super::PollerQueue;
 use crate::domain::MonotonicTime;
-use crate::fair::poller::{Due, Poller, WaitStyle};
+use crate::fair::poller::{Due, Poller};
 
 /// How long the release's own message is given to work.
 const OWN_MESSAGE_MS: u64 = 10;
@@ -20,7 +20,7 @@ pub enum WakeStep {
 
 impl<C> PollerQueue<C> {
     pub fn next_wake_step(&mut self, now: MonotonicTime) -> WakeStep {
-        if self.style != WaitStyle::Message || !self.is_free() {
+        if !self.style.is_woken() || !self.is_free() {
             return WakeStep::Wait(None);
         }
         self.skip_absent_waiters(now);

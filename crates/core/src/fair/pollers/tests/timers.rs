@@ -75,6 +75,18 @@ fn only_an_earlier_poller_of_a_peer_is_waited_for_and_never_the_client_itself() 
 }
 
 #[test]
+fn the_time_that_another_node_may_have_kept_the_lock_is_charged_too() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    lock.poll(&[("ann", 0, 900), ("bob", 800, 900)], 1801);
+    lock.release(1810);
+    lock.queue.on_grant(hash_token(b"ann"), None, at(2590));
+    lock.is_held = true;
+    assert!(!lock.attempt("bob", 2591));
+    lock.release(2600);
+    assert!(lock.attempt("cat", 2601));
+}
+
+#[test]
 fn a_semaphore_is_kept_while_it_is_smaller_than_when_it_refused_the_same_script() {
     let mut lock = Lock::new(WaitStyle::Timer);
     lock.poll(&[("ann", 0, 100)], 400);
