@@ -290,6 +290,9 @@ pub fn the_leases_that_a_released_node_passed_on_are_reclaimed(release: &Release
     assert_eq!(await_reply(&node, "LOCK.INFO named", |info| !info.is_error("")).field("owner"), Reply::bulk("bob"));
 }
 
+/// One-way messages with further arguments at their end. Released nodes read arguments by position, and ignore the rest.
+const EXTENDED: [&str; 2] = ["poller", "size"];
+
 /// Later formats may add kinds of questions, but a released node must understand those that it knows.
 pub fn the_questions_of_the_release_keep_their_form(release: &Release) {
     let (released, today) = (
@@ -299,8 +302,12 @@ pub fn the_questions_of_the_release_keep_their_form(release: &Release) {
     let today = exchanges(&today);
     for (kind, known) in exchanges(&released) {
         // How often a question is asked, and in which state, depends on timing. One exchange of each kind must be the same.
+        let is_kept = |form: &String| {
+            let starts_like = |old: &String| form.starts_with(old.trim_end_matches("=> "));
+            known.contains(form) || (EXTENDED.contains(&kind) && known.iter().any(starts_like))
+        };
         match today.get(kind) {
-            Some(forms) => assert!(!forms.is_disjoint(&known), "keep the form of {known:#?} instead of {forms:#?}"),
+            Some(forms) => assert!(forms.iter().any(is_kept), "keep the form of {known:#?} instead of {forms:#?}"),
             None => assert!(OCCASIONAL.contains(&kind), "keep asking {kind:?}"),
         }
     }

@@ -290,7 +290,7 @@ impl<C> PollerQueue<C> {
         self.peers.push(PeerPoller { node: node.into(), poller, heard_at: now });
         self.contended_at = now;
         if mean_sleep_us > 0 && self.pollers.is_empty() {
-            self.usual_sleep.mean_us = mean_sleep_us;
+            self.usual_sleep.adopt_mean(mean_sleep_us);
         }
     }
 

@@ -5,6 +5,12 @@ const LATENESS_US: u64 = 50_000;
 /// Sleeps are regular if this many of them differ by at most a quarter, or by the jitter of a timer.
 const REGULAR_SLEEPS_MIN: u32 = 3;
 const TIMER_JITTER_US: u64 = 5000;
+/// The mean is that of about this many sleeps.
+const MEAN_SLEEPS: u64 = 8;
+/// A hold is long if it lasts this share of the mean sleep.
+const LONG_HOLD_PERCENT: u64 = 75;
+/// The shortest sleeps of a burst are seen first, so a hold below this is not compared with fewer than [`MEAN_SLEEPS`].
+const EARLY_LONG_HOLD_MIN_US: u64 = 50_000;
 
 /// The sleeps of one poller.
 #[derive(Debug, Clone, Copy, Default)]
@@ -20,6 +26,7 @@ pub struct Rhythm {
 pub struct UsualSleep {
     pub mean_us: u64,
     longest_us: u64,
+    count: u64,
 }
 
 /// When a retry comes, counted from the previous refusal.
@@ -60,7 +67,19 @@ impl Rhythm {
 
 impl UsualSleep {
     pub fn record(&mut self, sleep_us: u64) {
-        self.mean_us = if self.mean_us == 0 { sleep_us } else { (7 * self.mean_us + sleep_us) / 8 };
+        self.count = (self.count + 1).min(MEAN_SLEEPS);
+        self.mean_us = ((self.count - 1) * self.mean_us + sleep_us) / self.count;
         self.longest_us = sleep_us.max(self.longest_us - self.longest_us / 64);
+    }
+
+    /// Takes the mean from another node, which sends it after each retry of its first poller.
+    pub fn adopt_mean(&mut self, mean_us: u64) {
+        self.count = (self.count + 1).min(MEAN_SLEEPS);
+        self.mean_us = mean_us;
+    }
+
+    pub fn is_long_hold(&self, hold_us: u64) -> bool {
+        let is_comparable = self.count >= MEAN_SLEEPS || (self.count > 0 && hold_us >= EARLY_LONG_HOLD_MIN_US);
+        is_comparable && 100 * hold_us >= LONG_HOLD_PERCENT * self.mean_us
     }
 }

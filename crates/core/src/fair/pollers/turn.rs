@@ -10,10 +10,10 @@ use crate::fair::budget::BUDGET_MAX_US;
 use crate::fair::poller::{AwaitedPoller, ContenderId, Due};
 use crate::fair::refusals::FirstAttempt;
 
-/// A hold is long if it lasts this share of the pollers' mean sleep.
-const LONG_HOLD_PERCENT: u64 = 75;
-/// Between short holds, a client may pass the first poller if it has waited this share of that poller's time.
+/// Between short holds, a client may pass the first poller if it has waited this share of that poller's time, or has come in the
+/// same burst.
 const SAME_AGE_PERCENT: u64 = 75;
+const SAME_BURST_MS: u64 = 20;
 /// A retry behind other pollers does not run if the lock was seen held this recently.
 const SEEN_HELD_MS: u64 = 5;
 /// The longest that a free lock waits for a poller that a message wakes, in case the node that has to wake it does not.
@@ -53,13 +53,14 @@ impl<C> PollerQueue<C> {
         if !self.is_free() && now < self.budget.free_since().plus_ms(SEEN_HELD_MS) {
             return Turn::Behind { until: now };
         }
-        let age_us = contender.first_attempt.map_or(0, |first| now.micros_since(first.at));
+
         let may_pass = match ahead.due {
             _ if contender.id.is_reader && ahead.id.is_reader => true,
             Due::Delayed { .. } => false,
             Due::OnMessage => is_woken_instead(contender, &ahead) && !self.can_afford_waking_all(),
             Due::Sleeping { .. } => {
-                !self.is_strict(&ahead) && 100 * age_us >= SAME_AGE_PERCENT * now.micros_since(ahead.arrived_at)
+                !self.is_strict(&ahead)
+                    && contender.first_attempt.is_some_and(|first| is_of_same_age(first.at, ahead.arrived_at, now))
             }
         };
         match self.kept_until(&ahead).filter(|until| now < *until && !may_pass) {
@@ -162,7 +163,7 @@ impl<C> PollerQueue<C> {
     /// Called when the present hold is seen to go on or to end.
     pub(super) fn update_strictness(&mut self, now: MonotonicTime) {
         let (hold_us, sleep_us) = (self.budget.hold_us(), self.usual_sleep.mean_us);
-        if sleep_us > 0 && 100 * hold_us >= LONG_HOLD_PERCENT * sleep_us {
+        if self.usual_sleep.is_long_hold(hold_us) {
             self.long_hold_until = Some(now);
         } else if let Some(until) = self.long_hold_until.filter(|_| self.is_free()) {
             let waiting = self.pollers.iter().filter(|poller| poller.first_attempt.at <= until).count() as u64;
@@ -171,6 +172,11 @@ impl<C> PollerQueue<C> {
             }
         }
     }
+}
+
+fn is_of_same_age(later: MonotonicTime, earlier: MonotonicTime, now: MonotonicTime) -> bool {
+    later <= earlier.plus_ms(SAME_BURST_MS)
+        || 100 * now.micros_since(later) >= SAME_AGE_PERCENT * now.micros_since(earlier)
 }
 
 /// Whether the message has woken `contender` and left `ahead` asleep, because it wakes one thread of each process.
