@@ -5,5 +5,7 @@
 mod access_oracle;
 mod audit;
 mod permissions;
+mod refusals;
+mod reserved;
 mod tls;
 mod users;

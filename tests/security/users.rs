@@ -544,6 +544,9 @@ fn users_are_loaded_and_saved_and_no_password_is_told() {
     assert_eq!(admin.run("ACL SAVE"), Reply::Simple("OK".into()));
     let saved = std::fs::read_to_string(file.path()).unwrap();
     assert!(saved.contains("user new on #") && !saved.contains("change-me"), "{saved}");
+    // A file that cannot be read is not overwritten. This one is UTF-16 with half a character.
+    std::fs::write(file.path(), b"\xff\xfe#\0\0\xd8#\0").unwrap();
+    assert!(admin.run("ACL SAVE").is_error("ERR") && std::fs::read(file.path()).unwrap().len() == 8);
     std::fs::write(file.path(), "user default reset off\nuser admin on >change-me-admin ~* &* +@all\nuser x +nosuch\n")
         .unwrap();
     assert!(admin.run("ACL LOAD").text().contains("Unknown command or category name in ACL"));

@@ -141,6 +141,7 @@ impl Session {
                 let acquired = Box::pin(conn.acquire_dedicated_link(DedicatedReason::BigRequest)).await?;
                 acquired.map_err(|error| SerialError::Close(error_reply(error.to_string())))
             }
+            Interruption::StreamedReservedKey(frame) => Box::pin(auth::finish_streamed_reserved(conn, &frame)).await,
             Interruption::ProtocolError(error) => return Box::pin(close_with_protocol_error(conn, error)).await,
             Interruption::TooLong => {
                 conn.drain_replies().await?;

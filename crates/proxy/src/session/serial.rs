@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use super::auth::{
-    AccountOutcome, UNAUTHENTICATED_LIMITS, check_auth_required, forward_stateless, forward_stateless_with,
-    handle_account_command, run_auth, run_hello, run_reset, run_select,
+    AccountOutcome, UNAUTHENTICATED_LIMITS, authorize_reserved, check_auth_required, forward_stateless,
+    forward_stateless_with, handle_account_command, may_use_reserved, run_auth, run_hello, run_reset, run_select,
 };
 use super::backend::is_write_command;
 use super::commands::{
@@ -65,6 +65,11 @@ pub async fn run_serially(
         Ok(frame) => frame,
         Err(refusal) => return Box::pin(reply_denied(conn, &refusal, &command)).await,
     };
+    if may_use_reserved(&command, &frame)
+        && let Some(refusal) = Box::pin(authorize_reserved(conn, &command)).await?
+    {
+        return Box::pin(reply_denied(conn, &refusal, &command)).await;
+    }
     if conn.auth.account().is_some() {
         match Box::pin(handle_account_command(conn, &command, &command[frame.name_range.clone()])).await? {
             AccountOutcome::Handled => return Ok(()),

@@ -197,7 +197,13 @@ impl AclAccounts {
         let path = self.acl_file.as_ref().ok_or("no ACL file is configured; set acl.file")?;
         let reload_error = |why| format!("nothing was written because the file could not be loaded again: {why}");
         let text = self.snapshot().1.to_acl_file().map_err(reload_error)?;
-        let text = lockgate_acl::merge_acl_comments(&read_raw_acl_file(path).unwrap_or_default(), &text);
+        let previous = match read_raw_acl_file(path) {
+            Err(_) if path.try_exists().is_ok_and(|exists| !exists) => Vec::new(),
+            read => {
+                read.map_err(|error| format!("nothing was written because the file's comments would be lost: {error}"))?
+            }
+        };
+        let text = lockgate_acl::merge_acl_comments(&previous, &text);
         write_atomically(path, &text).map_err(|error| format!("cannot write {}: {error}", path.display()))
     }
 

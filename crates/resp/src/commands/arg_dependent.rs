@@ -2,8 +2,7 @@
 
 use super::handling::{ArgDependent, ConnectionEffect, DedicatedReason, Handling, LocalCommand};
 use crate::protocol::args::is_one_of;
-
-const RESERVED_CHANNEL_PREFIX: &[u8] = b"lockgate:";
+use crate::protocol::request::RESERVED_PREFIX;
 
 /// Decides how to handle a command and how it changes connection state. `args` includes the command name. In doubt, the command gets a
 /// dedicated upstream connection, which is slower but always correct.
@@ -47,7 +46,7 @@ pub fn resolve_handling(family: ArgDependent, args: &[&[u8]]) -> (Handling, Conn
 
 /// Whether only Lockgate may publish to `channel`.
 pub fn is_reserved_channel(channel: &[u8]) -> bool {
-    channel.starts_with(RESERVED_CHANNEL_PREFIX)
+    channel.starts_with(RESERVED_PREFIX)
 }
 
 /// How a `CLIENT` subcommand changes the state of the upstream connection on which it runs.

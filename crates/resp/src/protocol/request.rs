@@ -15,6 +15,9 @@ const COMMAND_ARGS_MAX: u64 = i32::MAX as u64;
 /// Redis' default `proto-max-bulk-len`. A longer argument gets the error "invalid bulk length" even before `AUTH`.
 const DEFAULT_MAX_BULK_LEN: u64 = 512 * 1024 * 1024;
 
+/// The keys and channels that start with this belong to Lockgate.
+pub const RESERVED_PREFIX: &[u8] = b"lockgate:";
+
 /// Request size limits. Redis applies lower ones before `AUTH`.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestLimits {
@@ -40,6 +43,8 @@ pub struct RequestFrame {
     pub is_multibulk: bool,
     /// Whether an argument or a length line does not end in CRLF. Redis accepts that; Valkey rejects it and closes the connection.
     pub has_non_crlf_ending: bool,
+    /// Whether an argument of a multibulk command starts with [`RESERVED_PREFIX`].
+    pub has_reserved_arg: bool,
 }
 
 /// Finds command boundaries in a client's stream. It is incremental, so no byte is examined more than twice however the stream is split.
@@ -64,6 +69,9 @@ pub struct RequestScanner {
     has_inline_content: bool,
     /// Whether a line or an argument of this command did not end in CRLF.
     has_non_crlf_ending: bool,
+    /// The end of [`RESERVED_PREFIX`] that the current argument has yet to show. Empty once it has matched or differed.
+    unmatched_prefix: &'static [u8],
+    has_reserved_arg: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -171,9 +179,11 @@ impl RequestScanner {
                     self.name_range = Some(self.offset..self.offset.saturating_add(len));
                 }
                 self.payload_bytes_left = len.saturating_add(2);
+                self.unmatched_prefix = if len >= RESERVED_PREFIX.len() { RESERVED_PREFIX } else { b"" };
                 self.stage = RequestScanStage::Argument;
             }
             let skipped = self.payload_bytes_left.min(input.len().saturating_sub(self.offset));
+            self.match_reserved_prefix(input.get(self.offset..).unwrap_or_default());
             self.offset += skipped;
             self.payload_bytes_left -= skipped;
             if self.payload_bytes_left > 0 {
@@ -187,6 +197,14 @@ impl RequestScanner {
             }
             self.stage = RequestScanStage::Length;
         }
+    }
+
+    /// `bytes` start with the next bytes of the current argument.
+    fn match_reserved_prefix(&mut self, bytes: &[u8]) {
+        let (next, rest) = self.unmatched_prefix.split_at(self.unmatched_prefix.len().min(bytes.len()));
+        let is_match = bytes.starts_with(next);
+        self.has_reserved_arg |= is_match && !next.is_empty() && rest.is_empty();
+        self.unmatched_prefix = if is_match { rest } else { b"" };
     }
 
     /// Starts or continues a `*` or `$` line; `kind` is the expected type byte. Returns `None` if more bytes are needed.
@@ -243,7 +261,15 @@ impl RequestScanner {
         };
         let arg_count = if is_multibulk { self.arg_count } else { u32::from(self.has_inline_content) };
         let has_non_crlf_ending = std::mem::take(&mut self.has_non_crlf_ending);
-        let frame = RequestFrame { len: self.offset, name_range, arg_count, is_multibulk, has_non_crlf_ending };
+        let has_reserved_arg = std::mem::take(&mut self.has_reserved_arg);
+        let frame = RequestFrame {
+            len: self.offset,
+            name_range,
+            arg_count,
+            is_multibulk,
+            has_non_crlf_ending,
+            has_reserved_arg,
+        };
         if !is_multibulk {
             self.current_line = PartialLine::default();
             self.has_inline_content = false;
@@ -263,10 +289,12 @@ fn scan_well_formed_command(input: &[u8], limits: &RequestLimits) -> Option<Requ
         return None;
     }
     let mut name_range = 0..0;
+    let mut has_reserved_arg = false;
     for index in 0..args {
         let (len, argument) = parse_number_line(rest, b'$')?;
         let len = usize::try_from(len).ok().filter(|_| len <= limits.bulk_max_bytes)?;
         rest = argument.get(len..)?.strip_prefix(b"\r\n")?;
+        has_reserved_arg |= argument.starts_with(RESERVED_PREFIX);
         if index == 0 {
             let start = input.len() - argument.len();
             name_range = start..start + len;
@@ -278,6 +306,7 @@ fn scan_well_formed_command(input: &[u8], limits: &RequestLimits) -> Option<Requ
         arg_count: args as u32,
         is_multibulk: true,
         has_non_crlf_ending: false,
+        has_reserved_arg,
     })
 }
 
@@ -405,11 +434,25 @@ mod tests {
     }
 
     fn multibulk(len: usize, name_range: Range<usize>, arg_count: u32) -> RequestFrame {
-        RequestFrame { len, name_range, arg_count, is_multibulk: true, has_non_crlf_ending: false }
+        RequestFrame {
+            len,
+            name_range,
+            arg_count,
+            is_multibulk: true,
+            has_non_crlf_ending: false,
+            has_reserved_arg: false,
+        }
     }
 
     fn inline(len: usize, name_range: Range<usize>, arg_count: u32) -> RequestFrame {
-        RequestFrame { len, name_range, arg_count, is_multibulk: false, has_non_crlf_ending: false }
+        RequestFrame {
+            len,
+            name_range,
+            arg_count,
+            is_multibulk: false,
+            has_non_crlf_ending: false,
+            has_reserved_arg: false,
+        }
     }
 
     #[test]
@@ -601,6 +644,25 @@ mod tests {
                 let mut input = command.clone();
                 (input[first.0], input[second.0]) = (first.1, second.1);
                 check(&input);
+            }
+        }
+    }
+
+    #[test]
+    fn a_reserved_argument_is_found_however_the_command_is_split_and_forwarded() {
+        let limits = RequestLimits { args_max: 10, bulk_max_bytes: 100, is_unauthenticated: false };
+        for (key, is_reserved) in
+            [("lockgate:h", true), ("lockgate:", true), ("lockgate", false), ("a lockgate:h", false)]
+        {
+            let command = format!("*3\r\n$3\r\nDEL\r\n${}\r\n{key}\r\n$1\r\nk\r\n", key.len()).into_bytes();
+            for part_len in 1..=command.len() {
+                let mut scanner = RequestScanner::new();
+                let frame = command.chunks(part_len).find_map(|part| {
+                    let frame = scanner.scan_command(part, &limits).unwrap();
+                    frame.is_none().then(|| scanner.mark_forwarded(part.len()));
+                    frame
+                });
+                assert_eq!(frame.unwrap().has_reserved_arg, is_reserved, "{key} in parts of {part_len}");
             }
         }
     }

@@ -86,6 +86,10 @@ impl Profile {
         if std::env::var_os("LOCKGATE_KVROCKS").is_some() {
             return vec![Self::KVROCKS];
         }
+        Self::imitated()
+    }
+
+    pub fn imitated() -> Vec<Profile> {
         vec![
             Self::ELASTICACHE,
             Self::MEMORYDB,

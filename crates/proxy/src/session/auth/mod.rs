@@ -5,7 +5,9 @@ mod admission;
 mod handshake;
 mod login;
 mod parse;
+mod probes;
 mod recheck;
+mod reserved;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,6 +24,8 @@ pub use self::parse::{
     HelloCommand, HelloOption, auth_credentials, command_credentials, parse_db_number, replace_hello_client_id,
     selected_db,
 };
+pub use self::probes::{ProbeError, outage_error};
+pub use self::reserved::{authorize_reserved, finish_streamed_reserved, may_stream_reserved_key, may_use_reserved};
 use super::backend::SessionChange;
 use super::error::{SerialError, SerialResult};
 use crate::clients::{AuthRecord, ClientInfo};

@@ -110,7 +110,7 @@ impl AclRecheckState {
 
     /// The subscribed patterns. If some subscriptions did not fit in the record, adds a pattern that fails the ACL check.
     pub fn patterns(&self) -> impl Iterator<Item = &[u8]> {
-        self.subscribed_names(SubscriptionKind::Pattern).chain(self.has_too_many_channels.then_some(&b"\0"[..]))
+        self.subscribed_names(SubscriptionKind::Pattern).chain(self.has_too_many_channels.then_some(&b"*\0"[..]))
     }
 
     fn subscribed_names(&self, kind: SubscriptionKind) -> impl Iterator<Item = &[u8]> {

@@ -48,6 +48,8 @@ pub struct DedicatedBackend {
     event_subscriptions: SubscriptionGuard,
     /// Set while a big command is forwarded in parts: how to handle its reply once it is complete, and its ACL approval.
     pub streamed_command: Option<(DedicatedPlan, PartialCommandPermit)>,
+    /// A later argument of that command that starts like one of Lockgate's keys may be a key.
+    pub may_stream_reserved_key: bool,
     /// Data for authorizing commands again when permissions change. Only for Lockgate's own users.
     pub acl_recheck: Option<Box<AclRecheckState>>,
     /// Set from `MULTI` until `EXEC` or `DISCARD` is sent.
@@ -75,6 +77,7 @@ impl DedicatedBackend {
             is_client_caching_pending: false,
             event_subscriptions: SubscriptionGuard::new(client.worker.lock_service().events()),
             streamed_command: None,
+            may_stream_reserved_key: false,
             queued_writes: None,
             acl_recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.user_list_version))),
         }
@@ -176,6 +179,7 @@ impl DedicatedBackend {
             budget.consume(n);
             bytes = &scratch[..n];
         }
+        self.reader.hides_reserved_messages = client.hides_reserved_messages.get();
         self.reader.process(bytes, &mut self.link, &mut self.state, output)?;
         if self.state.has_no_pending() {
             self.event_subscriptions.confirm();

@@ -1,11 +1,13 @@
 //! Reads from a session's dedicated link. Replies and pushes go to the client, and replies to Lockgate's internal commands are captured.
 //! Reading pauses while Lockgate has to produce a reply itself.
 
+use super::pattern_message::is_reserved_pattern_message;
 use super::state::{ConnectionState, FrameEndAction, FrameRoute};
 use crate::session::auth::replace_hello_client_id;
 use crate::session::client::{BIG_REPLY_BYTES, ClientOutput};
 use crate::session::error::Disconnected;
 use crate::wire::start_push_frame;
+use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_upstream::link::dedicated::DedicatedLink;
@@ -42,6 +44,8 @@ pub struct ReplyReader {
     hello_client_id: Option<u64>,
     /// How many more small replies must arrive after a big one before the session may leave its dedicated link.
     pub big_reply_cooldown: u32,
+    /// Messages on Lockgate's channels that a pattern has matched are dropped.
+    pub hides_reserved_messages: bool,
 }
 
 struct FrameProgress {
@@ -241,11 +245,23 @@ impl ReplyReader {
                     self.was_invalidation_hidden |= is_own_write;
                     return Ok(progress);
                 }
-                let Some(kind) = kind.filter(|kind| !matches_suppressed && can_classify(*kind)) else {
+                let is_hidden = match self.hides_reserved_messages && state.modes.is_subscribed() {
+                    true => is_reserved_pattern_message(&self.unrouted_bytes, &rest[..used])
+                        .or(head.as_ref().map(|_| false)),
+                    false => Some(false),
+                };
+                let Some(kind) = kind.filter(|kind| !matches_suppressed && is_hidden.is_some() && can_classify(*kind))
+                else {
                     self.unrouted_bytes.extend_from_slice(&rest[..used]);
                     return Ok(progress);
                 };
-                *self.frame_route.insert(state.route_frame(kind, &first_word))
+                let is_message = kind == b'>' || state.modes.resp == Resp::V2;
+                let route = if is_message && is_hidden == Some(true) {
+                    FrameRoute::Drop
+                } else {
+                    state.route_frame(kind, &first_word)
+                };
+                *self.frame_route.insert(route)
             }
         };
         let unclassified = std::mem::take(&mut self.unrouted_bytes);

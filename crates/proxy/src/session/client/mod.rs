@@ -38,6 +38,8 @@ pub struct Client {
     pub keepalives: KeepaliveLocks,
     /// On a cluster, the slots that the client has written since its last `WAIT`.
     pub written_slots: Option<Rc<RefCell<WrittenSlots>>>,
+    /// It has subscribed to a pattern that matches Lockgate's channels, which its user may not read.
+    pub hides_reserved_messages: Cell<bool>,
     /// Set if the client asked to be notified before this process shuts down.
     maint_notifications: Cell<Option<MaintNotifications>>,
 }
@@ -54,6 +56,7 @@ impl Client {
             registration,
             output,
             keepalives: KeepaliveLocks::default(),
+            hides_reserved_messages: Cell::new(false),
             maint_notifications: Cell::new(None),
         }
     }

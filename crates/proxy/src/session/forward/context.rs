@@ -29,6 +29,8 @@ pub enum Interruption {
     SerialWrite(RequestFrame, WritePlan),
     /// The next command is incomplete and large enough to be streamed.
     BigRequest,
+    /// The next bytes are the last of a streamed command that may name one of Lockgate's keys.
+    StreamedReservedKey(RequestFrame),
     /// The following commands need a dedicated link.
     NeedsDedicatedLink(DedicatedReason),
     ProtocolError(ProtocolError),

@@ -5,6 +5,7 @@ use std::task::Context;
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
 use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption};
 use crate::clients::ExecutionPath;
+use crate::session::auth::{may_stream_reserved_key, may_use_reserved};
 use crate::session::backend::{DedicatedBackend, ForwardOutcome, plan_dedicated_command};
 use crate::session::commands::reveals_server_addresses;
 use crate::session::locks::{LockClient, Sender, StreamedKeyScanner, is_exec_with_lock_writes};
@@ -97,6 +98,7 @@ impl DedicatedForwarder<'_> {
             && let Some(permit) = self.big_request_acl.authorize(authorizer, bytes, count, db)
         {
             self.backend.streamed_command = Some((plan, permit));
+            self.backend.may_stream_reserved_key = may_stream_reserved_key(table, name, bytes);
             self.context.client.written_slots.iter().for_each(|slots| slots.borrow_mut().add_all());
             *self.lock_key_scanner =
                 lock_filter.quorum_rules().and_then(|_| StreamedKeyScanner::new(table, name)).map(Box::new);
@@ -123,6 +125,9 @@ impl DedicatedForwarder<'_> {
         }
         self.reject_streamed_lock_keys(command)?;
         *self.lock_key_scanner = None;
+        if frame.has_reserved_arg && self.backend.streamed_command.is_some() && self.backend.may_stream_reserved_key {
+            return Err(Interruption::StreamedReservedKey(frame).into());
+        }
         if self.backend.finish_streaming(command) || frame.arg_count == 0 {
             return Ok(());
         }
@@ -166,7 +171,9 @@ impl DedicatedForwarder<'_> {
         let ForwardContext { table, lock_filter, authorizer, .. } = self.context;
         let (name, state) = (&command[frame.name_range.clone()], &self.backend.state);
         let needs_recheck = || name.eq_ignore_ascii_case(b"exec") && self.backend.has_stale_transaction();
-        if authorizer.uses_local_users() && (name.eq_ignore_ascii_case(b"acl") || needs_recheck()) {
+        if may_use_reserved(command, frame)
+            || (authorizer.uses_local_users() && (name.eq_ignore_ascii_case(b"acl") || needs_recheck()))
+        {
             return true;
         }
         match lock_filter.find_set_nx(table, command, frame) {

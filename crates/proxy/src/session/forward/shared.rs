@@ -107,7 +107,8 @@ impl SharedForwarder<'_> {
                 Err(error) => break Err(Interruption::ProtocolError(error).into()),
             };
             let command = &bytes[run.end..run.end + frame.len];
-            let is_plain = frame.is_multibulk && !frame.has_non_crlf_ending && !are_writes_paused;
+            let is_plain =
+                frame.is_multibulk && !frame.has_non_crlf_ending && !frame.has_reserved_arg && !are_writes_paused;
             let frame = match self.authorize(command, frame) {
                 Ok(frame) => frame,
                 Err(NotForwardedReason::SerialCommand(frame)) => {

@@ -1,4 +1,4 @@
-//! Clients that sleep 50 to 250 ms and give up after 32 attempts, with and without order.
+//! Clients that sleep at random and give up after some attempts, with and without order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -6,7 +6,8 @@ use std::collections::BinaryHeap;
 use super::*;
 use crate::hash::stable_hash;
 
-const ATTEMPTS_MAX: u32 = 32;
+/// redsync's defaults.
+const LOAD: Load = Load { clients: 8, hold_ms: 10, loop_until_ms: 0, attempts_max: 32, sleep_ms: (50, 250) };
 
 #[derive(Clone, Copy)]
 struct Load {
@@ -15,6 +16,8 @@ struct Load {
     /// Until then a client asks again right after its release.
     loop_until_ms: u64,
     attempts_max: u32,
+    /// The shortest and the longest.
+    sleep_ms: (u64, u64),
 }
 
 #[derive(Default)]
@@ -71,7 +74,12 @@ fn run(load: Load, style: WaitStyle, seed: u64) -> Run {
             kept_until = if lock.is_held { kept_until } else { ms };
             let random = stable_hash(&[format!("{seed} {client} {ms} sleep").as_bytes()]) >> 20;
             if attempts + 1 < load.attempts_max {
-                events.push(Reverse((ms + 50 + random % 200, true, attempts + 1, client)));
+                events.push(Reverse((
+                    ms + load.sleep_ms.0 + random % (load.sleep_ms.1 - load.sleep_ms.0),
+                    true,
+                    attempts + 1,
+                    client,
+                )));
             } else {
                 run.gave_up += 1;
                 ask_again(&mut events, &mut calls);
@@ -82,8 +90,8 @@ fn run(load: Load, style: WaitStyle, seed: u64) -> Run {
 }
 
 /// Calls `check` with the runs on Redis and with order, for several seeds.
-fn compare(load: Load, mut check: impl FnMut(&Run, &Run)) {
-    for seed in 0..10 {
+fn compare(load: Load, seeds: u64, mut check: impl FnMut(&Run, &Run)) {
+    for seed in 0..seeds {
         let ordered = run(load, WaitStyle::Timer, seed);
         assert!(ordered.worst_excess_ms() <= 1000, "seed {seed}: {}", ordered.worst_excess_ms());
         check(&run(load, WaitStyle::Unordered, seed), &ordered);
@@ -92,18 +100,20 @@ fn compare(load: Load, mut check: impl FnMut(&Run, &Run)) {
 
 #[test]
 fn of_a_crowd_with_short_holds_no_more_give_up_than_without_order() {
-    for attempts_max in [ATTEMPTS_MAX, 8] {
+    for (clients, attempts_max, sleep_ms) in
+        [(100, 32, (50, 250)), (100, 8, (50, 250)), (12, 3, (1, 200)), (18, 4, (50, 60))]
+    {
         let mut gave_up = [0, 0];
-        compare(Load { clients: 100, hold_ms: 10, loop_until_ms: 0, attempts_max }, |redis, ordered| {
+        compare(Load { clients, attempts_max, sleep_ms, ..LOAD }, 1000 / clients as u64, |redis, ordered| {
             gave_up = [gave_up[0] + redis.gave_up, gave_up[1] + ordered.gave_up];
         });
-        assert!(gave_up[1] <= gave_up[0] * 21 / 20, "{gave_up:?}");
+        assert!(gave_up[1] <= gave_up[0] * 21 / 20, "{clients} clients: {gave_up:?}");
     }
 }
 
 #[test]
 fn short_holds_in_a_loop_keep_half_of_their_rate_and_starve_nobody() {
-    compare(Load { clients: 8, hold_ms: 10, loop_until_ms: 60_000, attempts_max: ATTEMPTS_MAX }, |redis, ordered| {
+    compare(Load { loop_until_ms: 60_000, ..LOAD }, 10, |redis, ordered| {
         assert!(redis.gave_up > 0 && ordered.gave_up == 0 && ordered.passes > 0);
         assert!(2 * ordered.total() >= redis.total(), "{} of {}", ordered.total(), redis.total());
         assert!(ordered.jain_index() > 0.95, "{:?}", ordered.grants);
@@ -113,7 +123,7 @@ fn short_holds_in_a_loop_keep_half_of_their_rate_and_starve_nobody() {
 #[test]
 fn long_holds_in_a_loop_are_granted_in_turn() {
     for hold_ms in [200, 300, 2000] {
-        compare(Load { clients: 8, hold_ms, loop_until_ms: 300 * hold_ms, attempts_max: 1000 }, |redis, ordered| {
+        compare(Load { hold_ms, loop_until_ms: 300 * hold_ms, attempts_max: 1000, ..LOAD }, 10, |redis, ordered| {
             assert!(redis.jain_index() < 0.5 && ordered.jain_index() > 0.99, "{:?}", ordered.grants);
             assert!(hold_ms < 250 || ordered.passes == 0, "{} passes with holds of {hold_ms} ms", ordered.passes);
         });
