@@ -57,7 +57,7 @@ pub(super) async fn stream_lock_events(State(admin): State<SharedState>) -> ApiR
         })
     });
     admin.task_sender.send(job).map_err(|_| api_error(StatusCode::SERVICE_UNAVAILABLE, "shutting down"))?;
-    if let Ok(Some(reason)) = subscribed_rx.await {
+    if let Some(reason) = subscribed_rx.await.unwrap_or_else(|_| Some("shutting down".to_owned())) {
         return Err(api_error(StatusCode::SERVICE_UNAVAILABLE, &format!("could not subscribe to events: {reason}")));
     }
     let events = ReceiverStream::new(event_rx).map(|text| Ok::<_, Infallible>(Event::default().data(text)));

@@ -32,7 +32,9 @@ use tokio::task::LocalSet;
 use self::auth::AdminAuth;
 use self::response::api_error;
 use self::state::{AdminState, AdminThreadTask, SharedState};
-use self::terraform::store::{STATE_BYTES_MAX, StateStore};
+pub use self::terraform::files::find_state_dir_problem;
+use self::terraform::server::STATE_BYTES_MAX;
+use self::terraform::store::StateStore;
 use lockgate_config::Config;
 use lockgate_config::url::Address;
 use lockgate_proxy::ProxyHandle;
@@ -100,6 +102,9 @@ fn run_admin_thread(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     LocalSet::new().block_on(&runtime, async move {
         let (listener, router) = (tokio::net::TcpListener::from_std(listener)?, admin.proxy.new_upstream_router());
+        if let Some(store) = admin.terraform_states.clone() {
+            spawn_background(Box::pin(store.sync_periodically(router.clone(), admin.proxy.lock_service().clone())));
+        }
         spawn_background(Box::pin(async move {
             while let Some(job) = jobs.recv().await {
                 spawn_background(job(router.clone()));
@@ -137,7 +142,7 @@ fn admin_http_routes(admin: SharedState) -> Routes {
         .route("/api/pool-stats", get(stats::pool_stats))
         .route("/api/events", get(events::stream_lock_events))
         .route("/api/terraform/{*key}", any(terraform::locks::handle_lock))
-        .route("/api/terraform-state/{name}", state_route)
+        .route("/api/terraform-state/{*name}", state_route)
         .merge(page::dashboard_routes(admin.proxy.default_db()))
         .fallback(async || api_error(StatusCode::NOT_FOUND, "no such path; docs/http-api.md lists them"))
         .method_not_allowed_fallback(async || api_error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed"))

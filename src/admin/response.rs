@@ -21,6 +21,12 @@ pub(super) fn api_error(status: StatusCode, message: &str) -> ApiError {
     ApiError(status, message.to_owned())
 }
 
+/// Also logs the message, for a client such as Terraform that shows only the status.
+pub(super) fn logged_error(status: StatusCode, message: &str) -> ApiError {
+    tracing::warn!("{message}");
+    api_error(status, message)
+}
+
 /// Maps the error line of a `LOCK.*` command to an HTTP status.
 pub(super) fn lock_error_to_http(line: &str) -> ApiError {
     let status = match line.split(' ').next().unwrap_or_default() {
@@ -35,6 +41,10 @@ pub(super) fn lock_error_to_http(line: &str) -> ApiError {
 impl ApiError {
     pub fn status(&self) -> StatusCode {
         self.0
+    }
+
+    pub fn message(&self) -> &str {
+        &self.1
     }
 }
 

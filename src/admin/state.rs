@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::auth::AdminAuth;
 use super::response::{ApiResult, lock_error_to_http, lock_reply_to_json};
 use super::terraform::store::StateStore;
-use lockgate_core::domain::Db;
+use lockgate_core::domain::{Db, LockKey};
 use lockgate_engine::LockReply;
 use lockgate_health::HealthStatus;
 use lockgate_proxy::ProxyHandle;
@@ -56,6 +56,11 @@ impl AdminState {
         }
     }
 
+    /// The longest lease that [`Self::run_lock_command`] can get on `key`.
+    pub fn longest_lease(&self, key: &LockKey) -> Duration {
+        Duration::from_millis(self.proxy.lock_service().longest_lease_ms(key, &current_client().user))
+    }
+
     /// Records in the audit log that a request presented a wrong `admin_token`.
     pub fn audit_wrong_token(&self) {
         let lock_service = self.proxy.lock_service();
@@ -71,7 +76,8 @@ impl AdminState {
             let failure = tokio::time::timeout(READINESS_TIMEOUT, health.grant_failure(&router)).await;
             failure.unwrap_or_else(|_| Some("a lock is not granted in time".to_owned()))
         };
-        self.run_on_admin_thread(try_grant).await.flatten().map_or(Ok(()), Err)
+        let failure = self.run_on_admin_thread(try_grant).await.ok_or("the test of a lock did not finish")?;
+        failure.map_or(Ok(()), Err)
     }
 
     async fn reachability(&self) -> Result<(), String> {
@@ -89,7 +95,8 @@ impl AdminState {
         }
     }
 
-    async fn run_on_admin_thread<T: Send + 'static>(
+    /// Returns `None` if the work did not finish, because the server is stopping or the work panicked.
+    pub async fn run_on_admin_thread<T: Send + 'static>(
         &self,
         work: impl AsyncFnOnce(Rc<Router>) -> T + Send + 'static,
     ) -> Option<T> {

@@ -68,11 +68,11 @@ pub(super) async fn list_wait_queues(
     for (index, (key, waiting)) in listing.waiters_by_key.iter().enumerate() {
         let mut queue = json!({ "db": key.db, "key": bytes_to_json(&key.name), "waiters": waiting });
         let args = [b"LOCK.QUEUE", &*key.name, b"COUNT", WAITERS_SHOWN_PER_QUEUE];
-        // If `LOCK.QUEUE` fails, the queue is listed without its waiters.
-        if index < query.show.min(MAX_QUEUES_SHOWING_WAITERS)
-            && let Ok(waiters) = admin.run_lock_command(Some(key.db), &args).await
-        {
-            queue["next"] = waiters;
+        if index < query.show.min(MAX_QUEUES_SHOWING_WAITERS) {
+            match admin.run_lock_command(Some(key.db), &args).await {
+                Ok(waiters) => queue["next"] = waiters,
+                Err(error) => queue["error"] = json!(error.message()),
+            }
         }
         entries.push(queue);
     }

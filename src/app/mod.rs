@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use crate::admin::{self, AdminServer, AdminStartError};
 use lockgate_config as config;
 use lockgate_config::url::Upstream;
-use lockgate_config::{Config, ConfigProblem, ConfigSources, LiveConfig};
+use lockgate_config::{Config, ConfigProblem, ConfigSources, LiveConfig, LoadedConfig};
 use lockgate_proxy as proxy;
 use lockgate_proxy::{ProcessInheritance, ProxyHandle, StartError};
 use lockgate_telemetry::log;
@@ -49,7 +49,7 @@ pub enum ServeError {
 
 /// Runs the proxy until SIGTERM or SIGINT, then shuts down gracefully. Reads the configuration at startup and on every SIGHUP.
 pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) -> Result<(), ServeError> {
-    let mut loaded = config::load(sources).map_err(ServeError::Config)?;
+    let mut loaded = load_config(sources).map_err(ServeError::Config)?;
     // Must run before any other thread starts, because threads inherit the signal mask.
     let (event_tx, events) = signals::spawn_signal_thread().map_err(ServeError::Signals)?;
     let log = Arc::new(log::start_logging(&loaded.config.log));
@@ -107,6 +107,12 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     }
     tracing::info!("stopped");
     Ok(())
+}
+
+/// Also checks the state folder, which would otherwise fail only after Terraform has changed resources.
+fn load_config(sources: &ConfigSources) -> Result<LoadedConfig, Vec<ConfigProblem>> {
+    let loaded = config::load(sources)?;
+    admin::find_state_dir_problem(&loaded).map_or(Ok(loaded), |problem| Err(vec![problem]))
 }
 
 /// Collects the listening sockets inherited from systemd and, with `--take-over`, from the predecessor process.
@@ -253,7 +259,7 @@ fn wait_for_shutdown(
 
 /// Handles SIGHUP: applies the keys that can change at run time and logs those that need a restart. An invalid configuration is ignored.
 fn reload_config(sources: &ConfigSources, live: &LiveConfig) {
-    let mut reloaded = match config::load(sources) {
+    let mut reloaded = match load_config(sources) {
         Ok(reloaded) => reloaded,
         Err(problems) => {
             for problem in problems {

@@ -7,6 +7,7 @@ use nix::unistd::{AccessFlags, access};
 
 use super::output::{CliResult, load_config, print, report_config_problems};
 use super::table::now_ms;
+use crate::admin::find_state_dir_problem;
 use lockgate_config as config;
 use lockgate_config::url::Upstream;
 use lockgate_config::{ConfigProblem, ConfigSources, LoadedConfig};
@@ -67,6 +68,7 @@ fn check_referenced_files(loaded: &mut LoadedConfig, problems: &mut Vec<ConfigPr
         warnings.extend(embedded::check_server_installed().err().map(|error| ("upstream", error.to_string())));
     }
     problems.extend(resource_problems.into_iter().map(|(key, message)| loaded.problem_for_key(key, message)));
+    problems.extend(find_state_dir_problem(loaded));
     let notes: Vec<String> =
         warnings.into_iter().map(|(key, message)| loaded.problem_for_key(key, message).to_string()).collect();
     loaded.warnings.extend(notes);

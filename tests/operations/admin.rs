@@ -412,6 +412,19 @@ fn events_come_as_a_stream() {
     assert_eq!((&event["event"], &event["owner"]), (&json!("acquired"), &json!("ann")));
 }
 
+#[test]
+fn a_queue_whose_waiters_cannot_be_listed_says_why() {
+    let (server, lockgate, admin) = start_with_admin("");
+    let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
+    ann.acquires("orders:1", "ann");
+    bob.ask_line("LOCK.ACQUIRE orders:1 bob WAIT 60000");
+    let queue = || admin.get("/api/queue-status?show=1")["queues"][0].clone();
+    eventually("bob waits", || queue()["next"].is_array().then_some(()));
+    server.wire().run("ACL SETUSER default -@scripting -@read");
+    let queue = queue();
+    assert!(queue["next"].is_null() && queue["error"].is_string(), "{queue}");
+}
+
 fn info(id: &str) -> String {
     json!({"ID": id, "Operation": "OperationTypeApply", "Who": format!("{id}@ci"), "Path": ""}).to_string()
 }

@@ -128,6 +128,7 @@ fn ask_about_terraform(ask: &mut impl Ask) {
     let info = json!({"ID": "one"}).to_string();
     let other = json!({"ID": "two"}).to_string();
     ask("POST", "/api/terraform/{key}", "?wait=soon", &info, 400);
+    ask("POST", "/api/terraform/{key}", "?ttl=6h", &info, 409);
     ask("POST", "/api/terraform/{key}", "", &info, 200);
     ask("POST", "/api/terraform/{key}", "", &other, 423);
     ask("DELETE", "/api/terraform/{key}", "", &other, 409);
@@ -236,7 +237,7 @@ fn the_file_the_page_of_docs_and_the_routes_name_the_same_paths() {
         .split(".route(\"")
         .skip(1)
         .filter_map(|rest| rest.split('"').next())
-        .map(|path| path.replace("{*key}", "{key}"))
+        .map(|path| path.replace("{*", "{"))
         .collect();
     // The routes match `/` and the suffix after a key in other ways.
     let known: BTreeSet<String> =

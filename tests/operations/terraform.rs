@@ -1,22 +1,30 @@
 //! Terraform's and OpenTofu's states, in a folder and on a state server that checks lock IDs.
 
+mod lost_states;
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use lockgate_testkit::{Admin, Lockgate, RedisServer, tools};
+use nix::sys::signal::Signal;
 
 const TOKEN: [(&str, &str); 1] = [("authorization", "Bearer state-token")];
 /// `gitlab:server-secret` in Base64.
 const SERVER_CREDENTIALS: &str = "Basic Z2l0bGFiOnNlcnZlci1zZWNyZXQ=";
 const STATE: &str = "/api/terraform-state/prod";
+const APPLY: &str = "apply -auto-approve";
 
 fn start_node(server: &RedisServer, store: &str) -> Lockgate {
+    start_node_at(&server.url(), store)
+}
+
+fn start_node_at(upstream: &str, store: &str) -> Lockgate {
     let config = format!("admin_token = 'admin-token'\n[terraform]\ntoken = 'state-token'\n{store}\n");
-    Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], Some(&config))
+    Lockgate::serve(&["--upstream", upstream, "--admin", "127.0.0.1:0"], Some(&config))
 }
 
 /// Like GitLab, it needs its own credentials, and refuses an upload with the ID of a lock that it has not granted. Returns its address and the
@@ -50,30 +58,41 @@ fn start_state_server() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     (address, heads)
 }
 
+fn opentofu() -> PathBuf {
+    tools::target_dir().join("test-servers/tofu")
+}
+
+/// Runs `init` and then `arguments` on a configuration with one resource, in a new working folder. Returns the output.
+fn run_program(program: &Path, node: &Lockgate, lock_query: &str, arguments: &str) -> String {
+    let url = format!("http://{}{STATE}", Admin::of(node).0);
+    let folder = tempfile::tempdir().unwrap();
+    let text =
+        "terraform {\n  backend \"http\" {}\n}\nresource \"terraform_data\" \"greeting\" {\n  input = \"hello\"\n}\n";
+    std::fs::write(folder.path().join("main.tf"), text).unwrap();
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-c", &format!("exec 2>&1; \"$0\" init && \"$0\" {arguments}")])
+        .arg(program)
+        .current_dir(folder.path());
+    shell.envs([
+        ("TF_HTTP_ADDRESS", &url),
+        ("TF_HTTP_LOCK_ADDRESS", &format!("{url}{lock_query}")),
+        ("TF_HTTP_UNLOCK_ADDRESS", &url),
+    ]);
+    shell.envs([("TF_HTTP_USERNAME", "ci"), ("TF_HTTP_PASSWORD", "state-token"), ("TF_HTTP_RETRY_MAX", "0")]);
+    shell.envs([("CHECKPOINT_DISABLE", "1"), ("TF_CLI_ARGS", "-no-color")]).env_remove("TF_CLI_CONFIG_FILE");
+    let output = String::from_utf8(shell.output().unwrap().stdout).unwrap();
+    // The programs wrap long messages.
+    output.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
 fn assert_two_runs_share_one_state(program: &Path) {
     let (server, (address, heads)) = (RedisServer::start(), start_state_server());
     let node = start_node(&server, &format!("state_url = 'http://gitlab:server-secret@{address}/state'"));
-    let url = format!("http://{}{STATE}", Admin::of(&node).0);
-    let start_run = |()| {
-        let folder = tempfile::tempdir().unwrap();
-        let text = "terraform {\n  backend \"http\" {}\n}\nresource \"terraform_data\" \"greeting\" {\n  input = \"hello\"\n}\n";
-        std::fs::write(folder.path().join("main.tf"), text).unwrap();
-        let mut shell = Command::new("sh");
-        shell
-            .args(["-c", "\"$0\" init -no-color && \"$0\" apply -auto-approve -no-color 2>&1"])
-            .arg(program)
-            .current_dir(folder.path());
-        shell.envs([
-            ("TF_HTTP_ADDRESS", &url),
-            ("TF_HTTP_LOCK_ADDRESS", &format!("{url}?wait=2m")),
-            ("TF_HTTP_UNLOCK_ADDRESS", &url),
-        ]);
-        shell
-            .envs([("TF_HTTP_USERNAME", "ci"), ("TF_HTTP_PASSWORD", "state-token"), ("CHECKPOINT_DISABLE", "1")])
-            .env_remove("TF_CLI_CONFIG_FILE");
-        std::thread::spawn(move || (String::from_utf8(shell.output().unwrap().stdout).unwrap(), folder).0)
-    };
-    let output = [(); 2].map(start_run).map(|run| run.join().unwrap()).concat();
+    let output = std::thread::scope(|scope| {
+        let runs = [(); 2].map(|()| scope.spawn(|| run_program(program, &node, "?wait=2m", APPLY)));
+        runs.map(|run| run.join().unwrap()).concat()
+    });
     assert!(output.contains("Resources: 1 added") && output.contains("Resources: 0 added"), "{output}");
     for head in heads.lock().unwrap().iter() {
         assert!(head.matches("authorization").count() == 1 && head.contains(SERVER_CREDENTIALS), "{head}");
@@ -87,7 +106,112 @@ fn terraform_works_with_a_state_server_that_checks_lock_ids() {
 
 #[test]
 fn opentofu_works_with_a_state_server_that_checks_lock_ids() {
-    assert_two_runs_share_one_state(&tools::target_dir().join("test-servers/tofu"));
+    assert_two_runs_share_one_state(&opentofu());
+}
+
+fn assert_nothing_is_applied_after_a_refusal(program: &Path) {
+    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let (states, moved) = (folder.path().join("states"), folder.path().join("moved"));
+    let node = start_node(&server, &format!("state_dir = {states:?}"));
+    let apply = |lock_query: &str, expected: &str| {
+        let output = run_program(program, &node, lock_query, APPLY);
+        assert!(output.contains(expected), "{output}");
+        assert_eq!(output.contains("Creating..."), expected == "Resources: 1 added", "{output}");
+    };
+    apply("?ttl=6h", "ttl=6h is longer than the 2h");
+    apply("", "Resources: 1 added");
+    std::fs::rename(&states, &moved).unwrap();
+    apply("", "Error refreshing state");
+    std::fs::rename(&moved, &states).unwrap();
+    apply("", "Resources: 0 added");
+    // In a working folder that is initialized, the first request is the lock.
+    let remove_and_apply = format!("version && rm -r {states:?} && \"$0\" {APPLY}");
+    let output = run_program(program, &node, "", &remove_and_apply);
+    assert!(output.contains("mount or restore that folder") && !output.contains("Creating..."), "{output}");
+}
+
+#[test]
+fn terraform_applies_nothing_without_its_state_or_its_lease() {
+    assert_nothing_is_applied_after_a_refusal(Path::new("terraform"));
+}
+
+#[test]
+fn opentofu_applies_nothing_without_its_state_or_its_lease() {
+    assert_nothing_is_applied_after_a_refusal(&opentofu());
+}
+
+/// Whether the lock of the run `live` is still held after `force-unlock` with `id`.
+fn is_held_after_force_unlock(program: &Path, id: &str) -> bool {
+    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let node = start_node(&server, &format!("state_dir = {:?}", folder.path()));
+    let admin = Admin::of(&node);
+    assert_eq!(admin.ask_with("LOCK", STATE, &TOKEN, r#"{"ID":"live"}"#).status, 200);
+    let output = run_program(program, &node, "", &format!("force-unlock -force {id}"));
+    let is_held = admin.ask_with("LOCK", STATE, &TOKEN, r#"{"ID":"next"}"#).status == 423;
+    assert_eq!(output.contains("successfully unlocked"), !is_held, "{output}");
+    is_held
+}
+
+#[test]
+fn terraform_sends_no_id_with_force_unlock_as_the_docs_say() {
+    assert!(!is_held_after_force_unlock(Path::new("terraform"), "wrong"));
+}
+
+#[test]
+fn opentofu_cannot_force_unlock_with_a_wrong_id() {
+    assert!(is_held_after_force_unlock(&opentofu(), "wrong"));
+    assert!(!is_held_after_force_unlock(&opentofu(), "live"));
+}
+
+#[test]
+fn a_lease_is_granted_in_full_or_refused() {
+    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let rule = "[[lock_keys]]\nmatch = 'terraform:short'\nmax_hold = '10m'";
+    let node = start_node(&server, &format!("state_dir = {:?}\n{rule}", folder.path()));
+    let (admin, mut wire) = (Admin::of(&node), node.wire());
+    let lock = |path: &str| admin.ask_with("LOCK", path, &[("authorization", "Bearer admin-token")], r#"{"ID":"one"}"#);
+    for path in [&format!("{STATE}?ttl=6h"), "/api/terraform/other?ttl=6h", "/api/terraform-state/short?ttl=11m"] {
+        let refused = lock(path);
+        assert!(refused.status == 409 && refused.body.contains("raise max_ttl"), "{path}: {}", refused.body);
+    }
+    assert_eq!(server.wire().run("EXISTS terraform:prod terraform:short other").int(), 0);
+    assert_eq!(lock("/api/terraform-state/short").status, 200, "the default lease follows the limit");
+    wire.run("LOCK.CONFIG SET max_ttl 6h");
+    assert_eq!(lock(&format!("{STATE}?ttl=6h")).status, 200);
+    assert!(server.wire().run("PTTL terraform:prod").int() > 5 * 3_600_000);
+}
+
+#[test]
+fn a_folder_that_cannot_be_written_is_refused_at_once() {
+    let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
+    let (file, link) = (folder.path().join("file"), folder.path().join("link"));
+    std::fs::write(&file, "").unwrap();
+    std::os::unix::fs::symlink(folder.path().join("nowhere"), &link).unwrap();
+    let run = |arguments: &[&str], states: &Path| {
+        let mut command = Command::new("timeout");
+        command.args(["20", env!("CARGO_BIN_EXE_lockgate")]).args(arguments);
+        command.args(["--upstream", &server.url(), "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
+        command.env("LOCKGATE_TERRAFORM__TOKEN", "state-token").env("LOCKGATE_TERRAFORM__STATE_DIR", states);
+        let output = command.output().unwrap();
+        (output.status.code(), String::from_utf8(output.stderr).unwrap())
+    };
+    for states in [&file, &file.join("states"), &link, &link.join("states")] {
+        for arguments in [&["config", "check"][..], &["serve"]] {
+            let (code, errors) = run(arguments, states);
+            assert!(code == Some(1) && errors.contains("cannot write to"), "{arguments:?} {states:?}: {errors}");
+        }
+    }
+    let states = folder.path().join("parent/states");
+    assert_eq!(run(&["config", "check"], &states).0, Some(0));
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "the check leaves nothing behind");
+
+    let node = start_node(&server, &format!("state_dir = {states:?}"));
+    let admin = Admin::of(&node);
+    std::fs::rename(&link, folder.path().join("parent")).unwrap();
+    let refused = admin.ask_with("LOCK", STATE, &TOKEN, r#"{"ID":"one"}"#);
+    assert!(refused.status == 409 && refused.body.contains("cannot use terraform.state_dir"), "{}", refused.body);
+    tools::signal(node.pid(), Signal::SIGHUP);
+    node.await_log("the configuration was not reloaded");
 }
 
 #[test]
@@ -101,6 +225,7 @@ fn only_the_holder_of_the_lock_changes_the_state() {
         ("POST", "", &*large, 200),
         ("LOCK", "", r#"{"ID":"one"}"#, 200),
         ("LOCK", "", r#"{"ID":"two"}"#, 423),
+        ("UNLOCK", "?ID=two", "", 409),
         ("POST", "?ID=two", "2", 409),
         ("POST", "", "2", 409),
         ("DELETE", "", "", 409),
@@ -114,8 +239,9 @@ fn only_the_holder_of_the_lock_changes_the_state() {
     }
     assert_eq!(admin.ask_with("GET", STATE, &TOKEN, "").body, "1");
     let files: Vec<_> = std::fs::read_dir(folder.path().join("states")).unwrap().map(Result::unwrap).collect();
-    assert!(files.len() == 1 && files[0].metadata().unwrap().permissions().mode() & 0o777 == 0o600, "{files:?}");
-    for name in ["..", "..%2Fprod", ".hidden", "a%20b", &"n".repeat(129)] {
+    let is_private = |file: &std::fs::DirEntry| file.metadata().unwrap().permissions().mode() & 0o777 == 0o600;
+    assert!(files.len() == 2 && files.iter().all(is_private), "the state and the record: {files:?}");
+    for name in ["..", "..%2Fprod", ".hidden", "a%20b", "team/prod", "prod/", &"n".repeat(129)] {
         assert_eq!(admin.ask_with("POST", &format!("/api/terraform-state/{name}"), &TOKEN, "1").status, 400, "{name}");
     }
 }

@@ -1,6 +1,9 @@
 //! The locking API: `LOCK` and `UNLOCK`, or `POST` and `DELETE`. The body is JSON lock info. Its `ID` becomes the owner, and the whole body is
 //! stored as the lock's meta.
 
+use std::time::Duration;
+
+use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
@@ -13,16 +16,19 @@ use crate::admin::locks::LockUrlParams;
 use crate::admin::response::{ApiResult, Query, api_error};
 use crate::admin::state::AdminState;
 use crate::admin::state::SharedState;
-use lockgate_config::units::parse_duration;
-use lockgate_core::domain::Db;
+use lockgate_config::units::{format_duration, parse_duration};
+use lockgate_core::domain::{Db, LockKey};
 
-/// The default lease. Terraform never renews it.
+/// The default lease, if `max_ttl` allows it. Terraform never renews it.
 const DEFAULT_TTL: &str = "2h";
 
 #[derive(Deserialize)]
-pub(in crate::admin) struct LeaseParams {
+pub(in crate::admin) struct LockParams {
     wait: Option<String>,
     ttl: Option<String>,
+    /// Terraform adds the ID of its lock to a write, unless it runs with `-lock=false`.
+    #[serde(rename = "ID")]
+    pub(super) lock_id: Option<String>,
 }
 
 pub(super) struct TerraformLock<'a> {
@@ -36,15 +42,15 @@ pub(in crate::admin) async fn handle_lock(
     State(admin): State<SharedState>,
     uri: Uri,
     Query(target): Query<LockUrlParams>,
-    Query(lease): Query<LeaseParams>,
+    Query(params): Query<LockParams>,
     method: Method,
     body: Result<Bytes, BytesRejection>,
 ) -> ApiResult<Response> {
     let body = body?;
     let lock = TerraformLock { admin: &admin, db: target.db, key: target.key(&uri, "/api/terraform/", "")? };
     match method.as_str() {
-        "LOCK" | "POST" => lock.acquire(&body, &lease).await,
-        "UNLOCK" | "DELETE" => lock.release(&body).await,
+        "LOCK" | "POST" => lock.acquire(&body, &params).await,
+        "UNLOCK" | "DELETE" => lock.release(&body, &params).await,
         _ => Err(api_error(
             StatusCode::METHOD_NOT_ALLOWED,
             "method not allowed; use LOCK (or POST) or UNLOCK (or DELETE)",
@@ -58,12 +64,23 @@ impl TerraformLock<'_> {
         self.admin.run_lock_command(self.db, &[&[name.as_bytes(), &self.key], args].concat()).await
     }
 
-    pub async fn acquire(&self, info: &[u8], lease: &LeaseParams) -> ApiResult<Response> {
+    pub async fn acquire(&self, info: &[u8], params: &LockParams) -> ApiResult<Response> {
         let bad_request = |message| api_error(StatusCode::BAD_REQUEST, message);
         let id = lock_id(info).ok_or_else(|| bad_request("the body must be JSON lock info with an ID"))?;
-        let ms = |text: Option<&str>, default| Some(parse_duration(text.unwrap_or(default))?.as_millis().to_string());
-        let times = ms(lease.ttl.as_deref(), DEFAULT_TTL).zip(ms(lease.wait.as_deref(), "0s"));
+        let duration = |text: Option<&str>, default| parse_duration(text.unwrap_or(default));
+        let times = duration(params.ttl.as_deref(), DEFAULT_TTL).zip(duration(params.wait.as_deref(), "0s"));
         let (ttl, wait) = times.ok_or_else(|| bad_request("invalid wait or ttl; use a duration such as 60s"))?;
+        let longest = self.longest_lease();
+        if params.ttl.is_some() && ttl > longest {
+            let [ttl, longest] = [ttl, longest].map(format_duration);
+            let message = format!(
+                "ttl={ttl} is longer than the {longest} that this lock may be held; lower it, or raise max_ttl (or \
+                 the max_ttl or max_hold of the lock's rule)"
+            );
+            tracing::warn!("refused a Terraform lock: {message}");
+            return Ok(refusal_response(&message));
+        }
+        let [ttl, wait] = [ttl, wait].map(|duration| duration.as_millis().to_string());
         let args = [id.as_bytes(), b"TTL", ttl.as_bytes(), b"WAIT", wait.as_bytes(), b"META", info];
         match self.run("LOCK.ACQUIRE", &args).await {
             Ok(Value::Null) => self.holder_response(StatusCode::LOCKED).await,
@@ -72,8 +89,13 @@ impl TerraformLock<'_> {
         }
     }
 
-    pub async fn release(&self, info: &[u8]) -> ApiResult<Response> {
-        match lock_id(info) {
+    fn longest_lease(&self) -> Duration {
+        let db = self.db.unwrap_or_else(|| self.admin.proxy.default_db());
+        self.admin.longest_lease(&LockKey::new(db, &self.key))
+    }
+
+    pub async fn release(&self, info: &[u8], params: &LockParams) -> ApiResult<Response> {
+        match lock_id(info).or_else(|| params.lock_id.clone()) {
             Some(id) => {
                 // -1 means that the lock was already free, which counts as success.
                 let released = self.run("LOCK.RELEASE", &[id.as_bytes()]).await?;
@@ -81,7 +103,7 @@ impl TerraformLock<'_> {
                     return self.holder_response(StatusCode::CONFLICT).await;
                 }
             }
-            // `terraform force-unlock` sends no body.
+            // Terraform 1.11 does not send the ID that `force-unlock` is given. OpenTofu does.
             None if info.trim_ascii().is_empty() => drop(self.run("LOCK.FORCE", &[]).await?),
             None => {
                 let message = "the body must be JSON lock info with an ID; send no body to force-unlock";
@@ -103,6 +125,13 @@ impl TerraformLock<'_> {
             || json!({ "ID": lock["owner"], "Info": "held by another client of Lockgate", "Who": lock["owner"] });
         Ok((status, sent.filter(|info| info.get("ID").is_some()).unwrap_or_else(built).to_string()).into_response())
     }
+}
+
+/// Refuses a lock for a reason other than a holder. The reason is in `ID`, because Terraform shows nothing else of a response, and shows
+/// that only with status 409 or 423.
+pub(super) fn refusal_response(reason: &str) -> Response {
+    let info = json!({ "error": reason, "ID": format!("none (Lockgate refused the lock: {reason})") });
+    (StatusCode::CONFLICT, Json(info)).into_response()
 }
 
 fn lock_id(info: &[u8]) -> Option<String> {

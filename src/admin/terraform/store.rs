@@ -1,25 +1,28 @@
-//! Where states are kept: in a folder, or on a state server that gets its own credentials and nothing else of a client's request.
+//! Where states are kept: in a folder, whose record is shared through the upstream, or on a state server.
 
 use std::fmt;
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::{Method, Request, Response, StatusCode, header};
+use axum::http::{Method, StatusCode};
 
-use crate::admin::response::{ApiError, ApiResult, api_error};
+use super::folder::{FolderError, Operation, StateFolder};
+use super::server;
+use super::stored_record::{StoredRecord, UpstreamError};
+use crate::admin::response::{ApiResult, api_error, logged_error};
 use lockgate_config::TerraformConfig;
 use lockgate_config::url::webhook::Webhook;
-use lockgate_engine::exchange_http;
+use lockgate_engine::LockService;
+use lockgate_upstream::router::Router;
 
-pub(in crate::admin) const STATE_BYTES_MAX: usize = 64 << 20;
-/// The time limit for one request to the state server.
-pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 const NAME_BYTES_MAX: usize = 128;
+/// How soon the record has a file that no request has touched, and is back on an upstream that has lost it.
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
+const SYNC_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A name that is safe in a file name and in a URL.
+#[derive(Clone)]
 pub(super) struct StateName(String);
 
 impl StateName {
@@ -41,107 +44,104 @@ impl fmt::Display for StateName {
     }
 }
 
+#[derive(Clone)]
 pub(in crate::admin) enum StateStore {
-    Folder(PathBuf),
-    Server(Webhook),
+    Folder(Arc<StateFolder>),
+    Server(Arc<Webhook>),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("cannot use terraform.state_dir ({path}): {error}")]
+    Folder { path: String, error: FolderError },
+    #[error(transparent)]
+    Upstream(#[from] UpstreamError),
 }
 
 impl StateStore {
     pub fn from_config(config: &TerraformConfig) -> Option<StateStore> {
-        config.state_url.clone().map(StateStore::Server).or_else(|| config.state_dir.clone().map(StateStore::Folder))
+        let folder = || config.state_dir.clone().map(|path| StateStore::Folder(Arc::new(StateFolder::new(path))));
+        config.state_url.clone().map(|url| StateStore::Server(Arc::new(url))).or_else(folder)
     }
 
-    pub(super) async fn read(&self, name: &StateName) -> ApiResult<Option<Vec<u8>>> {
-        match self {
-            StateStore::Folder(folder) => with_state_file(folder, name, |path| unless_missing(fs::read(path))).await,
-            StateStore::Server(url) => {
-                let response = send(url, Method::GET, name, String::new()).await?;
-                match response.status() {
-                    StatusCode::OK => Ok(Some(response.into_body())),
-                    StatusCode::NO_CONTENT | StatusCode::NOT_FOUND => Ok(None),
-                    status => Err(server_refusal(status)),
-                }
+    /// Returns the state, if the operation has read one.
+    pub(super) async fn run(
+        &self,
+        router: &Rc<Router>,
+        name: StateName,
+        operation: Operation,
+        now_ms: u64,
+    ) -> ApiResult<Option<Vec<u8>>> {
+        match (self, operation) {
+            (StateStore::Folder(folder), operation) => {
+                run_in_folder(folder, router, Some((name, operation)), now_ms).await.map_err(|error| match error {
+                    Error::Folder { .. } => logged_error(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+                    Error::Upstream(_) => logged_error(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
+                })
+            }
+            (StateStore::Server(url), Operation::Read) => server::read(url, &name.0).await,
+            (StateStore::Server(_), Operation::Check) => Ok(None),
+            (StateStore::Server(url), Operation::Write(state)) => {
+                server::change(url, Method::POST, &name.0, state).await.map(|()| None)
+            }
+            (StateStore::Server(url), Operation::Delete) => {
+                server::change(url, Method::DELETE, &name.0, String::new()).await.map(|()| None)
             }
         }
     }
 
-    /// Replaces the state, or deletes it if `state` is `None`.
-    pub(super) async fn write(&self, name: &StateName, state: Option<String>) -> ApiResult<()> {
-        match (self, state) {
-            (StateStore::Folder(folder), Some(state)) => {
-                with_state_file(folder, name, move |path| replace_file(path, state.as_bytes())).await
+    /// Keeps the copies of a folder's record equal, and logs each new failure. For a folder, it never returns.
+    pub async fn sync_periodically(self, router: Rc<Router>, lock_service: Arc<LockService>) {
+        let StateStore::Folder(folder) = self else { return };
+        let sync = async || run_in_folder(&folder, &router, None, lock_service.unix_ms()).await.err();
+        let mut last_failure = None;
+        loop {
+            let mut failure = sync().await;
+            // A node that has just started may not know the master yet.
+            if failure.is_some() {
+                tokio::time::sleep(SYNC_RETRY_DELAY).await;
+                failure = sync().await;
             }
-            (StateStore::Folder(folder), None) => {
-                with_state_file(folder, name, |path| unless_missing(fs::remove_file(path)).map(drop)).await
+            let failure = failure.map(|error| error.to_string());
+            if let Some(message) = failure.as_ref().filter(|_| failure != last_failure) {
+                tracing::warn!("{message}");
             }
-            (StateStore::Server(url), state) => {
-                let method = if state.is_some() { Method::POST } else { Method::DELETE };
-                let status = send(url, method, name, state.unwrap_or_default()).await?.status();
-                if status.is_success() { Ok(()) } else { Err(server_refusal(status)) }
-            }
+            last_failure = failure;
+            tokio::time::sleep(SYNC_INTERVAL).await;
         }
     }
 }
 
-async fn with_state_file<T: Send + 'static>(
-    folder: &Path,
-    name: &StateName,
-    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
-) -> ApiResult<T> {
-    let path = folder.join(format!("{name}.tfstate"));
-    let result = tokio::task::spawn_blocking(move || work(&path)).await.unwrap_or_else(|panic| Err(panic.into()));
-    result.map_err(|error| {
-        failure(StatusCode::INTERNAL_SERVER_ERROR, &format!("cannot use terraform.state_dir: {error}"))
-    })
-}
-
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-/// After a crash the file has its old content or the new one. Only this user can read it, because a state contains secrets.
-fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let folder = path.parent().unwrap_or(path);
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let partial = folder.join(format!(".{:016x}.part", fastrand::u64(..)));
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
-    let written = file.write_all(content).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&partial, path));
-    written.inspect_err(|_| drop(fs::remove_file(&partial)))?;
-    File::open(folder)?.sync_all()
-}
-
-async fn send(url: &Webhook, method: Method, name: &StateName, body: String) -> ApiResult<Response<Vec<u8>>> {
-    let (path, query) = url.path.split_at(url.path.find('?').unwrap_or(url.path.len()));
-    let mut request = Request::builder()
-        .method(method)
-        .uri(format!("{}/{name}{query}", path.trim_end_matches('/')))
-        .header(header::HOST, &url.authority)
-        .header(header::CONTENT_TYPE, "application/json")
-        .header(header::CONTENT_LENGTH, body.len())
-        .header(header::USER_AGENT, concat!("lockgate/", env!("CARGO_PKG_VERSION")));
-    if let Some(authorization) = &url.authorization {
-        request = request.header(header::AUTHORIZATION, &authorization.0);
-    }
-    let exchange = async { exchange_http(url, request.body(body).map_err(io::Error::other)?, STATE_BYTES_MAX).await };
-    let response = tokio::time::timeout(STORE_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    response
-        .map_err(|error| failure(StatusCode::BAD_GATEWAY, &format!("the request to the state server failed: {error}")))
-}
-
-fn server_refusal(status: StatusCode) -> ApiError {
-    let advice = match status {
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => "correct the credentials in terraform.state_url",
-        StatusCode::CONFLICT | StatusCode::LOCKED => "the state is locked there, by a run that does not use Lockgate",
-        _ => "check terraform.state_url",
+/// Reads the upstream's record, runs the operation if there is one, and writes the record back.
+async fn run_in_folder(
+    folder: &Arc<StateFolder>,
+    router: &Rc<Router>,
+    request: Option<(StateName, Operation)>,
+    now_ms: u64,
+) -> Result<Option<Vec<u8>>, Error> {
+    let caller = router.service_caller(router.default_db());
+    let is_read = matches!(request, Some((_, Operation::Read)));
+    let stored = match StoredRecord::read(&caller).await {
+        Err(error) if request.is_some() && !is_read => return Err(error.into()),
+        stored => stored,
     };
-    failure(StatusCode::BAD_GATEWAY, &format!("the state server answered {}; {advice}", status.as_u16()))
-}
-
-/// Also logs the message, because Terraform shows only the status.
-fn failure(status: StatusCode, message: &str) -> ApiError {
-    tracing::warn!("{message}");
-    api_error(status, message)
+    let merged = stored.as_ref().map(StoredRecord::merged).unwrap_or_default();
+    let shared_folder = Arc::clone(folder);
+    let run = move || {
+        shared_folder.run(&merged, request.as_ref().map(|(name, operation)| (name.0.as_str(), operation)), now_ms)
+    };
+    let folder_error = |error| Error::Folder { path: folder.path().display().to_string(), error };
+    let (record, outcome) =
+        tokio::task::spawn_blocking(run).await.map_err(|panic| folder_error(FolderError::Io(panic.into())))?;
+    let outcome = outcome.map_err(folder_error);
+    match stored {
+        Ok(stored) => {
+            let updated = stored.update(&caller, &record).await;
+            let state = outcome?;
+            // A read does not depend on the update, and the next sync reports its failure.
+            if is_read { Ok(state) } else { updated.map(|()| state).map_err(Error::Upstream) }
+        }
+        // A file can be served without the upstream, but only the upstream can tell that a state is new.
+        Err(error) => outcome?.map(Some).ok_or(Error::Upstream(error)),
+    }
 }

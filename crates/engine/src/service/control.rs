@@ -105,6 +105,11 @@ impl LockService {
         &self.shared.settings.user_limits
     }
 
+    /// The longest lease that a `LOCK.*` call of `user` gets on `key`. A longer TTL is cut to this.
+    pub fn longest_lease_ms(&self, key: &LockKey, user: &[u8]) -> u64 {
+        self.shared.settings.lease_ms_for_key(key, user, Some(u64::MAX))
+    }
+
     /// Whether a `[[lock_keys]]` rule declares the key to be a lock.
     pub fn is_lock_key(&self, key: &LockKey) -> bool {
         self.shared.settings.is_rule_key(key)
