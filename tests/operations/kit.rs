@@ -98,7 +98,8 @@ fn chart(values: &[&str]) -> Result<String, String> {
 #[test]
 fn the_helm_chart_makes_what_kubernetes_and_lockgate_take() {
     let folder = tempfile::tempdir().unwrap();
-    let all = "users.secret=people,tls.secret=certificate,admin.secret=token,service.type=LoadBalancer";
+    let all = "users.secret=people,tls.secret=certificate,admin.secret=token,service.type=LoadBalancer,\
+               terraform.secret=password,terraform.claim=states";
     for (at, values) in
         [["upstream=redis://redis:6379", "replicas=1"], ["upstreamSecret=redis", all]].iter().enumerate()
     {
@@ -119,7 +120,8 @@ fn the_helm_chart_makes_what_kubernetes_and_lockgate_take() {
                 check.env(format!("LOCKGATE_{name}"), value.trim_matches('"'));
             }
         }
-        for file in ["tls.crt", "tls.key", "users.acl"] {
+        let states = ["STATE_DIR, value: /var/lib/lockgate/terraform", "mountPath: /var/lib/lockgate/terraform"];
+        for file in ["tls.crt", "tls.key", "users.acl", "TERRAFORM__TOKEN", "claimName: states"].iter().chain(&states) {
             assert_eq!(rendered.contains(file), at == 1, "{file} in:\n{rendered}");
         }
         if at == 0 {
@@ -136,6 +138,9 @@ fn the_helm_chart_says_what_is_wrong_with_its_values() {
         ("upstream=redis-sentinel://a/main?sentinel_password=secret", "name it in upstreamSecret"),
         ("upstrem=redis://redis", "'upstrem' not allowed"),
         ("service.port=0", "/service/port"),
+        ("terraform.claim=states", "states need a password"),
+        ("config=terraform.state_dir = '/data'", "name that in terraform.claim"),
+        ("env[0].name=LOCKGATE_TERRAFORM__STATE_DIR", "name that in terraform.claim"),
     ] {
         let made = chart(&[value]);
         let error = made.expect_err(value);

@@ -43,6 +43,14 @@ admin:
   secret: ""
   key: admin-token
 
+# Terraform's HTTP backend, at the admin port.
+terraform:
+  # A secret with the backend's password under the key token.
+  secret: ""
+  # An existing PersistentVolumeClaim that keeps the states. All pods mount it, so it needs the access mode ReadWriteMany
+  # unless they run on one machine. Leave it empty if config has a terraform.state_url.
+  claim: ""
+
 # For the Prometheus operator.
 serviceMonitor:
   enabled: false

@@ -1,3 +1,11 @@
+{{- $terraform := .Values.terraform | default dict }}
+{{- $setsStateDir := or (regexMatch "(?m)^[^#\n]*\\bstate_dir\\s*=\\s*[\"'][^\"']" .Values.config) (contains "LOCKGATE_TERRAFORM__STATE_DIR" (toJson .Values.env)) }}
+{{- if $setsStateDir }}
+{{- fail "terraform.state_dir: a pod has no lasting folder of its own; copy its states to a volume that all pods share, name that in terraform.claim, and remove the setting" }}
+{{- end }}
+{{- if and $terraform.claim (not $terraform.secret) }}
+{{- fail "terraform.secret: states need a password; put it into a secret under the key token, and name that secret here" }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -66,6 +74,12 @@ spec:
             - { name: LOCKGATE_TLS__CERT, value: /run/lockgate/tls/tls.crt }
             - { name: LOCKGATE_TLS__KEY, value: /run/lockgate/tls/tls.key }
             {{- end }}
+            {{- if $terraform.secret }}
+            - { name: LOCKGATE_TERRAFORM__TOKEN, valueFrom: { secretKeyRef: { name: {{ $terraform.secret }}, key: token } } }
+            {{- end }}
+            {{- if $terraform.claim }}
+            - { name: LOCKGATE_TERRAFORM__STATE_DIR, value: /var/lib/lockgate/terraform }
+            {{- end }}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -89,6 +103,9 @@ spec:
             {{- if .Values.tls.secret }}
             - { name: tls, mountPath: /run/lockgate/tls, readOnly: true }
             {{- end }}
+            {{- if $terraform.claim }}
+            - { name: terraform, mountPath: /var/lib/lockgate/terraform }
+            {{- end }}
       volumes:
         - { name: settings, configMap: { name: {{ include "lockgate.name" . }} } }
         {{- if .Values.users.secret }}
@@ -96,4 +113,7 @@ spec:
         {{- end }}
         {{- if .Values.tls.secret }}
         - { name: tls, secret: { secretName: {{ .Values.tls.secret }}, defaultMode: 288 } }
+        {{- end }}
+        {{- if $terraform.claim }}
+        - { name: terraform, persistentVolumeClaim: { claimName: {{ $terraform.claim }} } }
         {{- end }}

@@ -15,7 +15,7 @@ spec:
     - { name: redis-tls, port: {{ .Values.tls.port }}, targetPort: redis-tls }
     {{- end }}
 ---
-# An address for each node: the page, and figures for Prometheus.
+# An address for each node: the page, figures for Prometheus, and Terraform's backend.
 apiVersion: v1
 kind: Service
 metadata:
