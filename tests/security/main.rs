@@ -4,6 +4,7 @@
 
 mod access_oracle;
 mod audit;
+mod certificate_faults;
 mod permissions;
 mod refusals;
 mod reserved;

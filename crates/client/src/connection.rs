@@ -15,7 +15,7 @@ use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::decode;
 use lockgate_resp::protocol::handshake::is_resp3_refusal;
 use lockgate_resp::protocol::reply::ReplyScanner;
-use lockgate_tls::ClientTls;
+use lockgate_tls::{ClientTls, explain_blocking_error};
 
 const READ_BUFFER_BYTES: usize = 16_384;
 
@@ -121,7 +121,9 @@ impl BlockingClient {
     pub fn send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.stream {
             ClientStream::Tcp(stream) => stream.write_all(bytes),
-            ClientStream::Tls(stream) => stream.write_all(bytes).and_then(|()| stream.flush()),
+            ClientStream::Tls(stream) => {
+                stream.write_all(bytes).and_then(|()| stream.flush()).map_err(explain_blocking_error)
+            }
             ClientStream::Unix(stream) => stream.write_all(bytes),
         }
     }
@@ -161,7 +163,7 @@ impl BlockingClient {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+                Err(error) => return Err(explain_blocking_error(error)),
             }
         }
     }

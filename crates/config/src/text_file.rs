@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::{Path, PathBuf};
 
-use lockgate_core::text::strip_bom;
+use lockgate_core::text::{convert_cr_line_endings, strip_bom};
 
 /// Size limit for UTF-16 input, which is converted in memory rather than streamed.
 const UTF16_MAX_BYTES: u64 = 1 << 30;
@@ -22,6 +22,9 @@ pub enum TextFileError {
     /// The file is not valid UTF-8. The number is the first invalid line.
     #[error("{} is not valid UTF-8 (line {}); save it as UTF-8", .0.display(), .1)]
     NotUtf8(PathBuf, usize),
+    /// The number is the line of the first zero byte.
+    #[error("{}:{} has a zero byte (NUL), so the file may be damaged; restore it, or remove the byte", .0.display(), .1)]
+    ZeroByte(PathBuf, usize),
     /// The file's encoding is unsupported, or the content does not match its byte-order mark.
     #[error("{} is {}", .0.display(), .1)]
     Encoding(PathBuf, io::Error),
@@ -40,8 +43,16 @@ pub fn read_text_file(path: &Path, max_mb: u64) -> Result<Vec<u8>, TextFileError
     Ok(text)
 }
 
+/// Fails if the content of the file `path` has a zero byte. A crash can leave such bytes in place of whole lines.
+pub fn ensure_no_zero_byte(path: &Path, text: &[u8]) -> Result<(), TextFileError> {
+    let Some(at) = text.iter().position(|byte| *byte == 0) else { return Ok(()) };
+    let line = convert_cr_line_endings(text[..at].to_vec()).split(|byte| *byte == b'\n').count();
+    Err(TextFileError::ZeroByte(path.to_owned(), line))
+}
+
 /// Converts the content of the file `path` to a string. The error names the first invalid line.
 pub(crate) fn to_utf8(path: &Path, bytes: Vec<u8>) -> Result<String, TextFileError> {
+    ensure_no_zero_byte(path, &bytes)?;
     String::from_utf8(bytes).map_err(|error| {
         let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         TextFileError::NotUtf8(path.to_owned(), valid.split(|byte| *byte == b'\n').count())

@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use x509_parser::time::ASN1Time;
-
+use super::advice::{Side, format_date};
 use super::files::{PemReader, load_certified_key, read_private_key};
 use super::{ClientTls, ServerTls, TlsError, TlsRole, ValidityPeriod, effective_validity_per_file};
 use lockgate_config::Config;
@@ -86,7 +85,8 @@ impl TlsChecker {
             .and_then(|path| findings.record_error(cert_setting, pem_reader.certificates(role, cert_setting, path)));
         let key = key.filter(|path| findings.record_error(key_setting, read_private_key(path)).is_some());
         if let (Some(chain), Some(cert), Some(key)) = (chain, cert, key) {
-            findings.record_error(key_setting, load_certified_key(chain, cert, key));
+            let owner = if role == TlsRole::Listener { Side::Server } else { Side::Client };
+            findings.record_error(key_setting, load_certified_key(owner, chain, cert, key));
         }
     }
 
@@ -98,11 +98,10 @@ impl TlsChecker {
 }
 
 fn describe_invalid_period(period: &ValidityPeriod, now_s: i64) -> String {
-    let date = |unix_s: i64| ASN1Time::from_timestamp(unix_s).map_or_else(|_| unix_s.to_string(), |at| at.to_string());
     let (path, name) = (period.file_path.display(), &period.subject_or_issuer);
     if now_s < period.not_before {
-        format!("{path} ({name}) is not valid before {}; check this machine's clock", date(period.not_before))
+        format!("{path} ({name}) is not valid before {}; check this machine's clock", format_date(period.not_before))
     } else {
-        format!("{path} ({name}) expired on {}; renew it", date(period.not_after))
+        format!("{path} ({name}) expired on {}; renew it", format_date(period.not_after))
     }
 }

@@ -7,6 +7,7 @@ use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
+use super::advice::Side;
 use super::files::{PemReader, crypto_provider, load_certified_key};
 use super::pinned::PinningVerifier;
 use super::reload::{ConfigWithValidity, ReloadableConfig};
@@ -89,8 +90,12 @@ fn build_client_config(settings: &UpstreamTlsConfig) -> Result<ConfigWithValidit
     let config = match (&settings.cert, &settings.key) {
         (None, None) => builder.with_no_client_auth(),
         (Some(cert), Some(key)) => {
-            let certified =
-                load_certified_key(reader.certificates(TlsRole::UpstreamClient, cert_setting, cert)?, cert, key)?;
+            let certified = load_certified_key(
+                Side::Client,
+                reader.certificates(TlsRole::UpstreamClient, cert_setting, cert)?,
+                cert,
+                key,
+            )?;
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
         }
         (Some(_), None) => return Err(TlsError::MissingSetting { given: cert_setting, missing: key_setting }),

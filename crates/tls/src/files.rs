@@ -9,6 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
+use super::advice::{Side, explain_certificate};
 use super::pem::{self, PemKind};
 use super::{TlsError, TlsRole, ValidityPeriod};
 use lockgate_config::text_file;
@@ -52,8 +53,9 @@ impl PemReader {
     /// Reads a file of trusted CA certificates. Their validity periods are recorded only if the whole file is valid.
     pub fn read_root_store(&mut self, setting: &'static str, path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
         let (mut roots, mut reader) = (RootCertStore::empty(), PemReader::default());
-        for certificate in reader.certificates(TlsRole::Authority, setting, path)? {
-            roots.add(certificate).map_err(|error| TlsError::InvalidFile(path.to_owned(), error.to_string()))?;
+        for (number, certificate) in (1..).zip(reader.certificates(TlsRole::Authority, setting, path)?) {
+            let why = || format!("its certificate number {number} is damaged; copy the file again");
+            roots.add(certificate).map_err(|_| TlsError::InvalidFile(path.to_owned(), why()))?;
         }
         self.periods.extend(reader.periods);
         Ok(Arc::new(roots))
@@ -63,7 +65,16 @@ impl PemReader {
 /// Reads the PEM items in a file. Fails if there are none.
 fn read_pem_items<T: PemObject>(path: &Path, kind: PemKind) -> Result<Vec<T>, TlsError> {
     let missing = |why| TlsError::MissingPemItem { path: path.to_owned(), what: kind.name(), why };
-    pem::parse_items(&text_file::read_text_file(path, PEM_FILE_MAX_MB)?, kind, path).map_err(missing)
+    let content = text_file::read_text_file(path, PEM_FILE_MAX_MB)?;
+    let items = pem::parse_items(&content, kind, path).map_err(missing)?;
+    // The parser skips whatever it does not recognize, which could be an intermediate or a list of revoked certificates.
+    // Some programs end the file with a zero byte, like a C string.
+    text_file::ensure_no_zero_byte(path, content.strip_suffix(b"\0").unwrap_or(&content))?;
+    if pem::has_unread_item(&content, kind, items.len()) {
+        let why = format!("the BEGIN line of a {} is damaged or missing; copy the file again", kind.name());
+        return Err(TlsError::InvalidFile(path.to_owned(), why));
+    }
+    Ok(items)
 }
 
 /// Reads the first private key in a file.
@@ -73,6 +84,7 @@ pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Tl
 
 /// Pairs the certificate `chain` from the file `cert` with the private key in the file `key`. Both paths may name the same file.
 pub(super) fn load_certified_key(
+    owner: Side,
     chain: Vec<CertificateDer<'static>>,
     cert: &Path,
     key: &Path,
@@ -84,10 +96,10 @@ pub(super) fn load_certified_key(
                 "the key does not match the file's first certificate, which must come before its CAs; compare \
                  `openssl x509 -noout -pubkey -in {cert_file}` with `openssl pkey -pubout -in {key_file}`"
             ),
-            rustls::Error::InvalidCertificate(why) => format!(
-                "the certificate is damaged or not X.509 version 3 ({why}); inspect it with \
-                 `openssl x509 -noout -text -in {cert_file}`"
-            ),
+            rustls::Error::InvalidCertificate(fault) => {
+                let why = format!("the certificate {}", explain_certificate(&fault, owner));
+                return TlsError::InvalidFile(cert.to_owned(), why);
+            }
             error => format!("{error}; use an RSA key of 2048 to 4096 bits, ECDSA P-256 or P-384, or Ed25519"),
         };
         TlsError::InvalidKeyPair { cert: cert.to_owned(), key: key.to_owned(), why }

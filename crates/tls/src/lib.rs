@@ -1,5 +1,6 @@
 //! TLS configuration and encrypted streams. Client and upstream connections use the same stream type.
 
+mod advice;
 mod certificate;
 mod check;
 mod client;
@@ -13,6 +14,7 @@ mod sni;
 mod stream;
 mod validity;
 
+pub use advice::explain_blocking_error;
 pub use certificate::UserNameSource;
 pub use check::{TlsFindings, check_tls_files};
 pub use client::ClientTls;

@@ -48,6 +48,16 @@ pub(super) fn parse_items<T: PemObject>(content: &[u8], kind: PemKind, path: &Pa
     }
 }
 
+/// Whether `content` has more END lines of `kind` than the `read_count` items that were parsed.
+pub(super) fn has_unread_item(content: &[u8], kind: PemKind, read_count: usize) -> bool {
+    let end_line = match kind {
+        PemKind::Certificate => "-----END CERTIFICATE-----",
+        PemKind::RevocationList => "-----END X509 CRL-----",
+        PemKind::PrivateKey => return false,
+    };
+    normalize_pem(content).lines().filter(|line| *line == end_line).count() > read_count
+}
+
 /// Removes indentation, byte-order marks and `#` comment lines, and puts each BEGIN and END marker on a line of its own.
 fn normalize_pem(content: &[u8]) -> String {
     let mut text = String::new();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{ServerConfig, ServerConnection};
 
+use super::advice::{Side, explain_crl};
 use super::certificate::UserNameSource;
 use super::files::{PemReader, crypto_provider, load_certified_key};
 use super::reload::{ConfigWithValidity, ReloadableConfig};
@@ -87,18 +88,24 @@ fn build_server_config(settings: &ListenerTlsConfig) -> Result<ConfigWithValidit
                 // Accept certificates whose CA has no revocation list in the file.
                 verifier = verifier.with_crls(reader.read_revocation_lists(lists)?).allow_unknown_revocation_status();
             }
-            let verifier = verifier.build().map_err(|error| {
-                let lists =
-                    settings.client_crl.as_ref().filter(|_| matches!(error, VerifierBuilderError::InvalidCrl(_)));
-                TlsError::InvalidFile(lists.unwrap_or(path).clone(), error.to_string())
+            let verifier = verifier.build().map_err(|error| match (&error, &settings.client_crl) {
+                (VerifierBuilderError::InvalidCrl(fault), Some(lists)) => {
+                    TlsError::InvalidFile(lists.clone(), explain_crl(fault))
+                }
+                _ => TlsError::InvalidFile(path.clone(), error.to_string()),
             })?;
             builder.with_client_cert_verifier(verifier)
         }
     };
-    let mut resolver =
-        SniResolver::new(load_certified_key(reader.certificates(TlsRole::Listener, "tls.cert", cert)?, cert, key)?);
+    let mut resolver = SniResolver::new(load_certified_key(
+        Side::Server,
+        reader.certificates(TlsRole::Listener, "tls.cert", cert)?,
+        cert,
+        key,
+    )?);
     for path in settings.more_certs.iter().map(Path::new) {
         resolver.add_cert(load_certified_key(
+            Side::Server,
             reader.certificates(TlsRole::Listener, "tls.more_certs", path)?,
             path,
             path,

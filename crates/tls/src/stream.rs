@@ -7,6 +7,8 @@ use std::task::{Context, Poll, ready};
 use rustls::Connection;
 use tokio::net::TcpStream;
 
+use super::advice::{Side, explain_connection_error};
+
 /// Maximum number of encrypted bytes per read.
 const READ_CHUNK_BYTES: usize = 32 << 10;
 
@@ -46,7 +48,7 @@ impl TlsHandshake {
             if let Err(error) = self.connection.process_new_packets() {
                 // Send the TLS alert to the peer if the socket has room.
                 let _ = try_flush_ciphertext(&mut self.connection, &self.stream);
-                return Err(io::Error::new(io::ErrorKind::InvalidData, error));
+                return Err(to_io_error(&self.connection, &error));
             }
         }
         let session = TlsSession {
@@ -131,7 +133,7 @@ impl TlsSession {
             }
             if let Err(error) = connection.process_new_packets() {
                 let _ = try_flush_ciphertext(&mut connection, stream);
-                return Err(io::Error::new(io::ErrorKind::InvalidData, error));
+                return Err(to_io_error(&connection, &error));
             }
         }
         Ok(())
@@ -165,6 +167,11 @@ impl TlsSession {
             let _ = try_flush_ciphertext(&mut connection, stream);
         }
     }
+}
+
+fn to_io_error(connection: &Connection, error: &rustls::Error) -> io::Error {
+    let peer = if matches!(connection, Connection::Client(_)) { Side::Server } else { Side::Client };
+    io::Error::new(io::ErrorKind::InvalidData, explain_connection_error(error, peer))
 }
 
 /// Writes the pending encrypted bytes. Returns `false` if the socket would block before all are written.
