@@ -8,6 +8,7 @@ mod connect;
 mod direct;
 mod exec;
 mod fields;
+mod freeze;
 mod health;
 mod help;
 mod learn;

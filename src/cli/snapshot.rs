@@ -7,10 +7,12 @@ use serde_json::json;
 
 use super::fields::describe_holders;
 use super::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
+use super::freeze::FreezeRow;
 use super::health::NodeHealth;
 use super::lock_list::{LockScan, read_lock_page};
 use super::table::now_ms;
 use lockgate_client::{BlockingClient, error_text, unexpected_reply};
+use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::events::bytes_to_json;
 
@@ -20,9 +22,13 @@ const MAX_EXTRA_CONTENDED_LOCKS: usize = 100;
 /// The most deadlocks that `LOCK.DEADLOCKS` returns.
 const MAX_LISTED_DEADLOCKS: u64 = 100;
 
+/// A lock that is held, or a frozen key that has waiters.
 #[derive(Default)]
 pub(super) struct LockRow {
     pub key: Vec<u8>,
+    pub is_free: bool,
+    pub frozen_by: Option<Vec<u8>>,
+    pub frozen_reason: Option<Vec<u8>>,
     pub owner: Vec<u8>,
     pub fence: u64,
     pub priority: String,
@@ -35,11 +41,18 @@ pub(super) struct LockRow {
 }
 
 impl LockRow {
+    /// The owner for a table; not escaped.
+    pub(super) fn describe_owner(&self) -> &[u8] {
+        if self.is_free { b"(free, frozen)" } else { &self.owner }
+    }
+
     pub(super) fn to_json(&self) -> serde_json::Value {
-        let LockRow { key, owner, fence, priority, waiters, ttl_ms, held_ms, meta, client } = self;
+        let LockRow { key, owner, fence, priority, waiters, ttl_ms, held_ms, meta, client, .. } = self;
         let mut json = json!({
             "key": bytes_to_json(key), "owner": bytes_to_json(owner), "fence": fence, "priority": priority, "waiters": waiters,
-            "ttl_ms": ttl_ms, "held_ms": held_ms, "meta": bytes_to_json(meta),
+            "ttl_ms": ttl_ms, "held_ms": held_ms, "meta": bytes_to_json(meta), "held": !self.is_free,
+            "frozen_by": self.frozen_by.as_deref().map(bytes_to_json),
+            "frozen_reason": self.frozen_reason.as_deref().map(bytes_to_json),
         });
         client.add_to_json(&mut json);
         json
@@ -87,9 +100,15 @@ pub(super) struct Snapshot {
     /// The error reply to `LOCK.HEALTH`.
     pub health_error: Option<String>,
     pub nodes: Vec<NodeRow>,
+    pub node_list_error: Option<String>,
+    pub freezes: Vec<FreezeRow>,
+    pub freeze_list_error: Option<String>,
     pub wait_for_edges: Vec<WaitEdge>,
+    pub wait_graph_error: Option<String>,
     /// The wait queue of the selected lock.
     pub selected_lock_waiters: Vec<WaiterRow>,
+    /// Why that queue is unknown or incomplete.
+    pub queue_error: Option<String>,
     /// The recent deadlocks of all nodes.
     pub deadlock_count: Option<u64>,
     /// The patterns of the key families that were detected as locks, and their number, which may be larger.
@@ -112,12 +131,29 @@ impl Snapshot {
     }
 
     pub(super) fn lock_count(&self) -> Option<u64> {
-        self.lock_list_error.is_none().then_some(self.locks.len() as u64)
+        self.lock_list_error.is_none().then(|| self.locks.iter().filter(|lock| !lock.is_free).count() as u64)
     }
 
-    /// The waiters for the listed locks, on all nodes.
+    /// The waiters for the listed locks and for all frozen keys, on all nodes.
     pub(super) fn waiter_count(&self) -> Option<u64> {
-        self.lock_list_error.is_none().then(|| self.locks.iter().map(|lock| lock.waiters).sum())
+        let listed = |is_frozen: bool| -> u64 {
+            self.locks.iter().filter(|lock| lock.frozen_by.is_some() == is_frozen).map(|lock| lock.waiters).sum()
+        };
+        let frozen: u64 = self.freezes.iter().filter_map(|freeze| freeze.waiters).sum();
+        self.lock_list_error.is_none().then(|| listed(false) + listed(true).max(frozen))
+    }
+
+    /// Whether there may be waiters that are not counted.
+    pub(super) fn is_waiter_count_partial(&self) -> bool {
+        self.is_lock_list_truncated
+            || self.freeze_list_error.is_some()
+            || self.freezes.iter().any(|freeze| freeze.waiters.is_none())
+    }
+
+    /// A line for each freeze, or one that says why they are unknown.
+    pub(super) fn describe_freezes(&self) -> Vec<String> {
+        let unknown = self.freeze_list_error.iter().map(|error| format!("unknown: {error}"));
+        self.freezes.iter().map(FreezeRow::describe).chain(unknown).collect()
     }
 
     /// The figures of all nodes in one line. A `+` marks a lower bound.
@@ -128,7 +164,7 @@ impl Snapshot {
         format!(
             "locks {}   waiting {}   deadlocks {}",
             format(self.lock_count(), self.is_lock_list_truncated),
-            format(self.waiter_count(), self.is_lock_list_truncated),
+            format(self.waiter_count(), self.is_waiter_count_partial()),
             format(self.deadlock_count, self.deadlock_count >= Some(MAX_LISTED_DEADLOCKS)),
         )
     }
@@ -141,31 +177,65 @@ pub(super) fn fetch_snapshot(
     scan: &mut LockScan,
 ) -> io::Result<Snapshot> {
     let (now_ms, mut snapshot) = (now_ms(), fetch_node_state(client)?);
-    // Errors are ignored from here on, so that a user without permission for a command still sees the rest.
-    if let Ok(Value::Array(nodes)) = decode(&client.call(&[b"LOCK.NODES"])?) {
-        snapshot.nodes = nodes.iter().map(|node| parse_node_row(node, now_ms)).collect();
-    }
+    // Error replies are only recorded from here on, so that a user without permission for a command still sees the rest.
+    (snapshot.nodes, snapshot.node_list_error) =
+        fetch_list(client, &[b"LOCK.NODES"], |node| parse_node_row(node, now_ms))?;
     // The remaining commands would only wait for the upstream, through which the other nodes are reached too.
     if snapshot.is_outage() {
         snapshot.lock_list_error = Some("locks cannot be listed while the upstream is down".to_owned());
+        snapshot.freeze_list_error = Some("the upstream is down".to_owned());
         return Ok(snapshot);
     }
     fetch_locks(client, &mut snapshot, now_ms, scan)?;
     if let Ok(Value::Array(deadlocks)) = decode(&client.call(&[b"LOCK.DEADLOCKS"])?) {
         snapshot.deadlock_count = Some(deadlocks.len() as u64);
     }
-    if let Ok(Value::Array(edges)) = decode(&client.call(&[b"LOCK.GRAPH"])?) {
-        snapshot.wait_for_edges = edges.iter().map(parse_wait_edge).collect();
-    }
+    (snapshot.wait_for_edges, snapshot.wait_graph_error) = fetch_list(client, &[b"LOCK.GRAPH"], parse_wait_edge)?;
+    (snapshot.freezes, snapshot.freeze_list_error) = fetch_list(client, &[b"LOCK.FREEZES"], FreezeRow::parse)?;
+    // Version 0.1.0 has no freezes.
+    snapshot.freeze_list_error.take_if(|error| error.starts_with("ERR unknown"));
+    add_free_frozen_keys(&mut snapshot);
     if snapshot.is_lock_list_truncated {
         add_contended_locks(client, &mut snapshot, now_ms)?;
     }
-    if let Some(key) = selected
-        && let Ok(Value::Array(waiters)) = decode(&client.call(&[b"LOCK.QUEUE", key, b"COUNT", b"100"])?)
-    {
-        snapshot.selected_lock_waiters = waiters.iter().filter_map(parse_waiter_row).collect();
+    if let Some(key) = selected {
+        let (entries, error) = fetch_list(client, &[b"LOCK.QUEUE", key, b"COUNT", b"100"], |entry| {
+            parse_waiter_row(entry).ok_or_else(|| format!("no answer from {}", map_text(entry, "node")))
+        })?;
+        snapshot.queue_error = error.or_else(|| entries.iter().find_map(|entry| entry.as_ref().err().cloned()));
+        snapshot.selected_lock_waiters = entries.into_iter().flatten().collect();
     }
     Ok(snapshot)
+}
+
+/// Runs a command that returns an array. Returns its parsed items, or none and the node's error.
+fn fetch_list<T>(
+    client: &mut BlockingClient,
+    args: &[&[u8]],
+    parse: impl Fn(&Value<'_>) -> T,
+) -> io::Result<(Vec<T>, Option<String>)> {
+    let reply = client.call(args)?;
+    Ok(match decode(&reply) {
+        Ok(Value::Array(items)) => (items.iter().map(parse).collect(), None),
+        _ => (Vec::new(), Some(escape(unexpected_reply(&reply).to_string()))),
+    })
+}
+
+/// Adds the frozen keys that have waiters but no holder, which `LOCK.LIST` leaves out.
+fn add_free_frozen_keys(Snapshot { locks, freezes, .. }: &mut Snapshot) {
+    for freeze in freezes.iter() {
+        for queue in freeze.queues.iter().filter(|queue| !queue.is_held) {
+            locks.retain(|lock| lock.key != queue.key);
+            locks.push(LockRow {
+                key: queue.key.clone(),
+                is_free: true,
+                frozen_by: Some(freeze.user.clone()),
+                frozen_reason: Some(freeze.reason.clone()),
+                waiters: queue.waiters,
+                ..LockRow::default()
+            });
+        }
+    }
 }
 
 fn fetch_node_state(client: &mut BlockingClient) -> io::Result<Snapshot> {
@@ -217,6 +287,7 @@ fn fetch_locks(
 /// Adds locks that have waiters but are missing from the truncated lock list, because an operator most needs to see those.
 fn add_contended_locks(client: &mut BlockingClient, snapshot: &mut Snapshot, now_ms: u64) -> io::Result<()> {
     let mut missing: BTreeSet<&[u8]> = snapshot.wait_for_edges.iter().map(|edge| &edge.lock_key[..]).collect();
+    missing.extend(snapshot.freezes.iter().flat_map(|freeze| &freeze.queues).map(|queue| &queue.key[..]));
     for lock in &snapshot.locks {
         missing.remove(&lock.key[..]);
     }
@@ -231,6 +302,9 @@ fn add_contended_locks(client: &mut BlockingClient, snapshot: &mut Snapshot, now
 fn parse_lock_row(value: &Value<'_>, now_ms: u64) -> Option<LockRow> {
     Some(LockRow {
         key: map_bytes(value, "key")?,
+        is_free: false,
+        frozen_by: map_bytes(value, "frozen_by"),
+        frozen_reason: map_bytes(value, "frozen_reason"),
         owner: describe_holders(value).unwrap_or_default(),
         fence: map_u64(value, "fence").unwrap_or(0),
         priority: map_text(value, "priority"),

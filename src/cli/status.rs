@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use super::freeze::FreezeRow;
 use super::health::NodeHealth;
 use super::lock_list::LockScan;
 use super::output::{CliResult, EXIT_FAILURE, fail, print, print_json};
@@ -54,6 +55,8 @@ fn format_status(address: &str, snapshot: &Snapshot) -> String {
         }
         None => line("health", &format!("unknown: {}", snapshot.health_error.as_deref().unwrap_or_default())),
     }
+    snapshot.describe_freezes().iter().for_each(|freeze| line("freeze", freeze));
+    snapshot.node_list_error.iter().for_each(|error| line("nodes", &format!("unknown: {error}")));
     line("all nodes", &snapshot.format_totals());
     snapshot.lock_list_error.iter().for_each(|error| line("", error));
     line("this node", &format!("granted {grant_count}   timed out {timeouts}"));
@@ -95,7 +98,7 @@ fn lock_cells(lock: &LockRow) -> Vec<String> {
         escape_truncated(&lock.key, 60),
         lock.waiters.to_string(),
         lock.held_ms.map(format_duration_ms).unwrap_or_default(),
-        escape_truncated(&lock.owner, 60),
+        escape_truncated(lock.describe_owner(), 60),
         escape_truncated(&lock.client.describe(), 60),
     ]
 }
@@ -118,12 +121,17 @@ fn status_json(address: &str, snapshot: &Snapshot) -> serde_json::Value {
             "uptime_ms": node.uptime_ms, "last_seen_ms": node.last_seen_ms,
         })
     });
+    let freezes: Option<Vec<_>> =
+        snapshot.freeze_list_error.is_none().then(|| snapshot.freezes.iter().map(FreezeRow::to_json).collect());
+    let errors =
+        [&snapshot.health_error, &snapshot.node_list_error, &snapshot.lock_list_error, &snapshot.freeze_list_error];
     json!({
         "address": address, "node": snapshot.node_id, "version": snapshot.version, "mode": snapshot.mode, "uptime": snapshot.uptime_s,
         "status": health.map(|health| &health.status), "health_score": health.map(|health| health.score),
         "reasons": health.map(|health| &health.reasons),
         "upstreams": upstreams.collect::<Vec<_>>(), "nodes": nodes.collect::<Vec<_>>(),
         "locks": snapshot.lock_count(), "waiters": snapshot.waiter_count(), "is_partial": snapshot.is_lock_list_truncated,
+        "freezes": freezes, "errors": errors.into_iter().flatten().collect::<Vec<_>>(),
         "deadlocks": snapshot.deadlock_count,
         "detected_families": snapshot.detected_families.iter().map(|pattern| bytes_to_json(pattern)).collect::<Vec<_>>(),
         "detected_family_count": snapshot.detected_family_count,

@@ -155,6 +155,8 @@ fn top_on_a_terminal_shows_what_changes_and_ends_with_q() {
     eventually("it shows the frame", || screen.lock().unwrap().contains("q quit").then_some(()));
     fixture.client().run("LOCK.ACQUIRE orders:1 ann TTL 60000");
     eventually("it shows the lock", || screen.lock().unwrap().contains("orders:1").then_some(()));
+    fixture.client().run("LOCK.FREEZE deploy:* incident");
+    eventually("it shows the freeze", || screen.lock().unwrap().contains("incident").then_some(()));
     child.stdin.take().unwrap().write_all(b"q").unwrap();
     let ended = eventually("it ends", || child.try_wait().unwrap());
     assert!(ended.success(), "{ended}");

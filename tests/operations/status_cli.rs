@@ -1,12 +1,17 @@
-//! `lockgate status`.
+//! `lockgate status`, and the freezes in `lockgate top`.
 
-use lockgate_testkit::{Fixture, Lockgate, MultiNodeFixture, eventually};
+use lockgate_testkit::{Admin, Fixture, Lockgate, MultiNodeFixture, RedisServer, eventually};
 use serde_json::{Value, json};
 use std::process::Command;
 
 fn status(node: &Lockgate, flags: &[&str]) -> (Option<i32>, String) {
+    run("status", node, flags)
+}
+
+/// Returns the exit code, and standard output followed by standard error.
+fn run(subcommand: &str, node: &Lockgate, flags: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
-    let output = command.args(["status", "--connect", &node.addr().to_string()]).args(flags).output().unwrap();
+    let output = command.args([subcommand, "--connect", &node.addr().to_string()]).args(flags).output().unwrap();
     (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
@@ -44,4 +49,76 @@ fn during_an_outage_status_fails_and_says_what_is_unknown_and_since_when() {
     fixture.lockgate.kill();
     let (code, text) = status(&fixture.lockgate, &[]);
     assert!(code == Some(1) && text.contains(&fixture.lockgate.addr().to_string()), "{text}");
+}
+
+#[test]
+fn status_and_top_show_freezes_and_their_waiters_on_all_nodes() {
+    let nodes = MultiNodeFixture::start(2);
+    let (node, mut admin) = (&nodes.nodes[0], nodes.client(0));
+    admin.acquires("held", "ann");
+    assert_eq!(admin.call(&["LOCK.FREEZE", "*", "move\x1b[2J\nnow"]), b"+OK\r\n");
+    assert_eq!(admin.run("LOCK.FREEZE h* newer TTL 600000").text(), "OK");
+    let _waiters = [(0, "free", "bob"), (1, "free", "cat"), (1, "held", "dan")]
+        .map(|(number, key, owner)| nodes.enqueue(number, key, owner, ""));
+    let freeze = r"* (2 waiting): move\x1b[2J\nnow, by default since 20";
+    let (code, text) = status(node, &[]);
+    for part in [freeze, "h* (1 waiting): newer", "locks 1   waiting 3 ", "(free, frozen)"] {
+        assert!(code == Some(0) && text.contains(part), "{part} in {text}");
+    }
+    let found: Value = serde_json::from_str(&status(node, &["--json"]).1).unwrap();
+    let (first, contended) = (&found["freezes"][0], &found["contended"][0]);
+    let figures = json!([found["locks"], found["waiters"], first["reason"], first["waiters"], contended["key"]]);
+    assert_eq!(figures, json!([1, 3, "move\x1b[2J\nnow", 2, "free"]), "{found}");
+
+    let (_, table) = run("top", node, &[]);
+    let row: Vec<&str> = table.lines().nth(1).unwrap().split_whitespace().collect();
+    assert!(row == ["free", "(free,", "frozen)", "2"] && table.contains(freeze), "{table}");
+    let rows: Value = serde_json::from_str(run("top", node, &["--json"]).1.lines().next().unwrap()).unwrap();
+    assert_eq!(json!([rows[0]["held"], rows[1]["held"], rows[1]["frozen_reason"]]), json!([false, true, "newer"]));
+}
+
+#[test]
+fn the_waiters_of_more_frozen_keys_than_are_listed_are_counted_everywhere() {
+    let server = RedisServer::start();
+    let node = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], None);
+    assert_eq!(node.wire().run("LOCK.FREEZE * x").text(), "OK");
+    let mut waiters: Vec<_> = (0..105).map(|_| node.wire()).collect();
+    waiters.iter_mut().enumerate().for_each(|(number, waiter)| waiter.send_waiting_acquire(&format!("k{number}"), "a"));
+    eventually("all wait", || (node.wire().run("LOCK.STATS").field("queue_depth").int() == 105).then_some(()));
+    let text = status(&node, &[]).1;
+    assert!(text.contains("locks 0   waiting 105 "), "{text}");
+    let admin = Admin::of(&node);
+    assert_eq!(admin.get("/api/queue-status")["queue_depth"], 105);
+    assert!(admin.ask("GET", "/metrics").body.contains("queue_depth 105\n"));
+}
+
+#[test]
+fn a_freeze_names_only_the_keys_that_the_user_may_read() {
+    let rules = "on >secret ~mine:* ~lockgate:* &* +@all";
+    for config in [String::new(), format!("acl.users = ['user bob {rules}']")] {
+        let fixture = Fixture::with_config(&config);
+        fixture.direct_client().run(&format!("ACL SETUSER bob {rules}"));
+        assert_eq!(fixture.client().run("LOCK.FREEZE * x").text(), "OK");
+        let _waiters = ["mine:1", "theirs:1"].map(|key| {
+            let mut waiter = fixture.client();
+            waiter.send_waiting_acquire(key, "ann");
+            fixture.await_waiters(key, 1);
+            waiter
+        });
+        let mut bob = fixture.client();
+        assert_eq!(bob.run("AUTH bob secret").text(), "OK");
+        let queues = bob.run("LOCK.FREEZES").items()[0].field("queues");
+        assert_eq!(queues.items().iter().map(|queue| queue.field("key").text()).collect::<Vec<_>>(), ["mine:1"]);
+    }
+}
+
+#[test]
+fn status_says_what_the_user_may_not_read() {
+    let fixture = Fixture::with_config("acl.users = ['user default on nopass ~* &* +@all -lock.freezes -lock.nodes']");
+    let text = status(&fixture.lockgate, &[]).1;
+    for part in ["freeze     unknown: NOPERM", "nodes      unknown: NOPERM", "waiting 0+"] {
+        assert!(text.contains(part), "{part} in {text}");
+    }
+    let found: Value = serde_json::from_str(&status(&fixture.lockgate, &["--json"]).1).unwrap();
+    assert!(found["freezes"].is_null() && found["errors"].as_array().unwrap().len() == 2, "{found}");
 }

@@ -51,6 +51,7 @@ pub(super) fn run_top_command(nodes: &[ServerTarget], interval: Duration, as_jso
         };
         print_error(format_args!("{problem}; 'lockgate locks list' prints all locks"));
     }
+    view.snapshot.describe_freezes().iter().for_each(|freeze| print_error(format_args!("freeze {freeze}")));
     if as_json {
         return print_json(view.visible_locks().into_iter().map(LockRow::to_json).collect());
     }

@@ -14,6 +14,9 @@ use crate::cli::snapshot::{LockRow, Snapshot, WaitEdge};
 use crate::cli::table::{escape_truncated, format_duration_ms, now_ms};
 use lockgate_core::text::escape;
 
+/// More freezes than this are only counted, so that the locks keep their room.
+const MAX_FREEZE_LINES: usize = 3;
+
 type LockRowComparator = fn(&LockRow, &LockRow) -> Ordering;
 
 /// The sort orders of the lock table and their names, as the `s` key cycles through them. Ties are sorted by key.
@@ -85,9 +88,12 @@ impl TopView {
     }
 
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
-        let heights = [Length(4), Min(5), Length(if self.shows_wait_graph { 0 } else { 9 }), Length(1)];
-        let [head, body, queue, footer] = Layout::vertical(heights).areas(frame.area());
+        let freeze_lines = self.freeze_lines();
+        let queue_height = if self.shows_wait_graph { 0 } else { 9 };
+        let heights = [Length(4), Length(freeze_lines.len() as u16), Min(5), Length(queue_height), Length(1)];
+        let [head, freezes, body, queue, footer] = Layout::vertical(heights).areas(frame.area());
         frame.render_widget(Paragraph::new(self.header_lines()), head);
+        frame.render_widget(Paragraph::new(freeze_lines), freezes);
         if self.shows_wait_graph {
             self.draw_wait_graph(frame, body);
         } else {
@@ -127,6 +133,14 @@ impl TopView {
         ]
     }
 
+    fn freeze_lines(&self) -> Vec<Line<'static>> {
+        let freezes = self.snapshot.describe_freezes();
+        let other_count = freezes.len().saturating_sub(MAX_FREEZE_LINES);
+        let shown = freezes.into_iter().take(MAX_FREEZE_LINES).map(|freeze| format!("freeze {freeze}"));
+        let others = (other_count > 0).then(|| format!("and {other_count} more; 'lockgate status' lists all"));
+        shown.chain(others).map(|text| Line::from(text).reversed()).collect()
+    }
+
     fn draw_locks(&self, frame: &mut Frame<'_>, area: Rect) {
         let rows = self.visible_locks().into_iter().map(|lock| {
             let row = Row::new(without_fence(lock_table_cells(lock)));
@@ -156,17 +170,20 @@ impl TopView {
             let fence = if lock.fence == 0 { String::new() } else { format!(", held under fence {}", lock.fence) };
             format!(" for {}{fence}", escape_truncated(&lock.key, 60))
         });
+        let problem = self.snapshot.queue_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
         let table = Table::new(rows, [Length(4), Fill(2), Length(8), Length(7), Length(9), Fill(1), Fill(2)])
             .header(Row::new(["", "WAITER", "PRIORITY", "WAITED", "TIMEOUT", "NODE", "CLIENT"]).bold())
-            .block(Block::bordered().title(format!("queue{title_suffix}")));
+            .block(Block::bordered().title(format!("queue{title_suffix}{problem}")));
         frame.render_widget(table, area);
     }
 
     fn draw_wait_graph(&self, frame: &mut Frame<'_>, area: Rect) {
-        let lines: Vec<Line<'static>> = match self.snapshot.wait_for_edges.is_empty() {
-            true if self.snapshot.is_outage() => vec![Line::from("unknown")],
-            true => vec![Line::from("no waiters")],
-            false => format_wait_graph(&self.snapshot.wait_for_edges).into_iter().map(Line::from).collect(),
+        let lines: Vec<Line<'static>> = match (&self.snapshot.wait_graph_error, &self.snapshot.wait_for_edges[..]) {
+            (Some(error), _) => vec![Line::from(format!("unknown: {error}"))],
+            (None, []) if self.snapshot.is_outage() => vec![Line::from("unknown")],
+            (None, []) if self.snapshot.waiter_count() == Some(0) => vec![Line::from("no waiters")],
+            (None, []) => vec![Line::from("no holder is known to block a waiter")],
+            (None, edges) => format_wait_graph(edges).into_iter().map(Line::from).collect(),
         };
         frame.render_widget(Paragraph::new(lines).block(Block::bordered().title("who blocks whom")), area);
     }
@@ -183,10 +200,10 @@ fn without_fence<T>([key, owner, waiters, held, expires, priority, _, client]: [
 pub(super) fn lock_table_cells(lock: &LockRow) -> [String; 8] {
     [
         escape_truncated(&lock.key, 80),
-        escape_truncated(&lock.owner, 60),
+        escape_truncated(lock.describe_owner(), 60),
         lock.waiters.to_string(),
         lock.held_ms.map_or(String::new(), format_duration_ms),
-        lock.ttl_ms.map_or("never".to_owned(), format_duration_ms),
+        lock.ttl_ms.map_or(if lock.is_free { "" } else { "never" }.to_owned(), format_duration_ms),
         lock.priority.clone(),
         if lock.fence == 0 { String::new() } else { lock.fence.to_string() },
         escape_truncated(&lock.client.describe(), 60),
@@ -333,6 +350,16 @@ mod tests {
         );
         view.snapshot = Snapshot { lock_list_error: Some("UNAVAILABLE".into()), ..Snapshot::default() };
         assert!(screen(&view).contains("locks unknown   waiting unknown   deadlocks unknown"));
+    }
+
+    #[test]
+    fn a_queue_or_graph_that_cannot_be_read_is_not_shown_as_empty() {
+        let mut view = view();
+        view.snapshot.queue_error = Some("NOPERM queue".into());
+        view.snapshot.wait_graph_error = Some("NOPERM graph".into());
+        assert!(screen(&view).contains("(NOPERM queue)"));
+        view.handle_key_press(KeyCode::Char('b'));
+        assert!(screen(&view).contains("unknown: NOPERM graph"));
     }
 
     #[test]

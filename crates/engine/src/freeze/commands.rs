@@ -1,6 +1,5 @@
-//! `LOCK.FREEZE`, `LOCK.THAW` and `LOCK.FREEZES`.
+//! `LOCK.FREEZE` and `LOCK.THAW`.
 
-use lockgate_core::domain::Db;
 use lockgate_core::text::escape;
 use lockgate_resp::commands::lock_args::FreezeArgs;
 use lockgate_store::freezes::Freeze;
@@ -8,7 +7,7 @@ use lockgate_store::freezes::Freeze;
 use super::follower::change_request;
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::reply::{CallResult, LockReply, array, bulk, integer};
+use crate::reply::{CallResult, LockReply};
 use crate::shared::NodeContext;
 
 /// Every lock call on a database with freezes is matched against them.
@@ -58,24 +57,4 @@ async fn apply_everywhere<C>(
     });
     shared.rpc.query_all(change_request(&change)).await;
     shared.store.freezes().request_sync().await.map_err(|error| LockError::FreezeNotStored(error.to_string()))
-}
-
-/// Answers from this node's copy, which is the one that it enforces.
-pub async fn list_freezes(shared: &NodeContext, db: Db) -> CallResult {
-    let freezes = shared.store.freezes();
-    if !freezes.is_loaded() {
-        shared.store.freezes().request_sync().await?;
-    }
-    let describe = |freeze: Freeze| {
-        let left_ms = (freeze.until_us != Freeze::NO_END)
-            .then(|| freeze.until_us.saturating_sub(freezes.now_us()).div_ceil(1000));
-        LockReply::Map(vec![
-            ("match", bulk(freeze.pattern)),
-            ("reason", bulk(freeze.reason)),
-            ("user", bulk(freeze.user)),
-            ("since", integer(freeze.since_us / 1000)),
-            ("ttl", left_ms.map_or(LockReply::Integer(-1), integer)),
-        ])
-    };
-    Ok(array(freezes.active().into_iter().filter(|freeze| freeze.db == db).map(describe)))
 }

@@ -2,9 +2,11 @@
 
 mod commands;
 mod follower;
+mod listing;
 
-pub use commands::{freeze, list_freezes, thaw};
+pub use commands::{freeze, thaw};
 pub use follower::{answer_freeze_rpc, follow_freezes};
+pub use listing::list_freezes;
 
 use lockgate_core::domain::LockKey;
 use lockgate_core::text::escape;

@@ -184,7 +184,7 @@ impl LockService {
             }
             LockCommand::Freeze(args) => Box::pin(freeze::freeze(shared, ctx, args)).await,
             LockCommand::Thaw { pattern } => Box::pin(freeze::thaw(shared, ctx, pattern)).await,
-            LockCommand::Freezes => Box::pin(freeze::list_freezes(shared, ctx.db)).await,
+            LockCommand::Freezes => Box::pin(freeze::list_freezes(components, ctx)).await,
             LockCommand::Position { key, owner } => Box::pin(queries.queue_position(ctx, at(key), owner)).await,
             LockCommand::Cancel { key, owner } => Box::pin(queries.cancel(ctx, at(key), owner)).await,
             LockCommand::Promote { key, owner, priority } => {
