@@ -150,7 +150,11 @@ fn systemd_sockets() -> Vec<OwnedFd> {
     let mut listen_fds = listenfd::ListenFd::from_env();
     let sockets = (0..listen_fds.len()).filter_map(|number| match listen_fds.take_tcp_listener(number) {
         Ok(socket) => socket.map(OwnedFd::from),
-        Err(_) => listen_fds.take_unix_listener(number).ok().flatten().map(OwnedFd::from),
+        Err(_) => listen_fds
+            .take_unix_listener(number)
+            .inspect_err(|error| tracing::warn!(%error, "ignoring an inherited socket: it is no TCP or unix listener"))
+            .ok()?
+            .map(OwnedFd::from),
     });
     sockets.collect()
 }
@@ -268,6 +272,7 @@ fn reload_config(sources: &ConfigSources, live: &LiveConfig) {
             return;
         }
     };
+    reloaded.warnings.iter().for_each(|note| tracing::warn!("{note}"));
     // After a take-over the node ID may have a suffix, which is not a configuration change.
     let id = live.read(|config| config.nodes.id.clone());
     if id.is_some() && id == reloaded.config.nodes.id.as_ref().map(|id| format!("{id}{RESTART_NODE_ID_SUFFIX}")) {

@@ -22,6 +22,6 @@ fn send_systemd_state(state: &str) {
     };
     let sent = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
     if let Err(error) = sent {
-        tracing::debug!(%error, "could not notify systemd");
+        tracing::warn!(%error, "could not notify systemd; check NOTIFY_SOCKET");
     }
 }

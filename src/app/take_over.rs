@@ -61,7 +61,7 @@ pub(super) fn spawn_handoff_thread(
     let spawned = std::thread::Builder::new().name("take-over".to_owned()).spawn(move || {
         match wait_for_new_process(&address, &offer) {
             Ok(name) => on_taken_over(name),
-            Err(error) => tracing::debug!(%error, "no other Lockgate can take over from this one"),
+            Err(error) => tracing::warn!(%error, "no other Lockgate can take over from this one"),
         }
     });
     if let Err(error) = spawned {

@@ -76,8 +76,9 @@ fn check_referenced_files(loaded: &mut LoadedConfig, problems: &mut Vec<ConfigPr
 
 /// Checks that `folder` is writable. If it does not exist yet, checks its nearest existing ancestor instead.
 fn check_data_dir(folder: &Path) -> io::Result<()> {
-    let existing = folder.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-    if !existing.is_dir() {
+    let is_missing = |path: &Path| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    let existing = folder.ancestors().find(|path| !is_missing(path)).unwrap_or(Path::new("."));
+    if !existing.metadata()?.is_dir() {
         return Err(io::ErrorKind::NotADirectory.into());
     }
     Ok(access(existing, AccessFlags::W_OK | AccessFlags::X_OK)?)

@@ -32,7 +32,7 @@ use clap::FromArgMatches;
 use crate::app::{self, ServeError};
 use args::{AuditCommand, CliArgs, CliCommand, ConfigCommand, ConnectArgs};
 use lockgate_client::bench::Benchmark;
-use lockgate_config::{CONNECT_URL_ENV_VAR, CliFlags, Config, ConfigSources};
+use lockgate_config::{CONNECT_URL_ENV_VAR, CliFlags, ConfigSources};
 use lockgate_telemetry::audit::{self, AuditChainStatus};
 use output::{CliResult, EXIT_USAGE, fail, load_config, print, report_config_problems};
 
@@ -73,8 +73,7 @@ fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
             bench::run_benchmark(&Benchmark { server: select(&connect)?, connections, request_rate }, duration, json)
         }
         CliCommand::Learn { duration, json, connect } => {
-            // Falls back to the default lock rules if the configuration cannot be loaded.
-            let config = lockgate_config::load(sources).map_or_else(|_| Config::default(), |loaded| loaded.config);
+            let config = load_config(sources)?.config;
             learn::detect_lock_keys(&select(&connect)?, duration, &config.lock_keys, json)
         }
         CliCommand::Top { every, json, connect } => top::run_top_command(&resolve(&connect)?, every, json),

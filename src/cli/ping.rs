@@ -40,7 +40,9 @@ pub(super) fn ping_with_upstream(config: Config, timeout: Duration) -> Result<St
         let reply = server
             .connect_without_handshake(time_left(deadline))
             .and_then(|mut client| client.call_until(&[b"PING"], deadline));
-        (reply.map(|reply| reply_text(&reply)), upstream.join().unwrap_or(UpstreamCheck::Passed))
+        let upstream =
+            upstream.join().unwrap_or_else(|_| UpstreamCheck::Unreachable("its check has failed".to_owned()));
+        (reply.map(|reply| reply_text(&reply)), upstream)
     });
     match (reply, upstream) {
         (_, UpstreamCheck::Unusable(reason)) => Err(format!("{server}: Lockgate answers, but {reason}")),
@@ -125,8 +127,9 @@ pub(super) fn parse_health_problem(reply: &[u8]) -> Option<String> {
 /// Connects directly to the upstream and runs Lockgate's compatibility checks, within `timeout` in total.
 fn check_upstream(upstream: &Upstream, connector: &Connector, timeout: Duration) -> UpstreamCheck {
     let deadline = Instant::now() + timeout;
-    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
-        return UpstreamCheck::Passed;
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return UpstreamCheck::Unreachable(format!("its check cannot start ({error})")),
     };
     let result = runtime.block_on(async {
         match upstream {

@@ -10,6 +10,7 @@ use lockgate_config::url::{Address, ClusterSeeds, Endpoint, QuorumMembers, Upstr
 use lockgate_core::domain::WallClock;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::{KeyLayout, Store, companion};
+use lockgate_telemetry::log::print_error;
 use lockgate_tls::ClientTls;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::cluster::endpoint_type::EndpointType;
@@ -50,9 +51,12 @@ impl MasterConnections {
                 let (connections, failures): (Vec<_>, Vec<_>) =
                     quorum_masters(members, &tls).iter().map(connect_to).partition(Result::is_ok);
                 let required_votes = members.endpoints.len() / 2 + 1;
+                let reasons: Vec<String> = failures.into_iter().filter_map(Result::err).collect();
                 if connections.len() < required_votes {
-                    let reason: Vec<String> = failures.into_iter().filter_map(Result::err).collect();
-                    return Err(format!("too few quorum masters are reachable: {}", reason.join("; ")));
+                    return Err(format!("too few quorum masters are reachable: {}", reasons.join("; ")));
+                }
+                for reason in reasons {
+                    print_error(format_args!("warning: {reason}; locks that need it for their majority are left out"));
                 }
                 (connections.into_iter().flatten().collect(), required_votes, None)
             }
@@ -150,6 +154,7 @@ pub(super) fn resolve_master(config: &Config, tls: UpstreamTls) -> Result<Server
         Upstream::Standalone(endpoint) => endpoint.clone(),
         Upstream::Embedded => {
             let socket = embedded::running_server_socket(config.data_dir.as_deref())
+                .map_err(|error| error.to_string())?
                 .ok_or("no embedded upstream is running in this data directory; set one with --upstream")?;
             Endpoint::from_address(Address::Unix(socket))
         }

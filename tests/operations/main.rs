@@ -19,6 +19,7 @@ mod locks_cli;
 mod model;
 mod openapi;
 mod page;
+mod reported_failures;
 mod status_cli;
 mod take_over;
 mod terraform;

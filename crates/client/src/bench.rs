@@ -165,10 +165,8 @@ impl BenchWorker<'_> {
         self.result.acquire_latency.record(started_at.elapsed());
         self.result.locks_acquired += 1;
         shared.locks_acquired.fetch_add(1, Ordering::Relaxed);
-        let release: &[&str] =
-            if self.phase == BenchPhase::Polling { &["EVAL", RELEASE_SCRIPT, "1"] } else { &["LOCK.RELEASE"] };
         if self.phase == BenchPhase::Uncontended {
-            return self.send_lock_command(release, &[]).map(drop);
+            return self.release();
         }
         let now_ns = || u64::try_from(shared.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let released_ns = shared.last_release_ns.load(Ordering::SeqCst);
@@ -177,9 +175,21 @@ impl BenchWorker<'_> {
         }
         std::thread::sleep(LOCK_HOLD_TIME);
         shared.last_release_ns.store(now_ns(), Ordering::SeqCst);
-        self.send_lock_command(release, &[])?;
+        self.release()?;
         std::thread::sleep(LOCK_HOLD_TIME);
         Ok(())
+    }
+
+    fn release(&mut self) -> io::Result<()> {
+        let name: &[&str] =
+            if self.phase == BenchPhase::Polling { &["EVAL", RELEASE_SCRIPT, "1"] } else { &["LOCK.RELEASE"] };
+        let reply = self.send_lock_command(name, &[])?;
+        let why = match decode(&reply) {
+            Ok(Value::Integer(1..)) => return Ok(()),
+            Ok(Value::Integer(_)) => "the lock had expired or was removed".to_owned(),
+            _ => unexpected_reply(&reply).to_string(),
+        };
+        Err(io::Error::other(format!("{} could not release '{}': {why}", name[0], self.key)))
     }
 
     /// Sends the command `<name…> <key> <owner> <options…>` and returns its raw reply.

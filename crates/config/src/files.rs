@@ -31,7 +31,9 @@ pub(super) fn read_password(path: &Path) -> Result<String, String> {
 
 /// Reads the ACL file verbatim, including comments.
 pub fn read_raw_acl_file(path: &Path) -> Result<Vec<u8>, TextFileError> {
-    text_file::read_text_file(path, ACL_MAX_MB)
+    let text = text_file::read_text_file(path, ACL_MAX_MB)?;
+    text_file::ensure_no_zero_byte(path, &text)?;
+    Ok(text)
 }
 
 /// Reads the ACL file and normalizes it to Redis syntax.

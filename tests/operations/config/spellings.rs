@@ -184,8 +184,8 @@ fn secrets_keep_their_bytes_unless_they_cannot_work() {
         ("token".into(), "s\n".into())
     );
     assert!(notes[0].starts_with("nodes.secret: the secret begins or ends with whitespace"), "{notes:?}");
-    let cut_short = file("[acl]\nusers = ['user a on', \"user b on\\u0000\", 'user default off']").load();
-    assert!(cut_short.warnings[0].starts_with("acl.users:2 has a zero byte"), "{:?}", cut_short.warnings);
+    let cut_short = file("[acl]\nusers = ['user a on', \"user b on\\u0000\", 'user default off']").problems();
+    assert!(cut_short[0].contains("acl.users:2 has a zero byte"), "{cut_short:?}");
     let users = file("[acl]\nusers = ['# was S3cret', \"user\\tapp\\ton\\t>S3cret # or S3cret\"]").load();
     assert!(config::dump_config(&users).contains("users = [\"user app on >***\"]"), "{}", config::dump_config(&users));
 }

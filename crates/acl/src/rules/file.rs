@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::rule::RuleError;
 use super::user::User;
-use crate::arguments::{has_whitespace_or_nul, merge_selector_args, trim, truncate_at_nul};
+use crate::arguments::{has_whitespace_or_nul, merge_selector_args, trim};
 use crate::commands::catalog::Catalog;
 use crate::dialect::Dialect;
 
@@ -14,12 +14,14 @@ pub(crate) type UsersByName = BTreeMap<Box<[u8]>, Arc<User>>;
 /// Parses an ACL file. Errors use Redis' wording, with `source` as the file name.
 pub(crate) fn parse(text: &[u8], source: &str, catalog: &Catalog, dialect: Dialect) -> Result<UsersByName, Vec<u8>> {
     let (mut users, mut errors) = (UsersByName::new(), Vec::new());
-    for (number, line) in (1..).zip(truncate_at_nul(text).split(|byte| *byte == b'\n')) {
+    for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let location = format!("{source}:{number}");
         let location = location.as_bytes();
         let tokens: Vec<&[u8]> = trim(line, b" \t\r\n").split(|byte| *byte == b' ').collect();
         errors.extend(match tokens[..] {
             [b""] => continue,
+            // Redis ignores the rest of the file, which can leave the default user without a password.
+            _ if line.contains(&0) => [location, b" has a zero byte (NUL); remove it. "].concat(),
             [b"user", name, ..] if has_whitespace_or_nul(name) => {
                 [b"'", location, b": username '", name, b"' contains invalid characters. "].concat()
             }

@@ -84,6 +84,12 @@ impl ConfigReader {
                 self.apply_env_var(name, value);
             }
         }
+        for name in &sources.non_utf8_variables {
+            if name.starts_with(ENV_VAR_PREFIX) || name == DISABLE_LOCKING_ENV_VAR {
+                let message = "the value is not valid UTF-8; set it again as UTF-8".to_owned();
+                self.diagnostics.add_source_error(SettingOrigin::Environment(name.clone()), message);
+            }
+        }
     }
 
     fn read_disable_locking_var(&mut self, sources: &ConfigSources) {

@@ -24,14 +24,22 @@ pub struct ConfigSources {
     pub flags: CliFlags,
     /// The whole environment, because `${VAR}` may name any variable.
     pub environment: HashMap<String, String>,
+    /// The variables whose values are not valid UTF-8. They are missing from `environment`.
+    pub non_utf8_variables: Vec<String>,
 }
 
 impl ConfigSources {
-    /// Combines the flags with this process's environment. Variables that are not valid UTF-8 are skipped.
+    /// Combines the flags with this process's environment.
     pub fn with_process_env(flags: CliFlags) -> Self {
-        let text = |os: std::ffi::OsString| os.into_string().ok();
-        let environment = std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?))).collect();
-        ConfigSources { flags, environment }
+        let mut sources = ConfigSources { flags, ..ConfigSources::default() };
+        for (name, value) in std::env::vars_os() {
+            let name = name.to_string_lossy().into_owned();
+            match value.into_string() {
+                Ok(value) => _ = sources.environment.insert(name, value),
+                Err(_) => sources.non_utf8_variables.push(name),
+            }
+        }
+        sources
     }
 
     /// Reads an environment variable. An empty one counts as unset, because Compose files often leave variables empty.

@@ -179,12 +179,6 @@ fn check_acl_users(acl: &AclConfig, diagnostics: &mut Diagnostics) {
         None if acl.has_users() => ("acl.users", "acl.users".to_owned(), acl.users.text()),
         None => return,
     };
-    if let Some((before, _)) = text.split_once('\0') {
-        let line = before.split('\n').count();
-        diagnostics
-            .warnings
-            .push(format!("{name}:{line} has a zero byte, and all that follows it is ignored; remove it"));
-    }
     match Users::from_acl_file(text.as_bytes(), &name, Arc::new(Catalog::builtin()), Dialect::NEWEST) {
         Err(errors) => diagnostics.add_error(key, format!("is invalid: {}", String::from_utf8_lossy(&errors))),
         Ok(users) if users.allows_anonymous_full_access() => diagnostics.warnings.push(format!(

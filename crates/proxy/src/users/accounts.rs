@@ -17,6 +17,7 @@ use lockgate_acl::{
     AclCaller, AclCommandResult, AclLog, AclLogContext, AclLogReason, Catalog, Dialect, PasswordHash, ServerProduct,
     User, Users,
 };
+use lockgate_config::text_file::TextFileError;
 use lockgate_config::{AclConfig, Config, UpstreamAuth, read_normalized_acl, read_raw_acl_file};
 use lockgate_core::domain::WallClock;
 use lockgate_upstream::connect::{Credentials, MirroredUser};
@@ -198,9 +199,10 @@ impl AclAccounts {
         let reload_error = |why| format!("nothing was written because the file could not be loaded again: {why}");
         let text = self.snapshot().1.to_acl_file().map_err(reload_error)?;
         let previous = match read_raw_acl_file(path) {
-            Err(_) if path.try_exists().is_ok_and(|exists| !exists) => Vec::new(),
-            read => {
-                read.map_err(|error| format!("nothing was written because the file's comments would be lost: {error}"))?
+            Ok(previous) => previous,
+            Err(TextFileError::Open(_, error)) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
+            Err(error) => {
+                return Err(format!("nothing was written because the file's comments would be lost: {error}"));
             }
         };
         let text = lockgate_acl::merge_acl_comments(&previous, &text);

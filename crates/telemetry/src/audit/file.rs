@@ -79,7 +79,9 @@ impl AuditFile {
 
     /// Renames the full file to `<path>.1` and starts a new file. The oldest archive is deleted if there are too many.
     fn rotate(&mut self) -> io::Result<()> {
-        let _ = self.file.sync_data();
+        if let Err(error) = self.file.sync_data() {
+            tracing::error!(%error, "the audit log could not be flushed before its rotation; records may be lost");
+        }
         // Skip archiving if the file has already moved: by another program, or by a rotation that then failed to open the next file.
         if self.is_still_at_path() {
             archive_log_file(&self.path, self.max_archives)?;
@@ -118,12 +120,27 @@ fn read_audit_tail(file: &mut File, path: &Path) -> io::Result<AuditFileTail> {
         Some(line) => HashChainLink::parse(line).map(|(link, _)| link).ok_or_else(not_audit_log)?,
         // The file has no complete line. Accept it only if its content could be the start of an audit record.
         None if complete_lines_bytes > 0 || !chain::is_audit_record_prefix(&rest) => return Err(not_audit_log()),
-        None => fs::read(archive_path(path, 1))
-            .ok()
-            .and_then(|text| Some(HashChainLink::parse(last_line(&text)?)?.0))
-            .unwrap_or_default(),
+        None => read_archived_chain_link(path)?,
     };
     Ok(AuditFileTail { complete_lines_bytes, last_chain_link, torn_line_bytes })
+}
+
+/// The end of the hash chain in the newest rotated file. If there is no such file, a new chain begins.
+fn read_archived_chain_link(path: &Path) -> io::Result<HashChainLink> {
+    let archive = archive_path(path, 1);
+    let text = match fs::read(&archive) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => {
+            let why = format!("its hash chain continues from {}, which cannot be read ({error})", archive.display());
+            return Err(io::Error::new(error.kind(), why));
+        }
+    };
+    let link = last_line(&text).and_then(HashChainLink::parse).map(|(link, _)| link);
+    if link.is_none() && !text.is_empty() {
+        tracing::warn!(file = %archive.display(), "the rotated audit log does not end in a record; a new hash chain begins");
+    }
+    Ok(link.unwrap_or_default())
 }
 
 /// Checks that [`AuditFile::open`] would succeed, without creating, changing or locking the file: a running node may be using it.
@@ -132,7 +149,8 @@ pub(super) fn check_can_open(path: &Path) -> io::Result<()> {
         Ok(mut file) => read_audit_tail(&mut file, path).map(drop),
         Err(error) if error.kind() == io::ErrorKind::NotFound && !path.as_os_str().as_bytes().ends_with(b"/") => {
             let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-            Ok(access(folder, AccessFlags::W_OK | AccessFlags::X_OK)?)
+            access(folder, AccessFlags::W_OK | AccessFlags::X_OK)?;
+            read_archived_chain_link(path).map(drop)
         }
         Err(error) => Err(error),
     }

@@ -81,8 +81,9 @@ impl AuditWriter {
             failure_policy: settings.on_failure,
         });
         let writer_log = audit_log.clone();
+        let writer_path = path.to_owned();
         let thread = std::thread::Builder::new().name("audit".to_owned()).spawn(move || {
-            if let Some(file) = file.or_else(|| writer_log.open_with_retry(open)) {
+            if let Some(file) = file.or_else(|| writer_log.open_with_retry(&writer_path, open)) {
                 writer_log.run_writer(file);
             }
         });
@@ -123,13 +124,43 @@ impl AuditLog {
     }
 
     /// Retries until the file can be opened; records stay queued meanwhile. Returns `None` if this process shuts down first.
-    fn open_with_retry(&self, open: impl Fn() -> io::Result<AuditFile>) -> Option<AuditFile> {
+    fn open_with_retry(&self, path: &Path, open: impl Fn() -> io::Result<AuditFile>) -> Option<AuditFile> {
         loop {
-            match open() {
-                Ok(file) => return Some(file),
-                Err(_) if self.queue.lock().is_closing => return None,
-                Err(_) => std::thread::sleep(OPEN_RETRY_INTERVAL),
+            let outcome = open();
+            let failure = outcome.as_ref().err().filter(|error| error.kind() != io::ErrorKind::WouldBlock);
+            self.last_write_failed.store(failure.is_some(), Ordering::Relaxed);
+            if let Some(error) = failure {
+                self.log_write_failure(path, error);
             }
+            let pause = if failure.is_some() { WRITE_RETRY_DELAY } else { OPEN_RETRY_INTERVAL };
+            if let Ok(file) = outcome {
+                return Some(file);
+            }
+            if self.queue.lock().is_closing {
+                self.log_unwritten_records();
+                return None;
+            }
+            std::thread::sleep(pause);
+        }
+    }
+
+    fn log_write_failure(&self, path: &Path, error: &io::Error) {
+        static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+        if let Some(times) = LOG_LIMITER.record_occurrence() {
+            let path = path.display().to_string();
+            tracing::error!(%error, times, path, on_failure = self.failure_policy.name(), "the audit log cannot be written");
+        }
+    }
+
+    fn unwritten_count(&self) -> u64 {
+        let queue = self.queue.lock();
+        queue.lines.len() as u64 + queue.dropped_count
+    }
+
+    fn log_unwritten_records(&self) {
+        let missing = self.unwritten_count();
+        if missing > 0 {
+            tracing::error!(missing, "the last audit records could not be written before shutdown");
         }
     }
 
@@ -143,15 +174,11 @@ impl AuditLog {
             let (lines, dropped) = (std::mem::take(&mut queue.lines), std::mem::take(&mut queue.dropped_count));
             drop(queue);
             let is_written = self.write_batch(&mut file, lines, dropped);
-            if is_closing {
-                let queue = self.queue.lock();
-                let missing = queue.lines.len() as u64 + queue.dropped_count;
-                if !is_written && missing > 0 {
-                    tracing::error!(missing, "the last audit records could not be written before shutdown");
-                }
-                if !is_written || missing == 0 {
-                    return;
-                }
+            if is_closing && !is_written {
+                return self.log_unwritten_records();
+            }
+            if is_closing && self.unwritten_count() == 0 {
+                return;
             }
             if !is_written {
                 std::thread::sleep(WRITE_RETRY_DELAY);
@@ -168,11 +195,7 @@ impl AuditLog {
         let outcome = file.append(&mut lines);
         self.last_write_failed.store(outcome.is_err(), Ordering::Relaxed);
         let Err(error) = outcome else { return true };
-        static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-        if let Some(times) = LOG_LIMITER.record_occurrence() {
-            let path = file.path.display().to_string();
-            tracing::error!(%error, times, path, on_failure = self.failure_policy.name(), "the audit log cannot be written");
-        }
+        self.log_write_failure(&file.path, &error);
         let mut queue = self.queue.lock();
         if dropped > 0 {
             // Remove the unwritten record that reports dropped lines, and keep the count for the next write.

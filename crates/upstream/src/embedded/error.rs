@@ -19,6 +19,11 @@ pub enum EmbeddedStartError {
         "the data folder {folder} is in use by another Lockgate (process {owner}); stop that one, or set another data_dir"
     )]
     InUse { folder: PathBuf, owner: String },
+    #[error(
+        "a server answers on {socket}, but its process cannot be found; stop it, because a second one would damage its \
+         data, or set another data_dir"
+    )]
+    UnknownServer { socket: PathBuf },
     #[error("cannot {action} {path}: {error}; check its permissions, or set another data_dir")]
     Folder { action: &'static str, path: PathBuf, error: std::io::Error },
     #[error(

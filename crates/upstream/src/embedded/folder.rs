@@ -44,9 +44,13 @@ impl Drop for DataFolder {
 }
 
 /// The socket path of the embedded server that a running Lockgate keeps in the `configured` data folder; `None` if there is no socket.
-pub fn running_server_socket(configured: Option<&Path>) -> Option<PathBuf> {
-    let folder = configured.map(Path::to_owned).or_else(default_data_folder)?.canonicalize().ok()?;
-    socket_path_for(&folder).ok().filter(|socket| socket.exists())
+pub fn running_server_socket(configured: Option<&Path>) -> Result<Option<PathBuf>, EmbeddedStartError> {
+    let folder = configured.map(Path::to_owned).or_else(default_data_folder).ok_or(EmbeddedStartError::NoHome)?;
+    if !folder.try_exists().map_err(folder_error("open", &folder))? {
+        return Ok(None);
+    }
+    let socket = socket_path_for(&folder.canonicalize().map_err(folder_error("open", &folder))?)?;
+    Ok(socket.try_exists().map_err(folder_error("open", &socket))?.then_some(socket))
 }
 
 /// `$XDG_STATE_HOME/lockgate`, else `~/.local/state/lockgate`.

@@ -44,6 +44,10 @@ pub fn start(options: &EmbeddedOptions) -> Result<EmbeddedUpstream, EmbeddedStar
     let program = find_server_program()?;
     let folder = DataFolder::open(options.data_dir.as_deref())?;
     let (socket_path, connections_max) = (folder.socket_path.clone(), options.connections_max);
+    // A leftover server is not in `/proc` if it runs in another container, or as another user.
+    if orphan::server_pids_in_folder(&folder.path).is_empty() && orphan::responds_to_ping(&socket_path) {
+        return Err(EmbeddedStartError::UnknownServer { socket: socket_path });
+    }
     let server = EmbeddedServer { program, data_folder: folder.path.clone(), socket_path, connections_max };
     let supervisor = ServerSupervisor::start(server).map_err(EmbeddedStartError::Thread)?;
     if !supervisor.wait_until_responsive(SERVER_STARTUP_TIMEOUT) {
