@@ -39,7 +39,7 @@ pub use scan::{KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, scan_cou
 #[cfg(feature = "testing")]
 pub use script::inspect::{is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command};
 pub use scripted::store::MAX_BATCH_CALLS;
-pub use self_test::SelfTestFailure;
+pub use self_test::{SelfTest, SelfTestFailure};
 pub use store::Store;
 pub use transition::{
     AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, AcquiredLock, ArrivalTimeUs, BatchOperation,

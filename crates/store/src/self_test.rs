@@ -31,11 +31,15 @@ pub struct SelfTestFailure {
 pub type SharedLockFailure = Option<SelfTestFailure>;
 
 pub struct SelfTest<'a> {
-    pub(crate) store: &'a Store,
-    pub(crate) runner: &'a ScriptRunner,
+    store: &'a Store,
+    runner: &'a ScriptRunner,
 }
 
-impl SelfTest<'_> {
+impl<'a> SelfTest<'a> {
+    pub fn new(store: &'a Store) -> Self {
+        SelfTest { store, runner: store.script_runner() }
+    }
+
     /// Shows in one round trip that `key` could be granted now. It makes no node take part in recoveries, but waits for one.
     pub async fn try_grant(&self, caller: &impl Caller, key: &LockKey) -> Result<()> {
         if self.runner.leases.is_in_use() {

@@ -29,7 +29,6 @@ use crate::scripted::decode::{ScriptReplyDecoder, parse_import_outcome};
 use crate::scripted::encode::ScriptEncoder;
 use crate::scripted::runner::ScriptRunner;
 use crate::scripted::store::ScriptedStore;
-use crate::self_test::SelfTest;
 use crate::transition::*;
 use lockgate_core::domain::{Fence, LockKey, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
@@ -126,8 +125,8 @@ impl Store {
         FreezeStore(&self.script_runner)
     }
 
-    pub fn self_test(&self) -> SelfTest<'_> {
-        SelfTest { store: self, runner: &self.script_runner }
+    pub(crate) fn script_runner(&self) -> &ScriptRunner {
+        &self.script_runner
     }
 
     /// This node's name as it appears in lock values.

@@ -21,7 +21,7 @@ use lockgate_health::{
 };
 use lockgate_store::ErrorKind;
 use lockgate_store::quorum::VoteEligibility;
-use lockgate_store::{Store, companion};
+use lockgate_store::{SelfTest, Store, companion};
 use lockgate_telemetry::events::SystemEvent;
 use lockgate_tls::effective_validity_per_file;
 use lockgate_upstream::call::Caller;
@@ -68,7 +68,7 @@ impl UpstreamHealth {
         if self.shared.is_audit_blocked() {
             return Some("the audit log cannot be written, and audit.on_failure refuses locks".to_owned());
         }
-        let (caller, test) = (router.service_caller(router.default_db()), self.shared.store.self_test());
+        let (caller, test) = (router.service_caller(router.default_db()), SelfTest::new(&self.shared.store));
         if !Store::has_single_master(&caller) {
             return None;
         }
