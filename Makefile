@@ -100,6 +100,7 @@ test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky o
 lint: ## rustfmt and clippy, warnings as errors; the usual linters and type checkers for other languages
 	@scripts/setup-rust.sh
 	@scripts/lint-scripts.sh
+	@python3 -B scripts/check_structure_test.py --quiet
 	@scripts/check_structure.py
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings

@@ -31,7 +31,7 @@ def expand(tree: str) -> Iterator[str]:
     while group := re.search(r"([\w:]*)\{([^{}]*)\}", tree):
         paths = ",".join(group[1] + name.strip() for name in group[2].split(",") if name.strip())
         tree = tree[: group.start()] + paths + tree[group.end() :]
-    return (path.strip().replace("::self", "") for path in tree.split(","))
+    return (re.sub(r"::self\b", "", path.strip()) for path in tree.split(","))
 
 
 class Crate:
@@ -39,7 +39,8 @@ class Crate:
         self.files: dict[ModulePath, Path] = {}
         for file in sorted(folder.rglob("*.rs")):
             parts = file.relative_to(folder).with_suffix("").parts
-            if not parts[-1].endswith("tests") and parts != ("main",):
+            is_test = any(part == "tests" or part.endswith("_tests") for part in parts)
+            if not is_test and parts != ("main",):
                 self.files[parts[:-1] if parts[-1] in ("mod", "lib") else parts] = file
         self.code = {module: product_code(file) for module, file in self.files.items()}
         self.imported_names = {module: dict(self.imports(module)) for module in self.files}
@@ -55,7 +56,9 @@ class Crate:
         """The module that defines what `path` names, through re-exports. `None` for another crate."""
         names = path.split("::")
         if names[0] not in ("crate", "self", "super") and (*module, names[0]) not in self.files:
-            return None
+            prefix = self.imported_names[module].get(names[0], names[0])
+            is_other_crate = prefix.partition("::")[0] == names[0]
+            return None if is_other_crate else self.resolve(module, "::".join([prefix, *names[1:]]))
         for at, name in enumerate(names):
             if name in ("crate", "self", "super"):
                 module = {"crate": (), "self": module, "super": module[:-1]}[name]
@@ -72,6 +75,9 @@ class Crate:
         body = re.sub(USE + r"|\bpub\([^)]*\)", "", self.code[module])
         names = self.imported_names[module]
         paths = [path for name, path in names.items() if name.endswith("*") or re.search(rf"\b{name}\b", body)]
+        # A private import counts even if its name does not occur again, as with a trait whose methods are called.
+        for tree in re.findall(rf"^ *{USE}", self.code[module], flags=re.MULTILINE):
+            paths += [entry.partition(" as ")[0] for entry in expand(tree)]
         paths += re.findall(r"(?<![\w:])[a-z_]\w*(?:::\w+)+", body)
         return {found for path in paths if (found := self.resolve(module, path)) is not None} - {module}
 
@@ -100,6 +106,8 @@ def main() -> int:
     problems = []
     for folder in [Path(name).resolve() for name in sys.argv[1:]] or [ROOT / "src", *crates]:
         crate, label = Crate(folder), folder.relative_to(ROOT)
+        if not crate.files:
+            problems.append(f"{label}: no Rust files to check")
         for cycle in crate.cycles():
             problems.append(f"{label}: import cycle: " + " -> ".join(str(file.relative_to(folder)) for file in cycle))
         for (_, name), count in crate.method_counts().items():

@@ -1,0 +1,64 @@
+#!/usr/bin/env python3
+"""Tests check_structure.py on small crates, so that a mistake in its parsing cannot hide a cycle."""
+
+import tempfile
+import unittest
+from pathlib import Path
+
+from check_structure import Crate, expand
+
+
+def parse(files: dict[str, str]) -> Crate:
+    with tempfile.TemporaryDirectory() as folder:
+        for name, code in files.items():
+            file = Path(folder, name)
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(code)
+        return Crate(Path(folder))
+
+
+def files_in_cycles(code_of_a: str, other: str = "b", more: dict[str, str] | None = None) -> set[str]:
+    """Checks a crate in which the module `other` uses the module `a`."""
+    files = {"lib.rs": "", "a.rs": code_of_a, f"{other}.rs": "use crate::a::A;\npub struct B(A);\n"}
+    return {file.stem for cycle in parse(files | (more or {})).cycles() for file in cycle}
+
+
+class CheckStructureTest(unittest.TestCase):
+    def test_use_trees_are_expanded(self) -> None:
+        paths = expand("a::{self, self_test::B, c::{self as d, E}}")
+        self.assertEqual(list(paths), ["a", "a::self_test::B", "a::c as d", "a::c::E"])
+
+    def test_a_cycle_is_found_whatever_the_module_is_called(self) -> None:
+        for name in ["b", "self_test", "superset", "crates", "contests"]:
+            with self.subTest(name):
+                self.assertEqual(files_in_cycles(f"use crate::{name}::B;\npub struct A(B);", name), {"a", name})
+
+    def test_a_cycle_is_found_however_the_item_is_named(self) -> None:
+        for code in [
+            "pub struct A(crate::b::B);",
+            "use super::b::*;",
+            "use crate::b::{self, B as C};\npub struct A(C);",
+            "use crate::b::TraitThatIsOnlyCalled;",
+            "use crate::b::Trait as _;\nuse std::io::Write as _;",
+        ]:
+            with self.subTest(code):
+                self.assertEqual(files_in_cycles(code), {"a", "b"})
+
+    def test_a_cycle_is_found_through_a_re_export(self) -> None:
+        for code in ["use crate::outer::B;\npub struct A(B);", "use crate::outer;\npub struct A(outer::B);"]:
+            with self.subTest(code):
+                self.assertEqual(files_in_cycles(code, more={"outer.rs": "pub use crate::b::B;"}), {"a", "b"})
+
+    def test_comments_unit_tests_and_other_crates_make_no_cycle(self) -> None:
+        for code in ["// See crate::b::B.", "#[cfg(test)]\nmod tests {\n    use crate::b::B;\n}", "use other::b::B;\npub struct A(B);"]:
+            with self.subTest(code):
+                self.assertEqual(files_in_cycles(code), set())
+
+    def test_methods_are_counted_across_files(self) -> None:
+        block = "impl A {\n    pub fn one() {}\n    pub(crate) async fn two() {}\n}\n"
+        crate = parse({"lib.rs": "", "a.rs": f"pub struct A;\n{block}", "b.rs": f"use crate::a::A;\n{block}"})
+        self.assertEqual(crate.method_counts(), {(("a",), "A"): 4})
+
+
+if __name__ == "__main__":
+    unittest.main()
