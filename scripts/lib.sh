@@ -104,3 +104,16 @@ need_nextest() {
     have micromamba && micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge cargo-nextest >&2 && return
     cargo install --locked --root "$prefix" --target-dir "$prefix.build" cargo-nextest
 }
+
+# cargo-deny comes from conda-forge if micromamba is there, and is compiled otherwise.
+need_cargo_deny() {
+    need_rust
+    local prefix
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/test-servers/conda/cargo-deny")
+    PATH="$PATH:$prefix/bin"
+    have cargo-deny && return
+    say "installing cargo-deny …"
+    have micromamba && micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge cargo-deny=0.19 >&2 && return
+    cargo install --locked --root "$prefix" --target-dir "$prefix.build" --version '^0.19' cargo-deny ||
+        die "cargo-deny is missing and could not be installed: see the messages above"
+}
