@@ -9,7 +9,8 @@ out=${CARGO_TARGET_DIR:-target}
 cargo rustc --release --locked --bin lockgate -- -C target-feature=+crt-static
 mkdir -p "$out/static"
 cp "$out/release/lockgate" "$out/static/lockgate"
-if ldd "$out/static/lockgate" 2>/dev/null | grep -q '=>'; then
+headers=$(objdump -p "$out/static/lockgate")
+if grep -qw NEEDED <<<"$headers"; then
     die "the program still asks for libraries of this system"
 fi
 say "$out/static/lockgate needs no libraries"

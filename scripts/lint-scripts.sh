@@ -7,6 +7,9 @@ source "$(dirname "$0")/lib-drivers.sh"
 
 TOOLS=${CARGO_TARGET_DIR:-target}/lint-tools
 
+files=$(git ls-files --cached --others --exclude-standard | grep -vxFf scripts/lint/exempt.txt) ||
+    die "could not list the files to lint; this needs a git checkout"
+
 python=() typed=() javascript=() lua=() php=()
 while IFS= read -r file; do
     [ -f "$file" ] || continue
@@ -21,7 +24,7 @@ while IFS= read -r file; do
             fi
             ;;
     esac
-done < <(git ls-files --cached --others --exclude-standard | grep -vxFf scripts/lint/exempt.txt)
+done <<<"$files"
 
 if [ ${#python[@]} -gt 0 ]; then
     need_venv "$TOOLS/python" scripts/lint/requirements.txt
@@ -49,7 +52,7 @@ done
 
 need_go
 # The gofmt on the PATH can be older than the toolchain that go.mod selects.
-unformatted=$("$(go -C "$GO_DRIVER" env GOROOT)/bin/gofmt" -d "$GO_DRIVER" 2>&1) || true
+unformatted=$("$(go -C "$GO_DRIVER" env GOROOT)/bin/gofmt" -d "$GO_DRIVER" 2>&1) || die "gofmt: $unformatted"
 [ -z "$unformatted" ] || die "gofmt: $unformatted"
 go -C "$GO_DRIVER" vet ./...
 

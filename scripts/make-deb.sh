@@ -14,7 +14,7 @@ gzip -9n "$stage"/usr/share/man/man1/*.1
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 architecture=$(dpkg --print-architecture)
 # The newest symbols of the C library that it asks for; a static binary asks for none.
-libc=$(objdump -T "$stage/usr/bin/lockgate" 2>/dev/null | grep -o 'GLIBC_[0-9.]*' | sort -uV | tail -n 1 || true)
+libc=$(objdump -p "$stage/usr/bin/lockgate" | sed -nE 's/.* (GLIBC_[0-9.]+)$/\1/p' | sort -uV | tail -n 1)
 mkdir "$stage/DEBIAN"
 {
     echo "Package: lockgate"

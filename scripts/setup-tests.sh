@@ -37,11 +37,9 @@ fi
 
 need_venv "$VENV" "$PYTHON_LIST"
 
-if [ -x "$SERVERS" ]; then
-    # Debian's own Python has no pip, the environment's has.
-    [ ! -d "$VENV" ] || PATH="$(cd "$VENV" && pwd)/bin:$PATH"
-    "$SERVERS"
-fi
+# Debian's own Python has no pip, the environment's has.
+PATH="$(cd "$VENV" && pwd)/bin:$PATH"
+"$SERVERS"
 
 need_node_modules "$NODE_FOLDER"
 

@@ -10,6 +10,7 @@ OUT=$1 BINARY=$2; shift 2
 mkdir -p "$OUT"
 DIRECT=${DIRECT:-$OUT/direct}
 [ -s "$DIRECT/passed" ] || "$HERE/each-unit.sh" "$DIRECT" >"$OUT/direct.log" || exit 1
+[ -s "$DIRECT/passed" ] || { echo "no test passes directly, so there is nothing to compare; see $DIRECT" >&2; exit 1; }
 "$HERE/each-unit.sh" "$OUT/lockgate" "$BINARY" "$@" >"$OUT/lockgate.log" || exit 1
 
 # What passes directly has to pass through Lockgate: a unit that is cut short counts with all that it left out.

@@ -137,6 +137,8 @@ def main():
 
     libraries = [library for library in table.load() if not options.driver or library.driver in options.driver]
     libraries = [library for library in libraries if not options.only or library.adapter in options.only]
+    if unknown := set(options.only or []) - {library.adapter for library in libraries}:
+        parser.error(f"no such library: {', '.join(sorted(unknown))}")
     if not libraries:
         parser.error("no library matches")
     stages = scenarios.FAIR_HOLD_STAGES if options.fair_hold else scenarios.DEFAULT_STAGES
