@@ -6,6 +6,7 @@ use lockgate_allocator as _;
 
 mod check_counts;
 mod conformance;
+mod env;
 mod links;
 mod process;
 mod quorum;

@@ -17,6 +17,7 @@ mod server;
 mod simulation_model;
 mod spec;
 
+use crate::env::env_number;
 use coverage::Coverage;
 use random_calls::ConformanceRun;
 use server::{AmbiguousExpiry, Server};
@@ -24,10 +25,9 @@ use simulation_model::ModelComparison;
 
 /// Calls `run` for each seed selected by the environment, or for `default_seeds` seeds.
 fn each_seed(default_seeds: u64, mut run: impl FnMut(u64)) {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seeds = match number("LOCKGATE_SEED") {
+    let seeds = match env_number("LOCKGATE_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("LOCKGATE_SEEDS").map_or(default_seeds, |seeds| seeds.clamp(default_seeds, 2000)),
+        None => 0..env_number("LOCKGATE_SEEDS").map_or(default_seeds, |seeds| seeds.clamp(default_seeds, 2000)),
     };
     for seed in seeds {
         while let Err(panic) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(seed))) {

@@ -41,6 +41,7 @@ use self::connection::{Connection, Reply};
 use self::coverage::{Coverage, CoverageCase};
 use self::node::Process;
 use self::plan::Plan;
+use crate::env::env_number;
 use crate::redis::net::Network;
 use crate::redis::server::{Change, ChangeCause, Server};
 use lockgate_config::Config;
@@ -371,10 +372,6 @@ fn with_world<F: Future>(seed: u64, is_tracing: bool, work: impl FnOnce(Rc<World
     outcome
 }
 
-fn env_number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
-
 /// The number of runs unless `LOCKGATE_DAYS` is set.
 const DEFAULT_RUN_COUNT: u64 = 300;
 
@@ -392,11 +389,14 @@ const MIN_ENFORCED_PERCENT: [(Check, u64); 9] = [
 ];
 
 #[test]
+#[ignore = "prints the trace of the seed in LOCKGATE_DAY"]
+fn replay() {
+    let seed = env_number("LOCKGATE_DAY").expect("LOCKGATE_DAY names a seed");
+    eprintln!("{}", run_seed(seed, true).0);
+}
+
+#[test]
 fn invariants_hold_in_random_runs() {
-    if let Some(seed) = env_number("LOCKGATE_DAY") {
-        eprintln!("{}", run_seed(seed, true).0);
-        return;
-    }
     let first = env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
     let (counts, coverage) = run_seeds(first, env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT));
     if env_number("LOCKGATE_DAYS").is_none() && first == 0 {
@@ -410,9 +410,6 @@ fn invariants_hold_in_random_runs() {
 
 #[test]
 fn invariants_hold_with_pipelines() {
-    if env_number("LOCKGATE_DAY").is_some() {
-        return;
-    }
     let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(6);
     let (counts, _) = run_seeds(FIRST_PIPELINE_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
     assert!(counts.pipelined >= run_count, "too few pipelines were checked: {counts:?}");
@@ -423,9 +420,6 @@ fn invariants_hold_with_pipelines() {
 
 #[test]
 fn invariants_hold_with_failovers() {
-    if env_number("LOCKGATE_DAY").is_some() {
-        return;
-    }
     let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(5);
     let (counts, _) = run_seeds(FIRST_FAILOVER_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
     if env_number("LOCKGATE_DAYS").is_none() {
@@ -464,7 +458,7 @@ fn run_seeds(first: u64, run_count: u64) -> (RunStats, Coverage) {
     println!("{}{} runs: {counts}", coverage.report(), last - first);
     if let Some(seed) = failed.iter().min() {
         panic!(
-            "seed {seed} failed; LOCKGATE_DAY={seed} cargo test -p lockgate-sim process::invariants -- --nocapture prints its trace"
+            "seed {seed} failed; LOCKGATE_DAY={seed} cargo test -p lockgate-sim process::replay -- --ignored --nocapture prints its trace"
         );
     }
     (counts, coverage)

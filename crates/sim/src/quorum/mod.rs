@@ -20,6 +20,7 @@ use fastrand::Rng;
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
+use crate::env::env_number;
 use crate::redis::server::{Server, Snapshot};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, WallClock};
 use lockgate_core::locks::{Grant, HandOverTask, RankInput, ValueSpec};
@@ -629,11 +630,10 @@ fn run_scenario(seed: u64, scenario: Scenario) -> u64 {
 }
 
 fn each_seed(default_seeds: u64, run_seed: impl Fn(u64) -> u64) {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let first = number("LOCKGATE_FIRST_SEED").unwrap_or(0);
-    let seeds = match number("LOCKGATE_SEED") {
+    let first = env_number("LOCKGATE_FIRST_SEED").unwrap_or(0);
+    let seeds = match env_number("LOCKGATE_SEED") {
         Some(seed) => seed..seed + 1,
-        None => first..first + number("LOCKGATE_SEEDS").unwrap_or(default_seeds),
+        None => first..first + env_number("LOCKGATE_SEEDS").unwrap_or(default_seeds),
     };
     let (mut grant_count, mut failed) = (0, Vec::new());
     for seed in seeds.clone() {

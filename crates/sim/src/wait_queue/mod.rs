@@ -24,6 +24,7 @@ use self::checks::Check;
 use self::excuses::{HoldHistory, NodeExcuses};
 use self::upstream::{GrantRecord, Holder, Key, ModelReply, Script, Upstream};
 use crate::check_counts::CheckCounts;
+use crate::env::env_number;
 use lockgate_core::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry};
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::*;
@@ -817,12 +818,11 @@ fn a_second_grant_to_an_answered_call_is_undone_after_a_lost_reply() {
 
 /// Runs seeds until enough runs were of this kind. A run without the required failover or move is checked, but not counted.
 fn run_seeds(kind: RunKind, default_runs: u64) {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    if let Some(seed) = number("LOCKGATE_SEED") {
+    if let Some(seed) = env_number("LOCKGATE_SEED") {
         return Simulation::new(seed, kind, true).run();
     }
-    let first = number("LOCKGATE_FIRST_SEED").unwrap_or(0);
-    let (wanted, completed) = (number("LOCKGATE_SEEDS").unwrap_or(default_runs), AtomicU64::new(0));
+    let first = env_number("LOCKGATE_FIRST_SEED").unwrap_or(0);
+    let (wanted, completed) = (env_number("LOCKGATE_SEEDS").unwrap_or(default_runs), AtomicU64::new(0));
     let (next, failed) = (AtomicU64::new(first), AtomicU64::new(u64::MAX));
     let check_counts = Mutex::new(CheckCounts::default());
     let workers = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);

@@ -15,8 +15,9 @@ use tokio::task::JoinHandle;
 
 use self::history::{Check, History};
 use super::plan::PRIVATE_PREFIX;
-use super::{CHECK_INTERVAL, CLEANUP_TIME, FIRST_FAILOVER_SEED, World, env_number, faults, with_world};
+use super::{CHECK_INTERVAL, CLEANUP_TIME, FIRST_FAILOVER_SEED, World, faults, with_world};
 use crate::check_counts::CheckCounts;
+use crate::env::env_number;
 
 /// The `LIMIT` of every counted request.
 const LIMIT: u64 = 3;
@@ -79,15 +80,22 @@ fn run_seeds(first: u64) -> CheckCounts<Check> {
         }
     }
     println!("{counts}");
-    assert!(failed.is_empty(), "seeds {failed:?} failed; LOCKGATE_DAY=n prints the trace of one");
+    assert!(
+        failed.is_empty(),
+        "seeds {failed:?} failed; LOCKGATE_DAY=n cargo test -p lockgate-sim modes::replay -- --ignored --nocapture prints a trace"
+    );
     counts
 }
 
 #[test]
+#[ignore = "prints the trace of the seed in LOCKGATE_DAY"]
+fn replay() {
+    let seed = env_number("LOCKGATE_DAY").expect("LOCKGATE_DAY names a seed");
+    eprintln!("{}", with_world(seed, true, run));
+}
+
+#[test]
 fn invariants_hold_in_all_modes() {
-    if let Some(seed) = env_number("LOCKGATE_DAY") {
-        return eprintln!("{}", with_world(seed, true, run));
-    }
     let counts = run_seeds(0);
     for (check, percent) in MIN_ENFORCED_PERCENT.into_iter().filter(|_| env_number("LOCKGATE_DAYS").is_none()) {
         counts.assert_enforced_after_faults(check, percent);
@@ -96,9 +104,6 @@ fn invariants_hold_in_all_modes() {
 
 #[test]
 fn invariants_hold_in_all_modes_with_failovers() {
-    if env_number("LOCKGATE_DAY").is_some() {
-        return;
-    }
     let counts = run_seeds(FIRST_FAILOVER_SEED);
     if env_number("LOCKGATE_DAYS").is_none() {
         counts.assert_enforced_after_faults(Check::Capacity, 40);
