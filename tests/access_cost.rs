@@ -60,18 +60,31 @@ fn find_and_authorize(user: &User, catalog: &Catalog, args: &[&[u8]]) -> bool {
     authorize(user, catalog, Request { command, args, db: 0, database_count: 16 }).is_ok()
 }
 
-#[test]
-fn an_acl_check_is_fast_and_does_not_allocate() {
+fn shipped_users() -> Users {
     let file = include_bytes!("../configs/users.acl");
-    let users =
-        Users::from_acl_file(file, "users.acl", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("good roles");
+    Users::from_acl_file(file, "users.acl", Arc::new(Catalog::builtin()), Dialect::NEWEST).expect("good roles")
+}
+
+#[test]
+fn an_acl_check_does_not_allocate() {
+    let users = shipped_users();
     let (user, catalog) = (users.get(b"app").expect("there"), users.catalog());
-    let mut costs = Vec::new();
     for line in COMMON_COMMANDS {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let before = ALLOCATED.get();
         black_box(find_and_authorize(user, catalog, black_box(&args)));
         assert_eq!(ALLOCATED.get(), before, "{line}");
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "needs a release build: bench/access")]
+fn an_acl_check_is_fast() {
+    let users = shipped_users();
+    let (user, catalog) = (users.get(b"app").expect("there"), users.catalog());
+    let mut costs = Vec::new();
+    for line in COMMON_COMMANDS {
+        let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let best = (0..50).map(|_| {
             let began = Instant::now();
             for _ in 0..1000 {
@@ -87,7 +100,5 @@ fn an_acl_check_is_fast_and_does_not_allocate() {
     }
     let (median, p95) = (costs[costs.len() / 2].0, costs[costs.len() * 95 / 100 - 1].0);
     println!("a check of a usual command: median {median:.1} ns, 95 % within {p95:.1} ns");
-    if !cfg!(debug_assertions) {
-        assert!(p95 < 100.0, "{p95} ns");
-    }
+    assert!(p95 < 100.0, "{p95} ns");
 }

@@ -4,7 +4,8 @@
 //!
 //! - `LOCKGATE_HISTORY_SEED=n` runs one seed.
 //! - `LOCKGATE_HISTORY_MINUTES=n` runs seeds for that long, starting at the given seed if both are set.
-//! - `LOCKGATE_HISTORY_FILE=path` checks an existing recording.
+//! - `LOCKGATE_HISTORY_FILE=path` checks an existing recording, with `-- --ignored`.
+//! - `LOCKGATE_HISTORY_NO_NAMESPACE=1` leaves out packet loss, which needs a network namespace.
 
 #![allow(clippy::unwrap_used)]
 
@@ -121,8 +122,9 @@ fn a_lock_is_a_lock_through_every_fault_on_all_topologies() {
 }
 
 #[test]
+#[ignore = "checks the recording that LOCKGATE_HISTORY_FILE names"]
 fn a_recording_can_be_checked_again() {
-    let Some(file) = std::env::var_os("LOCKGATE_HISTORY_FILE") else { return };
+    let file = std::env::var_os("LOCKGATE_HISTORY_FILE").expect("LOCKGATE_HISTORY_FILE names a recording");
     let history = record::load(file.as_ref());
     let (mut found, count) = check(&history);
     let (foreign, judged) = judge_foreign(&history);

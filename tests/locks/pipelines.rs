@@ -97,11 +97,13 @@ fn a_pipeline_of_locks_and_data_is_as_its_commands_one_by_one() {
 }
 
 #[test]
-fn a_pipeline_is_as_its_commands_one_by_one_where_scripts_are_evicted_and_on_redis_62() {
+fn a_pipeline_is_as_its_commands_one_by_one_where_scripts_are_evicted() {
     compare_pipelines(ServerKind::Valkey91, 150..190);
-    if ServerKind::Redis62.is_installed() {
-        compare_pipelines(ServerKind::Redis62, 190..230);
-    }
+}
+
+#[test]
+fn a_pipeline_is_as_its_commands_one_by_one_on_redis_62() {
+    compare_pipelines(ServerKind::Redis62, 190..230);
 }
 
 /// Compares pipelined with sequential execution. Some pipelines flush the script cache, and before others it is flushed or evicted
@@ -111,7 +113,7 @@ fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
         let server = RedisServer::start_with(kind, &[]);
         Fixture { lockgate: Lockgate::for_server_with(&server, RULES), server }
     });
-    let first = std::env::var("LOCKGATE_SEED").ok().and_then(|seed| seed.parse().ok());
+    let first = std::env::var("LOCKGATE_SEED").ok().map(|seed| seed.parse().expect("LOCKGATE_SEED is a number"));
     let seeds = first.map_or(seeds, |seed: u64| seed..seed + 1);
     for seed in seeds {
         let pipeline = random_pipeline(&mut fastrand::Rng::with_seed(seed));

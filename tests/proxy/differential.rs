@@ -31,8 +31,7 @@ fn number(name: &str) -> Option<u64> {
 
 /// Returns the kinds of server to test: all, or the one that `DIFF_SERVER` names.
 fn kinds() -> Vec<ServerKind> {
-    let wanted = std::env::var("DIFF_SERVER").ok();
-    ServerKind::ALL.into_iter().filter(|kind| wanted.as_ref().is_none_or(|name| name == kind.name())).collect()
+    ServerKind::selected_by("DIFF_SERVER")
 }
 
 /// Returns the topics that `DIFF_WITHOUT` excludes. If it is unset, only commands with known differences are excluded.
@@ -136,18 +135,20 @@ fn conversations_that_differed_once_are_the_same() {
     let folder = tools::source_dir().join("tests/proxy/differential/cases");
     let mut files: Vec<_> = match std::env::var_os("DIFF_CASE") {
         Some(file) => vec![file.into()],
-        None => std::fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()).collect(),
+        None => std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect(),
     };
     files.sort();
     let mut wrong = Vec::new();
+    let mut played = 0;
     for kind in kinds() {
         let mut comparer = Comparer::with_lockgate(kind);
         for file in &files {
             let text = std::fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
             let case = Conversation::parse(&text);
-            if !case.is_for(kind.name()) {
+            if !case.is_for(kind) {
                 continue;
             }
+            played += 1;
             if let Some(found) = comparer.play_fresh(&case, lockgate_testkit::TIMEOUT) {
                 let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 wrong.push(format!(
@@ -159,5 +160,6 @@ fn conversations_that_differed_once_are_the_same() {
             }
         }
     }
+    assert!(played > 0, "no case is for the selected servers");
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

@@ -42,8 +42,7 @@ fn dialect(kind: ServerKind) -> Dialect {
 
 /// Runs `rounds` rounds against each kind of server, each round with its own seed.
 fn with_each_server(rounds: u64, extra: &[&str], mut play: impl FnMut(&mut Pair)) {
-    let only = std::env::var("ACL_SERVER").ok();
-    for kind in ServerKind::ALL.into_iter().filter(|kind| only.as_deref().is_none_or(|name| name == kind.name())) {
+    for kind in ServerKind::selected_by("ACL_SERVER") {
         let server = RedisServer::start_with(kind, extra);
         let mut wire = server.wire();
         let catalog = Catalog::without_lock_commands(&wire.call(&["COMMAND"])).expect("a real server's reply");

@@ -265,10 +265,12 @@ fn a_file_that_is_no_audit_stays_as_it_is() {
 struct SmallTmpfs(tempfile::TempDir);
 
 impl SmallTmpfs {
-    fn mount() -> Option<SmallTmpfs> {
+    fn mount() -> SmallTmpfs {
         let folder = tempfile::tempdir().unwrap();
         let output = Command::new("mount").args(["-t", "tmpfs", "-o", "size=64k", "tmpfs"]).arg(folder.path()).output();
-        output.is_ok_and(|output| output.status.success()).then_some(SmallTmpfs(folder))
+        let output = output.expect("mount is installed");
+        assert!(output.status.success(), "no tmpfs can be mounted; tests/run skips this test then: {output:?}");
+        SmallTmpfs(folder)
     }
 
     fn fill(&self) {
@@ -290,10 +292,7 @@ impl Drop for SmallTmpfs {
 fn a_full_disk_blocks_grants_or_records_a_gap() {
     let server = RedisServer::start();
     for on_failure in ["refuse", "drop"] {
-        let Some(disk) = SmallTmpfs::mount() else {
-            eprintln!("not tested: no file system can be mounted here");
-            return;
-        };
+        let disk = SmallTmpfs::mount();
         let file = disk.0.path().join("audit.jsonl");
         let lockgate = Lockgate::for_server_with(&server, &table(&file, &format!("on_failure = '{on_failure}'")));
         let mut wire = lockgate.wire();

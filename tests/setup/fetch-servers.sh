@@ -44,7 +44,7 @@ PY
 }
 
 from_conda helm kubernetes-helm=4 helm || echo "no Helm: the chart in configs/helm goes unchecked (it comes with micromamba)" >&2
-from_conda redis-6.2 redis-server=6.2 redis-server || echo "no Redis 6.2: resharding is not tested on it (it comes with micromamba)" >&2
+from_conda redis-6.2 redis-server=6.2 redis-server || echo "no Redis 6.2: its tests are skipped (it comes with micromamba)" >&2
 from_conda redis-8.8 redis-server=8.8 redis-server || echo "no Redis 8.8: DELEX is not tested (it comes with micromamba)" >&2
 from_conda tofu opentofu tofu || echo "no OpenTofu: only Terraform is tested (it comes with micromamba)" >&2
 if [[ "${1:-}" == --long ]]; then

@@ -271,23 +271,30 @@ fn a_watched_key_that_has_moved_does_not_draw_writes_away_from_keys_that_have_no
 
 #[test]
 fn slots_that_move_key_by_key_under_load_go_unnoticed() {
-    let oldest = Some(ServerKind::Redis62).filter(|kind| kind.is_installed());
-    for kind in oldest.into_iter().chain([ServerKind::Redis70, ServerKind::Redis82]) {
-        let cluster = Cluster::with(kind, 3, false, &[]);
-        let lockgate = cluster.lockgate();
-        let keys: Vec<String> = (0..8).flat_map(|slot| (0..4).map(move |key| format!("{{s{slot}}}{key}"))).collect();
-        assert_no_lost_increment(&lockgate, &keys, || {
-            for round in 0..2 {
-                for slot in 0..8 {
-                    let key = format!("{{s{slot}}}0");
-                    let to = (cluster.master_of(&key) + 1 + round) % 3;
-                    if to != cluster.master_of(&key) {
-                        cluster.migrate_slot(&key, to);
-                    }
+    move_slots_key_by_key_under_load(ServerKind::Redis70);
+    move_slots_key_by_key_under_load(ServerKind::Redis82);
+}
+
+#[test]
+fn slots_that_move_key_by_key_under_load_go_unnoticed_on_redis_62() {
+    move_slots_key_by_key_under_load(ServerKind::Redis62);
+}
+
+fn move_slots_key_by_key_under_load(kind: ServerKind) {
+    let cluster = Cluster::with(kind, 3, false, &[]);
+    let lockgate = cluster.lockgate();
+    let keys: Vec<String> = (0..8).flat_map(|slot| (0..4).map(move |key| format!("{{s{slot}}}{key}"))).collect();
+    assert_no_lost_increment(&lockgate, &keys, || {
+        for round in 0..2 {
+            for slot in 0..8 {
+                let key = format!("{{s{slot}}}0");
+                let to = (cluster.master_of(&key) + 1 + round) % 3;
+                if to != cluster.master_of(&key) {
+                    cluster.migrate_slot(&key, to);
                 }
             }
-        });
-    }
+        }
+    });
 }
 
 #[test]

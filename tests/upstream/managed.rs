@@ -133,7 +133,8 @@ fn three_client_libraries_exclude_each_other() {
 #[test]
 fn held_locks_are_restored_when_the_service_loses_them() {
     on_each_profile("", |service, [node, other]| {
-        if matches!(service.profile.topology, Topology::Cluster | Topology::Kvrocks) {
+        // `reclaim::topologies` covers clusters.
+        if service.profile.topology == Topology::Cluster {
             return;
         }
         let (mut ann, mut bob) = (node.wire(), other.wire());

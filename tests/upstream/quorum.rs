@@ -362,9 +362,11 @@ fn an_uncontended_lock_costs_at_most_one_round_trip_more_than_on_one_master() {
 #[test]
 fn every_kind_of_write_to_a_lock_key_reaches_all_masters() {
     writes_reach_all_masters(ServerKind::Valkey91, "DELIFEQ K ann");
-    if ServerKind::Redis88.is_installed() {
-        writes_reach_all_masters(ServerKind::Redis88, "DELEX K IFEQ ann");
-    }
+}
+
+#[test]
+fn every_kind_of_write_to_a_lock_key_reaches_all_masters_on_redis_88() {
+    writes_reach_all_masters(ServerKind::Redis88, "DELEX K IFEQ ann");
 }
 
 fn writes_reach_all_masters(kind: ServerKind, delete_if_equal: &str) {

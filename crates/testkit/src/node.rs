@@ -175,7 +175,7 @@ impl Node {
     fn stop(&mut self) {
         self.jobs.take();
         if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
+            assert!(thread.join().is_ok() || std::thread::panicking(), "the node's thread has panicked");
         }
     }
 }

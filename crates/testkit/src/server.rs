@@ -14,11 +14,12 @@ use std::time::Duration;
 /// Which server to run: the system's Redis 7.0, or one that `tests/setup/fetch-servers.sh` installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerKind {
-    /// Not in [`ServerKind::ALL`], because installing it needs micromamba.
+    /// Not in [`ServerKind::ALL`], because installing it needs micromamba. A test that uses it has `redis_62` in its name, so that
+    /// `tests/run` can skip it.
     Redis62,
     Redis70,
     Redis82,
-    /// Optional, like Redis 6.2. It supports `DELEX`.
+    /// Optional, like Redis 6.2, with `redis_88` in the names of its tests. It supports `DELEX`.
     Redis88,
     Valkey91,
 }
@@ -35,6 +36,18 @@ impl ServerKind {
             Self::Redis88 => "redis-8.8",
             Self::Valkey91 => "valkey-9.1",
         }
+    }
+
+    /// Returns the kind in [`Self::ALL`] that has this name, and panics if there is none.
+    #[track_caller]
+    pub fn from_name(name: &str) -> Self {
+        let found = Self::ALL.into_iter().find(|kind| kind.name() == name);
+        found.unwrap_or_else(|| panic!("{name:?} is not one of {:?}", Self::ALL.map(Self::name)))
+    }
+
+    /// Returns the kind that the environment variable names, or [`Self::ALL`] if it is not set.
+    pub fn selected_by(variable: &str) -> Vec<Self> {
+        std::env::var(variable).map_or_else(|_| Self::ALL.to_vec(), |name| vec![Self::from_name(&name)])
     }
 
     pub fn is_installed(self) -> bool {

@@ -103,7 +103,8 @@ impl RunConfig {
 
     fn of_one_server(seed: u64) -> Self {
         let all = Self::ALL.len() as u64;
-        let variant = Self::ALL[usize::try_from(seed % all).unwrap()];
+        let mut variant = Self::ALL[usize::try_from(seed % all).unwrap()];
+        variant.in_namespace &= std::env::var_os("LOCKGATE_HISTORY_NO_NAMESPACE").is_none();
         if variant.server_faults != ServerFaults::Stops && seed / all % 2 == 1 {
             // Use the quiet workload, so that other traffic does not mask a wake-up that was lost with the server.
             return Self { profile: WorkloadProfile::Quiet, ..variant };
@@ -129,12 +130,9 @@ pub fn run(seed: u64, variant: RunConfig, duration: Duration) -> Vec<Record> {
     }
     // A network namespace applies to one thread and its children, so use a new thread.
     std::thread::scope(|scope| {
-        let in_network = scope.spawn(|| match namespace::enter() {
-            Ok(()) => Run::new(seed, variant, duration).execute(),
-            Err(why) => {
-                eprintln!("no network of our own here ({why}); the relays alone break links");
-                Run::new(seed, RunConfig { in_namespace: false, ..variant }, duration).execute()
-            }
+        let in_network = scope.spawn(|| {
+            namespace::enter().expect("a network namespace, or LOCKGATE_HISTORY_NO_NAMESPACE=1 to skip packet loss");
+            Run::new(seed, variant, duration).execute()
         });
         in_network.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
@@ -460,7 +458,7 @@ pub fn run_and_check(
     let shown: Vec<String> = found.iter().take(5).map(|violation| format!("- {violation}")).collect();
     Err(format!(
         "seed {seed} ({}): {} violations\n{}\n{again}\n\
-         the same recording again: LOCKGATE_HISTORY_FILE={} cargo test --test histories recording",
+         the same recording again: LOCKGATE_HISTORY_FILE={} cargo test --test histories recording -- --ignored",
         variant.name,
         found.len(),
         shown.join("\n"),

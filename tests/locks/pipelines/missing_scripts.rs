@@ -64,15 +64,22 @@ fn an_evicted_script_reorders_nothing() {
 
 #[test]
 fn a_flushed_script_reorders_nothing() {
-    for kind in [ServerKind::Redis62, ServerKind::Redis70].into_iter().filter(|kind| kind.is_installed()) {
-        let fixture = Fixture::on_server(kind);
-        assert_in_order(&mut fixture.client3(), || drop(fixture.direct_client().run("SCRIPT FLUSH")));
-        // Repeat as a user that may not run `SCRIPT` and whose calls are not batched.
-        fixture.direct_client().run("ACL SETUSER few on >pw ~lock:* ~lockgate:* +@all -script");
-        let mut client = fixture.client();
-        client.run("AUTH few pw");
-        assert_in_order(&mut client, || drop(fixture.direct_client().run("SCRIPT FLUSH")));
-    }
+    assert_in_order_after_flushes(ServerKind::Redis70);
+}
+
+#[test]
+fn a_flushed_script_reorders_nothing_on_redis_62() {
+    assert_in_order_after_flushes(ServerKind::Redis62);
+}
+
+fn assert_in_order_after_flushes(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    assert_in_order(&mut fixture.client3(), || drop(fixture.direct_client().run("SCRIPT FLUSH")));
+    // Repeat as a user that may not run `SCRIPT` and whose calls are not batched.
+    fixture.direct_client().run("ACL SETUSER few on >pw ~lock:* ~lockgate:* +@all -script");
+    let mut client = fixture.client();
+    client.run("AUTH few pw");
+    assert_in_order(&mut client, || drop(fixture.direct_client().run("SCRIPT FLUSH")));
 }
 
 #[test]

@@ -48,21 +48,28 @@ fn holds_begin_and_end_one_by_one() {
 }
 
 #[test]
-fn every_server_version_has_groups_and_keeps_nothing_of_them() {
-    for kind in [ServerKind::Redis62, ServerKind::Redis70] {
-        let fixture = MultiNodeFixture::start_with(kind, 2, "");
-        let (mut near, mut direct) = (fixture.client(0), fixture.server.wire());
-        let fence = hold(&mut near, "k", "ann", "LIMIT 2");
-        hold(&mut fixture.client(1), "k", "bob", "LIMIT 2");
-        assert_eq!(direct.run("SET k token NX"), Reply::Nil);
-        near.run(&format!("LOCK.GUARD k {fence} PING"));
-        let mut cat = enqueue(&fixture.nodes[1], "k", "cat", "LIMIT 2 PERMITS 2");
-        ["ann", "bob"].iter().for_each(|owner| near.releases("k", owner));
-        cat.expect_grant();
-        cat.releases("k", "cat");
-        fixture.assert_no_leftover_keys();
-        assert_eq!(direct.run("EXISTS k"), Reply::Int(0));
-    }
+fn groups_work_and_leave_no_keys() {
+    assert_groups_leave_no_keys(ServerKind::Redis70);
+}
+
+#[test]
+fn groups_work_and_leave_no_keys_on_redis_62() {
+    assert_groups_leave_no_keys(ServerKind::Redis62);
+}
+
+fn assert_groups_leave_no_keys(kind: ServerKind) {
+    let fixture = MultiNodeFixture::start_with(kind, 2, "");
+    let (mut near, mut direct) = (fixture.client(0), fixture.server.wire());
+    let fence = hold(&mut near, "k", "ann", "LIMIT 2");
+    hold(&mut fixture.client(1), "k", "bob", "LIMIT 2");
+    assert_eq!(direct.run("SET k token NX"), Reply::Nil);
+    near.run(&format!("LOCK.GUARD k {fence} PING"));
+    let mut cat = enqueue(&fixture.nodes[1], "k", "cat", "LIMIT 2 PERMITS 2");
+    ["ann", "bob"].iter().for_each(|owner| near.releases("k", owner));
+    cat.expect_grant();
+    cat.releases("k", "cat");
+    fixture.assert_no_leftover_keys();
+    assert_eq!(direct.run("EXISTS k"), Reply::Int(0));
 }
 
 #[test]

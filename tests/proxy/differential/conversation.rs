@@ -14,6 +14,7 @@
 
 use std::fmt;
 
+use lockgate_testkit::ServerKind;
 use lockgate_testkit::cli_syntax::{self, quoted};
 
 /// The name for steps that an administrator sends directly to the server.
@@ -70,8 +71,8 @@ impl Conversation {
         conversation
     }
 
-    pub fn is_for(&self, server: &str) -> bool {
-        self.only_on.is_empty() || self.only_on.iter().any(|name| name == server)
+    pub fn is_for(&self, kind: ServerKind) -> bool {
+        self.only_on.is_empty() || self.only_on.iter().any(|name| ServerKind::from_name(name) == kind)
     }
 }
 

@@ -8,7 +8,7 @@ pub mod play;
 pub mod splitting_relay;
 pub mod talk;
 
-use lockgate_testkit::{Lockgate, RedisServer, ServerKind};
+use lockgate_testkit::{Lockgate, RedisServer, ServerKind, tools};
 use play::Transcript;
 use splitting_relay::{Chunking, STARTUP_REQUESTS, SplittingRelay};
 use talk::Conversation;
@@ -24,10 +24,19 @@ pub enum Path {
     SplitLockgate(Chunking),
 }
 
+/// Returns the part of a title that `TALK` selects. Panics if no file has such a conversation.
+fn selected_title() -> Option<String> {
+    let part = std::env::var("TALK").ok()?;
+    let files = std::fs::read_dir(tools::source_dir().join("tests/proxy/recorder/talks")).unwrap();
+    let mut all = files.flat_map(|file| talk::parse(&std::fs::read_to_string(file.unwrap().path()).unwrap()));
+    assert!(all.any(|conversation| conversation.title.contains(&part)), "no title contains TALK={part}");
+    Some(part)
+}
+
 /// Runs each conversation that applies to this kind of server on both paths, and panics with all differences.
 #[track_caller]
 pub fn compare(kind: ServerKind, conversations: &str, left: Path, right: Path) {
-    let only = std::env::var("TALK").ok();
+    let only = selected_title();
     let mut differences = Vec::new();
     let mut played = 0;
     let mut has_started_on_default_server = false;

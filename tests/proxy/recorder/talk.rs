@@ -33,7 +33,7 @@ pub struct Conversation {
     pub title: String,
     pub server_arguments: Vec<String>,
     pub lockgate_config: String,
-    only_on: Vec<String>,
+    only_on: Vec<ServerKind>,
     /// The conversation must not run with split streams, because even a direct server's replies depend on the splits.
     pub needs_unsplit_streams: bool,
     pub steps: Vec<(String, Step)>,
@@ -86,7 +86,7 @@ pub enum Step {
 
 impl Conversation {
     pub fn is_for(&self, kind: ServerKind) -> bool {
-        self.only_on.is_empty() || self.only_on.iter().any(|name| name == kind.name())
+        self.only_on.is_empty() || self.only_on.contains(&kind)
     }
 }
 
@@ -114,7 +114,7 @@ pub fn parse(text: &str) -> Vec<Conversation> {
             conversation.lockgate_config.push_str(setting);
             conversation.lockgate_config.push('\n');
         } else if let Some(names) = line.strip_prefix("only on: ") {
-            conversation.only_on.extend(names.split_whitespace().map(str::to_owned));
+            conversation.only_on.extend(names.split_whitespace().map(ServerKind::from_name));
         } else if line.starts_with("whole: ") {
             conversation.needs_unsplit_streams = true;
         } else {

@@ -12,10 +12,6 @@ use lockgate_testkit::{Cluster, Fixture, Lockgate, Quorum, RedisServer, Reply, S
 const REDLOCK: &str = "96da70f7716f27d278a5218544df37fd8b0a5e4c";
 const ONE_WORKER: &str = "workers = 1\n";
 
-fn all_kinds() -> impl Iterator<Item = ServerKind> {
-    ServerKind::Redis62.is_installed().then_some(ServerKind::Redis62).into_iter().chain(ServerKind::ALL)
-}
-
 fn configure(server: &RedisServer, setting: &str) {
     assert_eq!(server.side_wire().run(&format!("CONFIG SET {setting}")).text(), "OK");
 }
@@ -91,11 +87,18 @@ fn obeys_min_replicas(client: &mut Wire, servers: &[&RedisServer]) {
 
 #[test]
 fn a_master_without_enough_replicas_grants_nothing() {
-    for kind in all_kinds() {
-        let fixture = Fixture::on_server(kind);
-        obeys_min_replicas(&mut fixture.client(), &[&fixture.server]);
-        obeys_min_replicas(&mut fixture.client3(), &[&fixture.server]);
-    }
+    ServerKind::ALL.into_iter().for_each(assert_refusals_without_replicas);
+}
+
+#[test]
+fn a_master_without_enough_replicas_grants_nothing_on_redis_62() {
+    assert_refusals_without_replicas(ServerKind::Redis62);
+}
+
+fn assert_refusals_without_replicas(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    obeys_min_replicas(&mut fixture.client(), &[&fixture.server]);
+    obeys_min_replicas(&mut fixture.client3(), &[&fixture.server]);
 }
 
 #[test]
@@ -193,49 +196,62 @@ fn without_enough_replicas_redis_62_hands_over_renews_and_imports_nothing() {
 
 #[test]
 fn without_memory_grants_get_the_plain_error_and_holders_can_let_go() {
-    for kind in all_kinds() {
-        let fixture = Fixture::on_server(kind);
-        let mut client = fixture.client();
-        hold(&mut client);
-        assert_eq!(client.run("SET lock:first x NX").text(), "OK");
-        for number in 0..20 {
-            client.acquires(&format!("lock:{number}"), "ann");
-        }
-        configure(&fixture.server, "maxmemory 1");
-        let plain = fixture.direct_client().run("SET k v");
-        assert!(plain.is_error("OOM"), "{plain:?}");
-        assert_refused(&mut client, &grants(), |reply| *reply == plain);
-        assert_unchanged(&fixture.server);
-        // The server ignores `maxmemory` after a script's first write, such as a release in the same batch.
-        for number in 0..20 {
-            let release = command(&["LOCK.RELEASE", &format!("lock:{number}"), "ann"]);
-            let taken =
-                [command(&["SET", "lock:x", "bob", "NX", "PX", "600000"]), command(&["LOCK.ACQUIRE", "y", "bob"])];
-            client.send(&[release, taken.concat()].concat());
-            let replies = [client.reply(), client.reply(), client.reply()];
-            assert_eq!(replies, [Reply::Int(1), plain.clone(), plain.clone()], "{kind:?}");
-        }
-        assert_eq!(client.run(OTHER_WRITES[0]), Reply::Int(1), "{kind:?}");
-        assert_eq!(client.run(OTHER_WRITES[1]), Reply::Int(1), "{kind:?}");
+    ServerKind::ALL.into_iter().for_each(assert_refusals_without_memory);
+}
+
+#[test]
+fn without_memory_grants_get_the_plain_error_and_holders_can_let_go_on_redis_62() {
+    assert_refusals_without_memory(ServerKind::Redis62);
+}
+
+fn assert_refusals_without_memory(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    let mut client = fixture.client();
+    hold(&mut client);
+    assert_eq!(client.run("SET lock:first x NX").text(), "OK");
+    for number in 0..20 {
+        client.acquires(&format!("lock:{number}"), "ann");
     }
+    configure(&fixture.server, "maxmemory 1");
+    let plain = fixture.direct_client().run("SET k v");
+    assert!(plain.is_error("OOM"), "{plain:?}");
+    assert_refused(&mut client, &grants(), |reply| *reply == plain);
+    assert_unchanged(&fixture.server);
+    // The server ignores `maxmemory` after a script's first write, such as a release in the same batch.
+    for number in 0..20 {
+        let release = command(&["LOCK.RELEASE", &format!("lock:{number}"), "ann"]);
+        let taken = [command(&["SET", "lock:x", "bob", "NX", "PX", "600000"]), command(&["LOCK.ACQUIRE", "y", "bob"])];
+        client.send(&[release, taken.concat()].concat());
+        let replies = [client.reply(), client.reply(), client.reply()];
+        assert_eq!(replies, [Reply::Int(1), plain.clone(), plain.clone()], "{kind:?}");
+    }
+    assert_eq!(client.run(OTHER_WRITES[0]), Reply::Int(1), "{kind:?}");
+    assert_eq!(client.run(OTHER_WRITES[1]), Reply::Int(1), "{kind:?}");
 }
 
 #[test]
 fn a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs() {
-    for kind in all_kinds() {
-        let fixture = Fixture::on_server(kind);
-        let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
-        hold(&mut client);
-        std::fs::create_dir(fixture.server.socket().with_file_name("dump.rdb")).unwrap();
-        direct.call(&["CONFIG", "SET", "save", "100000 1"]);
-        direct.run("BGSAVE");
-        let plain = eventually("the snapshot fails", || Some(direct.run("DEL k")).filter(|it| it.is_error("MISCONF")));
-        let mut lines = grants();
-        lines.extend(OTHER_WRITES.map(str::to_owned));
-        assert_refused(&mut client, &lines, |reply| *reply == plain);
-        for script in ["redis.call('SET', 'k', 'v')", "return redis.pcall('SET', 'k', 'v')"] {
-            assert_eq!(client.call(&["EVAL", script, "0"]), direct.call(&["EVAL", script, "0"]), "{kind:?}");
-        }
+    ServerKind::ALL.into_iter().for_each(assert_refusals_after_failed_snapshot);
+}
+
+#[test]
+fn a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs_on_redis_62() {
+    assert_refusals_after_failed_snapshot(ServerKind::Redis62);
+}
+
+fn assert_refusals_after_failed_snapshot(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    hold(&mut client);
+    std::fs::create_dir(fixture.server.socket().with_file_name("dump.rdb")).unwrap();
+    direct.call(&["CONFIG", "SET", "save", "100000 1"]);
+    direct.run("BGSAVE");
+    let plain = eventually("the snapshot fails", || Some(direct.run("DEL k")).filter(|it| it.is_error("MISCONF")));
+    let mut lines = grants();
+    lines.extend(OTHER_WRITES.map(str::to_owned));
+    assert_refused(&mut client, &lines, |reply| *reply == plain);
+    for script in ["redis.call('SET', 'k', 'v')", "return redis.pcall('SET', 'k', 'v')"] {
+        assert_eq!(client.call(&["EVAL", script, "0"]), direct.call(&["EVAL", script, "0"]), "{kind:?}");
     }
 }
 

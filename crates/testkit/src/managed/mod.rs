@@ -58,9 +58,8 @@ impl ManagedService {
 
     /// Replaces the server by an empty one, as after the loss of a node without a replica.
     pub fn restart_empty(&mut self) {
-        if let Backend::Imitation(_, server) = &mut self.backend {
-            server.restart_empty();
-        }
+        let Backend::Imitation(_, server) = &mut self.backend else { panic!("only an imitation can be restarted") };
+        server.restart_empty();
         self.configure_server();
     }
 
