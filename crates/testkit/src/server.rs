@@ -50,10 +50,6 @@ impl ServerKind {
         std::env::var(variable).map_or_else(|_| Self::ALL.to_vec(), |name| vec![Self::from_name(&name)])
     }
 
-    pub fn is_installed(self) -> bool {
-        self == Self::Redis70 || super::tools::target_dir().join("test-servers").join(self.name()).exists()
-    }
-
     pub fn program(self) -> OsString {
         match self {
             Self::Redis70 => "redis-server".into(),
