@@ -105,7 +105,7 @@ fn a_script_runs_with_its_callers_permissions() {
         assert_eq!(Reply::parse(&ours.call(&args)), Reply::parse(&theirs.call(&args)), "{script}");
     }
     // A user that may not run scripts gets no mirror user upstream.
-    login(pair.lockgate.wire(), "app");
+    login(pair.lockgate.wire(), "monitor");
     let known = Reply::parse(&pair.upstream.wire().call(&["ACL", "USERS"]));
     let names: Vec<String> = known.items().iter().map(Reply::text).collect();
     assert_eq!((names.len(), &names[0]), (2, &"default".to_owned()));

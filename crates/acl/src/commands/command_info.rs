@@ -20,10 +20,11 @@ pub(crate) struct CommandInfo {
 }
 
 /// Pairs of an upstream command and a Lockgate command that inherits its ACL permissions.
-pub(crate) const INHERITED_PERMISSIONS: [(&str, &str); 9] = [
+pub(crate) const INHERITED_PERMISSIONS: [(&str, &str); 10] = [
     ("info", "lock.stats"),
     ("info", "lock.health"),
     ("info", "lock.nodes"),
+    ("info", "lock.freezes"),
     ("slowlog", "lock.slowlog"),
     ("slowlog|get", "lock.slowlog|get"),
     ("slowlog|len", "lock.slowlog|len"),
