@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use lockgate_client::{BlockingClient, ServerTarget, error_text};
 use lockgate_core::domain::Db;
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_store::companion;
+use lockgate_store::{ErrorKind, companion};
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::capabilities::{Capabilities, Capability};
 
@@ -24,7 +24,16 @@ pub(super) struct DirectConnection {
 }
 
 /// One page of `SCAN` results: the keys, and the next cursor unless the scan is complete.
-type ScanPage<Key> = (Vec<Key>, Option<Vec<u8>>);
+type ScanPage = (Vec<Vec<u8>>, Option<Vec<u8>>);
+
+/// The strings of one page of `SCAN` results.
+pub(super) struct StringPage {
+    pub strings: Vec<ScannedStringKey>,
+    /// The keys that the user may not read.
+    pub denied_keys: Vec<Vec<u8>>,
+    /// The next cursor, unless the scan is complete.
+    pub next: Option<Vec<u8>>,
+}
 
 pub(super) struct ScannedStringKey {
     pub key: Vec<u8>,
@@ -49,6 +58,13 @@ impl DirectConnection {
         let mut client = self.client.borrow_mut();
         commands.iter().try_for_each(|args| client.send(args))?;
         commands.iter().map(|_| client.read_reply(Instant::now() + REPLY_TIMEOUT)).collect()
+    }
+
+    /// Like [`Self::pipeline`], for commands that are already encoded.
+    pub(super) fn pipeline_raw(&self, requests: &[Vec<u8>]) -> io::Result<Vec<Vec<u8>>> {
+        let mut client = self.client.borrow_mut();
+        client.send_raw(&requests.concat())?;
+        requests.iter().map(|_| client.read_reply(Instant::now() + REPLY_TIMEOUT)).collect()
     }
 
     /// Returns the raw confirmation or error.
@@ -78,7 +94,7 @@ impl DirectConnection {
 
     /// Runs one `SCAN` with `options`, and skips Lockgate's internal keys. The outer error is an I/O error; the inner one is the server's
     /// error reply.
-    pub(super) fn scan_keys(&self, cursor: &[u8], options: &[&str]) -> io::Result<Result<ScanPage<Vec<u8>>, String>> {
+    pub(super) fn scan_keys(&self, cursor: &[u8], options: &[&str]) -> io::Result<Result<ScanPage, String>> {
         let options = options.iter().map(|option| option.as_bytes());
         let reply = self.query(&[b"SCAN", cursor].into_iter().chain(options).collect::<Vec<_>>())?;
         let page = decode(&reply).unwrap_or(Value::Null);
@@ -95,7 +111,7 @@ impl DirectConnection {
         cursor: &[u8],
         options: &[&str],
         max_bytes: usize,
-    ) -> io::Result<Result<ScanPage<ScannedStringKey>, String>> {
+    ) -> io::Result<Result<StringPage, String>> {
         let (keys, next) = match self.scan_keys(cursor, options)? {
             Ok(page) => page,
             Err(error) => return Ok(Err(error)),
@@ -106,15 +122,23 @@ impl DirectConnection {
             .map(Vec::as_slice)
             .flat_map(|key| [vec![b"GETRANGE", key, b"0", end.as_bytes()], vec![b"PTTL", key]]);
         let replies = self.pipeline(&reads.collect::<Vec<Vec<&[u8]>>>())?;
-        let mut strings = Vec::new();
+        let (mut strings, mut denied_keys) = (Vec::new(), Vec::new());
         for (key, replies) in keys.iter().zip(replies.chunks_exact(2)) {
-            // Skips a key that was deleted or changed its type since the scan.
+            if let Some(error) = replies.iter().find_map(|reply| error_text(reply)) {
+                match ErrorKind::from_line(error.as_bytes()) {
+                    ErrorKind::KeyDenied => denied_keys.push(key.clone()),
+                    // The key has changed its type since the scan.
+                    ErrorKind::WrongType => {}
+                    _ => return Ok(Err(error)),
+                }
+            }
+            // Skips a key that was deleted since the scan.
             if let (Ok(Value::Bulk(value)), Ok(Value::Integer(ttl @ -1..))) = (decode(&replies[0]), decode(&replies[1]))
             {
                 strings.push(ScannedStringKey { key: key.clone(), value: value.to_vec(), ttl_ms: ttl.try_into().ok() });
             }
         }
-        Ok(Ok((strings, next)))
+        Ok(Ok(StringPage { strings, denied_keys, next }))
     }
 }
 

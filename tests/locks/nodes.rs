@@ -4,6 +4,7 @@ use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
 use lockgate_engine::{LockReply, LockSettings};
+use lockgate_store::permissions::{Need, PERMISSIONS};
 use lockgate_testkit::delaying_relay::{DelayingRelay, Intercept};
 use lockgate_testkit::node::{PendingCall, field, settings_without_polling, text};
 use lockgate_testkit::{FakeNode, Lockgate, Node, RedisServer, Reply, Wire, eventually};
@@ -656,22 +657,15 @@ fn where_pub_sub_is_refused_a_node_is_on_its_own_and_says_so() {
     assert_eq!(b.await_log("node messages are unavailable"), 1);
 }
 
-/// The line in docs/operations.md.
-const SMALLEST_ACL: &str = "~locks:* ~lockgate:* &lockgate:* +@connection +evalsha +eval +exists +get +set +del +pexpire \
-                            +pttl +time +hget +hset +hdel +hgetall +info +command +config|get +scan +select +publish +subscribe \
-                            +cluster|nodes +cluster|slots";
-
 #[test]
-fn the_smallest_acl_line_that_the_docs_give_is_enough() {
-    let args: String = SMALLEST_ACL.split_whitespace().filter(|arg| arg.starts_with('+')).collect();
-    let docs = std::fs::read_to_string(lockgate_testkit::tools::source_dir().join("docs/operations.md")).unwrap();
-    let block = docs.split("```").find(|block| block.contains("+evalsha")).expect("the docs give it");
-    assert_eq!(args, block.split_whitespace().filter(|arg| arg.starts_with('+')).collect::<String>());
-
+fn the_required_permissions_are_enough_for_two_nodes() {
+    let required = PERMISSIONS.iter().filter(|permission| permission.url_user == Need::Required);
+    let rules: Vec<&str> = required.flat_map(|permission| permission.rules).map(|rule| rule.text).collect();
+    let rules = rules.join(" ");
     let server = RedisServer::start();
     let mut direct = server.wire();
     assert_eq!(
-        direct.run(&format!("ACL SETUSER service on >secret resetchannels {SMALLEST_ACL}")),
+        direct.run(&format!("ACL SETUSER service on >secret resetchannels ~locks:* {rules}")),
         Reply::Simple("OK".into())
     );
     let url = format!("redis://service:secret@{}", server.addr());

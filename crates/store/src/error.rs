@@ -146,7 +146,8 @@ impl ErrorKind {
         match line.split(u8::is_ascii_whitespace).next().unwrap_or_default() {
             b"WRONGTYPE" => ErrorKind::WrongType,
             b"NOAUTH" => ErrorKind::Unauthenticated,
-            b"NOPERM" if contains(b" key") => ErrorKind::KeyDenied,
+            // The line can name the user, whose name may start with "key".
+            b"NOPERM" if contains(b" key") && !contains(b" to run the ") => ErrorKind::KeyDenied,
             b"NOPERM" => ErrorKind::CommandDenied,
             b"READONLY" => ErrorKind::ReadOnly,
             b"BUSY" => ErrorKind::Busy,
@@ -194,6 +195,7 @@ mod tests {
             ("WRONGTYPE Operation against a key holding the wrong kind of value", ErrorKind::WrongType),
             ("NOPERM No permissions to access a key", ErrorKind::KeyDenied),
             ("NOPERM User ann has no permissions to run the 'evalsha' command", ErrorKind::CommandDenied),
+            ("NOPERM User keys has no permissions to run the 'getrange' command", ErrorKind::CommandDenied),
             ("ERR ACL failure in script: No permissions to access a key", ErrorKind::DeniedInScript),
             ("ERR unknown command 'EVALSHA'", ErrorKind::UnknownCommand),
             ("BUSY Redis is busy running a script.", ErrorKind::Busy),

@@ -15,6 +15,7 @@ mod lease;
 mod lease_registry;
 mod lock_store;
 pub mod nodes;
+pub mod permissions;
 pub mod plain;
 pub mod probe;
 pub mod quorum;

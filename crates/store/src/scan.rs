@@ -40,6 +40,8 @@ pub struct ScanRequest<'a> {
     pub select: &'a dyn Fn(&LockKey) -> KeySelection,
     /// Whether `select` accepts any key as a collection.
     pub has_collections: bool,
+    /// Whether a key that the user may not read is left out. Otherwise the request fails.
+    pub may_omit: &'a dyn Fn(&LockKey) -> bool,
 }
 
 impl ScanRequest<'_> {
@@ -87,12 +89,29 @@ impl ScanRequest<'_> {
         for (kind, selection, key) in typed {
             match OptionFuture::from(kind).await.transpose()?.as_deref() {
                 Some(b"+hash\r\n" | b"+zset\r\n") if selection.as_collection => collections.push(key),
+                Some(reply @ [b'-', ..]) if selection.as_collection => {
+                    self.keep_if_held(key, Err(StoreError::from_raw_reply(reply)))?;
+                }
                 // If `TYPE` is denied, the read finds out.
                 None | Some(b"+string\r\n" | [b'-', ..]) if selection.as_string => strings.push(key),
                 _ => {}
             }
         }
-        Ok(LockScanPage { next_cursor: 0, strings: read_strings(caller, strings).await?, collections })
+        Ok(LockScanPage { next_cursor: 0, strings: read_strings(self, caller, strings).await?, collections })
+    }
+
+    /// Returns the key and its value, unless it is free, is reserved for a waiter, has changed its type, or is denied and may be omitted.
+    pub(crate) fn keep_if_held(
+        &self,
+        key: LockKey,
+        read: Result<Option<HeldLock>>,
+    ) -> Result<Option<(LockKey, HeldLock)>> {
+        match read {
+            Ok(held) => Ok(held.filter(|held| !held.is_reserved_for_waiter()).map(|held| (key, held))),
+            Err(error) if error.is_wrong_type() => Ok(None),
+            Err(error) if error.kind() == Some(ErrorKind::KeyDenied) && (self.may_omit)(&key) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -101,7 +120,11 @@ pub fn scan_count(args: &LockListArgs) -> u64 {
     args.count.unwrap_or(DEFAULT_SCAN_COUNT).min(MAX_SCAN_COUNT)
 }
 
-async fn read_strings(caller: &TypeErasedCaller, keys: Vec<LockKey>) -> Result<Vec<(LockKey, HeldLock)>> {
+async fn read_strings(
+    request: &ScanRequest<'_>,
+    caller: &TypeErasedCaller,
+    keys: Vec<LockKey>,
+) -> Result<Vec<(LockKey, HeldLock)>> {
     let end = (MAX_SCANNED_VALUE_BYTES - 1).to_string();
     // Pipeline all reads before awaiting the first reply.
     let read = |key: LockKey| {
@@ -119,16 +142,7 @@ async fn read_strings(caller: &TypeErasedCaller, keys: Vec<LockKey>) -> Result<V
             }
             _ => Ok(None),
         };
-        locks.extend(keep_if_held(key, held)?);
+        locks.extend(request.keep_if_held(key, held)?);
     }
     Ok(locks)
-}
-
-/// Returns the key and its value, unless it is free, is reserved for a waiter, may not be read by the user, or has changed its type.
-pub(crate) fn keep_if_held(key: LockKey, read: Result<Option<HeldLock>>) -> Result<Option<(LockKey, HeldLock)>> {
-    match read {
-        Ok(held) => Ok(held.filter(|held| !held.is_reserved_for_waiter()).map(|held| (key, held))),
-        Err(error) if matches!(error.kind(), Some(ErrorKind::WrongType | ErrorKind::KeyDenied)) => Ok(None),
-        Err(error) => Err(error),
-    }
 }

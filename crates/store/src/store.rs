@@ -22,7 +22,6 @@ use crate::quorum::round::{Quorum, QuorumCaller};
 use crate::quorum::{GuardReview, QuorumCommands, TurnNotice};
 use crate::reclaim::ReclaimStore;
 use crate::reply::Reply;
-use crate::scan::keep_if_held;
 use crate::scan::{LockScanPage, ScanRequest};
 use crate::script::{self, ScriptArgs};
 use crate::scripted::decode::{ScriptReplyDecoder, parse_import_outcome};
@@ -451,7 +450,7 @@ impl Store {
         }
         let reads = keys.into_iter().map(async |key| {
             let held = self.read_holder(caller, &key, true).await;
-            keep_if_held(key, held)
+            request.keep_if_held(key, held)
         });
         let strings = join_all(reads).await.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
         Ok(LockScanPage { strings, ..LockScanPage::default() })

@@ -34,7 +34,7 @@ pub(super) struct CheckFinding {
     pub topic: &'static str,
     pub message: String,
     /// What to change and why. Empty if no change is needed.
-    pub advice: &'static str,
+    pub advice: String,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -86,6 +86,8 @@ pub(super) struct ServerFacts {
     pub locks_without_expiry: (Vec<String>, usize),
     /// The scan for locks without an expiry reached its time limit.
     pub did_key_scan_time_out: bool,
+    /// The server's error, if the scan for those locks was refused.
+    pub key_scan_error: Option<String>,
     /// Keys of libraries that only try a lock.
     pub try_only_keys: Vec<Vec<u8>>,
     /// Hashes and sorted sets with the layout of a lock library.
@@ -121,8 +123,8 @@ pub(super) fn evaluate_server_facts(facts: &ServerFacts) -> Vec<CheckFinding> {
     all
 }
 
-pub(super) fn finding(severity: Severity, topic: &'static str, message: &str, advice: &'static str) -> CheckFinding {
-    CheckFinding { severity, topic, message: message.to_owned(), advice }
+pub(super) fn finding(severity: Severity, topic: &'static str, message: &str, advice: &str) -> CheckFinding {
+    CheckFinding { severity, topic, message: message.to_owned(), advice: advice.to_owned() }
 }
 
 /// A finding that needs no change.
@@ -290,6 +292,10 @@ fn check_latency(facts: &ServerFacts) -> Option<CheckFinding> {
 }
 
 fn check_locks_without_ttl(facts: &ServerFacts) -> Option<CheckFinding> {
+    if let Some(error) = &facts.key_scan_error {
+        let advice = "allow SCAN, GETRANGE and PTTL, so that locks without an expiry can be found";
+        return Some(finding(Note, "expiry", &format!("not checked: {error}"), advice));
+    }
     let (names, count) = &facts.locks_without_expiry;
     let partial_note = if facts.did_key_scan_time_out { " (partial scan)" } else { "" };
     if *count == 0 {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::findings::ServerFacts;
 use super::rules::try_only_library;
-use crate::cli::direct::{DirectConnection, ScannedStringKey};
+use crate::cli::direct::{DirectConnection, ScannedStringKey, StringPage};
 use crate::cli::rules::is_lock_by_name;
 use crate::cli::table::escape_truncated;
 use lockgate_client::traffic::{SYMFONY_WRITE_MEMBER, is_redisson_holder};
@@ -40,9 +40,12 @@ pub(super) fn scan_keys(
 
 fn scan_strings(facts: &mut ServerFacts, connection: &DirectConnection, rules: &[RuleConfig]) -> io::Result<()> {
     let (started_at, mut cursor) = (Instant::now(), b"0".to_vec());
-    while let Ok((strings, next)) =
-        connection.scan_string_keys(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)?
-    {
+    loop {
+        let page = connection.scan_string_keys(&cursor, &["COUNT", "500", "TYPE", "string"], 8 << 10)?;
+        let Ok(StringPage { strings, next, .. }) = page else {
+            facts.key_scan_error = page.err();
+            break;
+        };
         for ScannedStringKey { key, value, ttl_ms } in strings {
             if ttl_ms.is_none() && (LockValue::parse(&value).is_some() || is_lock_by_name(rules, &key)) {
                 let (samples, count) = &mut facts.locks_without_expiry;

@@ -4,6 +4,7 @@ mod facts;
 mod failover;
 mod findings;
 mod keys;
+mod permissions;
 mod quorum;
 mod rules;
 mod trial;
@@ -127,8 +128,11 @@ fn check_server(server: &CheckedServer, config: &Config) -> Result<Vec<CheckFind
         let subscriber = DirectConnection::connect(&server.target, CONNECT_TIMEOUT)?;
         trial::run_trial(&mut facts, [&direct, &subscriber], server.slot, config).map(|()| facts)
     });
-    let facts = facts.map_err(|error| format!("{}: {error}", server.target))?;
+    let describe = |error| format!("{}: {error}", server.target);
+    let facts = facts.map_err(describe)?;
     let mut findings = evaluate_server_facts(&facts);
+    let connection = DirectConnection::connect(&server.target, CONNECT_TIMEOUT).map_err(describe)?;
+    findings.extend(permissions::check_permissions(connection, &server.target, server.slot, config));
     findings.extend(rules::check_library_keys(&facts, rules));
     Ok(findings)
 }
@@ -222,5 +226,5 @@ fn check_sentinels(sentinels: &Sentinels, tls: &UpstreamTls, deadline: Instant) 
     } else {
         (Severity::Ok, "")
     };
-    CheckFinding { severity, topic: "sentinels", message, advice }
+    finding(severity, "sentinels", &message, advice)
 }

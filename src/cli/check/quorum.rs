@@ -8,6 +8,7 @@ use crate::cli::direct::DirectConnection;
 use lockgate_client::{ServerTarget, error_text, lossy_text};
 use lockgate_resp::protocol::frame::decode;
 use lockgate_store::companion;
+use lockgate_store::reply::parse_time_us;
 use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
 
 /// What decides whether one master counts towards the quorum's majority: whether it accepts writes, and when it last restarted.
@@ -51,7 +52,10 @@ pub(super) fn read_quorum_master_state(
     let run_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap_or_default().to_owned();
     let record = query_text(&[b"GET", companion::RESTART_RECORD_KEY])?.split_whitespace().map(str::to_owned).collect();
     let time = connection.query(&["TIME"])?;
-    let seconds = decode(&time).ok().and_then(|time| time.as_array()?.first()?.as_str()?.parse::<u64>().ok());
+    let time_us = decode(&time).ok().and_then(|time| {
+        let [secs, micros] = time.as_array()? else { return None };
+        parse_time_us(secs.as_bytes()?, micros.as_bytes()?).ok()
+    });
     // `SET XX` on a missing key writes nothing, but still shows whether the server accepts writes.
     let write_error = match error_text(&connection.query(&["SET", "lockgate:probe", "", "XX"])?) {
         Some(line) => Some(format!("refuses writes ({line})")),
@@ -62,7 +66,7 @@ pub(super) fn read_quorum_master_state(
         write_error,
         run_id,
         restart_marker_fields: record,
-        server_time_ms: seconds.unwrap_or(0).saturating_mul(1000),
+        server_time_ms: time_us.unwrap_or(0) / 1000,
     })
 }
 

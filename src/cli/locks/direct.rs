@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use super::listing::{LockVisitor, report_io_error, table_cell};
 use super::record::{LockKind, LockRecord};
 use crate::cli::args::LockFilter;
+use crate::cli::direct::StringPage;
 use crate::cli::output::{CliResult, fail, print};
 use crate::cli::rules::{find_rule, is_lock_by_name};
 use crate::cli::upstream::{MasterConnections, block_on};
@@ -19,6 +20,7 @@ use lockgate_resp::commands::glob;
 use lockgate_store::companion::DETECTED_KEY;
 use lockgate_store::detected::read_detected;
 use lockgate_store::{HeldLock, HoldSelection, HolderOutcome, ScriptContext, Store};
+use lockgate_telemetry::log::print_error;
 
 /// A value of this many bytes or more is data, not a lock, and is not read in full.
 const MAX_LOCK_VALUE_BYTES: usize = 64 << 10;
@@ -89,17 +91,19 @@ impl DirectLocks<'_> {
         options.extend(filter.pattern.iter().flat_map(|pattern| ["MATCH", pattern]));
         // Tracks which masters have each lock and which keys were visited, because `SCAN` may return a key twice, even with different holders.
         let (mut masters_by_hold, mut visited) = (HashMap::<_, HashSet<usize>>::new(), HashSet::new());
+        let mut denied = DeniedKeys::default();
         for (master, connection) in masters.connections.iter().enumerate() {
             if let Err(error) = connection.keep_idle_times() {
                 return report_io_error(&error);
             }
             let mut next = Some(b"0".to_vec());
             while let Some(cursor) = next {
-                let (strings, next_cursor) = match connection.scan_string_keys(&cursor, &options, MAX_LOCK_VALUE_BYTES)
-                {
-                    Ok(page) => page.map_err(fail)?,
-                    Err(error) => return report_io_error(&error),
-                };
+                let StringPage { strings, denied_keys, next: next_cursor } =
+                    match connection.scan_string_keys(&cursor, &options, MAX_LOCK_VALUE_BYTES) {
+                        Ok(page) => page.map_err(fail)?,
+                        Err(error) => return report_io_error(&error),
+                    };
+                denied.add(&denied_keys, rules);
                 let strings = strings.iter().filter(|string| string.value.len() < MAX_LOCK_VALUE_BYTES);
                 let mut records = Vec::new();
                 for string in strings {
@@ -131,6 +135,38 @@ impl DirectLocks<'_> {
                 }
                 next = next_cursor;
             }
+        }
+        denied.report()
+    }
+}
+
+/// The strings that the URL's user may not read. A user that is limited to its lock keys may not read data, so only a lock is an error.
+#[derive(Default)]
+struct DeniedKeys {
+    count: usize,
+    first_lock: Option<Vec<u8>>,
+}
+
+impl DeniedKeys {
+    fn add(&mut self, keys: &[Vec<u8>], rules: &[RuleConfig]) {
+        self.count += keys.len();
+        if self.first_lock.is_none() {
+            self.first_lock = keys.iter().find(|key| is_lock_by_name(rules, key)).cloned();
+        }
+    }
+
+    fn report(&self) -> CliResult {
+        if let Some(key) = &self.first_lock {
+            return Err(fail(format!(
+                "the list is incomplete: the URL's user may not read the lock '{}'; grant it the key, or narrow the list with --match",
+                table_cell(key)
+            )));
+        }
+        if self.count > 0 {
+            print_error(format_args!(
+                "skipped the keys that the URL's user may not read ({}); they match no rule",
+                self.count
+            ));
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ use lockgate_telemetry::log::print_error;
 pub(super) fn import_locks(file: Option<&Path>, masters: &MasterConnections, is_cluster: bool) -> CliResult {
     let store = masters.lock_store(is_cluster).map_err(fail)?;
     let (mut written, mut skipped, mut failed_count) = (0, 0, 0);
-    let mut longest_native_lease_ms = None;
+    let (mut longest_native_lease_ms, mut is_announced) = (None, true);
     for (at, line) in open_input(file)?.split(b'\n').enumerate() {
         let line = match line.as_deref().map(|line| text::strip_bom(line).trim_ascii()) {
             Ok([] | [b'#', ..] | [b'/', b'/', ..]) => continue,
@@ -55,12 +55,13 @@ pub(super) fn import_locks(file: Option<&Path>, masters: &MasterConnections, is_
         && let Err(error) =
             block_on(announce_import(masters.master_for_key(companion::IMPORTED_KEY), now_ms(), lease_ms))
     {
+        is_announced = false;
         print_error(format_args!(
             "the nodes could not be told about the import ({error}); they list only the locks that match a rule"
         ));
     }
     eprintln!("{written} written, {skipped} skipped, {failed_count} failed");
-    if skipped + failed_count == 0 { Ok(()) } else { Err(ExitCode::from(EXIT_FAILURE)) }
+    if skipped + failed_count == 0 && is_announced { Ok(()) } else { Err(ExitCode::from(EXIT_FAILURE)) }
 }
 
 fn open_input(file: Option<&Path>) -> CliResult<Box<dyn BufRead>> {

@@ -1,6 +1,7 @@
 //! `LOCK.HEALTH`, upstream health reports and webhook alerts.
 
 mod compatibility;
+mod permissions;
 mod webhook;
 mod webhook_client;
 
@@ -31,6 +32,7 @@ use lockgate_upstream::router::Router;
 use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
 
+use self::permissions::PermissionCheck;
 use crate::reclaim_state::ReclaimStatus;
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::shared::NodeContext;
@@ -39,13 +41,14 @@ use crate::shared::NodeContext;
 pub struct UpstreamHealth {
     monitor: Health,
     probed_masters: ProbedMasters,
+    permissions: PermissionCheck,
     shared: Arc<NodeContext>,
 }
 
 impl UpstreamHealth {
     pub(crate) fn new(shared: Arc<NodeContext>) -> Arc<Self> {
         let (monitor, probed_masters) = (Health::new(shared.settings.health_limits.clone()), ProbedMasters::default());
-        Arc::new(UpstreamHealth { monitor, probed_masters, shared })
+        Arc::new(UpstreamHealth { monitor, probed_masters, permissions: PermissionCheck::default(), shared })
     }
 
     pub fn monitor(&self) -> &Health {
@@ -60,6 +63,7 @@ impl UpstreamHealth {
             .with_certificate_reasons(&effective_validity_per_file(&self.monitor.certificate_validity(), now_s), now_s)
             .with_unprotected_locks(&self.unprotected_locks(&self.shared.reclaim_status()))
             .with_missing_capabilities(&self.shared.store.capabilities().missing())
+            .with_permission_problem(self.permissions.problem())
             .with_detection_problems(&self.shared.detection.problems(self.shared.now()))
     }
 
@@ -143,8 +147,13 @@ impl UpstreamHealth {
         servers.filter_map(|server| report.for_server(&server.server).map(|report| (server, report))).collect()
     }
 
-    /// Like [`Self::health_report`], but first refreshes server details older than `health.check_interval`.
+    /// Like [`Self::health_report`], but first refreshes what is older than `health.check_interval`.
     pub async fn fresh_health_report(&self) -> HealthReport {
+        tokio::join!(self.refresh_server_details(), self.refresh_permissions());
+        self.health_report()
+    }
+
+    async fn refresh_server_details(&self) {
         match self.probed_masters.health_list() {
             Some(list) => {
                 let details = list.masters.iter().map(|(_, health)| health.refresh_server_info(self.shared.now()));
@@ -152,7 +161,18 @@ impl UpstreamHealth {
             }
             None => self.monitor.refresh_server_info(self.shared.now()).await,
         }
-        self.health_report()
+    }
+
+    /// Tests the permissions of the URL's user, unless the last test is recent or the upstream is unreachable.
+    pub(crate) async fn refresh_permissions(&self) {
+        if self.upstream_report().reasons.iter().all(|reason| reason.code != "away") {
+            self.permissions.refresh(self.monitor.thresholds().check_interval_ms, self.shared.now()).await;
+        }
+    }
+
+    /// Tests the permissions of the URL's user each time a health report asks. Runs until dropped.
+    pub async fn run_permission_checks(&self, router: &Rc<Router>) {
+        self.permissions.run(router, self.shared.settings.required_replicas).await;
     }
 
     /// On a quorum, checks which masters can vote, so that the next report is current.

@@ -48,7 +48,7 @@ pub async fn run_health_alerts(shared: &NodeContext, upstream: &UpstreamHealth) 
     let mut alerts = AlertTracker::default();
     loop {
         tokio::time::sleep(interval).await;
-        upstream.refresh_quorum_votes().await;
+        tokio::join!(upstream.refresh_quorum_votes(), upstream.refresh_permissions());
         let Some(alert) = alerts.record_health_check(&upstream.health_report(), health.thresholds()) else { continue };
         let at_ms = shared.clock.steady_unix_ms();
         if let Err(why) = post_to_webhook(webhook, &alert_json(&alert, shared.store.node(), at_ms).to_string()).await {

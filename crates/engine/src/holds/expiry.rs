@@ -15,7 +15,7 @@ use lockgate_upstream::router::Router;
 
 use super::leases::{ExpiryCheckStage, TrackedLease};
 use crate::hold_id::HoldId;
-use crate::query::lock_scan::LockScanner;
+use crate::query::lock_scan::{DeniedLocks, LockScanner};
 use crate::shared::NodeContext;
 use crate::value::parse_fence;
 
@@ -73,7 +73,10 @@ impl ExpiryWatcher<'_> {
         let mut args = LockListArgs { cursor: 0, pattern: None, count: Some(KEYS_PER_SCAN_PAGE), owner: None };
         while self.shared.events.has_consumers() && Store::has_single_master(&service) {
             let (begun, sent_at) = (tokio::time::Instant::now(), self.shared.now());
-            let Ok(page) = self.scanner.scan(self.shared, (&service, &service), db, &args).await else { return };
+            let Ok(page) = self.scanner.scan(self.shared, (&service, &service), db, &args, DeniedLocks::Omit).await
+            else {
+                return;
+            };
             for (key, held) in page.strings {
                 if !self.is_lock(&key, &held) {
                     continue;

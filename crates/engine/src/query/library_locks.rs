@@ -31,19 +31,19 @@ pub fn is_string_lock(shared: &NodeContext, key: &LockKey, held: &HeldLock, repo
     is_group_marker(&held.value) || shared.key_scope(key).is_lock(content)
 }
 
-/// Reads `keys`, which are no strings, and returns those that are locks, or with `accepts_undetected` may yet turn out to be. A key that
-/// the caller may not read is left out.
+/// Reads `keys`, which are no strings, and returns those that are locks, or with `accepts_undetected` may yet turn out to be.
 pub async fn read_collection_locks<C: Caller>(
     shared: &NodeContext,
     caller: &C,
     mut keys: Vec<LockKey>,
     accepts_undetected: bool,
-) -> Vec<(LockKey, CollectionLock)> {
+) -> Result<Vec<(LockKey, CollectionLock)>, StoreError> {
     keys.retain(|key| shared.settings.is_fair_key(key));
     let probes = join_all(keys.iter().map(|key| ProbeRequest::new(&key.name, [], HOLDERS_MAX).run(caller))).await;
     let is_candidate = |probe: &KeyProbe| probe.is_collection() && probe.left_ms.is_some();
+    let probes = probes.into_iter().collect::<Result<Vec<_>, _>>()?;
     let found: Vec<(LockKey, KeyProbe)> =
-        keys.into_iter().zip(probes).filter_map(|(key, probe)| Some((key, probe.ok().filter(is_candidate)?))).collect();
+        keys.into_iter().zip(probes).filter(|(_, probe)| is_candidate(probe)).collect();
     let queries_of = |(key, probe): &(LockKey, KeyProbe)| {
         LibraryProfile::holders(probe)
             .map(|owner| HolderQuery::new(key, Some(&to_held_lock(owner, probe))))
@@ -62,10 +62,10 @@ pub async fn read_collection_locks<C: Caller>(
         let shown = scope.is_lock(content).then(|| known.unwrap_or(0))?;
         Some((key, CollectionLock { held: to_held_lock(&owners[shown], &probe), owners, profile }))
     };
-    found.into_iter().filter_map(to_lock).collect()
+    Ok(found.into_iter().filter_map(to_lock).collect())
 }
 
-/// Handles the `error` of reading `key` as a string. Returns the error unless the key is a lock of another type.
+/// Handles the `error` of reading `key` as a string. Returns that error if the key is no lock of another type either.
 pub async fn read_collection_lock<C: Caller>(
     shared: &NodeContext,
     caller: &C,
@@ -76,7 +76,7 @@ pub async fn read_collection_lock<C: Caller>(
     if !error.is_wrong_type() || caller.quorum_callers().is_some() {
         return Err(error);
     }
-    let mut locks = Box::pin(read_collection_locks(shared, caller, vec![key.clone()], accepts_undetected)).await;
+    let mut locks = Box::pin(read_collection_locks(shared, caller, vec![key.clone()], accepts_undetected)).await?;
     locks.pop().map(|(_, lock)| lock).ok_or(error)
 }
 

@@ -14,7 +14,7 @@ use lockgate_upstream::call::Caller;
 use super::clients::client_fields;
 use super::holders::{HolderQuery, HolderReport, find_holders};
 use super::library_locks::{is_string_lock, read_collection_lock, read_collection_locks};
-use super::lock_scan::LockScanner;
+use super::lock_scan::{DeniedLocks, LockScanner};
 use super::pollers::local_waiter_count;
 use super::queue_lengths::{count_waiters, count_waiters_on_peers};
 use crate::call::{LockAccess, LockComponents};
@@ -64,13 +64,21 @@ impl DescribedLock {
         Ok(DescribedLock { held: lock, owners, group })
     }
 
-    async fn is_held_by<C: Caller>(&self, shared: &NodeContext, caller: &C, key: &LockKey, owner: &Arc<[u8]>) -> bool {
+    async fn is_held_by<C: Caller>(
+        &self,
+        shared: &NodeContext,
+        caller: &C,
+        key: &LockKey,
+        owner: &Arc<[u8]>,
+    ) -> Result<bool, StoreError> {
         let is_named =
             self.held.as_ref().is_some_and(|held| owner_of(&held.value) == &**owner) || self.owners.contains(owner);
         let has_unnamed = self.group.is_some_and(|group| group.holders > self.owners.len() as u64);
-        let is_own = |held: Option<HeldLock>| held.is_some_and(|held| owner_of(&held.value) == &**owner);
-        is_named
-            || (has_unnamed && shared.store.read_holder(caller, &key.for_holder(owner), true).await.is_ok_and(is_own))
+        if is_named || !has_unnamed {
+            return Ok(is_named);
+        }
+        let held = shared.store.read_holder(caller, &key.for_holder(owner), true).await?;
+        Ok(held.is_some_and(|held| owner_of(&held.value) == &**owner))
     }
 }
 
@@ -149,20 +157,23 @@ pub async fn run_lock_list<C: Caller>(
     args: LockListArgs,
 ) -> CallResult {
     let caller = &ctx.client_link;
-    let LockScanPage { next_cursor, mut strings, collections } =
-        scanner.scan(shared, (caller, &ctx.service_link), ctx.db, &args).await?;
+    // A client is shown only its own keys, but the admin server's list stands for all locks.
+    let denied_locks = if ctx.may_see_data { DeniedLocks::Omit } else { DeniedLocks::Fail };
+    let LockScanPage { next_cursor, mut strings, mut collections } =
+        scanner.scan(shared, (caller, &ctx.service_link), ctx.db, &args, denied_locks).await?;
     // The peers are asked about the rest by name, so what cannot be a lock is dropped first.
     strings.retain(|(key, held)| {
         shared.key_scope(key).is_lock(KeyContent::String { value: &held.value, has_known_holder: true })
     });
-    let collections = read_collection_locks(shared, caller, collections, false).await;
+    collections.retain(|key| ctx.authorizer.can_read_key(&key.name, ctx.db));
+    let collections = read_collection_locks(shared, caller, collections, false).await?;
     let mut found: Vec<_> = strings.into_iter().map(|(key, held)| (key, held, Vec::new())).collect();
     found.extend(collections.into_iter().map(|(key, lock)| (key, lock.held, lock.owners)));
     found.retain(|(key, ..)| ctx.authorizer.can_read_key(&key.name, ctx.db));
     let describe = async |(key, held, owners): (LockKey, HeldLock, _)| {
         let lock = DescribedLock::read(shared, caller, &key, (Some(held), owners)).await?;
         let is_selected = match &args.owner {
-            Some(owner) => lock.is_held_by(shared, caller, &key, owner).await,
+            Some(owner) => lock.is_held_by(shared, caller, &key, owner).await?,
             None => lock.held.is_some(),
         };
         Ok(is_selected.then_some((key, lock)))

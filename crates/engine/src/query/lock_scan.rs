@@ -29,6 +29,13 @@ const RARE_LOCK_RATIO: u64 = 10;
 /// Later pages use what the nodes have said for this long.
 const KNOWN_LOCKS_KEPT_MS: u64 = 1000;
 
+/// What a scan does about a lock that a node knows and the caller may not read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DeniedLocks {
+    Omit,
+    Fail,
+}
+
 #[derive(Debug, Default)]
 pub struct LockScanner {
     known_by_db: Mutex<FastMap<Db, (Arc<KnownLocks>, MonotonicTime)>>,
@@ -42,6 +49,7 @@ impl LockScanner {
         (caller, service): (&C, &C),
         db: Db,
         args: &LockListArgs,
+        denied_locks: DeniedLocks,
     ) -> Result<LockScanPage, StoreError> {
         let known = self.known_locks(shared, service, db, args.cursor == 0).await;
         let has_listed_known = args.cursor >> CURSOR_BITS << CURSOR_BITS == KNOWN_LOCKS_LISTED;
@@ -66,7 +74,9 @@ impl LockScanner {
             }
             KeySelection { as_string: selection.as_string || known.has_gaps || is_searching, ..selection }
         };
-        let request = ScanRequest { db, args, select: &select, has_collections: rules.has_fair_rules() };
+        let may_omit = |key: &LockKey| denied_locks == DeniedLocks::Omit || !known.keys.contains(key);
+        let request =
+            ScanRequest { db, args, select: &select, has_collections: rules.has_fair_rules(), may_omit: &may_omit };
         let mut page = shared.store.list_locks(caller, &request).await?;
         if is_searching && args.pattern.is_none() {
             let is_native = |value: &[u8]| LockValue::parse(value).is_some() || is_group_marker(value);

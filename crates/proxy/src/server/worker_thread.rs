@@ -175,6 +175,10 @@ fn spawn_upstream_monitors(shared: &Arc<SharedState>, router: &Rc<Router>) {
             health.run_quorum_vote_checks(caller.quorum_callers().unwrap_or_default(), &addresses, db).await;
         });
     }
+    let (lock_service, own_router) = (shared.lock_service.clone(), router.clone());
+    spawn_restart_on_panic("testing permissions", async move || {
+        lock_service.upstream_health().run_permission_checks(&own_router).await;
+    });
     let state = shared.clone();
     spawn_restart_on_panic("probing the masters", async move || {
         let health = state.lock_service.upstream_health();

@@ -1,6 +1,5 @@
 //! Implements [`LockStore`] for a quorum of masters. Operations that need several rounds of voting have files of their own.
 
-use crate::scan::keep_if_held;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -176,7 +175,7 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
                     }
                 }
                 let held = self.read_holder(&key, ReadMode::Plain, true).await;
-                keep_if_held(key, held)
+                request.keep_if_held(key, held)
             });
             let strings = join_all(reads).await.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
             let next_cursor = if cursor > 0 { cursor * count + index } else { (index + 1) % count };

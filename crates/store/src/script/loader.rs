@@ -16,7 +16,8 @@ macro_rules! files {
 /// The path and source of every file in `lua/`.
 const LUA_FILES: &[(&str, &str)] = files! {
     "acquire.lua" "acquire_all.lua" "ask.lua" "ballot.lua" "batch.lua" "clean.lua" "extend.lua" "found.lua" "hand_over.lua" "import.lua" "inspect.lua"
-    "key_state.lua" "lead.lua" "look.lua" "may_batch.lua" "may_change.lua" "probe.lua" "ready.lua" "reclaim.lua" "release.lua" "renew.lua" "roster.lua" "set_nx.lua" "swap.lua" "timed.lua"
+    "key_state.lua" "lead.lua" "look.lua" "may_batch.lua" "may_change.lua" "permissions.lua"
+    "probe.lua" "ready.lua" "reclaim.lua" "release.lua" "renew.lua" "roster.lua" "set_nx.lua" "swap.lua" "timed.lua"
     "transfer.lua" "turn.lua" "undo.lua" "lib/demoted.lua" "lib/fence.lua" "lib/holds.lua" "lib/queue.lua" "lib/turns.lua" "lib/value.lua"
     "guard.lua" "read_group.lua" "shared/admit.lua" "shared/ask.lua" "shared/changes.lua" "shared/group.lua" "shared/hand_over.lua" "shared/join.lua"
     "shared/leave.lua" "shared/undo.lua" "shared/view.lua"
