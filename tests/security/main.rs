@@ -8,5 +8,7 @@ mod certificate_faults;
 mod permissions;
 mod refusals;
 mod reserved;
+mod roles;
 mod tls;
+mod upstream_permissions;
 mod users;

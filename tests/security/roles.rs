@@ -1,0 +1,117 @@
+//! The roles of `configs/users.acl` do their jobs with published clients at their default settings, and nothing else.
+
+use std::process::{Command, Stdio};
+
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, tools};
+
+struct Deployment {
+    node: Lockgate,
+    _server: RedisServer,
+}
+
+impl Deployment {
+    fn start(kind: ServerKind) -> Self {
+        let server = RedisServer::start_with(kind, &[]);
+        let file = tools::source_dir().join("configs/users.acl");
+        let config = format!("acl.file = {:?}\nlock_keys = [{{ match = '*', fair = true }}]", file.to_str().unwrap());
+        Deployment { node: Lockgate::for_server_with(&server, &config), _server: server }
+    }
+
+    fn url(&self, role: &str) -> String {
+        format!("redis://{role}:change-me-{role}@{}", self.node.addr())
+    }
+
+    fn login(&self, role: &str) -> Wire {
+        let mut wire = self.node.wire();
+        assert_eq!(wire.run(&format!("AUTH {role} change-me-{role}")), Reply::Simple("OK".into()));
+        wire
+    }
+
+    /// Client libraries ignore some denials, so they are looked up.
+    #[track_caller]
+    fn assert_nothing_was_denied(&self) {
+        assert_eq!(self.login("admin").run("ACL LOG"), Reply::Array(Vec::new()));
+    }
+}
+
+/// Returns the output of a program that must succeed without a warning.
+#[track_caller]
+fn run(program: &mut Command) -> String {
+    let output = program.stdin(Stdio::null()).output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{program:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn redis_cli(url: &str, line: &str) -> String {
+    run(Command::new("redis-cli").args(["--no-auth-warning", "-e", "-u", url]).args(line.split(' ')))
+}
+
+#[test]
+fn app_and_lockservice_work_with_published_clients() {
+    for kind in ServerKind::ALL {
+        let deployment = Deployment::start(kind);
+        for role in ["app", "lockservice"] {
+            let url = deployment.url(role);
+            run(tools::client_script("roles.py").args([&url, role]));
+            for library in ["ioredis5", "ioredis6"] {
+                run(tools::client_script("roles.mjs").args([&url, role, library]));
+            }
+            assert!(redis_cli(&url, "LOCK.ACQUIRE locks:cli ann").trim().parse::<u64>().is_ok());
+            for line in ["LOCK.EXTEND locks:cli ann 5000", "LOCK.RELEASE locks:cli ann"] {
+                assert_eq!(redis_cli(&url, line), "1\n", "{role}: {line}");
+            }
+        }
+        deployment.assert_nothing_was_denied();
+    }
+}
+
+#[test]
+fn monitor_sees_status_locks_and_events() {
+    let deployment = Deployment::start(ServerKind::Redis70);
+    let (url, mut subscriber, mut app) =
+        (deployment.url("monitor"), deployment.login("monitor"), deployment.login("app"));
+    assert_eq!(subscriber.run("SUBSCRIBE lockgate:events").items()[0].text(), "subscribe");
+    app.acquires("locks:a", "ann");
+    assert!(subscriber.reply().items()[2].text().contains("locks:a"));
+    for line in
+        ["top", "locks list", "locks export", "locks history locks:a", "status", "ping --strict", "locks freezes"]
+    {
+        let output = run(Command::new(tools::binary()).args(line.split(' ')).args(["--connect", &url]));
+        assert!(
+            output.contains("ann") || ["status", "ping --strict", "locks freezes"].contains(&line),
+            "{line}: {output}"
+        );
+    }
+    for line in ["INFO", "SLOWLOG GET", "LOCK.SLOWLOG GET", "LOCK.HEALTH"] {
+        redis_cli(&url, line);
+    }
+    run(tools::client_script("roles.py").args([&url, "monitor"]));
+    run(tools::client_script("roles.mjs").args([&url, "monitor", "ioredis5"]));
+    deployment.assert_nothing_was_denied();
+}
+
+#[test]
+fn no_role_but_admin_can_do_another_roles_job() {
+    let nobodys = "FLUSHALL, FLUSHDB, KEYS *, SWAPDB 0 1, CONFIG GET *, ACL LIST, MONITOR, CLIENT LIST, CLIENT KILL ID 99, \
+        CLIENT PAUSE 1, SCRIPT FLUSH, SCRIPT KILL, FUNCTION FLUSH, SLOWLOG RESET, LOCK.FORCE locks:a, LOCK.FREEZE * x, LOCK.CLEANUP, \
+        LOCK.CONFIG SET mode off, LOCK.SLOWLOG RESET, SET other x, DEL lockgate:fence, LOCK.ACQUIRE other ann, \
+        PUBLISH lockgate:events x, SUBSCRIBE lockgate:nodes, PSUBSCRIBE *";
+    for kind in ServerKind::ALL {
+        let deployment = Deployment::start(kind);
+        for (role, others) in [
+            ("app", "GET other, SUBSCRIBE lockgate:events, PUBLISH other x, LOCK.GRAPH"),
+            ("lockservice", "GET app:a, LOCK.ACQUIRE app:a ann, SUBSCRIBE app:news, PUBLISH locks:a x, LOCK.GRAPH"),
+            (
+                "monitor",
+                "SET app:a x, LOCK.ACQUIRE locks:a ann, LOCK.RELEASE locks:a ann, EVAL return(1) 0, SUBSCRIBE app:news",
+            ),
+        ] {
+            let mut wire = deployment.login(role);
+            for line in nobodys.split(", ").chain(others.split(", ")) {
+                let reply = wire.run(line);
+                assert!(reply.is_error("NOPERM"), "{role} on {}: {line}: {reply:?}", kind.name());
+            }
+            assert!(wire.run("EVAL return(redis.call('set','other','x')) 0").is_error(""), "{role}");
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Generates the permissions in `docs/operations.md` from the list.
+
+use super::*;
+
+const START: &str = "<!-- Generated from crates/store/src/permissions/list.rs";
+const END: &str = "<!-- End of the generated part. -->";
+const LINE_WIDTH: usize = 110;
+
+fn describe(need: Need) -> &'static str {
+    match need {
+        Need::Required => "required",
+        Need::OnCluster => "on a cluster",
+        Need::WithReplicaWait => "with `wait_replicas`",
+        Need::Optional => "optional",
+        Need::OnDemand => "add if used",
+        Need::No => "no",
+    }
+}
+
+fn rule_block(user: fn(&Permission) -> Need) -> String {
+    let mut lines = vec!["~<lock keys>".to_owned()];
+    for rule in usual_rules(user) {
+        match lines.last_mut().filter(|line| line.len() + rule.len() < LINE_WIDTH) {
+            Some(line) => *line += &format!(" {rule}"),
+            None => lines.push(rule.to_owned()),
+        }
+    }
+    format!("```\n{}\n```", lines.join("\n"))
+}
+
+fn table_row(permission: &Permission) -> String {
+    let rules: Vec<String> = permission.rules.iter().map(|rule| rule.text.replace('|', "\\|")).collect();
+    let Permission { url_user, client_user, purpose, cost, .. } = permission;
+    format!("| `{}` | {} | {} | {purpose} | {cost} |\n", rules.join(" "), describe(*url_user), describe(*client_user))
+}
+
+fn generated_part() -> String {
+    format!(
+        "\nThe URL's user:\n\n{}\n\nA client's user:\n\n{}\n\nBoth sets include the optional rules and those for a cluster. Add the rest of this table if you need it.\n\n\
+         | Rules | URL's user | Client's user | For | Without them |\n|---|---|---|---|---|\n{}\n",
+        rule_block(url_user),
+        rule_block(client_user),
+        PERMISSIONS.iter().map(table_row).collect::<String>()
+    )
+}
+
+#[test]
+fn the_manual_has_the_current_list() {
+    let path = tools::source_dir().join("docs/operations.md");
+    let page = std::fs::read_to_string(&path).unwrap();
+    let marker = page.find(START).unwrap();
+    let (start, end) = (marker + page[marker..].find('\n').unwrap() + 1, page.find(END).unwrap());
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        return std::fs::write(path, [&page[..start], &generated_part(), &page[end..]].concat()).unwrap();
+    }
+    assert_eq!(page[start..end], generated_part(), "run this test with UPDATE_DOCS=1");
+}
