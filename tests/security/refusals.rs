@@ -79,17 +79,19 @@ fn assert_commands_are_refused(node: &Lockgate, context: &str) {
     assert_eq!(admin.run("LOCK.FREEZE frozen:* incident").text(), "OK", "{context}");
     let before = snapshot(&mut admin);
     for (user, _) in REFUSED_USERS {
+        let mut wire = login(node, user);
         for line in KEY_COMMANDS.iter().chain(&STATUS_COMMANDS).chain(&ADMIN_COMMANDS) {
-            let reply = login(node, user).run(&line.replace("FENCE", &fence.to_string()));
+            let reply = wire.run(&line.replace("FENCE", &fence.to_string()));
             assert!(is_denial(&reply), "{context}: {user}: {line}: {reply:?}");
         }
         for line in OPEN_COMMANDS {
-            let reply = login(node, user).call(&line.split(' ').collect::<Vec<_>>());
+            let reply = wire.call(&line.split(' ').collect::<Vec<_>>());
             assert!(!String::from_utf8_lossy(&reply).contains("pay:1"), "{context}: {user}: {line}");
         }
     }
+    let mut application = login(node, APPLICATION.0);
     for line in ADMIN_COMMANDS {
-        let reply = login(node, APPLICATION.0).run(line);
+        let reply = application.run(line);
         assert!(is_denial(&reply), "{context}: app: {line}: {reply:?}");
     }
     assert_eq!(snapshot(&mut admin), before, "{context}");

@@ -1,6 +1,6 @@
 //! Lockgate's own keys and channels show every user's locks, and are closed to users who may not access all keys.
 
-use lockgate_testkit::{Fixture, Reply, ServerKind, TIMEOUT, Wire, command};
+use lockgate_testkit::{Cluster, Fixture, Reply, ServerKind, TIMEOUT, Wire, command};
 
 const USERS: [(&str, &str); 3] =
     [("team", "~team:* ~lockgate:* &* +@all"), ("reader", "%R~* ~lockgate:* &* +@all"), ("admin", "~* &* +@all")];
@@ -116,6 +116,19 @@ fn a_user_who_loses_keys_loses_their_events() {
         admin.run("ACL SETUSER reader resetkeys ~team:*");
         assert_eq!(subscriber.read_until_closed(TIMEOUT), Ok(Vec::new()), "{line}");
     }
+}
+
+#[test]
+fn a_cluster_that_is_down_still_tells_who_may_subscribe() {
+    let cluster = Cluster::with(ServerKind::Redis70, 1, false, &[]);
+    let node = cluster.lockgate_with("links.hold = '200ms'");
+    let (mut direct, mut team) = (cluster.servers[0].wire(), node.wire());
+    direct.run("ACL SETUSER team on >team ~team:* &* +@all");
+    assert_eq!(team.run("AUTH team team").text(), "OK");
+    direct.run("CLUSTER DELSLOTS 0");
+    lockgate_testkit::eventually("the cluster is down", || direct.run("GET k").is_error("CLUSTERDOWN").then_some(()));
+    assert_eq!(node.wire().run("SUBSCRIBE lockgate:events").items()[0].text(), "subscribe");
+    assert!(team.run("SUBSCRIBE lockgate:events").is_error("NOPERM"));
 }
 
 #[test]

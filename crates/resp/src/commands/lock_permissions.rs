@@ -17,7 +17,7 @@ pub struct Probe {
     pub command: &'static [&'static str],
     /// If so, Lockgate only queues the command in a `MULTI`, which checks the ACL, and then discards it.
     pub has_side_effect: bool,
-    /// How the errors start with which the command itself rejects the probe's arguments.
+    /// How further errors start that come after the ACL, such as those about the probe's arguments.
     own_errors: &'static [&'static str],
 }
 
@@ -35,7 +35,10 @@ const fn probe(acl_name: &'static str, command: &'static [&'static str]) -> Prob
     Probe { acl_name, command, has_side_effect: false, own_errors: &[] }
 }
 
-pub const READ_ANY_KEY: Probe = probe("get", &["GET", ANY_KEY]);
+/// A server accepts subscriptions in these states, and checks its ACL first. A client that subscribes again after a restart meets them.
+const UNREADY_ERRORS: &[&str] = &["CLUSTERDOWN", "LOADING", "MASTERDOWN"];
+
+pub const READ_ANY_KEY: Probe = Probe { own_errors: UNREADY_ERRORS, ..probe("get", &["GET", ANY_KEY]) };
 pub const WRITE_ANY_KEY: Probe = probe("del", &["DEL", ANY_KEY]);
 
 /// Where a server lacks the comparable command, the first of these that it has shows an administrator. All but the last are in `@admin`,

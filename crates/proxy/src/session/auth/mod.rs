@@ -24,7 +24,7 @@ pub use self::parse::{
     HelloCommand, HelloOption, auth_credentials, command_credentials, parse_db_number, replace_hello_client_id,
     selected_db,
 };
-pub use self::probes::{ProbeError, outage_error};
+pub use self::probes::ProbeError;
 pub use self::reserved::{authorize_reserved, finish_streamed_reserved, may_stream_reserved_key, may_use_reserved};
 use super::backend::SessionChange;
 use super::error::{SerialError, SerialResult};

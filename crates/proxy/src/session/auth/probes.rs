@@ -10,11 +10,21 @@ use lockgate_upstream::call::CallError;
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::links::{DedicatedLinkError, ServerLinks};
 
-/// The error for the client, without `-`, if a probe has not shown what its user may do.
-pub type ProbeError = Vec<u8>;
+/// Why a probe has not shown what a user may do.
+pub enum ProbeError {
+    Call(CallError),
+    /// The upstream's error, without its `-`.
+    Reply(Vec<u8>),
+}
 
-pub fn outage_error(error: CallError) -> ProbeError {
-    unavailable::unavailable_with_outcome(error, CommandOutcome::TryAgain).into()
+impl ProbeError {
+    /// The error for the client, without `-`.
+    pub fn into_text(self) -> Vec<u8> {
+        match self {
+            ProbeError::Call(error) => unavailable::unavailable_with_outcome(error, CommandOutcome::TryAgain).into(),
+            ProbeError::Reply(line) => line,
+        }
+    }
 }
 
 impl SessionAuth {
@@ -28,11 +38,11 @@ impl SessionAuth {
             true => queue_and_discard(&self.worker.router.available_master(), self.key(), &request).await,
             false => self.call_upstream(request).await,
         };
-        match probe.interpret(&reply.map_err(outage_error)?) {
+        match probe.interpret(&reply.map_err(ProbeError::Call)?) {
             ProbeResult::Permitted => Ok(Some(true)),
             ProbeResult::Denied => Ok(Some(false)),
             ProbeResult::Unsupported => Ok(None),
-            ProbeResult::Failed(line) => Err(line.to_vec()),
+            ProbeResult::Failed(line) => Err(ProbeError::Reply(line.to_vec())),
         }
     }
 

@@ -40,7 +40,11 @@ pub async fn authorize_reserved(conn: &mut Connection, command: &[u8]) -> Serial
     check_auth_required(conn).await?;
     let denied = match conn.while_connected(find_denied(&conn.auth, &used, conn.is_user_unknown())).await? {
         Ok(denied) => denied,
-        Err(error_text) => return Ok(Some(Refusal { error_text, log_entry: None, exec_time_error: String::new() })),
+        // The client sees an outage as it does for any other command.
+        Err(ProbeError::Call(error)) if conn.dedicated().is_none() => return Err(error.into()),
+        Err(error) => {
+            return Ok(Some(Refusal { error_text: error.into_text(), log_entry: None, exec_time_error: String::new() }));
+        }
     };
     let (reason, name, text) = match (&used, denied) {
         (ReservedUse::WidePattern(_), _) | (ReservedUse::Pattern(_), None) => {
@@ -88,7 +92,7 @@ pub async fn finish_streamed_reserved(conn: &mut Connection, frame: &RequestFram
             Ok(())
         }
         Ok(_) => Err(SerialError::Close(error_reply(KEY_ERROR))),
-        Err(error) => Err(SerialError::Close(error_reply(error))),
+        Err(error) => Err(SerialError::Close(error_reply(error.into_text()))),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Checks the upstream's ACL for `LOCK.*` commands that have no key.
 
-use crate::session::auth::{ProbeError, outage_error};
+use crate::session::auth::ProbeError;
 use crate::session::{Connection, SerialError, SerialResult, SessionAuth};
 use crate::wire::error_reply;
 use lockgate_resp::commands::lock_permissions::{ADMIN_PROBES, Probe, RequiredPermission};
@@ -10,11 +10,12 @@ use lockgate_upstream::call::CallError;
 /// Asks the upstream whether the client has the permission that the command `name` needs. During an outage the client gets an error, but
 /// stays connected.
 pub async fn check_lock_permission(conn: &Connection, name: &[u8], needed: RequiredPermission) -> SerialResult {
-    let (auth, to_reply) = (&conn.auth, |error| SerialError::Reply(error_reply(error)));
+    let auth = &conn.auth;
+    let to_reply = |error: ProbeError| SerialError::Reply(error_reply(error.into_text()));
     match conn.worker().router.available_master().info_access_if_down(&auth.key().identity) {
         // Read-only status commands stay available during an outage, when they are needed most.
         Some((_, true)) if needed.is_info_permission() => return Ok(()),
-        Some((reason, _)) => return Err(to_reply(outage_error(CallError::Unavailable(reason.to_string())))),
+        Some((reason, _)) => return Err(to_reply(ProbeError::Call(CallError::Unavailable(reason.to_string())))),
         None => {}
     }
     let denial = match auth.passes(&needed.probe).await.map_err(to_reply)? {
