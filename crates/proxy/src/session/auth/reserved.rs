@@ -43,7 +43,11 @@ pub async fn authorize_reserved(conn: &mut Connection, command: &[u8]) -> Serial
         // The client sees an outage as it does for any other command.
         Err(ProbeError::Call(error)) if conn.dedicated().is_none() => return Err(error.into()),
         Err(error) => {
-            return Ok(Some(Refusal { error_text: error.into_text(), log_entry: None, exec_time_error: String::new() }));
+            return Ok(Some(Refusal {
+                error_text: error.into_text(),
+                log_entry: None,
+                exec_time_error: String::new(),
+            }));
         }
     };
     let (reason, name, text) = match (&used, denied) {
