@@ -57,6 +57,8 @@ pub struct PollerQueue<C> {
     budget: Budget,
     /// The pollers that arrived before this have waited through a long hold, and are served strictly in order.
     long_hold_until: Option<MonotonicTime>,
+    /// The same for threads of one process, whose order costs a message to all waiters.
+    wake_all_until: Option<MonotonicTime>,
     /// The last two releases, the latest first.
     released_at: [MonotonicTime; 2],
     /// A message has woken the wrong thread of the process whose turn it is.
@@ -79,6 +81,7 @@ impl<C> PollerQueue<C> {
             occupancy: Occupancy::default(),
             budget: Budget::new(held_since),
             long_hold_until: None,
+            wake_all_until: None,
             released_at: Default::default(),
             needs_wake_up: false,
             woken_at: MonotonicTime::default(),

@@ -52,10 +52,10 @@ impl MessageLibrary {
     }
 }
 
-/// Identifies the process of a thread of Redisson, or is 0 for another token.
+/// Identifies the process of a thread of Redisson. It is 0 for another token, and for a writer, whose release wakes all threads.
 pub(super) fn process_hash(token: &[u8]) -> u64 {
     match MessageLibrary::of_token(token) {
-        Some(MessageLibrary::Redisson) => stable_hash(&[&token[..UUID_BYTES]]),
+        Some(MessageLibrary::Redisson) if !is_writer_token(token) => stable_hash(&[&token[..UUID_BYTES]]),
         _ => 0,
     }
 }

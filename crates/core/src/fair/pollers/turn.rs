@@ -18,7 +18,7 @@ const SAME_BURST_MS: u64 = 20;
 const SEEN_HELD_MS: u64 = 5;
 /// The longest that a free lock waits for a poller that a message wakes, in case the node that has to wake it does not.
 pub(super) const MESSAGE_WAIT_MAX_MS: u64 = 250;
-/// Waking all threads of a process pays after a hold of this length, plus that much for each waiter.
+/// All threads of a process are woken for one that has waited through a hold of this length, plus that much for each waiter.
 const WAKE_ALL_HOLD_US: u64 = 20_000;
 const WAKE_ALL_HOLD_PER_WAITER_US: u64 = 1000;
 
@@ -57,7 +57,9 @@ impl<C> PollerQueue<C> {
         let may_pass = match ahead.due {
             _ if contender.id.is_reader && ahead.id.is_reader => true,
             Due::Delayed { .. } => false,
-            Due::OnMessage => is_woken_instead(contender, &ahead) && !self.can_afford_waking_all(),
+            Due::OnMessage => {
+                is_woken_instead(contender, &ahead) && self.wake_all_until.is_none_or(|until| until < ahead.arrived_at)
+            }
             Due::Sleeping { .. } => {
                 !self.is_strict(&ahead)
                     && contender.first_attempt.is_some_and(|first| is_of_same_age(first.at, ahead.arrived_at, now))
@@ -156,13 +158,12 @@ impl<C> PollerQueue<C> {
             || self.long_hold_until.is_some_and(|until| poller.arrived_at <= until)
     }
 
-    fn can_afford_waking_all(&self) -> bool {
-        self.budget.hold_us() >= WAKE_ALL_HOLD_US + self.pollers.len() as u64 * WAKE_ALL_HOLD_PER_WAITER_US
-    }
-
     /// Called when the present hold is seen to go on or to end.
     pub(super) fn update_strictness(&mut self, now: MonotonicTime) {
         let (hold_us, sleep_us) = (self.budget.hold_us(), self.usual_sleep.mean_us);
+        if hold_us >= WAKE_ALL_HOLD_US + self.pollers.len() as u64 * WAKE_ALL_HOLD_PER_WAITER_US {
+            self.wake_all_until = Some(now);
+        }
         if self.usual_sleep.is_long_hold(hold_us) {
             self.long_hold_until = Some(now);
         } else if let Some(until) = self.long_hold_until.filter(|_| self.is_free()) {

@@ -45,14 +45,18 @@ fn a_waiter_that_has_missed_the_message_gets_it_again() {
 }
 
 #[test]
-fn the_wrong_thread_of_a_process_passes_after_a_short_hold_and_wakes_the_others_after_a_long_one() {
+fn the_wrong_thread_of_a_process_passes_only_one_that_has_waited_through_no_long_hold() {
     let mut lock = waiting(&["a:1", "a:2", "a:3"]);
     lock.release(5000);
     assert!(!lock.attempt("a:2", 5001));
     assert_eq!(next_wake_ms(&mut lock, 5001), Some(5001));
     assert_eq!([lock.attempt("a:3", 5002), lock.attempt("a:1", 5002), lock.attempt("a:2", 5002)], [false, true, false]);
     lock.release(5007);
-    assert_eq!([lock.attempt("a:1", 5007), lock.attempt("a:1", 5007), lock.attempt("a:3", 5008)], [false, false, true]);
+    assert_eq!([lock.attempt("a:3", 5008), lock.attempt("a:2", 5009)], [false, true]);
+
+    let mut lock = waiting(&["a:1", "a:2"]);
+    lock.release(15);
+    assert_eq!([lock.attempt("a:3", 15), lock.attempt("a:3", 15), lock.attempt("a:2", 16)], [false, false, true]);
 }
 
 #[test]
