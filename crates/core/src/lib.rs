@@ -11,6 +11,5 @@ pub mod hash;
 pub mod locks;
 pub mod mode;
 pub mod reclaim;
-pub mod testing;
 pub mod text;
 pub mod value;

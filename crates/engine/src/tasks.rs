@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
-use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::panic_guard::BoxedTask;
 use tokio::sync::Notify;
 
@@ -40,7 +39,7 @@ impl<T: 'static> Future for DetachOnDrop<T> {
 
 impl<T: 'static> Drop for DetachOnDrop<T> {
     fn drop(&mut self) {
-        if let Some(work) = self.future.take().filter(|_| !injected_bug("drop-script-in-flight")) {
+        if let Some(work) = self.future.take() {
             self.tasks.spawn(Box::pin(work.map(drop)));
         }
     }

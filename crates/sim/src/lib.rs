@@ -7,6 +7,7 @@ use lockgate_allocator as _;
 mod check_counts;
 mod conformance;
 mod env;
+mod injected;
 mod links;
 mod process;
 mod quorum;

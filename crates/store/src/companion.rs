@@ -4,7 +4,6 @@ use std::borrow::Cow;
 
 use lockgate_core::domain::{CallId, LockKey};
 use lockgate_core::locks::wait::fingerprint;
-use lockgate_core::testing::injected_bug;
 use lockgate_upstream::capabilities::{Capabilities, Capability};
 use lockgate_upstream::cluster::slot::Slot;
 
@@ -120,8 +119,7 @@ impl KeyLayout {
             KeyLayout::Sharded if has_hash_tag(&key.name) => [prefix, OWN_TAG_MARK, &key.name].concat(),
             KeyLayout::BySlot | KeyLayout::Sharded => {
                 let tag = Slot::for_key(&key.name).hash_tag();
-                let tag: &[u8] = if injected_bug("tag-queue-with-lock-name") { &key.name[..] } else { tag.as_bytes() };
-                [prefix, b"{", tag, b"}:", &key.name].concat()
+                [prefix, b"{", tag.as_bytes(), b"}:", &key.name].concat()
             }
         }
     }
@@ -181,7 +179,7 @@ pub fn queue_key(key: &LockKey) -> Vec<u8> {
 
 #[inline]
 pub fn is_reserved_key(name: &[u8]) -> bool {
-    name.starts_with(RESERVED_KEY_PREFIX) && !injected_bug("allow-reserved-lock-names")
+    name.starts_with(RESERVED_KEY_PREFIX)
 }
 
 #[cfg(test)]

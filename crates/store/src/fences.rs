@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 
 use lockgate_core::domain::{Fence, WallClock};
 use lockgate_core::locks::HandOverTask;
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, MAX_FENCE};
 
 /// A fence that is ahead of the clock by up to this many µs is explained by clock skew, not by a failover.
@@ -85,9 +84,6 @@ impl FenceAllocator {
     /// Estimates the upstream's current time, in Unix µs.
     #[inline]
     pub fn upstream_now_us(&self) -> u64 {
-        if injected_bug("fences-use-node-clock") {
-            return self.clock.unix_us();
-        }
         self.clock.unix_us().saturating_add_signed(self.upstream_clock_offset_us.load(Ordering::Relaxed))
     }
 

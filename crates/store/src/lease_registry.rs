@@ -12,7 +12,6 @@ use lockgate_core::domain::Db;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::reclaim::KeyState;
 use lockgate_core::reclaim::{Fact, Ledger, LedgerUsage, MasterTime, RoundTrip};
-use lockgate_core::testing::injected_bug;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::epoch::{Epoch, EpochGate};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
@@ -177,8 +176,7 @@ impl LeaseRegistry {
         // A recovery leaves the epoch before it locks the ledger, so it either finds this fact or has caused its rejection.
         let mut ledger = self.ledger(key);
         if epoch.is_left() {
-            let is_ignored = injected_bug("acknowledge-reply-from-left-epoch");
-            return if is_ignored { Ok(()) } else { Err(CallError::Lost(MASTER_CHANGED_MESSAGE.into()).into()) };
+            return Err(CallError::Lost(MASTER_CHANGED_MESSAGE.into()).into());
         }
         ledger.record(key, fact, receipt.trip);
         // A check that finds a lock gone may follow a flush, after which the database should stay empty.

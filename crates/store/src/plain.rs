@@ -4,7 +4,6 @@ use crate::error::{StoreError, unexpected_reply};
 use crate::reply::Reply;
 use crate::reply::{command_to_resp, send};
 use lockgate_core::domain::SetNxExpiry;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_upstream::call::{CallError, Caller};
@@ -55,9 +54,7 @@ pub(crate) async fn send_native_set_nx<C: Caller>(
         Ok(Value::Error(line)) => return Err(NativeSetNxError::Refused(String::from_utf8_lossy(line).into_owned())),
         _ => return Err(NativeSetNxError::InvalidReply),
     }
-    if let (SetNxSyntax::SetNx, SetNxExpiry::AfterMs(ms)) = (args.syntax, args.lease)
-        && !injected_bug("skip-forwarded-setnx-lease")
-    {
+    if let (SetNxSyntax::SetNx, SetNxExpiry::AfterMs(ms)) = (args.syntax, args.lease) {
         set_expiry_after_setnx(client, service, args.key, ms).await;
     }
     Ok(true)

@@ -8,7 +8,6 @@ use crate::reply::Reply;
 use lockgate_core::domain::{CallId, Fence, LockKey, PriorityLevel};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::{CandidateWaiter, Grant, GrantRecipient, RegisteredWaiter};
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, NewValue};
 
 /// The outcome of an extension, and the key of the hold if it was applied: a hold key, or else the lock's.
@@ -87,7 +86,7 @@ impl HeldLock {
 
     /// Whether the lock is only reserved for a waiter whose node has not confirmed the reservation yet. A reserved lock has no holder.
     pub fn is_reserved_for_waiter(&self) -> bool {
-        LockValue::parse(&self.value).is_some_and(|fields| fields.is_claim) && !injected_bug("report-claim-as-hold")
+        LockValue::parse(&self.value).is_some_and(|fields| fields.is_claim)
     }
 }
 

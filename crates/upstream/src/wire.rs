@@ -7,7 +7,6 @@ use std::sync::LazyLock;
 use memchr::memmem::Finder;
 
 use lockgate_core::domain::Db;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::args::encode_command;
 
 pub(crate) const ASKING_COMMAND: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
@@ -71,5 +70,5 @@ pub fn is_busy_error(line: &[u8]) -> bool {
 /// Whether `replies` may contain a `READONLY` error, which can also come from inside a script.
 pub(crate) fn may_contain_readonly_error(replies: &[u8]) -> bool {
     static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(b"-READONLY "));
-    FINDER.find(replies).is_some() && !injected_bug("readonly-error-ignored")
+    FINDER.find(replies).is_some()
 }

@@ -7,7 +7,6 @@ use super::rank::QueuePosition;
 use super::state::{AcquireStage, AcquireState, QueuedState, WaitState, backoff_ms};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
-use crate::testing::injected_bug;
 
 /// How often a non-waiting call sends its acquire script if the replies are lost. Each attempt can take the whole reply timeout.
 pub(super) const MAX_LOST_REPLY_ATTEMPTS: u32 = 2;
@@ -172,9 +171,7 @@ impl WaitQueue {
                     self.reserved_positions.reserve(actor, position, &self.settings, now);
                 }
             }
-            AcquireStage::Granted(_) if injected_bug("requeue-granted-call") => {
-                self.join_queue(id, own_position, free_count_at_send, now)
-            }
+
             AcquireStage::Ended { .. } | AcquireStage::Granted(_) => {}
             // The call tried to reacquire its owner's lock, but that hold has ended. The call keeps its queue position.
             AcquireStage::Waiting(_) => self.end_wait_if_overdue(id, now),

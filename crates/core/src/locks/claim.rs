@@ -7,7 +7,6 @@ use super::event::{AcquireResult, Grant};
 use super::state::{AcquireStage, QueuedState, WaitState};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
-use crate::testing::injected_bug;
 
 impl WaitQueue {
     /// Handles a key that holds a claim (a short reservation of the lock) for this node's call `id`.
@@ -38,9 +37,6 @@ impl WaitQueue {
         if matches!(call.stage, AcquireStage::Ended { .. }) && call.is_set_nx() {
             // Other clients may write the same SET NX value, so deleting it could free their lock. The key is left to expire, as on plain
             // Redis when a client dies after its SET NX.
-            if injected_bug("undo-set-nx-by-value") {
-                return self.scripts.schedule_grant_undo(grant.value, 1000, now);
-            }
             self.key_state.record_grant(call.request.value_spec.lease_ms(), now);
         } else {
             let mode = self.calls.mode_of(id);
@@ -64,11 +60,7 @@ impl WaitQueue {
                 (false, false) => return self.mark_grant_unverified(id, now),
             }
         }
-        let action_count = self.actions.len();
         self.end_wait_if_overdue(id, now);
-        if injected_bug("drop-reply-after-confirmation") {
-            self.actions.truncate(action_count);
-        }
     }
 
     /// Uses the key's current value to settle the `SET NX` calls that may have been granted by a script whose reply was lost.

@@ -6,7 +6,6 @@ use super::event::{AcquireResult, Action, Principal};
 use super::state::{AcquireStage, AcquireState, ReservedQueuePositions, WaitState};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime, OwnerId};
-use crate::testing::injected_bug;
 
 impl WaitQueue {
     /// Handles a call's deadline. If a script that may grant the lock to the call is in flight, the answer waits for its reply.
@@ -128,7 +127,7 @@ impl WaitQueue {
     pub(super) fn reject(&mut self, id: CallId, answer: AcquireResult, now: MonotonicTime) {
         let Some(call) = self.calls.get(id).filter(|call| call.is_pending()) else { return };
         // A polling client that only keeps its queue position has already been answered.
-        if !call.has_ticket() || injected_bug("answer-poller-twice") {
+        if !call.has_ticket() {
             self.actions.push(Action::Reply { call: id, answer });
         }
         self.end_call(id, AcquireStage::Ended { reserves_position: false }, now);

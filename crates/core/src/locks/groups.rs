@@ -9,7 +9,6 @@ use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
 use crate::group::GroupMarker;
 use crate::mode::{LockMode, admissible_prefix};
-use crate::testing::injected_bug;
 use crate::value::owner_of;
 
 impl WaitQueue {
@@ -54,7 +53,7 @@ impl WaitQueue {
     /// Handles a marker in a script's reply or from the key watcher.
     pub(super) fn record_group(&mut self, marker: &ObservedLock) {
         let has_turn = marker.local_grantee.is_some();
-        if has_turn && !injected_bug("ignore-group-turn") {
+        if has_turn {
             self.key_state.mark_possibly_freed();
             self.check_backoff.request_check();
         }
@@ -95,6 +94,6 @@ impl WaitQueue {
             _ => None,
         });
         let owners: Vec<_> = owners.collect();
-        (!owners.is_empty() && !injected_bug("skip-group-verification")).then_some(HandOverTask::Verify(owners))
+        (!owners.is_empty()).then_some(HandOverTask::Verify(owners))
     }
 }

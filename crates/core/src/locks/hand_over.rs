@@ -5,7 +5,6 @@ use super::event::{AcquireResult, Action, HandOverOutcome, HandOverTask, Observe
 use super::state::{AcquireStage, LockClaim, QueueScript};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
-use crate::testing::injected_bug;
 
 impl WaitQueue {
     pub(super) fn send_hand_over_if_due(&mut self, now: MonotonicTime) {
@@ -92,9 +91,7 @@ impl WaitQueue {
                 self.record_registered_waiter(registered, &sent);
                 self.on_script_succeeded(now);
                 if let Some(claim) = claim {
-                    if !injected_bug("expired-set-nx-keeps-waiting") {
-                        self.reject(claim.call, AcquireResult::NotGranted, now);
-                    }
+                    self.reject(claim.call, AcquireResult::NotGranted, now);
                     self.scripts.schedule_grant_undo(claim.value.clone(), self.settings.claim_ms, now);
                 }
             }

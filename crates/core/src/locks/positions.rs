@@ -7,7 +7,6 @@ use super::rank::QueuePosition;
 use super::state::{AcquireStage, AcquireState, QueuedState, WaitState};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime, PriorityLevel};
-use crate::testing::injected_bug;
 
 /// Minimum length at which a `SET NX` value identifies its client on any connection. Many clients may share a shorter one ("1", "locked").
 pub const MIN_UNIQUE_SET_NX_BYTES: usize = 16;
@@ -81,9 +80,7 @@ impl WaitQueue {
         self.calls[id].request.priority = level;
         self.enqueue(id);
         // This node's upstream queue entry may still have the promoted call's old rank.
-        if !injected_bug("promotion-keeps-old-registration") {
-            self.upstream_entry.invalidate();
-        }
+        self.upstream_entry.invalidate();
         self.calls[id].promotion_epoch = self.upstream_entry.epoch();
     }
 

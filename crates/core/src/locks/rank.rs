@@ -1,7 +1,6 @@
 //! Ranks a lock's waiters by priority and arrival time.
 
 use crate::domain::{CallId, PriorityLevel};
-use crate::testing::injected_bug;
 
 /// A waiter's position in arrival order. It is preserved when the waiter retries, at any priority level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,14 +31,14 @@ impl WaiterRank {
         let PriorityRankParts { tier, head_start_us, levels_below_critical } =
             priority_rank_parts(level, promote_after_us);
         let bonus_us = saturating_i64(head_start_us);
-        let (priority_tier, bonus_us) = if injected_bug("levels-not-strict") {
-            (0, bonus_us.max(i64::from(level.number())))
-        } else {
-            (tier, bonus_us)
-        };
-        let bonus_us = if injected_bug("invert-priority-bonus") { -bonus_us } else { bonus_us };
+
         let effective_arrival_us = saturating_i64(position.arrival_us).saturating_sub(bonus_us).max(0);
-        WaiterRank { priority_tier, effective_arrival_us, levels_below_critical, first_call_id: position.first_call_id }
+        WaiterRank {
+            priority_tier: tier,
+            effective_arrival_us,
+            levels_below_critical,
+            first_call_id: position.first_call_id,
+        }
     }
 
     /// Encodes the rank as 42 decimal digits, so that comparing the strings compares the ranks, also across nodes.

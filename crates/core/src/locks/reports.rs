@@ -8,7 +8,6 @@ use super::state::AcquireStage;
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime, OwnerId};
 use crate::group::{GroupMarker, is_group_marker};
-use crate::testing::injected_bug;
 
 impl WaitQueue {
     pub(super) fn on_release_reply(&mut self, sent: SentScript, outcome: ReleaseScriptOutcome, now: MonotonicTime) {
@@ -48,7 +47,6 @@ impl WaitQueue {
         (self.key_state.is_watched, self.key_state.last_value) = (true, holder.as_ref().map(|lock| lock.value.clone()));
         self.upstream_entry.on_watch_report(registered, &self.calls);
         match &holder {
-            None if injected_bug("ignore-observed-free-key") => {}
             None => self.check_backoff.request_check(),
             Some(observed_lock) => self.record_holder(observed_lock, now),
         }
@@ -130,7 +128,6 @@ impl WaitQueue {
             // This grant has already been reported to the client.
             AcquireStage::Granted(fence) if fence == grant.fence => return,
             // The client has disconnected, or has already had the lock and released it.
-            AcquireStage::Granted(_) | AcquireStage::Ended { .. } if injected_bug("keep-undelivered-grant") => {}
             AcquireStage::Granted(_) | AcquireStage::Ended { .. } => {
                 self.scripts.schedule_grant_undo(grant.value, call.undo_window_ms(&self.settings), now);
             }
@@ -148,7 +145,7 @@ impl WaitQueue {
         let Some(named) = observed_lock.local_grantee else {
             return self.make_waiter_reacquire(observed_lock.owner.as_ref());
         };
-        if named.is_lock_claim && !injected_bug("grant-unconfirmed-claim") {
+        if named.is_lock_claim {
             return self.record_lock_claim(named.call, observed_lock.value.clone(), now);
         }
         // The value can name a call that was never queued here, such as a LOCK.TRANSFER.
@@ -163,8 +160,7 @@ impl WaitQueue {
         let is_new = !named.is_reacquired;
         match call.stage {
             // The call reacquired the lock. Wait for its script's reply, which alone shows whose grant it replaced.
-            AcquireStage::Waiting(_)
-                if named.is_reacquired && call.has_attempt_in_flight() && !injected_bug("report-repeat-early") => {}
+            AcquireStage::Waiting(_) if named.is_reacquired && call.has_attempt_in_flight() => {}
             AcquireStage::Waiting(_) => {
                 self.grant_to_waiter(named.call, grant, (is_new, true), now);
                 self.key_state.set_expiry(observed_lock.remaining_ms, now);
@@ -195,9 +191,6 @@ impl WaitQueue {
             return;
         }
         if let Some(in_queue) = self.calls[id].queued_state_mut().filter(|in_queue| !in_queue.must_reacquire) {
-            if injected_bug("owner-waits-for-itself") {
-                return;
-            }
             in_queue.must_reacquire = true;
             self.actions.push(Action::ResumeAttempt(id));
         }

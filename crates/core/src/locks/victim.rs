@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 
 use super::wait::WaitId;
 use crate::domain::PriorityLevel;
-use crate::testing::injected_bug;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VictimPolicy {
@@ -55,8 +54,8 @@ pub(crate) fn choose_victim(cycle: &[VictimCandidate], policy: VictimPolicy) -> 
             VictimPolicy::FewestLocks => party.lock_count,
             VictimPolicy::Requester => u64::MAX - party.waiting_since_us,
         };
-        let id = (!injected_bug("victim-tie-ignores-id")).then(|| party.id.clone());
-        (first, party.priority, Reverse((party.waiting_since_us, id)))
+
+        (first, party.priority, Reverse((party.waiting_since_us, party.id.clone())))
     };
     parties.min_by_key(|(_, party)| rank(party)).map(|(index, _)| index)
 }

@@ -17,7 +17,6 @@ use slab::Slab;
 
 use super::wait::{DependencyKind, HeldBy, Hold, LockWait, WaitEdge, WaitReport};
 use crate::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
-use crate::testing::injected_bug;
 
 /// Maximum number of releases that are tracked in the pipeline behind one blocked call.
 pub const MAX_PIPELINED_RELEASES: usize = 256;
@@ -102,8 +101,7 @@ impl WaitGraph {
         });
         self.keys[key].wait_count += 1;
         self.keys[key].reports_since_change = 0;
-        let owner = wait.owner.clone().filter(|_| !injected_bug("wait-graph-omits-owners"));
-        let owner = owner.map(|owner| self.intern_party(OwnerOrConnection::Owner(owner)));
+        let owner = wait.owner.clone().map(|owner| self.intern_party(OwnerOrConnection::Owner(owner)));
         let connection = self.intern_party(OwnerOrConnection::Connection(wait.connection));
         let call = wait.id.call;
         let entry = self.waits.insert(WaitEntry { wait, key, owner, connection, last_visit: (0, 0) });
@@ -152,9 +150,7 @@ impl WaitGraph {
         let parties = named.map(|party| party.map(|party| self.intern_party(party)));
         self.keys[index].held_by = held_by;
         self.keys[index].reports_since_change = 0;
-        if !injected_bug("ignore-holder-change") {
-            self.replace_holder_parties(index, parties);
-        }
+        self.replace_holder_parties(index, parties);
         true
     }
 
@@ -217,7 +213,7 @@ impl WaitGraph {
                     if kind == GRANT_CONNECTION_INDEX && self.waits[next].owner.is_some() {
                         continue;
                     }
-                    if next == start || (next > start + 50 && injected_bug("long-chain-is-deadlock")) {
+                    if next == start {
                         last = Some(at);
                         break 'search;
                     }

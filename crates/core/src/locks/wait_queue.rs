@@ -11,7 +11,6 @@ use super::state::{
     UpstreamQueueEntry,
 };
 use crate::domain::{CallId, MonotonicTime};
-use crate::testing::injected_bug;
 
 /// The state machine for the calls on one lock key. It does no I/O; see [`WaitQueue::step`].
 #[derive(Debug, Default)]
@@ -85,7 +84,6 @@ impl WaitQueue {
             Event::HoldsFound(holds) => self.on_holds_found(&holds, now),
             Event::Observed { observed_lock, registered } => self.on_key_observed(observed_lock, registered, now),
             Event::Watched => self.key_state.is_watched = true,
-            Event::Unwatched if injected_bug("ignore-lost-watch-link") => {}
             Event::Unwatched => {
                 (self.key_state.is_watched, self.key_state.last_value) = (false, None);
                 self.check_backoff.request_check();

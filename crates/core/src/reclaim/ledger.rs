@@ -11,7 +11,6 @@ use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, can_identify_hold,
 use super::trip::RoundTrip;
 use crate::domain::{Db, FastHasher, FastMap, Fence, LockKey, MonotonicTime};
 use crate::hash::stable_hash;
-use crate::testing::injected_bug;
 use crate::value::LockValue;
 use crate::value::is_same_hold;
 
@@ -212,9 +211,6 @@ impl Ledger {
     }
 
     fn record_end(&mut self, key: &LockKey, fence: u64, lease_max_ms: u64, trip: RoundTrip) {
-        if injected_bug("ledger-ignores-releases") {
-            return;
-        }
         self.unprotected.remove(key);
         let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
         self.update(at, |entry| {

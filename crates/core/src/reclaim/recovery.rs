@@ -9,7 +9,6 @@ use super::trip::RoundTrip;
 use crate::domain::{FastMap, LockKey, MonotonicTime};
 use crate::group::GroupMarker;
 use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
-use crate::testing::injected_bug;
 use crate::value::{LockValue, mode_of};
 
 /// How much later than its lease a copy of an ended value may expire. Clocks differ, and Redis 6.2 replicates relative expiries.
@@ -139,7 +138,7 @@ impl Ledger {
             self.update(at, |entry| {
                 for effect in effects {
                     match effect {
-                        _ if !entry.is_lease() || injected_bug("reclaim-ignores-notes") => {}
+                        _ if !entry.is_lease() => {}
                         NoteEffect::Extended(until) => entry.set_lease_end(until.max(entry.until)),
                         NoteEffect::Renewed(until) => entry.set_lease_end(until),
                         NoteEffect::Ended { has_successor } => {
@@ -166,7 +165,7 @@ impl Ledger {
     /// has run out is not known to have ended, because another node may have extended it, but the holds before it are.
     pub fn removal_steps(&self, scope: RecoveryScope<'_>, now: MonotonicTime) -> Vec<RecoveryStep> {
         let ended = self.entries.iter().map(|(_, entry)| entry).filter(|entry| live_lease(entry, now).is_none());
-        let ended = ended.filter(|entry| scope.may_be_lost(entry) && !injected_bug("reclaim-keeps-ended-holds"));
+        let ended = ended.filter(|entry| scope.may_be_lost(entry));
         ended.map(|entry| RecoveryStep { key: entry.key(), expected: None, lease: None }).collect()
     }
 
@@ -279,7 +278,7 @@ impl Ledger {
                     end.is_some_and(|end| end.is_released)
                 }
             };
-            if has_ended || (lease.is_some() && injected_bug("reclaim-displaces-holder")) {
+            if has_ended {
                 return retry(lease);
             }
             held_until = trip.replied_at.plus_ms(left_ms);

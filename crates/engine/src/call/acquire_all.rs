@@ -13,7 +13,6 @@ use futures_util::future::join_all;
 use lockgate_core::domain::{CallId, LockKey, MonotonicTime};
 use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::locks::{AcquireResult, Event, ValueSpec};
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::LockValue;
 use lockgate_resp::commands::lock_args::{AcquireAllArgs, AcquireArgs, LockConnectionBinding};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
@@ -160,12 +159,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
                     }
                     pauses = 0;
                     // Release the provisional hold before waiting. Otherwise the call could queue behind its own hold.
-                    match &mut provisional {
-                        Some(provisional) if injected_bug("keep-provisional-hold") => {
-                            provisional.skip_undo_on_drop = true
-                        }
-                        _ => drop(provisional.take()),
-                    }
+                    drop(provisional.take());
                     let left_ms = deadline.map_or(0, |deadline| deadline.micros_since(clock.now()) / 1000);
                     if left_ms == 0 {
                         return ensure_not_frozen(&attempts.components.shared, key).map(|()| LockReply::Nil);
@@ -344,7 +338,7 @@ impl<C: Caller> AcquireAllAttempts<C> {
                 for (key, taken) in self.keys.iter().zip(taken.iter_mut()) {
                     taken.is_new = !self.was_already_held(key, taken);
                 }
-                if self.is_abandoned.get() && !injected_bug("keep-abandoned-acquire-all") {
+                if self.is_abandoned.get() {
                     self.undo_new_grants(taken);
                 }
                 for key in &self.keys {

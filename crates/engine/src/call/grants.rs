@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime, OwnerId, SetNxExpiry};
 use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::locks::{Grant, ValueSpec};
-use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;
@@ -84,9 +83,7 @@ impl<C: Caller> PendingGrant<'_, C> {
 
     /// Waits until enough replicas have the grant and the other nodes know how far fences lead the clock.
     pub async fn confirm(&self) -> Result<(), Unconfirmed> {
-        if !injected_bug("skip-fence-offset-announcement") {
-            self.grants.announce_fence_offset().await;
-        }
+        self.grants.announce_fence_offset().await;
         confirm_lease(
             &self.grants.shared,
             self.service_caller,
@@ -143,9 +140,7 @@ impl<C: Caller> Drop for PendingGrant<'_, C> {
             let undo =
                 undo_set_nx(grants.clone(), key.clone(), value.clone(), *lease, granted_at, service_caller.clone());
             grants.shared.tasks.spawn(Box::pin(undo));
-        } else if grants.unreported_fences.finish(&self.hold_key(), grant.fence, false)
-            && !injected_bug("keep-unreplicated-grant")
-        {
+        } else if grants.unreported_fences.finish(&self.hold_key(), grant.fence, false) {
             grants.queues.undo_grant(
                 key,
                 grant.value.clone(),
@@ -229,11 +224,7 @@ impl GrantRecorder {
         let (store, leases) = (&self.shared.store, self.shared.store.leases());
         let is_recorded = || leases.ledger(key).knows_fence(key, grant.fence);
         // Shared and counted holds are not in the key's value, so a script has reported them.
-        if leases.gate().is_none()
-            || !value_spec.mode().is_exclusive()
-            || is_recorded()
-            || injected_bug("report-unrecorded-grant")
-        {
+        if leases.gate().is_none() || !value_spec.mode().is_exclusive() || is_recorded() {
             return true;
         }
         let lease_ms = value_spec.lease_ms().unwrap_or_default();

@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use lockgate_core::domain::{Fence, LockKey, OwnerId};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::{Event, GrantInput, ReleaseScriptOutcome};
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_store::{HolderOutcome, ReleaseScriptReply, StoreError};
 use lockgate_telemetry::events::{EventClient, LockEventKind};
@@ -75,8 +74,7 @@ pub async fn release_all<C: Caller>(
     keys: Vec<LockKey>,
     owner: OwnerId,
 ) -> CallResult {
-    let count = if injected_bug("release-all-skips-keys") { 2 } else { keys.len() };
-    let releases = keys.into_iter().take(count).map(|key| release(path, ctx, key, owner.clone(), None));
+    let releases = keys.into_iter().map(|key| release(path, ctx, key, owner.clone(), None));
     let mut released = 0;
     for reply in join_all(releases).await {
         released += u64::from(reply? == LockReply::Integer(1));
@@ -180,7 +178,6 @@ impl SentRelease<'_> {
         let ends_calls_of = owner.filter(|_| ends_calls).cloned();
         if let (Some(owner), Ok(ReleaseScriptReply { released_at_us: Some(at_us), .. })) = (&ends_calls_of, &freed)
             && !shared.membership.is_alone()
-            && !injected_bug("skip-release-broadcast")
         {
             shared.rpc.broadcast(&RpcRequest::for_key(
                 RPC_LOCK_RELEASED,

@@ -9,7 +9,6 @@ use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
 use lockgate_core::fair::{ContenderId, Turn, delay_limit_ms};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Grant, MIN_UNIQUE_SET_NX_BYTES, Principal, ValueSpec};
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::plain;
@@ -207,7 +206,6 @@ impl<C: Caller> SetNxCall<'_, C> {
     async fn lacks_setnx_permission(&self) -> bool {
         self.set_nx.command_form == SetNxSyntax::SetNx
             && !self.ctx.authorizer.uses_local_users()
-            && !injected_bug("skip-setnx-permission-check")
             && !Box::pin(plain::is_setnx_permitted(&self.ctx.client_link, &self.key.name)).await
     }
 

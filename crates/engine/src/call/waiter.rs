@@ -10,7 +10,6 @@ use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{
     AcquireRequest, AcquireResult, AttemptOutcome, Event, Grant, GrantInput, RankInput, ValueSpec,
 };
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::LockValue;
 use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptContext, Store, StoreError};
 use lockgate_telemetry::events::LockEventKind;
@@ -122,7 +121,7 @@ enum GrantConfirmation {
 impl<C: Caller> Drop for WaiterGuard<C> {
     fn drop(&mut self) {
         // The order matters: the queue must see the undo before `end_delivery` passes it a held-back reacquisition reply.
-        if self.is_answered == injected_bug("keep-disconnected-waiter") {
+        if !self.is_answered {
             let (shared, lease_ms) = (&self.components.shared, lease_ms_or_zero(&self.request.value_spec));
             self.apply_effects(shared.shards.remove_call(&self.key, self.request.call, lease_ms, shared.now()));
         }
@@ -258,7 +257,7 @@ impl<C: Caller> WaiterGuard<C> {
                 }
             }
             if !wait.requester.is_connected() {
-                if (*is_new || injected_bug("undo-repeated-grant")) && grant.fence.0 > 0 {
+                if *is_new && grant.fence.0 > 0 {
                     self.undo_grant(grant.value.clone());
                 }
                 return Ok(None);
@@ -499,8 +498,7 @@ fn to_attempt_outcome(store: &Store, reply: Result<AcquireScriptReply, StoreErro
 
 /// The fence of this node's current hold on `key`. Scripts always need it, because sending one may reveal a failover.
 pub fn current_hold_fence(shared: &NodeContext, key: &LockKey) -> Option<Fence> {
-    let fence = shared.holds.by_key.fence(key, shared.now());
-    fence.filter(|_| !injected_bug("new-fence-on-repeat-after-failover") || shared.store.fences().has_seen_failover())
+    shared.holds.by_key.fence(key, shared.now())
 }
 
 /// The lease that a grant would get, in ms; 0 if it has no expiry or an absolute one.

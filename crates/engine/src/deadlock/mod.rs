@@ -20,7 +20,6 @@ use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{Hold, LockWait, WaitEdge, WaitId, WaitReport};
 use lockgate_core::locks::wait_graph::WaitGraph;
 use lockgate_core::locks::{AcquireRequest, ValueSpec};
-use lockgate_core::testing::injected_bug;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -69,7 +68,6 @@ impl DeadlockDetector {
 
     pub fn configure(&self, mode: DeadlockMode, policy: VictimPolicy) {
         let policy = match mode {
-            DeadlockMode::Prevent if injected_bug("prevent-aborts-earlier-waiter") => VictimPolicy::LowestPriority,
             // The call that closes a cycle is the most recent one.
             DeadlockMode::Prevent => VictimPolicy::Requester,
             DeadlockMode::Detect | DeadlockMode::Off => policy,
@@ -171,8 +169,7 @@ impl DeadlockDetector {
     /// worker's newer edge, and nothing would correct the edge until the lock is released.
     fn set_holder(&self, graph: &mut WaitGraph, key: &LockKey, value: Option<&[u8]>) -> bool {
         let observed = self.last_watched_value(key);
-        let observed = observed.as_deref().filter(|_| value.is_none() || !injected_bug("prefer-stale-script-holder"));
-        let by = observed.or(value).and_then(parse_holder);
+        let by = observed.as_deref().or(value).and_then(parse_holder);
         let taken_by = by.as_ref().and_then(|by| self.shared.holds.by_key.holder_connection(key, by));
         graph.set_holder(key, by, taken_by)
     }

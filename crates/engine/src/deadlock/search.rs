@@ -17,7 +17,6 @@ use lockgate_core::locks::rank::WaiterRank;
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{HeldBy, Hold, LockWait, WaitReport};
 use lockgate_core::mode::{HOLDERS_MAX, LockMode};
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::mode_of;
 use lockgate_store::HoldSelection;
 use lockgate_upstream::router::Router;
@@ -97,7 +96,7 @@ impl DeadlockSearch<'_> {
         let second = self.find_cycles(&starts).await;
         let mut aborted: FastSet<CallId> = FastSet::default();
         for cycle in &first.cycles {
-            let is_confirmed = second.cycles.contains(cycle) || injected_bug("skip-deadlock-confirmation");
+            let is_confirmed = second.cycles.contains(cycle);
             // One victim may break several cycles.
             if is_confirmed && !local_calls(cycle).iter().any(|call| aborted.contains(call)) {
                 aborted.extend(self.abort_victim(cycle).await);
@@ -169,10 +168,7 @@ impl DeadlockSearch<'_> {
                 self.deadlocks.waits_blocking_holds(&holds),
             );
             let mut rest = &holds[..];
-            while !rest.is_empty()
-                && !self.shared.membership.is_alone()
-                && !injected_bug("deadlock-search-ignores-peers")
-            {
+            while !rest.is_empty() && !self.shared.membership.is_alone() {
                 let fit = count_holds_that_fit(rest);
                 let chunk = &rest[..fit];
                 // A hold whose names exceed the request size limit is skipped.
@@ -205,9 +201,7 @@ impl DeadlockSearch<'_> {
             .filter_map(|(_, args)| Some((WaiterRank::parse(args.first()?)?, args.get(1)? == b"1")));
         let first =
             remote.chain(self.shared.shards.read_queue(key, |queue| queue.view().first_waiter()).flatten()).min();
-        if first.is_none_or(|(_, is_shared)| is_shared && !injected_bug("readers-wait-for-readers"))
-            || injected_bug("miss-deadlock-through-readers")
-        {
+        if first.is_none_or(|(_, is_shared)| is_shared) {
             return Vec::new();
         }
         let service = self.router.service_caller(key.db);
@@ -284,7 +278,7 @@ impl DeadlockSearch<'_> {
                 rpc.query_all(RpcRequest::new(codec::RPC_LOCKS_OF_OWNER, [owner.as_bytes().to_vec()])).await;
             let reachable = rpc.split_by_reachability(&[]).0;
             let is_incomplete = responses.silent_peers.iter().any(|node| reachable.contains(node));
-            if is_incomplete && !injected_bug("count-locks-without-silent-node") {
+            if is_incomplete {
                 return None;
             }
             keys.extend(responses.received.iter().flat_map(|(_, args)| decode_lock_keys(args)));

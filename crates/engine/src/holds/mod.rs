@@ -21,7 +21,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::LockValue;
 
 use crate::clock::Clock;
@@ -86,7 +85,7 @@ impl HoldRegistry {
             (EndedHoldStatus::Held(us), _) => Some(us),
             (_, HoldEndEvidence::Unconfirmed) => return None,
             (recorded, HoldEndEvidence::Confirmed { since_ms }) => {
-                if recorded == EndedHoldStatus::Unknown && !injected_bug("uncounted-foreign-hold") {
+                if recorded == EndedHoldStatus::Unknown {
                     self.holds_started.fetch_add(1, Ordering::Relaxed);
                 }
                 let at_ms = self.clock.unix_ms_at(now);

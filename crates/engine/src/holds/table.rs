@@ -7,7 +7,6 @@ use std::sync::Arc;
 use lockgate_core::domain::Db;
 use lockgate_core::domain::{Fence, KeyHashMap, LockKey, MonotonicTime};
 use lockgate_core::locks::wait::HeldBy;
-use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -55,7 +54,7 @@ impl HoldShard {
             unlimited += usize::from(hold.is_unlimited());
         }
         let has_room = |count: usize| count < ENDED_HOLDS_KEPT_MAX && live + count < HOLDS_PER_SHARD_MAX;
-        if !has_room(self.records.len() - live) && !injected_bug("keep-expired-hold-records") {
+        if !has_room(self.records.len() - live) {
             self.records.retain(|hash, hold| {
                 let is_kept = hold.is_live(now) || (hold.is_unlimited() && has_room(unlimited));
                 if !is_kept {

@@ -10,7 +10,6 @@ use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, OwnerId, PriorityLevel};
 use lockgate_core::locks::rank::WaiterRank;
 use lockgate_core::locks::{Event, Waiter};
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::owner_of;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
@@ -164,9 +163,7 @@ impl WaiterCommands {
             let is_waiting = |token| ctx.may_see_data && held.as_ref().is_some_and(|held| held.value != token);
             listed.retain(|(waiter, _)| waiter.remaining_wait_ms.is_some() || is_waiting(waiter.owner.clone()));
         }
-        if !injected_bug("skip-queue-merge-sort") {
-            listed.sort_by(|a, b| (a.0.rank, &a.1).cmp(&(b.0.rank, &b.1)));
-        }
+        listed.sort_by(|a, b| (a.0.rank, &a.1).cmp(&(b.0.rank, &b.1)));
         // If a peer truncated its list, the queue positions after its last waiter are unknown, so drop those waiters.
         listed.retain(|(waiter, _)| last_known_rank.is_none_or(|end| waiter.rank <= end));
         silent_peers.sort();
@@ -177,9 +174,6 @@ impl WaiterCommands {
     /// The 1-based queue position of the waiter with `rank`, counting the waiters on all nodes except the `silent` ones.
     async fn position_across_nodes(&self, key: &LockKey, rank: WaiterRank, silent: &[Arc<str>]) -> u64 {
         let local = self.local_waiters_ahead(key, rank);
-        if injected_bug("position-ignores-peers") {
-            return 1 + local;
-        }
         let request = RpcRequest::for_key(RPC_COUNT_WAITERS_AHEAD, key, [rank.encode().into_bytes()]);
         1 + local + self.shared.rpc.query_all_except(request, silent).await.sum_counts()
     }
@@ -251,7 +245,6 @@ impl WaiterCommands {
                 encode_clients(&self.local_waiters(key, RPC_LIST_ENTRIES_MAX.min(parse_number(arg)?)))
             }
             RPC_CANCEL_WAITER => vec![encode_number(u8::from(self.cancel_local_waiter(key, arg, service)))],
-            RPC_PROMOTE_WAITER if injected_bug("ignore-remote-promote") => rank(self.local_rank(key, arg)),
             RPC_PROMOTE_WAITER => {
                 rank(self.promote_local_waiter(key, arg, PriorityLevel::parse(request.arg(1)?)?, service))
             }

@@ -13,7 +13,6 @@ use lockgate_core::reclaim::{
     ClockSample, Ledger, LostLease, NoteSet, Phase, RecoveryStep, RoundState, Verdict, encode_notes,
 };
 use lockgate_core::reclaim::{Mark, RecoveryScope};
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::owner_of;
 use lockgate_store::KeyLayout;
 use lockgate_store::StoreError;
@@ -224,9 +223,7 @@ impl<'a> Recovery<'a> {
         self.run_steps(&|ledger| ledger.removal_steps(scope, leases.now())).await?;
         self.member.report(Phase::Cleared).await?;
         self.member.wait_for_all(Phase::Cleared).await?;
-        if !injected_bug("recovery-restores-nothing") {
-            self.run_steps(&|ledger| ledger.restore_steps(scope, leases.now())).await?;
-        }
+        self.run_steps(&|ledger| ledger.restore_steps(scope, leases.now())).await?;
         self.member.report(Phase::Done).await
     }
 

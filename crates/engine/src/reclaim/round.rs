@@ -7,7 +7,6 @@ use crate::peers::{RPC_TIMEOUT, run_name};
 use crate::shared::NodeContext;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::reclaim::{NodeRecord, Phase, Roster, RosterEdit, Round, RoundTrip, SilenceTimers};
-use lockgate_core::testing::injected_bug;
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::{MasterConnection, NotesChange};
 
@@ -151,7 +150,7 @@ impl<'a> RoundMember<'a> {
                 self.roster.start_round(self.epoch, &peers, first_fence, self.shared.reclaim.min_trusted_fence())
             }
         };
-        if (starts_round || !self.roster.is_complete()) && !injected_bug("recovery-ignores-unlisted-peers") {
+        if starts_round || !self.roster.is_complete() {
             edits.extend(self.roster.add_peers(&peers));
         }
         // Whether the round is complete decides whether a new one is late, so that must not change unseen.
@@ -235,7 +234,7 @@ impl<'a> RoundMember<'a> {
     /// Resolves when every node has completed `phase`, or has been silent for the grace period.
     pub async fn wait_for_all(&mut self, phase: Phase) -> Result<(), RoundError> {
         let (mut pause, mut announced_at) = (POLL_PAUSE_MIN, self.last_trip.replied_at);
-        while self.roster.nodes_before(phase).next().is_some() && !injected_bug("recovery-waits-for-nobody") {
+        while self.roster.nodes_before(phase).next().is_some() {
             let silent = self.timers.mark_silent(
                 &self.roster,
                 &self.name,

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime, OwnerId};
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::owner_of;
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_telemetry::panic_guard::restart_on_panic;
@@ -145,9 +144,7 @@ impl ConnectionRenewals {
         shared.holds.history.record(key, &HistoryEvent { hold: fence.map(HoldId::from_fence), ..event });
         let fence = fence.map_or(0, |fence| fence.0);
         tracing::warn!(%key, owner = %owner.as_bytes().escape_ascii(), fence, reason, "a renewed lock was lost");
-        if !injected_bug("skip-lost-lock-notification") {
-            self.lost_locks.add(LostLock { key: key.lock().name.clone(), owner, reason }, self.locks.borrow().len());
-        }
+        self.lost_locks.add(LostLock { key: key.lock().name.clone(), owner, reason }, self.locks.borrow().len());
     }
 }
 

@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lockgate_core::domain::{LockKey, ReplicaRequirement, WallClock};
 use lockgate_core::locks::QueueSettings;
 use lockgate_core::locks::victim::VictimPolicy;
-use lockgate_core::testing::injected_bug;
 use lockgate_health as health;
 use lockgate_health::webhook::Webhook;
 use lockgate_store::{KeyLayout, LeaseRegistry};
@@ -137,7 +136,7 @@ impl Default for LockSettings {
             queue_position_ttl_ms: 5000,
             poll_interval_ms: 500,
             retry_base_ms: 50,
-            retry_max_ms: if injected_bug("slow-retry-after-failover") { 2000 } else { 400 },
+            retry_max_ms: 400,
             claim_timeout_ms: 1000,
             lock_keys: ReloadableRules::default(),
             user_limits: UserLimits::default(),
@@ -271,10 +270,9 @@ impl LockSettings {
     }
 
     pub(crate) fn queue_settings(&self) -> QueueSettings {
-        let max_queue = if injected_bug("ignore-max-queue") { u64::MAX } else { self.max_queue };
         QueueSettings {
             promote_after_us: self.promote_after_ms.saturating_mul(1000),
-            max_waiters: usize::try_from(max_queue).unwrap_or(usize::MAX),
+            max_waiters: usize::try_from(self.max_queue).unwrap_or(usize::MAX),
             position_reservation_ms: self.queue_position_ttl_ms,
             poll_interval_ms: self.poll_interval_ms,
             retry_base_ms: self.retry_base_ms,

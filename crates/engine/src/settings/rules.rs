@@ -15,7 +15,6 @@ use lockgate_config as config;
 use lockgate_config::Mode;
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::PriorityLevel;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::lock_scripts::LockScripts;
 use lockgate_store::companion;
 use parking_lot::RwLock;
@@ -239,7 +238,7 @@ impl LockKeyRule {
     }
 
     fn applies_to_user(&self, user: &[u8]) -> bool {
-        self.users.is_empty() || self.users.iter().any(|one| &**one == user) || injected_bug("ignore-rule-users")
+        self.users.is_empty() || self.users.iter().any(|one| &**one == user)
     }
 }
 

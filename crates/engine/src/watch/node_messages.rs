@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::Value;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::router::Router;
@@ -58,8 +57,7 @@ impl NodeMessenger {
     /// Whether this node has peers, or an undiscovered peer may have missed this node's announcement.
     pub fn needs_heartbeats(&self) -> bool {
         !self.shared.membership.is_alone()
-            || (!injected_bug("skip-reannouncement")
-                && self.is_subscribed
+            || (self.is_subscribed
                 && self.next_announcement_at <= self.last_heartbeat_at
                 && self.shared.membership.roster().must_announce_self())
     }
@@ -88,8 +86,7 @@ impl NodeMessenger {
     }
 
     pub fn publish_goodbye(&self, link: &mut NodeWatchLink) {
-        let may_be_known = self.shared.membership.roster().may_be_known_to_peers();
-        if may_be_known && !(injected_bug("skip-goodbye-without-peers") && self.shared.membership.is_alone()) {
+        if self.shared.membership.roster().may_be_known_to_peers() {
             self.publish_presence(link, "bye");
         }
     }

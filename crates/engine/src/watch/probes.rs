@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::testing::injected_bug;
 use lockgate_health::newest_slow_log_id;
 use lockgate_resp::protocol::frame::Value;
 use lockgate_store::{ErrorKind, companion, parse_replication_id};
@@ -133,9 +132,7 @@ impl ServerProbes {
     pub fn adopt_peer_fences(&self) {
         let (peers, fences) = (self.shared.membership.roster().merged_peer_status(), self.shared.store.fences());
         fences.adopt_peer_offset(peers.fence_offset_us, fences.upstream_now_us());
-        if !injected_bug("ignore-peer-fences") {
-            fences.observe_fence(peers.max_fence, fences.upstream_now_us());
-        }
+        fences.observe_fence(peers.max_fence, fences.upstream_now_us());
     }
 
     /// Checks whether Lockgate's user may run scripts.

@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use super::info::ClientInfo;
 use super::list::{ClientListEntry, client_capabilities};
 use crate::wire::parse_unsigned;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::number;
 
 const SUPPORTED_CLIENT_FILTERS: [&str; 14] = [
@@ -105,7 +104,7 @@ fn matches_filter(client: &ClientListEntry, name: &str, value: &[u8]) -> bool {
         }
         "addr" => client_info.origin.peer.as_bytes() == value,
         "laddr" => client_info.origin.local_addr.as_bytes() == value,
-        "user" => client.is_authenticated_as(value) || injected_bug("user-filter-matches-any-user"),
+        "user" => client.is_authenticated_as(value),
         "maxage" => number().is_some_and(|min_secs| client_info.connected_at.elapsed().as_secs() >= min_secs),
         "idle" => number().is_some_and(|min_secs| client_info.idle_secs() >= min_secs),
         "flags" => {

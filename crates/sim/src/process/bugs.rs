@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::World;
 use super::checker::{AcquireRequest, Key};
 use super::connection::Reply;
-use lockgate_core::testing::{injected_bug, injected_bug_name};
+use crate::injected::{injected_bug, injected_bug_name};
 use lockgate_resp::protocol::args::encode_command;
 
 /// The events of a run that trigger the bugs.

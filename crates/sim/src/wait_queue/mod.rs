@@ -25,10 +25,10 @@ use self::excuses::{HoldHistory, NodeExcuses};
 use self::upstream::{GrantRecord, Holder, Key, ModelReply, Script, Upstream};
 use crate::check_counts::CheckCounts;
 use crate::env::env_number;
+use crate::injected::injected_bug;
 use lockgate_core::domain::{CallId, MonotonicTime, OwnerId, PriorityLevel, SetNxExpiry};
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::*;
-use lockgate_core::testing::injected_bug;
 
 const OWNER_COUNT: u64 = 5;
 const START_TIME: MonotonicTime = MonotonicTime(1_000_000);

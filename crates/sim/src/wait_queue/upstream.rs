@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use crate::injected::injected_bug;
 use lockgate_core::domain::{CallId, Fence, MonotonicTime, SetNxExpiry};
 use lockgate_core::locks::rank::{QueuePosition, WaiterRank};
 use lockgate_core::locks::*;
-use lockgate_core::testing::injected_bug;
 
 /// The content of the lock key. Unlike a real key, it numbers each hold, which the invariant checks need.
 #[derive(Debug, Clone, PartialEq)]

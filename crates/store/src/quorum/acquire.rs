@@ -14,7 +14,6 @@ use lockgate_core::domain::Fence;
 use lockgate_core::grant::{AcquireAttempt, GrantCandidates, InMemoryWaiter};
 use lockgate_core::group::ANY_SHARED_GROUP;
 use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RegisteredWaiter, ValueSpec};
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{GrantKind, LockValue, NewValue};
 
 /// Maximum number of retries after concurrent attempts by several nodes have split the vote.
@@ -174,24 +173,23 @@ impl<'a> QuorumKey<'a> {
     ) -> Result<Option<AcquireScriptReply>> {
         // Refuse a value that only a minority of the masters has: reacquiring it could give one hold two different values. Also refuse a
         // value that a failed write left behind and that is about to be undone.
-        let lacks_majority = !refused.votes.has_majority_holder() && !injected_bug("repeat-minority-value");
+        let lacks_majority = !refused.votes.has_majority_holder();
         if lacks_majority || self.quorum.shared.unconfirmed_writes.values(&self.key_guard.key).contains(&holder.value) {
             return Err(refused.to_error(&self.key_guard.key));
         }
         // Rewrite the value even if it is unchanged, because its lease may have expired since the masters voted. Only the first phase of a
         // multi-key acquire skips the write.
         let is_unchanged = matches!(&repeat, LockWrite::Literal(value, _) if *value == holder.value);
-        let value =
-            if is_unchanged && (attempt.value_spec.is_provisional() || injected_bug("repeat-trusts-stale-votes")) {
-                holder.value.clone()
-            } else {
-                let replaced = self.replace_value(&holder.value, &repeat).await;
-                match (replaced.grant, replaced.votes.outcome()) {
-                    (Some(grant), _) => grant.value,
-                    (None, VoteOutcome::Refused(refusal)) => return Err(StoreError::Refused(refusal)),
-                    (None, _) => return Ok(None),
-                }
-            };
+        let value = if is_unchanged && attempt.value_spec.is_provisional() {
+            holder.value.clone()
+        } else {
+            let replaced = self.replace_value(&holder.value, &repeat).await;
+            match (replaced.grant, replaced.votes.outcome()) {
+                (Some(grant), _) => grant.value,
+                (None, VoteOutcome::Refused(refusal)) => return Err(StoreError::Refused(refusal)),
+                (None, _) => return Ok(None),
+            }
+        };
         let fence = LockValue::parse(&value).ok_or_else(unexpected_reply)?.fence;
         Ok(Some(AcquireScriptReply::Repeated(Grant { fence, value }, holder.value.clone())))
     }

@@ -16,7 +16,6 @@ use crate::companion::RESTART_RECORD_KEY;
 use crate::reply::{Reply, send};
 use crate::script::FOUND;
 use lockgate_core::domain::Db;
-use lockgate_core::testing::injected_bug;
 use lockgate_upstream::call::CallError;
 
 /// The value of a master's `lockgate:life` key, from which restarts are detected. Written by `lua/ballot.lua`, `lua/found.lua` and
@@ -99,12 +98,9 @@ impl RestartGuard {
         let seen = self.fetch_used_run_ids(masters, &targets, db).await;
         let records = read_restart_records(masters).await;
         let has_founders = records.iter().flatten().any(|record| !record.bootstrap_run_ids.is_empty());
-        let detects_restart = !has_founders && !injected_bug("empty-restart-treated-as-new-quorum");
         let founder_run_ids = match infer_bootstrap_state(&new_runs, &records) {
             QuorumBootstrapState::Unknown => return,
-            QuorumBootstrapState::Bootstrapped(_)
-                if detects_restart && have_used_masters_restarted(&seen, &new_runs) =>
-            {
+            QuorumBootstrapState::Bootstrapped(_) if !has_founders && have_used_masters_restarted(&seen, &new_runs) => {
                 Vec::new()
             }
             QuorumBootstrapState::Bootstrapped(run_ids) => run_ids,

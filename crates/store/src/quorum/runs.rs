@@ -9,7 +9,6 @@ use crate::any_caller::TypeErasedCaller;
 use crate::reply::{command_to_resp, send};
 use crate::script::source::sha1_hex;
 use lockgate_core::domain::{Db, FastMap};
-use lockgate_core::testing::injected_bug;
 use lockgate_upstream::call::{CallError, Caller, ServerRun};
 
 /// Stands in for the run ID of a server that reports none. It does not change when the server restarts.
@@ -73,7 +72,7 @@ impl UsedMasterRuns {
             return Ok(());
         }
         let reply = send(master, &[b"EVALSHA", sha1_hex(&used_run_marker_script(db, run)).as_bytes(), b"0"]).await?;
-        if reply == b":1\r\n" && !injected_bug("ignore-in-use-marker") {
+        if reply == b":1\r\n" {
             self.insert(db, index, run);
         }
         Ok(())

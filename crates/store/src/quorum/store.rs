@@ -21,7 +21,6 @@ use crate::transition::*;
 use lockgate_core::domain::LockKey;
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::HandOverTask;
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, NewValue, mode_of, owner_of};
 
 #[allow(refining_impl_trait, reason = "these futures are large, so boxing them also keeps those of `Store` small")]
@@ -241,9 +240,7 @@ impl QuorumKey<'_> {
         if votes.has_majority_in_state(HoldState::Data) {
             return Err(StoreError::NotALock(key.clone()));
         }
-        let miscounted =
-            if injected_bug("extend-succeeds-on-minority") { votes.count_in_state(HoldState::Free) } else { 0 };
-        if matched + miscounted >= votes.majority_size() {
+        if matched >= votes.majority_size() {
             let is_in_time = Lease::LockMs(lease_ms).has_time_left(started_at.elapsed(), 0);
             return if is_in_time { Ok(HolderOutcome::Applied) } else { Err(votes.to_error(key, true)) };
         }

@@ -1,7 +1,6 @@
 //! Writes a value on a majority of the masters, under a fence that is high enough, or undoes the write.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -16,7 +15,6 @@ use crate::lease::Lease;
 use lockgate_core::domain::{Fence, LockKey};
 use lockgate_core::grant::InMemoryWaiter;
 use lockgate_core::locks::Grant;
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{LockValue, NewValue, mode_of};
 
 /// How often a shared hold's fence is raised before the write counts as failed.
@@ -141,7 +139,7 @@ impl<'a> QuorumKey<'a> {
             let raise_round = VoteRequest { target_hold, new_value, requires_existing_hold: true, turn: None, ..step };
             let (raised, others) = quorum.run_vote(ALL_MASTERS, &key, raise_round).await;
             // An exclusive hold keeps rivals from raising their fences too. Shared holds can be raised to the same one at the same time.
-            let has_rivals = !value.mode.is_exclusive() && !injected_bug("shared-holds-share-a-fence");
+            let has_rivals = !value.mode.is_exclusive();
             conflict = raised.conflicting_fence(higher.fence.0).filter(|_| has_rivals);
             has_won = raised.has_majority_replaced_value() && (conflict.is_none() || late.len() < FENCE_RAISES_MAX);
             late.push((others, higher.value.clone()));
@@ -150,7 +148,7 @@ impl<'a> QuorumKey<'a> {
             }
             grant = higher;
         }
-        let elapsed = if injected_bug("lease-starts-after-majority") { Duration::ZERO } else { started_at.elapsed() };
+        let elapsed = started_at.elapsed();
         // Judge by the first vote, not by the retry with a higher fence: a lease that expires in between makes the retry fail.
         let lease_expired = has_majority(&votes) && !lease.has_time_left(elapsed, fences.upstream_now_us() / 1000);
         let is_committed = has_won && !lease_expired;

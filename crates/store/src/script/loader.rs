@@ -7,8 +7,6 @@
 //! - `-- frozen: CODE`, `-- shared: CODE` and `-- plain: CODE` are code or an `include` in that [`Form`] of a script, and dropped otherwise.
 //! - Comment lines and indentation are removed, because the server hashes the whole text of every `EVAL`.
 
-use lockgate_core::testing::injected_bug_name;
-
 macro_rules! files {
     ($($name:literal)*) => { &[$(($name, include_str!(concat!("../../../../lua/", $name)))),*] };
 }
@@ -40,8 +38,7 @@ pub fn assemble_script(file: &str) -> String {
 }
 
 pub fn assemble_form(file: &str, form: Form) -> String {
-    let [mut text, codec] =
-        [file, "lib/value.lua"].map(|file| preprocess_lua(&read_lua_file(file), injected_bug_name(), form));
+    let [mut text, codec] = [file, "lib/value.lua"].map(|file| preprocess_lua(&read_lua_file(file), None, form));
     // Inline the `Value.` calls from last to first, so that a nested call is inlined before the call that contains it.
     while let Some(start) = text.rfind(LUA_VALUE_CODEC_PREFIX) {
         let inlined = inline_lua_call(&text[start..], &codec).expect("lib/value.lua defines the function");

@@ -2,7 +2,6 @@
 //! may need a retry with `EVAL`. Commands pipelined after the script would overtake that retry, so in a pipeline `EVAL` is used at once.
 
 use super::args::ScriptArgs;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame;
 use lockgate_upstream::link::scripts::{CommandPermission, PipelinePosition, ScriptSupport};
 
@@ -61,7 +60,7 @@ impl ScriptSource {
             }
         }
         let reply = send(self.evalsha_request(args)).await?;
-        if !reply.starts_with(b"-NOSCRIPT") || injected_bug("no-retry-after-noscript") {
+        if !reply.starts_with(b"-NOSCRIPT") {
             return Ok(reply);
         }
         send(self.eval_request(args)).await

@@ -16,7 +16,6 @@ use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::rank::{self, PriorityRankParts, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RankInput, ValueSpec};
 use lockgate_core::mode::{LockMode, admissible_prefix};
-use lockgate_core::testing::injected_bug;
 use lockgate_core::value::{NewValue, write_node_and_call_id};
 use lockgate_upstream::capabilities::Capabilities;
 
@@ -214,9 +213,8 @@ impl ScriptEncoder {
     fn push_value_and_lease(&self, args: &mut ScriptArgs, attempt: &AcquireAttempt, context: ScriptContext) {
         match &attempt.value_spec {
             ValueSpec::Lock { owner, lease_ms, .. } => {
-                let lease_ms = if injected_bug("round-lease-to-seconds") { *lease_ms / 1000 * 1000 } else { *lease_ms };
                 let value = attempt.new_lock_value(&self.node, context.sent_at_us / 1000);
-                args.push(owner.as_bytes()).push_number(lease_ms).push_with(|out| value.write_after_fence(out))
+                args.push(owner.as_bytes()).push_number(*lease_ms).push_with(|out| value.write_after_fence(out))
             }
             ValueSpec::SetNx { value, lease } => args.push(value).push_with(|out| Lease::SetNx(*lease).write(out)),
         };

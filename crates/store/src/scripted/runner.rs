@@ -15,7 +15,6 @@ use crate::lease_registry::{LeaseRegistry, Receipt, Timing};
 use crate::reply::Reply;
 use crate::script::{Script, ScriptArgs, split_timed_reply};
 use crate::transition::{BatchReplies, ScriptReply};
-use lockgate_core::testing::injected_bug;
 use lockgate_upstream::call::{Admission, CallError, Caller};
 use lockgate_upstream::capabilities::{Capabilities, Capability, is_cross_slot_error};
 use lockgate_upstream::epoch::{AdmissionError, Epoch};
@@ -162,7 +161,7 @@ impl ScriptRunner {
                 is_retry = true;
                 continue;
             }
-            let mut receipt = self.leases.receipt(epoch.filter(|_| !injected_bug("ledger-records-nothing")), sent_at);
+            let mut receipt = self.leases.receipt(epoch, sent_at);
             if let Some((timing, unix_us)) = timing.zip(ran_at_us) {
                 self.leases.add_master_time(&mut receipt, timing, unix_us);
             }

@@ -18,7 +18,6 @@ use crate::links::settings::RouterContext;
 use crate::links::upstream_info::UpstreamInfo;
 use crate::links::{LinkTarget, ServerLinks};
 use lockgate_config::url::{Address, Endpoint};
-use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::panic_guard::spawn_background;
 
 pub(crate) const NO_SLOT_MAP_REASON: &str = "no cluster node reported a slot map";
@@ -183,9 +182,7 @@ impl Cluster {
     /// Returns the target node of an `ASK` redirect, and records that the node is importing a slot.
     pub(super) fn mark_importing(&self, address: &Address) -> Rc<ClusterNode> {
         let node = self.get_or_add_node(address);
-        if !injected_bug("broadcast-skips-importing-node") {
-            node.ask_redirected_at.set(Some(Instant::now()));
-        }
+        node.ask_redirected_at.set(Some(Instant::now()));
         node
     }
 

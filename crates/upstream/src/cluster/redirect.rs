@@ -2,7 +2,6 @@
 
 use super::slot::Slot;
 use lockgate_config::url::Address;
-use lockgate_core::testing::injected_bug;
 
 /// Why a node did not run a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +50,7 @@ impl Redirect {
         Redirect::parse(line, sender).filter(|redirect| match redirect {
             Redirect::Moved(to, address) => Some(*to) == slot && address != sender,
             Redirect::Ask(address) => address != sender,
-            Redirect::TryAgain => SERVER_ERRORS.contains(&line) && !injected_bug("script-tryagain-not-retried"),
+            Redirect::TryAgain => SERVER_ERRORS.contains(&line),
             Redirect::ClusterDown | Redirect::NotMaster => SERVER_ERRORS.contains(&line),
         })
     }

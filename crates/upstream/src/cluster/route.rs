@@ -8,7 +8,6 @@ use super::slot::Slot;
 use crate::links::upstream_info::UpstreamInfo;
 use crate::wire::{command_bytes, parse_number};
 use lockgate_acl::{Catalog, CommandLookup};
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::{CommandFlags, CommandTable};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::{RequestFrame, RequestLimits, RequestScanner};
@@ -100,8 +99,7 @@ pub(super) fn command_keys<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Vec<&'a 
 }
 
 fn first_key<'a>(catalog: &Catalog, argv: &[&'a [u8]]) -> Option<&'a [u8]> {
-    let name = if injected_bug("subcommand-key-not-routed") { &argv[..1] } else { argv };
-    let CommandLookup::Command(id) = catalog.find(name) else { return None };
+    let CommandLookup::Command(id) = catalog.find(argv) else { return None };
     let keys = catalog.command(id).keys(argv);
     argv.get(keys.as_slice().first()?.arg_index).copied()
 }

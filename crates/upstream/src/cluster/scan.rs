@@ -3,7 +3,6 @@
 use super::map::SlotMap;
 use super::slot::Slot;
 use crate::wire::{command_bytes, parse_number};
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame;
 
 /// How many low bits of the client's `SCAN` cursor hold the 1-based number of the master being scanned.
@@ -58,8 +57,7 @@ impl ClusterScanCursor {
     /// Builds the client's reply once every master has been scanned. If slots may have moved, its cursor starts a rescan. `map` must be
     /// fresh.
     pub(super) fn finish_or_rescan(self, reply: Vec<u8>, map: &SlotMap, is_resharding: bool) -> Vec<u8> {
-        let has_changed =
-            (is_resharding || map.fingerprint != self.map_fingerprint) && !injected_bug("scan-skips-second-pass");
+        let has_changed = is_resharding || map.fingerprint != self.map_fingerprint;
         let second_pass = ClusterScanCursor { master_number: 0, is_rescan: true, ..self };
         if has_changed { second_pass.rewrite_cursor(reply) } else { reply }
     }

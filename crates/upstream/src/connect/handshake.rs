@@ -9,7 +9,6 @@ use crate::wire::{
 };
 use lockgate_config::url::Endpoint;
 use lockgate_core::domain::Resp;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::decode;
 
 const HELLO_RESP3_COMMAND: &[u8] = b"*2\r\n$5\r\nHELLO\r\n$1\r\n3\r\n";
@@ -48,7 +47,7 @@ impl LinkHandshake<'_> {
             HandshakeMode::AuthCheck => return self.run_auth_check().await,
         }
         self.link.requires_master = masters_only;
-        if masters_only && !injected_bug("master-role-not-checked") { self.require_master_role().await } else { Ok(()) }
+        if masters_only { self.require_master_role().await } else { Ok(()) }
     }
 
     /// Reads the role from `HELLO`, which needs no permission. A server that reports no role is accepted.
@@ -88,7 +87,7 @@ impl LinkHandshake<'_> {
     async fn run_with_id_queries(&mut self) -> ConnectResult<()> {
         let key = self.key;
         let (mut has_protocol, mut has_db, mut has_info) = (key.resp == Resp::V2, key.db == 0, false);
-        if matches!(key.identity, Identity::Named(_) | Identity::Mirrored(_)) && !injected_bug("select-after-auth") {
+        if matches!(key.identity, Identity::Named(_) | Identity::Mirrored(_)) {
             // Query the IDs with Lockgate's own credentials, because the client's user may not be allowed to.
             self.query_ids(service_credentials(self.endpoint)).await?;
             has_info = self.is_id_query_done();

@@ -7,8 +7,6 @@ use std::rc::{Rc, Weak};
 
 use tokio::sync::Notify;
 
-use lockgate_core::testing::injected_bug;
-
 /// Maximum number of lost connections that a worker remembers for `CLIENT KILL`. The oldest are forgotten first.
 const LOST_LINKS_MAX: usize = 1024;
 
@@ -94,7 +92,7 @@ impl ClientKillQueue {
     pub(crate) fn prune_and_check_pending(&self) -> bool {
         let mut suspects = self.silent_links.borrow_mut();
         suspects.retain(|suspect| suspect.upgrade_if_silent().is_some());
-        (!self.lost_links.borrow().is_empty() || !suspects.is_empty()) && !injected_bug("lost-link-not-killed")
+        !self.lost_links.borrow().is_empty() || !suspects.is_empty()
     }
 
     pub(crate) fn targets(&self) -> Vec<ClientKillTarget> {

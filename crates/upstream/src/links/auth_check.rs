@@ -8,7 +8,6 @@ use tokio::sync::Notify;
 
 use super::reachability::Reachability;
 use crate::connect::{ConnectError, Identity, LinkKey};
-use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
 
 /// Whether a client without credentials may run commands.
@@ -40,7 +39,7 @@ impl AuthCheck {
 
     /// Checks whether a new client may run commands without authenticating. Clients that arrive during a check all wait for the next check.
     pub(crate) async fn check_anonymous_access(self: Rc<Self>) -> AnonymousAccess {
-        let started_before = if injected_bug("auth-check-cached-forever") { 0 } else { self.checks_started.get() };
+        let started_before = self.checks_started.get();
         while self.checks_finished.get() <= started_before {
             if self.reachability.unavailable_reason().is_some() {
                 return AnonymousAccess::Assumed(!self.reachability.auth_required());

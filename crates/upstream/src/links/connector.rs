@@ -18,7 +18,6 @@ use crate::link::{ClusterRouter, RetryPolicy};
 use crate::servers::ServerHealth;
 use crate::transport::peers::DeadPeerMonitor;
 use lockgate_config::url::{Address, Endpoint};
-use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::panic_guard::spawn_background;
 
 pub const MASTER_CHANGED_MESSAGE: &str = "another server has become the master";
@@ -90,11 +89,11 @@ impl ServerConnector {
         let was_former = self.is_former.get();
         let masters_only = *follows_master && !was_former;
         let options = ConnectOptions { connect_timeout: *connect_timeout, total_timeout: limit, masters_only };
-        let is_aborted_by_failover = !was_former && !injected_bug("failover-does-not-abort-connect");
+
         let started_at = Instant::now();
         let connected = tokio::select! {
             biased;
-            () = self.demoted(), if is_aborted_by_failover => return Err(ConnectError::Unreachable(MASTER_CHANGED_MESSAGE.into())),
+            () = self.demoted(), if !was_former => return Err(ConnectError::Unreachable(MASTER_CHANGED_MESSAGE.into())),
             connected = open_connection(&self.endpoint, key, mode, connector, options, *keepalive) => connected?,
         };
         self.server_health.record_rtt(started_at.elapsed() / ROUND_TRIPS_PER_CONNECT);

@@ -11,7 +11,6 @@ use super::connector::ServerConnector;
 use crate::connect::kill::{ClientKillQueue, KillHandle};
 use crate::connect::{ConnectError, ConnectResult, ConnectedLink, HandshakeMode, LinkKey};
 use crate::wire::{command_bytes, is_busy_error};
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Sends `CLIENT KILL` for one worker's lost or silent connections to one server.
@@ -63,7 +62,7 @@ impl LostLinkKiller {
         let paused = find_paused_client_ids(connected, silent_ids).await?;
         let kills: Vec<Vec<u8>> = targets
             .iter()
-            .filter(|(handle, _)| is_same_run(handle) || injected_bug("kill-client-id-of-other-run"))
+            .filter(|(handle, _)| is_same_run(handle))
             .filter(|(handle, _)| !paused.contains(&handle.client_id))
             .map(|(handle, _)| command_bytes(&[b"CLIENT", b"KILL", b"ID", handle.client_id.to_string().as_bytes()]))
             .collect();

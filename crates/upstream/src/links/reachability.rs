@@ -16,7 +16,6 @@ use super::settings::LinkSettings;
 use crate::connect::kill::ClientKillQueue;
 use crate::connect::{ConnectError, ConnectResult, ConnectedLink, HandshakeMode, Identity, LinkKey};
 use crate::servers::breaker::BreakerState;
-use lockgate_core::testing::injected_bug;
 use lockgate_telemetry::panic_guard::spawn_restart_on_panic;
 
 pub(crate) const RECONNECT_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -79,10 +78,7 @@ impl Reachability {
             }
             connected.kill_handle =
                 self.lost_link_killer.queue.new_handle(connected.client_id, connected.run_id.clone());
-            if key.identity == Identity::Unauthenticated
-                && !connected.needs_auth
-                && !injected_bug("unauthenticated-link-keeps-permissions")
-            {
+            if key.identity == Identity::Unauthenticated && !connected.needs_auth {
                 // The server needs no password now. Discard the link, because it would keep full access if a password were set later.
                 outcome = Err(ConnectError::Refused(NOAUTH_ERROR.into()));
             } else if let Err(why) = self.kill_lost_links(key, connected).await {

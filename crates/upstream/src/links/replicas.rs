@@ -20,7 +20,6 @@ use crate::link::Link;
 use crate::link::reply_slot::CallError;
 use crate::wire::{command_bytes, denial_line, info_field, parse_number};
 use lockgate_core::domain::{Db, FastMap, ReplicaRequirement};
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
 
@@ -142,8 +141,7 @@ impl ReplicaWaitBatcher {
         }
         let replicas_needed = replicas.required_acks(max_seen.load(Ordering::Relaxed));
         // APPEND, WAIT and the reads are pipelined in one write.
-        let (counter, skips_write) = (counter.as_bytes(), injected_bug("wait-without-write"));
-        let written = if skips_write { send(&[b"TOUCH", counter]) } else { send(&[b"APPEND", counter, b""]) };
+        let written = send(&[b"APPEND", counter.as_bytes(), b""]);
         let waited = send(&[b"WAIT", replicas_needed.to_string().as_bytes(), REPLICA_WAIT_TIMEOUT_MS.as_bytes()]);
         let reads: Vec<_> =
             batch.iter().map(|wait| (send(&[b"GET", &wait.key]), send(&[b"PTTL", &wait.key]))).collect();

@@ -7,8 +7,6 @@ use std::cell::Cell;
 use std::pin::pin;
 use std::task::Context;
 
-use lockgate_core::testing::injected_bug;
-
 /// Bytes that a connection's task handles before it yields: one full buffer, or a fraction of a millisecond of work.
 const TASK_BUDGET_BYTES: usize = 64 << 10;
 /// The extra budget charged for a serial command (one that runs alone, after all earlier replies). Such a command costs more than its size.
@@ -46,7 +44,7 @@ impl ByteBudget {
 
     /// If the budget is exhausted, reschedules the task behind all others and returns `true`. The caller must then return `Pending`.
     pub fn yield_if_exhausted(&self, cx: &mut Context<'_>) -> bool {
-        let is_exhausted = self.remaining_bytes.get() == 0 && !injected_bug("task-never-yields");
+        let is_exhausted = self.remaining_bytes.get() == 0;
         if is_exhausted {
             yield_to_other_tasks(cx);
         }

@@ -6,7 +6,6 @@ use crate::domain::{CallId, Fence, MonotonicTime};
 use crate::locks::event::{AcquireRequest, AcquireResult, CandidateWaiter};
 use crate::locks::rank::{QueuePosition, WaiterRank};
 use crate::locks::settings::QueueSettings;
-use crate::testing::injected_bug;
 
 /// The state of one lock call in a wait queue. It is kept after the client is answered, while scripts in flight may still refer to it.
 #[derive(Debug)]
@@ -99,7 +98,7 @@ impl CallArrival {
     pub fn record_release(&mut self, at_us: u64) -> bool {
         *self = match *self {
             CallArrival::At(arrived_us) => {
-                return arrived_us <= at_us || injected_bug("remote-release-ends-later-call");
+                return arrived_us <= at_us;
             }
             CallArrival::Unknown => CallArrival::RacesRelease(at_us),
             CallArrival::RacesRelease(earlier_us) => CallArrival::RacesRelease(earlier_us.max(at_us)),
@@ -134,9 +133,7 @@ impl UnreportedGrant {
     /// Whether `before`, the value that this call's reacquisition overwrote, is a grant that no client received. Comparing only fences
     /// would be wrong, because the owner may have learned the fence by reacquiring through another node.
     pub fn matches_value(&self, before: &Arc<[u8]>) -> bool {
-        self.inherited_value
-            .as_ref()
-            .is_some_and(|value| value == before || injected_bug("undo-grant-reported-elsewhere"))
+        self.inherited_value.as_ref().is_some_and(|value| value == before)
             || self.replaced_value.as_ref() == Some(before)
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use crate::domain::MonotonicTime;
-use crate::testing::injected_bug;
 
 /// The last known state of a lock key. Replies can arrive out of order, so each script notes a counter from here when it is sent. If the
 /// counter has changed by the time of the reply, the reply may be out of date.
@@ -73,7 +72,7 @@ impl ObservedKeyState {
     pub fn next_check_at(&self, poll_interval_ms: u64) -> Option<MonotonicTime> {
         // Redis expires a key only after the last millisecond of its TTL has passed.
         let expired_at = self.expires_at.map(|expires_at| expires_at.plus_ms(1));
-        let is_polled = poll_interval_ms > 0 && (!self.is_watched || injected_bug("poll-watched-key"));
+        let is_polled = poll_interval_ms > 0 && !self.is_watched;
         expired_at.into_iter().chain(is_polled.then(|| self.checked_at.plus_ms(poll_interval_ms))).min()
     }
 }

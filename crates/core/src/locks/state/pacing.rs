@@ -2,7 +2,6 @@
 
 use crate::domain::MonotonicTime;
 use crate::locks::settings::QueueSettings;
-use crate::testing::injected_bug;
 
 /// How many consecutive reads of the key may change nothing before the backoff starts.
 const MAX_CHECKS_WITHOUT_PROGRESS: u32 = 3;
@@ -59,8 +58,7 @@ impl KeyCheckBackoff {
     }
 
     pub fn on_check_without_progress(&mut self, settings: &QueueSettings, now: MonotonicTime) {
-        let tolerated = if injected_bug("no-check-backoff") { u32::MAX } else { MAX_CHECKS_WITHOUT_PROGRESS };
-        self.no_progress_backoff.record_bad_outcome(tolerated, settings, now.0, now);
+        self.no_progress_backoff.record_bad_outcome(MAX_CHECKS_WITHOUT_PROGRESS, settings, now.0, now);
     }
 
     /// Resets the no-progress backoff, because a change gives a new reason to check the key.

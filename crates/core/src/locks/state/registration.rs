@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use super::CallTable;
 use crate::domain::{CallId, MonotonicTime};
 use crate::locks::event::{CandidateWaiter, GrantInput, RegisteredWaiter};
-use crate::testing::injected_bug;
 
 /// What this node knows about its entry in the upstream queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,10 +48,10 @@ impl UpstreamQueueEntry {
         calls: &CallTable,
     ) {
         let rank_epoch = registered.and_then(|id| calls.get(id)).map_or(0, |call| call.promotion_epoch);
-        if sent_epoch < rank_epoch && !injected_bug("trust-reply-from-before-promotion") {
+        if sent_epoch < rank_epoch {
             self.state = QueueEntryState::Unknown;
         } else if self.state != QueueEntryState::Known(registered) {
-            let is_trusted = sent_epoch == self.epoch || injected_bug("trust-reordered-replies");
+            let is_trusted = sent_epoch == self.epoch;
             self.state = if is_trusted { QueueEntryState::Known(registered) } else { QueueEntryState::Unknown };
         }
         self.epoch += 1;
@@ -102,9 +101,6 @@ impl UpstreamQueueEntry {
 
     /// Whether this node's upstream queue entry must be rewritten to name the waiter `best`.
     pub fn is_stale(&self, best: RegisteredWaiter) -> bool {
-        if best.is_none() && injected_bug("keep-orphaned-registration") {
-            return false;
-        }
         !self.is_awaiting_attempt && self.state != QueueEntryState::Known(best)
     }
 

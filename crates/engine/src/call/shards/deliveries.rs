@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use lockgate_core::domain::CallId;
 use lockgate_core::locks::{AcquireResult, AttemptOutcome, Event};
-use lockgate_core::testing::injected_bug;
 
 /// The grants on one key that are on their way to their clients, at most one per call.
 #[derive(Debug, Default)]
@@ -42,9 +41,8 @@ impl GrantDeliveries {
         else {
             return Some(event);
         };
-        let Some(open) = self.0.iter_mut().find(|open| {
-            open.value == *before && open.deferred_reacquisition.is_none() && !injected_bug("skip-repeat-deferral")
-        }) else {
+        let Some(open) = self.0.iter_mut().find(|open| open.value == *before && open.deferred_reacquisition.is_none())
+        else {
             return Some(event);
         };
         open.deferred_reacquisition = Some(Box::new(event));

@@ -15,7 +15,6 @@ use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{
     AcquireRequest, AcquireResult, AttemptOutcome, Event, FastPathCall, Grant, QueueSettings, RankInput, WaitQueue,
 };
-use lockgate_core::testing::injected_bug;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -523,7 +522,7 @@ impl WaitQueues {
     }
 
     fn remove_if_idle(shard: &mut WaitQueueShard, key: &LockKey) {
-        if shard.entries.get(key).is_some_and(QueueEntry::is_idle) && !injected_bug("leak-idle-queues") {
+        if shard.entries.get(key).is_some_and(QueueEntry::is_idle) {
             shard.entries.remove(key);
         }
     }

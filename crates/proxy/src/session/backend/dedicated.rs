@@ -16,7 +16,6 @@ use crate::session::{Client, Disconnected, SessionAuth};
 use crate::wire::{DISCARD_COMMAND, EXEC_COMMAND, MULTI_COMMAND, error_reply, split_args};
 use lockgate_acl::{AuthorizedFrame, PartialCommandPermit, Refusal};
 use lockgate_core::domain::Db;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, SubscriptionKind};
 use lockgate_resp::protocol::args::args;
 use lockgate_telemetry::events::SubscriptionGuard;
@@ -93,7 +92,6 @@ impl DedicatedBackend {
         let links = client.worker.links();
         match self.state.required_cleanup() {
             LinkCleanup::NotNeeded => links.dedicated.put_back(self.link),
-            LinkCleanup::Reset if injected_bug("reuse-link-without-reset") => links.dedicated.put_back(self.link),
             LinkCleanup::Reset => links.dedicated.reset_and_put_back(self.link),
             LinkCleanup::Close => {}
         }

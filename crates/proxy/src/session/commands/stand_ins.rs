@@ -13,7 +13,6 @@ use crate::session::backend::{
 };
 use crate::session::client::Client;
 use crate::wire::{as_byte_slices, command_handling, encoded, error_reply, split_args};
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::client::{ClientSubcommand, truncate_client_name};
 use lockgate_resp::commands::{
     ConnectionEffect, Handling, IntrospectionPlan, LocalCommand, client_subcommand_effect, plan_introspection,
@@ -139,9 +138,7 @@ fn substitute_client_command(
     args: &[&[u8]],
 ) -> Result<SubstituteCommand, Vec<u8>> {
     let Some(subcommand) = args.get(1) else { return Ok((command.to_vec(), CommandEffect::Plain)) };
-    if let Some(call) = ClientSubcommand::parse(args)
-        && !(injected_bug("forward-queued-client-id") && call == ClientSubcommand::Id)
-    {
+    if let Some(call) = ClientSubcommand::parse(args) {
         // Truncate client names: they are stored here until `EXEC` and never sent upstream, so nothing else limits their size.
         let is_naming = matches!(call, ClientSubcommand::SetName(_) | ClientSubcommand::SetInfo(..));
         let to_stored_arg = |arg: &&[u8]| Box::from(if is_naming { truncate_client_name(arg) } else { arg });

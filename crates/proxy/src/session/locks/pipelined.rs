@@ -21,7 +21,6 @@ use super::set_nx_holds::SetNxHold;
 use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
 use lockgate_core::domain::KeyHashSet;
-use lockgate_core::testing::injected_bug;
 use lockgate_engine::{KeepaliveLocks, LockAnswer, RequestContext, SentRequest, SubmittedCall};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::scripts::PipelinePosition;
@@ -92,8 +91,7 @@ impl PipelinedLockCalls {
     #[inline]
     pub fn check_capacity(&self, key_hash: u64) -> bool {
         let keys = self.key_hashes.borrow();
-        let has_room = keys.len() < PIPELINED_CALLS_MAX
-            && (!keys.contains(&key_hash) || injected_bug("pipeline-calls-on-same-key"));
+        let has_room = keys.len() < PIPELINED_CALLS_MAX && !keys.contains(&key_hash);
         if !has_room {
             self.needs_wake.set(true);
         }

@@ -8,7 +8,6 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::session::client::ReplySlot;
-use lockgate_core::testing::injected_bug;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::link::scripts::PipelinePosition;
 
@@ -27,7 +26,7 @@ struct ScriptInFlight {
 
 impl ScriptInFlight {
     fn is_independent_of(&self, next: CallSlot) -> bool {
-        self.slot.zip(next).is_some_and(|(own, next)| own != next || injected_bug("overtake-call-in-same-slot"))
+        self.slot.zip(next).is_some_and(|(own, next)| own != next)
     }
 }
 
@@ -43,7 +42,6 @@ impl ScriptOrder {
     pub fn on_call(&mut self, reply: ReplySlot, position: &Rc<PipelinePosition>, slot: CallSlot) {
         self.calls_expecting_dependent = self.calls_expecting_dependent.saturating_sub(1);
         match self.scripts.back_mut() {
-            _ if injected_bug("overtake-unsent-lock-call") => {}
             Some(newest) if Rc::ptr_eq(&newest.position, position) => newest.last_reply = reply,
             _ => self.scripts.push_back(ScriptInFlight { last_reply: reply, position: position.clone(), slot }),
         }

@@ -13,7 +13,6 @@ use crate::session::auth::check_auth_required;
 use crate::session::{Connection, Disconnected, SerialError, SerialResult};
 use crate::wire::{build_frame, encoded};
 use lockgate_core::domain::LockKey;
-use lockgate_core::testing::injected_bug;
 use lockgate_engine::{LockAnswer, Request, RuleCounts, StopWaiting};
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_resp::protocol::frame;
@@ -136,10 +135,6 @@ impl LockClient {
     }
 
     fn prepare_set_nx_wait(&mut self, conn: &Connection, found: &SetNxMatch<'_>) -> SetNxWait {
-        if injected_bug("waiting-set-nx-blocks-shared-link") {
-            let (links, blpop) = (conn.worker().links(), encoded(&[b"BLPOP", b"lockgate:wait", b"60"]));
-            drop(links.caller(&links.pool(conn.key().clone())).call(blpop));
-        }
         SetNxWait {
             output: conn.client.output.clone(),
             identity: conn.key().identity.clone(),

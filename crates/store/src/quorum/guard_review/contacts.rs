@@ -12,7 +12,6 @@ use tokio::time::Instant;
 
 use crate::quorum::fan_out::MAX_MASTERS;
 use lockgate_core::domain::{Db, FastMap};
-use lockgate_core::testing::injected_bug;
 
 /// How long marks are written after a master has come back. It covers the time until that master's guard is first reviewed.
 const RECENT_RESTART: Duration = Duration::from_secs(10);
@@ -69,7 +68,7 @@ impl Contacts {
             return run.lost_at.take_if(|lost_at| *lost_at <= sent_at).is_some();
         }
         let mut previous = std::mem::replace(run, Run { id: id.as_deref().map(Arc::from), ..Run::default() });
-        let is_kept = |mark: &Mark| stored >= Some(mark.number) || injected_bug("stale-master-vouches");
+        let is_kept = |mark: &Mark| stored >= Some(mark.number);
         previous.mark = previous.mark.filter(is_kept);
         *restart = previous.id.is_some().then_some(Restart { seen_at: sent_at, previous });
         true

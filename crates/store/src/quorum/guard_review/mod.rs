@@ -28,7 +28,6 @@ use crate::reply::Reply;
 use contacts::{Contacts, Mark};
 use leases::{LeaseScan, ReviewError, end_after, refusal, request};
 use lockgate_core::domain::Db;
-use lockgate_core::testing::injected_bug;
 use lockgate_upstream::call::Caller;
 use record::{GuardRecord, bind};
 
@@ -209,7 +208,7 @@ impl GuardReview {
             return Ok(());
         }
         for witness in (0..records.len()).filter(|witness| *witness != index) {
-            if lease_ends[witness].is_none() && !injected_bug("guard-ignores-witness-leases") {
+            if lease_ends[witness].is_none() {
                 let (master, lock_keys) = (&records[witness].master, upstream.lock_keys);
                 let scan = LeaseScan { master, has_data: witness == 0, lock_keys };
                 lease_ends[witness] = Some(scan.latest_end().await.map_err(|why| (witness, why))?);
@@ -230,9 +229,6 @@ impl GuardReview {
         let (contacts, guarded) = (self.contacts.lock(), (index, &records[index].run.id));
         let mut witnesses = records.iter().enumerate().filter(|(witness, _)| *witness != index);
         witnesses.try_fold(Instant::now(), |latest, (witness, record)| {
-            if injected_bug("guard-ignores-witness-guards") {
-                return Some(latest);
-            }
             let earlier = contacts.guard_end_before_restart((witness, &record.run.id), guarded, (db, &record.founders));
             let end = record.guard_end?;
             Some(latest.max(earlier.map_or(end, |earlier| earlier.min(end))))

@@ -20,7 +20,6 @@ use crate::link::{ReplySink, RetryPolicy};
 use crate::links::DedicatedLinkError;
 use crate::links::dedicated::DedicatedUse;
 use lockgate_core::domain::Resp;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::{ConnectionEffect, SubscriptionKind};
 use lockgate_resp::protocol::frame::{self, Value, decode};
 use lockgate_resp::protocol::handshake::is_wrong_password;
@@ -284,10 +283,7 @@ impl Subscriptions {
         let was_in_use = !subscription.is_closed.replace(true);
         self.links.borrow_mut().retain(|other| !Rc::ptr_eq(other, subscription));
         subscription.state_changed.notify_one();
-        if !was_in_use
-            || subscription.kind == PubSubLink::Keyspace
-            || (injected_bug("subscriber-outlives-its-node") && subscription.kind != PubSubLink::Shard)
-        {
+        if !was_in_use || subscription.kind == PubSubLink::Keyspace {
             return;
         }
         if subscription.kind != PubSubLink::Shard {
@@ -395,9 +391,7 @@ impl Subscriptions {
             self.cluster.state.mark_map_stale();
             let guard = self.update_mutex.lock().await;
             let is_wanted = self.channels_of(SubscriptionKind::Shard).contains(&channel);
-            if !is_wanted
-                || injected_bug("shard-channel-not-resubscribed")
-                || self.subscribe(SubscriptionKind::Shard, std::slice::from_ref(&channel), true).await.is_ok()
+            if !is_wanted || self.subscribe(SubscriptionKind::Shard, std::slice::from_ref(&channel), true).await.is_ok()
             {
                 // Close unused links: the client may have unsubscribed or disconnected during the resubscription.
                 let is_unused = self.channels_of(SubscriptionKind::Shard).is_empty();

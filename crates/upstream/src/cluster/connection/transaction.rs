@@ -18,7 +18,6 @@ use crate::link::dedicated::DedicatedLink;
 use crate::links::dedicated::DedicatedUse;
 use crate::wire::{ASKING_COMMAND, command_bytes};
 use lockgate_core::domain::Resp;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, Handling, resolve_handling};
 use lockgate_resp::protocol::args::args;
 
@@ -160,7 +159,7 @@ impl TransactionRunner<'_> {
             };
             let error = node_link.stream_next_reply(&mut forward).await?;
             let redirect = error.as_ref().and_then(|line| Redirect::parse(line, &node.address));
-            if redirect.is_some() && !injected_bug("transaction-redirect-reaches-client") {
+            if redirect.is_some() {
                 return Ok(redirect);
             }
             match (&error, &command.rejection_error) {

@@ -15,7 +15,6 @@ use crate::cluster::slot::Slot;
 use crate::link::{ReplyLoss, RetryPolicy};
 use crate::wire::ASKING_COMMAND;
 use lockgate_config::url::Address;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::args::{args, peek_command};
 
 impl ClusterStream {
@@ -70,11 +69,7 @@ impl ClusterStream {
             Route::LocalReply(reply) => Some(ReplyState::Complete(reply.to_vec())),
             Route::Split(parts, merge) => Some(ReplyState::for_slot_requests(parts, merge)),
             Route::AllMasters(merge) => {
-                let mut shards = self.cluster.one_slot_per_master();
-                if injected_bug("broadcast-sent-twice") {
-                    shards = shards.repeat(2);
-                }
-                let masters = shards.into_iter().map(Destination::Slot);
+                let masters = self.cluster.one_slot_per_master().into_iter().map(Destination::Slot);
                 let importers = self.cluster.importing_nodes().into_iter().map(Destination::Node);
                 let parts: Vec<_> = masters.chain(importers).map(|to| (to, request.to_vec())).collect();
                 (!parts.is_empty()).then(|| ReplyState::for_subrequests(parts, merge))
@@ -112,12 +107,6 @@ impl ClusterStream {
         ask_target: Option<&Address>,
     ) {
         let Some((to, _)) = state.queue.pending_request(part_id) else { return };
-        if injected_bug("redirect-resends-next-command")
-            && ask_target.is_some()
-            && state.queue.set_reply_state(part_id.command_seq + 1, ReplyState::Pending).is_some()
-        {
-            self.send_command(state, part_id.command_seq + 1);
-        }
         let node = match (ask_target, &to) {
             (Some(address), _) => Some(self.cluster.mark_importing(address)),
             (None, Destination::Node(address)) => Some(self.cluster.get_or_add_node(address)),

@@ -8,7 +8,6 @@ use tokio::time::Instant;
 use super::queue::{ReplyQueue, SubrequestId};
 use lockgate_config::url::Address;
 use lockgate_core::domain::FastMap;
-use lockgate_core::testing::injected_bug;
 
 /// A request's retry timeout restarts if two failures are this far apart, because the request was blocking on its node in between.
 const RETRY_WINDOW_RESET_AFTER: Duration = Duration::from_secs(1);
@@ -72,7 +71,7 @@ impl RetrySchedule {
     /// Whether a request has waited so long for a migration that it should be split into single keys.
     pub(super) fn should_split_per_key(&self, part_id: SubrequestId) -> bool {
         let Some((first, last)) = self.failure_times.get(&part_id) else { return false };
-        *last - *first > MIGRATION_WAIT_MAX || injected_bug("split-on-first-tryagain")
+        *last - *first > MIGRATION_WAIT_MAX
     }
 
     pub(super) fn next_backoff(&mut self) -> Duration {

@@ -9,7 +9,6 @@ use super::queue::RETAINED_QUEUE_CAPACITY;
 use super::{ClusterStream, StreamState};
 use crate::cluster::nodes::ClusterNode;
 use crate::link::{PushListener, ReplyLoss, ReplySink};
-use lockgate_core::testing::injected_bug;
 
 impl ClusterStream {
     /// Makes this stream use its own upstream connections. Each connection first sends `preamble`; push messages go to `listener`.
@@ -134,8 +133,7 @@ impl PushListener for PushOrderingListener {
         if let Some(stream) = self.stream.upgrade() {
             let state = &mut *stream.state.borrow_mut();
             stream.deliver_and_retry(state);
-            let last_arrived =
-                state.queue.last_buffered_seq().filter(|_| !injected_bug("invalidation-overtakes-reply"));
+            let last_arrived = state.queue.last_buffered_seq();
             if let Some(after_command) = last_arrived {
                 state.invalidations.add(after_command, push.clone());
             }

@@ -6,7 +6,6 @@
 use super::effects::{CommandEffect, SessionChange};
 use crate::session::auth::{HelloOption, is_wrong_password};
 use crate::wire::bulk_text;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::client::truncate_client_name;
 use lockgate_upstream::connect::{Credentials, Identity};
 
@@ -39,9 +38,7 @@ impl SessionChanges {
             self.unverified_hello.retain(|option| option.credentials().is_none());
             self.is_user_unknown = false;
         }
-        if !injected_bug("drop-session-changes") {
-            self.accepted.push(change);
-        }
+        self.accepted.push(change);
     }
 
     /// Records an `AUTH` or `HELLO` that ran and failed with an error that starts with `first_word`.

@@ -10,7 +10,6 @@ use super::pending::{ExpectedReply, PendingReplies};
 use super::transaction::{ExecReplyProgress, TransactionQueue};
 use crate::wire::{OK_REPLY, is_error};
 use lockgate_core::domain::Resp;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::protocol::reply::ReplySummary;
 
 impl ConnectionState {
@@ -301,12 +300,6 @@ impl ConnectionState {
 
     fn on_error_reply(&mut self, expected: ExpectedReply, first_word: &[u8]) -> FrameEndAction {
         match expected {
-            ExpectedReply::Multi if injected_bug("apply-rejected-multi") => self.is_multi = true,
-            ExpectedReply::WithEffect(entry @ CommandEffect::StateChange(StateChange::Tracking { .. }))
-                if injected_bug("apply-rejected-client-tracking") =>
-            {
-                return self.on_command_accepted(entry);
-            }
             ExpectedReply::Exec if first_word.starts_with(b"EXECABORT") => self.end_transaction(),
             ExpectedReply::WithEffect(CommandEffect::Denied(text)) if self.modes.replies_enabled() => {
                 return FrameEndAction::Send(text);
@@ -334,9 +327,7 @@ impl ConnectionState {
     fn on_command_accepted(&mut self, entry: CommandEffect) -> FrameEndAction {
         let (change, action) = match entry {
             CommandEffect::Merge(merge) => return FrameEndAction::Merge(merge),
-            CommandEffect::Hello { change, .. } if injected_bug("skip-hello-reply-rewrite") => {
-                (change, FrameEndAction::Nothing)
-            }
+
             CommandEffect::Hello { change, .. } => (change, FrameEndAction::RewriteHello),
             CommandEffect::StateChange(change @ StateChange::ReplyMode(ReplyMode::On)) if !self.modes.is_muted => {
                 (change, FrameEndAction::Send(OK_REPLY.into()))

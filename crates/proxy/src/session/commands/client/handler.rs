@@ -13,7 +13,6 @@ use crate::wire::{
     OK_REPLY, as_byte_slices, build_frame, bulk_text, encoded, error_reply, integer_reply, replace_reply_integer,
 };
 use crate::worker::spawn_with_result;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::client::{ClientSubcommand, truncate_client_name};
 use lockgate_resp::protocol::{frame, unavailable};
 use lockgate_upstream::call::Caller;
@@ -24,10 +23,7 @@ const CLIENT_PAUSE_MAX_MS: u64 = i64::MAX as u64 - (1 << 44);
 
 /// Executes a `CLIENT` subcommand if the upstream accepted its permission probe. Otherwise returns the upstream's reply.
 pub async fn execute_subcommand(conn: &Connection, call: ClientSubcommand<'_>, upstream_reply: Vec<u8>) -> LocalReply {
-    let is_accepted = call.is_allowed_by_reply(&upstream_reply)
-        || (injected_bug("apply-rejected-client-pause") && matches!(call, ClientSubcommand::Pause { .. }))
-        || (injected_bug("apply-rejected-client-kill") && matches!(call, ClientSubcommand::Kill(_)));
-    if !is_accepted {
+    if !call.is_allowed_by_reply(&upstream_reply) {
         return upstream_reply.into();
     }
     let (info, pause, resp) = (conn.info(), &conn.worker().shared.client_pause, conn.key().resp);

@@ -13,7 +13,6 @@ use crate::session::auth::{forward_on_separate_link, forward_stateless};
 use crate::session::backend::ReplyMode;
 use crate::session::{Connection, DedicatedBackend, SerialError, SerialResult};
 use crate::wire::error_text;
-use lockgate_core::testing::injected_bug;
 use lockgate_resp::commands::client::ClientSubcommand;
 use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, client_subcommand_effect};
 
@@ -57,7 +56,6 @@ async fn send_permission_probe(conn: &mut Connection, request: Vec<u8>) -> Seria
 async fn set_reply_mode(conn: &mut Connection, command: &[u8], args: &[&[u8]]) -> SerialResult {
     let mode = match args {
         [_, _, mode] => parse_reply_mode(mode),
-        [_, _, mode, ..] if injected_bug("accept-extra-client-reply-args") => parse_reply_mode(mode),
         _ => None,
     };
     let Some(mode) = mode else { return forward_on_separate_link(conn, command).await };

@@ -2,14 +2,12 @@
 
 use std::sync::LazyLock;
 
-/// Whether the environment variable `INJECTED_BUG` names this bug. Always false without the `testing` feature.
-#[inline(always)]
+/// Whether the environment variable `INJECTED_BUG` names this bug.
 pub fn injected_bug(name: &str) -> bool {
     injected_bug_name() == Some(name)
 }
 
-#[inline(always)]
 pub fn injected_bug_name() -> Option<&'static str> {
     static ACTIVE: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("INJECTED_BUG").ok());
-    if cfg!(feature = "testing") { ACTIVE.as_deref() } else { None }
+    ACTIVE.as_deref()
 }
