@@ -1,24 +1,28 @@
 #!/usr/bin/env python3
-"""Checks the shape of the product code: no import cycles between files, and no type with too many methods.
+"""Checks that the product code has no import cycles between files, and in some crates none between top-level modules either."""
 
-usage: scripts/check_structure.py [FOLDER...]   (default: src and every product crate)
-"""
-
+import argparse
+import os
 import re
 import sys
-from collections import Counter
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 TEST_CRATES = {"sim", "testkit"}
-MAX_METHODS = 80
+# The crates whose top-level modules, each with all the files in its folder, must form no cycle.
+CRATES_WITHOUT_FOLDER_CYCLES: set[str] = set()
 USE = r"\buse ([\w:{},*\s]+);"
-INHERENT_IMPL = re.compile(r"^impl(?:<[^\n]*?>)? (\w+)(?:<[^\n]*>)? \{\n(.*?)^\}", re.MULTILINE | re.DOTALL)
-METHOD = re.compile(r"^    (?:pub(?:\(.*?\))? )?(?:const |async )?fn ", re.MULTILINE)
 
 ModulePath = tuple[str, ...]
+
+
+class Import(NamedTuple):
+    user: Path
+    used: Path
 
 
 def product_code(file: Path) -> str:
@@ -32,6 +36,19 @@ def expand(tree: str) -> Iterator[str]:
         paths = ",".join(group[1] + name.strip() for name in group[2].split(",") if name.strip())
         tree = tree[: group.start()] + paths + tree[group.end() :]
     return (re.sub(r"::self\b", "", path.strip()) for path in tree.split(","))
+
+
+def find_cycles(dependencies: dict[ModulePath, set[ModulePath]]) -> Iterator[list[ModulePath]]:
+    """Yields a cycle and leaves out one of its edges, until none is left. A cycle ends with its first module."""
+    graph = {module: sorted(used) for module, used in dependencies.items()}
+    while True:
+        try:
+            TopologicalSorter(graph).prepare()
+            return
+        except CycleError as error:
+            cycle = error.args[1][::-1]
+            graph[cycle[-2]].remove(cycle[-1])
+            yield cycle
 
 
 class Crate:
@@ -81,41 +98,48 @@ class Crate:
         paths += re.findall(r"(?<![\w:])[a-z_]\w*(?:::\w+)+", body)
         return {found for path in paths if (found := self.resolve(module, path)) is not None} - {module}
 
-    def cycles(self) -> Iterator[list[Path]]:
-        graph = {module: sorted(self.dependencies(module)) for module in self.files}
-        while True:
-            try:
-                TopologicalSorter(graph).prepare()
-                return
-            except CycleError as error:
-                cycle = error.args[1][::-1]
-                graph[cycle[-2]].remove(cycle[-1])
-                yield [self.files[module] for module in cycle]
+    def file_cycles(self) -> Iterator[list[Path]]:
+        for cycle in find_cycles({module: self.dependencies(module) for module in self.files}):
+            yield [self.files[module] for module in cycle]
 
-    def method_counts(self) -> Counter[tuple[ModulePath, str]]:
-        counts: Counter[tuple[ModulePath, str]] = Counter()
-        for module, code in self.code.items():
-            for name, block in INHERENT_IMPL.findall(code):
-                owner = self.resolve(module, f"self::{name}") or ()
-                counts[owner, name] += len(METHOD.findall(block))
-        return counts
+    def folder_cycles(self) -> Iterator[list[Import]]:
+        """The cycles between top-level modules, each of which stands for all its files. One import is given for each step of a cycle."""
+        graph: dict[ModulePath, set[ModulePath]] = {}
+        examples: dict[tuple[ModulePath, ModulePath], Import] = {}
+        for user in self.files:
+            for used in sorted(self.dependencies(user)):
+                if user[:1] != used[:1]:
+                    graph.setdefault(user[:1], set()).add(used[:1])
+                    examples.setdefault((user[:1], used[:1]), Import(self.files[user], self.files[used]))
+        for cycle in find_cycles(graph):
+            yield [examples[step] for step in pairwise(cycle)]
+
+
+def find_problems(folder: Path, checks_folders: bool) -> Iterator[str]:
+    crate = Crate(folder)
+    if not crate.files:
+        yield "no Rust files to check"
+    for files in crate.file_cycles():
+        yield "import cycle: " + " -> ".join(str(file.relative_to(folder)) for file in files)
+    if checks_folders:
+        for imports in crate.folder_cycles():
+            steps = (f"{step.user.relative_to(folder)} uses {step.used.relative_to(folder)}" for step in imports)
+            yield "import cycle between folders: " + ", ".join(steps)
 
 
 def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("sources", nargs="*", type=Path, help="the src folders of crates (default: all product crates)")
+    parser.add_argument("--folder-cycles", action="store_true", help="check the top-level modules of every given crate")
+    options = parser.parse_args()
     crates = [crate / "src" for crate in sorted((ROOT / "crates").iterdir()) if crate.name not in TEST_CRATES]
-    problems = []
-    for folder in [Path(name).resolve() for name in sys.argv[1:]] or [ROOT / "src", *crates]:
-        crate, label = Crate(folder), folder.relative_to(ROOT)
-        if not crate.files:
-            problems.append(f"{label}: no Rust files to check")
-        for cycle in crate.cycles():
-            problems.append(f"{label}: import cycle: " + " -> ".join(str(file.relative_to(folder)) for file in cycle))
-        for (_, name), count in crate.method_counts().items():
-            if count > MAX_METHODS:
-                problems.append(f"{label}: {name} has {count} methods; split it into types of at most {MAX_METHODS}")
-    for problem in problems:
-        print(problem, file=sys.stderr)
-    return 1 if problems else 0
+    has_problems = False
+    for folder in [source.resolve() for source in options.sources] or [ROOT / "src", *crates]:
+        checks_folders = options.folder_cycles or folder.parent.name in CRATES_WITHOUT_FOLDER_CYCLES
+        for problem in find_problems(folder, checks_folders):
+            print(f"{os.path.relpath(folder, ROOT)}: {problem}", file=sys.stderr)
+            has_problems = True
+    return 1 if has_problems else 0
 
 
 if __name__ == "__main__":

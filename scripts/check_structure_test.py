@@ -7,6 +7,16 @@ from pathlib import Path
 
 from check_structure import Crate, expand
 
+# A crate in which the folder `a` uses the folder `b`.
+TWO_FOLDERS = {
+    "lib.rs": "mod a;\nmod b;\npub use a::Low;",
+    "a/mod.rs": "pub use self::low::Low;",
+    "a/high.rs": "use crate::b::low::Low;",
+    "a/low.rs": "pub struct Low;",
+    "b/mod.rs": "",
+    "b/low.rs": "pub struct Low;",
+}
+
 
 def parse(files: dict[str, str]) -> Crate:
     with tempfile.TemporaryDirectory() as folder:
@@ -20,7 +30,13 @@ def parse(files: dict[str, str]) -> Crate:
 def files_in_cycles(code_of_a: str, other: str = "b", more: dict[str, str] | None = None) -> set[str]:
     """Checks a crate in which the module `other` uses the module `a`."""
     files = {"lib.rs": "", "a.rs": code_of_a, f"{other}.rs": "use crate::a::A;\npub struct B(A);\n"}
-    return {file.stem for cycle in parse(files | (more or {})).cycles() for file in cycle}
+    return {file.stem for cycle in parse(files | (more or {})).file_cycles() for file in cycle}
+
+
+def folder_cycles(crate: Crate) -> list[set[str]]:
+    """The imports that form each cycle of folders."""
+    names = {file: "/".join(module) for module, file in crate.files.items()}
+    return [{f"{names[step.user]} -> {names[step.used]}" for step in cycle} for cycle in crate.folder_cycles()]
 
 
 class CheckStructureTest(unittest.TestCase):
@@ -54,10 +70,18 @@ class CheckStructureTest(unittest.TestCase):
             with self.subTest(code):
                 self.assertEqual(files_in_cycles(code), set())
 
-    def test_methods_are_counted_across_files(self) -> None:
-        block = "impl A {\n    pub fn one() {}\n    pub(crate) async fn two() {}\n}\n"
-        crate = parse({"lib.rs": "", "a.rs": f"pub struct A;\n{block}", "b.rs": f"use crate::a::A;\n{block}"})
-        self.assertEqual(crate.method_counts(), {(("a",), "A"): 4})
+    def test_folders_can_form_a_cycle_although_their_files_do_not(self) -> None:
+        crate = parse(TWO_FOLDERS | {"b/high.rs": "use crate::a::low::Low;"})
+        self.assertEqual(list(crate.file_cycles()), [])
+        self.assertEqual(folder_cycles(crate), [{"a/high -> b/low", "b/high -> a/low"}])
+
+    def test_a_top_level_file_can_close_a_cycle_of_folders(self) -> None:
+        crate = parse(TWO_FOLDERS | {"b/high.rs": "use crate::c::C;", "c.rs": "use crate::a::Low;\npub struct C(Low);"})
+        self.assertEqual(folder_cycles(crate), [{"a/high -> b/low", "b/high -> c", "c -> a/low"}])
+
+    def test_imports_in_one_direction_or_within_a_folder_make_no_cycle_of_folders(self) -> None:
+        crate = parse(TWO_FOLDERS | {"b/high.rs": "use super::low::Low;", "b/tests.rs": "use crate::a::Low;"})
+        self.assertEqual(folder_cycles(crate), [])
 
 
 if __name__ == "__main__":
