@@ -68,7 +68,7 @@ impl LiveConfig {
         Ok(())
     }
 
-    /// ReloadPolicy the keys of a reloaded configuration that can change at run time, and returns all keys that differ.
+    /// Applies the keys of a reloaded configuration that can change at run time, and returns all keys that differ.
     pub fn reload(&self, updated: &Config) -> ConfigChanges {
         let mut config = self.config.lock();
         let changes = diff_configs(&config, updated);

@@ -94,7 +94,7 @@ impl SupervisedJob {
         }
     }
 
-    /// Sends SIGKILL to every process. Must be repeated until [`SupervisedJob::reap`] finds none.
+    /// Sends SIGKILL to every process. Must be repeated until [`SupervisedJob::reap_children`] finds none.
     pub fn kill(&self) {
         // Kills the command first, because scanning `/proc` for its descendants is slow on a busy host.
         let command = self.exit_status.is_none().then_some(self.command_pid);

@@ -1,4 +1,4 @@
-//! ReloadPolicy the file, the environment and the flags to the defaults, key by key.
+//! Applies the file, the environment and the flags to the defaults, key by key.
 
 use std::path::Path;
 

@@ -120,7 +120,7 @@ enum GrantConfirmation {
 
 impl<C: Caller> Drop for WaiterGuard<C> {
     fn drop(&mut self) {
-        // The order matters: the queue must see the undo before `end_delivery` passes it a held-back reacquisition reply.
+        // The order matters: the queue must see the undo before `end_grant_delivery` passes it a held-back reacquisition reply.
         if !self.is_answered {
             let (shared, lease_ms) = (&self.components.shared, lease_ms_or_zero(&self.request.value_spec));
             self.apply_effects(shared.shards.remove_call(&self.key, self.request.call, lease_ms, shared.now()));

@@ -98,7 +98,7 @@ impl QuorumWrites {
         self.shared.store.quorum_commands().record_key_placement(masters, keys).await;
     }
 
-    /// See [`QuorumCommands::prepare_set_nx`](lockgate_store::quorum::ClientKeys::prepare_set_nx).
+    /// See [`QuorumCommands::prepare_set_nx`](lockgate_store::quorum::QuorumCommands::prepare_set_nx).
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
         self.shared.store.quorum_commands().check_set_nx_conflict(masters, key, value).await
     }

@@ -159,7 +159,7 @@ impl Simulation {
         state.max_fence = state.max_fence.max(fence);
     }
 
-    /// Models `Store::met_master`.
+    /// Models `FenceAllocator::raise_floor_on_connect`.
     pub(super) fn record_master(&mut self, node: usize, is_new_history: bool) {
         let state = &mut self.nodes[node];
         if is_new_history && !injected_bug("no-fence-jump-after-failover") {
