@@ -4,10 +4,10 @@ use std::io;
 use std::time::Duration;
 
 use super::args::ConnectArgs;
+use super::client::ServerTarget;
+use super::client::race::Race;
 use super::output::{CliResult, fail, load_config, usage_error};
 use super::ping::{check_lockgate_alive, wildcard_to_loopback};
-use lockgate_client::ServerTarget;
-use lockgate_client::race::Race;
 use lockgate_config::url::{Endpoint, parse_node_list};
 use lockgate_config::{CONNECT_URL_ENV_VAR, ConfigSources, UpstreamTlsConfig};
 use lockgate_tls::ClientTls;

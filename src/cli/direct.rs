@@ -6,7 +6,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use lockgate_client::{BlockingClient, ServerTarget, error_text};
+use super::client::{BlockingClient, ServerTarget, error_text};
 use lockgate_core::domain::Db;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::{ErrorKind, companion};

@@ -1,6 +1,6 @@
 //! Reads the fields of the maps that `LOCK.*` commands return. A field that an older node lacks reads as unknown.
 
-use lockgate_client::lossy_text;
+use super::client::lossy_text;
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::Value;
 use lockgate_telemetry::events::bytes_to_json;

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use lockgate_client::{BlockingClient, error_text, unexpected_reply};
+use super::client::{BlockingClient, error_text, unexpected_reply};
 use lockgate_resp::protocol::frame::{Value, decode};
 
 /// The cursor with which a scan starts and ends.

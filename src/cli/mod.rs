@@ -3,6 +3,7 @@
 mod args;
 mod bench;
 mod check;
+mod client;
 mod config;
 mod connect;
 mod direct;
@@ -21,6 +22,7 @@ mod snapshot;
 mod status;
 mod table;
 mod top;
+mod traffic;
 mod upstream;
 mod usage;
 
@@ -31,7 +33,7 @@ use clap::FromArgMatches;
 
 use crate::app::{self, ServeError};
 use args::{AuditCommand, CliArgs, CliCommand, ConfigCommand, ConnectArgs};
-use lockgate_client::bench::Benchmark;
+use bench::Benchmark;
 use lockgate_config::{CONNECT_URL_ENV_VAR, CliFlags, ConfigSources};
 use lockgate_telemetry::audit::{self, AuditChainStatus};
 use output::{CliResult, EXIT_USAGE, fail, load_config, print, report_config_problems};

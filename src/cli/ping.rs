@@ -7,8 +7,8 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use lockgate_client::outage::{UPSTREAM_DOWN_MESSAGE, is_timeout_or_disconnect};
-use lockgate_client::{ServerTarget, lossy_text};
+use super::client::outage::{UPSTREAM_DOWN_MESSAGE, is_timeout_or_disconnect};
+use super::client::{ServerTarget, lossy_text};
 use lockgate_config::Config;
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint, Upstream};
 use lockgate_resp::protocol::frame::{Value, decode};

@@ -5,13 +5,13 @@ use std::io;
 
 use serde_json::json;
 
+use super::client::{BlockingClient, error_text, unexpected_reply};
 use super::fields::describe_holders;
 use super::fields::{ClientIdentity, map_bytes, map_items, map_text, map_u64};
 use super::freeze::FreezeRow;
 use super::health::NodeHealth;
 use super::lock_list::{LockScan, read_lock_page};
 use super::table::now_ms;
-use lockgate_client::{BlockingClient, error_text, unexpected_reply};
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_telemetry::events::bytes_to_json;

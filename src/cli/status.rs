@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use super::client::{BlockingClient, ServerTarget};
 use super::freeze::FreezeRow;
 use super::health::NodeHealth;
 use super::lock_list::LockScan;
 use super::output::{CliResult, EXIT_FAILURE, fail, print, print_json};
 use super::snapshot::{LockRow, NodeRow, Snapshot, fetch_snapshot};
 use super::table::{escape_truncated, format_duration_ms, format_table, now_ms};
-use lockgate_client::{BlockingClient, ServerTarget};
 use lockgate_telemetry::events::bytes_to_json;
 
 /// Timeout for connecting and for each reply.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::client::{ServerTarget, lossy_text};
 use super::direct::{DirectConnection, REPLY_TIMEOUT};
-use lockgate_client::{ServerTarget, lossy_text};
 use lockgate_config::Config;
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint, QuorumMembers, Upstream};
 use lockgate_core::domain::WallClock;

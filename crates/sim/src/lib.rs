@@ -2,8 +2,6 @@
 
 #![cfg(test)]
 
-use lockgate_allocator as _;
-
 mod check_counts;
 mod conformance;
 mod env;
@@ -13,3 +11,7 @@ mod process;
 mod quorum;
 mod redis;
 mod wait_queue;
+
+/// The simulations spend much of their time allocating.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

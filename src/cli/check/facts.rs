@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use super::findings::{Product, ServerFacts};
 use super::keys::scan_keys;
+use crate::cli::client::{error_text, lossy_text};
 use crate::cli::direct::DirectConnection;
-use lockgate_client::{error_text, lossy_text};
 use lockgate_config::RuleConfig;
 use lockgate_core::domain::WallClock;
 use lockgate_resp::protocol::frame::{Value, decode};

@@ -8,7 +8,7 @@ use super::rules::try_only_library;
 use crate::cli::direct::{DirectConnection, ScannedStringKey, StringPage};
 use crate::cli::rules::is_lock_by_name;
 use crate::cli::table::escape_truncated;
-use lockgate_client::traffic::{SYMFONY_WRITE_MEMBER, is_redisson_holder};
+use crate::cli::traffic::{SYMFONY_WRITE_MEMBER, is_redisson_holder};
 use lockgate_config::RuleConfig;
 use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::frame::{Value, decode};

@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
+use super::client::ServerTarget;
 use super::direct::DirectConnection;
 use super::output::{CliResult, EXIT_FAILURE, load_config, print, print_json};
 use super::upstream::{
     UpstreamTls, cluster_masters, fetch_slot_map, load_upstream_tls, quorum_masters, resolve_master,
 };
 use findings::{CheckFinding, Severity, evaluate_server_facts, finding, ok_finding};
-use lockgate_client::ServerTarget;
 use lockgate_config::url::{ClusterSeeds, Sentinels, Upstream};
 use lockgate_config::{Config, ConfigSources};
 use lockgate_core::text::escape;

@@ -1,9 +1,9 @@
 //! Reports the permissions that the URL's user lacks on one server, and the command that grants them.
 
 use super::findings::{CheckFinding, Severity, finding, ok_finding};
+use crate::cli::client::ServerTarget;
 use crate::cli::direct::DirectConnection;
 use crate::cli::upstream::block_on;
-use lockgate_client::ServerTarget;
 use lockgate_config::Config;
 use lockgate_core::domain::ReplicaRequirement;
 use lockgate_store::permissions::{Deployment, Need, Permission, PermissionProbe, PermissionReport, grant_command};

@@ -4,8 +4,8 @@ use std::io;
 use std::time::Duration;
 
 use super::findings::{CheckFinding, Severity, finding};
+use crate::cli::client::{ServerTarget, error_text, lossy_text};
 use crate::cli::direct::DirectConnection;
-use lockgate_client::{ServerTarget, error_text, lossy_text};
 use lockgate_resp::protocol::frame::decode;
 use lockgate_store::companion;
 use lockgate_store::reply::parse_time_us;

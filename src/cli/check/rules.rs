@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::findings::{CheckFinding, ServerFacts, Severity, finding, ok_finding};
 use crate::cli::rules::{fair_flag, find_rule, has_wait};
-use lockgate_client::traffic::key_to_glob;
+use crate::cli::traffic::key_to_glob;
 use lockgate_config::RuleConfig;
 
 /// The default key prefixes of libraries that only try a lock, and skip their work if it is held.

@@ -14,9 +14,9 @@ use super::progress::show_queue_position;
 use super::request::{
     ExecLockRequest, NONBLOCKING_READ_TIMEOUT, NodeConnection, REPLY_TIMEOUT, RETRY_DELAY, wait_until_readable,
 };
-use lockgate_client::outage::is_timeout_or_disconnect;
-use lockgate_client::race::Race;
-use lockgate_client::{BlockingClient, ServerTarget, lossy_text, unexpected_reply};
+use crate::cli::client::outage::is_timeout_or_disconnect;
+use crate::cli::client::race::Race;
+use crate::cli::client::{BlockingClient, ServerTarget, lossy_text, unexpected_reply};
 use lockgate_config::units::parse_duration;
 use lockgate_resp::protocol::frame::{Value, decode};
 

@@ -28,8 +28,8 @@ use std::time::Duration;
 
 pub(super) use self::job::exec_user_command;
 use super::args::{ConnectArgs, ExecOptions};
+use super::client::ServerTarget;
 use super::output::{CliResult, fail, usage_error};
-use lockgate_client::ServerTarget;
 
 /// The shortest lease for `lockgate exec`. With less, an ordinary scheduling delay could get the command killed.
 const MIN_EXEC_LOCK_TTL: Duration = Duration::from_secs(1);

@@ -16,8 +16,8 @@ use super::request::{
 };
 use super::resume::{ResumeOutcome, race_to_resume};
 use super::signals::ReceivedSignal;
-use lockgate_client::race::Race;
-use lockgate_client::{BlockingClient, lossy_text};
+use crate::cli::client::race::Race;
+use crate::cli::client::{BlockingClient, lossy_text};
 use lockgate_resp::protocol::frame::{Value, decode};
 
 /// How long the last replies on a connection are awaited.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use lockgate_client::ServerTarget;
+use crate::cli::client::ServerTarget;
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_resp::protocol::frame::Value;
 

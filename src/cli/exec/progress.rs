@@ -5,9 +5,9 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 
 use super::request::{ExecLockRequest, REPLY_TIMEOUT};
+use crate::cli::client::ServerTarget;
 use crate::cli::fields::describe_holders;
 use crate::cli::table::{escape_truncated, format_duration_ms, now_ms};
-use lockgate_client::ServerTarget;
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::nodes::Node;
 use super::request::{ExecLockRequest, NodeConnection, REPLY_TIMEOUT, RETRY_DELAY};
-use lockgate_client::race::Race;
-use lockgate_client::{BlockingClient, unexpected_reply};
+use crate::cli::client::race::Race;
+use crate::cli::client::{BlockingClient, unexpected_reply};
 use lockgate_resp::protocol::frame::{Value, decode};
 
 /// How long the release waits for the lock's own connection before it tries new ones.

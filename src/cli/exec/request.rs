@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::nodes::{Node, NodeDirectory};
 use crate::cli::args::ExecOptions;
-use lockgate_client::{BlockingClient, ServerTarget};
+use crate::cli::client::{BlockingClient, ServerTarget};
 use lockgate_resp::protocol::frame::decode;
 
 /// Timeout for connecting and for each reply. For `LOCK.ACQUIRE` it is added to the `WAIT` time.

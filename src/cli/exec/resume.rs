@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::nodes::Node;
 use super::request::{ExecLockRequest, NodeConnection, REPLY_TIMEOUT};
-use lockgate_client::race::Race;
-use lockgate_client::{BlockingClient, ServerTarget, unexpected_reply};
+use crate::cli::client::race::Race;
+use crate::cli::client::{BlockingClient, ServerTarget, unexpected_reply};
 use lockgate_resp::protocol::frame::{Value, decode};
 
 const MIN_RESUME_TIMEOUT: Duration = Duration::from_secs(1);

@@ -22,8 +22,8 @@ use super::request::{ExecLockRequest, REPLY_TIMEOUT};
 use super::signals::{self, ReceivedSignal, SignalReader};
 use super::wrapper::{SUPERVISOR_PROCESS_NAME, SupervisorArgs};
 use crate::cli::args::ExecOptions;
+use crate::cli::client::ServerTarget;
 use crate::cli::output::{EXIT_FAILURE, fail};
-use lockgate_client::ServerTarget;
 use lockgate_config::units::format_duration;
 use lockgate_telemetry::log::print_error;
 

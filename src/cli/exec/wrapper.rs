@@ -16,8 +16,8 @@ use super::release::release_lock;
 use super::request::{self, ExecLockRequest};
 use super::signals::{self, FORWARDED_SIGNALS, SignalReader};
 use crate::cli::args::ExecOptions;
+use crate::cli::client::ServerTarget;
 use crate::cli::output::fail;
-use lockgate_client::ServerTarget;
 
 /// The supervisor's process name. It omits "lockgate", so that killing Lockgate by name leaves the supervisor alive to clean up.
 pub(super) const SUPERVISOR_PROCESS_NAME: &std::ffi::CStr = c"lock-supervisor";

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
+use super::client::{ServerTarget, fail_on_error_reply};
 use super::output::{CliResult, fail, print, print_json};
 use super::table::format_duration_ms;
-use lockgate_client::traffic::TrafficAnalysis;
-use lockgate_client::{ServerTarget, fail_on_error_reply};
+use super::traffic::TrafficAnalysis;
 use lockgate_config::RuleConfig;
 use lockgate_telemetry::log::print_error;
 

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::cli::rules::{fair_flag, find_rule, has_wait};
 use crate::cli::table::{escape_truncated, format_duration_ms, format_table};
-use lockgate_client::traffic::{KeyType, LockKeyGroup, TrafficReport};
+use crate::cli::traffic::{KeyType, LockKeyGroup, TrafficReport};
 use lockgate_config::RuleConfig;
 use lockgate_config::units::format_duration;
 use lockgate_core::text::{escape, escape_json};

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::listing::table_cell;
 use super::node::NodeLocks;
+use crate::cli::client::unexpected_reply;
 use crate::cli::fields::{map_bytes, map_u64, reply_to_json};
 use crate::cli::output::{CliResult, fail, print, print_json};
 use crate::cli::table::{format_duration_ms, format_table, format_utc};
-use lockgate_client::unexpected_reply;
 use lockgate_core::text::escape;
 use lockgate_resp::protocol::frame::{Value, decode};
 

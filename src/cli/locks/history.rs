@@ -2,10 +2,10 @@
 
 use super::listing::table_cell;
 use super::node::NodeLocks;
+use crate::cli::client::unexpected_reply;
 use crate::cli::fields::{ClientIdentity, map_bytes, map_text, map_u64, reply_to_json};
 use crate::cli::output::{CliResult, fail, print, print_json};
 use crate::cli::table::{format_duration_ms, format_table, format_utc, now_ms};
-use lockgate_client::unexpected_reply;
 use lockgate_resp::protocol::frame::{Value, decode};
 
 const COLUMNS: [&str; 8] = ["TIME", "AGO", "EVENT", "OWNER", "WAITED/HELD", "CLIENT", "NODE", "FENCE"];

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers};
 
+use super::client::{BlockingClient, ServerTarget};
 use super::connect::select_node;
 use super::lock_list::LockScan;
 use super::output::{CliResult, fail, print, print_json};
 use super::snapshot::{LockRow, MAX_LISTED_LOCKS, Snapshot, fetch_snapshot};
 use super::table::{format_table, now_ms};
-use lockgate_client::{BlockingClient, ServerTarget};
 use lockgate_telemetry::log::print_error;
 use view::{LOCK_TABLE_HEADERS, TopView, lock_table_cells};
 

@@ -36,9 +36,11 @@ pub struct ServerTarget {
 impl ServerTarget {
     /// Connects within `timeout`, switches to RESP3 if the server has it, authenticates and selects the database.
     pub fn connect(&self, timeout: Duration) -> io::Result<BlockingClient> {
-        let (mut client, endpoint) = (self.connect_without_handshake(timeout)?, &self.endpoint);
+        let endpoint = &self.endpoint;
+        let mut client = self.connect_without_handshake(timeout)?;
         let deadline = Instant::now() + timeout;
-        let (user, password) = (endpoint.user.as_deref().unwrap_or("default").as_bytes(), endpoint.current_password());
+        let user = endpoint.user.as_deref().unwrap_or("default").as_bytes();
+        let password = endpoint.current_password();
         let auth: Vec<&[u8]> = password.iter().flat_map(|password| [b"AUTH", user, password.as_bytes()]).collect();
         let mut reply = client.call_until(&[&[&b"HELLO"[..], b"3"], &auth[..]].concat(), deadline)?;
         if is_resp3_refusal(&reply) {
@@ -150,7 +152,8 @@ impl BlockingClient {
             if remaining.is_zero() {
                 return Err(io::ErrorKind::TimedOut.into());
             }
-            let (timeout, mut chunk) = (Some(remaining), [0; READ_BUFFER_BYTES]);
+            let timeout = Some(remaining);
+            let mut chunk = [0; READ_BUFFER_BYTES];
             let read = match &mut self.stream {
                 ClientStream::Tcp(stream) => stream.set_read_timeout(timeout).and_then(|()| stream.read(&mut chunk)),
                 ClientStream::Tls(tls) => tls.sock.set_read_timeout(timeout).and_then(|()| tls.read(&mut chunk)),

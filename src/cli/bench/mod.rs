@@ -1,6 +1,8 @@
 //! `lockgate bench`: reports lock throughput and latency when uncontended, when queued on one key and, for comparison, when polling with
 //! `SET NX`.
 
+mod measure;
+
 use std::io::{self, IsTerminal};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,7 +12,9 @@ use serde_json::json;
 
 use super::output::{CliResult, fail, print, print_json};
 use super::table::format_table;
-use lockgate_client::bench::{BenchPhase, BenchProgress, Benchmark, LOCK_HOLD_TIME};
+use measure::{BenchPhase, BenchProgress, LOCK_HOLD_TIME};
+
+pub use self::measure::Benchmark;
 
 const BENCH_PHASES: [(BenchPhase, &str); 3] =
     [(BenchPhase::Uncontended, "alone"), (BenchPhase::Queued, "in line"), (BenchPhase::Polling, "polling")];
@@ -19,9 +23,10 @@ const BENCH_TABLE_HEADERS: [&str; 9] =
 
 /// Runs each phase for `duration`, and prints the results as a table or as JSON.
 pub(super) fn run_benchmark(benchmark: &Benchmark, duration: Duration, as_json: bool) -> CliResult {
-    let (mut rows, mut objects) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut objects = Vec::new();
     for (phase, name) in BENCH_PHASES {
-        let result = benchmark.run(phase, &|state| stop_phase_after(duration, name, state));
+        let result = benchmark.run(phase, |state| stop_phase_after(duration, name, state));
         let result = result.map_err(|error| fail(benchmark.server.diagnose_error(&error)))?;
         let locks_per_second = result.locks_acquired as f64 / result.elapsed.as_secs_f64();
         let commands_per_lock = result.commands_sent as f64 / result.locks_acquired.max(1) as f64;

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::group::{LockKeyGroup, LockUsage};
 use super::key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
-use crate::monitor_line::MonitorLine;
+use super::monitor_line::MonitorLine;
 
 /// A key with a longer value is classified as data, because lock owner names are short.
 const MAX_OWNER_BYTES: usize = 256;
@@ -199,8 +199,9 @@ impl StringLocks {
     }
 
     /// The groups that look like locks, and the others on which a `SET NX` was refused.
-    pub(super) fn locks_and_refusing_non_locks(&self, end_us: u64) -> (Vec<LockKeyGroup>, Vec<LockKeyGroup>) {
-        let (mut locks, mut others) = (Vec::new(), Vec::new());
+    pub(super) fn partition_key_groups(&self, end_us: u64) -> (Vec<LockKeyGroup>, Vec<LockKeyGroup>) {
+        let mut locks = Vec::new();
+        let mut others = Vec::new();
         for (pattern, keys) in group_by_pattern(&self.stats_by_key) {
             let is_lock = looks_like_lock(&pattern, &keys);
             let usage: Vec<_> = keys.iter().map(|(name, key)| (*name, &key.usage)).collect();
@@ -218,9 +219,11 @@ impl StringLocks {
 /// Keys are locks if they are set with NX to an owner name, are released again, and are not used as data.
 fn looks_like_lock(pattern: &str, keys: &[(&[u8], &KeyStats)]) -> bool {
     let sum = |count: fn(&KeyStats) -> u64| keys.iter().map(|(_, key)| count(key)).sum::<u64>();
-    let (attempts, acquired, releases) =
-        (sum(|key| key.usage.acquire_attempts), sum(|key| key.usage.acquire_count), sum(|key| key.usage.releases));
-    let (reads, values) = (sum(|key| key.read_count), sum(|key| key.owner_values.len() as u64));
+    let attempts = sum(|key| key.usage.acquire_attempts);
+    let acquired = sum(|key| key.usage.acquire_count);
+    let releases = sum(|key| key.usage.releases);
+    let reads = sum(|key| key.read_count);
+    let values = sum(|key| key.owner_values.len() as u64);
     if attempts == 0 || keys.iter().any(|(_, key)| key.is_used_as_data) {
         return false;
     }

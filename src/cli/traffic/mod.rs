@@ -3,6 +3,7 @@
 mod collections;
 mod group;
 mod key_pattern;
+mod monitor_line;
 mod retries;
 mod strings;
 #[cfg(test)]
@@ -14,10 +15,10 @@ use std::collections::HashMap;
 pub use self::collections::{SYMFONY_WRITE_MEMBER, is_redisson_holder};
 pub use self::group::{KeyType, LockKeyGroup};
 pub use self::key_pattern::key_to_glob;
-use crate::monitor_line::MonitorLine;
 use collections::CollectionLocks;
 use group::LockUsage;
 use key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
+use monitor_line::MonitorLine;
 use strings::StringLocks;
 
 /// Accumulates per-key statistics from `MONITOR` lines.
@@ -78,7 +79,7 @@ impl TrafficAnalysis {
     pub fn finish(mut self) -> TrafficReport {
         self.record_script_end();
         let end_us = self.last_command_us;
-        let (mut locks, refusing_non_locks) = self.strings.locks_and_refusing_non_locks(end_us);
+        let (mut locks, refusing_non_locks) = self.strings.partition_key_groups(end_us);
         locks.extend(self.collections.lock_groups(end_us));
         let mut queued = group_by_pattern(&self.lockgate_managed_keys);
         for group in &mut locks {

@@ -101,7 +101,9 @@ impl<S: Clone + Send + 'static, T: Send + 'static> Race<S, T> {
             return;
         }
         self.running_by_server[at] += 1;
-        let (server, attempt, sender) = (self.servers[at].clone(), self.attempt.clone(), self.sender.clone());
+        let server = self.servers[at].clone();
+        let attempt = self.attempt.clone();
+        let sender = self.sender.clone();
         if let Err(error) = std::thread::Builder::new().spawn(move || drop(sender.send((at, attempt(&server))))) {
             let _ = self.sender.send((at, Err(error)));
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 
-use crate::connection::{BlockingClient, ServerTarget, unexpected_reply};
+use crate::cli::client::{BlockingClient, ServerTarget, unexpected_reply};
 use lockgate_resp::protocol::frame::{Value, decode};
 
 /// Timeout for connecting and for each reply.
@@ -84,9 +84,11 @@ pub struct BenchProgress {
 
 impl Benchmark {
     /// Runs one benchmark phase on worker threads. The calling thread runs `supervise`, which must set `should_stop` to end the phase.
-    pub fn run(&self, phase: BenchPhase, supervise: &dyn Fn(&BenchProgress)) -> io::Result<BenchResult> {
-        let clients: io::Result<Vec<_>> = (0..self.connections).map(|_| self.server.connect(REPLY_TIMEOUT)).collect();
-        let (clients, started_at, process) = (clients?, Instant::now(), std::process::id());
+    pub fn run(&self, phase: BenchPhase, supervise: impl FnOnce(&BenchProgress)) -> io::Result<BenchResult> {
+        let clients =
+            (0..self.connections).map(|_| self.server.connect(REPLY_TIMEOUT)).collect::<io::Result<Vec<_>>>()?;
+        let started_at = Instant::now();
+        let process = std::process::id();
         let progress = &BenchProgress {
             started_at,
             should_stop: false.into(),
@@ -101,8 +103,8 @@ impl Benchmark {
                 BenchPhase::Queued => format!("lockgate-bench:{process}:line"),
                 BenchPhase::Polling => format!("lockgate-bench:{process}:polled"),
             };
-            let (owner, result) = (format!("bench-{process}-{number}"), BenchResult::default());
-            let mut worker = BenchWorker { phase, progress, client, key, owner, result };
+            let owner = format!("bench-{process}-{number}");
+            let mut worker = BenchWorker { phase, progress, client, key, owner, result: BenchResult::default() };
             let outcome = worker.run(pause);
             // An error in one thread stops the others.
             progress.should_stop.fetch_or(outcome.is_err(), Ordering::SeqCst);

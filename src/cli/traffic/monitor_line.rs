@@ -22,7 +22,8 @@ impl MonitorLine {
         // Searching for `]` alone would stop inside an IPv6 address.
         let end = memchr::memmem::find(rest, b"] \"")?;
         let mut head = std::str::from_utf8(&rest[..end]).ok()?.splitn(2, ' ');
-        let (db, source) = (head.next()?.parse().ok()?, head.next()?);
+        let db = head.next()?.parse().ok()?;
+        let source = head.next()?;
         let mut args = inline::split_inline_command(&rest[end + 1..]).ok()?;
         args.first_mut()?.make_ascii_uppercase();
         Some(MonitorLine { timestamp_us, db, is_from_script: source == "lua", args })

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use super::group::{KeyType, LockKeyGroup, LockUsage};
 use super::key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
-use crate::monitor_line::MonitorLine;
+use super::monitor_line::MonitorLine;
 use lockgate_core::detect::starts_with_uuid;
 
 /// Bounds the memory for tokens that are never removed, as those of a rate limiter.
