@@ -38,7 +38,6 @@ use self::terraform::store::StateStore;
 use lockgate_config::Config;
 use lockgate_config::url::Address;
 use lockgate_proxy::ProxyHandle;
-use lockgate_telemetry::panic_guard::spawn_background;
 
 #[derive(Debug, thiserror::Error)]
 #[error("the admin server cannot listen on {address}: {error}; set 'admin' to a free address, or to \"off\"")]
@@ -103,13 +102,13 @@ fn run_admin_thread(
     LocalSet::new().block_on(&runtime, async move {
         let (listener, router) = (tokio::net::TcpListener::from_std(listener)?, admin.proxy.new_upstream_router());
         if let Some(store) = admin.terraform_states.clone() {
-            spawn_background(Box::pin(store.sync_periodically(router.clone(), admin.proxy.lock_service().clone())));
+            tokio::task::spawn_local(store.sync_periodically(router.clone(), admin.proxy.lock_service().clone()));
         }
-        spawn_background(Box::pin(async move {
+        tokio::task::spawn_local(async move {
             while let Some(job) = jobs.recv().await {
-                spawn_background(job(router.clone()));
+                tokio::task::spawn_local(job(router.clone()));
             }
-        }));
+        });
         tokio::select! {
             () = serve::serve_http_connections(listener, admin_http_routes(admin.clone()), admin.proxy.clone()) => Ok(()),
             _ = stopped => Ok(()),

@@ -12,7 +12,6 @@ use tokio::sync::Semaphore;
 
 use super::state::CLIENT_ID;
 use lockgate_proxy::ProxyHandle;
-use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::transport::socket::enable_tcp_keepalive;
 
@@ -46,10 +45,10 @@ pub(super) async fn serve_http_connections(listener: TcpListener, routes: Routes
         // Best effort: the connection works without these options, but a dead peer goes unnoticed.
         let _ = stream.set_nodelay(true).and_then(|()| enable_tcp_keepalive(&stream, DEAD_PEER_TIMEOUT));
         let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes.clone()));
-        spawn_background(Box::pin(async move {
+        tokio::task::spawn_local(async move {
             let (_permit, client) = (permit, client);
             // Connection errors are caused by the client, so they are not logged.
             let _ = CLIENT_ID.scope(client.id, connection).await;
-        }));
+        });
     }
 }

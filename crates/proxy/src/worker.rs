@@ -1,7 +1,7 @@
 //! A worker is one thread with its own runtime, listeners, upstream connections and sessions. Workers share the client registry and the
 //! lock engine. Forwarding an ordinary Redis command touches no shared state.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +12,6 @@ use crate::shared::SharedState;
 use crate::wire::encoded;
 use lockgate_core::domain::LockKey;
 use lockgate_engine::{LockKeyRules, LockService};
-use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::links::ServerLinks;
@@ -121,12 +120,10 @@ impl Worker {
     }
 }
 
-/// Spawns `work` as a boxed task, which limits code size. The returned future yields its result, or `None` after a panic or cancellation.
+/// Spawns `work` as a task of its own. The returned future yields its result, or `None` after a panic or cancellation.
 pub(crate) fn spawn_with_result<T: 'static>(
     work: impl Future<Output = T> + 'static,
 ) -> impl Future<Output = Option<T>> {
-    let result = Rc::new(Cell::new(None));
-    let slot = result.clone();
-    let task = spawn_background(Box::pin(async move { slot.set(Some(work.await)) }));
-    async move { task.await.ok().and(result.take()) }
+    let task = tokio::task::spawn_local(work);
+    async move { task.await.ok() }
 }

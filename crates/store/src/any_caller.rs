@@ -1,5 +1,4 @@
-//! A type-erased [`Caller`]. Generic async code is compiled again in every crate that uses it. To avoid that, the quorum and `SCAN` code
-//! use this one type and return boxed futures.
+//! A type-erased [`Caller`]. The quorum and `SCAN` code keep their callers in fields and closures, and need no type parameter with this one.
 
 use std::rc::Rc;
 

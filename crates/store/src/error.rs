@@ -12,7 +12,7 @@ pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 /// What a replica answers to a write, without the leading `-`.
 pub const READONLY_ERROR: &str = "READONLY You can't write against a read only replica.";
 
-/// A boxed future, so that the async function is compiled once, in this crate, and not again in each crate that awaits it.
+/// The future of a quorum operation or a scan. These are large, and boxing keeps them out of the futures of all other calls.
 pub(crate) type BoxedResult<'a, T> = LocalBoxFuture<'a, Result<T>>;
 
 #[derive(Debug, Clone, thiserror::Error)]

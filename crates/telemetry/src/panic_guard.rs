@@ -50,8 +50,7 @@ pub async fn restart_on_panic(what: &'static str, mut work: impl AsyncFnMut()) {
     }
 }
 
-/// A type-erased task. Background tasks share this type, because tokio's task code is compiled again for each spawned future type. Boxing
-/// costs an allocation, so spawn per-connection and per-request tasks directly.
+/// A type-erased task.
 pub type BoxedTask<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
 /// Spawns a background task on this thread.
@@ -62,7 +61,7 @@ pub fn spawn_background(task: BoxedTask<'static>) -> JoinHandle<()> {
 
 /// Spawns a background task that runs under [`restart_on_panic`].
 pub fn spawn_restart_on_panic(what: &'static str, work: impl AsyncFnMut() + 'static) {
-    spawn_background(boxed_restart_on_panic(what, Box::new(work)));
+    tokio::task::spawn_local(restart_on_panic(what, work));
 }
 
 /// Returns a boxed task that restarts `work` after a panic, for spawning in a `JoinSet`.

@@ -8,7 +8,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::links::ServerLinks;
 use crate::wire::command_bytes;
-use lockgate_telemetry::panic_guard::spawn_background;
 
 /// How long a request waits for one master before it is also sent to the next. Declaring a frozen master down takes many seconds.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
@@ -60,9 +59,9 @@ impl SlowMasters {
         }
         self.0.borrow_mut().push(master.clone());
         let list = self.0.clone();
-        spawn_background(Box::pin(async move {
+        tokio::task::spawn_local(async move {
             let _ = master.call_as_service(master.default_db(), &command_bytes(&[b"PING"])).await;
             list.borrow_mut().retain(|slow| !Rc::ptr_eq(slow, &master));
-        }));
+        });
     }
 }

@@ -10,7 +10,6 @@ use crate::clients::{ClientInfo, ClientOrigin, ClientProfile, ClientRegistration
 use crate::session::serve_session;
 use crate::worker::Worker;
 use lockgate_resp::protocol::proxy_header::{self, ProxiedOrigin, ProxyHeaderParse};
-use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::transport::socket::Socket;
 
@@ -31,7 +30,7 @@ pub(crate) fn handle_connection(worker: &Rc<Worker>, socket: Socket, is_tls: boo
     };
     let is_proxied = limits.proxy_protocol && is_trusted();
     if is_tls || is_proxied {
-        spawn_background(Box::pin(handshake_and_serve(worker.clone(), socket, is_tls, is_proxied)));
+        tokio::task::spawn_local(handshake_and_serve(worker.clone(), socket, is_tls, is_proxied));
     } else {
         start_plaintext_session(worker, socket);
     }

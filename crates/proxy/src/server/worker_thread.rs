@@ -17,7 +17,7 @@ use crate::shared::SharedState;
 use crate::warmup::WarmupReplySender;
 use crate::worker::Worker;
 use lockgate_telemetry::memory;
-use lockgate_telemetry::panic_guard::{restart_on_panic, spawn_background, spawn_restart_on_panic};
+use lockgate_telemetry::panic_guard::{restart_on_panic, spawn_restart_on_panic};
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::cluster::announced::AnnouncedNode;
 use lockgate_upstream::router::Router;
@@ -97,7 +97,7 @@ async fn run_worker(
             let _ = reply_sender.send(router.master().warm_up());
         }
     });
-    let watch = is_primary.then(|| spawn_background(Box::pin(worker.run_notification_link())));
+    let watch = is_primary.then(|| tokio::task::spawn_local(worker.run_notification_link()));
     if is_primary {
         spawn_client_housekeeping(&worker.shared);
         spawn_upstream_monitors(&worker.shared, &worker.router);
@@ -106,7 +106,7 @@ async fn run_worker(
         let listener = Listener::from_bound_socket(socket)
             .inspect_err(|error| tracing::error!(%error, "a worker cannot listen"))?;
         // Accept in a spawned task, not in this future: a `LocalSet` polls its main future again whenever any task has run.
-        spawn_background(Box::pin(accept_connections(worker.clone(), listener, is_tls, stop.clone())));
+        tokio::task::spawn_local(accept_connections(worker.clone(), listener, is_tls, stop.clone()));
     }
     let _ = stop.wait_for(|stop| *stop == StopSignal::Exit).await;
     // Before exiting, wait for the release of the disconnected clients' `EPHEMERAL` locks, and of locks granted too late to reach them.

@@ -5,8 +5,6 @@ use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use lockgate_telemetry::panic_guard::spawn_background;
-
 /// The longest time that a reply waits for the rest of its pipeline.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(5);
 
@@ -24,10 +22,10 @@ impl FlushTimer {
         streams.push(stream);
         if streams.len() == 1 {
             let timer = self.clone();
-            spawn_background(Box::pin(async move {
+            tokio::task::spawn_local(async move {
                 tokio::time::sleep(FLUSH_DELAY_MAX).await;
                 timer.0.take().iter().filter_map(Weak::upgrade).for_each(|stream| stream.on_flush_due());
-            }));
+            });
         }
     }
 }

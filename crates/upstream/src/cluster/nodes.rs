@@ -18,7 +18,6 @@ use crate::links::settings::RouterContext;
 use crate::links::upstream_info::UpstreamInfo;
 use crate::links::{LinkTarget, ServerLinks};
 use lockgate_config::url::{Address, Endpoint};
-use lockgate_telemetry::panic_guard::spawn_background;
 
 pub(crate) const NO_SLOT_MAP_REASON: &str = "no cluster node reported a slot map";
 
@@ -273,7 +272,7 @@ impl Cluster {
             return;
         }
         let (cluster, node) = (self.clone(), node.clone());
-        spawn_background(Box::pin(async move {
+        tokio::task::spawn_local(async move {
             let key = node.links.connector.service_link_key();
             while !node.links.is_former() {
                 // Do not probe a node that is marked down: its reconnect loop already checks it.
@@ -292,7 +291,7 @@ impl Cluster {
             }
             node.is_unresponsive.set(false);
             node.has_probe_task.set(false);
-        }));
+        });
     }
 
     /// Whether `node` is unresponsive and a responsive master is available instead.

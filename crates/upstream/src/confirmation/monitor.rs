@@ -22,7 +22,7 @@ use crate::links::LinkSettings;
 use crate::wire::{command_bytes, denial_line};
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::domain::MonotonicTime;
-use lockgate_telemetry::panic_guard::boxed_restart_on_panic;
+use lockgate_telemetry::panic_guard::restart_on_panic;
 
 /// A connection that is silent for this long, and for longer than a confirmation lasts, is replaced.
 const REPLY_TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -93,7 +93,7 @@ impl ConfirmationMonitor {
             if !probes.contains_key(server) {
                 let (monitor, address) = (self.clone(), server.clone());
                 let probe = async move || monitor.poll_server(&address).await;
-                let task = tasks.spawn_local(boxed_restart_on_panic("confirming the master", Box::new(probe)));
+                let task = tasks.spawn_local(restart_on_panic("confirming the master", probe));
                 probes.insert(server.clone(), task);
             }
         }

@@ -92,7 +92,7 @@ impl ConnectOptions {
     }
 }
 
-/// Opens a socket and runs the handshake. The future is boxed, so that callers in other crates do not compile it again.
+/// Opens a socket and runs the handshake. The future is boxed, because it is large and would enlarge those of all callers.
 pub fn open_connection<'a>(
     endpoint: &'a Endpoint,
     key: &'a LinkKey,

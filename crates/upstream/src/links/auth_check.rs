@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::reachability::Reachability;
 use crate::connect::{ConnectError, Identity, LinkKey};
-use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
+use lockgate_telemetry::panic_guard::catch_panic;
 
 /// Whether a client without credentials may run commands.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,7 +48,7 @@ impl AuthCheck {
             if self.checks_started.get() == self.checks_finished.get() {
                 self.checks_started.update(|count| count + 1);
                 // Run the check in its own task, so that one client's disconnect does not cancel it for the other clients.
-                spawn_background(Box::pin(self.clone().run()));
+                tokio::task::spawn_local(self.clone().run());
             }
             finished.await;
         }

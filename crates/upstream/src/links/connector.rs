@@ -18,7 +18,6 @@ use crate::link::{ClusterRouter, RetryPolicy};
 use crate::servers::ServerHealth;
 use crate::transport::peers::DeadPeerMonitor;
 use lockgate_config::url::{Address, Endpoint};
-use lockgate_telemetry::panic_guard::spawn_background;
 
 pub const MASTER_CHANGED_MESSAGE: &str = "another server has become the master";
 /// Approximate round trips of a connect, including the handshake.
@@ -123,7 +122,7 @@ impl ServerConnector {
         let reason = rejection.as_ref().map(Incompatibility::to_string);
         let was_accepted = std::mem::replace(&mut *self.server_health.login_rejection.lock(), reason).is_none();
         if was_accepted && rejection.is_some() {
-            spawn_background(Box::pin(retry_login(Rc::downgrade(self), key.clone())));
+            tokio::task::spawn_local(retry_login(Rc::downgrade(self), key.clone()));
         }
     }
 

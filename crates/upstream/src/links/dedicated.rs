@@ -14,7 +14,6 @@ use crate::capabilities::Capability;
 use crate::connect::{ConnectError, ConnectResult, HandshakeMode, Identity, LinkKey};
 use crate::link::dedicated::{DedicatedLink, DedicatedLinkPermit, ReadonlyErrorHandler};
 use crate::servers::breaker::BreakerState;
-use lockgate_telemetry::panic_guard::spawn_background;
 
 /// Maximum dedicated links that a worker opens concurrently while the circuit breaker is half-open.
 const HALF_OPEN_CONNECTS_MAX: usize = 8;
@@ -118,14 +117,14 @@ impl DedicatedLinks {
         }
         link.permit = None;
         let (this, credentials) = (self.clone(), link.key().credentials(&self.connector.endpoint));
-        spawn_background(Box::pin(async move {
+        tokio::task::spawn_local(async move {
             let limit = this.connector.settings.connect_timeout;
             if let Ok(Some(link)) =
                 tokio::time::timeout(limit, reset_link(link, credentials, &this.connector.settings.capabilities)).await
             {
                 this.put_back(link);
             }
-        }));
+        });
     }
 
     pub(super) fn close_idle_matching(&self, matches: &dyn Fn(&LinkKey) -> bool) {

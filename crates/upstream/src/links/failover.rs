@@ -16,7 +16,6 @@ use crate::connect::LinkKey;
 use crate::link::dedicated::ReadonlyErrorHandler;
 use crate::transport::socket::TcpWriter;
 use lockgate_core::domain::Resp;
-use lockgate_telemetry::panic_guard::spawn_background;
 
 /// How long the links to a former master stay open for their pending replies.
 const OLD_MASTER_REPLY_GRACE: Duration = Duration::from_millis(500);
@@ -60,7 +59,7 @@ impl FailoverHandler {
         self.connector.set_former_master(true);
         self.dedicated_links.close_idle_matching(&|_| true);
         let (connector, shared) = (self.connector.clone(), self.shared_links.clone());
-        spawn_background(Box::pin(async move {
+        tokio::task::spawn_local(async move {
             // Retire the links in a separate task, because the caller may be running inside a reply delivery of one of them.
             shared.all_links().iter().for_each(|link| link.retire());
             tokio::time::sleep(OLD_MASTER_REPLY_GRACE).await;
@@ -68,7 +67,7 @@ impl FailoverHandler {
                 shared.all_links().iter().for_each(|link| link.abort(MASTER_CHANGED_MESSAGE));
                 shut_down_sockets(&connector.peer_monitor.take_connections());
             }
-        }));
+        });
     }
 
     /// Starts using this server as the master. The server may have been the master before.
@@ -86,13 +85,13 @@ impl FailoverHandler {
         }
         self.replacement_checked_at.set(Some(Instant::now()));
         let (connector, reachability) = (self.connector.clone(), self.reachability.clone());
-        spawn_background(Box::pin(async move {
+        tokio::task::spawn_local(async move {
             let key = LinkKey { resp: Resp::V3, ..connector.service_link_key() };
             if reachability.connect(&key).await.is_ok_and(|new| new.run_id.is_some_and(|new| new != run_id)) {
                 tracing::warn!(upstream = %connector.endpoint.address, "this address now points to another server; closing the old links");
                 connector.server_health.mark_replaced();
             }
-        }));
+        });
     }
 
     /// Closes this worker's links if a different server has taken over the address since the last call.
@@ -103,10 +102,10 @@ impl FailoverHandler {
         }
         let old = self.connector.peer_monitor.take_connections();
         self.retire_all_links();
-        spawn_background(Box::pin(async move {
+        tokio::task::spawn_local(async move {
             tokio::time::sleep(OLD_MASTER_REPLY_GRACE).await;
             shut_down_sockets(&old);
-        }));
+        });
     }
 
     /// Retires all shared links and closes the idle dedicated ones.

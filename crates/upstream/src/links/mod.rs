@@ -52,7 +52,7 @@ use crate::wire::command_bytes;
 use lockgate_config::url::{Address, Endpoint};
 use lockgate_core::domain::{Db, Resp};
 use lockgate_resp::protocol::handshake::is_resp3_refusal;
-use lockgate_telemetry::panic_guard::{spawn_background, spawn_restart_on_panic};
+use lockgate_telemetry::panic_guard::spawn_restart_on_panic;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 
 /// How long the key-invalidation link waits for one cluster node. It is short because the other nodes' notifications wait meanwhile.
@@ -142,10 +142,7 @@ impl ServerLinks {
         if links.cluster().is_none()
             && links.endpoint().password.as_ref().is_some_and(|own| own.as_rotating().is_some())
         {
-            spawn_background(Box::pin(Self::follow_password(
-                Rc::downgrade(&links),
-                links.endpoint().current_password(),
-            )));
+            tokio::task::spawn_local(Self::follow_password(Rc::downgrade(&links), links.endpoint().current_password()));
         }
         let weak = Rc::downgrade(&links);
         spawn_restart_on_panic("closing idle links", async move || {
@@ -171,7 +168,7 @@ impl ServerLinks {
         self.shared.close_stale_links(idle_limit);
         for key in self.dedicated.close_expired_idle(idle_limit) {
             // The upstream may have closed the link because its user was deleted, and that user may have had no other link.
-            spawn_background(Box::pin(self.auth_check.clone().check_credentials_revoked(key, || false)));
+            tokio::task::spawn_local(self.auth_check.clone().check_credentials_revoked(key, || false));
         }
     }
 
@@ -200,7 +197,7 @@ impl ServerLinks {
 
     fn on_recovered(self: Rc<Self>) {
         self.clone().spawn_fetch_upstream_info();
-        spawn_background(Box::pin(async move { self.shared.reconnect_used_pools() }));
+        tokio::task::spawn_local(async move { self.shared.reconnect_used_pools() });
     }
 
     fn spawn_fetch_upstream_info(self: Rc<Self>) {

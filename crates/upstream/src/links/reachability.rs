@@ -57,7 +57,7 @@ impl Reachability {
         this
     }
 
-    /// Connects with the full handshake, and records the result. The future is boxed, so that other crates do not compile it again.
+    /// Connects with the full handshake, and records the result. The future is boxed, because it is large and rarely needed.
     pub fn connect<'a>(self: &'a Rc<Self>, key: &'a LinkKey) -> LocalBoxFuture<'a, ConnectResult> {
         Box::pin(self.connect_with_timeout(HandshakeMode::Full, key, self.connector.silence_timeout()))
     }

@@ -21,7 +21,7 @@ use crate::link::reply_slot::CallError;
 use crate::wire::{command_bytes, denial_line, info_field, parse_number};
 use lockgate_core::domain::{Db, FastMap, ReplicaRequirement};
 use lockgate_resp::protocol::frame::{Value, decode};
-use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
+use lockgate_telemetry::panic_guard::catch_panic;
 
 const REPLICA_WAIT_TIMEOUT_MS: &str = "1000";
 const REPLICA_COUNT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,11 +81,11 @@ impl ReplicaWaitBatcher {
         let mut by_db = self.waits_by_db.borrow_mut();
         if !by_db.contains_key(&db) {
             let this = self.clone();
-            spawn_background(Box::pin(async move {
+            tokio::task::spawn_local(async move {
                 // Catch a panic, so that the pending waits fail and the next wait starts a new task.
                 let _ = catch_panic(this.serve_waits(db)).await;
                 this.waits_by_db.borrow_mut().remove(&db);
-            }));
+            });
         }
         by_db.entry(db).or_default().push(ReplicaWait { key: key.to_vec(), required_replicas, reply_tx });
         async move {

@@ -15,7 +15,6 @@ use lockgate_acl::{ClientPermissions, ScriptPolicy, User, needs_upstream_user};
 use lockgate_resp::commands::DedicatedReason;
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::request::RequestScanner;
-use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::connect::{Credentials, Identity, LinkKey, auth_check_command, is_noauth, service_credentials};
@@ -138,7 +137,7 @@ pub async fn sync_upstream_identity(conn: &mut Connection) -> SerialResult {
     }
     if accounts.outdated_mirror_users.try_start_cleanup() {
         let upstream = upstream(conn);
-        spawn_background(Box::pin(async move { accounts.outdated_mirror_users.run_cleanup(upstream).await }));
+        tokio::task::spawn_local(async move { accounts.outdated_mirror_users.run_cleanup(upstream).await });
     }
     if identity != conn.key().identity
         && let Some(refused) = switch_upstream_identity(conn, identity).await?

@@ -9,7 +9,6 @@ use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::{MULTI_COMMAND, OK_REPLY, split_args};
 use crate::worker::Worker;
 use lockgate_resp::commands::DedicatedReason;
-use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::links::pools::Lane;
@@ -55,11 +54,11 @@ pub async fn wait_out_client_pause(conn: &mut Connection, command: &[u8]) -> Ser
 fn probe_client_pause_end(worker: &Worker, pause_count: u64) {
     let (router, shared) = (&worker.router, worker.shared.clone());
     let probe = router.caller(LinkKey::for_service_user(router.default_db()), Lane::Scripts).call(NOOP_WRITE.to_vec());
-    spawn_background(Box::pin(async move {
+    tokio::task::spawn_local(async move {
         if probe.await.is_ok_and(|reply| reply.starts_with(b":")) {
             shared.client_pause.finish_unpause_probe(pause_count);
         }
-    }));
+    });
 }
 
 /// Checks the permission for `command` during `CLIENT PAUSE`, when only a denied write gets a reply. The command must never run, so it is

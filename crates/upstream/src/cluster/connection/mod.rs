@@ -41,7 +41,7 @@ use lockgate_resp::protocol::args::{args, encode_command};
 use lockgate_resp::protocol::handshake::is_wrong_password;
 use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
 use lockgate_resp::protocol::{frame, inline};
-use lockgate_telemetry::panic_guard::{catch_panic, spawn_background};
+use lockgate_telemetry::panic_guard::catch_panic;
 
 /// The connection stops reading commands while more than this many replies are pending.
 const PENDING_REPLIES_MAX: usize = 1024;
@@ -81,10 +81,10 @@ pub(super) fn open_virtual_connection(cluster: &Rc<Cluster>, key: LinkKey, retry
         control_inbox,
         id,
     };
-    spawn_background(Box::pin(async move {
+    tokio::task::spawn_local(async move {
         let _ = catch_panic(connection.serve()).await;
         theirs.close();
-    }));
+    });
     ConnectedLink { client_id: id, ..ConnectedLink::new(Socket::Pipe(ours)) }
 }
 

@@ -10,7 +10,6 @@ use crate::link::{PushListener, ReplyLoss, ReplySink};
 use crate::transport::pipe::PipeChannel;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::handshake::is_wrong_password;
-use lockgate_telemetry::panic_guard::spawn_background;
 
 /// When more than this many bytes wait for a slow client, Lockgate stops reading from the nodes.
 const OUTPUT_OVERFLOW_MAX_BYTES: usize = 1 << 20;
@@ -80,7 +79,7 @@ impl ConnectionOutput {
             && !self.has_writer_task.replace(true)
             && let Some(out) = self.weak_self.upgrade()
         {
-            spawn_background(Box::pin(out.write_overflow()));
+            tokio::task::spawn_local(out.write_overflow());
         }
     }
 

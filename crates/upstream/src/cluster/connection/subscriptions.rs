@@ -23,7 +23,6 @@ use lockgate_core::domain::Resp;
 use lockgate_resp::commands::{ConnectionEffect, SubscriptionKind};
 use lockgate_resp::protocol::frame::{self, Value, decode};
 use lockgate_resp::protocol::handshake::is_wrong_password;
-use lockgate_telemetry::panic_guard::spawn_background;
 
 /// Maximum attempts to subscribe, for example while a sharded channel's slot is moving.
 const SUBSCRIBE_ATTEMPTS_MAX: u32 = 100;
@@ -144,7 +143,7 @@ impl Subscriptions {
         })?;
         let subscription = SubscriptionLink::new(purpose, node);
         self.links.borrow_mut().push(subscription.clone());
-        spawn_background(Box::pin(self.forward_messages(subscription.clone(), link)));
+        tokio::task::spawn_local(self.forward_messages(subscription.clone(), link));
         Ok(subscription)
     }
 
@@ -359,7 +358,7 @@ impl Subscriptions {
                     b"ssubscribe" => SubscriptionKind::Shard,
                     // The client did not unsubscribe, so the channel's slot has moved to another node.
                     b"sunsubscribe" if self.channels_of(SubscriptionKind::Shard).contains(name) => {
-                        spawn_background(Box::pin(self.clone().resubscribe_shard_channel(name.to_vec())));
+                        tokio::task::spawn_local(self.clone().resubscribe_shard_channel(name.to_vec()));
                         return;
                     }
                     b"unsubscribe" | b"punsubscribe" | b"sunsubscribe" => return,

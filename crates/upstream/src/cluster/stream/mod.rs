@@ -32,7 +32,6 @@ use crate::connect::LinkKey;
 use crate::link::{ReplyLoss, RetryPolicy};
 use crate::links::pools::Lane;
 use lockgate_config::url::Address;
-use lockgate_telemetry::panic_guard::spawn_background;
 
 /// Routes one connection's commands to the cluster nodes, and returns the replies in order.
 pub(super) struct ClusterStream {
@@ -165,10 +164,10 @@ impl ClusterStream {
     /// Awaits `reply` in a background task, and uses its output as the reply to `command`.
     fn spawn_reply_task(self: &Rc<Self>, command: u64, reply: impl Future<Output = Vec<u8>> + 'static) {
         let stream = self.clone();
-        spawn_background(Box::pin(async move {
+        tokio::task::spawn_local(async move {
             let reply = reply.await;
             stream.update_and_flush(|state| state.queue.set_reply_state(command, ReplyState::Complete(reply)));
-        }));
+        });
     }
 
     /// Runs `CLIENT KILL` or `CLIENT UNBLOCK` against each upstream connection with pending replies. Returns whether any was affected.

@@ -15,7 +15,6 @@ use crate::links::MASTER_CHANGED_MESSAGE;
 use lockgate_config::url::Address;
 use lockgate_resp::commands::lock_writes::is_script_command;
 use lockgate_resp::protocol::args::args;
-use lockgate_telemetry::panic_guard::spawn_background;
 
 /// A request fails if it is still being redirected after this long.
 const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -135,7 +134,7 @@ impl ClusterStream {
             return;
         }
         if !std::mem::replace(&mut state.retries.has_retry_task, true) {
-            spawn_background(Box::pin(self.clone().run_retry_loop()));
+            tokio::task::spawn_local(self.clone().run_retry_loop());
         } else if !state.retries.pending.is_empty() || state.has_no_awaited_replies() {
             self.retry_wakeup.notify_one();
         }

@@ -12,7 +12,6 @@ use crate::cluster::nodes::SILENCE_CHECK_INTERVAL;
 use crate::cluster::route::can_run_on_any_node;
 use crate::link::ReplyLoss;
 use lockgate_resp::protocol::args::args;
-use lockgate_telemetry::panic_guard::spawn_background;
 
 pub(super) const UNRESPONSIVE_NODE_REASON: &str = "a node of the cluster does not answer";
 
@@ -23,7 +22,7 @@ impl ClusterStream {
             return;
         }
         let (stream, mut overdue_below) = (Rc::downgrade(self), state.queue.next_seq());
-        spawn_background(Box::pin(async move {
+        tokio::task::spawn_local(async move {
             let mut is_busy = true;
             while is_busy {
                 tokio::time::sleep(SILENCE_CHECK_INTERVAL).await;
@@ -34,7 +33,7 @@ impl ClusterStream {
                     state.has_watchdog_task = is_busy;
                 });
             }
-        }));
+        });
     }
 
     /// Fails or reroutes requests that are stuck on an unresponsive node or past their deadline. Skips recent commands, whose sequence

@@ -24,7 +24,7 @@ use crate::link::watch::{WatchEvent, WatchLink};
 use crate::links::LinkSettings;
 use lockgate_config::url::{Address, Endpoint, Sentinels};
 use lockgate_core::domain::Resp;
-use lockgate_telemetry::panic_guard::{BoxedTask, boxed_restart_on_panic};
+use lockgate_telemetry::panic_guard::restart_on_panic;
 
 const SENTINEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often each Sentinel is polled while a failover is suspected.
@@ -42,30 +42,29 @@ const SENTINEL_QUERIES: [&[u8]; 4] = [b"GET-MASTER-ADDR-BY-NAME", b"MASTER", b"R
 type SentinelLink = WatchLink<Option<usize>>;
 
 /// Polls the Sentinels and publishes their master on `master` until the future is dropped. Notifying `refresh` starts fast polling. Must
-/// run within a `LocalSet`. The future is boxed, so that callers in other crates do not compile it again.
-pub(crate) fn follow_sentinels(
+/// run within a `LocalSet`.
+pub(crate) async fn follow_sentinels(
     sentinels: Sentinels,
     settings: LinkSettings,
     master: Sender<Master>,
     refresh: &Notify,
     confirmation: Arc<MasterConfirmation>,
-) -> BoxedTask<'_> {
-    Box::pin(async move {
-        let sentinel_set = Rc::new(SentinelSet::new(sentinels, master));
-        let mut pollers = JoinSet::new();
-        loop {
-            for address in sentinel_set.awaiting_poller.take().into_iter().rev() {
-                let (sentinel_set, settings, confirmation) =
-                    (sentinel_set.clone(), settings.clone(), confirmation.clone());
-                let poll = async move || poll_sentinel(&sentinel_set, &address, &settings, &confirmation).await;
-                pollers.spawn_local(boxed_restart_on_panic("talking to a Sentinel", Box::new(poll)));
-            }
-            tokio::select! {
-                () = refresh.notified() => sentinel_set.mark_failover_suspected(),
-                () = sentinel_set.sentinel_added.notified() => {}
-            }
+) {
+    let sentinel_set = Rc::new(SentinelSet::new(sentinels, master));
+    let mut pollers = JoinSet::new();
+    loop {
+        for address in sentinel_set.awaiting_poller.take().into_iter().rev() {
+            let sentinel_set = sentinel_set.clone();
+            let settings = settings.clone();
+            let confirmation = confirmation.clone();
+            let poll = async move || poll_sentinel(&sentinel_set, &address, &settings, &confirmation).await;
+            pollers.spawn_local(restart_on_panic("talking to a Sentinel", poll));
         }
-    })
+        tokio::select! {
+            () = refresh.notified() => sentinel_set.mark_failover_suspected(),
+            () = sentinel_set.sentinel_added.notified() => {}
+        }
+    }
 }
 
 /// Asks the Sentinels for the master once, within `limit`. The error lists what each of them replied.

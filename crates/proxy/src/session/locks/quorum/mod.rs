@@ -17,7 +17,6 @@ use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::KeyAccess;
 use lockgate_resp::protocol::unavailable::{CommandOutcome, unavailable_with_outcome};
 use lockgate_store::quorum::{CommandRoute, MasterCallers, key_snapshot_request, split_exec_reply};
-use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::connect::LinkKey;
@@ -123,9 +122,9 @@ async fn run_on_quorum(
         Ok(CommandRoute::AllMasters { ignored }) => {
             let reply = run_on_all_masters(conn, &keys, &request, &ignored).await?;
             if usage.access > KeyAccess::Update {
-                spawn_background(Box::pin(async move {
+                tokio::task::spawn_local(async move {
                     _ = lock_service.quorum_writes().record_key_history(&masters, &keys).await
-                }));
+                });
             }
             Some(reply)
         }
