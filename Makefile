@@ -90,6 +90,7 @@ test-long: test-release ## The long form: Redis' own suite and redis-py's tests 
 	LOCKGATE_KVROCKS=1 $(CARGO) test --release --locked --test upstream --test locks -- managed:: topologies:: \
 		--skip managed::held_locks_are_restored
 	tests/model/run --long
+	tests/injected_bugs/run
 	tests/mutants/run lua --sample $(MUTANTS) --seed $(MUTANTS_SEED)
 	tests/mutants/run rust --sample $(MUTANTS) --seed $(MUTANTS_SEED)
 

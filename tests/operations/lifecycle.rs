@@ -1,6 +1,5 @@
 //! Starting, stopping, and the embedded server: what an operator sees of Lockgate.
 
-use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
@@ -554,53 +553,4 @@ fn a_server_that_cannot_start_is_retried_and_its_output_is_logged() {
     lockgate.await_log("exited (exit code 3); last output: the disk is on fire");
     lockgate.send(Signal::SIGTERM);
     assert_eq!(lockgate.await_exit().code(), Some(0), "{}", lockgate.log());
-}
-
-/// The invariants that the simulations and histories check. Each needs an injected bug that violates it.
-const INVARIANTS: [&str; 11] = [
-    "one holder per key",
-    "fences increase",
-    "grants follow rank order",
-    "no waiter on a free key",
-    "no orphaned lock",
-    "exactly one reply",
-    "no lasting deadlock",
-    "no victim without a cycle",
-    "no leaked key",
-    "bounded memory",
-    "released locks stay released",
-];
-
-/// The IDs of the failpoints in the Rust and Lua files below `path`.
-fn failpoints(path: &Path) -> BTreeSet<String> {
-    if path.is_dir() {
-        return std::fs::read_dir(path).unwrap().flat_map(|entry| failpoints(&entry.unwrap().path())).collect();
-    }
-    let (start, end) = match path.extension().and_then(|extension| extension.to_str()) {
-        Some("rs") => ("injected_bug(\"", '"'),
-        Some("lua") => ("-- bug ", ':'),
-        _ => return BTreeSet::new(),
-    };
-    let text = std::fs::read_to_string(path).unwrap();
-    let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-    code.flat_map(|line| line.split(start).skip(1)).map(|rest| rest.split(end).next().unwrap().to_owned()).collect()
-}
-
-#[test]
-fn every_injected_bug_is_listed_and_has_a_failpoint() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let list: toml::Table =
-        std::fs::read_to_string(root.join("tests/injected_bugs/bugs.toml")).unwrap().parse().unwrap();
-    let bugs = list["bug"].as_array().unwrap();
-    let listed: BTreeSet<String> = bugs.iter().map(|bug| bug["id"].as_str().unwrap().to_owned()).collect();
-    assert_eq!(listed.len(), bugs.len(), "an ID is listed twice");
-    let in_source: BTreeSet<String> =
-        ["src", "crates", "lua"].iter().flat_map(|folder| failpoints(&root.join(folder))).collect();
-    let unmatched: Vec<_> = listed.symmetric_difference(&in_source).collect();
-    assert!(unmatched.is_empty(), "only in bugs.toml, or only in the source: {unmatched:?}");
-    for class in 1..=30 {
-        assert!(bugs.iter().any(|bug| bug["class"].as_integer() == Some(class)), "class {class} has no injected bug");
-    }
-    let invariants: BTreeSet<&str> = bugs.iter().filter_map(|bug| bug.get("invariant")?.as_str()).collect();
-    assert_eq!(invariants, BTreeSet::from(INVARIANTS));
 }

@@ -12,6 +12,7 @@ mod events;
 mod exec;
 mod health;
 mod help;
+mod injected_bugs;
 mod kit;
 mod library_advice;
 mod lifecycle;

@@ -1,4 +1,4 @@
-//! Bugs that other cluster proxies have had. `tests/injected_bugs/bugs.toml` injects each of them.
+//! Bugs that other cluster proxies have had.
 
 use super::OK;
 use lockgate_testkit::{Cluster, Lockgate, Reply, ServerKind, Wire, command, eventually};
