@@ -79,7 +79,7 @@ impl WaitQueue {
             {
                 // The lock value names this call. Marking the call as granted keeps the queue from undoing that value.
                 self.calls[id].stage = AcquireStage::Granted(grant.fence);
-                self.grant_to_waiter(local_call.call, grant, (!local_call.is_reacquired, false), now);
+                self.grant_to_waiter(local_call.call, grant, !local_call.is_reacquired, false, now);
             }
             AttemptOutcome::Reacquired { grant, previous_value, was_claim, local_call } => {
                 let is_new = was_claim

@@ -40,7 +40,7 @@ impl WaitQueue {
             self.key_state.record_grant(call.request.value_spec.lease_ms(), now);
         } else {
             let mode = self.calls.mode_of(id);
-            self.grant_to_waiter(id, grant, (true, false), now);
+            self.grant_to_waiter(id, grant, true, false, now);
             self.check_after_grant(mode);
         }
     }

@@ -12,7 +12,8 @@ impl WaitQueue {
     pub(super) fn on_timeout(&mut self, id: CallId, now: MonotonicTime) {
         let awaits_confirmation = self.is_confirming_claim(id);
         let Some(call) = self.calls.get_mut(id) else { return };
-        let (has_attempt_in_flight, is_deferred) = (call.has_attempt_in_flight(), call.is_deferred());
+        let has_attempt_in_flight = call.has_attempt_in_flight();
+        let is_deferred = call.is_deferred();
         match &mut call.stage {
             AcquireStage::Waiting(in_queue) if awaits_confirmation || has_attempt_in_flight => {
                 if matches!(in_queue.wait_state, WaitState::Blocked) {

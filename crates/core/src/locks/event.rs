@@ -276,7 +276,7 @@ pub enum HandOverOutcome {
     ReplyLost,
 }
 
-/// An input to [`WaitQueue::step`](super::WaitQueue::step).
+/// An input to [`WaitQueue::handle_event`](super::WaitQueue::handle_event).
 #[derive(Debug, Clone)]
 pub enum Event {
     /// A client requests the lock.
@@ -386,7 +386,7 @@ pub enum HandOverTask {
     Confirm { claim: Arc<[u8]>, offer: CandidateWaiter },
 }
 
-/// An effect that the caller of `WaitQueue::step` must carry out.
+/// An effect that the caller of `WaitQueue::handle_event` must carry out.
 #[derive(Debug, Clone)]
 pub enum Action {
     /// Send the call's acquire script on its client's upstream link. The script may give a free lock to a better-ranked waiter.

@@ -114,7 +114,8 @@ impl<'a> QueueView<'a> {
     /// The owner and queue position of each waiter. Skips `SET NX` values that are too short to identify a client on another node.
     pub fn positions_by_owner(self) -> Vec<(Arc<[u8]>, QueuePosition)> {
         let position = |call: &AcquireState| {
-            let (name, position) = (call.request.value_spec.display_owner(), call.queue_position()?);
+            let name = call.request.value_spec.display_owner();
+            let position = call.queue_position()?;
             (!call.is_set_nx() || name.len() >= MIN_UNIQUE_SET_NX_BYTES).then(|| (name.into(), position))
         };
         self.0.calls.iter().filter_map(position).collect()
@@ -169,7 +170,8 @@ mod tests {
     };
 
     fn enqueue_waiter(queue: &mut WaitQueue, number: u64, name: &str, priority: PriorityLevel) {
-        let (call, now) = (CallId(number), MonotonicTime::default().plus_ms(number));
+        let call = CallId(number);
+        let now = MonotonicTime::default().plus_ms(number);
         let owner = OwnerId::new(name.as_bytes()).expect("a plain name");
         let value_spec = ValueSpec::Lock {
             owner: owner.clone(),
@@ -177,18 +179,16 @@ mod tests {
             meta: format!("of {name}").into_bytes().into(),
             mode: Default::default(),
         };
-        let (caller, deadline) = (Principal::Owner(owner), Some(now.plus_ms(500)));
-        let (may_wait, ticket_ms, max_waiters_override, inherited_position) = (true, 0, None, None);
         let request = AcquireRequest {
             call,
-            caller,
+            caller: Principal::Owner(owner),
             value_spec,
             priority,
-            may_wait,
-            ticket_ms,
-            max_waiters_override,
-            inherited_position,
-            deadline,
+            may_wait: true,
+            ticket_ms: 0,
+            max_waiters_override: None,
+            inherited_position: None,
+            deadline: Some(now.plus_ms(500)),
             client: None,
         };
         queue.handle_event(Event::Acquire(request), now);

@@ -44,7 +44,8 @@ impl WaitQueue {
         if let Some((lock, marker)) = holder.as_ref().and_then(|lock| Some((lock, GroupMarker::parse(&lock.value)?))) {
             self.on_group_observed(lock, &marker);
         }
-        (self.key_state.is_watched, self.key_state.last_value) = (true, holder.as_ref().map(|lock| lock.value.clone()));
+        self.key_state.is_watched = true;
+        self.key_state.last_value = holder.as_ref().map(|lock| lock.value.clone());
         self.upstream_entry.on_watch_report(registered, &self.calls);
         match &holder {
             None => self.check_backoff.request_check(),
@@ -86,7 +87,7 @@ impl WaitQueue {
         match recipient {
             GrantRecipient::LocalWaiter { call, grant } => {
                 let mode = self.calls.mode_of(call);
-                self.grant_to_waiter(call, grant, (true, false), now);
+                self.grant_to_waiter(call, grant, true, false, now);
                 self.check_after_grant(mode);
             }
             GrantRecipient::Claimed { call, value } => {
@@ -104,7 +105,8 @@ impl WaitQueue {
         &mut self,
         id: CallId,
         grant: Grant,
-        (is_new, is_observed): (bool, bool),
+        is_new: bool,
+        is_observed: bool,
         now: MonotonicTime,
     ) {
         let call = &self.calls[id];
@@ -162,7 +164,7 @@ impl WaitQueue {
             // The call reacquired the lock. Wait for its script's reply, which alone shows whose grant it replaced.
             AcquireStage::Waiting(_) if named.is_reacquired && call.has_attempt_in_flight() => {}
             AcquireStage::Waiting(_) => {
-                self.grant_to_waiter(named.call, grant, (is_new, true), now);
+                self.grant_to_waiter(named.call, grant, is_new, true, now);
                 self.key_state.set_expiry(observed_lock.remaining_ms, now);
             }
             AcquireStage::Ended { .. } if is_new && !call.has_attempt_in_flight() => {

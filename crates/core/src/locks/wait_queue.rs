@@ -12,7 +12,7 @@ use super::state::{
 };
 use crate::domain::{CallId, MonotonicTime};
 
-/// The state machine for the calls on one lock key. It does no I/O; see [`WaitQueue::step`].
+/// The state machine for the calls on one lock key. It does no I/O; see [`WaitQueue::handle_event`].
 #[derive(Debug, Default)]
 pub struct WaitQueue {
     pub(super) settings: QueueSettings,
@@ -85,7 +85,8 @@ impl WaitQueue {
             Event::Observed { observed_lock, registered } => self.on_key_observed(observed_lock, registered, now),
             Event::Watched => self.key_state.is_watched = true,
             Event::Unwatched => {
-                (self.key_state.is_watched, self.key_state.last_value) = (false, None);
+                self.key_state.is_watched = false;
+                self.key_state.last_value = None;
                 self.check_backoff.request_check();
             }
             Event::KeyChanged | Event::PossiblyFreed => self.check_backoff.request_check(),
