@@ -265,7 +265,7 @@ fn the_grants_of_a_batch_whose_client_was_killed_are_given_back() {
     direct.run("CLIENT PAUSE 600000 WRITE");
     let acquire = |key| command(&["LOCK.ACQUIRE", key, "doomed", "TTL", "600000"]);
     client.send(&[acquire("a"), acquire("b"), acquire("c")].concat());
-    server.await_blocked(1);
+    server.await_paused_script();
     // RESP3 clients use separate links, which the paused script does not block.
     assert_eq!(lockgate.wire3().run(&format!("CLIENT KILL ID {id}")).int(), 1);
     assert_eq!(client.read_until_closed(lockgate_testkit::TIMEOUT), Ok(Vec::new()));

@@ -41,7 +41,7 @@ fn shutdown_finishes_in_time_although_a_client_stays() {
     let mut fixture = Fixture::with_config("drain_timeout = \"500ms\"\n");
     let mut client = fixture.client();
     client.ask(&["BLPOP", "nothing", "0"]);
-    fixture.server.await_blocked(1);
+    fixture.server.await_blocked("blpop", 1);
     let started_at = Instant::now();
     fixture.lockgate.terminate();
     let status = fixture.lockgate.exit();

@@ -146,6 +146,8 @@ fn clients_that_authenticate_first_need_no_admission_check() {
         assert!(is_ok(&client.run("AUTH pw")));
         assert_eq!(client.run("GET k"), Reply::Nil);
     };
+    // The watch link sends a `HELLO` of its own when it connects.
+    server.await_watch_link();
     // Make sure that every worker has seen this user.
     (0..20).for_each(|_| enter());
     let mut side = server.side_wire();

@@ -242,7 +242,7 @@ fn a_client_is_killed_and_unblocked_from_within_a_transaction_by_its_number_here
         }
         let mut blocked = bystanders.remove(0);
         blocked.ask_line("BLPOP l 0");
-        server.await_blocked(1);
+        server.await_blocked("blpop", 1);
         let unblock = format!("CLIENT UNBLOCK {} ERROR", ids[0]);
         assert_eq!(run(&mut killer, &["MULTI", &unblock, "EXEC"])[2], Reply::Array(vec![Reply::Int(1)]));
         assert!(blocked.reply().is_error("UNBLOCKED"));

@@ -213,7 +213,7 @@ fn a_refused_unblock_leaves_the_waiter_where_it_is() {
         waiter.send_waiting_acquire("lock:1", "waiter");
         blocked.ask_line("BLPOP list 0");
         fixture.await_waiters("lock:1", 1);
-        fixture.server.await_blocked(1);
+        fixture.server.await_blocked("blpop", 1);
         let mut ann = fixture.client().acting_as("ann");
         for id in ids {
             for line in ["CLIENT UNBLOCK {}", "CLIENT UNBLOCK {} ERROR", "CLIENT KILL ID {}"] {

@@ -329,9 +329,8 @@ fn a_pause_that_is_ended_around_lockgate_is_over() {
         assert_eq!(fixture.client().run("CLIENT PAUSE 600000 WRITE"), ok());
         let mut asker = fixture.client();
         asker.ask_line("SET lock:n v NX PX 60000");
-        eventually("something is held back", || {
-            admin.run("CLIENT LIST").text().lines().any(|line| line.contains(" flags=b")).then_some(())
-        });
+        // Lockgate holds the call back, and sends a write that does nothing to learn when the pause ends.
+        fixture.server.await_blocked("publish", 1);
         assert_eq!(admin.run("CLIENT UNPAUSE"), ok());
         assert_eq!(asker.reply(), ok(), "{}", kind.name());
     }

@@ -154,14 +154,14 @@ fn blocking_commands_block_only_their_own_client() {
     let (mut ann, mut bob) = (lockgate.wire(), lockgate.wire());
     ann.ask_line("BLPOP list 60");
     assert_eq!(bob.run("SET k v"), OK());
-    cluster.servers[cluster.master_of("list")].await_blocked(1);
+    cluster.servers[cluster.master_of("list")].await_blocked("blpop", 1);
     assert_eq!(bob.run("RPUSH list x"), Reply::Int(1));
     assert_eq!(ann.reply(), Reply::Array(vec![Reply::bulk("list"), Reply::bulk("x")]));
     // A client that has disconnected does not consume an element.
     ann.ask_line("BLPOP list 60");
-    cluster.servers[cluster.master_of("list")].await_blocked(1);
+    cluster.servers[cluster.master_of("list")].await_blocked("blpop", 1);
     drop(ann);
-    cluster.servers[cluster.master_of("list")].await_blocked(0);
+    cluster.servers[cluster.master_of("list")].await_blocked("blpop", 0);
     assert_eq!((bob.run("RPUSH list y"), bob.run("LLEN list")), (Reply::Int(1), Reply::Int(1)));
 }
 

@@ -281,7 +281,7 @@ fn a_first_retry_delay_above_the_longest_pause_causes_no_panic() {
     // A lock command in flight when its link breaks makes Lockgate search for that link to kill it.
     fixture.server.side_wire().run("CLIENT PAUSE 60000 WRITE");
     client.send(&lockgate_testkit::command(&["LOCK.ACQUIRE", "other", "ann"]));
-    fixture.server.await_blocked(1);
+    fixture.server.await_paused_script();
     fixture.server.kill();
     fixture.server.restart();
     fixture.server.await_watch_link();

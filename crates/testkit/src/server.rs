@@ -137,15 +137,25 @@ impl RedisServer {
         wire
     }
 
-    /// Waits until the server has exactly `clients` clients blocked in commands such as `BLPOP`.
+    /// Waits until exactly `clients` clients are blocked in `command`, which is spelt as in `CLIENT LIST`, for example `blpop`.
     #[track_caller]
-    pub fn await_blocked(&self, clients: usize) {
+    pub fn await_blocked(&self, command: &str, clients: usize) {
         let mut side = self.side_wire();
-        let line = format!("blocked_clients:{clients}\r\n");
-        eventually(&format!("{clients} clients blocked in the server"), || {
-            let info = String::from_utf8_lossy(&side.call(&["INFO", "clients"])).into_owned();
-            info.contains(&line).then_some(())
+        eventually(&format!("{clients} clients are blocked in {command}"), || {
+            let count = blocked_clients(&mut side).iter().filter(|client| client.command == command).count();
+            (count == clients).then_some(())
         });
+    }
+
+    /// Waits until a script has reached the server, and `CLIENT PAUSE … WRITE` keeps it from running.
+    ///
+    /// The number of blocked clients does not show that. A node writes its mark shortly after a grant, so the pause can block the mark too:
+    /// on another link, or ahead of the script on the same link.
+    #[track_caller]
+    pub fn await_paused_script(&self) {
+        let mut side = self.side_wire();
+        let has_script = |client: &BlockedClient| client.command.starts_with("eval") || client.has_pending_input;
+        eventually("a script is paused", || blocked_clients(&mut side).iter().any(has_script).then_some(()));
     }
 
     /// Waits until a Lockgate's watch link is connected and subscribed.
@@ -235,6 +245,22 @@ impl Drop for RedisServer {
             eprintln!("{} has crashed{}", self.kind.name(), report.split("INFO OUTPUT").next().unwrap_or(report));
         }
     }
+}
+
+struct BlockedClient {
+    command: String,
+    /// Whether more requests have arrived behind the blocked command.
+    has_pending_input: bool,
+}
+
+fn blocked_clients(side: &mut Wire) -> Vec<BlockedClient> {
+    let parse = |line: &str| {
+        let field = |prefix: &str| line.split(' ').find_map(|field| field.strip_prefix(prefix)).unwrap();
+        field("flags=")
+            .contains('b')
+            .then(|| BlockedClient { command: field("cmd=").to_owned(), has_pending_input: field("qbuf=") != "0" })
+    };
+    side.run("CLIENT LIST").text().lines().filter_map(parse).collect()
 }
 
 /// Returns a port that stays free even while its server is down. The range is below the kernel's ephemeral ports, and all test processes

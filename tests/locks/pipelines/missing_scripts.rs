@@ -166,7 +166,7 @@ fn a_command_that_arrives_while_a_script_is_in_flight_runs_behind_it() {
     direct.run("SCRIPT FLUSH");
     direct.run("CLIENT PAUSE 600000 WRITE");
     client.ask_line("SET lock:a t NX PX 600000");
-    fixture.server.await_blocked(1);
+    fixture.server.await_paused_script();
     client.send(&[command(&["GET", "lock:a"]), command(&["DEL", "lock:a"])].concat());
     client.assert_waiting();
     direct.run("CLIENT UNPAUSE");

@@ -166,8 +166,7 @@ fn a_release_on_a_master_that_the_node_has_left_is_not_acknowledged() {
     let mut old_master = deployment.upstream.master().side_wire();
     old_master.run("CLIENT PAUSE 600000 WRITE");
     releaser.ask(&["EVAL", RELEASE_SCRIPT, "1", &key("held"), "token"]);
-    let is_paused = |line: &str| line.contains("flags=b") && line.contains("cmd=eval");
-    eventually("the release has arrived", || old_master.run("CLIENT LIST").text().lines().any(is_paused).then_some(()));
+    deployment.upstream.master().await_blocked("eval", 1);
     deployment.upstream.promote_replica();
     deployment.upstream.move_name();
     // The watch link reconnects, and so finds the new master.

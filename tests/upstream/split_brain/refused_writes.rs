@@ -158,10 +158,7 @@ fn a_script_that_is_already_sent_obeys_min_replicas_on_redis_62() {
     hold(&mut client);
     direct.run("CLIENT PAUSE 600000 WRITE");
     client.ask_line("LOCK.ACQUIRE lock:{a}:free bob");
-    // The pause can also stop the mark that a node writes after a grant.
-    eventually("a write is blocked", || {
-        (!direct.run("INFO clients").text().contains("blocked_clients:0")).then_some(())
-    });
+    fixture.server.await_paused_script();
     configure(&fixture.server, "min-replicas-to-write 1");
     direct.run("CLIENT UNPAUSE");
     assert!(client.reply().is_error("NOREPLICAS"));
