@@ -2,10 +2,14 @@
 //! holders, fence violations, overtaken or stuck waiters, and leftover keys. The upstream is a single server, a master with Sentinels, a
 //! cluster, or a quorum.
 //!
+//! The tests in `chosen_seeds` run with `-- --ignored`, on whichever server a seed draws:
+//!
 //! - `LOCKGATE_HISTORY_SEED=n` runs one seed.
 //! - `LOCKGATE_HISTORY_MINUTES=n` runs seeds for that long, starting at the given seed if both are set.
-//! - `LOCKGATE_HISTORY_FILE=path` checks an existing recording, with `-- --ignored`.
-//! - `LOCKGATE_HISTORY_NO_NAMESPACE=1` leaves out packet loss, which needs a network namespace.
+//! - `LOCKGATE_HISTORY_TOPOLOGY=cluster` selects one topology.
+//!
+//! `LOCKGATE_HISTORY_FILE=path` checks an existing recording, also with `-- --ignored`. `LOCKGATE_HISTORY_NO_NAMESPACE=1`
+//! leaves out packet loss, which needs a network namespace.
 
 #![allow(clippy::unwrap_used)]
 
@@ -16,15 +20,16 @@ use history::linearizability::check_linearizability as judge_foreign;
 use history::multi_server::MultiServerFault;
 use history::record::{self, Topology};
 use history::run::{RunConfig, delete_files, run_and_check};
+use lockgate_testkit::{ServerKind, on_each_server};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The duration of a run's workload, not counting the final checks.
 const RUN_DURATION: Duration = Duration::from_secs(9);
 /// The number of concurrent runs. Each has two nodes, a server, and clients that mostly wait.
 const CONCURRENT_RUNS: usize = 3;
+const MULTI_SERVER_TOPOLOGIES: [Topology; 3] = [Topology::Sentinel, Topology::Cluster, Topology::Quorum];
 
 fn number_from_env(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -34,36 +39,38 @@ fn number_from_env(name: &str) -> Option<u64> {
 /// Which seeds to run.
 struct Seeds {
     topology: Topology,
-    first: u64,
-    /// The number of seeds to run.
-    count: u64,
-    /// If set, seeds run for this long instead, and the recordings of passing runs are deleted.
+    seeds: Box<dyn Iterator<Item = u64> + Send>,
+    /// If set, no run starts after this time, and the recordings of passing runs are deleted.
     duration: Option<Duration>,
 }
 
 impl Seeds {
+    /// Returns the seeds of the regular suite that draw `server`: one for each kind of run.
+    fn on_server(topology: Topology, server: ServerKind) -> Self {
+        let kinds_of_run = if topology == Topology::Single { RunConfig::ALL.len() } else { ServerKind::ALL.len() };
+        let seeds = (1..=kinds_of_run as u64).filter(move |seed| RunConfig::of_seed(*seed, topology).server == server);
+        Self { topology, seeds: Box::new(seeds), duration: None }
+    }
+
     fn from_env(topology: Topology) -> Self {
-        let (seed, minutes) = (number_from_env("LOCKGATE_HISTORY_SEED"), number_from_env("LOCKGATE_HISTORY_MINUTES"));
-        let duration = minutes.map(|minutes| Duration::from_secs(60 * minutes));
-        match seed {
-            Some(first) => Self { topology, first, count: 1, duration },
-            None if duration.is_some() => Self { topology, first: 1000, count: 1, duration },
-            None if topology != Topology::Single => Self { topology, first: 1, count: 1, duration },
-            None => Self { topology, first: 1, count: RunConfig::ALL.len() as u64, duration },
-        }
+        let first = number_from_env("LOCKGATE_HISTORY_SEED");
+        let duration = number_from_env("LOCKGATE_HISTORY_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
+        let seeds: Box<dyn Iterator<Item = u64> + Send> = match (first, duration) {
+            (first, Some(_)) => Box::new(first.unwrap_or(1000)..),
+            (Some(seed), None) => Box::new(seed..=seed),
+            (None, None) => panic!("set LOCKGATE_HISTORY_SEED or LOCKGATE_HISTORY_MINUTES"),
+        };
+        Self { topology, seeds, duration }
     }
 
     /// Runs and checks the seeds, and returns how often each kind of fault was injected.
-    fn run(&self) -> BTreeMap<String, usize> {
-        let (next, all) =
-            (AtomicU64::new(self.first), Mutex::new((0, RunStats::default(), Vec::new(), BTreeMap::new())));
+    fn run(self) -> BTreeMap<String, usize> {
+        let seeds = Mutex::new(self.seeds);
+        let all = Mutex::new((0, RunStats::default(), Vec::new(), BTreeMap::new()));
         let started_at = Instant::now();
         let work = || {
-            loop {
-                let seed = next.fetch_add(1, Ordering::SeqCst);
-                if self.duration.map_or(seed >= self.first + self.count, |duration| started_at.elapsed() >= duration) {
-                    return;
-                }
+            while self.duration.is_none_or(|duration| started_at.elapsed() < duration) {
+                let Some(seed) = seeds.lock().unwrap().next() else { return };
                 let variant = RunConfig::of_seed(seed, self.topology);
                 let judged = run_and_check(seed, variant, RUN_DURATION);
                 let mut all = all.lock().unwrap();
@@ -97,28 +104,50 @@ impl Seeds {
     }
 }
 
-#[test]
-fn seeds_draw_histories_in_which_a_lock_is_a_lock() {
-    Seeds::from_env(Topology::Single).run();
-}
-
-/// The topologies run concurrently because they mostly wait. `LOCKGATE_HISTORY_TOPOLOGY=cluster` selects one.
-#[test]
-fn a_lock_is_a_lock_through_every_fault_on_all_topologies() {
-    let only = std::env::var("LOCKGATE_HISTORY_TOPOLOGY").ok();
-    let mut topologies = vec![Topology::Sentinel, Topology::Cluster, Topology::Quorum];
-    topologies.retain(|topology| only.as_ref().is_none_or(|only| only.eq_ignore_ascii_case(&format!("{topology:?}"))));
-    assert!(!topologies.is_empty(), "{only:?} is not sentinel, cluster or quorum");
+/// Runs the topologies concurrently, because they mostly wait, and checks that each had all its faults.
+fn run_topologies(topologies: impl IntoIterator<Item = Seeds>) {
     std::thread::scope(|scope| {
-        for topology in topologies {
+        for seeds in topologies {
             scope.spawn(move || {
-                let injected = Seeds::from_env(topology).run();
+                let topology = seeds.topology;
+                let injected = seeds.run();
                 for fault in MultiServerFault::all(topology) {
                     assert!(injected.contains_key(&format!("{fault:?}")), "{topology:?} never had {fault:?}");
                 }
             });
         }
     });
+}
+
+on_each_server!(seeds_draw_histories_in_which_a_lock_is_a_lock);
+fn seeds_draw_histories_in_which_a_lock_is_a_lock(kind: ServerKind) {
+    Seeds::on_server(Topology::Single, kind).run();
+}
+
+on_each_server!(a_lock_is_a_lock_through_every_fault_on_all_topologies: redis_70, redis_82);
+fn a_lock_is_a_lock_through_every_fault_on_all_topologies(kind: ServerKind) {
+    run_topologies(MULTI_SERVER_TOPOLOGIES.map(|topology| Seeds::on_server(topology, kind)));
+}
+
+mod chosen_seeds {
+    use super::*;
+
+    #[test]
+    #[ignore = "runs what LOCKGATE_HISTORY_SEED or LOCKGATE_HISTORY_MINUTES selects"]
+    fn on_one_server() {
+        Seeds::from_env(Topology::Single).run();
+    }
+
+    #[test]
+    #[ignore = "runs what LOCKGATE_HISTORY_SEED or LOCKGATE_HISTORY_MINUTES selects"]
+    fn on_topologies() {
+        let only = std::env::var("LOCKGATE_HISTORY_TOPOLOGY").ok();
+        let mut topologies = MULTI_SERVER_TOPOLOGIES.to_vec();
+        topologies
+            .retain(|topology| only.as_ref().is_none_or(|only| only.eq_ignore_ascii_case(&format!("{topology:?}"))));
+        assert!(!topologies.is_empty(), "{only:?} is not sentinel, cluster or quorum");
+        run_topologies(topologies.into_iter().map(Seeds::from_env));
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use lockgate_testkit::relay::Relay;
 use lockgate_testkit::tools::client_script;
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, poll_until};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, on_each_server, poll_until};
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -121,11 +121,9 @@ macro_rules! libraries {
                     assert_arrival_order_without_polling($order, $library, $key);
                 }
 
-                #[test]
-                fn asks_once_for_each_acquisition() {
-                    for kind in ServerKind::ALL {
-                        assert_eq!(count_lock_attempts(kind, $wait, $count, $variant), TOTAL_ACQUISITIONS, "{}", kind.name());
-                    }
+                on_each_server!(asks_once_for_each_acquisition);
+                fn asks_once_for_each_acquisition(kind: ServerKind) {
+                    assert_eq!(count_lock_attempts(kind, $wait, $count, $variant), TOTAL_ACQUISITIONS);
                 }
 
                 #[test]

@@ -2,7 +2,9 @@
 //! no update is lost, and no keys are left behind.
 
 use lockgate_testkit::delaying_relay::{DelayingRelay, Intercept};
-use lockgate_testkit::{MultiNodeFixture, RedisServer, Reply, ServerKind, SetOnDrop, TIMEOUT, Wire, eventually};
+use lockgate_testkit::{
+    MultiNodeFixture, RedisServer, Reply, ServerKind, SetOnDrop, TIMEOUT, Wire, eventually, on_each_server,
+};
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -32,43 +34,41 @@ fn assert_granted_soon(client: &mut Wire, since: Instant) -> i64 {
     fence
 }
 
-#[test]
-fn a_killed_node_with_the_best_waiters_of_many_keys_holds_up_nobody_for_long() {
-    for kind in ServerKind::ALL {
-        let mut fixture = MultiNodeFixture::start_with(kind, 3, "");
-        let keys: Vec<String> = (0..8).map(|number| format!("orders:{number}")).collect();
-        let mut holder = fixture.client(0);
-        let mut living = Vec::new();
-        let mut doomed = Vec::new();
-        for (number, key) in keys.iter().enumerate() {
-            holder.acquires(key, "ann");
-            doomed.push(fixture.enqueue(2, key, "bob", "PRIORITY high"));
-            doomed.push(fixture.enqueue(2, key, "bill", "PRIORITY high"));
-            living.push(fixture.enqueue(number % 2, key, "cat", ""));
-            living.push(fixture.enqueue(1 - number % 2, key, "dan", ""));
-        }
-        fixture.nodes[2].kill();
-        let killed = Instant::now();
-        // Release half of the keys at once, so that they are handed to the dead node, and the rest after it is considered dead.
-        for (number, key) in keys.iter().enumerate() {
-            if number == keys.len() / 2 {
-                eventually("it counts as dead", || {
-                    fixture.nodes[..2].iter().all(|node| node.output().contains("considered dead")).then_some(())
-                });
-                assert!(killed.elapsed() < NODE_TIMEOUT + SLACK, "{:?} until then", killed.elapsed());
-            }
-            let released = Instant::now();
-            fixture.client(number % 2).releases(key, "ann");
-            assert_granted_soon(&mut living[2 * number], released);
-            living[2 * number + 1].assert_waiting();
-            let released = Instant::now();
-            fixture.client(number / 2 % 2).releases(key, "cat");
-            assert_granted_soon(&mut living[2 * number + 1], released);
-            fixture.client(0).releases(key, "dan");
-        }
-        fixture.assert_no_leftover_keys();
-        assert_eq!(fixture.server.wire().run("EXISTS orders:0 orders:7"), Reply::Int(0));
+on_each_server!(a_killed_node_with_the_best_waiters_of_many_keys_holds_up_nobody_for_long);
+fn a_killed_node_with_the_best_waiters_of_many_keys_holds_up_nobody_for_long(kind: ServerKind) {
+    let mut fixture = MultiNodeFixture::start_with(kind, 3, "");
+    let keys: Vec<String> = (0..8).map(|number| format!("orders:{number}")).collect();
+    let mut holder = fixture.client(0);
+    let mut living = Vec::new();
+    let mut doomed = Vec::new();
+    for (number, key) in keys.iter().enumerate() {
+        holder.acquires(key, "ann");
+        doomed.push(fixture.enqueue(2, key, "bob", "PRIORITY high"));
+        doomed.push(fixture.enqueue(2, key, "bill", "PRIORITY high"));
+        living.push(fixture.enqueue(number % 2, key, "cat", ""));
+        living.push(fixture.enqueue(1 - number % 2, key, "dan", ""));
     }
+    fixture.nodes[2].kill();
+    let killed = Instant::now();
+    // Release half of the keys at once, so that they are handed to the dead node, and the rest after it is considered dead.
+    for (number, key) in keys.iter().enumerate() {
+        if number == keys.len() / 2 {
+            eventually("it counts as dead", || {
+                fixture.nodes[..2].iter().all(|node| node.output().contains("considered dead")).then_some(())
+            });
+            assert!(killed.elapsed() < NODE_TIMEOUT + SLACK, "{:?} until then", killed.elapsed());
+        }
+        let released = Instant::now();
+        fixture.client(number % 2).releases(key, "ann");
+        assert_granted_soon(&mut living[2 * number], released);
+        living[2 * number + 1].assert_waiting();
+        let released = Instant::now();
+        fixture.client(number / 2 % 2).releases(key, "cat");
+        assert_granted_soon(&mut living[2 * number + 1], released);
+        fixture.client(0).releases(key, "dan");
+    }
+    fixture.assert_no_leftover_keys();
+    assert_eq!(fixture.server.wire().run("EXISTS orders:0 orders:7"), Reply::Int(0));
 }
 
 #[test]
@@ -87,23 +87,21 @@ fn two_dead_nodes_of_three_cost_no_more_than_one() {
     fixture.assert_no_leftover_keys();
 }
 
-#[test]
-fn a_lock_handed_to_a_node_that_dies_passes_to_the_next_waiter() {
-    for kind in ServerKind::ALL {
-        let mut fixture = MultiNodeFixture::start_with(kind, 2, "");
-        fixture.client(0).acquires(KEY, "ann");
-        let _bob = fixture.enqueue(1, KEY, "bob", "");
-        let mut cat = fixture.enqueue(0, KEY, "cat", "");
-        fixture.suspend(1);
-        let released = Instant::now();
-        fixture.client(0).releases(KEY, "ann");
-        assert_eq!(fixture.holder(KEY).as_deref(), Some("bob"), "it is the stopped node's turn");
-        fixture.nodes[1].kill();
-        assert_granted_soon(&mut cat, released);
-        cat.releases(KEY, "cat");
-        assert_eq!(fixture.holder(KEY), None);
-        fixture.assert_no_leftover_keys();
-    }
+on_each_server!(a_lock_handed_to_a_node_that_dies_passes_to_the_next_waiter);
+fn a_lock_handed_to_a_node_that_dies_passes_to_the_next_waiter(kind: ServerKind) {
+    let mut fixture = MultiNodeFixture::start_with(kind, 2, "");
+    fixture.client(0).acquires(KEY, "ann");
+    let _bob = fixture.enqueue(1, KEY, "bob", "");
+    let mut cat = fixture.enqueue(0, KEY, "cat", "");
+    fixture.suspend(1);
+    let released = Instant::now();
+    fixture.client(0).releases(KEY, "ann");
+    assert_eq!(fixture.holder(KEY).as_deref(), Some("bob"), "it is the stopped node's turn");
+    fixture.nodes[1].kill();
+    assert_granted_soon(&mut cat, released);
+    cat.releases(KEY, "cat");
+    assert_eq!(fixture.holder(KEY), None);
+    fixture.assert_no_leftover_keys();
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Edge cases: which keys `LOCK.*` treats as locks, atomic hand-overs, one owner on several nodes, and consistent statistics.
 
-use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually, on_each_server};
 
 // ---- What counts as a lock
 
@@ -57,48 +57,46 @@ const COMMANDS: [&str; 17] = [
     "LOCK.FORCE @",
 ];
 
-#[test]
-fn no_command_touches_what_is_no_lock() {
-    for server in ServerKind::ALL {
-        let fixture = Fixture::on_server(server);
-        let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
-        for (key, makes, kind) in KEY_CONTENTS {
-            for command in COMMANDS {
-                direct.run("DEL k lock:k j");
-                direct.run(makes);
-                let before = direct.call(&["DUMP", key]);
-                let line = command.replace('@', key);
-                let reply = client.run(&line);
-                let story = format!("{makes:?}, {line}: {reply:?}");
-                let is_about_a_lock = match kind {
-                    KeyContent::OtherType => {
-                        assert!(reply.is_error("WRONGTYPE "), "{story}");
-                        false
-                    }
-                    KeyContent::Data => {
-                        assert!(reply.is_error("ERR ") && story.contains("is not a lock"), "{story}");
-                        false
-                    }
-                    KeyContent::Lease if command.contains("FORCE") => {
-                        assert!(reply.is_error("ERR ") && story.contains("is not a lock"), "{story}");
-                        false
-                    }
-                    KeyContent::Free | KeyContent::Lock | KeyContent::Lease => true,
-                };
-                assert!(is_about_a_lock != matches!(reply, Reply::Error(_)), "{story}");
-                if !is_about_a_lock {
-                    assert_eq!(direct.call(&["DUMP", key]), before, "{story}");
-                    assert_eq!(direct.run("EXISTS j"), Reply::Int(0), "{story}");
-                }
-            }
-        }
-        for (key, makes, kind) in KEY_CONTENTS {
+on_each_server!(no_command_touches_what_is_no_lock);
+fn no_command_touches_what_is_no_lock(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
+    for (key, makes, content) in KEY_CONTENTS {
+        for command in COMMANDS {
             direct.run("DEL k lock:k j");
             direct.run(makes);
-            let listed = client.run("LOCK.LIST 0 COUNT 1000");
-            let is_listed = listed.items()[1].items().iter().any(|lock| lock.field("key") == Reply::bulk(key));
-            assert_eq!(is_listed, kind == KeyContent::Lock, "{makes:?}: {listed:?}");
+            let before = direct.call(&["DUMP", key]);
+            let line = command.replace('@', key);
+            let reply = client.run(&line);
+            let story = format!("{makes:?}, {line}: {reply:?}");
+            let is_about_a_lock = match content {
+                KeyContent::OtherType => {
+                    assert!(reply.is_error("WRONGTYPE "), "{story}");
+                    false
+                }
+                KeyContent::Data => {
+                    assert!(reply.is_error("ERR ") && story.contains("is not a lock"), "{story}");
+                    false
+                }
+                KeyContent::Lease if command.contains("FORCE") => {
+                    assert!(reply.is_error("ERR ") && story.contains("is not a lock"), "{story}");
+                    false
+                }
+                KeyContent::Free | KeyContent::Lock | KeyContent::Lease => true,
+            };
+            assert!(is_about_a_lock != matches!(reply, Reply::Error(_)), "{story}");
+            if !is_about_a_lock {
+                assert_eq!(direct.call(&["DUMP", key]), before, "{story}");
+                assert_eq!(direct.run("EXISTS j"), Reply::Int(0), "{story}");
+            }
         }
+    }
+    for (key, makes, content) in KEY_CONTENTS {
+        direct.run("DEL k lock:k j");
+        direct.run(makes);
+        let listed = client.run("LOCK.LIST 0 COUNT 1000");
+        let is_listed = listed.items()[1].items().iter().any(|lock| lock.field("key") == Reply::bulk(key));
+        assert_eq!(is_listed, content == KeyContent::Lock, "{makes:?}: {listed:?}");
     }
 }
 

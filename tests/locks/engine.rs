@@ -13,7 +13,7 @@ use lockgate_core::domain::Resp;
 use lockgate_engine::{EventClient, KeepaliveLocks, LockReply, LockService, LockSettings, RequestContext};
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_testkit::reply::frame_len;
-use lockgate_testkit::{RedisServer, ServerKind, TIMEOUT};
+use lockgate_testkit::{RedisServer, ServerKind, TIMEOUT, on_each_server};
 use lockgate_upstream::call::{CallError, Caller};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -299,30 +299,28 @@ const ZERO: LockReply = LockReply::Integer(0);
 
 // ---- One client at a time.
 
-#[test]
-fn a_lock_is_taken_repeated_extended_and_released_with_its_three_outcomes() {
-    for kind in ServerKind::ALL {
-        run_scenario_on(RedisServer::start_with(kind, &[]), async |server| {
-            let node = Node::new(server);
-            let first = node.fence("LOCK.ACQUIRE k ann TTL 5000 META note PRIORITY high").await;
-            assert_eq!(node.run("LOCK.ACQUIRE k bob").await, LockReply::Nil);
-            assert_eq!(node.fence("LOCK.ACQUIRE k ann TTL 60000").await, first, "repeatable");
-            let left = server.side_wire().run("PTTL k").int();
-            assert!((50_000..=60_000).contains(&left), "a fresh lease: {left}");
-            assert_eq!(node.run("LOCK.EXTEND k ann 90000").await, ONE);
-            assert_eq!(node.run("LOCK.REFRESH k bob 90000").await, ZERO);
-            assert_eq!(node.run(&format!("LOCK.EXTEND k ann 90000 FENCE {}", first + 1)).await, ZERO);
-            assert_eq!(node.run("LOCK.RELEASE k bob").await, ZERO);
-            assert_eq!(node.run(&format!("LOCK.RELEASE k ann FENCE {}", first + 1)).await, ZERO);
-            assert_eq!(node.run(&format!("LOCK.RELEASE k ann FENCE {first}")).await, ONE);
-            assert_eq!(node.run("LOCK.RELEASE k ann").await, LockReply::Integer(-1));
-            assert_eq!(node.run("LOCK.EXTEND k ann 90000").await, ZERO, "it never brings a lock back");
-            assert!(node.fence("LOCK.ACQUIRE k ann").await > first, "fences grow");
-            assert_eq!(node.run("LOCK.RELEASE k ann").await, ONE);
-            assert_eq!(server.side_wire().run("KEYS *").text_items(), ["lockgate:fence"], "nothing else is left");
-            node
-        });
-    }
+on_each_server!(a_lock_is_taken_repeated_extended_and_released_with_its_three_outcomes);
+fn a_lock_is_taken_repeated_extended_and_released_with_its_three_outcomes(kind: ServerKind) {
+    run_scenario_on(RedisServer::start_with(kind, &[]), async |server| {
+        let node = Node::new(server);
+        let first = node.fence("LOCK.ACQUIRE k ann TTL 5000 META note PRIORITY high").await;
+        assert_eq!(node.run("LOCK.ACQUIRE k bob").await, LockReply::Nil);
+        assert_eq!(node.fence("LOCK.ACQUIRE k ann TTL 60000").await, first, "repeatable");
+        let left = server.side_wire().run("PTTL k").int();
+        assert!((50_000..=60_000).contains(&left), "a fresh lease: {left}");
+        assert_eq!(node.run("LOCK.EXTEND k ann 90000").await, ONE);
+        assert_eq!(node.run("LOCK.REFRESH k bob 90000").await, ZERO);
+        assert_eq!(node.run(&format!("LOCK.EXTEND k ann 90000 FENCE {}", first + 1)).await, ZERO);
+        assert_eq!(node.run("LOCK.RELEASE k bob").await, ZERO);
+        assert_eq!(node.run(&format!("LOCK.RELEASE k ann FENCE {}", first + 1)).await, ZERO);
+        assert_eq!(node.run(&format!("LOCK.RELEASE k ann FENCE {first}")).await, ONE);
+        assert_eq!(node.run("LOCK.RELEASE k ann").await, LockReply::Integer(-1));
+        assert_eq!(node.run("LOCK.EXTEND k ann 90000").await, ZERO, "it never brings a lock back");
+        assert!(node.fence("LOCK.ACQUIRE k ann").await > first, "fences grow");
+        assert_eq!(node.run("LOCK.RELEASE k ann").await, ONE);
+        assert_eq!(server.side_wire().run("KEYS *").text_items(), ["lockgate:fence"], "nothing else is left");
+        node
+    });
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use lockgate_engine::{LockReply, LockSettings};
 use lockgate_testkit::node::{PendingCall, settings_without_polling};
-use lockgate_testkit::{Lockgate, Node, RedisServer, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::{Lockgate, Node, RedisServer, Reply, ServerKind, Wire, eventually, on_each_server};
 
 /// A server, a node whose waiters hear of changes, and another Lockgate for those who go through one.
 struct NotificationFixture {
@@ -104,16 +104,14 @@ fn whatever_ends_a_lock_grants_it_to_the_next_waiter() {
     }
 }
 
-#[test]
-fn every_server_that_is_supported_tells_of_changes() {
-    for kind in [ServerKind::Redis82, ServerKind::Valkey91] {
-        let fixture = NotificationFixture::on(RedisServer::start_with(kind, &[]));
-        for end in WAYS_TO_FREE {
-            let bob = fixture.enqueue_bob(3, "k");
-            fixture.direct_client(3).run(end);
-            bob.expect_grant();
-            fixture.direct_client(3).run("DEL k elsewhere");
-        }
+on_each_server!(every_server_that_is_supported_tells_of_changes: redis_82, valkey_91);
+fn every_server_that_is_supported_tells_of_changes(kind: ServerKind) {
+    let fixture = NotificationFixture::on(RedisServer::start_with(kind, &[]));
+    for end in WAYS_TO_FREE {
+        let bob = fixture.enqueue_bob(3, "k");
+        fixture.direct_client(3).run(end);
+        bob.expect_grant();
+        fixture.direct_client(3).run("DEL k elsewhere");
     }
 }
 

@@ -32,6 +32,12 @@ fn check_libraries(arguments: &[&str]) {
     run_against_nodes(&FAIR, None, "check_libraries.py", arguments);
 }
 
+#[track_caller]
+fn check_with_fair_hold(libraries: &[&str]) {
+    let config = "[[lock_keys]]\nmatch = '*'\nfair = true\nfair_hold = '250ms'\n";
+    run_against_nodes(&[], Some(config), "check_libraries.py", &[&["--fair-hold", "--only"], libraries].concat());
+}
+
 #[test]
 fn python_libraries_are_fair_and_listed() {
     check_libraries(&["--driver", "python"]);
@@ -43,21 +49,14 @@ fn node_libraries_are_fair_and_listed() {
 }
 
 #[test]
-fn java_libraries_are_fair_and_listed() {
-    check_libraries(&["--driver", "java"]);
-}
-
-#[test]
-fn go_php_and_rust_libraries_are_fair_and_listed() {
+fn rust_libraries_are_fair_and_listed() {
     let driver = tools::example("rslock_driver");
-    check_libraries(&["--driver", "go", "php", "rust", "--rust-driver", driver.to_str().unwrap()]);
+    check_libraries(&["--driver", "rust", "--rust-driver", driver.to_str().unwrap()]);
 }
 
 #[test]
 fn libraries_with_fair_hold_are_fair_and_listed() {
-    let config = "[[lock_keys]]\nmatch = '*'\nfair = true\nfair_hold = '250ms'\n";
-    let arguments = ["--fair-hold", "--only", "redis-py", "redlock-5", "symfony", "redisson", "redsync"];
-    run_against_nodes(&[], Some(config), "check_libraries.py", &arguments);
+    check_with_fair_hold(&["redis-py", "redlock-5"]);
 }
 
 #[test]
@@ -65,7 +64,27 @@ fn job_queues_rate_limiters_and_duplicate_filters_work_as_on_redis() {
     run_against_nodes(&FAIR, None, "check_no_harm.py", &[]);
 }
 
-#[test]
-fn the_documented_table_is_the_tested_table() {
-    assert_succeeds(client_script("library_table.py").arg("--check"));
+/// These need Java, Go or PHP, so only `make test-all` runs them.
+mod other_languages {
+    use super::*;
+
+    #[test]
+    fn java_libraries_are_fair_and_listed() {
+        check_libraries(&["--driver", "java"]);
+    }
+
+    #[test]
+    fn go_and_php_libraries_are_fair_and_listed() {
+        check_libraries(&["--driver", "go", "php"]);
+    }
+
+    #[test]
+    fn java_go_and_php_libraries_with_fair_hold_are_fair_and_listed() {
+        check_with_fair_hold(&["symfony", "redisson", "redsync"]);
+    }
+
+    #[test]
+    fn the_documented_table_is_the_tested_table() {
+        assert_succeeds(client_script("library_table.py").arg("--check"));
+    }
 }

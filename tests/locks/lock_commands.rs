@@ -1,7 +1,7 @@
 //! The documented guarantees of the `LOCK.*` commands other than acquire and release.
 
 use lockgate_resp::commands::LOCK_COMMANDS;
-use lockgate_testkit::{Fixture, MultiNodeFixture, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{Fixture, MultiNodeFixture, Reply, ServerKind, Wire, command, eventually, on_each_server};
 
 const FENCED: &str = "FENCED ";
 
@@ -29,55 +29,53 @@ fn a_guarded_command_runs_while_its_fence_holds_and_not_a_moment_longer() {
     assert_eq!(bob.run("GET balance"), Reply::bulk("15"));
 }
 
-#[test]
-fn a_guarded_reply_is_the_commands_own_byte_for_byte() {
-    for kind in ServerKind::ALL {
-        let fixture = Fixture::on_server(kind);
-        let mut bypass = fixture.direct_client();
-        bypass.run("HSET h a 1 b 2");
-        bypass.run("ZADD z 1.5 a 2 b");
-        bypass.run("RPUSH l a b c");
-        bypass.run("SET text some");
-        bypass.run(&format!("SET big {}", "x".repeat(3_000_000)));
-        let fence = fixture.client().acquires("orders:1", "ann");
-        for resp in ["2", "3"] {
-            let (mut through, mut direct) = (fixture.client(), fixture.direct_client());
-            for wire in [&mut through, &mut direct] {
-                wire.call(&["HELLO", resp]);
-            }
-            for line in [
-                "GET text",
-                "GET nothing",
-                "GET big",
-                "HGETALL h",
-                "ZRANGE z 0 -1 WITHSCORES",
-                "LRANGE l 0 -1",
-                "LPOP none",
-                "LPOP none 2",
-                "EXISTS text",
-                "DEL none",
-                "TYPE h",
-                "SISMEMBER none a",
-                "ZSCORE z a",
-                "EVAL return{1,{2,'x'},false} 0",
-                "EVAL return{err='MINE_no'} 0",
-                "EVAL return(9007199254740993) 0",
-                "SCAN 0 MATCH none",
-                // Errors must match too, including those of malformed commands.
-                "HGET text f",
-                "INCR text",
-                "GET",
-                "SET text",
-                "NOSUCH a b",
-                "OBJECT NOSUCH text",
-                "CONFIG GET maxmemory",
-            ] {
-                let own = direct.call(&line.split(' ').collect::<Vec<_>>());
-                let guarded = through.call(&guard_command(fence, line));
-                assert!(own == guarded, "{line}: {} for {}", show(&guarded), show(&own));
-            }
-            through.assert_no_pending_reply();
+on_each_server!(a_guarded_reply_is_the_commands_own_byte_for_byte);
+fn a_guarded_reply_is_the_commands_own_byte_for_byte(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    let mut bypass = fixture.direct_client();
+    bypass.run("HSET h a 1 b 2");
+    bypass.run("ZADD z 1.5 a 2 b");
+    bypass.run("RPUSH l a b c");
+    bypass.run("SET text some");
+    bypass.run(&format!("SET big {}", "x".repeat(3_000_000)));
+    let fence = fixture.client().acquires("orders:1", "ann");
+    for resp in ["2", "3"] {
+        let (mut through, mut direct) = (fixture.client(), fixture.direct_client());
+        for wire in [&mut through, &mut direct] {
+            wire.call(&["HELLO", resp]);
         }
+        for line in [
+            "GET text",
+            "GET nothing",
+            "GET big",
+            "HGETALL h",
+            "ZRANGE z 0 -1 WITHSCORES",
+            "LRANGE l 0 -1",
+            "LPOP none",
+            "LPOP none 2",
+            "EXISTS text",
+            "DEL none",
+            "TYPE h",
+            "SISMEMBER none a",
+            "ZSCORE z a",
+            "EVAL return{1,{2,'x'},false} 0",
+            "EVAL return{err='MINE_no'} 0",
+            "EVAL return(9007199254740993) 0",
+            "SCAN 0 MATCH none",
+            // Errors must match too, including those of malformed commands.
+            "HGET text f",
+            "INCR text",
+            "GET",
+            "SET text",
+            "NOSUCH a b",
+            "OBJECT NOSUCH text",
+            "CONFIG GET maxmemory",
+        ] {
+            let own = direct.call(&line.split(' ').collect::<Vec<_>>());
+            let guarded = through.call(&guard_command(fence, line));
+            assert!(own == guarded, "{line}: {} for {}", show(&guarded), show(&own));
+        }
+        through.assert_no_pending_reply();
     }
 }
 

@@ -1,7 +1,7 @@
 //! The grant order across nodes is priority, then arrival. The release hands the lock over atomically, whichever nodes the holder and the
 //! waiter use.
 
-use lockgate_testkit::{MultiNodeFixture, Reply, ServerKind, SetOnDrop, Wire, eventually};
+use lockgate_testkit::{MultiNodeFixture, Reply, ServerKind, SetOnDrop, Wire, eventually, on_each_server};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -67,30 +67,27 @@ fn assert_granted_in_order(fixture: &MultiNodeFixture, queue: &mut [(usize, &str
     assert_eq!(fixture.holder(KEY), None);
 }
 
-#[test]
-fn priority_then_arrival_decide_over_three_nodes_on_every_server() {
-    for kind in ServerKind::ALL {
-        let fixture = MultiNodeFixture::start_with(kind, 3, "");
-        fixture.client(0).acquires(KEY, "ann");
-        let asks = [
-            (1, "bob", "normal"),
-            (0, "cat", "normal"),
-            (2, "dan", "high"),
-            (1, "eve", "low"),
-            (2, "fay", "normal"),
-            (0, "gus", "critical"),
-            (1, "hal", "high"),
-            (0, "ida", "low"),
-        ];
-        let waits =
-            |(node, owner, level)| (node, owner, fixture.enqueue(node, KEY, owner, &format!("PRIORITY {level}")));
-        let mut queue: Vec<_> = asks.into_iter().map(waits).collect();
-        let mut watcher = KeyspaceSubscriber::of(&fixture, KEY);
-        let order = ["gus", "dan", "hal", "bob", "cat", "fay", "eve", "ida"];
-        assert_granted_in_order(&fixture, &mut queue, &order);
-        assert_eq!(watcher.count_frees(), 1, "only the last release frees it on {}", kind.name());
-        fixture.assert_no_leftover_keys();
-    }
+on_each_server!(priority_then_arrival_decide_over_three_nodes_on_every_server);
+fn priority_then_arrival_decide_over_three_nodes_on_every_server(kind: ServerKind) {
+    let fixture = MultiNodeFixture::start_with(kind, 3, "");
+    fixture.client(0).acquires(KEY, "ann");
+    let asks = [
+        (1, "bob", "normal"),
+        (0, "cat", "normal"),
+        (2, "dan", "high"),
+        (1, "eve", "low"),
+        (2, "fay", "normal"),
+        (0, "gus", "critical"),
+        (1, "hal", "high"),
+        (0, "ida", "low"),
+    ];
+    let waits = |(node, owner, level)| (node, owner, fixture.enqueue(node, KEY, owner, &format!("PRIORITY {level}")));
+    let mut queue: Vec<_> = asks.into_iter().map(waits).collect();
+    let mut watcher = KeyspaceSubscriber::of(&fixture, KEY);
+    let order = ["gus", "dan", "hal", "bob", "cat", "fay", "eve", "ida"];
+    assert_granted_in_order(&fixture, &mut queue, &order);
+    assert_eq!(watcher.count_frees(), 1, "only the last release frees it on {}", kind.name());
+    fixture.assert_no_leftover_keys();
 }
 
 #[test]

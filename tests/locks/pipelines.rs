@@ -2,7 +2,7 @@
 
 mod missing_scripts;
 
-use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, command, eventually, on_each_server};
 
 const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n[nodes]\nid = \"n\"\n";
 
@@ -97,7 +97,7 @@ fn a_pipeline_of_locks_and_data_is_as_its_commands_one_by_one() {
 }
 
 #[test]
-fn a_pipeline_is_as_its_commands_one_by_one_where_scripts_are_evicted() {
+fn a_pipeline_is_as_its_commands_one_by_one_where_scripts_are_evicted_on_valkey_91() {
     compare_pipelines(ServerKind::Valkey91, 150..190);
 }
 
@@ -205,52 +205,47 @@ fn await_batching(client: &mut Wire, direct: &mut Wire) {
     });
 }
 
-#[test]
-fn lock_commands_that_follow_one_another_share_a_script() {
-    for kind in ServerKind::ALL {
-        let fixture = Fixture::on_server(kind);
-        let (mut client, mut direct) = (fixture.client3(), fixture.direct_client());
-        client.run("SET lock:first x NX PX 600000");
-        await_batching(&mut client, &mut direct);
-        direct.run("SET lock:a:7 other PX 600000");
-        direct.run("HSET lock:a:8 field data");
-        let before = scripts_run(&mut direct);
-        let lines = [numbered("LOCK.ACQUIRE lock:a:# ann", 30), numbered("SET lock:b:# ann NX PX 600000", 30)].concat();
-        let mut replies = pipelined(&mut client, &lines);
-        assert!(scripts_run(&mut direct) - before < 10, "{kind:?}");
-        assert!(replies.drain(30..).all(|reply| reply.text() == "OK"));
-        assert!(matches!(replies.remove(8), Reply::Error(line) if line.starts_with("WRONGTYPE")));
-        assert_eq!(replies.remove(7), Reply::Nil);
-        assert!(replies.iter().map(Reply::int).is_sorted_by(|one, next| one < next), "{replies:?}");
-        let release = |at: usize, fence: usize| format!("LOCK.RELEASE lock:a:{at} ann FENCE {}", replies[fence].int());
-        let released = pipelined(&mut client, &[release(0, 0), release(1, 0), release(2, 2), release(99, 0)]);
-        assert_eq!(released.iter().map(Reply::int).collect::<Vec<_>>(), [1, 0, 1, -1]);
-    }
+on_each_server!(lock_commands_that_follow_one_another_share_a_script);
+fn lock_commands_that_follow_one_another_share_a_script(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    let (mut client, mut direct) = (fixture.client3(), fixture.direct_client());
+    client.run("SET lock:first x NX PX 600000");
+    await_batching(&mut client, &mut direct);
+    direct.run("SET lock:a:7 other PX 600000");
+    direct.run("HSET lock:a:8 field data");
+    let before = scripts_run(&mut direct);
+    let lines = [numbered("LOCK.ACQUIRE lock:a:# ann", 30), numbered("SET lock:b:# ann NX PX 600000", 30)].concat();
+    let mut replies = pipelined(&mut client, &lines);
+    assert!(scripts_run(&mut direct) - before < 10, "{kind:?}");
+    assert!(replies.drain(30..).all(|reply| reply.text() == "OK"));
+    assert!(matches!(replies.remove(8), Reply::Error(line) if line.starts_with("WRONGTYPE")));
+    assert_eq!(replies.remove(7), Reply::Nil);
+    assert!(replies.iter().map(Reply::int).is_sorted_by(|one, next| one < next), "{replies:?}");
+    let release = |at: usize, fence: usize| format!("LOCK.RELEASE lock:a:{at} ann FENCE {}", replies[fence].int());
+    let released = pipelined(&mut client, &[release(0, 0), release(1, 0), release(2, 2), release(99, 0)]);
+    assert_eq!(released.iter().map(Reply::int).collect::<Vec<_>>(), [1, 0, 1, -1]);
 }
 
-#[test]
-fn a_forbidden_key_fails_only_its_own_call() {
-    for kind in ServerKind::ALL {
-        let fixture = Fixture::on_server(kind);
-        let mut direct = fixture.direct_client();
-        for (user, is_restricted_late) in [("early", false), ("late", true)] {
-            let mut client = fixture.client();
-            direct.run(&format!("ACL SETUSER {user} on >pw ~* +@all"));
-            client.run(&format!("AUTH {user} pw"));
-            if is_restricted_late {
-                await_batching(&mut client, &mut direct);
-            }
-            direct.run(&format!("ACL SETUSER {user} resetkeys ~lock:* ~lockgate:*"));
-            for round in 0..8 {
-                let key = format!("lock:{user}:{round}");
-                let lines =
-                    [format!("LOCK.ACQUIRE {key} ann"), "LOCK.ACQUIRE secret ann".into(), format!("EXISTS {key}")];
-                let replies = pipelined(&mut client, &lines);
-                assert!(replies[0].int() > 0);
-                assert!(matches!(&replies[1], Reply::Error(line) if line.starts_with("NOPERM")), "{replies:?}");
-                // The batch that runs into the permission change is resent, after the commands that followed it.
-                assert!(replies[2].int() == 1 || (is_restricted_late && round == 0), "{kind:?} {user} {round}");
-            }
+on_each_server!(a_forbidden_key_fails_only_its_own_call);
+fn a_forbidden_key_fails_only_its_own_call(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    let mut direct = fixture.direct_client();
+    for (user, is_restricted_late) in [("early", false), ("late", true)] {
+        let mut client = fixture.client();
+        direct.run(&format!("ACL SETUSER {user} on >pw ~* +@all"));
+        client.run(&format!("AUTH {user} pw"));
+        if is_restricted_late {
+            await_batching(&mut client, &mut direct);
+        }
+        direct.run(&format!("ACL SETUSER {user} resetkeys ~lock:* ~lockgate:*"));
+        for round in 0..8 {
+            let key = format!("lock:{user}:{round}");
+            let lines = [format!("LOCK.ACQUIRE {key} ann"), "LOCK.ACQUIRE secret ann".into(), format!("EXISTS {key}")];
+            let replies = pipelined(&mut client, &lines);
+            assert!(replies[0].int() > 0);
+            assert!(matches!(&replies[1], Reply::Error(line) if line.starts_with("NOPERM")), "{replies:?}");
+            // The batch that runs into the permission change is resent, after the commands that followed it.
+            assert!(replies[2].int() == 1 || (is_restricted_late && round == 0), "{kind:?} {user} {round}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use lockgate_core::domain::WallClock;
 use lockgate_engine::{LockReply, LockSettings};
 use lockgate_testkit::node::settings_without_polling;
-use lockgate_testkit::{Lockgate, Node, RedisServer, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, Node, RedisServer, Reply, ServerKind, Wire, command, eventually, on_each_server};
 use std::time::{Duration, Instant, SystemTime};
 
 const COUNTER: &str = "lockgate:fence";
@@ -75,71 +75,67 @@ impl TwoNodes {
     }
 }
 
-#[test]
-fn whatever_becomes_of_the_counter_fences_grow_and_no_call_fails() {
-    for kind in ServerKind::ALL {
-        let mut pair = TwoNodes::start(RedisServer::start_with(kind, &[]));
-        let mut direct = pair.server.wire();
-        pair.hand_over_once("as it is");
-        direct.run("COPY lockgate:fence old");
-        for deed in [
-            "DEL lockgate:fence",
-            "FLUSHALL",
-            "SET lockgate:fence 5",
-            "SET lockgate:fence -5",
-            "SET lockgate:fence 1.5",
-            "SET lockgate:fence 1e300",
-            "SET lockgate:fence 0x7fffffffffffff",
-            "SET lockgate:fence text",
-            "SET lockgate:fence 9007199254740990",
-            "SET lockgate:fence 9007199254740991",
-            "SET lockgate:fence 9007199254740992",
-            "SET lockgate:fence 9223372036854775807",
-            "SET lockgate:fence 99999999999999999999999999",
-            "SETRANGE lockgate:fence 3 x",
-            "RENAME lockgate:fence elsewhere",
-            "COPY old lockgate:fence REPLACE",
-            "PEXPIRE lockgate:fence 1",
-        ] {
-            direct.run(deed);
-            pair.hand_over_once(deed);
-            // The other one gives the next fence.
-            pair.next_node += 1;
-            pair.hand_over_once("after that");
-        }
-        for other_type in ["LPUSH lockgate:fence x", "HSET lockgate:fence a b", "SADD lockgate:fence x"] {
-            direct.run("DEL lockgate:fence");
-            direct.run(other_type);
-            pair.hand_over_once(other_type);
-        }
-        direct.call(&["SET", COUNTER, ""]);
-        pair.hand_over_once("an empty one");
-        pair.assert_fences_stay_above_earlier_ones(&mut direct);
+on_each_server!(whatever_becomes_of_the_counter_fences_grow_and_no_call_fails);
+fn whatever_becomes_of_the_counter_fences_grow_and_no_call_fails(kind: ServerKind) {
+    let mut pair = TwoNodes::start(RedisServer::start_with(kind, &[]));
+    let mut direct = pair.server.wire();
+    pair.hand_over_once("as it is");
+    direct.run("COPY lockgate:fence old");
+    for deed in [
+        "DEL lockgate:fence",
+        "FLUSHALL",
+        "SET lockgate:fence 5",
+        "SET lockgate:fence -5",
+        "SET lockgate:fence 1.5",
+        "SET lockgate:fence 1e300",
+        "SET lockgate:fence 0x7fffffffffffff",
+        "SET lockgate:fence text",
+        "SET lockgate:fence 9007199254740990",
+        "SET lockgate:fence 9007199254740991",
+        "SET lockgate:fence 9007199254740992",
+        "SET lockgate:fence 9223372036854775807",
+        "SET lockgate:fence 99999999999999999999999999",
+        "SETRANGE lockgate:fence 3 x",
+        "RENAME lockgate:fence elsewhere",
+        "COPY old lockgate:fence REPLACE",
+        "PEXPIRE lockgate:fence 1",
+    ] {
+        direct.run(deed);
+        pair.hand_over_once(deed);
+        // The other one gives the next fence.
+        pair.next_node += 1;
+        pair.hand_over_once("after that");
     }
+    for other_type in ["LPUSH lockgate:fence x", "HSET lockgate:fence a b", "SADD lockgate:fence x"] {
+        direct.run("DEL lockgate:fence");
+        direct.run(other_type);
+        pair.hand_over_once(other_type);
+    }
+    direct.call(&["SET", COUNTER, ""]);
+    pair.hand_over_once("an empty one");
+    pair.assert_fences_stay_above_earlier_ones(&mut direct);
 }
 
-#[test]
-fn databases_that_are_swapped_take_no_fence_back() {
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &[]);
-        let nodes = ["a", "b"].map(|id| Lockgate::for_server_with(&server, &format!("[nodes]\nid = \"{id}\"\n")));
-        let mut admin = server.wire();
-        let mut last = [0; 2];
-        for round in 0..40 {
-            for (db, last) in last.iter_mut().enumerate() {
-                // Each database's lock through the one node, then through the other, which has seen nothing of it since.
-                let mut wire = nodes[(round / 2 + db) % 2].wire();
-                wire.run(&format!("SELECT {db}"));
-                for _ in 0..=round % 5 {
-                    let fence = wire.acquires("k", "ann");
-                    assert!(fence > *last, "round {round}, db {db}: {fence} after {last}");
-                    *last = fence;
-                    wire.releases("k", "ann");
-                }
+on_each_server!(databases_that_are_swapped_take_no_fence_back);
+fn databases_that_are_swapped_take_no_fence_back(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let nodes = ["a", "b"].map(|id| Lockgate::for_server_with(&server, &format!("[nodes]\nid = \"{id}\"\n")));
+    let mut admin = server.wire();
+    let mut last = [0; 2];
+    for round in 0..40 {
+        for (db, last) in last.iter_mut().enumerate() {
+            // Each database's lock through the one node, then through the other, which has seen nothing of it since.
+            let mut wire = nodes[(round / 2 + db) % 2].wire();
+            wire.run(&format!("SELECT {db}"));
+            for _ in 0..=round % 5 {
+                let fence = wire.acquires("k", "ann");
+                assert!(fence > *last, "round {round}, db {db}: {fence} after {last}");
+                *last = fence;
+                wire.releases("k", "ann");
             }
-            if round % 3 != 1 {
-                admin.run("SWAPDB 0 1");
-            }
+        }
+        if round % 3 != 1 {
+            admin.run("SWAPDB 0 1");
         }
     }
 }
@@ -164,28 +160,26 @@ fn corrupt_values() -> Vec<Vec<Vec<u8>>> {
     all
 }
 
-#[test]
-fn rubbish_in_the_place_of_a_queue_is_removed_and_holds_up_nobody() {
-    for kind in ServerKind::ALL {
-        let mut pair = TwoNodes::start(RedisServer::start_with(kind, &[]));
-        let mut direct = pair.server.wire();
-        for deed in corrupt_values() {
-            let story = format!("{}", deed.concat().escape_ascii());
-            for ask in ["LOCK.ACQUIRE k ann", "LOCK.ACQUIREALL 2 j k ann", "SET k ann NX PX 60000"] {
-                direct.call(&deed);
-                let mut ann = pair.client();
-                let reply = ann.run(ask);
-                assert!(!matches!(reply, Reply::Nil | Reply::Error(_)), "{story}, {ask}: {reply:?}");
-                direct.run("DEL lockgate:q:k");
-                direct.call(&deed);
-                let freed = if ask.starts_with("SET") { ann.run("DEL k") } else { ann.run("LOCK.RELEASE k ann") };
-                assert_eq!(freed, Reply::Int(1), "{story}, {ask}");
-                ann.run("LOCK.RELEASE j ann");
-                let again = ann.run("LOCK.ACQUIRE k ann").int();
-                assert!(again > 0, "{story}");
-                assert_eq!(direct.run("EXISTS lockgate:q:k"), Reply::Int(0), "{story}, {ask}");
-                ann.releases("k", "ann");
-            }
+on_each_server!(rubbish_in_the_place_of_a_queue_is_removed_and_holds_up_nobody);
+fn rubbish_in_the_place_of_a_queue_is_removed_and_holds_up_nobody(kind: ServerKind) {
+    let mut pair = TwoNodes::start(RedisServer::start_with(kind, &[]));
+    let mut direct = pair.server.wire();
+    for deed in corrupt_values() {
+        let story = format!("{}", deed.concat().escape_ascii());
+        for ask in ["LOCK.ACQUIRE k ann", "LOCK.ACQUIREALL 2 j k ann", "SET k ann NX PX 60000"] {
+            direct.call(&deed);
+            let mut ann = pair.client();
+            let reply = ann.run(ask);
+            assert!(!matches!(reply, Reply::Nil | Reply::Error(_)), "{story}, {ask}: {reply:?}");
+            direct.run("DEL lockgate:q:k");
+            direct.call(&deed);
+            let freed = if ask.starts_with("SET") { ann.run("DEL k") } else { ann.run("LOCK.RELEASE k ann") };
+            assert_eq!(freed, Reply::Int(1), "{story}, {ask}");
+            ann.run("LOCK.RELEASE j ann");
+            let again = ann.run("LOCK.ACQUIRE k ann").int();
+            assert!(again > 0, "{story}");
+            assert_eq!(direct.run("EXISTS lockgate:q:k"), Reply::Int(0), "{story}, {ask}");
+            ann.releases("k", "ann");
         }
     }
 }

@@ -113,17 +113,17 @@ fn assert_all_forms_match_direct(kind: ServerKind, length: usize) {
 }
 
 #[test]
-fn every_form_answers_as_redis_7_0_does() {
+fn every_form_answers_as_redis_70_does() {
     assert_all_forms_match_direct(ServerKind::Redis70, 3);
 }
 
 #[test]
-fn every_form_answers_as_redis_8_2_does() {
+fn every_form_answers_as_redis_82_does() {
     assert_all_forms_match_direct(ServerKind::Redis82, 2);
 }
 
 #[test]
-fn every_form_answers_as_valkey_9_1_does() {
+fn every_form_answers_as_valkey_91_does() {
     assert_all_forms_match_direct(ServerKind::Valkey91, 2);
 }
 

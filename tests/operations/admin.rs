@@ -157,17 +157,8 @@ fn metrics_are_as_prometheus_reads_them() {
     assert!(answer.body.ends_with("# EOF\n"));
 }
 
-#[test]
-fn strict_parsers_accept_both_forms_of_the_metrics() {
-    const READ: &str = "import sys\nfrom prometheus_client.openmetrics.parser import text_string_to_metric_families as read\n\
-                        print(*(s.labels['upstream'] for f in read(sys.stdin.read()) for s in f.samples if 'upstream' in s.labels))";
-    let feed = |command: &mut std::process::Command, page: &str| {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, page).unwrap();
-        let output = command.stdin(file.reopen().unwrap()).output().unwrap();
-        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}\n{page}");
-        String::from_utf8(output.stdout).unwrap()
-    };
+/// Returns `/metrics` in the format that `accept` names, from a node whose names need escaping, and the address of its upstream.
+fn metrics_with_odd_names(accept: &str) -> (String, String) {
     // The upstream's address is the only label whose value is not a constant.
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let socket = folder.path().join("a\"b\\c");
@@ -182,13 +173,34 @@ fn strict_parsers_accept_both_forms_of_the_metrics() {
     assert_eq!(wire.call(&["AUTH", "o\"d\\d", "pw"]), b"+OK\r\n");
     assert!(wire.call(&["LOCK.ACQUIRE", "lock:\"\n\\}", "a\"n\nn", "WAIT", "1000"]).starts_with(b":"));
     eventually("the upstream has reported", || admin.ask("GET", "/metrics").body.contains("memory_used").then_some(()));
+    (admin.ask_with("GET", "/metrics", &[("accept", accept)], "").body, socket.to_str().unwrap().to_owned())
+}
 
-    let open = admin.ask_with("GET", "/metrics", &[("accept", "application/openmetrics-text")], "").body;
-    assert!(open.contains("lockgate_lock_wait_seconds_bucket{le=\"+Inf\"} 1\n"), "{open}");
+/// Runs a parser on `page`, asserts that it has no complaint, and returns its output.
+#[track_caller]
+fn parse_strictly(parser: &mut std::process::Command, page: &str) -> String {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, page).unwrap();
+    let output = parser.stdin(file.reopen().unwrap()).output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}\n{page}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn a_strict_parser_accepts_the_openmetrics_format() {
+    const READ: &str = "import sys\nfrom prometheus_client.openmetrics.parser import text_string_to_metric_families as read\n\
+                        print(*(s.labels['upstream'] for f in read(sys.stdin.read()) for s in f.samples if 'upstream' in s.labels))";
+    let (page, upstream) = metrics_with_odd_names("application/openmetrics-text");
+    assert!(page.contains("lockgate_lock_wait_seconds_bucket{le=\"+Inf\"} 1\n"), "{page}");
     let python = lockgate_testkit::tools::target_dir().join("test-venv/bin/python");
-    let upstreams = feed(std::process::Command::new(python).args(["-c", READ]), &open);
-    assert!(upstreams.contains(socket.to_str().unwrap()), "{upstreams}");
-    feed(std::process::Command::new("promtool").args(["check", "metrics"]), &admin.ask("GET", "/metrics").body);
+    let upstreams = parse_strictly(std::process::Command::new(python).args(["-c", READ]), &page);
+    assert!(upstreams.contains(&upstream), "{upstreams}");
+}
+
+#[test]
+fn promtool_accepts_the_text_format() {
+    let (page, _) = metrics_with_odd_names("*/*");
+    parse_strictly(std::process::Command::new("promtool").args(["check", "metrics"]), &page);
 }
 
 #[test]

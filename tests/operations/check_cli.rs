@@ -2,6 +2,7 @@
 
 mod input;
 
+use lockgate_testkit::on_each_server;
 use lockgate_testkit::server::{RedisServer, ServerKind};
 use std::process::{Command, Output, Stdio};
 
@@ -14,36 +15,34 @@ fn report(url: &str) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(output.stdout).unwrap())
 }
 
-#[test]
-fn check_evaluates_the_server_configuration() {
-    for kind in [ServerKind::Redis70, ServerKind::Redis82, ServerKind::Valkey91] {
-        let server = RedisServer::start_with(kind, &[]);
-        let mut client = server.wire();
-        client.run("CONFIG SET appendonly yes");
-        let (code, good) = report(&server.url());
-        assert_eq!(code, Some(0), "{good}");
-        assert!(good.contains("ok        scripts: allowed"), "{good}");
-        assert!(good.contains("ok        hints: tracking and pub/sub are allowed"), "{good}");
-        assert!(good.contains("ok        failover: running nodes reclaim their locks"), "{good}");
-        client.run("CONFIG SET maxmemory 100mb");
-        client.run("CONFIG SET maxmemory-policy allkeys-lru");
-        client.run("SET job:lock w");
-        let (code, bad) = report(&server.url());
-        assert_eq!(code, Some(1), "{bad}");
-        assert!(bad.contains("BLOCKER   memory: maxmemory 104857600 with maxmemory-policy allkeys-lru"), "{bad}");
-        assert!(bad.contains("WARNING   expiry: 1 without expiry: job:lock"), "{bad}");
-        client.run("ACL SETUSER mean on >pw ~* &* +@all -eval -evalsha -config -subscribe -client|tracking -info");
-        let (code, mean) = report(&server.url().replace("redis://", "redis://mean:pw@"));
-        assert_eq!(code, Some(1), "{mean}");
-        for line in [
-            "BLOCKER   scripts: NOPERM",
-            "WARNING   tracking: NOPERM",
-            "WARNING   pub/sub: NOPERM",
-            "WARNING   info: NOPERM",
-            "note      settings: CONFIG GET is refused",
-        ] {
-            assert!(mean.contains(line), "{line} in {mean}");
-        }
+on_each_server!(check_evaluates_the_server_configuration);
+fn check_evaluates_the_server_configuration(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let mut client = server.wire();
+    client.run("CONFIG SET appendonly yes");
+    let (code, good) = report(&server.url());
+    assert_eq!(code, Some(0), "{good}");
+    assert!(good.contains("ok        scripts: allowed"), "{good}");
+    assert!(good.contains("ok        hints: tracking and pub/sub are allowed"), "{good}");
+    assert!(good.contains("ok        failover: running nodes reclaim their locks"), "{good}");
+    client.run("CONFIG SET maxmemory 100mb");
+    client.run("CONFIG SET maxmemory-policy allkeys-lru");
+    client.run("SET job:lock w");
+    let (code, bad) = report(&server.url());
+    assert_eq!(code, Some(1), "{bad}");
+    assert!(bad.contains("BLOCKER   memory: maxmemory 104857600 with maxmemory-policy allkeys-lru"), "{bad}");
+    assert!(bad.contains("WARNING   expiry: 1 without expiry: job:lock"), "{bad}");
+    client.run("ACL SETUSER mean on >pw ~* &* +@all -eval -evalsha -config -subscribe -client|tracking -info");
+    let (code, mean) = report(&server.url().replace("redis://", "redis://mean:pw@"));
+    assert_eq!(code, Some(1), "{mean}");
+    for line in [
+        "BLOCKER   scripts: NOPERM",
+        "WARNING   tracking: NOPERM",
+        "WARNING   pub/sub: NOPERM",
+        "WARNING   info: NOPERM",
+        "note      settings: CONFIG GET is refused",
+    ] {
+        assert!(mean.contains(line), "{line} in {mean}");
     }
 }
 

@@ -1,7 +1,9 @@
 //! Lock events, as delivered to subscribers of `lockgate:events` on any node.
 
 use lockgate_testkit::relay::Relay;
-use lockgate_testkit::{Fixture, Lockgate, MultiNodeFixture, RedisServer, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::{
+    Fixture, Lockgate, MultiNodeFixture, RedisServer, Reply, ServerKind, Wire, eventually, on_each_server,
+};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -49,40 +51,37 @@ impl EventSubscriber {
     }
 }
 
-#[test]
-fn each_lock_transition_publishes_an_event() {
-    for kind in ServerKind::ALL {
-        let fixture = Fixture::on_server(kind);
-        let mut subscriber = EventSubscriber::subscribe(&fixture.lockgate, "SUBSCRIBE lockgate:events");
-        let mut ann = fixture.client();
-        let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000").int();
-        let lock = json!({"db": 0, "key": "orders:1", "owner": "ann", "fence": fence});
-        subscriber.expect_event("acquired", lock.clone());
-        let mut bob = fixture.client();
-        bob.ask_line("LOCK.ACQUIRE orders:1 bob WAIT 60000 PRIORITY high TTL 60000");
-        subscriber
-            .expect_event("queued", json!({"key": "orders:1", "owner": "bob", "priority": "high", "fence": null}));
-        assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(1));
-        let mut both = [subscriber.next(), subscriber.next()];
-        both.sort_by_key(|reported| reported["event"].as_str().unwrap().to_owned());
-        let second = bob.reply().int();
-        assert_eq!((&both[0]["event"], &both[0]["fence"]), (&json!("acquired"), &json!(second)), "{both:?}");
-        assert_eq!((&both[1]["event"], &both[1]["owner"]), (&json!("released"), &json!("ann")), "{both:?}");
-        let third = bob.run("LOCK.TRANSFER orders:1 bob cat").int();
-        subscriber.expect_event("transferred", json!({"owner": "bob", "to": "cat", "fence": third}));
-        assert_eq!(bob.run("LOCK.FORCE orders:1"), Reply::Int(1));
-        subscriber.expect_event("forced", json!({"owner": "cat", "fence": third}));
-        assert!(ann.run("LOCK.ACQUIRE orders:2 ann TTL 60000").int() > 0);
-        subscriber.expect_event("acquired", json!({"key": "orders:2"}));
-        assert_eq!(bob.run("LOCK.ACQUIRE orders:2 bob WAIT 50"), Reply::Nil);
-        subscriber.expect_event("queued", json!({"owner": "bob"}));
-        subscriber.expect_event("timeout", json!({"key": "orders:2", "owner": "bob"}));
-        bob.ask_line("LOCK.ACQUIRE orders:2 bob WAIT 60000");
-        subscriber.expect_event("queued", json!({"owner": "bob"}));
-        assert_eq!(ann.run("LOCK.CANCEL orders:2 bob"), Reply::Int(1));
-        subscriber.expect_event("cancelled", json!({"key": "orders:2", "owner": "bob"}));
-        assert_eq!(bob.reply(), Reply::Nil);
-    }
+on_each_server!(each_lock_transition_publishes_an_event);
+fn each_lock_transition_publishes_an_event(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    let mut subscriber = EventSubscriber::subscribe(&fixture.lockgate, "SUBSCRIBE lockgate:events");
+    let mut ann = fixture.client();
+    let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000").int();
+    let lock = json!({"db": 0, "key": "orders:1", "owner": "ann", "fence": fence});
+    subscriber.expect_event("acquired", lock.clone());
+    let mut bob = fixture.client();
+    bob.ask_line("LOCK.ACQUIRE orders:1 bob WAIT 60000 PRIORITY high TTL 60000");
+    subscriber.expect_event("queued", json!({"key": "orders:1", "owner": "bob", "priority": "high", "fence": null}));
+    assert_eq!(ann.run("LOCK.RELEASE orders:1 ann"), Reply::Int(1));
+    let mut both = [subscriber.next(), subscriber.next()];
+    both.sort_by_key(|reported| reported["event"].as_str().unwrap().to_owned());
+    let second = bob.reply().int();
+    assert_eq!((&both[0]["event"], &both[0]["fence"]), (&json!("acquired"), &json!(second)), "{both:?}");
+    assert_eq!((&both[1]["event"], &both[1]["owner"]), (&json!("released"), &json!("ann")), "{both:?}");
+    let third = bob.run("LOCK.TRANSFER orders:1 bob cat").int();
+    subscriber.expect_event("transferred", json!({"owner": "bob", "to": "cat", "fence": third}));
+    assert_eq!(bob.run("LOCK.FORCE orders:1"), Reply::Int(1));
+    subscriber.expect_event("forced", json!({"owner": "cat", "fence": third}));
+    assert!(ann.run("LOCK.ACQUIRE orders:2 ann TTL 60000").int() > 0);
+    subscriber.expect_event("acquired", json!({"key": "orders:2"}));
+    assert_eq!(bob.run("LOCK.ACQUIRE orders:2 bob WAIT 50"), Reply::Nil);
+    subscriber.expect_event("queued", json!({"owner": "bob"}));
+    subscriber.expect_event("timeout", json!({"key": "orders:2", "owner": "bob"}));
+    bob.ask_line("LOCK.ACQUIRE orders:2 bob WAIT 60000");
+    subscriber.expect_event("queued", json!({"owner": "bob"}));
+    assert_eq!(ann.run("LOCK.CANCEL orders:2 bob"), Reply::Int(1));
+    subscriber.expect_event("cancelled", json!({"key": "orders:2", "owner": "bob"}));
+    assert_eq!(bob.reply(), Reply::Nil);
 }
 
 #[test]

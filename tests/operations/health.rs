@@ -4,7 +4,9 @@ mod certificates;
 mod ping;
 mod reclaim;
 
-use lockgate_testkit::{Admin, Certificates, Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
+use lockgate_testkit::{
+    Admin, Certificates, Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually, on_each_server,
+};
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::sync::{Arc, mpsc};
@@ -30,35 +32,32 @@ fn await_health(wire: &mut Wire, status: &str, reasons: &[&str]) -> i64 {
 
 const FAST_HEALTH_CHECKS: &str = "[health]\ncheck_interval = '100ms'\n";
 
-#[test]
-fn each_trouble_of_the_upstream_shows_and_passes() {
-    for kind in [ServerKind::Redis70, ServerKind::Redis82, ServerKind::Valkey91] {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate =
-            Lockgate::for_server_with(&server, &format!("{FAST_HEALTH_CHECKS}[nodes]\nheartbeat = '100ms'\n"));
-        let (mut wire, mut direct) = (lockgate.wire3(), server.wire());
-        assert_eq!(await_health(&mut wire, "ok", &[]), 100);
-        let reported = wire.run("LOCK.HEALTH");
-        assert_eq!(reported.field("role").text(), "master");
-        assert!(reported.field("memory_used").int() > 100_000 && reported.field("memory_max").int() == 0);
-        let name = if kind == ServerKind::Valkey91 { "Valkey 9.1" } else { "Redis " };
-        assert!(reported.field("server").text().starts_with(name), "{reported:?}");
-        direct.run("CONFIG SET maxmemory 1mb");
-        assert_eq!(await_health(&mut wire, "degraded", &["memory"]), 60);
-        direct.run("CONFIG SET maxmemory 10gb");
-        direct.run("CONFIG SET maxmemory-policy allkeys-lru");
-        assert_eq!(await_health(&mut wire, "ok", &["evicts"]), 90);
-        direct.run("CONFIG SET maxmemory 0");
-        await_health(&mut wire, "ok", &[]);
-        direct.run("CONFIG SET slowlog-log-slower-than 0");
-        await_health(&mut wire, "ok", &[]);
-        eventually("slow commands are seen", || {
-            for _ in 0..200 {
-                direct.run("PING");
-            }
-            (health(&mut wire).2 == ["slow_commands"]).then_some(())
-        });
-    }
+on_each_server!(each_trouble_of_the_upstream_shows_and_passes);
+fn each_trouble_of_the_upstream_shows_and_passes(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server_with(&server, &format!("{FAST_HEALTH_CHECKS}[nodes]\nheartbeat = '100ms'\n"));
+    let (mut wire, mut direct) = (lockgate.wire3(), server.wire());
+    assert_eq!(await_health(&mut wire, "ok", &[]), 100);
+    let reported = wire.run("LOCK.HEALTH");
+    assert_eq!(reported.field("role").text(), "master");
+    assert!(reported.field("memory_used").int() > 100_000 && reported.field("memory_max").int() == 0);
+    let name = if kind == ServerKind::Valkey91 { "Valkey 9.1" } else { "Redis " };
+    assert!(reported.field("server").text().starts_with(name), "{reported:?}");
+    direct.run("CONFIG SET maxmemory 1mb");
+    assert_eq!(await_health(&mut wire, "degraded", &["memory"]), 60);
+    direct.run("CONFIG SET maxmemory 10gb");
+    direct.run("CONFIG SET maxmemory-policy allkeys-lru");
+    assert_eq!(await_health(&mut wire, "ok", &["evicts"]), 90);
+    direct.run("CONFIG SET maxmemory 0");
+    await_health(&mut wire, "ok", &[]);
+    direct.run("CONFIG SET slowlog-log-slower-than 0");
+    await_health(&mut wire, "ok", &[]);
+    eventually("slow commands are seen", || {
+        for _ in 0..200 {
+            direct.run("PING");
+        }
+        (health(&mut wire).2 == ["slow_commands"]).then_some(())
+    });
 }
 
 #[test]
@@ -375,37 +374,33 @@ fn a_changed_service_password_ends_readiness_although_old_links_stay_open() {
     eventually("it recovers without traffic", is_ready);
 }
 
-#[test]
-fn resp3_clients_and_the_command_line_get_the_reason_for_an_outage() {
-    for kind in [ServerKind::Redis70, ServerKind::Valkey91] {
-        let mut server = RedisServer::start_with(kind, &[]);
-        let lockgate = with_admin(&server.url(), "workers = 1\n[links]\nhold = '100ms'\n");
-        let mut direct = server.wire();
-        let real = lockgate.wire().run("HELLO 3");
-        eventually("Lockgate knows the server", || {
-            command_counts(&mut direct).iter().find(|(name, _)| name == "command").map(drop)
-        });
-        eventually("and has read its reply", || {
-            (lockgate.wire().run("LOCK.RELEASE k ann") == Reply::Int(-1)).then_some(())
-        });
-        server.kill();
-        eventually("the breaker opens", || {
-            (detailed_health(&lockgate)["upstreams"][0]["breaker"] == "open").then_some(())
-        });
-        let mut wire = lockgate.wire();
-        let hello = wire.run("HELLO 3");
-        for field in ["server", "version", "proto", "mode", "role"] {
-            assert_eq!(hello.field(field), real.field(field), "{field}");
-        }
-        assert_eq!(health(&mut wire).0, "down");
-        assert!(wire.run("INFO lockgate").text().contains("lockgate_health:down"));
-        assert_eq!(Admin::of(&lockgate).ask("GET", "/api/events").status, 503);
-        for arguments in [&["top"][..], &["ping", "--strict", "--timeout", "20s"]] {
-            let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_lockgate"));
-            let output =
-                command.args(arguments).args(["--connect", &format!("redis://{}", lockgate.addr())]).output().unwrap();
-            assert!(String::from_utf8_lossy(&output.stderr).contains("Connection refused"), "{output:?}");
-        }
+on_each_server!(resp3_clients_and_the_command_line_get_the_reason_for_an_outage: redis_70, valkey_91);
+fn resp3_clients_and_the_command_line_get_the_reason_for_an_outage(kind: ServerKind) {
+    let mut server = RedisServer::start_with(kind, &[]);
+    let lockgate = with_admin(&server.url(), "workers = 1\n[links]\nhold = '100ms'\n");
+    let mut direct = server.wire();
+    let real = lockgate.wire().run("HELLO 3");
+    eventually("Lockgate knows the server", || {
+        command_counts(&mut direct).iter().find(|(name, _)| name == "command").map(drop)
+    });
+    eventually("and has read its reply", || {
+        (lockgate.wire().run("LOCK.RELEASE k ann") == Reply::Int(-1)).then_some(())
+    });
+    server.kill();
+    eventually("the breaker opens", || (detailed_health(&lockgate)["upstreams"][0]["breaker"] == "open").then_some(()));
+    let mut wire = lockgate.wire();
+    let hello = wire.run("HELLO 3");
+    for field in ["server", "version", "proto", "mode", "role"] {
+        assert_eq!(hello.field(field), real.field(field), "{field}");
+    }
+    assert_eq!(health(&mut wire).0, "down");
+    assert!(wire.run("INFO lockgate").text().contains("lockgate_health:down"));
+    assert_eq!(Admin::of(&lockgate).ask("GET", "/api/events").status, 503);
+    for arguments in [&["top"][..], &["ping", "--strict", "--timeout", "20s"]] {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_lockgate"));
+        let output =
+            command.args(arguments).args(["--connect", &format!("redis://{}", lockgate.addr())]).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains("Connection refused"), "{output:?}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! The upstream decides what an unauthenticated client may do. Its settings at the time when the client connects apply, whichever link the
 //! client uses.
 
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, on_each_server};
 
 /// Commands that read or change data, covering both shared and dedicated links.
 const ATTEMPTS: [&str; 8] = [
@@ -43,62 +43,57 @@ fn assert_needs_auth(lockgate: &Lockgate, when: &str) {
     }
 }
 
-fn on_each_server(play: impl Fn(ServerKind, &RedisServer, &Lockgate)) {
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server_with(&server, "workers = 2\n");
-        play(kind, &server, &lockgate);
+fn start(kind: ServerKind) -> (RedisServer, Lockgate) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server_with(&server, "workers = 2\n");
+    (server, lockgate)
+}
+
+on_each_server!(a_password_that_is_set_keeps_out_who_comes_later);
+fn a_password_that_is_set_keeps_out_who_comes_later(kind: ServerKind) {
+    let (server, lockgate) = &start(kind);
+    for is_around in [true, false] {
+        (0..8).for_each(|_| use_all_links(lockgate));
+        let mut standing = lockgate.wire();
+        assert!(is_ok(&standing.run("SET k v")), "{kind:?}");
+        let mut admin: Wire = if is_around { server.wire() } else { lockgate.wire() };
+        assert!(is_ok(&admin.run("CONFIG SET requirepass pw")), "{kind:?}");
+        assert_needs_auth(lockgate, &format!("{kind:?} around Lockgate: {is_around}"));
+        assert_eq!(standing.run("GET k"), Reply::bulk("v"), "as with the server, who is in stays in");
+        let mut entering = lockgate.wire();
+        assert!(entering.run("GET k").is_error("NOAUTH"));
+        assert!(is_ok(&entering.run("AUTH pw")));
+        assert_eq!(entering.run("GET k"), Reply::bulk("v"));
+        assert!(no_password(&mut admin), "{kind:?}");
     }
 }
 
-#[test]
-fn a_password_that_is_set_keeps_out_who_comes_later() {
-    on_each_server(|kind, server, lockgate| {
-        for is_around in [true, false] {
-            (0..8).for_each(|_| use_all_links(lockgate));
-            let mut standing = lockgate.wire();
-            assert!(is_ok(&standing.run("SET k v")), "{kind:?}");
-            let mut admin: Wire = if is_around { server.wire() } else { lockgate.wire() };
-            assert!(is_ok(&admin.run("CONFIG SET requirepass pw")), "{kind:?}");
-            assert_needs_auth(lockgate, &format!("{kind:?} around Lockgate: {is_around}"));
-            assert_eq!(standing.run("GET k"), Reply::bulk("v"), "as with the server, who is in stays in");
-            let mut entering = lockgate.wire();
-            assert!(entering.run("GET k").is_error("NOAUTH"));
-            assert!(is_ok(&entering.run("AUTH pw")));
-            assert_eq!(entering.run("GET k"), Reply::bulk("v"));
-            assert!(no_password(&mut admin), "{kind:?}");
-        }
-    });
+on_each_server!(disabling_the_default_user_rejects_new_clients);
+fn disabling_the_default_user_rejects_new_clients(kind: ServerKind) {
+    let (server, lockgate) = &start(kind);
+    use_all_links(lockgate);
+    let mut admin = server.wire();
+    assert!(is_ok(&admin.run("ACL SETUSER default resetpass >pw")), "{kind:?}");
+    assert_needs_auth(lockgate, &format!("{kind:?}"));
+    assert!(is_ok(&admin.run("ACL SETUSER default nopass")), "{kind:?}");
+    assert!(is_ok(&lockgate.wire().run("SET k v")), "{kind:?}");
 }
 
-#[test]
-fn disabling_the_default_user_rejects_new_clients() {
-    on_each_server(|kind, server, lockgate| {
-        use_all_links(lockgate);
-        let mut admin = server.wire();
-        assert!(is_ok(&admin.run("ACL SETUSER default resetpass >pw")), "{kind:?}");
-        assert_needs_auth(lockgate, &format!("{kind:?}"));
-        assert!(is_ok(&admin.run("ACL SETUSER default nopass")), "{kind:?}");
-        assert!(is_ok(&lockgate.wire().run("SET k v")), "{kind:?}");
-    });
-}
-
-#[test]
-fn a_password_that_is_taken_away_lets_in_whoever_is_there() {
-    on_each_server(|kind, server, lockgate| {
-        let mut admin = server.wire();
-        assert!(is_ok(&admin.run("CONFIG SET requirepass pw")));
-        let (mut early, mut silent) = (lockgate.wire(), lockgate.wire());
-        assert!(early.run("GET k").is_error("NOAUTH"), "{kind:?}");
-        assert!(no_password(&mut admin));
-        assert!(is_ok(&early.run("SET k v")), "{kind:?}: it stood before");
-        assert!(is_ok(&early.run("SET lock:1 v NX")), "{kind:?}");
-        assert_eq!(silent.run("GET k"), Reply::bulk("v"), "{kind:?}: it had said nothing before");
-        assert_eq!(lockgate.wire().run("GET k"), Reply::bulk("v"), "{kind:?}: it comes now");
-        // Once the password is set again, new clients must not inherit the links of these three.
-        assert!(is_ok(&admin.run("CONFIG SET requirepass pw")));
-        assert_needs_auth(lockgate, &format!("{kind:?} again"));
-    });
+on_each_server!(a_password_that_is_taken_away_lets_in_whoever_is_there);
+fn a_password_that_is_taken_away_lets_in_whoever_is_there(kind: ServerKind) {
+    let (server, lockgate) = &start(kind);
+    let mut admin = server.wire();
+    assert!(is_ok(&admin.run("CONFIG SET requirepass pw")));
+    let (mut early, mut silent) = (lockgate.wire(), lockgate.wire());
+    assert!(early.run("GET k").is_error("NOAUTH"), "{kind:?}");
+    assert!(no_password(&mut admin));
+    assert!(is_ok(&early.run("SET k v")), "{kind:?}: it stood before");
+    assert!(is_ok(&early.run("SET lock:1 v NX")), "{kind:?}");
+    assert_eq!(silent.run("GET k"), Reply::bulk("v"), "{kind:?}: it had said nothing before");
+    assert_eq!(lockgate.wire().run("GET k"), Reply::bulk("v"), "{kind:?}: it comes now");
+    // Once the password is set again, new clients must not inherit the links of these three.
+    assert!(is_ok(&admin.run("CONFIG SET requirepass pw")));
+    assert_needs_auth(lockgate, &format!("{kind:?} again"));
 }
 
 /// The client's first link is opened when the password is gone, but before Lockgate knows that.
@@ -121,19 +116,18 @@ fn a_link_opened_without_a_password_does_not_serve_unauthenticated_clients() {
     }
 }
 
-#[test]
-fn reset_repeats_the_admission_check() {
-    on_each_server(|kind, server, lockgate| {
-        let mut client = lockgate.wire();
-        assert!(is_ok(&client.run("SET k v")));
-        assert!(is_ok(&server.wire().run("CONFIG SET requirepass pw")));
-        assert_eq!(client.run("GET k"), Reply::bulk("v"));
-        assert_eq!(client.run("RESET"), Reply::Simple("RESET".into()));
-        for line in ATTEMPTS {
-            let reply = client.run(line);
-            assert!(reply.is_error("NOAUTH"), "{kind:?}: {line}: {reply:?}");
-        }
-    });
+on_each_server!(reset_repeats_the_admission_check);
+fn reset_repeats_the_admission_check(kind: ServerKind) {
+    let (server, lockgate) = &start(kind);
+    let mut client = lockgate.wire();
+    assert!(is_ok(&client.run("SET k v")));
+    assert!(is_ok(&server.wire().run("CONFIG SET requirepass pw")));
+    assert_eq!(client.run("GET k"), Reply::bulk("v"));
+    assert_eq!(client.run("RESET"), Reply::Simple("RESET".into()));
+    for line in ATTEMPTS {
+        let reply = client.run(line);
+        assert!(reply.is_error("NOAUTH"), "{kind:?}: {line}: {reply:?}");
+    }
 }
 
 #[test]

@@ -3,7 +3,9 @@
 //! `recorder/talks/protocol.talk` compares the protocol error texts with those of Redis. This file covers input that is too large or too
 //! irregular for a scripted conversation.
 
-use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, tools};
+use lockgate_testkit::{
+    Fixture, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, on_each_server, tools,
+};
 use std::time::Duration;
 
 /// Sends `bytes`, half-closes, and returns everything received. The result is `Err` if the peer does not close.
@@ -231,20 +233,18 @@ fn random_input_does_not_crash_lockgate() {
     fixture.lockgate.assert_memory_settles_below(60 << 20);
 }
 
-#[test]
-fn a_wrong_end_of_a_bulk_string_disturbs_nobody_else() {
+on_each_server!(a_wrong_end_of_a_bulk_string_disturbs_nobody_else);
+fn a_wrong_end_of_a_bulk_string_disturbs_nobody_else(kind: ServerKind) {
     // Redis ignores the two terminator bytes, while Valkey reports a protocol error and closes. Neither may affect other clients of a
     // shared link.
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server(&server);
-        let mut neighbours: Vec<OtherClient> = vec![OtherClient::of(&lockgate)];
-        for request in ["*1\r\n$4\r\nPINGxx", "*2\r\n$3\r\nGET\r\n$1\r\nkxx", "*2\r\n$3\r\nGETxx$1\r\nk\r\n"] {
-            let expected = outcome(server.addr(), request.as_bytes()).expect("the server closes");
-            let seen = outcome(lockgate.addr(), request.as_bytes());
-            neighbours[0].assert_served();
-            assert_eq!(seen.as_ref(), Ok(&expected), "{} to {}", kind.name(), request.escape_default());
-        }
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server(&server);
+    let mut neighbours: Vec<OtherClient> = vec![OtherClient::of(&lockgate)];
+    for request in ["*1\r\n$4\r\nPINGxx", "*2\r\n$3\r\nGET\r\n$1\r\nkxx", "*2\r\n$3\r\nGETxx$1\r\nk\r\n"] {
+        let expected = outcome(server.addr(), request.as_bytes()).expect("the server closes");
+        let seen = outcome(lockgate.addr(), request.as_bytes());
+        neighbours[0].assert_served();
+        assert_eq!(seen.as_ref(), Ok(&expected), "{} to {}", kind.name(), request.escape_default());
     }
 }
 
@@ -278,7 +278,7 @@ fn wrong_arguments_of_every_lock_command_are_errors() {
 }
 
 #[test]
-fn a_client_that_breaks_the_protocol_again_and_again_breaks_no_shared_link() {
+fn a_client_that_breaks_the_protocol_again_and_again_breaks_no_shared_link_on_valkey_91() {
     let server = RedisServer::start_with(ServerKind::Valkey91, &[]);
     let lockgate = Lockgate::for_server(&server);
     let over = std::sync::atomic::AtomicBool::new(false);

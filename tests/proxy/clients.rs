@@ -1,7 +1,7 @@
 //! Unmodified clients and lock libraries against Lockgate. Each runs eight workers that increment a counter under one lock and must lose no
 //! update. The scripts are in `tests/clients/`.
 
-use lockgate_testkit::{Lockgate, RedisServer, ServerKind, eventually, tools};
+use lockgate_testkit::{Lockgate, RedisServer, ServerKind, eventually, on_each_server, tools};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::process::{Command, Output, Stdio};
@@ -74,180 +74,185 @@ fn redis_cli_output(addr: SocketAddr, arguments: &[&str]) -> String {
     run(redis_cli(addr, arguments)).trim_end().to_owned()
 }
 
-macro_rules! on_every_server {
-    ($($name:ident($kind:ident) $body:block)*) => {
-        mod redis_7_0 {
-            use super::*;
-            $(#[test] fn $name() { let $kind = ServerKind::Redis70; $body })*
-        }
-        mod redis_8_2 {
-            use super::*;
-            $(#[test] fn $name() { let $kind = ServerKind::Redis82; $body })*
-        }
-        mod valkey_9_1 {
-            use super::*;
-            $(#[test] fn $name() { let $kind = ServerKind::Valkey91; $body })*
-        }
-    };
+on_each_server!(ioredis_5_queues_with_lock_acquire);
+fn ioredis_5_queues_with_lock_acquire(kind: ServerKind) {
+    assert_no_lost_update(kind, "ioredis.mjs", "ioredis5");
 }
 
-on_every_server! {
-    ioredis_5_queues_with_lock_acquire(kind) {
-        assert_no_lost_update(kind, "ioredis.mjs", "ioredis5");
-    }
+on_each_server!(ioredis_6_queues_with_lock_acquire);
+fn ioredis_6_queues_with_lock_acquire(kind: ServerKind) {
+    assert_no_lost_update(kind, "ioredis.mjs", "ioredis6");
+}
 
-    ioredis_6_queues_with_lock_acquire(kind) {
-        assert_no_lost_update(kind, "ioredis.mjs", "ioredis6");
-    }
+on_each_server!(node_redis_queues_with_lock_acquire_in_resp2);
+fn node_redis_queues_with_lock_acquire_in_resp2(kind: ServerKind) {
+    assert_no_lost_update(kind, "node-redis.mjs", "2");
+}
 
-    node_redis_queues_with_lock_acquire_in_resp2(kind) {
-        assert_no_lost_update(kind, "node-redis.mjs", "2");
-    }
+on_each_server!(node_redis_queues_with_lock_acquire_in_resp3);
+fn node_redis_queues_with_lock_acquire_in_resp3(kind: ServerKind) {
+    assert_no_lost_update(kind, "node-redis.mjs", "3");
+}
 
-    node_redis_queues_with_lock_acquire_in_resp3(kind) {
-        assert_no_lost_update(kind, "node-redis.mjs", "3");
-    }
+on_each_server!(redlock_over_ioredis_5_excludes);
+fn redlock_over_ioredis_5_excludes(kind: ServerKind) {
+    assert_no_lost_update(kind, "redlock.mjs", "ioredis5");
+}
 
-    redlock_over_ioredis_5_excludes(kind) {
-        assert_no_lost_update(kind, "redlock.mjs", "ioredis5");
-    }
+on_each_server!(redlock_over_ioredis_6_excludes);
+fn redlock_over_ioredis_6_excludes(kind: ServerKind) {
+    assert_no_lost_update(kind, "redlock.mjs", "ioredis6");
+}
 
-    redlock_over_ioredis_6_excludes(kind) {
-        assert_no_lost_update(kind, "redlock.mjs", "ioredis6");
-    }
+on_each_server!(redis_semaphore_over_ioredis_5_excludes);
+fn redis_semaphore_over_ioredis_5_excludes(kind: ServerKind) {
+    assert_no_lost_update(kind, "redis-semaphore.mjs", "ioredis5");
+}
 
-    redis_semaphore_over_ioredis_5_excludes(kind) {
-        assert_no_lost_update(kind, "redis-semaphore.mjs", "ioredis5");
-    }
+on_each_server!(redis_semaphore_over_ioredis_6_excludes);
+fn redis_semaphore_over_ioredis_6_excludes(kind: ServerKind) {
+    assert_no_lost_update(kind, "redis-semaphore.mjs", "ioredis6");
+}
 
-    redis_semaphore_over_ioredis_6_excludes(kind) {
-        assert_no_lost_update(kind, "redis-semaphore.mjs", "ioredis6");
-    }
+on_each_server!(redis_py_queues_with_lock_acquire_in_resp2);
+fn redis_py_queues_with_lock_acquire_in_resp2(kind: ServerKind) {
+    assert_no_lost_update(kind, "redis_py_queue.py", "2");
+}
 
-    redis_py_queues_with_lock_acquire_in_resp2(kind) {
-        assert_no_lost_update(kind, "redis_py_queue.py", "2");
-    }
+on_each_server!(redis_py_queues_with_lock_acquire_in_resp3);
+fn redis_py_queues_with_lock_acquire_in_resp3(kind: ServerKind) {
+    assert_no_lost_update(kind, "redis_py_queue.py", "3");
+}
 
-    redis_py_queues_with_lock_acquire_in_resp3(kind) {
-        assert_no_lost_update(kind, "redis_py_queue.py", "3");
-    }
+on_each_server!(redis_pys_own_lock_excludes_in_resp2);
+fn redis_pys_own_lock_excludes_in_resp2(kind: ServerKind) {
+    assert_no_lost_update(kind, "redis_py_lock.py", "2");
+}
 
-    redis_pys_own_lock_excludes_in_resp2(kind) {
-        assert_no_lost_update(kind, "redis_py_lock.py", "2");
-    }
+on_each_server!(redis_pys_own_lock_excludes_in_resp3);
+fn redis_pys_own_lock_excludes_in_resp3(kind: ServerKind) {
+    assert_no_lost_update(kind, "redis_py_lock.py", "3");
+}
 
-    redis_pys_own_lock_excludes_in_resp3(kind) {
-        assert_no_lost_update(kind, "redis_py_lock.py", "3");
-    }
+on_each_server!(python_redis_lock_excludes);
+fn python_redis_lock_excludes(kind: ServerKind) {
+    assert_no_lost_update(kind, "python_redis_lock.py", "");
+}
 
-    python_redis_lock_excludes(kind) {
-        assert_no_lost_update(kind, "python_redis_lock.py", "");
-    }
+on_each_server!(pottery_excludes);
+fn pottery_excludes(kind: ServerKind) {
+    assert_no_lost_update(kind, "pottery_redlock.py", "");
+}
 
-    pottery_excludes(kind) {
-        assert_no_lost_update(kind, "pottery_redlock.py", "");
-    }
+on_each_server!(redis_cli_talks_as_ever);
+fn redis_cli_talks_as_ever(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server(&server);
+    let addr = lockgate.addr();
+    assert_eq!(redis_cli_output(addr, &["PING"]), "PONG");
+    assert_eq!(redis_cli_output(addr, &["SET", "k", "a value"]), "OK");
+    assert_eq!(redis_cli_output(addr, &["GET", "k"]), "a value");
+    assert_eq!(redis_cli_output(addr, &["-3", "HSET", "h", "f", "v"]), "1");
+    assert_eq!(redis_cli_output(addr, &["-3", "--json", "HGETALL", "h"]), r#"{"f":"v"}"#);
+    assert_eq!(redis_cli_output(addr, &["-n", "3", "EXISTS", "k"]), "0");
+    assert!(redis_cli_output(addr, &["NOPE"]).starts_with("ERR unknown command"));
+    assert!(redis_cli_output(addr, &["LOCK.ACQUIRE", "orders:1", "ann"]).parse::<u64>().unwrap() > 0);
+    assert_eq!(redis_cli_output(addr, &["LOCK.ACQUIRE", "orders:1", "bob"]), "");
+    assert_eq!(redis_cli_output(addr, &["LOCK.POSITION", "orders:1", "ann"]), "0");
+    let info = redis_cli_output(addr, &["-3", "--json", "LOCK.INFO", "orders:1"]);
+    assert!(info.contains(r#""owner":"ann""#), "{info}");
+    assert_eq!(redis_cli_output(addr, &["LOCK.RELEASE", "orders:1", "ann"]), "1");
+    assert_eq!(redis_cli_output(addr, &["--scan"]).lines().filter(|key| *key == "orders:1").count(), 0);
+}
 
-    redis_cli_talks_as_ever(kind) {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server(&server);
-        let addr = lockgate.addr();
-        assert_eq!(redis_cli_output(addr, &["PING"]), "PONG");
-        assert_eq!(redis_cli_output(addr, &["SET", "k", "a value"]), "OK");
-        assert_eq!(redis_cli_output(addr, &["GET", "k"]), "a value");
-        assert_eq!(redis_cli_output(addr, &["-3", "HSET", "h", "f", "v"]), "1");
-        assert_eq!(redis_cli_output(addr, &["-3", "--json", "HGETALL", "h"]), r#"{"f":"v"}"#);
-        assert_eq!(redis_cli_output(addr, &["-n", "3", "EXISTS", "k"]), "0");
-        assert!(redis_cli_output(addr, &["NOPE"]).starts_with("ERR unknown command"));
-        assert!(redis_cli_output(addr, &["LOCK.ACQUIRE", "orders:1", "ann"]).parse::<u64>().unwrap() > 0);
-        assert_eq!(redis_cli_output(addr, &["LOCK.ACQUIRE", "orders:1", "bob"]), "");
-        assert_eq!(redis_cli_output(addr, &["LOCK.POSITION", "orders:1", "ann"]), "0");
-        let info = redis_cli_output(addr, &["-3", "--json", "LOCK.INFO", "orders:1"]);
-        assert!(info.contains(r#""owner":"ann""#), "{info}");
-        assert_eq!(redis_cli_output(addr, &["LOCK.RELEASE", "orders:1", "ann"]), "1");
-        assert_eq!(redis_cli_output(addr, &["--scan"]).lines().filter(|key| *key == "orders:1").count(), 0);
-    }
+on_each_server!(redis_cli_types_ahead_from_standard_input);
+fn redis_cli_types_ahead_from_standard_input(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server(&server);
+    let (output, written) = finish(
+        redis_cli(lockgate.addr(), &[]),
+        b"SET k 1\nMULTI\nINCR k\nINCR k\nEXEC\nLOCK.ACQUIRE l ann\nLOCK.RELEASE l ann\nSUBSCRIBE\nGET k\n",
+    );
+    assert!(output.status.success());
+    let lines: Vec<&str> = written.lines().filter(|line| !line.is_empty()).collect();
+    assert_eq!(lines[..6], ["OK", "OK", "QUEUED", "QUEUED", "2", "3"], "{written}");
+    assert!(lines[6].parse::<u64>().is_ok_and(|fence| fence > 0), "{written}");
+    assert_eq!(lines[7], "1", "{written}");
+    assert!(lines[8].starts_with("ERR wrong number of arguments for 'subscribe'"), "{written}");
+    assert_eq!(lines[9..], ["3"], "{written}");
+}
 
-    redis_cli_types_ahead_from_standard_input(kind) {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server(&server);
-        let (output, written) = finish(
-            redis_cli(lockgate.addr(), &[]),
-            b"SET k 1\nMULTI\nINCR k\nINCR k\nEXEC\nLOCK.ACQUIRE l ann\nLOCK.RELEASE l ann\nSUBSCRIBE\nGET k\n",
-        );
-        assert!(output.status.success());
-        let lines: Vec<&str> = written.lines().filter(|line| !line.is_empty()).collect();
-        assert_eq!(lines[..6], ["OK", "OK", "QUEUED", "QUEUED", "2", "3"], "{written}");
-        assert!(lines[6].parse::<u64>().is_ok_and(|fence| fence > 0), "{written}");
-        assert_eq!(lines[7], "1", "{written}");
-        assert!(lines[8].starts_with("ERR wrong number of arguments for 'subscribe'"), "{written}");
-        assert_eq!(lines[9..], ["3"], "{written}");
-    }
+on_each_server!(redis_cli_shows_hints_for_lock_commands);
+fn redis_cli_shows_hints_for_lock_commands(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server(&server);
+    let mut hints = tools::client_script("redis_cli_hints.py");
+    hints.arg(lockgate.port().to_string());
+    hints.args(["SET ", "key value ["]);
+    // Run the line to clear it. Its result does not matter.
+    hints.args(["k v\\r", "OK"]);
+    hints.args(["LOCK.ACQUIRE ", "key owner ["]);
+    hints.args(["orders:1 ann\\r", "(integer)"]);
+    hints.args(["LOCK.REL\\t", "LOCK.RELEASE"]);
+    hints.args([" orders:1 ann\\r", "(integer) 1"]);
+    run(hints);
+}
 
-    redis_cli_shows_hints_for_lock_commands(kind) {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server(&server);
-        let mut hints = tools::client_script("redis_cli_hints.py");
-        hints.arg(lockgate.port().to_string());
-        hints.args(["SET ", "key value ["]);
-        // Run the line to clear it. Its result does not matter.
-        hints.args(["k v\\r", "OK"]);
-        hints.args(["LOCK.ACQUIRE ", "key owner ["]);
-        hints.args(["orders:1 ann\\r", "(integer)"]);
-        hints.args(["LOCK.REL\\t", "LOCK.RELEASE"]);
-        hints.args([" orders:1 ann\\r", "(integer) 1"]);
-        run(hints);
+on_each_server!(redis_cli_pipes_in_bulk);
+fn redis_cli_pipes_in_bulk(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server(&server);
+    let mut input = Vec::new();
+    for i in 0..20_000 {
+        input.extend(lockgate_testkit::command(&["SET", &format!("key:{i}"), "value"]));
     }
+    let (output, written) = finish(redis_cli(lockgate.addr(), &["--pipe"]), &input);
+    assert!(output.status.success(), "{written}");
+    assert!(written.contains("errors: 0, replies: 20000"), "{written}");
+    assert_eq!(server.wire().run("DBSIZE").int(), 20_000);
+}
 
-    redis_cli_pipes_in_bulk(kind) {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server(&server);
-        let mut input = Vec::new();
-        for i in 0..20_000 {
-            input.extend(lockgate_testkit::command(&["SET", &format!("key:{i}"), "value"]));
-        }
-        let (output, written) = finish(redis_cli(lockgate.addr(), &["--pipe"]), &input);
-        assert!(output.status.success(), "{written}");
-        assert!(written.contains("errors: 0, replies: 20000"), "{written}");
-        assert_eq!(server.wire().run("DBSIZE").int(), 20_000);
+on_each_server!(redis_benchmark_runs_its_usual_tests);
+fn redis_benchmark_runs_its_usual_tests(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server(&server);
+    for depth in ["1", "16"] {
+        let written =
+            benchmark(&lockgate, &["-n", "4000", "-c", "20", "-P", depth, "-t", "ping,set,get,lpush,lrange_100,mset"]);
+        assert!(written.contains("\"SET\","), "{written}");
     }
+    eventually("the benchmark's connections are gone from the server", || {
+        let clients = String::from_utf8_lossy(&server.side_wire().call(&["INFO", "clients"])).into_owned();
+        let count = clients.lines().find_map(|line| line.strip_prefix("connected_clients:"))?.parse::<usize>().ok()?;
+        // Only the few shared links and this connection should remain.
+        (count <= 12).then_some(())
+    });
+}
 
-    redis_benchmark_runs_its_usual_tests(kind) {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server(&server);
-        for depth in ["1", "16"] {
-            let written = benchmark(&lockgate, &["-n", "4000", "-c", "20", "-P", depth, "-t", "ping,set,get,lpush,lrange_100,mset"]);
-            assert!(written.contains("\"SET\","), "{written}");
-        }
-        eventually("the benchmark's connections are gone from the server", || {
-            let clients = String::from_utf8_lossy(&server.side_wire().call(&["INFO", "clients"])).into_owned();
-            let count = clients.lines().find_map(|line| line.strip_prefix("connected_clients:"))?.parse::<usize>().ok()?;
-            // Only the few shared links and this connection should remain.
-            (count <= 12).then_some(())
-        });
+on_each_server!(redis_benchmark_measures_locks);
+fn redis_benchmark_measures_locks(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server(&server);
+    for depth in ["1", "16"] {
+        let common = ["-n", "2000", "-c", "10", "-P", depth, "-r", "50"];
+        let lock = "orders:__rand_int__";
+        let acquire = benchmark(&lockgate, &[&common[..], &["LOCK.ACQUIRE", lock, "bench", "TTL", "60000"]].concat());
+        assert!(acquire.contains("LOCK.ACQUIRE"), "{acquire}");
+        assert!(server.wire().run("DBSIZE").int() >= 50, "the locks are keys of the server");
+        benchmark(&lockgate, &[&common[..], &["LOCK.RELEASE", lock, "bench"]].concat());
     }
+}
 
-    redis_benchmark_measures_locks(kind) {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server(&server);
-        for depth in ["1", "16"] {
-            let common = ["-n", "2000", "-c", "10", "-P", depth, "-r", "50"];
-            let lock = "orders:__rand_int__";
-            let acquire = benchmark(&lockgate, &[&common[..], &["LOCK.ACQUIRE", lock, "bench", "TTL", "60000"]].concat());
-            assert!(acquire.contains("LOCK.ACQUIRE"), "{acquire}");
-            assert!(server.wire().run("DBSIZE").int() >= 50, "the locks are keys of the server");
-            benchmark(&lockgate, &[&common[..], &["LOCK.RELEASE", lock, "bench"]].concat());
-        }
-    }
-
-    a_worker_that_dies_leaves_its_lock_to_the_next_one(kind) {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server(&server);
-        // The first redis-cli acquires the lock and exits. The second gets it when the lease expires.
-        let first: u64 = redis_cli_output(lockgate.addr(), &["LOCK.ACQUIRE", "orders:1", "ann", "TTL", "300"]).parse().unwrap();
-        let second: u64 = redis_cli_output(lockgate.addr(), &["LOCK.ACQUIRE", "orders:1", "bob", "WAIT", "20000"]).parse().unwrap();
-        assert!(second > first);
-    }
+on_each_server!(a_worker_that_dies_leaves_its_lock_to_the_next_one);
+fn a_worker_that_dies_leaves_its_lock_to_the_next_one(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server(&server);
+    // The first redis-cli acquires the lock and exits. The second gets it when the lease expires.
+    let first: u64 =
+        redis_cli_output(lockgate.addr(), &["LOCK.ACQUIRE", "orders:1", "ann", "TTL", "300"]).parse().unwrap();
+    let second: u64 =
+        redis_cli_output(lockgate.addr(), &["LOCK.ACQUIRE", "orders:1", "bob", "WAIT", "20000"]).parse().unwrap();
+    assert!(second > first);
 }
 
 /// Runs redis-benchmark, which fails on the first error reply.

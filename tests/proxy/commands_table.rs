@@ -4,7 +4,7 @@ use lockgate_core::domain::Resp;
 use lockgate_resp::commands::{
     CommandTable, DedicatedReason, Handling, IntrospectionPlan, KeySpecLayout, LOCK_COMMANDS, plan_introspection,
 };
-use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire};
+use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire, on_each_server};
 
 /// Opens a direct connection that uses this protocol version.
 fn connect_with_protocol(server: &RedisServer, resp: Resp) -> Wire {
@@ -25,19 +25,11 @@ fn through_lockgate(wire: &mut Wire, line: &str, resp: Resp) -> Reply {
     }
 }
 
-fn each_server(mut check: impl FnMut(&RedisServer)) {
-    for kind in ServerKind::ALL {
-        eprintln!("against {}", kind.name());
-        check(&RedisServer::start_with(kind, &[]));
+fn with_each_protocol(kind: ServerKind, mut check: impl FnMut(&mut Wire, Resp)) {
+    let server = RedisServer::start_with(kind, &[]);
+    for resp in [Resp::V2, Resp::V3] {
+        check(&mut connect_with_protocol(&server, resp), resp);
     }
-}
-
-fn each_server_and_protocol(mut check: impl FnMut(&mut Wire, Resp)) {
-    each_server(|server| {
-        for resp in [Resp::V2, Resp::V3] {
-            check(&mut connect_with_protocol(server, resp), resp);
-        }
-    });
 }
 
 /// Returns the entries of a map, in its RESP2 or RESP3 form.
@@ -70,30 +62,29 @@ fn type_structure(reply: &Reply) -> String {
     }
 }
 
-#[test]
-fn every_server_command_is_explicitly_classified() {
-    each_server(|server| {
-        let reply = server.wire().call(&["COMMAND"]);
-        let builtin = CommandTable::builtin();
-        let undecided: Vec<String> = Reply::parse(&reply)
-            .items()
-            .iter()
-            .map(|entry| entry.items()[0].text().to_lowercase())
-            .filter(|name| {
-                builtin
-                    .find(name.as_bytes())
-                    .is_none_or(|entry| entry.handling == Handling::Dedicated(DedicatedReason::Unknown))
-            })
-            // The vector set commands of Redis 8 come from a module, and are classified by their flags.
-            .filter(|name| !name.starts_with('v'))
-            .collect();
-        assert!(undecided.is_empty(), "{}: {undecided:?}", server.kind().name());
-    });
+on_each_server!(every_server_command_is_explicitly_classified);
+fn every_server_command_is_explicitly_classified(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let reply = server.wire().call(&["COMMAND"]);
+    let builtin = CommandTable::builtin();
+    let undecided: Vec<String> = Reply::parse(&reply)
+        .items()
+        .iter()
+        .map(|entry| entry.items()[0].text().to_lowercase())
+        .filter(|name| {
+            builtin
+                .find(name.as_bytes())
+                .is_none_or(|entry| entry.handling == Handling::Dedicated(DedicatedReason::Unknown))
+        })
+        // The vector set commands of Redis 8 come from a module, and are classified by their flags.
+        .filter(|name| !name.starts_with('v'))
+        .collect();
+    assert!(undecided.is_empty(), "{}: {undecided:?}", server.kind().name());
 }
 
-#[test]
-fn what_was_learned_agrees_with_the_server_in_arity_keys_and_access() {
-    each_server_and_protocol(|wire, _| {
+on_each_server!(what_was_learned_agrees_with_the_server_in_arity_keys_and_access);
+fn what_was_learned_agrees_with_the_server_in_arity_keys_and_access(kind: ServerKind) {
+    with_each_protocol(kind, |wire, _| {
         let reply = wire.call(&["COMMAND"]);
         let table = CommandTable::from_command_reply(&reply).expect("a real server's reply");
         for reported in Reply::parse(&reply).items() {
@@ -126,25 +117,24 @@ fn what_is_known_before_the_upstream_answers_agrees_with_redis_7() {
     }
 }
 
-#[test]
-fn what_may_wait_never_shares_a_link() {
-    each_server(|server| {
-        let reply = server.wire().call(&["COMMAND"]);
-        let table = CommandTable::from_command_reply(&reply).expect("a real server's reply");
-        for reported in Reply::parse(&reply).items() {
-            let reported = reported.items();
-            let flags: Vec<String> = reported[2].items().iter().map(Reply::text).collect();
-            if flags.iter().any(|flag| flag == "blocking") {
-                let name = reported[0].text();
-                assert_ne!(table.find(name.as_bytes()).map(|entry| entry.handling), Some(Handling::Shared), "{name}");
-            }
+on_each_server!(what_may_wait_never_shares_a_link);
+fn what_may_wait_never_shares_a_link(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let reply = server.wire().call(&["COMMAND"]);
+    let table = CommandTable::from_command_reply(&reply).expect("a real server's reply");
+    for reported in Reply::parse(&reply).items() {
+        let reported = reported.items();
+        let flags: Vec<String> = reported[2].items().iter().map(Reply::text).collect();
+        if flags.iter().any(|flag| flag == "blocking") {
+            let name = reported[0].text();
+            assert_ne!(table.find(name.as_bytes()).map(|entry| entry.handling), Some(Handling::Shared), "{name}");
         }
-    });
+    }
 }
 
-#[test]
-fn lock_commands_stand_among_the_servers_own_in_the_same_shape() {
-    each_server_and_protocol(|wire, resp| {
+on_each_server!(lock_commands_stand_among_the_servers_own_in_the_same_shape);
+fn lock_commands_stand_among_the_servers_own_in_the_same_shape(kind: ServerKind) {
+    with_each_protocol(kind, |wire, resp| {
         let all = through_lockgate(wire, "COMMAND", resp);
         let count = through_lockgate(wire, "COMMAND COUNT", resp).int();
         let theirs = wire.run("COMMAND");
@@ -178,9 +168,9 @@ fn lock_commands_stand_among_the_servers_own_in_the_same_shape() {
     });
 }
 
-#[test]
-fn entries_keep_the_order_in_which_they_were_asked_for() {
-    each_server_and_protocol(|wire, resp| {
+on_each_server!(entries_keep_the_order_in_which_they_were_asked_for);
+fn entries_keep_the_order_in_which_they_were_asked_for(kind: ServerKind) {
+    with_each_protocol(kind, |wire, resp| {
         let mixed = through_lockgate(wire, "COMMAND INFO set LOCK.INFO nosuch config|get lock.acquire", resp);
         let theirs = wire.run("COMMAND INFO set nosuch config|get");
         let [set, info, nosuch, config, acquire] = mixed.items() else { panic!("five entries: {mixed:?}") };
@@ -191,10 +181,10 @@ fn entries_keep_the_order_in_which_they_were_asked_for() {
     });
 }
 
-#[test]
-fn descriptions_have_the_servers_shape() {
+on_each_server!(descriptions_have_the_servers_shape);
+fn descriptions_have_the_servers_shape(kind: ServerKind) {
     const ORDER: [&str; 7] = ["name", "type", "display_text", "key_spec_index", "token", "flags", "arguments"];
-    each_server_and_protocol(|wire, resp| {
+    with_each_protocol(kind, |wire, resp| {
         let all = through_lockgate(wire, "COMMAND DOCS", resp);
         let theirs = wire.run("COMMAND DOCS");
         assert_eq!(pairs(&all).len(), pairs(&theirs).len() + LOCK_COMMANDS.len());
@@ -215,9 +205,9 @@ fn descriptions_have_the_servers_shape() {
     });
 }
 
-#[test]
-fn lists_and_keys_include_lock_commands() {
-    each_server_and_protocol(|wire, resp| {
+on_each_server!(lists_and_keys_include_lock_commands);
+fn lists_and_keys_include_lock_commands(kind: ServerKind) {
+    with_each_protocol(kind, |wire, resp| {
         let all = through_lockgate(wire, "COMMAND LIST", resp);
         assert_eq!(all.items().len(), wire.run("COMMAND LIST").items().len() + LOCK_COMMANDS.len());
         let locks = through_lockgate(wire, "COMMAND LIST FILTERBY ACLCAT lock", resp);

@@ -1,6 +1,6 @@
 //! No connection state leaks from one client to the next through a reused upstream link.
 
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, eventually, on_each_server};
 
 /// One worker, so that each client reuses the previous client's links.
 const ONE_WORKER: &str = "workers = 1\n";
@@ -42,64 +42,60 @@ fn setup(kind: ServerKind) -> (RedisServer, Lockgate) {
     (server, lockgate)
 }
 
-#[test]
-fn auth_in_a_transaction_does_not_leak_to_other_clients() {
-    for kind in ServerKind::ALL {
-        let (_server, lockgate) = setup(kind);
-        for (from, to, sees) in [("dev", "boss", false), ("boss", "dev", true)] {
-            for change in [format!("AUTH {to} pw"), format!("HELLO 3 AUTH {to} pw")] {
-                let mut first = lockgate.wire();
-                assert_eq!(first.run(&format!("AUTH {from} pw")), Reply::Simple("OK".into()));
-                first.send(&pipeline(&["MULTI", &change, "EXEC"]));
-                first.frames(3);
-                assert_eq!(first.run("ACL WHOAMI"), Reply::bulk(to));
-                let of_first = first.run("GET secret");
-                assert_eq!(of_first.is_error("NOPERM"), to == "dev", "{of_first:?}");
-                for _ in 0..6 {
-                    let mut next = lockgate.wire();
-                    next.run(&format!("AUTH {from} pw"));
-                    let replies = run(&mut next, &["MULTI", "ACL WHOAMI", "GET secret", "EXEC"]);
-                    match (sees, &replies[3]) {
-                        (true, Reply::Array(items)) => assert_eq!(items[0], Reply::bulk(from)),
-                        (false, refused) => assert!(refused.is_error("EXECABORT"), "{refused:?}"),
-                        other => panic!("{other:?}"),
-                    }
+on_each_server!(auth_in_a_transaction_does_not_leak_to_other_clients);
+fn auth_in_a_transaction_does_not_leak_to_other_clients(kind: ServerKind) {
+    let (_server, lockgate) = setup(kind);
+    for (from, to, sees) in [("dev", "boss", false), ("boss", "dev", true)] {
+        for change in [format!("AUTH {to} pw"), format!("HELLO 3 AUTH {to} pw")] {
+            let mut first = lockgate.wire();
+            assert_eq!(first.run(&format!("AUTH {from} pw")), Reply::Simple("OK".into()));
+            first.send(&pipeline(&["MULTI", &change, "EXEC"]));
+            first.frames(3);
+            assert_eq!(first.run("ACL WHOAMI"), Reply::bulk(to));
+            let of_first = first.run("GET secret");
+            assert_eq!(of_first.is_error("NOPERM"), to == "dev", "{of_first:?}");
+            for _ in 0..6 {
+                let mut next = lockgate.wire();
+                next.run(&format!("AUTH {from} pw"));
+                let replies = run(&mut next, &["MULTI", "ACL WHOAMI", "GET secret", "EXEC"]);
+                match (sees, &replies[3]) {
+                    (true, Reply::Array(items)) => assert_eq!(items[0], Reply::bulk(from)),
+                    (false, refused) => assert!(refused.is_error("EXECABORT"), "{refused:?}"),
+                    other => panic!("{other:?}"),
                 }
-                drop(first);
             }
+            drop(first);
         }
     }
 }
 
-#[test]
-fn a_hello_that_is_refused_after_a_part_of_it_gives_nobody_else_a_user() {
-    for kind in ServerKind::ALL {
-        let (server, lockgate) = setup(kind);
-        server.side_wire().run("ACL SETUSER mute on >pw ~* &* +@all -acl -client");
-        let half = "HELLO 3 AUTH boss pw BAD";
-        for lines in [
-            &[half][..],
-            &["WATCH k", half],
-            &["MULTI", half, "EXEC"],
-            &["MULTI", "HELLO 3 AUTH boss pw AUTH boss wrong", "EXEC"],
-            &["HELLO 3 AUTH mute pw BAD", half],
-            &["MULTI", "HELLO 3 AUTH mute pw BAD", "EXEC", "GET k"],
-        ] {
-            let mut first = lockgate.wire();
-            assert_eq!(first.run("AUTH dev pw"), Reply::Simple("OK".into()));
-            // Redis 8.2 omits the reply to a wrong password in a transaction, so the next reply is parsed as part of the `EXEC` reply.
-            let is_mute = kind == ServerKind::Redis82 && lines.iter().any(|line| line.contains("wrong"));
-            first.send(&pipeline(lines));
-            first.ask_line("ECHO end");
-            first.frames(lines.len() + usize::from(!is_mute));
-            drop(first);
-            for _ in 0..6 {
-                let mut next = lockgate.wire();
-                next.run("AUTH dev pw");
-                let replies = run(&mut next, &["MULTI", "ACL WHOAMI", "EXEC"]);
-                assert_eq!(replies[2], Reply::Array(vec![Reply::bulk("dev")]), "{} after {lines:?}", kind.name());
-                assert!(next.run("GET secret").is_error("NOPERM"));
-            }
+on_each_server!(a_hello_that_is_refused_after_a_part_of_it_gives_nobody_else_a_user);
+fn a_hello_that_is_refused_after_a_part_of_it_gives_nobody_else_a_user(kind: ServerKind) {
+    let (server, lockgate) = setup(kind);
+    server.side_wire().run("ACL SETUSER mute on >pw ~* &* +@all -acl -client");
+    let half = "HELLO 3 AUTH boss pw BAD";
+    for lines in [
+        &[half][..],
+        &["WATCH k", half],
+        &["MULTI", half, "EXEC"],
+        &["MULTI", "HELLO 3 AUTH boss pw AUTH boss wrong", "EXEC"],
+        &["HELLO 3 AUTH mute pw BAD", half],
+        &["MULTI", "HELLO 3 AUTH mute pw BAD", "EXEC", "GET k"],
+    ] {
+        let mut first = lockgate.wire();
+        assert_eq!(first.run("AUTH dev pw"), Reply::Simple("OK".into()));
+        // Redis 8.2 omits the reply to a wrong password in a transaction, so the next reply is parsed as part of the `EXEC` reply.
+        let is_mute = kind == ServerKind::Redis82 && lines.iter().any(|line| line.contains("wrong"));
+        first.send(&pipeline(lines));
+        first.ask_line("ECHO end");
+        first.frames(lines.len() + usize::from(!is_mute));
+        drop(first);
+        for _ in 0..6 {
+            let mut next = lockgate.wire();
+            next.run("AUTH dev pw");
+            let replies = run(&mut next, &["MULTI", "ACL WHOAMI", "EXEC"]);
+            assert_eq!(replies[2], Reply::Array(vec![Reply::bulk("dev")]), "{} after {lines:?}", kind.name());
+            assert!(next.run("GET secret").is_error("NOPERM"));
         }
     }
 }
@@ -131,58 +127,54 @@ fn nothing_runs_for_a_client_whose_identity_is_unverified() {
     }
 }
 
-#[test]
-fn locks_are_authorized_as_the_user_that_a_failed_hello_set() {
-    for kind in ServerKind::ALL {
-        let (_server, lockgate) = setup(kind);
-        for lines in [&["HELLO 2 AUTH dev pw BAD"][..], &["MULTI", "HELLO 2 AUTH dev pw BAD", "EXEC"]] {
-            let mut client = lockgate.wire();
-            client.run("AUTH boss pw");
-            run(&mut client, lines);
-            let is_dev = kind == ServerKind::Redis70;
-            let answer = client.run("LOCK.ACQUIRE secret-lock owner");
-            assert_eq!(answer.is_error("NOPERM"), is_dev, "{}: {answer:?}", kind.name());
-            assert_eq!(client.run("ACL WHOAMI"), Reply::bulk(if is_dev { "dev" } else { "boss" }));
-            if !is_dev {
-                client.run("LOCK.RELEASE secret-lock owner");
-            }
+on_each_server!(locks_are_authorized_as_the_user_that_a_failed_hello_set);
+fn locks_are_authorized_as_the_user_that_a_failed_hello_set(kind: ServerKind) {
+    let (_server, lockgate) = setup(kind);
+    for lines in [&["HELLO 2 AUTH dev pw BAD"][..], &["MULTI", "HELLO 2 AUTH dev pw BAD", "EXEC"]] {
+        let mut client = lockgate.wire();
+        client.run("AUTH boss pw");
+        run(&mut client, lines);
+        let is_dev = kind == ServerKind::Redis70;
+        let answer = client.run("LOCK.ACQUIRE secret-lock owner");
+        assert_eq!(answer.is_error("NOPERM"), is_dev, "{}: {answer:?}", kind.name());
+        assert_eq!(client.run("ACL WHOAMI"), Reply::bulk(if is_dev { "dev" } else { "boss" }));
+        if !is_dev {
+            client.run("LOCK.RELEASE secret-lock owner");
         }
     }
 }
 
-#[test]
-fn a_reused_link_keeps_no_name_database_protocol_or_flag() {
-    for kind in ServerKind::ALL {
-        let (server, lockgate) = setup(kind);
-        for _ in 0..3 {
-            let mut first = lockgate.wire();
-            first.send(&pipeline(&[
-                "MULTI",
-                "CLIENT SETNAME leftover",
-                "SELECT 7",
-                "CLIENT NO-EVICT ON",
-                "CLIENT TRACKING ON BCAST",
-                "HELLO 3",
-                "EXEC",
-            ]));
-            first.frames(7);
-            assert_eq!(first.run("RESET"), Reply::Simple("RESET".into()));
-            let mut next = lockgate.wire();
-            assert_eq!(run(&mut next, &["MULTI", "SET k v", "HGETALL none", "EXEC"])[3].items().len(), 2);
-            // On Redis 7.0 the link still has its flag at this point.
-            drop(first);
-            await_links(&server, "no link has anything of its last user", |links| {
-                // Skip the watch link, which always has tracking and subscriptions.
-                links.lines().filter(|link| link.contains(" sub=0 ")).all(|link| {
-                    let flags = link.split(" flags=").nth(1).and_then(|rest| rest.split(' ').next()).unwrap_or("");
-                    !link.contains("name=leftover") && !link.contains(" db=7") && !flags.contains(['e', 't', 'x'])
-                })
-            });
-        }
-        let mut observer = server.side_wire();
-        observer.run("SELECT 7");
-        assert_eq!(observer.run("EXISTS k"), Reply::Int(0), "a write went to the database of the one before");
+on_each_server!(a_reused_link_keeps_no_name_database_protocol_or_flag);
+fn a_reused_link_keeps_no_name_database_protocol_or_flag(kind: ServerKind) {
+    let (server, lockgate) = setup(kind);
+    for _ in 0..3 {
+        let mut first = lockgate.wire();
+        first.send(&pipeline(&[
+            "MULTI",
+            "CLIENT SETNAME leftover",
+            "SELECT 7",
+            "CLIENT NO-EVICT ON",
+            "CLIENT TRACKING ON BCAST",
+            "HELLO 3",
+            "EXEC",
+        ]));
+        first.frames(7);
+        assert_eq!(first.run("RESET"), Reply::Simple("RESET".into()));
+        let mut next = lockgate.wire();
+        assert_eq!(run(&mut next, &["MULTI", "SET k v", "HGETALL none", "EXEC"])[3].items().len(), 2);
+        // On Redis 7.0 the link still has its flag at this point.
+        drop(first);
+        await_links(&server, "no link has anything of its last user", |links| {
+            // Skip the watch link, which always has tracking and subscriptions.
+            links.lines().filter(|link| link.contains(" sub=0 ")).all(|link| {
+                let flags = link.split(" flags=").nth(1).and_then(|rest| rest.split(' ').next()).unwrap_or("");
+                !link.contains("name=leftover") && !link.contains(" db=7") && !flags.contains(['e', 't', 'x'])
+            })
+        });
     }
+    let mut observer = server.side_wire();
+    observer.run("SELECT 7");
+    assert_eq!(observer.run("EXISTS k"), Reply::Int(0), "a write went to the database of the one before");
 }
 
 #[test]
@@ -222,39 +214,37 @@ fn an_upstream_without_reset_gets_its_links_closed_instead() {
     assert_eq!(observer.run("EXISTS k"), Reply::Int(1));
 }
 
-#[test]
-fn a_client_is_killed_and_unblocked_from_within_a_transaction_by_its_number_here() {
-    for kind in ServerKind::ALL {
-        let (server, lockgate) = setup(kind);
-        // Make the upstream's client IDs differ from Lockgate's.
-        let _more: Vec<Wire> = (0..8).map(|_| server.wire()).collect();
-        let mut bystanders: Vec<Wire> = (0..6).map(|_| lockgate.wire()).collect();
-        let ids: Vec<i64> = bystanders.iter_mut().map(|wire| wire.run("CLIENT ID").int()).collect();
-        let mut killer = lockgate.wire();
-        let mine = killer.run("CLIENT ID").int();
-        let kill = format!("CLIENT KILL ID {}", ids[2]);
-        let replies = run(&mut killer, &["MULTI", "CLIENT ID", &kill, "CLIENT KILL ID 999999", "EXEC"]);
-        assert_eq!(replies[4], Reply::Array(vec![Reply::Int(mine), Reply::Int(1), Reply::Int(0)]), "{}", kind.name());
-        let mut victim = bystanders.remove(2);
-        assert!(victim.read_until_closed(lockgate_testkit::TIMEOUT).is_ok(), "it is closed");
-        for wire in &mut bystanders {
-            assert_eq!(wire.run("PING"), Reply::Simple("PONG".into()));
-        }
-        let mut blocked = bystanders.remove(0);
-        blocked.ask_line("BLPOP l 0");
-        server.await_blocked("blpop", 1);
-        let unblock = format!("CLIENT UNBLOCK {} ERROR", ids[0]);
-        assert_eq!(run(&mut killer, &["MULTI", &unblock, "EXEC"])[2], Reply::Array(vec![Reply::Int(1)]));
-        assert!(blocked.reply().is_error("UNBLOCKED"));
-        // A transaction that is discarded, aborted or refused kills nobody.
-        let kill = format!("CLIENT KILL ID {}", ids[1]);
-        run(&mut killer, &["MULTI", &kill, "DISCARD"]);
-        run(&mut killer, &["MULTI", &kill, "NOSUCH", "EXEC"]);
-        let mut dev = lockgate.wire();
-        dev.run("AUTH dev pw");
-        assert!(run(&mut dev, &["MULTI", &kill, "EXEC"])[2].is_error("EXECABORT"));
-        assert_eq!(bystanders[0].run("PING"), Reply::Simple("PONG".into()));
+on_each_server!(a_client_is_killed_and_unblocked_from_within_a_transaction_by_its_number_here);
+fn a_client_is_killed_and_unblocked_from_within_a_transaction_by_its_number_here(kind: ServerKind) {
+    let (server, lockgate) = setup(kind);
+    // Make the upstream's client IDs differ from Lockgate's.
+    let _more: Vec<Wire> = (0..8).map(|_| server.wire()).collect();
+    let mut bystanders: Vec<Wire> = (0..6).map(|_| lockgate.wire()).collect();
+    let ids: Vec<i64> = bystanders.iter_mut().map(|wire| wire.run("CLIENT ID").int()).collect();
+    let mut killer = lockgate.wire();
+    let mine = killer.run("CLIENT ID").int();
+    let kill = format!("CLIENT KILL ID {}", ids[2]);
+    let replies = run(&mut killer, &["MULTI", "CLIENT ID", &kill, "CLIENT KILL ID 999999", "EXEC"]);
+    assert_eq!(replies[4], Reply::Array(vec![Reply::Int(mine), Reply::Int(1), Reply::Int(0)]), "{}", kind.name());
+    let mut victim = bystanders.remove(2);
+    assert!(victim.read_until_closed(lockgate_testkit::TIMEOUT).is_ok(), "it is closed");
+    for wire in &mut bystanders {
+        assert_eq!(wire.run("PING"), Reply::Simple("PONG".into()));
     }
+    let mut blocked = bystanders.remove(0);
+    blocked.ask_line("BLPOP l 0");
+    server.await_blocked("blpop", 1);
+    let unblock = format!("CLIENT UNBLOCK {} ERROR", ids[0]);
+    assert_eq!(run(&mut killer, &["MULTI", &unblock, "EXEC"])[2], Reply::Array(vec![Reply::Int(1)]));
+    assert!(blocked.reply().is_error("UNBLOCKED"));
+    // A transaction that is discarded, aborted or refused kills nobody.
+    let kill = format!("CLIENT KILL ID {}", ids[1]);
+    run(&mut killer, &["MULTI", &kill, "DISCARD"]);
+    run(&mut killer, &["MULTI", &kill, "NOSUCH", "EXEC"]);
+    let mut dev = lockgate.wire();
+    dev.run("AUTH dev pw");
+    assert!(run(&mut dev, &["MULTI", &kill, "EXEC"])[2].is_error("EXECABORT"));
+    assert_eq!(bystanders[0].run("PING"), Reply::Simple("PONG".into()));
 }
 
 #[test]

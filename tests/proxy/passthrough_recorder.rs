@@ -2,7 +2,7 @@
 
 use crate::recorder::splitting_relay::Chunking;
 use crate::recorder::{Path, compare};
-use lockgate_testkit::ServerKind;
+use lockgate_testkit::{ServerKind, on_each_server};
 
 /// Returns the seed for random splits: `CUT_SEED`, or one from the clock, which a failure reports.
 fn cut_seed() -> u64 {
@@ -19,19 +19,9 @@ macro_rules! conversations {
                 use super::*;
                 const CONVERSATIONS: &str = include_str!(concat!("recorder/talks/", $file));
 
-                #[test]
-                fn are_the_same_through_lockgate_on_redis_7_0() {
-                    compare(ServerKind::Redis70, CONVERSATIONS, Path::Direct, Path::Lockgate);
-                }
-
-                #[test]
-                fn are_the_same_through_lockgate_on_redis_8_2() {
-                    compare(ServerKind::Redis82, CONVERSATIONS, Path::Direct, Path::Lockgate);
-                }
-
-                #[test]
-                fn are_the_same_through_lockgate_on_valkey_9_1() {
-                    compare(ServerKind::Valkey91, CONVERSATIONS, Path::Direct, Path::Lockgate);
+                on_each_server!(are_the_same_through_lockgate);
+                fn are_the_same_through_lockgate(kind: ServerKind) {
+                    compare(kind, CONVERSATIONS, Path::Direct, Path::Lockgate);
                 }
 
                 #[test]
@@ -45,12 +35,10 @@ macro_rules! conversations {
                     compare(ServerKind::Redis70, CONVERSATIONS, Path::Direct, Path::SplitLockgate(chunking));
                 }
 
-                /// A control without Lockgate, on one kind of server per run: any difference here is a bug in the test harness.
-                #[test]
-                fn are_the_same_twice_without_lockgate() {
-                    let seed = cut_seed();
-                    let kind = ServerKind::ALL[seed as usize % ServerKind::ALL.len()];
-                    compare(kind, CONVERSATIONS, Path::Direct, Path::Split(Chunking::Random(seed)));
+                on_each_server!(are_the_same_twice_without_lockgate);
+                /// A control without Lockgate: any difference here is a bug in the test harness.
+                fn are_the_same_twice_without_lockgate(kind: ServerKind) {
+                    compare(kind, CONVERSATIONS, Path::Direct, Path::Split(Chunking::Random(cut_seed())));
                 }
             }
         )*

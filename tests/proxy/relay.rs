@@ -1,7 +1,7 @@
 //! Relay mode (`links.shared = 0`): each client has a dedicated upstream link for its whole lifetime, and everything except lock commands
 //! is forwarded unchanged.
 
-use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, command, eventually, on_each_server};
 use std::time::{Duration, Instant};
 
 const RELAY: &str = "workers = 1\nlinks.shared = 0\n";
@@ -17,26 +17,24 @@ fn upstream_client_line(server: &RedisServer, id: i64) -> String {
     found.unwrap_or_else(|| panic!("the upstream has no client {id}: {list}")).to_owned()
 }
 
-#[test]
-fn a_relayed_client_sees_its_upstream_client_id() {
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server_with(&server, RELAY);
-        let mut client = lockgate.wire();
-        let id = client.run("CLIENT ID").int();
-        assert!(upstream_client_line(&server, id).contains(" cmd=client|id "));
-        assert_eq!(client.run("CLIENT SETNAME bob"), Reply::Simple("OK".into()));
-        assert!(upstream_client_line(&server, id).contains(" name=bob "));
-        assert_eq!(client.run("HELLO 3").field("id"), Reply::Int(id));
-        client.run("SELECT 3");
-        assert!(upstream_client_line(&server, id).contains(" db=3 "));
-        assert!(client.run("CLIENT INFO").text().contains(&format!("id={id} ")));
-        assert!(client.run("CLIENT LIST").text().contains(&format!("id={id} ")));
-        client.run("RESET");
-        assert_eq!(client.run("CLIENT GETNAME"), Reply::Nil);
-        assert_eq!(client.run("CLIENT ID").int(), id);
-        assert!(upstream_client_line(&server, id).contains(" db=0 "));
-    }
+on_each_server!(a_relayed_client_sees_its_upstream_client_id);
+fn a_relayed_client_sees_its_upstream_client_id(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server_with(&server, RELAY);
+    let mut client = lockgate.wire();
+    let id = client.run("CLIENT ID").int();
+    assert!(upstream_client_line(&server, id).contains(" cmd=client|id "));
+    assert_eq!(client.run("CLIENT SETNAME bob"), Reply::Simple("OK".into()));
+    assert!(upstream_client_line(&server, id).contains(" name=bob "));
+    assert_eq!(client.run("HELLO 3").field("id"), Reply::Int(id));
+    client.run("SELECT 3");
+    assert!(upstream_client_line(&server, id).contains(" db=3 "));
+    assert!(client.run("CLIENT INFO").text().contains(&format!("id={id} ")));
+    assert!(client.run("CLIENT LIST").text().contains(&format!("id={id} ")));
+    client.run("RESET");
+    assert_eq!(client.run("CLIENT GETNAME"), Reply::Nil);
+    assert_eq!(client.run("CLIENT ID").int(), id);
+    assert!(upstream_client_line(&server, id).contains(" db=0 "));
 }
 
 #[test]
@@ -76,46 +74,37 @@ fn lockgate_says_nothing_on_a_clients_connection_and_closes_it_with_the_client()
     });
 }
 
-#[test]
-fn a_lock_command_acts_in_the_database_and_as_the_user_that_the_client_has_come_to_be() {
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server_with(&server, RELAY);
-        server.side_wire().run("ACL SETUSER dev on >pw ~dev* ~lockgate:* &* +@all");
-        let mut client = lockgate.wire();
-        client.send(&pipeline(&[
-            "SELECT 3",
-            "LOCK.ACQUIRE a me",
-            "AUTH dev pw",
-            "LOCK.ACQUIRE a you",
-            "LOCK.ACQUIRE dev me",
-        ]));
-        let replies: Vec<Reply> = (0..5).map(|_| client.reply()).collect();
-        assert!(!matches!(replies[1], Reply::Error(_)), "{replies:?}");
-        assert!(replies[3].is_error("NOPERM"), "{replies:?}");
-        assert!(!matches!(replies[4], Reply::Error(_)), "{replies:?}");
-        let mut side = server.side_wire();
-        assert_eq!(side.run("EXISTS a dev"), Reply::Int(0));
-        side.run("SELECT 3");
-        assert_eq!(side.run("EXISTS a dev"), Reply::Int(2));
-        // A refused `SELECT` changes nothing, and `RESET` restores the defaults.
-        client.run("SELECT 4711");
-        assert_eq!(client.run("LOCK.INFO dev").field("owner"), Reply::bulk("me"));
-        client.send(&pipeline(&[
-            "MULTI",
-            "SELECT 5",
-            "EXEC",
-            "LOCK.ACQUIRE dev5 me",
-            "RESET",
-            "LOCK.ACQUIRE anybody me",
-        ]));
-        client.frames(6);
-        assert_eq!(side.run("EXISTS anybody"), Reply::Int(0));
-        side.run("SELECT 5");
-        assert_eq!(side.run("EXISTS dev5"), Reply::Int(1));
-        side.run("SELECT 0");
-        assert_eq!(side.run("EXISTS anybody"), Reply::Int(1));
-    }
+on_each_server!(a_lock_command_acts_in_the_database_and_as_the_user_that_the_client_has_come_to_be);
+fn a_lock_command_acts_in_the_database_and_as_the_user_that_the_client_has_come_to_be(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server_with(&server, RELAY);
+    server.side_wire().run("ACL SETUSER dev on >pw ~dev* ~lockgate:* &* +@all");
+    let mut client = lockgate.wire();
+    client.send(&pipeline(&[
+        "SELECT 3",
+        "LOCK.ACQUIRE a me",
+        "AUTH dev pw",
+        "LOCK.ACQUIRE a you",
+        "LOCK.ACQUIRE dev me",
+    ]));
+    let replies: Vec<Reply> = (0..5).map(|_| client.reply()).collect();
+    assert!(!matches!(replies[1], Reply::Error(_)), "{replies:?}");
+    assert!(replies[3].is_error("NOPERM"), "{replies:?}");
+    assert!(!matches!(replies[4], Reply::Error(_)), "{replies:?}");
+    let mut side = server.side_wire();
+    assert_eq!(side.run("EXISTS a dev"), Reply::Int(0));
+    side.run("SELECT 3");
+    assert_eq!(side.run("EXISTS a dev"), Reply::Int(2));
+    // A refused `SELECT` changes nothing, and `RESET` restores the defaults.
+    client.run("SELECT 4711");
+    assert_eq!(client.run("LOCK.INFO dev").field("owner"), Reply::bulk("me"));
+    client.send(&pipeline(&["MULTI", "SELECT 5", "EXEC", "LOCK.ACQUIRE dev5 me", "RESET", "LOCK.ACQUIRE anybody me"]));
+    client.frames(6);
+    assert_eq!(side.run("EXISTS anybody"), Reply::Int(0));
+    side.run("SELECT 5");
+    assert_eq!(side.run("EXISTS dev5"), Reply::Int(1));
+    side.run("SELECT 0");
+    assert_eq!(side.run("EXISTS anybody"), Reply::Int(1));
 }
 
 #[test]
@@ -175,56 +164,48 @@ const IDENTICAL_PIPELINES: &[&[&str]] = &[
     &["GET x", "QUIT", "SELECT 2", "GET x"],
 ];
 
-#[test]
-fn relayed_replies_match_direct_replies() {
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server_with(&server, RELAY);
-        for lines in IDENTICAL_PIPELINES {
-            let output = [server.addr(), lockgate.addr()].map(|addr| {
-                server.side_wire().run("FLUSHALL");
-                let mut wire = Wire::connect(addr);
-                let id = wire.run("CLIENT ID").int();
-                wire.send(&pipeline(lines));
-                if lines.iter().any(|line| line.starts_with("QUIT")) {
-                    return wire.read_until_closed(lockgate_testkit::TIMEOUT).unwrap();
-                }
-                wire.send(&pipeline(&["ECHO end"]));
-                let mut all = Vec::new();
-                while !all.ends_with(b"$3\r\nend\r\n") && !all.ends_with(b"this context\r\n") {
-                    all.extend(wire.frame());
-                }
-                // Mask the connection's client ID.
-                String::from_utf8(all).unwrap().replace(&format!(":{id}\r"), ":ID\r").into_bytes()
-            });
-            assert_eq!(
-                output[0].escape_ascii().to_string(),
-                output[1].escape_ascii().to_string(),
-                "{kind:?} {lines:?}"
-            );
-        }
+on_each_server!(relayed_replies_match_direct_replies);
+fn relayed_replies_match_direct_replies(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server_with(&server, RELAY);
+    for lines in IDENTICAL_PIPELINES {
+        let output = [server.addr(), lockgate.addr()].map(|addr| {
+            server.side_wire().run("FLUSHALL");
+            let mut wire = Wire::connect(addr);
+            let id = wire.run("CLIENT ID").int();
+            wire.send(&pipeline(lines));
+            if lines.iter().any(|line| line.starts_with("QUIT")) {
+                return wire.read_until_closed(lockgate_testkit::TIMEOUT).unwrap();
+            }
+            wire.send(&pipeline(&["ECHO end"]));
+            let mut all = Vec::new();
+            while !all.ends_with(b"$3\r\nend\r\n") && !all.ends_with(b"this context\r\n") {
+                all.extend(wire.frame());
+            }
+            // Mask the connection's client ID.
+            String::from_utf8(all).unwrap().replace(&format!(":{id}\r"), ":ID\r").into_bytes()
+        });
+        assert_eq!(output[0].escape_ascii().to_string(), output[1].escape_ascii().to_string(), "{kind:?} {lines:?}");
     }
 }
 
-#[test]
-fn a_refused_hello_is_answered_whatever_comes_behind_it() {
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server_with(&server, RELAY);
-        let mut client = lockgate.wire();
-        client.send(&pipeline(&[
-            "SET x 1",
-            "HELLO 2 AUTH nobody pw",
-            "GET x",
-            "AUTH nobody pw",
-            "GET x",
-            "LOCK.ACQUIRE a me",
-        ]));
-        let replies: Vec<Reply> = (0..6).map(|_| client.reply()).collect();
-        assert!(replies[1].is_error("WRONGPASS") && replies[3].is_error("WRONGPASS"), "{kind:?} {replies:?}");
-        assert_eq!([&replies[2], &replies[4]], [&Reply::bulk("1"); 2]);
-        assert!(!matches!(replies[5], Reply::Error(_)), "{kind:?} {replies:?}");
-    }
+on_each_server!(a_refused_hello_is_answered_whatever_comes_behind_it);
+fn a_refused_hello_is_answered_whatever_comes_behind_it(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server_with(&server, RELAY);
+    let mut client = lockgate.wire();
+    client.send(&pipeline(&[
+        "SET x 1",
+        "HELLO 2 AUTH nobody pw",
+        "GET x",
+        "AUTH nobody pw",
+        "GET x",
+        "LOCK.ACQUIRE a me",
+    ]));
+    let replies: Vec<Reply> = (0..6).map(|_| client.reply()).collect();
+    assert!(replies[1].is_error("WRONGPASS") && replies[3].is_error("WRONGPASS"), "{kind:?} {replies:?}");
+    assert_eq!([&replies[2], &replies[4]], [&Reply::bulk("1"); 2]);
+    assert!(!matches!(replies[5], Reply::Error(_)), "{kind:?} {replies:?}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Compares Lockgate's ACL rules, users and decisions with those of real servers.
 //!
-//! `ACL_SEED=n` sets the first seed, `ACL_ROUNDS=n` the number of rounds, and `ACL_SERVER=redis-8.2` selects one server.
+//! `ACL_SEED=n` sets the first seed, and `ACL_ROUNDS=n` the number of rounds.
 
 pub mod generator;
 
@@ -12,7 +12,7 @@ use lockgate_acl::{
     KeyPermission, Request, ServerProduct, Users, authorize, execute_acl, execute_auth,
 };
 use lockgate_core::domain::Resp;
-use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire};
+use lockgate_testkit::{RedisServer, Reply, ServerKind, Wire, on_each_server};
 
 /// The servers' default number of databases.
 const DATABASES: u32 = 16;
@@ -40,25 +40,23 @@ fn dialect(kind: ServerKind) -> Dialect {
     }
 }
 
-/// Runs `rounds` rounds against each kind of server, each round with its own seed.
-fn with_each_server(rounds: u64, extra: &[&str], mut play: impl FnMut(&mut Pair)) {
-    for kind in ServerKind::selected_by("ACL_SERVER") {
-        let server = RedisServer::start_with(kind, extra);
-        let mut wire = server.wire();
-        let catalog = Catalog::without_lock_commands(&wire.call(&["COMMAND"])).expect("a real server's reply");
-        let users = Users::new(Arc::new(catalog), dialect(kind));
-        let mut pair = Pair { kind, server, wire, users, draw: AclGenerator::new(0) };
-        let first = number("ACL_SEED", 1);
-        let mut cases = 0;
-        for seed in first..first + number("ACL_ROUNDS", rounds) {
-            pair.draw = AclGenerator::new(seed);
-            eprintln!("{}, ACL_SEED={seed}", kind.name());
-            pair.forget_users();
-            play(&mut pair);
-            cases += pair.draw.cases;
-        }
-        eprintln!("{}: {cases} cases", kind.name());
+/// Runs `rounds` rounds against a server, each round with its own seed.
+fn play_rounds(kind: ServerKind, rounds: u64, extra: &[&str], mut play: impl FnMut(&mut Pair)) {
+    let server = RedisServer::start_with(kind, extra);
+    let mut wire = server.wire();
+    let catalog = Catalog::without_lock_commands(&wire.call(&["COMMAND"])).expect("a real server's reply");
+    let users = Users::new(Arc::new(catalog), dialect(kind));
+    let mut pair = Pair { kind, server, wire, users, draw: AclGenerator::new(0) };
+    let first = number("ACL_SEED", 1);
+    let mut cases = 0;
+    for seed in first..first + number("ACL_ROUNDS", rounds) {
+        pair.draw = AclGenerator::new(seed);
+        eprintln!("{}, ACL_SEED={seed}", kind.name());
+        pair.forget_users();
+        play(&mut pair);
+        cases += pair.draw.cases;
     }
+    eprintln!("{}: {cases} cases", kind.name());
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -252,9 +250,9 @@ impl Pair {
     }
 }
 
-#[test]
-fn every_command_is_authorized_as_by_the_server() {
-    with_each_server(12, &[], |pair| {
+on_each_server!(every_command_is_authorized_as_by_the_server);
+fn every_command_is_authorized_as_by_the_server(kind: ServerKind) {
+    play_rounds(kind, 12, &[], |pair| {
         for _ in 0..2 {
             let count = pair.draw.below(8);
             let rules = [vec![b"on".to_vec()], pair.rules(count)].concat();
@@ -268,13 +266,13 @@ fn every_command_is_authorized_as_by_the_server() {
     });
 }
 
-#[test]
-fn acl_and_auth_are_answered_as_by_the_server() {
+on_each_server!(acl_and_auth_are_answered_as_by_the_server);
+fn acl_and_auth_are_answered_as_by_the_server(kind: ServerKind) {
     const LINES: &str = "WHOAMI|whoami x|USERS|LIST|LIST x|GETUSER u|GETUSER nobody|GETUSER|SETUSER|SETUSER v|SETUSER v on >p ~a (+get %R~b)|GETUSER v|\
         SETUSER v nosuch|SETUSER v (+get|DELUSER|DELUSER nobody|DELUSER default v|DELUSER v v nobody|USERS|CAT|CAT nosuch|CAT x y|LOG x|LOG 1 2|LOG -1|\
         LOG RESET|LOG|DRYRUN|DRYRUN u|DRYRUN nobody get a|DRYRUN u nosuch|DRYRUN u config|DRYRUN u config nosuch|DRYRUN u get|DRYRUN u get a|\
         DRYRUN u set a b|DRYRUN u config get x|GENPASS 0|GENPASS 4097|GENPASS x|GENPASS 1 2|nosuch|nosuch x||help x";
-    with_each_server(1, &[], |pair| {
+    play_rounds(kind, 1, &[], |pair| {
         for resp in [Resp::V2, Resp::V3] {
             pair.set(b"u", &["reset", "on", "nopass", "~a", "+get"].map(|rule| rule.as_bytes().to_vec()));
             pair.wire.call(&["HELLO", if resp == Resp::V3 { "3" } else { "2" }]);
@@ -329,9 +327,9 @@ fn acl_and_auth_are_answered_as_by_the_server() {
     });
 }
 
-#[test]
-fn keys_are_those_that_the_server_finds() {
-    with_each_server(30, &[], |pair| {
+on_each_server!(keys_are_those_that_the_server_finds);
+fn keys_are_those_that_the_server_finds(kind: ServerKind) {
+    play_rounds(kind, 30, &[], |pair| {
         let catalog = Arc::clone(pair.users.catalog());
         for (_, command) in catalog.iter() {
             let args = pair.draw.arguments(command);
@@ -372,9 +370,9 @@ fn key_permission(key: &Reply, flags: &[Reply]) -> (String, KeyPermission) {
     (key.text(), permission)
 }
 
-#[test]
-fn what_is_learned_is_the_same_in_both_protocols() {
-    with_each_server(1, &[], |pair| {
+on_each_server!(what_is_learned_is_the_same_in_both_protocols);
+fn what_is_learned_is_the_same_in_both_protocols(kind: ServerKind) {
+    play_rounds(kind, 1, &[], |pair| {
         let mut wire = pair.server.wire();
         wire.call(&["HELLO", "3"]);
         let newer = Catalog::without_lock_commands(&wire.call(&["COMMAND"])).expect("a real server's reply");
@@ -397,9 +395,9 @@ fn what_is_learned_is_the_same_in_both_protocols() {
     });
 }
 
-#[test]
-fn refusals_and_their_log_are_the_servers() {
-    with_each_server(12, &[], |pair| {
+on_each_server!(refusals_and_their_log_are_the_servers);
+fn refusals_and_their_log_are_the_servers(kind: ServerKind) {
+    play_rounds(kind, 12, &[], |pair| {
         let count = pair.draw.below(8);
         let rules = [pair.rules(count), vec![b"on".to_vec(), b"nopass".to_vec()]].concat();
         pair.set(b"u", &rules);
@@ -410,9 +408,9 @@ fn refusals_and_their_log_are_the_servers() {
     });
 }
 
-#[test]
-fn permissions_revoked_before_exec_give_the_servers_error() {
-    with_each_server(1, &[], |pair| {
+on_each_server!(permissions_revoked_before_exec_give_the_servers_error);
+fn permissions_revoked_before_exec_give_the_servers_error(kind: ServerKind) {
+    play_rounds(kind, 1, &[], |pair| {
         for (taken, line) in
             [("-get", "GET a"), ("resetkeys", "GET a"), ("resetchannels", "PUBLISH c x"), ("resetdbs", "GET a")]
         {
@@ -433,9 +431,9 @@ fn permissions_revoked_before_exec_give_the_servers_error() {
     });
 }
 
-#[test]
-fn rules_come_to_the_same_users_and_the_same_text() {
-    with_each_server(60, &[], |pair| {
+on_each_server!(rules_come_to_the_same_users_and_the_same_text);
+fn rules_come_to_the_same_users_and_the_same_text(kind: ServerKind) {
+    play_rounds(kind, 60, &[], |pair| {
         for _ in 0..12 {
             let name = pair.draw.pick(&[&b"u"[..], b"v", b"", b"a b", b"\xc3\xbc", b"default"]);
             let count = 1 + pair.draw.below(3);
@@ -450,13 +448,13 @@ fn rules_come_to_the_same_users_and_the_same_text() {
 
 const START: &str = "user default on nopass ~* &* +@all\n";
 
-#[test]
-fn a_file_is_loaded_or_refused_as_by_the_server() {
+on_each_server!(a_file_is_loaded_or_refused_as_by_the_server);
+fn a_file_is_loaded_or_refused_as_by_the_server(kind: ServerKind) {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("users.acl");
     std::fs::write(&path, START).expect("written");
     let name = path.to_str().expect("plain").to_owned();
-    with_each_server(60, &["--aclfile", &name], |pair| {
+    play_rounds(kind, 60, &["--aclfile", &name], |pair| {
         let catalog = Arc::clone(pair.users.catalog());
         let file = pair.draw.file(&catalog, pair.users.dialect());
         std::fs::write(&path, &file).expect("written");
@@ -480,10 +478,10 @@ fn a_file_is_loaded_or_refused_as_by_the_server() {
     let _ = std::fs::remove_file(&path);
 }
 
-#[test]
-fn the_four_roles_are_what_they_say_before_every_server() {
+on_each_server!(the_four_roles_are_what_they_say_before_every_server);
+fn the_four_roles_are_what_they_say_before_every_server(kind: ServerKind) {
     let file = include_bytes!("../../configs/users.acl");
-    with_each_server(1, &[], |pair| {
+    play_rounds(kind, 1, &[], |pair| {
         let catalog = Catalog::without_lock_commands(&pair.wire.call(&["COMMAND"])).expect("a real server's reply");
         let users = Users::from_acl_file(file, "users.acl", Arc::new(catalog), pair.users.dialect())
             .map_err(|error| text(&error));
@@ -503,9 +501,9 @@ fn the_four_roles_are_what_they_say_before_every_server() {
     });
 }
 
-#[test]
-fn an_empty_key_is_matched_by_no_star() {
-    with_each_server(1, &[], |pair| {
+on_each_server!(an_empty_key_is_matched_by_no_star);
+fn an_empty_key_is_matched_by_no_star(kind: ServerKind) {
+    play_rounds(kind, 1, &[], |pair| {
         for rule in ["%RW~*", "%R~**", "~", "allkeys"] {
             pair.set(b"u", &["reset", "on", "+@all", rule].map(|rule| rule.as_bytes().to_vec()));
             let args: [&[u8]; 2] = [b"GET", b""];
@@ -516,9 +514,9 @@ fn an_empty_key_is_matched_by_no_star() {
     });
 }
 
-#[test]
-fn the_builtin_catalog_matches_real_servers() {
-    with_each_server(1, &[], |pair| {
+on_each_server!(the_builtin_catalog_matches_real_servers);
+fn the_builtin_catalog_matches_real_servers(kind: ServerKind) {
+    play_rounds(kind, 1, &[], |pair| {
         let builtin = Catalog::builtin();
         for (_, command) in pair.users.catalog().iter() {
             let id = builtin.find_by_name(command.name.as_bytes());

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, tools};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, on_each_server, tools};
 
 struct Deployment {
     node: Lockgate,
@@ -46,23 +46,21 @@ fn redis_cli(url: &str, line: &str) -> String {
     run(Command::new("redis-cli").args(["--no-auth-warning", "-e", "-u", url]).args(line.split(' ')))
 }
 
-#[test]
-fn app_and_lockservice_work_with_published_clients() {
-    for kind in ServerKind::ALL {
-        let deployment = Deployment::start(kind);
-        for role in ["app", "lockservice"] {
-            let url = deployment.url(role);
-            run(tools::client_script("roles.py").args([&url, role]));
-            for library in ["ioredis5", "ioredis6"] {
-                run(tools::client_script("roles.mjs").args([&url, role, library]));
-            }
-            assert!(redis_cli(&url, "LOCK.ACQUIRE locks:cli ann").trim().parse::<u64>().is_ok());
-            for line in ["LOCK.EXTEND locks:cli ann 5000", "LOCK.RELEASE locks:cli ann"] {
-                assert_eq!(redis_cli(&url, line), "1\n", "{role}: {line}");
-            }
+on_each_server!(app_and_lockservice_work_with_published_clients);
+fn app_and_lockservice_work_with_published_clients(kind: ServerKind) {
+    let deployment = Deployment::start(kind);
+    for role in ["app", "lockservice"] {
+        let url = deployment.url(role);
+        run(tools::client_script("roles.py").args([&url, role]));
+        for library in ["ioredis5", "ioredis6"] {
+            run(tools::client_script("roles.mjs").args([&url, role, library]));
         }
-        deployment.assert_nothing_was_denied();
+        assert!(redis_cli(&url, "LOCK.ACQUIRE locks:cli ann").trim().parse::<u64>().is_ok());
+        for line in ["LOCK.EXTEND locks:cli ann 5000", "LOCK.RELEASE locks:cli ann"] {
+            assert_eq!(redis_cli(&url, line), "1\n", "{role}: {line}");
+        }
     }
+    deployment.assert_nothing_was_denied();
 }
 
 #[test]
@@ -90,28 +88,26 @@ fn monitor_sees_status_locks_and_events() {
     deployment.assert_nothing_was_denied();
 }
 
-#[test]
-fn no_role_but_admin_can_do_another_roles_job() {
+on_each_server!(no_role_but_admin_can_do_another_roles_job);
+fn no_role_but_admin_can_do_another_roles_job(kind: ServerKind) {
     let nobodys = "FLUSHALL, FLUSHDB, KEYS *, SWAPDB 0 1, CONFIG GET *, ACL LIST, MONITOR, CLIENT LIST, CLIENT KILL ID 99, \
         CLIENT PAUSE 1, SCRIPT FLUSH, SCRIPT KILL, FUNCTION FLUSH, SLOWLOG RESET, LOCK.FORCE locks:a, LOCK.FREEZE * x, LOCK.CLEANUP, \
         LOCK.CONFIG SET mode off, LOCK.SLOWLOG RESET, SET other x, DEL lockgate:fence, LOCK.ACQUIRE other ann, \
         PUBLISH lockgate:events x, SUBSCRIBE lockgate:nodes, PSUBSCRIBE *";
-    for kind in ServerKind::ALL {
-        let deployment = Deployment::start(kind);
-        for (role, others) in [
-            ("app", "GET other, SUBSCRIBE lockgate:events, PUBLISH other x, LOCK.GRAPH"),
-            ("lockservice", "GET app:a, LOCK.ACQUIRE app:a ann, SUBSCRIBE app:news, PUBLISH locks:a x, LOCK.GRAPH"),
-            (
-                "monitor",
-                "SET app:a x, LOCK.ACQUIRE locks:a ann, LOCK.RELEASE locks:a ann, EVAL return(1) 0, SUBSCRIBE app:news",
-            ),
-        ] {
-            let mut wire = deployment.login(role);
-            for line in nobodys.split(", ").chain(others.split(", ")) {
-                let reply = wire.run(line);
-                assert!(reply.is_error("NOPERM"), "{role} on {}: {line}: {reply:?}", kind.name());
-            }
-            assert!(wire.run("EVAL return(redis.call('set','other','x')) 0").is_error(""), "{role}");
+    let deployment = Deployment::start(kind);
+    for (role, others) in [
+        ("app", "GET other, SUBSCRIBE lockgate:events, PUBLISH other x, LOCK.GRAPH"),
+        ("lockservice", "GET app:a, LOCK.ACQUIRE app:a ann, SUBSCRIBE app:news, PUBLISH locks:a x, LOCK.GRAPH"),
+        (
+            "monitor",
+            "SET app:a x, LOCK.ACQUIRE locks:a ann, LOCK.RELEASE locks:a ann, EVAL return(1) 0, SUBSCRIBE app:news",
+        ),
+    ] {
+        let mut wire = deployment.login(role);
+        for line in nobodys.split(", ").chain(others.split(", ")) {
+            let reply = wire.run(line);
+            assert!(reply.is_error("NOPERM"), "{role} on {}: {line}: {reply:?}", kind.name());
         }
+        assert!(wire.run("EVAL return(redis.call('set','other','x')) 0").is_error(""), "{role}");
     }
 }

@@ -1,7 +1,8 @@
 //! TLS for clients and for the upstream, with real client libraries and with misbehaving peers.
 
 use lockgate_testkit::{
-    Certificates, Lockgate, RedisServer, ServerKind, TIMEOUT, TlsConnection, Wire, command, eventually, tools,
+    Certificates, Lockgate, RedisServer, ServerKind, TIMEOUT, TlsConnection, Wire, command, eventually, on_each_server,
+    tools,
 };
 use nix::sys::signal::Signal;
 use std::io::{Read, Write};
@@ -197,33 +198,31 @@ fn a_revoked_certificate_is_turned_away() {
     assert!(answer("lost").is_err());
 }
 
-#[test]
-fn a_client_certificate_identifies_the_user() {
+on_each_server!(a_client_certificate_identifies_the_user);
+fn a_client_certificate_identifies_the_user(kind: ServerKind) {
     let certificates = Certificates::make(&["app", "ghost"]);
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &[]);
-        let mut direct = server.wire();
-        assert_eq!(direct.call(&["ACL", "SETUSER", "app", "on", "nopass", "~app:*", "+@all"]), b"+OK\r\n");
-        assert_eq!(direct.call(&["ACL", "SETUSER", "default", ">secret", "resetkeys", "-@all"]), b"+OK\r\n");
-        for what in ["cn", "san"] {
-            let table = format!("client_ca = '{{folder}}/ca.crt'\nclient_user = '{what}'");
-            let lockgate = with_tls(&server, &certificates, &table);
-            let client = certificates.client_config(Some("app"));
-            let mut first = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
-            assert_eq!(first.call(&["SET", "app:x", "1"]).unwrap(), b"+OK\r\n");
-            let mut wire = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
-            assert_eq!(wire.call(&["SET", "app:x", "1"]).unwrap(), b"+OK\r\n");
-            assert!(wire.is_resumed(), "the certificate is shown once, and counts");
-            assert!(wire.call(&["SET", "other", "1"]).unwrap().starts_with(b"-NOPERM"));
-            assert_eq!(wire.call(&["ACL", "WHOAMI"]).unwrap(), b"$3\r\napp\r\n");
-            assert!(String::from_utf8_lossy(&wire.call(&["CLIENT", "LIST"]).unwrap()).contains(" user=app "));
-            assert_eq!(wire.call(&["RESET"]).unwrap(), b"+RESET\r\n");
-            assert_eq!(wire.call(&["ACL", "WHOAMI"]).unwrap(), b"$3\r\napp\r\n", "it is whom it was at its coming");
-            // A certificate for a user that the upstream does not know grants no access.
-            let mut ghost =
-                TlsConnection::connect(lockgate.tls_addr(), &certificates.client_config(Some("ghost"))).unwrap();
-            assert!(ghost.call(&["SET", "app:x", "1"]).unwrap().starts_with(b"-WRONGPASS"));
-        }
+    let server = RedisServer::start_with(kind, &[]);
+    let mut direct = server.wire();
+    assert_eq!(direct.call(&["ACL", "SETUSER", "app", "on", "nopass", "~app:*", "+@all"]), b"+OK\r\n");
+    assert_eq!(direct.call(&["ACL", "SETUSER", "default", ">secret", "resetkeys", "-@all"]), b"+OK\r\n");
+    for what in ["cn", "san"] {
+        let table = format!("client_ca = '{{folder}}/ca.crt'\nclient_user = '{what}'");
+        let lockgate = with_tls(&server, &certificates, &table);
+        let client = certificates.client_config(Some("app"));
+        let mut first = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
+        assert_eq!(first.call(&["SET", "app:x", "1"]).unwrap(), b"+OK\r\n");
+        let mut wire = TlsConnection::connect(lockgate.tls_addr(), &client).unwrap();
+        assert_eq!(wire.call(&["SET", "app:x", "1"]).unwrap(), b"+OK\r\n");
+        assert!(wire.is_resumed(), "the certificate is shown once, and counts");
+        assert!(wire.call(&["SET", "other", "1"]).unwrap().starts_with(b"-NOPERM"));
+        assert_eq!(wire.call(&["ACL", "WHOAMI"]).unwrap(), b"$3\r\napp\r\n");
+        assert!(String::from_utf8_lossy(&wire.call(&["CLIENT", "LIST"]).unwrap()).contains(" user=app "));
+        assert_eq!(wire.call(&["RESET"]).unwrap(), b"+RESET\r\n");
+        assert_eq!(wire.call(&["ACL", "WHOAMI"]).unwrap(), b"$3\r\napp\r\n", "it is whom it was at its coming");
+        // A certificate for a user that the upstream does not know grants no access.
+        let mut ghost =
+            TlsConnection::connect(lockgate.tls_addr(), &certificates.client_config(Some("ghost"))).unwrap();
+        assert!(ghost.call(&["SET", "app:x", "1"]).unwrap().starts_with(b"-WRONGPASS"));
     }
 }
 

@@ -7,7 +7,7 @@ mod workload;
 use std::process::{Command, Stdio};
 
 use lockgate_store::permissions::{Need, PERMISSIONS, Permission};
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, tools};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, on_each_server, tools};
 
 /// A lock that is a hash of its holder's token. It returns nil or the holder's lease, as Redisson's does.
 const HASH_ACQUIRE: &str = "if redis.call('exists', KEYS[1]) == 1 and redis.call('hexists', KEYS[1], ARGV[2]) == 0 then \
@@ -86,33 +86,3 @@ fn run_cli(arguments: &[&str]) -> Run {
     let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     Run { code: output.status.code(), stdout, stderr }
 }
-
-/// Makes a test of `$run` for each server.
-macro_rules! on_each_server {
-    ($run:ident) => {
-        mod $run {
-            use lockgate_testkit::ServerKind;
-
-            #[test]
-            fn on_redis_6_2() {
-                super::$run(ServerKind::Redis62);
-            }
-
-            #[test]
-            fn on_redis_7_0() {
-                super::$run(ServerKind::Redis70);
-            }
-
-            #[test]
-            fn on_redis_8_2() {
-                super::$run(ServerKind::Redis82);
-            }
-
-            #[test]
-            fn on_valkey_9_1() {
-                super::$run(ServerKind::Valkey91);
-            }
-        }
-    };
-}
-use on_each_server;

@@ -6,7 +6,7 @@ use std::io::Write;
 use crate::access_oracle::generator::AclGenerator;
 use lockgate_acl::Catalog;
 
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, command, eventually, on_each_server};
 
 /// The example roles that ship with Lockgate.
 const ROLES: &str = include_str!("../../configs/users.acl");
@@ -180,7 +180,7 @@ fn nodes_with_other_rules_for_a_user_do_not_take_each_others() {
 }
 
 #[test]
-fn rights_in_databases_hold_within_transactions() {
+fn rights_in_databases_hold_within_transactions_on_valkey_91() {
     let roles = "user default off\nuser app on >change-me-app +select +multi +exec (+@read +@write db=0 ~a:*) (+@read +@write db=1 ~b:*)";
     let pair = Pair::start(ServerKind::Valkey91, roles);
     for wire in &mut pair.both("app") {
@@ -201,10 +201,10 @@ fn rights_in_databases_hold_within_transactions() {
     }
 }
 
-#[test]
-fn what_a_transaction_holds_keeps_its_place_when_rights_change() {
+on_each_server!(what_a_transaction_holds_keeps_its_place_when_rights_change: redis_70, redis_82);
+fn what_a_transaction_holds_keeps_its_place_when_rights_change(kind: ServerKind) {
     let roles = "user default off\nuser admin on >change-me-admin ~* &* +@all\nuser app on >change-me-app ~* &* +@all -flushall";
-    let pair = Pair::start(ServerKind::Redis82, roles);
+    let pair = Pair::start(kind, roles);
     let mut reported = Vec::new();
     for (mut wire, mut admin) in pair.both("app").into_iter().zip(pair.both("admin")) {
         for line in ["MULTI", "SET a 1", "SUBSCRIBE ch", "GET a", "INCR n"] {
@@ -339,40 +339,38 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
     assert_eq!(calls(&upstream, links), [""; 0]);
 }
 
-#[test]
-fn unauthenticated_clients_get_the_same_replies_as_from_redis() {
-    for kind in ServerKind::ALL {
-        let pair = Pair::start(kind, "user default reset off\nuser app on >change-me-app ~* +@all");
-        let (mut ours, mut theirs) = (pair.lockgate.wire(), pair.oracle.wire());
-        for line in [
-            "PING",
-            "GET a",
-            "GET",
-            "NOSUCH a b",
-            "CONFIG NOSUCH",
-            "HELLO",
-            "HELLO 3",
-            "HELLO 4",
-            "HELLO 3 NOPE",
-            "AUTH",
-            "AUTH pw",
-            "AUTH app wrong",
-            "AUTH app change-me-app more",
-            "ACL WHOAMI",
-            "HELLO 2 AUTH app wrong",
-            "AUTH app change-me-app",
-            "ACL WHOAMI",
-            "RESET",
-            "ACL WHOAMI",
-            "GET a",
-        ] {
-            assert_eq!(ours.run(line), theirs.run(line), "{line} on {}", kind.name());
-        }
-        let hello = ["HELLO", "3", "AUTH", "app", "change-me-app", "SETNAME", "me"];
-        assert!(ours.call(&hello).starts_with(b"%") && theirs.call(&hello).starts_with(b"%"));
-        for line in ["CLIENT GETNAME", "ACL WHOAMI", "GET a"] {
-            assert_eq!(ours.run(line), theirs.run(line), "{line} on {}", kind.name());
-        }
+on_each_server!(unauthenticated_clients_get_the_same_replies_as_from_redis);
+fn unauthenticated_clients_get_the_same_replies_as_from_redis(kind: ServerKind) {
+    let pair = Pair::start(kind, "user default reset off\nuser app on >change-me-app ~* +@all");
+    let (mut ours, mut theirs) = (pair.lockgate.wire(), pair.oracle.wire());
+    for line in [
+        "PING",
+        "GET a",
+        "GET",
+        "NOSUCH a b",
+        "CONFIG NOSUCH",
+        "HELLO",
+        "HELLO 3",
+        "HELLO 4",
+        "HELLO 3 NOPE",
+        "AUTH",
+        "AUTH pw",
+        "AUTH app wrong",
+        "AUTH app change-me-app more",
+        "ACL WHOAMI",
+        "HELLO 2 AUTH app wrong",
+        "AUTH app change-me-app",
+        "ACL WHOAMI",
+        "RESET",
+        "ACL WHOAMI",
+        "GET a",
+    ] {
+        assert_eq!(ours.run(line), theirs.run(line), "{line} on {}", kind.name());
+    }
+    let hello = ["HELLO", "3", "AUTH", "app", "change-me-app", "SETNAME", "me"];
+    assert!(ours.call(&hello).starts_with(b"%") && theirs.call(&hello).starts_with(b"%"));
+    for line in ["CLIENT GETNAME", "ACL WHOAMI", "GET a"] {
+        assert_eq!(ours.run(line), theirs.run(line), "{line} on {}", kind.name());
     }
 }
 
@@ -428,35 +426,32 @@ fn is_safe_to_run(name: &str) -> bool {
         && !name.starts_with("sentinel")
 }
 
-#[test]
-fn in_a_random_conversation_every_role_hears_what_redis_says() {
+on_each_server!(in_a_random_conversation_every_role_hears_what_redis_says);
+fn in_a_random_conversation_every_role_hears_what_redis_says(kind: ServerKind) {
     let number =
         |name: &str, other| std::env::var(name).ok().map_or(other, |text| text.parse::<u64>().expect("a number"));
     let (seed, rounds) = (number("ACL_SEED", 1), number("ACL_ROUNDS", 400));
-    for kind in ServerKind::ALL {
-        let pair = Pair::start(kind, ROLES);
-        let catalog = Catalog::without_lock_commands(&pair.oracle.wire().call(&["COMMAND"])).unwrap();
-        let commands: Vec<_> =
-            catalog.iter().map(|(_, command)| command).filter(|command| is_safe_to_run(&command.name)).collect();
-        let (mut draw, mut refused) = (AclGenerator::new(seed), 0);
-        for role in ["app", "lockservice", "monitor"] {
-            let [mut ours, mut theirs] = pair.both(role);
-            for _ in 0..rounds {
-                let at = draw.below(commands.len());
-                let args = draw.arguments(commands[at]);
-                let (ours, theirs) = (ours.call(&args), theirs.call(&args));
-                let is_verdict =
-                    |reply: &[u8]| reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR wrong number");
-                if is_verdict(&ours) || is_verdict(&theirs) {
-                    let line: Vec<_> = args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
-                    let text = String::from_utf8_lossy;
-                    assert_eq!(text(&ours), text(&theirs), "{role} on {}, ACL_SEED={seed}: {line:?}", kind.name());
-                    refused += 1;
-                }
+    let pair = Pair::start(kind, ROLES);
+    let catalog = Catalog::without_lock_commands(&pair.oracle.wire().call(&["COMMAND"])).unwrap();
+    let commands: Vec<_> =
+        catalog.iter().map(|(_, command)| command).filter(|command| is_safe_to_run(&command.name)).collect();
+    let (mut draw, mut refused) = (AclGenerator::new(seed), 0);
+    for role in ["app", "lockservice", "monitor"] {
+        let [mut ours, mut theirs] = pair.both(role);
+        for _ in 0..rounds {
+            let at = draw.below(commands.len());
+            let args = draw.arguments(commands[at]);
+            let (ours, theirs) = (ours.call(&args), theirs.call(&args));
+            let is_verdict = |reply: &[u8]| reply.starts_with(b"-NOPERM") || reply.starts_with(b"-ERR wrong number");
+            if is_verdict(&ours) || is_verdict(&theirs) {
+                let line: Vec<_> = args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
+                let text = String::from_utf8_lossy;
+                assert_eq!(text(&ours), text(&theirs), "{role} on {}, ACL_SEED={seed}: {line:?}", kind.name());
+                refused += 1;
             }
         }
-        assert!(refused > rounds, "{refused}");
     }
+    assert!(refused > rounds, "{refused}");
 }
 
 #[test]

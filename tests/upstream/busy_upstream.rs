@@ -1,7 +1,7 @@
 //! An upstream that is busy with a script or paused. Calls wait as they would on a direct connection, errors are forwarded unchanged,
 //! `SCRIPT KILL` gets through, and unrelated commands do not queue behind blocked ones.
 
-use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, eventually};
+use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, eventually, on_each_server};
 use std::time::{Duration, Instant};
 
 /// Lockgate probes a silent server early but does not give up on it during a test. All clients share their links.
@@ -321,17 +321,15 @@ fn what_lockgate_answers_itself_is_answered_while_writes_are_paused() {
     assert_eq!(fixture.client().run("ACL DELUSER nobody"), Reply::Int(0));
 }
 
-#[test]
-fn a_pause_that_is_ended_around_lockgate_is_over() {
-    for kind in ServerKind::ALL {
-        let fixture = Fixture::on_server(kind);
-        let mut admin = fixture.direct_client();
-        assert_eq!(fixture.client().run("CLIENT PAUSE 600000 WRITE"), ok());
-        let mut asker = fixture.client();
-        asker.ask_line("SET lock:n v NX PX 60000");
-        // Lockgate holds the call back, and sends a write that does nothing to learn when the pause ends.
-        fixture.server.await_blocked("publish", 1);
-        assert_eq!(admin.run("CLIENT UNPAUSE"), ok());
-        assert_eq!(asker.reply(), ok(), "{}", kind.name());
-    }
+on_each_server!(a_pause_that_is_ended_around_lockgate_is_over);
+fn a_pause_that_is_ended_around_lockgate_is_over(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    let mut admin = fixture.direct_client();
+    assert_eq!(fixture.client().run("CLIENT PAUSE 600000 WRITE"), ok());
+    let mut asker = fixture.client();
+    asker.ask_line("SET lock:n v NX PX 60000");
+    // Lockgate holds the call back, and sends a write that does nothing to learn when the pause ends.
+    fixture.server.await_blocked("publish", 1);
+    assert_eq!(admin.run("CLIENT UNPAUSE"), ok());
+    assert_eq!(asker.reply(), ok(), "{}", kind.name());
 }

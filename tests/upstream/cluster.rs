@@ -3,7 +3,7 @@
 mod known_bugs;
 mod shards;
 
-use lockgate_testkit::{Cluster, Lockgate, Reply, ServerKind, TIMEOUT, eventually};
+use lockgate_testkit::{Cluster, Lockgate, Reply, ServerKind, TIMEOUT, eventually, on_each_server};
 use std::time::{Duration, Instant};
 
 const OK: fn() -> Reply = || Reply::Simple("OK".into());
@@ -15,54 +15,52 @@ fn try_on_new_connection(lockgate: &Lockgate, line: &str) -> Option<Reply> {
     wire.try_frame(TIMEOUT).ok().map(|frame| Reply::parse(&frame))
 }
 
-#[test]
-fn a_plain_client_sees_one_server() {
-    for kind in ServerKind::ALL {
-        let cluster = Cluster::with(kind, 3, false, &[]);
-        let lockgate = cluster.lockgate();
-        let mut ann = lockgate.wire();
-        for number in 0..50 {
-            ann.ask_line(&format!("SET key:{number} {number}"));
-        }
-        for _ in 0..50 {
-            assert_eq!(ann.reply(), OK(), "{kind:?}");
-        }
-        // Replies keep the order of the commands, whichever node serves them.
-        for number in 0..50 {
-            ann.ask_line(&format!("GET key:{number}"));
-        }
-        for number in 0..50 {
-            assert_eq!(ann.reply(), Reply::bulk(number.to_string()), "{kind:?}");
-        }
-        assert_eq!(ann.run("DBSIZE"), Reply::Int(50));
-        assert_eq!(ann.run("MSET a 1 b 2 c 3 d 4"), OK());
-        let all = ["1", "2", "3", "4"].map(Reply::bulk);
-        assert_eq!(
-            ann.run("MGET a b nothing c d"),
-            Reply::Array(vec![all[0].clone(), all[1].clone(), Reply::Nil, all[2].clone(), all[3].clone()])
-        );
-        assert_eq!(ann.run("EXISTS a b c d a nothing"), Reply::Int(5));
-        assert_eq!(ann.run("DEL a b nothing"), Reply::Int(2));
-        assert_eq!((ann.run("UNLINK c"), ann.run("TOUCH d key:1 key:2")), (Reply::Int(1), Reply::Int(3)));
-        assert!(ann.run("RENAME d key:1").is_error("CROSSSLOT"));
-        assert_eq!(ann.run("KEYS key:*").items().len(), 50);
-        let (mut cursor, mut seen) = ("0".to_owned(), Vec::new());
-        loop {
-            let reply = ann.run(&format!("SCAN {cursor} MATCH key:* COUNT 7"));
-            seen.extend(reply.items()[1].items().iter().map(Reply::text));
-            cursor = reply.items()[0].text();
-            if cursor == "0" {
-                break;
-            }
-        }
-        seen.sort();
-        seen.dedup();
-        assert_eq!(seen.len(), 50);
-        assert!(ann.run("RANDOMKEY").text().starts_with(['k', 'd']));
-        assert!(ann.run("INFO keyspace").text().contains("db0:keys=51"));
-        assert_eq!(ann.run("FLUSHALL"), OK());
-        assert_eq!(ann.run("DBSIZE"), Reply::Int(0));
+on_each_server!(a_plain_client_sees_one_server);
+fn a_plain_client_sees_one_server(kind: ServerKind) {
+    let cluster = Cluster::with(kind, 3, false, &[]);
+    let lockgate = cluster.lockgate();
+    let mut ann = lockgate.wire();
+    for number in 0..50 {
+        ann.ask_line(&format!("SET key:{number} {number}"));
     }
+    for _ in 0..50 {
+        assert_eq!(ann.reply(), OK(), "{kind:?}");
+    }
+    // Replies keep the order of the commands, whichever node serves them.
+    for number in 0..50 {
+        ann.ask_line(&format!("GET key:{number}"));
+    }
+    for number in 0..50 {
+        assert_eq!(ann.reply(), Reply::bulk(number.to_string()), "{kind:?}");
+    }
+    assert_eq!(ann.run("DBSIZE"), Reply::Int(50));
+    assert_eq!(ann.run("MSET a 1 b 2 c 3 d 4"), OK());
+    let all = ["1", "2", "3", "4"].map(Reply::bulk);
+    assert_eq!(
+        ann.run("MGET a b nothing c d"),
+        Reply::Array(vec![all[0].clone(), all[1].clone(), Reply::Nil, all[2].clone(), all[3].clone()])
+    );
+    assert_eq!(ann.run("EXISTS a b c d a nothing"), Reply::Int(5));
+    assert_eq!(ann.run("DEL a b nothing"), Reply::Int(2));
+    assert_eq!((ann.run("UNLINK c"), ann.run("TOUCH d key:1 key:2")), (Reply::Int(1), Reply::Int(3)));
+    assert!(ann.run("RENAME d key:1").is_error("CROSSSLOT"));
+    assert_eq!(ann.run("KEYS key:*").items().len(), 50);
+    let (mut cursor, mut seen) = ("0".to_owned(), Vec::new());
+    loop {
+        let reply = ann.run(&format!("SCAN {cursor} MATCH key:* COUNT 7"));
+        seen.extend(reply.items()[1].items().iter().map(Reply::text));
+        cursor = reply.items()[0].text();
+        if cursor == "0" {
+            break;
+        }
+    }
+    seen.sort();
+    seen.dedup();
+    assert_eq!(seen.len(), 50);
+    assert!(ann.run("RANDOMKEY").text().starts_with(['k', 'd']));
+    assert!(ann.run("INFO keyspace").text().contains("db0:keys=51"));
+    assert_eq!(ann.run("FLUSHALL"), OK());
+    assert_eq!(ann.run("DBSIZE"), Reply::Int(0));
 }
 
 #[test]
@@ -248,39 +246,27 @@ fn assert_no_lost_increment(lockgate: &Lockgate, keys: &[String], meanwhile: imp
     });
 }
 
+on_each_server!(a_watched_key_that_has_moved_does_not_draw_writes_away_from_keys_that_have_not: redis_70, valkey_91);
 /// Regression test for cluster history seed 1001, in which `MIGRATE` found a second copy of a key.
-#[test]
-fn a_watched_key_that_has_moved_does_not_draw_writes_away_from_keys_that_have_not() {
-    for kind in [ServerKind::Redis70, ServerKind::Valkey91] {
-        let cluster = Cluster::start(kind);
-        let lockgate = cluster.lockgate();
-        let mut ann = lockgate.wire();
-        let fence = ann.acquires("{a}lock", "ann");
-        ann.run("SET {a}data 1");
-        let migration = cluster.begin_migration("{a}lock", (cluster.master_of("{a}lock") + 1) % 3);
-        migration.migrate_key(b"{a}lock");
-        let guarded = format!("LOCK.GUARD {{a}}lock {fence} INCR {{a}}data");
-        let refused = ann.run(&guarded);
-        assert!(refused.is_error("UNAVAILABLE"), "{kind:?}: {refused:?}");
-        let replies = ["WATCH {a}lock", "GET {a}data", "MULTI", "INCR {a}data", "EXEC"].map(|line| ann.run(line));
-        assert_eq!((&replies[1], &replies[4]), (&Reply::bulk("1"), &Reply::Nil), "{kind:?}");
-        migration.migrate_key(b"{a}data");
-        assert_eq!(ann.run(&guarded), Reply::Int(2), "{kind:?}: both have arrived");
-    }
+fn a_watched_key_that_has_moved_does_not_draw_writes_away_from_keys_that_have_not(kind: ServerKind) {
+    let cluster = Cluster::start(kind);
+    let lockgate = cluster.lockgate();
+    let mut ann = lockgate.wire();
+    let fence = ann.acquires("{a}lock", "ann");
+    ann.run("SET {a}data 1");
+    let migration = cluster.begin_migration("{a}lock", (cluster.master_of("{a}lock") + 1) % 3);
+    migration.migrate_key(b"{a}lock");
+    let guarded = format!("LOCK.GUARD {{a}}lock {fence} INCR {{a}}data");
+    let refused = ann.run(&guarded);
+    assert!(refused.is_error("UNAVAILABLE"), "{kind:?}: {refused:?}");
+    let replies = ["WATCH {a}lock", "GET {a}data", "MULTI", "INCR {a}data", "EXEC"].map(|line| ann.run(line));
+    assert_eq!((&replies[1], &replies[4]), (&Reply::bulk("1"), &Reply::Nil), "{kind:?}");
+    migration.migrate_key(b"{a}data");
+    assert_eq!(ann.run(&guarded), Reply::Int(2), "{kind:?}: both have arrived");
 }
 
-#[test]
-fn slots_that_move_key_by_key_under_load_go_unnoticed() {
-    move_slots_key_by_key_under_load(ServerKind::Redis70);
-    move_slots_key_by_key_under_load(ServerKind::Redis82);
-}
-
-#[test]
-fn slots_that_move_key_by_key_under_load_go_unnoticed_on_redis_62() {
-    move_slots_key_by_key_under_load(ServerKind::Redis62);
-}
-
-fn move_slots_key_by_key_under_load(kind: ServerKind) {
+on_each_server!(slots_that_move_key_by_key_under_load_go_unnoticed: redis_62, redis_70, redis_82);
+fn slots_that_move_key_by_key_under_load_go_unnoticed(kind: ServerKind) {
     let cluster = Cluster::with(kind, 3, false, &[]);
     let lockgate = cluster.lockgate();
     let keys: Vec<String> = (0..8).flat_map(|slot| (0..4).map(move |key| format!("{{s{slot}}}{key}"))).collect();
@@ -298,7 +284,7 @@ fn move_slots_key_by_key_under_load(kind: ServerKind) {
 }
 
 #[test]
-fn slots_that_move_in_one_piece_under_load_go_unnoticed() {
+fn slots_that_move_in_one_piece_under_load_go_unnoticed_on_valkey_91() {
     let cluster = Cluster::with(ServerKind::Valkey91, 3, false, &[]);
     let lockgate = cluster.lockgate();
     let keys: Vec<String> = (0..8).flat_map(|slot| (0..4).map(move |key| format!("{{s{slot}}}{key}"))).collect();

@@ -8,7 +8,7 @@ mod objections;
 mod restarts;
 mod turns;
 
-use lockgate_testkit::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, poll_until, tools};
+use lockgate_testkit::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, on_each_server, poll_until, tools};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -20,29 +20,27 @@ fn everywhere(who: Option<&str>) -> Vec<Option<String>> {
     vec![who.map(str::to_owned); 3]
 }
 
-#[test]
-fn a_lock_is_written_to_and_released_from_every_master() {
-    for kind in ServerKind::ALL {
-        let quorum = Quorum::with(kind, "", "");
-        let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
-        let first = ann.acquires("job", "ann");
-        eventually("all have it", || (quorum.holders("job") == everywhere(Some("ann"))).then_some(()));
-        assert_eq!(bob.run("LOCK.ACQUIRE job bob"), Reply::Nil, "{kind:?}");
-        assert_eq!(ann.acquires("job", "ann"), first, "the holder that asks again keeps the fence");
-        assert_eq!(bob.run("LOCK.RELEASE job bob"), Reply::Int(0));
-        let info = bob.run("LOCK.INFO job");
-        assert_eq!((info.field("owner"), info.field("fence")), (Reply::bulk("ann"), Reply::Int(first)));
-        assert_eq!(ann.run("LOCK.EXTEND job ann 60000"), Reply::Int(1));
-        let moved = ann.run("LOCK.TRANSFER job ann cat").int();
-        assert!(moved > first);
-        assert_eq!(ann.run("LOCK.RELEASE job ann"), Reply::Int(0));
-        assert_eq!(ann.run("LOCK.RELEASE job cat"), Reply::Int(1), "{kind:?}");
-        assert_eq!(ann.run("LOCK.RELEASE job cat"), Reply::Int(-1));
-        eventually("nobody has it", || (quorum.holders("job") == everywhere(None)).then_some(()));
-        assert!(bob.acquires("job", "bob") > moved);
-        assert_eq!(bob.run("LOCK.FORCE job"), Reply::Int(1));
-        eventually("nobody has it", || (quorum.holders("job") == everywhere(None)).then_some(()));
-    }
+on_each_server!(a_lock_is_written_to_and_released_from_every_master);
+fn a_lock_is_written_to_and_released_from_every_master(kind: ServerKind) {
+    let quorum = Quorum::with(kind, "", "");
+    let (mut ann, mut bob) = (quorum.lockgate.wire(), quorum.lockgate.wire());
+    let first = ann.acquires("job", "ann");
+    eventually("all have it", || (quorum.holders("job") == everywhere(Some("ann"))).then_some(()));
+    assert_eq!(bob.run("LOCK.ACQUIRE job bob"), Reply::Nil, "{kind:?}");
+    assert_eq!(ann.acquires("job", "ann"), first, "the holder that asks again keeps the fence");
+    assert_eq!(bob.run("LOCK.RELEASE job bob"), Reply::Int(0));
+    let info = bob.run("LOCK.INFO job");
+    assert_eq!((info.field("owner"), info.field("fence")), (Reply::bulk("ann"), Reply::Int(first)));
+    assert_eq!(ann.run("LOCK.EXTEND job ann 60000"), Reply::Int(1));
+    let moved = ann.run("LOCK.TRANSFER job ann cat").int();
+    assert!(moved > first);
+    assert_eq!(ann.run("LOCK.RELEASE job ann"), Reply::Int(0));
+    assert_eq!(ann.run("LOCK.RELEASE job cat"), Reply::Int(1), "{kind:?}");
+    assert_eq!(ann.run("LOCK.RELEASE job cat"), Reply::Int(-1));
+    eventually("nobody has it", || (quorum.holders("job") == everywhere(None)).then_some(()));
+    assert!(bob.acquires("job", "bob") > moved);
+    assert_eq!(bob.run("LOCK.FORCE job"), Reply::Int(1));
+    eventually("nobody has it", || (quorum.holders("job") == everywhere(None)).then_some(()));
 }
 
 #[test]
@@ -200,7 +198,7 @@ fn a_library_that_signals_beside_its_lock_frees_it_everywhere() {
 }
 
 #[test]
-fn clients_that_come_while_the_first_master_is_away_are_served() {
+fn clients_that_come_while_the_first_master_is_away_are_served_on_redis_82() {
     let mut quorum = Quorum::with(ServerKind::Redis82, "", "");
     assert_eq!(quorum.lockgate.wire().run("SET lock:0 a NX PX 60000"), OK());
     quorum.masters[0].kill();
@@ -216,9 +214,9 @@ fn clients_that_come_while_the_first_master_is_away_are_served() {
     }
 }
 
-#[test]
-fn a_shutdown_while_the_first_master_is_away_stops_no_other_master() {
-    let mut quorum = Quorum::with(ServerKind::Redis82, "", "when_away = 'error'\n[links]\nhold = '100ms'\n");
+on_each_server!(a_shutdown_while_the_first_master_is_away_stops_no_other_master: redis_70, redis_82);
+fn a_shutdown_while_the_first_master_is_away_stops_no_other_master(kind: ServerKind) {
+    let mut quorum = Quorum::with(kind, "", "when_away = 'error'\n[links]\nhold = '100ms'\n");
     let mut ann = quorum.lockgate.wire();
     ann.acquires("job", "ann");
     quorum.masters[0].kill();
@@ -360,7 +358,7 @@ fn an_uncontended_lock_costs_at_most_one_round_trip_more_than_on_one_master() {
 }
 
 #[test]
-fn every_kind_of_write_to_a_lock_key_reaches_all_masters() {
+fn every_kind_of_write_to_a_lock_key_reaches_all_masters_on_valkey_91() {
     writes_reach_all_masters(ServerKind::Valkey91, "DELIFEQ K ann");
 }
 

@@ -3,6 +3,7 @@
 use lockgate_testkit::sentinels::{MASTER_NAME, Passwords, Sentinel};
 use lockgate_testkit::{
     Certificates, Lockgate, RedisServer, Reply, SentinelDeployment, ServerKind, TIMEOUT, Wire, eventually,
+    on_each_server,
 };
 use std::process::Command;
 use std::time::Instant;
@@ -24,31 +25,29 @@ fn start_lockgate(deployment: &SentinelDeployment) -> Lockgate {
     lockgate
 }
 
-#[test]
-fn the_master_is_found_and_the_next_one_after_a_crash() {
-    for kind in ServerKind::ALL {
-        let mut deployment = SentinelDeployment::start(kind);
-        let lockgate = start_lockgate(&deployment);
-        let mut ann = lockgate.wire();
-        assert_eq!(ann.run("SET k v"), OK());
-        assert_eq!(deployment.servers[0].side_wire().run("GET k"), Reply::bulk("v"), "{kind:?}: it is the master");
-        let first = ann.run("LOCK.ACQUIRE lock:1 ann TTL 60000").int();
-        ann.run("WAIT 2 5000");
-        deployment.servers[0].kill();
-        let next = deployment.await_new_master(0);
-        let promoted = Instant::now();
-        let second = eventually("locks work again", || {
-            match try_on_new_connection(&lockgate, "LOCK.ACQUIRE lock:2 ann TTL 60000") {
-                Some(Reply::Int(fence)) => Some(fence),
-                _ => None,
-            }
-        });
-        let took = promoted.elapsed();
-        println!("{kind:?}: a grant {took:?} after the promotion");
-        assert!(second > first, "{kind:?}: fences grow over a failover: {first}, {second}");
-        assert_eq!(deployment.servers[next].side_wire().run("GET k"), Reply::bulk("v"));
-        assert_eq!(lockgate.wire().run("LOCK.POSITION lock:1 ann"), Reply::Int(0), "{kind:?}: the lock was replicated");
-    }
+on_each_server!(the_master_is_found_and_the_next_one_after_a_crash);
+fn the_master_is_found_and_the_next_one_after_a_crash(kind: ServerKind) {
+    let mut deployment = SentinelDeployment::start(kind);
+    let lockgate = start_lockgate(&deployment);
+    let mut ann = lockgate.wire();
+    assert_eq!(ann.run("SET k v"), OK());
+    assert_eq!(deployment.servers[0].side_wire().run("GET k"), Reply::bulk("v"), "{kind:?}: it is the master");
+    let first = ann.run("LOCK.ACQUIRE lock:1 ann TTL 60000").int();
+    ann.run("WAIT 2 5000");
+    deployment.servers[0].kill();
+    let next = deployment.await_new_master(0);
+    let promoted = Instant::now();
+    let second = eventually("locks work again", || {
+        match try_on_new_connection(&lockgate, "LOCK.ACQUIRE lock:2 ann TTL 60000") {
+            Some(Reply::Int(fence)) => Some(fence),
+            _ => None,
+        }
+    });
+    let took = promoted.elapsed();
+    println!("{kind:?}: a grant {took:?} after the promotion");
+    assert!(second > first, "{kind:?}: fences grow over a failover: {first}, {second}");
+    assert_eq!(deployment.servers[next].side_wire().run("GET k"), Reply::bulk("v"));
+    assert_eq!(lockgate.wire().run("LOCK.POSITION lock:1 ann"), Reply::Int(0), "{kind:?}: the lock was replicated");
 }
 
 #[test]

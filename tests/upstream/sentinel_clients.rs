@@ -1,6 +1,6 @@
 //! Sentinel-aware clients that are pointed at Lockgate keep using it, and never learn the addresses of the servers behind it.
 
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, tools};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, on_each_server, tools};
 use std::process::Command;
 
 /// Runs the command, asserts that it succeeds, and returns its output.
@@ -42,36 +42,34 @@ fn other_nodes_are_the_other_sentinels() {
     assert_eq!(wire.run("SENTINEL replicas mymaster").items(), []);
 }
 
-#[test]
-fn no_upstream_address_is_revealed() {
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &[]);
-        let replica = RedisServer::start_with(kind, &["--replicaof", "127.0.0.1", &server.port().to_string()]);
-        let lockgate = Lockgate::for_server_with(&server, "nodes.announce = 'locks.example:7000'");
-        eventually("the replica is there", || {
-            let info = server.side_wire().run("INFO replication").text().to_owned();
-            info.contains("state=online").then_some(())
-        });
-        for mut wire in [lockgate.wire(), lockgate.wire3()] {
-            let info = wire.run("INFO replication");
-            let reported = info.text();
-            assert!(reported.contains("slave0:ip=locks.example,port=7000,state=online"), "{kind:?}: {reported}");
-            let role = wire.run("ROLE");
-            let port = replica.port().to_string();
-            assert!(!reported.contains(&port) && !format!("{role:?}").contains(&port), "{kind:?}: {role:?}");
-            wire.send(
-                &[&["MULTI"][..], &["ROLE"], &["INFO"], &["INFO", "all", "lockgate"], &["EXEC"]]
-                    .map(lockgate_testkit::command)
-                    .concat(),
-            );
-            wire.frames(4);
-            let queued = wire.reply();
-            assert_eq!(queued.items()[0].items()[2].items()[0].items()[1].text(), "7000", "{kind:?}");
-            for info in [queued.items()[1].text(), queued.items()[2].text(), wire.run("INFO all lockgate").text()] {
-                assert!(info.contains("tcp_port:7000") && !info.contains("=127.0.0.1"), "{kind:?}: {info}");
-            }
-            let reported = wire.run("SENTINEL get-master-addr-by-name mymaster");
-            assert_eq!(reported.items(), [Reply::bulk("locks.example"), Reply::bulk("7000")]);
+on_each_server!(no_upstream_address_is_revealed);
+fn no_upstream_address_is_revealed(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let replica = RedisServer::start_with(kind, &["--replicaof", "127.0.0.1", &server.port().to_string()]);
+    let lockgate = Lockgate::for_server_with(&server, "nodes.announce = 'locks.example:7000'");
+    eventually("the replica is there", || {
+        let info = server.side_wire().run("INFO replication").text().to_owned();
+        info.contains("state=online").then_some(())
+    });
+    for mut wire in [lockgate.wire(), lockgate.wire3()] {
+        let info = wire.run("INFO replication");
+        let reported = info.text();
+        assert!(reported.contains("slave0:ip=locks.example,port=7000,state=online"), "{kind:?}: {reported}");
+        let role = wire.run("ROLE");
+        let port = replica.port().to_string();
+        assert!(!reported.contains(&port) && !format!("{role:?}").contains(&port), "{kind:?}: {role:?}");
+        wire.send(
+            &[&["MULTI"][..], &["ROLE"], &["INFO"], &["INFO", "all", "lockgate"], &["EXEC"]]
+                .map(lockgate_testkit::command)
+                .concat(),
+        );
+        wire.frames(4);
+        let queued = wire.reply();
+        assert_eq!(queued.items()[0].items()[2].items()[0].items()[1].text(), "7000", "{kind:?}");
+        for info in [queued.items()[1].text(), queued.items()[2].text(), wire.run("INFO all lockgate").text()] {
+            assert!(info.contains("tcp_port:7000") && !info.contains("=127.0.0.1"), "{kind:?}: {info}");
         }
+        let reported = wire.run("SENTINEL get-master-addr-by-name mymaster");
+        assert_eq!(reported.items(), [Reply::bulk("locks.example"), Reply::bulk("7000")]);
     }
 }

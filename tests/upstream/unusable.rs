@@ -1,7 +1,7 @@
 //! An upstream that responds but is unusable is reported once in the log, by `lockgate ping`, and to calls that would wait.
 
 use lockgate_testkit::server::ServerKind;
-use lockgate_testkit::{Lockgate, RedisServer, Reply, TIMEOUT, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, TIMEOUT, eventually, on_each_server};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::{Command, Output};
@@ -107,14 +107,12 @@ fn a_replica_is_named_until_it_is_promoted() {
     assert_recovers(&lockgate, &replica.url(), None);
 }
 
-#[test]
-fn a_node_of_a_cluster_is_named() {
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &["--cluster-enabled", "yes"]);
-        let lockgate = Lockgate::for_server(&server);
-        assert_reported(&lockgate, &server.url(), None, "a node of a cluster");
-        lockgate.await_log("redis-cluster://");
-    }
+on_each_server!(a_node_of_a_cluster_is_named);
+fn a_node_of_a_cluster_is_named(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &["--cluster-enabled", "yes"]);
+    let lockgate = Lockgate::for_server(&server);
+    assert_reported(&lockgate, &server.url(), None, "a node of a cluster");
+    lockgate.await_log("redis-cluster://");
 }
 
 #[test]
@@ -140,22 +138,20 @@ fn assert_new_clients_rejected(lockgate: &Lockgate, what: &str) {
     }
 }
 
-#[test]
-fn a_full_upstream_rejects_new_clients_only() {
-    for kind in ServerKind::ALL {
-        let server = RedisServer::start_with(kind, &[]);
-        let lockgate = Lockgate::for_server(&server);
-        let mut neighbour = lockgate.wire();
-        assert_eq!(neighbour.run("SET greeting hello"), Reply::Simple("OK".into()));
-        let mut direct = server.side_wire();
-        assert_eq!(direct.run("CONFIG SET maxclients 1"), Reply::Simple("OK".into()));
-        assert_new_clients_rejected(&lockgate, "ERR max number of clients reached");
-        assert_eq!(neighbour.run("GET greeting"), Reply::bulk("hello"));
-        assert_eq!(neighbour.run("SET lock:1 ann NX PX 60000"), Reply::Simple("OK".into()));
-        assert_eq!(direct.run("CONFIG SET maxclients 1000"), Reply::Simple("OK".into()));
-        assert_eq!(lockgate.wire().run("GET greeting"), Reply::bulk("hello"));
-        assert!(!lockgate.output().contains("the upstream is down"), "{}", lockgate.output());
-    }
+on_each_server!(a_full_upstream_rejects_new_clients_only);
+fn a_full_upstream_rejects_new_clients_only(kind: ServerKind) {
+    let server = RedisServer::start_with(kind, &[]);
+    let lockgate = Lockgate::for_server(&server);
+    let mut neighbour = lockgate.wire();
+    assert_eq!(neighbour.run("SET greeting hello"), Reply::Simple("OK".into()));
+    let mut direct = server.side_wire();
+    assert_eq!(direct.run("CONFIG SET maxclients 1"), Reply::Simple("OK".into()));
+    assert_new_clients_rejected(&lockgate, "ERR max number of clients reached");
+    assert_eq!(neighbour.run("GET greeting"), Reply::bulk("hello"));
+    assert_eq!(neighbour.run("SET lock:1 ann NX PX 60000"), Reply::Simple("OK".into()));
+    assert_eq!(direct.run("CONFIG SET maxclients 1000"), Reply::Simple("OK".into()));
+    assert_eq!(lockgate.wire().run("GET greeting"), Reply::bulk("hello"));
+    assert!(!lockgate.output().contains("the upstream is down"), "{}", lockgate.output());
 }
 
 /// A mock of a server in protected mode, as remote clients see it.

@@ -14,12 +14,11 @@ use std::time::Duration;
 /// Which server to run: the system's Redis 7.0, or one that `tests/setup/fetch-servers.sh` installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerKind {
-    /// Not in [`ServerKind::ALL`], because installing it needs micromamba. A test that uses it has `redis_62` in its name, so that
-    /// `tests/run` can skip it.
+    /// Not in [`ServerKind::ALL`]: only some tests run on it.
     Redis62,
     Redis70,
     Redis82,
-    /// Optional, like Redis 6.2, with `redis_88` in the names of its tests. It supports `DELEX`.
+    /// Not in [`ServerKind::ALL`] either.
     Redis88,
     Valkey91,
 }
@@ -45,21 +44,49 @@ impl ServerKind {
         found.unwrap_or_else(|| panic!("{name:?} is not one of {:?}", Self::ALL.map(Self::name)))
     }
 
-    /// Returns the kind that the environment variable names, or [`Self::ALL`] if it is not set.
-    pub fn selected_by(variable: &str) -> Vec<Self> {
-        std::env::var(variable).map_or_else(|_| Self::ALL.to_vec(), |name| vec![Self::from_name(&name)])
+    /// Returns the word that a test must have in its name to use this server. `tests/run` selects and skips tests by it.
+    pub fn test_label(self) -> String {
+        self.name().replace('-', "_").replace('.', "")
     }
 
     pub fn program(self) -> OsString {
         match self {
             Self::Redis70 => "redis-server".into(),
-            newer => {
-                let program = super::tools::target_dir().join("test-servers").join(newer.name());
+            other => {
+                if let Ok(test) = std::env::var("NEXTEST_TEST_NAME") {
+                    let label = other.test_label();
+                    assert!(test.contains(&label), "{test} starts {}, so its name needs `{label}`", other.name());
+                }
+                let program = super::tools::target_dir().join("test-servers").join(other.name());
                 assert!(program.exists(), "{} is missing: run tests/setup/fetch-servers.sh first", program.display());
                 program.into()
             }
         }
     }
+}
+
+/// Makes a test of `fn $run(kind: ServerKind)` for each server in [`ServerKind::ALL`], or for each listed one, as in
+/// `on_each_server!(locks_expire: redis_70, valkey_91)`. The tests are named `locks_expire::redis_70` and so on.
+#[macro_export]
+macro_rules! on_each_server {
+    ($run:ident) => {
+        $crate::on_each_server!($run: redis_70, redis_82, valkey_91);
+    };
+    ($run:ident: $($label:ident),+) => {
+        mod $run {
+            $(
+                #[test]
+                fn $label() {
+                    super::$run($crate::on_each_server!(@kind $label));
+                }
+            )+
+        }
+    };
+    (@kind redis_62) => { $crate::ServerKind::Redis62 };
+    (@kind redis_70) => { $crate::ServerKind::Redis70 };
+    (@kind redis_82) => { $crate::ServerKind::Redis82 };
+    (@kind redis_88) => { $crate::ServerKind::Redis88 };
+    (@kind valkey_91) => { $crate::ServerKind::Valkey91 };
 }
 
 /// A running server. Dropping it kills the process and removes its directory.

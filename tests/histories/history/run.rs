@@ -431,10 +431,10 @@ pub fn run_and_check(
     duration: Duration,
 ) -> Result<(check::RunStats, Vec<String>), String> {
     let test = match variant.topology {
-        Topology::Single => "cargo test --test histories seeds".into(),
-        _ => format!("LOCKGATE_HISTORY_TOPOLOGY={} cargo test --test histories all_topologies", variant.name),
+        Topology::Single => "cargo test --test histories on_one_server".into(),
+        _ => format!("LOCKGATE_HISTORY_TOPOLOGY={} cargo test --test histories on_topologies", variant.name),
     };
-    let again = format!("the same draws again: LOCKGATE_HISTORY_SEED={seed} {test}");
+    let again = format!("the same draws again: LOCKGATE_HISTORY_SEED={seed} {test} -- --ignored");
     let history = catch_unwind(|| run(seed, variant, duration)).map_err(|panic| {
         let output = panic.downcast_ref::<String>().cloned();
         let output =

@@ -1,7 +1,7 @@
 //! Commands run in pipeline order even though the upstream can lose a cached script at any moment.
 
 use super::{await_batching, numbered, pipelined};
-use lockgate_testkit::{Cluster, Fixture, Quorum, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{Cluster, Fixture, Quorum, Reply, ServerKind, Wire, command, eventually, on_each_server};
 
 /// Evicts all cached scripts from a server that keeps only 500 `EVAL` scripts.
 pub fn evict_scripts(direct: &mut Wire) {
@@ -54,12 +54,10 @@ fn assert_in_order(client: &mut Wire, mut lose_scripts: impl FnMut()) {
     }
 }
 
-#[test]
-fn an_evicted_script_reorders_nothing() {
-    for kind in [ServerKind::Redis82, ServerKind::Valkey91] {
-        let fixture = Fixture::on_server(kind);
-        assert_in_order(&mut fixture.client(), || evict_scripts(&mut fixture.direct_client()));
-    }
+on_each_server!(an_evicted_script_reorders_nothing: redis_82, valkey_91);
+fn an_evicted_script_reorders_nothing(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    assert_in_order(&mut fixture.client(), || evict_scripts(&mut fixture.direct_client()));
 }
 
 #[test]
@@ -99,7 +97,7 @@ fn a_user_without_eval_keeps_its_order() {
 }
 
 #[test]
-fn a_cluster_keeps_the_order_after_a_flush_and_after_a_slot_has_moved() {
+fn a_cluster_keeps_the_order_after_a_flush_and_after_a_slot_has_moved_on_valkey_91() {
     let cluster = Cluster::with(ServerKind::Valkey91, 2, false, &[]);
     let lockgate = cluster.lockgate();
     let mut client = lockgate.wire();
@@ -123,9 +121,9 @@ fn await_digests(client: &mut Wire, cluster: &Cluster) {
     });
 }
 
-#[test]
-fn lock_calls_in_different_slots_go_by_digest_without_waiting_for_each_other() {
-    let cluster = Cluster::with(ServerKind::Valkey91, 2, false, &[]);
+on_each_server!(lock_calls_in_different_slots_go_by_digest_without_waiting_for_each_other: redis_70, valkey_91);
+fn lock_calls_in_different_slots_go_by_digest_without_waiting_for_each_other(kind: ServerKind) {
+    let cluster = Cluster::with(kind, 2, false, &[]);
     let lockgate = cluster.lockgate();
     let mut client = lockgate.wire();
     await_digests(&mut client, &cluster);
@@ -139,9 +137,9 @@ fn lock_calls_in_different_slots_go_by_digest_without_waiting_for_each_other() {
     assert_eq!([client.reply(), client.reply()].each_ref().map(shown), ["fence", "fence"]);
 }
 
-#[test]
-fn lock_calls_in_one_slot_keep_their_order_when_only_the_first_script_is_missing() {
-    let cluster = Cluster::with(ServerKind::Valkey91, 2, false, &[]);
+on_each_server!(lock_calls_in_one_slot_keep_their_order_when_only_the_first_script_is_missing: redis_70, valkey_91);
+fn lock_calls_in_one_slot_keep_their_order_when_only_the_first_script_is_missing(kind: ServerKind) {
+    let cluster = Cluster::with(kind, 2, false, &[]);
     let lockgate = cluster.lockgate();
     let mut client = lockgate.wire();
     await_digests(&mut client, &cluster);

@@ -58,7 +58,7 @@ fn a_lock_command_gives_up_on_a_master_that_hangs_and_each_master_has_its_breake
 }
 
 #[test]
-fn databases_of_a_cluster_have_their_own_keys_locks_and_invalidations() {
+fn databases_of_a_cluster_have_their_own_keys_locks_and_invalidations_on_valkey_91() {
     let cluster = Cluster::with(ServerKind::Valkey91, 2, false, &["--cluster-databases", "4"]);
     let lockgate = cluster.lockgate();
     let (mut ann, mut bob, mut cat) = (lockgate.wire(), lockgate.wire(), lockgate.wire3());

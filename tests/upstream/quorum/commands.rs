@@ -42,25 +42,23 @@ fn pipeline(wire: &mut Wire, lines: &[&str]) -> Reply {
     lines.iter().map(|_| wire.reply()).last().unwrap()
 }
 
-#[test]
-fn a_script_with_a_lock_and_data_changes_the_data_once_and_the_lock_everywhere() {
-    for kind in ServerKind::ALL {
-        let quorum = Quorum::with(kind, "", "");
-        for mut wire in [quorum.lockgate.wire(), quorum.lockgate.wire3()] {
-            for (lock, data, keys) in [
-                ("KEYS[1]", "KEYS[2]", "2 lock:a balance"),
-                ("KEYS[2]", "KEYS[1]", "2 balance lock:a"),
-                ("ARGV[1]", "KEYS[1]", "1 balance lock:a"),
-                ("KEYS[1]", "ARGV[1]", "1 lock:a balance"),
-                ("ARGV[1]", "ARGV[2]", "0 lock:a balance"),
-            ] {
-                wire.run("SET balance 100");
-                take(&quorum, "lock:a");
-                let script = format!("assert(redis.call('del', {lock}) == 1) return redis.call('decrby', {data}, 10)");
-                assert_eq!(eval(&mut wire, &script, keys), Reply::Int(90), "{kind:?} {keys}");
-                assert_eq!(quorum.holders("balance"), first_only("90"), "{kind:?} {keys}");
-                await_holder(&quorum, "lock:a", None);
-            }
+on_each_server!(a_script_with_a_lock_and_data_changes_the_data_once_and_the_lock_everywhere);
+fn a_script_with_a_lock_and_data_changes_the_data_once_and_the_lock_everywhere(kind: ServerKind) {
+    let quorum = Quorum::with(kind, "", "");
+    for mut wire in [quorum.lockgate.wire(), quorum.lockgate.wire3()] {
+        for (lock, data, keys) in [
+            ("KEYS[1]", "KEYS[2]", "2 lock:a balance"),
+            ("KEYS[2]", "KEYS[1]", "2 balance lock:a"),
+            ("ARGV[1]", "KEYS[1]", "1 balance lock:a"),
+            ("KEYS[1]", "ARGV[1]", "1 lock:a balance"),
+            ("ARGV[1]", "ARGV[2]", "0 lock:a balance"),
+        ] {
+            wire.run("SET balance 100");
+            take(&quorum, "lock:a");
+            let script = format!("assert(redis.call('del', {lock}) == 1) return redis.call('decrby', {data}, 10)");
+            assert_eq!(eval(&mut wire, &script, keys), Reply::Int(90), "{kind:?} {keys}");
+            assert_eq!(quorum.holders("balance"), first_only("90"), "{kind:?} {keys}");
+            await_holder(&quorum, "lock:a", None);
         }
     }
 }

@@ -20,7 +20,7 @@ fn with_frozen_first_master(kind: ServerKind, password: Option<&str>) -> Quorum 
 }
 
 #[test]
-fn any_handshake_command_can_be_the_first_to_meet_the_frozen_master() {
+fn any_handshake_command_can_be_the_first_to_meet_the_frozen_master_on_redis_82() {
     let quorum = with_frozen_first_master(ServerKind::Redis82, None);
     quorum.masters[0].thaw();
     for line in ["HELLO 3", "CLIENT SETINFO LIB-NAME x", "SELECT 2", "PING", "INFO server", "AUTH default any"] {
@@ -36,9 +36,9 @@ fn any_handshake_command_can_be_the_first_to_meet_the_frozen_master() {
     }
 }
 
-#[test]
-fn another_master_checks_the_password() {
-    let quorum = with_frozen_first_master(ServerKind::Redis82, Some("secret"));
+on_each_server!(another_master_checks_the_password: redis_70, redis_82);
+fn another_master_checks_the_password(kind: ServerKind) {
+    let quorum = with_frozen_first_master(kind, Some("secret"));
     let mut wire = quorum.lockgate.wire();
     assert!(wire.run("AUTH wrong").is_error("WRONGPASS"));
     assert!(wire.run("LOCK.ACQUIRE job ann").is_error("NOAUTH"));
@@ -48,12 +48,12 @@ fn another_master_checks_the_password() {
     }
 }
 
-#[test]
-fn real_clients_connect_and_lock() {
+on_each_server!(real_clients_connect_and_lock: redis_70, redis_82);
+fn real_clients_connect_and_lock(kind: ServerKind) {
     for (script, variant) in
         [("lock_once.py", "2"), ("lock_once.py", "3"), ("lock-once.mjs", "ioredis5"), ("lock-once.mjs", "ioredis6")]
     {
-        let quorum = with_frozen_first_master(ServerKind::Redis82, None);
+        let quorum = with_frozen_first_master(kind, None);
         let output =
             tools::client_script(script).args([&quorum.lockgate.port().to_string(), variant]).output().unwrap();
         let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

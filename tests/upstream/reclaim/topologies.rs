@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::client::{Client, LONG_MS, key};
 use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP};
 use super::upstream::{Failure, Topology, Upstream};
-use lockgate_testkit::{Lockgate, Reply, ServerKind, eventually, tools};
+use lockgate_testkit::{Lockgate, Reply, ServerKind, eventually, on_each_server, tools};
 
 /// A lease that is later extended.
 const SHORT_MS: u64 = LONG_MS / 2;
@@ -126,11 +126,9 @@ fn locks_survive_an_empty_restart() {
     assert_locks_survive(Upstream::start(Topology::Single), Failure::EmptyRestart);
 }
 
-#[test]
-fn locks_survive_a_restart_from_an_older_snapshot() {
-    for kind in ServerKind::ALL {
-        assert_locks_survive(Upstream::start_with(Topology::Single, kind, &[]), Failure::Crash);
-    }
+on_each_server!(locks_survive_a_restart_from_an_older_snapshot);
+fn locks_survive_a_restart_from_an_older_snapshot(kind: ServerKind) {
+    assert_locks_survive(Upstream::start_with(Topology::Single, kind, &[]), Failure::Crash);
 }
 
 #[test]

@@ -6,7 +6,9 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use lockgate_testkit::sentinels::{MASTER_NAME, Sentinel};
-use lockgate_testkit::{Cluster, Fixture, Lockgate, Quorum, RedisServer, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{
+    Cluster, Fixture, Lockgate, Quorum, RedisServer, Reply, ServerKind, Wire, command, eventually, on_each_server,
+};
 
 /// The digest of the acquire script of npm's `redlock` 5.
 const REDLOCK: &str = "96da70f7716f27d278a5218544df37fd8b0a5e4c";
@@ -85,17 +87,8 @@ fn obeys_min_replicas(client: &mut Wire, servers: &[&RedisServer]) {
     assert_eq!(servers[0].side_wire().run("DEL lock:{a}:free"), Reply::Int(1));
 }
 
-#[test]
-fn a_master_without_enough_replicas_grants_nothing() {
-    ServerKind::ALL.into_iter().for_each(assert_refusals_without_replicas);
-}
-
-#[test]
-fn a_master_without_enough_replicas_grants_nothing_on_redis_62() {
-    assert_refusals_without_replicas(ServerKind::Redis62);
-}
-
-fn assert_refusals_without_replicas(kind: ServerKind) {
+on_each_server!(a_master_without_enough_replicas_grants_nothing: redis_62, redis_70, redis_82, valkey_91);
+fn a_master_without_enough_replicas_grants_nothing(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
     obeys_min_replicas(&mut fixture.client(), &[&fixture.server]);
     obeys_min_replicas(&mut fixture.client3(), &[&fixture.server]);
@@ -194,17 +187,8 @@ fn without_enough_replicas_redis_62_hands_over_renews_and_imports_nothing() {
     bob.expect_grant();
 }
 
-#[test]
-fn without_memory_grants_get_the_plain_error_and_holders_can_let_go() {
-    ServerKind::ALL.into_iter().for_each(assert_refusals_without_memory);
-}
-
-#[test]
-fn without_memory_grants_get_the_plain_error_and_holders_can_let_go_on_redis_62() {
-    assert_refusals_without_memory(ServerKind::Redis62);
-}
-
-fn assert_refusals_without_memory(kind: ServerKind) {
+on_each_server!(without_memory_grants_get_the_plain_error_and_holders_can_let_go: redis_62, redis_70, redis_82, valkey_91);
+fn without_memory_grants_get_the_plain_error_and_holders_can_let_go(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
     let mut client = fixture.client();
     hold(&mut client);
@@ -229,17 +213,8 @@ fn assert_refusals_without_memory(kind: ServerKind) {
     assert_eq!(client.run(OTHER_WRITES[1]), Reply::Int(1), "{kind:?}");
 }
 
-#[test]
-fn a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs() {
-    ServerKind::ALL.into_iter().for_each(assert_refusals_after_failed_snapshot);
-}
-
-#[test]
-fn a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs_on_redis_62() {
-    assert_refusals_after_failed_snapshot(ServerKind::Redis62);
-}
-
-fn assert_refusals_after_failed_snapshot(kind: ServerKind) {
+on_each_server!(a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs: redis_62, redis_70, redis_82, valkey_91);
+fn a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
     let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
     hold(&mut client);
