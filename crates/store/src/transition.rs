@@ -251,26 +251,28 @@ pub enum AcquireAllReply {
     Blocked { key_index: usize, is_provisional: bool },
 }
 
-/// One acquire or release in a batch script. This node must have no waiter for the key.
+/// One acquire or release in a batch.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchScriptCall<'a> {
     pub key: &'a LockKey,
     pub is_rule_key: bool,
+    /// This node's best waiters for the key. Only a batch of one may have any.
+    pub offered_waiters: &'a [CandidateWaiter],
     pub operation: BatchOperation<'a>,
 }
 
 impl<'a> BatchScriptCall<'a> {
     pub(crate) fn to_grant_input(self, context: ScriptContext) -> GrantInput<'a> {
-        GrantInput { key: self.key, is_rule_key: self.is_rule_key, offered_waiters: &[], context }
+        GrantInput { key: self.key, is_rule_key: self.is_rule_key, offered_waiters: self.offered_waiters, context }
     }
 }
 
 #[derive(Debug, Clone, Copy)]
 pub enum BatchOperation<'a> {
-    /// `LOCK.ACQUIRE` or `SET NX` without waiting.
+    /// `LOCK.ACQUIRE` or `SET NX`. Only in a batch of one may it wait, or be shared or counted.
     Acquire(&'a AcquireAttempt),
-    /// `LOCK.RELEASE` with the owner and an optional fence.
-    Release(&'a [u8], Option<Fence>),
+    /// `LOCK.RELEASE` with the owner and an optional fence. Only in a batch of one may it lack an owner, which forces the release.
+    Release(Option<&'a [u8]>, Option<Fence>),
 }
 
 /// The reply to one call of a batch, for `Store::parse_acquire_reply` or `Store::parse_release_reply`.
@@ -278,7 +280,7 @@ pub enum BatchOperation<'a> {
 pub enum ScriptReply {
     /// The reply of a lock script, not yet decoded.
     Raw(Reply, Receipt),
-    /// The decoded result of an acquire on a quorum. Boxed to keep the enum small.
+    /// The result of an acquire that is already decoded, because it may have taken several scripts. Boxed to keep the enum small.
     Acquire(Box<AcquireScriptReply>),
     Release(Box<ReleaseScriptReply>),
 }

@@ -209,9 +209,9 @@ impl BatchedCall {
             BatchedCommand::Acquire(_, _, first) | BatchedCommand::SetNx(_, first) => {
                 BatchOperation::Acquire(&first.script_args)
             }
-            BatchedCommand::Release(owner, fence) => BatchOperation::Release(owner.as_bytes(), *fence),
+            BatchedCommand::Release(owner, fence) => BatchOperation::Release(Some(owner.as_bytes()), *fence),
         };
-        BatchScriptCall { key: &self.key, is_rule_key: self.is_rule_key, operation }
+        BatchScriptCall { key: &self.key, is_rule_key: self.is_rule_key, offered_waiters: &[], operation }
     }
 }
 

@@ -161,9 +161,10 @@ fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
     let calls: Vec<_> = calls.map(|(key, attempt)| (LockKey::new(0, key.as_bytes()), attempt)).collect();
     let mut steps = Vec::new();
     for (key, attempt) in &calls {
-        let release = BatchOperation::Release(b"ann", [None, None, Some(Fence(77)), Some(Fence(7))][rng.usize(..4)]);
+        let release =
+            BatchOperation::Release(Some(b"ann"), [None, None, Some(Fence(77)), Some(Fence(7))][rng.usize(..4)]);
         let transition = if rng.u8(..3) == 0 { release } else { BatchOperation::Acquire(attempt) };
-        steps.push(BatchScriptCall { key, is_rule_key: rng.bool(), operation: transition });
+        steps.push(BatchScriptCall { key, is_rule_key: rng.bool(), offered_waiters: &[], operation: transition });
     }
     let replies: Vec<_> =
         steps.chunks(per_script).flat_map(|steps| poll_ready(store.run_batch(link, steps, CONTEXT)).unwrap()).collect();

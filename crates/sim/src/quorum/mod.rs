@@ -863,8 +863,8 @@ fn a_batch_runs_its_calls_in_order_on_a_majority() {
         sim.faults_disabled.set(true);
         let [ann, bob] = [(1, "ann"), (2, "bob")].map(|(call, owner)| new_attempt(CallId(call), owner, 60_000));
         let calls =
-            [BatchOperation::Acquire(&ann), BatchOperation::Acquire(&bob), BatchOperation::Release(b"ann", None)]
-                .map(|operation| BatchScriptCall { key: &key, is_rule_key: false, operation });
+            [BatchOperation::Acquire(&ann), BatchOperation::Acquire(&bob), BatchOperation::Release(Some(b"ann"), None)]
+                .map(|operation| BatchScriptCall { key: &key, is_rule_key: false, offered_waiters: &[], operation });
         let context = script_context(&sim);
         let mut replies = store.run_batch(&all, &calls, context).await.unwrap().into_iter().map(Result::unwrap);
         let [first, second] = [&ann, &bob]

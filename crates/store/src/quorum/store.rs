@@ -71,7 +71,7 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
                         self.acquire(&input, attempt).await.map(Box::new).map(ScriptReply::Acquire)
                     }
                     BatchOperation::Release(owner, fence) => {
-                        self.release(&input, (Some(owner), fence)).await.map(Box::new).map(ScriptReply::Release)
+                        self.release(&input, (owner, fence)).await.map(Box::new).map(ScriptReply::Release)
                     }
                 });
             }

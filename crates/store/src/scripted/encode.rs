@@ -90,7 +90,7 @@ impl ScriptEncoder {
             return match call.operation {
                 BatchOperation::Acquire(attempt) => self.encode_acquire(&input, attempt),
                 BatchOperation::Release(owner, fence) => {
-                    (&script::RELEASE, self.encode_release(&input, (Some(owner), fence)))
+                    (&script::RELEASE, self.encode_release(&input, (owner, fence)))
                 }
             };
         }
@@ -128,7 +128,7 @@ impl ScriptEncoder {
             match operation {
                 BatchOperation::Acquire(attempt) => self.push_value_and_lease(&mut args, attempt, context),
                 BatchOperation::Release(owner, fence) => {
-                    push_release_conditions(&mut args, (Some(owner), fence), is_rule_key)
+                    push_release_conditions(&mut args, (owner, fence), is_rule_key)
                 }
             }
         }

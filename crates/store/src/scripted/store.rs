@@ -280,7 +280,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
                     self.acquire(&input, attempt).await.map(Box::new).map(ScriptReply::Acquire)
                 }
                 BatchOperation::Release(owner, fence) => {
-                    self.release(&input, (Some(owner), fence)).await.map(Box::new).map(ScriptReply::Release)
+                    self.release(&input, (owner, fence)).await.map(Box::new).map(ScriptReply::Release)
                 }
             };
         }
