@@ -1,8 +1,9 @@
 //! The lock service: executes the decisions of the wait queues, and connects them to the clock, the scripts and the clients. One instance
 //! serves all workers.
 //!
-//! A lock call is a future that its session awaits. Dropping the future is always safe and means that the client disconnected. The task
-//! that feeds an event to a queue also executes the resulting effects, and wakes calls on other workers.
+//! A lock call is [submitted](LockService::submit) to a batch. One that its batch does not answer continues as a future that its session
+//! awaits. Dropping that future is always safe and means that the client disconnected. The task that feeds an event to a queue also
+//! executes the resulting effects, and wakes calls on other workers.
 //!
 //! [`LockService`] builds the components and dispatches commands to them. `Shared` has the services that all components use.
 
@@ -39,8 +40,7 @@ mod watch;
 #[cfg(any(test, feature = "testing"))]
 pub use call::shards::failpoint;
 pub use call::{
-    BatchOutcome, BatchReplies, LockAnswer, LockCallBatch, Request, Requester, SentRequest, SetNxRequest, StopWaiting,
-    SubmittedCall,
+    Batch, BatchReplies, CallOutcome, LockAnswer, PendingCall, Request, Requester, SentBatch, SetNxRequest, StopWaiting,
 };
 pub use confirmation::GuardedWrite;
 pub use context::RequestContext;

@@ -435,12 +435,6 @@ impl Store {
         dispatch!(self, caller, transfer(LockTransferInput { key, is_rule_key, request }))
     }
 
-    /// Whether `key` may have shared or counted holds, so that it cannot be part of a batch.
-    #[inline]
-    pub fn may_have_group(&self, key: &LockKey) -> bool {
-        self.script_runner.groups.contains(key)
-    }
-
     /// Reads a lock, and holds of its group if it has one.
     pub async fn read_holds(&self, caller: &impl Caller, key: &LockKey, selection: HoldSelection) -> Result<LockHolds> {
         dispatch!(self, caller, read_holds(key, selection))

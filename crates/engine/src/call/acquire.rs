@@ -1,5 +1,6 @@
 //! `LOCK.ACQUIRE`: turns the arguments into a request for the wait queue, and its answer into a reply.
 
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::slice;
 use std::sync::Arc;
@@ -7,14 +8,17 @@ use std::sync::Arc;
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, OwnerId};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Principal, ValueSpec};
 use lockgate_core::value::mode_of;
-use lockgate_resp::commands::lock_args::{AcquireArgs, LockConnectionBinding};
+use lockgate_resp::commands::lock_args::{AcquireArgs, LockCommand, LockConnectionBinding};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
+use lockgate_store::{ScriptReply, StoreError};
 use lockgate_upstream::call::Caller;
 
-use super::pending::CallStage;
+use super::attempt::Attempt;
+use super::pending::{CallOutcome, CallStage};
+use super::request::Request;
 use super::requester::Requester;
 use super::resume::resume_hold;
-use super::waiter::{WaitContext, lease_ms_or_zero, wait_in_queue};
+use super::waiter::{WaitContext, continue_in_queue, finish_first_attempt, lease_ms_or_zero, wait_in_queue};
 use super::{LockComponents, admission};
 use crate::context::RequestContext;
 use crate::error::LockError;
@@ -26,6 +30,58 @@ use crate::shared::NodeContext;
 use crate::stats::TrackedRequest;
 use crate::value::parse_fence;
 
+/// Begins the first attempt of a `LOCK.ACQUIRE`, and returns it with the pattern of the rule that matches `key`. Returns `None`, and changes
+/// nothing, if the call needs a future from the start.
+#[inline(always)]
+pub fn begin(
+    shared: &NodeContext,
+    user: &[u8],
+    key: &LockKey,
+    args: &AcquireArgs,
+    now: MonotonicTime,
+) -> Option<(Attempt, Option<Arc<str>>)> {
+    // A resumed hold and `max_locks` need a round trip first. Repeating a renewed lock changes its renewal while the attempt is in flight.
+    let needs_future = args.wait_ms > 0
+        || args.fence.is_some()
+        || shared.settings.user_limits.has_lock_limit(user)
+        || shared.keepalives.is_renewed(key, args.owner.as_bytes());
+    if needs_future {
+        return None;
+    }
+    let (request, rule_pattern, is_rule_key) = shared.settings.lock_keys.read(|rules| {
+        let rule = rules.find(&key.name, user);
+        let is_rule_key = rule.is_some_and(|rule| !rule.detects) || rules.matches(&key.name);
+        (build_request(shared, args, key, user, rule), rule.map(|rule| rule.name.clone()), is_rule_key)
+    });
+    Some((Attempt::on_idle_key(&shared.shards, key, is_rule_key, request, now)?, rule_pattern))
+}
+
+/// Handles the reply to the attempt that [`begin`] returned.
+#[inline(always)]
+pub fn finish<C: Caller>(
+    components: &Arc<LockComponents>,
+    ctx: &RequestContext<C>,
+    attempt: Attempt,
+    args: AcquireArgs,
+    rule_pattern: Option<Arc<str>>,
+    reply: Result<ScriptReply, StoreError>,
+    now: MonotonicTime,
+) -> CallOutcome {
+    let lease = InitialLease::new(lease_ms_or_zero(&attempt.args.value_spec), args.binding, attempt.started_at());
+    let answer = match finish_first_attempt(components, &attempt, reply, Some(&lease), &ctx.service_link) {
+        ControlFlow::Break(answer) => answer,
+        ControlFlow::Continue(next_action) => {
+            let request = Request::Lock(Some(attempt.key.clone()), LockCommand::Acquire(args));
+            return CallOutcome::continues_after(request, attempt, next_action);
+        }
+    };
+    let result = AcquireCall { components, ctx, key: &attempt.key, args: &args }.record_and_reply(&lease, answer, now);
+    let tracker = attempt.track_after_reply(&components.shared.stats, ctx.client_identity(), rule_pattern);
+    tracker.with_mode(lease.mode.get()).finish(&result, lease.lease_ms, now);
+    admission::record_denial(&components.shared, ctx, Some(&attempt.key), &result);
+    CallOutcome::Answered(result.into())
+}
+
 pub struct AcquireCall<'a, C> {
     pub components: &'a Arc<LockComponents>,
     pub ctx: &'a RequestContext<C>,
@@ -35,7 +91,7 @@ pub struct AcquireCall<'a, C> {
 
 impl<C: Caller> AcquireCall<'_, C> {
     /// Runs the `LOCK.ACQUIRE` to completion, continuing from `stage`.
-    pub async fn run(&self, stage: CallStage<C>, requester: &dyn Requester) -> CallResult {
+    pub async fn run(&self, stage: CallStage, requester: &dyn Requester) -> CallResult {
         let result = match stage {
             // A call that failed admission is not counted as a request, unless it failed because renewals have reached their memory limit.
             CallStage::Refused(error) if !matches!(*error, LockError::RenewalMemoryFull) => Err(*error),
@@ -48,7 +104,7 @@ impl<C: Caller> AcquireCall<'_, C> {
         result
     }
 
-    async fn run_with_stats(&self, stage: CallStage<C>, requester: &dyn Requester) -> CallResult {
+    async fn run_with_stats(&self, stage: CallStage, requester: &dyn Requester) -> CallResult {
         let AcquireCall { components, ctx, key, args } = *self;
         let NodeContext { clock, settings, stats, .. } = &*components.shared;
         let (keys, owner, client) = (slice::from_ref(key), args.owner.as_bytes(), ctx.client_identity());
@@ -70,7 +126,7 @@ impl<C: Caller> AcquireCall<'_, C> {
     }
 
     /// Acquires the lock, waiting if allowed. Stores the lease in `lease` as soon as its length is known.
-    async fn acquire(&self, stage: CallStage<C>, lease: &mut InitialLease, requester: &dyn Requester) -> CallResult {
+    async fn acquire(&self, stage: CallStage, lease: &mut InitialLease, requester: &dyn Requester) -> CallResult {
         let AcquireCall { components, ctx, key, args } = *self;
         let shared = &*components.shared;
         if let (CallStage::Admitted, Some(fence)) = (&stage, args.fence) {
@@ -94,9 +150,10 @@ impl<C: Caller> AcquireCall<'_, C> {
                 let wait = WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None };
                 wait_in_queue(components, key, request, &wait).await?
             }
-            CallStage::Attempted(suspended) => {
-                lease.lease_ms = suspended.lease_ms;
-                (suspended.resume_fn)(WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None }).await?
+            CallStage::Attempted(first) => {
+                lease.lease_ms = lease_ms_or_zero(&first.attempt.args.value_spec);
+                let wait = WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None };
+                continue_in_queue(components, first, &wait).await?
             }
         };
         let Some(answer) = answer else { return Ok(LockReply::Nil) };
@@ -186,7 +243,7 @@ impl<C: Caller> AcquireCall<'_, C> {
 }
 
 /// Builds the queue's request from the arguments, the matching `rule` and the user's limits.
-pub fn build_request(
+fn build_request(
     shared: &NodeContext,
     args: &AcquireArgs,
     key: &LockKey,

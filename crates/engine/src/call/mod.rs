@@ -1,10 +1,11 @@
-//! The path of a lock call. `admission` turns a `request` into a `pending` call, which joins a `batch` or runs alone: in `acquire`,
-//! `acquire_all` or `set_nx` if it takes a lock, in `release` or `update` if it acts on a held one. `waiter` takes a call through its queue
-//! in `shards`, and `grants` confirms and records the result.
+//! The path of a lock call. A `request` passes `admission` and joins a `batch`, with its `attempt` (from `acquire` or `set_nx`) or its
+//! `release`. A call that the batch does not answer is `pending`, and continues as a future: `waiter` takes it through its queue in `shards`,
+//! and `grants` confirms the result. `acquire_all` and `update` are such futures from the start.
 
 pub mod acquire;
 pub mod acquire_all;
 pub mod admission;
+mod attempt;
 mod batch;
 mod fair_set_nx;
 mod grants;
@@ -21,8 +22,8 @@ mod unconfirmed_waiters;
 pub mod update;
 mod waiter;
 
-pub use batch::{BatchOutcome, BatchReplies, LockCallBatch};
-pub use pending::{CallStage, SentRequest, SubmittedCall};
+pub use batch::{Batch, BatchReplies, SentBatch};
+pub use pending::{CallOutcome, CallStage, PendingCall};
 pub use queue_driver::{LockAccess, QueueDriver};
 pub use request::{LockAnswer, Request, SetNxRequest, SetNxResult, set_nx_lease_ms};
 pub use requester::{Requester, StopWaiting};

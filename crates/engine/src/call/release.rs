@@ -4,16 +4,20 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lockgate_core::domain::{Fence, LockKey, OwnerId};
+use lockgate_core::domain::{Fence, LockKey, MonotonicTime, OwnerId};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::{Event, GrantInput, ReleaseScriptOutcome};
 use lockgate_core::value::{LockValue, owner_of};
-use lockgate_store::{HolderOutcome, ReleaseScriptReply, StoreError};
+use lockgate_store::{
+    BatchOperation, BatchScriptCall, HolderOutcome, ReleaseScriptReply, ScriptContext, ScriptReply, StoreError,
+};
 use lockgate_telemetry::events::{EventClient, LockEventKind};
 use lockgate_upstream::call::{CallError, Caller};
 
-use super::LockComponents;
-use super::queue_driver::{QueuePanicGuard, empty_grant_input};
+use super::queue_driver::{QueueDriver, QueuePanicGuard, empty_grant_input};
+use super::shards::WaitQueues;
+use super::{LockComponents, admission};
+use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::fair::{force_fair_key, record_key_size};
@@ -22,6 +26,7 @@ use crate::hold_id::HoldId;
 use crate::holds::HoldEndEvidence;
 use crate::peers::{RpcOrigin, RpcRequest, encode_number};
 use crate::reply::{CallResult, LockReply, integer};
+use crate::settings::LockSettings;
 use crate::shared::NodeContext;
 use crate::tasks::DetachOnDrop;
 use crate::value::parse_fence;
@@ -35,31 +40,103 @@ const RPC_FORCE_RELEASED: &str = "taken";
 /// The outcome of a release, and the values that have ended if it was forced or they were shared or counted.
 type ReleaseResult = Result<(HolderOutcome, Vec<Arc<[u8]>>), LockError>;
 
-pub async fn release<C: Caller>(
-    path: &Arc<LockComponents>,
-    ctx: &RequestContext<C>,
+/// A release that is about to be sent, or is in flight.
+pub struct Release {
     key: LockKey,
-    owner: OwnerId,
+    is_rule_key: bool,
+    /// `None` for `LOCK.FORCE`.
+    owner: Option<OwnerId>,
     fence: Option<Fence>,
-) -> CallResult {
-    let ended = end_hold(path, ctx, key.clone(), Some(owner.clone()), fence).await;
-    release_reply(&path.shared, ctx, &key, &owner, ended)
+    grant_input: GrantInput,
+}
+
+impl Release {
+    /// A release that offers the lock to no waiter of this node. Without an `owner`, it ends any hold.
+    #[inline]
+    pub fn new(
+        settings: &LockSettings,
+        key: LockKey,
+        owner: Option<OwnerId>,
+        fence: Option<Fence>,
+        now: MonotonicTime,
+    ) -> Release {
+        // `force` has found that a key of a fair rule is a lock.
+        let is_rule_key = settings.is_rule_key(&key) || (owner.is_none() && settings.is_fair_key(&key));
+        Release { key, is_rule_key, owner, fence, grant_input: empty_grant_input(now, 0) }
+    }
+
+    /// Announces the release to the key's queue, if it has one, and offers the lock to its best waiters.
+    pub fn offer_to_waiters<C: Caller>(&mut self, shards: &WaitQueues, queues: &Arc<QueueDriver>, service: &C) {
+        let event = Event::Release { owner: self.owner.clone() };
+        let Some(mut effects) = shards.dispatch_event(&self.key, event, None, self.grant_input.sent_at) else { return };
+        if let Some(grant_input) = effects.release_input.take() {
+            self.grant_input = grant_input;
+        }
+        queues.execute_effects(effects, &self.key, service);
+    }
+
+    #[inline]
+    pub fn script_call(&self) -> BatchScriptCall<'_> {
+        BatchScriptCall {
+            key: &self.key,
+            is_rule_key: self.is_rule_key,
+            offered_waiters: &self.grant_input.candidates,
+            operation: BatchOperation::Release(self.owner.as_ref().map(OwnerId::as_bytes), self.fence),
+        }
+    }
+
+    pub fn script_context(&self, clock: &Clock) -> ScriptContext {
+        clock.script_context(&self.grant_input)
+    }
+
+    /// Handles the reply to a `LOCK.RELEASE`.
+    pub fn finish<C: Caller>(
+        &self,
+        components: &LockComponents,
+        ctx: &RequestContext<C>,
+        reply: Result<ScriptReply, StoreError>,
+    ) -> CallResult {
+        let ended = self.on_reply(components, ctx.client_identity(), reply, &ctx.service_link);
+        let result = release_reply(&components.shared, ctx, &self.key, self.owner.as_ref(), ended);
+        admission::record_denial(&components.shared, ctx, Some(&self.key), &result);
+        result
+    }
+
+    #[inline]
+    fn on_reply<C: Caller>(
+        &self,
+        components: &LockComponents,
+        client: &EventClient,
+        reply: Result<ScriptReply, StoreError>,
+        service: &C,
+    ) -> ReleaseResult {
+        let NodeContext { clock, store, shards, .. } = &*components.shared;
+        let Release { key, owner, fence, grant_input, .. } = self;
+        let _panic_guard = QueuePanicGuard::new(shards, key, grant_input.queue_id);
+        let context = self.script_context(clock);
+        let freed = reply
+            .and_then(|reply| store.parse_release_reply(reply, key, owner.is_none(), &grant_input.candidates, context));
+        SentRelease { components, client, key, owner: owner.as_ref(), fence: *fence, grant_input }
+            .on_result(freed, service)
+    }
 }
 
 /// Stops renewing a released lock, and builds the reply.
-pub fn release_reply<C>(
+fn release_reply<C>(
     shared: &NodeContext,
     ctx: &RequestContext<C>,
     key: &LockKey,
-    owner: &OwnerId,
+    owner: Option<&OwnerId>,
     ended: ReleaseResult,
 ) -> CallResult {
     let (outcome, values) = ended?;
     Ok(LockReply::Integer(match outcome {
         HolderOutcome::Applied => {
-            let hold_key = values.first().map_or(Cow::Borrowed(key), |value| key.for_value(value));
-            ctx.keepalives.stop_renewing(shared, &hold_key, owner);
-            shared.keepalives.mark_released(key, owner.as_bytes());
+            if let Some(owner) = owner {
+                let hold_key = values.first().map_or(Cow::Borrowed(key), |value| key.for_value(value));
+                ctx.keepalives.stop_renewing(shared, &hold_key, owner);
+                shared.keepalives.mark_released(key, owner.as_bytes());
+            }
             1
         }
         HolderOutcome::HeldByAnother => 0,
@@ -74,7 +151,10 @@ pub async fn release_all<C: Caller>(
     keys: Vec<LockKey>,
     owner: OwnerId,
 ) -> CallResult {
-    let releases = keys.into_iter().map(|key| release(path, ctx, key, owner.clone(), None));
+    let releases = keys.iter().map(async |key| {
+        let ended = end_hold(path, ctx, key.clone(), Some(owner.clone())).await;
+        release_reply(&path.shared, ctx, key, Some(&owner), ended)
+    });
     let mut released = 0;
     for reply in join_all(releases).await {
         released += u64::from(reply? == LockReply::Integer(1));
@@ -90,7 +170,7 @@ pub async fn force<C: Caller>(path: &Arc<LockComponents>, ctx: &RequestContext<C
         return Ok(reply);
     }
     let sent_at = path.shared.now();
-    let (outcome, taken) = end_hold(path, ctx, key.clone(), None, None).await?;
+    let (outcome, taken) = end_hold(path, ctx, key.clone(), None).await?;
     if outcome == HolderOutcome::Applied && path.shared.fair.has_keys() {
         record_key_size(&path.shared, &key, KeySize::ABSENT, sent_at);
     }
@@ -112,33 +192,25 @@ fn broadcast_forced_release(shared: &NodeContext, key: &LockKey, value: &[u8]) {
     }
 }
 
-/// Releases the lock if `owner` holds it. If `owner` is `None`, releases it whoever holds it, and returns the removed value.
+/// Sends a release as a batch of one. If `owner` is `None`, it releases the lock whoever holds it, and returns the removed value.
 fn end_hold<C: Caller>(
     path: &Arc<LockComponents>,
     ctx: &RequestContext<C>,
     key: LockKey,
     owner: Option<OwnerId>,
-    fence: Option<Fence>,
 ) -> DetachOnDrop<ReleaseResult> {
-    let (shared, mut grant_input) = (&path.shared, None);
-    if let Some(mut effects) =
-        shared.shards.dispatch_event(&key, Event::Release { owner: owner.clone() }, None, shared.now())
-    {
-        grant_input = effects.release_input.take();
-        path.queues.execute_effects(effects, &key, &ctx.service_link);
-    }
-    let grant_input = grant_input.unwrap_or_else(|| empty_grant_input(shared.now(), 0));
-    let (path, caller, service, by) =
-        (path.clone(), ctx.client_link.clone(), ctx.service_link.clone(), ctx.client.clone());
-    DetachOnDrop::new(&shared.tasks, async move {
-        let NodeContext { clock, settings, store, shards, .. } = &*path.shared;
-        let (key, owner, grant_input) = (&key, owner.as_ref(), &grant_input);
-        let _panic_guard = QueuePanicGuard::new(shards, key, grant_input.queue_id);
-        let (name, times) = (owner.map(OwnerId::as_bytes), clock.script_context(grant_input));
-        // `force` has found that a key of a fair rule is a lock.
-        let is_lock = settings.is_rule_key(key) || (owner.is_none() && settings.is_fair_key(key));
-        let freed = store.release(&caller, key, name, fence, &grant_input.candidates, times, is_lock).await;
-        SentRelease { components: &path, client: &by, key, owner, fence, grant_input }.on_result(freed, &service)
+    let NodeContext { clock, settings, shards, tasks, .. } = &*path.shared;
+    let mut release = Release::new(settings, key, owner, None, clock.now());
+    release.offer_to_waiters(shards, &path.queues, &ctx.service_link);
+    let components = path.clone();
+    let caller = ctx.client_link.clone();
+    let service = ctx.service_link.clone();
+    let client = ctx.client.clone();
+    DetachOnDrop::new(tasks, async move {
+        let NodeContext { clock, store, shards, .. } = &*components.shared;
+        let _panic_guard = QueuePanicGuard::new(shards, &release.key, release.grant_input.queue_id);
+        let reply = store.run_batch_of_one(&caller, release.script_call(), release.script_context(clock)).await;
+        release.on_reply(&components, &client, reply, &service)
     })
 }
 

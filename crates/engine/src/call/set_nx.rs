@@ -1,6 +1,7 @@
 //! Runs `SET … NX`, `SETNX` and known lock scripts on lock keys through the wait queue. Falls back to the plain command if queueing fails.
 
 use std::future::pending;
+use std::ops::ControlFlow;
 use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,14 +12,16 @@ use lockgate_core::fair::{ContenderId, Turn, delay_limit_ms};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Grant, MIN_UNIQUE_SET_NX_BYTES, Principal, ValueSpec};
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_store::plain;
+use lockgate_store::{ScriptReply, StoreError, plain};
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::is_max_clients_error;
 
-use super::pending::CallStage;
-use super::request::{FairRole, SetNxRequest, SetNxResult, set_nx_lease_ms};
+use super::attempt::Attempt;
+use super::pending::{CallOutcome, CallStage};
+use super::request::{FairRole, LockAnswer, Request, SetNxRequest, SetNxResult, set_nx_lease_ms};
 use super::requester::{Requester, StopWaiting};
-use super::waiter::{WaitContext, WaitResult, wait_in_queue};
+use super::shards::entry::NextAction;
+use super::waiter::{WaitContext, WaitResult, continue_in_queue, finish_first_attempt, wait_in_queue};
 use super::{LockComponents, admission};
 use crate::context::RequestContext;
 use crate::detection::on_lock_attempt;
@@ -122,6 +125,54 @@ pub fn build_request(shared: &NodeContext, key: &LockKey, set_nx: &SetNxRequest,
     }
 }
 
+/// Begins the first attempt of a `SET NX`. Returns `None`, and changes nothing, if the call needs a future from the start.
+#[inline(always)]
+pub fn begin(
+    shared: &NodeContext,
+    user: &[u8],
+    key: &LockKey,
+    set_nx: &SetNxRequest,
+    now: MonotonicTime,
+) -> Option<Attempt> {
+    let may_queue = set_nx.wait_ms > 0
+        || set_nx.ticket_ms > 0
+        || set_nx.contender().is_some()
+        || shared.inherited_positions.has_entries();
+    // The permission for `SETNX`, and `max_locks`, need a round trip first.
+    if may_queue || set_nx.command_form == SetNxSyntax::SetNx || shared.settings.user_limits.has_lock_limit(user) {
+        return None;
+    }
+    Attempt::on_idle_key(&shared.shards, key, true, build_request(shared, key, set_nx, false), now)
+}
+
+/// Handles the reply to the attempt that [`begin`] returned.
+#[inline(always)]
+pub fn finish<C: Caller>(
+    components: &Arc<LockComponents>,
+    ctx: &RequestContext<C>,
+    attempt: Attempt,
+    set_nx: SetNxRequest,
+    reply: Result<ScriptReply, StoreError>,
+    now: MonotonicTime,
+) -> CallOutcome {
+    let next_action = match finish_first_attempt(components, &attempt, reply, None, &ctx.service_link) {
+        // The answer to a refusal on a frozen key depends on a read.
+        ControlFlow::Break(AcquireResult::NotGranted) if components.shared.store.freezes().is_frozen(&attempt.key) => {
+            Some(NextAction::Answer(AcquireResult::NotGranted))
+        }
+        ControlFlow::Break(answer) => {
+            let call = SetNxCall { components, ctx, key: &attempt.key, set_nx: &set_nx };
+            let result = call.record_result(Ok(Some(answer)), now);
+            let rule_pattern = Some(set_nx.rule_pattern.clone());
+            let tracker = attempt.track_after_reply(&components.shared.stats, ctx.client_identity(), rule_pattern);
+            tracker.finish_set_nx(&result, set_nx.lease, now);
+            return CallOutcome::Answered(LockAnswer::from_set_nx(attempt.key, set_nx, result));
+        }
+        ControlFlow::Continue(next_action) => next_action,
+    };
+    CallOutcome::continues_after(Request::SetNx(attempt.key.clone(), set_nx), attempt, next_action)
+}
+
 pub struct SetNxCall<'a, C> {
     pub components: &'a Arc<LockComponents>,
     pub ctx: &'a RequestContext<C>,
@@ -131,7 +182,7 @@ pub struct SetNxCall<'a, C> {
 
 impl<C: Caller> SetNxCall<'_, C> {
     /// Runs the `SET NX` to completion, continuing from `stage`.
-    pub async fn run(&self, stage: CallStage<C>, requester: &dyn Requester) -> SetNxResult {
+    pub async fn run(&self, stage: CallStage, requester: &dyn Requester) -> SetNxResult {
         let (NodeContext { clock, stats, .. }, set_nx) = (&*self.components.shared, self.set_nx);
         let (keys, owner, client) = (slice::from_ref(self.key), &*set_nx.value, self.ctx.client_identity());
         let (rule_pattern, wait_ms, arrived_at) =
@@ -157,7 +208,7 @@ impl<C: Caller> SetNxCall<'_, C> {
     }
 
     /// Runs the call, and falls back to a plain `SET NX` if it cannot be queued. If the upstream was unreachable, retries once it recovers.
-    async fn run_with_retries(&self, stage: CallStage<C>, requester: &dyn Requester) -> SetNxResult {
+    async fn run_with_retries(&self, stage: CallStage, requester: &dyn Requester) -> SetNxResult {
         let mut result = match stage {
             CallStage::Refused(error) => return Err(*error),
             // Send the plain SETNX, so that the client gets the upstream's own permission error.
@@ -168,9 +219,10 @@ impl<C: Caller> SetNxCall<'_, C> {
                 Some(contender) => Box::pin(self.run_in_turn(*contender, requester)).await,
                 None => self.acquire_or_wait(requester, requester.check_self_deadlock()).await,
             },
-            CallStage::Attempted(suspended) => {
+            CallStage::Attempted(first) => {
                 let wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None };
-                self.record_result((suspended.resume_fn)(wait).await, self.components.shared.now())
+                let answer = continue_in_queue(self.components, first, &wait).await;
+                self.record_result(answer, self.components.shared.now())
             }
         };
         // A call that may wait has already been retried by its queue until its deadline, so it is not retried here.
@@ -259,7 +311,7 @@ impl<C: Caller> SetNxCall<'_, C> {
     }
 
     /// Converts the wait queue's answer into the result of the `SET NX`, and records the hold if it was granted.
-    pub fn record_result(&self, answer: WaitResult, now: MonotonicTime) -> SetNxResult {
+    fn record_result(&self, answer: WaitResult, now: MonotonicTime) -> SetNxResult {
         let SetNxCall { components, ctx, key, set_nx } = *self;
         let answer = match answer {
             Ok(Some(answer)) => answer,

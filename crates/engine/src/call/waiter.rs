@@ -2,21 +2,22 @@
 //! leaves the queue, and a grant in flight passes to the next waiter.
 
 use std::future::pending;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use futures_util::future::{LocalBoxFuture, OptionFuture};
-use lockgate_core::domain::{CallId, Fence, LockKey, MonotonicTime};
+use futures_util::future::OptionFuture;
+use lockgate_core::domain::LockKey;
 use lockgate_core::locks::rank::QueuePosition;
-use lockgate_core::locks::{
-    AcquireRequest, AcquireResult, AttemptOutcome, Event, Grant, GrantInput, RankInput, ValueSpec,
-};
+use lockgate_core::locks::{AcquireRequest, AcquireResult, Event, Grant, GrantInput, Principal, RankInput, ValueSpec};
 use lockgate_core::value::LockValue;
-use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptContext, Store, StoreError};
+use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptReply, StoreError};
 use lockgate_telemetry::events::LockEventKind;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::Caller;
 use tokio::sync::Notify;
 
 use super::LockComponents;
+use super::attempt::{Attempt, AttemptRefusal, AttemptResult};
+use super::pending::FirstAttempt;
 use super::queue_driver::QueuePanicGuard;
 use super::requester::{Requester, StopWaiting};
 use super::shards::entry::{CallNotification, NextAction, QueueEffects};
@@ -27,7 +28,6 @@ use crate::error::LockError;
 use crate::renewal::{InitialLease, LeaseOutcome};
 use crate::shared::NodeContext;
 use crate::tasks::DetachOnDrop;
-use crate::value::to_observed_lock;
 
 /// The answer to a call. `None` if it was granted after its client disconnected.
 pub type WaitResult = Result<Option<AcquireResult>, LockError>;
@@ -68,7 +68,8 @@ pub async fn wait_in_queue<C: Caller>(
             limit_error = Some(Box::new(LockError::WaiterMemoryFull));
         }
         let mut waiter = WaiterGuard::new(path, key, request, &wait.ctx.service_link);
-        (waiter.notify, waiter.is_delayed_retry) = (entered.notify, wait.requester.is_delayed_retry());
+        waiter.notify = entered.notify;
+        waiter.is_delayed_retry = wait.requester.is_delayed_retry();
         waiter.apply_effects(Some(entered.effects));
         waiter
     };
@@ -78,18 +79,57 @@ pub async fn wait_in_queue<C: Caller>(
     }
 }
 
-/// A lock call whose batched acquire attempt did not finish it, and which will continue as a future of its own.
-pub struct SuspendedCall<C> {
-    pub started_at: MonotonicTime,
-    pub lease_ms: u64,
-    pub resume_fn: ResumeCallFn<C>,
+/// Passes the `reply` to a call's first attempt to its queue. Returns the answer if the client can have it at once, and otherwise what the
+/// call must do next in [`continue_in_queue`].
+#[inline(always)]
+pub fn finish_first_attempt<C: Caller>(
+    components: &LockComponents,
+    attempt: &Attempt,
+    reply: Result<ScriptReply, StoreError>,
+    lease: Option<&InitialLease>,
+    service: &C,
+) -> ControlFlow<AcquireResult, Option<NextAction>> {
+    let LockComponents { shared, grants, .. } = components;
+    let _panic_guard = QueuePanicGuard::new(&shared.shards, &attempt.key, attempt.grant_input.queue_id);
+    let reply = attempt.parse_reply(&shared.store, &shared.clock, reply);
+    match attempt.finish(components, reply, service).next_action {
+        Some(NextAction::Answer(AcquireResult::NotGranted)) => ControlFlow::Break(AcquireResult::NotGranted),
+        Some(NextAction::Answer(answer @ AcquireResult::Granted { is_new: true, .. }))
+            if !grants.needs_grant_confirmation() && !lease.is_some_and(|lease| lease.needs_renewal(shared)) =>
+        {
+            ControlFlow::Break(answer)
+        }
+        next_action => ControlFlow::Continue(next_action),
+    }
 }
 
-/// Resumes a suspended call, and owns its [`WaiterGuard`]. Boxing keeps dependent crates from compiling the guard's drop code again.
-type ResumeCallFn<C> = Box<dyn for<'a> FnOnce(WaitContext<'a, C>) -> LocalBoxFuture<'a, WaitResult>>;
+/// Like [`finish_first_attempt`], for a client that has disconnected.
+pub fn abandon_first_attempt<C: Caller>(
+    components: &Arc<LockComponents>,
+    attempt: &Attempt,
+    reply: Result<ScriptReply, StoreError>,
+    service: &C,
+) {
+    let shared = &components.shared;
+    let _panic_guard = QueuePanicGuard::new(&shared.shards, &attempt.key, attempt.grant_input.queue_id);
+    // The call leaves its queue before the reply gets there, so that the queue undoes any grant.
+    drop(WaiterGuard::after_attempt(components, attempt, service));
+    attempt.finish(components, attempt.parse_reply(&shared.store, &shared.clock, reply), service);
+}
+
+/// Runs a call that its first attempt did not finish, until it is answered.
+pub async fn continue_in_queue<C: Caller>(
+    components: &Arc<LockComponents>,
+    first: Box<FirstAttempt>,
+    wait: &WaitContext<'_, C>,
+) -> WaitResult {
+    let mut waiter = WaiterGuard::after_attempt(components, &first.attempt, &wait.ctx.service_link);
+    waiter.next_action = first.next_action;
+    waiter.wait_for_answer(wait).await
+}
 
 /// A call's membership in a wait queue. Dropping the guard removes the call, so a disconnected client blocks no other waiter.
-pub struct WaiterGuard<C: Caller> {
+struct WaiterGuard<C: Caller> {
     components: Arc<LockComponents>,
     key: LockKey,
     request: AcquireRequest,
@@ -137,32 +177,37 @@ impl<C: Caller> Drop for WaiterGuard<C> {
 
 impl<C: Caller> WaiterGuard<C> {
     /// Creates the guard for a call that has already been added to its wait queue or the fast path.
-    pub fn new(path: &Arc<LockComponents>, key: &LockKey, request: AcquireRequest, service: &C) -> Self {
-        let (components, key, service_caller) = (path.clone(), key.clone(), service.clone());
-        let (next_action, notify, is_answered, undelivered_grant, wait_graph_entry) = Default::default();
-        let position = QueuePosition { arrival_us: 0, first_call_id: request.call };
+    fn new(components: &Arc<LockComponents>, key: &LockKey, request: AcquireRequest, service: &C) -> Self {
         WaiterGuard {
-            components,
-            key,
+            components: components.clone(),
+            key: key.clone(),
+            position: QueuePosition { arrival_us: 0, first_call_id: request.call },
             request,
-            service_caller,
-            next_action,
-            notify,
-            is_answered,
-            undelivered_grant,
-            wait_graph_entry,
+            service_caller: service.clone(),
+            next_action: None,
+            notify: None,
+            is_answered: false,
+            undelivered_grant: None,
+            wait_graph_entry: None,
             is_delayed_retry: false,
-            position,
         }
     }
 
-    /// Packages the call so that it can be resumed later, starting with the action `next`.
-    pub fn suspend(mut self, next: Option<NextAction>, started_at: MonotonicTime) -> Box<SuspendedCall<C>> {
-        self.next_action = next;
-        let lease_ms = lease_ms_or_zero(&self.request.value_spec);
-        let resume_fn: ResumeCallFn<C> =
-            Box::new(move |wait| Box::pin(async move { self.wait_for_answer(&wait).await }));
-        Box::new(SuspendedCall { started_at, lease_ms, resume_fn })
+    /// Creates the guard for a call that cannot wait. Such a guard reads only those fields of its request that `attempt` has.
+    fn after_attempt(components: &Arc<LockComponents>, attempt: &Attempt, service: &C) -> Self {
+        let request = AcquireRequest {
+            call: attempt.args.call,
+            caller: Principal::Call(attempt.args.call),
+            value_spec: attempt.args.value_spec.clone(),
+            priority: attempt.args.priority,
+            may_wait: false,
+            ticket_ms: 0,
+            max_waiters_override: None,
+            inherited_position: None,
+            deadline: None,
+            client: None,
+        };
+        WaiterGuard::new(components, &attempt.key, request, service)
     }
 
     fn undo_grant(&self, value: Arc<[u8]>) {
@@ -385,120 +430,47 @@ impl<C: Caller> WaiterGuard<C> {
         }
     }
 
-    /// Sends the acquire script once, and reports its outcome to the call's queue.
+    /// Sends an attempt as a batch of one, and reports its outcome to the call's queue.
     fn send_attempt(
         &self,
         ctx: &RequestContext<C>,
         rank_input: RankInput,
-        step: GrantInput,
+        grant_input: GrantInput,
     ) -> DetachOnDrop<AttemptResult> {
-        let (path, key, caller, service) =
-            (self.components.clone(), self.key.clone(), ctx.client_link.clone(), ctx.service_link.clone());
-        let (call, value_spec, priority) = (self.request.call, self.request.value_spec.clone(), self.request.priority);
-        let attempt = AcquireAttempt { call, value_spec, priority, rank_input };
+        let AcquireRequest { call, ref value_spec, priority, .. } = self.request;
+        let attempt = Attempt {
+            key: self.key.clone(),
+            is_rule_key: self.components.shared.settings.is_rule_key(&self.key),
+            args: AcquireAttempt { call, value_spec: value_spec.clone(), priority, rank_input },
+            grant_input,
+        };
+        let components = self.components.clone();
+        let caller = ctx.client_link.clone();
+        let service = ctx.service_link.clone();
         DetachOnDrop::new(&self.components.shared.tasks, async move {
-            let NodeContext { clock, settings, store, shards, keepalives, .. } = &*path.shared;
-            let _panic_guard = QueuePanicGuard::new(shards, &key, step.queue_id);
-            let active_fence = current_hold_fence(
-                &path.shared,
-                &key.for_mode(attempt.value_spec.mode(), attempt.value_spec.display_owner()),
-            );
-            let times = ScriptContext { current_hold_fence: active_fence, ..clock.script_context(&step) };
+            let NodeContext { clock, store, shards, holds, keepalives, .. } = &*components.shared;
+            let _panic_guard = QueuePanicGuard::new(shards, &attempt.key, attempt.grant_input.queue_id);
             // If the owner already holds the lock, the script replaces the lease, so automatic renewal must be told.
-            let extension = match &attempt.value_spec {
+            let extension = match &attempt.args.value_spec {
                 ValueSpec::Lock { owner, lease_ms, .. } => {
-                    Some(keepalives.begin_extension(&key, owner.as_bytes(), *lease_ms, || clock.now()))
+                    Some(keepalives.begin_extension(&attempt.key, owner.as_bytes(), *lease_ms, || clock.now()))
                 }
                 ValueSpec::SetNx { .. } => None,
             };
-            let reply =
-                store.acquire(&caller, &key, &attempt, &step.candidates, times, settings.is_rule_key(&key)).await;
+            let context = attempt.script_context(clock, holds);
+            let reply = store.run_batch_of_one(&caller, attempt.script_call(), context).await;
+            let reply = attempt.parse_reply(store, clock, reply);
             if let Some(extension) = extension {
                 extension.finish(match &reply {
                     // An unchanged value is ambiguous: the script keeps the lease for `ACQUIREALL`, but sets it for a resent call.
                     Ok(AcquireScriptReply::Repeated(grant, before)) if grant.value == *before => LeaseOutcome::Unknown,
                     reply => LeaseOutcome::of(reply, |reply| matches!(reply, AcquireScriptReply::Repeated(..)))
-                        .or_unconfirmed(&path.shared),
+                        .or_unconfirmed(&components.shared),
                 });
             }
-            on_attempt_result(&path, &key, call, &step, reply, &service)
+            attempt.finish(&components, reply, &service)
         })
     }
-}
-
-pub struct AttemptResult {
-    pub next_action: Option<NextAction>,
-    /// Set if the attempt did not get the lock.
-    refusal: Option<AttemptRefusal>,
-}
-
-/// What a refused acquire attempt saw: the lock's value and the upstream's time.
-struct AttemptRefusal {
-    /// The key's value. `None` if the script handed the lock to another waiter.
-    holder_value: Option<Arc<[u8]>>,
-    /// The upstream's clock, Unix time in µs.
-    arrival_us: u64,
-}
-
-/// Passes the reply of a call's acquire script to its wait queue, and returns what the call must do next.
-#[inline(always)]
-pub fn on_attempt_result<C: Caller>(
-    LockComponents { shared, queues, .. }: &LockComponents,
-    key: &LockKey,
-    call: CallId,
-    grant_input: &GrantInput,
-    reply: Result<AcquireScriptReply, StoreError>,
-    service: &C,
-) -> AttemptResult {
-    let outcome = match shared.shards.finish_fast_path(key, call, to_attempt_outcome(&shared.store, reply)) {
-        Ok(answer) => return AttemptResult { next_action: Some(NextAction::Answer(answer)), refusal: None },
-        Err(outcome) => outcome,
-    };
-    let refusal = match &outcome {
-        AttemptOutcome::Refused { observed_lock, arrival_us, .. } => {
-            Some(AttemptRefusal { holder_value: Some(observed_lock.value.clone()), arrival_us: *arrival_us })
-        }
-        AttemptOutcome::HandedOver { arrival_us, .. } => {
-            Some(AttemptRefusal { holder_value: None, arrival_us: *arrival_us })
-        }
-        _ => None,
-    };
-    let event = Event::AttemptReply { call, sent: grant_input.to_sent_script(), outcome };
-    let Some(mut effects) = shared.shards.dispatch_event(key, event, Some(call), shared.now()) else {
-        // A panic has aborted the queue meanwhile, and the call has been notified.
-        return AttemptResult { next_action: None, refusal: None };
-    };
-    let next_action = effects.next_call_action.take();
-    queues.execute_effects(effects, key, service);
-    AttemptResult { next_action, refusal }
-}
-
-#[inline]
-fn to_attempt_outcome(store: &Store, reply: Result<AcquireScriptReply, StoreError>) -> AttemptOutcome {
-    match reply {
-        Ok(AcquireScriptReply::Granted(grant, registered)) => AttemptOutcome::Granted { grant, registered },
-        Ok(AcquireScriptReply::Repeated(grant, previous_value)) => {
-            let was_claim = LockValue::parse(&previous_value).is_some_and(|fields| fields.is_claim);
-            let local_call = store.local_call_in_lock_value(&previous_value);
-            AttemptOutcome::Reacquired { grant, was_claim, local_call, previous_value }
-        }
-        Ok(AcquireScriptReply::HandedToWaiter(recipient, registered, arrival_us)) => {
-            AttemptOutcome::HandedOver { recipient, registered, arrival_us }
-        }
-        Ok(AcquireScriptReply::Refused(held, registered, arrival_us)) => {
-            AttemptOutcome::Refused { observed_lock: to_observed_lock(store, held), registered, arrival_us }
-        }
-        Ok(AcquireScriptReply::NotSet) => AttemptOutcome::NotSet,
-        Err(StoreError::Call(error @ CallError::Unavailable(_))) => AttemptOutcome::NotSent(error.to_string().into()),
-        Err(StoreError::Call(error @ CallError::Lost(_))) => AttemptOutcome::ReplyLost(error.to_string().into()),
-        Err(error @ StoreError::Conflict(_)) => AttemptOutcome::Conflict(error.to_string().into()),
-        Err(error) => AttemptOutcome::Failed { is_temporary: error.is_transient(), error: error.to_string().into() },
-    }
-}
-
-/// The fence of this node's current hold on `key`. Scripts always need it, because sending one may reveal a failover.
-pub fn current_hold_fence(shared: &NodeContext, key: &LockKey) -> Option<Fence> {
-    shared.holds.by_key.fence(key, shared.now())
 }
 
 /// The lease that a grant would get, in ms; 0 if it has no expiry or an absolute one.

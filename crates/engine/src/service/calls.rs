@@ -1,8 +1,10 @@
-//! The entry points for lock calls. [`LockService::submit`] admits a request and returns a call. The session then runs the call serially,
-//! sends it in its pipeline, or adds it to a batch. All futures must be polled inside a `LocalSet`.
+//! The entry points for lock calls. Each call is [submitted](LockService::submit) to a batch, [sent](LockService::send) with it and
+//! [finished](LockService::finish), and [continues](LockService::continue_call) if that did not answer it. A single call is a batch of one. All
+//! futures must be polled inside a `LocalSet`.
 //!
 //! The entry points take a [`LinkCaller`] and box their futures, so that the lock code is compiled and optimized once, in this crate.
 
+use std::future::ready;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -20,8 +22,8 @@ use crate::call::acquire::AcquireCall;
 use crate::call::acquire_all::acquire_all;
 use crate::call::set_nx::{self, SetNxCall};
 use crate::call::{
-    BatchOutcome, BatchReplies, CallStage, LockAnswer, LockCallBatch, Request, Requester, SentRequest, SubmittedCall,
-    admission, release, update,
+    Batch, BatchReplies, CallOutcome, CallStage, LockAnswer, LockComponents, PendingCall, Request, Requester,
+    SentBatch, admission, release, update,
 };
 use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
@@ -30,6 +32,7 @@ use crate::error::LockError;
 use crate::forwarded::WriteObserver;
 use crate::freeze;
 use crate::query::{history, holder_list, listing, observe};
+use crate::renewal::KeepaliveLocks;
 use crate::reply::{CallResult, LockReply};
 use crate::settings::LockKeyRule;
 
@@ -47,49 +50,8 @@ impl LockService {
         WriteObserver(&self.shared)
     }
 
-    /// Admits or refuses a request of `user`. A refusal is answered, counted and audited when the call runs.
-    #[inline]
-    pub fn submit<C: Caller>(&self, user: &[u8], mut request: Request) -> SubmittedCall<C> {
-        let stage = match admission::admit_request(&self.shared, user, &mut request) {
-            Ok(()) => CallStage::Admitted,
-            Err(error) => CallStage::Refused(Box::new(error)),
-        };
-        SubmittedCall { request, stage }
-    }
-
-    /// Runs `call` outside any batch. Cancel-safe: dropping the future means that the client disconnected or was unblocked.
-    pub fn run<'a>(
-        &'a self,
-        ctx: &'a RequestContext<LinkCaller>,
-        call: SubmittedCall<LinkCaller>,
-        requester: &'a dyn Requester,
-    ) -> LocalBoxFuture<'a, LockAnswer> {
-        self.run_call(ctx, call, requester)
-    }
-
-    /// Like [`Self::run`], but queues the call's script on the upstream link before returning, so that later commands can be pipelined.
-    pub fn send_pipelined(
-        self: &Arc<Self>,
-        ctx: RequestContext<LinkCaller>,
-        call: SubmittedCall<LinkCaller>,
-        requester: impl Requester + 'static,
-    ) -> SentRequest<LockAnswer> {
-        let service = self.clone();
-        SentRequest::start(Box::pin(async move { service.run(&ctx, call, &requester).await }))
-    }
-
-    /// Submits and runs a `LOCK.*` command. Meant for tests: it is generic, so each calling crate compiles all lock code again.
-    pub async fn run_command<C: Caller>(
-        &self,
-        ctx: &RequestContext<C>,
-        command: LockCommand,
-        requester: &dyn Requester,
-    ) -> LockReply {
-        self.run_call(ctx, self.submit(&ctx.user, Request::from_command(ctx.db, command)), requester).await.into()
-    }
-
-    pub fn new_batch(&self) -> LockCallBatch {
-        LockCallBatch::new(self.shared.now())
+    pub fn new_batch(&self) -> Batch {
+        Batch::new(self.shared.now())
     }
 
     /// Whether the upstream's ACL lets `caller` run the batch script; `None` if the upstream could not be asked.
@@ -97,37 +59,86 @@ impl LockService {
         self.shared.store.probe_batch_permission(caller)
     }
 
-    /// Adds a call of `user` to `batch`. Returns the call if it cannot be batched.
-    #[inline]
-    pub fn add_to_batch<C: Caller>(
-        &self,
-        batch: &mut LockCallBatch,
-        user: &[u8],
-        call: SubmittedCall<C>,
-    ) -> Option<SubmittedCall<C>> {
-        let SubmittedCall { request, stage: CallStage::Admitted } = call else { return Some(call) };
-        batch.add(&self.shared, user, request).map(|request| SubmittedCall { request, stage: CallStage::Admitted })
+    /// Adds a request of `user` to `batch`. Returns the request, without any effect, if it cannot join the calls that are there. An empty
+    /// batch takes every request. `service` has Lockgate's own identity in the request's database.
+    pub fn submit(&self, batch: &mut Batch, user: &[u8], service: &LinkCaller, request: Request) -> Option<Request> {
+        batch.add(&self.components, user, service, request)
     }
 
-    /// Like [`Self::send`], for a batch. Its replies must be awaited even if all its clients have disconnected.
-    pub fn send_batch(&self, caller: LinkCaller, batch: LockCallBatch) -> SentRequest<BatchReplies> {
-        SentRequest::start(Box::pin(batch.run(self.components.clone(), caller)))
+    pub fn send(&self, batch: Batch, caller: &LinkCaller) -> SentBatch {
+        batch.send(&self.components, caller)
     }
 
-    /// Handles the reply to the next call in `replies`, which the client of `ctx` made.
-    pub fn finish_batched_call(
+    /// Finishes the next call of a batch, which the client of `ctx` made.
+    pub fn finish(
         &self,
         replies: &mut BatchReplies,
         ctx: &RequestContext<LinkCaller>,
         is_connected: bool,
-    ) -> BatchOutcome<LinkCaller> {
-        replies.finish_next_call(&self.components, ctx, is_connected)
+    ) -> CallOutcome {
+        replies.finish_next(&self.components, ctx, is_connected)
     }
 
-    fn run_call<'a, C: Caller>(
+    /// Runs the rest of `call`. Cancel-safe once polled: dropping the future means that the client disconnected or was unblocked.
+    pub fn continue_call<'a>(
+        &'a self,
+        ctx: &'a RequestContext<LinkCaller>,
+        call: PendingCall,
+        requester: &'a dyn Requester,
+    ) -> LocalBoxFuture<'a, LockAnswer> {
+        self.pending_call_future(ctx, call, requester)
+    }
+
+    /// Submits, sends and finishes `request` as a batch of one, for a client that has no other call in flight. Cancel-safe.
+    pub fn call<'a>(
+        &'a self,
+        ctx: &'a RequestContext<LinkCaller>,
+        request: Request,
+        requester: &'a dyn Requester,
+    ) -> LocalBoxFuture<'a, LockAnswer> {
+        self.run_batch_of_one(ctx, request, requester)
+    }
+
+    /// Like [`Self::call`], for a `LOCK.*` command. Meant for tests: it is generic, so each calling crate compiles all lock code again.
+    pub async fn run_command<C: Caller>(
+        &self,
+        ctx: &RequestContext<C>,
+        command: LockCommand,
+        requester: &dyn Requester,
+    ) -> LockReply {
+        self.run_batch_of_one(ctx, Request::from_command(ctx.db, command), requester).await.into()
+    }
+
+    fn run_batch_of_one<'a, C: Caller>(
         &'a self,
         ctx: &'a RequestContext<C>,
-        SubmittedCall { request, stage }: SubmittedCall<C>,
+        request: Request,
+        requester: &'a dyn Requester,
+    ) -> LocalBoxFuture<'a, LockAnswer> {
+        let components = &self.components;
+        let mut batch = self.new_batch();
+        let returned = batch.add(components, &ctx.user, &ctx.service_link, request);
+        debug_assert!(returned.is_none(), "an empty batch takes every request");
+        let finish = move |mut replies: BatchReplies, is_connected| -> LocalBoxFuture<'a, LockAnswer> {
+            match replies.finish_next(components, ctx, is_connected) {
+                CallOutcome::Answered(answer) => Box::pin(ready(answer)),
+                CallOutcome::Continues(call) => self.pending_call_future(ctx, call, requester),
+                CallOutcome::Abandoned => Box::pin(ready(LockAnswer::Reply(LockReply::Nil))),
+            }
+        };
+        match batch.send(components, &ctx.client_link) {
+            SentBatch::NoScript(replies) => finish(replies, true),
+            SentBatch::InFlight(replies) => {
+                let awaited = AwaitedBatch { replies: Some(replies), components, ctx };
+                Box::pin(async move { finish(awaited.replies().await, requester.is_connected()).await })
+            }
+        }
+    }
+
+    fn pending_call_future<'a, C: Caller>(
+        &'a self,
+        ctx: &'a RequestContext<C>,
+        PendingCall { request, stage }: PendingCall,
         requester: &'a dyn Requester,
     ) -> LocalBoxFuture<'a, LockAnswer> {
         let LockService { shared, components, .. } = self;
@@ -166,14 +177,12 @@ impl LockService {
         let LockService { shared, components, queue_queries: queries, .. } = self;
         let at = |name| LockKey::from_shared_name(ctx.db, name);
         match command {
-            LockCommand::Acquire(_) => unreachable!("`run_call` dispatches acquires"),
-            LockCommand::Release { key, owner, fence } => {
-                release::release(components, ctx, at(key), owner, fence).await
-            }
+            LockCommand::Acquire(_) => unreachable!("`pending_call_future` dispatches acquires"),
+            LockCommand::Release { .. } => unreachable!("its batch answers every release that was admitted"),
             LockCommand::Extend { key, owner, ttl_ms, fence } => {
                 update::extend(components, ctx, at(key), owner, ttl_ms, fence).await
             }
-            // Boxed, to keep the future small for the frequent commands above.
+            // Boxed, to keep the future small for the frequent command above.
             LockCommand::Transfer(args) => Box::pin(update::transfer(components, ctx, args)).await,
             LockCommand::Info { key } => Box::pin(listing::run_lock_info(components, ctx, at(key))).await,
             LockCommand::Holders { key, owner } => {
@@ -236,5 +245,35 @@ impl LockService {
     /// Emits the event for a command on the lock `name` that the ACL denied.
     pub fn record_acl_denial(&self, by: &EventClient, db: Db, name: &[u8], why: &str) {
         self.shared.stats.emit_denial(by, &LockKey::new(db, name), why);
+    }
+}
+
+/// A batch of one that its client is waiting for. If the client stops waiting, a background task handles the reply.
+struct AwaitedBatch<'a, C: Caller> {
+    replies: Option<LocalBoxFuture<'static, BatchReplies>>,
+    components: &'a Arc<LockComponents>,
+    ctx: &'a RequestContext<C>,
+}
+
+impl<C: Caller> AwaitedBatch<'_, C> {
+    async fn replies(mut self) -> BatchReplies {
+        let replies = match &mut self.replies {
+            Some(replies) => replies.await,
+            None => unreachable!("only `drop` takes the future"),
+        };
+        self.replies = None;
+        replies
+    }
+}
+
+impl<C: Caller> Drop for AwaitedBatch<'_, C> {
+    fn drop(&mut self) {
+        let Some(replies) = self.replies.take() else { return };
+        let components = self.components.clone();
+        // The task must not keep the connection's renewals running.
+        let ctx = RequestContext { keepalives: KeepaliveLocks::default(), ..self.ctx.clone() };
+        self.components.shared.tasks.spawn(Box::pin(async move {
+            drop(replies.await.finish_next(&components, &ctx, false));
+        }));
     }
 }

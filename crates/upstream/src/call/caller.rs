@@ -104,10 +104,10 @@ impl LinkCaller {
         LinkCaller { target, pipelined_link: None, pinned_link: None, quorum_callers: None, is_data_master: false }
     }
 
-    /// Returns a caller that stays with the current master, even after a failover.
-    pub fn pin_to_current_master(&self) -> LinkCaller {
+    /// Makes the caller stay with the current master, even after a failover.
+    pub fn pin_to_current_master(&mut self) {
         let (links, pool) = self.target.resolve();
-        LinkCaller::new(CallTarget::Fixed(links, pool))
+        self.target = CallTarget::Fixed(links, pool);
     }
 
     /// The epoch of the master for `key`, if that master is identified on an open link. Sends nothing.

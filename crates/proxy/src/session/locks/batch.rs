@@ -1,15 +1,17 @@
-//! Combines consecutive lock commands on a shared link, from one session or many, into one script. The link holds the batch only until its
-//! next write or its next other request, so batching adds no delay and keeps the order of all requests.
+//! Sends a session's pipelined lock calls, and finishes them. Consecutive calls on a shared link, from one session or many, share a batch. The
+//! link holds it only until its next write or its next other request, so batching adds no delay and keeps the order of all requests.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
+
 use super::callers::LockCallers;
 use super::pipelined::{LockReplyTarget, PipelinedLockCalls};
 use super::script_order::CallSlot;
 use lockgate_acl::Authorizer;
-use lockgate_engine::{BatchOutcome, BatchReplies, LockCallBatch, LockService};
+use lockgate_engine::{Batch, BatchReplies, CallOutcome, LockService, SentBatch};
 use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::Link;
@@ -19,17 +21,18 @@ use lockgate_upstream::link::scripts::PipelinePosition;
 /// Initial capacity of a batch, in lock calls. It fits a typical pipeline without reallocation.
 const INITIAL_BATCH_CAPACITY: usize = 16;
 
-pub struct UnsentLockBatch {
+/// A batch that has its place on a link, and is not sent yet.
+pub struct UnsentBatch {
     lock_service: Arc<LockService>,
     link: Rc<Link>,
     caller: LinkCaller,
     pub pipeline_position: Rc<PipelinePosition>,
-    pub batch: LockCallBatch,
+    pub batch: Batch,
     /// Where to send the reply to each lock call in `batch`, in order.
     pub reply_targets: Vec<LockReplyTarget>,
 }
 
-impl UnsentLockBatch {
+impl UnsentBatch {
     /// Takes the open batch of `link` if it accepts another call, and otherwise opens one. Returns `None` if the session's next call has to
     /// wait for the reply to its previous one.
     #[inline]
@@ -39,8 +42,8 @@ impl UnsentLockBatch {
         pipelined: &PipelinedLockCalls,
         callers: &LockCallers,
         slot: CallSlot,
-    ) -> Option<Box<UnsentLockBatch>> {
-        let mut open = link.take_deferred::<UnsentLockBatch>();
+    ) -> Option<Box<UnsentBatch>> {
+        let mut open = link.take_deferred::<UnsentBatch>();
         if let Some(complete) =
             open.take_if(|open| link.lock_batching() != LockCallBatching::Allowed || open.batch.is_full())
         {
@@ -59,22 +62,32 @@ impl UnsentLockBatch {
             return None;
         }
         open.or_else(|| {
-            // Fix the master now: the batch may be sent during a failover, when the router must not be queried.
-            let (caller, pipeline_position) = callers.as_client.pin_to_current_master().pipelined_on(link);
-            let (batch, lock_service, link) = (lock_service.new_batch(), lock_service.clone(), link.clone());
-            let reply_targets = Vec::with_capacity(INITIAL_BATCH_CAPACITY);
-            Some(Box::new(UnsentLockBatch { lock_service, link, caller, pipeline_position, batch, reply_targets }))
+            let (caller, pipeline_position) = callers.as_client.clone().pipelined_on(link);
+            Some(Box::new(UnsentBatch {
+                lock_service: lock_service.clone(),
+                link: link.clone(),
+                caller,
+                pipeline_position,
+                batch: lock_service.new_batch(),
+                reply_targets: Vec::with_capacity(INITIAL_BATCH_CAPACITY),
+            }))
         })
     }
 
     /// Leaves the batch on `link` if more calls can join it, or else sends it. `is_followed` means that another command is likely to
     /// follow.
     #[inline]
-    pub fn defer_or_send(self: Box<Self>, link: &Link, is_followed: bool) {
-        // Where the keys of a script have to share a slot, each call is sent separately.
-        if self.lock_service.may_batch_keys() && link.is_master_identified() {
+    pub fn defer_or_send(mut self: Box<Self>, link: &Link, is_followed: bool) {
+        if !self.batch.is_closed() {
             let is_new = self.reply_targets.len() == 1;
-            return link.defer_request(self, is_new);
+            if is_new {
+                // The batch may be sent during a failover, when the router must not be queried.
+                self.caller.pin_to_current_master();
+            }
+            // Where the keys of a script have to share a slot, each call is sent separately.
+            if self.lock_service.may_batch_keys() && link.is_master_identified() {
+                return link.defer_request(self, is_new);
+            }
         }
         if is_followed {
             self.pipeline_position.mark_later_command();
@@ -97,50 +110,68 @@ fn probe_batching_allowed(lock_service: Arc<LockService>, link: Rc<Link>, caller
     }));
 }
 
-impl DeferredRequest for UnsentLockBatch {
+impl DeferredRequest for UnsentBatch {
     fn send(self: Box<Self>) {
-        let UnsentLockBatch { lock_service, link, caller, batch, reply_targets, .. } = *self;
-        if batch.is_empty() {
-            return;
-        }
-        let sent = lock_service.send_batch(caller, batch);
+        let UnsentBatch { lock_service, link, caller, batch, reply_targets, .. } = *self;
+        let mut in_flight = match lock_service.send(batch, &caller) {
+            SentBatch::InFlight(in_flight) => in_flight,
+            // Such a batch is never deferred, so its session is running and writes the reply. The call takes the batch's place on the link.
+            SentBatch::NoScript(mut replies) => {
+                return finish_session_calls(&lock_service, &mut replies, &reply_targets, Some(caller));
+            }
+        };
+        // The first poll puts the script on the link, ahead of every later request.
+        let early_replies = in_flight.as_mut().now_or_never();
         // The task waits for the reply even if all sessions have disconnected.
         tokio::task::spawn_local(async move {
-            let replies = sent.finish().await;
+            let mut replies = match early_replies {
+                Some(replies) => replies,
+                None => in_flight.await,
+            };
             if replies.was_denied_by_acl {
                 link.set_lock_batching(LockCallBatching::Off);
             }
-            complete_lock_batch(&lock_service, replies, &reply_targets);
+            for targets in reply_targets.chunk_by(|one, next| Rc::ptr_eq(&one.callers, &next.callers)) {
+                finish_session_calls(&lock_service, &mut replies, targets, None);
+                if let Some(pipelined) = targets[0].session_calls.upgrade() {
+                    pipelined.flush();
+                }
+            }
         });
     }
 }
 
-/// Completes every call of a batch, and replies to the sessions that are still connected.
-fn complete_lock_batch(lock_service: &LockService, mut replies: BatchReplies, recipients: &[LockReplyTarget]) {
+/// Finishes the next calls of a batch, which one session made, and gives it their answers if it is still connected. A call that continues
+/// sends on `client_link`, if that is given.
+fn finish_session_calls(
+    lock_service: &LockService,
+    replies: &mut BatchReplies,
+    targets: &[LockReplyTarget],
+    client_link: Option<LinkCaller>,
+) {
+    let Some(LockReplyTarget { session_calls, callers, .. }) = targets.first() else { return };
+    let pipelined = session_calls.upgrade();
+    let keepalives = pipelined.as_ref().map(|pipelined| pipelined.keepalives.clone()).unwrap_or_default();
+    // Only lists of locks and `SETNX` need the authorizer, and neither is pipelined.
+    let mut context = callers.request_context(keepalives, Authorizer::Upstream);
+    if let Some(client_link) = client_link {
+        context.client_link = client_link;
+    }
     let mut scratch = Vec::new();
-    for session_recipients in recipients.chunk_by(|one, next| Rc::ptr_eq(&one.callers, &next.callers)) {
-        let (pipelined, callers) = (session_recipients[0].session_calls.upgrade(), &session_recipients[0].callers);
-        let keepalives = pipelined.as_ref().map(|pipelined| pipelined.keepalives.clone()).unwrap_or_default();
-        // The authorizer is used only to filter lists of locks, which batched calls never return.
-        let context = callers.request_context(keepalives, Authorizer::Upstream);
-        for recipient in session_recipients {
-            let result = catch_unwind(AssertUnwindSafe(|| {
-                let outcome = lock_service.finish_batched_call(&mut replies, &context, pipelined.is_some());
-                let Some(pipelined) = &pipelined else { return };
-                match outcome {
-                    BatchOutcome::Answered(answer) => pipelined.deliver_reply(recipient, &answer, &mut scratch),
-                    BatchOutcome::Continues(call) => _ = pipelined.send(recipient.clone(), context.clone(), call),
-                    BatchOutcome::Abandoned => {}
-                }
-            }));
-            if let (Err(_), Some(pipelined)) = (result, &pipelined) {
-                let client = callers.event_client.session_id;
-                tracing::error!(client, "internal error; closing this connection. Please report the panic above");
-                pipelined.output.close_after_flush();
+    for target in targets {
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            let outcome = lock_service.finish(replies, &context, pipelined.is_some());
+            let Some(pipelined) = &pipelined else { return };
+            match outcome {
+                CallOutcome::Answered(answer) => pipelined.deliver_reply(target, &answer, &mut scratch),
+                CallOutcome::Continues(call) => pipelined.continue_call(target.clone(), context.clone(), call),
+                CallOutcome::Abandoned => {}
             }
-        }
-        if let Some(pipelined) = pipelined {
-            pipelined.flush();
+        }));
+        if let (Err(_), Some(pipelined)) = (result, &pipelined) {
+            let client = callers.event_client.session_id;
+            tracing::error!(client, "internal error; closing this connection. Please report the panic above");
+            pipelined.output.close_after_flush();
         }
     }
 }

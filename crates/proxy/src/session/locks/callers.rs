@@ -117,8 +117,5 @@ pub fn run_as_service(
         authorizer,
         may_see_data: false,
     };
-    Box::pin(async move {
-        let call = lock_service.submit(&context.user, Request::from_command(db, command));
-        lock_service.run(&context, call, &|| true).await.into()
-    })
+    Box::pin(async move { lock_service.call(&context, Request::from_command(db, command), &|| true).await.into() })
 }

@@ -1,6 +1,6 @@
-//! Turns a session's `LOCK.*` commands and its `SET NX` on lock keys into requests to the lock service. A request either runs alone, after
-//! all earlier replies ([`wait`], called by [`command`] and [`set_nx`]), or is [`pipelined`], possibly in a [`batch`]. Other writes to
-//! lock keys are [`observed`], or go through [`quorum`].
+//! Turns a session's `LOCK.*` commands and its `SET NX` on lock keys into requests to the lock service. A request is [`pipelined`] in its
+//! link's [`batch`] if it can be. Otherwise it is a batch of one, after all earlier replies ([`wait`], called by [`command`] and [`set_nx`]).
+//! Other writes to lock keys are [`observed`], or go through [`quorum`].
 
 mod batch;
 mod callers;
@@ -25,7 +25,7 @@ use std::task::Context;
 
 use smallvec::SmallVec;
 
-use self::batch::UnsentLockBatch;
+use self::batch::UnsentBatch;
 use self::callers::SetNxExecution;
 pub use self::callers::{LockCallers, run_as_service};
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
@@ -45,7 +45,6 @@ use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::link::deferred::DeferredRequest;
-use lockgate_upstream::link::scripts::PipelinePosition;
 
 /// Runs the lock commands of one session.
 #[derive(Default)]
@@ -103,7 +102,7 @@ impl LockClient {
         self.pipelined_calls
             .as_ref()
             .zip(links.bound_link.as_ref())
-            .is_none_or(|(pipelined, link)| pipelined.prepare_send_after_calls(link, None))
+            .is_none_or(|(pipelined, link)| pipelined.prepare_send_after_calls(link))
     }
 
     /// Starts `command` as a pipelined lock call if possible. It is a `SET NX` if `set_nx` is given, and otherwise a `LOCK.*` command. All
@@ -122,8 +121,9 @@ impl LockClient {
         if client.worker.router.is_quorum() || auth.must_authenticate() || auth.uses_mirror_user() {
             return PipelineOutcome::RunSerially(None);
         }
-        let (lock_service, db) = (client.worker.lock_service(), auth.key().db);
-        let request = match set_nx {
+        let lock_service = client.worker.lock_service();
+        let db = auth.key().db;
+        let mut request = match set_nx {
             Some(found) if self.may_pipeline_set_nx(lock_service, auth, found) => {
                 lock_service.set_nx_request(db, found.rule, &found.args)
             }
@@ -150,38 +150,35 @@ impl LockClient {
         }
         let Some(link) = links.pick_lock_link(&client.output) else { return PipelineOutcome::RunSerially(None) };
         let callers = LockCallers::get_or_refresh(&mut self.callers, client, auth);
-        let (key_hash, slot) = (key.cached_hash(), link.cluster_router().map(|_| Slot::for_key(&key.name)));
-        let begin_call = |position: &Rc<PipelinePosition>| {
-            if let Some(found) = set_nx {
-                RuleCounts::increment(&found.rule.counts.intercepted_set_nx);
+        let key_hash = key.cached_hash();
+        let slot = link.cluster_router().map(|_| Slot::for_key(&key.name));
+        let mut open = loop {
+            let Some(mut open) = UnsentBatch::take_or_create(lock_service, link, pipelined, callers, slot) else {
+                return PipelineOutcome::Blocked;
+            };
+            match lock_service.submit(&mut open.batch, &callers.event_client.user, &callers.as_service, request) {
+                None => break open,
+                Some(returned) => request = returned,
             }
-            client.info().count_commands(ExecutionPath::Serial, 1);
-            pipelined.begin_call(callers, (key_hash, slot), position)
+            // The call cannot join this batch. The next one is empty, and takes it.
+            pipelined.mark_command_follows();
+            open.send();
         };
-        let Some(mut open) = UnsentLockBatch::take_or_create(lock_service, link, pipelined, callers, slot) else {
-            return PipelineOutcome::Blocked;
-        };
-        let (user, is_followed) = (&callers.event_client.user, pipelined.expects_later_command(slot));
-        let Some(call) = lock_service.add_to_batch(&mut open.batch, user, lock_service.submit(user, request)) else {
-            open.reply_targets.push(begin_call(&open.pipeline_position));
-            open.defer_or_send(link, is_followed);
-            return PipelineOutcome::InFlight;
-        };
-        // The call cannot be batched, and needs its own future.
-        pipelined.mark_command_follows();
-        open.send();
-        if !pipelined.prepare_send_after_calls(link, slot) {
-            return PipelineOutcome::Blocked;
+        if let Some(found) = set_nx {
+            RuleCounts::increment(&found.rule.counts.intercepted_set_nx);
         }
-        let context = callers.request_context(client.keepalives.clone(), auth.authorizer());
-        let (client_link, position) = context.client_link.pipelined_on(link);
-        if is_followed {
-            position.mark_later_command();
+        client.info().count_commands(ExecutionPath::Serial, 1);
+        let is_followed = pipelined.expects_later_command(slot);
+        let is_closed = open.batch.is_closed();
+        open.reply_targets.push(pipelined.begin_call(callers, (key_hash, slot), &open.pipeline_position));
+        open.defer_or_send(link, is_followed);
+        if is_closed {
+            // A call without a script has been answered by now, or continues as a future that needs the session's waker.
+            if !pipelined.has_call_on(key_hash) {
+                client.output.poll_flush(cx);
+            }
+            self.poll(cx);
         }
-        if !pipelined.send(begin_call(&position), RequestContext { client_link, ..context }, call) {
-            client.output.poll_flush(cx);
-        }
-        self.poll(cx);
         PipelineOutcome::InFlight
     }
 

@@ -1,4 +1,4 @@
-//! Pipelined lock commands. A command that does not wait is sent as a script, or as part of a [batch](super::batch), in its position on the
+//! Pipelined lock commands. A command that does not wait is sent in a [batch](super::batch), in its position on the
 //! session's current link. Its reply gets a slot in the client's output. The pipeline keeps flowing, and effects happen in the same
 //! order as on a direct connection.
 //!
@@ -11,6 +11,7 @@ use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll};
 
+use futures_util::FutureExt;
 use futures_util::future::{Join, LocalBoxFuture, Ready, join, ready};
 use futures_util::stream::{FuturesUnordered, Stream};
 
@@ -21,7 +22,7 @@ use super::set_nx_holds::SetNxHold;
 use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
 use lockgate_core::domain::KeyHashSet;
-use lockgate_engine::{KeepaliveLocks, LockAnswer, RequestContext, SentRequest, SubmittedCall};
+use lockgate_engine::{KeepaliveLocks, LockAnswer, PendingCall, RequestContext};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::scripts::PipelinePosition;
 use lockgate_upstream::link::{Link, ReplySink};
@@ -46,8 +47,8 @@ pub struct PipelinedLockCalls {
     worker: Rc<Worker>,
     pub output: Rc<ClientOutput>,
     pub keepalives: KeepaliveLocks,
-    /// The lock calls that were sent individually. Batched calls are stored in their batch.
-    unbatched_calls: RefCell<FuturesUnordered<LockCallFuture>>,
+    /// The lock calls that their batch did not answer. The others are stored in their batch.
+    pending_calls: RefCell<FuturesUnordered<LockCallFuture>>,
     /// The key hashes of all calls in flight. A collision only makes a command wait for an earlier one.
     key_hashes: RefCell<KeyHashSet>,
     order: RefCell<ScriptOrder>,
@@ -65,7 +66,7 @@ impl PipelinedLockCalls {
             worker: client.worker.clone(),
             output: client.output.clone(),
             keepalives: client.keepalives.clone(),
-            unbatched_calls: RefCell::default(),
+            pending_calls: RefCell::default(),
             key_hashes: RefCell::default(),
             order: RefCell::default(),
             stalled_command: Cell::new(None),
@@ -76,7 +77,8 @@ impl PipelinedLockCalls {
 
     /// Polls the calls that have their own future, and delivers their replies.
     pub fn poll(&self, cx: &mut Context<'_>) {
-        let (mut calls, mut reply) = (self.unbatched_calls.borrow_mut(), Vec::new());
+        let mut calls = self.pending_calls.borrow_mut();
+        let mut reply = Vec::new();
         while !calls.is_empty()
             && let Poll::Ready(Some((recipient, answer))) = Pin::new(&mut *calls).poll_next(cx)
         {
@@ -151,35 +153,27 @@ impl PipelinedLockCalls {
         self.stalled_command.get().is_some_and(|slot| self.order.borrow_mut().must_wait(slot))
     }
 
-    /// Like [`Self::check_order`], but first sends the latest lock call if `link` still holds it back for batching.
-    pub fn prepare_send_after_calls(&self, link: &Link, slot: CallSlot) -> bool {
-        if !self.order.borrow_mut().must_wait(slot) {
+    /// Like [`Self::check_order`] for a command that is no lock call, but first sends the latest batch if `link` still holds it back.
+    pub fn prepare_send_after_calls(&self, link: &Link) -> bool {
+        if !self.order.borrow_mut().must_wait(None) {
             return true;
         }
         self.mark_command_follows();
         link.send_deferred();
-        self.check_order(slot)
+        self.check_order(None)
     }
 
-    /// Sends `call` outside a batch; [`Self::poll`] delivers its reply later. Returns `false` if the call was answered immediately.
-    pub fn send(
-        &self,
-        recipient: LockReplyTarget,
-        context: RequestContext<LinkCaller>,
-        call: SubmittedCall<LinkCaller>,
-    ) -> bool {
+    /// Continues a call that its batch did not answer. Unless it ends at once, [`Self::poll`] delivers its reply later.
+    pub fn continue_call(&self, recipient: LockReplyTarget, context: RequestContext<LinkCaller>, call: PendingCall) {
         let requester = SessionRequester::new(&self.worker, &recipient.callers, None);
-        match self.worker.lock_service().send_pipelined(context, call, requester) {
-            SentRequest::Done(answer) => {
-                self.deliver_reply(&recipient, &answer, &mut Vec::new());
-                false
-            }
-            SentRequest::InFlight(answer) => {
-                self.unbatched_calls.borrow_mut().push(join(ready(recipient), answer));
-                self.needs_wake.set(true);
-                true
-            }
+        let lock_service = self.worker.lock_service().clone();
+        let mut answer = async move { lock_service.continue_call(&context, call, &requester).await }.boxed_local();
+        // The first poll puts the call's next request on its link, and makes the call safe to drop.
+        if let Some(answer) = answer.as_mut().now_or_never() {
+            return self.deliver_reply(&recipient, &answer, &mut Vec::new());
         }
+        self.pending_calls.borrow_mut().push(join(ready(recipient), answer));
+        self.needs_wake.set(true);
     }
 
     /// Writes `answer` to its reserved place in the client's output. `out` is a scratch buffer.

@@ -1,4 +1,4 @@
-//! Runs a lock call alone, after all earlier replies, and cancels it if the client disconnects.
+//! Runs a lock call as a batch of one, after all earlier replies, and cancels it if the client disconnects.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -29,9 +29,10 @@ pub async fn run_lock_call_serially(
     requester: &dyn Requester,
     stop_waiting: Option<&StopWaiting>,
 ) -> SerialResult<Option<LockAnswer>> {
-    let (waiting_command, is_set_nx) = (request.may_wait().then_some(command), matches!(request, Request::SetNx(..)));
+    let waiting_command = request.may_wait().then_some(command);
+    let is_set_nx = matches!(request, Request::SetNx(..));
     let lock_service = conn.worker().lock_service().clone();
-    let call = lock_service.run(context, lock_service.submit(&context.user, request), requester);
+    let call = lock_service.call(context, request, requester);
     let outcome = drive_serially(conn, call, waiting_command, stop_waiting).await;
     // If a new Lockgate process has taken over this address, disconnect an interrupted waiter instead of replying. Its client then
     // reconnects, usually automatically, and keeps its queue position.
