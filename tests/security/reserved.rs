@@ -24,56 +24,58 @@ fn login(fixture: &Fixture, user: &str) -> Wire {
     wire
 }
 
-on_each_server!(the_holds_of_another_team_can_be_neither_read_nor_ended);
-fn the_holds_of_another_team_can_be_neither_read_nor_ended(kind: ServerKind) {
-    let fixture = Fixture::on_server(kind);
-    let (mut admin, mut team) = (login(&fixture, "admin"), login(&fixture, "team"));
-    admin.run("LOCK.ACQUIRE pay:1 ann SHARED").int();
-    let fence = team.run("LOCK.ACQUIRE team:1 bob SHARED").int();
-    for line in [
-        format!("ZRANGE {HOLDS} 0 -1"),
-        format!("DUMP {HOLDS}"),
-        format!("DEL team:x {HOLDS}"),
-        format!("COPY {HOLDS} team:x"),
-        format!("ZUNIONSTORE team:x 1 {HOLDS}"),
-        format!("SORT {HOLDS} ALPHA"),
-        format!("EVAL return(redis.call('del',KEYS[1])) 1 {HOLDS}"),
-        format!("LOCK.GUARD team:1 {fence} DEL {HOLDS}"),
-        "SET lockgate:fence 0".to_owned(),
-    ] {
-        assert!(team.run(&line).is_error("NOPERM keys that start with"), "{line}");
-    }
-    team.send(format!("DEL {HOLDS}\r\n").as_bytes());
-    assert!(team.reply().is_error("NOPERM"));
-    for line in ["MULTI", "SET team:x 1", &format!("DEL {HOLDS}"), "EXEC", "SET team:y lockgate:h"] {
-        team.ask_line(line);
-    }
-    let replies: Vec<_> = (0..5).map(|_| team.reply()).collect();
-    assert!(
-        replies[2].is_error("NOPERM") && replies[3].is_error("EXECABORT") && replies[4].text() == "OK",
-        "{replies:?}"
-    );
+#[test]
+fn the_holds_of_another_team_can_be_neither_read_nor_ended() {
+    for fixture in fixtures() {
+        let (mut admin, mut team) = (login(&fixture, "admin"), login(&fixture, "team"));
+        admin.run("LOCK.ACQUIRE pay:1 ann SHARED").int();
+        let fence = team.run("LOCK.ACQUIRE team:1 bob SHARED").int();
+        for line in [
+            format!("ZRANGE {HOLDS} 0 -1"),
+            format!("DUMP {HOLDS}"),
+            format!("DEL team:x {HOLDS}"),
+            format!("COPY {HOLDS} team:x"),
+            format!("ZUNIONSTORE team:x 1 {HOLDS}"),
+            format!("SORT {HOLDS} ALPHA"),
+            format!("EVAL return(redis.call('del',KEYS[1])) 1 {HOLDS}"),
+            format!("LOCK.GUARD team:1 {fence} DEL {HOLDS}"),
+            "SET lockgate:fence 0".to_owned(),
+        ] {
+            assert!(team.run(&line).is_error("NOPERM keys that start with"), "{line}");
+        }
+        team.send(format!("DEL {HOLDS}\r\n").as_bytes());
+        assert!(team.reply().is_error("NOPERM"));
+        for line in ["MULTI", "SET team:x 1", &format!("DEL {HOLDS}"), "EXEC", "SET team:y lockgate:h"] {
+            team.ask_line(line);
+        }
+        let replies: Vec<_> = (0..5).map(|_| team.reply()).collect();
+        assert!(
+            replies[2].is_error("NOPERM") && replies[3].is_error("EXECABORT") && replies[4].text() == "OK",
+            "{replies:?}"
+        );
 
-    let mut reader = login(&fixture, "reader");
-    assert!(reader.run(&format!("DEL {HOLDS}")).is_error("NOPERM"));
-    assert_eq!(reader.run(&format!("ZCARD {HOLDS}")), Reply::Int(3));
-    assert_eq!(
-        [team.run("LOCK.RELEASE team:1 bob"), admin.run(&format!("DEL {HOLDS}"))],
-        [Reply::Int(1), Reply::Int(1)]
-    );
+        let mut reader = login(&fixture, "reader");
+        assert!(reader.run(&format!("DEL {HOLDS}")).is_error("NOPERM"));
+        assert_eq!(reader.run(&format!("ZCARD {HOLDS}")), Reply::Int(3));
+        assert_eq!(
+            [team.run("LOCK.RELEASE team:1 bob"), admin.run(&format!("DEL {HOLDS}"))],
+            [Reply::Int(1), Reply::Int(1)]
+        );
+    }
 }
 
-on_each_server!(a_streamed_command_cannot_end_with_a_reserved_key);
-fn a_streamed_command_cannot_end_with_a_reserved_key(kind: ServerKind) {
+#[test]
+fn a_streamed_command_cannot_end_with_a_reserved_key() {
     let big = "x".repeat(1 << 20);
-    let fixture = Fixture::on_server(kind);
-    let (mut admin, mut team) = (login(&fixture, "admin"), login(&fixture, "team"));
-    assert_eq!(team.call(&["SET", "team:1", &format!("lockgate:{big}")]), b"+OK\r\n");
-    team.send(&command(&["MSET", "team:1", &big, "lockgate:x", "v"]));
-    assert!(team.reply().is_error("NOPERM"));
-    assert_eq!(admin.run("EXISTS lockgate:x"), Reply::Int(0));
-    assert_eq!(admin.call(&["MSET", "team:1", &big, "lockgate:x", "v"]), b"+OK\r\n");
-    assert_eq!(admin.run("EXISTS lockgate:x"), Reply::Int(1));
+    for fixture in fixtures() {
+        let (mut admin, mut team) = (login(&fixture, "admin"), login(&fixture, "team"));
+        assert_eq!(team.call(&["SET", "team:1", &format!("lockgate:{big}")]), b"+OK\r\n");
+        team.send(&command(&["MSET", "team:1", &big, "lockgate:x", "v"]));
+        assert!(team.reply().is_error("NOPERM"));
+        assert_eq!(admin.run("EXISTS lockgate:x"), Reply::Int(0));
+        assert_eq!(admin.call(&["MSET", "team:1", &big, "lockgate:x", "v"]), b"+OK\r\n");
+        assert_eq!(admin.run("EXISTS lockgate:x"), Reply::Int(1));
+    }
 }
 
 #[test]
