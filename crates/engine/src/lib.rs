@@ -5,42 +5,49 @@
 //! awaits. Dropping that future is always safe and means that the client disconnected. The task that feeds an event to a queue also
 //! executes the resulting effects, and wakes calls on other workers.
 //!
-//! [`LockService`] builds the components and dispatches commands to them. `Shared` has the services that all components use.
+//! [`LockService`] builds the components and dispatches commands to them. A component is given the components that it uses, and the
+//! modules form no cycle; docs/architecture.md has their order.
 
 mod call;
 mod clock;
+mod compatibility;
 mod confirmation;
 mod context;
 mod deadlock;
 mod detection;
 mod error;
+mod expiry;
 mod fair;
 mod forwarded;
 mod freeze;
 mod health;
 mod history;
 mod hold_id;
+mod holders;
 mod holds;
+mod keepalives;
+mod local_status;
 mod peers;
 mod query;
+mod queue_driver;
 mod quorum;
 mod reclaim;
 mod reclaim_state;
 mod renewal;
 mod reply;
+mod reports;
 mod service;
 mod settings;
-mod shared;
+
 mod stats;
+mod stop_waiting;
 mod tasks;
-mod unlisted;
 mod value;
+mod wait_queues;
 mod watch;
 
-#[cfg(any(test, feature = "testing"))]
-pub use call::shards::failpoint;
 pub use call::{
-    Batch, BatchReplies, CallOutcome, LockAnswer, PendingCall, Request, Requester, SentBatch, SetNxRequest, StopWaiting,
+    Batch, BatchReplies, CallOutcome, LockAnswer, PendingCall, Request, Requester, SentBatch, SetNxRequest,
 };
 pub use confirmation::GuardedWrite;
 pub use context::RequestContext;
@@ -49,6 +56,8 @@ pub use error::{LockError, RESERVED_KEY_ERROR};
 pub use fair::{FairStatus, LockScriptCall};
 pub use forwarded::{Observation, WriteCommand, WriteObserver, WritePlan, WriteSource};
 pub use health::{UpstreamHealth, exchange_http};
+#[cfg(any(test, feature = "testing"))]
+pub use wait_queues::failpoint;
 
 pub use lockgate_telemetry::events::EventClient;
 pub use peers::{Membership, PeerConfigSync, signing};
@@ -58,9 +67,11 @@ pub use quorum::QuorumWrites;
 pub use reclaim_state::ReclaimStatus;
 pub use renewal::{KeepaliveLocks, LostLock};
 pub use reply::LockReply;
+pub use reports::Metrics;
 pub use service::LockService;
 pub use settings::{
     ConnectionPermit, DeadlockMode, FailoverSettings, LiveSetting, LockKeyRule, LockKeyRules, LockLimits, LockSettings,
     MasterMode, ReloadableRules, RuleCounts, RuleEffect, UserLimits, UserQuota,
 };
-pub use stats::{DurationHistogram, Metrics, ShadowCounts, ShadowModeEstimator, ShadowedSetNx};
+pub use stats::{DurationHistogram, ShadowCounts, ShadowModeEstimator, ShadowedSetNx};
+pub use stop_waiting::StopWaiting;

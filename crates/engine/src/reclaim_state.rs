@@ -1,6 +1,7 @@
 //! The state that the parts of reclaim share, and what they report to statistics, metrics and health.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
@@ -8,7 +9,9 @@ use tokio::sync::{Notify, watch};
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
 use lockgate_core::reclaim::{DueCheck, RoundTrip};
-use lockgate_store::LeaseRegistry;
+use lockgate_store::Store;
+
+use crate::peers::Membership;
 
 /// A client's flush explains an invalidation of all keys for this long.
 const FLUSH_REPLY_TIMEOUT_MS: u64 = 1000;
@@ -57,7 +60,6 @@ struct CheckScreening {
     passed: Vec<DueCheck>,
 }
 
-#[derive(Debug, Default)]
 pub struct ReclaimState {
     counters: Mutex<ReclaimStatus>,
     /// What each master refuses, by its address.
@@ -76,12 +78,42 @@ pub struct ReclaimState {
     was_master_replaced: AtomicBool,
     /// The highest limit on trusted fences of any epoch that this node has left. A new master may have lost it.
     min_trusted_fence: AtomicU64,
+    store: Arc<Store>,
+    membership: Arc<Membership>,
 }
 
 impl ReclaimState {
-    pub fn status(&self, leases: &LeaseRegistry, format_1_nodes: Vec<String>) -> ReclaimStatus {
+    pub fn new(store: Arc<Store>, membership: Arc<Membership>) -> Self {
+        ReclaimState {
+            counters: Mutex::default(),
+            refusals: Mutex::default(),
+            rounds_announced: watch::Sender::default(),
+            keys_to_inspect: Mutex::default(),
+            screening: Mutex::default(),
+            inspection_requested: Notify::new(),
+            pending_flushes: Mutex::default(),
+            hold_count_at_flush: Mutex::default(),
+            has_inherited_leases: AtomicBool::new(false),
+            was_master_replaced: AtomicBool::new(false),
+            min_trusted_fence: AtomicU64::new(0),
+            store,
+            membership,
+        }
+    }
+
+    /// Tells the lease registry whether other nodes exist, and whether any of them keeps leases.
+    pub fn report_peers_to_registry(&self) {
+        let roster = self.membership.roster();
+        self.store.leases().set_knows_other_nodes(!roster.peers().is_empty());
+        self.store.leases().set_has_peers(roster.has_lease_keepers());
+    }
+
+    pub fn status(&self) -> ReclaimStatus {
+        let leases = self.store.leases();
         let Some(gate) = leases.gate() else { return ReclaimStatus::default() };
-        let (usage, mut closed) = (leases.usage(), gate.epochs());
+        let usage = leases.usage();
+        let old_peers = self.membership.peers().into_iter().filter(|(_, peer)| peer.format_version < 2);
+        let mut closed = gate.epochs();
         closed.retain(|epoch| !epoch.is_open() && !epoch.is_ending() && !gate.is_open_at(&epoch.address));
         closed.dedup_by(|one, other| one.address == other.address);
         ReclaimStatus {
@@ -89,7 +121,7 @@ impl ReclaimState {
             protected_locks: usage.leases as u64,
             registry_bytes: usage.bytes as u64,
             locks_over_memory: usage.unprotected as u64,
-            format_1_nodes,
+            format_1_nodes: old_peers.map(|(id, _)| id.to_string()).collect(),
             refusal: self.refusals.lock().values().next().cloned(),
             ..self.counters.lock().clone()
         }
@@ -157,7 +189,8 @@ impl ReclaimState {
     }
 
     /// Passes on those of `checks` whose leases have survived their inspection.
-    pub fn finish_screening(&self, checks: Vec<DueCheck>, leases: &LeaseRegistry) {
+    pub fn finish_screening(&self, checks: Vec<DueCheck>) {
+        let leases = self.store.leases();
         let (held, ended): (Vec<_>, Vec<_>) =
             checks.into_iter().partition(|check| leases.ledger(&check.key).has_lease(&check.key));
         if !ended.is_empty() {
@@ -179,9 +212,11 @@ impl ReclaimState {
     }
 
     /// Handles an invalidation of all keys. If a client's flush explains it, the leases end without waiting for their checks.
-    pub fn on_flush(&self, leases: &LeaseRegistry, hold_count: u64) {
+    pub fn on_flush(&self, hold_count: u64) {
+        let leases = self.store.leases();
         *self.hold_count_at_flush.lock() = Some(hold_count);
-        let (pending, replied_at) = (std::mem::take(&mut *self.pending_flushes.lock()), leases.now());
+        let pending = std::mem::take(&mut *self.pending_flushes.lock());
+        let replied_at = leases.now();
         // Of several flushes, the upstream may have refused some.
         if let [(db, sent_at)] = pending[..]
             && replied_at < sent_at.plus_ms(FLUSH_REPLY_TIMEOUT_MS)

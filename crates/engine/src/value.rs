@@ -1,6 +1,6 @@
 //! Interprets lock values for the queues and the wait-for graph.
 
-use lockgate_core::domain::{Fence, OwnerId};
+use lockgate_core::domain::{Fence, OwnerId, SetNxExpiry};
 use lockgate_core::group::GroupMarker;
 use lockgate_core::locks::ObservedLock;
 use lockgate_core::locks::wait::HeldBy;
@@ -35,4 +35,14 @@ pub fn parse_holder(value: &[u8]) -> Option<HeldBy> {
 /// The fence in a lock value. A `SET NX` value has none.
 pub fn parse_fence(value: &[u8]) -> Option<Fence> {
     LockValue::parse(value).map(|fields| fields.fence)
+}
+
+/// The length of `lease` at `now_ms` (Unix time). `None` if it has no end.
+#[inline]
+pub fn set_nx_lease_ms(lease: SetNxExpiry, now_ms: u64) -> Option<u64> {
+    match lease {
+        SetNxExpiry::AfterMs(ms) => Some(ms),
+        SetNxExpiry::AtUnixMs(at_ms) => Some(at_ms.saturating_sub(now_ms)),
+        SetNxExpiry::Never => None,
+    }
 }

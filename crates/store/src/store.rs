@@ -111,8 +111,10 @@ impl Store {
         &self.script_runner.capabilities
     }
 
-    pub fn change_hints(&self) -> &ChangeHints {
-        &self.script_runner.change_hints
+    /// Where to report the locks that a client's command may change; `None` while the upstream reports changes itself.
+    #[inline]
+    pub fn change_hints(&self) -> Option<&ChangeHints> {
+        self.script_runner.change_hints()
     }
 
     #[inline]

@@ -5,36 +5,67 @@ use std::pin::pin;
 use std::slice;
 use std::sync::Arc;
 
-use lockgate_core::domain::{Fence, LockKey, MonotonicTime, OwnerId};
-use lockgate_core::locks::{AcquireRequest, AcquireResult, Principal, ValueSpec};
+use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
+use lockgate_core::locks::{AcquireRequest, AcquireResult, Grant, Principal, ValueSpec};
 use lockgate_core::value::mode_of;
 use lockgate_resp::commands::lock_args::{AcquireArgs, LockCommand, LockConnectionBinding};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_store::{ScriptReply, StoreError};
+use lockgate_store::{ScriptReply, Store, StoreError};
 use lockgate_upstream::call::Caller;
 
+use super::admission::Admission;
 use super::attempt::Attempt;
+use super::grants::GrantRecorder;
+use super::ids::CallIdGenerator;
 use super::pending::{CallOutcome, CallStage};
 use super::request::Request;
 use super::requester::Requester;
-use super::resume::resume_hold;
-use super::waiter::{WaitContext, continue_in_queue, finish_first_attempt, lease_ms_or_zero, wait_in_queue};
-use super::{LockComponents, admission};
+use super::update::Updater;
+use super::waiter::{WaitContext, Waiters, continue_in_queue, finish_first_attempt, lease_ms_or_zero, wait_in_queue};
+use crate::clock::Clock;
+use crate::confirmation::LeaseConfirmation;
+use crate::holds::{GrantKind, Holds};
+use crate::keepalives::KeepaliveRegistry;
+use crate::peers::InheritedQueuePositions;
+use crate::queue_driver::QueueDriver;
+use crate::renewal::{InitialLease, RenewableGrant, Renewals};
+use crate::settings::{LockKeyRule, LockSettings};
+use crate::stats::{LockStats, TrackedRequest};
+use crate::tasks::BackgroundTasks;
+use crate::wait_queues::WaitQueues;
+
 use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::freeze::ensure_not_frozen;
-use crate::renewal::{InitialLease, RenewableGrant, extend_lease};
 use crate::reply::{CallResult, LockReply, integer};
-use crate::settings::LockKeyRule;
-use crate::shared::NodeContext;
-use crate::stats::TrackedRequest;
 use crate::value::parse_fence;
+
+/// Runs `LOCK.ACQUIRE` and `LOCK.ACQUIREALL`.
+pub struct Acquirer {
+    pub clock: Clock,
+    pub settings: Arc<LockSettings>,
+    pub store: Arc<Store>,
+    pub call_ids: Arc<CallIdGenerator>,
+    pub inherited_positions: Arc<InheritedQueuePositions>,
+    pub wait_queues: Arc<WaitQueues>,
+    pub queue_driver: Arc<QueueDriver>,
+    pub holds: Arc<Holds>,
+    pub keepalives: Arc<KeepaliveRegistry>,
+    pub renewals: Arc<Renewals>,
+    pub confirmation: Arc<LeaseConfirmation>,
+    pub admission: Arc<Admission>,
+    pub waiters: Arc<Waiters>,
+    pub grants: Arc<GrantRecorder>,
+    pub updater: Arc<Updater>,
+    pub stats: Arc<LockStats>,
+    pub tasks: Arc<BackgroundTasks>,
+}
 
 /// Begins the first attempt of a `LOCK.ACQUIRE`, and returns it with the pattern of the rule that matches `key`. Returns `None`, and changes
 /// nothing, if the call needs a future from the start.
 #[inline(always)]
 pub fn begin(
-    shared: &NodeContext,
+    acquirer: &Acquirer,
     user: &[u8],
     key: &LockKey,
     args: &AcquireArgs,
@@ -43,23 +74,23 @@ pub fn begin(
     // A resumed hold and `max_locks` need a round trip first. Repeating a renewed lock changes its renewal while the attempt is in flight.
     let needs_future = args.wait_ms > 0
         || args.fence.is_some()
-        || shared.settings.user_limits.has_lock_limit(user)
-        || shared.keepalives.is_renewed(key, args.owner.as_bytes());
+        || acquirer.settings.user_limits.has_lock_limit(user)
+        || acquirer.keepalives.is_renewed(key, args.owner.as_bytes());
     if needs_future {
         return None;
     }
-    let (request, rule_pattern, is_rule_key) = shared.settings.lock_keys.read(|rules| {
+    let (request, rule_pattern, is_rule_key) = acquirer.settings.lock_keys.read(|rules| {
         let rule = rules.find(&key.name, user);
         let is_rule_key = rule.is_some_and(|rule| !rule.detects) || rules.matches(&key.name);
-        (build_request(shared, args, key, user, rule), rule.map(|rule| rule.name.clone()), is_rule_key)
+        (build_request(acquirer, args, key, user, rule), rule.map(|rule| rule.name.clone()), is_rule_key)
     });
-    Some((Attempt::on_idle_key(&shared.shards, key, is_rule_key, request, now)?, rule_pattern))
+    Some((Attempt::on_idle_key(&acquirer.wait_queues, key, is_rule_key, request, now)?, rule_pattern))
 }
 
 /// Handles the reply to the attempt that [`begin`] returned.
 #[inline(always)]
 pub fn finish<C: Caller>(
-    components: &Arc<LockComponents>,
+    acquirer: &Arc<Acquirer>,
     ctx: &RequestContext<C>,
     attempt: Attempt,
     args: AcquireArgs,
@@ -68,25 +99,27 @@ pub fn finish<C: Caller>(
     now: MonotonicTime,
 ) -> CallOutcome {
     let lease = InitialLease::new(lease_ms_or_zero(&attempt.args.value_spec), args.binding, attempt.started_at());
-    let answer = match finish_first_attempt(components, &attempt, reply, Some(&lease), &ctx.service_link) {
+    let answer = match finish_first_attempt(&acquirer.waiters, &attempt, reply, Some(&lease), &ctx.service_link) {
         ControlFlow::Break(answer) => answer,
         ControlFlow::Continue(next_action) => {
             let request = Request::Lock(Some(attempt.key.clone()), LockCommand::Acquire(args));
             return CallOutcome::continues_after(request, attempt, next_action);
         }
     };
-    let result = AcquireCall { components, ctx, key: &attempt.key, args: &args }.record_and_reply(&lease, answer, now);
-    let tracker = attempt.track_after_reply(&components.shared.stats, ctx.client_identity(), rule_pattern);
-    tracker.with_mode(lease.mode.get()).finish(&result, lease.lease_ms, now);
-    admission::record_denial(&components.shared, ctx, Some(&attempt.key), &result);
+    let tracker = attempt.track_after_reply(&acquirer.stats, ctx.client_identity(), rule_pattern);
+    let call = AcquireCall { acquirer, ctx, key: &attempt.key, args: &args, arrived_at: attempt.started_at() };
+    let result = call.record_and_reply(&lease, answer, now);
+    tracker.finish(&result, now);
+    acquirer.admission.record_denial(ctx, Some(&attempt.key), &result);
     CallOutcome::Answered(result.into())
 }
 
 pub struct AcquireCall<'a, C> {
-    pub components: &'a Arc<LockComponents>,
+    pub acquirer: &'a Arc<Acquirer>,
     pub ctx: &'a RequestContext<C>,
     pub key: &'a LockKey,
     pub args: &'a AcquireArgs,
+    pub arrived_at: MonotonicTime,
 }
 
 impl<C: Caller> AcquireCall<'_, C> {
@@ -97,127 +130,91 @@ impl<C: Caller> AcquireCall<'_, C> {
             CallStage::Refused(error) if !matches!(*error, LockError::RenewalMemoryFull) => Err(*error),
             stage => {
                 let call = pin!(self.run_with_stats(stage, requester));
-                admission::run_while_upstream_compatible(&self.components.shared, self.args.wait_ms > 0, call).await
+                self.acquirer.admission.run_while_upstream_compatible(self.args.wait_ms > 0, call).await
             }
         };
-        admission::record_denial(&self.components.shared, self.ctx, Some(self.key), &result);
+        self.acquirer.admission.record_denial(self.ctx, Some(self.key), &result);
         result
     }
 
     async fn run_with_stats(&self, stage: CallStage, requester: &dyn Requester) -> CallResult {
-        let AcquireCall { components, ctx, key, args } = *self;
-        let NodeContext { clock, settings, stats, .. } = &*components.shared;
-        let (keys, owner, client) = (slice::from_ref(key), args.owner.as_bytes(), ctx.client_identity());
-        let (arrived_at, wait_ms) = (stage.started_at(clock), settings.cap_wait_ms(args.wait_ms));
-        let rule_pattern = settings.lock_keys.matching_pattern(&key.name, &ctx.user);
+        let AcquireCall { acquirer, ctx, key, args, .. } = *self;
+        let Acquirer { clock, settings, stats, .. } = &**acquirer;
         let tracker = stats.track(TrackedRequest {
-            keys,
-            owner,
-            client,
-            rule_pattern,
-            wait_ms,
-            arrived_at,
+            keys: slice::from_ref(key),
+            owner: args.owner.as_bytes(),
+            client: ctx.client_identity(),
+            rule_pattern: settings.lock_keys.matching_pattern(&key.name, &ctx.user),
+            wait_ms: settings.cap_wait_ms(args.wait_ms),
+            arrived_at: self.arrived_at,
             is_counted_after_reply: false,
         });
-        let mut lease = InitialLease::new(0, args.binding, arrived_at);
+        let mut lease = InitialLease::new(0, args.binding, self.arrived_at);
         let result = self.acquire(stage, &mut lease, requester).await;
-        tracker.with_mode(lease.mode.get()).finish(&result, lease.lease_ms, clock.now());
+        tracker.finish(&result, clock.now());
         result
     }
 
     /// Acquires the lock, waiting if allowed. Stores the lease in `lease` as soon as its length is known.
     async fn acquire(&self, stage: CallStage, lease: &mut InitialLease, requester: &dyn Requester) -> CallResult {
-        let AcquireCall { components, ctx, key, args } = *self;
-        let shared = &*components.shared;
+        let AcquireCall { acquirer, ctx, key, args, .. } = *self;
+
         if let (CallStage::Admitted, Some(fence)) = (&stage, args.fence) {
-            let lease_ms = shared.settings.lease_ms_for_key(key, &ctx.user, args.ttl_ms);
-            *lease = InitialLease::new(lease_ms, args.binding, shared.now());
-            let answer = Box::pin(resume_hold(components, ctx, key, &args.owner, fence, lease_ms)).await?;
-            return self.record_and_reply(lease, answer, shared.now());
+            let lease_ms = acquirer.settings.lease_ms_for_key(key, &ctx.user, args.ttl_ms);
+            *lease = InitialLease::new(lease_ms, args.binding, acquirer.clock.now());
+            let answer = Box::pin(acquirer.updater.resume_hold(ctx, key, &args.owner, fence, lease_ms)).await?;
+            return self.record_and_reply(lease, answer, acquirer.clock.now());
         }
         let _limit_guard;
         let answer = match stage {
             CallStage::Refused(error) => return Err(*error),
             CallStage::Admitted => {
                 let request = self.build_request();
-                _limit_guard = admission::reserve_lock_quota(
-                    shared,
-                    ctx,
-                    slice::from_ref(&key.for_mode(args.mode, args.owner.as_bytes())),
-                )
-                .await?;
-                *lease = InitialLease::new(lease_ms_or_zero(&request.value_spec), args.binding, shared.now());
+                _limit_guard = acquirer
+                    .admission
+                    .reserve_lock_quota(ctx, slice::from_ref(&key.for_mode(args.mode, args.owner.as_bytes())))
+                    .await?;
+                *lease = InitialLease::new(lease_ms_or_zero(&request.value_spec), args.binding, acquirer.clock.now());
                 let wait = WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None };
-                wait_in_queue(components, key, request, &wait).await?
+                wait_in_queue(&acquirer.waiters, key, request, &wait).await?
             }
             CallStage::Attempted(first) => {
                 lease.lease_ms = lease_ms_or_zero(&first.attempt.args.value_spec);
                 let wait = WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None };
-                continue_in_queue(components, first, &wait).await?
+                continue_in_queue(&acquirer.waiters, first, &wait).await?
             }
         };
         let Some(answer) = answer else { return Ok(LockReply::Nil) };
         if let AcquireResult::Granted { grant, is_new: false, .. } = &answer {
-            Box::pin(enforce_max_hold(shared, ctx, key, &args.owner, lease.lease_ms, &grant.value)).await;
+            Box::pin(enforce_max_hold(acquirer, ctx, key, &args.owner, lease.lease_ms, &grant.value)).await;
         }
-        self.record_and_reply(lease, answer, shared.now())
+        self.record_and_reply(lease, answer, acquirer.clock.now())
     }
 
     #[inline]
     pub fn build_request(&self) -> AcquireRequest {
-        let AcquireCall { components, ctx, key, args } = *self;
-        let (shared, user) = (&*components.shared, &*ctx.user);
-        shared.settings.lock_keys.read(|rules| build_request(shared, args, key, user, rules.find(&key.name, user)))
+        let AcquireCall { acquirer, ctx, key, args, .. } = *self;
+        let user = &*ctx.user;
+        acquirer.settings.lock_keys.read(|rules| build_request(acquirer, args, key, user, rules.find(&key.name, user)))
     }
 
-    /// Converts the wait queue's answer into the client's reply. For a grant, also records the hold and starts or stops its renewal.
+    /// Converts the wait queue's answer into the client's reply. A grant is also recorded.
     pub fn record_and_reply(&self, lease: &InitialLease, answer: AcquireResult, now: MonotonicTime) -> CallResult {
-        let AcquireCall { components, ctx, key, args } = *self;
-        let shared = &components.shared;
+        let AcquireCall { acquirer, key, args, .. } = *self;
+
         match answer {
             AcquireResult::Granted { grant, is_new, .. } => {
-                let (lease_ms, earliest_lease_start) = (lease.lease_ms, lease.earliest_start());
-                // A resumed hold has whatever mode it had.
-                lease.mode.set(if args.fence.is_some() { mode_of(&grant.value) } else { args.mode });
-                let hold_key = key.for_mode(lease.mode.get(), args.owner.as_bytes());
-                if !lease.mode.get().is_exclusive() {
-                    self.end_downgraded_hold(grant.fence, now);
-                    if is_new {
-                        shared.stats.count_group_grant(lease.mode.get());
-                    }
-                }
-                components.grants.record_grant(ctx, &hold_key, (&args.owner, grant.fence), lease_ms, now);
                 let reply = integer(grant.fence.0);
-                if args.binding == LockConnectionBinding::None {
-                    ctx.keepalives.stop_renewing(shared, &hold_key, &args.owner);
-                    // Another connection of the owner may still renew the lock.
-                    shared.keepalives.request_recheck(key, args.owner.as_bytes());
-                } else {
-                    let (owner, service_link) = (args.owner.clone(), ctx.service_link.clone());
-                    let left_ms = shared.holds.remaining_hold_ms(key, &ctx.user, &grant.value);
-                    let max_hold_deadline = left_ms.map(|left_ms| shared.now().plus_ms(left_ms));
-                    let (value, binding) = (grant.value, args.binding);
-                    let release_delay_ms = shared.settings.release_delay_ms(key, &ctx.user);
-                    let grant = RenewableGrant {
-                        key: hold_key.into_owned(),
-                        owner,
-                        value,
-                        lease_ms,
-                        earliest_lease_start,
-                        binding,
-                        max_hold_deadline,
-                        release_delay_ms,
-                        service_link,
-                    };
-                    ctx.keepalives.start_renewing(shared, &components.queues, grant);
-                }
+                self.record_grant(lease, grant, is_new, now);
                 Ok(reply)
             }
             // The call wanted to wait, but could not because the node is shutting down.
-            AcquireResult::NotGranted if args.wait_ms > 0 && shared.shards.is_closing() => Err(LockError::ShuttingDown),
-            AcquireResult::ShuttingDown if shared.shards.is_closing() => Err(LockError::ShuttingDown),
+            AcquireResult::NotGranted if args.wait_ms > 0 && acquirer.wait_queues.is_closing() => {
+                Err(LockError::ShuttingDown)
+            }
+            AcquireResult::ShuttingDown if acquirer.wait_queues.is_closing() => Err(LockError::ShuttingDown),
             AcquireResult::NotGranted if args.fence.is_none() => {
-                ensure_not_frozen(shared, key).map(|()| LockReply::Nil)
+                ensure_not_frozen(&acquirer.store, key).map(|()| LockReply::Nil)
             }
             // Without a shutdown, `ShuttingDown` means that a mode change disabled waiting. The client gets nil, as for a timeout.
             AcquireResult::NotGranted | AcquireResult::ShuttingDown => Ok(LockReply::Nil),
@@ -229,28 +226,52 @@ impl<C: Caller> AcquireCall<'_, C> {
         }
     }
 
-    /// Forgets the owner's exclusive hold under `fence`, if the shared hold with that fence has replaced one.
-    fn end_downgraded_hold(&self, fence: Fence, now: MonotonicTime) {
-        let AcquireCall { components, ctx, key, args } = *self;
-        let holds = &components.shared.holds;
-        ctx.keepalives.stop_renewing(&components.shared, key, &args.owner);
-        if holds.by_key.fence(key, now) == Some(fence) {
-            holds.by_key.record_end(key, now);
-            holds.by_expiry.remove(key);
-            holds.remove_from_indexes(key, Some(&args.owner));
+    /// Records the hold, and starts or stops its renewal on the client's connection.
+    #[inline]
+    fn record_grant(&self, lease: &InitialLease, grant: Grant, is_new: bool, now: MonotonicTime) {
+        let AcquireCall { acquirer, ctx, key, args, arrived_at } = *self;
+        let Acquirer { settings, holds, keepalives, renewals, grants, .. } = &**acquirer;
+        // A resumed hold has whatever mode it had.
+        let mode = if args.fence.is_some() { mode_of(&grant.value) } else { args.mode };
+        let hold_key = key.for_mode(mode, args.owner.as_bytes());
+        let is_renewed = args.binding != LockConnectionBinding::None;
+        if !mode.is_exclusive() {
+            // The hold may have replaced an exclusive one.
+            ctx.keepalives.stop_renewing(keepalives, key, &args.owner);
+        }
+        if !is_renewed {
+            ctx.keepalives.stop_renewing(keepalives, &hold_key, &args.owner);
+        }
+        let kind = GrantKind::Acquire { owner: &args.owner, fence: grant.fence, mode, is_new, is_renewed };
+        let waited_us = (settings.cap_wait_ms(args.wait_ms) > 0).then(|| now.micros_since(arrived_at));
+        grants.record(&hold_key, kind, &ctx.client, Some(lease.lease_ms), waited_us, now);
+        if is_renewed {
+            let left_ms = holds.remaining_hold_ms(key, &ctx.user, &grant.value);
+            let renewable = RenewableGrant {
+                key: hold_key.into_owned(),
+                owner: args.owner.clone(),
+                value: grant.value,
+                lease_ms: lease.lease_ms,
+                earliest_lease_start: lease.earliest_start(),
+                binding: args.binding,
+                max_hold_deadline: left_ms.map(|left_ms| acquirer.clock.now().plus_ms(left_ms)),
+                release_delay_ms: settings.release_delay_ms(key, &ctx.user),
+                service_link: ctx.service_link.clone(),
+            };
+            ctx.keepalives.start_renewing(renewals, renewable);
         }
     }
 }
 
 /// Builds the queue's request from the arguments, the matching `rule` and the user's limits.
 fn build_request(
-    shared: &NodeContext,
+    acquirer: &Acquirer,
     args: &AcquireArgs,
     key: &LockKey,
     user: &[u8],
     rule: Option<&LockKeyRule>,
 ) -> AcquireRequest {
-    let NodeContext { clock, settings, call_ids, inherited_positions, .. } = shared;
+    let Acquirer { clock, settings, call_ids, inherited_positions, .. } = acquirer;
     let (rule, limits) = (rule.filter(|rule| rule.is_enforced(&key.name)), settings.user_limits.quota_of(user));
     let wait_ms = settings.cap_wait_ms(args.wait_ms);
     let deadline = (wait_ms > 0).then(|| clock.now().plus_ms(wait_ms));
@@ -272,17 +293,19 @@ fn build_request(
 
 /// Shortens the new lease of a reacquired lock, so that the total hold time does not exceed `max_hold`.
 pub async fn enforce_max_hold<C: Caller>(
-    shared: &NodeContext,
+    acquirer: &Acquirer,
     ctx: &RequestContext<C>,
     key: &LockKey,
     owner: &OwnerId,
     lease_ms: u64,
     value: &[u8],
 ) {
-    if let Some(left_ms) = shared.holds.remaining_hold_ms(key, &ctx.user, value)
+    if let Some(left_ms) = acquirer.holds.remaining_hold_ms(key, &ctx.user, value)
         && left_ms < lease_ms
-        && let Err(error) =
-            extend_lease(shared, &ctx.service_link, key, owner, parse_fence(value), left_ms.max(1), true).await
+        && let Err(error) = acquirer
+            .renewals
+            .extend_lease(&ctx.service_link, key, owner, parse_fence(value), left_ms.max(1), true)
+            .await
     {
         tracing::warn!(%key, %error, "a lock may exceed max_hold until its lease expires");
     }

@@ -13,23 +13,24 @@ use futures_util::future::join_all;
 use lockgate_core::domain::{CallId, LockKey, MonotonicTime};
 use lockgate_core::locks::wait::HeldBy;
 use lockgate_core::locks::{AcquireResult, Event, ValueSpec};
+use lockgate_core::mode::LockMode;
 use lockgate_core::value::LockValue;
 use lockgate_resp::commands::lock_args::{AcquireAllArgs, AcquireArgs, LockConnectionBinding};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::{AcquireAllAttempt, AcquireAllReply, AcquiredLock, StoreError};
 use lockgate_upstream::call::Caller;
 
-use super::acquire::{AcquireCall, enforce_max_hold};
+use super::acquire::{AcquireCall, Acquirer, enforce_max_hold};
 use super::requester::Requester;
 use super::waiter::{WaitContext, lease_ms_or_zero, wait_in_queue};
-use super::{LockComponents, admission};
-use crate::confirmation::{UNCONFIRMED_RETRY_INTERVAL_MS, WrittenLease, confirm_lease, needs_confirmation};
+use crate::confirmation::{UNCONFIRMED_RETRY_INTERVAL_MS, WrittenLease};
 use crate::context::RequestContext;
 use crate::error::{LockError, UnconfirmedChange};
 use crate::freeze::ensure_not_frozen;
-use crate::renewal::{InitialLease, LeaseOutcome};
+use crate::holds::GrantKind;
+use crate::keepalives::LeaseOutcome;
+use crate::renewal::InitialLease;
 use crate::reply::{CallResult, LockReply, integer};
-use crate::shared::NodeContext;
 use crate::stats::TrackedRequest;
 use crate::tasks::DetachOnDrop;
 use crate::value::parse_holder;
@@ -46,12 +47,12 @@ const MAX_LOST_REPLY_ATTEMPTS: u32 = 2;
 type AcquireAllResult = Result<AcquireAllReply, StoreError>;
 
 pub async fn acquire_all<C: Caller>(
-    path: &Arc<LockComponents>,
+    acquirer: &Arc<Acquirer>,
     ctx: &RequestContext<C>,
     args: AcquireAllArgs,
     requester: &dyn Requester,
 ) -> CallResult {
-    let NodeContext { clock, settings, stats, .. } = &*path.shared;
+    let Acquirer { clock, settings, stats, .. } = &**acquirer;
     let keys: &[LockKey] = &Vec::from_iter(args.keys.iter().map(|key| LockKey::from_shared_name(ctx.db, key.clone())));
     // All keys get the same lease: the shortest that their rules allow.
     let leases = keys.iter().map(|key| settings.lease_ms_for_key(key, &ctx.user, args.ttl_ms));
@@ -68,11 +69,11 @@ pub async fn acquire_all<C: Caller>(
         arrived_at,
         is_counted_after_reply: false,
     });
-    let reply = match admission::reserve_lock_quota(&path.shared, ctx, keys).await {
-        Ok(_limit_guard) => AcquireAllCall::new(path, ctx, requester, keys, &args, lease_ms).run().await,
+    let reply = match acquirer.admission.reserve_lock_quota(ctx, keys).await {
+        Ok(_limit_guard) => AcquireAllCall::new(acquirer, ctx, requester, keys, &args, lease_ms).run(arrived_at).await,
         Err(error) => Err(error),
     };
-    tracker.finish(&reply, lease_ms, clock.now());
+    tracker.finish(&reply, clock.now());
     reply
 }
 
@@ -97,7 +98,7 @@ impl<C: Caller> Drop for AcquireAllCall<'_, C> {
 
 impl<'a, C: Caller> AcquireAllCall<'a, C> {
     fn new(
-        path: &Arc<LockComponents>,
+        acquirer: &Arc<Acquirer>,
         ctx: &'a RequestContext<C>,
         requester: &'a dyn Requester,
         keys: &[LockKey],
@@ -107,24 +108,22 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
         let mut original_key_indexes: Vec<usize> = (0..keys.len()).collect();
         original_key_indexes.sort_by(|a, b| keys[*a].name.cmp(&keys[*b].name));
         let keys = original_key_indexes.iter().map(|index| keys[*index].clone()).collect();
-        let (id, components, service_caller, args) =
-            (path.shared.call_ids.next(), path.clone(), ctx.service_link.clone(), args.clone());
-        let (is_abandoned, provisional_values) = Default::default();
+        let id = acquirer.call_ids.next();
         let attempts = Rc::new(AcquireAllAttempts {
-            components,
-            service_caller,
-            args,
+            acquirer: acquirer.clone(),
+            service_caller: ctx.service_link.clone(),
+            args: args.clone(),
             keys,
             lease_ms,
-            is_abandoned,
-            provisional_values,
+            is_abandoned: Cell::new(false),
+            provisional_values: ProvisionalLockValues::default(),
         });
         AcquireAllCall { ctx, requester, attempts, original_key_indexes, id, may_hold_locks: false }
     }
 
-    async fn run(mut self) -> CallResult {
+    async fn run(mut self, arrived_at: MonotonicTime) -> CallResult {
         let attempts = self.attempts.clone();
-        let NodeContext { clock, settings, tasks, .. } = &*attempts.components.shared;
+        let Acquirer { clock, settings, tasks, .. } = &*attempts.acquirer;
         let wait_ms = settings.cap_wait_ms(attempts.args.wait_ms);
         let deadline = (wait_ms > 0).then(|| clock.now().plus_ms(wait_ms));
         let mut provisional: Option<ProvisionalHold<C>> = None;
@@ -140,7 +139,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
                     if let Some(provisional) = &mut provisional {
                         provisional.skip_undo_on_drop = true;
                     }
-                    return self.finish(&taken, deadline).await;
+                    return self.finish(&taken, arrived_at, deadline).await;
                 }
                 Ok(AcquireAllReply::Blocked { key_index, is_provisional }) => {
                     self.may_hold_locks = false;
@@ -162,7 +161,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
                     drop(provisional.take());
                     let left_ms = deadline.map_or(0, |deadline| deadline.micros_since(clock.now()) / 1000);
                     if left_ms == 0 {
-                        return ensure_not_frozen(&attempts.components.shared, key).map(|()| LockReply::Nil);
+                        return ensure_not_frozen(&attempts.acquirer.store, key).map(|()| LockReply::Nil);
                     }
                     provisional = match self.acquire_provisional(key, left_ms).await {
                         Ok(acquired) => acquired,
@@ -172,7 +171,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
                 Err(error) => {
                     failures += 1;
                     self.may_hold_locks |= error.is_reply_lost();
-                    if !should_retry(&attempts.components.shared, &error, failures, deadline) {
+                    if !should_retry(&attempts.acquirer, &error, failures, deadline) {
                         return Err(LockError::from_store(error, CommandOutcome::NotGranted));
                     }
                     self.prepare_next_attempt();
@@ -184,8 +183,8 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
 
     /// The index of the first key that is frozen, and that the owner does not hold already.
     async fn find_frozen_key(&self) -> Option<usize> {
-        let (AcquireAllAttempts { components, keys, args, .. }, link) = (&*self.attempts, &self.ctx.service_link);
-        let store = &components.shared.store;
+        let (AcquireAllAttempts { acquirer, keys, args, .. }, link) = (&*self.attempts, &self.ctx.service_link);
+        let store = &acquirer.store;
         store.freezes().wait_until_loaded().await;
         for (index, key) in keys.iter().enumerate().filter(|(_, key)| store.freezes().is_frozen(key)) {
             let held = Box::pin(store.read_holder(link, key, true)).await.ok().flatten();
@@ -200,25 +199,26 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
     /// If the keys span several cluster slots, gives the next attempt a new call ID. The failed attempt's grants may still be being undone,
     /// and a late undo would delete new grants that had the same values.
     fn prepare_next_attempt(&mut self) {
-        if self.attempts.components.shared.store.group_by_slot(&self.attempts.keys).len() > 1 {
+        if self.attempts.acquirer.store.group_by_slot(&self.attempts.keys).len() > 1 {
             self.undo_lost_attempt();
-            self.id = self.attempts.components.shared.call_ids.next();
+            self.id = self.attempts.acquirer.call_ids.next();
         }
     }
 
     fn undo_lost_attempt(&mut self) {
         if std::mem::take(&mut self.may_hold_locks) {
             let (attempts, id) = (self.attempts.clone(), self.id);
-            self.attempts
-                .components
-                .shared
-                .tasks
-                .spawn(Box::pin(async move { attempts.undo_after_lost_reply(id).await }));
+            self.attempts.acquirer.tasks.spawn(Box::pin(async move { attempts.undo_after_lost_reply(id).await }));
         }
     }
 
     /// Confirms and records the grants. Replies with the fences in the client's key order.
-    async fn finish(&mut self, taken: &[AcquiredLock], deadline: Option<MonotonicTime>) -> CallResult {
+    async fn finish(
+        &mut self,
+        taken: &[AcquiredLock],
+        arrived_at: MonotonicTime,
+        deadline: Option<MonotonicTime>,
+    ) -> CallResult {
         self.may_hold_locks = true;
         let confirmed = self.attempts.confirm_grants(taken, deadline).await;
         self.may_hold_locks = false;
@@ -226,17 +226,28 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
             self.attempts.undo_new_grants(taken);
             return confirmed.map(|()| LockReply::Nil);
         }
-        let AcquireAllAttempts { components, keys, args: AcquireAllArgs { owner, .. }, lease_ms, .. } = &*self.attempts;
-        let mut fences = vec![LockReply::Nil; keys.len()];
-        for ((key, index), AcquiredLock { grant, is_new, .. }) in keys.iter().zip(&self.original_key_indexes).zip(taken)
-        {
-            components.grants.record_grant(self.ctx, key, (owner, grant.fence), *lease_ms, components.shared.now());
+        let AcquireAllAttempts { acquirer, keys, args: AcquireAllArgs { owner, .. }, lease_ms, .. } = &*self.attempts;
+        let mut in_client_order: Vec<_> = self.original_key_indexes.iter().zip(keys.iter().zip(taken)).collect();
+        in_client_order.sort_by_key(|(index, _)| **index);
+        let mut fences = Vec::with_capacity(keys.len());
+        for (_, (key, AcquiredLock { grant, is_new, .. })) in in_client_order {
             if !is_new {
                 self.ctx.keepalives.update_lock_value(key, owner, &grant.value);
-                components.shared.keepalives.request_recheck(key, owner.as_bytes());
-                Box::pin(enforce_max_hold(&components.shared, self.ctx, key, owner, *lease_ms, &grant.value)).await;
             }
-            fences[*index] = integer(grant.fence.0);
+            let now = acquirer.clock.now();
+            let kind = GrantKind::Acquire {
+                owner,
+                fence: grant.fence,
+                mode: LockMode::EXCLUSIVE,
+                is_new: *is_new,
+                is_renewed: false,
+            };
+            let waited_us = deadline.map(|_| now.micros_since(arrived_at));
+            acquirer.grants.record(key, kind, &self.ctx.client, Some(*lease_ms), waited_us, now);
+            if !is_new {
+                Box::pin(enforce_max_hold(acquirer, self.ctx, key, owner, *lease_ms, &grant.value)).await;
+            }
+            fences.push(integer(grant.fence.0));
         }
         Ok(LockReply::Array(fences))
     }
@@ -244,7 +255,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
     /// Waits in the queue of `key` for a short, provisional hold on it. Returns `Ok(None)` if the owner already holds the key through
     /// another call. `Err` carries the final reply of the whole `LOCK.ACQUIREALL`.
     async fn acquire_provisional(&self, key: &LockKey, wait_ms: u64) -> Result<Option<ProvisionalHold<C>>, CallResult> {
-        let (AcquireAllAttempts { components, args: all, .. }, ctx) = (&*self.attempts, self.ctx);
+        let (AcquireAllAttempts { acquirer, args: all, .. }, ctx) = (&*self.attempts, self.ctx);
         let (owner, ttl_ms, binding) = (all.owner.clone(), Some(PROVISIONAL_LEASE_MS), LockConnectionBinding::None);
         let (priority, meta) = (all.priority, Arc::default());
         let args = &AcquireArgs {
@@ -258,12 +269,12 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
             binding,
             fence: None,
         };
-        let call = AcquireCall { components, ctx, key, args };
+        let call = AcquireCall { acquirer, ctx, key, args, arrived_at: acquirer.clock.now() };
         let mut request = call.build_request();
         request.value_spec = ValueSpec::provisional(all.owner.clone(), lease_ms_or_zero(&request.value_spec));
         let wait = WaitContext { ctx, requester: self.requester, lease: None, stop_waiting: None };
         let (answer, now) =
-            (wait_in_queue(components, key, request, &wait).await.map_err(Err)?, components.shared.now());
+            (wait_in_queue(&acquirer.waiters, key, request, &wait).await.map_err(Err)?, acquirer.clock.now());
         match answer {
             None => Err(Ok(LockReply::Nil)),
             Some(AcquireResult::Granted { grant, is_new, .. }) => Ok(is_new.then(|| {
@@ -290,8 +301,8 @@ struct ProvisionalHold<C: Caller> {
 impl<C: Caller> Drop for ProvisionalHold<C> {
     fn drop(&mut self) {
         if !self.skip_undo_on_drop {
-            let AcquireAllAttempts { components, service_caller, .. } = &*self.attempts;
-            components.queues.undo_grant(&self.key, self.value.clone(), PROVISIONAL_LEASE_MS, service_caller);
+            let AcquireAllAttempts { acquirer, service_caller, .. } = &*self.attempts;
+            acquirer.queue_driver.undo_grant(&self.key, self.value.clone(), PROVISIONAL_LEASE_MS, service_caller);
         }
     }
 }
@@ -314,7 +325,7 @@ impl ProvisionalLockValues {
 
 /// Sends the scripts of one `LOCK.ACQUIREALL` and undoes their grants. It is shared with tasks that can outlive the call.
 struct AcquireAllAttempts<C> {
-    components: Arc<LockComponents>,
+    acquirer: Arc<Acquirer>,
     service_caller: C,
     args: AcquireAllArgs,
     /// The keys, sorted by name so that all calls acquire them in the same order.
@@ -330,7 +341,7 @@ impl<C: Caller> AcquireAllAttempts<C> {
     async fn send(self: Rc<Self>, caller: C, call_id: CallId) -> AcquireAllResult {
         let (owner, priority, lease_ms) =
             (self.args.owner.as_bytes(), self.args.priority.unwrap_or_default(), self.lease_ms);
-        let now_ms = self.components.shared.clock.steady_unix_ms();
+        let now_ms = self.acquirer.clock.steady_unix_ms();
         let mut result =
             self.acquire_in_key_order(&caller, &AcquireAllAttempt { owner, call_id, priority, lease_ms, now_ms }).await;
         match &mut result {
@@ -342,7 +353,7 @@ impl<C: Caller> AcquireAllAttempts<C> {
                     self.undo_new_grants(taken);
                 }
                 for key in &self.keys {
-                    self.components.queues.apply_event(key, Event::Extended { lease_ms }, &self.service_caller);
+                    self.acquirer.queue_driver.apply_event(key, Event::Extended { lease_ms }, &self.service_caller);
                 }
             }
             Err(error) if self.is_abandoned.get() && error.is_reply_lost() => self.undo_after_lost_reply(call_id).await,
@@ -354,7 +365,7 @@ impl<C: Caller> AcquireAllAttempts<C> {
     /// Acquires all keys or none. Keys in different cluster slots cannot share a script, so they take two rounds. The first round gets
     /// short provisional holds, slot by slot in key order. The second turns those into real holds.
     async fn acquire_in_key_order(&self, caller: &C, attempt: &AcquireAllAttempt<'_>) -> AcquireAllResult {
-        let (NodeContext { settings, store, .. }, keys) = (&*self.components.shared, &self.keys);
+        let (Acquirer { settings, store, .. }, keys) = (&*self.acquirer, &self.keys);
         let mut groups = store.group_by_slot(keys);
         if groups.len() < 2 {
             return self.acquire_slot_keys(caller, keys, attempt).await;
@@ -407,13 +418,13 @@ impl<C: Caller> AcquireAllAttempts<C> {
         keys: &[LockKey],
         attempt: &AcquireAllAttempt<'_>,
     ) -> AcquireAllResult {
-        let NodeContext { clock, settings, store, keepalives, .. } = &*self.components.shared;
+        let Acquirer { clock, settings, store, keepalives, .. } = &*self.acquirer;
         let renewed = keys.iter().filter(|key| keepalives.is_renewed(key, attempt.owner));
         let extensions: Vec<_> =
             renewed.map(|key| keepalives.begin_extension(key, attempt.owner, self.lease_ms, || clock.now())).collect();
         let taken = store.acquire_all(caller, keys, attempt, |key| settings.is_rule_key(key)).await;
         let outcome = LeaseOutcome::of(&taken, |taken| matches!(taken, AcquireAllReply::Granted(_)))
-            .or_unconfirmed(&self.components.shared);
+            .or_unconfirmed(&self.acquirer.confirmation);
         extensions.into_iter().for_each(|extension| extension.finish(outcome));
         taken
     }
@@ -424,29 +435,34 @@ impl<C: Caller> AcquireAllAttempts<C> {
         let is_provisional = self.provisional_values.contains(before)
             || LockValue::parse(before).is_some_and(|fields| fields.is_provisional());
         !is_provisional
-            && !self.components.shared.shards.read_queue(key, |queue| queue.is_undoing_grant(before)).unwrap_or(false)
+            && !self.acquirer.wait_queues.read_queue(key, |queue| queue.is_undoing_grant(before)).unwrap_or(false)
     }
 
     /// Waits until it is safe to report the grants: they are confirmed, and the other nodes will issue only higher fences. A call that may
     /// wait keeps the keys, and with them its positions, and tries again until its `deadline`.
     async fn confirm_grants(&self, taken: &[AcquiredLock], deadline: Option<MonotonicTime>) -> Result<(), LockError> {
-        let (shared, service) = (&*self.components.shared, &self.service_caller);
+        let (acquirer, service) = (&*self.acquirer, &self.service_caller);
         let grants = || self.keys.iter().zip(taken).map(|(key, taken)| (key, &*taken.grant.value));
-        self.components.grants.announce_fence_offset().await;
-        while needs_confirmation(shared) {
-            let retry_at = shared.now().plus_ms(UNCONFIRMED_RETRY_INTERVAL_MS);
+        self.acquirer.grants.announce_fence_offset().await;
+        while acquirer.confirmation.is_needed() {
+            let retry_at = acquirer.clock.now().plus_ms(UNCONFIRMED_RETRY_INTERVAL_MS);
             let confirmations = grants().map(|(key, value)| async move {
-                confirm_lease(shared, service, key, WrittenLease::Granted(value)).await.err().map(|why| (key, why))
+                acquirer
+                    .confirmation
+                    .confirm(service, key, WrittenLease::Granted(value))
+                    .await
+                    .err()
+                    .map(|why| (key, why))
             });
             let failures = join_all(confirmations).await.into_iter().flatten();
             let Some((key, why)) = failures.min_by_key(|(_, why)| why.is_transient(false)) else { break };
-            let is_overdue = deadline.is_none_or(|deadline| deadline <= shared.now().max(retry_at));
-            if is_overdue || !why.is_transient(false) || shared.shards.is_closing() {
+            let is_overdue = deadline.is_none_or(|deadline| deadline <= acquirer.clock.now().max(retry_at));
+            if is_overdue || !why.is_transient(false) || acquirer.wait_queues.is_closing() {
                 return Err(LockError::unconfirmed(key, UnconfirmedChange::Grants, why));
             }
-            shared.clock.sleep_until(retry_at).await;
+            acquirer.clock.sleep_until(retry_at).await;
             // The client counts on a full lease.
-            let renewals = grants().map(|(key, value)| shared.store.renew_lease(service, key, value, self.lease_ms));
+            let renewals = grants().map(|(key, value)| acquirer.store.renew_lease(service, key, value, self.lease_ms));
             if !join_all(renewals).await.iter().all(|renewed| matches!(renewed, Ok(true))) {
                 return Err(LockError::unconfirmed(key, UnconfirmedChange::Grants, why));
             }
@@ -455,7 +471,7 @@ impl<C: Caller> AcquireAllAttempts<C> {
     }
 
     fn undo_grant(&self, key: &LockKey, value: &Arc<[u8]>) {
-        self.components.queues.undo_grant(key, value.clone(), self.lease_ms, &self.service_caller);
+        self.acquirer.queue_driver.undo_grant(key, value.clone(), self.lease_ms, &self.service_caller);
     }
 
     fn undo_new_grants(&self, taken: &[AcquiredLock]) {
@@ -467,7 +483,7 @@ impl<C: Caller> AcquireAllAttempts<C> {
     /// Cleans up after a lost reply: undoes every key whose value names `call`. Retries until the upstream responds or the lease has
     /// expired.
     async fn undo_after_lost_reply(&self, call: CallId) {
-        let NodeContext { clock, settings, store, .. } = &*self.components.shared;
+        let Acquirer { clock, settings, store, .. } = &*self.acquirer;
         let is_ours =
             |value: &[u8]| store.local_call_in_lock_value(value).is_some_and(|by| by.call == call && !by.is_reacquired);
         let until = clock.now().plus_ms(self.lease_ms);
@@ -492,10 +508,10 @@ impl<C: Caller> AcquireAllAttempts<C> {
 }
 
 /// Whether to retry after `failures` consecutive failures, of which `error` is the last.
-fn should_retry(shared: &NodeContext, error: &StoreError, failures: u32, deadline: Option<MonotonicTime>) -> bool {
+fn should_retry(acquirer: &Acquirer, error: &StoreError, failures: u32, deadline: Option<MonotonicTime>) -> bool {
     let Some(deadline) = deadline else { return should_retry_lost_reply(error, failures) };
     let is_transient = matches!(error, StoreError::Call(_)) || error.is_transient();
-    is_transient && shared.now() < deadline && !shared.shards.is_closing()
+    is_transient && acquirer.clock.now() < deadline && !acquirer.wait_queues.is_closing()
 }
 
 /// A non-waiting call retries only to learn the outcome of an attempt whose reply was lost.

@@ -2,6 +2,7 @@
 //! report their results here, so that denials are counted and audited.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
@@ -9,17 +10,23 @@ use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::locks::wait::Hold;
 use lockgate_resp::commands::lock_args::{FreezeArgs, LockArgLimits, LockCommand, LockConnectionBinding, SlowLogArgs};
 use lockgate_store::{Store, companion};
-use lockgate_telemetry::events::AuditEvent;
+use lockgate_telemetry::events::{AuditEvent, EventHub};
 use lockgate_upstream::call::Caller;
 
 use super::request::{Request, SetNxRequest};
+use crate::clock::Clock;
+use crate::compatibility::UpstreamCompatibility;
 use crate::context::RequestContext;
 use crate::deadlock::{decode_holds, encode_holds};
 use crate::error::{ErrorKind, LockError};
+use crate::holds::Holds;
+use crate::keepalives::KeepaliveRegistry;
+use crate::peers::Membership;
+use crate::peers::PeerRpc;
 use crate::peers::{self, RpcArgs};
 use crate::reply::{CallResult, LockReply};
-use crate::settings::{MasterMode, UserLimitGuard};
-use crate::shared::NodeContext;
+use crate::settings::{LockSettings, MasterMode, UserLimitGuard};
+use crate::stats::LockStats;
 use crate::value::parse_holder;
 use lockgate_core::mode::LockMode;
 
@@ -29,156 +36,166 @@ const RPC_LOCKS_OF_USER: &str = "heldby";
 /// Counts the requested locks against the user's `max_locks` until the call ends. `None` for a user without a limit.
 type QuotaReservation = Result<Option<UserLimitGuard>, LockError>;
 
-/// Makes every check that needs no I/O, and caps a `SET NX` at its user's limits. Nothing is counted or reserved before the call runs.
-pub fn admit_request(shared: &NodeContext, user: &[u8], request: &mut Request) -> Result<(), LockError> {
-    match request {
-        Request::Lock(key, command) => admit_command(shared, user, key.as_ref(), command),
-        Request::SetNx(_, set_nx) => admit_set_nx(shared, user, set_nx),
-    }
+/// The checks before a call, and the records after it.
+pub struct Admission {
+    pub clock: Clock,
+    pub settings: Arc<LockSettings>,
+    pub store: Arc<Store>,
+    pub membership: Arc<Membership>,
+    pub rpc: Arc<PeerRpc>,
+    pub compatibility: Arc<UpstreamCompatibility>,
+    pub keepalives: Arc<KeepaliveRegistry>,
+    pub holds: Arc<Holds>,
+    pub stats: Arc<LockStats>,
+    pub events: Arc<EventHub>,
 }
 
-fn admit_command(
-    shared: &NodeContext,
-    user: &[u8],
-    key: Option<&LockKey>,
-    command: &LockCommand,
-) -> Result<(), LockError> {
-    let NodeContext { settings, membership, compatibility, keepalives, .. } = shared;
-    if command.keys().iter().any(|key| companion::is_reserved_key(key)) {
-        return Err(LockError::ReservedKey);
+impl Admission {
+    /// Makes every check that needs no I/O, and caps a `SET NX` at its user's limits. Nothing is counted or reserved before the call runs.
+    pub fn admit_request(&self, user: &[u8], request: &mut Request) -> Result<(), LockError> {
+        match request {
+            Request::Lock(key, command) => self.admit_command(user, key.as_ref(), command),
+            Request::SetNx(_, set_nx) => self.admit_set_nx(user, set_nx),
+        }
     }
-    let limits = LockArgLimits {
-        owner_max_bytes: settings.owner_bytes_max.get(),
-        meta_max_bytes: settings.meta_bytes_max.get(),
-    };
-    if let Some(line) = command.arg_too_long_error(&limits) {
-        return Err(LockError::TooLong(line));
-    }
-    membership.record_lock_traffic();
-    if command.changes_holder_or_lease() {
-        ensure_audit_log_writable(shared)?;
-    }
-    if let Some(level) = command.priority()
-        && let Some(max) = settings.user_limits.quota_of(user).priority_max.filter(|max| level > *max)
-    {
-        return Err(LockError::PriorityLimit { user: user.escape_ascii().to_string(), max });
-    }
-    if command.needs_background_work()
-        && let Some(found) = compatibility.incompatibility()
-    {
-        return Err(LockError::Incompatible(found.into()));
-    }
-    if let LockCommand::Acquire(args) = command
-        && !args.mode.is_exclusive()
-    {
-        admit_mode(shared, args.mode)?;
-    }
-    if let (Some(key), LockCommand::Acquire(args)) = (key, command)
-        && args.binding != LockConnectionBinding::None
-        && !keepalives.has_room(key, args.owner.as_bytes())
-    {
-        return Err(LockError::RenewalMemoryFull);
-    }
-    Ok(())
-}
 
-fn admit_mode(shared: &NodeContext, mode: LockMode) -> Result<(), LockError> {
-    if mode.limit().is_some() && shared.settings.master_mode != MasterMode::One {
-        return Err(LockError::LimitOnQuorum);
+    fn admit_command(&self, user: &[u8], key: Option<&LockKey>, command: &LockCommand) -> Result<(), LockError> {
+        let Admission { settings, membership, compatibility, keepalives, .. } = self;
+        if command.keys().iter().any(|key| companion::is_reserved_key(key)) {
+            return Err(LockError::ReservedKey);
+        }
+        let limits = LockArgLimits {
+            owner_max_bytes: settings.owner_bytes_max.get(),
+            meta_max_bytes: settings.meta_bytes_max.get(),
+        };
+        if let Some(line) = command.arg_too_long_error(&limits) {
+            return Err(LockError::TooLong(line));
+        }
+        membership.record_lock_traffic();
+        if command.changes_holder_or_lease() {
+            self.ensure_audit_log_writable()?;
+        }
+        if let Some(level) = command.priority()
+            && let Some(max) = settings.user_limits.quota_of(user).priority_max.filter(|max| level > *max)
+        {
+            return Err(LockError::PriorityLimit { user: user.escape_ascii().to_string(), max });
+        }
+        if command.needs_background_work()
+            && let Some(found) = compatibility.incompatibility()
+        {
+            return Err(LockError::Incompatible(found.into()));
+        }
+        if let LockCommand::Acquire(args) = command
+            && !args.mode.is_exclusive()
+        {
+            self.admit_mode(args.mode)?;
+        }
+        if let (Some(key), LockCommand::Acquire(args)) = (key, command)
+            && args.binding != LockConnectionBinding::None
+            && !keepalives.has_room(key, args.owner.as_bytes())
+        {
+            return Err(LockError::RenewalMemoryFull);
+        }
+        Ok(())
     }
-    shared.require_format_2("shared or counted locks")
-}
 
-/// The user's limits cap the lease and the priority instead of refusing the call, because a lock library could not handle the error.
-fn admit_set_nx(shared: &NodeContext, user: &[u8], set_nx: &mut SetNxRequest) -> Result<(), LockError> {
-    shared.membership.record_lock_traffic();
-    ensure_audit_log_writable(shared)?;
-    let users = &shared.settings.user_limits;
-    if users.has_limits() {
-        set_nx.lease = users.cap_set_nx_lease(user, set_nx.lease, shared.clock.now_unix_ms());
-        set_nx.priority = users.quota_of(user).priority_max.map_or(set_nx.priority, |max| set_nx.priority.min(max));
+    fn admit_mode(&self, mode: LockMode) -> Result<(), LockError> {
+        if mode.limit().is_some() && self.settings.master_mode != MasterMode::One {
+            return Err(LockError::LimitOnQuorum);
+        }
+        self.membership.require_format_2("shared or counted locks")
     }
-    Ok(())
-}
 
-#[inline]
-pub fn ensure_audit_log_writable(shared: &NodeContext) -> Result<(), LockError> {
-    if shared.is_audit_blocked() { Err(LockError::AuditBlocked) } else { Ok(()) }
-}
-
-/// Runs a `LOCK.*` call. A waiting call fails as soon as the upstream is found to be incompatible with waiting. The caller must then drop
-/// `call`, which removes it from its queue.
-pub async fn run_while_upstream_compatible(
-    shared: &NodeContext,
-    may_wait: bool,
-    call: Pin<&mut impl Future<Output = CallResult>>,
-) -> CallResult {
-    if !may_wait {
-        return call.await;
+    /// The user's limits cap the lease and the priority instead of refusing the call, because a lock library could not handle the error.
+    fn admit_set_nx(&self, user: &[u8], set_nx: &mut SetNxRequest) -> Result<(), LockError> {
+        self.membership.record_lock_traffic();
+        self.ensure_audit_log_writable()?;
+        let users = &self.settings.user_limits;
+        if users.has_limits() {
+            set_nx.lease = users.cap_set_nx_lease(user, set_nx.lease, self.clock.now_unix_ms());
+            set_nx.priority = users.quota_of(user).priority_max.map_or(set_nx.priority, |max| set_nx.priority.min(max));
+        }
+        Ok(())
     }
-    tokio::select! {
-        biased;
-        result = call => result,
-        found = shared.compatibility.wait_until_incompatible() => Err(LockError::Incompatible(found.into())),
-    }
-}
 
-/// Counts `keys` against the user's `max_locks` across all nodes.
-pub async fn reserve_lock_quota<C: Caller>(
-    shared: &NodeContext,
-    ctx: &RequestContext<C>,
-    keys: &[LockKey],
-) -> QuotaReservation {
-    // Boxed, because few users have a lock limit, and this future would otherwise enlarge every waiting call.
-    match shared.settings.user_limits.has_lock_limit(&ctx.user) {
-        true => Box::pin(reserve_within_quota(shared, ctx, keys)).await,
-        false => Ok(None),
+    #[inline]
+    pub fn ensure_audit_log_writable(&self) -> Result<(), LockError> {
+        if self.events.is_audit_blocked() { Err(LockError::AuditBlocked) } else { Ok(()) }
     }
-}
 
-/// Reserves `keys` within the user's `max_locks`. At the limit, first re-reads the user's locks, because many may have ended unnoticed.
-async fn reserve_within_quota<C: Caller>(
-    shared: &NodeContext,
-    ctx: &RequestContext<C>,
-    keys: &[LockKey],
-) -> QuotaReservation {
-    let (index, user) = (&shared.holds.by_user, &ctx.user);
-    let Some((max, usage)) = shared.settings.user_limits.lock_quota(user) else { return Ok(None) };
-    let responses = shared.rpc.query_all(peers::RpcRequest::new(RPC_LOCKS_OF_USER, [user.to_vec()])).await;
-    let remote_holds = responses.received.iter().filter_map(|(_, args)| decode_holds(args.iter().map(Vec::as_slice)));
-    // A lock that is recorded both here and on a peer counts once.
-    let elsewhere: Vec<Hold> =
-        remote_holds.flatten().filter(|hold| !index.inspect_holds_of(user, |_, is_held| is_held(&hold.key))).collect();
-    if let Some(guard) = usage.reserve_locks((index, user), keys, elsewhere.len(), max) {
-        return Ok(Some(guard));
+    /// Runs a `LOCK.*` call. A waiting call fails as soon as the upstream is found to be incompatible with waiting. The caller must then drop
+    /// `call`, which removes it from its queue.
+    pub async fn run_while_upstream_compatible(
+        &self,
+        may_wait: bool,
+        call: Pin<&mut impl Future<Output = CallResult>>,
+    ) -> CallResult {
+        if !may_wait {
+            return call.await;
+        }
+        tokio::select! {
+            biased;
+            result = call => result,
+            found = self.compatibility.wait_until_incompatible() => Err(LockError::Incompatible(found.into())),
+        }
     }
-    for hold in find_ended_holds(&shared.store, ctx, index.holds_of(user, usize::MAX)).await {
-        // Compare the holder, because the key may have been granted again during the read.
-        index.remove_if(user, &hold.key, |by| *by == hold.holder);
+
+    /// Counts `keys` against the user's `max_locks` across all nodes.
+    pub async fn reserve_lock_quota<C: Caller>(&self, ctx: &RequestContext<C>, keys: &[LockKey]) -> QuotaReservation {
+        // Boxed, because few users have a lock limit, and this future would otherwise enlarge every waiting call.
+        match self.settings.user_limits.has_lock_limit(&ctx.user) {
+            true => Box::pin(self.reserve_within_quota(ctx, keys)).await,
+            false => Ok(None),
+        }
     }
-    let elsewhere = elsewhere.len() - find_ended_holds(&shared.store, ctx, elsewhere).await.len();
-    let guard = usage.reserve_locks((index, user), keys, elsewhere, max);
-    guard.map(Some).ok_or_else(|| LockError::LockLimit { user: user.escape_ascii().to_string(), max })
-}
 
-pub fn answer_user_locks_rpc(shared: &NodeContext, request: &peers::RpcRequest) -> Option<RpcArgs> {
-    let user = request.arg(0).filter(|_| request.method == RPC_LOCKS_OF_USER)?;
-    Some(encode_holds(&shared.holds.by_user.holds_of(&user.into(), usize::MAX)))
-}
-
-/// Updates the denial counter and emits an audit event if `result` says that the user was denied a command.
-pub fn record_denial<C>(shared: &NodeContext, ctx: &RequestContext<C>, key: Option<&LockKey>, result: &CallResult) {
-    let Err(error) = result else { return };
-    shared.stats.denied_count.fetch_add(u64::from(error.kind() == ErrorKind::Permission), Ordering::Relaxed);
-    if let Some(key) = key.filter(|_| error.kind().is_access_denial()) {
-        shared.stats.emit_denial(ctx.client_identity(), key, &error.to_string());
+    /// Reserves `keys` within the user's `max_locks`. At the limit, first re-reads the user's locks, because many may have ended unnoticed.
+    async fn reserve_within_quota<C: Caller>(&self, ctx: &RequestContext<C>, keys: &[LockKey]) -> QuotaReservation {
+        let index = self.holds.by_user();
+        let user = &ctx.user;
+        let Some((max, usage)) = self.settings.user_limits.lock_quota(user) else { return Ok(None) };
+        let responses = self.rpc.query_all(peers::RpcRequest::new(RPC_LOCKS_OF_USER, [user.to_vec()])).await;
+        let remote_holds =
+            responses.received.iter().filter_map(|(_, args)| decode_holds(args.iter().map(Vec::as_slice)));
+        // A lock that is recorded both here and on a peer counts once.
+        let elsewhere: Vec<Hold> = remote_holds
+            .flatten()
+            .filter(|hold| !index.inspect_holds_of(user, |_, is_held| is_held(&hold.key)))
+            .collect();
+        let reserve = |elsewhere: usize| {
+            index.inspect_holds_of(user, |held_count, is_held| {
+                usage.reserve_locks(held_count + elsewhere, is_held, keys, max)
+            })
+        };
+        if let Some(guard) = reserve(elsewhere.len()) {
+            return Ok(Some(guard));
+        }
+        for hold in find_ended_holds(&self.store, ctx, index.holds_of(user, usize::MAX)).await {
+            self.holds.drop_from_user_index(user, &hold);
+        }
+        let elsewhere = elsewhere.len() - find_ended_holds(&self.store, ctx, elsewhere).await.len();
+        reserve(elsewhere).map(Some).ok_or_else(|| LockError::LockLimit { user: user.escape_ascii().to_string(), max })
     }
-}
 
-/// Emits an audit event if `command` changed something that affects other clients.
-pub fn audit_command<C>(shared: &NodeContext, ctx: &RequestContext<C>, command: LockCommand, reply: &LockReply) {
-    if let Some(event) = audit_event(ctx.db, command, reply) {
-        shared.events.emit_audit_event(&event, ctx.client_identity(), shared.clock.now_unix_ms());
+    pub fn answer_peer_rpc(&self, request: &peers::RpcRequest) -> Option<RpcArgs> {
+        let user = request.arg(0).filter(|_| request.method == RPC_LOCKS_OF_USER)?;
+        Some(encode_holds(&self.holds.by_user().holds_of(&user.into(), usize::MAX)))
+    }
+
+    /// Updates the denial counter and emits an audit event if `result` says that the user was denied a command.
+    pub fn record_denial<C>(&self, ctx: &RequestContext<C>, key: Option<&LockKey>, result: &CallResult) {
+        let Err(error) = result else { return };
+        self.stats.denied_count.fetch_add(u64::from(error.kind() == ErrorKind::Permission), Ordering::Relaxed);
+        if let Some(key) = key.filter(|_| error.kind().is_access_denial()) {
+            self.stats.emit_denial(ctx.client_identity(), key, &error.to_string());
+        }
+    }
+
+    /// Emits an audit event if `command` changed something that affects other clients.
+    pub fn audit_command<C>(&self, ctx: &RequestContext<C>, command: LockCommand, reply: &LockReply) {
+        if let Some(event) = audit_event(ctx.db, command, reply) {
+            self.events.emit_audit_event(&event, ctx.client_identity(), self.clock.now_unix_ms());
+        }
     }
 }
 

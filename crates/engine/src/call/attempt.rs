@@ -12,14 +12,13 @@ use lockgate_store::{
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::{CallError, Caller};
 
-use super::LockComponents;
-use super::queue_driver::empty_grant_input;
-use super::shards::WaitQueues;
-use super::shards::entry::NextAction;
 use crate::clock::Clock;
-use crate::holds::HoldRegistry;
+use crate::holds::Holds;
+use crate::queue_driver::{QueueDriver, empty_grant_input};
 use crate::stats::{LockStats, RequestTracker, TrackedRequest};
 use crate::value::to_observed_lock;
+use crate::wait_queues::WaitQueues;
+use crate::wait_queues::entry::NextAction;
 
 /// An attempt whose reply the key's queue, or its fast-path entry, is waiting for.
 pub struct Attempt {
@@ -47,13 +46,13 @@ impl Attempt {
     /// Begins the attempt of a call that cannot wait. Returns `None`, and changes nothing, if `key` has another call on this node.
     #[inline(always)]
     pub fn on_idle_key(
-        shards: &WaitQueues,
+        wait_queues: &WaitQueues,
         key: &LockKey,
         is_rule_key: bool,
         request: AcquireRequest,
         now: MonotonicTime,
     ) -> Option<Attempt> {
-        let (rank_input, queue_id) = shards.try_fast_path(key, &request, now)?;
+        let (rank_input, queue_id) = wait_queues.try_fast_path(key, &request, now)?;
         let AcquireRequest { call, value_spec, priority, .. } = request;
         let args = AcquireAttempt { call, value_spec, priority, rank_input };
         Some(Attempt { key: key.clone(), is_rule_key, args, grant_input: empty_grant_input(now, queue_id) })
@@ -74,13 +73,13 @@ impl Attempt {
     }
 
     /// The context for a batch of one. It has the fence of this node's current hold, because sending the script may reveal a failover.
-    pub fn script_context(&self, clock: &Clock, holds: &HoldRegistry) -> ScriptContext {
+    pub fn script_context(&self, clock: &Clock, holds: &Holds) -> ScriptContext {
         ScriptContext { current_hold_fence: self.current_hold_fence(holds), ..clock.script_context(&self.grant_input) }
     }
 
-    pub fn current_hold_fence(&self, holds: &HoldRegistry) -> Option<Fence> {
+    pub fn current_hold_fence(&self, holds: &Holds) -> Option<Fence> {
         let spec = &self.args.value_spec;
-        holds.by_key.fence(&self.key.for_mode(spec.mode(), spec.display_owner()), self.started_at())
+        holds.table().fence(&self.key.for_mode(spec.mode(), spec.display_owner()), self.started_at())
     }
 
     /// Starts tracking a call whose first attempt already has its reply.
@@ -118,14 +117,16 @@ impl Attempt {
     #[inline(always)]
     pub fn finish<C: Caller>(
         &self,
-        components: &LockComponents,
+        store: &Store,
+        wait_queues: &WaitQueues,
+        queue_driver: &Arc<QueueDriver>,
+        clock: &Clock,
         reply: Result<AcquireScriptReply, StoreError>,
         service: &C,
     ) -> AttemptResult {
-        let LockComponents { shared, queues, .. } = components;
         let key = &self.key;
         let call = self.args.call;
-        let outcome = match shared.shards.finish_fast_path(key, call, to_attempt_outcome(&shared.store, reply)) {
+        let outcome = match wait_queues.finish_fast_path(key, call, to_attempt_outcome(store, reply)) {
             Ok(answer) => return AttemptResult { next_action: Some(NextAction::Answer(answer)), refusal: None },
             Err(outcome) => outcome,
         };
@@ -139,12 +140,12 @@ impl Attempt {
             _ => None,
         };
         let event = Event::AttemptReply { call, sent: self.grant_input.to_sent_script(), outcome };
-        let Some(mut effects) = shared.shards.dispatch_event(key, event, Some(call), shared.now()) else {
+        let Some(mut effects) = wait_queues.dispatch_event(key, event, Some(call), clock.now()) else {
             // A panic has aborted the queue meanwhile, and the call has been notified.
             return AttemptResult { next_action: None, refusal: None };
         };
         let next_action = effects.next_call_action.take();
-        queues.execute_effects(effects, key, service);
+        queue_driver.execute_effects(effects, key, service);
         AttemptResult { next_action, refusal }
     }
 }

@@ -13,19 +13,40 @@ use lockgate_store::{BatchScriptCall, MAX_BATCH_CALLS, ScriptContext, ScriptRepl
 use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
 use lockgate_upstream::call::{CallError, Caller};
 
+use super::acquire::Acquirer;
+use super::admission::Admission;
 use super::attempt::Attempt;
 use super::pending::{CallOutcome, CallStage, PendingCall};
-use super::queue_driver::empty_grant_input;
-use super::release::Release;
+use super::release::{Release, Releaser};
 use super::request::{Request, SetNxRequest};
-use super::waiter::abandon_first_attempt;
-use super::{LockComponents, acquire, admission, set_nx};
+use super::set_nx::SetNxRunner;
+use super::waiter::{Waiters, abandon_first_attempt};
+use super::{acquire, set_nx};
+use crate::clock::Clock;
 use crate::context::RequestContext;
-use crate::shared::NodeContext;
-use crate::tasks::BackgroundTaskGuard;
+use crate::holds::Holds;
+use crate::queue_driver::empty_grant_input;
+use crate::stats::LockStats;
+use crate::tasks::{BackgroundTaskGuard, BackgroundTasks};
+use crate::wait_queues::WaitQueues;
 
 /// A batch has room for this many calls at first, and then for all. A call is a large struct, so growing in steps is costly.
 const SMALL_BATCH_CALLS: usize = 4;
+
+/// Fills, sends and finishes batches.
+pub struct Batcher {
+    pub clock: Clock,
+    pub store: Arc<Store>,
+    pub wait_queues: Arc<WaitQueues>,
+    pub holds: Arc<Holds>,
+    pub stats: Arc<LockStats>,
+    pub admission: Arc<Admission>,
+    pub waiters: Arc<Waiters>,
+    pub acquirer: Arc<Acquirer>,
+    pub set_nx: Arc<SetNxRunner>,
+    pub releaser: Arc<Releaser>,
+    pub tasks: Arc<BackgroundTasks>,
+}
 
 /// Lock calls that go to one master and database together, as one user. A batch must be sent, and each of its calls finished.
 #[must_use]
@@ -84,14 +105,13 @@ impl Batch {
     /// Admits or refuses `request`, and adds it to the batch. Returns it, without any effect, if it needs an empty batch.
     pub(crate) fn add<C: Caller>(
         &mut self,
-        components: &LockComponents,
+        batcher: &Batcher,
         user: &[u8],
         service: &C,
         mut request: Request,
     ) -> Option<Request> {
-        let shared = &*components.shared;
-        let admitted = admission::admit_request(shared, user, &mut request);
-        let may_share = admitted.is_ok() && may_share_script(shared, &request);
+        let admitted = batcher.admission.admit_request(user, &mut request);
+        let may_share = admitted.is_ok() && may_share_script(batcher, &request);
         if !may_share && !self.calls.is_empty() {
             return Some(request);
         }
@@ -105,7 +125,7 @@ impl Batch {
         let now = self.started_at;
         let call = match request {
             Request::Lock(Some(key), LockCommand::Acquire(args)) => {
-                match acquire::begin(shared, user, &key, &args, now) {
+                match acquire::begin(&batcher.acquirer, user, &key, &args, now) {
                     Some((attempt, rule_pattern)) => Call::Acquire(attempt, args, rule_pattern),
                     None => {
                         let request = Request::Lock(Some(key), LockCommand::Acquire(args));
@@ -113,14 +133,15 @@ impl Batch {
                     }
                 }
             }
-            Request::SetNx(key, set_nx) => match set_nx::begin(shared, user, &key, &set_nx, now) {
+            Request::SetNx(key, set_nx) => match set_nx::begin(&batcher.set_nx, user, &key, &set_nx, now) {
                 Some(attempt) => Call::SetNx(attempt, set_nx),
                 None => return self.add_without_script(Request::SetNx(key, set_nx), CallStage::Admitted),
             },
             Request::Lock(Some(key), LockCommand::Release { owner, fence, .. }) => {
-                let mut release = Release::new(&shared.settings, key, Some(owner), fence, now);
+                let Releaser { settings, wait_queues, queue_driver, .. } = &*batcher.releaser;
+                let mut release = Release::new(settings, key, Some(owner), fence, now);
                 if !may_share {
-                    release.offer_to_waiters(&shared.shards, &components.queues, service);
+                    release.offer_to_waiters(wait_queues, queue_driver, service);
                 }
                 Call::Release(release)
             }
@@ -139,7 +160,7 @@ impl Batch {
         None
     }
 
-    pub(crate) fn send<C: Caller>(self, components: &Arc<LockComponents>, caller: &C) -> SentBatch {
+    pub(crate) fn send<C: Caller>(self, batcher: &Arc<Batcher>, caller: &C) -> SentBatch {
         let Batch { started_at, calls, .. } = self;
         if let [] | [Call::Pending(_)] = calls[..] {
             return SentBatch::NoScript(BatchReplies {
@@ -150,11 +171,11 @@ impl Batch {
                 _task_guard: None,
             });
         }
-        let task_guard = components.shared.tasks.register_task();
-        let components = components.clone();
+        let task_guard = batcher.tasks.register_task();
+        let batcher = batcher.clone();
         let caller = caller.clone();
         SentBatch::InFlight(Box::pin(async move {
-            let NodeContext { clock, store, holds, .. } = &*components.shared;
+            let Batcher { clock, store, holds, .. } = &*batcher;
             let context = match &calls[..] {
                 [Call::Acquire(attempt, ..) | Call::SetNx(attempt, _)] => attempt.script_context(clock, holds),
                 [Call::Release(release)] => release.script_context(clock),
@@ -188,16 +209,18 @@ impl Batch {
 
 /// Whether the script of `request`, if it has one, may be that of other calls too.
 #[inline]
-fn may_share_script(shared: &NodeContext, request: &Request) -> bool {
-    let NodeContext { clock, store, shards, holds, .. } = shared;
+fn may_share_script(batcher: &Batcher, request: &Request) -> bool {
+    let Batcher { clock, store, wait_queues, holds, .. } = batcher;
     // After a failover, a repeat needs the fence of this node's hold, and only a batch of one carries that.
-    let needs_fence = |key| store.fences().has_seen_failover() && holds.by_key.fence(key, clock.now()).is_some();
+    let needs_fence = |key| store.fences().has_seen_failover() && holds.table().fence(key, clock.now()).is_some();
     match request {
         Request::Lock(Some(key), LockCommand::Acquire(args)) => {
             args.mode.is_exclusive() && store.may_share_script(key) && !needs_fence(key)
         }
         Request::SetNx(key, _) => store.may_share_script(key) && !needs_fence(key),
-        Request::Lock(Some(key), LockCommand::Release { .. }) => store.may_share_script(key) && shards.is_key_idle(key),
+        Request::Lock(Some(key), LockCommand::Release { .. }) => {
+            store.may_share_script(key) && wait_queues.is_key_idle(key)
+        }
         Request::Lock(..) => false,
     }
 }
@@ -228,15 +251,15 @@ impl BatchReplies {
     /// Finishes the next call, which the client of `ctx` made.
     pub(crate) fn finish_next<C: Caller>(
         &mut self,
-        components: &Arc<LockComponents>,
+        batcher: &Batcher,
         ctx: &RequestContext<C>,
         is_connected: bool,
     ) -> CallOutcome {
         let now = self.replied_at;
         let abandon = |attempt: Attempt, rule_pattern, reply| {
-            abandon_first_attempt(components, &attempt, reply, &ctx.service_link);
+            abandon_first_attempt(&batcher.waiters, &attempt, reply, &ctx.service_link);
             // Dropping the tracker without finishing it counts the request as cancelled.
-            drop(attempt.track_after_reply(&components.shared.stats, ctx.client_identity(), rule_pattern));
+            drop(attempt.track_after_reply(&batcher.stats, ctx.client_identity(), rule_pattern));
             CallOutcome::Abandoned
         };
         let Some(call) = self.calls.next() else { return CallOutcome::Abandoned };
@@ -245,10 +268,10 @@ impl BatchReplies {
             Call::Acquire(attempt, _, rule_pattern) if !is_connected => abandon(attempt, rule_pattern, reply()),
             Call::SetNx(attempt, set_nx) if !is_connected => abandon(attempt, Some(set_nx.rule_pattern), reply()),
             Call::Acquire(attempt, args, rule_pattern) => {
-                acquire::finish(components, ctx, attempt, args, rule_pattern, reply(), now)
+                acquire::finish(&batcher.acquirer, ctx, attempt, args, rule_pattern, reply(), now)
             }
-            Call::SetNx(attempt, set_nx) => set_nx::finish(components, ctx, attempt, set_nx, reply(), now),
-            Call::Release(release) => CallOutcome::Answered(release.finish(components, ctx, reply()).into()),
+            Call::SetNx(attempt, set_nx) => set_nx::finish(&batcher.set_nx, ctx, attempt, set_nx, reply(), now),
+            Call::Release(release) => CallOutcome::Answered(release.finish(&batcher.releaser, ctx, reply()).into()),
             Call::Pending(call) => CallOutcome::Continues(call),
         }
     }

@@ -9,11 +9,12 @@ use lockgate_core::locks::{AcquireRequest, Principal};
 use lockgate_upstream::call::Caller;
 
 use super::request::SetNxResult;
-use super::requester::{Requester, StopWaiting};
+use super::requester::Requester;
 use super::set_nx::{SetNxCall, build_request};
 use super::waiter::WaitContext;
 use crate::error::LockError;
 use crate::fair::{Attempt, Delay, Outcome};
+use crate::stop_waiting::StopWaiting;
 
 /// The session of a delayed retry.
 struct DelayedRetry<'a>(&'a dyn Requester);
@@ -30,9 +31,10 @@ impl Requester for DelayedRetry<'_> {
 
 impl<'a, C: Caller> SetNxCall<'a, C> {
     pub(super) async fn run_in_turn(&self, contender: Contender, requester: &dyn Requester) -> SetNxResult {
-        let (shared, never) = (&*self.components.shared, StopWaiting::default());
+        let clock = &self.runner.clock;
+        let never = StopWaiting::default();
         let mut attempt = Attempt {
-            shared,
+            fair: &self.runner.fair,
             key: self.key,
             token: &self.set_nx.value,
             client: &self.ctx.client,
@@ -40,12 +42,12 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
             priority: self.set_nx.priority,
             pollers_max: self.set_nx.max_waiters,
             follows_blocking_command: self.set_nx.follows_blocking_command,
-            arrived_at: Some(shared.now()),
+            arrived_at: Some(clock.now()),
             turn_changed: None,
         };
         let delay = Delay::begin(&mut attempt, self.set_nx.wait_ms, requester.stop_waiting_signal().unwrap_or(&never));
         // A retry behind others gets nil whether the lock is held or kept, so it needs no read.
-        let mut read_at = shared.now();
+        let mut read_at = clock.now();
         if (delay.is_some() || !attempt.is_retry()) && !self.read_key(&attempt).await {
             attempt.finish(Outcome::ByHolder, None);
             return self.enter_queue(false, &self.wait_context(requester, None)).await;
@@ -59,12 +61,12 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
                 }
                 (Turn::Behind { .. }, Some(delay)) => {
                     if delay.wait(read_at).await {
-                        read_at = shared.now();
+                        read_at = clock.now();
                         self.read_key(&attempt).await;
                     }
                 }
                 (turn, delay) => {
-                    let (request, sent_at) = (self.queue_request(&mut attempt, turn, delay), shared.now());
+                    let (request, sent_at) = (self.queue_request(&mut attempt, turn, delay), clock.now());
                     let is_reserved = request.ticket_ms > 0;
                     let result = match delay {
                         Some(delay) => self.wait_while_next(request, &attempt, delay, requester).await,
@@ -96,14 +98,14 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
 
     /// Reads the lock as the client. Returns `false` if that fails, or if the call's own value holds it.
     async fn read_key(&self, attempt: &Attempt<'_>) -> bool {
-        let (shared, sent_at) = (&self.components.shared, self.components.shared.now());
-        let Ok(held) = shared.store.read_holder(&self.ctx.client_link, self.key, true).await else { return false };
+        let sent_at = self.runner.clock.now();
+        let Ok(held) = self.runner.store.read_holder(&self.ctx.client_link, self.key, true).await else { return false };
         attempt.on_read(if held.is_some() { KeySize::STRING } else { KeySize::ABSENT }, sent_at);
         held.is_none_or(|held| held.value != self.set_nx.value)
     }
 
     fn queue_request(&self, attempt: &mut Attempt<'_>, turn: Turn, delay: Option<&Delay<'_>>) -> AcquireRequest {
-        let mut request = build_request(&self.components.shared, self.key, self.set_nx, delay.is_some());
+        let mut request = build_request(self.runner, self.key, self.set_nx, delay.is_some());
         request.deadline = request.deadline.zip(delay).map(|(deadline, delay)| deadline.min(delay.deadline));
         if let Some(first_attempt) = attempt.contender.first_attempt {
             request.inherited_position =

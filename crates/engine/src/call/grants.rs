@@ -5,25 +5,22 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime, OwnerId, SetNxExpiry};
-use lockgate_core::locks::wait::HeldBy;
+use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime, SetNxExpiry};
 use lockgate_core::locks::{Grant, ValueSpec};
+use lockgate_store::Store;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;
 
-use super::queue_driver::QueueDriver;
-use super::request::set_nx_lease_ms;
-use crate::confirmation::{WrittenLease, confirm_lease, needs_confirmation};
-use crate::context::RequestContext;
+use crate::clock::Clock;
+use crate::confirmation::{LeaseConfirmation, WrittenLease};
 use crate::deadlock::DeadlockDetector;
 use crate::error::{LockError, Unconfirmed, UnconfirmedChange};
-use crate::history::{HistoryEvent, HistoryKind};
-use crate::hold_id::HoldId;
-use crate::holds::NewHold;
-use crate::peers::{RpcArgs, RpcRequest, encode_number};
-use crate::shared::NodeContext;
-use crate::value::parse_holder;
+use crate::holds::{GrantKind, Granted, HoldChange, Holds};
+use crate::peers::{Membership, PeerRpc, RpcArgs, RpcRequest, encode_number};
+use crate::queue_driver::QueueDriver;
+use crate::settings::LockSettings;
+use crate::tasks::BackgroundTasks;
 
 /// How long to keep trying to undo a grant while the upstream is unavailable, in ms.
 const GRANT_UNDO_TIMEOUT_MS: u64 = 60_000;
@@ -84,13 +81,10 @@ impl<C: Caller> PendingGrant<'_, C> {
     /// Waits until enough replicas have the grant and the other nodes know how far fences lead the clock.
     pub async fn confirm(&self) -> Result<(), Unconfirmed> {
         self.grants.announce_fence_offset().await;
-        confirm_lease(
-            &self.grants.shared,
-            self.service_caller,
-            &self.hold_key(),
-            WrittenLease::Granted(&self.grant.value),
-        )
-        .await
+        self.grants
+            .confirmation
+            .confirm(self.service_caller, &self.hold_key(), WrittenLease::Granted(&self.grant.value))
+            .await
     }
 
     /// Keeps the grant, which is about to be reported.
@@ -104,7 +98,7 @@ impl<C: Caller> PendingGrant<'_, C> {
     /// Whether the grant is new, and another one could be confirmed later.
     pub fn is_worth_retrying(&self, why: &Unconfirmed) -> bool {
         let expires_at = |lease_ms: u64| self.granted_at.plus_ms(lease_ms.saturating_sub(GRANT_AGE_MAX_MS));
-        let may_have_expired = self.value_spec.lease_ms().is_some_and(|ms| expires_at(ms) <= self.grants.shared.now());
+        let may_have_expired = self.value_spec.lease_ms().is_some_and(|ms| expires_at(ms) <= self.grants.clock.now());
         self.is_unreported && why.is_transient(may_have_expired)
     }
 
@@ -118,7 +112,7 @@ impl<C: Caller> PendingGrant<'_, C> {
         }
         let is_requeued = requeue(Some(self.grant.value.clone()));
         if !is_requeued {
-            self.grants.queues.undo_grant(self.key, self.grant.value.clone(), lease_ms, self.service_caller);
+            self.grants.queue_driver.undo_grant(self.key, self.grant.value.clone(), lease_ms, self.service_caller);
         }
         is_requeued
     }
@@ -139,9 +133,9 @@ impl<C: Caller> Drop for PendingGrant<'_, C> {
         if let ValueSpec::SetNx { value, lease } = value_spec {
             let undo =
                 undo_set_nx(grants.clone(), key.clone(), value.clone(), *lease, granted_at, service_caller.clone());
-            grants.shared.tasks.spawn(Box::pin(undo));
+            grants.tasks.spawn(Box::pin(undo));
         } else if grants.unreported_fences.finish(&self.hold_key(), grant.fence, false) {
-            grants.queues.undo_grant(
+            grants.queue_driver.undo_grant(
                 key,
                 grant.value.clone(),
                 value_spec.lease_ms().unwrap_or(GRANT_UNDO_TIMEOUT_MS),
@@ -161,7 +155,7 @@ async fn undo_set_nx(
     since: MonotonicTime,
     service: impl Caller,
 ) {
-    let NodeContext { clock, settings, store, .. } = &*grants.shared;
+    let GrantRecorder { clock, settings, store, .. } = &*grants;
     let (until, mut failures) = (clock.now().plus_ms(GRANT_UNDO_TIMEOUT_MS), 0);
     while clock.now() < until {
         let remaining_max_ms = match lease {
@@ -170,7 +164,7 @@ async fn undo_set_nx(
             SetNxExpiry::AtUnixMs(_) => Some(u64::MAX >> 12),
         };
         if store.undo_set_nx(&service, &key, &value, remaining_max_ms).await.is_ok() {
-            return grants.queues.recheck_key(&key);
+            return grants.queue_driver.recheck_key(&key);
         }
         failures += 1;
         clock.sleep_ms(settings.retry_delay_ms(failures), Some(until)).await;
@@ -182,15 +176,46 @@ pub struct GrantRecorder {
     unreported_fences: UnreportedFences,
     /// The largest lead of fences over the upstream's clock that this node has announced to the other nodes, in µs.
     announced_fence_offset_us: AtomicU64,
-    shared: Arc<NodeContext>,
+    clock: Clock,
+    settings: Arc<LockSettings>,
+    store: Arc<Store>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+    confirmation: Arc<LeaseConfirmation>,
+    queue_driver: Arc<QueueDriver>,
     deadlocks: Arc<DeadlockDetector>,
-    queues: Arc<QueueDriver>,
+    holds: Arc<Holds>,
+    tasks: Arc<BackgroundTasks>,
 }
 
 impl GrantRecorder {
-    pub fn new(shared: Arc<NodeContext>, deadlocks: Arc<DeadlockDetector>, queues: Arc<QueueDriver>) -> Arc<Self> {
-        let (unreported_fences, announced_fence_offset_us) = Default::default();
-        Arc::new(GrantRecorder { unreported_fences, announced_fence_offset_us, shared, deadlocks, queues })
+    #[expect(clippy::too_many_arguments, reason = "each argument is a component that this one uses")]
+    pub fn new(
+        clock: Clock,
+        settings: Arc<LockSettings>,
+        store: Arc<Store>,
+        membership: Arc<Membership>,
+        rpc: Arc<PeerRpc>,
+        confirmation: Arc<LeaseConfirmation>,
+        queue_driver: Arc<QueueDriver>,
+        deadlocks: Arc<DeadlockDetector>,
+        holds: Arc<Holds>,
+        tasks: Arc<BackgroundTasks>,
+    ) -> Self {
+        GrantRecorder {
+            unreported_fences: UnreportedFences::default(),
+            announced_fence_offset_us: AtomicU64::new(0),
+            clock,
+            settings,
+            store,
+            membership,
+            rpc,
+            confirmation,
+            queue_driver,
+            deadlocks,
+            holds,
+            tasks,
+        }
     }
 
     /// Starts the confirmation of `grant`. The result must be committed before the grant is reported.
@@ -208,7 +233,7 @@ impl GrantRecorder {
                 grant.fence,
                 is_new,
             );
-        let granted_at = self.shared.now();
+        let granted_at = self.clock.now();
         PendingGrant { grants: self, key, grant, value_spec, service_caller, granted_at, is_unreported }
     }
 
@@ -221,7 +246,8 @@ impl GrantRecorder {
         value_spec: &ValueSpec,
         service: &impl Caller,
     ) -> bool {
-        let (store, leases) = (&self.shared.store, self.shared.store.leases());
+        let store = &self.store;
+        let leases = store.leases();
         let is_recorded = || leases.ledger(key).knows_fence(key, grant.fence);
         // Shared and counted holds are not in the key's value, so a script has reported them.
         if leases.gate().is_none() || !value_spec.mode().is_exclusive() || is_recorded() {
@@ -231,7 +257,7 @@ impl GrantRecorder {
         for failures in 1..=OBSERVED_GRANT_ATTEMPTS {
             match store.renew_lease(service, key, &grant.value, lease_ms).await {
                 Ok(is_renewed) => return is_renewed || is_recorded(),
-                Err(_) => self.shared.clock.sleep_ms(self.shared.settings.retry_delay_ms(failures), None).await,
+                Err(_) => self.clock.sleep_ms(self.settings.retry_delay_ms(failures), None).await,
             }
         }
         is_recorded()
@@ -239,23 +265,22 @@ impl GrantRecorder {
 
     /// Whether a grant must wait for replicas or peers before it is reported.
     pub fn needs_grant_confirmation(&self) -> bool {
-        needs_confirmation(&self.shared) || self.has_unannounced_fence_offset()
+        self.confirmation.is_needed() || self.has_unannounced_fence_offset()
     }
 
     /// Whether fences lead the upstream's clock by more than the other nodes have been told, as can happen after a failover.
     fn has_unannounced_fence_offset(&self) -> bool {
-        self.shared.store.fences().failover_offset_us() > self.announced_fence_offset_us.load(Ordering::Relaxed)
-            && !self.shared.membership.is_alone()
+        self.store.fences().failover_offset_us() > self.announced_fence_offset_us.load(Ordering::Relaxed)
+            && !self.membership.is_alone()
     }
 
     /// Tells the other nodes if fences now lead the clock by more than they know. Otherwise they could issue lower fences after the
     /// upstream loses its fence counter. A node that does not respond learns it from the next heartbeat.
     pub async fn announce_fence_offset(&self) {
         if self.has_unannounced_fence_offset() {
-            let fences = self.shared.store.fences();
+            let fences = self.store.fences();
             let ahead_us = fences.failover_offset_us();
-            self.shared
-                .rpc
+            self.rpc
                 .query_all(RpcRequest::new(
                     RPC_ANNOUNCE_FENCE_OFFSET,
                     [ahead_us, fences.max_seen_fence()].map(encode_number),
@@ -265,80 +290,31 @@ impl GrantRecorder {
         }
     }
 
-    /// Records a `LOCK.*` grant or reacquisition. Call it before dropping the guard from `reserve_locks`.
-    pub fn record_grant<C>(
+    /// Records a grant or a reacquisition that is about to be reported. Call it before dropping the guard from `reserve_lock_quota`.
+    #[inline]
+    pub fn record(
         &self,
-        ctx: &RequestContext<C>,
         key: &LockKey,
-        (owner, fence): (&OwnerId, Fence),
-        lease_ms: u64,
-        now: MonotonicTime,
-    ) {
-        // Deadlock detection needs the connection only if SET NX can wait, since only that can block the owner's release on it.
-        let tracks_connection = self.shared.settings.lock_keys.lets_set_nx_wait();
-        let (id, client) = (HoldId::from_fence(fence), &ctx.client);
-        self.record_hold(key, NewHold { id, client, tracks_connection, lease_ms: Some(lease_ms) }, now);
-        self.index_hold(&ctx.user, key, (owner, fence), Some(lease_ms), now);
-    }
-
-    /// Records the hold that a transfer begins. It counts against the limit of `client`, who made the transfer.
-    pub fn record_transfer(
-        &self,
+        kind: GrantKind<'_>,
         client: &Arc<EventClient>,
-        key: &LockKey,
-        to: (&OwnerId, Fence),
-        left_ms: Option<u64>,
-    ) {
-        let now = self.shared.now();
-        let id = HoldId::from_fence(to.1);
-        self.record_hold(key, NewHold { id, client, tracks_connection: false, lease_ms: left_ms }, now);
-        self.index_hold(&client.user, key, to, left_ms, now);
-        let event = HistoryEvent::new(HistoryKind::Acquired, to.0.as_bytes(), now);
-        let event = HistoryEvent { hold: Some(id), elapsed_us: Some(0), client: Some(&client.label), ..event };
-        self.shared.holds.history.record(key, &event);
-    }
-
-    /// Records a successful `SET NX`. Call it before dropping the guard from `reserve_locks`.
-    pub fn record_set_nx<C>(
-        &self,
-        ctx: &RequestContext<C>,
-        key: &LockKey,
-        value: &[u8],
-        lease: SetNxExpiry,
-        now: MonotonicTime,
-    ) {
-        let lease_ms = set_nx_lease_ms(lease, self.shared.clock.unix_ms_at(now));
-        let id = HoldId::from_set_nx_value(value);
-        self.record_hold(key, NewHold { id, client: &ctx.client, tracks_connection: true, lease_ms }, now);
-        if self.shared.settings.user_limits.has_lock_limit(&ctx.user)
-            && let Some(by) = parse_holder(value)
-        {
-            self.shared.holds.by_user.insert(&ctx.user, key, by, None, now);
-        }
-    }
-
-    fn record_hold(&self, key: &LockKey, mut hold: NewHold<'_>, now: MonotonicTime) {
-        hold.tracks_connection = hold.tracks_connection && !self.deadlocks.is_off();
-        self.shared.holds.record_grant(key, hold, now);
-        if hold.tracks_connection {
-            self.deadlocks.record_hold_connection(key, hold.id, hold.client.session_id);
-        }
-    }
-
-    fn index_hold(
-        &self,
-        user: &Arc<[u8]>,
-        key: &LockKey,
-        (owner, fence): (&OwnerId, Fence),
         lease_ms: Option<u64>,
+        waited_us: Option<u64>,
         now: MonotonicTime,
     ) {
-        let by = || HeldBy::Owner { owner: owner.clone(), fence, since_ms: self.shared.clock.unix_ms_at(now) };
-        if let Some(lease_ms) = lease_ms.filter(|_| self.deadlocks.needs_lock_counts()) {
-            self.shared.holds.by_owner.insert(owner, key, by(), Some(now.plus_ms(lease_ms)), now);
-        }
-        if self.shared.settings.user_limits.has_lock_limit(user) {
-            self.shared.holds.by_user.insert(user, key, by(), None, now);
+        // Deadlock detection needs an owner's connection only if SET NX can wait, since only that can block the owner's release on it.
+        let may_block_release = match kind {
+            GrantKind::Acquire { .. } => self.settings.lock_keys.lets_set_nx_wait(),
+            GrantKind::SetNx { .. } => true,
+            GrantKind::Transfer { .. } | GrantKind::Script { .. } => false,
+        };
+        let tracks_connection = may_block_release && !self.deadlocks.is_off();
+        self.holds.apply(
+            key,
+            HoldChange::Granted(Granted { kind, client, lease_ms, waited_us, tracks_connection }),
+            now,
+        );
+        if tracks_connection {
+            self.deadlocks.record_hold_connection(key, || kind.id(), client.session_id);
         }
     }
 
@@ -346,7 +322,7 @@ impl GrantRecorder {
         if request.method != RPC_ANNOUNCE_FENCE_OFFSET {
             return None;
         }
-        let (offset_us, fence, fences) = (request.numeric_arg(0)?, request.numeric_arg(1)?, self.shared.store.fences());
+        let (offset_us, fence, fences) = (request.numeric_arg(0)?, request.numeric_arg(1)?, self.store.fences());
         fences.adopt_peer_offset(offset_us, fences.upstream_now_us());
         fences.observe_fence(fence, fences.upstream_now_us());
         Some(vec![encode_number(1)])

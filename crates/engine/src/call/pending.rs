@@ -4,9 +4,9 @@ use lockgate_core::domain::MonotonicTime;
 
 use super::attempt::Attempt;
 use super::request::{LockAnswer, Request};
-use super::shards::entry::NextAction;
 use crate::clock::Clock;
 use crate::error::LockError;
+use crate::wait_queues::entry::NextAction;
 
 /// What has become of a call in its batch.
 #[must_use]

@@ -1,4 +1,4 @@
-//! `LOCK.RELEASE`, `LOCK.RELEASEALL` and `LOCK.FORCE`: a hold ends, and the lock goes to the next waiter in the same script.
+//! `LOCK.RELEASE` and `LOCK.RELEASEALL`, and the release behind `LOCK.FORCE`: a hold ends, and the lock goes to the next waiter in the same script.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -9,36 +9,51 @@ use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::{Event, GrantInput, ReleaseScriptOutcome};
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_store::{
-    BatchOperation, BatchScriptCall, HolderOutcome, ReleaseScriptReply, ScriptContext, ScriptReply, StoreError,
+    BatchOperation, BatchScriptCall, HolderOutcome, ReleaseScriptReply, ScriptContext, ScriptReply, Store, StoreError,
 };
 use lockgate_telemetry::events::{EventClient, LockEventKind};
 use lockgate_upstream::call::{CallError, Caller};
 
-use super::queue_driver::{QueueDriver, QueuePanicGuard, empty_grant_input};
-use super::shards::WaitQueues;
-use super::{LockComponents, admission};
+use super::admission::Admission;
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::fair::{force_fair_key, record_key_size};
-use crate::history::{HistoryEvent, HistoryKind};
+use crate::holds::{EndCause, Ended, HoldChange, Holds};
+use crate::keepalives::KeepaliveRegistry;
+use crate::peers::{Membership, PeerRpc, RpcOrigin, RpcRequest, encode_number};
+use crate::queue_driver::{QueueDriver, QueuePanicGuard, empty_grant_input};
+use crate::stats::LockStats;
+use crate::tasks::{BackgroundTasks, DetachOnDrop};
+use crate::wait_queues::WaitQueues;
+
 use crate::hold_id::HoldId;
-use crate::holds::HoldEndEvidence;
-use crate::peers::{RpcOrigin, RpcRequest, encode_number};
 use crate::reply::{CallResult, LockReply, integer};
 use crate::settings::LockSettings;
-use crate::shared::NodeContext;
-use crate::tasks::DetachOnDrop;
 use crate::value::parse_fence;
-use lockgate_core::fair::KeySize;
 
 /// The one-way RPC that reports an owner's release and its upstream time (Unix µs). Peers end that owner's earlier calls on the key.
 const RPC_LOCK_RELEASED: &str = "released";
 /// The one-way RPC that reports a `LOCK.FORCE`, so that the connection that renews the former owner's lock rechecks it.
-const RPC_FORCE_RELEASED: &str = "taken";
+pub(super) const RPC_FORCE_RELEASED: &str = "taken";
 
 /// The outcome of a release, and the values that have ended if it was forced or they were shared or counted.
-type ReleaseResult = Result<(HolderOutcome, Vec<Arc<[u8]>>), LockError>;
+pub(super) type ReleaseResult = Result<(HolderOutcome, Vec<Arc<[u8]>>), LockError>;
+
+/// Ends holds, and passes the outcome to the queues, the holds and the peers.
+pub struct Releaser {
+    pub clock: Clock,
+    pub settings: Arc<LockSettings>,
+    pub store: Arc<Store>,
+    pub membership: Arc<Membership>,
+    pub rpc: Arc<PeerRpc>,
+    pub wait_queues: Arc<WaitQueues>,
+    pub queue_driver: Arc<QueueDriver>,
+    pub holds: Arc<Holds>,
+    pub keepalives: Arc<KeepaliveRegistry>,
+    pub stats: Arc<LockStats>,
+    pub admission: Arc<Admission>,
+    pub tasks: Arc<BackgroundTasks>,
+}
 
 /// A release that is about to be sent, or is in flight.
 pub struct Release {
@@ -66,9 +81,11 @@ impl Release {
     }
 
     /// Announces the release to the key's queue, if it has one, and offers the lock to its best waiters.
-    pub fn offer_to_waiters<C: Caller>(&mut self, shards: &WaitQueues, queues: &Arc<QueueDriver>, service: &C) {
+    pub fn offer_to_waiters<C: Caller>(&mut self, wait_queues: &WaitQueues, queues: &Arc<QueueDriver>, service: &C) {
         let event = Event::Release { owner: self.owner.clone() };
-        let Some(mut effects) = shards.dispatch_event(&self.key, event, None, self.grant_input.sent_at) else { return };
+        let Some(mut effects) = wait_queues.dispatch_event(&self.key, event, None, self.grant_input.sent_at) else {
+            return;
+        };
         if let Some(grant_input) = effects.release_input.take() {
             self.grant_input = grant_input;
         }
@@ -92,38 +109,38 @@ impl Release {
     /// Handles the reply to a `LOCK.RELEASE`.
     pub fn finish<C: Caller>(
         &self,
-        components: &LockComponents,
+        releaser: &Releaser,
         ctx: &RequestContext<C>,
         reply: Result<ScriptReply, StoreError>,
     ) -> CallResult {
-        let ended = self.on_reply(components, ctx.client_identity(), reply, &ctx.service_link);
-        let result = release_reply(&components.shared, ctx, &self.key, self.owner.as_ref(), ended);
-        admission::record_denial(&components.shared, ctx, Some(&self.key), &result);
+        let ended = self.on_reply(releaser, ctx.client_identity(), reply, &ctx.service_link);
+        let result = release_reply(releaser, ctx, &self.key, self.owner.as_ref(), ended);
+        releaser.admission.record_denial(ctx, Some(&self.key), &result);
         result
     }
 
     #[inline]
     fn on_reply<C: Caller>(
         &self,
-        components: &LockComponents,
+        releaser: &Releaser,
         client: &EventClient,
         reply: Result<ScriptReply, StoreError>,
         service: &C,
     ) -> ReleaseResult {
-        let NodeContext { clock, store, shards, .. } = &*components.shared;
+        let Releaser { clock, store, wait_queues, .. } = releaser;
         let Release { key, owner, fence, grant_input, .. } = self;
-        let _panic_guard = QueuePanicGuard::new(shards, key, grant_input.queue_id);
+        let _panic_guard = QueuePanicGuard::new(wait_queues, key, grant_input.queue_id);
         let context = self.script_context(clock);
         let freed = reply
             .and_then(|reply| store.parse_release_reply(reply, key, owner.is_none(), &grant_input.candidates, context));
-        SentRelease { components, client, key, owner: owner.as_ref(), fence: *fence, grant_input }
+        SentRelease { releaser, client, key, owner: owner.as_ref(), fence: *fence, grant_input }
             .on_result(freed, service)
     }
 }
 
 /// Stops renewing a released lock, and builds the reply.
 fn release_reply<C>(
-    shared: &NodeContext,
+    releaser: &Releaser,
     ctx: &RequestContext<C>,
     key: &LockKey,
     owner: Option<&OwnerId>,
@@ -134,8 +151,7 @@ fn release_reply<C>(
         HolderOutcome::Applied => {
             if let Some(owner) = owner {
                 let hold_key = values.first().map_or(Cow::Borrowed(key), |value| key.for_value(value));
-                ctx.keepalives.stop_renewing(shared, &hold_key, owner);
-                shared.keepalives.mark_released(key, owner.as_bytes());
+                ctx.keepalives.stop_renewing(&releaser.keepalives, &hold_key, owner);
             }
             1
         }
@@ -146,14 +162,14 @@ fn release_reply<C>(
 
 /// `LOCK.RELEASEALL`: returns the number of locks released, or the first error. An error does not stop the other releases.
 pub async fn release_all<C: Caller>(
-    path: &Arc<LockComponents>,
+    releaser: &Arc<Releaser>,
     ctx: &RequestContext<C>,
     keys: Vec<LockKey>,
     owner: OwnerId,
 ) -> CallResult {
     let releases = keys.iter().map(async |key| {
-        let ended = end_hold(path, ctx, key.clone(), Some(owner.clone())).await;
-        release_reply(&path.shared, ctx, key, Some(&owner), ended)
+        let ended = end_hold(releaser, ctx, key.clone(), Some(owner.clone())).await;
+        release_reply(releaser, ctx, key, Some(&owner), ended)
     });
     let mut released = 0;
     for reply in join_all(releases).await {
@@ -162,61 +178,31 @@ pub async fn release_all<C: Caller>(
     Ok(integer(released))
 }
 
-/// `LOCK.FORCE`: ends any owner's hold and hands the lock to the next waiter.
-pub async fn force<C: Caller>(path: &Arc<LockComponents>, ctx: &RequestContext<C>, key: LockKey) -> CallResult {
-    if path.shared.settings.is_fair_key(&key)
-        && let Some(reply) = force_fair_key(&path.shared, ctx, &key).await?
-    {
-        return Ok(reply);
-    }
-    let sent_at = path.shared.now();
-    let (outcome, taken) = end_hold(path, ctx, key.clone(), None).await?;
-    if outcome == HolderOutcome::Applied && path.shared.fair.has_keys() {
-        record_key_size(&path.shared, &key, KeySize::ABSENT, sent_at);
-    }
-    for value in taken {
-        let fence = parse_fence(&value).map_or(0, |fence| fence.0);
-        let (owner, by, user) = (owner_of(&value).escape_ascii(), ctx.session_id, ctx.user.escape_ascii());
-        tracing::warn!(%key, %owner, fence, by, %user, "a lock was taken from its holder (LOCK.FORCE)");
-        broadcast_forced_release(&path.shared, &key, &value);
-    }
-    Ok(LockReply::Integer(i64::from(outcome == HolderOutcome::Applied)))
-}
-
-/// After a `LOCK.FORCE`, tells all nodes to recheck their renewal of the lock, so that the holder learns of the loss promptly.
-fn broadcast_forced_release(shared: &NodeContext, key: &LockKey, value: &[u8]) {
-    let Some(owner) = OwnerId::new(owner_of(value)) else { return };
-    shared.keepalives.request_recheck(key, owner.as_bytes());
-    if !shared.membership.is_alone() {
-        shared.rpc.broadcast(&RpcRequest::for_key(RPC_FORCE_RELEASED, key, [owner.as_bytes().to_vec()]));
-    }
-}
-
 /// Sends a release as a batch of one. If `owner` is `None`, it releases the lock whoever holds it, and returns the removed value.
-fn end_hold<C: Caller>(
-    path: &Arc<LockComponents>,
+pub(super) fn end_hold<C: Caller>(
+    releaser: &Arc<Releaser>,
     ctx: &RequestContext<C>,
     key: LockKey,
     owner: Option<OwnerId>,
 ) -> DetachOnDrop<ReleaseResult> {
-    let NodeContext { clock, settings, shards, tasks, .. } = &*path.shared;
+    let Releaser { clock, settings, wait_queues, tasks, .. } = &**releaser;
     let mut release = Release::new(settings, key, owner, None, clock.now());
-    release.offer_to_waiters(shards, &path.queues, &ctx.service_link);
-    let components = path.clone();
+    release.offer_to_waiters(wait_queues, &releaser.queue_driver, &ctx.service_link);
+    let releaser = releaser.clone();
     let caller = ctx.client_link.clone();
     let service = ctx.service_link.clone();
     let client = ctx.client.clone();
     DetachOnDrop::new(tasks, async move {
-        let NodeContext { clock, store, shards, .. } = &*components.shared;
-        let _panic_guard = QueuePanicGuard::new(shards, &release.key, release.grant_input.queue_id);
+        let Releaser { clock, store, wait_queues, .. } = &*releaser;
+        let _panic_guard = QueuePanicGuard::new(wait_queues, &release.key, release.grant_input.queue_id);
         let reply = store.run_batch_of_one(&caller, release.script_call(), release.script_context(clock)).await;
-        release.on_reply(&components, &client, reply, &service)
+        release.on_reply(&releaser, &client, reply, &service)
     })
 }
 
 /// The arguments of a release script that was sent, kept for handling its reply.
 pub struct SentRelease<'a> {
-    pub components: &'a LockComponents,
+    pub releaser: &'a Releaser,
     pub client: &'a EventClient,
     pub key: &'a LockKey,
     /// `None` for `LOCK.FORCE`.
@@ -228,15 +214,15 @@ pub struct SentRelease<'a> {
 impl SentRelease<'_> {
     /// Handles the outcome of the release script, and tells the peers.
     pub fn on_result<C: Caller>(&self, freed: Result<ReleaseScriptReply, StoreError>, service: &C) -> ReleaseResult {
-        let SentRelease { components, key, owner, fence, grant_input, .. } = *self;
-        let shared = &components.shared;
+        let SentRelease { releaser, key, owner, fence, grant_input, .. } = *self;
+
         if let Ok(freed) = &freed {
             // Record the release before the next waiter is answered and records its own hold.
             self.record_outcome(freed);
         }
         let outcome = match &freed {
             Ok(ReleaseScriptReply { group: Some(step), .. }) => {
-                let observed_lock = components.queues.apply_group_step(key, step, grant_input.sent_at);
+                let observed_lock = releaser.queue_driver.apply_group_step(key, step, grant_input.sent_at);
                 ReleaseScriptOutcome::Group { observed_lock, registered: step.registered }
             }
             Ok(freed) if freed.outcome != HolderOutcome::HeldByAnother => {
@@ -249,16 +235,16 @@ impl SentRelease<'_> {
         let ends_calls = freed.as_ref().is_ok_and(|freed| fence.is_none() || freed.outcome == HolderOutcome::Applied);
         let ends_calls_of = owner.filter(|_| ends_calls).cloned();
         if let (Some(owner), Ok(ReleaseScriptReply { released_at_us: Some(at_us), .. })) = (&ends_calls_of, &freed)
-            && !shared.membership.is_alone()
+            && !releaser.membership.is_alone()
         {
-            shared.rpc.broadcast(&RpcRequest::for_key(
+            releaser.rpc.broadcast(&RpcRequest::for_key(
                 RPC_LOCK_RELEASED,
                 key,
                 [owner.as_bytes().to_vec(), encode_number(at_us)],
             ));
         }
         let event = Event::ReleaseReply { ends_calls_of, sent: grant_input.to_sent_script(), outcome };
-        components.queues.apply_event(key, event, service);
+        releaser.queue_driver.apply_event(key, event, service);
         let freed = freed.map_err(|error| LockError::from_unretried_script(error, "released"))?;
         let mut values = freed.ended_shared;
         if let Some(value) = freed.forced_value.filter(|value| !is_group_marker(value)) {
@@ -267,10 +253,10 @@ impl SentRelease<'_> {
         Ok((freed.outcome, values))
     }
 
-    /// Records the release in this node's list of holds and its statistics, and emits the lock event.
+    /// Reports the holds that have ended, and measures the hand-over.
     fn record_outcome(&self, freed: &ReleaseScriptReply) {
-        let SentRelease { components, key, owner, grant_input, .. } = *self;
-        let NodeContext { holds, stats, .. } = &*components.shared;
+        let SentRelease { releaser, key, owner, grant_input, .. } = *self;
+        let Releaser { clock, holds, stats, .. } = releaser;
         if let Some(recipient) = &freed.hand_over {
             stats.record_hand_over(key, recipient, grant_input.sent_at);
         }
@@ -286,8 +272,9 @@ impl SentRelease<'_> {
                 }
             }
             HolderOutcome::NotHeld => {
-                holds.remove_from_indexes(key, owner);
-                stats.on_lock_found_free(key);
+                let name = owner.map(OwnerId::as_bytes).unwrap_or_default();
+                let ended = Ended { cause: EndCause::FoundFree, owner: name, hold: None, fence: None, client: None };
+                holds.apply(key, HoldChange::Ended(ended), clock.now());
                 if let Some(owner) = owner {
                     stats.emit_event(LockEventKind::ReleasedAfterExpiry, key, owner.as_bytes(), None);
                 }
@@ -299,41 +286,36 @@ impl SentRelease<'_> {
     /// Records the end of one hold. `key` is the lock or a hold key.
     #[inline]
     fn record_end(&self, key: &LockKey, ended_fence: Fence, since_ms: Option<u64>, value: Option<&[u8]>) {
-        let SentRelease { components, client, owner, fence, .. } = *self;
-        let NodeContext { clock, holds, stats, .. } = &*components.shared;
-        holds.remove_from_indexes(key, owner);
-        let now = clock.now();
-        let held_us = holds.record_hold_end(key, HoldEndEvidence::Confirmed { since_ms }, now);
-        let (kind, history_kind) = match owner {
-            Some(_) => (LockEventKind::Released { held_us }, HistoryKind::Released),
-            None => (LockEventKind::Forced { held_us }, HistoryKind::Forced),
+        let SentRelease { releaser, client, owner, fence, .. } = *self;
+        let ended = Ended {
+            cause: if owner.is_some() { EndCause::Released { since_ms } } else { EndCause::Forced { since_ms } },
+            owner: owner.map(OwnerId::as_bytes).or(value.map(owner_of)).unwrap_or_default(),
+            hold: HoldId::from_number(ended_fence.0),
+            fence: fence.or(value.and_then(parse_fence)),
+            client: Some(client),
         };
-        let owner = owner.map(OwnerId::as_bytes).or(value.map(owner_of)).unwrap_or_default();
-        stats.emit_client_event(Some(client), kind, key, owner, fence.or(value.and_then(parse_fence)), now);
-        let (event, hold) = (HistoryEvent::new(history_kind, owner, now), HoldId::from_number(ended_fence.0));
-        holds.history.record(key, &HistoryEvent { hold, elapsed_us: held_us, client: Some(&client.label), ..event });
+        releaser.holds.apply(key, HoldChange::Ended(ended), releaser.clock.now());
     }
 }
 
 /// Handles a peer's notice of a release. Other requests are ignored.
-pub fn on_peer_release(
-    LockComponents { shared, queues, .. }: &LockComponents,
-    request: &RpcRequest,
-    origin: &RpcOrigin<'_>,
-) {
+pub fn on_peer_release(releaser: &Releaser, request: &RpcRequest, origin: &RpcOrigin<'_>) {
     let (key, owner) = (&request.key, || OwnerId::new(request.arg(0)?));
     if request.method == RPC_FORCE_RELEASED
         && let Some(owner) = owner()
     {
-        shared.keepalives.request_recheck(key, owner.as_bytes());
+        releaser.keepalives.request_recheck(key, owner.as_bytes());
     } else if request.method == RPC_LOCK_RELEASED
         && let (Some(owner), Some(at_us)) = (owner(), request.numeric_arg(1))
     {
         let event = Event::ReleasedElsewhere { owner: owner.clone(), at_us };
-        if let Some(effects) =
-            shared.shards.dispatch_event_if(key, |queue| queue.view().has_owner(&owner), event, shared.now())
-        {
-            queues.execute_effects(effects, key, &origin.router.service_caller(key.db));
+        if let Some(effects) = releaser.wait_queues.dispatch_event_if(
+            key,
+            |queue| queue.view().has_owner(&owner),
+            event,
+            releaser.clock.now(),
+        ) {
+            releaser.queue_driver.execute_effects(effects, key, &origin.router.service_caller(key.db));
         }
     }
 }

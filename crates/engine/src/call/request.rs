@@ -9,6 +9,7 @@ use lockgate_resp::commands::set_nx::{LockScriptReply, SetNxSyntax};
 use lockgate_resp::protocol::frame;
 
 use crate::error::LockError;
+
 use crate::reply::{CallResult, LockReply};
 
 #[derive(Debug)]
@@ -82,16 +83,6 @@ impl SetNxRequest {
 
 /// Whether a `SET NX` set its key.
 pub type SetNxResult = Result<bool, LockError>;
-
-/// The length of `lease` at `now_ms` (Unix time). `None` if it has no end.
-#[inline]
-pub fn set_nx_lease_ms(lease: SetNxExpiry, now_ms: u64) -> Option<u64> {
-    match lease {
-        SetNxExpiry::AfterMs(ms) => Some(ms),
-        SetNxExpiry::AtUnixMs(at_ms) => Some(at_ms.saturating_sub(now_ms)),
-        SetNxExpiry::Never => None,
-    }
-}
 
 #[derive(Debug)]
 pub enum LockAnswer {

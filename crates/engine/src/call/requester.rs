@@ -1,10 +1,10 @@
 //! What a running call needs from the session that made it.
 
-use std::cell::Cell;
 use std::future::ready;
 
 use futures_util::future::LocalBoxFuture;
-use tokio::sync::Notify;
+
+use crate::stop_waiting::StopWaiting;
 
 /// The client session that made a lock call. `LOCK.*` commands need only `is_connected`, so a closure can serve for them.
 pub trait Requester {
@@ -39,30 +39,5 @@ pub trait Requester {
 impl<F: Fn() -> bool> Requester for F {
     fn is_connected(&self) -> bool {
         self()
-    }
-}
-
-/// Tells a waiting lock call to stop waiting. Once triggered, the signal stays set.
-#[derive(Debug, Default)]
-pub struct StopWaiting {
-    is_triggered: Cell<bool>,
-    notify: Notify,
-}
-
-impl StopWaiting {
-    pub fn trigger(&self) {
-        self.is_triggered.set(true);
-        self.notify.notify_waiters();
-    }
-
-    pub fn is_triggered(&self) -> bool {
-        self.is_triggered.get()
-    }
-
-    pub(crate) async fn triggered(&self) {
-        let notify = self.notify.notified();
-        if !self.is_triggered.get() {
-            notify.await;
-        }
     }
 }

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::ops::ControlFlow;
 use std::slice;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
@@ -12,25 +12,54 @@ use lockgate_core::fair::{ContenderId, Turn, delay_limit_ms};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Grant, MIN_UNIQUE_SET_NX_BYTES, Principal, ValueSpec};
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_store::{ScriptReply, StoreError, plain};
+use lockgate_store::{ScriptReply, Store, StoreError, plain};
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::is_max_clients_error;
 
+use super::admission::Admission;
 use super::attempt::Attempt;
+use super::grants::GrantRecorder;
+use super::ids::CallIdGenerator;
 use super::pending::{CallOutcome, CallStage};
-use super::request::{FairRole, LockAnswer, Request, SetNxRequest, SetNxResult, set_nx_lease_ms};
-use super::requester::{Requester, StopWaiting};
-use super::shards::entry::NextAction;
-use super::waiter::{WaitContext, WaitResult, continue_in_queue, finish_first_attempt, wait_in_queue};
-use super::{LockComponents, admission};
+use super::request::{FairRole, LockAnswer, Request, SetNxRequest, SetNxResult};
+use super::requester::Requester;
+use super::waiter::{WaitContext, WaitResult, Waiters, continue_in_queue, finish_first_attempt, wait_in_queue};
+use crate::clock::Clock;
+use crate::compatibility::UpstreamCompatibility;
 use crate::context::RequestContext;
-use crate::detection::on_lock_attempt;
+use crate::detection::Learner;
+use crate::fair::FairKeys;
+use crate::holds::GrantKind;
+use crate::peers::InheritedQueuePositions;
+use crate::settings::{LockKeyRule, LockSettings};
+use crate::stats::{LockStats, TrackedRequest};
+use crate::stop_waiting::StopWaiting;
+use crate::wait_queues::WaitQueues;
+use crate::wait_queues::entry::NextAction;
+
 use crate::error::{LockError, is_permission_error};
-use crate::fair::{record_granted_attempt, record_refused_attempt};
+
 use crate::freeze::ensure_not_frozen;
-use crate::settings::LockKeyRule;
-use crate::shared::NodeContext;
-use crate::stats::TrackedRequest;
+use crate::value::set_nx_lease_ms;
+
+/// Runs the `SET NX` calls on lock keys.
+pub struct SetNxRunner {
+    /// Whether a `SET NX` that cannot be queued is forwarded as the plain command.
+    pub allows_plain_set_nx: AtomicBool,
+    pub clock: Clock,
+    pub settings: Arc<LockSettings>,
+    pub store: Arc<Store>,
+    pub call_ids: Arc<CallIdGenerator>,
+    pub inherited_positions: Arc<InheritedQueuePositions>,
+    pub wait_queues: Arc<WaitQueues>,
+    pub compatibility: Arc<UpstreamCompatibility>,
+    pub admission: Arc<Admission>,
+    pub waiters: Arc<Waiters>,
+    pub grants: Arc<GrantRecorder>,
+    pub fair: Arc<FairKeys>,
+    pub learner: Arc<Learner>,
+    pub stats: Arc<LockStats>,
+}
 
 impl LockKeyRule {
     /// The lease of a `SET NX` under this rule: `default_ttl` if the command has no expiry, capped at `max_ttl`. The global TTL settings
@@ -53,10 +82,10 @@ impl LockKeyRule {
 }
 
 #[inline]
-pub fn set_nx_from_rule(shared: &NodeContext, key: &LockKey, rule: &LockKeyRule, args: &SetNxArgs<'_>) -> SetNxRequest {
-    let NodeContext { clock, settings, fair, .. } = shared;
+pub fn set_nx_from_rule(runner: &SetNxRunner, key: &LockKey, rule: &LockKeyRule, args: &SetNxArgs<'_>) -> SetNxRequest {
+    let SetNxRunner { clock, settings, fair, .. } = runner;
     if rule.detects {
-        on_lock_attempt(shared, key);
+        runner.learner.on_lock_attempt(key);
     }
     let wait_ms = settings.cap_wait_ms(rule.set_nx_wait_ms);
     // Only an absolute expiry needs the clock.
@@ -69,24 +98,25 @@ pub fn set_nx_from_rule(shared: &NodeContext, key: &LockKey, rule: &LockKeyRule,
         (guard_ms, lease @ SetNxExpiry::AtUnixMs(until)) if until <= latest_ms.saturating_add(guard_ms) => lease,
         (guard_ms, _) => SetNxExpiry::AfterMs(guard_ms),
     };
-    let (priority, ticket_ms, max_waiters) =
-        (rule.default_priority.unwrap_or_default(), rule.poller_reservation_ms, rule.max_waiters);
-    let (value, command_form, rule_pattern) = (args.value.into(), args.syntax, rule.name.clone());
     let mut set_nx = SetNxRequest {
-        value,
+        value: args.value.into(),
         lease,
-        command_form,
-        rule_pattern,
+        command_form: args.syntax,
+        rule_pattern: rule.name.clone(),
         wait_ms,
-        priority,
-        ticket_ms,
-        max_waiters,
+        priority: rule.default_priority.unwrap_or_default(),
+        ticket_ms: rule.poller_reservation_ms,
+        max_waiters: rule.max_waiters,
         fair_role: None,
         follows_blocking_command: false,
     };
     if let Some(hold_ms) = rule.fair_hold_ms {
-        let found =
-            fair.find_contender(key.cached_hash(), args.value, || ContenderId::new(args.value, None), || clock.now());
+        let found = fair.table().find_contender(
+            key.cached_hash(),
+            args.value,
+            || ContenderId::new(args.value, None),
+            || clock.now(),
+        );
         let found = found.filter(|(contender, turn)| contender.first_attempt.is_some() || *turn != Turn::First);
         set_nx.fair_role =
             Some(found.map_or(FairRole::Unopposed, |(contender, _)| FairRole::Contender(contender.into())));
@@ -100,8 +130,8 @@ pub fn set_nx_from_rule(shared: &NodeContext, key: &LockKey, rule: &LockKeyRule,
 
 /// Builds the wait queue's request for a `SET NX`. If `may_queue` is false, the request neither waits nor keeps a queue position.
 #[inline]
-pub fn build_request(shared: &NodeContext, key: &LockKey, set_nx: &SetNxRequest, may_queue: bool) -> AcquireRequest {
-    let NodeContext { clock, call_ids, inherited_positions, .. } = shared;
+pub fn build_request(runner: &SetNxRunner, key: &LockKey, set_nx: &SetNxRequest, may_queue: bool) -> AcquireRequest {
+    let SetNxRunner { clock, call_ids, inherited_positions, .. } = runner;
     let (call, value, lease) = (call_ids.next(), &set_nx.value, set_nx.lease);
     let (wait_ms, ticket_ms) = if may_queue { (set_nx.wait_ms, set_nx.ticket_ms) } else { (0, 0) };
     // Do not wait beyond an absolute expiry time.
@@ -128,7 +158,7 @@ pub fn build_request(shared: &NodeContext, key: &LockKey, set_nx: &SetNxRequest,
 /// Begins the first attempt of a `SET NX`. Returns `None`, and changes nothing, if the call needs a future from the start.
 #[inline(always)]
 pub fn begin(
-    shared: &NodeContext,
+    runner: &SetNxRunner,
     user: &[u8],
     key: &LockKey,
     set_nx: &SetNxRequest,
@@ -137,35 +167,35 @@ pub fn begin(
     let may_queue = set_nx.wait_ms > 0
         || set_nx.ticket_ms > 0
         || set_nx.contender().is_some()
-        || shared.inherited_positions.has_entries();
+        || runner.inherited_positions.has_entries();
     // The permission for `SETNX`, and `max_locks`, need a round trip first.
-    if may_queue || set_nx.command_form == SetNxSyntax::SetNx || shared.settings.user_limits.has_lock_limit(user) {
+    if may_queue || set_nx.command_form == SetNxSyntax::SetNx || runner.settings.user_limits.has_lock_limit(user) {
         return None;
     }
-    Attempt::on_idle_key(&shared.shards, key, true, build_request(shared, key, set_nx, false), now)
+    Attempt::on_idle_key(&runner.wait_queues, key, true, build_request(runner, key, set_nx, false), now)
 }
 
 /// Handles the reply to the attempt that [`begin`] returned.
 #[inline(always)]
 pub fn finish<C: Caller>(
-    components: &Arc<LockComponents>,
+    runner: &SetNxRunner,
     ctx: &RequestContext<C>,
     attempt: Attempt,
     set_nx: SetNxRequest,
     reply: Result<ScriptReply, StoreError>,
     now: MonotonicTime,
 ) -> CallOutcome {
-    let next_action = match finish_first_attempt(components, &attempt, reply, None, &ctx.service_link) {
+    let next_action = match finish_first_attempt(&runner.waiters, &attempt, reply, None, &ctx.service_link) {
         // The answer to a refusal on a frozen key depends on a read.
-        ControlFlow::Break(AcquireResult::NotGranted) if components.shared.store.freezes().is_frozen(&attempt.key) => {
+        ControlFlow::Break(AcquireResult::NotGranted) if runner.store.freezes().is_frozen(&attempt.key) => {
             Some(NextAction::Answer(AcquireResult::NotGranted))
         }
         ControlFlow::Break(answer) => {
-            let call = SetNxCall { components, ctx, key: &attempt.key, set_nx: &set_nx };
-            let result = call.record_result(Ok(Some(answer)), now);
             let rule_pattern = Some(set_nx.rule_pattern.clone());
-            let tracker = attempt.track_after_reply(&components.shared.stats, ctx.client_identity(), rule_pattern);
-            tracker.finish_set_nx(&result, set_nx.lease, now);
+            let tracker = attempt.track_after_reply(&runner.stats, ctx.client_identity(), rule_pattern);
+            let call = SetNxCall { runner, ctx, key: &attempt.key, set_nx: &set_nx, arrived_at: attempt.started_at() };
+            let result = call.record_result(Ok(Some(answer)), now);
+            tracker.finish_set_nx(&result, now);
             return CallOutcome::Answered(LockAnswer::from_set_nx(attempt.key, set_nx, result));
         }
         ControlFlow::Continue(next_action) => next_action,
@@ -174,36 +204,34 @@ pub fn finish<C: Caller>(
 }
 
 pub struct SetNxCall<'a, C> {
-    pub components: &'a Arc<LockComponents>,
+    pub runner: &'a SetNxRunner,
     pub ctx: &'a RequestContext<C>,
     pub key: &'a LockKey,
     pub set_nx: &'a SetNxRequest,
+    pub arrived_at: MonotonicTime,
 }
 
 impl<C: Caller> SetNxCall<'_, C> {
     /// Runs the `SET NX` to completion, continuing from `stage`.
     pub async fn run(&self, stage: CallStage, requester: &dyn Requester) -> SetNxResult {
-        let (NodeContext { clock, stats, .. }, set_nx) = (&*self.components.shared, self.set_nx);
-        let (keys, owner, client) = (slice::from_ref(self.key), &*set_nx.value, self.ctx.client_identity());
-        let (rule_pattern, wait_ms, arrived_at) =
-            (Some(set_nx.rule_pattern.clone()), set_nx.wait_ms, stage.started_at(clock));
-        let mut tracker = stats.track(TrackedRequest {
-            keys,
-            owner,
-            client,
-            rule_pattern,
-            wait_ms,
+        let SetNxCall { runner, ctx, key, set_nx, arrived_at } = *self;
+        let mut tracker = runner.stats.track(TrackedRequest {
+            keys: slice::from_ref(key),
+            owner: &set_nx.value,
+            client: ctx.client_identity(),
+            rule_pattern: Some(set_nx.rule_pattern.clone()),
+            wait_ms: set_nx.wait_ms,
             arrived_at,
             is_counted_after_reply: false,
         });
         let mut result = self.run_with_retries(stage, requester).await;
-        if matches!(result, Ok(false)) && self.components.shared.store.freezes().is_frozen(self.key) {
+        if matches!(result, Ok(false)) && self.runner.store.freezes().is_frozen(self.key) {
             result = Box::pin(self.answer_while_frozen()).await;
         }
         if let Some(first_attempt) = set_nx.contender().and_then(|contender| contender.first_attempt) {
             tracker.count_as_retry(matches!(result, Ok(true)).then_some(first_attempt.at));
         }
-        tracker.finish_set_nx(&result, set_nx.lease, clock.now());
+        tracker.finish_set_nx(&result, runner.clock.now());
         result
     }
 
@@ -221,8 +249,8 @@ impl<C: Caller> SetNxCall<'_, C> {
             },
             CallStage::Attempted(first) => {
                 let wait = WaitContext { ctx: self.ctx, requester, lease: None, stop_waiting: None };
-                let answer = continue_in_queue(self.components, first, &wait).await;
-                self.record_result(answer, self.components.shared.now())
+                let answer = continue_in_queue(&self.runner.waiters, first, &wait).await;
+                self.record_result(answer, self.runner.clock.now())
             }
         };
         // A call that may wait has already been retried by its queue until its deadline, so it is not retried here.
@@ -232,25 +260,25 @@ impl<C: Caller> SetNxCall<'_, C> {
         loop {
             if matches!(result, Err(LockError::CannotQueue(_))) {
                 requester.on_script_rejected();
-                if self.components.allows_plain_set_nx.load(Ordering::Relaxed) {
-                    record_set_nx_fallback(&self.components.shared, self.key);
+                if self.runner.allows_plain_set_nx.load(Ordering::Relaxed) {
+                    record_set_nx_fallback(self.runner, self.key);
                     result = Box::pin(self.send_without_script()).await;
                 }
             }
             if !never_reached_upstream(&result) || !requester.wait_for_upstream().await {
                 return result;
             }
-            admission::ensure_audit_log_writable(&self.components.shared)?;
+            self.runner.admission.ensure_audit_log_writable()?;
             result = self.acquire_or_wait(requester, None).await;
         }
     }
 
     /// Nil only if the key exists, because nil tells a duplicate filter to drop its job.
     async fn answer_while_frozen(&self) -> SetNxResult {
-        match self.components.shared.store.read_holder(&self.ctx.service_link, self.key, true).await {
+        match self.runner.store.read_holder(&self.ctx.service_link, self.key, true).await {
             Ok(Some(held)) if !held.is_reserved_for_waiter() => Ok(false),
             Err(error) if error.is_wrong_type() => Ok(false),
-            _ => ensure_not_frozen(&self.components.shared, self.key).map(|()| false),
+            _ => ensure_not_frozen(&self.runner.store, self.key).map(|()| false),
         }
     }
 
@@ -286,7 +314,7 @@ impl<C: Caller> SetNxCall<'_, C> {
         let stop_if_pointless = async {
             tokio::select! {
                 biased;
-                _ = self.components.shared.compatibility.wait_until_incompatible() => {}
+                _ = self.runner.compatibility.wait_until_incompatible() => {}
                 Some(true) = OptionFuture::from(own_holds) => {}
             }
             stop_waiting.trigger();
@@ -300,19 +328,19 @@ impl<C: Caller> SetNxCall<'_, C> {
     }
 
     pub(super) async fn enter_queue(&self, may_queue: bool, wait: &WaitContext<'_, C>) -> SetNxResult {
-        self.run_request(build_request(&self.components.shared, self.key, self.set_nx, may_queue), wait).await
+        self.run_request(build_request(self.runner, self.key, self.set_nx, may_queue), wait).await
     }
 
     pub(super) async fn run_request(&self, request: AcquireRequest, wait: &WaitContext<'_, C>) -> SetNxResult {
-        let SetNxCall { components, ctx, key, .. } = *self;
-        let _limit_guard = admission::reserve_lock_quota(&components.shared, ctx, slice::from_ref(key)).await?;
-        let answer = wait_in_queue(components, key, request, wait).await;
-        self.record_result(answer, components.shared.now())
+        let SetNxCall { runner, ctx, key, .. } = *self;
+        let _limit_guard = runner.admission.reserve_lock_quota(ctx, slice::from_ref(key)).await?;
+        let answer = wait_in_queue(&runner.waiters, key, request, wait).await;
+        self.record_result(answer, runner.clock.now())
     }
 
     /// Converts the wait queue's answer into the result of the `SET NX`, and records the hold if it was granted.
     fn record_result(&self, answer: WaitResult, now: MonotonicTime) -> SetNxResult {
-        let SetNxCall { components, ctx, key, set_nx } = *self;
+        let SetNxCall { runner, key, set_nx, .. } = *self;
         let answer = match answer {
             Ok(Some(answer)) => answer,
             // A user with too many waiters gets nil, so that the client polls again.
@@ -321,14 +349,14 @@ impl<C: Caller> SetNxCall<'_, C> {
         };
         match answer {
             AcquireResult::Granted { .. } => {
-                components.grants.record_set_nx(ctx, key, &set_nx.value, set_nx.lease, now);
+                self.record_grant(now);
                 if matches!(set_nx.fair_role, Some(FairRole::Unopposed)) {
-                    record_granted_attempt(&components.shared, key, &set_nx.value);
+                    runner.fair.record_granted_attempt(key, &set_nx.value);
                 }
                 Ok(true)
             }
             AcquireResult::NotGranted if matches!(set_nx.fair_role, Some(FairRole::Unopposed)) => {
-                record_refused_attempt(&components.shared, key, &set_nx.value, now, None);
+                runner.fair.record_refused_attempt(key, &set_nx.value, now, None);
                 Ok(false)
             }
             // Shutdown also gives nil, because a lock library then retries, and reaches another node.
@@ -345,17 +373,26 @@ impl<C: Caller> SetNxCall<'_, C> {
         }
     }
 
+    #[inline]
+    fn record_grant(&self, now: MonotonicTime) {
+        let SetNxCall { runner, ctx, key, set_nx, arrived_at } = *self;
+        // A poller has waited since its first attempt.
+        let first_attempt_at = set_nx.contender().and_then(|contender| contender.first_attempt).map(|first| first.at);
+        let waited_us = first_attempt_at.or((set_nx.wait_ms > 0).then_some(arrived_at)).map(|at| now.micros_since(at));
+        let lease_ms = set_nx_lease_ms(set_nx.lease, runner.clock.unix_ms_at(now));
+        runner.grants.record(key, GrantKind::SetNx { value: &set_nx.value }, &ctx.client, lease_ms, waited_us, now);
+    }
+
     /// Sends the client's `SET NX` as it is, without the lock script. A grant is still replicated and recorded like any other.
     async fn send_without_script(&self) -> SetNxResult {
-        let SetNxCall { components, ctx, key, set_nx: &SetNxRequest { ref value, lease, command_form, .. } } = *self;
+        let SetNxCall { runner, ctx, key, set_nx: &SetNxRequest { ref value, lease, command_form, .. }, .. } = *self;
         // Check the audit log again, because it may have become blocked while the call waited.
-        admission::ensure_audit_log_writable(&components.shared)?;
-        components.shared.store.freezes().wait_until_loaded().await;
-        if components.shared.store.freezes().is_frozen(key) {
+        runner.admission.ensure_audit_log_writable()?;
+        runner.store.freezes().wait_until_loaded().await;
+        if runner.store.freezes().is_frozen(key) {
             return Ok(false);
         }
-        if !components
-            .shared
+        if !runner
             .store
             .send_native_set_nx(
                 (&ctx.client_link, &ctx.service_link),
@@ -368,18 +405,18 @@ impl<C: Caller> SetNxCall<'_, C> {
         }
         let grant = Grant { fence: Fence(0), value: value.clone() };
         let spec = ValueSpec::SetNx { value: value.clone(), lease };
-        if components.grants.needs_grant_confirmation() {
-            let pending = components.grants.begin_confirmation(key, (&grant, true), &spec, &ctx.service_link);
+        if runner.grants.needs_grant_confirmation() {
+            let pending = runner.grants.begin_confirmation(key, (&grant, true), &spec, &ctx.service_link);
             pending.confirm().await.map_err(|why| pending.to_error(why))?;
             pending.commit();
         }
-        components.grants.record_set_nx(ctx, key, value, lease, components.shared.now());
+        self.record_grant(runner.clock.now());
         Ok(true)
     }
 }
 
-fn record_set_nx_fallback(shared: &NodeContext, key: &LockKey) {
-    if let Some(calls) = shared.stats.set_nx_fallbacks.record_occurrence() {
+fn record_set_nx_fallback(runner: &SetNxRunner, key: &LockKey) {
+    if let Some(calls) = runner.stats.set_nx_fallbacks.record_occurrence() {
         tracing::warn!(
             %key, db = key.db, calls,
             "could not queue SET NX; forwarding it as a plain command, without waiting or ordering; set fallback \

@@ -10,24 +10,62 @@ use lockgate_core::domain::LockKey;
 use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Event, Grant, GrantInput, Principal, RankInput, ValueSpec};
 use lockgate_core::value::LockValue;
-use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptReply, StoreError};
+use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptReply, Store, StoreError};
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::Caller;
 use tokio::sync::Notify;
 
-use super::LockComponents;
 use super::attempt::{Attempt, AttemptRefusal, AttemptResult};
+use super::grants::GrantRecorder;
+use super::ids::CallIdGenerator;
 use super::pending::FirstAttempt;
-use super::queue_driver::QueuePanicGuard;
-use super::requester::{Requester, StopWaiting};
-use super::shards::entry::{CallNotification, NextAction, QueueEffects};
-use crate::confirmation::{UNCONFIRMED_RETRY_INTERVAL_MS, needs_confirmation};
+use super::requester::Requester;
+use crate::clock::Clock;
+use crate::confirmation::{LeaseConfirmation, UNCONFIRMED_RETRY_INTERVAL_MS};
 use crate::context::RequestContext;
-use crate::deadlock::WaitGraphGuard;
+use crate::deadlock::{DeadlockDetector, WaitGraphGuard};
 use crate::error::LockError;
-use crate::renewal::{InitialLease, LeaseOutcome};
-use crate::shared::NodeContext;
-use crate::tasks::DetachOnDrop;
+use crate::holds::Holds;
+use crate::keepalives::{KeepaliveRegistry, LeaseOutcome};
+use crate::queue_driver::{QueueDriver, QueuePanicGuard};
+use crate::renewal::{InitialLease, Renewals};
+use crate::settings::LockSettings;
+use crate::stats::LockStats;
+use crate::stop_waiting::StopWaiting;
+use crate::tasks::{BackgroundTasks, DetachOnDrop};
+use crate::wait_queues::WaitQueues;
+use crate::wait_queues::entry::{CallNotification, NextAction, QueueEffects};
+
+/// Takes acquire calls through their wait queues.
+pub struct Waiters {
+    pub clock: Clock,
+    pub settings: Arc<LockSettings>,
+    pub store: Arc<Store>,
+    pub call_ids: Arc<CallIdGenerator>,
+    pub wait_queues: Arc<WaitQueues>,
+    pub queue_driver: Arc<QueueDriver>,
+    pub deadlocks: Arc<DeadlockDetector>,
+    pub holds: Arc<Holds>,
+    pub keepalives: Arc<KeepaliveRegistry>,
+    pub renewals: Arc<Renewals>,
+    pub confirmation: Arc<LeaseConfirmation>,
+    pub grants: Arc<GrantRecorder>,
+    pub stats: Arc<LockStats>,
+    pub tasks: Arc<BackgroundTasks>,
+}
+
+impl Waiters {
+    /// Passes the reply to `attempt` to its queue.
+    #[inline(always)]
+    fn finish_attempt<C: Caller>(
+        &self,
+        attempt: &Attempt,
+        reply: Result<AcquireScriptReply, StoreError>,
+        service: &C,
+    ) -> AttemptResult {
+        attempt.finish(&self.store, &self.wait_queues, &self.queue_driver, &self.clock, reply, service)
+    }
+}
 
 /// The answer to a call. `None` if it was granted after its client disconnected.
 pub type WaitResult = Result<Option<AcquireResult>, LockError>;
@@ -43,31 +81,31 @@ pub struct WaitContext<'a, C> {
 
 /// Adds a lock call to the wait queue of `key`, and runs it until it is answered.
 pub async fn wait_in_queue<C: Caller>(
-    path: &Arc<LockComponents>,
+    waiters: &Arc<Waiters>,
     key: &LockKey,
     mut request: AcquireRequest,
     wait: &WaitContext<'_, C>,
 ) -> WaitResult {
     // If the user has reached `max_waiting`, the call makes one attempt and does not wait.
     let mut limit_error = None;
-    let _limit_guard =
-        match request.may_wait.then(|| path.shared.settings.user_limits.reserve_waiter_slot(&wait.ctx.user)) {
-            Some(Err(error)) => {
-                (request.may_wait, limit_error) = (false, Some(Box::new(error)));
-                None
-            }
-            Some(Ok(limit_guard)) => limit_guard,
-            None => None,
-        };
+    let _limit_guard = match request.may_wait.then(|| waiters.settings.user_limits.reserve_waiter_slot(&wait.ctx.user))
+    {
+        Some(Err(error)) => {
+            (request.may_wait, limit_error) = (false, Some(Box::new(error)));
+            None
+        }
+        Some(Ok(limit_guard)) => limit_guard,
+        None => None,
+    };
     if request.may_wait || request.ticket_ms > 0 {
         request.client = Some(wait.ctx.client.label.clone());
     }
     let mut waiter = {
-        let entered = path.shared.shards.add_call(key, request.clone(), path.shared.now());
+        let entered = waiters.wait_queues.add_call(key, request.clone(), waiters.clock.now());
         if entered.is_over_memory_limit && request.may_wait {
             limit_error = Some(Box::new(LockError::WaiterMemoryFull));
         }
-        let mut waiter = WaiterGuard::new(path, key, request, &wait.ctx.service_link);
+        let mut waiter = WaiterGuard::new(waiters, key, request, &wait.ctx.service_link);
         waiter.notify = entered.notify;
         waiter.is_delayed_retry = wait.requester.is_delayed_retry();
         waiter.apply_effects(Some(entered.effects));
@@ -83,19 +121,19 @@ pub async fn wait_in_queue<C: Caller>(
 /// call must do next in [`continue_in_queue`].
 #[inline(always)]
 pub fn finish_first_attempt<C: Caller>(
-    components: &LockComponents,
+    waiters: &Waiters,
     attempt: &Attempt,
     reply: Result<ScriptReply, StoreError>,
     lease: Option<&InitialLease>,
     service: &C,
 ) -> ControlFlow<AcquireResult, Option<NextAction>> {
-    let LockComponents { shared, grants, .. } = components;
-    let _panic_guard = QueuePanicGuard::new(&shared.shards, &attempt.key, attempt.grant_input.queue_id);
-    let reply = attempt.parse_reply(&shared.store, &shared.clock, reply);
-    match attempt.finish(components, reply, service).next_action {
+    let _panic_guard = QueuePanicGuard::new(&waiters.wait_queues, &attempt.key, attempt.grant_input.queue_id);
+    let reply = attempt.parse_reply(&waiters.store, &waiters.clock, reply);
+    match waiters.finish_attempt(attempt, reply, service).next_action {
         Some(NextAction::Answer(AcquireResult::NotGranted)) => ControlFlow::Break(AcquireResult::NotGranted),
         Some(NextAction::Answer(answer @ AcquireResult::Granted { is_new: true, .. }))
-            if !grants.needs_grant_confirmation() && !lease.is_some_and(|lease| lease.needs_renewal(shared)) =>
+            if !waiters.grants.needs_grant_confirmation()
+                && !lease.is_some_and(|lease| lease.needs_renewal(waiters.clock.now())) =>
         {
             ControlFlow::Break(answer)
         }
@@ -105,32 +143,31 @@ pub fn finish_first_attempt<C: Caller>(
 
 /// Like [`finish_first_attempt`], for a client that has disconnected.
 pub fn abandon_first_attempt<C: Caller>(
-    components: &Arc<LockComponents>,
+    waiters: &Arc<Waiters>,
     attempt: &Attempt,
     reply: Result<ScriptReply, StoreError>,
     service: &C,
 ) {
-    let shared = &components.shared;
-    let _panic_guard = QueuePanicGuard::new(&shared.shards, &attempt.key, attempt.grant_input.queue_id);
+    let _panic_guard = QueuePanicGuard::new(&waiters.wait_queues, &attempt.key, attempt.grant_input.queue_id);
     // The call leaves its queue before the reply gets there, so that the queue undoes any grant.
-    drop(WaiterGuard::after_attempt(components, attempt, service));
-    attempt.finish(components, attempt.parse_reply(&shared.store, &shared.clock, reply), service);
+    drop(WaiterGuard::after_attempt(waiters, attempt, service));
+    waiters.finish_attempt(attempt, attempt.parse_reply(&waiters.store, &waiters.clock, reply), service);
 }
 
 /// Runs a call that its first attempt did not finish, until it is answered.
 pub async fn continue_in_queue<C: Caller>(
-    components: &Arc<LockComponents>,
+    waiters: &Arc<Waiters>,
     first: Box<FirstAttempt>,
     wait: &WaitContext<'_, C>,
 ) -> WaitResult {
-    let mut waiter = WaiterGuard::after_attempt(components, &first.attempt, &wait.ctx.service_link);
+    let mut waiter = WaiterGuard::after_attempt(waiters, &first.attempt, &wait.ctx.service_link);
     waiter.next_action = first.next_action;
     waiter.wait_for_answer(wait).await
 }
 
 /// A call's membership in a wait queue. Dropping the guard removes the call, so a disconnected client blocks no other waiter.
 struct WaiterGuard<C: Caller> {
-    components: Arc<LockComponents>,
+    waiters: Arc<Waiters>,
     key: LockKey,
     request: AcquireRequest,
     service_caller: C,
@@ -162,24 +199,33 @@ impl<C: Caller> Drop for WaiterGuard<C> {
     fn drop(&mut self) {
         // The order matters: the queue must see the undo before `end_grant_delivery` passes it a held-back reacquisition reply.
         if !self.is_answered {
-            let (shared, lease_ms) = (&self.components.shared, lease_ms_or_zero(&self.request.value_spec));
-            self.apply_effects(shared.shards.remove_call(&self.key, self.request.call, lease_ms, shared.now()));
+            let (waiters, lease_ms) = (&self.waiters, lease_ms_or_zero(&self.request.value_spec));
+            self.apply_effects(waiters.wait_queues.remove_call(
+                &self.key,
+                self.request.call,
+                lease_ms,
+                waiters.clock.now(),
+            ));
         }
         if let Some(value) = self.undelivered_grant.take() {
             self.undo_grant(value);
         }
         if self.request.may_wait {
-            let shared = &self.components.shared;
-            self.apply_effects(shared.shards.end_grant_delivery(&self.key, self.request.call, shared.now()));
+            let waiters = &self.waiters;
+            self.apply_effects(waiters.wait_queues.end_grant_delivery(
+                &self.key,
+                self.request.call,
+                waiters.clock.now(),
+            ));
         }
     }
 }
 
 impl<C: Caller> WaiterGuard<C> {
-    /// Creates the guard for a call that has already been added to its wait queue or the fast path.
-    fn new(components: &Arc<LockComponents>, key: &LockKey, request: AcquireRequest, service: &C) -> Self {
+    /// Creates the guard for a call that has already been added to its wait queue or the fast waiters.
+    fn new(waiters: &Arc<Waiters>, key: &LockKey, request: AcquireRequest, service: &C) -> Self {
         WaiterGuard {
-            components: components.clone(),
+            waiters: waiters.clone(),
             key: key.clone(),
             position: QueuePosition { arrival_us: 0, first_call_id: request.call },
             request,
@@ -194,7 +240,7 @@ impl<C: Caller> WaiterGuard<C> {
     }
 
     /// Creates the guard for a call that cannot wait. Such a guard reads only those fields of its request that `attempt` has.
-    fn after_attempt(components: &Arc<LockComponents>, attempt: &Attempt, service: &C) -> Self {
+    fn after_attempt(waiters: &Arc<Waiters>, attempt: &Attempt, service: &C) -> Self {
         let request = AcquireRequest {
             call: attempt.args.call,
             caller: Principal::Call(attempt.args.call),
@@ -207,11 +253,11 @@ impl<C: Caller> WaiterGuard<C> {
             deadline: None,
             client: None,
         };
-        WaiterGuard::new(components, &attempt.key, request, service)
+        WaiterGuard::new(waiters, &attempt.key, request, service)
     }
 
     fn undo_grant(&self, value: Arc<[u8]>) {
-        self.components.queues.undo_grant(
+        self.waiters.queue_driver.undo_grant(
             &self.key,
             value,
             lease_ms_or_zero(&self.request.value_spec),
@@ -220,14 +266,19 @@ impl<C: Caller> WaiterGuard<C> {
     }
 
     fn dispatch_event(&mut self, event: Event) {
-        let shared = &self.components.shared;
-        self.apply_effects(shared.shards.dispatch_event(&self.key, event, Some(self.request.call), shared.now()));
+        let waiters = &self.waiters;
+        self.apply_effects(waiters.wait_queues.dispatch_event(
+            &self.key,
+            event,
+            Some(self.request.call),
+            waiters.clock.now(),
+        ));
     }
 
     fn apply_effects(&mut self, effects: Option<QueueEffects>) {
         if let Some(mut effects) = effects {
             self.next_action = effects.next_call_action.take();
-            self.components.queues.execute_effects(effects, &self.key, &self.service_caller);
+            self.waiters.queue_driver.execute_effects(effects, &self.key, &self.service_caller);
         }
     }
 
@@ -236,12 +287,13 @@ impl<C: Caller> WaiterGuard<C> {
         if self.position.arrival_us == 0 {
             self.position.arrival_us = arrival_us;
         }
-        let (LockComponents { shared, deadlocks, .. }, request, key) = (&*self.components, &self.request, &self.key);
+        let Waiters { deadlocks, stats, .. } = &*self.waiters;
+        let WaiterGuard { request, key, .. } = &*self;
         if self.wait_graph_entry.is_some() {
             deadlocks.on_holder_observed(key, holder_value.as_deref());
         } else if request.may_wait && !self.is_delayed_retry {
             let kind = LockEventKind::Queued { level: request.priority };
-            shared.stats.emit_event(kind, key, request.value_spec.display_owner(), None);
+            stats.emit_event(kind, key, request.value_spec.display_owner(), None);
             self.wait_graph_entry =
                 deadlocks.register_wait(request, key, connection, holder_value.as_deref(), arrival_us);
         }
@@ -250,7 +302,7 @@ impl<C: Caller> WaiterGuard<C> {
     async fn next_notification(&self) -> CallNotification {
         let Some(notify) = &self.notify else { return pending().await };
         loop {
-            if let Some(notification) = self.components.shared.shards.take_notification(&self.key, self.request.call) {
+            if let Some(notification) = self.waiters.wait_queues.take_notification(&self.key, self.request.call) {
                 return notification;
             }
             notify.notified().await;
@@ -270,19 +322,23 @@ impl<C: Caller> WaiterGuard<C> {
                     _ => Ok(Some(answer)),
                 };
             };
-            let (shared, key, service) = (&self.components.shared, &self.key, &self.service_caller);
+            let (waiters, key, service) = (&self.waiters, &self.key, &self.service_caller);
             if *is_observed {
                 self.undelivered_grant = is_new.then(|| grant.value.clone());
                 let spec = &self.request.value_spec;
-                if !Box::pin(self.components.grants.protect_observed_grant(key, grant, spec, service)).await {
+                if !Box::pin(self.waiters.grants.protect_observed_grant(key, grant, spec, service)).await {
                     return Ok(Some(AcquireResult::Unavailable("the upstream did not confirm the grant".into())));
                 }
                 self.undelivered_grant = None;
             }
-            if let Some(lease) = wait.lease.filter(|lease| lease.needs_renewal(shared)) {
+            if let Some(lease) = wait.lease.filter(|lease| lease.needs_renewal(waiters.clock.now())) {
                 self.undelivered_grant = is_new.then(|| grant.value.clone());
-                let renewal =
-                    lease.renew(shared, (service, &wait.ctx.user), (key, &grant.value), self.request.deadline);
+                let renewal = lease.renew(
+                    &waiters.renewals,
+                    (service, &wait.ctx.user),
+                    (key, &grant.value),
+                    self.request.deadline,
+                );
                 if !Box::pin(renewal).await {
                     return Ok(Some(AcquireResult::Unavailable(
                         "the upstream did not confirm the lease in time".into(),
@@ -291,7 +347,7 @@ impl<C: Caller> WaiterGuard<C> {
                 self.undelivered_grant = None;
             }
             // No client hears of a provisional hold. The grant that replaces it is confirmed.
-            if self.components.grants.needs_grant_confirmation() && !self.request.value_spec.is_provisional() {
+            if self.waiters.grants.needs_grant_confirmation() && !self.request.value_spec.is_provisional() {
                 match Box::pin(self.confirm_grant(wait, grant, *is_new)).await? {
                     GrantConfirmation::Confirmed => {}
                     GrantConfirmation::Cancelled => return Ok(Some(AcquireResult::NotGranted)),
@@ -312,7 +368,7 @@ impl<C: Caller> WaiterGuard<C> {
     }
 
     fn is_overdue(&self) -> bool {
-        self.request.deadline.is_none_or(|deadline| deadline <= self.components.shared.now())
+        self.request.deadline.is_none_or(|deadline| deadline <= self.waiters.clock.now())
     }
 
     /// Waits until `grant` may be reported. A waiter whose grant is not confirmed returns to its position in the queue.
@@ -322,17 +378,21 @@ impl<C: Caller> WaiterGuard<C> {
         grant: &Grant,
         is_new: bool,
     ) -> Result<GrantConfirmation, LockError> {
-        let (components, key, request) = (self.components.clone(), self.key.clone(), self.request.clone());
-        let LockComponents { shared, grants, queues, .. } = &*components;
-        let (started_at, upstream_time_us) = (shared.now(), shared.store.fences().upstream_now_us());
-        let pending = grants.begin_confirmation(&key, (grant, is_new), &request.value_spec, &wait.ctx.service_link);
-        let cancellable = (request.may_wait && is_new && needs_confirmation(shared))
-            .then(|| queues.unconfirmed_waiters.register(&key, request.call, request.value_spec.display_owner()));
+        let waiters = self.waiters.clone();
+        let key = self.key.clone();
+        let request = self.request.clone();
+        let started_at = waiters.clock.now();
+        let upstream_time_us = waiters.store.fences().upstream_now_us();
+        let pending =
+            waiters.grants.begin_confirmation(&key, (grant, is_new), &request.value_spec, &wait.ctx.service_link);
+        let cancellable = (request.may_wait && is_new && waiters.confirmation.is_needed()).then(|| {
+            waiters.queue_driver.unconfirmed_waiters.register(&key, request.call, request.value_spec.display_owner())
+        });
         let failure = pending.confirm().await.err();
         let may_retry = request.may_wait && failure.as_ref().is_some_and(|why| pending.is_worth_retrying(why));
         if may_retry {
             // A confirmation can fail at once, and so can the next.
-            shared.clock.sleep_until(started_at.plus_ms(UNCONFIRMED_RETRY_INTERVAL_MS)).await;
+            waiters.clock.sleep_until(started_at.plus_ms(UNCONFIRMED_RETRY_INTERVAL_MS)).await;
         }
         if cancellable.is_some_and(|waiter| !waiter.unregister()) {
             return Ok(GrantConfirmation::Cancelled);
@@ -359,21 +419,21 @@ impl<C: Caller> WaiterGuard<C> {
 
     /// Puts the call back into its queue, which then undoes the grant with `value`. Returns `false` if the queue does not take it.
     fn requeue(&mut self, connection: u64, value: Option<Arc<[u8]>>) -> bool {
-        let components = self.components.clone();
-        let LockComponents { shared, deadlocks, .. } = &*components;
+        let waiters = self.waiters.clone();
+
         // Scripts in flight may still name the old call ID.
-        let request = AcquireRequest { call: shared.call_ids.next(), ..self.request.clone() };
+        let request = AcquireRequest { call: waiters.call_ids.next(), ..self.request.clone() };
         let Some((notify, effects)) =
-            shared.shards.requeue_call(&self.key, request.clone(), self.position, value, shared.now())
+            waiters.wait_queues.requeue_call(&self.key, request.clone(), self.position, value, waiters.clock.now())
         else {
             return false;
         };
         let granted_call = std::mem::replace(&mut self.request, request).call;
         (self.notify, self.is_answered) = (Some(notify), false);
-        self.apply_effects(shared.shards.end_grant_delivery(&self.key, granted_call, shared.now()));
+        self.apply_effects(waiters.wait_queues.end_grant_delivery(&self.key, granted_call, waiters.clock.now()));
         self.apply_effects(effects);
         self.wait_graph_entry =
-            deadlocks.register_wait(&self.request, &self.key, connection, None, self.position.arrival_us);
+            waiters.deadlocks.register_wait(&self.request, &self.key, connection, None, self.position.arrival_us);
         true
     }
 
@@ -390,14 +450,12 @@ impl<C: Caller> WaiterGuard<C> {
                     }
                     attempt = Some(self.send_attempt(ctx, rank_input, step));
                 }
-                Some(NextAction::RetryAfterMs(after_ms)) => {
-                    retry_at = Some(self.components.shared.now().plus_ms(after_ms))
-                }
+                Some(NextAction::RetryAfterMs(after_ms)) => retry_at = Some(self.waiters.clock.now().plus_ms(after_ms)),
                 None => {}
             }
             if self.notify.is_none() && attempt.is_none() {
                 // The call started without a queue, but its acquire attempt did not finish it, so it is now in one.
-                self.notify = Some(self.components.shared.shards.notifier_of_call(&self.key, call));
+                self.notify = Some(self.waiters.wait_queues.notifier_of_call(&self.key, call));
             }
             let wake_at = retry_at.into_iter().chain(deadline).min();
             let stop_signal = stop_waiting.filter(|_| self.notify.is_some());
@@ -417,7 +475,7 @@ impl<C: Caller> WaiterGuard<C> {
                     (stop_waiting, deadline) = (None, None);
                     self.dispatch_event(Event::Timeout(call));
                 }
-                () = self.components.shared.clock.sleep_until(wake_at.unwrap_or_default()), if wake_at.is_some() => {
+                () = self.waiters.clock.sleep_until(wake_at.unwrap_or_default()), if wake_at.is_some() => {
                     if retry_at == wake_at {
                         retry_at = None;
                         self.dispatch_event(Event::Retry(call));
@@ -440,16 +498,16 @@ impl<C: Caller> WaiterGuard<C> {
         let AcquireRequest { call, ref value_spec, priority, .. } = self.request;
         let attempt = Attempt {
             key: self.key.clone(),
-            is_rule_key: self.components.shared.settings.is_rule_key(&self.key),
+            is_rule_key: self.waiters.settings.is_rule_key(&self.key),
             args: AcquireAttempt { call, value_spec: value_spec.clone(), priority, rank_input },
             grant_input,
         };
-        let components = self.components.clone();
+        let waiters = self.waiters.clone();
         let caller = ctx.client_link.clone();
         let service = ctx.service_link.clone();
-        DetachOnDrop::new(&self.components.shared.tasks, async move {
-            let NodeContext { clock, store, shards, holds, keepalives, .. } = &*components.shared;
-            let _panic_guard = QueuePanicGuard::new(shards, &attempt.key, attempt.grant_input.queue_id);
+        DetachOnDrop::new(&self.waiters.tasks, async move {
+            let Waiters { clock, store, wait_queues, holds, keepalives, .. } = &*waiters;
+            let _panic_guard = QueuePanicGuard::new(wait_queues, &attempt.key, attempt.grant_input.queue_id);
             // If the owner already holds the lock, the script replaces the lease, so automatic renewal must be told.
             let extension = match &attempt.args.value_spec {
                 ValueSpec::Lock { owner, lease_ms, .. } => {
@@ -465,10 +523,10 @@ impl<C: Caller> WaiterGuard<C> {
                     // An unchanged value is ambiguous: the script keeps the lease for `ACQUIREALL`, but sets it for a resent call.
                     Ok(AcquireScriptReply::Repeated(grant, before)) if grant.value == *before => LeaseOutcome::Unknown,
                     reply => LeaseOutcome::of(reply, |reply| matches!(reply, AcquireScriptReply::Repeated(..)))
-                        .or_unconfirmed(&components.shared),
+                        .or_unconfirmed(&waiters.confirmation),
                 });
             }
-            attempt.finish(&components, reply, &service)
+            waiters.finish_attempt(&attempt, reply, &service)
         })
     }
 }

@@ -5,63 +5,92 @@ mod replicas;
 
 pub use replicas::{GuardedWrite, WrittenLease};
 
-use lockgate_core::domain::{LockKey, ReplicaRequirement};
-use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_upstream::call::Caller;
-use lockgate_upstream::confirmation::{MasterUnconfirmed, Peers};
-use lockgate_upstream::links::LinkSettings;
-use lockgate_upstream::topology::Topology;
+use std::sync::Arc;
 
+use lockgate_core::domain::{LockKey, MonotonicTime, ReplicaRequirement};
+use lockgate_resp::protocol::unavailable::CommandOutcome;
+use lockgate_store::Store;
+use lockgate_upstream::call::Caller;
+use lockgate_upstream::confirmation::{MasterConfirmation, MasterUnconfirmed, Peers};
+
+use crate::clock::Clock;
 use crate::error::{LockError, Unconfirmed};
-use crate::shared::NodeContext;
+use crate::peers::Membership;
+use crate::settings::LockSettings;
 
 /// The shortest interval between a waiter's attempts to have a grant confirmed.
 pub const UNCONFIRMED_RETRY_INTERVAL_MS: u64 = 200;
 
-/// Whether a lease must pass [`confirm_lease`] before it is acknowledged.
-#[inline]
-pub fn needs_confirmation(shared: &NodeContext) -> bool {
-    shared.settings.required_replicas != ReplicaRequirement::NotRequired
-        || !shared.master_confirmation.are_all_confirmed()
+/// Decides whether a lease that the master has written may be acknowledged.
+pub struct LeaseConfirmation {
+    clock: Clock,
+    settings: Arc<LockSettings>,
+    store: Arc<Store>,
+    master_confirmation: Arc<MasterConfirmation>,
 }
 
-/// Waits until `lease`, which the master has written to `key` (a lock or a hold key), may be acknowledged.
-pub async fn confirm_lease<C: Caller>(
-    shared: &NodeContext,
-    service: &C,
-    key: &LockKey,
-    lease: WrittenLease<'_>,
-) -> Result<(), Unconfirmed> {
-    if shared.settings.required_replicas != ReplicaRequirement::NotRequired {
-        Box::pin(replicas::wait_for_lease(shared, service, key, lease)).await?;
+impl LeaseConfirmation {
+    pub fn new(
+        clock: Clock,
+        settings: Arc<LockSettings>,
+        store: Arc<Store>,
+        master_confirmation: Arc<MasterConfirmation>,
+    ) -> Self {
+        LeaseConfirmation { clock, settings, store, master_confirmation }
     }
-    if !shared.master_confirmation.are_all_confirmed() {
-        Box::pin(shared.master_confirmation.confirm(key.lock_name())).await?;
-    }
-    Ok(())
-}
 
-/// Refuses a change that could neither be acknowledged nor undone, before it is sent.
-#[inline]
-pub fn ensure_not_cut_off(shared: &NodeContext, key: &LockKey) -> Result<(), LockError> {
-    match shared.master_confirmation.cut_off(&key.name) {
-        Some(_) => Err(LockError::unavailable(MasterUnconfirmed, CommandOutcome::NotRun)),
-        None => Ok(()),
+    /// Whether a lease must pass [`Self::confirm`] before it is acknowledged.
+    #[inline]
+    pub fn is_needed(&self) -> bool {
+        self.settings.required_replicas != ReplicaRequirement::NotRequired
+            || !self.master_confirmation.are_all_confirmed()
     }
-}
 
-/// Has the masters confirmed while this node has peers. Without reclaim, no peer waits for this node, so stopping would protect nothing.
-pub async fn confirm_masters(shared: &NodeContext, topology: &Topology, settings: LinkSettings) {
-    let peers = || {
-        let roster = shared.membership.roster();
-        match roster.peers().is_empty() {
-            false => Peers::Live,
-            true if roster.dead_peer_count(shared.now()) > 0 => Peers::Silent,
-            true => Peers::None,
+    /// Waits until `lease`, which the master has written to `key` (a lock or a hold key), may be acknowledged.
+    pub async fn confirm<C: Caller>(
+        &self,
+        service: &C,
+        key: &LockKey,
+        lease: WrittenLease<'_>,
+    ) -> Result<(), Unconfirmed> {
+        if self.settings.required_replicas != ReplicaRequirement::NotRequired {
+            Box::pin(replicas::wait_for_lease(
+                &self.clock,
+                &self.store,
+                service,
+                self.settings.required_replicas,
+                key,
+                lease,
+            ))
+            .await?;
         }
-    };
-    if shared.settings.failover.reclaims {
-        let on_cut_off = || shared.keepalives.request_deadline_checks();
-        topology.confirm_masters(settings, shared.master_confirmation.clone(), &peers, &on_cut_off).await;
+        if !self.master_confirmation.are_all_confirmed() {
+            Box::pin(self.master_confirmation.confirm(key.lock_name())).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether this node is cut off with the master of the lock `name`.
+    pub fn is_cut_off(&self, name: &[u8]) -> bool {
+        self.master_confirmation.cut_off(name).is_some()
+    }
+
+    /// Refuses a change that could neither be acknowledged nor undone, before it is sent.
+    #[inline]
+    pub fn ensure_not_cut_off(&self, key: &LockKey) -> Result<(), LockError> {
+        if self.is_cut_off(&key.name) {
+            return Err(LockError::unavailable(MasterUnconfirmed, CommandOutcome::NotRun));
+        }
+        Ok(())
+    }
+}
+
+/// What the confirmation of masters has to know about this node's peers.
+pub fn peer_state(membership: &Membership, now: MonotonicTime) -> Peers {
+    let roster = membership.roster();
+    match roster.peers().is_empty() {
+        false => Peers::Live,
+        true if roster.dead_peer_count(now) > 0 => Peers::Silent,
+        true => Peers::None,
     }
 }

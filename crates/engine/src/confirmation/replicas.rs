@@ -7,12 +7,13 @@ use lockgate_core::domain::{Db, Fence, LockKey, MonotonicTime, ReplicaRequiremen
 use lockgate_core::group::GroupMarker;
 use lockgate_core::value::{is_same_hold, owner_of};
 use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_store::Store;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{CallError, Caller, ReplicaWaitOutcome};
 use lockgate_upstream::router::Router;
 
+use crate::clock::Clock;
 use crate::error::{LockError, Unconfirmed, UnconfirmedChange};
-use crate::shared::NodeContext;
 use crate::value::parse_fence;
 
 /// A lease that is read back may be shorter than expected by this much, plus 1 % for clock drift.
@@ -45,24 +46,25 @@ impl WrittenLease<'_> {
 }
 
 pub async fn wait_for_lease<C: Caller>(
-    shared: &NodeContext,
+    clock: &Clock,
+    store: &Store,
     service: &C,
+    required: ReplicaRequirement,
     key: &LockKey,
     lease: WrittenLease<'_>,
 ) -> Result<(), Unconfirmed> {
-    let outcome = service.wait_for_replicas(key.lock_name(), shared.settings.required_replicas).await?;
+    let outcome = service.wait_for_replicas(key.lock_name(), required).await?;
     if key.holder().is_none() || outcome.is_none() {
-        return check_outcome(outcome, |value, pttl| lease.is_in(value, pttl, shared.now()));
+        return check_outcome(outcome, |value, pttl| lease.is_in(value, pttl, clock.now()));
     }
     // The marker shows that the server which has waited had the group up to this hold. The hold itself needs another read.
-    let hold =
-        shared.store.read_holder(service, key, true).await.map_err(|error| CallError::Lost(error.to_string()))?;
+    let hold = store.read_holder(service, key, true).await.map_err(|error| CallError::Lost(error.to_string()))?;
     let fence = hold.as_ref().and_then(|hold| parse_fence(&hold.value));
-    let (value, left_ms) =
-        (hold.as_ref().map(|hold| &*hold.value), hold.as_ref().and_then(|hold| hold.left_ms).unwrap_or(0));
+    let value = hold.as_ref().map(|hold| &*hold.value);
+    let left_ms = hold.as_ref().and_then(|hold| hold.left_ms).unwrap_or(0);
     check_outcome(outcome, |marker, pttl| {
         let has_group = marker.and_then(GroupMarker::parse).map(|marker| marker.latest_fence) >= fence;
-        has_group && lease.is_in(value, pttl.min(left_ms.cast_signed()), shared.now())
+        has_group && lease.is_in(value, pttl.min(left_ms.cast_signed()), clock.now())
     })
 }
 
@@ -76,8 +78,12 @@ pub struct GuardedWrite {
 
 impl GuardedWrite {
     /// Call it before the command is sent. `None` without `wait_replicas`.
-    pub(crate) fn begin(shared: &NodeContext, router: &Rc<Router>, db: Db, key: &[u8]) -> Option<Self> {
-        let required_replicas = shared.settings.required_replicas;
+    pub(crate) fn begin(
+        required_replicas: ReplicaRequirement,
+        router: &Rc<Router>,
+        db: Db,
+        key: &[u8],
+    ) -> Option<Self> {
         (required_replicas != ReplicaRequirement::NotRequired).then(|| GuardedWrite {
             key: LockKey::new(db, key),
             required_replicas,

@@ -12,11 +12,12 @@ use parking_lot::Mutex;
 
 use super::DeadlockDetector;
 use super::codec::RPC_WAIT_EDGES;
-use crate::history::{HistoryEvent, HistoryKind};
-use crate::peers::{RpcArgs, RpcRequest, encode_number, parse_number};
+use crate::clock::Clock;
+use crate::history::{HistoryEvent, HistoryKind, HistoryLog};
+use crate::peers::{PeerRpc, RpcArgs, RpcRequest, encode_number, parse_number};
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::settings::DeadlockMode;
-use crate::shared::NodeContext;
+use crate::stats::LockStats;
 
 const HISTORY_MAX: usize = 100;
 /// A deadlock has four fields (time, cycle, victim, policy), and so has an edge of the wait-for graph.
@@ -29,29 +30,38 @@ const RPC_DEADLOCK_HISTORY: &str = "deadlocks";
 pub struct DeadlockHistory {
     /// Recent deadlocks, newest first, already encoded as RPC fields.
     entries: Mutex<VecDeque<[Vec<u8>; REPORT_COLUMN_COUNT]>>,
-    shared: Arc<NodeContext>,
-    detector: Arc<DeadlockDetector>,
+    clock: Clock,
+    rpc: Arc<PeerRpc>,
+    history: Arc<HistoryLog>,
+    stats: Arc<LockStats>,
+    deadlocks: Arc<DeadlockDetector>,
 }
 
 impl DeadlockHistory {
-    pub fn new(shared: Arc<NodeContext>, detector: Arc<DeadlockDetector>) -> Self {
-        DeadlockHistory { entries: Mutex::default(), shared, detector }
+    pub fn new(
+        clock: Clock,
+        rpc: Arc<PeerRpc>,
+        history: Arc<HistoryLog>,
+        stats: Arc<LockStats>,
+        deadlocks: Arc<DeadlockDetector>,
+    ) -> Self {
+        DeadlockHistory { entries: Mutex::default(), clock, rpc, history, stats, deadlocks }
     }
 
     /// Logs, counts and publishes a deadlock whose victim was on this node.
     pub fn record_deadlock(&self, cycle: &DeadlockCycle, victim: &LockWait, line: &str) {
-        let (mode, policy) = *self.detector.policy.lock();
-        self.shared.stats.deadlock_count.fetch_add(1, Ordering::Relaxed);
+        let (mode, policy) = *self.deadlocks.policy.lock();
+        self.stats.deadlock_count.fetch_add(1, Ordering::Relaxed);
         let policy = if mode == DeadlockMode::Prevent { "prevent" } else { policy.name() };
-        let at_ms = self.shared.clock.steady_unix_ms();
+        let at_ms = self.clock.steady_unix_ms();
         tracing::warn!(
             cycle = line, victim = %victim.display_name.escape_ascii(), policy, parties = cycle.edges().len(),
             "deadlock detected; aborted one of its calls"
         );
         let what = LockEventKind::Deadlock { cycle: line, policy };
-        self.shared.stats.emit_event(what, &victim.key, &victim.display_name, None);
-        let event = HistoryEvent::new(HistoryKind::Deadlock, &victim.display_name, self.shared.now());
-        self.shared.holds.history.record(&victim.key, &event);
+        self.stats.emit_event(what, &victim.key, &victim.display_name, None);
+        let event = HistoryEvent::new(HistoryKind::Deadlock, &victim.display_name, self.clock.now());
+        self.history.record(&victim.key, &event);
         let mut history = self.entries.lock();
         history.truncate(HISTORY_MAX - 1);
         history.push_front([encode_number(at_ms), line.into(), victim.display_name.to_vec(), policy.into()]);
@@ -63,7 +73,7 @@ impl DeadlockHistory {
 
     /// `LOCK.GRAPH`: one entry per wait with a known holder, longest wait first.
     pub async fn wait_graph_reply(&self) -> LockReply {
-        let (local, request) = (self.detector.local_graph_rows().concat(), RpcRequest::new(RPC_WAIT_EDGES, []));
+        let (local, request) = (self.deadlocks.local_graph_rows().concat(), RpcRequest::new(RPC_WAIT_EDGES, []));
         self.merge_peer_rows(local, request, ["waiter", "resource", "holder", "waited"], 3, usize::MAX).await
     }
 
@@ -83,7 +93,7 @@ impl DeadlockHistory {
         sort_column: usize,
         max: usize,
     ) -> LockReply {
-        let responses = self.shared.rpc.query_all(request).await;
+        let responses = self.rpc.query_all(request).await;
         let all = std::iter::once(&local).chain(responses.received.iter().map(|(_, fields)| fields));
         let rows = all.flat_map(|fields| fields.chunks_exact(REPORT_COLUMN_COUNT));
         let mut rows: Vec<(u64, _)> = rows.filter_map(|row| Some((parse_number(&row[sort_column])?, row))).collect();

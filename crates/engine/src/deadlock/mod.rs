@@ -23,11 +23,13 @@ use lockgate_core::locks::{AcquireRequest, ValueSpec};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::clock::Clock;
 use crate::hold_id::HoldId;
-use crate::peers::{RpcArgs, RpcRequest, encode_number};
+use crate::holds::Holds;
+use crate::peers::{Membership, RpcArgs, RpcRequest, encode_number};
 use crate::settings::DeadlockMode;
-use crate::shared::NodeContext;
 use crate::value::parse_holder;
+use crate::wait_queues::WaitQueues;
 use codec::{BlockingWaits, WaitGraphRow, encode_graph_rows, encode_lock_keys};
 
 /// Limit on the calls queued for an immediate deadlock search. The next periodic search covers the rest.
@@ -42,28 +44,32 @@ pub struct DeadlockDetector {
     policy: Mutex<(DeadlockMode, VictimPolicy)>,
     /// Whether deadlock detection is off. Readable without locking `policy`.
     is_off: AtomicBool,
-    needs_lock_counts: AtomicBool,
+
     graph: Mutex<WaitGraph>,
     /// The number of waits in `graph`. Lets uncontended grants skip its mutex.
     wait_count: AtomicUsize,
     calls_to_search: Mutex<FastSet<CallId>>,
     wake_search: Notify,
-    shared: Arc<NodeContext>,
+    clock: Clock,
+    membership: Arc<Membership>,
+    wait_queues: Arc<WaitQueues>,
+    holds: Arc<Holds>,
 }
 
 impl DeadlockDetector {
-    pub fn new(shared: Arc<NodeContext>) -> Arc<Self> {
-        let (policy, is_off, needs_lock_counts, graph, wait_count, calls_to_search, wake_search) = Default::default();
-        Arc::new(DeadlockDetector {
-            policy,
-            is_off,
-            needs_lock_counts,
-            graph,
-            wait_count,
-            calls_to_search,
-            wake_search,
-            shared,
-        })
+    pub fn new(clock: Clock, membership: Arc<Membership>, wait_queues: Arc<WaitQueues>, holds: Arc<Holds>) -> Self {
+        DeadlockDetector {
+            policy: Mutex::default(),
+            is_off: AtomicBool::new(false),
+            graph: Mutex::default(),
+            wait_count: AtomicUsize::new(0),
+            calls_to_search: Mutex::default(),
+            wake_search: Notify::new(),
+            clock,
+            membership,
+            wait_queues,
+            holds,
+        }
     }
 
     pub fn configure(&self, mode: DeadlockMode, policy: VictimPolicy) {
@@ -74,11 +80,7 @@ impl DeadlockDetector {
         };
         *self.policy.lock() = (mode, policy);
         self.is_off.store(mode == DeadlockMode::Off, Ordering::Relaxed);
-        self.needs_lock_counts
-            .store(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off, Ordering::Relaxed);
-        if !self.needs_lock_counts() {
-            self.shared.holds.by_owner.clear();
-        }
+        self.holds.set_indexes_owners(policy == VictimPolicy::FewestLocks && mode != DeadlockMode::Off);
     }
 
     #[cfg(any(test, feature = "testing"))]
@@ -90,28 +92,27 @@ impl DeadlockDetector {
         self.is_off.load(Ordering::Relaxed)
     }
 
-    /// Whether the victim policy needs to know how many locks each owner holds.
-    pub fn needs_lock_counts(&self) -> bool {
-        self.needs_lock_counts.load(Ordering::Relaxed)
-    }
-
-    /// Records in the wait-for graph that `connection` acquired the hold `id`. The hold must already be in the hold registry, where later
+    /// Records in the wait-for graph that `connection` acquired the hold `id`. The hold must already be in the table of holds, where later
     /// waiters look it up.
-    pub fn record_hold_connection(&self, key: &LockKey, id: HoldId, connection: u64) {
+    pub fn record_hold_connection(&self, key: &LockKey, id: impl FnOnce() -> HoldId, connection: u64) {
         if self.wait_count.load(Ordering::SeqCst) == 0 {
             return;
         }
         // A waiter may have seen the value before this node recorded which connection took the lock.
         let mut graph = self.graph.lock();
-        if let Some(known) = graph.holder(key).filter(|known| HoldId::from_holder(known) == id).cloned() {
+        if let Some(known) = graph.holder(key).filter(|known| HoldId::from_holder(known) == id()).cloned() {
             graph.set_holder(key, Some(known), Some(connection));
         }
     }
 
     /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.
     pub fn track_pipelined_releases(self: &Arc<Self>, connection_id: u64) -> Option<PipelinedReleases> {
-        let (releases, count_in_graph) = Default::default();
-        (!self.is_off()).then(|| PipelinedReleases { deadlocks: self.clone(), connection_id, releases, count_in_graph })
+        (!self.is_off()).then(|| PipelinedReleases {
+            deadlocks: self.clone(),
+            connection_id,
+            releases: Vec::new(),
+            count_in_graph: 0,
+        })
     }
 
     /// Adds a waiting call to the graph. Its acquire attempt found `value` in the key at `arrival_us`, by the upstream's clock.
@@ -131,7 +132,7 @@ impl DeadlockDetector {
             ValueSpec::Lock { owner, .. } => Some(owner.clone()),
             ValueSpec::SetNx { .. } => None,
         };
-        let id = WaitId { node: self.shared.membership.local_node().id.clone(), call: request.call };
+        let id = WaitId { node: self.membership.local_node().id.clone(), call: request.call };
         let (display_name, priority) = (request.value_spec.display_owner().into(), request.priority);
         let wait =
             LockWait { id, connection, owner, display_name, key: key.clone(), priority, started_at_us: arrival_us };
@@ -170,25 +171,25 @@ impl DeadlockDetector {
     fn set_holder(&self, graph: &mut WaitGraph, key: &LockKey, value: Option<&[u8]>) -> bool {
         let observed = self.last_watched_value(key);
         let by = observed.as_deref().or(value).and_then(parse_holder);
-        let taken_by = by.as_ref().and_then(|by| self.shared.holds.by_key.holder_connection(key, by));
+        let taken_by = by.as_ref().and_then(|by| self.holds.table().holder_connection(key, by));
         graph.set_holder(key, by, taken_by)
     }
 
     /// The key's value as the watch link last saw it, if the key is watched.
     fn last_watched_value(&self, key: &LockKey) -> Option<Arc<[u8]>> {
-        self.shared.shards.read_queue(key, |queue| queue.view().last_observed_value().cloned()).flatten()
+        self.wait_queues.read_queue(key, |queue| queue.view().last_observed_value().cloned()).flatten()
     }
 
     /// The keys that `owner` may hold through this node.
     pub fn keys_held_by(&self, owner: &OwnerId) -> Vec<LockKey> {
-        self.shared.holds.by_owner.holds_of(owner, LOCKS_COUNTED_PER_OWNER).into_iter().map(|hold| hold.key).collect()
+        self.holds.by_owner().holds_of(owner, LOCKS_COUNTED_PER_OWNER).into_iter().map(|hold| hold.key).collect()
     }
 
     /// Schedules a deadlock search from each of `calls`. Skips a call that no other local call waits for: if it is in a cycle, the node
     /// that waits for it finds that cycle.
     fn schedule_deadlock_search(&self, calls: impl IntoIterator<Item = CallId>) {
         let mut graph = self.graph.lock();
-        let is_alone = self.shared.membership.is_alone();
+        let is_alone = self.membership.is_alone();
         let mut has_new = false;
         for call in calls {
             if !graph.is_caller_awaited(call) || (is_alone && graph.find_cycle(call).is_none()) {
@@ -216,7 +217,7 @@ impl DeadlockDetector {
 
     /// Finds the local waiting calls that keep `holds` from being released, and the local connections that acquired `holds`.
     pub fn waits_blocking_holds(&self, holds: &[Hold]) -> BlockingWaits {
-        let connection = |hold: &Hold| self.shared.holds.by_key.holder_connection(&hold.key, &hold.holder);
+        let connection = |hold: &Hold| self.holds.table().holder_connection(&hold.key, &hold.holder);
         let links = self.graph.lock().hold_dependencies(holds, connection);
         let links = links.into_iter().filter(|link| !self.is_hold_being_undone(&link.hold));
         let links = links.filter_map(|link| {
@@ -229,26 +230,23 @@ impl DeadlockDetector {
     /// Returns `report` with the waiter's current priority, or `None` if the call no longer waits. The graph lags behind the queue: it
     /// keeps a wait until the client gets its reply.
     pub fn with_current_priority(&self, mut report: WaitReport) -> Option<WaitReport> {
-        report.wait.priority = self.priority_and_wait_ms(&report.wait, self.shared.now())?.0;
+        report.wait.priority = self.priority_and_wait_ms(&report.wait, self.clock.now())?.0;
         Some(report)
     }
 
     fn priority_and_wait_ms(&self, wait: &LockWait, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
-        self.shared.shards.read_queue(&wait.key, |queue| queue.view().priority_and_wait_ms(wait.id.call, now)).flatten()
+        self.wait_queues.read_queue(&wait.key, |queue| queue.view().priority_and_wait_ms(wait.id.call, now)).flatten()
     }
 
     /// Whether this node is about to release `hold` to undo its grant.
     fn is_hold_being_undone(&self, hold: &Hold) -> bool {
         let predicate = |value: &[u8]| parse_holder(value).as_ref() == Some(&hold.holder);
-        self.shared
-            .shards
-            .read_queue(&hold.key, |queue| queue.view().is_undoing_grant_where(predicate))
-            .unwrap_or(false)
+        self.wait_queues.read_queue(&hold.key, |queue| queue.view().is_undoing_grant_where(predicate)).unwrap_or(false)
     }
 
     fn local_graph_rows(&self) -> Vec<WaitGraphRow> {
         let waits: Vec<WaitReport> = self.graph.lock().all_waits().take(REPORTED_WAITS_MAX).collect();
-        let now = self.shared.now();
+        let now = self.clock.now();
         let edges = waits.into_iter().filter_map(|WaitReport { wait, holder }| {
             let waited_ms = encode_number(self.priority_and_wait_ms(&wait, now)?.1);
             Some([wait.display_name.to_vec(), wait.key.name.to_vec(), holder?.display_name().to_vec(), waited_ms])
@@ -266,7 +264,7 @@ impl DeadlockDetector {
                 vec![encode_number(u8::from(self.on_suspected_victim(CallId(request.numeric_arg(0)?))))]
             }
             codec::RPC_FIRST_WAITER => {
-                let first = self.shared.shards.read_queue(&request.key, |queue| queue.view().first_waiter()).flatten();
+                let first = self.wait_queues.read_queue(&request.key, |queue| queue.view().first_waiter()).flatten();
                 first
                     .into_iter()
                     .flat_map(|(rank, is_shared)| [rank.encode().into_bytes(), encode_number(u8::from(is_shared))])
@@ -336,20 +334,23 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::value::to_observed_lock;
-    use lockgate_core::locks::Event;
-    use lockgate_store::HeldLock;
+    use crate::settings::LockSettings;
+    use lockgate_core::locks::{Event, ObservedLock};
 
     #[test]
     fn a_late_script_reply_does_not_overwrite_a_newer_holder() {
-        let shared = NodeContext::new(Default::default());
-        let deadlocks = DeadlockDetector::new(shared.clone());
-        let (key, now) = (LockKey::new(0, b"k"), shared.clock.now());
+        let settings = LockSettings::default();
+        let clock = Clock::start(settings.clock.clone());
+        let wait_queues = Arc::new(WaitQueues::new(settings.queue_settings(), settings.waiter_bytes_max));
+        let holds = Arc::new(Holds::with_settings(settings));
+        let deadlocks = DeadlockDetector::new(clock.clone(), Arc::default(), wait_queues.clone(), holds);
+        let key = LockKey::new(0, b"k");
+        let now = clock.now();
         // Any event that keeps a queue alive will do.
-        shared.shards.create_and_dispatch(&key, Event::UndoGrant { value: (*b"x").into(), lease_ms: 60_000 }, now);
+        wait_queues.create_and_dispatch(&key, Event::UndoGrant { value: (*b"x").into(), lease_ms: 60_000 }, now);
         let mut graph = deadlocks.graph.lock();
         graph.add_wait(LockWait {
-            id: WaitId { node: "n".into(), call: shared.call_ids.next() },
+            id: WaitId { node: "n".into(), call: CallId(1) },
             connection: 1,
             owner: None,
             display_name: (*b"bob").into(),
@@ -361,8 +362,9 @@ mod tests {
             scope.spawn(|| deadlocks.on_holder_observed(&key, Some(b"old")));
             // Lets that worker reach the graph's lock. If it is late, the test passes without proving anything.
             std::thread::sleep(Duration::from_millis(100));
-            let seen = Some(to_observed_lock(&shared.store, HeldLock { value: (*b"new").into(), left_ms: None }));
-            shared.shards.dispatch_without_link(&key, Event::Observed { observed_lock: seen, registered: None }, now);
+            let seen =
+                Some(ObservedLock { value: (*b"new").into(), owner: None, local_grantee: None, remaining_ms: None });
+            wait_queues.dispatch_without_link(&key, Event::Observed { observed_lock: seen, registered: None }, now);
             graph.set_holder(&key, parse_holder(b"new"), None);
             drop(graph);
         });

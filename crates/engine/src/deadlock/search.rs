@@ -18,17 +18,19 @@ use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_core::locks::wait::{HeldBy, Hold, LockWait, WaitReport};
 use lockgate_core::mode::{HOLDERS_MAX, LockMode};
 use lockgate_core::value::mode_of;
-use lockgate_store::HoldSelection;
+use lockgate_store::{HoldSelection, Store};
 use lockgate_upstream::router::Router;
 
 use super::DeadlockDetector;
 use super::codec::{self, BlockingWaits, count_holds_that_fit, decode_lock_keys, encode_holds};
 use super::history::DeadlockHistory;
-use crate::call::QueueDriver;
+use crate::clock::Clock;
 use crate::error::LockError;
-use crate::peers::{RPC_TIMEOUT, RpcRequest, encode_number};
-use crate::shared::NodeContext;
+use crate::holds::Holds;
+use crate::peers::{Membership, PeerRpc, RPC_TIMEOUT, RpcRequest, encode_number};
 use crate::value::parse_holder;
+use crate::wait_queues::WaitQueues;
+use crate::wait_queues::entry::QueueEffects;
 
 /// How often a deadlock search starts from the new waits. These periodic searches find cycles that span nodes.
 const DEADLOCK_SEARCH_INTERVAL_MS: u64 = 200;
@@ -50,27 +52,33 @@ struct FoundCycles {
 }
 
 pub struct DeadlockSearch<'a> {
-    pub shared: &'a NodeContext,
+    pub clock: &'a Clock,
+    pub store: &'a Store,
+    pub membership: &'a Membership,
+    pub rpc: &'a PeerRpc,
+    pub wait_queues: &'a WaitQueues,
+    pub holds: &'a Holds,
     pub deadlocks: &'a DeadlockDetector,
     pub history: &'a DeadlockHistory,
-    pub queue_driver: &'a Arc<QueueDriver>,
+    /// Starts the timers and scripts that a wait queue asks for after one of its calls was aborted.
+    pub execute_effects: &'a dyn Fn(QueueEffects, &LockKey),
     pub router: &'a Rc<Router>,
 }
 
 impl DeadlockSearch<'_> {
     /// Searches periodically, and whenever a new wait may close a cycle. Runs on one worker, and idles while detection is off.
     pub async fn run(self) {
-        let (mut next_round, mut rounds) = (self.shared.now(), 0u64);
+        let (mut next_round, mut rounds) = (self.clock.now(), 0u64);
         loop {
             let is_empty = self.deadlocks.graph.lock().is_empty();
             tokio::select! {
                 biased;
                 () = self.deadlocks.wake_search.notified() => {}
-                () = self.shared.clock.sleep_until(next_round), if !is_empty => {}
+                () = self.clock.sleep_until(next_round), if !is_empty => {}
             }
             let mut starts = std::mem::take(&mut *self.deadlocks.calls_to_search.lock());
-            if self.shared.now() >= next_round {
-                next_round = self.shared.now().plus_ms(DEADLOCK_SEARCH_INTERVAL_MS);
+            if self.clock.now() >= next_round {
+                next_round = self.clock.now().plus_ms(DEADLOCK_SEARCH_INTERVAL_MS);
                 rounds += 1;
                 starts.extend(
                     self.deadlocks.graph.lock().take_changed_waits(rounds.is_multiple_of(SEARCHES_PER_FULL_SEARCH)),
@@ -113,7 +121,7 @@ impl DeadlockSearch<'_> {
 
     /// Queries all nodes afresh, and finds the cycles that contain one of the local calls in `starts`.
     async fn find_cycles(&self, starts: &FastSet<CallId>) -> FoundCycles {
-        let is_alone = self.shared.membership.is_alone();
+        let is_alone = self.membership.is_alone();
         let starts: Vec<WaitReport> = {
             let mut graph = self.deadlocks.graph.lock();
             let is_complete = is_alone && !graph.has_wait_for_readers();
@@ -164,11 +172,11 @@ impl DeadlockSearch<'_> {
             }
             merge_node_waits(
                 &mut merged,
-                &self.shared.membership.local_node().id,
+                &self.membership.local_node().id,
                 self.deadlocks.waits_blocking_holds(&holds),
             );
             let mut rest = &holds[..];
-            while !rest.is_empty() && !self.shared.membership.is_alone() {
+            while !rest.is_empty() && !self.membership.is_alone() {
                 let fit = count_holds_that_fit(rest);
                 let chunk = &rest[..fit];
                 // A hold whose names exceed the request size limit is skipped.
@@ -177,7 +185,7 @@ impl DeadlockSearch<'_> {
                     continue;
                 }
                 let request = RpcRequest::new(codec::RPC_BLOCKING_WAITS, encode_holds(chunk));
-                let responses = self.shared.rpc.query_all_except(request, &silent).await;
+                let responses = self.rpc.query_all_except(request, &silent).await;
                 silent.extend(responses.silent_peers);
                 for (node, args) in responses.received {
                     merge_node_waits(&mut merged, &node, BlockingWaits::decode(&args));
@@ -194,40 +202,34 @@ impl DeadlockSearch<'_> {
 
     /// The holders of the shared lock `key`, if its first waiter is not shared. That waiter, and all behind it, then wait for each of them.
     async fn read_awaited_readers(&self, key: &LockKey) -> Vec<HeldBy> {
-        let responses = self.shared.rpc.query_all(RpcRequest::for_key(codec::RPC_FIRST_WAITER, key, [])).await;
+        let responses = self.rpc.query_all(RpcRequest::for_key(codec::RPC_FIRST_WAITER, key, [])).await;
         let remote = responses
             .received
             .iter()
             .filter_map(|(_, args)| Some((WaiterRank::parse(args.first()?)?, args.get(1)? == b"1")));
-        let first =
-            remote.chain(self.shared.shards.read_queue(key, |queue| queue.view().first_waiter()).flatten()).min();
+        let first = remote.chain(self.wait_queues.read_queue(key, |queue| queue.view().first_waiter()).flatten()).min();
         if first.is_none_or(|(_, is_shared)| is_shared) {
             return Vec::new();
         }
         let service = self.router.service_caller(key.db);
-        let read =
-            self.shared.store.read_holds(&service, key, HoldSelection::Some(HOLDERS_MAX)).await.unwrap_or_default();
+        let read = self.store.read_holds(&service, key, HoldSelection::Some(HOLDERS_MAX)).await.unwrap_or_default();
         let shared = read.holds.iter().filter(|hold| mode_of(&hold.value) == LockMode::SHARED);
         shared.filter_map(|hold| parse_holder(&hold.value)).collect()
     }
 
     fn is_still_waiting(&self, wait: &LockWait) -> bool {
-        self.shared.shards.read_queue(&wait.key, |queue| queue.is_waiting(wait.id.call)).unwrap_or(false)
+        self.wait_queues.read_queue(&wait.key, |queue| queue.is_waiting(wait.id.call)).unwrap_or(false)
     }
 
     fn local_waits<'a>(&'a self, cycle: &'a DeadlockCycle) -> impl Iterator<Item = &'a LockWait> {
-        cycle
-            .edges()
-            .iter()
-            .map(|step| &step.wait)
-            .filter(|wait| wait.id.node == self.shared.membership.local_node().id)
+        cycle.edges().iter().map(|step| &step.wait).filter(|wait| wait.id.node == self.membership.local_node().id)
     }
 
     /// Reads the current holder of each key in `cycles` from the upstream. Keys that cannot be read are omitted.
     async fn read_cycle_holders(&self, cycles: &[DeadlockCycle]) -> FastMap<LockKey, HeldBy> {
         let keys: FastSet<LockKey> = cycles.iter().flat_map(DeadlockCycle::edges).map(DeadlockEdge::hold_key).collect();
         let keys: Vec<&LockKey> = keys.iter().collect();
-        let (store, service) = (&self.shared.store, |key: &LockKey| self.router.service_caller(key.db));
+        let (store, service) = (&self.store, |key: &LockKey| self.router.service_caller(key.db));
         let mut read = FastMap::default();
         for chunk in keys.chunks(HOLDER_READ_BATCH_SIZE) {
             let reads = chunk.iter().map(async |key| store.read_confirmed_holder(&service(key), key).await);
@@ -251,26 +253,26 @@ impl DeadlockSearch<'_> {
         let count = |wait: &LockWait| wait.owner.as_ref().and_then(|owner| locks.get(owner)).copied().unwrap_or(0);
         let victim = cycle.victim(policy, count)?;
         let call = victim.id.call;
-        if victim.id.node != self.shared.membership.local_node().id {
+        if victim.id.node != self.membership.local_node().id {
             let request = RpcRequest::new(codec::RPC_VERIFY_VICTIM, [encode_number(call.0)]);
-            self.shared.rpc.query_nodes(RPC_TIMEOUT, vec![victim.id.node.clone()], &request).await;
+            self.rpc.query_nodes(RPC_TIMEOUT, vec![victim.id.node.clone()], &request).await;
             return None;
         }
         let line = cycle.describe(&victim.id);
         let event = Event::Abort { call, error: LockError::Deadlock(line.clone()).to_string().into() };
-        let effects = self.shared.shards.dispatch_event(&victim.key, event, None, self.shared.now())?;
+        let effects = self.wait_queues.dispatch_event(&victim.key, event, None, self.clock.now())?;
         let has_ended = effects.answered_count > 0;
         if has_ended {
             self.history.record_deadlock(cycle, victim, &line);
         }
-        self.queue_driver.execute_effects(effects, &victim.key, &self.router.service_caller(victim.key.db));
+        (self.execute_effects)(effects, &victim.key);
         has_ended.then_some(call)
     }
 
     /// Counts the locks of each owner in `cycle` on all nodes, and verifies each lock upstream. Returns `None` if a peer did not respond:
     /// with incomplete counts, nodes could choose different victims. Later searches retry until the peer responds or is declared dead.
     async fn count_locks_by_owner(&self, cycle: &DeadlockCycle) -> Option<FastMap<OwnerId, u64>> {
-        let NodeContext { store, rpc, holds, .. } = self.shared;
+        let DeadlockSearch { store, rpc, holds, .. } = self;
         let (service, mut locks) = (|key: &LockKey| self.router.service_caller(key.db), FastMap::default());
         for owner in cycle.edges().iter().filter_map(|step| step.wait.owner.as_ref()) {
             let mut keys: FastSet<LockKey> = self.deadlocks.keys_held_by(owner).into_iter().collect();
@@ -293,7 +295,7 @@ impl DeadlockSearch<'_> {
                     let Ok(value) = value else { continue };
                     match value.as_ref().and_then(|held| parse_holder(&held.value)) {
                         Some(HeldBy::Owner { owner: holder, .. }) if holder == *owner => held += 1,
-                        _ => holds.by_owner.remove_if(owner, key, |_| true),
+                        _ => holds.drop_from_owner_index(owner, key),
                     }
                 }
             }

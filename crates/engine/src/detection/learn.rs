@@ -11,11 +11,12 @@ use lockgate_core::hash::{stable_hash, stable_key_hash};
 use lockgate_telemetry::events::EventClient;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 
-use super::adoption::{adopt_family, record_holder, record_whole_hold};
-use super::table::TakeAttempt;
-use crate::fair::{announce_lock_script, token_expiry};
-use crate::peers::{RpcArgs, RpcRequest, encode_number};
-use crate::shared::NodeContext;
+use super::adoption::Adoption;
+use super::table::{DetectionTable, TakeAttempt};
+use crate::clock::Clock;
+use crate::fair::{FairTable, announce_lock_script, token_expiry};
+use crate::peers::{Membership, PeerRpc, RpcArgs, RpcRequest, encode_number};
+use crate::tasks::BackgroundTasks;
 
 /// The one-way RPC that says that a family has locks. Its key is the family's glob.
 const RPC_FAMILY_DETECTED: &str = "detected";
@@ -34,7 +35,7 @@ struct TokenUse {
 
 /// A call of a script, or a command that carries a token, on a key of a fair rule.
 pub struct LearningCall<'a> {
-    pub shared: &'a Arc<NodeContext>,
+    pub learner: &'a Arc<Learner>,
     pub key: &'a LockKey,
     pub scope: KeyScope,
     pub client: &'a Arc<EventClient>,
@@ -45,10 +46,10 @@ impl LearningCall<'_> {
     /// Remembers that the call tries to store `token` until then.
     pub fn record_attempt(&self, token: Arc<[u8]>, script: Option<ScriptDigest>, until: MonotonicTime) {
         let Some(family) = Family::of_key(self.key.db, &self.key.name) else { return };
-        self.shared.detection.record_attempt(self.key, family, self.to_attempt(token, script, until));
+        self.learner.detection_table.record_attempt(self.key, family, self.to_attempt(token, script, until));
         // Another worker may have detected the family since this one looked.
-        if self.scope == KeyScope::Undetected && self.shared.detection.has_family(family) {
-            adopt_family(self.shared, family);
+        if self.scope == KeyScope::Undetected && self.learner.detection_table.has_family(family) {
+            self.learner.adoption.adopt_family(family);
         }
     }
 
@@ -75,7 +76,7 @@ impl LearningCall<'_> {
         (before, after): (&KeyProbe, &KeyProbe),
         reply: &[u8],
     ) {
-        let role = self.shared.fair.script_role(&digest);
+        let role = self.learner.fair_table.script_role(&digest);
         // Only a rule can make a key without an expiry a lock.
         let expires = |probe: &KeyProbe| probe.left_ms.is_some() || self.scope.is_declared();
         for (index, (token_arg, token)) in tokens.iter().enumerate().filter(|(_, (_, token))| is_token(token)) {
@@ -88,9 +89,13 @@ impl LearningCall<'_> {
                 }
                 (Some(Evidence::Refused), _, Some((role, shape))) if is_own_token => {
                     let key_hash = stable_key_hash(self.key.db, &self.key.name);
-                    self.shared.detection.shard(key_hash).set_refusal(key_hash, token, RefusalReply::parse(reply));
+                    self.learner.detection_table.shard(key_hash).set_refusal(
+                        key_hash,
+                        token,
+                        RefusalReply::parse(reply),
+                    );
                     if role == ScriptRole::Adds {
-                        self.shared.fair.learn_script(digest, ScriptRole::Excludes, shape);
+                        self.learner.fair_table.learn_script(digest, ScriptRole::Excludes, shape);
                     }
                 }
                 (Some(evidence @ (Evidence::Released | Evidence::Extended)), ..) if expires(before) => {
@@ -111,27 +116,27 @@ impl LearningCall<'_> {
         let until = token_expiry(after, self.sent_at);
         if LibraryProfile::of_key(after).is_none() {
             let role = if after.is_collection() { ScriptRole::Adds } else { ScriptRole::Excludes };
-            self.shared.fair.learn_script(digest, role, shape);
+            self.learner.fair_table.learn_script(digest, role, shape);
             return self.record_attempt(token.clone(), Some(digest), until);
         }
         let key_hash = stable_key_hash(self.key.db, &self.key.name);
-        self.shared.detection.shard(key_hash).extract(key_hash, |attempt| attempt.token == *token);
-        learn_lock_script(self.shared, digest, shape);
-        detect_family(self.shared, self.key);
-        record_holder(self.shared, self.key, &self.to_attempt(token.clone(), Some(digest), until), after);
+        self.learner.detection_table.shard(key_hash).extract(key_hash, |attempt| attempt.token == *token);
+        self.learner.learn_lock_script(digest, shape);
+        self.learner.detect_family(self.key);
+        self.learner.adoption.record_holder(self.key, &self.to_attempt(token.clone(), Some(digest), until), after);
     }
 
     fn on_token_used(&self, name_hash: u64, used: TokenUse) {
-        let shared = self.shared;
-        match detect_by_token(shared, &used, Some((self.client, self.sent_at))) {
-            Some(true) => shared.fair.resample_script(name_hash),
-            None if self.scope == KeyScope::Undetected && !shared.membership.is_alone() => {
+        let learner = self.learner;
+        match learner.detect_by_token(&used, Some((self.client, self.sent_at))) {
+            Some(true) => learner.fair_table.resample_script(name_hash),
+            None if self.scope == KeyScope::Undetected && !learner.membership.is_alone() => {
                 let numbers = [used.key_hash, used.token_hash, used.is_release.into()].map(encode_number);
                 let request = RpcRequest::new(RPC_TOKEN_USED, [&numbers[..], &[used.script.to_vec()]].concat());
-                let node = shared.clone();
-                shared.tasks.spawn(Box::pin(async move {
-                    if node.rpc.query_since_format(3, request).await.sum_counts() > 0 {
-                        node.fair.resample_script(name_hash);
+                let learner = learner.clone();
+                self.learner.tasks.spawn(Box::pin(async move {
+                    if learner.rpc.query_since_format(3, request).await.sum_counts() > 0 {
+                        learner.fair_table.resample_script(name_hash);
                     }
                 }));
             }
@@ -140,87 +145,111 @@ impl LearningCall<'_> {
     }
 }
 
-/// Returns whether the use shows a lock, or `None` if this node has not seen the token stored. `by` is the caller, if it is on this node.
-fn detect_by_token(
-    shared: &NodeContext,
-    used: &TokenUse,
-    by: Option<(&Arc<EventClient>, MonotonicTime)>,
-) -> Option<bool> {
-    let found = |(key, attempt): (&LockKey, &TakeAttempt)| (key.clone(), attempt.clone());
-    let (key, attempt) = shared.detection.shard(used.key_hash).find(used.key_hash, used.token_hash).map(found)?;
-    if let Some(digest) = attempt.script {
-        // A cache script that refreshes its own value has not been given that value as a token.
-        let is_proof = |(role, _): &(ScriptRole, _)| {
-            digest != used.script
-                && (*role >= ScriptRole::Excludes || !shared.key_scope(&key).needs_exclusion(&key.name))
-        };
-        let Some((_, shape)) = shared.fair.script_role(&digest).filter(is_proof) else { return Some(false) };
-        learn_lock_script(shared, digest, shape);
-    }
-    if used.is_release {
-        shared.detection.shard(used.key_hash).extract(used.key_hash, |other| other.token == attempt.token);
-        record_whole_hold(shared, &key, &attempt, by.unwrap_or((&attempt.client, shared.now())));
-    }
-    detect_family(shared, &key);
-    Some(true)
+/// Records which scripts take locks and which families have them, and tells the peers.
+pub struct Learner {
+    clock: Clock,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+    tasks: Arc<BackgroundTasks>,
+    detection_table: Arc<DetectionTable>,
+    fair_table: Arc<FairTable>,
+    adoption: Arc<Adoption>,
 }
 
-fn learn_lock_script(shared: &NodeContext, digest: ScriptDigest, shape: LockScriptShape) {
-    if shared.fair.learn_script(digest, ScriptRole::Lock, shape) {
-        tracing::info!(sha1 = %digest.map(|byte| format!("{byte:02x}")).concat(), "recognized a lock script");
-        announce_lock_script(shared, digest, shape);
-        shared.detection.request_sync();
+impl Learner {
+    pub fn new(
+        clock: Clock,
+        membership: Arc<Membership>,
+        rpc: Arc<PeerRpc>,
+        tasks: Arc<BackgroundTasks>,
+        detection_table: Arc<DetectionTable>,
+        fair_table: Arc<FairTable>,
+        adoption: Arc<Adoption>,
+    ) -> Self {
+        Learner { clock, membership, rpc, tasks, detection_table, fair_table, adoption }
     }
-}
 
-/// Records that `key` is a lock, and takes over the holders and waiters of its family on all nodes.
-fn detect_family(shared: &NodeContext, key: &LockKey) {
-    let Some(family) = Family::of_key(key.db, &key.name) else { return };
-    if !shared.key_scope(key).is_declared() {
-        let glob = LockKey::new(key.db, &to_family_glob(&key.name));
-        if add_family(shared, &glob, false) {
-            shared.detection.sync_requested.notify_one();
+    /// Handles a call that takes `key` as a lock under a rule that detects. A library's known script needs no further evidence.
+    pub fn on_lock_attempt(&self, key: &LockKey) {
+        if Family::of_key(key.db, &key.name).is_some_and(|family| !self.detection_table.mark_used(family))
+            && self.detection_table.scope_of(key) == KeyScope::Undetected
+        {
+            self.detect_family(key);
         }
-        shared.rpc.broadcast(&RpcRequest::for_key(RPC_FAMILY_DETECTED, &glob, []));
     }
-    adopt_family(shared, family);
-}
 
-fn add_family(shared: &NodeContext, glob: &LockKey, is_stored: bool) -> bool {
-    let family = StoredFamily { db: glob.db, glob: glob.name.to_vec(), used_at_s: shared.clock.now_unix_ms() / 1000 };
-    let is_new = shared.detection.update_families(shared.now(), |families| families.insert(family, is_stored));
-    static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-    if is_new && let Some(times) = LOG_LIMITER.record_occurrence() {
-        tracing::info!(family = %glob, db = glob.db, times, "detected a family of locks; 'lockgate status' lists them");
-    }
-    is_new
-}
-
-/// Handles a call that takes `key` as a lock under a rule that detects. A library's known script needs no further evidence.
-pub fn on_lock_attempt(shared: &NodeContext, key: &LockKey) {
-    if Family::of_key(key.db, &key.name).is_some_and(|family| !shared.detection.mark_used(family))
-        && shared.key_scope(key) == KeyScope::Undetected
-    {
-        detect_family(shared, key);
-    }
-}
-
-pub fn answer_detection_rpc(shared: &NodeContext, request: &RpcRequest) -> Option<RpcArgs> {
-    match &*request.method {
-        RPC_FAMILY_DETECTED => {
-            add_family(shared, &request.key, true);
-            adopt_family(shared, Family::of_glob(request.key.db, &request.key.name));
-            None
+    pub fn answer_peer_rpc(&self, request: &RpcRequest) -> Option<RpcArgs> {
+        match &*request.method {
+            RPC_FAMILY_DETECTED => {
+                self.add_family(&request.key, true);
+                self.adoption.adopt_family(Family::of_glob(request.key.db, &request.key.name));
+                None
+            }
+            RPC_TOKEN_USED => {
+                let used = TokenUse {
+                    key_hash: request.numeric_arg(0)?,
+                    token_hash: request.numeric_arg(1)?,
+                    is_release: request.arg(2)? == b"1",
+                    script: request.arg(3)?.try_into().ok()?,
+                };
+                Some(vec![encode_number(u8::from(self.detect_by_token(&used, None) == Some(true)))])
+            }
+            _ => None,
         }
-        RPC_TOKEN_USED => {
-            let used = TokenUse {
-                key_hash: request.numeric_arg(0)?,
-                token_hash: request.numeric_arg(1)?,
-                is_release: request.arg(2)? == b"1",
-                script: request.arg(3)?.try_into().ok()?,
+    }
+
+    /// Returns whether the use shows a lock, or `None` if this node has not seen the token stored. `by` is the caller, if it is on this node.
+    fn detect_by_token(&self, used: &TokenUse, by: Option<(&Arc<EventClient>, MonotonicTime)>) -> Option<bool> {
+        let found = |(key, attempt): (&LockKey, &TakeAttempt)| (key.clone(), attempt.clone());
+        let (key, attempt) =
+            self.detection_table.shard(used.key_hash).find(used.key_hash, used.token_hash).map(found)?;
+        if let Some(digest) = attempt.script {
+            // A cache script that refreshes its own value has not been given that value as a token.
+            let is_proof = |(role, _): &(ScriptRole, _)| {
+                digest != used.script
+                    && (*role >= ScriptRole::Excludes
+                        || !self.detection_table.scope_of(&key).needs_exclusion(&key.name))
             };
-            Some(vec![encode_number(u8::from(detect_by_token(shared, &used, None) == Some(true)))])
+            let Some((_, shape)) = self.fair_table.script_role(&digest).filter(is_proof) else { return Some(false) };
+            self.learn_lock_script(digest, shape);
         }
-        _ => None,
+        if used.is_release {
+            self.detection_table.shard(used.key_hash).extract(used.key_hash, |other| other.token == attempt.token);
+            self.adoption.record_whole_hold(&key, &attempt, by.unwrap_or((&attempt.client, self.clock.now())));
+        }
+        self.detect_family(&key);
+        Some(true)
+    }
+
+    fn learn_lock_script(&self, digest: ScriptDigest, shape: LockScriptShape) {
+        if self.fair_table.learn_script(digest, ScriptRole::Lock, shape) {
+            tracing::info!(sha1 = %digest.map(|byte| format!("{byte:02x}")).concat(), "recognized a lock script");
+            announce_lock_script(&self.rpc, digest, shape);
+            self.detection_table.request_sync();
+        }
+    }
+
+    /// Records that `key` is a lock, and takes over the holders and waiters of its family on all nodes.
+    fn detect_family(&self, key: &LockKey) {
+        let Some(family) = Family::of_key(key.db, &key.name) else { return };
+        if !self.detection_table.scope_of(key).is_declared() {
+            let glob = LockKey::new(key.db, &to_family_glob(&key.name));
+            if self.add_family(&glob, false) {
+                self.detection_table.sync_requested.notify_one();
+            }
+            self.rpc.broadcast(&RpcRequest::for_key(RPC_FAMILY_DETECTED, &glob, []));
+        }
+        self.adoption.adopt_family(family);
+    }
+
+    fn add_family(&self, glob: &LockKey, is_stored: bool) -> bool {
+        let family = StoredFamily { db: glob.db, glob: glob.name.to_vec(), used_at_s: self.clock.now_unix_ms() / 1000 };
+        let is_new =
+            self.detection_table.update_families(self.clock.now(), |families| families.insert(family, is_stored));
+        static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+        if is_new && let Some(times) = LOG_LIMITER.record_occurrence() {
+            tracing::info!(family = %glob, db = glob.db, times, "detected a family of locks; 'lockgate status' lists them");
+        }
+        is_new
     }
 }

@@ -6,7 +6,7 @@ mod learn;
 mod sync;
 mod table;
 
-pub use adoption::adopt_holders;
-pub use learn::{LearningCall, answer_detection_rpc, on_lock_attempt};
-pub use sync::sync_detected;
+pub use adoption::Adoption;
+pub use learn::{Learner, LearningCall};
+pub use sync::DetectionSync;
 pub use table::{DetectionTable, TakeAttempt};

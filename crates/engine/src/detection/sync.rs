@@ -5,15 +5,17 @@ use std::sync::atomic::Ordering;
 
 use lockgate_config::Mode;
 use lockgate_core::fair::ScriptRole;
-use lockgate_store::StoreError;
 use lockgate_store::detected::{LockScripts, read_detected, write_detected};
+use lockgate_store::{Store, StoreError};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::router::Router;
 
-use super::adoption::adopt_family;
-use crate::settings::LockKeyRules;
-use crate::shared::NodeContext;
+use super::adoption::Adoption;
+use super::table::DetectionTable;
+use crate::clock::Clock;
+use crate::fair::FairTable;
+use crate::settings::{LockKeyRules, LockSettings};
 
 /// The stored copy is read this often, which also records which families are still in use.
 const SYNC_INTERVAL_MS: u64 = 600_000;
@@ -21,50 +23,61 @@ const SYNC_INTERVAL_MS: u64 = 600_000;
 const POLL_INTERVAL_MS: u64 = 1000;
 const REFUSAL_RETRY_MS: u64 = 30_000;
 
-pub async fn sync_detected(shared: &NodeContext, router: &Rc<Router>) {
-    let table = &shared.detection;
-    loop {
-        if !shared.settings.lock_keys.read(LockKeyRules::has_detecting_rules) {
-            table.set_storage_refusal(None);
-            table.sync_requested.notified().await;
-            continue;
-        }
-        let outcome = sync(shared, &router.service_caller(router.default_db())).await;
-        let refusal = outcome.as_ref().err().filter(|error| error.is_permanent_refusal());
-        table.set_storage_refusal(refusal.map(StoreError::to_string));
-        table.needs_read.fetch_or(outcome.is_err(), Ordering::Relaxed);
-        let pause_ms = match refusal {
-            Some(_) => REFUSAL_RETRY_MS,
-            None if outcome.is_err() || shared.store.capabilities().lacks(Capability::PubSub) => POLL_INTERVAL_MS,
-            None => SYNC_INTERVAL_MS,
-        };
-        tokio::select! {
-            biased;
-            () = table.sync_requested.notified() => {}
-            () = shared.clock.sleep_ms(pause_ms, None) => table.needs_read.store(true, Ordering::Relaxed),
-        }
-    }
+pub struct DetectionSync<'a> {
+    pub clock: &'a Clock,
+    pub settings: &'a LockSettings,
+    pub store: &'a Store,
+    pub detection_table: &'a DetectionTable,
+    pub fair_table: &'a FairTable,
+    pub adoption: &'a Adoption,
 }
 
-async fn sync(shared: &NodeContext, service: &LinkCaller) -> Result<(), StoreError> {
-    let table = &shared.detection;
-    let mut unstored_scripts = LockScripts::new();
-    if table.needs_read.swap(false, Ordering::Relaxed) {
-        let (stored_families, stored_scripts) = read_detected(service).await?;
-        for (digest, shape) in &stored_scripts {
-            shared.fair.learn_script(*digest, ScriptRole::Lock, *shape);
-        }
-        unstored_scripts = shared.fair.lock_scripts();
-        unstored_scripts.retain(|(digest, _)| stored_scripts.iter().all(|(stored, _)| stored != digest));
-        let now_s = shared.clock.now_unix_ms() / 1000;
-        for family in table.update_families(shared.now(), |families| families.merge(stored_families, now_s)) {
-            adopt_family(shared, family);
+impl DetectionSync<'_> {
+    pub async fn run(self, router: &Rc<Router>) {
+        let table = &self.detection_table;
+        loop {
+            if !self.settings.lock_keys.read(LockKeyRules::has_detecting_rules) {
+                table.set_storage_refusal(None);
+                table.sync_requested.notified().await;
+                continue;
+            }
+            let outcome = self.sync(&router.service_caller(router.default_db())).await;
+            let refusal = outcome.as_ref().err().filter(|error| error.is_permanent_refusal());
+            table.set_storage_refusal(refusal.map(StoreError::to_string));
+            table.needs_read.fetch_or(outcome.is_err(), Ordering::Relaxed);
+            let pause_ms = match refusal {
+                Some(_) => REFUSAL_RETRY_MS,
+                None if outcome.is_err() || self.store.capabilities().lacks(Capability::PubSub) => POLL_INTERVAL_MS,
+                None => SYNC_INTERVAL_MS,
+            };
+            tokio::select! {
+                biased;
+                () = table.sync_requested.notified() => {}
+                () = self.clock.sleep_ms(pause_ms, None) => table.needs_read.store(true, Ordering::Relaxed),
+            }
         }
     }
-    // Shadow mode writes nothing.
-    if shared.settings.lock_keys.global_mode() != Mode::On {
-        return Ok(());
+
+    async fn sync(&self, service: &LinkCaller) -> Result<(), StoreError> {
+        let table = &self.detection_table;
+        let mut unstored_scripts = LockScripts::new();
+        if table.needs_read.swap(false, Ordering::Relaxed) {
+            let (stored_families, stored_scripts) = read_detected(service).await?;
+            for (digest, shape) in &stored_scripts {
+                self.fair_table.learn_script(*digest, ScriptRole::Lock, *shape);
+            }
+            unstored_scripts = self.fair_table.lock_scripts();
+            unstored_scripts.retain(|(digest, _)| stored_scripts.iter().all(|(stored, _)| stored != digest));
+            let now_s = self.clock.now_unix_ms() / 1000;
+            for family in table.update_families(self.clock.now(), |families| families.merge(stored_families, now_s)) {
+                self.adoption.adopt_family(family);
+            }
+        }
+        // Shadow mode writes nothing.
+        if self.settings.lock_keys.global_mode() != Mode::On {
+            return Ok(());
+        }
+        let changes = table.families.write().take_changes();
+        write_detected(service, &changes, &unstored_scripts).await
     }
-    let changes = table.families.write().take_changes();
-    write_detected(service, &changes, &unstored_scripts).await
 }

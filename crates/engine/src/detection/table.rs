@@ -11,7 +11,7 @@ use lockgate_telemetry::events::EventClient;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Notify;
 
-use crate::settings::LockKeyRules;
+use crate::settings::{LockKeyRules, LockSettings};
 
 const SHARDS: usize = 16;
 /// The candidates get this fraction of `limits.fair_memory`, and the families that one.
@@ -30,7 +30,6 @@ struct Problems {
     storage_refusal: Option<String>,
 }
 
-#[derive(Debug)]
 pub struct DetectionTable {
     pub(super) families: RwLock<Families>,
     /// Lets a command skip the search for its family.
@@ -47,11 +46,12 @@ pub struct DetectionTable {
     was_flushed: AtomicBool,
     pub(super) sync_requested: Notify,
     problems: Mutex<Problems>,
+    settings: Arc<LockSettings>,
 }
 
 impl DetectionTable {
-    pub fn new(fair_bytes_max: u64) -> DetectionTable {
-        let bytes_max = usize::try_from(fair_bytes_max).unwrap_or(usize::MAX);
+    pub fn new(settings: Arc<LockSettings>) -> DetectionTable {
+        let bytes_max = usize::try_from(settings.fair_bytes_max).unwrap_or(usize::MAX);
         DetectionTable {
             families: RwLock::new(Families::new(bytes_max / FAMILY_MEMORY_DIVISOR)),
             has_families: AtomicBool::new(false),
@@ -65,6 +65,7 @@ impl DetectionTable {
             was_flushed: AtomicBool::new(false),
             sync_requested: Notify::new(),
             problems: Mutex::default(),
+            settings,
         }
     }
 
@@ -77,6 +78,11 @@ impl DetectionTable {
             }
             scope => scope,
         }
+    }
+
+    /// Like [`Self::key_scope`], under the current rules.
+    pub fn scope_of(&self, key: &LockKey) -> KeyScope {
+        self.settings.lock_keys.read(|rules| self.key_scope(rules, key.db, &key.name))
     }
 
     fn is_detected(&self, db: Db, name: &[u8]) -> bool {

@@ -8,11 +8,9 @@ use lockgate_core::fair::{Contender, KeySize, RefusalReply, Turn};
 use lockgate_telemetry::events::EventClient;
 use tokio::sync::Notify;
 
-use super::contention::{add_poller, record_grant};
 use super::key_state::{Contention, KeyEvent, KeyState, PollerClient};
-use super::keys::{record_refused_attempt, update_fair_key_as};
+use super::keys::FairKeys;
 use super::peers::has_lock_waiters;
-use crate::shared::NodeContext;
 
 #[derive(Debug, Clone, Copy)]
 pub enum Outcome {
@@ -29,7 +27,7 @@ pub enum Outcome {
 }
 
 pub struct Attempt<'a> {
-    pub shared: &'a NodeContext,
+    pub fair: &'a FairKeys,
     pub key: &'a LockKey,
     pub token: &'a Arc<[u8]>,
     pub client: &'a Arc<EventClient>,
@@ -51,7 +49,7 @@ impl Attempt<'_> {
     }
 
     pub fn turn(&self) -> Turn {
-        match self.read(|contention| contention.queue.turn(&self.contender, self.shared.now())) {
+        match self.read(|contention| contention.queue.turn(&self.contender, self.fair.clock.now())) {
             None => Turn::First,
             Some(Turn::Behind { .. }) if self.follows_blocking_command => Turn::Passes,
             Some(turn) => turn,
@@ -59,23 +57,23 @@ impl Attempt<'_> {
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&Contention) -> T) -> Option<T> {
-        self.shared.fair.read_contention(self.key.cached_hash(), read)
+        self.fair.table.read_contention(self.key.cached_hash(), read)
     }
 
     pub(super) fn update<T>(&self, change: impl FnOnce(&mut KeyState) -> T) -> T {
-        update_fair_key_as(self.shared, self.key, self.turn_changed.as_ref(), change)
+        self.fair.update_as(self.key, self.turn_changed.as_ref(), change)
     }
 
     /// Records that a read, sent at `sent_at`, has found the key with this size.
     pub fn on_read(&self, size: KeySize, sent_at: MonotonicTime) {
-        self.update(|state| state.queue().map(|queue| queue.on_read(Some(size), sent_at, self.shared.now())));
+        self.update(|state| state.queue().map(|queue| queue.on_read(Some(size), sent_at, self.fair.clock.now())));
     }
 
     /// Makes a poller of a retry's client, unless there is no room for it. Returns how long it has slept, the first time.
     pub(super) fn enter(&mut self, state: &mut KeyState) -> Option<u64> {
         let first_attempt = self.contender.first_attempt?;
         let arrived_at = self.arrived_at.take()?;
-        let (table, id) = (&self.shared.fair, self.contender.id);
+        let (table, id) = (&self.fair.table, self.contender.id);
         table.retries.fetch_add(1, Ordering::Relaxed);
         let client = PollerClient {
             client: self.client.clone(),
@@ -83,8 +81,8 @@ impl Attempt<'_> {
             turn_changed: self.turn_changed.clone(),
         };
         if state.queue().is_none_or(|queue| queue.get(id.token_hash).is_none()) {
-            let pollers_max = self.pollers_max.unwrap_or(self.shared.settings.max_queue);
-            add_poller(self.shared, state, (self.token, id), first_attempt, client.clone(), pollers_max)?;
+            let pollers_max = self.pollers_max.unwrap_or(self.fair.settings.max_queue);
+            self.fair.add_poller(state, (self.token, id), first_attempt, client.clone(), pollers_max)?;
         }
         Some(state.queue()?.on_retry(id, client, arrived_at))
     }
@@ -92,10 +90,10 @@ impl Attempt<'_> {
     /// Like [`Self::update`], after [`Self::enter`], whose result `change` gets.
     pub(super) fn enter_and_update<T>(&mut self, change: impl FnOnce(&mut KeyState, Option<u64>) -> T) -> T {
         if self.arrived_at.is_some() && self.is_retry() && !self.contender.has_retried {
-            self.shared.fair.remove_refusal(self.key.cached_hash(), self.token);
+            self.fair.table.remove_refusal(self.key.cached_hash(), self.token);
         }
         let own = self.turn_changed.clone();
-        update_fair_key_as(self.shared, self.key, own.as_ref(), |state| {
+        self.fair.update_as(self.key, own.as_ref(), |state| {
             let slept_us = self.enter(state);
             change(state, slept_us)
         })
@@ -104,9 +102,9 @@ impl Attempt<'_> {
     /// For how many ms the key's wait queue is to keep this poller's position if it is refused. `LOCK.*` waiters get a lock as soon as it
     /// is released, so beside them a poller would never find it free.
     pub fn reservation_ms(&mut self) -> u64 {
-        let (shared, token_hash) = (self.shared, self.contender.id.token_hash);
-        let has_peer_waiters = self.read(|contention| shared.now() < contention.peer_waiters_until) == Some(true);
-        if !has_peer_waiters && !has_lock_waiters(shared, self.key) {
+        let (fair, token_hash) = (self.fair, self.contender.id.token_hash);
+        let has_peer_waiters = self.read(|contention| fair.clock.now() < contention.peer_waiters_until) == Some(true);
+        if !has_peer_waiters && !has_lock_waiters(fair, self.key) {
             return 0;
         }
         self.enter_and_update(|state, _| state.queue()?.reservation_ms(token_hash)).unwrap_or(0)
@@ -119,11 +117,11 @@ impl Attempt<'_> {
 
     /// `reply` is a script's refusal.
     pub fn finish(&mut self, outcome: Outcome, reply: Option<RefusalReply>) {
-        let Attempt { shared, key, contender, follows_blocking_command, .. } = *self;
-        let (id, now) = (contender.id, shared.now());
+        let Attempt { fair, key, contender, follows_blocking_command, .. } = *self;
+        let (id, now) = (contender.id, fair.clock.now());
         let is_refused = matches!(outcome, Outcome::Refused { .. } | Outcome::NotItsTurn);
         if is_refused && !self.is_retry() {
-            record_refused_attempt(shared, key, self.token, self.arrived_at.unwrap_or(now), reply);
+            fair.record_refused_attempt(key, self.token, self.arrived_at.unwrap_or(now), reply);
         }
         if !self.is_retry() && self.read(|_| ()).is_none() {
             return;
@@ -135,7 +133,7 @@ impl Attempt<'_> {
             }
             let queue = &mut contention.queue;
             match outcome {
-                Outcome::Granted(size) => record_grant(shared, contention, &contender, size),
+                Outcome::Granted(size) => fair.record_grant(contention, &contender, size),
                 // It waits for something else, such as another key.
                 Outcome::Refused { size: KeySize::ABSENT, .. } => queue.on_sleep(id.token_hash, true, now),
                 Outcome::Refused { size, read_at } => {

@@ -7,14 +7,14 @@ use lockgate_core::fair::WaitStyle;
 use tokio::sync::Notify;
 
 use super::attempt::Attempt;
-use crate::call::StopWaiting;
-use crate::shared::NodeContext;
+use super::keys::FairKeys;
+use crate::stop_waiting::StopWaiting;
 
 /// How often a delayed retry reads its key. That covers expiry and clients that bypass Lockgate.
 const READ_INTERVAL_MS: u64 = 40;
 
 pub struct Delay<'a> {
-    shared: &'a NodeContext,
+    fair: &'a FairKeys,
     /// Triggered when the client sends another command.
     stop_waiting: &'a StopWaiting,
     turn_changed: Arc<Notify>,
@@ -27,19 +27,19 @@ impl<'a> Delay<'a> {
         if limit_ms == 0 || !attempt.is_retry() || attempt.follows_blocking_command {
             return None;
         }
-        let (shared, token_hash) = (attempt.shared, attempt.contender.id.token_hash);
+        let (fair, token_hash) = (attempt.fair, attempt.contender.id.token_hash);
         let turn_changed = attempt.turn_changed.insert(Arc::default()).clone();
         let deadline = attempt.enter_and_update(|state, slept_us| {
             let queue = state.queue().filter(|queue| queue.style() == WaitStyle::Timer)?;
             let delay_ms = Some(limit_ms.min(slept_us? / 1000)).filter(|ms| *ms > 0)?;
-            Some(shared.now().plus_ms(delay_ms)).filter(|deadline| queue.begin_delay(token_hash, *deadline))
+            Some(fair.clock.now().plus_ms(delay_ms)).filter(|deadline| queue.begin_delay(token_hash, *deadline))
         });
         attempt.turn_changed.take_if(|_| deadline.is_none());
-        Some(Delay { shared, stop_waiting, turn_changed, deadline: deadline? })
+        Some(Delay { fair, stop_waiting, turn_changed, deadline: deadline? })
     }
 
     pub fn is_over(&self) -> bool {
-        self.stop_waiting.is_triggered() || self.shared.now() >= self.deadline
+        self.stop_waiting.is_triggered() || self.fair.clock.now() >= self.deadline
     }
 
     /// Resolves when the turn may have changed or the delay is over. Returns whether the key, last read at `read_at`, is to be read again.
@@ -49,7 +49,7 @@ impl<'a> Delay<'a> {
             biased;
             () = self.stop_waiting.triggered() => false,
             () = self.turn_changed.notified() => false,
-            () = self.shared.clock.sleep_until(next_read_at.min(self.deadline)) => !self.is_over(),
+            () = self.fair.clock.sleep_until(next_read_at.min(self.deadline)) => !self.is_over(),
         }
     }
 }

@@ -7,23 +7,22 @@ use lockgate_core::fair::{KeyProbe, KeySize};
 use lockgate_telemetry::events::EventClient;
 
 use super::key_state::KeyState;
-use super::keys::update_fair_key;
+use super::keys::FairKeys;
 use super::messages::RPC_KEY_SIZE;
 use super::script_holds::{record_released, token_expiry};
 use crate::peers::{RpcRequest, encode_number};
-use crate::shared::NodeContext;
 
 /// `after` is a read of the command's `tokens` that followed it. Returns whether the command has ended the hold of a lock script.
 pub fn apply_write(
-    shared: &NodeContext,
+    fair: &FairKeys,
     key: &LockKey,
     (tokens, after): (&[Arc<[u8]>], &KeyProbe),
     client: &EventClient,
     sent_at: MonotonicTime,
 ) -> bool {
-    let now = shared.now();
+    let now = fair.clock.now();
     let mut has_released = false;
-    update_fair_key(shared, key, |state| {
+    fair.update(key, |state| {
         state.tokens.retain_mut(|stored| {
             let at = tokens.iter().position(|token| *token == stored.token);
             // A grant that was recorded after the command was sent may have come after the read too.
@@ -32,32 +31,32 @@ pub fn apply_write(
                 return true;
             }
             if now < stored.until {
-                record_released(shared, key, stored, client, sent_at);
+                record_released(fair, key, stored, client, sent_at);
                 has_released = true;
             }
             false
         });
-        apply_size(shared, state, after.into(), sent_at);
+        apply_size(fair, state, after.into(), sent_at);
     });
     has_released
 }
 
 /// Records that a command of Lockgate's own, sent at `sent_at`, has left `key` with this size.
-pub fn record_key_size(shared: &NodeContext, key: &LockKey, size: KeySize, sent_at: MonotonicTime) {
-    update_fair_key(shared, key, |state| {
+pub fn record_key_size(fair: &FairKeys, key: &LockKey, size: KeySize, sent_at: MonotonicTime) {
+    fair.update(key, |state| {
         state.tokens.retain(|stored| size.members > 0 || stored.stored_at > sent_at);
-        apply_size(shared, state, size, sent_at);
+        apply_size(fair, state, size, sent_at);
     });
 }
 
-fn apply_size(shared: &NodeContext, state: &mut KeyState, size: KeySize, sent_at: MonotonicTime) {
+fn apply_size(fair: &FairKeys, state: &mut KeyState, size: KeySize, sent_at: MonotonicTime) {
     let Some(queue) = state.queue() else { return };
     let (members, was_free) = (queue.key_members(), queue.is_free());
-    queue.on_read(Some(size), sent_at, shared.now());
+    queue.on_read(Some(size), sent_at, fair.clock.now());
     let is_news = queue.is_free() && (!was_free || queue.key_members() != members);
-    if is_news && !shared.membership.is_alone() {
-        let hold_us = shared.now().micros_since(queue.held_since());
+    if is_news && !fair.membership.is_alone() {
+        let hold_us = fair.clock.now().micros_since(queue.held_since());
         let args = [size.members.into(), size.is_collection.into(), hold_us].map(encode_number);
-        shared.rpc.broadcast(&RpcRequest::for_key(RPC_KEY_SIZE, &state.key, args));
+        fair.rpc.broadcast(&RpcRequest::for_key(RPC_KEY_SIZE, &state.key, args));
     }
 }

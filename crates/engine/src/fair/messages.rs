@@ -1,8 +1,7 @@
 //! The node messages of `fair` rules. None has a response, and a lost one costs only order.
 
 use super::key_state::KeyEvent;
-use crate::peers::{RpcArgs, RpcRequest, encode_number};
-use crate::shared::NodeContext;
+use crate::peers::{PeerRpc, RpcArgs, RpcRequest, encode_number};
 use lockgate_core::domain::{LockKey, MonotonicTime, Resp};
 use lockgate_core::fair::{AwaitedPoller, ContenderId, Due, LockScriptShape, RefusalReply, ScriptDigest};
 
@@ -91,8 +90,8 @@ impl HeadMessage {
     }
 }
 
-pub fn announce_lock_script(shared: &NodeContext, digest: ScriptDigest, shape: LockScriptShape) {
-    shared.rpc.broadcast(&RpcRequest::new(RPC_LOCK_SCRIPT, [&[digest.to_vec()][..], &shape.to_words()].concat()));
+pub fn announce_lock_script(rpc: &PeerRpc, digest: ScriptDigest, shape: LockScriptShape) {
+    rpc.broadcast(&RpcRequest::new(RPC_LOCK_SCRIPT, [&[digest.to_vec()][..], &shape.to_words()].concat()));
 }
 
 pub(super) fn decode_lock_script(request: &RpcRequest) -> Option<(ScriptDigest, LockScriptShape)> {

@@ -2,10 +2,10 @@
 //! and records its outcome, for `script_call` here and for a `SET NX` in `call::fair_set_nx`. `effect` applies what other commands have done.
 
 mod attempt;
-mod contention;
+
 mod delay;
 mod effect;
-mod force;
+
 mod key_state;
 mod keys;
 mod messages;
@@ -18,8 +18,8 @@ mod wake_up;
 pub use attempt::{Attempt, Outcome};
 pub use delay::Delay;
 pub use effect::{apply_write, record_key_size};
-pub use force::force_fair_key;
-pub use keys::{record_granted_attempt, record_refused_attempt, record_waiter, remove_poller, sweep_fair_table};
+
+pub use keys::FairKeys;
 pub use messages::announce_lock_script;
 pub use peers::answer_peer_rpc;
 pub use script_call::{LockScriptCall, ScriptAttempt};

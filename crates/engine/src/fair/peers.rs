@@ -1,13 +1,11 @@
 //! Applies the peers' messages about pollers and scripts.
 
-use super::contention::contend;
 use super::key_state::KeyEvent;
-use super::keys::update_fair_key;
+use super::keys::FairKeys;
 use super::messages::{
     HeadMessage, RPC_FIRST_POLLER, RPC_KEY_SIZE, RPC_LOCK_SCRIPT, RPC_LOCK_WAITERS, decode_lock_script,
 };
 use crate::peers::{RpcArgs, RpcOrigin, RpcRequest};
-use crate::shared::NodeContext;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeySize, ScriptRole};
 
@@ -16,44 +14,44 @@ const PEER_WAITERS_MS: u64 = 2000;
 /// Pollers can be in the wait queue too, so this many waiters are looked at.
 const WAITERS_SEARCHED: usize = 4;
 
-pub fn answer_peer_rpc(shared: &NodeContext, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
-    let (key, now) = (&request.key, shared.now());
+pub fn answer_peer_rpc(fair: &FairKeys, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
+    let (key, now) = (&request.key, fair.clock.now());
     match &*request.method {
         RPC_FIRST_POLLER => {
-            let message = HeadMessage::decode(request, now, shared.store.fences().upstream_now_us());
-            if message.head.is_some_and(|head| head.id.script == 0) && has_lock_waiters(shared, key) {
-                shared.rpc.broadcast(&RpcRequest::for_key(RPC_LOCK_WAITERS, key, []));
+            let message = HeadMessage::decode(request, now, fair.store.fences().upstream_now_us());
+            if message.head.is_some_and(|head| head.id.script == 0) && has_lock_waiters(fair, key) {
+                fair.rpc.broadcast(&RpcRequest::for_key(RPC_LOCK_WAITERS, key, []));
             }
-            apply_head(shared, key, origin.sender_id, message);
+            apply_head(fair, key, origin.sender_id, message);
         }
         RPC_KEY_SIZE => {
             let size = KeySize { members: request.numeric_arg(0)?, is_collection: request.arg(1) != Some(b"0") };
             let held_since = request.numeric_arg(2).map(|hold_us| MonotonicTime(now.0.saturating_sub(hold_us)));
-            update_fair_key(shared, key, |state| {
+            fair.update(key, |state| {
                 let Some(queue) = state.queue() else { return };
                 queue.on_hold_began(held_since.unwrap_or_default());
                 queue.on_read(Some(size), now, now);
             });
         }
-        RPC_LOCK_WAITERS => update_fair_key(shared, key, |state| {
+        RPC_LOCK_WAITERS => fair.update(key, |state| {
             if let Some(contention) = &mut state.contention {
                 contention.peer_waiters_until = now.plus_ms(PEER_WAITERS_MS);
             }
         }),
         RPC_LOCK_SCRIPT => {
             let (digest, shape) = decode_lock_script(request)?;
-            shared.fair.learn_script(digest, ScriptRole::Lock, shape);
+            fair.table.learn_script(digest, ScriptRole::Lock, shape);
         }
         _ => {}
     }
     None
 }
 
-fn apply_head(shared: &NodeContext, key: &LockKey, node: &str, message: HeadMessage) {
-    let now = shared.now();
-    let head = message.head.filter(|_| shared.fair.reserve_room());
-    update_fair_key(shared, key, |state| {
-        let Some(contention) = contend(shared, state, head.map_or(now, |head| head.arrived_at)) else { return };
+fn apply_head(fair: &FairKeys, key: &LockKey, node: &str, message: HeadMessage) {
+    let now = fair.clock.now();
+    let head = message.head.filter(|_| fair.table.reserve_room());
+    fair.update(key, |state| {
+        let Some(contention) = fair.contend(state, head.map_or(now, |head| head.arrived_at)) else { return };
         if let Some((head, reply)) = head.zip(message.refusal_reply) {
             contention.set_refusal_reply(head.id.script, reply);
         }
@@ -69,8 +67,8 @@ fn apply_head(shared: &NodeContext, key: &LockKey, node: &str, message: HeadMess
 }
 
 /// Whether this node's wait queue for `key` has a waiter that is no poller.
-pub(super) fn has_lock_waiters(shared: &NodeContext, key: &LockKey) -> bool {
-    let first = || shared.shards.read_queue(key, |queue| queue.view().waiters(WAITERS_SEARCHED, shared.now()));
-    let waiters = (shared.shards.total_waiters() > 0).then(first).flatten().unwrap_or_default();
-    waiters.iter().any(|waiter| !shared.fair.is_poller(key.cached_hash(), &waiter.owner))
+pub(super) fn has_lock_waiters(fair: &FairKeys, key: &LockKey) -> bool {
+    let first = || fair.wait_queues.read_queue(key, |queue| queue.view().waiters(WAITERS_SEARCHED, fair.clock.now()));
+    let waiters = (fair.wait_queues.total_waiters() > 0).then(first).flatten().unwrap_or_default();
+    waiters.iter().any(|waiter| !fair.table.is_poller(key.cached_hash(), &waiter.owner))
 }

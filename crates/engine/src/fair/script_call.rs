@@ -16,11 +16,11 @@ use lockgate_upstream::call::{CallError, Caller};
 use super::attempt::{Attempt, Outcome};
 use super::delay::Delay;
 use super::key_state::Contention;
+use super::keys::FairKeys;
 use super::script_holds::record_script_holder;
 use super::wake_up::{check_subscribers, watch_waiters};
-use crate::call::StopWaiting;
 use crate::context::RequestContext;
-use crate::shared::NodeContext;
+use crate::stop_waiting::StopWaiting;
 
 /// The lease in a refusal if neither the key nor the call has one.
 const DEFAULT_LEASE_MS: u64 = 30_000;
@@ -36,13 +36,13 @@ pub struct ScriptAttempt {
 impl ScriptAttempt {
     fn begin<'a>(
         &'a self,
-        shared: &'a NodeContext,
+        fair: &'a FairKeys,
         key: &'a LockKey,
         client: &'a Arc<EventClient>,
         arrived_at: MonotonicTime,
     ) -> Attempt<'a> {
         Attempt {
-            shared,
+            fair,
             key,
             token: &self.token,
             client,
@@ -58,26 +58,26 @@ impl ScriptAttempt {
     /// Records a call that was forwarded at `sent_at`. `after` is the read that followed it, and `has_token` says whether that found the token.
     pub fn record_forwarded(
         &self,
-        shared: &NodeContext,
+        fair: &FairKeys,
         (key, client): (&LockKey, &Arc<EventClient>),
         (after, has_token): (&KeyProbe, bool),
         reply: &[u8],
         sent_at: MonotonicTime,
     ) {
-        record_run(&mut self.begin(shared, key, client, sent_at), (after, has_token), reply, sent_at);
+        record_run(&mut self.begin(fair, key, client, sent_at), (after, has_token), reply, sent_at);
     }
 }
 
 fn record_run(attempt: &mut Attempt<'_>, (after, has_token): (&KeyProbe, bool), reply: &[u8], read_at: MonotonicTime) {
-    let Attempt { shared, key, token, client, contender, .. } = *attempt;
+    let Attempt { fair, key, token, client, contender, .. } = *attempt;
     if !has_token {
         return attempt.finish(Outcome::Refused { size: after.into(), read_at }, RefusalReply::parse(reply));
     }
-    let now = shared.now();
+    let now = fair.clock.now();
     // Without a release before it, this is a re-entry or another reader.
     let is_new_hold = attempt.is_retry() || attempt.read(|contention| contention.queue.is_free()) == Some(true);
     let waited_us = contender.first_attempt.map(|first| now.micros_since(first.at));
-    record_script_holder(shared, key, (token, client), (now, waited_us), after);
+    record_script_holder(fair, key, (token, client), (now, waited_us), after);
     if is_new_hold {
         attempt.finish(Outcome::Granted(after.into()), None);
     }
@@ -85,7 +85,7 @@ fn record_run(attempt: &mut Attempt<'_>, (after, has_token): (&KeyProbe, bool), 
 
 /// A call that cannot simply be forwarded, because it may be refused or delayed.
 pub struct LockScriptCall {
-    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) fair: Arc<FairKeys>,
     pub(crate) key: LockKey,
     pub(crate) attempt: ScriptAttempt,
     pub(crate) lease_ms: Option<u64>,
@@ -109,7 +109,7 @@ impl LockScriptCall {
         if !self.attempt.contender.has_retried || self.may_be_delayed() || self.follows_blocking_command {
             return None;
         }
-        let mut attempt = self.attempt.begin(&self.shared, &self.key, client, self.shared.now());
+        let mut attempt = self.attempt.begin(&self.fair, &self.key, client, self.fair.clock.now());
         let reply = self.refusal_reply(&attempt)?;
         let needs_no_read = |contention: &Contention| match contention.queue.style() {
             WaitStyle::Message => MessageLibrary::of_token(&self.attempt.token) != Some(MessageLibrary::RedissonPort),
@@ -130,7 +130,7 @@ impl LockScriptCall {
         stop_waiting: &'a StopWaiting,
     ) -> LocalBoxFuture<'a, Result<Vec<u8>, CallError>> {
         Box::pin(async move {
-            let mut attempt = self.attempt.begin(&self.shared, &self.key, &ctx.client, self.shared.now());
+            let mut attempt = self.attempt.begin(&self.fair, &self.key, &ctx.client, self.fair.clock.now());
             attempt.follows_blocking_command = self.follows_blocking_command;
             let reply = match self.wait_for_turn(&mut attempt, ctx, stop_waiting).await {
                 Some((reply, lease_ms)) => {
@@ -139,7 +139,7 @@ impl LockScriptCall {
                 }
                 None => self.run_script(&mut attempt, command, caller, &ctx.service_link).await,
             };
-            watch_waiters(&self.shared, &self.key, &self.attempt.token, self.lease_ms(), &ctx.client_link);
+            watch_waiters(&self.fair, &self.key, &self.attempt.token, self.lease_ms(), &ctx.client_link);
             reply
         })
     }
@@ -155,7 +155,7 @@ impl LockScriptCall {
         if delay.is_none() && attempt.turn() == Turn::First {
             return None;
         }
-        let mut read_at = self.shared.now();
+        let mut read_at = self.fair.clock.now();
         let mut key = self.read_key(attempt, ctx).await?;
         while let Some(delay) = delay.as_ref().filter(|delay| !delay.is_over()) {
             let may_admit = attempt.read(|contention| contention.queue.may_admit(attempt.contender.id))?;
@@ -163,7 +163,7 @@ impl LockScriptCall {
                 return None;
             }
             if delay.wait(read_at).await {
-                read_at = self.shared.now();
+                read_at = self.fair.clock.now();
                 key = self.read_key(attempt, ctx).await?;
             }
         }
@@ -175,7 +175,7 @@ impl LockScriptCall {
             Some(left_ms) if !is_free => left_ms,
             _ if is_watched => self.lease_ms(),
             // Nobody would wake the client if the earlier poller does not come.
-            _ => until.micros_since(self.shared.now()) / 1000 + 1,
+            _ => until.micros_since(self.fair.clock.now()) / 1000 + 1,
         };
         Some((self.refusal_reply(attempt)?, lease_ms))
     }
@@ -187,13 +187,13 @@ impl LockScriptCall {
 
     /// Returns `None` if the caller is the holder, or if the key cannot be read. The script then runs, and gives its own error.
     async fn read_key(&self, attempt: &mut Attempt<'_>, ctx: &RequestContext<LinkCaller>) -> Option<KeyProbe> {
-        let (sent_at, is_first) = (self.shared.now(), !attempt.is_retry());
+        let (sent_at, is_first) = (self.fair.clock.now(), !attempt.is_retry());
         let pttl: [&[u8]; 2] = [b"PTTL", &self.key.name];
         // A client that has no access to the key must not learn of its pollers, or become one.
         let access = OptionFuture::from(is_first.then(|| plain::call(&ctx.client_link, &pttl)));
         // The waiters for which the lock is kept may have left.
         let subscribers =
-            is_first.then(|| check_subscribers(&self.shared, &self.key, &self.attempt.token, &ctx.client_link));
+            is_first.then(|| check_subscribers(&self.fair, &self.key, &self.attempt.token, &ctx.client_link));
         let (key, access, _) = join3(self.probe(&ctx.service_link), access, OptionFuture::from(subscribers)).await;
         let key = key.filter(|_| access.is_none_or(|reply| reply.is_ok()))?;
         attempt.on_read((&key).into(), sent_at);
@@ -212,7 +212,7 @@ impl LockScriptCall {
         service: &LinkCaller,
     ) -> Result<Vec<u8>, CallError> {
         let reply = caller.call(command.to_vec()).await?;
-        let read_at = self.shared.now();
+        let read_at = self.fair.clock.now();
         if !reply.starts_with(b"-")
             && let Some(after) = self.probe(service).await
         {

@@ -9,8 +9,7 @@ use tokio::sync::Notify;
 
 use super::key_state::{Contention, KeyState, PollerClient, StoredToken};
 use crate::hold_id::HoldId;
-use lockgate_core::domain::Db;
-use lockgate_core::domain::{FastHasher, KeyHashMap, LockKey, MonotonicTime};
+use lockgate_core::domain::{Db, FastHasher, KeyHashMap, LockKey, MonotonicTime};
 use lockgate_core::fair::{
     Contender, ContenderId, LockScriptShape, Poller, RecentRefusals, ScriptCatalog, ScriptDigest, ScriptFacts,
     ScriptRole, Turn, hash_token, is_token,

@@ -16,8 +16,7 @@ use lockgate_upstream::call::caller::LinkCaller;
 use tokio::sync::Notify;
 
 use super::key_state::{Contention, KeyEvent, Watch};
-use super::keys::{update_fair_key, update_fair_key_as};
-use crate::shared::NodeContext;
+use super::keys::FairKeys;
 
 /// The key and its subscribers are read this often. Until somebody has subscribed, the interval grows from the first to the second.
 const FIRST_CHECK_INTERVAL_MS: u64 = 2;
@@ -30,48 +29,42 @@ const OWN_CHANNELS_MAX: usize = 16;
 const PORT_ORDERED_PERCENT_OF_LEASE: u64 = 80;
 
 /// Starts to watch `key` if its poller with `token`, which asks for `lease_ms`, may wait for a message.
-pub(super) fn watch_waiters(
-    shared: &Arc<NodeContext>,
-    key: &LockKey,
-    token: &[u8],
-    lease_ms: u64,
-    caller: &LinkCaller,
-) {
+pub(super) fn watch_waiters(fair: &Arc<FairKeys>, key: &LockKey, token: &[u8], lease_ms: u64, caller: &LinkCaller) {
     let Some(library) = MessageLibrary::of_token(token) else { return };
     let is_due = |contention: &Contention| contention.watch.is_due() && !contention.queue.pollers().is_empty();
-    if shared.fair.read_contention(key.cached_hash(), is_due) != Some(true) {
+    if fair.table.read_contention(key.cached_hash(), is_due) != Some(true) {
         return;
     }
 
     let watcher = Watcher {
-        shared: shared.clone(),
+        fair: fair.clone(),
         key: key.clone(),
         library,
         caller: caller.clone(),
         changed: Arc::default(),
-        port_ordered_until: shared.now().plus_ms(lease_ms / 100 * PORT_ORDERED_PERCENT_OF_LEASE),
+        port_ordered_until: fair.clock.now().plus_ms(lease_ms / 100 * PORT_ORDERED_PERCENT_OF_LEASE),
     };
     let start = |contention: &mut Contention| {
         is_due(contention).then(|| contention.watch = Watch::Running(watcher.changed.clone())).is_some()
     };
-    if update(shared, key, start) == Some(true) {
+    if update(fair, key, start) == Some(true) {
         spawn_background(Box::pin(watcher.run()));
     }
 }
 
 /// Stops keeping the lock for Redisson's waiters if they have all unsubscribed.
-pub(super) async fn check_subscribers(shared: &NodeContext, key: &LockKey, token: &[u8], caller: &LinkCaller) {
-    let is_woken = || shared.fair.read_contention(key.cached_hash(), Contention::is_woken) == Some(true);
+pub(super) async fn check_subscribers(fair: &FairKeys, key: &LockKey, token: &[u8], caller: &LinkCaller) {
+    let is_woken = || fair.table.read_contention(key.cached_hash(), Contention::is_woken) == Some(true);
     if MessageLibrary::of_token(token) == Some(MessageLibrary::Redisson) && is_woken() {
         let channels = MessageLibrary::Redisson.channels(&key.name).into_iter().map(|channel| channel.name).collect();
         if count_subscribers(caller, channels).await.iter().all(|count| *count == 0) {
-            update(shared, key, |contention| contention.queue.on_no_subscribers());
+            update(fair, key, |contention| contention.queue.on_no_subscribers());
         }
     }
 }
 
-fn update<T>(shared: &NodeContext, key: &LockKey, change: impl FnOnce(&mut Contention) -> T) -> Option<T> {
-    update_fair_key(shared, key, |state| state.contention.as_deref_mut().map(change))
+fn update<T>(fair: &FairKeys, key: &LockKey, change: impl FnOnce(&mut Contention) -> T) -> Option<T> {
+    fair.update(key, |state| state.contention.as_deref_mut().map(change))
 }
 
 /// Empty if they cannot be counted.
@@ -84,7 +77,7 @@ async fn count_subscribers(caller: &impl Caller, channels: Vec<Vec<u8>>) -> Vec<
 }
 
 struct Watcher {
-    shared: Arc<NodeContext>,
+    fair: Arc<FairKeys>,
     key: LockKey,
     library: MessageLibrary,
     caller: LinkCaller,
@@ -95,7 +88,7 @@ struct Watcher {
 impl Watcher {
     fn update<T>(&self, change: impl FnOnce(&mut Contention) -> T) -> Option<T> {
         let is_own = |contention: &Contention| contention.watch.is_run_by(&self.changed);
-        update_fair_key_as(&self.shared, &self.key, Some(&self.changed), |state| {
+        self.fair.update_as(&self.key, Some(&self.changed), |state| {
             state.contention.as_deref_mut().filter(|contention| is_own(contention)).map(change)
         })
     }
@@ -110,19 +103,19 @@ impl Watcher {
                 None => contention.watch = Watch::NotNeeded,
             });
         }
-        let (mut check_at, mut interval_ms) = (self.shared.now(), FIRST_CHECK_INTERVAL_MS);
+        let (mut check_at, mut interval_ms) = (self.fair.clock.now(), FIRST_CHECK_INTERVAL_MS);
         loop {
             let step = |contention: &mut Contention| {
                 self.correct_style(contention);
                 let is_unconfirmed = !contention.queue.style().is_woken();
                 (
-                    contention.queue.next_wake_step(self.shared.now()),
+                    contention.queue.next_wake_step(self.fair.clock.now()),
                     is_unconfirmed && std::mem::take(&mut contention.has_new_poller),
                 )
             };
             let Some((step, has_new_poller)) = self.update(step) else { return };
             if has_new_poller {
-                (check_at, interval_ms) = (self.shared.now(), FIRST_CHECK_INTERVAL_MS);
+                (check_at, interval_ms) = (self.fair.clock.now(), FIRST_CHECK_INTERVAL_MS);
             }
             match (step, &channel) {
                 (WakeStep::Wake, Some(WakeChannel { name, message })) => {
@@ -133,7 +126,7 @@ impl Watcher {
                         return;
                     }
                 }
-                _ if self.shared.now() >= check_at => {
+                _ if self.fair.clock.now() >= check_at => {
                     if self.library != MessageLibrary::Spring {
                         channel = self.find_redisson_channel().await.or(channel);
                     }
@@ -141,7 +134,7 @@ impl Watcher {
                     interval_ms =
                         if is_confirmed { CHECK_INTERVAL_MS } else { (4 * interval_ms).min(CHECK_INTERVAL_MS) };
                     let left_ms = if is_confirmed { self.read_lease_ms().await } else { None };
-                    check_at = self.shared.now().plus_ms(left_ms.map_or(interval_ms, |ms| interval_ms.min(ms + 1)));
+                    check_at = self.fair.clock.now().plus_ms(left_ms.map_or(interval_ms, |ms| interval_ms.min(ms + 1)));
                 }
                 (WakeStep::Wait(until), _) => self.wait(until.map_or(check_at, |until| until.min(check_at))).await,
                 (WakeStep::Wake, None) => {}
@@ -160,7 +153,7 @@ impl Watcher {
             // The timer of each earlier sleep unsubscribes the client, so once a lock has been contended for a lease, any waiter can
             // miss messages. If the last one that gets them were refused, the lock would stand free.
             MessageLibrary::RedissonPort
-                if self.shared.now() >= self.port_ordered_until && contention.queue.style().is_woken() =>
+                if self.fair.clock.now() >= self.port_ordered_until && contention.queue.style().is_woken() =>
             {
                 contention.queue.set_style(WaitStyle::UnreliableMessage);
             }
@@ -172,17 +165,17 @@ impl Watcher {
         tokio::select! {
             biased;
             () = self.changed.notified() => {}
-            () = self.shared.clock.sleep_until(until) => {}
+            () = self.fair.clock.sleep_until(until) => {}
         }
     }
 
     /// Reads the key, which may have expired or been deleted directly on the upstream. The peers hear that its pollers still wait.
     async fn read_lease_ms(&self) -> Option<u64> {
-        let sent_at = self.shared.now();
+        let sent_at = self.fair.clock.now();
         let key = ProbeRequest::new(&self.key.name, [], 0).run(&self.caller).await.ok();
         self.update(|contention| {
             if let Some(key) = &key {
-                contention.queue.on_read(Some(key.into()), sent_at, self.shared.now());
+                contention.queue.on_read(Some(key.into()), sent_at, self.fair.clock.now());
                 contention.event = (!contention.queue.is_free()).then_some(KeyEvent::SeenHeld);
             }
             contention.announced_head = None;
@@ -205,7 +198,7 @@ impl Watcher {
     }
 
     async fn find_redisson_channel(&self) -> Option<WakeChannel> {
-        let (name, sent_at) = (&self.key.name, self.shared.now());
+        let (name, sent_at) = (&self.key.name, self.fair.clock.now());
         let channels = self.library.channels(name);
         let own_channels = self.update(|contention| {
             let pollers = contention.queue.pollers().iter().take(OWN_CHANNELS_MAX);

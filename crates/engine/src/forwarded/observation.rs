@@ -10,20 +10,33 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyKind, KeyProbe, ScriptDigest};
-use lockgate_store::StoreError;
 use lockgate_store::forwarded::{ObservedKey, ObservedWrite, ReadReplies, WriteEffect};
+use lockgate_store::{Store, StoreError};
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::{Link, ReplyLoss};
 use lockgate_upstream::router::Router;
 
-use crate::detection::LearningCall;
-use crate::fair::{ScriptAttempt, apply_write};
+use crate::clock::Clock;
+use crate::detection::{DetectionTable, Learner, LearningCall};
+use crate::fair::{FairKeys, ScriptAttempt, apply_write};
 use crate::hold_id::HoldId;
-use crate::holds::releases::{Release, report_freed_key};
-use crate::shared::NodeContext;
+use crate::holds::{Deletion, Deletions, HoldChange, Holds};
+use crate::queue_driver::QueueDriver;
 
 const RECOVERY_RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The components that learn what a forwarded command has done.
+pub struct EffectTargets {
+    pub clock: Clock,
+    pub store: Arc<Store>,
+    pub holds: Arc<Holds>,
+    pub deletions: Arc<Deletions>,
+    pub fair: Arc<FairKeys>,
+    pub learner: Arc<Learner>,
+    pub detection_table: Arc<DetectionTable>,
+    pub queue_driver: Arc<QueueDriver>,
+}
 
 /// Why a key is read.
 pub(super) struct KeyInterest {
@@ -49,7 +62,7 @@ pub(super) struct Learning {
 
 /// Everything about a command that the store's reads do not need.
 struct Interests {
-    shared: Arc<NodeContext>,
+    targets: Arc<EffectTargets>,
     client: Arc<EventClient>,
     keys: Vec<KeyInterest>,
     /// The possible tokens, with their indexes among the arguments.
@@ -65,7 +78,7 @@ pub struct Observation {
 
 impl Observation {
     pub(super) fn new(
-        shared: Arc<NodeContext>,
+        targets: Arc<EffectTargets>,
         client: Arc<EventClient>,
         keys: Vec<(ObservedKey, KeyInterest)>,
         tokens: Vec<(u8, Arc<[u8]>)>,
@@ -73,7 +86,7 @@ impl Observation {
     ) -> Observation {
         let (keys, interests) = keys.into_iter().unzip();
         let write = ObservedWrite { keys, tokens: tokens.iter().map(|(_, token)| token.clone()).collect() };
-        Observation { write, interests: Interests { shared, client, keys: interests, tokens, is_release } }
+        Observation { write, interests: Interests { targets, client, keys: interests, tokens, is_release } }
     }
 
     pub fn key_count(&self) -> usize {
@@ -82,7 +95,7 @@ impl Observation {
 
     /// The indexes of the keys whose effect goes into the lease registry.
     fn leased_keys(&self) -> Vec<usize> {
-        let leases = self.interests.shared.store.leases();
+        let leases = self.interests.targets.store.leases();
         let is_kept = leases.gate().is_some() && (leases.is_in_use() || leases.has_peers());
         (0..self.write.keys.len()).filter(|at| is_kept && self.interests.keys[*at].may_change_hold).collect()
     }
@@ -92,7 +105,7 @@ impl Observation {
         self.leased_keys().into_iter().all(|at| {
             let key = &mut self.write.keys[at];
             let known = key.epoch.take().filter(|epoch| epoch.is_open());
-            key.epoch = self.interests.shared.store.reclaim_store().open_epoch(service, &key.key.name).or(known);
+            key.epoch = self.interests.targets.store.reclaim_store().open_epoch(service, &key.key.name).or(known);
             key.epoch.is_some()
         })
     }
@@ -100,8 +113,8 @@ impl Observation {
     /// Resolves when those masters have recovered. One that is unavailable is waited for as long as any forwarded command would wait.
     pub fn wait_for_recovery<'a>(&'a mut self, service: &'a LinkCaller) -> LocalBoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
-            let shared = self.interests.shared.clone();
-            let (store, leased) = (shared.store.reclaim_store(), self.leased_keys());
+            let targets = self.interests.targets.clone();
+            let (store, leased) = (targets.store.reclaim_store(), self.leased_keys());
             let mut hold = pin!(service.hold_timer());
             while !self.find_open_epochs(service) {
                 let waits = leased.iter().map(|at| store.wait_for_recovery(service, &self.write.keys[*at].key.name));
@@ -136,14 +149,14 @@ impl Observation {
         settle: impl FnOnce(Option<ReplyLoss>) + 'static,
     ) {
         let Observation { write, interests } = self;
-        let (shared, write) = (interests.shared.clone(), Rc::new(write));
-        let sent_at = shared.now();
+        let (targets, write) = (interests.targets.clone(), Rc::new(write));
+        let sent_at = targets.clock.now();
         let is_held_back = write.keys.iter().any(|key| key.epoch.is_some());
         let send = || {
             send();
             link.cluster_router().filter(|_| is_held_back).inspect(|cluster| cluster.hold_last_send_for_recovery());
         };
-        shared.store.reclaim_store().send_observed((service, link), write.clone(), send, move |outcome| {
+        targets.store.reclaim_store().send_observed((service, link), write.clone(), send, move |outcome| {
             settle(outcome.map(|effects| interests.apply(&write, &effects, reply().as_deref(), sent_at)).err());
         });
     }
@@ -151,10 +164,10 @@ impl Observation {
     /// Reads the keys of a command that is not sent on a shared link. `router` provides Lockgate's own links.
     pub fn read_before<'a>(&'a self, router: &'a Rc<Router>) -> LocalBoxFuture<'a, (ReadReplies, MonotonicTime)> {
         Box::pin(async move {
-            let shared = &self.interests.shared;
+            let targets = &self.interests.targets;
             let before =
-                shared.store.reclaim_store().read_before(&self.write, |key| router.service_caller(key.db)).await;
-            (before, shared.now())
+                targets.store.reclaim_store().read_before(&self.write, |key| router.service_caller(key.db)).await;
+            (before, targets.clock.now())
         })
     }
 
@@ -165,7 +178,7 @@ impl Observation {
         (before, sent_at): (ReadReplies, MonotonicTime),
     ) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
-            let store = self.interests.shared.store.reclaim_store();
+            let store = self.interests.targets.store.reclaim_store();
             if let Ok(effects) = store.read_after(&self.write, before, |key| router.service_caller(key.db)).await {
                 self.interests.apply(&self.write, &effects, Some(b""), sent_at);
             }
@@ -180,29 +193,35 @@ impl Observation {
 
 impl Interests {
     fn mark_unverified(&self, key: &LockKey) {
-        self.shared.store.leases().request_check(key);
-        self.shared.holds.by_key.mark_unverified(key);
+        self.targets.store.leases().request_check(key);
+        self.targets.holds.apply(key, HoldChange::Unverified, self.targets.clock.now());
     }
 
     /// `reply` is `None` if the command has failed, and empty if it is unknown.
     fn apply(&self, write: &ObservedWrite, effects: &[WriteEffect], reply: Option<&[u8]>, sent_at: MonotonicTime) {
-        let Interests { shared, client, .. } = self;
+        let Interests { targets, client, .. } = self;
         for ((ObservedKey { key, .. }, interest), effect) in write.keys.iter().zip(&self.keys).zip(effects) {
             if let Some(error) = effect.denial.as_ref().filter(|_| interest.learning.is_some() && reply.is_some()) {
-                shared.detection.report_denial(error.clone(), shared.now());
+                targets.detection_table.report_denial(error.clone(), targets.clock.now());
             }
             let Some(after) = &effect.after else {
-                shared.holds.by_key.mark_unverified(key);
+                targets.holds.apply(key, HoldChange::Unverified, sent_at);
                 continue;
             };
             if let Some((index, attempt)) = &interest.attempt {
                 if let Some(reply) = reply {
-                    attempt.record_forwarded(shared, (key, client), (after, after.has_token(*index)), reply, sent_at);
+                    attempt.record_forwarded(
+                        &targets.fair,
+                        (key, client),
+                        (after, after.has_token(*index)),
+                        reply,
+                        sent_at,
+                    );
                 }
                 continue;
             }
             if let (Some(learning), Some(before), Some(reply)) = (&interest.learning, &effect.before, reply) {
-                let call = LearningCall { shared, key, scope: interest.scope, client, sent_at };
+                let call = LearningCall { learner: &targets.learner, key, scope: interest.scope, client, sent_at };
                 call.learn(
                     (learning.name_hash, learning.digest),
                     &self.tokens,
@@ -213,15 +232,16 @@ impl Interests {
             }
             // Detection may just have made pollers of the key's waiters.
             let has_fair_state = interest.has_fair_state
-                || (interest.learning.is_some() && shared.fair.interest_in(key.cached_hash()).0);
+                || (interest.learning.is_some() && targets.fair.table().interest_in(key.cached_hash()).0);
             let is_readable = !matches!(after.kind, KeyKind::Unknown | KeyKind::Other);
-            let has_ended_script_hold =
-                has_fair_state && is_readable && apply_write(shared, key, (&write.tokens, after), client, sent_at);
+            let has_ended_script_hold = has_fair_state
+                && is_readable
+                && apply_write(&targets.fair, key, (&write.tokens, after), client, sent_at);
             if interest.may_change_hold && !has_ended_script_hold {
                 self.apply_to_hold(key, interest, (effect.before.as_ref(), after), sent_at);
             }
             if after.kind == KeyKind::Absent {
-                report_freed_key(shared, key);
+                targets.queue_driver.on_key_deleted(key);
             }
         }
     }
@@ -233,10 +253,11 @@ impl Interests {
         (before, after): (Option<&KeyProbe>, &KeyProbe),
         sent_at: MonotonicTime,
     ) {
-        let shared = &self.shared;
+        let targets = &self.targets;
         let present = after.value.as_deref().map(HoldId::from_value);
         if let Some((id, left_ms)) = present.zip(after.left_ms) {
-            shared.holds.by_key.record_lease_end(key, id, shared.now().plus_ms(left_ms));
+            let now = targets.clock.now();
+            targets.holds.apply(key, HoldChange::Extended { hold: Some(id), until: now.plus_ms(left_ms) }, now);
         }
         let value = match before {
             Some(KeyProbe { kind: KeyKind::Absent, .. }) => return,
@@ -247,11 +268,8 @@ impl Interests {
         let is_replaced =
             self.is_release && value.as_deref().zip(present).is_some_and(|(value, id)| HoldId::from_value(value) != id);
         if (after.kind == KeyKind::Absent && (value.is_some() || before.is_some())) || is_replaced {
-            Release { key: key.clone(), value, client: self.client.clone(), sent_at }.report(
-                shared,
-                interest.scope,
-                present,
-            );
+            let deletion = Deletion { key: key.clone(), value, client: self.client.clone(), sent_at };
+            targets.deletions.report(deletion, interest.scope, present);
         }
     }
 }

@@ -9,18 +9,22 @@ use lockgate_core::fair::wake_channel::{MessageLibrary, is_writer_token};
 use lockgate_core::fair::{Contender, ContenderId, ScriptFacts, ScriptRole, Turn, delay_limit_ms, is_token};
 use lockgate_resp::commands::lock_scripts::script_digest;
 use lockgate_resp::commands::set_nx::SetNxArgs;
+use lockgate_store::Store;
 use lockgate_store::forwarded::{KeyRead, ObservedKey};
 use lockgate_telemetry::events::EventClient;
 
 use super::command::{WriteCommand, WriteKind};
-use super::observation::{KeyInterest, Learning, Observation};
-use crate::call::set_nx_lease_ms;
-use crate::detection::{LearningCall, TakeAttempt, on_lock_attempt};
-use crate::fair::{LockScriptCall, ScriptAttempt};
+use super::observation::{EffectTargets, KeyInterest, Learning, Observation};
+use crate::clock::Clock;
+use crate::detection::{DetectionTable, Learner, LearningCall, TakeAttempt};
+use crate::fair::{FairKeys, LockScriptCall, ScriptAttempt};
 use crate::hold_id::HoldId;
+use crate::holds::Holds;
+use crate::peers::{Membership, PeerRpc};
 use crate::reclaim::FlushNotice;
+use crate::reclaim_state::ReclaimState;
 use crate::settings::{LockKeyRule, LockKeyRules, RuleEffect};
-use crate::shared::NodeContext;
+use crate::value::set_nx_lease_ms;
 
 /// A profile is recognized by this many members.
 const PROFILE_MEMBERS: usize = 4;
@@ -56,46 +60,54 @@ pub enum WritePlan {
     NotifyPeers(Box<FlushNotice>),
 }
 
-/// A session's access to the observer.
-#[derive(Clone, Copy)]
-pub struct WriteObserver<'a>(pub(crate) &'a Arc<NodeContext>);
+/// Plans the commands of all sessions.
+pub struct WriteObserver {
+    pub(crate) clock: Clock,
+    pub(crate) store: Arc<Store>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) rpc: Arc<PeerRpc>,
+    pub(crate) holds: Arc<Holds>,
+    pub(crate) fair: Arc<FairKeys>,
+    pub(crate) learner: Arc<Learner>,
+    pub(crate) detection_table: Arc<DetectionTable>,
+    pub(crate) reclaim: Arc<ReclaimState>,
+    pub(crate) targets: Arc<EffectTargets>,
+}
 
-impl WriteObserver<'_> {
+impl WriteObserver {
     /// Whether any write can concern a lock. Until then commands need no plan.
     #[inline]
-    pub fn is_active(self, rules: &LockKeyRules) -> bool {
-        let shared = self.0;
-        let leases = shared.store.leases();
+    pub fn is_active(&self, rules: &LockKeyRules) -> bool {
+        let leases = self.store.leases();
         rules.has_fair_rules()
             || leases.is_in_use()
             || leases.may_peers_have_locks()
-            || shared.holds.started_hold_count() > 0
-            || shared.change_hints().is_some()
+            || self.holds.started_hold_count() > 0
+            || self.store.change_hints().is_some()
     }
 
     /// What `rules` and the detected families say about a key.
     #[inline]
-    pub fn key_scope(self, rules: &LockKeyRules, db: Db, name: &[u8]) -> KeyScope {
-        self.0.detection.key_scope(rules, db, name)
+    pub fn key_scope(&self, rules: &LockKeyRules, db: Db, name: &[u8]) -> KeyScope {
+        self.detection_table.key_scope(rules, db, name)
     }
 
     /// Whether the `EVAL` or `EVALSHA` command `name` with the argument `script` runs one of the known acquire scripts in `rules`.
     #[inline]
-    pub fn is_known_script(self, rules: &LockKeyRules, name: &[u8], script: &[u8]) -> bool {
-        let digest = self.0.fair.script_digest(script, || script_digest(name, script));
+    pub fn is_known_script(&self, rules: &LockKeyRules, name: &[u8], script: &[u8]) -> bool {
+        let digest = self.fair.table().script_digest(script, || script_digest(name, script));
         digest.is_some_and(|digest| rules.known_lock_scripts().contains(&digest))
     }
 
-    pub fn plan(self, source: &dyn WriteSource, db: Db, command: &WriteCommand<'_>) -> WritePlan {
-        let shared = self.0;
+    pub fn plan(&self, source: &dyn WriteSource, db: Db, command: &WriteCommand<'_>) -> WritePlan {
         if let WriteKind::FlushDb | WriteKind::FlushAll = command.kind {
             let db = (command.kind == WriteKind::FlushDb).then_some(db);
-            shared.reclaim.on_flush_sent(db, shared.store.leases().now());
-            if shared.store.leases().has_peers() {
-                return WritePlan::NotifyPeers(Box::new(FlushNotice { shared: shared.clone(), db }));
+            self.reclaim.on_flush_sent(db, self.store.leases().now());
+            if self.store.leases().has_peers() {
+                return WritePlan::NotifyPeers(Box::new(FlushNotice { rpc: self.rpc.clone(), db }));
             }
         }
-        let planner = Planner { shared, source, db, command };
+        let planner = Planner { observer: self, source, db, command };
         let mut keys = Vec::new();
         for (index, name) in command.keys().enumerate() {
             let scope = self.key_scope(source.rules(), db, name);
@@ -115,7 +127,7 @@ impl WriteObserver<'_> {
         }
         let tokens = command.carried_values().iter().map(|&(at, token)| (at, token.into())).collect();
         let is_release = matches!(command.kind, WriteKind::Delete | WriteKind::Script | WriteKind::Conditional);
-        WritePlan::Observe(Box::new(Observation::new(shared.clone(), source.client(), keys, tokens, is_release)))
+        WritePlan::Observe(Box::new(Observation::new(self.targets.clone(), source.client(), keys, tokens, is_release)))
     }
 }
 
@@ -144,7 +156,7 @@ struct OwnHold {
 }
 
 struct Planner<'a, 'b> {
-    shared: &'a Arc<NodeContext>,
+    observer: &'a WriteObserver,
     source: &'a dyn WriteSource,
     db: Db,
     command: &'a WriteCommand<'b>,
@@ -164,7 +176,7 @@ impl Planner<'_, '_> {
         let Some((rule, _)) = self.source.rule_for(name).filter(applies) else { return ScriptPlan::None };
         let Some(set_nx) = set_nx else { return self.plan_call_with_tokens(name, scope, rule) };
         if is_token(set_nx.value)
-            && let Some(lease_ms) = set_nx_lease_ms(set_nx.lease, self.shared.clock.now_unix_ms())
+            && let Some(lease_ms) = set_nx_lease_ms(set_nx.lease, self.observer.clock.now_unix_ms())
         {
             self.record_attempt(&LockKey::new(self.db, name), scope, set_nx.value, None, lease_ms);
         }
@@ -179,23 +191,24 @@ impl Planner<'_, '_> {
         script: Option<&ScriptFacts>,
         lease_ms: u64,
     ) {
-        let sent_at = self.shared.now();
-        let call = LearningCall { shared: self.shared, key, scope, client: &self.source.client(), sent_at };
+        let sent_at = self.observer.clock.now();
+        let call = LearningCall { learner: &self.observer.learner, key, scope, client: &self.source.client(), sent_at };
         call.record_attempt(token.into(), script.map(|script| script.digest), sent_at.plus_ms(lease_ms));
     }
 
     fn plan_call_with_tokens(&self, name: &[u8], scope: KeyScope, rule: &LockKeyRule) -> ScriptPlan {
-        let Planner { shared, command, .. } = *self;
+        let Planner { observer, command, .. } = *self;
         let is_script = command.kind == WriteKind::Script;
-        let name_hash = shared.fair.hash(command.callee());
+        let name_hash = observer.fair.table().hash(command.callee());
         // A function or a command gets the digest that its name would have as a script.
         let digest = || script_digest(if is_script { command.name() } else { b"eval" }, command.callee());
-        let Some(script) = shared.fair.classify_script(name_hash, scope == KeyScope::Undetected, digest) else {
+        let Some(script) = observer.fair.table().classify_script(name_hash, scope == KeyScope::Undetected, digest)
+        else {
             return ScriptPlan::None;
         };
         // Another command takes no lock, so it matters only if it releases one that another node has seen taken.
         let mut is_sampled =
-            script.is_sampled && (is_script || (scope == KeyScope::Undetected && !shared.membership.is_alone()));
+            script.is_sampled && (is_script || (scope == KeyScope::Undetected && !observer.membership.is_alone()));
         if let Some((role, shape)) = script.role
             && let Some(&(_, token)) = command.tokens().iter().find(|(at, _)| *at == shape.token_arg)
         {
@@ -208,7 +221,7 @@ impl Planner<'_, '_> {
             // A profile may recognize the key.
             is_sampled |= role == ScriptRole::Lock;
         }
-        let carried = shared.detection.read_attempts(self.db, name, |attempts| {
+        let carried = observer.detection_table.read_attempts(self.db, name, |attempts| {
             attempts
                 .iter()
                 .find(|attempt| self.may_end_attempt(attempt, &script, scope.needs_exclusion(name)))
@@ -228,8 +241,9 @@ impl Planner<'_, '_> {
     /// Whether the command carries the token of `attempt`, and would show a lock by releasing it.
     fn may_end_attempt(&self, attempt: &TakeAttempt, script: &ScriptFacts, needs_exclusion: bool) -> bool {
         let may_be_lock = |digest| {
-            let excludes =
-                || self.shared.fair.script_role(&digest).is_some_and(|(role, _)| role >= ScriptRole::Excludes);
+            let excludes = || {
+                self.observer.fair.table().script_role(&digest).is_some_and(|(role, _)| role >= ScriptRole::Excludes)
+            };
             digest != script.digest && (!needs_exclusion || excludes())
         };
         self.command.tokens().iter().any(|&(_, token)| *token == *attempt.token)
@@ -244,15 +258,15 @@ impl Planner<'_, '_> {
         script: &ScriptFacts,
         lease_ms: Option<u64>,
     ) -> ScriptPlan {
-        let fair = &self.shared.fair;
+        let fair = self.observer.fair.table();
         if rule.detects {
-            on_lock_attempt(self.shared, &key);
+            self.observer.learner.on_lock_attempt(&key);
         }
         let is_reader =
             !is_writer_token(token) && self.command.tokens().iter().any(|(_, other)| is_writer_token(other));
         let id = ContenderId { is_reader, ..ContenderId::new(token, Some(&script.digest)) };
         let (contender, turn) = fair
-            .find_contender(key.cached_hash(), token, || id, || self.shared.now())
+            .find_contender(key.cached_hash(), token, || id, || self.observer.clock.now())
             .unwrap_or((Contender { id, first_attempt: None, has_retried: false }, Turn::First));
         let attempt = ScriptAttempt { token: token.into(), contender, pollers_max: rule.max_waiters };
         let is_retry = contender.first_attempt.is_some();
@@ -268,9 +282,9 @@ impl Planner<'_, '_> {
         {
             return ScriptPlan::Attempt(token_arg, Box::new(attempt));
         }
-        let shared = self.shared.clone();
+
         ScriptPlan::InTurn(Box::new(LockScriptCall {
-            shared,
+            fair: self.observer.fair.clone(),
             key,
             attempt,
             lease_ms,
@@ -282,7 +296,7 @@ impl Planner<'_, '_> {
     /// `None` if nothing has to be read, as for all data.
     #[inline]
     fn plan_key(&self, name: &[u8], scope: KeyScope, script: ScriptPlan) -> Option<(ObservedKey, KeyInterest)> {
-        let Planner { shared, command, .. } = *self;
+        let Planner { observer, command, .. } = *self;
         let key_hash = LockKey::hash_of(self.db, name);
         let is_library_key = scope.has_library_locks() && self.source.rules().is_intercepted(name);
         let own = self.own_hold(name, key_hash, is_library_key);
@@ -290,15 +304,16 @@ impl Planner<'_, '_> {
             return None;
         }
         if command.kind != WriteKind::Other {
-            shared.change_hints().inspect(|hints| hints.add_unanswered(name));
+            observer.store.change_hints().inspect(|hints| hints.add_unanswered(name));
         }
-        let has_peers = shared.store.leases().may_peers_have_locks();
+        let has_peers = observer.store.leases().may_peers_have_locks();
         let is_held_elsewhere =
-            is_library_key && (has_peers || (scope == KeyScope::Detected && shared.detection.is_adopting()));
+            is_library_key && (has_peers || (scope == KeyScope::Detected && observer.detection_table.is_adopting()));
         let may_change_hold = (own.exists || is_held_elsewhere) && command.can_change_string();
-        let may_free = !matches!(command.kind, WriteKind::Other | WriteKind::Expire) && shared.fair.has_keys();
+        let may_free =
+            !matches!(command.kind, WriteKind::Other | WriteKind::Expire) && observer.fair.table().has_keys();
         let (has_pollers, has_script_holder) =
-            if may_free { shared.fair.interest_in(key_hash) } else { (false, false) };
+            if may_free { observer.fair.table().interest_in(key_hash) } else { (false, false) };
         let (mut before, mut after) =
             if may_change_hold { self.reads_of_hold(&own, has_peers) } else { (KeyRead::Nothing, KeyRead::Nothing) };
         if has_script_holder || (has_pollers && !own.exists) {
@@ -342,16 +357,16 @@ impl Planner<'_, '_> {
 
     #[inline]
     fn own_hold(&self, name: &[u8], key_hash: u64, is_library_key: bool) -> OwnHold {
-        let shared = self.shared;
-        let leases = shared.store.leases();
+        let observer = self.observer;
+        let leases = observer.store.leases();
         let lease = leases
             .is_in_use()
             .then(|| leases.read_lease(key_hash, self.db, name, |value| Arc::<[u8]>::from(value)))
             .flatten();
         // With reclaim, any hold on another key has a lease.
         let may_have_hold =
-            lease.is_some() || is_library_key || (leases.gate().is_none() && shared.holds.started_hold_count() > 0);
-        let hold = may_have_hold.then(|| shared.holds.by_key.held_id(key_hash, || shared.now())).flatten();
+            lease.is_some() || is_library_key || (leases.gate().is_none() && observer.holds.started_hold_count() > 0);
+        let hold = may_have_hold.then(|| observer.holds.table().held_id(key_hash, || observer.clock.now())).flatten();
         if lease.is_none() && hold.is_none() {
             return OwnHold { exists: self.source.has_call_on(key_hash), ..OwnHold::default() };
         }

@@ -2,59 +2,68 @@
 
 use lockgate_core::text::escape;
 use lockgate_resp::commands::lock_args::FreezeArgs;
+use lockgate_store::Store;
 use lockgate_store::freezes::Freeze;
 
 use super::follower::change_request;
 use crate::context::RequestContext;
 use crate::error::LockError;
+use crate::peers::{Membership, PeerRpc};
 use crate::reply::{CallResult, LockReply};
-use crate::shared::NodeContext;
 
 /// Every lock call on a database with freezes is matched against them.
 const FREEZES_MAX: usize = 100;
 const USER_BYTES_MAX: usize = 255;
 
-pub async fn freeze<C>(
-    shared: &NodeContext,
-    ctx: &RequestContext<C>,
-    FreezeArgs { pattern, reason, ttl_ms }: FreezeArgs,
-) -> CallResult {
-    shared.require_format_2("freezes")?;
-    shared.store.freezes().request_sync().await?;
-    let active = shared.store.freezes().active();
-    if active.iter().filter(|other| (other.db, &other.pattern) != (ctx.db, &pattern)).count() >= FREEZES_MAX {
-        return Err(LockError::TooManyFreezes(FREEZES_MAX));
-    }
-    tracing::warn!(db = ctx.db, pattern = %escape(&pattern), reason = %escape(&reason), user = %escape(&*ctx.user), ttl_ms, "locks are frozen");
-    let length_us = ttl_ms.map_or(Freeze::NO_END, |ms| ms * 1000);
-    apply_everywhere(shared, ctx, (pattern, reason), length_us).await.map(|()| LockReply::ok())
+pub struct FreezeCommands<'a> {
+    pub store: &'a Store,
+    pub membership: &'a Membership,
+    pub rpc: &'a PeerRpc,
 }
 
-pub async fn thaw<C>(shared: &NodeContext, ctx: &RequestContext<C>, pattern: Vec<u8>) -> CallResult {
-    shared.store.freezes().request_sync().await?;
-    if !shared.store.freezes().active().iter().any(|freeze| (freeze.db, &freeze.pattern) == (ctx.db, &pattern)) {
-        return Ok(LockReply::Integer(0));
+impl FreezeCommands<'_> {
+    pub async fn freeze<C>(
+        &self,
+        ctx: &RequestContext<C>,
+        FreezeArgs { pattern, reason, ttl_ms }: FreezeArgs,
+    ) -> CallResult {
+        self.membership.require_format_2("freezes")?;
+        self.store.freezes().request_sync().await?;
+        let active = self.store.freezes().active();
+        if active.iter().filter(|other| (other.db, &other.pattern) != (ctx.db, &pattern)).count() >= FREEZES_MAX {
+            return Err(LockError::TooManyFreezes(FREEZES_MAX));
+        }
+        tracing::warn!(db = ctx.db, pattern = %escape(&pattern), reason = %escape(&reason), user = %escape(&*ctx.user), ttl_ms, "locks are frozen");
+        let length_us = ttl_ms.map_or(Freeze::NO_END, |ms| ms * 1000);
+        self.apply_everywhere(ctx, (pattern, reason), length_us).await.map(|()| LockReply::ok())
     }
-    tracing::warn!(db = ctx.db, pattern = %escape(&pattern), user = %escape(&*ctx.user), "locks are thawed");
-    apply_everywhere(shared, ctx, (pattern, Vec::new()), 0).await.map(|()| LockReply::Integer(1))
-}
 
-async fn apply_everywhere<C>(
-    shared: &NodeContext,
-    ctx: &RequestContext<C>,
-    (pattern, reason): (Vec<u8>, Vec<u8>),
-    length_us: u64,
-) -> Result<(), LockError> {
-    let (freezes, user) = (shared.store.freezes(), ctx.user[..ctx.user.len().min(USER_BYTES_MAX)].to_vec());
-    let since_us = freezes.now_us();
-    let change = freezes.apply(Freeze {
-        since_us,
-        until_us: since_us.saturating_add(length_us),
-        db: ctx.db,
-        pattern,
-        reason,
-        user,
-    });
-    shared.rpc.query_all(change_request(&change)).await;
-    shared.store.freezes().request_sync().await.map_err(|error| LockError::FreezeNotStored(error.to_string()))
+    pub async fn thaw<C>(&self, ctx: &RequestContext<C>, pattern: Vec<u8>) -> CallResult {
+        self.store.freezes().request_sync().await?;
+        if !self.store.freezes().active().iter().any(|freeze| (freeze.db, &freeze.pattern) == (ctx.db, &pattern)) {
+            return Ok(LockReply::Integer(0));
+        }
+        tracing::warn!(db = ctx.db, pattern = %escape(&pattern), user = %escape(&*ctx.user), "locks are thawed");
+        self.apply_everywhere(ctx, (pattern, Vec::new()), 0).await.map(|()| LockReply::Integer(1))
+    }
+
+    async fn apply_everywhere<C>(
+        &self,
+        ctx: &RequestContext<C>,
+        (pattern, reason): (Vec<u8>, Vec<u8>),
+        length_us: u64,
+    ) -> Result<(), LockError> {
+        let (freezes, user) = (self.store.freezes(), ctx.user[..ctx.user.len().min(USER_BYTES_MAX)].to_vec());
+        let since_us = freezes.now_us();
+        let change = freezes.apply(Freeze {
+            since_us,
+            until_us: since_us.saturating_add(length_us),
+            db: ctx.db,
+            pattern,
+            reason,
+            user,
+        });
+        self.rpc.query_all(change_request(&change)).await;
+        self.store.freezes().request_sync().await.map_err(|error| LockError::FreezeNotStored(error.to_string()))
+    }
 }

@@ -2,47 +2,63 @@
 
 use std::rc::Rc;
 
+use lockgate_store::Store;
 use lockgate_store::freezes::FreezeSet;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::router::Router;
 
-use crate::call::QueueDriver;
-use crate::peers::{RpcArgs, RpcRequest};
-use crate::query::known_locks::check_for_earlier_locks;
-use crate::shared::NodeContext;
+use crate::clock::Clock;
+use crate::peers::{PeerRpc, RpcArgs, RpcRequest};
+use crate::query::LockDirectory;
+use crate::queue_driver::QueueDriver;
+use crate::wait_queues::WaitQueues;
 
 /// Carries a change. Without one it says that the sender has freezes, for a peer that has missed them.
 const RPC_FREEZES: &str = "freezes";
 const SYNC_INTERVAL_MS: u64 = 500;
 
-pub async fn follow_freezes(shared: &NodeContext, queues: &QueueDriver, router: &Rc<Router>) {
-    let (freezes, mut active, mut has_failed) = (shared.store.freezes(), Vec::new(), false);
-    loop {
-        let gets_no_messages = freezes.is_loaded() && shared.store.capabilities().lacks(Capability::PubSub);
-        tokio::select! {
-            biased;
-            () = freezes.sync_requested.notified() => {}
-            () = shared.clock.sleep_ms(SYNC_INTERVAL_MS, None), if has_failed || gets_no_messages || !active.is_empty() => {}
+pub struct FreezeFollower<'a> {
+    pub clock: &'a Clock,
+    pub store: &'a Store,
+    pub rpc: &'a PeerRpc,
+    pub wait_queues: &'a WaitQueues,
+    pub queue_driver: &'a QueueDriver,
+    pub directory: &'a LockDirectory,
+}
+
+impl FreezeFollower<'_> {
+    pub async fn run(self, router: &Rc<Router>) {
+        let (freezes, mut active, mut has_failed) = (self.store.freezes(), Vec::new(), false);
+        loop {
+            let gets_no_messages = freezes.is_loaded() && self.store.capabilities().lacks(Capability::PubSub);
+            tokio::select! {
+                biased;
+                () = freezes.sync_requested.notified() => {}
+                () = self.clock.sleep_ms(SYNC_INTERVAL_MS, None), if has_failed || gets_no_messages || !active.is_empty() => {}
+            }
+            // The first lock waits for the first sync.
+            self.directory.check_for_earlier_locks(router).await;
+            let outcome = self.store.freeze_store().sync(&router.service_caller(router.default_db())).await;
+            let before = std::mem::replace(&mut active, freezes.active());
+            if before.iter().any(|freeze| !active.contains(freeze)) {
+                self.wait_queues
+                    .queue_lengths(usize::MAX)
+                    .iter()
+                    .for_each(|(key, _)| self.queue_driver.recheck_freed_key(key));
+            }
+            if !active.is_empty() {
+                self.rpc.broadcast(&RpcRequest::new(RPC_FREEZES, []));
+            }
+            let is_denied = outcome.as_ref().is_err_and(|error| error.kind().is_some_and(|kind| kind.is_noperm()));
+            static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+            if let (Err(error), true) = (&outcome, is_denied)
+                && let Some(times) = LOG_LIMITER.record_occurrence()
+            {
+                tracing::warn!(%error, times, "freezes cannot be read or stored; see 'Upstream permissions' in docs/operations.md");
+            }
+            has_failed = outcome.is_err() && !is_denied;
         }
-        // The first lock waits for the first sync.
-        check_for_earlier_locks(shared, router).await;
-        let outcome = shared.store.freeze_store().sync(&router.service_caller(router.default_db())).await;
-        let before = std::mem::replace(&mut active, freezes.active());
-        if before.iter().any(|freeze| !active.contains(freeze)) {
-            shared.shards.queue_lengths(usize::MAX).iter().for_each(|(key, _)| queues.recheck_freed_key(key));
-        }
-        if !active.is_empty() {
-            shared.rpc.broadcast(&RpcRequest::new(RPC_FREEZES, []));
-        }
-        let is_denied = outcome.as_ref().is_err_and(|error| error.kind().is_some_and(|kind| kind.is_noperm()));
-        static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-        if let (Err(error), true) = (&outcome, is_denied)
-            && let Some(times) = LOG_LIMITER.record_occurrence()
-        {
-            tracing::warn!(%error, times, "freezes cannot be read or stored; see 'Upstream permissions' in docs/operations.md");
-        }
-        has_failed = outcome.is_err() && !is_denied;
     }
 }
 
@@ -50,8 +66,8 @@ pub(super) fn change_request(change: &FreezeSet) -> RpcRequest {
     RpcRequest::new(RPC_FREEZES, [change.encode()])
 }
 
-pub fn answer_freeze_rpc(shared: &NodeContext, request: &RpcRequest) -> Option<RpcArgs> {
-    let freezes = Some(shared.store.freezes()).filter(|_| request.method == RPC_FREEZES)?;
+pub fn answer_freeze_rpc(store: &Store, request: &RpcRequest) -> Option<RpcArgs> {
+    let freezes = Some(store.freezes()).filter(|_| request.method == RPC_FREEZES)?;
     let change = request.arg(0).map(|change| freezes.merge(&FreezeSet::decode(change)));
     // A node with freezes syncs periodically anyway.
     if change.is_some() || freezes.active().is_empty() {

@@ -4,19 +4,19 @@ mod commands;
 mod follower;
 mod listing;
 
-pub use commands::{freeze, thaw};
-pub use follower::{answer_freeze_rpc, follow_freezes};
-pub use listing::list_freezes;
+pub use commands::FreezeCommands;
+pub use follower::{FreezeFollower, answer_freeze_rpc};
+pub use listing::FreezeListing;
 
 use lockgate_core::domain::LockKey;
 use lockgate_core::text::escape;
+use lockgate_store::Store;
 
 use crate::error::LockError;
-use crate::shared::NodeContext;
 
 /// Fails with `-FROZEN` if a freeze covers `key`.
-pub fn ensure_not_frozen(shared: &NodeContext, key: &LockKey) -> Result<(), LockError> {
-    let freezes = shared.store.freezes();
+pub fn ensure_not_frozen(store: &Store, key: &LockKey) -> Result<(), LockError> {
+    let freezes = store.freezes();
     match freezes.is_frozen(key).then(|| freezes.find(key)).flatten() {
         Some(freeze) => Err(LockError::Frozen { reason: escape(freeze.reason), user: escape(freeze.user) }),
         None => Ok(()),

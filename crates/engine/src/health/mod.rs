@@ -1,11 +1,9 @@
 //! `LOCK.HEALTH`, upstream health reports and webhook alerts.
 
-mod compatibility;
 mod permissions;
 mod webhook;
 mod webhook_client;
 
-pub use compatibility::{CompatibilityCheck, UpstreamCompatibility};
 pub use webhook::{run_event_webhook, run_health_alerts};
 pub use webhook_client::exchange_http;
 
@@ -13,42 +11,75 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::{join_all, select_ok};
-use lockgate_core::domain::Db;
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::text::escape;
 use lockgate_health::{
     Health, HealthProber, HealthReason, HealthReport, MultiMasterMode, ProbedMasters, QuorumVoteProblem,
     UnprotectedLocks, combine_master_reports,
 };
-use lockgate_store::ErrorKind;
 use lockgate_store::quorum::VoteEligibility;
-use lockgate_store::{SelfTest, Store, companion};
-use lockgate_telemetry::events::SystemEvent;
+use lockgate_store::{ErrorKind, SelfTest, Store, companion};
+use lockgate_telemetry::events::{EventHub, SystemEvent};
 use lockgate_tls::effective_validity_per_file;
 use lockgate_upstream::call::Caller;
-use lockgate_upstream::confirmation::MasterUnconfirmed;
+use lockgate_upstream::confirmation::{MasterConfirmation, MasterUnconfirmed};
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::Router;
 use lockgate_upstream::servers::{BreakerChange, ServerStatus, Servers};
 use lockgate_upstream::topology::Topology;
 
 use self::permissions::PermissionCheck;
-use crate::reclaim_state::ReclaimStatus;
+use crate::clock::Clock;
+use crate::compatibility::UpstreamCompatibility;
+use crate::detection::DetectionTable;
+use crate::peers::Membership;
+use crate::reclaim_state::{ReclaimState, ReclaimStatus};
 use crate::reply::{LockReply, array, bulk, integer};
-use crate::shared::NodeContext;
+use crate::settings::LockSettings;
 
 /// Combines the probes of the upstream's servers into health reports.
 pub struct UpstreamHealth {
     monitor: Health,
     probed_masters: ProbedMasters,
     permissions: PermissionCheck,
-    shared: Arc<NodeContext>,
+    clock: Clock,
+    settings: Arc<LockSettings>,
+    store: Arc<Store>,
+    membership: Arc<Membership>,
+    events: Arc<EventHub>,
+    compatibility: Arc<UpstreamCompatibility>,
+    master_confirmation: Arc<MasterConfirmation>,
+    reclaim: Arc<ReclaimState>,
+    detection_table: Arc<DetectionTable>,
 }
 
 impl UpstreamHealth {
-    pub(crate) fn new(shared: Arc<NodeContext>) -> Arc<Self> {
-        let (monitor, probed_masters) = (Health::new(shared.settings.health_limits.clone()), ProbedMasters::default());
-        Arc::new(UpstreamHealth { monitor, probed_masters, permissions: PermissionCheck::default(), shared })
+    #[expect(clippy::too_many_arguments, reason = "each argument is a component that this one uses")]
+    pub(crate) fn new(
+        clock: Clock,
+        settings: Arc<LockSettings>,
+        store: Arc<Store>,
+        membership: Arc<Membership>,
+        events: Arc<EventHub>,
+        compatibility: Arc<UpstreamCompatibility>,
+        master_confirmation: Arc<MasterConfirmation>,
+        reclaim: Arc<ReclaimState>,
+        detection_table: Arc<DetectionTable>,
+    ) -> Self {
+        UpstreamHealth {
+            monitor: Health::new(settings.health_limits.clone()),
+            probed_masters: ProbedMasters::default(),
+            permissions: PermissionCheck::default(),
+            clock,
+            settings,
+            store,
+            membership,
+            events,
+            compatibility,
+            master_confirmation,
+            reclaim,
+            detection_table,
+        }
     }
 
     pub fn monitor(&self) -> &Health {
@@ -57,22 +88,22 @@ impl UpstreamHealth {
 
     /// The health of the upstream, of this node's certificates and of its locks' protection.
     pub fn health_report(&self) -> HealthReport {
-        let now_s = (self.shared.clock.now_unix_ms() / 1000).cast_signed();
+        let now_s = (self.clock.now_unix_ms() / 1000).cast_signed();
         self.upstream_report()
-            .with_confirmation(&self.shared.master_confirmation.report())
+            .with_confirmation(&self.master_confirmation.report())
             .with_certificate_reasons(&effective_validity_per_file(&self.monitor.certificate_validity(), now_s), now_s)
-            .with_unprotected_locks(&self.unprotected_locks(&self.shared.reclaim_status()))
-            .with_missing_capabilities(&self.shared.store.capabilities().missing())
+            .with_unprotected_locks(&self.unprotected_locks(&self.reclaim.status()))
+            .with_missing_capabilities(&self.store.capabilities().missing())
             .with_permission_problem(self.permissions.problem())
-            .with_detection_problems(&self.shared.detection.problems(self.shared.now()))
+            .with_detection_problems(&self.detection_table.problems(self.clock.now()))
     }
 
     /// Why no lock can be granted now, if so. One master that would grant a lock of Lockgate's own is enough. A quorum's votes are in the report.
     pub async fn grant_failure(&self, router: &Rc<Router>) -> Option<String> {
-        if self.shared.is_audit_blocked() {
+        if self.events.is_audit_blocked() {
             return Some("the audit log cannot be written, and audit.on_failure refuses locks".to_owned());
         }
-        let (caller, test) = (router.service_caller(router.default_db()), SelfTest::new(&self.shared.store));
+        let (caller, test) = (router.service_caller(router.default_db()), SelfTest::new(&self.store));
         if !Store::has_single_master(&caller) {
             return None;
         }
@@ -87,7 +118,7 @@ impl UpstreamHealth {
     }
 
     pub(crate) fn unprotected_locks(&self, status: &ReclaimStatus) -> UnprotectedLocks {
-        let peers = if status.format_1_nodes.is_empty() { Vec::new() } else { self.shared.membership.peers() };
+        let peers = if status.format_1_nodes.is_empty() { Vec::new() } else { self.membership.peers() };
         let of_format_1 = peers.iter().filter(|(id, _)| status.format_1_nodes.iter().any(|node| **node == **id));
         UnprotectedLocks {
             over_memory: status.locks_over_memory,
@@ -100,7 +131,7 @@ impl UpstreamHealth {
 
     /// Reports the upstream's health from cached data. Also keeps the cached `INFO` data refreshed for the next minute.
     pub fn upstream_report(&self) -> HealthReport {
-        let now = self.shared.now();
+        let now = self.clock.now();
         let Some(list) = self.probed_masters.health_list() else {
             self.monitor.request_info_poll(now);
             return self.monitor.report(self.unusable_reason(), now);
@@ -125,7 +156,7 @@ impl UpstreamHealth {
 
     /// Why this node acknowledges no leases although the master replies. Applies to an upstream with a single master.
     pub fn unconfirmed_reason(&self) -> Option<String> {
-        let is_cut_off = !self.shared.master_confirmation.report().cut_off_masters.is_empty();
+        let is_cut_off = !self.master_confirmation.report().cut_off_masters.is_empty();
         is_cut_off.then(|| MasterUnconfirmed.to_string())
     }
 
@@ -136,7 +167,7 @@ impl UpstreamHealth {
 
     /// Probes the masters of a cluster or a quorum until dropped.
     pub async fn probe_masters(&self, topology: &Topology, link_settings: LinkSettings, servers: Servers) {
-        let (thresholds, clock) = (self.monitor.thresholds().clone(), self.shared.clock.clone());
+        let (thresholds, clock) = (self.monitor.thresholds().clone(), self.clock.clone());
         let prober = HealthProber { thresholds, link_settings, servers, clock: Box::new(move || clock.now()) };
         Rc::new(prober).run(topology, &self.probed_masters).await;
     }
@@ -156,29 +187,29 @@ impl UpstreamHealth {
     async fn refresh_server_details(&self) {
         match self.probed_masters.health_list() {
             Some(list) => {
-                let details = list.masters.iter().map(|(_, health)| health.refresh_server_info(self.shared.now()));
+                let details = list.masters.iter().map(|(_, health)| health.refresh_server_info(self.clock.now()));
                 tokio::join!(join_all(details), self.refresh_quorum_votes());
             }
-            None => self.monitor.refresh_server_info(self.shared.now()).await,
+            None => self.monitor.refresh_server_info(self.clock.now()).await,
         }
     }
 
     /// Tests the permissions of the URL's user, unless the last test is recent or the upstream is unreachable.
     pub(crate) async fn refresh_permissions(&self) {
         if self.upstream_report().reasons.iter().all(|reason| reason.code != "away") {
-            self.permissions.refresh(self.monitor.thresholds().check_interval_ms, self.shared.now()).await;
+            self.permissions.refresh(self.monitor.thresholds().check_interval_ms, self.clock.now()).await;
         }
     }
 
     /// Tests the permissions of the URL's user each time a health report asks. Runs until dropped.
     pub async fn run_permission_checks(&self, router: &Rc<Router>) {
-        self.permissions.run(router, self.shared.settings.required_replicas).await;
+        self.permissions.run(router, self.settings.required_replicas).await;
     }
 
     /// On a quorum, checks which masters can vote, so that the next report is current.
     pub async fn refresh_quorum_votes(&self) {
         if self.probed_masters.health_list().is_some_and(|list| list.mode == MultiMasterMode::Quorum) {
-            self.probed_masters.vote_checks().refresh(self.shared.now()).await;
+            self.probed_masters.vote_checks().refresh(self.clock.now()).await;
         }
     }
 
@@ -187,16 +218,16 @@ impl UpstreamHealth {
         let BreakerChange { server, state, last_failure: why } = change;
         let state = state.name();
         tracing::info!(upstream = %server, state, %why, "the circuit breaker changed state");
-        let at_ms = self.shared.clock.steady_unix_ms();
-        self.shared.events.emit_system_event(&SystemEvent::Breaker { upstream: server, state, reason: why }, at_ms);
+        let at_ms = self.clock.steady_unix_ms();
+        self.events.emit_system_event(&SystemEvent::Breaker { upstream: server, state, reason: why }, at_ms);
     }
 
     /// Builds the `LOCK.HEALTH` reply.
     pub(crate) async fn health_reply(&self) -> LockReply {
         let report = self.fresh_health_report().await;
         let mut fields = health_score_fields(&report);
-        let (mode, servers) = (self.shared.settings.lock_keys.global_mode(), self.health_by_server(&report));
-        fields.extend([("mode", bulk(mode.name())), ("node", bulk(self.shared.store.node()))]);
+        let (mode, servers) = (self.settings.lock_keys.global_mode(), self.health_by_server(&report));
+        fields.extend([("mode", bulk(mode.name())), ("node", bulk(self.store.node()))]);
         fields.extend(health_metric_fields(&report));
         fields.push(("upstreams", array(servers.iter().map(|(server, report)| server_health_reply(server, report)))));
         fields.push(("unprotected_locks", integer(report.unprotected_locks)));
@@ -204,7 +235,7 @@ impl UpstreamHealth {
     }
 
     fn incompatibility_reason(&self) -> Option<String> {
-        self.shared.compatibility.incompatibility().map(|incompatibility| incompatibility.to_string())
+        self.compatibility.incompatibility().map(|incompatibility| incompatibility.to_string())
     }
 
     /// Checks which quorum `masters` can vote, each time a health report asks. Runs until dropped. `addresses[i]` belongs to `masters[i]`.
@@ -212,8 +243,8 @@ impl UpstreamHealth {
         let checks = self.probed_masters.vote_checks();
         loop {
             checks.wait_for_request().await;
-            let started = self.shared.now();
-            let votes = self.shared.store.quorum_commands().check_vote_eligibility(masters, db).await;
+            let started = self.clock.now();
+            let votes = self.store.quorum_commands().check_vote_eligibility(masters, db).await;
             let problems = addresses
                 .iter()
                 .zip(votes)

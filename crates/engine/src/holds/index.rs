@@ -64,7 +64,7 @@ impl<N> Default for HolderIndex<N> {
 
 impl<N: Clone + Eq + Hash> HolderIndex<N> {
     /// Adds a hold. A hold without `evict_after` is always accepted and never evicted, so the caller must limit their number.
-    pub fn insert(
+    pub(super) fn insert(
         &self,
         name: &N,
         key: &LockKey,
@@ -83,7 +83,7 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
     }
 
     /// Removes the hold of `name` on `key` if `should_remove` returns `true`.
-    pub fn remove_if(&self, name: &N, key: &LockKey, should_remove: impl FnOnce(&HeldBy) -> bool) {
+    pub(super) fn remove_if(&self, name: &N, key: &LockKey, should_remove: impl FnOnce(&HeldBy) -> bool) {
         let Some(mut groups) = self.lock_unless_empty() else { return };
         let Some(holds) = groups.by_name.get_mut(name) else { return };
         if holds.get(key).is_some_and(|hold| should_remove(&hold.holder)) {
@@ -95,11 +95,14 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
         }
     }
 
-    /// Removes `key` under every name. Takes time in proportion to the number of names.
-    pub fn remove_key(&self, key: &LockKey) {
-        if let Some(mut groups) = self.lock_unless_empty() {
-            groups.prune(|holds| drop(holds.remove(key)));
-        }
+    /// Like [`Self::remove_if`], under every name. Takes time in proportion to the number of names.
+    pub(super) fn remove_key_if(&self, key: &LockKey, should_remove: impl Fn(&HeldBy) -> bool) {
+        let Some(mut groups) = self.lock_unless_empty() else { return };
+        groups.prune(|holds| {
+            if holds.get(key).is_some_and(|hold| should_remove(&hold.holder)) {
+                holds.remove(key);
+            }
+        });
     }
 
     pub fn holds_of(&self, name: &N, max: usize) -> Vec<Hold> {
@@ -116,7 +119,7 @@ impl<N: Clone + Eq + Hash> HolderIndex<N> {
         read(holds.map_or(0, FastMap::len), &|key| holds.is_some_and(|holds| holds.contains_key(key)))
     }
 
-    pub fn clear(&self) {
+    pub(super) fn clear(&self) {
         let mut groups = self.holds.lock();
         *groups = HoldsByHolder::default();
         self.may_have_entries.store(false, Ordering::Release);
@@ -143,7 +146,7 @@ mod tests {
         index.remove_if(&"ann", &key("a"), |_| true);
         assert_eq!(index.inspect_holds_of(&"ann", |len, has| (len, has(&key("a")), has(&key("b")))), (1, false, true));
         assert_eq!(index.holds.lock().len, 2);
-        index.remove_key(&key("b"));
+        index.remove_key_if(&key("b"), |_| true);
         assert!(index.holds.lock().by_name.is_empty());
     }
 

@@ -4,8 +4,7 @@ use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use lockgate_core::domain::Db;
-use lockgate_core::domain::{Fence, KeyHashMap, LockKey, MonotonicTime};
+use lockgate_core::domain::{Db, Fence, KeyHashMap, LockKey, MonotonicTime};
 use lockgate_core::locks::wait::HeldBy;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::{Mutex, MutexGuard};
@@ -111,6 +110,12 @@ pub enum EndedHoldStatus {
     Unknown,
 }
 
+impl EndedHoldStatus {
+    pub fn held_us(self) -> Option<u64> {
+        if let EndedHoldStatus::Held(us) = self { Some(us) } else { None }
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct HoldTable {
     shards: [Mutex<HoldShard>; HOLD_TABLE_SHARDS],
@@ -125,7 +130,7 @@ impl HoldTable {
     }
 
     /// Records a grant. Returns `false` if the holder merely reacquired the recorded hold. A `SET NX` is always a new hold.
-    pub fn record_grant(&self, key: &LockKey, new: NewHold<'_>, now: MonotonicTime) -> bool {
+    pub(super) fn record_grant(&self, key: &LockKey, new: NewHold<'_>, now: MonotonicTime) -> bool {
         let (hash, mut shard) = self.shard(key);
         if !shard.make_room(&self.history, now) && !shard.records.contains_key(&hash) {
             drop(shard);
@@ -178,27 +183,22 @@ impl HoldTable {
         self.untracked_grants.occurrence_count()
     }
 
-    pub fn record_extension(&self, key: &LockKey, lease_ms: u64, now: MonotonicTime) {
-        self.update(key, |hold| hold.extend(now.plus_ms(lease_ms)));
+    /// Sets the end of the lease of the key's hold, unless `id` names another. Returns whether it did.
+    pub(super) fn record_extension(&self, key: &LockKey, id: Option<HoldId>, until: MonotonicTime) -> bool {
+        let (hash, mut shard) = self.shard(key);
+        let hold = shard.records.get_mut(&hash).filter(|hold| id.is_none_or(|id| id == hold.id));
+        hold.map(|hold| hold.extend(until)).is_some()
     }
 
     /// Records that a command whose effect is not read may end or extend the key's hold.
-    pub fn mark_unverified(&self, key: &LockKey) {
-        self.update(key, HoldRecord::mark_unverified);
-    }
-
-    /// Records that a client's command has left the hold `id` with a lease `until` then.
-    pub fn record_lease_end(&self, key: &LockKey, id: HoldId, until: MonotonicTime) {
-        self.update(key, |hold| {
-            if hold.id == id {
-                hold.extend(until);
-            }
-        });
+    pub(super) fn mark_unverified(&self, key: &LockKey) {
+        let (hash, mut shard) = self.shard(key);
+        shard.records.entry(hash).and_modify(HoldRecord::mark_unverified);
     }
 
     /// Ends and returns the hold of `key` that a command, sent at `sent_at`, has released. `is_released` gets each hold that it can be, and
     /// whether another has followed it.
-    pub fn take_released(
+    pub(super) fn take_released(
         &self,
         key: &LockKey,
         sent_at: MonotonicTime,
@@ -232,9 +232,12 @@ impl HoldTable {
         keys
     }
 
-    pub fn record_end(&self, key: &LockKey, now: MonotonicTime) -> EndedHoldStatus {
+    /// Ends the key's hold, unless `id` names another.
+    pub(super) fn record_end(&self, key: &LockKey, id: Option<HoldId>, now: MonotonicTime) -> EndedHoldStatus {
         let (hash, mut shard) = self.shard(key);
-        let Some(hold) = shard.records.get(&hash) else { return EndedHoldStatus::Unknown };
+        let Some(hold) = shard.records.get(&hash).filter(|hold| id.is_none_or(|id| id == hold.id)) else {
+            return EndedHoldStatus::Unknown;
+        };
         let status = match hold.expires_at() {
             Some(_) if hold.is_live(now) => EndedHoldStatus::Held(now.micros_since(hold.granted_at())),
             Some(_) => {
@@ -284,13 +287,6 @@ impl HoldTable {
         shard.records.get(&hash).and_then(read)
     }
 
-    fn update(&self, key: &LockKey, change: impl FnOnce(&mut HoldRecord)) {
-        let (hash, mut shard) = self.shard(key);
-        if let Some(hold) = shard.records.get_mut(&hash) {
-            change(hold);
-        }
-    }
-
     fn shard(&self, key: &LockKey) -> (u64, MutexGuard<'_, HoldShard>) {
         let hash = key.cached_hash();
         (hash, self.shards[hash as usize % HOLD_TABLE_SHARDS].lock())
@@ -334,16 +330,16 @@ mod tests {
         assert_eq!(holds.count_live_holds(at(55)), 2);
         assert_eq!(holds.count_live_holds(at(60)), 1, "the other has expired");
         assert_eq!(
-            holds.record_end(&key, at(140)),
+            holds.record_end(&key, None, at(140)),
             EndedHoldStatus::Held(140_000),
             "a repeat does not begin a new hold"
         );
-        assert_eq!(holds.record_end(&key, at(141)), EndedHoldStatus::Unknown);
+        assert_eq!(holds.record_end(&key, None, at(141)), EndedHoldStatus::Unknown);
         record(&holds, &key, HoldId(3), None, Some(100), at(200));
-        holds.record_extension(&key, 500, at(250));
-        assert_eq!(holds.record_end(&key, at(700)), EndedHoldStatus::Held(500_000));
+        holds.record_extension(&key, None, at(250).plus_ms(500));
+        assert_eq!(holds.record_end(&key, None, at(700)), EndedHoldStatus::Held(500_000));
         record(&holds, &key, HoldId(4), None, Some(100), at(800));
-        assert_eq!(holds.record_end(&key, at(900)), EndedHoldStatus::Expired, "its lease is over in that moment");
+        assert_eq!(holds.record_end(&key, None, at(900)), EndedHoldStatus::Expired, "its lease is over in that moment");
     }
 
     #[test]
@@ -389,7 +385,7 @@ mod tests {
             "it may have been extended unseen"
         );
         assert_eq!(
-            (holds.record_end(&key, now.plus_ms(99)), holds.record_end(&key, now)),
+            (holds.record_end(&key, None, now.plus_ms(99)), holds.record_end(&key, None, now)),
             (EndedHoldStatus::Expired, EndedHoldStatus::Unknown)
         );
         assert_eq!(connection(b"v"), Some(7), "the release may have been that of the previous hold");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
-use lockgate_store::StoreError;
+use lockgate_store::{Store, StoreError};
 use lockgate_telemetry::panic_guard::{Panicked, catch_panic, spawn_background};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::call::{CallError, Caller};
@@ -14,9 +14,12 @@ use lockgate_upstream::router::Router;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::membership::Membership;
+use crate::clock::Clock;
+use crate::compatibility::UpstreamCompatibility;
 use crate::error::LockError;
 use crate::reply::{CallResult, integer};
-use crate::shared::NodeContext;
+use crate::wait_queues::WaitQueues;
 
 /// The pause after each `SCAN` request of a cleanup, which limits the load on a large database.
 const CLEANUP_SCAN_PAUSE: Duration = Duration::from_millis(2);
@@ -37,17 +40,27 @@ struct PendingCleanup {
 
 pub struct DeadNodeCleanup {
     pending: Mutex<PendingCleanup>,
-    shared: Arc<NodeContext>,
+    clock: Clock,
+    store: Arc<Store>,
+    membership: Arc<Membership>,
+    wait_queues: Arc<WaitQueues>,
+    compatibility: Arc<UpstreamCompatibility>,
 }
 
 impl DeadNodeCleanup {
-    pub fn new(shared: Arc<NodeContext>) -> Arc<Self> {
-        Arc::new(DeadNodeCleanup { pending: Mutex::default(), shared })
+    pub fn new(
+        clock: Clock,
+        store: Arc<Store>,
+        membership: Arc<Membership>,
+        wait_queues: Arc<WaitQueues>,
+        compatibility: Arc<UpstreamCompatibility>,
+    ) -> Self {
+        DeadNodeCleanup { pending: Mutex::default(), clock, store, membership, wait_queues, compatibility }
     }
 
     /// Starts a cleanup if `LOCK.CLEANUP` asked for one. Also starts a due cleanup if this node is the leader or has no peers.
     pub fn start_if_due(self: &Arc<Self>, router: &Rc<Router>) {
-        let (membership, now, mut pending) = (&self.shared.membership, self.shared.now(), self.pending.lock());
+        let (membership, now, mut pending) = (&self.membership, self.clock.now(), self.pending.lock());
         let status = membership.leadership_status(now);
         pending.is_due |= membership.roster().take_queue_cleanup_flag();
         if status.peer_is_leader && !status.is_leader {
@@ -75,7 +88,7 @@ impl DeadNodeCleanup {
             Ok(removed) => tracing::info!(removed, "removed queue entries left by dead nodes"),
             Err(error) => {
                 static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-                if self.shared.compatibility.is_compatible()
+                if self.compatibility.is_compatible()
                     && let Some(times) = LOG_LIMITER.record_occurrence()
                 {
                     tracing::warn!(%error, times, "could not remove queue entries left by dead nodes");
@@ -96,16 +109,12 @@ impl DeadNodeCleanup {
     /// Removes stale registrations from all upstream queues: those of dead nodes, and this node's own for keys without a local waiter.
     async fn remove_stale_registrations(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
         let mut removed = 0;
-        for db in self
-            .shared
-            .store
-            .coordination_store()
-            .non_empty_databases(&router.service_caller(router.default_db()))
-            .await?
+        for db in
+            self.store.coordination_store().non_empty_databases(&router.service_caller(router.default_db())).await?
         {
             let (service, mut cursor) = (router.service_caller(db), b"0".to_vec());
             loop {
-                let scanned = self.shared.store.coordination_store().scan_queue_keys(&service, &cursor).await?;
+                let scanned = self.store.coordination_store().scan_queue_keys(&service, &cursor).await?;
                 for queue in scanned.queue_keys {
                     removed += self.clean_queue(&service, db, &queue).await?;
                 }
@@ -118,30 +127,30 @@ impl DeadNodeCleanup {
     }
 
     async fn clean_queue<C: Caller>(&self, service: &C, db: Db, queue: &[u8]) -> Result<u64, StoreError> {
-        let Some(name) = self.shared.store.key_layout().lock_name_of_queue(queue) else { return Ok(0) };
+        let Some(name) = self.store.key_layout().lock_name_of_queue(queue) else { return Ok(0) };
         let key = LockKey::new(db, name);
-        let mut stale = self.shared.store.coordination_store().read_registered_waiters(service, queue).await?;
-        stale.retain(|(node, _)| match **node == *self.shared.membership.local_node().id.as_bytes() {
-            true => self.shared.shards.waiter_count(&key) == 0,
-            false => !self.shared.membership.roster().is_node_alive(node),
+        let mut stale = self.store.coordination_store().read_registered_waiters(service, queue).await?;
+        stale.retain(|(node, _)| match **node == *self.membership.local_node().id.as_bytes() {
+            true => self.wait_queues.waiter_count(&key) == 0,
+            false => !self.membership.roster().is_node_alive(node),
         });
         if stale.is_empty() {
             return Ok(0);
         }
-        self.shared.store.coordination_store().remove_stale_waiters(service, queue, &stale).await
+        self.store.coordination_store().remove_stale_waiters(service, queue, &stale).await
     }
 
     /// `LOCK.CLEANUP`: returns the number of registrations removed.
     pub async fn run_cleanup_command<C: Caller>(&self, caller: &C) -> CallResult {
         // The cleanup uses Lockgate's own links, so first check that the upstream's ACL lets the client scan queues.
-        self.shared.store.coordination_store().scan_queue_keys(caller, b"0").await?;
+        self.store.coordination_store().scan_queue_keys(caller, b"0").await?;
         if !self.await_peer_discovery().await {
             let reason = "this node is not receiving node messages, so it cannot detect dead nodes; see its log";
             return Err(LockError::unavailable(reason, CommandOutcome::TryAgain));
         }
         let (requester, removed) = oneshot::channel();
         self.pending.lock().result_senders.push(requester);
-        self.shared.membership.wake_housekeeping.notify_one();
+        self.membership.wake_housekeeping.notify_one();
         let incomplete =
             |why| LockError::unavailable(format!("{why}; cleanup is incomplete"), CommandOutcome::TryAgain);
         removed.await.map_err(|_| LockError::ShuttingDown)?.map(integer).map_err(incomplete)
@@ -150,15 +159,15 @@ impl DeadNodeCleanup {
     /// Waits until this node knows all its peers, which is one node timeout after it subscribed to node messages. Gives up after two node
     /// timeouts. Returns whether the peers are known.
     async fn await_peer_discovery(&self) -> bool {
-        let timeout_ms = self.shared.membership.local_node().peer_timeout_ms;
-        let deadline = self.shared.now().plus_ms(timeout_ms.saturating_mul(2));
+        let timeout_ms = self.membership.local_node().peer_timeout_ms;
+        let deadline = self.clock.now().plus_ms(timeout_ms.saturating_mul(2));
         loop {
-            let (known_at, now) = (self.shared.membership.roster().discovery_complete_at(), self.shared.now());
+            let (known_at, now) = (self.membership.roster().discovery_complete_at(), self.clock.now());
             let earliest = known_at.unwrap_or(now.plus_ms(timeout_ms));
             if earliest <= now || earliest > deadline {
-                return self.shared.membership.roster().knows_all_peers(now);
+                return self.membership.roster().knows_all_peers(now);
             }
-            self.shared.clock.sleep_until(known_at.unwrap_or(now.plus_ms(PEER_DISCOVERY_POLL_MS))).await;
+            self.clock.sleep_until(known_at.unwrap_or(now.plus_ms(PEER_DISCOVERY_POLL_MS))).await;
         }
     }
 }

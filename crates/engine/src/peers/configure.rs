@@ -3,10 +3,11 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use lockgate_telemetry::events::{AuditEvent, EventClient};
+use lockgate_telemetry::events::{AuditEvent, EventClient, EventHub};
 
+use super::rpc::PeerRpc;
 use super::wire::{RpcArgs, RpcOrigin, RpcRequest};
-use crate::shared::NodeContext;
+use crate::clock::Clock;
 
 const CONFIG_RPC_TIMEOUT: Duration = Duration::from_secs(1);
 const OK_RESPONSE: &[u8] = b"OK";
@@ -22,12 +23,14 @@ type ApplyConfigFn = Box<dyn Fn(&ConfigPairs) -> Result<(), String> + Send + Syn
 
 pub struct PeerConfigSync {
     config_handler: OnceLock<ApplyConfigFn>,
-    shared: Arc<NodeContext>,
+    clock: Clock,
+    events: Arc<EventHub>,
+    rpc: Arc<PeerRpc>,
 }
 
 impl PeerConfigSync {
-    pub(crate) fn new(shared: Arc<NodeContext>) -> Self {
-        PeerConfigSync { config_handler: OnceLock::new(), shared }
+    pub(crate) fn new(clock: Clock, events: Arc<EventHub>, rpc: Arc<PeerRpc>) -> Self {
+        PeerConfigSync { config_handler: OnceLock::new(), clock, events, rpc }
     }
 
     /// Registers the callback that applies settings received from peers.
@@ -37,13 +40,13 @@ impl PeerConfigSync {
 
     /// Sets `pairs` on all peers. Returns the peers that failed, with their reasons.
     pub async fn configure_peers(&self, pairs: &ConfigPairs) -> Vec<(Arc<str>, String)> {
-        let (reachable, unreachable) = self.shared.rpc.split_by_reachability(&[]);
+        let (reachable, unreachable) = self.rpc.split_by_reachability(&[]);
         if reachable.is_empty() && unreachable.is_empty() {
             return Vec::new();
         }
         let args = pairs.iter().flat_map(|(name, value)| [name, value]);
         let request = RpcRequest::new(RPC_SET_CONFIG, args.map(|arg| arg.clone().into_bytes()).collect::<RpcArgs>());
-        let responses = self.shared.rpc.query_nodes(CONFIG_RPC_TIMEOUT, reachable, &request).await;
+        let responses = self.rpc.query_nodes(CONFIG_RPC_TIMEOUT, reachable, &request).await;
         let refused = responses.received.into_iter().filter_map(|(node, args)| match args.first() {
             Some(status) if status == OK_RESPONSE => None,
             Some(why) => Some((node, String::from_utf8_lossy(why).into_owned())),
@@ -67,7 +70,7 @@ impl PeerConfigSync {
         let author = EventClient::new(0, format!("(node {})", origin.sender_id).as_bytes());
         for (name, value) in &pairs {
             let audit_event = AuditEvent::Configured { name: name.clone(), value: value.clone() };
-            self.shared.events.emit_audit_event(&audit_event, &author, self.shared.clock.now_unix_ms());
+            self.events.emit_audit_event(&audit_event, &author, self.clock.now_unix_ms());
             tracing::info!(name, value, node = origin.sender_id, "LOCK.CONFIG SETALL on another node");
         }
         Some(vec![OK_RESPONSE.to_vec()])

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::rpc::PeerRpc;
 use super::wire::{RpcArgs, RpcRequest, encode_number, parse_number};
-use crate::call::WaiterPosition;
+use crate::wait_queues::WaiterPosition;
 
 /// A node sends at most this many queue positions to its peers, and stores at most this many from them.
 const INHERITED_POSITIONS_MAX: usize = 10_000;

@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lockgate_core::domain::MonotonicTime;
+use lockgate_core::text::escape;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer, encode_presence};
 use super::roster::{NodeMessageAction, PeerIntroduction, PeerRoster};
 use super::signing::{MessageEnvelope, MessageRecipient, SignatureError, SigningKey, SigningKeys};
+use crate::error::LockError;
 
 /// A snapshot of who leads, which decides whether this node runs for leader or cleans up after dead nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,6 +91,13 @@ impl Membership {
         let mut peers: Vec<_> = self.roster().peers().iter().map(|(id, peer)| (id.clone(), peer.clone())).collect();
         peers.sort_by(|a, b| a.0.cmp(&b.0));
         peers
+    }
+
+    /// Refuses `feature` while a node of format 1 is alive.
+    pub(crate) fn require_format_2(&self, feature: &'static str) -> Result<(), LockError> {
+        let roster = self.roster();
+        let old_peer = roster.peers().iter().find(|(_, peer)| peer.format_version < 2);
+        old_peer.map_or(Ok(()), |(node, _)| Err(LockError::NodeTooOld { node: escape(&**node), feature }))
     }
 
     pub(crate) fn is_alone(&self) -> bool {

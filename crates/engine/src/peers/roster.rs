@@ -8,8 +8,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use lockgate_core::domain::FastSet;
-use lockgate_core::domain::{FastMap, MonotonicTime};
+use lockgate_core::domain::{FastMap, FastSet, MonotonicTime};
 use tokio::sync::Notify;
 
 use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer};

@@ -170,7 +170,7 @@ mod tests {
     use tokio::time::Instant;
 
     fn endpoint() -> PeerRpc {
-        Arc::into_inner(crate::shared::NodeContext::new(Default::default())).expect("nothing else refers to it").rpc
+        PeerRpc::new(Clock::start(Default::default()), Arc::default())
     }
 
     #[tokio::test]

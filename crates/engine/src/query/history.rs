@@ -7,22 +7,24 @@ use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{FastSet, LockKey};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
-use lockgate_store::HoldSelection;
+use lockgate_store::{HoldSelection, Store};
 use lockgate_upstream::call::Caller;
 
-use super::clients::{client_fields, query_current_peers};
-use super::holders::history_since_us;
-use super::listing::{hide_data, read_lock_state};
-use crate::call::LockComponents;
+use super::clients::client_fields;
+use super::listing::LockListing;
+use crate::clock::Clock;
 use crate::context::RequestContext;
-use crate::detection::TakeAttempt;
-use crate::history::{HistoryEntry, HistoryKind, merge_timeline};
+use crate::detection::{DetectionTable, TakeAttempt};
+use crate::history::{HistoryEntry, HistoryKind, HistoryLog, merge_timeline};
 use crate::hold_id::HoldId;
+use crate::holders::{HolderLookup, LockReader};
+use crate::holds::Holds;
 use crate::peers::{
-    RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, RpcResponses, encode_number, parse_number, take_up_to_bytes,
+    Membership, PeerRpc, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, RpcResponses, encode_number, parse_number,
+    take_up_to_bytes,
 };
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
-use crate::shared::NodeContext;
+use crate::settings::LockSettings;
 
 /// Asks a peer for its latest events of a key. The argument limits their number. The response is empty if the peer keeps no history.
 const RPC_READ_HISTORY: &str = "history";
@@ -46,47 +48,113 @@ struct NodeHistory {
     entries: Vec<HistoryEntry>,
 }
 
-pub async fn run_lock_history<C: Caller>(
-    components: &LockComponents,
-    ctx: &RequestContext<C>,
-    key: LockKey,
-    count: Option<u64>,
-) -> CallResult {
-    let (shared, caller) = (&*components.shared, &ctx.client_link);
-    // The read also makes the upstream check that the client may read the key.
-    let state = read_lock_state(components, caller, &key).await;
-    let (held, _) = if ctx.may_see_data { state? } else { hide_data(shared, &key, state).await? };
-    let mut current: Vec<HoldId> = held.iter().map(|held| HoldId::from_value(&held.value)).collect();
-    if held.is_some_and(|held| is_group_marker(&held.value)) {
-        let holds = shared.store.read_holds(caller, &key, HoldSelection::Some(HOLDERS_MAX)).await?.holds;
-        current = holds.iter().map(|hold| HoldId::from_value(&hold.value).in_group()).collect();
-    }
-    let count = count.unwrap_or(DEFAULT_COUNT).min(COUNT_MAX);
-    let request = RpcRequest::for_key(RPC_READ_HISTORY, &key, [encode_number(count)]);
-    let local = (shared.membership.local_node().id.clone(), NodeHistory::read(shared, &key, count));
-    let RpcResponses { received, silent_peers: mut missing } = query_current_peers(shared, request).await;
-    let remote = received.into_iter().map(|(node, fields)| (node.clone(), NodeHistory::decode(&fields, node)));
-    let (mut histories, has_silent_peers) = (Vec::new(), !missing.is_empty());
-    for (node, history) in remote.chain([local]) {
-        match history {
-            Some(history) => histories.push(history),
-            None => missing.push(node),
+/// Merges the histories of all nodes.
+pub struct HistoryQuery {
+    pub clock: Clock,
+    pub settings: Arc<LockSettings>,
+    pub store: Arc<Store>,
+    pub membership: Arc<Membership>,
+    pub rpc: Arc<PeerRpc>,
+    pub holds: Arc<Holds>,
+    pub history: Arc<HistoryLog>,
+    pub detection_table: Arc<DetectionTable>,
+    pub reader: Arc<LockReader>,
+    pub holders: Arc<HolderLookup>,
+    pub listing: Arc<LockListing>,
+}
+
+impl HistoryQuery {
+    pub async fn run<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, count: Option<u64>) -> CallResult {
+        let caller = &ctx.client_link;
+        // The read also makes the upstream check that the client may read the key.
+        let state = self.reader.read_lock_state(caller, &key).await;
+        let (held, _) = if ctx.may_see_data { state? } else { self.listing.hide_data(&key, state).await? };
+        let mut current: Vec<HoldId> = held.iter().map(|held| HoldId::from_value(&held.value)).collect();
+        if held.is_some_and(|held| is_group_marker(&held.value)) {
+            let holds = self.store.read_holds(caller, &key, HoldSelection::Some(HOLDERS_MAX)).await?.holds;
+            current = holds.iter().map(|hold| HoldId::from_value(&hold.value).in_group()).collect();
         }
+        let count = count.unwrap_or(DEFAULT_COUNT).min(COUNT_MAX);
+        let request = RpcRequest::for_key(RPC_READ_HISTORY, &key, [encode_number(count)]);
+        let local = (self.membership.local_node().id.clone(), self.read_local(&key, count));
+        let RpcResponses { received, silent_peers: mut missing } = self.rpc.query_since_format(2, request).await;
+        let remote = received.into_iter().map(|(node, fields)| (node.clone(), NodeHistory::decode(&fields, node)));
+        let (mut histories, has_silent_peers) = (Vec::new(), !missing.is_empty());
+        for (node, history) in remote.chain([local]) {
+            match history {
+                Some(history) => histories.push(history),
+                None => missing.push(node),
+            }
+        }
+        if histories.is_empty() && !has_silent_peers {
+            return Ok(array([]));
+        }
+        missing.sort();
+        // Of the attempts on a key that is not known to be a lock, only the one whose token it has is known to have been granted.
+        if self.detection_table.scope_of(&key) == KeyScope::Undetected {
+            let is_shown = |entry: &HistoryEntry| {
+                entry.elapsed_ms.is_some()
+                    || entry.kind != HistoryKind::Acquired
+                    || entry.hold.is_some_and(|hold| current.contains(&hold))
+            };
+            histories.iter_mut().for_each(|history| history.entries.retain(is_shown));
+        }
+        Ok(history_reply(histories, &missing, &current, count as usize))
     }
-    if histories.is_empty() && !has_silent_peers {
-        return Ok(array([]));
+
+    pub fn answer_peer_rpc(&self, request: &RpcRequest) -> Option<RpcArgs> {
+        if request.method != RPC_READ_HISTORY {
+            return None;
+        }
+        let history = self.read_local(&request.key, COUNT_MAX.min(request.numeric_arg(0)?));
+        Some(history.as_ref().map(NodeHistory::encode).unwrap_or_default())
     }
-    missing.sort();
-    // Of the attempts on a key that is not known to be a lock, only the one whose token it has is known to have been granted.
-    if shared.key_scope(&key) == KeyScope::Undetected {
-        let is_shown = |entry: &HistoryEntry| {
-            entry.elapsed_ms.is_some()
-                || entry.kind != HistoryKind::Acquired
-                || entry.hold.is_some_and(|hold| current.contains(&hold))
+
+    /// This node's part of a reply with `count` events.
+    fn read_local(&self, key: &LockKey, count: u64) -> Option<NodeHistory> {
+        let HistoryQuery { clock, holds, history, .. } = self;
+        let node = &self.membership.local_node().id;
+        let entry = |kind, at, hold| {
+            let (at_us, owner, client) = (clock.unix_us_at(at), Vec::new(), ClientLabel::default());
+            HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node: node.clone() }
         };
-        histories.iter_mut().for_each(|history| history.entries.retain(is_shown));
+        // Up to half of the records are ends of leases, which the timeline may leave out.
+        let mut entries = history.read(key, (2 * count + EXTRA_EVENTS) as usize, |record| HistoryEntry {
+            owner: record.owner.to_vec(),
+            elapsed_ms: record.elapsed_ms,
+            client: ClientLabel::from_bytes(record.client),
+            ..entry(record.kind, record.at, record.hold)
+        });
+        if self.detection_table.scope_of(key) == KeyScope::Undetected {
+            let to_entry = |attempt: &TakeAttempt| HistoryEntry {
+                owner: attempt.token.to_vec(),
+                client: attempt.client.label.clone(),
+                ..entry(HistoryKind::Acquired, attempt.last_at, Some(HoldId::from_set_nx_value(&attempt.token)))
+            };
+            self.detection_table
+                .read_attempts(key.db, &key.name, |attempts| entries.extend(attempts.iter().map(to_entry)));
+        }
+        let lease_end = holds.table().open_hold(key).and_then(|hold| hold.lease_end_event(clock.now()));
+        entries.extend(lease_end.map(|event| entry(event.kind, event.at, event.hold)));
+        // The ends of shared and counted leases are kept under their hold keys.
+        let grants = entries
+            .iter()
+            .filter(|entry| entry.kind == HistoryKind::Acquired && entry.hold.is_some_and(HoldId::is_in_group));
+        let hold_keys: FastSet<LockKey> = grants.map(|grant| key.for_holder(&grant.owner)).collect();
+        let open = hold_keys.iter().filter_map(|key| holds.table().open_hold(key)?.lease_end_event(clock.now()));
+        entries.extend(open.map(|event| entry(event.kind, event.at, event.hold.map(HoldId::in_group))));
+        let hashes = hold_keys.iter().map(LockKey::cached_hash).collect();
+        entries.extend(
+            history.read_all(&hashes, |record| entry(record.kind, record.at, record.hold.map(HoldId::in_group))),
+        );
+        if !self.settings.observes_lease_writes() {
+            // Every release by a library would look like an expiry.
+            entries.retain(|entry| entry.kind != HistoryKind::Expired || entry.hold.and_then(HoldId::fence).is_some());
+        }
+        let (since_us, has_dropped_events) =
+            (self.holders.history_since_us(key)?, history.dropped_until(key).is_some());
+        Some(NodeHistory { node: node.clone(), since_us, has_dropped_events, entries })
     }
-    Ok(history_reply(histories, &missing, &current, count as usize))
 }
 
 fn history_reply(mut histories: Vec<NodeHistory>, missing: &[Arc<str>], current: &[HoldId], count: usize) -> LockReply {
@@ -124,59 +192,7 @@ fn event_reply(name: &str, at_us: Option<u64>, node: &str, entry: Option<&Histor
     ])
 }
 
-pub fn answer_history_rpc(shared: &NodeContext, request: &RpcRequest) -> Option<RpcArgs> {
-    if request.method != RPC_READ_HISTORY {
-        return None;
-    }
-    let history = NodeHistory::read(shared, &request.key, COUNT_MAX.min(request.numeric_arg(0)?));
-    Some(history.as_ref().map(NodeHistory::encode).unwrap_or_default())
-}
-
 impl NodeHistory {
-    /// This node's part of a reply with `count` events.
-    fn read(shared: &NodeContext, key: &LockKey, count: u64) -> Option<NodeHistory> {
-        let (NodeContext { clock, holds, .. }, node) = (shared, &shared.membership.local_node().id);
-        let entry = |kind, at, hold| {
-            let (at_us, owner, client) = (clock.unix_us_at(at), Vec::new(), ClientLabel::default());
-            HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node: node.clone() }
-        };
-        // Up to half of the records are ends of leases, which the timeline may leave out.
-        let mut entries = holds.history.read(key, (2 * count + EXTRA_EVENTS) as usize, |record| HistoryEntry {
-            owner: record.owner.to_vec(),
-            elapsed_ms: record.elapsed_ms,
-            client: ClientLabel::from_bytes(record.client),
-            ..entry(record.kind, record.at, record.hold)
-        });
-        if shared.key_scope(key) == KeyScope::Undetected {
-            let to_entry = |attempt: &TakeAttempt| HistoryEntry {
-                owner: attempt.token.to_vec(),
-                client: attempt.client.label.clone(),
-                ..entry(HistoryKind::Acquired, attempt.last_at, Some(HoldId::from_set_nx_value(&attempt.token)))
-            };
-            shared.detection.read_attempts(key.db, &key.name, |attempts| entries.extend(attempts.iter().map(to_entry)));
-        }
-        let lease_end = holds.by_key.open_hold(key).and_then(|hold| hold.lease_end_event(clock.now()));
-        entries.extend(lease_end.map(|event| entry(event.kind, event.at, event.hold)));
-        // The ends of shared and counted leases are kept under their hold keys.
-        let grants = entries
-            .iter()
-            .filter(|entry| entry.kind == HistoryKind::Acquired && entry.hold.is_some_and(HoldId::is_in_group));
-        let hold_keys: FastSet<LockKey> = grants.map(|grant| key.for_holder(&grant.owner)).collect();
-        let open = hold_keys.iter().filter_map(|key| holds.by_key.open_hold(key)?.lease_end_event(clock.now()));
-        entries.extend(open.map(|event| entry(event.kind, event.at, event.hold.map(HoldId::in_group))));
-        let hashes = hold_keys.iter().map(LockKey::cached_hash).collect();
-        entries.extend(
-            holds.history.read_all(&hashes, |record| entry(record.kind, record.at, record.hold.map(HoldId::in_group))),
-        );
-        if !shared.observes_lease_writes() {
-            // Every release by a library would look like an expiry.
-            entries.retain(|entry| entry.kind != HistoryKind::Expired || entry.hold.and_then(HoldId::fence).is_some());
-        }
-        let (since_us, has_dropped_events) =
-            (history_since_us(shared, key)?, holds.history.dropped_until(key).is_some());
-        Some(NodeHistory { node: node.clone(), since_us, has_dropped_events, entries })
-    }
-
     /// Encodes `since_us`, `has_dropped_events` and as many of the latest events as fit into a response.
     fn encode(&self) -> RpcArgs {
         let size = |entry: &&HistoryEntry| entry.owner.len() + entry.client.as_bytes().len();

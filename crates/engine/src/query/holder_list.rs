@@ -4,51 +4,57 @@ use lockgate_core::domain::{LockKey, OwnerId};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::value::{LockValue, owner_of};
-use lockgate_store::{HeldLock, HoldSelection};
+use lockgate_store::{HeldLock, HoldSelection, Store};
 use lockgate_upstream::call::Caller;
 
 use super::clients::client_fields;
-use super::holders::{HolderQuery, HolderReport, find_holders};
-use super::listing::read_lock_state;
-use crate::call::LockComponents;
+use crate::holders::{HolderLookup, HolderQuery, HolderReport, LockReader};
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
 
 /// The holds that the other nodes are asked about in one request.
 const HOLDS_PER_QUERY_MAX: usize = 1000;
 
-pub async fn run_lock_holders<C: Caller>(
-    components: &LockComponents,
-    caller: &C,
-    key: LockKey,
-    owner: Option<OwnerId>,
-) -> CallResult {
-    let shared = &*components.shared;
-    let (held, owners) = read_lock_state(components, caller, &key).await?;
-    let mut holds = match held {
-        Some(held) if is_group_marker(&held.value) => {
-            let read = match &owner {
-                Some(owner) => {
-                    shared.store.read_holds(caller, &key.for_holder(owner.as_bytes()), HoldSelection::OfHolder).await?
-                }
-                None => shared.store.read_holds(caller, &key, HoldSelection::Some(HOLDERS_MAX)).await?,
-            };
-            if read.has_group() { read.holds } else { read.lock.into_iter().collect() }
+pub struct HolderList<'a> {
+    pub store: &'a Store,
+    pub reader: &'a LockReader,
+    pub holders: &'a HolderLookup,
+}
+
+impl HolderList<'_> {
+    pub async fn run<C: Caller>(self, caller: &C, key: LockKey, owner: Option<OwnerId>) -> CallResult {
+        let (held, owners) = self.reader.read_lock_state(caller, &key).await?;
+        let mut holds = match held {
+            Some(held) if is_group_marker(&held.value) => {
+                let read = match &owner {
+                    Some(owner) => {
+                        self.store
+                            .read_holds(caller, &key.for_holder(owner.as_bytes()), HoldSelection::OfHolder)
+                            .await?
+                    }
+                    None => self.store.read_holds(caller, &key, HoldSelection::Some(HOLDERS_MAX)).await?,
+                };
+                if read.has_group() { read.holds } else { read.lock.into_iter().collect() }
+            }
+            Some(held) if !owners.is_empty() => owners.into_iter().map(|value| HeldLock { value, ..held }).collect(),
+            held => held.into_iter().collect(),
+        };
+        holds.retain(|hold| {
+            !hold.is_reserved_for_waiter()
+                && owner.as_ref().is_none_or(|owner| owner.as_bytes() == owner_of(&hold.value))
+        });
+        let mut replies = Vec::with_capacity(holds.len());
+        for holds in holds.chunks(HOLDS_PER_QUERY_MAX) {
+            let queries: Vec<_> =
+                holds.iter().map(|hold| HolderQuery::new(&key.for_value(&hold.value), Some(hold))).collect();
+            replies.extend(
+                holds
+                    .iter()
+                    .zip(self.holders.find_holders(&queries).await)
+                    .map(|(hold, report)| holder_reply(hold, &report)),
+            );
         }
-        Some(held) if !owners.is_empty() => owners.into_iter().map(|value| HeldLock { value, ..held }).collect(),
-        held => held.into_iter().collect(),
-    };
-    holds.retain(|hold| {
-        !hold.is_reserved_for_waiter() && owner.as_ref().is_none_or(|owner| owner.as_bytes() == owner_of(&hold.value))
-    });
-    let mut replies = Vec::with_capacity(holds.len());
-    for holds in holds.chunks(HOLDS_PER_QUERY_MAX) {
-        let queries: Vec<_> =
-            holds.iter().map(|hold| HolderQuery::new(&key.for_value(&hold.value), Some(hold))).collect();
-        replies.extend(
-            holds.iter().zip(find_holders(shared, &queries).await).map(|(hold, report)| holder_reply(hold, &report)),
-        );
+        Ok(array(replies))
     }
-    Ok(array(replies))
 }
 
 fn holder_reply(hold: &HeldLock, HolderReport { holder, .. }: &HolderReport) -> LockReply {

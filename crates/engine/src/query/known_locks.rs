@@ -12,14 +12,19 @@ use lockgate_upstream::call::Caller;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::router::Router;
 
-use crate::peers::{RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcOrigin, RpcRequest, encode_number, parse_number};
-use crate::shared::NodeContext;
-use crate::unlisted::Causes;
+use super::unlisted::{Causes, UnlistedLocks};
+use crate::clock::Clock;
+use crate::fair::FairTable;
+use crate::holds::Holds;
+use crate::peers::{
+    Membership, PeerRpc, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcOrigin, RpcRequest, encode_number, parse_number,
+};
+use crate::settings::LockSettings;
 
-/// Asks a peer for its locks in a database. The response is the result of [`unlisted_for_ms`], the form of the rest, and then names, the globs
+/// Asks a peer for its locks in a database. The response is the result of [`LockDirectory::unlisted_for_ms`], the form of the rest, and then names, the globs
 /// of their families, or nothing.
 const RPC_KNOWN_LOCKS: &str = "locks";
-/// Says that the sender stops and leaves no lock that its peers do not know. The argument is the result of [`unlisted_for_ms`].
+/// Says that the sender stops and leaves no lock that its peers do not know. The argument is the result of [`LockDirectory::unlisted_for_ms`].
 const RPC_CLEAN_DEPARTURE: &str = "leaving";
 
 /// A node sends at most this many names, or else families.
@@ -47,29 +52,6 @@ pub struct KnownLocks {
 }
 
 impl KnownLocks {
-    /// Asks all nodes. `service` is Lockgate's own caller in `db`.
-    pub async fn collect(shared: &NodeContext, service: &impl Caller, db: Db) -> KnownLocks {
-        shared.store.freezes().wait_until_loaded().await;
-        let request = RpcRequest::for_key(RPC_KNOWN_LOCKS, &LockKey::new(db, b""), []);
-        let is_quorum = !Store::has_single_master(service);
-        let import = async { if is_quorum { None } else { read_import_id(service).await.ok().flatten() } };
-        let (responses, import_id) = join(shared.rpc.query_since_format(3, request), import).await;
-        let has_unknown_peers =
-            !responses.silent_peers.is_empty() || shared.store.capabilities().lacks(Capability::PubSub);
-        let mut known = KnownLocks { has_gaps: has_unknown_peers, ..KnownLocks::default() };
-        known.add(db, local_locks(shared, db));
-        for (_, fields) in responses.received {
-            let mut fields = fields.into_iter();
-            adopt_unlisted_time(shared, fields.next().as_deref());
-            known.add(db, NodeLocks::decode(fields));
-        }
-        let lost_at = shared.membership.roster().locks_lost_at();
-        let may_have_unlisted = import_id.is_some() || unlisted_for_ms(shared) != Some(0);
-        // On a quorum every lock is also on a master without data, whose keys are all read.
-        known.unlisted_causes = (may_have_unlisted && !is_quorum).then_some(Causes { lost_at, import_id });
-        known
-    }
-
     fn add(&mut self, db: Db, locks: NodeLocks) {
         match locks {
             NodeLocks::Names(names) => {
@@ -112,101 +94,149 @@ impl NodeLocks {
     }
 }
 
-fn local_locks(shared: &NodeContext, db: Db) -> NodeLocks {
-    let leases = shared.store.leases();
-    let usage = leases.usage();
-    if usage.unprotected > 0 || usage.leases > LOCKS_WITH_FAMILIES_MAX {
-        return NodeLocks::TooMany;
-    }
-    let mut names: FastSet<Arc<[u8]>> = FastSet::default();
-    for ledger in leases.ledgers() {
-        let mut ledger = ledger.lock();
-        ledger.take_persisted_keys().into_iter().for_each(|key| shared.unlisted.add(key.lock().into_owned()));
-        names.extend(ledger.leased_names(db).map(Arc::from));
-    }
-    let others = [shared.holds.by_key.held_keys(db), shared.fair.keys_with_tokens(db), shared.unlisted.found(db)];
-    names.extend(others.into_iter().flatten().map(|key| key.name));
-    match names.len() {
-        ..=NAMES_MAX => return NodeLocks::Names(names.into_iter().collect()),
-        count if count > LOCKS_WITH_FAMILIES_MAX => return NodeLocks::TooMany,
-        _ => {}
-    }
-    let globs: FastSet<Vec<u8>> = names.iter().map(|name| to_family_glob(name)).collect();
-    if globs.len() <= NAMES_MAX { NodeLocks::Families(globs.into_iter().collect()) } else { NodeLocks::TooMany }
+/// Asks the nodes for their locks, and keeps track of whether there can be others.
+pub struct LockDirectory {
+    pub(super) unlisted: UnlistedLocks,
+    clock: Clock,
+    settings: Arc<LockSettings>,
+    store: Arc<Store>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+    holds: Arc<Holds>,
+    fair_table: Arc<FairTable>,
 }
 
-/// For how long `LOCK.*` locks can still exist that no live node knows. `None` before [`check_for_earlier_locks`].
-fn unlisted_for_ms(shared: &NodeContext) -> Option<u64> {
-    let of_lost_node = shared.membership.roster().locks_lost_at().map(|at| lease_end(shared, at));
-    Some(
-        shared
-            .unlisted
-            .inherited_until()?
-            .max(of_lost_node.unwrap_or_default())
-            .micros_since(shared.now())
-            .div_ceil(1000),
-    )
-}
-
-/// When the locks of a node that was lost `at` this time have expired or become known by an extension, which only reclaim records.
-fn lease_end(shared: &NodeContext, at: MonotonicTime) -> MonotonicTime {
-    if shared.settings.reclaims() {
-        at.plus_ms(shared.settings.longest_lease_ms())
-    } else {
-        MonotonicTime(u64::MAX / 2)
+impl LockDirectory {
+    pub fn new(
+        clock: Clock,
+        settings: Arc<LockSettings>,
+        store: Arc<Store>,
+        membership: Arc<Membership>,
+        rpc: Arc<PeerRpc>,
+        holds: Arc<Holds>,
+        fair_table: Arc<FairTable>,
+    ) -> Self {
+        LockDirectory { unlisted: UnlistedLocks::default(), clock, settings, store, membership, rpc, holds, fair_table }
     }
-}
 
-/// A peer that has run for longer may know that the locks which this node has found at its start are all known.
-fn adopt_unlisted_time(shared: &NodeContext, for_ms: Option<&[u8]>) {
-    if let Some(for_ms) = for_ms.and_then(parse_number) {
-        shared.unlisted.limit_inherited(shared.now().plus_ms(for_ms));
-    }
-}
-
-/// Finds out, once, whether `LOCK.*` locks were granted before this node grants its first.
-pub async fn check_for_earlier_locks(shared: &NodeContext, router: &Rc<Router>) {
-    let service = router.service_caller(router.default_db());
-    if shared.unlisted.inherited_until().is_some() || !Store::has_single_master(&service) {
-        return;
-    }
-    let first_slots: Vec<_> = router.lock_masters().iter().map(|master| master.keys.first_slot()).collect();
-    match has_issued_fences(
-        shared.store.key_layout(),
-        router.default_db(),
-        |db| router.service_caller(db),
-        &first_slots,
-    )
-    .await
-    {
-        Ok(false) => shared.unlisted.limit_inherited(MonotonicTime::default()),
-        // Freezes cannot be loaded either, so no lock is granted before the next check.
-        Err(StoreError::Call(_)) => {}
-        Ok(true) | Err(_) => shared.unlisted.limit_inherited(lease_end(shared, shared.now())),
-    }
-}
-
-/// Tells the peers that this node stops, unless it leaves locks that they do not know. `has_passed_leases` says that a peer has its leases.
-pub async fn announce_departure(shared: &NodeContext, has_passed_leases: bool) {
-    let leases = shared.store.leases();
-    let has_no_locks = || leases.is_empty() && shared.holds.by_key.count_live_holds(shared.now()) == 0;
-    if (has_passed_leases && leases.usage().unprotected == 0) || has_no_locks() {
-        let for_ms = unlisted_for_ms(shared).map(encode_number).unwrap_or_default();
-        shared.rpc.query_since_format(3, RpcRequest::new(RPC_CLEAN_DEPARTURE, [for_ms])).await;
-    }
-}
-
-pub fn answer_known_locks_rpc(shared: &NodeContext, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
-    match &*request.method {
-        RPC_KNOWN_LOCKS => {
-            let for_ms = unlisted_for_ms(shared).map(encode_number).unwrap_or_default();
-            Some([vec![for_ms], local_locks(shared, request.key.db).encode()].concat())
+    /// Asks all nodes. `service` is Lockgate's own caller in `db`.
+    pub async fn collect(&self, service: &impl Caller, db: Db) -> KnownLocks {
+        self.store.freezes().wait_until_loaded().await;
+        let request = RpcRequest::for_key(RPC_KNOWN_LOCKS, &LockKey::new(db, b""), []);
+        let is_quorum = !Store::has_single_master(service);
+        let import = async { if is_quorum { None } else { read_import_id(service).await.ok().flatten() } };
+        let (responses, import_id) = join(self.rpc.query_since_format(3, request), import).await;
+        let has_unknown_peers =
+            !responses.silent_peers.is_empty() || self.store.capabilities().lacks(Capability::PubSub);
+        let mut known = KnownLocks { has_gaps: has_unknown_peers, ..KnownLocks::default() };
+        known.add(db, self.local_locks(db));
+        for (_, fields) in responses.received {
+            let mut fields = fields.into_iter();
+            self.adopt_unlisted_time(fields.next().as_deref());
+            known.add(db, NodeLocks::decode(fields));
         }
-        RPC_CLEAN_DEPARTURE => {
-            adopt_unlisted_time(shared, request.arg(0));
-            shared.membership.roster().expect_clean_departure(origin.sender_id);
-            Some(RpcArgs::new())
+        let lost_at = self.membership.roster().locks_lost_at();
+        let may_have_unlisted = import_id.is_some() || self.unlisted_for_ms() != Some(0);
+        // On a quorum every lock is also on a master without data, whose keys are all read.
+        known.unlisted_causes = (may_have_unlisted && !is_quorum).then_some(Causes { lost_at, import_id });
+        known
+    }
+
+    fn local_locks(&self, db: Db) -> NodeLocks {
+        let leases = self.store.leases();
+        let usage = leases.usage();
+        if usage.unprotected > 0 || usage.leases > LOCKS_WITH_FAMILIES_MAX {
+            return NodeLocks::TooMany;
         }
-        _ => None,
+        let mut names: FastSet<Arc<[u8]>> = FastSet::default();
+        for ledger in leases.ledgers() {
+            let mut ledger = ledger.lock();
+            ledger.take_persisted_keys().into_iter().for_each(|key| self.unlisted.add(key.lock().into_owned()));
+            names.extend(ledger.leased_names(db).map(Arc::from));
+        }
+        let others = [self.holds.table().held_keys(db), self.fair_table.keys_with_tokens(db), self.unlisted.found(db)];
+        names.extend(others.into_iter().flatten().map(|key| key.name));
+        match names.len() {
+            ..=NAMES_MAX => return NodeLocks::Names(names.into_iter().collect()),
+            count if count > LOCKS_WITH_FAMILIES_MAX => return NodeLocks::TooMany,
+            _ => {}
+        }
+        let globs: FastSet<Vec<u8>> = names.iter().map(|name| to_family_glob(name)).collect();
+        if globs.len() <= NAMES_MAX { NodeLocks::Families(globs.into_iter().collect()) } else { NodeLocks::TooMany }
+    }
+
+    /// For how long `LOCK.*` locks can still exist that no live node knows. `None` before [`LockDirectory::check_for_earlier_locks`].
+    fn unlisted_for_ms(&self) -> Option<u64> {
+        let of_lost_node = self.membership.roster().locks_lost_at().map(|at| self.lease_end(at));
+        Some(
+            self.unlisted
+                .inherited_until()?
+                .max(of_lost_node.unwrap_or_default())
+                .micros_since(self.clock.now())
+                .div_ceil(1000),
+        )
+    }
+
+    /// When the locks of a node that was lost `at` this time have expired or become known by an extension, which only reclaim records.
+    fn lease_end(&self, at: MonotonicTime) -> MonotonicTime {
+        if self.settings.reclaims() {
+            at.plus_ms(self.settings.longest_lease_ms())
+        } else {
+            MonotonicTime(u64::MAX / 2)
+        }
+    }
+
+    /// A peer that has run for longer may know that the locks which this node has found at its start are all known.
+    fn adopt_unlisted_time(&self, for_ms: Option<&[u8]>) {
+        if let Some(for_ms) = for_ms.and_then(parse_number) {
+            self.unlisted.limit_inherited(self.clock.now().plus_ms(for_ms));
+        }
+    }
+
+    /// Finds out, once, whether `LOCK.*` locks were granted before this node grants its first.
+    pub async fn check_for_earlier_locks(&self, router: &Rc<Router>) {
+        let service = router.service_caller(router.default_db());
+        if self.unlisted.inherited_until().is_some() || !Store::has_single_master(&service) {
+            return;
+        }
+        let first_slots: Vec<_> = router.lock_masters().iter().map(|master| master.keys.first_slot()).collect();
+        match has_issued_fences(
+            self.store.key_layout(),
+            router.default_db(),
+            |db| router.service_caller(db),
+            &first_slots,
+        )
+        .await
+        {
+            Ok(false) => self.unlisted.limit_inherited(MonotonicTime::default()),
+            // Freezes cannot be loaded either, so no lock is granted before the next check.
+            Err(StoreError::Call(_)) => {}
+            Ok(true) | Err(_) => self.unlisted.limit_inherited(self.lease_end(self.clock.now())),
+        }
+    }
+
+    /// Tells the peers that this node stops, unless it leaves locks that they do not know. `has_passed_leases` says that a peer has its leases.
+    pub async fn announce_departure(&self, has_passed_leases: bool) {
+        let leases = self.store.leases();
+        let has_no_locks = || leases.is_empty() && self.holds.table().count_live_holds(self.clock.now()) == 0;
+        if (has_passed_leases && leases.usage().unprotected == 0) || has_no_locks() {
+            let for_ms = self.unlisted_for_ms().map(encode_number).unwrap_or_default();
+            self.rpc.query_since_format(3, RpcRequest::new(RPC_CLEAN_DEPARTURE, [for_ms])).await;
+        }
+    }
+
+    pub fn answer_peer_rpc(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
+        match &*request.method {
+            RPC_KNOWN_LOCKS => {
+                let for_ms = self.unlisted_for_ms().map(encode_number).unwrap_or_default();
+                Some([vec![for_ms], self.local_locks(request.key.db).encode()].concat())
+            }
+            RPC_CLEAN_DEPARTURE => {
+                self.adopt_unlisted_time(request.arg(0));
+                self.membership.roster().expect_clean_departure(origin.sender_id);
+                Some(RpcArgs::new())
+            }
+            _ => None,
+        }
     }
 }

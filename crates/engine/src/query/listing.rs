@@ -8,24 +8,19 @@ use lockgate_core::domain::LockKey;
 use lockgate_core::group::{GroupMarker, is_group_marker};
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_resp::commands::lock_args::LockListArgs;
-use lockgate_store::{HeldLock, HoldSelection, LockHolds, StoreError};
+use lockgate_store::{HeldLock, HoldSelection, LockHolds, LockScanPage, Store, StoreError};
 use lockgate_upstream::call::Caller;
 
 use super::clients::client_fields;
-use super::holders::{HolderQuery, HolderReport, find_holders};
-use super::library_locks::{is_string_lock, read_collection_lock, read_collection_locks};
+use super::local_waiters::LocalWaiters;
 use super::lock_scan::{DeniedLocks, LockScanner};
-use super::pollers::local_waiter_count;
-use super::queue_lengths::{count_waiters, count_waiters_on_peers};
-use crate::call::{LockAccess, LockComponents};
+use super::queue_lengths::WaiterCounts;
+use crate::detection::DetectionTable;
+use crate::holders::{HolderLookup, HolderQuery, HolderReport, LockReader, LockState};
+
 use crate::context::RequestContext;
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
-use crate::shared::NodeContext;
 use lockgate_core::detect::KeyContent;
-use lockgate_store::LockScanPage;
-
-/// A lock's holder, and its owners if it is no string.
-pub(super) type LockState = (Option<HeldLock>, Vec<Arc<[u8]>>);
 
 /// `LOCK.INFO` names this many owners of a group.
 const LISTED_OWNERS_MAX: usize = 100;
@@ -42,7 +37,7 @@ struct DescribedLock {
 
 impl DescribedLock {
     async fn read<C: Caller>(
-        shared: &NodeContext,
+        store: &Store,
         caller: &C,
         key: &LockKey,
         (held, owners): LockState,
@@ -51,7 +46,7 @@ impl DescribedLock {
             return Ok(DescribedLock { held, owners, group: None });
         }
         let LockHolds { lock, holds, holder_count, used_permits } =
-            shared.store.read_holds(caller, key, HoldSelection::Some(LISTED_OWNERS_MAX)).await?;
+            store.read_holds(caller, key, HoldSelection::Some(LISTED_OWNERS_MAX)).await?;
         let mut group = lock.as_ref().and_then(|lock| GroupMarker::parse(&lock.value));
         if let Some(group) = &mut group {
             (group.holders, group.used_permits) = (holder_count, used_permits);
@@ -66,7 +61,7 @@ impl DescribedLock {
 
     async fn is_held_by<C: Caller>(
         &self,
-        shared: &NodeContext,
+        store: &Store,
         caller: &C,
         key: &LockKey,
         owner: &Arc<[u8]>,
@@ -77,173 +72,174 @@ impl DescribedLock {
         if is_named || !has_unnamed {
             return Ok(is_named);
         }
-        let held = shared.store.read_holder(caller, &key.for_holder(owner), true).await?;
+        let held = store.read_holder(caller, &key.for_holder(owner), true).await?;
         Ok(held.is_some_and(|held| owner_of(&held.value) == &**owner))
     }
 }
 
-pub async fn run_lock_info<C: Caller>(
-    components: &LockComponents,
-    ctx: &RequestContext<C>,
-    key: LockKey,
-) -> CallResult {
-    let shared = &components.shared;
-    let state = read_lock_state(components, &ctx.client_link, &key).await;
-    let state = if ctx.may_see_data { state? } else { hide_data(shared, &key, state).await? };
-    describe_lock(shared, &ctx.client_link, &key, state).await
+/// Describes locks to clients.
+pub struct LockListing {
+    store: Arc<Store>,
+    detection_table: Arc<DetectionTable>,
+    reader: Arc<LockReader>,
+    holders: Arc<HolderLookup>,
+    scanner: Arc<LockScanner>,
+    local_waiters: Arc<LocalWaiters>,
+    waiter_counts: Arc<WaiterCounts>,
 }
 
-/// Fails for a key that holds data. If `LOCK.*` calls wait for it, it is shown as held, without its value.
-pub(super) async fn hide_data(
-    shared: &NodeContext,
-    key: &LockKey,
-    state: Result<LockState, StoreError>,
-) -> Result<LockState, StoreError> {
-    let refusal = || StoreError::from_error_line(DATA_KEY_ERROR);
-    let (held, owners) = match state {
-        Ok((Some(held), owners)) => (held, owners),
-        Err(error) if error.is_wrong_type() || matches!(error, StoreError::NotALock(_)) => return Err(refusal()),
-        free_or_failed => return free_or_failed,
-    };
-    let is_lock = if owners.is_empty() {
-        let report = find_holders(shared, &[HolderQuery::new(key, Some(&held))]).await.pop().unwrap_or_default();
-        is_string_lock(shared, key, &held, &report)
-    } else {
-        shared.key_scope(key).has_library_locks()
-    };
-    match is_lock {
-        true => Ok((Some(held), owners)),
-        false if count_waiters(shared, key).await > 0 => {
-            Ok((Some(HeldLock { value: Arc::default(), ..held }), Vec::new()))
-        }
-        false => Err(refusal()),
+impl LockListing {
+    pub fn new(
+        store: Arc<Store>,
+        detection_table: Arc<DetectionTable>,
+        reader: Arc<LockReader>,
+        holders: Arc<HolderLookup>,
+        scanner: Arc<LockScanner>,
+        local_waiters: Arc<LocalWaiters>,
+        waiter_counts: Arc<WaiterCounts>,
+    ) -> Self {
+        LockListing { store, detection_table, reader, holders, scanner, local_waiters, waiter_counts }
     }
-}
 
-pub(super) async fn read_lock_state<C: Caller>(
-    LockComponents { shared, queues, .. }: &LockComponents,
-    caller: &C,
-    key: &LockKey,
-) -> Result<LockState, StoreError> {
-    match queues.read_string_lock(caller, key, LockAccess::Read).await {
-        Ok(held) => Ok((held, Vec::new())),
-        Err(error) => {
-            read_collection_lock(shared, caller, key, error, true).await.map(|lock| (Some(lock.held), lock.owners))
-        }
+    pub async fn info<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey) -> CallResult {
+        let state = self.reader.read_lock_state(&ctx.client_link, &key).await;
+        let state = if ctx.may_see_data { state? } else { self.hide_data(&key, state).await? };
+        self.describe_lock(&ctx.client_link, &key, state).await
     }
-}
 
-/// The reply of `LOCK.INFO`.
-pub(super) async fn describe_lock<C: Caller>(
-    shared: &NodeContext,
-    caller: &C,
-    key: &LockKey,
-    state: LockState,
-) -> CallResult {
-    let lock = DescribedLock::read(shared, caller, key, state).await?;
-    let queries = [HolderQuery::new(key, lock.held.as_ref())];
-    let ((waiters, mut reports), ()) = join(
-        join(count_waiters(shared, key), find_holders(shared, &queries)),
-        shared.store.freezes().wait_until_loaded(),
-    )
-    .await;
-    Ok(lock_info_reply(shared, key, &lock, waiters, &reports.pop().unwrap_or_default()))
-}
-
-pub async fn run_lock_list<C: Caller>(
-    shared: &NodeContext,
-    scanner: &LockScanner,
-    ctx: &RequestContext<C>,
-    args: LockListArgs,
-) -> CallResult {
-    let caller = &ctx.client_link;
-    // A client is shown only its own keys, but the admin server's list stands for all locks.
-    let denied_locks = if ctx.may_see_data { DeniedLocks::Omit } else { DeniedLocks::Fail };
-    let LockScanPage { next_cursor, mut strings, mut collections } =
-        scanner.scan(shared, (caller, &ctx.service_link), ctx.db, &args, denied_locks).await?;
-    // The peers are asked about the rest by name, so what cannot be a lock is dropped first.
-    strings.retain(|(key, held)| {
-        shared.key_scope(key).is_lock(KeyContent::String { value: &held.value, has_known_holder: true })
-    });
-    collections.retain(|key| ctx.authorizer.can_read_key(&key.name, ctx.db));
-    let collections = read_collection_locks(shared, caller, collections, false).await?;
-    let mut found: Vec<_> = strings.into_iter().map(|(key, held)| (key, held, Vec::new())).collect();
-    found.extend(collections.into_iter().map(|(key, lock)| (key, lock.held, lock.owners)));
-    found.retain(|(key, ..)| ctx.authorizer.can_read_key(&key.name, ctx.db));
-    let describe = async |(key, held, owners): (LockKey, HeldLock, _)| {
-        let lock = DescribedLock::read(shared, caller, &key, (Some(held), owners)).await?;
-        let is_selected = match &args.owner {
-            Some(owner) => lock.is_held_by(shared, caller, &key, owner).await?,
-            None => lock.held.is_some(),
+    /// Fails for a key that holds data. If `LOCK.*` calls wait for it, it is shown as held, without its value.
+    pub(super) async fn hide_data(
+        &self,
+        key: &LockKey,
+        state: Result<LockState, StoreError>,
+    ) -> Result<LockState, StoreError> {
+        let refusal = || StoreError::from_error_line(DATA_KEY_ERROR);
+        let (held, owners) = match state {
+            Ok((Some(held), owners)) => (held, owners),
+            Err(error) if error.is_wrong_type() || matches!(error, StoreError::NotALock(_)) => return Err(refusal()),
+            free_or_failed => return free_or_failed,
         };
-        Ok(is_selected.then_some((key, lock)))
-    };
-    let found = join_all(found.into_iter().map(describe)).await.into_iter().filter_map(Result::transpose);
-    let found: Vec<(LockKey, DescribedLock)> = found.collect::<Result<_, StoreError>>()?;
-    if found.is_empty() {
-        return Ok(array([bulk(next_cursor.to_string()), array([])]));
+        let is_lock = if owners.is_empty() {
+            let report = self.holders.find_holder(key, Some(&held)).await;
+            self.reader.is_string_lock(key, &held, &report)
+        } else {
+            self.detection_table.scope_of(key).has_library_locks()
+        };
+        match is_lock {
+            true => Ok((Some(held), owners)),
+            false if self.waiter_counts.count_waiters(key).await > 0 => {
+                Ok((Some(HeldLock { value: Arc::default(), ..held }), Vec::new()))
+            }
+            false => Err(refusal()),
+        }
     }
-    let queries: Vec<_> = found.iter().map(|(key, lock)| HolderQuery::new(key, lock.held.as_ref())).collect();
-    let (on_peers, reports) = join(count_waiters_on_peers(shared), find_holders(shared, &queries)).await;
-    let waiting = |key| on_peers.get(key).unwrap_or(&0).saturating_add(local_waiter_count(shared, key));
-    let locks = found
-        .iter()
-        .zip(&reports)
-        .filter(|((key, lock), report)| {
-            !lock.owners.is_empty() || lock.held.as_ref().is_some_and(|held| is_string_lock(shared, key, held, report))
-        })
-        .map(|((key, lock), report)| lock_info_reply(shared, key, lock, waiting(key), report));
-    Ok(array([bulk(next_cursor.to_string()), array(locks)]))
-}
 
-/// Builds the reply map for one key. It has nil for unknown fields, and for those that differ among the holds of a group. A key that is only
-/// reserved for a waiter is reported as not held.
-fn lock_info_reply(
-    shared: &NodeContext,
-    key: &LockKey,
-    DescribedLock { held, owners, group }: &DescribedLock,
-    waiters: u64,
-    report: &HolderReport,
-) -> LockReply {
-    let held = held.as_ref().filter(|held| !held.is_reserved_for_waiter());
-    let value = held.map(|held| &*held.value).filter(|_| group.is_none());
-    let fields = value.and_then(LockValue::parse);
-    let field = |read: fn(&LockValue<'_>) -> LockReply| fields.as_ref().map_or(LockReply::Nil, read);
-    let owner = fields.as_ref().map(|fields| fields.owner).or(value);
-    let holder = report.holder.as_ref();
-    let acquired_at_ms = fields
-        .as_ref()
-        .map(|fields| fields.acquired_at_ms)
-        .or(group.map(|group| group.since_ms))
-        .or(holder.map(|holder| holder.granted_at_us / 1000).filter(|at_ms| *at_ms > 0));
-    let node = fields.as_ref().map(|fields| fields.node).or(holder.map(|holder| holder.node.as_bytes()));
-    let [client, client_name, user] = client_fields(holder.map(|holder| &holder.client));
-    let (frozen_by, frozen_reason) =
-        shared.store.freezes().find(key).map(|freeze| (freeze.user, freeze.reason)).unzip();
-    LockReply::Map(vec![
-        ("key", bulk(&key.name)),
-        ("held", LockReply::Integer(i64::from(held.is_some()))),
-        ("owner", owner.map_or(LockReply::Nil, bulk)),
-        ("fence", field(|fields| integer(fields.fence.0))),
-        ("ttl", held.map_or(LockReply::Nil, |held| held.left_ms.map_or(LockReply::Integer(-1), integer))),
-        ("priority", field(|fields| bulk(fields.priority.name()))),
-        ("acquired_at", acquired_at_ms.map_or(LockReply::Nil, integer)),
-        ("meta", field(|fields| LockReply::Bulk(fields.meta.to_vec()))),
-        ("waiters", integer(waiters)),
-        ("node", node.map_or(LockReply::Nil, bulk)),
-        client,
-        client_name,
-        user,
-        ("history_since", report.history_since_us.map_or(LockReply::Nil, |since_us| integer(since_us / 1000))),
-        ("owners", if owners.is_empty() { array(owner.map(bulk)) } else { array(owners.iter().map(bulk)) }),
-        ("frozen_by", frozen_by.map_or(LockReply::Nil, bulk)),
-        ("frozen_reason", frozen_reason.map_or(LockReply::Nil, bulk)),
-        ("mode", held.map_or(LockReply::Nil, |_| bulk(group.map_or("exclusive", |group| group.mode_name())))),
-        ("holders", integer(group.map_or(owners.len().max(held.is_some().into()) as u64, |group| group.holders))),
-        ("limit", group.and_then(|group| group.limit).map_or(LockReply::Nil, integer)),
-        (
-            "permits",
-            group.filter(|group| group.limit.is_some()).map_or(LockReply::Nil, |group| integer(group.used_permits)),
-        ),
-    ])
+    /// The reply of `LOCK.INFO`.
+    pub(super) async fn describe_lock<C: Caller>(&self, caller: &C, key: &LockKey, state: LockState) -> CallResult {
+        let lock = DescribedLock::read(&self.store, caller, key, state).await?;
+        let queries = [HolderQuery::new(key, lock.held.as_ref())];
+        let ((waiters, mut reports), ()) = join(
+            join(self.waiter_counts.count_waiters(key), self.holders.find_holders(&queries)),
+            self.store.freezes().wait_until_loaded(),
+        )
+        .await;
+        Ok(self.lock_info_reply(key, &lock, waiters, &reports.pop().unwrap_or_default()))
+    }
+
+    pub async fn list<C: Caller>(&self, ctx: &RequestContext<C>, args: LockListArgs) -> CallResult {
+        let caller = &ctx.client_link;
+        // A client is shown only its own keys, but the admin server's list stands for all locks.
+        let denied_locks = if ctx.may_see_data { DeniedLocks::Omit } else { DeniedLocks::Fail };
+        let LockScanPage { next_cursor, mut strings, mut collections } =
+            self.scanner.scan((caller, &ctx.service_link), ctx.db, &args, denied_locks).await?;
+        // The peers are asked about the rest by name, so what cannot be a lock is dropped first.
+        strings.retain(|(key, held)| {
+            self.detection_table
+                .scope_of(key)
+                .is_lock(KeyContent::String { value: &held.value, has_known_holder: true })
+        });
+        collections.retain(|key| ctx.authorizer.can_read_key(&key.name, ctx.db));
+        let collections = self.reader.read_collection_locks(caller, collections, false).await?;
+        let mut found: Vec<_> = strings.into_iter().map(|(key, held)| (key, held, Vec::new())).collect();
+        found.extend(collections.into_iter().map(|(key, lock)| (key, lock.held, lock.owners)));
+        found.retain(|(key, ..)| ctx.authorizer.can_read_key(&key.name, ctx.db));
+        let describe = async |(key, held, owners): (LockKey, HeldLock, _)| {
+            let lock = DescribedLock::read(&self.store, caller, &key, (Some(held), owners)).await?;
+            let is_selected = match &args.owner {
+                Some(owner) => lock.is_held_by(&self.store, caller, &key, owner).await?,
+                None => lock.held.is_some(),
+            };
+            Ok(is_selected.then_some((key, lock)))
+        };
+        let found = join_all(found.into_iter().map(describe)).await.into_iter().filter_map(Result::transpose);
+        let found: Vec<(LockKey, DescribedLock)> = found.collect::<Result<_, StoreError>>()?;
+        if found.is_empty() {
+            return Ok(array([bulk(next_cursor.to_string()), array([])]));
+        }
+        let queries: Vec<_> = found.iter().map(|(key, lock)| HolderQuery::new(key, lock.held.as_ref())).collect();
+        let (on_peers, reports) =
+            join(self.waiter_counts.count_waiters_on_peers(), self.holders.find_holders(&queries)).await;
+        let waiting = |key| on_peers.get(key).unwrap_or(&0).saturating_add(self.local_waiters.count(key));
+        let locks = found
+            .iter()
+            .zip(&reports)
+            .filter(|((key, lock), report)| {
+                !lock.owners.is_empty()
+                    || lock.held.as_ref().is_some_and(|held| self.reader.is_string_lock(key, held, report))
+            })
+            .map(|((key, lock), report)| self.lock_info_reply(key, lock, waiting(key), report));
+        Ok(array([bulk(next_cursor.to_string()), array(locks)]))
+    }
+
+    /// Builds the reply map for one key. It has nil for unknown fields, and for those that differ among the holds of a group. A key that is only
+    /// reserved for a waiter is reported as not held.
+    fn lock_info_reply(
+        &self,
+        key: &LockKey,
+        DescribedLock { held, owners, group }: &DescribedLock,
+        waiters: u64,
+        report: &HolderReport,
+    ) -> LockReply {
+        let held = held.as_ref().filter(|held| !held.is_reserved_for_waiter());
+        let value = held.map(|held| &*held.value).filter(|_| group.is_none());
+        let fields = value.and_then(LockValue::parse);
+        let field = |read: fn(&LockValue<'_>) -> LockReply| fields.as_ref().map_or(LockReply::Nil, read);
+        let owner = fields.as_ref().map(|fields| fields.owner).or(value);
+        let holder = report.holder.as_ref();
+        let acquired_at_ms = fields
+            .as_ref()
+            .map(|fields| fields.acquired_at_ms)
+            .or(group.map(|group| group.since_ms))
+            .or(holder.map(|holder| holder.granted_at_us / 1000).filter(|at_ms| *at_ms > 0));
+        let node = fields.as_ref().map(|fields| fields.node).or(holder.map(|holder| holder.node.as_bytes()));
+        let [client, client_name, user] = client_fields(holder.map(|holder| &holder.client));
+        let (frozen_by, frozen_reason) =
+            self.store.freezes().find(key).map(|freeze| (freeze.user, freeze.reason)).unzip();
+        LockReply::Map(vec![
+            ("key", bulk(&key.name)),
+            ("held", LockReply::Integer(i64::from(held.is_some()))),
+            ("owner", owner.map_or(LockReply::Nil, bulk)),
+            ("fence", field(|fields| integer(fields.fence.0))),
+            ("ttl", held.map_or(LockReply::Nil, |held| held.left_ms.map_or(LockReply::Integer(-1), integer))),
+            ("priority", field(|fields| bulk(fields.priority.name()))),
+            ("acquired_at", acquired_at_ms.map_or(LockReply::Nil, integer)),
+            ("meta", field(|fields| LockReply::Bulk(fields.meta.to_vec()))),
+            ("waiters", integer(waiters)),
+            ("node", node.map_or(LockReply::Nil, bulk)),
+            client,
+            client_name,
+            user,
+            ("history_since", report.history_since_us.map_or(LockReply::Nil, |since_us| integer(since_us / 1000))),
+            ("owners", if owners.is_empty() { array(owner.map(bulk)) } else { array(owners.iter().map(bulk)) }),
+            ("frozen_by", frozen_by.map_or(LockReply::Nil, bulk)),
+            ("frozen_reason", frozen_reason.map_or(LockReply::Nil, bulk)),
+            ("mode", held.map_or(LockReply::Nil, |_| bulk(group.map_or("exclusive", |group| group.mode_name())))),
+            ("holders", integer(group.map_or(owners.len().max(held.is_some().into()) as u64, |group| group.holders))),
+            ("limit", group.and_then(|group| group.limit).map_or(LockReply::Nil, integer)),
+            (
+                "permits",
+                group.filter(|group| group.limit.is_some()).map_or(LockReply::Nil, |group| integer(group.used_permits)),
+            ),
+        ])
+    }
 }

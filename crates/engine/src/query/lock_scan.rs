@@ -13,13 +13,14 @@ use lockgate_resp::commands::glob;
 use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_store::plain::call;
 use lockgate_store::reply::Reply;
-use lockgate_store::{KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, StoreError, scan_count};
+use lockgate_store::{KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, Store, StoreError, scan_count};
 use lockgate_upstream::call::Caller;
 use parking_lot::Mutex;
 
-use super::known_locks::KnownLocks;
-use crate::settings::LockKeyRules;
-use crate::shared::NodeContext;
+use super::known_locks::{KnownLocks, LockDirectory};
+use crate::clock::Clock;
+use crate::detection::DetectionTable;
+use crate::settings::{LockKeyRules, LockSettings};
 
 /// The upper bits of a cursor whose first page had all known locks. A cursor stays below 2^53, and no server's own has these bits.
 const KNOWN_LOCKS_LISTED: u64 = 0b101_1011 << CURSOR_BITS;
@@ -36,22 +37,35 @@ pub enum DeniedLocks {
     Fail,
 }
 
-#[derive(Debug, Default)]
 pub struct LockScanner {
     known_by_db: Mutex<FastMap<Db, (Arc<KnownLocks>, MonotonicTime)>>,
+    clock: Clock,
+    settings: Arc<LockSettings>,
+    store: Arc<Store>,
+    detection_table: Arc<DetectionTable>,
+    directory: Arc<LockDirectory>,
 }
 
 impl LockScanner {
+    pub fn new(
+        clock: Clock,
+        settings: Arc<LockSettings>,
+        store: Arc<Store>,
+        detection_table: Arc<DetectionTable>,
+        directory: Arc<LockDirectory>,
+    ) -> Self {
+        LockScanner { known_by_db: Mutex::default(), clock, settings, store, detection_table, directory }
+    }
+
     /// Reads with `caller`. `service` is Lockgate's own, in the same database.
     pub async fn scan<C: Caller>(
         &self,
-        shared: &NodeContext,
         (caller, service): (&C, &C),
         db: Db,
         args: &LockListArgs,
         denied_locks: DeniedLocks,
     ) -> Result<LockScanPage, StoreError> {
-        let known = self.known_locks(shared, service, db, args.cursor == 0).await;
+        let known = self.known_locks(service, db, args.cursor == 0).await;
         let has_listed_known = args.cursor >> CURSOR_BITS << CURSOR_BITS == KNOWN_LOCKS_LISTED;
         let args = &match has_listed_known {
             true => {
@@ -59,15 +73,15 @@ impl LockScanner {
             }
             false => args.clone(),
         };
-        let is_searching = known.unlisted_causes.is_some_and(|causes| !shared.unlisted.is_searched(db, causes));
-        let rules = shared.settings.lock_keys.read(LockKeyRules::clone);
+        let is_searching = known.unlisted_causes.is_some_and(|causes| !self.directory.unlisted.is_searched(db, causes));
+        let rules = self.settings.lock_keys.read(LockKeyRules::clone);
         let (candidate_count, selected) = (Cell::new(0), RefCell::new(FastSet::default()));
         let select = |key: &LockKey| {
             if has_listed_known && known.keys.contains(key) {
                 return KeySelection::default();
             }
             let selection =
-                select_key(shared.detection.key_scope(&rules, db, &key.name), known.may_contain(key), &rules);
+                select_key(self.detection_table.key_scope(&rules, db, &key.name), known.may_contain(key), &rules);
             candidate_count.update(|count| count + u64::from(selection.as_string));
             if known.keys.contains(key) {
                 selected.borrow_mut().insert(key.clone());
@@ -77,11 +91,15 @@ impl LockScanner {
         let may_omit = |key: &LockKey| denied_locks == DeniedLocks::Omit || !known.keys.contains(key);
         let request =
             ScanRequest { db, args, select: &select, has_collections: rules.has_fair_rules(), may_omit: &may_omit };
-        let mut page = shared.store.list_locks(caller, &request).await?;
+        let mut page = self.store.list_locks(caller, &request).await?;
         if is_searching && args.pattern.is_none() {
             let is_native = |value: &[u8]| LockValue::parse(value).is_some() || is_group_marker(value);
             let unknown = page.strings.iter().filter(|(key, held)| is_native(&held.value) && !known.keys.contains(key));
-            shared.unlisted.record_page(db, (args.cursor, page.next_cursor), unknown.map(|(key, _)| key.clone()));
+            self.directory.unlisted.record_page(
+                db,
+                (args.cursor, page.next_cursor),
+                unknown.map(|(key, _)| key.clone()),
+            );
         }
         let has_flag_room = (1..1 << CURSOR_BITS).contains(&page.next_cursor);
         let are_locks_rare = candidate_count.get() * RARE_LOCK_RATIO <= scan_count(args);
@@ -92,7 +110,7 @@ impl LockScanner {
                     && args.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, &key.name))
             };
             let missing = known.keys.iter().filter(is_missing).cloned().collect();
-            let rest = shared.store.read_locks(caller, &request, missing).await?;
+            let rest = self.store.read_locks(caller, &request, missing).await?;
             page.strings.extend(rest.strings);
             page.collections.extend(rest.collections);
         }
@@ -102,22 +120,28 @@ impl LockScanner {
         Ok(page)
     }
 
-    async fn known_locks(
-        &self,
-        shared: &NodeContext,
-        service: &impl Caller,
-        db: Db,
-        is_first_page: bool,
-    ) -> Arc<KnownLocks> {
-        let now = shared.now();
+    async fn known_locks(&self, service: &impl Caller, db: Db, is_first_page: bool) -> Arc<KnownLocks> {
+        let now = self.clock.now();
         self.known_by_db.lock().retain(|_, (_, until)| now < *until);
         if let Some((known, _)) = self.known_by_db.lock().get(&db).filter(|_| !is_first_page) {
             return known.clone();
         }
-        forget_ended_finds(shared, service, db).await;
-        let known = Arc::new(KnownLocks::collect(shared, service, db).await);
-        self.known_by_db.lock().insert(db, (known.clone(), shared.now().plus_ms(KNOWN_LOCKS_KEPT_MS)));
+        self.forget_ended_finds(service, db).await;
+        let known = Arc::new(self.directory.collect(service, db).await);
+        self.known_by_db.lock().insert(db, (known.clone(), self.clock.now().plus_ms(KNOWN_LOCKS_KEPT_MS)));
         known
+    }
+
+    /// Drops the locks that a search has found once they are free, before their names can be used for data.
+    async fn forget_ended_finds(&self, service: &impl Caller, db: Db) {
+        let found = self.directory.unlisted.found(db);
+        let is_gone = async |key: &LockKey| {
+            call(service, &[b"EXISTS", &key.name]).await.is_ok_and(|reply| reply == Reply::Integer(0))
+        };
+        let are_gone = join_all(found.iter().map(is_gone)).await;
+        let ended: FastSet<&LockKey> =
+            found.iter().zip(are_gone).filter_map(|(key, is_gone)| is_gone.then_some(key)).collect();
+        self.directory.unlisted.remove(db, |key| ended.contains(key));
     }
 }
 
@@ -128,16 +152,4 @@ fn select_key(scope: KeyScope, is_known: bool, rules: &LockKeyRules) -> KeySelec
         as_string: is_known || scope.is_declared(),
         as_collection: (is_known || scope.has_library_locks()) && rules.has_fair_rules(),
     }
-}
-
-/// Drops the locks that a search has found once they are free, before their names can be used for data.
-async fn forget_ended_finds(shared: &NodeContext, service: &impl Caller, db: Db) {
-    let found = shared.unlisted.found(db);
-    let is_gone = async |key: &LockKey| {
-        call(service, &[b"EXISTS", &key.name]).await.is_ok_and(|reply| reply == Reply::Integer(0))
-    };
-    let are_gone = join_all(found.iter().map(is_gone)).await;
-    let ended: FastSet<&LockKey> =
-        found.iter().zip(are_gone).filter_map(|(key, is_gone)| is_gone.then_some(key)).collect();
-    shared.unlisted.remove(db, |key| ended.contains(key));
 }

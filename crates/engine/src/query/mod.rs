@@ -1,17 +1,23 @@
 //! Commands that inspect locks and their queues, on all nodes.
 
 mod clients;
-pub mod history;
-pub mod holder_list;
-pub mod holders;
-pub mod known_locks;
-pub mod library_locks;
-pub mod listing;
-pub mod lock_scan;
-pub mod observe;
-mod pollers;
-pub mod queue_lengths;
+mod history;
+mod holder_list;
+mod known_locks;
+mod listing;
+mod local_waiters;
+mod lock_scan;
+mod observe;
+mod queue_lengths;
+mod unlisted;
 mod waiters;
 
-pub use queue_lengths::QueueLengths;
+pub use history::HistoryQuery;
+pub use holder_list::HolderList;
+pub use known_locks::LockDirectory;
+pub use listing::LockListing;
+pub use local_waiters::LocalWaiters;
+pub use lock_scan::{DeniedLocks, LockScanner};
+pub use observe::LockObserver;
+pub use queue_lengths::{QueueLengths, WaiterCounts};
 pub use waiters::WaiterCommands;

@@ -5,11 +5,15 @@ use lockgate_core::group::is_group_marker;
 use lockgate_store::{HeldLock, Store, StoreError};
 use lockgate_upstream::call::Caller;
 
-use super::listing::{describe_lock, read_lock_state};
-use crate::call::LockComponents;
+use super::listing::LockListing;
+use crate::clock::Clock;
 use crate::error::LockError;
+use crate::holders::LockReader;
+use crate::queue_driver::QueueDriver;
 use crate::reply::{CallResult, LockReply};
+use crate::settings::LockSettings;
 use crate::value::parse_fence;
+use crate::wait_queues::WaitQueues;
 
 /// How often a lock is read while its changes are not reported.
 const POLL_INTERVAL_MS: u64 = 250;
@@ -22,44 +26,48 @@ fn fence_of(held: Option<&HeldLock>) -> i64 {
     })
 }
 
-pub async fn run_lock_observe<C: Caller>(
-    components: &LockComponents,
-    caller: &C,
-    key: LockKey,
-    seen_fence: i64,
-    wait_ms: u64,
-) -> CallResult {
-    let LockComponents { shared, queues, .. } = components;
-    let (deadline, mut observer) = (shared.now().plus_ms(shared.settings.cap_wait_ms(wait_ms)), None);
-    loop {
-        let state = read_lock_state(components, caller, &key).await;
-        let (now, is_over) = (shared.now(), shared.now() >= deadline);
-        let look_in_ms = match state {
-            Ok(state) if fence_of(state.0.as_ref()) != seen_fence => {
-                return describe_lock(shared, caller, &key, state).await;
+pub struct LockObserver<'a> {
+    pub clock: &'a Clock,
+    pub settings: &'a LockSettings,
+    pub wait_queues: &'a WaitQueues,
+    pub queue_driver: &'a QueueDriver,
+    pub reader: &'a LockReader,
+    pub listing: &'a LockListing,
+}
+
+impl LockObserver<'_> {
+    pub async fn run<C: Caller>(self, caller: &C, key: LockKey, seen_fence: i64, wait_ms: u64) -> CallResult {
+        let (deadline, mut observer) = (self.clock.now().plus_ms(self.settings.cap_wait_ms(wait_ms)), None);
+        loop {
+            let state = self.reader.read_lock_state(caller, &key).await;
+            let (now, is_over) = (self.clock.now(), self.clock.now() >= deadline);
+            let look_in_ms = match state {
+                Ok(state) if fence_of(state.0.as_ref()) != seen_fence => {
+                    return self.listing.describe_lock(caller, &key, state).await;
+                }
+                Ok(_) if is_over => return Ok(LockReply::Nil),
+                Ok((held, _)) => held.and_then(|held| held.left_ms).map(|left_ms| left_ms + 1),
+                Err(error) if !is_over && (error.is_transient() || matches!(error, StoreError::Call(_))) => {
+                    Some(POLL_INTERVAL_MS)
+                }
+                Err(error) => return Err(error.into()),
+            };
+            if self.wait_queues.is_closing() {
+                return Err(LockError::ShuttingDown);
             }
-            Ok(_) if is_over => return Ok(LockReply::Nil),
-            Ok((held, _)) => held.and_then(|held| held.left_ms).map(|left_ms| left_ms + 1),
-            Err(error) if !is_over && (error.is_transient() || matches!(error, StoreError::Call(_))) => {
-                Some(POLL_INTERVAL_MS)
+            // A change before the key is watched is found by reading it once more.
+            let Some(observer) = &mut observer else {
+                observer = Some(self.queue_driver.observe(&key));
+                continue;
+            };
+            let must_poll = !observer.is_key_watched() || !Store::has_single_master(caller);
+            let look_at =
+                look_in_ms.into_iter().chain(must_poll.then_some(POLL_INTERVAL_MS)).min().map(|ms| now.plus_ms(ms));
+            tokio::select! {
+                biased;
+                () = observer.changed() => {}
+                () = self.clock.sleep_until(look_at.map_or(deadline, |at| at.min(deadline))) => {}
             }
-            Err(error) => return Err(error.into()),
-        };
-        if shared.shards.is_closing() {
-            return Err(LockError::ShuttingDown);
-        }
-        // A change before the key is watched is found by reading it once more.
-        let Some(observer) = &mut observer else {
-            observer = Some(queues.observe(&key));
-            continue;
-        };
-        let must_poll = !observer.is_key_watched() || !Store::has_single_master(caller);
-        let look_at =
-            look_in_ms.into_iter().chain(must_poll.then_some(POLL_INTERVAL_MS)).min().map(|ms| now.plus_ms(ms));
-        tokio::select! {
-            biased;
-            () = observer.changed() => {}
-            () = shared.clock.sleep_until(look_at.map_or(deadline, |at| at.min(deadline))) => {}
         }
     }
 }

@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{FastMap, LockKey};
 
-use super::pollers::{local_queue_lengths, local_waiter_count};
+use super::local_waiters::LocalWaiters;
 use super::waiters::RPC_LIST_ENTRIES_MAX;
-use crate::call::shards::longest_queues;
 use crate::peers::{
-    RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, RpcResponses, encode_number, parse_number, take_up_to_bytes,
+    PeerRpc, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, RpcResponses, encode_number, parse_number, take_up_to_bytes,
 };
-use crate::shared::NodeContext;
+use crate::wait_queues::longest_queues;
 
 /// Asks a peer how many of its calls wait for a key.
 const RPC_COUNT_WAITERS: &str = "waiters";
@@ -28,40 +27,56 @@ pub struct QueueLengths {
     pub silent_peers: Vec<Arc<str>>,
 }
 
-/// Up to `max` keys that have waiters on any node.
-pub async fn list_queues(shared: &NodeContext, max: usize) -> QueueLengths {
-    let local = local_queue_lengths(shared, max).into_iter().collect();
-    let responses = shared.rpc.query_all(RpcRequest::new(RPC_LIST_QUEUES, [encode_number(max)])).await;
-    let queues: Vec<_> = merge_waiter_counts(local, &responses).into_iter().collect();
-    let total_waiters = queues.iter().fold(0, |sum: u64, (_, count)| sum.saturating_add(*count));
-    QueueLengths { waiters_by_key: longest_queues(queues, max), total_waiters, silent_peers: responses.silent_peers }
+/// Adds up the waiters of all nodes.
+pub struct WaiterCounts {
+    local_waiters: Arc<LocalWaiters>,
+    rpc: Arc<PeerRpc>,
 }
 
-/// The number of waiters for `key` on all nodes that respond.
-pub async fn count_waiters(shared: &NodeContext, key: &LockKey) -> u64 {
-    local_waiter_count(shared, key)
-        + shared.rpc.query_all(RpcRequest::for_key(RPC_COUNT_WAITERS, key, [])).await.sum_counts()
-}
+impl WaiterCounts {
+    pub fn new(local_waiters: Arc<LocalWaiters>, rpc: Arc<PeerRpc>) -> Self {
+        WaiterCounts { local_waiters, rpc }
+    }
 
-pub async fn count_waiters_on_peers(shared: &NodeContext) -> FastMap<LockKey, u64> {
-    merge_waiter_counts(
-        FastMap::default(),
-        &shared.rpc.query_all(RpcRequest::new(RPC_LIST_QUEUES, [encode_number(RPC_LIST_ENTRIES_MAX)])).await,
-    )
-}
-
-pub fn answer_queue_length_rpc(shared: &NodeContext, request: &RpcRequest) -> Option<RpcArgs> {
-    Some(match &*request.method {
-        RPC_COUNT_WAITERS => vec![encode_number(local_waiter_count(shared, &request.key))],
-        RPC_LIST_QUEUES => {
-            let queues = local_queue_lengths(shared, RPC_LIST_ENTRIES_MAX.min(request.numeric_arg(0)?));
-            let queues = take_up_to_bytes(queues, RPC_RESPONSE_BYTES_MAX, |(key, _)| key.name.len());
-            queues
-                .flat_map(|(key, waiting)| [encode_number(key.db), key.name.to_vec(), encode_number(waiting)])
-                .collect()
+    /// Up to `max` keys that have waiters on any node.
+    pub async fn list_queues(&self, max: usize) -> QueueLengths {
+        let local = self.local_waiters.queue_lengths(max).into_iter().collect();
+        let responses = self.rpc.query_all(RpcRequest::new(RPC_LIST_QUEUES, [encode_number(max)])).await;
+        let queues: Vec<_> = merge_waiter_counts(local, &responses).into_iter().collect();
+        let total_waiters = queues.iter().fold(0, |sum: u64, (_, count)| sum.saturating_add(*count));
+        QueueLengths {
+            waiters_by_key: longest_queues(queues, max),
+            total_waiters,
+            silent_peers: responses.silent_peers,
         }
-        _ => return None,
-    })
+    }
+
+    /// The number of waiters for `key` on all nodes that respond.
+    pub async fn count_waiters(&self, key: &LockKey) -> u64 {
+        self.local_waiters.count(key)
+            + self.rpc.query_all(RpcRequest::for_key(RPC_COUNT_WAITERS, key, [])).await.sum_counts()
+    }
+
+    pub async fn count_waiters_on_peers(&self) -> FastMap<LockKey, u64> {
+        merge_waiter_counts(
+            FastMap::default(),
+            &self.rpc.query_all(RpcRequest::new(RPC_LIST_QUEUES, [encode_number(RPC_LIST_ENTRIES_MAX)])).await,
+        )
+    }
+
+    pub fn answer_peer_rpc(&self, request: &RpcRequest) -> Option<RpcArgs> {
+        Some(match &*request.method {
+            RPC_COUNT_WAITERS => vec![encode_number(self.local_waiters.count(&request.key))],
+            RPC_LIST_QUEUES => {
+                let queues = self.local_waiters.queue_lengths(RPC_LIST_ENTRIES_MAX.min(request.numeric_arg(0)?));
+                let queues = take_up_to_bytes(queues, RPC_RESPONSE_BYTES_MAX, |(key, _)| key.name.len());
+                queues
+                    .flat_map(|(key, waiting)| [encode_number(key.db), key.name.to_vec(), encode_number(waiting)])
+                    .collect()
+            }
+            _ => return None,
+        })
+    }
 }
 
 /// Adds the waiter counts that the peers have sent to `waiting`.

@@ -14,17 +14,20 @@ use lockgate_core::value::owner_of;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
-use super::clients::{client_fields, query_current_peers};
-use super::pollers::undetected_waiters;
-use super::pollers::unqueued_pollers;
-use crate::call::{LockAccess, QueueDriver};
+use super::clients::client_fields;
+use super::local_waiters::LocalWaiters;
+use crate::clock::Clock;
 use crate::context::RequestContext;
+use crate::detection::DetectionTable;
 use crate::error::LockError;
+use crate::holders::{LockAccess, LockReader};
 use crate::peers::{
-    RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcOrigin, RpcRequest, RpcResponses, encode_number, parse_number, take_up_to_bytes,
+    Membership, PeerRpc, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcOrigin, RpcRequest, RpcResponses, encode_number,
+    parse_number, take_up_to_bytes,
 };
+use crate::queue_driver::QueueDriver;
 use crate::reply::{CallResult, LockReply, array, bulk, integer};
-use crate::shared::NodeContext;
+use crate::wait_queues::WaitQueues;
 
 /// Asks a peer for the rank (the sort key in the queue) of an owner's waiter. The response is empty if there is no such waiter.
 const RPC_WAITER_RANK: &str = "place";
@@ -46,8 +49,14 @@ const RPC_FIELDS_PER_WAITER: usize = 6;
 
 /// Finds, lists, cancels and promotes the waiters of one key.
 pub struct WaiterCommands {
-    pub shared: Arc<NodeContext>,
+    pub clock: Clock,
+    pub membership: Arc<Membership>,
+    pub rpc: Arc<PeerRpc>,
+    pub wait_queues: Arc<WaitQueues>,
     pub queue_driver: Arc<QueueDriver>,
+    pub detection_table: Arc<DetectionTable>,
+    pub local_waiters: Arc<LocalWaiters>,
+    pub reader: Arc<LockReader>,
 }
 
 impl WaiterCommands {
@@ -58,11 +67,8 @@ impl WaiterCommands {
         }
         let (mut rank, mut silent) = (self.local_rank(&key, owner.as_bytes()), Vec::new());
         if rank.is_none() {
-            let responses = self
-                .shared
-                .rpc
-                .query_all(RpcRequest::for_key(RPC_WAITER_RANK, &key, [owner.as_bytes().to_vec()]))
-                .await;
+            let responses =
+                self.rpc.query_all(RpcRequest::for_key(RPC_WAITER_RANK, &key, [owner.as_bytes().to_vec()])).await;
             rank = best_waiter_rank(&responses);
             silent = responses.silent_peers;
         }
@@ -84,17 +90,17 @@ impl WaiterCommands {
         key: &LockKey,
         owner: &OwnerId,
     ) -> Result<bool, StoreError> {
-        let held = self.queue_driver.read_hold_of(caller, key, owner).await?;
+        let held = self.reader.read_hold_of(caller, key, owner).await?;
         Ok(held.is_some_and(|held| !held.is_reserved_for_waiter() && owner_of(&held.value) == owner.as_bytes()))
     }
 
     /// `LOCK.CANCEL`: 1 if the owner was waiting on any node, otherwise 0.
     pub async fn cancel<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey, owner: OwnerId) -> CallResult {
-        self.queue_driver.read_lock(&ctx.client_link, &key, LockAccess::Update).await?;
+        self.reader.read_lock(&ctx.client_link, &key, LockAccess::Update).await?;
         let mut was_waiting = self.cancel_local_waiter(&key, owner.as_bytes(), || ctx.service_link.clone());
         // The owner may also be waiting on another node.
         let responses =
-            self.shared.rpc.query_all(RpcRequest::for_key(RPC_CANCEL_WAITER, &key, [owner.as_bytes().to_vec()])).await;
+            self.rpc.query_all(RpcRequest::for_key(RPC_CANCEL_WAITER, &key, [owner.as_bytes().to_vec()])).await;
         was_waiting |= responses.received.iter().any(|(_, args)| args.first().is_some_and(|arg| arg == b"1"));
         match responses.silent_peers.first() {
             Some(node) if !was_waiting => {
@@ -112,11 +118,11 @@ impl WaiterCommands {
         owner: OwnerId,
         level: PriorityLevel,
     ) -> CallResult {
-        self.queue_driver.read_lock(&ctx.client_link, &key, LockAccess::Update).await?;
+        self.reader.read_lock(&ctx.client_link, &key, LockAccess::Update).await?;
         let mut rank = self.promote_local_waiter(&key, owner.as_bytes(), level, || ctx.service_link.clone());
         let request =
             RpcRequest::for_key(RPC_PROMOTE_WAITER, &key, [owner.as_bytes().to_vec(), encode_number(level.number())]);
-        let responses = self.shared.rpc.query_all(request).await;
+        let responses = self.rpc.query_all(request).await;
         rank = [rank, best_waiter_rank(&responses)].into_iter().flatten().min();
         match (rank, responses.silent_peers.first()) {
             (Some(rank), _) => Ok(integer(self.position_across_nodes(&key, rank, &responses.silent_peers).await)),
@@ -132,18 +138,15 @@ impl WaiterCommands {
         key: LockKey,
         count: Option<u64>,
     ) -> CallResult {
-        let held = self.queue_driver.read_lock(&ctx.client_link, &key, LockAccess::Read).await?;
+        let held = self.reader.read_lock(&ctx.client_link, &key, LockAccess::Read).await?;
         let count = count.map_or(usize::MAX, |count| usize::try_from(count).unwrap_or(usize::MAX));
-        let me = &self.shared.membership.local_node().id;
+        let me = &self.membership.local_node().id;
         let mut listed: Vec<_> =
             self.local_waiters(&key, count).into_iter().map(|waiter| (waiter, me.clone())).collect();
         let request = RpcRequest::for_key(RPC_LIST_WAITERS, &key, [encode_number(count)]);
-        let clients = query_current_peers(
-            &self.shared,
-            RpcRequest::for_key(RPC_LIST_WAITER_CLIENTS, &key, [encode_number(count)]),
-        );
-        let (RpcResponses { received, mut silent_peers }, clients) =
-            join(self.shared.rpc.query_all(request), clients).await;
+        let clients =
+            self.rpc.query_since_format(2, RpcRequest::for_key(RPC_LIST_WAITER_CLIENTS, &key, [encode_number(count)]));
+        let (RpcResponses { received, mut silent_peers }, clients) = join(self.rpc.query_all(request), clients).await;
         let mut last_known_rank: Option<WaiterRank> = None;
         for (node, args) in received {
             let Some((mut waiters, is_truncated)) = decode_waiters(&args) else {
@@ -159,7 +162,7 @@ impl WaiterCommands {
             listed.extend(waiters.into_iter().map(|waiter| (waiter, node.clone())));
         }
         // Only a poller has no deadline. On an undetected key, its token is data, and it may be the holder by now.
-        if self.shared.key_scope(&key) == KeyScope::Undetected {
+        if self.detection_table.scope_of(&key) == KeyScope::Undetected {
             let is_waiting = |token| ctx.may_see_data && held.as_ref().is_some_and(|held| held.value != token);
             listed.retain(|(waiter, _)| waiter.remaining_wait_ms.is_some() || is_waiting(waiter.owner.clone()));
         }
@@ -175,32 +178,29 @@ impl WaiterCommands {
     async fn position_across_nodes(&self, key: &LockKey, rank: WaiterRank, silent: &[Arc<str>]) -> u64 {
         let local = self.local_waiters_ahead(key, rank);
         let request = RpcRequest::for_key(RPC_COUNT_WAITERS_AHEAD, key, [rank.encode().into_bytes()]);
-        1 + local + self.shared.rpc.query_all_except(request, silent).await.sum_counts()
+        1 + local + self.rpc.query_all_except(request, silent).await.sum_counts()
     }
 
     fn local_rank(&self, key: &LockKey, owner: &[u8]) -> Option<WaiterRank> {
-        let poller = || unqueued_pollers(&self.shared, key).into_iter().find(|poller| *poller.owner == *owner);
+        let poller = || self.local_waiters.unqueued_pollers(key).into_iter().find(|poller| *poller.owner == *owner);
         self.queued_rank(key, owner).or_else(|| poller().map(|poller| poller.rank))
     }
 
     fn queued_rank(&self, key: &LockKey, owner: &[u8]) -> Option<WaiterRank> {
-        self.shared.shards.read_queue(key, |queue| queue.view().rank_of(owner)).flatten()
+        self.wait_queues.read_queue(key, |queue| queue.view().rank_of(owner)).flatten()
     }
 
     fn local_waiters_ahead(&self, key: &LockKey, rank: WaiterRank) -> u64 {
-        let pollers = unqueued_pollers(&self.shared, key).iter().filter(|poller| poller.rank < rank).count();
-        (self.shared.shards.read_queue(key, |queue| queue.view().waiters_ahead_of(rank)).unwrap_or(0) + pollers) as u64
+        let pollers = self.local_waiters.unqueued_pollers(key).iter().filter(|poller| poller.rank < rank).count();
+        (self.wait_queues.read_queue(key, |queue| queue.view().waiters_ahead_of(rank)).unwrap_or(0) + pollers) as u64
     }
 
     fn local_waiters(&self, key: &LockKey, count: usize) -> Vec<Waiter> {
-        let mut waiters = unqueued_pollers(&self.shared, key);
-        waiters.extend(undetected_waiters(&self.shared, key));
+        let mut waiters = self.local_waiters.unqueued_pollers(key);
+        waiters.extend(self.local_waiters.undetected_waiters(key));
         // A poller can enter the queue between the two reads.
-        let queued = self
-            .shared
-            .shards
-            .read_queue(key, |queue| queue.view().waiters(count, self.shared.now()))
-            .unwrap_or_default();
+        let queued =
+            self.wait_queues.read_queue(key, |queue| queue.view().waiters(count, self.clock.now())).unwrap_or_default();
         waiters.retain(|poller| queued.iter().all(|waiter| waiter.owner != poller.owner));
         waiters.extend(queued);
         waiters.sort_by_key(|waiter| waiter.rank);
@@ -211,9 +211,13 @@ impl WaiterCommands {
     /// Cancels the owner's wait on this node, and returns whether there was one. Calls `service` for an upstream link only if there was.
     fn cancel_local_waiter<C: Caller>(&self, key: &LockKey, owner: &[u8], service: impl FnOnce() -> C) -> bool {
         // Check and cancel atomically, so that a waiter that another worker has just granted is not reported as cancelled.
-        let (NodeContext { shards, clock, .. }, event) = (&*self.shared, Event::Cancel(owner.into()));
-        let effects =
-            shards.dispatch_event_if(key, |queue| queue.view().has_cancellable_wait(owner), event, clock.now());
+        let event = Event::Cancel(owner.into());
+        let effects = self.wait_queues.dispatch_event_if(
+            key,
+            |queue| queue.view().has_cancellable_wait(owner),
+            event,
+            self.clock.now(),
+        );
         let was_queued = effects.map(|effects| self.queue_driver.execute_effects(effects, key, &service())).is_some();
         self.queue_driver.unconfirmed_waiters.cancel(key, owner) || was_queued
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use lockgate_core::domain::LockKey;
+use lockgate_store::Store;
 use lockgate_store::quorum::{LockKeySettings, TurnNotice};
 use lockgate_upstream::connect::ConnectError;
 use lockgate_upstream::link::watch::{WatchEvent, WatchLink};
@@ -16,8 +17,8 @@ use lockgate_upstream::links::ServerLinks;
 use lockgate_upstream::router::Router;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::call::QueueDriver;
-use crate::shared::NodeContext;
+use crate::queue_driver::QueueDriver;
+use crate::settings::LockSettings;
 
 /// Followed by the name of the node that a notice is for.
 const TURN_CHANNEL_PREFIX: &str = "lockgate:turn:";
@@ -31,22 +32,22 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(60);
 const REMEMBERED_NOTICES: usize = 64;
 
 /// Runs the links and the review of restart guards until dropped. Does nothing unless the upstream is a quorum.
-pub async fn watch_quorum_masters(shared: &NodeContext, queues: &QueueDriver, router: &Rc<Router>) {
+pub async fn watch_quorum_masters(settings: &LockSettings, store: &Store, queues: &QueueDriver, router: &Rc<Router>) {
     if !router.is_quorum() {
         return std::future::pending().await;
     }
-    let (links, masters) = (MasterLinks { shared, queues, received: RefCell::default() }, router.masters());
+    let (links, masters) = (MasterLinks { store, queues, received: RefCell::default() }, router.masters());
     let links = masters.iter().enumerate().map(|(index, master)| links.keep_connected(index, master));
     let lock_keys = LockKeySettings {
-        is_rule_key: &|name| shared.settings.lock_keys.matches(name),
-        max_owner_bytes: &|| shared.settings.owner_bytes_max.get(),
+        is_rule_key: &|name| settings.lock_keys.matches(name),
+        max_owner_bytes: &|| settings.owner_bytes_max.get(),
     };
-    let review = shared.store.guard_review().run(|db| router.service_caller(db), router.default_db(), lock_keys);
+    let review = store.guard_review().run(|db| router.service_caller(db), router.default_db(), lock_keys);
     join(join_all(links), review).await;
 }
 
 struct MasterLinks<'a> {
-    shared: &'a NodeContext,
+    store: &'a Store,
     queues: &'a QueueDriver,
     received: RefCell<VecDeque<Vec<u8>>>,
 }
@@ -60,11 +61,11 @@ impl MasterLinks<'_> {
                 Ok(link) => {
                     let Err(why) = self.serve(link).await;
                     tracing::debug!(upstream = %master.endpoint().address, %why, "a link to a quorum master was lost");
-                    self.shared.store.guard_review().on_connection_lost(index);
+                    self.store.guard_review().on_connection_lost(index);
                 }
                 Err(ConnectError::Refused(line)) if is_denial(&line) => sleep(REFUSAL_PAUSE).await,
                 Err(ConnectError::Refused(_)) => {}
-                Err(ConnectError::Unreachable(_)) => self.shared.store.guard_review().on_connection_lost(index),
+                Err(ConnectError::Unreachable(_)) => self.store.guard_review().on_connection_lost(index),
             }
             let has_lasted = started_at.elapsed() > MAX_RECONNECT_PAUSE;
             pause = if has_lasted { MIN_RECONNECT_PAUSE } else { (pause * 2).min(MAX_RECONNECT_PAUSE) };
@@ -74,8 +75,8 @@ impl MasterLinks<'_> {
 
     /// Publishes and receives notices until the link is lost. Each request is tagged with whether it needs the permission for channels.
     async fn serve(&self, mut link: WatchLink<bool>) -> Result<Infallible, String> {
-        let channel = turn_channel(self.shared.store.node());
-        let (mut notices, mut ping_at) = (self.shared.store.turn_notices(), Instant::now() + PING_INTERVAL);
+        let channel = turn_channel(self.store.node());
+        let (mut notices, mut ping_at) = (self.store.turn_notices(), Instant::now() + PING_INTERVAL);
         // Set while the master refuses the channels: when to try again.
         let mut retry_at = None;
         link.send(&[b"CLIENT", b"SETNAME", b"lockgate-turns"], false);

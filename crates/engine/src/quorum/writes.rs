@@ -6,22 +6,30 @@ use std::sync::Arc;
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::LockKey;
 use lockgate_resp::commands::lock_writes::LockKeyUse;
-use lockgate_store::StoreError;
 use lockgate_store::quorum::{CommandRoute, KeyChange, MasterCallers, PendingReplication};
-use lockgate_telemetry::events::EventClient;
+use lockgate_store::{Store, StoreError};
+use lockgate_telemetry::events::{EventClient, EventHub};
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 
-use crate::call::QueueDriver;
+use crate::clock::Clock;
 use crate::error::LockError;
 use crate::hold_id::HoldId;
-use crate::holds::releases::Release;
-use crate::shared::NodeContext;
+use crate::holds::{Deletion, Deletions, Holds};
+use crate::peers::Membership;
+use crate::queue_driver::QueueDriver;
+use crate::tasks::BackgroundTasks;
 
 /// Keeps a client's own writes to lock keys consistent across the masters.
 pub struct QuorumWrites {
-    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) clock: Clock,
+    pub(crate) store: Arc<Store>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) events: Arc<EventHub>,
+    pub(crate) holds: Arc<Holds>,
+    pub(crate) deletions: Arc<Deletions>,
     pub(crate) queue_driver: Arc<QueueDriver>,
+    pub(crate) tasks: Arc<BackgroundTasks>,
 }
 
 impl QuorumWrites {
@@ -32,8 +40,8 @@ impl QuorumWrites {
         keys: &[LockKey],
         usage: LockKeyUse,
     ) -> Result<CommandRoute, String> {
-        match self.shared.store.quorum_commands().route(masters, keys, usage).await.map_err(store_error_reply)? {
-            CommandRoute::Replicated(pending) if self.shared.is_audit_blocked() && !pending.has_only_data_keys() => {
+        match self.store.quorum_commands().route(masters, keys, usage).await.map_err(store_error_reply)? {
+            CommandRoute::Replicated(pending) if self.events.is_audit_blocked() && !pending.has_only_data_keys() => {
                 Err(LockError::AuditBlocked.to_string())
             }
             route => Ok(route),
@@ -48,10 +56,10 @@ impl QuorumWrites {
         command: &[u8],
         ignored: &[usize],
     ) -> Result<Vec<u8>, String> {
-        if self.shared.is_audit_blocked() {
+        if self.events.is_audit_blocked() {
             return Err(LockError::AuditBlocked.to_string());
         }
-        let reply = self.shared.store.quorum_commands().broadcast(caller, keys, command, ignored).await;
+        let reply = self.store.quorum_commands().broadcast(caller, keys, command, ignored).await;
         // Recheck the keys now, so that their waiters need not wait for a change notification.
         keys.iter().for_each(|key| self.queue_driver.recheck_freed_key(key));
         reply.map_err(store_error_reply)
@@ -65,28 +73,32 @@ impl QuorumWrites {
         changes: Vec<KeyChange>,
     ) -> Result<(), String> {
         let keys = pending.keys().to_vec();
-        let outcome = self.shared.store.quorum_commands().replicate_changes(masters, pending, changes).await;
+        let outcome = self.store.quorum_commands().replicate_changes(masters, pending, changes).await;
         keys.iter().for_each(|key| self.queue_driver.recheck_freed_key(key));
         outcome.map_err(store_error_reply)
     }
 
     /// Returns what to call once a client's command that may release `keys` has run. It reads them, and reports the holds that have ended.
     pub fn watch_releases(
-        &self,
+        self: &Arc<Self>,
         service: LinkCaller,
         client: Arc<EventClient>,
         keys: Vec<LockKey>,
     ) -> impl FnOnce() + use<> {
-        let shared = self.shared.clone();
-        let sent_at = shared.now();
+        let this = self.clone();
+        let sent_at = this.clock.now();
         move || {
-            shared.tasks.clone().spawn(Box::pin(async move {
-                let has_peers = !shared.membership.is_alone();
-                let keys = keys.into_iter().filter(|key| has_peers || shared.holds.by_key.open_hold(key).is_some());
+            this.tasks.clone().spawn(Box::pin(async move {
+                let has_peers = !this.membership.is_alone();
+                let keys = keys.into_iter().filter(|key| has_peers || this.holds.table().open_hold(key).is_some());
                 let report = async |key: LockKey| {
-                    let Ok(held) = shared.store.read_holder(&service, &key, true).await else { return };
-                    let release = Release { key, value: None, client: client.clone(), sent_at };
-                    release.report(&shared, KeyScope::Declared, held.map(|held| HoldId::from_value(&held.value)));
+                    let Ok(held) = this.store.read_holder(&service, &key, true).await else { return };
+                    let deletion = Deletion { key, value: None, client: client.clone(), sent_at };
+                    this.deletions.report(
+                        deletion,
+                        KeyScope::Declared,
+                        held.map(|held| HoldId::from_value(&held.value)),
+                    );
                 };
                 join_all(keys.map(report)).await;
             }));
@@ -95,17 +107,17 @@ impl QuorumWrites {
 
     /// Records the values that a client's write has left in `keys` on the masters, for later quorum decisions.
     pub async fn record_key_history<C: Caller>(&self, masters: &MasterCallers<C>, keys: &[LockKey]) {
-        self.shared.store.quorum_commands().record_key_placement(masters, keys).await;
+        self.store.quorum_commands().record_key_placement(masters, keys).await;
     }
 
     /// See [`QuorumCommands::prepare_set_nx`](lockgate_store::quorum::QuorumCommands::prepare_set_nx).
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
-        self.shared.store.quorum_commands().check_set_nx_conflict(masters, key, value).await
+        self.store.quorum_commands().check_set_nx_conflict(masters, key, value).await
     }
 
     /// Whether `command` runs a script whose text is known and uses keys that it does not declare.
     pub fn script_uses_undeclared_keys(&self, command: &[u8]) -> bool {
-        self.shared.store.quorum_commands().script_uses_undeclared_keys(command)
+        self.store.quorum_commands().script_uses_undeclared_keys(command)
     }
 }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::reclaimer::Reclaimer;
 use super::recovery::Recovery;
-use crate::shared::NodeContext;
 use lockgate_config::url::Address;
 use lockgate_store::reclaim::MasterConnection;
 use lockgate_store::{READONLY_ERROR, StoreError, companion, parse_replication_id};
@@ -25,7 +25,7 @@ const REFUSAL_RETRY: Duration = Duration::from_secs(5);
 const PERMISSION_RETRY: Duration = Duration::from_secs(60);
 
 pub struct MasterFollower<'a> {
-    shared: &'a NodeContext,
+    reclaimer: &'a Reclaimer,
     router: &'a Rc<Router>,
     gate: &'a EpochGate,
     address: &'a Address,
@@ -36,12 +36,13 @@ pub struct MasterFollower<'a> {
 }
 
 impl<'a> MasterFollower<'a> {
-    pub fn new(shared: &'a NodeContext, router: &'a Rc<Router>, gate: &'a EpochGate, address: &'a Address) -> Self {
-        MasterFollower { shared, router, gate, address, report_at: None, roster_slot: None }
+    pub fn new(reclaimer: &'a Reclaimer, router: &'a Rc<Router>, gate: &'a EpochGate, address: &'a Address) -> Self {
+        MasterFollower { reclaimer, router, gate, address, report_at: None, roster_slot: None }
     }
 
     pub async fn run(mut self) {
-        let (mut requests, mut rounds) = (self.gate.watch_requests(), self.shared.reclaim.rounds_announced.subscribe());
+        let (mut requests, mut rounds) =
+            (self.gate.watch_requests(), self.reclaimer.state.rounds_announced.subscribe());
         let (mut is_requested, mut identify_at) = (true, Instant::now());
         self.report_at = self.is_awaited().then(Instant::now);
         while !self.gate.is_stopped() {
@@ -74,7 +75,7 @@ impl<'a> MasterFollower<'a> {
 
     /// Whether a recovery has to happen even if no client asks for a lock.
     fn is_awaited(&self) -> bool {
-        !self.shared.store.leases().is_empty() || self.shared.store.leases().has_peers()
+        !self.reclaimer.store.leases().is_empty() || self.reclaimer.store.leases().has_peers()
     }
 
     /// Identifies the master at `at`, which enters a new epoch into the gate.
@@ -88,15 +89,15 @@ impl<'a> MasterFollower<'a> {
     async fn identify_now(&self, master: &LockMaster) {
         let ([roster, _], service) =
             (companion::roster_keys(master.keys.first_slot()), self.router.service_caller(self.router.default_db()));
-        if self.shared.store.reclaim_store().identify(&service, &roster).await.is_err() {
+        if self.reclaimer.store.reclaim_store().identify(&service, &roster).await.is_err() {
             master.links.report_possible_failover();
         }
     }
 
     async fn verify_and_open(&mut self, master: &LockMaster) -> Result<(), StoreError> {
-        let (known, fences) = (self.gate.epochs_at(self.address), self.shared.store.fences());
+        let (known, fences) = (self.gate.epochs_at(self.address), self.reclaimer.store.fences());
         let connect = async {
-            let mut connection = MasterConnection::open(master, self.shared.store.leases().clone()).await?;
+            let mut connection = MasterConnection::open(master, self.reclaimer.store.leases().clone()).await?;
             Ok::<_, StoreError>((connection.identify().await?, connection))
         };
         let ((identity, replication_info), connection) = match connect.await {
@@ -113,15 +114,15 @@ impl<'a> MasterFollower<'a> {
         }
         let epoch = self.gate.epoch(self.address, identity);
         for other in known.iter().filter(|other| !Arc::ptr_eq(other, &epoch)) {
-            self.shared.reclaim.remember_trusted_fence(other.min_trusted_fence());
+            self.reclaimer.state.remember_trusted_fence(other.min_trusted_fence());
             self.gate.leave(other);
         }
-        let recovery = Recovery::new(self.shared, self.router, master, connection, &epoch.identity.epoch_name);
+        let recovery = Recovery::new(self.reclaimer, self.router, master, connection, &epoch.identity.epoch_name);
         let refusal = if epoch.is_recovered() {
             self.gate.open(&epoch, epoch.min_trusted_fence());
             recovery.report().await?
         } else {
-            let has_failed_over = self.gate.left_count() > 0 || self.shared.reclaim.was_master_replaced();
+            let has_failed_over = self.gate.left_count() > 0 || self.reclaimer.state.was_master_replaced();
             // Fences have to jump before this node tells the others about them.
             match master.keys.first_slot() {
                 Some(_) => self.identify_now(master).await,
@@ -131,8 +132,8 @@ impl<'a> MasterFollower<'a> {
             }
             let (min_trusted_fence, refusal) = recovery.run(has_failed_over).await?;
             self.gate.open(&epoch, min_trusted_fence);
-            if !self.shared.store.leases().is_empty() {
-                self.shared.store.leases().request_mark();
+            if !self.reclaimer.store.leases().is_empty() {
+                self.reclaimer.store.leases().request_mark();
             }
             refusal
         };
@@ -146,8 +147,8 @@ impl<'a> MasterFollower<'a> {
         let retry_after =
             |error: &StoreError| if error.is_permission_denied() { PERMISSION_RETRY } else { REFUSAL_RETRY };
         self.report_at = refusal.map(|error| Instant::now() + retry_after(error));
-        let is_news = self.shared.reclaim.set_refusal(self.address.to_string(), refusal.map(StoreError::to_string));
-        match refusal.filter(|_| self.shared.compatibility.is_compatible()) {
+        let is_news = self.reclaimer.state.set_refusal(self.address.to_string(), refusal.map(StoreError::to_string));
+        match refusal.filter(|_| self.reclaimer.compatibility.is_compatible()) {
             Some(error) if is_news => tracing::warn!(
                 master = %self.address, %error,
                 "a failover can lose locks, because the upstream refuses a command of reclaim; see 'Upstream permissions' in \

@@ -5,13 +5,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::messages::{Inheritance, reclaiming_peers, send_leases};
-use super::round::own_name;
-use crate::query::known_locks::announce_departure;
-use crate::shared::NodeContext;
+use super::messages::{Inheritance, ReclaimPeers};
+use crate::query::LockDirectory;
 use lockgate_core::reclaim::Ledger;
-use lockgate_store::StoreError;
 use lockgate_store::reclaim::{MasterConnection, NotesChange};
+use lockgate_store::{Store, StoreError};
 use lockgate_upstream::epoch::EpochGate;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
@@ -21,54 +19,63 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub async fn hand_over_leases(shared: &NodeContext, router: &Rc<Router>) {
-    let leases = shared.store.leases();
-    let Some(gate) = leases.gate().filter(|gate| gate.is_active()) else {
-        return announce_departure(shared, false).await;
-    };
-    let has_entries = !leases.is_empty();
-    let is_passed_on =
-        !has_entries || tokio::time::timeout(PASS_ON_TIMEOUT, pass_to_a_peer(shared, gate)).await == Ok(true);
-    announce_departure(shared, is_passed_on).await;
-    gate.stop();
-    let mut masters = router.lock_masters();
-    masters.retain(|master| master.links.is_available() && gate.is_open_at(&master.links.endpoint().address));
-    let left = join_all(masters.iter().map(|master| leave_roster(shared, master, has_entries)));
-    for error in tokio::time::timeout(LEAVE_TIMEOUT, left).await.into_iter().flatten().filter_map(Result::err) {
-        tracing::debug!(%error, "could not leave a master's roster; the next recovery will wait for this node once");
-    }
+pub struct LeaseHandOver<'a> {
+    pub store: &'a Store,
+    pub peers: &'a ReclaimPeers,
+    pub directory: &'a LockDirectory,
 }
 
-/// Returns whether a peer has accepted them.
-async fn pass_to_a_peer(shared: &NodeContext, gate: &EpochGate) -> bool {
-    let leases = shared.store.leases();
-    'peers: for peer in reclaiming_peers(shared) {
-        // The leases go first, in case time runs out.
-        let parts = [Ledger::leases, Ledger::ends].into_iter();
-        for (select, ledger) in parts.flat_map(|select| leases.ledgers().iter().map(move |ledger| (select, ledger))) {
-            loop {
-                let held = select(&ledger.lock(), leases.now());
-                match send_leases(shared, gate, &peer, &held).await {
-                    Inheritance::Accepted => break,
-                    Inheritance::Refused => continue 'peers,
-                    Inheritance::Later => tokio::time::sleep(RECOVERY_POLL_INTERVAL).await,
+impl LeaseHandOver<'_> {
+    pub async fn run(self, router: &Rc<Router>) {
+        let leases = self.store.leases();
+        let Some(gate) = leases.gate().filter(|gate| gate.is_active()) else {
+            return self.directory.announce_departure(false).await;
+        };
+        let has_entries = !leases.is_empty();
+        let is_passed_on =
+            !has_entries || tokio::time::timeout(PASS_ON_TIMEOUT, self.pass_to_a_peer(gate)).await == Ok(true);
+        self.directory.announce_departure(is_passed_on).await;
+        gate.stop();
+        let mut masters = router.lock_masters();
+        masters.retain(|master| master.links.is_available() && gate.is_open_at(&master.links.endpoint().address));
+        let left = join_all(masters.iter().map(|master| self.leave_roster(master, has_entries)));
+        for error in tokio::time::timeout(LEAVE_TIMEOUT, left).await.into_iter().flatten().filter_map(Result::err) {
+            tracing::debug!(%error, "could not leave a master's roster; the next recovery will wait for this node once");
+        }
+    }
+
+    /// Returns whether a peer has accepted them.
+    async fn pass_to_a_peer(&self, gate: &EpochGate) -> bool {
+        let leases = self.store.leases();
+        'peers: for peer in self.peers.reclaiming_peers() {
+            // The leases go first, in case time runs out.
+            let parts = [Ledger::leases, Ledger::ends].into_iter();
+            for (select, ledger) in parts.flat_map(|select| leases.ledgers().iter().map(move |ledger| (select, ledger)))
+            {
+                loop {
+                    let held = select(&ledger.lock(), leases.now());
+                    match self.peers.send_leases(gate, &peer, &held).await {
+                        Inheritance::Accepted => break,
+                        Inheritance::Refused => continue 'peers,
+                        Inheritance::Later => tokio::time::sleep(RECOVERY_POLL_INTERVAL).await,
+                    }
                 }
             }
+            tracing::info!(node = %peer, "passed this node's leases on");
+            return true;
         }
-        tracing::info!(node = %peer, "passed this node's leases on");
-        return true;
+        false
     }
-    false
-}
 
-async fn leave_roster(shared: &NodeContext, master: &LockMaster, has_entries: bool) -> Result<(), StoreError> {
-    let mut connection = MasterConnection::open(master, shared.store.leases().clone()).await?;
-    let (_, roster, _) = connection.update_roster(&[], NotesChange::None).await?;
-    let name = own_name(shared);
-    let edits = [roster.remove_marks(|node| node == name), vec![roster.remove_node(&name)]].concat();
-    connection.update_roster(&edits, NotesChange::None).await?;
-    if has_entries {
-        connection.wait_for_replicas(REPLICATION_TIMEOUT).await?;
+    async fn leave_roster(&self, master: &LockMaster, has_entries: bool) -> Result<(), StoreError> {
+        let mut connection = MasterConnection::open(master, self.store.leases().clone()).await?;
+        let (_, roster, _) = connection.update_roster(&[], NotesChange::None).await?;
+        let name = self.peers.own_name();
+        let edits = [roster.remove_marks(|node| node == name), vec![roster.remove_node(&name)]].concat();
+        connection.update_roster(&edits, NotesChange::None).await?;
+        if has_entries {
+            connection.wait_for_replicas(REPLICATION_TIMEOUT).await?;
+        }
+        Ok(())
     }
-    Ok(())
 }

@@ -4,13 +4,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_store::KeyLayout;
+use lockgate_store::{KeyLayout, Store};
 use lockgate_upstream::lock_masters::{KeyRange, LockMaster};
 use lockgate_upstream::router::Router;
 use tokio::time::Instant;
 
-use super::round::own_name;
-use crate::shared::NodeContext;
+use super::messages::ReclaimPeers;
+use crate::wait_queues::WaitQueues;
 
 /// A busy node writes one mark in this time. A quiet one writes it at once, up to [`MARK_BURST`] times.
 const MARK_INTERVAL: Duration = Duration::from_millis(100);
@@ -18,14 +18,14 @@ const MARK_BURST: u32 = 8;
 /// A master that hangs does not delay the marks on the others for longer than this.
 const MARK_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub async fn write_marks(shared: &NodeContext, router: &Rc<Router>) {
-    let name = own_name(shared);
+pub async fn write_marks(store: &Store, wait_queues: &WaitQueues, peers: &ReclaimPeers, router: &Rc<Router>) {
+    let name = peers.own_name();
     let mut slots_hashes: Vec<(KeyRange, u64)> = Vec::new();
     let mut next_due_at = Instant::now();
     loop {
-        shared.store.leases().wait_for_mark_request().await;
+        store.leases().wait_for_mark_request().await;
         // The shards behind one endpoint fail over separately, so a mark on one says nothing about the others.
-        if shared.store.key_layout() == KeyLayout::Sharded || shared.shards.is_closing() {
+        if store.key_layout() == KeyLayout::Sharded || wait_queues.is_closing() {
             continue;
         }
         let masters = router.lock_masters();
@@ -34,10 +34,10 @@ pub async fn write_marks(shared: &NodeContext, router: &Rc<Router>) {
             (master.keys.clone(), known.map_or_else(|| master.keys.slots_hash(), |(_, hash)| *hash))
         };
         slots_hashes = masters.iter().map(slots_hash).collect();
-        let store = shared.store.reclaim_store();
+        let marks = store.reclaim_store();
         let service = router.service_caller(router.default_db());
         let writes =
-            slots_hashes.iter().map(|(keys, hash)| store.write_mark(&service, keys.first_slot(), &name, *hash));
+            slots_hashes.iter().map(|(keys, hash)| marks.write_mark(&service, keys.first_slot(), &name, *hash));
         // Without a mark, a recovery looks at more keys.
         let _ = tokio::time::timeout(MARK_TIMEOUT, join_all(writes)).await;
         let now = Instant::now();

@@ -8,9 +8,11 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::follower::MasterFollower;
-use super::messages::announce_leases;
-use crate::shared::NodeContext;
+use super::reclaimer::Reclaimer;
+use crate::reclaim_state::ReclaimState;
+
 use lockgate_config::url::Address;
+use lockgate_store::Store;
 use lockgate_telemetry::panic_guard::boxed_restart_on_panic;
 use lockgate_upstream::epoch::EpochGate;
 use lockgate_upstream::router::Router;
@@ -22,8 +24,8 @@ const UNKNOWN_MASTER_PATIENCE: Duration = Duration::from_secs(1);
 const MASTER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Resolves when this node has been asked for its first lock, and never without reclaim.
-pub async fn wait_until_in_use(shared: &NodeContext) -> &Arc<EpochGate> {
-    let Some(gate) = shared.store.leases().gate() else { return std::future::pending().await };
+pub async fn wait_until_in_use(store: &Store) -> &Arc<EpochGate> {
+    let Some(gate) = store.leases().gate() else { return std::future::pending().await };
     let mut requests = gate.watch_requests();
     while !gate.is_active() {
         requests.changed().await;
@@ -32,9 +34,9 @@ pub async fn wait_until_in_use(shared: &NodeContext) -> &Arc<EpochGate> {
 }
 
 /// Opens the epochs of all masters, until dropped.
-pub async fn follow_masters(shared: &Arc<NodeContext>, router: &Rc<Router>) {
-    let gate = wait_until_in_use(shared).await;
-    announce_leases(shared).await;
+pub async fn follow_masters(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
+    let gate = wait_until_in_use(&reclaimer.store).await;
+    reclaimer.peers.announce_leases().await;
     let (mut requests, mut tasks) = (gate.watch_requests(), JoinSet::new());
     let mut followers: HashMap<Address, AbortHandle> = HashMap::new();
     loop {
@@ -42,18 +44,18 @@ pub async fn follow_masters(shared: &Arc<NodeContext>, router: &Rc<Router>) {
             router.lock_masters().iter().map(|master| master.links.endpoint().address.clone()).collect();
         for (address, follower) in followers.extract_if(|address, _| !addresses.contains(address)) {
             follower.abort();
-            shared.reclaim.mark_master_replaced();
-            shared.reclaim.set_refusal(address.to_string(), None);
+            reclaimer.state.mark_master_replaced();
+            reclaimer.state.set_refusal(address.to_string(), None);
         }
         while tasks.try_join_next().is_some() {}
         // While the Sentinels name no master, the old one may yet stay.
-        if !addresses.is_empty() && leave_former_masters(shared, gate, router, &addresses).await {
+        if !addresses.is_empty() && leave_former_masters(&reclaimer.state, gate, router, &addresses).await {
             continue;
         }
         for address in addresses {
             followers.entry(address.clone()).or_insert_with(|| {
-                let (shared, router, gate) = (shared.clone(), router.clone(), gate.clone());
-                let follow = async move || MasterFollower::new(&shared, &router, &gate, &address).run().await;
+                let (reclaimer, router, gate) = (reclaimer.clone(), router.clone(), gate.clone());
+                let follow = async move || MasterFollower::new(&reclaimer, &router, &gate, &address).run().await;
                 tasks.spawn_local(boxed_restart_on_panic("reclaim", Box::new(follow)))
             });
         }
@@ -67,7 +69,7 @@ pub async fn follow_masters(shared: &Arc<NodeContext>, router: &Rc<Router>) {
 }
 
 /// Returns whether it has waited, in which case the masters may have changed again.
-async fn leave_former_masters(shared: &NodeContext, gate: &EpochGate, router: &Router, masters: &[Address]) -> bool {
+async fn leave_former_masters(reclaim: &ReclaimState, gate: &EpochGate, router: &Router, masters: &[Address]) -> bool {
     let others = gate.epochs().into_iter().filter(|epoch| !masters.contains(&epoch.address));
     let (former, unknown): (Vec<_>, Vec<_>) = others.partition(|epoch| epoch.is_recovered());
     for epoch in unknown {
@@ -82,7 +84,7 @@ async fn leave_former_masters(shared: &NodeContext, gate: &EpochGate, router: &R
     former.iter().for_each(|epoch| gate.drain(epoch));
     tokio::time::sleep(DRAIN_TIME).await;
     for epoch in &former {
-        shared.reclaim.remember_trusted_fence(epoch.min_trusted_fence());
+        reclaim.remember_trusted_fence(epoch.min_trusted_fence());
         gate.leave(epoch);
     }
     true

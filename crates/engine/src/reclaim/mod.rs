@@ -9,12 +9,14 @@ mod hand_over;
 mod marks;
 mod masters;
 mod messages;
+mod reclaimer;
 mod recovery;
 mod round;
 mod upkeep;
 
-pub use hand_over::hand_over_leases;
+pub use hand_over::LeaseHandOver;
 pub use marks::write_marks;
 pub use masters::follow_masters;
-pub use messages::{FlushNotice, answer_peer_rpc};
+pub use messages::{FlushNotice, ReclaimPeers};
+pub use reclaimer::Reclaimer;
 pub use upkeep::maintain_registry;

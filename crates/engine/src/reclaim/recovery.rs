@@ -3,20 +3,17 @@
 use std::cmp::Reverse;
 use std::rc::Rc;
 
-use super::round::own_name;
+use super::reclaimer::Reclaimer;
 use super::round::{RoundError, RoundMember};
 use crate::reclaim_state::RecoveryTotals;
-use crate::shared::NodeContext;
-use lockgate_core::domain::LockKey;
-use lockgate_core::domain::MonotonicTime;
+use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::reclaim::{
-    ClockSample, Ledger, LostLease, NoteSet, Phase, RecoveryStep, RoundState, Verdict, encode_notes,
+    ClockSample, Ledger, LostLease, Mark, NoteSet, Phase, RecoveryScope, RecoveryStep, RoundState, Verdict,
+    encode_notes,
 };
-use lockgate_core::reclaim::{Mark, RecoveryScope};
 use lockgate_core::value::owner_of;
-use lockgate_store::KeyLayout;
-use lockgate_store::StoreError;
 use lockgate_store::reclaim::{MasterConnection, StepOutcome};
+use lockgate_store::{KeyLayout, StoreError};
 use lockgate_telemetry::events::SystemEvent;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
@@ -40,18 +37,18 @@ pub struct Recovery<'a> {
     refusal: Option<StoreError>,
     master: &'a LockMaster,
     router: &'a Rc<Router>,
-    shared: &'a NodeContext,
+    reclaimer: &'a Reclaimer,
 }
 
 impl<'a> Recovery<'a> {
     pub fn new(
-        shared: &'a NodeContext,
+        reclaimer: &'a Reclaimer,
         router: &'a Rc<Router>,
         master: &'a LockMaster,
         connection: MasterConnection,
         epoch: &'a str,
     ) -> Self {
-        let member = RoundMember::new(shared, connection, epoch);
+        let member = RoundMember::new(reclaimer, connection, epoch);
         Recovery {
             member,
             totals: RecoveryTotals::default(),
@@ -60,16 +57,16 @@ impl<'a> Recovery<'a> {
             refusal: None,
             master,
             router,
-            shared,
+            reclaimer,
         }
     }
 
     /// Recovers a new epoch. Returns the lowest fence that a holder may keep, unless the nodes could not recover together, and what the
     /// master has refused. `has_failed_over` says that this node has known an earlier epoch.
     pub async fn run(mut self, has_failed_over: bool) -> Result<(Option<u64>, Option<StoreError>), StoreError> {
-        let (started_at, leases) = (self.shared.now(), self.shared.store.leases());
+        let (started_at, leases) = (self.reclaimer.clock.now(), self.reclaimer.store.leases());
         // A master that this node meets for the first time has lost nothing, even if a slot with its leases has just moved there.
-        let may_have_lost = has_failed_over || self.shared.reclaim.has_inherited_leases();
+        let may_have_lost = has_failed_over || self.reclaimer.state.has_inherited_leases();
         let restores = may_have_lost
             && leases.ledgers().iter().any(|ledger| ledger.lock().has_entry_in(&|key| self.master.keys.contains(key)));
         let min_trusted_fence = loop {
@@ -93,19 +90,19 @@ impl<'a> Recovery<'a> {
         self.forget_uncertain_ends(&self.member.roster.round_state());
         let RecoveryTotals { restored, removed, conflicts } = self.totals;
         if has_failed_over || restored + removed + conflicts > 0 {
-            let duration_us = self.shared.now().micros_since(started_at);
-            self.shared.reclaim.count_recovery(duration_us);
+            let duration_us = self.reclaimer.clock.now().micros_since(started_at);
+            self.reclaimer.state.count_recovery(duration_us);
             let (upstream, duration_ms) = (self.master.links.endpoint().address.to_string(), duration_us / 1000);
             tracing::info!(master = %upstream, restored, removed, conflicts, ?silent, duration_ms, "recovered the locks on a new master");
             let (upstream, silent_nodes) = (&*upstream, silent.len() as u64);
             let event = SystemEvent::Reclaimed { upstream, restored, removed, conflicts, silent_nodes, duration_ms };
-            self.shared.events.emit_system_event(&event, self.shared.clock.steady_unix_ms());
+            self.reclaimer.events.emit_system_event(&event, self.reclaimer.clock.steady_unix_ms());
         }
         Ok((min_trusted_fence, self.refusal))
     }
 
     fn forget_uncertain_ends(&self, round: &RoundState) {
-        for ledger in self.shared.store.leases().ledgers() {
+        for ledger in self.reclaimer.store.leases().ledgers() {
             ledger.lock().forget_uncertain_ends(&|key| self.master.keys.contains(key), round);
         }
     }
@@ -114,15 +111,15 @@ impl<'a> Recovery<'a> {
     fn min_trusted_fence(&self, has_failed_over: bool) -> u64 {
         let round = self.member.roster.round_state();
         let is_unrecorded = has_failed_over && round.has_missed_node && round.first_fence == 0;
-        let own = if is_unrecorded { self.shared.store.fences().min_fence_since_failover() } else { 0 };
-        self.member.roster.min_trusted_fence().max(self.shared.reclaim.min_trusted_fence()).max(own)
+        let own = if is_unrecorded { self.reclaimer.store.fences().min_fence_since_failover() } else { 0 };
+        self.member.roster.min_trusted_fence().max(self.reclaimer.state.min_trusted_fence()).max(own)
     }
 
     async fn read_roster(&mut self) -> Result<(), StoreError> {
         self.member.read().await?;
-        let mark = self.member.roster.mark_of(&own_name(self.shared));
+        let mark = self.member.roster.mark_of(&self.reclaimer.peers.own_name());
         let is_valid = |mark: &Mark| {
-            mark.slots_hash == self.master.keys.slots_hash() && self.shared.store.key_layout() != KeyLayout::Sharded
+            mark.slots_hash == self.master.keys.slots_hash() && self.reclaimer.store.key_layout() != KeyLayout::Sharded
         };
         self.mark = mark.filter(is_valid).map_or(MonotonicTime(0), |mark| mark.at);
         Ok(())
@@ -187,7 +184,7 @@ impl<'a> Recovery<'a> {
 
     fn notes(&self, clock: &ClockSample) -> Vec<u8> {
         let mut notes = Vec::new();
-        for ledger in self.shared.store.leases().ledgers() {
+        for ledger in self.reclaimer.store.leases().ledgers() {
             ledger.lock().collect_notes(
                 RecoveryScope { has_key: &|key| self.master.keys.contains(key), mark: self.mark },
                 clock,
@@ -207,7 +204,7 @@ impl<'a> Recovery<'a> {
             let posted = self.member.connection.read_notes(&node).await?;
             notes.add_encoded(self.member.untag_notes(&posted));
         }
-        for ledger in self.shared.store.leases().ledgers().iter().filter(|_| !notes.is_empty()) {
+        for ledger in self.reclaimer.store.leases().ledgers().iter().filter(|_| !notes.is_empty()) {
             let lost = ledger.lock().apply_notes(&notes, clock, &self.member.roster.round_state());
             lost.iter().for_each(|lease| self.on_lease_lost(lease));
             self.member.report_progress().await?;
@@ -218,7 +215,7 @@ impl<'a> Recovery<'a> {
 
     /// Ended values go first, on all nodes: a token that was released can have been used again through another node.
     async fn clear_and_restore(&mut self) -> Result<(), RoundError> {
-        let (keys, leases) = (&self.master.keys, self.shared.store.leases());
+        let (keys, leases) = (&self.master.keys, self.reclaimer.store.leases());
         let scope = RecoveryScope { has_key: &|key| keys.contains(key), mark: self.mark };
         self.run_steps(&|ledger| ledger.removal_steps(scope, leases.now())).await?;
         self.member.report(Phase::Cleared).await?;
@@ -229,7 +226,7 @@ impl<'a> Recovery<'a> {
 
     /// Runs the steps that `plan` returns for each ledger.
     async fn run_steps(&mut self, plan: &dyn Fn(&Ledger) -> Vec<RecoveryStep>) -> Result<(), RoundError> {
-        let (ledgers, mut steps) = (self.shared.store.leases().ledgers(), Vec::new());
+        let (ledgers, mut steps) = (self.reclaimer.store.leases().ledgers(), Vec::new());
         for (index, ledger) in ledgers.iter().enumerate() {
             steps.extend(plan(&ledger.lock()));
             if steps.len() < STEPS_PER_ROUND_TRIP && index + 1 < ledgers.len() {
@@ -251,15 +248,15 @@ impl<'a> Recovery<'a> {
 
     /// Runs steps of one database, and returns those that follow from them.
     async fn run_batch(&mut self, steps: &[RecoveryStep]) -> Result<Vec<RecoveryStep>, StoreError> {
-        let (leases, router) = (self.shared.store.leases(), self.router.service_caller(steps[0].key.db));
+        let (leases, router) = (self.reclaimer.store.leases(), self.router.service_caller(steps[0].key.db));
         let (outcomes, trip) =
-            self.member.connection.run_steps(steps, (&self.shared.store.reclaim_store(), &router)).await?;
+            self.member.connection.run_steps(steps, (&self.reclaimer.store.reclaim_store(), &router)).await?;
         let (mut found, mut retries) = (Vec::new(), Vec::new());
         for (step, outcome) in steps.iter().zip(&outcomes) {
             match outcome {
                 StepOutcome::Applied if step.lease.is_some() => {
                     self.totals.restored += 1;
-                    self.shared.reclaim.count_restored(1, 0);
+                    self.reclaimer.state.count_restored(1, 0);
                 }
                 StepOutcome::Applied => self.totals.removed += 1,
                 StepOutcome::Refused(error) if error.is_out_of_memory() => return Err(error.clone()),
@@ -294,16 +291,16 @@ impl<'a> Recovery<'a> {
     }
 
     fn is_held_by_peer(&self, key: &LockKey, value: &[u8]) -> bool {
-        let ledger = self.shared.store.leases().ledger(key);
+        let ledger = self.reclaimer.store.leases().ledger(key);
         self.peer_notes.as_ref().is_some_and(|(notes, clock)| ledger.is_held_by_peer(key, value, notes, clock))
     }
 
     /// Makes a connection that renews the lease find out that it is gone, and tell its client.
     fn on_lease_lost(&mut self, LostLease { key, value, is_conflict }: &LostLease) {
-        self.shared.keepalives.request_recheck(key, owner_of(value));
+        self.reclaimer.keepalives.request_recheck(key, owner_of(value));
         if *is_conflict {
             self.totals.conflicts += 1;
-            self.shared.reclaim.count_restored(0, 1);
+            self.reclaimer.state.count_restored(0, 1);
             if self.totals.conflicts <= CONFLICTS_LOGGED_MAX {
                 let owner = owner_of(value).escape_ascii();
                 tracing::warn!(%key, %owner, "a lock could not be restored after a failover, because its key has had another holder");

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use super::messages::announce_round;
-use crate::peers::{RPC_TIMEOUT, run_name};
-use crate::shared::NodeContext;
+use super::reclaimer::Reclaimer;
+use crate::peers::RPC_TIMEOUT;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_core::reclaim::{NodeRecord, Phase, Roster, RosterEdit, Round, RoundTrip, SilenceTimers};
 use lockgate_store::StoreError;
@@ -30,11 +29,6 @@ impl From<StoreError> for RoundError {
     }
 }
 
-pub fn own_name(shared: &NodeContext) -> String {
-    let me = shared.membership.local_node();
-    run_name(&me.id, me.run_id)
-}
-
 pub struct RoundMember<'a> {
     pub connection: MasterConnection,
     /// As of the latest reply.
@@ -47,23 +41,22 @@ pub struct RoundMember<'a> {
     reported_at: MonotonicTime,
     timers: SilenceTimers,
     epoch: &'a str,
-    shared: &'a NodeContext,
+    reclaimer: &'a Reclaimer,
 }
 
 impl<'a> RoundMember<'a> {
-    pub fn new(shared: &'a NodeContext, connection: MasterConnection, epoch: &'a str) -> Self {
-        let (roster, last_trip, round, record, reported_at, timers) = Default::default();
+    pub fn new(reclaimer: &'a Reclaimer, connection: MasterConnection, epoch: &'a str) -> Self {
         RoundMember {
             connection,
-            roster,
-            last_trip,
-            round,
-            name: own_name(shared),
-            record,
-            reported_at,
-            timers,
+            roster: Roster::default(),
+            last_trip: RoundTrip::default(),
+            round: None,
+            name: reclaimer.peers.own_name(),
+            record: NodeRecord::default(),
+            reported_at: MonotonicTime::default(),
+            timers: SilenceTimers::default(),
             epoch,
-            shared,
+            reclaimer,
         }
     }
 
@@ -104,7 +97,7 @@ impl<'a> RoundMember<'a> {
     /// A node that has just started knows no peers yet. The upstream says how many have heard its announcement, and those answer promptly.
     pub async fn wait_for_introductions(&self) {
         let introduced = async {
-            while !self.shared.membership.roster().has_met_subscribers() {
+            while !self.reclaimer.membership.roster().has_met_subscribers() {
                 tokio::time::sleep(POLL_PAUSE_MIN).await;
             }
         };
@@ -122,7 +115,7 @@ impl<'a> RoundMember<'a> {
 
     /// Whether joining would make this node the only one in its round.
     pub fn is_alone(&self) -> bool {
-        self.other_nodes().is_empty() && !self.shared.membership.roster().has_lease_keepers()
+        self.other_nodes().is_empty() && !self.reclaimer.membership.roster().has_lease_keepers()
     }
 
     /// Joins the current round with `phase`, or starts one if this epoch has none or `needs_new_round`. `has_failed_over` says that this
@@ -134,7 +127,7 @@ impl<'a> RoundMember<'a> {
         needs_new_round: bool,
         has_failed_over: bool,
     ) -> Result<(), RoundError> {
-        let (fences, peers) = (self.shared.store.fences(), self.shared.membership.roster().lease_keepers());
+        let (fences, peers) = (self.reclaimer.store.fences(), self.reclaimer.membership.roster().lease_keepers());
         let follows_other_epoch = self.roster.round().is_some() && !self.is_epoch_listed();
         let listed_offset_us = self.roster.nodes().map(|(_, record)| record.fence_offset_us).max().unwrap_or(0);
         self.adopt_fences();
@@ -147,7 +140,7 @@ impl<'a> RoundMember<'a> {
             Some(round) if !starts_round => (round, vec![self.roster.require_round()]),
             _ => {
                 let first_fence = if follows_other_epoch || has_failed_over { fences.fence_floor() } else { 0 };
-                self.roster.start_round(self.epoch, &peers, first_fence, self.shared.reclaim.min_trusted_fence())
+                self.roster.start_round(self.epoch, &peers, first_fence, self.reclaimer.state.min_trusted_fence())
             }
         };
         if starts_round || !self.roster.is_complete() {
@@ -159,7 +152,7 @@ impl<'a> RoundMember<'a> {
         }
         // The master may have lost the write with which a node left.
         let listed = self.roster.nodes().map(|(node, _)| node);
-        let stopped = listed.filter(|node| self.shared.membership.roster().has_stopped(node));
+        let stopped = listed.filter(|node| self.reclaimer.membership.roster().has_stopped(node));
         edits.extend(stopped.map(|node| self.roster.remove_node(node)));
         edits.extend(self.roster.make_room());
         // The edit would fail on a mark that is still being written, so only those of nodes that are gone are removed.
@@ -168,7 +161,7 @@ impl<'a> RoundMember<'a> {
         };
         edits.extend(self.roster.remove_marks(is_gone));
         let (usage, has_old_peers) =
-            (self.shared.store.leases().usage(), !self.shared.reclaim_status().format_1_nodes.is_empty());
+            (self.reclaimer.store.leases().usage(), !self.reclaimer.state.status().format_1_nodes.is_empty());
         self.record.round = round.number;
         self.record.is_incomplete = usage.unprotected > 0 || usage.has_forgotten_ends || has_old_peers;
         edits.push(self.next_record(phase));
@@ -181,23 +174,23 @@ impl<'a> RoundMember<'a> {
         }
         self.round = Some(round);
         if starts_round && !self.roster.is_complete() {
-            announce_round(self.shared);
+            self.reclaimer.peers.announce_round();
         }
         Ok(())
     }
 
     fn next_record(&mut self, phase: Phase) -> RosterEdit {
-        let fences = self.shared.store.fences();
+        let fences = self.reclaimer.store.fences();
         let (fence_offset_us, fence_floor) = (fences.failover_offset_us(), fences.fence_floor());
         self.record =
             NodeRecord { phase, progress: self.record.progress + 1, fence_offset_us, fence_floor, ..self.record };
-        self.reported_at = self.shared.store.leases().now();
+        self.reported_at = self.reclaimer.store.leases().now();
         self.roster.set_node(&self.name, self.record)
     }
 
     /// Raises this node's fences above those of all listed nodes.
     fn adopt_fences(&self) {
-        let fences = self.shared.store.fences();
+        let fences = self.reclaimer.store.fences();
         for (_, record) in self.roster.nodes() {
             fences.adopt_peer_offset(record.fence_offset_us, fences.upstream_now_us());
             fences.observe_fence(record.fence_floor.saturating_sub(1), fences.upstream_now_us());
@@ -223,8 +216,8 @@ impl<'a> RoundMember<'a> {
 
     /// Shows the other nodes that this one is still at work, unless it has done so recently.
     pub async fn report_progress(&mut self) -> Result<(), RoundError> {
-        let due = self.reported_at.plus_ms(self.shared.settings.failover.grace_ms / PROGRESS_REPORTS_PER_GRACE);
-        if self.record.phase < Phase::Done && due <= self.shared.store.leases().now() {
+        let due = self.reported_at.plus_ms(self.reclaimer.settings.failover.grace_ms / PROGRESS_REPORTS_PER_GRACE);
+        if self.record.phase < Phase::Done && due <= self.reclaimer.store.leases().now() {
             self.report(self.record.phase).await
         } else {
             Ok(())
@@ -239,7 +232,7 @@ impl<'a> RoundMember<'a> {
                 &self.roster,
                 &self.name,
                 self.last_trip,
-                self.shared.settings.failover.grace_ms,
+                self.reclaimer.settings.failover.grace_ms,
             );
             if silent.is_empty() {
                 tokio::time::sleep(pause).await;
@@ -250,7 +243,7 @@ impl<'a> RoundMember<'a> {
                 && announced_at.plus_ms(ANNOUNCE_INTERVAL_MS) <= self.last_trip.replied_at
             {
                 announced_at = self.last_trip.replied_at;
-                announce_round(self.shared);
+                self.reclaimer.peers.announce_round();
             }
             self.update_in_round(silent).await?;
             self.report_progress().await?;
@@ -263,7 +256,7 @@ impl<'a> RoundMember<'a> {
     pub fn forget_silent_nodes(&self) -> Vec<String> {
         let silent = self.roster.nodes().filter(|(_, record)| record.phase == Phase::Silent);
         let names: Vec<String> = silent.map(|(node, _)| node.to_owned()).collect();
-        names.iter().for_each(|name| self.shared.membership.roster().forget_lease_keeper(name));
+        names.iter().for_each(|name| self.reclaimer.membership.roster().forget_lease_keeper(name));
         names
     }
 

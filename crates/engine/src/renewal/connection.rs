@@ -8,16 +8,13 @@ use std::task::Waker;
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime, OwnerId};
 use lockgate_core::value::owner_of;
-use lockgate_telemetry::events::LockEventKind;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
-use super::registry::RenewalSignal;
+use super::Renewals;
 use super::renewed::{RenewalHeap, RenewedLock};
-use crate::history::{HistoryEvent, HistoryKind};
-use crate::hold_id::HoldId;
-use crate::shared::NodeContext;
+use crate::holds::{EndCause, Ended, HoldChange};
+use crate::keepalives::RenewalSignal;
 use crate::tasks::BackgroundTasks;
-use crate::value::parse_fence;
 
 /// When a connection closes, its ephemeral locks are released in batches of this size, yielding in between.
 const EPHEMERAL_RELEASE_BATCH: usize = 64;
@@ -47,10 +44,10 @@ pub struct ConnectionRenewals {
 impl ConnectionRenewals {
     /// Starts the renewals that are due, and returns the time of the next one. `None` means that the connection has no renewed locks, and
     /// `Some(None)` that all are being renewed. Their deadlines can still change meanwhile.
-    fn start_due_renewals(self: &Rc<Self>, shared: &NodeContext) -> Option<Option<MonotonicTime>> {
-        let now = shared.now();
+    fn start_due_renewals(self: &Rc<Self>, renewals: &Renewals) -> Option<Option<MonotonicTime>> {
+        let now = renewals.clock.now();
         if self.timer_signal.get().is_some_and(|signal| signal.take_new_deadlines_flag()) {
-            self.advance_renewals_to_deadlines(shared, now);
+            self.advance_renewals_to_deadlines(renewals, now);
         }
         for key in self.timer_signal.get().map(|signal| signal.take_rechecks()).unwrap_or_default() {
             self.locks.borrow_mut().reschedule(&key, now);
@@ -72,10 +69,10 @@ impl ConnectionRenewals {
     }
 
     /// Schedules each lock no later than its deadline, at which the renewal reports the loss.
-    fn advance_renewals_to_deadlines(&self, shared: &NodeContext, now: MonotonicTime) {
+    fn advance_renewals_to_deadlines(&self, renewals: &Renewals, now: MonotonicTime) {
         let mut locks = self.locks.borrow_mut();
         let earlier = locks.iter().filter_map(|(key, lock)| {
-            let deadline = shared.keepalives.check_loss_deadline(key, owner_of(&lock.value), now);
+            let deadline = renewals.keepalives.check_loss_deadline(key, owner_of(&lock.value), now);
             (deadline < lock.next_renewal_at).then(|| (key.clone(), deadline))
         });
         for (key, deadline) in earlier.collect::<Vec<_>>() {
@@ -88,10 +85,10 @@ impl ConnectionRenewals {
     }
 
     /// Schedules the next renewal after `pause_ms`, or sooner if the lock's deadline is near.
-    pub fn schedule_renewal(self: &Rc<Self>, shared: &Arc<NodeContext>, key: &LockKey, pause_ms: u64) {
-        let (now, mut renewed) = (shared.now(), self.locks.borrow_mut());
+    pub fn schedule_renewal(self: &Rc<Self>, renewals: &Arc<Renewals>, key: &LockKey, pause_ms: u64) {
+        let (now, mut renewed) = (renewals.clock.now(), self.locks.borrow_mut());
         let Some(lock) = renewed.get_mut(key) else { return };
-        let deadline = shared.keepalives.check_loss_deadline(key, owner_of(&lock.value), now);
+        let deadline = renewals.keepalives.check_loss_deadline(key, owner_of(&lock.value), now);
         let mut due = now.plus_ms(pause_ms);
         if deadline < lock.max_hold_deadline {
             let left_ms = deadline.micros_since(now) / 1000;
@@ -99,11 +96,11 @@ impl ConnectionRenewals {
         }
         let is_earliest = renewed.reschedule(key, due);
         drop(renewed);
-        self.ensure_timer_task(shared, is_earliest);
+        self.ensure_timer_task(renewals, is_earliest);
     }
 
     /// Spawns the timer task if there is none. Wakes an existing one if the new renewal `is_earliest`.
-    pub fn ensure_timer_task(self: &Rc<Self>, shared: &Arc<NodeContext>, is_earliest: bool) {
+    pub fn ensure_timer_task(self: &Rc<Self>, renewals: &Arc<Renewals>, is_earliest: bool) {
         let signal = self.timer_signal();
         if self.has_timer_task.replace(true) {
             if is_earliest {
@@ -111,14 +108,15 @@ impl ConnectionRenewals {
             }
             return;
         }
-        let (shared, connection, signal) = (shared.clone(), Rc::downgrade(self), signal.clone());
+        let (renewals, connection, signal) = (renewals.clone(), Rc::downgrade(self), signal.clone());
         tokio::task::spawn_local(restart_on_panic("lock renewal", async move || {
             // Ends when the connection closes or has no renewed locks.
-            while let Some(next) = connection.upgrade().and_then(|connection| connection.start_due_renewals(&shared)) {
+            while let Some(next) = connection.upgrade().and_then(|connection| connection.start_due_renewals(&renewals))
+            {
                 tokio::select! {
                     biased;
                     () = signal.wake.notified() => {}
-                    () = shared.clock.sleep_until(next.unwrap_or_default()), if next.is_some() => {}
+                    () = renewals.clock.sleep_until(next.unwrap_or_default()), if next.is_some() => {}
                 }
             }
         }));
@@ -126,23 +124,20 @@ impl ConnectionRenewals {
 
     /// Removes a lock that is no longer renewed from the process-wide registry. Reports `loss` to the client, unless the owner released the
     /// lock on another connection.
-    pub fn unregister(&self, shared: &NodeContext, key: &LockKey, lock: &RenewedLock, loss: Option<&'static str>) {
-        let was_released = shared.keepalives.was_released(key, owner_of(&lock.value));
-        shared.keepalives.unregister(key, owner_of(&lock.value), self.timer_signal());
+    pub fn unregister(&self, renewals: &Renewals, key: &LockKey, lock: &RenewedLock, loss: Option<&'static str>) {
+        let was_released = renewals.keepalives.was_released(key, owner_of(&lock.value));
+        renewals.keepalives.unregister(key, owner_of(&lock.value), self.timer_signal());
         if let (false, Some(reason)) = (was_released, loss) {
-            self.report_loss(shared, key, lock, reason);
+            self.report_loss(renewals, key, lock, reason);
         }
     }
 
     /// Records the loss of a renewed lock and queues the notification for the client.
-    pub fn report_loss(&self, shared: &NodeContext, key: &LockKey, lock: &RenewedLock, reason: &'static str) {
+    pub fn report_loss(&self, renewals: &Renewals, key: &LockKey, lock: &RenewedLock, reason: &'static str) {
         let Some(owner) = OwnerId::new(owner_of(&lock.value)) else { return };
-        shared.holds.by_key.record_end(key, shared.now());
-        let fence = parse_fence(&lock.value);
-        shared.stats.emit_event(LockEventKind::Lost { reason }, key, owner.as_bytes(), fence);
-        let event = HistoryEvent::new(HistoryKind::Lost, owner.as_bytes(), shared.now());
-        shared.holds.history.record(key, &HistoryEvent { hold: fence.map(HoldId::from_fence), ..event });
-        let fence = fence.map_or(0, |fence| fence.0);
+        let ended = Ended::of_value(EndCause::Lost { reason }, &lock.value);
+        renewals.holds.apply(key, HoldChange::Ended(ended), renewals.clock.now());
+        let fence = ended.fence.map_or(0, |fence| fence.0);
         tracing::warn!(%key, owner = %owner.as_bytes().escape_ascii(), fence, reason, "a renewed lock was lost");
         self.lost_locks.add(LostLock { key: key.lock().name.clone(), owner, reason }, self.locks.borrow().len());
     }

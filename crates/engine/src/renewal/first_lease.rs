@@ -5,15 +5,14 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::mode::LockMode;
 use lockgate_core::value::is_same_hold;
 use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
-use super::deadline::safe_lease_deadline;
+use super::Renewals;
 use super::{MAX_HOLD_LEASE_MARGIN_MS, renewal_retry_pause_ms};
-use crate::shared::NodeContext;
+use crate::keepalives::safe_lease_deadline;
 
 /// The renewal before the reply to the client may take this long, even if the call's `WAIT` time is over.
 const FIRST_RENEWAL_TIMEOUT_MIN_MS: u64 = 1000;
@@ -21,8 +20,7 @@ const FIRST_RENEWAL_TIMEOUT_MIN_MS: u64 = 1000;
 /// The duration and the earliest possible start of the lease that an acquire call will be granted.
 pub struct InitialLease {
     pub lease_ms: u64,
-    /// Set with the grant.
-    pub mode: Cell<LockMode>,
+
     is_auto_renewed: bool,
     earliest_start: Cell<MonotonicTime>,
 }
@@ -32,7 +30,7 @@ impl InitialLease {
     pub fn new(lease_ms: u64, binding: LockConnectionBinding, start: MonotonicTime) -> Self {
         InitialLease {
             lease_ms,
-            mode: Cell::default(),
+
             is_auto_renewed: binding != LockConnectionBinding::None,
             earliest_start: Cell::new(start),
         }
@@ -43,51 +41,51 @@ impl InitialLease {
     }
 
     /// Whether the lock is to be renewed and more than a quarter of its lease may have elapsed.
-    pub fn needs_renewal(&self, shared: &NodeContext) -> bool {
-        self.is_auto_renewed && shared.now() > self.earliest_start().plus_ms(self.lease_ms / 4)
+    pub fn needs_renewal(&self, now: MonotonicTime) -> bool {
+        self.is_auto_renewed && now > self.earliest_start().plus_ms(self.lease_ms / 4)
     }
 
     /// Renews the newly granted lock, with retries until the call's deadline. Returns `false` if the upstream does not answer and the lease
     /// may be over. Returns `true` even if the lock is gone: the client then gets the grant, followed by a loss notification.
     pub async fn renew<C: Caller>(
         &self,
-        shared: &NodeContext,
+        renewals: &Renewals,
         (service, user): (&C, &[u8]),
         (key, value): (&LockKey, &Arc<[u8]>),
         call_deadline: Option<MonotonicTime>,
     ) -> bool {
-        let now = shared.now();
+        let now = renewals.clock.now();
         let timeout_at = now.plus_ms(FIRST_RENEWAL_TIMEOUT_MIN_MS).max(call_deadline.unwrap_or(now));
         let attempts = async {
-            while self.renew_once(shared, (service, user), key, value).await.is_err() {
-                if shared.now() > now.plus_ms(self.lease_ms) || shared.shards.is_closing() {
+            while self.renew_once(renewals, (service, user), key, value).await.is_err() {
+                if renewals.clock.now() > now.plus_ms(self.lease_ms) || renewals.wait_queues.is_closing() {
                     return false;
                 }
-                shared.clock.sleep_ms(renewal_retry_pause_ms(self.lease_ms), None).await;
+                renewals.clock.sleep_ms(renewal_retry_pause_ms(self.lease_ms), None).await;
             }
             true
         };
         let is_answered = tokio::select! {
             biased;
             is_answered = attempts => is_answered,
-            () = shared.clock.sleep_until(timeout_at) => false,
+            () = renewals.clock.sleep_until(timeout_at) => false,
         };
-        is_answered || shared.now() < safe_lease_deadline(self.earliest_start(), self.lease_ms)
+        is_answered || renewals.clock.now() < safe_lease_deadline(self.earliest_start(), self.lease_ms)
     }
 
     async fn renew_once<C: Caller>(
         &self,
-        shared: &NodeContext,
+        renewals: &Renewals,
         (service, user): (&C, &[u8]),
         key: &LockKey,
         value: &Arc<[u8]>,
     ) -> Result<(), StoreError> {
         let mut value = value.clone();
         loop {
-            let left_ms = shared.holds.remaining_hold_ms(key, user, &value).unwrap_or(u64::MAX);
+            let left_ms = renewals.holds.remaining_hold_ms(key, user, &value).unwrap_or(u64::MAX);
             let lease_ms = self.lease_ms.min(left_ms.saturating_add(MAX_HOLD_LEASE_MARGIN_MS));
-            let sent_at = shared.now();
-            match shared.store.renew_lease(service, key, &value, lease_ms).await {
+            let sent_at = renewals.clock.now();
+            match renewals.store.renew_lease(service, key, &value, lease_ms).await {
                 Ok(true) => {
                     self.earliest_start.set(sent_at);
                     return Ok(());
@@ -97,7 +95,7 @@ impl InitialLease {
                 Err(error) => return Err(error),
             }
             // The owner may have reacquired the lock in another call, which changes the stored value.
-            match shared.store.read_holder(service, &key.for_value(&value), true).await? {
+            match renewals.store.read_holder(service, &key.for_value(&value), true).await? {
                 Some(held) if held.value != value && is_same_hold(&held.value, &value) => value = held.value,
                 _ => return Ok(()),
             }

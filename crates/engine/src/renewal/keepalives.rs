@@ -10,12 +10,11 @@ use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_upstream::call::Caller;
 
 use super::LOSS_REASON_EXPIRED;
+use super::Renewals;
 use super::connection::{ConnectionRenewals, LostLock};
-use super::deadline::{renewal_interval_ms, safe_lease_deadline};
 use super::renewed::RenewedLock;
 use super::renewer::UpstreamRenewer;
-use crate::call::QueueDriver;
-use crate::shared::NodeContext;
+use crate::keepalives::{KeepaliveRegistry, renewal_interval_ms, safe_lease_deadline};
 use crate::value::parse_fence;
 
 /// The locks renewed for one connection. The session gives a clone to each command. Dropping the last clone stops the renewals and releases
@@ -57,11 +56,11 @@ impl KeepaliveLocks {
     }
 
     /// Stops renewing the owner's lock on `key`. Returns `false` if it was not being renewed.
-    pub(crate) fn stop_renewing(&self, shared: &NodeContext, key: &LockKey, owner: &OwnerId) -> bool {
+    pub(crate) fn stop_renewing(&self, registry: &KeepaliveRegistry, key: &LockKey, owner: &OwnerId) -> bool {
         let is_owners = |lock: &RenewedLock| owner_of(&lock.value) == owner.as_bytes();
         let has_ended = self.0.locks.borrow_mut().remove_if(key, is_owners).is_some();
         if has_ended {
-            shared.keepalives.unregister(key, owner.as_bytes(), self.0.timer_signal());
+            registry.unregister(key, owner.as_bytes(), self.0.timer_signal());
         }
         has_ended
     }
@@ -76,12 +75,7 @@ impl KeepaliveLocks {
         }
     }
 
-    pub(crate) fn start_renewing<C: Caller>(
-        &self,
-        shared: &Arc<NodeContext>,
-        queues: &Arc<QueueDriver>,
-        granted: RenewableGrant<C>,
-    ) {
+    pub(crate) fn start_renewing<C: Caller>(&self, renewals: &Arc<Renewals>, granted: RenewableGrant<C>) {
         let RenewableGrant {
             key,
             owner,
@@ -93,7 +87,7 @@ impl KeepaliveLocks {
             release_delay_ms,
             service_link,
         } = granted;
-        let (now, max_hold_deadline) = (shared.now(), max_hold_deadline.unwrap_or(MonotonicTime(u64::MAX)));
+        let (now, max_hold_deadline) = (renewals.clock.now(), max_hold_deadline.unwrap_or(MonotonicTime(u64::MAX)));
         let first_lease_ms = lease_ms.min(max_hold_deadline.micros_since(earliest_lease_start) / 1000);
         let lock = RenewedLock {
             value,
@@ -103,7 +97,7 @@ impl KeepaliveLocks {
             max_hold_deadline,
             next_renewal_at: earliest_lease_start.plus_ms(renewal_interval_ms(first_lease_ms)),
         };
-        shared.keepalives.register(
+        renewals.keepalives.register(
             &key,
             owner.as_bytes(),
             self.0.timer_signal(),
@@ -113,19 +107,19 @@ impl KeepaliveLocks {
         if let Some(before) = before {
             let older = owner_of(&before.value);
             // The key has a new owner, so the previous one has lost it, unless it was released on another connection.
-            if older != owner.as_bytes() && !shared.keepalives.was_released(&key, older) {
-                let is_expired = shared.keepalives.check_loss_deadline(&key, older, now) <= now;
+            if older != owner.as_bytes() && !renewals.keepalives.was_released(&key, older) {
+                let is_expired = renewals.keepalives.check_loss_deadline(&key, older, now) <= now;
                 let reason = if is_expired { LOSS_REASON_EXPIRED } else { "taken" };
-                self.0.report_loss(shared, &key, &before, reason);
+                self.0.report_loss(renewals, &key, &before, reason);
             }
-            shared.keepalives.unregister(&key, older, self.0.timer_signal());
+            renewals.keepalives.unregister(&key, older, self.0.timer_signal());
         }
         let mut renewers = self.0.renewers.borrow_mut();
         if !renewers.iter().any(|(db, _)| *db == key.db) {
-            let renewer = UpstreamRenewer { shared: shared.clone(), queue_driver: queues.clone(), service_link };
+            let renewer = UpstreamRenewer { renewals: renewals.clone(), service_link };
             renewers.push((key.db, Rc::new(renewer)));
         }
         drop(renewers);
-        self.0.ensure_timer_task(shared, is_earliest);
+        self.0.ensure_timer_task(renewals, is_earliest);
     }
 }

@@ -2,46 +2,66 @@
 //! all locks of a connection, so each lock costs little more than its key and owner.
 
 mod connection;
-mod deadline;
 mod first_lease;
 mod keepalives;
-mod registry;
 mod renewed;
 mod renewer;
 
 pub use connection::LostLock;
-pub use deadline::LeaseOutcome;
 pub use first_lease::InitialLease;
 pub use keepalives::{KeepaliveLocks, RenewableGrant};
-pub use registry::KeepaliveRegistry;
+
+use std::sync::Arc;
 
 use lockgate_core::domain::{Fence, LockKey, OwnerId};
-use lockgate_store::{HolderOutcome, StoreError};
+use lockgate_store::{HolderOutcome, Store, StoreError};
 use lockgate_upstream::call::{CallError, Caller};
 
-use crate::confirmation::needs_confirmation;
-use crate::shared::NodeContext;
+use crate::clock::Clock;
+use crate::confirmation::LeaseConfirmation;
+use crate::holds::Holds;
+use crate::keepalives::{KeepaliveRegistry, LeaseOutcome};
+use crate::queue_driver::QueueDriver;
+use crate::tasks::BackgroundTasks;
+use crate::wait_queues::WaitQueues;
 
 /// The last lease of a hold outlasts `max_hold` by this margin, plus 1 % for clock drift.
 const MAX_HOLD_LEASE_MARGIN_MS: u64 = 50;
 /// The loss reason when the deadline passed before a renewal was confirmed.
 const LOSS_REASON_EXPIRED: &str = "expired";
 
-/// [`Store::extend_lease`](lockgate_store::Store::extend_lease) for a lease that no client is told of. Also moves the deadline of a renewed
-/// lock.
-pub async fn extend_lease<C: Caller>(
-    shared: &NodeContext,
-    caller: &C,
-    key: &LockKey,
-    owner: &OwnerId,
-    fence: Option<Fence>,
-    lease_ms: u64,
-    is_rule_key: bool,
-) -> Result<HolderOutcome, StoreError> {
-    let extension = shared.keepalives.begin_extension(key, owner.as_bytes(), lease_ms, || shared.now());
-    let extended = shared.store.extend_lease(caller, key, owner.as_bytes(), fence, lease_ms, is_rule_key).await;
-    extension.finish(LeaseOutcome::of(&extended, |outcome| *outcome == HolderOutcome::Applied).or_unconfirmed(shared));
-    extended
+/// What the renewals of all connections have in common.
+pub struct Renewals {
+    pub clock: Clock,
+    pub store: Arc<Store>,
+    pub keepalives: Arc<KeepaliveRegistry>,
+    pub holds: Arc<Holds>,
+    pub confirmation: Arc<LeaseConfirmation>,
+    pub wait_queues: Arc<WaitQueues>,
+    pub queue_driver: Arc<QueueDriver>,
+    pub tasks: Arc<BackgroundTasks>,
+}
+
+impl Renewals {
+    /// [`Store::extend_lease`](lockgate_store::Store::extend_lease) for a lease that no client is told of. Also moves the deadline of a renewed
+    /// lock.
+    pub async fn extend_lease<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        owner: &OwnerId,
+        fence: Option<Fence>,
+        lease_ms: u64,
+        is_rule_key: bool,
+    ) -> Result<HolderOutcome, StoreError> {
+        let extension = self.keepalives.begin_extension(key, owner.as_bytes(), lease_ms, || self.clock.now());
+        let extended = self.store.extend_lease(caller, key, owner.as_bytes(), fence, lease_ms, is_rule_key).await;
+        extension.finish(
+            LeaseOutcome::of(&extended, |outcome| *outcome == HolderOutcome::Applied)
+                .or_unconfirmed(&self.confirmation),
+        );
+        extended
+    }
 }
 
 impl LeaseOutcome {
@@ -55,8 +75,8 @@ impl LeaseOutcome {
     }
 
     /// A lease that has yet to be confirmed can shorten the holder's deadline, but not lengthen it.
-    pub(crate) fn or_unconfirmed(self, shared: &NodeContext) -> Self {
-        if self == LeaseOutcome::Applied && needs_confirmation(shared) { LeaseOutcome::Unknown } else { self }
+    pub(crate) fn or_unconfirmed(self, confirmation: &LeaseConfirmation) -> Self {
+        if self == LeaseOutcome::Applied && confirmation.is_needed() { LeaseOutcome::Unknown } else { self }
     }
 }
 

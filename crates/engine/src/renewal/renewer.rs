@@ -7,29 +7,24 @@ use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::locks::Event;
 use lockgate_core::value::{is_same_hold, owner_of};
 use lockgate_resp::commands::lock_args::LockConnectionBinding;
-use lockgate_telemetry::events::LockEventKind;
 use lockgate_telemetry::panic_guard::catch_panic;
 use lockgate_upstream::call::Caller;
 
+use super::Renewals;
 use super::connection::{ConnectionRenewals, LeaseRenewer};
-use super::deadline::{LeaseOutcome, renewal_interval_ms, safe_lease_deadline};
-use super::registry::RenewalSignal;
 use super::renewed::RenewedLock;
 use super::{LOSS_REASON_EXPIRED, MAX_HOLD_LEASE_MARGIN_MS, renewal_retry_pause_ms};
-use crate::call::QueueDriver;
-use crate::confirmation::{WrittenLease, confirm_lease};
-use crate::history::{HistoryEvent, HistoryKind};
-use crate::hold_id::HoldId;
-use crate::holds::HoldEndEvidence;
-use crate::shared::NodeContext;
+use crate::confirmation::WrittenLease;
+use crate::holds::{EndCause, Ended, HoldChange};
+use crate::keepalives::{LeaseOutcome, RenewalSignal, renewal_interval_ms, safe_lease_deadline};
 use crate::tasks::BackgroundTasks;
 use crate::value::parse_fence;
 
 /// A [`LeaseRenewer`] that uses Lockgate's own link to one database.
 #[derive(Clone)]
 pub struct UpstreamRenewer<C> {
-    pub shared: Arc<NodeContext>,
-    pub queue_driver: Arc<QueueDriver>,
+    pub renewals: Arc<Renewals>,
+
     pub service_link: C,
 }
 
@@ -38,13 +33,13 @@ impl<C: Caller> LeaseRenewer for UpstreamRenewer<C> {
         tokio::task::spawn_local(async move {
             let pause_ms = catch_panic(self.renew_before_deadline(&key, &connection)).await.unwrap_or(Some(1));
             if let (Some(connection), Some(pause_ms)) = (connection.upgrade(), pause_ms) {
-                connection.schedule_renewal(&self.shared, &key, pause_ms);
+                connection.schedule_renewal(&self.renewals, &key, pause_ms);
             }
         });
     }
 
     fn on_connection_closed(&self, key: &LockKey, lock: &RenewedLock, signal: &Arc<RenewalSignal>) {
-        self.shared.keepalives.unregister(key, owner_of(&lock.value), signal);
+        self.renewals.keepalives.unregister(key, owner_of(&lock.value), signal);
         match (lock.binding, lock.release_delay_ms) {
             (LockConnectionBinding::Ephemeral, 0) => self.release(key, &lock.value, lock.lease_ms),
             (LockConnectionBinding::Ephemeral, delay_ms) => self.release_later(key, lock, delay_ms.into()),
@@ -53,19 +48,16 @@ impl<C: Caller> LeaseRenewer for UpstreamRenewer<C> {
     }
 
     fn background_tasks(&self) -> Arc<BackgroundTasks> {
-        self.shared.tasks.clone()
+        self.renewals.tasks.clone()
     }
 }
 
 impl<C: Caller> UpstreamRenewer<C> {
     /// Ends the hold that has exactly `value`.
     fn release(&self, key: &LockKey, value: &Arc<[u8]>, lease_ms: u64) {
-        let (shared, owner) = (&self.shared, owner_of(value));
-        let held_us = shared.holds.record_hold_end(key, HoldEndEvidence::Unconfirmed, shared.now());
-        shared.stats.emit_event(LockEventKind::Released { held_us }, key, owner, parse_fence(value));
-        let (event, hold) = (HistoryEvent::new(HistoryKind::Released, owner, shared.now()), HoldId::from_value(value));
-        shared.holds.history.record(key, &HistoryEvent { hold: Some(hold), elapsed_us: held_us, ..event });
-        self.queue_driver.undo_grant(&key.lock(), value.clone(), lease_ms, &self.service_link);
+        let ended = Ended::of_value(EndCause::Disconnected, value);
+        self.renewals.holds.apply(key, HoldChange::Ended(ended), self.renewals.clock.now());
+        self.renewals.queue_driver.undo_grant(&key.lock(), value.clone(), lease_ms, &self.service_link);
     }
 
     /// Makes the lease last for at least `delay_ms`, and ends the hold then. Both steps compare the whole value, so an owner that has
@@ -73,15 +65,15 @@ impl<C: Caller> UpstreamRenewer<C> {
     fn release_later(&self, key: &LockKey, lock: &RenewedLock, delay_ms: u64) {
         let this = self.clone();
         let (key, value, lease_ms, due_at) =
-            (key.clone(), lock.value.clone(), lock.lease_ms, self.shared.now().plus_ms(delay_ms));
-        self.shared.tasks.spawn(Box::pin(async move {
-            if matches!(this.shared.store.renew_lease(&this.service_link, &key, &value, delay_ms).await, Ok(false)) {
+            (key.clone(), lock.value.clone(), lock.lease_ms, self.renewals.clock.now().plus_ms(delay_ms));
+        self.renewals.tasks.spawn(Box::pin(async move {
+            if matches!(this.renewals.store.renew_lease(&this.service_link, &key, &value, delay_ms).await, Ok(false)) {
                 return;
             }
             // A node that stops does not wait for this. The lease then ends by itself.
             tokio::task::spawn_local(async move {
-                this.shared.clock.sleep_until(due_at).await;
-                let held = this.shared.store.read_holder(&this.service_link, &key, true).await;
+                this.renewals.clock.sleep_until(due_at).await;
+                let held = this.renewals.store.read_holder(&this.service_link, &key, true).await;
                 if held.is_ok_and(|held| held.is_some_and(|held| held.value == value)) {
                     this.release(&key, &value, lease_ms);
                 }
@@ -97,17 +89,17 @@ impl<C: Caller> UpstreamRenewer<C> {
             tokio::select! {
                 biased;
                 pause_ms = &mut renewal => return pause_ms,
-                () = self.shared.clock.sleep_until(deadline) => {}
+                () = self.renewals.clock.sleep_until(deadline) => {}
             }
         }
     }
 
     /// Returns the lock's deadline. If it has passed, stops renewing the lock, notifies the holder and returns `None`.
     fn enforce_deadline(&self, key: &LockKey, weak: &Weak<ConnectionRenewals>) -> Option<MonotonicTime> {
-        let (shared, connection, now) = (&self.shared, weak.upgrade()?, self.shared.now());
+        let (renewals, connection, now) = (&self.renewals, weak.upgrade()?, self.renewals.clock.now());
         let (value, hold_deadline) =
             connection.locks.borrow_mut().get_mut(key).map(|lock| (lock.value.clone(), lock.max_hold_deadline))?;
-        let deadline = shared.keepalives.check_loss_deadline(key, owner_of(&value), now).min(hold_deadline);
+        let deadline = renewals.keepalives.check_loss_deadline(key, owner_of(&value), now).min(hold_deadline);
         if now < deadline {
             return Some(deadline);
         }
@@ -117,7 +109,7 @@ impl<C: Caller> UpstreamRenewer<C> {
         }
         // Let the key expire instead of deleting it, so that the holder has the rest of the lease to stop its work.
         let lock = connection.locks.borrow_mut().remove_if(key, |_| true)?;
-        connection.unregister(shared, key, &lock, Some(LOSS_REASON_EXPIRED));
+        connection.unregister(renewals, key, &lock, Some(LOSS_REASON_EXPIRED));
         None
     }
 
@@ -125,34 +117,35 @@ impl<C: Caller> UpstreamRenewer<C> {
     async fn renew_once(&self, key: &LockKey, connection: &Weak<ConnectionRenewals>) -> Option<u64> {
         let read = |lock: &mut RenewedLock| (lock.value.clone(), lock.max_hold_deadline, lock.lease_ms);
         let (value, hold_deadline, lease_ms) = connection.upgrade()?.locks.borrow_mut().get_mut(key).map(read)?;
-        let (shared, sent_at) = (&self.shared, self.shared.now());
+        let (renewals, sent_at) = (&self.renewals, self.renewals.clock.now());
         let left_ms = hold_deadline.micros_since(sent_at) / 1000;
         if left_ms == 0 {
             self.end_at_max_hold(key, &value, connection);
             return None;
         }
-        if shared.master_confirmation.cut_off(key.lock_name()).is_some() {
+        if renewals.confirmation.is_cut_off(key.lock_name()) {
             return Some(renewal_retry_pause_ms(lease_ms));
         }
         // This node releases the lock at `max_hold`. If the process dies, the lease expires shortly afterwards.
         let last_ms = left_ms.saturating_add(MAX_HOLD_LEASE_MARGIN_MS + left_ms / 100);
         let (lease_ms, is_last) = (lease_ms.min(last_ms), last_ms < lease_ms);
         let deadline_on_success = if is_last { hold_deadline } else { safe_lease_deadline(sent_at, lease_ms) };
-        let renewal = shared.keepalives.begin_renewal(key, owner_of(&value), sent_at, deadline_on_success);
-        let renewed = shared.store.renew_lease(&self.service_link, key, &value, lease_ms).await;
+        let renewal = renewals.keepalives.begin_renewal(key, owner_of(&value), sent_at, deadline_on_success);
+        let renewed = renewals.store.renew_lease(&self.service_link, key, &value, lease_ms).await;
         match renewed {
             Ok(true) => {
-                shared.holds.by_key.record_extension(key, lease_ms, shared.now());
-                self.queue_driver.apply_event(&key.lock(), Event::Extended { lease_ms }, &self.service_link);
+                let now = renewals.clock.now();
+                renewals.holds.apply(key, HoldChange::Extended { hold: None, until: now.plus_ms(lease_ms) }, now);
+                self.renewals.queue_driver.apply_event(&key.lock(), Event::Extended { lease_ms }, &self.service_link);
                 let (owner, fence) = (owner_of(&value), parse_fence(&value));
                 let lease = WrittenLease::Extended { owner, fence, sent_at, lease_ms };
-                if let Err(why) = confirm_lease(shared, &self.service_link, key, lease).await {
+                if let Err(why) = renewals.confirmation.confirm(&self.service_link, key, lease).await {
                     tracing::debug!(%key, %why, "a renewal was not confirmed; retrying");
                     return Some(renewal_retry_pause_ms(lease_ms));
                 }
                 renewal.finish(LeaseOutcome::Applied);
                 let pause_ms = if is_last { lease_ms } else { renewal_interval_ms(lease_ms) };
-                Some(pause_ms.saturating_sub(shared.now().micros_since(sent_at) / 1000).max(1))
+                Some(pause_ms.saturating_sub(renewals.clock.now().micros_since(sent_at) / 1000).max(1))
             }
             Err(error) if !error.is_wrong_type() => {
                 tracing::debug!(%key, %error, "could not renew a lease; retrying");
@@ -165,14 +158,14 @@ impl<C: Caller> UpstreamRenewer<C> {
 
     /// Ends a hold that has reached `max_hold`: notifies the holder and hands the lock over.
     fn end_at_max_hold(&self, key: &LockKey, value: &Arc<[u8]>, connection: &Weak<ConnectionRenewals>) {
-        let shared = &self.shared;
+        let renewals = &self.renewals;
         let Some(connection) = connection.upgrade() else { return };
         let lock = connection.locks.borrow_mut().remove_if(key, |lock| Arc::ptr_eq(&lock.value, value));
         let Some(lock) = lock else { return };
-        shared.keepalives.unregister(key, owner_of(value), connection.timer_signal());
-        shared.holds.remove_from_indexes(key, None);
-        connection.report_loss(shared, key, &lock, "max_hold");
-        self.queue_driver.undo_grant(&key.lock(), value.clone(), lock.lease_ms, &self.service_link);
+        renewals.keepalives.unregister(key, owner_of(value), connection.timer_signal());
+
+        connection.report_loss(renewals, key, &lock, "max_hold");
+        self.renewals.queue_driver.undo_grant(&key.lock(), value.clone(), lock.lease_ms, &self.service_link);
     }
 
     /// Handles a renewal that did not find `value` in the key. Returns the delay in ms if renewal continues.
@@ -182,7 +175,7 @@ impl<C: Caller> UpstreamRenewer<C> {
         value: &Arc<[u8]>,
         connection: &Weak<ConnectionRenewals>,
     ) -> Option<u64> {
-        let (shared, owner) = (&self.shared, owner_of(value));
+        let (renewals, owner) = (&self.renewals, owner_of(value));
         // The entry may have been updated or replaced on this connection while the renewal was in flight.
         let is_same_grant = |lock: &RenewedLock| Arc::ptr_eq(&lock.value, value);
         let lease_ms = match connection.upgrade()?.locks.borrow_mut().get_mut(key)? {
@@ -190,8 +183,8 @@ impl<C: Caller> UpstreamRenewer<C> {
             _ => return Some(1),
         };
         let (mut repeated, mut loss) = (None, None);
-        if !shared.keepalives.was_released(key, owner) {
-            match shared.store.read_holder(&self.service_link, key, true).await {
+        if !renewals.keepalives.was_released(key, owner) {
+            match renewals.store.read_holder(&self.service_link, key, true).await {
                 Ok(Some(held)) if is_same_hold(&held.value, value) => repeated = Some(held.value),
                 // The owner holds the lock under a new grant.
                 Ok(Some(held)) if owner_of(&held.value) == owner => {}
@@ -213,7 +206,7 @@ impl<C: Caller> UpstreamRenewer<C> {
         }
         let lock = locks.remove_if(key, is_same_grant)?;
         drop(locks);
-        connection.unregister(shared, key, &lock, loss);
+        connection.unregister(renewals, key, &lock, loss);
         None
     }
 }

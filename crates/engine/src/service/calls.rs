@@ -1,8 +1,6 @@
 //! The entry points for lock calls. Each call is [submitted](LockService::submit) to a batch, [sent](LockService::send) with it and
 //! [finished](LockService::finish), and [continues](LockService::continue_call) if that did not answer it. A single call is a batch of one. All
 //! futures must be polled inside a `LocalSet`.
-//!
-//! The entry points take a [`LinkCaller`] and box their futures, so that the lock code is compiled and optimized once, in this crate.
 
 use std::future::ready;
 use std::rc::Rc;
@@ -22,16 +20,16 @@ use crate::call::acquire::AcquireCall;
 use crate::call::acquire_all::acquire_all;
 use crate::call::set_nx::{self, SetNxCall};
 use crate::call::{
-    Batch, BatchReplies, CallOutcome, CallStage, LockAnswer, LockComponents, PendingCall, Request, Requester,
-    SentBatch, admission, release, update,
+    Batch, BatchReplies, Batcher, CallOutcome, CallStage, Force, LockAnswer, PendingCall, Request, Requester,
+    SentBatch, release,
 };
 use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
 use crate::deadlock::PipelinedReleases;
 use crate::error::LockError;
 use crate::forwarded::WriteObserver;
-use crate::freeze;
-use crate::query::{history, holder_list, listing, observe};
+use crate::freeze::{FreezeCommands, FreezeListing};
+use crate::query::{HolderList, LockObserver};
 use crate::renewal::KeepaliveLocks;
 use crate::reply::{CallResult, LockReply};
 use crate::settings::LockKeyRule;
@@ -41,32 +39,32 @@ impl LockService {
     #[inline]
     pub fn set_nx_request(&self, db: Db, rule: &LockKeyRule, args: &SetNxArgs<'_>) -> Request {
         let key = LockKey::new(db, args.key);
-        let set_nx = set_nx::set_nx_from_rule(&self.shared, &key, rule, args);
+        let set_nx = set_nx::set_nx_from_rule(&self.acquires.set_nx, &key, rule, args);
         Request::SetNx(key, set_nx)
     }
 
     #[inline]
-    pub fn write_observer(&self) -> WriteObserver<'_> {
-        WriteObserver(&self.shared)
+    pub fn write_observer(&self) -> &WriteObserver {
+        &self.forwarding.write_observer
     }
 
     pub fn new_batch(&self) -> Batch {
-        Batch::new(self.shared.now())
+        Batch::new(self.state.clock.now())
     }
 
     /// Whether the upstream's ACL lets `caller` run the batch script; `None` if the upstream could not be asked.
     pub fn may_batch<C: Caller>(&self, caller: &C) -> impl Future<Output = Option<bool>> {
-        self.shared.store.probe_batch_permission(caller)
+        self.state.store.probe_batch_permission(caller)
     }
 
     /// Adds a request of `user` to `batch`. Returns the request, without any effect, if it cannot join the calls that are there. An empty
     /// batch takes every request. `service` has Lockgate's own identity in the request's database.
     pub fn submit(&self, batch: &mut Batch, user: &[u8], service: &LinkCaller, request: Request) -> Option<Request> {
-        batch.add(&self.components, user, service, request)
+        batch.add(&self.acquires.batcher, user, service, request)
     }
 
     pub fn send(&self, batch: Batch, caller: &LinkCaller) -> SentBatch {
-        batch.send(&self.components, caller)
+        batch.send(&self.acquires.batcher, caller)
     }
 
     /// Finishes the next call of a batch, which the client of `ctx` made.
@@ -76,7 +74,7 @@ impl LockService {
         ctx: &RequestContext<LinkCaller>,
         is_connected: bool,
     ) -> CallOutcome {
-        replies.finish_next(&self.components, ctx, is_connected)
+        replies.finish_next(&self.acquires.batcher, ctx, is_connected)
     }
 
     /// Runs the rest of `call`. Cancel-safe once polled: dropping the future means that the client disconnected or was unblocked.
@@ -115,21 +113,21 @@ impl LockService {
         request: Request,
         requester: &'a dyn Requester,
     ) -> LocalBoxFuture<'a, LockAnswer> {
-        let components = &self.components;
+        let batcher = &self.acquires.batcher;
         let mut batch = self.new_batch();
-        let returned = batch.add(components, &ctx.user, &ctx.service_link, request);
+        let returned = batch.add(batcher, &ctx.user, &ctx.service_link, request);
         debug_assert!(returned.is_none(), "an empty batch takes every request");
         let finish = move |mut replies: BatchReplies, is_connected| -> LocalBoxFuture<'a, LockAnswer> {
-            match replies.finish_next(components, ctx, is_connected) {
+            match replies.finish_next(batcher, ctx, is_connected) {
                 CallOutcome::Answered(answer) => Box::pin(ready(answer)),
                 CallOutcome::Continues(call) => self.pending_call_future(ctx, call, requester),
                 CallOutcome::Abandoned => Box::pin(ready(LockAnswer::Reply(LockReply::Nil))),
             }
         };
-        match batch.send(components, &ctx.client_link) {
+        match batch.send(batcher, &ctx.client_link) {
             SentBatch::NoScript(replies) => finish(replies, true),
             SentBatch::InFlight(replies) => {
-                let awaited = AwaitedBatch { replies: Some(replies), components, ctx };
+                let awaited = AwaitedBatch { replies: Some(replies), batcher, ctx };
                 Box::pin(async move { finish(awaited.replies().await, requester.is_connected()).await })
             }
         }
@@ -141,15 +139,19 @@ impl LockService {
         PendingCall { request, stage }: PendingCall,
         requester: &'a dyn Requester,
     ) -> LocalBoxFuture<'a, LockAnswer> {
-        let LockService { shared, components, .. } = self;
+        let admission = &self.changes.admission;
         // Each kind of request gets its own boxed future, so that a waiting call is not as large as the largest kind.
         match request {
             Request::SetNx(key, set_nx) => Box::pin(async move {
-                let result = SetNxCall { components, ctx, key: &key, set_nx: &set_nx }.run(stage, requester).await;
+                let arrived_at = stage.started_at(&self.state.clock);
+                let call = SetNxCall { runner: &self.acquires.set_nx, ctx, key: &key, set_nx: &set_nx, arrived_at };
+                let result = call.run(stage, requester).await;
                 LockAnswer::from_set_nx(key, set_nx, result)
             }),
             Request::Lock(Some(key), LockCommand::Acquire(args)) => Box::pin(async move {
-                LockAnswer::from(AcquireCall { components, ctx, key: &key, args: &args }.run(stage, requester).await)
+                let arrived_at = stage.started_at(&self.state.clock);
+                let call = AcquireCall { acquirer: &self.acquires.acquirer, ctx, key: &key, args: &args, arrived_at };
+                LockAnswer::from(call.run(stage, requester).await)
             }),
             Request::Lock(key, command) => Box::pin(async move {
                 let audited = command.affects_other_clients().then(|| command.clone());
@@ -159,9 +161,9 @@ impl LockService {
                         self.dispatch_command(ctx, command, requester).await
                     }
                 };
-                admission::record_denial(shared, ctx, key.as_ref(), &result);
+                admission.record_denial(ctx, key.as_ref(), &result);
                 if let (Some(command), Ok(reply)) = (audited, &result) {
-                    admission::audit_command(shared, ctx, command, reply);
+                    admission.audit_command(ctx, command, reply);
                 }
                 LockAnswer::from(result)
             }),
@@ -174,51 +176,94 @@ impl LockService {
         command: LockCommand,
         requester: &dyn Requester,
     ) -> CallResult {
-        let LockService { shared, components, queue_queries: queries, .. } = self;
+        let LockService { state, changes, acquires, queries, node, .. } = self;
+        let waiters = &queries.waiter_commands;
         let at = |name| LockKey::from_shared_name(ctx.db, name);
         match command {
             LockCommand::Acquire(_) => unreachable!("`pending_call_future` dispatches acquires"),
             LockCommand::Release { .. } => unreachable!("its batch answers every release that was admitted"),
             LockCommand::Extend { key, owner, ttl_ms, fence } => {
-                update::extend(components, ctx, at(key), owner, ttl_ms, fence).await
+                changes.updater.extend(ctx, at(key), owner, ttl_ms, fence).await
             }
             // Boxed, to keep the future small for the frequent command above.
-            LockCommand::Transfer(args) => Box::pin(update::transfer(components, ctx, args)).await,
-            LockCommand::Info { key } => Box::pin(listing::run_lock_info(components, ctx, at(key))).await,
+            LockCommand::Transfer(args) => Box::pin(changes.updater.transfer(ctx, args)).await,
+            LockCommand::Info { key } => Box::pin(queries.listing.info(ctx, at(key))).await,
             LockCommand::Holders { key, owner } => {
-                Box::pin(holder_list::run_lock_holders(components, &ctx.client_link, at(key), owner)).await
+                Box::pin(self.holder_list().run(&ctx.client_link, at(key), owner)).await
             }
             LockCommand::Observe { key, seen_fence, wait_ms } => {
-                Box::pin(observe::run_lock_observe(components, &ctx.client_link, at(key), seen_fence, wait_ms)).await
+                Box::pin(self.lock_observer().run(&ctx.client_link, at(key), seen_fence, wait_ms)).await
             }
-            LockCommand::Freeze(args) => Box::pin(freeze::freeze(shared, ctx, args)).await,
-            LockCommand::Thaw { pattern } => Box::pin(freeze::thaw(shared, ctx, pattern)).await,
-            LockCommand::Freezes => Box::pin(freeze::list_freezes(components, ctx)).await,
-            LockCommand::Position { key, owner } => Box::pin(queries.queue_position(ctx, at(key), owner)).await,
-            LockCommand::Cancel { key, owner } => Box::pin(queries.cancel(ctx, at(key), owner)).await,
+            LockCommand::Freeze(args) => Box::pin(self.freeze_commands().freeze(ctx, args)).await,
+            LockCommand::Thaw { pattern } => Box::pin(self.freeze_commands().thaw(ctx, pattern)).await,
+            LockCommand::Freezes => Box::pin(self.freeze_listing().run(ctx)).await,
+            LockCommand::Position { key, owner } => Box::pin(waiters.queue_position(ctx, at(key), owner)).await,
+            LockCommand::Cancel { key, owner } => Box::pin(waiters.cancel(ctx, at(key), owner)).await,
             LockCommand::Promote { key, owner, priority } => {
-                Box::pin(queries.promote(ctx, at(key), owner, priority)).await
+                Box::pin(waiters.promote(ctx, at(key), owner, priority)).await
             }
-            LockCommand::Queue { key, count } => Box::pin(queries.list_waiters(ctx, at(key), count)).await,
-            LockCommand::History { key, count } => {
-                Box::pin(history::run_lock_history(components, ctx, at(key), count)).await
-            }
-            LockCommand::List(args) => Box::pin(listing::run_lock_list(shared, &self.scanner, ctx, args)).await,
-            LockCommand::Force { key } => Box::pin(release::force(components, ctx, at(key))).await,
+            LockCommand::Queue { key, count } => Box::pin(waiters.list_waiters(ctx, at(key), count)).await,
+            LockCommand::History { key, count } => Box::pin(queries.history_query.run(ctx, at(key), count)).await,
+            LockCommand::List(args) => Box::pin(queries.listing.list(ctx, args)).await,
+            LockCommand::Force { key } => Box::pin(self.force().run(ctx, at(key))).await,
             LockCommand::AcquireAll(args) => {
-                let (may_wait, mut call) = (args.wait_ms > 0, Box::pin(acquire_all(components, ctx, args, requester)));
-                admission::run_while_upstream_compatible(shared, may_wait, call.as_mut()).await
+                let may_wait = args.wait_ms > 0;
+                let mut call = Box::pin(acquire_all(&acquires.acquirer, ctx, args, requester));
+                changes.admission.run_while_upstream_compatible(may_wait, call.as_mut()).await
             }
             LockCommand::ReleaseAll { keys, owner } => {
-                Box::pin(release::release_all(components, ctx, keys.into_iter().map(at).collect(), owner)).await
+                Box::pin(release::release_all(&changes.releaser, ctx, keys.into_iter().map(at).collect(), owner)).await
             }
-            LockCommand::SlowLog(args) => Ok(shared.stats.slow_log.run_command(args)),
+            LockCommand::SlowLog(args) => Ok(state.stats.slow_log.run_command(args)),
             LockCommand::Stats => Ok(self.status_reports().stats_reply()),
             LockCommand::Nodes => Ok(self.status_reports().nodes_reply()),
-            LockCommand::Health => Ok(Box::pin(self.upstream_health.health_reply()).await),
-            LockCommand::Cleanup => Box::pin(self.queue_cleanup.run_cleanup_command(&ctx.client_link)).await,
-            LockCommand::Graph => Ok(Box::pin(self.deadlock_history.wait_graph_reply()).await),
-            LockCommand::Deadlocks { count } => Ok(Box::pin(self.deadlock_history.history_reply(count)).await),
+            LockCommand::Health => Ok(Box::pin(node.upstream_health.health_reply()).await),
+            LockCommand::Cleanup => Box::pin(node.cleanup.run_cleanup_command(&ctx.client_link)).await,
+            LockCommand::Graph => Ok(Box::pin(queries.deadlock_history.wait_graph_reply()).await),
+            LockCommand::Deadlocks { count } => Ok(Box::pin(queries.deadlock_history.history_reply(count)).await),
+        }
+    }
+
+    fn holder_list(&self) -> HolderList<'_> {
+        HolderList { store: &self.state.store, reader: &self.libraries.reader, holders: &self.libraries.holders }
+    }
+
+    fn lock_observer(&self) -> LockObserver<'_> {
+        LockObserver {
+            clock: &self.state.clock,
+            settings: &self.state.settings,
+            wait_queues: &self.state.wait_queues,
+            queue_driver: &self.queues.queue_driver,
+            reader: &self.libraries.reader,
+            listing: &self.queries.listing,
+        }
+    }
+
+    fn freeze_commands(&self) -> FreezeCommands<'_> {
+        FreezeCommands { store: &self.state.store, membership: &self.state.membership, rpc: &self.state.rpc }
+    }
+
+    fn freeze_listing(&self) -> FreezeListing<'_> {
+        FreezeListing {
+            clock: &self.state.clock,
+            store: &self.state.store,
+            reader: &self.libraries.reader,
+            waiter_counts: &self.queries.waiter_counts,
+        }
+    }
+
+    fn force(&self) -> Force<'_> {
+        Force {
+            clock: &self.state.clock,
+            settings: &self.state.settings,
+            store: &self.state.store,
+            membership: &self.state.membership,
+            rpc: &self.state.rpc,
+            holds: &self.state.holds,
+            fair: &self.libraries.fair,
+            holders: &self.libraries.holders,
+            reader: &self.libraries.reader,
+            releaser: &self.changes.releaser,
         }
     }
 
@@ -229,29 +274,29 @@ impl LockService {
         key: &'a LockKey,
         fence: Fence,
     ) -> LocalBoxFuture<'a, Result<Option<[Vec<u8>; 2]>, LockError>> {
-        Box::pin(async move { Ok(self.shared.store.prepare_guard(caller, key, fence).await?) })
+        Box::pin(async move { Ok(self.state.store.prepare_guard(caller, key, fence).await?) })
     }
 
     /// Prepares the wait for replicas of a `LOCK.GUARD` on `key`, before its command is sent. `None` without `wait_replicas`.
     pub fn begin_guarded_write(&self, router: &Rc<Router>, db: Db, key: &[u8]) -> Option<GuardedWrite> {
-        GuardedWrite::begin(&self.shared, router, db, key)
+        GuardedWrite::begin(self.state.settings.required_replicas, router, db, key)
     }
 
     /// Starts tracking the releases pipelined behind a blocking call of `connection`. `None` if deadlock detection is off.
     pub fn track_pipelined_releases(&self, connection: u64) -> Option<PipelinedReleases> {
-        self.components.deadlocks.track_pipelined_releases(connection)
+        self.queues.deadlocks.track_pipelined_releases(connection)
     }
 
     /// Emits the event for a command on the lock `name` that the ACL denied.
     pub fn record_acl_denial(&self, by: &EventClient, db: Db, name: &[u8], why: &str) {
-        self.shared.stats.emit_denial(by, &LockKey::new(db, name), why);
+        self.state.stats.emit_denial(by, &LockKey::new(db, name), why);
     }
 }
 
 /// A batch of one that its client is waiting for. If the client stops waiting, a background task handles the reply.
 struct AwaitedBatch<'a, C: Caller> {
     replies: Option<LocalBoxFuture<'static, BatchReplies>>,
-    components: &'a Arc<LockComponents>,
+    batcher: &'a Arc<Batcher>,
     ctx: &'a RequestContext<C>,
 }
 
@@ -269,11 +314,11 @@ impl<C: Caller> AwaitedBatch<'_, C> {
 impl<C: Caller> Drop for AwaitedBatch<'_, C> {
     fn drop(&mut self) {
         let Some(replies) = self.replies.take() else { return };
-        let components = self.components.clone();
+        let batcher = self.batcher.clone();
         // The task must not keep the connection's renewals running.
         let ctx = RequestContext { keepalives: KeepaliveLocks::default(), ..self.ctx.clone() };
-        self.components.shared.tasks.spawn(Box::pin(async move {
-            drop(replies.await.finish_next(&components, &ctx, false));
+        self.batcher.tasks.spawn(Box::pin(async move {
+            drop(replies.await.finish_next(&batcher, &ctx, false));
         }));
     }
 }

@@ -18,24 +18,25 @@ use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::topology::Topology;
 
 use super::LockService;
-use crate::confirmation::confirm_masters;
+use super::wiring::{RENEWAL_TO_WAITER_MEMORY_RATIO, State};
+use crate::confirmation::peer_state;
 use crate::context::RequestContext;
 use crate::health::{UpstreamHealth, run_event_webhook};
 use crate::peers::{Membership, PeerConfigSync, send_queue_positions};
-use crate::query::queue_lengths::{QueueLengths, list_queues};
+use crate::query::QueueLengths;
 use crate::quorum::QuorumWrites;
+use crate::reports::Metrics;
 use crate::settings::{DeadlockMode, LockKeyRules, LockLimits, ReloadableRules, UserLimits};
-use crate::shared::{NodeContext, RENEWAL_TO_WAITER_MEMORY_RATIO};
-use crate::stats::{Metrics, ShadowModeEstimator};
+use crate::stats::ShadowModeEstimator;
 
 impl LockService {
     pub fn set_deadlock_policy(&self, mode: DeadlockMode, victim: VictimPolicy) {
-        self.components.deadlocks.configure(mode, victim);
+        self.queues.deadlocks.configure(mode, victim);
     }
 
     /// Applies `limits` to new calls. Existing queues also get the new `max_queue`.
     pub fn set_limits(&self, limits: &LockLimits) {
-        let NodeContext { settings, store, shards, keepalives, .. } = &*self.shared;
+        let State { settings, store, wait_queues, keepalives, .. } = &self.state;
         settings.default_ttl_ms.set(limits.default_ttl_ms);
         settings.max_ttl_ms.set(limits.max_ttl_ms);
         store.set_restart_guard_ms(settings.restart_quarantine_ms());
@@ -46,21 +47,21 @@ impl LockService {
         store.raise_queue_ttl(settings.queue_ttl_ms());
         let waiting_max = usize::try_from(limits.max_queue).unwrap_or(usize::MAX);
         keepalives.set_bytes_max(limits.waiter_bytes_max.saturating_mul(RENEWAL_TO_WAITER_MEMORY_RATIO));
-        shards.set_limits(waiting_max, limits.waiter_bytes_max, limits.promote_after_ms.saturating_mul(1000));
+        wait_queues.set_limits(waiting_max, limits.waiter_bytes_max, limits.promote_after_ms.saturating_mul(1000));
     }
 
     /// Sets whether a `SET NX` that cannot be queued is forwarded as the plain command.
     pub fn set_plain_set_nx_fallback(&self, is_allowed: bool) {
-        self.components.allows_plain_set_nx.store(is_allowed, Ordering::Relaxed);
+        self.acquires.set_nx.allows_plain_set_nx.store(is_allowed, Ordering::Relaxed);
     }
 
     /// Applies new rules and mode to new calls. If waiting is disabled, current waiters get nil. Held locks are still renewed and released.
     pub fn set_rules(&self, rules: LockKeyRules) {
         let (before, now, may_wait) = (self.mode(), rules.global_mode(), rules.allows_waiting());
-        self.shared.settings.lock_keys.replace(rules);
-        self.shared.detection.request_sync();
-        let waiting = self.shared.shards.total_waiters();
-        self.shared.shards.set_waiting_allowed(may_wait, self.shared.now());
+        self.state.settings.lock_keys.replace(rules);
+        self.state.detection_table.request_sync();
+        let waiting = self.state.wait_queues.total_waiters();
+        self.state.wait_queues.set_waiting_allowed(may_wait, self.state.clock.now());
         if before != now {
             let (before, mode) = (before.name(), now.name());
             tracing::warn!(mode, before, waiting, "the mode has changed");
@@ -69,92 +70,100 @@ impl LockService {
 
     /// The global mode: on, shadow or off.
     pub fn mode(&self) -> Mode {
-        self.shared.settings.lock_keys.global_mode()
+        self.state.settings.lock_keys.global_mode()
     }
 
     pub fn events(&self) -> &Arc<EventHub> {
-        &self.shared.events
+        &self.state.events
     }
 
     #[inline]
     pub fn capabilities(&self) -> &Arc<Capabilities> {
-        self.shared.store.capabilities()
+        self.state.store.capabilities()
     }
 
     /// Whether one script may run lock calls on different keys.
     #[inline]
     pub fn may_batch_keys(&self) -> bool {
-        self.shared.store.key_layout() == KeyLayout::Plain && !self.capabilities().is_probing()
+        self.state.store.key_layout() == KeyLayout::Plain && !self.capabilities().is_probing()
     }
 
     /// Where to report the locks that a client's command may change; `None` while the upstream reports changes itself.
     #[inline]
     pub fn change_hints(&self) -> Option<&ChangeHints> {
-        self.shared.change_hints()
+        self.state.store.change_hints()
     }
 
     pub fn node_id(&self) -> &str {
-        self.shared.store.node()
+        self.state.store.node()
     }
 
     pub fn lock_key_rules(&self) -> &ReloadableRules {
-        &self.shared.settings.lock_keys
+        &self.state.settings.lock_keys
     }
 
     pub fn user_limits(&self) -> &UserLimits {
-        &self.shared.settings.user_limits
+        &self.state.settings.user_limits
     }
 
     /// The longest lease that a `LOCK.*` call of `user` gets on `key`. A longer TTL is cut to this.
     pub fn longest_lease_ms(&self, key: &LockKey, user: &[u8]) -> u64 {
-        self.shared.settings.lease_ms_for_key(key, user, Some(u64::MAX))
+        self.state.settings.lease_ms_for_key(key, user, Some(u64::MAX))
     }
 
     /// Whether a `[[lock_keys]]` rule declares the key to be a lock.
     pub fn is_lock_key(&self, key: &LockKey) -> bool {
-        self.shared.settings.is_rule_key(key)
+        self.state.settings.is_rule_key(key)
     }
 
     /// The lock's value, read with the client's identity. `None` if the lock is free or the read fails.
     pub async fn read_lock_value<C: Caller>(&self, ctx: &RequestContext<C>, key: &LockKey) -> Option<Arc<[u8]>> {
-        self.shared.store.read_holder(&ctx.client_link, key, true).await.ok()?.map(|held| held.value)
+        self.state.store.read_holder(&ctx.client_link, key, true).await.ok()?.map(|held| held.value)
     }
 
     /// Handles a new connection to the master, whose clock showed `time_us` (Unix µs) during a handshake of `duration`. The server may
     /// have restarted and lost its fence counter, so new fences must exceed both that time and every fence that this node has seen.
     pub fn on_master_reconnected(&self, time_us: Option<u64>, duration: Duration) {
         if let Some(time_us) = time_us {
-            self.shared.store.fences().observe_upstream_time(time_us, duration.as_micros() as u64);
+            self.state.store.fences().observe_upstream_time(time_us, duration.as_micros() as u64);
         }
-        self.shared.store.fences().raise_floor_on_connect(self.shared.store.fences().upstream_now_us(), false);
+        self.state.store.fences().raise_floor_on_connect(self.state.store.fences().upstream_now_us(), false);
     }
 
     /// Asks the connection that watches lock keys to check whether the master has changed.
     pub fn request_master_check(&self) {
-        self.shared.store.readonly_error_seen().notify_one();
+        self.state.store.readonly_error_seen().notify_one();
     }
 
     pub fn master_confirmation(&self) -> Arc<MasterConfirmation> {
-        self.shared.master_confirmation.clone()
+        self.state.master_confirmation.clone()
     }
 
     /// Has the masters confirmed while this node has peers, until the returned task is dropped.
     pub fn confirm_masters<'a>(&'a self, topology: &'a Topology, settings: LinkSettings) -> BoxedTask<'a> {
-        Box::pin(confirm_masters(&self.shared, topology, settings))
+        let State { clock, membership, keepalives, master_confirmation, .. } = &self.state;
+        Box::pin(async move {
+            // Without reclaim, no peer waits for this node, so stopping would protect nothing.
+            if self.state.settings.failover.reclaims {
+                let peers = || peer_state(membership, clock.now());
+                let on_cut_off = || keepalives.request_deadline_checks();
+                topology.confirm_masters(settings, master_confirmation.clone(), &peers, &on_cut_off).await;
+            }
+        })
     }
 
     /// Refuses new waits, and answers every waiting call with `-UNAVAILABLE shutting down`.
     pub fn shut_down(&self) {
-        self.shared.shards.close(self.shared.now());
-        self.components.queues.observers.wake_all();
+        self.state.wait_queues.close(self.state.clock.now());
+        self.queues.queue_driver.observers.wake_all();
     }
 
     /// Resolves when all background work has finished, such as releasing ephemeral locks and undoing undelivered grants. The workers'
     /// `LocalSet`s must keep running meanwhile.
     pub async fn wait_until_idle(&self) {
         loop {
-            self.shared.tasks.all_done().await;
-            if !self.shared.shards.has_script_to_send() {
+            self.state.tasks.all_done().await;
+            if !self.state.wait_queues.has_script_to_send() {
                 return;
             }
             // The queue's timer has been woken and will send the pending work.
@@ -164,53 +173,53 @@ impl LockService {
 
     /// The number of keys with waiters, a reserved position or a script in flight.
     pub fn queue_count(&self) -> usize {
-        self.shared.shards.len()
+        self.state.wait_queues.len()
     }
 
     /// Describes the resources still held for calls and connections. Must be empty once they have all ended.
     #[cfg(any(test, feature = "testing"))]
     pub fn leaked_resources(&self) -> Vec<String> {
         let counts = [
-            ("queues", self.shared.shards.len()),
-            ("waiters", usize::try_from(self.shared.shards.total_waiters()).unwrap_or(usize::MAX)),
-            ("waits in the graph", self.components.deadlocks.wait_count()),
-            ("renewed locks", self.shared.keepalives.count()),
-            ("background tasks", self.shared.tasks.count()),
-            ("bytes of waiting calls", usize::try_from(self.shared.shards.total_bytes()).unwrap_or(usize::MAX)),
+            ("queues", self.state.wait_queues.len()),
+            ("waiters", usize::try_from(self.state.wait_queues.total_waiters()).unwrap_or(usize::MAX)),
+            ("waits in the graph", self.queues.deadlocks.wait_count()),
+            ("renewed locks", self.state.keepalives.count()),
+            ("background tasks", self.state.tasks.count()),
+            ("bytes of waiting calls", usize::try_from(self.state.wait_queues.total_bytes()).unwrap_or(usize::MAX)),
         ];
         counts.iter().filter(|(_, count)| *count > 0).map(|(name, count)| format!("{count} {name}")).collect()
     }
 
     /// Tells the key's wait queue that the key may have changed. If there are waiters, the key is read immediately.
     pub fn recheck_key(&self, key: &LockKey) {
-        self.components.queues.recheck_key(key)
+        self.queues.queue_driver.recheck_key(key)
     }
 
     /// Unix time in ms, from the injected clock.
     pub fn unix_ms(&self) -> u64 {
-        self.shared.clock.now_unix_ms()
+        self.state.clock.now_unix_ms()
     }
 
     /// Up to `max` keys that have waiters on any node.
     pub fn list_wait_queues(&self, max: usize) -> impl Future<Output = QueueLengths> {
-        list_queues(&self.shared, max)
+        self.queries.waiter_counts.list_queues(max)
     }
 
     /// Asks the leader to resign. Returns the old and the current leader once they differ, or after two node timeouts.
     pub fn force_election(&self) -> impl Future<Output = (Option<Arc<str>>, Option<Arc<str>>)> {
-        self.leadership.force_election()
+        self.node.leadership.force_election()
     }
 
     /// Before shutdown, sends this node's waiters' queue positions to the other nodes. Resolves when they respond or time out.
     pub async fn send_queue_positions(&self) {
-        if !self.shared.membership.is_alone() {
-            send_queue_positions(&self.shared.rpc, self.shared.shards.waiter_positions()).await;
+        if !self.state.membership.is_alone() {
+            send_queue_positions(&self.state.rpc, self.state.wait_queues.waiter_positions()).await;
         }
     }
 
     /// Posts lock events to `webhook` until the returned task is dropped.
     pub fn post_webhook_events<'a>(&'a self, webhook: &'a Webhook) -> BoxedTask<'a> {
-        Box::pin(run_event_webhook(&self.shared, webhook))
+        Box::pin(run_event_webhook(&self.state.clock, &self.state.events, self.node_id(), webhook))
     }
 
     pub fn metrics(&self) -> Metrics {
@@ -224,26 +233,26 @@ impl LockService {
 
     /// How many reads of watched lock keys this node has completed.
     pub fn key_read_count(&self) -> u64 {
-        self.components.queues.watched_keys.read_count()
+        self.queues.queue_driver.watched_keys.read_count()
     }
 
     pub fn membership(&self) -> &Membership {
-        &self.shared.membership
+        &self.state.membership
     }
 
     pub fn upstream_health(&self) -> &UpstreamHealth {
-        &self.upstream_health
+        &self.node.upstream_health
     }
 
-    pub fn quorum_writes(&self) -> &QuorumWrites {
-        &self.quorum_writes
+    pub fn quorum_writes(&self) -> &Arc<QuorumWrites> {
+        &self.forwarding.quorum_writes
     }
 
     pub fn shadow_mode_stats(&self) -> &ShadowModeEstimator {
-        &self.shadow_mode_stats
+        &self.forwarding.shadow
     }
 
     pub fn peer_config(&self) -> &PeerConfigSync {
-        &self.peer_config
+        &self.node.peer_config
     }
 }

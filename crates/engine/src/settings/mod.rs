@@ -262,6 +262,11 @@ impl LockSettings {
         self.failover.reclaims && self.master_mode == MasterMode::One
     }
 
+    /// Whether sessions read what any command has done to a library's lock, also to its lease. On a quorum they only see it end.
+    pub(crate) fn observes_lease_writes(&self) -> bool {
+        self.master_mode == MasterMode::One
+    }
+
     pub(crate) fn lease_registry(&self) -> LeaseRegistry {
         match self.reclaims() {
             true => LeaseRegistry::new(self.failover.memory_bytes, self.max_ttl_ms.get()),

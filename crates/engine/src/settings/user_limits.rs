@@ -11,7 +11,6 @@ use lockgate_core::domain::{LockKey, PriorityLevel, SetNxExpiry};
 use parking_lot::{Mutex, RwLock};
 
 use crate::error::LockError;
-use crate::holds::HolderIndex;
 
 /// One user's limits. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -202,22 +201,19 @@ impl UserLimits {
 }
 
 impl UserUsage {
-    /// Reserves `keys` against the user's lock limit `max`. Returns `None` if that would exceed it. The user holds `elsewhere` locks on
-    /// peers.
+    /// Reserves `keys` against the user's lock limit `max`. Returns `None` if that would exceed it. The user holds `held_count` locks on
+    /// all nodes, and `is_held` tells those of this node.
     pub fn reserve_locks(
         self: &Arc<Self>,
-        (index, user): (&HolderIndex<Arc<[u8]>>, &Arc<[u8]>),
+        held_count: usize,
+        is_held: &dyn Fn(&LockKey) -> bool,
         keys: &[LockKey],
-        elsewhere: usize,
         max: usize,
     ) -> Option<UserLimitGuard> {
         let mut requested = self.pending_acquires.lock();
-        let is_too_many = index.inspect_holds_of(user, |held, is_held| {
-            let pending = requested.keys().filter(|key| !is_held(key)).count();
-            let more = keys.iter().filter(|key| !is_held(key) && !requested.contains_key(key)).count();
-            more > 0 && held + pending + elsewhere + more > max
-        });
-        if is_too_many {
+        let pending = requested.keys().filter(|key| !is_held(key)).count();
+        let more = keys.iter().filter(|key| !is_held(key) && !requested.contains_key(key)).count();
+        if more > 0 && held_count + pending + more > max {
             return None;
         }
         // Also reserve keys that the user already holds: such a hold may end now, and this call may acquire the key again.
@@ -229,8 +225,6 @@ impl UserUsage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lockgate_core::domain::MonotonicTime;
-    use lockgate_core::locks::wait::HeldBy;
 
     fn limits(change: impl FnOnce(&mut config::UserLimitsConfig)) -> UserLimits {
         let mut one = config::UserLimitsConfig::default();
@@ -280,28 +274,18 @@ mod tests {
         let users = limits(|one| one.max_locks = 2);
         let usage = users.find(b"app").expect("the user has limits").usage;
         let key = |name: &[u8]| LockKey::new(0, name);
-        let (index, user) = (&HolderIndex::default(), &Arc::from(&b"app"[..]));
-        let took = |user: &[u8], key: &LockKey| {
-            index.insert(&user.into(), key, HeldBy::from_set_nx_value(b"me"), None, MonotonicTime(0))
+        let reserve = |name: &[u8], held: &[LockKey], elsewhere: usize| {
+            usage.reserve_locks(held.len() + elsewhere, &|key| held.contains(key), &[key(name)], 2)
         };
-        took(b"app", &key(b"a"));
-        took(b"other", &key(b"b"));
-        let asked = usage.reserve_locks((index, user), &[key(b"c")], 0, 2).expect("one more may be");
-        assert!(usage.reserve_locks((index, user), &[key(b"d")], 0, 2).is_none(), "a pending request counts");
-        assert!(usage.reserve_locks((index, user), &[key(b"a")], 0, 2).is_some());
-        drop(asked);
-        assert!(usage.reserve_locks((index, user), &[key(b"d")], 1, 2).is_none(), "one is held elsewhere");
-        index.remove_key(&key(b"a"));
-        assert!(usage.reserve_locks((index, user), &[key(b"d")], 1, 2).is_some());
-        took(b"app", &key(b"a"));
-        let again = usage.reserve_locks((index, user), &[key(b"a")], 0, 2).expect("it is held");
-        index.remove_key(&key(b"a"));
-        took(b"app", &key(b"b"));
-        assert!(
-            usage.reserve_locks((index, user), &[key(b"c")], 0, 2).is_none(),
-            "a requested key counts after its hold ends"
-        );
+        let pending = reserve(b"c", &[key(b"a")], 0).expect("there is room for one more");
+        assert!(reserve(b"d", &[key(b"a")], 0).is_none(), "a pending request counts");
+        assert!(reserve(b"a", &[key(b"a")], 0).is_some());
+        drop(pending);
+        assert!(reserve(b"d", &[key(b"a")], 1).is_none(), "one is held elsewhere");
+        assert!(reserve(b"d", &[], 1).is_some());
+        let again = reserve(b"a", &[key(b"a")], 0).expect("it is held");
+        assert!(reserve(b"c", &[key(b"b")], 0).is_none(), "a requested key counts after its hold ends");
         drop(again);
-        assert!(usage.reserve_locks((index, user), &[key(b"c")], 0, 2).is_some());
+        assert!(reserve(b"c", &[key(b"b")], 0).is_some());
     }
 }

@@ -2,13 +2,13 @@
 
 mod counters;
 mod event_log;
-mod report;
+
 mod shadow;
 mod slow_log;
 mod tracker;
 
-pub use counters::DurationHistogram;
-pub use report::{Metrics, NodeReports};
+pub use counters::{DurationHistogram, DurationMetric, GrantCounts, GrantCountsByName, LatencySummary};
+
 pub use shadow::{ShadowCounts, ShadowModeEstimator, ShadowedSetNx};
 pub use tracker::{RequestTracker, TrackedRequest};
 
@@ -23,8 +23,9 @@ use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::Mutex;
 
 use crate::clock::Clock;
-use crate::holds::{HoldRegistry, TrackedLease};
-use counters::{DurationMetric, ShardedCounters};
+use crate::history::HistoryLog;
+
+use counters::ShardedCounters;
 use slow_log::{SlowLog, SlowLogKind};
 
 /// Limit on the hand-overs that are timed at once. Further hand-overs are not measured.
@@ -55,7 +56,7 @@ impl HandOverStartTimes {
 
 /// Logs, counts and publishes lock events.
 pub struct LockStats {
-    counters: ShardedCounters,
+    pub counters: ShardedCounters,
     /// Calls refused for lack of permissions.
     pub denied_count: AtomicU64,
     /// Deadlocks whose victim was on this node.
@@ -70,25 +71,23 @@ pub struct LockStats {
     hand_over_start_times: Mutex<HandOverStartTimes>,
     clock: Clock,
     events: Arc<EventHub>,
-    holds: Arc<HoldRegistry>,
+    history: Arc<HistoryLog>,
 }
 
 impl LockStats {
-    pub fn new(clock: Clock, events: Arc<EventHub>, holds: Arc<HoldRegistry>) -> Self {
-        let (counters, denied_count, deadlock_count, slow_log, hand_over_start_times) = Default::default();
-        let set_nx_fallbacks = LogRateLimiter::new();
+    pub fn new(clock: Clock, events: Arc<EventHub>, history: Arc<HistoryLog>) -> Self {
         LockStats {
+            counters: ShardedCounters::default(),
+            denied_count: AtomicU64::new(0),
+            deadlock_count: AtomicU64::new(0),
             shared_grant_count: AtomicU64::new(0),
             counted_grant_count: AtomicU64::new(0),
-            counters,
-            denied_count,
-            deadlock_count,
-            set_nx_fallbacks,
-            slow_log,
-            hand_over_start_times,
+            set_nx_fallbacks: LogRateLimiter::new(),
+            slow_log: SlowLog::default(),
+            hand_over_start_times: Mutex::default(),
             clock,
             events,
-            holds,
+            history,
         }
     }
 
@@ -120,30 +119,9 @@ impl LockStats {
         event_log::log_lock_event(by, &kind, key, owner, fence);
         let event = LockEvent { kind, key: &key.lock(), owner, fence, at_ms: self.clock.unix_ms_at(now), client: by };
         self.count_event(&event);
-        if !self.events.has_consumers() {
-            return;
+        if self.events.has_consumers() {
+            self.events.emit_lock_event(&event);
         }
-        match kind {
-            LockEventKind::Acquired { lease_ms, .. } => {
-                let before = match lease_ms {
-                    Some(lease_ms) => self.holds.by_expiry.insert(key, owner, fence, now.plus_ms(lease_ms)),
-                    None => self.holds.by_expiry.remove(key),
-                };
-                // The previous hold was never released, so its lease expired.
-                if let Some(before) = before.filter(|before| before.expires_at <= now && before.fence != fence) {
-                    self.publish_expiry(&before, now);
-                }
-            }
-            LockEventKind::Released { .. } => self.holds.by_expiry.remove_of(key, owner),
-            LockEventKind::Forced { .. }
-            | LockEventKind::Transferred { .. }
-            | LockEventKind::Expired
-            | LockEventKind::Lost { .. } => {
-                self.holds.by_expiry.remove(key);
-            }
-            _ => {}
-        }
-        self.events.emit_lock_event(&event);
     }
 
     /// Updates the counters and the slow log for one event. [`RequestTracker`] counts requests and their outcomes.
@@ -170,14 +148,6 @@ impl LockStats {
         }
     }
 
-    /// Ends the recorded hold of a lock that was found free, and publishes its expiry if its lease is over.
-    pub fn on_lock_found_free(&self, key: &LockKey) {
-        self.holds.by_key.record_end(key, self.clock.now());
-        if let Some(lease) = self.holds.by_expiry.remove(key).filter(|lease| lease.expires_at <= self.clock.now()) {
-            self.publish_expiry(&lease, self.clock.now());
-        }
-    }
-
     /// Measures the hand-over of a lock that was released or found free at `since`.
     pub fn record_hand_over(&self, key: &LockKey, handed: &GrantRecipient, since: MonotonicTime) {
         let now = self.clock.now();
@@ -200,11 +170,6 @@ impl LockStats {
     pub fn emit_hand_over(&self, key: &LockKey, since: MonotonicTime, now: MonotonicTime) {
         let kind = LockEventKind::HandedOver { elapsed_us: now.micros_since(since) };
         self.emit_client_event(None, kind, key, b"", None, now);
-    }
-
-    fn publish_expiry(&self, TrackedLease { key, owner, fence, .. }: &TrackedLease, now: MonotonicTime) {
-        let (kind, at_ms) = (LockEventKind::Expired, self.clock.unix_ms_at(now));
-        self.events.emit_lock_event(&LockEvent { kind, key: &key.lock(), owner, fence: *fence, at_ms, client: None });
     }
 }
 

@@ -13,8 +13,9 @@ use lockgate_resp::commands::set_nx::SetNxArgs;
 use parking_lot::Mutex;
 
 use super::counters::{LatencySummary, record_in_histogram, summarize_histogram};
+use crate::clock::Clock;
 use crate::settings::LockKeyRule;
-use crate::shared::NodeContext;
+use crate::wait_queues::WaitQueues;
 
 /// A client that has not retried its `SET NX` for this long is assumed to have given up.
 const POLLER_TIMEOUT_MS: u64 = 10_000;
@@ -206,18 +207,19 @@ impl ShadowModeState {
 
 pub struct ShadowModeEstimator {
     state: Mutex<ShadowModeState>,
-    shared: Arc<NodeContext>,
+    clock: Clock,
+    wait_queues: Arc<WaitQueues>,
 }
 
 impl ShadowModeEstimator {
-    pub(crate) fn new(shared: Arc<NodeContext>) -> Self {
-        ShadowModeEstimator { state: Mutex::default(), shared }
+    pub(crate) fn new(clock: Clock, wait_queues: Arc<WaitQueues>) -> Self {
+        ShadowModeEstimator { state: Mutex::default(), clock, wait_queues }
     }
 
     /// Captures a `SET NX` or known lock script before it is forwarded, so that its reply can be counted under the shadow-mode `rule`.
     pub fn begin_set_nx(&self, rule: &LockKeyRule, call: &SetNxArgs<'_>, db: Db, connection: u64) -> ShadowedSetNx {
         let unique_value = (call.value.len() >= MIN_UNIQUE_SET_NX_BYTES).then(|| call.value.into());
-        let max_waiters = rule.max_waiters.map_or_else(|| self.shared.shards.max_waiters_per_key(), |max| max as usize);
+        let max_waiters = rule.max_waiters.map_or_else(|| self.wait_queues.max_waiters_per_key(), |max| max as usize);
         let (key, caller) =
             (LockKey::from_shared_name(db, call.key.into()), PollingCaller { connection, unique_value });
         ShadowedSetNx { key, caller, lease: call.lease, rule: rule.name.clone(), max_waiters }
@@ -225,13 +227,13 @@ impl ShadowModeEstimator {
 
     /// Records the upstream's answer to `attempt`.
     pub fn record_set_nx_reply(&self, attempt: ShadowedSetNx, is_granted: bool) {
-        self.state.lock().record_attempt(attempt, is_granted, self.shared.now());
+        self.state.lock().record_attempt(attempt, is_granted, self.clock.now());
     }
 
     /// The counts for each rule, and the time that successful pollers took to get their locks.
     pub(crate) fn estimates(&self) -> (BTreeMap<Arc<str>, ShadowCounts>, LatencySummary) {
         let mut state = self.state.lock();
-        state.drop_idle_pollers(self.shared.now());
+        state.drop_idle_pollers(self.clock.now());
         (state.counts.clone(), state.wait_histogram.as_deref().map(summarize_histogram).unwrap_or_default())
     }
 }

@@ -1,17 +1,16 @@
-//! Follows one lock request from its arrival to its outcome, for statistics and events.
+//! Follows one lock request from its arrival to its outcome, for statistics and events. The hold that it may begin is reported by
+//! the owner of holds.
 
-use std::slice;
 use std::sync::Arc;
 
-use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
-use lockgate_core::mode::LockMode;
+use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_telemetry::events::{EventClient, LockCallOutcome, LockEventKind};
 
 use super::LockStats;
-use crate::call::{SetNxResult, set_nx_lease_ms};
+
 use crate::error::{ErrorKind, LockError};
 use crate::history::{HistoryEvent, HistoryKind};
-use crate::hold_id::HoldId;
+
 use crate::reply::{CallResult, LockReply};
 
 /// A lock request, as statistics and events describe it.
@@ -31,7 +30,6 @@ pub struct TrackedRequest<'a> {
 pub struct RequestTracker<'a> {
     stats: &'a LockStats,
     request: TrackedRequest<'a>,
-    mode: LockMode,
     has_ended: bool,
 }
 
@@ -47,26 +45,13 @@ impl LockStats {
             let by = (request.wait_ms > 0).then_some(request.client);
             self.emit_client_event(by, LockEventKind::Requested { rule }, key, request.owner, None, request.arrived_at);
         }
-        RequestTracker { stats: self, request, mode: LockMode::EXCLUSIVE, has_ended: false }
+        RequestTracker { stats: self, request, has_ended: false }
     }
 }
 
 impl RequestTracker<'_> {
-    pub fn with_mode(mut self, mode: LockMode) -> Self {
-        self.mode = mode;
-        self
-    }
-
-    /// Records the reply to a `LOCK.*` request: nil, or a fence for each key.
-    pub fn finish(mut self, reply: &CallResult, lease_ms: u64, now: MonotonicTime) {
-        let fences = match reply {
-            Ok(LockReply::Array(fences)) => &fences[..],
-            Ok(fence) => slice::from_ref(fence),
-            Err(_) => &[],
-        };
-        for (key, fence) in self.request.keys.iter().zip(fences.iter().filter_map(LockReply::as_integer)) {
-            self.emit_grant(key, Some(Fence(u64::try_from(fence).unwrap_or_default())), Some(lease_ms), now);
-        }
+    /// Records the reply to a `LOCK.*` request.
+    pub fn finish(mut self, reply: &CallResult, now: MonotonicTime) {
         self.record_reply(reply.as_ref().map(|reply| !matches!(reply, LockReply::Nil)), now);
     }
 
@@ -77,46 +62,14 @@ impl RequestTracker<'_> {
         self.request.arrived_at = first_attempt_at.unwrap_or(self.request.arrived_at);
     }
 
-    /// Records the answer to a `SET NX`.
-    pub fn finish_set_nx(mut self, result: &SetNxResult, lease: SetNxExpiry, now: MonotonicTime) {
-        match (result, self.request.keys) {
-            (Ok(true), [key]) => {
-                self.emit_grant(key, None, set_nx_lease_ms(lease, self.stats.clock.unix_ms_at(now)), now)
-            }
-            (Err(error), [key]) if error.kind().is_access_denial() => {
-                self.stats.emit_denial(self.request.client, key, &error.to_string());
-            }
-            _ => {}
+    /// Records whether a `SET NX` has set its key.
+    pub fn finish_set_nx(mut self, result: &Result<bool, LockError>, now: MonotonicTime) {
+        if let (Err(error), [key]) = (result, self.request.keys)
+            && error.kind().is_access_denial()
+        {
+            self.stats.emit_denial(self.request.client, key, &error.to_string());
         }
         self.record_reply(result.as_ref().copied(), now);
-    }
-
-    fn emit_grant(&self, key: &LockKey, fence: Option<Fence>, lease_ms: Option<u64>, now: MonotonicTime) {
-        let TrackedRequest { owner, client, wait_ms, arrived_at, .. } = self.request;
-        let key = &key.for_mode(self.mode, owner);
-        let waited_us = (wait_ms > 0).then(|| now.micros_since(arrived_at));
-        self.stats.emit_client_event(
-            Some(client),
-            LockEventKind::Acquired { waited_us, lease_ms, mode: self.mode },
-            key,
-            owner,
-            fence,
-            now,
-        );
-        self.record_history(key, HistoryKind::Acquired, fence, waited_us.unwrap_or(0), now);
-    }
-
-    fn record_history(
-        &self,
-        key: &LockKey,
-        kind: HistoryKind,
-        fence: Option<Fence>,
-        waited_us: u64,
-        at: MonotonicTime,
-    ) {
-        let (TrackedRequest { owner, client, .. }, hold) = (&self.request, fence.map(HoldId::from_fence));
-        let event = HistoryEvent { kind, at, owner, hold, elapsed_us: Some(waited_us), client: Some(&client.label) };
-        self.stats.holds.history.record(key, &event);
     }
 
     fn record_reply(&mut self, is_granted: Result<bool, &LockError>, now: MonotonicTime) {
@@ -136,15 +89,23 @@ impl RequestTracker<'_> {
         self.has_ended = true;
         let TrackedRequest { keys, owner, client, ref rule_pattern, wait_ms, arrived_at, is_counted_after_reply } =
             self.request;
-        let (by, rule) = (is_answered.then_some(client), rule_pattern.as_deref());
-        let (user, elapsed_us, may_wait) = (by.map(|by| &*by.user), now.micros_since(arrived_at), wait_ms > 0);
+        let by = is_answered.then_some(client);
+        let user = by.map(|by| &*by.user);
+        let rule = rule_pattern.as_deref();
+        let elapsed_us = now.micros_since(arrived_at);
+        let may_wait = wait_ms > 0;
         match is_counted_after_reply {
             true => self.stats.counters.lock_thread_shard().record_ended_request(rule, user, outcome, elapsed_us),
             false => self.stats.counters.lock_thread_shard().record_outcome(rule, user, outcome, elapsed_us),
         }
         if may_wait && matches!(outcome, LockCallOutcome::TimedOut | LockCallOutcome::Cancelled) {
             let kind = if outcome == LockCallOutcome::TimedOut { HistoryKind::Timeout } else { HistoryKind::Cancelled };
-            keys.iter().for_each(|key| self.record_history(key, kind, None, elapsed_us, now));
+            let event = HistoryEvent {
+                elapsed_us: Some(elapsed_us),
+                client: Some(&client.label),
+                ..HistoryEvent::new(kind, owner, now)
+            };
+            keys.iter().for_each(|key| self.stats.history.record(key, &event));
         }
         // The end of a call that cannot wait is neither logged nor timed.
         if let Some(key) = keys.first().filter(|_| may_wait || self.stats.events.has_consumers()) {

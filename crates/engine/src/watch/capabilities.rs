@@ -4,21 +4,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::link::{NodeWatchLink, WatchReply};
-use crate::settings::MasterMode;
-use crate::shared::NodeContext;
-use lockgate_store::KeyLayout;
+use crate::settings::{LockSettings, MasterMode};
+use lockgate_store::{KeyLayout, Store};
 use lockgate_upstream::capabilities::Capability;
 
 pub struct CapabilityProbes {
-    shared: Arc<NodeContext>,
+    settings: Arc<LockSettings>,
+    store: Arc<Store>,
     replies_pending: usize,
     /// The run of the server that has answered all probes.
     probed_run_id: Option<Rc<[u8]>>,
 }
 
 impl CapabilityProbes {
-    pub fn new(shared: Arc<NodeContext>) -> Self {
-        CapabilityProbes { shared, replies_pending: 0, probed_run_id: None }
+    pub fn new(settings: Arc<LockSettings>, store: Arc<Store>) -> Self {
+        CapabilityProbes { replies_pending: 0, probed_run_id: None, settings, store }
     }
 
     pub fn on_connected(&mut self, link: &mut NodeWatchLink) {
@@ -27,12 +27,12 @@ impl CapabilityProbes {
             self.probed_run_id = run_id;
             self.send_all(link);
         }
-        self.shared.store.capabilities().set_probing(self.replies_pending > 0);
+        self.store.capabilities().set_probing(self.replies_pending > 0);
     }
 
     /// Asks again whether scripts may read the clock, since an ACL can change under an open link.
     pub fn repeat(&mut self, link: &mut NodeWatchLink) {
-        if self.replies_pending == 0 && self.shared.settings.master_mode == MasterMode::One {
+        if self.replies_pending == 0 && self.settings.master_mode == MasterMode::One {
             self.send(link, Capability::ScriptTime);
         }
     }
@@ -45,7 +45,7 @@ impl CapabilityProbes {
     }
 
     fn send_all(&mut self, link: &mut NodeWatchLink) {
-        let NodeContext { settings, store, .. } = &*self.shared;
+        let CapabilityProbes { settings, store, .. } = self;
         let has_one_master = settings.master_mode == MasterMode::One;
         let is_one_endpoint =
             has_one_master && store.key_layout() == KeyLayout::Plain && !link.server().is_cluster_node;
@@ -66,7 +66,7 @@ impl CapabilityProbes {
     }
 
     pub fn on_reply(&mut self, capability: Capability, raw: Option<&[u8]>) {
-        let capabilities = self.shared.store.capabilities();
+        let capabilities = self.store.capabilities();
         raw.inspect(|raw| capabilities.record_probe_reply(capability, raw));
         self.replies_pending -= 1;
         capabilities.set_probing(capabilities.is_probing() && self.replies_pending > 0);

@@ -8,8 +8,16 @@ use futures_util::{Stream, StreamExt};
 
 use super::capabilities::CapabilityProbes;
 use super::polling::KeyPolling;
+use crate::clock::Clock;
+use crate::compatibility::UpstreamCompatibility;
+use crate::peers::{Membership, NodeMessageAction, PeerRpc};
+use crate::queue_driver::QueueDriver;
+use crate::reclaim_state::ReclaimState;
+use crate::wait_queues::WaitQueues;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_resp::protocol::frame::{Value, decode};
+use lockgate_store::Store;
+use lockgate_telemetry::events::EventHub;
 use lockgate_upstream::connect::is_busy_error;
 use lockgate_upstream::link::watch::WatchEvent;
 use lockgate_upstream::links::ServerLinks;
@@ -22,10 +30,7 @@ use super::node_messages::NodeMessenger;
 use super::probes::ServerProbes;
 use super::tracking::KeyTracking;
 use super::wakeups::{Wakeup, wakeups};
-use crate::call::{LockComponents, QueueDriver};
 use crate::health::UpstreamHealth;
-use crate::peers::{NodeMessageAction, PeerRpcHandler};
-use crate::shared::NodeContext;
 
 /// At most this many buffered replies and pushes are handled before other work runs.
 const RECEIVE_BATCH_SIZE: usize = 1024;
@@ -54,43 +59,35 @@ struct WatchConnection<'a> {
     is_upstream_busy: bool,
 }
 
-/// Runs the users of the watch link: key tracking, node messages, event publishing and server probes. Passes each reply to the one that
-/// sent the request. They outlive a reconnect, so that warnings and events are not repeated.
+/// The users of the watch link. They outlive a reconnect, so that warnings and events are not repeated.
+pub struct WatchLinkUsers {
+    pub key_tracking: KeyTracking,
+    pub key_polling: KeyPolling,
+    pub node_messages: NodeMessenger,
+    pub event_publisher: EventPublisher,
+    pub probes: ServerProbes,
+    pub capability_probes: CapabilityProbes,
+}
+
+/// Runs the users of the watch link, and passes each reply to the one that sent the request.
 pub struct WatchLinkDriver {
-    pub(super) key_tracking: KeyTracking,
-    node_messages: NodeMessenger,
-    event_publisher: EventPublisher,
-    probes: ServerProbes,
-    shared: Arc<NodeContext>,
-    capability_probes: CapabilityProbes,
-    key_polling: KeyPolling,
-    upstream_health: Arc<UpstreamHealth>,
-    queue_driver: Arc<QueueDriver>,
+    pub users: WatchLinkUsers,
+    pub clock: Clock,
+    pub store: Arc<Store>,
+    pub membership: Arc<Membership>,
+    pub rpc: Arc<PeerRpc>,
+    pub events: Arc<EventHub>,
+    pub wait_queues: Arc<WaitQueues>,
+    pub compatibility: Arc<UpstreamCompatibility>,
+    pub reclaim: Arc<ReclaimState>,
+    pub upstream_health: Arc<UpstreamHealth>,
+    pub queue_driver: Arc<QueueDriver>,
 }
 
 impl WatchLinkDriver {
-    pub fn new(path: &LockComponents, upstream_health: Arc<UpstreamHealth>, handler: PeerRpcHandler) -> Self {
-        let (shared, queue_driver, key_tracking) = (path.shared.clone(), path.queues.clone(), KeyTracking::new(path));
-        let (node_messages, event_publisher) =
-            (NodeMessenger::new(shared.clone(), handler), EventPublisher::new(shared.clone()));
-        let probes = ServerProbes::new(shared.clone(), upstream_health.clone());
-        let (capability_probes, key_polling) = (CapabilityProbes::new(shared.clone()), KeyPolling::default());
-        WatchLinkDriver {
-            key_tracking,
-            node_messages,
-            event_publisher,
-            probes,
-            capability_probes,
-            key_polling,
-            shared,
-            upstream_health,
-            queue_driver,
-        }
-    }
-
     pub async fn run(&mut self, mut link: NodeWatchLink, links: &Rc<ServerLinks>, router: &Rc<Router>) -> WatchLinkEnd {
         let run_id = link.server().run_id.clone();
-        let WatchLinkDriver { key_tracking, node_messages, event_publisher, probes, .. } = self;
+        let WatchLinkUsers { key_tracking, node_messages, event_publisher, probes, .. } = &mut self.users;
         link.send(&[b"CLIENT", b"SETNAME", b"lockgate-watch"], WatchReply::Ignored);
         key_tracking.on_connected(links.default_db());
         event_publisher.on_connected();
@@ -99,13 +96,18 @@ impl WatchLinkDriver {
         node_messages.subscribe(&mut link);
         probes.check_master_role(&mut link);
         probes.probe_script_permission(&mut link);
-        self.capability_probes.on_connected(&mut link);
+        self.users.capability_probes.on_connected(&mut link);
         let mut connection = WatchConnection { link, links, router, retry_subscribe_at: None, is_upstream_busy: false };
-        let (shared, queue_driver) = (self.shared.clone(), self.queue_driver.clone());
-        let mut wakeups = wakeups(&shared, &queue_driver.watched_keys);
+        // The stream of wake-ups borrows its sources while the event loop changes `self`.
+        let store = self.store.clone();
+        let rpc = self.rpc.clone();
+        let membership = self.membership.clone();
+        let events = self.events.clone();
+        let queue_driver = self.queue_driver.clone();
+        let mut wakeups = wakeups(&store, &rpc, &membership, &events, &queue_driver.watched_keys);
         // The guard handles the loss of the link even after a panic, or when this worker's runtime shuts down.
         let guard = WatchLinkLossGuard(self);
-        while !guard.0.shared.membership.is_shutting_down() {
+        while !guard.0.membership.is_shutting_down() {
             if let Err(end) = guard.0.handle_next_event(&mut connection, &mut wakeups).await {
                 return end;
             }
@@ -123,19 +125,20 @@ impl WatchLinkDriver {
             return Err(WatchLinkEnd::Busy);
         }
         let now = self.send_pending(connection);
-        let next_heartbeat = self.node_messages.last_heartbeat_at.plus_ms(self.heartbeat_interval_ms(connection.links));
+        let next_heartbeat =
+            self.users.node_messages.last_heartbeat_at.plus_ms(self.heartbeat_interval_ms(connection.links));
         if next_heartbeat <= now {
             self.send_heartbeat(&mut connection.link);
             return Ok(());
         }
         // Ignore a peer's timeout if a probe has been sent since then. The probe's reply decides whether the peer is dead.
-        let peer_timeout_at = self.shared.membership.roster().next_peer_timeout();
-        let peer_timeout_at = peer_timeout_at.filter(|at| self.probes.role_checked_at() < *at);
+        let peer_timeout_at = self.membership.roster().next_peer_timeout();
+        let peer_timeout_at = peer_timeout_at.filter(|at| self.users.probes.role_checked_at() < *at);
         let wake_at = peer_timeout_at.map_or(next_heartbeat, |at| at.min(next_heartbeat));
         tokio::select! {
             biased;
             first = connection.link.recv() => self.handle_buffered_events(connection, first).map_err(WatchLinkEnd::Lost)?,
-            () = self.shared.clock.sleep_until(wake_at) => {
+            () = self.clock.sleep_until(wake_at) => {
                 // Check for a timeout only after all replies have been read, because this process may itself have been paused.
                 if self.has_reply_timed_out(connection) {
                     return Err(WatchLinkEnd::Lost("the upstream is silent".into()));
@@ -143,18 +146,18 @@ impl WatchLinkDriver {
                 if wake_at < next_heartbeat {
                     // A peer has timed out. Before declaring it dead, send a probe: the reply proves that all earlier heartbeats have been
                     // read.
-                    self.probes.check_master_role(&mut connection.link);
+                    self.users.probes.check_master_role(&mut connection.link);
                 }
             }
             () = connection.links.connector.demoted() => return Err(WatchLinkEnd::Lost("another server has become the master".into())),
             Some(wakeup) = wakeups.next() => match wakeup {
                 Wakeup::WorkPending => {}
-                Wakeup::ProbesRequested => self.capability_probes.repeat(&mut connection.link),
-                Wakeup::SubscriptionsChanged => self.shared.membership.request_heartbeat(),
-                Wakeup::ReadOnlyErrorSeen => self.probes.check_role_and_clock(&mut connection.link),
+                Wakeup::ProbesRequested => self.users.capability_probes.repeat(&mut connection.link),
+                Wakeup::SubscriptionsChanged => self.membership.request_heartbeat(),
+                Wakeup::ReadOnlyErrorSeen => self.users.probes.check_role_and_clock(&mut connection.link),
             },
-            () = self.key_polling.queue_reads(&self.shared, &self.queue_driver.watched_keys) => {}
-            () = self.event_publisher.wait_for_events(now) => {}
+            () = self.users.key_polling.queue_reads( &self.queue_driver.watched_keys) => {}
+            () = self.users.event_publisher.wait_for_events(now) => {}
             () = self.upstream_health.monitor().info_requested() => {}
         }
         Ok(())
@@ -166,53 +169,54 @@ impl WatchLinkDriver {
         WatchConnection { link, retry_subscribe_at, .. }: &mut WatchConnection<'_>,
     ) -> MonotonicTime {
         // `CLIENT TRACKING` starts with the first lock call. Check the master then, because an idle node may have missed a failover.
-        let has_locks = self.shared.membership.has_lock_traffic() || self.key_tracking.lease_checks.has_leases();
-        if has_locks && self.key_tracking.enable(link) {
-            self.probes.check_master_role(link);
+        let has_locks = self.membership.has_lock_traffic() || self.users.key_tracking.lease_checks.has_leases();
+        if has_locks && self.users.key_tracking.enable(link) {
+            self.users.probes.check_master_role(link);
         }
-        self.key_tracking.send_key_reads(link);
-        self.key_tracking.send_lease_checks(link);
+        self.users.key_tracking.send_key_reads(link);
+        self.users.key_tracking.send_lease_checks(link);
         #[cfg(any(test, feature = "testing"))]
         lockgate_telemetry::panic_guard::failpoint::hit("upstream watch");
-        self.node_messages.send_rpc_messages(link);
-        self.node_messages.send_requested_heartbeat(link);
-        let now = self.shared.now();
-        self.event_publisher.send_events(link, now);
-        self.probes.send_health_queries(link, now);
+        self.users.node_messages.send_rpc_messages(link);
+        self.users.node_messages.send_requested_heartbeat(link);
+        let now = self.clock.now();
+        self.users.event_publisher.send_events(link, now);
+        self.users.probes.send_health_queries(link, now);
         if retry_subscribe_at.take_if(|at| *at <= now).is_some() {
-            self.key_tracking.allow_enable_retry();
-            self.node_messages.subscribe(link);
+            self.users.key_tracking.allow_enable_retry();
+            self.users.node_messages.subscribe(link);
         }
         now
     }
 
     fn has_reply_timed_out(&self, WatchConnection { link, links, .. }: &WatchConnection<'_>) -> bool {
         let reply_timeout = links.connector.adaptive_reply_timeout();
-        let timeout = Duration::from_millis(self.shared.membership.local_node().peer_timeout_ms);
+        let timeout = Duration::from_millis(self.membership.local_node().peer_timeout_ms);
         let limit = if reply_timeout.is_zero() { timeout } else { timeout.min(reply_timeout) };
         link.oldest_pending_since().is_some_and(|since| since.elapsed() > limit)
     }
 
     /// The heartbeat interval, which is longer for a lone node without waiters.
     fn heartbeat_interval_ms(&self, links: &ServerLinks) -> u64 {
-        let heartbeat_ms = self.shared.membership.local_node().heartbeat_interval_ms;
+        let heartbeat_ms = self.membership.local_node().heartbeat_interval_ms;
         if links.server_health().breaker_state() == BreakerState::HalfOpen {
             return heartbeat_ms.min(HALF_OPEN_BREAKER_PING_MS);
         }
-        let is_settled = !self.probes.is_role_unverified() && self.shared.compatibility.is_compatible();
-        let is_quiet = !self.node_messages.needs_heartbeats() && is_settled && self.shared.shards.total_waiters() == 0;
+        let is_settled = !self.users.probes.is_role_unverified() && self.compatibility.is_compatible();
+        let is_quiet =
+            !self.users.node_messages.needs_heartbeats() && is_settled && self.wait_queues.total_waiters() == 0;
         if is_quiet { heartbeat_ms.max(IDLE_PING_INTERVAL_MS) } else { heartbeat_ms }
     }
 
     /// Sends a heartbeat to the peers and pings the upstream. With peers or waiters, the ping is `INFO replication`: a failover could lose
     /// the peers' fences, and waiters must notice promptly if the server has become a replica.
     fn send_heartbeat(&mut self, link: &mut NodeWatchLink) {
-        let WatchLinkDriver { node_messages, probes, shared, .. } = self;
+        let WatchLinkUsers { node_messages, probes, .. } = &mut self.users;
         node_messages.send_heartbeat(link);
-        if !shared.compatibility.is_compatible() {
+        if !self.compatibility.is_compatible() {
             probes.probe_script_permission(link);
         }
-        if shared.membership.is_alone() && !probes.is_role_unverified() && shared.shards.total_waiters() == 0 {
+        if self.membership.is_alone() && !probes.is_role_unverified() && self.wait_queues.total_waiters() == 0 {
             probes.ping(link, node_messages.last_heartbeat_at);
         } else {
             probes.check_master_role(link);
@@ -221,8 +225,8 @@ impl WatchLinkDriver {
     }
 
     async fn announce_shutdown(&mut self, link: &mut NodeWatchLink) -> WatchLinkEnd {
-        self.event_publisher.flush(link);
-        self.node_messages.publish_goodbye(link);
+        self.users.event_publisher.flush(link);
+        self.users.node_messages.publish_goodbye(link);
         // Wait for all replies, so that the goodbye is known to be published.
         while link.oldest_pending_since().is_some() {
             if let Err(why) = link.recv().await {
@@ -248,38 +252,42 @@ impl WatchLinkDriver {
     fn handle_link_event(&mut self, connection: &mut WatchConnection<'_>, received: WatchLinkEvent) {
         match received {
             WatchEvent::Reply(WatchReply::Capability(capability), raw) => {
-                self.capability_probes.on_reply(capability, raw.as_deref())
+                self.users.capability_probes.on_reply(capability, raw.as_deref())
             }
             WatchEvent::Reply(kind, raw) => {
                 let reply = raw.as_deref().and_then(|raw| decode(raw).ok());
                 self.on_reply(connection, kind, reply.as_ref());
             }
-            WatchEvent::KeysChanged(names) => names.iter().for_each(|name| self.key_tracking.on_key_changed(name)),
+            WatchEvent::KeysChanged(names) => {
+                names.iter().for_each(|name| self.users.key_tracking.on_key_changed(name))
+            }
             WatchEvent::AllKeysChanged => {
                 self.queue_driver.watched_keys.on_all_keys_changed();
-                self.key_tracking.lease_checks.on_all_keys_changed();
+                self.users.key_tracking.lease_checks.on_all_keys_changed();
                 // All keys are invalidated by a flush or by a full sync from another master, so check for a failover.
-                self.probes.check_master_role(&mut connection.link);
+                self.users.probes.check_master_role(&mut connection.link);
             }
             WatchEvent::Message { payload, .. } => self.on_node_message(connection, &payload),
         }
     }
 
     fn on_node_message(&mut self, WatchConnection { link, router, .. }: &mut WatchConnection<'_>, message: &[u8]) {
-        match self.shared.membership.on_message(message, self.shared.now()) {
+        match self.membership.on_message(message, self.clock.now()) {
             NodeMessageAction::None => {}
-            NodeMessageAction::Introduce(recipient) => self.node_messages.send_introduction(link, &recipient),
-            NodeMessageAction::Rpc { from, body } => return self.node_messages.on_rpc_message(from, body, router),
+            NodeMessageAction::Introduce(recipient) => self.users.node_messages.send_introduction(link, &recipient),
+            NodeMessageAction::Rpc { from, body } => {
+                return self.users.node_messages.on_rpc_message(from, body, router);
+            }
         }
-        self.event_publisher.report_membership_changes();
-        self.probes.adopt_peer_fences();
-        self.shared.report_peers_to_registry();
+        self.users.event_publisher.report_membership_changes();
+        self.users.probes.adopt_peer_fences();
+        self.reclaim.report_peers_to_registry();
     }
 
     fn on_reply(&mut self, connection: &mut WatchConnection<'_>, kind: WatchReply, reply: Option<&Value<'_>>) {
         let WatchConnection { link, links, retry_subscribe_at, is_upstream_busy, .. } = connection;
-        let WatchLinkDriver { key_tracking, node_messages, event_publisher, probes, shared, .. } = self;
-        let (now, refusal) = (shared.now(), reply.and_then(Value::as_error));
+        let WatchLinkUsers { key_tracking, node_messages, event_publisher, probes, .. } = &mut self.users;
+        let (now, refusal) = (self.clock.now(), reply.and_then(Value::as_error));
         let was_busy = refusal.is_some_and(is_busy_error);
         if let (WatchReply::Tracking | WatchReply::Subscription, Some(line)) = (&kind, refusal) {
             *retry_subscribe_at = retry_subscribe_at.iter().copied().chain([retry_time_after_error(line, now)]).min();
@@ -311,10 +319,9 @@ impl WatchLinkDriver {
             WatchReply::Counter => probes.on_reply(&kind, reply, now),
             WatchReply::Time(sent_at, replication_id) => {
                 probes.on_clock_reading(link, reply, sent_at);
-                shared
-                    .store
+                self.store
                     .fences()
-                    .observe_replication_id(replication_id.as_deref(), shared.store.fences().upstream_now_us());
+                    .observe_replication_id(replication_id.as_deref(), self.store.fences().upstream_now_us());
             }
             WatchReply::RepeatedTime(sent_at) => probes.on_clock_reading(link, reply, sent_at),
             WatchReply::Replication(sent_at) => {
@@ -332,8 +339,8 @@ struct WatchLinkLossGuard<'a>(&'a mut WatchLinkDriver);
 
 impl Drop for WatchLinkLossGuard<'_> {
     fn drop(&mut self) {
-        self.0.shared.membership.roster().on_subscription_lost();
-        self.0.shared.rpc.clear_outbox();
-        self.0.key_tracking.on_link_lost();
+        self.0.membership.roster().on_subscription_lost();
+        self.0.rpc.clear_outbox();
+        self.0.users.key_tracking.on_link_lost();
     }
 }

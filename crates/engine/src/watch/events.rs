@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
-use lockgate_telemetry::events::SystemEvent;
+use lockgate_telemetry::events::{EventHub, SystemEvent};
 
 use super::link::{NodeWatchLink, WatchReply};
-use crate::shared::NodeContext;
+use crate::clock::Clock;
+use crate::peers::Membership;
 
 /// Limit on the event `PUBLISH` commands that await a reply.
 const EVENTS_IN_FLIGHT_MAX: usize = 1024;
@@ -23,13 +24,22 @@ pub struct EventPublisher {
     known_nodes: BTreeSet<Arc<str>>,
     /// The peers for which a `NodeDown` event was published.
     nodes_down: BTreeSet<Arc<str>>,
-    shared: Arc<NodeContext>,
+    clock: Clock,
+    membership: Arc<Membership>,
+    events: Arc<EventHub>,
 }
 
 impl EventPublisher {
-    pub fn new(shared: Arc<NodeContext>) -> Self {
-        let (publishes_in_flight, next_batch_at, known_nodes, nodes_down) = Default::default();
-        EventPublisher { publishes_in_flight, next_batch_at, known_nodes, nodes_down, shared }
+    pub fn new(clock: Clock, membership: Arc<Membership>, events: Arc<EventHub>) -> Self {
+        EventPublisher {
+            publishes_in_flight: 0,
+            next_batch_at: MonotonicTime::default(),
+            known_nodes: BTreeSet::new(),
+            nodes_down: BTreeSet::new(),
+            clock,
+            membership,
+            events,
+        }
     }
 
     pub fn on_connected(&mut self) {
@@ -39,19 +49,19 @@ impl EventPublisher {
     /// Resolves when there may be events to send.
     pub async fn wait_for_events(&mut self, now: MonotonicTime) {
         if self.next_batch_at <= now {
-            return self.shared.events.event_ready.notified().await;
+            return self.events.event_ready.notified().await;
         }
         tokio::select! {
             biased;
-            () = self.shared.events.buffer_quarter_full.notified() => self.next_batch_at = now,
-            () = self.shared.clock.sleep_until(self.next_batch_at) => {}
+            () = self.events.buffer_quarter_full.notified() => self.next_batch_at = now,
+            () = self.clock.sleep_until(self.next_batch_at) => {}
         }
     }
 
     /// Like [`Self::send_events`], without waiting for the next batch.
     pub fn flush(&mut self, link: &mut NodeWatchLink) {
         self.next_batch_at = MonotonicTime::default();
-        self.send_events(link, self.shared.now());
+        self.send_events(link, self.clock.now());
     }
 
     pub fn on_published(&mut self) {
@@ -63,7 +73,7 @@ impl EventPublisher {
         if now < self.next_batch_at {
             return;
         }
-        let (events, now_ms) = (&self.shared.events, self.shared.clock.now_unix_ms());
+        let (events, now_ms) = (&self.events, self.clock.now_unix_ms());
         while self.publishes_in_flight < EVENTS_IN_FLIGHT_MAX
             && let Some(event) = events.take_next_event(now_ms)
         {
@@ -77,18 +87,18 @@ impl EventPublisher {
 
     /// Updates the peers' event subscriptions, and emits events for peers that joined or left.
     pub fn report_membership_changes(&mut self) {
-        let mask = self.shared.membership.roster().merged_peer_status().subscribed_event_mask;
-        self.shared.events.set_remote_subscriber_mask(mask);
-        let names: BTreeSet<Arc<str>> = self.shared.membership.roster().peers().keys().cloned().collect();
-        let at_ms = self.shared.clock.steady_unix_ms();
+        let mask = self.membership.roster().merged_peer_status().subscribed_event_mask;
+        self.events.set_remote_subscriber_mask(mask);
+        let names: BTreeSet<Arc<str>> = self.membership.roster().peers().keys().cloned().collect();
+        let at_ms = self.clock.steady_unix_ms();
         for peer in names.difference(&self.known_nodes) {
             // Emit no `NodeUp` for a peer that was already running when this node started.
-            if self.nodes_down.remove(peer) || self.shared.membership.roster().started_after_this_node(peer) {
-                self.shared.events.emit_system_event(&SystemEvent::NodeUp { peer }, at_ms);
+            if self.nodes_down.remove(peer) || self.membership.roster().started_after_this_node(peer) {
+                self.events.emit_system_event(&SystemEvent::NodeUp { peer }, at_ms);
             }
         }
         for peer in self.known_nodes.difference(&names) {
-            self.shared.events.emit_system_event(&SystemEvent::NodeDown { peer }, at_ms);
+            self.events.emit_system_event(&SystemEvent::NodeDown { peer }, at_ms);
             if self.nodes_down.len() < DOWN_PEERS_REMEMBERED_MAX {
                 self.nodes_down.insert(peer.clone());
             }

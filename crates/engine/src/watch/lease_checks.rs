@@ -6,12 +6,14 @@ use std::sync::Arc;
 use super::group_leases::GroupLeases;
 use super::link::{NodeWatchLink, WatchReply};
 use super::tracking_limit::{LIMIT_SETTING, TrackingLimit};
-use crate::shared::NodeContext;
+use crate::detection::DetectionTable;
+use crate::holds::Holds;
+use crate::reclaim_state::ReclaimState;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::reclaim::DueCheck;
 use lockgate_resp::protocol::frame::Value;
-use lockgate_store::{ErrorKind, KeyLayout};
+use lockgate_store::{ErrorKind, KeyLayout, Store};
 
 const KEYS_PER_READ_MAX: usize = 256;
 const KEYS_IN_FLIGHT_MAX: usize = 1024;
@@ -26,11 +28,19 @@ pub struct LeaseChecks {
     may_use_mget: bool,
     groups: GroupLeases,
     pub limit: TrackingLimit,
-    shared: Arc<NodeContext>,
+    store: Arc<Store>,
+    reclaim: Arc<ReclaimState>,
+    holds: Arc<Holds>,
+    detection_table: Arc<DetectionTable>,
 }
 
 impl LeaseChecks {
-    pub fn new(shared: Arc<NodeContext>) -> LeaseChecks {
+    pub fn new(
+        store: Arc<Store>,
+        reclaim: Arc<ReclaimState>,
+        holds: Arc<Holds>,
+        detection_table: Arc<DetectionTable>,
+    ) -> Self {
         LeaseChecks {
             keys_in_flight: 0,
             next_ledger: 0,
@@ -38,17 +48,20 @@ impl LeaseChecks {
             may_use_mget: true,
             groups: GroupLeases::default(),
             limit: TrackingLimit::default(),
-            shared,
+            store,
+            reclaim,
+            holds,
+            detection_table,
         }
     }
 
     pub fn has_leases(&self) -> bool {
-        self.shared.reclaim.has_inherited_leases() || !self.checked_databases.is_empty()
+        self.reclaim.has_inherited_leases() || !self.checked_databases.is_empty()
     }
 
     /// Returns the due checks, in groups that one command can read.
     pub fn take_due(&mut self) -> Vec<Vec<DueCheck>> {
-        let (leases, reclaim, mut due) = (self.shared.store.leases(), &self.shared.reclaim, Vec::new());
+        let (leases, reclaim, mut due) = (self.store.leases(), &self.reclaim, Vec::new());
         let room = KEYS_IN_FLIGHT_MAX.saturating_sub(self.keys_in_flight + reclaim.inspection_count());
         if room < KEYS_PER_READ_MAX || !leases.take_check_request() {
             return Vec::new();
@@ -69,7 +82,7 @@ impl LeaseChecks {
         due.extend(self.groups.take_changed().map(|key| DueCheck { key, needs_lease: false }));
         self.keys_in_flight += due.len();
         due.sort_by_key(|check| check.key.db);
-        let may_group = self.may_use_mget && self.shared.store.key_layout() == KeyLayout::Plain;
+        let may_group = self.may_use_mget && self.store.key_layout() == KeyLayout::Plain;
         let (group_len_max, mut groups) = (if may_group { KEYS_PER_READ_MAX } else { 1 }, Vec::<Vec<DueCheck>>::new());
         for check in due {
             match groups.last_mut().filter(|group| group[0].key.db == check.key.db && group.len() < group_len_max) {
@@ -87,7 +100,7 @@ impl LeaseChecks {
 
     /// Asks whether the upstream's tracking table is full, if the reads suggest it.
     pub fn send_limit_query(&mut self, link: &mut NodeWatchLink) {
-        if self.limit.take_due_query(self.shared.store.leases().now()) {
+        if self.limit.take_due_query(self.store.leases().now()) {
             link.send(&[b"CONFIG", b"GET", LIMIT_SETTING.as_bytes()], WatchReply::TrackingLimit);
             link.send(&[b"INFO", b"stats"], WatchReply::TrackedKeyCount);
         }
@@ -103,7 +116,7 @@ impl LeaseChecks {
     /// Without `is_tracked`, the upstream reports no changes, and the keys are polled instead.
     pub fn on_reply(&mut self, checks: Vec<DueCheck>, reply: Option<&Value<'_>>, is_tracked: bool) {
         self.keys_in_flight = self.keys_in_flight.saturating_sub(checks.len());
-        let (leases, error) = (self.shared.store.leases(), reply.and_then(Value::as_error).map(ErrorKind::from_line));
+        let (leases, error) = (self.store.leases(), reply.and_then(Value::as_error).map(ErrorKind::from_line));
         let values = match reply {
             Some(value) if checks.len() == 1 && error.is_none_or(|kind| kind == ErrorKind::WrongType) => {
                 std::slice::from_ref(value)
@@ -119,7 +132,7 @@ impl LeaseChecks {
             }
             let value = value.map(|value| if let Value::Bulk(value) = value { Some(*value) } else { None });
             if value == Some(None) {
-                self.shared.reclaim.on_leased_key_absent(now);
+                self.reclaim.on_leased_key_absent(now);
             }
             // A marker agrees with no lease, so each check of a shared or counted hold leads to an inspection.
             let disagrees = value.is_some_and(|value| !ledger.agrees_with(&key, value));
@@ -127,9 +140,9 @@ impl LeaseChecks {
             has_change |= disagrees && !value.flatten().is_some_and(is_group_marker);
             let outdated =
                 self.groups.on_read(&key, value.flatten(), |hold_key| leases.ledger(hold_key).has_lease(hold_key));
-            outdated.iter().for_each(|hold_key| self.shared.store.leases().request_check(hold_key));
+            outdated.iter().for_each(|hold_key| self.store.leases().request_check(hold_key));
             if needs_lease || disagrees {
-                self.shared.reclaim.request_inspection(key);
+                self.reclaim.request_inspection(key);
             }
         }
         if is_tracked {
@@ -141,22 +154,22 @@ impl LeaseChecks {
         for db in &self.checked_databases {
             let key = LockKey::new(*db, name);
             self.groups.on_key_changed(&key);
-            self.shared.store.leases().request_check(&key);
+            self.store.leases().request_check(&key);
         }
     }
 
     /// A database was flushed or replaced.
     pub fn on_all_keys_changed(&mut self) {
-        let leases = self.shared.store.leases();
+        let leases = self.store.leases();
         self.limit = TrackingLimit::default();
-        self.shared.reclaim.on_flush(leases, self.shared.holds.started_hold_count());
-        self.shared.detection.on_flush();
+        self.reclaim.on_flush(self.holds.started_hold_count());
+        self.detection_table.on_flush();
         leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(true, leases.now()));
         leases.request_checks();
     }
 
     pub fn on_link_lost(&mut self) {
-        let leases = self.shared.store.leases();
+        let leases = self.store.leases();
         (self.keys_in_flight, self.limit) = (0, TrackingLimit::default());
         self.groups.clear();
         leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(false, leases.now()));

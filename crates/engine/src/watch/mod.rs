@@ -13,16 +13,19 @@ mod probes;
 mod tracking;
 mod tracking_limit;
 mod wakeups;
-mod watched_keys;
 
-pub use driver::WatchLinkDriver;
-pub use polling::on_peer_changes;
-pub use watched_keys::WatchedKeys;
+pub use capabilities::CapabilityProbes;
+pub use driver::{WatchLinkDriver, WatchLinkUsers};
+pub use events::EventPublisher;
+pub use lease_checks::LeaseChecks;
+pub use node_messages::NodeMessenger;
+pub use polling::{KeyPolling, on_peer_changes};
+pub use probes::ServerProbes;
+pub use tracking::KeyTracking;
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use lockgate_health::Health;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::connect::incompatibility::Incompatibility;
 use lockgate_upstream::connect::{ConnectError, is_busy_error};
@@ -30,17 +33,20 @@ use lockgate_upstream::link::watch::UNMARKED_MESSAGES;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::router::Router;
 
-use crate::health::CompatibilityCheck;
-use crate::shared::NodeContext;
 use driver::WatchLinkEnd;
+
+use crate::compatibility::CompatibilityCheck;
 
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Connects and reconnects the watch link until the node shuts down.
-pub async fn watch_upstream(shared: &NodeContext, health: &Health, router: &Rc<Router>, driver: &mut WatchLinkDriver) {
-    let (mut pause, capabilities) = (Duration::ZERO, shared.store.capabilities());
+pub async fn watch_upstream(driver: &mut WatchLinkDriver, router: &Rc<Router>) {
+    let upstream_health = driver.upstream_health.clone();
+    let health = upstream_health.monitor();
+    let capabilities = driver.store.capabilities().clone();
+    let mut pause = Duration::ZERO;
     capabilities.set_probing(true);
-    while !shared.membership.is_shutting_down() {
+    while !driver.membership.is_shutting_down() {
         let links = &router.master();
         match links.connect_watch_link().await {
             // The server is alive, but would answer every command with -BUSY.
@@ -48,9 +54,9 @@ pub async fn watch_upstream(shared: &NodeContext, health: &Health, router: &Rc<R
             Err(ConnectError::Refused(line)) if is_busy_error(&line) => health.mark_connected(),
             Ok(link) => {
                 let incompatibility = link.server().is_cluster_node.then_some(Incompatibility::UnexpectedCluster);
-                shared.compatibility.record(CompatibilityCheck::Handshake, incompatibility);
+                driver.compatibility.record(CompatibilityCheck::Handshake, incompatibility);
                 health.mark_connected();
-                let begun = shared.now();
+                let begun = driver.clock.now();
                 match driver.run(link, links, router).await {
                     WatchLinkEnd::Left => break,
                     WatchLinkEnd::Busy => health.mark_connected(),
@@ -62,24 +68,24 @@ pub async fn watch_upstream(shared: &NodeContext, health: &Health, router: &Rc<R
                     WatchLinkEnd::Lost(why) => {
                         tracing::debug!(%why, "the watch link was lost");
                         if !links.is_former() {
-                            health.record_connection_failure(&why, shared.now());
+                            health.record_connection_failure(&why, driver.clock.now());
                         }
-                        if shared.now().micros_since(begun) > 1_000_000 {
+                        if driver.clock.now().micros_since(begun) > 1_000_000 {
                             pause = Duration::ZERO;
                         }
-                        pause = pause.max(min_reconnect_pause(shared, links.settings()));
+                        pause = pause.max(min_reconnect_pause(driver, links.settings()));
                     }
                 }
             }
             Err(why) => {
-                health.record_connection_failure(&why.to_string(), shared.now());
+                health.record_connection_failure(&why.to_string(), driver.clock.now());
                 match &why {
                     // Log only at `debug`, because the links that carry client commands already log an unreachable upstream.
                     ConnectError::Unreachable(_) => tracing::debug!(%why, "no watch link"),
                     ConnectError::Refused(line) => {
                         match Incompatibility::from_handshake_error(links.endpoint(), line) {
-                            None => driver.key_tracking.warn_unavailable(&why),
-                            found => shared.compatibility.record(CompatibilityCheck::Handshake, found),
+                            None => driver.users.key_tracking.warn_unavailable(&why),
+                            found => driver.compatibility.record(CompatibilityCheck::Handshake, found),
                         }
                     }
                 }
@@ -91,7 +97,7 @@ pub async fn watch_upstream(shared: &NodeContext, health: &Health, router: &Rc<R
         tokio::select! {
             biased;
             () = sleep => {}
-            () = shared.membership.shutdown_started.notified() => {}
+            () = driver.membership.shutdown_started.notified() => {}
             () = links.connector.demoted() => {}
         }
         if links.is_former() {
@@ -105,8 +111,8 @@ pub async fn watch_upstream(shared: &NodeContext, health: &Health, router: &Rc<R
 
 /// The shortest pause before a lost watch link reconnects. An idle node in relay mode waits briefly. A client that has just run `CLIENT
 /// KILL` on all connections then sees none left, as it would without Lockgate.
-fn min_reconnect_pause(shared: &NodeContext, settings: &LinkSettings) -> Duration {
+fn min_reconnect_pause(driver: &WatchLinkDriver, settings: &LinkSettings) -> Duration {
     let is_idle_relay =
-        settings.has_link_per_client && shared.membership.is_alone() && shared.shards.total_waiters() == 0;
+        settings.has_link_per_client && driver.membership.is_alone() && driver.wait_queues.total_waiters() == 0;
     if is_idle_relay { settings.backoff_base.min(RECONNECT_PAUSE_MAX) } else { Duration::ZERO }
 }

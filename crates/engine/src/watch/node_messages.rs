@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
 use lockgate_resp::protocol::frame::Value;
+use lockgate_store::Store;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::router::Router;
 
 use super::link::{NodeWatchLink, WatchReply, retry_time_after_error};
-use crate::peers::{PeerIntroduction, PeerRpcHandler, RpcMessage, RpcOrigin};
-use crate::shared::NodeContext;
+use crate::clock::Clock;
+use crate::detection::DetectionTable;
+use crate::local_status::LocalStatus;
+use crate::peers::{Membership, PeerIntroduction, PeerRpc, PeerRpcHandler, RpcMessage, RpcOrigin};
 
 /// The channel for announcements and heartbeats.
 const NODE_BROADCAST_CHANNEL: &[u8] = b"lockgate:nodes";
@@ -27,27 +30,50 @@ pub struct NodeMessenger {
     /// The earliest time at which a node without peers repeats its announcement.
     next_announcement_at: MonotonicTime,
     pub last_heartbeat_at: MonotonicTime,
-    shared: Arc<NodeContext>,
+    clock: Clock,
+    store: Arc<Store>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
+    detection_table: Arc<DetectionTable>,
+    status: Arc<LocalStatus>,
     rpc_handler: PeerRpcHandler,
 }
 
 impl NodeMessenger {
-    pub fn new(shared: Arc<NodeContext>, rpc_handler: PeerRpcHandler) -> Self {
-        let (is_subscribed, next_announcement_at, last_heartbeat_at) = Default::default();
-        NodeMessenger { is_subscribed, next_announcement_at, last_heartbeat_at, shared, rpc_handler }
+    pub fn new(
+        clock: Clock,
+        store: Arc<Store>,
+        membership: Arc<Membership>,
+        rpc: Arc<PeerRpc>,
+        detection_table: Arc<DetectionTable>,
+        status: Arc<LocalStatus>,
+        rpc_handler: PeerRpcHandler,
+    ) -> Self {
+        NodeMessenger {
+            is_subscribed: false,
+            next_announcement_at: MonotonicTime::default(),
+            last_heartbeat_at: MonotonicTime::default(),
+            rpc_handler,
+            clock,
+            store,
+            membership,
+            rpc,
+            detection_table,
+            status,
+        }
     }
 
     pub fn on_connected(&mut self) {
         (self.is_subscribed, self.next_announcement_at) = (false, MonotonicTime::default());
-        self.last_heartbeat_at = self.shared.now();
+        self.last_heartbeat_at = self.clock.now();
     }
 
     /// Subscribes to the node channels and announces this node, unless already subscribed.
     pub fn subscribe(&self, link: &mut NodeWatchLink) {
         if !self.is_subscribed {
-            self.shared.membership.roster().begin_subscription(self.shared.clock.now_unix_us());
+            self.membership.roster().begin_subscription(self.clock.now_unix_us());
             link.subscribe(
-                &[NODE_BROADCAST_CHANNEL, &node_channel_name(&self.shared.membership.local_node().id)],
+                &[NODE_BROADCAST_CHANNEL, &node_channel_name(&self.membership.local_node().id)],
                 WatchReply::Subscription,
             );
             self.publish_presence(link, "alive");
@@ -56,81 +82,80 @@ impl NodeMessenger {
 
     /// Whether this node has peers, or an undiscovered peer may have missed this node's announcement.
     pub fn needs_heartbeats(&self) -> bool {
-        !self.shared.membership.is_alone()
+        !self.membership.is_alone()
             || (self.is_subscribed
                 && self.next_announcement_at <= self.last_heartbeat_at
-                && self.shared.membership.roster().must_announce_self())
+                && self.membership.roster().must_announce_self())
     }
 
     /// Publishes a heartbeat if one is needed, and restarts the heartbeat interval either way.
     pub fn send_heartbeat(&mut self, link: &mut NodeWatchLink) {
-        self.last_heartbeat_at = self.shared.now();
+        self.last_heartbeat_at = self.clock.now();
         if self.needs_heartbeats() {
             self.publish_presence(link, "alive");
         }
     }
 
     pub fn send_requested_heartbeat(&self, link: &mut NodeWatchLink) {
-        if self.shared.membership.take_heartbeat_request() && !self.shared.membership.is_alone() {
+        if self.membership.take_heartbeat_request() && !self.membership.is_alone() {
             self.publish_presence(link, "alive");
         }
     }
 
     /// Removes the peers that had timed out at `sent_at`, the send time of a request that the upstream has now answered.
     pub fn remove_dead_peers(&self, link: &mut NodeWatchLink, sent_at: MonotonicTime) {
-        let has_removed = self.shared.membership.roster().remove_dead_peers(sent_at);
-        if has_removed && self.shared.membership.is_alone() {
+        let has_removed = self.membership.roster().remove_dead_peers(sent_at);
+        if has_removed && self.membership.is_alone() {
             // Announce once more before going quiet. A peer that was only paused, and also declared this node dead, will reply.
             self.publish_presence(link, "alive");
         }
     }
 
     pub fn publish_goodbye(&self, link: &mut NodeWatchLink) {
-        if self.shared.membership.roster().may_be_known_to_peers() {
+        if self.membership.roster().may_be_known_to_peers() {
             self.publish_presence(link, "bye");
         }
     }
 
     pub fn send_introduction(&self, link: &mut NodeWatchLink, recipient: &PeerIntroduction) {
-        let message =
-            self.shared.membership.introduction_message(recipient, self.shared.node_status(), self.shared.now());
+        let message = self.membership.introduction_message(recipient, self.status.snapshot(), self.clock.now());
         link.send(&[b"PUBLISH", &node_channel_name(&recipient.recipient), &message], WatchReply::Published);
     }
 
     fn publish_presence(&self, link: &mut NodeWatchLink, kind: &str) {
-        let message = self.shared.membership.presence_message(kind, self.shared.node_status(), self.shared.now());
+        let message = self.membership.presence_message(kind, self.status.snapshot(), self.clock.now());
         link.send(&[b"PUBLISH", NODE_BROADCAST_CHANNEL, &message], WatchReply::Published);
     }
 
     pub fn on_subscription_reply(&mut self, refusal: Option<&[u8]>, now: MonotonicTime) {
         self.is_subscribed = refusal.is_none();
         match refusal {
-            None => self.shared.membership.roster().on_subscribed(now),
-            Some(line) => self.shared.store.capabilities().mark_missing(Capability::PubSub, line),
+            None => self.membership.roster().on_subscribed(now),
+            Some(line) => self.store.capabilities().mark_missing(Capability::PubSub, line),
         }
-        self.shared.detection.request_sync();
+        self.detection_table.request_sync();
         // A message about a freeze may have been missed, or the master may have lost one.
-        if self.shared.store.freezes().is_loaded() {
-            self.shared.store.freezes().sync_requested.notify_one();
+        if self.store.freezes().is_loaded() {
+            self.store.freezes().sync_requested.notify_one();
         }
     }
 
     pub fn on_publish_reply(&mut self, reply: Option<&Value<'_>>, now: MonotonicTime) {
         let receivers = reply.and_then(Value::as_integer).and_then(|count| usize::try_from(count).ok());
-        self.shared.membership.roster().record_receivers(receivers.unwrap_or(0));
+        self.membership.roster().record_receivers(receivers.unwrap_or(0));
         if self.is_subscribed && receivers.is_some() {
-            self.shared.store.capabilities().mark_present(Capability::PubSub);
+            self.store.capabilities().mark_present(Capability::PubSub);
         }
         let Some(line) = reply.and_then(Value::as_error) else { return };
-        self.shared.store.capabilities().mark_missing(Capability::PubSub, line);
-        if !self.shared.membership.roster().may_be_known_to_peers() {
+        self.store.capabilities().mark_missing(Capability::PubSub, line);
+        if !self.membership.roster().may_be_known_to_peers() {
             self.next_announcement_at = retry_time_after_error(line, now);
         }
     }
 
     pub fn send_rpc_messages(&self, link: &mut NodeWatchLink) {
-        while let Some((to, body)) = self.shared.rpc.take_outgoing() {
-            if let Some(message) = self.shared.membership.sign_rpc_message(&to, &body) {
+        while let Some((to, body)) = self.rpc.take_outgoing() {
+            if let Some(message) = self.membership.sign_rpc_message(&to, &body) {
                 link.send(&[b"PUBLISH", &node_channel_name(&to), &message], WatchReply::Published);
             }
         }
@@ -139,10 +164,10 @@ impl NodeMessenger {
     /// Handles a message from the live peer `from`. A request that is malformed or unknown to this version gets no response.
     pub fn on_rpc_message(&self, from: &str, body: &[u8], router: &Rc<Router>) {
         match RpcMessage::decode(body) {
-            Some(RpcMessage::Response { id, fields }) => self.shared.rpc.on_response(from, id, fields),
+            Some(RpcMessage::Response { id, fields }) => self.rpc.on_response(from, id, fields),
             Some(RpcMessage::Request { id, request }) => {
                 if let Some(fields) = (self.rpc_handler)(&request, &RpcOrigin { sender_id: from, router }) {
-                    self.shared.rpc.respond(from, id, &fields);
+                    self.rpc.respond(from, id, &fields);
                 }
             }
             None => {}

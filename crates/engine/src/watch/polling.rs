@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
-use super::watched_keys::WatchedKeys;
-use crate::peers::{RpcArgs, RpcRequest};
-use crate::shared::NodeContext;
+use crate::clock::Clock;
+use crate::peers::{Membership, PeerRpc, RpcArgs, RpcRequest};
+use crate::queue_driver::WatchedKeys;
 use lockgate_core::domain::MonotonicTime;
+use lockgate_store::Store;
 
 /// Names locks that may have changed. It has no response.
 const RPC_LOCKS_CHANGED: &str = "changed";
@@ -14,35 +15,42 @@ const RPC_LOCKS_CHANGED: &str = "changed";
 const POLL_INTERVAL_MS: std::ops::RangeInclusive<u64> = 100..=500;
 const POLL_INTERVAL_MS_PER_KEY: u64 = 2;
 
-#[derive(Default)]
 pub struct KeyPolling {
     polled_at: MonotonicTime,
+    clock: Clock,
+    store: Arc<Store>,
+    membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
 }
 
 impl KeyPolling {
+    pub fn new(clock: Clock, store: Arc<Store>, membership: Arc<Membership>, rpc: Arc<PeerRpc>) -> Self {
+        KeyPolling { polled_at: MonotonicTime::default(), clock, store, membership, rpc }
+    }
+
     /// Resolves when it has queued reads of keys that may have changed, and never while the upstream tracks them. Cancel-safe.
-    pub async fn queue_reads(&mut self, shared: &NodeContext, keys: &WatchedKeys) {
-        let Some(hints) = shared.change_hints() else { return std::future::pending().await };
+    pub async fn queue_reads(&mut self, keys: &WatchedKeys) {
+        let Some(hints) = self.store.change_hints() else { return std::future::pending().await };
         let count = keys.len() as u64;
         let interval_ms = (count * POLL_INTERVAL_MS_PER_KEY).clamp(*POLL_INTERVAL_MS.start(), *POLL_INTERVAL_MS.end());
         tokio::select! {
             biased;
-            () = shared.clock.sleep_until(self.polled_at.plus_ms(interval_ms)), if count > 0 => {
-                self.polled_at = shared.now();
+            () = self.clock.sleep_until(self.polled_at.plus_ms(interval_ms)), if count > 0 => {
+                self.polled_at = self.clock.now();
                 keys.on_all_keys_changed();
             }
-            names = hints.take_due() => announce_changes(shared, keys, &names),
+            names = hints.take_due() => self.announce_changes(keys, &names),
         }
     }
-}
 
-fn announce_changes(shared: &NodeContext, keys: &WatchedKeys, names: &[Arc<[u8]>]) {
-    names.iter().for_each(|name| keys.on_lock_changed(name));
-    if !shared.membership.is_alone() {
-        shared.rpc.broadcast(&RpcRequest::new(
-            RPC_LOCKS_CHANGED,
-            names.iter().map(|name| name.to_vec()).collect::<RpcArgs>(),
-        ));
+    fn announce_changes(&self, keys: &WatchedKeys, names: &[Arc<[u8]>]) {
+        names.iter().for_each(|name| keys.on_lock_changed(name));
+        if !self.membership.is_alone() {
+            self.rpc.broadcast(&RpcRequest::new(
+                RPC_LOCKS_CHANGED,
+                names.iter().map(|name| name.to_vec()).collect::<RpcArgs>(),
+            ));
+        }
     }
 }
 

@@ -7,16 +7,17 @@ use std::time::Duration;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_health::newest_slow_log_id;
 use lockgate_resp::protocol::frame::Value;
-use lockgate_store::{ErrorKind, companion, parse_replication_id};
+use lockgate_store::{ErrorKind, Store, companion, parse_replication_id};
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_command};
 use lockgate_upstream::epoch::MasterIdentity;
 use lockgate_upstream::links::ServerLinks;
 
 use super::link::{NodeWatchLink, WatchReply};
-use crate::health::{CompatibilityCheck, UpstreamHealth};
-use crate::peers::parse_number;
-use crate::shared::NodeContext;
+use crate::clock::Clock;
+use crate::compatibility::{CompatibilityCheck, UpstreamCompatibility};
+use crate::health::UpstreamHealth;
+use crate::peers::{Membership, parse_number};
 
 /// Waiters on different nodes are ordered by the upstream's clock, so a reading with a longer round trip is repeated a few times.
 const CLOCK_ROUND_TRIP_MAX_US: u64 = 1000;
@@ -37,13 +38,30 @@ struct ProbedServer {
 pub struct ServerProbes {
     server: ProbedServer,
     has_logged_info_denial: bool,
-    shared: Arc<NodeContext>,
+    clock: Clock,
+    store: Arc<Store>,
+    membership: Arc<Membership>,
+    compatibility: Arc<UpstreamCompatibility>,
     upstream_health: Arc<UpstreamHealth>,
 }
 
 impl ServerProbes {
-    pub fn new(shared: Arc<NodeContext>, upstream_health: Arc<UpstreamHealth>) -> Self {
-        ServerProbes { server: ProbedServer::default(), has_logged_info_denial: false, shared, upstream_health }
+    pub fn new(
+        clock: Clock,
+        store: Arc<Store>,
+        membership: Arc<Membership>,
+        compatibility: Arc<UpstreamCompatibility>,
+        upstream_health: Arc<UpstreamHealth>,
+    ) -> Self {
+        ServerProbes {
+            server: ProbedServer::default(),
+            has_logged_info_denial: false,
+            clock,
+            store,
+            membership,
+            compatibility,
+            upstream_health,
+        }
     }
 
     pub fn on_connected(&mut self, link: &mut NodeWatchLink, run_id: Option<Rc<[u8]>>) {
@@ -54,7 +72,7 @@ impl ServerProbes {
 
     /// Sends `INFO replication`. The reply also serves as a ping, and proves that all earlier node messages have been read.
     pub fn check_master_role(&mut self, link: &mut NodeWatchLink) {
-        self.server.role_checked_at = self.shared.now();
+        self.server.role_checked_at = self.clock.now();
         self.upstream_health.monitor().record_probe_sent(self.server.role_checked_at);
         link.send(&[b"INFO", b"replication"], WatchReply::Replication(self.server.role_checked_at));
     }
@@ -98,8 +116,8 @@ impl ServerProbes {
             if incompatibility.is_some() {
                 links.on_replica_role_seen(self.server.run_id.clone());
             }
-            self.shared.compatibility.record(CompatibilityCheck::Role, incompatibility);
-            if let Some(gate) = self.shared.store.leases().gate().filter(|_| links.cluster().is_none()) {
+            self.compatibility.record(CompatibilityCheck::Role, incompatibility);
+            if let Some(gate) = self.store.leases().gate().filter(|_| links.cluster().is_none()) {
                 gate.observe(&links.endpoint().address, MasterIdentity::new(self.server.run_id.as_deref(), text));
             }
         }
@@ -108,20 +126,20 @@ impl ServerProbes {
         let replication_history = text.and_then(parse_replication_id);
         match replication_history {
             None if text.is_some() && self.server.run_id.is_none() && links.cluster().is_none() => {
-                self.shared.store.capabilities().mark_missing(Capability::RunId, b"INFO has no run_id")
+                self.store.capabilities().mark_missing(Capability::RunId, b"INFO has no run_id")
             }
             None => {}
-            Some(_) => self.shared.store.capabilities().mark_present(Capability::RunId),
+            Some(_) => self.store.capabilities().mark_present(Capability::RunId),
         }
-        if !self.server.is_clock_requested || !self.shared.store.fences().is_known_replication_id(replication_history) {
+        if !self.server.is_clock_requested || !self.store.fences().is_known_replication_id(replication_history) {
             self.server.is_clock_requested = true;
-            link.send(&[b"TIME"], WatchReply::Time(self.shared.now(), replication_history.map(<[u8]>::to_vec)));
+            link.send(&[b"TIME"], WatchReply::Time(self.clock.now(), replication_history.map(<[u8]>::to_vec)));
         }
     }
 
     pub fn on_clock_reading(&mut self, link: &mut NodeWatchLink, reply: Option<&Value<'_>>, sent_at: MonotonicTime) {
-        let (Some(time_us), now) = (reply.and_then(parse_time_reply_us), self.shared.now()) else { return };
-        self.shared.store.fences().observe_upstream_time(time_us, now.micros_since(sent_at));
+        let (Some(time_us), now) = (reply.and_then(parse_time_reply_us), self.clock.now()) else { return };
+        self.store.fences().observe_upstream_time(time_us, now.micros_since(sent_at));
         if now.micros_since(sent_at) > CLOCK_ROUND_TRIP_MAX_US && self.server.clock_repeats < CLOCK_REPEATS_MAX {
             self.server.clock_repeats += 1;
             link.send(&[b"TIME"], WatchReply::RepeatedTime(now));
@@ -130,7 +148,7 @@ impl ServerProbes {
 
     /// Raises this node's fences above its peers' fences, in case this node missed a failover or noticed it late.
     pub fn adopt_peer_fences(&self) {
-        let (peers, fences) = (self.shared.membership.roster().merged_peer_status(), self.shared.store.fences());
+        let (peers, fences) = (self.membership.roster().merged_peer_status(), self.store.fences());
         fences.adopt_peer_offset(peers.fence_offset_us, fences.upstream_now_us());
         fences.observe_fence(peers.max_fence, fences.upstream_now_us());
     }
@@ -164,7 +182,7 @@ impl ServerProbes {
     }
 
     pub fn on_reply(&self, kind: &WatchReply, reply: Option<&Value<'_>>, now: MonotonicTime) {
-        let (health, fences) = (self.upstream_health.monitor(), self.shared.store.fences());
+        let (health, fences) = (self.upstream_health.monitor(), self.store.fences());
         match kind {
             WatchReply::Counter => {
                 if let Some(fence) = reply.and_then(Value::as_bytes).and_then(parse_number) {
@@ -173,7 +191,7 @@ impl ServerProbes {
             }
             WatchReply::ScriptProbe => {
                 let found = reply.and_then(Value::as_error).and_then(Incompatibility::from_script_probe);
-                self.shared.compatibility.record(CompatibilityCheck::Scripts, found);
+                self.compatibility.record(CompatibilityCheck::Scripts, found);
             }
             WatchReply::Info => {
                 health.record_info_reply(reply.and_then(Value::as_bytes).map(String::from_utf8_lossy).as_deref(), now)

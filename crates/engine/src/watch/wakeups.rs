@@ -1,10 +1,13 @@
 //! The signals with which other tasks wake the watch link. They stay registered between its events, which costs less than waiting anew.
 
+use lockgate_store::Store;
+use lockgate_telemetry::events::EventHub;
+
 use futures_util::stream::{Stream, select_all, unfold};
 use tokio::sync::Notify;
 
-use super::watched_keys::WatchedKeys;
-use crate::shared::NodeContext;
+use crate::peers::{Membership, PeerRpc};
+use crate::queue_driver::WatchedKeys;
 
 #[derive(Clone, Copy)]
 pub enum Wakeup {
@@ -16,8 +19,13 @@ pub enum Wakeup {
 }
 
 /// The stream never ends. A signal that it has not yielded when it is dropped stays pending.
-pub fn wakeups<'a>(shared: &'a NodeContext, keys: &'a WatchedKeys) -> impl Stream<Item = Wakeup> + Unpin + 'a {
-    let NodeContext { store, rpc, membership, events, .. } = shared;
+pub fn wakeups<'a>(
+    store: &'a Store,
+    rpc: &'a PeerRpc,
+    membership: &'a Membership,
+    events: &'a EventHub,
+    keys: &'a WatchedKeys,
+) -> impl Stream<Item = Wakeup> + Unpin + 'a {
     let signals: [(&Notify, Wakeup); 8] = [
         (&keys.key_added, Wakeup::WorkPending),
         (&store.leases().check_requested, Wakeup::WorkPending),

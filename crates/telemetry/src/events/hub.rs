@@ -171,6 +171,12 @@ impl EventHub {
         }
     }
 
+    /// Whether the audit log is full or broken, and configured to block lock changes.
+    #[inline]
+    pub fn is_audit_blocked(&self) -> bool {
+        self.audit().is_some_and(|audit| audit.should_refuse_commands())
+    }
+
     pub fn audit(&self) -> Option<&Arc<AuditLog>> {
         self.audit.get().map(|audited| &audited.audit_log)
     }

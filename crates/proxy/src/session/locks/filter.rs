@@ -196,7 +196,7 @@ impl LockCommandFilter {
     }
 
     #[inline]
-    fn observer(&self) -> WriteObserver<'_> {
+    fn observer(&self) -> &WriteObserver {
         self.worker.lock_service().write_observer()
     }
 

@@ -10,13 +10,15 @@ use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_store::{HeldLock, HoldSelection, Store};
-use lockgate_telemetry::events::LockEventKind;
+use lockgate_telemetry::events::EventHub;
 use lockgate_upstream::router::Router;
 
-use super::leases::{ExpiryCheckStage, TrackedLease};
+use crate::clock::Clock;
+use crate::detection::DetectionTable;
 use crate::hold_id::HoldId;
-use crate::query::lock_scan::{DeniedLocks, LockScanner};
-use crate::shared::NodeContext;
+use crate::holds::{EndCause, Ended, ExpiryCheckStage, HoldChange, Holds, TrackedLease};
+use crate::peers::Membership;
+use crate::query::{DeniedLocks, LockScanner};
 use crate::value::parse_fence;
 
 /// Minimum time between scans for existing locks. Each new event subscriber triggers a scan, and so does every dashboard reload.
@@ -28,7 +30,12 @@ const PAUSE_PER_SCAN_TIME: u32 = 4;
 
 /// Reads locks around the end of their leases, and reports those that expire.
 pub struct ExpiryWatcher<'a> {
-    pub shared: &'a NodeContext,
+    pub clock: &'a Clock,
+    pub store: &'a Store,
+    pub membership: &'a Membership,
+    pub events: &'a EventHub,
+    pub holds: &'a Holds,
+    pub detection_table: &'a DetectionTable,
     pub scanner: &'a LockScanner,
     pub router: &'a Rc<Router>,
 }
@@ -41,16 +48,16 @@ impl ExpiryWatcher<'_> {
 
     async fn check_due_leases(&self) {
         loop {
-            let (leases, due) = (&self.shared.holds.by_expiry, self.shared.holds.by_expiry.next_check_at());
+            let (leases, due) = (self.holds.by_expiry(), self.holds.by_expiry().next_check_at());
             tokio::select! {
                 biased;
                 () = leases.next_check_changed.notified() => {}
-                () = self.shared.clock.sleep_until(due.unwrap_or_default()), if due.is_some() => {}
+                () = self.clock.sleep_until(due.unwrap_or_default()), if due.is_some() => {}
             }
-            if !self.shared.events.has_consumers() {
+            if !self.events.has_consumers() {
                 leases.clear();
             }
-            while let Some(lease) = leases.first_due_lease(self.shared.now()) {
+            while let Some(lease) = leases.first_due_lease(self.clock.now()) {
                 self.check_lease(lease).await;
             }
         }
@@ -59,22 +66,21 @@ impl ExpiryWatcher<'_> {
     /// Starts tracking the existing locks whenever events gain a subscriber.
     async fn scan_on_new_subscribers(&self) {
         loop {
-            self.shared.events.consumer_added.notified().await;
-            let again_at = self.shared.now().plus_ms(LOCK_SCAN_INTERVAL_MIN_MS);
+            self.events.consumer_added.notified().await;
+            let again_at = self.clock.now().plus_ms(LOCK_SCAN_INTERVAL_MIN_MS);
             self.track_existing_locks().await;
-            self.shared.clock.sleep_until(again_at).await;
+            self.clock.sleep_until(again_at).await;
         }
     }
 
     /// Scans the upstream for held locks and tracks their leases. Does nothing on a cluster or a quorum.
     async fn track_existing_locks(&self) {
-        let (store, db) = (&self.shared.store, self.router.default_db());
+        let (store, db) = (self.store, self.router.default_db());
         let service = self.router.service_caller(db);
         let mut args = LockListArgs { cursor: 0, pattern: None, count: Some(KEYS_PER_SCAN_PAGE), owner: None };
-        while self.shared.events.has_consumers() && Store::has_single_master(&service) {
-            let (begun, sent_at) = (tokio::time::Instant::now(), self.shared.now());
-            let Ok(page) = self.scanner.scan(self.shared, (&service, &service), db, &args, DeniedLocks::Omit).await
-            else {
+        while self.events.has_consumers() && Store::has_single_master(&service) {
+            let (begun, sent_at) = (tokio::time::Instant::now(), self.clock.now());
+            let Ok(page) = self.scanner.scan((&service, &service), db, &args, DeniedLocks::Omit).await else {
                 return;
             };
             for (key, held) in page.strings {
@@ -104,41 +110,41 @@ impl ExpiryWatcher<'_> {
     /// A library's lock that only another node knows to be one is that node's to report.
     fn is_lock(&self, key: &LockKey, held: &HeldLock) -> bool {
         let has_known_holder =
-            self.shared.holds.by_key.open_hold(key).is_some_and(|hold| hold.id == HoldId::from_value(&held.value));
-        self.shared.key_scope(key).is_lock(KeyContent::String { value: &held.value, has_known_holder })
+            self.holds.table().open_hold(key).is_some_and(|hold| hold.id == HoldId::from_value(&held.value));
+        self.detection_table.scope_of(key).is_lock(KeyContent::String { value: &held.value, has_known_holder })
     }
 
     fn track_scanned_lock(&self, key: &LockKey, HeldLock { value, left_ms }: &HeldLock, read_at: MonotonicTime) {
         let Some(left_ms) = left_ms else { return };
-        // A lease that is already tracked is more recent than the scan's result, so keep it.
-        if !self.shared.holds.by_expiry.contains(key) && self.should_report_expiry(LockValue::parse(value).as_ref()) {
-            self.shared.holds.by_expiry.insert(key, owner_of(value), parse_fence(value), read_at.plus_ms(*left_ms));
+        if self.should_report_expiry(LockValue::parse(value).as_ref()) {
+            let lease = TrackedLease::new(key, owner_of(value), parse_fence(value), read_at.plus_ms(*left_ms));
+            self.holds.by_expiry().insert_scanned(lease);
         }
     }
 
     /// Whether this node reports the lock's expiry. The granting node does, or the leader if that node is dead or unknown.
     fn should_report_expiry(&self, fields: Option<&LockValue<'_>>) -> bool {
-        let (membership, me) = (&self.shared.membership, &self.shared.membership.local_node().id);
+        let (membership, me) = (self.membership, &self.membership.local_node().id);
         let granted_by = fields.map(|fields| fields.node);
         if granted_by == Some(me.as_bytes()) {
             return true;
         }
         let is_granter_alive = granted_by.is_some_and(|node| membership.roster().is_node_alive(node));
-        !is_granter_alive && membership.roster().leader(self.shared.now()).is_some_and(|leader| leader == *me)
+        !is_granter_alive && membership.roster().leader(self.clock.now()).is_some_and(|leader| leader == *me)
     }
 
     /// Reads a lock whose check is due, and either schedules the next check or reports the expiry.
     async fn check_lease(&self, lease: TrackedLease) {
-        let (TrackedLease { key, owner, fence, .. }, store) = (&lease, &self.shared.store);
+        let (TrackedLease { key, owner, fence, .. }, store) = (&lease, self.store);
         // Measure the remaining lease from the send time. If it were measured from a slow reply, the next check would come after the expiry
         // and mistake it for a release.
-        let sent_at = self.shared.now();
+        let sent_at = self.clock.now();
         let Ok(held) = store.read_holder(&self.router.service_caller(key.db), key, true).await else {
-            self.shared.holds.by_expiry.replace_if_unchanged(&lease, None);
+            self.holds.by_expiry().replace_if_unchanged(&lease, None);
             return;
         };
         // A read that may have run after the lease ended cannot distinguish expiry from deletion, and reports an expiry.
-        let is_late = lease.expires_at <= self.shared.now();
+        let is_late = lease.expires_at <= self.clock.now();
         let is_same_hold =
             held.as_ref().is_some_and(|held| owner_of(&held.value) == &**owner && parse_fence(&held.value) == *fence);
         match held {
@@ -151,7 +157,7 @@ impl ExpiryWatcher<'_> {
                     next_check: ExpiryCheckStage::for_remaining_lease(left_ms, *fence),
                     ..lease.clone()
                 });
-                self.shared.holds.by_expiry.replace_if_unchanged(&lease, next);
+                self.holds.by_expiry().replace_if_unchanged(&lease, next);
             }
             _ => {
                 let has_expired = match lease.next_check {
@@ -159,8 +165,9 @@ impl ExpiryWatcher<'_> {
                     ExpiryCheckStage::NearExpiry => is_late,
                     ExpiryCheckStage::AfterExpiry => true,
                 };
-                if self.shared.holds.by_expiry.replace_if_unchanged(&lease, None) && has_expired {
-                    self.shared.stats.emit_event(LockEventKind::Expired, key, owner, *fence);
+                if self.holds.by_expiry().replace_if_unchanged(&lease, None) && has_expired {
+                    let ended = Ended { cause: EndCause::Expired, owner, hold: None, fence: *fence, client: None };
+                    self.holds.apply(key, HoldChange::Ended(ended), self.clock.now());
                 }
             }
         }

@@ -1,44 +1,53 @@
 //! Does the I/O for wait queues: watches their keys, runs their timers and sends their hand-over scripts.
 
+mod observers;
+mod unconfirmed_waiters;
+mod watched_keys;
+
+pub use watched_keys::WatchedKeys;
+
 use std::sync::Arc;
 
-use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
-use lockgate_core::group::is_group_marker;
+use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::locks::{Event, GrantInput, HandOverOutcome, ObservedLock};
-use lockgate_store::{GroupStep, HandOverScriptReply, HeldLock, Store, StoreError};
+use lockgate_store::{GroupStep, HandOverScriptReply, Store, StoreError};
 use lockgate_telemetry::panic_guard::restart_on_panic;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::call::{CallError, Caller};
 use tokio::sync::Notify;
 
-use super::observers::{Observer, Observers};
-use super::shards::WaitQueues;
-use super::shards::entry::{PendingHandOver, QueueEffects};
-use super::unconfirmed_waiters::UnconfirmedWaiters;
+use crate::clock::Clock;
+use crate::compatibility::UpstreamCompatibility;
 use crate::deadlock::DeadlockDetector;
-use crate::query::library_locks::read_collection_lock;
-use crate::shared::NodeContext;
+use crate::settings::LockSettings;
+use crate::stats::LockStats;
+use crate::tasks::BackgroundTasks;
+use crate::wait_queues::WaitQueues;
+use crate::wait_queues::entry::{PendingHandOver, QueueEffects};
+use observers::{Observer, Observers};
+use unconfirmed_waiters::UnconfirmedWaiters;
+
 use crate::value::to_observed_lock;
-use crate::watch::WatchedKeys;
 
 /// Passes events to the wait queues, and starts the timers and scripts that they ask for.
 pub struct QueueDriver {
     pub watched_keys: WatchedKeys,
     pub unconfirmed_waiters: UnconfirmedWaiters,
     pub observers: Observers,
-    shared: Arc<NodeContext>,
-    deadlocks: Arc<DeadlockDetector>,
+    pub clock: Clock,
+    pub settings: Arc<LockSettings>,
+    pub store: Arc<Store>,
+    pub wait_queues: Arc<WaitQueues>,
+    pub deadlocks: Arc<DeadlockDetector>,
+    pub compatibility: Arc<UpstreamCompatibility>,
+    pub stats: Arc<LockStats>,
+    pub tasks: Arc<BackgroundTasks>,
 }
 
 impl QueueDriver {
-    pub fn new(shared: Arc<NodeContext>, deadlocks: Arc<DeadlockDetector>) -> Arc<Self> {
-        let (watched_keys, unconfirmed_waiters, observers) = Default::default();
-        Arc::new(QueueDriver { watched_keys, unconfirmed_waiters, observers, shared, deadlocks })
-    }
-
     /// Feeds an event to the queue of `key`, if there is one, and executes the effects.
     pub fn apply_event<C: Caller>(self: &Arc<Self>, key: &LockKey, event: Event, service: &C) {
-        if let Some(effects) = self.shared.shards.dispatch_event(key, event, None, self.shared.now()) {
+        if let Some(effects) = self.wait_queues.dispatch_event(key, event, None, self.clock.now()) {
             self.execute_effects(effects, key, service);
         }
     }
@@ -55,17 +64,17 @@ impl QueueDriver {
             }));
         }
         if let Some(hand_over) = effects.hand_over {
-            self.shared.tasks.spawn(Box::pin(run_hand_overs(self.clone(), key.clone(), hand_over, service.clone())));
+            self.tasks.spawn(Box::pin(run_hand_overs(self.clone(), key.clone(), hand_over, service.clone())));
         }
     }
 
     /// Passes on the holds in `step`, before the reply of its script, which was sent at `sent_at`. Returns the group's marker.
     pub fn apply_group_step(&self, key: &LockKey, step: &GroupStep, sent_at: MonotonicTime) -> ObservedLock {
-        let NodeContext { store, shards, stats, .. } = &*self.shared;
+        let QueueDriver { store, wait_queues, stats, .. } = self;
         if !step.holds.is_empty() {
             let holds = step.holds.iter().map(|hold| to_observed_lock(store, hold.clone())).collect();
-            shards.dispatch_without_link(key, Event::HoldsFound(holds), self.shared.now());
-            stats.emit_hand_over(key, sent_at, self.shared.now());
+            wait_queues.dispatch_without_link(key, Event::HoldsFound(holds), self.clock.now());
+            stats.emit_hand_over(key, sent_at, self.clock.now());
         }
         self.deadlocks.on_holder_observed(key, Some(&step.marker.value));
         to_observed_lock(store, step.marker.clone())
@@ -73,26 +82,33 @@ impl QueueDriver {
 
     /// Undoes a grant by its full value, and hands the key to the next waiter.
     pub fn undo_grant<C: Caller>(self: &Arc<Self>, key: &LockKey, value: Arc<[u8]>, lease_ms: u64, service: &C) {
-        let effects =
-            self.shared.shards.create_and_dispatch(key, Event::UndoGrant { value, lease_ms }, self.shared.now());
+        let effects = self.wait_queues.create_and_dispatch(key, Event::UndoGrant { value, lease_ms }, self.clock.now());
         self.execute_effects(effects, key, service);
     }
 
     /// Reports that the key may have changed. If it has waiters, it is read immediately.
     pub fn recheck_key(&self, key: &LockKey) {
-        self.shared.shards.dispatch_without_link(key, Event::KeyChanged, self.shared.now());
+        self.wait_queues.dispatch_without_link(key, Event::KeyChanged, self.clock.now());
     }
 
     /// Like [`Self::recheck_key`], but also if earlier checks made no progress.
     pub fn recheck_freed_key(&self, key: &LockKey) {
-        self.shared.shards.dispatch_without_link(key, Event::PossiblyFreed, self.shared.now());
+        self.wait_queues.dispatch_without_link(key, Event::PossiblyFreed, self.clock.now());
+    }
+
+    /// Reports that a client's own command has freed `key`. That starts the hand-over one round trip before the watch link could.
+    pub fn on_key_deleted(&self, key: &LockKey) {
+        if self.wait_queues.total_waiters() > 0 && self.wait_queues.waiter_count(key) > 0 {
+            self.recheck_freed_key(key);
+        }
+        self.store.change_hints().inspect(|hints| hints.add(&key.name));
     }
 
     /// Starts watching `key`, which has gained its first waiter. If `sees_all_changes` is false, the queue also keeps polling the key.
     fn watch_key(&self, key: &LockKey, sees_all_changes: bool) {
         let report = |is_watched| match is_watched {
             true if !sees_all_changes => {}
-            true => self.shared.shards.dispatch_without_link(key, Event::Watched, self.shared.now()),
+            true => self.wait_queues.dispatch_without_link(key, Event::Watched, self.clock.now()),
             false => self.mark_key_unwatched(key),
         };
         self.watched_keys.add_key(key, |key| self.needs_watching(key), report);
@@ -110,106 +126,50 @@ impl QueueDriver {
     }
 
     pub fn needs_watching(&self, key: &LockKey) -> bool {
-        self.shared.shards.waiter_count(key) > 0 || self.observers.has_any(key)
+        self.wait_queues.waiter_count(key) > 0 || self.observers.has_any(key)
     }
 
     /// Switches the key's queue from change notifications to polling. Skips a queue that already polls, to avoid a needless read.
     pub fn mark_key_unwatched(&self, key: &LockKey) {
         self.observers.report(key, false, false);
-        if self.shared.shards.read_queue(key, |queue| queue.view().is_key_watched()).unwrap_or(false) {
-            self.shared.shards.dispatch_without_link(key, Event::Unwatched, self.shared.now());
+        if self.wait_queues.read_queue(key, |queue| queue.view().is_key_watched()).unwrap_or(false) {
+            self.wait_queues.dispatch_without_link(key, Event::Unwatched, self.clock.now());
         }
     }
-
-    /// Reads a lock as the client's upstream user. If the lock is free and has waiters, triggers a hand-over.
-    pub async fn read_lock<C: Caller>(
-        &self,
-        caller: &C,
-        key: &LockKey,
-        access: LockAccess,
-    ) -> Result<Option<HeldLock>, StoreError> {
-        match self.read_string_lock(caller, key, access).await {
-            Err(error) => {
-                read_collection_lock(&self.shared, caller, key, error, true).await.map(|lock| Some(lock.held))
-            }
-            read => read,
-        }
-    }
-
-    /// Like [`Self::read_lock`], but returns the hold of `owner` in place of a group's marker.
-    pub async fn read_hold_of<C: Caller>(
-        &self,
-        caller: &C,
-        key: &LockKey,
-        owner: &OwnerId,
-    ) -> Result<Option<HeldLock>, StoreError> {
-        match self.read_lock(caller, key, LockAccess::Read).await? {
-            Some(held) if is_group_marker(&held.value) => {
-                self.shared.store.read_holder(caller, &key.for_holder(owner.as_bytes()), true).await
-            }
-            held => Ok(held),
-        }
-    }
-
-    /// Like [`Self::read_lock`], but fails for a library's hash or sorted set.
-    pub async fn read_string_lock<C: Caller>(
-        &self,
-        caller: &C,
-        key: &LockKey,
-        access: LockAccess,
-    ) -> Result<Option<HeldLock>, StoreError> {
-        let is_rule_key = self.shared.settings.is_rule_key(key);
-        let held = match access {
-            LockAccess::Read => self.shared.store.read_holder(caller, key, is_rule_key).await?,
-            LockAccess::Update => self.shared.store.read_holder_checking_acl(caller, key, is_rule_key).await?,
-        };
-        if held.is_none() {
-            self.recheck_key(key);
-        }
-        Ok(held)
-    }
-}
-
-/// The permission that the upstream's ACL must give a client for a read of a lock to succeed.
-#[derive(Clone, Copy)]
-pub enum LockAccess {
-    Read,
-    /// Write permission, for commands that modify the key's queue.
-    Update,
 }
 
 /// Aborts a wait queue if a task panics while the queue is waiting for that task's script result.
 pub struct QueuePanicGuard<'a> {
-    shards: &'a WaitQueues,
+    wait_queues: &'a WaitQueues,
     key: &'a LockKey,
     queue_id: u64,
 }
 
 impl<'a> QueuePanicGuard<'a> {
     /// Keep the guard until the queue has received the result.
-    pub fn new(shards: &'a WaitQueues, key: &'a LockKey, queue_id: u64) -> Self {
-        QueuePanicGuard { shards, key, queue_id }
+    pub fn new(wait_queues: &'a WaitQueues, key: &'a LockKey, queue_id: u64) -> Self {
+        QueuePanicGuard { wait_queues, key, queue_id }
     }
 }
 
 impl Drop for QueuePanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.shards.abort_queue_by_id(self.key, self.queue_id);
+            self.wait_queues.abort_queue_by_id(self.key, self.queue_id);
         }
     }
 }
 
 /// Runs one queue's timer until the queue stops needing it.
 async fn run_queue_timer<C: Caller>(driver: &Arc<QueueDriver>, key: &LockKey, notify: &Arc<Notify>, service: &C) {
-    while let Some(at) = driver.shared.shards.next_timer_deadline(key, notify) {
+    while let Some(at) = driver.wait_queues.next_timer_deadline(key, notify) {
         #[cfg(any(test, feature = "testing"))]
         lockgate_telemetry::panic_guard::failpoint::hit("queue timer");
         match at {
             Some(at) => tokio::select! {
                 biased;
                 () = notify.notified() => continue,
-                () = driver.shared.clock.sleep_until(at) => driver.apply_event(key, Event::Tick, service),
+                () = driver.clock.sleep_until(at) => driver.apply_event(key, Event::Tick, service),
             },
             None => notify.notified().await,
         }
@@ -218,10 +178,10 @@ async fn run_queue_timer<C: Caller>(driver: &Arc<QueueDriver>, key: &LockKey, no
 
 /// Sends the hand-over script `first`, and then each further one that the queue requests in response.
 async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first: PendingHandOver, service: C) {
-    let NodeContext { clock, settings, store, shards, compatibility, stats, .. } = &*driver.shared;
+    let QueueDriver { clock, settings, store, wait_queues, compatibility, stats, .. } = &*driver;
     let mut next = Some(first);
     while let Some(PendingHandOver { task, grant_input }) = next {
-        let _panic_guard = QueuePanicGuard::new(shards, &key, grant_input.queue_id);
+        let _panic_guard = QueuePanicGuard::new(wait_queues, &key, grant_input.queue_id);
         let (sent, times) = (grant_input.to_sent_script(), clock.script_context(&grant_input));
         let (is_rule_key, since) = (settings.is_rule_key(&key), clock.now());
         let outcome = match store.hand_over(&service, &key, &task, &grant_input.candidates, times, is_rule_key).await {
@@ -258,7 +218,7 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
             }
         };
         let event = Event::HandOverReply { sent, outcome };
-        let Some(mut effects) = shards.dispatch_event(&key, event, None, clock.now()) else {
+        let Some(mut effects) = wait_queues.dispatch_event(&key, event, None, clock.now()) else {
             // A panic has aborted the queue meanwhile.
             return;
         };

@@ -48,6 +48,10 @@ impl ExpiryCheckStage {
 }
 
 impl TrackedLease {
+    pub fn new(key: &LockKey, owner: &[u8], fence: Option<Fence>, expires_at: MonotonicTime) -> Self {
+        TrackedLease { key: key.clone(), owner: owner.into(), fence, expires_at, next_check: ExpiryCheckStage::Early }
+    }
+
     fn next_check_at(&self) -> MonotonicTime {
         let before = |ms: u64| MonotonicTime(self.expires_at.0.saturating_sub(ms * 1000));
         match self.next_check {
@@ -79,29 +83,36 @@ impl LeaseCheckQueue {
 pub struct ExpirySchedule {
     queue: Mutex<LeaseCheckQueue>,
     /// Notified when a lease moves to the front of the schedule.
-    pub(super) next_check_changed: Notify,
+    pub next_check_changed: Notify,
 }
 
 impl ExpirySchedule {
     /// Tracks a grant, and returns the key's previous lease.
-    pub fn insert(
+    pub(super) fn insert(
         &self,
         key: &LockKey,
         owner: &[u8],
         fence: Option<Fence>,
         until: MonotonicTime,
     ) -> Option<TrackedLease> {
-        let (key, owner, next_check) = (key.clone(), owner.into(), ExpiryCheckStage::Early);
-        self.insert_locked(&mut self.queue.lock(), TrackedLease { key, owner, fence, expires_at: until, next_check })
+        self.insert_locked(&mut self.queue.lock(), TrackedLease::new(key, owner, fence, until))
+    }
+
+    /// Tracks a lease that a scan has found. One that is already tracked is more recent than the scan, and stays.
+    pub fn insert_scanned(&self, lease: TrackedLease) {
+        let mut schedule = self.queue.lock();
+        if schedule.get(&lease.key).is_none() {
+            self.insert_locked(&mut schedule, lease);
+        }
     }
 
     /// Stops tracking a released or transferred lock, and returns its lease.
-    pub fn remove(&self, key: &LockKey) -> Option<TrackedLease> {
+    pub(super) fn remove(&self, key: &LockKey) -> Option<TrackedLease> {
         self.queue.lock().remove(key)
     }
 
     /// Like [`Self::remove`], unless the lease is that of a later holder than `owner`.
-    pub fn remove_of(&self, key: &LockKey, owner: &[u8]) {
+    pub(super) fn remove_of(&self, key: &LockKey, owner: &[u8]) {
         let mut schedule = self.queue.lock();
         if schedule.get(key).is_some_and(|lease| *lease.owner == *owner) {
             schedule.remove(key);
@@ -109,12 +120,12 @@ impl ExpirySchedule {
     }
 
     /// The owner of the tracked lease on `key`.
-    pub fn owner(&self, key: &LockKey) -> Option<Arc<[u8]>> {
+    pub(super) fn owner(&self, key: &LockKey) -> Option<Arc<[u8]>> {
         self.queue.lock().get(key).map(|lease| lease.owner.clone())
     }
 
     /// Records an extension that shortens the lease to `until`. A longer lease is noticed when the lock is next read.
-    pub fn on_extended(&self, key: &LockKey, until: MonotonicTime) {
+    pub(super) fn on_extended(&self, key: &LockKey, until: MonotonicTime) {
         let mut schedule = self.queue.lock();
         let Some(mut lease) = schedule.remove(key) else { return };
         if until < lease.expires_at {
@@ -156,10 +167,6 @@ impl ExpirySchedule {
             None => schedule.remove(&lease.key),
         };
         true
-    }
-
-    pub fn contains(&self, key: &LockKey) -> bool {
-        self.queue.lock().check_time_by_key.contains_key(key)
     }
 
     pub fn clear(&self) {

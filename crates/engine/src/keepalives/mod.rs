@@ -1,6 +1,10 @@
 //! The process-wide registry of renewed locks. It ensures that a release on one connection is not reported as a loss on another, and that a
 //! lease set on one connection counts on all. Costs nothing while empty.
 
+mod deadline;
+
+pub use deadline::{LeaseOutcome, renewal_interval_ms, safe_lease_deadline};
+
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -12,7 +16,7 @@ use lockgate_upstream::confirmation::MasterConfirmation;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::deadline::{LeaseOutcome, LockLossDeadline, safe_lease_deadline};
+use deadline::LockLossDeadline;
 
 /// Upper bound on the memory of a renewed lock besides its key and owner, in bytes: three table entries and the rest of its value.
 const RENEWED_LOCK_OVERHEAD_BYTES: u64 = 512;

@@ -17,7 +17,7 @@ const WATCHED_KEYS_SWEEP_MIN: usize = 256;
 pub struct WatchedKeys {
     table: Mutex<WatchedKeyTable>,
     /// Notified when there may be a key to read.
-    pub(super) key_added: Notify,
+    pub key_added: Notify,
     read_count: AtomicU64,
 }
 
@@ -211,7 +211,7 @@ impl WatchedKeys {
         }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.table.lock().count
     }
 

@@ -6,16 +6,26 @@ use std::sync::atomic::Ordering;
 
 use lockgate_config::Mode;
 use lockgate_health::UnprotectedLocks;
-use lockgate_telemetry::events::LockCallOutcome;
+use lockgate_store::Store;
+use lockgate_telemetry::events::{EventHub, LockCallOutcome};
 
-use super::counters::{DurationHistogram, DurationMetric, GrantCounts, GrantCountsByName, LatencySummary};
-use super::shadow::{ShadowCounts, ShadowModeEstimator};
-use crate::fair::FairStatus;
+use crate::clock::Clock;
+use crate::detection::DetectionTable;
+use crate::fair::{FairStatus, FairTable};
 use crate::health::UpstreamHealth;
-use crate::peers::{DATA_FORMAT_VERSION, Peer};
-use crate::reclaim_state::ReclaimStatus;
+use crate::history::HistoryLog;
+use crate::holds::Holds;
+use crate::keepalives::KeepaliveRegistry;
+use crate::local_status::LocalStatus;
+use crate::peers::{DATA_FORMAT_VERSION, Membership, Peer};
+use crate::reclaim_state::{ReclaimState, ReclaimStatus};
 use crate::reply::{LockReply, array, bulk, integer};
-use crate::shared::NodeContext;
+use crate::settings::LockSettings;
+use crate::stats::{
+    DurationHistogram, DurationMetric, GrantCounts, GrantCountsByName, LatencySummary, LockStats, ShadowCounts,
+    ShadowModeEstimator,
+};
+use crate::wait_queues::WaitQueues;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const LISTED_FAMILIES_MAX: usize = 100;
@@ -75,20 +85,33 @@ pub struct Metrics {
 
 /// Builds metrics and status replies from the statistics of all components.
 pub struct NodeReports<'a> {
-    pub shared: &'a NodeContext,
+    pub clock: &'a Clock,
+    pub settings: &'a LockSettings,
+    pub store: &'a Store,
+    pub membership: &'a Membership,
+    pub events: &'a EventHub,
+    pub wait_queues: &'a WaitQueues,
+    pub keepalives: &'a KeepaliveRegistry,
+    pub holds: &'a Holds,
+    pub history: &'a HistoryLog,
+    pub stats: &'a LockStats,
+    pub fair_table: &'a FairTable,
+    pub detection_table: &'a DetectionTable,
+    pub reclaim: &'a ReclaimState,
+    pub status: &'a LocalStatus,
     pub shadow: &'a ShadowModeEstimator,
     pub upstream_health: &'a UpstreamHealth,
 }
 
 impl NodeReports<'_> {
     pub fn metrics(&self) -> Metrics {
-        let NodeContext { clock, settings, shards, events, keepalives, membership, holds, stats, .. } = self.shared;
+        let NodeReports { clock, settings, wait_queues, events, keepalives, membership, holds, stats, .. } = self;
         let (counts, now) = (stats.counters.sum(), clock.now());
         let ends = |end: LockCallOutcome| counts.outcomes[end as usize];
         let peers = membership.roster().peers().len();
         let nodes_lost = membership.roster().dead_peer_count(now);
-        let reclaim = self.shared.reclaim_status();
-        let fair = self.shared.fair.status();
+        let reclaim = self.reclaim.status();
+        let fair = self.fair_table.status();
         Metrics {
             requests: counts.requests,
             requests_by_outcome: [
@@ -100,16 +123,16 @@ impl NodeReports<'_> {
             ],
             group_grants_by_mode: [("shared", &stats.shared_grant_count), ("counted", &stats.counted_grant_count)]
                 .map(|(mode, count)| (mode, count.load(Ordering::Relaxed))),
-            freezes: self.shared.store.freezes().active().len() as u64,
+            freezes: self.store.freezes().active().len() as u64,
             expired_leases: counts.expired_leases,
             released_holds: holds.released_hold_count(),
             set_nx_fallbacks: stats.set_nx_fallbacks.occurrence_count(),
             deadlocks: stats.deadlock_count.load(Ordering::Relaxed),
-            queue_depth: shards.total_waiters(),
-            longest_wait_ms: shards.longest_wait_ms(now),
-            active_locks: holds.by_key.count_live_holds(now) as u64,
-            untracked_holds: holds.by_key.untracked_count(),
-            history_events_dropped: holds.history.dropped_count(),
+            queue_depth: wait_queues.total_waiters(),
+            longest_wait_ms: wait_queues.longest_wait_ms(now),
+            active_locks: holds.table().count_live_holds(now) as u64,
+            untracked_holds: holds.table().untracked_count(),
+            history_events_dropped: self.history.dropped_count(),
             renewed_locks: keepalives.count() as u64,
             live_nodes: peers as u64 + 1,
             nodes_lost: nodes_lost as u64,
@@ -117,10 +140,10 @@ impl NodeReports<'_> {
             shadow_estimates: ShadowCounts::sum(self.shadow.estimates().0.values()),
             events_dropped: events.dropped_count(),
             denied_calls: stats.denied_count.load(Ordering::Relaxed),
-            is_audit_blocked: self.shared.is_audit_blocked(),
+            is_audit_blocked: self.events.is_audit_blocked(),
             health_score: u64::from(self.upstream_health.health_report().score),
             unprotected_locks: self.upstream_health.unprotected_locks(&reclaim),
-            fair: FairStatus { bytes: fair.bytes + self.shared.detection.size_bytes() as u64, ..fair },
+            fair: FairStatus { bytes: fair.bytes + self.detection_table.size_bytes() as u64, ..fair },
             reclaim,
             reclaim_bytes_max: settings.failover.memory_bytes,
             acquire_latency: counts.duration_histogram(DurationMetric::Acquisition),
@@ -132,9 +155,9 @@ impl NodeReports<'_> {
 
     /// Builds the `LOCK.STATS` reply.
     pub fn stats_reply(&self) -> LockReply {
-        let NodeContext { clock, settings, store, shards, keepalives, holds, stats, .. } = self.shared;
-        let (counts, reclaim) = (stats.counters.sum(), self.shared.reclaim_status());
-        let families = self.shared.detection.list_families(LISTED_FAMILIES_MAX);
+        let NodeReports { clock, settings, store, wait_queues, keepalives, holds, stats, .. } = self;
+        let (counts, reclaim) = (stats.counters.sum(), self.reclaim.status());
+        let families = self.detection_table.list_families(LISTED_FAMILIES_MAX);
         let mut rules = sorted_grant_counts(&counts.grants_by_rule);
         // Also list rules that no call has matched, since their pattern may be wrong.
         let all: Vec<Arc<str>> =
@@ -151,7 +174,7 @@ impl NodeReports<'_> {
             ("version", bulk(VERSION)),
             ("uptime", integer(clock.now().0 / 1_000_000)),
             ("memory", resident_bytes().map_or(LockReply::Nil, integer)),
-            ("active_locks", integer(holds.by_key.count_live_holds(clock.now()) as u64)),
+            ("active_locks", integer(holds.table().count_live_holds(clock.now()) as u64)),
             ("total_requests", integer(counts.requests)),
             ("successful_acquires", ends(LockCallOutcome::Granted)),
             ("refused", ends(LockCallOutcome::Refused)),
@@ -164,7 +187,7 @@ impl NodeReports<'_> {
             ("fallbacks", integer(stats.set_nx_fallbacks.occurrence_count())),
             ("deadlocks", integer(stats.deadlock_count.load(Ordering::Relaxed))),
             ("health_score", integer(u64::from(self.upstream_health.health_report().score))),
-            ("queue_depth", integer(shards.total_waiters())),
+            ("queue_depth", integer(wait_queues.total_waiters())),
             ("bound_locks", integer(keepalives.count() as u64)),
             ("wait_ms", latency_reply(counts.latency_summary(DurationMetric::Wait))),
             ("hold_ms", latency_reply(counts.latency_summary(DurationMetric::Hold))),
@@ -175,7 +198,7 @@ impl NodeReports<'_> {
             ("reclaimed", integer(reclaim.reclaimed)),
             ("reclaim_conflicts", integer(reclaim.conflicts)),
             ("detected_families", array(families.iter().map(|family| bulk(&family.glob)))),
-            ("detected_family_count", integer(self.shared.detection.family_count() as u64)),
+            ("detected_family_count", integer(self.detection_table.family_count() as u64)),
         ])
     }
 
@@ -199,9 +222,9 @@ impl NodeReports<'_> {
             let _ = write!(section, "lockgate_{name}:{value}\r\n");
         };
         line("version", &VERSION);
-        line("node", &self.shared.store.node());
+        line("node", &self.store.node());
         line("mode", &metrics.global_rule_mode.name());
-        line("uptime_in_seconds", &(self.shared.now().0 / 1_000_000));
+        line("uptime_in_seconds", &(self.clock.now().0 / 1_000_000));
         line("health", &health.status.name());
         line("health_score", &health.score);
         for (number, (server, report)) in self.upstream_health.health_by_server(&health).iter().enumerate() {
@@ -227,10 +250,10 @@ impl NodeReports<'_> {
 
     /// `LOCK.NODES`: one entry per live node, including this one.
     pub fn nodes_reply(&self) -> LockReply {
-        let (membership, now) = (&self.shared.membership, self.shared.now());
+        let (membership, now) = (&self.membership, self.clock.now());
         let (me, leader) = (membership.local_node(), membership.roster().leader(now));
         let (address, version, started_at_ms, status) =
-            (me.address.clone(), VERSION.into(), me.started_at_ms, self.shared.node_status());
+            (me.address.clone(), VERSION.into(), me.started_at_ms, self.status.snapshot());
         let this = Peer {
             address,
             version,

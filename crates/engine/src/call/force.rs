@@ -1,0 +1,130 @@
+//! `LOCK.FORCE`. On the keys of `fair` rules, it also has to expect data, and a library's hash or sorted set.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use lockgate_core::domain::{LockKey, OwnerId};
+use lockgate_core::fair::wake_channel::{MessageLibrary, fair_lock_channel, fair_lock_queue};
+use lockgate_core::fair::{KeySize, LibraryProfile};
+use lockgate_core::value::owner_of;
+use lockgate_store::plain::call;
+use lockgate_store::reply::Reply;
+use lockgate_store::{HolderOutcome, Store, StoreError};
+use lockgate_upstream::call::Caller;
+
+use super::release::{RPC_FORCE_RELEASED, Releaser, end_hold};
+use crate::clock::Clock;
+use crate::context::RequestContext;
+use crate::error::LockError;
+use crate::fair::{FairKeys, record_key_size};
+use crate::holders::{CollectionLock, HolderLookup, LockReader};
+use crate::holds::{EndCause, Ended, HoldChange, Holds};
+use crate::peers::{Membership, PeerRpc, RpcRequest};
+use crate::reply::{CallResult, LockReply};
+use crate::settings::LockSettings;
+use crate::value::parse_fence;
+
+/// The index of the last waiter for Redisson's fair lock that is woken. Its script drops those that are gone.
+const LAST_WOKEN_WAITER: &[u8] = b"15";
+
+pub struct Force<'a> {
+    pub clock: &'a Clock,
+    pub settings: &'a LockSettings,
+    pub store: &'a Store,
+    pub membership: &'a Membership,
+    pub rpc: &'a PeerRpc,
+    pub holds: &'a Holds,
+    pub fair: &'a FairKeys,
+    pub holders: &'a HolderLookup,
+    pub reader: &'a LockReader,
+    pub releaser: &'a Arc<Releaser>,
+}
+
+impl Force<'_> {
+    /// `LOCK.FORCE`: ends any owner's hold and hands the lock to the next waiter.
+    pub async fn run<C: Caller>(&self, ctx: &RequestContext<C>, key: LockKey) -> CallResult {
+        if self.settings.is_fair_key(&key)
+            && let Some(reply) = self.force_fair_key(ctx, &key).await?
+        {
+            return Ok(reply);
+        }
+        let sent_at = self.clock.now();
+        let (outcome, taken) = end_hold(self.releaser, ctx, key.clone(), None).await?;
+        if outcome == HolderOutcome::Applied && self.fair.table().has_keys() {
+            record_key_size(self.fair, &key, KeySize::ABSENT, sent_at);
+        }
+        for value in taken {
+            let fence = parse_fence(&value).map_or(0, |fence| fence.0);
+            let owner = owner_of(&value).escape_ascii();
+            tracing::warn!(%key, %owner, fence, by = ctx.session_id, user = %ctx.user.escape_ascii(), "a lock was taken from its holder (LOCK.FORCE)");
+            self.broadcast_forced_release(&key, &value);
+        }
+        Ok(LockReply::Integer(i64::from(outcome == HolderOutcome::Applied)))
+    }
+
+    /// Frees a hash or sorted set, and refuses data. Returns `None` for a string lock or a free key, which the release script handles.
+    async fn force_fair_key<C: Caller>(
+        &self,
+        ctx: &RequestContext<C>,
+        key: &LockKey,
+    ) -> Result<Option<LockReply>, LockError> {
+        let lock = match self.store.read_holder(&ctx.client_link, key, true).await {
+            Ok(None) => return Ok(None),
+            Ok(Some(held)) => {
+                let report = self.holders.find_holder(key, Some(&held)).await;
+                return if self.reader.is_string_lock(key, &held, &report) {
+                    Ok(None)
+                } else {
+                    Err(StoreError::NotALock(key.clone()).into())
+                };
+            }
+            Err(error) => self.reader.read_collection_lock(&ctx.client_link, key, error, false).await?,
+        };
+        let CollectionLock { held, profile: Some(profile), .. } = lock else {
+            let line = format!(
+                "ERR '{key}' is a lock of a library that Lockgate has no profile for; free it with that library, or with DEL"
+            );
+            return Err(StoreError::from_error_line(line).into());
+        };
+        let deleted = call(&ctx.client_link, &[b"DEL", &key.name]).await?;
+        if deleted != Reply::Integer(1) {
+            return Ok(Some(LockReply::Integer(0)));
+        }
+        let owner = held.value.escape_ascii();
+        tracing::warn!(%key, %owner, by = ctx.session_id, user = %ctx.user.escape_ascii(), "a lock was taken from its holder (LOCK.FORCE)");
+        let now = self.clock.now();
+        let ended =
+            Ended { client: Some(&ctx.client), ..Ended::of_value(EndCause::Forced { since_ms: None }, &held.value) };
+        self.holds.apply(key, HoldChange::Ended(ended), now);
+        record_key_size(self.fair, key, KeySize::ABSENT, now);
+        if profile != LibraryProfile::Symfony {
+            wake_redisson_waiters(&ctx.client_link, &key.name).await;
+        }
+        Ok(Some(LockReply::Integer(1)))
+    }
+
+    /// Tells the peers to recheck their renewal of the lock, so that the holder learns of the loss promptly.
+    fn broadcast_forced_release(&self, key: &LockKey, value: &[u8]) {
+        let Some(owner) = OwnerId::new(owner_of(value)) else { return };
+
+        if !self.membership.is_alone() {
+            self.rpc.broadcast(&RpcRequest::for_key(RPC_FORCE_RELEASED, key, [owner.as_bytes().to_vec()]));
+        }
+    }
+}
+
+/// Sends the messages of Redisson's `forceUnlock()`, also to waiters that bypass Lockgate. If that fails, they wake when the lease would
+/// have ended.
+async fn wake_redisson_waiters(caller: &impl Caller, name: &[u8]) {
+    let queue = call(caller, &[b"LRANGE", &fair_lock_queue(name), b"0", LAST_WOKEN_WAITER]).await;
+    let queued = queue.iter().flat_map(|queue| queue.as_array().unwrap_or_default());
+    let own_channel =
+        |token: &Reply| if let Reply::Text(token) = token { Some(fair_lock_channel(name, token)) } else { None };
+    let shared_channels = MessageLibrary::Redisson.channels(name).into_iter().map(|channel| channel.name);
+    let publish = async |channel: Vec<u8>| {
+        // Readers have to be woken together, and otherwise one thread of each process is enough.
+        let message = if channel.starts_with(b"redisson_rwlock") { b"1" } else { b"0" };
+        call(caller, &[b"PUBLISH", &channel, message]).await
+    };
+    join_all(shared_channels.chain(queued.filter_map(own_channel)).map(publish)).await;
+}

@@ -1,0 +1,40 @@
+//! The figures that this node sends in its heartbeats.
+
+use std::sync::Arc;
+
+use lockgate_store::Store;
+use lockgate_telemetry::events::EventHub;
+
+use crate::keepalives::KeepaliveRegistry;
+use crate::peers::NodeStatus;
+use crate::wait_queues::WaitQueues;
+
+/// Reads those figures from the components that own them.
+pub struct LocalStatus {
+    store: Arc<Store>,
+    wait_queues: Arc<WaitQueues>,
+    keepalives: Arc<KeepaliveRegistry>,
+    events: Arc<EventHub>,
+}
+
+impl LocalStatus {
+    pub fn new(
+        store: Arc<Store>,
+        wait_queues: Arc<WaitQueues>,
+        keepalives: Arc<KeepaliveRegistry>,
+        events: Arc<EventHub>,
+    ) -> Self {
+        LocalStatus { store, wait_queues, keepalives, events }
+    }
+
+    pub fn snapshot(&self) -> NodeStatus {
+        NodeStatus {
+            waiters: self.wait_queues.total_waiters(),
+            renewed_locks: self.keepalives.count() as u64,
+            fence_offset_us: self.store.fences().failover_offset_us(),
+            max_fence: self.store.fences().max_seen_fence(),
+            keeps_leases: self.store.leases().is_in_use(),
+            subscribed_event_mask: self.events.local_subscriber_mask(),
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! The background tasks of a node, and its answers to the RPCs of its peers.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use lockgate_core::domain::LockKey;
+use lockgate_telemetry::panic_guard::{BoxedTask, boxed_restart_on_panic, restart_on_panic};
+use lockgate_upstream::router::Router;
+use tokio::task::JoinSet;
+
+use super::LockService;
+use crate::call::release;
+use crate::deadlock::DeadlockSearch;
+use crate::detection::DetectionSync;
+use crate::expiry::ExpiryWatcher;
+use crate::freeze::{FreezeFollower, answer_freeze_rpc};
+use crate::health::run_health_alerts;
+use crate::peers::{PeerRpcHandler, RpcArgs, RpcOrigin, RpcRequest};
+use crate::quorum::watch_quorum_masters;
+use crate::watch::{
+    CapabilityProbes, EventPublisher, KeyPolling, KeyTracking, LeaseChecks, NodeMessenger, ServerProbes,
+    WatchLinkDriver, WatchLinkUsers, on_peer_changes, watch_upstream,
+};
+use crate::{fair, reclaim};
+
+#[derive(Clone, Copy)]
+enum Task {
+    Detection,
+    Adoption,
+    Marks,
+    Freezes,
+    Pollers,
+    Reclaim,
+    LeaseChecks,
+    Housekeeping,
+    Deadlocks,
+    QuorumMasters,
+    ExpiryEvents,
+    HealthAlerts,
+}
+
+/// The tasks other than the watch link, with the names that they have in the log.
+const TASKS: [(Task, &str); 12] = [
+    (Task::Detection, "detection"),
+    (Task::Adoption, "adoption"),
+    (Task::Marks, "marks"),
+    (Task::Freezes, "freezes"),
+    (Task::Pollers, "pollers"),
+    (Task::Reclaim, "reclaim"),
+    (Task::LeaseChecks, "lease checks"),
+    (Task::Housekeeping, "node housekeeping"),
+    (Task::Deadlocks, "deadlock detection"),
+    (Task::QuorumMasters, "quorum masters"),
+    (Task::ExpiryEvents, "expiry events"),
+    (Task::HealthAlerts, "health alerts"),
+];
+
+impl LockService {
+    /// Watches lock keys and runs the node's periodic tasks until [`announce_shutdown`](crate::Membership::announce_shutdown). Must run in
+    /// one worker's `LocalSet`, and stops when that set is dropped.
+    pub fn run_background_tasks(self: Arc<Self>, router: Rc<Router>) -> BoxedTask<'static> {
+        Box::pin(async move {
+            // Dropping the set aborts its tasks.
+            let mut tasks = JoinSet::new();
+            for (task, name) in TASKS {
+                let service = self.clone();
+                let router = router.clone();
+                tasks.spawn_local(boxed_restart_on_panic(
+                    name,
+                    Box::new(async move || service.run_task(task, &router).await),
+                ));
+            }
+            let mut driver = self.watch_link_driver();
+            restart_on_panic("upstream watch", async || watch_upstream(&mut driver, &router).await).await;
+            drop(tasks);
+            self.state.store.leases().gate().inspect(|gate| gate.stop());
+            self.node.cleanup.fail_pending_commands();
+            self.node.leadership.resign_leadership(&router).await;
+        })
+    }
+
+    /// Runs one task. It is called again whenever the task panics.
+    async fn run_task(&self, task: Task, router: &Rc<Router>) {
+        match task {
+            Task::Detection => {
+                DetectionSync {
+                    clock: &self.state.clock,
+                    settings: &self.state.settings,
+                    store: &self.state.store,
+                    detection_table: &self.state.detection_table,
+                    fair_table: &self.state.fair_table,
+                    adoption: &self.libraries.adoption,
+                }
+                .run(router)
+                .await
+            }
+            Task::Adoption => self.libraries.adoption.adopt_holders(router).await,
+            Task::Marks => {
+                reclaim::write_marks(&self.state.store, &self.state.wait_queues, &self.node.peers, router).await
+            }
+            Task::Freezes => {
+                FreezeFollower {
+                    clock: &self.state.clock,
+                    store: &self.state.store,
+                    rpc: &self.state.rpc,
+                    wait_queues: &self.state.wait_queues,
+                    queue_driver: &self.queues.queue_driver,
+                    directory: &self.queries.directory,
+                }
+                .run(router)
+                .await
+            }
+            Task::Pollers => self.libraries.fair.sweep().await,
+            Task::Reclaim => reclaim::follow_masters(&self.node.reclaimer, router).await,
+            Task::LeaseChecks => {
+                reclaim::maintain_registry(&self.state.store, &self.state.reclaim, &self.state.holds, router).await
+            }
+            Task::Housekeeping => self.node.leadership.run_election_and_cleanup(router).await,
+            Task::Deadlocks => self.search_for_deadlocks(router).await,
+            Task::QuorumMasters => {
+                watch_quorum_masters(&self.state.settings, &self.state.store, &self.queues.queue_driver, router).await
+            }
+            Task::ExpiryEvents => {
+                ExpiryWatcher {
+                    clock: &self.state.clock,
+                    store: &self.state.store,
+                    membership: &self.state.membership,
+                    events: &self.state.events,
+                    holds: &self.state.holds,
+                    detection_table: &self.state.detection_table,
+                    scanner: &self.queries.scanner,
+                    router,
+                }
+                .run()
+                .await
+            }
+            Task::HealthAlerts => {
+                run_health_alerts(&self.state.clock, &self.state.settings, self.node_id(), &self.node.upstream_health)
+                    .await
+            }
+        }
+    }
+
+    async fn search_for_deadlocks(&self, router: &Rc<Router>) {
+        let execute_effects = |effects, key: &LockKey| {
+            self.queues.queue_driver.execute_effects(effects, key, &router.service_caller(key.db))
+        };
+        let search = DeadlockSearch {
+            clock: &self.state.clock,
+            store: &self.state.store,
+            membership: &self.state.membership,
+            rpc: &self.state.rpc,
+            wait_queues: &self.state.wait_queues,
+            holds: &self.state.holds,
+            deadlocks: &self.queues.deadlocks,
+            history: &self.queries.deadlock_history,
+            execute_effects: &execute_effects,
+            router,
+        };
+        search.run().await;
+    }
+
+    fn watch_link_driver(self: &Arc<Self>) -> WatchLinkDriver {
+        let service = self.clone();
+        let rpc_handler: PeerRpcHandler = Box::new(move |request, origin| service.answer_peer_rpc(request, origin));
+        let lease_checks = LeaseChecks::new(
+            self.state.store.clone(),
+            self.state.reclaim.clone(),
+            self.state.holds.clone(),
+            self.state.detection_table.clone(),
+        );
+        let users = WatchLinkUsers {
+            key_tracking: KeyTracking::new(
+                self.state.clock.clone(),
+                self.state.settings.clone(),
+                self.state.store.clone(),
+                self.state.wait_queues.clone(),
+                self.queues.deadlocks.clone(),
+                self.queues.queue_driver.clone(),
+                lease_checks,
+            ),
+            key_polling: KeyPolling::new(
+                self.state.clock.clone(),
+                self.state.store.clone(),
+                self.state.membership.clone(),
+                self.state.rpc.clone(),
+            ),
+            node_messages: NodeMessenger::new(
+                self.state.clock.clone(),
+                self.state.store.clone(),
+                self.state.membership.clone(),
+                self.state.rpc.clone(),
+                self.state.detection_table.clone(),
+                self.node.status.clone(),
+                rpc_handler,
+            ),
+            event_publisher: EventPublisher::new(
+                self.state.clock.clone(),
+                self.state.membership.clone(),
+                self.state.events.clone(),
+            ),
+            probes: ServerProbes::new(
+                self.state.clock.clone(),
+                self.state.store.clone(),
+                self.state.membership.clone(),
+                self.state.compatibility.clone(),
+                self.node.upstream_health.clone(),
+            ),
+            capability_probes: CapabilityProbes::new(self.state.settings.clone(), self.state.store.clone()),
+        };
+        WatchLinkDriver {
+            users,
+            clock: self.state.clock.clone(),
+            store: self.state.store.clone(),
+            membership: self.state.membership.clone(),
+            rpc: self.state.rpc.clone(),
+            events: self.state.events.clone(),
+            wait_queues: self.state.wait_queues.clone(),
+            compatibility: self.state.compatibility.clone(),
+            reclaim: self.state.reclaim.clone(),
+            upstream_health: self.node.upstream_health.clone(),
+            queue_driver: self.queues.queue_driver.clone(),
+        }
+    }
+
+    /// Answers an RPC from another node by trying each component in turn. Only the one that knows the RPC's method responds.
+    fn answer_peer_rpc(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
+        let LockService { state, queues, libraries, changes, queries, node, .. } = self;
+        let reserved_ms = state.settings.queue_position_ttl_ms;
+        release::on_peer_release(&changes.releaser, request, origin);
+        on_peer_changes(&queues.queue_driver.watched_keys, request);
+        changes
+            .admission
+            .answer_peer_rpc(request)
+            .or_else(|| queries.waiter_counts.answer_peer_rpc(request))
+            .or_else(|| libraries.holders.answer_peer_rpc(request))
+            .or_else(|| queries.history_query.answer_peer_rpc(request))
+            .or_else(|| state.inherited_positions.answer_peer_rpc(request, reserved_ms, state.clock.now()))
+            .or_else(|| queues.deadlocks.answer_peer_rpc(request))
+            .or_else(|| changes.grants.answer_fence_offset_rpc(request))
+            .or_else(|| queries.waiter_commands.answer_peer_rpc(request, origin))
+            .or_else(|| queries.deadlock_history.answer_peer_rpc(request))
+            .or_else(|| node.peers.answer_peer_rpc(request, origin))
+            .or_else(|| fair::answer_peer_rpc(&libraries.fair, request, origin))
+            .or_else(|| libraries.learner.answer_peer_rpc(request))
+            .or_else(|| state.deletions.answer_peer_rpc(request))
+            .or_else(|| queries.directory.answer_peer_rpc(request, origin))
+            .or_else(|| answer_freeze_rpc(&state.store, request))
+            .or_else(|| node.leadership.answer_peer_rpc(request))
+            .or_else(|| node.peer_config.answer_peer_rpc(request, origin))
+    }
+}
