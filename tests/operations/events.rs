@@ -112,6 +112,18 @@ fn an_expiry_is_published_without_waiters() {
 }
 
 #[test]
+fn a_transferred_lock_expires_with_an_event() {
+    let fixture = Fixture::new();
+    let mut subscriber = EventSubscriber::subscribe(&fixture.lockgate, "SUBSCRIBE lockgate:events");
+    let mut ann = fixture.client();
+    let first = ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000").int();
+    subscriber.expect_event("acquired", json!({"fence": first}));
+    let second = ann.run("LOCK.TRANSFER orders:1 ann bob TTL 1000").int();
+    subscriber.expect_event("transferred", json!({"fence": second}));
+    subscriber.expect_event("expired", json!({"key": "orders:1", "owner": "bob", "fence": second}));
+}
+
+#[test]
 fn an_expiry_is_told_after_a_slow_grant_and_after_a_shortened_lease() {
     let server = RedisServer::start();
     let relay = Relay::start(vec![server.addr()]);

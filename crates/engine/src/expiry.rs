@@ -48,7 +48,8 @@ impl ExpiryWatcher<'_> {
 
     async fn check_due_leases(&self) {
         loop {
-            let (leases, due) = (self.holds.by_expiry(), self.holds.by_expiry().next_check_at());
+            let leases = self.holds.by_expiry();
+            let due = self.holds.by_expiry().next_check_at();
             tokio::select! {
                 biased;
                 () = leases.next_check_changed.notified() => {}
@@ -75,11 +76,13 @@ impl ExpiryWatcher<'_> {
 
     /// Scans the upstream for held locks and tracks their leases. Does nothing on a cluster or a quorum.
     async fn track_existing_locks(&self) {
-        let (store, db) = (self.store, self.router.default_db());
+        let store = self.store;
+        let db = self.router.default_db();
         let service = self.router.service_caller(db);
         let mut args = LockListArgs { cursor: 0, pattern: None, count: Some(KEYS_PER_SCAN_PAGE), owner: None };
         while self.events.has_consumers() && Store::has_single_master(&service) {
-            let (begun, sent_at) = (tokio::time::Instant::now(), self.clock.now());
+            let begun = tokio::time::Instant::now();
+            let sent_at = self.clock.now();
             let Ok(page) = self.scanner.scan((&service, &service), db, &args, DeniedLocks::Omit).await else {
                 return;
             };
@@ -124,7 +127,8 @@ impl ExpiryWatcher<'_> {
 
     /// Whether this node reports the lock's expiry. The granting node does, or the leader if that node is dead or unknown.
     fn should_report_expiry(&self, fields: Option<&LockValue<'_>>) -> bool {
-        let (membership, me) = (self.membership, &self.membership.local_node().id);
+        let membership = self.membership;
+        let me = &self.membership.local_node().id;
         let granted_by = fields.map(|fields| fields.node);
         if granted_by == Some(me.as_bytes()) {
             return true;
@@ -135,7 +139,8 @@ impl ExpiryWatcher<'_> {
 
     /// Reads a lock whose check is due, and either schedules the next check or reports the expiry.
     async fn check_lease(&self, lease: TrackedLease) {
-        let (TrackedLease { key, owner, fence, .. }, store) = (&lease, self.store);
+        let TrackedLease { key, owner, fence, .. } = &lease;
+        let store = self.store;
         // Measure the remaining lease from the send time. If it were measured from a slow reply, the next check would come after the expiry
         // and mistake it for a release.
         let sent_at = self.clock.now();

@@ -86,7 +86,8 @@ mod tests {
     #[test]
     fn a_map_is_a_map_in_resp3_and_a_flat_array_in_resp2() {
         let reply = LockReply::Map(vec![("key", LockReply::Bulk(b"k".to_vec())), ("fence", LockReply::Nil)]);
-        let (mut two, mut three) = (Vec::new(), Vec::new());
+        let mut two = Vec::new();
+        let mut three = Vec::new();
         reply.encode(Resp::V2, &mut two);
         reply.encode(Resp::V3, &mut three);
         assert_eq!(two, b"*4\r\n$3\r\nkey\r\n$1\r\nk\r\n$5\r\nfence\r\n$-1\r\n");
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn a_fraction_is_a_double_in_resp3_and_a_text_in_resp2() {
-        let (mut two, mut three) = (Vec::new(), Vec::new());
+        let mut two = Vec::new();
+        let mut three = Vec::new();
         LockReply::Double(0.25).encode(Resp::V2, &mut two);
         LockReply::Double(0.25).encode(Resp::V3, &mut three);
         assert_eq!((two.as_slice(), three.as_slice()), (&b"$4\r\n0.25\r\n"[..], &b",0.25\r\n"[..]));

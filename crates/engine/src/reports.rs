@@ -106,7 +106,8 @@ pub struct NodeReports<'a> {
 impl NodeReports<'_> {
     pub fn metrics(&self) -> Metrics {
         let NodeReports { clock, settings, wait_queues, events, keepalives, membership, holds, stats, .. } = self;
-        let (counts, now) = (stats.counters.sum(), clock.now());
+        let counts = stats.counters.sum();
+        let now = clock.now();
         let ends = |end: LockCallOutcome| counts.outcomes[end as usize];
         let peers = membership.roster().peers().len();
         let nodes_lost = membership.roster().dead_peer_count(now);
@@ -156,7 +157,8 @@ impl NodeReports<'_> {
     /// Builds the `LOCK.STATS` reply.
     pub fn stats_reply(&self) -> LockReply {
         let NodeReports { clock, settings, store, wait_queues, keepalives, holds, stats, .. } = self;
-        let (counts, reclaim) = (stats.counters.sum(), self.reclaim.status());
+        let counts = stats.counters.sum();
+        let reclaim = self.reclaim.status();
         let families = self.detection_table.list_families(LISTED_FAMILIES_MAX);
         let mut rules = sorted_grant_counts(&counts.grants_by_rule);
         // Also list rules that no call has matched, since their pattern may be wrong.
@@ -215,7 +217,8 @@ impl NodeReports<'_> {
 
     /// The `# Lockgate` section of `INFO`, including its title.
     pub fn info_section(&self) -> String {
-        let (metrics, health) = (self.metrics(), self.upstream_health.health_report());
+        let metrics = self.metrics();
+        let health = self.upstream_health.health_report();
         let mut section = String::from("# Lockgate\r\n");
         let mut line = |name: &str, value: &dyn std::fmt::Display| {
             // Writing to a string does not fail.
@@ -228,7 +231,8 @@ impl NodeReports<'_> {
         line("health", &health.status.name());
         line("health_score", &health.score);
         for (number, (server, report)) in self.upstream_health.health_by_server(&health).iter().enumerate() {
-            let (state, failures) = (server.breaker_state.name(), server.failures);
+            let state = server.breaker_state.name();
+            let failures = server.failures;
             let score = format!("health={},health_score={}", report.status.name(), report.score);
             line(&format!("upstream{number}"), &format!("breaker={state},failures={failures},{score}"));
         }
@@ -250,10 +254,14 @@ impl NodeReports<'_> {
 
     /// `LOCK.NODES`: one entry per live node, including this one.
     pub fn nodes_reply(&self) -> LockReply {
-        let (membership, now) = (&self.membership, self.clock.now());
-        let (me, leader) = (membership.local_node(), membership.roster().leader(now));
-        let (address, version, started_at_ms, status) =
-            (me.address.clone(), VERSION.into(), me.started_at_ms, self.status.snapshot());
+        let membership = &self.membership;
+        let now = self.clock.now();
+        let me = membership.local_node();
+        let leader = membership.roster().leader(now);
+        let address = me.address.clone();
+        let version = VERSION.into();
+        let started_at_ms = me.started_at_ms;
+        let status = self.status.snapshot();
         let this = Peer {
             address,
             version,

@@ -9,8 +9,8 @@ use lockgate_store::{HeldLock, Store};
 
 pub fn to_observed_lock(store: &Store, held: HeldLock) -> ObservedLock {
     let fields = LockValue::parse(&held.value).filter(|fields| !fields.is_claim);
-    let (owner, local_grantee) =
-        (fields.and_then(|fields| OwnerId::new(fields.owner)), store.local_call_in_lock_value(&held.value));
+    let owner = fields.and_then(|fields| OwnerId::new(fields.owner));
+    let local_grantee = store.local_call_in_lock_value(&held.value);
     let marker = GroupMarker::parse(&held.value);
     let remaining_ms = held.left_ms.map(|left_ms| marker.map_or(left_ms, |marker| marker.next_change_in_ms(left_ms)));
     ObservedLock { local_grantee, owner, value: held.value, remaining_ms }

@@ -272,7 +272,8 @@ fn build_request(
     rule: Option<&LockKeyRule>,
 ) -> AcquireRequest {
     let Acquirer { clock, settings, call_ids, inherited_positions, .. } = acquirer;
-    let (rule, limits) = (rule.filter(|rule| rule.is_enforced(&key.name)), settings.user_limits.quota_of(user));
+    let rule = rule.filter(|rule| rule.is_enforced(&key.name));
+    let limits = settings.user_limits.quota_of(user);
     let wait_ms = settings.cap_wait_ms(args.wait_ms);
     let deadline = (wait_ms > 0).then(|| clock.now().plus_ms(wait_ms));
     let lease_ms = settings.lease_ms_for_rule(rule, args.ttl_ms).min(limits.lease_max_ms());

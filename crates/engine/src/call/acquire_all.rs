@@ -57,7 +57,9 @@ pub async fn acquire_all<C: Caller>(
     // All keys get the same lease: the shortest that their rules allow.
     let leases = keys.iter().map(|key| settings.lease_ms_for_key(key, &ctx.user, args.ttl_ms));
     let lease_ms = leases.min().unwrap_or_else(|| settings.lease_ms_for_rule(None, args.ttl_ms));
-    let (owner, client, arrived_at) = (args.owner.as_bytes(), ctx.client_identity(), clock.now());
+    let owner = args.owner.as_bytes();
+    let client = ctx.client_identity();
+    let arrived_at = clock.now();
     let rule_pattern = keys.first().and_then(|key| settings.lock_keys.matching_pattern(&key.name, &ctx.user));
     let wait_ms = settings.cap_wait_ms(args.wait_ms);
     let tracker = stats.track(TrackedRequest {
@@ -127,7 +129,8 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
         let wait_ms = settings.cap_wait_ms(attempts.args.wait_ms);
         let deadline = (wait_ms > 0).then(|| clock.now().plus_ms(wait_ms));
         let mut provisional: Option<ProvisionalHold<C>> = None;
-        let (mut failures, mut pauses) = (0, 0);
+        let mut failures = 0;
+        let mut pauses = 0;
         loop {
             let reply = match self.find_frozen_key().await {
                 Some(key_index) => Ok(AcquireAllReply::Blocked { key_index, is_provisional: false }),
@@ -183,7 +186,8 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
 
     /// The index of the first key that is frozen, and that the owner does not hold already.
     async fn find_frozen_key(&self) -> Option<usize> {
-        let (AcquireAllAttempts { acquirer, keys, args, .. }, link) = (&*self.attempts, &self.ctx.service_link);
+        let AcquireAllAttempts { acquirer, keys, args, .. } = &*self.attempts;
+        let link = &self.ctx.service_link;
         let store = &acquirer.store;
         store.freezes().wait_until_loaded().await;
         for (index, key) in keys.iter().enumerate().filter(|(_, key)| store.freezes().is_frozen(key)) {
@@ -207,7 +211,8 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
 
     fn undo_lost_attempt(&mut self) {
         if std::mem::take(&mut self.may_hold_locks) {
-            let (attempts, id) = (self.attempts.clone(), self.id);
+            let attempts = self.attempts.clone();
+            let id = self.id;
             self.attempts.acquirer.tasks.spawn(Box::pin(async move { attempts.undo_after_lost_reply(id).await }));
         }
     }
@@ -255,9 +260,13 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
     /// Waits in the queue of `key` for a short, provisional hold on it. Returns `Ok(None)` if the owner already holds the key through
     /// another call. `Err` carries the final reply of the whole `LOCK.ACQUIREALL`.
     async fn acquire_provisional(&self, key: &LockKey, wait_ms: u64) -> Result<Option<ProvisionalHold<C>>, CallResult> {
-        let (AcquireAllAttempts { acquirer, args: all, .. }, ctx) = (&*self.attempts, self.ctx);
-        let (owner, ttl_ms, binding) = (all.owner.clone(), Some(PROVISIONAL_LEASE_MS), LockConnectionBinding::None);
-        let (priority, meta) = (all.priority, Arc::default());
+        let AcquireAllAttempts { acquirer, args: all, .. } = &*self.attempts;
+        let ctx = self.ctx;
+        let owner = all.owner.clone();
+        let ttl_ms = Some(PROVISIONAL_LEASE_MS);
+        let binding = LockConnectionBinding::None;
+        let priority = all.priority;
+        let meta = Arc::default();
         let args = &AcquireArgs {
             mode: Default::default(),
             key: key.name.clone(),
@@ -273,13 +282,14 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
         let mut request = call.build_request();
         request.value_spec = ValueSpec::provisional(all.owner.clone(), lease_ms_or_zero(&request.value_spec));
         let wait = WaitContext { ctx, requester: self.requester, lease: None, stop_waiting: None };
-        let (answer, now) =
-            (wait_in_queue(&acquirer.waiters, key, request, &wait).await.map_err(Err)?, acquirer.clock.now());
+        let answer = wait_in_queue(&acquirer.waiters, key, request, &wait).await.map_err(Err)?;
+        let now = acquirer.clock.now();
         match answer {
             None => Err(Ok(LockReply::Nil)),
             Some(AcquireResult::Granted { grant, is_new, .. }) => Ok(is_new.then(|| {
                 self.attempts.provisional_values.record(key, &grant.value);
-                let (attempts, key) = (self.attempts.clone(), key.clone());
+                let attempts = self.attempts.clone();
+                let key = key.clone();
                 ProvisionalHold { attempts, key, value: grant.value, acquired_at: now, skip_undo_on_drop: false }
             })),
             Some(refusal) => {
@@ -339,8 +349,9 @@ struct AcquireAllAttempts<C> {
 impl<C: Caller> AcquireAllAttempts<C> {
     /// Sends one acquire attempt. The future must run to completion: if the call is dropped meanwhile, it undoes the grants.
     async fn send(self: Rc<Self>, caller: C, call_id: CallId) -> AcquireAllResult {
-        let (owner, priority, lease_ms) =
-            (self.args.owner.as_bytes(), self.args.priority.unwrap_or_default(), self.lease_ms);
+        let owner = self.args.owner.as_bytes();
+        let priority = self.args.priority.unwrap_or_default();
+        let lease_ms = self.lease_ms;
         let now_ms = self.acquirer.clock.steady_unix_ms();
         let mut result =
             self.acquire_in_key_order(&caller, &AcquireAllAttempt { owner, call_id, priority, lease_ms, now_ms }).await;
@@ -365,7 +376,8 @@ impl<C: Caller> AcquireAllAttempts<C> {
     /// Acquires all keys or none. Keys in different cluster slots cannot share a script, so they take two rounds. The first round gets
     /// short provisional holds, slot by slot in key order. The second turns those into real holds.
     async fn acquire_in_key_order(&self, caller: &C, attempt: &AcquireAllAttempt<'_>) -> AcquireAllResult {
-        let (Acquirer { settings, store, .. }, keys) = (&*self.acquirer, &self.keys);
+        let Acquirer { settings, store, .. } = &*self.acquirer;
+        let keys = &self.keys;
         let mut groups = store.group_by_slot(keys);
         if groups.len() < 2 {
             return self.acquire_slot_keys(caller, keys, attempt).await;
@@ -441,7 +453,8 @@ impl<C: Caller> AcquireAllAttempts<C> {
     /// Waits until it is safe to report the grants: they are confirmed, and the other nodes will issue only higher fences. A call that may
     /// wait keeps the keys, and with them its positions, and tries again until its `deadline`.
     async fn confirm_grants(&self, taken: &[AcquiredLock], deadline: Option<MonotonicTime>) -> Result<(), LockError> {
-        let (acquirer, service) = (&*self.acquirer, &self.service_caller);
+        let acquirer = &*self.acquirer;
+        let service = &self.service_caller;
         let grants = || self.keys.iter().zip(taken).map(|(key, taken)| (key, &*taken.grant.value));
         self.acquirer.grants.announce_fence_offset().await;
         while acquirer.confirmation.is_needed() {
@@ -526,7 +539,8 @@ mod tests {
 
     #[test]
     fn a_non_waiting_call_retries_only_lost_replies() {
-        let (lost, unavailable) = (CallError::Lost("".into()), CallError::Unavailable("".into()));
+        let lost = CallError::Lost("".into());
+        let unavailable = CallError::Unavailable("".into());
         assert!(should_retry_lost_reply(&StoreError::Call(lost.clone()), MAX_LOST_REPLY_ATTEMPTS - 1));
         assert!(!should_retry_lost_reply(&StoreError::Call(lost), MAX_LOST_REPLY_ATTEMPTS));
         assert!(!should_retry_lost_reply(&StoreError::Call(unavailable), 0));

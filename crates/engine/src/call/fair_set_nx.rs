@@ -66,7 +66,8 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
                     }
                 }
                 (turn, delay) => {
-                    let (request, sent_at) = (self.queue_request(&mut attempt, turn, delay), clock.now());
+                    let request = self.queue_request(&mut attempt, turn, delay);
+                    let sent_at = clock.now();
                     let is_reserved = request.ticket_ms > 0;
                     let result = match delay {
                         Some(delay) => self.wait_while_next(request, &attempt, delay, requester).await,
@@ -127,7 +128,8 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
         delay: &Delay<'_>,
         requester: &dyn Requester,
     ) -> SetNxResult {
-        let (leave, requester) = (StopWaiting::default(), DelayedRetry(requester));
+        let leave = StopWaiting::default();
+        let requester = DelayedRetry(requester);
         // The call is told to stop instead of being dropped, because its grant may be in flight.
         let leave_in_time = async {
             while !delay.is_over() && !is_behind(attempt) {

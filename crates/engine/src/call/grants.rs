@@ -156,7 +156,8 @@ async fn undo_set_nx(
     service: impl Caller,
 ) {
     let GrantRecorder { clock, settings, store, .. } = &*grants;
-    let (until, mut failures) = (clock.now().plus_ms(GRANT_UNDO_TIMEOUT_MS), 0);
+    let until = clock.now().plus_ms(GRANT_UNDO_TIMEOUT_MS);
+    let mut failures = 0;
     while clock.now() < until {
         let remaining_max_ms = match lease {
             SetNxExpiry::Never => None,
@@ -322,7 +323,9 @@ impl GrantRecorder {
         if request.method != RPC_ANNOUNCE_FENCE_OFFSET {
             return None;
         }
-        let (offset_us, fence, fences) = (request.numeric_arg(0)?, request.numeric_arg(1)?, self.store.fences());
+        let offset_us = request.numeric_arg(0)?;
+        let fence = request.numeric_arg(1)?;
+        let fences = self.store.fences();
         fences.adopt_peer_offset(offset_us, fences.upstream_now_us());
         fences.observe_fence(fence, fences.upstream_now_us());
         Some(vec![encode_number(1)])
@@ -335,7 +338,8 @@ mod tests {
 
     #[test]
     fn a_fence_is_unreported_until_one_of_its_calls_is_answered() {
-        let (unreported, key) = (UnreportedFences::default(), LockKey::new(0, b"k"));
+        let unreported = UnreportedFences::default();
+        let key = LockKey::new(0, b"k");
         assert!(!unreported.register_call(&key, Fence(1), false), "the owner already has this fence");
         assert!(unreported.register_call(&key, Fence(2), true));
         assert!(unreported.register_call(&key, Fence(2), false), "a repeat of an unreported fence");

@@ -300,7 +300,8 @@ impl SentRelease<'_> {
 
 /// Handles a peer's notice of a release. Other requests are ignored.
 pub fn on_peer_release(releaser: &Releaser, request: &RpcRequest, origin: &RpcOrigin<'_>) {
-    let (key, owner) = (&request.key, || OwnerId::new(request.arg(0)?));
+    let key = &request.key;
+    let owner = || OwnerId::new(request.arg(0)?);
     if request.method == RPC_FORCE_RELEASED
         && let Some(owner) = owner()
     {

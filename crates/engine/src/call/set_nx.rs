@@ -132,7 +132,9 @@ pub fn set_nx_from_rule(runner: &SetNxRunner, key: &LockKey, rule: &LockKeyRule,
 #[inline]
 pub fn build_request(runner: &SetNxRunner, key: &LockKey, set_nx: &SetNxRequest, may_queue: bool) -> AcquireRequest {
     let SetNxRunner { clock, call_ids, inherited_positions, .. } = runner;
-    let (call, value, lease) = (call_ids.next(), &set_nx.value, set_nx.lease);
+    let call = call_ids.next();
+    let value = &set_nx.value;
+    let lease = set_nx.lease;
     let (wait_ms, ticket_ms) = if may_queue { (set_nx.wait_ms, set_nx.ticket_ms) } else { (0, 0) };
     // Do not wait beyond an absolute expiry time.
     let useful_ms = match lease {

@@ -65,7 +65,8 @@ impl Updater {
                 return Ok(LockReply::Integer(0));
             }
             // Require the current fence, because the remaining hold time was computed for this hold only.
-            (lease_ms, fence) = (lease_ms.min(left_ms), fence.or(parse_fence(&held.value)));
+            lease_ms = lease_ms.min(left_ms);
+            fence = fence.or(parse_fence(&held.value));
         }
         let this = self.clone();
         let caller = ctx.client_link.clone();
@@ -213,7 +214,8 @@ async fn verify_lost_transfer<C: Caller>(
     key: &LockKey,
     transfer: &TransferRequest<'_>,
 ) -> Option<TransferredLock> {
-    let (mut held, call) = (store.read_holder(caller, key, true).await.ok()??, transfer.call_id);
+    let mut held = store.read_holder(caller, key, true).await.ok()??;
+    let call = transfer.call_id;
     if is_group_marker(&held.value) {
         held = store.read_holder(caller, &key.for_holder(transfer.to_owner), true).await.ok()??;
     }

@@ -91,7 +91,8 @@ pub async fn wait_in_queue<C: Caller>(
     let _limit_guard = match request.may_wait.then(|| waiters.settings.user_limits.reserve_waiter_slot(&wait.ctx.user))
     {
         Some(Err(error)) => {
-            (request.may_wait, limit_error) = (false, Some(Box::new(error)));
+            request.may_wait = false;
+            limit_error = Some(Box::new(error));
             None
         }
         Some(Ok(limit_guard)) => limit_guard,
@@ -199,7 +200,8 @@ impl<C: Caller> Drop for WaiterGuard<C> {
     fn drop(&mut self) {
         // The order matters: the queue must see the undo before `end_grant_delivery` passes it a held-back reacquisition reply.
         if !self.is_answered {
-            let (waiters, lease_ms) = (&self.waiters, lease_ms_or_zero(&self.request.value_spec));
+            let waiters = &self.waiters;
+            let lease_ms = lease_ms_or_zero(&self.request.value_spec);
             self.apply_effects(waiters.wait_queues.remove_call(
                 &self.key,
                 self.request.call,
@@ -322,7 +324,9 @@ impl<C: Caller> WaiterGuard<C> {
                     _ => Ok(Some(answer)),
                 };
             };
-            let (waiters, key, service) = (&self.waiters, &self.key, &self.service_caller);
+            let waiters = &self.waiters;
+            let key = &self.key;
+            let service = &self.service_caller;
             if *is_observed {
                 self.undelivered_grant = is_new.then(|| grant.value.clone());
                 let spec = &self.request.value_spec;
@@ -429,7 +433,8 @@ impl<C: Caller> WaiterGuard<C> {
             return false;
         };
         let granted_call = std::mem::replace(&mut self.request, request).call;
-        (self.notify, self.is_answered) = (Some(notify), false);
+        self.notify = Some(notify);
+        self.is_answered = false;
         self.apply_effects(waiters.wait_queues.end_grant_delivery(&self.key, granted_call, waiters.clock.now()));
         self.apply_effects(effects);
         self.wait_graph_entry =
@@ -440,7 +445,9 @@ impl<C: Caller> WaiterGuard<C> {
     /// Sends attempts, and waits if allowed, until the call is answered.
     async fn run_attempts(&mut self, ctx: &RequestContext<C>, mut stop_waiting: Option<&StopWaiting>) -> AcquireResult {
         let mut attempt: Option<DetachOnDrop<AttemptResult>> = None;
-        let (call, mut retry_at, mut deadline) = (self.request.call, None, self.request.deadline);
+        let call = self.request.call;
+        let mut retry_at = None;
+        let mut deadline = self.request.deadline;
         loop {
             match self.next_action.take() {
                 Some(NextAction::Answer(answer)) => return answer,
@@ -462,7 +469,8 @@ impl<C: Caller> WaiterGuard<C> {
             tokio::select! {
                 biased;
                 Some(result) = OptionFuture::from(attempt.as_mut()) => {
-                    (attempt, self.next_action) = (None, result.next_action);
+                    attempt = None;
+                    self.next_action = result.next_action;
                     if let Some(refusal) = result.refusal.filter(|_| !matches!(self.next_action, Some(NextAction::Answer(_)))) {
                         self.on_attempt_refused(ctx.session_id, refusal);
                     }
@@ -472,7 +480,8 @@ impl<C: Caller> WaiterGuard<C> {
                     CallNotification::Proceed => self.dispatch_event(Event::Retry(call)),
                 },
                 Some(()) = OptionFuture::from(stop_signal.map(StopWaiting::triggered)) => {
-                    (stop_waiting, deadline) = (None, None);
+                    stop_waiting = None;
+                    deadline = None;
                     self.dispatch_event(Event::Timeout(call));
                 }
                 () = self.waiters.clock.sleep_until(wake_at.unwrap_or_default()), if wake_at.is_some() => {

@@ -79,8 +79,10 @@ fn decode_lock_key<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<Lock
 
 /// Returns `None` for malformed input, and `Some(None)` if the holder is unknown.
 fn decode_holder<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<Option<HeldBy>> {
-    let (kind, name) = (args.next()?, args.next()?);
-    let (first, second) = (decode_next_number(args)?, decode_next_number(args)?);
+    let kind = args.next()?;
+    let name = args.next()?;
+    let first = decode_next_number(args)?;
+    let second = decode_next_number(args)?;
     match kind {
         b"o" => Some(Some(HeldBy::Owner { owner: OwnerId::new(name)?, fence: Fence(first), since_ms: second })),
         b"p" => Some(Some(HeldBy::SetNx { display_name: name.into(), fingerprint: first })),
@@ -92,11 +94,13 @@ fn decode_holder<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<Option
 
 fn decode_wait_report<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<WaitReport> {
     let node: Arc<str> = std::str::from_utf8(args.next()?).ok()?.into();
-    let (call, connection, is_plain) =
-        (CallId(decode_next_number(args)?), decode_next_number(args)?, decode_next_number(args)? == 1);
+    let call = CallId(decode_next_number(args)?);
+    let connection = decode_next_number(args)?;
+    let is_plain = decode_next_number(args)? == 1;
     let display_name: Arc<[u8]> = args.next()?.into();
     let key = decode_lock_key(args)?;
-    let (priority, started_at_us) = (PriorityLevel::parse(args.next()?)?, decode_next_number(args)?);
+    let priority = PriorityLevel::parse(args.next()?)?;
+    let started_at_us = decode_next_number(args)?;
     let owner = if is_plain { None } else { Some(OwnerId::new(&display_name)?) };
     let wait = LockWait { id: WaitId { node, call }, connection, owner, display_name, key, priority, started_at_us };
     Some(WaitReport { wait, holder: decode_holder(args)? })
@@ -116,7 +120,8 @@ pub fn encode_holds(holds: &[Hold]) -> RpcArgs {
 }
 
 pub fn decode_holds<'a>(args: impl Iterator<Item = &'a [u8]>) -> Option<Vec<Hold>> {
-    let (mut args, mut holds) = (args.peekable(), Vec::new());
+    let mut args = args.peekable();
+    let mut holds = Vec::new();
     while args.peek().is_some() && holds.len() < HOLDS_PER_REQUEST_MAX {
         holds.push(Hold { key: decode_lock_key(&mut args)?, holder: decode_holder(&mut args)?? });
     }
@@ -126,7 +131,8 @@ pub fn decode_holds<'a>(args: impl Iterator<Item = &'a [u8]>) -> Option<Vec<Hold
 impl BlockingWaits {
     /// Encodes the response, omitting entries beyond the size limit.
     pub fn encode(&self) -> RpcArgs {
-        let (mut args, mut bytes) = (RpcArgs::new(), 0);
+        let mut args = RpcArgs::new();
+        let mut bytes = 0;
         let mut fits = |size: usize| {
             let fits = bytes + size <= RPC_RESPONSE_BYTES_MAX;
             bytes += if fits { size } else { 0 };

@@ -73,14 +73,16 @@ impl DeadlockHistory {
 
     /// `LOCK.GRAPH`: one entry per wait with a known holder, longest wait first.
     pub async fn wait_graph_reply(&self) -> LockReply {
-        let (local, request) = (self.deadlocks.local_graph_rows().concat(), RpcRequest::new(RPC_WAIT_EDGES, []));
+        let local = self.deadlocks.local_graph_rows().concat();
+        let request = RpcRequest::new(RPC_WAIT_EDGES, []);
         self.merge_peer_rows(local, request, ["waiter", "resource", "holder", "waited"], 3, usize::MAX).await
     }
 
     /// Builds the `LOCK.DEADLOCKS` reply, newest deadlock first.
     pub async fn history_reply(&self, count: Option<u64>) -> LockReply {
         let max = count.map_or(HISTORY_MAX, |count| usize::try_from(count).unwrap_or(HISTORY_MAX)).min(HISTORY_MAX);
-        let (local, request) = (self.encode_history(max), RpcRequest::new(RPC_DEADLOCK_HISTORY, [encode_number(max)]));
+        let local = self.encode_history(max);
+        let request = RpcRequest::new(RPC_DEADLOCK_HISTORY, [encode_number(max)]);
         self.merge_peer_rows(local, request, ["when", "cycle", "victim", "policy"], 0, max).await
     }
 

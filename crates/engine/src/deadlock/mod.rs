@@ -133,7 +133,8 @@ impl DeadlockDetector {
             ValueSpec::SetNx { .. } => None,
         };
         let id = WaitId { node: self.membership.local_node().id.clone(), call: request.call };
-        let (display_name, priority) = (request.value_spec.display_owner().into(), request.priority);
+        let display_name = request.value_spec.display_owner().into();
+        let priority = request.priority;
         let wait =
             LockWait { id, connection, owner, display_name, key: key.clone(), priority, started_at_us: arrival_us };
         self.wait_count.fetch_add(1, Ordering::SeqCst);

@@ -68,7 +68,8 @@ pub struct DeadlockSearch<'a> {
 impl DeadlockSearch<'_> {
     /// Searches periodically, and whenever a new wait may close a cycle. Runs on one worker, and idles while detection is off.
     pub async fn run(self) {
-        let (mut next_round, mut rounds) = (self.clock.now(), 0u64);
+        let mut next_round = self.clock.now();
+        let mut rounds = 0u64;
         loop {
             let is_empty = self.deadlocks.graph.lock().is_empty();
             tokio::select! {
@@ -159,7 +160,8 @@ impl DeadlockSearch<'_> {
     /// Builds the part of the cross-node wait-for graph that is reachable from `starts`. Also returns whether a node failed to respond.
     async fn collect_wait_graph(&self, starts: &[WaitReport]) -> (MergedWaitGraph, bool) {
         let mut merged = MergedWaitGraph::default();
-        let (mut queried, mut silent) = (FastSet::default(), Vec::new());
+        let mut queried = FastSet::default();
+        let mut silent = Vec::new();
         let mut todo: FastSet<Hold> = starts.iter().filter_map(WaitReport::awaited_hold).collect();
         for _ in 0..SEARCH_RPC_ROUNDS_MAX {
             let (groups, mut holds): (Vec<Hold>, Vec<Hold>) =
@@ -229,7 +231,8 @@ impl DeadlockSearch<'_> {
     async fn read_cycle_holders(&self, cycles: &[DeadlockCycle]) -> FastMap<LockKey, HeldBy> {
         let keys: FastSet<LockKey> = cycles.iter().flat_map(DeadlockCycle::edges).map(DeadlockEdge::hold_key).collect();
         let keys: Vec<&LockKey> = keys.iter().collect();
-        let (store, service) = (&self.store, |key: &LockKey| self.router.service_caller(key.db));
+        let store = &self.store;
+        let service = |key: &LockKey| self.router.service_caller(key.db);
         let mut read = FastMap::default();
         for chunk in keys.chunks(HOLDER_READ_BATCH_SIZE) {
             let reads = chunk.iter().map(async |key| store.read_confirmed_holder(&service(key), key).await);
@@ -273,7 +276,8 @@ impl DeadlockSearch<'_> {
     /// with incomplete counts, nodes could choose different victims. Later searches retry until the peer responds or is declared dead.
     async fn count_locks_by_owner(&self, cycle: &DeadlockCycle) -> Option<FastMap<OwnerId, u64>> {
         let DeadlockSearch { store, rpc, holds, .. } = self;
-        let (service, mut locks) = (|key: &LockKey| self.router.service_caller(key.db), FastMap::default());
+        let service = |key: &LockKey| self.router.service_caller(key.db);
+        let mut locks = FastMap::default();
         for owner in cycle.edges().iter().filter_map(|step| step.wait.owner.as_ref()) {
             let mut keys: FastSet<LockKey> = self.deadlocks.keys_held_by(owner).into_iter().collect();
             let responses =

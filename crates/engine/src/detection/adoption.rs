@@ -104,7 +104,8 @@ impl Adoption {
     }
 
     async fn read_holders(&self, router: &Rc<Router>, candidate: &CandidateKey) -> Result<Vec<Arc<[u8]>>, StoreError> {
-        let (key, mut holders) = (&candidate.key, Vec::new());
+        let key = &candidate.key;
+        let mut holders = Vec::new();
         let service = router.service_caller(key.db);
         // A waiter that has retried since the detection is in the hands of the lock engine.
         let is_recorded = |attempt: &&TakeAttempt| {

@@ -73,7 +73,8 @@ impl Attempt<'_> {
     pub(super) fn enter(&mut self, state: &mut KeyState) -> Option<u64> {
         let first_attempt = self.contender.first_attempt?;
         let arrived_at = self.arrived_at.take()?;
-        let (table, id) = (&self.fair.table, self.contender.id);
+        let table = &self.fair.table;
+        let id = self.contender.id;
         table.retries.fetch_add(1, Ordering::Relaxed);
         let client = PollerClient {
             client: self.client.clone(),
@@ -102,7 +103,8 @@ impl Attempt<'_> {
     /// For how many ms the key's wait queue is to keep this poller's position if it is refused. `LOCK.*` waiters get a lock as soon as it
     /// is released, so beside them a poller would never find it free.
     pub fn reservation_ms(&mut self) -> u64 {
-        let (fair, token_hash) = (self.fair, self.contender.id.token_hash);
+        let fair = self.fair;
+        let token_hash = self.contender.id.token_hash;
         let has_peer_waiters = self.read(|contention| fair.clock.now() < contention.peer_waiters_until) == Some(true);
         if !has_peer_waiters && !has_lock_waiters(fair, self.key) {
             return 0;
@@ -118,7 +120,8 @@ impl Attempt<'_> {
     /// `reply` is a script's refusal.
     pub fn finish(&mut self, outcome: Outcome, reply: Option<RefusalReply>) {
         let Attempt { fair, key, contender, follows_blocking_command, .. } = *self;
-        let (id, now) = (contender.id, fair.clock.now());
+        let id = contender.id;
+        let now = fair.clock.now();
         let is_refused = matches!(outcome, Outcome::Refused { .. } | Outcome::NotItsTurn);
         if is_refused && !self.is_retry() {
             fair.record_refused_attempt(key, self.token, self.arrived_at.unwrap_or(now), reply);

@@ -27,7 +27,8 @@ impl<'a> Delay<'a> {
         if limit_ms == 0 || !attempt.is_retry() || attempt.follows_blocking_command {
             return None;
         }
-        let (fair, token_hash) = (attempt.fair, attempt.contender.id.token_hash);
+        let fair = attempt.fair;
+        let token_hash = attempt.contender.id.token_hash;
         let turn_changed = attempt.turn_changed.insert(Arc::default()).clone();
         let deadline = attempt.enter_and_update(|state, slept_us| {
             let queue = state.queue().filter(|queue| queue.style() == WaitStyle::Timer)?;

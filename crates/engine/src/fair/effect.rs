@@ -51,7 +51,8 @@ pub fn record_key_size(fair: &FairKeys, key: &LockKey, size: KeySize, sent_at: M
 
 fn apply_size(fair: &FairKeys, state: &mut KeyState, size: KeySize, sent_at: MonotonicTime) {
     let Some(queue) = state.queue() else { return };
-    let (members, was_free) = (queue.key_members(), queue.is_free());
+    let members = queue.key_members();
+    let was_free = queue.is_free();
     queue.on_read(Some(size), sent_at, fair.clock.now());
     let is_news = queue.is_free() && (!was_free || queue.key_members() != members);
     if is_news && !fair.membership.is_alone() {

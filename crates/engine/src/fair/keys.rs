@@ -49,7 +49,8 @@ impl FairKeys {
 
     /// Remembers that a first attempt with `token`, which arrived at `at`, was refused. `reply` is a script's.
     pub fn record_refused_attempt(&self, key: &LockKey, token: &[u8], at: MonotonicTime, reply: Option<RefusalReply>) {
-        let (table, key_hash) = (&self.table, key.cached_hash());
+        let table = &self.table;
+        let key_hash = key.cached_hash();
         if !is_token(token) || self.holds.table().held_id(key_hash, || at) == Some(HoldId::from_set_nx_value(token)) {
             return;
         }
@@ -165,7 +166,8 @@ impl FairKeys {
         own: Option<&Arc<Notify>>,
         change: impl FnOnce(&mut KeyState) -> T,
     ) -> T {
-        let (table, mut shard) = (&self.table, self.table.shard(key.cached_hash()).lock());
+        let table = &self.table;
+        let mut shard = self.table.shard(key.cached_hash()).lock();
         let state = shard.keys.entry(key.cached_hash()).or_insert_with(|| KeyState::new(key));
         let result = change(state);
         if let Some(contention) = &mut state.contention {

@@ -65,7 +65,8 @@ impl HeadMessage {
         let number = |index| request.numeric_arg::<u64>(index);
         let or_zero = |index| number(index).unwrap_or(0);
         let head = || {
-            let (arrival_us, overdue_at) = (number(1)?, now.plus_ms(number(3)?));
+            let arrival_us = number(1)?;
+            let overdue_at = now.plus_ms(number(3)?);
             let due = match number(2)? {
                 1 => Due::Delayed { until: overdue_at },
                 2 => Due::OnMessage,

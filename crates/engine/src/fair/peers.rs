@@ -15,7 +15,8 @@ const PEER_WAITERS_MS: u64 = 2000;
 const WAITERS_SEARCHED: usize = 4;
 
 pub fn answer_peer_rpc(fair: &FairKeys, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
-    let (key, now) = (&request.key, fair.clock.now());
+    let key = &request.key;
+    let now = fair.clock.now();
     match &*request.method {
         RPC_FIRST_POLLER => {
             let message = HeadMessage::decode(request, now, fair.store.fences().upstream_now_us());

@@ -187,7 +187,8 @@ impl LockScriptCall {
 
     /// Returns `None` if the caller is the holder, or if the key cannot be read. The script then runs, and gives its own error.
     async fn read_key(&self, attempt: &mut Attempt<'_>, ctx: &RequestContext<LinkCaller>) -> Option<KeyProbe> {
-        let (sent_at, is_first) = (self.fair.clock.now(), !attempt.is_retry());
+        let sent_at = self.fair.clock.now();
+        let is_first = !attempt.is_retry();
         let pttl: [&[u8]; 2] = [b"PTTL", &self.key.name];
         // A client that has no access to the key must not learn of its pollers, or become one.
         let access = OptionFuture::from(is_first.then(|| plain::call(&ctx.client_link, &pttl)));

@@ -235,7 +235,8 @@ impl FairTable {
     }
 
     pub fn status(&self) -> FairStatus {
-        let (mut pollers, mut bytes) = (0, self.key_bytes.load(Ordering::Relaxed));
+        let mut pollers = 0;
+        let mut bytes = self.key_bytes.load(Ordering::Relaxed);
         for shard in self.shards.iter().map(Mutex::lock) {
             pollers += shard.keys.values().map(|state| state.listed_count() as u64).sum::<u64>();
             bytes += shard.refusals.size_bytes();

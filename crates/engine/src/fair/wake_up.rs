@@ -103,7 +103,8 @@ impl Watcher {
                 None => contention.watch = Watch::NotNeeded,
             });
         }
-        let (mut check_at, mut interval_ms) = (self.fair.clock.now(), FIRST_CHECK_INTERVAL_MS);
+        let mut check_at = self.fair.clock.now();
+        let mut interval_ms = FIRST_CHECK_INTERVAL_MS;
         loop {
             let step = |contention: &mut Contention| {
                 self.correct_style(contention);
@@ -115,7 +116,8 @@ impl Watcher {
             };
             let Some((step, has_new_poller)) = self.update(step) else { return };
             if has_new_poller {
-                (check_at, interval_ms) = (self.fair.clock.now(), FIRST_CHECK_INTERVAL_MS);
+                check_at = self.fair.clock.now();
+                interval_ms = FIRST_CHECK_INTERVAL_MS;
             }
             match (step, &channel) {
                 (WakeStep::Wake, Some(WakeChannel { name, message })) => {
@@ -198,7 +200,8 @@ impl Watcher {
     }
 
     async fn find_redisson_channel(&self) -> Option<WakeChannel> {
-        let (name, sent_at) = (&self.key.name, self.fair.clock.now());
+        let name = &self.key.name;
+        let sent_at = self.fair.clock.now();
         let channels = self.library.channels(name);
         let own_channels = self.update(|contention| {
             let pollers = contention.queue.pollers().iter().take(OWN_CHANNELS_MAX);

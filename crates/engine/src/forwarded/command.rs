@@ -164,7 +164,9 @@ mod tests {
 
     /// The keys and tokens of `line`, and whether it can change a string.
     fn describe(line: &str) -> Option<(String, usize, bool)> {
-        let (table, catalog, argv) = (CommandTable::builtin(), Catalog::builtin(), line.split(' ').collect::<Vec<_>>());
+        let table = CommandTable::builtin();
+        let catalog = Catalog::builtin();
+        let argv = line.split(' ').collect::<Vec<_>>();
         let mut bytes = Vec::new();
         encode_command(&argv, &mut bytes);
         let command = WriteCommand::parse(table.find(argv[0].as_bytes())?, &catalog, &bytes, argv.len())?;

@@ -114,7 +114,8 @@ impl Observation {
     pub fn wait_for_recovery<'a>(&'a mut self, service: &'a LinkCaller) -> LocalBoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
             let targets = self.interests.targets.clone();
-            let (store, leased) = (targets.store.reclaim_store(), self.leased_keys());
+            let store = targets.store.reclaim_store();
+            let leased = self.leased_keys();
             let mut hold = pin!(service.hold_timer());
             while !self.find_open_epochs(service) {
                 let waits = leased.iter().map(|at| store.wait_for_recovery(service, &self.write.keys[*at].key.name));
@@ -149,7 +150,8 @@ impl Observation {
         settle: impl FnOnce(Option<ReplyLoss>) + 'static,
     ) {
         let Observation { write, interests } = self;
-        let (targets, write) = (interests.targets.clone(), Rc::new(write));
+        let targets = interests.targets.clone();
+        let write = Rc::new(write);
         let sent_at = targets.clock.now();
         let is_held_back = write.keys.iter().any(|key| key.epoch.is_some());
         let send = || {

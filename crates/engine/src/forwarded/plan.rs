@@ -332,7 +332,8 @@ impl Planner<'_, '_> {
         };
         match script {
             ScriptPlan::Attempt(token_arg, attempt) => {
-                (before, after) = (KeyRead::Nothing, KeyRead::Content(0));
+                before = KeyRead::Nothing;
+                after = KeyRead::Content(0);
                 interest.attempt =
                     command.tokens().iter().position(|&(at, _)| at == token_arg).map(|index| (index, attempt));
             }

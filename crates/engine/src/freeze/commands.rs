@@ -53,7 +53,8 @@ impl FreezeCommands<'_> {
         (pattern, reason): (Vec<u8>, Vec<u8>),
         length_us: u64,
     ) -> Result<(), LockError> {
-        let (freezes, user) = (self.store.freezes(), ctx.user[..ctx.user.len().min(USER_BYTES_MAX)].to_vec());
+        let freezes = self.store.freezes();
+        let user = ctx.user[..ctx.user.len().min(USER_BYTES_MAX)].to_vec();
         let since_us = freezes.now_us();
         let change = freezes.apply(Freeze {
             since_us,

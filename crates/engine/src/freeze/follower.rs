@@ -29,7 +29,9 @@ pub struct FreezeFollower<'a> {
 
 impl FreezeFollower<'_> {
     pub async fn run(self, router: &Rc<Router>) {
-        let (freezes, mut active, mut has_failed) = (self.store.freezes(), Vec::new(), false);
+        let freezes = self.store.freezes();
+        let mut active = Vec::new();
+        let mut has_failed = false;
         loop {
             let gets_no_messages = freezes.is_loaded() && self.store.capabilities().lacks(Capability::PubSub);
             tokio::select! {

@@ -103,7 +103,8 @@ impl UpstreamHealth {
         if self.events.is_audit_blocked() {
             return Some("the audit log cannot be written, and audit.on_failure refuses locks".to_owned());
         }
-        let (caller, test) = (router.service_caller(router.default_db()), SelfTest::new(&self.store));
+        let caller = router.service_caller(router.default_db());
+        let test = SelfTest::new(&self.store);
         if !Store::has_single_master(&caller) {
             return None;
         }
@@ -144,7 +145,8 @@ impl UpstreamHealth {
         });
         let votes = self.probed_masters.vote_checks();
         votes.request_if_stale(self.monitor.thresholds().check_interval_ms, now);
-        let (masters, problems) = (masters.collect(), votes.latest_problems(now));
+        let masters = masters.collect();
+        let problems = votes.latest_problems(now);
         combine_master_reports(list.mode, masters, &problems, self.incompatibility_reason(), self.monitor.pool_usage())
     }
 
@@ -167,7 +169,8 @@ impl UpstreamHealth {
 
     /// Probes the masters of a cluster or a quorum until dropped.
     pub async fn probe_masters(&self, topology: &Topology, link_settings: LinkSettings, servers: Servers) {
-        let (thresholds, clock) = (self.monitor.thresholds().clone(), self.clock.clone());
+        let thresholds = self.monitor.thresholds().clone();
+        let clock = self.clock.clone();
         let prober = HealthProber { thresholds, link_settings, servers, clock: Box::new(move || clock.now()) };
         Rc::new(prober).run(topology, &self.probed_masters).await;
     }
@@ -226,7 +229,8 @@ impl UpstreamHealth {
     pub(crate) async fn health_reply(&self) -> LockReply {
         let report = self.fresh_health_report().await;
         let mut fields = health_score_fields(&report);
-        let (mode, servers) = (self.settings.lock_keys.global_mode(), self.health_by_server(&report));
+        let mode = self.settings.lock_keys.global_mode();
+        let servers = self.health_by_server(&report);
         fields.extend([("mode", bulk(mode.name())), ("node", bulk(self.store.node()))]);
         fields.extend(health_metric_fields(&report));
         fields.push(("upstreams", array(servers.iter().map(|(server, report)| server_health_reply(server, report)))));

@@ -91,7 +91,8 @@ async fn probe_masters(
         let probe = PermissionProbe::new(is_required, db, slot);
         timeout(PROBE_TIMEOUT, probe_master(&links, &LinkKey::for_service_user(db), &probe)).await
     });
-    let (mut merged, mut failure) = (None::<PermissionReport>, None);
+    let mut merged = None::<PermissionReport>;
+    let mut failure = None;
     for outcome in join_all(probes).await.into_iter().flatten() {
         match outcome {
             Ok(report) => merged.get_or_insert_default().merge(report),
@@ -112,14 +113,16 @@ async fn probe_master(
     key: &LinkKey,
     probe: &PermissionProbe,
 ) -> Result<PermissionReport, StoreError> {
-    let (mut dedicated, mut is_reusable) = (None::<DedicatedLink>, false);
+    let mut dedicated = None::<DedicatedLink>;
+    let mut is_reusable = false;
     let pipeline = async |requests: Vec<Vec<u8>>| -> Result<Vec<Vec<u8>>, CallError> {
         is_reusable = false;
         let mut link = match dedicated.take() {
             Some(link) => link,
             None => links.try_take_dedicated(key).await.map_err(|error| CallError::Unavailable(error.to_string()))?,
         };
-        let (mut unsent, mut replies) = (requests.concat(), Vec::new());
+        let mut unsent = requests.concat();
+        let mut replies = Vec::new();
         while replies.len() < requests.len() {
             let reply = link.request(&std::mem::take(&mut unsent)).await;
             replies.push(reply.map_err(|error| CallError::Lost(error.to_string()))?);

@@ -105,7 +105,9 @@ fn build_webhook_request(webhook: &Webhook, body: &str) -> hyper::http::Result<h
 }
 
 async fn connect_to_webhook(webhook: &Webhook) -> io::Result<WebhookStream> {
-    let (host, port, is_tls) = (webhook.host.clone(), webhook.port, webhook.is_tls);
+    let host = webhook.host.clone();
+    let port = webhook.port;
+    let is_tls = webhook.is_tls;
     let (sender, receiver) = oneshot::channel();
     // DNS lookup and loading CA certificates block. They get their own thread, because shutdown would wait for `spawn_blocking`.
     std::thread::Builder::new().name("webhook".to_owned()).spawn(move || {
@@ -196,7 +198,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let webhook = Webhook::parse(&format!("http://{}/hook", listener.local_addr().unwrap())).unwrap();
         let server = std::thread::spawn(move || {
-            let (mut stream, mut request) = (listener.accept().unwrap().0, String::new());
+            let mut stream = listener.accept().unwrap().0;
+            let mut request = String::new();
             stream.write_all(response.as_bytes()).unwrap();
             stream.shutdown(Shutdown::Write).unwrap();
             stream.read_to_string(&mut request).unwrap();

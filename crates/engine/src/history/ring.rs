@@ -122,7 +122,10 @@ fn decode_record<'a>(bytes: &mut &'a [u8]) -> Option<Record<'a>> {
         *bytes = rest;
         Some(u64::from_le_bytes(*number))
     };
-    let (key_hash, at, hold, packed) = (number()?, MonotonicTime(number()?), number()?, number()?);
+    let key_hash = number()?;
+    let at = MonotonicTime(number()?);
+    let hold = number()?;
+    let packed = number()?;
     let length = |shift: u32| (packed >> shift) as usize & ((1 << LENGTH_BITS) - 1);
     let (owner, rest) = bytes.split_at_checked(length(LENGTH_BITS))?;
     let (client, rest) = rest.split_at_checked(length(0))?;
@@ -138,14 +141,16 @@ mod tests {
 
     #[test]
     fn every_kind_of_event_is_read_back_under_its_key() {
-        let (mut ring, client) = (EventRing::new(1 << 20), ClientLabel::new(b"a:1", b"name", b"user"));
+        let mut ring = EventRing::new(1 << 20);
+        let client = ClientLabel::new(b"a:1", b"name", b"user");
         for (kind, name) in HistoryKind::ALL {
             let event = HistoryEvent::new(kind, &[b'x'; 5000], MonotonicTime(7));
-            let (hold, elapsed_us) = (Some(HoldId(9)), Some(2500));
+            let hold = Some(HoldId(9));
+            let elapsed_us = Some(2500);
             ring.push(1, &HistoryEvent { hold, elapsed_us, client: Some(&client), ..event });
             ring.push(2, &HistoryEvent::new(kind, b"", MonotonicTime(8)));
-            let (full, bare) =
-                (ring.records(|hash| hash == 1).next().unwrap(), ring.records(|hash| hash == 2).next().unwrap());
+            let full = ring.records(|hash| hash == 1).next().unwrap();
+            let bare = ring.records(|hash| hash == 2).next().unwrap();
             assert_eq!((full.kind.name(), full.at.0, full.hold, full.elapsed_ms), (name, 7, hold, Some(2)));
             assert_eq!((full.owner.len(), full.client), (OWNER_BYTES_MAX, client.as_bytes()));
             assert_eq!((bare.hold, bare.elapsed_ms, bare.owner, bare.client), (None, None, &b""[..], &b""[..]));

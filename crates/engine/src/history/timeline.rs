@@ -38,7 +38,8 @@ impl Hold {
 /// Returns the events to show, newest first. Each node's `entries` must be in the order of recording. `current` has the key's present holds.
 pub fn merge_timeline(mut entries: Vec<HistoryEntry>, current: &[HoldId]) -> Vec<HistoryEntry> {
     entries.sort_by_key(|entry| entry.at_us);
-    let (mut holds, mut timeline) = (Vec::<Hold>::new(), Vec::new());
+    let mut holds = Vec::<Hold>::new();
+    let mut timeline = Vec::new();
     for mut entry in entries {
         match (entry.kind, find_hold(&holds, &entry)) {
             (HistoryKind::Acquired, Some(at)) if holds[at].id.is_in_group() && entry.hold.is_some() => {
@@ -112,7 +113,9 @@ mod tests {
     use super::*;
 
     fn entry(kind: HistoryKind, at_ms: u64, owner: &str, hold: Option<HoldId>) -> HistoryEntry {
-        let (at_us, owner, client) = (at_ms * 1000, owner.into(), Default::default());
+        let at_us = at_ms * 1000;
+        let owner = owner.into();
+        let client = Default::default();
         HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node: "a".into() }
     }
 
@@ -139,7 +142,8 @@ mod tests {
     #[test]
     fn the_end_of_a_lease_is_an_expiry_only_if_nothing_else_explains_it() {
         let [first, second] = [1, 2].map(HoldId::from_number);
-        let (grant, end) = (entry(Acquired, 0, "ann", first), entry(Expired, 1000, "", first));
+        let grant = entry(Acquired, 0, "ann", first);
+        let end = entry(Expired, 1000, "", first);
         let with = |other| shown(&[grant.clone(), end.clone(), other], None);
         assert_eq!(with(end.clone()), ["acquired ann", "expired ann"]);
         assert_eq!(with(entry(Acquired, 999, "bob", second)), ["acquired ann", "expired ann", "acquired bob"]);

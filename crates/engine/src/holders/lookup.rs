@@ -79,14 +79,17 @@ impl HolderQuery {
     }
 
     fn encode(&self) -> [Vec<u8>; REQUEST_FIELDS] {
-        let (hold, left) = (self.hold.map_or(0, |hold| hold.0), self.left_ms.map(encode_number).unwrap_or_default());
-        let (db, is_unique) = (encode_number(self.key.db), encode_number(u8::from(self.is_unique)));
+        let hold = self.hold.map_or(0, |hold| hold.0);
+        let left = self.left_ms.map(encode_number).unwrap_or_default();
+        let db = encode_number(self.key.db);
+        let is_unique = encode_number(u8::from(self.is_unique));
         [db, self.key.name.to_vec(), encode_number(hold), left, is_unique, self.node.clone()]
     }
 
     fn decode(fields: &[Vec<u8>]) -> Option<Self> {
         let [db, name, hold, left, is_unique, node] = fields else { return None };
-        let (key, hold) = (LockKey::new(parse_number(db)?, name), HoldId::from_number(parse_number(hold)?));
+        let key = LockKey::new(parse_number(db)?, name);
+        let hold = HoldId::from_number(parse_number(hold)?);
         Some(HolderQuery { key, hold, left_ms: parse_number(left), is_unique: is_unique == b"1", node: node.clone() })
     }
 }

@@ -213,8 +213,9 @@ mod tests {
 
     #[test]
     fn a_check_does_not_overwrite_the_next_holder() {
-        let (leases, key, end) =
-            (ExpirySchedule::default(), LockKey::new(0, b"k"), MonotonicTime::default().plus_ms(100));
+        let leases = ExpirySchedule::default();
+        let key = LockKey::new(0, b"k");
+        let end = MonotonicTime::default().plus_ms(100);
         leases.insert(&key, b"ann", Some(Fence(1)), end);
         let checked = leases.first_due_lease(end).expect("it is due");
         leases.insert(&key, b"bob", Some(Fence(2)), end);

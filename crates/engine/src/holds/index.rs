@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn holds_are_listed_by_name_until_removed() {
-        let (index, key) = (HolderIndex::default(), |name: &str| LockKey::new(0, name.as_bytes()));
+        let index = HolderIndex::default();
+        let key = |name: &str| LockKey::new(0, name.as_bytes());
         for (name, lock) in [("ann", "a"), ("ann", "b"), ("ann", "b"), ("bob", "b")] {
             index.insert(&name, &key(lock), HeldBy::from_set_nx_value(b"v"), None, MonotonicTime::default());
         }
@@ -152,7 +153,8 @@ mod tests {
 
     #[test]
     fn the_index_is_bounded_and_has_room_again_when_leases_end() {
-        let (index, start) = (HolderIndex::default(), MonotonicTime::default());
+        let index = HolderIndex::default();
+        let start = MonotonicTime::default();
         let insert = |number: usize, evict_after, now| {
             index.insert(
                 &"ann",

@@ -47,7 +47,8 @@ impl HoldShard {
     /// A limited number of others is kept. A hold may have been extended unseen, and one that seems released may be the next hold, if the
     /// release was recorded late. Holds without a lease are dropped last, because they are the ones that get stuck.
     fn drop_expired(&mut self, history: &HistoryLog, now: MonotonicTime) -> usize {
-        let (mut live, mut unlimited) = (0, 0);
+        let mut live = 0;
+        let mut unlimited = 0;
         for hold in self.records.values() {
             live += usize::from(hold.is_live(now));
             unlimited += usize::from(hold.is_unlimited());
@@ -313,7 +314,9 @@ mod tests {
     /// Overwriting the newer hold would lose its connection, and a deadlock through that connection would be missed.
     #[test]
     fn a_grant_that_is_recorded_late_does_not_replace_the_next_one() {
-        let (table, key, now) = (HoldTable::default(), LockKey::new(0, b"k"), MonotonicTime::default());
+        let table = HoldTable::default();
+        let key = LockKey::new(0, b"k");
+        let now = MonotonicTime::default();
         record(&table, &key, HoldId::from_fence(Fence(2)), Some(20), Some(1000), now);
         record(&table, &key, HoldId::from_fence(Fence(1)), Some(10), Some(1000), now);
         assert_eq!(table.fence(&key, now), Some(Fence(2)));
@@ -322,7 +325,8 @@ mod tests {
     #[test]
     fn a_hold_lasts_until_its_release_or_expiry() {
         let holds = HoldTable::default();
-        let (key, other) = (LockKey::new(0, b"k"), LockKey::new(1, b"k"));
+        let key = LockKey::new(0, b"k");
+        let other = LockKey::new(1, b"k");
         let at = |ms: u64| MonotonicTime::default().plus_ms(ms);
         record(&holds, &key, HoldId(1), None, Some(100), at(0));
         record(&holds, &key, HoldId(1), None, Some(100), at(50));
@@ -371,7 +375,9 @@ mod tests {
 
     #[test]
     fn the_connection_is_known_for_as_long_as_the_key_has_its_value() {
-        let (holds, key, now) = (HoldTable::default(), LockKey::new(0, b"k"), MonotonicTime::default());
+        let holds = HoldTable::default();
+        let key = LockKey::new(0, b"k");
+        let now = MonotonicTime::default();
         let connection = |value| holds.holder_connection(&key, &HeldBy::from_set_nx_value(value));
         assert!(record(&holds, &key, HoldId::from_set_nx_value(b"v"), Some(6), Some(10), now));
         assert!(

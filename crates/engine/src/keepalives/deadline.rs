@@ -72,7 +72,8 @@ impl LockLossDeadline {
 
     /// Call before a new lease is recorded as applied. The replicas have what was acknowledged by `replicated_at`.
     pub fn begin_acknowledgement(&mut self, now: MonotonicTime, replicated_at: Option<MonotonicTime>) {
-        (self.replicated_until, self.acknowledged_at) = (self.last_replicated_lease(replicated_at), now);
+        self.replicated_until = self.last_replicated_lease(replicated_at);
+        self.acknowledged_at = now;
     }
 
     fn last_replicated_lease(&self, replicated_at: Option<MonotonicTime>) -> MonotonicTime {

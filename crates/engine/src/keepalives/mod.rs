@@ -290,7 +290,9 @@ mod tests {
 
     #[test]
     fn a_release_over_one_connection_is_known_to_the_other() {
-        let (all, key, signal) = (KeepaliveRegistry::default(), LockKey::new(0, b"k"), Arc::default());
+        let all = KeepaliveRegistry::default();
+        let key = LockKey::new(0, b"k");
+        let signal = Arc::default();
         all.register(&key, b"ann", &signal, MonotonicTime(1));
         all.register(&key, b"ann", &signal, MonotonicTime(1));
         all.mark_released(&key, b"bob");
@@ -307,7 +309,9 @@ mod tests {
 
     #[test]
     fn a_recheck_wakes_only_the_renewing_connection() {
-        let (all, key, signal) = (KeepaliveRegistry::default(), LockKey::new(0, b"k"), Arc::<RenewalSignal>::default());
+        let all = KeepaliveRegistry::default();
+        let key = LockKey::new(0, b"k");
+        let signal = Arc::<RenewalSignal>::default();
         all.request_recheck(&key, b"ann");
         all.register(&key, b"ann", &signal, MonotonicTime(1));
         all.request_recheck(&key, b"bob");
@@ -320,7 +324,8 @@ mod tests {
     #[test]
     fn renewed_locks_are_bounded_by_bytes() {
         let key = |name: &str| LockKey::new(0, name.as_bytes());
-        let (all, signal) = (KeepaliveRegistry::new(2 * renewed_lock_bytes(&key("a"), b"ann")), Arc::default());
+        let all = KeepaliveRegistry::new(2 * renewed_lock_bytes(&key("a"), b"ann"));
+        let signal = Arc::default();
         for name in ["a", "b"] {
             assert!(all.has_room(&key(name), b"ann"));
             all.register(&key(name), b"ann", &signal, MonotonicTime(1));

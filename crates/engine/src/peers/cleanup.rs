@@ -60,19 +60,23 @@ impl DeadNodeCleanup {
 
     /// Starts a cleanup if `LOCK.CLEANUP` asked for one. Also starts a due cleanup if this node is the leader or has no peers.
     pub fn start_if_due(self: &Arc<Self>, router: &Rc<Router>) {
-        let (membership, now, mut pending) = (&self.membership, self.clock.now(), self.pending.lock());
+        let membership = &self.membership;
+        let now = self.clock.now();
+        let mut pending = self.pending.lock();
         let status = membership.leadership_status(now);
         pending.is_due |= membership.roster().take_queue_cleanup_flag();
         if status.peer_is_leader && !status.is_leader {
             // The leader has seen the same failures and cleans up after them.
-            (pending.is_due, pending.is_startup_cleanup_done) = (false, true);
+            pending.is_due = false;
+            pending.is_startup_cleanup_done = true;
         }
         let is_due =
             pending.is_due || (!pending.is_startup_cleanup_done && (status.has_peers || membership.has_lock_traffic()));
         let is_responsible = status.is_leader || !status.has_peers;
         if (is_due && is_responsible && membership.roster().knows_all_peers(now)) || !pending.result_senders.is_empty()
         {
-            (pending.is_due, pending.is_startup_cleanup_done) = (false, true);
+            pending.is_due = false;
+            pending.is_startup_cleanup_done = true;
             // Clean up in a separate task, so that the calling task keeps renewing the leader lease.
             spawn_background(Box::pin(
                 self.clone().clean_and_report(router.clone(), std::mem::take(&mut pending.result_senders)),
@@ -112,7 +116,8 @@ impl DeadNodeCleanup {
         for db in
             self.store.coordination_store().non_empty_databases(&router.service_caller(router.default_db())).await?
         {
-            let (service, mut cursor) = (router.service_caller(db), b"0".to_vec());
+            let service = router.service_caller(db);
+            let mut cursor = b"0".to_vec();
             loop {
                 let scanned = self.store.coordination_store().scan_queue_keys(&service, &cursor).await?;
                 for queue in scanned.queue_keys {
@@ -162,7 +167,8 @@ impl DeadNodeCleanup {
         let timeout_ms = self.membership.local_node().peer_timeout_ms;
         let deadline = self.clock.now().plus_ms(timeout_ms.saturating_mul(2));
         loop {
-            let (known_at, now) = (self.membership.roster().discovery_complete_at(), self.clock.now());
+            let known_at = self.membership.roster().discovery_complete_at();
+            let now = self.clock.now();
             let earliest = known_at.unwrap_or(now.plus_ms(timeout_ms));
             if earliest <= now || earliest > deadline {
                 return self.membership.roster().knows_all_peers(now);

@@ -84,7 +84,8 @@ fn encode_queue_positions(waiters: &[WaiterPosition]) -> RpcArgs {
 fn decode_queue_positions(args: &[Vec<u8>]) -> Option<Vec<WaiterPosition>> {
     let waiter = |args: &[Vec<u8>]| {
         let [db, name, owner, arrival, first_call] = args else { return None };
-        let (arrival_us, first_call_id) = (parse_number(arrival)?, CallId(parse_number(first_call)?));
+        let arrival_us = parse_number(arrival)?;
+        let first_call_id = CallId(parse_number(first_call)?);
         let position = QueuePosition { arrival_us, first_call_id };
         Some(WaiterPosition { key: LockKey::new(parse_number(db)?, name), owner: owner[..].into(), position })
     };
@@ -102,7 +103,8 @@ mod tests {
 
     #[test]
     fn an_inherited_position_expires_and_can_be_taken_once() {
-        let (inherited, key) = (InheritedQueuePositions::default(), LockKey::new(0, b"k"));
+        let inherited = InheritedQueuePositions::default();
+        let key = LockKey::new(0, b"k");
         assert_eq!(inherited.take(&key, b"ann", MonotonicTime(0)), None);
         inherited.insert_all(&[waiters("ann", 5), waiters("bob", 6)], MonotonicTime(100), MonotonicTime(0));
         assert_eq!(inherited.take(&key, b"ann", MonotonicTime(1)).map(|position| position.arrival_us), Some(5));

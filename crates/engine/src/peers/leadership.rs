@@ -126,7 +126,8 @@ impl Leadership {
     }
 
     async fn set_leader_lease(&self, router: &Rc<Router>, lease_ms: u64) -> Result<bool, StoreError> {
-        let (me, service) = (self.membership.local_node(), router.service_caller(router.default_db()));
+        let me = self.membership.local_node();
+        let service = router.service_caller(router.default_db());
         self.store
             .coordination_store()
             .update_leader_lease(&service, &format!("{}:{}", me.id, me.run_id), lease_ms)

@@ -142,8 +142,9 @@ impl<'a> NodeMessage<'a> {
 
     /// Builds the sender's peer record. `before` is its previous record, unless the sender has restarted since.
     pub fn to_peer(&self, now: MonotonicTime, before: Option<&Peer>) -> Peer {
-        let (message, required_format, is_leader) =
-            (&self.envelope, self.number_field("format"), self.number_field("leads") == 1);
+        let message = &self.envelope;
+        let required_format = self.number_field("format");
+        let is_leader = self.number_field("leads") == 1;
         Peer {
             run_id: message.run_id,
             subscription_id: message.subscription_id,

@@ -113,7 +113,8 @@ impl PeerRoster {
             (Some(_), b"meet") => self.on_introduction(message, now),
             (Some(_), _) => match self.peers.get_mut(envelope.from) {
                 Some(peer) if peer.is_fresh_message(envelope) => {
-                    (peer.last_sequence, peer.last_seen) = (envelope.sequence, now);
+                    peer.last_sequence = envelope.sequence;
+                    peer.last_seen = now;
                     return NodeMessageAction::Rpc { from: envelope.from, body: envelope.body };
                 }
                 // The sender has not been introduced yet, or the message is a replay.
@@ -158,7 +159,8 @@ impl PeerRoster {
 
     /// Handles a peer's introduction. The peer counts as alive if the message includes this node's current subscription ID.
     fn on_introduction(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<PeerIntroduction> {
-        let (envelope, is_full) = (&message.envelope, self.peers.len() >= PEERS_MAX);
+        let envelope = &message.envelope;
+        let is_full = self.peers.len() >= PEERS_MAX;
         if self.is_replay(envelope) {
             return None;
         }
@@ -186,7 +188,8 @@ impl PeerRoster {
         let envelope = &message.envelope;
         if envelope.run_id == self.local_node.run_id {
             if envelope.subscription_id == self.subscription_id {
-                (self.last_own_message_at, self.must_announce_self) = (Some(now), false);
+                self.last_own_message_at = Some(now);
+                self.must_announce_self = false;
             }
             return None;
         }
@@ -216,7 +219,8 @@ impl PeerRoster {
     pub fn begin_subscription(&mut self, now_us: u64) {
         self.subscription_id = now_us.max(self.subscription_id + 1);
         self.last_own_message_at = None;
-        (self.must_announce_self, self.other_subscribers) = (true, None);
+        self.must_announce_self = true;
+        self.other_subscribers = None;
         self.peers.values_mut().for_each(|peer| peer.has_completed_handshake = false);
     }
 
@@ -234,7 +238,8 @@ impl PeerRoster {
                 self.dead_peers.pop_front();
             }
             self.dead_peers.push_back((id.clone(), sent_at));
-            (self.needs_queue_cleanup, self.must_announce_self) = (true, true);
+            self.needs_queue_cleanup = true;
+            self.must_announce_self = true;
         }
         !dead.is_empty()
     }
@@ -510,7 +515,8 @@ mod tests {
 
     /// Two nodes that know each other.
     fn pair() -> (Membership, Membership) {
-        let (a, b) = (node("a", 1), node("b", 1));
+        let a = node("a", 1);
+        let b = node("b", 1);
         assert_eq!(deliver(&a, &b, &presence_of(&b, "alive"), at(0)), 2);
         (a, b)
     }
@@ -543,8 +549,10 @@ mod tests {
 
     #[test]
     fn nodes_that_start_together_discover_each_other() {
-        let (a, b) = (node("a", 1), node("b", 1));
-        let (from_a, from_b) = (presence_of(&a, "alive"), presence_of(&b, "alive"));
+        let a = node("a", 1);
+        let b = node("b", 1);
+        let from_a = presence_of(&a, "alive");
+        let from_b = presence_of(&b, "alive");
         deliver(&a, &b, &from_b, at(0));
         deliver(&b, &a, &from_a, at(0));
         assert_eq!((names(&a).len(), names(&b).len()), (1, 1));
@@ -580,7 +588,8 @@ mod tests {
 
     #[test]
     fn a_message_with_another_secret_is_ignored() {
-        let (a, b) = (node("a", 1), node_with_key(SigningKey::from_secret(b"other"), "b", 1));
+        let a = node("a", 1);
+        let b = node_with_key(SigningKey::from_secret(b"other"), "b", 1);
         a.on_message(&presence_of(&a, "alive"), at(0));
         assert_eq!(a.on_message(&presence_of(&b, "alive"), at(1000)), NodeMessageAction::None);
         assert!(a.is_alone());
@@ -590,7 +599,8 @@ mod tests {
 
     #[test]
     fn replayed_messages_are_ignored() {
-        let (a, b) = (node("a", 1), node("b", 1));
+        let a = node("a", 1);
+        let b = node("b", 1);
         let NodeMessageAction::Introduce(recipient) = b.on_message(&presence_of(&a, "alive"), at(0)) else {
             panic!("it answers")
         };
@@ -677,7 +687,9 @@ mod tests {
 
     #[test]
     fn a_duplicate_id_is_reported_only_after_a_live_reply() {
-        let (a, namesake, later) = (node("a", 1), node("a", 2), node("a", 9));
+        let namesake = node("a", 2);
+        let later = node("a", 9);
+        let a = node("a", 1);
         let reported_duplicate = |node: &Membership| node.roster().reported_duplicate_run_id;
         let alive = presence_of(&namesake, "alive");
         assert!(matches!(a.on_message(&alive, at(1)), NodeMessageAction::Introduce(_)), "the sender is challenged");
@@ -697,7 +709,8 @@ mod tests {
 
     #[test]
     fn receiving_its_own_message_proves_that_a_node_can_publish() {
-        let (a, namesake) = (node("a", 1), node("a", 2));
+        let namesake = node("a", 2);
+        let a = node("a", 1);
         assert!(!a.roster().can_reach_peers(at(0)));
         a.on_message(&presence_of(&namesake, "alive"), at(1));
         assert!(!a.roster().can_reach_peers(at(1)), "the message came from another run");
@@ -718,7 +731,9 @@ mod tests {
 
     #[test]
     fn the_latest_of_two_leaders_wins() {
-        let (a, b, c) = (node("a", 1), node("b", 1), node("c", 1));
+        let a = node("a", 1);
+        let b = node("b", 1);
+        let c = node("c", 1);
         a.on_message(&presence_of(&a, "alive"), at(0));
         assert_eq!(a.roster().leader(at(0)).as_deref(), Some("a"), "a lone node leads");
         b.roster().set_leader_until(Some(at(3000)), at(0));
@@ -752,7 +767,8 @@ mod tests {
 
     #[test]
     fn a_node_with_an_incompatible_format_is_marked() {
-        let (a, seal) = (node("a", 1), SigningKey::default());
+        let a = node("a", 1);
+        let seal = SigningKey::default();
         let mut body = Vec::new();
         encode_command(&["meet", "format", "3", "reads", "3", "and", "more", "knows", "1", "odd one out"], &mut body);
         let subscription_id = a.roster().subscription_id;
@@ -779,7 +795,8 @@ mod tests {
 
     #[test]
     fn a_peer_has_the_format_that_it_writes() {
-        let (a, b) = (node("a", 1), node("b", 1));
+        let a = node("a", 1);
+        let b = node("b", 1);
         deliver(&a, &b, &presence_of(&b, "alive"), at(0));
         let mut body = Vec::new();
         encode_command(&["meet", "format", "1", "reads", "1", "knows", "1"], &mut body);

@@ -63,8 +63,15 @@ impl PeerRpc {
     pub fn new(clock: Clock, membership: Arc<Membership>) -> Self {
         // Request IDs start at the run ID, so that a response meant for this node before a restart matches no request.
         let last_request_id = AtomicU64::new(membership.local_node().run_id);
-        let (outbox, pending_requests, message_queued) = Default::default();
-        PeerRpc { clock, membership, outbox, pending_requests, message_queued, last_request_id }
+
+        PeerRpc {
+            clock,
+            membership,
+            outbox: Mutex::default(),
+            pending_requests: Mutex::default(),
+            message_queued: Notify::new(),
+            last_request_id,
+        }
     }
 
     /// Sends `request` to all peers. Unreachable or incompatible peers are reported as silent.
@@ -106,7 +113,8 @@ impl PeerRpc {
 
     /// Sends `request` to `nodes`. Resolves when all have responded, or after `timeout`.
     pub async fn query_nodes(&self, timeout: Duration, nodes: Vec<Arc<str>>, request: &RpcRequest) -> RpcResponses {
-        let (request_id, notify) = (self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1, Arc::new(Notify::new()));
+        let request_id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let notify = Arc::new(Notify::new());
         let all_silent = RpcResponses { received: Vec::new(), silent_peers: nodes.clone() };
         match self.pending_requests.lock() {
             pending if pending.len() >= PENDING_RPCS_MAX => return all_silent,
@@ -132,7 +140,8 @@ impl PeerRpc {
 
     /// Queues `body` for each of `nodes`. Returns `false`, and queues nothing, if the outbox has too little room.
     fn enqueue_message(&self, nodes: Vec<Arc<str>>, body: Vec<u8>) -> bool {
-        let (count, mut outbox) = (nodes.len(), self.outbox.lock());
+        let count = nodes.len();
+        let mut outbox = self.outbox.lock();
         if outbox.len() + count > RPC_OUTBOX_MAX {
             return false;
         }

@@ -93,7 +93,8 @@ impl RpcMessage {
     /// Returns `None` if `body` is malformed.
     pub fn decode(body: &[u8]) -> Option<RpcMessage> {
         let mut fields = args(body);
-        let (tag, id) = (fields.next()?, parse_number(fields.next()?)?);
+        let tag = fields.next()?;
+        let id = parse_number(fields.next()?)?;
         match tag {
             b"answer" => Some(RpcMessage::Response { id, fields: fields.map(<[u8]>::to_vec).collect() }),
             b"ask" => {

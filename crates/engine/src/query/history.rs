@@ -79,7 +79,8 @@ impl HistoryQuery {
         let local = (self.membership.local_node().id.clone(), self.read_local(&key, count));
         let RpcResponses { received, silent_peers: mut missing } = self.rpc.query_since_format(2, request).await;
         let remote = received.into_iter().map(|(node, fields)| (node.clone(), NodeHistory::decode(&fields, node)));
-        let (mut histories, has_silent_peers) = (Vec::new(), !missing.is_empty());
+        let mut histories = Vec::new();
+        let has_silent_peers = !missing.is_empty();
         for (node, history) in remote.chain([local]) {
             match history {
                 Some(history) => histories.push(history),
@@ -115,7 +116,9 @@ impl HistoryQuery {
         let HistoryQuery { clock, holds, history, .. } = self;
         let node = &self.membership.local_node().id;
         let entry = |kind, at, hold| {
-            let (at_us, owner, client) = (clock.unix_us_at(at), Vec::new(), ClientLabel::default());
+            let at_us = clock.unix_us_at(at);
+            let owner = Vec::new();
+            let client = ClientLabel::default();
             HistoryEntry { kind, at_us, owner, hold, elapsed_ms: None, client, node: node.clone() }
         };
         // Up to half of the records are ends of leases, which the timeline may leave out.
@@ -151,8 +154,8 @@ impl HistoryQuery {
             // Every release by a library would look like an expiry.
             entries.retain(|entry| entry.kind != HistoryKind::Expired || entry.hold.and_then(HoldId::fence).is_some());
         }
-        let (since_us, has_dropped_events) =
-            (self.holders.history_since_us(key)?, history.dropped_until(key).is_some());
+        let since_us = self.holders.history_since_us(key)?;
+        let has_dropped_events = history.dropped_until(key).is_some();
         Some(NodeHistory { node: node.clone(), since_us, has_dropped_events, entries })
     }
 }
@@ -202,8 +205,10 @@ impl NodeHistory {
         let mut fields =
             vec![encode_number(since_us), encode_number(u8::from(self.has_dropped_events || !omitted.is_empty()))];
         for HistoryEntry { kind, at_us, owner, hold, elapsed_ms, client, .. } in entries {
-            let (hold, elapsed) = (hold.map_or(0, |hold| hold.0), elapsed_ms.map(encode_number).unwrap_or_default());
-            let (name, client) = (kind.name().as_bytes().to_vec(), client.as_bytes().to_vec());
+            let hold = hold.map_or(0, |hold| hold.0);
+            let elapsed = elapsed_ms.map(encode_number).unwrap_or_default();
+            let name = kind.name().as_bytes().to_vec();
+            let client = client.as_bytes().to_vec();
             fields.extend([name, encode_number(at_us), owner.clone(), encode_number(hold), elapsed, client]);
         }
         fields

@@ -58,7 +58,8 @@ impl HolderList<'_> {
 }
 
 fn holder_reply(hold: &HeldLock, HolderReport { holder, .. }: &HolderReport) -> LockReply {
-    let (fields, holder) = (LockValue::parse(&hold.value), holder.as_ref());
+    let fields = LockValue::parse(&hold.value);
+    let holder = holder.as_ref();
     let field = |read: fn(LockValue<'_>) -> LockReply| fields.map_or(LockReply::Nil, read);
     let acquired_at_ms =
         fields.map(|fields| fields.acquired_at_ms).or(holder.map(|holder| holder.granted_at_us / 1000));

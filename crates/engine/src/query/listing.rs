@@ -49,7 +49,8 @@ impl DescribedLock {
             store.read_holds(caller, key, HoldSelection::Some(LISTED_OWNERS_MAX)).await?;
         let mut group = lock.as_ref().and_then(|lock| GroupMarker::parse(&lock.value));
         if let Some(group) = &mut group {
-            (group.holders, group.used_permits) = (holder_count, used_permits);
+            group.holders = holder_count;
+            group.used_permits = used_permits;
             // The masters of a quorum each have their own time.
             let first_hold_at_ms =
                 holds.iter().filter_map(|hold| Some(LockValue::parse(&hold.value)?.acquired_at_ms)).min();

@@ -37,7 +37,8 @@ impl LocalWaiters {
 
     /// The pollers of `key` that are not in its wait queue, in order of arrival.
     pub fn unqueued_pollers(&self, key: &LockKey) -> Vec<Waiter> {
-        let (now, promote_after_us) = (self.clock.now(), self.settings.promote_after_ms.saturating_mul(1000));
+        let now = self.clock.now();
+        let promote_after_us = self.settings.promote_after_ms.saturating_mul(1000);
         let mut pollers = self.fair_table.map_pollers(key, |poller| {
             let position = QueuePosition { arrival_us: poller.first_attempt.arrival_us, first_call_id: CallId(0) };
             Waiter {

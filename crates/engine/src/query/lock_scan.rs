@@ -75,7 +75,8 @@ impl LockScanner {
         };
         let is_searching = known.unlisted_causes.is_some_and(|causes| !self.directory.unlisted.is_searched(db, causes));
         let rules = self.settings.lock_keys.read(LockKeyRules::clone);
-        let (candidate_count, selected) = (Cell::new(0), RefCell::new(FastSet::default()));
+        let candidate_count = Cell::new(0);
+        let selected = RefCell::new(FastSet::default());
         let select = |key: &LockKey| {
             if has_listed_known && known.keys.contains(key) {
                 return KeySelection::default();

@@ -37,10 +37,12 @@ pub struct LockObserver<'a> {
 
 impl LockObserver<'_> {
     pub async fn run<C: Caller>(self, caller: &C, key: LockKey, seen_fence: i64, wait_ms: u64) -> CallResult {
-        let (deadline, mut observer) = (self.clock.now().plus_ms(self.settings.cap_wait_ms(wait_ms)), None);
+        let deadline = self.clock.now().plus_ms(self.settings.cap_wait_ms(wait_ms));
+        let mut observer = None;
         loop {
             let state = self.reader.read_lock_state(caller, &key).await;
-            let (now, is_over) = (self.clock.now(), self.clock.now() >= deadline);
+            let now = self.clock.now();
+            let is_over = self.clock.now() >= deadline;
             let look_in_ms = match state {
                 Ok(state) if fence_of(state.0.as_ref()) != seen_fence => {
                     return self.listing.describe_lock(caller, &key, state).await;

@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn a_search_is_complete_only_after_every_page_and_until_the_next_loss() {
-        let (unlisted, key) = (UnlistedLocks::default(), LockKey::new(0, b"job"));
+        let unlisted = UnlistedLocks::default();
+        let key = LockKey::new(0, b"job");
         let lost_at = |at| Causes { lost_at: Some(MonotonicTime(at)), import_id: None };
         assert!(!unlisted.is_searched(0, lost_at(1)));
         unlisted.record_page(0, (0, 7), [key.clone()].into_iter());

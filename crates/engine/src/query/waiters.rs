@@ -65,7 +65,8 @@ impl WaiterCommands {
         if self.is_current_holder(&ctx.client_link, &key, &owner).await? {
             return Ok(LockReply::Integer(0));
         }
-        let (mut rank, mut silent) = (self.local_rank(&key, owner.as_bytes()), Vec::new());
+        let mut rank = self.local_rank(&key, owner.as_bytes());
+        let mut silent = Vec::new();
         if rank.is_none() {
             let responses =
                 self.rpc.query_all(RpcRequest::for_key(RPC_WAITER_RANK, &key, [owner.as_bytes().to_vec()])).await;
@@ -236,7 +237,8 @@ impl WaiterCommands {
 
     pub(crate) fn answer_peer_rpc(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
         let service = || origin.router.service_caller(request.key.db);
-        let (key, arg) = (&request.key, request.arg(0)?);
+        let key = &request.key;
+        let arg = request.arg(0)?;
         let rank = |rank: Option<WaiterRank>| rank.map(|rank| rank.encode().into_bytes()).into_iter().collect();
         Some(match &*request.method {
             RPC_WAITER_RANK => rank(self.local_rank(key, arg)),
@@ -288,7 +290,8 @@ fn encode_waiters(waiters: &[Waiter], count: usize) -> RpcArgs {
             break;
         }
         let left = waiter.remaining_wait_ms.map(encode_number).unwrap_or_default();
-        let (rank, level) = (waiter.rank.encode().into_bytes(), encode_number(waiter.priority.number()));
+        let rank = waiter.rank.encode().into_bytes();
+        let level = encode_number(waiter.priority.number());
         args.extend([rank, waiter.owner.to_vec(), level, encode_number(waiter.waited_ms), left, waiter.meta.to_vec()]);
     }
     let listed = args.len() / RPC_FIELDS_PER_WAITER;
@@ -336,7 +339,8 @@ mod tests {
 
     fn waiter(number: u8, owner: &[u8]) -> Waiter {
         let rank = WaiterRank::parse(format!("{number:042}").as_bytes()).unwrap();
-        let (left_ms, meta) = ((number > 1).then_some(9), owner.into());
+        let left_ms = (number > 1).then_some(9);
+        let meta = owner.into();
         Waiter {
             rank,
             owner: owner.into(),

@@ -58,7 +58,9 @@ impl QueueDriver {
             self.watch_key(key, Store::has_single_master(service));
         }
         if let Some(notify) = effects.start_timer {
-            let (driver, key, service) = (self.clone(), key.clone(), service.clone());
+            let driver = self.clone();
+            let key = key.clone();
+            let service = service.clone();
             tokio::task::spawn_local(restart_on_panic("queue timer", async move || {
                 run_queue_timer(&driver, &key, &notify, &service).await;
             }));
@@ -182,8 +184,10 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
     let mut next = Some(first);
     while let Some(PendingHandOver { task, grant_input }) = next {
         let _panic_guard = QueuePanicGuard::new(wait_queues, &key, grant_input.queue_id);
-        let (sent, times) = (grant_input.to_sent_script(), clock.script_context(&grant_input));
-        let (is_rule_key, since) = (settings.is_rule_key(&key), clock.now());
+        let sent = grant_input.to_sent_script();
+        let times = clock.script_context(&grant_input);
+        let is_rule_key = settings.is_rule_key(&key);
+        let since = clock.now();
         let outcome = match store.hand_over(&service, &key, &task, &grant_input.candidates, times, is_rule_key).await {
             Ok(HandOverScriptReply::HandedToWaiter(recipient, registered)) => {
                 stats.record_hand_over(&key, &recipient, since);

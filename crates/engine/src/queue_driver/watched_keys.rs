@@ -177,7 +177,8 @@ impl WatchedKeys {
             let key = LockKey::from_shared_name(entry.db, name.clone());
             match entry.queue_changes {
                 QueueChangeThrottle::None => {
-                    (entry.stage, entry.queue_changes) = (KeyWatchStage::Pending, QueueChangeThrottle::Checked);
+                    entry.stage = KeyWatchStage::Pending;
+                    entry.queue_changes = QueueChangeThrottle::Checked;
                     to_read.push_back(key.clone());
                     deferred_to_heartbeat.push(key);
                 }
@@ -204,7 +205,8 @@ impl WatchedKeys {
         for (name, entries) in by_name {
             for entry in entries {
                 let key = LockKey::from_shared_name(entry.db, name.clone());
-                (entry.stage, entry.queue_changes) = (KeyWatchStage::Pending, QueueChangeThrottle::None);
+                entry.stage = KeyWatchStage::Pending;
+                entry.queue_changes = QueueChangeThrottle::None;
                 report(&key);
                 to_read.push_back(key);
             }
@@ -329,7 +331,8 @@ mod tests {
     #[test]
     fn a_change_is_read_in_every_database_with_waiters() {
         let keys = WatchedKeys::default();
-        let (here, there) = (key(0, "k"), key(3, "k"));
+        let here = key(0, "k");
+        let there = key(3, "k");
         watch_and_read(&keys, &here);
         watch_and_read(&keys, &there);
         watch_and_read(&keys, &key(0, "other"));
@@ -388,7 +391,8 @@ mod tests {
     #[test]
     fn a_failed_read_is_retried_if_transient() {
         let keys = WatchedKeys::default();
-        let (transient, refused) = (key(0, "a"), key(0, "b"));
+        let transient = key(0, "a");
+        let refused = key(0, "b");
         for (key, try_again) in [(&transient, true), (&refused, false)] {
             add_key(&keys, key);
             next(&keys);

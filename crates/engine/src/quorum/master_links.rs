@@ -36,7 +36,8 @@ pub async fn watch_quorum_masters(settings: &LockSettings, store: &Store, queues
     if !router.is_quorum() {
         return std::future::pending().await;
     }
-    let (links, masters) = (MasterLinks { store, queues, received: RefCell::default() }, router.masters());
+    let links = MasterLinks { store, queues, received: RefCell::default() };
+    let masters = router.masters();
     let links = masters.iter().enumerate().map(|(index, master)| links.keep_connected(index, master));
     let lock_keys = LockKeySettings {
         is_rule_key: &|name| settings.lock_keys.matches(name),
@@ -76,7 +77,8 @@ impl MasterLinks<'_> {
     /// Publishes and receives notices until the link is lost. Each request is tagged with whether it needs the permission for channels.
     async fn serve(&self, mut link: WatchLink<bool>) -> Result<Infallible, String> {
         let channel = turn_channel(self.store.node());
-        let (mut notices, mut ping_at) = (self.store.turn_notices(), Instant::now() + PING_INTERVAL);
+        let mut notices = self.store.turn_notices();
+        let mut ping_at = Instant::now() + PING_INTERVAL;
         // Set while the master refuses the channels: when to try again.
         let mut retry_at = None;
         link.send(&[b"CLIENT", b"SETNAME", b"lockgate-turns"], false);

@@ -41,9 +41,10 @@ impl<'a> MasterFollower<'a> {
     }
 
     pub async fn run(mut self) {
-        let (mut requests, mut rounds) =
-            (self.gate.watch_requests(), self.reclaimer.state.rounds_announced.subscribe());
-        let (mut is_requested, mut identify_at) = (true, Instant::now());
+        let mut requests = self.gate.watch_requests();
+        let mut rounds = self.reclaimer.state.rounds_announced.subscribe();
+        let mut is_requested = true;
+        let mut identify_at = Instant::now();
         self.report_at = self.is_awaited().then(Instant::now);
         while !self.gate.is_stopped() {
             let Some(master) =
@@ -87,15 +88,16 @@ impl<'a> MasterFollower<'a> {
     }
 
     async fn identify_now(&self, master: &LockMaster) {
-        let ([roster, _], service) =
-            (companion::roster_keys(master.keys.first_slot()), self.router.service_caller(self.router.default_db()));
+        let [roster, _] = companion::roster_keys(master.keys.first_slot());
+        let service = self.router.service_caller(self.router.default_db());
         if self.reclaimer.store.reclaim_store().identify(&service, &roster).await.is_err() {
             master.links.report_possible_failover();
         }
     }
 
     async fn verify_and_open(&mut self, master: &LockMaster) -> Result<(), StoreError> {
-        let (known, fences) = (self.gate.epochs_at(self.address), self.reclaimer.store.fences());
+        let known = self.gate.epochs_at(self.address);
+        let fences = self.reclaimer.store.fences();
         let connect = async {
             let mut connection = MasterConnection::open(master, self.reclaimer.store.leases().clone()).await?;
             Ok::<_, StoreError>((connection.identify().await?, connection))

@@ -37,7 +37,8 @@ pub async fn wait_until_in_use(store: &Store) -> &Arc<EpochGate> {
 pub async fn follow_masters(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
     let gate = wait_until_in_use(&reclaimer.store).await;
     reclaimer.peers.announce_leases().await;
-    let (mut requests, mut tasks) = (gate.watch_requests(), JoinSet::new());
+    let mut requests = gate.watch_requests();
+    let mut tasks = JoinSet::new();
     let mut followers: HashMap<Address, AbortHandle> = HashMap::new();
     loop {
         let addresses: Vec<Address> =
@@ -54,7 +55,9 @@ pub async fn follow_masters(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
         }
         for address in addresses {
             followers.entry(address.clone()).or_insert_with(|| {
-                let (reclaimer, router, gate) = (reclaimer.clone(), router.clone(), gate.clone());
+                let reclaimer = reclaimer.clone();
+                let router = router.clone();
+                let gate = gate.clone();
                 let follow = async move || MasterFollower::new(&reclaimer, &router, &gate, &address).run().await;
                 tasks.spawn_local(boxed_restart_on_panic("reclaim", Box::new(follow)))
             });

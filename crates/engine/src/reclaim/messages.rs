@@ -77,7 +77,8 @@ impl ReclaimPeers {
     pub async fn send_leases(&self, gate: &EpochGate, peer: &Arc<str>, leases: &[InheritedHold]) -> Inheritance {
         let mut rest = leases.iter().peekable();
         while rest.peek().is_some() {
-            let (mut args, mut bytes) = (vec![open_epoch_names(gate).into_bytes()], 0);
+            let mut args = vec![open_epoch_names(gate).into_bytes()];
+            let mut bytes = 0;
             while let Some(InheritedHold { key, ended_fence, value, left_ms, age_us }) =
                 rest.next_if(|_| bytes < INHERIT_RPC_BYTES_MAX)
             {

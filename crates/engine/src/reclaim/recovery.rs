@@ -64,7 +64,8 @@ impl<'a> Recovery<'a> {
     /// Recovers a new epoch. Returns the lowest fence that a holder may keep, unless the nodes could not recover together, and what the
     /// master has refused. `has_failed_over` says that this node has known an earlier epoch.
     pub async fn run(mut self, has_failed_over: bool) -> Result<(Option<u64>, Option<StoreError>), StoreError> {
-        let (started_at, leases) = (self.reclaimer.clock.now(), self.reclaimer.store.leases());
+        let started_at = self.reclaimer.clock.now();
+        let leases = self.reclaimer.store.leases();
         // A master that this node meets for the first time has lost nothing, even if a slot with its leases has just moved there.
         let may_have_lost = has_failed_over || self.reclaimer.state.has_inherited_leases();
         let restores = may_have_lost
@@ -92,9 +93,11 @@ impl<'a> Recovery<'a> {
         if has_failed_over || restored + removed + conflicts > 0 {
             let duration_us = self.reclaimer.clock.now().micros_since(started_at);
             self.reclaimer.state.count_recovery(duration_us);
-            let (upstream, duration_ms) = (self.master.links.endpoint().address.to_string(), duration_us / 1000);
+            let upstream = self.master.links.endpoint().address.to_string();
+            let duration_ms = duration_us / 1000;
             tracing::info!(master = %upstream, restored, removed, conflicts, ?silent, duration_ms, "recovered the locks on a new master");
-            let (upstream, silent_nodes) = (&*upstream, silent.len() as u64);
+            let upstream = &*upstream;
+            let silent_nodes = silent.len() as u64;
             let event = SystemEvent::Reclaimed { upstream, restored, removed, conflicts, silent_nodes, duration_ms };
             self.reclaimer.events.emit_system_event(&event, self.reclaimer.clock.steady_unix_ms());
         }
@@ -215,7 +218,8 @@ impl<'a> Recovery<'a> {
 
     /// Ended values go first, on all nodes: a token that was released can have been used again through another node.
     async fn clear_and_restore(&mut self) -> Result<(), RoundError> {
-        let (keys, leases) = (&self.master.keys, self.reclaimer.store.leases());
+        let keys = &self.master.keys;
+        let leases = self.reclaimer.store.leases();
         let scope = RecoveryScope { has_key: &|key| keys.contains(key), mark: self.mark };
         self.run_steps(&|ledger| ledger.removal_steps(scope, leases.now())).await?;
         self.member.report(Phase::Cleared).await?;
@@ -226,7 +230,8 @@ impl<'a> Recovery<'a> {
 
     /// Runs the steps that `plan` returns for each ledger.
     async fn run_steps(&mut self, plan: &dyn Fn(&Ledger) -> Vec<RecoveryStep>) -> Result<(), RoundError> {
-        let (ledgers, mut steps) = (self.reclaimer.store.leases().ledgers(), Vec::new());
+        let ledgers = self.reclaimer.store.leases().ledgers();
+        let mut steps = Vec::new();
         for (index, ledger) in ledgers.iter().enumerate() {
             steps.extend(plan(&ledger.lock()));
             if steps.len() < STEPS_PER_ROUND_TRIP && index + 1 < ledgers.len() {
@@ -248,10 +253,12 @@ impl<'a> Recovery<'a> {
 
     /// Runs steps of one database, and returns those that follow from them.
     async fn run_batch(&mut self, steps: &[RecoveryStep]) -> Result<Vec<RecoveryStep>, StoreError> {
-        let (leases, router) = (self.reclaimer.store.leases(), self.router.service_caller(steps[0].key.db));
+        let leases = self.reclaimer.store.leases();
+        let router = self.router.service_caller(steps[0].key.db);
         let (outcomes, trip) =
             self.member.connection.run_steps(steps, (&self.reclaimer.store.reclaim_store(), &router)).await?;
-        let (mut found, mut retries) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut retries = Vec::new();
         for (step, outcome) in steps.iter().zip(&outcomes) {
             match outcome {
                 StepOutcome::Applied if step.lease.is_some() => {

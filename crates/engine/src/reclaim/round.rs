@@ -127,7 +127,8 @@ impl<'a> RoundMember<'a> {
         needs_new_round: bool,
         has_failed_over: bool,
     ) -> Result<(), RoundError> {
-        let (fences, peers) = (self.reclaimer.store.fences(), self.reclaimer.membership.roster().lease_keepers());
+        let fences = self.reclaimer.store.fences();
+        let peers = self.reclaimer.membership.roster().lease_keepers();
         let follows_other_epoch = self.roster.round().is_some() && !self.is_epoch_listed();
         let listed_offset_us = self.roster.nodes().map(|(_, record)| record.fence_offset_us).max().unwrap_or(0);
         self.adopt_fences();
@@ -160,8 +161,8 @@ impl<'a> RoundMember<'a> {
             node != self.name && self.roster.phase_of(node).is_none() && !peers.iter().any(|peer| peer == node)
         };
         edits.extend(self.roster.remove_marks(is_gone));
-        let (usage, has_old_peers) =
-            (self.reclaimer.store.leases().usage(), !self.reclaimer.state.status().format_1_nodes.is_empty());
+        let usage = self.reclaimer.store.leases().usage();
+        let has_old_peers = !self.reclaimer.state.status().format_1_nodes.is_empty();
         self.record.round = round.number;
         self.record.is_incomplete = usage.unprotected > 0 || usage.has_forgotten_ends || has_old_peers;
         edits.push(self.next_record(phase));
@@ -181,7 +182,8 @@ impl<'a> RoundMember<'a> {
 
     fn next_record(&mut self, phase: Phase) -> RosterEdit {
         let fences = self.reclaimer.store.fences();
-        let (fence_offset_us, fence_floor) = (fences.failover_offset_us(), fences.fence_floor());
+        let fence_offset_us = fences.failover_offset_us();
+        let fence_floor = fences.fence_floor();
         self.record =
             NodeRecord { phase, progress: self.record.progress + 1, fence_offset_us, fence_floor, ..self.record };
         self.reported_at = self.reclaimer.store.leases().now();
@@ -226,7 +228,8 @@ impl<'a> RoundMember<'a> {
 
     /// Resolves when every node has completed `phase`, or has been silent for the grace period.
     pub async fn wait_for_all(&mut self, phase: Phase) -> Result<(), RoundError> {
-        let (mut pause, mut announced_at) = (POLL_PAUSE_MIN, self.last_trip.replied_at);
+        let mut pause = POLL_PAUSE_MIN;
+        let mut announced_at = self.last_trip.replied_at;
         while self.roster.nodes_before(phase).next().is_some() {
             let silent = self.timers.mark_silent(
                 &self.roster,

@@ -39,7 +39,8 @@ async fn inspect_changed_keys(store: &Store, reclaim: &ReclaimState, router: &Rc
     let inspector = store.reclaim_store();
     loop {
         reclaim.inspection_requested.notified().await;
-        let (mut keys, screened) = (reclaim.take_inspections(), reclaim.take_checks_to_screen());
+        let mut keys = reclaim.take_inspections();
+        let screened = reclaim.take_checks_to_screen();
         keys.extend(screened.iter().map(|check| check.key.clone()));
         // The watch link may have been waiting for room.
         store.leases().request_checks();

@@ -86,7 +86,8 @@ impl ConnectionRenewals {
 
     /// Schedules the next renewal after `pause_ms`, or sooner if the lock's deadline is near.
     pub fn schedule_renewal(self: &Rc<Self>, renewals: &Arc<Renewals>, key: &LockKey, pause_ms: u64) {
-        let (now, mut renewed) = (renewals.clock.now(), self.locks.borrow_mut());
+        let now = renewals.clock.now();
+        let mut renewed = self.locks.borrow_mut();
         let Some(lock) = renewed.get_mut(key) else { return };
         let deadline = renewals.keepalives.check_loss_deadline(key, owner_of(&lock.value), now);
         let mut due = now.plus_ms(pause_ms);
@@ -108,7 +109,9 @@ impl ConnectionRenewals {
             }
             return;
         }
-        let (renewals, connection, signal) = (renewals.clone(), Rc::downgrade(self), signal.clone());
+        let renewals = renewals.clone();
+        let connection = Rc::downgrade(self);
+        let signal = signal.clone();
         tokio::task::spawn_local(restart_on_panic("lock renewal", async move || {
             // Ends when the connection closes or has no renewed locks.
             while let Some(next) = connection.upgrade().and_then(|connection| connection.start_due_renewals(&renewals))
@@ -148,7 +151,8 @@ impl Drop for ConnectionRenewals {
         if let Some(signal) = self.timer_signal.get() {
             signal.wake.notify_one();
         }
-        let (locks, renewers) = (self.locks.take().into_locks(), self.renewers.take());
+        let locks = self.locks.take().into_locks();
+        let renewers = self.renewers.take();
         let Some((_, renewer)) = renewers.first().filter(|_| !locks.is_empty()) else { return };
         let signal = self.timer_signal().clone();
         renewer.background_tasks().spawn(Box::pin(async move {

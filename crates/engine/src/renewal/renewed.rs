@@ -180,10 +180,12 @@ mod tests {
 
     #[test]
     fn the_heap_agrees_with_a_map_under_random_changes() {
-        let (mut renewed, mut model) = (RenewalHeap::default(), std::collections::BTreeMap::new());
+        let mut renewed = RenewalHeap::default();
+        let mut model = std::collections::BTreeMap::new();
         let mut rng = fastrand::Rng::with_seed(1);
         for _ in 0..20_000 {
-            let (key, due_ms) = (key(&rng.u8(..60).to_string()), rng.u64(..900));
+            let key = key(&rng.u8(..60).to_string());
+            let due_ms = rng.u64(..900);
             match rng.u8(..4) {
                 0 => {
                     assert_eq!(renewed.insert(&key, lock(due_ms)).0.is_some(), model.insert(key, at(due_ms)).is_some())

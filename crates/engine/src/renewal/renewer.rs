@@ -64,8 +64,10 @@ impl<C: Caller> UpstreamRenewer<C> {
     /// acquired the lock again meanwhile keeps it.
     fn release_later(&self, key: &LockKey, lock: &RenewedLock, delay_ms: u64) {
         let this = self.clone();
-        let (key, value, lease_ms, due_at) =
-            (key.clone(), lock.value.clone(), lock.lease_ms, self.renewals.clock.now().plus_ms(delay_ms));
+        let key = key.clone();
+        let value = lock.value.clone();
+        let lease_ms = lock.lease_ms;
+        let due_at = self.renewals.clock.now().plus_ms(delay_ms);
         self.renewals.tasks.spawn(Box::pin(async move {
             if matches!(this.renewals.store.renew_lease(&this.service_link, &key, &value, delay_ms).await, Ok(false)) {
                 return;
@@ -96,7 +98,9 @@ impl<C: Caller> UpstreamRenewer<C> {
 
     /// Returns the lock's deadline. If it has passed, stops renewing the lock, notifies the holder and returns `None`.
     fn enforce_deadline(&self, key: &LockKey, weak: &Weak<ConnectionRenewals>) -> Option<MonotonicTime> {
-        let (renewals, connection, now) = (&self.renewals, weak.upgrade()?, self.renewals.clock.now());
+        let renewals = &self.renewals;
+        let connection = weak.upgrade()?;
+        let now = self.renewals.clock.now();
         let (value, hold_deadline) =
             connection.locks.borrow_mut().get_mut(key).map(|lock| (lock.value.clone(), lock.max_hold_deadline))?;
         let deadline = renewals.keepalives.check_loss_deadline(key, owner_of(&value), now).min(hold_deadline);
@@ -117,7 +121,8 @@ impl<C: Caller> UpstreamRenewer<C> {
     async fn renew_once(&self, key: &LockKey, connection: &Weak<ConnectionRenewals>) -> Option<u64> {
         let read = |lock: &mut RenewedLock| (lock.value.clone(), lock.max_hold_deadline, lock.lease_ms);
         let (value, hold_deadline, lease_ms) = connection.upgrade()?.locks.borrow_mut().get_mut(key).map(read)?;
-        let (renewals, sent_at) = (&self.renewals, self.renewals.clock.now());
+        let renewals = &self.renewals;
+        let sent_at = self.renewals.clock.now();
         let left_ms = hold_deadline.micros_since(sent_at) / 1000;
         if left_ms == 0 {
             self.end_at_max_hold(key, &value, connection);
@@ -128,7 +133,8 @@ impl<C: Caller> UpstreamRenewer<C> {
         }
         // This node releases the lock at `max_hold`. If the process dies, the lease expires shortly afterwards.
         let last_ms = left_ms.saturating_add(MAX_HOLD_LEASE_MARGIN_MS + left_ms / 100);
-        let (lease_ms, is_last) = (lease_ms.min(last_ms), last_ms < lease_ms);
+        let is_last = last_ms < lease_ms;
+        let lease_ms = lease_ms.min(last_ms);
         let deadline_on_success = if is_last { hold_deadline } else { safe_lease_deadline(sent_at, lease_ms) };
         let renewal = renewals.keepalives.begin_renewal(key, owner_of(&value), sent_at, deadline_on_success);
         let renewed = renewals.store.renew_lease(&self.service_link, key, &value, lease_ms).await;
@@ -137,7 +143,8 @@ impl<C: Caller> UpstreamRenewer<C> {
                 let now = renewals.clock.now();
                 renewals.holds.apply(key, HoldChange::Extended { hold: None, until: now.plus_ms(lease_ms) }, now);
                 self.renewals.queue_driver.apply_event(&key.lock(), Event::Extended { lease_ms }, &self.service_link);
-                let (owner, fence) = (owner_of(&value), parse_fence(&value));
+                let owner = owner_of(&value);
+                let fence = parse_fence(&value);
                 let lease = WrittenLease::Extended { owner, fence, sent_at, lease_ms };
                 if let Err(why) = renewals.confirmation.confirm(&self.service_link, key, lease).await {
                     tracing::debug!(%key, %why, "a renewal was not confirmed; retrying");
@@ -175,14 +182,16 @@ impl<C: Caller> UpstreamRenewer<C> {
         value: &Arc<[u8]>,
         connection: &Weak<ConnectionRenewals>,
     ) -> Option<u64> {
-        let (renewals, owner) = (&self.renewals, owner_of(value));
+        let renewals = &self.renewals;
+        let owner = owner_of(value);
         // The entry may have been updated or replaced on this connection while the renewal was in flight.
         let is_same_grant = |lock: &RenewedLock| Arc::ptr_eq(&lock.value, value);
         let lease_ms = match connection.upgrade()?.locks.borrow_mut().get_mut(key)? {
             lock if is_same_grant(lock) => lock.lease_ms,
             _ => return Some(1),
         };
-        let (mut repeated, mut loss) = (None, None);
+        let mut repeated = None;
+        let mut loss = None;
         if !renewals.keepalives.was_released(key, owner) {
             match renewals.store.read_holder(&self.service_link, key, true).await {
                 Ok(Some(held)) if is_same_hold(&held.value, value) => repeated = Some(held.value),
@@ -201,7 +210,8 @@ impl<C: Caller> UpstreamRenewer<C> {
         }
         if let Some(value) = repeated {
             // The owner reacquired the lock in another call. Keep renewing it, but do not release it when this connection closes.
-            (lock.value, lock.binding) = (value, LockConnectionBinding::KeepAlive);
+            lock.value = value;
+            lock.binding = LockConnectionBinding::KeepAlive;
             return Some(1);
         }
         let lock = locks.remove_if(key, is_same_grant)?;

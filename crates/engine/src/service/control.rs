@@ -57,13 +57,16 @@ impl LockService {
 
     /// Applies new rules and mode to new calls. If waiting is disabled, current waiters get nil. Held locks are still renewed and released.
     pub fn set_rules(&self, rules: LockKeyRules) {
-        let (before, now, may_wait) = (self.mode(), rules.global_mode(), rules.allows_waiting());
+        let before = self.mode();
+        let now = rules.global_mode();
+        let may_wait = rules.allows_waiting();
         self.state.settings.lock_keys.replace(rules);
         self.state.detection_table.request_sync();
         let waiting = self.state.wait_queues.total_waiters();
         self.state.wait_queues.set_waiting_allowed(may_wait, self.state.clock.now());
         if before != now {
-            let (before, mode) = (before.name(), now.name());
+            let before = before.name();
+            let mode = now.name();
             tracing::warn!(mode, before, waiting, "the mode has changed");
         }
     }

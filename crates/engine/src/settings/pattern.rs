@@ -59,7 +59,8 @@ mod tests {
             pattern in "[ab*?\\[\\]\\\\^-]{0,8}",
             name in "[ab*\\[\\]\\\\]{0,8}",
         ) {
-            let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
+            let pattern = pattern.as_bytes();
+            let name = name.as_bytes();
             prop_assert_eq!(KeyGlob::new(pattern).matches(name), glob::matches(pattern, name));
         }
     }

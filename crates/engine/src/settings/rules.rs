@@ -414,7 +414,8 @@ mod tests {
     #[test]
     fn every_handle_sees_new_rules_at_once() {
         let matching = |glob| ReloadableRules::new(LockKeyRules::from_config(&[config::RuleConfig::for_pattern(glob)]));
-        let (keys, other) = (matching("a"), matching("b"));
+        let keys = matching("a");
+        let other = matching("b");
         let handle = keys.clone();
         let before = handle.version();
         keys.replace(other.read(LockKeyRules::clone));

@@ -49,7 +49,7 @@ impl UserQuota {
 pub struct UserUsage {
     waiting_calls: AtomicU64,
     connections: AtomicU64,
-    /// The number of the user's acquire calls in flight, by key. Granted locks are counted in the hold registry instead.
+    /// The number of the user's acquire calls in flight, by key. Granted locks are counted in the index of holds instead.
     pending_acquires: Mutex<HashMap<LockKey, usize>>,
 }
 

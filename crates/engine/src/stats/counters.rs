@@ -224,7 +224,9 @@ impl LockCounters {
 
     pub fn duration_histogram(&self, span: DurationMetric) -> DurationHistogram {
         let histogram = self.histograms[span as usize].as_deref();
-        let (count, mut buckets, mut below) = (histogram.map_or(0, Histogram::len), Vec::new(), 0);
+        let count = histogram.map_or(0, Histogram::len);
+        let mut buckets = Vec::new();
+        let mut below = 0;
         for bound_us in HISTOGRAM_BOUNDS_US {
             let up_to = histogram.map_or(0, |histogram| histogram.count_between(0, bound_us));
             buckets.push((bound_us as f64 / 1e6, up_to.saturating_sub(below)));

@@ -26,14 +26,17 @@ pub fn log_lock_event(
     if waited_us >= LONG_WAIT_LOG_THRESHOLD_US
         && let Some(times) = LOG_LIMITER.record_occurrence()
     {
-        let (owner, waited_ms) = (owner.escape_ascii(), waited_us / 1000);
+        let owner = owner.escape_ascii();
+        let waited_ms = waited_us / 1000;
         let is_granted = matches!(kind, LockEventKind::Acquired { .. });
         tracing::info!(%key, db = key.db, %owner, waited_ms, is_granted, times, "long wait for a lock; see LOCK.SLOWLOG");
     }
     if !tracing::enabled!(tracing::Level::DEBUG) {
         return;
     }
-    let (owner, fence, client) = (owner.escape_ascii(), fence.map(|fence| fence.0), by.map(|by| by.session_id));
+    let owner = owner.escape_ascii();
+    let fence = fence.map(|fence| fence.0);
+    let client = by.map(|by| by.session_id);
     let ms = |us: &Option<u64>| us.map(|us| us / 1000);
     match kind {
         LockEventKind::Acquired { waited_us, lease_ms, .. } => {

@@ -115,7 +115,8 @@ impl ShadowModeState {
         counts.set_nx_calls += 1;
         let queue = self.pollers.entry(key.clone()).or_default();
         let position = queue.iter().position(|poller| poller.caller.is_same_caller(&caller));
-        let (connection, mut is_tracked) = (caller.connection, true);
+        let connection = caller.connection;
+        let mut is_tracked = true;
         match (position, is_granted) {
             (Some(position), true) => {
                 let poller = queue.remove(position);
@@ -129,7 +130,8 @@ impl ShadowModeState {
             (Some(position), false) => {
                 counts.polls_saved += 1;
                 self.awaited_keys.remove(&queue[position].caller.connection);
-                (queue[position].last_poll_at, queue[position].caller) = (now, caller);
+                queue[position].last_poll_at = now;
+                queue[position].caller = caller;
             }
             (None, false) => {
                 counts.would_wait += 1;
@@ -220,8 +222,8 @@ impl ShadowModeEstimator {
     pub fn begin_set_nx(&self, rule: &LockKeyRule, call: &SetNxArgs<'_>, db: Db, connection: u64) -> ShadowedSetNx {
         let unique_value = (call.value.len() >= MIN_UNIQUE_SET_NX_BYTES).then(|| call.value.into());
         let max_waiters = rule.max_waiters.map_or_else(|| self.wait_queues.max_waiters_per_key(), |max| max as usize);
-        let (key, caller) =
-            (LockKey::from_shared_name(db, call.key.into()), PollingCaller { connection, unique_value });
+        let key = LockKey::from_shared_name(db, call.key.into());
+        let caller = PollingCaller { connection, unique_value };
         ShadowedSetNx { key, caller, lease: call.lease, rule: rule.name.clone(), max_waiters }
     }
 

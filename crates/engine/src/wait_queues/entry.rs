@@ -105,13 +105,12 @@ impl WaitQueueTotals {
 
 impl QueueEntry {
     pub fn new(queue: WaitQueue, key: &LockKey, totals: &Arc<WaitQueueTotals>) -> Self {
-        let (mailboxes, grant_deliveries, timer, timer_deadline) = Default::default();
         QueueEntry {
             queue,
-            mailboxes,
-            grant_deliveries,
-            timer,
-            timer_deadline,
+            mailboxes: FastMap::default(),
+            grant_deliveries: GrantDeliveries::default(),
+            timer: None,
+            timer_deadline: None,
             totals: totals.clone(),
             key_bytes: key.name.len(),
         }

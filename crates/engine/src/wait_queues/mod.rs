@@ -124,7 +124,8 @@ impl WaitQueues {
         let is_over_memory_limit = (request.may_wait || request.ticket_ms > 0) && !self.totals.has_room(key, &request);
         // Check the flags under the shard's mutex. A concurrent `end_waits` then either sees this call, or has already set its flag.
         if is_over_memory_limit || self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
-            (request.may_wait, request.ticket_ms) = (false, 0);
+            request.may_wait = false;
+            request.ticket_ms = 0;
         }
         let call = request.call;
         entry
@@ -151,7 +152,8 @@ impl WaitQueues {
         if is_superseded || self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
             return None;
         }
-        let (call, notify) = (request.call, Arc::new(Notify::new()));
+        let call = request.call;
+        let notify = Arc::new(Notify::new());
         let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
         entry.mailboxes.insert(call, CallMailbox { notification: None, notify: notify.clone(), may_wait: true });
         let event = Event::Requeue { request, position, undo };

@@ -22,7 +22,8 @@ impl CapabilityProbes {
     }
 
     pub fn on_connected(&mut self, link: &mut NodeWatchLink) {
-        let (run_id, was_cut_short) = (link.server().run_id.clone(), std::mem::take(&mut self.replies_pending) > 0);
+        let run_id = link.server().run_id.clone();
+        let was_cut_short = std::mem::take(&mut self.replies_pending) > 0;
         if was_cut_short || run_id.is_none() || run_id != self.probed_run_id {
             self.probed_run_id = run_id;
             self.send_all(link);

@@ -287,7 +287,8 @@ impl WatchLinkDriver {
     fn on_reply(&mut self, connection: &mut WatchConnection<'_>, kind: WatchReply, reply: Option<&Value<'_>>) {
         let WatchConnection { link, links, retry_subscribe_at, is_upstream_busy, .. } = connection;
         let WatchLinkUsers { key_tracking, node_messages, event_publisher, probes, .. } = &mut self.users;
-        let (now, refusal) = (self.clock.now(), reply.and_then(Value::as_error));
+        let now = self.clock.now();
+        let refusal = reply.and_then(Value::as_error);
         let was_busy = refusal.is_some_and(is_busy_error);
         if let (WatchReply::Tracking | WatchReply::Subscription, Some(line)) = (&kind, refusal) {
             *retry_subscribe_at = retry_subscribe_at.iter().copied().chain([retry_time_after_error(line, now)]).min();

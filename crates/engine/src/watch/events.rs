@@ -43,7 +43,8 @@ impl EventPublisher {
     }
 
     pub fn on_connected(&mut self) {
-        (self.publishes_in_flight, self.next_batch_at) = (0, MonotonicTime::default());
+        self.publishes_in_flight = 0;
+        self.next_batch_at = MonotonicTime::default();
     }
 
     /// Resolves when there may be events to send.
@@ -73,7 +74,8 @@ impl EventPublisher {
         if now < self.next_batch_at {
             return;
         }
-        let (events, now_ms) = (&self.events, self.clock.now_unix_ms());
+        let events = &self.events;
+        let now_ms = self.clock.now_unix_ms();
         while self.publishes_in_flight < EVENTS_IN_FLIGHT_MAX
             && let Some(event) = events.take_next_event(now_ms)
         {

@@ -41,9 +41,10 @@ impl GroupLeases {
         if self.groups.is_empty() && key.holder().is_none() {
             return FastSet::default();
         }
-        let (lock, version) =
-            (key.lock(), value.and_then(GroupMarker::parse).map(|marker| (marker.since_ms, marker.revision)));
-        let (mut group, mut outdated) = (self.groups.remove(&lock).unwrap_or_default(), FastSet::default());
+        let lock = key.lock();
+        let version = value.and_then(GroupMarker::parse).map(|marker| (marker.since_ms, marker.revision));
+        let mut group = self.groups.remove(&lock).unwrap_or_default();
+        let mut outdated = FastSet::default();
         if version != Some(group.version) {
             outdated = std::mem::take(&mut group.hold_keys);
             outdated.remove(key);
@@ -71,7 +72,8 @@ mod tests {
 
     #[test]
     fn holds_are_checked_again_only_for_a_new_revision_or_without_a_group() {
-        let (mut leases, lock) = (GroupLeases::default(), LockKey::new(0, b"k"));
+        let mut leases = GroupLeases::default();
+        let lock = LockKey::new(0, b"k");
         let mut read = |key: &LockKey, state: Option<(u64, u64)>| {
             let marker = state.map(|(count, revision)| {
                 format!("\x1f0\x1f1\x1f5\x1f:0\x1flockgate:group 0 {count} 1 9 {revision} 1 1 0")

@@ -61,12 +61,15 @@ impl LeaseChecks {
 
     /// Returns the due checks, in groups that one command can read.
     pub fn take_due(&mut self) -> Vec<Vec<DueCheck>> {
-        let (leases, reclaim, mut due) = (self.store.leases(), &self.reclaim, Vec::new());
+        let leases = self.store.leases();
+        let reclaim = &self.reclaim;
+        let mut due = Vec::new();
         let room = KEYS_IN_FLIGHT_MAX.saturating_sub(self.keys_in_flight + reclaim.inspection_count());
         if room < KEYS_PER_READ_MAX || !leases.take_check_request() {
             return Vec::new();
         }
-        let (ledgers, now) = (leases.ledgers(), leases.now());
+        let ledgers = leases.ledgers();
+        let now = leases.now();
         // The registry's next sweep repeats the request.
         if self.limit.is_paused(now) {
             return Vec::new();
@@ -83,7 +86,8 @@ impl LeaseChecks {
         self.keys_in_flight += due.len();
         due.sort_by_key(|check| check.key.db);
         let may_group = self.may_use_mget && self.store.key_layout() == KeyLayout::Plain;
-        let (group_len_max, mut groups) = (if may_group { KEYS_PER_READ_MAX } else { 1 }, Vec::<Vec<DueCheck>>::new());
+        let group_len_max = if may_group { KEYS_PER_READ_MAX } else { 1 };
+        let mut groups = Vec::<Vec<DueCheck>>::new();
         for check in due {
             match groups.last_mut().filter(|group| group[0].key.db == check.key.db && group.len() < group_len_max) {
                 Some(group) => group.push(check),
@@ -116,7 +120,8 @@ impl LeaseChecks {
     /// Without `is_tracked`, the upstream reports no changes, and the keys are polled instead.
     pub fn on_reply(&mut self, checks: Vec<DueCheck>, reply: Option<&Value<'_>>, is_tracked: bool) {
         self.keys_in_flight = self.keys_in_flight.saturating_sub(checks.len());
-        let (leases, error) = (self.store.leases(), reply.and_then(Value::as_error).map(ErrorKind::from_line));
+        let leases = self.store.leases();
+        let error = reply.and_then(Value::as_error).map(ErrorKind::from_line);
         let values = match reply {
             Some(value) if checks.len() == 1 && error.is_none_or(|kind| kind == ErrorKind::WrongType) => {
                 std::slice::from_ref(value)
@@ -124,9 +129,12 @@ impl LeaseChecks {
             reply => reply.and_then(Value::as_array).unwrap_or_default(),
         };
         self.may_use_mget &= checks.len() == 1 || !error.is_some_and(ErrorKind::is_permission_denied);
-        let (now, count, mut has_change) = (leases.now(), checks.len(), false);
+        let now = leases.now();
+        let count = checks.len();
+        let mut has_change = false;
         for (index, DueCheck { key, needs_lease }) in checks.into_iter().enumerate() {
-            let (mut ledger, value) = (leases.ledger(&key), values.get(index));
+            let mut ledger = leases.ledger(&key);
+            let value = values.get(index);
             if value.is_none() || !is_tracked {
                 ledger.repeat_check(&key, now);
             }
@@ -170,7 +178,8 @@ impl LeaseChecks {
 
     pub fn on_link_lost(&mut self) {
         let leases = self.store.leases();
-        (self.keys_in_flight, self.limit) = (0, TrackingLimit::default());
+        self.keys_in_flight = 0;
+        self.limit = TrackingLimit::default();
         self.groups.clear();
         leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(false, leases.now()));
     }

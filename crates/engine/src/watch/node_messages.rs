@@ -64,7 +64,8 @@ impl NodeMessenger {
     }
 
     pub fn on_connected(&mut self) {
-        (self.is_subscribed, self.next_announcement_at) = (false, MonotonicTime::default());
+        self.is_subscribed = false;
+        self.next_announcement_at = MonotonicTime::default();
         self.last_heartbeat_at = self.clock.now();
     }
 

@@ -101,7 +101,8 @@ impl ServerProbes {
         links: &Rc<ServerLinks>,
         reply: Option<&Value<'_>>,
     ) {
-        let (text, refusal) = (reply.and_then(Value::as_bytes), reply.and_then(Value::as_error));
+        let text = reply.and_then(Value::as_bytes);
+        let refusal = reply.and_then(Value::as_error);
         if text.is_none() && !std::mem::replace(&mut self.has_logged_info_denial, true) {
             tracing::warn!(
                 upstream = %refusal.unwrap_or_default().escape_ascii(),
@@ -138,7 +139,8 @@ impl ServerProbes {
     }
 
     pub fn on_clock_reading(&mut self, link: &mut NodeWatchLink, reply: Option<&Value<'_>>, sent_at: MonotonicTime) {
-        let (Some(time_us), now) = (reply.and_then(parse_time_reply_us), self.clock.now()) else { return };
+        let Some(time_us) = reply.and_then(parse_time_reply_us) else { return };
+        let now = self.clock.now();
         self.store.fences().observe_upstream_time(time_us, now.micros_since(sent_at));
         if now.micros_since(sent_at) > CLOCK_ROUND_TRIP_MAX_US && self.server.clock_repeats < CLOCK_REPEATS_MAX {
             self.server.clock_repeats += 1;
@@ -148,7 +150,8 @@ impl ServerProbes {
 
     /// Raises this node's fences above its peers' fences, in case this node missed a failover or noticed it late.
     pub fn adopt_peer_fences(&self) {
-        let (peers, fences) = (self.membership.roster().merged_peer_status(), self.store.fences());
+        let peers = self.membership.roster().merged_peer_status();
+        let fences = self.store.fences();
         fences.adopt_peer_offset(peers.fence_offset_us, fences.upstream_now_us());
         fences.observe_fence(peers.max_fence, fences.upstream_now_us());
     }
@@ -182,7 +185,8 @@ impl ServerProbes {
     }
 
     pub fn on_reply(&self, kind: &WatchReply, reply: Option<&Value<'_>>, now: MonotonicTime) {
-        let (health, fences) = (self.upstream_health.monitor(), self.store.fences());
+        let health = self.upstream_health.monitor();
+        let fences = self.store.fences();
         match kind {
             WatchReply::Counter => {
                 if let Some(fence) = reply.and_then(Value::as_bytes).and_then(parse_number) {

@@ -41,7 +41,8 @@ impl TrackingLimit {
         let reads_min = if self.is_table_full { 1 } else { UNCHANGED_READS_BEFORE_QUERY };
         let is_due = self.unchanged_reads >= reads_min && self.next_query_at <= now;
         if is_due {
-            (self.unchanged_reads, self.next_query_at) = (0, now.plus_ms(QUERY_INTERVAL_MS));
+            self.unchanged_reads = 0;
+            self.next_query_at = now.plus_ms(QUERY_INTERVAL_MS);
         }
         is_due
     }
@@ -98,7 +99,8 @@ mod tests {
 
     #[test]
     fn reads_pause_only_while_the_table_is_full() {
-        let (mut limit, refused) = (TrackingLimit::default(), "-NOPERM\r\n".to_owned());
+        let mut limit = TrackingLimit::default();
+        let refused = "-NOPERM\r\n".to_owned();
         limit.on_keys_read(1, false, NOW);
         for (setting, tracked_keys, is_full) in [
             (setting(100), 100, true),
