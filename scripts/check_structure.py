@@ -14,7 +14,7 @@ from typing import NamedTuple
 ROOT = Path(__file__).resolve().parent.parent
 TEST_CRATES = {"sim", "testkit"}
 # The crates whose top-level modules, each with all the files in its folder, must form no cycle.
-CRATES_WITHOUT_FOLDER_CYCLES: set[str] = set()
+CRATES_WITHOUT_FOLDER_CYCLES = {"engine"}
 USE = r"\buse ([\w:{},*\s]+);"
 
 ModulePath = tuple[str, ...]
