@@ -176,10 +176,10 @@ fn a_lock_that_is_released_at_another_node_has_not_expired() {
     let fixture = MultiNodeFixture::start_with(ServerKind::Redis70, 2, "");
     let mut subscriber = EventSubscriber::subscribe(&fixture.nodes[0], "SUBSCRIBE lockgate:events");
     let (mut here, mut there) = (fixture.nodes[0].wire(), fixture.nodes[1].wire());
-    assert!(here.run("LOCK.ACQUIRE orders:1 ann TTL 2000").int() > 0);
+    assert!(here.run("LOCK.ACQUIRE orders:1 ann TTL 4000").int() > 0);
     subscriber.expect_event("acquired", json!({"key": "orders:1"}));
     assert_eq!(there.run("LOCK.RELEASE orders:1 ann"), Reply::Int(1));
-    assert!(here.run("LOCK.ACQUIRE orders:2 ann TTL 2500").int() > 0);
+    assert!(here.run("LOCK.ACQUIRE orders:2 ann TTL 4500").int() > 0);
     // The second lock expires after the first would have, so a wrong event would come first.
     let expired =
         std::iter::from_fn(|| Some(subscriber.next())).find(|reported| reported["event"] == "expired").unwrap();
