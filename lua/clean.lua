@@ -6,7 +6,6 @@ for i = 1, #ARGV, 2 do
   local node, read = ARGV[i], ARGV[i + 1]
   local registered = redis.pcall('HGET', queue, node)
   if type(registered) == 'table' then return registered end
-  -- bug cleanup-removes-new-registration: if registered then
   if registered == read then
     removed = removed + redis.call('HDEL', queue, node)
   end

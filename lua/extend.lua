@@ -1,23 +1,25 @@
--- Sets the lease of the owner who holds the lock; never brings an expired one back.
--- KEYS: lock   ARGV: owner, fence ('' for any), lease in ms, '1' where a rule takes the key for a lock, '1' to get the value
--- Returns: 1, or the lock's value; 0 when another holds it (or another fence); -1 when nobody does; {'no lock'} for data;
---   {'group'} where the shared form is needed
--- shared: include shared/view.lua
-local lock, owner, fence, lease_ms, is_rule_key = KEYS[1], ARGV[1], ARGV[2], ARGV[3], ARGV[4]
-local value = redis.pcall('GET', lock)
+-- Sets the lease of the owner that holds the lock. It never brings an expired hold back.
+-- KEYS: lock
+-- ARGV: owner, fence ('' for any), lease in ms, 1 if a rule declares the key a lock, 1 to get the value
+-- The group arguments of lib/group_hold.lua may follow.
+-- Returns: 1, or the value; 0 if another owner or fence holds the lock; -1 if it is free; {'no lock'} for data; {'group'} if the group
+--   arguments are needed
+local Holder = require('lib.holder')
+
+local owner, fence, lease_ms, rule_key, wants_value = unpack(ARGV, 1, 5)
+local has_group_args = #KEYS > 1
+local target = has_group_args and require('lib.group_hold').open(KEYS, ARGV) or require('lib.key_hold').open(KEYS[1])
+if target.err then return target end
+
+local value = target:read()
 if type(value) == 'table' then return value end
-local function refuse(outcome)
-  -- include lib/demoted.lua
-  return outcome
-end
-if not value then return refuse(-1) end
--- plain: if Value.is_marker(value) then return {'group'} end
--- A claim is nobody's lock before it is confirmed, and its short lease is what keeps the dead from holding anybody up.
--- bug extend-lengthens-claim:
-if Value.is_claim(value) then return refuse(0) end
--- include lib/holds.lua
-local outcome = holds(lock, value, owner, fence, is_rule_key)
-if outcome == 'no lock' then return {outcome} end
-if outcome == 0 then return refuse(0) end
-local extended = redis.pcall('PEXPIRE', lock, lease_ms)
-return extended == 1 and ARGV[5] == '1' and value or extended
+if not value then return Holder.deny(target.key, target.stored, -1) end
+local hold = require('lib.value').parse(value)
+if hold and hold.is_marker and not has_group_args then return {'group'} end
+-- A claim is not a hold yet, and its short lease is what keeps a dead node from blocking the lock.
+if hold and hold.is_claim then return Holder.deny(target.key, true, 0) end
+local holder = Holder.classify(target.key, value, hold, owner, fence, rule_key == '1')
+if holder == 'data' then return {'no lock'} end
+if holder == 'other' then return Holder.deny(target.key, true, 0) end
+local extended = target:set_lease(lease_ms)
+return extended == 1 and wants_value == '1' and value or extended

@@ -10,7 +10,6 @@ local now_ms = time[1] * 1000 + math.floor(time[2] / 1000)
 local is_founder = (' ' .. ARGV[1] .. ' '):find(' ' .. life .. ' ', 1, true)
 if is_founder then
   -- It has forgotten nothing since that moment, and no lock was given before, whatever was said of it meanwhile.
-  -- bug bootstrap-keeps-guard: rest = '0 ' .. ARGV[1]
   until_ms, rest = '0', '0 ' .. ARGV[1]
 elseif rest == '1' then
   -- The quorum is older than this life. That must be known here if the other masters lose their data next.

@@ -1,68 +1,90 @@
--- A node's own turn at a lock: confirms a claim, takes back a grant that met nobody, or just looks; a free lock goes to the best
--- waiter of all nodes. Either way this node's best waiter is registered afterwards.
--- KEYS: lock, fence counter, queue
--- ARGV: fence floor, context (see turn.lua), what to do: '' | 'back' | 'confirm', the whole value that is to be taken back or confirmed,
---   the confirmed value, its lease (see turn.lua), the confirmed call, this node's best waiters (0 to 2)
--- Returns, with the call of this node that is registered now, or '':
---   'handed', fence, call, registered      a waiter of this node has it
---   'claimed', value, call, registered     call is '' for another node's waiter
---   'confirmed', registered | 'free', registered | 'held', value, pttl, registered
---   'over', registered     the moment until which the confirmed call wanted the lock has passed by the upstream's clock; the claim
---     stands until its node takes it back
--- shared: include shared/undo.lua
-local lock = KEYS[1]
-local what, expected, confirmed, lease, confirmed_call = ARGV[3], ARGV[4], ARGV[5], ARGV[6], ARGV[7]
-local value = redis.pcall('GET', lock)
--- include lib/fence.lua
--- include lib/queue.lua
--- include turn.lua
--- shared: include shared/hand_over.lua
+-- A node's own step at a lock: it confirms a claim, takes back a grant that met no client, or only checks. A free lock goes to the best
+-- waiter of all nodes. In every case this node's best waiter is registered afterwards.
+-- KEYS: lock, fence counter, queue, and if the lock may have a group, its sorted set and the guard key of the owner
+-- ARGV: fence floor, context (lib/lock.lua), the action ('' | 'back' | 'confirm'), the value to take back or confirm, the confirmed value,
+--   its lease (lib/lock.lua), the confirmed call, the owner of a shared or counted hold to take back, how many waiters may be admitted
+--   together, the owners whose calls a lost reply may have granted (each after 0x1F), this node's best waiters
+-- Returns: what lib/hand_over.lua or lib/admit.lua does, or one of the following, where `registered` is this node's call in the queue
+--   'confirmed', registered
+--   'free', registered
+--   'held', value, pttl, registered
+--   'over', registered     the confirmed call wanted the lock only until a moment that has passed; its claim stays until it is taken back
+local Lock = require('lib.lock')
+local Queue = require('lib.queue')
+
+local floor, context, action, expected, confirmed, lease, confirmed_call, owner, admissible, owners_to_verify = unpack(ARGV, 1, 10)
+local waiters = {unpack(ARGV, 11)}
+local lock = Lock.open(KEYS[1], KEYS[2], KEYS[3], floor, context)
+
+-- Takes back the owner's hold if it has the expected value. Returns the holds that the node has asked about and that remain.
+local function undo_in_group(Group, group)
+  local hold = owner ~= '' and Group.find(group, owner)
+  local holds = {hold or nil}
+  if hold and hold.value == expected then
+    -- The marker may go with the hold, and later fences must still be above the group's.
+    lock.floor = math.max(floor, group.marker.latest + 1)
+    Group.leave(group, hold)
+    holds = {}
+  end
+  for other_owner in owners_to_verify:gmatch('\31([^\31]+)') do
+    local other = Group.find(group, other_owner)
+    if other and require('lib.value').node_of(other.grantor) == lock.node then table.insert(holds, other) end
+  end
+  return holds
+end
+
+local function confirm(best, own)
+  local option, time = Lock.expiry(lease)
+  local is_over = option == 'PXAT' and tonumber(time) <= math.floor(require('lib.clock').read(lock.clock_estimate) / 1000)
+  local failure = not is_over and Lock.write(lock, confirmed, Lock.expiry(lease))
+  if failure then return failure end
+  Queue.register(lock, best, own)
+  return {is_over and 'over' or 'confirmed', Queue.call_of(best)}
+end
+
+local group
+if KEYS[4] then
+  local Group = require('lib.group')
+  group = Group.open(lock.key, KEYS[4], KEYS[5], lock.node, lock.clock_estimate)
+  if group.err then return group end
+  local holds = undo_in_group(Group, group)
+  if group.marker then return (require('lib.admit').hand_over(lock, group, waiters, tonumber(admissible), nil, holds)) end
+end
+
+local value = redis.pcall('GET', lock.key)
 if type(value) == 'table' then
-  -- No lock: nobody waits for it any more.
-  redis.pcall('HDEL', KEYS[3], me)
+  -- The key is no lock, so nobody waits for it any more.
+  redis.pcall('HDEL', lock.queue, lock.node)
   return value
 end
-local first, second = ARGV[8], ARGV[9]
-local mine
+
+local best = waiters[1]
 if value then
-  -- Where the lock is free `take_turns` looks itself.
-  mine = own_registration()
-  first, second = with_newcomer(first, second, mine)
-end
-local kind, time = lease:sub(1, 1), lease:sub(2)
--- frozen: if what == 'confirm' then what = 'back' end
-if what == 'confirm' and value == expected then
-  if call_of(first) == confirmed_call then first = second end
-  if kind == 'A' then
-    local now = redis.call('TIME')
-    if tonumber(time) <= now[1] * 1000 + math.floor(now[2] / 1000) then
-      register(first, mine)
-      return {'over', call_of(first)}
-    end
+  local own = Queue.read_own(lock)
+  local second
+  best, second = Queue.best_two(lock, waiters[1], waiters[2], own)
+  if action == '' or value ~= expected then
+    Queue.register(lock, best, own)
+    return {'held', value, redis.call('PTTL', lock.key), Queue.call_of(best)}
   end
-  local written
-  if kind == 'N' then
-    written = redis.pcall('SET', lock, confirmed)
-  else
-    written = redis.pcall('SET', lock, confirmed, kind == 'A' and 'PXAT' or 'PX', time)
+  -- A claim that may not be confirmed is taken back.
+  if action == 'confirm' and require('lib.grant').is_allowed(nil, nil, lock.is_frozen) then
+    if Queue.call_of(best) == confirmed_call then best = second end
+    return confirm(best, own)
   end
-  if written.err then return written end
-  register(first, mine)
-  return {'confirmed', call_of(first)}
 end
-if value and not (what == 'back' and value == expected) then
-  register(first, mine)
-  return {'held', value, redis.call('PTTL', lock), call_of(first)}
+
+local previous_fence = value and require('lib.value').fence_of(value)
+local given
+if group then
+  given = require('lib.admit').hand_over(lock, group, waiters, tonumber(admissible), previous_fence, {})
+else
+  given = require('lib.hand_over').run(lock, waiters, previous_fence)
 end
-local given = take_turns(first, second, value and tonumber(Value.fence(value)))
-if given then
-  -- Out of memory, say: what is to be taken back still is.
-  if given.err and not value then return given end
-  if not given.err then return given end
-end
-if value then
-  local deleted = redis.pcall('DEL', lock)
-  if type(deleted) == 'table' then return deleted end
-end
--- frozen: do return value and {'free', call_of(first)} or {'held', 'lockgate:frozen', 1000, call_of(first)} end
-return {'free', ''}
+-- If the hand-over fails, for lack of memory for example, the value is still taken back.
+if given and not (given.err and value) then return given end
+local deleted = value and redis.pcall('DEL', lock.key)
+if type(deleted) == 'table' then return deleted end
+if not lock.is_frozen then return {'free', ''} end
+local Grant = require('lib.grant')
+return value and {'free', Queue.call_of(best)} or {'held', Grant.FROZEN_VALUE, Grant.FROZEN_LEASE_MS, Queue.call_of(best)}

@@ -1,18 +1,21 @@
 -- Reads locks on which this node has a lease. Fails on a replica, whose data may lack leases that are yet to be written back.
 -- KEYS: lock 1 … n
+-- After a single lock, the group arguments of lib/group_hold.lua may follow.
 -- Returns, for each lock: 0 it is free, -1 it is not a string, or {value, pttl}. Only the start of a long value is returned.
--- shared: include shared/view.lua
 local VALUE_BYTES_MAX = 65536
--- Only a write shows that a master was demoted under an open link. This one changes nothing.
-local probe = redis.pcall('SET', KEYS[1], '', redis.pcall('EXISTS', KEYS[1]) == 0 and 'XX' or 'NX')
-if probe and probe.err and probe.err:find('READONLY', 1, true) then return probe end
+
+local group_hold = #ARGV > 0 and require('lib.group_hold').open(KEYS, ARGV)
+if group_hold and group_hold.err then return group_hold end
+local demoted = require('lib.holder').deny(KEYS[1], redis.pcall('EXISTS', KEYS[1]) ~= 0, nil)
+if demoted then return demoted end
 
 local replies = {}
-for i = 1, #KEYS do
-  local found = redis.pcall('GET', KEYS[i])
+for i = 1, group_hold and 1 or #KEYS do
+  local target = group_hold or require('lib.key_hold').open(KEYS[i])
+  local found = target:read()
   if type(found) == 'table' and not found.err:find('WRONGTYPE', 1, true) then return found end
   if type(found) == 'string' then
-    replies[i] = {found:sub(1, VALUE_BYTES_MAX), redis.call('PTTL', KEYS[i])}
+    replies[i] = {found:sub(1, VALUE_BYTES_MAX), target:left_ms()}
   else
     replies[i] = found and -1 or 0
   end

@@ -3,6 +3,8 @@
 -- ARGV: 'describe' | 'snapshot' | 'replace', then for 'replace': expected kind, expected digest, new kind, new pttl, new elements
 -- Returns: for each key {kind, digest, pttl}, followed by its elements for 'snapshot'; for 'replace' 1 if replaced, otherwise 0.
 --   The kind is the Redis type, or 'lock' for a value that Lockgate wrote. A collection that cannot be copied has an empty digest.
+local Value = require('lib.value')
+
 local ELEMENTS_MAX = 128
 local COLLECTIONS = {
   hash = {size = 'HLEN', read = {'HGETALL'}, write = 'HSET', width = 2},
@@ -25,8 +27,7 @@ local function read(key)
   local value = redis.pcall('GET', key)
   if not value then return 'none', '', {} end
   if type(value) == 'string' then
-    local is_lock = Value.is_lock(value)
-    return is_lock and 'lock' or 'string', redis.sha1hex(value), {value}
+    return Value.parse(value) and 'lock' or 'string', redis.sha1hex(value), {value}
   end
   if not value.err:find('WRONGTYPE', 1, true) then return value end
   local kind = redis.pcall('TYPE', key)

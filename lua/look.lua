@@ -3,6 +3,5 @@
 local lock = KEYS[1]
 local value = redis.pcall('GET', lock)
 if type(value) == 'table' then return value end
--- bug look-returns-false: if not value then return false end
 if not value then return {'free'} end
 return {'held', value, redis.call('PTTL', lock)}

@@ -1,32 +1,37 @@
 -- Reads holds of a group. Writes nothing.
--- KEYS: lock   Options (see shared/group.lua): '' for the subject's hold, 'f' and a fence, or 'n' and how many holds to list
+-- KEYS: lock, the group's sorted set, the owner's guard key
+-- ARGV: owner, this node, clock estimate (lib/clock.lua), which holds: '' for the owner's, 'f' and a fence, or 'n' and how many
 -- Returns: 'free' | 'held', value, pttl for a lock without a group | 'group', marker, pttl, holders, permits in use, then the value and
 --   remaining lease of each hold
--- luacheck: read globals after find group members now_ms options parse_member stored subject
--- include shared/group.lua
-if type(stored) == 'table' then return stored end
-if not stored then return {'free'} end
-if not group then return {'held', stored, redis.call('PTTL', KEYS[1])} end
-local reply = {'group', stored, math.max(group.last_end - now_ms, 0), group.count, group.used}
+local Group = require('lib.group')
+
+local owner, node, clock_estimate, selection = unpack(ARGV)
+local group = Group.read(KEYS[1], KEYS[2], KEYS[3], node, clock_estimate)
+local marker, now_ms = group.marker, group.now_ms
+if type(group.stored) == 'table' then return group.stored end
+if not group.stored then return {'free'} end
+if not marker then return {'held', group.stored, redis.call('PTTL', KEYS[1])} end
+
+local reply = {'group', group.stored, math.max(marker.last_end - now_ms, 0), marker.count, marker.used}
 local function report(hold)
   if not hold or hold.owner == '' or tonumber(hold.ends) < now_ms then return end
   reply[#reply + 1], reply[#reply + 2] = hold.value, hold.ends - now_ms
 end
 
-local kind, number = options:sub(1, 1), options:sub(2)
+local kind, number = selection:sub(1, 1), selection:sub(2)
 if kind == 'f' then
-  local member = members('f' .. number .. '\31', 'f' .. number .. '\32', '1')[1]
-  local hold = member and find(member:sub(#number + 3))
+  local member = Group.members(group, 'f' .. number .. '\31', 'f' .. number .. '\32', '1')[1]
+  local hold = member and Group.find(group, member:sub(#number + 3))
   report(hold and hold.fence == number and hold)
 elseif kind == 'n' then
   -- Holds that have expired stay in the group until its next change.
-  local expired = tonumber(group.first_end) < now_ms and members('t', 't' .. after(0), '-1') or {}
+  local expired = tonumber(marker.first_end) < now_ms and Group.members(group, 't', 't' .. Group.after(group, 0), '-1') or {}
   for _, member in ipairs(expired) do
-    local hold = find(member:sub(18))
+    local hold = Group.find(group, member:sub(18))
     if hold then reply[4], reply[5] = reply[4] - 1, reply[5] - hold.permits end
   end
-  for _, member in ipairs(members('o', 'p', string.format('%.0f', number + #expired))) do report(parse_member(member)) end
+  for _, member in ipairs(Group.members(group, 'o', 'p', string.format('%.0f', number + #expired))) do report(Group.parse_member(member)) end
 else
-  report(find(subject))
+  report(Group.find(group, owner))
 end
 return reply

@@ -2,39 +2,42 @@
 -- the value that is to be written, or has the expected value.
 -- KEYS: lock 1 … n
 -- ARGV: for each lock: '=' and the expected value ('' for none), the value to write, its lease in ms (0 to delete the expected value)
+-- After a single lock, the group arguments of lib/group_hold.lua may follow.
 -- Returns, for each lock: 0 nothing was missing, 1 it was written, lengthened or deleted, -1 the key is not a string, or
 --   {value, pttl} if it has another value. Only the start of a long value is returned and compared.
--- shared: include shared/view.lua
 local VALUE_BYTES_MAX = 65536
 -- A node knows the end of a lease only to within a round trip, so a small difference does not count as a lost extension.
 local LOST_LEASE_MIN_MS = 100
 -- Up to half that difference, a key is left as it is if it ends within the part of the lease by which clocks may drift.
 local CLOCK_DRIFT_DIVISOR = 2000
 
-local function apply(lock, expected, value, lease_ms)
-  local found = redis.pcall('GET', lock)
+local function apply(target, expected, value, lease_ms)
+  local found = target:read()
   if type(found) == 'table' then return found.err:find('WRONGTYPE', 1, true) and -1 or found end
   local is_expected = found and expected == '=' .. found:sub(1, VALUE_BYTES_MAX)
   if lease_ms == '0' then
     if not found then return 0 end
-    if is_expected then return redis.pcall('DEL', lock) end
+    if is_expected then return target:delete() end
   elseif found == value then
-    local left_ms = redis.call('PTTL', lock)
+    local left_ms = target:left_ms()
     local drift_ms = math.min(math.floor(lease_ms / CLOCK_DRIFT_DIVISOR), LOST_LEASE_MIN_MS / 2)
     if left_ms < 0 or left_ms + drift_ms >= tonumber(lease_ms) then return 0 end
-    local extended = redis.pcall('PEXPIRE', lock, lease_ms)
+    local extended = target:set_lease(lease_ms)
     if type(extended) == 'table' then return extended end
     return lease_ms - left_ms >= LOST_LEASE_MIN_MS and 1 or 0
   elseif not found or is_expected then
-    local written = redis.pcall('SET', lock, value, 'PX', lease_ms)
+    local written = target:write(value, 'PX', lease_ms)
     return written.err and written or 1
   end
-  return {found:sub(1, VALUE_BYTES_MAX), redis.call('PTTL', lock)}
+  return {found:sub(1, VALUE_BYTES_MAX), target:left_ms()}
 end
 
+local group_hold = #ARGV ~= 3 * #KEYS and require('lib.group_hold').open(KEYS, ARGV)
+if group_hold and group_hold.err then return group_hold end
 local replies = {}
-for i = 1, #KEYS do
-  local reply = apply(KEYS[i], ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i])
+for i = 1, group_hold and 1 or #KEYS do
+  local target = group_hold or require('lib.key_hold').open(KEYS[i])
+  local reply = apply(target, ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i])
   if type(reply) == 'table' and reply.err then return reply end
   replies[i] = reply
 end

@@ -1,16 +1,16 @@
--- Renews the lease of one grant, known by its whole value. Never shortens what the owner has extended himself, and never
+-- Renews the lease of one grant, which is known by its whole value. It never shortens a lease that the owner has extended, and never
 -- touches a newer grant of the same owner.
--- KEYS: lock   ARGV: value, lease in ms   Returns: 1, or 0 when the lock holds another value or none.
--- shared: include shared/view.lua
-local lock, mine, lease_ms = KEYS[1], ARGV[1], ARGV[2]
-local value = redis.pcall('GET', lock)
+-- KEYS: lock
+-- ARGV: value, lease in ms
+-- The group arguments of lib/group_hold.lua may follow.
+-- Returns: 1, or 0 if the lock has another value or none
+local granted, lease_ms = ARGV[1], ARGV[2]
+local target = #KEYS > 1 and require('lib.group_hold').open(KEYS, ARGV) or require('lib.key_hold').open(KEYS[1])
+if target.err then return target end
+
+local value = target:read()
 if type(value) == 'table' then return value end
--- bug renew-without-compare: if not value then return redis.pcall('SET', lock, mine, 'PX', lease_ms).err and 0 or 1 elseif false then
-if value ~= mine then
-  -- include lib/demoted.lua
-  return 0
-end
-local left = redis.call('PTTL', lock)
--- bug renew-shortens-lease: if left >= 0 then return redis.pcall('PEXPIRE', lock, lease_ms) end
-if left >= 0 and left < tonumber(lease_ms) then return redis.pcall('PEXPIRE', lock, lease_ms) end
+if value ~= granted then return require('lib.holder').deny(target.key, target.stored, 0) end
+local left_ms = target:left_ms()
+if left_ms >= 0 and left_ms < tonumber(lease_ms) then return target:set_lease(lease_ms) end
 return 1

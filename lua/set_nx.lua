@@ -1,39 +1,23 @@
--- SET NX on a lock key. A free one goes to the asker, or to the waiter of any node who ranks before him; a present key is another's,
--- whatever it holds. A refusal writes nothing, but that an asker who waits is registered if he is his node's best.
+-- SET NX on a lock key. A free lock goes to the caller, or to a waiter of any node that ranks before it. A key that exists is another's,
+-- whatever its value. A refusal writes nothing but the registration of a caller that waits.
 -- KEYS: lock, fence counter, queue
--- ARGV: fence floor, context (see turn.lua), value, its lease (see turn.lua), '', then as in acquire.lua
--- Returns: 1 set, 0 not set (a key that is no string), or what acquire.lua returns, with fence 0
-local lock, queue = KEYS[1], KEYS[3]
-local first, second = ARGV[7], ARGV[8]
-local function take()
-  local kind, time = ARGV[4]:sub(1, 1), ARGV[4]:sub(2)
+-- ARGV: fence floor, context (lib/lock.lua), value, lease (lib/lock.lua), standing (lib/caller.lua), this node's best waiters (0 to 2)
+-- Returns: 1 set, 0 not set, or one of the arrays of acquire.lua, with a fence of 0
+local key, counter, queue = KEYS[1], KEYS[2], KEYS[3]
+local floor, context, value, lease, standing, first, second = unpack(ARGV)
+
+-- The uncontended case, which loads no module for the usual kind of lease. The pattern does not match the context of a frozen lock.
+local existing = redis.pcall('EXISTS', key, queue)
+if type(existing) == 'table' then return existing end
+if existing == 0 and not first and context:find('^%d+\31%d*\0310') then
   local written
-  if kind == 'N' then
-    written = redis.pcall('SET', lock, ARGV[3])
+  if lease:sub(1, 1) == 'P' then
+    written = redis.pcall('SET', key, value, 'PX', lease:sub(2))
   else
-    written = redis.pcall('SET', lock, ARGV[3], kind == 'A' and 'PXAT' or 'PX', time)
+    written = redis.pcall('SET', key, value, require('lib.lock').expiry(lease))
   end
-  if written.err then return written end
-  return 0
+  return written.err and written or 1
 end
-local exists = redis.pcall('EXISTS', lock, queue)
-if type(exists) == 'table' then return exists end
--- frozen: exists = 1
-if exists == 0 and not first then
-  local taken = take()
-  if type(taken) == 'table' then return taken end
-  return 1
-end
-local value = redis.pcall('GET', lock)
-if type(value) == 'table' then
-  if value.err:find('WRONGTYPE', 1, true) then return 0 end
-  return value
-end
--- An asker who does not wait has nothing behind his rank.
-if value and ARGV[6]:find('^%d*\31%d\31%d\31%d+\31%d+$') then return 0 end
--- include lib/fence.lua
--- include lib/queue.lua
--- include turn.lua
--- include ask.lua
-if not value then return ask_free(take, first, second) end
-return ask_held(value)
+
+local lock = require('lib.lock').open(key, counter, queue, floor, context)
+return require('lib.set_nx').run(lock, {value = value, lease = lease, standing = standing}, first, second)

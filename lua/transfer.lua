@@ -1,41 +1,37 @@
--- Gives a lock from its holder to another owner under a new fence; who waits in line is passed over. Level and meta stay.
+-- Gives a lock from its holder to another owner under a new fence, past all waiters. Level, mode and meta stay.
 -- KEYS: lock, fence counter
--- ARGV: fence floor, from, fence ('' for any), '1' where a rule takes the key for a lock, to, Unix ms, node:call,
---   lease in ms ('' for what is left of the present one), µs by which fences run ahead of the upstream's clock
--- Returns: {'moved', value, pttl, since when its giver held it (Unix ms; 0 where the value does not say)}; 0 when `from` does not hold it (under that fence); {'no lock'} for data;
---   {'group'} where the shared form is needed
--- shared: include shared/view.lua
-local lock, from, fence, is_rule_key, lease_ms = KEYS[1], ARGV[2], ARGV[3], ARGV[4], ARGV[8]
-local value = redis.pcall('GET', lock)
+-- ARGV: fence floor, from, fence ('' for any), 1 if a rule declares the key a lock, to, Unix ms, node, call, lease in ms ('' for what is
+--   left of the present one), how far fences run ahead of the upstream's clock in µs, clock estimate (lib/clock.lua)
+-- The group arguments of lib/group_hold.lua may follow.
+-- Returns: {'moved', value, pttl, since when `from` held it (Unix ms; 0 if the value does not say)}; 0 if `from` does not hold it under
+--   that fence; {'no lock'} for data; {'group'} if the group arguments are needed
+local Holder = require('lib.holder')
+local Value = require('lib.value')
+
+local floor, from, fence, rule_key, to, now_ms, node, call, lease_ms, ahead_us, clock_estimate = unpack(ARGV, 1, 11)
+local has_group_args = #KEYS > 2
+local target = has_group_args and require('lib.group_hold').open(KEYS, ARGV) or require('lib.key_hold').open(KEYS[1])
+if target.err then return target end
+
+local value = target:read()
 if type(value) == 'table' then return value end
-local function refuse()
-  -- include lib/demoted.lua
-  return 0
-end
-if not value then return refuse() end
--- plain: if Value.is_marker(value) then return {'group'} end
--- include lib/holds.lua
-local outcome = holds(lock, value, from, fence, is_rule_key)
-if outcome == 'no lock' then return {outcome} end
-if outcome == 0 then return refuse() end
-local _, held, level, since, call, meta = Value.parse(value)
--- A claim that nobody has confirmed is nobody's to give away.
--- bug transfer-moves-claim:
-if call and Value.marks_claim(call) then return refuse() end
-local left = redis.call('PTTL', lock)
--- include lib/fence.lua
-local new_fence = fence_after(KEYS[2], tonumber(ARGV[1]), tonumber(ARGV[9]), held and tonumber(held))
-if type(new_fence) == 'table' then return new_fence end
--- Whoever gives it to himself holds it on.
-local begun = ARGV[5] == from and since or ARGV[6]
--- shared: ARGV[7] = ARGV[7] .. Value.mode_suffix(call or '')
-local moved = Value.encode(ARGV[5], string.format('%.0f', new_fence), level or '1', begun, ARGV[7], meta or '')
-local written
-if lease_ms == '' then
-  written = redis.pcall('SET', lock, moved, 'KEEPTTL')
-else
-  written = redis.pcall('SET', lock, moved, 'PX', lease_ms)
-  left = tonumber(lease_ms)
-end
+if not value then return Holder.deny(target.key, target.stored, 0) end
+local hold = Value.parse(value)
+if hold and hold.is_marker and not has_group_args then return {'group'} end
+local holder = Holder.classify(target.key, value, hold, from, fence, rule_key == '1')
+if holder == 'data' then return {'no lock'} end
+-- A claim is not a hold yet, so nobody can give it away.
+if holder == 'other' or (hold and hold.is_claim) then return Holder.deny(target.key, true, 0) end
+
+-- The value of SET NX has none of these fields.
+hold = hold or {level = '1', grantor = '', meta = ''}
+local left_ms = target:left_ms()
+local fences = {counter = KEYS[2], floor = floor, ahead_us = ahead_us, clock_estimate = clock_estimate}
+local new_fence = require('lib.fence').issue(fences, hold.fence)
+if new_fence.err then return new_fence end
+local limit, permits = Value.mode_of(hold.grantor)
+local grantor = Value.encode_grantor(node, call, false, has_group_args and limit, permits)
+local moved = Value.encode(to, new_fence.text, hold.level, to == from and hold.acquired_at or now_ms, grantor, hold.meta)
+local written = lease_ms == '' and target:write(moved, 'KEEPTTL') or target:write(moved, 'PX', lease_ms)
 if written.err then return written end
-return {'moved', moved, left, tonumber(since) or 0}
+return {'moved', moved, tonumber(lease_ms) or left_ms, tonumber(hold.acquired_at or 0)}

@@ -41,8 +41,7 @@ fi
 
 if [ ${#lua[@]} -gt 0 ]; then
     have luacheck || apt_install lua-check
-    # The script loader supplies Value, from lua/lib/value.lua.
-    luacheck --quiet --std lua51 --read-globals redis KEYS ARGV cjson Value --no-max-line-length -- "${lua[@]}"
+    luacheck --quiet --std lua51 --read-globals redis KEYS ARGV cjson --max-line-length 150 -- "${lua[@]}"
 fi
 
 for file in "${php[@]}"; do

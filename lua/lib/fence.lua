@@ -1,39 +1,40 @@
--- Included where a script gives out fences.
+-- Issues fences.
+local Clock = require('lib.clock')
 
--- A counter that is further ahead of the clock has never been given out (2^52 µs: more than a million failovers). What is left above
--- it up to 2^53 is never used up.
-local FENCE_AHEAD_MAX = 4503599627370496
+-- No fence is this far ahead of the clock (2^52 µs, which is more than a million failovers), so a counter above that is ignored.
+local AHEAD_MAX_US = 4503599627370496
 
--- The next fence: above the counter, above `floor` (what this node has seen) and `held` (the fence of the hold that ends, if there is
--- one), and never below the upstream's clock, ahead of which fences run since failovers. So fences grow also where the counter was
--- deleted, flushed, overwritten, or came from another database. %.0f, because `..` and tostring would round 16 digits. Returns it and
--- its text, or the upstream's error as a table.
-local function fence_after(counter, floor, ahead_us, held)
-  local time = redis.call('TIME')
-  local now_us = time[1] * 1000000 + time[2]
-  -- bug ignore-fence-floor: local fence = now_us + ahead_us
-  -- bug fences-ignore-clock: local fence = floor
-  local fence = math.max(now_us + ahead_us, floor)
-  if held and held < now_us + FENCE_AHEAD_MAX then fence = math.max(fence, held + 1) end
-  local text = string.format('%.0f', fence)
-  local last = redis.pcall('SET', counter, text, 'GET')
-  local is_written = true
-  if type(last) == 'table' then
-    -- Something else stands there: it is written over.
-    if not last.err:find('WRONGTYPE', 1, true) then return last end
-    is_written = false
-  elseif last and #last <= 16 and last:find('^%d+$') then
-    -- The counter is ahead where the clock was set back, or two fences are given in one microsecond.
-    last = tonumber(last)
-    -- bug trust-implausible-counter: if last >= fence then
-    if last >= fence and last < now_us + FENCE_AHEAD_MAX then
-      fence, is_written = last + 1, false
-    end
-  end
-  if not is_written then
-    text = string.format('%.0f', fence)
-    local written = redis.pcall('SET', counter, text)
-    if written.err then return written end
-  end
-  return fence, text
+-- `..` would round 16 digits, `%.0f` is slower, and a single `%d` overflows on a 32-bit server.
+local function to_text(fence)
+  local low = fence % 100000000
+  return string.format('%d%08d', (fence - low) / 100000000, low)
 end
+
+-- Issues a fence above the counter and above `previous`, which is optional. It is never below `lock.floor`, or below the upstream's clock
+-- plus `lock.ahead_us`, so fences also grow where the counter was deleted, overwritten or copied from another database.
+-- `lock` needs counter, floor, ahead_us and clock_estimate (lib/lock.lua), and may have the upstream's time in `now_us`.
+-- Returns the fence as `number` and `text`, or the upstream's error.
+local function issue(lock, previous)
+  if lock.oom_error then return lock.oom_error end
+  local now_us = lock.now_us or Clock.read(lock.clock_estimate)
+  local fence = math.max(now_us + lock.ahead_us, lock.floor)
+  if previous and previous - now_us < AHEAD_MAX_US and previous - fence >= 0 then fence = previous + 1 end
+  local text = to_text(fence)
+  local last = redis.pcall('SET', lock.counter, text, 'GET')
+  if type(last) == 'table' then
+    -- A key of another type is overwritten below.
+    if not last.err:find('WRONGTYPE', 1, true) then return last end
+  else
+    -- A text that is no longer and sorts lower is not a higher number.
+    local is_ahead = last and (#last > #text or last >= text) and #last <= 16 and last:find('^%d+$') and last - fence >= 0
+    if not is_ahead or last - now_us >= AHEAD_MAX_US then return {number = fence, text = text} end
+    -- The counter is ahead if the clock was set back, or if two fences are issued in one microsecond.
+    fence = last + 1
+    text = to_text(fence)
+  end
+  local written = redis.pcall('SET', lock.counter, text)
+  if written.err then return written end
+  return {number = fence, text = text}
+end
+
+return {issue = issue, AHEAD_MAX_US = AHEAD_MAX_US}

@@ -1,34 +1,104 @@
--- Included where a script reads the queue before a lock.
-
--- The queue is a hash with one field a node: that node's best waiter. A waiter is one string of fields with 0x1F between them:
---   rank (42 digits that sort as the rank does), when the try was sent that wrote it (0 if its node did), ms of a claim's lease,
---   lease, level, call, length of the owner, owner and meta
--- Its lease begins with L for LOCK.* (ms), and for SET NX with P (ms), A (until, Unix ms) or N (none).
-local RANK = 42
+-- A lock's wait queue: a hash in which each node registers its best waiter. The node keeps its other waiters itself.
+--
+-- A waiter is one string of these fields, separated by 0x1F:
+--   rank       42 digits, which sort as the rank does
+--   sent_us    when the attempt was sent that registered it, or 0 if its node has offered it as a known waiter
+--   claim_ms   the lease of a claim for it
+--   lease      see lib/lock.lua, and lib/admit.lua for a shared or counted waiter
+--   level, call, the length of the owner, and then owner and meta as one field
+local RANK_DIGITS = 42
 
 local function is_waiter(node, text)
   if node:find('\31', 1, true) then return false end
   local rank, claim_ms = text:match('^(%d+)\31%d+\31([1-9]%d*)\31[LPAN]%d*\31[0-3]\31[^\31]*\31%d+\31')
-  return rank ~= nil and #rank == RANK and #claim_ms <= 13
+  return rank ~= nil and #rank == RANK_DIGITS and #claim_ms <= 13
 end
 
--- The nodes and their waiters, one after the other. Whatever else somebody has put there is removed: the key is Lockgate's own.
-local function waiters_in(queue)
-  local read = redis.pcall('HGETALL', queue)
-  if read.err then
-    -- Any other error is the script's.
-    if not read.err:find('WRONGTYPE', 1, true) then redis.call('HGETALL', queue) end
-    redis.call('DEL', queue)
-    return {}
+local function parse(waiter)
+  local sent_us, claim_ms, lease, level, call, length, rest =
+    waiter:match('^\31(%d+)\31(%d+)\31(%w+)\31(%d)\31([^\31]*)\31(%d+)\31(.*)$', RANK_DIGITS + 1)
+  return {
+    is_known = sent_us == '0', claim_ms = claim_ms, lease = lease, level = level, call = call,
+    owner = rest:sub(1, length), meta = rest:sub(length + 1),
+  }
+end
+
+-- Returns '' for no waiter.
+local function call_of(waiter)
+  return waiter and waiter:match('^\31%d+\31%d+\31%w+\31%d\31([^\31]*)\31', RANK_DIGITS + 1) or ''
+end
+
+-- Either may be nil, which goes last.
+local function goes_before(waiter, other)
+  return waiter and (not other or waiter:sub(1, RANK_DIGITS) < other:sub(1, RANK_DIGITS))
+end
+
+-- Whether `waiter` of `node` goes before the best waiter of the other nodes in `queue`. The nodes' names break a tie.
+local function beats_rival(queue, waiter, node)
+  return goes_before(waiter, queue.rival) or (waiter and not goes_before(queue.rival, waiter) and node < queue.rival_node)
+end
+
+-- Reads the queue as `node` sees it: `own` is its registration, `others` lists those of the other nodes, and `rival` of `rival_node`
+-- is the best of these. The key is Lockgate's own, so whatever is not a waiter is removed.
+local function read(key, node)
+  local queue = {others = {}}
+  local fields = redis.pcall('HGETALL', key)
+  if fields.err then
+    if not fields.err:find('WRONGTYPE', 1, true) then redis.call('HGETALL', key) end
+    redis.call('DEL', key)
   end
-  local waiters = {}
-  for i = 1, #read, 2 do
-    -- bug accept-malformed-registration: if true then
-    if is_waiter(read[i], read[i + 1]) then
-      waiters[#waiters + 1], waiters[#waiters + 2] = read[i], read[i + 1]
+  for i = 1, #fields, 2 do
+    local its_node, waiter = fields[i], fields[i + 1]
+    if not is_waiter(its_node, waiter) then
+      redis.call('HDEL', key, its_node)
+    elseif its_node == node then
+      queue.own = waiter
     else
-      redis.call('HDEL', queue, read[i])
+      table.insert(queue.others, waiter)
+      if beats_rival(queue, waiter, its_node) then queue.rival, queue.rival_node = waiter, its_node end
     end
   end
-  return waiters
+  return queue
 end
+
+-- Returns only this node's registration, or nil.
+local function read_own(lock)
+  local own = redis.pcall('HGET', lock.queue, lock.node)
+  if not own then return nil end
+  if type(own) == 'string' and is_waiter(lock.node, own) then return own end
+  return read(lock.queue, lock.node).own
+end
+
+-- Replaces this node's registration `own` with `waiter`; either may be nil. Errors are ignored, because an upstream that is out of
+-- memory must not keep a holder from releasing.
+local function register(lock, waiter, own)
+  if waiter == own then return end
+  if not waiter then
+    redis.pcall('HDEL', lock.queue, lock.node)
+    return
+  end
+  redis.pcall('HSET', lock.queue, lock.node, waiter)
+  local left_ms = redis.pcall('PTTL', lock.queue)
+  if type(left_ms) == 'number' and lock.queue_ttl_ms - left_ms > 0 then redis.pcall('PEXPIRE', lock.queue, lock.queue_ttl_ms) end
+end
+
+-- Returns the best two of `first`, `second` and `waiter`.
+local function insert(first, second, waiter)
+  if goes_before(waiter, first) then return waiter, first end
+  if goes_before(waiter, second) then return first, waiter end
+  return first, second
+end
+
+-- Returns this node's best two waiters. It has offered `first` and `second`, but its registration `own` may be a newcomer: a waiter
+-- whose attempt was still unanswered when the node sent this script.
+local function best_two(lock, first, second, own)
+  if not own or lock.known_until_us - own:match('^\31(%d+)', RANK_DIGITS + 1) >= 0 then return first, second end
+  local call = call_of(own)
+  if call == lock.stale_call or call == call_of(first) or call == call_of(second) then return first, second end
+  return insert(first, second, own)
+end
+
+return {
+  RANK_DIGITS = RANK_DIGITS, parse = parse, call_of = call_of, goes_before = goes_before, beats_rival = beats_rival, read = read,
+  read_own = read_own, register = register, insert = insert, best_two = best_two,
+}

@@ -116,9 +116,18 @@ def end_of_statement(tokens, at):
         if depth == 0 and index > at and (token.line != tokens[at].line or token.text in ("end", "else", "elseif")):
             return index - 1
         depth += (token.text in OPEN) - (token.text in CLOSE)
-        if token.text == "function":
+        if token.text == "function" or depth < 0:
             return None
     return len(tokens) - 1
+
+
+def has_named_fields(tokens: list[Token], at: int) -> bool:
+    """Whether the table that begins at `at` has named fields, whose order does not matter."""
+    return tokens[at + 1].kind == "name" and tokens[at + 2].text == "="
+
+
+def is_in_table(tokens: list[Token], at: int) -> bool:
+    return sum((token.text == "{") - (token.text == "}") for token in tokens[:at]) > 0
 
 
 def changes_of_sign(tokens, at):
@@ -132,6 +141,8 @@ def changes_of_sign(tokens, at):
     elif token.text == "{" or (token.text == "(" and last and last.kind == "name" and last.text not in KEYWORDS):
         # The greater of two is so in any order.
         if token.text == "(" and at > 1 and (tokens[at - 2].text == "function" or last.text in ("max", "min")):
+            return
+        if token.text == "{" and has_named_fields(tokens, at):
             return
         parts = parts_between(tokens, at + 1, closing(tokens, at))
         for (a, b), (c, d) in zip(parts, parts[1:]):
@@ -178,12 +189,12 @@ def changes_of_constant(tokens, at):
         for sign in re.finditer(r"[*+]", body):
             other = "+" if sign[0] == "*" else "*"
             yield "pattern", token.begin, token.end, f"'{body[:sign.start()]}{other}{body[sign.end():]}'"
-    elif not (last.text == "(" and before.text in ("call", "pcall")):
+    elif not (last.text == "(" and before.text in ("call", "pcall", "require")):
         yield "constant", token.begin, token.end, "''" if body else "'x'"
 
 
 def changes_of_statement(tokens, at):
-    if not begins_statement(tokens, at):
+    if not begins_statement(tokens, at) or is_in_table(tokens, at):
         return
     end = end_of_statement(tokens, at)
     if tokens[at].text == "if":
@@ -211,7 +222,7 @@ def changes(text):
             yield from changes_of_constant(tokens, at)
     for at, token in enumerate(tokens):
         # `a, b = b, a`: the other way round.
-        if token.text == "=" and (end := end_of_statement(tokens, at)):
+        if token.text == "=" and not is_in_table(tokens, at) and (end := end_of_statement(tokens, at)):
             parts = parts_between(tokens, at + 1, end + 1) if end > at else []
             for (a, b), (c, d) in zip(parts, parts[1:]):
                 yield "swap", a.begin, d.end, ("swap", a.begin, b.end, c.begin, d.end)
@@ -292,14 +303,6 @@ def mutants_of(file, text):
         yield Mutant(file, what, old, shown, text.count("\n", 0, begin) + 1, changed, name)
 
 
-def whole(name, texts):
-    """A script with what it includes."""
-    text = texts[name]
-    for part in ("ask", "turn", "lib/queue", "lib/fence", "lib/holds", "look"):
-        text = text.replace(f"-- include {part}.lua\n", texts[f"{part}.lua"])
-    return text
-
-
 class Compiler:
     """A redis-server that says whether a script is Lua at all."""
 
@@ -331,11 +334,3 @@ class Compiler:
 def all_mutants(texts):
     for file in sorted(texts):
         yield from mutants_of(file, texts[file])
-
-
-def is_lua(mutant, texts, compiler):
-    changed = dict(texts, **{mutant.file: mutant.text})
-    part = f"-- include {mutant.file}\n"
-    # What is included is tried in one of the scripts that include it.
-    used_in = next((name for name in sorted(texts) if part in texts[name]), mutant.file)
-    return compiler.compiles(whole(used_in, changed))

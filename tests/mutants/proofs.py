@@ -36,14 +36,19 @@ DAYS = Proof("days", ("process::invariants_hold",), (("LOCKGATE_DAYS", "40"),), 
 EXACT = Proof("exact models", ("conformance::exact",))
 MODES = Proof("modes", ("process::modes",), cpu_s=300, limit_s=600)
 SHARED_QUORUM = Proof("readers on a quorum", ("quorum::shared",))
-FOR_LUA = [SCRIPTS, LIVES_BY_SCRIPTS, EXACT, DAYS]
+BATCHES = Proof("batches", ("conformance::batches",))
+FOR_LUA = [SCRIPTS, BATCHES, LIVES_BY_SCRIPTS, EXACT, DAYS, MODES]
+GROUP_FILES = (
+    "acquire_shared.lua", "release_shared.lua", "read_group.lua", "guard.lua",
+    "lib/admit.lua", "lib/group.lua", "lib/group_hold.lua", "lib/join.lua",
+)
 
 
 def for_lua(file: str) -> list[Proof]:
     """A script with an exact model of its own must be caught by that alone."""
     if file in lua.EXACTLY_MODELLED:
         return [dataclasses.replace(EXACT, words=(f"{EXACT.words[0]}::{file.removesuffix('.lua')}",))]
-    return [MODES, SHARED_QUORUM] if file.startswith("shared/") else FOR_LUA
+    return [MODES, SHARED_QUORUM] if file in GROUP_FILES else FOR_LUA
 
 
 UNITS = [Proof("unit tests", (), program=f"lockgate_{crate}") for crate in ("core", "store", "engine")]

@@ -1,4 +1,4 @@
-//! Chooses the waiter that gets a free lock among this node's waiters, as a quorum needs it. The rule matches `lua/turn.lua`, so
+//! Chooses the waiter that gets a free lock among this node's waiters, as a quorum needs it. The rule matches `lua/lib/hand_over.lua`, so
 //! a wait queue behaves the same with either kind of upstream.
 
 use crate::domain::{CallId, Fence, PriorityLevel};

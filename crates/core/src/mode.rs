@@ -1,11 +1,11 @@
-//! What a request wants of a lock, and the rule that says which requests can hold it together. `fits` in `lua/shared/group.lua` is the same
+//! What a request wants of a lock, and the rule that says which requests can hold it together. `lua/lib/grant.lua` is the same
 //! rule for the holds that exist.
 
 use crate::decimal;
 
 /// The highest `LIMIT`. A registration has nine digits for it.
 pub const LIMIT_MAX: u32 = 999_999_999;
-/// The most shared or counted holds of one lock, as in `lua/shared/group.lua`.
+/// The most shared or counted holds of one lock, as in `lua/lib/grant.lua`.
 pub const HOLDERS_MAX: usize = 20_000;
 /// One script admits at most this many waiters, which takes the upstream about a millisecond.
 const ADMITTED_PER_SCRIPT_MAX: usize = 128;

@@ -159,6 +159,13 @@ impl<'a> NewValue<'a> {
         self.with_meta(PROVISIONAL_HOLD_META)
     }
 
+    /// Appends what precedes the fence in a lock value, which ends with a separator.
+    #[inline]
+    pub fn write_before_fence(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(self.owner);
+        out.push(FIELD_SEPARATOR);
+    }
+
     /// Appends the fields that follow the fence in a lock value, starting with a separator.
     #[inline]
     pub fn write_after_fence(&self, out: &mut Vec<u8>) {
@@ -183,8 +190,7 @@ impl<'a> NewValue<'a> {
     pub fn to_grant(&self, fence: Fence) -> Grant {
         let mut value =
             Vec::with_capacity(self.owner.len() + self.node.len() + self.meta.len() + MAX_VALUE_OVERHEAD_BYTES);
-        value.extend_from_slice(self.owner);
-        value.push(FIELD_SEPARATOR);
+        self.write_before_fence(&mut value);
         decimal::write(fence.0, &mut value);
         self.write_after_fence(&mut value);
         Grant { fence, value: value.into() }
@@ -192,7 +198,7 @@ impl<'a> NewValue<'a> {
 }
 
 #[inline]
-pub fn write_node_and_call_id(node: &str, call: CallId, out: &mut Vec<u8>) {
+fn write_node_and_call_id(node: &str, call: CallId, out: &mut Vec<u8>) {
     out.extend_from_slice(node.as_bytes());
     out.push(b':');
     call.append_base36(out);

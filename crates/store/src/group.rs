@@ -16,8 +16,8 @@ const FILTER_BITS: usize = 1 << 20;
 /// The filter is cleared when this many bits are set, so that at most one exclusive lock in 16 takes the slower scripts.
 const FILTER_BITS_SET_MAX: usize = FILTER_BITS / 16;
 
-/// The locks on which this node has seen a group or a request for one, as a Bloom filter. They get the shared form of each script, which
-/// serves every mode. The plain form is cheaper, and reports a group that it meets.
+/// The locks on which this node has seen a group or a request for one, as a Bloom filter. Their scripts get the group's keys, and
+/// then serve every mode. Without those keys a script is cheaper, and reports a group that it meets.
 #[derive(Default)]
 pub struct KnownGroups {
     words: std::sync::OnceLock<Box<[AtomicU64]>>,
@@ -51,23 +51,31 @@ fn position(key: &LockKey) -> (usize, u64) {
     (bit / 64, 1 << (bit % 64))
 }
 
-/// What `lua/shared/group.lua` takes from the end of a script's keys and arguments.
+/// The group arguments that `lua/lib/group_hold.lua` describes, which follow a script's own keys and arguments.
 pub(crate) struct GroupArgs<'a> {
     pub layout: KeyLayout,
     pub node: &'a str,
+    /// See [`clock_estimate_us`](crate::scripted::encode::clock_estimate_us).
+    pub clock_estimate_us: Option<u64>,
     /// A lock, or a hold key, whose owner the script is then about.
     pub key: &'a LockKey,
 }
 
 impl GroupArgs<'_> {
-    pub fn append_to(&self, args: &mut ScriptArgs, options: &[u8]) {
-        let (lock, owner) = (self.key.lock(), self.key.holder().unwrap_or_default());
-        args.add_keys(&[&self.layout.holds_key(&lock), &self.layout.guard_key(&lock, owner)]);
-        args.push_all(&[owner, self.node.as_bytes(), options]);
+    /// `last_arg` depends on the script.
+    pub fn append_to(&self, args: &mut ScriptArgs, last_arg: &[u8]) {
+        let owner = self.key.holder().unwrap_or_default();
+        args.add_keys(&group_keys(self.layout, &self.key.lock(), owner).each_ref().map(Vec::as_slice));
+        args.push(owner).push(self.node.as_bytes()).push_optional(self.clock_estimate_us).push(last_arg);
     }
 }
 
-/// The options with which `lua/shared/view.lua` lets a hold in `mode` be written where it fits.
+/// The sorted set of the group of `lock`, and the guard key of `owner`.
+pub(crate) fn group_keys(layout: KeyLayout, lock: &LockKey, owner: &[u8]) -> [Vec<u8>; 2] {
+    [layout.holds_key(lock), layout.guard_key(lock, owner)]
+}
+
+/// The room with which `lua/lib/group_hold.lua` lets a hold in `mode` be written where it fits.
 pub(crate) fn join_options(mode: LockMode) -> Vec<u8> {
     let mut options = Vec::new();
     if !mode.is_exclusive() {
@@ -76,7 +84,7 @@ pub(crate) fn join_options(mode: LockMode) -> Vec<u8> {
     options
 }
 
-/// Whether the plain form of a script has met a group.
+/// Whether a script that lacked the group's keys has met a group.
 #[inline]
 pub(crate) fn shows_group(reply: &Reply) -> bool {
     let Reply::Array(parts) = reply else { return false };
@@ -180,7 +188,7 @@ pub(crate) enum Conflict {
 }
 
 impl Conflict {
-    /// Parses the reason and its number in a reply of `lua/shared/join.lua`.
+    /// Parses the reason and its number in a reply of `lua/lib/join.lua`.
     pub fn parse(reason: &[u8], number: i64) -> Result<Conflict> {
         Ok(match (reason, number.unsigned_abs()) {
             (b"upgrade", _) => Conflict::Upgrade,

@@ -13,7 +13,7 @@ const SCAN_COUNT: &[u8] = b"500";
 
 /// Returns the ID of the lock call in a wait queue entry, or `None` if the entry's format is unknown.
 pub fn parse_waiter_call_id(registration: &[u8]) -> Option<CallId> {
-    // The call ID is the sixth field, after rank, send time, reservation lease, lease and priority; see lua/turn.lua.
+    // The call ID is the sixth field, after rank, send time, reservation lease, lease and priority; see lua/lib/queue.lua.
     CallId::parse(registration.split(|byte| *byte == FIELD_SEPARATOR).nth(5)?)
 }
 

@@ -47,8 +47,8 @@ impl<'a> SelfTest<'a> {
         }
         self.runner.capabilities.wait_for_probes().await;
         let mut args = ScriptArgs::new(&[&key.name, &self.store.key_layout().queue_key(key)], &[]);
-        let script = self.runner.with_available_clock(&script::READY, &mut args);
-        self.runner.run(script, caller, &args).await.map(drop)
+        args.push_optional(self.runner.clock_estimate_us());
+        self.runner.run(&script::READY, caller, &args).await.map(drop)
     }
 
     /// Takes, queues for, extends, renews, hands over and releases `key` with the real scripts, then shares it, and removes what that has

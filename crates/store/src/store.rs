@@ -454,8 +454,7 @@ impl Store {
         let guard_keys = [&b""[..], owner].map(|owner| self.key_layout().guard_key(key, owner));
         let mut args = ScriptArgs::new(&[&key.name, &guard_keys[0]], &[]);
         self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, fence.0.to_string().as_bytes());
-        let script = self.script_runner.with_available_clock(&script::GUARD, &mut args);
-        Ok((self.script_runner.run(script, caller, &args).await?.as_integer()? == 1).then_some(guard_keys))
+        Ok((self.script_runner.run(&script::GUARD, caller, &args).await?.as_integer()? == 1).then_some(guard_keys))
     }
 
     /// Reads the holder of `key`, or `None` if the lock is free. For a hold key, that is the hold or else the lock's exclusive holder.
@@ -561,13 +560,12 @@ impl Store {
     pub async fn import(&self, caller: &impl Caller, key: &LockKey, lock: &ImportedLock<'_>) -> Result<ImportOutcome> {
         let encode = |_| {
             let mut args = self.encoder.encode_lock_import(key, lock);
-            match *lock {
-                ImportedLock::Fenced { owner, mode, .. } if !mode.is_exclusive() => {
-                    self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, &join_options(mode));
-                    Ok((script::IMPORT.shared(), args))
-                }
-                _ => Ok((&*script::IMPORT, args)),
+            if let ImportedLock::Fenced { owner, mode, .. } = *lock
+                && !mode.is_exclusive()
+            {
+                self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, &join_options(mode));
             }
+            Ok((&*script::IMPORT, args))
         };
         parse_import_outcome(&self.script_runner.run_admitted(caller, &key.name, encode).await?.0?)
     }

@@ -367,7 +367,7 @@ impl Upstream {
         Some((recipient, self.registered(node)))
     }
 
-    #[expect(clippy::too_many_lines, reason = "it follows lua/acquire.lua step by step")]
+    #[expect(clippy::too_many_lines, reason = "it follows lua/lib/acquire.lua step by step")]
     fn acquire(
         &mut self,
         node: usize,

@@ -6,7 +6,7 @@ use crate::transition::{GrantInput, HeldLock};
 use lockgate_core::grant::AcquireAttempt;
 use lockgate_core::value::LockValue;
 
-/// What a wait queue is told about a frozen lock that is free, as in `lua/ask.lua`.
+/// What a wait queue is told about a frozen lock that is free, as in `lua/lib/grant.lua`.
 pub(super) fn frozen_placeholder() -> HeldLock {
     HeldLock::new(b"lockgate:frozen", 1000)
 }

@@ -32,21 +32,7 @@ impl QuorumCaller {
     }
 
     pub(super) fn group_args<'a>(&'a self, key: &'a LockKey) -> GroupArgs<'a> {
-        GroupArgs { layout: KeyLayout::Plain, node: &self.shared.node, key }
-    }
-
-    /// `script` with `args`, or its shared form if `key` is a hold key.
-    pub(super) fn on_hold(
-        &self,
-        key: &LockKey,
-        script: &'static Script,
-        mut args: ScriptArgs,
-    ) -> (&'static Script, ScriptArgs) {
-        if key.holder().is_none() {
-            return (script, args);
-        }
-        self.group_args(key).append_to(&mut args, b"");
-        (script.shared(), args)
+        GroupArgs { layout: KeyLayout::Plain, node: &self.shared.node, clock_estimate_us: None, key }
     }
 
     pub(super) fn read_group_script(&self, key: &LockKey, selection: HoldSelection) -> (&'static Script, ScriptArgs) {

@@ -22,7 +22,7 @@ use crate::freezes::Freezes;
 use crate::group::comparable;
 use crate::group::{GroupArgs, KnownGroups, LockHolds};
 use crate::reply::Reply;
-use crate::script::{BALLOT, Form, Script, ScriptArgs};
+use crate::script::{BALLOT, Script, ScriptArgs};
 use crate::scripted::decode::parse_holder;
 use crate::transition::HeldLock;
 use lockgate_core::domain::LockKey;
@@ -126,12 +126,10 @@ impl QuorumCaller {
         self.masters.send_with_run_id(targets, async move |index, master, run| {
             let mut args = encoded.args_for_master(run_id_or_placeholder(&run), restart_guard_left_ms(guard_ms, &run));
             if let Some((key, options)) = &subject {
-                GroupArgs { layout: KeyLayout::Plain, node: &node, key }.append_to(&mut args, options);
+                GroupArgs { layout: KeyLayout::Plain, node: &node, clock_estimate_us: None, key }
+                    .append_to(&mut args, options);
             }
-            let reply = BALLOT
-                .in_form(Form { is_frozen: false, is_shared: subject.is_some() })
-                .run_with_encoded_args(&master, &args)
-                .await?;
+            let reply = BALLOT.run_with_encoded_args(&master, &args).await?;
             let is_in_use =
                 || parse_vote_reply(Ok(reply.clone())).vote().is_some_and(|vote| vote.run_id_if_new_master.is_none());
             if writes && !runs_in_use.contains(db, index, &run) && is_in_use() {

@@ -102,7 +102,7 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
                     hold = input.key.for_value(&held.value).into_owned();
                 }
                 let outcome =
-                    locked.set_lease(&hold, &script::EXTEND, extend_script_args(input), input.lease_ms).await?;
+                    locked.set_lease(&hold, &script::EXTEND, extend_script_args(input, false), input.lease_ms).await?;
                 if outcome == HolderOutcome::Applied || had_seen_group || !self.has_seen_group(input.key) {
                     return Ok((outcome, Some(hold).filter(|_| outcome == HolderOutcome::Applied)));
                 }
@@ -223,10 +223,13 @@ impl QuorumKey<'_> {
         &mut self,
         key: &LockKey,
         script: &'static Script,
-        args: ScriptArgs,
+        mut args: ScriptArgs,
         lease_ms: u64,
     ) -> Result<HolderOutcome> {
-        let (started_at, (script, args)) = (Instant::now(), self.quorum.on_hold(key, script, args));
+        if key.holder().is_some() {
+            self.quorum.group_args(key).append_to(&mut args, b"");
+        }
+        let started_at = Instant::now();
         let (votes, pending) = self.quorum.run_script(script, args, majority_agrees).await;
         self.quorum.note_groups(key, &votes);
         let matched = votes.count_in_state(HoldState::Matched);

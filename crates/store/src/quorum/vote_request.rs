@@ -101,7 +101,7 @@ impl<'a> VoteRequest<'a> {
         self.new_value.is_none() || (!self.requires_existing_hold && is_contended())
     }
 
-    /// The hold key that the request is about and the options of `lua/shared/view.lua`, or `None` if it needs no shared form.
+    /// The hold key that the request is about and the room that its hold needs, or `None` if it needs no group arguments.
     pub fn group_subject(&self, key: &LockKey, may_have_group: bool) -> Option<(LockKey, Vec<u8>)> {
         match (self.shared_value(), self.target_hold) {
             (Some(value), _) => Some((key.for_value(value).into_owned(), join_options(mode_of(value)))),

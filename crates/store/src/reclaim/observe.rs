@@ -30,6 +30,10 @@ pub struct ReclaimStore<'a> {
 }
 
 impl ReclaimStore<'_> {
+    pub(super) fn group_args<'a>(&'a self, key: &'a LockKey) -> GroupArgs<'a> {
+        GroupArgs { layout: self.key_layout, node: self.node, clock_estimate_us: self.runner.clock_estimate_us(), key }
+    }
+
     /// Identifies the master of `key`, which costs no request unless the link is new. Returns its epoch.
     pub async fn identify(&self, caller: &LinkCaller, key: &[u8]) -> Result<Option<Arc<Epoch>>> {
         let caller = self.runner.pin_to_identified_master(caller, key).await?;
@@ -70,9 +74,9 @@ impl ReclaimStore<'_> {
         let encode = |_| {
             let mut args = ScriptArgs::new(&names, &[]);
             if is_hold_key {
-                GroupArgs { layout: self.key_layout, node: self.node, key: &keys[0] }.append_to(&mut args, b"");
+                self.group_args(&keys[0]).append_to(&mut args, b"");
             }
-            Ok((if is_hold_key { script::INSPECT.shared() } else { &*script::INSPECT }, args))
+            Ok((&*script::INSPECT, args))
         };
         let (reply, receipt) = self.runner.run_admitted(caller, names[0], encode).await?;
         for (key, reply) in keys.iter().zip(reply?.as_array()?) {

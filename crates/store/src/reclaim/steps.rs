@@ -3,7 +3,7 @@
 use super::connection::MasterConnection;
 use super::{ReclaimStore, parse_key_state};
 use crate::error::{Result, StoreError, unexpected_reply};
-use crate::group::{GroupArgs, join_options};
+use crate::group::join_options;
 use crate::reply::Reply;
 use crate::script::{RECLAIM, ScriptArgs};
 use lockgate_core::domain::MonotonicTime;
@@ -163,6 +163,6 @@ fn encode_request(store: &ReclaimStore<'_>, steps: &[RecoveryStep], uses_digest:
         Some(value) if is_group_marker(value) => format!("{},any", mode.limit().unwrap_or(0)).into_bytes(),
         _ => join_options(mode),
     };
-    GroupArgs { layout: store.key_layout, node: store.node, key }.append_to(&mut args, &options);
-    store.runner.with_available_clock(RECLAIM.shared(), &mut args).to_request(&args, uses_digest)
+    store.group_args(key).append_to(&mut args, &options);
+    RECLAIM.to_request(&args, uses_digest)
 }

@@ -13,8 +13,8 @@ use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::link::Link;
 use lockgate_upstream::link::scripts::CommandPermission;
 
-/// Lua code that is prepended to every script that writes. On servers older than Redis 7, it returns before the script has any effect.
-pub(super) const REDIS_6_CHECK_LUA: &str = "if not redis.acl_check_cmd then return {ok='REDIS6'} end ";
+/// The Lua file that precedes every script that writes. On servers older than Redis 7, it returns before the script has any effect.
+pub(super) const REDIS_6_CHECK_FILE: &str = "stop_on_redis_6.lua";
 /// The reply of a script that stopped early because the server is older than Redis 7. Kvrocks sends it as a bulk string.
 pub(super) const REDIS_6_DETECTED_REPLIES: [&[u8]; 2] = [b"+REDIS6\r\n", b"$6\r\nREDIS6\r\n"];
 

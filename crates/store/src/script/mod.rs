@@ -10,10 +10,9 @@ pub(crate) mod source;
 use std::sync::{LazyLock, OnceLock};
 
 pub(crate) use args::{FieldWriter, ScriptArgs};
-pub(crate) use loader::Form;
 use lockgate_resp::protocol::number::parse_length_line;
 use lockgate_upstream::call::{CallError, Caller};
-use min_replicas::{REDIS_6_CHECK_LUA, REDIS_6_DETECTED_REPLIES};
+use min_replicas::{REDIS_6_CHECK_FILE, REDIS_6_DETECTED_REPLIES};
 use source::ScriptSource;
 
 /// A Lua script that performs one lock operation.
@@ -24,11 +23,7 @@ pub struct Script {
     unchecked: ScriptSource,
     effect: ScriptEffect,
     file: &'static str,
-    text: String,
-    /// The frozen form, the shared form, and the one that is both.
-    forms: [OnceLock<Box<Script>>; 3],
     timed: OnceLock<Box<Script>>,
-    clockless: OnceLock<Box<Script>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,37 +36,21 @@ enum ScriptEffect {
 }
 
 impl Script {
-    fn new(file: &'static str, text: String, effect: ScriptEffect) -> Self {
-        let check = if effect == ScriptEffect::Reads { "" } else { REDIS_6_CHECK_LUA };
-        let (source, unchecked) = (ScriptSource::new(&format!("{check}{text}")), ScriptSource::new(&text));
-        let (forms, timed, clockless) = Default::default();
-        Script { source, unchecked, effect, file, text, forms, timed, clockless }
-    }
-
-    #[inline]
-    pub(crate) fn in_form(&self, form: Form) -> &Script {
-        let index = (usize::from(form.is_frozen) + 2 * usize::from(form.is_shared)).checked_sub(1);
-        let build = || Box::new(Script::new(self.file, loader::assemble_form(self.file, form), self.effect));
-        index.map_or(self, |index| self.forms[index].get_or_init(build))
-    }
-
-    pub(crate) fn shared(&self) -> &Script {
-        self.in_form(Form { is_frozen: false, is_shared: true })
+    fn new(file: &'static str, text: &str, effect: ScriptEffect) -> Self {
+        let check = match effect {
+            ScriptEffect::Reads => String::new(),
+            ScriptEffect::Grants | ScriptEffect::Writes => loader::assemble_script(REDIS_6_CHECK_FILE),
+        };
+        let source = ScriptSource::new(&(check + text));
+        Script { source, unchecked: ScriptSource::new(text), effect, file, timed: OnceLock::new() }
     }
 
     /// The same script with the master's time before its reply, which [`split_timed_reply`] reads.
     pub(crate) fn timed(&self) -> &Script {
-        let text = || format!("local function run()\n{}end\n{}", self.text, loader::assemble_script("timed.lua"));
-        self.timed.get_or_init(|| Box::new(Script::new(self.file, text(), self.effect)))
-    }
-
-    /// The same script for an upstream that denies it `TIME`. It takes the seconds and microseconds as two further arguments instead.
-    pub(crate) fn clockless(&self) -> &Script {
-        let text = || {
-            let body = self.text.replace("redis.call('TIME')", "NOW").replace("command('TIME')", "NOW");
-            format!("local NOW = {{table.remove(ARGV, #ARGV - 1), table.remove(ARGV), is_estimate = true}} {body}")
-        };
-        self.clockless.get_or_init(|| Box::new(Script::new(self.file, text(), self.effect)))
+        self.timed.get_or_init(|| {
+            let text = loader::assemble_wrapped_script("timed.lua", self.file);
+            Box::new(Script::new(self.file, &text, self.effect))
+        })
     }
 
     /// The request for a caller that has a connection of its own, and knows whether the server has the script.
@@ -120,14 +99,16 @@ macro_rules! script {
     ($doc:literal, $name:ident, $file:literal, $effect:ident) => {
         #[doc = $doc]
         pub static $name: LazyLock<Script> =
-            LazyLock::new(|| Script::new($file, loader::assemble_script($file), ScriptEffect::$effect));
+            LazyLock::new(|| Script::new($file, &loader::assemble_script($file), ScriptEffect::$effect));
     };
 }
 
-script!("Attempts to acquire a lock.", ACQUIRE, "acquire.lua", Grants);
+script!("Attempts to acquire a lock exclusively.", ACQUIRE, "acquire.lua", Grants);
+script!("Attempts to acquire a lock in any mode.", ACQUIRE_SHARED, "acquire_shared.lua", Grants);
 script!("Runs `SET NX` on a lock key.", SET_NX, "set_nx.lua", Grants);
 script!("Confirms a claim, undoes a grant or checks the key.", HAND_OVER, "hand_over.lua", Writes);
-script!("Releases a lock and hands it over atomically.", RELEASE, "release.lua", Writes);
+script!("Releases an exclusive hold and hands the lock over atomically.", RELEASE, "release.lua", Writes);
+script!("Releases a hold in any mode and admits waiters atomically.", RELEASE_SHARED, "release_shared.lua", Writes);
 script!("Reads shared or counted holds.", READ_GROUP, "read_group.lua", Reads);
 script!("Prepares the keys that a guard of a shared or counted hold watches.", GUARD, "guard.lua", Reads);
 script!("Replaces the stored freezes.", SWAP, "swap.lua", Writes);

@@ -120,7 +120,7 @@ impl ScriptReplyDecoder {
         Ok(ReleaseScriptReply { hand_over, registered_waiter: Some(registered), forced_value, ..result })
     }
 
-    /// Decodes what `lua/shared/admit.lua` returns.
+    /// Decodes what `lua/lib/admit.lua` returns.
     fn decode_group_step(&self, parts: &[Reply]) -> Result<Box<GroupStep>> {
         let [Text(marker), Integer(pttl), Text(registered), holds @ ..] = parts else { return Err(unexpected_reply()) };
         let holds = parse_holds(holds)?;

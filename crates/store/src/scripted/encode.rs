@@ -6,21 +6,30 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::companion::{KeyLayout, QUEUE_KEY_PREFIX};
 use crate::error::{Result, unexpected_reply};
 use crate::fences::FenceAllocator;
-use crate::group::GroupArgs;
+use crate::group::{GroupArgs, group_keys};
 use crate::import::ImportedLock;
 use crate::lease::Lease;
 use crate::script::{self, FieldWriter, Script, ScriptArgs};
 use crate::transition::*;
-use lockgate_core::domain::{CallId, LockKey, OwnerId, PriorityLevel};
+use lockgate_core::domain::{CallId, LockKey, PriorityLevel};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::rank::{self, PriorityRankParts, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RankInput, ValueSpec};
 use lockgate_core::mode::{LockMode, admissible_prefix};
-use lockgate_core::value::{NewValue, write_node_and_call_id};
-use lockgate_upstream::capabilities::Capabilities;
+use lockgate_core::value::{NewValue, mode_of, owner_of};
+use lockgate_upstream::capabilities::{Capabilities, Capability};
 
 /// Initial buffer size for each call of a batch, and for each key of a multi-key acquire.
 const BUFFER_BYTES_PER_LOCK_CALL: usize = 256;
+
+/// What this node knows of a lock when it sends a script.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct KnownLockState {
+    /// The script must grant nothing new.
+    pub is_frozen: bool,
+    /// The lock may have shared or counted holds or waiters, so the script needs the keys of its group.
+    pub may_have_group: bool,
+}
 
 pub(crate) struct ScriptEncoder {
     pub node: Arc<str>,
@@ -38,27 +47,44 @@ impl ScriptEncoder {
     }
 
     pub fn group_args<'a>(&'a self, key: &'a LockKey) -> GroupArgs<'a> {
-        GroupArgs { layout: self.key_layout(), node: &self.node, key }
+        GroupArgs { layout: self.key_layout(), node: &self.node, clock_estimate_us: self.clock_estimate_us(), key }
     }
 
-    pub fn encode_acquire(&self, input: &GrantInput<'_>, attempt: &AcquireAttempt) -> (&'static Script, ScriptArgs) {
-        let mut args = self.common_grant_args(input);
+    pub fn encode_acquire(
+        &self,
+        input: &GrantInput<'_>,
+        attempt: &AcquireAttempt,
+        known: KnownLockState,
+    ) -> (&'static Script, ScriptArgs) {
+        let spec = &attempt.value_spec;
+        let (script, group_owner) = if spec.is_set_nx() {
+            (&script::SET_NX, None)
+        } else if known.may_have_group || !spec.mode().is_exclusive() {
+            (&script::ACQUIRE_SHARED, Some(spec.display_owner()))
+        } else {
+            (&script::ACQUIRE, None)
+        };
+        let mut args = self.common_grant_args(input, group_owner, known.is_frozen);
         self.push_value_and_lease(&mut args, attempt, input.context);
-        let mut script: &'static Script = &script::ACQUIRE;
-        if attempt.value_spec.is_set_nx() {
-            script = &script::SET_NX;
-            args.push(b"");
-        }
         args.push_with(|out| write_waiter_rank(out, attempt, input.is_rule_key));
         push_offered_waiters(&mut args, input.offered_waiters);
         (script, args)
     }
 
     /// Encodes the arguments of `lua/hand_over.lua`. If `task` confirms a reservation of the lock, also returns the resulting grant.
-    pub fn encode_hand_over(&self, input: &GrantInput<'_>, task: &HandOverTask) -> Result<(ScriptArgs, Option<Grant>)> {
-        let replacement = self.fences.undo_task_for_stale_claim(task);
-        let (mut args, mut confirmed) = (self.common_grant_args(input), None);
-        match replacement.as_ref().unwrap_or(task) {
+    pub fn encode_hand_over(
+        &self,
+        input: &GrantInput<'_>,
+        task: &HandOverTask,
+        known: KnownLockState,
+    ) -> Result<(ScriptArgs, Option<Grant>)> {
+        let undone_owner = match task {
+            HandOverTask::Undo(value) if !mode_of(value).is_exclusive() => owner_of(value),
+            _ => b"",
+        };
+        let mut args = self.common_grant_args(input, known.may_have_group.then_some(undone_owner), known.is_frozen);
+        let mut confirmed = None;
+        match self.fences.undo_task_for_stale_claim(task).as_ref().unwrap_or(task) {
             HandOverTask::Check | HandOverTask::Verify(_) => args.push_all(&[b"", b"", b"", b"", b""]),
             // The script admits a shared or counted waiter, and those behind it, as on a free lock.
             HandOverTask::Confirm { claim, offer } if !offer.value_spec.mode().is_exclusive() => {
@@ -72,15 +98,32 @@ impl ScriptEncoder {
                     .push_with(|out| offer.call.append_base36(out))
             }
         };
+        args.push(undone_owner).push_number(admissible_count(input.offered_waiters));
+        args.push_with(|out| {
+            if let HandOverTask::Verify(owners) = task {
+                for owner in owners.iter() {
+                    FieldWriter(out).end_field().append(owner.as_bytes());
+                }
+            }
+        });
         push_offered_waiters(&mut args, input.offered_waiters);
         Ok((args, confirmed))
     }
 
-    pub fn encode_release(&self, input: &GrantInput<'_>, hold: HoldFilter<'_>) -> ScriptArgs {
-        let mut args = self.common_grant_args(input);
+    pub fn encode_release(
+        &self,
+        input: &GrantInput<'_>,
+        hold: HoldFilter<'_>,
+        known: KnownLockState,
+    ) -> (&'static Script, ScriptArgs) {
+        let group_owner = known.may_have_group.then_some(hold.0.unwrap_or_default());
+        let mut args = self.common_grant_args(input, group_owner, known.is_frozen);
         push_release_conditions(&mut args, hold, input.is_rule_key);
+        if known.may_have_group {
+            args.push_number(admissible_count(input.offered_waiters));
+        }
         push_offered_waiters(&mut args, input.offered_waiters);
-        args
+        (if known.may_have_group { &script::RELEASE_SHARED } else { &script::RELEASE }, args)
     }
 
     /// Encodes `calls`, which must not be empty, for `lua/batch.lua`. A single call uses the acquire or release script instead.
@@ -88,9 +131,9 @@ impl ScriptEncoder {
         if let [call] = calls {
             let input = call.to_grant_input(context);
             return match call.operation {
-                BatchOperation::Acquire(attempt) => self.encode_acquire(&input, attempt),
+                BatchOperation::Acquire(attempt) => self.encode_acquire(&input, attempt, KnownLockState::default()),
                 BatchOperation::Release(owner, fence) => {
-                    (&script::RELEASE, self.encode_release(&input, (owner, fence)))
+                    self.encode_release(&input, (owner, fence), KnownLockState::default())
                 }
             };
         }
@@ -104,7 +147,7 @@ impl ScriptEncoder {
             });
         }
         args.push(&self.key_layout().fence_counter_key(calls[0].key));
-        self.push_script_context(&mut args, context);
+        self.push_script_context(&mut args, context, false);
         let kind = |call: &BatchScriptCall<'_>| match call.operation {
             BatchOperation::Acquire(attempt) if attempt.value_spec.is_set_nx() => b'S',
             BatchOperation::Acquire(_) => b'A',
@@ -146,8 +189,11 @@ impl ScriptEncoder {
             args.push(&self.key_layout().queue_key(key));
         }
         args.push(&self.key_layout().fence_counter_key(&keys[0]));
-        args.push_number(self.fences.fence_floor()).push(value.owner).push_number(lease_ms);
+        args.push_number(self.fences.fence_floor())
+            .push_with(|out| value.write_before_fence(out))
+            .push_number(lease_ms);
         args.push_with(|out| value.write_after_fence(out)).push_number(self.fences.failover_offset_us());
+        args.push_optional(self.clock_estimate_us());
         for is_rule_key in &input.is_rule_key {
             args.push_flag(*is_rule_key);
         }
@@ -166,8 +212,9 @@ impl ScriptEncoder {
             .push(request.from_owner)
             .push_optional(request.fence.map(|fence| fence.0));
         args.push_flag(is_rule_key).push(request.to_owner).push_number(request.now_ms);
-        args.push_with(|out| write_node_and_call_id(&self.node, request.call_id, out));
+        args.push(self.node.as_bytes()).push_with(|out| request.call_id.append_base36(out));
         args.push_optional(request.lease_ms).push_number(self.fences.failover_offset_us());
+        args.push_optional(self.clock_estimate_us());
         args
     }
 
@@ -183,25 +230,42 @@ impl ScriptEncoder {
                 args.push_with(|out| value.write_after_fence(out))
             }
         };
+        args.push_optional(self.clock_estimate_us());
         args
     }
 
-    /// Encodes the keys and leading arguments of a script that can grant one lock to a waiter.
-    fn common_grant_args(&self, &GrantInput { key, context, .. }: &GrantInput<'_>) -> ScriptArgs {
-        let (counter, queue) = (self.key_layout().fence_counter_key(key), self.key_layout().queue_key(key));
-        let mut args = ScriptArgs::new(&[&key.name, &counter, &queue], &[]);
-        self.push_script_context(&mut args, context);
+    #[inline]
+    fn clock_estimate_us(&self) -> Option<u64> {
+        clock_estimate_us(&self.capabilities, &self.fences)
+    }
+
+    /// Encodes the keys and leading arguments of a script that can grant one lock to a waiter. With a `group_owner`, the keys include those of
+    /// the lock's group.
+    fn common_grant_args(&self, input: &GrantInput<'_>, group_owner: Option<&[u8]>, is_frozen: bool) -> ScriptArgs {
+        let key = input.key;
+        let layout = self.key_layout();
+        let counter = layout.fence_counter_key(key);
+        let queue = layout.queue_key(key);
+        let mut args = match group_owner.map(|owner| group_keys(layout, key, owner)) {
+            Some([holds, guard]) => ScriptArgs::new(&[&key.name, &counter, &queue, &holds, &guard], &[]),
+            None => ScriptArgs::new(&[&key.name, &counter, &queue], &[]),
+        };
+        self.push_script_context(&mut args, input.context, is_frozen);
         args
     }
 
-    /// Pushes the lowest fence that may be issued, and the node and timing fields that `lua/turn.lua` needs to choose a waiter.
-    fn push_script_context(&self, args: &mut ScriptArgs, context: ScriptContext) {
+    /// Pushes the lowest fence that may be issued, and the context that `lua/lib/lock.lua` describes.
+    fn push_script_context(&self, args: &mut ScriptArgs, context: ScriptContext, is_frozen: bool) {
         let ScriptContext { sent_at_us, attempts_known_until_us, stale_waiter, current_hold_fence } = context;
         args.push_number(self.fences.fence_floor()).push_with(|out| {
             let mut fields = FieldWriter(out);
-            fields.append_number(self.fences.failover_offset_us()).end_field().append(self.node.as_bytes()).end_field();
-            fields.append_number(sent_at_us).end_field().append_number(self.queue_ttl_ms.load(Ordering::Relaxed));
-            fields.end_field().append_number(attempts_known_until_us).end_field();
+            fields.append_number(self.fences.failover_offset_us()).end_field();
+            fields.append_optional(self.clock_estimate_us()).end_field();
+            fields.append(if is_frozen { b"1" } else { b"0" }).end_field();
+            fields.append(self.node.as_bytes()).end_field();
+            fields.append_number(sent_at_us).end_field();
+            fields.append_number(self.queue_ttl_ms.load(Ordering::Relaxed)).end_field();
+            fields.append_number(attempts_known_until_us).end_field();
             if let Some(stale_call) = stale_waiter {
                 fields.append_call_id(stale_call);
             }
@@ -209,23 +273,33 @@ impl ScriptEncoder {
         });
     }
 
-    /// Pushes the owner, the lease and the rest of the lock value for a `LOCK.*` command, or the value and lease for `SET NX`.
+    /// Pushes the head of the lock value, the lease and the tail of the value for a `LOCK.*` command, or the value and lease for `SET NX`.
     fn push_value_and_lease(&self, args: &mut ScriptArgs, attempt: &AcquireAttempt, context: ScriptContext) {
         match &attempt.value_spec {
-            ValueSpec::Lock { owner, lease_ms, .. } => {
+            ValueSpec::Lock { lease_ms, .. } => {
                 let value = attempt.new_lock_value(&self.node, context.sent_at_us / 1000);
-                args.push(owner.as_bytes()).push_number(*lease_ms).push_with(|out| value.write_after_fence(out))
+                args.push_with(|out| value.write_before_fence(out))
+                    .push_number(*lease_ms)
+                    .push_with(|out| value.write_after_fence(out))
             }
             ValueSpec::SetNx { value, lease } => args.push(value).push_with(|out| Lease::SetNx(*lease).write(out)),
         };
     }
 }
 
+/// The upstream's time as this node estimates it, which scripts use if they may not run `TIME`. `None` if they may.
+#[inline]
+pub(crate) fn clock_estimate_us(capabilities: &Capabilities, fences: &FenceAllocator) -> Option<u64> {
+    capabilities.lacks(Capability::ScriptTime).then(|| fences.upstream_now_us())
+}
+
+/// With `wants_value`, the script replies with the value of the hold that it has extended.
 pub(crate) fn extend_script_args(
     ExtendLeaseInput { key, owner, fence, lease_ms, is_rule_key }: ExtendLeaseInput<'_>,
+    wants_value: bool,
 ) -> ScriptArgs {
     let mut args = ScriptArgs::new(&[key.lock_name()], &[owner]);
-    args.push_optional(fence.map(|fence| fence.0)).push_number(lease_ms).push_flag(is_rule_key);
+    args.push_optional(fence.map(|fence| fence.0)).push_number(lease_ms).push_flag(is_rule_key).push_flag(wants_value);
     args
 }
 
@@ -249,7 +323,7 @@ fn newcomer_standing(attempt: &AcquireAttempt, is_rule_key: bool) -> Option<(Pri
     Some((attempt.priority, promote_after_us, is_rule_key || attempt.value_spec.is_set_nx()))
 }
 
-/// Writes the fields from which `lua/ask.lua` computes the caller's position in the wait queue.
+/// Writes the fields from which `lua/lib/caller.lua` computes the caller's position in the wait queue.
 fn write_waiter_rank(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: bool) {
     let RankInput { first_call_id, arrival_us, promote_after_us, may_queue, claim_ms } = attempt.rank_input;
     let PriorityRankParts { tier, head_start_us, levels_below_critical } =
@@ -277,7 +351,7 @@ pub(crate) fn push_offered_waiters(args: &mut ScriptArgs, offers: &[CandidateWai
 }
 
 /// Writes the fields of a wait queue entry that follow the rank and the timestamp; see `lua/lib/queue.lua` and
-/// `lua/shared/admit.lua`. `last_reader` is the rank up to which all waiters of this node are shared.
+/// `lua/lib/admit.lua`. `last_reader` is the rank up to which all waiters of this node are shared.
 fn write_waiter_fields(
     out: &mut Vec<u8>,
     call: CallId,
@@ -302,15 +376,9 @@ fn write_waiter_fields(
     fields.append_number(owner.len() as u64).end_field().append(owner).append(spec.display_meta());
 }
 
-/// The options of `lua/shared/admit.lua` and `lua/shared/hand_over.lua`.
-pub(crate) fn admission_options(offers: &[CandidateWaiter], owners_to_verify: &[OwnerId]) -> Vec<u8> {
-    let mut options = Vec::new();
-    let mut fields = FieldWriter(&mut options);
-    fields.append_number(admissible_prefix(offers.iter().map(|offer| offer.value_spec.mode())) as u64);
-    for owner in owners_to_verify {
-        fields.end_field().append(owner.as_bytes());
-    }
-    options
+/// How many of the first `offers` can hold a lock together.
+fn admissible_count(offers: &[CandidateWaiter]) -> u64 {
+    admissible_prefix(offers.iter().map(|offer| offer.value_spec.mode())) as u64
 }
 
 /// Pushes the owner and the other conditions of a release; see `lua/release.lua`.

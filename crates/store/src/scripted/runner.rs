@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
+use super::encode::clock_estimate_us;
 use super::record::ReplyRecorder;
 use crate::change_hints::ChangeHints;
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
@@ -90,15 +91,9 @@ impl ScriptRunner {
         self.leases.timing().filter(|_| !self.capabilities.lacks(Capability::ScriptTime))
     }
 
-    /// `script`, or else its form that takes this node's estimate of the time, which is added to `args`.
-    #[inline]
-    pub fn with_available_clock<'a>(&self, script: &'a Script, args: &mut ScriptArgs) -> &'a Script {
-        if !self.capabilities.lacks(Capability::ScriptTime) {
-            return script;
-        }
-        let now_us = self.fences.upstream_now_us();
-        args.push_number(now_us / 1_000_000).push_number(now_us % 1_000_000);
-        script.clockless()
+    /// See [`clock_estimate_us`].
+    pub fn clock_estimate_us(&self) -> Option<u64> {
+        clock_estimate_us(&self.capabilities, &self.fences)
     }
 
     /// Learns from a script's error what the upstream lacks. Returns whether the script has not run, and would now be sent differently.
@@ -135,10 +130,9 @@ impl ScriptRunner {
         loop {
             let Admitted { caller, epoch } = self.admit(caller, key).await?;
             let min_trusted_fence = epoch.as_ref().and_then(|epoch| epoch.min_trusted_fence());
-            let (script, mut args) =
-                encode(min_trusted_fence.unwrap_or_else(|| self.fences.min_fence_since_failover()))?;
+            let (script, args) = encode(min_trusted_fence.unwrap_or_else(|| self.fences.min_fence_since_failover()))?;
             let (sent_at, timing, mut ran_at_us) = (self.leases.now(), self.timing(), None);
-            let script = if timing.is_some() { script.timed() } else { self.with_available_clock(script, &mut args) };
+            let script = if timing.is_some() { script.timed() } else { script };
             let reply = match script.run_with_encoded_args(&caller, &args).await {
                 Ok(raw) if timing.is_some() => {
                     let reply;

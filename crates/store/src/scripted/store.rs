@@ -1,10 +1,9 @@
 //! The [`LockStore`] that runs one Lua script per lock operation.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::decode::{ScriptReplyDecoder, ended_value, error_for_non_lock_reply, parse_hold_outcome, parse_holder};
-use super::encode::{ScriptEncoder, admission_options, extend_script_args, read_holder_script, renew_script_args};
+use super::encode::{KnownLockState, ScriptEncoder, extend_script_args, read_holder_script, renew_script_args};
 use super::runner::ScriptRunner;
 use crate::any_caller::TypeErasedCaller;
 use crate::error::{Result, StoreError};
@@ -13,7 +12,7 @@ use crate::lease_registry::Receipt;
 use crate::lock_store::LockStore;
 use crate::reply::Reply;
 use crate::scan::{LockScanPage, ScanRequest};
-use crate::script::{self, Form, Script, ScriptArgs};
+use crate::script::{self, Script, ScriptArgs};
 use crate::transition::*;
 use lockgate_core::domain::{Fence, LockKey};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
@@ -37,68 +36,48 @@ pub(crate) struct ScriptedStore<'a, C> {
 
 impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     async fn acquire(self, input: &'a GrantInput<'a>, attempt: &'a AcquireAttempt) -> Result<AcquireScriptReply> {
-        let is_set_nx = attempt.value_spec.is_set_nx();
         if !attempt.value_spec.mode().is_exclusive() {
             self.runner.groups.insert(input.key);
         }
-        let encode = |min_fence, is_shared: bool| {
-            let (script, mut args) = self.encoder.encode_acquire(&input.trusting_fences_from(min_fence), attempt);
-            let is_shared = (is_shared || !attempt.value_spec.mode().is_exclusive()) && !is_set_nx;
-            if is_shared {
-                self.encoder
-                    .group_args(&input.key.for_holder(attempt.value_spec.display_owner()))
-                    .append_to(&mut args, b"");
-            }
-            Ok((script.in_form(self.form(input.key, is_shared)), args))
+        let encode = |min_fence, may_have_group| {
+            let known = self.known_state(input.key, may_have_group);
+            Ok(self.encoder.encode_acquire(&input.trusting_fences_from(min_fence), attempt, known))
         };
-        let (reply, receipt) = self.run_in_needed_form(input.key, encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
         let reply = self.decoder.decode_acquire(&reply?, input, attempt)?;
         self.runner.recorder(&receipt).acquire(input, attempt, &reply).map(|()| reply)
     }
 
     async fn hand_over(self, input: &'a GrantInput<'a>, task: &'a HandOverTask) -> Result<HandOverScriptReply> {
         let mut confirmed = None;
-        let (subject, owners_to_verify) = match task {
-            HandOverTask::Undo(value) => (input.key.for_value(value), &[][..]),
-            HandOverTask::Verify(owners) => (Cow::Borrowed(input.key), &owners[..]),
-            HandOverTask::Check | HandOverTask::Confirm { .. } => (Cow::Borrowed(input.key), &[][..]),
-        };
         self.note_shared_waiters(input);
-        let encode = |_, is_shared| {
-            let mut args;
-            (args, confirmed) = self.encoder.encode_hand_over(input, task)?;
-            if is_shared {
-                self.encoder
-                    .group_args(&subject)
-                    .append_to(&mut args, &admission_options(input.offered_waiters, owners_to_verify));
-            }
-            Ok((script::HAND_OVER.in_form(self.form(input.key, is_shared)), args))
+        let encode = |_, may_have_group| {
+            let args;
+            (args, confirmed) =
+                self.encoder.encode_hand_over(input, task, self.known_state(input.key, may_have_group))?;
+            Ok((&*script::HAND_OVER, args))
         };
-        let (reply, receipt) = self.run_in_needed_form(input.key, encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
         let reply = self.decoder.decode_hand_over(&reply?, input, confirmed)?;
         self.runner.recorder(&receipt).hand_over(input, task, &reply).map(|()| reply)
     }
 
     async fn release(self, input: &'a GrantInput<'a>, hold: HoldFilter<'a>) -> Result<ReleaseScriptReply> {
         self.note_shared_waiters(input);
-        let (mut may_have_group, is_forced) = (false, hold.0.is_none());
+        let is_forced = hold.0.is_none();
         let mut forced_holds = Vec::new();
         if is_forced {
             forced_holds = Box::pin(self.list_holds_if_any(input.key)).await;
         }
-        let encode = |_, is_shared| {
-            let mut args = self.encoder.encode_release(input, hold);
-            may_have_group = is_shared;
-            if is_shared {
-                let subject = input.key.for_holder(hold.0.unwrap_or_default());
-                self.encoder.group_args(&subject).append_to(&mut args, &admission_options(input.offered_waiters, &[]));
-            }
-            Ok((script::RELEASE.in_form(self.form(input.key, is_shared)), args))
+        let mut had_group_keys = false;
+        let encode = |_, may_have_group| {
+            had_group_keys = may_have_group;
+            Ok(self.encoder.encode_release(input, hold, self.known_state(input.key, may_have_group)))
         };
-        let (reply, receipt) = self.run_in_needed_form(input.key, encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
         let raw = reply?;
         let mut reply = self.decoder.decode_release(&raw, input, is_forced)?;
-        match ended_value(&raw).filter(|_| may_have_group) {
+        match ended_value(&raw).filter(|_| had_group_keys) {
             Some(value) if is_group_marker(value) => reply.ended_shared = forced_holds,
             Some(value) if !mode_of(value).is_exclusive() => reply.ended_shared.push(value.into()),
             _ => {}
@@ -113,7 +92,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let encode = |min_fence| Ok(self.encoder.encode_batch(calls, trusting_fences_from(context, min_fence)));
         let (reply, receipt) = self.runner.run_admitted(self.caller, &first.key.name, encode).await?;
         let mut replies = self.runner.split_batch_reply(reply, calls.len(), receipt)?;
-        if replies.iter().any(needs_shared_form) {
+        if replies.iter().any(has_met_group) {
             Box::pin(self.repeat_calls_on_groups(calls, context, &mut replies)).await;
         }
         Ok(replies)
@@ -134,12 +113,11 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     }
 
     async fn extend(self, input: ExtendLeaseInput<'a>) -> Result<Extension> {
-        let encode = |_, is_shared| {
-            let mut args = extend_script_args(input);
-            args.push_flag(true);
-            Ok(self.on_hold_of(is_shared, (input.key, input.owner), &script::EXTEND, args))
+        let encode = |_, may_have_group: bool| {
+            let args = extend_script_args(input, true);
+            Ok((&*script::EXTEND, self.with_group_args(args, input.key, may_have_group.then_some(input.owner))))
         };
-        let (reply, receipt) = self.run_in_needed_form(input.key, encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
         match reply? {
             Reply::Text(value) => {
                 self.runner.recorder(&receipt).lease(input.key, &value, input.lease_ms)?;
@@ -151,8 +129,9 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     }
 
     async fn renew(self, key: &'a LockKey, value: &'a [u8], lease_ms: u64) -> Result<bool> {
-        let (is_shared, hold) = (!mode_of(value).is_exclusive(), (key, owner_of(value)));
-        let encode = |_| Ok(self.on_hold_of(is_shared, hold, &script::RENEW, renew_script_args(key, value, lease_ms)));
+        let group_owner = (!mode_of(value).is_exclusive()).then(|| owner_of(value));
+        let encode =
+            |_| Ok((&*script::RENEW, self.with_group_args(renew_script_args(key, value, lease_ms), key, group_owner)));
         let (reply, receipt) = self.runner.run_admitted(self.caller, key.lock_name(), encode).await?;
         if reply?.as_integer()? != 1 {
             return Ok(false);
@@ -161,15 +140,16 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     }
 
     async fn transfer(self, input: LockTransferInput<'a>) -> Result<Option<TransferredLock>> {
-        let giver = (input.key, input.request.from_owner);
-        let encode = |_, is_shared| {
-            Ok(self.on_hold_of(is_shared, giver, &script::TRANSFER, self.encoder.encode_lock_transfer(input)))
+        let giver = input.request.from_owner;
+        let encode = |_, may_have_group: bool| {
+            let args = self.encoder.encode_lock_transfer(input);
+            Ok((&*script::TRANSFER, self.with_group_args(args, input.key, may_have_group.then_some(giver))))
         };
-        let (reply, receipt) = self.run_in_needed_form(input.key, encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
         let moved = self.decoder.decode_transfer(&reply?, input.key)?;
         if let Some(TransferredLock { grant, left_ms: Some(left_ms), .. }) = &moved {
             if !mode_of(&grant.value).is_exclusive() {
-                self.runner.recorder(&receipt).end(&input.key.for_holder(giver.1), Fence(grant.fence.0 - 1))?;
+                self.runner.recorder(&receipt).end(&input.key.for_holder(giver), Fence(grant.fence.0 - 1))?;
             }
             self.runner.recorder(&receipt).lease(input.key, &grant.value, *left_ms)?;
         }
@@ -184,8 +164,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         self.wait_for_recovery(key).await?;
         let mut args = ScriptArgs::new(&[key.lock_name()], &[]);
         self.encoder.group_args(key).append_to(&mut args, &selection.to_options());
-        let script = self.runner.with_available_clock(&script::READ_GROUP, &mut args);
-        LockHolds::parse(&self.runner.run(script, self.caller, &args).await?)
+        LockHolds::parse(&self.runner.run(&script::READ_GROUP, self.caller, &args).await?)
     }
 
     async fn read_holder(self, key: &'a LockKey, mode: ReadMode, is_rule_key: bool) -> Result<Option<HeldLock>> {
@@ -211,44 +190,38 @@ impl<C: Caller> ScriptedStore<'_, C> {
     }
 
     #[inline]
-    fn form(&self, key: &LockKey, is_shared: bool) -> Form {
-        Form { is_frozen: self.runner.freezes.is_frozen(key), is_shared }
+    fn known_state(&self, key: &LockKey, may_have_group: bool) -> KnownLockState {
+        KnownLockState { is_frozen: self.runner.freezes.is_frozen(key), may_have_group }
     }
 
-    /// Runs the script that `encode` returns: in its shared form if `key` is known to need that, or turns out to.
-    async fn run_in_needed_form(
+    /// Runs the script that `encode` returns, which is told whether `key` may have a group. If the script meets an unexpected
+    /// group, it is encoded and run again.
+    async fn run_with_group_if_needed(
         &self,
         key: &LockKey,
         mut encode: impl FnMut(u64, bool) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
-        let mut is_shared = self.runner.groups.contains(key);
+        let mut may_have_group = self.runner.groups.contains(key);
         loop {
             let (reply, receipt) =
-                self.runner.run_admitted(self.caller, &key.name, |min_fence| encode(min_fence, is_shared)).await?;
-            if is_shared || !reply.as_ref().is_ok_and(shows_group) {
+                self.runner.run_admitted(self.caller, &key.name, |min_fence| encode(min_fence, may_have_group)).await?;
+            if may_have_group || !reply.as_ref().is_ok_and(shows_group) {
                 return Ok((reply, receipt));
             }
             self.runner.groups.insert(key);
-            is_shared = true;
+            may_have_group = true;
         }
     }
 
-    /// `script` with `args`, or else its shared form, which acts on the hold of `owner`.
-    fn on_hold_of(
-        &self,
-        is_shared: bool,
-        (key, owner): (&LockKey, &[u8]),
-        script: &'static Script,
-        mut args: ScriptArgs,
-    ) -> (&'static Script, ScriptArgs) {
-        if !is_shared {
-            return (script, args);
+    /// `args`, followed by the group arguments for the hold of `group_owner` if there is one.
+    fn with_group_args(&self, mut args: ScriptArgs, key: &LockKey, group_owner: Option<&[u8]>) -> ScriptArgs {
+        if let Some(owner) = group_owner {
+            self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, b"");
         }
-        self.encoder.group_args(&key.for_holder(owner)).append_to(&mut args, b"");
-        (script.shared(), args)
+        args
     }
 
-    /// The plain form would give a shared or counted waiter claim after claim.
+    /// Without the group's keys, a script would give a shared or counted waiter claim after claim.
     fn note_shared_waiters(&self, input: &GrantInput<'_>) {
         if input.offered_waiters.iter().any(|offer| !offer.value_spec.mode().is_exclusive()) {
             self.runner.groups.insert(input.key);
@@ -272,7 +245,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
         context: ScriptContext,
         replies: &mut BatchReplies,
     ) {
-        for (call, reply) in calls.iter().zip(replies).filter(|(_, reply)| needs_shared_form(reply)) {
+        for (call, reply) in calls.iter().zip(replies).filter(|(_, reply)| has_met_group(reply)) {
             self.runner.groups.insert(call.key);
             let input = call.to_grant_input(context);
             *reply = match call.operation {
@@ -288,7 +261,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
 }
 
 #[inline]
-fn needs_shared_form(reply: &Result<ScriptReply>) -> bool {
+fn has_met_group(reply: &Result<ScriptReply>) -> bool {
     matches!(reply, Ok(ScriptReply::Raw(reply, _)) if shows_group(reply))
 }
 

@@ -1,0 +1,29 @@
+-- Runs one call of a batch in any state of its lock. batch.lua describes the keys and arguments.
+local Lock = require('lib.lock')
+
+local function standing_of(lines, call)
+  local number, standing = 0, ''
+  for line in lines:gmatch('([^\n]*)\n') do
+    number = number + 1
+    if line ~= '' then standing = line end
+    if number == call then return standing end
+  end
+end
+
+-- The arguments of call number `call` begin at `args[at]`.
+local function run(keys, args, call, at, oom_error)
+  local floor, context, letters, standing_lines = unpack(args, 1, 4)
+  local letter = letters:sub(call, call)
+  local lock = Lock.open(keys[call], keys[#keys], keys[#letters + call], floor, context)
+  lock.oom_error = oom_error
+  if letter == 'R' then
+    local value = redis.pcall('GET', lock.key)
+    if type(value) == 'table' then return value end
+    return require('lib.release').run(lock, args[at], args[at + 1], value, {})
+  end
+  local standing = standing_of(standing_lines, call)
+  if letter == 'S' then return require('lib.set_nx').run(lock, {value = args[at], lease = args[at + 1], standing = standing}) end
+  return require('lib.acquire').run(lock, {head = args[at], lease_ms = args[at + 1], tail = args[at + 2], standing = standing})
+end
+
+return {run = run}
