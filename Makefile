@@ -1,7 +1,9 @@
-# Two commands are enough: `make run` serves on 127.0.0.1:7379, `make test` runs every test.
+# Two commands are enough: `make run` serves on 127.0.0.1:7379, `make test` runs the tests.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help run build install uninstall deb static test test-release test-budgets test-long test-repeat lint audit bench bench-tools docker clean
+# Tests that run side by side disturb each other's timers.
+.NOTPARALLEL:
+.PHONY: help run build install uninstall deb static test test-extra test-all test-release test-budgets test-long test-repeat lint audit bench bench-tools docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet.
 export PATH := $(PATH):$(HOME)/.cargo/bin
@@ -40,9 +42,15 @@ static: ## Build target/static/lockgate, which needs no libraries of the system
 	@scripts/setup-rust.sh
 	@scripts/build-static.sh
 
-test: ## Install what the tests need, run all of them
+test: ## Run the tests that need only Rust, Redis, Python and Node.js
 	@scripts/setup-tests.sh
-	tests/run
+	tests/run --basic
+
+test-all: test test-extra ## Run those, and the tests with a browser, the deployment kit, other servers and other languages
+
+test-extra: ## Run only what test-all adds
+	@scripts/setup-extra-tests.sh
+	tests/run --extra
 
 test-release: ## Build the released commits and run each beside today's build
 	@scripts/setup-tests.sh
@@ -66,7 +74,7 @@ MUTANTS ?= 6
 MUTANTS_SEED ?= 1
 
 test-long: test-release ## The long form: Redis' own suite and redis-py's tests through Lockgate, long simulations and histories; hours
-	@scripts/setup-tests.sh
+	@scripts/setup-extra-tests.sh
 	@scripts/setup-suites.sh
 	@scripts/setup-mutants.sh
 	$(CARGO) build --release --locked
@@ -83,7 +91,7 @@ test-long: test-release ## The long form: Redis' own suite and redis-py's tests 
 	LOCKGATE_PAIRS=2000000 $(CARGO) test --release --locked --test locks residue::
 	LOCKGATE_HANDSHAKES=50000 $(CARGO) test --release --locked --test security handshakes_leave
 	$(CARGO) test --release --locked --test operations exec::nodes -- --ignored
-	LOCKGATE_HISTORY_MINUTES=$(MINUTES) $(CARGO) test --release --locked --test histories
+	LOCKGATE_HISTORY_MINUTES=$(MINUTES) $(CARGO) test --release --locked --test histories chosen_seeds -- --ignored
 	LOCKGATE_FAILOVERS=$(FAILOVERS) $(CARGO) test --release --locked --test upstream many_failovers_of_mixed -- --ignored --nocapture
 	tests/setup/fetch-servers.sh --long
 	@echo "SKIPPED, the tests cannot restart Kvrocks: managed::held_locks_are_restored"
@@ -97,7 +105,7 @@ test-long: test-release ## The long form: Redis' own suite and redis-py's tests 
 RUNS ?= 10
 
 test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky ones
-	@scripts/setup-tests.sh
+	@scripts/setup-extra-tests.sh
 	tests/run --beside-build --stress-count $(RUNS) --test-threads 8 --status-level fail
 
 lint: ## rustfmt and clippy, warnings as errors; the usual linters and type checkers for other languages
@@ -120,7 +128,7 @@ bench-tools: ## Install and build what the benchmarks need
 	$(CARGO) build --release $(DRIVER)
 
 bench: bench-tools ## Measure side by side with direct Redis, other proxies and other lock systems; writes docs/benchmarks*.md
-	@scripts/setup-tests.sh
+	@scripts/setup-extra-tests.sh
 	$(CARGO) build --locked --workspace --profile suite --example rslock_driver
 	@bench/run
 	@bench/locks --docs

@@ -4,7 +4,7 @@
 # shellcheck source=scripts/lib.sh
 source "$(dirname "$0")/lib.sh"
 
-need_cargo_deny
+need_cargo_tool cargo-deny 0.19
 
 cargo-deny --locked check bans sources
 if reason=$(timeout 20 cargo-deny fetch db 2>&1); then

@@ -31,7 +31,7 @@ need_go() {
     have_go && return
     if have micromamba; then
         say "installing Go …"
-        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "go-nocgo>=$(sed -n 's/^go //p' "$GO_DRIVER/go.mod")" >&2
+        conda_install "$prefix" "go-nocgo>=$(sed -n 's/^go //p' "$GO_DRIVER/go.mod")"
         PATH="$prefix/bin:$PATH"
     else
         have go || apt_install golang-go

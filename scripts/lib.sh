@@ -43,6 +43,11 @@ apt_install() {
     [ "$failed" = 0 ] || die "apt-get could not install $*: see its messages above"
 }
 
+# conda_install folder package: installs a package from conda-forge, and from no other channel that the user has configured.
+conda_install() {
+    micromamba create --yes --quiet --prefix "$1" --override-channels --channel conda-forge "$2" >&2
+}
+
 need_rust() {
     # Where rustup puts it, for shells that have not heard of it yet.
     PATH="$PATH:$HOME/.cargo/bin"
@@ -93,27 +98,16 @@ need_node_modules() {
     cp "$folder/package-lock.json" "$folder/node_modules/.installed-lock.json"
 }
 
-# cargo-nextest comes from conda-forge if micromamba is there, and is compiled otherwise.
-need_nextest() {
+# need_cargo_tool name version: puts a release of that series on the PATH. It comes from conda-forge if micromamba is there, and is
+# compiled otherwise.
+need_cargo_tool() {
+    local name=$1 version=$2 prefix
     need_rust
-    local prefix
-    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/test-servers/nextest")
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/cargo-tools/$name")
     PATH="$PATH:$prefix/bin"
-    have cargo-nextest && return
-    say "installing cargo-nextest …"
-    have micromamba && micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge cargo-nextest >&2 && return
-    cargo install --locked --root "$prefix" --target-dir "$prefix.build" cargo-nextest
-}
-
-# cargo-deny comes from conda-forge if micromamba is there, and is compiled otherwise.
-need_cargo_deny() {
-    need_rust
-    local prefix
-    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/test-servers/conda/cargo-deny")
-    PATH="$PATH:$prefix/bin"
-    have cargo-deny && return
-    say "installing cargo-deny …"
-    have micromamba && micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge cargo-deny=0.19 >&2 && return
-    cargo install --locked --root "$prefix" --target-dir "$prefix.build" --version '^0.19' cargo-deny ||
-        die "cargo-deny is missing and could not be installed: see the messages above"
+    have "$name" && return
+    say "installing $name …"
+    have micromamba && conda_install "$prefix" "$name=$version" && return
+    cargo install --locked --root "$prefix" --target-dir "$prefix.build" --version "^$version" "$name" ||
+        die "$name is missing and could not be installed: see the messages above"
 }

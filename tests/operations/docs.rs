@@ -99,12 +99,11 @@ fn every_link_leads_somewhere_and_every_page_is_in_the_book() {
 
 #[test]
 fn the_book_can_be_made_and_read() {
-    let program = tools::target_dir().join("test-venv/bin/mdbook");
-    let program = if program.exists() { program } else { "mdbook".into() };
+    let program = tools::target_dir().join("test-servers/mdbook");
     let folder = tempfile::tempdir().unwrap();
     let book = folder.path();
     let output = Command::new(program).arg("build").arg(tools::source_dir()).arg("-d").arg(book).output();
-    let output = output.expect("scripts/setup-tests.sh installs mdbook");
+    let output = output.expect("tests/setup/fetch-servers.sh installs mdbook");
     let wrote = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success() && !wrote.contains("WARN") && !wrote.contains("ERROR"), "{wrote}");
     let mut wrong = Vec::new();

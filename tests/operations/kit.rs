@@ -13,9 +13,9 @@ fn configs() -> PathBuf {
     tools::source_dir().join("configs")
 }
 
-/// Returns a command for a program in the tests' Python environment.
+/// Returns a command for a program in the Python environment of `tests/kit/requirements.txt`.
 fn python(name: &str) -> Command {
-    Command::new(tools::target_dir().join("test-venv/bin").join(name))
+    Command::new(tools::target_dir().join("kit-venv/bin").join(name))
 }
 
 /// Runs the command, asserts that it succeeds, and returns its output.
@@ -24,7 +24,7 @@ fn run(command: &mut Command) -> String {
     let output = command
         .stdin(Stdio::null())
         .output()
-        .unwrap_or_else(|error| panic!("{command:?}: {error}; scripts/setup-tests.sh installs what is missing"));
+        .unwrap_or_else(|error| panic!("{command:?}: {error}; scripts/setup-extra-tests.sh installs what is missing"));
     let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command:?}:\n{said}");
     said.trim_end().to_owned()
@@ -250,7 +250,7 @@ fn redis_with_the_settings_for_tls_serves_lockgate() {
 #[test]
 fn the_compose_file_works_as_it_lies_there() {
     let mut scenario = Command::new("unshare");
-    scenario.args(["--net", "--mount"]).arg(tools::target_dir().join("test-venv/bin/python"));
+    scenario.args(["--net", "--mount"]).arg(tools::target_dir().join("kit-venv/bin/python"));
     scenario.arg(tools::source_dir().join("tests/kit/story.py")).arg(env!("CARGO_BIN_EXE_lockgate"));
     let reported = run(&mut scenario);
     println!("{reported}");

@@ -269,7 +269,7 @@ fn promtool_finds_nothing_to_complain_of() {
         .stdout(std::process::Stdio::piped())
         .stderr(std::process::Stdio::piped())
         .spawn()
-        .expect("run scripts/setup-tests.sh first: no promtool");
+        .expect("run scripts/setup-extra-tests.sh first: no promtool");
     promtool.stdin.take().unwrap().write_all(answer.body.as_bytes()).unwrap();
     let output = promtool.wait_with_output().unwrap();
     let said = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

@@ -9,7 +9,7 @@ use std::time::Duration;
 fn run_scenario(scenario: &str) {
     assert!(
         Command::new("chromium").arg("--version").output().is_ok(),
-        "run scripts/setup-tests.sh first: no chromium"
+        "run scripts/setup-extra-tests.sh first: no chromium"
     );
     let server = RedisServer::start();
     let config = "admin_token = 's3cret'\n[nodes]\nid = 'lock-1'\n";

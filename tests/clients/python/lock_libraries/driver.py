@@ -33,7 +33,7 @@ EXIT_TIMEOUT_S = 0.5
 
 
 def built_driver(language: str) -> Path:
-    """The Java or Go driver, which scripts/setup-tests.sh builds."""
+    """The Java or Go driver, which scripts/setup-extra-tests.sh builds."""
     return TARGET / "drivers" / language / "lock-driver"
 
 
