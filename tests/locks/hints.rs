@@ -104,7 +104,7 @@ fn whatever_ends_a_lock_grants_it_to_the_next_waiter() {
     }
 }
 
-on_each_server!(every_server_that_is_supported_tells_of_changes: redis_82, valkey_91);
+on_each_server!(every_server_that_is_supported_tells_of_changes: redis_86, valkey_91);
 fn every_server_that_is_supported_tells_of_changes(kind: ServerKind) {
     let fixture = NotificationFixture::on(RedisServer::start_with(kind, &[]));
     for end in WAYS_TO_FREE {

@@ -118,8 +118,8 @@ fn every_form_answers_as_redis_70_does() {
 }
 
 #[test]
-fn every_form_answers_as_redis_82_does() {
-    assert_all_forms_match_direct(ServerKind::Redis82, 2);
+fn every_form_answers_as_redis_86_does() {
+    assert_all_forms_match_direct(ServerKind::Redis86, 2);
 }
 
 #[test]

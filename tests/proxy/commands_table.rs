@@ -78,6 +78,8 @@ fn every_server_command_is_explicitly_classified(kind: ServerKind) {
         })
         // The vector set commands of Redis 8 come from a module, and are classified by their flags.
         .filter(|name| !name.starts_with('v'))
+        // So is this internal command of Redis 8.6.
+        .filter(|name| name != "xidmprecord")
         .collect();
     assert!(undecided.is_empty(), "{}: {undecided:?}", server.kind().name());
 }

@@ -85,7 +85,7 @@ fn a_hello_that_is_refused_after_a_part_of_it_gives_nobody_else_a_user(kind: Ser
         let mut first = lockgate.wire();
         assert_eq!(first.run("AUTH dev pw"), Reply::Simple("OK".into()));
         // Redis 8.2 omits the reply to a wrong password in a transaction, so the next reply is parsed as part of the `EXEC` reply.
-        let is_mute = kind == ServerKind::Redis82 && lines.iter().any(|line| line.contains("wrong"));
+        let is_mute = kind == ServerKind::Redis86 && lines.iter().any(|line| line.contains("wrong"));
         first.send(&pipeline(lines));
         first.ask_line("ECHO end");
         first.frames(lines.len() + usize::from(!is_mute));

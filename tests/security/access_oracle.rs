@@ -3,6 +3,7 @@
 //! `ACL_SEED=n` sets the first seed, and `ACL_ROUNDS=n` the number of rounds.
 
 pub mod generator;
+mod valkey_910;
 
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ const DATABASES: u32 = 16;
 /// A real server and Lockgate's ACL state, which get the same input.
 struct Pair {
     kind: ServerKind,
+    is_valkey_910: bool,
     server: RedisServer,
     wire: Wire,
     users: Users,
@@ -33,7 +35,7 @@ fn number(name: &str, otherwise: u64) -> u64 {
 fn dialect(kind: ServerKind) -> Dialect {
     match kind {
         ServerKind::Redis70 => Dialect::for_version(ServerProduct::Redis, 7, 0),
-        ServerKind::Redis82 => Dialect::for_version(ServerProduct::Redis, 8, 2),
+        ServerKind::Redis86 => Dialect::for_version(ServerProduct::Redis, 8, 6),
         ServerKind::Redis88 => Dialect::for_version(ServerProduct::Redis, 8, 8),
         ServerKind::Redis62 => Dialect::for_version(ServerProduct::Redis, 6, 2),
         ServerKind::Valkey91 => Dialect::for_version(ServerProduct::Valkey, 9, 1),
@@ -46,7 +48,8 @@ fn play_rounds(kind: ServerKind, rounds: u64, extra: &[&str], mut play: impl FnM
     let mut wire = server.wire();
     let catalog = Catalog::without_lock_commands(&wire.call(&["COMMAND"])).expect("a real server's reply");
     let users = Users::new(Arc::new(catalog), dialect(kind));
-    let mut pair = Pair { kind, server, wire, users, draw: AclGenerator::new(0) };
+    let is_valkey_910 = valkey_910::is_behind(&mut wire);
+    let mut pair = Pair { kind, is_valkey_910, server, wire, users, draw: AclGenerator::new(0) };
     let first = number("ACL_SEED", 1);
     let mut cases = 0;
     for seed in first..first + number("ACL_ROUNDS", rounds) {
@@ -107,8 +110,11 @@ impl Pair {
         self.draw.cases += 1;
     }
 
-    /// Normalizes ACL lines for Redis 7.0, which lists individual commands in an order that changes with every start.
+    /// Normalizes ACL lines for Valkey 9.1.0, and for Redis 7.0, which lists individual commands in an order that changes with every start.
     fn comparable(&self, lines: &[String]) -> Vec<String> {
+        if self.is_valkey_910 {
+            return lines.iter().map(|line| valkey_910::without_extra_words(line)).collect();
+        }
         if !self.is_7_0() {
             return lines.to_vec();
         }
@@ -124,6 +130,7 @@ impl Pair {
     /// Compares `ACL GETUSER` on both sides.
     fn compare_user(&mut self, name: &[u8]) {
         let theirs = Reply::parse(&self.wire.call(&[&b"ACL"[..], b"GETUSER", name]));
+        let theirs = if self.is_valkey_910 { valkey_910::normalize(&theirs) } else { theirs };
         let (catalog, dialect) = (Arc::clone(self.users.catalog()), self.users.dialect());
         let user = self.users.get(name).cloned();
         let Some(user) = user else {
@@ -157,6 +164,16 @@ impl Pair {
         authorize(user, catalog, Request { command, args, db, database_count: DATABASES })
     }
 
+    /// Whether this is a command on which the server is known to decide differently, for a user that is limited to some databases.
+    fn is_known_to_differ(&self, name: &[u8], args: &[&[u8]]) -> bool {
+        if !self.is_valkey_910 || !valkey_910::skips_selected_database(args) {
+            return false;
+        }
+        let selectors =
+            self.users.get(name).expect("it was made").selectors(self.users.catalog(), self.users.dialect());
+        selectors.iter().any(|selector| selector.databases.as_deref() != Some(b"alldbs"))
+    }
+
     /// Returns Lockgate's equivalent of the `ACL DRYRUN` reply.
     fn dry_run_reply(&self, name: &[u8], command: CommandId, args: &[&[u8]], db: u32) -> Reply {
         let (catalog, user) = (self.users.catalog(), self.users.get(name).expect("it was made"));
@@ -180,7 +197,10 @@ impl Pair {
             let CommandLookup::Command(id) = catalog.find(&args) else { continue };
             // The server rejects these before it checks permissions.
             let is_protected = ["debug", "module"].contains(&command.name.split('|').next().expect("a name"));
-            if is_protected || !catalog.command(id).accepts_arg_count(args.len()) {
+            if is_protected
+                || !catalog.command(id).accepts_arg_count(args.len())
+                || self.is_known_to_differ(name, &args)
+            {
                 continue;
             }
             let Err(denied) = self.authorize_command(name, id, &args, db) else { continue };
@@ -240,6 +260,9 @@ impl Pair {
                 );
                 continue;
             }
+            if self.is_known_to_differ(name, &args) {
+                continue;
+            }
             let ours = self.dry_run_reply(name, id, &args, db);
             let line: Vec<String> = args.iter().map(|arg| text(arg)).collect();
             let user =
@@ -293,6 +316,8 @@ fn acl_and_auth_are_answered_as_by_the_server(kind: ServerKind) {
                     // Lockgate's additional entry comes last.
                     let (ours, theirs) = (Reply::parse(&ours), Reply::parse(&theirs));
                     assert_eq!(ours.items().split_last().map(|(_, rest)| rest), Some(theirs.items()));
+                } else if pair.is_valkey_910 {
+                    assert_eq!(Reply::parse(&ours), valkey_910::normalize(&Reply::parse(&theirs)), "ACL {line}");
                 } else {
                     assert_eq!(text(&ours), text(&theirs), "ACL {line}");
                 }
@@ -422,6 +447,10 @@ fn permissions_revoked_before_exec_give_the_servers_error(kind: ServerKind) {
             if taken == "resetdbs" && !pair.users.dialect().supports_db_rules {
                 continue;
             }
+            // Redis 8.6 runs a queued command although its keys were revoked meanwhile. Lockgate refuses it, as the other servers do.
+            if taken == "resetkeys" && kind == ServerKind::Redis86 {
+                continue;
+            }
             pair.set(b"u", &[taken.as_bytes().to_vec()]);
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             let CommandLookup::Command(id) = pair.users.catalog().find(&args) else { panic!("every server has it") };
@@ -472,10 +501,7 @@ fn a_file_is_loaded_or_refused_as_by_the_server(kind: ServerKind) {
             Err(error) => assert_eq!(Reply::Error(format!("ERR {}", text(&error))), theirs, "{}", text(&file)),
         }
         pair.draw.cases += 1;
-        // Restore the file, because the next server starts with it.
-        std::fs::write(&path, START).expect("written");
     });
-    let _ = std::fs::remove_file(&path);
 }
 
 on_each_server!(the_four_roles_are_what_they_say_before_every_server);
@@ -514,17 +540,26 @@ fn an_empty_key_is_matched_by_no_star(kind: ServerKind) {
     });
 }
 
+/// The commands of Redis 8.6 that came after 8.2. Lockgate learns them from the upstream's `COMMAND` reply.
+const NEWER_THAN_BUILTIN: [&str; 8] =
+    ["cluster|migration", "delex", "digest", "hotkeys", "trimslots", "vrange", "xcfgset", "xidmprecord"];
+
 on_each_server!(the_builtin_catalog_matches_real_servers);
 fn the_builtin_catalog_matches_real_servers(kind: ServerKind) {
     play_rounds(kind, 1, &[], |pair| {
         let builtin = Catalog::builtin();
         for (_, command) in pair.users.catalog().iter() {
-            let id = builtin.find_by_name(command.name.as_bytes());
-            let id = id.unwrap_or_else(|| panic!("{} of {} is missing", command.name, pair.kind.name()));
-            // Where the servers differ, the built-in catalog follows Redis 8.2.
-            if pair.kind == ServerKind::Redis82 {
-                assert_eq!(builtin.command(id).categories, command.categories, "{}", command.name);
-                assert_eq!(builtin.command(id).arity, command.arity, "{}", command.name);
+            let name = command.name.to_lowercase();
+            if NEWER_THAN_BUILTIN.iter().any(|newer| name == *newer || name.starts_with(&format!("{newer}|"))) {
+                continue;
+            }
+            let id = builtin.find_by_name(name.as_bytes()).unwrap_or_else(|| panic!("{name} is missing"));
+            // Where the servers differ, the built-in catalog follows Redis 8.2, where the commands of vector sets state no arity.
+            if kind == ServerKind::Redis86 {
+                assert_eq!(builtin.command(id).categories, command.categories, "{name}");
+                if !name.starts_with('v') {
+                    assert_eq!(builtin.command(id).arity, command.arity, "{name}");
+                }
             }
         }
     });

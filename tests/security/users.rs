@@ -201,7 +201,7 @@ fn rights_in_databases_hold_within_transactions_on_valkey_91() {
     }
 }
 
-on_each_server!(what_a_transaction_holds_keeps_its_place_when_rights_change: redis_70, redis_82);
+on_each_server!(what_a_transaction_holds_keeps_its_place_when_rights_change: redis_70, redis_86);
 fn what_a_transaction_holds_keeps_its_place_when_rights_change(kind: ServerKind) {
     let roles = "user default off\nuser admin on >change-me-admin ~* &* +@all\nuser app on >change-me-app ~* &* +@all -flushall";
     let pair = Pair::start(kind, roles);

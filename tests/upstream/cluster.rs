@@ -265,7 +265,7 @@ fn a_watched_key_that_has_moved_does_not_draw_writes_away_from_keys_that_have_no
     assert_eq!(ann.run(&guarded), Reply::Int(2), "{kind:?}: both have arrived");
 }
 
-on_each_server!(slots_that_move_key_by_key_under_load_go_unnoticed: redis_62, redis_70, redis_82);
+on_each_server!(slots_that_move_key_by_key_under_load_go_unnoticed: redis_62, redis_70, redis_86);
 fn slots_that_move_key_by_key_under_load_go_unnoticed(kind: ServerKind) {
     let cluster = Cluster::with(kind, 3, false, &[]);
     let lockgate = cluster.lockgate();

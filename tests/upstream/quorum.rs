@@ -198,8 +198,8 @@ fn a_library_that_signals_beside_its_lock_frees_it_everywhere() {
 }
 
 #[test]
-fn clients_that_come_while_the_first_master_is_away_are_served_on_redis_82() {
-    let mut quorum = Quorum::with(ServerKind::Redis82, "", "");
+fn clients_that_come_while_the_first_master_is_away_are_served_on_redis_86() {
+    let mut quorum = Quorum::with(ServerKind::Redis86, "", "");
     assert_eq!(quorum.lockgate.wire().run("SET lock:0 a NX PX 60000"), OK());
     quorum.masters[0].kill();
     for (number, line) in
@@ -214,7 +214,7 @@ fn clients_that_come_while_the_first_master_is_away_are_served_on_redis_82() {
     }
 }
 
-on_each_server!(a_shutdown_while_the_first_master_is_away_stops_no_other_master: redis_70, redis_82);
+on_each_server!(a_shutdown_while_the_first_master_is_away_stops_no_other_master: redis_70, redis_86);
 fn a_shutdown_while_the_first_master_is_away_stops_no_other_master(kind: ServerKind) {
     let mut quorum = Quorum::with(kind, "", "when_away = 'error'\n[links]\nhold = '100ms'\n");
     let mut ann = quorum.lockgate.wire();

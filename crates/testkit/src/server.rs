@@ -17,21 +17,21 @@ pub enum ServerKind {
     /// Not in [`ServerKind::ALL`]: only some tests run on it.
     Redis62,
     Redis70,
-    Redis82,
+    Redis86,
     /// Not in [`ServerKind::ALL`] either.
     Redis88,
     Valkey91,
 }
 
 impl ServerKind {
-    pub const ALL: [Self; 3] = [Self::Redis70, Self::Redis82, Self::Valkey91];
+    pub const ALL: [Self; 3] = [Self::Redis70, Self::Redis86, Self::Valkey91];
 
     /// Returns the name of the server's binary, which recorded conversations also use in `only on: …`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Redis62 => "redis-6.2",
             Self::Redis70 => "redis-7.0",
-            Self::Redis82 => "redis-8.2",
+            Self::Redis86 => "redis-8.6",
             Self::Redis88 => "redis-8.8",
             Self::Valkey91 => "valkey-9.1",
         }
@@ -70,7 +70,7 @@ impl ServerKind {
 #[macro_export]
 macro_rules! on_each_server {
     ($run:ident) => {
-        $crate::on_each_server!($run: redis_70, redis_82, valkey_91);
+        $crate::on_each_server!($run: redis_70, redis_86, valkey_91);
     };
     ($run:ident: $($label:ident),+) => {
         mod $run {
@@ -84,7 +84,7 @@ macro_rules! on_each_server {
     };
     (@kind redis_62) => { $crate::ServerKind::Redis62 };
     (@kind redis_70) => { $crate::ServerKind::Redis70 };
-    (@kind redis_82) => { $crate::ServerKind::Redis82 };
+    (@kind redis_86) => { $crate::ServerKind::Redis86 };
     (@kind redis_88) => { $crate::ServerKind::Redis88 };
     (@kind valkey_91) => { $crate::ServerKind::Valkey91 };
 }

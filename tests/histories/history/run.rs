@@ -60,7 +60,7 @@ impl RunConfig {
     pub const ALL: [Self; 12] = [
         NO_FAULTS,
         Self { name: "stormy", has_faults: true, ..NO_FAULTS },
-        Self { name: "stormy-8.2", has_faults: true, server: ServerKind::Redis82, ..NO_FAULTS },
+        Self { name: "stormy-8.6", has_faults: true, server: ServerKind::Redis86, ..NO_FAULTS },
         Self { name: "rough", forces_locks: true, ..NO_FAULTS },
         Self { name: "stormy-valkey", has_faults: true, forces_locks: true, server: ServerKind::Valkey91, ..NO_FAULTS },
         Self { name: "libraries", has_libraries: true, ..NO_FAULTS },

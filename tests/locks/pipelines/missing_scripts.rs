@@ -54,7 +54,7 @@ fn assert_in_order(client: &mut Wire, mut lose_scripts: impl FnMut()) {
     }
 }
 
-on_each_server!(an_evicted_script_reorders_nothing: redis_82, valkey_91);
+on_each_server!(an_evicted_script_reorders_nothing: redis_86, valkey_91);
 fn an_evicted_script_reorders_nothing(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
     assert_in_order(&mut fixture.client(), || evict_scripts(&mut fixture.direct_client()));

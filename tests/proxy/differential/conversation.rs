@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! # a comment
-//! only on: redis-8.2 valkey-9.1        the servers on which it runs
+//! only on: redis-8.6 valkey-9.1        the servers on which it runs
 //! boss: ACL SETUSER u1 on >p1          sent directly to the server by an administrator
 //! a: MULTI ; CLIENT KILL ID {b} ; EXEC session a sends commands in one write; {b} is b's client ID, {b.addr} its address
 //! a> "*2\r\n$3\r\nGET"                 session a sends raw bytes

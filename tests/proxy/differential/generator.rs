@@ -97,7 +97,7 @@ pub fn conversation(seed: u64, kind: ServerKind, without: Option<&[Topic]>) -> C
         generator.add_random_step();
     }
     let mut steps = avoid_known_transaction_differences(isolate_disconnects(generator.steps));
-    if kind == ServerKind::Redis82 {
+    if kind == ServerKind::Redis86 {
         steps.iter_mut().for_each(remove_failing_auth);
         steps = remove_raw_input_while_blocked(steps);
     }

@@ -4,7 +4,7 @@
 //! == A title that is a sentence        starts a conversation, on fresh servers
 //! server: --requirepass secret         arguments for the server
 //! lockgate: max_queue = 3              a line for Lockgate's configuration
-//! only on: redis-8.2 valkey-9.1        the servers on which it runs
+//! only on: redis-8.6 valkey-9.1        the servers on which it runs
 //! whole: because …                     does not run with split streams, for this reason
 //! # a comment
 //! a: SET k "v\r\n"                     client a sends a command and reads one frame

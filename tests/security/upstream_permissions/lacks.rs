@@ -47,7 +47,7 @@ fn assert_lack_is_reported(server: &RedisServer, admin: &Admin, check: &[&str], 
     eventually(&format!("health notices the grant of {rule}"), || health_problem(admin).is_none().then_some(()));
 }
 
-on_each_server!(each_required_rule_is_reported_with_its_grant: redis_62, redis_70, redis_82, valkey_91);
+on_each_server!(each_required_rule_is_reported_with_its_grant: redis_62, redis_70, redis_86, valkey_91);
 fn each_required_rule_is_reported_with_its_grant(kind: ServerKind) {
     let server = RedisServer::start_with(kind, &[]);
     let all_rules = [usual_rules(url_user), rules(url_user, &[Need::WithReplicaWait])].concat();
@@ -79,7 +79,7 @@ fn a_lack_on_one_master_of_a_cluster_is_reported() {
     }
 }
 
-on_each_server!(the_test_of_permissions_writes_nothing_and_causes_no_error: redis_62, redis_70, redis_82, valkey_91);
+on_each_server!(the_test_of_permissions_writes_nothing_and_causes_no_error: redis_62, redis_70, redis_86, valkey_91);
 fn the_test_of_permissions_writes_nothing_and_causes_no_error(kind: ServerKind) {
     let server = RedisServer::start_with(kind, &[]);
     set_user(&server, "gate", &usual_rules(url_user));
@@ -103,7 +103,7 @@ fn the_test_of_permissions_writes_nothing_and_causes_no_error(kind: ServerKind) 
     assert_eq!(denials(&server), [""; 0]);
 }
 
-on_each_server!(the_earlier_rules_still_serve_locks_and_their_lack_is_reported: redis_62, redis_70, redis_82, valkey_91);
+on_each_server!(the_earlier_rules_still_serve_locks_and_their_lack_is_reported: redis_62, redis_70, redis_86, valkey_91);
 fn the_earlier_rules_still_serve_locks_and_their_lack_is_reported(kind: ServerKind) {
     let server = RedisServer::start_with(kind, &[]);
     ["gate", "app"].into_iter().for_each(|user| set_user(&server, user, &[EARLIER_RULES]));

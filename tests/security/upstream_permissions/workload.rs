@@ -198,7 +198,7 @@ fn use_every_feature(servers: &[RedisServer], url: &str, config: &str) -> [Lockg
     nodes
 }
 
-on_each_server!(the_list_is_enough_for_one_server_and_its_restart: redis_62, redis_70, redis_82, valkey_91);
+on_each_server!(the_list_is_enough_for_one_server_and_its_restart: redis_62, redis_70, redis_86, valkey_91);
 fn the_list_is_enough_for_one_server_and_its_restart(kind: ServerKind) {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut servers = [RedisServer::start_with(kind, &["--aclfile", file.path().to_str().unwrap()])];
@@ -213,7 +213,7 @@ fn the_list_is_enough_for_one_server_and_its_restart(kind: ServerKind) {
     assert_nothing_was_denied(&servers);
 }
 
-on_each_server!(the_list_is_enough_for_a_cluster_whose_slot_moves: redis_62, redis_70, redis_82, valkey_91);
+on_each_server!(the_list_is_enough_for_a_cluster_whose_slot_moves: redis_62, redis_70, redis_86, valkey_91);
 fn the_list_is_enough_for_a_cluster_whose_slot_moves(kind: ServerKind) {
     let cluster = Cluster::with(kind, 3, false, &[]);
     let nodes = use_every_feature(&cluster.servers, &cluster.url(), "");

@@ -20,8 +20,8 @@ fn with_frozen_first_master(kind: ServerKind, password: Option<&str>) -> Quorum 
 }
 
 #[test]
-fn any_handshake_command_can_be_the_first_to_meet_the_frozen_master_on_redis_82() {
-    let quorum = with_frozen_first_master(ServerKind::Redis82, None);
+fn any_handshake_command_can_be_the_first_to_meet_the_frozen_master_on_redis_86() {
+    let quorum = with_frozen_first_master(ServerKind::Redis86, None);
     quorum.masters[0].thaw();
     for line in ["HELLO 3", "CLIENT SETINFO LIB-NAME x", "SELECT 2", "PING", "INFO server", "AUTH default any"] {
         let node = quorum.start_another_node(NO_TIMEOUTS);
@@ -36,7 +36,7 @@ fn any_handshake_command_can_be_the_first_to_meet_the_frozen_master_on_redis_82(
     }
 }
 
-on_each_server!(another_master_checks_the_password: redis_70, redis_82);
+on_each_server!(another_master_checks_the_password: redis_70, redis_86);
 fn another_master_checks_the_password(kind: ServerKind) {
     let quorum = with_frozen_first_master(kind, Some("secret"));
     let mut wire = quorum.lockgate.wire();
@@ -48,7 +48,7 @@ fn another_master_checks_the_password(kind: ServerKind) {
     }
 }
 
-on_each_server!(real_clients_connect_and_lock: redis_70, redis_82);
+on_each_server!(real_clients_connect_and_lock: redis_70, redis_86);
 fn real_clients_connect_and_lock(kind: ServerKind) {
     for (script, variant) in
         [("lock_once.py", "2"), ("lock_once.py", "3"), ("lock-once.mjs", "ioredis5"), ("lock-once.mjs", "ioredis6")]

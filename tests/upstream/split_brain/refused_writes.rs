@@ -87,7 +87,7 @@ fn obeys_min_replicas(client: &mut Wire, servers: &[&RedisServer]) {
     assert_eq!(servers[0].side_wire().run("DEL lock:{a}:free"), Reply::Int(1));
 }
 
-on_each_server!(a_master_without_enough_replicas_grants_nothing: redis_62, redis_70, redis_82, valkey_91);
+on_each_server!(a_master_without_enough_replicas_grants_nothing: redis_62, redis_70, redis_86, valkey_91);
 fn a_master_without_enough_replicas_grants_nothing(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
     obeys_min_replicas(&mut fixture.client(), &[&fixture.server]);
@@ -187,7 +187,7 @@ fn without_enough_replicas_redis_62_hands_over_renews_and_imports_nothing() {
     bob.expect_grant();
 }
 
-on_each_server!(without_memory_grants_get_the_plain_error_and_holders_can_let_go: redis_62, redis_70, redis_82, valkey_91);
+on_each_server!(without_memory_grants_get_the_plain_error_and_holders_can_let_go: redis_62, redis_70, redis_86, valkey_91);
 fn without_memory_grants_get_the_plain_error_and_holders_can_let_go(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
     let mut client = fixture.client();
@@ -213,7 +213,7 @@ fn without_memory_grants_get_the_plain_error_and_holders_can_let_go(kind: Server
     assert_eq!(client.run(OTHER_WRITES[1]), Reply::Int(1), "{kind:?}");
 }
 
-on_each_server!(a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs: redis_62, redis_70, redis_82, valkey_91);
+on_each_server!(a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs: redis_62, redis_70, redis_86, valkey_91);
 fn a_failed_snapshot_gives_the_plain_error_and_clients_scripts_keep_theirs(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
     let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
