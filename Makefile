@@ -5,8 +5,8 @@ SHELL := /bin/bash
 .NOTPARALLEL:
 .PHONY: help run build install uninstall deb static test test-extra test-all test-release test-budgets test-long test-repeat lint audit bench bench-tools docker clean
 
-# Where rustup puts cargo, for shells that have not heard of it yet.
-export PATH := $(PATH):$(HOME)/.cargo/bin
+# Where rustup puts cargo, for shells that have not heard of it yet, and where the set-up puts cargo-nextest.
+export PATH := $(PATH):$(HOME)/.cargo/bin:$(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-tools/cargo-nextest/bin
 CARGO ?= cargo
 # Where `make run` listens.
 LISTEN ?= 127.0.0.1:7379
@@ -106,7 +106,7 @@ RUNS ?= 10
 
 test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky ones
 	@scripts/setup-extra-tests.sh
-	tests/run --beside-build --stress-count $(RUNS) --test-threads 8 --status-level fail
+	tests/run --beside-build --stress-count $(RUNS) --test-threads 24 --status-level fail
 
 lint: ## rustfmt and clippy, warnings as errors; the usual linters and type checkers for other languages
 	@scripts/setup-rust.sh

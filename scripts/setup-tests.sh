@@ -4,7 +4,7 @@
 # shellcheck source=scripts/lib.sh
 source "$(dirname "$0")/lib.sh"
 
-need_rust
+need_cargo_tool cargo-nextest 0.9
 have redis-server || apt_install redis-server
 { have redis-cli && have redis-benchmark; } || apt_install redis-tools
 
