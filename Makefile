@@ -60,7 +60,7 @@ test-release: ## Build the released commits and run each beside today's build
 test-budgets: ## Count the instructions of the hot paths, and compare them with their budgets
 	@scripts/setup-budgets.sh
 	$(CARGO) test --locked --workspace --profile suite --no-run --quiet
-	bench/budgets
+	bench/run budgets
 
 # The amounts for `make test-long`. DAYS counts runs of the process simulation, and SEEDS those of the wait queue simulation.
 DAYS ?= 20000
@@ -130,15 +130,15 @@ bench-tools: ## Install and build what the benchmarks need
 bench: bench-tools ## Measure side by side with direct Redis, other proxies and other lock systems; writes docs/benchmarks*.md
 	@scripts/setup-extra-tests.sh
 	$(CARGO) build --locked --workspace --profile suite --example rslock_driver
-	@bench/run
-	@bench/locks --docs
-	@bench/modes
-	@bench/compare --docs
-	@bench/scale --docs
-	@bench/reclaim --docs
-	@bench/fair --docs
-	@bench/data --docs
-	@bench/topologies --docs
+	@bench/run proxies
+	@bench/run locks --docs
+	@bench/run modes
+	@bench/run compare --docs
+	@bench/run scale --docs
+	@bench/run reclaim --docs
+	@bench/run fair --docs
+	@bench/run data --docs
+	@bench/run topologies --docs
 
 docker: ## Build the container image
 	docker build -t lockgate --build-arg LOCKGATE_COMMIT=$$(git rev-parse --short=12 HEAD) .

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what bench/budgets runs.
+# Installs what bench/run budgets runs.
 # shellcheck source=scripts/lib.sh
 source "$(dirname "$0")/lib.sh"
 need_rust

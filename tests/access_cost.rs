@@ -1,4 +1,4 @@
-//! Checks that an ACL check does not allocate, and in a release build takes under 100 ns for typical commands. `bench/access` prints the
+//! Checks that an ACL check does not allocate, and in a release build takes under 100 ns for typical commands. `bench/run access` prints the
 //! timings.
 
 #![allow(missing_docs, unsafe_code)]
@@ -78,7 +78,7 @@ fn an_acl_check_does_not_allocate() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "needs a release build: bench/access")]
+#[cfg_attr(debug_assertions, ignore = "needs a release build: bench/run access")]
 fn an_acl_check_is_fast() {
     let users = shipped_users();
     let (user, catalog) = (users.get(b"app").expect("there"), users.catalog());

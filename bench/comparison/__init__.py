@@ -1,1 +1,1 @@
-"""Lockgate beside other lock systems; see bench/compare."""
+"""Lockgate beside other lock systems; see bench/run compare."""

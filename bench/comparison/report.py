@@ -11,7 +11,7 @@ from . import systems
 from .driver import Load, Sample
 from .measure import ALONE, CLIENTS, GRID, HAND_OVER, KEYS, OPEN_LOOP, Results
 
-BEGIN = "<!-- comparison: begin (written by bench/compare; text outside these two marks is kept) -->"
+BEGIN = "<!-- comparison: begin (written by bench/run compare; text outside these two marks is kept) -->"
 END = "<!-- comparison: end -->"
 # A system that serves less than this share of an offered rate is saturated.
 SERVED_MIN = 0.85

@@ -1,4 +1,4 @@
-"""The measurements of bench/data. They open the dashboard through the helpers of the tests."""
+"""The measurements of bench/run data. They open the dashboard through the helpers of the tests."""
 
 import sys
 from pathlib import Path

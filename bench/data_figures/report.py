@@ -8,7 +8,7 @@ from . import listing
 from .instructions import Cost
 from .nodes import Rules
 
-BEGIN = "<!-- data: begin (written by bench/data; text outside these two marks is kept) -->"
+BEGIN = "<!-- data: begin (written by bench/run data; text outside these two marks is kept) -->"
 END = "<!-- data: end -->"
 # Memory counts as fixed if twice the keys add no more than the allocator's noise.
 ADDED_MIB_MAX = 2

@@ -1,4 +1,4 @@
-"""The measurements of bench/fair. They run the libraries through the drivers of the tests."""
+"""The measurements of bench/run fair. They run the libraries through the drivers of the tests."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The loads that bench/fair puts on one lock of one library. Each returns the figures of one run."""
+"""The loads that bench/run fair puts on one lock of one library. Each returns the figures of one run."""
 
 import asyncio
 import itertools

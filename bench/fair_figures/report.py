@@ -9,7 +9,7 @@ from lock_figures.report import table
 from .contention import OVERLOAD
 from .rounds import Comparison, Route
 
-BEGIN = "<!-- fair: begin (written by bench/fair; text outside these two marks is kept) -->"
+BEGIN = "<!-- fair: begin (written by bench/run fair; text outside these two marks is kept) -->"
 END = "<!-- fair: end -->"
 
 # "About half" and "as fast" leave room for the noise between two runs.

@@ -7,7 +7,7 @@ from side_by_side.targets import Verdict
 from . import rates
 from .cost import DEPTHS
 
-BEGIN = "<!-- locks: begin (written by bench/locks; what stands outside these two marks is kept) -->"
+BEGIN = "<!-- locks: begin (written by bench/run locks; what stands outside these two marks is kept) -->"
 END = "<!-- locks: end -->"
 
 # With so many requests under way.

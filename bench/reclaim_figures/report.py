@@ -8,7 +8,7 @@ from lock_figures.report import table
 from .holding import Holding
 from .recovery import Recovery
 
-BEGIN = "<!-- reclaim: begin (written by bench/reclaim; text outside these two marks is kept) -->"
+BEGIN = "<!-- reclaim: begin (written by bench/run reclaim; text outside these two marks is kept) -->"
 END = "<!-- reclaim: end -->"
 
 

@@ -8,7 +8,7 @@ from .capacity import Capacity
 from .deployment import Cost
 from .growth import Point
 
-BEGIN = "<!-- sizing: begin (written by bench/scale; text outside these two marks is kept) -->"
+BEGIN = "<!-- sizing: begin (written by bench/run scale; text outside these two marks is kept) -->"
 END = "<!-- sizing: end -->"
 RATES = (50_000, 150_000, 1_000_000)
 UTILIZATION = 0.5

@@ -10,7 +10,7 @@ from .noise import NEVER_READS
 from .pause import DISTURBANCES
 from .servers import KINDS
 
-BEGIN = "<!-- figures: begin (written by bench/run; what stands outside these two marks is kept) -->"
+BEGIN = "<!-- figures: begin (written by bench/run proxies; what stands outside these two marks is kept) -->"
 END = "<!-- figures: end -->"
 
 LABELS = {kind.name: kind.label for kind in KINDS}

@@ -1,1 +1,1 @@
-"""The parts of bench/topologies."""
+"""The parts of bench/run topologies."""

@@ -6,7 +6,7 @@ from lock_figures.report import table
 
 from .clusters import GETS, LOCKS, MASTERS, SINGLE, TWEMPROXY
 
-BEGIN = "<!-- topologies: begin (written by bench/topologies; text outside these two marks is kept) -->"
+BEGIN = "<!-- topologies: begin (written by bench/run topologies; text outside these two marks is kept) -->"
 END = "<!-- topologies: end -->"
 LABELS = {SINGLE: "one server", TWEMPROXY: "one server, through twemproxy"} | {count: f"cluster of {count}" for count in MASTERS}
 

@@ -354,7 +354,7 @@ fn a_chain_of_a_hundred_is_searched_in_less_than_ten_microseconds() {
         best_ns = best_ns.min(started.elapsed().as_nanos());
     }
     println!("a chain of 100 waits: {best_ns} ns for a search");
-    // Debug builds get a higher limit; `bench/deadlock` measures the release build.
+    // Debug builds get a higher limit; `bench/run deadlock` measures the release build.
     let limit_ns = if cfg!(debug_assertions) { 100_000 } else { 10_000 };
     assert!(best_ns < limit_ns, "{best_ns} ns");
     let last = n.wait_for_owner("owner-100", "orders:0", "owner-0");

@@ -1,1 +1,1 @@
-"""Runs unmodified lock libraries through Lockgate and directly on Redis, for the tests and for bench/fair."""
+"""Runs unmodified lock libraries through Lockgate and directly on Redis, for the tests and for bench/run fair."""

@@ -1,4 +1,4 @@
-"""How applications use a lock, for the tests and for bench/fair."""
+"""How applications use a lock, for the tests and for bench/run fair."""
 
 import asyncio
 import time

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures what locks cost through Lockgate, beside what people use without it, and which figures are reached.
 
 One Redis, one or two Lockgates with one worker thread each, free loopback ports; rounds interleaved, medians told. Raw figures go to
@@ -11,7 +10,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -20,7 +18,7 @@ from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 from side_by_side.tell import tell
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "benchmarks.md"
 STAGES = ("rates", "cost", "hand-over", "memory", "crowd")
 
@@ -55,7 +53,7 @@ def main() -> int:
 
 
 def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="bench/locks", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run locks", description=__doc__.split("\n")[0])
     parser.add_argument("--quick", action="store_true", help="under a minute: fewer rounds, smaller crowds")
     parser.add_argument("--rounds", type=int, help="rounds of each load (default 7)")
     parser.add_argument("--stages", type=lambda text: text.split(","), default=list(STAGES), help="of " + ",".join(STAGES) + " (default all)")
@@ -107,7 +105,3 @@ def run(options: argparse.Namespace) -> dict:
     shutil.copy(kept, folder / "locks-latest.json")
     tell(f"raw figures in {kept.relative_to(ROOT)}")
     return results
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,8 +1,7 @@
-#!/usr/bin/env python3
 """Counts the instructions that a proxy executes per request, under valgrind's callgrind, on a small fixed load.
 
 CPU times vary from run to run; this count hardly does, so it shows what a change costs or saves even on a busy machine. It
-leaves out what the kernel does, which is most of the time at `-P 1`: judge speed by bench/run, and single changes by this.
+leaves out what the kernel does, which is most of the time at `-P 1`: judge speed by bench/run proxies, and single changes by this.
 """
 
 import argparse
@@ -22,7 +21,7 @@ from side_by_side import machine, servers
 from side_by_side.servers import request
 from side_by_side.tell import tell
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 
 class Load(NamedTuple):
@@ -52,7 +51,7 @@ SCRIPT_LOADS = [Load("script", 50, depth, short, long, is_fair=is_fair) for dept
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/instructions", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run instructions", description=__doc__.split("\n")[0])
     parser.add_argument("binaries", nargs="*", type=Path, help="Lockgate binaries to compare (default target/release/lockgate)")
     parser.add_argument("--twemproxy", action="store_true", help="count twemproxy too")
     parser.add_argument("--locks", action="store_true", help="count locks, beside SET, instead of GET")
@@ -180,7 +179,3 @@ def _list_functions(output: Path, functions: int) -> None:
     listed = subprocess.run(["callgrind_annotate", "--threshold=100", "--auto=no", str(output)], capture_output=True, text=True).stdout
     lines = [line for line in listed.splitlines() if re.match(r"\s*[\d,]+ \(", line) and "PROGRAM TOTALS" not in line]
     print("\n".join(line[:160] for line in lines[:functions]), file=sys.stderr)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

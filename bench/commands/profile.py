@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Samples where Lockgate spends its CPU time under one load, with perf, and prints the hottest functions.
 
 Runs where the kernel counts no cycles too (virtual machines): it then samples by the CPU clock. The recording is kept in
@@ -7,16 +6,15 @@ target/bench/ for `perf report` and flame graphs.
 
 import argparse
 import subprocess
-import sys
 from pathlib import Path
 
 from side_by_side import machine, servers, throughput
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/profile", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run profile", description=__doc__.split("\n")[0])
     parser.add_argument("--binary", type=Path, default=ROOT / "target" / "release" / "lockgate")
     parser.add_argument("--target", choices=["lockgate", "twemproxy", "haproxy"], default="lockgate")
     parser.add_argument("--command", default="get", help="one of redis-benchmark's tests")
@@ -51,7 +49,3 @@ def main() -> int:
     print("\n".join(line[:150] for line in lines[:options.functions]))
     print(f"recording: {recording.relative_to(ROOT)}")
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,9 +1,7 @@
-#!/usr/bin/env python3
 """Measures what shared and counted locks cost Redis beside exclusive ones, and how soon a writer's release admits its readers."""
 
 import argparse
 import os
-import sys
 import time
 from pathlib import Path
 from statistics import median
@@ -13,7 +11,7 @@ from lock_figures.report import table
 from side_by_side import machine, servers
 from topology_figures.clusters import wait_until
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 ROUNDS, CALLS, HOLDERS, READERS = 5, 100, 10_000, 1000
 # The node checks each lease once, after a second. A round is shorter than that, and the next waits until the checks are over.
 LEASE_CHECKS_S = 4
@@ -75,7 +73,7 @@ def admission_ms(nodes: list[servers.Target], key: bytes) -> float:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/modes", description=__doc__)
+    parser = argparse.ArgumentParser(prog="bench/run modes", description=__doc__)
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     binary = parser.parse_args().lockgate.resolve()
     if not binary.is_file():
@@ -90,7 +88,3 @@ def main() -> int:
         times_ms = [admission_ms(nodes, b"stack:%d" % number) for number in range(ROUNDS)]
     print(f"\nA release admits {READERS:,} readers on two nodes in {median(times_ms):.0f} ms (at most {max(times_ms):.0f}).")
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures what reclaim costs while locks are held, and how long it takes after Redis has restarted empty.
 
 With --docs the tables go to docs/benchmarks.md.
@@ -13,7 +12,7 @@ from reclaim_figures import holding, recovery, report
 from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def measure(binary: Path, few: int, many: int, rounds: int) -> report.Results:
@@ -27,7 +26,7 @@ def measure(binary: Path, few: int, many: int, rounds: int) -> report.Results:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/reclaim", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run reclaim", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--few", type=int, default=10_000, help="held locks for the delay of grants (default 10,000)")
     parser.add_argument("--many", type=int, default=1_000_000, help="held locks for the other figures (default 1,000,000)")
@@ -51,7 +50,3 @@ def main() -> int:
     if options.docs:
         write_between_marks(ROOT / "docs/benchmarks.md", text, report.BEGIN, report.END)
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

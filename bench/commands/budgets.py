@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Counts the instructions of the hot paths in Lockgate and in Redis, and fails if one exceeds its budget in bench/budgets.json.
 
 With --only, or a binary other than that of `make test`, it only counts.
@@ -14,7 +13,7 @@ from pathlib import Path
 from instruction_budgets import count, judge, paths
 from side_by_side import machine, servers
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 BUDGETS = ROOT / "bench/budgets.json"
 # CI has built this one anyway.
 GATED_BINARY = ROOT / "target/suite/lockgate"
@@ -58,7 +57,7 @@ def is_within_budgets(binary: Path, profiles: Path | None) -> bool:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/budgets", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run budgets", description=__doc__.split("\n")[0])
     parser.add_argument("binary", nargs="?", type=Path, default=GATED_BINARY, help="default: target/suite/lockgate")
     parser.add_argument("--record", action="store_true", help="make the counts the new budgets")
     parser.add_argument("--only", default="", metavar="WORDS", help="only count the paths with these words in their name")
@@ -76,13 +75,9 @@ def main() -> int:
         elif not is_gate:
             show(count.run(binary, [path for path in paths.ALL if options.only in path.name], options.profiles))
         elif not is_within_budgets(binary, options.profiles):
-            print("A hot path costs more than its budget. If that is intended, run `bench/budgets --record` and commit the result.", file=sys.stderr)
+            print("A hot path costs more than its budget. If that is intended, run `bench/run budgets --record` and commit the result.", file=sys.stderr)
             return 1
     except (servers.StartFailed, OSError) as failed:
         print(f"failed: {failed}", file=sys.stderr)
         return 1
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Does to a Lockgate what a hostile client might, and tells what it costs the process in memory and another client in time.
 
-    bench/hostile [--lockgate target/release/lockgate]
+    bench/run hostile [--lockgate target/release/lockgate]
 
 All on the loopback, with a Redis of its own; about a minute on a calm machine. The other client takes and frees a lock again and again.
 """
@@ -163,12 +162,12 @@ def running(words: list[str], port: int) -> Iterator[subprocess.Popen]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench/hostile", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run hostile", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", default="target/release/lockgate")
     lockgate = parser.parse_args().lockgate
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    root = Path(__file__).resolve().parent.parent
+    root = Path(__file__).resolve().parents[2]
     redis, port, tls = free_port(), free_port(), free_port()
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run([root / "configs/make-certs.sh", folder], check=True, capture_output=True)
@@ -198,7 +197,3 @@ def tell(gate: subprocess.Popen, port: int, tls: int) -> None:
         median, high, longest = neighbour.communicate()[0].split()
         time.sleep(1)
         print(f"| {name} | {median} ms | {high} ms | {longest} ms | {peak} MB | {resident(gate.pid)} MB |", flush=True)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures lock libraries under `--fair '*'`, beside the same libraries directly on Redis.
 
 It needs the clients of scripts/setup-extra-tests.sh, and the rslock driver that `make test` and `make bench` build. With --docs the tables go to
@@ -19,7 +18,7 @@ from lock_libraries.lock import TooManyHolders
 from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 FAIR = ("--fair", "*")
 FAIR_HOLD = '[[lock_keys]]\nmatch = "*"\nfair = true\nfair_hold = "250ms"\n'
 
@@ -56,7 +55,7 @@ def measure_contention(binary: Path, results: list[rounds.Comparison], options: 
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/fair", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run fair", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--only", nargs="+", default=[], metavar="ADAPTER", help="only these libraries, such as redis-py")
     parser.add_argument("--loads", nargs="+", default=list(rounds.LOADS), choices=rounds.LOADS, help="only these loads")
@@ -88,7 +87,3 @@ def main() -> int:
     if options.docs:
         write_between_marks(ROOT / "docs/benchmarks.md", text, report.BEGIN, report.END)
     return 1 if any(result.has_failed() for result in results) else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures the cost of a lock operation, and memory, as locks, waiters, connections, nodes and masters grow.
 
 With --docs the tables go to docs/sizing.md.
@@ -15,11 +14,11 @@ from scale_figures import capacity, growth, report
 from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/scale", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run scale", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--docs", action="store_true", help="write the tables into the documentation")
     options = parser.parse_args()
@@ -41,7 +40,3 @@ def main() -> int:
     if options.docs:
         write_between_marks(ROOT / "docs/sizing.md", text, report.BEGIN, report.END)
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

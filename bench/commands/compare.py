@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures Lockgate beside plain Redis, Redlock, PostgreSQL, etcd and ZooKeeper, in one interleaved run.
 
 With --docs the tables go to docs/benchmarks-comparison.md, the first also to README.md, and the plot to docs/comparison.svg.
@@ -14,7 +13,7 @@ from comparison import driver, measure, peers, report, systems
 from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def versions() -> str:
@@ -26,7 +25,7 @@ def versions() -> str:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/compare", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run compare", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--only", nargs="+", default=[""], metavar="WORD", help="only the systems with one of these words in their name")
     parser.add_argument("--rounds", type=int, default=3, help="rounds of each load (default 3)")
@@ -59,7 +58,3 @@ def main() -> int:
         write_between_marks(ROOT / "README.md", report.headline(found).partition("\n\n")[2], report.BEGIN, report.END)
         report.plot(found, ROOT / "docs/comparison.svg")
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures what Lockgate costs data that shares a Redis with locks: Redis' instructions, a node's memory, and listing the locks.
 
 It needs valgrind, and Node.js and Chromium from scripts/setup-extra-tests.sh. With --docs the tables go to docs/benchmarks.md.
@@ -16,7 +15,7 @@ from data_figures import instructions, listing, memory, report
 from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 PARTS: dict[str, Callable[[Path], str]] = {
     "instructions": lambda binary: report.instructions_table(instructions.measure(binary)),
     "memory": lambda binary: report.memory_table(memory.measure(binary)),
@@ -25,7 +24,7 @@ PARTS: dict[str, Callable[[Path], str]] = {
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/data", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run data", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     output = parser.add_mutually_exclusive_group()
     output.add_argument("--only", choices=PARTS, help="measure only this part")
@@ -50,7 +49,3 @@ def main() -> int:
     if options.docs:
         write_between_marks(ROOT / "docs/benchmarks.md", text, report.BEGIN, report.END)
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

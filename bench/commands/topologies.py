@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures Lockgate in front of clusters of 1 to 6 masters, beside one server and twemproxy, and times Sentinel failovers.
 
 With --docs the tables go to docs/benchmarks-topologies.md and the plot to docs/masters.svg.
@@ -13,11 +12,11 @@ from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 from topology_figures import clusters, failover, report
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/topologies", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run topologies", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--rounds", type=int, default=5, help="rounds of each load, and failovers (default 5)")
     parser.add_argument("--docs", action="store_true", help="write the tables and the plot into docs/")
@@ -41,7 +40,3 @@ def main() -> int:
         write_between_marks(ROOT / "docs/benchmarks-topologies.md", text, report.BEGIN, report.END)
         (ROOT / "docs/masters.svg").write_text(report.plot(loads))
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

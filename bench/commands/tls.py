@@ -1,27 +1,19 @@
-#!/usr/bin/env python3
 """Measures Lockgate's TLS beside HAProxy's, both before one Redis with one thread each, in turn: requests a second, and what each costs the
 proxy in CPU, which a busy machine changes less.
 
-    bench/tls [--lockgate target/release/lockgate] [--rounds 5] [--seconds 1.5]
+    bench/run tls [--lockgate target/release/lockgate] [--rounds 5] [--seconds 1.5]
 """
 
 import argparse
-import os
 import statistics
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
-# The same starting and stopping as in the other script.
-from importlib.machinery import SourceFileLoader
-from importlib.util import module_from_spec, spec_from_loader
+# The same starting and stopping as in the other benchmark.
+from . import hostile
 
-HERE = Path(__file__).resolve().parent
-sys.dont_write_bytecode = True
-loader = SourceFileLoader("hostile", os.fspath(HERE / "hostile"))
-hostile = module_from_spec(spec_from_loader("hostile", loader))
-loader.exec_module(hostile)
+ROOT = Path(__file__).resolve().parents[2]
 
 HAPROXY = """
 global
@@ -60,7 +52,7 @@ def requests_a_second(port: int, folder: str, depth: int, count: int) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench/tls", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run tls", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", default="target/release/lockgate")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.5)
@@ -68,7 +60,7 @@ def main() -> None:
     ports = {"redis": hostile.free_port(), "plain": hostile.free_port()}
     gates = {"HAProxy": hostile.free_port(), "Lockgate": hostile.free_port()}
     with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([HERE.parent / "configs/make-certs.sh", folder], check=True, capture_output=True)
+        subprocess.run([ROOT / "configs/make-certs.sh", folder], check=True, capture_output=True)
         place = Path(folder)
         (place / "both.pem").write_text((place / "server.crt").read_text() + (place / "server.key").read_text())
         for name, text in (("HAProxy", HAPROXY), ("Lockgate", LOCKGATE)):
@@ -97,7 +89,3 @@ def compare(
             costs[name].append((cpu_us(processes[name]) - before) / count)
     told = [f"{statistics.median(rates[name]):,.0f}/s, {statistics.median(costs[name]):.1f} µs each" for name in ports]
     print(f"| `-P {depth}` | {' | '.join(told)} |", flush=True)
-
-
-if __name__ == "__main__":
-    main()
