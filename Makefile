@@ -14,7 +14,7 @@ LISTEN ?= 127.0.0.1:7379
 DRIVER = --locked --manifest-path bench/driver/Cargo.toml --target-dir target/driver
 
 help: ## Say what there is
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 18
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
 
 run: ## Install what is missing, build the release, serve with the embedded upstream
 	@scripts/setup-run.sh
