@@ -108,13 +108,14 @@ test-repeat: ## Run all tests RUNS times (10) on a busy machine, to find flaky o
 	@scripts/setup-extra-tests.sh
 	tests/run --beside-build --stress-count $(RUNS) --test-threads 24 --status-level fail
 
-lint: ## rustfmt and clippy, warnings as errors; the usual linters and type checkers for other languages
+lint: ## rustfmt, clippy and rustdoc, warnings as errors; the usual linters and type checkers for other languages
 	@scripts/setup-rust.sh
 	@scripts/lint-scripts.sh
 	@python3 -B scripts/check_structure_test.py --quiet
 	@scripts/check_structure.py
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items
 	@scripts/setup-protobuf.sh
 	$(CARGO) fmt --check --manifest-path bench/driver/Cargo.toml
 	$(CARGO) clippy $(DRIVER) -- -D warnings

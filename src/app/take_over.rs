@@ -114,7 +114,7 @@ fn send_listening_sockets(successor: &OwnedFd, offer: &ListenerHandoff) -> io::R
     Ok(String::from_utf8_lossy(name).into_owned())
 }
 
-/// The new process's side of a zero-downtime restart. The old process keeps serving until [`PendingProcessTakeOver::confirm`] is called.
+/// The new process's side of a zero-downtime restart. The old process keeps serving until [`PendingProcessTakeOver::confirm_serving`] is called.
 pub(super) struct PendingProcessTakeOver {
     old_process_socket: OwnedFd,
     /// The old process's node ID.

@@ -63,6 +63,7 @@ macro_rules! define_table {
         $(with {$( $(#[$other_doc:meta])* $other:ident: $other_type:ty = $other_default:expr; )+})?
     ) => {
         $(#[$doc])*
+        #[allow(rustdoc::broken_intra_doc_links, reason = "the descriptions are plain text for `config dump`")]
         #[derive(Clone, Debug, PartialEq)]
         pub struct $name {
             $(#[doc = $description] pub $field: $type,)+

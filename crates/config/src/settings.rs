@@ -20,7 +20,7 @@ use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_resp::commands::lock_scripts::LockScriptReply;
 
-/// All settings in the order of `config dump`, except those in [`TABLE_VALUED_SETTINGS`].
+/// All settings in the order of `config dump`, except those in `TABLE_VALUED_SETTINGS`.
 pub static KEYS: LazyLock<Vec<&SettingSpec<Config>>> = LazyLock::new(|| {
     let tables = [
         Config::KEYS,

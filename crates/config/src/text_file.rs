@@ -30,7 +30,7 @@ pub enum TextFileError {
     Encoding(PathBuf, io::Error),
 }
 
-/// Reads `path` and converts it with [`decode`]. The size limit keeps a wrong path, such as a device, from exhausting memory.
+/// Reads `path` and converts it with [`utf8_reader`]. The size limit keeps a wrong path, such as a device, from exhausting memory.
 pub fn read_text_file(path: &Path, max_mb: u64) -> Result<Vec<u8>, TextFileError> {
     let file = File::open(path).map_err(|error| TextFileError::Open(path.to_owned(), error))?;
     let (max_bytes, mut raw, mut text) = (max_mb << 20, Vec::new(), Vec::new());

@@ -26,7 +26,7 @@ pub enum UnitParseError {
     NoUnit,
     #[error("it is negative")]
     Negative,
-    /// Above [`MAX_DURATION`], or beyond 64 bits.
+    /// Above `MAX_DURATION`, or beyond 64 bits.
     #[error("it is too large")]
     TooLarge,
     /// The duration has a fraction of a millisecond. It is not rounded, because it might become 0, which disables a setting.
@@ -136,7 +136,7 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, UnitParseError> {
     }
 }
 
-/// Formats a size in the largest unit that is exact. [`parse_size`] can parse the result.
+/// Formats a size in the largest unit that is exact. [`parse_size()`] can parse the result.
 pub(crate) fn format_size(bytes: u64) -> String {
     if bytes == 0 { "0b".to_owned() } else { format_in_largest_unit(bytes.into(), &SIZE_UNITS) }
 }

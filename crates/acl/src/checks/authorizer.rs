@@ -1,4 +1,4 @@
-//! The authorization gate for all client commands. Only this file can construct a [`Permitted`], and code that executes or forwards a
+//! The authorization gate for all client commands. Only this file can construct an [`AuthorizedFrame`], and code that executes or forwards a
 //! command requires one, so no command can bypass the check.
 
 use std::ops::Deref;

@@ -22,7 +22,7 @@ use crate::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
 pub const MAX_PIPELINED_RELEASES: usize = 256;
 /// How many times a changed wait is reported for deadlock detection. One report may come before other nodes know their part of a cycle.
 const REPORTS_PER_WAIT_CHANGE: u8 = 2;
-/// The index in [`AwaitedKey::parties`] of the connection on which the owner was granted the lock.
+/// The index in [`AwaitedKey::holder_parties`] of the connection on which the owner was granted the lock.
 const GRANT_CONNECTION_INDEX: usize = 2;
 pub(crate) const MAX_EDGES_PER_QUERY: usize = 4096;
 

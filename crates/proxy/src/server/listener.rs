@@ -129,7 +129,7 @@ pub fn is_address_in_use(address: &Address) -> bool {
     }
 }
 
-/// Formats `address` in the same way as [`BoundSockets::address`], so that a new process can find the running one that it replaces.
+/// Formats `address` in the same way as `BoundSockets::address`, so that a new process can find the running one that it replaces.
 pub fn canonical_address(address: &Address) -> String {
     resolve_tcp_address(address).map_or_else(|| address.to_string(), |address| address.to_string())
 }

@@ -1,7 +1,7 @@
 //! A client session: the task that serves one connection.
 //!
-//! Stateless commands are forwarded unchanged on a shared upstream link, and their replies return through the [`client`]'s output. Lock
-//! commands that do not wait are pipelined among them ([`locks`]). Any other command is *serial*: it waits until no replies are pending and
+//! Stateless commands are forwarded unchanged on a shared upstream link, and their replies return through the client's output. Lock
+//! commands that do not wait are pipelined among them (`locks/`). Any other command is *serial*: it waits until no replies are pending and
 //! then runs alone. While the connection has state, all its commands use a dedicated link.
 //!
 //! A *local* command or reply is one that Lockgate executes or generates itself.

@@ -5,7 +5,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     matches_with_case_fold(pattern, text, |byte| byte)
 }
 
-/// Like [`matches`], but ignores ASCII case.
+/// Like [`matches()`], but ignores ASCII case.
 pub(crate) fn matches_ignore_case(pattern: &[u8], text: &[u8]) -> bool {
     matches_with_case_fold(pattern, text, |byte| byte.to_ascii_lowercase())
 }

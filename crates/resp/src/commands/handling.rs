@@ -7,7 +7,7 @@ pub enum Handling {
     Shared,
     /// Like `Shared`, but on upstream connections reserved for scripts, because a runaway script blocks everything pipelined after it.
     Script,
-    /// The handling depends on the arguments; see [`resolve`](super::resolve).
+    /// The handling depends on the arguments; see [`resolve_handling`](super::resolve_handling).
     ByArgs(ArgDependent),
     /// The command needs an upstream connection that no other client uses, for the given reason.
     Dedicated(DedicatedReason),
@@ -129,7 +129,7 @@ pub enum LocalCommand {
     DeleteUsers,
 }
 
-/// A family of commands whose handling [`resolve`](super::resolve) determines from the arguments.
+/// A family of commands whose handling [`resolve_handling`](super::resolve_handling) determines from the arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ArgDependent {
     /// `ACL`: `DELUSER` disconnects clients.

@@ -19,7 +19,7 @@ pub struct CommandEntry {
     pub name: Box<str>,
     /// How the command is handled on a connection without special state, such as a transaction or a subscription.
     pub handling: Handling,
-    /// The effect on connection state. For [`Handling::ByArgs`], [`resolve`](super::resolve) determines the effect instead.
+    /// The effect on connection state. For [`Handling::ByArgs`], [`resolve_handling`](super::resolve_handling) determines it instead.
     pub effect: ConnectionEffect,
     /// The number of arguments, including the name. A negative value means at least that many.
     pub arity: i32,

@@ -39,7 +39,7 @@ pub fn verbatim_reply(text: &str, resp: Resp) -> Vec<u8> {
     verbatim_reply_from_bytes(text.as_bytes(), resp)
 }
 
-/// Like [`text`], for text that may not be UTF-8.
+/// Like [`verbatim_reply`], for text that may not be UTF-8.
 pub fn verbatim_reply_from_bytes(text: &[u8], resp: Resp) -> Vec<u8> {
     let (kind, format): (u8, &[u8]) = if resp == Resp::V3 { (b'=', b"txt:") } else { (b'$', b"") };
     let mut header = Vec::new();
@@ -100,7 +100,7 @@ pub enum Value<'a> {
     /// A bulk string (`$`), or a verbatim string (`=`) without its format prefix.
     Bulk(&'a [u8]),
     Array(Vec<Value<'a>>),
-    /// A map (`%`) in wire order. RESP2 sends a flat array instead; see [`Value::pairs`].
+    /// A map (`%`) in wire order. RESP2 sends a flat array instead; see [`Value::map_entries`].
     Map(Vec<(Value<'a>, Value<'a>)>),
     Set(Vec<Value<'a>>),
     Push(Vec<Value<'a>>),

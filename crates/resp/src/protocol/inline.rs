@@ -27,7 +27,7 @@ pub fn split_inline_command(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> 
     split_quoted_args(line, is_arg_terminator)
 }
 
-/// Like [`split`], where `is_terminator` selects the whitespace that ends an unquoted argument.
+/// Like [`split_inline_command`], where `is_terminator` selects the whitespace that ends an unquoted argument.
 pub fn split_quoted_args(line: &[u8], is_terminator: fn(u8) -> bool) -> Result<Vec<Vec<u8>>, ProtocolError> {
     let mut args = Vec::new();
     let mut rest = truncate_at_nul(line);

@@ -26,7 +26,7 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
 /// The largest duration or fencing token, 2^53 - 1. Lua and clients that use floating-point numbers represent it exactly.
 pub(crate) const MAX_SAFE_INTEGER: u64 = (1 << 53) - 1;
 
-/// Parses a canonical integer from `min` to [`MAX_SAFE_INTEGER`].
+/// Parses a canonical integer from `min` to `MAX_SAFE_INTEGER`.
 pub fn parse_safe_integer(text: &[u8], min: u64) -> Option<u64> {
     // The length check rules out an overflow.
     if matches!(text, [] | [b'0', _, ..]) || text.len() > MAX_SAFE_INTEGER.ilog10() as usize + 1 {

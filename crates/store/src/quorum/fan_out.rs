@@ -84,7 +84,7 @@ impl QuorumMasters {
         pending
     }
 
-    /// Like [`Masters::send`], but `request` also gets the run ID of the server that its connection reaches. A stale run ID from an earlier
+    /// Like [`Self::send`], but `request` also gets the run ID of the server that its connection reaches. A stale run ID from an earlier
     /// connection would make the master look restarted, and its votes would be ignored again.
     pub fn send_with_run_id(
         &self,

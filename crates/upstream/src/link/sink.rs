@@ -38,10 +38,10 @@ pub trait PushListener {
     fn on_push(&self, push: Option<Vec<u8>>);
 }
 
-/// Size limit of the replies that a [`CallbackSink`] collects.
+/// Size limit of the replies that a `CallbackSink` collects.
 const CALLBACK_REPLY_BYTES_MAX: usize = 64 << 10;
 
-/// What became of the replies that a [`CallbackSink`] waited for.
+/// What became of the replies that a `CallbackSink` waited for.
 #[derive(Clone, Copy, Debug)]
 pub enum CollectedReplies<'a> {
     Complete(&'a [u8]),

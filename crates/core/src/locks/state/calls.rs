@@ -116,7 +116,7 @@ impl CallTable {
         self.poll_tickets.first().copied()
     }
 
-    /// Undoes one [`Call::pin`] for each of `ids`.
+    /// Undoes one [`AcquireState::pin`] for each of `ids`.
     pub fn unpin(&mut self, ids: impl IntoIterator<Item = CallId>) {
         for id in ids {
             let call = &mut self[id];

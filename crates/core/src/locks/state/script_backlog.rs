@@ -66,7 +66,7 @@ impl ScriptBacklog {
         self.in_flight = Some((job, lease_version));
     }
 
-    /// Takes the script in flight, with the lease version that was passed to [`ScriptBacklog::begin`].
+    /// Takes the script in flight, with the lease version that was passed to [`ScriptBacklog::mark_in_flight`].
     pub fn take_in_flight(&mut self) -> (QueueScript, u64) {
         self.in_flight.take().expect("a hand-over returns only after it was sent")
     }

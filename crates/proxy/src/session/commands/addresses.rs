@@ -24,7 +24,7 @@ pub fn reveals_server_addresses(name: &[u8]) -> bool {
     }
 }
 
-/// Answers a command that [reveals addresses](reveals_addresses). Returns `false` if it is forwarded instead, for example on a subscribed
+/// Answers a command that [reveals addresses](reveals_server_addresses). Returns `false` if it is forwarded instead, for example on a subscribed
 /// connection.
 pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command: &[u8]) -> SerialResult<bool> {
     let (is_cluster, is_sentinel) = (name.eq_ignore_ascii_case(b"cluster"), name.eq_ignore_ascii_case(b"sentinel"));

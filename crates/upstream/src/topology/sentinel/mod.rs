@@ -35,10 +35,10 @@ const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The channels on which Sentinels announce the stages of a failover.
 const FAILOVER_CHANNELS: [&[u8]; 3] = [b"+switch-master", b"+selected-slave", b"+promoted-slave"];
-/// The `SENTINEL` subcommands of one poll, in the order that [`report::parse`] expects.
+/// The `SENTINEL` subcommands of one poll, in the order that [`report::parse_sentinel_report`] expects.
 const SENTINEL_QUERIES: [&[u8]; 4] = [b"GET-MASTER-ADDR-BY-NAME", b"MASTER", b"REPLICAS", b"SENTINELS"];
 
-/// A connection to a Sentinel. Each reply is tagged with the index of its command in [`QUERIES`].
+/// A connection to a Sentinel. Each reply is tagged with the index of its command in [`SENTINEL_QUERIES`].
 type SentinelLink = WatchLink<Option<usize>>;
 
 /// Polls the Sentinels and publishes their master on `master` until the future is dropped. Notifying `refresh` starts fast polling. Must
