@@ -57,7 +57,7 @@ impl World {
             let mut request = Vec::new();
             encode_command(&[&b"SET"[..], key, &fields.join(&0x1f), b"PX", b"1"], &mut request);
             self.net.with_server(|server| {
-                let client = server.connect();
+                let client = server.connect_node(0);
                 let mut identify = Vec::new();
                 encode_command(&[&b"INFO"[..], b"replication"], &mut identify);
                 server.receive(client, &[identify, request].concat());
