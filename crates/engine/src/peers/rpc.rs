@@ -79,7 +79,7 @@ impl PeerRpc {
         self.query_all_except(request, &[]).await
     }
 
-    /// Like [`Self::query`], but skips the peers in `except`.
+    /// Like [`Self::query_all`], but skips the peers in `except`.
     pub async fn query_all_except(&self, request: RpcRequest, except: &[Arc<str>]) -> RpcResponses {
         if self.membership.is_alone() {
             return RpcResponses::default();

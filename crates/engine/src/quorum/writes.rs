@@ -110,7 +110,8 @@ impl QuorumWrites {
         self.store.quorum_commands().record_key_placement(masters, keys).await;
     }
 
-    /// See [`QuorumCommands::prepare_set_nx`](lockgate_store::quorum::QuorumCommands::prepare_set_nx).
+    /// Returns `true` if `key` exists as ordinary data, which a majority vote on `SET NX` would miss. Otherwise the store remembers that
+    /// `value` will be on several masters.
     pub async fn prepare_set_nx<C: Caller>(&self, masters: &MasterCallers<C>, key: &LockKey, value: &[u8]) -> bool {
         self.store.quorum_commands().check_set_nx_conflict(masters, key, value).await
     }

@@ -2,7 +2,7 @@
 //!
 //! | | `on` | `shadow` | `off` |
 //! |---|---|---|---|
-//! | `SET NX` and known lock scripts ([`LockKeyRule::effect`]) | follow the rule | forwarded and counted | forwarded |
+//! | `SET NX` and known lock scripts ([`LockKeyRule::effect_on_set_nx`]) | follow the rule | forwarded and counted | forwarded |
 //! | `LOCK.*` ([`LockKeyRules::allows_waiting`]) | unrestricted | unrestricted | no waiting |
 //!
 //! The first row uses the less active of the global mode and the rule's mode. The second uses only the global mode.

@@ -26,7 +26,7 @@ pub struct CallMailbox {
     /// The unread notification. A final answer overwrites any earlier one.
     pub notification: Option<CallNotification>,
     pub notify: Arc<Notify>,
-    /// Whether the call can block. A grant to such a call is tracked until the session calls [`Shards::end_grant_delivery`].
+    /// Whether the call can block. A grant to such a call is tracked until the session calls `WaitQueues::end_grant_delivery`.
     pub may_wait: bool,
 }
 

@@ -235,7 +235,7 @@ impl WaitQueues {
         self.apply_event(&mut self.lock_and_upgrade(key), key, event, caller, true, now)
     }
 
-    /// Like [`Shards::feed`], but only if the queue satisfies `condition`, checked under the same mutex.
+    /// Like [`Self::dispatch_event`], but only if the queue satisfies `condition`, checked under the same mutex.
     pub fn dispatch_event_if(
         &self,
         key: &LockKey,
@@ -248,12 +248,12 @@ impl WaitQueues {
         self.apply_event(&mut shard, key, event, None, true, now)
     }
 
-    /// Like [`Shards::feed`], for a caller that has no upstream link. The queue's timer task sends any resulting script.
+    /// Like [`Self::dispatch_event`], for a caller that has no upstream link. The queue's timer task sends any resulting script.
     pub fn dispatch_without_link(&self, key: &LockKey, event: Event, now: MonotonicTime) {
         self.apply_event(&mut self.lock_and_upgrade(key), key, event, None, false, now);
     }
 
-    /// Like [`Shards::feed`], but creates the queue if necessary.
+    /// Like [`Self::dispatch_event`], but creates the queue if necessary.
     pub fn create_and_dispatch(&self, key: &LockKey, event: Event, now: MonotonicTime) -> QueueEffects {
         self.create_and_apply(&mut self.lock_and_upgrade(key), key, event, true, now)
     }
