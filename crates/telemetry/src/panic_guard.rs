@@ -6,7 +6,6 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 /// The delay before a panicked task is first restarted. The delay doubles with each further panic.
@@ -53,31 +52,9 @@ pub async fn restart_on_panic(what: &'static str, mut work: impl AsyncFnMut()) {
 /// A type-erased task.
 pub type BoxedTask<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
-/// Spawns a background task on this thread.
-#[inline(never)]
-pub fn spawn_background(task: BoxedTask<'static>) -> JoinHandle<()> {
-    tokio::task::spawn_local(task)
-}
-
 /// Spawns a background task that runs under [`restart_on_panic`].
 pub fn spawn_restart_on_panic(what: &'static str, work: impl AsyncFnMut() + 'static) {
     tokio::task::spawn_local(restart_on_panic(what, work));
-}
-
-/// Returns a boxed task that restarts `work` after a panic, for spawning in a `JoinSet`.
-pub fn boxed_restart_on_panic(what: &'static str, mut work: Box<dyn RestartableTask>) -> BoxedTask<'static> {
-    Box::pin(restart_on_panic(what, async move || work.start().await))
-}
-
-/// An object-safe form of `AsyncFnMut()`, for a task that is started again after a panic.
-pub trait RestartableTask {
-    fn start(&mut self) -> BoxedTask<'_>;
-}
-
-impl<F: AsyncFnMut()> RestartableTask for F {
-    fn start(&mut self) -> BoxedTask<'_> {
-        Box::pin(self())
-    }
 }
 
 /// Failpoints that let a test trigger a panic.

@@ -10,7 +10,6 @@ use lockgate_core::fair::{WaitStyle, WakeStep};
 use lockgate_store::plain::call;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::reply::Reply;
-use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use tokio::sync::Notify;
@@ -48,7 +47,7 @@ pub(super) fn watch_waiters(fair: &Arc<FairKeys>, key: &LockKey, token: &[u8], l
         is_due(contention).then(|| contention.watch = Watch::Running(watcher.changed.clone())).is_some()
     };
     if update(fair, key, start) == Some(true) {
-        spawn_background(Box::pin(watcher.run()));
+        tokio::task::spawn_local(watcher.run());
     }
 }
 

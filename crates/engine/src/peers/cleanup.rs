@@ -7,7 +7,7 @@ use std::time::Duration;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::{Store, StoreError};
-use lockgate_telemetry::panic_guard::{Panicked, catch_panic, spawn_background};
+use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::router::Router;
@@ -78,9 +78,9 @@ impl DeadNodeCleanup {
             pending.is_due = false;
             pending.is_startup_cleanup_done = true;
             // Clean up in a separate task, so that the calling task keeps renewing the leader lease.
-            spawn_background(Box::pin(
+            tokio::task::spawn_local(
                 self.clone().clean_and_report(router.clone(), std::mem::take(&mut pending.result_senders)),
-            ));
+            );
         }
     }
 

@@ -13,7 +13,7 @@ use crate::reclaim_state::ReclaimState;
 
 use lockgate_config::url::Address;
 use lockgate_store::Store;
-use lockgate_telemetry::panic_guard::boxed_restart_on_panic;
+use lockgate_telemetry::panic_guard::restart_on_panic;
 use lockgate_upstream::epoch::EpochGate;
 use lockgate_upstream::router::Router;
 
@@ -59,7 +59,7 @@ pub async fn follow_masters(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
                 let router = router.clone();
                 let gate = gate.clone();
                 let follow = async move || MasterFollower::new(&reclaimer, &router, &gate, &address).run().await;
-                tasks.spawn_local(boxed_restart_on_panic("reclaim", Box::new(follow)))
+                tasks.spawn_local(restart_on_panic("reclaim", follow))
             });
         }
         tokio::select! {

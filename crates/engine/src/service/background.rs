@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lockgate_core::domain::LockKey;
-use lockgate_telemetry::panic_guard::{BoxedTask, boxed_restart_on_panic, restart_on_panic};
+use lockgate_telemetry::panic_guard::{BoxedTask, restart_on_panic};
 use lockgate_upstream::router::Router;
 use tokio::task::JoinSet;
 
@@ -65,10 +65,7 @@ impl LockService {
             for (task, name) in TASKS {
                 let service = self.clone();
                 let router = router.clone();
-                tasks.spawn_local(boxed_restart_on_panic(
-                    name,
-                    Box::new(async move || service.run_task(task, &router).await),
-                ));
+                tasks.spawn_local(restart_on_panic(name, async move || service.run_task(task, &router).await));
             }
             let mut driver = self.watch_link_driver();
             restart_on_panic("upstream watch", async || watch_upstream(&mut driver, &router).await).await;

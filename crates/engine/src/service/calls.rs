@@ -97,7 +97,7 @@ impl LockService {
         self.run_batch_of_one(ctx, request, requester)
     }
 
-    /// Like [`Self::call`], for a `LOCK.*` command. Meant for tests: it is generic, so each calling crate compiles all lock code again.
+    /// Like [`Self::call`], for a `LOCK.*` command. It takes any caller, so that tests can pass their own.
     pub async fn run_command<C: Caller>(
         &self,
         ctx: &RequestContext<C>,

@@ -12,7 +12,6 @@ use super::pipelined::{LockReplyTarget, PipelinedLockCalls};
 use super::script_order::CallSlot;
 use lockgate_acl::Authorizer;
 use lockgate_engine::{Batch, BatchReplies, CallOutcome, LockService, SentBatch};
-use lockgate_telemetry::panic_guard::spawn_background;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::Link;
 use lockgate_upstream::link::deferred::{DeferredRequest, LockCallBatching};
@@ -101,13 +100,13 @@ impl UnsentBatch {
 fn probe_batching_allowed(lock_service: Arc<LockService>, link: Rc<Link>, caller: &LinkCaller) {
     link.set_lock_batching(LockCallBatching::Off);
     let (caller, _) = caller.clone().pipelined_on(&link);
-    spawn_background(Box::pin(async move {
+    tokio::task::spawn_local(async move {
         link.set_lock_batching(match lock_service.may_batch(&caller).await {
             Some(true) => LockCallBatching::Allowed,
             Some(false) => LockCallBatching::Off,
             None => LockCallBatching::Unknown,
         });
-    }));
+    });
 }
 
 impl DeferredRequest for UnsentBatch {

@@ -95,8 +95,7 @@ pub enum SetNxExecution {
     PlainCommand,
 }
 
-/// Runs a `LOCK.*` command with Lockgate's own identity, for the admin server. Dropping the future cancels the command. The future is
-/// boxed, so that calling crates do not compile the whole lock code again.
+/// Runs a `LOCK.*` command with Lockgate's own identity, for the admin server. Dropping the future cancels the command.
 pub fn run_as_service(
     lock_service: Arc<LockService>,
     router: &Rc<Router>,
