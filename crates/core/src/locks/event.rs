@@ -282,7 +282,7 @@ pub enum Event {
     /// A client requests the lock.
     Acquire(AcquireRequest),
     /// A waiter whose grant could not be confirmed returns to `position`, under a new call ID. The grant with the value `undo` is undone,
-    /// which hands the lock to the best waiter. The caller must have no [active call](super::QueueView::has_active_call).
+    /// which hands the lock to the best waiter. The caller must have no [active call](super::WaitQueue::has_active_call).
     Requeue { request: AcquireRequest, position: QueuePosition, undo: Option<Arc<[u8]>> },
     /// A call retries after [`Action::RetryLater`] or [`Action::ResumeAttempt`].
     Retry(CallId),

@@ -27,7 +27,7 @@ pub use event::{
 };
 pub use fast_path::FastPathCall;
 pub use positions::MIN_UNIQUE_SET_NX_BYTES;
-pub use queries::{QueueView, Waiter};
+pub use queries::Waiter;
 pub use settings::QueueSettings;
 pub use wait_queue::WaitQueue;
 

@@ -26,16 +26,12 @@ pub struct Waiter {
     pub client: Option<ClientLabel>,
 }
 
-/// What listings, statistics and deadlock detection can read of a wait queue.
-#[derive(Clone, Copy)]
-pub struct QueueView<'a>(&'a WaitQueue);
-
-impl<'a> QueueView<'a> {
+impl WaitQueue {
     /// The first `count` waiters, best first.
-    pub fn waiters(self, count: usize, now: MonotonicTime) -> Vec<Waiter> {
-        let queued = (0..count).map_while(|before| self.0.ranked_waiters.nth(before));
+    pub fn waiters(&self, count: usize, now: MonotonicTime) -> Vec<Waiter> {
+        let queued = (0..count).map_while(|before| self.ranked_waiters.nth(before));
         let waiters = queued.map(|(rank, id)| {
-            let call = &self.0.calls[id];
+            let call = &self.calls[id];
             let until = call.poll_ticket_expiry().or(call.request.deadline);
             Waiter {
                 rank,
@@ -51,80 +47,74 @@ impl<'a> QueueView<'a> {
     }
 
     /// The best waiter's rank, and whether it is shared.
-    pub fn first_waiter(self) -> Option<(WaiterRank, bool)> {
-        self.0.ranked_waiters.nth(0).map(|(rank, id)| (rank, self.0.calls.mode_of(id) == LockMode::SHARED))
+    pub fn first_waiter(&self) -> Option<(WaiterRank, bool)> {
+        self.ranked_waiters.nth(0).map(|(rank, id)| (rank, self.calls.mode_of(id) == LockMode::SHARED))
     }
 
-    pub fn waiter_count(self) -> usize {
-        self.0.ranked_waiters.len()
+    pub fn waiter_count(&self) -> usize {
+        self.ranked_waiters.len()
     }
 
     /// The number of calls and reserved positions, and their size in bytes without the key.
-    pub fn memory_usage(self) -> (usize, usize) {
-        (self.0.calls.count() + self.0.reserved_positions.count(), self.0.calls.bytes + self.0.reserved_positions.bytes)
+    pub fn memory_usage(&self) -> (usize, usize) {
+        (self.calls.count() + self.reserved_positions.count(), self.calls.bytes + self.reserved_positions.bytes)
     }
 
     /// Whether this owner has a wait that can still be cancelled.
-    pub fn has_cancellable_wait(self, owner: &[u8]) -> bool {
+    pub fn has_cancellable_wait(&self, owner: &[u8]) -> bool {
         let may_wait =
-            |owner| self.0.calls.find_pending(&Principal::Owner(owner), |call| call.request.may_wait).is_some();
-        let is_cancellable = |id: CallId| !self.0.calls[id].is_set_nx() || !self.0.scripts.is_confirming_claim(id);
-        OwnerId::new(owner).is_some_and(may_wait) || self.0.find_waiter(owner).is_some_and(is_cancellable)
+            |owner| self.calls.find_pending(&Principal::Owner(owner), |call| call.request.may_wait).is_some();
+        let is_cancellable = |id: CallId| !self.calls[id].is_set_nx() || !self.scripts.is_confirming_claim(id);
+        OwnerId::new(owner).is_some_and(may_wait) || self.find_waiter(owner).is_some_and(is_cancellable)
     }
 
     /// Whether this owner has a call or a reserved position.
-    pub fn has_owner(self, owner: &OwnerId) -> bool {
+    pub fn has_owner(&self, owner: &OwnerId) -> bool {
         let actor = Principal::Owner(owner.clone());
-        self.0.calls.has_caller(&actor) || self.0.reserved_positions.has_caller(&actor)
+        self.calls.has_caller(&actor) || self.reserved_positions.has_caller(&actor)
     }
 
     /// Whether `caller` has a call that is unanswered, or whose acquire script is in flight.
-    pub fn has_active_call(self, caller: &Principal) -> bool {
-        self.0.calls.has_active_call(caller)
+    pub fn has_active_call(&self, caller: &Principal) -> bool {
+        self.calls.has_active_call(caller)
     }
 
     /// The rank of the queued call with this owner or `SET NX` value.
-    pub fn rank_of(self, owner: &[u8]) -> Option<WaiterRank> {
-        self.0.calls[self.0.find_waiter(owner)?].rank(self.0.settings.promote_after_us)
+    pub fn rank_of(&self, owner: &[u8]) -> Option<WaiterRank> {
+        self.calls[self.find_waiter(owner)?].rank(self.settings.promote_after_us)
     }
 
-    pub fn waiters_ahead_of(self, rank: WaiterRank) -> usize {
-        self.0.ranked_waiters.count_before(rank)
+    pub fn waiters_ahead_of(&self, rank: WaiterRank) -> usize {
+        self.ranked_waiters.count_before(rank)
     }
 
-    pub fn priority_and_wait_ms(self, id: CallId, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
-        let call = self.0.calls.get(id).filter(|_| self.0.is_waiting(id))?;
+    pub fn priority_and_wait_ms(&self, id: CallId, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
+        let call = self.calls.get(id).filter(|_| self.is_waiting(id))?;
         Some((call.request.priority, now.micros_since(call.requested_at) / 1000))
     }
 
     /// Whether the queue is about to undo a grant whose lock value satisfies `matches_value`.
-    pub fn is_undoing_grant_where(self, matches_value: impl Fn(&[u8]) -> bool) -> bool {
-        self.0.scripts.is_undoing_grant(matches_value)
+    pub fn is_undoing_grant_where(&self, matches_value: impl Fn(&[u8]) -> bool) -> bool {
+        self.scripts.is_undoing_grant(matches_value)
     }
 
     /// Whether the queue is notified when the key changes, so that it need not poll.
-    pub fn is_key_watched(self) -> bool {
-        self.0.key_state.is_watched
+    pub fn is_key_watched(&self) -> bool {
+        self.key_state.is_watched
     }
 
-    pub fn last_observed_value(self) -> Option<&'a Arc<[u8]>> {
-        self.0.key_state.last_value.as_ref()
+    pub fn last_observed_value(&self) -> Option<&Arc<[u8]>> {
+        self.key_state.last_value.as_ref()
     }
 
     /// The owner and queue position of each waiter. Skips `SET NX` values that are too short to identify a client on another node.
-    pub fn positions_by_owner(self) -> Vec<(Arc<[u8]>, QueuePosition)> {
+    pub fn positions_by_owner(&self) -> Vec<(Arc<[u8]>, QueuePosition)> {
         let position = |call: &AcquireState| {
             let name = call.request.value_spec.display_owner();
             let position = call.queue_position()?;
             (!call.is_set_nx() || name.len() >= MIN_UNIQUE_SET_NX_BYTES).then(|| (name.into(), position))
         };
-        self.0.calls.iter().filter_map(position).collect()
-    }
-}
-
-impl WaitQueue {
-    pub fn view(&self) -> QueueView<'_> {
-        QueueView(self)
+        self.calls.iter().filter_map(position).collect()
     }
 
     /// The queued call with this owner or `SET NX` value; the best-ranked one if several `SET NX` calls write the same value.
@@ -205,7 +195,7 @@ mod tests {
         enqueue_waiter(&mut queue, 2, "bob", PriorityLevel::Normal);
         enqueue_waiter(&mut queue, 3, "cat", PriorityLevel::High);
         let now = MonotonicTime::default().plus_ms(103);
-        let listed = queue.view().waiters(2, now);
+        let listed = queue.waiters(2, now);
         let summary: Vec<_> = listed
             .iter()
             .map(|waiter| (&*waiter.owner, waiter.priority, waiter.waited_ms, waiter.remaining_wait_ms))
@@ -215,6 +205,6 @@ mod tests {
             [(&b"cat"[..], PriorityLevel::High, 100, Some(400)), (b"ann", PriorityLevel::Normal, 102, Some(398))]
         );
         assert_eq!(&*listed[0].meta, b"of cat");
-        assert_eq!(queue.view().waiters(usize::MAX, now).len(), 3);
+        assert_eq!(queue.waiters(usize::MAX, now).len(), 3);
     }
 }

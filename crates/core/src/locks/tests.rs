@@ -10,7 +10,7 @@ use crate::domain::{CallId, Fence, MonotonicTime, OwnerId, PriorityLevel, SetNxE
 impl WaitQueue {
     /// The owner's position among this node's waiters, from 1.
     fn position(&self, owner: &[u8]) -> Option<usize> {
-        Some(self.view().waiters_ahead_of(self.view().rank_of(owner)?) + 1)
+        Some(self.waiters_ahead_of(self.rank_of(owner)?) + 1)
     }
 }
 
@@ -496,7 +496,7 @@ fn a_position_is_reserved_for_exactly_five_seconds() {
         scenario.enqueue("bob");
         scenario.disconnect("ann");
         assert_eq!(scenario.queue.position(b"ann"), None, "a disconnected waiter is skipped");
-        assert_eq!(scenario.queue.view().memory_usage(), (2, "annbob".len()), "the reserved position is counted");
+        assert_eq!(scenario.queue.memory_usage(), (2, "annbob".len()), "the reserved position is counted");
         scenario.now = scenario.now.plus_ms(pause_ms);
         scenario.queue.handle_event(Event::Extended { lease_ms: LEASE_MS }, scenario.now);
         scenario.start_acquire("ann'", PriorityLevel::Normal, true);
@@ -524,7 +524,7 @@ fn a_release_ends_the_owners_calls_and_drops_its_position() {
 fn a_cancelled_call_gets_nil_and_loses_its_position() {
     let mut scenario = Scenario::new();
     scenario.enqueue("ann");
-    assert!(scenario.queue.view().has_cancellable_wait(b"ann"));
+    assert!(scenario.queue.has_cancellable_wait(b"ann"));
     assert_eq!(scenario.step(Event::Cancel(Arc::from(&b"ann"[..]))), ["ann gets nil", "check"]);
     scenario.reply_held(held_by_other());
     assert!(scenario.queue.is_idle());
@@ -541,8 +541,7 @@ fn a_deadlock_victim_gets_an_error_and_a_set_nx_victim_gets_nil() {
     scenario.start_set_nx("x", true, 0);
     scenario.refuse_attempt("x");
     let now = scenario.now;
-    let waits =
-        |scenario: &Scenario, name: &str| scenario.queue.view().priority_and_wait_ms(scenario.id(name), now).is_some();
+    let waits = |scenario: &Scenario, name: &str| scenario.queue.priority_and_wait_ms(scenario.id(name), now).is_some();
     assert!(waits(&scenario, "ann") && waits(&scenario, "x"));
     let mut output = scenario.step(abort_event(&scenario, "x"));
     output.extend(scenario.step(abort_event(&scenario, "ann")));
@@ -570,7 +569,7 @@ fn a_call_that_is_being_confirmed_is_not_aborted() {
     scenario.refuse_attempt("p");
     let abort_event = Event::Abort { call: scenario.id("p"), error: "DEADLOCK".into() };
     assert_eq!(scenario.step(abort_event), [""; 0]);
-    assert_eq!(scenario.queue.view().waiter_count(), 1);
+    assert_eq!(scenario.queue.waiter_count(), 1);
 }
 
 #[test]
@@ -969,11 +968,11 @@ fn a_set_nx_that_is_being_confirmed_cannot_be_cancelled() {
     let mut scenario = Scenario::new();
     scenario.start_set_nx("ann", true, 0);
     scenario.refuse_attempt("ann");
-    assert!(scenario.queue.view().has_cancellable_wait(b"ann") && !scenario.queue.view().has_cancellable_wait(b"bob"));
+    assert!(scenario.queue.has_cancellable_wait(b"ann") && !scenario.queue.has_cancellable_wait(b"bob"));
     let observed_lock = Some(claim_for(&scenario, "ann"));
     scenario.step(Event::Observed { observed_lock, registered: None });
     assert_eq!(scenario.advance_ms(0), ["confirm ann? of ann"]);
-    assert!(!scenario.queue.view().has_cancellable_wait(b"ann"));
+    assert!(!scenario.queue.has_cancellable_wait(b"ann"));
 }
 
 #[test]
@@ -1153,10 +1152,10 @@ fn a_remote_release_ends_only_the_owners_earlier_calls() {
     assert_eq!(scenario.queue.position(b"ann"), Some(2));
     // The release also drops the owner's reserved position.
     scenario.disconnect("ann''");
-    assert!(scenario.queue.view().has_owner(&owner("ann")));
+    assert!(scenario.queue.has_owner(&owner("ann")));
     let now_us = scenario.now.0;
     scenario.step(released(now_us));
-    assert!(!scenario.queue.view().has_owner(&owner("ann")) && scenario.queue.view().has_owner(&owner("bob")));
+    assert!(!scenario.queue.has_owner(&owner("ann")) && scenario.queue.has_owner(&owner("bob")));
 }
 
 #[test]
@@ -1226,7 +1225,7 @@ fn set_nx_calls_with_the_same_value_wait_separately() {
         scenario.start_set_nx(name, true, 0);
         scenario.refuse_attempt(name);
     }
-    assert_eq!(scenario.queue.view().waiter_count(), 2);
+    assert_eq!(scenario.queue.waiter_count(), 2);
     scenario.step(Event::Release { owner: Some(owner("holder")) });
     let sent = std::mem::take(&mut scenario.release);
     let recipient = Some(GrantRecipient::Claimed { call: Some(scenario.id("x")), value: Arc::from(&b"x?"[..]) });
@@ -1235,7 +1234,7 @@ fn set_nx_calls_with_the_same_value_wait_separately() {
     let grant = Grant { fence: Fence(0), value: Arc::from(&b"x"[..]) };
     let registered = Some(scenario.id("x'"));
     assert_eq!(scenario.complete_job(HandOverOutcome::Confirmed { grant, registered }), ["x has 0"]);
-    assert_eq!(scenario.queue.view().waiter_count(), 1);
+    assert_eq!(scenario.queue.waiter_count(), 1);
 }
 
 #[test]

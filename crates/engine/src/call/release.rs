@@ -310,12 +310,9 @@ pub fn on_peer_release(releaser: &Releaser, request: &RpcRequest, origin: &RpcOr
         && let (Some(owner), Some(at_us)) = (owner(), request.numeric_arg(1))
     {
         let event = Event::ReleasedElsewhere { owner: owner.clone(), at_us };
-        if let Some(effects) = releaser.wait_queues.dispatch_event_if(
-            key,
-            |queue| queue.view().has_owner(&owner),
-            event,
-            releaser.clock.now(),
-        ) {
+        if let Some(effects) =
+            releaser.wait_queues.dispatch_event_if(key, |queue| queue.has_owner(&owner), event, releaser.clock.now())
+        {
             releaser.queue_driver.execute_effects(effects, key, &origin.router.service_caller(key.db));
         }
     }

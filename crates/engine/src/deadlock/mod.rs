@@ -178,7 +178,7 @@ impl DeadlockDetector {
 
     /// The key's value as the watch link last saw it, if the key is watched.
     fn last_watched_value(&self, key: &LockKey) -> Option<Arc<[u8]>> {
-        self.wait_queues.read_queue(key, |queue| queue.view().last_observed_value().cloned()).flatten()
+        self.wait_queues.read_queue(key, |queue| queue.last_observed_value().cloned()).flatten()
     }
 
     /// The keys that `owner` may hold through this node.
@@ -236,13 +236,13 @@ impl DeadlockDetector {
     }
 
     fn priority_and_wait_ms(&self, wait: &LockWait, now: MonotonicTime) -> Option<(PriorityLevel, u64)> {
-        self.wait_queues.read_queue(&wait.key, |queue| queue.view().priority_and_wait_ms(wait.id.call, now)).flatten()
+        self.wait_queues.read_queue(&wait.key, |queue| queue.priority_and_wait_ms(wait.id.call, now)).flatten()
     }
 
     /// Whether this node is about to release `hold` to undo its grant.
     fn is_hold_being_undone(&self, hold: &Hold) -> bool {
         let predicate = |value: &[u8]| parse_holder(value).as_ref() == Some(&hold.holder);
-        self.wait_queues.read_queue(&hold.key, |queue| queue.view().is_undoing_grant_where(predicate)).unwrap_or(false)
+        self.wait_queues.read_queue(&hold.key, |queue| queue.is_undoing_grant_where(predicate)).unwrap_or(false)
     }
 
     fn local_graph_rows(&self) -> Vec<WaitGraphRow> {
@@ -265,7 +265,7 @@ impl DeadlockDetector {
                 vec![encode_number(u8::from(self.on_suspected_victim(CallId(request.numeric_arg(0)?))))]
             }
             codec::RPC_FIRST_WAITER => {
-                let first = self.wait_queues.read_queue(&request.key, |queue| queue.view().first_waiter()).flatten();
+                let first = self.wait_queues.read_queue(&request.key, |queue| queue.first_waiter()).flatten();
                 first
                     .into_iter()
                     .flat_map(|(rank, is_shared)| [rank.encode().into_bytes(), encode_number(u8::from(is_shared))])

@@ -209,7 +209,7 @@ impl DeadlockSearch<'_> {
             .received
             .iter()
             .filter_map(|(_, args)| Some((WaiterRank::parse(args.first()?)?, args.get(1)? == b"1")));
-        let first = remote.chain(self.wait_queues.read_queue(key, |queue| queue.view().first_waiter()).flatten()).min();
+        let first = remote.chain(self.wait_queues.read_queue(key, |queue| queue.first_waiter()).flatten()).min();
         if first.is_none_or(|(_, is_shared)| is_shared) {
             return Vec::new();
         }

@@ -69,7 +69,7 @@ fn apply_head(fair: &FairKeys, key: &LockKey, node: &str, message: HeadMessage) 
 
 /// Whether this node's wait queue for `key` has a waiter that is no poller.
 pub(super) fn has_lock_waiters(fair: &FairKeys, key: &LockKey) -> bool {
-    let first = || fair.wait_queues.read_queue(key, |queue| queue.view().waiters(WAITERS_SEARCHED, fair.clock.now()));
+    let first = || fair.wait_queues.read_queue(key, |queue| queue.waiters(WAITERS_SEARCHED, fair.clock.now()));
     let waiters = (fair.wait_queues.total_waiters() > 0).then(first).flatten().unwrap_or_default();
     waiters.iter().any(|waiter| !fair.table.is_poller(key.cached_hash(), &waiter.owner))
 }

@@ -52,8 +52,7 @@ impl LocalWaiters {
             }
         });
         if !pollers.is_empty() {
-            self.wait_queues
-                .read_queue(key, |queue| pollers.retain(|poller| queue.view().rank_of(&poller.owner).is_none()));
+            self.wait_queues.read_queue(key, |queue| pollers.retain(|poller| queue.rank_of(&poller.owner).is_none()));
         }
         pollers
     }

@@ -188,12 +188,12 @@ impl WaiterCommands {
     }
 
     fn queued_rank(&self, key: &LockKey, owner: &[u8]) -> Option<WaiterRank> {
-        self.wait_queues.read_queue(key, |queue| queue.view().rank_of(owner)).flatten()
+        self.wait_queues.read_queue(key, |queue| queue.rank_of(owner)).flatten()
     }
 
     fn local_waiters_ahead(&self, key: &LockKey, rank: WaiterRank) -> u64 {
         let pollers = self.local_waiters.unqueued_pollers(key).iter().filter(|poller| poller.rank < rank).count();
-        (self.wait_queues.read_queue(key, |queue| queue.view().waiters_ahead_of(rank)).unwrap_or(0) + pollers) as u64
+        (self.wait_queues.read_queue(key, |queue| queue.waiters_ahead_of(rank)).unwrap_or(0) + pollers) as u64
     }
 
     fn local_waiters(&self, key: &LockKey, count: usize) -> Vec<Waiter> {
@@ -201,7 +201,7 @@ impl WaiterCommands {
         waiters.extend(self.local_waiters.undetected_waiters(key));
         // A poller can enter the queue between the two reads.
         let queued =
-            self.wait_queues.read_queue(key, |queue| queue.view().waiters(count, self.clock.now())).unwrap_or_default();
+            self.wait_queues.read_queue(key, |queue| queue.waiters(count, self.clock.now())).unwrap_or_default();
         waiters.retain(|poller| queued.iter().all(|waiter| waiter.owner != poller.owner));
         waiters.extend(queued);
         waiters.sort_by_key(|waiter| waiter.rank);
@@ -213,12 +213,8 @@ impl WaiterCommands {
     fn cancel_local_waiter<C: Caller>(&self, key: &LockKey, owner: &[u8], service: impl FnOnce() -> C) -> bool {
         // Check and cancel atomically, so that a waiter that another worker has just granted is not reported as cancelled.
         let event = Event::Cancel(owner.into());
-        let effects = self.wait_queues.dispatch_event_if(
-            key,
-            |queue| queue.view().has_cancellable_wait(owner),
-            event,
-            self.clock.now(),
-        );
+        let effects =
+            self.wait_queues.dispatch_event_if(key, |queue| queue.has_cancellable_wait(owner), event, self.clock.now());
         let was_queued = effects.map(|effects| self.queue_driver.execute_effects(effects, key, &service())).is_some();
         self.queue_driver.unconfirmed_waiters.cancel(key, owner) || was_queued
     }

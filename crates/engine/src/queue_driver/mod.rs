@@ -134,7 +134,7 @@ impl QueueDriver {
     /// Switches the key's queue from change notifications to polling. Skips a queue that already polls, to avoid a needless read.
     pub fn mark_key_unwatched(&self, key: &LockKey) {
         self.observers.report(key, false, false);
-        if self.wait_queues.read_queue(key, |queue| queue.view().is_key_watched()).unwrap_or(false) {
+        if self.wait_queues.read_queue(key, |queue| queue.is_key_watched()).unwrap_or(false) {
             self.wait_queues.dispatch_without_link(key, Event::Unwatched, self.clock.now());
         }
     }

@@ -172,8 +172,8 @@ impl QueueEntry {
 
     /// The number of waiters and the bytes held.
     pub fn waiters_and_bytes(&self) -> (u64, u64) {
-        let (names, bytes) = self.queue.view().memory_usage();
-        (self.queue.view().waiter_count() as u64, (bytes + names * self.key_bytes) as u64)
+        let (names, bytes) = self.queue.memory_usage();
+        (self.queue.waiter_count() as u64, (bytes + names * self.key_bytes) as u64)
     }
 
     fn notify_call(&mut self, call: CallId, notification: CallNotification) {

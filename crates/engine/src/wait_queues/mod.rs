@@ -147,8 +147,7 @@ impl WaitQueues {
         now: MonotonicTime,
     ) -> Option<(Arc<Notify>, Option<QueueEffects>)> {
         let mut shard = self.lock_and_upgrade(key);
-        let is_superseded =
-            shard.entries.get(key).is_some_and(|entry| entry.queue.view().has_active_call(&request.caller));
+        let is_superseded = shard.entries.get(key).is_some_and(|entry| entry.queue.has_active_call(&request.caller));
         if is_superseded || self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
             return None;
         }
@@ -389,7 +388,7 @@ impl WaitQueues {
     }
 
     pub fn waiter_count(&self, key: &LockKey) -> usize {
-        self.read_queue(key, |queue| queue.view().waiter_count()).unwrap_or(0)
+        self.read_queue(key, |queue| queue.waiter_count()).unwrap_or(0)
     }
 
     /// When the timer task that owns `notify` must next wake the queue. `Some(None)` means only when notified. `None` means that the task
@@ -452,7 +451,7 @@ impl WaitQueues {
     /// Up to `max` keys with their waiter counts, longest queue first.
     pub fn queue_lengths(&self, max: usize) -> Vec<(LockKey, u64)> {
         let mut queues = Vec::new();
-        self.for_each_queue(&mut |key, queue| queues.push((key.clone(), queue.view().waiter_count() as u64)));
+        self.for_each_queue(&mut |key, queue| queues.push((key.clone(), queue.waiter_count() as u64)));
         queues.retain(|(_, waiting)| *waiting > 0);
         longest_queues(queues, max)
     }
@@ -461,7 +460,7 @@ impl WaitQueues {
     pub fn longest_wait_ms(&self, now: MonotonicTime) -> u64 {
         let mut longest_ms = 0;
         self.for_each_queue(&mut |_, queue| {
-            longest_ms = longest_ms.max(queue.view().waiters(1, now).first().map_or(0, |first| first.waited_ms));
+            longest_ms = longest_ms.max(queue.waiters(1, now).first().map_or(0, |first| first.waited_ms));
         });
         longest_ms
     }
@@ -469,7 +468,7 @@ impl WaitQueues {
     pub fn waiter_positions(&self) -> Vec<WaiterPosition> {
         let mut all = Vec::new();
         self.for_each_queue(&mut |key, queue| {
-            for (owner, position) in queue.view().positions_by_owner() {
+            for (owner, position) in queue.positions_by_owner() {
                 all.push(WaiterPosition { key: key.clone(), owner, position });
             }
         });
@@ -674,7 +673,7 @@ mod tests {
         assert!(
             matches!(shards.take_notification(&key(), CallId(1)), Some(CallNotification::Answer(answer)) if is_failure(&answer))
         );
-        assert_eq!(shards.read_queue(&key(), |queue| queue.view().waiter_count()), Some(1), "bob still waits");
+        assert_eq!(shards.read_queue(&key(), |queue| queue.waiter_count()), Some(1), "bob still waits");
         assert!(shards.take_notification(&key(), CallId(2)).is_none());
     }
 

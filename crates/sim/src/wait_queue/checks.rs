@@ -85,7 +85,7 @@ impl Simulation {
     }
 
     pub(super) fn assert_no_waiter_on_free_key(&mut self) {
-        let waiting_nodes = || self.nodes.iter().filter(|node| node.is_up && node.queue.view().waiter_count() > 0);
+        let waiting_nodes = || self.nodes.iter().filter(|node| node.is_up && node.queue.waiter_count() > 0);
         if self.upstream.key.is_some() || self.now < self.move_ends_at || waiting_nodes().next().is_none() {
             if let Some(since) = self.idle_since.take() {
                 self.check_counts.record(Check::FreeKey, self.now.micros_since(since) >= FREE_KEY_MAX_US);

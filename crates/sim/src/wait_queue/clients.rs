@@ -101,7 +101,7 @@ impl Simulation {
         let is_target = |call: &u64| self.calls[call].node == node && self.calls[call].owner == owner;
         for (call, waiter) in self.waiting.iter_mut().filter(|(call, _)| is_target(call)) {
             waiter.known_at = waiter.known_at.map(|at| at.max(known_at));
-            waiter.level = match self.nodes[node].queue.view().priority_and_wait_ms(CallId(*call), at) {
+            waiter.level = match self.nodes[node].queue.priority_and_wait_ms(CallId(*call), at) {
                 Some((actual, _)) => {
                     assert_eq!(actual, level, "seed {}: call {call} was promoted, and has kept its level", self.seed);
                     level

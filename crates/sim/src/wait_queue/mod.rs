@@ -680,11 +680,7 @@ impl Simulation {
     /// If the node has waiters, makes its watch link read the key, which arms tracking for the next change.
     fn start_watch_read(&mut self, node: usize) {
         let state = &mut self.nodes[node];
-        if state.has_watch
-            && !state.is_tracking
-            && !state.is_watch_read_pending
-            && state.queue.view().waiter_count() > 0
-        {
+        if state.has_watch && !state.is_tracking && !state.is_watch_read_pending && state.queue.waiter_count() > 0 {
             state.is_watch_read_pending = true;
             let (delay_us, run_id) = (self.random_delay_us(), self.nodes[node].run_id);
             self.schedule_after(delay_us, SimEvent::WatchRead { node, run_id });
