@@ -94,6 +94,23 @@ fn a_node_that_starts_during_recovery_waits_for_it() {
 }
 
 #[test]
+fn a_freeze_stops_the_acquires_that_wait_for_a_recovery() {
+    let mut deployment = Deployment::start(Topology::Single);
+    deployment.client(0).assert_free("first");
+    deployment.client(1).acquire("held", "bob");
+    deployment.pause(1);
+    deployment.begin_recovery();
+    let mut waiting = send_line(&deployment, 0, &format!("LOCK.ACQUIRE {} ann", key("job")));
+    waiting.assert_waiting();
+    // The reply waits for the paused node.
+    let _freezing = send_line(&deployment, 0, "LOCK.FREEZE lock:* incident");
+    let mut observer = deployment.client(0);
+    eventually("the node knows the freeze", || (observer.run("LOCK.FREEZES").items().len() == 1).then_some(()));
+    deployment.resume(1);
+    assert!(waiting.reply().is_error("FROZEN"));
+}
+
+#[test]
 fn a_node_without_locks_waits_for_its_peers() {
     let mut deployment = Deployment::start(Topology::Single);
     deployment.client(1).acquire("held", "bob");

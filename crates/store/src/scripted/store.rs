@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
+
 use super::decode::{ScriptReplyDecoder, ended_value, error_for_non_lock_reply, parse_hold_outcome, parse_holder};
 use super::encode::{KnownLockState, ScriptEncoder, extend_script_args, read_holder_script, renew_script_args};
 use super::runner::ScriptRunner;
@@ -20,7 +22,7 @@ use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::HandOverTask;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::value::{mode_of, owner_of};
-use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::{CallError, Caller};
 
 /// Maximum number of lock calls in one batch script. The script blocks the upstream for about 3 µs per call.
 pub const MAX_BATCH_CALLS: usize = 64;
@@ -89,8 +91,20 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     /// upstream, and a batch does them only once.
     async fn run_batch(self, calls: &'a [BatchScriptCall<'a>], context: ScriptContext) -> Result<BatchReplies> {
         let Some(first) = calls.first() else { return Ok(Vec::new()) };
-        let encode = |min_fence| Ok(self.encoder.encode_batch(calls, trusting_fences_from(context, min_fence)));
-        let (reply, receipt) = self.runner.run_admitted(self.caller, &first.key.name, encode).await?;
+        let mut has_frozen_key = false;
+        let encode = |min_fence| {
+            // A freeze can begin while the batch waits for a recovery, and the batch script knows no freezes.
+            has_frozen_key = calls.iter().any(|call| self.runner.freezes.is_frozen(call.key));
+            if has_frozen_key {
+                return Err(CallError::Unavailable("a key of the batch is frozen".into()).into());
+            }
+            Ok(self.encoder.encode_batch(calls, trusting_fences_from(context, min_fence)))
+        };
+        let outcome = self.runner.run_admitted(self.caller, &first.key.name, encode).await;
+        if has_frozen_key {
+            return Ok(Box::pin(join_all(calls.iter().map(|call| self.run_alone(call, context)))).await);
+        }
+        let (reply, receipt) = outcome?;
         let mut replies = self.runner.split_batch_reply(reply, calls.len(), receipt)?;
         if replies.iter().any(has_met_group) {
             Box::pin(self.repeat_calls_on_groups(calls, context, &mut replies)).await;
@@ -247,15 +261,20 @@ impl<C: Caller> ScriptedStore<'_, C> {
     ) {
         for (call, reply) in calls.iter().zip(replies).filter(|(_, reply)| has_met_group(reply)) {
             self.runner.groups.insert(call.key);
-            let input = call.to_grant_input(context);
-            *reply = match call.operation {
-                BatchOperation::Acquire(attempt) => {
-                    self.acquire(&input, attempt).await.map(Box::new).map(ScriptReply::Acquire)
-                }
-                BatchOperation::Release(owner, fence) => {
-                    self.release(&input, (owner, fence)).await.map(Box::new).map(ScriptReply::Release)
-                }
-            };
+            *reply = self.run_alone(call, context).await;
+        }
+    }
+
+    /// Runs one call of a batch with the script that knows freezes and groups.
+    async fn run_alone(&self, call: &BatchScriptCall<'_>, context: ScriptContext) -> Result<ScriptReply> {
+        let input = call.to_grant_input(context);
+        match call.operation {
+            BatchOperation::Acquire(attempt) => {
+                self.acquire(&input, attempt).await.map(Box::new).map(ScriptReply::Acquire)
+            }
+            BatchOperation::Release(owner, fence) => {
+                self.release(&input, (owner, fence)).await.map(Box::new).map(ScriptReply::Release)
+            }
         }
     }
 }
