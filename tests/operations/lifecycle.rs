@@ -247,6 +247,21 @@ fn a_killed_lockgate_can_be_replaced_at_once() {
 }
 
 #[test]
+fn a_killed_lockgate_is_not_waited_for_on_its_embedded_server() {
+    let folder = folder();
+    let variables =
+        [("LOCKGATE_DATA_DIR", folder.path().to_str().expect("a plain path")), ("LOCKGATE_FAILOVER__GRACE", "200s")];
+    for round in 0..2 {
+        let mut lockgate = LockgateProcess::with(&["--listen", "127.0.0.1:0"], &variables);
+        assert!(lockgate.ask(&format!("LOCK.ACQUIRE job:{round} ann")).starts_with(':'), "{}", lockgate.log());
+        let server = lockgate.embedded_server_pid();
+        lockgate.send(Signal::SIGKILL);
+        lockgate.await_exit();
+        await_process_exit(server);
+    }
+}
+
+#[test]
 fn a_second_lockgate_on_the_same_folder_is_refused_and_told_who_has_it() {
     let folder = folder();
     let first = LockgateProcess::in_folder(folder.path());

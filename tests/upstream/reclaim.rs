@@ -8,6 +8,7 @@ mod late_nodes;
 mod library_locks;
 mod load;
 mod lost_replies;
+mod node_changes;
 mod orderly_stop;
 mod recovery;
 mod shared_locks;

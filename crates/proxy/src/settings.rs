@@ -105,6 +105,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
             Upstream::Quorum(members) => MasterMode::Quorum { are_persistent: members.has_durable_masters },
             _ => MasterMode::One,
         },
+        is_upstream_embedded: config.upstream == Upstream::Embedded,
         allows_plain_set_nx: config.fallback,
         deadlock_mode: deadlock_mode(config),
         victim_policy: config.deadlock.victim,

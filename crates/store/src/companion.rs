@@ -24,7 +24,7 @@ const GUARD_KEY_PREFIX: &[u8] = b"lockgate:g:";
 pub const LEADER_LEASE_KEY: &[u8] = b"lockgate:leader";
 
 /// The freezes of all databases. It is in the database that the upstream URL selects.
-pub(crate) const FREEZES_KEY: &[u8] = b"lockgate:freezes";
+pub const FREEZES_KEY: &[u8] = b"lockgate:freezes";
 
 /// The families and scripts that were detected as locks. It is in the database that the upstream URL selects.
 pub const DETECTED_KEY: &[u8] = b"lockgate:detected";

@@ -9,8 +9,8 @@ use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX};
 use lockgate_core::reclaim::{Fact, KeyState};
 use lockgate_resp::protocol::args::encode_command;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::link::{CollectedReplies, Link, ReplyLoss};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
@@ -43,6 +43,29 @@ pub enum KeyRead {
     Content(usize),
 }
 
+/// What shows that a command has taken or extended a library's lock in a string. A mask has a bit for each of the command's tokens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HoldEvidence {
+    /// The key has an expiry afterwards.
+    Expiry,
+    /// It also has one of these tokens.
+    StoredToken { mask: u32 },
+    /// It had that token before, too.
+    KeptToken { mask: u32 },
+}
+
+impl HoldEvidence {
+    fn is_found(self, before: Option<&KeyProbe>, after: &KeyProbe) -> bool {
+        match self {
+            HoldEvidence::Expiry => true,
+            HoldEvidence::StoredToken { mask } => after.stored_mask & mask != 0,
+            HoldEvidence::KeptToken { mask } => {
+                before.is_some_and(|before| before.stored_mask & after.stored_mask & mask != 0)
+            }
+        }
+    }
+}
+
 /// One key of a forwarded command.
 #[derive(Debug)]
 pub struct ObservedKey {
@@ -53,6 +76,8 @@ pub struct ObservedKey {
     pub epoch: Option<Arc<Epoch>>,
     /// The index of the token that is the value of this node's lease, which saves reading the value before.
     pub leased_token: Option<usize>,
+    /// With this evidence the key's hold becomes a lease of this node.
+    pub hold_evidence: Option<HoldEvidence>,
 }
 
 /// The keys of one command, and the arguments that may be tokens.
@@ -224,6 +249,34 @@ impl ReclaimStore<'_> {
         reads.record(write, before, after)
     }
 
+    /// Reads `key` after a lock script has tried to take it with `token`, and records a grant. Fails if the master of `epoch`, which
+    /// admitted the script, has been replaced, because a recovery would not restore that grant.
+    pub async fn read_after_attempt(
+        &self,
+        service: &LinkCaller,
+        key: &LockKey,
+        token: &Arc<[u8]>,
+        epoch: Option<Arc<Epoch>>,
+    ) -> Result<Option<KeyProbe>, CallError> {
+        let observed = ObservedKey {
+            key: key.clone(),
+            before: KeyRead::Nothing,
+            after: KeyRead::Content(0),
+            epoch: epoch.clone(),
+            leased_token: None,
+            hold_evidence: Some(HoldEvidence::StoredToken { mask: 1 }),
+        };
+        let write = ObservedWrite { keys: vec![observed], tokens: vec![token.clone()] };
+        let effects = self.read_after(&write, ReadReplies::default(), |_| service.clone()).await;
+        let after = effects.ok().and_then(|mut effects| effects.pop()?.after);
+        if let Some(epoch) = epoch.filter(|_| after.is_none())
+            && !self.open_epoch(service, &key.name).is_some_and(|open| Arc::ptr_eq(&open, &epoch))
+        {
+            return Err(CallError::Lost(MASTER_CHANGED_MESSAGE.into()));
+        }
+        Ok(after)
+    }
+
     fn begin_reads(&self) -> PendingReads {
         PendingReads {
             leases: self.runner.leases.clone(),
@@ -373,7 +426,7 @@ impl PendingReads {
                 if let Some((timing, unix_us)) = timing.zip(time_us) {
                     self.leases.add_master_time(&mut receipt, timing, unix_us);
                 }
-                match to_fact(write, &effect) {
+                match to_fact(write, key, &effect) {
                     Some(fact) => is_lost |= self.leases.record(&key.key, fact, &receipt).is_err(),
                     None => self.leases.request_check(&key.key),
                 }
@@ -394,7 +447,7 @@ fn released_token(write: &ObservedWrite, key: &ObservedKey, effect: &WriteEffect
     }
 }
 
-fn to_fact<'a>(write: &'a ObservedWrite, effect: &'a WriteEffect) -> Option<Fact<'a>> {
+fn to_fact<'a>(write: &'a ObservedWrite, key: &ObservedKey, effect: &'a WriteEffect) -> Option<Fact<'a>> {
     let after = effect.after.as_ref()?;
     Some(match (after.kind, after.left_ms) {
         (KeyKind::Absent, _) => Fact::Deleted {
@@ -402,7 +455,11 @@ fn to_fact<'a>(write: &'a ObservedWrite, effect: &'a WriteEffect) -> Option<Fact
             token: effect.released_token.map(|index| &*write.tokens[index]),
         },
         (KeyKind::String | KeyKind::Unknown, Some(left_ms)) => {
-            Fact::Read(KeyState::Expiring { value: after.value.as_deref(), left_ms })
+            let is_held = key.hold_evidence.is_some_and(|evidence| evidence.is_found(effect.before.as_ref(), after));
+            match after.value.as_deref() {
+                Some(value) if is_held => Fact::Held { value, left_ms },
+                value => Fact::Read(KeyState::Expiring { value, left_ms }),
+            }
         }
         _ => Fact::Read(KeyState::Data),
     })

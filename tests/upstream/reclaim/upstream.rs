@@ -207,7 +207,7 @@ impl Upstream {
         }
     }
 
-    fn master_mut(&mut self) -> &mut RedisServer {
+    pub fn master_mut(&mut self) -> &mut RedisServer {
         let at = self.master;
         &mut self.servers_mut()[at]
     }

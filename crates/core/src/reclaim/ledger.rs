@@ -42,6 +42,11 @@ pub enum Fact<'a> {
         left_ms: u64,
         token: Option<&'a [u8]>,
     },
+    /// A client's command has taken or extended a library's lock, which then had `value` and `left_ms` to live.
+    Held {
+        value: &'a [u8],
+        left_ms: u64,
+    },
     Read(KeyState<'a>),
 }
 
@@ -121,6 +126,7 @@ impl Ledger {
             }
             Fact::Ended { fence, lease_max_ms } => self.record_end(key, fence.0, lease_max_ms, trip),
             Fact::Deleted { left_ms, token } => self.record_deletion(key, left_ms, token, trip),
+            Fact::Held { value, left_ms } => self.record_hold(key, value, left_ms, trip),
             Fact::Read(state) => self.record_read(key, state, trip),
         }
     }
@@ -208,6 +214,19 @@ impl Ledger {
         });
         self.checks.schedule(at, &mut self.entries[at], trip.replied_at);
         true
+    }
+
+    /// The node that granted the hold may be gone at the next failover, so the node that answers an extension keeps the lease too.
+    fn record_hold(&mut self, key: &LockKey, value: &[u8], left_ms: u64, trip: RoundTrip) {
+        let is_known = |entry: &Entry| {
+            entry.has_library_value() && entry.value() == value && (entry.is_lease() || !entry.precedes(trip))
+        };
+        let is_library_value = value.len() <= LIBRARY_VALUE_BYTES_MAX && LockValue::parse(value).is_none();
+        if is_library_value && !self.find(key).is_some_and(|at| is_known(&self.entries[at])) {
+            self.record_lease(key, (value, 0), trip.replied_at.plus_ms(left_ms + 1), false, trip);
+        } else {
+            self.record_read(key, KeyState::Expiring { value: Some(value), left_ms }, trip);
+        }
     }
 
     fn record_end(&mut self, key: &LockKey, fence: u64, lease_max_ms: u64, trip: RoundTrip) {

@@ -17,7 +17,7 @@ pub use checks::DueCheck;
 pub use entry::{LIBRARY_VALUE_BYTES_MAX, can_identify_hold};
 pub use inheritance::InheritedHold;
 pub use ledger::{Fact, KeyState, Ledger, LedgerUsage};
-pub use notes::{ClockSample, Note, NoteSet, encode_notes};
+pub use notes::{ClockSample, NOTE_BYTES, Note, NoteSet, encode_notes};
 pub use recovery::{LostLease, RecoveryScope, RecoveryStep, Verdict};
 pub use roster::{Mark, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, SilenceTimers};
 pub use trip::{MasterTime, RoundTrip};

@@ -13,6 +13,8 @@ use crate::domain::{FastMap, MonotonicTime};
 use crate::hash::{stable_hash, stable_key_hash};
 
 const NOTE_FIELDS: usize = 8;
+/// The size of one encoded note.
+pub const NOTE_BYTES: usize = NOTE_FIELDS * size_of::<u64>();
 /// Redis counts expiries in whole milliseconds, when it sets one and when it reports one.
 const EXPIRY_ROUNDING_MS: u64 = 1;
 /// Stands for the value of any `LOCK.*` hold, which its fence identifies.

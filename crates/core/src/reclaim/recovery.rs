@@ -39,7 +39,7 @@ pub struct LostLease {
 pub enum Verdict {
     Retry(RecoveryStep),
     Lost(LostLease),
-    /// An earlier value may not be deleted. The step lengthens it, so that it keeps later clients out until the lease would have ended.
+    /// A value that may be an earlier one must not be deleted. The step lengthens it, so that it keeps later clients out until the lease would have ended.
     Blocked(RecoveryStep, LostLease),
     Keep,
 }
@@ -270,7 +270,10 @@ impl Ledger {
                 None => {
                     // A value that expires later than the ended hold would have is another hold.
                     let end = end.filter(|end| expires_at <= end.until.plus_ms(ENDED_VALUE_EXPIRY_SLACK_MS));
-                    lengthening = end.and(lease.as_ref()).map(|(_, until)| RecoveryStep {
+                    is_conflict = end.is_none();
+                    // A missed node may have been the only one to know that this value has ended.
+                    let may_be_older = end.is_some() || round.has_missed_node;
+                    lengthening = lease.as_ref().filter(|_| may_be_older).map(|(_, until)| RecoveryStep {
                         key: entry.key(),
                         expected: Some(value.to_vec()),
                         lease: Some((value.to_vec(), *until)),
@@ -289,7 +292,7 @@ impl Ledger {
         let verdict = match lengthening {
             Some(step) => {
                 held_until = held_until.max(entry.until);
-                Verdict::Blocked(step, lost(entry, false))
+                Verdict::Blocked(step, lost(entry, is_conflict))
             }
             None => Verdict::Lost(lost(entry, is_conflict)),
         };

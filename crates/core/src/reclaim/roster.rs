@@ -247,6 +247,17 @@ impl Roster {
         unlisted.map(|peer| self.set_node(peer, NodeRecord::default())).collect()
     }
 
+    /// The edits that end the wait for those nodes that have not joined the round and that `is_gone` selects.
+    pub fn mark_gone(&self, is_gone: impl Fn(&str) -> bool) -> Vec<RosterEdit> {
+        let gone = self.nodes_before(Phase::Noted).filter(|(node, _)| is_gone(node));
+        gone.map(|(node, record)| self.set_silent(node, record)).collect()
+    }
+
+    fn set_silent(&self, node: &str, record: NodeRecord) -> RosterEdit {
+        let round = self.round().unwrap_or_default().number;
+        self.set_node(node, NodeRecord { round, phase: Phase::Silent, ..record })
+    }
+
     /// The edit that changes nothing, and fails if another round has begun.
     pub fn require_round(&self) -> RosterEdit {
         let edit = self.edit(ROUND_FIELD, String::new());
@@ -287,7 +298,6 @@ pub struct SilenceTimers(BTreeMap<String, (NodeRecord, MonotonicTime)>);
 impl SilenceTimers {
     /// Returns the edits that mark nodes as silent. `roster` is the reply to the request `trip`.
     pub fn mark_silent(&mut self, roster: &Roster, me: &str, trip: RoundTrip, grace_ms: u64) -> Vec<RosterEdit> {
-        let round = roster.round().unwrap_or_default().number;
         let mut edits = Vec::new();
         for (node, record) in roster.nodes_before(Phase::Done).filter(|(node, _)| *node != me) {
             let (known, since) = self.0.entry(node.to_owned()).or_insert((record, trip.replied_at));
@@ -296,7 +306,7 @@ impl SilenceTimers {
             }
             // The send time counts, because this process may have been paused before it saw the reply.
             if since.plus_ms(grace_ms) <= trip.sent_at {
-                edits.push(roster.set_node(node, NodeRecord { round, phase: Phase::Silent, ..record }));
+                edits.push(roster.set_silent(node, record));
             }
         }
         edits

@@ -134,6 +134,29 @@ fn only_a_released_token_is_replaced_and_any_other_earlier_value_is_lengthened()
 }
 
 #[test]
+fn unknown_value_is_lengthened_if_a_missed_node_may_have_seen_it_end() {
+    let missed = RoundState { has_missed_node: true, ..ROUND };
+    for (round, verdict) in
+        [(ROUND, "conflict"), (missed, "lengthen"), (RoundState { is_late: true, ..missed }, "conflict")]
+    {
+        assert_eq!(judge(&mut ledger(&[(1, lease(TOKEN))]), b"an unknown token", 500, round), verdict);
+    }
+}
+
+#[test]
+fn forwarded_grant_or_extension_becomes_a_lease() {
+    let held = |value| Fact::Held { value, left_ms: 5000 };
+    assert_eq!(restored(&ledger(&[(10, held(TOKEN))])), Some((TOKEN.to_vec(), at(5012))));
+    // A refused attempt at the same time has read the key too.
+    assert!(restored(&ledger(&[(10, seen(TOKEN, 5000)), (10, held(TOKEN))])).is_some());
+    assert!(restored(&ledger(&[(1, released(TOKEN)), (10, held(TOKEN))])).is_some());
+    // The reply to the release has overtaken that to the extension.
+    assert_eq!(restored(&ledger(&[(20, released(TOKEN)), (10, held(TOKEN))])), None);
+    // Only its fence says whether a `LOCK.*` hold has ended.
+    assert_eq!(restored(&ledger(&[(10, Fact::Held { value: &hold(7), left_ms: 5000 })])), None);
+}
+
+#[test]
 fn value_that_ended_through_another_node_is_lengthened_to_the_end_of_the_lease() {
     let mut own = ledger(&[(60, lease(b"next"))]);
     let notes = exchange_notes_in(ALL, &mut own, &ledger(&[(5010, lease(b"1")), (5020, ABSENT)]));

@@ -7,8 +7,8 @@ use futures_util::future::{LocalBoxFuture, OptionFuture, join3};
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel, Resp};
 use lockgate_core::fair::wake_channel::MessageLibrary;
 use lockgate_core::fair::{Contender, KeyProbe, RefusalReply, Turn, WaitStyle};
-use lockgate_store::plain;
 use lockgate_store::probe::ProbeRequest;
+use lockgate_store::{StoreError, plain};
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{CallError, Caller};
@@ -212,10 +212,18 @@ impl LockScriptCall {
         caller: &LinkCaller,
         service: &LinkCaller,
     ) -> Result<Vec<u8>, CallError> {
+        let store = self.fair.store.reclaim_store();
+        let epoch = match store.wait_for_recovery(service, &self.key.name).await {
+            Err(StoreError::Call(CallError::Unavailable(why) | CallError::Lost(why))) => {
+                return Err(CallError::Unavailable(why));
+            }
+            // A master that refuses the recovery gives the script its own error.
+            admitted => admitted.ok().flatten(),
+        };
         let reply = caller.call(command.to_vec()).await?;
         let read_at = self.fair.clock.now();
         if !reply.starts_with(b"-")
-            && let Some(after) = self.probe(service).await
+            && let Some(after) = store.read_after_attempt(service, &self.key, &self.attempt.token, epoch).await?
         {
             record_run(attempt, (&after, after.has_token(0)), &reply, read_at);
         }

@@ -96,8 +96,9 @@ impl Observation {
     /// The indexes of the keys whose effect goes into the lease registry.
     fn leased_keys(&self) -> Vec<usize> {
         let leases = self.interests.targets.store.leases();
-        let is_kept = leases.gate().is_some() && (leases.is_in_use() || leases.has_peers());
-        (0..self.write.keys.len()).filter(|at| is_kept && self.interests.keys[*at].may_change_hold).collect()
+        let has_leases = leases.gate().is_some() && (leases.is_in_use() || leases.has_peers());
+        let is_kept = |at: usize| has_leases || self.write.keys[at].hold_evidence.is_some();
+        (0..self.write.keys.len()).filter(|at| is_kept(*at) && self.interests.keys[*at].may_change_hold).collect()
     }
 
     /// Returns whether the masters of the locks among the keys are known to have recovered, so that the command may be sent.

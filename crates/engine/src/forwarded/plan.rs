@@ -10,7 +10,7 @@ use lockgate_core::fair::{Contender, ContenderId, ScriptFacts, ScriptRole, Turn,
 use lockgate_resp::commands::lock_scripts::script_digest;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_store::Store;
-use lockgate_store::forwarded::{KeyRead, ObservedKey};
+use lockgate_store::forwarded::{HoldEvidence, KeyRead, ObservedKey};
 use lockgate_telemetry::events::EventClient;
 
 use super::command::{WriteCommand, WriteKind};
@@ -309,7 +309,9 @@ impl Planner<'_, '_> {
         let has_peers = observer.store.leases().may_peers_have_locks();
         let is_held_elsewhere =
             is_library_key && (has_peers || (scope == KeyScope::Detected && observer.detection_table.is_adopting()));
-        let may_change_hold = (own.exists || is_held_elsewhere) && command.can_change_string();
+        let hold_evidence = is_library_key.then(|| self.hold_evidence(scope, &own, &script)).flatten();
+        let may_change_hold =
+            (own.exists || is_held_elsewhere || hold_evidence.is_some()) && command.can_change_string();
         let may_free =
             !matches!(command.kind, WriteKind::Other | WriteKind::Expire) && observer.fair.table().has_keys();
         let (has_pollers, has_script_holder) =
@@ -352,8 +354,27 @@ impl Planner<'_, '_> {
             after,
             epoch: None,
             leased_token: own.leased_token,
+            hold_evidence,
         };
         (after > KeyRead::Nothing).then(|| (key(), interest))
+    }
+
+    /// What would show that the command has taken or extended a lock on a key that can have libraries' locks.
+    fn hold_evidence(&self, scope: KeyScope, own: &OwnHold, script: &ScriptPlan) -> Option<HoldEvidence> {
+        self.observer.store.leases().gate()?;
+        if self.command.kind == WriteKind::Expire {
+            let is_lock = scope == KeyScope::Declared || (scope.is_declared() && own.exists);
+            return is_lock.then_some(HoldEvidence::Expiry);
+        }
+        let values = if scope.is_declared() { self.command.carried_values() } else { self.command.tokens() };
+        let known = match script {
+            ScriptPlan::Attempt(token_arg, _) => values.iter().position(|(at, _)| at == token_arg),
+            _ => own.value.as_ref().and_then(|own| values.iter().position(|&(_, value)| *value == **own)),
+        };
+        match known {
+            Some(index) => Some(HoldEvidence::StoredToken { mask: 1 << index }),
+            None => (!values.is_empty()).then(|| HoldEvidence::KeptToken { mask: (1 << values.len()) - 1 }),
+        }
     }
 
     #[inline]

@@ -4,6 +4,7 @@ mod cleanup;
 mod configure;
 mod inherited_positions;
 mod leadership;
+mod lost_keepers;
 mod membership;
 mod presence;
 mod roster;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use lockgate_core::domain::{FastMap, FastSet, MonotonicTime};
 use tokio::sync::Notify;
 
+use super::lost_keepers::LostKeepers;
 use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer};
 use super::signing::MessageEnvelope;
 
@@ -34,8 +35,8 @@ pub struct PeerRoster {
     departed_peer_sequences: FastMap<(Arc<str>, u64), u64>,
     /// The peers that were declared dead, and when. Oldest first, and at most `PEERS_MAX`.
     dead_peers: VecDeque<(Arc<str>, MonotonicTime)>,
-    /// The nodes that kept leases and have died or restarted without a goodbye, as [`run_name`]s. A recovery waits for them once.
-    lost_lease_keepers: VecDeque<String>,
+    /// By their [`run_name`]s. The next recovery counts them as missed.
+    lost_lease_keepers: LostKeepers,
     /// The nodes that have said goodbye, as [`run_name`]s. Older data can still list them.
     stopped_nodes: VecDeque<String>,
     clean_departures: FastSet<Arc<str>>,
@@ -146,7 +147,7 @@ impl PeerRoster {
         if let Some(peer) = self.peers.get(envelope.from).filter(|peer| peer.is_fresh_message(envelope)) {
             tracing::info!(node = %envelope.from, "a node has left");
             let name = run_name(envelope.from, envelope.run_id);
-            self.lost_lease_keepers.retain(|lost| *lost != name);
+            self.lost_lease_keepers.remove(&name);
             if self.stopped_nodes.len() == PEERS_MAX {
                 self.stopped_nodes.pop_front();
             }
@@ -166,7 +167,7 @@ impl PeerRoster {
         }
         if self.peers.get(envelope.from).is_some_and(|known| known.run_id < envelope.run_id) {
             self.record_departure(envelope.from);
-            self.remember_lease_keeper(envelope.from);
+            self.remember_lease_keeper(envelope.from, now);
         }
         match self.peers.get_mut(envelope.from) {
             // The message is a replay, or was sent before the peer restarted.
@@ -232,7 +233,7 @@ impl PeerRoster {
         for id in &dead {
             let timeout_ms = self.local_node.peer_timeout_ms;
             tracing::warn!(node = %id, timeout_ms, "a node missed its heartbeats and is considered dead");
-            self.remember_lease_keeper(id);
+            self.remember_lease_keeper(id, sent_at);
             self.remove_peer(id);
             if self.dead_peers.len() == PEERS_MAX {
                 self.dead_peers.pop_front();
@@ -286,8 +287,8 @@ impl PeerRoster {
     }
 
     /// Suspends failure detection until the subscription is restored.
-    pub fn on_subscription_lost(&mut self) {
-        self.subscribed_since = None;
+    pub fn on_subscription_lost(&mut self, now: MonotonicTime) {
+        self.lost_lease_keepers.on_subscription_lost(self.subscribed_since.take(), now);
         self.last_own_message_at = None;
     }
 
@@ -345,7 +346,7 @@ impl PeerRoster {
     pub fn lease_keepers(&self) -> Vec<String> {
         let live = self.peers.iter().filter(|(_, peer)| peer.status.keeps_leases);
         let mut names: Vec<String> = live.map(|(id, peer)| run_name(id, peer.run_id)).collect();
-        names.extend(self.lost_lease_keepers.iter().cloned());
+        names.extend(self.lost_lease_keepers.names().map(str::to_owned));
         names.sort();
         names.dedup();
         names
@@ -360,21 +361,32 @@ impl PeerRoster {
         self.stopped_nodes.iter().any(|stopped| stopped == name)
     }
 
+    /// Whether the node with this [`run_name`] has ended: a later process has its ID, or it has been lost for `silence_ms`.
+    pub fn is_gone(&self, name: &str, silence_ms: u64, now: MonotonicTime) -> bool {
+        let Some((id, Ok(run_id))) = name.rsplit_once(':').map(|(id, run_id)| (id, run_id.parse::<u64>())) else {
+            return false;
+        };
+        if *id == *self.local_node.id {
+            return run_id < self.local_node.run_id && run_id != self.reported_duplicate_run_id;
+        }
+        match self.peers.get(id) {
+            Some(peer) => run_id < peer.run_id,
+            None => self.lost_lease_keepers.silence_ms(name, self.subscribed_since, now) >= silence_ms,
+        }
+    }
+
     pub fn mark_lease_keeper(&mut self, id: &str) {
         self.peers.get_mut(id).into_iter().for_each(|peer| peer.status.keeps_leases = true);
     }
 
     /// Forgets a lost node for which a recovery has waited in vain.
     pub fn forget_lease_keeper(&mut self, name: &str) {
-        self.lost_lease_keepers.retain(|lost| lost != name);
+        self.lost_lease_keepers.remove(name);
     }
 
-    fn remember_lease_keeper(&mut self, id: &str) {
+    fn remember_lease_keeper(&mut self, id: &str, now: MonotonicTime) {
         let Some(peer) = self.peers.get(id).filter(|peer| peer.status.keeps_leases) else { return };
-        if self.lost_lease_keepers.len() == PEERS_MAX {
-            self.lost_lease_keepers.pop_front();
-        }
-        self.lost_lease_keepers.push_back(run_name(id, peer.run_id));
+        self.lost_lease_keepers.insert(run_name(id, peer.run_id), now, PEERS_MAX);
     }
 
     /// Records how many connections received a message of this node. The first message of a subscription is its announcement.
@@ -387,7 +399,6 @@ impl PeerRoster {
         self.other_subscribers.is_some_and(|count| self.peers.len() >= count)
     }
 
-    /// Removes a peer and remembers its last sequence number.
     /// Records that the peer `id` is about to stop, and leaves no lock that the live nodes do not know.
     pub fn expect_clean_departure(&mut self, id: &str) {
         self.clean_departures.extend(self.peers.get_key_value(id).map(|(id, _)| id.clone()));
@@ -404,6 +415,7 @@ impl PeerRoster {
         }
     }
 
+    /// Removes a peer and remembers its last sequence number.
     fn remove_peer(&mut self, id: &str) {
         self.record_departure(id);
         let Some((id, peer)) = self.peers.remove_entry(id) else { return };
@@ -642,7 +654,7 @@ mod tests {
         let (a, b) = pair();
         let c = node("c", 1);
         deliver(&c, &b, &presence_of(&b, "alive"), at(0));
-        a.roster().on_subscription_lost();
+        a.roster().on_subscription_lost(MonotonicTime::default());
         let missed = [presence_of(&b, "alive"), request_from(&b, "a"), presence_of(&b, "bye")];
         a.roster().begin_subscription(500);
         a.roster().on_subscribed(at(1000));
@@ -667,7 +679,7 @@ mod tests {
         assert!(!a.roster().remove_dead_peers(at(3099)));
         assert_eq!(names(&a), ["b"]);
         // The link is lost and restored.
-        a.roster().on_subscription_lost();
+        a.roster().on_subscription_lost(MonotonicTime::default());
         assert!(!a.roster().remove_dead_peers(at(9000)));
         a.roster().on_subscribed(at(9000));
         assert!(!a.roster().remove_dead_peers(at(11_999)));
@@ -757,7 +769,7 @@ mod tests {
         let (a, b) = pair();
         b.roster().set_leader_until(Some(at(60_000)), at(0));
         a.on_message(&b.presence_message("alive", LOAD, at(10)), at(10));
-        a.roster().on_subscription_lost();
+        a.roster().on_subscription_lost(MonotonicTime::default());
         a.roster().begin_subscription(500);
         a.roster().on_subscribed(at(1000));
         deliver(&b, &a, &presence_of(&a, "alive"), at(1200));

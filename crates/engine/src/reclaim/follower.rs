@@ -19,6 +19,8 @@ use lockgate_upstream::router::Router;
 
 /// How often the master is identified. That costs a request only if the link to it is new.
 const IDENTIFY_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a node with leases tries to reach a master that is down. A node that starts with that master waits only briefly for others.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(20);
 /// When a master that has refused a command is asked again.
 const REFUSAL_RETRY: Duration = Duration::from_secs(5);
@@ -69,7 +71,10 @@ impl<'a> MasterFollower<'a> {
                 biased;
                 _ = rounds.changed() => self.report_at = Some(Instant::now()),
                 () = requests.changed() => is_requested = true,
-                () = self.identify(&master, identify_at) => identify_at = Instant::now() + IDENTIFY_INTERVAL,
+                () = self.identify(&master, identify_at) => {
+                    let pause = if self.must_reconnect(&master) { RECONNECT_INTERVAL } else { IDENTIFY_INTERVAL };
+                    identify_at = Instant::now() + pause;
+                }
             }
         }
     }
@@ -79,9 +84,18 @@ impl<'a> MasterFollower<'a> {
         !self.reclaimer.store.leases().is_empty() || self.reclaimer.store.leases().has_peers()
     }
 
+    fn must_reconnect(&self, master: &LockMaster) -> bool {
+        !master.links.is_available() && self.reclaimer.store.leases().usage().leases > 0
+    }
+
     /// Identifies the master at `at`, which enters a new epoch into the gate.
     async fn identify(&self, master: &LockMaster, at: Instant) {
         tokio::time::sleep_until(at).await;
+        let links = &master.links;
+        if self.must_reconnect(master) && links.reachability.connect(&links.connector.service_link_key()).await.is_err()
+        {
+            return;
+        }
         if self.is_awaited() {
             self.identify_now(master).await;
         }

@@ -6,21 +6,29 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::messages::{Inheritance, ReclaimPeers};
+use crate::clock::Clock;
+use crate::peers::Membership;
 use crate::query::LockDirectory;
+use crate::settings::LockSettings;
 use lockgate_core::reclaim::Ledger;
 use lockgate_store::reclaim::{MasterConnection, NotesChange};
-use lockgate_store::{Store, StoreError};
+use lockgate_store::{Store, StoreError, companion};
 use lockgate_upstream::epoch::EpochGate;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
+/// How long a node with leases waits for masters that are down or have not recovered.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PASS_ON_TIMEOUT: Duration = Duration::from_secs(4);
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct LeaseHandOver<'a> {
+    pub settings: &'a LockSettings,
     pub store: &'a Store,
+    pub membership: &'a Membership,
+    pub clock: &'a Clock,
     pub peers: &'a ReclaimPeers,
     pub directory: &'a LockDirectory,
 }
@@ -31,6 +39,15 @@ impl LeaseHandOver<'_> {
         let Some(gate) = leases.gate().filter(|gate| gate.is_active()) else {
             return self.directory.announce_departure(false).await;
         };
+        // The embedded server has its writes on disk, and stops with this process.
+        if !self.settings.is_upstream_embedded
+            && tokio::time::timeout(OUTAGE_TIMEOUT, self.wait_out_outage(router)).await.is_err()
+        {
+            tracing::warn!(
+                leases = leases.usage().leases,
+                "stopping while the upstream is down; locks that it loses can be granted again"
+            );
+        }
         let has_entries = !leases.is_empty();
         let is_passed_on =
             !has_entries || tokio::time::timeout(PASS_ON_TIMEOUT, self.pass_to_a_peer(gate)).await == Ok(true);
@@ -42,6 +59,44 @@ impl LeaseHandOver<'_> {
         for error in tokio::time::timeout(LEAVE_TIMEOUT, left).await.into_iter().flatten().filter_map(Result::err) {
             tracing::debug!(%error, "could not leave a master's roster; the next recovery will wait for this node once");
         }
+    }
+
+    /// Resolves when the masters have this node's leases and its peers can be reached, or when there are no leases.
+    async fn wait_out_outage(&self, router: &Rc<Router>) {
+        let can_reach_peers = || {
+            let roster = self.membership.roster();
+            roster.peers().is_empty() || roster.can_reach_peers(self.clock.now())
+        };
+        let mut has_logged = false;
+        while self.store.leases().usage().leases > 0
+            && !(self.have_masters_recovered(router).await && can_reach_peers())
+        {
+            if !std::mem::replace(&mut has_logged, true) {
+                tracing::info!("waiting for the upstream, in order to restore this node's leases before it stops");
+            }
+            tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
+        }
+    }
+
+    /// A master that refuses its recovery for good counts as recovered, because waiting would not help.
+    async fn have_masters_recovered(&self, router: &Rc<Router>) -> bool {
+        let store = self.store.reclaim_store();
+        let service = router.service_caller(router.default_db());
+        let has_recovered = async |master: &LockMaster| {
+            let has_entries = || {
+                let mut ledgers = self.store.leases().ledgers().iter();
+                ledgers.any(|ledger| ledger.lock().has_entry_in(&|key| master.keys.contains(key)))
+            };
+            let [roster, _] = companion::roster_keys(master.keys.first_slot());
+            !has_entries()
+                || store
+                    .wait_for_recovery(&service, &roster)
+                    .await
+                    .err()
+                    .is_none_or(|error| error.is_permanent_refusal())
+        };
+        let masters = router.lock_masters();
+        !masters.is_empty() && !join_all(masters.iter().map(has_recovered)).await.contains(&false)
     }
 
     /// Returns whether a peer has accepted them.

@@ -8,7 +8,7 @@ use super::round::{RoundError, RoundMember};
 use crate::reclaim_state::RecoveryTotals;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::reclaim::{
-    ClockSample, Ledger, LostLease, Mark, NoteSet, Phase, RecoveryScope, RecoveryStep, RoundState, Verdict,
+    ClockSample, Ledger, LostLease, Mark, NOTE_BYTES, NoteSet, Phase, RecoveryScope, RecoveryStep, RoundState, Verdict,
     encode_notes,
 };
 use lockgate_core::value::owner_of;
@@ -20,6 +20,10 @@ use lockgate_upstream::router::Router;
 
 /// A node posts at most this many notes, the newest ones. Its peers have learnt of older changes from their own checks.
 const NOTES_MAX: usize = 1 << 17;
+/// This many are posted however little memory the master has.
+const NOTES_MIN: usize = 256;
+/// The master holds several copies of the notes while it stores them.
+const NOTES_MEMORY_DIVISOR: usize = 8;
 /// The keys of one round trip. Other clients' commands run between the round trips.
 const STEPS_PER_ROUND_TRIP: usize = 1024;
 /// How often a key is tried if its value keeps changing.
@@ -131,7 +135,7 @@ impl<'a> Recovery<'a> {
     async fn take_part(&mut self, restores: bool, has_failed_over: bool) -> Result<(), RoundError> {
         self.read_roster().await?;
         if !self.member.is_epoch_listed() && !has_failed_over {
-            self.member.wait_for_introductions().await;
+            self.member.wait_for_introductions().await?;
         }
         if self.member.was_marked_silent() {
             self.forget_uncertain_ends(&RoundState { is_late: true, ..self.member.roster.round_state() });
@@ -139,8 +143,7 @@ impl<'a> Recovery<'a> {
         let needs_new_round = restores && self.member.own_phase() != Some(Phase::Expected);
         let is_in_progress = needs_new_round || !self.member.is_epoch_listed() || !self.member.roster.is_complete();
         let exchanges_notes = is_in_progress && !self.member.is_alone();
-        let clock = if exchanges_notes && restores { Some(self.member.connection.sample_clock().await?) } else { None };
-        let notes = clock.map(|clock| self.notes(&clock));
+        let (notes, clock) = if exchanges_notes && restores { Some(self.notes().await?) } else { None }.unzip();
         self.member
             .join(if restores { Phase::Noted } else { Phase::Done }, notes.as_deref(), needs_new_round, has_failed_over)
             .await?;
@@ -176,8 +179,7 @@ impl<'a> Recovery<'a> {
             return Ok(());
         }
         let is_awaited = self.member.is_epoch_listed() && !self.member.roster.is_complete();
-        let notes = if is_awaited { Some(self.member.connection.sample_clock().await?) } else { None }
-            .map(|clock| self.notes(&clock));
+        let notes = if is_awaited { Some(self.notes().await?.0) } else { None };
         self.member.join(Phase::Done, notes.as_deref(), false, false).await?;
         if is_awaited {
             self.member.delete_notes().await;
@@ -185,20 +187,34 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    fn notes(&self, clock: &ClockSample) -> Vec<u8> {
+    /// How many notes this node may post. The leases come next, so the notes of all nodes leave most of the master's free memory.
+    async fn notes_max(&mut self) -> Result<usize, StoreError> {
+        if self.reclaimer.store.leases().usage().entries <= NOTES_MIN {
+            return Ok(NOTES_MIN);
+        }
+        let Some(free_bytes) = self.member.connection.free_memory().await? else { return Ok(NOTES_MAX) };
+        let peer_count = self.reclaimer.membership.roster().lease_keepers().len().max(self.member.other_nodes().len());
+        let share_bytes = usize::try_from(free_bytes).unwrap_or(usize::MAX) / NOTES_MEMORY_DIVISOR / (peer_count + 1);
+        Ok((share_bytes / NOTE_BYTES).clamp(NOTES_MIN, NOTES_MAX))
+    }
+
+    /// This node's notes, and the reading of the master's clock on which their times are based.
+    async fn notes(&mut self) -> Result<(Vec<u8>, ClockSample), StoreError> {
+        let notes_max = self.notes_max().await?;
+        let clock = self.member.connection.sample_clock().await?;
         let mut notes = Vec::new();
         for ledger in self.reclaimer.store.leases().ledgers() {
             ledger.lock().collect_notes(
                 RecoveryScope { has_key: &|key| self.master.keys.contains(key), mark: self.mark },
-                clock,
+                &clock,
                 &mut notes,
             );
-            if notes.len() > NOTES_MAX {
-                notes.select_nth_unstable_by_key(NOTES_MAX, |note| Reverse(note.seen_at_us));
-                notes.truncate(NOTES_MAX);
+            if notes.len() > notes_max {
+                notes.select_nth_unstable_by_key(notes_max, |note| Reverse(note.seen_at_us));
+                notes.truncate(notes_max);
             }
         }
-        self.member.tag_notes(encode_notes(&notes))
+        Ok((self.member.tag_notes(encode_notes(&notes)), clock))
     }
 
     async fn apply_notes(&mut self, clock: &ClockSample) -> Result<(), RoundError> {

@@ -12,6 +12,10 @@ use lockgate_store::reclaim::{MasterConnection, NotesChange};
 /// A node that works or waits shows progress this often per grace period.
 const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
 const ANNOUNCE_INTERVAL_MS: u64 = 100;
+/// A dead peer that stays silent for this long, and for the grace period, is taken to have ended.
+const GONE_AFTER_MS: u64 = 30_000;
+/// A node with leases reconnects and starts a round within this time after its master has started again.
+const REJOIN_TIME: Duration = Duration::from_millis(300);
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(1);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(20);
 
@@ -95,13 +99,21 @@ impl<'a> RoundMember<'a> {
     }
 
     /// A node that has just started knows no peers yet. The upstream says how many have heard its announcement, and those answer promptly.
-    pub async fn wait_for_introductions(&self) {
+    /// A master that has just started too may have had other nodes, which have yet to reconnect.
+    pub async fn wait_for_introductions(&mut self) -> Result<(), StoreError> {
+        if !self.reclaimer.settings.is_upstream_embedded
+            && let Some(uptime) = self.connection.min_uptime().await?
+            && uptime < REJOIN_TIME
+        {
+            tokio::time::sleep(REJOIN_TIME.saturating_sub(uptime)).await;
+        }
         let introduced = async {
             while !self.reclaimer.membership.roster().has_met_subscribers() {
                 tokio::time::sleep(POLL_PAUSE_MIN).await;
             }
         };
         let _ = tokio::time::timeout(RPC_TIMEOUT, introduced).await;
+        Ok(())
     }
 
     /// Notes can reach a later master by replication, where their times mean nothing. So they start with the epoch.
@@ -226,17 +238,29 @@ impl<'a> RoundMember<'a> {
         }
     }
 
+    /// Whether `node` is known to have ended, so that waiting for it is useless.
+    fn is_gone(&self, node: &str) -> bool {
+        let Reclaimer { settings, membership, clock, .. } = self.reclaimer;
+        let peers = membership.roster();
+        if settings.is_upstream_embedded && peers.peers().is_empty() {
+            return node != self.name;
+        }
+        peers.is_gone(node, GONE_AFTER_MS + settings.failover.grace_ms, clock.now())
+    }
+
+    /// The edits that end the wait for the nodes that are gone, or have shown no progress for the grace period.
+    fn mark_silent(&mut self) -> Vec<RosterEdit> {
+        let gone = self.roster.mark_gone(|node| self.is_gone(node));
+        let grace_ms = self.reclaimer.settings.failover.grace_ms;
+        if gone.is_empty() { self.timers.mark_silent(&self.roster, &self.name, self.last_trip, grace_ms) } else { gone }
+    }
+
     /// Resolves when every node has completed `phase`, or has been silent for the grace period.
     pub async fn wait_for_all(&mut self, phase: Phase) -> Result<(), RoundError> {
         let mut pause = POLL_PAUSE_MIN;
         let mut announced_at = self.last_trip.replied_at;
         while self.roster.nodes_before(phase).next().is_some() {
-            let silent = self.timers.mark_silent(
-                &self.roster,
-                &self.name,
-                self.last_trip,
-                self.reclaimer.settings.failover.grace_ms,
-            );
+            let silent = self.mark_silent();
             if silent.is_empty() {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(POLL_PAUSE_MAX);

@@ -28,8 +28,15 @@ impl LockService {
     /// Passes this node's leases to a peer, waits briefly until replicas have them, and leaves the masters' rosters.
     pub fn hand_over_leases<'a>(&'a self, router: &'a Rc<Router>) -> LocalBoxFuture<'a, ()> {
         Box::pin(
-            LeaseHandOver { store: &self.state.store, peers: &self.node.peers, directory: &self.queries.directory }
-                .run(router),
+            LeaseHandOver {
+                settings: &self.state.settings,
+                membership: &self.state.membership,
+                clock: &self.state.clock,
+                store: &self.state.store,
+                peers: &self.node.peers,
+                directory: &self.queries.directory,
+            }
+            .run(router),
         )
     }
 }

@@ -108,6 +108,8 @@ pub struct LockSettings {
     /// Limit on the memory of the events for `LOCK.HISTORY`; 0 for no history.
     pub history_bytes_max: u64,
     pub master_mode: MasterMode,
+    /// The upstream is this process's own server, which no other node uses at the same time.
+    pub is_upstream_embedded: bool,
     pub health_limits: health::HealthThresholds,
     pub health_webhook: Option<Webhook>,
     /// Whether a `SET NX` that cannot be queued is forwarded as the plain command.
@@ -153,6 +155,7 @@ impl Default for LockSettings {
             failover: FailoverSettings::default(),
             history_bytes_max: 32 << 20,
             master_mode: MasterMode::One,
+            is_upstream_embedded: false,
             allows_plain_set_nx: true,
             deadlock_mode: DeadlockMode::Detect,
             victim_policy: VictimPolicy::default(),

@@ -317,7 +317,7 @@ impl WatchLinkDriver {
             WatchReply::Registration => key_tracking.on_queue_entry_reply(reply),
             WatchReply::ScriptProbe | WatchReply::Info | WatchReply::SlowLog => probes.on_reply(&kind, reply, now),
             WatchReply::Ping(sent_at) => probes.record_round_trip(links, sent_at, now),
-            WatchReply::Counter => probes.on_reply(&kind, reply, now),
+            WatchReply::Counter | WatchReply::Freezes => probes.on_reply(&kind, reply, now),
             WatchReply::Time(sent_at, replication_id) => {
                 probes.on_clock_reading(link, reply, sent_at);
                 self.store
@@ -340,7 +340,7 @@ struct WatchLinkLossGuard<'a>(&'a mut WatchLinkDriver);
 
 impl Drop for WatchLinkLossGuard<'_> {
     fn drop(&mut self) {
-        self.0.membership.roster().on_subscription_lost();
+        self.0.membership.roster().on_subscription_lost(self.0.clock.now());
         self.0.rpc.clear_outbox();
         self.0.users.key_tracking.on_link_lost();
     }

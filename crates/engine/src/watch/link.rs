@@ -29,6 +29,8 @@ pub enum WatchReply {
     /// The reply to `INFO replication`, with the time at which the request was sent.
     Replication(MonotonicTime),
     Counter,
+    /// The stored freezes.
+    Freezes,
     /// The reply to `TIME`, with the time of its request and the replication ID from the preceding `INFO replication`.
     Time(MonotonicTime, Option<Vec<u8>>),
     /// The reply to a `TIME` that was sent at this time because the reading before was slow.

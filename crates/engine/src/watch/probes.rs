@@ -13,7 +13,7 @@ use lockgate_upstream::connect::incompatibility::{Incompatibility, script_probe_
 use lockgate_upstream::epoch::MasterIdentity;
 use lockgate_upstream::links::ServerLinks;
 
-use super::link::{NodeWatchLink, WatchReply};
+use super::link::{NodeWatchLink, WatchReply, is_transient_error};
 use crate::clock::Clock;
 use crate::compatibility::{CompatibilityCheck, UpstreamCompatibility};
 use crate::health::UpstreamHealth;
@@ -68,6 +68,10 @@ impl ServerProbes {
         self.server = ProbedServer { run_id, ..ProbedServer::default() };
         // Read the fence counter: other nodes may have issued fences ahead of the clock, and new fences must exceed those.
         link.send(&[b"GET", companion::FENCE_COUNTER_KEY], WatchReply::Counter);
+        // The first lock loads the freezes. A node has to know them before that, in order to restore them if the master loses them.
+        if !self.store.freezes().is_loaded() {
+            link.send(&[b"GET", companion::FREEZES_KEY], WatchReply::Freezes);
+        }
     }
 
     /// Sends `INFO replication`. The reply also serves as a ping, and proves that all earlier node messages have been read.
@@ -191,6 +195,12 @@ impl ServerProbes {
             WatchReply::Counter => {
                 if let Some(fence) = reply.and_then(Value::as_bytes).and_then(parse_number) {
                     fences.observe_fence(fence, fences.upstream_now_us());
+                }
+            }
+            WatchReply::Freezes => {
+                let is_unknown = |line: &[u8]| is_transient_error(line) || line.starts_with(b"MOVED ");
+                if reply.is_some_and(|reply| reply.as_error().map_or_else(|| reply.as_bytes().is_some(), is_unknown)) {
+                    self.store.freezes().sync_requested.notify_one();
                 }
             }
             WatchReply::ScriptProbe => {

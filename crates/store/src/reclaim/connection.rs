@@ -86,6 +86,32 @@ impl MasterConnection {
         }
     }
 
+    /// The time for which the master has certainly been running. `None` if it does not say.
+    pub async fn min_uptime(&mut self) -> Result<Option<Duration>> {
+        let info = self.info(b"server").await?;
+        let observed = info_field(&info, "run_id").map(|run_id| self.links.server_health().observed_uptime(run_id));
+        // The reported number is the difference of two times that were both rounded down.
+        let reported = info_field(&info, "uptime_in_seconds").and_then(parse_decimal);
+        Ok(reported.map(|secs| Duration::from_secs(secs.saturating_sub(1)).max(observed.unwrap_or_default())))
+    }
+
+    /// How many bytes the master can take before it reaches `maxmemory`. `None` without a known limit.
+    pub async fn free_memory(&mut self) -> Result<Option<u64>> {
+        let info = self.info(b"memory").await?;
+        let number = |name| info_field(&info, name).and_then(parse_decimal);
+        let limit = number("maxmemory").filter(|limit| *limit > 0);
+        Ok(limit.zip(number("used_memory")).map(|(limit, used)| limit.saturating_sub(used)))
+    }
+
+    /// A section of `INFO`; empty if the master denies it.
+    async fn info(&mut self, section: &[u8]) -> Result<Vec<u8>> {
+        match self.call(&[b"INFO", section]).await {
+            Ok((Reply::Text(info), _)) => Ok(info),
+            Err(error) if !error.is_permanent_refusal() => Err(error),
+            _ => Ok(Vec::new()),
+        }
+    }
+
     /// Applies all of `edits` or none. Returns whether they were applied, and the roster as it is afterwards.
     pub async fn update_roster(
         &mut self,

@@ -190,7 +190,7 @@ impl ServerHealth {
     }
 
     /// How long ago the server first reported `run_id`; zero if that is not its latest run ID.
-    pub(crate) fn observed_uptime(&self, run_id: &[u8]) -> Duration {
+    pub fn observed_uptime(&self, run_id: &[u8]) -> Duration {
         let observed = self.latest_run_id.lock();
         observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }

@@ -1,0 +1,196 @@
+//! Nodes restart, stop and start around a failover, and a client's calls go through different ones.
+
+use super::client::{Client, LONG_MS, key};
+use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP, SHORT_GRACE};
+use super::upstream::{Failure, Topology, Upstream};
+use lockgate_testkit::{Reply, eventually};
+
+const TOKEN: &str = "the-token-of-the-holder";
+const EARLIER_TOKEN: &str = "the-token-of-an-earlier-holder";
+const FAIR_RULE: &str = "lock_keys = [{ match = 'lock:*', fair = true }]\n";
+
+fn start_fair(count: usize, grace: &str) -> Deployment {
+    Deployment::start_with(Upstream::start(Topology::Single), count, &format!("{grace}{FAIR_RULE}"))
+}
+
+#[track_caller]
+fn assert_kept_out(client: &mut Client, name: &str) {
+    let reply = client.run(&format!("SET {} the-token-of-a-rival NX PX 1000", key(name)));
+    assert_eq!(reply, Reply::Nil, "'{name}' is granted twice");
+    let left_ms = client.run(&format!("PTTL {}", key(name))).int();
+    assert!(left_ms > LONG_MS as i64 * 3 / 4, "'{name}' has {left_ms} ms left");
+}
+
+#[test]
+fn an_extension_is_protected_after_the_granting_node_was_killed() {
+    for (count, failure) in [(1, Failure::Crash), (1, Failure::EmptyRestart), (2, Failure::EmptyRestart)] {
+        let mut deployment = start_fair(count, LONG_GRACE);
+        deployment.client(0).set_nx("job", TOKEN, LONG_MS / 2);
+        deployment.restart_node(0);
+        deployment.await_discovery();
+        deployment.upstream.stop_replication();
+        let mut client = deployment.client(count - 1);
+        client.renew_by_script("job", TOKEN, LONG_MS);
+        deployment.upstream.fail(failure);
+        assert_kept_out(&mut client, "job");
+        client.release_by_script("job", TOKEN);
+    }
+}
+
+#[test]
+fn a_lock_that_gets_its_expiry_afterwards_is_protected_and_data_is_not() {
+    let mut deployment = start_fair(2, LONG_GRACE);
+    let [mut a, mut b] = deployment.clients();
+    assert_eq!(a.run(&format!("SETNX {} {TOKEN}", key("job"))), Reply::Int(1));
+    a.run(&format!("SET {} {TOKEN}", key("data")));
+    for name in ["job", "data"] {
+        assert_eq!(a.run(&format!("PEXPIRE {} {LONG_MS}", key(name))), Reply::Int(1));
+    }
+    deployment.upstream.fail(Failure::EmptyRestart);
+    assert_kept_out(&mut b, "job");
+    assert_eq!(b.get("data"), Reply::Nil);
+}
+
+#[test]
+fn a_lock_that_a_script_takes_is_protected() {
+    const TAKE: &str = "if redis.call('exists',KEYS[1]) == 1 and redis.call('get',KEYS[1]) ~= ARGV[1] then return 0 end \
+                        redis.call('set',KEYS[1],ARGV[1],'px',ARGV[2]) return 1";
+    let take = |client: &mut Client, name: &str, token: &str, lease_ms: u64| {
+        client.call(&["EVAL", TAKE, "1", &key(name), token, &lease_ms.to_string()]).int()
+    };
+    for count in [1, 2] {
+        let mut deployment = start_fair(count, LONG_GRACE);
+        let mut client = deployment.client(0);
+        for _ in 0..3 {
+            assert_eq!(take(&mut client, "released", TOKEN, LONG_MS), 1);
+            assert_eq!(take(&mut client, "released", EARLIER_TOKEN, LONG_MS), 0);
+            client.release_by_script("released", TOKEN);
+            eventually("the poller gets the lock", || {
+                (take(&mut client, "released", EARLIER_TOKEN, LONG_MS) == 1).then_some(())
+            });
+            client.release_by_script("released", EARLIER_TOKEN);
+        }
+        assert_eq!(take(&mut client, "free", TOKEN, LONG_MS), 1);
+        assert_eq!(take(&mut client, "again", TOKEN, LONG_MS / 2), 1);
+        assert_eq!(take(&mut client, "again", TOKEN, LONG_MS), 1);
+        assert_eq!(take(&mut client, "contended", EARLIER_TOKEN, LONG_MS), 1);
+        assert_eq!(take(&mut client, "contended", TOKEN, LONG_MS), 0);
+        assert_eq!(take(&mut client, "contended", "the-token-of-a-later-poller", LONG_MS), 0);
+        client.release_by_script("contended", EARLIER_TOKEN);
+        eventually("the poller gets the lock", || (take(&mut client, "contended", TOKEN, LONG_MS) == 1).then_some(()));
+        deployment.upstream.fail(Failure::EmptyRestart);
+        let mut rival = deployment.client(count - 1);
+        for name in ["free", "again", "contended"] {
+            assert_eq!(take(&mut rival, name, EARLIER_TOKEN, 1000), 0, "'{name}' is granted twice");
+            assert_kept_out(&mut rival, name);
+            assert_eq!(rival.get(name), Reply::bulk(TOKEN));
+        }
+        assert_eq!(rival.get("released"), Reply::Nil);
+    }
+}
+
+#[test]
+fn a_recovery_does_not_wait_for_a_node_that_has_been_restarted() {
+    let mut deployment = start_fair(2, LONG_GRACE);
+    deployment.client(0).assert_free("first");
+    let mut client = deployment.client(1);
+    client.set_nx("job", "worker-1", LONG_MS / 2);
+    deployment.restart_node(0);
+    deployment.await_discovery();
+    deployment.upstream.stop_replication();
+    client.release_by_script("job", "worker-1");
+    client.set_nx("job", "worker-2", LONG_MS);
+    deployment.upstream.fail(Failure::Crash);
+    assert_kept_out(&mut deployment.client(0), "job");
+    assert_eq!(client.get("job"), Reply::bulk("worker-2"));
+}
+
+#[test]
+fn an_older_value_that_only_a_dead_node_knew_keeps_rivals_out() {
+    let mut deployment = start_fair(2, SHORT_GRACE);
+    let [mut a, mut b] = deployment.clients();
+    b.assert_free("first");
+    a.set_nx("job", EARLIER_TOKEN, LONG_MS / 2);
+    deployment.upstream.stop_replication();
+    a.release_by_script("job", EARLIER_TOKEN);
+    std::thread::sleep(ORDERED_GAP);
+    b.set_nx("job", TOKEN, LONG_MS);
+    deployment.nodes[0].kill();
+    deployment.upstream.fail(Failure::Crash);
+    assert_kept_out(&mut b, "job");
+}
+
+#[test]
+fn a_node_that_is_stopped_during_an_outage_restores_its_leases_first() {
+    for count in [1, 2] {
+        let mut deployment = start_fair(count, LONG_GRACE);
+        let mut client = deployment.client(0);
+        client.acquire("native", "ann");
+        client.set_nx("library", TOKEN, LONG_MS);
+        drop(client);
+        deployment.upstream.master_mut().kill();
+        deployment.nodes[0].terminate();
+        deployment.nodes[0].await_log("waiting for the upstream");
+        deployment.upstream.fail(Failure::EmptyRestart);
+        assert!(deployment.nodes[0].exit().success());
+        if count == 1 {
+            deployment.restart_node(0);
+        } else {
+            deployment.upstream.fail(Failure::EmptyRestart);
+        }
+        let mut client = deployment.client(count - 1);
+        client.assert_held("native", "ann");
+        assert_kept_out(&mut client, "library");
+    }
+}
+
+#[test]
+fn a_freeze_outlives_a_restart_of_the_node_and_then_of_the_master() {
+    let mut deployment = start_fair(1, LONG_GRACE);
+    deployment.client(0).run("LOCK.FREEZE lock:* maintenance");
+    deployment.restart_node(0);
+    let mut master = deployment.upstream.master().side_wire();
+    // Listing the freezes would load them, so the test watches the master instead.
+    master.run("CONFIG RESETSTAT");
+    eventually("the node reads the freezes periodically", || {
+        let calls = master.run("INFO commandstats").text();
+        let gets = calls.split("cmdstat_get:calls=").nth(1)?.split(',').next()?.parse::<u64>().ok()?;
+        (gets > 4).then_some(())
+    });
+    deployment.upstream.fail(Failure::EmptyRestart);
+    let error = eventually("the node reaches the master", || {
+        let reply = deployment.client(0).try_call(&["LOCK.ACQUIRE", &key("job"), "ann"]);
+        (!reply.as_ref().is_err_and(|error| error.starts_with("UNAVAILABLE"))).then_some(reply)
+    });
+    assert!(error.as_ref().is_err_and(|error| error.starts_with("FROZEN")), "{error:?}");
+}
+
+#[test]
+fn notes_leave_room_for_the_leases_on_a_master_that_is_nearly_full() {
+    const FREE_BYTES: usize = 1 << 20;
+    let mut deployment = start_fair(2, LONG_GRACE);
+    let mut wire = deployment.nodes[0].wire();
+    // The notes on these locks need a third of the free memory.
+    for batch in 0..10 {
+        (0..500).for_each(|at| wire.ask_line(&format!("LOCK.ACQUIRE job:{batch}:{at} ann TTL {LONG_MS}")));
+        (0..500).for_each(|_| assert!(wire.reply().int() > 0));
+    }
+    deployment.upstream.stop_replication();
+    deployment.client(1).acquire("lost", "bob");
+    (0..2).for_each(|node| deployment.pause(node));
+    deployment.upstream.fail(Failure::Crash);
+    let mut master = deployment.upstream.master().side_wire();
+    let used_bytes: usize = eventually("the master has loaded its data", || {
+        matches!(master.run("DBSIZE"), Reply::Int(_)).then_some(())?;
+        master.run("INFO memory").text().split("used_memory:").nth(1)?.lines().next()?.trim().parse().ok()
+    });
+    master.run(&format!("CONFIG SET maxmemory {}", used_bytes + FREE_BYTES));
+    deployment.resume(0);
+    let node =
+        eventually("the notes are posted", || master.run("HKEYS lockgate:notes").items().first().map(Reply::text));
+    let notes_bytes = master.run(&format!("HSTRLEN lockgate:notes {node}")).int() as usize;
+    assert!(notes_bytes <= FREE_BYTES / 8, "{notes_bytes} bytes of notes");
+    master.run("CONFIG SET maxmemory 0");
+    deployment.resume(1);
+    deployment.client(0).assert_held("lost", "bob");
+}
