@@ -4,17 +4,27 @@
 -- The group arguments of lib/group_hold.lua may follow.
 -- Returns: 1, or the value; 0 if another owner or fence holds the lock; -1 if it is free; {'no lock'} for data; {'group'} if the group
 --   arguments are needed
-local Holder = require('lib.holder')
+local Value = require('lib.value')
 
 local owner, fence, lease_ms, rule_key, wants_value = unpack(ARGV, 1, 5)
 local has_group_args = #KEYS > 1
+
+-- The usual case loads no further module, because Redis creates a module's functions anew on every call.
+local stored = not has_group_args and redis.pcall('GET', KEYS[1])
+local own_fence = type(stored) == 'string' and owner ~= '' and Value.fence_of_owner(stored, owner)
+if own_fence and (fence == '' or fence == own_fence) then
+  local extended = redis.pcall('PEXPIRE', KEYS[1], lease_ms)
+  return extended == 1 and wants_value == '1' and stored or extended
+end
+
+local Holder = require('lib.holder')
 local target = has_group_args and require('lib.group_hold').open(KEYS, ARGV) or require('lib.key_hold').open(KEYS[1])
 if target.err then return target end
 
 local value = target:read()
 if type(value) == 'table' then return value end
 if not value then return Holder.deny(target.key, target.stored, -1) end
-local hold = require('lib.value').parse(value)
+local hold = Value.parse(value)
 if hold and hold.is_marker and not has_group_args then return {'group'} end
 -- A claim is not a hold yet, and its short lease is what keeps a dead node from blocking the lock.
 if hold and hold.is_claim then return Holder.deny(target.key, true, 0) end

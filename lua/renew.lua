@@ -5,6 +5,13 @@
 -- The group arguments of lib/group_hold.lua may follow.
 -- Returns: 1, or 0 if the lock has another value or none
 local granted, lease_ms = ARGV[1], ARGV[2]
+
+-- The usual case loads no module, because Redis creates a module's functions anew on every call.
+if #KEYS == 1 and redis.pcall('GET', KEYS[1]) == granted then
+  local left_ms = redis.call('PTTL', KEYS[1])
+  return left_ms >= 0 and left_ms < tonumber(lease_ms) and redis.pcall('PEXPIRE', KEYS[1], lease_ms) or 1
+end
+
 local target = #KEYS > 1 and require('lib.group_hold').open(KEYS, ARGV) or require('lib.key_hold').open(KEYS[1])
 if target.err then return target end
 
