@@ -157,9 +157,17 @@ impl Note {
             // An extension counts unless it is certainly the earlier one, because a lease that is too short is unsafe.
             until_us => {
                 let may_be_later = self.seen_at_us + EXTENSION_ORDER_MARGIN_US > clock.earliest(lease.sent_at());
-                may_be_later.then(|| NoteEffect::Extended(clock.latest_local(until_us)))
+                (may_be_later && !self.precedes(lease, clock))
+                    .then(|| NoteEffect::Extended(clock.latest_local(until_us)))
             }
         }
+    }
+
+    /// Whether the request behind this note certainly ran before the one that acknowledged `lease`.
+    fn precedes(&self, lease: &Entry, clock: &ClockSample) -> bool {
+        let gap_max_us = clock.latest(lease.replied_at).saturating_sub(self.seen_at_us);
+        self.replied_at_us < clock.earliest(lease.sent_at())
+            || MasterTime::are_in_order(self.ran_at, lease.ran_at, gap_max_us)
     }
 }
 

@@ -305,6 +305,13 @@ fn note_extends_a_lease_that_another_node_has_renewed() {
 }
 
 #[test]
+fn note_on_the_grant_does_not_lengthen_a_lease_that_was_shortened_later() {
+    let mut own = ledger(&[(50, Fact::Held { value: TOKEN, left_ms: 5000 })]);
+    exchange_notes(&mut own, &ledger(&[(10, lease(TOKEN))]));
+    assert_eq!(restored(&own), Some((TOKEN.to_vec(), at(5052))));
+}
+
+#[test]
 fn lease_is_checked_once_and_again_after_a_change() {
     let (mut ledger, mut due) = (ledger(&[(10, lease(TOKEN))]), Vec::new());
     for ms in [500, 1100, 5000] {
