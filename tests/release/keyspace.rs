@@ -186,8 +186,7 @@ fn try_store(release: &Release, build: &Build, topology: Topology) -> Option<Val
             let members = |key: &&str| dump["keys"][format!("lockgate:h:{key}")]["value"].as_array().map(Vec::len);
             groups(release, topology).iter().all(|key| members(key) == Some(2 * MEMBERS_PER_HOLD))
         };
-        let is_settled =
-            |dump: &Value| has_locks(dump) && has_groups(dump) && !dump["keys"].to_string().contains("lockgate:low:");
+        let is_settled = |dump: &Value| has_locks(dump) && has_groups(dump);
         (topology != Topology::Quorum || dumps.iter().all(is_settled)).then_some(dumps)
     })?;
     Some(json!({ "format": format_of(&node), "servers": servers }))
@@ -212,7 +211,9 @@ fn dump(server: &RedisServer) -> Value {
         let value = to_json(&run(&mut wire, &read));
         (key.to_owned(), json!({ "value": value, "expires": run(&mut wire, &format!("PTTL {key}")).int() >= 0 }))
     };
-    json!({ "run_id": run_id(server), "keys": keys.as_array().unwrap().iter().map(entry).collect::<Value>() })
+    // A new master starts its fences from its clock, so the slowest of a quorum may alone find a fence too low, and mark it.
+    let keys = keys.as_array().unwrap().iter().filter(|key| !key.as_str().unwrap().starts_with("lockgate:low:"));
+    json!({ "run_id": run_id(server), "keys": keys.map(entry).collect::<Value>() })
 }
 
 /// Loads the dumps as if these servers had been running all along.
