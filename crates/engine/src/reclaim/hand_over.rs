@@ -1,6 +1,7 @@
 //! An orderly stop. The node's leases stay protected, and later recoveries do not wait for it.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -99,27 +100,43 @@ impl LeaseHandOver<'_> {
         !masters.is_empty() && !join_all(masters.iter().map(has_recovered)).await.contains(&false)
     }
 
-    /// Returns whether a peer has accepted them.
+    /// Returns whether a peer has accepted them. One that is silent is asked again, because it may have yet to reconnect after an outage.
     async fn pass_to_a_peer(&self, gate: &EpochGate) -> bool {
-        let leases = self.store.leases();
-        'peers: for peer in self.peers.reclaiming_peers() {
-            // The leases go first, in case time runs out.
-            let parts = [Ledger::leases, Ledger::ends].into_iter();
-            for (select, ledger) in parts.flat_map(|select| leases.ledgers().iter().map(move |ledger| (select, ledger)))
-            {
-                loop {
-                    let held = select(&ledger.lock(), leases.now());
-                    match self.peers.send_leases(gate, &peer, &held).await {
-                        Inheritance::Accepted => break,
-                        Inheritance::Refused => continue 'peers,
-                        Inheritance::Later => tokio::time::sleep(RECOVERY_POLL_INTERVAL).await,
+        loop {
+            let mut has_silent_peer = false;
+            for peer in self.peers.reclaiming_peers() {
+                match self.pass_to(gate, &peer).await {
+                    Some(true) => {
+                        tracing::info!(node = %peer, "passed this node's leases on");
+                        return true;
                     }
+                    Some(false) => {}
+                    None => has_silent_peer = true,
                 }
             }
-            tracing::info!(node = %peer, "passed this node's leases on");
-            return true;
+            if !has_silent_peer {
+                return false;
+            }
+            tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
         }
-        false
+    }
+
+    /// Returns whether `peer` has accepted them, or `None` if it does not answer.
+    async fn pass_to(&self, gate: &EpochGate, peer: &Arc<str>) -> Option<bool> {
+        let leases = self.store.leases();
+        // The leases go first, in case time runs out.
+        let parts = [Ledger::leases, Ledger::ends].into_iter();
+        for (select, ledger) in parts.flat_map(|select| leases.ledgers().iter().map(move |ledger| (select, ledger))) {
+            loop {
+                let held = select(&ledger.lock(), leases.now());
+                match self.peers.send_leases(gate, peer, &held).await? {
+                    Inheritance::Accepted => break,
+                    Inheritance::Refused => return Some(false),
+                    Inheritance::Later => tokio::time::sleep(RECOVERY_POLL_INTERVAL).await,
+                }
+            }
+        }
+        Some(true)
     }
 
     async fn leave_roster(&self, master: &LockMaster, has_entries: bool) -> Result<(), StoreError> {

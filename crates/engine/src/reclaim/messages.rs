@@ -74,7 +74,13 @@ impl ReclaimPeers {
         }
     }
 
-    pub async fn send_leases(&self, gate: &EpochGate, peer: &Arc<str>, leases: &[InheritedHold]) -> Inheritance {
+    /// Returns `None` if the peer does not answer.
+    pub async fn send_leases(
+        &self,
+        gate: &EpochGate,
+        peer: &Arc<str>,
+        leases: &[InheritedHold],
+    ) -> Option<Inheritance> {
         let mut rest = leases.iter().peekable();
         while rest.peek().is_some() {
             let mut args = vec![open_epoch_names(gate).into_bytes()];
@@ -93,13 +99,15 @@ impl ReclaimPeers {
                 ]);
             }
             let request = RpcRequest::new(RPC_INHERIT_LEASES, args);
-            match self.rpc.query_nodes(INHERIT_RPC_TIMEOUT, vec![peer.clone()], &request).await.sum_counts() {
+            let responses = self.rpc.query_nodes(INHERIT_RPC_TIMEOUT, vec![peer.clone()], &request).await;
+            match responses.sum_counts() {
+                _ if !responses.silent_peers.is_empty() => return None,
                 1 => {}
-                2 => return Inheritance::Later,
-                _ => return Inheritance::Refused,
+                2 => return Some(Inheritance::Later),
+                _ => return Some(Inheritance::Refused),
             }
         }
-        Inheritance::Accepted
+        Some(Inheritance::Accepted)
     }
 
     pub fn answer_peer_rpc(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
