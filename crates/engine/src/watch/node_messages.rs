@@ -97,8 +97,9 @@ impl NodeMessenger {
         }
     }
 
+    /// A lone node keeps the request, because a peer that it has yet to meet may already have its earlier status.
     pub fn send_requested_heartbeat(&self, link: &mut NodeWatchLink) {
-        if self.membership.take_heartbeat_request() && !self.membership.is_alone() {
+        if !self.membership.is_alone() && self.membership.take_heartbeat_request() {
             self.publish_presence(link, "alive");
         }
     }

@@ -110,3 +110,9 @@ fn invariants_hold_in_all_modes_with_failovers() {
         counts.assert_enforced_after_faults(Check::LeaseSurvives, 60);
     }
 }
+
+/// One node gets its first lock while the two are introducing themselves, and the master fails before the next heartbeat.
+#[test]
+fn a_recovery_waits_for_a_node_that_began_to_keep_leases_before_it_met_its_peer() {
+    with_world(FIRST_FAILOVER_SEED + 540_422, false, run);
+}
