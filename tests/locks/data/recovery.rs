@@ -118,6 +118,8 @@ fn a_flush_through_another_node_is_not_undone() {
     save(&fixture);
     assert_eq!(fixture.client(0).run(&set_nx("later", "ann")), ok());
     assert_eq!(fixture.client(1).run("FLUSHALL"), ok());
+    // Redis may answer the flush before it reports it. The list asks the first node on the link that gets that report.
+    assert!(listed_keys(&fixture.nodes[1]).is_empty());
     restart_and_recover(&mut fixture);
     assert_eq!(fixture.server.wire().run("MGET saved later").items(), [Reply::bulk(token("ann")), Reply::Nil]);
 }
