@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
-use lockgate_core::reclaim::{DueCheck, RoundTrip};
+use lockgate_core::reclaim::{DueCheck, HeldLeases, RoundTrip};
 use lockgate_store::Store;
 
 use crate::peers::Membership;
@@ -74,6 +74,7 @@ pub struct ReclaimState {
     /// How many holds had begun when a database was last flushed, which may have deleted a roster.
     hold_count_at_flush: Mutex<Option<u64>>,
     has_inherited_leases: AtomicBool,
+    leases_of_lost_nodes: Mutex<Vec<HeldLeases>>,
     /// A server has stopped being a master. It may have had leases of this node even if the node never opened it, through a slot move.
     was_master_replaced: AtomicBool,
     /// The highest limit on trusted fences of any epoch that this node has left. A new master may have lost it.
@@ -94,6 +95,7 @@ impl ReclaimState {
             pending_flushes: Mutex::default(),
             hold_count_at_flush: Mutex::default(),
             has_inherited_leases: AtomicBool::new(false),
+            leases_of_lost_nodes: Mutex::default(),
             was_master_replaced: AtomicBool::new(false),
             min_trusted_fence: AtomicU64::new(0),
             store,
@@ -232,6 +234,19 @@ impl ReclaimState {
     /// Whether a lock was granted since the last flush. Only then is the roster written again, so that a flushed database stays empty.
     pub fn take_lock_after_flush(&self, hold_count: u64) -> bool {
         self.hold_count_at_flush.lock().take_if(|count| *count != hold_count).is_some()
+    }
+
+    pub fn set_leases_of_lost_nodes(&self, leases: Vec<HeldLeases>) {
+        *self.leases_of_lost_nodes.lock() = leases;
+    }
+
+    /// An upper bound on the held locks of nodes that ended without passing them on.
+    pub fn count_leases_of_lost_nodes(&self, now_unix_ms: u64) -> u64 {
+        let leases = self.leases_of_lost_nodes.lock();
+        leases
+            .iter()
+            .filter(|leases| leases.is_held_at(now_unix_ms))
+            .fold(0, |sum, leases| sum.saturating_add(leases.count))
     }
 
     pub fn mark_master_replaced(&self) {

@@ -6,6 +6,8 @@ use super::{HealthReason, HealthReport};
 const UNPROTECTED_PENALTY: u8 = 15;
 /// Lower, because every rolling upgrade from format 1 passes through this state.
 const FORMAT_1_PENALTY: u8 = 5;
+/// Lower, because it ends by itself.
+const LOST_NODE_PENALTY: u8 = 5;
 /// Maximum node IDs in one message.
 const NAMED_NODES_MAX: usize = 5;
 
@@ -14,6 +16,8 @@ const NAMED_NODES_MAX: usize = 5;
 pub struct UnprotectedLocks {
     /// This node's locks that did not fit into `failover.memory`.
     pub over_memory: u64,
+    /// An upper bound on the locks of nodes that ended without passing them on. Every node reports the same ones.
+    pub of_lost_nodes: u64,
     /// The upstream's error, while it refuses a command that reclaim needs.
     pub refusal: Option<String>,
     /// This node's locks that are unprotected only because of `refusal`.
@@ -26,8 +30,13 @@ pub struct UnprotectedLocks {
 
 impl UnprotectedLocks {
     /// The counts with their metric labels.
-    pub fn counts_by_reason(&self) -> [(&'static str, u64); 3] {
-        [("memory", self.over_memory), ("permission", self.refused), ("format_1", self.on_format_1_nodes)]
+    pub fn counts_by_reason(&self) -> [(&'static str, u64); 4] {
+        [
+            ("memory", self.over_memory),
+            ("permission", self.refused),
+            ("lost_node", self.of_lost_nodes),
+            ("format_1", self.on_format_1_nodes),
+        ]
     }
 
     pub fn total(&self) -> u64 {
@@ -51,6 +60,14 @@ impl UnprotectedLocks {
                 count_of_locks(self.over_memory)
             );
             reasons.push(HealthReason { code: "unprotected_memory", penalty: UNPROTECTED_PENALTY, message });
+        }
+        if self.of_lost_nodes > 0 {
+            let message = format!(
+                "up to {} unprotected against a failover, because a node ended without passing its leases on; a lock \
+                 is protected again from its next extension",
+                count_of_locks(self.of_lost_nodes)
+            );
+            reasons.push(HealthReason { code: "unprotected_lost_node", penalty: LOST_NODE_PENALTY, message });
         }
         if !self.format_1_nodes.is_empty() {
             let (named, others) = self.format_1_nodes.split_at(self.format_1_nodes.len().min(NAMED_NODES_MAX));
@@ -96,15 +113,17 @@ mod tests {
     fn each_cause_has_a_count_and_a_fix_and_the_status_stays_ok() {
         let report = HealthReport::default().with_unprotected_locks(&UnprotectedLocks {
             over_memory: 1,
+            of_lost_nodes: 4000,
             refusal: Some("NOPERM info".into()),
             refused: 20,
             format_1_nodes: (1..=7).map(|number| format!("n{number}")).collect(),
             on_format_1_nodes: 300,
         });
-        assert_eq!((report.status, report.score, report.unprotected_locks), (HealthStatus::Ok, 85, 321));
+        assert_eq!((report.status, report.score, report.unprotected_locks), (HealthStatus::Ok, 85, 4321));
         let expected = [
             ("unprotected_permission", ["20 locks are unprotected", "(NOPERM info); give"]),
             ("unprotected_memory", ["1 lock is unprotected", "failover.memory is full; raise it"]),
+            ("unprotected_lost_node", ["up to 4000 locks are unprotected", "from its next extension"]),
             ("unprotected_format_1", ["(n1, n2, n3, n4, n5 and 2 more)", "300 that they renew; upgrade"]),
         ];
         assert_eq!(report.reasons.len(), expected.len());

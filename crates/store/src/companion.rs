@@ -44,6 +44,12 @@ pub fn roster_keys(first_slot: Option<Slot>) -> [Vec<u8>; 2] {
     })
 }
 
+/// Returns the name of one chunk of the leases that `node` has stored when it stopped. In a cluster it is in the roster's slot.
+pub(crate) fn stored_leases_key(first_slot: Option<Slot>, node: &str, chunk: usize) -> Vec<u8> {
+    let tag = first_slot.map(|slot| format!("{{{}}}:", slot.hash_tag())).unwrap_or_default();
+    format!("lockgate:leases:{tag}{node}:{chunk}").into_bytes()
+}
+
 /// Returns the name of a lock on which Lockgate tests the upstream. In a cluster it is in `slot`.
 pub fn test_lock_name(id: &str, slot: Option<Slot>) -> Vec<u8> {
     let tag = slot.map(|slot| format!("{{{}}}:", slot.hash_tag())).unwrap_or_default();

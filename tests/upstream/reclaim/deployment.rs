@@ -56,6 +56,12 @@ impl Deployment {
         self.nodes[number] = self.start_node(number);
     }
 
+    /// Stops a node with SIGTERM, and waits until it has exited.
+    pub fn stop_node(&mut self, number: usize) {
+        self.nodes[number].terminate();
+        assert!(self.nodes[number].exit().success());
+    }
+
     /// Starts a process that takes over from a node, and waits until the old one has exited.
     pub fn take_over(&mut self, number: usize) {
         let (listen, url) = (self.nodes[number].addr().to_string(), self.upstream.url(number));

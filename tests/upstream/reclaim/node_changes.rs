@@ -3,11 +3,14 @@
 use super::client::{Client, LONG_MS, key};
 use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP, SHORT_GRACE};
 use super::upstream::{Failure, Topology, Upstream};
-use lockgate_testkit::{Reply, eventually};
+use lockgate_testkit::{Lockgate, Reply, eventually, tools};
+use std::time::Duration;
 
 const TOKEN: &str = "the-token-of-the-holder";
 const EARLIER_TOKEN: &str = "the-token-of-an-earlier-holder";
 const FAIR_RULE: &str = "lock_keys = [{ match = 'lock:*', fair = true }]\n";
+
+const LONG_OUTAGE: Duration = Duration::from_secs(4);
 
 fn start_fair(count: usize, grace: &str) -> Deployment {
     Deployment::start_with(Upstream::start(Topology::Single), count, &format!("{grace}{FAIR_RULE}"))
@@ -142,6 +145,34 @@ fn a_node_that_is_stopped_during_an_outage_restores_its_leases_first() {
         client.assert_held("native", "ann");
         assert_kept_out(&mut client, "library");
     }
+}
+
+#[test]
+fn a_node_that_starts_with_an_empty_master_grants_nothing_that_a_running_node_has_leased() {
+    // With the default backoff, the links of the running node reconnect only after seconds.
+    let mut upstream = Upstream::start(Topology::Single);
+    let start_node = |url: &str| Lockgate::serve(&["--upstream", url], Some(LONG_GRACE));
+    let running = start_node(&upstream.master().url());
+    Client::new(&running).acquire("native", "ann");
+    Client::new(&running).set_nx("library", TOKEN, LONG_MS);
+    upstream.master_mut().kill();
+    std::thread::sleep(LONG_OUTAGE);
+    upstream.fail(Failure::EmptyRestart);
+    let new = start_node(&upstream.master().url());
+    let mut rival = Client::new(&new);
+    rival.assert_held("native", "ann");
+    assert_kept_out(&mut rival, "library");
+}
+
+#[test]
+fn the_lock_of_redis_py_survives_the_stop_of_the_node_that_granted_it() {
+    let mut deployment = start_fair(2, LONG_GRACE);
+    let mut script = tools::client_script("extend_elsewhere.py");
+    script.args(deployment.nodes.iter().map(|node| node.port().to_string()));
+    assert!(script.arg(key("job")).status().unwrap().success());
+    deployment.stop_node(0);
+    deployment.upstream.fail(Failure::EmptyRestart);
+    assert_kept_out(&mut deployment.client(1), "job");
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! A node that stops in an orderly way passes its leases on, and nobody waits for it afterwards.
 
-use super::client::{Client, LONG_MS};
+use super::client::{Client, LONG_MS, key};
 use super::deployment::{Deployment, LONG_GRACE};
 use super::upstream::{Failure, Topology, Upstream};
+use lockgate_testkit::{Reply, eventually};
 
+const TOOK_OVER: &str = "took over the leases that a stopped node has stored";
 /// A peer that has not used locks yet forgets the ends of shorter values, which many clients may share.
 const TOKEN: &str = "a-token-of-16-bytes";
 
@@ -30,10 +32,7 @@ fn assert_locks_outlive(mut deployment: Deployment, node: usize, stop: impl FnOn
 
 #[test]
 fn a_peer_restores_the_locks_of_a_stopped_node() {
-    assert_locks_outlive(Deployment::start(Topology::Single), 1, |deployment| {
-        deployment.nodes[1].terminate();
-        assert!(deployment.nodes[1].exit().success());
-    });
+    assert_locks_outlive(Deployment::start(Topology::Single), 1, |deployment| deployment.stop_node(1));
 }
 
 #[test]
@@ -48,12 +47,70 @@ fn locks_stay_protected_while_all_nodes_are_replaced_in_turn() {
     deployment.client(0).acquire("of-a", "ann");
     deployment.client(1).acquire("of-b", "bob");
     for node in 0..2 {
-        deployment.nodes[node].terminate();
-        deployment.nodes[node].exit();
+        deployment.stop_node(node);
         deployment.restart_node(node);
         deployment.await_discovery();
     }
     deployment.upstream.fail(Failure::EmptyRestart);
     deployment.client(1).assert_held("of-a", "ann");
     deployment.client(0).assert_held("of-b", "bob");
+}
+
+#[test]
+fn locks_stay_protected_after_the_only_node_was_restarted() {
+    for topology in [Topology::Single, Topology::Cluster] {
+        let mut deployment = Deployment::start_with(Upstream::start(topology), 1, LONG_GRACE);
+        let mut client = deployment.client(0);
+        let fence = client.acquire("native", "ann");
+        client.set_nx("library", TOKEN, LONG_MS);
+        assert!(client.run(&format!("LOCK.ACQUIRE {} ann SHARED TTL {LONG_MS}", key("shared"))).int() > 0);
+        drop(client);
+        for _ in 0..2 {
+            deployment.stop_node(0);
+            deployment.restart_node(0);
+            deployment.nodes[0].await_log(TOOK_OVER);
+        }
+        assert_eq!(deployment.upstream.master().side_wire().run("KEYS lockgate:leases*"), Reply::Array(Vec::new()));
+        deployment.upstream.fail(Failure::EmptyRestart);
+        let mut client = deployment.client(0);
+        client.assert_held("native", "ann");
+        client.assert_held("library", TOKEN);
+        assert_eq!(client.try_acquire("shared", "rival"), Reply::Nil);
+        assert_eq!(client.acquire("native", "ann"), fence);
+    }
+}
+
+#[test]
+fn locks_stay_protected_after_all_nodes_were_stopped_together() {
+    let mut deployment = Deployment::start(Topology::Single);
+    deployment.client(0).acquire("of-a", "ann");
+    deployment.client(1).in_db(3).acquire("of-b", "bob");
+    deployment.nodes.iter().for_each(|node| node.terminate());
+    deployment.nodes.iter_mut().for_each(|node| assert!(node.exit().success()));
+    deployment.restart_node(0);
+    let mut master = deployment.upstream.master().side_wire();
+    eventually("the stored leases are taken over", || {
+        master.run("KEYS lockgate:leases*").items().is_empty().then_some(())
+    });
+    deployment.upstream.fail(Failure::EmptyRestart);
+    deployment.client(0).assert_held("of-a", "ann");
+    deployment.client(0).in_db(3).assert_held("of-b", "bob");
+}
+
+#[test]
+fn a_key_that_changed_while_no_node_ran_is_not_taken_over() {
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, LONG_GRACE);
+    ["kept", "released", "overwritten"].iter().for_each(|name| deployment.client(0).set_nx(name, TOKEN, LONG_MS));
+    deployment.stop_node(0);
+    let mut master = deployment.upstream.master().side_wire();
+    let list = master.run("KEYS lockgate:leases*").items()[0].text();
+    assert!((1..=LONG_MS as i64 + 1000).contains(&master.run(&format!("PTTL {list}")).int()));
+    master.run(&format!("DEL {}", key("released")));
+    master.run(&format!("SET {} data KEEPTTL", key("overwritten")));
+    deployment.restart_node(0);
+    deployment.nodes[0].await_log(TOOK_OVER);
+    deployment.upstream.fail(Failure::EmptyRestart);
+    let mut client = deployment.client(0);
+    client.assert_held("kept", TOKEN);
+    assert_eq!((client.get("released"), client.get("overwritten")), (Reply::Nil, Reply::Nil));
 }

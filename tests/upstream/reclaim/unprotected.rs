@@ -103,3 +103,72 @@ fn without_reclaim_a_lost_lock_is_lost_and_nobody_waits() {
     assert_eq!(deployment.upstream.master().side_wire().run("KEYS lockgate:no*"), Reply::Array(Vec::new()));
     assert_eq!(a.stat("reclaimed"), 0);
 }
+
+/// Waits until the mark of a node on the master counts this many leases.
+fn await_marked_leases(deployment: &Deployment, count: usize) {
+    let mut master = deployment.upstream.master().side_wire();
+    let counts = |mark: &[Reply]| {
+        mark[0].text().starts_with("mark:") && mark[1].text().split(' ').nth(2) == Some(&count.to_string())
+    };
+    eventually("a mark counts the leases", || {
+        let roster = master.run("KEYS lockgate:nodes*").items().first()?.text();
+        master.run(&format!("HGETALL {roster}")).items().chunks(2).any(counts).then_some(())
+    });
+}
+
+#[test]
+fn the_locks_of_a_crashed_node_show_in_health_and_count_once() {
+    for (topology, count) in [(Topology::Single, 1), (Topology::Single, 2), (Topology::Cluster, 1)] {
+        let mut deployment = Deployment::start_with(Upstream::start(topology), count, LONG_GRACE);
+        let mut client = deployment.client(0);
+        client.acquire("native", "ann");
+        client.set_nx("library", "token", LONG_MS);
+        await_marked_leases(&deployment, 2);
+        deployment.restart_node(0);
+        for node in 0..count {
+            let mut client = deployment.client(node);
+            let says = eventually("health reports the locks", || health_reason(&mut client, "unprotected_lost_node"));
+            assert!(says.starts_with("up to 2 locks are unprotected"), "{says}");
+            client.assert_free("other");
+        }
+    }
+}
+
+#[test]
+fn the_locks_of_a_node_that_never_returns_show_in_health_until_they_end() {
+    let config = format!("{LONG_GRACE}nodes.heartbeat = '200ms'\nnodes.timeout = '1s'");
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, &config);
+    deployment.client(0).acquire("held", "ann");
+    await_marked_leases(&deployment, 1);
+    deployment.nodes[0].kill();
+    let mut client = deployment.client(1);
+    eventually("health reports the lock", || health_reason(&mut client, "unprotected_lost_node"));
+    // This stands for the passing of the lease.
+    let mut master = deployment.upstream.master().side_wire();
+    for field in master.run("HKEYS lockgate:nodes").items().iter().map(Reply::text) {
+        if field.starts_with("mark:n0:") {
+            master.call(&["HSET", "lockgate:nodes", &field, "1 0 1 1000"]);
+        }
+    }
+    eventually("health recovers", || health_reason(&mut client, "unprotected_lost_node").is_none().then_some(()));
+}
+
+#[test]
+fn leases_that_a_full_master_cannot_store_show_in_health_and_stored_ones_do_not() {
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, LONG_GRACE);
+    deployment.client(0).acquire("held", "ann");
+    deployment.stop_node(0);
+    deployment.restart_node(0);
+    deployment.nodes[0].await_log("took over the leases");
+    await_marked_leases(&deployment, 1);
+    assert_eq!(deployment.client(0).run("LOCK.HEALTH").field("unprotected_locks"), Reply::Int(0));
+    let mut master = deployment.upstream.master().side_wire();
+    master.run("CONFIG SET maxmemory 1");
+    deployment.stop_node(0);
+    assert_eq!(master.run("KEYS lockgate:leases*"), Reply::Array(Vec::new()));
+    master.run("CONFIG SET maxmemory 0");
+    deployment.restart_node(0);
+    let mut client = deployment.client(0);
+    let says = eventually("health reports the lock", || health_reason(&mut client, "unprotected_lost_node"));
+    assert!(says.starts_with("up to 1 lock is unprotected"), "{says}");
+}

@@ -103,6 +103,8 @@ pub struct Ledger {
     persisted: Vec<LockKey>,
     bytes_max: usize,
     lease_count: usize,
+    /// No lease ends later. It falls only when there are none.
+    latest_lease_end: MonotonicTime,
     lease_bytes: usize,
     other_bytes: usize,
     /// Until when an entry that was dropped for lack of memory would have been needed.
@@ -294,6 +296,7 @@ impl Ledger {
             KeyState::Absent | KeyState::Data => (None, MonotonicTime(0)),
         };
         if entry.is_lease() && value.is_some_and(|value| is_same_hold(value, entry.value())) {
+            self.latest_lease_end = self.latest_lease_end.max(until);
             // The time stays that of the acknowledgement. A master that has been replaced unnoticed confirms any old lease.
             return entry.set_lease_end(until);
         }
@@ -378,6 +381,11 @@ impl Ledger {
         }
     }
 
+    /// The number of leases, and a time after which none of them lasts.
+    pub fn lease_totals(&self) -> (usize, MonotonicTime) {
+        (self.lease_count, if self.lease_count == 0 { MonotonicTime(0) } else { self.latest_lease_end })
+    }
+
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -417,6 +425,8 @@ impl Ledger {
     fn add_to_totals(&mut self, at: usize) {
         let entry = &self.entries[at];
         if entry.is_lease() {
+            let others_end = if self.lease_count == 0 { MonotonicTime(0) } else { self.latest_lease_end };
+            self.latest_lease_end = others_end.max(entry.until);
             self.lease_count += 1;
             self.lease_bytes += entry.size_bytes();
         } else {

@@ -9,6 +9,7 @@ mod ledger;
 mod notes;
 mod recovery;
 mod roster;
+mod stored_leases;
 #[cfg(test)]
 mod tests;
 mod trip;
@@ -19,5 +20,9 @@ pub use inheritance::InheritedHold;
 pub use ledger::{Fact, KeyState, Ledger, LedgerUsage};
 pub use notes::{ClockSample, NOTE_BYTES, Note, NoteSet, encode_notes};
 pub use recovery::{LostLease, RecoveryScope, RecoveryStep, Verdict};
-pub use roster::{Mark, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, SilenceTimers};
+pub use roster::{
+    HeldLeases, Mark, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, STORED_CHUNKS_MAX, SilenceTimers,
+    StoredList,
+};
+pub use stored_leases::{LeaseChunk, StoredLease};
 pub use trip::{MasterTime, RoundTrip};

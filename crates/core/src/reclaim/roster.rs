@@ -12,6 +12,9 @@ use crate::value::MAX_FENCE;
 const ROUND_FIELD: &str = "round";
 const NODE_FIELD_PREFIX: &str = "node:";
 const MARK_FIELD_PREFIX: &str = "mark:";
+const LIST_FIELD_PREFIX: &str = "stored:";
+/// A list of stored leases has at most this many chunks.
+pub const STORED_CHUNKS_MAX: usize = 1 << 15;
 /// Beyond this number of nodes, those that started first are dropped.
 const NODES_MAX: usize = 256;
 
@@ -71,17 +74,50 @@ pub struct Mark {
     pub at: MonotonicTime,
     /// Identifies the master's slots at that time. The keys of a slot that it has got since then are later writes.
     pub slots_hash: u64,
+    pub leases: HeldLeases,
+}
+
+/// The leases of a node on all masters. If it crashes, they are unprotected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct HeldLeases {
+    pub count: u64,
+    /// None of them ends later.
+    pub until_unix_ms: u64,
+}
+
+impl HeldLeases {
+    pub fn is_held_at(&self, now_unix_ms: u64) -> bool {
+        self.count > 0 && now_unix_ms < self.until_unix_ms
+    }
+}
+
+/// Says that `node` has stored its leases on this master, because no peer took them when it stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoredList<'a> {
+    pub node: &'a str,
+    pub chunk_count: usize,
+}
+
+impl StoredList<'_> {
+    /// The field whose value is `chunk_count`.
+    pub fn field(&self) -> String {
+        format!("{LIST_FIELD_PREFIX}{}", self.node)
+    }
 }
 
 impl Mark {
     /// The field and the value that store the mark of `node`.
     pub fn encode(&self, node: &str) -> (String, String) {
-        (format!("{MARK_FIELD_PREFIX}{node}"), format!("{} {:x}", self.at.0, self.slots_hash))
+        let Mark { at, slots_hash, leases: HeldLeases { count, until_unix_ms } } = self;
+        (format!("{MARK_FIELD_PREFIX}{node}"), format!("{} {slots_hash:x} {count} {until_unix_ms}", at.0))
     }
 
     fn parse(text: &[u8]) -> Option<Mark> {
-        let (at, slots_hash) = str::from_utf8(text).ok()?.split_once(' ')?;
-        Some(Mark { at: MonotonicTime(at.parse().ok()?), slots_hash: u64::from_str_radix(slots_hash, 16).ok()? })
+        let mut words = str::from_utf8(text).ok()?.split(' ');
+        let at = MonotonicTime(words.next()?.parse().ok()?);
+        let slots_hash = u64::from_str_radix(words.next()?, 16).ok()?;
+        let leases = HeldLeases { count: parse_number(words.next())?, until_unix_ms: parse_number(words.next())? };
+        Some(Mark { at, slots_hash, leases })
     }
 }
 
@@ -170,8 +206,23 @@ impl Roster {
     }
 
     fn stored_records(&self) -> impl Iterator<Item = (&str, NodeRecord)> {
-        self.fields.iter().filter_map(|(field, text)| {
-            Some((str::from_utf8(field).ok()?.strip_prefix(NODE_FIELD_PREFIX)?, NodeRecord::parse(text)?))
+        self.fields_by_node(NODE_FIELD_PREFIX).filter_map(|(node, text)| Some((node, NodeRecord::parse(text)?)))
+    }
+
+    fn fields_by_node(&self, prefix: &'static str) -> impl Iterator<Item = (&str, &[u8])> {
+        self.fields
+            .iter()
+            .filter_map(move |(field, text)| Some((str::from_utf8(field).ok()?.strip_prefix(prefix)?, &text[..])))
+    }
+
+    pub fn marks(&self) -> impl Iterator<Item = (&str, Mark)> {
+        self.fields_by_node(MARK_FIELD_PREFIX).filter_map(|(node, text)| Some((node, Mark::parse(text)?)))
+    }
+
+    pub fn stored_lists(&self) -> impl Iterator<Item = StoredList<'_>> {
+        self.fields_by_node(LIST_FIELD_PREFIX).filter_map(|(node, text)| {
+            let chunk_count = str::from_utf8(text).ok()?.parse().ok().filter(|count| *count <= STORED_CHUNKS_MAX)?;
+            Some(StoredList { node, chunk_count })
         })
     }
 

@@ -41,6 +41,7 @@ pub struct PeerRoster {
     stopped_nodes: VecDeque<String>,
     clean_departures: FastSet<Arc<str>>,
     locks_lost_at: Option<MonotonicTime>,
+    departure_count: u64,
     /// How many other connections received this node's latest announcement; `None` until the upstream has said so.
     other_subscribers: Option<usize>,
     /// Identifies this node's current pub/sub subscription, and only increases. A peer must include it in its introduction.
@@ -409,7 +410,13 @@ impl PeerRoster {
         self.locks_lost_at
     }
 
+    /// How many peers have stopped, died or been replaced.
+    pub fn departure_count(&self) -> u64 {
+        self.departure_count
+    }
+
     fn record_departure(&mut self, id: &str) {
+        self.departure_count += 1;
         if !self.clean_departures.remove(id) {
             self.locks_lost_at = self.locks_lost_at.max(self.peers.get(id).map(|peer| peer.last_seen));
         }

@@ -11,8 +11,8 @@ use crate::clock::Clock;
 use crate::peers::Membership;
 use crate::query::LockDirectory;
 use crate::settings::LockSettings;
-use lockgate_core::reclaim::Ledger;
-use lockgate_store::reclaim::{MasterConnection, NotesChange};
+use lockgate_core::reclaim::{LeaseChunk, Ledger, STORED_CHUNKS_MAX};
+use lockgate_store::reclaim::{MasterConnection, NotesChange, StoredLeases};
 use lockgate_store::{Store, StoreError, companion};
 use lockgate_upstream::epoch::EpochGate;
 use lockgate_upstream::lock_masters::LockMaster;
@@ -21,6 +21,9 @@ use lockgate_upstream::router::Router;
 /// How long a node with leases waits for masters that are down or have not recovered.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PASS_ON_TIMEOUT: Duration = Duration::from_secs(4);
+const STORE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The stored leases use at most this fraction of the memory that a master has left.
+const STORE_MEMORY_DIVISOR: u64 = 8;
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -56,21 +59,29 @@ impl LeaseHandOver<'_> {
         gate.stop();
         let mut masters = router.lock_masters();
         masters.retain(|master| master.links.is_available() && gate.is_open_at(&master.links.endpoint().address));
+        if !is_passed_on && !self.settings.is_upstream_embedded {
+            // A node that stays in a roster counts as crashed, so health shows the leases that could not be stored.
+            let stored = join_all(
+                masters.into_iter().map(async |master| self.try_store_leases(router, &master).await.then_some(master)),
+            );
+            masters = stored.await.into_iter().flatten().collect();
+        }
         let left = join_all(masters.iter().map(|master| self.leave_roster(master, has_entries)));
         for error in tokio::time::timeout(LEAVE_TIMEOUT, left).await.into_iter().flatten().filter_map(Result::err) {
             tracing::debug!(%error, "could not leave a master's roster; the next recovery will wait for this node once");
         }
     }
 
+    fn can_reach_peers(&self) -> bool {
+        let roster = self.membership.roster();
+        roster.peers().is_empty() || roster.can_reach_peers(self.clock.now())
+    }
+
     /// Resolves when the masters have this node's leases and its peers can be reached, or when there are no leases.
     async fn wait_out_outage(&self, router: &Rc<Router>) {
-        let can_reach_peers = || {
-            let roster = self.membership.roster();
-            roster.peers().is_empty() || roster.can_reach_peers(self.clock.now())
-        };
         let mut has_logged = false;
         while self.store.leases().usage().leases > 0
-            && !(self.have_masters_recovered(router).await && can_reach_peers())
+            && !(self.have_masters_recovered(router).await && self.can_reach_peers())
         {
             if !std::mem::replace(&mut has_logged, true) {
                 tracing::info!("waiting for the upstream, in order to restore this node's leases before it stops");
@@ -103,7 +114,7 @@ impl LeaseHandOver<'_> {
     /// Returns whether a peer has accepted them. One that is silent is asked again, because it may have yet to reconnect after an outage.
     async fn pass_to_a_peer(&self, gate: &EpochGate) -> bool {
         loop {
-            let mut has_silent_peer = false;
+            let mut has_silent_peer = !self.can_reach_peers();
             for peer in self.peers.reclaiming_peers() {
                 match self.pass_to(gate, &peer).await {
                     Some(true) => {
@@ -137,6 +148,47 @@ impl LeaseHandOver<'_> {
             }
         }
         Some(true)
+    }
+
+    /// Returns whether all leases on `master` are stored there.
+    async fn try_store_leases(&self, router: &Rc<Router>, master: &LockMaster) -> bool {
+        let reason = match tokio::time::timeout(STORE_TIMEOUT, self.store_leases(router, master)).await {
+            Ok(Ok(true)) => return true,
+            Ok(Ok(false)) => "the master has too little memory left".to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Err(elapsed) => elapsed.to_string(),
+        };
+        let master = &master.links.endpoint().address;
+        tracing::warn!(%master, %reason, "could not store all leases for the next node; a failover can lose those locks");
+        false
+    }
+
+    /// Stores as many leases as fit, for the next node that starts. Returns whether that was all.
+    async fn store_leases(&self, router: &Rc<Router>, master: &LockMaster) -> Result<bool, StoreError> {
+        let leases = self.store.leases();
+        let held = leases.ledgers().iter().flat_map(|ledger| ledger.lock().leases(leases.now()));
+        let mut chunks = LeaseChunk::encode(held.filter(|lease| master.keys.contains(lease.key.lock_name())));
+        let chunk_count = chunks.len();
+        if chunk_count == 0 {
+            return Ok(true);
+        }
+        let free_bytes = MasterConnection::open(master, leases.clone()).await?.free_memory().await?;
+        let room_bytes = free_bytes.map_or(u64::MAX, |bytes| bytes / STORE_MEMORY_DIVISOR);
+        let mut used_bytes = 0;
+        chunks.truncate(STORED_CHUNKS_MAX);
+        chunks.retain(|chunk| {
+            used_bytes += chunk.bytes.len() as u64;
+            used_bytes <= room_bytes
+        });
+        let stored = StoredLeases {
+            store: self.store.reclaim_store(),
+            service: router.service_caller(router.default_db()),
+            first_slot: master.keys.first_slot(),
+        };
+        if !chunks.is_empty() {
+            stored.write(&self.peers.own_name(), &chunks).await?;
+        }
+        Ok(chunks.len() == chunk_count)
     }
 
     async fn leave_roster(&self, master: &LockMaster, has_entries: bool) -> Result<(), StoreError> {

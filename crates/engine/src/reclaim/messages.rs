@@ -52,6 +52,10 @@ impl ReclaimPeers {
         run_name(&me.id, me.run_id)
     }
 
+    pub fn is_stopping(&self) -> bool {
+        self.wait_queues.is_closing()
+    }
+
     /// The live peers that know reclaim.
     pub fn reclaiming_peers(&self) -> Vec<Arc<str>> {
         let (mut reachable, _) = self.rpc.split_by_reachability(&[]);

@@ -2,8 +2,9 @@
 //!
 //! `masters` runs a `follower` for each master, which opens its epochs. For a new epoch that takes a `recovery`, in which nodes keep in
 //! step through a `round`. Meanwhile `upkeep` keeps the registry true and `marks` records how far each master has got. At shutdown
-//! `hand_over` passes the registry on.
+//! `hand_over` passes the registry on, and `departed_nodes` deals with the leases that no peer has received.
 
+mod departed_nodes;
 mod follower;
 mod hand_over;
 mod marks;
@@ -14,6 +15,7 @@ mod recovery;
 mod round;
 mod upkeep;
 
+pub use departed_nodes::DepartedNodes;
 pub use hand_over::LeaseHandOver;
 pub use marks::write_marks;
 pub use masters::follow_masters;

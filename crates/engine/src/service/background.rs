@@ -28,6 +28,7 @@ enum Task {
     Detection,
     Adoption,
     Marks,
+    DepartedNodes,
     Freezes,
     Pollers,
     Reclaim,
@@ -40,10 +41,11 @@ enum Task {
 }
 
 /// The tasks other than the watch link, with the names that they have in the log.
-const TASKS: [(Task, &str); 12] = [
+const TASKS: [(Task, &str); 13] = [
     (Task::Detection, "detection"),
     (Task::Adoption, "adoption"),
     (Task::Marks, "marks"),
+    (Task::DepartedNodes, "departed nodes"),
     (Task::Freezes, "freezes"),
     (Task::Pollers, "pollers"),
     (Task::Reclaim, "reclaim"),
@@ -92,9 +94,8 @@ impl LockService {
                 .await
             }
             Task::Adoption => self.libraries.adoption.adopt_holders(router).await,
-            Task::Marks => {
-                reclaim::write_marks(&self.state.store, &self.state.wait_queues, &self.node.peers, router).await
-            }
+            Task::Marks => reclaim::write_marks(&self.node.reclaimer, router).await,
+            Task::DepartedNodes => reclaim::DepartedNodes::new(&self.node.reclaimer, router).run().await,
             Task::Freezes => {
                 FreezeFollower {
                     clock: &self.state.clock,

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use super::TIME_SCRIPT;
+use super::{TIME_SCRIPT, parse_roster};
 use crate::companion;
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::lease_registry::LeaseRegistry;
@@ -130,11 +130,7 @@ impl MasterConnection {
         command.extend(edits.iter().flat_map(|edit| [&edit.field[..], &edit.expected, &edit.new]));
         let (reply, trip) = self.call(&command).await?;
         let [Reply::Integer(is_applied), fields @ ..] = reply.as_array()? else { return Err(unexpected_reply()) };
-        let pair = |pair: &[Reply]| match pair {
-            [Reply::Text(field), Reply::Text(value)] => Some((field.clone(), value.clone())),
-            _ => None,
-        };
-        Ok((*is_applied == 1, fields.chunks(2).filter_map(pair).collect(), trip))
+        Ok((*is_applied == 1, parse_roster(fields), trip))
     }
 
     /// Reads the notes that `node` has posted; empty if there are none.

@@ -4,18 +4,29 @@ mod connection;
 
 mod observe;
 mod steps;
+mod stored_leases;
 
 pub use connection::{MasterConnection, NotesChange};
 
 pub use observe::ReclaimStore;
 pub use steps::StepOutcome;
+pub use stored_leases::StoredLeases;
 
 use crate::error::{Result, unexpected_reply};
 use crate::reply::Reply;
-use lockgate_core::reclaim::KeyState;
+use lockgate_core::reclaim::{KeyState, Roster};
 
 /// Reads the clock of the shard that has the script's key.
 pub(crate) const TIME_SCRIPT: &[u8] = b"return redis.call('TIME')";
+
+/// Parses the fields and values of the roster's hash.
+fn parse_roster(fields: &[Reply]) -> Roster {
+    let pair = |pair: &[Reply]| match pair {
+        [Reply::Text(field), Reply::Text(value)] => Some((field.clone(), value.clone())),
+        _ => None,
+    };
+    fields.chunks(2).filter_map(pair).collect()
+}
 
 /// Parses what `lua/inspect.lua` and `lua/reclaim.lua` report about a key.
 fn parse_key_state(reply: &Reply) -> Result<KeyState<'_>> {

@@ -16,8 +16,8 @@ use crate::script::{self, ScriptArgs};
 use crate::scripted::runner::ScriptRunner;
 use lockgate_core::domain::LockKey;
 use lockgate_core::group::is_group_marker;
-use lockgate_core::reclaim::Mark;
 use lockgate_core::reclaim::{Fact, KeyState};
+use lockgate_core::reclaim::{HeldLeases, Mark};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{Admission, Caller};
 use lockgate_upstream::cluster::slot::Slot;
@@ -57,7 +57,7 @@ impl ReclaimStore<'_> {
     pub async fn inspect(&self, caller: &LinkCaller, keys: &[LockKey]) {
         let keys_per_script = if self.key_layout == KeyLayout::Plain { keys.len().max(1) } else { 1 };
         let inspect = |keys| {
-            self.inspect_in_one_script(caller, keys).map(move |outcome| {
+            self.inspect_in_one_script(caller, keys, |_, state| Some(Fact::Read(state))).map(move |outcome| {
                 let leases = &self.runner.leases;
                 keys.iter()
                     .filter(|_| outcome.is_err())
@@ -68,7 +68,13 @@ impl ReclaimStore<'_> {
         join_all(by_kind.flat_map(|keys| keys.chunks(keys_per_script)).map(inspect)).await;
     }
 
-    async fn inspect_in_one_script(&self, caller: &LinkCaller, keys: &[LockKey]) -> Result<()> {
+    /// Records what `to_fact` makes of the index and the state of each key.
+    pub(super) async fn inspect_in_one_script(
+        &self,
+        caller: &LinkCaller,
+        keys: &[LockKey],
+        to_fact: impl Fn(usize, KeyState<'_>) -> Option<Fact<'_>>,
+    ) -> Result<()> {
         let names: Vec<&[u8]> = keys.iter().map(LockKey::lock_name).collect();
         let is_hold_key = keys[0].holder().is_some();
         let encode = |_| {
@@ -79,14 +85,16 @@ impl ReclaimStore<'_> {
             Ok((&*script::INSPECT, args))
         };
         let (reply, receipt) = self.runner.run_admitted(caller, names[0], encode).await?;
-        for (key, reply) in keys.iter().zip(reply?.as_array()?) {
+        for (index, (key, reply)) in keys.iter().zip(reply?.as_array()?).enumerate() {
             let state = match parse_key_state(reply)? {
                 KeyState::Expiring { value: Some(value), .. } if is_hold_key && is_group_marker(value) => {
                     KeyState::Absent
                 }
                 state => state,
             };
-            self.runner.leases.record(key, Fact::Read(state), &receipt)?;
+            if let Some(fact) = to_fact(index, state) {
+                self.runner.leases.record(key, fact, &receipt)?;
+            }
         }
         Ok(())
     }
@@ -99,12 +107,13 @@ impl ReclaimStore<'_> {
         first_slot: Option<Slot>,
         node: &str,
         slots_hash: u64,
+        leases: HeldLeases,
     ) -> Result<()> {
         let [roster, _] = companion::roster_keys(first_slot);
         let caller = self.runner.pin_to_identified_master(caller, &roster).await?;
         let pinned = if caller.is_cluster() { caller.pin_to_link_for_key(&roster) } else { Some(caller.clone()) };
         let Some(pinned) = pinned.filter(|_| self.open_epoch(&caller, &roster).is_some()) else { return Ok(()) };
-        let (field, value) = Mark { at: self.runner.leases.now(), slots_hash }.encode(node);
+        let (field, value) = Mark { at: self.runner.leases.now(), slots_hash, leases }.encode(node);
         call(&pinned, &[b"HSET", &roster, field.as_bytes(), value.as_bytes()]).await.map(drop)
     }
 
