@@ -6,6 +6,7 @@
     bound(CALLS) /* of clients */ \
     bound(SILENCES) /* how often a running node is paused or cut off for longer than the grace period */ \
     bound(RESTARTS) /* how often a node dies; a new one may then start */ \
+    bound(ORDERLY) /* 1 if such a node may stop in an orderly way instead */ \
     bound(DELAYS) /* how many replies are delayed for any time, or lost */ \
     /* What clients do besides releasing, each 0 or 1: */ \
     bound(FENCED) /* LOCK.ACQUIRE */ \
@@ -67,7 +68,7 @@ inline move_to(epoch_) {
 }
 
 inline crash() {
-    printf("- node %d dies\n", me);
+    printf("- node %d ends\n", me);
     crashes++;
     end_call(VOID);
     discard_prepared_write();
@@ -75,6 +76,33 @@ inline crash() {
     self.peers = 0; self.min_trusted_fence = 0; self.passed_in = 0; self.has_seen_replaced_master = false;
     own.kind = NO_ENTRY; own.hold = 0; own.fence = 0; own.sent_at = 0; own.replied_at = 0;
     own.is_held = false; own.is_extended = false; own.ended_tokens = 0
+}
+
+#define heir nodes[j].entry
+#define is_quiet(n) (nodes[n].is_open && nodes[n].epoch == self.epoch && nodes[n].call.kind == NO_CALL && is_confirmed(n))
+#define may_stop_for(n) (ORDERLY && crashes < RESTARTS && n != me && has_lease && is_quiet(me) && is_quiet(n) && all_reached(DONE))
+#define knows_better (heir.sent_at > own.replied_at || (own.kind == FENCED_LEASE && heir.fence >= own.fence + (heir.kind == FENCED_LEASE)))
+/* The code compares the hash of the value that the peer has read. The model does not keep that, and looks at the key instead. */
+#define has_seen_same_hold (heir.is_held && heir.kind < LIBRARY_LEASE && is_same_value(master.key, own.hold))
+
+/* Follows inheritance.rs. Ended holds are not passed on here, so the node counts as missed for them. */
+inline stop_for(n) {
+    printf("- node %d passes hold %d to node %d\n", me, own.hold, n);
+    j = n;
+    if
+    :: pass_leases_on && (!knows_better || (has_seen_same_hold && inherit_seen_leases)) ->
+        heir.is_extended = own.is_extended || (knows_better && heir.is_extended);
+        heir.replied_at = max(heir.replied_at, own.replied_at);
+        heir.sent_at = (knows_better -> heir.sent_at : 0);
+        heir.kind = own.kind; heir.hold = own.hold; heir.fence = max(heir.fence, own.fence); heir.is_held = true
+    :: else
+    fi;
+    holds[own.hold].witness = (holds[own.hold].status == LIVE -> n : holds[own.hold].witness);
+    master.phase[me] = UNLISTED;
+    each(i, NODES_MAX) {
+        nodes[i].peers = nodes[i].peers & ~member(me)
+    }
+    crash()
 }
 
 bit is_ready;
@@ -129,6 +157,8 @@ active [NODES_MAX] proctype node() {
         :: d_step { may_move_to(1) -> move_to(1); skip }
         :: d_step { may_move_to(2) -> move_to(2); skip }
         :: d_step { self.life == RUNNING && crashes < RESTARTS && calls -> crash() }
+        :: d_step { may_stop_for(0) -> stop_for(0) }
+        :: d_step { may_stop_for(1) -> stop_for(1) }
         :: d_step { may_start_in(0) -> self.life = RUNNING; connect(0); skip }
         :: d_step { may_start_in(1) -> self.life = RUNNING; connect(1); skip }
         :: d_step { may_start_in(2) -> self.life = RUNNING; connect(2); skip }

@@ -13,6 +13,9 @@
     rule(keep_earlier_values) /* All ended values of a library's key are kept, not only the last. */ \
     rule(forget_late_times) /* After a late round, what a node saw on the old master outdates no lease. */ \
     rule(forget_equal_values) /* After a recovery that missed a node, ended values that others may use too are forgotten. */ \
+    /* An orderly stop */ \
+    rule(pass_leases_on) /* A stopping node's peer keeps its lease, */ \
+    rule(inherit_seen_leases) /* even if the peer has read the same value since, as when it forwarded an extension. */ \
     /* The roster */ \
     rule(add_peers) /* A node lists the peers that it knows, in case the master has lost their records. */ \
     rule(join_atomically) /* Joining fails if the round has been completed since the node read the roster. */ \
