@@ -5,6 +5,7 @@ mod client;
 mod deployment;
 mod ended_locks;
 mod late_nodes;
+mod libraries;
 mod library_locks;
 mod load;
 mod lost_replies;

@@ -32,6 +32,7 @@ type lock interface {
 var adapters = map[string]func(c *client, name string, lease time.Duration) (lock, error){
 	"redsync":       newRedsyncLock,
 	"bsm-redislock": newBsmLock,
+	"bsm-one-token": newBsmLockWithOneToken,
 	"rueidislock":   newRueidisLock,
 }
 
@@ -111,9 +112,20 @@ type bsmLock struct {
 	library *redislock.Client
 	name    string
 	lease   time.Duration
+	// Empty for a random token.
+	token string
 }
 
 func newBsmLock(c *client, name string, lease time.Duration) (lock, error) {
+	return newBsmLockWithToken(c, name, lease, "")
+}
+
+// The library lets the holder of a token obtain its lock again, with a new lease.
+func newBsmLockWithOneToken(c *client, name string, lease time.Duration) (lock, error) {
+	return newBsmLockWithToken(c, name, lease, "the-token-of-all-contenders")
+}
+
+func newBsmLockWithToken(c *client, name string, lease time.Duration, token string) (lock, error) {
 	pool, err := c.goRedis()
 	if err != nil {
 		return nil, err
@@ -124,7 +136,7 @@ func newBsmLock(c *client, name string, lease time.Duration) (lock, error) {
 	if err != nil {
 		return nil, err
 	}
-	return bsmLock{goRedisGetter{pool}, library, name, cmp.Or(lease, bsmLease)}, nil
+	return bsmLock{goRedisGetter{pool}, library, name, cmp.Or(lease, bsmLease), token}, nil
 }
 
 func (l bsmLock) try(ctx context.Context) (releaseFunc, error) {
@@ -143,7 +155,7 @@ func (l bsmLock) wait(ctx context.Context) (releaseFunc, error) {
 }
 
 func (l bsmLock) obtain(ctx context.Context, retry redislock.RetryStrategy) (releaseFunc, error) {
-	held, err := l.library.Obtain(ctx, l.name, l.lease, &redislock.Options{RetryStrategy: retry})
+	held, err := l.library.Obtain(ctx, l.name, l.lease, &redislock.Options{RetryStrategy: retry, Token: l.token})
 	if errors.Is(err, redislock.ErrNotObtained) {
 		return nil, errRefused
 	}
