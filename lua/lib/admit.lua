@@ -53,23 +53,14 @@ local function pass_turn(lock, group, queue, best)
   Group.save(group)
 end
 
--- Returns the hold that `request` has now, or nil if it must wait. `next_fence()` returns a new fence as text, or nil.
-local function admit(lock, group, request, next_fence)
-  local grantor = Value.encode_grantor(lock.node, request.call, false, request.limit, request.permits)
-  local own = Group.find(group, request.owner)
-  if own and own.grantor == grantor then return own end
-  local fence, acquired_at
-  if own then
-    if own.limit ~= request.limit or own.permits ~= request.permits then return nil end
-    fence, acquired_at, grantor = own.fence, own.acquired_at, Value.mark_repeat(grantor)
-  else
-    fence = Grant.is_allowed(group.marker, request, lock.is_frozen) and next_fence()
-    if not fence then return nil end
-    acquired_at = string.format('%.0f', math.floor(lock.sent_us / 1000))
-  end
+-- Returns a new hold for `request`, or nil if it must wait. `next_fence()` returns a new fence as text, or nil.
+local function admit(lock, group, request, grantor, next_fence)
+  local fence = Grant.is_allowed(group.marker, request, lock.is_frozen) and next_fence()
+  if not fence then return nil end
+  local acquired_at = string.format('%.0f', math.floor(lock.sent_us / 1000))
   local value = Value.encode(request.owner, fence, request.level, acquired_at, grantor, request.meta)
   local hold = Group.to_hold(value, Group.after(group, request.lease_ms))
-  if own then Group.replace(group, own, hold) else Group.add(group, hold) end
+  Group.add(group, hold)
   return hold
 end
 
@@ -88,9 +79,14 @@ local function admit_waiters(lock, group, queue, waiters, count, previous_fence,
   local best = Queue.best_two(lock, waiters[1], waiters[2], newcomer)
   for at = 1, lock.is_frozen and 0 or count do
     local request = parse_request(best)
-    local hold = request and request.is_known and is_next(queue, best, request.limit) and admit(lock, group, request, next_fence)
-    if not hold then break end
+    if not (request and request.is_known and is_next(queue, best, request.limit)) then break end
+    local grantor = Value.encode_grantor(lock.node, request.call, false, request.limit, request.permits)
+    local hold = Group.find(group, request.owner) or admit(lock, group, request, grantor, next_fence)
+    if not hold or hold.limit ~= request.limit or hold.permits ~= request.permits then break end
     table.insert(holds, hold)
+    -- The owner has this hold from another call. It is only reported, because the waiter may have been answered since this script was
+    -- sent. One that still waits repeats the hold with an attempt of its own.
+    if hold.grantor ~= grantor then break end
     if request.call == Queue.call_of(newcomer) then newcomer = nil end
     best = Queue.best_two(lock, waiters[at + 1], waiters[at + 2], newcomer)
   end

@@ -3,6 +3,7 @@
 mod bad_input;
 mod contention;
 mod holds;
+mod late_scripts;
 mod model;
 mod order;
 mod tools;
