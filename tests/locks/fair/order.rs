@@ -154,3 +154,27 @@ fn a_poller_is_not_starved_by_lock_waiters_of_any_node() {
         bob.expect_grant();
     }
 }
+
+#[test]
+fn a_poller_is_not_starved_by_overlapping_holds_of_any_node() {
+    for (mode, holder_node) in [("SHARED", 0), ("LIMIT 3", 1)] {
+        let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
+        let mut holder = nodes.client(holder_node);
+        let mut pollers = [("ann", nodes.client(1))];
+        holder.run(&format!("LOCK.ACQUIRE job first {mode} TTL {LEASE_MS}")).int();
+        start_polling(&mut pollers, is_set_nx_refused);
+        let [(_, ann)] = &mut pollers;
+        let mut is_later_hold_granted = || {
+            let is_granted = holder.run(&format!("LOCK.ACQUIRE job later {mode}")) != Reply::Nil;
+            holder.run("LOCK.RELEASE job later");
+            is_granted
+        };
+        eventually("later requests queue behind Ann", || {
+            assert!(is_set_nx_refused(ann, "ann"));
+            (!is_later_hold_granted()).then_some(())
+        });
+        eventually("Ann has given up, and keeps nobody out", || is_later_hold_granted().then_some(()));
+        holder.releases("job", "first");
+        eventually("Ann gets the lock", || (!is_set_nx_refused(ann, "ann")).then_some(()));
+    }
+}

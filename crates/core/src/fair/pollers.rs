@@ -31,6 +31,9 @@ const DELAY_OVERRUN_MS: u64 = 2;
 /// The memory of a poller or a peer's poller, besides its token.
 const POLLER_BYTES: usize = 256;
 
+/// How long a read answers the question whether the key has a group.
+const GROUP_READ_VALID_MS: u64 = 500;
+
 /// The longest that a retry with this lease may be delayed under a rule's `fair_hold`.
 pub fn delay_limit_ms(fair_hold_ms: u64, lease_ms: Option<u64>) -> u64 {
     let of_lease = lease_ms.map_or(u64::MAX, |ms| ms.saturating_mul(DELAY_PERCENT_OF_LEASE) / 100);
@@ -67,6 +70,10 @@ pub struct PollerQueue<C> {
     woken_at: MonotonicTime,
     /// When a client was last seen waiting.
     contended_at: MonotonicTime,
+    /// When the key's value was last read.
+    value_read_at: Option<MonotonicTime>,
+    /// That read has found shared or counted holds.
+    has_group: bool,
 }
 
 impl<C> PollerQueue<C> {
@@ -87,6 +94,8 @@ impl<C> PollerQueue<C> {
             woken_at: MonotonicTime::default(),
 
             contended_at: now,
+            value_read_at: None,
+            has_group: false,
         }
     }
 
@@ -235,6 +244,20 @@ impl<C> PollerQueue<C> {
         if self.occupancy.update(size, sent_at) {
             self.apply_occupancy(now);
         }
+    }
+
+    pub fn has_group(&self) -> bool {
+        self.has_group
+    }
+
+    /// Whether [`Self::has_group`] is recent enough to go by.
+    pub fn is_group_known(&self, now: MonotonicTime) -> bool {
+        self.value_read_at.is_some_and(|at| now < at.plus_ms(GROUP_READ_VALID_MS))
+    }
+
+    pub fn on_value_read(&mut self, has_group: bool, now: MonotonicTime) {
+        self.has_group = has_group;
+        self.value_read_at = Some(now);
     }
 
     /// Records that the upstream has refused `script` while the key had this size.

@@ -4,6 +4,7 @@
 use std::future::pending;
 
 use lockgate_core::fair::{Contender, KeySize, Turn};
+use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{AcquireRequest, Principal};
 use lockgate_upstream::call::Caller;
@@ -51,6 +52,10 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
         if (delay.is_some() || !attempt.is_retry()) && !self.read_key(&attempt).await {
             attempt.finish(Outcome::ByHolder, None);
             return self.enter_queue(false, &self.wait_context(requester, None)).await;
+        }
+        if self.ctx.client_link.quorum_callers().is_none() && attempt.needs_value_read() {
+            let held = self.runner.store.read_holder(&self.ctx.client_link, self.key, true).await;
+            attempt.on_value_read(held.ok().flatten().is_some_and(|held| is_group_marker(&held.value)));
         }
         loop {
             let delay = delay.as_ref().filter(|delay| !delay.is_over());

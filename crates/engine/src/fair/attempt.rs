@@ -100,13 +100,26 @@ impl Attempt<'_> {
         })
     }
 
+    /// Whether this is the retry of the first poller, and [`Self::reservation_ms`] needs a read of the key's value.
+    pub fn needs_value_read(&self) -> bool {
+        self.is_retry()
+            && self.turn() == Turn::First
+            && self.read(|contention| contention.queue.is_group_known(self.fair.clock.now())) != Some(true)
+    }
+
+    pub fn on_value_read(&mut self, has_group: bool) {
+        let now = self.fair.clock.now();
+        self.enter_and_update(|state, _| state.queue().map(|queue| queue.on_value_read(has_group, now)));
+    }
+
     /// For how many ms the key's wait queue is to keep this poller's position if it is refused. `LOCK.*` waiters get a lock as soon as it
-    /// is released, so beside them a poller would never find it free.
+    /// is released, and shared or counted holds can overlap for ever, so beside either a poller would never find it free.
     pub fn reservation_ms(&mut self) -> u64 {
         let fair = self.fair;
         let token_hash = self.contender.id.token_hash;
         let has_peer_waiters = self.read(|contention| fair.clock.now() < contention.peer_waiters_until) == Some(true);
-        if !has_peer_waiters && !has_lock_waiters(fair, self.key) {
+        let has_group = self.read(|contention| contention.queue.has_group()) == Some(true);
+        if !has_group && !has_peer_waiters && !has_lock_waiters(fair, self.key) {
             return 0;
         }
         self.enter_and_update(|state, _| state.queue()?.reservation_ms(token_hash)).unwrap_or(0)
