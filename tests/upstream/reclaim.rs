@@ -1,5 +1,6 @@
 //! A lock survives a master that fails over, restarts empty or restarts from older data.
 
+mod abandoned_calls;
 mod bound_holders;
 mod client;
 mod deployment;

@@ -26,7 +26,7 @@ use crate::scan::{LockScanPage, ScanRequest};
 use crate::script::{self, ScriptArgs};
 use crate::scripted::decode::{ScriptReplyDecoder, parse_import_outcome};
 use crate::scripted::encode::ScriptEncoder;
-use crate::scripted::runner::ScriptRunner;
+use crate::scripted::runner::{ScriptRunner, abandoned_error};
 use crate::scripted::store::ScriptedStore;
 use crate::transition::*;
 use lockgate_core::domain::{Fence, LockKey, WallClock};
@@ -532,6 +532,11 @@ impl Store {
         self.script_runner.recorder(&receipt).end(key, Fence(0)).map(|()| true)
     }
 
+    /// Whether a call that has waited for its master from `since` until now counts as held back.
+    pub fn is_held_back_since(&self, since: tokio::time::Instant) -> bool {
+        self.script_runner.is_held_back_since(since)
+    }
+
     /// Sends a client's `SET NX` without a script, once the key's master has recovered. Returns whether the key was set.
     pub async fn send_native_set_nx<C: Caller>(
         &self,
@@ -542,6 +547,9 @@ impl Store {
         let mut epoch = None;
         if self.leases().gate().is_some() {
             match self.script_runner.admit(client, &key.name).await {
+                Ok(admitted) if admitted.was_held_back && client.check_abandoned(key) => {
+                    return Err(NativeSetNxError::Call(abandoned_error()));
+                }
                 Ok(admitted) => epoch = admitted.epoch,
                 Err(StoreError::Call(error)) => return Err(NativeSetNxError::Call(error)),
                 Err(error) => return Err(NativeSetNxError::Refused(error.to_string())),

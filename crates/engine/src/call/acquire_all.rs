@@ -22,6 +22,7 @@ use lockgate_upstream::call::Caller;
 
 use super::acquire::{AcquireCall, Acquirer, enforce_max_hold};
 use super::requester::Requester;
+use super::running::RunningCall;
 use super::waiter::{WaitContext, lease_ms_or_zero, wait_in_queue};
 use crate::confirmation::{UNCONFIRMED_RETRY_INTERVAL_MS, WrittenLease};
 use crate::context::RequestContext;
@@ -131,10 +132,13 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
         let mut provisional: Option<ProvisionalHold<C>> = None;
         let mut failures = 0;
         let mut pauses = 0;
+        let running = RunningCall::default();
         loop {
             let reply = match self.find_frozen_key().await {
                 Some(key_index) => Ok(AcquireAllReply::Blocked { key_index, is_provisional: false }),
-                None => DetachOnDrop::new(tasks, attempts.clone().send(self.ctx.client_link.clone(), self.id)).await,
+                None => {
+                    DetachOnDrop::new(tasks, attempts.clone().send(running.bind(&self.ctx.client_link), self.id)).await
+                }
             };
             match reply {
                 Ok(AcquireAllReply::Granted(taken)) => {

@@ -15,6 +15,7 @@ mod pending;
 pub mod release;
 mod request;
 mod requester;
+mod running;
 pub mod set_nx;
 mod update;
 mod waiter;

@@ -267,7 +267,10 @@ impl<C: Caller> SetNxCall<'_, C> {
                     result = Box::pin(self.send_without_script()).await;
                 }
             }
-            if !never_reached_upstream(&result) || !requester.wait_for_upstream().await {
+            if !never_reached_upstream(&result)
+                || !requester.wait_for_upstream().await
+                || self.ctx.client_link.check_abandoned(self.key)
+            {
                 return result;
             }
             self.runner.admission.ensure_audit_log_writable()?;

@@ -20,6 +20,7 @@ use super::grants::GrantRecorder;
 use super::ids::CallIdGenerator;
 use super::pending::FirstAttempt;
 use super::requester::Requester;
+use super::running::RunningCall;
 use crate::clock::Clock;
 use crate::confirmation::{LeaseConfirmation, UNCONFIRMED_RETRY_INTERVAL_MS};
 use crate::context::RequestContext;
@@ -445,6 +446,7 @@ impl<C: Caller> WaiterGuard<C> {
     /// Sends attempts, and waits if allowed, until the call is answered.
     async fn run_attempts(&mut self, ctx: &RequestContext<C>, mut stop_waiting: Option<&StopWaiting>) -> AcquireResult {
         let mut attempt: Option<DetachOnDrop<AttemptResult>> = None;
+        let running = RunningCall::default();
         let call = self.request.call;
         let mut retry_at = None;
         let mut deadline = self.request.deadline;
@@ -455,7 +457,7 @@ impl<C: Caller> WaiterGuard<C> {
                     if let Some(arrival_us) = rank_input.arrival_us {
                         self.position = QueuePosition { arrival_us, first_call_id: rank_input.first_call_id };
                     }
-                    attempt = Some(self.send_attempt(ctx, rank_input, step));
+                    attempt = Some(self.send_attempt(ctx, running.bind(&ctx.client_link), rank_input, step));
                 }
                 Some(NextAction::RetryAfterMs(after_ms)) => retry_at = Some(self.waiters.clock.now().plus_ms(after_ms)),
                 None => {}
@@ -501,6 +503,7 @@ impl<C: Caller> WaiterGuard<C> {
     fn send_attempt(
         &self,
         ctx: &RequestContext<C>,
+        caller: C,
         rank_input: RankInput,
         grant_input: GrantInput,
     ) -> DetachOnDrop<AttemptResult> {
@@ -512,7 +515,7 @@ impl<C: Caller> WaiterGuard<C> {
             grant_input,
         };
         let waiters = self.waiters.clone();
-        let caller = ctx.client_link.clone();
+
         let service = ctx.service_link.clone();
         DetachOnDrop::new(&self.waiters.tasks, async move {
             let Waiters { clock, store, wait_queues, holds, keepalives, .. } = &*waiters;

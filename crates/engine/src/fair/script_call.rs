@@ -137,7 +137,7 @@ impl LockScriptCall {
                     attempt.finish(Outcome::NotItsTurn, Some(reply));
                     Ok(reply.encode(resp, lease_ms))
                 }
-                None => self.run_script(&mut attempt, command, caller, &ctx.service_link).await,
+                None => self.run_script(&mut attempt, command, caller, ctx).await,
             };
             watch_waiters(&self.fair, &self.key, &self.attempt.token, self.lease_ms(), &ctx.client_link);
             reply
@@ -210,8 +210,10 @@ impl LockScriptCall {
         attempt: &mut Attempt<'_>,
         command: &[u8],
         caller: &LinkCaller,
-        service: &LinkCaller,
+        ctx: &RequestContext<LinkCaller>,
     ) -> Result<Vec<u8>, CallError> {
+        let service = &ctx.service_link;
+        let waiting_since = tokio::time::Instant::now();
         let store = self.fair.store.reclaim_store();
         let epoch = match store.wait_for_recovery(service, &self.key.name).await {
             Err(StoreError::Call(CallError::Unavailable(why) | CallError::Lost(why))) => {
@@ -220,6 +222,9 @@ impl LockScriptCall {
             // A master that refuses the recovery gives the script its own error.
             admitted => admitted.ok().flatten(),
         };
+        if self.fair.store.is_held_back_since(waiting_since) && ctx.client_link.check_abandoned(&self.key) {
+            return Err(CallError::Unavailable("the client has left".into()));
+        }
         let reply = caller.call(command.to_vec()).await?;
         let read_at = self.fair.clock.now();
         if !reply.starts_with(b"-")

@@ -93,6 +93,12 @@ impl Observation {
         self.write.keys.len()
     }
 
+    /// Whether the command tries to take a lock, and counts as held back after it has waited since then.
+    pub fn is_attempt_held_back_since(&self, since: tokio::time::Instant) -> bool {
+        self.interests.keys.iter().any(|key| key.attempt.is_some())
+            && self.interests.targets.store.is_held_back_since(since)
+    }
+
     /// The indexes of the keys whose effect goes into the lease registry.
     fn leased_keys(&self) -> Vec<usize> {
         let leases = self.interests.targets.store.leases();

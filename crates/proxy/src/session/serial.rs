@@ -157,8 +157,12 @@ async fn forward_observed(
         return forward(conn, locks, command, send_plain).await;
     }
     conn.drain_replies().await?;
+    let waiting_since = tokio::time::Instant::now();
     if !locks.wait_for_recovery(conn, &mut observation).await? {
         return forward(conn, locks, command, send_plain).await;
+    }
+    if observation.is_attempt_held_back_since(waiting_since) && conn.client.output.close_if_client_left() {
+        return Err(SerialError::Disconnected);
     }
     let is_paused = conn.worker().shared.client_pause.are_writes_paused();
     if conn.dedicated().is_some() || is_paused || command.frame.has_non_crlf_ending {

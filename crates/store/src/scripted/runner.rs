@@ -1,7 +1,10 @@
 //! Runs lock scripts on an identified master whose epoch is open. A failover is then noticed before a script issues too low a fence, or
 //! grants a lock that the master has lost.
 
+use lockgate_core::domain::LockKey;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 use tokio::sync::Notify;
 
@@ -24,6 +27,11 @@ use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 /// How often a call identifies its master before it gives up. Every attempt but the last is due to a failover or a recovery.
 const ADMISSION_ATTEMPTS_MAX: usize = 8;
 
+/// A call counts as held back once it has waited this long for a recovery. A client that sends a command and closes at once expects it to
+/// run, so the usual wait for a node's first epoch does not count.
+const HELD_BACK_MIN: Duration = Duration::from_millis(20);
+const HELD_BACK_IN_FIRST_EPOCH_MIN: Duration = Duration::from_secs(1);
+
 pub struct ScriptRunner {
     pub fences: Arc<FenceAllocator>,
     pub leases: Arc<LeaseRegistry>,
@@ -40,6 +48,28 @@ pub struct Admitted<C> {
     pub caller: C,
     /// `None` without reclaim.
     pub epoch: Option<Arc<Epoch>>,
+    pub was_held_back: bool,
+}
+
+/// What the encoding of an admitted script depends on.
+#[derive(Clone, Copy)]
+pub struct SendConditions {
+    /// The lowest fence that a holder may keep.
+    pub min_trusted_fence: u64,
+    pub was_held_back: bool,
+}
+
+impl SendConditions {
+    /// Fails if the call on `key` was held back, and nobody waits for it any more.
+    #[inline]
+    pub fn ensure_not_abandoned(self, caller: &impl Caller, key: &LockKey) -> Result<()> {
+        if self.was_held_back && caller.check_abandoned(key) { Err(abandoned_error().into()) } else { Ok(()) }
+    }
+}
+
+#[cold]
+pub fn abandoned_error() -> CallError {
+    CallError::Unavailable("the call was abandoned while a recovery held it back".into())
 }
 
 impl ScriptRunner {
@@ -54,6 +84,7 @@ impl ScriptRunner {
 
     /// Like [`Self::pin_to_identified_master`], and waits until the master's epoch is open.
     pub async fn admit<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<Admitted<C>> {
+        let mut waiting_since = None;
         for _ in 0..ADMISSION_ATTEMPTS_MAX {
             let caller = self.pin_to_identified_master(caller, key).await?;
             if self.capabilities.is_probing() {
@@ -62,17 +93,29 @@ impl ScriptRunner {
             if !self.freezes.is_loaded() {
                 Box::pin(self.freezes.wait_until_loaded()).await;
             }
+            let was_held_back = waiting_since.is_some_and(|since| self.is_held_back_since(since));
             match caller.admission(key) {
-                Admission::Ungated => return Ok(Admitted { caller, epoch: None }),
-                Admission::Epoch(epoch) if epoch.is_open() => return Ok(Admitted { caller, epoch: Some(epoch) }),
-                Admission::Epoch(epoch) => caller.wait_for_epoch(key, epoch).await.map_err(|error| match error {
-                    AdmissionError::Unavailable(why) => CallError::Unavailable(why).into(),
-                    AdmissionError::Refused(line) => StoreError::from_error_line(line),
-                })?,
+                Admission::Ungated => return Ok(Admitted { caller, epoch: None, was_held_back }),
+                Admission::Epoch(epoch) if epoch.is_open() => {
+                    return Ok(Admitted { caller, epoch: Some(epoch), was_held_back });
+                }
+                Admission::Epoch(epoch) => {
+                    waiting_since.get_or_insert_with(Instant::now);
+                    caller.wait_for_epoch(key, epoch).await.map_err(|error| match error {
+                        AdmissionError::Unavailable(why) => CallError::Unavailable(why).into(),
+                        AdmissionError::Refused(line) => StoreError::from_error_line(line),
+                    })?;
+                }
                 Admission::Unidentified => {}
             }
         }
         Err(CallError::Unavailable("no master is known for this key".into()).into())
+    }
+
+    /// Whether a call that has waited for its master from `since` until now counts as held back.
+    pub fn is_held_back_since(&self, since: Instant) -> bool {
+        let has_left_epoch = self.leases.gate().is_some_and(|gate| gate.left_count() > 0);
+        since.elapsed() >= if has_left_epoch { HELD_BACK_MIN } else { HELD_BACK_IN_FIRST_EPOCH_MIN }
     }
 
     pub fn recorder<'a>(&'a self, receipt: &'a Receipt) -> ReplyRecorder<'a> {
@@ -118,19 +161,20 @@ impl ScriptRunner {
         Ok(())
     }
 
-    /// Runs the script that `encode` returns on the master of `key`, once that is admitted. `encode` gets the lowest fence that a holder may
-    /// keep, and must read the fence floor itself, because it is called again if the script could not be sent.
+    /// Runs the script that `encode` returns on the master of `key`, once that is admitted. `encode` must read the fence floor
+    /// itself, because it is called again if the script could not be sent.
     pub async fn run_admitted<C: Caller>(
         &self,
         caller: &C,
         key: &[u8],
-        mut encode: impl FnMut(u64) -> Result<(&'static Script, ScriptArgs)>,
+        mut encode: impl FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
         let (position, mut is_retry) = (caller.pipeline_position(), false);
         loop {
-            let Admitted { caller, epoch } = self.admit(caller, key).await?;
+            let Admitted { caller, epoch, was_held_back } = self.admit(caller, key).await?;
             let min_trusted_fence = epoch.as_ref().and_then(|epoch| epoch.min_trusted_fence());
-            let (script, args) = encode(min_trusted_fence.unwrap_or_else(|| self.fences.min_fence_since_failover()))?;
+            let min_trusted_fence = min_trusted_fence.unwrap_or_else(|| self.fences.min_fence_since_failover());
+            let (script, args) = encode(SendConditions { min_trusted_fence, was_held_back })?;
             let (sent_at, timing, mut ran_at_us) = (self.leases.now(), self.timing(), None);
             let script = if timing.is_some() { script.timed() } else { script };
             let reply = match script.run_with_encoded_args(&caller, &args).await {

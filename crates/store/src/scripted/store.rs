@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 
 use super::decode::{ScriptReplyDecoder, ended_value, error_for_non_lock_reply, parse_hold_outcome, parse_holder};
 use super::encode::{KnownLockState, ScriptEncoder, extend_script_args, read_holder_script, renew_script_args};
-use super::runner::ScriptRunner;
+use super::runner::{ScriptRunner, SendConditions, abandoned_error};
 use crate::any_caller::TypeErasedCaller;
 use crate::error::{Result, StoreError};
 use crate::group::{HoldSelection, LockHolds, shows_group};
@@ -41,9 +41,10 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         if !attempt.value_spec.mode().is_exclusive() {
             self.runner.groups.insert(input.key);
         }
-        let encode = |min_fence, may_have_group| {
+        let encode = |conditions: SendConditions, may_have_group| {
+            conditions.ensure_not_abandoned(self.caller, input.key)?;
             let known = self.known_state(input.key, may_have_group);
-            Ok(self.encoder.encode_acquire(&input.trusting_fences_from(min_fence), attempt, known))
+            Ok(self.encoder.encode_acquire(&input.trusting_fences_from(conditions.min_trusted_fence), attempt, known))
         };
         let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
         let reply = self.decoder.decode_acquire(&reply?, input, attempt)?;
@@ -92,15 +93,25 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     async fn run_batch(self, calls: &'a [BatchScriptCall<'a>], context: ScriptContext) -> Result<BatchReplies> {
         let Some(first) = calls.first() else { return Ok(Vec::new()) };
         let mut has_frozen_key = false;
-        let encode = |min_fence| {
+        let mut abandoned = Vec::new();
+        let encode = |conditions: SendConditions| {
+            if conditions.was_held_back {
+                abandoned = self.find_abandoned(calls);
+                if !abandoned.is_empty() {
+                    return Err(abandoned_error().into());
+                }
+            }
             // A freeze can begin while the batch waits for a recovery, and the batch script knows no freezes.
             has_frozen_key = calls.iter().any(|call| self.runner.freezes.is_frozen(call.key));
             if has_frozen_key {
                 return Err(CallError::Unavailable("a key of the batch is frozen".into()).into());
             }
-            Ok(self.encoder.encode_batch(calls, trusting_fences_from(context, min_fence)))
+            Ok(self.encoder.encode_batch(calls, trusting_fences_from(context, conditions.min_trusted_fence)))
         };
         let outcome = self.runner.run_admitted(self.caller, &first.key.name, encode).await;
+        if !abandoned.is_empty() {
+            return Ok(self.run_batch_without(calls, &abandoned, context).await);
+        }
         if has_frozen_key {
             return Ok(Box::pin(join_all(calls.iter().map(|call| self.run_alone(call, context)))).await);
         }
@@ -117,7 +128,9 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         // A hold that this node has a lease for is current. Without reclaim it knows no leases, and every hold keeps its fence.
         let leases = &self.runner.leases;
         let is_current = |key: &LockKey| leases.gate().is_none() || leases.ledger(key).has_lease(key);
-        let encode = |min_fence| {
+        let encode = |conditions: SendConditions| {
+            conditions.ensure_not_abandoned(self.caller, first)?;
+            let min_fence = conditions.min_trusted_fence;
             let min_fence = |key: &LockKey| if min_fence == 0 || is_current(key) { 0 } else { min_fence };
             Ok((&*script::ACQUIRE_ALL, self.encoder.encode_acquire_all(input, min_fence)))
         };
@@ -127,7 +140,8 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     }
 
     async fn extend(self, input: ExtendLeaseInput<'a>) -> Result<Extension> {
-        let encode = |_, may_have_group: bool| {
+        let encode = |conditions: SendConditions, may_have_group: bool| {
+            conditions.ensure_not_abandoned(self.caller, input.key)?;
             let args = extend_script_args(input, true);
             Ok((&*script::EXTEND, self.with_group_args(args, input.key, may_have_group.then_some(input.owner))))
         };
@@ -155,7 +169,8 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
 
     async fn transfer(self, input: LockTransferInput<'a>) -> Result<Option<TransferredLock>> {
         let giver = input.request.from_owner;
-        let encode = |_, may_have_group: bool| {
+        let encode = |conditions: SendConditions, may_have_group: bool| {
+            conditions.ensure_not_abandoned(self.caller, input.key)?;
             let args = self.encoder.encode_lock_transfer(input);
             Ok((&*script::TRANSFER, self.with_group_args(args, input.key, may_have_group.then_some(giver))))
         };
@@ -213,12 +228,14 @@ impl<C: Caller> ScriptedStore<'_, C> {
     async fn run_with_group_if_needed(
         &self,
         key: &LockKey,
-        mut encode: impl FnMut(u64, bool) -> Result<(&'static Script, ScriptArgs)>,
+        mut encode: impl FnMut(SendConditions, bool) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
         let mut may_have_group = self.runner.groups.contains(key);
         loop {
-            let (reply, receipt) =
-                self.runner.run_admitted(self.caller, &key.name, |min_fence| encode(min_fence, may_have_group)).await?;
+            let (reply, receipt) = self
+                .runner
+                .run_admitted(self.caller, &key.name, |conditions| encode(conditions, may_have_group))
+                .await?;
             if may_have_group || !reply.as_ref().is_ok_and(shows_group) {
                 return Ok((reply, receipt));
             }
@@ -250,6 +267,32 @@ impl<C: Caller> ScriptedStore<'_, C> {
         }
         let holds = self.read_holds(key, HoldSelection::Some(HOLDERS_MAX)).await.unwrap_or_default().holds;
         holds.into_iter().map(|hold| hold.value).collect()
+    }
+
+    /// The indexes of the acquires that nobody waits for any more. A release is always sent.
+    fn find_abandoned(&self, calls: &[BatchScriptCall<'_>]) -> Vec<usize> {
+        let is_abandoned = |call: &BatchScriptCall<'_>| {
+            matches!(call.operation, BatchOperation::Acquire(_)) && self.caller.check_abandoned(call.key)
+        };
+        (0..calls.len()).filter(|at| is_abandoned(&calls[*at])).collect()
+    }
+
+    /// Runs a batch without the calls at the ascending indexes `abandoned`, which fail as not sent.
+    fn run_batch_without<'b>(
+        &'b self,
+        calls: &'b [BatchScriptCall<'b>],
+        abandoned: &'b [usize],
+        context: ScriptContext,
+    ) -> LocalBoxFuture<'b, BatchReplies> {
+        Box::pin(async move {
+            let wanted: Vec<_> = (0..calls.len()).filter(|at| !abandoned.contains(at)).map(|at| calls[at]).collect();
+            let replies = self.run_batch(&wanted, context).await;
+            let mut replies = replies.unwrap_or_else(|error| wanted.iter().map(|_| Err(error.clone())).collect());
+            for at in abandoned {
+                replies.insert(*at, Err(abandoned_error().into()));
+            }
+            replies
+        })
     }
 
     /// Runs each call of a batch again that has met a group. A session has only one call in flight on a key, so none is overtaken.

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::identify::query_master_identity;
-use super::{Admission, BindToRunError, Caller, ServerRun};
+use super::{AbandonCheck, Admission, BindToRunError, Caller, ServerRun};
 use crate::cluster::NO_SLOT_MAP_REASON;
 use crate::connect::LinkKey;
 use crate::epoch::{AdmissionError, Epoch};
@@ -17,7 +17,7 @@ use crate::links::replicas::ReplicaWaitOutcome;
 use crate::links::{ClusterNodes, LinkOrUnavailable, ServerLinks, UpstreamUnavailable};
 use crate::router::Router;
 use futures_util::future::LocalBoxFuture;
-use lockgate_core::domain::{Db, ReplicaRequirement};
+use lockgate_core::domain::{Db, LockKey, ReplicaRequirement};
 use std::sync::Arc;
 
 /// Sends single commands over the shared links of one pool.
@@ -32,6 +32,7 @@ pub struct LinkCaller {
     /// The target is the quorum master that holds the data. The other masters can grant a lock before this one replies, so the client's
     /// next command may be pipelined behind any script sent here.
     is_data_master: bool,
+    abandon_check: Option<AbandonCheck>,
 }
 
 #[derive(Clone)]
@@ -101,7 +102,14 @@ impl Router {
 
 impl LinkCaller {
     fn new(target: CallTarget) -> LinkCaller {
-        LinkCaller { target, pipelined_link: None, pinned_link: None, quorum_callers: None, is_data_master: false }
+        LinkCaller {
+            target,
+            pipelined_link: None,
+            pinned_link: None,
+            quorum_callers: None,
+            is_data_master: false,
+            abandon_check: None,
+        }
     }
 
     /// Makes the caller stay with the current master, even after a failover.
@@ -321,6 +329,14 @@ impl Caller for LinkCaller {
             }
             Ok(())
         })
+    }
+
+    fn with_abandon_check(self, check: AbandonCheck) -> Self {
+        LinkCaller { abandon_check: Some(check), ..self }
+    }
+
+    fn check_abandoned(&self, key: &LockKey) -> bool {
+        self.abandon_check.as_ref().is_some_and(|check| check(key))
     }
 
     fn call(&self, request: Vec<u8>) -> impl Future<Output = CallResult> + 'static {

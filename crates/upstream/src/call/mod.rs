@@ -13,7 +13,7 @@ use crate::link::Link;
 pub use crate::link::reply_slot::CallError;
 use crate::link::scripts::PipelinePosition;
 pub use crate::links::replicas::ReplicaWaitOutcome;
-use lockgate_core::domain::ReplicaRequirement;
+use lockgate_core::domain::{LockKey, ReplicaRequirement};
 
 /// One run of a server process, from start to exit.
 #[derive(Debug, Clone, Default)]
@@ -42,6 +42,9 @@ pub enum Admission {
     /// The master has changed since [`Caller::identify_master`].
     Unidentified,
 }
+
+/// Tells whether nobody waits for the call on a lock any more. It is asked only about a call that was held back, which is then not sent.
+pub type AbandonCheck = Rc<dyn Fn(&LockKey) -> bool>;
 
 /// Sends commands to the upstream as one user and in one database. Cheap to clone, and bound to its worker thread.
 ///
@@ -107,6 +110,16 @@ pub trait Caller: Clone + 'static {
     /// Waits until `epoch` is open, or until the master for `key` has to be identified again.
     fn wait_for_epoch(&self, _key: &[u8], _epoch: Arc<Epoch>) -> LocalBoxFuture<'static, Result<(), AdmissionError>> {
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Returns a caller with `check` in place of its own.
+    fn with_abandon_check(self, _check: AbandonCheck) -> Self {
+        self
+    }
+
+    /// Runs the caller's [`AbandonCheck`], if it has one.
+    fn check_abandoned(&self, _key: &LockKey) -> bool {
+        false
     }
 
     /// Waits until replicas acknowledge all earlier writes, then reads `key` on the same connection, so no restart can come in between.

@@ -161,6 +161,16 @@ impl ClientOutput {
         }
     }
 
+    /// Returns whether the client has left. If so, the session ends without running the commands that it has not started.
+    pub fn close_if_client_left(&self) -> bool {
+        let has_left = self.state.get() != OutputState::Open || self.writer.peer_has_closed();
+        if has_left {
+            self.close_after_flush();
+            self.wake();
+        }
+        has_left
+    }
+
     pub fn wake_at_pending_count(&self, pending_replies: u64) {
         self.wake_threshold.set(Some(pending_replies));
     }

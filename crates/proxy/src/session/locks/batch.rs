@@ -13,6 +13,7 @@ use super::script_order::CallSlot;
 use lockgate_acl::Authorizer;
 use lockgate_engine::{Batch, BatchReplies, CallOutcome, LockService, SentBatch};
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::call::{AbandonCheck, Caller};
 use lockgate_upstream::link::Link;
 use lockgate_upstream::link::deferred::{DeferredRequest, LockCallBatching};
 use lockgate_upstream::link::scripts::PipelinePosition;
@@ -109,9 +110,21 @@ fn probe_batching_allowed(lock_service: Arc<LockService>, link: Rc<Link>, caller
     });
 }
 
+/// Asks the session that has made the call on a key. A batch can have a release before it, but no call on a key after an acquire.
+fn check_each_session(targets: Rc<Vec<LockReplyTarget>>) -> AbandonCheck {
+    Rc::new(move |key| {
+        let target = targets.iter().rfind(|target| target.key_hash == key.cached_hash());
+        target.is_some_and(|target| target.callers.as_client.check_abandoned(key))
+    })
+}
+
 impl DeferredRequest for UnsentBatch {
     fn send(self: Box<Self>) {
-        let UnsentBatch { lock_service, link, caller, batch, reply_targets, .. } = *self;
+        let UnsentBatch { lock_service, link, mut caller, batch, reply_targets, .. } = *self;
+        let reply_targets = Rc::new(reply_targets);
+        if reply_targets.len() > 1 {
+            caller = caller.with_abandon_check(check_each_session(reply_targets.clone()));
+        }
         let mut in_flight = match lock_service.send(batch, &caller) {
             SentBatch::InFlight(in_flight) => in_flight,
             // Such a batch is never deferred, so its session is running and writes the reply. The call takes the batch's place on the link.

@@ -14,6 +14,7 @@ use lockgate_engine::{KeepaliveLocks, LockReply, LockService, Request, RequestCo
 use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::call::{AbandonCheck, Caller};
 use lockgate_upstream::connect::{Identity, LinkKey};
 use lockgate_upstream::links::pools::Lane;
 use lockgate_upstream::router::Router;
@@ -47,9 +48,14 @@ impl LockCallers {
         let identity = if auth.uses_mirror_user() { Identity::Service } else { auth.key().identity.clone() };
         let info = client.info();
         let label = ClientLabel::new(info.origin.peer.as_bytes(), &info.profile().name, auth.user());
+        let output = Rc::downgrade(&client.output);
+        let has_left: AbandonCheck =
+            Rc::new(move |_| output.upgrade().is_none_or(|output| output.close_if_client_left()));
         LockCallers {
             // Lockgate parses the script replies itself, so RESP2 works for any client protocol.
-            as_client: router.caller(LinkKey { resp: Resp::V2, identity, db }, Lane::Locks),
+            as_client: router
+                .caller(LinkKey { resp: Resp::V2, identity, db }, Lane::Locks)
+                .with_abandon_check(has_left),
             as_service: router.service_caller(db),
             event_client: Arc::new(EventClient { session_id: info.id, user: auth.user().into(), label }),
             db,

@@ -39,7 +39,7 @@ pub struct LockReplyTarget {
     pub session_calls: Weak<PipelinedLockCalls>,
     pub callers: Rc<LockCallers>,
     reply_slot: ReplySlot,
-    key_hash: u64,
+    pub key_hash: u64,
 }
 
 /// The pipelined lock calls that one session has in flight. Only the session holds a strong reference.
