@@ -28,9 +28,11 @@ fn an_answered_call_does_not_change_the_later_lease_of_its_owner() {
 
     direct.releases("k", "bob");
     let fence = hold(&mut direct, "k", "ann", "LIMIT 2 PRIORITY high");
-    relay.set_intercept(Intercept::Forward);
+    // The node must not reconnect, or it would kill the connection with the delayed script.
+    relay.set_refusing(true);
+    relay.close_connections();
     relay.deliver_delayed();
-    assert_eq!(releaser.reply(), Reply::Int(1));
+    eventually("the script has run", || (relay.delivered_count() > 0).then_some(()));
     let holders = direct.run("LOCK.HOLDERS k");
     let [ann] = holders.items() else { panic!("{holders:?}") };
     assert_eq!(ann.field("fence").int(), fence);

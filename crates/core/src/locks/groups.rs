@@ -9,7 +9,7 @@ use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
 use crate::group::GroupMarker;
 use crate::mode::{LockMode, admissible_prefix};
-use crate::value::owner_of;
+use crate::value::{mode_of, owner_of};
 
 impl WaitQueue {
     /// How many waiters a script needs: those that it could grant the lock to, and the one that it then registers.
@@ -47,6 +47,10 @@ impl WaitQueue {
                 self.record_replaced_grants(job, hold);
             }
             self.record_holder(hold, now);
+            // No script repeats a hold for a waiter.
+            if !self.is_undoing_grant(&hold.value) {
+                self.make_waiter_repeat(hold.owner.as_ref(), mode_of(&hold.value));
+            }
         }
     }
 

@@ -6,9 +6,9 @@ use super::event::{
 };
 use super::state::AcquireStage;
 use super::wait_queue::WaitQueue;
-use crate::domain::{CallId, MonotonicTime};
+use crate::domain::{CallId, MonotonicTime, OwnerId};
 use crate::group::{GroupMarker, is_group_marker};
-use crate::value::mode_of;
+use crate::mode::LockMode;
 
 impl WaitQueue {
     pub(super) fn on_release_reply(&mut self, sent: SentScript, outcome: ReleaseScriptOutcome, now: MonotonicTime) {
@@ -146,7 +146,7 @@ impl WaitQueue {
             return self.record_group(observed_lock);
         }
         let Some(named) = observed_lock.local_grantee else {
-            return self.make_waiter_reacquire(observed_lock);
+            return self.make_waiter_reacquire(observed_lock.owner.as_ref());
         };
         if named.is_lock_claim {
             return self.record_lock_claim(named.call, observed_lock.value.clone(), now);
@@ -157,7 +157,7 @@ impl WaitQueue {
             if self.is_undoing_grant(&observed_lock.value) {
                 return;
             }
-            return self.make_waiter_reacquire(observed_lock);
+            return self.make_waiter_reacquire(observed_lock.owner.as_ref());
         };
         let grant = Grant { fence: named.fence, value: observed_lock.value.clone() };
         let is_new = !named.is_reacquired;
@@ -175,27 +175,27 @@ impl WaitQueue {
             AcquireStage::Granted(fence) if is_new && fence != named.fence && !call.has_attempt_in_flight() => {
                 self.scripts.schedule_grant_undo(grant.value, call.undo_window_ms(&self.settings), now);
             }
-            // The owner knows of this hold, and no script repeats it for a waiter.
-            AcquireStage::Ended { .. } | AcquireStage::Granted(_)
-                if !call.has_attempt_in_flight() && !mode_of(&grant.value).is_exclusive() =>
-            {
-                self.make_waiter_reacquire(observed_lock);
-            }
             // Nothing to do: either the reply to the call's acquire script will handle the grant, or the owner already knows of it.
             AcquireStage::Ended { .. } | AcquireStage::Attempting { .. } | AcquireStage::Granted(_) => {}
         }
     }
 
-    /// If the holder got the lock through another call, possibly on another node, makes its queued call reacquire the lock with the same
+    /// If `owner` got the lock through another call, possibly on another node, makes its queued call reacquire the lock with the same
     /// fence.
-    fn make_waiter_reacquire(&mut self, hold: &ObservedLock) {
-        let Some(id) = hold.owner.clone().and_then(|owner| self.calls.queued_call_of(&Principal::Owner(owner))) else {
+    fn make_waiter_reacquire(&mut self, owner: Option<&OwnerId>) {
+        // A shared request would downgrade a hold that another call relies on.
+        self.make_waiter_repeat(owner, LockMode::EXCLUSIVE);
+    }
+
+    /// Makes the queued call of `owner` send its acquire script again, if it asks for `mode`.
+    pub(super) fn make_waiter_repeat(&mut self, owner: Option<&OwnerId>, mode: LockMode) {
+        let Some(id) = owner.and_then(|owner| self.calls.queued_call_of(&Principal::Owner(owner.clone()))) else {
             return;
         };
-        // A shared request would downgrade an exclusive hold that another call relies on.
-        let mode = self.calls.mode_of(id);
-        let may_repeat = mode.is_exclusive() || mode == mode_of(&hold.value);
-        if self.calls[id].has_attempt_in_flight() || self.scripts.is_confirming_claim(id) || !may_repeat {
+        if self.calls[id].has_attempt_in_flight()
+            || self.scripts.is_confirming_claim(id)
+            || self.calls.mode_of(id) != mode
+        {
             return;
         }
         if let Some(in_queue) = self.calls[id].queued_state_mut().filter(|in_queue| !in_queue.must_reacquire) {
