@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::domain::{CallId, Db, LockKey};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::{Store, StoreError};
 use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
@@ -25,6 +25,9 @@ use crate::wait_queues::WaitQueues;
 const CLEANUP_SCAN_PAUSE: Duration = Duration::from_millis(2);
 /// How often `LOCK.CLEANUP` checks whether this node has subscribed to node messages.
 const PEER_DISCOVERY_POLL_MS: u64 = 20;
+
+/// The index of the call ID among the fields of a registration; see `lua/lib/queue.lua`.
+const REGISTRATION_CALL_FIELD: usize = 5;
 
 /// Sends a `LOCK.CLEANUP` call its result: the number of queue registrations removed, or an error.
 type CleanupResultSender = oneshot::Sender<Result<u64, String>>;
@@ -135,14 +138,22 @@ impl DeadNodeCleanup {
         let Some(name) = self.store.key_layout().lock_name_of_queue(queue) else { return Ok(0) };
         let key = LockKey::new(db, name);
         let mut stale = self.store.coordination_store().read_registered_waiters(service, queue).await?;
-        stale.retain(|(node, _)| match **node == *self.membership.local_node().id.as_bytes() {
+        stale.retain(|(node, registration)| match **node == *self.membership.local_node().id.as_bytes() {
             true => self.wait_queues.waiter_count(&key) == 0,
-            false => !self.membership.roster().is_node_alive(node),
+            false => self.is_from_ended_process(node, registration),
         });
         if stale.is_empty() {
             return Ok(0);
         }
         self.store.coordination_store().remove_stale_waiters(service, queue, &stale).await
+    }
+
+    /// Whether `node` is dead, or has restarted since it wrote `registration`. The call IDs of a process begin above its run ID.
+    fn is_from_ended_process(&self, node: &[u8], registration: &[u8]) -> bool {
+        let roster = self.membership.roster();
+        let peer = str::from_utf8(node).ok().and_then(|id| roster.peers().get(id));
+        let call = registration.split(|byte| *byte == 0x1f).nth(REGISTRATION_CALL_FIELD).and_then(CallId::parse);
+        !roster.is_node_alive(node) || peer.zip(call).is_some_and(|(peer, call)| call.0 < peer.run_id)
     }
 
     /// `LOCK.CLEANUP`: returns the number of registrations removed.

@@ -169,6 +169,7 @@ impl PeerRoster {
         if self.peers.get(envelope.from).is_some_and(|known| known.run_id < envelope.run_id) {
             self.record_departure(envelope.from);
             self.remember_lease_keeper(envelope.from, now);
+            self.needs_queue_cleanup = true;
         }
         match self.peers.get_mut(envelope.from) {
             // The message is a replay, or was sent before the peer restarted.
