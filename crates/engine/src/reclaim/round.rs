@@ -202,9 +202,11 @@ impl<'a> RoundMember<'a> {
         self.roster.set_node(&self.name, self.record)
     }
 
-    /// Raises this node's fences above those of all listed nodes.
+    /// Raises this node's fences above those of all listed nodes, and of all earlier epochs, whose nodes may have left.
     fn adopt_fences(&self) {
         let fences = self.reclaimer.store.fences();
+        let first_fence = self.roster.round().map_or(0, |round| round.first_fence);
+        fences.observe_fence(first_fence.saturating_sub(1), fences.upstream_now_us());
         for (_, record) in self.roster.nodes() {
             fences.adopt_peer_offset(record.fence_offset_us, fences.upstream_now_us());
             fences.observe_fence(record.fence_floor.saturating_sub(1), fences.upstream_now_us());
