@@ -248,9 +248,12 @@ impl Ledger {
                     if lease.is_none() {
                         return Verdict::Keep;
                     }
-                    // The same hold. A repeat's value is the later one.
-                    let is_repeat = LockValue::parse(entry.value()).is_some_and(|own| own.is_reacquired);
-                    let later = if found.is_reacquired && !is_repeat { value } else { entry.value() };
+                    // The same hold. A repeat's value is the later one, and so is the value that has replaced a provisional one.
+                    let is_later = LockValue::parse(entry.value()).is_none_or(|own| {
+                        (found.is_reacquired && !own.is_reacquired)
+                            || (own.is_provisional() && !found.is_provisional() && !found.is_claim)
+                    });
+                    let later = if is_later { value } else { entry.value() };
                     let until = if found.is_claim { entry.until } else { entry.until.max(expires_at) };
                     return retry(Some((later.to_vec(), until)));
                 }
