@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{World, failovers};
+use super::{World, failovers, operations};
 use crate::redis::data::StoredValue;
 use lockgate_core::decimal::parse_decimal;
 
@@ -111,6 +111,9 @@ pub async fn inject_faults(world: Rc<World>, seed: u64) {
                 world.bug_triggers.borrow_mut().has_lost_scripts = true;
             }
             9 if may_lose_data => {
+                if world.plan.has_operations {
+                    operations::operate(&world, &mut rng).await;
+                }
                 failovers::inject_data_loss(&world, &mut rng).await;
                 last_data_loss_us = world.net.unix_us();
             }

@@ -18,6 +18,7 @@ mod faults;
 mod lease_loss;
 mod modes;
 mod node;
+mod operations;
 mod panics;
 mod plan;
 mod recovery;
@@ -42,6 +43,7 @@ use self::coverage::{Coverage, CoverageCase};
 use self::node::Process;
 use self::plan::Plan;
 use crate::env::env_number;
+use crate::redis::data::StoredValue;
 use crate::redis::net::Network;
 use crate::redis::server::{Change, ChangeCause, Server};
 use lockgate_config::Config;
@@ -68,6 +70,9 @@ const NOTES_KEY: &[u8] = b"lockgate:notes";
 const FIRST_PIPELINE_SEED: u64 = 1_000_000_000;
 /// In runs from this seed, the master is replaced every few seconds.
 const FIRST_FAILOVER_SEED: u64 = 2_000_000_000;
+
+/// In runs from this seed, operators also work on the nodes and the server between the failovers.
+const FIRST_OPERATIONS_SEED: u64 = 3_000_000_000;
 
 /// The state of one simulation run.
 pub struct World {
@@ -104,6 +109,7 @@ impl World {
     fn new(seed: u64, is_tracing: bool, tasks: Rc<LocalSet>) -> Rc<World> {
         let mut rng = fastrand::Rng::with_seed(seed);
         let plan = match seed {
+            FIRST_OPERATIONS_SEED.. => Plan::random_with_operations(&mut rng),
             FIRST_FAILOVER_SEED.. => Plan::random_with_failovers(&mut rng),
             _ => Plan::random(&mut rng, seed >= FIRST_PIPELINE_SEED),
         };
@@ -248,11 +254,18 @@ impl World {
         processes[node_index] = Some(process);
     }
 
-    async fn run(self: Rc<Self>) -> (RunStats, Coverage) {
-        let mut rng = fastrand::Rng::with_seed(self.seed ^ 0xd1ce);
-        for node_index in 0..self.plan.node_count {
+    /// Starts the nodes of the plan. In a run with operations, the last of several may start later.
+    fn start_first_nodes(&self, rng: &mut fastrand::Rng) {
+        let has_late_node = self.plan.has_operations && self.plan.node_count > 1 && rng.u8(..3) == 0;
+        self.processes.borrow_mut().resize_with(self.plan.node_count, || None);
+        for node_index in 0..self.plan.node_count - usize::from(has_late_node) {
             self.start_node(node_index, format!("n{node_index}"), rng.i64(-2_000_000..2_000_000));
         }
+    }
+
+    async fn run(self: Rc<Self>) -> (RunStats, Coverage) {
+        let mut rng = fastrand::Rng::with_seed(self.seed ^ 0xd1ce);
+        self.start_first_nodes(&mut rng);
         let clients: Vec<_> = (0..self.plan.client_count)
             .map(|client_id| self.tasks.spawn_local(Client::new(self.clone(), client_id, rng.u64(..)).run()))
             .collect();
@@ -312,8 +325,18 @@ impl World {
             let is_permanent = [b"lockgate:fence", &b"lockgate:leader"[..], b"lockgate:detected", ROSTER_KEY]
                 .contains(&&key[..])
                 || key.starts_with(b"data:");
-            assert!(is_permanent, "seed {}: {} is left behind", self.seed, key.escape_ascii());
+            let is_excused = key == NOTES_KEY && self.is_round_open_since_flush();
+            assert!(is_permanent || is_excused, "seed {}: {} is left behind", self.seed, key.escape_ascii());
         }
+    }
+
+    /// A round that begins after a flush waits for nobody. If it lists a dead node it is never complete, and its notes are left to expire.
+    fn is_round_open_since_flush(&self) -> bool {
+        let has_expected_node = self.net.with_server(|server| match server.value(ROSTER_KEY) {
+            Some(StoredValue::Hash(fields)) => fields.iter().any(|(_, record)| record.starts_with(b"expected ")),
+            _ => false,
+        });
+        has_expected_node && self.checker(|checker| checker.flushed_us > 0)
     }
 
     /// Checks that no state is left upstream or on the nodes after all clients have disconnected.
@@ -427,6 +450,21 @@ fn invariants_hold_with_failovers() {
             counts.checks.borrow().assert_enforced_after_faults(check, percent);
         }
     }
+}
+
+#[test]
+fn invariants_hold_with_operations() {
+    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(10);
+    let (counts, _) = run_seeds(FIRST_OPERATIONS_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
+    if env_number("LOCKGATE_DAYS").is_none() {
+        counts.checks.borrow().assert_enforced_after_faults(Check::LeaseSurvives, 25);
+    }
+}
+
+/// One node has a provisional lease for a hold that the owner's `LOCK.ACQUIREALL` has completed through another.
+#[test]
+fn a_recovery_does_not_make_a_hold_provisional_again() {
+    run_seed(FIRST_FAILOVER_SEED + 540_136, false);
 }
 
 /// Runs consecutive seeds on all cores, and panics if one fails.

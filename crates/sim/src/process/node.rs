@@ -20,7 +20,7 @@ use lockgate_proxy::worker::Worker;
 use lockgate_proxy::{build_shared_state, link_settings, lock_settings};
 use lockgate_upstream::connect::Connector;
 use lockgate_upstream::topology::MasterSource;
-use lockgate_upstream::transport::pipe::pipe;
+use lockgate_upstream::transport::pipe::{PipeEnd, pipe};
 use lockgate_upstream::transport::socket::Socket;
 
 /// A simulated process, which runs until it is killed.
@@ -32,6 +32,21 @@ pub struct Process {
     /// The length of the requested pause.
     pause_ms: Rc<Cell<u64>>,
     skew_us: Arc<AtomicI64>,
+}
+
+/// The server's end of a connection without a session. It is closed if the process is killed first.
+struct Unaccepted(Option<PipeEnd>);
+
+impl Unaccepted {
+    fn take(&mut self) -> Option<PipeEnd> {
+        self.0.take()
+    }
+}
+
+impl Drop for Unaccepted {
+    fn drop(&mut self) {
+        self.0.take().inspect(PipeEnd::close);
+    }
 }
 
 impl Process {
@@ -90,9 +105,12 @@ impl Process {
     pub fn connect(&self) -> Option<Connection> {
         let (client_end, server_end) = pipe();
         let slot = self.worker.clone();
+        let mut unaccepted = Unaccepted(Some(server_end));
         self.tasks.borrow().as_ref()?.spawn_local(async move {
             let worker = slot.borrow().clone();
-            if let Some(worker) = worker {
+            if let Some(worker) = worker
+                && let Some(server_end) = unaccepted.take()
+            {
                 start_plaintext_session(&worker, Socket::Pipe(server_end));
             }
         });

@@ -120,6 +120,8 @@ pub struct Plan {
     pub faults: Faults,
     /// Clients often reconnect, so that their locks end through another node than the one that granted them.
     pub has_frequent_reconnects: bool,
+    /// Nodes start late, and are restarted or replaced before a failover. The server pauses writes, and calls go through any node.
+    pub has_operations: bool,
     /// The setting `failover.reclaim`.
     pub reclaims: bool,
     /// What clients append to a `SET NX` value. Lockgate takes a long value for a unique one.
@@ -151,6 +153,7 @@ impl Plan {
             has_pipelines,
             set_nx_waits: !has_pipelines || rng.bool(),
             has_frequent_reconnects: false,
+            has_operations: false,
             reclaims: rng.u8(..8) > 0,
             value_suffix: if rng.bool() { ".0123456789abcdef" } else { "" },
         };
@@ -176,6 +179,12 @@ impl Plan {
             has_frequent_reconnects: rng.bool(),
             ..plan
         }
+    }
+
+    /// A plan with failovers, between which operators work on the nodes and the server.
+    pub fn random_with_operations(rng: &mut fastrand::Rng) -> Plan {
+        let plan = Plan::random_with_failovers(rng);
+        Plan { has_operations: true, has_frequent_reconnects: true, duration_ms: plan.duration_ms + 5000, ..plan }
     }
 
     /// The upstream user of a client.

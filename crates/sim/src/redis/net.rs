@@ -29,6 +29,10 @@ type ChangeCallback = Box<dyn FnMut(&[Change], &Server)>;
 /// a request until it is later than another.
 const INSTANT_OPERATIONS_MAX: u64 = 200;
 
+/// The commands of a node that `CLIENT PAUSE WRITE` blocks.
+const WRITE_COMMANDS: [&str; 10] =
+    ["EVAL", "EVALSHA", "EXEC", "PUBLISH", "SET", "SETNX", "DEL", "PEXPIRE", "HSET", "APPEND"];
+
 thread_local! {
     static NET: RefCell<Option<Rc<Network>>> = const { RefCell::new(None) };
 }
@@ -74,6 +78,8 @@ pub struct Network {
     on_failover: RefCell<Option<Box<dyn FnMut()>>>,
     /// The server processes no commands while this is set.
     is_frozen: Cell<bool>,
+    /// A connection stops at its first write while this is set.
+    are_writes_paused: Cell<bool>,
     /// New connections are refused while this is set.
     is_refusing: Cell<bool>,
     resumed: Notify,
@@ -92,6 +98,11 @@ pub async fn connect(node_index: NodeIndex) -> io::Result<Socket> {
     }
 }
 
+fn has_write(requests: &[u8]) -> bool {
+    let mut lines = requests.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
+    lines.any(|line| WRITE_COMMANDS.iter().any(|name| name.as_bytes() == line))
+}
+
 impl Network {
     /// Creates a network and installs it for this thread. The server's clock starts at `now_us` (Unix µs), and the network's tasks run in
     /// `tasks`.
@@ -106,6 +117,7 @@ impl Network {
             on_change: RefCell::default(),
             on_failover: RefCell::default(),
             is_frozen: Cell::new(false),
+            are_writes_paused: Cell::new(false),
             is_refusing: Cell::new(false),
             resumed: Notify::new(),
             origin: Instant::now(),
@@ -251,6 +263,12 @@ impl Network {
         self.resumed.notify_waiters();
     }
 
+    /// Pauses or resumes writes, like `CLIENT PAUSE WRITE`.
+    pub fn set_writes_paused(&self, are_paused: bool) {
+        self.are_writes_paused.set(are_paused);
+        self.resumed.notify_waiters();
+    }
+
     /// Makes the server refuse or accept new connections.
     pub fn set_refusing(&self, is_refusing: bool) {
         self.is_refusing.set(is_refusing);
@@ -340,6 +358,11 @@ impl Network {
             self.delay(connection.node_index).await;
             if connection.is_cut.get() && self.rng.borrow_mut().bool() {
                 break;
+            }
+            while self.are_writes_paused.get() && has_write(&bytes) {
+                self.resumed.notified().await;
+                // The connections resume in any order.
+                self.delay(connection.node_index).await;
             }
             self.wait_until_resumed().await;
             if self.uses_lock_on_successor(connection.client, &bytes) {

@@ -300,7 +300,8 @@ impl Checker {
     /// Checks a reply that says the owner does not hold the lock with this fence.
     pub fn check_not_holder(&mut self, key: &[u8], owner: &[u8], fence: u64) {
         let hold_id = HoldId::Fenced(owner.to_vec(), fence);
-        let holds = |hold: &Hold| hold.hold_id == hold_id && hold.is_reported;
+        // A failover may have brought back a hold that had ended when the command ran.
+        let holds = |hold: &Hold| hold.hold_id == hold_id && hold.is_reported && hold.end.is_none();
         if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(holds) {
             self.fail(format!("{hold_id} holds {} and was told that it does not", key.escape_ascii()));
         }

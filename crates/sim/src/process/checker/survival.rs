@@ -263,9 +263,10 @@ impl Checker {
         may_be_reused || is_concurrent
     }
 
-    /// Checks that a recovery replaces or deletes only a hold that has ended.
+    /// Checks that a recovery replaces or deletes only a hold that has ended. A lease also replaces a claim, of which no client knows.
     pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold) {
-        if hold.end.is_none() {
+        let replaces_claim = matches!(hold.hold_id, HoldId::Claimed(_)) && change.after.is_some();
+        if hold.end.is_none() && !replaces_claim {
             self.fail(format!("a recovery takes {} from {}", change.key.escape_ascii(), hold.hold_id));
         }
     }

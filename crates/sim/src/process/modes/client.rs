@@ -20,16 +20,20 @@ const ROUNDING_US: u64 = 3000;
 const GRANT_TRIPS: u64 = 4;
 const LEVELS: [&str; 4] = ["low", "normal", "high", "critical"];
 
-/// One connection and one owner. A command whose outcome is unknown ends both, by returning `None`.
+/// One owner and its connections. A command whose outcome is unknown ends them, by returning `None`.
 struct Session {
     world: Rc<World>,
     history: Rc<RefCell<History>>,
     rng: Rng,
     connection: Connection,
     run: RunId,
+    /// The connections that it has used before. Holds may be bound to them.
+    earlier_connections: Vec<Connection>,
     owner: String,
     /// For each lock, when the first of the calls was sent that have been refused in a row. A later call can be given its hold.
     asked_us: [Option<u64>; KEY_COUNT],
+    /// The mode of each lock's latest request.
+    modes: [LockMode; KEY_COUNT],
 }
 
 pub async fn run(world: Rc<World>, history: Rc<RefCell<History>>, id: usize, seed: u64) {
@@ -42,7 +46,17 @@ pub async fn run(world: Rc<World>, history: Rc<RefCell<History>>, id: usize, see
         let Some((node_index, connection)) = world.connect_to_random_node_index(&mut rng) else { continue };
         let run = world.checker(|checker| checker.availability.run_of(node_index));
         let (world, history, owner) = (world.clone(), history.clone(), format!("c{id}.{number}"));
-        let mut session = Session { world, history, rng: rng.fork(), connection, run, owner, asked_us: [None; _] };
+        let mut session = Session {
+            world,
+            history,
+            rng: rng.fork(),
+            connection,
+            run,
+            earlier_connections: Vec::new(),
+            owner,
+            asked_us: [None; _],
+            modes: [LockMode::EXCLUSIVE; _],
+        };
         while session.round().await.is_some() && rng.u8(..4) > 0 && !session.world.is_finished() {}
     }
 }
@@ -61,6 +75,17 @@ impl Session {
 
     fn hold(&self, index: usize) -> Hold {
         self.history.borrow().holds[index].clone()
+    }
+
+    /// In runs with operations, the next command may go through another node.
+    fn choose_node(&mut self) {
+        if self.world.plan.has_operations
+            && self.rng.u8(..3) == 0
+            && let Some((node_index, connection)) = self.world.connect_to_random_node_index(&mut self.rng)
+        {
+            self.run = self.world.checker(|checker| checker.availability.run_of(node_index));
+            self.earlier_connections.push(std::mem::replace(&mut self.connection, connection));
+        }
     }
 
     async fn send(&mut self, line: String) -> Option<Reply> {
@@ -106,7 +131,12 @@ impl Session {
 
     /// Returns the index of the hold, if the lock is granted. A patient call has the lease and the wait that a deadlock needs.
     async fn acquire(&mut self, key: usize, is_patient: bool) -> Option<Option<usize>> {
-        let (mode, owner, run, sent_us) = (self.random_mode(), self.owner.clone(), self.run, self.now_us());
+        self.choose_node();
+        // Another node may still have to undo a grant to the refused call, with which a request in another mode would conflict.
+        if !self.world.plan.has_operations || self.asked_us[key].is_none() {
+            self.modes[key] = self.random_mode();
+        }
+        let (mode, owner, run, sent_us) = (self.modes[key], self.owner.clone(), self.run, self.now_us());
         let level = self.rng.choice([0, 1, 1, 1, 1, 2])?;
         let ttl_ms = if is_patient { 7000 } else { self.rng.choice([300, 1500, 7000])? };
         let wait_ms = if is_patient { 9000 } else { self.rng.choice([0, 5, 60, 400, 3000, 9000])? };
@@ -146,6 +176,7 @@ impl Session {
 
     /// Sends a command that lets the hold last for `ttl_ms`, and returns its reply unless the hold has ended.
     async fn change_lease(&mut self, index: usize, ttl_ms: u64, line: String) -> Option<(u64, Lease)> {
+        self.choose_node();
         let (before, sent_us) = (self.hold(index).lease, self.now_us());
         let until_us = (sent_us + ttl_ms * 1000).saturating_sub(ROUNDING_US);
         self.history.borrow_mut().holds[index].lease.until_us = before.until_us.min(until_us);

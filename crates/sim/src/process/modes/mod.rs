@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 use self::history::{Check, History};
 use super::plan::PRIVATE_PREFIX;
-use super::{CHECK_INTERVAL, CLEANUP_TIME, FIRST_FAILOVER_SEED, World, faults, with_world};
+use super::{CHECK_INTERVAL, CLEANUP_TIME, FIRST_FAILOVER_SEED, FIRST_OPERATIONS_SEED, World, faults, with_world};
 use crate::check_counts::CheckCounts;
 use crate::env::env_number;
 
@@ -44,9 +44,7 @@ fn key_name(key: usize) -> String {
 
 async fn run(world: Rc<World>) -> CheckCounts<Check> {
     let mut rng = fastrand::Rng::with_seed(world.seed ^ 0x30de);
-    for node_index in 0..world.plan.node_count {
-        world.start_node(node_index, format!("n{node_index}"), rng.i64(-2_000_000..2_000_000));
-    }
+    world.start_first_nodes(&mut rng);
     let history = Rc::new(RefCell::new(History::new(world.clone())));
     let mut tasks: Vec<_> = (0..world.plan.client_count + 2)
         .map(|id| world.tasks.spawn_local(client::run(world.clone(), history.clone(), id, rng.u64(..))))
@@ -109,6 +107,33 @@ fn invariants_hold_in_all_modes_with_failovers() {
         counts.assert_enforced_after_faults(Check::Capacity, 40);
         counts.assert_enforced_after_faults(Check::LeaseSurvives, 60);
     }
+}
+
+#[test]
+fn invariants_hold_in_all_modes_with_operations() {
+    let counts = run_seeds(FIRST_OPERATIONS_SEED);
+    if env_number("LOCKGATE_DAYS").is_none() {
+        counts.assert_enforced_after_faults(Check::Capacity, 40);
+        counts.assert_enforced_after_faults(Check::LeaseSurvives, 60);
+    }
+}
+
+/// A failover brings back a released hold while its owner waits again.
+#[test]
+fn a_waiter_does_not_get_the_fence_of_a_hold_that_came_back() {
+    with_world(FIRST_FAILOVER_SEED + 540_220, false, run);
+}
+
+/// All nodes stop during a switchover to older data, and a new one finds only the round in the roster.
+#[test]
+fn a_new_node_issues_fences_above_those_of_earlier_epochs() {
+    with_world(FIRST_FAILOVER_SEED + 540_546, false, run);
+}
+
+/// A node with a waiting writer is killed and restarted within the node timeout.
+#[test]
+fn readers_do_not_wait_for_the_registration_of_a_restarted_node() {
+    with_world(540_449, false, run);
 }
 
 /// One node gets its first lock while the two are introducing themselves, and the master fails before the next heartbeat.
