@@ -22,12 +22,17 @@ fn connect(deployment: &Deployment) -> Wire {
 fn begin_recovery(deployment: &mut Deployment) {
     deployment.pause(1);
     deployment.begin_recovery();
-    // Each worker has links of its own.
+    await_workers(deployment);
+}
+
+/// Makes a round trip to the master through each worker of the first node.
+fn await_workers(deployment: &Deployment) {
     (0..16).for_each(|_| drop(deployment.client(0).run("GET data")));
 }
 
 /// Lets the clients close their side, and returns once the node has ended their connections.
 fn end_recovery(deployment: &Deployment, mut departing: Vec<Wire>) {
+    await_workers(deployment);
     std::thread::sleep(HELD_BACK);
     departing.iter_mut().for_each(Wire::shutdown_write);
     deployment.resume(1);
