@@ -66,7 +66,8 @@ impl QuorumCaller {
         let own = held.filter(|held| LockValue::parse(&held.value).is_some_and(|fields| fields.owner == owner));
         match own {
             Some(own) if wanted.is_exclusive() && !mode_of(&own.value).is_exclusive() => {
-                Err(Conflict::Upgrade.to_error(key, wanted))
+                // A claim is no hold. It may be for an earlier call that has ended, and is then about to be undone.
+                if own.is_reserved_for_waiter() { Ok(false) } else { Err(Conflict::Upgrade.to_error(key, wanted)) }
             }
             own => Ok(own.is_some()),
         }
