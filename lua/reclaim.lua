@@ -2,8 +2,9 @@
 -- the value that is to be written, or has the expected value.
 -- KEYS: lock 1 … n
 -- ARGV: for each lock: '=' and the expected value ('' for none), the value to write, its lease in ms (0 to delete the expected value)
+-- The value of a hash or sorted set is its snapshot (lib/snapshot.lua).
 -- After a single lock, the group arguments of lib/group_hold.lua may follow.
--- Returns, for each lock: 0 nothing was missing, 1 it was written, lengthened or deleted, -1 the key is not a string, or
+-- Returns, for each lock: 0 nothing was missing, 1 it was written, lengthened or deleted, -1 the key has no such value, or
 --   {value, pttl} if it has another value. Only the start of a long value is returned and compared.
 local VALUE_BYTES_MAX = 65536
 -- A node knows the end of a lease only to within a round trip, so a small difference does not count as a lost extension.
@@ -13,7 +14,11 @@ local CLOCK_DRIFT_DIVISOR = 2000
 
 local function apply(target, expected, value, lease_ms)
   local found = target:read()
-  if type(found) == 'table' then return found.err:find('WRONGTYPE', 1, true) and -1 or found end
+  if type(found) == 'table' then
+    if not found.err:find('WRONGTYPE', 1, true) then return found end
+    found = require('lib.snapshot').read(target.key)
+    if not found then return -1 end
+  end
   local is_expected = found and expected == '=' .. found:sub(1, VALUE_BYTES_MAX)
   if lease_ms == '0' then
     if not found then return 0 end
@@ -26,7 +31,7 @@ local function apply(target, expected, value, lease_ms)
     if type(extended) == 'table' then return extended end
     return lease_ms - left_ms >= LOST_LEASE_MIN_MS and 1 or 0
   elseif not found or is_expected then
-    local written = target:write(value, 'PX', lease_ms)
+    local written = value:byte(1) == 0 and require('lib.snapshot').write(target.key, value, lease_ms) or target:write(value, 'PX', lease_ms)
     return written.err and written or 1
   end
   return {found:sub(1, VALUE_BYTES_MAX), target:left_ms()}

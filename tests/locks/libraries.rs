@@ -15,6 +15,9 @@ fn assert_succeeds(command: &mut Command) {
 /// A rule for all keys, and rules for the keys of Verrou, redis-lock and ShedLock, whose locks cannot be detected.
 const FAIR: [&str; 8] = ["--fair", "*", "--fair", "verrou.*", "--fair", "lock.redis-lock.*", "--fair", "job-lock:*"];
 
+/// A busy machine makes no node miss a recovery.
+const LONG_GRACE: &str = "failover.grace = '60s'";
+
 /// Runs a script against two nodes on one server, and a second server for comparison.
 #[track_caller]
 fn run_against_nodes(flags: &[&str], config: Option<&str>, script: &str, arguments: &[&str]) {
@@ -60,6 +63,11 @@ fn libraries_with_fair_hold_are_fair_and_listed() {
 }
 
 #[test]
+fn the_locks_of_python_and_node_libraries_survive_an_empty_restart() {
+    run_against_nodes(&FAIR, Some(LONG_GRACE), "check_library_reclaim.py", &["--driver", "python", "node"]);
+}
+
+#[test]
 fn job_queues_rate_limiters_and_duplicate_filters_work_as_on_redis() {
     run_against_nodes(&FAIR, None, "check_no_harm.py", &[]);
 }
@@ -81,6 +89,11 @@ mod other_languages {
     #[test]
     fn java_go_and_php_libraries_with_fair_hold_are_fair_and_listed() {
         check_with_fair_hold(&["symfony", "redisson", "redsync"]);
+    }
+
+    #[test]
+    fn the_locks_of_java_go_and_php_libraries_survive_an_empty_restart() {
+        run_against_nodes(&FAIR, Some(LONG_GRACE), "check_library_reclaim.py", &["--driver", "java", "go", "php"]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod abandoned_calls;
 mod bound_holders;
 mod client;
+mod collections;
 mod deployment;
 mod ended_locks;
 mod late_nodes;

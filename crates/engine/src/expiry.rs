@@ -9,7 +9,8 @@ use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::value::{LockValue, owner_of};
 use lockgate_resp::commands::lock_args::LockListArgs;
-use lockgate_store::{HeldLock, HoldSelection, Store};
+use lockgate_store::probe::ProbeRequest;
+use lockgate_store::{HeldLock, HoldSelection, Store, StoreError};
 use lockgate_telemetry::events::EventHub;
 use lockgate_upstream::router::Router;
 
@@ -137,14 +138,25 @@ impl ExpiryWatcher<'_> {
         !is_granter_alive && membership.roster().leader(self.clock.now()).is_some_and(|leader| leader == *me)
     }
 
+    async fn read_hold(
+        &self,
+        TrackedLease { key, owner, fence, .. }: &TrackedLease,
+    ) -> Result<Option<HeldLock>, StoreError> {
+        let service = self.router.service_caller(key.db);
+        if fence.is_some() || key.holder().is_none() {
+            return self.store.read_holder(&service, key, true).await;
+        }
+        let probe = ProbeRequest::new(key.lock_name(), [&**owner], 0).run(&service).await?;
+        Ok(probe.has_token(0).then(|| HeldLock { value: owner.clone(), left_ms: probe.left_ms }))
+    }
+
     /// Reads a lock whose check is due, and either schedules the next check or reports the expiry.
     async fn check_lease(&self, lease: TrackedLease) {
         let TrackedLease { key, owner, fence, .. } = &lease;
-        let store = self.store;
         // Measure the remaining lease from the send time. If it were measured from a slow reply, the next check would come after the expiry
         // and mistake it for a release.
         let sent_at = self.clock.now();
-        let Ok(held) = store.read_holder(&self.router.service_caller(key.db), key, true).await else {
+        let Ok(held) = self.read_hold(&lease).await else {
             self.holds.by_expiry().replace_if_unchanged(&lease, None);
             return;
         };

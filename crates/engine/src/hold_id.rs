@@ -2,13 +2,18 @@
 
 use std::num::NonZeroU64;
 
-use lockgate_core::domain::Fence;
+use lockgate_core::domain::{Fence, LockKey};
 use lockgate_core::locks::wait::{HeldBy, fingerprint};
 use lockgate_core::value::LockValue;
 
 /// Distinguishes the holds of one key: the fence, or a hash of the value of a `SET NX`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HoldId(pub u64);
+
+/// The hold key of a token in a library's hash or sorted set. A token can have any byte, so its ID stands for it.
+pub fn token_hold_key(lock: &LockKey, token: &[u8]) -> LockKey {
+    lock.for_holder(HoldId::from_set_nx_value(token).0.to_string().as_bytes())
+}
 
 impl HoldId {
     /// Marks the ID of a `SET NX` hold. Fences are below 2^53, so they never have this bit.
@@ -48,8 +53,9 @@ impl HoldId {
         (self.0 & Self::SET_NX_FLAG == 0).then_some(Fence(self.0 & !Self::IN_GROUP_FLAG))
     }
 
+    /// A library's hold keeps its ID, which has no bit to spare.
     pub fn in_group(self) -> Self {
-        HoldId(self.0 | Self::IN_GROUP_FLAG)
+        if self.fence().is_some() { HoldId(self.0 | Self::IN_GROUP_FLAG) } else { self }
     }
 
     pub fn is_in_group(self) -> bool {

@@ -5,12 +5,14 @@ use std::rc::Rc;
 use std::sync::{Arc, LazyLock};
 
 use futures_util::future::{OptionFuture, join_all};
+use lockgate_core::detect::is_extension;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX};
-use lockgate_core::reclaim::{Fact, KeyState};
+use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX, is_token};
+use lockgate_core::reclaim::{Fact, KeyState, is_snapshot};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::call::{Admission, CallError, Caller};
+use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::link::{CollectedReplies, Link, ReplyLoss};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
@@ -43,25 +45,25 @@ pub enum KeyRead {
     Content(usize),
 }
 
-/// What shows that a command has taken or extended a library's lock in a string. A mask has a bit for each of the command's tokens.
+/// What shows that a command has taken or extended a library's lock. A mask has a bit for each of the command's tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HoldEvidence {
-    /// The key has an expiry afterwards.
+    /// The key is a string with an expiry afterwards.
     Expiry,
-    /// It also has one of these tokens.
+    /// The key expires, and has one of these tokens.
     StoredToken { mask: u32 },
-    /// It had that token before, too.
+    /// It had that token before too, and now expires later.
     KeptToken { mask: u32 },
 }
 
 impl HoldEvidence {
     fn is_found(self, before: Option<&KeyProbe>, after: &KeyProbe) -> bool {
         match self {
-            HoldEvidence::Expiry => true,
+            HoldEvidence::Expiry => !after.is_collection(),
             HoldEvidence::StoredToken { mask } => after.stored_mask & mask != 0,
-            HoldEvidence::KeptToken { mask } => {
-                before.is_some_and(|before| before.stored_mask & after.stored_mask & mask != 0)
-            }
+            HoldEvidence::KeptToken { mask } => before.is_some_and(|before| {
+                before.stored_mask & after.stored_mask & mask != 0 && is_extension(before, after)
+            }),
         }
     }
 }
@@ -76,6 +78,8 @@ pub struct ObservedKey {
     pub epoch: Option<Arc<Epoch>>,
     /// The index of the token that is the value of this node's lease, which saves reading the value before.
     pub leased_token: Option<usize>,
+    /// A bit for each token that is a holder in this node's lease on a hash or sorted set.
+    pub leased_holders: u32,
     /// With this evidence the key's hold becomes a lease of this node.
     pub hold_evidence: Option<HoldEvidence>,
 }
@@ -94,6 +98,8 @@ pub struct WriteEffect {
     pub after: Option<KeyProbe>,
     /// The index of the token that was the key's value, if the command has deleted it.
     pub released_token: Option<usize>,
+    /// A bit for each token that the command has removed from a hash or sorted set.
+    pub released_holders: u32,
     /// The upstream's error, if it has denied a read.
     pub denial: Option<String>,
 }
@@ -114,11 +120,17 @@ struct PendingReads {
 }
 
 impl ObservedWrite {
-    /// Appends the commands for `read`, and returns their number.
-    fn encode_read(&self, name: &[u8], read: KeyRead, requests: &mut Vec<u8>) -> usize {
+    /// Appends the commands that read `key` on one side of the command, and returns their number.
+    fn encode_read(&self, key: &ObservedKey, side: Side, requests: &mut Vec<u8>) -> usize {
+        let name = &*key.key.name;
+        let read = if side == Side::Before { key.before } else { key.after };
         if let KeyRead::Content(members_max) = read {
-            requests
-                .extend(ProbeRequest::new(name, self.tokens.iter().map(|token| &**token), members_max).into_bytes());
+            let tokens = self.tokens.iter().map(|token| &**token);
+            let probe = match side == Side::After && key.epoch.is_some() {
+                true => ProbeRequest::with_snapshot(name, tokens, members_max),
+                false => ProbeRequest::new(name, tokens, members_max),
+            };
+            requests.extend(probe.into_bytes());
         } else if read > KeyRead::Nothing {
             encode_command(&[b"PTTL", name], requests);
         }
@@ -172,6 +184,11 @@ impl ObservedWrite {
         Some(probe)
     }
 
+    /// The tokens whose bits are set in `mask`.
+    pub fn tokens_in(&self, mask: u32) -> impl Iterator<Item = &Arc<[u8]>> {
+        self.tokens.iter().enumerate().filter(move |(index, _)| mask >> index & 1 == 1).map(|(_, token)| token)
+    }
+
     fn has_leases(&self) -> bool {
         self.keys.iter().any(|key| key.epoch.is_some())
     }
@@ -194,7 +211,7 @@ impl ReclaimStore<'_> {
         send: impl FnOnce(),
         on_outcome: impl FnOnce(WriteOutcome) + 'static,
     ) {
-        let reads = self.begin_reads();
+        let reads = self.begin_reads(&write);
         let missed_epoch = write.keys.iter().filter_map(|key| key.epoch.clone()).find(|epoch| !link.leads_to(epoch));
         let is_other_server = missed_epoch.is_some();
         let timing = reads.timing;
@@ -206,9 +223,8 @@ impl ReclaimStore<'_> {
                 None => reads.record(&observed, before, after),
             });
         }));
-        collector.send_reads(link, &write, Side::Before, |key, requests| {
-            write.encode_read(&key.key.name, key.before, requests)
-        });
+        collector
+            .send_reads(link, &write, Side::Before, |key, requests| write.encode_read(key, Side::Before, requests));
         send();
 
         collector
@@ -225,64 +241,73 @@ impl ReclaimStore<'_> {
 
     /// Reads the keys of a command that will not be sent on a shared link. `service` returns Lockgate's own caller for a key.
     pub async fn read_before(&self, write: &ObservedWrite, service: impl Fn(&LockKey) -> LinkCaller) -> ReadReplies {
-        let encode = |key: &ObservedKey, requests: &mut Vec<u8>| write.encode_read(&key.key.name, key.before, requests);
-        read_separately(write, |key| Some(service(&key.key)), encode).await
+        let encode = |key: &ObservedKey, requests: &mut Vec<u8>| write.encode_read(key, Side::Before, requests);
+        read_separately(write, write.keys.iter().map(|key| Some(service(&key.key))).collect(), encode).await
     }
 
-    /// Reads the keys of a command that has been answered, and records what they show.
+    /// Reads the keys of a command that has been answered, and records what they show. Fails if a master that admitted the command has
+    /// been replaced, because a recovery would not restore its effect.
     pub async fn read_after(
         &self,
         write: &ObservedWrite,
         before: ReadReplies,
         service: impl Fn(&LockKey) -> LinkCaller,
     ) -> WriteOutcome {
-        let reads = self.begin_reads();
         // Another master than that of the epoch would show the key as it is before its recovery, so such a key is not read.
-        let pinned = |key: &ObservedKey| {
-            let caller = service(&key.key).pin_to_link();
-            let is_current =
-                |epoch| self.open_epoch(&caller, &key.key.name).is_some_and(|open| Arc::ptr_eq(&open, epoch));
-            key.epoch.as_ref().is_none_or(is_current).then_some(caller)
-        };
+        let callers = join_all(write.keys.iter().map(|key| self.pin_to_epoch(service(&key.key), key))).await;
+        let has_missed_key = callers.iter().any(Option::is_none);
+        let reads = self.begin_reads(write);
         let after =
-            read_separately(write, pinned, |key, requests| self.encode_after(write, key, reads.timing, requests)).await;
-        reads.record(write, before, after)
+            read_separately(write, callers, |key, requests| self.encode_after(write, key, reads.timing, requests))
+                .await;
+        let effects = reads.record(write, before, after)?;
+        let unread = write.keys.iter().zip(&effects).filter(|(_, effect)| effect.after.is_none());
+        let callers = join_all(unread.map(|(key, _)| self.pin_to_epoch(service(&key.key), key))).await;
+        if has_missed_key || callers.iter().any(Option::is_none) { Err(master_changed()) } else { Ok(effects) }
     }
 
-    /// Reads `key` after a lock script has tried to take it with `token`, and records a grant. Fails if the master of `epoch`, which
-    /// admitted the script, has been replaced, because a recovery would not restore that grant.
+    /// Returns `None` unless `caller` still leads to the master that has admitted the command on `key`. Any new link to a cluster's node
+    /// makes that node unidentified, so this can take a request.
+    async fn pin_to_epoch(&self, caller: LinkCaller, key: &ObservedKey) -> Option<LinkCaller> {
+        let Some(epoch) = &key.epoch else { return Some(caller) };
+        let caller = self.runner.pin_to_identified_master(&caller, &key.key.name).await.ok()?;
+        let is_same_master =
+            matches!(caller.admission(&key.key.name), Admission::Epoch(now) if Arc::ptr_eq(&now, epoch));
+        // The key's slot may have moved to another master, which has lost nothing.
+        (is_same_master || (caller.is_cluster() && epoch.is_open())).then_some(caller)
+    }
+
+    /// Reads `keys` after a lock script has tried to take them with `token`, and records its grants. Only the first can be other than a string.
     pub async fn read_after_attempt(
         &self,
         service: &LinkCaller,
-        key: &LockKey,
+        keys: &[&LockKey],
         token: &Arc<[u8]>,
         epoch: Option<Arc<Epoch>>,
-    ) -> Result<Option<KeyProbe>, CallError> {
-        let observed = ObservedKey {
-            key: key.clone(),
+    ) -> Result<Vec<Option<KeyProbe>>, CallError> {
+        let observed = |(index, key): (usize, &&LockKey)| ObservedKey {
+            key: (*key).clone(),
             before: KeyRead::Nothing,
-            after: KeyRead::Content(0),
+            after: if index == 0 { KeyRead::Content(0) } else { KeyRead::ValueStart },
             epoch: epoch.clone(),
             leased_token: None,
+            leased_holders: 0,
             hold_evidence: Some(HoldEvidence::StoredToken { mask: 1 }),
         };
-        let write = ObservedWrite { keys: vec![observed], tokens: vec![token.clone()] };
+        let write =
+            ObservedWrite { keys: keys.iter().enumerate().map(observed).collect(), tokens: vec![token.clone()] };
         let effects = self.read_after(&write, ReadReplies::default(), |_| service.clone()).await;
-        let after = effects.ok().and_then(|mut effects| effects.pop()?.after);
-        if let Some(epoch) = epoch.filter(|_| after.is_none())
-            && !self.open_epoch(service, &key.name).is_some_and(|open| Arc::ptr_eq(&open, &epoch))
-        {
-            return Err(CallError::Lost(MASTER_CHANGED_MESSAGE.into()));
-        }
-        Ok(after)
+        let effects = effects.map_err(|_| CallError::Lost(MASTER_CHANGED_MESSAGE.into()))?;
+        Ok(effects.into_iter().map(|effect| effect.after).collect())
     }
 
-    fn begin_reads(&self) -> PendingReads {
-        PendingReads {
-            leases: self.runner.leases.clone(),
-            sent_at: self.runner.leases.now(),
-            timing: self.runner.timing(),
-        }
+    fn begin_reads(&self, write: &ObservedWrite) -> PendingReads {
+        // Several holders change a hash or sorted set at once, so even a lone node needs the order of its snapshots.
+        let may_have_snapshot = write.keys.iter().any(|key| matches!(key.after, KeyRead::Content(_)));
+        let can_read_time = || may_have_snapshot && !self.runner.capabilities.lacks(Capability::ScriptTime);
+        let leases = self.runner.leases.clone();
+        let timing = self.runner.timing().or_else(|| can_read_time().then(|| leases.required_timing()).flatten());
+        PendingReads { sent_at: leases.now(), leases, timing }
     }
 
     fn encode_after(
@@ -299,18 +324,18 @@ impl ReclaimStore<'_> {
             // With several shards, only a command with a key is certain to reach its master.
             _ => encode_command(&[b"EVAL", TIME_SCRIPT, b"1", &key.key.name], requests),
         }
-        usize::from(is_timed) + write.encode_read(&key.key.name, key.after, requests)
+        usize::from(is_timed) + write.encode_read(key, Side::After, requests)
     }
 }
 
 async fn read_separately(
     write: &ObservedWrite,
-    caller_for: impl Fn(&ObservedKey) -> Option<LinkCaller>,
+    callers: Vec<Option<LinkCaller>>,
     encode: impl Fn(&ObservedKey, &mut Vec<u8>) -> usize,
 ) -> ReadReplies {
     let mut calls = Vec::new();
-    for key in &write.keys {
-        let (mut requests, caller) = (Vec::new(), caller_for(key));
+    for (key, caller) in write.keys.iter().zip(callers) {
+        let mut requests = Vec::new();
         encode(key, &mut requests);
         let mut rest = &requests[..];
         while let Some(request) = split_first_command(&mut rest) {
@@ -326,7 +351,7 @@ fn split_first_command<'a>(requests: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(&all[..all.len() - requests.len()])
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Side {
     Before,
     After,
@@ -421,10 +446,15 @@ impl PendingReads {
             effect.before = write.parse_read(key.before, &mut before, &mut effect.denial);
             effect.after = write.parse_read(key.after, &mut after, &mut effect.denial);
             effect.released_token = released_token(write, key, &effect);
+            effect.released_holders = released_holders(write, key, &effect);
             if let Some(epoch) = &key.epoch {
                 let mut receipt = self.leases.receipt(Some(epoch.clone()), self.sent_at);
                 if let Some((timing, unix_us)) = timing.zip(time_us) {
                     self.leases.add_master_time(&mut receipt, timing, unix_us);
+                }
+                let left_ms = effect.before.as_ref().and_then(|before| before.left_ms).unwrap_or(0);
+                for token in write.tokens_in(effect.released_holders) {
+                    is_lost |= self.leases.record(&key.key, Fact::HolderReleased { token, left_ms }, &receipt).is_err();
                 }
                 match to_fact(write, key, &effect) {
                     Some(fact) => is_lost |= self.leases.record(&key.key, fact, &receipt).is_err(),
@@ -447,19 +477,30 @@ fn released_token(write: &ObservedWrite, key: &ObservedKey, effect: &WriteEffect
     }
 }
 
+fn released_holders(write: &ObservedWrite, key: &ObservedKey, effect: &WriteEffect) -> u32 {
+    let Some(after) = effect.after.as_ref().filter(|after| after.is_collection() || after.kind == KeyKind::Absent)
+    else {
+        return 0;
+    };
+    let before = effect.before.as_ref().filter(|before| before.is_collection() && before.left_ms.is_some());
+    let removed = before.map_or(key.leased_holders, |before| before.stored_mask) & !after.stored_mask;
+    let bits = write.tokens.iter().enumerate().filter(|(_, token)| is_token(token)).map(|(index, _)| 1 << index);
+    removed & bits.sum::<u32>()
+}
+
 fn to_fact<'a>(write: &'a ObservedWrite, key: &ObservedKey, effect: &'a WriteEffect) -> Option<Fact<'a>> {
     let after = effect.after.as_ref()?;
-    Some(match (after.kind, after.left_ms) {
-        (KeyKind::Absent, _) => Fact::Deleted {
+    let is_held = key.hold_evidence.is_some_and(|evidence| evidence.is_found(effect.before.as_ref(), after));
+    let value = after.snapshot.as_deref().or(after.value.as_deref().filter(|value| !is_snapshot(value)));
+    Some(match (after.kind, after.left_ms, value) {
+        (KeyKind::Absent, ..) => Fact::Deleted {
             left_ms: effect.before.as_ref().and_then(|before| before.left_ms).unwrap_or(0),
             token: effect.released_token.map(|index| &*write.tokens[index]),
         },
-        (KeyKind::String | KeyKind::Unknown, Some(left_ms)) => {
-            let is_held = key.hold_evidence.is_some_and(|evidence| evidence.is_found(effect.before.as_ref(), after));
-            match after.value.as_deref() {
-                Some(value) if is_held => Fact::Held { value, left_ms },
-                value => Fact::Read(KeyState::Expiring { value, left_ms }),
-            }
+        (_, Some(left_ms), Some(value)) if is_held => Fact::Held { value, left_ms },
+        (KeyKind::Hash | KeyKind::SortedSet, Some(left_ms), None) if is_held => Fact::Oversized { left_ms },
+        (_, Some(left_ms), Some(_)) | (KeyKind::String | KeyKind::Unknown, Some(left_ms), None) => {
+            Fact::Read(KeyState::Expiring { value, left_ms })
         }
         _ => Fact::Read(KeyState::Data),
     })

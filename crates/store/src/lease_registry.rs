@@ -114,7 +114,13 @@ impl LeaseRegistry {
     #[inline]
     pub(crate) fn timing(&self) -> Option<Timing> {
         let is_needed = self.has_peers() || self.knows_other_nodes.load(Ordering::Relaxed);
-        self.gate.as_ref().filter(|_| is_needed).map(|gate| Timing { reroute_count: gate.reroute_count() })
+        is_needed.then(|| self.required_timing()).flatten()
+    }
+
+    /// Like [`Self::timing`], also on a lone node.
+    #[inline]
+    pub(crate) fn required_timing(&self) -> Option<Timing> {
+        self.gate.as_ref().map(|gate| Timing { reroute_count: gate.reroute_count() })
     }
 
     /// Adds the time that the master has reported to `receipt`, unless a cluster may have passed the request to another master.
@@ -220,6 +226,7 @@ impl LeaseRegistry {
                 leases: all.leases + one.leases,
                 bytes: all.bytes + one.bytes,
                 unprotected: all.unprotected + one.unprotected,
+                oversized: all.oversized + one.oversized,
                 has_forgotten_ends: all.has_forgotten_ends || one.has_forgotten_ends,
             }
         })

@@ -1,6 +1,6 @@
 //! A node that misses a recovery. Its leases can be granted again, but it displaces nobody and no fence falls.
 
-use super::client::{LONG_MS, key};
+use super::client::{Client, LONG_MS, key};
 use super::deployment::{Deployment, SHORT_GRACE};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Reply, eventually};
@@ -41,6 +41,35 @@ fn a_late_reclaim_displaces_nobody_and_its_holder_is_told() {
     deployment.upstream.fail(Failure::EmptyRestart);
     b.assert_free("taken");
     b.assert_free("library-taken");
+}
+
+#[test]
+fn a_late_node_restores_no_fence_that_a_holder_in_any_mode_has_superseded() {
+    let modes = [("LIMIT 1", "LIMIT 1"), ("TTL 600000", "SHARED"), ("SHARED", "LIMIT 2"), ("SHARED", "TTL 600000")];
+    let acquire = |client: &mut Client, name: &str, owner: &str, mode: &str| {
+        let lease = if mode.starts_with("TTL") { String::new() } else { format!(" TTL {LONG_MS}") };
+        client.run(&format!("LOCK.ACQUIRE {} {owner} {mode}{lease}", key(name))).int()
+    };
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, "");
+    let [mut a, mut b] = deployment.clients();
+    a.assert_free("first");
+    let fences: Vec<i64> =
+        (0..).zip(modes).map(|(n, (mode, _))| acquire(&mut b, &format!("job{n}"), "ann", mode)).collect();
+    let of_reader = acquire(&mut b, "read", "ann", "SHARED");
+    deployment.pause(1);
+    deployment.upstream.fail(Failure::EmptyRestart);
+    let later = modes.iter().enumerate().map(|(n, (_, mode))| (format!("job{n}"), *mode));
+    for (name, mode) in later.chain([("read".to_owned(), "SHARED")]) {
+        acquire(&mut a, &name, "bob", mode);
+        a.release(&name, "bob");
+    }
+    deployment.resume(1);
+    eventually("the conflicts are counted", || (b.stat("reclaim_conflicts") == 4).then_some(()));
+    for (n, fence) in fences.iter().enumerate() {
+        let reply = b.run(&format!("LOCK.GUARD {} {fence} INCR data", key(&format!("job{n}"))));
+        assert!(reply.is_error("FENCED"), "{:?}: {reply:?}", modes[n]);
+    }
+    assert_eq!(b.run(&format!("LOCK.GUARD {} {of_reader} INCR data", key("read"))), Reply::Int(1));
 }
 
 /// Ann's release and Bob's hold are not in the snapshot. Returns the fences of both.

@@ -17,6 +17,11 @@ pub enum Evidence {
     Refused,
 }
 
+/// Whether the key expires later than it did before.
+pub fn is_extension(before: &KeyProbe, after: &KeyProbe) -> bool {
+    before.left_ms.zip(after.left_ms).is_some_and(|(old, new)| new >= old + EXTENSION_MIN_MS)
+}
+
 impl Evidence {
     /// The evidence for the token with this `index` in the reads.
     pub fn of(before: &KeyProbe, after: &KeyProbe, index: usize) -> Option<Evidence> {
@@ -26,9 +31,7 @@ impl Evidence {
             (false, true) => (before.kind == KeyKind::Absent).then_some(Evidence::Taken),
             (true, false) => (before.is_collection() || after.kind == KeyKind::Absent).then_some(Evidence::Released),
             (true, true) => {
-                let is_later =
-                    before.left_ms.zip(after.left_ms).is_some_and(|(old, new)| new >= old + EXTENSION_MIN_MS);
-                (is_later && after.kind == KeyKind::String).then_some(Evidence::Extended)
+                (is_extension(before, after) && after.kind == KeyKind::String).then_some(Evidence::Extended)
             }
             (false, false) => (before.size > 0 && after.size == before.size).then_some(Evidence::Refused),
         }

@@ -10,7 +10,7 @@ mod scope;
 mod tests;
 
 pub use candidates::{Attempt, Candidate, Candidates};
-pub use evidence::Evidence;
+pub use evidence::{Evidence, is_extension};
 pub use families::{Families, FamilyChanges, StoredFamily};
 pub use family::{Family, starts_with_uuid, to_family_glob};
 pub use scope::{KeyContent, KeyScope};

@@ -134,6 +134,7 @@ pub struct ScriptCatalog {
     by_name: KeyHashMap<u64, KnownScript>,
     roles: FastMap<ScriptDigest, (ScriptRole, LockScriptShape)>,
     len_max: usize,
+    has_lock_scripts: bool,
 }
 
 impl ScriptCatalog {
@@ -186,6 +187,7 @@ impl ScriptCatalog {
             return false;
         }
         self.roles.insert(digest, (role, shape));
+        self.has_lock_scripts |= role == ScriptRole::Lock;
         self.by_name
             .values_mut()
             .filter(|script| script.digest == digest)
@@ -204,6 +206,10 @@ impl ScriptCatalog {
             self.by_name.retain(|_, script| is_lock(script.role));
             self.roles.retain(|_, role| is_lock(Some(*role)));
         }
+    }
+
+    pub fn has_lock_scripts(&self) -> bool {
+        self.has_lock_scripts
     }
 
     pub fn lock_scripts(&self) -> impl Iterator<Item = (ScriptDigest, LockScriptShape)> {

@@ -20,7 +20,7 @@ pub use occupancy::KeySize;
 pub use poller::{AwaitedPoller, ContenderId, Due, Poller, WaitStyle, hash_token};
 pub use pollers::{Contender, PollerQueue, Turn, WakeStep, delay_limit_ms};
 pub use probe::{KeyKind, KeyProbe};
-pub use profile::LibraryProfile;
+pub use profile::{LibraryProfile, is_redisson_token, redisson_read_timeout_keys};
 pub use refusals::{FirstAttempt, RETRY_WINDOW_MS, RecentRefusals};
 pub use reply::RefusalReply;
 

@@ -1,12 +1,16 @@
 //! The lock libraries whose hashes and sorted sets are recognized by their content. That does not depend on a version of their scripts.
 
 use super::probe::{KeyKind, KeyProbe};
+use crate::decimal::parse_decimal;
 use crate::detect::starts_with_uuid;
+use crate::reclaim::Snapshot;
 
 /// The field in which Redisson's read/write lock keeps its mode.
 const REDISSON_MODE_FIELD: &[u8] = b"mode";
 /// The member with which Symfony marks an exclusive lock.
 const SYMFONY_WRITE_MEMBER: &[u8] = b"__write__";
+/// Only this many re-entries of one of Redisson's readers get their keys back. The first one keeps the lock.
+const REDISSON_READ_HOLDS_MAX: u64 = 8;
 pub(super) const UUID_BYTES: usize = 36;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,4 +50,25 @@ impl LibraryProfile {
 pub(super) fn redisson_thread(token: &[u8]) -> Option<&[u8]> {
     let thread = token.get(UUID_BYTES..).filter(|_| starts_with_uuid(token))?.strip_prefix(b":")?;
     (thread.first()?.is_ascii_digit() || starts_with_uuid(thread)).then_some(thread)
+}
+
+/// Such a token names a thread, which uses it for all its holds.
+pub fn is_redisson_token(token: &[u8]) -> bool {
+    redisson_thread(token).is_some()
+}
+
+/// The keys in which Redisson's read/write lock `name` keeps the lease of each read hold. A reader's release deletes the whole lock
+/// unless another of them exists.
+pub fn redisson_read_timeout_keys(name: &[u8], lock: &Snapshot<'_>) -> Vec<Vec<u8>> {
+    if lock.get(REDISSON_MODE_FIELD).is_none() {
+        return Vec::new();
+    }
+    let prefix = if name.contains(&b'{') { name.to_vec() } else { [b"{", name, b"}"].concat() };
+    let mut keys = Vec::new();
+    for reader in lock.holders().filter(|holder| is_redisson_token(holder) && !holder.ends_with(b":write")) {
+        let count = lock.get(reader).and_then(parse_decimal).unwrap_or(0).min(REDISSON_READ_HOLDS_MAX);
+        let key = |number| [&prefix, &b":"[..], reader, format!(":rwlock_timeout:{number}").as_bytes()].concat();
+        keys.extend((1..=count).map(key));
+    }
+    keys
 }

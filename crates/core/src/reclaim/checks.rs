@@ -9,7 +9,7 @@ use crate::value::is_same_hold;
 /// A lease that the upstream has confirmed this recently is not read yet.
 const RECENTLY_CONFIRMED_MS: u64 = 500;
 /// With peers, an entry is kept at least this long. A peer may still have a lease for an ended hold, or have extended a library's lease.
-const NOTE_RETENTION_MS: u64 = 60_000;
+pub const NOTE_RETENTION_MS: u64 = 60_000;
 /// One sweep visits this fraction of the entries.
 const SWEEP_DIVISOR: usize = 8;
 const SWEEP_ENTRIES_MIN: usize = 1024;

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::snapshot::is_snapshot;
 use super::trip::{MasterTime, RoundTrip};
 use crate::domain::{Db, LockKey, MonotonicTime, lock_name_of};
 use crate::hash::stable_hash;
@@ -33,7 +34,7 @@ pub(super) enum EntryKind {
     LibraryEnded,
     /// The value is a token that was released by a call that carried it.
     LibraryReleased,
-    /// The key was read with a value for which this node has no lease. The value is the [`stable_hash`] of that one.
+    /// The key was read with a value for which this node has no lease. The value is the [`stable_hash`] of that one, or a whole snapshot.
     OtherValue,
     /// This node has no lease on the key, and the value means nothing.
     NoLease,
@@ -156,10 +157,15 @@ impl Entry {
         matches!(self.kind, EntryKind::LibraryLease | EntryKind::LibraryEnded | EntryKind::LibraryReleased)
     }
 
+    pub fn has_snapshot(&self) -> bool {
+        self.kind != EntryKind::NoLease && is_snapshot(self.value())
+    }
+
     /// The hash of the library value that the key had last. `None` if it was free, or its value was not read.
     pub fn held_value_hash(&self) -> Option<u64> {
         match self.kind {
             EntryKind::LibraryLease => Some(stable_hash(&[self.value()])),
+            EntryKind::OtherValue if self.has_snapshot() => Some(stable_hash(&[self.value()])),
             EntryKind::OtherValue => self.value().try_into().ok().map(u64::from_le_bytes),
             _ => None,
         }

@@ -1,7 +1,9 @@
 //! Passes a stopping node's ledger to a peer: its leases, and the ends of holds that older data could bring back.
 
+use super::checks::NOTE_RETENTION_MS;
 use super::entry::{Entry, EntryKind, can_identify_hold};
 use super::ledger::Ledger;
+use super::snapshot::is_snapshot;
 use super::trip::RoundTrip;
 use crate::domain::{LockKey, MonotonicTime};
 use crate::hash::stable_hash;
@@ -34,15 +36,20 @@ impl Ledger {
     }
 
     pub fn ends(&self, now: MonotonicTime) -> Vec<InheritedHold> {
+        // A late node must still hear of a fence that has superseded its own.
+        let keep_until = |entry: &Entry| match entry.kind {
+            EntryKind::NoLease => entry.keep_until().max(entry.replied_at.plus_ms(NOTE_RETENTION_MS)),
+            _ => entry.keep_until(),
+        };
         let entries = self.entries.iter().map(|(_, entry)| entry);
-        let ended = entries.filter(|entry| !entry.is_lease() && entry.keep_until() > now);
+        let ended = entries.filter(|entry| !entry.is_lease() && keep_until(entry) > now);
         let ended = ended.filter(|entry| entry.fence > 0 || entry.kind == EntryKind::LibraryReleased);
         ended
             .map(|entry| InheritedHold {
                 key: entry.key(),
                 ended_fence: Some(entry.fence),
                 value: if entry.kind == EntryKind::LibraryReleased { entry.value().to_vec() } else { Vec::new() },
-                left_ms: entry.keep_until().micros_since(now).div_ceil(1000),
+                left_ms: keep_until(entry).micros_since(now).div_ceil(1000),
                 age_us: now.micros_since(entry.replied_at),
             })
             .collect()
@@ -56,6 +63,8 @@ impl Ledger {
         let (trip, until) = (RoundTrip::new(MonotonicTime(0), replied_at), now.plus_ms(*left_ms));
         if let Some(fence) = hold.ended_fence {
             self.inherit_end(key, (value, fence), until, trip);
+        } else if is_snapshot(value) {
+            self.record_snapshot(key, value, until, trip);
         } else {
             let fence = LockValue::parse(value).map_or(0, |fields| fields.fence.0);
             // This node has seen the key later if it has forwarded an extension.

@@ -8,8 +8,9 @@ use slab::Slab;
 
 use super::check_queue::CheckQueue;
 use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, can_identify_hold, entry_bytes, index_hash};
+use super::snapshot::{is_snapshot, merge, share_holder};
 use super::trip::RoundTrip;
-use crate::domain::{Db, FastHasher, FastMap, Fence, LockKey, MonotonicTime};
+use crate::domain::{Db, FastHasher, FastMap, FastSet, Fence, LockKey, MonotonicTime};
 use crate::hash::stable_hash;
 use crate::value::LockValue;
 use crate::value::is_same_hold;
@@ -47,6 +48,15 @@ pub enum Fact<'a> {
         value: &'a [u8],
         left_ms: u64,
     },
+    /// A client's command has removed `token`, which it carried, from a hash or sorted set that had `left_ms` to live, or 0 if that is unknown.
+    HolderReleased {
+        token: &'a [u8],
+        left_ms: u64,
+    },
+    /// Like `Held`, for a lock whose content is too large to keep.
+    Oversized {
+        left_ms: u64,
+    },
     Read(KeyState<'a>),
 }
 
@@ -58,7 +68,7 @@ pub enum KeyState<'a> {
         value: Option<&'a [u8]>,
         left_ms: u64,
     },
-    /// A key that is not a string, or has no expiry.
+    /// A key that has no expiry, or is neither a string nor has a [snapshot](super::Snapshot).
     Data,
 }
 
@@ -69,6 +79,8 @@ pub struct LedgerUsage {
     pub bytes: usize,
     /// Locks that were granted while the ledger was full.
     pub unprotected: usize,
+    /// Libraries' locks whose content is too large to keep.
+    pub oversized: usize,
     /// A hold may have come back that this ledger no longer knows to have ended.
     pub has_forgotten_ends: bool,
 }
@@ -83,7 +95,7 @@ pub(super) struct EndedValue {
     pub is_released: bool,
 }
 
-/// The locks for which a ledger had no room.
+/// Locks that a ledger counts without keeping them.
 #[derive(Debug, Default)]
 struct UnprotectedLocks {
     until_by_key: FastMap<u64, MonotonicTime>,
@@ -100,6 +112,9 @@ pub struct Ledger {
     pub(super) ended_values: VecDeque<EndedValue>,
     hasher: FastHasher,
     unprotected: UnprotectedLocks,
+    oversized: UnprotectedLocks,
+    /// The leases that a late round keeps only if the master still has them, because their locks may have had later holders.
+    pub(super) unverified: FastSet<usize>,
     persisted: Vec<LockKey>,
     bytes_max: usize,
     lease_count: usize,
@@ -120,8 +135,10 @@ impl Ledger {
     #[inline]
     pub fn record(&mut self, key: &LockKey, fact: Fact<'_>, trip: RoundTrip) {
         match fact {
-            Fact::Lease { value, fence: Fence(0), lease_ms, .. } if value.len() > LIBRARY_VALUE_BYTES_MAX => {
-                self.record_read(key, KeyState::Expiring { value: Some(value), left_ms: lease_ms }, trip);
+            Fact::Lease { value, fence: Fence(0), lease_ms, .. }
+                if value.len() > LIBRARY_VALUE_BYTES_MAX || is_snapshot(value) =>
+            {
+                self.record_oversized(key, lease_ms, trip);
             }
             Fact::Lease { value, fence, lease_ms, is_renewal } => {
                 self.record_lease(key, (value, fence.0), trip.replied_at.plus_ms(lease_ms), is_renewal, trip);
@@ -129,6 +146,8 @@ impl Ledger {
             Fact::Ended { fence, lease_max_ms } => self.record_end(key, fence.0, lease_max_ms, trip),
             Fact::Deleted { left_ms, token } => self.record_deletion(key, left_ms, token, trip),
             Fact::Held { value, left_ms } => self.record_hold(key, value, left_ms, trip),
+            Fact::HolderReleased { token, left_ms } => self.record_holder_release(key, token, left_ms, trip),
+            Fact::Oversized { left_ms } => self.record_oversized(key, left_ms, trip),
             Fact::Read(state) => self.record_read(key, state, trip),
         }
     }
@@ -146,7 +165,8 @@ impl Ledger {
         let added_bytes = entry_bytes(&key.name, value);
         if self.lease_bytes + added_bytes > self.bytes_max + replaced.map_or(0, Entry::size_bytes) {
             let left_ms = until.micros_since(trip.replied_at) / 1000;
-            self.record_read(key, KeyState::Expiring { value: Some(value), left_ms }, trip);
+            let at = found.unwrap_or_else(|| self.insert(key, b""));
+            self.record_state(at, key, KeyState::Expiring { value: Some(value), left_ms }, trip);
             return self.unprotected.insert(key, until);
         }
         match found {
@@ -164,8 +184,48 @@ impl Ledger {
                 }
             }
         }
-        self.unprotected.remove(key);
+        self.stop_counting(key);
         self.enforce_memory_limit();
+    }
+
+    #[inline]
+    fn stop_counting(&mut self, key: &LockKey) {
+        self.unprotected.remove(key);
+        self.oversized.remove(key);
+    }
+
+    fn record_oversized(&mut self, key: &LockKey, left_ms: u64, trip: RoundTrip) {
+        // Any other value in its place ends a lease that the key had.
+        self.record_read(key, KeyState::Expiring { value: Some(&key.cached_hash().to_le_bytes()), left_ms }, trip);
+        self.oversized.insert(key, trip.replied_at.plus_ms(left_ms));
+    }
+
+    /// Makes `value` the lease of a hash or sorted set, unless a later state is known. Each snapshot has all holders of its time.
+    pub(super) fn record_snapshot(&mut self, key: &LockKey, value: &[u8], until: MonotonicTime, trip: RoundTrip) {
+        let Some(at) = self.find(key).filter(|at| !self.entries[*at].precedes(trip)) else {
+            return self.record_lease(key, (value, 0), until, false, trip);
+        };
+        let entry = &mut self.entries[at];
+        entry.mark_changed(trip.replied_at);
+        if trip.precedes(entry.round_trip()) {
+            if entry.kind == EntryKind::OtherValue && share_holder(entry.value(), value) {
+                self.update(at, |entry| entry.set_hold(0));
+                self.checks.schedule(at, &mut self.entries[at], trip.replied_at);
+            }
+            return;
+        }
+        let merged = merge(value, entry.value()).filter(|_| entry.is_lease());
+        let until = until.max(entry.until);
+        self.record_lease(key, (merged.as_deref().unwrap_or(value), 0), until, false, trip);
+        self.on_key_changed(key);
+    }
+
+    fn record_holder_release(&mut self, key: &LockKey, token: &[u8], left_ms: u64, trip: RoundTrip) {
+        let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
+        let entry = &mut self.entries[at];
+        let until = entry.keep_until().max(trip.replied_at.plus_ms(left_ms));
+        entry.add_ended_hold(until);
+        self.push_ended_value(at, token, until, true);
     }
 
     /// Gives an entry this lease. Returns `false` if the entry has later knowledge, which it then keeps.
@@ -220,11 +280,16 @@ impl Ledger {
 
     /// The node that granted the hold may be gone at the next failover, so the node that answers an extension keeps the lease too.
     fn record_hold(&mut self, key: &LockKey, value: &[u8], left_ms: u64, trip: RoundTrip) {
+        if is_snapshot(value) {
+            return self.record_snapshot(key, value, trip.replied_at.plus_ms(left_ms + 1), trip);
+        }
+        if value.len() > LIBRARY_VALUE_BYTES_MAX && LockValue::parse(value).is_none() {
+            return self.record_oversized(key, left_ms, trip);
+        }
         let is_known = |entry: &Entry| {
             entry.has_library_value() && entry.value() == value && (entry.is_lease() || !entry.precedes(trip))
         };
-        let is_library_value = value.len() <= LIBRARY_VALUE_BYTES_MAX && LockValue::parse(value).is_none();
-        if is_library_value && !self.find(key).is_some_and(|at| is_known(&self.entries[at])) {
+        if LockValue::parse(value).is_none() && !self.find(key).is_some_and(|at| is_known(&self.entries[at])) {
             self.record_lease(key, (value, 0), trip.replied_at.plus_ms(left_ms + 1), false, trip);
         } else {
             self.record_read(key, KeyState::Expiring { value: Some(value), left_ms }, trip);
@@ -232,7 +297,7 @@ impl Ledger {
     }
 
     fn record_end(&mut self, key: &LockKey, fence: u64, lease_max_ms: u64, trip: RoundTrip) {
-        self.unprotected.remove(key);
+        self.stop_counting(key);
         let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
         self.update(at, |entry| {
             let is_own_hold = entry.kind == EntryKind::FencedLease && entry.fence == fence;
@@ -243,7 +308,11 @@ impl Ledger {
             entry.mark_changed(trip.replied_at);
             if is_current {
                 // `LOCK.RELEASE` names the token as the owner, and `LOCK.FORCE` reads it in its script.
-                if fence == 0 && entry.kind == EntryKind::LibraryLease && can_identify_hold(entry.value()) {
+                if fence == 0
+                    && entry.kind == EntryKind::LibraryLease
+                    && can_identify_hold(entry.value())
+                    && !entry.has_snapshot()
+                {
                     entry.earlier_until = entry.keep_until();
                     entry.kind = EntryKind::LibraryReleased;
                 }
@@ -285,6 +354,19 @@ impl Ledger {
 
     fn record_read(&mut self, key: &LockKey, state: KeyState<'_>, trip: RoundTrip) {
         let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
+        let entry = &self.entries[at];
+        // A lease on a hash or sorted set follows its content for as long as the holders overlap. So does one that a recovery has ended.
+        if let KeyState::Expiring { value: Some(value), left_ms } = state
+            && entry.has_library_value()
+            && !(entry.is_lease() && entry.value() == value)
+            && share_holder(entry.value(), value)
+        {
+            return self.record_snapshot(key, value, trip.replied_at.plus_ms(left_ms + 1), trip);
+        }
+        self.record_state(at, key, state, trip);
+    }
+
+    fn record_state(&mut self, at: usize, key: &LockKey, state: KeyState<'_>, trip: RoundTrip) {
         let entry = &mut self.entries[at];
         entry.mark_changed(trip.replied_at);
         let is_undecided = entry.is_lease() && matches!(state, KeyState::Expiring { value: None, .. });
@@ -317,14 +399,21 @@ impl Ledger {
                 self.remember_ended_value(at);
             }
             self.update(at, |entry| {
-                entry.set_value(&stable_hash(&[value]).to_le_bytes());
+                // A snapshot becomes a lease if a peer's note shows that the key is a lock.
+                let hash = stable_hash(&[value]).to_le_bytes();
+                entry.set_value(if is_snapshot(value) { value } else { &hash });
                 entry.kind = EntryKind::OtherValue;
             });
         }
         if state == KeyState::Absent {
-            self.unprotected.remove(key);
+            self.stop_counting(key);
         }
         self.enforce_memory_limit();
+    }
+
+    /// Whether this node's lease on `key` is that of a hash or sorted set.
+    pub fn has_snapshot_lease(&self, key: &LockKey) -> bool {
+        self.lease_value(key.cached_hash(), key.db, &key.name).is_some_and(is_snapshot)
     }
 
     pub fn has_lease(&self, key: &LockKey) -> bool {
@@ -377,6 +466,7 @@ impl Ledger {
             leases: self.lease_count,
             bytes: self.lease_bytes + self.other_bytes + self.ended_values.len() * size_of::<EndedValue>(),
             unprotected: self.unprotected.count(now),
+            oversized: self.oversized.count(now),
             has_forgotten_ends: now < self.forgotten_until,
         }
     }
@@ -448,6 +538,9 @@ impl Ledger {
     pub(super) fn remove(&mut self, at: usize) {
         self.subtract_from_totals(at);
         let entry = self.entries.remove(at);
+        if !self.unverified.is_empty() {
+            self.unverified.remove(&at);
+        }
         if let Ok(slot) = self.index_by_key.find_entry(entry.index_hash(), |index| *index as usize == at) {
             slot.remove();
         }
@@ -460,6 +553,9 @@ impl Ledger {
     /// Keeps the library value of an entry that is about to get another.
     fn remember_ended_value(&mut self, at: usize) {
         let entry = &self.entries[at];
+        if entry.has_snapshot() {
+            return;
+        }
         self.keep_ended_value(EndedValue {
             key_and_value_hash: self.key_and_value_hash(entry, entry.value()),
             until: entry.keep_until(),
@@ -514,6 +610,7 @@ impl Ledger {
             self.ended_values.pop_front();
         }
         self.unprotected.drop_expired(now);
+        self.oversized.drop_expired(now);
         if self.ended_values.len() * 4 < self.ended_values.capacity() {
             self.ended_values.shrink_to_fit();
         }

@@ -9,20 +9,23 @@ mod ledger;
 mod notes;
 mod recovery;
 mod roster;
+mod snapshot;
+mod snapshot_recovery;
 mod stored_leases;
 #[cfg(test)]
 mod tests;
 mod trip;
 
-pub use checks::DueCheck;
+pub use checks::{DueCheck, NOTE_RETENTION_MS};
 pub use entry::{LIBRARY_VALUE_BYTES_MAX, can_identify_hold};
 pub use inheritance::InheritedHold;
 pub use ledger::{Fact, KeyState, Ledger, LedgerUsage};
 pub use notes::{ClockSample, NOTE_BYTES, Note, NoteSet, encode_notes};
-pub use recovery::{LostLease, RecoveryScope, RecoveryStep, Verdict};
+pub use recovery::{LostLease, NoteDemand, RecoveryScope, RecoveryStep, Verdict};
 pub use roster::{
     HeldLeases, Mark, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, STORED_CHUNKS_MAX, SilenceTimers,
     StoredList,
 };
+pub use snapshot::{SNAPSHOT_BYTES_MAX, Snapshot, is_snapshot};
 pub use stored_leases::{LeaseChunk, StoredLease};
 pub use trip::{MasterTime, RoundTrip};

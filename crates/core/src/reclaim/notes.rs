@@ -11,6 +11,8 @@ use super::entry::{Entry, EntryKind};
 use super::trip::{CLOCK_DRIFT_DIVISOR, MasterTime, RoundTrip};
 use crate::domain::{FastMap, MonotonicTime};
 use crate::hash::{stable_hash, stable_key_hash};
+use crate::mode::LockMode;
+use crate::value::mode_of;
 
 const NOTE_FIELDS: usize = 8;
 /// The size of one encoded note.
@@ -19,6 +21,11 @@ pub const NOTE_BYTES: usize = NOTE_FIELDS * size_of::<u64>();
 const EXPIRY_ROUNDING_MS: u64 = 1;
 /// Stands for the value of any `LOCK.*` hold, which its fence identifies.
 const FENCED_VALUE_HASH: u64 = 1;
+
+/// The highest 16 bits of the value's hash in a note about a lease on a hash or sorted set.
+const SNAPSHOT_LEASE_TAG: u64 = 0x5A17;
+/// Changes a lock's hash into that of the notes about its shared and counted holds. Only late rounds have those.
+const GROUP_NOTE_SALT: u64 = 0x6772_6F75_7020_6F66;
 
 /// A reading of the master's clock, in Unix µs.
 #[derive(Debug, Clone, Copy)]
@@ -98,9 +105,25 @@ impl Note {
             held_until_us: if entry.until.0 == 0 { 0 } else { clock.latest_expiry(entry.replied_at, entry.until) },
             value_hash: match entry.kind {
                 EntryKind::FencedLease => FENCED_VALUE_HASH,
+                EntryKind::LibraryLease => lease_value_hash(entry),
                 _ => entry.held_value_hash().unwrap_or(0),
             },
         }
+    }
+
+    /// Says that the lock of the hold key of `entry` has had a hold with its fence. The value is [`FENCED_VALUE_HASH`] if that was shared.
+    pub(super) fn of_group(entry: &Entry, clock: &ClockSample) -> Note {
+        Note {
+            key_hash: stable_key_hash(entry.db, entry.lock_name()) ^ GROUP_NOTE_SALT,
+            ended_fence: entry.fence,
+            value_hash: if is_shared(entry) { FENCED_VALUE_HASH } else { 0 },
+            is_on_master: true,
+            ..Note::of(entry, clock, MonotonicTime(0))
+        }
+    }
+
+    fn is_snapshot_lease(&self) -> bool {
+        self.value_hash >> 48 == SNAPSHOT_LEASE_TAG
     }
 
     fn to_fields(self) -> [u64; NOTE_FIELDS] {
@@ -143,7 +166,7 @@ impl Note {
         if lease.kind == EntryKind::FencedLease && self.ended_fence > 0 && self.value_hash <= FENCED_VALUE_HASH {
             return (ran_later && self.held_until_us == 0).then_some(NoteEffect::Ended { has_successor: true });
         }
-        let is_other_value = self.value_hash != 0 && self.value_hash != stable_hash(&[lease.value()]);
+        let is_other_value = self.value_hash != 0 && self.value_hash != lease_value_hash(lease);
         let is_later = ran_later || self.seen_at_us > clock.latest(lease.replied_at);
         match self.held_until_us {
             0 => is_later.then_some(NoteEffect::Ended { has_successor: true }),
@@ -171,6 +194,15 @@ impl Note {
     }
 }
 
+fn lease_value_hash(lease: &Entry) -> u64 {
+    let hash = stable_hash(&[lease.value()]);
+    if lease.has_snapshot() { (SNAPSHOT_LEASE_TAG << 48) | (hash >> 16) } else { hash }
+}
+
+fn is_shared(entry: &Entry) -> bool {
+    mode_of(entry.value()) == LockMode::SHARED
+}
+
 /// A note's time is that of its request. The upstream is assumed to have run it at most this much later.
 const EXTENSION_ORDER_MARGIN_US: u64 = 1_000_000;
 
@@ -183,7 +215,10 @@ pub fn encode_notes(notes: &[Note]) -> Vec<u8> {
 
 /// The notes of the other nodes, by key.
 #[derive(Debug, Default)]
-pub struct NoteSet(FastMap<u64, Vec<Note>>);
+pub struct NoteSet {
+    by_key: FastMap<u64, Vec<Note>>,
+    has_unconfirmed_note: bool,
+}
 
 impl NoteSet {
     /// Adds the output of [`encode_notes`].
@@ -192,22 +227,51 @@ impl NoteSet {
         let on_master_count = trailer.first().map_or(0, |count| u64::from_le_bytes(*count));
         for (index, fields) in (0..).zip(notes) {
             let note = Note::from_fields(fields.map(u64::from_le_bytes), index < on_master_count);
-            self.0.entry(note.key_hash).or_default().push(note);
+            self.has_unconfirmed_note |= !note.is_on_master;
+            self.by_key.entry(note.key_hash).or_default().push(note);
         }
     }
 
     fn about(&self, entry: &Entry) -> impl Iterator<Item = &Note> + Clone + use<'_> {
-        self.0.get(&stable_key_hash(entry.db, entry.name())).into_iter().flatten()
+        self.by_key.get(&stable_key_hash(entry.db, entry.name())).into_iter().flatten()
     }
 
     /// Whether another node knows of a write to the key of `entry` that the master may have lost.
     pub(super) fn has_unconfirmed_write(&self, entry: &Entry) -> bool {
-        let of_lock = self.0.get(&stable_key_hash(entry.db, entry.lock_name())).into_iter().flatten();
+        let of_lock = self.by_key.get(&stable_key_hash(entry.db, entry.lock_name())).into_iter().flatten();
         self.about(entry).chain(of_lock).any(|note| !note.is_on_master)
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.by_key.is_empty()
+    }
+
+    /// Whether the master may have lost any write that another node knows of.
+    pub(super) fn has_unconfirmed_note(&self) -> bool {
+        self.has_unconfirmed_note
+    }
+
+    /// Whether there is a note on the key of `entry`, or on its lock.
+    pub(super) fn concern(&self, entry: &Entry) -> bool {
+        let has_note = |name| self.by_key.contains_key(&stable_key_hash(entry.db, name));
+        has_note(entry.name()) || (entry.is_for_hold_key() && has_note(entry.lock_name()))
+    }
+
+    /// Whether another node knows a shared or counted hold that is later than `lease`, and may not have fitted beside it.
+    pub(super) fn has_later_group_hold(&self, lease: &Entry) -> bool {
+        let key_hash = stable_key_hash(lease.db, lease.lock_name()) ^ GROUP_NOTE_SALT;
+        let may_exclude = |note: &Note| note.value_hash != FENCED_VALUE_HASH || !is_shared(lease);
+        self.by_key.get(&key_hash).into_iter().flatten().any(|note| note.ended_fence > lease.fence && may_exclude(note))
+    }
+
+    /// Whether another node has a lease on the key of `entry` as a hash or sorted set.
+    pub(super) fn has_snapshot_lease(&self, entry: &Entry) -> bool {
+        self.about(entry).any(Note::is_snapshot_lease)
+    }
+
+    /// Whether such a lease may be later than what `entry` knows.
+    pub(super) fn has_later_snapshot_lease(&self, entry: &Entry, clock: &ClockSample) -> bool {
+        self.about(entry).any(|note| note.is_snapshot_lease() && !note.precedes(entry, clock))
     }
 
     /// Whether another node has a lease with the library value `value`, which may have begun after what `entry` knows.
@@ -220,7 +284,7 @@ impl NoteSet {
 
     /// The latest expiry that other nodes know for an ended hold of the key of `entry`. They may have extended such a hold unnoticed.
     pub(super) fn ended_holds_until(&self, entry: &Entry, clock: &ClockSample) -> Option<MonotonicTime> {
-        let is_other_hold = |note: &Note| note.value_hash != 0 && note.value_hash != stable_hash(&[entry.value()]);
+        let is_other_hold = |note: &Note| note.value_hash != 0 && note.value_hash != lease_value_hash(entry);
         let ended = self.about(entry).filter(|note| note.held_until_us == 0 || is_other_hold(note));
         ended.map(|note| clock.latest_local(note.latest_expiry_us)).max()
     }
@@ -233,7 +297,7 @@ impl NoteSet {
         let notes = self.about(lease);
         // An exclusive hold with a higher fence began after a shared or counted one had ended.
         let of_lock =
-            lease.is_for_hold_key().then(|| self.0.get(&stable_key_hash(lease.db, lease.lock_name()))).flatten();
+            lease.is_for_hold_key().then(|| self.by_key.get(&stable_key_hash(lease.db, lease.lock_name()))).flatten();
         let is_followed = of_lock.is_some_and(|notes| notes.iter().any(|note| note.ended_fence > lease.fence));
         let followed = is_followed.then_some(NoteEffect::Ended { has_successor: true });
         notes.filter_map(|note| note.effect_on(lease, clock)).chain(followed)

@@ -5,8 +5,11 @@ use super::entry::{Entry, EntryKind};
 use super::ledger::{KeyState, Ledger};
 use super::notes::{ClockSample, Note, NoteEffect, NoteSet};
 use super::roster::RoundState;
+use super::snapshot::Snapshot;
+use super::snapshot_recovery::{FoundSnapshot, SnapshotAction, companion_keys, plan_snapshot};
 use super::trip::RoundTrip;
 use crate::domain::{FastMap, LockKey, MonotonicTime};
+use crate::fair::is_redisson_token;
 use crate::group::GroupMarker;
 use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
 use crate::value::{LockValue, mode_of};
@@ -15,6 +18,9 @@ use crate::value::{LockValue, mode_of};
 const ENDED_VALUE_EXPIRY_SLACK_MS: u64 = 1000;
 /// A fence that is this much higher was issued after a failover.
 const FENCE_GAP_OF_FAILOVER: u64 = 1 << 31;
+
+/// A node has learnt within this time of any change to a lock on which it has a lease.
+const NOTICE_TIME_MS: u64 = 3000;
 
 /// A write to one key of the master. It takes effect if the key is absent, has `value`, or has `expected`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,6 +64,16 @@ impl RecoveryScope<'_> {
     }
 }
 
+/// Which notes the other nodes need.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoteDemand {
+    /// Each has a mark, so it looks only at its latest leases, about which older notes say nothing.
+    Recent,
+    All,
+    /// The round is late, so the nodes may have granted locks on which the late one has leases.
+    Late,
+}
+
 /// What is known about a library value that has ended.
 #[derive(Debug, Clone, Copy, Default)]
 struct KnownEnd {
@@ -91,10 +107,43 @@ impl Ledger {
         self.entries.iter().any(|(_, entry)| is_in_scope(entry.lock_name()))
     }
 
-    /// Adds a note on each key in scope to `notes`.
-    pub fn collect_notes(&self, scope: RecoveryScope<'_>, clock: &ClockSample, notes: &mut Vec<Note>) {
-        let in_scope = self.entries.iter().filter(|(_, entry)| (scope.has_key)(entry.lock_name()));
-        notes.extend(in_scope.map(|(_, entry)| Note::of(entry, clock, scope.mark)));
+    /// Adds the notes on the keys in scope to `notes`.
+    pub fn collect_notes(
+        &self,
+        scope: RecoveryScope<'_>,
+        demand: NoteDemand,
+        clock: &ClockSample,
+        notes: &mut Vec<Note>,
+    ) {
+        let is_needed =
+            |entry: &Entry| demand != NoteDemand::Recent || entry.changed_at.plus_ms(NOTICE_TIME_MS) >= scope.mark;
+        for (_, entry) in
+            self.entries.iter().filter(|(_, entry)| is_needed(entry) && (scope.has_key)(entry.lock_name()))
+        {
+            notes.push(Note::of(entry, clock, scope.mark));
+            if demand == NoteDemand::Late && entry.is_for_hold_key() {
+                notes.push(Note::of_group(entry, clock));
+            }
+        }
+    }
+
+    /// Keeps the `LOCK.*` leases in scope from being written to a free key, because the nodes may not know all holders of this epoch.
+    pub fn require_verification(&mut self, is_in_scope: &dyn Fn(&[u8]) -> bool) {
+        let leases = self.indexes(|entry| entry.kind == EntryKind::FencedLease && is_in_scope(entry.lock_name()));
+        self.unverified.extend(leases);
+    }
+
+    /// Ends the leases that had to be verified, and that the removal steps have not found on the master.
+    pub fn end_unverified_leases(&mut self, is_in_scope: &dyn Fn(&[u8]) -> bool, now: MonotonicTime) -> Vec<LostLease> {
+        let ended: Vec<usize> = self.unverified.extract_if(|at| is_in_scope(self.entries[*at].lock_name())).collect();
+        let mut lost_leases = Vec::new();
+        for at in ended {
+            if self.entries[at].is_lease() {
+                lost_leases.push(lost(&self.entries[at], self.entries[at].until > now));
+                self.update(at, Entry::end_lease);
+            }
+        }
+        lost_leases
     }
 
     /// Forgets, after a recovery, what a later one must not act on.
@@ -126,9 +175,27 @@ impl Ledger {
     }
 
     /// Ends or extends leases as other nodes' notes say.
-    pub fn apply_notes(&mut self, notes: &NoteSet, clock: &ClockSample, round: &RoundState) -> Vec<LostLease> {
+    pub fn apply_notes(
+        &mut self,
+        notes: &NoteSet,
+        mark: MonotonicTime,
+        clock: &ClockSample,
+        round: &RoundState,
+    ) -> Vec<LostLease> {
+        if round.is_late {
+            let superseded =
+                self.indexes(|entry| entry.kind == EntryKind::FencedLease && notes.has_later_group_hold(entry));
+            self.unverified.extend(superseded);
+        }
         let mut lost_leases = Vec::new();
-        for at in self.indexes(Entry::is_lease) {
+        for at in
+            self.indexes(|entry| (notes.has_unconfirmed_note() || entry.changed_at >= mark) && notes.concern(entry))
+        {
+            let entry = &self.entries[at];
+            // The peer's lease shows that this is a lock, whose latest holders only this node may have seen.
+            if entry.kind == EntryKind::OtherValue && entry.has_snapshot() && notes.has_snapshot_lease(entry) {
+                self.update(at, |entry| entry.set_hold(0));
+            }
             let mut effects: Vec<NoteEffect> = notes.effects_on(&self.entries[at], clock).collect();
             // The order of the notes is not known, so the latest of their ends counts.
             effects.sort_by_key(|effect| match *effect {
@@ -143,14 +210,15 @@ impl Ledger {
                         NoteEffect::Renewed(until) => entry.set_lease_end(until),
                         NoteEffect::Ended { has_successor } => {
                             let is_live = entry.until > clock.trip.replied_at;
-                            lost_leases.push(lost(entry, round.is_late && has_successor && is_live));
+                            // The holders in an older snapshot can be in the later one too.
+                            let is_conflict = round.is_late && has_successor && is_live && !entry.has_snapshot();
+                            lost_leases.push(lost(entry, is_conflict));
                             entry.end_lease();
                         }
                     }
                 }
             });
-        }
-        for (_, entry) in self.entries.iter_mut() {
+            let entry = &mut self.entries[at];
             if notes.has_unconfirmed_write(entry) {
                 entry.mark_changed(clock.trip.replied_at);
             }
@@ -164,16 +232,26 @@ impl Ledger {
     /// The steps that read each key in scope on which this node has no live lease, in order to delete values that have ended. A lease that
     /// has run out is not known to have ended, because another node may have extended it, but the holds before it are.
     pub fn removal_steps(&self, scope: RecoveryScope<'_>, now: MonotonicTime) -> Vec<RecoveryStep> {
-        let ended = self.entries.iter().map(|(_, entry)| entry).filter(|entry| live_lease(entry, now).is_none());
-        let ended = ended.filter(|entry| scope.may_be_lost(entry));
-        ended.map(|entry| RecoveryStep { key: entry.key(), expected: None, lease: None }).collect()
+        let is_read = |(at, entry): &(usize, &Entry)| match self.unverified.contains(at) {
+            true => (scope.has_key)(entry.lock_name()),
+            false => scope.may_be_lost(entry) && !(entry.is_lease() && entry.until > now),
+        };
+        let step = |(_, entry): (usize, &Entry)| RecoveryStep { key: entry.key(), expected: None, lease: None };
+        self.entries.iter().filter(is_read).map(step).collect()
     }
 
     /// The steps that write back each lease in scope. One may have run out since the removal steps, so its key is read.
     pub fn restore_steps(&self, scope: RecoveryScope<'_>, now: MonotonicTime) -> Vec<RecoveryStep> {
         let leases = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_lease());
-        let step = |entry: &Entry| RecoveryStep { key: entry.key(), expected: None, lease: live_lease(entry, now) };
-        leases.filter(|entry| scope.may_be_lost(entry)).map(step).collect()
+        let mut steps = Vec::new();
+        for entry in leases.filter(|entry| scope.may_be_lost(entry)) {
+            steps.push(RecoveryStep { key: entry.key(), expected: None, lease: live_lease(entry, now) });
+            if entry.has_snapshot() && entry.until > now {
+                let step = |key| RecoveryStep { key, expected: None, lease: Some((b"1".to_vec(), entry.until)) };
+                steps.extend(companion_keys(entry).into_iter().map(step));
+            }
+        }
+        steps
     }
 
     /// Decides about each key that a step found in an unexpected state. `peer_notes` are those that [`Self::apply_notes`] has got.
@@ -193,13 +271,57 @@ impl Ledger {
         }
         let judge = |(key, state): &(&LockKey, KeyState<'_>)| {
             let Some(at) = self.find(key) else { return Verdict::Keep };
-            let end = match state {
-                KeyState::Expiring { value: Some(value), .. } => self.find_end(at, value, &ended_values, peer_notes),
-                _ => None,
-            };
-            self.judge_key(at, *state, end, trip, round)
+            let mut end = None;
+            if let KeyState::Expiring { value: Some(value), left_ms } = *state {
+                let entry = &self.entries[at];
+                if let Some(content) = Snapshot::parse(value).filter(|_| !entry.is_lease() || entry.has_snapshot()) {
+                    let found = FoundSnapshot { value, content, expires_at: trip.sent_at.plus_ms(left_ms) };
+                    return self.judge_snapshot(at, &found, &ended_values, trip, round, peer_notes);
+                }
+                end = self.find_end(at, value, &ended_values, peer_notes);
+            }
+            let verdict = self.judge_key(at, *state, end, trip, round);
+            if matches!(verdict, Verdict::Retry(_)) {
+                self.unverified.remove(&at);
+            }
+            verdict
         };
         found.iter().map(judge).collect()
+    }
+
+    fn judge_snapshot(
+        &mut self,
+        at: usize,
+        found: &FoundSnapshot<'_>,
+        ended_values: &FastMap<u64, KnownEnd>,
+        trip: RoundTrip,
+        round: &RoundState,
+        peer_notes: Option<&(NoteSet, ClockSample)>,
+    ) -> Verdict {
+        let entry = &self.entries[at];
+        let lease = Snapshot::parse(entry.value()).filter(|_| entry.is_lease() && entry.until > trip.sent_at);
+        let has_later_lease = peer_notes.is_some_and(|(notes, clock)| notes.has_later_snapshot_lease(entry, clock));
+        let is_released = |token: &[u8]| {
+            let end = ended_values.get(&self.key_and_value_hash(entry, token)).filter(|end| end.is_released);
+            // The token may have been used again, and the node that knows that might not live to write it back.
+            let is_held_again = has_later_lease && is_redisson_token(token);
+            let latest_expiry = |end: &KnownEnd| end.until.max(entry.keep_until()).plus_ms(ENDED_VALUE_EXPIRY_SLACK_MS);
+            !is_held_again && end.is_some_and(|end| found.expires_at <= latest_expiry(end))
+        };
+        match plan_snapshot(lease.map(|lease| (lease, entry.until)), found, round, is_released) {
+            SnapshotAction::Write(lease) => {
+                Verdict::Retry(RecoveryStep { key: entry.key(), expected: Some(found.value.to_vec()), lease })
+            }
+            SnapshotAction::Keep => Verdict::Keep,
+            SnapshotAction::Conflict => {
+                let lease = lost(entry, true);
+                self.update(at, |entry| {
+                    entry.end_lease();
+                    entry.until = found.expires_at;
+                });
+                Verdict::Lost(lease)
+            }
+        }
     }
 
     /// What is known about the end of `value` on the key of an entry. Of a value that another node has granted, only its time can be.

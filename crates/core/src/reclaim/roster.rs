@@ -51,6 +51,8 @@ pub struct Round {
     pub first_fence: u64,
     /// A hold with a lower fence may have ended and come back, because a recovery missed a node.
     pub min_trusted_fence: u64,
+    /// The Unix time of the epoch's first round by the master's clock, in seconds. 0 if a node of format 2 has written this round.
+    pub first_round_at_s: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -146,8 +148,8 @@ pub struct Roster {
 
 impl Round {
     pub fn encode(&self) -> String {
-        let Round { epoch, number, is_late, first_fence, min_trusted_fence } = self;
-        format!("{epoch} {number} {} {first_fence} {min_trusted_fence}", u8::from(*is_late))
+        let Round { epoch, number, is_late, first_fence, min_trusted_fence, first_round_at_s } = self;
+        format!("{epoch} {number} {} {first_fence} {min_trusted_fence} {first_round_at_s}", u8::from(*is_late))
     }
 
     fn parse(text: &[u8]) -> Option<Round> {
@@ -160,6 +162,7 @@ impl Round {
             is_late: number()? == 1,
             first_fence: number()?,
             min_trusted_fence: number()?,
+            first_round_at_s: number().unwrap_or(0),
         })
     }
 }
@@ -273,6 +276,7 @@ impl Roster {
         peers: &[String],
         fence_floor: u64,
         min_trusted_fence: u64,
+        now_s: u64,
     ) -> (Round, Vec<RosterEdit>) {
         let before = self.round().unwrap_or_default();
         let (is_same_epoch, number) = (before.epoch == epoch, before.number % MAX_FENCE + 1);
@@ -284,6 +288,7 @@ impl Roster {
             is_late,
             first_fence,
             min_trusted_fence: self.min_trusted_fence().max(min_trusted_fence),
+            first_round_at_s: if is_same_epoch { before.first_round_at_s } else { now_s },
         };
         let mut edits = vec![self.edit(ROUND_FIELD, round.encode())];
         let is_peer = |node: &str| peers.iter().any(|peer| peer == node);

@@ -3,6 +3,7 @@
 
 use super::inheritance::InheritedHold;
 use super::ledger::{Fact, KeyState};
+use super::snapshot::is_snapshot;
 use crate::domain::{Fence, LockKey};
 use crate::hash::stable_hash;
 use crate::value::LockValue;
@@ -34,11 +35,9 @@ impl StoredLease {
     pub fn to_fact<'a>(&self, state: KeyState<'a>) -> Option<Fact<'a>> {
         let KeyState::Expiring { value: Some(value), left_ms } = state else { return None };
         let fence = LockValue::parse(value).map_or(Fence(0), |fields| fields.fence);
-        (hold_id(value) == self.hold_id).then_some(Fact::Lease {
-            value,
-            fence,
-            lease_ms: left_ms + 1,
-            is_renewal: true,
+        (hold_id(value) == self.hold_id).then(|| match is_snapshot(value) {
+            true => Fact::Held { value, left_ms },
+            false => Fact::Lease { value, fence, lease_ms: left_ms + 1, is_renewal: true },
         })
     }
 }

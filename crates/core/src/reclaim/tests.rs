@@ -73,10 +73,15 @@ fn exchange_notes(own: &mut Ledger, other: &Ledger) {
 
 fn exchange_notes_in(scope_of_other: RecoveryScope<'_>, own: &mut Ledger, other: &Ledger) -> (NoteSet, ClockSample) {
     let (mut notes, mut set) = (Vec::new(), NoteSet::default());
-    other.collect_notes(scope_of_other, &ClockSample { trip: trip(5100), master_time_us: 1 << 50 }, &mut notes);
+    other.collect_notes(
+        scope_of_other,
+        NoteDemand::All,
+        &ClockSample { trip: trip(5100), master_time_us: 1 << 50 },
+        &mut notes,
+    );
     set.add_encoded(&encode_notes(&notes));
     let clock = ClockSample { trip: trip(100), master_time_us: 1 << 50 };
-    own.apply_notes(&set, &clock, &ROUND);
+    own.apply_notes(&set, MonotonicTime(0), &clock, &ROUND);
     (set, clock)
 }
 
@@ -349,7 +354,7 @@ fn apply(fields: &mut std::collections::BTreeMap<Vec<u8>, Vec<u8>>, edits: Vec<R
 #[test]
 fn silent_node_is_passed_after_the_grace_period_and_lowers_the_trust_in_fences() {
     let (fields, mut timers) = (&mut Default::default(), SilenceTimers::default());
-    let (round, edits) = Roster::default().start_round("e1", &[], 900, 0);
+    let (round, edits) = Roster::default().start_round("e1", &[], 900, 0, 7);
     let roster = apply(fields, edits);
     let roster = apply(fields, roster.add_peers(&["b:1".into()]));
     let roster = apply(
@@ -364,10 +369,100 @@ fn silent_node_is_passed_after_the_grace_period_and_lowers_the_trust_in_fences()
     let roster = apply(fields, timers.mark_silent(&roster, "a:1", trip(5001), 3000));
     assert!(roster.is_complete() && roster.min_trusted_fence() == 900);
 
-    let (late, _) = roster.start_round("e1", &[], 950, 0);
+    let (late, _) = roster.start_round("e1", &[], 950, 0, 7);
     assert!(late.is_late && late.first_fence == 900);
-    let (next, edits) = roster.start_round("e2", &[], 2000, 0);
+    let (next, edits) = roster.start_round("e2", &[], 2000, 0, 7);
     let roster = apply(fields, edits);
     assert!(!next.is_late && next.min_trusted_fence == 900);
     assert_eq!((roster.phase_of("a:1"), roster.phase_of("b:1")), (Some(Phase::Expected), None));
+}
+
+const ANN: &str = "the token of ann";
+const BOB: &str = "the token of bob";
+
+fn hash_of(members: &[(&str, &str)]) -> Vec<u8> {
+    let parts = members.iter().flat_map(|(name, value)| [name, value]);
+    parts.fold("\0lockgate:hash".to_owned(), |text, part| format!("{text} {}:{part}", part.len())).into_bytes()
+}
+
+fn held(value: &[u8]) -> Fact<'_> {
+    Fact::Held { value, left_ms: 10_000 }
+}
+
+/// What `ledger` writes when it finds `value` on the master: `None` for nothing, and an empty value for a deletion.
+fn written(ledger: &mut Ledger, value: &[u8], round: RoundState) -> Option<Vec<u8>> {
+    let state = KeyState::Expiring { value: Some(value), left_ms: 9000 };
+    match ledger.judge(&[(&key(), state)], trip(100), &round, None).remove(0) {
+        Verdict::Retry(step) => Some(step.lease.map(|(value, _)| value).unwrap_or_default()),
+        _ => None,
+    }
+}
+
+#[test]
+fn snapshot_has_binary_members_and_rejects_a_cut_encoding() {
+    let encoded = hash_of(&[("1:2 3", ""), (ANN, " 1:")]);
+    let snapshot = Snapshot::parse(&encoded).unwrap();
+    assert_eq!(snapshot.encode(), encoded);
+    assert_eq!(snapshot.holders().collect::<Vec<_>>(), [ANN.as_bytes()]);
+    assert!(Snapshot::parse(&encoded[..encoded.len() - 1]).is_none());
+    assert!(Snapshot::parse(&hash_of(&[(ANN, "1")])[..34]).is_none());
+}
+
+#[test]
+fn snapshots_in_unknown_order_keep_the_holders_of_both() {
+    let [of_ann, of_bob, of_both] = [&[(ANN, "1")][..], &[(BOB, "1")], &[(ANN, "1"), (BOB, "1")]].map(hash_of);
+    assert_eq!(restored(&ledger(&[(10, held(&of_bob)), (10, held(&of_ann))])).unwrap().0, of_both);
+    assert_eq!(restored(&ledger(&[(20, held(&of_bob)), (10, held(&of_ann))])).unwrap().0, of_bob);
+    assert_eq!(restored(&ledger(&[(20, ABSENT), (10, held(&of_ann))])), None);
+}
+
+#[test]
+fn lease_follows_a_snapshot_while_a_holder_stays() {
+    let [of_ann, of_bob, of_both] = [&[(ANN, "1")][..], &[(BOB, "1")], &[(ANN, "2"), (BOB, "1")]].map(hash_of);
+    assert_eq!(restored(&ledger(&[(10, held(&of_ann)), (20, seen(&of_both, 5000))])).unwrap().0, of_both);
+    assert_eq!(restored(&ledger(&[(10, held(&of_ann)), (20, seen(&of_bob, 5000))])), None);
+    assert_eq!(restored(&ledger(&[(20, seen(&of_bob, 5000))])), None);
+}
+
+#[test]
+fn only_a_released_holder_is_removed_from_an_older_snapshot() {
+    let older = hash_of(&[("mode", "read"), (ANN, "1")]);
+    let own = hash_of(&[("mode", "write"), (BOB, "1")]);
+    let both = hash_of(&[("mode", "write"), (ANN, "1"), (BOB, "1")]);
+    let release = Fact::HolderReleased { token: ANN.as_bytes(), left_ms: 9000 };
+    let after_release = || ledger(&[(10, release), (20, held(&own))]);
+    assert_eq!(written(&mut after_release(), &older, ROUND), Some(own.clone()));
+    assert_eq!(
+        written(&mut after_release(), &older, RoundState { has_missed_node: true, ..ROUND }),
+        Some(both.clone())
+    );
+    assert_eq!(written(&mut after_release(), &older, RoundState { is_late: true, ..ROUND }), None);
+    assert_eq!(written(&mut ledger(&[(20, held(&own))]), &older, ROUND), Some(both));
+    assert_eq!(written(&mut ledger(&[(10, release), (10, ABSENT)]), &older, ROUND), Some(Vec::new()));
+    assert_eq!(written(&mut ledger(&[(10, held(&older)), (20, ABSENT)]), &older, ROUND), None);
+}
+
+#[test]
+fn oversized_lock_is_counted_until_it_ends() {
+    let large = [b'x'; LIBRARY_VALUE_BYTES_MAX + 1];
+    for fact in [lease(&large), held(&large), Fact::Oversized { left_ms: 10_000 }] {
+        let mut ledger = ledger(&[(10, lease(TOKEN)), (20, fact)]);
+        assert_eq!((restored(&ledger), ledger.usage(at(100)).oversized), (None, 1));
+        assert_eq!(ledger.usage(at(20_000)).oversized, 0);
+        ledger.record(&key(), ABSENT, trip(30));
+        assert_eq!(ledger.usage(at(100)).oversized, 0);
+    }
+}
+
+#[test]
+fn nodes_with_marks_need_only_recent_notes() {
+    let ledger = ledger(&[(10, lease(TOKEN))]);
+    let clock = ClockSample { trip: trip(9000), master_time_us: 1 << 50 };
+    for (mark_ms, demand, count) in
+        [(8000, NoteDemand::Recent, 0), (2000, NoteDemand::Recent, 1), (8000, NoteDemand::All, 1)]
+    {
+        let mut notes = Vec::new();
+        ledger.collect_notes(RecoveryScope { mark: at(mark_ms), ..ALL }, demand, &clock, &mut notes);
+        assert_eq!(notes.len(), count, "{mark_ms} {demand:?}");
+    }
 }

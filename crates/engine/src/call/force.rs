@@ -17,6 +17,7 @@ use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::fair::{FairKeys, record_key_size};
+use crate::hold_id::token_hold_key;
 use crate::holders::{CollectionLock, HolderLookup, LockReader};
 use crate::holds::{EndCause, Ended, HoldChange, Holds};
 use crate::peers::{Membership, PeerRpc, RpcRequest};
@@ -95,7 +96,7 @@ impl Force<'_> {
         let now = self.clock.now();
         let ended =
             Ended { client: Some(&ctx.client), ..Ended::of_value(EndCause::Forced { since_ms: None }, &held.value) };
-        self.holds.apply(key, HoldChange::Ended(ended), now);
+        self.holds.apply(&token_hold_key(key, &held.value), HoldChange::Ended(ended), now);
         record_key_size(self.fair, key, KeySize::ABSENT, now);
         if profile != LibraryProfile::Symfony {
             wake_redisson_waiters(&ctx.client_link, &key.name).await;

@@ -126,6 +126,10 @@ impl Adoption {
                 holders.push(attempt.token.clone());
             }
         }
+        if !holders.is_empty() {
+            let tokens: Vec<&[u8]> = holders.iter().map(|token| &**token).collect();
+            self.store.reclaim_store().adopt(&service, key, &tokens).await?;
+        }
         let tokens: Vec<&[u8]> = by_set.iter().map(|attempt| &*attempt.token).collect();
         if !tokens.is_empty()
             && let Some((index, left_ms)) = self.store.reclaim_store().adopt(&service, key, &tokens).await?
@@ -147,6 +151,17 @@ impl Adoption {
         }
     }
 
+    /// Has the lock that `attempt` holds read again, which makes it a lease.
+    pub(super) fn request_lease(&self, key: &LockKey, family: Family, attempt: TakeAttempt) {
+        if self.is_enforced(key) {
+            self.detection_table.queue_adoptions(vec![CandidateKey {
+                key: key.clone(),
+                family,
+                attempts: vec![attempt],
+            }]);
+        }
+    }
+
     /// Records the grant and the release of the hold by which `key` was detected.
     pub(super) fn record_whole_hold(
         &self,
@@ -162,7 +177,7 @@ impl Adoption {
                 &self.fair,
                 key,
                 (&attempt.token, &attempt.client),
-                attempt.last_at,
+                (attempt.last_at, attempt.until),
                 (client, released_at),
             );
         }

@@ -37,6 +37,8 @@ struct TokenUse {
 pub struct LearningCall<'a> {
     pub learner: &'a Arc<Learner>,
     pub key: &'a LockKey,
+    /// The call's other keys of fair rules, if `key` is its first.
+    pub further_keys: &'a [LockKey],
     pub scope: KeyScope,
     pub client: &'a Arc<EventClient>,
     pub sent_at: MonotonicTime,
@@ -117,13 +119,22 @@ impl LearningCall<'_> {
         if LibraryProfile::of_key(after).is_none() {
             let role = if after.is_collection() { ScriptRole::Adds } else { ScriptRole::Excludes };
             self.learner.fair_table.learn_script(digest, role, shape);
+            // A script that takes several strings stores its token in each.
+            for key in self.further_keys.iter().filter(|_| !after.is_collection()) {
+                let scope = self.learner.detection_table.scope_of(key);
+                LearningCall { key, scope, ..*self }.record_attempt(token.clone(), Some(digest), until);
+            }
             return self.record_attempt(token.clone(), Some(digest), until);
         }
         let key_hash = stable_key_hash(self.key.db, &self.key.name);
         self.learner.detection_table.shard(key_hash).extract(key_hash, |attempt| attempt.token == *token);
         self.learner.learn_lock_script(digest, shape);
         self.learner.detect_family(self.key);
-        self.learner.adoption.record_holder(self.key, &self.to_attempt(token.clone(), Some(digest), until), after);
+        let attempt = self.to_attempt(token.clone(), Some(digest), until);
+        self.learner.adoption.record_holder(self.key, &attempt, after);
+        if let Some(family) = Family::of_key(self.key.db, &self.key.name) {
+            self.learner.adoption.request_lease(self.key, family, attempt);
+        }
     }
 
     fn on_token_used(&self, name_hash: u64, used: TokenUse) {

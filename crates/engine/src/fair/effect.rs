@@ -9,42 +9,52 @@ use lockgate_telemetry::events::EventClient;
 use super::key_state::KeyState;
 use super::keys::FairKeys;
 use super::messages::RPC_KEY_SIZE;
-use super::script_holds::{record_released, token_expiry};
+use super::script_holds::{record_extended, record_released, token_expiry};
 use crate::peers::{RpcRequest, encode_number};
 
-/// `after` is a read of the command's `tokens` that followed it. Returns whether the command has ended the hold of a lock script.
+/// `after` is a read of the command's `tokens` that followed it. Returns the tokens of lock scripts that it has removed.
 pub fn apply_write(
     fair: &FairKeys,
     key: &LockKey,
     (tokens, after): (&[Arc<[u8]>], &KeyProbe),
     client: &EventClient,
     sent_at: MonotonicTime,
-) -> bool {
+) -> Vec<Arc<[u8]>> {
     let now = fair.clock.now();
-    let mut has_released = false;
+    let mut released = Vec::new();
     fair.update(key, |state| {
+        // A command that names no holder, such as `PEXPIRE`, sets the lease of all.
+        let is_about_key = !state.tokens.iter().any(|stored| tokens.contains(&stored.token));
         state.tokens.retain_mut(|stored| {
             let at = tokens.iter().position(|token| *token == stored.token);
+            let is_stored = match at {
+                Some(at) => after.has_token(at),
+                None => after.size > 0,
+            };
+            if is_stored && (at.is_some() || is_about_key) {
+                record_extended(fair, key, stored, token_expiry(after, now));
+            }
             // A grant that was recorded after the command was sent may have come after the read too.
-            if at.map_or(after.size > 0 || stored.stored_at > sent_at, |at| after.has_token(at)) {
-                stored.until = at.map_or(stored.until, |_| token_expiry(after, now));
+            if is_stored || (at.is_none() && stored.stored_at > sent_at) {
                 return true;
             }
             if now < stored.until {
-                record_released(fair, key, stored, client, sent_at);
-                has_released = true;
+                record_released(fair, key, stored, Some(client), sent_at);
+                released.push(stored.token.clone());
             }
             false
         });
         apply_size(fair, state, after.into(), sent_at);
     });
-    has_released
+    released
 }
 
 /// Records that a command of Lockgate's own, sent at `sent_at`, has left `key` with this size.
 pub fn record_key_size(fair: &FairKeys, key: &LockKey, size: KeySize, sent_at: MonotonicTime) {
     fair.update(key, |state| {
-        state.tokens.retain(|stored| size.members > 0 || stored.stored_at > sent_at);
+        for ended in state.tokens.extract_if(.., |stored| size.members == 0 && stored.stored_at <= sent_at) {
+            record_released(fair, key, &ended, None, sent_at);
+        }
         apply_size(fair, state, size, sent_at);
     });
 }

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 const KEY_BYTES: usize = 256;
 const CONTENTION_BYTES: usize = 512;
 const WATCHER_BYTES: usize = 2048;
-const STORED_TOKEN_BYTES: usize = 160;
+const STORED_TOKEN_BYTES: usize = 168;
 /// A read/write lock has two acquire scripts, and its clients may run two versions.
 const REFUSAL_REPLIES_MAX: usize = 4;
 
@@ -31,6 +31,8 @@ pub(super) struct StoredToken {
     pub client: Arc<EventClient>,
     pub stored_at: MonotonicTime,
     pub until: MonotonicTime,
+    /// The key is a hash or a sorted set.
+    pub is_member: bool,
 }
 
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use super::attempt::{Attempt, Outcome};
 use super::delay::Delay;
 use super::key_state::Contention;
 use super::keys::FairKeys;
-use super::script_holds::record_script_holder;
+use super::script_holds::{count_script_call, record_script_holder};
 use super::wake_up::{check_subscribers, watch_waiters};
 use crate::context::RequestContext;
 use crate::stop_waiting::StopWaiting;
@@ -68,10 +68,16 @@ impl ScriptAttempt {
     }
 }
 
+fn refuse(attempt: &mut Attempt<'_>, outcome: Outcome, reply: Option<RefusalReply>) {
+    let Attempt { fair, key, token, client, .. } = *attempt;
+    count_script_call(fair, key, (token, client), false, (fair.clock.now(), None));
+    attempt.finish(outcome, reply);
+}
+
 fn record_run(attempt: &mut Attempt<'_>, (after, has_token): (&KeyProbe, bool), reply: &[u8], read_at: MonotonicTime) {
     let Attempt { fair, key, token, client, contender, .. } = *attempt;
     if !has_token {
-        return attempt.finish(Outcome::Refused { size: after.into(), read_at }, RefusalReply::parse(reply));
+        return refuse(attempt, Outcome::Refused { size: after.into(), read_at }, RefusalReply::parse(reply));
     }
     let now = fair.clock.now();
     // Without a release before it, this is a re-entry or another reader.
@@ -87,6 +93,8 @@ fn record_run(attempt: &mut Attempt<'_>, (after, has_token): (&KeyProbe, bool), 
 pub struct LockScriptCall {
     pub(crate) fair: Arc<FairKeys>,
     pub(crate) key: LockKey,
+    /// The other keys that the script may take with the same token.
+    pub(crate) further_keys: Vec<LockKey>,
     pub(crate) attempt: ScriptAttempt,
     pub(crate) lease_ms: Option<u64>,
     /// The limit from `fair_hold`.
@@ -116,7 +124,7 @@ impl LockScriptCall {
             _ => contention.is_timed() && !reply.has_lease(),
         };
         (attempt.read(needs_no_read)? && matches!(attempt.turn(), Turn::Behind { .. })).then(|| {
-            attempt.finish(Outcome::NotItsTurn, Some(reply));
+            refuse(&mut attempt, Outcome::NotItsTurn, Some(reply));
             reply.encode(resp, self.lease_ms())
         })
     }
@@ -134,7 +142,7 @@ impl LockScriptCall {
             attempt.follows_blocking_command = self.follows_blocking_command;
             let reply = match self.wait_for_turn(&mut attempt, ctx, stop_waiting).await {
                 Some((reply, lease_ms)) => {
-                    attempt.finish(Outcome::NotItsTurn, Some(reply));
+                    refuse(&mut attempt, Outcome::NotItsTurn, Some(reply));
                     Ok(reply.encode(resp, lease_ms))
                 }
                 None => self.run_script(&mut attempt, command, caller, ctx).await,
@@ -227,10 +235,18 @@ impl LockScriptCall {
         }
         let reply = caller.call(command.to_vec()).await?;
         let read_at = self.fair.clock.now();
-        if !reply.starts_with(b"-")
-            && let Some(after) = store.read_after_attempt(service, &self.key, &self.attempt.token, epoch).await?
-        {
-            record_run(attempt, (&after, after.has_token(0)), &reply, read_at);
+        if reply.starts_with(b"-") {
+            return Ok(reply);
+        }
+        let keys: Vec<&LockKey> = std::iter::once(&self.key).chain(&self.further_keys).collect();
+        let reads = store.read_after_attempt(service, &keys, &self.attempt.token, epoch).await?;
+        if let Some(Some(after)) = reads.first() {
+            record_run(attempt, (after, after.has_token(0)), &reply, read_at);
+        }
+        for (key, after) in keys.iter().zip(&reads).skip(1) {
+            if let Some(after) = after.as_ref().filter(|after| after.has_token(0) && after.left_ms.is_some()) {
+                record_script_holder(&self.fair, key, (attempt.token, attempt.client), (read_at, None), after);
+            }
         }
         Ok(reply)
     }

@@ -204,6 +204,10 @@ impl FairTable {
         self.catalog.lock().resample(name_hash);
     }
 
+    pub fn has_lock_scripts(&self) -> bool {
+        self.catalog.lock().has_lock_scripts()
+    }
+
     pub fn lock_scripts(&self) -> Vec<(ScriptDigest, LockScriptShape)> {
         self.catalog.lock().lock_scripts().collect()
     }

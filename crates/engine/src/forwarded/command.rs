@@ -137,21 +137,27 @@ impl<'a> WriteCommand<'a> {
 
     /// Whether the command can change a string. One on lists, hashes or sets fails there, unless it stores its result.
     pub(super) fn can_change_string(&self) -> bool {
-        let is_of_collections = || {
-            let CommandLookup::Command(id) = self.catalog.find(&[self.name()]) else { return false };
-            let of_type = |name: &str| self.catalog.categories().find(name.as_bytes()).unwrap_or_default();
-            let types = ["hash", "list", "set", "sortedset", "stream", "geo"].map(of_type);
-            self.catalog
-                .command(id)
-                .categories
-                .intersects(types.into_iter().fold(Categories::default(), Categories::union))
-        };
         let may_store = || {
             self.entry.name.ends_with("store")
                 || self.entry.name.starts_with("georadius")
                 || &*self.entry.name == "sort"
         };
-        !matches!(self.kind, WriteKind::Other | WriteKind::Conditional) || may_store() || !is_of_collections()
+        !matches!(self.kind, WriteKind::Other | WriteKind::Conditional)
+            || may_store()
+            || !self.has_category(&["hash", "list", "set", "sortedset", "stream", "geo"])
+    }
+
+    /// Whether the command can change a hash or sorted set without deleting or replacing it.
+    pub(super) fn can_edit_collection(&self) -> bool {
+        self.kind == WriteKind::Expire
+            || self.entry.handling == Handling::Script
+            || self.has_category(&["hash", "sortedset"])
+    }
+
+    fn has_category(&self, names: &[&str]) -> bool {
+        let CommandLookup::Command(id) = self.catalog.find(&[self.name()]) else { return false };
+        let categories = names.iter().map(|name| self.catalog.categories().find(name.as_bytes()).unwrap_or_default());
+        self.catalog.command(id).categories.intersects(categories.fold(Categories::default(), Categories::union))
     }
 }
 

@@ -19,8 +19,8 @@ use lockgate_upstream::router::Router;
 
 use crate::clock::Clock;
 use crate::detection::{DetectionTable, Learner, LearningCall};
-use crate::fair::{FairKeys, ScriptAttempt, apply_write};
-use crate::hold_id::HoldId;
+use crate::fair::{FairKeys, ScriptAttempt, apply_write, record_script_holder};
+use crate::hold_id::{HoldId, token_hold_key};
 use crate::holds::{Deletion, Deletions, HoldChange, Holds};
 use crate::queue_driver::QueueDriver;
 
@@ -49,6 +49,8 @@ pub(super) struct KeyInterest {
     pub has_fair_state: bool,
     /// The call of a lock script that tries to take the key, and the index of its token.
     pub attempt: Option<(usize, Box<ScriptAttempt>)>,
+    /// The index of the token with which a lock script may take this key besides its first.
+    pub further_token: Option<usize>,
     pub learning: Option<Learning>,
 }
 
@@ -58,6 +60,7 @@ pub(super) struct Learning {
     pub digest: ScriptDigest,
     /// The numbers among the arguments of a script.
     pub numbers: Option<Vec<(u8, u64)>>,
+    pub further_keys: Vec<LockKey>,
 }
 
 /// Everything about a command that the store's reads do not need.
@@ -180,17 +183,17 @@ impl Observation {
         })
     }
 
-    /// Reads the keys again once that command has been answered, and applies its effect. `before` is from [`Self::read_before`].
+    /// Reads the keys again once that command has been answered, and applies its effect. `before` is from [`Self::read_before`]. Returns
+    /// `false` if the client must not get the reply, because a recovery would not restore that effect.
     pub fn read_after<'a>(
         &'a self,
         router: &'a Rc<Router>,
         (before, sent_at): (ReadReplies, MonotonicTime),
-    ) -> LocalBoxFuture<'a, ()> {
+    ) -> LocalBoxFuture<'a, bool> {
         Box::pin(async move {
             let store = self.interests.targets.store.reclaim_store();
-            if let Ok(effects) = store.read_after(&self.write, before, |key| router.service_caller(key.db)).await {
-                self.interests.apply(&self.write, &effects, Some(b""), sent_at);
-            }
+            let effects = store.read_after(&self.write, before, |key| router.service_caller(key.db)).await;
+            effects.map(|effects| self.interests.apply(&self.write, &effects, Some(b""), sent_at)).is_ok()
         })
     }
 
@@ -229,8 +232,22 @@ impl Interests {
                 }
                 continue;
             }
+            if let Some(index) =
+                interest.further_token.filter(|index| after.has_token(*index) && after.left_ms.is_some())
+            {
+                record_script_holder(&targets.fair, key, (&write.tokens[index], client), (sent_at, None), after);
+                continue;
+            }
             if let (Some(learning), Some(before), Some(reply)) = (&interest.learning, &effect.before, reply) {
-                let call = LearningCall { learner: &targets.learner, key, scope: interest.scope, client, sent_at };
+                let further_keys = &learning.further_keys;
+                let call = LearningCall {
+                    learner: &targets.learner,
+                    key,
+                    further_keys,
+                    scope: interest.scope,
+                    client,
+                    sent_at,
+                };
                 call.learn(
                     (learning.name_hash, learning.digest),
                     &self.tokens,
@@ -243,10 +260,17 @@ impl Interests {
             let has_fair_state = interest.has_fair_state
                 || (interest.learning.is_some() && targets.fair.table().interest_in(key.cached_hash()).0);
             let is_readable = !matches!(after.kind, KeyKind::Unknown | KeyKind::Other);
-            let has_ended_script_hold = has_fair_state
-                && is_readable
-                && apply_write(&targets.fair, key, (&write.tokens, after), client, sent_at);
-            if interest.may_change_hold && !has_ended_script_hold {
+            let released = match has_fair_state && is_readable {
+                true => apply_write(&targets.fair, key, (&write.tokens, after), client, sent_at),
+                false => Vec::new(),
+            };
+            let foreign = write.tokens_in(effect.released_holders).filter(|token| !released.contains(token));
+            for token in foreign.filter(|_| interest.may_change_hold && effect.before.is_some()) {
+                let value = Some(token.clone());
+                let deletion = Deletion { key: token_hold_key(key, token), value, client: client.clone(), sent_at };
+                targets.deletions.report(deletion, interest.scope, None);
+            }
+            if interest.may_change_hold && released.is_empty() && effect.released_holders == 0 {
                 self.apply_to_hold(key, interest, (effect.before.as_ref(), after), sent_at);
             }
             if after.kind == KeyKind::Absent {

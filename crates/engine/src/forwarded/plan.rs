@@ -1,12 +1,16 @@
 //! Decides which keys of a forwarded command are read around it, and how much of them.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::fair::wake_channel::{MessageLibrary, is_writer_token};
-use lockgate_core::fair::{Contender, ContenderId, ScriptFacts, ScriptRole, Turn, delay_limit_ms, is_token};
+use lockgate_core::fair::{
+    Contender, ContenderId, ScriptFacts, ScriptRole, Turn, delay_limit_ms, is_redisson_token, is_token,
+};
+use lockgate_core::reclaim::Snapshot;
 use lockgate_resp::commands::lock_scripts::script_digest;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_store::Store;
@@ -28,6 +32,8 @@ use crate::value::set_nx_lease_ms;
 
 /// A profile is recognized by this many members.
 const PROFILE_MEMBERS: usize = 4;
+/// Further keys of one script are not taken for locks.
+const FURTHER_KEYS_MAX: usize = 256;
 /// How long the attempt of a script without a lease is remembered.
 const ATTEMPT_KEPT_MS: u64 = 3_600_000;
 
@@ -107,7 +113,7 @@ impl WriteObserver {
                 return WritePlan::NotifyPeers(Box::new(FlushNotice { rpc: self.rpc.clone(), db }));
             }
         }
-        let planner = Planner { observer: self, source, db, command };
+        let planner = Planner { observer: self, source, db, command, first_key_call: Cell::new(None) };
         let mut keys = Vec::new();
         for (index, name) in command.keys().enumerate() {
             let scope = self.key_scope(source.rules(), db, name);
@@ -115,7 +121,8 @@ impl WriteObserver {
                 0 if scope != KeyScope::Unmatched && source.rules().has_fair_rules() => {
                     planner.plan_first_key(name, scope)
                 }
-                _ => ScriptPlan::None,
+                0 => ScriptPlan::None,
+                _ => planner.plan_further_key(name, scope),
             };
             match script {
                 ScriptPlan::InTurn(call) => return WritePlan::RunSerially(call),
@@ -131,12 +138,14 @@ impl WriteObserver {
     }
 }
 
-/// What a fair rule needs to know about a command's first key.
+/// What a fair rule needs to know about a key of a command.
 enum ScriptPlan {
     None,
     /// A lock script tries to take the key with the token that is this argument.
     Attempt(u8, Box<ScriptAttempt>),
     InTurn(Box<LockScriptCall>),
+    /// That script may also take this key, which is not its first, as a string.
+    FurtherKey(u8),
     /// The command may show that the key is a lock. `is_string` means that it is known to be no hash or sorted set.
     Learn {
         learning: Learning,
@@ -153,6 +162,8 @@ struct OwnHold {
     value: Option<Arc<[u8]>>,
     /// The index among the command's tokens of the value of the lease.
     leased_token: Option<usize>,
+    /// Set if the lease is that of a hash or sorted set, with a bit for each of the command's tokens that it has.
+    leased_holders: Option<u32>,
 }
 
 struct Planner<'a, 'b> {
@@ -160,6 +171,14 @@ struct Planner<'a, 'b> {
     source: &'a dyn WriteSource,
     db: Db,
     command: &'a WriteCommand<'b>,
+    /// Set if the command is a script that takes or releases its first key, and so may do the same to the others.
+    first_key_call: Cell<Option<FirstKeyCall>>,
+}
+
+#[derive(Clone, Copy)]
+enum FirstKeyCall {
+    Takes { script: ScriptFacts, token_arg: u8, lease_ms: Option<u64> },
+    MayRelease { script: ScriptFacts, name_hash: u64 },
 }
 
 impl Planner<'_, '_> {
@@ -192,7 +211,8 @@ impl Planner<'_, '_> {
         lease_ms: u64,
     ) {
         let sent_at = self.observer.clock.now();
-        let call = LearningCall { learner: &self.observer.learner, key, scope, client: &self.source.client(), sent_at };
+        let client = &self.source.client();
+        let call = LearningCall { learner: &self.observer.learner, key, further_keys: &[], scope, client, sent_at };
         call.record_attempt(token.into(), script.map(|script| script.digest), sent_at.plus_ms(lease_ms));
     }
 
@@ -214,6 +234,9 @@ impl Planner<'_, '_> {
         {
             let key = LockKey::new(self.db, name);
             let lease_ms = shape.lease.lease_ms(|at| command.arguments().nth(at).map(|(_, arg)| arg));
+            if role >= ScriptRole::Excludes && !is_redisson_token(token) {
+                self.first_key_call.set(Some(FirstKeyCall::Takes { script, token_arg: shape.token_arg, lease_ms }));
+            }
             if role == ScriptRole::Lock && scope.is_lock_attempt(token, lease_ms.is_some(), false) {
                 return self.plan_attempt(key, rule, (shape.token_arg, token), &script, lease_ms);
             }
@@ -227,14 +250,57 @@ impl Planner<'_, '_> {
                 .find(|attempt| self.may_end_attempt(attempt, &script, scope.needs_exclusion(name)))
                 .map(|attempt| attempt.script)
         });
+        if is_script && script.role.is_none() && (carried.is_some() || scope.has_library_locks()) {
+            self.first_key_call.set(Some(FirstKeyCall::MayRelease { script, name_hash }));
+        }
         if carried.is_none() && !is_sampled {
             return ScriptPlan::None;
         }
         let numbers =
             is_script.then(|| command.arguments().filter_map(|(at, arg)| Some((at, parse_decimal(arg)?))).collect());
+        let further_keys = if is_script && script.role.is_none() { self.further_keys(|_, _| true) } else { Vec::new() };
         ScriptPlan::Learn {
-            learning: Learning { name_hash, digest: script.digest, numbers },
+            learning: Learning { name_hash, digest: script.digest, numbers, further_keys },
             is_string: carried == Some(None),
+        }
+    }
+
+    /// The command's keys after the first that a fair rule matches, and that `is_selected` accepts.
+    fn further_keys(&self, is_selected: impl Fn(&[u8], KeyScope) -> bool) -> Vec<LockKey> {
+        let is_candidate = |name: &&[u8]| {
+            self.has_fair_rule(name) && is_selected(name, self.observer.key_scope(self.source.rules(), self.db, name))
+        };
+        let names = self.command.keys().skip(1).take(FURTHER_KEYS_MAX);
+        names.filter(is_candidate).map(|name| LockKey::new(self.db, name)).collect()
+    }
+
+    fn has_fair_rule(&self, name: &[u8]) -> bool {
+        self.source.rule_for(name).is_some_and(|(rule, _)| rule.fair_hold_ms.is_some())
+    }
+
+    #[inline]
+    fn plan_further_key(&self, name: &[u8], scope: KeyScope) -> ScriptPlan {
+        match self.first_key_call.get().filter(|_| self.has_fair_rule(name)) {
+            Some(FirstKeyCall::Takes { script, token_arg, lease_ms }) => {
+                let Some(&(_, token)) = self.command.tokens().iter().find(|(at, _)| *at == token_arg) else {
+                    return ScriptPlan::None;
+                };
+                let is_lock_script = matches!(script.role, Some((ScriptRole::Lock, _)));
+                if is_lock_script && scope.is_lock_attempt(token, lease_ms.is_some(), false) {
+                    return ScriptPlan::FurtherKey(token_arg);
+                }
+                let key = LockKey::new(self.db, name);
+                self.record_attempt(&key, scope, token, Some(&script), lease_ms.unwrap_or(ATTEMPT_KEPT_MS));
+                ScriptPlan::None
+            }
+            Some(FirstKeyCall::MayRelease { script, name_hash }) if scope == KeyScope::Undetected => {
+                let is_carried = self.observer.detection_table.read_attempts(self.db, name, |attempts| {
+                    attempts.iter().any(|attempt| self.may_end_attempt(attempt, &script, true)).then_some(())
+                });
+                let learning = Learning { name_hash, digest: script.digest, numbers: None, further_keys: Vec::new() };
+                is_carried.map_or(ScriptPlan::None, |()| ScriptPlan::Learn { learning, is_string: true })
+            }
+            _ => ScriptPlan::None,
         }
     }
 
@@ -283,9 +349,11 @@ impl Planner<'_, '_> {
             return ScriptPlan::Attempt(token_arg, Box::new(attempt));
         }
 
+        let is_taken = |name: &[u8], scope| matches!(self.plan_further_key(name, scope), ScriptPlan::FurtherKey(_));
         ScriptPlan::InTurn(Box::new(LockScriptCall {
             fair: self.observer.fair.clone(),
             key,
+            further_keys: self.further_keys(is_taken),
             attempt,
             lease_ms,
             delay_ms,
@@ -310,18 +378,22 @@ impl Planner<'_, '_> {
         let is_held_elsewhere =
             is_library_key && (has_peers || (scope == KeyScope::Detected && observer.detection_table.is_adopting()));
         let hold_evidence = is_library_key.then(|| self.hold_evidence(scope, &own, &script)).flatten();
-        let may_change_hold =
-            (own.exists || is_held_elsewhere || hold_evidence.is_some()) && command.can_change_string();
+        let may_have_hold = own.exists || is_held_elsewhere || hold_evidence.is_some();
+        let may_be_collection = may_have_hold && self.may_edit_collection_lock(name, &own, &script);
+        let may_change_hold = may_be_collection || (may_have_hold && command.can_change_string());
         let may_free =
             !matches!(command.kind, WriteKind::Other | WriteKind::Expire) && observer.fair.table().has_keys();
         let (has_pollers, has_script_holder) =
             if may_free { observer.fair.table().interest_in(key_hash) } else { (false, false) };
-        let (mut before, mut after) =
-            if may_change_hold { self.reads_of_hold(&own, has_peers) } else { (KeyRead::Nothing, KeyRead::Nothing) };
+        let (mut before, mut after) = match may_change_hold {
+            true if may_be_collection => self.reads_of_collection(&own, has_peers),
+            true => self.reads_of_hold(&own, has_peers),
+            false => (KeyRead::Nothing, KeyRead::Nothing),
+        };
         if has_script_holder || (has_pollers && !own.exists) {
             after = KeyRead::Content(0);
         }
-        if has_script_holder || matches!(script, ScriptPlan::Attempt(..)) {
+        if has_script_holder && !may_be_collection {
             before = before.min(KeyRead::Expiry);
         }
         let mut interest = KeyInterest {
@@ -330,6 +402,7 @@ impl Planner<'_, '_> {
             own_value: own.value,
             has_fair_state: has_pollers || has_script_holder,
             attempt: None,
+            further_token: None,
             learning: None,
         };
         match script {
@@ -338,6 +411,11 @@ impl Planner<'_, '_> {
                 after = KeyRead::Content(0);
                 interest.attempt =
                     command.tokens().iter().position(|&(at, _)| at == token_arg).map(|index| (index, attempt));
+            }
+            ScriptPlan::FurtherKey(token_arg) => {
+                before = KeyRead::Nothing;
+                after = after.max(KeyRead::ValueStart);
+                interest.further_token = command.tokens().iter().position(|&(at, _)| at == token_arg);
             }
             // The holder of a string that this node has granted is known, and nobody else can take it.
             ScriptPlan::Learn { .. } if interest.own_value.is_some() => {}
@@ -354,6 +432,7 @@ impl Planner<'_, '_> {
             after,
             epoch: None,
             leased_token: own.leased_token,
+            leased_holders: own.leased_holders.unwrap_or(0),
             hold_evidence,
         };
         (after > KeyRead::Nothing).then(|| (key(), interest))
@@ -368,7 +447,9 @@ impl Planner<'_, '_> {
         }
         let values = if scope.is_declared() { self.command.carried_values() } else { self.command.tokens() };
         let known = match script {
-            ScriptPlan::Attempt(token_arg, _) => values.iter().position(|(at, _)| at == token_arg),
+            ScriptPlan::Attempt(token_arg, _) | ScriptPlan::FurtherKey(token_arg) => {
+                values.iter().position(|(at, _)| at == token_arg)
+            }
             _ => own.value.as_ref().and_then(|own| values.iter().position(|&(_, value)| *value == **own)),
         };
         match known {
@@ -394,13 +475,38 @@ impl Planner<'_, '_> {
         }
         let tokens = || self.command.carried_values().iter().map(|&(_, token)| token);
         let is_held = |value: &[u8]| hold == Some(HoldId::from_value(value)) && !self.source.has_call_on(key_hash);
+        let holders_in = |lock: Snapshot<'_>| {
+            tokens().enumerate().map(|(index, token)| u32::from(lock.get(token).is_some()) << index).sum()
+        };
         OwnHold {
             exists: true,
+            leased_holders: lease.as_deref().and_then(Snapshot::parse).map(holders_in),
             leased_token: lease.as_ref().and_then(|value| tokens().position(|token| *token == **value)),
             value: lease
                 .filter(|value| is_held(value))
                 .or_else(|| tokens().find(|token| is_held(token)).map(Arc::from)),
         }
+    }
+
+    /// Whether the key may be a lock in a hash or sorted set, whose new content has to be read. Only a lock script takes such a lock.
+    fn may_edit_collection_lock(&self, name: &[u8], own: &OwnHold, script: &ScriptPlan) -> bool {
+        own.leased_holders.is_some()
+            || (own.value.is_none()
+                && !matches!(script, ScriptPlan::FurtherKey(_))
+                && self.observer.fair.table().has_lock_scripts()
+                && self.command.can_edit_collection()
+                && self.has_fair_rule(name))
+    }
+
+    fn reads_of_collection(&self, own: &OwnHold, has_peers: bool) -> (KeyRead, KeyRead) {
+        // This node's lease has the holders, unless one has just come through a peer.
+        let knows_holders = own.leased_holders.is_some() && !has_peers;
+        let before = match self.command.kind {
+            WriteKind::Expire | WriteKind::Other => KeyRead::Nothing,
+            _ if knows_holders => KeyRead::Nothing,
+            _ => KeyRead::Content(0),
+        };
+        (before, KeyRead::Content(0))
     }
 
     /// The reads that show whether the command has ended, changed or extended a hold on a string.

@@ -54,7 +54,7 @@ pub enum GrantKind<'a> {
     SetNx {
         value: &'a [u8],
     },
-    /// A library's script has stored `token`. A key can have several, so the table of fair keys keeps them, and they reach only the history.
+    /// A library's script has stored `token`. A hash or sorted set can have several, so each has a [hold key](crate::hold_id::token_hold_key).
     Script {
         token: &'a [u8],
     },
@@ -127,10 +127,10 @@ pub enum EndCause<'a> {
     DeletedForeign {
         held_us: Option<u64>,
     },
-    /// A library's script has removed its token.
-    TokenRemoved {
-        held_us: u64,
-    },
+    /// A library's command has removed the token of a lock script.
+    TokenRemoved,
+    /// That token has gone with another hold's end, which has the event.
+    TokenGone,
     /// The connection of an ephemeral lock has closed. The hold may have ended earlier.
     Disconnected,
     /// A renewed lock is gone, or can no longer be renewed.

@@ -100,11 +100,10 @@ impl Holds {
                 self.emit_grant(key, granted, mode, at);
             }
             GrantKind::Transfer { .. } => self.remember(key, granted, at),
-            GrantKind::SetNx { .. } => {
+            GrantKind::SetNx { .. } | GrantKind::Script { .. } => {
                 self.remember(key, granted, at);
                 self.emit_grant(key, granted, LockMode::EXCLUSIVE, at);
             }
-            GrantKind::Script { .. } => {}
         }
         let is_script = matches!(kind, GrantKind::Script { .. });
         if !is_script {
@@ -134,7 +133,9 @@ impl Holds {
             GrantKind::Acquire { owner, fence, .. } | GrantKind::Transfer { owner, fence } => {
                 Some(HeldBy::Owner { owner: owner.clone(), fence, since_ms: self.clock.unix_ms_at(at) })
             }
-            GrantKind::SetNx { .. } | GrantKind::Script { .. } => parse_holder(kind.owner()),
+            GrantKind::SetNx { .. } => parse_holder(kind.owner()),
+            // Lockgate cannot refuse a script for a user's limit.
+            GrantKind::Script { .. } => None,
         };
         if self.indexes_owners.load(Ordering::Relaxed)
             && let GrantKind::Acquire { owner, .. } | GrantKind::Transfer { owner, .. } = kind
@@ -217,7 +218,15 @@ impl Holds {
                 self.released_count.fetch_add(1, Ordering::Relaxed);
                 emit(LockEventKind::Released { held_us });
             }
-            EndCause::TokenRemoved { held_us } => record(HistoryKind::Released, Some(held_us)),
+            EndCause::TokenRemoved => {
+                // Without a live record, a peer has reported the end.
+                if let held_us @ Some(_) = self.end_unconfirmed(key, ended, at) {
+                    self.released_count.fetch_add(1, Ordering::Relaxed);
+                    emit(LockEventKind::Released { held_us });
+                    record(HistoryKind::Released, held_us);
+                }
+            }
+            EndCause::TokenGone => _ = self.end_unconfirmed(key, ended, at),
             EndCause::Disconnected => {
                 let held_us = self.end_unconfirmed(key, ended, at);
                 self.released_count.fetch_add(held_us.is_some().into(), Ordering::Relaxed);

@@ -16,7 +16,7 @@ use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::detection::{DetectionTable, TakeAttempt};
 use crate::history::{HistoryEntry, HistoryKind, HistoryLog, merge_timeline};
-use crate::hold_id::HoldId;
+use crate::hold_id::{HoldId, token_hold_key};
 use crate::holders::{HolderLookup, LockReader};
 use crate::holds::Holds;
 use crate::peers::{
@@ -139,11 +139,13 @@ impl HistoryQuery {
         }
         let lease_end = holds.table().open_hold(key).and_then(|hold| hold.lease_end_event(clock.now()));
         entries.extend(lease_end.map(|event| entry(event.kind, event.at, event.hold)));
-        // The ends of shared and counted leases are kept under their hold keys.
-        let grants = entries
-            .iter()
-            .filter(|entry| entry.kind == HistoryKind::Acquired && entry.hold.is_some_and(HoldId::is_in_group));
-        let hold_keys: FastSet<LockKey> = grants.map(|grant| key.for_holder(&grant.owner)).collect();
+        // The ends of shared and counted leases, and of those in a hash or sorted set, are kept under their hold keys.
+        let hold_key = |grant: &HistoryEntry| match grant.hold? {
+            hold if hold.is_in_group() => Some(key.for_holder(&grant.owner)),
+            hold => hold.fence().is_none().then(|| token_hold_key(key, &grant.owner)),
+        };
+        let grants = entries.iter().filter(|entry| entry.kind == HistoryKind::Acquired);
+        let hold_keys: FastSet<LockKey> = grants.filter_map(hold_key).collect();
         let open = hold_keys.iter().filter_map(|key| holds.table().open_hold(key)?.lease_end_event(clock.now()));
         entries.extend(open.map(|event| entry(event.kind, event.at, event.hold.map(HoldId::in_group))));
         let hashes = hold_keys.iter().map(LockKey::cached_hash).collect();

@@ -10,7 +10,7 @@ use crate::reclaim_state::ReclaimState;
 use crate::wait_queues::WaitQueues;
 use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::{Db, LockKey};
-use lockgate_core::reclaim::InheritedHold;
+use lockgate_core::reclaim::{InheritedHold, is_snapshot};
 use lockgate_store::Store;
 use lockgate_upstream::epoch::EpochGate;
 
@@ -85,7 +85,9 @@ impl ReclaimPeers {
         peer: &Arc<str>,
         leases: &[InheritedHold],
     ) -> Option<Inheritance> {
-        let mut rest = leases.iter().peekable();
+        // Format 2 would restore a snapshot as a string.
+        let knows_snapshots = self.membership.roster().peers().get(peer).is_some_and(|peer| peer.format_version >= 3);
+        let mut rest = leases.iter().filter(|lease| knows_snapshots || !is_snapshot(&lease.value)).peekable();
         while rest.peek().is_some() {
             let mut args = vec![open_epoch_names(gate).into_bytes()];
             let mut bytes = 0;

@@ -8,8 +8,8 @@ use super::round::{RoundError, RoundMember};
 use crate::reclaim_state::RecoveryTotals;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::reclaim::{
-    ClockSample, Ledger, LostLease, Mark, NOTE_BYTES, NoteSet, Phase, RecoveryScope, RecoveryStep, RoundState, Verdict,
-    encode_notes,
+    ClockSample, Ledger, LostLease, Mark, NOTE_BYTES, NOTE_RETENTION_MS, NoteDemand, NoteSet, Phase, RecoveryScope,
+    RecoveryStep, RoundState, Snapshot, Verdict, encode_notes,
 };
 use lockgate_core::value::owner_of;
 use lockgate_store::reclaim::{MasterConnection, StepOutcome};
@@ -198,14 +198,35 @@ impl<'a> Recovery<'a> {
         Ok((share_bytes / NOTE_BYTES).clamp(NOTES_MIN, NOTES_MAX))
     }
 
+    fn note_demand(&self) -> NoteDemand {
+        let roster = &self.member.roster;
+        if self.member.is_epoch_listed() && (roster.round_state().is_late || roster.is_complete()) {
+            return NoteDemand::Late;
+        }
+        let slots_hash = self.master.keys.slots_hash();
+        let mut nodes = self.member.other_nodes().into_iter().chain(self.reclaimer.membership.roster().lease_keepers());
+        let has_mark = |node: String| roster.mark_of(&node).is_some_and(|mark| mark.slots_hash == slots_hash);
+        if nodes.all(has_mark) { NoteDemand::Recent } else { NoteDemand::All }
+    }
+
+    /// Whether the nodes may have forgotten, or taken with them, holds that they have granted since the first round of this epoch.
+    fn may_lack_later_holds(&self) -> bool {
+        let round = self.member.roster.round_state();
+        let first_round_at_ms = self.member.roster.round().map_or(0, |round| round.first_round_at_s) * 1000;
+        let now_ms = self.reclaimer.store.fences().upstream_now_us() / 1000;
+        round.is_late && (round.has_missed_node || now_ms.saturating_sub(first_round_at_ms) >= NOTE_RETENTION_MS)
+    }
+
     /// This node's notes, and the reading of the master's clock on which their times are based.
     async fn notes(&mut self) -> Result<(Vec<u8>, ClockSample), StoreError> {
         let notes_max = self.notes_max().await?;
         let clock = self.member.connection.sample_clock().await?;
+        let demand = self.note_demand();
         let mut notes = Vec::new();
         for ledger in self.reclaimer.store.leases().ledgers() {
             ledger.lock().collect_notes(
                 RecoveryScope { has_key: &|key| self.master.keys.contains(key), mark: self.mark },
+                demand,
                 &clock,
                 &mut notes,
             );
@@ -224,7 +245,7 @@ impl<'a> Recovery<'a> {
             notes.add_encoded(self.member.untag_notes(&posted));
         }
         for ledger in self.reclaimer.store.leases().ledgers().iter().filter(|_| !notes.is_empty()) {
-            let lost = ledger.lock().apply_notes(&notes, clock, &self.member.roster.round_state());
+            let lost = ledger.lock().apply_notes(&notes, self.mark, clock, &self.member.roster.round_state());
             lost.iter().for_each(|lease| self.on_lease_lost(lease));
             self.member.report_progress().await?;
         }
@@ -237,7 +258,14 @@ impl<'a> Recovery<'a> {
         let keys = &self.master.keys;
         let leases = self.reclaimer.store.leases();
         let scope = RecoveryScope { has_key: &|key| keys.contains(key), mark: self.mark };
+        for ledger in leases.ledgers().iter().filter(|_| self.may_lack_later_holds()) {
+            ledger.lock().require_verification(scope.has_key);
+        }
         self.run_steps(&|ledger| ledger.removal_steps(scope, leases.now())).await?;
+        for ledger in leases.ledgers() {
+            let lost = ledger.lock().end_unverified_leases(scope.has_key, leases.now());
+            lost.iter().for_each(|lease| self.on_lease_lost(lease));
+        }
         self.member.report(Phase::Cleared).await?;
         self.member.wait_for_all(Phase::Cleared).await?;
         self.run_steps(&|ledger| ledger.restore_steps(scope, leases.now())).await?;
@@ -320,12 +348,18 @@ impl<'a> Recovery<'a> {
 
     /// Makes a connection that renews the lease find out that it is gone, and tell its client.
     fn on_lease_lost(&mut self, LostLease { key, value, is_conflict }: &LostLease) {
-        self.reclaimer.keepalives.request_recheck(key, owner_of(value));
+        let snapshot = Snapshot::parse(value);
+        let owner = snapshot.as_ref().and_then(|lock| lock.holders().next()).unwrap_or_else(|| owner_of(value));
+        self.reclaimer.keepalives.request_recheck(key, owner);
+        // Another node restores a later snapshot, which may still have this node's holders.
+        if snapshot.is_some() {
+            self.reclaimer.state.request_inspection(key.clone());
+        }
         if *is_conflict {
             self.totals.conflicts += 1;
             self.reclaimer.state.count_restored(0, 1);
             if self.totals.conflicts <= CONFLICTS_LOGGED_MAX {
-                let owner = owner_of(value).escape_ascii();
+                let owner = owner.escape_ascii();
                 tracing::warn!(%key, %owner, "a lock could not be restored after a failover, because its key has had another holder");
             }
         }

@@ -153,7 +153,14 @@ impl<'a> RoundMember<'a> {
             Some(round) if !starts_round => (round, vec![self.roster.require_round()]),
             _ => {
                 let first_fence = if follows_other_epoch || has_failed_over { fences.fence_floor() } else { 0 };
-                self.roster.start_round(self.epoch, &peers, first_fence, self.reclaimer.state.min_trusted_fence())
+                let min_trusted_fence = self.reclaimer.state.min_trusted_fence();
+                self.roster.start_round(
+                    self.epoch,
+                    &peers,
+                    first_fence,
+                    min_trusted_fence,
+                    fences.upstream_now_us() / 1_000_000,
+                )
             }
         };
         if starts_round || !self.roster.is_complete() {

@@ -207,6 +207,7 @@ impl Libraries {
             store: state.store.clone(),
             table: state.fair_table.clone(),
             holds: state.holds.clone(),
+            stats: state.stats.clone(),
             wait_queues: state.wait_queues.clone(),
             membership: state.membership.clone(),
             rpc: state.rpc.clone(),

@@ -142,10 +142,11 @@ impl LeaseChecks {
             if value == Some(None) {
                 self.reclaim.on_leased_key_absent(now);
             }
-            // A marker agrees with no lease, so each check of a shared or counted hold leads to an inspection.
+            // A marker agrees with no lease, so each check of a shared or counted hold, or of a hash or sorted set, leads to an inspection.
             let disagrees = value.is_some_and(|value| !ledger.agrees_with(&key, value));
+            let is_collection = disagrees && ledger.has_snapshot_lease(&key);
             drop(ledger);
-            has_change |= disagrees && !value.flatten().is_some_and(is_group_marker);
+            has_change |= disagrees && !is_collection && !value.flatten().is_some_and(is_group_marker);
             let outdated =
                 self.groups.on_read(&key, value.flatten(), |hold_key| leases.ledger(hold_key).has_lease(hold_key));
             outdated.iter().for_each(|hold_key| self.store.leases().request_check(hold_key));

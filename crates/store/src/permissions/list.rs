@@ -187,8 +187,8 @@ pub const PERMISSIONS: &[Permission] = &[
         rules: &[rule("+zadd", "ZADD KEY XX 0 x"), rule("+zrem", "ZREM KEY x")],
         url_user: Optional,
         client_user: Optional,
-        purpose: "shared and counted locks",
-        cost: "calls on such locks fail",
+        purpose: "shared and counted locks, and restoring a library's sorted set",
+        cost: "calls on such locks fail, and that library's locks are unprotected",
     },
     Permission {
         rules: &[MULTI, EXEC, DISCARD],

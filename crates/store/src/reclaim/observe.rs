@@ -16,7 +16,7 @@ use crate::script::{self, ScriptArgs};
 use crate::scripted::runner::ScriptRunner;
 use lockgate_core::domain::LockKey;
 use lockgate_core::group::is_group_marker;
-use lockgate_core::reclaim::{Fact, KeyState};
+use lockgate_core::reclaim::{Fact, KeyState, Snapshot};
 use lockgate_core::reclaim::{HeldLeases, Mark};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{Admission, Caller};
@@ -125,8 +125,10 @@ impl ReclaimStore<'_> {
         let reply = reply?;
         let state = parse_key_state(reply.as_array()?.first().ok_or_else(unexpected_reply)?)?;
         let KeyState::Expiring { value: Some(value), left_ms } = state else { return Ok(None) };
-        let Some(index) = tokens.iter().position(|token| *token == value) else { return Ok(None) };
-        self.runner.recorder(&receipt).lease(key, value, left_ms)?;
+        let snapshot = Snapshot::parse(value);
+        let is_stored = |token: &&[u8]| snapshot.as_ref().map_or(*token == value, |lock| lock.get(token).is_some());
+        let Some(index) = tokens.iter().position(is_stored) else { return Ok(None) };
+        self.runner.leases.record(key, Fact::Held { value, left_ms }, &receipt)?;
         Ok(Some((index, left_ms)))
     }
 }

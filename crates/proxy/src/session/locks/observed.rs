@@ -156,6 +156,11 @@ pub async fn read_around(
     };
     let outcome = outcome.await;
     // The command may have run even if the client is gone.
-    join_all(observations.iter().zip(before).map(|(one, before)| one.read_after(&router, before))).await;
+    let reads = join_all(observations.iter().zip(before).map(|(one, before)| one.read_after(&router, before))).await;
+    if reads.contains(&false) {
+        // The reply is in the client's output already, so only a lost connection can say that the outcome is unknown.
+        conn.client.output.close();
+        return Err(SerialError::Disconnected);
+    }
     outcome
 }

@@ -44,8 +44,7 @@ async def _listed_and_in_order(trial, ports, shares_client):
     holders = await trial.take_all_permits(trial.ports[0])
     waiting = [(contender, await trial.start_waiting(contender, position)) for position, contender in enumerate(contenders, start=1)]
     owners = await trial.until_queued(len(ports) if trial.is_queued else 0)
-    if kind != "passthrough":
-        await trial.until_listed(len(owners))
+    await trial.until_listed(len(owners))
 
     granted, tokens = await _grant_all(trial, holders, waiting)
     expect(kind not in ("queued", "blpop") or granted == sorted(granted), f"the waiters were granted in the order {granted}")
