@@ -1,4 +1,4 @@
-"""Measures what reclaim costs while locks are held, and how long it takes after Redis has restarted empty.
+"""Measures what reclaim costs while locks are held, and how long it takes after a planned failover and an empty restart.
 
 With --docs the tables go to docs/benchmarks.md.
 """
@@ -8,20 +8,21 @@ import signal
 import sys
 from pathlib import Path
 
-from reclaim_figures import holding, recovery, report
+from reclaim_figures import holding, planned_failover, recovery, report
 from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def measure(binary: Path, few: int, many: int, rounds: int) -> report.Results:
+def measure(binary: Path, few: int, many: int, rounds: int, failovers: int) -> report.Results:
     return report.Results(
         few,
         many,
         holding=(holding.measure(binary, True, many), holding.measure(binary, False, many)),
         few_restored=(recovery.measure(binary, True, few, rounds), recovery.measure(binary, False, few, rounds)),
         many_restored=recovery.measure(binary, True, many, 1)[0],
+        planned={name: planned_failover.measure(binary, start, many, failovers) for name, start in planned_failover.SHARDS.items()},
     )
 
 
@@ -31,15 +32,16 @@ def main() -> int:
     parser.add_argument("--few", type=int, default=10_000, help="held locks for the delay of grants (default 10,000)")
     parser.add_argument("--many", type=int, default=1_000_000, help="held locks for the other figures (default 1,000,000)")
     parser.add_argument("--rounds", type=int, default=5, help="restarts for the delay of grants (default 5)")
+    parser.add_argument("--failovers", type=int, default=3, help="planned failovers of each kind (default 3)")
     parser.add_argument("--docs", action="store_true", help="write the tables into docs/benchmarks.md")
     options = parser.parse_args()
     if not options.lockgate.is_file():
         parser.error(f"{options.lockgate} is missing; run `make build`")
-    if min(options.few, options.many, options.rounds) < 1:
-        parser.error("--few, --many and --rounds must be at least 1")
+    if min(options.few, options.many, options.rounds, options.failovers) < 1:
+        parser.error("--few, --many, --rounds and --failovers must be at least 1")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        results = measure(options.lockgate.resolve(), options.few, options.many, options.rounds)
+        results = measure(options.lockgate.resolve(), options.few, options.many, options.rounds, options.failovers)
     except KeyboardInterrupt:
         return 130
     except (servers.StartFailed, OSError) as failed:

@@ -47,6 +47,12 @@ class Nodes:
 
 @contextmanager
 def start(binary: Path, reclaims: bool) -> Iterator[Nodes]:
+    with servers.Field(binary) as field:
+        assert field.redis
+        yield start_nodes(field, field.redis, f"redis://127.0.0.1:{field.redis.port}", reclaims)
+
+
+def start_nodes(field: servers.Field, redis: servers.Target, url: str, reclaims: bool) -> Nodes:
     # Frequent reconnection keeps the random backoff out of the recovery times.
     settings = {
         "LOCKGATE_FAILOVER__RECLAIM": str(reclaims).lower(),
@@ -54,12 +60,11 @@ def start(binary: Path, reclaims: bool) -> Iterator[Nodes]:
         "LOCKGATE_LINKS__RETRY_MAX": "20ms",
         "LOCKGATE_ADMIN": "off",
     }
-    with servers.Field(binary) as field, patch.dict(os.environ, settings):
-        assert field.redis
-        nodes = Nodes(field, field.redis, field.start(servers.LOCKGATE), field.start(servers.LOCKGATE))
-        for client in map(wire.Client, (nodes.holder, nodes.peer)):
-            client.call(b"LOCK.ACQUIRE", b"first", OWNER)
-            client.call(b"LOCK.RELEASE", b"first", OWNER)
-            client.close()
-        wait_until("the nodes know each other", lambda: all("discovered another node" in field.log_of(node) for node in (nodes.holder, nodes.peer)))
-        yield nodes
+    with patch.dict(os.environ, settings):
+        nodes = Nodes(field, redis, field.start_lockgate(url), field.start_lockgate(url))
+    for client in map(wire.Client, (nodes.holder, nodes.peer)):
+        client.call(b"LOCK.ACQUIRE", b"first", OWNER)
+        client.call(b"LOCK.RELEASE", b"first", OWNER)
+        client.close()
+    wait_until("the nodes know each other", lambda: all("discovered another node" in field.log_of(node) for node in (nodes.holder, nodes.peer)))
+    return nodes
