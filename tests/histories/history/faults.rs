@@ -4,10 +4,13 @@ use super::record::{Absence, Fault, Loss, Record, Recorder};
 use super::servers::{DirectClient, Persistence, Servers};
 use fastrand::Rng;
 use lockgate_testkit::faulty_relay::{Direction, FaultyRelay, Flow};
-use lockgate_testkit::{Lockgate, RedisServer, Reply, tools};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, eventually, poll_until, tools};
 use nix::sys::signal::Signal;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+/// A shutdown waits for running commands, and for an upstream that is down.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The components of a run into which faults can be injected.
 pub struct FaultTargets {
@@ -51,8 +54,15 @@ enum FaultKind {
     Killed {
         same_name: bool,
     },
+    /// SIGTERM. The node exits before anything else happens if `waits_for_exit`.
+    Terminated {
+        same_name: bool,
+        waits_for_exit: bool,
+    },
     Stopped,
     ServerStopped,
+    /// `CLIENT PAUSE WRITE`.
+    ServerPaused,
     ServerCrashed,
     ServerShutDown,
     ServerEmptied,
@@ -91,6 +101,7 @@ impl FaultTargets {
                 0 => Some(FaultKind::Killed { same_name: rng.bool() }),
                 1 => Some(FaultKind::Stopped),
                 2 => Some(FaultKind::UpstreamCut),
+                3..=5 => Some(FaultKind::Terminated { same_name: rng.bool(), waits_for_exit: rng.bool() }),
                 _ => None,
             };
             let mut node_failed_us = None;
@@ -124,6 +135,12 @@ impl FaultTargets {
     /// Kills a node with `SIGKILL`, runs the closure, and restarts the node.
     pub fn while_node_is_dead(&self, node: usize, same_name: bool, action: impl FnOnce()) {
         self.during(FaultKind::Killed { same_name }, node, action);
+    }
+
+    /// Sends a node `SIGTERM`, runs the closure during or after its shutdown, and restarts the node.
+    pub fn while_node_is_terminated(&self, node: usize, rng: &mut Rng, action: impl FnOnce(&mut Rng)) {
+        let fault = FaultKind::Terminated { same_name: rng.bool(), waits_for_exit: rng.bool() };
+        self.during(fault, node, || action(rng));
     }
 
     /// Pauses a node with `SIGSTOP` while the closure runs.
@@ -174,7 +191,7 @@ impl FaultTargets {
             }
             _ => {}
         }
-        match rng.u32(..14) {
+        match rng.u32(..17) {
             0 | 1 => FaultKind::Killed { same_name: rng.bool() },
             2 => FaultKind::Stopped,
             3 => FaultKind::ServerStopped,
@@ -186,6 +203,8 @@ impl FaultTargets {
             10 => FaultKind::ClientRelayBuffering(direction),
             11 => FaultKind::ClientRelayDropping(direction),
             12 => FaultKind::ScriptsFlushed,
+            13 | 14 => FaultKind::Terminated { same_name: rng.bool(), waits_for_exit: true },
+            15 => FaultKind::ServerPaused,
             _ => FaultKind::LinksKilled,
         }
     }
@@ -235,7 +254,15 @@ impl FaultTargets {
                     parts.earlier_output.lock().unwrap().push_str(&lockgate.output());
                 }
             }
+            FaultKind::Terminated { waits_for_exit, .. } => {
+                self.await_discovery();
+                self.signal(node, Signal::SIGTERM);
+                if waits_for_exit {
+                    self.await_exit(node);
+                }
+            }
             FaultKind::Stopped => self.signal(node, Signal::SIGSTOP),
+            FaultKind::ServerPaused => drop(self.side.lock().unwrap().call(&["CLIENT", "PAUSE", "60000", "WRITE"])),
             FaultKind::ServerStopped => tools::signal(self.servers.pid(), Signal::SIGSTOP),
             FaultKind::ServerFlushed => drop(self.side.lock().unwrap().call(&["FLUSHALL"])),
             FaultKind::UpstreamCut => self.upstreams[node].cut(),
@@ -255,7 +282,9 @@ impl FaultTargets {
     fn repair(&self, fault: FaultKind, node: usize, number: u64) {
         let parts = &self.nodes[node];
         match fault {
-            FaultKind::Killed { same_name } => {
+            FaultKind::ServerPaused => drop(self.side.lock().unwrap().call_until_answered(&["CLIENT", "UNPAUSE"])),
+            FaultKind::Killed { same_name } | FaultKind::Terminated { same_name, .. } => {
+                self.await_exit(node);
                 let name = if same_name { parts.name.clone() } else { format!("{}{number}", parts.name) };
                 let lockgate = (parts.start_process)(&name);
                 parts.client_relay.set_target(lockgate.addr());
@@ -288,6 +317,23 @@ impl FaultTargets {
         }
     }
 
+    /// Waits until the nodes know each other, as an operator does before stopping one.
+    fn await_discovery(&self) {
+        for node in &self.nodes {
+            let addr = node.lockgate.lock().unwrap().as_ref().expect("only one node fails at a time").addr();
+            let knows_all = || matches!(Wire::connect(addr).run("LOCK.NODES"), Reply::Array(nodes) if nodes.len() >= self.nodes.len());
+            eventually("the nodes know each other", || knows_all().then_some(()));
+        }
+    }
+
+    fn await_exit(&self, node: usize) {
+        let parts = &self.nodes[node];
+        let Some(mut lockgate) = parts.lockgate.lock().unwrap().take() else { return };
+        let has_exited = poll_until(EXIT_TIMEOUT, || (!lockgate.is_running()).then_some(())).is_some();
+        parts.earlier_output.lock().unwrap().push_str(&lockgate.output());
+        assert!(has_exited && lockgate.exit().success(), "node {node} does not shut down");
+    }
+
     fn signal(&self, node: usize, signal: Signal) {
         if let Some(lockgate) = self.nodes[node].lockgate.lock().unwrap().as_ref() {
             tools::signal(lockgate.pid(), signal);
@@ -313,6 +359,7 @@ impl FaultKind {
     fn affects_all_nodes(self) -> bool {
         match self {
             Self::ServerStopped
+            | Self::ServerPaused
             | Self::ServerCrashed
             | Self::ServerShutDown
             | Self::ServerEmptied
@@ -323,6 +370,7 @@ impl FaultKind {
             | Self::ScriptsFlushed
             | Self::LinksKilled => true,
             Self::Killed { .. }
+            | Self::Terminated { .. }
             | Self::Stopped
             | Self::UpstreamCut
             | Self::UpstreamHeld(_)
@@ -349,6 +397,8 @@ impl FaultKind {
             | Self::LinksKilled
             | Self::UpstreamDropped => false,
             Self::ServerStopped
+            | Self::ServerPaused
+            | Self::Terminated { .. }
             | Self::Killed { .. }
             | Self::Stopped
             | Self::UpstreamCut
@@ -378,6 +428,7 @@ impl FaultKind {
     fn absence(self) -> Option<Absence> {
         match self {
             Self::Killed { .. } => Some(Absence::Killed),
+            Self::Terminated { .. } => Some(Absence::Terminated),
             Self::Stopped
             | Self::UpstreamCut
             | Self::UpstreamHeld(_)

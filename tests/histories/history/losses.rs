@@ -6,6 +6,8 @@
 //! - the node was killed after the call and before the first grant on the new master, or
 //! - it was paused or cut off in that recovery, and the grace period has passed before that grant.
 //!
+//! A node that is stopped with SIGTERM excuses no lost lock. The other node has its leases, and can miss a recovery in its place.
+//!
 //! A released library value under 16 bytes may also come back if any other node missed the recovery.
 //!
 //! A flush is deliberate, so it excuses every lock. Fence violations are never excused.
@@ -172,15 +174,33 @@ impl<'a> Losses<'a> {
     /// Returns true if no node that knows of `call` takes part in the recovery from `loss`.
     fn misses_recovery(&self, loss: &ServerLoss, call: &Call) -> bool {
         let Some(node) = call.node else { return true };
-        self.absences.iter().any(|fault| {
-            if fault.node.is_none_or(|absent| absent == node) {
-                return self.is_absent(fault, loss, &call.key, call.from_us);
-            }
-            // Another node that starts against an empty master and hears no peer grants at once.
-            let since_us = loss.from_us.saturating_sub(DISCOVERY_US);
-            (fault.absence, loss.kind) == (Some(Absence::Killed), Loss::Everything)
-                && self.is_absent(fault, loss, &call.key, since_us)
+        let keepers = self.keepers(node, call, self.recovered_us(loss, &call.key));
+        keepers.into_iter().any(|(node, learned_us)| {
+            self.absences.iter().any(|fault| {
+                if fault.node.is_none_or(|absent| absent == node) {
+                    return fault.absence != Some(Absence::Terminated)
+                        && self.is_absent(fault, loss, &call.key, learned_us);
+                }
+                // Another node that starts against an empty master and hears no peer grants at once.
+                let since_us = loss.from_us.saturating_sub(DISCOVERY_US);
+                let starts_a_node = matches!(fault.absence, Some(Absence::Killed | Absence::Terminated));
+                starts_a_node && loss.kind == Loss::Everything && self.is_absent(fault, loss, &call.key, since_us)
+            })
         })
+    }
+
+    /// Returns `node`, which answered `call`, and those to which its leases were passed before `until_us`, each with the earliest time at
+    /// which it can have learned of the call.
+    fn keepers(&self, node: usize, call: &Call, until_us: u64) -> Vec<(usize, u64)> {
+        let mut keepers = vec![(node, call.from_us)];
+        for stop in
+            self.absences.iter().filter(|fault| fault.absence == Some(Absence::Terminated) && fault.from_us <= until_us)
+        {
+            let passes_on =
+                keepers.iter().any(|(node, learned_us)| stop.node == Some(*node) && *learned_us <= stop.until_us);
+            keepers.extend(stop.node.filter(|_| passes_on).map(|node| (1 - node, stop.from_us)));
+        }
+        keepers
     }
 
     /// Returns true if `fault` keeps what its node learned at `learned_us` out of the recovery from `loss`.
@@ -189,6 +209,8 @@ impl<'a> Losses<'a> {
         fault.from_us <= recovered_us
             && match fault.absence {
                 Some(Absence::Killed) => fault.until_us >= learned_us,
+                // Older data can list the node, and a process that has not heard its goodbye counts it as missed.
+                Some(Absence::Terminated) => fault.until_us + DISCOVERY_US >= loss.from_us,
                 _ => fault.until_us >= loss.from_us && recovered_us >= loss.from_us + self.setup.grace_ms * 1000,
             }
     }

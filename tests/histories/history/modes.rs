@@ -25,6 +25,9 @@ pub fn run_rounds(workload: &Workload, mut client: Client, mut rng: Rng) {
         let op = Op::Acquire { ttl_ms, wait_ms, level: 1, bond: Renewal::None };
         let acquire = client.call_unrecorded(&key, &owner, op, &options);
         std::thread::sleep(Duration::from_millis(rng.u64(20..200)));
+        if rng.u8(..4) == 0 {
+            client.switch_node(rng.usize(..2));
+        }
         let release = match acquire.outcome {
             Outcome::Int(fence) if !is_abandoned => {
                 Some(client.call_unrecorded(&key, &owner, Op::Release { fence: Some(fence) }, ""))

@@ -207,6 +207,8 @@ pub enum Absence {
     Killed,
     /// The node is paused or cut off, and keeps its leases.
     Unreachable,
+    /// The node was stopped with SIGTERM, so the other node has its leases.
+    Terminated,
 }
 
 /// Which data the server lost in a fault.

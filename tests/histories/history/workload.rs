@@ -68,10 +68,7 @@ impl WorkloadClient {
     pub fn run(mut self) {
         while !self.workload.should_stop.load(Ordering::SeqCst) {
             self.sessions += 1;
-            if self.rng.u32(..100) < 15 {
-                let node = self.rng.usize(..2);
-                self.client.switch_node(node);
-            }
+            self.maybe_switch_node();
             let key = self.workload.keys[self.rng.usize(..self.workload.keys.len())].clone();
             match self.rng.u32(..100) {
                 // Exercise cancels that race with a hand-over, after which the lock must go to the next waiter.
@@ -169,6 +166,14 @@ impl WorkloadClient {
         }
     }
 
+    /// Goes on through either node, as behind a load balancer.
+    fn maybe_switch_node(&mut self) {
+        if self.rng.u32(..100) < 15 {
+            let node = self.rng.usize(..2);
+            self.client.switch_node(node);
+        }
+    }
+
     fn request_lock(&mut self, key: &str, owner: &str, op: Op, timeout: Option<Duration>) -> Outcome {
         self.while_listed_as_waiting(&[key.to_owned()], owner, |client| {
             client.call_with_timeout(key, owner, op, timeout)
@@ -179,6 +184,9 @@ impl WorkloadClient {
         let granted = Instant::now();
         let mut lease_ms = ttl_ms;
         for _ in 0..self.rng.u32(..3) {
+            if bond == Renewal::None {
+                self.maybe_switch_node();
+            }
             if self.rng.u32(..4) == 0 {
                 self.increment_guarded(key, &owner, fence);
                 continue;
@@ -307,6 +315,7 @@ impl WorkloadClient {
         let asks = Op::SetNx { ttl_ms, wait_ms: SET_NX_WAIT_MS, ticket_ms: 0 };
         if self.request_lock(key, &value, asks, disconnect_after) == Outcome::Ok {
             self.do_work();
+            self.maybe_switch_node();
             let deletes = self.workload.forces_locks && self.rng.u32(..10) == 0;
             let drops = if deletes { Op::Del } else { Op::CompareAndDelete };
             self.client.call(key, &value, drops);

@@ -24,12 +24,16 @@ pub enum MultiServerFault {
     Killed,
     /// `kill -9` of a master, just after a Lockgate node was killed or paused.
     KilledWithNode,
+    /// `kill -9` of a master, during or after the orderly stop of a Lockgate node.
+    KilledWithTerminatedNode,
     /// A master restarts without its data, before anybody notices that it was down.
     Emptied,
     /// A replica is promoted while the master still accepts writes: `SENTINEL FAILOVER` or `CLUSTER FAILOVER TAKEOVER`.
     TakenOver,
     /// `SIGSTOP` of a master.
     Stopped,
+    /// `CLIENT PAUSE WRITE` on a master.
+    Paused,
     /// Links drop all traffic, and neither end sees a FIN.
     BlackHole,
     HalfClosed,
@@ -41,8 +45,11 @@ pub enum MultiServerFault {
     NoScript,
     DiskFull,
     Resharded,
+    /// `kill -9` of the master that is importing a slot.
+    ImporterKilled,
     /// `kill -9` of a Lockgate node.
     NodeKilled,
+    NodeTerminated,
 }
 
 impl MultiServerFault {
@@ -60,11 +67,15 @@ impl MultiServerFault {
             NoScript,
             DiskFull,
             NodeKilled,
+            NodeTerminated,
+            Paused,
         ];
         if topology != Topology::Quorum {
-            all.extend([KilledWithNode, Emptied, TakenOver]);
+            all.extend([KilledWithNode, KilledWithTerminatedNode, Emptied, TakenOver]);
         }
-        all.extend((topology == Topology::Cluster).then_some(Resharded));
+        if topology == Topology::Cluster {
+            all.extend([Resharded, ImporterKilled]);
+        }
         all
     }
 
@@ -89,7 +100,11 @@ impl MultiServerFault {
     fn fails_over(self, topology: Topology) -> bool {
         match self {
             Self::Killed | Self::Stopped => topology != Topology::Quorum,
-            Self::KilledWithNode | Self::Emptied | Self::TakenOver => true,
+            Self::KilledWithNode
+            | Self::KilledWithTerminatedNode
+            | Self::Emptied
+            | Self::TakenOver
+            | Self::ImporterKilled => true,
             Self::ReadOnly => topology == Topology::Cluster,
             _ => false,
         }
@@ -128,7 +143,8 @@ impl MultiServerUpstream {
         }
         let loses = match fault {
             _ if self.topology == Topology::Quorum => None,
-            MultiServerFault::Emptied => Some(Loss::Everything),
+            // The keys of a slot are lost with the importing master, however old they are.
+            MultiServerFault::Emptied | MultiServerFault::ImporterKilled => Some(Loss::Everything),
             // The old master's other replica can confirm what the promoted one lacks.
             MultiServerFault::TakenOver => Some(Loss::Newest),
             _ if fails_over => Some(if self.waits_for_replicas { Loss::Unconfirmed } else { Loss::Newest }),
@@ -164,18 +180,13 @@ impl MultiServerUpstream {
                 self.stall_replication(master, duration / 4);
                 self.kill(master, key, duration, rng);
             }
-            MultiServerFault::KilledWithNode => {
+            MultiServerFault::KilledWithNode | MultiServerFault::KilledWithTerminatedNode => {
                 self.stall_replication(master, duration / 4);
-                match (rng.usize(..2), rng.bool(), rng.bool()) {
-                    (node, true, same_name) => {
-                        parts.while_node_is_dead(node, same_name, || self.kill(master, key, duration, rng))
-                    }
-                    (node, false, _) => parts.while_node_is_paused(node, || {
-                        self.kill(master, key, duration, rng);
-                        // The node may come back within the grace period, or after it.
-                        sleep(duration * 3);
-                    }),
-                }
+                self.kill_with_node(fault, parts, (master, key), duration, rng);
+            }
+            MultiServerFault::Paused => meanwhile("CLIENT PAUSE 60000 WRITE", "CLIENT UNPAUSE"),
+            MultiServerFault::NodeTerminated => {
+                parts.while_node_is_terminated(rng.usize(..2), rng, |_| sleep(duration))
             }
             MultiServerFault::Emptied => {
                 let role: &[&str] =
@@ -205,11 +216,34 @@ impl MultiServerUpstream {
             MultiServerFault::NoScript => drop(self.run_ok(master, "SCRIPT FLUSH")),
             MultiServerFault::DiskFull => self.fill_disk(master, duration),
             MultiServerFault::Resharded => self.reshard(key, master, rng),
+            MultiServerFault::ImporterKilled => self.reshard_to_failing_master(key, master, rng),
             MultiServerFault::NodeKilled => parts.while_node_is_dead(rng.usize(..2), rng.bool(), || sleep(duration)),
         }
     }
 
-    fn kill(&self, master: usize, key: &str, duration: Duration, rng: &mut Rng) {
+    fn kill_with_node(
+        &self,
+        fault: MultiServerFault,
+        parts: &FaultTargets,
+        (master, key): (usize, &str),
+        duration: Duration,
+        rng: &mut Rng,
+    ) {
+        let node = rng.usize(..2);
+        if fault == MultiServerFault::KilledWithTerminatedNode {
+            parts.while_node_is_terminated(node, rng, |rng| self.kill(master, key, duration, rng));
+        } else if rng.bool() {
+            parts.while_node_is_dead(node, rng.bool(), || self.kill(master, key, duration, rng));
+        } else {
+            parts.while_node_is_paused(node, || {
+                self.kill(master, key, duration, rng);
+                // The node may come back within the grace period, or after it.
+                sleep(duration * 3);
+            });
+        }
+    }
+
+    pub(super) fn kill(&self, master: usize, key: &str, duration: Duration, rng: &mut Rng) {
         self.with_server(master, RedisServer::kill);
         match self.topology {
             Topology::Quorum => sleep(duration),
@@ -221,7 +255,7 @@ impl MultiServerUpstream {
     }
 
     /// Disconnects the replicas of `master` and waits, so that its failure loses the writes of that time.
-    fn stall_replication(&self, master: usize, duration: Duration) {
+    pub(super) fn stall_replication(&self, master: usize, duration: Duration) {
         let follows = format!("master_port:{}\r", self.with_server(master, |server| server.port()));
         for replica in self.server_indexes().filter(|server| self.reply_contains(*server, "INFO replication", &follows))
         {
@@ -271,7 +305,7 @@ impl MultiServerUpstream {
     }
 
     /// The name of a data key that this master serves, with a hash tag.
-    fn data_key_on(&self, master: usize) -> String {
+    pub(super) fn data_key_on(&self, master: usize) -> String {
         let mut keys = (0..).map(|tag| format!("data:{{{tag}}}"));
         wait_until("the master serves a key", || {
             keys.by_ref()

@@ -30,6 +30,17 @@ fn only_the_node_that_misses_the_recovery_loses_its_locks() {
 }
 
 #[test]
+fn a_node_that_was_terminated_loses_its_locks_only_with_the_other_node() {
+    let history = || {
+        let history = HistoryBuilder::new().granted("ann", 550, 552, 9000, 1).lost(Loss::Newest, 500, 800);
+        history.absent(0, Absence::Terminated, 600, 700).granted("bob", 1000, 1002, 1000, 3)
+    };
+    history().assert_violates("two holders");
+    history().absent(1, Absence::Killed, 560, 590).assert_violates("two holders");
+    history().absent(1, Absence::Killed, 750, 900).assert_valid();
+}
+
+#[test]
 fn the_stored_value_is_checked_once_the_recovery_has_ended() {
     let history =
         || HistoryBuilder::new().granted("ann", 510, 512, 5000, 1).lost(Loss::Newest, 500, 600).tick(900, 902, 2);
