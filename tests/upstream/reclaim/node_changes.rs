@@ -157,8 +157,8 @@ fn a_node_that_starts_with_an_empty_master_grants_nothing_that_a_running_node_ha
     Client::new(&running).set_nx("library", TOKEN, LONG_MS);
     upstream.master_mut().kill();
     std::thread::sleep(LONG_OUTAGE);
-    upstream.fail(Failure::EmptyRestart);
     let new = start_node(&upstream.master().url());
+    upstream.fail(Failure::EmptyRestart);
     let mut rival = Client::new(&new);
     rival.assert_held("native", "ann");
     assert_kept_out(&mut rival, "library");
