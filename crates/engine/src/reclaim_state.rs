@@ -37,6 +37,8 @@ pub struct ReclaimStatus {
     pub registry_bytes: u64,
     /// Held locks that did not fit into the registry.
     pub locks_over_memory: u64,
+    /// Held locks whose values are too large for the registry.
+    pub oversized_locks: u64,
     /// The live peers of format 1. A failover can lose the locks that they acknowledge.
     pub format_1_nodes: Vec<String>,
     /// Set while the upstream refuses a command that reclaim needs. The locks in the registry are then unprotected.
@@ -123,6 +125,7 @@ impl ReclaimState {
             protected_locks: usage.leases as u64,
             registry_bytes: usage.bytes as u64,
             locks_over_memory: usage.unprotected as u64,
+            oversized_locks: usage.oversized as u64,
             format_1_nodes: old_peers.map(|(id, _)| id.to_string()).collect(),
             refusal: self.refusals.lock().values().next().cloned(),
             ..self.counters.lock().clone()

@@ -16,6 +16,8 @@ const NAMED_NODES_MAX: usize = 5;
 pub struct UnprotectedLocks {
     /// This node's locks that did not fit into `failover.memory`.
     pub over_memory: u64,
+    /// This node's locks whose values are too large.
+    pub oversized: u64,
     /// An upper bound on the locks of nodes that ended without passing them on. Every node reports the same ones.
     pub of_lost_nodes: u64,
     /// The upstream's error, while it refuses a command that reclaim needs.
@@ -30,10 +32,11 @@ pub struct UnprotectedLocks {
 
 impl UnprotectedLocks {
     /// The counts with their metric labels.
-    pub fn counts_by_reason(&self) -> [(&'static str, u64); 4] {
+    pub fn counts_by_reason(&self) -> [(&'static str, u64); 5] {
         [
             ("memory", self.over_memory),
             ("permission", self.refused),
+            ("size", self.oversized),
             ("lost_node", self.of_lost_nodes),
             ("format_1", self.on_format_1_nodes),
         ]
@@ -60,6 +63,14 @@ impl UnprotectedLocks {
                 count_of_locks(self.over_memory)
             );
             reasons.push(HealthReason { code: "unprotected_memory", penalty: UNPROTECTED_PENALTY, message });
+        }
+        if self.oversized > 0 {
+            let message = format!(
+                "{} unprotected against a failover, because of a value of over 1 KB in a string, or over 16 KB in a \
+                 hash or sorted set; keep data out of lock keys",
+                count_of_locks(self.oversized)
+            );
+            reasons.push(HealthReason { code: "unprotected_size", penalty: UNPROTECTED_PENALTY, message });
         }
         if self.of_lost_nodes > 0 {
             let message = format!(
@@ -113,16 +124,18 @@ mod tests {
     fn each_cause_has_a_count_and_a_fix_and_the_status_stays_ok() {
         let report = HealthReport::default().with_unprotected_locks(&UnprotectedLocks {
             over_memory: 1,
+            oversized: 50_000,
             of_lost_nodes: 4000,
             refusal: Some("NOPERM info".into()),
             refused: 20,
             format_1_nodes: (1..=7).map(|number| format!("n{number}")).collect(),
             on_format_1_nodes: 300,
         });
-        assert_eq!((report.status, report.score, report.unprotected_locks), (HealthStatus::Ok, 85, 4321));
+        assert_eq!((report.status, report.score, report.unprotected_locks), (HealthStatus::Ok, 85, 54_321));
         let expected = [
             ("unprotected_permission", ["20 locks are unprotected", "(NOPERM info); give"]),
             ("unprotected_memory", ["1 lock is unprotected", "failover.memory is full; raise it"]),
+            ("unprotected_size", ["50000 locks are unprotected", "over 1 KB in a string"]),
             ("unprotected_lost_node", ["up to 4000 locks are unprotected", "from its next extension"]),
             ("unprotected_format_1", ["(n1, n2, n3, n4, n5 and 2 more)", "300 that they renew; upgrade"]),
         ];

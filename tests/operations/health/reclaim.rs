@@ -75,6 +75,20 @@ fn a_full_registry_shows_until_its_locks_end_and_locking_goes_on() {
 }
 
 #[test]
+fn a_lock_with_a_large_value_shows_until_it_ends() {
+    let server = RedisServer::start();
+    let node = serve(&server.url(), "");
+    let mut wire = node.wire();
+    assert_eq!(wire.run(&format!("SET lock:k {} NX PX 600000", "x".repeat(2000))).text(), "OK");
+    let (says, count) = health_reason(&node, "unprotected_size").expect("a reason");
+    assert!(count == 1 && says.contains("over 1 KB"), "{count}: {says}");
+    assert_eq!(metric(&node, "locks_unprotected{reason=\"size\"}"), 1.0);
+    await_ready(&node);
+    assert_eq!(wire.run("DEL lock:k").int(), 1);
+    eventually("health recovers", || health_reason(&node, "unprotected_size").is_none().then_some(()));
+}
+
+#[test]
 fn a_refused_permission_shows_and_locking_goes_on() {
     for denied in ["-info", "-hgetall"] {
         let server = RedisServer::start();

@@ -123,6 +123,7 @@ impl UpstreamHealth {
         let of_format_1 = peers.iter().filter(|(id, _)| status.format_1_nodes.iter().any(|node| **node == **id));
         UnprotectedLocks {
             over_memory: status.locks_over_memory,
+            oversized: status.oversized_locks,
             of_lost_nodes: self.reclaim.count_leases_of_lost_nodes(self.clock.now_unix_ms()),
             refusal: status.refusal.clone(),
             refused: if status.refusal.is_some() { status.protected_locks } else { 0 },
