@@ -1,6 +1,7 @@
 -- A node's own step at a lock: it confirms a claim, takes back a grant that met no client, or only checks. A free lock goes to the best
 -- waiter of all nodes. In every case this node's best waiter is registered afterwards.
--- KEYS: lock, fence counter, queue, and if the lock may have a group, its sorted set and the guard key of the owner
+-- KEYS: lock, fence counter, queue, and if the lock may have a group, its sorted set and the guard key of the owner.
+--   While the slot is moving there may be only the lock, if no waiter of this node needs a fence.
 -- ARGV: fence floor, context (lib/lock.lua), the action ('' | 'back' | 'confirm'), the value to take back or confirm, the confirmed value,
 --   its lease (lib/lock.lua), the confirmed call, the owner of a shared or counted hold to take back, how many waiters may be admitted
 --   together, the owners whose calls a lost reply may have granted (each after 0x1F), this node's best waiters
@@ -54,7 +55,7 @@ end
 local value = redis.pcall('GET', lock.key)
 if type(value) == 'table' then
   -- The key is no lock, so nobody waits for it any more.
-  redis.pcall('HDEL', lock.queue, lock.node)
+  if lock.queue then redis.pcall('HDEL', lock.queue, lock.node) end
   return value
 end
 

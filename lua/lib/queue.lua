@@ -1,4 +1,5 @@
 -- A lock's wait queue: a hash in which each node registers its best waiter. The node keeps its other waiters itself.
+-- A script that was sent without the queue's key sees an empty queue, and registers nobody.
 --
 -- A waiter is one string of these fields, separated by 0x1F:
 --   rank       42 digits, which sort as the rank does
@@ -42,7 +43,7 @@ end
 -- is the best of these. The key is Lockgate's own, so whatever is not a waiter is removed.
 local function read(key, node)
   local queue = {others = {}}
-  local fields = redis.pcall('HGETALL', key)
+  local fields = key and redis.pcall('HGETALL', key) or {}
   if fields.err then
     if not fields.err:find('WRONGTYPE', 1, true) then redis.call('HGETALL', key) end
     redis.call('DEL', key)
@@ -63,7 +64,7 @@ end
 
 -- Returns only this node's registration, or nil.
 local function read_own(lock)
-  local own = redis.pcall('HGET', lock.queue, lock.node)
+  local own = lock.queue and redis.pcall('HGET', lock.queue, lock.node)
   if not own then return nil end
   if type(own) == 'string' and is_waiter(lock.node, own) then return own end
   return read(lock.queue, lock.node).own
@@ -72,7 +73,7 @@ end
 -- Replaces this node's registration `own` with `waiter`; either may be nil. Errors are ignored, because an upstream that is out of
 -- memory must not keep a holder from releasing.
 local function register(lock, waiter, own)
-  if waiter == own then return end
+  if waiter == own or not lock.queue then return end
   if not waiter then
     redis.pcall('HDEL', lock.queue, lock.node)
     return

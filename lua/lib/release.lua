@@ -7,9 +7,13 @@ local function time_for_other_nodes(lock, have_waiters)
   return time[1], time[2]
 end
 
+local function has_waiters(lock, waiters)
+  return waiters[1] or (lock.queue and redis.call('EXISTS', lock.queue) == 1)
+end
+
 -- Returns 0, for a lock that another holds.
 local function refuse(lock, waiters)
-  if not waiters[1] and redis.call('EXISTS', lock.queue) == 0 then return 0 end
+  if not has_waiters(lock, waiters) then return 0 end
   if not require('lib.queue').read(lock.queue, lock.node).rival then return 0 end
   return {0, time_for_other_nodes(lock, true)}
 end
@@ -66,7 +70,7 @@ local function run(lock, owner, terms, value, waiters, hand_over)
   local reply
   if claimant and claimant ~= lock.node and redis.call('PTTL', lock.key) >= 0 then
     reply = finish(lock, outcome, value, waiters, return_claim(lock, hold, claimant, waiters), true)
-  elseif waiters[1] or redis.call('EXISTS', lock.queue) == 1 then
+  elseif has_waiters(lock, waiters) then
     hand_over = hand_over or require('lib.hand_over').run
     reply = finish(lock, outcome, value, waiters, hand_over(lock, waiters, value and Value.fence_of(value)))
   else

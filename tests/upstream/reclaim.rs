@@ -15,6 +15,7 @@ mod node_changes;
 mod orderly_stop;
 mod recovery;
 mod shared_locks;
+mod slot_moves;
 mod topologies;
 mod under_load;
 mod unprotected;

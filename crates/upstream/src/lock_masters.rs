@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::cluster::map::SlotMap;
 use crate::cluster::slot::Slot;
+use crate::cluster::state::ClusterState;
 use crate::links::ServerLinks;
 use crate::router::Router;
 use lockgate_core::hash::stable_hash;
@@ -33,9 +34,9 @@ impl KeyRange {
         }
     }
 
-    /// The master's lowest slot, if it is part of a cluster.
+    /// The master's lowest slot that is not being moved, if it is part of a cluster.
     pub fn first_slot(&self) -> Option<Slot> {
-        self.0.as_ref().map(|(map, index)| map.masters[*index].first_slot)
+        self.0.as_ref().map(|(map, index)| map.masters[*index].first_stable_slot)
     }
 }
 
@@ -58,6 +59,11 @@ impl Router {
             None if links.connector.is_address_unknown() => Vec::new(),
             None => vec![LockMaster { links, keys: KeyRange::default() }],
         }
+    }
+
+    /// `None` unless the upstream is a cluster.
+    pub fn cluster_state(&self) -> Option<Arc<ClusterState>> {
+        Some(self.master().cluster()?.state().clone())
     }
 
     /// Resolves when [`Router::lock_masters`] may have changed.

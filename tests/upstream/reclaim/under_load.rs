@@ -3,6 +3,7 @@
 
 use super::deployment::{Deployment, LONG_GRACE};
 use super::load::Load;
+use super::load::resharding::{Direction, SlotMove};
 use super::upstream::Failure::{self, Crash, EmptyRestart, Planned, Takeover};
 use super::upstream::{Topology, Upstream};
 use std::time::Duration;
@@ -12,24 +13,54 @@ type Failover = (Failure, Option<Duration>);
 
 const STALL: Option<Duration> = Some(Duration::from_millis(200));
 
-/// Returns the numbers of grants and releases.
-fn run(topology: Topology, config: &str, failovers: &[Failover]) -> (usize, usize) {
+/// When the slot of the locks moves to the master that fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Import {
+    Never,
+    BeforeFailover,
+    DuringFailover,
+}
+
+fn run(topology: Topology, config: &str, failovers: &[Failover]) {
+    run_with_imports(topology, config, failovers, &[]);
+}
+
+/// `imports` has an item for each of the first failovers. Returns the numbers of grants and releases.
+fn run_with_imports(topology: Topology, config: &str, failovers: &[Failover], imports: &[Import]) -> (usize, usize) {
     let config = format!("{LONG_GRACE}{config}");
     let mut deployment = Deployment::start_with(Upstream::start(topology), 2, &config);
     Load::run(&mut deployment, |deployment, load| {
         for (number, failover @ (failure, stall)) in failovers.iter().enumerate() {
+            let import = imports.get(number).copied().unwrap_or(Import::Never);
+            if import != Import::Never {
+                SlotMove::open(&deployment.upstream, Direction::Away).finish();
+                load.await_grants(10);
+            }
+            if import == Import::BeforeFailover {
+                SlotMove::open(&deployment.upstream, Direction::Back).finish();
+            }
             if let Some(stall) = stall {
                 deployment.upstream.stop_replication();
                 std::thread::sleep(*stall);
+            }
+            if import == Import::DuringFailover {
+                SlotMove::open(&deployment.upstream, Direction::Back).move_keys(fastrand::usize(10..100));
+                load.await_grants(3);
             }
             deployment.upstream.fail(*failure);
             // The former master stays dead, or goes on as a master, for a while.
             std::thread::sleep(Duration::from_millis(fastrand::u64(..500)));
             deployment.upstream.repair();
+            if import == Import::DuringFailover {
+                SlotMove::open(&deployment.upstream, Direction::Back).finish();
+            }
             deployment.await_grants(fastrand::usize(..2));
             load.await_grants(10);
             let violations = load.violations_on(deployment.upstream.master());
-            assert!(violations.is_empty(), "{topology:?}, failover {number}, {failover:?}: {violations:#?}");
+            assert!(
+                violations.is_empty(),
+                "{topology:?}, failover {number}, {failover:?}, {import:?}: {violations:#?}"
+            );
         }
     })
 }
@@ -57,6 +88,25 @@ fn sentinel_fails_over_under_load_with_wait_replicas() {
 #[test]
 fn a_cluster_fails_over_under_load() {
     run(Topology::Cluster, "", &[(Takeover, STALL), (Planned, None), (EmptyRestart, None)]);
+}
+
+#[test]
+#[ignore = "takes a minute; part of `make test-long`"]
+fn the_importing_master_fails_under_load() {
+    let failovers = [(Takeover, STALL), (EmptyRestart, None), (EmptyRestart, None)];
+    run_with_imports(
+        Topology::Cluster,
+        "",
+        &failovers,
+        &[Import::DuringFailover, Import::DuringFailover, Import::BeforeFailover],
+    );
+}
+
+fn random_import((failure, stall): &Failover) -> Import {
+    // A library's lock comes back if the importing master's replica has its grant, but not its release.
+    let may_lose_only_release = matches!(failure, Crash | Takeover) && stall.is_none();
+    let imports = [Import::Never, Import::BeforeFailover, Import::DuringFailover];
+    imports[fastrand::usize(..imports.len() - usize::from(may_lose_only_release))]
 }
 
 fn random_failover(topology: Topology) -> Failover {
@@ -87,7 +137,9 @@ fn many_failovers_of_mixed_kinds() {
         for (topology, config) in upstreams {
             let failovers: Vec<_> = (0..total.div_ceil(upstreams.len())).map(|_| random_failover(topology)).collect();
             scope.spawn(move || {
-                let (grants, releases) = run(topology, config, &failovers);
+                let imports: Vec<_> =
+                    failovers.iter().filter(|_| topology == Topology::Cluster).map(random_import).collect();
+                let (grants, releases) = run_with_imports(topology, config, &failovers, &imports);
                 let counts = [Crash, EmptyRestart, Planned, Takeover]
                     .map(|kind| (kind, failovers.iter().filter(|(failure, _)| *failure == kind).count()));
                 println!("{topology:?} {config}: {counts:?}, {grants} grants, {releases} releases");

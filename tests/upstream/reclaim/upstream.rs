@@ -97,6 +97,11 @@ impl Upstream {
         cluster
     }
 
+    pub fn cluster_mut(&mut self) -> &mut Cluster {
+        let Members::Cluster(cluster) = &mut self.members else { panic!("{:?} is no cluster", self.topology) };
+        cluster
+    }
+
     pub fn master(&self) -> &RedisServer {
         &self.servers()[self.master]
     }

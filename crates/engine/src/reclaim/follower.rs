@@ -49,9 +49,7 @@ impl<'a> MasterFollower<'a> {
         let mut identify_at = Instant::now();
         self.report_at = self.is_awaited().then(Instant::now);
         while !self.gate.is_stopped() {
-            let Some(master) =
-                self.router.lock_masters().into_iter().find(|master| master.links.endpoint().address == *self.address)
-            else {
+            let Some(master) = self.master() else {
                 tokio::time::sleep(IDENTIFY_INTERVAL).await;
                 continue;
             };
@@ -60,7 +58,7 @@ impl<'a> MasterFollower<'a> {
             let now = Instant::now();
             let is_report_due = has_roster_moved || self.report_at.is_some_and(|at| at <= now);
             if ((is_closed && (is_requested || self.is_awaited())) || is_report_due)
-                && let Err(error) = self.verify_and_open(&master).await
+                && let Err(error) = self.refresh_and_open(&master, is_closed).await
             {
                 tracing::debug!(master = %self.address, %error, "could not recover a master; trying again");
                 self.gate.fail_waiting_calls(self.address, &to_admission_error(error, &master), now);
@@ -76,6 +74,22 @@ impl<'a> MasterFollower<'a> {
                     identify_at = Instant::now() + pause;
                 }
             }
+        }
+    }
+
+    fn master(&self) -> Option<LockMaster> {
+        self.router.lock_masters().into_iter().find(|master| master.links.endpoint().address == *self.address)
+    }
+
+    /// In a cluster, slots may have moved to or from the master since the map was read, which also decides where its roster is.
+    async fn refresh_and_open(&mut self, master: &LockMaster, is_closed: bool) -> Result<(), StoreError> {
+        let Some(cluster) = self.router.cluster_state().filter(|_| is_closed && master.links.is_available()) else {
+            return self.verify_and_open(master).await;
+        };
+        cluster.refresh_slot_map().await;
+        match self.master() {
+            Some(master) => self.verify_and_open(&master).await,
+            None => Ok(()),
         }
     }
 

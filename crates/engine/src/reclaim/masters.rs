@@ -9,6 +9,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::follower::MasterFollower;
 use super::reclaimer::Reclaimer;
+use super::slots::recover_lost_slots;
 use crate::reclaim_state::ReclaimState;
 
 use lockgate_config::url::Address;
@@ -33,8 +34,12 @@ pub async fn wait_until_in_use(store: &Store) -> &Arc<EpochGate> {
     gate
 }
 
-/// Opens the epochs of all masters, until dropped.
+/// Opens the epochs of all masters and the slots that have lost keys, until dropped.
 pub async fn follow_masters(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
+    tokio::join!(run_followers(reclaimer, router), recover_lost_slots(reclaimer, router));
+}
+
+async fn run_followers(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
     let gate = wait_until_in_use(&reclaimer.store).await;
     reclaimer.peers.announce_leases().await;
     let mut requests = gate.watch_requests();

@@ -1,18 +1,24 @@
-//! The node messages of reclaim. A recovery does not depend on them; they only spare the other nodes a wait.
+//! The node messages of reclaim. The recovery of a master does not depend on them; they only spare the other nodes a wait.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::notes::newest_notes;
 use crate::peers::{
-    Membership, PeerRpc, RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number, parse_number, run_name,
+    Membership, PeerRpc, RPC_RESPONSE_BYTES_MAX, RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number,
+    parse_number, run_name,
 };
 use crate::reclaim_state::ReclaimState;
 use crate::wait_queues::WaitQueues;
-use futures_util::future::LocalBoxFuture;
-use lockgate_core::domain::{Db, LockKey};
-use lockgate_core::reclaim::{InheritedHold, is_snapshot};
+use futures_util::future::{LocalBoxFuture, join_all};
+use lockgate_core::domain::{Db, LockKey, MonotonicTime};
+use lockgate_core::reclaim::{
+    ClockSample, InheritedHold, NOTE_BYTES, NoteDemand, NoteSet, RecoveryScope, RoundTrip, is_snapshot,
+};
 use lockgate_store::Store;
-use lockgate_upstream::epoch::EpochGate;
+use lockgate_upstream::cluster::slot::Slot;
+use lockgate_upstream::epoch::{EpochGate, LostSlots, SlotLoss};
 
 /// Says that the sender keeps leases from now on. The response is empty.
 const RPC_KEEPS_LEASES: &str = "keeps";
@@ -23,7 +29,12 @@ const RPC_FLUSH: &str = "flush";
 /// Passes on the leases of a node that is stopping: its open epochs, then the database, key, value, remaining ms, age in µs
 /// and ended fence (empty for a lease) of each. The response is an [`Inheritance`].
 const RPC_INHERIT_LEASES: &str = "leases";
+/// Says that slots may have lost keys during a move: the ID of the loss, the slots (two bytes each), and 1 to get notes. The response is 1
+/// if the peer has restored its leases there, followed by its time in µs and its notes if those were asked for.
+const RPC_LOST_SLOTS: &str = "slots";
+const SLOT_NOTES_MAX: usize = RPC_RESPONSE_BYTES_MAX / 2 / NOTE_BYTES;
 const INHERIT_RPC_BYTES_MAX: usize = 256 << 10;
+const SLOTS_RPC_TIMEOUT: Duration = Duration::from_millis(500);
 const INHERIT_RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// This node's side of those messages.
@@ -76,6 +87,47 @@ impl ReclaimPeers {
         if !self.membership.is_alone() {
             self.rpc.broadcast(&RpcRequest::new(RPC_ROUND_STARTED, []));
         }
+    }
+
+    /// Tells the peers of `loss`, and returns the reports of those that answer.
+    pub async fn announce_lost_slots(
+        &self,
+        loss: &SlotLoss,
+        has_notes_of: impl Fn(&str) -> bool,
+    ) -> Vec<(Arc<str>, SlotReport)> {
+        let leases = self.store.leases();
+        let slots: Vec<u8> = loss.slots.iter().flat_map(|slot| (slot.index() as u16).to_be_bytes()).collect();
+        let ask = async |peer: Arc<str>| {
+            let request = RpcRequest::new(
+                RPC_LOST_SLOTS,
+                [encode_number(loss.id), slots.clone(), encode_number(u8::from(!has_notes_of(&peer)))],
+            );
+            let sent_at = leases.now();
+            let (peer, fields) = self.rpc.query_nodes(SLOTS_RPC_TIMEOUT, vec![peer], &request).await.received.pop()?;
+            Some((peer, SlotReport::parse(&fields, RoundTrip::new(sent_at, leases.now()))?))
+        };
+        let mut peers = self.reclaiming_peers();
+        peers.retain(|id| self.membership.roster().peers().get(id).is_some_and(|peer| peer.format_version >= 3));
+        join_all(peers.into_iter().map(ask)).await.into_iter().flatten().collect()
+    }
+
+    fn answer_lost_slots(&self, lost_slots: &LostSlots, args: &[Vec<u8>]) -> Option<RpcArgs> {
+        let [id, slots, wants_notes] = args else { return None };
+        let id = parse_number(id)?;
+        let numbers = slots.as_chunks().0.iter().map(|bytes| u16::from_be_bytes(*bytes));
+        let slots: BTreeSet<Slot> = numbers.filter_map(Slot::from_number).collect();
+        lost_slots.add(id, slots.clone());
+        let is_restored = lost_slots.pending().iter().all(|loss| loss.is_restored() || loss.slots.is_disjoint(&slots));
+        let mut response = vec![encode_number(u8::from(is_restored))];
+        if wants_notes == b"1" {
+            // The slots have no single master, so the notes are in this node's own time.
+            let now = self.store.leases().now();
+            let clock = ClockSample { trip: RoundTrip::new(now, now), master_time_us: now.0 };
+            let scope = RecoveryScope { has_key: &|key| slots.contains(&Slot::for_key(key)), mark: MonotonicTime(0) };
+            let notes = newest_notes(self.store.leases(), scope, NoteDemand::All, &clock, SLOT_NOTES_MAX);
+            response.extend([encode_number(now.0), notes]);
+        }
+        Some(response)
     }
 
     /// Returns `None` if the peer does not answer.
@@ -133,6 +185,12 @@ impl ReclaimPeers {
                 self.reclaim.rounds_announced.send_replace(());
                 None
             }
+            RPC_LOST_SLOTS => self.answer_lost_slots(&origin.router.cluster_state()?.lost_slots, &request.args),
+            RPC_INHERIT_LEASES
+                if origin.router.cluster_state().is_some_and(|cluster| cluster.lost_slots.has_pending()) =>
+            {
+                Some(vec![encode_number(Inheritance::Later as u8)])
+            }
             RPC_INHERIT_LEASES => Some(vec![encode_number(
                 self.inherit_leases(origin.sender_id, &request.args).unwrap_or(Inheritance::Refused) as u8,
             )]),
@@ -167,6 +225,26 @@ impl ReclaimPeers {
         leases.request_mark();
         gate.request_opening();
         Some(Inheritance::Accepted)
+    }
+}
+
+/// What a peer answers about lost slots.
+pub struct SlotReport {
+    pub is_restored: bool,
+    /// Its notes, and the reading of its clock on which their times are based.
+    pub notes: Option<(NoteSet, ClockSample)>,
+}
+
+impl SlotReport {
+    fn parse(fields: &[Vec<u8>], trip: RoundTrip) -> Option<SlotReport> {
+        let (is_restored, rest) = fields.split_first()?;
+        let mut report = SlotReport { is_restored: is_restored == b"1", notes: None };
+        if let [time_us, encoded] = rest {
+            let mut notes = NoteSet::default();
+            notes.add_encoded(encoded);
+            report.notes = Some((notes, ClockSample { trip, master_time_us: parse_number(time_us)? }));
+        }
+        Some(report)
     }
 }
 

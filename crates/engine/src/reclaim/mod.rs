@@ -3,6 +3,7 @@
 //! `masters` runs a `follower` for each master, which opens its epochs. For a new epoch that takes a `recovery`, in which nodes keep in
 //! step through a `round`. Meanwhile `upkeep` keeps the registry true and `marks` records how far each master has got. At shutdown
 //! `hand_over` passes the registry on, and `departed_nodes` deals with the leases that no peer has received.
+//! In a cluster, `slots` recovers the slots that were moving when a master failed.
 
 mod departed_nodes;
 mod follower;
@@ -10,9 +11,12 @@ mod hand_over;
 mod marks;
 mod masters;
 mod messages;
+mod notes;
+mod outcomes;
 mod reclaimer;
 mod recovery;
 mod round;
+mod slots;
 mod upkeep;
 
 pub use departed_nodes::DepartedNodes;

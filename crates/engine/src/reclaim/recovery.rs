@@ -1,18 +1,19 @@
 //! Brings one master up to date with this node's ledgers, in step with the other nodes: post notes, delete what has ended, restore leases.
 
-use std::cmp::Reverse;
 use std::rc::Rc;
 
+use super::notes::newest_notes;
+use super::outcomes::{Outcomes, STEP_ATTEMPTS_MAX};
 use super::reclaimer::Reclaimer;
 use super::round::{RoundError, RoundMember};
 use crate::reclaim_state::RecoveryTotals;
-use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::domain::MonotonicTime;
 use lockgate_core::reclaim::{
-    ClockSample, Ledger, LostLease, Mark, NOTE_BYTES, NOTE_RETENTION_MS, NoteDemand, NoteSet, Phase, RecoveryScope,
-    RecoveryStep, RoundState, Snapshot, Verdict, encode_notes,
+    ClockSample, Ledger, Mark, NOTE_BYTES, NOTE_RETENTION_MS, NoteDemand, NoteSet, Phase, RecoveryScope, RecoveryStep,
+    RoundState,
 };
-use lockgate_core::value::owner_of;
-use lockgate_store::reclaim::{MasterConnection, StepOutcome};
+
+use lockgate_store::reclaim::MasterConnection;
 use lockgate_store::{KeyLayout, StoreError};
 use lockgate_telemetry::events::SystemEvent;
 use lockgate_upstream::lock_masters::LockMaster;
@@ -26,19 +27,14 @@ const NOTES_MIN: usize = 256;
 const NOTES_MEMORY_DIVISOR: usize = 8;
 /// The keys of one round trip. Other clients' commands run between the round trips.
 const STEPS_PER_ROUND_TRIP: usize = 1024;
-/// How often a key is tried if its value keeps changing.
-const STEP_ATTEMPTS_MAX: usize = 4;
-/// Further conflicts of one recovery are only counted.
-const CONFLICTS_LOGGED_MAX: u64 = 20;
 
 pub struct Recovery<'a> {
     member: RoundMember<'a>,
-    totals: RecoveryTotals,
+    outcomes: Outcomes<'a>,
     peer_notes: Option<(NoteSet, ClockSample)>,
     /// The master has every write that was answered before this time.
     mark: MonotonicTime,
-    /// Why some or all leases are unprotected.
-    refusal: Option<StoreError>,
+
     master: &'a LockMaster,
     router: &'a Rc<Router>,
     reclaimer: &'a Reclaimer,
@@ -55,10 +51,10 @@ impl<'a> Recovery<'a> {
         let member = RoundMember::new(reclaimer, connection, epoch);
         Recovery {
             member,
-            totals: RecoveryTotals::default(),
+            outcomes: Outcomes::new(reclaimer),
             peer_notes: None,
             mark: MonotonicTime(0),
-            refusal: None,
+
             master,
             router,
             reclaimer,
@@ -81,7 +77,7 @@ impl<'a> Recovery<'a> {
                 // A full master grants nothing, and must not begin to before the leases are back.
                 Err(RoundError::Store(error)) if has_failed_over && error.is_out_of_memory() => return Err(error),
                 Err(RoundError::Store(error)) if is_roster_refusal(&error) => {
-                    self.refusal = Some(error);
+                    self.outcomes.refusal = Some(error);
                     self.member.go_alone();
                     if let Err(RoundError::Store(error)) = self.clear_and_restore().await {
                         return Err(error);
@@ -93,7 +89,7 @@ impl<'a> Recovery<'a> {
         };
         let silent = self.member.forget_silent_nodes();
         self.forget_uncertain_ends(&self.member.roster.round_state());
-        let RecoveryTotals { restored, removed, conflicts } = self.totals;
+        let RecoveryTotals { restored, removed, conflicts } = self.outcomes.totals;
         if has_failed_over || restored + removed + conflicts > 0 {
             let duration_us = self.reclaimer.clock.now().micros_since(started_at);
             self.reclaimer.state.count_recovery(duration_us);
@@ -105,7 +101,7 @@ impl<'a> Recovery<'a> {
             let event = SystemEvent::Reclaimed { upstream, restored, removed, conflicts, silent_nodes, duration_ms };
             self.reclaimer.events.emit_system_event(&event, self.reclaimer.clock.steady_unix_ms());
         }
-        Ok((min_trusted_fence, self.refusal))
+        Ok((min_trusted_fence, self.outcomes.refusal))
     }
 
     fn forget_uncertain_ends(&self, round: &RoundState) {
@@ -221,21 +217,9 @@ impl<'a> Recovery<'a> {
     async fn notes(&mut self) -> Result<(Vec<u8>, ClockSample), StoreError> {
         let notes_max = self.notes_max().await?;
         let clock = self.member.connection.sample_clock().await?;
-        let demand = self.note_demand();
-        let mut notes = Vec::new();
-        for ledger in self.reclaimer.store.leases().ledgers() {
-            ledger.lock().collect_notes(
-                RecoveryScope { has_key: &|key| self.master.keys.contains(key), mark: self.mark },
-                demand,
-                &clock,
-                &mut notes,
-            );
-            if notes.len() > notes_max {
-                notes.select_nth_unstable_by_key(notes_max, |note| Reverse(note.seen_at_us));
-                notes.truncate(notes_max);
-            }
-        }
-        Ok((self.member.tag_notes(encode_notes(&notes)), clock))
+        let scope = RecoveryScope { has_key: &|key| self.master.keys.contains(key), mark: self.mark };
+        let notes = newest_notes(self.reclaimer.store.leases(), scope, self.note_demand(), &clock, notes_max);
+        Ok((self.member.tag_notes(notes), clock))
     }
 
     async fn apply_notes(&mut self, clock: &ClockSample) -> Result<(), RoundError> {
@@ -246,7 +230,7 @@ impl<'a> Recovery<'a> {
         }
         for ledger in self.reclaimer.store.leases().ledgers().iter().filter(|_| !notes.is_empty()) {
             let lost = ledger.lock().apply_notes(&notes, self.mark, clock, &self.member.roster.round_state());
-            lost.iter().for_each(|lease| self.on_lease_lost(lease));
+            lost.iter().for_each(|lease| self.outcomes.on_lease_lost(lease));
             self.member.report_progress().await?;
         }
         self.peer_notes = Some((notes, *clock));
@@ -264,7 +248,7 @@ impl<'a> Recovery<'a> {
         self.run_steps(&|ledger| ledger.removal_steps(scope, leases.now())).await?;
         for ledger in leases.ledgers() {
             let lost = ledger.lock().end_unverified_leases(scope.has_key, leases.now());
-            lost.iter().for_each(|lease| self.on_lease_lost(lease));
+            lost.iter().for_each(|lease| self.outcomes.on_lease_lost(lease));
         }
         self.member.report(Phase::Cleared).await?;
         self.member.wait_for_all(Phase::Cleared).await?;
@@ -297,76 +281,14 @@ impl<'a> Recovery<'a> {
 
     /// Runs steps of one database, and returns those that follow from them.
     async fn run_batch(&mut self, steps: &[RecoveryStep]) -> Result<Vec<RecoveryStep>, StoreError> {
-        let leases = self.reclaimer.store.leases();
         let router = self.router.service_caller(steps[0].key.db);
         let (outcomes, trip) =
             self.member.connection.run_steps(steps, (&self.reclaimer.store.reclaim_store(), &router)).await?;
-        let mut found = Vec::new();
-        let mut retries = Vec::new();
-        for (step, outcome) in steps.iter().zip(&outcomes) {
-            match outcome {
-                StepOutcome::Applied if step.lease.is_some() => {
-                    self.totals.restored += 1;
-                    self.reclaimer.state.count_restored(1, 0);
-                }
-                StepOutcome::Applied => self.totals.removed += 1,
-                StepOutcome::Refused(error) if error.is_out_of_memory() => return Err(error.clone()),
-                StepOutcome::Refused(error) => self.refusal = Some(error.clone()),
-                outcome => found.extend(outcome.found_state().map(|state| (&step.key, state))),
-            }
-        }
-        found.sort_by_key(|(key, _)| leases.ledger_index(key));
-        for found in found.chunk_by(|one, next| leases.ledger_index(one.0) == leases.ledger_index(next.0)) {
-            let verdicts = leases.ledger(found[0].0).judge(
-                found,
-                trip,
-                &self.member.roster.round_state(),
-                self.peer_notes.as_ref(),
-            );
-            for verdict in verdicts {
-                match verdict {
-                    // The other node might not live to write it back.
-                    Verdict::Retry(RecoveryStep { key, expected: Some(value), lease: None })
-                        if self.is_held_by_peer(&key, &value) => {}
-                    Verdict::Retry(step) => retries.push(step),
-                    Verdict::Lost(lease) => self.on_lease_lost(&lease),
-                    Verdict::Blocked(step, lease) => {
-                        self.on_lease_lost(&lease);
-                        retries.push(step);
-                    }
-                    Verdict::Keep => {}
-                }
-            }
-        }
-        Ok(retries)
-    }
-
-    fn is_held_by_peer(&self, key: &LockKey, value: &[u8]) -> bool {
-        let ledger = self.reclaimer.store.leases().ledger(key);
-        self.peer_notes.as_ref().is_some_and(|(notes, clock)| ledger.is_held_by_peer(key, value, notes, clock))
-    }
-
-    /// Makes a connection that renews the lease find out that it is gone, and tell its client.
-    fn on_lease_lost(&mut self, LostLease { key, value, is_conflict }: &LostLease) {
-        let snapshot = Snapshot::parse(value);
-        let owner = snapshot.as_ref().and_then(|lock| lock.holders().next()).unwrap_or_else(|| owner_of(value));
-        self.reclaimer.keepalives.request_recheck(key, owner);
-        // Another node restores a later snapshot, which may still have this node's holders.
-        if snapshot.is_some() {
-            self.reclaimer.state.request_inspection(key.clone());
-        }
-        if *is_conflict {
-            self.totals.conflicts += 1;
-            self.reclaimer.state.count_restored(0, 1);
-            if self.totals.conflicts <= CONFLICTS_LOGGED_MAX {
-                let owner = owner.escape_ascii();
-                tracing::warn!(%key, %owner, "a lock could not be restored after a failover, because its key has had another holder");
-            }
-        }
+        self.outcomes.apply(steps, &outcomes, trip, &self.member.roster.round_state(), self.peer_notes.as_slice())
     }
 }
 
-/// Whether locking has to go on without the roster: the master refuses it for good, or its slot is being moved.
+/// Whether locking has to go on without the roster: the master refuses it for good, or all its slots are being moved.
 fn is_roster_refusal(error: &StoreError) -> bool {
     let line = error.to_string();
     line.starts_with("TRYAGAIN ") || (error.is_permanent_refusal() && !line.starts_with("MOVED "))

@@ -12,8 +12,7 @@ use lockgate_store::reclaim::{MasterConnection, NotesChange};
 /// A node that works or waits shows progress this often per grace period.
 const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
 const ANNOUNCE_INTERVAL_MS: u64 = 100;
-/// A dead peer that stays silent for this long, and for the grace period, is taken to have ended.
-const GONE_AFTER_MS: u64 = 30_000;
+
 /// A node with leases reconnects and starts a round within this time after its master has started again.
 const REJOIN_TIME: Duration = Duration::from_millis(300);
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -247,19 +246,9 @@ impl<'a> RoundMember<'a> {
         }
     }
 
-    /// Whether `node` is known to have ended, so that waiting for it is useless.
-    fn is_gone(&self, node: &str) -> bool {
-        let Reclaimer { settings, membership, clock, .. } = self.reclaimer;
-        let peers = membership.roster();
-        if settings.is_upstream_embedded && peers.peers().is_empty() {
-            return node != self.name;
-        }
-        peers.is_gone(node, GONE_AFTER_MS + settings.failover.grace_ms, clock.now())
-    }
-
     /// The edits that end the wait for the nodes that are gone, or have shown no progress for the grace period.
     fn mark_silent(&mut self) -> Vec<RosterEdit> {
-        let gone = self.roster.mark_gone(|node| self.is_gone(node));
+        let gone = self.roster.mark_gone(|node| self.reclaimer.is_node_gone(node));
         let grace_ms = self.reclaimer.settings.failover.grace_ms;
         if gone.is_empty() { self.timers.mark_silent(&self.roster, &self.name, self.last_trip, grace_ms) } else { gone }
     }

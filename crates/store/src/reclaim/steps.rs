@@ -6,7 +6,8 @@ use crate::error::{Result, StoreError, unexpected_reply};
 use crate::group::join_options;
 use crate::reply::Reply;
 use crate::script::{RECLAIM, ScriptArgs};
-use lockgate_core::domain::MonotonicTime;
+use futures_util::future::join_all;
+use lockgate_core::domain::{Db, MonotonicTime};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::reclaim::{KeyState, RecoveryStep, RoundTrip};
 use lockgate_core::value::mode_of;
@@ -14,6 +15,7 @@ use lockgate_resp::protocol::args::args;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
+use lockgate_upstream::link::MovePolicy;
 
 /// One script blocks the master for about a millisecond.
 const KEYS_PER_SCRIPT_MAX: usize = 256;
@@ -25,7 +27,7 @@ pub enum StepOutcome {
     Applied,
     /// The key has an unexpected value or type.
     Found(Reply),
-    /// The master refuses this key for good.
+    /// The master refuses this key for good, or the key's other master has failed.
     Refused(StoreError),
 }
 
@@ -95,11 +97,8 @@ impl MasterConnection {
         self.has_reclaim_script = false;
         for (step, mut reply) in scripts.iter().zip(self.run_scripts(&scripts, store).await?) {
             if reply.as_ref().is_err_and(StoreError::is_redirect) {
-                let request = encode_request(store, step, false, self.leases.now());
                 // Trouble on another master must not keep this one closed.
-                let raw = router.call(request).await.map_err(StoreError::from);
-                let routed = raw.and_then(|raw| parse_outcomes(Reply::parse(&raw).ok_or_else(unexpected_reply)?, 1));
-                reply = routed.or_else(|error| Ok(vec![StepOutcome::Refused(error)]));
+                reply = Ok(vec![store.run_routed_step(&step[0], router).await]);
             }
             match reply {
                 Ok(replies) => outcomes.extend(replies),
@@ -133,6 +132,27 @@ impl MasterConnection {
         self.has_reclaim_script =
             scripts.iter().zip(&replies).any(|(steps, reply)| reply.is_ok() && steps[0].key.holder().is_none());
         Ok(replies)
+    }
+}
+
+impl ReclaimStore<'_> {
+    /// Runs each of `steps` on the master that has its key. `service` returns Lockgate's own caller for a database.
+    pub async fn run_routed_steps(
+        &self,
+        steps: &[RecoveryStep],
+        service: impl Fn(Db) -> LinkCaller,
+    ) -> (Vec<StepOutcome>, RoundTrip) {
+        let sent_at = self.runner.leases.now();
+        let outcomes =
+            join_all(steps.iter().map(async |step| self.run_routed_step(step, &service(step.key.db)).await)).await;
+        (outcomes, RoundTrip::new(sent_at, self.runner.leases.now()))
+    }
+
+    async fn run_routed_step(&self, step: &RecoveryStep, router: &LinkCaller) -> StepOutcome {
+        let request = encode_request(self, std::slice::from_ref(step), false, self.runner.leases.now());
+        let raw = router.call_with_policy(request, MovePolicy::Restore).await.map_err(StoreError::from);
+        let outcomes = raw.and_then(|raw| parse_outcomes(Reply::parse(&raw).ok_or_else(unexpected_reply)?, 1));
+        outcomes.map_or_else(StepOutcome::Refused, |mut outcomes| outcomes.remove(0))
     }
 }
 

@@ -5,6 +5,8 @@ use lockgate_core::domain::{CallId, FIELD_SEPARATOR};
 use lockgate_resp::protocol::args::push_length_line;
 use lockgate_resp::protocol::number;
 
+use lockgate_upstream::link::MovePolicy;
+
 /// Initial buffer size, enough for the keys and arguments of most scripts.
 const INITIAL_BUFFER_BYTES: usize = 512;
 /// Room for the RESP headers that a request adds to its arguments.
@@ -18,6 +20,7 @@ pub struct ScriptArgs {
     resp_bytes: Vec<u8>,
     count: usize,
     key_count: usize,
+    pub move_policy: MovePolicy,
 }
 
 impl ScriptArgs {
@@ -30,7 +33,7 @@ impl ScriptArgs {
 
     /// Creates an empty list. The first `key_count` strings that are pushed are its keys.
     pub fn with_capacity(key_count: usize, bytes: usize) -> ScriptArgs {
-        ScriptArgs { resp_bytes: Vec::with_capacity(bytes), count: 0, key_count }
+        ScriptArgs { resp_bytes: Vec::with_capacity(bytes), count: 0, key_count, move_policy: MovePolicy::Wait }
     }
 
     pub fn push(&mut self, arg: &[u8]) -> &mut ScriptArgs {

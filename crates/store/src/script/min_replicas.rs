@@ -73,7 +73,9 @@ pub(super) async fn run_if_server_writable(
             return Ok(refusal);
         }
     }
-    let reply = source.run(args, None, None, false, async |script| caller.call(script).await).await?;
+    let reply = source
+        .run(args, None, None, false, async |script| caller.call_with_policy(script, args.move_policy).await)
+        .await?;
     check_writable_after_script(caller, key, reply).await
 }
 

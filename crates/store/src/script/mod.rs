@@ -71,7 +71,7 @@ impl Script {
         let link = (self.effect != ScriptEffect::Reads).then(|| caller.link_for_key(args.first_key())).flatten();
         let support = link.as_ref().map(|link| link.script_support());
         if !support.is_some_and(|support| support.is_redis_6.get()) {
-            let send = async |request| caller.call(request).await;
+            let send = async |request| caller.call_with_policy(request, args.move_policy).await;
             let reply = self.source.run(args, support, caller.pipeline_position().as_deref(), true, send).await?;
             if !REDIS_6_DETECTED_REPLIES.contains(&&reply[..]) {
                 return Ok(reply);

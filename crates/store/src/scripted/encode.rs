@@ -18,6 +18,7 @@ use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RankInput, Valu
 use lockgate_core::mode::{LockMode, admissible_prefix};
 use lockgate_core::value::{NewValue, mode_of, owner_of};
 use lockgate_upstream::capabilities::{Capabilities, Capability};
+use lockgate_upstream::link::MovePolicy;
 
 /// Initial buffer size for each call of a batch, and for each key of a multi-key acquire.
 const BUFFER_BYTES_PER_LOCK_CALL: usize = 256;
@@ -68,6 +69,9 @@ impl ScriptEncoder {
         self.push_value_and_lease(&mut args, attempt, input.context);
         args.push_with(|out| write_waiter_rank(out, attempt, input.is_rule_key));
         push_offered_waiters(&mut args, input.offered_waiters);
+        if spec.is_set_nx() {
+            args.move_policy = MovePolicy::FirstKeySuffices;
+        }
         (script, args)
     }
 
@@ -107,6 +111,9 @@ impl ScriptEncoder {
             }
         });
         push_offered_waiters(&mut args, input.offered_waiters);
+        if !known.may_have_group && input.offered_waiters.iter().all(|offer| offer.value_spec.is_set_nx()) {
+            args.move_policy = MovePolicy::FirstKeySuffices;
+        }
         Ok((args, confirmed))
     }
 
@@ -121,6 +128,8 @@ impl ScriptEncoder {
         push_release_conditions(&mut args, hold, input.is_rule_key);
         if known.may_have_group {
             args.push_number(admissible_count(input.offered_waiters));
+        } else {
+            args.move_policy = MovePolicy::FirstKeySuffices;
         }
         push_offered_waiters(&mut args, input.offered_waiters);
         (if known.may_have_group { &script::RELEASE_SHARED } else { &script::RELEASE }, args)

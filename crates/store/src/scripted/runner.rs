@@ -106,6 +106,10 @@ impl ScriptRunner {
                         AdmissionError::Refused(line) => StoreError::from_error_line(line),
                     })?;
                 }
+                Admission::SlotClosed => {
+                    waiting_since.get_or_insert_with(Instant::now);
+                    caller.wait_for_slot(key).await?;
+                }
                 Admission::Unidentified => {}
             }
         }

@@ -6,11 +6,12 @@ use std::rc::Rc;
 use super::identify::query_master_identity;
 use super::{AbandonCheck, Admission, BindToRunError, Caller, ServerRun};
 use crate::cluster::NO_SLOT_MAP_REASON;
+use crate::cluster::slot::Slot;
 use crate::connect::LinkKey;
 use crate::epoch::{AdmissionError, Epoch};
-use crate::link::Link;
 use crate::link::reply_slot::{CallError, CallResult};
 use crate::link::scripts::PipelinePosition;
+use crate::link::{Link, MovePolicy};
 use crate::links::liveness::call_on_link;
 use crate::links::pools::{Lane, LinkPool};
 use crate::links::replicas::ReplicaWaitOutcome;
@@ -303,6 +304,12 @@ impl Caller for LinkCaller {
             return Admission::Ungated;
         }
         let epoch = match links.cluster() {
+            Some(cluster)
+                if cluster.state().lost_slots.has_pending()
+                    && cluster.state().lost_slots.is_closed(Slot::for_key(key)) =>
+            {
+                return Admission::SlotClosed;
+            }
             Some(cluster) => cluster.cached_master_for_key(key).and_then(|node| node.shared.epoch.borrow().clone()),
             None => self.link_for_next_command(&links, &pool).ok().and_then(|link| link.epoch.borrow().clone()),
         };
@@ -339,13 +346,36 @@ impl Caller for LinkCaller {
         self.abandon_check.as_ref().is_some_and(|check| check(key))
     }
 
+    fn wait_for_slot(&self, key: &[u8]) -> LocalBoxFuture<'static, Result<(), CallError>> {
+        let state = self.target.resolve().0.cluster().map(|cluster| cluster.state().clone());
+        let slot = Slot::for_key(key);
+        let hold = self.hold_timer();
+        Box::pin(async move {
+            let Some(state) = state else { return Ok(()) };
+            tokio::select! {
+                biased;
+                () = state.lost_slots.wait_until_open(slot) => Ok(()),
+                () = hold => Err(CallError::Unavailable(format!("a master failed while slot {} was moving", slot.index()))),
+            }
+        })
+    }
+
     fn call(&self, request: Vec<u8>) -> impl Future<Output = CallResult> + 'static {
+        self.call_with_policy(request, MovePolicy::Wait)
+    }
+
+    fn call_with_policy(&self, request: Vec<u8>, policy: MovePolicy) -> impl Future<Output = CallResult> + 'static {
         let (links, pool) = self.target.resolve();
         let link = self.link_for_next_command(&links, &pool);
         if let Some(pipelined) = self.next_pipelined_link() {
             pipelined.position.is_request_sent.set(true);
         }
-        call_on_link(links, link, &request)
+        let marked = link.as_ref().ok().filter(|_| policy != MovePolicy::Wait).cloned();
+        let reply = call_on_link(links, link, &request);
+        if let Some(cluster) = marked.as_deref().and_then(Link::cluster_router) {
+            cluster.set_move_policy(policy);
+        }
+        reply
     }
 
     fn wait_for_replicas(

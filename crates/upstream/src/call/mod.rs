@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::link::Link;
 pub use crate::link::reply_slot::CallError;
 use crate::link::scripts::PipelinePosition;
+use crate::link::{Link, MovePolicy};
 pub use crate::links::replicas::ReplicaWaitOutcome;
 use lockgate_core::domain::{LockKey, ReplicaRequirement};
 
@@ -41,6 +41,8 @@ pub enum Admission {
     Epoch(Arc<Epoch>),
     /// The master has changed since [`Caller::identify_master`].
     Unidentified,
+    /// The key's slot may have lost keys during a move, and is yet to be recovered.
+    SlotClosed,
 }
 
 /// Tells whether nobody waits for the call on a lock any more. It is asked only about a call that was held back, which is then not sent.
@@ -68,6 +70,15 @@ pub trait Caller: Clone + 'static {
 
     /// Sends `request`, one complete RESP command, and resolves to its complete reply.
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static;
+
+    /// Like [`Caller::call`], for a command that a cluster treats by `policy`.
+    fn call_with_policy(
+        &self,
+        request: Vec<u8>,
+        _policy: MovePolicy,
+    ) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
+        self.call(request)
+    }
 
     /// The pipeline state of the next command; `None` unless client commands may be sent behind it before its reply arrives.
     fn pipeline_position(&self) -> Option<Rc<PipelinePosition>> {
@@ -120,6 +131,11 @@ pub trait Caller: Clone + 'static {
     /// Runs the caller's [`AbandonCheck`], if it has one.
     fn check_abandoned(&self, _key: &LockKey) -> bool {
         false
+    }
+
+    /// Waits until the slot of `key` is open, for up to `links.hold`. It may stay closed until an operator finishes its move.
+    fn wait_for_slot(&self, _key: &[u8]) -> LocalBoxFuture<'static, Result<(), CallError>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     /// Waits until replicas acknowledge all earlier writes, then reads `key` on the same connection, so no restart can come in between.

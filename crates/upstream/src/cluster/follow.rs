@@ -12,12 +12,14 @@ use super::map::{ClusterView, SlotMap};
 use super::state::ClusterState;
 use crate::connect::{ConnectedLink, LinkKey};
 use crate::links::LinkSettings;
-use crate::wire::command_bytes;
+use crate::wire::{command_bytes, info_field, is_busy_error, parse_number};
 use lockgate_config::url::{Address, ClusterSeeds, Endpoint};
 use lockgate_resp::protocol::frame::decode;
 
 /// How often one node is queried while the map is stable.
 const MAP_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// How often all nodes are queried while a slot is moving.
+const MOVE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often all nodes are queried while the map is incomplete or may be stale.
 const FAST_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long fast refreshes continue after the last sign of a stale map.
@@ -26,6 +28,7 @@ const FAST_REFRESH_DURATION: Duration = Duration::from_secs(2);
 const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long to wait for more nodes while the replies so far do not settle which cluster to use.
 const CLUSTER_VOTE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Limit on the nodes without slots that one poll asks.
 const QUERIED_NODES_MAX: usize = 16;
 
 /// Keeps the slot map in `state` up to date until the future is dropped.
@@ -37,7 +40,8 @@ pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, stat
         let is_fast_refresh = refresh_requested_at.is_some_and(|since| since.elapsed() < FAST_REFRESH_DURATION);
         let known = state.map().borrow().clone();
         let refreshes = std::mem::take(&mut *state.refresh_waiters.lock());
-        let query_all = is_fast_refresh || !known.is_complete() || !refreshes.is_empty();
+        let query_all =
+            is_fast_refresh || !known.is_complete() || !refreshes.is_empty() || needs_all_views(state, &known);
         let views = tokio::select! {
             biased;
             views = poller.poll_nodes(&known, query_all) => views,
@@ -48,13 +52,17 @@ pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, stat
             }
         };
         if !views.is_empty() {
-            state.set_slot_map(SlotMap::from_views(&views));
+            state.apply_views(&views, query_all);
+            if !query_all && needs_all_views(state, &state.map().borrow().clone()) {
+                continue;
+            }
         }
         for refresh in refreshes {
             let _ = refresh.send(views.iter().any(|view| view.is_resharding));
         }
         let is_settled = !is_fast_refresh && state.map().borrow().is_complete();
-        let pause = if is_settled { MAP_REFRESH_INTERVAL } else { FAST_REFRESH_INTERVAL };
+        let settled_pause = if state.moves.lock().has_moves() { MOVE_REFRESH_INTERVAL } else { MAP_REFRESH_INTERVAL };
+        let pause = if is_settled { settled_pause } else { FAST_REFRESH_INTERVAL };
         tokio::select! {
             biased;
             () = state.map_stale_notify.notified() => refresh_requested_at = Some(Instant::now()),
@@ -64,6 +72,13 @@ pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, stat
         // Wait briefly, so that a burst of refresh requests causes only one refresh.
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Only the two masters of a moving slot report the move, and only a server itself reports its run.
+fn needs_all_views(state: &ClusterState, map: &SlotMap) -> bool {
+    let moves = state.moves.lock();
+    let mut addresses = map.masters.iter().map(|master| &master.address).chain(&map.slotless_nodes);
+    moves.has_moves() || moves.has_failures() || addresses.any(|address| !moves.has_met(address))
 }
 
 struct SlotMapPoller<'a> {
@@ -85,6 +100,7 @@ impl SlotMapPoller<'_> {
         let begin = self.round_robin_index % addresses.len().max(1);
         addresses.rotate_left(begin);
         self.links.retain(|address, _| addresses.contains(address));
+        self.state.moves.lock().retain_servers(&addresses);
         if !query_all {
             for address in &addresses {
                 let views = self.query_nodes(vec![address.clone()]).await;
@@ -93,7 +109,9 @@ impl SlotMapPoller<'_> {
                 }
             }
         }
-        addresses.truncate(QUERIED_NODES_MAX);
+        // Any master may be moving a slot.
+        let mut others = 0..QUERIED_NODES_MAX;
+        addresses.retain(|address| known.has_master(address) || others.next().is_some());
         let views = self.query_nodes(addresses).await;
         self.identity.select_views(views)
     }
@@ -140,8 +158,18 @@ async fn fetch_cluster_view(
     }
     let (endpoint, key) = (Endpoint { address: address.clone(), ..template.clone() }, LinkKey::for_service_user(0));
     let link = settings.connect_for_discovery(&endpoint, &key, settings.connect_timeout).await;
-    let mut link =
-        link.inspect_err(|why| tracing::debug!(node = %address, %why, "a node of the cluster does not answer")).ok()?;
+    let mut link = link
+        .inspect_err(|why| {
+            tracing::debug!(node = %address, %why, "a node of the cluster does not answer");
+            state.moves.lock().observe_role(address, false);
+        })
+        .ok()?;
+    let info = link.request_one(&command_bytes(&[b"INFO", b"server"])).await.ok()?;
+    if is_busy_error(&info) {
+        return None;
+    }
+    let uptime = info_field(&info, "uptime_in_seconds").and_then(parse_number).map(Duration::from_secs);
+    state.moves.lock().observe_run(address, info_field(&info, "run_id").unwrap_or_default(), uptime);
     let slots = link.request_one(&command_bytes(&[b"CLUSTER", b"SLOTS"])).await.ok()?;
     // A node that serves no cluster yet shows no endpoint.
     if !slots.starts_with(b"*0\r\n") && !slots.starts_with(b"-LOADING") {

@@ -9,6 +9,7 @@ use super::connection;
 use super::map::SlotMap;
 use super::nodes::{Cluster, NO_SLOT_MAP_REASON};
 use super::slot::Slot;
+use super::state::ClusterState;
 use super::stream::ClusterStream;
 use crate::connect::{ConnectError, ConnectResult, ConnectedLink, HandshakeMode, LinkKey};
 use crate::link::{ClusterRouter, RetryPolicy};
@@ -34,6 +35,10 @@ impl ClusterTransport for Cluster {
 }
 
 impl ClusterNodes for Cluster {
+    fn state(&self) -> &Arc<ClusterState> {
+        &self.state
+    }
+
     fn apply_latest_slot_map(&self) {
         Cluster::apply_latest_map(self);
     }

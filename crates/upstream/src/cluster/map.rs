@@ -1,6 +1,6 @@
 //! The slot map, built from the nodes' `CLUSTER NODES` replies. No I/O.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use super::endpoint_type::EndpointType;
 use super::slot::{SLOT_COUNT, Slot};
@@ -15,6 +15,8 @@ pub struct SlotMaster {
     pub address: Address,
     /// The master's lowest slot. Broadcast commands reach this master by routing to this slot.
     pub first_slot: Slot,
+    /// Its lowest slot that is not being moved, or else its lowest one. A command with several keys may fail in a moving slot.
+    pub(crate) first_stable_slot: Slot,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -25,6 +27,8 @@ pub struct SlotMap {
     pub(crate) slotless_nodes: Vec<Address>,
     /// For each slot, the index of its master in `masters`, or [`UNASSIGNED_SLOT`].
     master_by_slot: Box<[u16]>,
+    /// The slots that a node is migrating or importing.
+    pub(super) open_slots: BTreeSet<Slot>,
     /// A checksum of the slot assignment. It always changes when a single slot moves; other changes collide 1 time in 251.
     pub(crate) fingerprint: u8,
 }
@@ -36,7 +40,13 @@ const UNASSIGNED_SLOT: u16 = u16::MAX;
 impl Default for SlotMap {
     fn default() -> Self {
         let master_by_slot = vec![UNASSIGNED_SLOT; SLOT_COUNT].into();
-        SlotMap { masters: Vec::new(), slotless_nodes: Vec::new(), master_by_slot, fingerprint: 0 }
+        SlotMap {
+            masters: Vec::new(),
+            slotless_nodes: Vec::new(),
+            master_by_slot,
+            open_slots: BTreeSet::new(),
+            fingerprint: 0,
+        }
     }
 }
 
@@ -64,11 +74,24 @@ impl SlotMap {
                 }
             }
         }
+        let open_slots: BTreeSet<Slot> = views.iter().flat_map(ClusterView::moves).map(|(slot, _)| slot).collect();
         let mut masters: Vec<SlotMaster> = Vec::new();
         for (slot, claim) in (0_u16..).zip(&claims) {
             let (Some(node), Some(first_slot)) = (claim, Slot::from_number(slot)) else { continue };
-            if let Err(at) = masters.binary_search_by(|master| master.id.cmp(&node.id)) {
-                masters.insert(at, SlotMaster { id: node.id.clone(), address: node.address.clone(), first_slot });
+            match masters.binary_search_by(|master| master.id.cmp(&node.id)) {
+                Err(at) => masters.insert(
+                    at,
+                    SlotMaster {
+                        id: node.id.clone(),
+                        address: node.address.clone(),
+                        first_slot,
+                        first_stable_slot: first_slot,
+                    },
+                ),
+                Ok(at) if open_slots.contains(&masters[at].first_stable_slot) && !open_slots.contains(&first_slot) => {
+                    masters[at].first_stable_slot = first_slot
+                }
+                Ok(_) => {}
             }
         }
         let index =
@@ -86,7 +109,7 @@ impl SlotMap {
             .zip((1..FINGERPRINT_MODULUS).cycle())
             .map(|(part, weight)| u64::from(part) * weight);
         let fingerprint = (weighted.sum::<u64>() % FINGERPRINT_MODULUS) as u8;
-        SlotMap { masters, slotless_nodes: others, master_by_slot, fingerprint }
+        SlotMap { masters, slotless_nodes: others, master_by_slot, open_slots, fingerprint }
     }
 
     /// The index in [`SlotMap::masters`] of the master of `slot`.
@@ -96,6 +119,19 @@ impl SlotMap {
 
     pub(crate) fn slots_of_master(&self, index: usize) -> impl Iterator<Item = Slot> {
         (0..).map_while(Slot::from_number).filter(move |slot| self.master_index(*slot) == Some(index))
+    }
+
+    /// The slots that have another master than in `before`, with the addresses of both. A failover is no move.
+    pub(super) fn moves_since<'a>(&'a self, before: &'a SlotMap) -> impl Iterator<Item = (Slot, [&'a Address; 2])> {
+        (0..).map_while(Slot::from_number).filter_map(|slot| {
+            let from = &before.masters[before.master_index(slot)?].address;
+            let to = &self.masters[self.master_index(slot)?].address;
+            (from != to && self.has_master(from)).then_some((slot, [from, to]))
+        })
+    }
+
+    pub(super) fn has_master(&self, address: &Address) -> bool {
+        self.masters.iter().any(|master| master.address == *address)
     }
 
     /// Whether every slot has a master.
@@ -113,6 +149,11 @@ struct ClusterNodesEntry {
     slots: Vec<(u16, u16)>,
     /// The ID of the master that this replica could replace. `None` if it never fails over, or if most masters report it as down.
     promotable_for: Option<Box<str>>,
+    is_myself: bool,
+    /// It is a master that most masters can reach.
+    is_serving: bool,
+    /// The slots that it is migrating or importing, each with the ID of the other master. A node reports only its own.
+    moves: Vec<(Slot, Box<str>)>,
 }
 
 /// The cluster topology according to one node.
@@ -128,6 +169,26 @@ impl ClusterView {
     pub fn parse(text: &str, queried: &Address, endpoint_type: EndpointType) -> ClusterView {
         let nodes = text.lines().filter_map(|line| parse_node_line(line, queried, endpoint_type)).collect();
         ClusterView { nodes, is_resharding: text.contains("->-") }
+    }
+
+    /// Each slot that the reporting node is moving, once for either master.
+    pub(super) fn moves(&self) -> impl Iterator<Item = (Slot, &Address)> {
+        self.nodes.iter().flat_map(move |reporter| {
+            reporter.moves.iter().flat_map(move |(slot, other_id)| {
+                let other = self.nodes.iter().filter(move |node| node.id == *other_id);
+                other.chain([reporter]).map(|node| (*slot, &node.address))
+            })
+        })
+    }
+
+    /// The address of the reporting node, and whether it is a master.
+    pub(super) fn own_role(&self) -> Option<(&Address, bool)> {
+        self.nodes.iter().find(|node| node.is_myself).map(|node| (&node.address, node.is_serving))
+    }
+
+    /// The addresses of replicas and of failed masters.
+    pub(super) fn nodes_out_of_service(&self) -> impl Iterator<Item = &Address> {
+        self.nodes.iter().filter(|node| !node.is_serving).map(|node| &node.address)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -181,6 +242,7 @@ fn parse_node_line(line: &str, queried: &Address, endpoint_type: EndpointType) -
         return None;
     }
     let address = Address::Tcp { host: host.to_owned(), port: port.parse().ok()? };
+    let moves = slots.iter().filter_map(|entry| parse_move(entry)).collect();
     let slots =
         if has("master") { slots.iter().filter_map(|range| parse_slot_range(range)).collect() } else { Vec::new() };
     let promotable_for = (has("slave") && !has("nofailover") && !has("fail")).then(|| (*master).into());
@@ -190,7 +252,17 @@ fn parse_node_line(line: &str, queried: &Address, endpoint_type: EndpointType) -
         config_epoch: epoch.parse().unwrap_or(0),
         slots,
         promotable_for,
+        is_myself: has("myself"),
+        is_serving: has("master") && !has("fail"),
+        moves,
     })
+}
+
+/// Parses `[5->-id]` or `[5-<-id]`.
+fn parse_move(entry: &str) -> Option<(Slot, Box<str>)> {
+    let entry = entry.strip_prefix('[')?.strip_suffix(']')?;
+    let (slot, id) = entry.split_once("->-").or_else(|| entry.split_once("-<-"))?;
+    Some((Slot::from_number(slot.parse().ok()?)?, id.into()))
 }
 
 /// Parses `5` or `5-17`. Bracketed migration entries are ignored, because a migrating slot is also listed normally.

@@ -11,6 +11,7 @@ mod front;
 pub mod identity;
 pub mod map;
 mod merge;
+mod moves;
 mod nodes;
 mod redirect;
 mod route;

@@ -1,7 +1,7 @@
 //! One worker's view of the cluster: which node serves each slot, the links to the nodes, and which of them hang.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +45,10 @@ pub(super) struct ClusterNode {
 }
 
 impl ClusterNode {
+    fn was_asked_recently(&self) -> bool {
+        self.ask_redirected_at.get().is_some_and(|at| at.elapsed() < IMPORTING_NODE_TTL)
+    }
+
     /// Whether the node is not marked down and answered its last health probe.
     pub(super) fn is_responsive(&self) -> bool {
         !self.is_unresponsive.get() && self.links.is_available()
@@ -60,6 +64,8 @@ pub(crate) struct Cluster {
     /// Grows whenever a slot is routed to another node.
     routes_version: Cell<u64>,
     pub(super) flush_timer: Rc<FlushTimer>,
+    /// The slots in which a script has waited in vain for its keys to be on one master. They leave it when their move ends.
+    pub(super) stalled_slots: RefCell<BTreeSet<Slot>>,
 }
 
 #[derive(Default)]
@@ -78,7 +84,16 @@ impl Cluster {
         map.mark_changed();
         let (slot_map_rx, upstream_info) = (RefCell::new(map), RefCell::new(Rc::new(UpstreamInfo::builtin_defaults())));
         let (nodes, routes_version, flush_timer) = Default::default();
-        Rc::new(Cluster { context, state, slot_map_rx, nodes, upstream_info, routes_version, flush_timer })
+        Rc::new(Cluster {
+            context,
+            state,
+            slot_map_rx,
+            nodes,
+            upstream_info,
+            routes_version,
+            flush_timer,
+            stalled_slots: RefCell::default(),
+        })
     }
 
     /// The masters in this worker's current slot map. Does not check for a newer map.
@@ -112,13 +127,16 @@ impl Cluster {
             if nodes.masters.iter().any(is_same_node) || nodes.former_masters.iter().any(is_same_node) {
                 continue;
             }
-            if !node.links.is_former() {
+            // A master that imports its first slot is in use, although the map gives it no slot.
+            let is_importing = node.was_asked_recently() && !before.slot_map.has_master(&node.address);
+            if !node.links.is_former() && !is_importing {
                 node.links.failover.mark_former_master();
             }
             if nodes.former_masters.len() < FORMER_MASTERS_MAX {
                 nodes.former_masters.push(node);
             }
         }
+        self.stalled_slots.borrow_mut().retain(|slot| map.open_slots.contains(slot));
         nodes.slot_map = map;
         self.on_routes_changed();
     }
@@ -189,7 +207,7 @@ impl Cluster {
     pub(super) fn importing_nodes(&self) -> Vec<Address> {
         let nodes = self.nodes.borrow();
         let imports = |node: &&Rc<ClusterNode>| {
-            node.ask_redirected_at.get().is_some_and(|at| at.elapsed() < IMPORTING_NODE_TTL)
+            node.was_asked_recently()
                 && node.links.is_available()
                 && !nodes.moved_slots.values().any(|owner| Rc::ptr_eq(owner, node))
         };
@@ -252,6 +270,13 @@ impl Cluster {
             self.on_routes_changed();
         }
         self.state.mark_map_stale();
+    }
+
+    /// Requests a map refresh if a redirect shows a move that the map lacks.
+    pub(super) fn record_open_slot(&self, slot: Slot) {
+        if !self.nodes.borrow().slot_map.open_slots.contains(&slot) {
+            self.state.refresh_requested.notify_one();
+        }
     }
 
     /// Resolves when there is a newer map than the one last applied.

@@ -154,6 +154,14 @@ pub(super) fn split_per_key(command: &[u8]) -> Option<(CommandsBySlot, MergeStra
     (parts.len() > 1).then(|| (parts, merge((0..rest.len()).map(|position| vec![position]).collect())))
 }
 
+/// The script call `command` without its further keys; `None` if it has none.
+pub(super) fn with_first_key_only(command: &[u8]) -> Option<Vec<u8>> {
+    let argv: Vec<&[u8]> = args(command).collect();
+    let [name, script, key_count, first_key, rest @ ..] = &argv[..] else { return None };
+    let further_keys = parse_number::<usize>(key_count).filter(|count| *count > 1)? - 1;
+    Some(command_bytes(&[&[*name, *script, b"1", *first_key], rest.get(further_keys..)?].concat()))
+}
+
 fn route_keyless(name: &str, argv: &[&[u8]]) -> Route {
     let subcommand =
         argv.get(1).map(|subcommand| String::from_utf8_lossy(subcommand).to_ascii_lowercase()).unwrap_or_default();

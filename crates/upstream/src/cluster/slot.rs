@@ -17,7 +17,7 @@ impl Slot {
         (usize::from(number) < SLOT_COUNT).then_some(Slot(number))
     }
 
-    pub(crate) fn index(self) -> usize {
+    pub fn index(self) -> usize {
         usize::from(self.0)
     }
 

@@ -10,7 +10,9 @@ use tokio::sync::{Notify, oneshot, watch};
 use super::announced::AnnouncedNode;
 use super::control::ConnectionRegistry;
 use super::endpoint_type::EndpointType;
-use super::map::SlotMap;
+use super::map::{ClusterView, SlotMap};
+use super::moves::SlotMoves;
+use crate::epoch::LostSlots;
 use crate::wire::info_field;
 use lockgate_config::url::Address;
 
@@ -27,6 +29,8 @@ pub struct ClusterState {
     announced_nodes: Mutex<Vec<AnnouncedNode>>,
     pub(crate) endpoint_type: Mutex<EndpointType>,
     pub(super) connections: ConnectionRegistry,
+    pub(super) moves: Mutex<SlotMoves>,
+    pub lost_slots: LostSlots,
 }
 
 const MAP_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,12 +54,35 @@ impl ClusterState {
     }
 
     /// Refreshes the slot map now. Returns the new map, and whether a slot may be migrating.
-    pub(super) async fn refresh_slot_map(&self) -> (Arc<SlotMap>, bool) {
+    pub async fn refresh_slot_map(&self) -> (Arc<SlotMap>, bool) {
         let (is_resharding_tx, is_resharding_rx) = oneshot::channel();
         self.refresh_waiters.lock().push(is_resharding_tx);
         self.refresh_requested.notify_one();
         let is_stable = matches!(tokio::time::timeout(MAP_REFRESH_TIMEOUT, is_resharding_rx).await, Ok(Ok(false)));
         (self.map.borrow().clone(), !is_stable)
+    }
+
+    /// Applies one poll. If it has asked all nodes, the moving slots of failed servers are closed before the new map is used.
+    pub(super) fn apply_views(&self, views: &[ClusterView], has_asked_all: bool) {
+        let before = self.map.borrow().clone();
+        let map = SlotMap::from_views(views);
+        let now = tokio::time::Instant::now();
+        let mut moves = self.moves.lock();
+        // What a node says about itself is newer than what the others say about it.
+        let out_of_service = views.iter().flat_map(ClusterView::nodes_out_of_service).map(|address| (address, false));
+        let roles: HashMap<_, _> = out_of_service.chain(views.iter().filter_map(ClusterView::own_role)).collect();
+        roles.into_iter().for_each(|(address, is_serving)| moves.observe_role(address, is_serving));
+        let replaced = before.masters.iter().filter(|master| !map.has_master(&master.address));
+        replaced.for_each(|master| moves.mark_failed(&master.address));
+        let finished = map.moves_since(&before).flat_map(|(slot, masters)| masters.map(|address| (slot, address)));
+        for (slot, address) in views.iter().flat_map(ClusterView::moves).chain(finished) {
+            moves.observe_move(slot, address, now);
+        }
+        if has_asked_all {
+            self.lost_slots.add(fastrand::u64(..), moves.take_lost_slots(now));
+        }
+        drop(moves);
+        self.set_slot_map(map);
     }
 
     pub(super) fn set_slot_map(&self, map: SlotMap) {

@@ -3,8 +3,10 @@
 
 mod gate;
 mod identity;
+mod lost_slots;
 mod signal;
 
 pub use gate::{AdmissionError, Epoch, EpochGate};
 pub use identity::MasterIdentity;
+pub use lost_slots::{LostSlots, SlotLoss};
 pub use signal::SignalListener;

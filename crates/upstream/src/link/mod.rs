@@ -50,12 +50,26 @@ pub enum RetryPolicy {
     Deadline(Duration),
 }
 
+/// How a cluster treats one of Lockgate's own commands while its slot is moving.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MovePolicy {
+    /// The command waits until its keys are on one master, and until the slot has recovered from a failure.
+    #[default]
+    Wait,
+    /// The command is a script that can also run with its first key alone.
+    FirstKeySuffices,
+    /// The command restores a lease, so it does not wait for the slot's recovery.
+    Restore,
+}
+
 /// Routes one connection's commands to the nodes of a cluster, and returns their replies in order. A `Link` uses it in place of a socket.
 pub trait ClusterRouter {
     /// Sends complete commands, whose replies go to `sink`. With `fail_fast`, a command that cannot be sent now fails immediately.
     fn send(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, fail_fast: bool);
     /// Keeps the commands that were sent last from being rerouted to a master that has not recovered its locks.
     fn hold_last_send_for_recovery(&self);
+    /// Applies to the commands that were sent last.
+    fn set_move_policy(&self, policy: MovePolicy);
     fn set_retry_policy(&self, retry_policy: RetryPolicy);
     fn pending_replies(&self) -> usize;
     /// The largest number of unwritten bytes on any node link that this router uses.

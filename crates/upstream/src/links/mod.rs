@@ -41,6 +41,7 @@ use self::shared::SharedLinks;
 use self::upstream_info::UpstreamInfo;
 use crate::capabilities::Capability;
 use crate::cluster::map::SlotMap;
+use crate::cluster::state::ClusterState;
 use crate::connect::{ConnectError, ConnectResult, HandshakeMode, Identity, LinkKey, service_credentials};
 use crate::epoch::EpochGate;
 use crate::link::RetryPolicy;
@@ -61,6 +62,7 @@ const LINK_CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Gives access to the individual nodes when the upstream is a cluster.
 pub trait ClusterNodes: ClusterTransport {
+    fn state(&self) -> &Arc<ClusterState>;
     fn apply_latest_slot_map(&self);
     /// Resolves once the slot map has at least one master.
     fn wait_for_slot_map(&self) -> LocalBoxFuture<'_, ()>;

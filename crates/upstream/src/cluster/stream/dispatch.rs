@@ -113,8 +113,8 @@ impl ClusterStream {
             (None, Destination::Slot(slot)) => self.cluster.known_master_of(*slot),
             (None, Destination::DefaultNode) => self.cluster.keyless_node(),
         };
-        if let (Some(node), Destination::Slot(_)) = (&node, &to)
-            && self.hold_for_recovery(state, part_id, node, ask_target)
+        if let (Some(node), Destination::Slot(slot)) = (&node, &to)
+            && self.hold_for_recovery(state, part_id, *slot, node, ask_target.is_some())
         {
             return;
         }
@@ -188,7 +188,7 @@ impl ClusterStream {
         Some(at)
     }
 
-    fn pipeline_for_node(self: &Rc<Self>, state: &mut StreamState, node: Rc<ClusterNode>) -> usize {
+    pub(super) fn pipeline_for_node(self: &Rc<Self>, state: &mut StreamState, node: Rc<ClusterNode>) -> usize {
         state.pipelines.iter().position(|pipeline| Rc::ptr_eq(&pipeline.node, &node)).unwrap_or_else(|| {
             state.pipelines.push(self.new_pipeline(node));
             state.pipelines.len() - 1

@@ -11,7 +11,7 @@ use super::ClusterStream;
 use super::node_pipeline::NodePipeline;
 use crate::cluster::nodes::SILENCE_CHECK_INTERVAL;
 use crate::cluster::slot::Slot;
-use crate::link::{ClusterRouter, Link, ReplySink, RetryPolicy};
+use crate::link::{ClusterRouter, Link, MovePolicy, ReplySink, RetryPolicy};
 use crate::links::ServerLinks;
 
 impl ClusterStream {
@@ -47,6 +47,10 @@ impl ClusterRouter for Rc<ClusterStream> {
 
     fn hold_last_send_for_recovery(&self) {
         self.state.borrow_mut().queue.hold_last_batch_for_recovery();
+    }
+
+    fn set_move_policy(&self, policy: MovePolicy) {
+        self.state.borrow_mut().queue.set_last_move_policy(policy);
     }
 
     fn set_retry_policy(&self, retry_policy: RetryPolicy) {

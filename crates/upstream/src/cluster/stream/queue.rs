@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::cluster::merge::{MergeStrategy, NodeReplies};
 use crate::cluster::route::CommandsBySlot;
 use crate::cluster::slot::Slot;
-use crate::link::{ReplyLoss, ReplySink};
+use crate::link::{MovePolicy, ReplyLoss, ReplySink};
 use lockgate_config::url::Address;
 
 /// When this many bytes of out-of-order replies are buffered, reading large replies from the nodes pauses.
@@ -53,6 +53,7 @@ pub(super) struct RequestBatch {
     pub epochs_left: Option<u64>,
     /// The batch has a client's command on a lock, which is rerouted only to a master that has recovered.
     pub awaits_recovery: bool,
+    pub move_policy: MovePolicy,
     /// Commands that are still unanswered at this time fail with an error.
     pub deadline: Option<Instant>,
     /// The sequence number that follows the batch's last command.
@@ -202,6 +203,7 @@ impl ReplyQueue {
             fail_fast,
             epochs_left,
             awaits_recovery: false,
+            move_policy: MovePolicy::Wait,
             deadline,
             end_seq: u64::MAX,
             requests,
@@ -227,6 +229,22 @@ impl ReplyQueue {
     pub(super) fn hold_last_batch_for_recovery(&mut self) {
         if let Some(batch) = self.batches.back_mut() {
             batch.awaits_recovery = true;
+        }
+    }
+
+    pub(super) fn set_last_move_policy(&mut self, policy: MovePolicy) {
+        if let Some(batch) = self.batches.back_mut() {
+            batch.move_policy = policy;
+        }
+    }
+
+    /// Replaces the request of a command that is not split.
+    pub(super) fn replace_request(&mut self, command: u64, request: &[u8]) {
+        let entry = self.index_of(command);
+        let batch = self.batch_index(command);
+        if let Some((entry, batch)) = self.entries.get_mut(entry).zip(self.batches.get_mut(batch)) {
+            entry.request_range = batch.requests.len()..batch.requests.len() + request.len();
+            batch.requests.extend_from_slice(request);
         }
     }
 

@@ -9,8 +9,9 @@ use super::retry_schedule::{RetryMode, RetrySchedule};
 use super::{ClusterStream, StreamState};
 use crate::cluster::nodes::ClusterNode;
 use crate::cluster::redirect::Redirect;
-use crate::cluster::route::{can_run_on_any_node, split_per_key};
-use crate::link::{ReplyLoss, RetryPolicy};
+use crate::cluster::route::{can_run_on_any_node, split_per_key, with_first_key_only};
+use crate::cluster::slot::Slot;
+use crate::link::{MovePolicy, ReplyLoss, RetryPolicy};
 use crate::links::MASTER_CHANGED_MESSAGE;
 use lockgate_config::url::Address;
 use lockgate_resp::commands::lock_writes::is_script_command;
@@ -40,11 +41,14 @@ impl ClusterStream {
         sender: &Address,
     ) {
         let Some((to, request)) = queue.pending_request(part_id) else { return };
-        let redirect = match (args(request).next().is_some_and(is_script_command), to) {
-            (true, Destination::Slot(slot)) => Redirect::parse_script_error(line, sender, Some(slot)),
-            (true, _) => Redirect::parse_script_error(line, sender, None),
-            (false, _) => Redirect::parse(line, sender),
+        let slot = if let Destination::Slot(slot) = to { Some(slot) } else { None };
+        let redirect = match args(request).next().is_some_and(is_script_command) {
+            true => Redirect::parse_script_error(line, sender, slot),
+            false => Redirect::parse(line, sender),
         };
+        if let (Some(Redirect::Ask(_) | Redirect::TryAgain), Some(slot)) = (&redirect, slot) {
+            self.cluster.record_open_slot(slot);
+        }
         let (mode, limit, last_reply) = match redirect {
             None => return self.on_reply(queue, part_id, line, true, sender),
             Some(Redirect::Moved(slot, address)) => {
@@ -90,25 +94,31 @@ impl ClusterStream {
         }
     }
 
-    /// Keeps a command on a lock from being rerouted to a master whose epoch is not open. Returns whether it has scheduled a
+    /// Keeps a command on a lock from being rerouted to a master or slot that has not recovered. Returns whether it has scheduled a
     /// retry or failed the request instead.
     pub(super) fn hold_for_recovery(
         self: &Rc<Self>,
         state: &mut StreamState,
         part_id: SubrequestId,
-        node: &ClusterNode,
-        ask_target: Option<&Address>,
+        slot: Slot,
+        node: &Rc<ClusterNode>,
+        is_asking: bool,
     ) -> bool {
         let batch = state.queue.batch_of(part_id.command_seq);
         let gated = batch.filter(|batch| batch.epochs_left.is_some() || batch.awaits_recovery);
+        let is_restore = batch.is_some_and(|batch| batch.move_policy == MovePolicy::Restore);
         let epochs_left = gated.map(|batch| batch.epochs_left);
         let Some((gate, epochs_left)) = self.cluster.context.epoch_gate.as_ref().zip(epochs_left) else { return false };
         // A master that imports its first slot has no locks to recover.
-        let has_slots = || self.cluster.slot_map().masters.iter().any(|master| master.address == node.address);
-        let is_open = gate.is_open_at(&node.address) || (ask_target.is_some() && !has_slots());
+        let is_open =
+            gate.is_open_at(&node.address) || (is_asking && !self.cluster.slot_map().has_master(&node.address));
+        // The run is checked first, because it becomes known only after the slots that it has lost are closed.
+        let is_recovered = is_open
+            && (!is_asking || self.check_run(state, node))
+            && (is_restore || !self.cluster.state.lost_slots.is_closed(slot));
         // After a failover a lock script has to be encoded again, with the new master's fence floor.
         let is_outdated = epochs_left.is_some_and(|count| count != gate.left_count());
-        if (is_open && !is_outdated) || !node.links.is_available() {
+        if (is_recovered && !is_outdated) || !node.links.is_available() {
             return false;
         }
         if !is_open {
@@ -118,6 +128,33 @@ impl ClusterStream {
             self.fail_subrequest(&mut state.queue, part_id, ReplyLoss::NotSent(MASTER_CHANGED_MESSAGE.into()));
         }
         true
+    }
+
+    /// Whether the link to `node` leads to a run of the server that the slot map's poller knows. If not, asks for a poll.
+    fn check_run(self: &Rc<Self>, state: &mut StreamState, node: &Rc<ClusterNode>) -> bool {
+        let at = self.pipeline_for_node(state, node.clone());
+        let link = state.pipelines[at].ensure_link(self.dedicated_links.as_ref());
+        let Some(link) = link.ok().filter(|link| link.is_open()) else { return false };
+        let shared = &self.cluster.state;
+        let is_known = link.server_run_id.borrow().as_deref().is_none_or(|id| shared.moves.lock().is_run_known(id));
+        if !is_known {
+            shared.refresh_requested.notify_one();
+        }
+        is_known
+    }
+
+    /// Lets a script that needs only its first key go on without the others, if the move of their slot takes long.
+    fn drop_further_keys(&self, state: &mut StreamState, part_id: SubrequestId) {
+        let policy = state.queue.batch_of(part_id.command_seq).map(|batch| batch.move_policy);
+        let mut stalled_slots = self.cluster.stalled_slots.borrow_mut();
+        if policy == Some(MovePolicy::FirstKeySuffices)
+            && let Some((Destination::Slot(slot), request)) = state.queue.pending_request(part_id)
+            && (stalled_slots.contains(&slot) || state.retries.should_split_per_key(part_id))
+            && let Some(request) = with_first_key_only(request)
+        {
+            stalled_slots.insert(slot);
+            state.queue.replace_request(part_id.command_seq, &request);
+        }
     }
 
     /// How long a request waits for a node that is down.
@@ -175,6 +212,16 @@ impl ClusterStream {
         self.update_routes(state);
         self.cluster.count_reroute();
         for (part_id, mode) in std::mem::take(&mut state.retries.pending) {
+            // A redirected request must not overtake one that has just been held back.
+            if matches!(mode, RetryMode::Asking(_))
+                && !state.retries.pending.is_empty()
+                && state.retries.add(&state.queue, part_id, RetryMode::Later, REDIRECT_TIMEOUT)
+            {
+                continue;
+            }
+            if mode == RetryMode::Migrating {
+                self.drop_further_keys(state, part_id);
+            }
             if mode == RetryMode::Migrating
                 && state.retries.should_split_per_key(part_id)
                 && let Some((_, request)) = state.queue.pending_request(part_id)

@@ -1,0 +1,224 @@
+//! Locks in a slot that is being moved, and failures of the two masters that have its keys.
+
+use lockgate_testkit::{Reply, eventually};
+
+use super::client::{Client, FAILOVER_TIMEOUT, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
+use super::deployment::{Deployment, LONG_GRACE};
+use super::upstream::{Failure, Topology, Upstream};
+
+/// The master that fails in a [`Topology::Cluster`], its replica, and a master that does not fail.
+const FAILING: usize = 0;
+const REPLICA: usize = 3;
+const HEALTHY: usize = 1;
+
+/// A `LOCK.*` lock of the first node and a library's lock of the second one, in one slot.
+struct Locks {
+    fenced: String,
+    library: String,
+    fence: Reply,
+}
+
+impl Locks {
+    fn take(deployment: &Deployment, master: usize) -> Locks {
+        let tag = deployment.upstream.cluster().key_on(master, "slot");
+        let [fenced, library] = ["fenced", "library"].map(|name| format!("lock:{{{tag}}}:{name}"));
+        let fence = deployment.client(0).run(&format!("LOCK.ACQUIRE {fenced} ann TTL {LONG_MS}"));
+        assert!(matches!(fence, Reply::Int(_)), "{fence:?}");
+        assert_eq!(set_nx(&mut deployment.client(1), &library, "token").text(), "OK");
+        Locks { fenced, library, fence }
+    }
+
+    /// Asks each node for the other's lock, as a library does. That works while the slot is open too.
+    #[track_caller]
+    fn assert_held(&self, deployment: &Deployment) {
+        let [mut a, mut b] = deployment.clients();
+        assert_eq!(set_nx(&mut a, &self.library, "rival"), Reply::Nil, "the library's lock is granted twice");
+        assert_eq!(set_nx(&mut b, &self.fenced, "rival"), Reply::Nil, "the fenced lock is granted twice");
+        assert_eq!(a.run(&format!("GET {}", self.library)), Reply::bulk("token"));
+        assert_eq!(b.run(&format!("LOCK.INFO {}", self.fenced)).field("fence"), self.fence);
+    }
+
+    /// Opens the slot and moves its keys, but leaves it with its master.
+    fn move_keys(&self, deployment: &Deployment, to: usize) -> u16 {
+        let migration = deployment.upstream.cluster().begin_migration(&self.fenced, to);
+        migration.migrate_keys();
+        migration.slot
+    }
+}
+
+fn set_nx(client: &mut Client, key: &str, token: &str) -> Reply {
+    client.run(&format!("SET {key} {token} NX PX {LONG_MS}"))
+}
+
+#[track_caller]
+fn run_on(deployment: &Deployment, server: usize, line: &str) {
+    let mut wire = deployment.upstream.cluster().servers[server].side_wire();
+    eventually(line, || (wire.run(line).text() == "OK").then_some(()));
+}
+
+#[test]
+fn single_key_calls_work_in_a_slot_that_is_left_migrating() {
+    let deployment = Deployment::start(Topology::Cluster);
+    let [mut a, mut b] = deployment.clients();
+    let cluster = deployment.upstream.cluster();
+    for place in ["stays", "moves"] {
+        a.acquire(&format!("fenced-{place}"), "ann");
+        a.set_nx(&format!("library-{place}"), "token", LONG_MS);
+    }
+    let migration = cluster.begin_migration(&key(""), HEALTHY);
+    migration.migrate_key(key("fenced-moves").as_bytes());
+    migration.migrate_key(key("library-moves").as_bytes());
+    let ttl = LONG_MS.to_string();
+    for place in ["stays", "moves"] {
+        let [fenced, library] = ["fenced", "library"].map(|kind| key(&format!("{kind}-{place}")));
+        let calls: [(&[&str], Reply); 9] = [
+            (&["SET", &library, "rival", "NX", "PX", &ttl], Reply::Nil),
+            (&["EVAL", RENEW_SCRIPT, "1", &library, "token", &ttl], Reply::Int(1)),
+            (&["EVAL", RELEASE_SCRIPT, "1", &library, "rival"], Reply::Int(0)),
+            (&["EVAL", RELEASE_SCRIPT, "1", &library, "token"], Reply::Int(1)),
+            (&["SET", &library, "next", "NX", "PX", &ttl], Reply::Simple("OK".into())),
+            (&["LOCK.EXTEND", &fenced, "ann", &ttl], Reply::Int(1)),
+            (&["LOCK.RELEASE", &fenced, "bob"], Reply::Int(0)),
+            (&["LOCK.RELEASE", &fenced, "ann"], Reply::Int(1)),
+            (&["EXISTS", &fenced], Reply::Int(0)),
+        ];
+        for (call, expected) in calls {
+            assert_eq!(b.try_call(call), Ok(expected), "{call:?}");
+        }
+    }
+    let imported = cluster.servers[HEALTHY].side_wire().run(&format!("CLUSTER COUNTKEYSINSLOT {}", migration.slot));
+    assert_eq!(imported, Reply::Int(2), "only the two library locks are on the importing master");
+    migration.migrate_keys();
+    migration.finish();
+    a.assert_held("library-stays", "next");
+    a.assert_free("fenced-moves");
+}
+
+#[test]
+fn a_waiting_set_nx_gets_its_lock_in_a_slot_that_is_left_migrating() {
+    let config = format!("{LONG_GRACE}lock_keys = [{{ match = 'lock:*', wait = '60s' }}]");
+    let deployment = Deployment::start_with(Upstream::start(Topology::Cluster), 2, &config);
+    let mut holder = deployment.client(0);
+    holder.set_nx("job", "first", LONG_MS);
+    deployment.upstream.cluster().begin_migration(&key(""), HEALTHY);
+    let mut waiter = deployment.nodes[1].wire();
+    waiter.ask_line(&format!("SET {} second NX PX {LONG_MS}", key("job")));
+    let info = format!("LOCK.INFO {}", key("job"));
+    let mut observer = deployment.client(1);
+    eventually("the call waits", || (observer.run(&info).field("waiters") == Reply::Int(1)).then_some(()));
+    holder.release_by_script("job", "first");
+    assert_eq!(Reply::parse(&waiter.try_frame(FAILOVER_TIMEOUT).ok().unwrap()).text(), "OK");
+    assert_eq!(holder.get("job"), Reply::bulk("second"));
+}
+
+#[test]
+fn a_freeze_applies_in_a_slot_that_is_left_migrating() {
+    let deployment = Deployment::start(Topology::Cluster);
+    let mut client = deployment.client(0);
+    client.assert_free("counter");
+    client.run(&format!("LOCK.FREEZE {} test", key("frozen")));
+    deployment.upstream.cluster().begin_migration(&key(""), HEALTHY);
+    let refusal = client.try_call(&["SET", &key("frozen"), "token", "NX", "PX", "1000"]).unwrap_err();
+    assert!(refusal.starts_with("FROZEN"), "{refusal}");
+    client.set_nx("other", "token", LONG_MS);
+}
+
+#[test]
+fn nodes_recover_together_while_the_lowest_slot_is_migrating() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let [mut a, mut b] = deployment.clients();
+    a.acquire("held", "ann");
+    b.assert_free("other");
+    let cluster = deployment.upstream.cluster();
+    run_on(&deployment, HEALTHY, &format!("CLUSTER SETSLOT 0 IMPORTING {}", cluster.id(FAILING)));
+    run_on(&deployment, FAILING, &format!("CLUSTER SETSLOT 0 MIGRATING {}", cluster.id(HEALTHY)));
+    run_on(&deployment, FAILING, "CLUSTER SAVECONFIG");
+    deployment.pause(0);
+    deployment.begin_recovery();
+    let mut master = deployment.upstream.master().side_wire();
+    let roster = master.run("KEYS lockgate:nodes*").items()[0].text();
+    let fields = master.run(&format!("HKEYS {roster}"));
+    assert!(
+        fields.items().iter().any(|field| field.text().starts_with("node:n0:")),
+        "the round waits for the paused node"
+    );
+    deployment.resume(0);
+    b.assert_held("held", "ann");
+}
+
+#[test]
+fn moved_locks_survive_an_empty_restart_of_the_importing_master() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let locks = Locks::take(&deployment, HEALTHY);
+    locks.move_keys(&deployment, FAILING);
+    run_on(&deployment, FAILING, "CLUSTER SAVECONFIG");
+    deployment.upstream.fail(Failure::EmptyRestart);
+    locks.assert_held(&deployment);
+}
+
+#[test]
+fn moved_locks_survive_an_empty_restart_of_a_master_that_imports_its_first_slot() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let added = deployment.upstream.cluster_mut().add_master();
+    let locks = Locks::take(&deployment, HEALTHY);
+    locks.move_keys(&deployment, added);
+    run_on(&deployment, added, "CLUSTER SAVECONFIG");
+    deployment.upstream.cluster_mut().servers[added].restart_empty();
+    locks.assert_held(&deployment);
+}
+
+#[test]
+fn moved_locks_survive_a_failover_of_the_importing_master_after_which_the_move_is_given_up() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let locks = Locks::take(&deployment, HEALTHY);
+    deployment.upstream.stop_replication();
+    let slot = locks.move_keys(&deployment, FAILING);
+    deployment.upstream.fail(Failure::Takeover);
+    // Only the old masters know of the move, so the nodes have to see it before it is given up.
+    deployment.await_grants(0);
+    deployment.await_grants(1);
+    run_on(&deployment, HEALTHY, &format!("CLUSTER SETSLOT {slot} STABLE"));
+    locks.assert_held(&deployment);
+}
+
+#[test]
+fn moved_locks_survive_a_failover_of_the_importing_master_whose_replica_then_gets_the_slot() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let locks = Locks::take(&deployment, HEALTHY);
+    deployment.upstream.stop_replication();
+    let slot = locks.move_keys(&deployment, FAILING);
+    deployment.upstream.fail(Failure::Takeover);
+    deployment.await_grants(0);
+    deployment.await_grants(1);
+    let assignment = format!("CLUSTER SETSLOT {slot} NODE {}", deployment.upstream.cluster().id(REPLICA));
+    [REPLICA, HEALTHY].into_iter().for_each(|server| run_on(&deployment, server, &assignment));
+    locks.assert_held(&deployment);
+}
+
+#[test]
+fn moved_locks_survive_an_empty_restart_right_after_the_move() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let locks = Locks::take(&deployment, HEALTHY);
+    deployment.upstream.cluster().migrate_slot(&locks.fenced, FAILING);
+    run_on(&deployment, FAILING, "CLUSTER SAVECONFIG");
+    deployment.upstream.fail(Failure::EmptyRestart);
+    locks.assert_held(&deployment);
+}
+
+#[test]
+fn moved_locks_survive_a_failover_of_the_migrating_master() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let locks = Locks::take(&deployment, FAILING);
+    // The nodes' marks then say that the replica has every write to these locks.
+    let mut master = deployment.upstream.master().side_wire();
+    eventually("both nodes have written a mark", || {
+        let rosters = master.run("KEYS lockgate:nodes*");
+        let fields = master.run(&format!("HKEYS {}", rosters.items().first()?.text()));
+        (fields.items().iter().filter(|field| field.text().starts_with("mark:")).count() == 2).then_some(())
+    });
+    locks.move_keys(&deployment, HEALTHY);
+    deployment.upstream.stop_replication();
+    deployment.upstream.fail(Failure::Takeover);
+    deployment.upstream.repair();
+    locks.assert_held(&deployment);
+}
