@@ -6,6 +6,7 @@ use super::load::Load;
 use super::load::resharding::{Direction, SlotMove};
 use super::upstream::Failure::{self, Crash, EmptyRestart, Planned, Takeover};
 use super::upstream::{Topology, Upstream};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// A failure of the master, and for how long before it replication has stalled.
@@ -32,6 +33,7 @@ fn run_with_imports(topology: Topology, config: &str, failovers: &[Failover], im
     Load::run(&mut deployment, |deployment, load| {
         for (number, failover @ (failure, stall)) in failovers.iter().enumerate() {
             let import = imports.get(number).copied().unwrap_or(Import::Never);
+            load.are_slots_moving.store(import != Import::Never, Ordering::SeqCst);
             if import != Import::Never {
                 SlotMove::open(&deployment.upstream, Direction::Away).finish();
                 load.await_grants(10);

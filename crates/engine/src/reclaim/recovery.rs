@@ -76,7 +76,7 @@ impl<'a> Recovery<'a> {
                 Err(RoundError::Superseded) => {}
                 // A full master grants nothing, and must not begin to before the leases are back.
                 Err(RoundError::Store(error)) if has_failed_over && error.is_out_of_memory() => return Err(error),
-                Err(RoundError::Store(error)) if is_roster_refusal(&error) => {
+                Err(RoundError::Store(error)) if self.is_roster_refused(&error).await => {
                     self.outcomes.refusal = Some(error);
                     self.member.go_alone();
                     if let Err(RoundError::Store(error)) = self.clear_and_restore().await {
@@ -102,6 +102,18 @@ impl<'a> Recovery<'a> {
             self.reclaimer.events.emit_system_event(&event, self.reclaimer.clock.steady_unix_ms());
         }
         Ok((min_trusted_fence, self.outcomes.refusal))
+    }
+
+    /// Whether locking has to go on without the roster: the master refuses it for good, or all its slots are being moved.
+    async fn is_roster_refused(&self, error: &StoreError) -> bool {
+        let line = error.to_string();
+        if !line.starts_with("TRYAGAIN ") && !line.starts_with("ASK ") {
+            return error.is_permanent_refusal() && !error.is_redirect();
+        }
+        if let Some(cluster) = self.router.cluster_state() {
+            cluster.refresh_slot_map().await;
+        }
+        self.router.lock_masters().iter().any(|master| master.keys.first_slot() == self.master.keys.first_slot())
     }
 
     fn forget_uncertain_ends(&self, round: &RoundState) {
@@ -163,7 +175,7 @@ impl<'a> Recovery<'a> {
             match self.try_report().await {
                 Ok(()) => return Ok(None),
                 Err(RoundError::Superseded) => {}
-                Err(RoundError::Store(error)) if is_roster_refusal(&error) => return Ok(Some(error)),
+                Err(RoundError::Store(error)) if self.is_roster_refused(&error).await => return Ok(Some(error)),
                 Err(RoundError::Store(error)) => return Err(error),
             }
         }
@@ -286,10 +298,4 @@ impl<'a> Recovery<'a> {
             self.member.connection.run_steps(steps, (&self.reclaimer.store.reclaim_store(), &router)).await?;
         self.outcomes.apply(steps, &outcomes, trip, &self.member.roster.round_state(), self.peer_notes.as_slice())
     }
-}
-
-/// Whether locking has to go on without the roster: the master refuses it for good, or all its slots are being moved.
-fn is_roster_refusal(error: &StoreError) -> bool {
-    let line = error.to_string();
-    line.starts_with("TRYAGAIN ") || (error.is_permanent_refusal() && !line.starts_with("MOVED "))
 }
