@@ -3,7 +3,6 @@
 
 use super::inheritance::InheritedHold;
 use super::ledger::{Fact, KeyState};
-use super::snapshot::is_snapshot;
 use crate::domain::LockKey;
 use crate::hash::stable_hash;
 use crate::value::LockValue;
