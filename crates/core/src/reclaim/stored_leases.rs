@@ -3,7 +3,8 @@
 
 use super::inheritance::InheritedHold;
 use super::ledger::{Fact, KeyState};
-use crate::domain::LockKey;
+use super::snapshot::is_snapshot;
+use crate::domain::{Fence, LockKey};
 use crate::hash::stable_hash;
 use crate::value::LockValue;
 
@@ -33,11 +34,11 @@ impl StoredLease {
     /// The lease to record if the key is in `state`. Any other value than the listed hold may be data.
     pub fn to_fact<'a>(&self, state: KeyState<'a>) -> Option<Fact<'a>> {
         let KeyState::Expiring { value: Some(value), left_ms } = state else { return None };
-        let fact = match LockValue::parse(value) {
-            Some(fields) => Fact::Lease { value, fence: fields.fence, lease_ms: left_ms + 1, is_renewal: true },
-            None => Fact::Held { value, left_ms },
-        };
-        (hold_id(value) == self.hold_id).then_some(fact)
+        let fence = LockValue::parse(value).map_or(Fence(0), |fields| fields.fence);
+        (hold_id(value) == self.hold_id).then(|| match is_snapshot(value) {
+            true => Fact::Held { value, left_ms },
+            false => Fact::Lease { value, fence, lease_ms: left_ms + 1, is_renewal: true },
+        })
     }
 }
 
@@ -106,7 +107,7 @@ mod tests {
     fn only_the_listed_hold_becomes_a_lease() {
         let stored = LeaseChunk::decode(&LeaseChunk::encode([lease(1)])[0].bytes).remove(0);
         let expiring = |value| KeyState::Expiring { value: Some(value), left_ms: 9 };
-        assert!(matches!(stored.to_fact(expiring(b"token")), Some(Fact::Held { left_ms: 9, .. })));
+        assert!(matches!(stored.to_fact(expiring(b"token")), Some(Fact::Lease { lease_ms: 10, .. })));
         for state in [expiring(b"other"), KeyState::Data, KeyState::Absent] {
             assert!(stored.to_fact(state).is_none());
         }
