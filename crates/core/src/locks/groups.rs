@@ -32,6 +32,11 @@ impl WaitQueue {
                 let after_ms = backoff_ms(&self.settings, attempts, id.0);
                 self.actions.push(Action::RetryLater { call: id, after_ms });
             }
+            // The waiter has tried to repeat a hold of its owner. It keeps its position.
+            AcquireStage::Waiting(_) if call.unreported_grant.may_await_undo => {
+                self.check_backoff.request_check();
+                self.end_wait_if_overdue(id, now);
+            }
             _ => self.reject(id, AcquireResult::Failed(error), now),
         }
     }
