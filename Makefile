@@ -92,7 +92,7 @@ test-long: test-release ## The long form: Redis' own suite and redis-py's tests 
 	LOCKGATE_HANDSHAKES=50000 $(CARGO) test --release --locked --test security handshakes_leave
 	$(CARGO) test --release --locked --test operations exec::nodes -- --ignored
 	LOCKGATE_HISTORY_MINUTES=$(MINUTES) $(CARGO) test --release --locked --test histories chosen_seeds -- --ignored
-	LOCKGATE_FAILOVERS=$(FAILOVERS) $(CARGO) test --release --locked --test upstream many_failovers_of_mixed -- --ignored --nocapture
+	LOCKGATE_FAILOVERS=$(FAILOVERS) $(CARGO) test --release --locked --test upstream reclaim::under_load -- --ignored --nocapture
 	tests/setup/fetch-servers.sh --long
 	@echo "SKIPPED, the tests cannot restart Kvrocks: managed::held_locks_are_restored"
 	LOCKGATE_KVROCKS=1 $(CARGO) test --release --locked --test upstream --test locks -- managed:: topologies:: \
