@@ -1,7 +1,8 @@
 //! Unmodified lock libraries, job queues and rate limiters under `--fair '*'`, compared with a direct connection. The table and the checks are
 //! in `tests/clients/python/lock_libraries/`; this module only starts the servers.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
 
 use lockgate_testkit::tools::{self, client_script};
 use lockgate_testkit::{Lockgate, MultiNodeFixture, RedisServer};
@@ -18,16 +19,47 @@ const FAIR: [&str; 8] = ["--fair", "*", "--fair", "verrou.*", "--fair", "lock.re
 /// A busy machine makes no node miss a recovery.
 const LONG_GRACE: &str = "failover.grace = '60s'";
 
-/// Runs a script against two nodes on one server, and a second server for comparison.
+/// Two nodes on one server, and a second server for comparison.
+struct Deployment {
+    direct: RedisServer,
+    fair: MultiNodeFixture,
+}
+
+impl Deployment {
+    fn start(flags: &[&str], config: Option<&str>) -> Deployment {
+        let server = RedisServer::start();
+        let start_node = |_| Lockgate::serve(&[&["--upstream", &server.url()], flags].concat(), config);
+        let fair = MultiNodeFixture { nodes: (0..2).map(start_node).collect(), server };
+        fair.await_discovery();
+        Deployment { direct: RedisServer::start(), fair }
+    }
+
+    fn script(&self, file: &str) -> Command {
+        let Deployment { direct, fair } = self;
+        let ports = [direct.port(), fair.server.port(), fair.nodes[0].port(), fair.nodes[1].port()];
+        let mut script = client_script(file);
+        script.args(ports.map(|port| port.to_string()));
+        script
+    }
+}
+
 #[track_caller]
 fn run_against_nodes(flags: &[&str], config: Option<&str>, script: &str, arguments: &[&str]) {
-    let direct = RedisServer::start();
-    let server = RedisServer::start();
-    let nodes = (0..2).map(|_| Lockgate::serve(&[&["--upstream", &server.url()], flags].concat(), config)).collect();
-    let fair = MultiNodeFixture { nodes, server };
-    fair.await_discovery();
-    let ports = [direct.port(), fair.server.port(), fair.nodes[0].port(), fair.nodes[1].port()];
-    assert_succeeds(client_script(script).args(ports.map(|port| port.to_string())).args(arguments));
+    assert_succeeds(Deployment::start(flags, config).script(script).args(arguments));
+}
+
+#[track_caller]
+fn check_reclaim(languages: &[&str]) {
+    let mut deployment = Deployment::start(&FAIR, Some(LONG_GRACE));
+    let mut command = deployment.script("check_library_reclaim.py");
+    let mut script =
+        command.arg("--driver").args(languages).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let is_holding = BufReader::new(script.stdout.as_mut().unwrap()).lines().any(|line| line.unwrap() == "holding");
+    if is_holding {
+        deployment.fair.server.restart_empty();
+        writeln!(script.stdin.as_mut().unwrap()).unwrap();
+    }
+    assert!(script.wait().unwrap().success() && is_holding);
 }
 
 #[track_caller]
@@ -64,7 +96,7 @@ fn libraries_with_fair_hold_are_fair_and_listed() {
 
 #[test]
 fn the_locks_of_python_and_node_libraries_survive_an_empty_restart() {
-    run_against_nodes(&FAIR, Some(LONG_GRACE), "check_library_reclaim.py", &["--driver", "python", "node"]);
+    check_reclaim(&["python", "node"]);
 }
 
 #[test]
@@ -93,7 +125,7 @@ mod other_languages {
 
     #[test]
     fn the_locks_of_java_go_and_php_libraries_survive_an_empty_restart() {
-        run_against_nodes(&FAIR, Some(LONG_GRACE), "check_library_reclaim.py", &["--driver", "java", "go", "php"]);
+        check_reclaim(&["java", "go", "php"]);
     }
 
     #[test]

@@ -1,4 +1,7 @@
-"""Every library of lock_libraries/libraries.toml holds a lock while Redis restarts empty. Nobody else gets it, and its holder can release it."""
+"""Every library of lock_libraries/libraries.toml holds a lock while Redis restarts empty. Nobody else gets it, and its holder can release it.
+
+The script prints "holding". Its caller then restarts Redis, and answers with a line.
+"""
 
 import argparse
 import asyncio
@@ -10,10 +13,18 @@ from lock_libraries import table
 from lock_libraries.deployment import Deployment, add_port_arguments
 from lock_libraries.driver import RUST_DRIVER, Drivers
 from lock_libraries.scenarios.calls import warm_up
-from lock_libraries.trial import Trial, expect
-from redis import ConnectionError as RedisConnectionError
+from lock_libraries.trial import Failure, Trial, expect
 
-TIMEOUT_S = 90
+TIMEOUT_S = 60
+
+
+@contextlib.asynccontextmanager
+async def explain_timeout(trial):
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            yield
+    except TimeoutError as error:
+        raise Failure(f"{trial.key} waited in vain for {trial.step}; {await trial.describe()}") from error
 
 
 async def take(trial, readers):
@@ -30,14 +41,9 @@ async def take(trial, readers):
 
 
 async def restart_empty(deployment):
-    run_id = (await deployment.upstream.info("server"))["run_id"]
-    connection = await deployment.upstream.connection_pool.get_connection()
-    await connection.send_command("DEBUG", "RESTART")
-    while True:
-        with contextlib.suppress(RedisConnectionError):
-            if (await deployment.upstream.info("server"))["run_id"] != run_id:
-                break
-        await asyncio.sleep(0.02)
+    print("holding", flush=True)
+    await asyncio.to_thread(input)
+    await deployment.upstream.connection_pool.disconnect()
     for node in deployment.nodes:
         # A lock command is answered once its node has recovered.
         while not await answers(node):
@@ -63,19 +69,19 @@ async def check_restored(trial, holders, tokens):
 
 async def check(libraries, options):
     deployment = Deployment(options)
-    async with Drivers(options.rust_driver) as drivers, contextlib.AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
+    async with Drivers(options.rust_driver) as drivers, contextlib.AsyncExitStack() as stack:
         held = []
         for library in libraries:
             for readers in [False, True] if library.read_adapter else [False]:
                 trial = await stack.enter_async_context(Trial(library, drivers, deployment, deployment.fair))
-                holders = await take(trial, readers)
-                # A library that tracks its keys gives its lock up when it loses its connection, on Redis too.
-                if library.waiters != "passthrough":
-                    held.append((trial, holders, await trial.route.stored_tokens(trial.key)))
-        await restart_empty(deployment)
+                async with explain_timeout(trial):
+                    holders = await take(trial, readers)
+                held.append((trial, holders, await trial.route.stored_tokens(trial.key)))
+        await asyncio.wait_for(restart_empty(deployment), TIMEOUT_S)
         for trial, holders, tokens in held:
-            await check_restored(trial, holders, tokens)
-    print(f"{len(held)} locks were restored")
+            async with explain_timeout(trial):
+                await check_restored(trial, holders, tokens)
+    print(f"{len(held)} locks were restored", file=sys.stderr)
 
 
 def main():
@@ -84,7 +90,9 @@ def main():
     parser.add_argument("--driver", nargs="+", choices=table.LANGUAGES, required=True)
     parser.add_argument("--rust-driver", type=Path, default=RUST_DRIVER)
     options = parser.parse_args()
-    asyncio.run(check([library for library in table.load() if library.driver in options.driver], options))
+    # A library that tracks its keys gives its lock up when it loses its connection, on Redis too.
+    libraries = [library for library in table.load() if library.driver in options.driver and library.waiters != "passthrough"]
+    asyncio.run(check(libraries, options))
     return 0
 
 
