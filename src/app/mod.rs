@@ -81,6 +81,7 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     if let Some(pending) = pending_take_over {
         // The old process is told to stop only after the two have discovered each other, so that its waiters keep their queue positions.
         wait_for_peer_node(&running.handle(), &pending.old_node_id);
+        running.handle().lock_service().membership().succeed(&pending.old_node_id);
         pending.confirm_serving(running.handle().lock_service().node_id());
     }
     let mut sockets = running.take_listener_fds();

@@ -122,6 +122,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         },
         health_webhook: config.health.webhook.clone(),
         advertised_address: config.nodes.announce.clone().unwrap_or_else(|| address.to_owned()),
+        host_id: host_id().unwrap_or_default(),
         may_mirror_users: config.acl.may_mirror_users(),
         signing_key: node_signing_secret(config)
             .map_or_else(SigningKey::default, |secret| SigningKey::from_secret(secret.as_bytes())),
@@ -156,4 +157,11 @@ pub fn announced_tls_address(config: &Config, bound: (&str, &str)) -> Option<Str
 fn random_node_id() -> String {
     let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
     format!("{host}-{:08x}", RandomState::new().build_hasher().finish() as u32)
+}
+
+/// Identifies the running kernel and this process's network namespace. Only Linux reports them.
+fn host_id() -> Option<String> {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let namespace = std::fs::read_link("/proc/self/ns/net").ok()?;
+    Some(format!("{}/{}", boot.trim(), namespace.display()))
 }

@@ -51,6 +51,8 @@ pub struct SharedState {
     pub auth_throttle: AuthThrottle,
     /// The number of sockets on which workers are accepting connections.
     pub open_listeners: AtomicUsize,
+    /// Set at shutdown while the node still serves, but sends its clients to other nodes. It stays set during the drain.
+    pub is_leaving: AtomicBool,
     /// Set at shutdown, after the listeners have closed. Idle sessions then end.
     pub is_draining: AtomicBool,
     /// Where clients can reconnect during shutdown. It is set before `is_draining` becomes true.
@@ -148,6 +150,7 @@ pub fn build_shared_state(
         idle_timeout: config.limits.idle_timeout.unwrap_or_default(),
         auth_throttle: AuthThrottle::new(config.limits.auth_delay.unwrap_or_default()),
         open_listeners: AtomicUsize::new(0),
+        is_leaving: AtomicBool::new(false),
         is_draining: AtomicBool::new(false),
         shutdown_redirect: OnceLock::new(),
     })

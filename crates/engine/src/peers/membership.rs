@@ -8,6 +8,7 @@ use lockgate_core::text::escape;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
+use super::directory::{DirectoryEntry, DiscoveryState};
 use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer, encode_presence};
 use super::roster::{NodeMessageAction, PeerIntroduction, PeerRoster};
 use super::signing::{MessageEnvelope, MessageRecipient, SignatureError, SigningKey, SigningKeys};
@@ -33,6 +34,8 @@ pub struct Membership {
     /// Wakes the watch link's task when a heartbeat is requested, or when this node serves its first lock.
     pub(crate) wake_watch_link: Notify,
     pub(crate) shutdown_started: Notify,
+    /// Notified when the [directory](Self::directory) may have changed. It has one listener.
+    pub directory_changed: Notify,
     is_shutting_down: AtomicBool,
     is_heartbeat_due: AtomicBool,
     has_lock_traffic: AtomicBool,
@@ -86,6 +89,50 @@ impl Membership {
         others.chain([(self.local_node.id.clone(), self.local_node.address.clone(), true)]).collect()
     }
 
+    /// This node and its live peers, in the order in which they are named as the master. Nodes that are leaving come last.
+    pub fn directory(&self) -> Vec<DirectoryEntry> {
+        self.roster().directory()
+    }
+
+    /// Whether every node that received this node's announcement has introduced itself.
+    pub fn has_met_peers(&self) -> bool {
+        self.roster().has_met_subscribers()
+    }
+
+    /// Whether this node is about to stop, and sends clients elsewhere.
+    pub fn is_leaving(&self) -> bool {
+        self.roster().discovery.is_leaving
+    }
+
+    /// Makes all nodes send clients elsewhere, while this node still serves.
+    pub fn announce_leaving(&self) {
+        self.update_discovery(|state| state.is_leaving = true);
+    }
+
+    /// Records that a client has asked for the topology. A node that stops then gives such clients time to move.
+    pub fn record_discovery_client(&self) {
+        self.update_discovery(|state| state.has_discovery_clients = true);
+    }
+
+    /// Takes the place in the directory of the peer whose address this process has taken over.
+    pub fn succeed(&self, predecessor: &str) {
+        let Some(inherited) = self.roster().peers().get(predecessor).map(|peer| peer.discovery) else { return };
+        // A node of format 2 announces no such state.
+        if inherited.serving_since_ms > 0 {
+            self.update_discovery(|state| *state = DiscoveryState { is_leaving: false, ..inherited });
+        }
+    }
+
+    fn update_discovery(&self, update: impl FnOnce(&mut DiscoveryState)) {
+        let mut roster = self.roster();
+        let before = roster.discovery;
+        update(&mut roster.discovery);
+        if roster.discovery != before {
+            self.request_heartbeat();
+            self.directory_changed.notify_one();
+        }
+    }
+
     /// The live peers, sorted by ID.
     pub(crate) fn peers(&self) -> Vec<(Arc<str>, Peer)> {
         let mut peers: Vec<_> = self.roster().peers().iter().map(|(id, peer)| (id.clone(), peer.clone())).collect();
@@ -107,7 +154,8 @@ impl Membership {
     /// Builds a signed `alive` or `bye` broadcast. Messages must be published in the order of their creation.
     pub(crate) fn presence_message(&self, kind: &str, load: NodeStatus, now: MonotonicTime) -> Vec<u8> {
         let is_leader = self.roster().is_leader(now);
-        self.sign(None, &encode_presence(&self.local_node, kind, load, is_leader, false))
+        let discovery = self.roster().discovery;
+        self.sign(None, &encode_presence(&self.local_node, kind, load, discovery, is_leader, false))
     }
 
     pub(crate) fn introduction_message(
@@ -118,7 +166,11 @@ impl Membership {
     ) -> Vec<u8> {
         let is_leader = self.roster().is_leader(now);
         let to = MessageRecipient { id: &recipient.recipient, subscription_id: recipient.subscription_id };
-        self.sign(Some(to), &encode_presence(&self.local_node, "meet", load, is_leader, recipient.knows_recipient))
+        let discovery = self.roster().discovery;
+        self.sign(
+            Some(to),
+            &encode_presence(&self.local_node, "meet", load, discovery, is_leader, recipient.knows_recipient),
+        )
     }
 
     /// Signs an RPC message for the peer `to`. `None` if that peer is not alive.
@@ -167,7 +219,13 @@ impl Membership {
         // Decode before locking the roster: an RPC response can be large, and would delay the lock calls that read the roster.
         let keys = self.signing_keys.lock().clone();
         let why = match keys.verify(message).map(NodeMessage::decode) {
-            Ok(message) => return self.roster().on_message(&message, now),
+            Ok(message) => {
+                let action = self.roster().on_message(&message, now);
+                if !matches!(action, NodeMessageAction::Rpc { .. }) {
+                    self.directory_changed.notify_one();
+                }
+                return action;
+            }
             Err(why) => why,
         };
         let should_log = self.roster().record_auth_failure(now);

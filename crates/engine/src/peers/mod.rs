@@ -2,6 +2,7 @@
 
 mod cleanup;
 mod configure;
+mod directory;
 mod inherited_positions;
 mod leadership;
 mod lost_keepers;
@@ -14,6 +15,7 @@ mod wire;
 
 pub use cleanup::DeadNodeCleanup;
 pub use configure::PeerConfigSync;
+pub use directory::{DirectoryEntry, DiscoveryState};
 pub use inherited_positions::{InheritedQueuePositions, send_queue_positions};
 pub use leadership::Leadership;
 pub use membership::Membership;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_resp::protocol::args::args;
 
+use super::directory::DiscoveryState;
 use super::signing::MessageEnvelope;
 use super::wire::{encode_resp_array, parse_number};
 
@@ -31,6 +32,8 @@ pub struct LocalNode {
     pub address: Arc<str>,
     /// The address for TLS clients; empty if there is none.
     pub tls_address: Arc<str>,
+    /// The same for all nodes that share their network interfaces; empty if unknown.
+    pub host_id: Arc<str>,
     pub heartbeat_interval_ms: u64,
     /// A peer that is silent for this long is declared dead.
     pub peer_timeout_ms: u64,
@@ -65,6 +68,8 @@ pub struct Peer {
     pub address: Arc<str>,
     /// The address for TLS clients; empty if there is none.
     pub tls_address: Arc<str>,
+    pub host_id: Arc<str>,
+    pub discovery: DiscoveryState,
     pub status: NodeStatus,
     /// When this node first saw the peer claim leadership.
     pub leader_since: Option<MonotonicTime>,
@@ -84,6 +89,7 @@ pub fn encode_presence(
     me: &LocalNode,
     kind: &str,
     load: NodeStatus,
+    discovery: DiscoveryState,
     is_leader: bool,
     knows_recipient: bool,
 ) -> Vec<u8> {
@@ -106,6 +112,8 @@ pub fn encode_presence(
         "address", &me.address, "waiters", &waiters, "locks", &locks, "leads", flag(is_leader), "ahead", &ahead,
         "fence", &fence, "knows", flag(knows_recipient), "listens", &event_mask,
         "writes", &DATA_FORMAT_VERSION.to_string(), "leases", flag(keeps_leases), "tls", &me.tls_address,
+        "host", &me.host_id, "term", &discovery.term.to_string(), "since", &discovery.serving_since_ms.to_string(),
+        "leaving", flag(discovery.is_leaving), "asked", flag(discovery.has_discovery_clients),
     ];
     encode_resp_array(&fields)
 }
@@ -156,6 +164,13 @@ impl<'a> NodeMessage<'a> {
             started_at_ms: self.number_field("started"),
             address: self.text_field("address"),
             tls_address: self.text_field("tls"),
+            host_id: self.text_field("host"),
+            discovery: DiscoveryState {
+                term: self.number_field("term"),
+                serving_since_ms: self.number_field("since"),
+                is_leaving: self.number_field("leaving") == 1,
+                has_discovery_clients: self.number_field("asked") == 1,
+            },
             status: NodeStatus {
                 waiters: self.number_field("waiters"),
                 renewed_locks: self.number_field("locks"),

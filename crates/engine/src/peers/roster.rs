@@ -11,6 +11,7 @@ use std::sync::Arc;
 use lockgate_core::domain::{FastMap, FastSet, MonotonicTime};
 use tokio::sync::Notify;
 
+use super::directory::{DirectoryEntry, DiscoveryState};
 use super::lost_keepers::LostKeepers;
 use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer};
 use super::signing::MessageEnvelope;
@@ -27,6 +28,7 @@ const DEAD_PEER_RETENTION_MS: u64 = 30 * 60 * 1000;
 #[derive(Debug, Default)]
 pub struct PeerRoster {
     local_node: LocalNode,
+    pub(super) discovery: DiscoveryState,
     /// Notified when a peer joins or leaves.
     peers_changed: Arc<Notify>,
     peers: FastMap<Arc<str>, Peer>,
@@ -84,7 +86,34 @@ pub struct PeerIntroduction {
 
 impl PeerRoster {
     pub fn new(local_node: LocalNode, peers_changed: Arc<Notify>) -> Self {
-        PeerRoster { subscription_id: local_node.run_id, local_node, peers_changed, ..PeerRoster::default() }
+        let discovery = DiscoveryState { serving_since_ms: local_node.started_at_ms, ..DiscoveryState::default() };
+        PeerRoster { subscription_id: local_node.run_id, local_node, discovery, peers_changed, ..PeerRoster::default() }
+    }
+
+    /// This node and its peers, in the order in which they are named as the master.
+    pub fn directory(&self) -> Vec<DirectoryEntry> {
+        let LocalNode { id, address, tls_address, host_id, .. } = &self.local_node;
+        let local = DirectoryEntry {
+            id: id.clone(),
+            is_local: true,
+            address: address.clone(),
+            tls_address: tls_address.clone(),
+            is_on_this_host: Some(true),
+            always_names_itself: false,
+            state: self.discovery,
+        };
+        let peers = self.peers.iter().map(|(id, peer)| DirectoryEntry {
+            id: id.clone(),
+            is_local: false,
+            address: peer.address.clone(),
+            tls_address: peer.tls_address.clone(),
+            is_on_this_host: (!host_id.is_empty() && !peer.host_id.is_empty()).then(|| *host_id == peer.host_id),
+            always_names_itself: peer.format_version < 3,
+            state: peer.discovery,
+        });
+        let mut entries: Vec<_> = peers.chain([local]).collect();
+        entries.sort_by_key(DirectoryEntry::rank);
+        entries
     }
 
     pub fn peers(&self) -> &FastMap<Arc<str>, Peer> {
@@ -232,6 +261,7 @@ impl PeerRoster {
     pub fn remove_dead_peers(&mut self, sent_at: MonotonicTime) -> bool {
         let is_dead = |(_, peer): &(_, &Peer)| self.peer_timeout_at(peer).is_some_and(|at| at <= sent_at);
         let dead: Vec<Arc<str>> = self.peers.iter().filter(is_dead).map(|(id, _)| Arc::clone(id)).collect();
+        let master = if dead.is_empty() { None } else { self.directory().into_iter().next() };
         for id in &dead {
             let timeout_ms = self.local_node.peer_timeout_ms;
             tracing::warn!(node = %id, timeout_ms, "a node missed its heartbeats and is considered dead");
@@ -243,6 +273,11 @@ impl PeerRoster {
             self.dead_peers.push_back((id.clone(), sent_at));
             self.needs_queue_cleanup = true;
             self.must_announce_self = true;
+        }
+        if let Some(master) = master.filter(|master| !master.is_local)
+            && self.directory()[0].is_local
+        {
+            self.discovery.term = master.state.term.saturating_add(1);
         }
         !dead.is_empty()
     }
@@ -488,6 +523,7 @@ mod tests {
                 started_at_ms: 17,
                 address: "127.0.0.1:7379".into(),
                 tls_address: "".into(),
+                host_id: "".into(),
                 heartbeat_interval_ms: 1000,
                 peer_timeout_ms: 3000,
             },

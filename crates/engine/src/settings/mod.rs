@@ -96,6 +96,8 @@ pub struct LockSettings {
     pub advertised_address: String,
     /// The address for TLS clients; empty if there is none.
     pub advertised_tls_address: String,
+    /// The same for all nodes that share their network interfaces; empty if unknown.
+    pub host_id: String,
     /// Lockgate has users of its own, for whose scripts it creates upstream users.
     pub may_mirror_users: bool,
     /// Authenticates messages between nodes.
@@ -146,6 +148,7 @@ impl Default for LockSettings {
             node_timeout_ms: 3000,
             advertised_address: String::new(),
             advertised_tls_address: String::new(),
+            host_id: String::new(),
             may_mirror_users: false,
             signing_key: SigningKey::default(),
             event_buffer_size: 1000,

@@ -107,6 +107,9 @@ impl NodeMessenger {
     /// Removes the peers that had timed out at `sent_at`, the send time of a request that the upstream has now answered.
     pub fn remove_dead_peers(&self, link: &mut NodeWatchLink, sent_at: MonotonicTime) {
         let has_removed = self.membership.roster().remove_dead_peers(sent_at);
+        if has_removed {
+            self.membership.directory_changed.notify_one();
+        }
         if has_removed && self.membership.is_alone() {
             // Announce once more before going quiet. A peer that was only paused, and also declared this node dead, will reply.
             self.publish_presence(link, "alive");

@@ -57,7 +57,7 @@ impl ProxyHandle {
     }
 
     pub fn is_draining(&self) -> bool {
-        self.0.is_draining.load(Ordering::Relaxed)
+        self.0.is_leaving.load(Ordering::Relaxed) || self.0.is_draining.load(Ordering::Relaxed)
     }
 
     /// Creates a router for the calling thread. Must be called inside a `LocalSet`.

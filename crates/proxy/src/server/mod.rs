@@ -35,6 +35,9 @@ use lockgate_upstream::topology::MasterSource;
 /// How long startup waits for the Sentinels to report the master before announcing that Lockgate is listening.
 const MASTER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a stopping node goes on serving while its clients move to other nodes. Redisson asks for its master once a second.
+const REDIRECT_PERIOD: Duration = Duration::from_secs(2);
+
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long shutdown waits for the workers to close their listeners. Only a hung worker takes that long.
@@ -154,11 +157,15 @@ impl RunningProxy {
         std::mem::take(&mut self.listener_fds)
     }
 
-    /// Shuts down gracefully: stops accepting, closes idle connections, lets running commands finish and replies to lock waiters. Returns
-    /// when all clients have disconnected, or after `limit`. `has_successor` is set if another process serves this address.
+    /// Shuts down gracefully: redirects clients, stops accepting, closes idle connections, lets running commands finish and replies to lock
+    /// waiters. Returns when all clients have disconnected, or after `limit`. `has_successor_process` is set if another process serves this
+    /// address.
     pub fn drain(self, limit: Duration, has_successor_process: bool) {
         drop(self.listener_fds);
         let deadline = Instant::now() + limit;
+        if !has_successor_process {
+            redirect_clients(&self.shared, REDIRECT_PERIOD.min(limit / 2));
+        }
         hand_over_queue_positions(&self.shared.lock_service);
         let others = [false, true].map(|is_tls| self.shared.lock_service.membership().peer_addresses(is_tls)).concat();
         let others = others.iter().filter_map(|(_, address)| address.parse().ok()).collect();
@@ -195,6 +202,25 @@ impl RunningProxy {
             let _ = std::fs::remove_file(path);
         }
         drop(self.audit_writer);
+    }
+}
+
+/// Makes all nodes send clients elsewhere, and serves for up to `period` while they move. There is no wait unless another node stays and
+/// some client has asked for the topology.
+fn redirect_clients(shared: &SharedState, period: Duration) {
+    let deadline = Instant::now() + period;
+    let membership = shared.lock_service.membership();
+    let nodes = membership.directory();
+    let has_target = nodes.iter().any(|node| !node.is_local && !node.state.is_leaving);
+    let must_wait = has_target && nodes.iter().any(|node| node.state.has_discovery_clients);
+    if must_wait {
+        // A waiter that follows the redirect keeps its position.
+        hand_over_queue_positions(&shared.lock_service);
+        shared.is_leaving.store(true, Ordering::Release);
+    }
+    membership.announce_leaving();
+    while must_wait && shared.registry.count() > 0 && Instant::now() < deadline {
+        std::thread::sleep(DRAIN_POLL_INTERVAL);
     }
 }
 
