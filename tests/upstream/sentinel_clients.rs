@@ -1,5 +1,7 @@
 //! Sentinel-aware clients that are pointed at Lockgate keep using it, and never learn the addresses of the servers behind it.
 
+mod master;
+
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually, on_each_server, tools};
 use std::process::Command;
 
@@ -39,7 +41,7 @@ fn other_nodes_are_the_other_sentinels() {
     });
     let own = [Reply::bulk("127.0.0.1"), Reply::bulk(a.port().to_string())];
     assert_eq!(wire.run("SENTINEL get-master-addr-by-name anything").items(), own);
-    assert_eq!(wire.run("SENTINEL replicas mymaster").items(), []);
+    assert!(wire.run("SENTINEL replicas mymaster").items()[0].items().contains(&Reply::bulk(&port)));
 }
 
 on_each_server!(no_upstream_address_is_revealed);

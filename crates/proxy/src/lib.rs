@@ -1,6 +1,7 @@
 //! The client-facing proxy: listeners, worker threads, and one session per connection.
 
 mod clients;
+mod discovery;
 mod drain;
 mod password_rotation;
 mod server;

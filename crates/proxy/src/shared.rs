@@ -1,17 +1,19 @@
 //! The state that all worker threads share.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::clients::{ClientPause, ClientRegistry, OutputBufferBudget};
+use crate::discovery::MasterNames;
 use crate::drain::ShutdownRedirect;
 use crate::settings::{deadlock_mode, lock_key_rules, lock_limits};
 use crate::users::{AclAccounts, AuthThrottle};
 use crate::warmup::LinkWarmupChannels;
 use lockgate_acl::KnownScripts;
+use lockgate_config::url::Upstream;
 use lockgate_config::{Config, LiveConfig, NodesConfig, UnavailablePolicy};
 use lockgate_engine::{LockService, LockSettings};
 use lockgate_tls::ServerTls;
@@ -23,6 +25,9 @@ use lockgate_upstream::topology::{MasterSource, Topology};
 
 /// The limit on buffered replies of all clients, as a multiple of the limit per client.
 const TOTAL_OUTPUT_LIMIT_FACTOR: usize = 4;
+
+/// The master name used in the Redis documentation and in most client configurations.
+const DEFAULT_MASTER_NAME: &str = "mymaster";
 
 pub struct SharedState {
     /// The configuration as it was at startup. Settings that can be reloaded must be read from `live_config` instead.
@@ -49,6 +54,9 @@ pub struct SharedState {
     /// A client that sends no command for this long is disconnected; zero disables the timeout.
     pub idle_timeout: Duration,
     pub auth_throttle: AuthThrottle,
+    /// Increases when the directory of nodes has changed. All sessions are then woken.
+    pub directory_version: AtomicU64,
+    pub master_names: Mutex<MasterNames>,
     /// The number of sockets on which workers are accepting connections.
     pub open_listeners: AtomicUsize,
     /// Set at shutdown while the node still serves, but sends its clients to other nodes. It stays set during the drain.
@@ -60,6 +68,15 @@ pub struct SharedState {
 }
 
 impl SharedState {
+    /// The name under which Sentinel clients find the master, unless they ask for another.
+    pub fn master_name(&self) -> &str {
+        match (&self.startup_config.nodes.master_name, &self.startup_config.upstream) {
+            (Some(name), _) => name,
+            (None, Upstream::Sentinel(sentinels)) => &sentinels.name,
+            (None, _) => DEFAULT_MASTER_NAME,
+        }
+    }
+
     /// The address that the configuration gives clients with or without TLS, in place of the one that they connected to.
     pub fn announced_address(&self, is_tls: bool) -> Option<&str> {
         let NodesConfig { announce, announce_tls, .. } = &self.startup_config.nodes;
@@ -149,6 +166,8 @@ pub fn build_shared_state(
         tls,
         idle_timeout: config.limits.idle_timeout.unwrap_or_default(),
         auth_throttle: AuthThrottle::new(config.limits.auth_delay.unwrap_or_default()),
+        directory_version: AtomicU64::new(0),
+        master_names: Mutex::default(),
         open_listeners: AtomicUsize::new(0),
         is_leaving: AtomicBool::new(false),
         is_draining: AtomicBool::new(false),

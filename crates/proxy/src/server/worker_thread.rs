@@ -100,6 +100,7 @@ async fn run_worker(
     let watch = is_primary.then(|| tokio::task::spawn_local(worker.run_notification_link()));
     if is_primary {
         spawn_client_housekeeping(&worker.shared);
+        spawn_directory_follower(worker.shared.clone());
         spawn_upstream_monitors(&worker.shared, &worker.router);
     }
     for (socket, is_tls) in sockets {
@@ -162,6 +163,23 @@ fn spawn_client_housekeeping(shared: &SharedState) {
             }
         });
     }
+}
+
+/// Starts the task that wakes the sessions when the directory of nodes changes, so that they send their Sentinel events.
+fn spawn_directory_follower(shared: Arc<SharedState>) {
+    spawn_restart_on_panic("following the directory of nodes", async move || {
+        let membership = shared.lock_service.membership();
+        let mut known = Vec::new();
+        loop {
+            let directory = membership.directory();
+            if directory != known {
+                known = directory;
+                shared.directory_version.fetch_add(1, Ordering::AcqRel);
+                shared.registry.wake_all();
+            }
+            membership.directory_changed.notified().await;
+        }
+    });
 }
 
 /// Starts the background tasks that check the masters' health, post events to the webhook and follow failovers.

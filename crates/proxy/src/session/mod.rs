@@ -174,12 +174,15 @@ impl Session {
         {
             conn.client.send_moving_push();
         }
+        conn.send_sentinel_events();
         check_connection_open(conn)?;
         conn.refresh_permissions()?;
         if conn.client.output.is_closing() {
             return Poll::Pending;
         }
         conn.poll_dedicated_replies(cx)?;
+        // The replies may have been what an event was waiting for.
+        conn.send_sentinel_events();
         match conn.dedicated() {
             // Writing replies can reveal that the client has disconnected, and no later event might wake this task.
             _ if conn.client.output.is_broken() => return Poll::Ready(Err(Disconnected)),

@@ -10,7 +10,7 @@ use super::auth::{
 use super::backend::is_write_command;
 use super::commands::{
     RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, forward_serially_on_dedicated, handle_address_command,
-    reveals_server_addresses, run_client_command, run_command_introspection, run_deluser, run_info,
+    record_library, reveals_server_addresses, run_client_command, run_command_introspection, run_deluser, run_info,
 };
 use super::locks::{
     LockCommandFilter, Route, Sender, read_around, route_quorum_command, send_observed, shadow_mode_sink,
@@ -96,6 +96,7 @@ async fn route_serial_command(
 ) -> SerialResult {
     let (name, upstream) = (&command[frame.name_range.clone()], conn.worker().links().upstream_info());
     conn.client.record_writes(command, frame);
+    record_library(&conn.client, name, command);
     if conn.key().identity == Identity::Unauthenticated
         && Box::pin(answer_sentinel_discovery(conn, name, command)).await?
     {

@@ -5,7 +5,7 @@ use super::cursor::{MalformedReply, ReplyCursor};
 use super::encode::{self, CommandInfoFormat};
 use super::glob;
 use super::lock_spec::{KeySpecLayout, LOCK_COMMANDS, LockSpec, find_lock_command};
-use super::sentinel::{AdvertisedAddress, hide_upstream_addresses};
+use super::replication::ReplicationView;
 use crate::protocol::args::encode_command;
 use crate::protocol::frame::{self, Value};
 use lockgate_core::domain::Resp;
@@ -29,7 +29,7 @@ pub struct ReplyRewriter {
 #[derive(Debug)]
 enum ReplyRewriteKind {
     /// Replaces the server addresses in an `INFO` or `ROLE` reply with the given address of Lockgate.
-    HideAddresses(AdvertisedAddress),
+    HideAddresses(Box<ReplicationView>),
     /// Adds the number of `LOCK.*` commands to the upstream's `COMMAND COUNT` reply.
     Count,
     /// Appends the `LOCK.*` entries to the reply of `COMMAND` or `COMMAND INFO`.
@@ -165,9 +165,9 @@ fn keys_after_numkeys<'a, 'b>(args: &'b [&'a [u8]]) -> Option<&'b [&'a [u8]]> {
 }
 
 impl ReplyRewriter {
-    /// Creates a rewriter that replaces the server addresses in an `INFO` or `ROLE` reply with `own`. Used inside transactions.
-    pub fn for_hiding_addresses(own: AdvertisedAddress, resp_version: Resp) -> ReplyRewriter {
-        ReplyRewriter { resp_version, kind: ReplyRewriteKind::HideAddresses(own) }
+    /// Creates a rewriter that replaces the server addresses in an `INFO` or `ROLE` reply with those of `view`. Used inside transactions.
+    pub fn for_hiding_addresses(view: ReplicationView, resp_version: Resp) -> ReplyRewriter {
+        ReplyRewriter { resp_version, kind: ReplyRewriteKind::HideAddresses(Box::new(view)) }
     }
 
     /// Converts the upstream's reply, one complete frame, into the client's. Errors and unparsable replies pass through unchanged.
@@ -180,7 +180,7 @@ impl ReplyRewriter {
         }
         let resp = self.resp_version;
         let merged = match self.kind {
-            ReplyRewriteKind::HideAddresses(own) => return hide_upstream_addresses(upstream, &own),
+            ReplyRewriteKind::HideAddresses(view) => return view.rewrite_reply(upstream),
             ReplyRewriteKind::Count => {
                 let count = ReplyCursor::new(&upstream).read_int();
                 count.map(|count| Value::Integer(count + LOCK_COMMANDS.len() as i64).encode(resp))

@@ -19,7 +19,9 @@ pub mod lock_scripts;
 pub mod lock_spec;
 pub mod lock_writes;
 mod packed_name;
+pub mod replication;
 pub mod sentinel;
+pub mod sentinel_events;
 pub mod set_nx;
 mod table;
 

@@ -1,25 +1,9 @@
-//! Emulates Sentinel discovery: Lockgate reports itself as the master and the other nodes as Sentinels. Also replaces upstream addresses in
-//! `INFO` and `ROLE` replies with Lockgate's.
+//! Emulates Sentinel discovery: the Lockgate nodes are the master, its replicas and the Sentinels.
 
 use super::errors::wrong_arity_error;
+use super::replication::{AdvertisedAddress, AdvertisedNode, ReplicationView};
 use crate::protocol::frame::{self, Value};
 use lockgate_core::domain::Resp;
-
-/// A host and port reported to clients.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AdvertisedAddress {
-    /// A hostname, an IPv4 address, or an IPv6 address without brackets.
-    pub host: String,
-    pub port: u16,
-}
-
-/// Another Lockgate node, reported as a Sentinel.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SentinelPeer {
-    pub id: String,
-    /// The address at which the node accepts clients.
-    pub address: AdvertisedAddress,
-}
 
 /// The topology that Lockgate reports in `SENTINEL` replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,10 +11,9 @@ pub struct EmulatedSentinel<'a> {
     /// The master name reported by `SENTINEL MASTERS`.
     pub master_name: &'a str,
     pub node_id: &'a str,
-    /// The address at which the client reaches this node.
-    pub own_address: AdvertisedAddress,
+    pub replication: ReplicationView,
     /// The other live nodes.
-    pub peers: Vec<SentinelPeer>,
+    pub peers: Vec<AdvertisedNode>,
     /// How long a node may be silent before it is considered down.
     pub down_after_ms: u64,
 }
@@ -47,15 +30,18 @@ impl EmulatedSentinel<'_> {
         match (subcommand.as_slice(), args.get(2..).unwrap_or_default()) {
             (b"get-master-addr-by-name", [_]) => {
                 frame::write_array_header(2, &mut out);
-                frame::bulk(&self.own_address.host, &mut out);
-                frame::bulk(self.own_address.port.to_string(), &mut out);
+                frame::bulk(&self.replication.master.address.host, &mut out);
+                frame::bulk(self.replication.master.address.port.to_string(), &mut out);
             }
             (b"masters", []) => {
                 frame::write_array_header(1, &mut out);
                 out.extend(self.describe_master(self.master_name, resp));
             }
             (b"master", [name]) => return self.describe_master(&String::from_utf8_lossy(name), resp),
-            (b"slaves" | b"replicas", [_]) => frame::write_array_header(0, &mut out),
+            (b"slaves" | b"replicas", [_]) => {
+                frame::write_array_header(self.replication.replicas.len(), &mut out);
+                self.replication.replicas.iter().for_each(|replica| out.extend(self.describe_replica(replica, resp)));
+            }
             (b"sentinels", [_]) => {
                 frame::write_array_header(self.peers.len(), &mut out);
                 self.peers.iter().for_each(|peer| out.extend(self.describe_sentinel(peer, resp)));
@@ -77,26 +63,47 @@ impl EmulatedSentinel<'_> {
 
     fn describe_master(&self, name: &str, resp: Resp) -> Vec<u8> {
         let (peers, quorum) = (self.peers.len().to_string(), (self.peers.len().div_ceil(2) + 1).to_string());
+        let ReplicationView { master, replicas, .. } = &self.replication;
+        let replica_count = replicas.len().to_string();
         let fields = [
             ("info-refresh", "0"),
             ("role-reported", "master"),
             ("role-reported-time", "0"),
             ("config-epoch", "0"),
-            ("num-slaves", "0"),
+            ("num-slaves", replica_count.as_str()),
             ("num-other-sentinels", peers.as_str()),
             ("quorum", quorum.as_str()),
             ("failover-timeout", "180000"),
             ("parallel-syncs", "1"),
         ];
-        self.describe_instance(name, &self.own_address, self.node_id, "master", &fields, resp)
+        self.describe_instance(name, &master.address, &master.id, "master", &fields, resp)
     }
 
-    fn describe_sentinel(&self, peer: &SentinelPeer, resp: Resp) -> Vec<u8> {
+    fn describe_replica(&self, replica: &AdvertisedNode, resp: Resp) -> Vec<u8> {
+        let master = &self.replication.master.address;
+        let master_port = master.port.to_string();
+        let fields = [
+            ("info-refresh", "0"),
+            ("role-reported", "slave"),
+            ("role-reported-time", "0"),
+            ("master-link-down-time", "0"),
+            ("master-link-status", "ok"),
+            ("master-host", master.host.as_str()),
+            ("master-port", master_port.as_str()),
+            ("slave-priority", "100"),
+            ("slave-repl-offset", "0"),
+            ("replica-announced", "1"),
+        ];
+        let name = format!("{}:{}", replica.address.host, replica.address.port);
+        self.describe_instance(&name, &replica.address, &replica.id, "slave", &fields, resp)
+    }
+
+    fn describe_sentinel(&self, peer: &AdvertisedNode, resp: Resp) -> Vec<u8> {
         let fields = [("last-hello-message", "0"), ("voted-leader", "?"), ("voted-leader-epoch", "0")];
         self.describe_instance(&run_id_of_node(&peer.id), &peer.address, &peer.id, "sentinel", &fields, resp)
     }
 
-    /// Encodes one master or Sentinel for a `SENTINEL` reply: a map of the fields common to both roles, followed by `role_fields`.
+    /// Encodes one instance for a `SENTINEL` reply: a map of the fields common to all roles, followed by `role_fields`.
     fn describe_instance(
         &self,
         name: &str,
@@ -131,113 +138,17 @@ fn run_id_of_node(node: &str) -> String {
     sha1_smol::Sha1::from(node).digest().to_string()
 }
 
-/// Replaces the server addresses in a `ROLE` or `INFO` reply with `own`. A reply without addresses is returned unchanged.
-pub fn hide_upstream_addresses(reply: Vec<u8>, own: &AdvertisedAddress) -> Vec<u8> {
-    let hidden = match frame::decode(&reply) {
-        Ok(Value::Array(role)) => rewrite_role_addresses(role, own),
-        Ok(text) if matches!(reply.first(), Some(b'$' | b'=')) => {
-            let resp = if reply.starts_with(b"=") { Resp::V3 } else { Resp::V2 };
-            text.as_bytes()
-                .and_then(|text| rewrite_info_addresses(text, own))
-                .map(|text| frame::verbatim_reply_from_bytes(&text, resp))
-        }
-        _ => None,
-    };
-    hidden.unwrap_or(reply)
-}
-
-/// Rewrites a `ROLE` reply, in which a master lists its replicas and a replica names its master.
-fn rewrite_role_addresses(role: Vec<Value<'_>>, own: &AdvertisedAddress) -> Option<Vec<u8>> {
-    let port = own.port.to_string();
-    // Rebinding shortens the lifetime of the values, so that they can borrow `port`.
-    let mut role = role;
-    match role.as_mut_slice() {
-        [Value::Bulk(_), Value::Integer(_), Value::Array(replicas)] if !replicas.is_empty() => {
-            for replica in replicas {
-                let offset = replica.as_array().and_then(|parts| parts.get(2)?.as_bytes()).unwrap_or(b"0");
-                *replica = Value::Array(vec![Value::bulk(&own.host), Value::bulk(&port), Value::Bulk(offset)]);
-            }
-        }
-        [Value::Bulk(_), Value::Bulk(master_host), Value::Integer(master_port), Value::Bulk(_), Value::Integer(_)] => {
-            (*master_host, *master_port) = (own.host.as_bytes(), own.port.into());
-        }
-        _ => return None,
-    }
-    Some(Value::Array(role).encode(Resp::V2))
-}
-
-/// Rewrites the text of an `INFO` reply. Returns `None` if it contains no address.
-fn rewrite_info_addresses(text: &[u8], own: &AdvertisedAddress) -> Option<Vec<u8>> {
-    let mut has_hidden = false;
-    let mut out = Vec::with_capacity(text.len());
-    for line in text.split_inclusive(|byte| *byte == b'\n') {
-        match rewrite_info_line(line, own) {
-            Some(hidden) => {
-                has_hidden = true;
-                out.extend_from_slice(hidden.as_bytes());
-                out.extend_from_slice(if line.ends_with(b"\r\n") { b"\r\n" } else { b"\n" });
-            }
-            None => out.extend_from_slice(line),
-        }
-    }
-    has_hidden.then_some(out)
-}
-
-/// Rewrites one `INFO` line with an address: `slave0:ip=…,port=…`, `master_host:…`, `master_port:…`, `tcp_port:…` or
-/// `listener0:name=tcp,bind=…,port=…`.
-fn rewrite_info_line(line: &[u8], own: &AdvertisedAddress) -> Option<String> {
-    let line = std::str::from_utf8(line).ok()?.trim_end();
-    let (name, value) = line.split_once(':')?;
-    match name {
-        "master_host" => return Some(format!("master_host:{}", own.host)),
-        "master_port" | "tcp_port" => return Some(format!("{name}:{}", own.port)),
-        _ => {}
-    }
-    let number = name.strip_prefix("slave").or(name.strip_prefix("listener"))?;
-    if number.is_empty() || !number.bytes().all(|digit| digit.is_ascii_digit()) {
-        return None;
-    }
-    let fields = value.split(',').map(|field| match field.split_once('=') {
-        Some((name @ ("ip" | "bind"), _)) => format!("{name}={}", own.host),
-        Some(("port", _)) => format!("port={}", own.port),
-        _ => field.to_owned(),
-    });
-    Some(format!("{name}:{}", fields.collect::<Vec<_>>().join(",")))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn own() -> AdvertisedAddress {
-        AdvertisedAddress { host: "10.9.9.9".into(), port: 7379 }
-    }
-
-    #[test]
-    fn only_replica_addresses_are_replaced() {
-        let info = "# Replication\r\nrole:master\r\nconnected_slaves:1\r\nslave0:ip=10.0.0.2,port=6380,state=online,offset=7,lag=0\r\n\
-                    slave_read_only:1\r\n";
-        for kind in ["$", "="] {
-            let mark = if kind == "=" { "txt:" } else { "" };
-            let reply = |info: &str| format!("{kind}{}\r\n{mark}{info}\r\n", info.len() + mark.len()).into_bytes();
-            let hidden = info.replace("10.0.0.2,port=6380", "10.9.9.9,port=7379");
-            assert_eq!(hide_upstream_addresses(reply(info), &own()), reply(&hidden));
-            let plain = "# Server\r\nrole:master\r\nconnected_slaves:0\r\n";
-            assert_eq!(hide_upstream_addresses(reply(plain), &own()), reply(plain));
-        }
-        let role = b"*3\r\n$6\r\nmaster\r\n:5\r\n*1\r\n*3\r\n$8\r\n10.0.0.2\r\n$4\r\n6380\r\n$1\r\n5\r\n".to_vec();
-        let hidden = b"*3\r\n$6\r\nmaster\r\n:5\r\n*1\r\n*3\r\n$8\r\n10.9.9.9\r\n$4\r\n7379\r\n$1\r\n5\r\n".to_vec();
-        assert_eq!(hide_upstream_addresses(role, &own()), hidden);
-        let alone = b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n".to_vec();
-        assert_eq!(hide_upstream_addresses(alone.clone(), &own()), alone);
-    }
+    use crate::commands::replication::tests::lone_node;
 
     #[test]
     fn lockgate_is_the_master_for_any_master_name() {
         let view = EmulatedSentinel {
             master_name: "mymaster",
             node_id: "a",
-            own_address: own(),
+            replication: lone_node(),
             peers: Vec::new(),
             down_after_ms: 3000,
         };

@@ -12,10 +12,12 @@ use super::state::{
     CommandEffect, ConnectionModes, ConnectionState, DeferredCommandArgs, ExpectedReply, LinkCleanup, StateChange,
     SubscriptionCommand,
 };
+use crate::session::client::SentinelSubscriber;
 use crate::session::{Client, Disconnected, SessionAuth};
 use crate::wire::{DISCARD_COMMAND, EXEC_COMMAND, MULTI_COMMAND, error_reply, split_args};
 use lockgate_acl::{AuthorizedFrame, PartialCommandPermit, Refusal};
 use lockgate_core::domain::Db;
+use lockgate_resp::commands::sentinel_events::receives_events;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, SubscriptionKind};
 use lockgate_resp::protocol::args::args;
 use lockgate_telemetry::events::SubscriptionGuard;
@@ -45,6 +47,7 @@ pub struct DedicatedBackend {
     is_client_caching_pending: bool,
     /// The client's subscriptions to Lockgate's event channels.
     event_subscriptions: SubscriptionGuard,
+    sentinel_subscriber: Option<Box<SentinelSubscriber>>,
     /// Set while a big command is forwarded in parts: how to handle its reply once it is complete, and its ACL approval.
     pub streamed_command: Option<(DedicatedPlan, PartialCommandPermit)>,
     /// A later argument of that command that starts like one of Lockgate's keys may be a key.
@@ -75,6 +78,7 @@ impl DedicatedBackend {
             written_slots: client.written_slots.clone(),
             is_client_caching_pending: false,
             event_subscriptions: SubscriptionGuard::new(client.worker.lock_service().events()),
+            sentinel_subscriber: None,
             streamed_command: None,
             may_stream_reserved_key: false,
             queued_writes: None,
@@ -334,6 +338,36 @@ impl DedicatedBackend {
         ForwardOutcome::Sent
     }
 
+    /// The client's subscriptions to Sentinel events, and whether it can be sent a message now.
+    pub fn sentinel_subscriber(&mut self) -> (Option<&mut SentinelSubscriber>, bool) {
+        let is_settled = self.sentinel_subscriber.is_some()
+            && self.state.has_no_pending()
+            && self.is_between_frames()
+            && !self.state.is_multi;
+        if is_settled && !self.modes().is_subscribed() {
+            self.sentinel_subscriber = None;
+        }
+        let can_receive = is_settled && self.modes().replies_enabled();
+        (self.sentinel_subscriber.as_deref_mut(), can_receive)
+    }
+
+    fn record_sentinel_subscriptions(&mut self, effect: ConnectionEffect, names: &[&[u8]]) {
+        match (effect, &mut self.sentinel_subscriber) {
+            (ConnectionEffect::Subscribe(kind), subscriber) if !self.is_relay => {
+                for name in names.iter().filter(|name| receives_events(kind, name)) {
+                    subscriber.get_or_insert_default().subscriptions.add(kind, name);
+                }
+            }
+            (ConnectionEffect::Unsubscribe(kind), Some(subscriber)) if names.is_empty() => {
+                subscriber.subscriptions.remove_all(kind)
+            }
+            (ConnectionEffect::Unsubscribe(kind), Some(subscriber)) => {
+                names.iter().for_each(|name| subscriber.subscriptions.remove(kind, name))
+            }
+            _ => {}
+        }
+    }
+
     /// Records transactions and subscriptions, so that they can be authorized again if permissions change.
     fn record_for_acl_recheck(&mut self, effect: ConnectionEffect, command: &[u8], args: &[&[u8]]) {
         let Some(recheck) = &mut self.acl_recheck else { return };
@@ -362,6 +396,7 @@ impl DedicatedBackend {
             ConnectionEffect::Watch => on_success(StateChange::Watch),
             ConnectionEffect::Unwatch => on_success(StateChange::Unwatch),
             ConnectionEffect::Subscribe(kind) | ConnectionEffect::Unsubscribe(kind) => {
+                self.record_sentinel_subscriptions(effect, args);
                 if let ConnectionEffect::Subscribe(_) = effect {
                     let is_pattern = kind == SubscriptionKind::Pattern;
                     args.iter().for_each(|name| self.event_subscriptions.subscribe(name, is_pattern));

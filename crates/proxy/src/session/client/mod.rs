@@ -4,6 +4,7 @@ mod input;
 mod maint_notifications;
 mod output;
 mod reply_order;
+mod topology;
 mod withheld_reply;
 
 use std::cell::{Cell, RefCell};
@@ -16,9 +17,11 @@ pub use self::input::ClientInput;
 use self::maint_notifications::MaintNotifications;
 pub use self::output::{BIG_REPLY_BYTES, ClientOutput};
 pub use self::reply_order::ReplySlot;
+pub use self::topology::SentinelSubscriber;
 pub use self::withheld_reply::WithheldReply;
 use super::error::Disconnected;
 use crate::clients::{ClientInfo, ClientOutputBuffer, ClientRegistration};
+use crate::discovery::{ClientRoute, TopologyReader};
 use crate::wire::start_push_frame;
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
@@ -40,6 +43,11 @@ pub struct Client {
     pub written_slots: Option<Rc<RefCell<WrittenSlots>>>,
     /// It has subscribed to a pattern that matches Lockgate's channels, which its user may not read.
     pub hides_reserved_messages: Cell<bool>,
+    pub topology_reader: Cell<TopologyReader>,
+    /// Its subscriptions to Sentinel events without a password, which the upstream does not know of.
+    pub open_subscriber: RefCell<Option<Box<SentinelSubscriber>>>,
+    /// Its `CLIENT TRACKING` was accepted without a password, and has no effect.
+    pub has_feigned_tracking: Cell<bool>,
     /// Set if the client asked to be notified before this process shuts down.
     maint_notifications: Cell<Option<MaintNotifications>>,
 }
@@ -57,6 +65,9 @@ impl Client {
             output,
             keepalives: KeepaliveLocks::default(),
             hides_reserved_messages: Cell::new(false),
+            topology_reader: Cell::default(),
+            open_subscriber: RefCell::default(),
+            has_feigned_tracking: Cell::new(false),
             maint_notifications: Cell::new(None),
         }
     }
@@ -71,6 +82,10 @@ impl Client {
 
     pub fn info(&self) -> &Arc<ClientInfo> {
         &self.registration.client_info
+    }
+
+    pub fn route(&self) -> ClientRoute {
+        topology::client_route(&self.worker.shared, &self.info().origin, self.topology_reader.get())
     }
 
     pub fn set_waker(&self, waker: &Waker) {

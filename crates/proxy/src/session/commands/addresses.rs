@@ -1,19 +1,24 @@
 //! Commands that reveal server addresses. Their replies name Lockgate instead of the upstream servers.
 
+use std::time::Duration;
+
+use crate::discovery::TopologyReader;
 use crate::session::backend::{CommandEffect, FAILING_COMMAND};
 use crate::session::{Client, Connection, DedicatedBackend, SerialResult};
 use crate::wire::split_args;
-use lockgate_config::url::{Address, Upstream};
+
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::ReplyRewriter;
-use lockgate_resp::commands::sentinel::{AdvertisedAddress, EmulatedSentinel, SentinelPeer, hide_upstream_addresses};
+use lockgate_resp::commands::replication::{AdvertisedAddress, AdvertisedNode, ReplicationView};
+use lockgate_resp::commands::sentinel::EmulatedSentinel;
 use lockgate_resp::protocol::args::args;
 use lockgate_upstream::cluster::announced::{AnnouncedNode, emulated_cluster_reply, is_emulated_cluster_subcommand};
 
 const CLUSTER_DISABLED_ERROR: &[u8] = b"-ERR This instance has cluster support disabled";
 
-/// The master name used in the Redis documentation and in most client configurations.
-const DEFAULT_MASTER_NAME: &str = "mymaster";
+/// For how long after its start a node delays naming a master while it has not met its peers.
+const PEER_DISCOVERY_WAIT_MS: u64 = 2000;
+const PEER_DISCOVERY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub fn reveals_server_addresses(name: &[u8]) -> bool {
     match name.len() {
@@ -55,13 +60,16 @@ pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command:
     }
     let (address, resp) = (announced_address(&conn.client), conn.key().resp);
     let reply = match is_sentinel {
-        true => emulated_sentinel_reply(&conn.client, address, command, resp),
+        true => {
+            wait_for_peers(conn).await?;
+            emulated_sentinel_reply(&conn.client, command, resp)
+        }
         false => match conn.call_upstream(command.to_vec()).await? {
             reply if reply.starts_with(CLUSTER_DISABLED_ERROR) || (needs_tls_addresses && !reply.starts_with(b"-")) => {
                 answer_cluster_command(&conn.client, &address, command, resp)
             }
             reply if is_cluster => reply,
-            reply => hide_upstream_addresses(reply, &address),
+            reply => rewrite_info_or_role(conn, command, reply).await?,
         },
     };
     conn.send_reply(&reply);
@@ -77,7 +85,7 @@ pub fn queue_info_or_role(client: &Client, dedicated: &mut DedicatedBackend, nam
     if !is_info_or_role(name) || !dedicated.state.is_multi || dedicated.is_relay {
         return false;
     }
-    let merge = ReplyRewriter::for_hiding_addresses(announced_address(client), dedicated.modes().resp);
+    let merge = ReplyRewriter::for_hiding_addresses(view_for_info(client), dedicated.modes().resp);
     match dedicated.state.transaction.is_full() {
         true => dedicated.forward_with_effect(FAILING_COMMAND, CommandEffect::Plain),
         false => dedicated.forward_with_effect(command, CommandEffect::Merge(merge)),
@@ -88,38 +96,77 @@ pub fn queue_info_or_role(client: &Client, dedicated: &mut DedicatedBackend, nam
 
 /// The Lockgate address that replies show in place of an upstream server's. A client on a Unix socket gets the TCP address.
 pub fn announced_address(client: &Client) -> AdvertisedAddress {
-    let shared = &client.worker.shared;
-    let node_address: &str = shared.lock_service.membership().local_node().address.as_ref();
-    let candidates = [
-        shared.announced_address(client.info().origin.is_tls),
-        Some(&client.info().origin.local_addr),
-        Some(node_address),
-    ];
-    let address = candidates.into_iter().flatten().find_map(parse_address);
-    address.unwrap_or_else(|| AdvertisedAddress { host: "127.0.0.1".into(), port: 0 })
+    client.route().own_address
 }
 
-fn parse_address(address: &str) -> Option<AdvertisedAddress> {
-    let Ok(Address::Tcp { host, port }) = Address::parse(address) else { return None };
-    Some(AdvertisedAddress { host, port })
+/// Notes the library that a `CLIENT SETINFO` names, even if the upstream is too old for that command or wants a password first.
+pub fn record_library(client: &Client, name: &[u8], command: &[u8]) {
+    if name.eq_ignore_ascii_case(b"client")
+        && let [_, subcommand, field, library] = split_args(command)[..]
+        && subcommand.eq_ignore_ascii_case(b"setinfo")
+        && field.eq_ignore_ascii_case(b"lib-name")
+    {
+        client.topology_reader.set(TopologyReader::of_library(library));
+    }
+}
+
+/// Rewrites the upstream's `reply` to an `INFO` or `ROLE` command, so that it describes the Lockgate nodes.
+pub async fn rewrite_info_or_role(conn: &Connection, command: &[u8], reply: Vec<u8>) -> SerialResult<Vec<u8>> {
+    if reply.starts_with(b"-") {
+        return Ok(reply);
+    }
+    // Many clients send a plain `INFO` on connecting, and do not follow the master that it names.
+    if args(command).any(|arg| arg.eq_ignore_ascii_case(b"role") || arg.eq_ignore_ascii_case(b"replication")) {
+        conn.worker().lock_service().membership().record_discovery_client();
+    }
+    if reply.starts_with(b"*") || memchr::memmem::find(&reply, b"\nrole:").is_some() {
+        wait_for_peers(conn).await?;
+    }
+    Ok(view_for_info(&conn.client).rewrite_reply(reply))
+}
+
+fn view_for_info(client: &Client) -> ReplicationView {
+    let route = client.route();
+    let mut directory = client.worker.lock_service().membership().directory();
+    directory.retain(|node| node.is_local || route.reader != TopologyReader::NeedsMasterRole);
+    route.view(&directory)
+}
+
+/// Keeps a node that has just started from naming itself as the master only because it has not met the others yet.
+async fn wait_for_peers(conn: &Connection) -> SerialResult {
+    let lock_service = conn.worker().lock_service();
+    let membership = lock_service.membership();
+    let is_starting =
+        || lock_service.unix_ms().abs_diff(membership.local_node().started_at_ms) < PEER_DISCOVERY_WAIT_MS;
+    while is_starting() && !membership.has_met_peers() {
+        conn.while_connected(tokio::time::sleep(PEER_DISCOVERY_POLL_INTERVAL)).await?;
+    }
+    Ok(())
 }
 
 /// Answers a `SENTINEL` command, presenting the Lockgate nodes as Sentinels.
-fn emulated_sentinel_reply(client: &Client, own_address: AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
-    let (lock_service, config) = (client.worker.lock_service(), &client.worker.shared.startup_config);
-    let others = lock_service.membership().peer_addresses(client.info().origin.is_tls).into_iter();
-    let view = EmulatedSentinel {
-        master_name: match (&config.nodes.master_name, &config.upstream) {
-            (Some(name), _) => name,
-            (None, Upstream::Sentinel(sentinels)) => &sentinels.name,
-            (None, _) => DEFAULT_MASTER_NAME,
-        },
-        node_id: lock_service.node_id(),
-        own_address,
-        peers: others.filter_map(|(id, at)| Some(SentinelPeer { id, address: parse_address(&at)? })).collect(),
-        down_after_ms: lock_service.membership().local_node().peer_timeout_ms,
+fn emulated_sentinel_reply(client: &Client, command: &[u8], resp: Resp) -> Vec<u8> {
+    let shared = &client.worker.shared;
+    let membership = shared.lock_service.membership();
+    let argv = split_args(command);
+    membership.record_discovery_client();
+    if let [_, _, name] = argv[..] {
+        shared.master_names.lock().record(name);
+    }
+    let route = client.route();
+    let directory = membership.directory();
+    let peers = directory.iter().filter(|node| !node.is_local).filter_map(|node| {
+        let address = route.address_of(node).or_else(|| route.listed_address(node))?;
+        Some(AdvertisedNode { id: node.id.to_string(), address })
+    });
+    let sentinel = EmulatedSentinel {
+        master_name: shared.master_name(),
+        node_id: shared.lock_service.node_id(),
+        replication: route.view(&directory),
+        peers: peers.collect(),
+        down_after_ms: membership.local_node().peer_timeout_ms,
     };
-    view.reply_to_command(&split_args(command), resp)
+    sentinel.reply_to_command(&argv, resp)
 }
 
 /// Answers a `CLUSTER` command, presenting the Lockgate nodes as a Redis cluster.

@@ -11,12 +11,12 @@ mod server;
 mod stand_ins;
 
 pub use self::acl::{disconnect_deleted_users, execute_acl_command};
-pub use self::addresses::{handle_address_command, queue_info_or_role, reveals_server_addresses};
+pub use self::addresses::{handle_address_command, queue_info_or_role, record_library, reveals_server_addresses};
 pub use self::client::{execute_subcommand, run_client_command};
 pub use self::dedicated_serial::forward_serially_on_dedicated;
 pub use self::guard::run_lock_guard;
 pub use self::lock_help::lock_help_reply;
-pub use self::sentinel_discovery::answer_sentinel_discovery;
+pub use self::sentinel_discovery::{answer_sentinel_discovery, limits_for_discovery};
 pub use self::server::{run_command_introspection, run_deluser, run_info};
 pub use self::stand_ins::{
     RESERVED_CHANNEL_ERROR, not_in_multi_error, not_while_subscribed_error, queue_local_command,

@@ -1,12 +1,12 @@
 //! Server commands whose reply Lockgate extends or acts on: `INFO lockgate`, `COMMAND` and `ACL DELUSER`.
 
 use super::acl::disconnect_deleted_users;
-use super::addresses::announced_address;
+use super::addresses::rewrite_info_or_role;
 use crate::session::auth::forward_stateless;
 use crate::session::{Connection, SerialResult};
 use crate::wire::bulk_text;
 use lockgate_core::domain::Resp;
-use lockgate_resp::commands::sentinel::hide_upstream_addresses;
+
 use lockgate_resp::commands::{IntrospectionPlan, plan_introspection};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame;
@@ -25,10 +25,7 @@ pub async fn run_info(conn: &mut Connection, command: &[u8]) -> SerialResult {
         frame::verbatim_reply(&worker.lock_service().info_section(), auth.key().resp)
     } else {
         let reply = conn.call_upstream(command.to_vec()).await?;
-        append_info_section(
-            &hide_upstream_addresses(reply, &announced_address(&conn.client)),
-            &worker.lock_service().info_section(),
-        )
+        append_info_section(&rewrite_info_or_role(conn, command, reply).await?, &worker.lock_service().info_section())
     };
     conn.send_reply(&reply);
     Ok(())

@@ -57,6 +57,13 @@ impl Connection {
         }
         let has_password = matches!(&key.identity, Identity::Named(credentials) if !credentials.password.is_empty());
         self.client.output.has_logged_in.set(has_password);
+        if key.identity != Identity::Unauthenticated {
+            self.client.open_subscriber.take();
+            // The client could now read values, and would cache them without ever getting an invalidation.
+            if self.client.has_feigned_tracking.get() {
+                self.info().send_control_request(ControlRequest::Kill);
+            }
+        }
         self.auth.set_link_key(key);
     }
 
@@ -100,6 +107,24 @@ impl Connection {
     pub fn notify_lost_locks(&self) {
         if self.client.keepalives.has_lost_lock() && self.dedicated().is_none_or(DedicatedBackend::is_between_frames) {
             self.client.notify_lost_locks(self.key().resp);
+        }
+    }
+
+    /// Tells a subscriber to Sentinel events what has changed, unless replies are pending.
+    pub fn send_sentinel_events(&mut self) {
+        let client = &self.client;
+        let mut open_subscriber = client.open_subscriber.borrow_mut();
+        let (subscriber, can_receive) = match self.backend.dedicated_mut() {
+            Some(dedicated) => dedicated.sentinel_subscriber(),
+            None => (open_subscriber.as_deref_mut(), true),
+        };
+        let Some(subscriber) = subscriber else { return };
+        subscriber.start(&client.worker.shared, || client.route());
+        if can_receive && client.output.pending_replies() == 0 {
+            let messages = subscriber.take_messages(&client.worker.shared, || client.route(), self.auth.key().resp);
+            if !messages.is_empty() {
+                client.output.send(&messages);
+            }
         }
     }
 

@@ -9,6 +9,7 @@ use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, w
 use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::skips_auth_check;
+use crate::session::commands::limits_for_discovery;
 use crate::session::locks::{PipelineOutcome, Route, Sender, SetNxMatch, send_observed};
 use crate::session::{Client, LockClient, SessionAuth, SharedLinks};
 use crate::wire::error_reply;
@@ -94,10 +95,17 @@ impl SharedForwarder<'_> {
     fn forward(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
         let ForwardContext { client, auth, table, lock_filter, are_writes_paused, .. } = self.context;
         let (bytes, limits, mut room) = (run.bytes, auth.request_limits(), self.window_room());
+        // Lockgate answers the `PING` of a client that has subscribed without a password.
+        let runs_all_serially = are_writes_paused || client.open_subscriber.borrow().is_some();
         let flow = loop {
             if u64::from(run.count) >= room && run.end < bytes.len() {
                 break Err(ForwardStop::Wait);
             }
+            let limits = if limits.is_unauthenticated {
+                limits_for_discovery(client, limits, &bytes[run.end..])
+            } else {
+                limits
+            };
             let frame = match self.scanner.scan_command(&bytes[run.end..], &limits) {
                 Ok(Some(frame)) => frame,
                 Ok(None) if bytes.len() - run.end > BIG_REQUEST_BYTES || self.big_request_acl.is_pending() => {
@@ -108,7 +116,7 @@ impl SharedForwarder<'_> {
             };
             let command = &bytes[run.end..run.end + frame.len];
             let is_plain =
-                frame.is_multibulk && !frame.has_non_crlf_ending && !frame.has_reserved_arg && !are_writes_paused;
+                frame.is_multibulk && !frame.has_non_crlf_ending && !frame.has_reserved_arg && !runs_all_serially;
             let frame = match self.authorize(command, frame) {
                 Ok(frame) => frame,
                 Err(NotForwardedReason::SerialCommand(frame)) => {
