@@ -4,6 +4,7 @@
 
 mod breaker;
 mod busy_upstream;
+mod client_caching;
 mod cluster;
 mod cluster_clients;
 mod lost_links;

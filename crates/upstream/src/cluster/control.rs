@@ -1,11 +1,13 @@
 //! Control requests (`CLIENT KILL`, `CLIENT UNBLOCK`) that other connections send to a cluster connection by its ID.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
+use super::invalidations::InvalidationInbox;
 use crate::wire::{command_bytes, integer_reply, parse_number};
 
 /// A `CLIENT KILL` or `CLIENT UNBLOCK`, and a channel to report whether it had an effect.
@@ -18,27 +20,44 @@ const FIRST_CONNECTION_ID: u64 = 1 << 52;
 #[derive(Default)]
 pub(super) struct ConnectionRegistry {
     registered_total: AtomicU64,
-    control_senders: Mutex<HashMap<u64, mpsc::UnboundedSender<ControlRequest>>>,
+    connections: Mutex<HashMap<u64, RegisteredConnection>>,
+}
+
+struct RegisteredConnection {
+    control_sender: mpsc::UnboundedSender<ControlRequest>,
+    invalidations: Arc<InvalidationInbox>,
 }
 
 impl ConnectionRegistry {
     /// Registers a connection. Returns its client ID and the receiver for its kill and unblock requests.
-    pub(super) fn register(&self) -> (u64, mpsc::UnboundedReceiver<ControlRequest>) {
+    pub(super) fn register(
+        &self,
+        invalidations: Arc<InvalidationInbox>,
+    ) -> (u64, mpsc::UnboundedReceiver<ControlRequest>) {
         let id = FIRST_CONNECTION_ID + self.registered_total.fetch_add(1, Ordering::Relaxed) + 1;
-        let (sender, inbox) = mpsc::unbounded_channel();
-        self.control_senders.lock().insert(id, sender);
+        let (control_sender, inbox) = mpsc::unbounded_channel();
+        self.connections.lock().insert(id, RegisteredConnection { control_sender, invalidations });
         (id, inbox)
     }
 
     pub(super) fn unregister(&self, id: u64) {
-        self.control_senders.lock().remove(&id);
+        self.connections.lock().remove(&id);
+    }
+
+    /// `None` if the connection has closed.
+    pub(super) fn invalidation_inbox(&self, id: u64) -> Option<Arc<InvalidationInbox>> {
+        self.connections.lock().get(&id).map(|connection| connection.invalidations.clone())
     }
 
     /// Sends `command` to the connection that it targets, and returns the reply that Redis would give.
     pub(super) async fn kill_or_unblock(&self, command: ClientControlCommand) -> Vec<u8> {
         let (ClientControlCommand::Kill(id) | ClientControlCommand::Unblock { id, .. }) = command;
         let (reply_tx, reply_rx) = oneshot::channel();
-        let is_sent = self.control_senders.lock().get(&id).is_some_and(|inbox| inbox.send((command, reply_tx)).is_ok());
+        let is_sent = self
+            .connections
+            .lock()
+            .get(&id)
+            .is_some_and(|target| target.control_sender.send((command, reply_tx)).is_ok());
         // A connection that ends before it replies counts as killed.
         let is_done = is_sent && reply_rx.await.unwrap_or(command == ClientControlCommand::Kill(id));
         integer_reply(u8::from(is_done))

@@ -9,6 +9,7 @@ mod flush;
 pub(crate) mod follow;
 mod front;
 pub mod identity;
+mod invalidations;
 pub mod map;
 mod merge;
 mod moves;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use super::acl_recheck::AclRecheckState;
-use super::plan::{DedicatedPlan, plan_dedicated_command};
+use super::plan::{DedicatedPlan, is_client_caching, plan_dedicated_command};
 use super::queued_writes::QueuedWrites;
 use super::replies::ReplyReader;
 use super::state::{
@@ -258,11 +258,6 @@ impl DedicatedBackend {
         self.link.set_key(key);
     }
 
-    pub fn forward_client_caching(&mut self, command: &[u8]) {
-        self.is_client_caching_pending = true;
-        self.send(command, ExpectedReply::Plain(1));
-    }
-
     /// Uses up a pending `CLIENT CACHING` when the current command bypasses this link. Otherwise it would apply to the next command.
     pub fn consume_client_caching(&mut self) {
         if std::mem::take(&mut self.is_client_caching_pending) {
@@ -321,6 +316,7 @@ impl DedicatedBackend {
             }
         }
         self.link.queue_request(command);
+        self.is_client_caching_pending = is_client_caching(&argv);
         match effect {
             ConnectionEffect::Multi if self.queued_writes().is_none() => {
                 self.queued_writes = Some(QueuedWrites::default())

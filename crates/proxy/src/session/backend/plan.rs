@@ -29,8 +29,16 @@ pub fn plan_dedicated_command(table: &CommandTable, name: &[u8], argv: &[&[u8]])
     let effect = if has_effect { effect } else { ConnectionEffect::None };
     let is_blocking = handling == Handling::Dedicated(DedicatedReason::Blocking);
     match handling {
+        // It succeeds only while tracking is on, and the client keeps its link then anyway.
+        Handling::Local(_) if is_client_caching(argv) => {
+            DedicatedPlan::Forward { effect: ConnectionEffect::None, is_blocking, is_known: true }
+        }
         Handling::Local(_) => DedicatedPlan::Local,
         Handling::Disconnect => DedicatedPlan::Disconnect,
         _ => DedicatedPlan::Forward { effect, is_blocking, is_known: true },
     }
+}
+
+pub fn is_client_caching(argv: &[&[u8]]) -> bool {
+    matches!(argv, [name, subcommand, _] if name.eq_ignore_ascii_case(b"client") && subcommand.eq_ignore_ascii_case(b"caching"))
 }

@@ -5,6 +5,11 @@ use std::rc::Rc;
 use crate::connect::{Credentials, Identity, LinkKey};
 use crate::wire::parse_number;
 use lockgate_core::domain::Resp;
+use lockgate_resp::protocol::args::args;
+
+pub(super) fn is_named(command: &[u8], name: &[u8]) -> bool {
+    args(command).next().is_some_and(|first| first.eq_ignore_ascii_case(name))
+}
 
 /// The error text if the command `name` is unsupported, or not allowed while subscribed.
 pub(super) fn command_rejection(name: &str, is_resp2_subscriber: bool) -> Option<String> {

@@ -9,20 +9,26 @@ mod output;
 mod replicas;
 mod subscription_link;
 mod subscriptions;
+mod tracked_commands;
+mod tracking;
 mod transaction;
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
-use self::commands::{command_rejection, link_key_after_command};
-use self::output::{CommandError, CommandResult, ConnectionOutput, DiscardSink, NodePushListener, error_reply};
+use self::commands::{command_rejection, is_named, link_key_after_command};
+use self::output::{CommandError, CommandResult, ConnectionOutput, NodePushListener, error_reply};
 use self::replicas::{UnreplicatedWrites, merge_wait_replies, run_wait_on_master};
 use self::subscriptions::Subscriptions;
+
+use self::tracking::{Tracking, TrackingEvent};
 use self::transaction::{Transaction, TransactionRunner};
 use super::control::{ClientControlCommand, ControlRequest};
+use super::invalidations::InvalidationInbox;
 use super::nodes::{Cluster, ClusterNode};
 use super::stream::ClusterStream;
 use super::written::WRITTEN_SLOTS_COMMAND;
@@ -34,7 +40,7 @@ use crate::links::dedicated::DedicatedUse;
 use crate::links::pools::Lane;
 use crate::transport::pipe::{PipeChannel, pipe};
 use crate::transport::socket::Socket;
-use crate::wire::{command_bytes, integer_reply};
+use crate::wire::integer_reply;
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::{ConnectionEffect, DedicatedReason, Handling, resolve_handling};
 use lockgate_resp::protocol::args::{args, encode_command};
@@ -47,21 +53,17 @@ use lockgate_telemetry::panic_guard::catch_panic;
 const PENDING_REPLIES_MAX: usize = 1024;
 /// Size limit of one argument. Commands are buffered completely before they are routed.
 const BULK_MAX_BYTES: usize = 512 << 20;
-/// `CLIENT TRACKING` stays active for at most this many earlier `SELECT` or `AUTH` settings of a connection.
-const PARKED_TRACKING_STREAMS_MAX: usize = 16;
 
 const SCRIPT_DEBUG_ERROR: &str =
     "ERR the script debugger is not available through Lockgate on a cluster; connect to a node";
 const CLUSTER_ADMIN_ERROR: &str = "ERR manage cluster nodes with redis-cli --cluster, or connect to them directly";
-const CLIENT_CACHING_ERROR: &str = "ERR CLIENT CACHING is not available through Lockgate on a cluster; use CLIENT TRACKING ON without OPTIN and OPTOUT";
-const TRACKING_OPTIONS_ERROR: &str =
-    "ERR REDIRECT, OPTIN and OPTOUT are not available through Lockgate on a cluster; use RESP3 and CLIENT TRACKING ON";
 
 /// Opens a cluster connection with the identity, database and protocol of `key`.
 pub(super) fn open_virtual_connection(cluster: &Rc<Cluster>, key: LinkKey, retry_policy: RetryPolicy) -> ConnectedLink {
     let (ours, theirs) = pipe();
-    let (id, control_inbox) = cluster.state.connections.register();
-    let output = ConnectionOutput::new(theirs.outgoing.clone());
+    let invalidations = Arc::new(InvalidationInbox::default());
+    let (id, control_inbox) = cluster.state.connections.register(invalidations.clone());
+    let output = ConnectionOutput::new(theirs.outgoing.clone(), key.resp);
     let shared_stream = Rc::new(ClusterStream::new(cluster.clone(), key.clone(), Lane::Data, retry_policy));
     let connection = ClusterConnection {
         subscriptions: Subscriptions::new(cluster.clone(), output.clone(), retry_policy),
@@ -74,15 +76,14 @@ pub(super) fn open_virtual_connection(cluster: &Rc<Cluster>, key: LinkKey, retry
         scanner: RequestScanner::new(),
         shared_stream,
         dedicated_stream: None,
-        tracking_streams: Vec::new(),
-        tracking_command: None,
+        tracking: None,
         transaction: None,
         unreplicated: UnreplicatedWrites::default(),
         control_inbox,
         id,
     };
     tokio::task::spawn_local(async move {
-        let _ = catch_panic(connection.serve()).await;
+        let _ = catch_panic(connection.run(&invalidations)).await;
         theirs.close();
     });
     ConnectedLink { client_id: id, ..ConnectedLink::new(Socket::Pipe(ours)) }
@@ -100,11 +101,8 @@ struct ClusterConnection {
     shared_stream: Rc<ClusterStream>,
     /// Carries the commands that block or change connection state, over this client's own upstream links.
     dedicated_stream: Option<Rc<ClusterStream>>,
-    /// Upstream connections from before a `SELECT` or `AUTH`. They stay open, because a node sends an invalidation to the connection that
-    /// read the key.
-    tracking_streams: Vec<(LinkKey, Rc<ClusterStream>)>,
-    /// The client's `CLIENT TRACKING ON` command, replayed on each new dedicated link. While tracking is on, no command uses a shared link.
-    tracking_command: Option<Vec<u8>>,
+    /// While tracking is on, no command uses a shared link.
+    tracking: Option<Tracking>,
     transaction: Option<Transaction>,
     unreplicated: UnreplicatedWrites,
     subscriptions: Rc<Subscriptions>,
@@ -123,12 +121,35 @@ impl Drop for ClusterConnection {
 }
 
 impl ClusterConnection {
+    /// Serves the client, and passes on the invalidations that other connections redirect to it.
+    async fn run(self, invalidations: &InvalidationInbox) -> CommandResult {
+        let output = self.output.clone();
+        let subscriptions = self.subscriptions.clone();
+        let forward_invalidations = async {
+            loop {
+                output.wait_for_room().await;
+                for push in invalidations.take().await {
+                    output.send_redirected(push, subscriptions.is_subscribed());
+                }
+            }
+        };
+        tokio::select! {
+        biased;
+        outcome = self.serve() => outcome,
+        outcome = forward_invalidations => outcome,
+        }
+    }
+
     async fn serve(mut self) -> CommandResult {
         loop {
             while let Some(command) = self.next_command().await? {
+                let is_client_command = is_named(&command, b"client");
                 match self.dispatch(command).await {
-                    Err(CommandError::Rejected(line)) => self.output.send_reply(&line),
+                    Err(CommandError::Rejected(line)) => self.reply(&line).await?,
                     outcome => outcome?,
+                }
+                if !is_client_command {
+                    self.consume_client_caching();
                 }
             }
             self.read_input().await?;
@@ -171,6 +192,10 @@ impl ClusterConnection {
             biased;
             Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await,
             () = self.output.wait_until_broken() => Err(CommandError::Closed),
+            event = next_tracking_event(&mut self.tracking) => {
+                self.handle_tracking_event(&event);
+                Ok(())
+            }
             received = self.input_pipe.read_available() => {
                 self.input.extend_from_slice(&received.ok_or(CommandError::Closed)?);
                 Ok(())
@@ -186,6 +211,7 @@ impl ClusterConnection {
                 () = self.output.reply_arrived.notified() => {}
                 () = self.output.wait_until_broken() => return Err(CommandError::Closed),
                 Some(request) = self.control_inbox.recv() => self.handle_control_request(request).await?,
+                event = next_tracking_event(&mut self.tracking) => self.handle_tracking_event(&event),
                 () = self.input_pipe.closed() => return Err(CommandError::Closed),
             }
         }
@@ -210,6 +236,9 @@ impl ClusterConnection {
     }
 
     async fn dispatch(&mut self, command: Vec<u8>) -> CommandResult {
+        if self.try_queue_locally(&command).await? {
+            return Ok(());
+        }
         if self.transaction.as_ref().is_some_and(|transaction| transaction.is_open) {
             return self.run_transaction_commands(command).await;
         }
@@ -290,18 +319,22 @@ impl ClusterConnection {
         {
             commands.push(transaction.prepare_command(&self.cluster, command));
         }
+        let tracking =
+            self.tracking.as_ref().filter(|tracking| !tracking.is_broadcast() && !tracking.is_command_untracked());
+        let read_keys = tracking.map(|_| transaction.keys_read_by_exec(&self.cluster, &commands)).unwrap_or_default();
         let (cluster, key, out) = (&self.cluster, &self.key, &*self.output);
         self.race_disconnect(TransactionRunner { cluster, key, out, state: &mut transaction }.run(&mut commands))
             .await??;
+        tracking.inspect(|tracking| tracking.invalidate_keys(&read_keys));
         self.transaction = transaction.finish_if_inactive();
         Ok(())
     }
 
     /// Pipelines a command that neither blocks nor changes connection state.
     async fn send_stateless(&mut self, command: &[u8]) -> CommandResult {
-        if self.tracking_command.is_some() {
-            // `CLIENT TRACKING` is on, and it does not cover reads on shared upstream connections.
-            return self.send_dedicated(command).await;
+        if self.tracking.is_some() {
+            // `CLIENT TRACKING` does not cover reads on shared upstream connections.
+            return self.send_tracked(command).await;
         }
         if self.dedicated_stream.as_ref().is_some_and(|dedicated| dedicated.pending_replies() > 0)
             || self.shared_stream.pending_replies() > PENDING_REPLIES_MAX
@@ -320,23 +353,29 @@ impl ClusterConnection {
     }
 
     async fn send_dedicated(&mut self, command: &[u8]) -> CommandResult {
+        let sink = self.wait_for_dedicated_capacity().await?;
+        self.ensure_dedicated_stream().send(command, &sink, false);
+        Ok(())
+    }
+
+    /// Waits until the dedicated stream may take another command. Returns the sink for its reply.
+    async fn wait_for_dedicated_capacity(&mut self) -> CommandResult<Rc<dyn ReplySink>> {
         if self.shared_stream.pending_replies() > 0
             || self.pending_replies() > PENDING_REPLIES_MAX
             || self.output.is_full()
         {
             self.wait_for_pending_replies().await?;
         }
-        let sink: Rc<dyn ReplySink> = self.output.clone();
-        self.ensure_dedicated_stream().send(command, &sink, false);
-        Ok(())
+        Ok(self.output.clone())
     }
 
     fn ensure_dedicated_stream(&mut self) -> &Rc<ClusterStream> {
         self.dedicated_stream.get_or_insert_with(|| {
-            let is_tracking = self.tracking_command.is_some() && self.key.resp == Resp::V3;
-            let listener = Rc::new(NodePushListener { out: self.output.clone(), is_tracking });
-            ClusterStream::new(self.cluster.clone(), self.key.clone(), Lane::Data, self.retry_policy)
-                .with_dedicated_links(self.tracking_command.clone(), listener)
+            let stream = ClusterStream::new(self.cluster.clone(), self.key.clone(), Lane::Data, self.retry_policy);
+            match &self.tracking {
+                Some(tracking) => tracking.attach(stream, self.key.resp),
+                None => stream.with_dedicated_links(None, Rc::new(NodePushListener(self.output.clone()))),
+            }
         })
     }
 
@@ -345,7 +384,7 @@ impl ClusterConnection {
         self.wait_for_pending_replies().await?;
         self.transaction = None;
         self.subscriptions.close();
-        (self.dedicated_stream, self.tracking_command, self.tracking_streams) = (None, None, Vec::new());
+        self.tracking = None;
         self.switch_link_key(LinkKey { identity: Identity::Anonymous, db: 0, resp: Resp::V2 });
         self.output.send_reply(b"+RESET\r\n");
         Ok(())
@@ -354,26 +393,16 @@ impl ClusterConnection {
     fn switch_link_key(&mut self, key: LinkKey) {
         self.shared_stream =
             Rc::new(ClusterStream::new(self.cluster.clone(), key.clone(), Lane::Data, self.retry_policy));
-        if let Some(dedicated) = self.dedicated_stream.take().filter(|_| self.tracking_command.is_some()) {
-            self.tracking_streams.push((self.key.clone(), dedicated));
-        }
-        self.tracking_streams.retain(|(parked, _)| (parked.resp, key.resp) == (Resp::V3, Resp::V3));
-        self.dedicated_stream = self
-            .tracking_streams
-            .iter()
-            .position(|(parked, _)| *parked == key)
-            .map(|at| self.tracking_streams.swap_remove(at).1);
-        if self.tracking_streams.len() > PARKED_TRACKING_STREAMS_MAX {
-            self.tracking_streams.clear();
-            self.output.push_invalidate_all();
-        }
+        self.output.resp.set(key.resp);
+        let former = self.dedicated_stream.take().map(|stream| (self.key.clone(), stream));
+        self.dedicated_stream = self.tracking.as_mut().and_then(|tracking| tracking.switch_stream(former, &key));
         self.key = key;
     }
 
     /// Handles `AUTH`, `HELLO` or `SELECT`. A node validates the command on a dedicated link before the new settings apply.
     async fn change_connection_settings(&mut self, command: &[u8]) -> CommandResult {
         self.wait_for_pending_replies().await?;
-        let (node, mut link, reply) = self.call_any_master(command).await?;
+        let (node, mut link, reply) = self.call_any_master(&[], command).await?;
         if !matches!(reply.first(), None | Some(b'-' | b'!')) {
             let key = link_key_after_command(&self.key, &args(command).collect::<Vec<_>>());
             link.set_key(key.clone());
@@ -384,12 +413,19 @@ impl ClusterConnection {
         Ok(())
     }
 
-    /// Sends `command` to any responsive master on a dedicated link.
-    async fn call_any_master(&self, command: &[u8]) -> CommandResult<(Rc<ClusterNode>, DedicatedLink, Vec<u8>)> {
+    /// Sends `command` to any responsive master on a dedicated link, after the commands in `setup`.
+    async fn call_any_master(
+        &self,
+        setup: &[Vec<u8>],
+        command: &[u8],
+    ) -> CommandResult<(Rc<ClusterNode>, DedicatedLink, Vec<u8>)> {
         loop {
             let node = self.cluster.keyless_node().ok_or(CommandError::Closed)?;
             let attempt = async {
                 let mut link = self.take_node_link(&node).await?;
+                for earlier in setup {
+                    link.request(earlier).await?;
+                }
                 let reply = link.request(command).await?;
                 Ok((node.clone(), link, reply))
             };
@@ -413,42 +449,19 @@ impl ClusterConnection {
         let argv: Vec<&[u8]> = args(command).collect();
         let arg = argv.get(1).map(|arg| arg.to_ascii_lowercase()).unwrap_or_default();
         match arg.as_slice() {
-            b"tracking" => self.handle_client_tracking(command, &argv).await,
-            b"caching" => self.reply(&error_reply(CLIENT_CACHING_ERROR)).await,
+            b"tracking" => self.change_tracking(&argv).await,
+            b"caching" | b"getredir" | b"trackinginfo" => self.use_tracking_state(command, &argv).await,
             b"no-evict" | b"no-touch" | b"import-source" | b"capa" => {
                 // A node validates these flags, but they have no lasting effect, because the client has no permanent connection to any
                 // node.
                 self.wait_for_pending_replies().await?;
-                let (_, _, reply) = self.call_any_master(command).await?;
+                let (_, _, reply) = self.call_any_master(&[], command).await?;
                 self.output.send_reply(&reply);
                 Ok(())
             }
             b"id" if argv.len() == 2 => self.reply(&integer_reply(self.id)).await,
             _ => self.send_stateless(command).await,
         }
-    }
-
-    /// Handles `CLIENT TRACKING`: every master sends invalidations for the keys that are read afterwards.
-    async fn handle_client_tracking(&mut self, command: &[u8], argv: &[&[u8]]) -> CommandResult {
-        self.wait_for_pending_replies().await?;
-        let has = |option: &str| argv.iter().any(|arg| arg.eq_ignore_ascii_case(option.as_bytes()));
-        if has("redirect") || has("optin") || has("optout") {
-            return self.reply(&error_reply(TRACKING_OPTIONS_ERROR)).await;
-        }
-        let (_, _, reply) = self.call_any_master(command).await?;
-        if reply == b"+OK\r\n" {
-            self.tracking_command =
-                argv.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"on")).then(|| command.to_vec());
-            (self.dedicated_stream, self.tracking_streams) = (None, Vec::new());
-            if has("bcast") {
-                // `BCAST` needs invalidations from every master. Send `DBSIZE`, which goes to all masters, just to open those connections.
-                let ignored: Rc<dyn ReplySink> = Rc::new(DiscardSink(self.output.clone()));
-                self.ensure_dedicated_stream().send(&command_bytes(&[b"DBSIZE"]), &ignored, false);
-                self.wait_for_pending_replies().await?;
-            }
-        }
-        self.output.send_reply(&reply);
-        Ok(())
     }
 
     /// Runs `WAIT` or `WAITAOF` on the masters that the client has written to, each after a dummy write, and replies with the minimum.
@@ -465,5 +478,12 @@ impl ClusterConnection {
         self.unreplicated.on_wait_reply(command, &reply);
         self.output.send_reply(&reply);
         Ok(())
+    }
+}
+
+async fn next_tracking_event(tracking: &mut Option<Tracking>) -> TrackingEvent {
+    match tracking {
+        Some(tracking) => tracking.next_event().await,
+        None => std::future::pending().await,
     }
 }

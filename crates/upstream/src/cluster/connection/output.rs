@@ -2,12 +2,14 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
-use std::task::Waker;
+use std::task::{Poll, Waker};
 
 use tokio::sync::Notify;
 
+use crate::cluster::invalidations::INVALIDATION_HEADER;
 use crate::link::{PushListener, ReplyLoss, ReplySink};
 use crate::transport::pipe::PipeChannel;
+use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::handshake::is_wrong_password;
 
@@ -28,6 +30,8 @@ pub(super) type CommandResult<T = ()> = Result<T, CommandError>;
 pub(super) struct ConnectionOutput {
     weak_self: Weak<ConnectionOutput>,
     pipe: PipeChannel,
+    /// The client's protocol.
+    pub resp: Cell<Resp>,
     /// Output that waits for room in the pipe to the client's session.
     overflow_buffer: RefCell<Vec<u8>>,
     has_writer_task: Cell<bool>,
@@ -43,8 +47,13 @@ pub(super) struct ConnectionOutput {
 }
 
 impl ConnectionOutput {
-    pub(super) fn new(pipe: PipeChannel) -> Rc<ConnectionOutput> {
-        Rc::new_cyclic(|weak_self| ConnectionOutput { weak_self: weak_self.clone(), pipe, ..Self::default() })
+    pub(super) fn new(pipe: PipeChannel, resp: Resp) -> Rc<ConnectionOutput> {
+        Rc::new_cyclic(|weak_self| ConnectionOutput {
+            weak_self: weak_self.clone(),
+            pipe,
+            resp: Cell::new(resp),
+            ..Self::default()
+        })
     }
 
     pub(super) async fn wait_until_broken(&self) {
@@ -107,9 +116,26 @@ impl ConnectionOutput {
         self.deliver(reply, 1);
     }
 
-    /// Tells a `CLIENT TRACKING` client to invalidate its whole cache.
-    pub(super) fn push_invalidate_all(&self) {
-        self.send_push(b">2\r\n$10\r\ninvalidate\r\n_\r\n".to_vec());
+    /// Writes an invalidation that another connection has redirected to this one. In RESP2, only a subscriber can get it.
+    pub(super) fn send_redirected(&self, push: Vec<u8>, is_subscribed: bool) {
+        const MESSAGE_HEADER: &[u8] = b"*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n";
+        match push.strip_prefix(INVALIDATION_HEADER) {
+            _ if self.resp.get() == Resp::V3 => self.send_push(push),
+            Some(b"_\r\n") if is_subscribed => self.send_push([MESSAGE_HEADER, b"$-1\r\n"].concat()),
+            Some(keys) if is_subscribed => self.send_push([MESSAGE_HEADER, keys].concat()),
+            _ => {}
+        }
+    }
+
+    pub(super) async fn wait_for_room(&self) {
+        std::future::poll_fn(|cx| {
+            if !self.is_full() {
+                return Poll::Ready(());
+            }
+            self.wake_when_room(cx.waker());
+            Poll::Pending
+        })
+        .await;
     }
 
     /// Writes a push frame, or queues it until the current reply is complete.
@@ -155,20 +181,11 @@ impl ReplySink for ConnectionOutput {
 }
 
 /// Forwards RESP3 push messages from the cluster nodes to the client.
-pub(super) struct NodePushListener {
-    pub out: Rc<ConnectionOutput>,
-    /// The client has enabled `CLIENT TRACKING`.
-    pub is_tracking: bool,
-}
+pub(super) struct NodePushListener(pub Rc<ConnectionOutput>);
 
 impl PushListener for NodePushListener {
     fn on_push(&self, push: Option<Vec<u8>>) {
-        match push {
-            Some(push) => self.out.send_push(push),
-            // The connection to a node closed, so that node no longer tracks the keys that the client has cached.
-            None if self.is_tracking => self.out.push_invalidate_all(),
-            None => {}
-        }
+        push.into_iter().for_each(|push| self.0.send_push(push));
     }
 }
 

@@ -30,6 +30,8 @@ const SLOT_MOVING_ERROR: &str = "TRYAGAIN the keys of this transaction are movin
 const ABORT_TRANSACTION_COMMAND: &[u8] = b"*1\r\n$3\r\nGET\r\n";
 const MULTI_COMMAND: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 const DISCARD_COMMAND: &[u8] = b"*1\r\n$7\r\nDISCARD\r\n";
+/// A larger transaction is queued on its node.
+const LOCAL_TRANSACTION_MAX_BYTES: usize = 1 << 20;
 /// How many leading bytes of a reply are kept to recognize `+QUEUED` and the like.
 const REPLY_PREFIX_BYTES: usize = 32;
 
@@ -50,6 +52,8 @@ pub(super) struct Transaction {
     is_aborted: bool,
     /// A command in the transaction changes connection state, so the upstream connection must be reset before reuse.
     needs_reset: bool,
+    /// The size of the commands that no node has seen yet.
+    local_bytes: usize,
 }
 
 pub(super) struct TransactionCommand {
@@ -235,6 +239,51 @@ impl TransactionRunner<'_> {
 }
 
 impl Transaction {
+    /// Opens a transaction without a node. It continues on one when a command has to be queued there.
+    pub(super) fn begin_locally() -> Transaction {
+        Transaction { is_open: true, ..Transaction::default() }
+    }
+
+    pub(super) fn is_local(&self) -> bool {
+        self.is_open && self.node_link.is_none() && !self.is_watching && !self.is_aborted
+    }
+
+    /// Queues `encoded` without a node. Returns `false` if it would be rejected, or would change the state of the link.
+    pub(super) fn queue_locally(&mut self, cluster: &Cluster, encoded: &[u8]) -> bool {
+        let command = self.prepare_command(cluster, encoded.to_vec());
+        let known = cluster.upstream_info();
+        let is_queued = command.rejection_error.is_none()
+            && !self.needs_reset
+            && !matches!(&*command.name, b"multi" | b"watch")
+            && known.table.find(&command.name).is_some_and(|entry| entry.accepts_arg_count(args(encoded).count()))
+            && self.local_bytes + encoded.len() <= LOCAL_TRANSACTION_MAX_BYTES;
+        if is_queued {
+            self.local_bytes += encoded.len();
+            self.queued_commands.push(command.encoded);
+        }
+        is_queued
+    }
+
+    /// The commands from `MULTI` to `exec`, their slot, and the number of replies before that to `exec`.
+    pub(super) fn encode_with_exec(&self, exec: &[u8]) -> (Vec<u8>, Option<Slot>, usize) {
+        ([MULTI_COMMAND, &self.queued_commands.concat(), exec].concat(), self.slot, self.queued_commands.len() + 1)
+    }
+
+    /// The keys that the transaction may read if `commands` end with its `EXEC`, and otherwise none.
+    pub(super) fn keys_read_by_exec(&self, cluster: &Cluster, commands: &[TransactionCommand]) -> Vec<Vec<u8>> {
+        if commands.last().is_none_or(|command| command.name != b"exec") {
+            return Vec::new();
+        }
+        let known = cluster.upstream_info();
+        let may_read = |name: &&[u8]| {
+            known.table.find(name).is_some_and(|entry| entry.is_readonly() || entry.handling == Handling::Script)
+        };
+        let all = self.queued_commands.iter().chain(commands.iter().map(|command| &command.encoded));
+        let reads =
+            all.map(|command| args(command).collect::<Vec<_>>()).filter(|argv| argv.first().is_some_and(may_read));
+        reads.flat_map(|argv| command_keys(&known.acl_catalog, &argv)).map(<[u8]>::to_vec).collect()
+    }
+
     pub(super) fn is_open_after_commands(&self, commands: &[TransactionCommand]) -> bool {
         commands.iter().fold(self.is_open, |is_open, command| match &*command.name {
             b"multi" => true,
@@ -254,7 +303,7 @@ impl Transaction {
         };
         let rejection_error = match slot.zip(self.slot) {
             Some((slot, first)) if slot != first => Some(CROSS_SLOT_ERROR.to_owned()),
-            _ if needs_several_nodes(&name, route.as_ref()) => Some(format!(
+            _ if needs_several_nodes(&name, route.as_ref()) || is_client_tracking(&encoded) => Some(format!(
                 "ERR '{}' involves several nodes, but a transaction runs on one; send it outside of MULTI",
                 name.escape_ascii()
             )),
@@ -308,6 +357,10 @@ fn needs_several_nodes(name: &[u8], route: Option<&Route>) -> bool {
         Some(Route::AllMasters(_) | Route::Scan) => true,
         _ => name.ends_with(b"subscribe"),
     }
+}
+
+fn is_client_tracking(command: &[u8]) -> bool {
+    args(command).take(2).map(<[u8]>::to_ascii_lowercase).eq([&b"client"[..], b"tracking"])
 }
 
 fn changes_link_state(table: &CommandTable, name: &[u8], command: &[u8]) -> bool {

@@ -17,9 +17,12 @@ use crate::wire::ASKING_COMMAND;
 use lockgate_config::url::Address;
 use lockgate_resp::protocol::args::{args, peek_command};
 
+const CACHING_NO_COMMAND: &[u8] = b"*3\r\n$6\r\nCLIENT\r\n$7\r\nCACHING\r\n$2\r\nNO\r\n";
+
 impl ClusterStream {
-    /// Adds each command in `requests` to the reply queue, and buffers it for sending to its node.
-    pub(super) fn dispatch(self: &Rc<Self>, state: &mut StreamState, requests: &[u8], has_deadline: bool) {
+    /// Adds each command in `requests` to the reply queue, and buffers it for sending to its node. `needs_checks` is set for a
+    /// batch with a deadline or a framing.
+    pub(super) fn dispatch(self: &Rc<Self>, state: &mut StreamState, requests: &[u8], needs_checks: bool) {
         let known = self.cluster.upstream_info();
         // Pipelines tend to repeat a command, so remember the last single-key command's name to skip its table lookup.
         let mut keyed_name = None;
@@ -49,7 +52,7 @@ impl ClusterStream {
                 continue;
             }
             let part_id = SubrequestId { command_seq, index: 0 };
-            let pipeline = slot.filter(|_| !has_deadline).and_then(|slot| self.pipeline_for_slot(state, slot));
+            let pipeline = slot.filter(|_| !needs_checks).and_then(|slot| self.pipeline_for_slot(state, slot));
             if pipeline.is_none_or(|pipeline| {
                 state.pipelines[pipeline]
                     .buffer_request(Some(part_id), &rest[..length], self.dedicated_links.as_ref())
@@ -130,12 +133,13 @@ impl ClusterStream {
                 let at = self.pipeline_for_node(state, node);
                 let Some((_, request)) = state.queue.pending_request(part_id) else { return };
                 let (pipeline, dedicated) = (&mut state.pipelines[at], self.dedicated_links.as_ref());
-                let asked = if ask_target.is_some() {
-                    pipeline.buffer_request(None, ASKING_COMMAND, dedicated)
-                } else {
-                    Ok(())
-                };
-                asked.and_then(|()| pipeline.buffer_request(Some(part_id), request, dedicated))
+                let framing = state.queue.framing_of(part_id);
+                // Each of these two commands cancels the other.
+                let prefix = ask_target.map(|_| ASKING_COMMAND).or(framing.is_untracked.then_some(CACHING_NO_COMMAND));
+                let mut discarded = prefix.into_iter().chain(std::iter::repeat_n(&[][..], framing.discarded_replies));
+                discarded
+                    .try_for_each(|bytes| pipeline.buffer_request(None, bytes, dedicated))
+                    .and_then(|()| pipeline.buffer_request(Some(part_id), request, dedicated))
             }
         };
         if let Err(why) = staged {

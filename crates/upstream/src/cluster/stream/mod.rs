@@ -12,6 +12,7 @@ mod retry;
 mod retry_schedule;
 mod silence;
 mod sinks;
+mod tracked;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -21,6 +22,7 @@ use tokio::sync::Notify;
 
 use self::node_pipeline::{DedicatedLinkSetup, NodePipeline};
 use self::pushes::InvalidationsToResend;
+pub(super) use self::queue::Framing;
 use self::queue::{ReplyQueue, ReplyState, SubrequestId};
 use self::retry_schedule::RetrySchedule;
 use super::control::ClientControlCommand;

@@ -9,9 +9,12 @@ use crate::link::{Link, PushListener, ReplySink};
 use crate::links::pools::LinkPool;
 use lockgate_resp::protocol::reply::ReplyScanner;
 
+/// Returns the command for a node, or why no link to it can be opened yet.
+pub type SetupCommand = Box<dyn Fn(&ClusterNode) -> Result<Vec<u8>, Rc<str>>>;
+
 pub(super) struct DedicatedLinkSetup {
     /// The command to send first on each new connection to a node, such as `CLIENT TRACKING ON`.
-    pub setup_command: Option<Vec<u8>>,
+    pub setup_command: Option<SetupCommand>,
     /// Receives the nodes' push messages, and forwards them to the client's listener in a safe order relative to the replies.
     pub ordering_listener: Rc<dyn PushListener>,
     pub client_listener: Rc<dyn PushListener>,
@@ -29,12 +32,27 @@ pub(super) struct NodePipeline {
     pub scanner: ReplyScanner,
     /// The start of an error reply. It may be a redirect, so it is buffered until it is complete.
     pub partial_error_reply: Vec<u8>,
+    /// The next reply is that to the setup command.
+    pub is_setup_pending: bool,
+    /// The first error among the discarded replies since the last awaited one.
+    pub discarded_error: Option<Vec<u8>>,
 }
 
 impl NodePipeline {
     pub(super) fn new(sink: Rc<dyn ReplySink>, pool: Rc<LinkPool>, node: Rc<ClusterNode>) -> NodePipeline {
         let (in_flight, link, unsent_requests, scanner, partial_error_reply) = Default::default();
-        NodePipeline { node, in_flight, sink, pool, link, unsent_requests, scanner, partial_error_reply }
+        NodePipeline {
+            node,
+            in_flight,
+            sink,
+            pool,
+            link,
+            unsent_requests,
+            scanner,
+            partial_error_reply,
+            is_setup_pending: false,
+            discarded_error: None,
+        }
     }
 
     /// Looks up the node's connection pool again, because a node that regains the master role gets new pools.
@@ -52,7 +70,17 @@ impl NodePipeline {
 
     /// Forgets a broken upstream link, and discards any partly received reply.
     pub(super) fn forget_link(&mut self) {
-        (self.link, self.scanner, self.partial_error_reply) = Default::default();
+        (self.link, self.scanner, self.partial_error_reply, self.discarded_error) = Default::default();
+    }
+
+    /// Handles the error reply to the setup command or to another discarded request.
+    pub(super) fn on_discarded_error(&mut self, line: Vec<u8>) {
+        match &self.link {
+            // A node whose script has ended would serve reads on this link without tracking them.
+            Some(link) if self.is_setup_pending && line.starts_with(b"-BUSY") => link.abort("the node was busy"),
+            _ if self.is_setup_pending => {}
+            _ => _ = self.discarded_error.get_or_insert(line),
+        }
     }
 
     /// Closes the upstream link. Call it only if the link is dedicated to this client.
@@ -71,10 +99,12 @@ impl NodePipeline {
             _ if has_pending => return Err("the link to the node is being replaced".into()),
             (_, None) => shared.pick_link(&self.pool).map_err(|why| why.0)?,
             (_, Some(DedicatedLinkSetup { setup_command, ordering_listener, .. })) => {
+                let preamble = setup_command.as_ref().map(|command| command(&self.node)).transpose()?;
                 let link = shared
                     .open_unpooled_link(self.pool.key().clone(), ordering_listener.clone())
                     .map_err(|why| why.0)?;
-                if let Some(preamble) = setup_command {
+                if let Some(preamble) = &preamble {
+                    self.is_setup_pending = true;
                     self.in_flight.push_back(None);
                     link.send(preamble, &self.sink, 1);
                 }

@@ -54,12 +54,22 @@ pub(super) struct RequestBatch {
     /// The batch has a client's command on a lock, which is rerouted only to a master that has recovered.
     pub awaits_recovery: bool,
     pub move_policy: MovePolicy,
+    pub framing: Framing,
     /// Commands that are still unanswered at this time fail with an error.
     pub deadline: Option<Instant>,
     /// The sequence number that follows the batch's last command.
     end_seq: u64,
     requests: Vec<u8>,
     replies: Vec<u8>,
+}
+
+/// What a node gets and sends besides a request and its reply.
+#[derive(Clone, Copy, Default)]
+pub struct Framing {
+    /// `CLIENT CACHING NO` precedes the request.
+    pub is_untracked: bool,
+    /// The request is a transaction, with this many replies before that to `EXEC`.
+    pub discarded_replies: usize,
 }
 
 pub(super) struct PendingCommand {
@@ -204,6 +214,7 @@ impl ReplyQueue {
             epochs_left,
             awaits_recovery: false,
             move_policy: MovePolicy::Wait,
+            framing: Framing::default(),
             deadline,
             end_seq: u64::MAX,
             requests,
@@ -230,6 +241,16 @@ impl ReplyQueue {
         if let Some(batch) = self.batches.back_mut() {
             batch.awaits_recovery = true;
         }
+    }
+
+    pub(super) fn set_last_framing(&mut self, framing: Framing) {
+        if let Some(batch) = self.batches.back_mut() {
+            batch.framing = framing;
+        }
+    }
+
+    pub(super) fn framing_of(&self, part_id: SubrequestId) -> Framing {
+        self.batch_of(part_id.command_seq).map(|batch| batch.framing).unwrap_or_default()
     }
 
     pub(super) fn set_last_move_policy(&mut self, policy: MovePolicy) {

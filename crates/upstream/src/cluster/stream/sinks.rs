@@ -4,17 +4,19 @@ use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::task::Waker;
 
-use super::node_pipeline::{DedicatedLinkSetup, NodePipeline};
+use super::node_pipeline::{DedicatedLinkSetup, NodePipeline, SetupCommand};
 use super::queue::RETAINED_QUEUE_CAPACITY;
 use super::{ClusterStream, StreamState};
 use crate::cluster::nodes::ClusterNode;
+use crate::cluster::redirect::Redirect;
 use crate::link::{PushListener, ReplyLoss, ReplySink};
+use lockgate_config::url::Address;
 
 impl ClusterStream {
-    /// Makes this stream use its own upstream connections. Each connection first sends `preamble`; push messages go to `listener`.
+    /// Makes this stream use its own upstream connections. Each connection first sends `setup_command`; push messages go to `listener`.
     pub fn with_dedicated_links(
         mut self,
-        setup_command: Option<Vec<u8>>,
+        setup_command: Option<SetupCommand>,
         client_listener: Rc<dyn PushListener>,
     ) -> Rc<Self> {
         Rc::new_cyclic(|stream| {
@@ -74,12 +76,22 @@ impl ReplySink for NodeReplySink {
                 if is_error {
                     pipeline.partial_error_reply.extend_from_slice(piece);
                     let line = is_complete.then(|| std::mem::take(&mut pipeline.partial_error_reply));
-                    if let Some((line, part_id)) = line.zip(part_id) {
-                        stream.on_error_reply(queue, retries, part_id, &line, sender);
+                    match (line, part_id) {
+                        (Some(line), Some(part_id)) => {
+                            let cause = pipeline
+                                .discarded_error
+                                .take()
+                                .filter(|_| queue.framing_of(part_id).discarded_replies > 0);
+                            stream.on_error_reply(queue, retries, part_id, &explain_abort(line, cause, sender), sender);
+                        }
+                        (Some(line), None) => pipeline.on_discarded_error(line),
+                        (None, _) => {}
                     }
                 } else if let Some(part_id) = part_id {
+                    pipeline.discarded_error = None;
                     stream.on_reply(queue, part_id, piece, is_complete, sender);
                 }
+                pipeline.is_setup_pending &= !is_complete;
             }
             if pipeline.in_flight.is_empty() && pipeline.in_flight.capacity() > RETAINED_QUEUE_CAPACITY {
                 pipeline.in_flight = VecDeque::new();
@@ -119,6 +131,15 @@ impl ReplySink for NodeReplySink {
                 stream.on_request_lost(queue, retries, part_id, why.clone());
             }
         });
+    }
+}
+
+/// The error of a transaction that was aborted because a queued command got the error `cause`. A redirect applies to all its commands.
+fn explain_abort(line: Vec<u8>, cause: Option<Vec<u8>>, sender: &Address) -> Vec<u8> {
+    match cause.filter(|_| line.starts_with(b"-EXECABORT")) {
+        Some(cause) if Redirect::parse(&cause, sender).is_some() => cause,
+        Some(cause) => [b"-EXECABORT Transaction discarded because of: ", &cause[1..]].concat(),
+        None => line,
     }
 }
 

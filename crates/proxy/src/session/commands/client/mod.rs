@@ -91,10 +91,8 @@ async fn forward_client_setting(conn: &mut Connection, command: &[u8], args: &[&
     conn.require_dedicated_link(if is_tracking { DedicatedReason::Tracking } else { DedicatedReason::ClientFlags })
         .await?;
     let command = redirected.as_deref().unwrap_or(command);
-    match conn.dedicated_mut() {
-        Some(dedicated) if args[1].eq_ignore_ascii_case(b"caching") => dedicated.forward_client_caching(command),
-        Some(dedicated) => dedicated.forward_with_effect(command, client_setting_effect(args)),
-        None => {}
+    if let Some(dedicated) = conn.dedicated_mut() {
+        dedicated.forward_with_effect(command, client_setting_effect(args));
     }
     Ok(())
 }
