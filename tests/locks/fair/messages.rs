@@ -14,9 +14,13 @@ fn is_granted(wire: &mut Wire, process: u8) -> bool {
 
 /// Returns the connections of a waiter for its attempts and its messages, once Lockgate lists it.
 fn start_waiting(node: &Lockgate, process: u8) -> (Wire, Wire) {
-    let (mut wire, mut subscriber) = (node.wire(), node.wire());
+    start_waiting_on(node, node.wire(), "SUBSCRIBE", process)
+}
+
+fn start_waiting_on(node: &Lockgate, mut wire: Wire, subscribe: &str, process: u8) -> (Wire, Wire) {
+    let mut subscriber = node.wire();
     assert!(!is_granted(&mut wire, process));
-    subscriber.run(&format!("SUBSCRIBE {CHANNEL}"));
+    subscriber.run(&format!("{subscribe} {CHANNEL}"));
     assert!(!is_granted(&mut wire, process));
     await_listed(node, "job", &thread(process));
     (wire, subscriber)
@@ -24,7 +28,7 @@ fn start_waiting(node: &Lockgate, process: u8) -> (Wire, Wire) {
 
 /// Sleeps until a message arrives and then tries, until the lock is granted.
 fn await_grant((wire, subscriber): &mut (Wire, Wire), process: u8) {
-    while subscriber.reply().items()[0].text() != "message" || !is_granted(wire, process) {}
+    while !subscriber.reply().items()[0].text().ends_with("message") || !is_granted(wire, process) {}
 }
 
 fn assert_woken_after_departure_and_expiry(nodes: [&Lockgate; 2]) {
@@ -49,6 +53,35 @@ fn a_waiter_is_woken_after_the_departure_of_the_one_before_it_and_after_an_expir
 fn a_waiter_is_woken_on_a_cluster() {
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     assert_woken_after_departure_and_expiry([&cluster.lockgate_with(RULES); 2]);
+}
+
+#[test]
+fn a_waiter_on_a_shard_channel_is_woken_after_an_expiry() {
+    let cluster = Cluster::with(ServerKind::Redis70, 2, false, &[]);
+    let node = cluster.lockgate_with(RULES);
+    let mut holder = node.wire();
+    assert!(is_granted(&mut holder, 0));
+    let mut waiter = start_waiting_on(&node, node.wire(), "SSUBSCRIBE", 1);
+    holder.run("PEXPIRE job 100");
+    await_grant(&mut waiter, 1);
+}
+
+#[test]
+fn a_waiter_on_a_dedicated_link_is_listed_and_woken() {
+    for state in ["WAIT 0 0", "CLIENT NO-EVICT ON", "CLIENT TRACKING ON OPTIN"] {
+        let fixture = Fixture::with_config(RULES);
+        let [mut holder, first, second] = [(); 3].map(|()| {
+            let mut wire = fixture.client();
+            wire.run(state);
+            wire
+        });
+        assert!(is_granted(&mut holder, 0));
+        let mut first = start_waiting_on(&fixture.lockgate, first, "SUBSCRIBE", 1);
+        let _second = start_waiting_on(&fixture.lockgate, second, "SUBSCRIBE", 2);
+        assert_eq!(queue(&fixture.lockgate, "job"), [thread(1), thread(2)], "{state}");
+        script(&mut holder, HASH_RELEASE, &["job", &thread(0)]);
+        await_grant(&mut first, 1);
+    }
 }
 
 #[test]

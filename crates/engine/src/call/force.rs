@@ -16,6 +16,7 @@ use super::release::{RPC_FORCE_RELEASED, Releaser, end_hold};
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
+use crate::fair::publish_wake_up;
 use crate::fair::{FairKeys, record_key_size};
 use crate::hold_id::token_hold_key;
 use crate::holders::{CollectionLock, HolderLookup, LockReader};
@@ -125,7 +126,7 @@ async fn wake_redisson_waiters(caller: &impl Caller, name: &[u8]) {
     let publish = async |channel: Vec<u8>| {
         // Readers have to be woken together, and otherwise one thread of each process is enough.
         let message = if channel.starts_with(b"redisson_rwlock") { b"1" } else { b"0" };
-        call(caller, &[b"PUBLISH", &channel, message]).await
+        publish_wake_up(caller, &channel, message).await
     };
     join_all(shared_channels.chain(queued.filter_map(own_channel)).map(publish)).await;
 }

@@ -25,3 +25,4 @@ pub use peers::answer_peer_rpc;
 pub use script_call::{LockScriptCall, ScriptAttempt};
 pub use script_holds::{record_script_hold, record_script_holder, token_expiry};
 pub use table::{FairStatus, FairTable};
+pub use wake_up::publish_wake_up;

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::wake_channel::{MessageLibrary, WakeChannel, fair_lock_channel};
 use lockgate_core::fair::{WaitStyle, WakeStep};
+use lockgate_store::StoreError;
 use lockgate_store::plain::call;
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::reply::Reply;
@@ -66,13 +67,28 @@ fn update<T>(fair: &FairKeys, key: &LockKey, change: impl FnOnce(&mut Contention
     fair.update(key, |state| state.contention.as_deref_mut().map(change))
 }
 
-/// Empty if they cannot be counted.
+/// Sends `message` to the waiters on `channel`. In cluster mode, Redisson subscribes to the shard channel of that name.
+pub async fn publish_wake_up(caller: &impl Caller, channel: &[u8], message: &[u8]) -> Result<(), StoreError> {
+    if call(caller, &[b"PUBLISH", channel, message]).await? == Reply::Integer(0) {
+        // Redis 6.2 has no shard channels, and the user may lack the permission.
+        let _ = call(caller, &[b"SPUBLISH", channel, message]).await;
+    }
+    Ok(())
+}
+
+/// The subscribers of each channel, or else of each shard channel. Empty if they cannot be counted.
 async fn count_subscribers(caller: &impl Caller, channels: Vec<Vec<u8>>) -> Vec<i64> {
-    let command: Vec<&[u8]> =
-        [&b"PUBSUB"[..], b"NUMSUB"].into_iter().chain(channels.iter().map(Vec::as_slice)).collect();
-    let Ok(reply) = call(caller, &command).await else { return Vec::new() };
-    let count = |item: &Reply| if let Reply::Integer(count) = item { Some(*count) } else { None };
-    reply.as_array().unwrap_or_default().iter().filter_map(count).collect()
+    let count_with = async |subcommand: &[u8]| {
+        let command: Vec<&[u8]> =
+            [&b"PUBSUB"[..], subcommand].into_iter().chain(channels.iter().map(Vec::as_slice)).collect();
+        let reply = call(caller, &command).await.ok()?;
+        let count = |item: &Reply| if let Reply::Integer(count) = item { Some(*count) } else { None };
+        Some(reply.as_array().unwrap_or_default().iter().filter_map(count).collect::<Vec<_>>())
+    };
+    match count_with(b"NUMSUB").await {
+        Some(counts) if counts.iter().all(|count| *count == 0) => count_with(b"SHARDNUMSUB").await.unwrap_or(counts),
+        counts => counts.unwrap_or_default(),
+    }
 }
 
 struct Watcher {
@@ -120,7 +136,7 @@ impl Watcher {
             }
             match (step, &channel) {
                 (WakeStep::Wake, Some(WakeChannel { name, message })) => {
-                    if call(&self.caller, &[b"PUBLISH", name, message])
+                    if publish_wake_up(&self.caller, name, message)
                         .await
                         .is_err_and(|error| error.is_permanent_refusal())
                     {

@@ -52,6 +52,9 @@ pub trait WriteSource {
     /// Whether the session can answer a lock script without running it.
     fn can_refuse_script(&self) -> bool;
 
+    /// Whether the reply to a forwarded command is seen. A script's refusal can be imitated only after that.
+    fn can_observe_reply(&self) -> bool;
+
     /// Whether the connection has sent a command such as `BLPOP` since its last retry of a lock.
     fn follows_blocking_command(&self) -> bool;
 }
@@ -344,7 +347,11 @@ impl Planner<'_, '_> {
         let may_run =
             turn == Turn::First || (turn == Turn::Passes && is_retry && fair.has_timed_pollers(key.cached_hash()));
         if !self.source.can_refuse_script()
-            || (may_run && delay_ms == 0 && !follows_blocking_command && !needs_watcher())
+            || (self.source.can_observe_reply()
+                && may_run
+                && delay_ms == 0
+                && !follows_blocking_command
+                && !needs_watcher())
         {
             return ScriptPlan::Attempt(token_arg, Box::new(attempt));
         }

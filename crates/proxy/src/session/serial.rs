@@ -97,6 +97,11 @@ async fn route_serial_command(
     let (name, upstream) = (&command[frame.name_range.clone()], conn.worker().links().upstream_info());
     conn.client.record_writes(command, frame);
     record_library(&conn.client, name, command);
+    if let Backend::Shared(links) = &mut conn.backend
+        && upstream.table.find(name).is_none_or(|entry| entry.handling != Handling::Dedicated(DedicatedReason::Wait))
+    {
+        links.mark_master_used();
+    }
     if conn.key().identity == Identity::Unauthenticated
         && Box::pin(answer_sentinel_discovery(conn, name, command)).await?
     {
@@ -320,7 +325,15 @@ async fn run_on_dedicated_link(
         conn.send_reply(&reply);
         return Ok(());
     }
+    let written_master = match &conn.backend {
+        Backend::Shared(links) if reason == DedicatedReason::Wait => links.used_master.clone(),
+        _ => None,
+    };
     conn.require_dedicated_link(reason).await?;
+    // The new master would confirm a write that it may never have got. A direct connection would have closed with the old one.
+    if written_master.is_some_and(|master| master.is_former()) {
+        return Err(SerialError::Close(Vec::new()));
+    }
     forward_serially_on_dedicated(conn, command, frame).await.map(drop)
 }
 

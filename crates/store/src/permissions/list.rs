@@ -258,6 +258,13 @@ pub const PERMISSIONS: &[Permission] = &[
         cost: "those waiters are not ordered",
     },
     Permission {
+        rules: &[rule("+pubsub|shardnumsub", ""), rule("+spublish", "")],
+        url_user: No,
+        client_user: OnDemand,
+        purpose: "waking the waiters of Redisson in cluster mode",
+        cost: "those waiters are not ordered",
+    },
+    Permission {
         rules: &[rule("+lrange", ""), rule("~redisson_lock_queue:*", ""), rule("&redisson_*", "")],
         url_user: OnDemand,
         client_user: OnDemand,

@@ -15,6 +15,29 @@ const BITMAP_BYTES: usize = SLOT_COUNT / 8;
 #[derive(Debug, Default)]
 pub struct WrittenSlots(Vec<u8>);
 
+/// The slots with writes of a client that its next `WAIT` has to cover. The session keeps them, because it takes a new cluster connection
+/// for each `WAIT`.
+#[derive(Debug, Default)]
+pub struct UnreplicatedWrites {
+    /// The slots that were written since the last `WAIT`.
+    pub new_slots: WrittenSlots,
+    awaited_slots: WrittenSlots,
+    /// The last `WAIT` got the replicas that it asked for, so new writes replace its slots.
+    pub is_replicated: bool,
+}
+
+impl UnreplicatedWrites {
+    /// Returns the command that passes the slots of a `WAIT` on.
+    pub fn begin_wait(&mut self) -> Vec<u8> {
+        let new_slots = std::mem::take(&mut self.new_slots);
+        if !new_slots.is_empty() && std::mem::take(&mut self.is_replicated) {
+            self.awaited_slots = WrittenSlots::default();
+        }
+        self.awaited_slots.add_encoded(&new_slots.0);
+        command_bytes(&[WRITTEN_SLOTS_COMMAND, &self.awaited_slots.0])
+    }
+}
+
 impl WrittenSlots {
     /// Adds the slots that the complete `command` may write.
     pub fn add_command(&mut self, known: &UpstreamInfo, command: &[u8], frame: &RequestFrame) {
@@ -42,11 +65,6 @@ impl WrittenSlots {
 
     pub fn add_all(&mut self) {
         self.0 = vec![u8::MAX; BITMAP_BYTES];
-    }
-
-    /// Empties the set, and returns the command that passes it on.
-    pub fn take_command(&mut self) -> Vec<u8> {
-        command_bytes(&[WRITTEN_SLOTS_COMMAND, &std::mem::take(&mut self.0)])
     }
 
     /// Adds the argument of [`WRITTEN_SLOTS_COMMAND`].

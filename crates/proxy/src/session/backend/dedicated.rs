@@ -14,14 +14,14 @@ use super::state::{
 };
 use crate::session::client::SentinelSubscriber;
 use crate::session::{Client, Disconnected, SessionAuth};
-use crate::wire::{DISCARD_COMMAND, EXEC_COMMAND, MULTI_COMMAND, error_reply, split_args};
+use crate::wire::{DISCARD_COMMAND, EXEC_COMMAND, MULTI_COMMAND, error_reply, parse_unsigned, split_args};
 use lockgate_acl::{AuthorizedFrame, PartialCommandPermit, Refusal};
 use lockgate_core::domain::Db;
 use lockgate_resp::commands::sentinel_events::receives_events;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, SubscriptionKind};
 use lockgate_resp::protocol::args::args;
 use lockgate_telemetry::events::SubscriptionGuard;
-use lockgate_upstream::cluster::written::WrittenSlots;
+use lockgate_upstream::cluster::written::UnreplicatedWrites;
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::link::dedicated::DedicatedLink;
 
@@ -42,7 +42,7 @@ pub struct DedicatedBackend {
     pub is_link_lost: bool,
     /// The client may have written through other upstream links. Its next `WAIT` must also wait for those writes.
     wrote_on_other_links: bool,
-    written_slots: Option<Rc<RefCell<WrittenSlots>>>,
+    written_slots: Option<Rc<RefCell<UnreplicatedWrites>>>,
     /// `CLIENT CACHING` was sent, and applies to the next command.
     is_client_caching_pending: bool,
     /// The client's subscriptions to Lockgate's event channels.
@@ -150,6 +150,14 @@ impl DedicatedBackend {
         self.runs_immediately() && !self.state.session_changes.is_user_unknown
     }
 
+    /// Whether a lock script may be refused, or run on another link. A client that tracks the script's keys waits for their invalidation.
+    pub fn may_divert_script(&self) -> bool {
+        let modes = self.modes();
+        let is_tracked = modes.is_tracking && (!modes.is_optin || self.is_client_caching_pending);
+        let is_queued = self.queued_writes.is_some();
+        self.may_answer_locally() && !(is_queued || is_tracked || modes.is_pubsub_only() || modes.is_noop_write_refused)
+    }
+
     /// Whether the upstream runs a command at once (no `MULTI`), and sends nothing but pub/sub messages before its reply.
     pub fn runs_immediately(&self) -> bool {
         self.accepts_internal_commands() && !self.modes().is_monitor
@@ -183,6 +191,9 @@ impl DedicatedBackend {
         }
         self.reader.hides_reserved_messages = client.hides_reserved_messages.get();
         self.reader.process(bytes, &mut self.link, &mut self.state, output)?;
+        if let Some((is_satisfied, writes)) = self.state.is_wait_satisfied.take().zip(self.written_slots.as_ref()) {
+            writes.borrow_mut().is_replicated = is_satisfied;
+        }
         if self.state.has_no_pending() {
             self.event_subscriptions.confirm();
         }
@@ -309,9 +320,11 @@ impl DedicatedBackend {
             && !self.modes().is_pubsub_only()
         {
             // A cluster connection does that write itself, on the masters that the client has written to.
-            match self.written_slots.as_ref().map(|slots| slots.borrow_mut().take_command()) {
+            match self.written_slots.as_ref().map(|slots| slots.borrow_mut().begin_wait()) {
                 Some(written_slots) => self.send(&written_slots, ExpectedReply::Ignore),
-                None if std::mem::take(&mut self.wrote_on_other_links) => self.send(NOOP_WRITE, ExpectedReply::Ignore),
+                None if std::mem::take(&mut self.wrote_on_other_links) => {
+                    self.send(NOOP_WRITE, ExpectedReply::NoopWrite)
+                }
                 None => {}
             }
         }
@@ -413,11 +426,7 @@ impl DedicatedBackend {
                 return self.state.modes.apply(&StateChange::Unknown);
             }
             ConnectionEffect::Replication => ExpectedReply::Raw,
-            ConnectionEffect::Wait if !self.state.is_multi => {
-                // `WAIT` refers to this connection's writes, so the client keeps the link.
-                self.state.modes.apply(&StateChange::Flag);
-                ExpectedReply::Plain(1)
-            }
+            ConnectionEffect::Wait if !self.state.is_multi => ExpectedReply::Wait(wanted_replicas(args)),
             ConnectionEffect::SetFlag => on_success(StateChange::Flag),
             ConnectionEffect::PermanentState => on_success(StateChange::StickyFlag),
             // Only `CLIENT` subcommands have these effects, and they never reach this function.
@@ -431,6 +440,12 @@ impl DedicatedBackend {
 /// Whether `CLIENT PAUSE … WRITE` blocks the command `name`.
 pub fn is_write_command(table: &CommandTable, name: &[u8]) -> bool {
     table.find(name).is_some_and(|entry| !entry.is_readonly())
+}
+
+/// The number of replicas in the arguments of a `WAIT`, unless it is zero.
+fn wanted_replicas(args: &[&[u8]]) -> Option<i64> {
+    let [replicas, _timeout] = args else { return None };
+    i64::try_from(parse_unsigned(replicas)?).ok().filter(|replicas| *replicas > 0)
 }
 
 /// Whether all counts of a `WAIT` or `WAITAOF` are zero.

@@ -18,6 +18,8 @@ use lockgate_upstream::links::{LinkAvailability, NoLinkError, ServerLinks};
 /// Tracks which of the shared upstream links carries a session's commands.
 pub struct SharedLinks {
     master: Rc<ServerLinks>,
+    /// The master that got the client's last command.
+    pub used_master: Option<Rc<ServerLinks>>,
     pool: Rc<LinkPool>,
     /// The group of links in use (for data, scripts or locks). It changes only when no replies are pending.
     pub lane: Lane,
@@ -36,6 +38,7 @@ impl SharedLinks {
         let (pool, reply_sink) = (master.pool(key.clone()), client.output.clone());
         SharedLinks {
             master,
+            used_master: None,
             pool,
             lane: Lane::Data,
             bound_link: None,
@@ -62,6 +65,13 @@ impl SharedLinks {
         self.master = worker.links();
         self.pool = self.master.pool(key.clone());
         self.connecting_link = None;
+    }
+
+    #[inline]
+    pub fn mark_master_used(&mut self) {
+        if !self.used_master.as_ref().is_some_and(|used| Rc::ptr_eq(used, &self.master)) {
+            self.used_master = Some(self.master.clone());
+        }
     }
 
     /// Lets the next command choose any link. No replies may be pending.
@@ -121,6 +131,7 @@ impl SharedLinks {
         match self.master.shared.pick_open_link(&self.pool.for_lane(Lane::Locks)) {
             LinkAvailability::Open(link) if self.connecting_link.is_none() => {
                 self.lane = Lane::Locks;
+                self.mark_master_used();
                 Some(self.bound_link.insert(link))
             }
             _ => None,
@@ -141,7 +152,7 @@ impl SharedLinks {
         let output = &client.output;
         let next = match &self.bound_link {
             Some(link) if link.is_usable() && output.pending_replies() > 0 => Ok(link.clone()),
-            _ => ready!(self.poll_link(cx)),
+            _ => ready!(self.poll_link(cx)).inspect(|_| self.mark_master_used()),
         };
         let error = match next {
             Ok(link) => {

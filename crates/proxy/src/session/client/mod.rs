@@ -28,7 +28,7 @@ use lockgate_core::domain::Resp;
 use lockgate_engine::{KeepaliveLocks, LostLock};
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::request::RequestFrame;
-use lockgate_upstream::cluster::written::WrittenSlots;
+use lockgate_upstream::cluster::written::UnreplicatedWrites;
 use lockgate_upstream::link::ReplySink;
 use lockgate_upstream::transport::socket::Writer;
 
@@ -39,8 +39,8 @@ pub struct Client {
     pub output: Rc<ClientOutput>,
     /// The locks that Lockgate renews for this client, which is notified if one is lost.
     pub keepalives: KeepaliveLocks,
-    /// On a cluster, the slots that the client has written since its last `WAIT`.
-    pub written_slots: Option<Rc<RefCell<WrittenSlots>>>,
+    /// On a cluster, the slots that the client has written since its last satisfied `WAIT`.
+    pub written_slots: Option<Rc<RefCell<UnreplicatedWrites>>>,
     /// It has subscribed to a pattern that matches Lockgate's channels, which its user may not read.
     pub hides_reserved_messages: Cell<bool>,
     pub topology_reader: Cell<TopologyReader>,
@@ -76,7 +76,7 @@ impl Client {
     #[inline]
     pub fn record_writes(&self, command: &[u8], frame: &RequestFrame) {
         if let Some(slots) = &self.written_slots {
-            slots.borrow_mut().add_command(&self.worker.links().upstream_info(), command, frame);
+            slots.borrow_mut().new_slots.add_command(&self.worker.links().upstream_info(), command, frame);
         }
     }
 

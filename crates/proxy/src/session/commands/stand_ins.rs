@@ -116,10 +116,11 @@ fn session_command_effect(local: LocalCommand, args: &[&[u8]]) -> CommandEffect 
 pub fn client_setting_effect(args: &[&[u8]]) -> CommandEffect {
     match client_subcommand_effect(args) {
         ConnectionEffect::TrackingOn if args.get(2).is_some_and(|mode| mode.eq_ignore_ascii_case(b"on")) => {
-            let is_noloop = args.iter().any(|arg| arg.eq_ignore_ascii_case(b"noloop"));
+            let has_option = |option: &[u8]| args.iter().any(|arg| arg.eq_ignore_ascii_case(option));
             StateChange::Tracking {
                 redirect: TrackingRedirect::find(args).map(|redirect| redirect.target_id),
-                is_noloop,
+                is_noloop: has_option(b"noloop"),
+                is_optin: has_option(b"optin"),
             }
             .into()
         }

@@ -99,7 +99,7 @@ impl DedicatedForwarder<'_> {
         {
             self.backend.streamed_command = Some((plan, permit));
             self.backend.may_stream_reserved_key = may_stream_reserved_key(table, name, bytes);
-            self.context.client.written_slots.iter().for_each(|slots| slots.borrow_mut().add_all());
+            self.context.client.written_slots.iter().for_each(|slots| slots.borrow_mut().new_slots.add_all());
             *self.lock_key_scanner =
                 lock_filter.quorum_rules().and_then(|_| StreamedKeyScanner::new(table, name)).map(Box::new);
         }

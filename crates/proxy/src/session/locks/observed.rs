@@ -58,6 +58,10 @@ impl WriteSource for SessionSource<'_> {
     }
 
     fn can_refuse_script(&self) -> bool {
+        self.sender.dedicated.is_none_or(DedicatedBackend::may_divert_script)
+    }
+
+    fn can_observe_reply(&self) -> bool {
         self.sender.dedicated.is_none()
     }
 

@@ -19,7 +19,7 @@ impl LockClient {
     ) -> SerialResult<bool> {
         conn.drain_replies().await?;
         check_auth_required(conn).await?;
-        if conn.dedicated().is_some()
+        if conn.dedicated().is_some_and(|dedicated| !dedicated.may_divert_script())
             || conn.auth.must_authenticate()
             || conn.worker().shared.client_pause.are_writes_paused()
         {
@@ -30,6 +30,9 @@ impl LockClient {
         self.has_used_blocking_command = false;
         let run = call.run(&context, (command, &caller), conn.key().resp, &stop_waiting);
         let (waiting_command, stop_waiting) = call.may_be_delayed().then_some((command, &stop_waiting)).unzip();
+        if let Some(dedicated) = conn.dedicated_mut() {
+            dedicated.record_other_link_write();
+        }
         let (why, outcome) = match drive_serially(conn, run, waiting_command, stop_waiting).await? {
             // The script has not run. Forwarded, it gets a link that is still logged in, or closes the connection.
             Some(Ok(reply))

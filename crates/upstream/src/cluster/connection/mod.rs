@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use self::commands::{command_rejection, is_named, link_key_after_command};
 use self::output::{CommandError, CommandResult, ConnectionOutput, NodePushListener, error_reply};
-use self::replicas::{UnreplicatedWrites, merge_wait_replies, run_wait_on_master};
+use self::replicas::{merge_wait_replies, run_wait_on_master, slots_to_wait_on};
 use self::subscriptions::Subscriptions;
 
 use self::tracking::{Tracking, TrackingEvent};
@@ -31,7 +31,7 @@ use super::control::{ClientControlCommand, ControlRequest};
 use super::invalidations::InvalidationInbox;
 use super::nodes::{Cluster, ClusterNode};
 use super::stream::ClusterStream;
-use super::written::WRITTEN_SLOTS_COMMAND;
+use super::written::{WRITTEN_SLOTS_COMMAND, WrittenSlots};
 use crate::connect::{ConnectedLink, Identity, LinkKey};
 use crate::link::dedicated::DedicatedLink;
 use crate::link::{ClusterRouter, ReplySink, RetryPolicy};
@@ -78,7 +78,7 @@ pub(super) fn open_virtual_connection(cluster: &Rc<Cluster>, key: LinkKey, retry
         dedicated_stream: None,
         tracking: None,
         transaction: None,
-        unreplicated: UnreplicatedWrites::default(),
+        written_slots: WrittenSlots::default(),
         control_inbox,
         id,
     };
@@ -104,7 +104,8 @@ struct ClusterConnection {
     /// While tracking is on, no command uses a shared link.
     tracking: Option<Tracking>,
     transaction: Option<Transaction>,
-    unreplicated: UnreplicatedWrites,
+    /// What the session has reported for the next `WAIT`.
+    written_slots: WrittenSlots,
     subscriptions: Rc<Subscriptions>,
     control_inbox: mpsc::UnboundedReceiver<ControlRequest>,
     id: u64,
@@ -245,7 +246,7 @@ impl ClusterConnection {
         let upstream_info = self.cluster.upstream_info();
         let argv: Vec<&[u8]> = args(&command).collect();
         if let [WRITTEN_SLOTS_COMMAND, bitmap] = argv[..] {
-            self.unreplicated.add_encoded(bitmap);
+            self.written_slots.add_encoded(bitmap);
             return self.reply(b"+OK\r\n").await;
         }
         let Some(entry) = argv.first().and_then(|name| upstream_info.table.find(name)) else {
@@ -468,14 +469,14 @@ impl ClusterConnection {
     async fn wait_for_replicas(&mut self, command: &[u8]) -> CommandResult {
         self.wait_for_pending_replies().await?;
         let mut waits = Vec::new();
-        for slot in self.unreplicated.one_slot_per_master(&self.cluster.slot_map()) {
+        for slot in slots_to_wait_on(&std::mem::take(&mut self.written_slots), &self.cluster.slot_map()) {
             let node = self.cluster.master_of(slot).ok_or(CommandError::Closed)?;
             let link = self.take_node_link(&node).await?;
             waits.push(run_wait_on_master(node, link, slot, command));
         }
         let replies = self.race_disconnect(join_all(waits)).await?;
         let reply = merge_wait_replies(replies).ok_or(CommandError::Closed)?;
-        self.unreplicated.on_wait_reply(command, &reply);
+
         self.output.send_reply(&reply);
         Ok(())
     }

@@ -8,41 +8,14 @@ use crate::cluster::nodes::ClusterNode;
 use crate::cluster::slot::Slot;
 use crate::cluster::written::WrittenSlots;
 use crate::link::dedicated::DedicatedLink;
-use crate::wire::{command_bytes, integer_reply, parse_number};
-use lockgate_resp::protocol::args::args;
+use crate::wire::{command_bytes, integer_reply};
+
 use lockgate_resp::protocol::frame::{Value, decode};
 
-/// The slots with writes of a client that its next `WAIT` has to cover.
-#[derive(Default)]
-pub(super) struct UnreplicatedWrites {
-    slots: WrittenSlots,
-    /// The session has reported its writes since the last `WAIT`.
-    is_complete: bool,
-    /// The last `WAIT` got the replicas that it asked for, so new writes replace its slots.
-    is_replicated: bool,
-}
-
-impl UnreplicatedWrites {
-    pub fn add_encoded(&mut self, bitmap: &[u8]) {
-        if !bitmap.is_empty() && std::mem::take(&mut self.is_replicated) {
-            self.slots = WrittenSlots::default();
-        }
-        self.slots.add_encoded(bitmap);
-        self.is_complete = true;
-    }
-
-    /// A slot of each master to ask. That is all of them if no write is known.
-    pub fn one_slot_per_master(&mut self, map: &SlotMap) -> Vec<Slot> {
-        let asks_all = !std::mem::take(&mut self.is_complete) || self.slots.is_empty();
-        let is_asked = |index: &usize| asks_all || map.slots_of_master(*index).any(|slot| self.slots.contains(slot));
-        (0..map.masters.len()).filter(is_asked).map(|index| map.masters[index].first_slot).collect()
-    }
-
-    pub fn on_wait_reply(&mut self, command: &[u8], reply: &[u8]) {
-        let wanted = args(command).nth(1).and_then(parse_number::<i64>).filter(|wanted| *wanted > 0);
-        let reached = decode(reply).ok().and_then(|reply| reply.as_integer());
-        self.is_replicated = wanted.zip(reached).is_some_and(|(wanted, reached)| reached >= wanted);
-    }
+/// A slot of each master that has `written` slots. That is all of them if no write is known.
+pub(super) fn slots_to_wait_on(written: &WrittenSlots, map: &SlotMap) -> Vec<Slot> {
+    let is_asked = |index: &usize| written.is_empty() || map.slots_of_master(*index).any(|slot| written.contains(slot));
+    (0..map.masters.len()).filter(is_asked).map(|index| map.masters[index].first_slot).collect()
 }
 
 /// Runs `WAIT` or `WAITAOF` on one master. Writes a dummy key first, because `WAIT` only covers its own connection's last write.

@@ -83,6 +83,7 @@ pub enum StateChange {
     Tracking {
         redirect: Option<u64>,
         is_noloop: bool,
+        is_optin: bool,
     },
     TrackingOff,
     /// A client flag that `RESET` clears.

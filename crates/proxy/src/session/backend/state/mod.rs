@@ -40,6 +40,8 @@ pub struct ConnectionState {
     pub due_local_command: Option<DeferredCommandArgs>,
     /// The next `MONITOR` line shows Lockgate's own marker command, and must be hidden from the client.
     hide_next_monitor_line: bool,
+    /// Whether the `WAIT` that was just answered got the replicas that it asked for.
+    pub is_wait_satisfied: Option<bool>,
 }
 
 impl ConnectionState {

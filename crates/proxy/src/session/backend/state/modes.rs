@@ -28,6 +28,10 @@ pub struct ConnectionModes {
     pub is_monitor: bool,
     pub is_tracking: bool,
     is_noloop: bool,
+    /// Only a command after `CLIENT CACHING` is tracked.
+    pub is_optin: bool,
+    /// `WAIT` cannot be made to cover the client's writes on other links, so they all have to use this one.
+    pub is_noop_write_refused: bool,
     /// The client that receives this connection's invalidations (`CLIENT TRACKING … REDIRECT`), by its Lockgate client ID.
     pub redirect: Option<u64>,
     /// The link has state that ties it to this client until the client disconnects.
@@ -44,6 +48,7 @@ impl ConnectionModes {
             || self.is_watching_keys
             || self.is_tracking
             || self.is_monitor
+            || self.is_noop_write_refused
             || self.is_pinned_to_client;
         !has_mode && self.replies_enabled() && !self.is_subscribed()
     }
@@ -111,7 +116,8 @@ impl ConnectionModes {
             StateChange::Watch => self.is_watching_keys = true,
             StateChange::Unwatch => self.is_watching_keys = false,
             StateChange::Monitor => self.is_monitor = true,
-            StateChange::Tracking { redirect, is_noloop } => {
+            StateChange::Tracking { redirect, is_noloop, is_optin } => {
+                self.is_optin = is_optin;
                 (self.is_tracking, self.redirect, self.is_noloop) = (true, redirect, is_noloop);
                 // The upstream remembers tracked keys past `TRACKING OFF` and `RESET`, and would notify the next client that enables
                 // tracking.

@@ -11,6 +11,10 @@ pub enum ExpectedReply {
     Exec,
     Discard,
     WithEffect(CommandEffect),
+    /// The reply to `WAIT` or `WAITAOF`, with the number of replicas that a `WAIT` asks for.
+    Wait(Option<i64>),
+    /// The reply to the write that precedes a `WAIT`, which is dropped.
+    NoopWrite,
     /// A raw byte stream follows, unless the reply is an error.
     Raw,
     /// The reply to an internal command, which Lockgate reads.

@@ -51,7 +51,7 @@ impl ConnectionState {
     }
 
     fn route_reply(&self, kind: u8, first_word: &[u8]) -> FrameRoute {
-        use ExpectedReply::{Capture, Discarded, ErrorOrNothing, Ignore, Replace, WithEffect};
+        use ExpectedReply::{Capture, Discarded, ErrorOrNothing, Ignore, NoopWrite, Replace, WithEffect};
         let is_error = is_error(&[kind]);
         if let Some(exec) = &self.exec_progress {
             return match exec.transaction.front() {
@@ -68,7 +68,9 @@ impl ConnectionState {
         match self.pending_replies.front() {
             Some(ErrorOrNothing) if is_marker(kind, first_word) => FrameRoute::Drop,
             Some(Capture) => FrameRoute::Capture,
-            Some(Replace(_) | Discarded(_) | Ignore | WithEffect(CommandEffect::Marker)) => FrameRoute::Drop,
+            Some(Replace(_) | Discarded(_) | Ignore | NoopWrite | WithEffect(CommandEffect::Marker)) => {
+                FrameRoute::Drop
+            }
             Some(WithEffect(CommandEffect::Hello { .. })) if !self.is_multi && !is_error => FrameRoute::Capture,
             _ => FrameRoute::Forward,
         }
@@ -289,6 +291,11 @@ impl ConnectionState {
             ExpectedReply::WithEffect(entry) if is_queued => self.transaction.push(entry),
             ExpectedReply::Raw if is_queued => self.transaction.push(StateChange::Unknown.into()),
             _ if is_queued => self.transaction.push(CommandEffect::Plain),
+            ExpectedReply::Wait(wanted) => {
+                self.is_wait_satisfied =
+                    Some(wanted.zip(head.last_integer).is_some_and(|(wanted, reached)| reached >= wanted));
+            }
+            ExpectedReply::NoopWrite => self.modes.is_noop_write_refused = is_error,
             _ if is_error => return self.on_error_reply(expected, &head.text_prefix),
             ExpectedReply::Multi => (self.is_multi, self.transaction) = (true, TransactionQueue::default()),
             ExpectedReply::Exec | ExpectedReply::Discard => self.end_transaction(),
@@ -352,9 +359,9 @@ impl ConnectionState {
     }
 
     fn pop_pending_reply(&mut self) -> Option<ExpectedReply> {
-        use ExpectedReply::{Capture, Ignore, WithEffect};
+        use ExpectedReply::{Capture, Ignore, NoopWrite, WithEffect};
         let expected = self.pending_replies.pop()?;
-        if !matches!(expected, Capture | Ignore | WithEffect(CommandEffect::Marker)) {
+        if !matches!(expected, Capture | Ignore | NoopWrite | WithEffect(CommandEffect::Marker)) {
             self.modes.clear_reply_skip();
         }
         Some(expected)

@@ -319,12 +319,14 @@ fn a_link_that_used_tracking_is_never_reused() {
     for end in [StateChange::TrackingOff, StateChange::Session(SessionChange::Reset)] {
         let mut state = ConnectionState::new(Resp::V3);
         state.expect_reply(
-            CommandEffect::StateChange(StateChange::Tracking { redirect: Some(7), is_noloop: true }).into(),
+            CommandEffect::StateChange(StateChange::Tracking { redirect: Some(7), is_noloop: true, is_optin: false })
+                .into(),
         );
         assert_forwarded(&mut state, "-ERR no|");
         assert!(state.is_stateless() && !state.modes.is_tracking);
         state.expect_reply(
-            CommandEffect::StateChange(StateChange::Tracking { redirect: Some(7), is_noloop: true }).into(),
+            CommandEffect::StateChange(StateChange::Tracking { redirect: Some(7), is_noloop: true, is_optin: false })
+                .into(),
         );
         assert_forwarded(&mut state, "+OK|");
         assert!(state.modes.is_tracking && state.modes.redirect == Some(7));

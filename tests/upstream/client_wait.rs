@@ -1,0 +1,55 @@
+//! A client's own `WAIT` is as strict as on Redis, although it has a dedicated link only until the reply.
+
+use lockgate_testkit::{Lockgate, RedisServer, Reply, SentinelDeployment, ServerKind, TIMEOUT, Wire, eventually};
+
+fn start_with_replica(config: &str) -> (RedisServer, RedisServer, Lockgate) {
+    let master = RedisServer::start_with(ServerKind::Redis70, &["--repl-diskless-sync-delay", "0"]);
+    let replica =
+        RedisServer::start_with(ServerKind::Redis70, &["--replicaof", "127.0.0.1", &master.port().to_string()]);
+    let node = Lockgate::for_server_with(&master, config);
+    (master, replica, node)
+}
+
+fn write_and_wait(client: &mut Wire, timeout_ms: u32) -> Reply {
+    client.send(format!("INCR counter\r\nWAIT 1 {timeout_ms}\r\n").as_bytes());
+    assert!(client.reply().int() > 0);
+    client.reply()
+}
+
+#[test]
+fn more_clients_than_dedicated_links_can_wait_for_their_writes() {
+    let (_master, replica, node) = start_with_replica("links.own_max = 2");
+    let mut clients = [(); 5].map(|()| node.wire());
+    clients.iter_mut().for_each(|client| assert_eq!(write_and_wait(client, 0), Reply::Int(1)));
+    replica.freeze();
+    clients.iter_mut().for_each(|client| assert_eq!(write_and_wait(client, 20), Reply::Int(0)));
+    assert_eq!(clients[0].run("WAIT 1 20"), Reply::Int(0), "a repeated WAIT still covers the write");
+}
+
+#[test]
+fn wait_covers_the_later_writes_of_a_user_that_may_not_publish() {
+    let (master, replica, node) = start_with_replica("");
+    master.side_wire().run("ACL SETUSER ann on >secret ~* resetchannels +@all");
+    let mut client = node.wire();
+    assert_eq!(client.run("AUTH ann secret").text(), "OK");
+    assert_eq!(write_and_wait(&mut client, 0), Reply::Int(1));
+    replica.freeze();
+    assert_eq!(write_and_wait(&mut client, 20), Reply::Int(0));
+}
+
+#[test]
+fn the_next_master_does_not_confirm_a_write_to_the_former_one() {
+    let mut deployment = SentinelDeployment::start(ServerKind::Redis70);
+    let node = Lockgate::serve(&["--upstream", &deployment.url()], Some("workers = 1"));
+    let mut client = node.wire();
+    assert_eq!(client.run("INCR counter"), Reply::Int(1));
+    deployment.servers[0].kill();
+    deployment.await_new_master(0);
+    eventually("the node uses the new master", || {
+        let mut other = node.wire();
+        other.ask_line("INCR other");
+        other.try_frame(TIMEOUT).ok().filter(|reply| reply.starts_with(b":"))
+    });
+    client.ask_line("WAIT 1 20");
+    assert_eq!(client.read_until_closed(TIMEOUT), Ok(Vec::new()));
+}
