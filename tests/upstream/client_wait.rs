@@ -18,7 +18,7 @@ fn write_and_wait(client: &mut Wire, timeout_ms: u32) -> Reply {
 
 #[test]
 fn more_clients_than_dedicated_links_can_wait_for_their_writes() {
-    let (_master, replica, node) = start_with_replica("links.own_max = 2");
+    let (_master, replica, node) = start_with_replica("workers = 1\nlinks.own_max = 2");
     let mut clients = [(); 5].map(|()| node.wire());
     clients.iter_mut().for_each(|client| assert_eq!(write_and_wait(client, 0), Reply::Int(1)));
     replica.freeze();
