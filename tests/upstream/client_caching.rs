@@ -178,9 +178,9 @@ fn the_crash_of_a_master_invalidates_all_keys() {
     let mut client = tracking_client(&node, "OPTIN");
     client.send(&cache_miss(&key));
     cached_value(&mut client);
-    let mut target = node.wire();
+    // A subscriber would be disconnected instead if that master carried its subscription.
+    let mut target = node.wire3();
     let id = target.run("CLIENT ID").int();
-    target.run("SUBSCRIBE __redis__:invalidate");
     let mut reader = node.wire();
     assert_eq!(
         [reader.run(&format!("CLIENT TRACKING ON REDIRECT {id}")), reader.run(&format!("GET {key}"))],
