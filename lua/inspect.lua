@@ -3,7 +3,7 @@
 -- After a single lock, the group arguments of lib/group_hold.lua may follow.
 -- Returns, for each lock: 0 it is free, -1 it has no value, or {value, pttl}. The value of a hash or sorted set is its snapshot
 --   (lib/snapshot.lua). Only the start of a long value is returned.
-local VALUE_BYTES_MAX = 65536
+local VALUE_BYTES_MAX = 1048577
 
 local group_hold = #ARGV > 0 and require('lib.group_hold').open(KEYS, ARGV)
 if group_hold and group_hold.err then return group_hold end

@@ -1,6 +1,7 @@
 //! What `learn` and `check` need to know about the configured `[[lock_keys]]` rules.
 
 use lockgate_config::{Mode, RuleConfig};
+use lockgate_core::owner_pointer::owner_at;
 use lockgate_resp::commands::glob;
 use lockgate_store::companion;
 
@@ -23,6 +24,18 @@ pub(super) fn has_wait(rule: &RuleConfig) -> bool {
 /// Whether a rule declares `key` to be a lock for every user. One that detects does not, because it is meant for data too.
 pub(super) fn is_lock_by_name(rules: &[RuleConfig], key: &[u8]) -> bool {
     matching_rules(rules, key).any(|rule| !rule.detects())
+}
+
+/// The owner that is shown for a lock that has `value` and no fence.
+pub(super) fn shown_owner(rules: &[RuleConfig], key: &[u8], value: &[u8]) -> Vec<u8> {
+    let pointer =
+        rules.iter().find_map(|rule| rule.owner.as_ref().filter(|_| glob::matches(rule.pattern.as_bytes(), key)));
+    pointer.map_or_else(|| value.to_vec(), |pointer| owner_at(pointer, value))
+}
+
+/// Whether a lock in `key` can have a value of any length.
+pub(super) fn has_long_locks(rules: &[RuleConfig], key: &[u8]) -> bool {
+    rules.iter().any(|rule| (rule.set_acquires || rule.owner.is_some()) && glob::matches(rule.pattern.as_bytes(), key))
 }
 
 /// The `--fair` flag for `pattern`, quoted for a shell.

@@ -29,6 +29,7 @@ mod release;
 mod release_delay;
 mod residue;
 mod self_repair;
+mod set_acquires;
 mod set_nx;
 mod set_nx_queue;
 mod shared;

@@ -14,6 +14,7 @@ mod lost_replies;
 mod node_changes;
 mod orderly_stop;
 mod recovery;
+mod set_locks;
 mod shared_locks;
 mod slot_moves;
 mod topologies;

@@ -411,6 +411,10 @@ settings! {
         fair_hold: Option<Duration> = Some(Duration::ZERO);
         /// Treats a key as a lock only once it was used like one. Needs fair; empty means true for match = "*" only.
         detect: Option<bool> = None;
+        /// Treats a SET without NX or XX as an acquire, which fails with LOCKED if another owner has the key.
+        set_acquires: bool = false;
+        /// JSON pointer to the owner in a lock's value, such as "/Pull/URL"; the rest of the value is never shown.
+        owner: Option<String> = None;
         /// Default priority: low, normal, high or critical.
         priority: Option<PriorityLevel> = None;
         /// Whether the rule is active (on), only observes (shadow) or is disabled (off).

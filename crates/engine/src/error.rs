@@ -58,6 +58,11 @@ pub enum LockError {
     )]
     RenewalMemoryFull,
 
+    /// A plain `SET` under `set_acquires`. `owner` is escaped.
+    #[error("LOCKED '{key}' is held by '{owner}'")]
+    Locked { key: LockKey, owner: String },
+    #[error("LOCKED '{0}' is in use; see LOCK.INFO and LOCK.QUEUE")]
+    InUse(LockKey),
     #[error("FROZEN {reason} (frozen by {user})")]
     Frozen { reason: String, user: String },
     #[error("ERR there are already {0} freezes; thaw some, or use a wider pattern")]

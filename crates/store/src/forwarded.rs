@@ -8,6 +8,7 @@ use futures_util::future::{OptionFuture, join_all};
 use lockgate_core::detect::is_extension;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX, is_token};
+use lockgate_core::reclaim::UNLIMITED_LEASE_MS;
 use lockgate_core::reclaim::{Fact, KeyState, is_snapshot};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::call::caller::LinkCaller;
@@ -456,7 +457,7 @@ impl PendingReads {
                 for token in write.tokens_in(effect.released_holders) {
                     is_lost |= self.leases.record(&key.key, Fact::HolderReleased { token, left_ms }, &receipt).is_err();
                 }
-                match to_fact(write, key, &effect) {
+                match to_fact(&self.leases, write, key, &effect) {
                     Some(fact) => is_lost |= self.leases.record(&key.key, fact, &receipt).is_err(),
                     None => self.leases.request_check(&key.key),
                 }
@@ -488,11 +489,18 @@ fn released_holders(write: &ObservedWrite, key: &ObservedKey, effect: &WriteEffe
     removed & bits.sum::<u32>()
 }
 
-fn to_fact<'a>(write: &'a ObservedWrite, key: &ObservedKey, effect: &'a WriteEffect) -> Option<Fact<'a>> {
+fn to_fact<'a>(
+    leases: &LeaseRegistry,
+    write: &'a ObservedWrite,
+    key: &ObservedKey,
+    effect: &'a WriteEffect,
+) -> Option<Fact<'a>> {
     let after = effect.after.as_ref()?;
     let is_held = key.hold_evidence.is_some_and(|evidence| evidence.is_found(effect.before.as_ref(), after));
     let value = after.snapshot.as_deref().or(after.value.as_deref().filter(|value| !is_snapshot(value)));
-    Some(match (after.kind, after.left_ms, value) {
+    let is_unlimited = || matches!(after.kind, KeyKind::String | KeyKind::Unknown) && leases.is_set_lock(&key.key);
+    let left_ms = after.left_ms.or_else(|| is_unlimited().then_some(UNLIMITED_LEASE_MS));
+    Some(match (after.kind, left_ms, value) {
         (KeyKind::Absent, ..) => Fact::Deleted {
             left_ms: effect.before.as_ref().and_then(|before| before.left_ms).unwrap_or(0),
             token: effect.released_token.map(|index| &*write.tokens[index]),

@@ -11,6 +11,7 @@ use crate::error::Result;
 use lockgate_core::domain::Db;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::reclaim::KeyState;
+use lockgate_core::reclaim::SetLockKeys;
 use lockgate_core::reclaim::{Fact, Ledger, LedgerUsage, MasterTime, RoundTrip};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::epoch::{Epoch, EpochGate};
@@ -40,6 +41,7 @@ pub(crate) struct Timing {
 pub struct LeaseRegistry {
     gate: Option<Arc<EpochGate>>,
     ledgers: Box<[Mutex<Ledger>]>,
+    set_locks: SetLockKeys,
     started_at: Instant,
     /// The longest lease that another node may have granted.
     pub(crate) lease_max_ms: u64,
@@ -67,6 +69,7 @@ impl LeaseRegistry {
         LeaseRegistry {
             gate: Some(Arc::default()),
             ledgers: (0..shards).map(|_| Mutex::new(Ledger::new(shard_bytes))).collect(),
+            set_locks: SetLockKeys::default(),
             started_at: Instant::now(),
             lease_max_ms,
             has_peers: AtomicBool::new(false),
@@ -76,6 +79,16 @@ impl LeaseRegistry {
             is_mark_due: AtomicBool::new(false),
             mark_requested: Notify::new(),
         }
+    }
+
+    #[must_use]
+    pub fn with_set_locks(mut self, set_locks: SetLockKeys) -> Self {
+        self.ledgers.iter_mut().for_each(|ledger| ledger.get_mut().use_set_locks(set_locks.clone()));
+        LeaseRegistry { set_locks, ..self }
+    }
+
+    pub fn is_set_lock(&self, key: &LockKey) -> bool {
+        self.set_locks.contains(&key.name)
     }
 
     /// The gate that lock scripts must pass; `None` without reclaim.

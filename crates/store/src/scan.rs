@@ -21,6 +21,8 @@ const MAX_SCANNED_VALUE_BYTES: usize = 4096;
 pub struct KeySelection {
     pub as_string: bool,
     pub as_collection: bool,
+    /// The owner can be anywhere in the string, so all of that is read.
+    pub is_whole: bool,
 }
 
 /// The keys of one page that may be locks.
@@ -82,7 +84,7 @@ impl ScanRequest<'_> {
     pub(crate) async fn read_selected(&self, caller: &TypeErasedCaller, keys: Vec<LockKey>) -> Result<LockScanPage> {
         let selected = keys.into_iter().map(|key| ((self.select)(&key), key));
         let typed: Vec<_> = selected
-            .filter(|(selection, _)| *selection != KeySelection::default())
+            .filter(|(selection, _)| selection.as_string || selection.as_collection)
             .map(|(selection, key)| (self.has_collections.then(|| send(caller, &[b"TYPE", &key.name])), selection, key))
             .collect();
         let (mut strings, mut collections) = (Vec::new(), Vec::new());
@@ -93,7 +95,9 @@ impl ScanRequest<'_> {
                     self.keep_if_held(key, Err(StoreError::from_raw_reply(reply)))?;
                 }
                 // If `TYPE` is denied, the read finds out.
-                None | Some(b"+string\r\n" | [b'-', ..]) if selection.as_string => strings.push(key),
+                None | Some(b"+string\r\n" | [b'-', ..]) if selection.as_string => {
+                    strings.push((key, selection.is_whole))
+                }
                 _ => {}
             }
         }
@@ -123,12 +127,12 @@ pub fn scan_count(args: &LockListArgs) -> u64 {
 async fn read_strings(
     request: &ScanRequest<'_>,
     caller: &TypeErasedCaller,
-    keys: Vec<LockKey>,
+    keys: Vec<(LockKey, bool)>,
 ) -> Result<Vec<(LockKey, HeldLock)>> {
     let end = (MAX_SCANNED_VALUE_BYTES - 1).to_string();
     // Pipeline all reads before awaiting the first reply.
-    let read = |key: LockKey| {
-        let value = send(caller, &[b"GETRANGE", &key.name, b"0", end.as_bytes()]);
+    let read = |(key, is_whole): (LockKey, bool)| {
+        let value = send(caller, &[b"GETRANGE", &key.name, b"0", if is_whole { b"-1" } else { end.as_bytes() }]);
         (value, send(caller, &[b"PTTL", &key.name]), key)
     };
     let mut locks = Vec::new();

@@ -5,9 +5,9 @@ use std::collections::{HashMap, HashSet};
 use super::listing::{LockVisitor, report_io_error, table_cell};
 use super::record::{LockKind, LockRecord};
 use crate::cli::args::LockFilter;
-use crate::cli::direct::StringPage;
+use crate::cli::direct::{DirectConnection, ScannedStringKey, StringPage};
 use crate::cli::output::{CliResult, fail, print};
-use crate::cli::rules::{find_rule, is_lock_by_name};
+use crate::cli::rules::{find_rule, has_long_locks, is_lock_by_name, shown_owner};
 use crate::cli::upstream::{MasterConnections, block_on};
 use lockgate_config::RuleConfig;
 use lockgate_core::detect::KeyScope;
@@ -22,7 +22,7 @@ use lockgate_store::detected::read_detected;
 use lockgate_store::{HeldLock, HoldSelection, HolderOutcome, ScriptContext, Store};
 use lockgate_telemetry::log::print_error;
 
-/// A value of this many bytes or more is data, not a lock, and is not read in full.
+/// A value of this many bytes or more is data, unless its rule has `set_acquires` or `owner`.
 const MAX_LOCK_VALUE_BYTES: usize = 64 << 10;
 
 pub(super) struct DirectLocks<'a> {
@@ -50,7 +50,8 @@ impl DirectLocks<'_> {
                 Ok(freed) if freed.outcome == HolderOutcome::Applied => {
                     let record =
                         freed.forced_value.and_then(|value| LockRecord::from_redis_value(&key.name, &value, None));
-                    let owner = record.map_or_else(|| "a pending grant".to_owned(), |record| table_cell(&record.owner));
+                    let owner = record
+                        .map_or_else(|| "a pending grant".to_owned(), |record| table_cell(&self.owner_of(&record)));
                     let owner = match freed.ended_shared.len() {
                         0 => owner,
                         1 => table_cell(owner_of(&freed.ended_shared[0])),
@@ -66,6 +67,21 @@ impl DirectLocks<'_> {
         status
     }
 
+    fn owner_of(&self, record: &LockRecord) -> Vec<u8> {
+        match record.kind {
+            LockKind::SetNx => shown_owner(self.rules, &record.key, &record.owner),
+            LockKind::Fenced { .. } => record.owner.clone(),
+        }
+    }
+
+    /// Calls `visit` like [`Self::for_each`], with owners in place of the values that contain them.
+    pub(super) fn for_each_shown(&self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
+        self.for_each(filter, &mut |mut lock| {
+            lock.record.owner = self.owner_of(&lock.record);
+            visit(lock)
+        })
+    }
+
     /// Whether `key` is of a family that the nodes have detected, and has a token and an expiry.
     fn is_detected_lock(&self, store: &Store, key: &LockKey) -> bool {
         let is_in_family = || {
@@ -78,13 +94,31 @@ impl DirectLocks<'_> {
             && read().is_some_and(|held| KeyScope::Detected.is_lock_attempt(&held.value, held.left_ms.is_some(), false))
     }
 
+    /// The holds in a string of which the scan has read the start.
+    fn read_holds(&self, connection: &DirectConnection, string: &ScannedStringKey) -> CliResult<Vec<HeldLock>> {
+        let key = LockKey::new(connection.db, &string.key);
+        let store = || self.masters.lock_store(self.masters.cluster_slots.is_some()).map_err(fail);
+        if is_group_marker(&string.value) {
+            return Ok(block_on(store()?.read_holds(connection, &key, HoldSelection::Some(HOLDERS_MAX)))
+                .map_err(fail)?
+                .holds);
+        }
+        Ok(match string.value.len() {
+            ..MAX_LOCK_VALUE_BYTES => vec![HeldLock { value: string.value[..].into(), left_ms: string.ttl_ms }],
+            _ if has_long_locks(self.rules, &string.key) => {
+                Vec::from_iter(block_on(store()?.read_holder(connection, &key, true)).map_err(fail)?)
+            }
+            _ => Vec::new(),
+        })
+    }
+
     /// Calls `visit` with each lock that matches `filter`. A string key counts as a lock if its value has Lockgate's format or its name
     /// matches a rule.
     pub(super) fn for_each(&self, filter: &LockFilter, visit: LockVisitor<'_>) -> CliResult {
         let DirectLocks { masters, rules } = self;
         let is_selected = |record: &LockRecord| {
             (matches!(record.kind, LockKind::Fenced { .. }) || is_lock_by_name(rules, &record.key))
-                && filter.owner.as_ref().is_none_or(|owner| owner.as_bytes() == record.owner)
+                && filter.owner.as_ref().is_none_or(|owner| owner.as_bytes() == self.owner_of(record))
                 && filter.pattern.as_ref().is_none_or(|glob| glob::matches(glob.as_bytes(), &record.key))
         };
         let mut options = vec!["COUNT", "1000", "TYPE", "string"];
@@ -104,15 +138,9 @@ impl DirectLocks<'_> {
                         Err(error) => return report_io_error(&error),
                     };
                 denied.add(&denied_keys, rules);
-                let strings = strings.iter().filter(|string| string.value.len() < MAX_LOCK_VALUE_BYTES);
                 let mut records = Vec::new();
-                for string in strings {
-                    let mut holds = vec![HeldLock { value: string.value[..].into(), left_ms: string.ttl_ms }];
-                    if is_group_marker(&string.value) {
-                        let (key, all) = (LockKey::new(connection.db, &string.key), HoldSelection::Some(HOLDERS_MAX));
-                        let store = masters.lock_store(masters.cluster_slots.is_some()).map_err(fail)?;
-                        holds = block_on(store.read_holds(connection, &key, all)).map_err(fail)?.holds;
-                    }
+                for string in &strings {
+                    let holds = self.read_holds(connection, string)?;
                     records.extend(
                         holds
                             .iter()

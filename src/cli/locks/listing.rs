@@ -19,6 +19,8 @@ pub(super) struct ListedLock {
     pub acquired_at_ms: Option<u64>,
     pub waiters: u64,
     pub client: ClientIdentity,
+    /// The owner is a part of the value, or its digest.
+    pub has_owner_pointer: bool,
 }
 
 impl From<LockRecord> for ListedLock {
@@ -27,7 +29,7 @@ impl From<LockRecord> for ListedLock {
             LockKind::Fenced { acquired_at_ms, .. } => acquired_at_ms,
             LockKind::SetNx => None,
         };
-        ListedLock { record, acquired_at_ms, waiters: 0, client: ClientIdentity::default() }
+        ListedLock { record, acquired_at_ms, waiters: 0, client: ClientIdentity::default(), has_owner_pointer: false }
     }
 }
 
@@ -83,7 +85,7 @@ impl LockPrinter {
     }
 }
 
-fn table_cells(ListedLock { record, acquired_at_ms, waiters, client }: &ListedLock) -> Vec<String> {
+fn table_cells(ListedLock { record, acquired_at_ms, waiters, client, .. }: &ListedLock) -> Vec<String> {
     let [fence, level, meta] = match &record.kind {
         LockKind::SetNx => Default::default(),
         LockKind::Fenced { fence, level, meta, .. } => {

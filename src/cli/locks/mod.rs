@@ -37,10 +37,13 @@ fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {
     let masters =
         MasterConnections::connect(config).map_err(|reason| fail(format!("could not query the upstream: {reason}")))?;
     let locks = DirectLocks { masters: &masters, rules: &config.lock_keys };
-    let list = |filter, format| LockPrinter::new(format, false).print_all(|visit| locks.for_each(filter, visit));
+    let list = |filter, format| LockPrinter::new(format, false).print_all(|visit| locks.for_each_shown(filter, visit));
     match command {
         LocksCommand::List { filter, json: false } => list(filter, OutputFormat::Table),
-        LocksCommand::List { filter, .. } | LocksCommand::Export { filter } => list(filter, OutputFormat::Export),
+        LocksCommand::List { filter, .. } => list(filter, OutputFormat::Export),
+        LocksCommand::Export { filter } => {
+            LockPrinter::new(OutputFormat::Export, false).print_all(|visit| locks.for_each(filter, visit))
+        }
         // Import and force write to one master only, which is not enough for a lock that needs a majority.
         _ if matches!(config.upstream, Upstream::Quorum(_)) => Err(fail(
             "not supported on a quorum; use 'locks force --connect URL', or send LOCK.ACQUIRE to a running Lockgate",

@@ -62,6 +62,7 @@ impl<'a> NodeLocks<'a> {
                     print_error(format_args!("'{}' is not a string and cannot be exported; skipped", table_cell(key)));
                     return Ok(None);
                 }
+                LockKind::SetNx if lock.has_owner_pointer => return node.with_whole_value(lock),
                 LockKind::SetNx => 0,
             };
             if owner.len() + meta_len < MAX_COMPLETE_LISTED_BYTES || !lock.record.mode().is_exclusive() {
@@ -69,6 +70,22 @@ impl<'a> NodeLocks<'a> {
             }
             Ok(decode(&node.call(&[b"LOCK.INFO", key])?).ok().as_ref().and_then(parse_lock))
         })
+    }
+
+    /// Returns `None` if the lock has been released meanwhile.
+    fn with_whole_value(&mut self, mut lock: ListedLock) -> CliResult<Option<ListedLock>> {
+        match decode(&self.call(&[b"GET", &lock.record.key])?) {
+            Ok(Value::Bulk(value)) => lock.record.owner = value.to_vec(),
+            Ok(Value::Error(line)) => {
+                return Err(fail(format!(
+                    "could not read the value of '{}': {}",
+                    table_cell(&lock.record.key),
+                    line.escape_ascii()
+                )));
+            }
+            _ => return Ok(None),
+        }
+        Ok(Some(lock))
     }
 
     fn scan(
@@ -179,5 +196,6 @@ fn parse_hold(info: &Value<'_>, key: Vec<u8>, mode: LockMode) -> Option<ListedLo
         acquired_at_ms,
         waiters: map_u64(info, "waiters").unwrap_or(0),
         client: ClientIdentity::from_map(info),
+        has_owner_pointer: map_bytes(info, "owner_pointer").is_some(),
     })
 }

@@ -1,5 +1,6 @@
 //! Applies the file, the environment and the flags to the defaults, key by key.
 
+use lockgate_core::owner_pointer::is_json_pointer;
 use std::path::Path;
 
 use super::diagnostics::Diagnostics;
@@ -43,7 +44,7 @@ pub(super) fn read_all_sources(file: Option<&Path>, sources: &ConfigSources) -> 
         }
     }
     flags.fair.iter().for_each(|pattern| reader.add_fair_rule(pattern));
-    reader.check_detection();
+    reader.check_rule_kinds();
     (reader.config, reader.diagnostics)
 }
 
@@ -52,7 +53,7 @@ pub(crate) fn set_list_setting(config: &mut Config, name: &str, text: &str) -> R
     let mut reader = ConfigReader { config: config.clone(), ..ConfigReader::default() };
     let node = parse_inline_toml(text, &SettingOrigin::Default).map_err(|message| format!("{name}: {message}"))?;
     reader.apply_setting(name, &node.origin, &node);
-    reader.check_detection();
+    reader.check_rule_kinds();
     if let Some(problem) = reader.diagnostics.problems.first() {
         return Err(problem.to_string());
     }
@@ -288,24 +289,12 @@ impl ConfigReader {
     }
 
     /// Runs after all sources, because `--fair` can make a rule fair and `--upstream` can name a quorum.
-    fn check_detection(&mut self) {
+    fn check_rule_kinds(&mut self) {
         let is_quorum = matches!(self.config.upstream, Upstream::Quorum(_));
         for (index, rule) in self.config.lock_keys.iter().enumerate() {
-            let problem = if rule.detect == Some(true) && !rule.fair {
-                "has detect without fair; set fair = true, or remove detect"
-            } else if rule.detects() && is_quorum {
-                "would detect locks among data, which a quorum cannot do: it keeps data on one master and locks on all, so it has to \
-                 know a lock from its first command; name the lock keys, as in --fair 'orders:*', or set detect = false if the \
-                 servers hold nothing but locks"
-            } else {
-                continue;
-            };
+            let Some((key, problem)) = find_rule_problem(rule, is_quorum) else { continue };
             let origin = self.diagnostics.lock_rule_origins.get(index).cloned().unwrap_or(SettingOrigin::Default);
-            self.diagnostics.add_error_at(
-                &origin,
-                "lock_keys.detect",
-                format!("the rule for '{}' {problem}", rule.pattern),
-            );
+            self.diagnostics.add_error_at(&origin, key, format!("the rule for '{}' {problem}", rule.pattern));
         }
     }
 
@@ -348,4 +337,42 @@ fn is_kubernetes_env_var(name: &str) -> bool {
         || name.contains("_SERVICE_PORT")
         || name.contains("_PORT_")
         || name.ends_with("_PORT")
+}
+
+/// The setting that does not fit the kind of its rule or the upstream, and what to do about it.
+fn find_rule_problem(rule: &RuleConfig, is_quorum: bool) -> Option<(&'static str, &'static str)> {
+    let caps_leases = rule.default_ttl.or(rule.max_ttl).or(rule.max_hold).is_some();
+    Some(match () {
+        () if rule.detect == Some(true) && !rule.fair => {
+            ("lock_keys.detect", "has detect without fair; set fair = true, or remove detect")
+        }
+        () if rule.detects() && is_quorum => (
+            "lock_keys.detect",
+            "would detect locks among data, which a quorum cannot do: it keeps data on one master and locks on all, so it has to \
+             know a lock from its first command; name the lock keys, as in --fair 'orders:*', or set detect = false if the \
+             servers hold nothing but locks",
+        ),
+        () if rule.owner.as_deref().is_some_and(|pointer| !is_json_pointer(pointer)) => (
+            "lock_keys.owner",
+            "has an owner that is no JSON pointer; write a / before each name, as in \"/Pull/URL\", and ~0 and ~1 for ~ and / in a name",
+        ),
+        () if rule.detects() && rule.owner.is_some() => {
+            ("lock_keys.owner", "has owner, but its keys may be data; name the lock keys in a rule of their own")
+        }
+        () if !rule.set_acquires => return None,
+        () if rule.detects() => (
+            "lock_keys.set_acquires",
+            "has set_acquires, but its keys may be data; name the lock keys in a rule of their own",
+        ),
+        () if is_quorum => (
+            "lock_keys.set_acquires",
+            "has set_acquires, but a quorum cannot keep a lock without an expiry; use one server, Sentinel or a cluster",
+        ),
+        () if rule.barge => ("lock_keys.set_acquires", "has both set_acquires and barge; remove one of them"),
+        () if caps_leases => (
+            "lock_keys.set_acquires",
+            "has set_acquires, which keeps the client's expiry; remove default_ttl, max_ttl and max_hold",
+        ),
+        () => return None,
+    })
 }

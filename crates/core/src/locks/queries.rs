@@ -117,6 +117,11 @@ impl WaitQueue {
         self.calls.iter().filter_map(position).collect()
     }
 
+    /// Whether a `LOCK.*` call of `owner` is queued.
+    pub fn has_owner_waiting(&self, owner: &[u8]) -> bool {
+        self.find_waiter(owner).is_some_and(|id| !self.calls[id].is_set_nx())
+    }
+
     /// The queued call with this owner or `SET NX` value; the best-ranked one if several `SET NX` calls write the same value.
     pub(crate) fn find_waiter(&self, owner: &[u8]) -> Option<CallId> {
         OwnerId::new(owner).and_then(|owner| self.calls.queued_call_of(&Principal::Owner(owner))).or_else(|| {

@@ -43,7 +43,12 @@ const MAX_DISPLAYED_VALUE_BYTES: usize = 256;
 impl HeldBy {
     /// The holder for a value that is not in the `LOCK.*` format.
     pub fn from_set_nx_value(value: &[u8]) -> Self {
-        let display_name = value[..value.len().min(MAX_DISPLAYED_VALUE_BYTES)].into();
+        HeldBy::from_named_value(value, value)
+    }
+
+    /// Like [`Self::from_set_nx_value`], for a value that is shown as `owner`.
+    pub fn from_named_value(value: &[u8], owner: &[u8]) -> Self {
+        let display_name = owner[..owner.len().min(MAX_DISPLAYED_VALUE_BYTES)].into();
         HeldBy::SetNx { display_name, fingerprint: fingerprint(value) }
     }
 

@@ -1,8 +1,9 @@
 //! Keeps a ledger true. A hold can end without this node: by expiry, through another node, or around Lockgate. So a lease that outlives
 //! its first second is read once, which makes the upstream report the key's next change.
 
-use super::entry::{EntryKind, Tracking};
+use super::entry::{Entry, EntryKind, Tracking};
 use super::ledger::Ledger;
+use super::set_locks::is_unlimited;
 use crate::domain::{LockKey, MonotonicTime};
 use crate::value::is_same_hold;
 
@@ -81,7 +82,8 @@ impl Ledger {
         let (capacity, start) = (self.entries.capacity(), self.checks.sweep_cursor);
         let end = (start + (capacity / SWEEP_DIVISOR).max(SWEEP_ENTRIES_MIN)).min(capacity);
         for at in start..end {
-            let Some(entry) = self.entries.get_mut(at).filter(|entry| entry.until <= now) else { continue };
+            let is_over = |entry: &&mut Entry| entry.until <= now || (!entry.is_lease() && is_unlimited(entry.until));
+            let Some(entry) = self.entries.get_mut(at).filter(is_over) else { continue };
             if has_peers && entry.kind == EntryKind::LibraryLease && !entry.is_expiry_checked {
                 entry.is_expiry_checked = true;
                 self.checks.schedule_with_lease(at, entry);

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::set_locks::is_unlimited;
 use super::snapshot::is_snapshot;
 use super::trip::{MasterTime, RoundTrip};
 use crate::domain::{Db, LockKey, MonotonicTime, lock_name_of};
@@ -12,6 +13,9 @@ use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
 pub const LIBRARY_VALUE_BYTES_MAX: usize = 1024;
 /// The memory of an entry besides its key and value: its slot, its index, its place in a check queue and their spare capacity.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>() + 32;
+/// A hold without an expiry is remembered for this long after its end.
+const UNLIMITED_END_RETENTION_MS: u64 = 3_600_000;
+
 /// Stands for the length of a name that has this many bytes or more.
 const LONG_NAME: u8 = u8::MAX;
 
@@ -150,7 +154,13 @@ impl Entry {
 
     /// The latest end of any lease that this key had. Until then, an older copy of the data can bring a hold back.
     pub fn keep_until(&self) -> MonotonicTime {
-        if self.is_lease() { self.earlier_until.max(self.until) } else { self.earlier_until }
+        let earlier_until = self.retention_end(self.earlier_until);
+        if self.is_lease() { earlier_until.max(self.until) } else { earlier_until }
+    }
+
+    /// Until when an ended hold is remembered that would have lasted `until` then.
+    pub fn retention_end(&self, until: MonotonicTime) -> MonotonicTime {
+        if is_unlimited(until) { self.changed_at.plus_ms(UNLIMITED_END_RETENTION_MS) } else { until }
     }
 
     pub fn has_library_value(&self) -> bool {

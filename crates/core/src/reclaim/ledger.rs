@@ -8,6 +8,7 @@ use slab::Slab;
 
 use super::check_queue::CheckQueue;
 use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, can_identify_hold, entry_bytes, index_hash};
+use super::set_locks::{SET_LOCK_VALUE_BYTES_MAX, SetLockKeys, is_unlimited};
 use super::snapshot::{is_snapshot, merge, share_holder};
 use super::trip::RoundTrip;
 use crate::domain::{Db, FastHasher, FastMap, FastSet, Fence, LockKey, MonotonicTime};
@@ -116,6 +117,7 @@ pub struct Ledger {
     /// The leases that a late round keeps only if the master still has them, because their locks may have had later holders.
     pub(super) unverified: FastSet<usize>,
     persisted: Vec<LockKey>,
+    pub(super) set_locks: SetLockKeys,
     bytes_max: usize,
     lease_count: usize,
     /// No lease ends later. It falls only when there are none.
@@ -131,12 +133,22 @@ impl Ledger {
         Ledger { bytes_max, ..Ledger::default() }
     }
 
+    pub fn use_set_locks(&mut self, keys: SetLockKeys) {
+        self.set_locks = keys;
+    }
+
+    #[inline]
+    fn is_oversized(&self, key: &LockKey, value: &[u8]) -> bool {
+        value.len() > LIBRARY_VALUE_BYTES_MAX
+            && (value.len() > SET_LOCK_VALUE_BYTES_MAX || !self.set_locks.contains(&key.name))
+    }
+
     /// Records what the request `trip` has shown about `key`.
     #[inline]
     pub fn record(&mut self, key: &LockKey, fact: Fact<'_>, trip: RoundTrip) {
         match fact {
             Fact::Lease { value, fence: Fence(0), lease_ms, .. }
-                if value.len() > LIBRARY_VALUE_BYTES_MAX || is_snapshot(value) =>
+                if self.is_oversized(key, value) || is_snapshot(value) =>
             {
                 self.record_oversized(key, lease_ms, trip);
             }
@@ -283,7 +295,7 @@ impl Ledger {
         if is_snapshot(value) {
             return self.record_snapshot(key, value, trip.replied_at.plus_ms(left_ms + 1), trip);
         }
-        if value.len() > LIBRARY_VALUE_BYTES_MAX && LockValue::parse(value).is_none() {
+        if self.is_oversized(key, value) && LockValue::parse(value).is_none() {
             return self.record_oversized(key, left_ms, trip);
         }
         let is_known = |entry: &Entry| {
@@ -378,7 +390,7 @@ impl Ledger {
             KeyState::Absent | KeyState::Data => (None, MonotonicTime(0)),
         };
         if entry.is_lease() && value.is_some_and(|value| is_same_hold(value, entry.value())) {
-            self.latest_lease_end = self.latest_lease_end.max(until);
+            self.latest_lease_end = later_lease_end(self.latest_lease_end, until);
             // The time stays that of the acknowledgement. A master that has been replaced unnoticed confirms any old lease.
             return entry.set_lease_end(until);
         }
@@ -516,7 +528,7 @@ impl Ledger {
         let entry = &self.entries[at];
         if entry.is_lease() {
             let others_end = if self.lease_count == 0 { MonotonicTime(0) } else { self.latest_lease_end };
-            self.latest_lease_end = others_end.max(entry.until);
+            self.latest_lease_end = later_lease_end(others_end, entry.until);
             self.lease_count += 1;
             self.lease_bytes += entry.size_bytes();
         } else {
@@ -558,7 +570,7 @@ impl Ledger {
         }
         self.keep_ended_value(EndedValue {
             key_and_value_hash: self.key_and_value_hash(entry, entry.value()),
-            until: entry.keep_until(),
+            until: entry.retention_end(entry.keep_until()),
             db: entry.db,
             is_released: entry.kind == EntryKind::LibraryReleased,
         });
@@ -567,7 +579,12 @@ impl Ledger {
     pub(super) fn push_ended_value(&mut self, at: usize, value: &[u8], until: MonotonicTime, is_released: bool) {
         let entry = &self.entries[at];
         let key_and_value_hash = self.key_and_value_hash(entry, value);
-        self.keep_ended_value(EndedValue { key_and_value_hash, until, db: entry.db, is_released });
+        self.keep_ended_value(EndedValue {
+            key_and_value_hash,
+            until: entry.retention_end(until),
+            db: entry.db,
+            is_released,
+        });
     }
 
     fn keep_ended_value(&mut self, ended: EndedValue) {
@@ -620,6 +637,12 @@ impl Ledger {
             self.index_by_key.shrink_to_fit(|at| entries[*at as usize].index_hash());
         }
     }
+}
+
+/// A lock without an expiry does not count, because the other nodes adopt it when its node is gone.
+#[inline]
+fn later_lease_end(latest: MonotonicTime, until: MonotonicTime) -> MonotonicTime {
+    if is_unlimited(until) { latest } else { latest.max(until) }
 }
 
 impl UnprotectedLocks {

@@ -9,6 +9,7 @@ mod ledger;
 mod notes;
 mod recovery;
 mod roster;
+mod set_locks;
 mod snapshot;
 mod snapshot_recovery;
 mod stored_leases;
@@ -26,6 +27,7 @@ pub use roster::{
     HeldLeases, Mark, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, STORED_CHUNKS_MAX, SilenceTimers,
     StoredList,
 };
+pub use set_locks::{SET_LOCK_VALUE_BYTES_MAX, SetLockKeys, UNLIMITED_LEASE_MS, is_unlimited_lease};
 pub use snapshot::{SNAPSHOT_BYTES_MAX, Snapshot, is_snapshot};
 pub use stored_leases::{LeaseChunk, StoredLease};
 pub use trip::{MasterTime, RoundTrip};

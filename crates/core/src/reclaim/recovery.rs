@@ -392,6 +392,8 @@ impl Ledger {
                 None if entry.kind == EntryKind::LibraryLease && entry.value() == value => false,
                 // Nothing shows whether a library's value was written in this epoch.
                 None if round.is_late => false,
+                // Every write to a set lock is an acquire, so a value that has ended is an earlier holder's.
+                None if lease.is_some() && end.is_some() && self.set_locks.contains(entry.name()) => true,
                 None => {
                     // A value that expires later than the ended hold would have is another hold.
                     let end = end.filter(|end| expires_at <= end.until.plus_ms(ENDED_VALUE_EXPIRY_SLACK_MS));

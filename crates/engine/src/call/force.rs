@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use lockgate_core::domain::{LockKey, OwnerId};
 use lockgate_core::fair::wake_channel::{MessageLibrary, fair_lock_channel, fair_lock_queue};
 use lockgate_core::fair::{KeySize, LibraryProfile};
-use lockgate_core::value::owner_of;
+
 use lockgate_store::plain::call;
 use lockgate_store::reply::Reply;
 use lockgate_store::{HolderOutcome, Store, StoreError};
@@ -57,7 +57,8 @@ impl Force<'_> {
         }
         for value in taken {
             let fence = parse_fence(&value).map_or(0, |fence| fence.0);
-            let owner = owner_of(&value).escape_ascii();
+            let owner = self.reader.owner_of(&key, &value);
+            let owner = owner.escape_ascii();
             tracing::warn!(%key, %owner, fence, by = ctx.session_id, user = %ctx.user.escape_ascii(), "a lock was taken from its holder (LOCK.FORCE)");
             self.broadcast_forced_release(&key, &value);
         }
@@ -92,7 +93,8 @@ impl Force<'_> {
         if deleted != Reply::Integer(1) {
             return Ok(Some(LockReply::Integer(0)));
         }
-        let owner = held.value.escape_ascii();
+        let owner = self.reader.owner_of(key, &held.value);
+        let owner = owner.escape_ascii();
         tracing::warn!(%key, %owner, by = ctx.session_id, user = %ctx.user.escape_ascii(), "a lock was taken from its holder (LOCK.FORCE)");
         let now = self.clock.now();
         let ended =
@@ -107,7 +109,7 @@ impl Force<'_> {
 
     /// Tells the peers to recheck their renewal of the lock, so that the holder learns of the loss promptly.
     fn broadcast_forced_release(&self, key: &LockKey, value: &[u8]) {
-        let Some(owner) = OwnerId::new(owner_of(value)) else { return };
+        let Some(owner) = OwnerId::new(&self.reader.owner_of(key, value)) else { return };
 
         if !self.membership.is_alone() {
             self.rpc.broadcast(&RpcRequest::for_key(RPC_FORCE_RELEASED, key, [owner.as_bytes().to_vec()]));

@@ -12,6 +12,7 @@ mod force;
 mod grants;
 mod ids;
 mod pending;
+mod plain_set;
 pub mod release;
 mod request;
 mod requester;

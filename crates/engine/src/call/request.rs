@@ -43,8 +43,10 @@ impl Request {
 /// The arguments of a `SET NX`, and the settings from the `[[lock_keys]]` rule that matches its key.
 #[derive(Debug)]
 pub struct SetNxRequest {
-    /// The value to write, which is also shown as the owner. May contain any bytes.
+    /// The value to write. May contain any bytes.
     pub value: Arc<[u8]>,
+    /// What is shown in place of the value, under a rule with `owner`.
+    pub pointed_owner: Option<Box<[u8]>>,
     /// The lease, counted from the grant.
     pub lease: SetNxExpiry,
     pub command_form: SetNxSyntax,
@@ -72,6 +74,14 @@ pub enum FairRole {
 }
 
 impl SetNxRequest {
+    pub fn owner(&self) -> &[u8] {
+        self.pointed_owner.as_deref().unwrap_or(&self.value)
+    }
+
+    pub fn is_plain_set(&self) -> bool {
+        matches!(self.command_form, SetNxSyntax::PlainSet { .. })
+    }
+
     pub fn contender(&self) -> Option<&Contender> {
         if let Some(FairRole::Contender(contender)) = &self.fair_role { Some(contender) } else { None }
     }

@@ -10,6 +10,7 @@ use futures_util::future::{LocalBoxFuture, OptionFuture};
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
 use lockgate_core::fair::{ContenderId, Turn, delay_limit_ms};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Grant, MIN_UNIQUE_SET_NX_BYTES, Principal, ValueSpec};
+use lockgate_core::owner_pointer::owner_at;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::{ScriptReply, Store, StoreError, plain};
@@ -32,7 +33,7 @@ use crate::fair::FairKeys;
 use crate::holds::GrantKind;
 use crate::peers::InheritedQueuePositions;
 use crate::settings::{LockKeyRule, LockSettings};
-use crate::stats::{LockStats, TrackedRequest};
+use crate::stats::{LockStats, RequestTracker, TrackedRequest};
 use crate::stop_waiting::StopWaiting;
 use crate::wait_queues::WaitQueues;
 use crate::wait_queues::entry::NextAction;
@@ -100,6 +101,7 @@ pub fn set_nx_from_rule(runner: &SetNxRunner, key: &LockKey, rule: &LockKeyRule,
     };
     let mut set_nx = SetNxRequest {
         value: args.value.into(),
+        pointed_owner: settings.lock_keys.owner_pointer(key).map(|pointer| owner_at(&pointer, args.value).into()),
         lease,
         command_form: args.syntax,
         rule_pattern: rule.name.clone(),
@@ -110,7 +112,10 @@ pub fn set_nx_from_rule(runner: &SetNxRunner, key: &LockKey, rule: &LockKeyRule,
         fair_role: None,
         follows_blocking_command: false,
     };
-    if let Some(hold_ms) = rule.fair_hold_ms {
+    if set_nx.is_plain_set() {
+        set_nx.wait_ms = 0;
+        set_nx.ticket_ms = 0;
+    } else if let Some(hold_ms) = rule.fair_hold_ms {
         let found = fair.table().find_contender(
             key.cached_hash(),
             args.value,
@@ -174,6 +179,10 @@ pub fn begin(
     if may_queue || set_nx.command_form == SetNxSyntax::SetNx || runner.settings.user_limits.has_lock_limit(user) {
         return None;
     }
+    // An attempt takes its value for its owner, and a refusal for its answer.
+    if set_nx.pointed_owner.is_some() || set_nx.is_plain_set() {
+        return None;
+    }
     Attempt::on_idle_key(&runner.wait_queues, key, true, build_request(runner, key, set_nx, false), now)
 }
 
@@ -216,16 +225,8 @@ pub struct SetNxCall<'a, C> {
 impl<C: Caller> SetNxCall<'_, C> {
     /// Runs the `SET NX` to completion, continuing from `stage`.
     pub async fn run(&self, stage: CallStage, requester: &dyn Requester) -> SetNxResult {
-        let SetNxCall { runner, ctx, key, set_nx, arrived_at } = *self;
-        let mut tracker = runner.stats.track(TrackedRequest {
-            keys: slice::from_ref(key),
-            owner: &set_nx.value,
-            client: ctx.client_identity(),
-            rule_pattern: Some(set_nx.rule_pattern.clone()),
-            wait_ms: set_nx.wait_ms,
-            arrived_at,
-            is_counted_after_reply: false,
-        });
+        let SetNxCall { runner, set_nx, .. } = *self;
+        let mut tracker = self.track();
         let mut result = self.run_with_retries(stage, requester).await;
         if matches!(result, Ok(false)) && self.runner.store.freezes().is_frozen(self.key) {
             result = Box::pin(self.answer_while_frozen()).await;
@@ -237,8 +238,20 @@ impl<C: Caller> SetNxCall<'_, C> {
         result
     }
 
+    pub(super) fn track(&self) -> RequestTracker<'_> {
+        self.runner.stats.track(TrackedRequest {
+            keys: slice::from_ref(self.key),
+            owner: self.set_nx.owner(),
+            client: self.ctx.client_identity(),
+            rule_pattern: Some(self.set_nx.rule_pattern.clone()),
+            wait_ms: self.set_nx.wait_ms,
+            arrived_at: self.arrived_at,
+            is_counted_after_reply: false,
+        })
+    }
+
     /// Runs the call, and falls back to a plain `SET NX` if it cannot be queued. If the upstream was unreachable, retries once it recovers.
-    async fn run_with_retries(&self, stage: CallStage, requester: &dyn Requester) -> SetNxResult {
+    pub(super) async fn run_with_retries(&self, stage: CallStage, requester: &dyn Requester) -> SetNxResult {
         let mut result = match stage {
             CallStage::Refused(error) => return Err(*error),
             // Send the plain SETNX, so that the client gets the upstream's own permission error.

@@ -290,13 +290,17 @@ impl<C: Caller> WaiterGuard<C> {
         if self.position.arrival_us == 0 {
             self.position.arrival_us = arrival_us;
         }
-        let Waiters { deadlocks, stats, .. } = &*self.waiters;
+        let Waiters { deadlocks, stats, holds, .. } = &*self.waiters;
         let WaiterGuard { request, key, .. } = &*self;
         if self.wait_graph_entry.is_some() {
             deadlocks.on_holder_observed(key, holder_value.as_deref());
         } else if request.may_wait && !self.is_delayed_retry {
             let kind = LockEventKind::Queued { level: request.priority };
-            stats.emit_event(kind, key, request.value_spec.display_owner(), None);
+            let owner = match &request.value_spec {
+                ValueSpec::Lock { owner, .. } => owner.as_bytes().into(),
+                ValueSpec::SetNx { value, .. } => holds.shown_owner(key, value, None),
+            };
+            stats.emit_event(kind, key, &owner, None);
             self.wait_graph_entry =
                 deadlocks.register_wait(request, key, connection, holder_value.as_deref(), arrival_us);
         }

@@ -28,7 +28,7 @@ use crate::hold_id::HoldId;
 use crate::holds::Holds;
 use crate::peers::{Membership, RpcArgs, RpcRequest, encode_number};
 use crate::settings::DeadlockMode;
-use crate::value::parse_holder;
+
 use crate::wait_queues::WaitQueues;
 use codec::{BlockingWaits, WaitGraphRow, encode_graph_rows, encode_lock_keys};
 
@@ -133,7 +133,10 @@ impl DeadlockDetector {
             ValueSpec::SetNx { .. } => None,
         };
         let id = WaitId { node: self.membership.local_node().id.clone(), call: request.call };
-        let display_name = request.value_spec.display_owner().into();
+        let display_name = match &request.value_spec {
+            ValueSpec::Lock { owner, .. } => owner.as_bytes().into(),
+            ValueSpec::SetNx { value, .. } => self.holds.shown_owner(key, value, None).into(),
+        };
         let priority = request.priority;
         let wait =
             LockWait { id, connection, owner, display_name, key: key.clone(), priority, started_at_us: arrival_us };
@@ -171,7 +174,7 @@ impl DeadlockDetector {
     /// worker's newer edge, and nothing would correct the edge until the lock is released.
     fn set_holder(&self, graph: &mut WaitGraph, key: &LockKey, value: Option<&[u8]>) -> bool {
         let observed = self.last_watched_value(key);
-        let by = observed.as_deref().or(value).and_then(parse_holder);
+        let by = observed.as_deref().or(value).and_then(|value| self.holds.holder_of(key, value));
         let taken_by = by.as_ref().and_then(|by| self.holds.table().holder_connection(key, by));
         graph.set_holder(key, by, taken_by)
     }
@@ -241,7 +244,7 @@ impl DeadlockDetector {
 
     /// Whether this node is about to release `hold` to undo its grant.
     fn is_hold_being_undone(&self, hold: &Hold) -> bool {
-        let predicate = |value: &[u8]| parse_holder(value).as_ref() == Some(&hold.holder);
+        let predicate = |value: &[u8]| self.holds.holder_of(&hold.key, value).as_ref() == Some(&hold.holder);
         self.wait_queues.read_queue(&hold.key, |queue| queue.is_undoing_grant_where(predicate)).unwrap_or(false)
     }
 
@@ -336,6 +339,7 @@ mod tests {
 
     use super::*;
     use crate::settings::LockSettings;
+    use crate::value::parse_holder;
     use lockgate_core::locks::{Event, ObservedLock};
 
     #[test]

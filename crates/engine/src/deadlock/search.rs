@@ -240,7 +240,7 @@ impl DeadlockSearch<'_> {
                 let Ok(held) = held else { continue };
                 let value = held.as_ref().map(|held| &*held.value);
                 self.deadlocks.on_holder_observed(key, value);
-                read.extend(value.and_then(parse_holder).map(|by| ((*key).clone(), by)));
+                read.extend(value.and_then(|value| self.holds.holder_of(key, value)).map(|by| ((*key).clone(), by)));
             }
         }
         read

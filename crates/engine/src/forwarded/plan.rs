@@ -394,7 +394,7 @@ impl Planner<'_, '_> {
             if may_free { observer.fair.table().interest_in(key_hash) } else { (false, false) };
         let (mut before, mut after) = match may_change_hold {
             true if may_be_collection => self.reads_of_collection(&own, has_peers),
-            true => self.reads_of_hold(&own, has_peers),
+            true => self.reads_of_hold(&own, has_peers, self.source.rules().has_long_locks(name)),
             false => (KeyRead::Nothing, KeyRead::Nothing),
         };
         if has_script_holder || (has_pollers && !own.exists) {
@@ -517,10 +517,10 @@ impl Planner<'_, '_> {
     }
 
     /// The reads that show whether the command has ended, changed or extended a hold on a string.
-    fn reads_of_hold(&self, own: &OwnHold, has_peers: bool) -> (KeyRead, KeyRead) {
+    fn reads_of_hold(&self, own: &OwnHold, has_peers: bool, is_long: bool) -> (KeyRead, KeyRead) {
         let has_tokens = !self.command.tokens().is_empty();
         // A value that is not this node's, and that the command does not name, may be large.
-        let value = if has_tokens || own.exists { KeyRead::Value } else { KeyRead::ValueStart };
+        let value = if has_tokens || own.exists || is_long { KeyRead::Value } else { KeyRead::ValueStart };
         let carried = self.command.carried_values();
         let is_value_known = own
             .value

@@ -1,6 +1,7 @@
 //! Reads locks as a client. A library's lock is told from data by its key's [`KeyScope`], by whether a node knows its holder, and by whether
 //! a profile knows its content.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -113,6 +114,16 @@ impl LockReader {
                 self.read_collection_lock(caller, key, error, true).await.map(|lock| (Some(lock.held), lock.owners))
             }
         }
+    }
+
+    /// The owner that is shown for a lock with `value`.
+    pub fn owner_of<'a>(&self, key: &LockKey, value: &'a [u8]) -> Cow<'a, [u8]> {
+        self.settings.lock_keys.owner_of(key, value)
+    }
+
+    /// The pointer that gives the owner of `key`, if a rule has one.
+    pub fn owner_pointer(&self, key: &LockKey) -> Option<Arc<str>> {
+        self.settings.lock_keys.owner_pointer(key)
     }
 
     /// Whether a string is a lock, given what the nodes know about its holder.

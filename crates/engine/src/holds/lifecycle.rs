@@ -1,9 +1,10 @@
 //! Passes each change of a hold to everything that keeps or reports holds.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
+use lockgate_core::domain::{Fence, LockKey, MonotonicTime, OwnerId};
 use lockgate_core::locks::wait::{HeldBy, Hold};
 use lockgate_core::mode::LockMode;
 use lockgate_core::value::LockValue;
@@ -84,6 +85,7 @@ impl Holds {
 
     fn on_granted(&self, key: &LockKey, granted: &Granted<'_>, at: MonotonicTime) {
         let Granted { kind, client, mut waited_us, .. } = *granted;
+        let shown_owner = &*self.shown_owner(key, kind.owner(), kind.fence());
         match kind {
             GrantKind::Acquire { owner, fence, mode, is_new, is_renewed } => {
                 if !mode.is_exclusive() {
@@ -97,12 +99,12 @@ impl Holds {
                     // Another connection of the owner may renew the lock, and its timer was set for the previous lease.
                     self.keepalives.request_recheck(key, owner.as_bytes());
                 }
-                self.emit_grant(key, granted, mode, at);
+                self.emit_grant(key, granted, shown_owner, mode, at);
             }
             GrantKind::Transfer { .. } => self.remember(key, granted, at),
             GrantKind::SetNx { .. } | GrantKind::Script { .. } => {
                 self.remember(key, granted, at);
-                self.emit_grant(key, granted, LockMode::EXCLUSIVE, at);
+                self.emit_grant(key, granted, shown_owner, LockMode::EXCLUSIVE, at);
             }
         }
         let is_script = matches!(kind, GrantKind::Script { .. });
@@ -110,8 +112,17 @@ impl Holds {
             waited_us = waited_us.or(Some(0));
         }
         let hold = (is_script || kind.fence().is_some()).then(|| kind.id());
-        let event = HistoryEvent::new(HistoryKind::Acquired, kind.owner(), at);
+        let event = HistoryEvent::new(HistoryKind::Acquired, shown_owner, at);
         self.history.record(key, &HistoryEvent { hold, elapsed_us: waited_us, client: Some(&client.label), ..event });
+    }
+
+    /// Without a fence, `owner` is the lock's whole value, or empty if that is unknown.
+    #[inline]
+    pub fn shown_owner<'a>(&self, key: &LockKey, owner: &'a [u8], fence: Option<Fence>) -> Cow<'a, [u8]> {
+        match fence.is_some_and(|fence| fence.0 > 0) || owner.is_empty() {
+            true => owner.into(),
+            false => self.settings.lock_keys.owner_of_plain(key, owner),
+        }
     }
 
     /// A shared hold under the fence of the owner's exclusive hold has replaced that one.
@@ -158,15 +169,22 @@ impl Holds {
         }
     }
 
-    fn emit_grant(&self, key: &LockKey, granted: &Granted<'_>, mode: LockMode, at: MonotonicTime) {
+    fn emit_grant(&self, key: &LockKey, granted: &Granted<'_>, owner: &[u8], mode: LockMode, at: MonotonicTime) {
         let Granted { kind, client, lease_ms, waited_us, .. } = *granted;
         let event = LockEventKind::Acquired { waited_us, lease_ms, mode };
-        self.stats.emit_client_event(Some(client), event, key, kind.owner(), kind.fence(), at);
+        self.stats.emit_client_event(Some(client), event, key, owner, kind.fence(), at);
     }
 
     fn emit_expiry_if_due(&self, lease: Option<TrackedLease>, now: MonotonicTime) {
         if let Some(TrackedLease { key, owner, fence, .. }) = lease.filter(|lease| lease.expires_at <= now) {
-            self.stats.emit_client_event(None, LockEventKind::Expired, &key, &owner, fence, now);
+            self.stats.emit_client_event(
+                None,
+                LockEventKind::Expired,
+                &key,
+                &self.shown_owner(&key, &owner, fence),
+                fence,
+                now,
+            );
         }
     }
 
@@ -178,10 +196,11 @@ impl Holds {
 
     fn on_ended(&self, key: &LockKey, ended: &Ended<'_>, at: MonotonicTime) {
         let Ended { cause, owner, hold, fence, client } = *ended;
-        let emit = |event| self.stats.emit_client_event(client, event, key, owner, fence, at);
+        let shown_owner = &*self.shown_owner(key, owner, fence.or(hold.and_then(HoldId::fence)));
+        let emit = |event| self.stats.emit_client_event(client, event, key, shown_owner, fence, at);
         let record = |kind, elapsed_us| {
             let client = client.map(|client| &client.label);
-            self.history.record(key, &HistoryEvent { kind, at, owner, hold, elapsed_us, client });
+            self.history.record(key, &HistoryEvent { kind, at, owner: shown_owner, hold, elapsed_us, client });
         };
         match cause {
             EndCause::Released { since_ms } => {
@@ -298,6 +317,16 @@ impl Holds {
         if !is_needed {
             self.by_owner.clear();
         }
+    }
+
+    /// The holder that `value` names, as deadlock reports show it.
+    pub fn holder_of(&self, key: &LockKey, value: &[u8]) -> Option<HeldBy> {
+        Some(match parse_holder(value)? {
+            HeldBy::SetNx { .. } => {
+                HeldBy::from_named_value(value, &self.settings.lock_keys.owner_of_plain(key, value))
+            }
+            holder => holder,
+        })
     }
 
     #[inline]

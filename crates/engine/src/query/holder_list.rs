@@ -3,7 +3,7 @@
 use lockgate_core::domain::{LockKey, OwnerId};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::HOLDERS_MAX;
-use lockgate_core::value::{LockValue, owner_of};
+use lockgate_core::value::LockValue;
 use lockgate_store::{HeldLock, HoldSelection, Store};
 use lockgate_upstream::call::Caller;
 
@@ -40,7 +40,7 @@ impl HolderList<'_> {
         };
         holds.retain(|hold| {
             !hold.is_reserved_for_waiter()
-                && owner.as_ref().is_none_or(|owner| owner.as_bytes() == owner_of(&hold.value))
+                && owner.as_ref().is_none_or(|owner| *owner.as_bytes() == *self.reader.owner_of(&key, &hold.value))
         });
         let mut replies = Vec::with_capacity(holds.len());
         for holds in holds.chunks(HOLDS_PER_QUERY_MAX) {
@@ -50,14 +50,14 @@ impl HolderList<'_> {
                 holds
                     .iter()
                     .zip(self.holders.find_holders(&queries).await)
-                    .map(|(hold, report)| holder_reply(hold, &report)),
+                    .map(|(hold, report)| holder_reply(hold, &self.reader.owner_of(&key, &hold.value), &report)),
             );
         }
         Ok(array(replies))
     }
 }
 
-fn holder_reply(hold: &HeldLock, HolderReport { holder, .. }: &HolderReport) -> LockReply {
+fn holder_reply(hold: &HeldLock, owner: &[u8], HolderReport { holder, .. }: &HolderReport) -> LockReply {
     let fields = LockValue::parse(&hold.value);
     let holder = holder.as_ref();
     let field = |read: fn(LockValue<'_>) -> LockReply| fields.map_or(LockReply::Nil, read);
@@ -66,7 +66,7 @@ fn holder_reply(hold: &HeldLock, HolderReport { holder, .. }: &HolderReport) -> 
     let node = fields.map(|fields| fields.node).or(holder.map(|holder| holder.node.as_bytes()));
     let [client, client_name, user] = client_fields(holder.map(|holder| &holder.client));
     LockReply::Map(vec![
-        ("owner", bulk(fields.map_or(&*hold.value, |fields| fields.owner))),
+        ("owner", bulk(owner)),
         ("fence", field(|fields| integer(fields.fence.0))),
         ("ttl", hold.left_ms.map_or(LockReply::Integer(-1), integer)),
         ("permits", integer(fields.map_or(1, |fields| fields.mode().permits()))),

@@ -62,13 +62,13 @@ impl DescribedLock {
 
     async fn is_held_by<C: Caller>(
         &self,
-        store: &Store,
+        (store, reader): (&Store, &LockReader),
         caller: &C,
         key: &LockKey,
         owner: &Arc<[u8]>,
     ) -> Result<bool, StoreError> {
-        let is_named =
-            self.held.as_ref().is_some_and(|held| owner_of(&held.value) == &**owner) || self.owners.contains(owner);
+        let is_named = self.held.as_ref().is_some_and(|held| *reader.owner_of(key, &held.value) == **owner)
+            || self.owners.contains(owner);
         let has_unnamed = self.group.is_some_and(|group| group.holders > self.owners.len() as u64);
         if is_named || !has_unnamed {
             return Ok(is_named);
@@ -167,7 +167,7 @@ impl LockListing {
         let describe = async |(key, held, owners): (LockKey, HeldLock, _)| {
             let lock = DescribedLock::read(&self.store, caller, &key, (Some(held), owners)).await?;
             let is_selected = match &args.owner {
-                Some(owner) => lock.is_held_by(&self.store, caller, &key, owner).await?,
+                Some(owner) => lock.is_held_by((&self.store, &self.reader), caller, &key, owner).await?,
                 None => lock.held.is_some(),
             };
             Ok(is_selected.then_some((key, lock)))
@@ -205,7 +205,9 @@ impl LockListing {
         let value = held.map(|held| &*held.value).filter(|_| group.is_none());
         let fields = value.and_then(LockValue::parse);
         let field = |read: fn(&LockValue<'_>) -> LockReply| fields.as_ref().map_or(LockReply::Nil, read);
-        let owner = fields.as_ref().map(|fields| fields.owner).or(value);
+        let owner = value.map(|value| self.reader.owner_of(key, value));
+        let owner = owner.as_deref();
+        let pointer = self.reader.owner_pointer(key).filter(|_| value.is_some() && fields.is_none());
         let holder = report.holder.as_ref();
         let acquired_at_ms = fields
             .as_ref()
@@ -216,7 +218,7 @@ impl LockListing {
         let [client, client_name, user] = client_fields(holder.map(|holder| &holder.client));
         let (frozen_by, frozen_reason) =
             self.store.freezes().find(key).map(|freeze| (freeze.user, freeze.reason)).unzip();
-        LockReply::Map(vec![
+        let mut info = vec![
             ("key", bulk(&key.name)),
             ("held", LockReply::Integer(i64::from(held.is_some()))),
             ("owner", owner.map_or(LockReply::Nil, bulk)),
@@ -231,7 +233,14 @@ impl LockListing {
             client_name,
             user,
             ("history_since", report.history_since_us.map_or(LockReply::Nil, |since_us| integer(since_us / 1000))),
-            ("owners", if owners.is_empty() { array(owner.map(bulk)) } else { array(owners.iter().map(bulk)) }),
+            (
+                "owners",
+                if owners.is_empty() {
+                    array(owner.map(bulk))
+                } else {
+                    array(owners.iter().map(|owner| bulk(self.shown_member(key, owner, group.is_some()))))
+                },
+            ),
             ("frozen_by", frozen_by.map_or(LockReply::Nil, bulk)),
             ("frozen_reason", frozen_reason.map_or(LockReply::Nil, bulk)),
             ("mode", held.map_or(LockReply::Nil, |_| bulk(group.map_or("exclusive", |group| group.mode_name())))),
@@ -241,6 +250,13 @@ impl LockListing {
                 "permits",
                 group.filter(|group| group.limit.is_some()).map_or(LockReply::Nil, |group| integer(group.used_permits)),
             ),
-        ])
+        ];
+        info.extend(pointer.map(|pointer| ("owner_pointer", bulk(pointer.as_bytes()))));
+        LockReply::Map(info)
+    }
+
+    /// A group's members are owners already, and those of a hash or sorted set are tokens.
+    fn shown_member(&self, key: &LockKey, member: &[u8], is_in_group: bool) -> Vec<u8> {
+        if is_in_group { member.to_vec() } else { self.reader.owner_of(key, member).into_owned() }
     }
 }

@@ -86,6 +86,16 @@ impl LocalWaiters {
         })
     }
 
+    /// The owner that is shown for a waiter, whose own is the whole value if it is no `LOCK.*` call.
+    pub fn shown_owner(&self, key: &LockKey, waiter: &Waiter) -> Arc<[u8]> {
+        let rules = &self.settings.lock_keys;
+        let is_native = || self.wait_queues.read_queue(key, |queue| queue.has_owner_waiting(&waiter.owner));
+        match rules.owner_pointer(key).is_none() || is_native() == Some(true) {
+            true => waiter.owner.clone(),
+            false => rules.owner_of_plain(key, &waiter.owner).into(),
+        }
+    }
+
     pub fn count(&self, key: &LockKey) -> u64 {
         (self.wait_queues.waiter_count(key) + self.unqueued_pollers(key).len()) as u64
     }

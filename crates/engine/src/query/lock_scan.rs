@@ -87,7 +87,11 @@ impl LockScanner {
             if known.keys.contains(key) {
                 selected.borrow_mut().insert(key.clone());
             }
-            KeySelection { as_string: selection.as_string || known.has_gaps || is_searching, ..selection }
+            KeySelection {
+                as_string: selection.as_string || known.has_gaps || is_searching,
+                is_whole: rules.owner_pointer(&key.name).is_some(),
+                ..selection
+            }
         };
         let may_omit = |key: &LockKey| denied_locks == DeniedLocks::Omit || !known.keys.contains(key);
         let request =
@@ -152,5 +156,6 @@ fn select_key(scope: KeyScope, is_known: bool, rules: &LockKeyRules) -> KeySelec
     KeySelection {
         as_string: is_known || scope.is_declared(),
         as_collection: (is_known || scope.has_library_locks()) && rules.has_fair_rules(),
+        is_whole: false,
     }
 }

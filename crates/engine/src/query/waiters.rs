@@ -10,7 +10,7 @@ use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, OwnerId, PriorityLevel};
 use lockgate_core::locks::rank::WaiterRank;
 use lockgate_core::locks::{Event, Waiter};
-use lockgate_core::value::owner_of;
+
 use lockgate_store::StoreError;
 use lockgate_upstream::call::Caller;
 
@@ -92,7 +92,9 @@ impl WaiterCommands {
         owner: &OwnerId,
     ) -> Result<bool, StoreError> {
         let held = self.reader.read_hold_of(caller, key, owner).await?;
-        Ok(held.is_some_and(|held| !held.is_reserved_for_waiter() && owner_of(&held.value) == owner.as_bytes()))
+        Ok(held.is_some_and(|held| {
+            !held.is_reserved_for_waiter() && *self.reader.owner_of(key, &held.value) == *owner.as_bytes()
+        }))
     }
 
     /// `LOCK.CANCEL`: 1 if the owner was waiting on any node, otherwise 0.
@@ -206,6 +208,7 @@ impl WaiterCommands {
         waiters.extend(queued);
         waiters.sort_by_key(|waiter| waiter.rank);
         waiters.truncate(count);
+        waiters.iter_mut().for_each(|waiter| waiter.owner = self.local_waiters.shown_owner(key, waiter));
         waiters
     }
 

@@ -167,6 +167,8 @@ impl LeaseHandOver<'_> {
     async fn store_leases(&self, router: &Rc<Router>, master: &LockMaster) -> Result<bool, StoreError> {
         let leases = self.store.leases();
         let held = leases.ledgers().iter().flat_map(|ledger| ledger.lock().leases(leases.now()));
+        // The next node finds the set locks by itself.
+        let held = held.filter(|lease| !leases.is_set_lock(&lease.key));
         let mut chunks = LeaseChunk::encode(held.filter(|lease| master.keys.contains(lease.key.lock_name())));
         let chunk_count = chunks.len();
         if chunk_count == 0 {

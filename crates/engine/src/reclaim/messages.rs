@@ -13,6 +13,7 @@ use crate::reclaim_state::ReclaimState;
 use crate::wait_queues::WaitQueues;
 use futures_util::future::{LocalBoxFuture, join_all};
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
+use lockgate_core::reclaim::is_unlimited_lease;
 use lockgate_core::reclaim::{
     ClockSample, InheritedHold, NOTE_BYTES, NoteDemand, NoteSet, RecoveryScope, RoundTrip, is_snapshot,
 };
@@ -137,9 +138,10 @@ impl ReclaimPeers {
         peer: &Arc<str>,
         leases: &[InheritedHold],
     ) -> Option<Inheritance> {
-        // Format 2 would restore a snapshot as a string.
-        let knows_snapshots = self.membership.roster().peers().get(peer).is_some_and(|peer| peer.format_version >= 3);
-        let mut rest = leases.iter().filter(|lease| knows_snapshots || !is_snapshot(&lease.value)).peekable();
+        // Format 2 would restore a snapshot as a string, and give every lock an expiry.
+        let is_of_format_2 = |lease: &InheritedHold| !is_snapshot(&lease.value) && !is_unlimited_lease(lease.left_ms);
+        let has_format_3 = self.membership.roster().peers().get(peer).is_some_and(|peer| peer.format_version >= 3);
+        let mut rest = leases.iter().filter(|lease| has_format_3 || is_of_format_2(lease)).peekable();
         while rest.peek().is_some() {
             let mut args = vec![open_epoch_names(gate).into_bytes()];
             let mut bytes = 0;

@@ -16,6 +16,7 @@ mod outcomes;
 mod reclaimer;
 mod recovery;
 mod round;
+mod set_locks;
 mod slots;
 mod upkeep;
 
@@ -25,4 +26,5 @@ pub use marks::write_marks;
 pub use masters::follow_masters;
 pub use messages::{FlushNotice, ReclaimPeers};
 pub use reclaimer::Reclaimer;
+pub use set_locks::adopt_set_locks;
 pub use upkeep::maintain_registry;

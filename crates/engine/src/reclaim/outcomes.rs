@@ -47,7 +47,7 @@ impl<'a> Outcomes<'a> {
                 StepOutcome::Applied => self.totals.removed += 1,
                 StepOutcome::Refused(error) if error.is_out_of_memory() => return Err(error.clone()),
                 StepOutcome::Refused(error) => self.refusal = Some(error.clone()),
-                outcome => found.extend(outcome.found_state().map(|state| (&step.key, state))),
+                outcome => found.extend(outcome.found_state(leases, &step.key).map(|state| (&step.key, state))),
             }
         }
         found.sort_by_key(|(key, _)| leases.ledger_index(key));
@@ -89,6 +89,8 @@ impl<'a> Outcomes<'a> {
             self.totals.conflicts += 1;
             self.reclaimer.state.count_restored(0, 1);
             if self.totals.conflicts <= CONFLICTS_LOGGED_MAX {
+                let owner =
+                    self.reclaimer.settings.lock_keys.owner_of(key, if snapshot.is_some() { owner } else { value });
                 let owner = owner.escape_ascii();
                 tracing::warn!(%key, %owner, "a lock could not be restored after a failover, because its key has had another holder");
             }

@@ -6,6 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::masters::wait_until_in_use;
+use super::set_locks::end_vanished_hold;
+use crate::clock::Clock;
 use crate::holds::Holds;
 use crate::reclaim_state::ReclaimState;
 use lockgate_store::Store;
@@ -15,9 +17,15 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 const KEYS_PER_INSPECTION_MAX: usize = 256;
 
 /// Drops entries that have run out, starts the checks that are due, and inspects the keys that have changed, until dropped.
-pub async fn maintain_registry(store: &Store, reclaim: &ReclaimState, holds: &Holds, router: &Rc<Router>) {
+pub async fn maintain_registry(
+    store: &Store,
+    reclaim: &ReclaimState,
+    holds: &Holds,
+    clock: &Clock,
+    router: &Rc<Router>,
+) {
     wait_until_in_use(store).await;
-    tokio::join!(sweep_periodically(store, reclaim, holds), inspect_changed_keys(store, reclaim, router));
+    tokio::join!(sweep_periodically(store, reclaim, holds), inspect_changed_keys(store, reclaim, holds, clock, router));
 }
 
 async fn sweep_periodically(store: &Store, reclaim: &ReclaimState, holds: &Holds) {
@@ -35,7 +43,13 @@ async fn sweep_periodically(store: &Store, reclaim: &ReclaimState, holds: &Holds
     }
 }
 
-async fn inspect_changed_keys(store: &Store, reclaim: &ReclaimState, router: &Rc<Router>) {
+async fn inspect_changed_keys(
+    store: &Store,
+    reclaim: &ReclaimState,
+    holds: &Holds,
+    clock: &Clock,
+    router: &Rc<Router>,
+) {
     let inspector = store.reclaim_store();
     loop {
         reclaim.inspection_requested.notified().await;
@@ -47,6 +61,7 @@ async fn inspect_changed_keys(store: &Store, reclaim: &ReclaimState, router: &Rc
         keys.sort_by_key(|key| key.db);
         let groups = keys.chunk_by(|one, next| one.db == next.db).flat_map(|keys| keys.chunks(KEYS_PER_INSPECTION_MAX));
         join_all(groups.map(async |keys| inspector.inspect(&router.service_caller(keys[0].db), keys).await)).await;
+        keys.iter().for_each(|key| end_vanished_hold(store.leases(), holds, key, clock.now()));
         reclaim.finish_screening(screened);
     }
 }

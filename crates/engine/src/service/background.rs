@@ -29,6 +29,7 @@ enum Task {
     Adoption,
     Marks,
     DepartedNodes,
+    SetLocks,
     Freezes,
     Pollers,
     Reclaim,
@@ -41,11 +42,12 @@ enum Task {
 }
 
 /// The tasks other than the watch link, with the names that they have in the log.
-const TASKS: [(Task, &str); 13] = [
+const TASKS: [(Task, &str); 14] = [
     (Task::Detection, "detection"),
     (Task::Adoption, "adoption"),
     (Task::Marks, "marks"),
     (Task::DepartedNodes, "departed nodes"),
+    (Task::SetLocks, "set locks"),
     (Task::Freezes, "freezes"),
     (Task::Pollers, "pollers"),
     (Task::Reclaim, "reclaim"),
@@ -96,6 +98,7 @@ impl LockService {
             Task::Adoption => self.libraries.adoption.adopt_holders(router).await,
             Task::Marks => reclaim::write_marks(&self.node.reclaimer, router).await,
             Task::DepartedNodes => reclaim::DepartedNodes::new(&self.node.reclaimer, router).run().await,
+            Task::SetLocks => reclaim::adopt_set_locks(&self.node.reclaimer, router).await,
             Task::Freezes => {
                 FreezeFollower {
                     clock: &self.state.clock,
@@ -111,7 +114,14 @@ impl LockService {
             Task::Pollers => self.libraries.fair.sweep().await,
             Task::Reclaim => reclaim::follow_masters(&self.node.reclaimer, router).await,
             Task::LeaseChecks => {
-                reclaim::maintain_registry(&self.state.store, &self.state.reclaim, &self.state.holds, router).await
+                reclaim::maintain_registry(
+                    &self.state.store,
+                    &self.state.reclaim,
+                    &self.state.holds,
+                    &self.state.clock,
+                    router,
+                )
+                .await
             }
             Task::Housekeeping => self.node.leadership.run_election_and_cleanup(router).await,
             Task::Deadlocks => self.search_for_deadlocks(router).await,

@@ -145,6 +145,9 @@ impl LockService {
             Request::SetNx(key, set_nx) => Box::pin(async move {
                 let arrived_at = stage.started_at(&self.state.clock);
                 let call = SetNxCall { runner: &self.acquires.set_nx, ctx, key: &key, set_nx: &set_nx, arrived_at };
+                if set_nx.is_plain_set() {
+                    return Box::pin(call.run_plain_set(stage, requester)).await;
+                }
                 let result = call.run(stage, requester).await;
                 LockAnswer::from_set_nx(key, set_nx, result)
             }),

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lockgate_core::domain::{LockKey, ReplicaRequirement, WallClock};
 use lockgate_core::locks::QueueSettings;
 use lockgate_core::locks::victim::VictimPolicy;
+use lockgate_core::reclaim::SetLockKeys;
 use lockgate_health as health;
 use lockgate_health::webhook::Webhook;
 use lockgate_store::{KeyLayout, LeaseRegistry};
@@ -274,8 +275,10 @@ impl LockSettings {
     }
 
     pub(crate) fn lease_registry(&self) -> LeaseRegistry {
+        let rules = self.lock_keys.clone();
+        let set_locks = SetLockKeys::new(move |name| rules.read(|rules| rules.is_set_lock(name)));
         match self.reclaims() {
-            true => LeaseRegistry::new(self.failover.memory_bytes, self.max_ttl_ms.get()),
+            true => LeaseRegistry::new(self.failover.memory_bytes, self.max_ttl_ms.get()).with_set_locks(set_locks),
             false => LeaseRegistry::default(),
         }
     }

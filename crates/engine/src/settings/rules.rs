@@ -7,6 +7,7 @@
 //!
 //! The first row uses the less active of the global mode and the rule's mode. The second uses only the global mode.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,7 +15,10 @@ use std::time::Duration;
 use lockgate_config as config;
 use lockgate_config::Mode;
 use lockgate_core::detect::KeyScope;
+use lockgate_core::domain::LockKey;
 use lockgate_core::domain::PriorityLevel;
+use lockgate_core::owner_pointer::owner_at;
+use lockgate_core::value::LockValue;
 use lockgate_resp::commands::lock_scripts::LockScripts;
 use lockgate_store::companion;
 use parking_lot::RwLock;
@@ -27,6 +31,7 @@ pub struct LockKeyRules {
     global_mode: Mode,
     rules: Vec<LockKeyRule>,
     has_fair_rules: bool,
+    has_set_locks: bool,
     known_lock_scripts: Arc<LockScripts>,
 }
 
@@ -48,6 +53,10 @@ pub struct LockKeyRule {
     pub fair_hold_ms: Option<u64>,
     /// The rule's keys are data until they are detected as locks.
     pub detects: bool,
+    /// A `SET` without `NX` or `XX` is an acquire.
+    pub set_acquires: bool,
+    /// The JSON pointer to the owner in a value.
+    owner_pointer: Option<Arc<str>>,
     pub(crate) default_priority: Option<PriorityLevel>,
     /// How long a client that polls with `SET NX` keeps its queue position between polls.
     pub poller_reservation_ms: u64,
@@ -94,8 +103,9 @@ impl LockKeyRules {
     /// Compiles `rules` with the global mode `general`.
     pub fn with_global_mode(general: Mode, rules: &[config::RuleConfig]) -> Self {
         let has_fair_rules = rules.iter().any(|rule| rule.fair);
+        let has_set_locks = rules.iter().any(|rule| rule.set_acquires);
         let rules = rules.iter().map(|rule| LockKeyRule::from_config(rule, general)).collect();
-        LockKeyRules { global_mode: general, rules, has_fair_rules, known_lock_scripts: Arc::default() }
+        LockKeyRules { global_mode: general, rules, has_fair_rules, has_set_locks, known_lock_scripts: Arc::default() }
     }
 
     #[must_use]
@@ -177,6 +187,43 @@ impl LockKeyRules {
         self.has_fair_rules
     }
 
+    #[inline]
+    pub fn has_set_locks(&self) -> bool {
+        self.has_set_locks
+    }
+
+    /// The rule that makes a plain `SET` of `user` an acquire. A rule that detects does not hide it.
+    pub fn find_set_acquires(&self, name: &[u8], user: &[u8]) -> Option<&LockKeyRule> {
+        let rule = self.declaring_rules(name).find(|rule| rule.applies_to_user(user));
+        rule.filter(|rule| rule.enforces_set(name))
+    }
+
+    /// Whether a plain `SET` of some user on this key is an acquire.
+    pub(crate) fn is_set_lock(&self, name: &[u8]) -> bool {
+        self.has_set_locks && self.declaring_rules(name).any(|rule| rule.enforces_set(name))
+    }
+
+    /// The rules without `detect` that apply to the key for some user.
+    fn declaring_rules(&self, name: &[u8]) -> impl Iterator<Item = &LockKeyRule> {
+        let mut is_reachable = !companion::is_reserved_key(name);
+        let matching = self.rules.iter().filter(move |rule| !rule.detects && rule.pattern.matches(name));
+        matching.take_while(move |rule| std::mem::replace(&mut is_reachable, !rule.users.is_empty()))
+    }
+
+    /// The pointer to the owner in the key's value. Any matching rule counts, so that neither a mode nor an earlier rule reveals the value.
+    pub(crate) fn owner_pointer(&self, name: &[u8]) -> Option<&Arc<str>> {
+        self.rules.iter().find_map(|rule| rule.owner_pointer.as_ref().filter(|_| rule.pattern.matches(name)))
+    }
+
+    /// Whether a lock in this key is of no use unless all of its value is read.
+    pub(crate) fn has_long_locks(&self, name: &[u8]) -> bool {
+        self.is_set_lock(name) || self.owner_pointer(name).is_some()
+    }
+
+    fn has_owner_pointers(&self) -> bool {
+        self.rules.iter().any(|rule| rule.owner_pointer.is_some())
+    }
+
     pub(crate) fn has_detecting_rules(&self) -> bool {
         self.rules.iter().any(|rule| rule.detects)
     }
@@ -204,6 +251,8 @@ impl LockKeyRule {
             set_nx_wait_ms: rule.wait.map_or(0, ms),
             fair_hold_ms: rule.fair.then(|| rule.fair_hold.map_or(0, ms)),
             detects: rule.detects(),
+            set_acquires: rule.set_acquires,
+            owner_pointer: rule.owner.as_deref().map(Arc::from),
             default_priority: rule.priority,
             poller_reservation_ms: rule.poll_ticket.map_or(0, ms),
             wait_while_holding: rule.wait_while_holding,
@@ -226,6 +275,10 @@ impl LockKeyRule {
     /// Whether the rule applies to `LOCK.*` commands on the matching key `name`.
     pub(crate) fn is_enforced(&self, name: &[u8]) -> bool {
         self.effect_in_mode(self.mode, name) == RuleEffect::Enforced
+    }
+
+    fn enforces_set(&self, name: &[u8]) -> bool {
+        self.set_acquires && self.effect_on_set_nx(name) == RuleEffect::Enforced
     }
 
     fn effect_in_mode(&self, mode: Mode, name: &[u8]) -> RuleEffect {
@@ -267,6 +320,7 @@ struct ActiveRules {
     rules: RwLock<LockKeyRules>,
     version: AtomicU64,
     lets_set_nx_wait: AtomicBool,
+    has_owner_pointers: AtomicBool,
 }
 
 impl Default for ReloadableRules {
@@ -280,6 +334,7 @@ impl ReloadableRules {
         let lets_set_nx_wait = AtomicBool::new(rules.lets_set_nx_wait());
         ReloadableRules(Arc::new(ActiveRules {
             lets_set_nx_wait,
+            has_owner_pointers: AtomicBool::new(rules.has_owner_pointers()),
             rules: RwLock::new(rules),
             version: AtomicU64::new(0),
         }))
@@ -303,6 +358,23 @@ impl ReloadableRules {
         self.0.lets_set_nx_wait.load(Ordering::Relaxed)
     }
 
+    #[inline]
+    pub(crate) fn owner_pointer(&self, key: &LockKey) -> Option<Arc<str>> {
+        let has_pointers = self.0.has_owner_pointers.load(Ordering::Relaxed);
+        has_pointers.then(|| self.read(|rules| rules.owner_pointer(key.lock_name()).cloned())).flatten()
+    }
+
+    /// The owner that is shown for a lock with `value`.
+    pub(crate) fn owner_of<'a>(&self, key: &LockKey, value: &'a [u8]) -> Cow<'a, [u8]> {
+        LockValue::parse(value).map_or_else(|| self.owner_of_plain(key, value), |fields| fields.owner.into())
+    }
+
+    /// Like [`Self::owner_of`], for a value that no `LOCK.*` command has written.
+    #[inline]
+    pub(crate) fn owner_of_plain<'a>(&self, key: &LockKey, value: &'a [u8]) -> Cow<'a, [u8]> {
+        self.owner_pointer(key).map_or(value.into(), |pointer| owner_at(&pointer, value).into())
+    }
+
     /// Calls `read` with the active rules, under a read lock.
     pub fn read<T>(&self, read: impl FnOnce(&LockKeyRules) -> T) -> T {
         read(&self.0.rules.read())
@@ -311,6 +383,7 @@ impl ReloadableRules {
     pub(crate) fn replace(&self, rules: LockKeyRules) {
         let mut current = self.0.rules.write();
         self.0.lets_set_nx_wait.store(rules.lets_set_nx_wait(), Ordering::Relaxed);
+        self.0.has_owner_pointers.store(rules.has_owner_pointers(), Ordering::Relaxed);
         *current = rules;
         self.0.version.fetch_add(1, Ordering::Release);
     }

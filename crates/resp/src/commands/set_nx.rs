@@ -1,8 +1,9 @@
-//! Parses `SET key value NX` and `SETNX` exactly as Redis does. Invalid commands and all other forms of `SET` are forwarded to the
+//! Parses the forms of `SET` that can take a lock, exactly as Redis does. Invalid commands and all other forms are forwarded to the
 //! upstream unchanged.
 //!
 //! ```text
 //! SET   key value NX [EX s | PX ms | EXAT unix-s | PXAT unix-ms]    (options in any order and any case)
+//! SET   key value [GET] [EX s | PX ms | EXAT unix-s | PXAT unix-ms | KEEPTTL]    (under `set_acquires`)
 //! SETNX key value
 //! ```
 
@@ -47,6 +48,8 @@ pub enum SetNxSyntax {
     SetNx,
     /// A lock library's script that is equivalent to `SET … NX`, with its replies.
     Script(LockScriptReplies),
+    /// A `SET` without `NX` on a key of a rule with `set_acquires`.
+    PlainSet { returns_previous: bool, keeps_ttl: bool },
 }
 
 impl SetNxSyntax {
@@ -54,8 +57,8 @@ impl SetNxSyntax {
     #[inline]
     pub fn reply_for_outcome(self, is_set: bool) -> LockScriptReply {
         match self {
-            SetNxSyntax::Set if is_set => LockScriptReply::Ok,
-            SetNxSyntax::Set => LockScriptReply::Nil,
+            SetNxSyntax::Set | SetNxSyntax::PlainSet { .. } if is_set => LockScriptReply::Ok,
+            SetNxSyntax::Set | SetNxSyntax::PlainSet { .. } => LockScriptReply::Nil,
             SetNxSyntax::SetNx => LockScriptReply::Integer(is_set.into()),
             SetNxSyntax::Script(replies) if is_set => replies.granted,
             SetNxSyntax::Script(replies) => replies.refused,
@@ -74,9 +77,17 @@ pub struct SetNxArgs<'a> {
 
 impl<'a> SetNxArgs<'a> {
     /// Parses the arguments of `SET`, excluding the name. Returns `None` unless this is a `SET … NX` that Redis would accept.
-    pub fn parse_set(mut args: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
+    #[inline]
+    pub fn parse_set(args: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
+        Self::parse_any_set(args).filter(|set| set.syntax == SetNxSyntax::Set)
+    }
+
+    /// Like [`Self::parse_set`], and also accepts a `SET` without a condition.
+    pub fn parse_any_set(mut args: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
         let (key, value) = (args.next()?, args.next()?);
         let mut has_nx = false;
+        let mut returns_previous = false;
+        let mut keeps_ttl = false;
         let mut expiry: Option<(ExpiryOption, &[u8])> = None;
         while let Some(arg) = args.next() {
             let arg = truncate_at_nul(arg);
@@ -84,21 +95,29 @@ impl<'a> SetNxArgs<'a> {
                 has_nx = true;
                 continue;
             }
-            let option = ExpiryOption::from_name(arg)?;
+            let Some(option) = ExpiryOption::from_name(arg) else {
+                match () {
+                    () if arg.eq_ignore_ascii_case(b"get") => returns_previous = true,
+                    () if arg.eq_ignore_ascii_case(b"keepttl") => keeps_ttl = true,
+                    () => return None,
+                }
+                continue;
+            };
             if expiry.is_some_and(|(other, _)| other != option) {
                 return None;
             }
             // As in Redis, the last value of a repeated option wins, and earlier values are not validated.
             expiry = Some((option, args.next()?));
         }
-        if !has_nx {
+        if (has_nx && (returns_previous || keeps_ttl)) || (keeps_ttl && expiry.is_some()) {
             return None;
         }
+        let syntax = if has_nx { SetNxSyntax::Set } else { SetNxSyntax::PlainSet { returns_previous, keeps_ttl } };
         let lease = match expiry {
             None => SetNxExpiry::Never,
             Some((option, time)) => option.to_expiry(time)?,
         };
-        Some(SetNxArgs { key, value, lease, syntax: SetNxSyntax::Set })
+        Some(SetNxArgs { key, value, lease, syntax })
     }
 
     /// Parses the arguments of `SETNX`, excluding the name. Returns `None` unless there are exactly two.

@@ -7,7 +7,7 @@ use crate::error::{ErrorKind, Result, StoreError, UpstreamErrorReply};
 use crate::reply::Reply;
 use crate::transition::HeldLock;
 use lockgate_core::domain::LockKey;
-use lockgate_core::value::owner_of;
+use lockgate_core::value::{LockValue, owner_of};
 
 /// Owner names in error messages are truncated to this length.
 const MAX_OWNER_BYTES_IN_ERROR: usize = 64;
@@ -299,7 +299,10 @@ impl Votes {
     pub fn no_majority_message(&self, key: &LockKey) -> String {
         let (total, mut details) = (self.0.len(), Vec::new());
         if let Some((held, count)) = self.most_common_hold() {
-            let owner = owner_of(&held.value);
+            // A document may have credentials besides its owner.
+            let is_document =
+                held.value.trim_ascii_start().starts_with(b"{") && LockValue::parse(&held.value).is_none();
+            let owner = if is_document { b"a JSON value" } else { owner_of(&held.value) };
             let owner = owner[..owner.len().min(MAX_OWNER_BYTES_IN_ERROR)].escape_ascii();
             details.push(format!("held by {owner} on {count} of {total}"));
         }

@@ -3,17 +3,23 @@
 mod connection;
 
 mod observe;
+mod set_locks;
 mod steps;
 mod stored_leases;
 
 pub use connection::{MasterConnection, NotesChange};
 
 pub use observe::ReclaimStore;
+pub use set_locks::Replacement;
 pub use steps::StepOutcome;
 pub use stored_leases::StoredLeases;
 
 use crate::error::{Result, unexpected_reply};
+use crate::lease_registry::LeaseRegistry;
 use crate::reply::Reply;
+use lockgate_core::domain::LockKey;
+use lockgate_core::reclaim::UNLIMITED_LEASE_MS;
+use lockgate_core::reclaim::is_snapshot;
 use lockgate_core::reclaim::{KeyState, Roster};
 
 /// Reads the clock of the shard that has the script's key.
@@ -29,11 +35,14 @@ fn parse_roster(fields: &[Reply]) -> Roster {
 }
 
 /// Parses what `lua/inspect.lua` and `lua/reclaim.lua` report about a key.
-fn parse_key_state(reply: &Reply) -> Result<KeyState<'_>> {
+fn parse_key_state<'a>(leases: &LeaseRegistry, key: &LockKey, reply: &'a Reply) -> Result<KeyState<'a>> {
     match reply {
         Reply::Integer(0) => Ok(KeyState::Absent),
         Reply::Integer(-1) => Ok(KeyState::Data),
         reply => match reply.as_array()? {
+            [Reply::Text(value), Reply::Integer(-1)] if leases.is_set_lock(key) && !is_snapshot(value) => {
+                Ok(KeyState::Expiring { value: Some(value), left_ms: UNLIMITED_LEASE_MS })
+            }
             [Reply::Text(value), Reply::Integer(pttl)] => Ok(key_state(Some(value), *pttl)),
             _ => Err(unexpected_reply()),
         },

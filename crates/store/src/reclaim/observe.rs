@@ -86,7 +86,7 @@ impl ReclaimStore<'_> {
         };
         let (reply, receipt) = self.runner.run_admitted(caller, names[0], encode).await?;
         for (index, (key, reply)) in keys.iter().zip(reply?.as_array()?).enumerate() {
-            let state = match parse_key_state(reply)? {
+            let state = match parse_key_state(&self.runner.leases, key, reply)? {
                 KeyState::Expiring { value: Some(value), .. } if is_hold_key && is_group_marker(value) => {
                     KeyState::Absent
                 }
@@ -123,7 +123,7 @@ impl ReclaimStore<'_> {
         let encode = |_| Ok((&*script::INSPECT, ScriptArgs::new(&[&key.name], &[])));
         let (reply, receipt) = self.runner.run_admitted(caller, &key.name, encode).await?;
         let reply = reply?;
-        let state = parse_key_state(reply.as_array()?.first().ok_or_else(unexpected_reply)?)?;
+        let state = parse_key_state(&self.runner.leases, key, reply.as_array()?.first().ok_or_else(unexpected_reply)?)?;
         let KeyState::Expiring { value: Some(value), left_ms } = state else { return Ok(None) };
         let snapshot = Snapshot::parse(value);
         let is_stored = |token: &&[u8]| snapshot.as_ref().map_or(*token == value, |lock| lock.get(token).is_some());

@@ -4,11 +4,14 @@ use super::connection::MasterConnection;
 use super::{ReclaimStore, parse_key_state};
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::group::join_options;
+use crate::lease_registry::LeaseRegistry;
 use crate::reply::Reply;
 use crate::script::{RECLAIM, ScriptArgs};
 use futures_util::future::join_all;
+use lockgate_core::domain::LockKey;
 use lockgate_core::domain::{Db, MonotonicTime};
 use lockgate_core::group::is_group_marker;
+use lockgate_core::reclaim::is_unlimited_lease;
 use lockgate_core::reclaim::{KeyState, RecoveryStep, RoundTrip};
 use lockgate_core::value::mode_of;
 use lockgate_resp::protocol::args::args;
@@ -32,8 +35,8 @@ pub enum StepOutcome {
 }
 
 impl StepOutcome {
-    pub fn found_state(&self) -> Option<KeyState<'_>> {
-        if let StepOutcome::Found(reply) = self { parse_key_state(reply).ok() } else { None }
+    pub fn found_state(&self, leases: &LeaseRegistry, key: &LockKey) -> Option<KeyState<'_>> {
+        if let StepOutcome::Found(reply) = self { parse_key_state(leases, key, reply).ok() } else { None }
     }
 
     fn parse(reply: Reply) -> StepOutcome {
@@ -168,10 +171,15 @@ fn parse_outcomes(reply: Reply, count: usize) -> Result<Vec<StepOutcome>> {
 fn encode_request(store: &ReclaimStore<'_>, steps: &[RecoveryStep], uses_digest: bool, now: MonotonicTime) -> Vec<u8> {
     let names: Vec<&[u8]> = steps.iter().map(|step| step.key.lock_name()).collect();
     let mut args = ScriptArgs::new(&names, &[]);
-    for RecoveryStep { expected, lease, .. } in steps {
+    for RecoveryStep { key, expected, lease } in steps {
         args.push(&expected.as_ref().map(|value| [b"=", &value[..]].concat()).unwrap_or_default());
         args.push(lease.as_ref().map_or(&[][..], |(value, _)| value));
-        args.push_number(lease.as_ref().map_or(0, |(_, until)| until.micros_since(now).div_ceil(1000).max(1)));
+        let lease_ms = lease.as_ref().map_or(0, |(_, until)| until.micros_since(now).div_ceil(1000).max(1));
+        if is_unlimited_lease(lease_ms) && store.runner.leases.is_set_lock(key) {
+            args.push(b"");
+        } else {
+            args.push_number(lease_ms);
+        }
     }
     let RecoveryStep { key, expected, lease } = &steps[0];
     if key.holder().is_none() {

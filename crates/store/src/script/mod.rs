@@ -116,6 +116,7 @@ script!("Runs several non-waiting acquires and releases.", BATCH, "batch.lua", W
 script!("Checks whether the user may run batches.", MAY_BATCH, "may_batch.lua", Reads);
 script!("Sets the holder's lease.", EXTEND, "extend.lua", Writes);
 script!("Renews the lease of one grant.", RENEW, "renew.lua", Writes);
+script!("Replaces a set lock's value.", REPLACE, "replace.lua", Grants);
 script!("Transfers a lock to another owner.", TRANSFER, "transfer.lua", Writes);
 script!("Acquires several locks, all or none.", ACQUIRE_ALL, "acquire_all.lua", Writes);
 script!("Shows that a lock could be granted.", READY, "ready.lua", Grants);

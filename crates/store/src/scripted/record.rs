@@ -9,6 +9,7 @@ use lockgate_core::domain::{Fence, LockKey, SetNxExpiry};
 use lockgate_core::grant::AcquireAttempt;
 use lockgate_core::group::GroupMarker;
 use lockgate_core::locks::{Grant, GrantRecipient, HandOverTask, ValueSpec};
+use lockgate_core::reclaim::UNLIMITED_LEASE_MS;
 use lockgate_core::reclaim::{Fact, KeyState};
 use lockgate_core::value::{LockValue, is_same_hold, mode_of};
 
@@ -127,6 +128,7 @@ impl ReplyRecorder<'_> {
         let lease_ms = match expiry {
             SetNxExpiry::AfterMs(ms) => ms,
             SetNxExpiry::AtUnixMs(at_ms) => at_ms.saturating_sub(self.fences.upstream_now_us() / 1000),
+            SetNxExpiry::Never if self.leases.is_set_lock(key) => UNLIMITED_LEASE_MS,
             SetNxExpiry::Never => return self.record(key, Fact::Read(KeyState::Data)),
         };
         self.record(key, Fact::Lease { value, fence: Fence(0), lease_ms, is_renewal: false })

@@ -133,7 +133,16 @@ impl LockCommandFilter {
 
     /// Parses `command` if it acquires a lock key. The argument count is checked first, which rules out most commands cheaply.
     fn parse_set_nx<'a>(&'a self, set_kind: ArgDependent, command: &'a [u8], arg_count: u32) -> Option<SetNxMatch<'a>> {
-        let rules = self.rules.as_ref().filter(|_| has_lock_arity(set_kind, arg_count))?;
+        let rules = self.rules.as_ref()?;
+        if set_kind == ArgDependent::Set
+            && rules.has_set_locks()
+            && let Some(found) = self.parse_set_on_set_lock(command)
+        {
+            return Some(found);
+        }
+        if !has_lock_arity(set_kind, arg_count) {
+            return None;
+        }
         let (LockScriptCall { set_nx_args, holder_token }, (rule, effect)) = if set_kind == ArgDependent::LockScript {
             // The key comes first, because recognizing a script may need its digest.
             let rule = self.matching_rule(lock_key(set_kind, command)?)?;
@@ -172,10 +181,32 @@ impl LockCommandFilter {
         })
     }
 
+    /// Parses a `SET`, with or without `NX`, whose key is under a rule with `set_acquires`.
+    fn parse_set_on_set_lock<'a>(&'a self, command: &'a [u8]) -> Option<SetNxMatch<'a>> {
+        let rule = self.set_acquires_rule(lock_key(ArgDependent::Set, command)?)?;
+        let args = SetNxArgs::parse_any_set(args(command).skip(1))?;
+        Some(SetNxMatch { rule, args, owner_token: None, is_shadow_mode: false })
+    }
+
+    fn set_acquires_rule(&self, key: &[u8]) -> Option<&LockKeyRule> {
+        self.rules.as_ref().filter(|rules| rules.has_set_locks())?.find_set_acquires(key, self.user())
+    }
+
+    fn user(&self) -> &[u8] {
+        let local_user = self.permissions.as_ref().map(|permissions| permissions.user().name());
+        local_user.unwrap_or_else(|| upstream_user(&self.identity))
+    }
+
     /// Whether the incomplete command that starts with `bytes` could be a lock acquisition that Lockgate executes itself.
     pub fn may_intercept(&self, table: &CommandTable, name: &[u8], arg_count: u32, bytes: &[u8]) -> bool {
-        let set_kind = command_kind(table, name).filter(|set_kind| has_lock_arity(*set_kind, arg_count));
-        let Some(key) = set_kind.and_then(|set_kind| lock_key(set_kind, bytes)) else { return false };
+        let Some(set_kind) = command_kind(table, name) else { return false };
+        let Some(key) = lock_key(set_kind, bytes) else { return false };
+        if set_kind == ArgDependent::Set && self.set_acquires_rule(key).is_some() {
+            return true;
+        }
+        if !has_lock_arity(set_kind, arg_count) {
+            return false;
+        }
         // A command of this size has no token as its value.
         let is_declared =
             |rule: &LockKeyRule| !rule.detects || self.rules.as_ref().is_some_and(|rules| rules.matches(key));
@@ -184,9 +215,7 @@ impl LockCommandFilter {
 
     /// The lock rule that matches `key`, and its effect. `None` if no rule matches or the rule is disabled for that key.
     pub(super) fn matching_rule(&self, key: &[u8]) -> Option<(&LockKeyRule, RuleEffect)> {
-        let rules = self.rules.as_ref()?;
-        let local_user = self.permissions.as_ref().map(|permissions| permissions.user().name());
-        let rule = rules.find(key, local_user.unwrap_or_else(|| upstream_user(&self.identity)))?;
+        let rule = self.rules.as_ref()?.find(key, self.user())?;
         // On a quorum every rule is enforced, because no single master can decide a lock.
         if self.is_quorum() {
             return Some((rule, RuleEffect::Enforced));

@@ -11,7 +11,7 @@ use super::keyspace::{CommandFailure, ExpectedReply, KeyContent, KeyExpiry, Keys
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 /// The scripts return and compare only this much of a value.
-const VALUE_BYTES_MAX: usize = 65_536;
+const VALUE_BYTES_MAX: usize = lockgate_core::reclaim::SET_LOCK_VALUE_BYTES_MAX + 1;
 /// A lease that is lengthened by less does not count as restored.
 const LOST_LEASE_MIN_MS: u64 = 100;
 /// A key may end earlier by this part of the lease.
