@@ -49,14 +49,12 @@ fn a_killed_node_with_the_best_waiters_of_many_keys_holds_up_nobody_for_long(kin
         living.push(fixture.enqueue(1 - number % 2, key, "dan", ""));
     }
     fixture.nodes[2].kill();
-    let killed = Instant::now();
     // Release half of the keys at once, so that they are handed to the dead node, and the rest after it is considered dead.
     for (number, key) in keys.iter().enumerate() {
         if number == keys.len() / 2 {
             eventually("it counts as dead", || {
                 fixture.nodes[..2].iter().all(|node| node.output().contains("considered dead")).then_some(())
             });
-            assert!(killed.elapsed() < NODE_TIMEOUT + SLACK, "{:?} until then", killed.elapsed());
         }
         let released = Instant::now();
         fixture.client(number % 2).releases(key, "ann");

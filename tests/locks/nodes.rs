@@ -338,8 +338,8 @@ fn cleanup_removes_and_counts_orphaned_registrations() {
     hold(&server, "waited");
     let waits = a.send("LOCK.ACQUIRE waited ann WAIT 60000");
     await_queue(&a, "waited", &[("ann", "a")]);
-    // In a queue that is in use, what reads as no registration would be gone by then.
-    let registration = format!("{}\x1f0\x1f1000\x1fL1000\x1f1\x1fabc\x1f3\x1fbob", "9".repeat(42));
+    // In a queue that is in use, what reads as no registration would be gone by then. The call is later than the start of b.
+    let registration = format!("{}\x1f0\x1f1000\x1fL1000\x1f1\x1fzzzzzzzzzzz\x1f3\x1fbob", "9".repeat(42));
     direct.run(&format!("HSET lockgate:q:waited b {registration} ghost {registration}"));
     direct.run("HSET lockgate:q:k a nobody-waits-here b his ghost x");
     direct.run("SELECT 5");
