@@ -75,7 +75,8 @@ pub struct ReclaimState {
     pending_flushes: Mutex<Vec<(Option<Db>, MonotonicTime)>>,
     /// How many holds had begun when a database was last flushed, which may have deleted a roster.
     hold_count_at_flush: Mutex<Option<u64>>,
-    has_inherited_leases: AtomicBool,
+    /// The epochs that were open at each node from which this one has inherited leases. `None` if it has inherited none.
+    inherited_epochs: Mutex<Option<Vec<String>>>,
     leases_of_lost_nodes: Mutex<Vec<HeldLeases>>,
     /// A server has stopped being a master. It may have had leases of this node even if the node never opened it, through a slot move.
     was_master_replaced: AtomicBool,
@@ -96,7 +97,7 @@ impl ReclaimState {
             inspection_requested: Notify::new(),
             pending_flushes: Mutex::default(),
             hold_count_at_flush: Mutex::default(),
-            has_inherited_leases: AtomicBool::new(false),
+            inherited_epochs: Mutex::default(),
             leases_of_lost_nodes: Mutex::default(),
             was_master_replaced: AtomicBool::new(false),
             min_trusted_fence: AtomicU64::new(0),
@@ -260,11 +261,17 @@ impl ReclaimState {
         self.was_master_replaced.load(Ordering::Relaxed)
     }
 
-    pub fn mark_leases_inherited(&self) {
-        self.has_inherited_leases.store(true, Ordering::Relaxed);
+    pub fn mark_leases_inherited(&self, open_epochs: &[String]) {
+        let mut inherited = self.inherited_epochs.lock();
+        inherited.get_or_insert_with(|| open_epochs.to_vec()).retain(|epoch| open_epochs.contains(epoch));
     }
 
     pub fn has_inherited_leases(&self) -> bool {
-        self.has_inherited_leases.load(Ordering::Relaxed)
+        self.inherited_epochs.lock().is_some()
+    }
+
+    /// Whether `epoch` may lack an inherited lease. One that was open at the sender has them all, and restoring them could undo a release.
+    pub fn may_lack_inherited_leases(&self, epoch: &str) -> bool {
+        self.inherited_epochs.lock().as_ref().is_some_and(|epochs| !epochs.iter().any(|open| open == epoch))
     }
 }

@@ -207,9 +207,8 @@ impl ReclaimPeers {
         let leases = self.store.leases();
         let (gate, (epoch_names, args)) =
             leases.gate().filter(|_| !self.wait_queues.is_closing()).zip(args.split_first())?;
-        let is_open_at_sender =
-            |name: &str| epoch_names.split(|byte| *byte == b' ').any(|open| open == name.as_bytes());
-        if !gate.epochs().iter().all(|epoch| epoch.is_open() && is_open_at_sender(&epoch.identity.epoch_name)) {
+        let open_at_sender: Vec<String> = String::from_utf8_lossy(epoch_names).split(' ').map(String::from).collect();
+        if !gate.epochs().iter().all(|epoch| epoch.is_open() && open_at_sender.contains(&epoch.identity.epoch_name)) {
             return Some(Inheritance::Later);
         }
         for [db, name, value, left_ms, age_us, ended_fence] in args.as_chunks().0 {
@@ -223,7 +222,7 @@ impl ReclaimPeers {
             };
             leases.ledger(&lease.key).inherit(&lease, leases.now());
         }
-        self.reclaim.mark_leases_inherited();
+        self.reclaim.mark_leases_inherited(&open_at_sender);
         leases.request_mark();
         gate.request_opening();
         Some(Inheritance::Accepted)

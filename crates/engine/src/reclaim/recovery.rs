@@ -67,7 +67,7 @@ impl<'a> Recovery<'a> {
         let started_at = self.reclaimer.clock.now();
         let leases = self.reclaimer.store.leases();
         // A master that this node meets for the first time has lost nothing, even if a slot with its leases has just moved there.
-        let may_have_lost = has_failed_over || self.reclaimer.state.has_inherited_leases();
+        let may_have_lost = has_failed_over || self.reclaimer.state.may_lack_inherited_leases(self.member.epoch);
         let restores = may_have_lost
             && leases.ledgers().iter().any(|ledger| ledger.lock().has_entry_in(&|key| self.master.keys.contains(key)));
         let min_trusted_fence = loop {

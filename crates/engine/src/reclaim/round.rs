@@ -43,7 +43,7 @@ pub struct RoundMember<'a> {
     record: NodeRecord,
     reported_at: MonotonicTime,
     timers: SilenceTimers,
-    epoch: &'a str,
+    pub epoch: &'a str,
     reclaimer: &'a Reclaimer,
 }
 
