@@ -57,6 +57,8 @@ pub struct SharedState {
     /// Increases when the directory of nodes has changed. All sessions are then woken.
     pub directory_version: AtomicU64,
     pub master_names: Mutex<MasterNames>,
+    /// Lettuce has subscribed to Sentinel events on this node. It needs longer than other clients to follow one.
+    pub has_lettuce_subscribers: AtomicBool,
     /// The number of sockets on which workers are accepting connections.
     pub open_listeners: AtomicUsize,
     /// Set at shutdown while the node still serves, but sends its clients to other nodes. It stays set during the drain.
@@ -168,6 +170,7 @@ pub fn build_shared_state(
         auth_throttle: AuthThrottle::new(config.limits.auth_delay.unwrap_or_default()),
         directory_version: AtomicU64::new(0),
         master_names: Mutex::default(),
+        has_lettuce_subscribers: AtomicBool::new(false),
         open_listeners: AtomicUsize::new(0),
         is_leaving: AtomicBool::new(false),
         is_draining: AtomicBool::new(false),

@@ -38,6 +38,9 @@ const MASTER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stopping node goes on serving while its clients move to other nodes. Redisson asks for its master once a second.
 const REDIRECT_PERIOD: Duration = Duration::from_secs(2);
 
+/// Lettuce reads the topology this long after a Sentinel event, and then cancels the commands that wait for a node that has gone.
+const LETTUCE_REFRESH_DELAY: Duration = Duration::from_secs(5);
+
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long shutdown waits for the workers to close their listeners. Only a hung worker takes that long.
@@ -164,8 +167,11 @@ impl RunningProxy {
         drop(self.listener_fds);
         let deadline = Instant::now() + limit;
         if !has_successor_process {
-            redirect_clients(&self.shared, REDIRECT_PERIOD.min(limit / 2));
+            let waits_for_lettuce = self.shared.has_lettuce_subscribers.load(Ordering::Relaxed);
+            redirect_clients(&self.shared, redirect_period(limit, waits_for_lettuce));
         }
+        // Running commands keep half of the limit, even after a wait for Lettuce.
+        let deadline = deadline.max(Instant::now() + limit / 2);
         hand_over_queue_positions(&self.shared.lock_service);
         let others = [false, true].map(|is_tls| self.shared.lock_service.membership().peer_addresses(is_tls)).concat();
         let others = others.iter().filter_map(|(_, address)| address.parse().ok()).collect();
@@ -205,6 +211,14 @@ impl RunningProxy {
     }
 }
 
+/// A `drain_limit` below Lettuce's delay asks for a quick stop, so there is no wait for it then.
+fn redirect_period(drain_limit: Duration, waits_for_lettuce: bool) -> Duration {
+    match waits_for_lettuce && drain_limit >= LETTUCE_REFRESH_DELAY {
+        true => LETTUCE_REFRESH_DELAY + REDIRECT_PERIOD / 2,
+        false => REDIRECT_PERIOD.min(drain_limit / 2),
+    }
+}
+
 /// Makes all nodes send clients elsewhere, and serves for up to `period` while they move. There is no wait unless another node stays and
 /// some client has asked for the topology.
 fn redirect_clients(shared: &SharedState, period: Duration) {
@@ -229,5 +243,17 @@ fn hand_over_queue_positions(lock_service: &Arc<LockService>) {
     match tokio::runtime::Builder::new_current_thread().enable_time().build() {
         Ok(runtime) => runtime.block_on(lock_service.send_queue_positions()),
         Err(error) => tracing::warn!(%error, "waiters on this node will lose their queue positions"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_drain_timeout_leaves_lettuce_time_to_move() {
+        assert!(redirect_period(Duration::from_secs(5), true) > LETTUCE_REFRESH_DELAY);
+        assert_eq!(redirect_period(Duration::from_secs(5), false), REDIRECT_PERIOD);
+        assert_eq!(redirect_period(Duration::from_secs(1), true), Duration::from_millis(500));
     }
 }

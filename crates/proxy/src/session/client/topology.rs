@@ -37,8 +37,9 @@ impl SentinelSubscriber {
             if self.subscriptions.names(SubscriptionKind::Plain).next().is_some() {
                 membership.record_discovery_client();
             }
-            self.known =
-                Some((shared.directory_version.load(Ordering::Acquire), route().view(&membership.directory())));
+            let route = route();
+            shared.has_lettuce_subscribers.fetch_or(route.reader == TopologyReader::Lettuce, Ordering::Relaxed);
+            self.known = Some((shared.directory_version.load(Ordering::Acquire), route.view(&membership.directory())));
         }
     }
 
