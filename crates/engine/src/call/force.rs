@@ -16,8 +16,8 @@ use super::release::{RPC_FORCE_RELEASED, Releaser, end_hold};
 use crate::clock::Clock;
 use crate::context::RequestContext;
 use crate::error::LockError;
-use crate::fair::publish_wake_up;
-use crate::fair::{FairKeys, record_key_size};
+
+use crate::fair::{FairKeys, publish_wake_up, record_key_size};
 use crate::hold_id::token_hold_key;
 use crate::holders::{CollectionLock, HolderLookup, LockReader};
 use crate::holds::{EndCause, Ended, HoldChange, Holds};
@@ -102,7 +102,7 @@ impl Force<'_> {
         self.holds.apply(&token_hold_key(key, &held.value), HoldChange::Ended(ended), now);
         record_key_size(self.fair, key, KeySize::ABSENT, now);
         if profile != LibraryProfile::Symfony {
-            wake_redisson_waiters(&ctx.client_link, &key.name).await;
+            wake_redisson_waiters(self.fair, &ctx.client_link, &key.name).await;
         }
         Ok(Some(LockReply::Integer(1)))
     }
@@ -119,7 +119,7 @@ impl Force<'_> {
 
 /// Sends the messages of Redisson's `forceUnlock()`, also to waiters that bypass Lockgate. If that fails, they wake when the lease would
 /// have ended.
-async fn wake_redisson_waiters(caller: &impl Caller, name: &[u8]) {
+async fn wake_redisson_waiters(fair: &FairKeys, caller: &impl Caller, name: &[u8]) {
     let queue = call(caller, &[b"LRANGE", &fair_lock_queue(name), b"0", LAST_WOKEN_WAITER]).await;
     let queued = queue.iter().flat_map(|queue| queue.as_array().unwrap_or_default());
     let own_channel =
@@ -128,7 +128,7 @@ async fn wake_redisson_waiters(caller: &impl Caller, name: &[u8]) {
     let publish = async |channel: Vec<u8>| {
         // Readers have to be woken together, and otherwise one thread of each process is enough.
         let message = if channel.starts_with(b"redisson_rwlock") { b"1" } else { b"0" };
-        publish_wake_up(caller, &channel, message).await
+        publish_wake_up(fair, caller, &channel, message).await
     };
     join_all(shared_channels.chain(queued.filter_map(own_channel)).map(publish)).await;
 }

@@ -2,7 +2,7 @@
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -49,6 +49,8 @@ pub struct FairTable {
     over_limit: AtomicU64,
     /// Notified when there is something to expire.
     pub(super) has_entries: Notify,
+    /// A client of this node has used `SSUBSCRIBE`. Until then shard channels are left alone, because few users have the permission.
+    pub(crate) has_seen_shard_channel: AtomicBool,
 }
 
 impl FairTable {
@@ -68,6 +70,7 @@ impl FairTable {
             retries: AtomicU64::new(0),
             order_given_up: AtomicU64::new(0),
             over_limit: AtomicU64::new(0),
+            has_seen_shard_channel: AtomicBool::new(false),
             has_entries: Notify::new(),
         }
     }

@@ -2,6 +2,7 @@
 //! free. It acts as the user of a waiter, whose releases publish on the same channel.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
 use lockgate_core::domain::{LockKey, MonotonicTime};
@@ -57,7 +58,7 @@ pub(super) async fn check_subscribers(fair: &FairKeys, key: &LockKey, token: &[u
     let is_woken = || fair.table.read_contention(key.cached_hash(), Contention::is_woken) == Some(true);
     if MessageLibrary::of_token(token) == Some(MessageLibrary::Redisson) && is_woken() {
         let channels = MessageLibrary::Redisson.channels(&key.name).into_iter().map(|channel| channel.name).collect();
-        if count_subscribers(caller, channels).await.iter().all(|count| *count == 0) {
+        if count_subscribers(fair, caller, channels).await.iter().all(|count| *count == 0) {
             update(fair, key, |contention| contention.queue.on_no_subscribers());
         }
     }
@@ -67,17 +68,26 @@ fn update<T>(fair: &FairKeys, key: &LockKey, change: impl FnOnce(&mut Contention
     fair.update(key, |state| state.contention.as_deref_mut().map(change))
 }
 
+fn has_seen_shard_channel(fair: &FairKeys) -> bool {
+    fair.table.has_seen_shard_channel.load(Ordering::Relaxed)
+}
+
 /// Sends `message` to the waiters on `channel`. In cluster mode, Redisson subscribes to the shard channel of that name.
-pub async fn publish_wake_up(caller: &impl Caller, channel: &[u8], message: &[u8]) -> Result<(), StoreError> {
-    if call(caller, &[b"PUBLISH", channel, message]).await? == Reply::Integer(0) {
-        // Redis 6.2 has no shard channels, and the user may lack the permission.
+pub async fn publish_wake_up(
+    fair: &FairKeys,
+    caller: &impl Caller,
+    channel: &[u8],
+    message: &[u8],
+) -> Result<(), StoreError> {
+    if call(caller, &[b"PUBLISH", channel, message]).await? == Reply::Integer(0) && has_seen_shard_channel(fair) {
+        // The user may lack this permission, and still be able to wake other waiters.
         let _ = call(caller, &[b"SPUBLISH", channel, message]).await;
     }
     Ok(())
 }
 
 /// The subscribers of each channel, or else of each shard channel. Empty if they cannot be counted.
-async fn count_subscribers(caller: &impl Caller, channels: Vec<Vec<u8>>) -> Vec<i64> {
+async fn count_subscribers(fair: &FairKeys, caller: &impl Caller, channels: Vec<Vec<u8>>) -> Vec<i64> {
     let count_with = async |subcommand: &[u8]| {
         let command: Vec<&[u8]> =
             [&b"PUBSUB"[..], subcommand].into_iter().chain(channels.iter().map(Vec::as_slice)).collect();
@@ -86,7 +96,9 @@ async fn count_subscribers(caller: &impl Caller, channels: Vec<Vec<u8>>) -> Vec<
         Some(reply.as_array().unwrap_or_default().iter().filter_map(count).collect::<Vec<_>>())
     };
     match count_with(b"NUMSUB").await {
-        Some(counts) if counts.iter().all(|count| *count == 0) => count_with(b"SHARDNUMSUB").await.unwrap_or(counts),
+        Some(counts) if has_seen_shard_channel(fair) && counts.iter().all(|count| *count == 0) => {
+            count_with(b"SHARDNUMSUB").await.unwrap_or(counts)
+        }
         counts => counts.unwrap_or_default(),
     }
 }
@@ -136,7 +148,7 @@ impl Watcher {
             }
             match (step, &channel) {
                 (WakeStep::Wake, Some(WakeChannel { name, message })) => {
-                    if publish_wake_up(&self.caller, name, message)
+                    if publish_wake_up(&self.fair, &self.caller, name, message)
                         .await
                         .is_err_and(|error| error.is_permanent_refusal())
                     {
@@ -223,7 +235,7 @@ impl Watcher {
             pollers.map(|poller| fair_lock_channel(name, &poller.token)).collect::<Vec<_>>()
         })?;
         let names = channels.iter().map(|channel| channel.name.clone()).chain(own_channels).collect();
-        let counts = count_subscribers(&self.caller, names).await;
+        let counts = count_subscribers(&self.fair, &self.caller, names).await;
         let found = channels.into_iter().zip(&counts).find(|(_, count)| **count > 0).map(|(channel, _)| channel);
         let subscribed_by = MonotonicTime(sent_at.0.saturating_sub(SUBSCRIBE_MS * 1000));
         self.update(|Contention { queue, .. }| {

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::detect::KeyScope;
@@ -93,6 +94,11 @@ impl WriteObserver {
             || leases.may_peers_have_locks()
             || self.holds.started_hold_count() > 0
             || self.store.change_hints().is_some()
+    }
+
+    /// Records that a client has subscribed to a shard channel, on which it may wait for a lock.
+    pub fn on_shard_subscription(&self) {
+        self.fair.table.has_seen_shard_channel.store(true, Ordering::Relaxed);
     }
 
     /// What `rules` and the detected families say about a key.

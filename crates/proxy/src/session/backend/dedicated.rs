@@ -190,7 +190,11 @@ impl DedicatedBackend {
             bytes = &scratch[..n];
         }
         self.reader.hides_reserved_messages = client.hides_reserved_messages.get();
+        let had_shard_subscription = self.modes().has_shard_subscription();
         self.reader.process(bytes, &mut self.link, &mut self.state, output)?;
+        if !had_shard_subscription && self.modes().has_shard_subscription() {
+            client.worker.lock_service().write_observer().on_shard_subscription();
+        }
         if let Some((is_satisfied, writes)) = self.state.is_wait_satisfied.take().zip(self.written_slots.as_ref()) {
             writes.borrow_mut().is_replicated = is_satisfied;
         }

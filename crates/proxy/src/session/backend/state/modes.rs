@@ -66,6 +66,10 @@ impl ConnectionModes {
         self.subscription_counts != [0; 3]
     }
 
+    pub fn has_shard_subscription(&self) -> bool {
+        self.subscription_counts[SubscriptionKind::Shard as usize] > 0
+    }
+
     /// Whether this is a RESP2 subscriber, which may run only pub/sub commands.
     pub fn is_pubsub_only(&self) -> bool {
         self.resp == Resp::V2 && self.is_subscribed()
