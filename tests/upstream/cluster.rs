@@ -1,6 +1,7 @@
 //! A cluster behind Lockgate behaves like one server, for all kinds of commands and for locks, through slot migrations and failovers.
 
 mod known_bugs;
+pub mod redisson;
 mod shards;
 
 use lockgate_testkit::{Cluster, Lockgate, Reply, ServerKind, TIMEOUT, eventually, on_each_server};

@@ -1,8 +1,11 @@
 //! Cluster-aware clients keep using Lockgate instead of connecting to the servers behind it. Also tests the command line against a cluster.
 
-use lockgate_testkit::{Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, eventually, tools};
+use lockgate_testkit::{
+    Cluster, Lockgate, Quorum, RedisServer, Reply, ServerKind, Wire, command, eventually, poll_until, tools,
+};
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
+use std::time::Duration;
 
 #[track_caller]
 fn run(command: &mut Command) -> String {
@@ -10,6 +13,13 @@ fn run(command: &mut Command) -> String {
     let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
     assert!(output.status.success(), "{command:?}:\n{said}");
     said
+}
+
+#[track_caller]
+fn assert_names_setting(reply: &Reply, setting: &str) {
+    let is_advice =
+        |line: &str| line.starts_with("ERR This instance has cluster support disabled") && line.contains(setting);
+    assert!(matches!(reply, Reply::Error(line) if is_advice(line)), "{reply:?}");
 }
 
 fn assert_clients_stay_with(lockgate: &Lockgate) {
@@ -59,9 +69,97 @@ fn a_client_that_looks_for_clusters_by_their_nodes_finds_a_single_server() {
     let server = RedisServer::start();
     let lockgate = Lockgate::for_server(&server);
     let mut wire = lockgate.wire();
-    assert_eq!(wire.run("CLUSTER NODES"), Reply::Error("ERR This instance has cluster support disabled".into()));
+    assert_names_setting(&wire.run("CLUSTER NODES"), "redis-cluster://");
     assert!(wire.run("CLUSTER INFO").text().starts_with("cluster_state:ok"));
     assert!(!wire.run("CLUSTER SLOTS").items().is_empty());
+}
+
+#[test]
+fn a_library_that_picks_its_mode_by_the_slot_map_gets_one_only_before_a_cluster() {
+    let server = RedisServer::start();
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let before_server = Lockgate::for_server(&server);
+    let before_cluster = cluster.lockgate();
+    let ask = |lockgate: &Lockgate, library: &str, query: &str| {
+        let mut wire = lockgate.wire3();
+        wire.run(&format!("CLIENT SETINFO LIB-NAME {library}"));
+        wire.run(query)
+    };
+    for query in ["CLUSTER SLOTS", "CLUSTER SHARDS"] {
+        for library in ["rueidis", "valkey", "rueidis(framework)"] {
+            assert_names_setting(&ask(&before_server, library, query), "InitAddress");
+            assert_eq!(ask(&before_cluster, library, query).items().len(), 1);
+        }
+        for library in ["go-redis(,go1.24)", "valkey-py"] {
+            assert_eq!(ask(&before_server, library, query).items().len(), 1);
+        }
+    }
+}
+
+#[test]
+fn only_lettuce_is_shown_replicas_and_reads_the_masters_data_there() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let lockgate = cluster.lockgate();
+    let mut wire = lockgate.wire();
+    assert_eq!(wire.run("CLUSTER NODES").text().lines().count(), 1);
+    wire.run("CLIENT SETNAME lettuce#ClusterTopologyRefresh");
+    let listed = wire.run("CLUSTER NODES").text();
+    let nodes: Vec<Vec<&str>> = listed.lines().map(|line| line.split(' ').collect()).collect();
+    let [master, replica] = &nodes[..] else { panic!("{listed}") };
+    assert_ne!(replica[0], master[0]);
+    assert_eq!(replica[1..4], [master[1], "slave", master[0]]);
+    wire.run("SET k v");
+    let mut reader = lockgate.wire();
+    assert_eq!(reader.run("READONLY"), Reply::Simple("OK".into()));
+    assert_eq!(reader.run("GET k").text(), "v");
+}
+
+/// Stops a second node while three kinds of client use it. Returns `None` if the node closed their connections before they were done.
+fn stop_node_under_clients(server: &RedisServer, staying: &Lockgate) -> Option<()> {
+    let read = |wire: &mut Wire| wire.try_frame(Duration::from_secs(60)).ok().map(|frame| Reply::parse(&frame));
+    let call = |wire: &mut Wire, commands: &[&[&str]]| {
+        wire.try_send(&commands.iter().flat_map(|args| command(args)).collect::<Vec<u8>>()).ok()?;
+        commands.iter().map(|_| read(wire)).collect::<Option<Vec<Reply>>>()
+    };
+    let stopping = Lockgate::for_server(server);
+    let [mut routed, mut pooled, mut plain] = [(); 3].map(|()| stopping.wire());
+    pooled.run("CLIENT SETINFO LIB-NAME go-redis(,go1.24)");
+    staying.wire().run("DEL foo");
+    eventually("the nodes have met", || (routed.run("CLUSTER SLOTS").items().len() == 2).then_some(()));
+    let mut elsewhere = staying.wire();
+    eventually("the staying node has met the other", || {
+        (elsewhere.run("CLUSTER SLOTS").items().len() == 2).then_some(())
+    });
+    // rueidis would not be given a map before a single server, so the name follows it.
+    elsewhere.run("CLIENT SETINFO LIB-NAME rueidis");
+    stopping.terminate();
+    let is_served = |replies: &Vec<Reply>| !replies[0].is_error("MOVED");
+    let moved = eventually("the cluster client is redirected", || {
+        Some(call(&mut routed, &[&["GET", "foo"]])).filter(|replies| !replies.as_ref().is_some_and(is_served))
+    })?;
+    assert_eq!(moved, [Reply::Error(format!("MOVED 12182 {}", staying.addr()))]);
+    assert_eq!(call(&mut routed, &[&["CLUSTER", "SLOTS"]])?[0].items().len(), 1);
+    let increment = &["INCR", "foo"][..];
+    assert_eq!(call(&mut plain, &[increment])?, [Reply::Int(1)]);
+    assert_eq!(call(&mut pooled, &[increment, increment])?, [2, 3].map(Reply::Int), "a pipeline is not interrupted");
+    assert!(call(&mut pooled, &[increment])?[0].is_error("READONLY"));
+    let prompt =
+        poll_until(Duration::from_secs(2), || Some(elsewhere.run("GET foo")).filter(|reply| reply.is_error("MOVED")))?;
+    assert_eq!(prompt, moved[0]);
+    assert_eq!(staying.wire().run("GET foo").text(), "3");
+    Some(())
+}
+
+#[test]
+fn a_node_that_stops_redirects_only_cluster_clients() {
+    let server = RedisServer::start();
+    let staying = Lockgate::for_server(&server);
+    eventually("a node serves long enough after SIGTERM", || {
+        eventually("no earlier node is listed", || {
+            (staying.wire().run("CLUSTER SLOTS").items().len() == 1).then_some(())
+        });
+        stop_node_under_clients(&server, &staying)
+    });
 }
 
 #[test]

@@ -20,6 +20,10 @@ pub enum TopologyReader {
     Lettuce,
     /// StackExchange.Redis and Valkey GLIDE refuse to write to a server that calls itself a replica, even if they know no other.
     NeedsMasterRole,
+    /// go-redis reads the slot map again after `MOVED` or `READONLY`, and otherwise once a minute.
+    GoRedis,
+    /// rueidis and its fork valkey-go take any server that has a slot map for a cluster.
+    Rueidis,
 }
 
 impl TopologyReader {
@@ -28,6 +32,10 @@ impl TopologyReader {
         match name {
             _ if name.starts_with(b"Lettuce") => TopologyReader::Lettuce,
             _ if name.starts_with(b"SE.Redis") || name.starts_with(b"Glide") => TopologyReader::NeedsMasterRole,
+            _ if name.starts_with(b"go-redis") => TopologyReader::GoRedis,
+            _ if name.starts_with(b"rueidis") || name == b"valkey" || name.starts_with(b"valkey(") => {
+                TopologyReader::Rueidis
+            }
             _ => TopologyReader::Other,
         }
     }

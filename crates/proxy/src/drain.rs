@@ -1,10 +1,13 @@
 //! Redirects clients during shutdown. Clients that enabled `CLIENT MAINT_NOTIFICATIONS` are notified in time to reconnect elsewhere before
 //! their connection is closed.
 
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::clients::ClientOrigin;
+use lockgate_engine::DirectoryEntry;
+use lockgate_upstream::cluster::announced::AnnouncedNode;
 
 /// Time that a new connection gets to send its first command before draining closes it.
 pub const NEW_CONNECTION_GRACE: Duration = Duration::from_millis(500);
@@ -14,6 +17,42 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(2);
 const MOVING_REDIRECT_TTL_S: i64 = 30;
 /// The TTL in `MOVING` when a new process takes over this address, in seconds. A client given no address reconnects after half the TTL.
 const MOVING_RECONNECT_TTL_S: i64 = 2;
+
+/// The pause between two prompts to one host. It is far longer than go-redis waits before it repeats a command.
+const RELOAD_PROMPT_INTERVAL: Duration = Duration::from_millis(250);
+const PROMPTED_HOSTS_MAX: usize = 16_384;
+
+/// The nodes that share the slots, sorted by ID: those that are not about to stop, or else all. `own_address` replaces this node's.
+pub fn slot_owners(directory: &[DirectoryEntry], is_tls: bool, own_address: Option<&str>) -> Vec<AnnouncedNode> {
+    let announce = |node: &DirectoryEntry| {
+        let listed = if is_tls { &node.tls_address } else { &node.address };
+        AnnouncedNode::parse(&node.id, own_address.filter(|_| node.is_local).unwrap_or(listed), node.is_local)
+    };
+    let mut owners: Vec<_> = directory.iter().filter(|node| !node.state.is_leaving).filter_map(announce).collect();
+    if owners.is_empty() {
+        owners.extend(directory.iter().filter_map(announce));
+    }
+    owners.sort();
+    owners
+}
+
+/// When a client of each host was last refused a command so that it reads the slot map again.
+#[derive(Default)]
+pub struct ReloadPrompts(HashMap<Option<IpAddr>, Instant>);
+
+impl ReloadPrompts {
+    /// Records a prompt, unless `host` has just had one: the repeated command of a client that stays has to succeed.
+    pub fn try_prompt(&mut self, host: Option<IpAddr>, now: Instant) -> bool {
+        let is_due = match self.0.get(&host) {
+            Some(last) => now.duration_since(*last) >= RELOAD_PROMPT_INTERVAL,
+            None => self.0.len() < PROMPTED_HOSTS_MAX,
+        };
+        if is_due {
+            self.0.insert(host, now);
+        }
+        is_due
+    }
+}
 
 /// The addresses to which clients can reconnect while this process shuts down.
 pub struct ShutdownRedirect {
@@ -114,6 +153,16 @@ mod tests {
         assert_eq!(redirect_address(&without_successor, remote_client).as_deref(), Some("10.0.0.3:7379"));
         assert_eq!(drain(false, &[]).notification_for(local_client, true), None);
         assert_eq!(drain(false, &[]).notification_for(local_client, false), None);
+    }
+
+    #[test]
+    fn a_host_is_prompted_once_in_each_interval() {
+        let mut prompts = ReloadPrompts::default();
+        let now = Instant::now();
+        assert!(prompts.try_prompt(None, now));
+        assert!(!prompts.try_prompt(None, now + RELOAD_PROMPT_INTERVAL / 2));
+        assert!(prompts.try_prompt(Some([10, 0, 0, 9].into()), now));
+        assert!(prompts.try_prompt(None, now + RELOAD_PROMPT_INTERVAL));
     }
 
     #[test]

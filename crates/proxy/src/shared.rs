@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::clients::{ClientPause, ClientRegistry, OutputBufferBudget};
 use crate::discovery::MasterNames;
-use crate::drain::ShutdownRedirect;
+use crate::drain::{ReloadPrompts, ShutdownRedirect};
 use crate::settings::{deadlock_mode, lock_key_rules, lock_limits};
 use crate::users::{AclAccounts, AuthThrottle};
 use crate::warmup::LinkWarmupChannels;
@@ -63,6 +63,7 @@ pub struct SharedState {
     pub open_listeners: AtomicUsize,
     /// Set at shutdown while the node still serves, but sends its clients to other nodes. It stays set during the drain.
     pub is_leaving: AtomicBool,
+    pub reload_prompts: Mutex<ReloadPrompts>,
     /// Set at shutdown, after the listeners have closed. Idle sessions then end.
     pub is_draining: AtomicBool,
     /// Where clients can reconnect during shutdown. It is set before `is_draining` becomes true.
@@ -173,6 +174,7 @@ pub fn build_shared_state(
         has_lettuce_subscribers: AtomicBool::new(false),
         open_listeners: AtomicUsize::new(0),
         is_leaving: AtomicBool::new(false),
+        reload_prompts: Mutex::default(),
         is_draining: AtomicBool::new(false),
         shutdown_redirect: OnceLock::new(),
     })

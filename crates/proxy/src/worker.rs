@@ -101,6 +101,10 @@ impl Worker {
         self.shared.closes_clients_on_outage.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.shared.is_leaving.load(Ordering::Acquire)
+    }
+
     pub(crate) fn is_draining(&self) -> bool {
         self.shared.is_draining.load(Ordering::Acquire)
     }

@@ -3,6 +3,7 @@
 use super::client::{self, Client, LONG_MS, RELEASE_SCRIPT};
 use super::deployment::{Deployment, LONG_GRACE};
 use super::upstream::{Failure, Topology, Upstream};
+use crate::cluster::redisson::RENEW_LOCKS;
 use lockgate_testkit::Reply;
 
 /// A re-entrant lock with a count for its holder, like Redisson's.
@@ -92,6 +93,24 @@ fn assert_restored_with_counts_and_holders(topology: Topology, count: usize, fai
 fn hashes_and_sorted_sets_are_restored_to_an_empty_server() {
     assert_restored_with_counts_and_holders(Topology::Single, 1, Failure::EmptyRestart);
     assert_restored_with_counts_and_holders(Topology::Single, 2, Failure::EmptyRestart);
+}
+
+#[test]
+fn a_renewal_of_locks_in_several_slots_is_restored() {
+    let mut deployment = start(Topology::Cluster, 1);
+    let mut client = deployment.client(0);
+    let failing = key("renewed");
+    let elsewhere = failing.replace("{b}", "{a}");
+    for name in [&elsewhere, &failing] {
+        assert_eq!(call(&mut client, HASH_TAKE, &[name], "ann"), 1);
+    }
+    deployment.upstream.stop_replication();
+    let lease = (3 * LONG_MS).to_string();
+    let renewed = client.call(&["EVAL", RENEW_LOCKS, "2", &elsewhere, &failing, &lease, &token("ann"), &token("ann")]);
+    assert_eq!(renewed.items(), [1, 1].map(Reply::Int));
+    deployment.upstream.fail(Failure::Crash);
+    assert_eq!(call(&mut client, HASH_TAKE, &[&failing], "rival"), 0);
+    assert!(client.run(&format!("PTTL {failing}")).int() > 2 * LONG_MS as i64);
 }
 
 #[test]

@@ -83,12 +83,6 @@ impl Membership {
             .collect()
     }
 
-    /// The ID and client address of each live node, with `true` for this one.
-    pub fn node_addresses(&self) -> Vec<(Arc<str>, Arc<str>, bool)> {
-        let others = self.peers().into_iter().map(|(id, peer)| (id, peer.address, false));
-        others.chain([(self.local_node.id.clone(), self.local_node.address.clone(), true)]).collect()
-    }
-
     /// This node and its live peers, in the order in which they are named as the master. Nodes that are leaving come last.
     pub fn directory(&self) -> Vec<DirectoryEntry> {
         self.roster().directory()

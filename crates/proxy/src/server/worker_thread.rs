@@ -13,13 +13,14 @@ use tokio::task::LocalSet;
 
 use super::accept::handle_connection;
 use super::listener::Listener;
+use crate::drain::slot_owners;
 use crate::shared::SharedState;
 use crate::warmup::WarmupReplySender;
 use crate::worker::Worker;
 use lockgate_telemetry::memory;
 use lockgate_telemetry::panic_guard::{restart_on_panic, spawn_restart_on_panic};
 use lockgate_upstream::call::Caller;
-use lockgate_upstream::cluster::announced::AnnouncedNode;
+
 use lockgate_upstream::router::Router;
 
 /// The number of tasks that the runtime runs between polls for I/O. A high value batches more requests into each upstream write.
@@ -156,9 +157,7 @@ fn spawn_client_housekeeping(shared: &SharedState) {
         let lock_service = shared.lock_service.clone();
         spawn_restart_on_panic("announcing nodes to clients", async move || {
             loop {
-                let addresses = lock_service.membership().node_addresses();
-                let nodes = addresses.iter().filter_map(|(name, at, is_self)| AnnouncedNode::parse(name, at, *is_self));
-                cluster.set_announced_nodes(nodes.collect());
+                cluster.set_announced_nodes(slot_owners(&lock_service.membership().directory(), false, None));
                 tokio::time::sleep(NODE_LIST_REFRESH_INTERVAL).await;
             }
         });

@@ -10,7 +10,8 @@ use super::auth::{
 use super::backend::is_write_command;
 use super::commands::{
     RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, forward_serially_on_dedicated, handle_address_command,
-    record_library, reveals_server_addresses, run_client_command, run_command_introspection, run_deluser, run_info,
+    record_cluster_command, record_library, redirect_cluster_client, reveals_server_addresses, run_client_command,
+    run_command_introspection, run_deluser, run_info,
 };
 use super::locks::{
     LockCommandFilter, Route, Sender, read_around, route_quorum_command, send_observed, shadow_mode_sink,
@@ -79,6 +80,10 @@ pub async fn run_serially(
                 (command, frame) = (Cow::Owned(rewritten), frame.with_frame(parsed));
             }
         }
+    }
+    record_cluster_command(conn, &command[frame.name_range.clone()]);
+    if conn.client.is_redirected() && Box::pin(redirect_cluster_client(conn, &command, &frame)).await? {
+        return Ok(());
     }
     match parsed {
         Some(parsed) => Box::pin(run_local_command(conn, locks, LocalCommand::Lock, &command, Some(parsed))).await,

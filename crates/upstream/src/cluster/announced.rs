@@ -1,7 +1,7 @@
 //! The topology shown to cluster-aware clients: Lockgate's own nodes, with the slots divided among them. The upstream's nodes stay hidden,
 //! because a client that connected to them would bypass Lockgate.
 
-use super::slot::SLOT_COUNT;
+use super::slot::{SLOT_COUNT, Slot};
 use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::frame;
 
@@ -23,21 +23,29 @@ impl AnnouncedNode {
         let id = sha1_smol::Sha1::from(name).digest().to_string();
         Some(AnnouncedNode { id, host, port: port.parse().ok()?, is_self })
     }
+
+    pub fn is_self(&self) -> bool {
+        self.is_self
+    }
+
+    /// The error that sends a command on `slot` to this node.
+    pub fn moved_error(&self, slot: Slot) -> String {
+        format!("MOVED {} {}:{}", slot.index(), self.host, self.port)
+    }
 }
 
-/// Whether this `CLUSTER` subcommand is emulated even for a standalone upstream, so that cluster clients can connect. `NODES` is excluded:
-/// StackExchange.Redis sends it to every server, treats a reply as proof of a cluster, and then rejects multi-slot commands.
-pub fn is_emulated_cluster_subcommand(subcommand: &[u8]) -> bool {
-    [&b"slots"[..], b"shards", b"info"].iter().any(|known| subcommand.eq_ignore_ascii_case(known))
+/// Whether this `CLUSTER` subcommand asks which node serves each slot.
+pub fn is_slot_map_subcommand(subcommand: &[u8]) -> bool {
+    [&b"slots"[..], b"shards", b"nodes"].iter().any(|known| subcommand.eq_ignore_ascii_case(known))
 }
 
-/// Answers `CLUSTER SLOTS`, `SHARDS`, `NODES` or `INFO` without the upstream.
-pub fn emulated_cluster_reply(subcommand: &[u8], nodes: &mut [AnnouncedNode], resp: Resp) -> Vec<u8> {
-    nodes.sort();
+/// Answers `CLUSTER SLOTS`, `SHARDS`, `NODES` or `INFO` without the upstream. `nodes` must be sorted. With `has_replicas`, `NODES` lists each
+/// node a second time, as its own replica.
+pub fn emulated_cluster_reply(subcommand: &[u8], nodes: &[AnnouncedNode], has_replicas: bool, resp: Resp) -> Vec<u8> {
     match &*subcommand.to_ascii_lowercase() {
         b"slots" => TopologyQuery::Slots.reply(nodes, resp),
         b"shards" => TopologyQuery::Shards.reply(nodes, resp),
-        b"nodes" => TopologyQuery::Nodes.reply(nodes, resp),
+        b"nodes" => nodes_reply(nodes, has_replicas, resp),
         _ => {
             let (slots, count) = (SLOT_COUNT, nodes.len());
             let text = format!(
@@ -75,23 +83,14 @@ impl TopologyQuery {
     /// Encodes the reply. `nodes` must be sorted by ID.
     pub(super) fn reply(self, nodes: &[AnnouncedNode], resp: Resp) -> Vec<u8> {
         let mut out = Vec::new();
-        let count = nodes.len().max(1);
-        let range = |at: usize| ((SLOT_COUNT * at / count) as i64, (SLOT_COUNT * (at + 1) / count) as i64 - 1);
+        let range = |at: usize| slot_range(at, nodes.len());
         match self {
             TopologyQuery::Slots | TopologyQuery::Shards => {
                 let encode = if self == TopologyQuery::Slots { encode_slots_entry } else { encode_shards_entry };
                 frame::write_array_header(nodes.len(), &mut out);
                 nodes.iter().enumerate().for_each(|(at, node)| encode(node, range(at), resp, &mut out));
             }
-            TopologyQuery::Nodes => {
-                let lines = nodes.iter().enumerate().map(|(at, node)| {
-                    let AnnouncedNode { id, host, port, is_self } = node;
-                    let ((first, last), myself) = (range(at), if *is_self { "myself," } else { "" });
-                    let bus = port.checked_add(10_000).unwrap_or(*port);
-                    format!("{id} {host}:{port}@{bus} {myself}master - 0 0 {} connected {first}-{last}\n", at + 1)
-                });
-                out = frame::verbatim_reply(&lines.collect::<String>(), resp);
-            }
+            TopologyQuery::Nodes => return nodes_reply(nodes, false, resp),
             TopologyQuery::MyId => {
                 let own = nodes.iter().find(|node| node.is_self);
                 frame::bulk(own.map(|node| node.id.as_str()).unwrap_or_default(), &mut out);
@@ -100,6 +99,35 @@ impl TopologyQuery {
         }
         out
     }
+}
+
+/// The error that names the node of `slot` among the sorted `nodes`; `None` if this node is one of them, and so serves every slot.
+pub fn moved_error(nodes: &[AnnouncedNode], slot: Slot) -> Option<String> {
+    let number = slot.index() as i64;
+    let at = (0..nodes.len()).find(|at| number <= slot_range(*at, nodes.len()).1)?;
+
+    nodes.iter().all(|node| !node.is_self).then(|| nodes[at].moved_error(slot))
+}
+
+/// The first and last slot of the node with index `at` among `count` nodes.
+fn slot_range(at: usize, count: usize) -> (i64, i64) {
+    ((SLOT_COUNT * at / count) as i64, (SLOT_COUNT * (at + 1) / count) as i64 - 1)
+}
+
+fn nodes_reply(nodes: &[AnnouncedNode], has_replicas: bool, resp: Resp) -> Vec<u8> {
+    let mut text = String::new();
+    for (at, AnnouncedNode { id, host, port, is_self }) in nodes.iter().enumerate() {
+        let (first, last) = slot_range(at, nodes.len());
+        let myself = if *is_self { "myself," } else { "" };
+        let address = format!("{host}:{port}@{}", port.checked_add(10_000).unwrap_or(*port));
+        let epoch = at + 1;
+        text += &format!("{id} {address} {myself}master - 0 0 {epoch} connected {first}-{last}\n");
+        if has_replicas {
+            let replica_id = sha1_smol::Sha1::from(id).digest();
+            text += &format!("{replica_id} {address} slave {id} 0 0 {epoch} connected\n");
+        }
+    }
+    frame::verbatim_reply(&text, resp)
 }
 
 fn encode_slots_entry(node: &AnnouncedNode, (first, last): (i64, i64), _: Resp, out: &mut Vec<u8>) {
@@ -159,13 +187,12 @@ mod tests {
             }
         }
         for subcommand in ["slots", "SHARDS", "info"] {
-            assert!(is_emulated_cluster_subcommand(subcommand.as_bytes()));
             assert!(
-                decode(&emulated_cluster_reply(subcommand.as_bytes(), &mut nodes, Resp::V3)).is_ok(),
+                decode(&emulated_cluster_reply(subcommand.as_bytes(), &nodes, false, Resp::V3)).is_ok(),
                 "{subcommand}"
             );
         }
-        assert!(!is_emulated_cluster_subcommand(b"nodes"));
+
         let text = TopologyQuery::Nodes.reply(&nodes, Resp::V2);
         assert_eq!(String::from_utf8_lossy(&text).matches("myself,master").count(), 1);
         assert!(AnnouncedNode::parse("a", "unix:///run/x", true).is_none());

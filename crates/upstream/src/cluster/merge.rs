@@ -143,6 +143,9 @@ fn integer_columns(replies: &[Vec<u8>]) -> impl Iterator<Item = Vec<i64>> {
 const INFO_PERSISTENCE_FLAGS: [&str; 3] =
     ["rdb_bgsave_in_progress", "aof_rewrite_in_progress", "aof_rewrite_scheduled"];
 
+/// The highest count is reported, because a client takes from it how many replicas to wait for on any shard.
+const INFO_REPLICA_COUNT: &str = "connected_slaves";
+
 const SUMMED_INFO_FIELDS: [&str; 16] = [
     "connected_clients",
     "blocked_clients",
@@ -199,7 +202,7 @@ fn merge_info_texts(first: &str, others: &[String]) -> String {
         let values = texts().filter_map(|text| field(text, name));
         lines.push(if SUMMED_INFO_FIELDS.contains(&name) {
             format!("{name}:{}", values.sum::<u64>())
-        } else if INFO_PERSISTENCE_FLAGS.contains(&name) {
+        } else if INFO_PERSISTENCE_FLAGS.contains(&name) || name == INFO_REPLICA_COUNT {
             format!("{name}:{}", values.max().unwrap_or(0))
         } else {
             line.to_owned()

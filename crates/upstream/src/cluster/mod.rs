@@ -15,6 +15,7 @@ mod merge;
 mod moves;
 mod nodes;
 mod redirect;
+mod renewal_scripts;
 mod route;
 mod scan;
 pub mod slot;
@@ -23,3 +24,4 @@ mod stream;
 pub mod written;
 
 pub(crate) use self::nodes::{Cluster, NO_SLOT_MAP_REASON};
+pub use self::route::slot_of_command;

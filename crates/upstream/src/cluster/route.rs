@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use super::announced::TopologyQuery;
 use super::merge::MergeStrategy;
+use super::renewal_scripts::split_renewal;
 use super::slot::Slot;
 use crate::links::upstream_info::UpstreamInfo;
 use crate::wire::{command_bytes, parse_number};
@@ -55,6 +56,14 @@ pub(super) fn can_run_on_any_node(name: &[u8]) -> bool {
         .any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
+/// The slot of the complete `command`; `None` if it has no keys or is split.
+pub fn slot_of_command(known: &UpstreamInfo, command: &[u8], frame: &RequestFrame) -> Option<Slot> {
+    match route_command(known, command, frame) {
+        Route::Slot(slot) => Some(slot),
+        _ => None,
+    }
+}
+
 pub(super) fn route_command(known: &UpstreamInfo, command: &[u8], frame: &RequestFrame) -> Route {
     let entry = known.table.find(&command[frame.name_range.clone()]);
     let position = |position: i32| usize::try_from(position).ok().filter(|position| *position > 0);
@@ -66,6 +75,9 @@ pub(super) fn route_command(known: &UpstreamInfo, command: &[u8], frame: &Reques
         return args(command).nth(first).map_or(Route::DefaultNode, |key| Route::Slot(Slot::for_key(key)));
     }
     let name = entry.map(|entry| &*entry.name).unwrap_or_default();
+    if let Some((parts, merge)) = split_renewal(name, command) {
+        return Route::Split(parts, merge);
+    }
     if let Some(key) = routing_key(name, command, frame.arg_count) {
         return Route::Slot(Slot::for_key(key));
     }

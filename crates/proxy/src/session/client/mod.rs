@@ -41,6 +41,10 @@ pub struct Client {
     pub keepalives: KeepaliveLocks,
     /// On a cluster, the slots that the client has written since its last satisfied `WAIT`.
     pub written_slots: Option<Rc<RefCell<UnreplicatedWrites>>>,
+    /// It has been given a slot map, or has sent a command that only cluster clients use.
+    pub follows_moved: Cell<bool>,
+    /// The version of the directory up to which its slot map is known to name no node that stops.
+    pub slot_map_version: Cell<u64>,
     /// It has subscribed to a pattern that matches Lockgate's channels, which its user may not read.
     pub hides_reserved_messages: Cell<bool>,
     pub topology_reader: Cell<TopologyReader>,
@@ -64,6 +68,8 @@ impl Client {
             registration,
             output,
             keepalives: KeepaliveLocks::default(),
+            follows_moved: Cell::new(false),
+            slot_map_version: Cell::new(0),
             hides_reserved_messages: Cell::new(false),
             topology_reader: Cell::default(),
             open_subscriber: RefCell::default(),
@@ -129,6 +135,12 @@ impl Client {
             }
         }
         self.output.flush();
+    }
+
+    /// Whether the client's commands are answered with `MOVED`, because this node is about to stop.
+    #[inline]
+    pub fn is_redirected(&self) -> bool {
+        self.follows_moved.get() && self.worker.is_leaving()
     }
 
     pub fn set_maint_notifications(&self, options: &[&[u8]]) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::cluster::{cluster_reply, is_emulated_subcommand};
 use crate::discovery::TopologyReader;
 use crate::session::backend::{CommandEffect, FAILING_COMMAND};
 use crate::session::{Client, Connection, DedicatedBackend, SerialResult};
@@ -9,12 +10,9 @@ use crate::wire::split_args;
 
 use lockgate_core::domain::Resp;
 use lockgate_resp::commands::ReplyRewriter;
-use lockgate_resp::commands::replication::{AdvertisedAddress, AdvertisedNode, ReplicationView};
+use lockgate_resp::commands::replication::{AdvertisedNode, ReplicationView};
 use lockgate_resp::commands::sentinel::EmulatedSentinel;
 use lockgate_resp::protocol::args::args;
-use lockgate_upstream::cluster::announced::{AnnouncedNode, emulated_cluster_reply, is_emulated_cluster_subcommand};
-
-const CLUSTER_DISABLED_ERROR: &[u8] = b"-ERR This instance has cluster support disabled";
 
 /// For how long after its start a node delays naming a master while it has not met its peers.
 const PEER_DISCOVERY_WAIT_MS: u64 = 2000;
@@ -35,12 +33,9 @@ pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command:
     let (is_cluster, is_sentinel) = (name.eq_ignore_ascii_case(b"cluster"), name.eq_ignore_ascii_case(b"sentinel"));
     let is_relay = conn.dedicated().is_some_and(|dedicated| dedicated.is_relay);
     let subcommand = args(command).nth(1).unwrap_or_default();
-    // A cluster's router lists the nodes with their plain addresses, because it does not know the client.
-    let needs_tls_addresses = is_cluster
-        && conn.info().origin.is_tls
-        && conn.worker().links().cluster().is_some()
-        && [&b"slots"[..], b"shards", b"nodes"].iter().any(|known| subcommand.eq_ignore_ascii_case(known));
-    if !needs_tls_addresses && (is_relay || (is_cluster && !is_emulated_cluster_subcommand(subcommand))) {
+    // In relay mode, a cluster's router would list the nodes with their plain addresses, because it does not know the client.
+    let needs_tls_addresses = is_cluster && conn.info().origin.is_tls && conn.worker().links().cluster().is_some();
+    if (is_relay && !needs_tls_addresses) || (is_cluster && !is_emulated_subcommand(&conn.client, subcommand)) {
         return Ok(false);
     }
     conn.drain_replies().await?;
@@ -58,17 +53,14 @@ pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command:
     if is_info_or_role(name) && args(command).skip(1).any(|arg| arg.eq_ignore_ascii_case(b"lockgate")) {
         return Ok(false);
     }
-    let (address, resp) = (announced_address(&conn.client), conn.key().resp);
+    let resp = conn.key().resp;
     let reply = match is_sentinel {
         true => {
             wait_for_peers(conn).await?;
             emulated_sentinel_reply(&conn.client, command, resp)
         }
         false => match conn.call_upstream(command.to_vec()).await? {
-            reply if reply.starts_with(CLUSTER_DISABLED_ERROR) || (needs_tls_addresses && !reply.starts_with(b"-")) => {
-                answer_cluster_command(&conn.client, &address, command, resp)
-            }
-            reply if is_cluster => reply,
+            reply if is_cluster => cluster_reply(&conn.client, subcommand, reply, resp),
             reply => rewrite_info_or_role(conn, command, reply).await?,
         },
     };
@@ -92,11 +84,6 @@ pub fn queue_info_or_role(client: &Client, dedicated: &mut DedicatedBackend, nam
     }
     dedicated.record_queued_command(command);
     true
-}
-
-/// The Lockgate address that replies show in place of an upstream server's. A client on a Unix socket gets the TCP address.
-pub fn announced_address(client: &Client) -> AdvertisedAddress {
-    client.route().own_address
 }
 
 /// Notes the library that a `CLIENT SETINFO` names, even if the upstream is too old for that command or wants a password first.
@@ -167,13 +154,4 @@ fn emulated_sentinel_reply(client: &Client, command: &[u8], resp: Resp) -> Vec<u
         down_after_ms: membership.local_node().peer_timeout_ms,
     };
     sentinel.reply_to_command(&argv, resp)
-}
-
-/// Answers a `CLUSTER` command, presenting the Lockgate nodes as a Redis cluster.
-fn answer_cluster_command(client: &Client, own: &AdvertisedAddress, command: &[u8], resp: Resp) -> Vec<u8> {
-    let lock_service = client.worker.lock_service();
-    let peers = lock_service.membership().peer_addresses(client.info().origin.is_tls);
-    let own = AnnouncedNode::parse(lock_service.node_id(), &format!("{}:{}", own.host, own.port), true);
-    let nodes = peers.iter().filter_map(|(name, address)| AnnouncedNode::parse(name, address, false)).chain(own);
-    emulated_cluster_reply(args(command).nth(1).unwrap_or_default(), &mut nodes.collect::<Vec<_>>(), resp)
 }

@@ -14,6 +14,7 @@ pub use self::context::{ForwardStop, Interruption};
 use self::dedicated::DedicatedForwarder;
 use self::shared::{SharedForwarder, check_shared_link_capacity};
 use self::window::ReplyWindow;
+use super::commands::prompt_slot_map_reload;
 use super::locks::{LockCommandFilter, StreamedKeyScanner};
 use super::{Backend, Connection, LockClient};
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
@@ -92,6 +93,10 @@ impl Forwarder {
         locks: &mut LockClient,
         bytes: &[u8],
     ) -> (usize, ForwardResult) {
+        if prompt_slot_map_reload(conn, bytes) {
+            conn.client.output.poll_flush(cx);
+            return (bytes.len(), Ok(()));
+        }
         let Connection { client, auth, input, backend } = conn;
         let Forwarder { reply_window, big_request_acl, lock_key_scanner } = self;
         let (worker, scanner) = (&client.worker, &mut input.scanner);

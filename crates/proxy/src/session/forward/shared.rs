@@ -96,7 +96,8 @@ impl SharedForwarder<'_> {
         let ForwardContext { client, auth, table, lock_filter, are_writes_paused, .. } = self.context;
         let (bytes, limits, mut room) = (run.bytes, auth.request_limits(), self.window_room());
         // Lockgate answers the `PING` of a client that has subscribed without a password.
-        let runs_all_serially = are_writes_paused || client.open_subscriber.borrow().is_some();
+        let runs_all_serially =
+            are_writes_paused || client.is_redirected() || client.open_subscriber.borrow().is_some();
         let flow = loop {
             if u64::from(run.count) >= room && run.end < bytes.len() {
                 break Err(ForwardStop::Wait);

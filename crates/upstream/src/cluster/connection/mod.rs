@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use self::commands::{command_rejection, is_named, link_key_after_command};
 use self::output::{CommandError, CommandResult, ConnectionOutput, NodePushListener, error_reply};
-use self::replicas::{merge_wait_replies, run_wait_on_master, slots_to_wait_on};
+use self::replicas::{merge_wait_replies, plan_wait, run_wait_on_master};
 use self::subscriptions::Subscriptions;
 
 use self::tracking::{Tracking, TrackingEvent};
@@ -245,8 +245,8 @@ impl ClusterConnection {
         }
         let upstream_info = self.cluster.upstream_info();
         let argv: Vec<&[u8]> = args(&command).collect();
-        if let [WRITTEN_SLOTS_COMMAND, bitmap] = argv[..] {
-            self.written_slots.add_encoded(bitmap);
+        if let [WRITTEN_SLOTS_COMMAND, bitmap, lock_script_slots] = argv[..] {
+            self.written_slots = WrittenSlots::decode(bitmap, lock_script_slots);
             return self.reply(b"+OK\r\n").await;
         }
         let Some(entry) = argv.first().and_then(|name| upstream_info.table.find(name)) else {
@@ -469,14 +469,14 @@ impl ClusterConnection {
     async fn wait_for_replicas(&mut self, command: &[u8]) -> CommandResult {
         self.wait_for_pending_replies().await?;
         let mut waits = Vec::new();
-        for slot in slots_to_wait_on(&std::mem::take(&mut self.written_slots), &self.cluster.slot_map()) {
+        let (check, slots) = plan_wait(&std::mem::take(&mut self.written_slots), &self.cluster.slot_map());
+        for slot in slots {
             let node = self.cluster.master_of(slot).ok_or(CommandError::Closed)?;
             let link = self.take_node_link(&node).await?;
-            waits.push(run_wait_on_master(node, link, slot, command));
+            waits.push(run_wait_on_master(node, link, slot, command, check));
         }
         let replies = self.race_disconnect(join_all(waits)).await?;
         let reply = merge_wait_replies(replies).ok_or(CommandError::Closed)?;
-
         self.output.send_reply(&reply);
         Ok(())
     }

@@ -8,14 +8,30 @@ use crate::cluster::nodes::ClusterNode;
 use crate::cluster::slot::Slot;
 use crate::cluster::written::WrittenSlots;
 use crate::link::dedicated::DedicatedLink;
-use crate::wire::{command_bytes, integer_reply};
-
+use crate::wire::{command_bytes, info_field, integer_reply, parse_number};
+use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame::{Value, decode};
 
-/// A slot of each master that has `written` slots. That is all of them if no write is known.
-pub(super) fn slots_to_wait_on(written: &WrittenSlots, map: &SlotMap) -> Vec<Slot> {
+/// What a `WAIT` or `WAITAOF` has to find out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplicaCheck {
+    /// How many replicas have all of the client's writes.
+    Count,
+    /// Whether a lock has reached the replicas that its master has. Redisson takes their number from the `INFO` of that master, and skips
+    /// the check if it is 0. Lockgate's `INFO` has one number for all masters, so replicas that a master lacks are not waited for.
+    ConnectedReplicas,
+}
+
+/// Returns what a `WAIT` checks, and a slot of each master to ask. That is all of them if no write is known.
+pub(super) fn plan_wait(written: &WrittenSlots, map: &SlotMap) -> (ReplicaCheck, Vec<Slot>) {
+    let mut lock_slots = written.lock_script_slots();
+    if !lock_slots.is_empty() {
+        lock_slots.sort_by_key(|slot| map.master_index(*slot));
+        lock_slots.dedup_by_key(|slot| map.master_index(*slot));
+        return (ReplicaCheck::ConnectedReplicas, lock_slots);
+    }
     let is_asked = |index: &usize| written.is_empty() || map.slots_of_master(*index).any(|slot| written.contains(slot));
-    (0..map.masters.len()).filter(is_asked).map(|index| map.masters[index].first_slot).collect()
+    (ReplicaCheck::Count, (0..map.masters.len()).filter(is_asked).map(|index| map.masters[index].first_slot).collect())
 }
 
 /// Runs `WAIT` or `WAITAOF` on one master. Writes a dummy key first, because `WAIT` only covers its own connection's last write.
@@ -24,30 +40,69 @@ pub(super) async fn run_wait_on_master(
     mut link: DedicatedLink,
     slot: Slot,
     command: &[u8],
+    check: ReplicaCheck,
 ) -> Option<Vec<u8>> {
+    let wanted = wanted_replicas(command).unwrap_or(0);
+    let mut connected = wanted;
+    if check == ReplicaCheck::ConnectedReplicas && wanted > 0 {
+        let info = link.request(&command_bytes(&[b"INFO", b"replication"])).await.ok()?;
+        connected = info_field(&info, "connected_slaves").and_then(parse_number).unwrap_or(wanted).min(wanted);
+    }
+    let lowered = (connected < wanted).then(|| with_wanted_replicas(command, connected));
     let key = format!("lockgate:wait:{{{}}}", slot.hash_tag());
     let written = link.request(&command_bytes(&[b"SET", key.as_bytes(), b"", b"PX", b"1"])).await.ok()?;
-    let reply = link.request(command).await.ok()?;
+    let reply = link.request(lowered.as_deref().unwrap_or(command)).await.ok()?;
     node.links.dedicated.put_back(link);
+    let Some(mut counts) = parse_counts(&reply) else { return Some(reply) };
     // Without the dummy write, `WAIT` succeeds without covering other connections' writes. Report zero replicas in that case.
-    Some(if written.starts_with(b"-") && reply.starts_with(b":") { b":0\r\n".to_vec() } else { reply })
+    if written.starts_with(b"-") {
+        counts.fill(0);
+    }
+    if let Some(reached) = counts.last_mut().filter(|reached| lowered.is_some() && **reached >= connected) {
+        *reached = wanted;
+    }
+    Some(encode_counts(counts))
 }
 
-/// Merges the masters' `WAIT` or `WAITAOF` replies into the minimum counts, or the first error. `None` if a reply is missing or malformed.
+/// The number of replicas that a `WAIT` or `WAITAOF` asks for. In both it comes before the timeout.
+fn wanted_replicas(command: &[u8]) -> Option<i64> {
+    let argv: Vec<&[u8]> = args(command).collect();
+    parse_number(argv.iter().nth_back(1)?)
+}
+
+fn with_wanted_replicas(command: &[u8], count: i64) -> Vec<u8> {
+    let count = count.to_string();
+    let mut argv: Vec<&[u8]> = args(command).collect();
+    if let [.., wanted, _timeout] = &mut argv[..] {
+        *wanted = count.as_bytes();
+    }
+    command_bytes(&argv)
+}
+
+/// The numbers in a reply to `WAIT` or `WAITAOF`, of which the last counts replicas. `None` for an error.
+fn parse_counts(reply: &[u8]) -> Option<Vec<i64>> {
+    let value = decode(reply).ok()?;
+    match value.as_array() {
+        Some(numbers) => numbers.iter().map(Value::as_integer).collect(),
+        None => Some(vec![value.as_integer()?]),
+    }
+}
+
+fn encode_counts(counts: Vec<i64>) -> Vec<u8> {
+    let counts: Vec<Vec<u8>> = counts.into_iter().map(integer_reply).collect();
+    if counts.len() > 1 { encode_array(counts) } else { counts.concat() }
+}
+
+/// Merges the masters' `WAIT` or `WAITAOF` replies into the minimum counts, or the first error. `None` if a reply is missing.
 pub(super) fn merge_wait_replies(replies: Vec<Option<Vec<u8>>>) -> Option<Vec<u8>> {
     let mut counts: Vec<Vec<i64>> = Vec::new();
     for reply in &replies {
         let reply = reply.as_ref()?;
-        let value = decode(reply).ok()?;
-        counts.push(match (value.as_integer(), value.as_array()) {
-            (Some(number), _) => vec![number],
-            (_, Some(numbers)) => numbers.iter().filter_map(Value::as_integer).collect(),
-            _ => return Some(reply.clone()),
-        });
+        let Some(reported) = parse_counts(reply) else { return Some(reply.clone()) };
+        counts.push(reported);
     }
     let minimum = counts.into_iter().reduce(|a, b| a.into_iter().zip(b).map(|(a, b)| a.min(b)).collect());
-    let minimum: Vec<Vec<u8>> = minimum.unwrap_or_default().into_iter().map(integer_reply).collect();
-    Some(if minimum.len() > 1 { encode_array(minimum) } else { minimum.concat() })
+    Some(encode_counts(minimum.unwrap_or_default()))
 }
 
 #[cfg(test)]

@@ -104,6 +104,10 @@ impl ClusterStream {
         node: &Rc<ClusterNode>,
         is_asking: bool,
     ) -> bool {
+        // `INFO` and the like read no key. Their slot only selects a master.
+        if state.queue.is_reply_optional(part_id) {
+            return false;
+        }
         let batch = state.queue.batch_of(part_id.command_seq);
         let gated = batch.filter(|batch| batch.epochs_left.is_some() || batch.awaits_recovery);
         let is_restore = batch.is_some_and(|batch| batch.move_policy == MovePolicy::Restore);

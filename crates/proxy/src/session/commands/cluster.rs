@@ -1,0 +1,71 @@
+//! Presents the Lockgate nodes as a Redis cluster.
+
+use std::sync::atomic::Ordering;
+
+use crate::discovery::TopologyReader;
+use crate::drain::slot_owners;
+use crate::session::Client;
+
+use crate::wire::error_reply;
+use lockgate_core::domain::Resp;
+use lockgate_upstream::cluster::announced::{AnnouncedNode, emulated_cluster_reply, is_slot_map_subcommand};
+
+/// Clients recognize a single server by this text, so Lockgate's advice follows it.
+const CLUSTER_DISABLED_ERROR: &str = "ERR This instance has cluster support disabled";
+
+/// The name of the connections on which Lettuce's cluster client reads the topology.
+const LETTUCE_TOPOLOGY_CONNECTION: &[u8] = b"lettuce#ClusterTopologyRefresh";
+
+/// Whether Lockgate may replace the upstream's reply to this `CLUSTER` subcommand.
+pub fn is_emulated_subcommand(client: &Client, subcommand: &[u8]) -> bool {
+    is_slot_map_subcommand(subcommand) || (subcommand.eq_ignore_ascii_case(b"info") && !has_cluster_upstream(client))
+}
+
+fn has_cluster_upstream(client: &Client) -> bool {
+    client.worker.shared.topology.cluster().is_some()
+}
+
+/// Answers an [emulated subcommand](is_emulated_subcommand), unless the upstream has denied it.
+pub fn cluster_reply(client: &Client, subcommand: &[u8], upstream_reply: Vec<u8>, resp: Resp) -> Vec<u8> {
+    let error = upstream_reply.strip_prefix(b"-");
+    let is_disabled = error.is_some_and(|error| error.starts_with(CLUSTER_DISABLED_ERROR.as_bytes()));
+    if !is_disabled && (error.is_some() || !has_cluster_upstream(client)) {
+        return upstream_reply;
+    }
+
+    if is_disabled && let Some(advice) = single_server_advice(client.topology_reader.get(), subcommand) {
+        return error_reply(format!(
+            "{CLUSTER_DISABLED_ERROR}; {advice}, or set Lockgate's upstream to a redis-cluster:// URL"
+        ));
+    }
+    if is_slot_map_subcommand(subcommand) {
+        client.follows_moved.set(true);
+        client.slot_map_version.set(client.worker.shared.directory_version.load(Ordering::Acquire));
+        client.worker.lock_service().membership().record_discovery_client();
+    }
+    // Lettuce fails a read with `ReadFrom.REPLICA` if the map has no replica. Other libraries then read from the master.
+    let has_replicas = client.info().profile().name == LETTUCE_TOPOLOGY_CONNECTION;
+    emulated_cluster_reply(subcommand, &announced_nodes(client), has_replicas, resp)
+}
+
+/// What to change if the upstream is no cluster, and an answer would lead a client into cluster mode that only asks which mode to use.
+fn single_server_advice(library: TopologyReader, subcommand: &[u8]) -> Option<&'static str> {
+    match library {
+        TopologyReader::Rueidis => Some("give InitAddress one address or set ForceSingleClient"),
+        // StackExchange.Redis sends `CLUSTER NODES` to every server, and rejects commands with keys of several slots if it succeeds.
+        _ if subcommand.eq_ignore_ascii_case(b"nodes") => {
+            Some("configure the client for a single server or for Sentinel")
+        }
+        _ => None,
+    }
+}
+
+/// The nodes among which the slots are divided, sorted by ID.
+pub fn announced_nodes(client: &Client) -> Vec<AnnouncedNode> {
+    let is_tls = client.info().origin.is_tls;
+    let own_address = (is_tls || !has_cluster_upstream(client)).then(|| {
+        let address = client.route().own_address;
+        format!("{}:{}", address.host, address.port)
+    });
+    slot_owners(&client.worker.lock_service().membership().directory(), is_tls, own_address.as_deref())
+}

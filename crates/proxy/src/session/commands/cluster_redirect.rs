@@ -1,0 +1,86 @@
+//! Sends cluster clients to other nodes while this one is about to stop. A pooled connection does not show whether its client follows
+//! `MOVED`, so only a connection that has proved it gets that reply.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use super::cluster::announced_nodes;
+use crate::discovery::TopologyReader;
+use crate::session::{Connection, SerialResult};
+use crate::wire::{error_reply, parse_request_frame};
+use lockgate_resp::protocol::args::is_one_of;
+use lockgate_resp::protocol::request::RequestFrame;
+use lockgate_upstream::cluster::announced::{AnnouncedNode, moved_error};
+use lockgate_upstream::cluster::slot::Slot;
+use lockgate_upstream::cluster::slot_of_command;
+
+const STOPPING_ERROR: &str = "READONLY this Lockgate node is about to stop; repeat the command";
+
+/// Answers `command` with `MOVED` if its client has to go elsewhere. Returns `false` if the command is to run here.
+pub async fn redirect_cluster_client(
+    conn: &mut Connection,
+    command: &[u8],
+    frame: &RequestFrame,
+) -> SerialResult<bool> {
+    conn.drain_replies().await?;
+    let slot = slot_of_command(&conn.worker().links().upstream_info(), command, frame).filter(|_| may_redirect(conn));
+    let Some(error) = slot.and_then(|slot| moved_error(&announced_nodes(&conn.client), slot)) else { return Ok(false) };
+    conn.send_reply(&error_reply(error));
+    Ok(true)
+}
+
+/// Notes a command that only a cluster client sends.
+pub fn record_cluster_command(conn: &Connection, name: &[u8]) {
+    if is_one_of(name, &["readonly", "asking"]) && conn.worker().shared.topology.cluster().is_some() {
+        conn.client.follows_moved.set(true);
+    }
+}
+
+/// Refuses the one command in `input`, if its client has to be made to read the slot map again. Returns whether it did.
+#[inline]
+pub fn prompt_slot_map_reload(conn: &Connection, input: &[u8]) -> bool {
+    let client = &conn.client;
+    let is_map_old = || client.slot_map_version.get() != client.worker.shared.directory_version.load(Ordering::Acquire);
+    let prompt = match (client.topology_reader.get(), client.follows_moved.get()) {
+        (TopologyReader::GoRedis, false) if client.worker.is_leaving() => go_redis_prompt(conn, input),
+        (TopologyReader::Rueidis, true) if is_map_old() => rueidis_prompt(conn, input),
+        _ => None,
+    };
+    prompt.inspect(|error| client.output.send(&error_reply(error))).is_some()
+}
+
+/// After `READONLY`, the cluster client of go-redis reads the map, and its other clients repeat the command on a new connection.
+fn go_redis_prompt(conn: &Connection, input: &[u8]) -> Option<String> {
+    // A transaction or a renewed lock would end with the connection.
+    let has_state = conn.dedicated().is_some() || !conn.client.keepalives.is_empty();
+    let slot = slot_of_single_command(conn, input).filter(|_| !has_state)?;
+    moved_error(&announced_nodes(&conn.client), slot)?;
+    let is_due = conn.worker().shared.reload_prompts.lock().try_prompt(conn.info().origin.peer_ip, Instant::now());
+    is_due.then(|| STOPPING_ERROR.to_owned())
+}
+
+/// rueidis may have asked only this node for the map, so that the node that stops cannot redirect it. It reads the map after any `MOVED`,
+/// even one that names the same node.
+fn rueidis_prompt(conn: &Connection, input: &[u8]) -> Option<String> {
+    let slot = slot_of_single_command(conn, input)?;
+    let shared = &conn.worker().shared;
+    conn.client.slot_map_version.set(shared.directory_version.load(Ordering::Acquire));
+    let is_peer_leaving = shared.lock_service.membership().directory().iter().any(|node| node.state.is_leaving);
+    let own = announced_nodes(&conn.client).into_iter().find(AnnouncedNode::is_self)?;
+    is_peer_leaving.then(|| own.moved_error(slot))
+}
+
+/// The slot of `input` if that is one command outside any pipeline or transaction, so that refusing it changes no order.
+fn slot_of_single_command(conn: &Connection, input: &[u8]) -> Option<Slot> {
+    if !conn.is_idle() || !conn.input.scanner.is_between_commands() || !may_redirect(conn) {
+        return None;
+    }
+    let frame = parse_request_frame(input).filter(|frame| frame.len == input.len() && frame.is_multibulk)?;
+    slot_of_command(&conn.worker().links().upstream_info(), input, &frame)
+}
+
+fn may_redirect(conn: &Connection) -> bool {
+    conn.dedicated().is_none_or(|link| {
+        link.may_answer_locally() && link.modes().replies_enabled() && !link.modes().is_pubsub_only()
+    })
+}
