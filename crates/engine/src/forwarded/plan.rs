@@ -394,10 +394,7 @@ impl Planner<'_, '_> {
         let may_have_hold = own.exists || is_held_elsewhere || hold_evidence.is_some();
         let may_be_collection = may_have_hold && self.may_edit_collection_lock(name, &own, &script);
         let may_change_hold = may_be_collection || (may_have_hold && command.can_change_string());
-        let may_free =
-            !matches!(command.kind, WriteKind::Other | WriteKind::Expire) && observer.fair.table().has_keys();
-        let (has_pollers, has_script_holder) =
-            if may_free { observer.fair.table().interest_in(key_hash) } else { (false, false) };
+        let (has_pollers, has_script_holder) = self.fair_interest(key_hash);
         let (mut before, mut after) = match may_change_hold {
             true if may_be_collection => self.reads_of_collection(&own, has_peers),
             true => self.reads_of_hold(&own, has_peers, self.source.rules().has_long_locks(name)),
@@ -418,17 +415,17 @@ impl Planner<'_, '_> {
             further_token: None,
             learning: None,
         };
+        let token_index = |token_arg| command.tokens().iter().position(|&(at, _)| at == token_arg);
         match script {
             ScriptPlan::Attempt(token_arg, attempt) => {
                 before = KeyRead::Nothing;
                 after = KeyRead::Content(0);
-                interest.attempt =
-                    command.tokens().iter().position(|&(at, _)| at == token_arg).map(|index| (index, attempt));
+                interest.attempt = token_index(token_arg).map(|index| (index, attempt));
             }
             ScriptPlan::FurtherKey(token_arg) => {
                 before = KeyRead::Nothing;
                 after = after.max(KeyRead::ValueStart);
-                interest.further_token = command.tokens().iter().position(|&(at, _)| at == token_arg);
+                interest.further_token = token_index(token_arg);
             }
             // The holder of a string that this node has granted is known, and nobody else can take it.
             ScriptPlan::Learn { .. } if interest.own_value.is_some() => {}
@@ -449,6 +446,14 @@ impl Planner<'_, '_> {
             hold_evidence,
         };
         (after > KeyRead::Nothing).then(|| (key(), interest))
+    }
+
+    /// Whether the key has pollers, and whether it has the token of a lock script, if the command can free it.
+    #[inline]
+    fn fair_interest(&self, key_hash: u64) -> (bool, bool) {
+        let table = self.observer.fair.table();
+        let may_free = !matches!(self.command.kind, WriteKind::Other | WriteKind::Expire) && table.has_keys();
+        if may_free { table.interest_in(key_hash) } else { (false, false) }
     }
 
     /// What would show that the command has taken or extended a lock on a key that can have libraries' locks.

@@ -11,10 +11,12 @@ use crate::link::{Link, PushListener};
 use lockgate_config::url::Address;
 use lockgate_core::domain::Resp;
 
+type Receiver = (Rc<Link>, Rc<ReceiverListener>);
+
 /// One receiver for each node.
 pub struct Receivers {
     listener: Rc<InvalidationListener>,
-    by_node: RefCell<HashMap<Address, (Rc<Link>, Rc<ReceiverListener>)>>,
+    by_node: RefCell<HashMap<Address, Receiver>>,
 }
 
 impl Receivers {
