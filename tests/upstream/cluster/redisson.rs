@@ -1,23 +1,43 @@
 //! What Redisson sends when Lockgate stands for several masters: one renewal for all its locks, and a `WAIT` for the replicas in `INFO`.
 
-use lockgate_testkit::{Cluster, Reply, ServerKind, Wire, command, eventually};
+use std::process::Command;
 
-/// The request of Redisson's watchdog as it is sent, because Lockgate recognizes it by its digest.
-pub const RENEW_LOCKS: &str = "local result = {} for i = 1, #KEYS, 1 do if (redis.call('hexists', KEYS[i], ARGV[i + 1]) == 1) then \
-    redis.call('pexpire', KEYS[i], ARGV[1]); table.insert(result, 1); else table.insert(result, 0); end; end; return result;";
+use lockgate_testkit::{Cluster, Reply, ServerKind, Wire, command, eventually, tools};
+
+/// Reads the script of Redisson's watchdog from its library, because Lockgate recognizes it by its digest.
+pub fn renewal_script() -> String {
+    let files =
+        std::fs::read_dir(tools::target_dir().join("drivers/java/lib")).unwrap().map(|file| file.unwrap().path());
+    let library =
+        files.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("redisson-")).min().unwrap();
+    let unzip = "import sys, zipfile; sys.stdout.buffer.write(zipfile.ZipFile(sys.argv[1]).read(sys.argv[2]))";
+    let class = Command::new("python3")
+        .args(["-c", unzip])
+        .arg(library)
+        .arg("org/redisson/renewal/LockTask.class")
+        .output()
+        .unwrap()
+        .stdout;
+    // A class file has the length of a string in the two bytes before it.
+    let start = class.windows(6).position(|bytes| bytes == b"local ").unwrap();
+    let len = usize::from(u16::from_be_bytes([class[start - 2], class[start - 1]]));
+    String::from_utf8(class[start..start + len].to_vec()).unwrap()
+}
+
 const TAKE_LOCK: &str = "return redis.call('hset', KEYS[1], ARGV[1], 1)";
 const TOKEN: &str = "0f8fad5b-d9cb-469f-a165-70867728950e:17";
 
 #[test]
-fn one_renewal_extends_the_locks_of_all_masters() {
+fn redissons_renewal_extends_the_locks_of_all_masters() {
+    let script = renewal_script();
     let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
     let lockgate = cluster.lockgate();
     let mut wire = lockgate.wire();
     let keys = [(2, "a"), (0, "lost"), (1, "b"), (0, "c")].map(|(at, name)| cluster.key_on(at, name));
-    let digest = Reply::parse(&wire.call(&["SCRIPT", "LOAD", RENEW_LOCKS])).text();
+    let digest = Reply::parse(&wire.call(&["SCRIPT", "LOAD", &script])).text();
     let arguments = format!("4 {} 600000 t0 rival t2 t3", keys.join(" "));
     let arguments: Vec<&str> = arguments.split(' ').collect();
-    for call in [["EVAL", RENEW_LOCKS], ["EVALSHA", &digest]] {
+    for call in [["EVAL", &script], ["EVALSHA", &digest]] {
         for (at, key) in keys.iter().enumerate() {
             wire.run(&format!("HSET {key} t{at} 1"));
             wire.run(&format!("PERSIST {key}"));
@@ -26,7 +46,7 @@ fn one_renewal_extends_the_locks_of_all_masters() {
         assert_eq!(renewed.items(), [1, 0, 1, 1].map(Reply::Int));
         assert_eq!(keys.each_ref().map(|key| wire.run(&format!("PTTL {key}")).int() > 0), [true, false, true, true]);
     }
-    let other_script = format!("{RENEW_LOCKS} ");
+    let other_script = format!("{script} ");
     assert!(Reply::parse(&wire.call(&[&["EVAL", &other_script], &arguments[..]].concat())).is_error("CROSSSLOT"));
 }
 

@@ -79,7 +79,8 @@ fn databases_of_a_cluster_have_their_own_keys_locks_and_invalidations_on_valkey_
     eventually("the slot has moved", || (cluster.master_of("l") != from).then_some(()));
     let mut direct = cluster.servers[1 - from].side_wire();
     assert_eq!((direct.run("SELECT 2"), direct.run("DEL l")), (OK(), Reply::Int(1)));
-    assert!(cat.reply().int() > 0);
+    // The move invalidates all of its keys.
+    assert!(std::iter::repeat_with(|| cat.reply()).find(|reply| !matches!(reply, Reply::Push(_))).unwrap().int() > 0);
 }
 
 #[test]

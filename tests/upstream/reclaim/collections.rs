@@ -3,7 +3,7 @@
 use super::client::{self, Client, LONG_MS, RELEASE_SCRIPT};
 use super::deployment::{Deployment, LONG_GRACE};
 use super::upstream::{Failure, Topology, Upstream};
-use crate::cluster::redisson::RENEW_LOCKS;
+use crate::cluster::redisson::renewal_script;
 use lockgate_testkit::Reply;
 
 /// A re-entrant lock with a count for its holder, like Redisson's.
@@ -96,7 +96,7 @@ fn hashes_and_sorted_sets_are_restored_to_an_empty_server() {
 }
 
 #[test]
-fn a_renewal_of_locks_in_several_slots_is_restored() {
+fn redissons_renewal_of_locks_in_several_slots_is_restored() {
     let mut deployment = start(Topology::Cluster, 1);
     let mut client = deployment.client(0);
     let failing = key("renewed");
@@ -106,7 +106,8 @@ fn a_renewal_of_locks_in_several_slots_is_restored() {
     }
     deployment.upstream.stop_replication();
     let lease = (3 * LONG_MS).to_string();
-    let renewed = client.call(&["EVAL", RENEW_LOCKS, "2", &elsewhere, &failing, &lease, &token("ann"), &token("ann")]);
+    let renewed =
+        client.call(&["EVAL", &renewal_script(), "2", &elsewhere, &failing, &lease, &token("ann"), &token("ann")]);
     assert_eq!(renewed.items(), [1, 1].map(Reply::Int));
     deployment.upstream.fail(Failure::Crash);
     assert_eq!(call(&mut client, HASH_TAKE, &[&failing], "rival"), 0);
