@@ -5,6 +5,7 @@
 mod breaker;
 mod busy_upstream;
 mod client_caching;
+mod client_libraries;
 mod client_wait;
 mod cluster;
 mod cluster_clients;

@@ -20,4 +20,4 @@ mod slot_moves;
 mod topologies;
 mod under_load;
 mod unprotected;
-mod upstream;
+pub mod upstream;

@@ -1,4 +1,4 @@
-// The Go driver of the lock library tests. python/lock_libraries/driver.py describes the line protocol.
+// The Go driver of the lock library tests. python/lock_libraries/driver.py describes the line protocol. With --sessions, see sessions.go.
 package main
 
 import (
@@ -26,10 +26,15 @@ func main() {
 		printVersions()
 		return
 	}
+	hasSessions := slices.Contains(os.Args[1:], "--sessions")
 	contenders := map[string]*contender{}
 	input := bufio.NewScanner(os.Stdin)
 	for input.Scan() {
-		if words := strings.Fields(input.Text()); len(words) > 0 {
+		switch words := strings.Fields(input.Text()); {
+		case len(words) == 0:
+		case hasSessions:
+			go answerSession(words[0], words[1:])
+		default:
 			dispatch(contenders, words[0], words[1:])
 		}
 	}

@@ -50,6 +50,14 @@ final class Client {
         this.id = id;
     }
 
+    static Config redissonConfig() {
+        return new Config().setEventLoopGroup(RedissonThreads.EVENT_LOOPS).setExecutor(RedissonThreads.EXECUTOR);
+    }
+
+    static ClientResources lettuceResources() {
+        return LettuceThreads.RESOURCES;
+    }
+
     /** Returns this client's object for the key, and creates it on first use. Objects are closed in the reverse order of their creation. */
     synchronized <T> T shared(String key, Class<T> type, Supplier<T> create, Consumer<T> close) {
         if (!objects.containsKey(key)) {
@@ -79,7 +87,7 @@ final class Client {
     }
 
     private RedissonClient connectRedisson() {
-        Config config = new Config().setEventLoopGroup(RedissonThreads.EVENT_LOOPS).setExecutor(RedissonThreads.EXECUTOR);
+        Config config = redissonConfig();
         config.useSingleServer().setAddress("redis://" + HOST + ":" + id.port());
         if (!id.isShared()) {
             // The default opens 24 connections at once. One thread and its watchdog need two.

@@ -64,7 +64,7 @@ final class Contender {
         thread.execute(() -> replies.accept(answer(request)));
     }
 
-    private static String answer(Callable<String> request) {
+    static String answer(Callable<String> request) {
         try {
             return request.call();
         } catch (Exception | LinkageError error) {

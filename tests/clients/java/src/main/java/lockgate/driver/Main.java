@@ -8,8 +8,9 @@ import java.nio.charset.StandardCharsets;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.function.Consumer;
 
-/** The Java driver of the lock library tests. python/lock_libraries/driver.py describes the line protocol. */
+/** The Java driver of the lock library tests. python/lock_libraries/driver.py describes the line protocol. With --sessions, see Sessions. */
 public final class Main {
     private final PrintStream output;
     private final Clients clients = new Clients();
@@ -27,8 +28,9 @@ public final class Main {
             Versions.linked().forEach(driver.output::println);
             return;
         }
+        Consumer<String> dispatch = List.of(args).contains("--sessions") ? new Sessions(driver::reply)::dispatch : driver::dispatch;
         try (BufferedReader input = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8))) {
-            input.lines().filter(line -> !line.isBlank()).forEach(driver::dispatch);
+            input.lines().filter(line -> !line.isBlank()).forEach(dispatch);
         }
         // The libraries' threads would keep the process alive.
         Runtime.getRuntime().halt(0);

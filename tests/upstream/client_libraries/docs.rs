@@ -1,0 +1,59 @@
+//! The docs show the outcomes that the tests expect, and the code that the drivers run.
+
+use super::table::{Outcome, setups};
+use crate::reclaim::upstream::Topology;
+use lockgate_testkit::tools;
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(tools::source_dir().join(path)).unwrap()
+}
+
+/// Returns the version that a driver's build file pins.
+fn version(client: &str) -> String {
+    let (file, before) = match client {
+        "Redisson" => ("java/pom.xml", "<artifactId>redisson</artifactId>"),
+        "Jedis" => ("java/pom.xml", "<artifactId>jedis</artifactId>"),
+        "Lettuce" => ("java/pom.xml", "<artifactId>lettuce-core</artifactId>"),
+        "Spring" => ("java/pom.xml", "<artifactId>spring-data-redis</artifactId>"),
+        "go-redis" => ("go/go.mod", "go-redis/v9 "),
+        _ => ("go/go.mod", "rueidis "),
+    };
+    let text = read(&format!("tests/clients/{file}"));
+    let after = text.split_once(before).unwrap().1;
+    let mut numbers = after.split(|c: char| !c.is_ascii_digit() && c != '.');
+    numbers.find(|number| !number.is_empty()).unwrap().trim_end_matches('.').to_owned()
+}
+
+#[test]
+fn the_documented_table_is_the_tested_table() {
+    let mut table = "| Client | Mode | One Redis | Sentinel | Cluster |\n|---|---|---|---|---|\n".to_owned();
+    for setup in setups() {
+        let name = setup.client.replace("Spring", "Spring Data Redis");
+        let mode = setup.mode.replace("single", "single server").replace("sentinel", "Sentinel");
+        let mode = mode.replace("-replica", ", `ReadFrom.REPLICA`");
+        let cells =
+            [Topology::Single, Topology::Sentinel, Topology::Cluster].map(|topology| match setup.outcome(topology) {
+                Outcome::Works => "works",
+                Outcome::Refused(_) => "refused",
+            });
+        table += &format!("| {name} {} | {mode} | {} |\n", version(setup.client), cells.join(" | "));
+    }
+    assert!(read("docs/libraries.md").contains(&format!("\n{table}\n")), "docs/libraries.md should have:\n{table}");
+}
+
+#[test]
+fn the_documented_code_is_the_tested_code() {
+    let page = read("docs/libraries.md");
+    let java = |name| read(&format!("tests/clients/java/src/main/java/lockgate/driver/{name}Session.java"));
+    let go = read("tests/clients/go/sessions.go");
+    let sources = ["Redisson", "Jedis", "Lettuce", "Spring"].map(java).into_iter().chain([go.clone(), go]);
+    let blocks: Vec<&str> =
+        page.split("```").filter(|block| block.starts_with("java\n") || block.starts_with("go\n")).collect();
+    assert_eq!(blocks.len(), 6);
+    for (block, source) in blocks.iter().zip(sources) {
+        for line in block.lines().skip(1) {
+            let code = line.split(" // ").next().unwrap().trim();
+            assert!(source.contains(code), "the driver does not run: {code}");
+        }
+    }
+}

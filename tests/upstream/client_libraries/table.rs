@@ -1,0 +1,65 @@
+//! The clients, their modes and the expected outcomes.
+
+use crate::reclaim::upstream::Topology;
+
+#[derive(Clone, Copy)]
+pub struct Setup {
+    pub client: &'static str,
+    pub mode: &'static str,
+}
+
+#[derive(PartialEq, Eq)]
+pub enum Outcome {
+    Works,
+    /// The first call gets an error with this text.
+    Refused(&'static str),
+}
+
+const MODES: &[&str] = &["single", "sentinel", "cluster"];
+const CLIENTS: [(&str, &[&str]); 6] = [
+    ("Redisson", MODES),
+    ("Jedis", MODES),
+    ("Lettuce", &["single", "sentinel", "cluster", "single-replica", "sentinel-replica", "cluster-replica"]),
+    ("Spring", &["single"]),
+    ("go-redis", MODES),
+    ("rueidis", MODES),
+];
+
+pub fn setups() -> impl Iterator<Item = Setup> {
+    CLIENTS.into_iter().flat_map(|(client, modes)| modes.iter().map(move |mode| Setup { client, mode }))
+}
+
+impl Setup {
+    pub fn outcome(self, topology: Topology) -> Outcome {
+        if topology == Topology::Cluster || !self.mode.starts_with("cluster") {
+            return Outcome::Works;
+        }
+        match self.client {
+            "Redisson" | "Lettuce" => Outcome::Refused("configure the client for a single server or for Sentinel"),
+            "rueidis" => Outcome::Refused("give InitAddress one address"),
+            _ => Outcome::Works,
+        }
+    }
+
+    /// Whether the client can use this upstream directly.
+    pub fn fits(self, topology: Topology) -> bool {
+        match topology {
+            Topology::Single | Topology::Name => self.mode == "single",
+            Topology::Sentinel => self.mode.starts_with("sentinel"),
+            Topology::Cluster => self.mode.starts_with("cluster"),
+        }
+    }
+
+    pub fn is_java(self) -> bool {
+        !matches!(self.client, "go-redis" | "rueidis")
+    }
+
+    pub fn has_one_address(self) -> bool {
+        self.mode.starts_with("single")
+    }
+
+    /// Whether the keys of one command must share a slot. rueidis asks the server whether it is a cluster.
+    pub fn knows_slots(self, has_cluster: bool) -> bool {
+        self.mode.starts_with("cluster") || (self.client == "rueidis" && self.mode == "single" && has_cluster)
+    }
+}
