@@ -131,6 +131,10 @@ impl QueueEntry {
         super::failpoint::panic_if_armed(&event);
         let mut effects = QueueEffects::default();
         let Some(event) = self.grant_deliveries.defer_if_reacquisition(event) else { return effects };
+        // The entry only remains for an undelivered answer. A late read would ask for a repair that no timer is left to send.
+        if matches!(event, Event::Observed { .. }) && self.timer.is_none() && self.queue.is_idle() {
+            return effects;
+        }
         let before = self.waiters_and_bytes();
         for action in self.queue.handle_event(event, now) {
             if let Action::Reply { call, answer } = &action
