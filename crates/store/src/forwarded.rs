@@ -457,6 +457,9 @@ impl PendingReads {
                 for token in write.tokens_in(effect.released_holders) {
                     is_lost |= self.leases.record(&key.key, Fact::HolderReleased { token, left_ms }, &receipt).is_err();
                 }
+                if let Some(value) = superseded_value(&effect).filter(|_| self.leases.is_set_lock(&key.key)) {
+                    is_lost |= self.leases.record(&key.key, Fact::Superseded { value }, &receipt).is_err();
+                }
                 match to_fact(&self.leases, write, key, &effect) {
                     Some(fact) => is_lost |= self.leases.record(&key.key, fact, &receipt).is_err(),
                     None => self.leases.request_check(&key.key),
@@ -476,6 +479,13 @@ fn released_token(write: &ObservedWrite, key: &ObservedKey, effect: &WriteEffect
         }
         None => key.leased_token,
     }
+}
+
+/// The string that the key had before the command, if it is known to have another or none now.
+fn superseded_value(effect: &WriteEffect) -> Option<&[u8]> {
+    let before = effect.before.as_ref()?.value.as_deref()?;
+    let after = effect.after.as_ref()?;
+    (after.kind == KeyKind::Absent || after.value.as_deref().is_some_and(|value| value != before)).then_some(before)
 }
 
 fn released_holders(write: &ObservedWrite, key: &ObservedKey, effect: &WriteEffect) -> u32 {

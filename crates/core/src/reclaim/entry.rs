@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::set_locks::is_unlimited;
+use super::set_locks::{UNLIMITED_END_RETENTION_MS, is_unlimited};
 use super::snapshot::is_snapshot;
 use super::trip::{MasterTime, RoundTrip};
 use crate::domain::{Db, LockKey, MonotonicTime, lock_name_of};
@@ -13,8 +13,6 @@ use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
 pub const LIBRARY_VALUE_BYTES_MAX: usize = 1024;
 /// The memory of an entry besides its key and value: its slot, its index, its place in a check queue and their spare capacity.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>() + 32;
-/// A hold without an expiry is remembered for this long after its end.
-const UNLIMITED_END_RETENTION_MS: u64 = 3_600_000;
 
 /// Stands for the length of a name that has this many bytes or more.
 const LONG_NAME: u8 = u8::MAX;

@@ -8,7 +8,7 @@ use slab::Slab;
 
 use super::check_queue::CheckQueue;
 use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, can_identify_hold, entry_bytes, index_hash};
-use super::set_locks::{SET_LOCK_VALUE_BYTES_MAX, SetLockKeys, is_unlimited};
+use super::set_locks::{SET_LOCK_VALUE_BYTES_MAX, SetLockKeys, UNLIMITED_END_RETENTION_MS, is_unlimited};
 use super::snapshot::{is_snapshot, merge, share_holder};
 use super::trip::RoundTrip;
 use crate::domain::{Db, FastHasher, FastMap, FastSet, Fence, LockKey, MonotonicTime};
@@ -53,6 +53,10 @@ pub enum Fact<'a> {
     HolderReleased {
         token: &'a [u8],
         left_ms: u64,
+    },
+    /// A set lock has had `value`, which a client's command has replaced or deleted.
+    Superseded {
+        value: &'a [u8],
     },
     /// Like `Held`, for a lock whose content is too large to keep.
     Oversized {
@@ -159,6 +163,10 @@ impl Ledger {
             Fact::Deleted { left_ms, token } => self.record_deletion(key, left_ms, token, trip),
             Fact::Held { value, left_ms } => self.record_hold(key, value, left_ms, trip),
             Fact::HolderReleased { token, left_ms } => self.record_holder_release(key, token, left_ms, trip),
+            Fact::Superseded { value } => {
+                let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
+                self.push_ended_value(at, value, trip.replied_at.plus_ms(UNLIMITED_END_RETENTION_MS), false);
+            }
             Fact::Oversized { left_ms } => self.record_oversized(key, left_ms, trip),
             Fact::Read(state) => self.record_read(key, state, trip),
         }

@@ -11,6 +11,9 @@ pub const SET_LOCK_VALUE_BYTES_MAX: usize = 1 << 20;
 /// Stands for the lease of a set lock without an expiry.
 pub const UNLIMITED_LEASE_MS: u64 = 1 << 50;
 
+/// A hold without an expiry is remembered for this long after its end.
+pub(super) const UNLIMITED_END_RETENTION_MS: u64 = 3_600_000;
+
 /// Whether a lease of `left_ms` is what remains of [`UNLIMITED_LEASE_MS`].
 pub fn is_unlimited_lease(left_ms: u64) -> bool {
     left_ms > UNLIMITED_LEASE_MS / 2

@@ -50,6 +50,7 @@ impl ReclaimStore<'_> {
             [Reply::Integer(pttl)] => SetNxExpiry::AfterMs(u64::try_from(*pttl).unwrap_or(0)),
             _ => return Err(unexpected_reply()),
         };
+        self.runner.leases.record(key, Fact::Superseded { value: expected }, &receipt)?;
         self.runner.recorder(&receipt).set_nx(key, value, lease)?;
         Ok(Some(lease))
     }
