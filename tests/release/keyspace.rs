@@ -310,13 +310,15 @@ fn entries(stored: &Value) -> impl Iterator<Item = (&String, &Value)> {
 }
 
 /// A released node skips the fields of a roster that it does not know.
-fn without_marks(entry: &Value) -> Value {
+fn without_new_fields(entry: &Value) -> Value {
     let mut entry = entry.clone();
-    entry["value"].as_object_mut().into_iter().for_each(|fields| fields.retain(|field, _| !field.starts_with("mark:")));
+    let is_new = |field: &str| field.starts_with("mark:") || field == "first_round";
+    entry["value"].as_object_mut().into_iter().for_each(|fields| fields.retain(|field, _| !is_new(field)));
     entry
 }
 
-/// A released node reads these keys. Later formats may only add kinds of companion keys that it does not use on that topology, and marks.
+/// A released node reads these keys. Later formats may only add kinds of companion keys that it does not use on that topology, and fields
+/// of the roster.
 pub fn what_the_release_stored_is_stored_in_the_same_form(release: &Release) {
     for topology in TOPOLOGIES {
         let released = release.fixtures().read_json(&topology.fixture());
@@ -325,7 +327,7 @@ pub fn what_the_release_stored_is_stored_in_the_same_form(release: &Release) {
             entries(stored)
                 .filter(|(key, _)| released_kinds.contains(&companion_kind(key)))
                 .map(|(key, entry)| {
-                    mask_ids(&format!("{key:?} {}", without_marks(entry).to_string().replace("\\u001f", "|")))
+                    mask_ids(&format!("{key:?} {}", without_new_fields(entry).to_string().replace("\\u001f", "|")))
                 })
                 .collect()
         };

@@ -10,6 +10,7 @@ use crate::domain::MonotonicTime;
 use crate::value::MAX_FENCE;
 
 const ROUND_FIELD: &str = "round";
+const FIRST_ROUND_FIELD: &str = "first_round";
 const NODE_FIELD_PREFIX: &str = "node:";
 const MARK_FIELD_PREFIX: &str = "mark:";
 const LIST_FIELD_PREFIX: &str = "stored:";
@@ -51,8 +52,6 @@ pub struct Round {
     pub first_fence: u64,
     /// A hold with a lower fence may have ended and come back, because a recovery missed a node.
     pub min_trusted_fence: u64,
-    /// The Unix time of the epoch's first round by the master's clock, in seconds. 0 if a node of format 2 has written this round.
-    pub first_round_at_s: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -148,8 +147,8 @@ pub struct Roster {
 
 impl Round {
     pub fn encode(&self) -> String {
-        let Round { epoch, number, is_late, first_fence, min_trusted_fence, first_round_at_s } = self;
-        format!("{epoch} {number} {} {first_fence} {min_trusted_fence} {first_round_at_s}", u8::from(*is_late))
+        let Round { epoch, number, is_late, first_fence, min_trusted_fence } = self;
+        format!("{epoch} {number} {} {first_fence} {min_trusted_fence}", u8::from(*is_late))
     }
 
     fn parse(text: &[u8]) -> Option<Round> {
@@ -162,7 +161,6 @@ impl Round {
             is_late: number()? == 1,
             first_fence: number()?,
             min_trusted_fence: number()?,
-            first_round_at_s: number().unwrap_or(0),
         })
     }
 }
@@ -197,6 +195,12 @@ impl FromIterator<(Vec<u8>, Vec<u8>)> for Roster {
 impl Roster {
     pub fn round(&self) -> Option<Round> {
         Round::parse(self.fields.get(ROUND_FIELD.as_bytes())?)
+    }
+
+    /// The Unix time of the epoch's first round by the master's clock, in seconds. `None` if a node of format 2 has started that round.
+    pub fn first_round_at_s(&self) -> Option<u64> {
+        let (epoch, at_s) = str::from_utf8(self.fields.get(FIRST_ROUND_FIELD.as_bytes())?).ok()?.split_once(' ')?;
+        parse_number(Some(at_s)).filter(|_| self.round().is_some_and(|round| round.epoch == epoch))
     }
 
     /// Every node's record. One that was written in an earlier round has the phase `Expected`.
@@ -288,9 +292,9 @@ impl Roster {
             is_late,
             first_fence,
             min_trusted_fence: self.min_trusted_fence().max(min_trusted_fence),
-            first_round_at_s: if is_same_epoch { before.first_round_at_s } else { now_s },
         };
         let mut edits = vec![self.edit(ROUND_FIELD, round.encode())];
+        edits.extend((!is_same_epoch).then(|| self.edit(FIRST_ROUND_FIELD, format!("{epoch} {now_s}"))));
         let is_peer = |node: &str| peers.iter().any(|peer| peer == node);
         let silent = self.nodes().filter(|(node, record)| record.phase == Phase::Silent && !is_peer(node));
         edits.extend(silent.map(|(node, _)| self.remove_node(node)));

@@ -371,9 +371,9 @@ fn silent_node_is_passed_after_the_grace_period_and_lowers_the_trust_in_fences()
 
     let (late, _) = roster.start_round("e1", &[], 950, 0, 7);
     assert!(late.is_late && late.first_fence == 900);
-    let (next, edits) = roster.start_round("e2", &[], 2000, 0, 7);
+    let (next, edits) = roster.start_round("e2", &[], 2000, 0, 9);
     let roster = apply(fields, edits);
-    assert!(!next.is_late && next.min_trusted_fence == 900);
+    assert!(!next.is_late && next.min_trusted_fence == 900 && roster.first_round_at_s() == Some(9));
     assert_eq!((roster.phase_of("a:1"), roster.phase_of("b:1")), (Some(Phase::Expected), None));
 }
 

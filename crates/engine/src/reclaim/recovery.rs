@@ -220,7 +220,7 @@ impl<'a> Recovery<'a> {
     /// Whether the nodes may have forgotten, or taken with them, holds that they have granted since the first round of this epoch.
     fn may_lack_later_holds(&self) -> bool {
         let round = self.member.roster.round_state();
-        let first_round_at_ms = self.member.roster.round().map_or(0, |round| round.first_round_at_s) * 1000;
+        let first_round_at_ms = self.member.roster.first_round_at_s().unwrap_or(0).saturating_mul(1000);
         let now_ms = self.reclaimer.store.fences().upstream_now_us() / 1000;
         round.is_late && (round.has_missed_node || now_ms.saturating_sub(first_round_at_ms) >= NOTE_RETENTION_MS)
     }
