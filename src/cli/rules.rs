@@ -1,7 +1,7 @@
 //! What `learn` and `check` need to know about the configured `[[lock_keys]]` rules.
 
+use lockgate_config::owner_pointer::owner_at;
 use lockgate_config::{Mode, RuleConfig};
-use lockgate_core::owner_pointer::owner_at;
 use lockgate_resp::commands::glob;
 use lockgate_store::companion;
 

@@ -9,6 +9,7 @@ mod keys;
 mod live;
 mod load;
 mod networks;
+pub mod owner_pointer;
 mod password_source;
 mod settings;
 mod suggest;

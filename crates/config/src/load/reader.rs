@@ -1,6 +1,6 @@
 //! Applies the file, the environment and the flags to the defaults, key by key.
 
-use lockgate_core::owner_pointer::is_json_pointer;
+use crate::owner_pointer::is_json_pointer;
 use std::path::Path;
 
 use super::diagnostics::Diagnostics;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::{LocalBoxFuture, OptionFuture};
+use lockgate_config::owner_pointer::owner_at;
 use lockgate_core::domain::{Fence, LockKey, MonotonicTime, SetNxExpiry};
 use lockgate_core::fair::{ContenderId, Turn, delay_limit_ms};
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Grant, MIN_UNIQUE_SET_NX_BYTES, Principal, ValueSpec};
-use lockgate_core::owner_pointer::owner_at;
 use lockgate_resp::commands::set_nx::{SetNxArgs, SetNxSyntax};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
 use lockgate_store::{ScriptReply, Store, StoreError, plain};

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use lockgate_config as config;
 use lockgate_config::Mode;
+use lockgate_config::owner_pointer::owner_at;
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::LockKey;
 use lockgate_core::domain::PriorityLevel;
-use lockgate_core::owner_pointer::owner_at;
 use lockgate_core::value::LockValue;
 use lockgate_resp::commands::lock_scripts::LockScripts;
 use lockgate_store::companion;

@@ -79,11 +79,15 @@ impl<'a> SetNxArgs<'a> {
     /// Parses the arguments of `SET`, excluding the name. Returns `None` unless this is a `SET … NX` that Redis would accept.
     #[inline]
     pub fn parse_set(args: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
-        Self::parse_any_set(args).filter(|set| set.syntax == SetNxSyntax::Set)
+        Self::parse(args, true)
     }
 
     /// Like [`Self::parse_set`], and also accepts a `SET` without a condition.
-    pub fn parse_any_set(mut args: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
+    pub fn parse_any_set(args: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
+        Self::parse(args, false)
+    }
+
+    fn parse(mut args: impl Iterator<Item = &'a [u8]>, needs_nx: bool) -> Option<Self> {
         let (key, value) = (args.next()?, args.next()?);
         let mut has_nx = false;
         let mut returns_previous = false;
@@ -109,7 +113,9 @@ impl<'a> SetNxArgs<'a> {
             // As in Redis, the last value of a repeated option wins, and earlier values are not validated.
             expiry = Some((option, args.next()?));
         }
-        if (has_nx && (returns_previous || keeps_ttl)) || (keeps_ttl && expiry.is_some()) {
+        let is_refused =
+            if has_nx { returns_previous || keeps_ttl } else { needs_nx || (keeps_ttl && expiry.is_some()) };
+        if is_refused {
             return None;
         }
         let syntax = if has_nx { SetNxSyntax::Set } else { SetNxSyntax::PlainSet { returns_previous, keeps_ttl } };
