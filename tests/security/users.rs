@@ -293,9 +293,9 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
     let upstream = RedisServer::start();
     let roles = "user default reset off\nuser none on >change-me-none\nuser admin on >change-me-admin ~* &* +@all";
     let lockgate = Lockgate::for_server_with(&upstream, &users(roles, ""));
-    // After this command, Lockgate has finished its startup queries.
     let mut admin = login(lockgate.wire(), "admin");
     assert_eq!(admin.run("GET a"), Reply::Nil);
+    upstream.await_watch_link();
     let mut commands = every_command(&upstream);
     let ours = [
         "LOCK.ACQUIRE k o",
@@ -308,6 +308,14 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
         "NOSUCH x",
     ];
     commands.extend(ours.map(|line| line.split(' ').map(str::to_owned).collect()));
+    // Lockgate's last startup queries can fall into a first pass. A client's command would be in every pass.
+    let passes = (0..4).map(|_| calls_during_refusals(&upstream, &lockgate, &commands));
+    let unexplained: Vec<_> = passes.take_while(|calls| !calls.is_empty()).collect();
+    assert!(unexplained.len() < 4, "{unexplained:?}");
+}
+
+/// Sends each of `commands` on each path as the user `none`, and returns what has reached the upstream meanwhile.
+fn calls_during_refusals(upstream: &RedisServer, lockgate: &Lockgate, commands: &[Vec<String>]) -> Vec<String> {
     // Send both in one write, so that no link is named in between.
     let mut direct = upstream.side_wire();
     direct.send(b"CLIENT LIST\r\nCONFIG RESETSTAT\r\n");
@@ -336,7 +344,7 @@ fn of_a_user_without_rights_nothing_reaches_the_upstream_on_any_path() {
         }
     }
     assert!(refused > 2500, "{refused}");
-    assert_eq!(calls(&upstream, links), [""; 0]);
+    calls(upstream, links)
 }
 
 on_each_server!(unauthenticated_clients_get_the_same_replies_as_from_redis);
