@@ -93,7 +93,15 @@ fn no_command_touches_what_is_no_lock(kind: ServerKind) {
     }
     for (key, makes, content) in KEY_CONTENTS {
         direct.run("DEL k lock:k j");
-        direct.run(makes);
+        // Without a rule, a list has only the locks that a node knows, so this one is taken through Lockgate.
+        if key == "k" && content == KeyContent::Lock {
+            client.run("LOCK.ACQUIRE k ann TTL 600000").int();
+            if !makes.contains(" PX ") {
+                direct.run("PERSIST k");
+            }
+        } else {
+            direct.run(makes);
+        }
         let listed = client.run("LOCK.LIST 0 COUNT 1000");
         let is_listed = listed.items()[1].items().iter().any(|lock| lock.field("key") == Reply::bulk(key));
         assert_eq!(is_listed, content == KeyContent::Lock, "{makes:?}: {listed:?}");
