@@ -195,9 +195,10 @@ impl Adoption {
         let TakeAttempt { token, client, last_at: granted_at, .. } = attempt;
         let lease_ms = until.micros_since(*granted_at) / 1000;
 
+        let owner = self.settings.lock_keys.owner_of_plain(key, token);
         let request = TrackedRequest {
             keys: slice::from_ref(key),
-            owner: token,
+            owner: &owner,
             client,
             rule_pattern: self.settings.lock_keys.matching_pattern(&key.name, &client.user),
             wait_ms: 0,

@@ -89,9 +89,10 @@ pub(super) fn count_script_call(
     is_granted: bool,
     (at, waited_us): (MonotonicTime, Option<u64>),
 ) {
+    let owner = fair.settings.lock_keys.owner_of_plain(key, token);
     let request = TrackedRequest {
         keys: slice::from_ref(key),
-        owner: token,
+        owner: &owner,
         client,
         rule_pattern: fair.settings.lock_keys.matching_pattern(&key.name, &client.user),
         wait_ms: 0,
