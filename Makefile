@@ -128,7 +128,7 @@ bench-tools: ## Install and build what the benchmarks need
 	$(CARGO) build --release --locked
 	$(CARGO) build --release $(DRIVER)
 
-bench: bench-tools ## Measure side by side with direct Redis, other proxies and other lock systems; writes docs/benchmarks*.md
+bench: bench-tools ## Measure side by side with direct Redis, other proxies and other lock systems; writes docs/contributing/benchmarks/
 	@scripts/setup-extra-tests.sh
 	$(CARGO) build --locked --workspace --profile suite --example rslock_driver
 	@bench/run proxies

@@ -1,6 +1,6 @@
 """Measures Lockgate beside plain Redis, Redlock, PostgreSQL, etcd and ZooKeeper, in one interleaved run.
 
-With --docs the tables go to docs/benchmarks-comparison.md, the first also to README.md, and the plot to docs/comparison.svg.
+With --docs the tables go to docs/contributing/benchmarks/comparison.md, the first also to README.md, and the plot to docs/contributing/benchmarks/comparison.svg.
 """
 
 import argparse
@@ -54,7 +54,7 @@ def main() -> int:
     text = report.markdown({**machine.describe(ROOT), "versions": versions()}, found, not options.quick)
     print(text)
     if options.docs:
-        write_between_marks(ROOT / "docs/benchmarks-comparison.md", text, report.BEGIN, report.END)
+        write_between_marks(ROOT / "docs/contributing/benchmarks/comparison.md", text, report.BEGIN, report.END)
         write_between_marks(ROOT / "README.md", report.headline(found).partition("\n\n")[2], report.BEGIN, report.END)
-        report.plot(found, ROOT / "docs/comparison.svg")
+        report.plot(found, ROOT / "docs/contributing/benchmarks/comparison.svg")
     return 0

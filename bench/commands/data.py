@@ -1,6 +1,6 @@
 """Measures what Lockgate costs data that shares a Redis with locks: Redis' instructions, a node's memory, and listing the locks.
 
-It needs valgrind, and Node.js and Chromium from scripts/setup-extra-tests.sh. With --docs the tables go to docs/benchmarks.md.
+It needs valgrind, and Node.js and Chromium from scripts/setup-extra-tests.sh. With --docs the tables go to docs/contributing/benchmarks/README.md.
 """
 
 import argparse
@@ -28,7 +28,7 @@ def main() -> int:
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     output = parser.add_mutually_exclusive_group()
     output.add_argument("--only", choices=PARTS, help="measure only this part")
-    output.add_argument("--docs", action="store_true", help="write the tables into docs/benchmarks.md")
+    output.add_argument("--docs", action="store_true", help="write the tables into the docs")
     options = parser.parse_args()
     if not options.lockgate.is_file():
         parser.error(f"{options.lockgate} is missing; run `make build`")
@@ -47,5 +47,5 @@ def main() -> int:
     text = "\n\n".join([report.header(machine.describe(ROOT)), *tables])
     print(text)
     if options.docs:
-        write_between_marks(ROOT / "docs/benchmarks.md", text, report.BEGIN, report.END)
+        write_between_marks(ROOT / "docs/contributing/benchmarks/README.md", text, report.BEGIN, report.END)
     return 0

@@ -1,7 +1,7 @@
 """Measures lock libraries under `--fair '*'`, beside the same libraries directly on Redis.
 
 It needs the clients of scripts/setup-extra-tests.sh, and the rslock driver that `make test` and `make bench` build. With --docs the tables go to
-docs/benchmarks.md.
+docs/contributing/benchmarks/README.md.
 """
 
 import argparse
@@ -62,7 +62,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3, help="rounds of each load (default 3)")
     parser.add_argument("--at-once", type=int, default=3, help="libraries that are measured at the same time (default 3)")
     parser.add_argument("--rust-driver", type=Path, default=RUST_DRIVER, help="the rslock driver")
-    parser.add_argument("--docs", action="store_true", help="write the tables into docs/benchmarks.md")
+    parser.add_argument("--docs", action="store_true", help="write the tables into the docs")
     options = parser.parse_args()
     if not options.lockgate.is_file():
         parser.error(f"{options.lockgate} is missing; run `make build`")
@@ -85,5 +85,5 @@ def main() -> int:
     text = report.markdown(machine.describe(ROOT), options.rounds, results, attempts)
     print(text)
     if options.docs:
-        write_between_marks(ROOT / "docs/benchmarks.md", text, report.BEGIN, report.END)
+        write_between_marks(ROOT / "docs/contributing/benchmarks/README.md", text, report.BEGIN, report.END)
     return 1 if any(result.has_failed() for result in results) else 0

@@ -1,7 +1,7 @@
 """Measures what locks cost through Lockgate, beside what people use without it, and which figures are reached.
 
 One Redis, one or two Lockgates with one worker thread each, free loopback ports; rounds interleaved, medians told. Raw figures go to
-target/bench/ as JSON, with --docs the tables go to docs/benchmarks.md.
+target/bench/ as JSON, with --docs the tables go to docs/contributing/benchmarks/README.md.
 """
 
 import argparse
@@ -19,7 +19,7 @@ from side_by_side.report import write_between_marks
 from side_by_side.tell import tell
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs" / "benchmarks.md"
+PAGE = ROOT / "docs/contributing/benchmarks/README.md"
 STAGES = ("rates", "cost", "hand-over", "memory", "crowd")
 
 
@@ -58,7 +58,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, help="rounds of each load (default 7)")
     parser.add_argument("--stages", type=lambda text: text.split(","), default=list(STAGES), help="of " + ",".join(STAGES) + " (default all)")
     parser.add_argument("--lockgate", type=Path, help="a binary to measure (default: target/release/lockgate, built first)")
-    parser.add_argument("--docs", action="store_true", help="write the tables into docs/benchmarks.md")
+    parser.add_argument("--docs", action="store_true", help="write the tables into the docs")
     parser.add_argument("--report", type=Path, metavar="JSON", help="measure nothing; print the tables of an earlier run")
     options = parser.parse_args()
     unknown = [stage for stage in options.stages if stage not in STAGES]

@@ -1,4 +1,4 @@
-"""Measures direct Redis, Lockgate, HAProxy in TCP mode and twemproxy side by side, and writes docs/benchmarks.md.
+"""Measures direct Redis, Lockgate, HAProxy in TCP mode and twemproxy side by side, and writes docs/contributing/benchmarks/README.md.
 
 All of them stand in front of one and the same Redis, on free loopback ports, each with one worker thread; every load goes to
 each of them in turn, in several rounds, and medians are told. Raw figures go to target/bench/ as JSON.
@@ -17,7 +17,7 @@ from side_by_side import calls, latency, machine, memory, pause, report, servers
 from side_by_side.tell import tell
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs" / "benchmarks.md"
+PAGE = ROOT / "docs/contributing/benchmarks/README.md"
 STAGES = ("throughput", "latency", "memory", "pauses", "calls")
 DEFAULT_KINDS = (servers.DIRECT, servers.LOCKGATE, servers.LOCKGATE_2, servers.HAPROXY, servers.TWEMPROXY)
 PROGRAMS = ("redis-server", "redis-benchmark", "haproxy", "nutcracker")
@@ -65,7 +65,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--stages", type=words, default=list(STAGES), help="of " + ",".join(STAGES) + " (default all)")
     parser.add_argument("--lockgate", type=Path, help="a binary to measure (default: target/release/lockgate, built first)")
     parser.add_argument("--other", type=Path, help="a second Lockgate binary, measured beside the first")
-    parser.add_argument("--docs", action=argparse.BooleanOptionalAction, help="write docs/benchmarks.md (default for a full run)")
+    parser.add_argument("--docs", action=argparse.BooleanOptionalAction, help="write the docs (default for a full run)")
     parser.add_argument("--no-install", action="store_true", help="fail where a program is missing, instead of scripts/setup-bench.sh")
     parser.add_argument("--report", type=Path, metavar="JSON", help="measure nothing; print the tables of an earlier run")
     options = parser.parse_args()

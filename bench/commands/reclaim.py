@@ -1,6 +1,6 @@
 """Measures what reclaim costs while locks are held, and how long it takes after a planned failover and an empty restart.
 
-With --docs the tables go to docs/benchmarks.md.
+With --docs the tables go to docs/contributing/benchmarks/README.md.
 """
 
 import argparse
@@ -33,7 +33,7 @@ def main() -> int:
     parser.add_argument("--many", type=int, default=1_000_000, help="held locks for the other figures (default 1,000,000)")
     parser.add_argument("--rounds", type=int, default=5, help="restarts for the delay of grants (default 5)")
     parser.add_argument("--failovers", type=int, default=3, help="planned failovers of each kind (default 3)")
-    parser.add_argument("--docs", action="store_true", help="write the tables into docs/benchmarks.md")
+    parser.add_argument("--docs", action="store_true", help="write the tables into the docs")
     options = parser.parse_args()
     if not options.lockgate.is_file():
         parser.error(f"{options.lockgate} is missing; run `make build`")
@@ -50,5 +50,5 @@ def main() -> int:
     text = report.markdown(machine.describe(ROOT), results)
     print(text)
     if options.docs:
-        write_between_marks(ROOT / "docs/benchmarks.md", text, report.BEGIN, report.END)
+        write_between_marks(ROOT / "docs/contributing/benchmarks/README.md", text, report.BEGIN, report.END)
     return 0

@@ -1,6 +1,6 @@
 """Measures the cost of a lock operation, and memory, as locks, waiters, connections, nodes and masters grow.
 
-With --docs the tables go to docs/sizing.md.
+With --docs the tables go to docs/deploy/sizing.md.
 """
 
 import argparse
@@ -38,5 +38,5 @@ def main() -> int:
         return 1
     print(text)
     if options.docs:
-        write_between_marks(ROOT / "docs/sizing.md", text, report.BEGIN, report.END)
+        write_between_marks(ROOT / "docs/deploy/sizing.md", text, report.BEGIN, report.END)
     return 0

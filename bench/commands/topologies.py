@@ -1,6 +1,6 @@
 """Measures Lockgate in front of clusters of 1 to 6 masters, beside one server and twemproxy, and times Sentinel failovers.
 
-With --docs the tables go to docs/benchmarks-topologies.md and the plot to docs/masters.svg.
+With --docs the tables go to docs/contributing/benchmarks/topologies.md and the plot to docs/contributing/benchmarks/masters.svg.
 """
 
 import argparse
@@ -37,6 +37,6 @@ def main() -> int:
     text = report.markdown(machine.describe(ROOT), loads, failovers)
     print(text)
     if options.docs:
-        write_between_marks(ROOT / "docs/benchmarks-topologies.md", text, report.BEGIN, report.END)
-        (ROOT / "docs/masters.svg").write_text(report.plot(loads))
+        write_between_marks(ROOT / "docs/contributing/benchmarks/topologies.md", text, report.BEGIN, report.END)
+        (ROOT / "docs/contributing/benchmarks/masters.svg").write_text(report.plot(loads))
     return 0

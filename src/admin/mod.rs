@@ -143,7 +143,7 @@ fn admin_http_routes(admin: SharedState) -> Routes {
         .route("/api/terraform/{*key}", any(terraform::locks::handle_lock))
         .route("/api/terraform-state/{*name}", state_route)
         .merge(page::dashboard_routes(admin.proxy.default_db()))
-        .fallback(async || api_error(StatusCode::NOT_FOUND, "no such path; docs/http-api.md lists them"))
+        .fallback(async || api_error(StatusCode::NOT_FOUND, "no such path; docs/reference/http-api.md lists them"))
         .method_not_allowed_fallback(async || api_error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed"))
         .layer(from_fn_with_state(admin.clone(), authorize_request))
         .with_state(admin)

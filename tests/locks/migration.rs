@@ -1,4 +1,4 @@
-//! Runs the phases of docs/migration.md forwards and backwards, while direct Redis clients and Lockgate clients increment one counter under
+//! Runs the phases of docs/deploy/migration.md forwards and backwards, while direct Redis clients and Lockgate clients increment one counter under
 //! one lock.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, eventually, poll_until, tools};
@@ -13,7 +13,8 @@ const RELEASE: &str = "if redis.call('get',KEYS[1])==ARGV[1] then return redis.c
 
 /// Returns each phase's title and configuration, taken from the first `toml` block of its section.
 fn phases() -> Vec<(String, String)> {
-    let page = std::fs::read_to_string(tools::source_dir().join("docs/migration.md")).expect("the page is there");
+    let page =
+        std::fs::read_to_string(tools::source_dir().join("docs/deploy/migration.md")).expect("the page is there");
     let sections = page.split("\n## ").filter(|section| section.starts_with(|first: char| first.is_ascii_digit()));
     let phase = |section: &str| {
         let config = section.split("```toml\n").nth(1)?.split("```").next()?;

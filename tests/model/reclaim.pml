@@ -1,4 +1,4 @@
-/* The reclaim protocol for one lock key; see docs/testing/model.md. */
+/* The reclaim protocol for one lock key; see docs/contributing/testing/model.md. */
 
 #define BOUNDS(bound) \
     bound(NODES) /* that run at the start */ \

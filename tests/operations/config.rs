@@ -514,10 +514,13 @@ fn the_examples_load_and_the_documentation_knows_every_key() {
     assert!(examples >= 4, "{examples} examples");
     let defaults = read(repository().join("configs/lockgate.toml"));
     assert_eq!(defaults, config::dump_defaults(), "write configs/lockgate.toml anew: lockgate config dump --defaults");
-    let documentation = read(repository().join("docs/configuration.md"));
+    let documentation = read(repository().join("docs/reference/configuration.md"));
     let names = KEYS.iter().map(|key| key.name).chain(LOCK_RULE_SETTINGS.iter().map(|key| key.name));
     for name in names {
-        assert!(documentation.contains(&format!("| `{name}`")), "docs/configuration.md does not tell about {name}");
+        assert!(
+            documentation.contains(&format!("| `{name}`")),
+            "docs/reference/configuration.md does not tell about {name}"
+        );
     }
 }
 

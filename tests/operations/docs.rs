@@ -126,7 +126,7 @@ fn the_book_can_be_made_and_read() {
 fn the_reference_has_each_setting_with_its_default() {
     let output = Command::new(env!("CARGO_BIN_EXE_lockgate")).args(["config", "dump", "--defaults"]).output().unwrap();
     let defaults: toml::Table = String::from_utf8(output.stdout).unwrap().parse().unwrap();
-    let page = read(&tools::source_dir().join("docs/configuration.md"));
+    let page = read(&tools::source_dir().join("docs/reference/configuration.md"));
     let mut reported = BTreeMap::new();
     for line in page.lines().filter_map(|line| line.strip_prefix("| `")) {
         if let Some((name, rest)) = line.split_once('`') {
@@ -154,7 +154,7 @@ fn the_reference_has_each_setting_with_its_default() {
             value => compare(name.clone(), value),
         }
     }
-    assert!(wrong.is_empty(), "docs/configuration.md:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "docs/reference/configuration.md:\n{}", wrong.join("\n"));
 }
 
 /// What is typed in the sessions of a page, a line each.
@@ -260,7 +260,7 @@ fn masked(text: &str) -> String {
 
 /// Does what a tutorial says, in a folder of its own and before a Lockgate of its own, and compares what is written.
 fn run_tutorial(name: &str, sessions: usize, more: &[(&str, &str)]) {
-    let page = read(&tools::source_dir().join("docs/tutorials").join(name));
+    let page = read(&tools::source_dir().join("docs/start/tutorials").join(name));
     let blocks = blocks(&page);
     let config =
         blocks.iter().find(|block| block.file.as_deref() == Some("lockgate.toml")).map_or("", |block| &*block.text);

@@ -225,7 +225,7 @@ fn the_server_answers_as_the_file_says() {
 #[test]
 fn the_file_the_page_of_docs_and_the_routes_name_the_same_paths() {
     let read = |path: &str| std::fs::read_to_string(tools::source_dir().join(path)).unwrap();
-    let docs = read("docs/http-api.md");
+    let docs = read("docs/reference/http-api.md");
     let in_docs: BTreeSet<String> = docs
         .lines()
         .filter_map(|line| line.strip_prefix("| `/")?.split('`').next().map(|path| format!("/{path}")))

@@ -1,5 +1,5 @@
 //! Everything that a client can make Lockgate store has a limit. Beyond it, requests get an actionable error or data is dropped, and other
-//! clients are unaffected. See docs/internals/bounds.md.
+//! clients are unaffected. See docs/contributing/internals/bounds.md.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, TIMEOUT, Wire, command, eventually, tools};
 use std::time::Duration;

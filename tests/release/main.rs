@@ -1,7 +1,7 @@
 //! Compatibility with the released commits: their interface still exists, what they stored still opens, and their nodes run beside today's.
 //!
 //! The files in `release/format-N/` were written by those commits and must never be edited. These tests use only the binary, so that no
-//! change of the code can adjust them by accident. See `docs/testing/release.md`.
+//! change of the code can adjust them by accident. See `docs/contributing/testing/release.md`.
 
 #![allow(clippy::unwrap_used)]
 

@@ -8,7 +8,7 @@ macro_rules! release {
             $($suite!();)*
 
             #[test]
-            #[ignore = "overwrites the fixtures; needs the released binary, see docs/testing/release.md"]
+            #[ignore = "overwrites the fixtures; needs the released binary, see docs/contributing/testing/release.md"]
             fn record_fixtures() {
                 crate::record_fixtures(&RELEASE);
             }

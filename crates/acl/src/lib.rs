@@ -1,5 +1,5 @@
 //! Access control for Lockgate's own users: Redis ACL rules, the user table, and command authorization. The crate is pure: callers supply
-//! time, randomness and file contents. See `docs/access.md` for the rationale.
+//! time, randomness and file contents. See `docs/deploy/access.md` for the rationale.
 //!
 //! A [`Catalog`] describes the upstream's commands, the rules of [`Users`] are resolved against it, and [`authorize`] checks a command
 //! using both. A [`Dialect`] captures the differences between server versions.

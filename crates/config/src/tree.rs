@@ -247,7 +247,7 @@ fn explain_syntax_error(message: &str, line: &str) -> String {
     } else if value.starts_with('"') && value.matches('"').count() % 2 == 1 {
         "a closing double quote is missing"
     } else {
-        "see docs/configuration.md for the syntax"
+        "see docs/reference/configuration.md for the syntax"
     };
     format!("is not valid TOML ({message}); {hint}")
 }

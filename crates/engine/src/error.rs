@@ -36,8 +36,7 @@ pub enum LockError {
     Deadlock(String),
     /// The user may not run scripts, and a plain `SET NX` would lock only one master of the quorum.
     #[error(
-        "NOPERM quorum locks need scripts, which this user may not run on every master; see 'Upstream permissions' in \
-             docs/operations.md"
+        "NOPERM quorum locks need scripts, which this user may not run on every master; see docs/deploy/permissions.md"
     )]
     QuorumNeedsScripts,
 

@@ -6,7 +6,7 @@
 //! executes the resulting effects, and wakes calls on other workers.
 //!
 //! [`LockService`] builds the components and dispatches commands to them. A component is given the components that it uses, and the
-//! modules form no cycle; docs/architecture.md has their order.
+//! modules form no cycle; docs/contributing/architecture.md has their order.
 
 mod call;
 mod clock;

@@ -30,7 +30,7 @@ impl HealthReport {
             penalty: REFUSAL_PENALTY,
             message: format!(
                 "locks are forwarded as data, because a client's user may not run a read that detection needs ({error}); give it \
-                 the permissions in docs/operations.md, or declare its lock keys with a rule"
+                 the permissions in docs/deploy/permissions.md, or declare its lock keys with a rule"
             ),
         });
         let unstored = problems.storage_refusal.as_ref().map(|error| HealthReason {
@@ -38,7 +38,7 @@ impl HealthReport {
             penalty: REFUSAL_PENALTY,
             message: format!(
                 "detected locks are forgotten when the nodes restart, because lockgate:detected cannot be read or written \
-                 ({error}); give the URL's user the permissions in docs/operations.md"
+                 ({error}); give the URL's user the permissions in docs/deploy/permissions.md"
             ),
         });
         let reasons = self.reasons.iter().cloned().chain([denied, unstored, full].into_iter().flatten()).collect();

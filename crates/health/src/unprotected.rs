@@ -52,7 +52,7 @@ impl UnprotectedLocks {
         if let Some(refusal) = &self.refusal {
             let message = format!(
                 "{} unprotected against a failover, because the upstream refuses a command that reclaim needs \
-                 ({refusal}); give the URL's user the permissions in docs/operations.md",
+                 ({refusal}); give the URL's user the permissions in docs/deploy/permissions.md",
                 count_of_locks(self.refused)
             );
             reasons.push(HealthReason { code: "unprotected_permission", penalty: UNPROTECTED_PENALTY, message });

@@ -1,4 +1,4 @@
-//! Injected bugs: named wrong behaviours that a test switches on, to show that the checkers notice them (docs/testing/mutations.md).
+//! Injected bugs: named wrong behaviours that a test switches on, to show that the checkers notice them (docs/contributing/testing/mutations.md).
 
 use std::sync::LazyLock;
 

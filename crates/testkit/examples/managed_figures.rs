@@ -1,4 +1,4 @@
-//! Prints the table of `docs/managed.md`: how fast each imitated service hands a lock over.
+//! Prints the table of `docs/deploy/managed.md`: how fast each imitated service hands a lock over.
 
 #![allow(clippy::unwrap_used)]
 

@@ -222,7 +222,8 @@ fn check_replicas(facts: &ServerFacts) -> CheckFinding {
 
 fn check_lua_allowed(facts: &ServerFacts) -> CheckFinding {
     let Some(line) = &facts.script_error else { return ok_finding("scripts", "allowed") };
-    let advice = "grant the URL's user the permissions listed in docs/operations.md: all lock operations are scripts";
+    let advice =
+        "grant the URL's user the permissions listed in docs/deploy/permissions.md: all lock operations are scripts";
     finding(Blocker, "scripts", line, advice)
 }
 
@@ -230,8 +231,7 @@ fn check_lock_cycle(facts: &ServerFacts) -> Option<CheckFinding> {
     Some(match facts.lock_cycle.as_ref()? {
         Ok(()) => ok_finding("locks", "a lock was taken, queued for, renewed, handed over and released"),
         Err(failure) => {
-            let advice =
-                "remove the cause that the server names; docs/operations.md lists the permissions that locks need";
+            let advice = "remove the cause that the server names; docs/deploy/permissions.md lists the permissions that locks need";
             finding(Blocker, "locks", failure, advice)
         }
     })

@@ -98,7 +98,10 @@ pub(super) fn check_quorum_majority(masters: &[(String, Option<QuorumMasterState
     } else if voting > total / 2 {
         (Severity::Warning, "locks work, but tolerate fewer failures until these masters count")
     } else {
-        (Severity::Blocker, "no lock can be granted until a majority counts; see 'Master restarts' in docs/quorum.md")
+        (
+            Severity::Blocker,
+            "no lock can be granted until a majority counts; see 'Master restarts' in docs/deploy/quorum.md",
+        )
     };
     finding(severity, "quorum", &format!("{voting} of {total} masters can grant locks{}", problems.concat()), advice)
 }

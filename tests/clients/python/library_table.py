@@ -1,4 +1,4 @@
-"""Writes the table of docs/libraries.md from lock_libraries/libraries.toml. With --check, fails if they differ instead."""
+"""Writes the table of docs/start/libraries.md from lock_libraries/libraries.toml. With --check, fails if they differ instead."""
 
 import functools
 import json
@@ -11,7 +11,7 @@ from lock_libraries import table
 from lock_libraries.driver import CLIENTS, built_driver
 
 ROOT = CLIENTS.parents[1]
-PAGE = ROOT / "docs/libraries.md"
+PAGE = ROOT / "docs/start/libraries.md"
 BEGIN = "<!-- libraries: begin (written by tests/clients/python/library_table.py) -->\n"
 END = "<!-- libraries: end -->"
 
@@ -45,4 +45,4 @@ updated = f"{page[: page.index(BEGIN)]}{BEGIN}\n{table.markdown(libraries)}\n\n{
 if sys.argv[1:] != ["--check"]:
     PAGE.write_text(updated)
 elif updated != page:
-    sys.exit(f"docs/libraries.md differs from libraries.toml: run {sys.executable} {__file__}")
+    sys.exit(f"docs/start/libraries.md differs from libraries.toml: run {sys.executable} {__file__}")

@@ -1,4 +1,4 @@
-//! Records complete histories of real runs and checks them for violations of the lock guarantees. See `docs/testing/histories.md`.
+//! Records complete histories of real runs and checks them for violations of the lock guarantees. See `docs/contributing/testing/histories.md`.
 
 pub mod check;
 mod client;

@@ -1,4 +1,4 @@
-//! Random commands in all modes on two nodes, compared after each step with a model of the contract in `docs/commands.md`.
+//! Random commands in all modes on two nodes, compared after each step with a model of the contract in `docs/reference/commands.md`.
 
 use super::{SERVERS, enqueue, holders};
 use crate::topologies::on_topologies;

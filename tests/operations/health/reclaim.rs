@@ -96,7 +96,7 @@ fn a_refused_permission_shows_and_locking_goes_on() {
         let node = serve(&server.url().replace("redis://", "redis://gate:pw@"), "");
         assert!(matches!(node.wire().run("LOCK.ACQUIRE k ann TTL 600000"), Reply::Int(_)), "{denied}");
         let (says, count) = eventually(denied, || health_reason(&node, "unprotected_permission"));
-        assert!(count == 1 && says.contains("docs/operations.md"), "{count}: {says}");
+        assert!(count == 1 && says.contains("docs/deploy/permissions.md"), "{count}: {says}");
         assert_eq!(metric(&node, "locks_unprotected{reason=\"permission\"}"), 1.0);
         await_ready(&node);
     }

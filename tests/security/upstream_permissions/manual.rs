@@ -1,4 +1,4 @@
-//! Generates the permissions in `docs/operations.md` from the list.
+//! Generates the permissions in `docs/deploy/permissions.md` from the list.
 
 use super::*;
 
@@ -46,7 +46,7 @@ fn generated_part() -> String {
 
 #[test]
 fn the_manual_has_the_current_list() {
-    let path = tools::source_dir().join("docs/operations.md");
+    let path = tools::source_dir().join("docs/deploy/permissions.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let marker = page.find(START).unwrap();
     let (start, end) = (marker + page[marker..].find('\n').unwrap() + 1, page.find(END).unwrap());

@@ -38,12 +38,15 @@ fn the_documented_table_is_the_tested_table() {
             });
         table += &format!("| {name} {} | {mode} | {} |\n", version(setup.client), cells.join(" | "));
     }
-    assert!(read("docs/libraries.md").contains(&format!("\n{table}\n")), "docs/libraries.md should have:\n{table}");
+    assert!(
+        read("docs/start/libraries.md").contains(&format!("\n{table}\n")),
+        "docs/start/libraries.md should have:\n{table}"
+    );
 }
 
 #[test]
 fn the_documented_code_is_the_tested_code() {
-    let page = read("docs/libraries.md");
+    let page = read("docs/start/libraries.md");
     let java = |name| read(&format!("tests/clients/java/src/main/java/lockgate/driver/{name}Session.java"));
     let go = read("tests/clients/go/sessions.go");
     let sources = ["Redisson", "Jedis", "Lettuce", "Spring"].map(java).into_iter().chain([go.clone(), go]);

@@ -70,8 +70,8 @@ fn check_and_readiness_fail_while_no_lock_can_be_granted() {
 
 #[test]
 fn the_documented_permissions_suffice() {
-    let page = std::fs::read_to_string(tools::source_dir().join("docs/operations.md")).unwrap();
-    let rules = page.split("### Upstream permissions").nth(1).and_then(|section| section.split("```").nth(1)).unwrap();
+    let page = std::fs::read_to_string(tools::source_dir().join("docs/deploy/permissions.md")).unwrap();
+    let rules = page.split("# Upstream permissions").nth(1).and_then(|section| section.split("```").nth(1)).unwrap();
     let rules = rules.replace("<lock keys>", "job*").split_whitespace().collect::<Vec<_>>().join(" ");
     let (server, cluster) = (RedisServer::start(), Cluster::with(ServerKind::Redis70, 3, false, &[]));
     for (url, servers) in [(server.url(), std::slice::from_ref(&server)), (cluster.url(), &cluster.servers)] {

@@ -44,7 +44,7 @@ fn start_with_permissions(rules: &str) -> (Lockgate, Upstream) {
 
 #[test]
 fn the_documented_permissions_are_enough() {
-    let page = include_str!("../../../docs/operations.md").split_once("### Upstream permissions").unwrap().1;
+    let page = include_str!("../../../docs/deploy/permissions.md").split_once("# Upstream permissions").unwrap().1;
     let rules = page.split("```").nth(1).unwrap().replace("<lock keys>", "lock:*");
     let (lockgate, mut upstream) = start_with_permissions(&rules.split_whitespace().collect::<Vec<_>>().join(" "));
     let mut client = Client::new(&lockgate);

@@ -57,7 +57,7 @@ impl FreezeFollower<'_> {
             if let (Err(error), true) = (&outcome, is_denied)
                 && let Some(times) = LOG_LIMITER.record_occurrence()
             {
-                tracing::warn!(%error, times, "freezes cannot be read or stored; see 'Upstream permissions' in docs/operations.md");
+                tracing::warn!(%error, times, "freezes cannot be read or stored; see docs/deploy/permissions.md");
             }
             has_failed = outcome.is_err() && !is_denied;
         }

@@ -181,8 +181,7 @@ impl<'a> MasterFollower<'a> {
         match refusal.filter(|_| self.reclaimer.compatibility.is_compatible()) {
             Some(error) if is_news => tracing::warn!(
                 master = %self.address, %error,
-                "a failover can lose locks, because the upstream refuses a command of reclaim; see 'Upstream permissions' in \
-                 docs/operations.md"
+                "a failover can lose locks, because the upstream refuses a command of reclaim; see docs/deploy/permissions.md"
             ),
             _ => {}
         }

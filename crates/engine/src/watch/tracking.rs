@@ -243,8 +243,7 @@ impl KeyTracking {
         if !is_transient && !std::mem::replace(&mut self.has_logged_read_error, true) {
             tracing::warn!(
                 upstream = %line.escape_ascii(),
-                "a waited-for lock cannot be watched; polling it every 500 ms; see 'Upstream permissions' in \
-                 docs/operations.md"
+                "a waited-for lock cannot be watched; polling it every 500 ms; see docs/deploy/permissions.md"
             );
         }
     }

@@ -1,5 +1,5 @@
 //! Command metadata and parsing: how a session handles each command, its effect on connection state, its key positions, and the `COMMAND`
-//! entries of Lockgate's own commands. This module does no I/O. See `docs/internals/proxy.md` for the rationale.
+//! entries of Lockgate's own commands. This module does no I/O. See `docs/contributing/internals/proxy.md` for the rationale.
 
 mod arg_dependent;
 mod argument;

@@ -1,4 +1,4 @@
-//! Every ACL rule that Lockgate's commands and scripts need. `docs/operations.md`, `lockgate check`, health and the tests take them from here.
+//! Every ACL rule that Lockgate's commands and scripts need. `docs/deploy/permissions.md`, `lockgate check`, health and the tests take them from here.
 
 use Need::{No, OnCluster, OnDemand, Optional, Required, WithReplicaWait};
 

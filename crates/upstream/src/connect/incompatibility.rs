@@ -42,9 +42,7 @@ pub enum Incompatibility {
     #[error("{0}; correct 'upstream', or start the Sentinels")]
     NoMaster(String),
     /// The user in the upstream URL may not run scripts. The string is the upstream's error line.
-    #[error(
-        "the upstream does not let the URL's user run scripts ({0}); see 'Upstream permissions' in docs/operations.md"
-    )]
+    #[error("the upstream does not let the URL's user run scripts ({0}); see docs/deploy/permissions.md")]
     ScriptsDenied(String),
 }
 

@@ -95,8 +95,7 @@ impl LostLinkKiller {
         if !self.has_warned.replace(true) {
             tracing::warn!(
                 upstream = why,
-                "could not kill a lost link upstream (CLIENT KILL, INFO): its requests may still run; see 'Upstream \
-                 permissions' in docs/operations.md"
+                "could not kill a lost link upstream (CLIENT KILL, INFO): its requests may still run; see docs/deploy/permissions.md"
             );
         }
     }

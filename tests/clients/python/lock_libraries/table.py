@@ -1,4 +1,4 @@
-"""Reads libraries.toml, and renders it for docs/libraries.md."""
+"""Reads libraries.toml, and renders it for docs/start/libraries.md."""
 
 import tomllib
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ class Library:
     adapter: str
     locks_with: str
     waits_by: str
-    # What happens to its waiters under a fair rule. docs/libraries.md explains the kinds.
+    # What happens to its waiters under a fair rule. docs/start/libraries.md explains the kinds.
     waiters: Literal["queued", "blpop", "unordered", "none", "passthrough"] = "queued"
     # The pinned package and its version. Debian chooses the versions of the PHP packages.
     package: str = ""

@@ -1,4 +1,4 @@
-//! The specification of one master's vote, based on docs/quorum.md and the header of `lua/ballot.lua`.
+//! The specification of one master's vote, based on docs/deploy/quorum.md and the header of `lua/ballot.lua`.
 
 use super::keyspace::{CommandFailure, ExpectedReply, KeyExpiry, KeyspaceModel, decimal};
 use super::turns::{BallotTurn, Registrations};

@@ -21,7 +21,7 @@ const CONNECTION_COMMAND_IN_MULTI_ERROR: &str = "on a quorum, a transaction that
                                   such as SELECT, CLIENT or SUBSCRIBE, or run on a subscribed connection";
 
 pub const SNAPSHOT_ERROR: &str = "ERR the command has run on the first master of the quorum, but its lock keys \
-                                      could not be read; see 'Upstream permissions' in docs/operations.md";
+                                      could not be read; see docs/deploy/permissions.md";
 
 /// A reply, or an error line without the leading `-`.
 pub type ReplyOrError = Result<Vec<u8>, String>;
