@@ -178,7 +178,10 @@ fn nodes_recover_from_a_long_script(threshold_ms: &str, db: u32) {
         let log = node.output();
         // The first cleanup starts one node timeout after startup. If it meets the script, it rightly reports `-BUSY` and is retried.
         let reports_busy = |line: &str| line.contains("BUSY") && !line.contains("could not remove queue entries");
-        assert!(!log.lines().any(reports_busy) && !log.contains("Upstream permissions"), "nothing was denied: {log}");
+        assert!(
+            !log.lines().any(reports_busy) && !log.contains("docs/deploy/permissions.md"),
+            "nothing was denied: {log}"
+        );
     }
 }
 
