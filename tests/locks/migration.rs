@@ -1,5 +1,5 @@
-//! Runs the phases of docs/deploy/migration.md forwards and backwards, while direct Redis clients and Lockgate clients increment one counter under
-//! one lock.
+//! Runs the steps of docs/deploy/existing-application.md forwards and backwards, while direct Redis clients and Lockgate clients increment one
+//! counter under one lock.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, Wire, eventually, poll_until, tools};
 use nix::sys::signal::Signal;
@@ -13,8 +13,8 @@ const RELEASE: &str = "if redis.call('get',KEYS[1])==ARGV[1] then return redis.c
 
 /// Returns each phase's title and configuration, taken from the first `toml` block of its section.
 fn phases() -> Vec<(String, String)> {
-    let page =
-        std::fs::read_to_string(tools::source_dir().join("docs/deploy/migration.md")).expect("the page is there");
+    let path = tools::source_dir().join("docs/deploy/existing-application.md");
+    let page = std::fs::read_to_string(path).expect("the page is there");
     let sections = page.split("\n## ").filter(|section| section.starts_with(|first: char| first.is_ascii_digit()));
     let phase = |section: &str| {
         let config = section.split("```toml\n").nth(1)?.split("```").next()?;

@@ -1,4 +1,4 @@
-//! The specification of `lua/import.lua`, based on docs/concepts/locks.md and docs/operate/operations.md, and a generator of random calls.
+//! The specification of `lua/import.lua`, based on docs/concepts/locks.md and docs/reference/cli.md, and a generator of random calls.
 
 use fastrand::Rng;
 
