@@ -1,5 +1,5 @@
 //! What a fault excuses. Each excuse covers one hold, one waiter, or one node's part in the key, and ends at a known time
-//! (docs/contributing/internals/locks.md, and "Corner cases" in docs/concepts/locks.md).
+//! (docs/contributing/internals/locks.md and corner-cases.md).
 
 use super::*;
 

@@ -394,7 +394,7 @@ impl Simulation {
             SimEvent::ScriptArrives { node, run_id, script, delivery, purpose, floor, master } => {
                 // A script in flight to a failed master is lost.
                 // So is a script that runs after a FLUSHALL but was sent before its node learned the fence offset, because it would issue a
-                // lower fence (seed 705468; docs/concepts/locks.md, "Corner cases").
+                // lower fence (seed 705468; docs/contributing/internals/corner-cases.md).
                 let is_outdated = self.upstream.fence_counter == 0 && floor.0 < self.nodes[node].floor;
                 let is_lost = (master != self.master || is_outdated) && delivery != Delivery::NeverSent;
                 let delivery = if is_lost { Delivery::RequestLost } else { delivery };

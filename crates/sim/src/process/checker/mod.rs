@@ -279,7 +279,7 @@ impl Checker {
     }
 
     /// Lowers the required fence to the server's `counter` or the current time. Called when no node remembers how far a failover moved fences
-    /// ahead of the clock (docs/concepts/locks.md, "Corner cases").
+    /// ahead of the clock (docs/contributing/internals/corner-cases.md).
     pub fn lower_fence_floor(&mut self, counter: Option<u64>) {
         if counter.is_none_or(|counter| counter < self.max_returned_fence) {
             self.max_returned_fence = self.max_returned_fence.min(self.now_us.max(counter.unwrap_or(0)));
