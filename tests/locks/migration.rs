@@ -73,8 +73,12 @@ fn add_one(client: &mut Wire) {
 fn old_and_new_programs_exclude_one_another_in_every_phase_and_on_the_way_back() {
     let (server, folder) = (RedisServer::start(), tempfile::tempdir().unwrap());
     let file = folder.path().join("lockgate.toml");
-    let phases = phases();
-    assert_eq!(phases.len(), 6, "{phases:?}");
+    let mut phases = phases();
+    assert_eq!(phases.len(), 4, "{phases:?}");
+    // A rollout can also pass through these configurations, which the page does not print.
+    phases.insert(1, ("no rules".to_owned(), "lock_keys = []".to_owned()));
+    phases.push(("default rules".to_owned(), "max_ttl = '10m'".to_owned()));
+    phases.push(("declared keys".to_owned(), "[[lock_keys]]\nmatch = 'lock:*'\nfair = true".to_owned()));
     // The test supplies the addresses. The rest of each phase's configuration is used unchanged.
     let config = |text: &str| {
         let is_place = |line: &&str| !["upstream =", "listen =", "webhook ="].iter().any(|key| line.starts_with(key));

@@ -55,3 +55,16 @@ fn the_manual_has_the_current_list() {
     }
     assert_eq!(page[start..end], generated_part(), "run this test with UPDATE_DOCS=1");
 }
+
+#[test]
+fn the_users_of_the_sentinel_guide_have_the_current_list() {
+    let page = std::fs::read_to_string(tools::source_dir().join("docs/deploy/sentinel.md")).unwrap();
+    let assert_has_rules = |name: &str, user: fn(&Permission) -> Need| {
+        let line = page.lines().find(|line| line.starts_with(&format!("user {name} "))).unwrap();
+        for rule in rules(user, &[Need::Required, Need::Optional]) {
+            assert!(line.split(' ').any(|word| word == rule), "the user {name} lacks {rule}");
+        }
+    };
+    assert_has_rules("lockgate", url_user);
+    assert_has_rules("app", client_user);
+}
