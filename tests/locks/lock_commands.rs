@@ -849,7 +849,7 @@ fn help_names_every_lock_command() {
 // ---- Rules for all lock commands
 
 /// One valid call of each lock command.
-const ONE_CALL_PER_COMMAND: [&str; 32] = [
+const ONE_CALL_PER_COMMAND: [&str; 33] = [
     "LOCK.ACQUIRE k ann",
     "LOCK.PRIORITY k ann high",
     "LOCK.RELEASE k ann",
@@ -866,6 +866,7 @@ const ONE_CALL_PER_COMMAND: [&str; 32] = [
     "LOCK.HISTORY k",
     "LOCK.HOLDERS k",
     "LOCK.OBSERVE k 0",
+    "LOCK.POLL",
     "LOCK.FREEZE other:* reason",
     "LOCK.THAW other:*",
     "LOCK.FREEZES",

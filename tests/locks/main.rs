@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod async_calls;
 mod clients_queued;
 mod crash;
 mod data;

@@ -13,7 +13,7 @@ const APPLICATION: (&str, &str) = ("app", "~* &* +@all -@admin");
 const ADMINISTRATOR: (&str, &str) = ("admin", "~* &* +@all");
 
 /// `FENCE` stands for the holder's.
-const KEY_COMMANDS: [&str; 17] = [
+const KEY_COMMANDS: [&str; 18] = [
     "LOCK.ACQUIRE pay:2 me",
     "LOCK.PRIORITY pay:2 me high",
     "LOCK.ACQUIREALL 1 pay:2 me",
@@ -29,6 +29,7 @@ const KEY_COMMANDS: [&str; 17] = [
     "LOCK.INFO pay:1",
     "LOCK.HOLDERS pay:1",
     "LOCK.OBSERVE pay:1 0 WAIT 1",
+    "LOCK.ACQUIRE pay:1 me WAIT 1 ASYNC",
     "LOCK.QUEUE pay:1",
     "LOCK.HISTORY pay:1",
 ];
@@ -48,7 +49,7 @@ const ADMIN_COMMANDS: [&str; 12] = [
     "LOCK.FORCE pay:1",
 ];
 /// These may answer, without anything about other users' locks.
-const OPEN_COMMANDS: [&str; 2] = ["LOCK.HELP", "LOCK.LIST 0 COUNT 1000"];
+const OPEN_COMMANDS: [&str; 3] = ["LOCK.HELP", "LOCK.POLL", "LOCK.LIST 0 COUNT 1000"];
 
 fn login(node: &Lockgate, user: &str) -> Wire {
     let mut wire = node.wire();

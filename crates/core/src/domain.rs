@@ -156,6 +156,10 @@ impl OwnerId {
         (!bytes.contains(&FIELD_SEPARATOR)).then(|| OwnerId(bytes.into()))
     }
 
+    pub fn to_shared_bytes(&self) -> Arc<[u8]> {
+        self.0.clone()
+    }
+
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }

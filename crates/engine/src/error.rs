@@ -57,6 +57,13 @@ pub enum LockError {
     )]
     RenewalMemoryFull,
 
+    #[error("LIMIT this connection has {0} ASYNC calls and outcomes that it has not read; read them with LOCK.POLL")]
+    TooManyOutcomes(usize),
+    #[error(
+        "LIMIT ASYNC calls and their unread outcomes have reached their memory limit of 16 times limits.waiting_bytes; \
+         read the outcomes with LOCK.POLL, or raise it"
+    )]
+    OutcomeMemoryFull,
     /// A plain `SET` under `set_acquires`. `owner` is escaped.
     #[error("LOCKED '{key}' is held by '{owner}'")]
     Locked { key: LockKey, owner: String },
@@ -242,6 +249,8 @@ impl LockError {
             | LockError::WaitLimit { .. }
             | LockError::ConnectionLimit { .. }
             | LockError::LockLimit { .. }
+            | LockError::TooManyOutcomes(_)
+            | LockError::OutcomeMemoryFull
             | LockError::RenewalMemoryFull => ErrorKind::Limit,
             LockError::QueueFull { .. } | LockError::WaiterMemoryFull => ErrorKind::QueueFull,
             _ => ErrorKind::Other,

@@ -47,7 +47,7 @@ mod wait_queues;
 mod watch;
 
 pub use call::{
-    Batch, BatchReplies, CallOutcome, LockAnswer, PendingCall, Request, Requester, SentBatch, SetNxRequest,
+    AsyncCalls, Batch, BatchReplies, CallOutcome, LockAnswer, PendingCall, Request, Requester, SentBatch, SetNxRequest,
 };
 pub use confirmation::GuardedWrite;
 pub use context::RequestContext;

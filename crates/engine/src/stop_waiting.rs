@@ -21,7 +21,7 @@ impl StopWaiting {
         self.is_triggered.get()
     }
 
-    pub(crate) async fn triggered(&self) {
+    pub async fn triggered(&self) {
         let notify = self.notify.notified();
         if !self.is_triggered.get() {
             notify.await;

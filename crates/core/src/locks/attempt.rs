@@ -138,9 +138,10 @@ impl WaitQueue {
         let call = &self.calls[id];
         self.key_state.record_grant(call.request.value_spec.lease_ms(), now);
         if call.is_pending() {
+            let offered_at = call.offered_at;
             self.supersede_older_calls(id, now);
             self.end_call(id, AcquireStage::Granted(grant.fence), now);
-            let answer = AcquireResult::Granted { grant, is_new, is_observed: false };
+            let answer = AcquireResult::Granted { grant, is_new, is_observed: false, offered_at };
             self.actions.push(Action::Reply { call: id, answer });
             return;
         }

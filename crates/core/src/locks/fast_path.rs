@@ -40,6 +40,10 @@ impl FastPathCall {
         self.call
     }
 
+    pub fn started_at(&self) -> MonotonicTime {
+        self.started_at
+    }
+
     pub fn queue_id(&self) -> u64 {
         self.queue_id
     }
@@ -80,10 +84,10 @@ impl FastPathCall {
 impl AttemptOutcome {
     /// The result of a fast-path call, if this outcome affects no other call. Otherwise returns the outcome, which a queue must handle.
     #[inline]
-    pub fn into_fast_path_result(self) -> Result<AcquireResult, AttemptOutcome> {
+    pub fn into_fast_path_result(self, sent_at: MonotonicTime) -> Result<AcquireResult, AttemptOutcome> {
         match self {
             AttemptOutcome::Granted { grant, registered: None } => {
-                Ok(AcquireResult::Granted { grant, is_new: true, is_observed: false })
+                Ok(AcquireResult::Granted { grant, is_new: true, is_observed: false, offered_at: sent_at })
             }
             AttemptOutcome::Refused { observed_lock, registered: None, .. }
                 if observed_lock.local_grantee.is_none() =>
@@ -161,7 +165,7 @@ mod tests {
             let mut actions = queue.handle_event(event, NOW.plus_ms(1));
             let Some(Action::Reply { answer, .. }) = actions.pop() else { panic!("the call was not answered") };
             assert!(actions.is_empty() && queue.is_idle() && !queue.needs_timer(), "nothing is left: {queue:?}");
-            assert_eq!(outcome.into_fast_path_result().ok(), Some(answer));
+            assert_eq!(outcome.into_fast_path_result(NOW).ok(), Some(answer));
         }
     }
 
@@ -174,7 +178,7 @@ mod tests {
             AttemptOutcome::ReplyLost("it broke".into()),
             AttemptOutcome::NotSent("it is away".into()),
         ] {
-            assert!(outcome.into_fast_path_result().is_err());
+            assert!(outcome.into_fast_path_result(NOW).is_err());
         }
         let waiting_request = AcquireRequest { may_wait: true, ..request() };
         assert!(FastPathCall::new(&waiting_request, 4, NOW).is_none());

@@ -47,7 +47,7 @@ impl WaitQueue {
                 QueueScript::Check => return (job, HandOverTask::Check),
                 QueueScript::Undo(undo) => return (job, HandOverTask::Undo(undo.value)),
                 QueueScript::Confirm(LockClaim { call, value }) => {
-                    match self.calls.get_mut(call).and_then(|call| call.pin_as_candidate(&self.settings)) {
+                    match self.calls.get_mut(call).and_then(|call| call.pin_as_candidate(&self.settings, now)) {
                         Some(offer) => return (job, HandOverTask::Confirm { claim: value, offer }),
                         // The waiter that the lock is reserved for has left the queue.
                         None => self.scripts.schedule_grant_undo(value, self.settings.claim_ms, now),

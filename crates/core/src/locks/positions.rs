@@ -32,7 +32,7 @@ impl WaitQueue {
     fn offer_waiters(&mut self, actor: Option<&Principal>, count: usize, now: MonotonicTime) -> GrantInput {
         let offers = (0..).map_while(|before| self.ranked_waiters.nth(before)).filter_map(|(_, id)| {
             let call = &mut self.calls[id];
-            if Some(&call.request.caller) == actor { None } else { call.pin_as_candidate(&self.settings) }
+            if Some(&call.request.caller) == actor { None } else { call.pin_as_candidate(&self.settings, now) }
         });
         self.upstream_entry.grant_input(offers.take(count).collect(), self.id, now)
     }

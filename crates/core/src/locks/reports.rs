@@ -115,6 +115,8 @@ impl WaitQueue {
         match call.stage {
             AcquireStage::Waiting(_) => {
                 let actor = call.request.caller.clone();
+                let answer =
+                    AcquireResult::Granted { grant: grant.clone(), is_new, is_observed, offered_at: call.offered_at };
                 self.end_call(id, AcquireStage::Granted(grant.fence), now);
                 for newer in self.calls.pending_calls_of(&actor) {
                     let has_attempt_in_flight = self.calls[newer].has_attempt_in_flight();
@@ -122,8 +124,7 @@ impl WaitQueue {
                         *owner_was_granted = has_attempt_in_flight;
                     }
                 }
-                self.actions
-                    .push(Action::Reply { call: id, answer: AcquireResult::Granted { grant, is_new, is_observed } });
+                self.actions.push(Action::Reply { call: id, answer });
             }
             AcquireStage::Attempting { .. } => {
                 unreachable!("a call is offered only after its own attempt has returned")

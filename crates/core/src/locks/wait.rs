@@ -11,10 +11,13 @@ pub struct WaitId {
     pub call: CallId,
 }
 
+/// Stands for the connection of an `ASYNC` call, which blocks none. No connection has this ID, so older nodes find no edge through it either.
+pub const NO_CONNECTION: u64 = u64::MAX;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockWait {
     pub id: WaitId,
-    /// The client connection that this call blocks. The ID is unique only within its node.
+    /// The client connection that this call blocks, or [`NO_CONNECTION`]. The ID is unique only within its node.
     pub connection: u64,
     /// The waiting owner; `None` for a `SET NX`, which has no owner ID.
     pub owner: Option<OwnerId>,

@@ -15,7 +15,7 @@
 
 use slab::Slab;
 
-use super::wait::{DependencyKind, HeldBy, Hold, LockWait, WaitEdge, WaitReport};
+use super::wait::{DependencyKind, HeldBy, Hold, LockWait, NO_CONNECTION, WaitEdge, WaitReport};
 use crate::domain::{CallId, FastMap, FastSet, LockKey, OwnerId};
 
 /// Maximum number of releases that are tracked in the pipeline behind one blocked call.
@@ -62,7 +62,7 @@ struct WaitEntry {
     wait: LockWait,
     key: usize,
     owner: Option<usize>,
-    connection: usize,
+    connection: Option<usize>,
     /// The ID of the last cycle search that visited this wait, and the index of the wait that the search came from.
     last_visit: (u32, usize),
 }
@@ -102,10 +102,11 @@ impl WaitGraph {
         self.keys[key].wait_count += 1;
         self.keys[key].reports_since_change = 0;
         let owner = wait.owner.clone().map(|owner| self.intern_party(OwnerOrConnection::Owner(owner)));
-        let connection = self.intern_party(OwnerOrConnection::Connection(wait.connection));
+        let connection = (wait.connection != NO_CONNECTION)
+            .then(|| self.intern_party(OwnerOrConnection::Connection(wait.connection)));
         let call = wait.id.call;
         let entry = self.waits.insert(WaitEntry { wait, key, owner, connection, last_visit: (0, 0) });
-        for party in owner.into_iter().chain([connection]) {
+        for party in owner.into_iter().chain(connection) {
             self.parties[party].waits.push(entry);
         }
         self.by_call.insert(call, entry);
@@ -114,7 +115,7 @@ impl WaitGraph {
     pub fn remove_wait(&mut self, call: CallId) {
         let Some(index) = self.by_call.remove(&call) else { return };
         let WaitEntry { key, owner, connection, .. } = remove_and_shrink(&mut self.waits, index);
-        for party in owner.into_iter().chain([connection]) {
+        for party in owner.into_iter().chain(connection) {
             self.parties[party].waits.retain(|wait| *wait != index);
             self.remove_party_if_unused(party);
         }
@@ -186,7 +187,7 @@ impl WaitGraph {
     pub fn is_caller_awaited(&self, call: CallId) -> bool {
         let Some(index) = self.by_call.get(&call) else { return false };
         let entry = &self.waits[*index];
-        entry.owner.into_iter().chain([entry.connection]).any(|party| self.parties[party].hold_count > 0)
+        entry.owner.into_iter().chain(entry.connection).any(|party| self.parties[party].hold_count > 0)
     }
 
     /// Whether a call waits for a shared lock. This graph does not know its holders, so it cannot rule out a deadlock then.

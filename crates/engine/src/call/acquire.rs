@@ -6,6 +6,7 @@ use std::slice;
 use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime, OwnerId};
+use lockgate_core::locks::wait::NO_CONNECTION;
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Grant, Principal, ValueSpec};
 use lockgate_core::value::mode_of;
 use lockgate_resp::commands::lock_args::{AcquireArgs, LockCommand, LockConnectionBinding};
@@ -21,7 +22,7 @@ use super::pending::{CallOutcome, CallStage};
 use super::request::Request;
 use super::requester::Requester;
 use super::update::Updater;
-use super::waiter::{WaitContext, Waiters, continue_in_queue, finish_first_attempt, lease_ms_or_zero, wait_in_queue};
+use super::waiter::{WaitContext, Waiter, Waiters, finish_first_attempt, lease_ms_or_zero};
 use crate::clock::Clock;
 use crate::confirmation::LeaseConfirmation;
 use crate::holds::{GrantKind, Holds};
@@ -165,25 +166,36 @@ impl<C: Caller> AcquireCall<'_, C> {
             let answer = Box::pin(acquirer.updater.resume_hold(ctx, key, &args.owner, fence, lease_ms)).await?;
             return self.record_and_reply(lease, answer, acquirer.clock.now());
         }
-        let _limit_guard;
-        let answer = match stage {
-            CallStage::Refused(error) => return Err(*error),
+        let mut waiter = self.enter_queue(stage).await?;
+        *lease = InitialLease::new(waiter.lease_ms(), args.binding, self.arrived_at);
+        if args.wait_ms > 0 {
+            ctx.keepalives.warn_if_shared(key, &args.owner, &ctx.client);
+        }
+        let answer =
+            waiter.wait_for_answer(&WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None }).await;
+        let _limits = waiter.leave();
+        self.conclude(lease, answer?).await
+    }
+
+    /// Adds the call to its queue, unless its first attempt has put it there.
+    pub(super) async fn enter_queue(&self, stage: CallStage) -> Result<Waiter<C>, LockError> {
+        let AcquireCall { acquirer, ctx, key, args, .. } = *self;
+        let connection = if args.is_async { NO_CONNECTION } else { ctx.session_id };
+        match stage {
+            CallStage::Refused(error) => Err(*error),
             CallStage::Admitted => {
                 let request = self.build_request();
-                _limit_guard = acquirer
-                    .admission
-                    .reserve_lock_quota(ctx, slice::from_ref(&key.for_mode(args.mode, args.owner.as_bytes())))
-                    .await?;
-                *lease = InitialLease::new(lease_ms_or_zero(&request.value_spec), args.binding, acquirer.clock.now());
-                let wait = WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None };
-                wait_in_queue(&acquirer.waiters, key, request, &wait).await?
+                let hold_key = key.for_mode(args.mode, args.owner.as_bytes());
+                let quota = acquirer.admission.reserve_lock_quota(ctx, slice::from_ref(&hold_key)).await?;
+                Ok(Waiter::enter(&acquirer.waiters, key, request, ctx, connection).with_quota(quota))
             }
-            CallStage::Attempted(first) => {
-                lease.lease_ms = lease_ms_or_zero(&first.attempt.args.value_spec);
-                let wait = WaitContext { ctx, requester, lease: Some(lease), stop_waiting: None };
-                continue_in_queue(&acquirer.waiters, first, &wait).await?
-            }
-        };
+            CallStage::Attempted(first) => Ok(Waiter::after_first_attempt(&acquirer.waiters, *first, ctx, connection)),
+        }
+    }
+
+    /// Turns the answer of a call that has left its queue into its reply.
+    pub(super) async fn conclude(&self, lease: &InitialLease, answer: Option<AcquireResult>) -> CallResult {
+        let AcquireCall { acquirer, ctx, key, args, .. } = *self;
         let Some(answer) = answer else { return Ok(LockReply::Nil) };
         if let AcquireResult::Granted { grant, is_new: false, .. } = &answer {
             Box::pin(enforce_max_hold(acquirer, ctx, key, &args.owner, lease.lease_ms, &grant.value)).await;
@@ -246,6 +258,7 @@ impl<C: Caller> AcquireCall<'_, C> {
         let waited_us = (settings.cap_wait_ms(args.wait_ms) > 0).then(|| now.micros_since(arrived_at));
         grants.record(&hold_key, kind, &ctx.client, Some(lease.lease_ms), waited_us, now);
         if is_renewed {
+            ctx.keepalives.warn_if_shared(key, &args.owner, &ctx.client);
             let left_ms = holds.remaining_hold_ms(key, &ctx.user, &grant.value);
             let renewable = RenewableGrant {
                 key: hold_key.into_owned(),

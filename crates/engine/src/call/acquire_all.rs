@@ -272,6 +272,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
         let priority = all.priority;
         let meta = Arc::default();
         let args = &AcquireArgs {
+            is_async: false,
             mode: Default::default(),
             key: key.name.clone(),
             owner,

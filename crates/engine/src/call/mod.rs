@@ -1,10 +1,12 @@
 //! The path of a lock call. A `request` passes `admission` and joins a `batch`, with its `attempt` (from `acquire` or `set_nx`) or its
 //! `release`. A call that the batch does not answer is `pending`, and continues as a future: `waiter` takes it through its wait queue,
-//! and `grants` confirms the result. `acquire_all`, `update` and `force` are such futures from the start.
+//! and `grants` confirms the result. `acquire_all`, `update` and `force` are such futures from the start. An
+//! `asynchronous` acquire goes on after its reply.
 
 pub mod acquire;
 pub mod acquire_all;
 mod admission;
+mod asynchronous;
 mod attempt;
 mod batch;
 mod fair_set_nx;
@@ -19,10 +21,12 @@ mod requester;
 mod running;
 pub mod set_nx;
 mod update;
+mod wait_state;
 mod waiter;
 
 pub use acquire::Acquirer;
 pub use admission::Admission;
+pub use asynchronous::{AsyncCalls, AsyncMemory};
 pub use batch::{Batch, BatchReplies, Batcher, SentBatch};
 pub use force::Force;
 pub use grants::GrantRecorder;

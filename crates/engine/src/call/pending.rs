@@ -24,6 +24,12 @@ pub struct PendingCall {
     pub(crate) stage: CallStage,
 }
 
+impl PendingCall {
+    pub fn has_wait(&self) -> bool {
+        self.request.may_wait() || self.request.is_async()
+    }
+}
+
 /// How far a pending call has come.
 pub enum CallStage {
     Refused(Box<LockError>),

@@ -151,7 +151,9 @@ fn release_reply<C>(
         HolderOutcome::Applied => {
             if let Some(owner) = owner {
                 let hold_key = values.first().map_or(Cow::Borrowed(key), |value| key.for_value(value));
-                ctx.keepalives.stop_renewing(&releaser.keepalives, &hold_key, owner);
+                if !ctx.keepalives.stop_renewing(&releaser.keepalives, &hold_key, owner) {
+                    ctx.keepalives.warn_if_renewed_elsewhere(&releaser.keepalives, &hold_key, owner, &ctx.client);
+                }
             }
             1
         }

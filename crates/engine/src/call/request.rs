@@ -34,6 +34,10 @@ impl Request {
         }
     }
 
+    pub fn is_async(&self) -> bool {
+        matches!(self, Request::Lock(_, LockCommand::Acquire(args)) if args.is_async)
+    }
+
     /// Whether the call reads its key before it may write, so that later commands must not be sent yet.
     pub fn reads_first(&self) -> bool {
         matches!(self, Request::SetNx(_, set_nx) if set_nx.contender().is_some() && !set_nx.is_retry())

@@ -114,6 +114,7 @@ impl Updater {
         fence: Fence,
         lease_ms: u64,
     ) -> Result<AcquireResult, LockError> {
+        let sent_at = self.clock.now();
         let extended = self.extend(ctx, key.clone(), owner.clone(), lease_ms, Some(fence)).await?;
         if extended != LockReply::Integer(1) {
             return Ok(AcquireResult::NotGranted);
@@ -121,7 +122,12 @@ impl Updater {
         // Renewals compare the full value, which only the upstream knows.
         Ok(match self.reader.read_hold_of(&ctx.client_link, key, owner).await? {
             Some(held) if owner_of(&held.value) == owner.as_bytes() && parse_fence(&held.value) == Some(fence) => {
-                AcquireResult::Granted { grant: Grant { fence, value: held.value }, is_new: false, is_observed: false }
+                AcquireResult::Granted {
+                    grant: Grant { fence, value: held.value },
+                    is_new: false,
+                    is_observed: false,
+                    offered_at: sent_at,
+                }
             }
             _ => AcquireResult::NotGranted,
         })

@@ -1,19 +1,20 @@
 //! A call enters its wait queue, sends an attempt, waits for a notification and is answered exactly once. Dropping the call
 //! leaves the queue, and a grant in flight passes to the next waiter.
 
-use std::future::pending;
+use std::future::{poll_fn, ready};
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::task::{Poll, Waker};
 
 use futures_util::future::OptionFuture;
 use lockgate_core::domain::LockKey;
 use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Event, Grant, GrantInput, Principal, RankInput, ValueSpec};
 use lockgate_core::value::LockValue;
+use lockgate_resp::commands::lock_args::AcquireArgs;
 use lockgate_store::{AcquireAttempt, AcquireScriptReply, ScriptReply, Store, StoreError};
 use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::Caller;
-use tokio::sync::Notify;
 
 use super::attempt::{Attempt, AttemptRefusal, AttemptResult};
 use super::grants::GrantRecorder;
@@ -21,16 +22,17 @@ use super::ids::CallIdGenerator;
 use super::pending::FirstAttempt;
 use super::requester::Requester;
 use super::running::RunningCall;
+use super::wait_state::{CallLimits, SuspendedWaiter, WaitState};
 use crate::clock::Clock;
 use crate::confirmation::{LeaseConfirmation, UNCONFIRMED_RETRY_INTERVAL_MS};
 use crate::context::RequestContext;
-use crate::deadlock::{DeadlockDetector, WaitGraphGuard};
+use crate::deadlock::DeadlockDetector;
 use crate::error::LockError;
 use crate::holds::Holds;
 use crate::keepalives::{KeepaliveRegistry, LeaseOutcome};
 use crate::queue_driver::{QueueDriver, QueuePanicGuard};
 use crate::renewal::{InitialLease, Renewals};
-use crate::settings::LockSettings;
+use crate::settings::{LockSettings, UserLimitGuard};
 use crate::stats::LockStats;
 use crate::stop_waiting::StopWaiting;
 use crate::tasks::{BackgroundTasks, DetachOnDrop};
@@ -84,39 +86,10 @@ pub struct WaitContext<'a, C> {
 pub async fn wait_in_queue<C: Caller>(
     waiters: &Arc<Waiters>,
     key: &LockKey,
-    mut request: AcquireRequest,
+    request: AcquireRequest,
     wait: &WaitContext<'_, C>,
 ) -> WaitResult {
-    // If the user has reached `max_waiting`, the call makes one attempt and does not wait.
-    let mut limit_error = None;
-    let _limit_guard = match request.may_wait.then(|| waiters.settings.user_limits.reserve_waiter_slot(&wait.ctx.user))
-    {
-        Some(Err(error)) => {
-            request.may_wait = false;
-            limit_error = Some(Box::new(error));
-            None
-        }
-        Some(Ok(limit_guard)) => limit_guard,
-        None => None,
-    };
-    if request.may_wait || request.ticket_ms > 0 {
-        request.client = Some(wait.ctx.client.label.clone());
-    }
-    let mut waiter = {
-        let entered = waiters.wait_queues.add_call(key, request.clone(), waiters.clock.now());
-        if entered.is_over_memory_limit && request.may_wait {
-            limit_error = Some(Box::new(LockError::WaiterMemoryFull));
-        }
-        let mut waiter = WaiterGuard::new(waiters, key, request, &wait.ctx.service_link);
-        waiter.notify = entered.notify;
-        waiter.is_delayed_retry = wait.requester.is_delayed_retry();
-        waiter.apply_effects(Some(entered.effects));
-        waiter
-    };
-    match (waiter.wait_for_answer(wait).await?, limit_error) {
-        (Some(AcquireResult::NotGranted), Some(error)) => Err(*error),
-        (answer, _) => Ok(answer),
-    }
+    Waiter::enter(waiters, key, request, wait.ctx, wait.ctx.session_id).wait_for_answer(wait).await
 }
 
 /// Passes the `reply` to a call's first attempt to its queue. Returns the answer if the client can have it at once, and otherwise what the
@@ -152,7 +125,7 @@ pub fn abandon_first_attempt<C: Caller>(
 ) {
     let _panic_guard = QueuePanicGuard::new(&waiters.wait_queues, &attempt.key, attempt.grant_input.queue_id);
     // The call leaves its queue before the reply gets there, so that the queue undoes any grant.
-    drop(WaiterGuard::after_attempt(waiters, attempt, service));
+    drop(Waiter::after_attempt(waiters, attempt, service));
     waiters.finish_attempt(attempt, attempt.parse_reply(&waiters.store, &waiters.clock, reply), service);
 }
 
@@ -162,30 +135,27 @@ pub async fn continue_in_queue<C: Caller>(
     first: Box<FirstAttempt>,
     wait: &WaitContext<'_, C>,
 ) -> WaitResult {
-    let mut waiter = WaiterGuard::after_attempt(waiters, &first.attempt, &wait.ctx.service_link);
-    waiter.next_action = first.next_action;
-    waiter.wait_for_answer(wait).await
+    Waiter::after_first_attempt(waiters, *first, wait.ctx, wait.ctx.session_id).wait_for_answer(wait).await
 }
 
 /// A call's membership in a wait queue. Dropping the guard removes the call, so a disconnected client blocks no other waiter.
-struct WaiterGuard<C: Caller> {
+pub struct Waiter<C: Caller> {
     waiters: Arc<Waiters>,
     key: LockKey,
     request: AcquireRequest,
     service_caller: C,
     /// What the queue has told the call to do.
     next_action: Option<NextAction>,
-    /// Wakes the call when its queue has a notification for it. `None` while the call has no queue.
-    notify: Option<Arc<Notify>>,
+    /// `false` while the call is on the fast path.
+    has_queue: bool,
+    is_suspended: bool,
     is_answered: bool,
     /// The lock value of a new grant that must be undone if the call is dropped while its lease is still being renewed.
     undelivered_grant: Option<Arc<[u8]>>,
-    /// The call's entry in the wait-for graph, while it waits.
-    wait_graph_entry: Option<WaitGraphGuard>,
+
     /// A held retry ends by itself within moments, so it is part of no deadlock, and each of them is not a new wait.
     is_delayed_retry: bool,
-    /// The position to which the call returns if its grant cannot be confirmed. Its `arrival_us` is 0 until the upstream has reported it.
-    position: QueuePosition,
+    state: WaitState,
 }
 
 /// How the confirmation of a grant ended.
@@ -197,8 +167,11 @@ enum GrantConfirmation {
     Requeued(LockError),
 }
 
-impl<C: Caller> Drop for WaiterGuard<C> {
+impl<C: Caller> Drop for Waiter<C> {
     fn drop(&mut self) {
+        if self.is_suspended {
+            return;
+        }
         // The order matters: the queue must see the undo before `end_grant_delivery` passes it a held-back reacquisition reply.
         if !self.is_answered {
             let waiters = &self.waiters;
@@ -224,22 +197,129 @@ impl<C: Caller> Drop for WaiterGuard<C> {
     }
 }
 
-impl<C: Caller> WaiterGuard<C> {
+impl<C: Caller> Waiter<C> {
     /// Creates the guard for a call that has already been added to its wait queue or the fast waiters.
     fn new(waiters: &Arc<Waiters>, key: &LockKey, request: AcquireRequest, service: &C) -> Self {
-        WaiterGuard {
+        Waiter {
             waiters: waiters.clone(),
             key: key.clone(),
-            position: QueuePosition { arrival_us: 0, first_call_id: request.call },
+            state: WaitState::new(request.call, request.deadline),
             request,
             service_caller: service.clone(),
             next_action: None,
-            notify: None,
+            has_queue: false,
+            is_suspended: false,
             is_answered: false,
             undelivered_grant: None,
-            wait_graph_entry: None,
             is_delayed_retry: false,
         }
+    }
+
+    /// Adds a call to the wait queue of `key`. While it waits, it blocks `connection`.
+    pub fn enter(
+        waiters: &Arc<Waiters>,
+        key: &LockKey,
+        mut request: AcquireRequest,
+        ctx: &RequestContext<C>,
+        connection: u64,
+    ) -> Self {
+        // If the user has reached `max_waiting`, the call makes one attempt and does not wait.
+        let reserved =
+            if request.may_wait { waiters.settings.user_limits.reserve_waiter_slot(&ctx.user) } else { Ok(None) };
+        let mut limits = reserved.map_or_else(
+            |error| Some(CallLimits { error: Some(error), ..CallLimits::default() }),
+            |slot| slot.is_some().then(|| CallLimits { _waiter_slot: slot, ..CallLimits::default() }),
+        );
+        request.may_wait &= limits.as_ref().is_none_or(|limits| limits.error.is_none());
+        if request.may_wait || request.ticket_ms > 0 {
+            request.client = Some(ctx.client.label.clone());
+        }
+        let entered = waiters.wait_queues.add_call(key, request.clone(), waiters.clock.now());
+        if entered.is_over_memory_limit && request.may_wait {
+            limits.get_or_insert_default().error = Some(LockError::WaiterMemoryFull);
+        }
+        let mut waiter = Waiter::new(waiters, key, request, &ctx.service_link);
+        waiter.has_queue = entered.has_queue;
+        waiter.state.connection = connection;
+        waiter.state.limits = limits.map(Box::new);
+        waiter.apply_effects(Some(entered.effects));
+        waiter
+    }
+
+    /// Takes over a call that its first attempt did not finish.
+    pub fn after_first_attempt(
+        waiters: &Arc<Waiters>,
+        first: FirstAttempt,
+        ctx: &RequestContext<C>,
+        connection: u64,
+    ) -> Self {
+        let mut waiter = Waiter::after_attempt(waiters, &first.attempt, &ctx.service_link);
+        waiter.next_action = first.next_action;
+        waiter.state.connection = connection;
+        waiter
+    }
+
+    /// Keeps the call's share of `max_locks` reserved for as long as its other limits.
+    pub fn with_quota(mut self, quota: Option<UserLimitGuard>) -> Self {
+        if quota.is_some() {
+            self.state.limits.get_or_insert_default()._lock_quota = quota;
+        }
+        self
+    }
+
+    pub fn lease_ms(&self) -> u64 {
+        lease_ms_or_zero(&self.request.value_spec)
+    }
+
+    /// Leaves the queue. Keep the result until a grant is recorded.
+    pub fn leave(mut self) -> Option<Box<CallLimits>> {
+        self.state.limits.take()
+    }
+
+    /// Runs the call for as long as it has something to do. Returns whether its queue has answered it. If not, the queue's next
+    /// notification wakes the task that has polled this future last.
+    pub async fn run_until_idle(&mut self, ctx: &RequestContext<C>) -> bool {
+        self.next_action = self.run_attempts(ctx, None, true).await.map(NextAction::Answer);
+        self.next_action.is_some()
+    }
+
+    /// Suspends a `LOCK.ACQUIRE` that is idle.
+    pub fn suspend(mut self) -> SuspendedWaiter {
+        self.is_suspended = true;
+        let AcquireRequest { call, priority, may_wait, deadline, .. } = self.request;
+        let state = std::mem::replace(&mut self.state, WaitState::new(call, None));
+        SuspendedWaiter { call, priority, may_wait, lease_ms: self.lease_ms(), deadline, state }
+    }
+
+    pub fn resume(
+        waiters: &Arc<Waiters>,
+        suspended: SuspendedWaiter,
+        key: &LockKey,
+        args: &AcquireArgs,
+        ctx: &RequestContext<C>,
+    ) -> Self {
+        let SuspendedWaiter { call, priority, may_wait, lease_ms, deadline, state } = suspended;
+        let request = AcquireRequest {
+            call,
+            caller: Principal::Owner(args.owner.clone()),
+            value_spec: ValueSpec::Lock {
+                owner: args.owner.clone(),
+                lease_ms,
+                meta: args.meta.clone(),
+                mode: args.mode,
+            },
+            priority,
+            may_wait,
+            ticket_ms: 0,
+            // Only a new call is held to a limit, or inherits a position.
+            max_waiters_override: None,
+            inherited_position: None,
+            deadline,
+            client: Some(ctx.client.label.clone()),
+        };
+        let mut waiter = Waiter::new(waiters, key, request, &ctx.service_link);
+        waiter.state = state;
+        waiter
     }
 
     /// Creates the guard for a call that cannot wait. Such a guard reads only those fields of its request that `attempt` has.
@@ -256,7 +336,7 @@ impl<C: Caller> WaiterGuard<C> {
             deadline: None,
             client: None,
         };
-        WaiterGuard::new(waiters, &attempt.key, request, service)
+        Waiter::new(waiters, &attempt.key, request, service)
     }
 
     fn undo_grant(&self, value: Arc<[u8]>) {
@@ -286,13 +366,13 @@ impl<C: Caller> WaiterGuard<C> {
     }
 
     /// Handles a refused acquire attempt of a waiting call: reports the wait and the lock's holder to deadlock detection.
-    fn on_attempt_refused(&mut self, connection: u64, AttemptRefusal { holder_value, arrival_us }: AttemptRefusal) {
-        if self.position.arrival_us == 0 {
-            self.position.arrival_us = arrival_us;
+    fn on_attempt_refused(&mut self, AttemptRefusal { holder_value, arrival_us }: AttemptRefusal) {
+        if self.state.position.arrival_us == 0 {
+            self.state.position.arrival_us = arrival_us;
         }
         let Waiters { deadlocks, stats, holds, .. } = &*self.waiters;
-        let WaiterGuard { request, key, .. } = &*self;
-        if self.wait_graph_entry.is_some() {
+        let Waiter { request, key, .. } = &*self;
+        if self.state.wait_graph_entry.is_some() {
             deadlocks.on_holder_observed(key, holder_value.as_deref());
         } else if request.may_wait && !self.is_delayed_retry {
             let kind = LockEventKind::Queued { level: request.priority };
@@ -301,31 +381,28 @@ impl<C: Caller> WaiterGuard<C> {
                 ValueSpec::SetNx { value, .. } => holds.shown_owner(key, value, None),
             };
             stats.emit_event(kind, key, &owner, None);
-            self.wait_graph_entry =
-                deadlocks.register_wait(request, key, connection, holder_value.as_deref(), arrival_us);
+            self.state.wait_graph_entry =
+                deadlocks.register_wait(request, key, self.state.connection, holder_value.as_deref(), arrival_us);
         }
     }
 
     async fn next_notification(&self) -> CallNotification {
-        let Some(notify) = &self.notify else { return pending().await };
-        loop {
-            if let Some(notification) = self.waiters.wait_queues.take_notification(&self.key, self.request.call) {
-                return notification;
-            }
-            notify.notified().await;
-        }
+        let poll = |waker: &Waker| self.waiters.wait_queues.poll_notification(&self.key, self.request.call, waker);
+        poll_fn(|cx| poll(cx.waker()).map_or(Poll::Pending, Poll::Ready)).await
     }
 
     /// Runs the call until it is answered. For a grant, also renews the lease and waits for its confirmation if necessary.
-    async fn wait_for_answer(&mut self, wait: &WaitContext<'_, C>) -> WaitResult {
+    pub async fn wait_for_answer(&mut self, wait: &WaitContext<'_, C>) -> WaitResult {
+        self.is_delayed_retry = wait.requester.is_delayed_retry();
         let mut unconfirmed: Option<Box<LockError>> = None;
         loop {
-            let answer = self.run_attempts(wait.ctx, wait.stop_waiting).await;
+            let Some(answer) = self.run_attempts(wait.ctx, wait.stop_waiting, false).await else { continue };
             self.is_answered = true;
-            self.wait_graph_entry = None;
-            let AcquireResult::Granted { grant, is_new, is_observed } = &answer else {
-                return match unconfirmed {
-                    Some(error) if answer == AcquireResult::NotGranted && self.is_overdue() => Err(*error),
+            self.state.wait_graph_entry = None;
+            let AcquireResult::Granted { grant, is_new, is_observed, .. } = &answer else {
+                let error = unconfirmed.filter(|_| self.is_overdue()).map(|error| *error);
+                return match error.or_else(|| self.state.limits.as_mut()?.error.take()) {
+                    Some(error) if answer == AcquireResult::NotGranted => Err(error),
                     _ => Ok(Some(answer)),
                 };
             };
@@ -414,93 +491,118 @@ impl<C: Caller> WaiterGuard<C> {
         if !may_retry || self.is_overdue() || wait.stop_waiting.is_some_and(StopWaiting::is_triggered) {
             return Err(error);
         }
-        if self.position.arrival_us == 0 {
-            self.position.arrival_us = upstream_time_us;
+        if self.state.position.arrival_us == 0 {
+            self.state.position.arrival_us = upstream_time_us;
         }
         // The value has the priority that `LOCK.PROMOTE` may have given the call.
         let promoted = LockValue::parse(&grant.value).filter(|_| grant.fence.0 > 0).map(|fields| fields.priority);
         self.request.priority = promoted.unwrap_or(request.priority);
-        match pending.undo_and_requeue(|value| self.requeue(wait.ctx.session_id, value)) {
+        match pending.undo_and_requeue(|value| self.requeue(value)) {
             true => Ok(GrantConfirmation::Requeued(error)),
             false => Err(error),
         }
     }
 
     /// Puts the call back into its queue, which then undoes the grant with `value`. Returns `false` if the queue does not take it.
-    fn requeue(&mut self, connection: u64, value: Option<Arc<[u8]>>) -> bool {
+    fn requeue(&mut self, value: Option<Arc<[u8]>>) -> bool {
         let waiters = self.waiters.clone();
 
         // Scripts in flight may still name the old call ID.
         let request = AcquireRequest { call: waiters.call_ids.next(), ..self.request.clone() };
-        let Some((notify, effects)) =
-            waiters.wait_queues.requeue_call(&self.key, request.clone(), self.position, value, waiters.clock.now())
-        else {
+        let Some(effects) = waiters.wait_queues.requeue_call(
+            &self.key,
+            request.clone(),
+            self.state.position,
+            value,
+            waiters.clock.now(),
+        ) else {
             return false;
         };
         let granted_call = std::mem::replace(&mut self.request, request).call;
-        self.notify = Some(notify);
+        self.has_queue = true;
+        self.state.retry_at = None;
+        self.state.timeout_at = self.request.deadline;
         self.is_answered = false;
         self.apply_effects(waiters.wait_queues.end_grant_delivery(&self.key, granted_call, waiters.clock.now()));
-        self.apply_effects(effects);
-        self.wait_graph_entry =
-            waiters.deadlocks.register_wait(&self.request, &self.key, connection, None, self.position.arrival_us);
+        self.apply_effects(Some(effects));
+        self.state.wait_graph_entry = waiters.deadlocks.register_wait(
+            &self.request,
+            &self.key,
+            self.state.connection,
+            None,
+            self.state.position.arrival_us,
+        );
         true
     }
 
-    /// Sends attempts, and waits if allowed, until the call is answered.
-    async fn run_attempts(&mut self, ctx: &RequestContext<C>, mut stop_waiting: Option<&StopWaiting>) -> AcquireResult {
+    /// Sends attempts, and waits if allowed, until the call is answered. With `stops_when_idle`, returns `None` instead of waiting without
+    /// an attempt in flight.
+    async fn run_attempts(
+        &mut self,
+        ctx: &RequestContext<C>,
+        mut stop_waiting: Option<&StopWaiting>,
+        stops_when_idle: bool,
+    ) -> Option<AcquireResult> {
         let mut attempt: Option<DetachOnDrop<AttemptResult>> = None;
         let running = RunningCall::default();
         let call = self.request.call;
-        let mut retry_at = None;
-        let mut deadline = self.request.deadline;
         loop {
             match self.next_action.take() {
-                Some(NextAction::Answer(answer)) => return answer,
+                Some(NextAction::Answer(answer)) => return Some(answer),
                 Some(NextAction::Attempt(rank_input, step)) => {
                     if let Some(arrival_us) = rank_input.arrival_us {
-                        self.position = QueuePosition { arrival_us, first_call_id: rank_input.first_call_id };
+                        self.state.position = QueuePosition { arrival_us, first_call_id: rank_input.first_call_id };
                     }
                     attempt = Some(self.send_attempt(ctx, running.bind(&ctx.client_link), rank_input, step));
                 }
-                Some(NextAction::RetryAfterMs(after_ms)) => retry_at = Some(self.waiters.clock.now().plus_ms(after_ms)),
+                Some(NextAction::RetryAfterMs(after_ms)) => {
+                    self.state.retry_at = Some(self.waiters.clock.now().plus_ms(after_ms))
+                }
                 None => {}
             }
-            if self.notify.is_none() && attempt.is_none() {
-                // The call started without a queue, but its acquire attempt did not finish it, so it is now in one.
-                self.notify = Some(self.waiters.wait_queues.notifier_of_call(&self.key, call));
-            }
-            let wake_at = retry_at.into_iter().chain(deadline).min();
-            let stop_signal = stop_waiting.filter(|_| self.notify.is_some());
+            // A call that started without a queue is in one if its attempt did not finish it.
+            self.has_queue |= attempt.is_none();
+            let wake_at = self.state.wake_at();
+            let stop_signal = stop_waiting.filter(|_| self.has_queue);
+            let is_idle = stops_when_idle && attempt.is_none();
             tokio::select! {
                 biased;
                 Some(result) = OptionFuture::from(attempt.as_mut()) => {
                     attempt = None;
                     self.next_action = result.next_action;
                     if let Some(refusal) = result.refusal.filter(|_| !matches!(self.next_action, Some(NextAction::Answer(_)))) {
-                        self.on_attempt_refused(ctx.session_id, refusal);
+                        self.on_attempt_refused(refusal);
                     }
                 }
-                notification = self.next_notification() => match notification {
-                    CallNotification::Answer(answer) => return answer,
+                notification = self.next_notification(), if self.has_queue => match notification {
+                    CallNotification::Answer(answer) => return Some(answer),
                     CallNotification::Proceed => self.dispatch_event(Event::Retry(call)),
                 },
                 Some(()) = OptionFuture::from(stop_signal.map(StopWaiting::triggered)) => {
                     stop_waiting = None;
-                    deadline = None;
-                    self.dispatch_event(Event::Timeout(call));
+                    self.time_out();
                 }
-                () = self.waiters.clock.sleep_until(wake_at.unwrap_or_default()), if wake_at.is_some() => {
-                    if retry_at == wake_at {
-                        retry_at = None;
-                        self.dispatch_event(Event::Retry(call));
-                    } else {
-                        deadline = None;
-                        self.dispatch_event(Event::Timeout(call));
-                    }
+                () = ready(()), if is_idle => {
+                    wake_at.filter(|at| *at <= self.waiters.clock.now())?;
+                    self.on_timer();
                 }
+                () = self.waiters.clock.sleep_until(wake_at.unwrap_or_default()), if wake_at.is_some() => self.on_timer(),
             }
         }
+    }
+
+    fn on_timer(&mut self) {
+        if self.state.retry_at == self.state.wake_at() {
+            self.state.retry_at = None;
+            self.dispatch_event(Event::Retry(self.request.call));
+        } else {
+            self.time_out();
+        }
+    }
+
+    fn time_out(&mut self) {
+        self.state.timeout_at = None;
+        self.dispatch_event(Event::Timeout(self.request.call));
     }
 
     /// Sends an attempt as a batch of one, and reports its outcome to the call's queue.

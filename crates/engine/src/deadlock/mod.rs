@@ -134,7 +134,7 @@ impl DeadlockDetector {
         };
         let id = WaitId { node: self.membership.local_node().id.clone(), call: request.call };
         let display_name = match &request.value_spec {
-            ValueSpec::Lock { owner, .. } => owner.as_bytes().into(),
+            ValueSpec::Lock { owner, .. } => owner.to_shared_bytes(),
             ValueSpec::SetNx { value, .. } => self.holds.shown_owner(key, value, None).into(),
         };
         let priority = request.priority;

@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::Waker;
 
-use lockgate_core::domain::{Db, LockKey, MonotonicTime, OwnerId};
+use lockgate_core::domain::{Db, Fence, LockKey, MonotonicTime, OwnerId};
 use lockgate_core::value::owner_of;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
@@ -142,7 +142,10 @@ impl ConnectionRenewals {
         renewals.holds.apply(key, HoldChange::Ended(ended), renewals.clock.now());
         let fence = ended.fence.map_or(0, |fence| fence.0);
         tracing::warn!(%key, owner = %owner.as_bytes().escape_ascii(), fence, reason, "a renewed lock was lost");
-        self.lost_locks.add(LostLock { key: key.lock().name.clone(), owner, reason }, self.locks.borrow().len());
+        self.lost_locks.add(
+            LostLock { key: key.lock().name.clone(), owner, fence: Fence(fence), reason },
+            self.locks.borrow().len(),
+        );
     }
 }
 
@@ -175,6 +178,7 @@ const LOSS_NOTIFICATIONS_MAX: usize = 1024;
 pub struct LostLock {
     pub key: Arc<[u8]>,
     pub owner: OwnerId,
+    pub fence: Fence,
     /// `expired`: renewal failed and the lease is about to end; `taken`: another owner holds the key; `freed`: the key was deleted;
     /// `max_hold`: the hold reached its time limit.
     pub reason: &'static str,
@@ -185,10 +189,12 @@ pub struct LostLock {
 pub struct LostLockQueue {
     lost: RefCell<VecDeque<LostLock>>,
     pub has_pending: Cell<bool>,
+    /// The client reads its losses with `LOCK.POLL`, and gets no push.
+    pub is_polled: Cell<bool>,
     /// The most locks that the connection has held since the queue was last empty.
     peak_locks_held: Cell<usize>,
-    /// Wakes the session's task whenever a lock is lost.
-    pub session_waker: RefCell<Option<Waker>>,
+    /// Wakes the task that reports the losses.
+    pub waker: RefCell<Option<Waker>>,
 }
 
 impl LostLockQueue {
@@ -213,7 +219,7 @@ impl LostLockQueue {
         }
         all.push_back(lost);
         self.has_pending.set(true);
-        if let Some(task) = self.session_waker.borrow().as_ref() {
+        if let Some(task) = self.waker.borrow().as_ref() {
             task.wake_by_ref();
         }
     }

@@ -9,6 +9,9 @@ use lockgate_core::value::owner_of;
 use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_upstream::call::Caller;
 
+use lockgate_telemetry::events::EventClient;
+use lockgate_telemetry::rate_limit::LogRateLimiter;
+
 use super::LOSS_REASON_EXPIRED;
 use super::Renewals;
 use super::connection::{ConnectionRenewals, LostLock};
@@ -43,11 +46,18 @@ impl KeepaliveLocks {
 
     /// Registers the session's waker, which is woken when a lock is lost.
     pub fn set_session_waker(&self, task: &Waker) {
-        *self.0.lost_locks.session_waker.borrow_mut() = Some(task.clone());
+        *self.0.lost_locks.waker.borrow_mut() = Some(task.clone());
     }
 
+    /// Makes losses wake `task` instead of the session, which then pushes none.
+    pub(crate) fn report_losses_to(&self, task: Waker) {
+        self.0.lost_locks.is_polled.set(true);
+        *self.0.lost_locks.waker.borrow_mut() = Some(task);
+    }
+
+    /// Whether the session has a loss to push.
     pub fn has_lost_lock(&self) -> bool {
-        self.0.lost_locks.has_pending.get()
+        self.0.lost_locks.has_pending.get() && !self.0.lost_locks.is_polled.get()
     }
 
     /// Removes and returns the oldest lost lock that the client has not been told about.
@@ -63,6 +73,34 @@ impl KeepaliveLocks {
             registry.unregister(key, owner.as_bytes(), self.0.timer_signal());
         }
         has_ended
+    }
+
+    /// Like [`Self::stop_renewing`], but only for the grant with exactly this value.
+    pub(crate) fn stop_renewing_grant(&self, registry: &KeepaliveRegistry, key: &LockKey, value: &[u8]) {
+        if self.0.locks.borrow_mut().remove_if(key, |lock| *lock.value == *value).is_some() {
+            registry.unregister(key, owner_of(value), self.0.timer_signal());
+        }
+    }
+
+    /// Warns if `owner`, which is about to wait or to have a lock renewed, shares this connection with the holder of a renewed lock.
+    pub(crate) fn warn_if_shared(&self, key: &LockKey, owner: &OwnerId, client: &EventClient) {
+        let is_other = |(_, lock): &(LockKey, RenewedLock)| owner_of(&lock.value) != owner.as_bytes();
+        if !self.0.lost_locks.is_polled.get() && self.0.locks.borrow().iter().next().is_some_and(is_other) {
+            warn_of_pooled_use(key, client, "several owners use one connection");
+        }
+    }
+
+    /// Warns if another connection renews the lock that `owner` has released on this one.
+    pub(crate) fn warn_if_renewed_elsewhere(
+        &self,
+        registry: &KeepaliveRegistry,
+        key: &LockKey,
+        owner: &OwnerId,
+        client: &EventClient,
+    ) {
+        if !self.0.lost_locks.is_polled.get() && registry.is_renewed(key, owner.as_bytes()) {
+            warn_of_pooled_use(key, client, "the lock was released on another connection");
+        }
     }
 
     /// Stores the new value of a renewed lock after a call has rewritten the key. Does nothing if the owner or the fence differs.
@@ -122,5 +160,17 @@ impl KeepaliveLocks {
         }
         drop(renewers);
         self.0.ensure_timer_task(renewals, is_earliest);
+    }
+}
+
+#[cold]
+fn warn_of_pooled_use(key: &LockKey, client: &EventClient, evidence: &str) {
+    static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+    if let Some(times) = LOG_LIMITER.record_occurrence() {
+        tracing::warn!(
+            %key, client = client.session_id, evidence, times,
+            "KEEPALIVE or EPHEMERAL seems to be used on a pooled or shared connection, where another task's timeout or \
+             reconnect ends the lock unnoticed; give the lock a connection of its own, or see docs/start/client-packages.md"
+        );
     }
 }

@@ -6,6 +6,7 @@ use std::future::ready;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::{Db, Fence, LockKey};
 use lockgate_resp::commands::lock_args::LockCommand;
@@ -20,8 +21,8 @@ use crate::call::acquire::AcquireCall;
 use crate::call::acquire_all::acquire_all;
 use crate::call::set_nx::{self, SetNxCall};
 use crate::call::{
-    Batch, BatchReplies, Batcher, CallOutcome, CallStage, Force, LockAnswer, PendingCall, Request, Requester,
-    SentBatch, release,
+    AsyncCalls, Batch, BatchReplies, Batcher, CallOutcome, CallStage, Force, LockAnswer, PendingCall, Request,
+    Requester, SentBatch, release,
 };
 use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
@@ -77,14 +78,28 @@ impl LockService {
         replies.finish_next(&self.acquires.batcher, ctx, is_connected)
     }
 
-    /// Runs the rest of `call`. Cancel-safe once polled: dropping the future means that the client disconnected or was unblocked.
+    /// Creates the state of a connection that has begun to use `ASYNC` or `LOCK.POLL`.
+    pub fn start_async_calls(&self, keepalives: KeepaliveLocks) -> Rc<AsyncCalls> {
+        AsyncCalls::start(self.acquires.acquirer.clone(), self.acquires.async_memory.clone(), keepalives)
+    }
+
+    /// Runs `call` until it has its answer. An `ASYNC` call may then go on in `async_calls`, and blocks if there are none. Cancel-safe once
+    /// polled: dropping the future means that the client disconnected or was unblocked.
     pub fn continue_call<'a>(
         &'a self,
         ctx: &'a RequestContext<LinkCaller>,
         call: PendingCall,
         requester: &'a dyn Requester,
+        async_calls: Option<&'a AsyncCalls>,
     ) -> LocalBoxFuture<'a, LockAnswer> {
-        self.pending_call_future(ctx, call, requester)
+        match (call, async_calls) {
+            (PendingCall { request: Request::Lock(Some(key), LockCommand::Acquire(args)), stage }, Some(calls))
+                if args.is_async =>
+            {
+                Box::pin(calls.acquire(ctx, key, args, stage, || requester.is_connected()).map(LockAnswer::from))
+            }
+            (call, _) => self.pending_call_future(ctx, call, requester),
+        }
     }
 
     /// Submits, sends and finishes `request` as a batch of one, for a client that has no other call in flight. Cancel-safe.
@@ -93,8 +108,11 @@ impl LockService {
         ctx: &'a RequestContext<LinkCaller>,
         request: Request,
         requester: &'a dyn Requester,
+        async_calls: Option<&'a AsyncCalls>,
     ) -> LocalBoxFuture<'a, LockAnswer> {
-        self.run_batch_of_one(ctx, request, requester)
+        self.run_batch_of_one(ctx, request, requester, move |call| {
+            self.continue_call(ctx, call, requester, async_calls)
+        })
     }
 
     /// Like [`Self::call`], for a `LOCK.*` command. It takes any caller, so that tests can pass their own.
@@ -104,7 +122,8 @@ impl LockService {
         command: LockCommand,
         requester: &dyn Requester,
     ) -> LockReply {
-        self.run_batch_of_one(ctx, Request::from_command(ctx.db, command), requester).await.into()
+        let continue_call = |call| self.pending_call_future(ctx, call, requester);
+        self.run_batch_of_one(ctx, Request::from_command(ctx.db, command), requester, continue_call).await.into()
     }
 
     fn run_batch_of_one<'a, C: Caller>(
@@ -112,6 +131,7 @@ impl LockService {
         ctx: &'a RequestContext<C>,
         request: Request,
         requester: &'a dyn Requester,
+        continue_call: impl FnOnce(PendingCall) -> LocalBoxFuture<'a, LockAnswer> + 'a,
     ) -> LocalBoxFuture<'a, LockAnswer> {
         let batcher = &self.acquires.batcher;
         let mut batch = self.new_batch();
@@ -120,7 +140,7 @@ impl LockService {
         let finish = move |mut replies: BatchReplies, is_connected| -> LocalBoxFuture<'a, LockAnswer> {
             match replies.finish_next(batcher, ctx, is_connected) {
                 CallOutcome::Answered(answer) => Box::pin(ready(answer)),
-                CallOutcome::Continues(call) => self.pending_call_future(ctx, call, requester),
+                CallOutcome::Continues(call) => continue_call(call),
                 CallOutcome::Abandoned => Box::pin(ready(LockAnswer::Reply(LockReply::Nil))),
             }
         };

@@ -187,6 +187,7 @@ impl LockService {
             ("waiters", usize::try_from(self.state.wait_queues.total_waiters()).unwrap_or(usize::MAX)),
             ("waits in the graph", self.queues.deadlocks.wait_count()),
             ("renewed locks", self.state.keepalives.count()),
+            ("bytes of ASYNC calls", usize::try_from(self.acquires.async_memory.bytes()).unwrap_or(usize::MAX)),
             ("background tasks", self.state.tasks.count()),
             ("bytes of waiting calls", usize::try_from(self.state.wait_queues.total_bytes()).unwrap_or(usize::MAX)),
         ];

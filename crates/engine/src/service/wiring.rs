@@ -10,7 +10,7 @@ use lockgate_telemetry::events::EventHub;
 use lockgate_upstream::confirmation::MasterConfirmation;
 
 use crate::call::{
-    Acquirer, Admission, Batcher, CallIdGenerator, GrantRecorder, Releaser, SetNxRunner, Updater, Waiters,
+    Acquirer, Admission, AsyncMemory, Batcher, CallIdGenerator, GrantRecorder, Releaser, SetNxRunner, Updater, Waiters,
 };
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
@@ -326,6 +326,7 @@ pub(super) struct Acquires {
     pub acquirer: Arc<Acquirer>,
     pub set_nx: Arc<SetNxRunner>,
     pub batcher: Arc<Batcher>,
+    pub async_memory: Arc<AsyncMemory>,
 }
 
 impl Acquires {
@@ -394,7 +395,7 @@ impl Acquires {
             releaser: changes.releaser.clone(),
             tasks: state.tasks.clone(),
         });
-        Acquires { acquirer, set_nx, batcher }
+        Acquires { acquirer, set_nx, batcher, async_memory: Arc::new(AsyncMemory::new(state.wait_queues.clone())) }
     }
 }
 

@@ -45,11 +45,22 @@ impl LockStats {
             let by = (request.wait_ms > 0).then_some(request.client);
             self.emit_client_event(by, LockEventKind::Requested { rule }, key, request.owner, None, request.arrived_at);
         }
+        self.resume_tracking(request)
+    }
+
+    /// Goes on tracking a request whose tracker was [suspended](RequestTracker::suspend).
+    #[inline(always)]
+    pub fn resume_tracking<'a>(&'a self, request: TrackedRequest<'a>) -> RequestTracker<'a> {
         RequestTracker { stats: self, request, has_ended: false }
     }
 }
 
 impl RequestTracker<'_> {
+    /// Leaves the outcome to a later tracker from [`LockStats::resume_tracking`].
+    pub fn suspend(mut self) {
+        self.has_ended = true;
+    }
+
     /// Records the reply to a `LOCK.*` request.
     pub fn finish(mut self, reply: &CallResult, now: MonotonicTime) {
         self.record_reply(reply.as_ref().map(|reply| !matches!(reply, LockReply::Nil)), now);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Waker;
 
 use lockgate_core::domain::{CallId, FastMap, LockKey, MonotonicTime};
 use lockgate_core::locks::{
@@ -24,10 +25,23 @@ pub enum CallNotification {
 #[derive(Debug)]
 pub struct CallMailbox {
     /// The unread notification. A final answer overwrites any earlier one.
-    pub notification: Option<CallNotification>,
-    pub notify: Arc<Notify>,
+    pub notification: Option<Box<CallNotification>>,
+    /// Set once the call has looked for a notification.
+    pub waker: Option<Waker>,
     /// Whether the call can block. A grant to such a call is tracked until the session calls `WaitQueues::end_grant_delivery`.
     pub may_wait: bool,
+}
+
+impl CallMailbox {
+    pub fn new(may_wait: bool) -> Self {
+        CallMailbox { notification: None, waker: None, may_wait }
+    }
+
+    pub fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
 }
 
 /// A wait queue, with the mailboxes of its calls and the handle of its timer task.
@@ -182,8 +196,8 @@ impl QueueEntry {
 
     fn notify_call(&mut self, call: CallId, notification: CallNotification) {
         if let Some(slot) = self.mailboxes.get_mut(&call) {
-            slot.notification = Some(notification);
-            slot.notify.notify_one();
+            slot.notification = Some(Box::new(notification));
+            slot.wake();
         }
     }
 

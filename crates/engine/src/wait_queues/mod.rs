@@ -9,6 +9,7 @@ use std::collections::hash_map::Entry;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::task::Waker;
 
 use lockgate_core::domain::{CallId, FastMap, KeyHashMap, LockKey, MonotonicTime};
 use lockgate_core::locks::rank::QueuePosition;
@@ -28,8 +29,8 @@ const GRANT_UNDO_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Debug)]
 pub struct EnqueueResult {
-    /// Wakes the call when its queue has a notification for it. `None` for a [`FastPathCall`], which has no queue.
-    pub notify: Option<Arc<Notify>>,
+    /// `false` for a [`FastPathCall`].
+    pub has_queue: bool,
     pub effects: QueueEffects,
     /// The memory limit for waiting calls is reached, so this call makes one attempt and does not wait.
     pub is_over_memory_limit: bool,
@@ -116,10 +117,9 @@ impl WaitQueues {
                 next_call_action: Some(NextAction::Attempt(call.rank_input(&self.settings()), call.grant_input())),
                 ..QueueEffects::default()
             };
-            return EnqueueResult { notify: None, effects, is_over_memory_limit: false };
+            return EnqueueResult { has_queue: false, effects, is_over_memory_limit: false };
         }
         self.move_fast_path_to_queue(&mut shard, key);
-        let notify = Arc::new(Notify::new());
         let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
         let is_over_memory_limit = (request.may_wait || request.ticket_ms > 0) && !self.totals.has_room(key, &request);
         // Check the flags under the shard's mutex. A concurrent `end_waits` then either sees this call, or has already set its flag.
@@ -128,12 +128,10 @@ impl WaitQueues {
             request.ticket_ms = 0;
         }
         let call = request.call;
-        entry
-            .mailboxes
-            .insert(call, CallMailbox { notification: None, notify: notify.clone(), may_wait: request.may_wait });
+        entry.mailboxes.insert(call, CallMailbox::new(request.may_wait));
         let effects =
             self.apply_event(&mut shard, key, Event::Acquire(request), Some(call), true, now).unwrap_or_default();
-        EnqueueResult { notify: Some(notify), effects, is_over_memory_limit }
+        EnqueueResult { has_queue: true, effects, is_over_memory_limit }
     }
 
     /// Puts a waiter whose grant was not confirmed back at `position`, and undoes the grant with the value `undo`. Returns `None` without
@@ -145,18 +143,17 @@ impl WaitQueues {
         position: QueuePosition,
         undo: Option<Arc<[u8]>>,
         now: MonotonicTime,
-    ) -> Option<(Arc<Notify>, Option<QueueEffects>)> {
+    ) -> Option<QueueEffects> {
         let mut shard = self.lock_and_upgrade(key);
         let is_superseded = shard.entries.get(key).is_some_and(|entry| entry.queue.has_active_call(&request.caller));
         if is_superseded || self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
             return None;
         }
         let call = request.call;
-        let notify = Arc::new(Notify::new());
         let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
-        entry.mailboxes.insert(call, CallMailbox { notification: None, notify: notify.clone(), may_wait: true });
+        entry.mailboxes.insert(call, CallMailbox::new(true));
         let event = Event::Requeue { request, position, undo };
-        Some((notify, self.apply_event(&mut shard, key, event, Some(call), true, now)))
+        Some(self.apply_event(&mut shard, key, event, Some(call), true, now).unwrap_or_default())
     }
 
     /// Registers a non-waiting call on an idle key without creating a queue, and returns its rank input and queue ID. `None` if it needs a
@@ -209,18 +206,15 @@ impl WaitQueues {
         let mut shard = self.lock_shard(key);
         // Remove the entry right away and put it back if needed. Most calls finish here, so this saves a second lookup.
         let Some((key, fast_path)) = shard.fast_path_calls.remove_entry(key) else { return Err(outcome) };
-        let answer = if fast_path.call_id() == call { outcome.into_fast_path_result() } else { Err(outcome) };
+        let answer = if fast_path.call_id() == call {
+            outcome.into_fast_path_result(fast_path.started_at())
+        } else {
+            Err(outcome)
+        };
         if answer.is_err() {
             shard.fast_path_calls.insert(key, fast_path);
         }
         answer
-    }
-
-    pub fn notifier_of_call(&self, key: &LockKey, call: CallId) -> Arc<Notify> {
-        let shard = self.lock_and_upgrade(key);
-        let slot = shard.entries.get(key).and_then(|entry| entry.mailboxes.get(&call));
-        // A call without a mailbox already has its final answer, so it needs no wake-up.
-        slot.map(|slot| slot.notify.clone()).unwrap_or_default()
     }
 
     /// Feeds an event to the queue of `key`. Returns `None` if there is no queue.
@@ -323,11 +317,15 @@ impl WaitQueues {
              the panic above"
         );
         self.totals.update(counted, (0, 0));
-        for (call, slot) in entry.mailboxes.into_iter().filter(|(call, _)| Some(*call) != caller) {
-            let answer = slot.notification.filter(|notification| matches!(notification, CallNotification::Answer(_)));
+        for (call, mut slot) in entry.mailboxes.into_iter().filter(|(call, _)| Some(*call) != caller) {
+            let answer = slot
+                .notification
+                .take()
+                .map(|boxed| *boxed)
+                .filter(|notification| matches!(notification, CallNotification::Answer(_)));
             let answer = answer.unwrap_or_else(|| CallNotification::Answer(queue_aborted_error(key)));
             shard.aborted_queue_answers.insert(call, answer);
-            slot.notify.notify_one();
+            slot.wake();
         }
         if let Some(timer) = entry.timer {
             timer.notify_one();
@@ -343,17 +341,21 @@ impl WaitQueues {
         }
     }
 
-    pub fn take_notification(&self, key: &LockKey, call: CallId) -> Option<CallNotification> {
+    /// Takes the notification for `call`. If there is none, the next one wakes `waker`.
+    pub fn poll_notification(&self, key: &LockKey, call: CallId, waker: &Waker) -> Option<CallNotification> {
         let mut shard = self.lock_and_upgrade(key);
         let Some(slot) = shard.entries.get_mut(key).and_then(|entry| entry.mailboxes.get_mut(&call)) else {
             return shard.aborted_queue_answers.remove(&call);
         };
-        let notification = slot.notification.take()?;
-        if matches!(notification, CallNotification::Answer(_)) {
+        let Some(notification) = slot.notification.take() else {
+            slot.waker.get_or_insert_with(|| waker.clone()).clone_from(waker);
+            return None;
+        };
+        if matches!(*notification, CallNotification::Answer(_)) {
             shard.entries.get_mut(key)?.mailboxes.remove(&call);
             Self::remove_if_idle(&mut shard, key);
         }
-        Some(notification)
+        Some(*notification)
     }
 
     /// Removes a call whose client disconnected, and undoes its undelivered grant.
@@ -361,7 +363,7 @@ impl WaitQueues {
         let mut shard = self.lock_and_upgrade(key);
         let notification = match shard.aborted_queue_answers.remove(&call) {
             Some(notification) => Some(notification),
-            None => shard.entries.get_mut(key)?.mailboxes.remove(&call)?.notification,
+            None => shard.entries.get_mut(key)?.mailboxes.remove(&call)?.notification.map(|boxed| *boxed),
         };
         match notification {
             // A `SET NX` is never undone, because its value does not identify the call.
@@ -438,6 +440,11 @@ impl WaitQueues {
         self.max_waiters_per_key.load(Ordering::Relaxed)
     }
 
+    /// The memory limit for waiting calls, in bytes.
+    pub fn bytes_max(&self) -> u64 {
+        self.totals.max_bytes.load(Ordering::Relaxed)
+    }
+
     pub fn total_waiters(&self) -> u64 {
         self.totals.waiter_count.load(Ordering::Relaxed)
     }
@@ -506,7 +513,7 @@ impl WaitQueues {
         let Some(fast_path) = shard.fast_path_calls.remove(key) else { return };
         let call = fast_path.call_id();
         let mut entry = QueueEntry::new(fast_path.into_wait_queue(self.settings()), key, &self.totals);
-        entry.mailboxes.insert(call, CallMailbox { notification: None, notify: Arc::default(), may_wait: false });
+        entry.mailboxes.insert(call, CallMailbox::new(false));
         self.totals.update((0, 0), entry.waiters_and_bytes());
         shard.entries.insert(key.clone(), entry);
     }
@@ -573,11 +580,11 @@ mod tests {
         WaitQueues::new(LockSettings::default().queue_settings(), 1 << 20)
     }
 
-    /// Adds a call and returns its `Notify` and the input for its attempt.
-    fn enqueue(shards: &WaitQueues, call: u64, owner: &str) -> (Option<Arc<Notify>>, GrantInput) {
+    /// Adds a call and returns the input for its attempt.
+    fn enqueue(shards: &WaitQueues, call: u64, owner: &str) -> GrantInput {
         let entered = shards.add_call(&key(), request(call, owner), NOW);
         match entered.effects.next_call_action {
-            Some(NextAction::Attempt(_, grant_input)) => (entered.notify, grant_input),
+            Some(NextAction::Attempt(_, grant_input)) => grant_input,
             next => panic!("expected an attempt by {owner}: {next:?}"),
         }
     }
@@ -611,7 +618,7 @@ mod tests {
     fn only_the_first_waiter_is_reported() {
         let shards = shards();
         let waits = |call, owner| {
-            let (_notify, grant_input) = enqueue(&shards, call, owner);
+            let grant_input = enqueue(&shards, call, owner);
             refused(&shards, call, &grant_input).gained_first_waiter
         };
         assert!(waits(1, "ann"), "ann is the first");
@@ -625,7 +632,7 @@ mod tests {
     #[test]
     fn urgent_work_means_a_pending_upstream_write() {
         let shards = shards();
-        let (_notify, grant_input) = enqueue(&shards, 1, "ann");
+        let grant_input = enqueue(&shards, 1, "ann");
         assert!(!shards.has_script_to_send(), "only the attempt is pending");
         refused(&shards, 1, &grant_input);
         shards.dispatch_without_link(&key(), Event::UndoGrant { value: b"bob\x1f7"[..].into(), lease_ms: 9000 }, NOW);
@@ -635,9 +642,9 @@ mod tests {
     #[test]
     fn a_panicking_step_fails_its_queue_and_the_key_recovers() {
         let shards = shards();
-        let (_notify, grant_input) = enqueue(&shards, 1, "ann");
+        let grant_input = enqueue(&shards, 1, "ann");
         refused(&shards, 1, &grant_input);
-        let (_notify, grant_input) = enqueue(&shards, 2, "bob");
+        let grant_input = enqueue(&shards, 2, "bob");
         failpoint::arm_queue_panic(|event| matches!(event, Event::AttemptReply { .. }));
         let effects = granted(&shards, 2, &grant_input).expect("the queue existed");
         assert!(
@@ -648,12 +655,12 @@ mod tests {
         // Bob's call failed, so his grant must be undone by its full value.
         let hand_over = effects.hand_over.expect("the grant is undone");
         assert!(matches!(&hand_over.task, HandOverTask::Undo(value) if **value == *b"bob\x1f7"));
-        match shards.take_notification(&key(), CallId(1)) {
+        match shards.poll_notification(&key(), CallId(1), Waker::noop()) {
             Some(CallNotification::Answer(answer)) => assert!(is_failure(&answer)),
             notification => panic!("expected an answer for ann: {notification:?}"),
         }
         assert_eq!((shards.total_waiters(), shards.total_bytes()), (0, 0));
-        let (_notify, grant_input) = enqueue(&shards, 3, "cat");
+        let grant_input = enqueue(&shards, 3, "cat");
         let effects = granted(&shards, 3, &grant_input).expect("cat's queue exists");
         assert!(matches!(effects.next_call_action, Some(NextAction::Answer(AcquireResult::Granted { .. }))));
     }
@@ -661,45 +668,45 @@ mod tests {
     #[test]
     fn a_reply_for_an_aborted_queue_grants_nothing() {
         let shards = shards();
-        let (_notify, late) = enqueue(&shards, 1, "ann");
+        let late = enqueue(&shards, 1, "ann");
         failpoint::arm_queue_panic(|event| matches!(event, Event::KeyChanged));
         shards.dispatch_without_link(&key(), Event::KeyChanged, NOW);
         // A new queue exists by the time that Ann's reply arrives.
-        let (_notify, grant_input) = enqueue(&shards, 2, "bob");
+        let grant_input = enqueue(&shards, 2, "bob");
         refused(&shards, 2, &grant_input);
         let effects = granted(&shards, 1, &late).expect("the grant is undone");
         assert!(effects.next_call_action.is_none());
         assert_eq!(shards.read_queue(&key(), |line| line.is_undoing_grant(b"bob\x1f7")), Some(true));
         assert!(
-            matches!(shards.take_notification(&key(), CallId(1)), Some(CallNotification::Answer(answer)) if is_failure(&answer))
+            matches!(shards.poll_notification(&key(), CallId(1), Waker::noop()), Some(CallNotification::Answer(answer)) if is_failure(&answer))
         );
         assert_eq!(shards.read_queue(&key(), |queue| queue.waiter_count()), Some(1), "bob still waits");
-        assert!(shards.take_notification(&key(), CallId(2)).is_none());
+        assert!(shards.poll_notification(&key(), CallId(2), Waker::noop()).is_none());
     }
 
     #[test]
     fn an_answer_given_before_a_panic_is_kept() {
         let shards = shards();
-        let (_notify, grant_input) = enqueue(&shards, 1, "ann");
+        let grant_input = enqueue(&shards, 1, "ann");
         refused(&shards, 1, &grant_input);
         // Ann has an answer but has not read it yet.
         shards.dispatch_without_link(&key(), Event::Shutdown, NOW);
-        let (_notify, _turn) = enqueue(&shards, 2, "bob");
+        let _turn = enqueue(&shards, 2, "bob");
         failpoint::arm_queue_panic(|event| matches!(event, Event::KeyChanged));
         shards.dispatch_without_link(&key(), Event::KeyChanged, NOW);
         assert!(matches!(
-            shards.take_notification(&key(), CallId(1)),
+            shards.poll_notification(&key(), CallId(1), Waker::noop()),
             Some(CallNotification::Answer(AcquireResult::ShuttingDown))
         ));
         // Leaving without reading the answer must not leak it.
         shards.remove_call(&key(), CallId(2), 0, NOW);
-        assert!(shards.take_notification(&key(), CallId(2)).is_none());
+        assert!(shards.poll_notification(&key(), CallId(2), Waker::noop()).is_none());
     }
 
     #[test]
     fn leaving_with_an_undelivered_grant_undoes_it() {
         let shards = shards();
-        let (_notify, grant_input) = enqueue(&shards, 1, "ann");
+        let grant_input = enqueue(&shards, 1, "ann");
         let grant = Grant { fence: Fence(7), value: b"ann\x1f7"[..].into() };
         let outcome = AttemptOutcome::Granted { grant, registered: None };
         let event = Event::AttemptReply { call: CallId(1), sent: grant_input.to_sent_script(), outcome };

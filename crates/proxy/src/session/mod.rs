@@ -202,12 +202,12 @@ impl Session {
     }
 }
 
-/// Fails if the client is disconnected, is idle during shutdown, or has been silent for `limits.idle_timeout` without renewed locks.
+/// Fails if the client is disconnected, is idle during shutdown, or has been silent for `limits.idle_timeout` without lock state.
 fn check_connection_open(conn: &mut Connection) -> Result<(), Disconnected> {
     let is_drained = conn.worker().is_draining()
         && conn.is_idle()
         && conn.input.buffered().is_empty()
-        && conn.client.may_close_for_drain()
+        && !conn.client.has_waiting_async_call() && conn.client.may_close_for_drain()
         // Checked last, because the push becomes due at the same age at which the connection may be closed.
         && !(conn.key().resp == Resp::V3 && conn.client.is_moving_push_due());
     if is_drained || conn.client.is_disconnected() {
@@ -215,7 +215,7 @@ fn check_connection_open(conn: &mut Connection) -> Result<(), Disconnected> {
     }
     let limit = conn.worker().shared.idle_timeout;
     if !limit.is_zero() && conn.info().is_idle(limit) {
-        if conn.client.keepalives.is_empty() && conn.is_idle() {
+        if !conn.client.has_lock_state() && conn.is_idle() {
             return Err(Disconnected);
         }
         conn.info().reset_idle_timer();

@@ -102,7 +102,7 @@ pub fn required_permission(request: &LockRequest) -> Option<RequiredPermission> 
     let command = match request {
         LockRequest::Config(LockConfigArgs::Get(_)) => return Some(CONFIG_GET_PERMISSION),
         LockRequest::Config(LockConfigArgs::Set(_) | LockConfigArgs::SetAll(_)) => return Some(CONFIG_SET),
-        LockRequest::Guard(_) | LockRequest::Help => return None,
+        LockRequest::Guard(_) | LockRequest::Poll { .. } | LockRequest::Help => return None,
         LockRequest::Engine(command) => command,
     };
     match command {

@@ -56,6 +56,7 @@ const TTL_ARG: ArgumentDoc =
     ArgumentDoc { display_text: "ms", ..keyword_option("TTL", "ttl-ms", ArgumentKind::Integer) };
 const WAIT_ARG: ArgumentDoc =
     ArgumentDoc { display_text: "ms", ..keyword_option("WAIT", "wait-ms", ArgumentKind::Integer) };
+const ASYNC_ARG: ArgumentDoc = ArgumentDoc { is_optional: true, ..keyword_arg("async", "ASYNC") };
 const PRIORITY_ARG: ArgumentDoc = keyword_option("PRIORITY", "level", PRIORITY_CHOICES);
 const META_ARG: ArgumentDoc = keyword_option("META", "text", ArgumentKind::String);
 const KEEPALIVE_OR_EPHEMERAL: ArgumentDoc = optional_arg(
@@ -148,6 +149,7 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
             KEEPALIVE_OR_EPHEMERAL,
             MODE_ARG,
             FENCE_ARG,
+            ASYNC_ARG,
         ],
         ..BLOCKING_SPEC
     },
@@ -166,7 +168,19 @@ pub const LOCK_COMMANDS: &[LockSpec] = &[
             META_ARG,
             KEEPALIVE_OR_EPHEMERAL,
             MODE_ARG,
+            ASYNC_ARG,
         ],
+        ..BLOCKING_SPEC
+    },
+    // It has the categories of LOCK.ACQUIRE, so that a rule that allows a call also allows reading its outcome.
+    LockSpec {
+        name: "lock.poll",
+        arity: -1,
+        flags: &["write", "noscript", "blocking", "no_multi"],
+        summary: "Returns the outcomes of this connection's ASYNC calls and its lost locks, optionally waiting for one.",
+        since_version: "0.3.0",
+        complexity: "O(N) with N being the number of outcomes returned",
+        arguments: &[WAIT_ARG],
         ..BLOCKING_SPEC
     },
     LockSpec {

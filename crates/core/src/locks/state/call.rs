@@ -12,6 +12,8 @@ use crate::locks::settings::QueueSettings;
 pub struct AcquireState {
     pub request: AcquireRequest,
     pub requested_at: MonotonicTime,
+    /// When the oldest script was sent that may still grant the lock to this call, or that has done so.
+    pub offered_at: MonotonicTime,
     pub stage: AcquireStage,
     pub arrival: CallArrival,
     pub unreported_grant: UnreportedGrant,
@@ -143,6 +145,7 @@ impl AcquireState {
         AcquireState {
             request,
             requested_at,
+            offered_at: requested_at,
             stage: AcquireStage::Attempting { attempts: 0, last_error: None, owner_was_granted: false },
             arrival: CallArrival::Unknown,
             unreported_grant: UnreportedGrant::default(),
@@ -235,14 +238,22 @@ impl AcquireState {
         self.request.value_spec.lease_ms().unwrap_or(settings.claim_ms)
     }
 
+    /// Records that a script is being sent that may grant the lock to this call.
+    pub(super) fn record_offer(&mut self, now: MonotonicTime) {
+        if self.pin_count == 0 && !self.has_attempt_in_flight() && !self.unreported_grant.is_reply_lost {
+            self.offered_at = now;
+        }
+    }
+
     /// Keeps the call from being removed from the call table until the matching `unpin`.
     pub fn pin(&mut self) {
         self.pin_count += 1;
     }
 
     /// Returns a queued call as a candidate for a script's grant, and keeps it in the call table until the matching `unpin`.
-    pub fn pin_as_candidate(&mut self, settings: &QueueSettings) -> Option<CandidateWaiter> {
+    pub fn pin_as_candidate(&mut self, settings: &QueueSettings, now: MonotonicTime) -> Option<CandidateWaiter> {
         let rank = self.rank(settings.promote_after_us)?;
+        self.record_offer(now);
         self.pin();
         let AcquireRequest { call, ref value_spec, priority, .. } = self.request;
         Some(CandidateWaiter {

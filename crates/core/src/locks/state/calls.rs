@@ -16,13 +16,14 @@ struct CallerCalls {
     pending: Vec<CallId>,
     has_attempt_in_flight: bool,
     /// The number of this caller's calls in the table, including ended ones.
-    count: usize,
+    count: u32,
 }
 
 /// Stores each lock call for as long as a script reply may refer to it. Allows each caller one acquire script in flight.
 #[derive(Debug, Default)]
 pub struct CallTable {
-    by_id: FastMap<CallId, AcquireState>,
+    /// Boxed, because up to half of the entries of a hash table are unused.
+    by_id: FastMap<CallId, Box<AcquireState>>,
     by_caller: FastMap<Principal, CallerCalls>,
     poll_tickets: BTreeSet<(MonotonicTime, CallId)>,
     /// The total size of all owners, values and metadata.
@@ -64,7 +65,7 @@ impl CallTable {
         actor_calls.count += 1;
         self.bytes += request.size_bytes();
         let attempt_state = if is_deferred { AttemptState::Deferred } else { AttemptState::Idle };
-        let before = self.by_id.insert(request.call, AcquireState::new(request, now, attempt_state));
+        let before = self.by_id.insert(request.call, Box::new(AcquireState::new(request, now, attempt_state)));
         assert!(before.is_none(), "a call id was used twice");
     }
 
@@ -75,6 +76,7 @@ impl CallTable {
             call.attempt_state = AttemptState::Deferred;
             return false;
         }
+        call.record_offer(now);
         call.attempt_state = AttemptState::InFlight { sent_at: now, free_count_at_send };
         match &mut call.stage {
             AcquireStage::Attempting { attempts, .. } => *attempts += 1,
@@ -129,7 +131,7 @@ impl CallTable {
         if !self.get(id).is_some_and(AcquireState::is_removable) {
             return;
         }
-        let AcquireState { request, .. } = self.by_id.remove(&id).expect(CALL_MISSING_MESSAGE);
+        let AcquireState { request, .. } = *self.by_id.remove(&id).expect(CALL_MISSING_MESSAGE);
         self.bytes -= request.size_bytes();
         match self.by_caller.get_mut(&request.caller) {
             Some(actor_calls) if actor_calls.count > 1 => actor_calls.count -= 1,
@@ -138,11 +140,11 @@ impl CallTable {
     }
 
     pub fn get(&self, id: CallId) -> Option<&AcquireState> {
-        self.by_id.get(&id)
+        self.by_id.get(&id).map(Box::as_ref)
     }
 
     pub fn get_mut(&mut self, id: CallId) -> Option<&mut AcquireState> {
-        self.by_id.get_mut(&id)
+        self.by_id.get_mut(&id).map(Box::as_mut)
     }
 
     pub fn mode_of(&self, id: CallId) -> LockMode {
@@ -159,12 +161,12 @@ impl CallTable {
 
     /// Whether a script may still refer to a call of `caller` that has been answered.
     pub fn has_ended_call(&self, caller: &Principal) -> bool {
-        self.by_caller.get(caller).is_some_and(|calls| calls.count > calls.pending.len())
+        self.by_caller.get(caller).is_some_and(|calls| calls.count as usize > calls.pending.len())
     }
 
     /// All calls, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = &AcquireState> {
-        self.by_id.values()
+        self.by_id.values().map(Box::as_ref)
     }
 
     /// The caller's calls that have not ended, oldest first.

@@ -7,7 +7,7 @@ mod reply_order;
 mod topology;
 mod withheld_reply;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ use crate::discovery::{ClientRoute, TopologyReader};
 use crate::wire::start_push_frame;
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
-use lockgate_engine::{KeepaliveLocks, LostLock};
+use lockgate_engine::{AsyncCalls, KeepaliveLocks, LockError, LostLock};
+use lockgate_resp::commands::lock_args::LockCommand;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::request::RequestFrame;
 use lockgate_upstream::cluster::written::UnreplicatedWrites;
@@ -39,6 +40,8 @@ pub struct Client {
     pub output: Rc<ClientOutput>,
     /// The locks that Lockgate renews for this client, which is notified if one is lost.
     pub keepalives: KeepaliveLocks,
+    /// Set once the client has used `ASYNC` or `LOCK.POLL`.
+    async_calls: OnceCell<Rc<AsyncCalls>>,
     /// On a cluster, the slots that the client has written since its last satisfied `WAIT`.
     pub written_slots: Option<Rc<RefCell<UnreplicatedWrites>>>,
     /// It has been given a slot map, or has sent a command that only cluster clients use.
@@ -68,6 +71,7 @@ impl Client {
             registration,
             output,
             keepalives: KeepaliveLocks::default(),
+            async_calls: OnceCell::new(),
             follows_moved: Cell::new(false),
             slot_map_version: Cell::new(0),
             hides_reserved_messages: Cell::new(false),
@@ -88,6 +92,33 @@ impl Client {
 
     pub fn info(&self) -> &Arc<ClientInfo> {
         &self.registration.client_info
+    }
+
+    pub fn async_calls(&self) -> Option<&Rc<AsyncCalls>> {
+        self.async_calls.get()
+    }
+
+    pub fn start_async_calls(&self) -> &Rc<AsyncCalls> {
+        self.async_calls.get_or_init(|| self.worker.lock_service().start_async_calls(self.keepalives.clone()))
+    }
+
+    pub fn has_waiting_async_call(&self) -> bool {
+        self.async_calls().is_some_and(|calls| calls.has_waiting_call())
+    }
+
+    /// Whether closing the connection would end a renewal, a wait, or a grant that the client has yet to poll.
+    pub fn has_lock_state(&self) -> bool {
+        !self.keepalives.is_empty()
+            || self.async_calls().is_some_and(|calls| calls.has_waiting_call() || calls.has_outcome())
+    }
+
+    /// Prepares the connection for `command`. Fails if that could lead to an outcome for which there is no room.
+    #[inline]
+    pub fn admit_lock_command(&self, command: &LockCommand) -> Result<(), LockError> {
+        match command {
+            LockCommand::Acquire(args) if args.is_async => self.start_async_calls().ensure_room(),
+            _ => self.async_calls().filter(|_| command.may_have_outcome()).map_or(Ok(()), |calls| calls.ensure_room()),
+        }
     }
 
     pub fn route(&self) -> ClientRoute {
@@ -125,7 +156,7 @@ impl Client {
         if !self.output.can_push_before_replies() {
             return self.output.has_waiting_push.set(true);
         }
-        while let Some(LostLock { key, owner, reason }) = self.keepalives.take_lost_lock() {
+        while let Some(LostLock { key, owner, reason, .. }) = self.keepalives.take_lost_lock() {
             if resp == Resp::V3 {
                 let mut push = start_push_frame("lock.lost", 3);
                 for part in [&*key, owner.as_bytes(), reason.as_bytes()] {
@@ -150,7 +181,7 @@ impl Client {
     /// Sends the `MOVING` push, which warns of a shutdown, if it is due. No frame may be partly written.
     pub fn send_moving_push(&self) {
         if let Some(mut notifications) = self.maint_notifications.get()
-            && let Some(push) = notifications.take_moving_push(&self.worker, self.info(), !self.keepalives.is_empty())
+            && let Some(push) = notifications.take_moving_push(&self.worker, self.info(), self.has_lock_state())
         {
             self.output.send(&push);
             self.maint_notifications.set(Some(notifications));
@@ -165,6 +196,6 @@ impl Client {
 
     pub fn is_moving_push_due(&self) -> bool {
         let Some(notifications) = self.maint_notifications.get() else { return false };
-        notifications.due(&self.worker, self.info(), !self.keepalives.is_empty()).is_some()
+        notifications.due(&self.worker, self.info(), self.has_lock_state()).is_some()
     }
 }

@@ -51,8 +51,8 @@ pub fn prompt_slot_map_reload(conn: &Connection, input: &[u8]) -> bool {
 
 /// After `READONLY`, the cluster client of go-redis reads the map, and its other clients repeat the command on a new connection.
 fn go_redis_prompt(conn: &Connection, input: &[u8]) -> Option<String> {
-    // A transaction or a renewed lock would end with the connection.
-    let has_state = conn.dedicated().is_some() || !conn.client.keepalives.is_empty();
+    // A transaction, a renewed lock or an `ASYNC` call would end with the connection.
+    let has_state = conn.dedicated().is_some() || conn.client.has_lock_state();
     let slot = slot_of_single_command(conn, input).filter(|_| !has_state)?;
     moved_error(&announced_nodes(&conn.client), slot)?;
     let is_due = conn.worker().shared.reload_prompts.lock().try_prompt(conn.info().origin.peer_ip, Instant::now());

@@ -11,12 +11,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
+use lockgate_core::domain::LockKey;
+use lockgate_engine::LockError;
+
 use super::backend::CommandEffect;
 use super::{
     Backend, Client, ClientInput, DedicatedBackend, Disconnected, SerialError, SerialResult, SessionAuth, SharedLinks,
 };
 use crate::clients::{ClientInfo, ControlRequest};
-use crate::wire::error_reply;
+use crate::wire::{encoded, error_reply, parse_request_frame};
 use crate::worker::{Worker, spawn_with_result};
 use lockgate_upstream::connect::{Identity, LinkKey};
 use lockgate_upstream::link::{Link, ReplySink};
@@ -78,8 +81,27 @@ impl Connection {
     /// Applies changes to the user list. Fails if the connection must be closed as a result.
     pub fn refresh_permissions(&mut self) -> Result<(), Disconnected> {
         let Some(account) = &mut self.auth.account else { return Ok(()) };
+        let known_version = account.user_list_version;
         let recheck = self.backend.dedicated_mut().and_then(|dedicated| dedicated.acl_recheck.as_deref_mut());
-        if account.refresh_user(recheck) { Ok(()) } else { Err(Disconnected) }
+        if !account.refresh_user(recheck) {
+            return Err(Disconnected);
+        }
+        if account.user_list_version != known_version
+            && let Some(calls) = self.client.async_calls()
+        {
+            calls.fail_calls(|key| self.acquire_denial(key));
+        }
+        Ok(())
+    }
+
+    /// The error for a client that may wait for `key` with neither command.
+    fn acquire_denial(&self, key: &LockKey) -> Option<LockError> {
+        let denial = |name: &[u8]| {
+            let command = encoded(&[name, &key.name, b"owner", b"normal"]);
+            self.auth.authorizer().authorize(&command, parse_request_frame(&command)?, key.db).err()
+        };
+        let refusal = denial(b"LOCK.PRIORITY").and(denial(b"LOCK.ACQUIRE"))?;
+        Some(LockError::Relayed(String::from_utf8_lossy(refusal.error_text.as_ref()).into_owned()))
     }
 
     pub fn is_idle(&self) -> bool {

@@ -122,5 +122,7 @@ pub fn run_as_service(
         authorizer,
         may_see_data: false,
     };
-    Box::pin(async move { lock_service.call(&context, Request::from_command(db, command), &|| true).await.into() })
+    Box::pin(
+        async move { lock_service.call(&context, Request::from_command(db, command), &|| true, None).await.into() },
+    )
 }

@@ -2,6 +2,7 @@
 
 use super::LockClient;
 use super::permissions::check_lock_permission;
+use super::poll::run_poll;
 use super::wait::run_lock_call_serially;
 use crate::session::commands::{lock_help_reply, run_lock_guard};
 use crate::session::{Connection, SerialError, SerialResult};
@@ -42,6 +43,7 @@ impl LockClient {
             LockRequest::Config(args) => {
                 LockAnswer::Reply(conn.while_connected(Box::pin(lock_config_reply(conn, args))).await?)
             }
+            LockRequest::Poll { wait_ms } => LockAnswer::Reply(Box::pin(run_poll(conn, command, wait_ms)).await?),
             LockRequest::Help => LockAnswer::Reply(lock_help_reply()),
         };
         conn.send_reply(&build_frame(|out| answer.encode(conn.key().resp, out)));
@@ -54,10 +56,15 @@ impl LockClient {
         command: &[u8],
         call: LockCommand,
     ) -> SerialResult<LockAnswer> {
-        let (may_wait, output) = (call.may_wait(), conn.client.output.clone());
+        if let Err(error) = conn.client.admit_lock_command(&call) {
+            return Ok(LockAnswer::Error(error));
+        }
+
+        let has_wait = call.has_wait();
+        let output = conn.client.output.clone();
         let context = self.request_context(conn);
         // If the client has disconnected when the grant arrives, the lock goes to the next waiter.
-        let is_connected = move || !(may_wait && output.writer.peer_has_closed());
+        let is_connected = move || !(has_wait && output.writer.peer_has_closed());
         let answer = run_lock_call_serially(
             conn,
             command,

@@ -10,6 +10,7 @@ mod observed;
 mod pause;
 mod permissions;
 mod pipelined;
+mod poll;
 mod quorum;
 mod read_ahead;
 mod requester;
@@ -132,7 +133,9 @@ impl LockClient {
                 let mut argv = SmallVec::<[&[u8]; 8]>::new();
                 argv.extend(args(command));
                 match LockRequest::parse(&argv) {
-                    Ok(LockRequest::Engine(command)) if may_pipeline_lock_command(&command) => {
+                    Ok(LockRequest::Engine(command))
+                        if may_pipeline_lock_command(&command) && client.admit_lock_command(&command).is_ok() =>
+                    {
                         Request::from_command(db, command)
                     }
                     parsed => return PipelineOutcome::RunSerially(parsed.ok().map(Box::new)),
@@ -145,6 +148,9 @@ impl LockClient {
             _ => return PipelineOutcome::RunSerially(None),
         };
         let pipelined = &*self.pipelined_calls.get_or_insert_with(|| Rc::new(PipelinedLockCalls::new(client)));
+        if request.is_async() {
+            pipelined.async_calls.get_or_init(|| client.start_async_calls().clone());
+        }
         if !pipelined.check_capacity(key.cached_hash()) {
             return PipelineOutcome::Blocked;
         }
@@ -211,10 +217,10 @@ impl LockClient {
     }
 }
 
-/// Whether `command` can be pipelined: it never waits for a lock, and needs no round trip before its script.
+/// Whether `command` can be pipelined: it never blocks for a lock, and needs no round trip before its script.
 fn may_pipeline_lock_command(command: &LockCommand) -> bool {
     match command {
-        LockCommand::Acquire(args) => args.wait_ms == 0,
+        LockCommand::Acquire(args) => args.wait_ms == 0 || args.is_async,
         other => matches!(other, LockCommand::Release { .. } | LockCommand::Extend { .. }),
     }
 }

@@ -6,7 +6,7 @@
 //! key that has one in flight, which the lock engine would treat as the owner's newer call. It can also stall behind a script that may have to
 //! be resent ([`ScriptOrder`]).
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll};
@@ -22,7 +22,7 @@ use super::set_nx_holds::SetNxHold;
 use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
 use lockgate_core::domain::KeyHashSet;
-use lockgate_engine::{KeepaliveLocks, LockAnswer, PendingCall, RequestContext};
+use lockgate_engine::{AsyncCalls, KeepaliveLocks, LockAnswer, PendingCall, RequestContext};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::scripts::PipelinePosition;
 use lockgate_upstream::link::{Link, ReplySink};
@@ -47,6 +47,8 @@ pub struct PipelinedLockCalls {
     worker: Rc<Worker>,
     pub output: Rc<ClientOutput>,
     pub keepalives: KeepaliveLocks,
+    /// Set before the first `ASYNC` call.
+    pub async_calls: OnceCell<Rc<AsyncCalls>>,
     /// The lock calls that their batch did not answer. The others are stored in their batch.
     pending_calls: RefCell<FuturesUnordered<LockCallFuture>>,
     /// The key hashes of all calls in flight. A collision only makes a command wait for an earlier one.
@@ -66,6 +68,7 @@ impl PipelinedLockCalls {
             worker: client.worker.clone(),
             output: client.output.clone(),
             keepalives: client.keepalives.clone(),
+            async_calls: OnceCell::new(),
             pending_calls: RefCell::default(),
             key_hashes: RefCell::default(),
             order: RefCell::default(),
@@ -165,9 +168,13 @@ impl PipelinedLockCalls {
 
     /// Continues a call that its batch did not answer. Unless it ends at once, [`Self::poll`] delivers its reply later.
     pub fn continue_call(&self, recipient: LockReplyTarget, context: RequestContext<LinkCaller>, call: PendingCall) {
-        let requester = SessionRequester::new(&self.worker, &recipient.callers, None);
+        let requester = SessionRequester::new(&self.worker, &recipient.callers, None)
+            .watching(call.has_wait().then(|| self.output.clone()));
         let lock_service = self.worker.lock_service().clone();
-        let mut answer = async move { lock_service.continue_call(&context, call, &requester).await }.boxed_local();
+        let async_calls = self.async_calls.get().cloned();
+        let mut answer =
+            async move { lock_service.continue_call(&context, call, &requester, async_calls.as_deref()).await }
+                .boxed_local();
         // The first poll puts the call's next request on its link, and makes the call safe to drop.
         if let Some(answer) = answer.as_mut().now_or_never() {
             return self.deliver_reply(&recipient, &answer, &mut Vec::new());

@@ -20,6 +20,8 @@ pub struct SessionRequester<'a> {
     /// When the lock call started. During an outage, the call waits at most `links.hold` from this time.
     started_at: Instant,
     set_nx_wait: Option<&'a SetNxWait>,
+    /// Set for a call whose grant is undone if its client has closed its side of the connection.
+    watched_output: Option<Rc<ClientOutput>>,
 }
 
 /// The session state that a `SET NX` needs while it waits for a lock.
@@ -36,13 +38,24 @@ pub struct SetNxWait {
 
 impl<'a> SessionRequester<'a> {
     pub fn new(worker: &Worker, callers: &Rc<LockCallers>, set_nx_wait: Option<&'a SetNxWait>) -> Self {
-        SessionRequester { callers: callers.clone(), links: worker.links(), started_at: Instant::now(), set_nx_wait }
+        let watched_output = set_nx_wait.map(|wait| wait.output.clone());
+        SessionRequester {
+            callers: callers.clone(),
+            links: worker.links(),
+            started_at: Instant::now(),
+            set_nx_wait,
+            watched_output,
+        }
+    }
+
+    pub fn watching(self, output: Option<Rc<ClientOutput>>) -> Self {
+        SessionRequester { watched_output: output, ..self }
     }
 }
 
 impl Requester for SessionRequester<'_> {
     fn is_connected(&self) -> bool {
-        !self.set_nx_wait.is_some_and(|wait| wait.output.writer.peer_has_closed())
+        !self.watched_output.as_ref().is_some_and(|output| output.writer.peer_has_closed())
     }
 
     fn stop_waiting_signal(&self) -> Option<&StopWaiting> {

@@ -32,7 +32,8 @@ pub async fn run_lock_call_serially(
     let waiting_command = request.may_wait().then_some(command);
     let is_set_nx = matches!(request, Request::SetNx(..));
     let lock_service = conn.worker().lock_service().clone();
-    let call = lock_service.call(context, request, requester);
+    let async_calls = conn.client.async_calls().cloned();
+    let call = lock_service.call(context, request, requester, async_calls.as_deref());
     let outcome = drive_serially(conn, call, waiting_command, stop_waiting).await;
     // If a new Lockgate process has taken over this address, disconnect an interrupted waiter instead of replying. Its client then
     // reconnects, usually automatically, and keeps its queue position.

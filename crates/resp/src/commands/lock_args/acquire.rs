@@ -14,6 +14,8 @@ const OPTION_NAME_MAX_BYTES: usize = "keepalive".len();
 const FENCE_OPTIONS_ERROR: &str =
     "ERR syntax error: FENCE resumes a held lock; it needs KEEPALIVE, and allows only TTL besides";
 
+const ASYNC_WITHOUT_WAIT_ERROR: &str = "ERR syntax error: ASYNC needs WAIT with a time above 0; a call that does not wait is answered at once without ASYNC";
+
 /// Whether a lock is tied to the connection that acquired it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum LockConnectionBinding {
@@ -35,6 +37,8 @@ pub struct AcquireArgs {
     pub ttl_ms: Option<u64>,
     /// The maximum wait; 0 means do not wait.
     pub wait_ms: u64,
+    /// The call waits without blocking its connection, and `LOCK.POLL` reports its outcome.
+    pub is_async: bool,
     pub priority: Option<PriorityLevel>,
     /// Free-form metadata, visible to every client that can read the key.
     pub meta: Arc<[u8]>,
@@ -56,6 +60,7 @@ impl AcquireArgs {
         let (mut ttl_ms, mut wait_ms, mut level, mut meta, mut binding) = (None, None, None, None, None);
         let (mut remaining, mut fence) = (options.iter(), None);
         let (mut shared, mut limit, mut permits) = (None, None, None);
+        let mut asynchronous = None;
         while let Some(option) = remaining.next() {
             let mut value = || remaining.next().copied().ok_or_else(|| syntax_error(option));
             match lowercase_into(option, &mut [0; OPTION_NAME_MAX_BYTES]).unwrap_or_default() {
@@ -66,6 +71,7 @@ impl AcquireArgs {
                 }
                 b"fence" if positional_level.is_none() => set_option_once(&mut fence, option, parse_fence(value()?))?,
                 b"shared" => set_option_once(&mut shared, option, Ok(()))?,
+                b"async" => set_option_once(&mut asynchronous, option, Ok(()))?,
                 b"limit" => set_option_once(&mut limit, option, parse_permit_count("LIMIT", value()?))?,
                 b"permits" => set_option_once(&mut permits, option, parse_permit_count("PERMITS", value()?))?,
                 b"meta" => set_option_once(&mut meta, option, Ok(value()?))?,
@@ -79,11 +85,15 @@ impl AcquireArgs {
         if fence.is_some() && (describes_new_hold || binding != Some(LockConnectionBinding::KeepAlive)) {
             return Err(FENCE_OPTIONS_ERROR.to_owned());
         }
+        if asynchronous.is_some() && wait_ms.unwrap_or(0) == 0 {
+            return Err(ASYNC_WITHOUT_WAIT_ERROR.to_owned());
+        }
         Ok(AcquireArgs {
             key: key.into(),
             owner,
             ttl_ms,
             wait_ms: wait_ms.unwrap_or(0),
+            is_async: asynchronous.is_some(),
             priority: positional_level.or(level),
             meta: meta.map(Arc::from).unwrap_or_default(),
             binding: binding.unwrap_or_default(),

@@ -1,9 +1,10 @@
 //! Parses `LOCK.*` commands into typed requests.
 //!
 //! ```text
-//! LOCK.ACQUIRE    key owner [TTL ms] [WAIT ms] [PRIORITY level] [META text] [KEEPALIVE | EPHEMERAL] [SHARED | LIMIT n [PERMITS k]]
+//! LOCK.ACQUIRE    key owner [TTL ms] [WAIT ms [ASYNC]] [PRIORITY level] [META text] [KEEPALIVE | EPHEMERAL] [SHARED | LIMIT n [PERMITS k]]
 //! LOCK.ACQUIRE    key owner [TTL ms] FENCE n KEEPALIVE
-//! LOCK.PRIORITY   key owner level [TTL ms] [WAIT ms] [META text] [KEEPALIVE | EPHEMERAL] [SHARED | LIMIT n [PERMITS k]]
+//! LOCK.PRIORITY   key owner level [TTL ms] [WAIT ms [ASYNC]] [META text] [KEEPALIVE | EPHEMERAL] [SHARED | LIMIT n [PERMITS k]]
+//! LOCK.POLL       [WAIT ms]
 //! LOCK.RELEASE    key owner [FENCE n]
 //! LOCK.EXTEND     key owner ttl [FENCE n]          (also LOCK.REFRESH)
 //! LOCK.GUARD      key fence command [arg …]
@@ -59,6 +60,10 @@ pub enum LockRequest {
     Guard(LockGuardArgs),
     /// `LOCK.CONFIG`, which applies to the whole process.
     Config(LockConfigArgs),
+    /// `LOCK.POLL`, which concerns only the client's connection.
+    Poll {
+        wait_ms: u64,
+    },
     Help,
 }
 
@@ -75,6 +80,10 @@ impl LockRequest {
                 }))
             }
             "lock.config" => LockConfigArgs::parse(&args[1..]).map(LockRequest::Config),
+            "lock.poll" => {
+                let wait_ms = parse_single_option("wait", &args[1..])?.map(parse_wait_ms).transpose()?.unwrap_or(0);
+                Ok(LockRequest::Poll { wait_ms })
+            }
             "lock.help" => Ok(LockRequest::Help),
             name => LockCommand::parse_with_name(name, args).map(LockRequest::Engine),
         }
@@ -85,7 +94,7 @@ impl LockRequest {
         match self {
             LockRequest::Engine(command) => command.keys(),
             LockRequest::Guard(guard) => slice::from_ref(&guard.key),
-            LockRequest::Config(_) | LockRequest::Help => &[],
+            LockRequest::Config(_) | LockRequest::Poll { .. } | LockRequest::Help => &[],
         }
     }
 }
@@ -212,11 +221,17 @@ impl LockCommand {
     #[inline]
     pub fn may_wait(&self) -> bool {
         match self {
-            LockCommand::Acquire(args) => args.wait_ms > 0,
+            LockCommand::Acquire(args) => args.wait_ms > 0 && !args.is_async,
             LockCommand::AcquireAll(args) => args.wait_ms > 0,
             LockCommand::Observe { wait_ms, .. } => *wait_ms > 0,
             _ => false,
         }
+    }
+
+    /// Whether the command can wait, with or without blocking.
+    #[inline]
+    pub fn has_wait(&self) -> bool {
+        self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.is_async)
     }
 
     #[inline]
@@ -258,7 +273,13 @@ impl LockCommand {
     /// Whether Lockgate must keep working on the command in the background, because the client may wait or the lease is renewed for it.
     #[inline]
     pub fn needs_background_work(&self) -> bool {
-        self.may_wait() || matches!(self, LockCommand::Acquire(args) if args.binding != LockConnectionBinding::None)
+        self.may_wait() || self.may_have_outcome()
+    }
+
+    /// Whether the command can lead to an outcome for `LOCK.POLL`: the end of an `ASYNC` wait, or the loss of a renewed lock.
+    #[inline]
+    pub fn may_have_outcome(&self) -> bool {
+        matches!(self, LockCommand::Acquire(args) if args.is_async || args.binding != LockConnectionBinding::None)
     }
 
     /// The lock keys of the command. Empty for commands that are not about specific keys.

@@ -1,0 +1,188 @@
+//! One `ASYNC` call. It has a future only while it has something to do, so that a waiting call takes little memory.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::slice;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::locks::{AcquireResult, Grant};
+use lockgate_resp::commands::lock_args::AcquireArgs;
+use lockgate_upstream::call::caller::LinkCaller;
+
+use super::limits::Reservation;
+use crate::call::acquire::{AcquireCall, Acquirer};
+use crate::call::pending::CallStage;
+use crate::call::wait_state::SuspendedWaiter;
+use crate::call::waiter::{WaitContext, Waiter};
+use crate::context::RequestContext;
+use crate::error::LockError;
+use crate::renewal::InitialLease;
+use crate::reply::{CallResult, LockReply};
+use crate::stats::TrackedRequest;
+
+type Context = RequestContext<LinkCaller>;
+
+/// What the calls of one client have in common, until it changes its user, name or database.
+pub struct CallContext {
+    pub acquirer: Arc<Acquirer>,
+    pub ctx: Context,
+}
+
+/// A call from its arrival until its outcome is delivered. Dropping it before its end counts it as cancelled.
+pub struct AsyncCall {
+    pub context: Rc<CallContext>,
+    pub key: LockKey,
+    pub args: AcquireArgs,
+    pub reservation: Reservation,
+    arrived_at: MonotonicTime,
+    rule_pattern: Option<Arc<str>>,
+    has_ended: Cell<bool>,
+}
+
+/// How far a call has come.
+pub enum Progress {
+    Running(LocalBoxFuture<'static, Progress>),
+    Suspended(Suspended),
+    Ended(CallEnd),
+}
+
+pub enum CallEnd {
+    Granted(RecordedGrant),
+    TimedOut,
+    Cancelled,
+    Failed(Box<LockError>),
+}
+
+/// A grant that this node has recorded as a hold.
+pub struct RecordedGrant {
+    pub grant: Grant,
+    pub is_new: bool,
+    pub lease_ms: u64,
+    /// How much of the lease may have passed when the hold was recorded.
+    pub age_us: u64,
+}
+
+impl AsyncCall {
+    pub fn new(
+        context: Rc<CallContext>,
+        key: LockKey,
+        args: AcquireArgs,
+        reservation: Reservation,
+        arrived_at: MonotonicTime,
+    ) -> Rc<Self> {
+        let rule_pattern = context.acquirer.settings.lock_keys.matching_pattern(&key.name, &context.ctx.user);
+        let call = AsyncCall { context, key, args, reservation, arrived_at, rule_pattern, has_ended: Cell::new(false) };
+        call.context.acquirer.stats.track(call.tracked_request()).suspend();
+        Rc::new(call)
+    }
+
+    /// Runs the call until it only waits. `ctx` keeps its first attempt in order with the client's other commands.
+    pub async fn start(self: Rc<Self>, ctx: Context, stage: CallStage) -> Progress {
+        let entered = AcquireCall { ctx: &ctx, ..self.as_acquire() }.enter_queue(stage).await;
+        match entered {
+            Ok(waiter) => self.run(&ctx, waiter).await,
+            Err(error) => Progress::Ended(self.fail(error)),
+        }
+    }
+
+    async fn run(self: &Rc<Self>, ctx: &Context, mut waiter: Waiter<LinkCaller>) -> Progress {
+        if !waiter.run_until_idle(ctx).await {
+            return Progress::Suspended(Suspended { call: self.clone(), waiter: Some(waiter.suspend()) });
+        }
+        let lease = InitialLease::new(waiter.lease_ms(), self.args.binding, self.arrived_at);
+        // The outcome undoes its grant if the client never reads it.
+        let wait = WaitContext { ctx, requester: &|| true, lease: Some(&lease), stop_waiting: None };
+        let answer = waiter.wait_for_answer(&wait).await;
+        let _limits = waiter.leave();
+        Progress::Ended(match answer {
+            Ok(answer) => self.conclude(&lease, answer).await,
+            Err(error) => self.fail(error),
+        })
+    }
+
+    async fn conclude(&self, lease: &InitialLease, answer: Option<AcquireResult>) -> CallEnd {
+        let result = self.as_acquire().conclude(lease, answer.clone()).await;
+        let now = self.record_result(&result);
+        match (result, answer) {
+            (Err(error), _) => CallEnd::Failed(Box::new(error)),
+            (Ok(LockReply::Integer(_)), Some(AcquireResult::Granted { grant, is_new, offered_at, .. })) => {
+                let age_us = now.micros_since(offered_at.max(lease.earliest_start()));
+                CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms: lease.lease_ms, age_us })
+            }
+            _ if now >= self.arrived_at.plus_ms(self.tracked_request().wait_ms) => CallEnd::TimedOut,
+            _ => CallEnd::Cancelled,
+        }
+    }
+
+    /// Ends the call, which must have left its queue.
+    pub fn fail(&self, error: LockError) -> CallEnd {
+        self.record_result(&Err(error.clone()));
+        CallEnd::Failed(Box::new(error))
+    }
+
+    /// Returns the time of the end.
+    fn record_result(&self, result: &CallResult) -> MonotonicTime {
+        let CallContext { acquirer, ctx } = &*self.context;
+        let now = acquirer.clock.now();
+        self.has_ended.set(true);
+        acquirer.stats.resume_tracking(self.tracked_request()).finish(result, now);
+        acquirer.admission.record_denial(ctx, Some(&self.key), result);
+        now
+    }
+
+    fn as_acquire(&self) -> AcquireCall<'_, LinkCaller> {
+        let CallContext { acquirer, ctx } = &*self.context;
+        AcquireCall { acquirer, ctx, key: &self.key, args: &self.args, arrived_at: self.arrived_at }
+    }
+
+    fn tracked_request(&self) -> TrackedRequest<'_> {
+        TrackedRequest {
+            keys: slice::from_ref(&self.key),
+            owner: self.args.owner.as_bytes(),
+            client: self.context.ctx.client_identity(),
+            rule_pattern: self.rule_pattern.clone(),
+            wait_ms: self.context.acquirer.settings.cap_wait_ms(self.args.wait_ms),
+            arrived_at: self.arrived_at,
+            is_counted_after_reply: false,
+        }
+    }
+}
+
+impl Drop for AsyncCall {
+    fn drop(&mut self) {
+        if !self.has_ended.get() {
+            drop(self.context.acquirer.stats.resume_tracking(self.tracked_request()));
+        }
+    }
+}
+
+/// A call that waits in its queue. Dropping it removes the call, as dropping the future of a blocking call does.
+pub struct Suspended {
+    call: Rc<AsyncCall>,
+    waiter: Option<SuspendedWaiter>,
+}
+
+impl Suspended {
+    pub fn wake_at(&self) -> Option<MonotonicTime> {
+        self.waiter.as_ref()?.wake_at()
+    }
+
+    pub fn resume(mut self) -> LocalBoxFuture<'static, Progress> {
+        let waiter = self.take_waiter().expect("a suspended call has its waiter until it is resumed or dropped");
+        let call = self.call.clone();
+        Box::pin(async move { call.run(&call.context.ctx, waiter).await })
+    }
+
+    fn take_waiter(&mut self) -> Option<Waiter<LinkCaller>> {
+        let AsyncCall { context, key, args, .. } = &*self.call;
+        Some(Waiter::resume(&context.acquirer.waiters, self.waiter.take()?, key, args, &context.ctx))
+    }
+}
+
+impl Drop for Suspended {
+    fn drop(&mut self) {
+        drop(self.take_waiter());
+    }
+}

@@ -1,0 +1,11 @@
+//! `LOCK.ACQUIRE … ASYNC` and `LOCK.POLL`. A `call` takes the same way through its wait queue as a blocking one, but is suspended whenever it
+//! only waits. Its `connection` resumes it, and keeps its `outcome` until the client polls. Both count against the `limits`.
+
+mod call;
+mod connection;
+mod limits;
+mod outcome;
+mod ready_list;
+
+pub use connection::AsyncCalls;
+pub use limits::AsyncMemory;
