@@ -13,14 +13,22 @@ import subprocess
 import time
 from pathlib import Path
 
-from lock_figures import cost, crowd, hand_over, memory, rates, report
+from lock_figures import (
+    crowd,
+    hand_over,
+    memory,
+    rates,
+    redis_instructions,
+    report,
+    script_text,
+)
 from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 from side_by_side.tell import tell
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs/contributing/benchmarks/README.md"
-STAGES = ("rates", "cost", "hand-over", "memory", "crowd")
+STAGES = ("instructions", "script-text", "rates", "hand-over", "memory", "crowd")
 
 
 def main() -> int:
@@ -54,17 +62,18 @@ def main() -> int:
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="bench/run locks", description=__doc__.split("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="under a minute: fewer rounds, smaller crowds")
-    parser.add_argument("--rounds", type=int, help="rounds of each load (default 7)")
+    parser.add_argument("--quick", action="store_true", help="fewer rounds and smaller loads")
+    parser.add_argument("--rounds", type=int, help="rounds of each load (default 5)")
     parser.add_argument("--stages", type=lambda text: text.split(","), default=list(STAGES), help="of " + ",".join(STAGES) + " (default all)")
     parser.add_argument("--lockgate", type=Path, help="a binary to measure (default: target/release/lockgate, built first)")
+    parser.add_argument("--profiles", type=Path, metavar="FOLDER", help="keep Redis' profiles of the stage `instructions` there, for callgrind_annotate")
     parser.add_argument("--docs", action="store_true", help="write the tables into the docs")
     parser.add_argument("--report", type=Path, metavar="JSON", help="measure nothing; print the tables of an earlier run")
     options = parser.parse_args()
     unknown = [stage for stage in options.stages if stage not in STAGES]
     if unknown:
         parser.error(f"unknown: {', '.join(unknown)}")
-    options.rounds = options.rounds or (2 if options.quick else 7)
+    options.rounds = options.rounds or (2 if options.quick else 5)
     options.lockgate = options.lockgate and options.lockgate.resolve()
     return options
 
@@ -86,12 +95,12 @@ def run(options: argparse.Namespace) -> dict:
 
     with servers.Field(options.lockgate) as field:
         # Each stage has processes of its own: what an earlier load made them hold is none of its figures.
+        if "instructions" in options.stages:
+            keep("instructions", redis_instructions.measure(options.lockgate, 1_000 if options.quick else 6_000, options.profiles))
+        if "script-text" in options.stages:
+            keep("script_text", script_text.measure(options.lockgate))
         if "rates" in options.stages:
-            keep("rates", rates.measure(field, options.rounds))
-        if "cost" in options.stages:
-            lockgate = field.start(servers.LOCKGATE)
-            keep("cost", cost.measure(field, lockgate, options.rounds, 16_000 if options.quick else 48_000))
-            field.stop(lockgate)
+            keep("rates", rates.measure(options.lockgate, options.rounds, 0.25 if options.quick else 1.0))
         if "hand-over" in options.stages:
             first, second = field.start(servers.LOCKGATE), field.start(servers.LOCKGATE)
             site = next((ROOT / "target" / "test-venv" / "lib").glob("python3*/site-packages"), None)

@@ -9,7 +9,6 @@ from statistics import median
 from lock_figures import wire
 from lock_figures.report import table
 from side_by_side import machine, servers
-from topology_figures.clusters import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 ROUNDS, CALLS, HOLDERS, READERS = 5, 100, 10_000, 1000
@@ -60,7 +59,7 @@ def admission_ms(nodes: list[servers.Target], key: bytes) -> float:
     for at, reader in enumerate(readers):
         reader.socket.sendall(acquire(key, b"r%d" % at, (b"SHARED", b"WAIT", b"60000")))
     last_of_each_node = (b"r%d" % (READERS - 2), b"r%d" % (READERS - 1))
-    wait_until("the readers wait", lambda: all(writer.call(b"LOCK.POSITION", key, owner).startswith(b":") for owner in last_of_each_node))
+    servers.wait_until("the readers wait", lambda: all(writer.call(b"LOCK.POSITION", key, owner).startswith(b":") for owner in last_of_each_node))
     time.sleep(0.5)
     released_at = time.perf_counter()
     writer.call(b"LOCK.RELEASE", key, b"writer")

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 from side_by_side import servers
-from topology_figures.clusters import wait_until
 
 from .driver import children
 
@@ -51,7 +50,7 @@ def _await(what: str, is_true: Callable[[], bool]) -> None:
         except OSError:
             return False
 
-    wait_until(what, attempt)
+    servers.wait_until(what, attempt)
 
 
 def postgres_program(name: str) -> str:

@@ -8,7 +8,6 @@ from functools import partial
 
 from lock_figures import wire
 from side_by_side import servers
-from topology_figures.clusters import wait_until
 
 from . import peers
 from .driver import Endpoint
@@ -52,10 +51,10 @@ def _sentinel(client_of_lockgate: str | None, field: servers.Field, _: ExitStack
     master = field.start_redis("--repl-diskless-sync-delay", "0")
     replica = field.start_redis("--replicaof", "127.0.0.1", str(master.port))
     to_replica = wire.Client(replica)
-    wait_until("the replica follows", lambda: b"master_link_status:up" in to_replica.text(b"INFO", b"replication"))
+    servers.wait_until("the replica follows", lambda: b"master_link_status:up" in to_replica.text(b"INFO", b"replication"))
     sentinel = field.start_sentinel(SENTINEL_SETTINGS.format(port=master.port))
     to_sentinel = wire.Client(sentinel)
-    wait_until("Sentinel knows the replica", lambda: b"slaves=1" in to_sentinel.text(b"INFO", b"sentinel"))
+    servers.wait_until("Sentinel knows the replica", lambda: b"slaves=1" in to_sentinel.text(b"INFO", b"sentinel"))
     before, after = _endpoint("set-nx", [master]), _endpoint("set-nx", [replica])
     if client_of_lockgate:
         lockgate = _start_lockgate(field, client_of_lockgate, f"redis-sentinel://127.0.0.1:{sentinel.port}/main")
@@ -66,7 +65,7 @@ def _sentinel(client_of_lockgate: str | None, field: servers.Field, _: ExitStack
         to_replica.call(b"CLIENT", b"KILL", b"TYPE", b"master")
         time.sleep(STALL_S)
         master.process.kill()
-        wait_until("Sentinel has switched", lambda: "+switch-master" in field.log_of(sentinel))
+        servers.wait_until("Sentinel has switched", lambda: "+switch-master" in field.log_of(sentinel))
         return after
 
     return before, fail_over

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from instruction_budgets.paths import LEASE, RELEASE_SCRIPT
 from lock_figures.wire import Client
 from side_by_side import servers
-from topology_figures.clusters import wait_until
 
 
 @dataclass(frozen=True)
@@ -44,9 +43,9 @@ def acquire_natively(client: Client, key: bytes, owner: bytes) -> None:
     expect(client.call(b"LOCK.ACQUIRE", key, owner, b"TTL", LEASE), b":")
 
 
-def start(field: servers.Field, redis: servers.Target, rules: Rules) -> list[Node]:
-    """Each node has granted and released a library's lock and a native one, and knows the other."""
-    nodes = [_start_node(field, redis, rules) for _ in range(2)]
+def start(field: servers.Field, redis: servers.Target, rules: Rules, count: int = 2) -> list[Node]:
+    """Each node has granted and released a library's lock and a native one, and knows another if there is one."""
+    nodes = [_start_node(field, redis, rules) for _ in range(count)]
     for node in nodes:
         client = Client(node.target)
         token = new_token()
@@ -55,7 +54,7 @@ def start(field: servers.Field, redis: servers.Target, rules: Rules) -> list[Nod
         acquire_natively(client, b"deploy:0", token)
         expect(client.call(b"LOCK.RELEASE", b"deploy:0", token), b":1")
         client.close()
-    wait_until("the nodes know each other", lambda: all("discovered another node" in field.log_of(node.target) for node in nodes))
+    servers.wait_until("the nodes know each other", lambda: count == 1 or all("discovered another node" in field.log_of(node.target) for node in nodes))
     return nodes
 
 

@@ -50,7 +50,7 @@ def _start(field: servers.Field, is_cluster: bool) -> dict[str, servers.Target]:
     if is_cluster:
         side = Client(redis)
         side.call(b"CLUSTER", b"ADDSLOTSRANGE", b"0", b"%d" % (clusters.SLOTS - 1))
-        clusters.wait_until("the cluster is up", lambda: b"cluster_state:ok" in side.text(b"CLUSTER", b"INFO"))
+        servers.wait_until("the cluster is up", lambda: b"cluster_state:ok" in side.text(b"CLUSTER", b"INFO"))
     url = f"redis{'-cluster' if is_cluster else ''}://127.0.0.1:{redis.port}"
     node = field.start_lockgate(url, under=under_callgrind(field.folder, "Lockgate"), options=("--config", str(config)))
     return {"Lockgate": node, "Redis": redis}

@@ -1,20 +1,13 @@
 """The tables of a run, and which figures were to be reached."""
 
-from side_by_side.figures import median
 from side_by_side.memory import MIB
 from side_by_side.targets import Verdict
 
-from . import rates
-from .cost import DEPTHS
+from . import rates, redis_instructions, script_text
 
 BEGIN = "<!-- locks: begin (written by bench/run locks; what stands outside these two marks is kept) -->"
 END = "<!-- locks: end -->"
 
-# With so many requests under way.
-JUDGED = str(DEPTHS[0])
-# What redis-benchmark -c 1 -P 16 makes of a SET NX PX on the machine where the figures to reach were set.
-PLAIN_US = 3.5
-ACQUIRE_FACTOR_MAX, RELEASE_FACTOR_MAX = 3.0, 2.0
 SAME_NODE_MS_MAX, ACROSS_NODES_MS_MAX = 2.0, 5.0
 EPHEMERAL_BYTES_MAX, WAITER_BYTES_MAX = 300, 4096
 GROWTH_MIB_MAX, EXTRA_BYTES_MAX = 30.0, 64.0
@@ -23,31 +16,15 @@ GROWTH_MIB_MAX, EXTRA_BYTES_MAX = 30.0, 64.0
 NEIGHBOUR_FACTOR_MAX, TURN_FACTOR_MAX = 1.25, 4.0
 
 
-def of(samples: list[dict], figure: str) -> float:
-    return median(sample[figure] for sample in samples)
-
-
-def ratio(samples: list[dict], what: str, figure: str) -> float:
-    """The median of the ratios within each round."""
-    return median(sample[f"lock_{what}_{figure}"] / sample[f"plain_{what}_{figure}"] for sample in samples)
-
-
 def judge(results: dict) -> list[Verdict]:
     verdicts = []
 
     def add(figure: str, reach: str, measured: str, met: bool) -> None:
         verdicts.append(Verdict(figure, reach, measured, met))
 
-    if found := results.get("rates"):
-        verdicts += rates.judge(found)
-    if cost := results.get("cost", {}).get(JUDGED):
-        for what, against, most in (("acquire", "pipelined SET NX PX", ACQUIRE_FACTOR_MAX), ("release", "compare-and-delete EVALSHA", RELEASE_FACTOR_MAX)):
-            factor, trips = ratio(cost, what, "cpu_us"), of(cost, f"lock_{what}_round_trips")
-            add(f"Redis' CPU for LOCK.{what.upper()}, {JUDGED} under way", f"≤ {most:.0f} × {against}", f"{factor:.2f}", factor <= most)
-            if what == "acquire":
-                taken_us = of(cost, "lock_acquire_cpu_us")
-                add("the same in µs", f"≤ 3 × {PLAIN_US} µs", f"{taken_us:.1f} µs", taken_us <= 3 * PLAIN_US)
-            add(f"scripts per LOCK.{what.upper()}", "≤ 1", f"{trips:.3f}", trips < 1.005)
+    for stage, module in (("instructions", redis_instructions), ("script_text", script_text), ("rates", rates)):
+        if found := results.get(stage):
+            verdicts += module.judge(found)
     if hand_over := results.get("hand_over"):
         for way, most in (("same node", SAME_NODE_MS_MAX), ("across nodes", ACROSS_NODES_MS_MAX)):
             p99 = hand_over[way]["p99_ms"]
@@ -80,21 +57,12 @@ def markdown(results: dict) -> str:
             (verdict.figure, verdict.reach, verdict.measured, "yes" if verdict.met else "**no**") for verdict in judge(results)
         ]),
     ]
+    if found := results.get("instructions"):
+        parts.append(table("Redis' instructions for a lock and its release, two nodes", redis_instructions.HEAD, redis_instructions.rows(found)))
+    if found := results.get("script_text"):
+        parts.append(table("Bytes sent to Redis for a lock call and a `GET` in one pipeline, two nodes", script_text.HEAD, script_text.rows(found)))
     if found := results.get("rates"):
-        parts.append(table("Under `redis-benchmark -c 50`, random keys", rates.HEAD, rates.rows(found)))
-    if depths := results.get("cost"):
-        names = ("SET NX PX", "plain_acquire"), ("LOCK.ACQUIRE", "lock_acquire"), ("compare-and-delete EVALSHA", "plain_release"), ("LOCK.RELEASE", "lock_release")
-        rows = []
-        for depth, cost in sorted(depths.items(), key=lambda item: int(item[0])):
-            for label, name in names:
-                times = f"{ratio(cost, name.partition('_')[2], 'cpu_us'):.2f}" if name.startswith("lock") else ""
-                proxy = f"{of(cost, f'{name}_proxy_us'):.2f}" if times else ""
-                rows.append((f"{label}, {depth} under way", f"{of(cost, f'{name}_cpu_us'):.2f}", times, f"{of(cost, f'{name}_command_us'):.2f}", proxy))
-        parts.append(table("CPU of one uncontended operation, µs", ("", "Redis' process", "times the plain one", "time within the command", "the proxy"), rows))
-        samples = [sample for cost in depths.values() for sample in cost]
-        loud = sum(max(value for name, value in sample.items() if name.endswith("_others_s")) > 0.3 for sample in samples)
-        if loud:
-            parts.append(f"In {loud} of {len(samples)} rounds other processes were at work as well.")
+        parts.append(table("Under `redis-benchmark -c 50`, one node", rates.HEAD, rates.rows(found)))
     if hand_over := results.get("hand_over"):
         labels = {"same node": "Lockgate, same node", "across nodes": "Lockgate, across two nodes", "direct": "LPUSH to BLPOP on Redis, no lock", "polling": "redis-py's Lock on Redis, polling"}
         parts.append(table("From a release to the waiter's reply, ms", ("", "p50", "p99", "longest", "upstream commands"), [

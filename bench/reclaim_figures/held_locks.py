@@ -10,7 +10,6 @@ from unittest.mock import patch
 from lock_figures import wire
 from lock_figures.memory import LONG_LEASE, OWNER
 from side_by_side import servers
-from topology_figures.clusters import wait_until
 
 CONNECTIONS = 10
 # How many locks are requested at a time, which bounds the buffers that would otherwise count as their memory.
@@ -66,5 +65,5 @@ def start_nodes(field: servers.Field, redis: servers.Target, url: str, reclaims:
         client.call(b"LOCK.ACQUIRE", b"first", OWNER)
         client.call(b"LOCK.RELEASE", b"first", OWNER)
         client.close()
-    wait_until("the nodes know each other", lambda: all("discovered another node" in field.log_of(node) for node in (nodes.holder, nodes.peer)))
+    servers.wait_until("the nodes know each other", lambda: all("discovered another node" in field.log_of(node) for node in (nodes.holder, nodes.peer)))
     return nodes

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lock_figures import wire
 from side_by_side import servers
-from topology_figures.clusters import SLOTS, wait_until
+from topology_figures.clusters import SLOTS
 
 from . import held_locks
 from .recovery import SETTLE_S
@@ -44,14 +44,14 @@ class Shard:
         def replicas() -> list[servers.Target]:
             return [member for member in self.members if b"master_link_status:up" in _text(member, b"INFO", b"replication")]
 
-        wait_until("the replica follows", lambda: len(replicas()) == 1)
+        servers.wait_until("the replica follows", lambda: len(replicas()) == 1)
         return replicas()[0]
 
     def fail_over(self) -> bool:
         """Returns whether the roles have changed. Redis abandons a failover now and then."""
         replica = self.await_replica()
         former = next(member for member in self.members if member is not replica)
-        wait_until("the failover begins", lambda: self.promote(replica))
+        servers.wait_until("the failover begins", lambda: self.promote(replica))
         give_up = time.monotonic() + FAILOVER_TIMEOUT_S
         while b"role:slave" not in _text(former, b"INFO", b"replication"):
             if time.monotonic() > give_up:
@@ -84,8 +84,8 @@ def start_cluster(field: servers.Field) -> Shard:
     _call(master, b"CLUSTER", b"ADDSLOTSRANGE", b"0", b"%d" % (SLOTS - 1))
     _call(second, b"CLUSTER", b"MEET", b"127.0.0.1", b"%d" % master.port, b"%d" % buses[0])
     master_id = _text(master, b"CLUSTER", b"MYID")
-    wait_until("the servers have met", lambda: _call(second, b"CLUSTER", b"REPLICATE", master_id) == b"+OK")
-    wait_until("the cluster is up", lambda: b"cluster_state:ok" in _text(master, b"CLUSTER", b"INFO"))
+    servers.wait_until("the servers have met", lambda: _call(second, b"CLUSTER", b"REPLICATE", master_id) == b"+OK")
+    servers.wait_until("the cluster is up", lambda: b"cluster_state:ok" in _text(master, b"CLUSTER", b"INFO"))
     url = f"redis-cluster://127.0.0.1:{master.port},127.0.0.1:{second.port}"
 
     def promote(replica: servers.Target) -> bool:
@@ -99,9 +99,9 @@ def start_cluster(field: servers.Field) -> Shard:
 def start_sentinels(field: servers.Field) -> Shard:
     master = field.start_redis("--repl-diskless-sync-delay", "0", "--dbfilename", "first.rdb")
     replica = field.start_redis("--repl-diskless-sync-delay", "0", "--dbfilename", "second.rdb", "--replicaof", "127.0.0.1", str(master.port))
-    wait_until("the replica follows", lambda: b"master_link_status:up" in _text(replica, b"INFO", b"replication"))
+    servers.wait_until("the replica follows", lambda: b"master_link_status:up" in _text(replica, b"INFO", b"replication"))
     sentinels = [field.start_sentinel(SENTINEL_SETTINGS.format(port=master.port)) for _ in range(3)]
-    wait_until("the Sentinels know all servers", lambda: all(b"slaves=1,sentinels=3" in _text(one, b"INFO", b"sentinel") for one in sentinels))
+    servers.wait_until("the Sentinels know all servers", lambda: all(b"slaves=1,sentinels=3" in _text(one, b"INFO", b"sentinel") for one in sentinels))
     url = "redis-sentinel://" + ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in sentinels) + "/main"
     return Shard(url, [master, replica], lambda _: _call(sentinels[0], b"SENTINEL", b"FAILOVER", b"main") == b"+OK")
 

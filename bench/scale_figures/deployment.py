@@ -46,7 +46,7 @@ def start(binary: Path, nodes: int = 1, cluster_masters: int = 0) -> Iterator[De
         assert field.redis
         masters = clusters.start_cluster(field, cluster_masters) if cluster_masters else [field.redis]
         sides = [wire.Client(master) for master in masters if cluster_masters]
-        clusters.wait_until("the cluster is up", lambda: all(b"cluster_state:ok" in side.text(b"CLUSTER", b"INFO") for side in sides))
+        servers.wait_until("the cluster is up", lambda: all(b"cluster_state:ok" in side.text(b"CLUSTER", b"INFO") for side in sides))
         url = f"redis{'-cluster' if cluster_masters else ''}://127.0.0.1:{masters[0].port}"
         deployment = Deployment([field.start_lockgate(url) for _ in range(nodes)], masters)
         for node in deployment.nodes:

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -212,6 +213,14 @@ class Field:
 def request(*words: bytes) -> bytes:
     """A command as clients send it."""
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+
+
+def wait_until(what: str, holds: Callable[[], bool]) -> None:
+    give_up = time.monotonic() + 60
+    while not holds():
+        if time.monotonic() > give_up:
+            raise StartFailed(f"not within a minute: {what}")
+        time.sleep(0.005)
 
 
 def free_port() -> int:

@@ -24,6 +24,14 @@ class Verdict:
     measured: str
     met: bool
 
+    @staticmethod
+    def at_most(figure: str, goal: float, measured: float) -> "Verdict":
+        return Verdict(figure, f"≤ {goal:g}", f"{measured:.2f}", measured <= goal)
+
+    @staticmethod
+    def at_least(figure: str, goal: float, measured: float) -> "Verdict":
+        return Verdict(figure, f"≥ {goal:g}", f"{measured:.2f}", measured >= goal)
+
 
 def judge(results: dict) -> list[Verdict]:
     """A verdict for every figure that this run measured."""

@@ -1,8 +1,6 @@
 """The same loads on one server and on clusters, with keys over all slots."""
 
 import random
-import time
-from collections.abc import Callable
 from typing import NamedTuple
 
 from lock_figures import rates, wire
@@ -36,7 +34,7 @@ def measure(field: servers.Field, rounds: int) -> dict[Load, list[dict]]:
     clusters = {count: start_cluster(field, count) for count in MASTERS}
     for master in sum(clusters.values(), []):
         client = wire.Client(master)
-        wait_until("the cluster is up", lambda: b"cluster_state:ok" in client.text(b"CLUSTER", b"INFO"))
+        servers.wait_until("the cluster is up", lambda: b"cluster_state:ok" in client.text(b"CLUSTER", b"INFO"))
     found = {load: [] for load in (*GETS.values(), LOCKS)}
     for number in range(rounds):
         for load, samples in found.items():
@@ -44,14 +42,6 @@ def measure(field: servers.Field, rounds: int) -> dict[Load, list[dict]]:
             samples.append({name: _sample(field, name, clusters.get(name, [field.redis]), load) for name in order})
         tell(f"clusters   round {number + 1}/{rounds}")
     return found
-
-
-def wait_until(what: str, holds: Callable[[], bool]) -> None:
-    give_up = time.monotonic() + 60
-    while not holds():
-        if time.monotonic() > give_up:
-            raise servers.StartFailed(f"not within a minute: {what}")
-        time.sleep(0.005)
 
 
 def start_cluster(field: servers.Field, count: int) -> list[servers.Target]:
