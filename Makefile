@@ -146,4 +146,4 @@ docker: ## Build the container image
 
 clean: ## Remove what was built and installed here (data folders stay)
 	$(CARGO) clean
-	rm -rf tests/clients/node/node_modules scripts/lint/node_modules
+	rm -rf tests/clients/node/node_modules scripts/lint/node_modules clients/typescript/node_modules clients/typescript/dist

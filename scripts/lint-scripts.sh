@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Lints the Python, JavaScript, Lua and PHP files that are not listed in scripts/lint/exempt.txt, and type-checks the Python that is no test.
-# Then lints the Go and Java drivers.
+# Lints the Python, JavaScript, TypeScript, Lua and PHP files that are not listed in scripts/lint/exempt.txt, and type-checks the TypeScript and
+# the Python that is no test. Then lints the Go and Java drivers.
 # The linters are installed when a file first needs them.
 # shellcheck source=scripts/lib-drivers.sh
 source "$(dirname "$0")/lib-drivers.sh"
@@ -14,13 +14,13 @@ python=() typed=() javascript=() lua=() php=()
 while IFS= read -r file; do
     [ -f "$file" ] || continue
     case "$file" in
-        *.js | *.mjs | *.cjs) javascript+=("$file") ;;
+        *.js | *.mjs | *.cjs | *.ts) javascript+=("$file") ;;
         *.lua) lua+=("$file") ;;
         *.php) php+=("$file") ;;
         *)
             if [[ $file == *.py ]] || head -n 1 "$file" | grep -aq '^#!.*python'; then
                 python+=("$file")
-                [[ $file == tests/* ]] || typed+=("$file")
+                [[ $file == tests/* || $file == clients/* ]] || typed+=("$file")
             fi
             ;;
     esac
@@ -32,10 +32,13 @@ if [ ${#python[@]} -gt 0 ]; then
     for file in "${typed[@]}"; do
         MYPYPATH=bench:tests/clients/python "$TOOLS/python/bin/mypy" --strict --follow-imports=silent --cache-dir "$TOOLS/mypy-cache" "$file"
     done
+    "$TOOLS/python/bin/mypy" --strict --cache-dir "$TOOLS/mypy-cache" clients/python/src
 fi
 
 if [ ${#javascript[@]} -gt 0 ]; then
     need_node_modules scripts/lint
+    need_node_modules clients/typescript
+    clients/typescript/node_modules/.bin/tsc --project clients/typescript --noEmit
     scripts/lint/node_modules/.bin/eslint --max-warnings 0 --config scripts/lint/eslint.config.mjs "${javascript[@]}"
 fi
 

@@ -1,0 +1,162 @@
+// The differences between ioredis and node-redis, and between their plain, Sentinel and cluster clients. Neither library is imported.
+
+export type Argument = string | number | Uint8Array;
+
+/** A client of ioredis (`Redis`, `Cluster`) or node-redis (`createClient`, `createClientPool`, `createSentinel`, `createCluster`). */
+export interface Client {
+  sendCommand(...args: never[]): unknown;
+}
+
+/** One RESP2 connection with the user's address, database, credentials and TLS. It never reconnects, resends or times out by itself. */
+export interface Transport {
+  connect(): Promise<unknown>;
+  send(command: string[]): Promise<unknown>;
+  keepProcessAlive(isWanted: boolean): void;
+  destroy(): void;
+}
+
+export interface Adapter {
+  readonly keyPrefix: string;
+  /** Runs a command on the user's own client, without its key prefix. */
+  call(command: Argument[]): Promise<unknown>;
+  /** Successive calls go to different nodes, if the client knows several. */
+  createTransport(onEnd: (error: unknown) => void): Promise<Transport>;
+}
+
+interface Ioredis {
+  isCluster: boolean;
+  options: { keyPrefix?: string; db?: number; sentinels?: unknown };
+  condition?: { select: number } | null;
+  connector?: { sentinelIterator?: { sentinels: unknown } };
+  stream?: { ref(): void; unref(): void; destroy(): void };
+  call(...command: Argument[]): Promise<unknown>;
+  nodes(role: "master"): Ioredis[];
+  duplicate(overrides: object): Ioredis;
+  on(event: string, listener: (error?: unknown) => void): void;
+  connect(): Promise<unknown>;
+  disconnect(): void;
+}
+
+interface NodeRedis {
+  _keyPrefix?: string | Buffer;
+  options?: { socket?: object };
+  masters?: unknown[];
+  getMasterNode?: unknown;
+  destroy?: () => void;
+  sendCommand(...args: unknown[]): Promise<unknown>;
+  nodeClient(node: unknown): Promise<NodeRedis>;
+  execute?: (use: (client: NodeRedis) => NodeRedis) => Promise<NodeRedis>;
+  _execute(isReadonly: boolean, use: (client: NodeRedis) => NodeRedis): Promise<NodeRedis>;
+  duplicate(overrides: object): NodeRedis;
+  on(event: string, listener: (error?: unknown) => void): void;
+  connect(): Promise<unknown>;
+  disconnect(): Promise<unknown>;
+  isOpen: boolean;
+  ref(): void;
+  unref(): void;
+}
+
+export function adapt(client: Client): Adapter {
+  if (typeof (client as Partial<Client> | undefined)?.sendCommand !== "function") {
+    throw new TypeError("Locks needs a client of ioredis or node-redis");
+  }
+  return "defineCommand" in client ? adaptIoredis(client as unknown as Ioredis) : adaptNodeRedis(client as NodeRedis);
+}
+
+/** Returns a function that picks each item of a list in turn, from a random start that spreads processes over the nodes. */
+function roundRobin(): <T>(nodes: T[]) => T {
+  let turn = Math.floor(Math.random() * 1000);
+  return (nodes) => {
+    const node = nodes[turn++ % nodes.length];
+    if (node === undefined) throw new Error("the cluster client is not connected");
+    return node;
+  };
+}
+
+function adaptIoredis(client: Ioredis): Adapter {
+  const pick = roundRobin();
+  return {
+    keyPrefix: client.options.keyPrefix ?? "",
+    call: (command) => client.call(...command),
+    async createTransport(onEnd) {
+      // A cluster client learns its nodes when it connects.
+      if (client.isCluster && client.nodes("master").length === 0) await client.call("PING");
+      const model = client.isCluster ? pick(client.nodes("master")) : client;
+      const own = model.duplicate({
+        db: model.condition?.select ?? model.options.db,
+        sentinels: model.connector?.sentinelIterator?.sentinels ?? model.options.sentinels,
+        protocol: 2,
+        replyMapping: "legacy",
+        keyPrefix: "",
+        stringNumbers: false,
+        lazyConnect: true,
+        enableReadyCheck: false,
+        enableOfflineQueue: false,
+        enableAutoPipelining: false,
+        autoResendUnfulfilledCommands: false,
+        retryStrategy: () => null,
+        reconnectOnError: null,
+        commandTimeout: undefined,
+        socketTimeout: undefined,
+        disconnectTimeout: 0,
+        sentinelRetryStrategy: () => null,
+        sentinelCommandTimeout: 1000,
+        failoverDetector: false,
+      });
+      own.on("error", onEnd);
+      own.on("end", () => onEnd(new Error("it was closed")));
+      return {
+        connect: () => own.connect(),
+        send: (command) => own.call(...command),
+        keepProcessAlive: (isWanted) => (isWanted ? own.stream?.ref() : own.stream?.unref()),
+        destroy() {
+          own.disconnect();
+          own.stream?.destroy();
+        },
+      };
+    },
+  };
+}
+
+function adaptNodeRedis(client: NodeRedis): Adapter {
+  const pick = roundRobin();
+  const isCluster = client.masters !== undefined;
+  const isSentinel = client.getMasterNode !== undefined;
+  const findPlainClient = async () => {
+    if (isCluster) return client.nodeClient(pick(client.masters ?? []));
+    if (isSentinel) return client._execute(false, (master) => master);
+    return client.execute ? client.execute((pooled) => pooled) : client;
+  };
+  return {
+    keyPrefix: client._keyPrefix?.toString() ?? "",
+    call(command) {
+      const args = command.map((arg) => (typeof arg === "number" ? String(arg) : arg));
+      if (isCluster) return client.sendCommand(undefined, false, args);
+      return isSentinel ? client.sendCommand(false, args) : client.sendCommand(args);
+    },
+    async createTransport(onEnd) {
+      const model = await findPlainClient();
+      const own = model.duplicate({
+        socket: { ...model.options?.socket, reconnectStrategy: false, socketTimeout: undefined },
+        RESP: 2,
+        commandOptions: { timeout: undefined },
+        commandsQueueMaxLength: undefined,
+        clientSideCache: undefined,
+        emitInvalidate: false,
+        maintNotifications: "disabled",
+        pingInterval: undefined,
+      });
+      own.on("error", onEnd);
+      return {
+        connect: () => own.connect(),
+        send: (command) => own.sendCommand(command),
+        keepProcessAlive: (isWanted) => (isWanted ? own.ref() : own.unref()),
+        destroy() {
+          if (!own.isOpen) return;
+          if (own.destroy) own.destroy();
+          else void own.disconnect();
+        },
+      };
+    },
+  };
+}

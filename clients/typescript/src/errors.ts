@@ -1,0 +1,41 @@
+/** The base of all errors of this package. It is thrown itself if the server refuses a call, for example with `QUEUEFULL` or `NOPERM`. */
+export class LockError extends Error {
+  override readonly name: string = this.constructor.name;
+  /** The first word of the server's error, if there was one. */
+  code: string | undefined;
+}
+
+/** The lock was not granted within `wait`. */
+export class LockTimeoutError extends LockError {}
+
+/** The wait could never end, because it is part of a cycle. Leave the enclosing locks and start over. */
+export class DeadlockError extends LockError {}
+
+/** The wait was ended by `LOCK.CANCEL` or `close()`. */
+export class LockCancelledError extends LockError {}
+
+/** The lock was lost before its block ended, so somebody else may have worked at the same time. */
+export class LockLostError extends LockError {}
+
+/** Lockgate or its upstream did not serve the call before the wait ended. */
+export class UnavailableError extends LockError {}
+
+/** The server is plain Redis, or a Lockgate that is too old. */
+export class UnsupportedServerError extends LockError {}
+
+const TRANSIENT = /^(UNAVAILABLE|NOREPLICAS|LOADING|BUSY|READONLY|MASTERDOWN|CLUSTERDOWN|TRYAGAIN)\b/;
+
+/** Converts the text of an error reply. */
+export function fromReply(text: string): LockError {
+  const code = text.split(" ", 1)[0];
+  const Type = TRANSIENT.test(text) ? UnavailableError : code === "DEADLOCK" ? DeadlockError : LockError;
+  return Object.assign(new Type(text), { code });
+}
+
+/** Converts what a client has thrown. The clients share no error classes, so a reply is told from a broken connection by its code. */
+export function fromClient(error: unknown): LockError {
+  if (error instanceof LockError) return error;
+  const text = error instanceof Error ? error.message || error.name : String(error);
+  if (/^[A-Z]{3,} /.test(text) && !text.startsWith("ERR max number of clients")) return fromReply(text);
+  return new UnavailableError(`the connection to Lockgate failed: ${text}`, { cause: error });
+}

@@ -1,0 +1,34 @@
+import { randomBytes } from "node:crypto";
+import { hostname } from "node:os";
+
+const PROCESS = `${hostname().slice(0, 32)}:${String(process.pid)}:${randomBytes(9).toString("base64url")}`;
+let count = 0;
+
+/**
+ * An owner name and its holds, outermost first.
+ *
+ * The server takes an owner for one actor, and its calls on one key for repeats. A nested lock therefore shares the name only if it extends the
+ * chain with a new key. Tasks that run side by side get names of their own, so they exclude each other and cause no false deadlock.
+ */
+export class Owner {
+  readonly name = `${PROCESS}:${String(++count)}`;
+  #keys: string[] = [];
+  #isRetired = false;
+
+  canNest(outerKey: string, key: string): boolean {
+    return !this.#isRetired && this.#keys.at(-1) === outerKey && !this.#keys.includes(key);
+  }
+
+  add(key: string): void {
+    this.#keys.push(key);
+  }
+
+  remove(key: string): void {
+    this.#keys = this.#keys.filter((other) => other !== key);
+  }
+
+  /** Ends the sharing, because a command with this name got no reply and could still affect a later call. */
+  retire(): void {
+    this.#isRetired = true;
+  }
+}
