@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs what `make test` needs: Redis, the Python clients under target, and the Node.js clients beside their tests. Each part is done
-# once, and then again only when its list of packages has changed.
+# Installs what `make test` needs: Redis, the Python clients and the client packages under target, and the Node.js clients beside their tests.
+# Each part is done once, and then again only when its list of packages or its sources have changed.
 # shellcheck source=scripts/lib.sh
 source "$(dirname "$0")/lib.sh"
 
@@ -16,3 +16,4 @@ fi
 
 need_venv "${CARGO_TARGET_DIR:-target}/test-venv" tests/clients/python/requirements.txt
 need_node_modules tests/clients/node
+scripts/build-packages.sh

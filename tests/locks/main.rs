@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod async_calls;
+mod client_packages;
 mod clients_queued;
 mod crash;
 mod data;

@@ -20,6 +20,10 @@ impl Build {
         Build(path)
     }
 
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
     /// A node with an admin server.
     #[track_caller]
     pub fn serve(&self, upstream: &str, config: &str) -> Lockgate {

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod builds;
+mod client_packages;
 mod files;
 mod fixtures;
 mod interface;

@@ -52,6 +52,7 @@ macro_rules! every_format {
             messages::the_questions_of_the_release_keep_their_form,
         }
         with_released_binary! {
+            client_packages::the_packages_say_that_a_released_node_is_too_old,
             files::the_sample_configurations_of_the_release_still_load,
             two_nodes::a_released_node_and_todays_cooperate,
             two_nodes::a_released_node_and_todays_exclude_each_other_under_load,

@@ -2,7 +2,7 @@
 
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Returns the output directory of the cargo profile that built the running test.
@@ -50,6 +50,24 @@ pub fn client_script(file: &str) -> Command {
     // The scripts end too soon to gain from the optimizing compiler. They need no CA of the host, whose bundle Node.js would parse at startup.
     node.arg("--no-opt").env_remove("NODE_EXTRA_CA_CERTS").arg(folder.join(file));
     node
+}
+
+/// Returns the folder with the projects `python` and `node`, in which today's client packages are installed.
+#[track_caller]
+pub fn package_projects() -> PathBuf {
+    let mut script = Command::new(source_dir().join("scripts/build-packages.sh"));
+    let output = script.env("CARGO_TARGET_DIR", target_dir()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    target_dir().join("packages")
+}
+
+/// Runs a scenario of `check_packages.py`, which starts its own servers, and nodes of `binary`.
+#[track_caller]
+pub fn check_packages(binary: &Path, arguments: &[&str]) {
+    let mut command = client_script("check_packages.py");
+    command.arg("--lockgate").arg(binary).arg("--projects").arg(package_projects()).args(arguments);
+    let status = command.status().unwrap();
+    assert!(status.success(), "{command:?} ended with {status}");
 }
 
 /// Returns a process's current resident set size.

@@ -1,0 +1,114 @@
+// Runs blocks of the installed package on request. argv: the project's folder, and the client's settings as JSON.
+// tests/clients/python/packages/driver.py describes the requests and events.
+
+import { readFileSync } from "node:fs";
+import { createRequire } from "node:module";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+
+const require = createRequire(`${process.argv[2]}/`);
+const { Locks } = require("lockgate");
+const settings = JSON.parse(process.argv[3]);
+const otherNode = { host: settings.host, port: settings.other_port };
+const now = () => Number(process.hrtime.bigint()) / 1e9;
+const emit = (id, event, more) => console.log(JSON.stringify({ id, event, at: now(), ...more }));
+const defined = (object) => Object.fromEntries(Object.entries(object).filter(([, value]) => value !== undefined));
+
+function connectIoredis({ library, mode, host, port, db, username, password, ca, protocol, prefix, timeout }) {
+  const { Redis, Cluster } = require(library);
+  const tls = ca && { ca: readFileSync(ca) };
+  const timeoutMs = timeout && timeout * 1000;
+  const options = defined({ db, username, password, tls, protocol, keyPrefix: prefix, commandTimeout: timeoutMs });
+  const address = mode === "sentinel" ? { sentinels: [{ host, port }, otherNode], name: "mymaster" } : { host, port };
+  const client = mode === "cluster" ? new Cluster([address], { redisOptions: options }) : new Redis({ ...address, ...options });
+  client.on("error", () => {});
+  return { client, disconnect: () => client.disconnect() };
+}
+
+async function connectNodeRedis({ library, mode, host, port, db, username, password, ca, protocol, prefix, timeout }) {
+  const { createClient, createClientPool, createCluster, createSentinel } = require(library);
+  const socket = { host, port, ...(ca && { tls: true, ca: readFileSync(ca) }) };
+  const common = defined({ RESP: protocol, keyPrefix: prefix, commandOptions: timeout && { timeout: timeout * 1000 } });
+  const login = defined({ database: db, username, password });
+  const create = {
+    plain: () => createClient({ socket, ...login, ...common }),
+    pool: () => createClientPool({ socket, ...login, ...common }),
+    sentinel: () => createSentinel({ name: "mymaster", sentinelRootNodes: [socket, otherNode], nodeClientOptions: login, ...common }),
+    cluster: () => createCluster({ rootNodes: [{ socket }], defaults: login, ...common }),
+  };
+  const client = create[mode]();
+  client.on("error", () => {});
+  if (!settings.unconnected) await client.connect();
+  return { client, disconnect: () => client.isOpen && (client.destroy ?? client.disconnect).call(client) };
+}
+
+const { client, disconnect } = await (settings.library.startsWith("ioredis") ? connectIoredis : connectNodeRedis)(settings);
+const locks = new Locks(client);
+const tasks = new Map();
+
+function start(request) {
+  const task = { controller: new AbortController(), inbox: [], wake: () => {} };
+  tasks.set(request.id, task);
+  return () => hold(request, task);
+}
+
+async function hold({ id, key, options: { wait, ttl, ...options } }, task) {
+  const times = { wait: wait && wait * 1000, ttl: ttl && ttl * 1000 };
+  try {
+    await locks.using(key, { ...options, ...times, signal: task.controller.signal }, (lock) => serveBlock(id, task, lock));
+    emit(id, "done", { error: null });
+  } catch (error) {
+    emit(id, "done", { error: error.name === "AbortError" ? "cancelled" : error.name, text: error.message });
+  }
+}
+
+async function serveBlock(id, task, { fence, owner, signal, guard }) {
+  signal.addEventListener("abort", () => {
+    if (signal.reason.name === "LockLostError") emit(id, "lost");
+    task.wake();
+  });
+  emit(id, "held", { fence, owner });
+  for (;;) {
+    task.controller.signal.throwIfAborted();
+    const request = task.inbox.shift();
+    if (!request) await new Promise((resolve) => (task.wake = resolve));
+    else if (request.op === "end") return;
+    else if (request.op === "guard") emit(id, "guarded", { error: await guard(...request.command).then(() => null, (error) => error.name) });
+    else if (request.is_awaited) await request.run();
+    else request.run();
+  }
+}
+
+let isContending = true;
+
+async function contend(keys) {
+  const pick = () => keys[Math.floor(Math.random() * keys.length)];
+  while (isContending) {
+    const key = pick();
+    const signal = Math.random() < 0.2 ? AbortSignal.timeout(Math.floor(Math.random() * 200)) : undefined;
+    try {
+      await locks.using(key, { wait: 600_000, signal }, async ({ fence }) => {
+        const start = now();
+        await sleep(Math.random() * 10);
+        emit("load", "worked", { key, fence, start });
+      });
+    } catch (error) {
+      emit("load", error === signal?.reason ? "cancelled" : "failed", { text: error.stack });
+    }
+  }
+}
+
+for await (const line of createInterface({ input: process.stdin })) {
+  const request = JSON.parse(line);
+  if (request.op === "hold") request.run = start(request);
+  if (request.to !== undefined) {
+    tasks.get(request.to).inbox.push(request);
+    tasks.get(request.to).wake();
+  } else if (request.op === "hold") request.run();
+  else if (request.op === "cancel") tasks.get(request.id).controller.abort();
+  else if (request.op === "close") locks.close().then(() => emit("locks", "closed"));
+  else if (request.op === "contend") Promise.all(Array.from({ length: request.tasks }, () => contend(request.keys))).then(() => emit("load", "done"));
+  else if (request.op === "stop") isContending = false;
+}
+// The locks are not closed, because an idle package must let the process end.
+await disconnect();

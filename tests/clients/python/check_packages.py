@@ -1,0 +1,129 @@
+"""Tests the client packages as scripts/build-packages.sh has installed them. It starts all its servers itself."""
+
+import argparse
+import contextlib
+import functools
+import itertools
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from application.expect import expect_equal
+from harm.ports import HOST
+from harm.servers import Server
+from harm.topologies import OneServer, WithSentinel
+from harm.wait import eventually
+from packages import behaviour, settings
+from packages.driver import Driver
+from packages.faults import Faults
+from packages.servers import Node
+
+LIBRARIES = ["threads", "asyncio", "ioredis", "redis"]
+OLDER_LIBRARIES = ["ioredis5", "redis4"]
+# The two timeouts are so long that no node takes a stalled peer for dead, which would void the failover guarantee.
+PATIENT_NODE = 'nodes.id = "{}"\nnodes.timeout = "2m"\nfailover.grace = "2m"\n'
+
+
+def report(step):
+    print(f"{time.strftime('%T')} {step}", flush=True)
+
+
+def run_steps(story):
+    for step in story.steps():
+        report(step.__name__)
+        step()
+
+
+class Scenarios:
+    def __init__(self, cleanup, options):
+        self.cleanup = cleanup
+        self.options = options
+        self.start_driver = functools.partial(Driver, cleanup, options.projects)
+        self.start_node = functools.partial(Node, cleanup, options.lockgate)
+
+    def behaviour(self):
+        topology = OneServer(self.cleanup)
+        node = self.start_node(topology.url(), config=behaviour.CONFIG)
+        for library in self.options.libraries:
+            driver = self.start_driver(library, node.port)
+            run_steps(behaviour.Behaviour(driver, node, topology.masters[0]))
+            driver.expect_quiet_exit()
+
+    def settings(self):
+        topology = OneServer(self.cleanup)
+        config, ca = settings.make_secure_config(self.cleanup)
+        node = self.start_node(topology.url(), config=config, **settings.LOGIN)
+        for library in self.options.libraries + OLDER_LIBRARIES:
+            report(library)
+            settings.check_secure_client(self.start_driver, node, ca, library)
+            settings.check_wrong_password(self.start_driver, node, library)
+            settings.check_unsupported_server(self.start_driver, topology.masters[0].port, library, "not Lockgate")
+
+    def modes(self):
+        topology = OneServer(self.cleanup)
+        nodes = [self.start_node(topology.url(), f'nodes.id = "{name}"') for name in "ab"]
+        eventually("the nodes know each other", lambda: all(len(node.call("LOCK.NODES")) == len(nodes) for node in nodes))
+        drivers = []
+        for library, mode in itertools.product(self.options.libraries, ["sentinel", "cluster"]):
+            report(f"{library} {mode}")
+            drivers.append(self.start_driver(library, nodes[0].port, other_port=nodes[1].port, mode=mode, prefix="app:"))
+            settings.check_lock_and_guard(drivers[-1], nodes[0].client, "app:")
+        # This client has sent no command, so it does not know the other node by itself.
+        drivers.append(self.start_driver("asyncio", nodes[0].port, mode="cluster"))
+        settings.check_move_to_another_node(drivers, *nodes)
+        settings.check_lock_and_guard(self.start_driver("redis", nodes[1].port, mode="pool"), nodes[1].client)
+        for library in self.options.libraries:
+            settings.check_wait_beyond_the_timeout(self.start_driver, nodes[1], library)
+
+    def quorum(self):
+        servers = [Server(self.cleanup) for _ in range(3)]
+        node = self.start_node("redis-quorum://" + ",".join(f"{HOST}:{server.port}" for server in servers))
+        eventually("the quorum grants its first lock", lambda: node.call("LOCK.ACQUIRE", "first", "test"))
+        servers[0].kill()
+        for library in self.options.libraries:
+            report(library)
+            self.start_driver(library, node.port).hold(library).end()
+
+    def processes(self):
+        node = self.start_node(OneServer(self.cleanup).url())
+        script = Path(__file__).with_name("package_processes.py")
+        command = [self.options.projects / "python/bin/python", "-I", script, str(node.port)]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+        expect_equal("the exit code and the error output", (result.returncode, result.stderr), (0, ""))
+
+    def faults(self):
+        topology = WithSentinel(self.cleanup)
+        nodes = [self.start_node(topology.url(), PATIENT_NODE.format(name)) for name in "ab"]
+        drivers = [self.start_driver(library, nodes[at % 2].port) for at, library in enumerate(self.options.libraries)]
+        try:
+            run_steps(Faults(drivers, nodes, topology))
+        except Exception:
+            for node in nodes:
+                print("The log of a node ends with:", *node.log().splitlines()[-30:], sep="\n")
+            raise
+
+    def released(self):
+        """`--lockgate` is a released build."""
+        node = self.start_node(OneServer(self.cleanup).url())
+        for library in self.options.libraries:
+            settings.check_unsupported_server(self.start_driver, node.port, library, "too old")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("scenario", choices=["behaviour", "settings", "modes", "quorum", "processes", "faults", "released"])
+    parser.add_argument("--lockgate", type=lambda path: Path(path).absolute(), required=True, metavar="BINARY")
+    parser.add_argument("--projects", type=lambda path: Path(path).absolute(), default="target/packages", metavar="FOLDER")
+    parser.add_argument("--libraries", nargs="+", choices=LIBRARIES + OLDER_LIBRARIES, default=LIBRARIES)
+    options = parser.parse_args()
+    # An exit unwinds the stack, which stops the servers and removes their folders.
+    for number in [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]:
+        signal.signal(number, lambda *_: sys.exit(1))
+    with contextlib.ExitStack() as cleanup:
+        getattr(Scenarios(cleanup, options), options.scenario)()
+    report("ok")
+
+
+main()

@@ -1,0 +1,130 @@
+"""A process that uses an installed package: package_driver.py or package-driver.mjs.
+
+Requests and events are lines of JSON. `hold` starts a block, which then serves the requests that are sent `to` it: `guard`, a nested `hold`, and
+`end`. A block reports `held`, `guarded`, `lost` and `done`. `cancel` cancels a task, and `close` closes the locks. `contend` starts tasks that take
+turns until `stop`, and report `worked`, `cancelled` and `failed`. Options are in seconds, and times are those of the system's monotonic clock.
+"""
+
+import collections
+import itertools
+import json
+import subprocess
+import tempfile
+import threading
+from pathlib import Path
+
+from application.expect import expect_equal
+from harm.ports import HOST
+from harm.report import Failure
+from harm.wait import TIMEOUT_S, eventually
+
+from .servers import frozen
+
+CLIENTS = Path(__file__).resolve().parents[2]
+PYTHON_LIBRARIES = ("threads", "asyncio")
+
+
+class Driver:
+    def __init__(self, cleanup, projects, library, port, **settings):
+        self.library = library
+        self.events = collections.defaultdict(list)
+        self._ids = itertools.count(1)
+        settings = json.dumps({"library": library, "mode": "plain", "host": HOST, "port": port, **settings})
+        if library in PYTHON_LIBRARIES:
+            command = [projects / "python/bin/python", "-I", CLIENTS / "python/package_driver.py", settings]
+        else:
+            command = ["node", CLIENTS / "node/package-driver.mjs", projects / "node", settings]
+        self._errors = cleanup.enter_context(tempfile.TemporaryFile("w+"))  # noqa: SIM115 - `cleanup` closes it
+        self._child = subprocess.Popen(
+            ["setpriv", "--pdeathsig", "KILL", *command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors, text=True
+        )
+        cleanup.callback(self._kill)
+        threading.Thread(target=self._read_events, daemon=True).start()
+
+    def _read_events(self):
+        for event in map(json.loads, self._child.stdout):
+            self.events[event["id"], event["event"]].append(event)
+
+    def _kill(self):
+        self._child.kill()
+        self._child.wait()
+        print(self._read_errors(), end="")
+
+    def _read_errors(self):
+        self._errors.seek(0)
+        return self._errors.read()
+
+    def send(self, op, **request):
+        print(json.dumps({"op": op, **request}), file=self._child.stdin, flush=True)
+
+    def take(self, name, event):
+        """Waits for such an event, and removes it."""
+        try:
+            eventually(f"{self.library} reports {event} for {name}", lambda: self.events[name, event])
+        except Failure as failure:
+            raise Failure(f"{failure}; its end: {self.events[name, 'done']}") from None
+        return self.events[name, event].pop(0)
+
+    def start(self, key, nesting=None, **options):
+        block = Block(self, f"{key} #{next(self._ids)}")
+        self.send("hold", id=block.name, key=key, options=options, **(nesting or {}))
+        return block
+
+    def hold(self, key, **options):
+        return self.start(key, **options).await_grant()
+
+    def frozen(self):
+        return frozen(self._child)
+
+    def expect_quiet_exit(self):
+        self._child.stdin.close()
+        expect_equal(f"the exit code of {self.library}", self._child.wait(TIMEOUT_S), 0)
+        expect_equal(f"the error output of {self.library}", self._read_errors(), "")
+
+
+class Block:
+    def __init__(self, driver, name):
+        self.name = name
+        self._driver = driver
+
+    def await_grant(self):
+        event = self._driver.take(self.name, "held")
+        self.fence = event["fence"]
+        self.owner = event["owner"]
+        return self
+
+    def await_loss(self):
+        """Returns when the loss was reported."""
+        return self._driver.take(self.name, "lost")["at"]
+
+    def expect_no_grant(self):
+        expect_equal(f"the grants of {self.name}", self._driver.events[self.name, "held"], [])
+
+    def nest(self, key, **options):
+        """The block awaits the new one."""
+        return self._driver.start(key, {"to": self.name, "is_awaited": True}, **options)
+
+    def spawn(self, key, **options):
+        """The block starts a task with the new one."""
+        return self._driver.start(key, {"to": self.name, "is_awaited": False}, **options)
+
+    def guard(self, *command, error=None):
+        self._driver.send("guard", to=self.name, command=command)
+        expect_equal(f"the error of {command} in {self.name}", self._driver.take(self.name, "guarded")["error"], error)
+
+    def cancel(self):
+        self._driver.send("cancel", id=self.name)
+
+    def leave(self):
+        """Ends the block, and returns its `done` event."""
+        self._driver.send("end", to=self.name)
+        return self._driver.take(self.name, "done")
+
+    def end(self, error=None):
+        self._driver.send("end", to=self.name)
+        self.expect_end(error)
+
+    def expect_end(self, error, text=""):
+        event = self._driver.take(self.name, "done")
+        if event["error"] != error or text not in event.get("text", ""):
+            raise Failure(f"expected that {self.name} ends with {error} {text!r}, but got {event}")
