@@ -273,20 +273,14 @@ fn run_tutorial(name: &str, sessions: usize, more: &[(&str, &str)]) {
         more.iter().fold(text, |text, (there, here)| text.replace(there, here))
     };
     let folder = tempfile::tempdir().unwrap();
-    std::os::unix::fs::symlink(
-        tools::source_dir().join("tests/clients/node/node_modules"),
-        folder.path().join("node_modules"),
-    )
-    .unwrap();
+    let projects = tools::package_projects();
+    std::os::unix::fs::symlink(projects.join("node/node_modules"), folder.path().join("node_modules")).unwrap();
     for block in &blocks {
         if let Some(file) = &block.file {
-            // Two versions are installed, under names of their own.
-            std::fs::write(folder.path().join(file), as_here(&block.text).replace("\"ioredis\"", "\"ioredis6\""))
-                .unwrap();
+            std::fs::write(folder.path().join(file), as_here(&block.text)).unwrap();
         }
     }
-    let programs =
-        [tools::target_dir().join("test-venv/bin"), Path::new(env!("CARGO_BIN_EXE_lockgate")).parent().unwrap().into()];
+    let programs = [projects.join("python/bin"), Path::new(env!("CARGO_BIN_EXE_lockgate")).parent().unwrap().into()];
     let path = programs.iter().map(|folder| folder.display().to_string() + ":").collect::<String>()
         + &std::env::var("PATH").unwrap();
     let mut followed = 0;
@@ -316,7 +310,7 @@ fn the_tutorials_do_what_they_say() {
     run_tutorial("leader-election.md", 1, &[]);
     run_tutorial("shell.md", 3, &[]);
     run_tutorial("readers-and-writer.md", 1, &[]);
-    run_tutorial("job-limit.md", 3, &[]);
+    run_tutorial("job-limit.md", 4, &[]);
 }
 
 #[test]
