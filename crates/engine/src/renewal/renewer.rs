@@ -15,6 +15,7 @@ use super::connection::{ConnectionRenewals, LeaseRenewer};
 use super::renewed::RenewedLock;
 use super::{LOSS_REASON_EXPIRED, MAX_HOLD_LEASE_MARGIN_MS, renewal_retry_pause_ms};
 use crate::confirmation::WrittenLease;
+use crate::hold_id::HoldId;
 use crate::holds::{EndCause, Ended, HoldChange};
 use crate::keepalives::{LeaseOutcome, RenewalSignal, renewal_interval_ms, safe_lease_deadline};
 use crate::tasks::BackgroundTasks;
@@ -141,7 +142,9 @@ impl<C: Caller> UpstreamRenewer<C> {
         match renewed {
             Ok(true) => {
                 let now = renewals.clock.now();
-                renewals.holds.apply(key, HoldChange::Extended { hold: None, until: now.plus_ms(lease_ms) }, now);
+                // The reply can come after the next holder's grant.
+                let hold = Some(HoldId::from_value(&value));
+                renewals.holds.apply(key, HoldChange::Extended { hold, until: now.plus_ms(lease_ms) }, now);
                 self.renewals.queue_driver.apply_event(&key.lock(), Event::Extended { lease_ms }, &self.service_link);
                 let owner = owner_of(&value);
                 let fence = parse_fence(&value);

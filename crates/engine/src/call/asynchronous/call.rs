@@ -60,8 +60,10 @@ pub struct RecordedGrant {
     pub grant: Grant,
     pub is_new: bool,
     pub lease_ms: u64,
-    /// How much of the lease may have passed when the hold was recorded.
-    pub age_us: u64,
+    /// The lease began at this time or later.
+    pub earliest_start: MonotonicTime,
+    /// The end of the lease in the hold's record, which counts from the reply. Every later lease changes it.
+    pub recorded_end: Option<MonotonicTime>,
 }
 
 impl AsyncCall {
@@ -108,12 +110,25 @@ impl AsyncCall {
         match (result, answer) {
             (Err(error), _) => CallEnd::Failed(Box::new(error)),
             (Ok(LockReply::Integer(_)), Some(AcquireResult::Granted { grant, is_new, offered_at, .. })) => {
-                let age_us = now.micros_since(offered_at.max(lease.earliest_start()));
-                CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms: lease.lease_ms, age_us })
+                let earliest_start = offered_at.max(lease.earliest_start());
+                let recorded_end = self.recorded_lease_end(&grant);
+                CallEnd::Granted(RecordedGrant {
+                    grant,
+                    is_new,
+                    lease_ms: lease.lease_ms,
+                    earliest_start,
+                    recorded_end,
+                })
             }
             _ if now >= self.arrived_at.plus_ms(self.tracked_request().wait_ms) => CallEnd::TimedOut,
             _ => CallEnd::Cancelled,
         }
+    }
+
+    /// When the lease of `grant` ends at the latest, as far as this node knows. `None` if it has seen the hold end.
+    pub fn recorded_lease_end(&self, grant: &Grant) -> Option<MonotonicTime> {
+        let hold = self.context.acquirer.holds.table().open_hold(&self.key.for_value(&grant.value))?;
+        hold.expires_at().filter(|_| hold.id.fence() == Some(grant.fence))
     }
 
     /// Ends the call, which must have left its queue.

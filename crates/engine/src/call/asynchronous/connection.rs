@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -239,20 +240,29 @@ impl AsyncCalls {
 
     fn resume(&self, index: usize) {
         let Some((call, progress)) = self.calls.borrow_mut().remove(index) else { return };
-        let mut running = match progress {
-            Progress::Running(running) => running,
-            Progress::Suspended(suspended) => suspended.resume(),
-            Progress::Ended(_) => unreachable!("a call that has ended is an outcome"),
-        };
-        let progress = match running.as_mut().poll(&mut Context::from_waker(&self.ready.waker_of_call(index))) {
-            Poll::Ready(progress) => progress,
-            Poll::Pending => Progress::Running(running),
-        };
+        // A panic must end the call with an outcome, or its client would wait forever.
+        let progress = catch_unwind(AssertUnwindSafe(|| self.advance(index, progress)))
+            .unwrap_or_else(|_| Progress::Ended(call.fail(LockError::QueueAborted(call.key.clone()))));
         if let Progress::Ended(end) = progress {
             self.add_outcome(Outcome::of_call(call, end));
         } else {
             let reused = self.calls.borrow_mut().insert(call, progress);
             debug_assert_eq!(reused, index, "the waker of a call has its index");
+        }
+    }
+
+    /// Runs the call at `index` for as long as it can go on.
+    fn advance(&self, index: usize, progress: Progress) -> Progress {
+        #[cfg(any(test, feature = "testing"))]
+        lockgate_telemetry::panic_guard::failpoint::hit("an ASYNC call");
+        let mut running = match progress {
+            Progress::Running(running) => running,
+            Progress::Suspended(suspended) => suspended.resume(),
+            Progress::Ended(_) => unreachable!("a call that has ended is an outcome"),
+        };
+        match running.as_mut().poll(&mut Context::from_waker(&self.ready.waker_of_call(index))) {
+            Poll::Ready(progress) => progress,
+            Poll::Pending => Progress::Running(running),
         }
     }
 }

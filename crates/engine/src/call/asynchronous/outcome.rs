@@ -3,7 +3,6 @@
 use std::rc::Rc;
 
 use lockgate_core::domain::{Fence, OwnerId};
-use lockgate_core::locks::Grant;
 
 use super::call::{AsyncCall, CallContext, CallEnd, RecordedGrant};
 use super::limits::Reservation;
@@ -78,10 +77,23 @@ fn outcome_map(
 /// What is left of the lease at least, with the renewals and extensions that this node has seen. 0 if it has seen the hold end.
 fn remaining_lease_ms(call: &AsyncCall, granted: &RecordedGrant) -> u64 {
     let CallContext { acquirer, ctx } = &*call.context;
-    let Grant { fence, value } = &granted.grant;
-    let hold = acquirer.holds.table().open_hold(&call.key.for_value(value));
-    let expires_at = hold.filter(|hold| hold.id.fence() == Some(*fence)).and_then(|hold| hold.expires_at());
-    let left_us = expires_at.map_or(0, |at| at.micros_since(acquirer.clock.now()).saturating_sub(granted.age_us));
+    let value = &granted.grant.value;
+    let now = acquirer.clock.now();
+    let Some(recorded_end) = call.recorded_lease_end(&granted.grant) else { return 0 };
+    let hold_key = call.key.for_value(value);
+    let first_left_us = granted.earliest_start.plus_ms(granted.lease_ms).micros_since(now);
+    let left_us = if Some(recorded_end) == granted.recorded_end {
+        first_left_us
+    } else if acquirer.keepalives.is_renewed(&hold_key, call.args.owner.as_bytes()) {
+        acquirer
+            .keepalives
+            .check_loss_deadline(&hold_key, call.args.owner.as_bytes(), now)
+            .min(recorded_end)
+            .micros_since(now)
+    } else {
+        // An extension is recorded when its reply comes. It may have begun as early as the grant, or belong to the previous holder.
+        recorded_end.micros_since(now).saturating_sub(now.micros_since(granted.earliest_start)).min(first_left_us)
+    };
     (left_us / 1000).min(acquirer.holds.remaining_hold_ms(&call.key, &ctx.user, value).unwrap_or(u64::MAX))
 }
 
