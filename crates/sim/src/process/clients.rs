@@ -1,6 +1,7 @@
 //! Simulated clients, which choose their actions from the seed.
 
 mod acquire;
+mod async_calls;
 mod pipelines;
 mod queries;
 mod rare_states;
@@ -9,8 +10,9 @@ mod release;
 use std::rc::Rc;
 use std::time::Duration;
 
+use self::async_calls::AsyncCall;
 use super::World;
-use super::checker::{ClientId, HoldId};
+use super::checker::{ClientId, HoldId, RunId};
 use super::connection::{Connection, Reply};
 use super::coverage::CoverageCase;
 
@@ -28,10 +30,14 @@ pub struct Client {
     rng: fastrand::Rng,
     conn: Option<Connection>,
     connection_id: u64,
+    /// The run of the node that the client is connected to.
+    run: RunId,
     value_count: u64,
     held: Vec<HeldLock>,
     /// The key and value of the `SET NX` that the client is polling with.
     pending_poll: Option<(Vec<u8>, Vec<u8>)>,
+    /// The calls that were answered with 0, and whose outcome the client has not read.
+    async_calls: Vec<AsyncCall>,
 }
 
 /// A hold that its owner has released or lost.
@@ -44,7 +50,18 @@ pub struct PastHold {
 impl Client {
     pub fn new(world: Rc<World>, id: ClientId, seed: u64) -> Self {
         let rng = fastrand::Rng::with_seed(seed);
-        Client { world, id, rng, conn: None, connection_id: 0, value_count: 0, held: Vec::new(), pending_poll: None }
+        Client {
+            world,
+            id,
+            rng,
+            conn: None,
+            connection_id: 0,
+            run: 0,
+            value_count: 0,
+            held: Vec::new(),
+            pending_poll: None,
+            async_calls: Vec::new(),
+        }
     }
 
     /// Performs random actions until the run ends, then releases its locks and disconnects.
@@ -60,6 +77,7 @@ impl Client {
                 self.disconnect();
             }
         }
+        self.poll_all_outcomes().await;
         while !self.held.is_empty() && self.conn.is_some() {
             self.release_random_hold().await;
         }
@@ -67,6 +85,9 @@ impl Client {
     }
 
     async fn perform_random_action(&mut self) {
+        if self.world.plan.has_async_calls && self.rng.bool() {
+            return self.act_on_async_calls().await;
+        }
         if self.world.plan.has_pipelines && self.rng.u8(..3) == 0 {
             return self.run_pipeline().await;
         }
@@ -109,8 +130,9 @@ impl Client {
     }
 
     async fn connect(&mut self) {
-        match self.world.connect_to_random_node(&mut self.rng) {
-            Some(conn) => {
+        match self.world.connect_to_random_node_index(&mut self.rng) {
+            Some((node_index, conn)) => {
+                self.run = self.world.checker(|checker| checker.availability.run_of(node_index));
                 self.connection_id = self.world.next_connection_id();
                 self.conn = Some(conn);
                 let (client_id, connection_id) = (self.id, self.connection_id);
@@ -132,9 +154,8 @@ impl Client {
     }
 
     fn disconnect(&mut self) {
-        if self.conn.take().is_none() {
-            return;
-        }
+        let Some(conn) = self.conn.take() else { return };
+        self.abandon_async_calls(conn.is_closed());
         let client_id = self.id;
         self.world.checker(|checker| checker.on_disconnect(client_id));
         // Ephemeral locks are released some time after the disconnect.

@@ -48,6 +48,10 @@ impl Connection {
         self.pipe.incoming.closed().await;
     }
 
+    pub fn is_closed(&self) -> bool {
+        self.pipe.incoming.is_closed()
+    }
+
     /// Sends a command. Returns `false` if the connection is closed.
     pub fn send<W: AsRef<[u8]>>(&self, args: &[W]) -> bool {
         let mut bytes = Vec::new();

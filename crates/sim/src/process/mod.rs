@@ -19,6 +19,7 @@ mod lease_loss;
 mod modes;
 mod node;
 mod operations;
+mod outcomes;
 mod panics;
 mod plan;
 mod recovery;
@@ -74,6 +75,12 @@ const FIRST_FAILOVER_SEED: u64 = 2_000_000_000;
 /// In runs from this seed, operators also work on the nodes and the server between the failovers.
 const FIRST_OPERATIONS_SEED: u64 = 3_000_000_000;
 
+/// Added to the seeds of any kind of run, this gives runs in which clients also make `ASYNC` calls.
+const ASYNC_SEED_OFFSET: u64 = 500_000_000;
+
+/// The first seed of each kind of run.
+const FIRST_SEEDS: [u64; 4] = [0, FIRST_PIPELINE_SEED, FIRST_FAILOVER_SEED, FIRST_OPERATIONS_SEED];
+
 /// The state of one simulation run.
 pub struct World {
     plan: Plan,
@@ -108,11 +115,12 @@ pub struct World {
 impl World {
     fn new(seed: u64, is_tracing: bool, tasks: Rc<LocalSet>) -> Rc<World> {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let plan = match seed {
+        let mut plan = match seed {
             FIRST_OPERATIONS_SEED.. => Plan::random_with_operations(&mut rng),
             FIRST_FAILOVER_SEED.. => Plan::random_with_failovers(&mut rng),
             _ => Plan::random(&mut rng, seed >= FIRST_PIPELINE_SEED),
         };
+        plan.has_async_calls = seed % FIRST_PIPELINE_SEED >= ASYNC_SEED_OFFSET;
         // Seed the thread's global generator, which the product code uses.
         fastrand::seed(seed);
         let net = Network::install(&tasks, seed ^ 0x5eed, START_TIME_US);
@@ -461,6 +469,23 @@ fn invariants_hold_with_operations() {
     }
 }
 
+#[test]
+fn invariants_hold_with_async_calls() {
+    let first = ASYNC_SEED_OFFSET + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
+    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT);
+    let mut counts = RunStats::default();
+    for (kind, divisor) in FIRST_SEEDS.into_iter().zip([5, 30, 20, 30]) {
+        counts.merge(run_seeds(kind + first, run_count.div_ceil(divisor)).0);
+    }
+    if env_number("LOCKGATE_DAYS").is_none() {
+        for event in ["granted", "timeout", "cancelled", "failed", "lost"] {
+            assert!(counts.outcomes.contains_key(event), "no poll has returned {event}: {counts}");
+        }
+        assert!(counts.unread_grants >= 20, "too few clients have left with an unread grant: {counts}");
+        counts.checks.borrow().assert_enforced_after_faults(Check::LatestTtl, 15);
+    }
+}
+
 /// One node has a provisional lease for a hold that the owner's `LOCK.ACQUIREALL` has completed through another.
 #[test]
 fn a_recovery_does_not_make_a_hold_provisional_again() {
@@ -523,7 +548,8 @@ fn fences_increase_across_a_flush_despite_a_new_node_with_a_fast_clock() {
 
 #[test]
 fn same_seed_reproduces_the_same_run() {
-    for seed in [0, FIRST_PIPELINE_SEED + 1200, FIRST_FAILOVER_SEED].into_iter().flat_map(|first| first..first + 2) {
+    let firsts = [0, ASYNC_SEED_OFFSET, FIRST_PIPELINE_SEED + 1200, FIRST_FAILOVER_SEED];
+    for seed in firsts.into_iter().flat_map(|first| first..first + 2) {
         let (one, other) = (run_seed(seed, false), run_seed(seed, false));
         assert_eq!(format!("{one:?}"), format!("{other:?}"), "seed {seed}");
     }

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::connection::{Connection, Reply};
+use super::outcomes::parse_outcomes;
 use super::{Process, World, with_world};
 use lockgate_core::locks::Event;
 use lockgate_engine::failpoint as step;
@@ -50,6 +51,27 @@ fn panic_in_a_queue_fails_its_calls_and_leaves_the_key_usable() {
         assert!(matches!(cat.read_reply().await, Some(Reply::Integer(_))));
         assert_eq!(other.call(&["LOCK.RELEASE", "other", "ann"]).await, Some(Reply::Integer(1)));
         assert!(matches!(other_waiter.read_reply().await, Some(Reply::Integer(_))), "no other key noticed");
+        assert_eq!(leftover_state(&world).await, Vec::<String>::new());
+    });
+}
+
+#[test]
+fn panic_in_an_async_call_is_its_outcome() {
+    with_world(1, false, |world| async move {
+        start_node(&world);
+        let mut conn = connect(&world);
+        assert!(matches!(conn.call(&["LOCK.ACQUIRE", "k", "ann"]).await, Some(Reply::Integer(1..))));
+        for owner in ["bob", "cat"] {
+            let reply = conn.call(&["LOCK.ACQUIRE", "k", owner, "WAIT", "60000", "ASYNC"]).await;
+            assert_eq!(reply, Some(Reply::Integer(0)));
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        failpoint::arm("an ASYNC call");
+        assert_eq!(conn.call(&["LOCK.RELEASE", "k", "ann"]).await, Some(Reply::Integer(1)));
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let outcomes = parse_outcomes(&conn.call(&["LOCK.POLL"]).await.expect("the connection is open"));
+        let events: Vec<_> = outcomes.iter().map(|outcome| (&outcome.owner[..], outcome.event.name())).collect();
+        assert_eq!(events, [(&b"bob"[..], "failed"), (b"cat", "granted")]);
         assert_eq!(leftover_state(&world).await, Vec::<String>::new());
     });
 }

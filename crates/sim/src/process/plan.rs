@@ -110,6 +110,8 @@ pub struct Plan {
     pub has_data: bool,
     /// Clients also pipeline lock commands.
     pub has_pipelines: bool,
+    /// Clients also make `ASYNC` calls.
+    pub has_async_calls: bool,
     /// `SET NX` waits as long as its rule allows, instead of returning immediately.
     set_nx_waits: bool,
     pub duration_ms: u64,
@@ -152,6 +154,7 @@ impl Plan {
             faults: Faults::random(rng),
             has_pipelines,
             set_nx_waits: !has_pipelines || rng.bool(),
+            has_async_calls: false,
             has_frequent_reconnects: false,
             has_operations: false,
             reclaims: rng.u8(..8) > 0,

@@ -187,6 +187,11 @@ impl Server {
         self.databases.get(&0)?.get(key)
     }
 
+    /// The expiry of a key in database 0, in Unix ms.
+    pub fn expires_at_ms(&self, key: &[u8]) -> Option<u64> {
+        self.databases.get(&0)?.expires_at_ms(key)?
+    }
+
     pub fn remove_expired(&mut self) {
         let now_ms = self.now_us / 1000;
         let expired: Vec<_> = self.databases.iter().map(|(db, data)| (*db, data.expired_keys(now_ms))).collect();

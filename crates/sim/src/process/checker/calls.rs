@@ -2,8 +2,8 @@
 
 use super::holds::{Hold, HoldId};
 use super::{
-    AcquireRequest, Call, Checker, ClientId, EndedCall, Key, POSITION_RETENTION_US, PROPAGATION_US, RECOVERY_US,
-    ReleaseIntent, format_keys,
+    AcquireRequest, Attention, Call, Checker, ClientId, EndedCall, Key, POSITION_RETENTION_US, PROPAGATION_US,
+    RECOVERY_US, ReleaseIntent, format_keys,
 };
 
 /// A deadlock victim must have been in a cycle within this time.
@@ -45,6 +45,7 @@ impl Checker {
             last_in_cycle_us: None,
             is_in_cycle: false,
             in_cycle_since_us: None,
+            attention: Attention::Blocked,
         };
         self.calls.insert(self.last_id, call);
         self.update_cycles();
@@ -216,12 +217,13 @@ impl Checker {
             }
         }
         self.update_ticket(&call, refusal);
+        let pending_us = call.pending_until_us(self.now_us);
         let Call { request, last_in_cycle_us, is_in_cycle, sent_us: since_us, may_end, .. } = call;
         self.trace(|| format!("client {} is refused: {refusal}", request.client_id));
         if refusal.starts_with("DEADLOCK") {
             self.counts.victims += 1;
             let was_in_cycle =
-                is_in_cycle || last_in_cycle_us.is_some_and(|at| self.now_us <= at + VICTIM_CYCLE_WINDOW_US);
+                is_in_cycle || last_in_cycle_us.is_some_and(|at| pending_us <= at + VICTIM_CYCLE_WINDOW_US);
             if !was_in_cycle && !self.had_fault_since(since_us) {
                 self.fail(format!("client {} was aborted without a deadlock: {refusal}", request.client_id));
             }
@@ -266,6 +268,10 @@ impl Checker {
         for key in &request.keys {
             if let Some(hold) = self.locks.get_mut(key).and_then(|lock| lock.hold.as_mut()) {
                 hold.is_shared |= hold.hold_id.owner() == request.owner;
+                if call.attention != Attention::Blocked && hold.hold_id.owner() == request.owner {
+                    hold.abandoned_us = self.now_us;
+                    self.counts.unread_grants += u64::from(keeps_position && !hold.is_reported && !hold.is_claim);
+                }
             }
         }
         let ended = EndedCall { at_us: self.now_us, arrival_us: *arrival_us, level: request.level, keeps_position };

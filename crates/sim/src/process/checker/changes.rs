@@ -280,6 +280,7 @@ impl Checker {
             is_claim,
             is_provisional,
             started_us: self.now_us,
+            abandoned_us: 0,
             is_reported: false,
             reported_on: None,
             is_shared: false,

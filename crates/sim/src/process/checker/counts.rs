@@ -1,6 +1,7 @@
 //! Statistics that show how much a simulation run exercised.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fmt;
 
 use super::Check;
@@ -29,6 +30,10 @@ pub struct RunStats {
     pub queries: u64,
     /// Replies in pipelines that were checked.
     pub pipelined: u64,
+    /// What polls have returned, by event.
+    pub outcomes: BTreeMap<&'static str, u64>,
+    /// Grants whose client disconnected instead of polling.
+    pub unread_grants: u64,
     pub faults: u64,
     pub checks: RefCell<CheckCounts<Check>>,
 }
@@ -46,6 +51,10 @@ impl RunStats {
         self.releases += other.releases;
         self.pipelined += other.pipelined;
         self.queries += other.queries;
+        self.unread_grants += other.unread_grants;
+        for (event, count) in other.outcomes {
+            *self.outcomes.entry(event).or_default() += count;
+        }
         self.checks.get_mut().merge(other.checks.into_inner());
     }
 }
@@ -55,6 +64,7 @@ impl fmt::Display for RunStats {
         let RunStats { calls, grants, waits, victims, writes, changes, extensions, releases, .. } = self;
         write!(f, "{calls} calls, {grants} grants, {waits} waits, {victims} victims, {writes} guarded writes, ")?;
         write!(f, "{changes} changes, {extensions} extensions, {releases} releases, {} queries, ", self.queries)?;
+        write!(f, "outcomes {:?}, {} unread grants, ", self.outcomes, self.unread_grants)?;
         write!(f, "{} pipelined replies, {} faults\n{}", self.pipelined, self.faults, self.checks.borrow())
     }
 }

@@ -21,6 +21,8 @@ pub enum Check {
     GrantOrder,
     /// A grant has the lease, priority and META of its call.
     GrantOptions,
+    /// Counted for each polled grant with a `ttl`: that is within the latest lease of the hold, and not only within an earlier one.
+    LatestTtl,
     /// A refusal has a cause.
     RefusalCause,
     /// Counted periodically for each unreported hold.

@@ -52,6 +52,8 @@ pub struct Hold {
     pub is_claim: bool,
     pub is_provisional: bool,
     pub started_us: u64,
+    /// When a client last disconnected that could still have polled the grant, or 0.
+    pub abandoned_us: u64,
     pub is_reported: bool,
     /// The connection on which the hold was last reported.
     pub reported_on: Option<u64>,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::holds::{Hold, HoldId};
-use super::{Call, Check, Checker, ClientId, Key, RECOVERY_US, client_of_owner, format_keys};
+use super::{Attention, Call, Check, Checker, ClientId, Key, RECOVERY_US, client_of_owner, format_keys};
 
 /// The longest that a key with waiters may stay free when there are no faults.
 const FREE_KEY_WAIT_MAX_US: u64 = 1_500_000;
@@ -45,7 +45,7 @@ impl Checker {
             };
             let since: Option<Vec<u64>> = call.request.keys.iter().map(free_since).collect();
             let Some(since) = since.and_then(|since| since.into_iter().max()) else { continue };
-            if self.now_us > since.max(call.sent_us) + FREE_KEY_WAIT_MAX_US {
+            if call.pending_until_us(self.now_us) > since.max(call.sent_us) + FREE_KEY_WAIT_MAX_US {
                 self.fail(format!(
                     "client {} is still waiting for the free {:?}",
                     call.request.client_id,
@@ -82,7 +82,7 @@ impl Checker {
             let is_excused = hold.may_be_orphaned || !self.is_fault_free_for(ORPHANED_HOLD_MAX_US);
             if !is_known
                 && self.enforces(Check::OrphanedHold, is_excused)
-                && self.now_us > hold.started_us + ORPHANED_HOLD_MAX_US
+                && self.now_us > hold.started_us.max(hold.abandoned_us) + ORPHANED_HOLD_MAX_US
             {
                 self.fail(format!("{} holds {}, and no client knows", hold.hold_id, key.escape_ascii()));
             }
@@ -95,7 +95,7 @@ impl Checker {
         }
         for call in self.calls.values() {
             let until = call.sent_us.max(self.last_fault_us + RECOVERY_US) + call.request.wait_us + REPLY_DELAY_MAX_US;
-            if self.now_us > until {
+            if call.pending_until_us(self.now_us) > until {
                 self.fail(format!(
                     "client {} has no answer about {:?}",
                     call.request.client_id,
@@ -107,7 +107,7 @@ impl Checker {
 
     /// Recomputes which calls are in a wait-for cycle.
     pub(super) fn update_cycles(&mut self) {
-        if !self.has_distinct_owners() {
+        if !self.has_distinct_owners() || self.plan.has_async_calls {
             return self.update_shared_owner_cycles();
         }
         let (mut needs, mut waits_for) = (WaitForGraph::new(), WaitForGraph::new());
@@ -141,13 +141,15 @@ impl Checker {
         }
     }
 
-    /// Recomputes cycles when clients share owners. An owner waits for whatever any of its clients waits for.
+    /// Recomputes cycles when an owner can have several calls. It waits for whatever any of them waits for.
     fn update_shared_owner_cycles(&mut self) {
         let waiter = |(id, call): (&u64, &Call)| {
             let request = &call.request;
             let is_set_nx = request.value.is_some();
             let holds = request.keys.iter().filter_map(|key| Some((key, self.locks.get(key)?.hold.as_ref()?)));
-            let is_blocking = |(_, hold): &(&Key, &Hold)| is_set_nx || hold.hold_id.owner() != request.owner;
+            let is_blocking = |(_, hold): &(&Key, &Hold)| {
+                is_set_nx || matches!(hold.hold_id, HoldId::SetNx(_)) || hold.hold_id.owner() != request.owner
+            };
             // A `SET NX` value belongs to its connection, but only if a rule treated it as a lock.
             let is_known = |(key, hold): (&Key, &Hold)| {
                 let is_lock = || {
@@ -155,10 +157,18 @@ impl Checker {
                 };
                 (!matches!(hold.hold_id, HoldId::SetNx(_)) || is_lock()).then(|| hold.clone())
             };
+            let is_unread = |other: &&Call| other.request.client_id == request.client_id && other.request.is_async;
+            let unread = self.calls.values().filter(is_unread).filter(|_| !request.is_async);
+            let is_granted = |other: &Call| {
+                let hold = self.locks.get(&other.request.keys[0])?.hold.as_ref()?;
+                other.matches_hold(&hold.hold_id).then(|| hold.hold_id.clone())
+            };
             Waiter {
                 call: *id,
+                is_certain: !matches!(call.attention, Attention::Away { .. }),
+                unread_grants: unread.filter_map(is_granted).collect(),
                 owner: (!is_set_nx).then(|| request.owner.clone()),
-                connection: self.connections.get(&request.client_id).copied(),
+                connection: self.connections.get(&request.client_id).copied().filter(|_| !request.is_async),
                 blocking_holds: holds.filter(is_blocking).map(is_known).collect(),
             }
         };
@@ -209,12 +219,17 @@ impl Checker {
     }
 }
 
-/// A pending call in a run where clients share owners.
+/// A pending call in a run where an owner can have several.
 struct Waiter {
     call: u64,
     /// `None` for a SET NX.
     owner: Option<Vec<u8>>,
+    /// The connection that the call blocks.
     connection: Option<u64>,
+    /// The holds that may have been granted to `ASYNC` calls of that connection.
+    unread_grants: Vec<HoldId>,
+    /// `false` if the call may have ended without its client knowing.
+    is_certain: bool,
     /// The holds that block the call. An entry is `None` if no known client could release it.
     blocking_holds: Vec<Option<Hold>>,
 }
@@ -236,6 +251,7 @@ impl Waiter {
                 let is_certain = self.owner.is_none() && !hold.is_shared;
                 self.owner.as_ref() == Some(owner)
                     || (is_own_connection(hold.reported_on) && (is_certain || !for_certain))
+                    || (!for_certain && self.unread_grants.contains(&hold.hold_id))
             }
         }
     }
@@ -244,7 +260,7 @@ impl Waiter {
         let (mut seen, mut todo) = (BTreeSet::new(), vec![self]);
         while let Some(next) = todo.pop() {
             // The wait-for edge is certain only if a single key is blocked.
-            if for_certain && next.blocking_holds.len() > 1 {
+            if for_certain && (next.blocking_holds.len() > 1 || !next.is_certain) {
                 continue;
             }
             for other in all

@@ -1,5 +1,6 @@
 //! The checker observes every upstream change, request and reply as it happens, and fails the run at the first violation.
 
+mod async_calls;
 mod availability;
 mod calls;
 mod changes;
@@ -17,6 +18,7 @@ mod waiter_updates;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use async_calls::Attention;
 use availability::Availability;
 pub use availability::RunId;
 pub use counts::RunStats;
@@ -61,6 +63,8 @@ pub struct AcquireRequest {
     pub ticket_us: u64,
     /// The absolute expiry of a `SET NX` with `PXAT` or `EXAT`, in Unix ms.
     pub expires_at_ms: Option<u64>,
+    /// The call blocks no connection, and its client may learn of its end long afterwards.
+    pub is_async: bool,
 }
 
 /// A relative or absolute lease.
@@ -104,6 +108,7 @@ struct Call {
     is_in_cycle: bool,
     /// Since when the call has been in a cycle that Lockgate is certain to see.
     in_cycle_since_us: Option<u64>,
+    attention: Attention,
 }
 
 /// A call that ended without a lock.

@@ -13,6 +13,13 @@ const EXPIRY_PAST_MAX_MS: u64 = 400;
 /// The maximum number of attempts by a poller.
 const POLLS_MAX: u8 = 8;
 
+/// A `LOCK.ACQUIRE` or `LOCK.PRIORITY`, and what the checker must know of it.
+pub(super) struct AcquireCommand {
+    pub request: AcquireRequest,
+    pub args: Vec<Vec<u8>>,
+    pub is_ephemeral: bool,
+}
+
 impl Client {
     /// Sends an acquire call and reports it to the checker. Sometimes disconnects before the reply.
     async fn send_acquire(&mut self, mut request: AcquireRequest, args: &[&[u8]], is_ephemeral: bool) {
@@ -75,7 +82,7 @@ impl Client {
 
     /// Sends a command and waits for the reply. Sometimes gives up and returns `None`: after a random time, or just as the upstream grants
     /// the lock.
-    async fn call_or_abandon(&mut self, args: &[&[u8]]) -> Option<Option<Reply>> {
+    pub(super) async fn call_or_abandon(&mut self, args: &[&[u8]]) -> Option<Option<Reply>> {
         let (timeout_ms, abandons_on_grant) = match self.rng.u8(..12) {
             0 => (self.rng.u64(..1500), false),
             1 => (60_000, true),
@@ -92,7 +99,7 @@ impl Client {
         }
     }
 
-    fn pick_ttl_and_wait(&mut self) -> (u64, u64) {
+    pub(super) fn pick_ttl_and_wait(&mut self) -> (u64, u64) {
         let ttl_ms = match self.rng.u8(..10) {
             0..2 => self.rng.u64(50..400),
             2..4 => self.rng.u64(4000..9000),
@@ -109,6 +116,18 @@ impl Client {
 
     pub(super) async fn acquire(&mut self, key: Vec<u8>, owner: Vec<u8>) {
         let (ttl_ms, wait_ms) = self.pick_ttl_and_wait();
+        let AcquireCommand { request, args, is_ephemeral } = self.pick_acquire_command(key, owner, ttl_ms, wait_ms);
+        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+        self.send_acquire(request, &args, is_ephemeral).await;
+    }
+
+    pub(super) fn pick_acquire_command(
+        &mut self,
+        key: Vec<u8>,
+        owner: Vec<u8>,
+        ttl_ms: u64,
+        wait_ms: u64,
+    ) -> AcquireCommand {
         let plan = &self.world.plan;
         let ttl_ms = (self.rng.u8(..6) > 0).then_some(ttl_ms);
         let level = match self.rng.u8(..4) {
@@ -140,7 +159,8 @@ impl Client {
         args.extend(renewal_option);
         let mut request = self.new_request(vec![key.clone()], owner.clone(), effective_level, wait_ms);
         (request.leases, request.meta) = (vec![Lease::Ms(lease_ms)], meta.to_vec());
-        self.send_acquire(request, &args, renewal_option == [b"EPHEMERAL"]).await;
+        let args = args.into_iter().map(<[u8]>::to_vec).collect();
+        AcquireCommand { request, args, is_ephemeral: renewal_option == [b"EPHEMERAL"] }
     }
 
     pub(super) fn new_request(&self, keys: Vec<Vec<u8>>, owner: Vec<u8>, level: u8, wait_ms: u64) -> AcquireRequest {
@@ -156,6 +176,7 @@ impl Client {
             wait_us: wait_ms * 1000,
             ticket_us: 0,
             expires_at_ms: None,
+            is_async: false,
         }
     }
 

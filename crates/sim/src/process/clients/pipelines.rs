@@ -224,7 +224,7 @@ impl Client {
         if self.rng.u8(..6) == 0 { self.rng.usize(..lines.len()) } else { lines.len() }
     }
 
-    async fn next_reply(&mut self) -> Option<Reply> {
+    pub(super) async fn next_reply(&mut self) -> Option<Reply> {
         let reply = tokio::time::timeout(REPLY_TIMEOUT, self.conn.as_mut()?.read_reply()).await;
         reply.unwrap_or_else(|_| self.world.checker(|checker| checker.fail("a pipelined command has no reply".into())))
     }

@@ -1,11 +1,14 @@
 //! A client that takes one or both locks in random modes, works with its holds, and releases or abandons them.
 
+mod async_calls;
+
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use fastrand::Rng;
 
+use self::async_calls::AsyncCall;
 use super::history::{Call, History, Hold, Lease, Outcome};
 use super::{KEY_COUNT, LIMIT, key_name};
 use crate::process::World;
@@ -19,6 +22,16 @@ const ROUNDING_US: u64 = 3000;
 /// Without faults, a grant reaches its client within this many one-way trips.
 const GRANT_TRIPS: u64 = 4;
 const LEVELS: [&str; 4] = ["low", "normal", "high", "critical"];
+
+/// A call that is recorded in the history.
+struct Request {
+    index: usize,
+    line: String,
+    ttl_ms: u64,
+    binding: &'static str,
+    /// Since when its owner has asked for the lock.
+    asked_us: u64,
+}
 
 /// One owner and its connections. A command whose outcome is unknown ends them, by returning `None`.
 struct Session {
@@ -34,6 +47,8 @@ struct Session {
     asked_us: [Option<u64>; KEY_COUNT],
     /// The mode of each lock's latest request.
     modes: [LockMode; KEY_COUNT],
+    /// The calls on `connection` that were answered with 0, and whose outcome has not been read.
+    async_calls: Vec<AsyncCall>,
 }
 
 pub async fn run(world: Rc<World>, history: Rc<RefCell<History>>, id: usize, seed: u64) {
@@ -56,6 +71,7 @@ pub async fn run(world: Rc<World>, history: Rc<RefCell<History>>, id: usize, see
             owner,
             asked_us: [None; _],
             modes: [LockMode::EXCLUSIVE; _],
+            async_calls: Vec::new(),
         };
         while session.round().await.is_some() && rng.u8(..4) > 0 && !session.world.is_finished() {}
     }
@@ -80,6 +96,7 @@ impl Session {
     /// In runs with operations, the next command may go through another node.
     fn choose_node(&mut self) {
         if self.world.plan.has_operations
+            && self.async_calls.is_empty()
             && self.rng.u8(..3) == 0
             && let Some((node_index, connection)) = self.world.connect_to_random_node_index(&mut self.rng)
         {
@@ -96,6 +113,9 @@ impl Session {
     }
 
     async fn round(&mut self) -> Option<()> {
+        if self.world.plan.has_async_calls && self.rng.u8(..3) == 0 {
+            return self.run_tasks().await;
+        }
         let (first, takes_both) = (self.rng.usize(..KEY_COUNT), self.rng.u8(..3) == 0 || self.seeks_deadlocks());
         let mut holds = Vec::from_iter(self.acquire(first, takes_both).await?);
         if takes_both && !holds.is_empty() {
@@ -136,21 +156,41 @@ impl Session {
         if !self.world.plan.has_operations || self.asked_us[key].is_none() {
             self.modes[key] = self.random_mode();
         }
-        let (mode, owner, run, sent_us) = (self.modes[key], self.owner.clone(), self.run, self.now_us());
+        let asked_us = *self.asked_us[key].get_or_insert(self.world.net.unix_us());
+        let mut request = self.begin_call(key, &self.owner.clone(), self.modes[key], is_patient)?;
+        request.asked_us = asked_us;
+        let may_wait = self.history.borrow().calls[request.index].wait_ms > 0;
+        let granted = if self.world.plan.has_async_calls && may_wait && self.rng.bool() {
+            self.acquire_by_polling(request).await?
+        } else {
+            let patience = Duration::from_millis(if self.rng.u8(..12) == 0 { self.rng.u64(..800) } else { 600_000 });
+            let reply = tokio::time::timeout(patience, self.send(request.line.clone())).await.ok().flatten();
+            self.end_call(&request, reply, None)?
+        };
+        self.asked_us[key].take_if(|_| granted.is_some());
+        Some(granted)
+    }
+
+    fn begin_call(&mut self, key: usize, owner: &str, mode: LockMode, is_patient: bool) -> Option<Request> {
+        let sent_us = self.now_us();
         let level = self.rng.choice([0, 1, 1, 1, 1, 2])?;
         let ttl_ms = if is_patient { 7000 } else { self.rng.choice([300, 1500, 7000])? };
         let wait_ms = if is_patient { 9000 } else { self.rng.choice([0, 5, 60, 400, 3000, 9000])? };
         let binding = self.rng.choice(["", "", "", "", "KEEPALIVE", "EPHEMERAL"])?;
         let index =
-            self.history.borrow_mut().begin_call(Call::new((key, &owner), mode, level, wait_ms, (run, sent_us)));
+            self.history.borrow_mut().begin_call(Call::new((key, owner), mode, level, wait_ms, (self.run, sent_us)));
         let (name, level, options) = (key_name(key), LEVELS[usize::from(level)], mode_options(mode));
         let line =
             format!("LOCK.ACQUIRE {name} {owner} TTL {ttl_ms} WAIT {wait_ms} PRIORITY {level} {options} {binding}");
-        let patience = Duration::from_millis(if self.rng.u8(..12) == 0 { self.rng.u64(..800) } else { 600_000 });
-        let reply = tokio::time::timeout(patience, self.send(line)).await.ok().flatten();
+        Some(Request { index, line, ttl_ms, binding, asked_us: sent_us })
+    }
 
-        let (mut history, now_us) = (self.history.borrow_mut(), self.world.net.unix_us());
-        let asked_us = *self.asked_us[key].get_or_insert(sent_us);
+    /// Returns the index of the hold, if the lock is granted. A polled grant comes with the time until which its lease lasts at least.
+    fn end_call(&self, request: &Request, reply: Option<Reply>, until_us: Option<u64>) -> Option<Option<usize>> {
+        let Request { index, ttl_ms, binding, asked_us, .. } = *request;
+        let mut history = self.history.borrow_mut();
+        let now_us = self.now_us();
+        let Call { key, owner, mode, run, sent_us, .. } = history.calls[index].clone();
         let outcome = match &reply {
             Some(Reply::Integer(fence)) => Outcome::Granted(fence.unsigned_abs()),
             Some(Reply::Nil) => Outcome::Refused,
@@ -164,10 +204,10 @@ impl Session {
         };
         history.end_call(index, outcome);
         let Outcome::Granted(fence) = outcome else { return (outcome == Outcome::Refused).then_some(None) };
-        self.asked_us[key] = None;
+
         let delay_us = GRANT_TRIPS * (self.world.plan.max_latency_ms + 1) * 1000;
         let begun_us = if history.had_fault_since(sent_us) { sent_us } else { sent_us.max(now_us - delay_us) };
-        let lease = Lease { run, sent_us, until_us: begun_us + ttl_ms * 1000 - ROUNDING_US };
+        let lease = Lease { run, sent_us, until_us: until_us.unwrap_or(begun_us + ttl_ms * 1000) - ROUNDING_US };
         let ends_by_us = if binding.is_empty() { now_us + ttl_ms * 1000 + ROUNDING_US } else { u64::MAX };
         let is_ephemeral = binding == "EPHEMERAL";
         let hold = Hold { key, owner, mode, fence, reported_us: now_us, lease, ends_by_us, is_ephemeral };
@@ -245,10 +285,14 @@ impl Session {
 }
 
 impl Drop for Session {
-    /// Closing the connection ends its `EPHEMERAL` holds.
+    /// Closing the connection ends its `ASYNC` calls and `EPHEMERAL` holds.
     fn drop(&mut self) {
         let Ok(mut history) = self.history.try_borrow_mut() else { return };
-        for hold in history.holds.iter_mut().filter(|hold| hold.owner == self.owner && hold.is_ephemeral) {
+        for call in &self.async_calls {
+            history.end_call(call.request.index, if call.is_polled { Outcome::Unknown } else { Outcome::Abandoned });
+        }
+        let is_own = |hold: &Hold| hold.owner.split('/').next() == Some(&self.owner);
+        for hold in history.holds.iter_mut().filter(|hold| is_own(hold) && hold.is_ephemeral) {
             hold.lease.until_us = 0;
         }
     }

@@ -31,7 +31,9 @@ impl History {
             writer.key == call.key
                 && writer.mode != LockMode::SHARED
                 && (edges == Edges::Possible
-                    || (writer.level >= call.level && writer.sent_us + margin_us < call.sent_us))
+                    || (writer.is_attended(now_us)
+                        && writer.level >= call.level
+                        && writer.sent_us + margin_us < call.sent_us))
         });
         let is_in_the_way = |hold: &&Hold| {
             hold.key == call.key && hold.mode.limit().is_none() && (is_behind_writer || excludes(hold.mode, call.mode))

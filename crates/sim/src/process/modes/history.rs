@@ -30,7 +30,9 @@ pub enum Check {
     DeadlockIsFound,
     /// Counted for each `DEADLOCK` reply: its call was in a cycle.
     DeadlockIsReal,
-    /// Counted for each refused or failed call: it leaves no hold.
+    /// Counted for each polled grant with a `ttl`: the upstream has at least that much left of its lease.
+    TtlIsLeft,
+    /// Counted for each refused, failed or abandoned call: it leaves no hold.
     NoOrphan,
 }
 
@@ -41,6 +43,8 @@ pub enum Outcome {
     Refused,
     /// An error, such as an unavailable upstream.
     Failed,
+    /// The client closed its connection instead of polling.
+    Abandoned,
     /// The connection was closed.
     Unknown,
 }
@@ -56,11 +60,15 @@ pub struct Call {
     pub run: RunId,
     pub sent_us: u64,
     pub end: Option<(u64, Outcome)>,
+    /// The end of the call, or its deadline if its client may have learned of the end only later.
+    pub left_queue_by_us: u64,
     /// The call may wait, and no fault can have kept it from its queue.
     pub is_surely_queued: bool,
     pub was_in_cycle: bool,
     pub in_cycle_since_us: Option<u64>,
     pub is_orphan_checked: bool,
+    /// Until then, the call may have an outcome that its client has not polled.
+    pub unpolled_until_us: u64,
 }
 
 impl Call {
@@ -82,11 +90,18 @@ impl Call {
             run,
             sent_us,
             end,
+            left_queue_by_us: u64::MAX,
             is_surely_queued,
             was_in_cycle,
             in_cycle_since_us,
             is_orphan_checked,
+            unpolled_until_us: 0,
         }
+    }
+
+    /// Whether the client would know by `now_us` if the call had ended.
+    pub fn is_attended(&self, now_us: u64) -> bool {
+        self.unpolled_until_us < now_us
     }
 }
 
@@ -176,8 +191,12 @@ impl History {
     }
 
     pub fn end_call(&mut self, index: usize, outcome: Outcome) {
-        self.calls[index].end = Some((self.now_us(), outcome));
         let Call { sent_us, wait_ms, .. } = self.calls[index];
+        // A call that was not granted has left its queue at its deadline, however late its client polls.
+        let is_late = !self.calls[index].is_attended(self.now_us()) && !matches!(outcome, Outcome::Granted(_));
+        self.calls[index].left_queue_by_us =
+            self.now_us().min(if is_late { sent_us + wait_ms * 1000 } else { u64::MAX });
+        self.calls[index].end = Some((self.now_us(), outcome));
         self.calls[index].is_surely_queued = wait_ms > 0 && !self.had_fault_since(sent_us);
         if matches!(outcome, Outcome::Granted(_)) {
             self.unused_since_us[self.calls[index].key] = None;

@@ -10,6 +10,13 @@ use lockgate_core::value::{mode_of, owner_of};
 /// The digits that follow the value in a hold's member: the end of its lease and one flag.
 const MEMBER_SUFFIX_BYTES: usize = 17;
 
+/// An unexpired hold or claim.
+pub struct UpstreamHold {
+    pub owner: Vec<u8>,
+    mode: LockMode,
+    pub until_ms: u64,
+}
+
 impl History {
     pub fn check_liveness(&mut self) {
         for key in 0..KEY_COUNT {
@@ -20,31 +27,37 @@ impl History {
         self.check_no_lasting_cycle();
     }
 
-    /// The owner and mode of each unexpired hold or claim.
-    fn upstream_holds(&self, key: usize) -> Vec<(Vec<u8>, LockMode)> {
-        let (name, now_ms) = (key_name(key), format!("{:016}", self.now_us() / 1000));
-        let parse = |value: &[u8]| (owner_of(value).to_vec(), mode_of(value));
+    pub fn upstream_holds(&self, key: usize) -> Vec<UpstreamHold> {
+        let name = key_name(key);
+        let parse =
+            |value: &[u8], until_ms| UpstreamHold { owner: owner_of(value).to_vec(), mode: mode_of(value), until_ms };
         let parse_member = |member: &Vec<u8>| {
-            let (value, suffix) = member.strip_prefix(b"o")?.split_last_chunk::<MEMBER_SUFFIX_BYTES>()?;
-            (&suffix[..] > now_ms.as_bytes()).then(|| parse(value))
+            let (value, [digits @ .., _flag]) = member.strip_prefix(b"o")?.split_last_chunk::<MEMBER_SUFFIX_BYTES>()?;
+            let until_ms: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
+            (until_ms >= self.now_us() / 1000).then(|| parse(value, until_ms))
         };
         self.world.net.with_server(|server| {
             match (server.value(name.as_bytes()), server.value(format!("lockgate:h:{name}").as_bytes())) {
-                (Some(StoredValue::Text(value)), _) if !is_group_marker(value) => vec![parse(value)],
+                (Some(StoredValue::Text(value)), _) if !is_group_marker(value) => {
+                    vec![parse(value, server.expires_at_ms(name.as_bytes()).unwrap_or(u64::MAX))]
+                }
                 (Some(_), Some(StoredValue::SortedSet(members))) => members.iter().filter_map(parse_member).collect(),
                 _ => Vec::new(),
             }
         })
     }
 
-    fn check_room_is_used(&mut self, key: usize, holds: &[(Vec<u8>, LockMode)]) {
-        let (now_us, used) = (self.now_us(), holds.iter().map(|(_, mode)| mode.permits()).sum::<u64>());
+    fn check_room_is_used(&mut self, key: usize, holds: &[UpstreamHold]) {
+        let (now_us, used) = (self.now_us(), holds.iter().map(|hold| hold.mode.permits()).sum::<u64>());
         let fits = |call: &Call| {
-            !holds.iter().any(|(_, mode)| excludes(*mode, call.mode))
+            !holds.iter().any(|hold| excludes(hold.mode, call.mode))
                 && (call.mode.limit().is_none() || used + call.mode.permits() <= LIMIT)
         };
         let waiters: Vec<&Call> = self.waiting_calls().map(|(_, call)| call).filter(|call| call.key == key).collect();
-        let (oldest_us, all_fit) = (waiters.iter().map(|call| call.sent_us).min(), waiters.into_iter().all(fits));
+        // A call that is not being polled may keep others out, but it may also have ended.
+        let attended = waiters.iter().filter(|call| call.is_attended(now_us));
+        let oldest_us = attended.map(|call| call.sent_us).min();
+        let all_fit = waiters.into_iter().all(fits);
         let is_enforced = oldest_us.is_some() && self.enforces(Check::RoomIsUsed, self.had_fault_since(now_us));
         self.unused_since_us[key] = (is_enforced && all_fit).then(|| self.unused_since_us[key].unwrap_or(now_us));
         if self.unused_since_us[key].max(oldest_us).is_some_and(|since_us| now_us > since_us + self.propagation_us())
@@ -55,14 +68,14 @@ impl History {
     }
 
     /// A grant that races with the end of its call must be undone, even if its reply was lost.
-    fn check_no_orphans(&mut self, key: usize, holds: &[(Vec<u8>, LockMode)]) {
+    fn check_no_orphans(&mut self, key: usize, holds: &[UpstreamHold]) {
         let now_us = self.now_us();
         if self.had_fault_since(now_us) {
             return;
         }
         for index in 0..self.calls.len() {
             let call = self.calls[index].clone();
-            let is_due = matches!(call.end, Some((at_us, Outcome::Refused | Outcome::Failed)) if now_us > at_us + self.propagation_us());
+            let is_due = matches!(call.end, Some((at_us, Outcome::Refused | Outcome::Failed | Outcome::Abandoned)) if now_us > at_us + self.propagation_us());
             if call.key != key || call.is_orphan_checked || !is_due {
                 continue;
             }
@@ -73,7 +86,7 @@ impl History {
             let is_forgotten =
                 self.checker(|checker| !checker.availability.has_run_on_one_master(call.run, call.sent_us));
             if self.enforces(Check::NoOrphan, is_forgotten)
-                && holds.iter().any(|(owner, _)| owner == call.owner.as_bytes())
+                && holds.iter().any(|hold| hold.owner == call.owner.as_bytes())
             {
                 self.fail(format!("{call:?} was not granted, and has a hold"));
             }

@@ -15,7 +15,10 @@ use tokio::task::JoinHandle;
 
 use self::history::{Check, History};
 use super::plan::PRIVATE_PREFIX;
-use super::{CHECK_INTERVAL, CLEANUP_TIME, FIRST_FAILOVER_SEED, FIRST_OPERATIONS_SEED, World, faults, with_world};
+use super::{
+    ASYNC_SEED_OFFSET, CHECK_INTERVAL, CLEANUP_TIME, FIRST_FAILOVER_SEED, FIRST_OPERATIONS_SEED, World, faults,
+    with_world,
+};
 use crate::check_counts::CheckCounts;
 use crate::env::env_number;
 
@@ -67,11 +70,12 @@ async fn run(world: Rc<World>) -> CheckCounts<Check> {
     std::mem::take(&mut history.borrow_mut().counts)
 }
 
-/// Runs seeds from `first`, and returns how often each check was enforced.
-fn run_seeds(first: u64) -> CheckCounts<Check> {
+/// Runs seeds from `first`, fewer than usual by `divisor`, and returns how often each check was enforced.
+fn run_seeds(first: u64, divisor: u64) -> CheckCounts<Check> {
     let first = first + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
     let (mut counts, mut failed) = (CheckCounts::default(), Vec::new());
-    for seed in first..first + env_number("LOCKGATE_DAYS").map_or(DEFAULT_RUN_COUNT, |runs| runs.div_ceil(5)) {
+    let run_count = env_number("LOCKGATE_DAYS").map_or(DEFAULT_RUN_COUNT, |runs| runs.div_ceil(5));
+    for seed in first..first + run_count.div_ceil(divisor) {
         match std::panic::catch_unwind(|| with_world(seed, false, run)) {
             Ok(run_counts) => counts.merge(run_counts),
             Err(_) => failed.push(seed),
@@ -94,7 +98,7 @@ fn replay() {
 
 #[test]
 fn invariants_hold_in_all_modes() {
-    let counts = run_seeds(0);
+    let counts = run_seeds(0, 1);
     for (check, percent) in MIN_ENFORCED_PERCENT.into_iter().filter(|_| env_number("LOCKGATE_DAYS").is_none()) {
         counts.assert_enforced_after_faults(check, percent);
     }
@@ -102,7 +106,7 @@ fn invariants_hold_in_all_modes() {
 
 #[test]
 fn invariants_hold_in_all_modes_with_failovers() {
-    let counts = run_seeds(FIRST_FAILOVER_SEED);
+    let counts = run_seeds(FIRST_FAILOVER_SEED, 1);
     if env_number("LOCKGATE_DAYS").is_none() {
         counts.assert_enforced_after_faults(Check::Capacity, 40);
         counts.assert_enforced_after_faults(Check::LeaseSurvives, 60);
@@ -111,11 +115,22 @@ fn invariants_hold_in_all_modes_with_failovers() {
 
 #[test]
 fn invariants_hold_in_all_modes_with_operations() {
-    let counts = run_seeds(FIRST_OPERATIONS_SEED);
+    let counts = run_seeds(FIRST_OPERATIONS_SEED, 1);
     if env_number("LOCKGATE_DAYS").is_none() {
         counts.assert_enforced_after_faults(Check::Capacity, 40);
         counts.assert_enforced_after_faults(Check::LeaseSurvives, 60);
     }
+}
+
+#[test]
+fn invariants_hold_in_all_modes_with_async_calls() {
+    let counts = run_seeds(ASYNC_SEED_OFFSET, 2);
+    if env_number("LOCKGATE_DAYS").is_none() {
+        counts.assert_enforced_after_faults(Check::TtlIsLeft, 40);
+        counts.assert_enforced_after_faults(Check::NoOrphan, 10);
+    }
+    run_seeds(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET, 6);
+    run_seeds(FIRST_OPERATIONS_SEED + ASYNC_SEED_OFFSET, 6);
 }
 
 /// A failover brings back a released hold while its owner waits again.

@@ -28,6 +28,23 @@ impl History {
         self.holds.len() - 1
     }
 
+    /// Checks the `ttl` of the grant to call `index`. No command but a renewal has touched its hold.
+    pub fn check_ttl(&mut self, index: usize, ttl_ms: u64) {
+        let Call { key, run, sent_us, .. } = self.calls[index];
+        let holds = self.upstream_holds(key);
+        let hold = holds.iter().find(|hold| hold.owner == self.calls[index].owner.as_bytes());
+        let left_ms = hold.map_or(0, |hold| hold.until_ms.saturating_sub(self.now_us() / 1000));
+        let may_be_lost = self.checker(|checker| {
+            checker.flushed_us >= sent_us || !checker.availability.has_run_on_one_master(run, sent_us)
+        });
+        if ttl_ms > 0 && self.enforces(Check::TtlIsLeft, may_be_lost) && ttl_ms > left_ms {
+            self.fail(format!(
+                "{:?} has a ttl of {ttl_ms} ms, and {left_ms} ms are left of its lease",
+                self.calls[index]
+            ));
+        }
+    }
+
     pub fn renew_lease(&mut self, index: usize, lease: Lease) {
         self.holds[index].lease = lease;
         self.check_capacity(index);
@@ -75,8 +92,7 @@ impl History {
                     && waiter.sent_us + margin_us < granted.sent_us
                     && match waiter.end {
                         Some((_, Outcome::Granted(later))) => later > fence,
-                        Some((ended_us, _)) => ended_us > granted_us + margin_us,
-                        None => true,
+                        _ => waiter.left_queue_by_us > granted_us + margin_us,
                     }
             };
             if let Some(waiter) = self.calls.iter().filter(|waiter| waiter.is_surely_queued).find(is_passed) {
