@@ -13,22 +13,15 @@ import subprocess
 import time
 from pathlib import Path
 
-from lock_figures import (
-    crowd,
-    hand_over,
-    memory,
-    rates,
-    redis_instructions,
-    report,
-    script_text,
-)
+from data_figures import nodes
+from lock_figures import async_calls, crowd, hand_over, memory, rates, redis_instructions, report, script_text
 from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
 from side_by_side.tell import tell
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs/contributing/benchmarks/README.md"
-STAGES = ("instructions", "script-text", "rates", "hand-over", "memory", "crowd")
+STAGES = ("instructions", "script-text", "rates", "hand-over", "async", "memory", "crowd")
 
 
 def main() -> int:
@@ -87,7 +80,7 @@ def run(options: argparse.Namespace) -> dict:
     files = machine.raise_open_files()
     # Each waiter is a connection of ours and one of Lockgate's.
     waiters = min(1_000 if options.quick else 10_000, files - 500)
-    os.environ["LOCKGATE_MAX_QUEUE"] = str(2 * waiters)
+    os.environ["LOCKGATE_MAX_QUEUE"] = "20000"
 
     def keep(stage: str, found: object) -> None:
         results[stage] = found
@@ -102,11 +95,13 @@ def run(options: argparse.Namespace) -> dict:
         if "rates" in options.stages:
             keep("rates", rates.measure(options.lockgate, options.rounds, 0.25 if options.quick else 1.0))
         if "hand-over" in options.stages:
-            first, second = field.start(servers.LOCKGATE), field.start(servers.LOCKGATE)
+            first, second = (node.target for node in nodes.start(field, field.redis, nodes.FAIR))
             site = next((ROOT / "target" / "test-venv" / "lib").glob("python3*/site-packages"), None)
             keep("hand_over", hand_over.measure(field, first, second, 300 if options.quick else 3_000, site))
             field.stop(first)
             field.stop(second)
+        if "async" in options.stages:
+            keep("async", async_calls.measure(options.lockgate, min(10_000, files - 500), 300 if options.quick else 3_000))
         if "memory" in options.stages:
             keep("memory", memory.measure(field, 20_000 if options.quick else 100_000))
         if "crowd" in options.stages:

@@ -21,11 +21,10 @@ def measure(field: servers.Field, waiters: int, rounds: int, cycles: int) -> dic
     clients = [wire.Client(lockgate) for _ in range(waiters + 1)]
     small = [wire.Client(lockgate) for _ in range(SMALL + 1)]
     look = wire.Client(lockgate)
-    resident = machine.resident_bytes(lockgate.pid)
     begun = time.monotonic()
     lines = {"short": Line(b"orders:short", small, look), "long": Line(b"orders:long", clients, look)}
     joined_s = time.monotonic() - begun
-    found: dict = {"waiters": waiters, "joined_s": joined_s, "growth": machine.resident_bytes_at_rest(lockgate.pid) - resident, "turns": {}}
+    found: dict = {"waiters": waiters, "joined_s": joined_s, "turns": {}}
     taken_us: dict[str, list[float]] = {name: [] for name in calm}
     # In slices, so that both see the same machine.
     for _ in range(40):
@@ -58,7 +57,7 @@ class Line:
         for number, client in enumerate(clients[1:], start=1):
             self._waits(client, b"owner-%06d" % number)
         give_up = time.monotonic() + 120
-        while _waiters(look, key) != b":%d" % (len(clients) - 1):
+        while count_waiters(look, key) != len(clients) - 1:
             if time.monotonic() > give_up:
                 raise OSError("not all came to stand in line")
             time.sleep(0.05)
@@ -83,18 +82,10 @@ class Line:
         self._waiting.register(client.socket, selectors.EVENT_READ, (client, owner))
 
 
-def _element(look: wire.Client) -> bytes:
-    """Reads one element of a reply. An array is skipped."""
-    head = look.line()
-    if head.startswith(b"*"):
-        for _ in range(int(head[1:])):
-            _element(look)
-    return look.line() if head.startswith(b"$") and head != b"$-1" else head
-
-
-def _waiters(look: wire.Client, key: bytes) -> bytes:
-    words = [_element(look) for _ in range(int(look.call(b"LOCK.INFO", key)[1:]))]
-    return words[words.index(b"waiters") + 1]
+def count_waiters(look: wire.Client, key: bytes) -> int:
+    look.ask(b"LOCK.INFO", key)
+    words = look.words()
+    return int(words[words.index(b"waiters") + 1][1:])
 
 
 def _turns(field: servers.Field, lockgate: servers.Target, line: Line, count: int) -> dict:

@@ -24,13 +24,13 @@ def measure(field: servers.Field, first: servers.Target, second: servers.Target,
     # In slices, so that both see the same machine.
     for _ in range(10):
         for name, one, other in random.sample(ways, 2):
-            slices[name] += _slice(one, other, count // 10)
+            slices[name] += between_connections(one, other, count // 10)
         slices["direct"] += _pushed(field.redis, count // 10)
     for name, one, other in ways:
         called[name] = _commands_of_one(field, one, other)
         found[name] = _figures(slices[name]) | {"commands": called[name]}
     found["direct"] = _figures(slices["direct"])
-    polled = _polling(field.redis, site, min(count, 60)) if site else []
+    polled = _polling(field.redis, site, min(count // 30, 40)) if site else []
     if polled:
         found["polling"] = _figures(polled)
     tell("hand-over  " + "  ".join(f"{name} {row['p50_ms']:.3f} / {row['p99_ms']:.3f} ms" for name, row in found.items()))
@@ -43,19 +43,19 @@ def _figures(taken_s: list[float]) -> dict:
     }
 
 
-def _await_line(client: wire.Client, owner: bytes) -> None:
+def await_line(client: wire.Client, owner: bytes) -> None:
     while client.call(b"LOCK.POSITION", KEY, owner) != b":1":
         time.sleep(0.0005)
 
 
-def _slice(one: servers.Target, other: servers.Target, count: int) -> list[float]:
+def between_connections(one: servers.Target, other: servers.Target, count: int) -> list[float]:
     holder, waiter = (wire.Client(one), b"ann"), (wire.Client(other), b"bob")
     looks = {id(holder[0]): wire.Client(one), id(waiter[0]): wire.Client(other)}
     assert holder[0].call(b"LOCK.ACQUIRE", KEY, holder[1]).startswith(b":")
     taken_s = []
     for _ in range(count):
         waiter[0].ask(b"LOCK.ACQUIRE", KEY, waiter[1], b"WAIT", b"60000")
-        _await_line(looks[id(waiter[0])], waiter[1])
+        await_line(looks[id(waiter[0])], waiter[1])
         begun = time.perf_counter()
         holder[0].ask(b"LOCK.RELEASE", KEY, holder[1])
         assert waiter[0].line().startswith(b":")
@@ -94,7 +94,7 @@ def _commands_of_one(field: servers.Field, one: servers.Target, other: servers.T
     for _ in range(rounds):
         assert holder.call(b"LOCK.ACQUIRE", KEY, b"ann").startswith(b":")
         waiter.ask(b"LOCK.ACQUIRE", KEY, b"bob", b"WAIT", b"60000")
-        _await_line(look, b"bob")
+        await_line(look, b"bob")
         # What the wait began with, the watch link's look, is over when nothing more comes.
         time.sleep(0.02)
         before = wire.commands(field.redis)

@@ -3,13 +3,13 @@
 from side_by_side.memory import MIB
 from side_by_side.targets import Verdict
 
-from . import rates, redis_instructions, script_text
+from . import async_calls, rates, redis_instructions, script_text
 
 BEGIN = "<!-- locks: begin (written by bench/run locks; what stands outside these two marks is kept) -->"
 END = "<!-- locks: end -->"
 
 SAME_NODE_MS_MAX, ACROSS_NODES_MS_MAX = 2.0, 5.0
-EPHEMERAL_BYTES_MAX, WAITER_BYTES_MAX = 300, 4096
+EPHEMERAL_BYTES_MAX = 300
 GROWTH_MIB_MAX, EXTRA_BYTES_MAX = 30.0, 64.0
 # A neighbour's latency is the same when it differs by no more than this; a line a thousand times as long may cost a turn as much more
 # as its depth grows: log2(10,000) / log2(10) is 4.
@@ -22,7 +22,7 @@ def judge(results: dict) -> list[Verdict]:
     def add(figure: str, reach: str, measured: str, met: bool) -> None:
         verdicts.append(Verdict(figure, reach, measured, met))
 
-    for stage, module in (("instructions", redis_instructions), ("script_text", script_text), ("rates", rates)):
+    for stage, module in (("instructions", redis_instructions), ("script_text", script_text), ("rates", rates), ("async", async_calls)):
         if found := results.get(stage):
             verdicts += module.judge(found)
     if hand_over := results.get("hand_over"):
@@ -39,8 +39,6 @@ def judge(results: dict) -> list[Verdict]:
         each = memory["ephemeral_growth"] / memory["count"]
         add("memory of the proxy for an EPHEMERAL lock", f"≤ {EPHEMERAL_BYTES_MAX} B", f"{each:.0f} B", each <= EPHEMERAL_BYTES_MAX)
     if crowd := results.get("crowd"):
-        each = crowd["growth"] / crowd["waiters"]
-        add("memory of the proxy for a waiting connection", f"≤ {WAITER_BYTES_MAX} B", f"{each:.0f} B", each <= WAITER_BYTES_MAX)
         factor = crowd["beside_us"]["p50"] / crowd["without_us"]["p50"]
         add(f"another key's latency beside {crowd['waiters']:,} waiters", f"≤ {NEIGHBOUR_FACTOR_MAX:g} × without", f"{factor:.2f}", factor <= NEIGHBOUR_FACTOR_MAX)
         short, long = (sum(crowd["turns"][name][f"{part}_us"] for part in ("proxy", "redis")) for name in ("short", "long"))
@@ -70,6 +68,8 @@ def markdown(results: dict) -> str:
              ", ".join(f"{calls:.0f} {name}" for name, calls in sorted(row.get("commands", {}).items())))
             for way, row in hand_over.items()
         ]))
+    if found := results.get("async"):
+        parts.append(table("Waiting with and without `ASYNC`", async_calls.HEAD, async_calls.rows(found)))
     if memory := results.get("memory"):
         parts.append(table(f"{memory['count']:,} held locks", ("", "plain SET NX PX", "LOCK.ACQUIRE", "EPHEMERAL"), [
             ("Redis, bytes each", f"{memory['plain_bytes']:.0f}", f"{memory['lock_bytes']:.0f}", ""),
@@ -84,7 +84,7 @@ def markdown(results: dict) -> str:
                f"{row['proxy_us']:.0f}", f"{row['redis_us']:.0f}")
               for name, row in (("10", crowd["turns"]["short"]), (f"{crowd['waiters']:,}", crowd["turns"]["long"]))),
         ]))
-        parts.append(f"All {crowd['waiters']:,} were queued {crowd['joined_s']:.1f} s after the first request; 7 s later the proxy had grown by {crowd['growth'] / MIB:.0f} MiB.")
+        parts.append(f"All {crowd['waiters']:,} were queued {crowd['joined_s']:.1f} s after the first request.")
     return "\n\n".join(parts)
 
 

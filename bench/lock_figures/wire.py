@@ -41,6 +41,13 @@ class Client:
         text, self._came = self._came[:length], self._came[length + 2:]
         return text
 
+    def words(self) -> list[bytes]:
+        """The elements of the next reply, with nested arrays flattened."""
+        head = self.line()
+        if head.startswith(b"*"):
+            return [word for _ in range(int(head[1:])) for word in self.words()]
+        return [self.line() if head.startswith(b"$") and head != b"$-1" else head]
+
     def close(self) -> None:
         self.socket.close()
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+AT_REST_S = 7
 
 
 def cpu_seconds(pid: int) -> float:
@@ -32,7 +33,7 @@ def resident_bytes(pid: int) -> int:
 
 def resident_bytes_at_rest(pid: int) -> int:
     """The same after Lockgate has returned free pages to the system, which it does every 3 s."""
-    time.sleep(7)
+    time.sleep(AT_REST_S)
     return resident_bytes(pid)
 
 
@@ -104,7 +105,7 @@ def describe(root: Path) -> dict[str, str]:
         platform.system(),
     )
     commit = first_line("git", "-C", str(root), "rev-parse", "--short=12", "HEAD")
-    changed = first_line("git", "-C", str(root), "status", "--porcelain", "--untracked-files=no", "--", "src", "Cargo.toml", "Cargo.lock", "lua")
+    changed = first_line("git", "-C", str(root), "status", "--porcelain", "--untracked-files=no", "--", "src", "crates", "Cargo.toml", "Cargo.lock", "lua")
     return {
         "date": time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime()),
         "cpu": f"{os.cpu_count()} × {model}",
