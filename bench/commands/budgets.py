@@ -39,7 +39,7 @@ def record(binary: Path) -> None:
 
 def show(counts: count.Counts) -> None:
     for path, by_process in counts.items():
-        print(f"{path:40}" + "".join(f"{process:>10}{instructions:10,}" for process, instructions in by_process.items()))
+        print(f"{path:50}" + "".join(f"{process:>10}{instructions:10,}" for process, instructions in by_process.items()))
 
 
 def is_within_budgets(binary: Path, profiles: Path | None) -> bool:

@@ -44,18 +44,22 @@ def acquire_natively(client: Client, key: bytes, owner: bytes) -> None:
 
 
 def start(field: servers.Field, redis: servers.Target, rules: Rules, count: int = 2) -> list[Node]:
-    """Each node has granted and released a library's lock and a native one, and knows another if there is one."""
     nodes = [_start_node(field, redis, rules) for _ in range(count)]
+    warm_up(field, [node.target for node in nodes], rules)
+    return nodes
+
+
+def warm_up(field: servers.Field, nodes: list[servers.Target], rules: Rules) -> None:
+    """Afterwards each node has granted and released a library's lock and a native one, and knows another if there is one."""
     for node in nodes:
-        client = Client(node.target)
+        client = Client(node)
         token = new_token()
         acquire_by_set_nx(client, rules.lock_key % 0, token)
         expect(client.call(b"EVAL", RELEASE_SCRIPT, b"1", rules.lock_key % 0, token), b":1")
         acquire_natively(client, b"deploy:0", token)
         expect(client.call(b"LOCK.RELEASE", b"deploy:0", token), b":1")
         client.close()
-    servers.wait_until("the nodes know each other", lambda: count == 1 or all("discovered another node" in field.log_of(node.target) for node in nodes))
-    return nodes
+    servers.wait_until("the nodes know each other", lambda: len(nodes) == 1 or all("discovered another node" in field.log_of(node) for node in nodes))
 
 
 def _start_node(field: servers.Field, redis: servers.Target, rules: Rules) -> Node:

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from data_figures import nodes
 from lock_figures.wire import Client
 from side_by_side import servers
 from topology_figures import clusters
@@ -16,6 +17,8 @@ from . import paths
 Counts = dict[str, dict[str, int]]
 
 WARM_UP_ROUNDS = 20
+# The names of their profiles. The count for Lockgate is the sum over the nodes.
+NODES = ("Lockgate", "Peer")
 # Periodic work would count as much more often as the machine is slower, so it is made rare, or left out.
 QUIET_LOCKGATE = "admin = 'off'\nnodes.heartbeat = '1m'\nnodes.timeout = '5m'\n"
 PERIODIC_FUNCTIONS = ("*Ledger*::sweep", "*SlotMap::from_views")
@@ -42,7 +45,9 @@ def take_total(folder: Path, process: str, copy: Path | None) -> int:
     return int(found[1])
 
 
-def _start(field: servers.Field, is_cluster: bool) -> dict[str, servers.Target]:
+def _start(field: servers.Field, setup: paths.Setup) -> tuple[servers.Target, list[servers.Target]]:
+    """Returns Redis and the nodes."""
+    is_cluster = setup is paths.Setup.CLUSTER
     config = field.folder / "lockgate.toml"
     config.write_text(QUIET_LOCKGATE)
     cluster_options = ("--cluster-enabled", "yes", "--cluster-port", str(servers.free_port())) if is_cluster else ()
@@ -52,33 +57,37 @@ def _start(field: servers.Field, is_cluster: bool) -> dict[str, servers.Target]:
         side.call(b"CLUSTER", b"ADDSLOTSRANGE", b"0", b"%d" % (clusters.SLOTS - 1))
         servers.wait_until("the cluster is up", lambda: b"cluster_state:ok" in side.text(b"CLUSTER", b"INFO"))
     url = f"redis{'-cluster' if is_cluster else ''}://127.0.0.1:{redis.port}"
-    node = field.start_lockgate(url, under=under_callgrind(field.folder, "Lockgate"), options=("--config", str(config)))
-    return {"Lockgate": node, "Redis": redis}
+    has_peer = setup is paths.Setup.TWO_NODES
+    options = ("--config", str(config), *(nodes.FAIR.options if has_peer else ()))
+    started = [field.start_lockgate(url, under=under_callgrind(field.folder, name), options=options) for name in NODES[: 2 if has_peer else 1]]
+    if has_peer:
+        nodes.warm_up(field, started, nodes.FAIR)
+    return redis, started
 
 
 def run(binary: Path, selected: list[paths.HotPath], profiles: Path | None) -> Counts:
     servers.STARTED_WITHIN_S = 120.0
     counts: Counts = {}
-    for is_cluster, group in itertools.groupby(selected, lambda path: path.is_on_cluster):
-        counts |= _run_on(binary, is_cluster, list(group), profiles)
+    for setup, group in itertools.groupby(selected, lambda path: path.setup):
+        counts |= _run_on(binary, setup, list(group), profiles)
     return counts
 
 
-def _run_on(binary: Path, is_cluster: bool, selected: list[paths.HotPath], profiles: Path | None) -> Counts:
+def _run_on(binary: Path, setup: paths.Setup, selected: list[paths.HotPath], profiles: Path | None) -> Counts:
     counts: Counts = {}
     with servers.Field(binary) as field:
-        targets = _start(field, is_cluster)
+        redis, started = _start(field, setup)
+        targets = {**dict(zip(NODES, started, strict=False)), "Redis": redis}
         for path in selected:
             clients: list[Client] = []
-            run_round = path.connect(targets["Lockgate"], clients)
+            run_round = path.connect(started, clients)
             for number in range(WARM_UP_ROUNDS):
                 run_round(number)
             control("--zero", targets)
             requests = sum(run_round(WARM_UP_ROUNDS + number) for number in range(path.rounds))
             control("--dump", targets)
-            counts[path.name] = {
-                process: take_total(field.folder, process, profiles and profiles / f"{process} {path.name}") // requests for process in targets
-            }
+            totals = {process: take_total(field.folder, process, profiles and profiles / f"{process} {path.name}") for process in targets}
+            counts[path.name] = {"Lockgate": sum(totals.get(name, 0) for name in NODES) // requests, "Redis": totals["Redis"] // requests}
             for client in clients:
                 client.close()
     return counts

@@ -25,7 +25,7 @@ class Verdict:
 
     def __str__(self) -> str:
         change = f"{self.instructions / self.budget - 1:+7.1%}" if self.budget else "without a budget"
-        return f"{'FAIL' if self.is_exceeded else 'ok':6}{self.path:40}{self.process:10}{self.instructions:10,} {change}"
+        return f"{'FAIL' if self.is_exceeded else 'ok':6}{self.path:50}{self.process:10}{self.instructions:10,} {change}"
 
 
 def compare(counts: Counts, budgets: Counts, same_toolchain: set[str]) -> list[Verdict]:

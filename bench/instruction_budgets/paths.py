@@ -1,10 +1,14 @@
 """The hot paths. Each sends its next requests only after the last replies, so its batches do not depend on timing."""
 
+import enum
+import functools
 import hashlib
+import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from lock_figures.wire import OWNER, Client
+from data_figures import loads as data_loads
+from lock_figures.wire import Client
 from side_by_side.servers import Target, request
 
 LEASE = b"600000"
@@ -13,15 +17,23 @@ RELEASE_DIGEST = hashlib.sha1(RELEASE_SCRIPT).hexdigest().encode()
 
 # Sends one round of requests, which is numbered, and returns how many there were.
 Round = Callable[[int], int]
-Step = Callable[[bytes], bytes]
+# Returns the requests for a key and its token.
+Step = Callable[[bytes, bytes], list[bytes]]
+
+
+class Setup(enum.Enum):
+    ONE_NODE = enum.auto()
+    CLUSTER = enum.auto()
+    # With `--fair '*'`.
+    TWO_NODES = enum.auto()
 
 
 @dataclass(frozen=True)
 class HotPath:
     name: str
     rounds: int
-    connect: Callable[[Target, list[Client]], Round]
-    is_on_cluster: bool = False
+    connect: Callable[[list[Target], list[Client]], Round]
+    setup: Setup = Setup.ONE_NODE
 
 
 def _connect(target: Target, clients: list[Client]) -> Client:
@@ -34,64 +46,92 @@ def _expect(client: Client, prefixes: tuple[bytes, ...] = (b"+OK", b":1", b"$-1"
         raise OSError(f"an unexpected reply: {line!r}")
 
 
+def _connect_to_each(nodes: list[Target], clients: list[Client], script: bytes) -> list[Client]:
+    connected = [_connect(node, clients) for node in nodes]
+    for client in connected:
+        client.text(b"SCRIPT", b"LOAD", script)
+    return connected
+
+
 def _pipelines(name: str, depth: int, steps: list[Step], prefix: bytes = b"lock", is_heard: bool = False) -> HotPath:
-    """A round takes each step for `depth` new keys."""
-    def connect(target: Target, clients: list[Client]) -> Round:
-        client = _connect(target, clients)
-        client.text(b"SCRIPT", b"LOAD", RELEASE_SCRIPT)
-        listener = _connect(target, clients) if is_heard else None
+    """A round takes each step for `depth` new keys, with a new token for each. The nodes take turns."""
+    def connect(nodes: list[Target], clients: list[Client]) -> Round:
+        callers = _connect_to_each(nodes, clients, RELEASE_SCRIPT)
+        listener = _connect(nodes[0], clients) if is_heard else None
         if listener:
             listener.call(b"SUBSCRIBE", b"lockgate:events")
 
         def run_round(number: int) -> int:
+            client = callers[number % len(callers)]
+            locks = [(b"%s:%06d:%02d" % (prefix, number, at), uuid.uuid4().hex.encode()) for at in range(depth)]
+            replies = 0
             for step in steps:
-                client.socket.sendall(b"".join(step(b"%s:%06d:%02d" % (prefix, number, at)) for at in range(depth)))
-                for _ in range(depth):
+                requests = [one for key, token in locks for one in step(key, token)]
+                client.socket.sendall(b"".join(requests))
+                for _ in requests:
                     _expect(client)
+                replies += len(requests)
                 if listener:
                     heard = 0
                     while heard < depth:
                         heard += listener.line().startswith(b"{")
-            return depth * len(steps)
+            return replies
 
         return run_round
 
     return HotPath(f"{name}, -P {depth}", 300 if depth == 1 else 60, connect)
 
 
-def _hand_over(target: Target, clients: list[Client]) -> Round:
-    """A round is a wait, and the release that ends it."""
-    pair = [_connect(target, clients), _connect(target, clients)]
+def _hand_over(nodes: list[Target], clients: list[Client]) -> Round:
+    """A round is a wait, and the release that ends it. With two nodes, the lock goes from one to the other."""
+    ends = (nodes[0], nodes[-1])
+    pair = [_connect(node, clients) for node in ends]
+    bystanders = [_connect(node, clients) for node in ends]
     pair[0].call(b"LOCK.ACQUIRE", b"turns", b"0", b"TTL", LEASE)
 
     def run_round(number: int) -> int:
         holder, waiter = number % 2, 1 - number % 2
-        waiter_name = b"%d" % waiter
-        pair[waiter].ask(b"LOCK.ACQUIRE", b"turns", waiter_name, b"TTL", LEASE, b"WAIT", LEASE)
-        # Two round trips let the waiter's attempt and the read of its key finish.
-        for words in ((b"GET", b"none"), (b"GET", b"none"), (b"LOCK.RELEASE", b"turns", b"%d" % holder)):
-            pair[holder].ask(*words)
-            _expect(pair[holder])
+        pair[waiter].ask(b"LOCK.ACQUIRE", b"turns", b"%d" % waiter, b"TTL", LEASE, b"WAIT", LEASE)
+        # Two round trips through its node let the waiter's attempt and the read of its key finish.
+        for _ in range(2):
+            bystanders[waiter].call(b"GET", b"none")
+        pair[holder].ask(b"LOCK.RELEASE", b"turns", b"%d" % holder)
+        _expect(pair[holder])
         _expect(pair[waiter])
         return 1
 
     return run_round
 
 
+def _data(load: data_loads.Load) -> HotPath:
+    def connect(nodes: list[Target], clients: list[Client]) -> Round:
+        return functools.partial(load.run_round, _connect_to_each(nodes, clients, data_loads.COUNTER_SCRIPT))
+
+    return HotPath(load.name, 400, connect)
+
+
+def _on_two_nodes(path: HotPath) -> HotPath:
+    return replace(path, name=f"two nodes: {path.name}", setup=Setup.TWO_NODES)
+
+
 def _acquire(*options: bytes) -> Step:
-    return lambda key: request(b"LOCK.ACQUIRE", key, OWNER, b"TTL", LEASE, *options)
+    return lambda key, owner: [request(b"LOCK.ACQUIRE", key, owner, b"TTL", LEASE, *options)]
 
 
-def _release(key: bytes) -> bytes:
-    return bytes(request(b"LOCK.RELEASE", key, OWNER))
+def _release(key: bytes, owner: bytes) -> list[bytes]:
+    return [request(b"LOCK.RELEASE", key, owner)]
 
 
 def _set(*options: bytes) -> Step:
-    return lambda key: request(b"SET", key, OWNER, *options, b"PX", LEASE)
+    return lambda key, token: [request(b"SET", key, token, *options, b"PX", LEASE)]
 
 
-def _release_by_script(key: bytes) -> bytes:
-    return bytes(request(b"EVALSHA", RELEASE_DIGEST, b"1", key, OWNER))
+def _release_by_script(key: bytes, token: bytes) -> list[bytes]:
+    return [request(b"EVALSHA", RELEASE_DIGEST, b"1", key, token)]
+
+
+def _before_get(step: Step) -> Step:
+    return lambda key, token: [*step(key, token), request(b"GET", b"none")]
 
 
 REFERENCE = _pipelines("forwarded SET", 1, [_set()], b"data")
@@ -103,5 +143,12 @@ ALL = [
     HotPath("a wait and its hand-over", 150, _hand_over),
     _pipelines("pairs with a subscriber", 16, [_acquire(), _release], is_heard=True),
     _pipelines("shared acquire and release", 1, [_acquire(b"SHARED"), _release], b"shared"),
-    replace(_pipelines("pairs on a cluster", 16, [_acquire(), _release]), is_on_cluster=True),
+    replace(_pipelines("pairs on a cluster", 16, [_acquire(), _release]), setup=Setup.CLUSTER),
+    *map(_on_two_nodes, [
+        *(_pipelines("SET NX and a release script", depth, [_set(b"NX"), _release_by_script], b"order") for depth in (1, 16)),
+        *(_pipelines("acquire with WAIT and release", depth, [_acquire(b"WAIT", LEASE), _release], b"deploy") for depth in (1, 16)),
+        _pipelines("lock calls before a GET", 1, [_before_get(_acquire(b"WAIT", LEASE)), _before_get(_release)], b"deploy"),
+        *map(_data, data_loads.LOADS),
+        HotPath("a wait and its hand-over", 150, _hand_over),
+    ]),
 ]
