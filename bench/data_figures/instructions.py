@@ -40,9 +40,9 @@ def _count_loads(binary: Path, through_nodes: bool) -> list[float]:
         for load in LOADS:
             for number in range(WARM_UP_ROUNDS):
                 load.run_round(clients, number)
-            count.control("--zero", {"Redis": redis})
+            count.control("zero", {"Redis": redis})
             commands = sum(load.run_round(clients, WARM_UP_ROUNDS + number) for number in range(ROUNDS))
-            count.control("--dump", {"Redis": redis})
+            count.control("dump", {"Redis": redis})
             counts.append(count.take_total(field.folder, "Redis", None) / commands)
             tell(f"{load.label}, {'through two nodes' if through_nodes else 'directly'}: {counts[-1]:,.0f} instructions")
         return counts

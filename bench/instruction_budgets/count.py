@@ -29,8 +29,14 @@ def under_callgrind(folder: Path, process: str) -> tuple[str, ...]:
     return ("valgrind", "--tool=callgrind", *left_out, "--collect-atstart=yes", f"--callgrind-out-file={folder / process}")
 
 
-def control(option: str, targets: dict[str, servers.Target]) -> None:
-    subprocess.run(["callgrind_control", option, *(str(target.pid) for target in targets.values())], capture_output=True, check=True)
+def control(command: str, targets: dict[str, servers.Target]) -> None:
+    """Reaches all processes at once, because the periodic work of each is counted for as long as this takes."""
+    calls = [
+        subprocess.Popen(["vgdb", f"--pid={target.pid}", "--max-invoke-ms=10", command], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        for target in targets.values()
+    ]
+    if {call.wait() for call in calls} != {0}:
+        raise OSError(f"vgdb could not send `{command}` to callgrind")
 
 
 def take_total(folder: Path, process: str, copy: Path | None) -> int:
@@ -83,9 +89,9 @@ def _run_on(binary: Path, setup: paths.Setup, selected: list[paths.HotPath], pro
             run_round = path.connect(started, clients)
             for number in range(WARM_UP_ROUNDS):
                 run_round(number)
-            control("--zero", targets)
+            control("zero", targets)
             requests = sum(run_round(WARM_UP_ROUNDS + number) for number in range(path.rounds))
-            control("--dump", targets)
+            control("dump", targets)
             totals = {process: take_total(field.folder, process, profiles and profiles / f"{process} {path.name}") for process in targets}
             counts[path.name] = {"Lockgate": sum(totals.get(name, 0) for name in NODES) // requests, "Redis": totals["Redis"] // requests}
             for client in clients:

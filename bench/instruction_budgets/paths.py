@@ -107,7 +107,7 @@ def _data(load: data_loads.Load) -> HotPath:
     def connect(nodes: list[Target], clients: list[Client]) -> Round:
         return functools.partial(load.run_round, _connect_to_each(nodes, clients, data_loads.COUNTER_SCRIPT))
 
-    return HotPath(load.name, 400, connect)
+    return HotPath(load.name, 800, connect)
 
 
 def _on_two_nodes(path: HotPath) -> HotPath:

@@ -33,9 +33,9 @@ def measure(binary: Path, locks: int, profiles: Path | None) -> Found:
             for connections in CONNECTIONS:
                 clients = [free_locks.connect(targets[number % len(targets)]) for number in range(connections)]
                 _take_locks(clients, new_lock, WARM_UP_LOCKS)
-                count.control("--zero", {"Redis": redis})
+                count.control("zero", {"Redis": redis})
                 _take_locks(clients, new_lock, locks)
-                count.control("--dump", {"Redis": redis})
+                count.control("dump", {"Redis": redis})
                 profile = profiles and profiles / f"{new_lock.__name__}-{connections}{'-direct' if name == DIRECT else ''}"
                 counts[str(connections)] = count.take_total(field.folder, "Redis", profile) / locks
                 tell(f"instructions  {name}, {connections} connections: {counts[str(connections)]:,.0f}")
