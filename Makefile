@@ -133,13 +133,14 @@ bench: bench-tools ## Measure side by side with direct Redis, other proxies and 
 	$(CARGO) build --locked --workspace --profile suite --example rslock_driver
 	@bench/run proxies
 	@bench/run locks --docs
-	@bench/run modes
+	@bench/run modes --docs
 	@bench/run compare --docs
 	@bench/run scale --docs
 	@bench/run reclaim --docs
 	@bench/run fair --docs
 	@bench/run data --docs
 	@bench/run topologies --docs
+	@bench/run tls --docs
 
 docker: ## Build the container image
 	docker build -t lockgate --build-arg LOCKGATE_COMMIT=$$(git rev-parse --short=12 HEAD) .

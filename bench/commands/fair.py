@@ -59,7 +59,7 @@ def main() -> int:
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--only", nargs="+", default=[], metavar="ADAPTER", help="only these libraries, such as redis-py")
     parser.add_argument("--loads", nargs="+", default=list(rounds.LOADS), choices=rounds.LOADS, help="only these loads")
-    parser.add_argument("--rounds", type=int, default=3, help="rounds of each load (default 3)")
+    parser.add_argument("--rounds", type=int, default=1, help="rounds of each load (default 1)")
     parser.add_argument("--at-once", type=int, default=3, help="libraries that are measured at the same time (default 3)")
     parser.add_argument("--rust-driver", type=Path, default=RUST_DRIVER, help="the rslock driver")
     parser.add_argument("--docs", action="store_true", help="write the tables into the docs")

@@ -9,8 +9,11 @@ from statistics import median
 from lock_figures import wire
 from lock_figures.report import table
 from side_by_side import machine, servers
+from side_by_side.report import write_between_marks
 
 ROOT = Path(__file__).resolve().parents[2]
+BEGIN = "<!-- modes: begin (written by bench/run modes; text outside these two marks is kept) -->"
+END = "<!-- modes: end -->"
 ROUNDS, CALLS, HOLDERS, READERS = 5, 100, 10_000, 1000
 # The node checks each lease once, after a second. A round is shorter than that, and the next waits until the checks are over.
 LEASE_CHECKS_S = 4
@@ -74,7 +77,9 @@ def admission_ms(nodes: list[servers.Target], key: bytes) -> float:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/run modes", description=__doc__)
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
-    binary = parser.parse_args().lockgate.resolve()
+    parser.add_argument("--docs", action="store_true", help="write the figures into the docs")
+    options = parser.parse_args()
+    binary = options.lockgate.resolve()
     if not binary.is_file():
         parser.error(f"{binary} is missing; run `make build`")
     machine.raise_open_files()
@@ -82,8 +87,12 @@ def main() -> int:
     with servers.Field(binary) as field:
         assert field.redis
         nodes = [field.start(servers.LOCKGATE)]
-        print(table("One acquire", ("", "CPU of Redis, µs", "÷ exclusive", "scripts"), cost_rows(field.redis, nodes[0])))
+        costs = table("One acquire", ("", "CPU of Redis, µs", "÷ exclusive", "scripts"), cost_rows(field.redis, nodes[0]))
         nodes.append(field.start(servers.LOCKGATE))
         times_ms = [admission_ms(nodes, b"stack:%d" % number) for number in range(ROUNDS)]
-    print(f"\nA release admits {READERS:,} readers on two nodes in {median(times_ms):.0f} ms (at most {max(times_ms):.0f}).")
+    admission = f"A writer's release admits {READERS:,} readers on two nodes in {median(times_ms):.0f} ms (at most {max(times_ms):.0f})."
+    text = f"{machine.headline(ROOT)}\n\n{costs}\n\n{admission}"
+    print(text)
+    if options.docs:
+        write_between_marks(ROOT / "docs/contributing/benchmarks/README.md", text, BEGIN, END)
     return 0

@@ -19,6 +19,9 @@ from side_by_side.tell import tell
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs/contributing/benchmarks/README.md"
 STAGES = ("throughput", "latency", "memory", "pauses", "calls")
+DEFAULT_STAGES = [stage for stage in STAGES if stage != "calls"]
+# Connections and depth. The other combinations show nothing that these do not.
+DEFAULT_LOADS = [(1, 1), (50, 1), (50, 16), (50, 64), (500, 1)]
 DEFAULT_KINDS = (servers.DIRECT, servers.LOCKGATE, servers.LOCKGATE_2, servers.HAPROXY, servers.TWEMPROXY)
 PROGRAMS = ("redis-server", "redis-benchmark", "haproxy", "nutcracker")
 
@@ -53,16 +56,16 @@ def arguments() -> argparse.Namespace:
     whole_numbers = lambda text: [int(part) for part in text.split(",")]
     words = lambda text: text.split(",")
     parser = argparse.ArgumentParser(prog="bench/run proxies", description=__doc__.split("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="about two minutes: fewer and shorter rounds, GET only; writes no page")
-    parser.add_argument("--rounds", type=int, help="rounds of every load (default 5)")
-    parser.add_argument("--seconds", type=float, help="how long one load goes to one target in a round (default 1.5)")
+    parser.add_argument("--quick", action="store_true", help="fewer and shorter rounds; writes no page")
+    parser.add_argument("--rounds", type=int, help="rounds of every load (default 3)")
+    parser.add_argument("--seconds", type=float, help="how long one load goes to one target in a round (default 0.6)")
     parser.add_argument("--targets", type=words, help="of " + ",".join(kind.name for kind in servers.KINDS)
                         + "; direct is always among them (default all but other)")
-    parser.add_argument("--depths", type=whole_numbers, default=[1, 16, 64], help="requests under way per connection (default 1,16,64)")
-    parser.add_argument("--connections", type=whole_numbers, default=[1, 50, 500], help="connections (default 1,50,500)")
-    parser.add_argument("--commands", type=words, help="of redis-benchmark's tests (default get,set)")
+    parser.add_argument("--depths", type=whole_numbers, help="requests under way per connection (default 1, and 16 and 64 with 50 connections)")
+    parser.add_argument("--connections", type=whole_numbers, help="connections (default 1,50,500)")
+    parser.add_argument("--commands", type=words, help="of redis-benchmark's tests (default get)")
     parser.add_argument("--idle", type=int, help="idle connections to weigh (default 10000)")
-    parser.add_argument("--stages", type=words, default=list(STAGES), help="of " + ",".join(STAGES) + " (default all)")
+    parser.add_argument("--stages", type=words, default=DEFAULT_STAGES, help="of " + ",".join(STAGES) + " (default all but calls)")
     parser.add_argument("--lockgate", type=Path, help="a binary to measure (default: target/release/lockgate, built first)")
     parser.add_argument("--other", type=Path, help="a second Lockgate binary, measured beside the first")
     parser.add_argument("--docs", action=argparse.BooleanOptionalAction, help="write the docs (default for a full run)")
@@ -71,11 +74,11 @@ def arguments() -> argparse.Namespace:
     options = parser.parse_args()
 
     full = not (options.quick or options.rounds or options.seconds or options.targets or options.other or options.commands
-                or options.idle or options.stages != list(STAGES) or options.depths != [1, 16, 64] or options.connections != [1, 50, 500])
+                or options.idle or options.stages != DEFAULT_STAGES or options.depths or options.connections)
     options.docs = full if options.docs is None else options.docs
-    options.rounds = options.rounds or (2 if options.quick else 5)
-    options.seconds = options.seconds or (0.5 if options.quick else 1.5)
-    options.commands = options.commands or (["get"] if options.quick else ["get", "set"])
+    options.rounds = options.rounds or (1 if options.quick else 3)
+    options.seconds = options.seconds or (0.3 if options.quick else 0.6)
+    options.commands = options.commands or ["get"]
     options.idle = options.idle or (3_000 if options.quick else 10_000)
     names = {kind.name: kind for kind in servers.KINDS}
     unknown = [name for name in options.targets or [] if name not in names] + [stage for stage in options.stages if stage not in STAGES]
@@ -111,8 +114,10 @@ def run(options: argparse.Namespace) -> dict:
     folder.mkdir(parents=True, exist_ok=True)
     kept = folder / time.strftime("%Y%m%d-%H%M%S.json", time.gmtime())
     results: dict = {"about": about(options), "targets": [kind.name for kind in options.kinds]}
-    cells = [throughput.Cell(command, connections, depth)
-             for command in options.commands for connections in options.connections for depth in options.depths]
+    loads = DEFAULT_LOADS
+    if options.connections or options.depths:
+        loads = [(connections, depth) for connections in options.connections or [1, 50, 500] for depth in options.depths or [1, 16, 64]]
+    cells = [throughput.Cell(command, *load) for command in options.commands for load in loads]
 
     def keep(stage: str, found: object) -> None:
         results[stage] = found
@@ -121,14 +126,14 @@ def run(options: argparse.Namespace) -> dict:
     with servers.Field(options.lockgate, options.other) as field:
         # Each stage has processes of its own: what an earlier load made them hold is none of its figures.
         if "latency" in options.stages:
-            with_all(field, options.kinds, lambda running: keep("latency", latency.measure(running, 6.0 if options.quick else 20.0)))
+            with_all(field, options.kinds, lambda running: keep("latency", latency.measure(running, 3.0 if options.quick else 10.0)))
         if "throughput" in options.stages:
             keep("throughput", throughput.measure(field, options.kinds, cells, options.rounds, options.seconds))
         if "calls" in options.stages and calls.available():
             some = [cell for cell in cells if cell.command == "get" and (cell.connections == 50 or cell.depth == 1)]
             with_all(field, options.kinds, lambda running: keep("calls", calls.measure(field.redis, running, some)))
         if "pauses" in options.stages:
-            rounds, seconds = (1, 1.0) if options.quick else (3, 1.5)
+            rounds, seconds = (1, 0.5) if options.quick else (3, 0.7)
             throughput.fill(field)
             keep("pauses", pause.measure(field, options.kinds, rounds, seconds))
         if "memory" in options.stages:

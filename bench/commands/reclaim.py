@@ -31,8 +31,8 @@ def main() -> int:
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--few", type=int, default=10_000, help="held locks for the delay of grants (default 10,000)")
     parser.add_argument("--many", type=int, default=1_000_000, help="held locks for the other figures (default 1,000,000)")
-    parser.add_argument("--rounds", type=int, default=5, help="restarts for the delay of grants (default 5)")
-    parser.add_argument("--failovers", type=int, default=3, help="planned failovers of each kind (default 3)")
+    parser.add_argument("--rounds", type=int, default=3, help="restarts for the delay of grants (default 3)")
+    parser.add_argument("--failovers", type=int, default=2, help="planned failovers of each kind (default 2)")
     parser.add_argument("--docs", action="store_true", help="write the tables into the docs")
     options = parser.parse_args()
     if not options.lockgate.is_file():

@@ -1,7 +1,7 @@
 """Measures Lockgate's TLS beside HAProxy's, both before one Redis with one thread each, in turn: requests a second, and what each costs the
 proxy in CPU, which a busy machine changes less.
 
-    bench/run tls [--lockgate target/release/lockgate] [--rounds 5] [--seconds 1.5]
+    bench/run tls [--lockgate target/release/lockgate] [--rounds 3] [--seconds 0.7] [--docs]
 """
 
 import argparse
@@ -10,10 +10,15 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from side_by_side import machine
+from side_by_side.report import write_between_marks
+
 # The same starting and stopping as in the other benchmark.
 from . import hostile
 
 ROOT = Path(__file__).resolve().parents[2]
+BEGIN = "<!-- tls: begin (written by bench/run tls; text outside these two marks is kept) -->"
+END = "<!-- tls: end -->"
 
 HAPROXY = """
 global
@@ -54,8 +59,9 @@ def requests_a_second(port: int, folder: str, depth: int, count: int) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench/run tls", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", default="target/release/lockgate")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.5)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=0.7)
+    parser.add_argument("--docs", action="store_true", help="write the table into the docs")
     options = parser.parse_args()
     ports = {"redis": hostile.free_port(), "plain": hostile.free_port()}
     gates = {"HAProxy": hostile.free_port(), "Lockgate": hostile.free_port()}
@@ -70,14 +76,16 @@ def main() -> None:
             hostile.running(["haproxy", "-db", "-f", f"{folder}/HAProxy"], gates["HAProxy"]) as theirs,
             hostile.running([options.lockgate, "--config", f"{folder}/Lockgate"], gates["Lockgate"]) as ours,
         ):
-            print("| `GET` of 100 bytes, 50 connections | HAProxy | Lockgate |\n|---|---|---|")
-            for depth in (1, 16, 64):
-                compare({"HAProxy": theirs, "Lockgate": ours}, gates, folder, depth, options)
+            rows = [compare({"HAProxy": theirs, "Lockgate": ours}, gates, folder, depth, options) for depth in (1, 16, 64)]
+    text = "\n".join([machine.headline(ROOT), "", "| `GET` of 100 bytes, 50 connections | HAProxy | Lockgate |", "|---|---|---|", *rows])
+    print(text)
+    if options.docs:
+        write_between_marks(ROOT / "docs/contributing/benchmarks/README.md", text, BEGIN, END)
 
 
 def compare(
     processes: dict[str, subprocess.Popen], ports: dict[str, int], folder: str, depth: int, options: argparse.Namespace
-) -> None:
+) -> str:
     rates: dict[str, list[float]] = {name: [] for name in ports}
     costs: dict[str, list[float]] = {name: [] for name in ports}
     count = max(5000, int(requests_a_second(ports["HAProxy"], folder, depth, 5000 * min(depth, 16)) * options.seconds))
@@ -88,4 +96,4 @@ def compare(
             rates[name].append(requests_a_second(ports[name], folder, depth, count))
             costs[name].append((cpu_us(processes[name]) - before) / count)
     told = [f"{statistics.median(rates[name]):,.0f}/s, {statistics.median(costs[name]):.1f} µs each" for name in ports]
-    print(f"| `-P {depth}` | {' | '.join(told)} |", flush=True)
+    return f"| `-P {depth}` | {' | '.join(told)} |"

@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/run topologies", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
-    parser.add_argument("--rounds", type=int, default=5, help="rounds of each load, and failovers (default 5)")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds of each load, and failovers (default 3)")
     parser.add_argument("--docs", action="store_true", help="write the tables and the plot into docs/")
     options = parser.parse_args()
     if not options.lockgate.is_file():

@@ -32,9 +32,7 @@ HEAD = ("", "the node's memory per waiting call, bytes", "median hand-over, µs"
 
 
 def measure(binary: Path, calls: int, hand_overs: int) -> Found:
-    found = {"bytes": _bytes_per_call(binary, calls), "hand_over_us": _hand_overs_us(binary, hand_overs)}
-    tell(f"async  {found}")
-    return found
+    return {"bytes": _bytes_per_call(binary, calls), "hand_over_us": _hand_overs_us(binary, hand_overs)}
 
 
 def _acquire(key: bytes, *options: bytes) -> bytes:
@@ -70,11 +68,17 @@ def _bytes_per_call(binary: Path, calls: int) -> dict[str, float]:
         before = resident_bytes()
         for way in (ASYNC, ASYNC_APART):
             _send_in_batches(connect(way), [_acquire(key, b"WAIT", HOUR_MS, b"ASYNC") for key in keys[way]], b":0")
+            tell(f"async  {calls:,} calls wait: {way}")
         for key in keys[BLOCKING]:
             connect(BLOCKING).socket.sendall(_acquire(key, b"WAIT", HOUR_MS))
         observer = connect(BLOCKING)
         servers.wait_until("all calls wait", lambda: crowd.count_waiters(observer, keys[BLOCKING][0]) == calls)
-        return {way: (after - before[way]) / calls for way, after in resident_bytes().items()}
+        tell(f"async  {calls:,} calls wait: {BLOCKING}")
+        after = resident_bytes()
+        # This spares the nodes the work of taking each call out of its queue.
+        for target in targets.values():
+            target.process.kill()
+    return {way: (after[way] - before[way]) / calls for way in keys}
 
 
 def _hand_overs_us(binary: Path, count: int) -> dict[str, float]:

@@ -24,28 +24,25 @@ def measure(field: servers.Field, count: int) -> dict:
     side = wire.Client(field.redis)
     found: dict = {"count": each * CONNECTIONS}
     plain = streams(b"SET", b"KEY", OWNER, b"NX", b"PX", LONG_LEASE)
-    found["plain_bytes"] = _fill_and_weigh(field.redis, plain, each, b"+OK", side)
+    side.call(b"FLUSHALL")
+    wire.pour(field.redis, plain, each, b"+OK")
+    found["plain_bytes"] = _flush_and_weigh(side) / found["count"]
     lockgate = field.start(servers.LOCKGATE)
     wire.pour(lockgate, streams(b"GET", b"KEY"), each, b"$-1")
     before = machine.resident_bytes(lockgate.pid)
-    found["lock_bytes"] = _fill_and_weigh(
-        lockgate, streams(b"LOCK.ACQUIRE", b"KEY", OWNER, b"TTL", LONG_LEASE), each, b":", side)
-    found["proxy_growth"] = machine.resident_bytes(lockgate.pid) - before
-    field.stop(lockgate)
+    wire.pour(lockgate, streams(b"LOCK.ACQUIRE", b"KEY", OWNER, b"TTL", LONG_LEASE), each, b":")
+    found["proxy_growth"] = machine.resident_bytes_at_rest(lockgate.pid) - before
+    _kill(lockgate)
+    found["lock_bytes"] = _flush_and_weigh(side) / found["count"]
     lockgate = field.start(servers.LOCKGATE)
     wire.pour(lockgate, streams(b"GET", b"KEY"), each, b"$-1")
     before = machine.resident_bytes(lockgate.pid)
     ephemeral = streams(b"LOCK.ACQUIRE", b"KEY", OWNER, b"TTL", LONG_LEASE, b"EPHEMERAL")
     held = wire.pour(lockgate, ephemeral, each, b":", stay=True)
-    found["ephemeral_burst"] = machine.resident_bytes(lockgate.pid) - before
     found["ephemeral_growth"] = machine.resident_bytes_at_rest(lockgate.pid) - before
+    _kill(lockgate)
     for client in held:
         client.close()
-    give_up = time.monotonic() + 60
-    while int(side.call(b"DBSIZE")[1:]) > 1 and time.monotonic() < give_up:
-        time.sleep(0.05)
-    found["ephemeral_left"] = int(side.call(b"DBSIZE")[1:])
-    field.stop(lockgate)
     side.call(b"FLUSHALL")
     side.close()
     tell(f"memory  plain {found['plain_bytes']:.0f} B, lock {found['lock_bytes']:.0f} B; proxy +{found['proxy_growth'] / 2**20:.1f} MiB, "
@@ -58,11 +55,15 @@ def _used(side: wire.Client) -> int:
     return int(next(line for line in text.split() if line.startswith("used_memory:")).split(":")[1])
 
 
-def _fill_and_weigh(target: servers.Target, streams: list[bytes], each: int, expect: bytes, side: wire.Client) -> float:
-    """Bytes per key: by how much used_memory shrinks when all of them go, so that no connection's buffers are among them."""
-    side.call(b"FLUSHALL")
-    wire.pour(target, streams, each, expect)
+def _kill(lockgate: servers.Target) -> None:
+    """A running node would restore its locks after a flush."""
+    lockgate.process.kill()
+    lockgate.process.wait()
+
+
+def _flush_and_weigh(side: wire.Client) -> int:
+    """By how much used_memory shrinks when all keys go, so that no connection's buffers are counted."""
     time.sleep(0.5)
     full = _used(side)
     side.call(b"FLUSHALL")
-    return (full - _used(side)) / (each * len(streams))
+    return full - _used(side)

@@ -51,9 +51,7 @@ def markdown(results: dict) -> str:
     parts = [
         f"{about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}; "
         + "; ".join(about["versions"]) + f". {about['rounds']} rounds, medians.",
-        table("Figures to reach", ("figure", "to reach", "measured", "reached"), [
-            (verdict.figure, verdict.reach, verdict.measured, "yes" if verdict.met else "**no**") for verdict in judge(results)
-        ]),
+        verdict_table(judge(results)),
     ]
     if found := results.get("instructions"):
         parts.append(table("Redis' instructions for a lock and its release, two nodes", redis_instructions.HEAD, redis_instructions.rows(found)))
@@ -73,8 +71,7 @@ def markdown(results: dict) -> str:
     if memory := results.get("memory"):
         parts.append(table(f"{memory['count']:,} held locks", ("", "plain SET NX PX", "LOCK.ACQUIRE", "EPHEMERAL"), [
             ("Redis, bytes each", f"{memory['plain_bytes']:.0f}", f"{memory['lock_bytes']:.0f}", ""),
-            ("the proxy's growth, MiB", "", f"{memory['proxy_growth'] / MIB:.1f}", f"{memory['ephemeral_burst'] / MIB:.1f}"),
-            ("the same 7 s later", "", "", f"{memory['ephemeral_growth'] / MIB:.1f}"),
+            ("the node's growth after 7 s, MiB", "", f"{memory['proxy_growth'] / MIB:.1f}", f"{memory['ephemeral_growth'] / MIB:.1f}"),
         ]))
     if crowd := results.get("crowd"):
         parts.append(table(f"Beside and among {crowd['waiters']:,} waiters for one key, µs", ("", "p50", "p99", "CPU of the proxy", "CPU of Redis"), [
@@ -86,6 +83,12 @@ def markdown(results: dict) -> str:
         ]))
         parts.append(f"All {crowd['waiters']:,} were queued {crowd['joined_s']:.1f} s after the first request.")
     return "\n\n".join(parts)
+
+
+def verdict_table(verdicts: list[Verdict]) -> str:
+    return table("Figures to reach", ("figure", "to reach", "measured", "reached"), [
+        (verdict.figure, verdict.reach, verdict.measured, "yes" if verdict.met else "**no**") for verdict in verdicts
+    ])
 
 
 def table(title: str, head: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:

@@ -9,7 +9,7 @@ from side_by_side import machine
 
 from . import held_locks
 
-IDLE_S = 10.0
+IDLE_S = 5.0
 UNCONTENDED_PAIRS = 2000
 
 

@@ -93,6 +93,11 @@ def first_line(*command: str) -> str:
     return (done.stdout or done.stderr).strip().split("\n")[0]
 
 
+def headline(root: Path) -> str:
+    about = describe(root)
+    return f"{about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}."
+
+
 def describe(root: Path) -> dict[str, str]:
     """Machine and versions, in the words of the report."""
     model = next(

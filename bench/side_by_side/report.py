@@ -21,8 +21,6 @@ def write_between_marks(page: Path, text: str, begins: str = BEGIN, ends: str = 
     old = page.read_text()
     # The targets and system calls are printed only for whoever runs the benchmark.
     text = re.sub(r"### (Figures to reach|Targets|System calls.*)\n\n(\|.*\n)+\n*", "", text + "\n")
-    # They also get fewer rows: these loads and cluster sizes show nothing that their neighbours do not.
-    text = re.sub(r"^\| (\w+ (1|500) × `-P (16|64)`|`[^`]+`, cluster of [245]) \|.*\n", "", text, flags=re.MULTILINE)
     before, begin, rest = old.partition(begins)
     _, end, after = rest.partition(ends)
     if not begin or not end:

@@ -8,7 +8,7 @@ from side_by_side import machine, servers
 from side_by_side.tell import tell
 
 SLOTS = 16_384
-MASTERS = range(1, 7)
+MASTERS = (1, 3, 6)
 SINGLE, TWEMPROXY = "single", "twemproxy"
 GET = "GET key:__rand_int__"
 
@@ -26,7 +26,7 @@ GETS = {
     16: Load(GET, 16, 400_000, (SINGLE, TWEMPROXY, 1, 3)),
     64: Load(GET, 64, 640_000, (SINGLE, TWEMPROXY, *MASTERS)),
 }
-LOCKS = Load(rates.COMMANDS[rates.ACQUIRE], 16, 64_000, (SINGLE, *MASTERS))
+LOCKS = Load(rates.COMMANDS[rates.NO_WAIT], 16, 64_000, (SINGLE, *MASTERS))
 
 
 def measure(field: servers.Field, rounds: int) -> dict[Load, list[dict]]:
