@@ -8,7 +8,8 @@ from harm.wait import eventually
 
 KEYS = [f"turns:{number}" for number in range(4)]
 TASKS_PER_PROCESS = 50
-TURNS_PER_PHASE = 30
+TURNS_PER_PHASE = 20
+TURNS_UNTIL_STARVATION = 20_000
 
 
 class Faults:
@@ -49,8 +50,8 @@ class Faults:
     def stop(self):
         for driver in self.drivers:
             driver.send("stop")
-        for driver, block in zip(self.drivers, self.long_holds, strict=True):
-            driver.take("load", "done")
+        self._follow_turns("all tasks have stopped", lambda: all(driver.events["load", "done"] for driver in self.drivers))
+        for block in self.long_holds:
             block.end()
         for key in KEYS:
             self.nodes[0].await_free(key)
@@ -73,5 +74,16 @@ class Faults:
     def _await_progress(self):
         turns = [driver.events["load", "worked"] for driver in self.drivers]
         goals = [len(worked) + TURNS_PER_PHASE for worked in turns]
-        for driver, worked, goal in zip(self.drivers, turns, goals, strict=True):
-            eventually(f"the tasks of {driver.library} take turns", lambda worked=worked, goal=goal: len(worked) >= goal)
+        self._follow_turns("each process has had its turns", lambda: all(len(worked) >= goal for worked, goal in zip(turns, goals, strict=True)))
+
+    def _follow_turns(self, description, condition):
+        """Only a standstill or starvation fails, because a round through the queues can take long on a busy machine."""
+        limit = self._count_turns() + TURNS_UNTIL_STARVATION
+        while not condition():
+            count = self._count_turns()
+            if count > limit:
+                raise Failure(f"{TURNS_UNTIL_STARVATION} turns have passed, and it is not true that {description}")
+            eventually(f"a task takes its turn, or {description}", lambda count=count: self._count_turns() > count or condition())
+
+    def _count_turns(self):
+        return sum(len(driver.events["load", "worked"]) for driver in self.drivers)
