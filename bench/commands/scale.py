@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 from comparison import driver
+from lock_figures.report import verdict_table
 from scale_figures import capacity, growth, report
 from side_by_side import machine, servers
 from side_by_side.report import write_between_marks
@@ -20,7 +21,9 @@ ROOT = Path(__file__).resolve().parents[2]
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/run scale", description=__doc__.split("\n")[0])
     parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
-    parser.add_argument("--docs", action="store_true", help="write the tables into the documentation")
+    output = parser.add_mutually_exclusive_group()
+    output.add_argument("--quick", action="store_true", help="only a contended key with more and more nodes")
+    output.add_argument("--docs", action="store_true", help="write the tables into the documentation")
     options = parser.parse_args()
     binary = options.lockgate.resolve()
     if not (binary.is_file() and driver.BINARY.is_file()):
@@ -30,7 +33,11 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.environ |= {"LOCKGATE_MAX_QUEUE": str(2 * max(growth.CLIENTS)), "LOCKGATE_ADMIN": "off"}
     try:
-        text = report.markdown(machine.describe(ROOT), capacity.measure(binary), growth.measure(binary))
+        if options.quick:
+            found = growth.measure(binary, growth.CONTENDED)
+            text = f"{verdict_table([report.contention_verdict(found)])}\n\n{report.growth_table(found)}"
+        else:
+            text = report.markdown(machine.describe(ROOT), capacity.measure(binary), growth.measure(binary, None))
     except KeyboardInterrupt:
         return 130
     except (servers.StartFailed, OSError) as failed:

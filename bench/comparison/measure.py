@@ -13,7 +13,7 @@ from . import driver
 from .driver import Endpoint, Load, Sample
 from .systems import System
 
-CLIENTS, KEYS, RATES = (2, 8, 64, 1000), (1, 16, 10_000), (500, 2000, 8000)
+CLIENTS, KEYS, RATES = (2, 16, 256), (1, 10_000), (1000, 8000)
 ALONE = Load(1, 10_000)
 HAND_OVER = Load(8, 1, hold_ms=1)
 GRID = [Load(clients, keys) for keys in KEYS for clients in CLIENTS]

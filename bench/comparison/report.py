@@ -5,7 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 from statistics import median
 
-from lock_figures.report import table
+from lock_figures.report import table, verdict_table
+from side_by_side.targets import Verdict
 
 from . import systems
 from .driver import Load, Sample
@@ -51,11 +52,9 @@ def _targets(found: AllResults) -> str:
         return _median(found[system], HAND_OVER, lambda sample: sample.hand_over_us[0])
 
     goals = [(system, goal) for system, goal in ((systems.LOCKGATE, 1.5), (systems.LIBRARY, 2.5)) if {system, systems.POSTGRES} <= found.keys()]
-    rows: list[tuple[str, ...]] = [
-        (f"{system.name}: hand-over ÷ PostgreSQL", f"≤ {goal}", f"{hand_over_us(system) / hand_over_us(systems.POSTGRES):.2f}")
-        for system, goal in goals
-    ]
-    return str(table("Targets", ("figure", "target", "measured"), rows))
+    return verdict_table([
+        Verdict.at_most(f"{system.name}: hand-over ÷ PostgreSQL", goal, hand_over_us(system) / hand_over_us(systems.POSTGRES)) for system, goal in goals
+    ])
 
 
 def _open_loop_cell(results: Results, load: Load) -> str:
@@ -76,7 +75,7 @@ def markdown(about: dict[str, str], found: AllResults, is_complete: bool) -> str
         parts += [
             "![Pairs of acquire and release per second, by clients and keys](comparison.svg)",
             by_load("Pairs of acquire and release per second", GRID, clients_and_keys, lambda results, load: f"{_rate(results, load):,.0f}"),
-            by_load("CPU of all servers per pair, µs", [load for load in GRID if load.clients >= 64], clients_and_keys,
+            by_load("CPU of all servers per pair, µs", [load for load in GRID if load.clients == max(CLIENTS)], clients_and_keys,
                     lambda results, load: f"{_median(results, load, lambda sample: sum(sample.cpu_us)):,.0f}"),
             by_load("Jain's index without a pause between holds", [load for load in GRID if load.keys == 1], clients_and_keys,
                     lambda results, load: f"{_median(results, load, lambda sample: sample.jain):.2f}"),
@@ -88,8 +87,8 @@ def markdown(about: dict[str, str], found: AllResults, is_complete: bool) -> str
 def plot(found: AllResults, path: Path) -> None:
     """Draws the rates against the number of clients, in one panel for each number of keys."""
     lines = [
-        'set terminal svg size 960,380 font "sans-serif,12" background "white"', f'set output "{path}"', "set multiplot layout 1,4",
-        "set logscale xy", "set grid", "set yrange [10:100000]", "set xrange [1.5:1400]", f"set xtics ({', '.join(map(str, CLIENTS))})",
+        'set terminal svg size 960,380 font "sans-serif,12" background "white"', f'set output "{path}"', f"set multiplot layout 1,{len(KEYS) + 1}",
+        "set logscale xy", "set grid", "set yrange [10:200000]", "set xrange [1.5:350]", f"set xtics ({', '.join(map(str, CLIENTS))})",
         'set xlabel "clients"', 'set format y "%.0s%c"', "unset key",
     ]
     styles = [f"with linespoints linewidth 2 linetype {at + 1} title '{system.name.replace('`', '')}'" for at, system in enumerate(found)]

@@ -3,9 +3,10 @@
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
+from data_figures import nodes
 from lock_figures import wire
 from side_by_side import servers
 
@@ -14,6 +15,8 @@ from .driver import Endpoint
 
 # How long replication stands still before a Redis master is killed.
 STALL_S = 0.2
+# How bench/driver names its locks.
+DRIVER_KEY = b"lock:%d"
 SENTINEL_SETTINGS = "sentinel monitor main 127.0.0.1 {port} 1\nsentinel down-after-milliseconds main 1000\n"
 
 # Kills the master, the primary or the leader, and returns the endpoint once another has taken over.
@@ -32,19 +35,22 @@ def _endpoint(client: str, entries: list[servers.Target], behind: tuple[servers.
     return Endpoint(client, [entry.port for entry in entries], [target.pid for target in (*entries, *behind)])
 
 
-def _start_lockgate(field: servers.Field, client: str, upstream: str) -> servers.Target:
+def _start_nodes(field: servers.Field, client: str, upstream: str) -> list[servers.Target]:
     config = field.folder / "fair.toml"
     config.write_text('[[lock_keys]]\nmatch = "*"\nfair = true\nfair_hold = "250ms"\n')
-    return field.start_lockgate(upstream, options=("--admin", "off", *(("--config", str(config)) if client == "set-nx" else ())))
+    options = ("--config", str(config)) if client == "set-nx" else nodes.FAIR.options
+    started = [field.start_lockgate(upstream, options=("--admin", "off", *options)) for _ in range(2)]
+    nodes.warm_up(field, started, replace(nodes.FAIR, lock_key=DRIVER_KEY))
+    return started
 
 
 def _lockgate(client: str, field: servers.Field, _: ExitStack) -> Endpoint:
     redis = field.start_redis()
-    return _endpoint(client, [_start_lockgate(field, client, f"redis://127.0.0.1:{redis.port}")], (redis,))
+    return _endpoint(client, _start_nodes(field, client, f"redis://127.0.0.1:{redis.port}"), (redis,))
 
 
-def _redis(count: int, field: servers.Field, _: ExitStack) -> Endpoint:
-    return _endpoint("set-nx", [field.start_redis() for _ in range(count)])
+def _redis(client: str, count: int, field: servers.Field, _: ExitStack) -> Endpoint:
+    return _endpoint(client, [field.start_redis() for _ in range(count)])
 
 
 def _sentinel(client_of_lockgate: str | None, field: servers.Field, _: ExitStack) -> tuple[Endpoint, Failover]:
@@ -57,8 +63,8 @@ def _sentinel(client_of_lockgate: str | None, field: servers.Field, _: ExitStack
     servers.wait_until("Sentinel knows the replica", lambda: b"slaves=1" in to_sentinel.text(b"INFO", b"sentinel"))
     before, after = _endpoint("set-nx", [master]), _endpoint("set-nx", [replica])
     if client_of_lockgate:
-        lockgate = _start_lockgate(field, client_of_lockgate, f"redis-sentinel://127.0.0.1:{sentinel.port}/main")
-        before = after = _endpoint(client_of_lockgate, [lockgate])
+        started = _start_nodes(field, client_of_lockgate, f"redis-sentinel://127.0.0.1:{sentinel.port}/main")
+        before = after = _endpoint(client_of_lockgate, started)
 
     def fail_over() -> Endpoint:
         to_replica.call(b"CONFIG", b"SET", b"masterauth", b"wrong", b"masteruser", b"nobody")
@@ -73,7 +79,7 @@ def _sentinel(client_of_lockgate: str | None, field: servers.Field, _: ExitStack
 
 def _redlock(field: servers.Field, _: ExitStack) -> tuple[Endpoint, Failover]:
     masters = [field.start_redis() for _ in range(3)]
-    return _endpoint("set-nx", masters), lambda: _endpoint("set-nx", [field.restart_redis(masters[0]), *masters[1:]])
+    return _endpoint("redlock", masters), lambda: _endpoint("redlock", [field.restart_redis(masters[0]), *masters[1:]])
 
 
 def _of_members(client: str, members: list[peers.Member]) -> Endpoint:
@@ -115,8 +121,8 @@ POSTGRES = System("PostgreSQL", lambda _, stack: _of_members("postgres", [peers.
 ALL = (
     LOCKGATE,
     LIBRARY,
-    System("Redis, `SET NX`", partial(_redis, 1), partial(_sentinel, None)),
-    System("Redlock", partial(_redis, 3), _redlock),
+    System("Redis, `SET NX`", partial(_redis, "set-nx", 1), partial(_sentinel, None)),
+    System("Redlock", partial(_redis, "redlock", 3), _redlock),
     POSTGRES,
     _consensus("etcd", peers.start_etcd, peers.is_etcd_leader),
     _consensus("ZooKeeper", peers.start_zookeeper, peers.is_zookeeper_leader),

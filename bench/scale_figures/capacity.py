@@ -30,7 +30,7 @@ def _pipelined(started: deployment.Deployment) -> Cost:
     samples = []
     for _ in range(SAMPLES):
         before = cpu_us()
-        rate = rates.requests_per_second(started.nodes[0], rates.COMMANDS[rates.ACQUIRE], 16, PIPELINED_CALLS, 10**9)
+        rate = rates.requests_per_second(started.nodes[0], rates.COMMANDS[rates.NO_WAIT], 16, PIPELINED_CALLS, 10**9)
         samples.append((rate, *((after - earlier) / PIPELINED_CALLS for after, earlier in zip(cpu_us(), before, strict=True))))
     return Cost(*(median(column) for column in zip(*samples, strict=True)))
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from statistics import median
 
 from comparison import driver
+from data_figures.nodes import FAIR, warm_up
 from lock_figures import wire
 from side_by_side import servers
 from topology_figures import clusters
@@ -48,7 +49,6 @@ def start(binary: Path, nodes: int = 1, cluster_masters: int = 0) -> Iterator[De
         sides = [wire.Client(master) for master in masters if cluster_masters]
         servers.wait_until("the cluster is up", lambda: all(b"cluster_state:ok" in side.text(b"CLUSTER", b"INFO") for side in sides))
         url = f"redis{'-cluster' if cluster_masters else ''}://127.0.0.1:{masters[0].port}"
-        deployment = Deployment([field.start_lockgate(url) for _ in range(nodes)], masters)
-        for node in deployment.nodes:
-            wire.Client(node).call(b"LOCK.ACQUIRE", b"first:%d" % node.port, wire.OWNER)
+        deployment = Deployment([field.start_lockgate(url, options=FAIR.options) for _ in range(nodes)], masters)
+        warm_up(field, deployment.nodes, FAIR)
         yield deployment

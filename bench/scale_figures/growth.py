@@ -14,7 +14,8 @@ from . import deployment
 from .capacity import UNCONTENDED
 from .deployment import Cost
 
-LOCKS, CLIENTS, NODES, MASTERS = (20_000, 200_000, 2_000_000), (100, 1000, 10_000), (1, 2, 8), (1, 3, 10)
+LOCKS, CLIENTS, NODES, MASTERS = (10_000, 100_000, 1_000_000), (100, 1000, 10_000), (1, 2, 8), (1, 3, 10)
+CONTENDED = "nodes, one contended key"
 CONNECTIONS_TO_FILL = 10
 # A node that uses less than this share of a core has finished the checks of its new leases.
 IDLE_SHARE = 0.05
@@ -56,17 +57,18 @@ def _point(binary: Path, count: int, load: Load, nodes: int = 1, cluster_masters
         return Point(count, started.cost(load), sum(machine.peak_resident_bytes(node.pid) for node in started.nodes))
 
 
-def measure(binary: Path) -> dict[str, list[Point]]:
+def measure(binary: Path, only: str | None) -> dict[str, list[Point]]:
     dimensions: dict[str, Callable[[], Iterator[Point]]] = {
         "held locks": lambda: _held_locks(binary),
         "waiters for one key": lambda: (_point(binary, count, Load(count, 1)) for count in CLIENTS),
         "busy connections": lambda: (_point(binary, count, Load(count, 1_000_000)) for count in CLIENTS),
         "nodes": lambda: (_point(binary, count, UNCONTENDED, nodes=count) for count in NODES),
-        "nodes, one contended key": lambda: (_point(binary, count, Load(64, 1), nodes=count) for count in NODES),
+        CONTENDED: lambda: (_point(binary, count, Load(64, 1), nodes=count) for count in NODES),
         "masters": lambda: (_point(binary, count, UNCONTENDED, cluster_masters=count) for count in MASTERS),
     }
     found = {}
     for name, points in dimensions.items():
-        found[name] = list(points())
-        tell(name)
+        if only in (None, name):
+            found[name] = list(points())
+            tell(name)
     return found

@@ -2,11 +2,12 @@
 
 import math
 
-from lock_figures.report import table
+from lock_figures.report import table, verdict_table
+from side_by_side.targets import Verdict
 
 from .capacity import Capacity
 from .deployment import Cost
-from .growth import Point
+from .growth import CONTENDED, Point
 
 BEGIN = "<!-- sizing: begin (written by bench/run scale; text outside these two marks is kept) -->"
 END = "<!-- sizing: end -->"
@@ -29,11 +30,25 @@ def _cost_row(label: str, cost: Cost) -> tuple[str, ...]:
     return label, f"{cost.per_s:,.0f}", f"{cost.nodes_us:.1f}", f"{cost.masters_us:.1f}", f"{cost.pair_p95_us / 1000:.1f}" if cost.pair_p95_us else ""
 
 
+def _cpu_ratio(point: Point, first: Point) -> float:
+    return (point.cost.nodes_us + point.cost.masters_us) / (first.cost.nodes_us + first.cost.masters_us)
+
+
 def _growth_row(name: str, point: Point, first: Point) -> tuple[str, ...]:
     cost, added = point.cost, point.count - first.count
-    ratio = (cost.nodes_us + cost.masters_us) / (first.cost.nodes_us + first.cost.masters_us)
+    ratio = _cpu_ratio(point, first)
     each = f"{(point.node_bytes - first.node_bytes) / added:,.0f}" if added else ""
     return name, f"{point.count:,}", f"{cost.nodes_us:.1f}", f"{cost.masters_us:.1f}", f"{ratio:.2f}", f"{point.node_bytes / MIB:,.0f}", each
+
+
+def contention_verdict(growth: dict[str, list[Point]]) -> Verdict:
+    first, *_, last = growth[CONTENDED]
+    return Verdict.at_most(f"CPU for a contended key with {last.count} nodes ÷ with one", 1.5, _cpu_ratio(last, first))
+
+
+def growth_table(growth: dict[str, list[Point]]) -> str:
+    head = ("", "count", "Lockgate, µs", "Redis, µs", "both ÷ first row", "nodes' memory, MiB", "bytes for each more")
+    return table("Growth, measured", head, [_growth_row(name, point, points[0]) for name, points in growth.items() for point in points])
 
 
 def markdown(about: dict[str, str], capacities: tuple[Capacity, Capacity], growth: dict[str, list[Point]]) -> str:
@@ -46,12 +61,12 @@ def markdown(about: dict[str, str], capacities: tuple[Capacity, Capacity], growt
     needs: list[tuple[str, ...]] = [(f"{rate:,}", _needs(rate, server.half_load, cluster.half_load), _needs(rate, server.pipelined, cluster.pipelined)) for rate in RATES]
     return "\n\n".join([
         f"{about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}.",
-        table("Targets", ("figure", "target", "measured"), [
-            ("pipelined acquire, cluster ÷ one server: Lockgate", "≤ 1.5", f"{cluster.pipelined.nodes_us / server.pipelined.nodes_us:.2f}"),
-            ("the same in Redis", "≤ 1.5", f"{cluster.pipelined.masters_us / server.pipelined.masters_us:.2f}"),
+        verdict_table([
+            Verdict.at_most("pipelined acquire, cluster ÷ one server: Lockgate", 1.5, cluster.pipelined.nodes_us / server.pipelined.nodes_us),
+            Verdict.at_most("the same in Redis", 1.5, cluster.pipelined.masters_us / server.pipelined.masters_us),
+            contention_verdict(growth),
         ]),
         table("Cost of an operation, measured", ("", "operations/s", "Lockgate, µs", "Redis, µs", "p95 of a pair, ms"), costs),
         table("Lockgate's cores / upstream, extrapolated", ("operations/s", "one call at a time", "pipelined"), needs),
-        table("Growth, measured", ("", "count", "Lockgate, µs", "Redis, µs", "both ÷ first row", "nodes' memory, MiB", "bytes for each more"),
-              [_growth_row(name, point, points[0]) for name, points in growth.items() for point in points]),
+        growth_table(growth),
     ])

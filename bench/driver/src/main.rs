@@ -30,8 +30,10 @@ trait LockClient: Sized + 'static {
 enum System {
     /// `LOCK.ACQUIRE` with `WAIT`.
     Lockgate,
-    /// `SET NX` with retries, on a majority of the addresses.
+    /// `SET NX` with retries. Each client uses one of the addresses.
     SetNx,
+    /// The same on a majority of the addresses.
+    Redlock,
     Postgres,
     Etcd,
     Zookeeper,
@@ -83,7 +85,8 @@ async fn main() -> Result<()> {
     let work = async {
         match args.system {
             System::Lockgate => run::<redis_locks::Lockgate>(args).await,
-            System::SetNx => run::<redis_locks::SetNx>(args).await,
+            System::SetNx => run::<redis_locks::SetNx<false>>(args).await,
+            System::Redlock => run::<redis_locks::SetNx<true>>(args).await,
             System::Postgres => run::<postgres::AdvisoryLocks>(args).await,
             System::Etcd => run::<etcd::Session>(args).await,
             System::Zookeeper => run::<zookeeper::Session>(args).await,

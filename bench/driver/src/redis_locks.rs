@@ -1,5 +1,6 @@
 //! The clients that speak the Redis protocol.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -18,6 +19,12 @@ const COMPARE_AND_DELETE: &str =
 async fn open(address: &String) -> Result<MultiplexedConnection> {
     let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
     Ok(redis::Client::open(format!("redis://{address}"))?.get_multiplexed_async_connection_with_config(&config).await?)
+}
+
+/// Gives the nodes to new clients in turn.
+fn next_node(addresses: &[String]) -> Result<&String> {
+    static CLIENTS: AtomicUsize = AtomicUsize::new(0);
+    addresses.iter().cycle().nth(CLIENTS.fetch_add(1, Ordering::Relaxed)).context("no address")
 }
 
 fn key_name(key: u32) -> String {
@@ -50,8 +57,7 @@ impl LockClient for Lockgate {
     type Guard = ();
 
     async fn connect(addresses: &[String], lease_ms: u64) -> Result<Self> {
-        let address = fastrand::choice(addresses).context("no address")?;
-        Ok(Lockgate { connection: open(address).await?, owner: new_token(), lease_ms })
+        Ok(Lockgate { connection: open(next_node(addresses)?).await?, owner: new_token(), lease_ms })
     }
 
     async fn acquire(&mut self, key: u32) -> Result<()> {
@@ -70,14 +76,14 @@ impl LockClient for Lockgate {
     }
 }
 
-/// The usual Redis lock on one master, and Redlock on several.
-pub struct SetNx {
+/// The usual Redis lock: through one of the addresses, or as Redlock on all of them.
+pub struct SetNx<const IS_REDLOCK: bool> {
     masters: Vec<MultiplexedConnection>,
     release_script: Script,
     lease_ms: u64,
 }
 
-impl SetNx {
+impl<const IS_REDLOCK: bool> SetNx<IS_REDLOCK> {
     async fn attempt(&mut self, key: u32, token: &str) -> Result<bool> {
         let mut command = cmd("SET");
         command.arg(key_name(key)).arg(token).arg("NX").arg("PX").arg(self.lease_ms);
@@ -99,10 +105,11 @@ impl SetNx {
     }
 }
 
-impl LockClient for SetNx {
+impl<const IS_REDLOCK: bool> LockClient for SetNx<IS_REDLOCK> {
     type Guard = String;
 
     async fn connect(addresses: &[String], lease_ms: u64) -> Result<Self> {
+        let addresses = if IS_REDLOCK { addresses } else { std::slice::from_ref(next_node(addresses)?) };
         let masters = try_join_all(addresses.iter().map(open)).await?;
         Ok(SetNx { masters, release_script: Script::new(COMPARE_AND_DELETE), lease_ms })
     }
