@@ -9,6 +9,18 @@ use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
 
 impl WaitQueue {
+    /// Handles a claim that the node that wrote it has reported. A late report is harmless, because every script compares the value.
+    pub(super) fn on_claim_announced(&mut self, id: CallId, value: Arc<[u8]>, now: MonotonicTime) {
+        // The key watcher was faster.
+        if self.key_state.last_value.as_ref() == Some(&value) {
+            return;
+        }
+        self.record_lock_claim(id, value, now);
+        if self.scripts.is_confirming_claim(id) {
+            self.upstream_entry.on_claimed(id);
+        }
+    }
+
     /// Handles a key that holds a claim (a short reservation of the lock) for this node's call `id`.
     pub(super) fn record_lock_claim(&mut self, id: CallId, value: Arc<[u8]>, now: MonotonicTime) {
         if self.scripts.claim_in_flight().is_some_and(|claim| claim.value == value) {

@@ -304,6 +304,8 @@ pub enum Event {
     ReleaseReply { ends_calls_of: Option<OwnerId>, sent: SentScript, outcome: ReleaseScriptOutcome },
     /// The owner released the key through another node, which ends its calls up to `at_us` (Unix time by the upstream's clock).
     ReleasedElsewhere { owner: OwnerId, at_us: u64 },
+    /// Another node reports that it has written the claim `value` for `call`. The key may have changed again since.
+    ClaimAnnounced { call: CallId, value: Arc<[u8]> },
     /// A grant must be undone, because no client received it or its connection has closed. It expires by itself after `lease_ms`.
     UndoGrant { value: Arc<[u8]>, lease_ms: u64 },
     /// The holder set a new lease, counted from now.

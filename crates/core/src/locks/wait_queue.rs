@@ -78,6 +78,7 @@ impl WaitQueue {
                 self.on_release_reply(sent, outcome, now);
             }
             Event::ReleasedElsewhere { owner, at_us } => self.on_remote_release(owner, at_us, now),
+            Event::ClaimAnnounced { call, value } => self.on_claim_announced(call, value, now),
             Event::UndoGrant { value, lease_ms } => self.scripts.schedule_grant_undo(value, lease_ms, now),
             Event::Extended { lease_ms } => self.key_state.record_extension(lease_ms, now),
             Event::HandOverReply { sent, outcome } => self.on_hand_over_reply(sent, outcome, now),

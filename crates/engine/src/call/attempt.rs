@@ -134,7 +134,8 @@ impl Attempt {
             AttemptOutcome::Refused { observed_lock, arrival_us, .. } => {
                 Some(AttemptRefusal { holder_value: Some(observed_lock.value.clone()), arrival_us: *arrival_us })
             }
-            AttemptOutcome::HandedOver { arrival_us, .. } => {
+            AttemptOutcome::HandedOver { recipient, arrival_us, .. } => {
+                queue_driver.announce_to_peers(key, None, Some(recipient));
                 Some(AttemptRefusal { holder_value: None, arrival_us: *arrival_us })
             }
             _ => None,

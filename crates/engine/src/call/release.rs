@@ -20,8 +20,8 @@ use crate::context::RequestContext;
 use crate::error::LockError;
 use crate::holds::{EndCause, Ended, HoldChange, Holds};
 use crate::keepalives::KeepaliveRegistry;
-use crate::peers::{Membership, PeerRpc, RpcOrigin, RpcRequest, encode_number};
-use crate::queue_driver::{QueueDriver, QueuePanicGuard, empty_grant_input};
+use crate::peers::RpcRequest;
+use crate::queue_driver::{QueueDriver, QueuePanicGuard, ReleaseNotice, empty_grant_input};
 use crate::stats::LockStats;
 use crate::tasks::{BackgroundTasks, DetachOnDrop};
 use crate::wait_queues::WaitQueues;
@@ -31,8 +31,6 @@ use crate::reply::{CallResult, LockReply, integer};
 use crate::settings::LockSettings;
 use crate::value::parse_fence;
 
-/// The one-way RPC that reports an owner's release and its upstream time (Unix µs). Peers end that owner's earlier calls on the key.
-const RPC_LOCK_RELEASED: &str = "released";
 /// The one-way RPC that reports a `LOCK.FORCE`, so that the connection that renews the former owner's lock rechecks it.
 pub(super) const RPC_FORCE_RELEASED: &str = "taken";
 
@@ -44,8 +42,7 @@ pub struct Releaser {
     pub clock: Clock,
     pub settings: Arc<LockSettings>,
     pub store: Arc<Store>,
-    pub membership: Arc<Membership>,
-    pub rpc: Arc<PeerRpc>,
+
     pub wait_queues: Arc<WaitQueues>,
     pub queue_driver: Arc<QueueDriver>,
     pub holds: Arc<Holds>,
@@ -236,14 +233,10 @@ impl SentRelease<'_> {
         // A release with a fence may refer to an older hold, so it ends the owner's calls only if it succeeded.
         let ends_calls = freed.as_ref().is_ok_and(|freed| fence.is_none() || freed.outcome == HolderOutcome::Applied);
         let ends_calls_of = owner.filter(|_| ends_calls).cloned();
-        if let (Some(owner), Ok(ReleaseScriptReply { released_at_us: Some(at_us), .. })) = (&ends_calls_of, &freed)
-            && !releaser.membership.is_alone()
-        {
-            releaser.rpc.broadcast(&RpcRequest::for_key(
-                RPC_LOCK_RELEASED,
-                key,
-                [owner.as_bytes().to_vec(), encode_number(at_us)],
-            ));
+        if let Ok(freed) = &freed {
+            let notice =
+                freed.released_at_us.and_then(|at_us| Some(ReleaseNotice { owner: ends_calls_of.clone()?, at_us }));
+            releaser.queue_driver.announce_to_peers(key, notice, freed.hand_over.as_ref());
         }
         let event = Event::ReleaseReply { ends_calls_of, sent: grant_input.to_sent_script(), outcome };
         releaser.queue_driver.apply_event(key, event, service);
@@ -300,22 +293,11 @@ impl SentRelease<'_> {
     }
 }
 
-/// Handles a peer's notice of a release. Other requests are ignored.
-pub fn on_peer_release(releaser: &Releaser, request: &RpcRequest, origin: &RpcOrigin<'_>) {
-    let key = &request.key;
-    let owner = || OwnerId::new(request.arg(0)?);
+/// Handles a peer's notice of a `LOCK.FORCE`. Other requests are ignored.
+pub fn on_peer_force(releaser: &Releaser, request: &RpcRequest) {
     if request.method == RPC_FORCE_RELEASED
-        && let Some(owner) = owner()
+        && let Some(owner) = request.arg(0).and_then(OwnerId::new)
     {
-        releaser.keepalives.request_recheck(key, owner.as_bytes());
-    } else if request.method == RPC_LOCK_RELEASED
-        && let (Some(owner), Some(at_us)) = (owner(), request.numeric_arg(1))
-    {
-        let event = Event::ReleasedElsewhere { owner: owner.clone(), at_us };
-        if let Some(effects) =
-            releaser.wait_queues.dispatch_event_if(key, |queue| queue.has_owner(&owner), event, releaser.clock.now())
-        {
-            releaser.queue_driver.execute_effects(effects, key, &origin.router.service_caller(key.db));
-        }
+        releaser.keepalives.request_recheck(&request.key, owner.as_bytes());
     }
 }

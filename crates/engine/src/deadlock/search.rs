@@ -28,6 +28,7 @@ use crate::clock::Clock;
 use crate::error::LockError;
 use crate::holds::Holds;
 use crate::peers::{Membership, PeerRpc, RPC_TIMEOUT, RpcRequest, encode_number};
+
 use crate::value::parse_holder;
 use crate::wait_queues::WaitQueues;
 use crate::wait_queues::entry::QueueEffects;
@@ -57,6 +58,8 @@ pub struct DeadlockSearch<'a> {
     pub membership: &'a Membership,
     pub rpc: &'a PeerRpc,
     pub wait_queues: &'a WaitQueues,
+    /// Whether a key changes hands many times a second.
+    pub is_key_busy: &'a dyn Fn(&LockKey) -> bool,
     pub holds: &'a Holds,
     pub deadlocks: &'a DeadlockDetector,
     pub history: &'a DeadlockHistory,
@@ -81,14 +84,24 @@ impl DeadlockSearch<'_> {
             if self.clock.now() >= next_round {
                 next_round = self.clock.now().plus_ms(DEADLOCK_SEARCH_INTERVAL_MS);
                 rounds += 1;
-                starts.extend(
-                    self.deadlocks.graph.lock().take_changed_waits(rounds.is_multiple_of(SEARCHES_PER_FULL_SEARCH)),
-                );
+                starts.extend(self.take_periodic_starts(rounds.is_multiple_of(SEARCHES_PER_FULL_SEARCH)));
             }
             if !starts.is_empty() {
                 self.search(&starts).await;
             }
         }
+    }
+
+    /// The waits from which a periodic search starts. A key that keeps changing hands is in no deadlock, so its waits are postponed.
+    fn take_periodic_starts(&self, is_full: bool) -> Vec<CallId> {
+        let mut graph = self.deadlocks.graph.lock();
+        let calls = graph.take_changed_waits(is_full);
+        let waits: Vec<_> =
+            calls.into_iter().filter_map(|call| Some((call, graph.wait_report(call)?.wait.key))).collect();
+        drop(graph);
+        let (busy, quiet): (Vec<_>, Vec<_>) = waits.into_iter().partition(|(_, key)| (self.is_key_busy)(key));
+        self.reschedule_search(&busy.into_iter().map(|(call, _)| call).collect());
+        quiet.into_iter().map(|(call, _)| call).collect()
     }
 
     async fn search(&self, starts: &FastSet<CallId>) {

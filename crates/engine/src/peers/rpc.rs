@@ -130,8 +130,13 @@ impl PeerRpc {
 
     /// Sends all peers a request that has no response.
     pub fn broadcast(&self, request: &RpcRequest) {
+        self.send(self.split_by_reachability(&[]).0, request);
+    }
+
+    /// Sends `nodes` a request that has no response.
+    pub fn send(&self, nodes: Vec<Arc<str>>, request: &RpcRequest) {
         let request_id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
-        self.enqueue_message(self.split_by_reachability(&[]).0, request.encode(request_id));
+        self.enqueue_message(nodes, request.encode(request_id));
     }
 
     pub fn respond(&self, to: &str, request_id: u64, fields: &[Vec<u8>]) {

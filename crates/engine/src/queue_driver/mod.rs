@@ -1,15 +1,18 @@
 //! Does the I/O for wait queues: watches their keys, runs their timers and sends their hand-over scripts.
 
+mod hand_over_rate;
 mod observers;
+mod peer_notices;
 mod unconfirmed_waiters;
 mod watched_keys;
 
+pub use peer_notices::{PeerNotices, RPC_LOCKS_CHANGED, ReleaseNotice};
 pub use watched_keys::WatchedKeys;
 
 use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::locks::{Event, GrantInput, HandOverOutcome, ObservedLock};
+use lockgate_core::locks::{Event, GrantInput, GrantRecipient, HandOverOutcome, ObservedLock, WaitQueue};
 use lockgate_store::{GroupStep, HandOverScriptReply, Store, StoreError};
 use lockgate_telemetry::panic_guard::restart_on_panic;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
@@ -19,12 +22,14 @@ use tokio::sync::Notify;
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
 use crate::deadlock::DeadlockDetector;
+use crate::peers::{RpcOrigin, RpcRequest};
 use crate::settings::LockSettings;
 use crate::stats::LockStats;
 use crate::tasks::BackgroundTasks;
 use crate::wait_queues::WaitQueues;
 use crate::wait_queues::entry::{PendingHandOver, QueueEffects};
 use observers::{Observer, Observers};
+use peer_notices::PeerNotice;
 use unconfirmed_waiters::UnconfirmedWaiters;
 
 use crate::value::to_observed_lock;
@@ -34,6 +39,7 @@ pub struct QueueDriver {
     pub watched_keys: WatchedKeys,
     pub unconfirmed_waiters: UnconfirmedWaiters,
     pub observers: Observers,
+    pub peer_notices: PeerNotices,
     pub clock: Clock,
     pub settings: Arc<LockSettings>,
     pub store: Arc<Store>,
@@ -78,8 +84,46 @@ impl QueueDriver {
             wait_queues.dispatch_without_link(key, Event::HoldsFound(holds), self.clock.now());
             stats.emit_hand_over(key, sent_at, self.clock.now());
         }
+        // The other nodes may not have read the group yet, if it has just replaced an exclusive hold.
+        if self.watched_keys.is_busy(key, self.clock.now()) {
+            self.peer_notices.announce_turn(key, &step.marker.value);
+        }
         self.deadlocks.on_holder_observed(key, Some(&step.marker.value));
         to_observed_lock(store, step.marker.clone())
+    }
+
+    /// Tells the peers of a script's `release`, and of its `recipient` if that is a waiter of theirs.
+    pub fn announce_to_peers(&self, key: &LockKey, release: Option<ReleaseNotice>, recipient: Option<&GrantRecipient>) {
+        let claim = match recipient {
+            Some(GrantRecipient::Claimed { call: None, value }) => Some(&**value),
+            _ => None,
+        };
+        if release.is_some() || claim.is_some() {
+            self.peer_notices.announce(key, release, claim, self.watched_keys.is_busy(key, self.clock.now()));
+        }
+    }
+
+    /// Handles a peer's message about releases or a claim. Other requests are ignored.
+    pub fn on_peer_notice(self: &Arc<Self>, request: &RpcRequest, origin: &RpcOrigin<'_>) {
+        let Some(PeerNotice { claim, releases, must_relay }) = PeerNotice::decode(request) else { return };
+        let key = &request.key;
+        let service = origin.router.service_caller(key.db);
+        // The releases go first, because one of them may end the call that has the claim.
+        for ReleaseNotice { owner, at_us } in &releases {
+            let has_owner = |queue: &WaitQueue| queue.has_owner(owner);
+            let event = Event::ReleasedElsewhere { owner: owner.clone(), at_us: *at_us };
+            if let Some(effects) = self.wait_queues.dispatch_event_if(key, has_owner, event, self.clock.now()) {
+                self.execute_effects(effects, key, &service);
+            }
+        }
+        if must_relay {
+            self.peer_notices.keep(key, releases);
+        }
+        if let Some(value) = claim
+            && let Some(grantee) = self.store.local_call_in_lock_value(value).filter(|grantee| grantee.is_lock_claim)
+        {
+            self.apply_event(key, Event::ClaimAnnounced { call: grantee.call, value: value.into() }, &service);
+        }
     }
 
     /// Undoes a grant by its full value, and hands the key to the next waiter.
@@ -119,6 +163,7 @@ impl QueueDriver {
     /// Watches `key` for as long as the result is kept.
     pub fn observe(&self, key: &LockKey) -> Observer<'_> {
         let observer = self.observers.add(key);
+        self.watched_keys.end_pause(key);
         self.watched_keys.add_key(
             key,
             |key| self.needs_watching(key),
@@ -191,6 +236,7 @@ async fn run_hand_overs<C: Caller>(driver: Arc<QueueDriver>, key: LockKey, first
         let outcome = match store.hand_over(&service, &key, &task, &grant_input.candidates, times, is_rule_key).await {
             Ok(HandOverScriptReply::HandedToWaiter(recipient, registered)) => {
                 stats.record_hand_over(&key, &recipient, since);
+                driver.announce_to_peers(&key, None, Some(&recipient));
                 HandOverOutcome::HandedOver { recipient, registered }
             }
             Ok(HandOverScriptReply::Confirmed(grant, registered)) => {

@@ -2,13 +2,15 @@
 //!
 //! A key is added when it gets its first waiter or observer, and removed once it has none. All workers add keys, and the watch link's task reads them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use lockgate_core::domain::{Db, FastMap, LockKey};
+use lockgate_core::domain::{Db, FastMap, Fence, LockKey, MonotonicTime};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use super::hand_over_rate::HandOverRate;
 
 /// Keys without waiters are swept out only when at least this many keys are watched.
 const WATCHED_KEYS_SWEEP_MIN: usize = 256;
@@ -30,6 +32,8 @@ struct WatchedKeyTable {
     to_read: VecDeque<LockKey>,
     /// The keys to revisit at the next heartbeat.
     deferred_to_heartbeat: Vec<LockKey>,
+    /// When to read each busy key that has changed. A key whose stage is no longer `Paused` is skipped.
+    paused: BTreeSet<(MonotonicTime, LockKey)>,
     /// The size at which keys without waiters are swept.
     sweep_at_count: usize,
 }
@@ -39,6 +43,7 @@ struct WatchedKey {
     db: Db,
     stage: KeyWatchStage,
     queue_changes: QueueChangeThrottle,
+    hand_overs: HandOverRate,
 }
 
 /// Limits the reads that changes to a key's upstream queue trigger: one immediately, and one more at the next heartbeat.
@@ -63,6 +68,8 @@ enum KeyWatchStage {
     },
     /// The key has been read, and the upstream will send an invalidation when it changes.
     Watched,
+    /// The key is busy and has changed. It is read again shortly.
+    Paused,
     Deferred,
 }
 
@@ -76,7 +83,7 @@ impl WatchedKeys {
             table.drop_keys_without_waiters(has_waiters);
         }
         let is_watched = match table.stage_mut(key) {
-            Some(KeyWatchStage::Watched) => true,
+            Some(KeyWatchStage::Watched | KeyWatchStage::Paused) => true,
             Some(KeyWatchStage::Pending | KeyWatchStage::Reading { .. }) => false,
             Some(stage @ KeyWatchStage::Deferred) => {
                 *stage = KeyWatchStage::Pending;
@@ -84,8 +91,12 @@ impl WatchedKeys {
                 false
             }
             None => {
-                let entry =
-                    WatchedKey { db: key.db, stage: KeyWatchStage::Pending, queue_changes: QueueChangeThrottle::None };
+                let entry = WatchedKey {
+                    db: key.db,
+                    stage: KeyWatchStage::Pending,
+                    queue_changes: QueueChangeThrottle::None,
+                    hand_overs: HandOverRate::default(),
+                };
                 table.by_name.entry(key.name.clone()).or_default().push(entry);
                 table.count += 1;
                 table.to_read.push_back(key.clone());
@@ -163,7 +174,42 @@ impl WatchedKeys {
 
     /// Queues a read of the lock `name` in every database in which it has waiters.
     pub fn on_lock_changed(&self, name: &[u8]) {
-        self.table.lock().mark_changed(name);
+        self.table.lock().mark_changed(name, |_| None);
+    }
+
+    /// Like [`Self::on_lock_changed`], for a change that the upstream reports. The read of a busy key may wait.
+    pub fn on_lock_invalidated(&self, name: &[u8], now: MonotonicTime) {
+        self.table.lock().mark_changed(name, |hand_overs| hand_overs.paused_until(now));
+    }
+
+    /// Queues the reads of busy keys that are due. Returns when the next one is.
+    pub fn resume_due_reads(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let mut table = self.table.lock();
+        while table.paused.first()?.0 <= now {
+            let (_, key) = table.paused.pop_first()?;
+            table.resume(key);
+        }
+        table.paused.first().map(|(at, _)| *at)
+    }
+
+    /// Makes `key` count as quiet, and reads it now if its read was waiting.
+    pub fn end_pause(&self, key: &LockKey) {
+        let mut table = self.table.lock();
+        let Some(entry) = table.entry_mut(key) else { return };
+        entry.hand_overs = HandOverRate::default();
+        table.resume(key.clone());
+        self.key_added.notify_one();
+    }
+
+    /// See [`HandOverRate::on_read`].
+    pub fn record_holder(&self, key: &LockKey, fence: Option<Fence>, now: MonotonicTime) {
+        if let Some(entry) = self.table.lock().entry_mut(key) {
+            entry.hand_overs.on_read(fence, now);
+        }
+    }
+
+    pub fn is_busy(&self, key: &LockKey, now: MonotonicTime) -> bool {
+        self.table.lock().entry_mut(key).is_some_and(|entry| entry.hand_overs.is_busy(now))
     }
 
     /// Handles a change to the upstream queue of the lock `name`. The first change per heartbeat triggers an immediate read, because the
@@ -192,7 +238,7 @@ impl WatchedKeys {
         let mut table = self.table.lock();
         let names: Vec<Arc<[u8]>> = table.by_name.keys().cloned().collect();
         for name in names {
-            table.mark_changed(&name);
+            table.mark_changed(&name, |_| None);
         }
     }
 
@@ -252,13 +298,26 @@ impl WatchedKeyTable {
         }
     }
 
-    fn mark_changed(&mut self, name: &[u8]) {
+    fn resume(&mut self, key: LockKey) {
+        if let Some(stage @ KeyWatchStage::Paused) = self.stage_mut(&key) {
+            *stage = KeyWatchStage::Pending;
+            self.to_read.push_back(key);
+        }
+    }
+
+    fn mark_changed(&mut self, name: &[u8], paused_until: impl Fn(&HandOverRate) -> Option<MonotonicTime>) {
         let Some((name, entries)) = watched_keys_named(&mut self.by_name, name) else { return };
         for entry in entries {
             match &mut entry.stage {
-                stage @ KeyWatchStage::Watched => {
-                    *stage = KeyWatchStage::Pending;
-                    self.to_read.push_back(LockKey::from_shared_name(entry.db, name.clone()));
+                stage @ (KeyWatchStage::Watched | KeyWatchStage::Paused) => {
+                    let key = LockKey::from_shared_name(entry.db, name.clone());
+                    if let Some(until) = paused_until(&entry.hand_overs) {
+                        *stage = KeyWatchStage::Paused;
+                        self.paused.insert((until, key));
+                    } else {
+                        *stage = KeyWatchStage::Pending;
+                        self.to_read.push_back(key);
+                    }
                 }
                 // Only a change after the `GET` was answered needs another read. The `GET` itself sees earlier changes.
                 KeyWatchStage::Reading { is_armed: true, has_changed } => *has_changed = true,
@@ -269,7 +328,7 @@ impl WatchedKeyTable {
 
     /// Drops keys without waiters. The next sweep runs when the table has doubled, so the amortized cost is constant.
     fn drop_keys_without_waiters(&mut self, has_waiters: impl Fn(&LockKey) -> bool) {
-        let WatchedKeyTable { by_name, count, sweep_at_count, to_read, deferred_to_heartbeat } = self;
+        let WatchedKeyTable { by_name, count, sweep_at_count, to_read, deferred_to_heartbeat, .. } = self;
         by_name.retain(|name, entries| {
             entries.retain(|entry| {
                 matches!(entry.stage, KeyWatchStage::Reading { .. })
@@ -369,6 +428,37 @@ mod tests {
         keys.on_read_complete(&k);
         keys.on_heartbeat();
         assert_eq!(next(&keys), None);
+    }
+
+    #[test]
+    fn the_read_of_a_busy_key_waits_unless_a_peer_or_an_observer_asks_for_it() {
+        let keys = WatchedKeys::default();
+        let k = key(0, "k");
+        let now = MonotonicTime(1);
+        let pause = || {
+            (1..9).for_each(|fence| keys.record_holder(&k, Some(Fence(fence)), now));
+            keys.on_lock_invalidated(b"k", now);
+            assert!(add_key(&keys, &k));
+            assert_eq!(next(&keys), None);
+        };
+        let read = || {
+            assert_eq!(next(&keys), Some(k.clone()));
+            keys.on_read_complete(&k);
+        };
+        watch_and_read(&keys, &k);
+        pause();
+        let due = keys.resume_due_reads(now).unwrap();
+        assert_eq!(next(&keys), None);
+        assert_eq!(keys.resume_due_reads(due), None);
+        read();
+        pause();
+        keys.on_lock_changed(b"k");
+        read();
+        pause();
+        keys.end_pause(&k);
+        read();
+        keys.on_lock_invalidated(b"k", now);
+        read();
     }
 
     #[test]

@@ -159,6 +159,7 @@ impl LockService {
             membership: &self.state.membership,
             rpc: &self.state.rpc,
             wait_queues: &self.state.wait_queues,
+            is_key_busy: &|key| self.queues.queue_driver.watched_keys.is_busy(key, self.state.clock.now()),
             holds: &self.state.holds,
             deadlocks: &self.queues.deadlocks,
             history: &self.queries.deadlock_history,
@@ -235,7 +236,8 @@ impl LockService {
     fn answer_peer_rpc(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
         let LockService { state, queues, libraries, changes, queries, node, .. } = self;
         let reserved_ms = state.settings.queue_position_ttl_ms;
-        release::on_peer_release(&changes.releaser, request, origin);
+        release::on_peer_force(&changes.releaser, request);
+        queues.queue_driver.on_peer_notice(request, origin);
         on_peer_changes(&queues.queue_driver.watched_keys, request);
         changes
             .admission

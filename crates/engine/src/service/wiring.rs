@@ -29,7 +29,7 @@ use crate::peers::{
     DeadNodeCleanup, InheritedQueuePositions, Leadership, LocalNode, Membership, PeerConfigSync, PeerRpc,
 };
 use crate::query::{HistoryQuery, LocalWaiters, LockDirectory, LockListing, LockScanner, WaiterCommands, WaiterCounts};
-use crate::queue_driver::QueueDriver;
+use crate::queue_driver::{PeerNotices, QueueDriver};
 use crate::quorum::QuorumWrites;
 use crate::reclaim::{ReclaimPeers, Reclaimer};
 use crate::reclaim_state::ReclaimState;
@@ -168,6 +168,7 @@ impl Queues {
             watched_keys: Default::default(),
             unconfirmed_waiters: Default::default(),
             observers: Default::default(),
+            peer_notices: PeerNotices::new(state.clock.clone(), state.membership.clone(), state.rpc.clone()),
             clock: state.clock.clone(),
             settings: state.settings.clone(),
             store: state.store.clone(),
@@ -307,8 +308,6 @@ impl Changes {
             clock: state.clock.clone(),
             settings: state.settings.clone(),
             store: state.store.clone(),
-            membership: state.membership.clone(),
-            rpc: state.rpc.clone(),
             wait_queues: state.wait_queues.clone(),
             queue_driver: queues.queue_driver.clone(),
             holds: state.holds.clone(),

@@ -124,6 +124,7 @@ impl WatchLinkDriver {
         if connection.is_upstream_busy {
             return Err(WatchLinkEnd::Busy);
         }
+        let delayed_until = self.queue_delayed_requests();
         let now = self.send_pending(connection);
         let next_heartbeat =
             self.users.node_messages.last_heartbeat_at.plus_ms(self.heartbeat_interval_ms(connection.links));
@@ -134,7 +135,7 @@ impl WatchLinkDriver {
         // Ignore a peer's timeout if a probe has been sent since then. The probe's reply decides whether the peer is dead.
         let peer_timeout_at = self.membership.roster().next_peer_timeout();
         let peer_timeout_at = peer_timeout_at.filter(|at| self.users.probes.role_checked_at() < *at);
-        let wake_at = peer_timeout_at.map_or(next_heartbeat, |at| at.min(next_heartbeat));
+        let wake_at = peer_timeout_at.into_iter().chain(delayed_until).fold(next_heartbeat, MonotonicTime::min);
         tokio::select! {
             biased;
             first = connection.link.recv() => self.handle_buffered_events(connection, first).map_err(WatchLinkEnd::Lost)?,
@@ -143,7 +144,7 @@ impl WatchLinkDriver {
                 if self.has_reply_timed_out(connection) {
                     return Err(WatchLinkEnd::Lost("the upstream is silent".into()));
                 }
-                if wake_at < next_heartbeat {
+                if wake_at < next_heartbeat && peer_timeout_at == Some(wake_at) {
                     // A peer has timed out. Before declaring it dead, send a probe: the reply proves that all earlier heartbeats have been
                     // read.
                     self.users.probes.check_master_role(&mut connection.link);
@@ -161,6 +162,13 @@ impl WatchLinkDriver {
             () = self.upstream_health.monitor().info_requested() => {}
         }
         Ok(())
+    }
+
+    /// Queues the reads and the release notices of busy keys that are due. Returns when the next ones are.
+    fn queue_delayed_requests(&self) -> Option<MonotonicTime> {
+        let now = self.clock.now();
+        let read_at = self.queue_driver.watched_keys.resume_due_reads(now);
+        read_at.into_iter().chain(self.queue_driver.peer_notices.broadcast_if_due(now)).min()
     }
 
     /// Sends all pending key reads, node messages, events and health queries. Returns the current time.
@@ -226,6 +234,8 @@ impl WatchLinkDriver {
 
     async fn announce_shutdown(&mut self, link: &mut NodeWatchLink) -> WatchLinkEnd {
         self.users.event_publisher.flush(link);
+        self.queue_driver.peer_notices.broadcast_kept();
+        self.users.node_messages.send_rpc_messages(link);
         self.users.node_messages.publish_goodbye(link);
         // Wait for all replies, so that the goodbye is known to be published.
         while link.oldest_pending_since().is_some() {

@@ -5,12 +5,10 @@ use std::sync::Arc;
 
 use crate::clock::Clock;
 use crate::peers::{Membership, PeerRpc, RpcArgs, RpcRequest};
-use crate::queue_driver::WatchedKeys;
+use crate::queue_driver::{RPC_LOCKS_CHANGED, WatchedKeys};
 use lockgate_core::domain::MonotonicTime;
 use lockgate_store::Store;
 
-/// Names locks that may have changed. It has no response.
-const RPC_LOCKS_CHANGED: &str = "changed";
 /// The interval grows with the number of keys, up to the longest.
 const POLL_INTERVAL_MS: std::ops::RangeInclusive<u64> = 100..=500;
 const POLL_INTERVAL_MS_PER_KEY: u64 = 2;

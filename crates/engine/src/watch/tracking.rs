@@ -1,6 +1,7 @@
 //! Reads the keys that have waiters, and receives their invalidations.
 //!
 //! A key is read with a pipelined `GET`, `PTTL` and `HGET`. The `GET` arms tracking for one invalidation, which triggers the next read.
+//! The read of a busy key waits briefly, because the nodes announce its hand-overs.
 //! Notifications only reduce latency: a queue polls a key that cannot be watched, and its lease timer always runs.
 
 use std::sync::Arc;
@@ -119,7 +120,7 @@ impl KeyTracking {
         match self.store.key_layout().lock_name_of_queue(name) {
             Some(lock) => self.queue_driver.watched_keys.on_queue_changed(lock),
             None => {
-                self.queue_driver.watched_keys.on_lock_changed(name);
+                self.queue_driver.watched_keys.on_lock_invalidated(name, self.clock.now());
                 self.lease_checks.on_key_changed(name);
             }
         }
@@ -259,7 +260,13 @@ impl KeyTracking {
             }
             return;
         }
-        let is_bare = left_ms.is_none() && value.as_ref().is_some_and(|value| LockValue::parse(value).is_none());
+        let fields = value.as_deref().and_then(LockValue::parse);
+        // Nobody announces the end of a `SET NX` or the changes of a group, neither of which has a fence. Observers need every change.
+        let may_pause =
+            self.queue_driver.peer_notices.are_claims_announced() && !self.queue_driver.observers.has_any(key);
+        let fence = fields.map(|fields| fields.fence).filter(|fence| may_pause && fence.0 > 0);
+        self.queue_driver.watched_keys.record_holder(key, fence, self.clock.now());
+        let is_bare = left_ms.is_none() && value.is_some() && fields.is_none();
         let observed_lock =
             value.clone().map(|value| to_observed_lock(&self.store, HeldLock { value, left_ms: *left_ms }));
         let registered = registration.and_then(parse_waiter_call_id);

@@ -16,6 +16,10 @@ use super::checker::{ClientId, HoldId, RunId};
 use super::connection::{Connection, Reply};
 use super::coverage::CoverageCase;
 
+/// In a run with a busy key, clients take turns for this long in each interval.
+const BURST_MS: u64 = 500;
+const BURST_INTERVAL_MS: u64 = 2000;
+
 /// A lock that the client believes it holds.
 struct HeldLock {
     key: Vec<u8>,
@@ -71,6 +75,10 @@ impl Client {
                 self.connect().await;
                 continue;
             }
+            if self.world.plan.has_busy_key && self.is_burst_time() && self.rng.u8(..24) > 0 {
+                self.take_turn().await;
+                continue;
+            }
             self.perform_random_action().await;
             self.sleep_randomly(400).await;
             if self.world.plan.has_frequent_reconnects && self.rng.u8(..4) == 0 {
@@ -82,6 +90,22 @@ impl Client {
             self.release_random_hold().await;
         }
         self.disconnect();
+    }
+
+    /// Whether the clients take turns now. They do so in bursts, so that the key also turns quiet again.
+    fn is_burst_time(&self) -> bool {
+        self.world.net.unix_us() / 1000 % BURST_INTERVAL_MS < BURST_MS
+    }
+
+    /// Waits for the first key, holds it briefly and releases it.
+    async fn take_turn(&mut self) {
+        if self.held.is_empty() {
+            let key = self.world.plan.keys[0].clone();
+            let owner = self.pick_owner();
+            self.acquire(key, owner).await;
+        }
+        self.sleep_randomly(10).await;
+        self.release_random_hold().await;
     }
 
     async fn perform_random_action(&mut self) {

@@ -9,6 +9,7 @@
 
 mod application;
 mod bugs;
+mod busy_key;
 mod checker;
 mod clients;
 mod connection;
@@ -74,6 +75,8 @@ const FIRST_FAILOVER_SEED: u64 = 2_000_000_000;
 
 /// In runs from this seed, operators also work on the nodes and the server between the failovers.
 const FIRST_OPERATIONS_SEED: u64 = 3_000_000_000;
+/// In runs from this seed, one key changes hands every few milliseconds.
+const FIRST_BUSY_KEY_SEED: u64 = 4_000_000_000;
 
 /// Added to the seeds of any kind of run, this gives runs in which clients also make `ASYNC` calls.
 const ASYNC_SEED_OFFSET: u64 = 500_000_000;
@@ -116,6 +119,7 @@ impl World {
     fn new(seed: u64, is_tracing: bool, tasks: Rc<LocalSet>) -> Rc<World> {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut plan = match seed {
+            FIRST_BUSY_KEY_SEED.. => Plan::random_with_busy_key(&mut rng),
             FIRST_OPERATIONS_SEED.. => Plan::random_with_operations(&mut rng),
             FIRST_FAILOVER_SEED.. => Plan::random_with_failovers(&mut rng),
             _ => Plan::random(&mut rng, seed >= FIRST_PIPELINE_SEED),
@@ -484,6 +488,12 @@ fn invariants_hold_with_async_calls() {
         assert!(counts.unread_grants >= 20, "too few clients have left with an unread grant: {counts}");
         counts.checks.borrow().assert_enforced_after_faults(Check::LatestTtl, 15);
     }
+}
+
+#[test]
+fn invariants_hold_with_a_busy_key() {
+    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(25);
+    run_seeds(FIRST_BUSY_KEY_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
 }
 
 /// One node has a provisional lease for a hold that the owner's `LOCK.ACQUIREALL` has completed through another.

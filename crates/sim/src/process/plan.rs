@@ -124,6 +124,8 @@ pub struct Plan {
     pub has_frequent_reconnects: bool,
     /// Nodes start late, and are restarted or replaced before a failover. The server pauses writes, and calls go through any node.
     pub has_operations: bool,
+    /// Clients mostly take turns at the first key without a pause, which makes it busy.
+    pub has_busy_key: bool,
     /// The setting `failover.reclaim`.
     pub reclaims: bool,
     /// What clients append to a `SET NX` value. Lockgate takes a long value for a unique one.
@@ -157,6 +159,7 @@ impl Plan {
             has_async_calls: false,
             has_frequent_reconnects: false,
             has_operations: false,
+            has_busy_key: false,
             reclaims: rng.u8(..8) > 0,
             value_suffix: if rng.bool() { ".0123456789abcdef" } else { "" },
         };
@@ -188,6 +191,19 @@ impl Plan {
     pub fn random_with_operations(rng: &mut fastrand::Rng) -> Plan {
         let plan = Plan::random_with_failovers(rng);
         Plan { has_operations: true, has_frequent_reconnects: true, duration_ms: plan.duration_ms + 5000, ..plan }
+    }
+
+    /// A plan in which one key changes hands so quickly that the nodes rely on each other's messages.
+    pub fn random_with_busy_key(rng: &mut fastrand::Rng) -> Plan {
+        let plan = if rng.u8(..4) == 0 { Plan::random_with_failovers(rng) } else { Plan::random(rng, false) };
+        Plan {
+            has_busy_key: true,
+            node_count: rng.usize(2..4),
+            client_count: rng.usize(5..8),
+            max_latency_ms: plan.max_latency_ms.min(3),
+            has_frequent_reconnects: false,
+            ..plan
+        }
     }
 
     /// The upstream user of a client.

@@ -14,7 +14,7 @@ use lockgate_resp::protocol::args::encode_command;
 
 /// Starts `nodes` nodes without faults, waits until they have discovered each other, and runs `work`. `configure` changes the default
 /// configuration.
-fn with_nodes<F: Future<Output = ()>>(
+pub(super) fn with_nodes<F: Future<Output = ()>>(
     nodes: usize,
     configure: impl Fn(&mut Config),
     work: impl FnOnce(Rc<World>) -> F,
@@ -31,7 +31,7 @@ fn with_nodes<F: Future<Output = ()>>(
     });
 }
 
-fn default_config(_: &mut Config) {}
+pub(super) fn default_config(_: &mut Config) {}
 
 pub(super) async fn sleep_ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;

@@ -121,6 +121,13 @@ enum SimEvent {
         owner: u64,
         at_us: u64,
     },
+    /// Another node reports that it has written this claim.
+    ClaimAnnounced {
+        node: usize,
+        run_id: u32,
+        call: CallId,
+        value: Arc<[u8]>,
+    },
     FlushAll,
     /// The last key of the slot has arrived on its new master.
     SlotMoveDone,
@@ -446,6 +453,14 @@ impl Simulation {
             {
                 self.step(node, Event::ReleasedElsewhere { owner: owner_id(owner), at_us });
             }
+            SimEvent::ClaimAnnounced { node, run_id, call, value }
+                if self.is_current_run(node, run_id)
+                    && self.nodes[node].has_watch
+                    && !self.nodes[node].queue.is_idle() =>
+            {
+                self.record_fence(node, &value);
+                self.step(node, Event::ClaimAnnounced { call, value });
+            }
             SimEvent::FlushAll => self.flush_all(),
             SimEvent::SlotMoveDone => self.finish_slot_move(),
             SimEvent::NodeExit { node, run_id } if self.is_current_run(node, run_id) => self.crash(node),
@@ -537,6 +552,9 @@ impl Simulation {
         if is_run && before != self.upstream.key {
             self.changes += 1;
             self.record_write(node, run_id, delivery);
+            if delivery == Delivery::Delivered {
+                self.announce_claim(node);
+            }
             if let Some(before) = before {
                 // The hold ended because its own connection closed, so a concurrent repeat may still be granted it.
                 if self.closed_values.contains(&before.value())
@@ -575,6 +593,19 @@ impl Simulation {
         });
         let reply_delay_us = if delivery == Delivery::NeverSent { 0 } else { self.random_delay_us() };
         self.schedule_after(reply_delay_us, SimEvent::ReplyArrives { node, run_id, reply, sent, purpose });
+    }
+
+    /// Tells a node of the claim that a script of `by` has just written for it. The message can arrive long after the claim has ended.
+    fn announce_claim(&mut self, by: usize) {
+        let Some(key) = &self.upstream.key else { return };
+        let claimant = |node| Some((node, key.call_ref(node).filter(|grantee| grantee.is_lock_claim)?.call));
+        let Some((node, call)) = (0..self.nodes.len()).filter(|node| *node != by).find_map(claimant) else { return };
+        let event = SimEvent::ClaimAnnounced { node, run_id: self.nodes[node].run_id, call, value: key.value() };
+        let delay_us = [100, 600, 3000, 50_000][call.0 as usize % 4];
+        // The other runs stand for peers of an older format, and for lost messages.
+        if self.seed.is_multiple_of(3) {
+            self.schedule_after(delay_us, event);
+        }
     }
 
     // ---- The nodes.

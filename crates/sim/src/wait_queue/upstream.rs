@@ -72,7 +72,7 @@ impl Key {
         }
     }
 
-    fn call_ref(&self, node: usize) -> Option<LocalGrantee> {
+    pub(super) fn call_ref(&self, node: usize) -> Option<LocalGrantee> {
         match &self.holder {
             Holder::Lock { node: entry_node, call, is_repeat, is_claim, .. } if *entry_node == node => {
                 Some(LocalGrantee {

@@ -67,6 +67,13 @@ impl UpstreamQueueEntry {
         }
     }
 
+    /// Records that a claim for `id` has removed its entry. A read that finds no entry then causes no check after the confirmation.
+    pub fn on_claimed(&mut self, id: CallId) {
+        if self.state == QueueEntryState::Known(Some(id)) {
+            self.state = QueueEntryState::Known(None);
+        }
+    }
+
     /// Records that this node's upstream queue entry may have changed in an unknown way.
     pub fn invalidate(&mut self) {
         self.state = QueueEntryState::Unknown;
