@@ -8,7 +8,9 @@ local function parse(lock, standing)
   local arrival_us, rule_key, tier, head_start_us, rank_end, waiting = standing:match('^(%d*)\31([01])\31(%d)\31(%d+)\31(%d+)(.*)$')
   local now_us, time = Clock.read(lock.clock_estimate)
   local ranked_us = math.max((arrival_us == '' and now_us or arrival_us) - head_start_us, 0)
-  local rank = tier .. string.format('%020.0f', ranked_us) .. rank_end
+  -- `%020.0f` is slower, and a single `%d` overflows on a 32-bit server.
+  local low = ranked_us % 100000000
+  local rank = tier .. string.format('%012d%08d', (ranked_us - low) / 100000000, low) .. rank_end
   return {waiter = rank .. '\31' .. lock.sent_us .. waiting, is_waiting = waiting ~= '', is_rule_key = rule_key == '1', time = time}
 end
 

@@ -9,10 +9,11 @@
 --   level, call, the length of the owner, and then owner and meta as one field
 local RANK_DIGITS = 42
 
-local function is_waiter(node, text)
-  if node:find('\31', 1, true) then return false end
+-- Returns the rank if `text` is a waiter of `node`.
+local function valid_rank(node, text)
+  if node:find('\31', 1, true) then return nil end
   local rank, claim_ms = text:match('^(%d+)\31%d+\31([1-9]%d*)\31[LPAN]%d*\31[0-3]\31[^\31]*\31%d+\31')
-  return rank ~= nil and #rank == RANK_DIGITS and #claim_ms <= 13
+  return rank and #rank == RANK_DIGITS and #claim_ms <= 13 and rank
 end
 
 local function parse(waiter)
@@ -48,15 +49,19 @@ local function read(key, node)
     if not fields.err:find('WRONGTYPE', 1, true) then redis.call('HGETALL', key) end
     redis.call('DEL', key)
   end
+  local others, rival_rank = queue.others, nil
   for i = 1, #fields, 2 do
     local its_node, waiter = fields[i], fields[i + 1]
-    if not is_waiter(its_node, waiter) then
+    local rank = valid_rank(its_node, waiter)
+    if not rank then
       redis.call('HDEL', key, its_node)
     elseif its_node == node then
       queue.own = waiter
     else
-      table.insert(queue.others, waiter)
-      if beats_rival(queue, waiter, its_node) then queue.rival, queue.rival_node = waiter, its_node end
+      others[#others + 1] = waiter
+      if not rival_rank or rank < rival_rank or (rank == rival_rank and its_node < queue.rival_node) then
+        rival_rank, queue.rival, queue.rival_node = rank, waiter, its_node
+      end
     end
   end
   return queue
@@ -66,7 +71,7 @@ end
 local function read_own(lock)
   local own = lock.queue and redis.pcall('HGET', lock.queue, lock.node)
   if not own then return nil end
-  if type(own) == 'string' and is_waiter(lock.node, own) then return own end
+  if type(own) == 'string' and valid_rank(lock.node, own) then return own end
   return read(lock.queue, lock.node).own
 end
 
@@ -93,7 +98,7 @@ end
 -- Returns this node's best two waiters. It has offered `first` and `second`, but its registration `own` may be a newcomer: a waiter
 -- whose attempt was still unanswered when the node sent this script.
 local function best_two(lock, first, second, own)
-  if not own or lock.known_until_us - own:match('^\31(%d+)', RANK_DIGITS + 1) >= 0 then return first, second end
+  if not own or own == first or lock.known_until_us - own:match('^\31(%d+)', RANK_DIGITS + 1) >= 0 then return first, second end
   local call = call_of(own)
   if call == lock.stale_call or call == call_of(first) or call == call_of(second) then return first, second end
   return insert(first, second, own)
