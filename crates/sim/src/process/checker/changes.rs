@@ -195,6 +195,8 @@ impl Checker {
                     intent = Some(self.release_intents[at].id);
                     self.consumed_intents.push(self.release_intents.remove(at));
                 }
+                // The hold had been released and has come back in a failover. Its node may undo it when its connection closes.
+                None if is_undo && hold.end.is_some() => {}
                 None if hold.is_reported => {
                     let (key, request) = (change.key.escape_ascii(), words.join(&b' '));
                     self.fail(format!(
