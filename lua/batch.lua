@@ -1,37 +1,45 @@
--- Runs several calls that do not wait, in order, with the effects and replies of acquire.lua, set_nx.lua and release.lua. The uncontended
--- calls share one look at the queues, one at the clock and one write of the fence counter. The others run the code of a single call.
+-- Runs several calls in order, with the effects and replies of acquire.lua, set_nx.lua and release.lua. The uncontended calls share one
+-- look at the queues, one at the clock, one write of the fence counter and one DEL. The others run the code of a single call.
 -- KEYS: the lock of each call, the queue of each call, fence counter
--- ARGV: fence floor, context (lib/lock.lua), one letter for each call (A acquire, S SET NX, R release), one line for each call with its
---   standing (lib/caller.lua; empty for a release, or if the last one applies), and then for each call
---   A: head, lease in ms, tail     S: value, lease     R: owner, terms
--- Returns: an array with the reply of each call. An error ends only its own call.
-local ACQUIRE, RELEASE = ('AR'):byte(1, 2)
+-- ARGV: fence floor, context (lib/lock.lua), one letter for each call, one line for each call with its standing (lib/caller.lua; up to the
+--   owner's length if the call waits; empty for R, or if the last one applies), and then for each call
+--   A, an acquire: head, lease in ms, tail     S, a SET NX: value, lease     R, a release: owner, terms
+--   F is like A, for an acquire that is skipped unless the call before it has got a lock that was free
+--   V, a release of a hold whose value the node knows, and the last call on its lock: that value. Its line has the terms.
+-- Returns: the time as in timed.lua, and an array with the reply of each call, {'skipped'}, or 1 if a V has found its value. An error ends
+--   only its own call.
+local FOLLOWER, RELEASE, SET_NX, RELEASE_BY_VALUE = ('FRSV'):byte(1, 4)
 -- Locals are faster than globals in the loop.
 local keys, args, redis_pcall = KEYS, ARGV, redis.pcall
 local floor, context, letters = args[1], args[2], args[3]
 local count = #letters
 local counter = keys[2 * count + 1]
 
--- Calls that do not wait create no queue, so this holds to the end of the batch.
+-- Only a refused acquire creates a queue, and no later call of the batch is on its lock.
 local has_no_queues = redis_pcall('EXISTS', unpack(keys, count + 1, 2 * count)) == 0
 
 -- Redis ignores maxmemory once a script has written, so a release would let later calls take locks that they are refused alone. A SET
 -- that changes nothing finds out beforehand.
-local oom_error
-if letters:find('R[AS]') then
-  local existing = has_no_queues and 0 or redis_pcall('EXISTS', keys[count + 1])
+local oom_error, is_memory_checked
+local function check_memory(call)
+  is_memory_checked = true
+  if not letters:find('[AS]', call) then return end
+  local existing = redis_pcall('EXISTS', keys[count + 1])
   local probe = type(existing) == 'number' and redis_pcall('SET', keys[count + 1], '', existing == 0 and 'XX' or 'NX')
   if probe and probe.err and probe.err:sub(1, 4) == 'OOM ' then oom_error = probe end
 end
 
+local ahead_us, clock_estimate = context:match('^(%d+)\31(%d*)')
+local time = clock_estimate == '' and redis_pcall('TIME')
+local now_us = time and not time.err and time[1] * 1000000 + time[2]
+
 -- Raises the counter by `wanted` fences and returns the first. Returns nil, with the counter as it was, if it is ahead of the clock or
 -- unusable, which lib/fence.lua deals with.
 local function reserve_fences(wanted)
-  local ahead_us, clock_estimate = context:match('^(%d+)\31(%d*)')
-  local time = clock_estimate == '' and redis_pcall('TIME') or {0, clock_estimate}
-  if time.err then return nil end
-  local first = math.max(time[1] * 1000000 + time[2] + ahead_us, floor)
-  local last = redis_pcall('SET', counter, string.format('%.0f', first + wanted - 1), 'GET')
+  if time and time.err then return nil end
+  local first = math.max((now_us or clock_estimate) + ahead_us, floor)
+  local low = (first + wanted - 1) % 100000000
+  local last = redis_pcall('SET', counter, string.format('%d%08d', (first + wanted - 1 - low) / 100000000, low), 'GET')
   if type(last) == 'table' then return nil end
   if not last or (tonumber(last) or 0) < first then return first end
   redis_pcall('SET', counter, last)
@@ -87,19 +95,27 @@ end
 
 -- Each reply takes the place of its call's letter, so the array never has to grow.
 local replies = {letters:byte(1, -1)}
+local released_calls, released_keys, released_count = {}, {}, 0
 local at = 5
 for call = 1, count do
   local kind = replies[call]
   local queues = has_no_queues and 0 or redis_pcall('EXISTS', keys[count + call])
   local reply
-  if kind == RELEASE then
-    reply = queues == 0 and release_own(keys[call], args[at], args[at + 1])
+  if kind == RELEASE_BY_VALUE and queues == 0 and redis_pcall('GET', keys[call]) == args[at] then
+    released_count = released_count + 1
+    released_calls[released_count], released_keys[released_count] = call, keys[call]
+    reply = 1
+  elseif kind == RELEASE or kind == RELEASE_BY_VALUE then
+    if not is_memory_checked then check_memory(call) end
+    reply = kind == RELEASE and queues == 0 and release_own(keys[call], args[at], args[at + 1])
+  elseif kind == FOLLOWER and type(replies[call - 1]) ~= 'number' then
+    reply = {'skipped'}
   elseif queues ~= 0 or oom_error then
     reply = type(queues) == 'table' and queues
-  elseif kind == ACQUIRE then
-    reply = acquire_free(call, args[at], args[at + 1], args[at + 2])
-  else
+  elseif kind == SET_NX then
     reply = set_if_free(keys[call], args[at], args[at + 1])
+  else
+    reply = acquire_free(call, args[at], args[at + 1], args[at + 2])
   end
   if not reply then
     local has_run
@@ -109,6 +125,10 @@ for call = 1, count do
     if reply ~= 0 and (type(reply) ~= 'table' or reply[1] ~= 'held') then fence = nil end
   end
   replies[call] = reply
-  at = at + (kind == ACQUIRE and 3 or 2)
+  at = at + (kind == RELEASE_BY_VALUE and 1 or (kind == RELEASE or kind == SET_NX) and 2 or 3)
 end
-return replies
+local deleted = released_count > 0 and redis_pcall('DEL', unpack(released_keys))
+if type(deleted) == 'table' then
+  for _, call in ipairs(released_calls) do replies[call] = deleted end
+end
+return {now_us or 0, replies}

@@ -16,13 +16,20 @@ local function run(keys, args, call, at, oom_error)
   local letter = letters:sub(call, call)
   local lock = Lock.open(keys[call], keys[#keys], keys[#letters + call], floor, context)
   lock.oom_error = oom_error
-  if letter == 'R' then
+  if letter == 'R' or letter == 'V' then
     local value = redis.pcall('GET', lock.key)
     if type(value) == 'table' then return value end
-    return require('lib.release').run(lock, args[at], args[at + 1], value, {})
+    local owner, terms = args[at], args[at + 1]
+    if letter == 'V' then owner, terms = require('lib.value').parse(args[at]).owner, standing_of(standing_lines, call) end
+    return require('lib.release').run(lock, owner, terms, value, {})
   end
   local standing = standing_of(standing_lines, call)
   if letter == 'S' then return require('lib.set_nx').run(lock, {value = args[at], lease = args[at + 1], standing = standing}) end
+  if standing:sub(-1) == '\31' then
+    -- The owner and the meta can contain a line end, so the waiter's last fields are taken from the value.
+    local hold = require('lib.value').parse(args[at] .. '0' .. args[at + 2])
+    standing = standing .. #hold.owner .. '\31' .. hold.owner .. hold.meta
+  end
   return require('lib.acquire').run(lock, {head = args[at], lease_ms = args[at + 1], tail = args[at + 2], standing = standing})
 end
 

@@ -1,7 +1,12 @@
 //! Lock commands in pipelines do not stall later commands, and have the same effects and replies as when they are sent one at a time.
 
+mod blocking_calls;
+mod library_locks;
 mod missing_scripts;
 
+use std::time::Duration;
+
+use lockgate_testkit::relay::Relay;
 use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, ServerKind, Wire, command, eventually, on_each_server};
 
 const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n[nodes]\nid = \"n\"\n";
@@ -14,10 +19,10 @@ fn random_pipeline(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
 fn random_command(rng: &mut fastrand::Rng) -> String {
     let key = ["lock:a", "lock:b", "lock:c", "d"][rng.usize(..4)];
     let owner = ["ann", "bob"][rng.usize(..2)];
-    match rng.u8(..24) {
+    match rng.u8(..27) {
         0..=4 => format!("LOCK.ACQUIRE {key} {owner} TTL 60000"),
         5 => format!("LOCK.ACQUIRE {key} {owner} TTL 60000 META note EPHEMERAL"),
-        6 => format!("LOCK.ACQUIRE {key} {owner} WAIT 1"),
+        6 | 24..=26 => format!("LOCK.ACQUIRE {key} {owner} WAIT 1"),
         7..=9 => format!("LOCK.RELEASE {key} {owner}"),
         10 => format!("LOCK.EXTEND {key} {owner} 50000"),
         11 => format!("LOCK.GUARD {key} 1 SET data:{key} x"),
@@ -143,8 +148,12 @@ fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
 
 /// While the first command is paused upstream, the commands behind the lock commands are still sent.
 #[test]
-fn locks_do_not_stop_the_pipeline() {
-    let fixture = Fixture::with_config(RULES);
+fn locks_do_not_stop_a_pipeline_to_a_distant_upstream() {
+    let server = RedisServer::start();
+    let relay = Relay::start(vec![server.addr()]);
+    relay.delay_replies(Duration::from_millis(3));
+    let lockgate = Lockgate::serve(&["--upstream", &format!("redis://{}", relay.addr())], Some(RULES));
+    let fixture = Fixture { lockgate, server };
     let mut client = fixture.client();
     // Warm up: the first call opens the link and the second identifies its master, and both stall the pipeline.
     for number in 0..3 {

@@ -48,6 +48,7 @@ mod watch;
 
 pub use call::{
     AsyncCalls, Batch, BatchReplies, CallOutcome, LockAnswer, PendingCall, Request, Requester, SentBatch, SetNxRequest,
+    Submitter,
 };
 pub use confirmation::GuardedWrite;
 pub use context::RequestContext;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use lockgate_core::domain::MonotonicTime;
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
 
@@ -27,8 +28,15 @@ impl LocalStatus {
         LocalStatus { store, wait_queues, keepalives, events }
     }
 
+    /// The status for a heartbeat, which all peers get.
+    pub fn announce(&self, now: MonotonicTime) -> NodeStatus {
+        let awaited_keys = self.wait_queues.awaited_keys.announce(self.wait_queues.queued_keys(), now);
+        NodeStatus { awaited_keys, ..self.snapshot() }
+    }
+
     pub fn snapshot(&self) -> NodeStatus {
         NodeStatus {
+            awaited_keys: self.wait_queues.awaited_keys.current(),
             waiters: self.wait_queues.total_waiters(),
             renewed_locks: self.keepalives.count() as u64,
             fence_offset_us: self.store.fences().failover_offset_us(),

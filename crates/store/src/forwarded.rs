@@ -25,7 +25,7 @@ use crate::error::{ErrorKind, READONLY_ERROR};
 use crate::lease_registry::{LeaseRegistry, Timing};
 use crate::probe::{ProbeRequest, parse_probe_reply};
 use crate::reclaim::{ReclaimStore, TIME_SCRIPT};
-use crate::reply::{Reply, parse_time_us};
+use crate::reply::Reply;
 
 /// `HELLO` without arguments changes nothing, needs no permission, and reports the server's role.
 const ROLE_QUERY: &[u8] = b"*1\r\n$5\r\nHELLO\r\n";
@@ -113,18 +113,32 @@ pub type WriteOutcome = Result<Vec<WriteEffect>, ReplyLoss>;
 #[derive(Default)]
 pub struct ReadReplies(Vec<Option<Reply>>);
 
+impl ReadReplies {
+    /// Whether the last read was a `PTTL` that found no key.
+    fn ends_with_absence(&self) -> bool {
+        self.0.last() == Some(&Some(Reply::Integer(-2)))
+    }
+}
+
 /// The reads of one command, from before it is sent.
 struct PendingReads {
     leases: Arc<LeaseRegistry>,
     sent_at: MonotonicTime,
+    after_reads: AfterReads,
+}
+
+/// How the reads after a command get the master's time.
+#[derive(Clone, Copy)]
+struct AfterReads {
     timing: Option<Timing>,
+    key_layout: KeyLayout,
 }
 
 impl ObservedWrite {
     /// Appends the commands that read `key` on one side of the command, and returns their number.
-    fn encode_read(&self, key: &ObservedKey, side: Side, requests: &mut Vec<u8>) -> usize {
+    fn encode_read(&self, key: &ObservedKey, read: KeyRead, side: Side, requests: &mut Vec<u8>) -> usize {
         let name = &*key.key.name;
-        let read = if side == Side::Before { key.before } else { key.after };
+
         if let KeyRead::Content(members_max) = read {
             let tokens = self.tokens.iter().map(|token| &**token);
             let probe = match side == Side::After && key.epoch.is_some() {
@@ -205,36 +219,66 @@ fn command_count(read: KeyRead) -> usize {
 
 impl ReclaimStore<'_> {
     /// Runs `send`, which sends the command of `write` on `link`, between the reads of its keys.
+    ///
+    /// `has_release_reply` is given if the command is expected to delete its only key, and says whether its reply is that of a release. The
+    /// node then only checks that the key is gone. Otherwise the reads after the command take one more round trip.
     pub fn send_observed(
         &self,
-        (service, link): (&LinkCaller, &Link),
+        (service, link): (&LinkCaller, &Rc<Link>),
         write: Rc<ObservedWrite>,
         send: impl FnOnce(),
+        has_release_reply: Option<impl FnOnce() -> bool + 'static>,
         on_outcome: impl FnOnce(WriteOutcome) + 'static,
     ) {
         let reads = self.begin_reads(&write);
+        let after_reads = reads.after_reads;
         let missed_epoch = write.keys.iter().filter_map(|key| key.epoch.clone()).find(|epoch| !link.leads_to(epoch));
         let is_other_server = missed_epoch.is_some();
-        let timing = reads.timing;
         let observed = write.clone();
-        let collector = Rc::new(Collector::new(move |before, after, loss| {
+        let finish = move |before, after, loss: Option<ReplyLoss>| {
             on_outcome(match loss.filter(|_| observed.has_leases()) {
                 _ if is_other_server => Err(master_changed()),
                 Some(loss) => Err(loss),
                 None => reads.record(&observed, before, after),
             });
-        }));
-        collector
-            .send_reads(link, &write, Side::Before, |key, requests| write.encode_read(key, Side::Before, requests));
+        };
+        let is_brief = has_release_reply.is_some();
+        let collector = match has_release_reply {
+            None => Collector::new(finish),
+            Some(has_release_reply) => {
+                let (link, write) = (link.clone(), write.clone());
+                Collector::new(move |before, after, loss| {
+                    if loss.is_some()
+                        || (after.ends_with_absence() && !before.ends_with_absence() && has_release_reply())
+                    {
+                        return finish(before, after, loss);
+                    }
+                    // A link takes no request while it delivers replies.
+                    tokio::task::spawn_local(async move {
+                        if !link.is_usable() {
+                            return finish(before, ReadReplies::default(), Some(master_changed()));
+                        }
+                        Collector::new(|_, after, loss| finish(before, after, loss)).read_after(
+                            &link,
+                            &write,
+                            after_reads,
+                        );
+                    });
+                })
+            }
+        };
+        collector.send_reads(link, &write, Side::Before, |key, requests| {
+            write.encode_read(key, key.before, Side::Before, requests)
+        });
         send();
-
-        collector
-            .send_reads(link, &write, Side::After, |key, requests| self.encode_after(&write, key, timing, requests));
-        // A demoted master still answers reads, unless it is part of a cluster.
-        if write.has_leases() && link.cluster_router().is_none() {
-            collector.send(link, ROLE_QUERY, 1, Side::Role);
+        if is_brief {
+            collector.send_reads(link, &write, Side::After, |key, requests| {
+                after_reads.encode(&write, key, KeyRead::Expiry, requests)
+            });
+            collector.finish_part();
+        } else {
+            collector.read_after(link, &write, after_reads);
         }
-        collector.finish_part();
         if let Some(epoch) = missed_epoch {
             service.replace_stale_links(link, &epoch);
         }
@@ -242,7 +286,8 @@ impl ReclaimStore<'_> {
 
     /// Reads the keys of a command that will not be sent on a shared link. `service` returns Lockgate's own caller for a key.
     pub async fn read_before(&self, write: &ObservedWrite, service: impl Fn(&LockKey) -> LinkCaller) -> ReadReplies {
-        let encode = |key: &ObservedKey, requests: &mut Vec<u8>| write.encode_read(key, Side::Before, requests);
+        let encode =
+            |key: &ObservedKey, requests: &mut Vec<u8>| write.encode_read(key, key.before, Side::Before, requests);
         read_separately(write, write.keys.iter().map(|key| Some(service(&key.key))).collect(), encode).await
     }
 
@@ -259,7 +304,7 @@ impl ReclaimStore<'_> {
         let has_missed_key = callers.iter().any(Option::is_none);
         let reads = self.begin_reads(write);
         let after =
-            read_separately(write, callers, |key, requests| self.encode_after(write, key, reads.timing, requests))
+            read_separately(write, callers, |key, requests| reads.after_reads.encode(write, key, key.after, requests))
                 .await;
         let effects = reads.record(write, before, after)?;
         let unread = write.keys.iter().zip(&effects).filter(|(_, effect)| effect.after.is_none());
@@ -308,24 +353,20 @@ impl ReclaimStore<'_> {
         let can_read_time = || may_have_snapshot && !self.runner.capabilities.lacks(Capability::ScriptTime);
         let leases = self.runner.leases.clone();
         let timing = self.runner.timing().or_else(|| can_read_time().then(|| leases.required_timing()).flatten());
-        PendingReads { sent_at: leases.now(), leases, timing }
+        PendingReads { sent_at: leases.now(), leases, after_reads: AfterReads { timing, key_layout: self.key_layout } }
     }
+}
 
-    fn encode_after(
-        &self,
-        write: &ObservedWrite,
-        key: &ObservedKey,
-        timing: Option<Timing>,
-        requests: &mut Vec<u8>,
-    ) -> usize {
-        let is_timed = timing.is_some() && key.epoch.is_some();
+impl AfterReads {
+    fn encode(self, write: &ObservedWrite, key: &ObservedKey, read: KeyRead, requests: &mut Vec<u8>) -> usize {
+        let is_timed = self.timing.is_some() && key.epoch.is_some();
         match self.key_layout {
             _ if !is_timed => {}
             KeyLayout::Plain => encode_command(&[b"TIME"], requests),
             // With several shards, only a command with a key is certain to reach its master.
             _ => encode_command(&[b"EVAL", TIME_SCRIPT, b"1", &key.key.name], requests),
         }
-        usize::from(is_timed) + write.encode_read(key, Side::After, requests)
+        usize::from(is_timed) + write.encode_read(key, read, Side::After, requests)
     }
 }
 
@@ -373,14 +414,24 @@ struct Collector {
 }
 
 impl Collector {
-    fn new(on_collected: impl FnOnce(ReadReplies, ReadReplies, Option<ReplyLoss>) + 'static) -> Collector {
-        Collector {
+    fn new(on_collected: impl FnOnce(ReadReplies, ReadReplies, Option<ReplyLoss>) + 'static) -> Rc<Collector> {
+        Rc::new(Collector {
             before: RefCell::default(),
             after: RefCell::default(),
             loss: Cell::new(None),
             open_parts: Cell::new(1),
             on_collected: Cell::new(Some(Box::new(on_collected))),
+        })
+    }
+
+    /// Sends all reads after the command, which are the last.
+    fn read_after(self: &Rc<Self>, link: &Link, write: &ObservedWrite, reads: AfterReads) {
+        self.send_reads(link, write, Side::After, |key, requests| reads.encode(write, key, key.after, requests));
+        // A demoted master still answers reads, unless it is part of a cluster.
+        if write.has_leases() && link.cluster_router().is_none() {
+            self.send(link, ROLE_QUERY, 1, Side::Role);
         }
+        self.finish_part();
     }
 
     fn send_reads(
@@ -441,8 +492,8 @@ impl PendingReads {
         let (mut before, mut after) = (before.0.into_iter(), after.0.into_iter());
         let (mut effects, mut is_lost) = (Vec::with_capacity(write.keys.len()), false);
         for key in &write.keys {
-            let timing = self.timing.filter(|_| key.epoch.is_some());
-            let time_us = timing.and_then(|_| parse_time(&after.next().flatten()?));
+            let timing = self.after_reads.timing.filter(|_| key.epoch.is_some());
+            let time_us = timing.and_then(|_| after.next().flatten()?.as_time_us());
             let mut effect = WriteEffect::default();
             effect.before = write.parse_read(key.before, &mut before, &mut effect.denial);
             effect.after = write.parse_read(key.after, &mut after, &mut effect.denial);
@@ -522,11 +573,6 @@ fn to_fact<'a>(
         }
         _ => Fact::Read(KeyState::Data),
     })
-}
-
-fn parse_time(reply: &Reply) -> Option<u64> {
-    let [Reply::Text(secs), Reply::Text(micros)] = reply.as_array().ok()? else { return None };
-    parse_time_us(secs, micros).ok()
 }
 
 fn master_changed() -> ReplyLoss {

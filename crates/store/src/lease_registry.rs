@@ -227,6 +227,13 @@ impl LeaseRegistry {
         self.ledgers[self.index_of_hash(key_hash)].lock().lease_value(key_hash, db, name).map(read)
     }
 
+    /// The value of that lease, and when it was acknowledged.
+    #[inline]
+    pub fn find_lease(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<(Arc<[u8]>, MonotonicTime)> {
+        let ledger = self.ledgers[self.index_of_hash(key_hash)].lock();
+        ledger.lease(key_hash, db, name).map(|(value, acknowledged_at)| (value.into(), acknowledged_at))
+    }
+
     pub fn ledgers(&self) -> &[Mutex<Ledger>] {
         &self.ledgers
     }

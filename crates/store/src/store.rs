@@ -31,7 +31,7 @@ use crate::scripted::store::ScriptedStore;
 use crate::transition::*;
 use lockgate_core::domain::{Fence, LockKey, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
-use lockgate_core::locks::{CandidateWaiter, HandOverTask, LocalGrantee};
+use lockgate_core::locks::{CandidateWaiter, HandOverTask, KeyMask, LocalGrantee};
 use lockgate_core::value::owner_of;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_upstream::call::CallError;
@@ -76,6 +76,7 @@ impl Store {
             freezes,
             groups: quorum.groups.clone(),
             readonly_error_seen,
+            keys_awaited_elsewhere: KeyMask::ALL.0.into(),
         };
         let (configured_layout, queue_ttl_ms) = (KeyLayout::Plain, queue_ttl_ms.into());
         let encoder = ScriptEncoder { node, fences, configured_layout, capabilities, queue_ttl_ms };
@@ -160,6 +161,11 @@ impl Store {
     /// Notified when the upstream replies `-READONLY`, so that the master is identified again.
     pub fn readonly_error_seen(&self) -> &Notify {
         &self.script_runner.readonly_error_seen
+    }
+
+    /// Sets the keys for which other nodes may have waiters. A `SET NX` on any other key needs no script.
+    pub fn set_keys_awaited_elsewhere(&self, keys: KeyMask) {
+        self.script_runner.keys_awaited_elsewhere.store(keys.0, Ordering::Relaxed);
     }
 
     /// Raises the lifetime of queue keys to at least `queue_ttl_ms`, so that they outlive the longest wait.
@@ -282,7 +288,7 @@ impl Store {
         context: ScriptContext,
     ) -> Result<BatchReplies> {
         match calls {
-            [call] if !self.is_plain(call) => Ok(vec![Box::pin(self.run_general(caller, call, context)).await]),
+            [call] if !self.is_plain(call, caller) => Ok(vec![Box::pin(self.run_general(caller, call, context)).await]),
             _ => dispatch!(self, caller, run_batch(calls, context)),
         }
     }
@@ -297,12 +303,13 @@ impl Store {
         self.run_batch(caller, &[call], context).await?.pop().ok_or_else(unexpected_reply)?
     }
 
-    /// Whether `call` is an exclusive acquire or an owner's release that involves no waiter of this node, no freeze and no group.
+    /// Whether `call` is an exclusive acquire or an owner's release that involves no other waiter of this node, no freeze and no group.
     #[inline]
-    fn is_plain(&self, call: &BatchScriptCall<'_>) -> bool {
+    fn is_plain(&self, call: &BatchScriptCall<'_>, caller: &impl Caller) -> bool {
         let is_plain_operation = match call.operation {
             BatchOperation::Acquire(attempt) => {
-                attempt.value_spec.mode().is_exclusive() && !attempt.rank_input.may_queue
+                attempt.value_spec.mode().is_exclusive()
+                    && (!attempt.rank_input.may_queue || Store::has_single_master(caller))
             }
             BatchOperation::Release(owner, _) => owner.is_some(),
         };

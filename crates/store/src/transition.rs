@@ -259,6 +259,8 @@ pub struct BatchScriptCall<'a> {
     /// This node's best waiters for the key. Only a batch of one may have any.
     pub offered_waiters: &'a [CandidateWaiter],
     pub operation: BatchOperation<'a>,
+    /// The call before this one is a blocking acquire of the same client. Unless that gets a free lock, the batch script skips this one.
+    pub needs_previous_grant: bool,
 }
 
 impl<'a> BatchScriptCall<'a> {
@@ -269,7 +271,7 @@ impl<'a> BatchScriptCall<'a> {
 
 #[derive(Debug, Clone, Copy)]
 pub enum BatchOperation<'a> {
-    /// `LOCK.ACQUIRE` or `SET NX`. Only in a batch of one may it wait, or be shared or counted.
+    /// `LOCK.ACQUIRE` or `SET NX`. Only in a batch of one may it be shared or counted, or a `SET NX` that waits.
     Acquire(&'a AcquireAttempt),
     /// `LOCK.RELEASE` with the owner and an optional fence. Only in a batch of one may it lack an owner, which forces the release.
     Release(Option<&'a [u8]>, Option<Fence>),

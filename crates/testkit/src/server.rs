@@ -181,7 +181,9 @@ impl RedisServer {
     #[track_caller]
     pub fn await_paused_script(&self) {
         let mut side = self.side_wire();
-        let has_script = |client: &BlockedClient| client.command.starts_with("eval") || client.has_pending_input;
+        let has_script = |client: &BlockedClient| {
+            client.command.starts_with("eval") || client.command == "set" || client.has_pending_input
+        };
         eventually("a script is paused", || blocked_clients(&mut side).iter().any(has_script).then_some(()));
     }
 

@@ -163,12 +163,12 @@ fn a_command_that_arrives_while_a_script_is_in_flight_runs_behind_it() {
     await_batching(&mut client, &mut direct);
     direct.run("SCRIPT FLUSH");
     direct.run("CLIENT PAUSE 600000 WRITE");
-    client.ask_line("SET lock:a t NX PX 600000");
+    client.ask_line("LOCK.ACQUIRE lock:a ann TTL 600000");
     fixture.server.await_paused_script();
-    client.send(&[command(&["GET", "lock:a"]), command(&["DEL", "lock:a"])].concat());
+    client.send(&[command(&["EXISTS", "lock:a"]), command(&["DEL", "lock:a"])].concat());
     client.assert_waiting();
     direct.run("CLIENT UNPAUSE");
-    assert_eq!([client.reply(), client.reply(), client.reply()].each_ref().map(shown), ["OK", "t", "1"]);
+    assert_eq!([client.reply(), client.reply(), client.reply()].each_ref().map(shown), ["fence", "1", "1"]);
 }
 
 /// The other masters form a majority without the first, where the client's next command runs, so a retry there would be reordered.
@@ -199,13 +199,15 @@ fn the_first_master_of_a_quorum_needs_no_second_request_for_a_missing_script() {
 }
 
 #[test]
-fn lock_commands_with_nothing_behind_them_go_by_digest() {
+fn lock_commands_go_by_digest_to_a_nearby_upstream_whatever_follows_them() {
     let fixture = Fixture::new();
     let (mut client, mut direct) = (fixture.client(), fixture.direct_client());
     let mut lock_and_release = || {
         pipelined(&mut client, &numbered("LOCK.ACQUIRE lock:# ann", 16));
         pipelined(&mut client, &["LOCK.ACQUIRE a ann", "LOCK.RELEASE a ann"].map(str::to_owned));
         pipelined(&mut client, &numbered("LOCK.RELEASE lock:# ann", 16));
+        let lines = ["LOCK.ACQUIRE a ann", "GET b", "LOCK.EXTEND a ann 9000", "GET b", "LOCK.RELEASE a ann", "GET b"];
+        pipelined(&mut client, &lines.map(str::to_owned));
     };
     eventually("a round sends no script text", || {
         direct.run("CONFIG RESETSTAT");

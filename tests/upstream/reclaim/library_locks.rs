@@ -138,6 +138,47 @@ fn a_demoted_master_neither_ends_a_lock_nor_denies_it() {
 }
 
 #[test]
+fn a_demoted_master_does_not_end_a_lock_whose_release_script_is_known() {
+    let mut deployment = Deployment::start(Topology::Name);
+    let mut clients = deployment.clients();
+    clients[1].acquire("other", "bob");
+    learn_release(&mut clients[0]);
+    deployment.upstream.stop_replication();
+    clients[0].set_nx("lost", "token", LONG_MS);
+    std::thread::sleep(ORDERED_GAP);
+    deployment.upstream.promote_replica();
+    deployment.upstream.repair();
+    let error = clients[0].try_call(&["EVAL", RELEASE_SCRIPT, "1", &key("lost"), "token"]).unwrap_err();
+    assert!(error.starts_with("READONLY"), "{error}");
+    deployment.upstream.move_name();
+    clients[1].assert_held("lost", "token");
+}
+
+/// Afterwards the client's node expects the reply of the release script, and reads less around it.
+fn learn_release(client: &mut Client) {
+    for _ in 0..5 {
+        client.set_nx("practice", "token", LONG_MS);
+        client.release_by_script("practice", "token");
+    }
+}
+
+#[test]
+fn a_lock_that_a_peer_has_extended_just_before_its_release_stays_released() {
+    let mut deployment = Deployment::start(Topology::Single);
+    let mut clients = deployment.clients();
+    clients[1].acquire("other", "bob");
+    learn_release(&mut clients[0]);
+    clients[0].set_nx("extended", "token", LONG_MS / 10);
+    let renewal = ["EVAL", RENEW_SCRIPT, "1", &key("extended"), "token", &LONG_MS.to_string()];
+    assert_eq!(clients[1].try_call(&renewal), Ok(Reply::Int(1)));
+    deployment.upstream.stop_replication();
+    clients[0].release_by_script("extended", "token");
+    deployment.upstream.fail(Failure::Crash);
+    deployment.await_grants(0);
+    assert_eq!(clients[1].get("extended"), Reply::Nil);
+}
+
+#[test]
 fn a_demoted_master_does_not_deny_a_fenced_lock() {
     let lock = key("lost");
     for line in [

@@ -1,36 +1,42 @@
-//! The fast path serves a non-waiting call on a key that has no other calls on this node. The acquire script alone decides the result, so
-//! no `WaitQueue` is needed. If a second call arrives, the first one is moved into a new queue.
+//! The fast path serves the first attempt of a call on a key that has no other calls on this node. If the acquire script alone decides the
+//! result, no `WaitQueue` is needed. If the call has to wait, or a second one arrives, it is moved into a new queue.
 
 use super::event::{AcquireRequest, AcquireResult, AttemptOutcome, Event, GrantInput, Principal, RankInput, ValueSpec};
 use super::settings::QueueSettings;
 use super::wait_queue::WaitQueue;
+use crate::client::ClientLabel;
 use crate::domain::{CallId, MonotonicTime, PriorityLevel};
 
-/// A non-waiting lock call that has no wait queue, and whose acquire script is in flight.
+/// A lock call that has no wait queue, and whose acquire script is in flight.
 #[derive(Debug)]
 pub struct FastPathCall {
-    // These are the fields of an `AcquireRequest` that apply to a call that cannot be queued.
+    // These are the fields of an `AcquireRequest` that apply to a call without an earlier position.
     call: CallId,
     caller: Principal,
     value_spec: ValueSpec,
     priority: PriorityLevel,
     max_waiters_override: Option<u64>,
+    /// Set if the call may wait.
+    deadline: Option<MonotonicTime>,
+    client: Option<ClientLabel>,
     started_at: MonotonicTime,
     /// The ID reserved for the wait queue that is created if another call arrives for the key.
     queue_id: u64,
 }
 
 impl FastPathCall {
-    /// Returns `None` for a call that may have to be queued.
+    /// Returns `None` for a call that has a queue position already, or may keep one after its answer.
     #[inline]
     pub fn new(request: &AcquireRequest, queue_id: u64, now: MonotonicTime) -> Option<FastPathCall> {
-        let may_queue = request.may_wait || request.ticket_ms > 0 || request.inherited_position.is_some();
-        (!may_queue).then(|| FastPathCall {
+        let needs_queue = request.ticket_ms > 0 || request.inherited_position.is_some();
+        (!needs_queue).then(|| FastPathCall {
             call: request.call,
             caller: request.caller.clone(),
             value_spec: request.value_spec.clone(),
             priority: request.priority,
             max_waiters_override: request.max_waiters_override,
+            deadline: request.deadline.filter(|_| request.may_wait),
+            client: request.client.clone(),
             started_at: now,
             queue_id,
         })
@@ -40,8 +46,8 @@ impl FastPathCall {
         self.call
     }
 
-    pub fn started_at(&self) -> MonotonicTime {
-        self.started_at
+    pub fn may_wait(&self) -> bool {
+        self.deadline.is_some()
     }
 
     pub fn queue_id(&self) -> u64 {
@@ -51,7 +57,7 @@ impl FastPathCall {
     #[inline]
     pub fn rank_input(&self, settings: &QueueSettings) -> RankInput {
         let QueueSettings { promote_after_us, claim_ms, .. } = *settings;
-        RankInput { first_call_id: self.call, arrival_us: None, promote_after_us, may_queue: false, claim_ms }
+        RankInput { first_call_id: self.call, arrival_us: None, promote_after_us, may_queue: self.may_wait(), claim_ms }
     }
 
     #[inline]
@@ -62,33 +68,42 @@ impl FastPathCall {
 
     /// Creates a wait queue that contains this call, with its acquire script in flight. Used when another call touches the key.
     pub fn into_wait_queue(self, settings: QueueSettings) -> WaitQueue {
-        let FastPathCall { call, caller, value_spec, priority, max_waiters_override, started_at, queue_id } = self;
+        let FastPathCall {
+            call,
+            caller,
+            value_spec,
+            priority,
+            max_waiters_override,
+            deadline,
+            client,
+            started_at,
+            queue_id,
+        } = self;
         let request = AcquireRequest {
             call,
             caller,
             value_spec,
             priority,
-            may_wait: false,
+            may_wait: deadline.is_some(),
             ticket_ms: 0,
             max_waiters_override,
             inherited_position: None,
-            deadline: None,
-            client: None,
+            deadline,
+            client,
         };
         let mut queue = WaitQueue::with_id(settings, queue_id, started_at);
         queue.handle_event(Event::Acquire(request), started_at);
         queue
     }
-}
 
-impl AttemptOutcome {
-    /// The result of a fast-path call, if this outcome affects no other call. Otherwise returns the outcome, which a queue must handle.
+    /// The call's result, if `outcome` ends it and affects no other call. Otherwise returns the outcome, which a queue must handle.
     #[inline]
-    pub fn into_fast_path_result(self, sent_at: MonotonicTime) -> Result<AcquireResult, AttemptOutcome> {
-        match self {
+    pub fn result_of(&self, outcome: AttemptOutcome) -> Result<AcquireResult, AttemptOutcome> {
+        match outcome {
             AttemptOutcome::Granted { grant, registered: None } => {
-                Ok(AcquireResult::Granted { grant, is_new: true, is_observed: false, offered_at: sent_at })
+                Ok(AcquireResult::Granted { grant, is_new: true, is_observed: false, offered_at: self.started_at })
             }
+            needs_queue if self.may_wait() => Err(needs_queue),
             AttemptOutcome::Refused { observed_lock, registered: None, .. }
                 if observed_lock.local_grantee.is_none() =>
             {
@@ -135,6 +150,10 @@ mod tests {
         }
     }
 
+    fn waiting_request() -> AcquireRequest {
+        AcquireRequest { may_wait: true, deadline: Some(NOW.plus_ms(100)), ..request() }
+    }
+
     fn observed_lock(local_grantee: Option<LocalGrantee>) -> ObservedLock {
         ObservedLock { value: b"bob"[..].into(), remaining_ms: Some(9000), local_grantee, owner: None }
     }
@@ -148,14 +167,15 @@ mod tests {
             AttemptOutcome::NotSet,
             AttemptOutcome::Failed { error: "LOADING".into(), is_temporary: true },
         ];
-        for outcome in outcomes {
+        let waiting_grant = (waiting_request(), outcomes[0].clone());
+        for (request, outcome) in outcomes.into_iter().map(|outcome| (request(), outcome)).chain([waiting_grant]) {
             let mut queue = WaitQueue::with_id(SETTINGS, 4, NOW);
             let Some(Action::SendAttempt { rank_input, grant_input, .. }) =
-                queue.handle_event(Event::Acquire(request()), NOW).pop()
+                queue.handle_event(Event::Acquire(request.clone()), NOW).pop()
             else {
                 panic!("no attempt was sent");
             };
-            let fast_call = FastPathCall::new(&request(), 4, NOW).expect("it does not wait");
+            let fast_call = FastPathCall::new(&request, 4, NOW).expect("it has no position");
             assert_eq!(
                 format!("{:?}", (fast_call.rank_input(&SETTINGS), fast_call.grant_input())),
                 format!("{:?}", (rank_input, &grant_input))
@@ -165,7 +185,7 @@ mod tests {
             let mut actions = queue.handle_event(event, NOW.plus_ms(1));
             let Some(Action::Reply { answer, .. }) = actions.pop() else { panic!("the call was not answered") };
             assert!(actions.is_empty() && queue.is_idle() && !queue.needs_timer(), "nothing is left: {queue:?}");
-            assert_eq!(outcome.into_fast_path_result(NOW).ok(), Some(answer));
+            assert_eq!(fast_call.result_of(outcome).ok(), Some(answer));
         }
     }
 
@@ -178,10 +198,22 @@ mod tests {
             AttemptOutcome::ReplyLost("it broke".into()),
             AttemptOutcome::NotSent("it is away".into()),
         ] {
-            assert!(outcome.into_fast_path_result(NOW).is_err());
+            assert!(FastPathCall::new(&request(), 4, NOW).unwrap().result_of(outcome).is_err());
         }
-        let waiting_request = AcquireRequest { may_wait: true, ..request() };
-        assert!(FastPathCall::new(&waiting_request, 4, NOW).is_none());
+        assert!(FastPathCall::new(&AcquireRequest { ticket_ms: 1, ..request() }, 4, NOW).is_none());
+    }
+
+    #[test]
+    fn a_call_that_may_wait_is_queued_after_a_refusal_and_retried_after_a_temporary_error() {
+        let fast_call = FastPathCall::new(&waiting_request(), 4, NOW).unwrap();
+        assert!(fast_call.result_of(AttemptOutcome::Failed { error: "LOADING".into(), is_temporary: true }).is_err());
+        let registered = Some(Some(CallId(3)));
+        let refusal = AttemptOutcome::Refused { observed_lock: observed_lock(None), registered, arrival_us: 1 };
+        let outcome = fast_call.result_of(refusal).unwrap_err();
+        let sent = fast_call.grant_input().to_sent_script();
+        let mut queue = fast_call.into_wait_queue(SETTINGS);
+        assert!(queue.handle_event(Event::AttemptReply { call: CallId(3), sent, outcome }, NOW).is_empty());
+        assert_eq!(queue.waiter_count(), 1);
     }
 
     #[test]

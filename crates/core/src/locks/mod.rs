@@ -7,6 +7,7 @@ pub(crate) mod event;
 mod fast_path;
 mod groups;
 mod hand_over;
+mod key_mask;
 pub mod merged_graph;
 mod positions;
 mod queries;
@@ -26,6 +27,7 @@ pub use event::{
     ReleaseScriptOutcome, SentScript, ValueSpec,
 };
 pub use fast_path::FastPathCall;
+pub use key_mask::KeyMask;
 pub use positions::MIN_UNIQUE_SET_NX_BYTES;
 pub use queries::Waiter;
 pub use settings::QueueSettings;

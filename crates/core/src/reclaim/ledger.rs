@@ -443,9 +443,15 @@ impl Ledger {
     /// The value of this node's lease on a key with this [`LockKey::hash_of`].
     #[inline]
     pub fn lease_value(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<&[u8]> {
+        self.lease(key_hash, db, name).map(|(value, _)| value)
+    }
+
+    /// Like [`Self::lease_value`], with the time at which the lease was acknowledged.
+    #[inline]
+    pub fn lease(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<(&[u8], MonotonicTime)> {
         let is_match = |at: &u32| self.entries[*at as usize].db == db && self.entries[*at as usize].name() == name;
         let entry = &self.entries[*self.index_by_key.find(index_hash(key_hash), is_match)? as usize];
-        entry.is_lease().then(|| entry.value())
+        entry.is_lease().then(|| (entry.value(), entry.replied_at))
     }
 
     /// The names of the locks in `db` on which this node has a lease. One that seems to have run out may have been extended elsewhere.

@@ -285,7 +285,9 @@ impl NoteSet {
     /// The latest expiry that other nodes know for an ended hold of the key of `entry`. They may have extended such a hold unnoticed.
     pub(super) fn ended_holds_until(&self, entry: &Entry, clock: &ClockSample) -> Option<MonotonicTime> {
         let is_other_hold = |note: &Note| note.value_hash != 0 && note.value_hash != lease_value_hash(entry);
-        let ended = self.about(entry).filter(|note| note.held_until_us == 0 || is_other_hold(note));
+        let is_released_since = |note: &Note| entry.kind == EntryKind::LibraryReleased && note.precedes(entry, clock);
+        let ended =
+            self.about(entry).filter(|note| note.held_until_us == 0 || is_other_hold(note) || is_released_since(note));
         ended.map(|note| clock.latest_local(note.latest_expiry_us)).max()
     }
 

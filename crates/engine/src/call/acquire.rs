@@ -19,7 +19,7 @@ use super::attempt::Attempt;
 use super::grants::GrantRecorder;
 use super::ids::CallIdGenerator;
 use super::pending::{CallOutcome, CallStage};
-use super::request::Request;
+use super::request::{Request, Submitter};
 use super::requester::Requester;
 use super::update::Updater;
 use super::waiter::{WaitContext, Waiter, Waiters, finish_first_attempt, lease_ms_or_zero};
@@ -67,25 +67,36 @@ pub struct Acquirer {
 #[inline(always)]
 pub fn begin(
     acquirer: &Acquirer,
-    user: &[u8],
+    Submitter { user, waiting_client, follows_blocking_call }: Submitter<'_>,
     key: &LockKey,
     args: &AcquireArgs,
     now: MonotonicTime,
 ) -> Option<(Attempt, Option<Arc<str>>)> {
     // A resumed hold and `max_locks` need a round trip first. Repeating a renewed lock changes its renewal while the attempt is in flight.
-    let needs_future = args.wait_ms > 0
+    let may_begin_wait = || {
+        waiting_client.is_some()
+            && acquirer.settings.cap_wait_ms(args.wait_ms) > 0
+            && acquirer.settings.user_limits.quota_of(user).waiting_calls_max.is_none()
+            && !acquirer.inherited_positions.has_entries()
+    };
+    let needs_future = (args.wait_ms > 0 && !may_begin_wait())
+        // The grant of the call before this one is not final until it is confirmed.
+        || (follows_blocking_call && acquirer.grants.needs_grant_confirmation())
         || args.fence.is_some()
         || acquirer.settings.user_limits.has_lock_limit(user)
         || acquirer.keepalives.is_renewed(key, args.owner.as_bytes());
     if needs_future {
         return None;
     }
-    let (request, rule_pattern, is_rule_key) = acquirer.settings.lock_keys.read(|rules| {
+    let (mut request, rule_pattern, is_rule_key) = acquirer.settings.lock_keys.read(|rules| {
         let rule = rules.find(&key.name, user);
         let is_rule_key = rule.is_some_and(|rule| !rule.detects) || rules.matches(&key.name);
         (build_request(acquirer, args, key, user, rule), rule.map(|rule| rule.name.clone()), is_rule_key)
     });
-    Some((Attempt::on_idle_key(&acquirer.wait_queues, key, is_rule_key, request, now)?, rule_pattern))
+    request.client = waiting_client.filter(|_| request.may_wait).cloned();
+    let mut attempt = Attempt::on_idle_key(&acquirer.wait_queues, key, is_rule_key, request, now)?;
+    attempt.needs_previous_grant = follows_blocking_call;
+    Some((attempt, rule_pattern))
 }
 
 /// Handles the reply to the attempt that [`begin`] returned.
@@ -102,9 +113,9 @@ pub fn finish<C: Caller>(
     let lease = InitialLease::new(lease_ms_or_zero(&attempt.args.value_spec), args.binding, attempt.started_at());
     let answer = match finish_first_attempt(&acquirer.waiters, &attempt, reply, Some(&lease), &ctx.service_link) {
         ControlFlow::Break(answer) => answer,
-        ControlFlow::Continue(next_action) => {
+        ControlFlow::Continue(result) => {
             let request = Request::Lock(Some(attempt.key.clone()), LockCommand::Acquire(args));
-            return CallOutcome::continues_after(request, attempt, next_action);
+            return CallOutcome::continues_after(request, attempt, result);
         }
     };
     let tracker = attempt.track_after_reply(&acquirer.stats, ctx.client_identity(), rule_pattern);

@@ -26,12 +26,17 @@ pub struct Attempt {
     pub is_rule_key: bool,
     pub args: AcquireAttempt,
     pub grant_input: GrantInput,
+    /// The deadline of a call that may wait, if this is its attempt in a shared batch.
+    pub deadline: Option<MonotonicTime>,
+    /// See [`BatchScriptCall::needs_previous_grant`].
+    pub needs_previous_grant: bool,
 }
 
 pub struct AttemptResult {
     pub next_action: Option<NextAction>,
     /// Set if the attempt did not get the lock.
     pub refusal: Option<AttemptRefusal>,
+    pub has_queue: bool,
 }
 
 /// What a refused acquire attempt saw: the lock's value and the upstream's time.
@@ -43,7 +48,7 @@ pub struct AttemptRefusal {
 }
 
 impl Attempt {
-    /// Begins the attempt of a call that cannot wait. Returns `None`, and changes nothing, if `key` has another call on this node.
+    /// Begins the first attempt of a call. Returns `None`, and changes nothing, if the call needs a queue from the start.
     #[inline(always)]
     pub fn on_idle_key(
         wait_queues: &WaitQueues,
@@ -53,9 +58,10 @@ impl Attempt {
         now: MonotonicTime,
     ) -> Option<Attempt> {
         let (rank_input, queue_id) = wait_queues.try_fast_path(key, &request, now)?;
-        let AcquireRequest { call, value_spec, priority, .. } = request;
+        let AcquireRequest { call, value_spec, priority, deadline, .. } = request;
         let args = AcquireAttempt { call, value_spec, priority, rank_input };
-        Some(Attempt { key: key.clone(), is_rule_key, args, grant_input: empty_grant_input(now, queue_id) })
+        let grant_input = empty_grant_input(now, queue_id);
+        Some(Attempt { key: key.clone(), is_rule_key, args, grant_input, deadline, needs_previous_grant: false })
     }
 
     pub fn started_at(&self) -> MonotonicTime {
@@ -69,6 +75,7 @@ impl Attempt {
             is_rule_key: self.is_rule_key,
             offered_waiters: &self.grant_input.candidates,
             operation: BatchOperation::Acquire(&self.args),
+            needs_previous_grant: self.needs_previous_grant,
         }
     }
 
@@ -95,7 +102,7 @@ impl Attempt {
             owner: self.args.value_spec.display_owner(),
             client,
             rule_pattern,
-            wait_ms: 0,
+            wait_ms: self.deadline.map_or(0, |deadline| deadline.micros_since(self.started_at()) / 1000),
             arrived_at: self.started_at(),
             is_counted_after_reply: true,
         })
@@ -108,7 +115,7 @@ impl Attempt {
         clock: &Clock,
         reply: Result<ScriptReply, StoreError>,
     ) -> Result<AcquireScriptReply, StoreError> {
-        let Attempt { key, is_rule_key, args, grant_input } = self;
+        let Attempt { key, is_rule_key, args, grant_input, .. } = self;
         let context = clock.script_context(grant_input);
         store.parse_acquire_reply(reply?, key, args, &grant_input.candidates, context, *is_rule_key)
     }
@@ -127,7 +134,13 @@ impl Attempt {
         let key = &self.key;
         let call = self.args.call;
         let outcome = match wait_queues.finish_fast_path(key, call, to_attempt_outcome(store, reply)) {
-            Ok(answer) => return AttemptResult { next_action: Some(NextAction::Answer(answer)), refusal: None },
+            Ok(answer) => {
+                return AttemptResult {
+                    next_action: Some(NextAction::Answer(answer)),
+                    refusal: None,
+                    has_queue: false,
+                };
+            }
             Err(outcome) => outcome,
         };
         let refusal = match &outcome {
@@ -143,11 +156,11 @@ impl Attempt {
         let event = Event::AttemptReply { call, sent: self.grant_input.to_sent_script(), outcome };
         let Some(mut effects) = wait_queues.dispatch_event(key, event, Some(call), clock.now()) else {
             // A panic has aborted the queue meanwhile, and the call has been notified.
-            return AttemptResult { next_action: None, refusal: None };
+            return AttemptResult { next_action: None, refusal: None, has_queue: true };
         };
         let next_action = effects.next_call_action.take();
         queue_driver.execute_effects(effects, key, service);
-        AttemptResult { next_action, refusal }
+        AttemptResult { next_action, refusal, has_queue: true }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The way of every lock call: it is added to a batch, the batch is sent, and each of its calls is finished with its reply.
 //!
-//! A release, and an acquire that cannot wait on a key without other calls, put their script into the batch. They need no future of their
+//! A release, and an acquire on a key without other calls, put their script into the batch. They need no future of their
 //! own unless the reply leaves more to do. Any other call has no script there, and [continues](CallOutcome::Continues) at once.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::admission::Admission;
 use super::attempt::Attempt;
 use super::pending::{CallOutcome, CallStage, PendingCall};
 use super::release::{Release, Releaser};
-use super::request::{Request, SetNxRequest};
+use super::request::{Request, SetNxRequest, Submitter};
 use super::set_nx::SetNxRunner;
 use super::waiter::{Waiters, abandon_first_attempt};
 use super::{acquire, set_nx};
@@ -51,7 +51,7 @@ pub struct Batcher {
 /// Lock calls that go to one master and database together, as one user. A batch must be sent, and each of its calls finished.
 #[must_use]
 pub struct Batch {
-    /// When the first call arrived. The other calls arrive in the same event loop iteration, so they share this time.
+    /// When the first call arrived. The other calls arrive within a round trip, and share this time.
     started_at: MonotonicTime,
     calls: Vec<Call>,
     is_closed: bool,
@@ -106,10 +106,11 @@ impl Batch {
     pub(crate) fn add<C: Caller>(
         &mut self,
         batcher: &Batcher,
-        user: &[u8],
+        submitter: Submitter<'_>,
         service: &C,
         mut request: Request,
     ) -> Option<Request> {
+        let user = submitter.user;
         let admitted = batcher.admission.admit_request(user, &mut request);
         let may_share = admitted.is_ok() && may_share_script(batcher, &request);
         if !may_share && !self.calls.is_empty() {
@@ -125,7 +126,7 @@ impl Batch {
         let now = self.started_at;
         let call = match request {
             Request::Lock(Some(key), LockCommand::Acquire(args)) => {
-                match acquire::begin(&batcher.acquirer, user, &key, &args, now) {
+                match acquire::begin(&batcher.acquirer, submitter, &key, &args, now) {
                     Some((attempt, rule_pattern)) => Call::Acquire(attempt, args, rule_pattern),
                     None => {
                         let request = Request::Lock(Some(key), LockCommand::Acquire(args));
@@ -248,6 +249,13 @@ impl Call {
 }
 
 impl BatchReplies {
+    /// Takes back the next call, which is an acquire that its client is going to submit again. Any grant is undone.
+    pub(crate) fn withdraw_next<C: Caller>(&mut self, batcher: &Batcher, service: &C) {
+        if let (Some(Call::Acquire(attempt, ..)), Some(reply)) = (self.calls.next(), self.replies.next()) {
+            abandon_first_attempt(&batcher.waiters, &attempt, reply, service);
+        }
+    }
+
     /// Finishes the next call, which the client of `ctx` made.
     pub(crate) fn finish_next<C: Caller>(
         &mut self,

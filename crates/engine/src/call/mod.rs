@@ -33,7 +33,7 @@ pub use grants::GrantRecorder;
 pub use ids::CallIdGenerator;
 pub use pending::{CallOutcome, CallStage, PendingCall};
 pub use release::Releaser;
-pub use request::{LockAnswer, Request, SetNxRequest};
+pub use request::{LockAnswer, Request, SetNxRequest, Submitter};
 pub use requester::Requester;
 pub use set_nx::SetNxRunner;
 pub use update::Updater;

@@ -2,11 +2,10 @@
 
 use lockgate_core::domain::MonotonicTime;
 
-use super::attempt::Attempt;
+use super::attempt::{Attempt, AttemptResult};
 use super::request::{LockAnswer, Request};
 use crate::clock::Clock;
 use crate::error::LockError;
-use crate::wait_queues::entry::NextAction;
 
 /// What has become of a call in its batch.
 #[must_use]
@@ -41,13 +40,13 @@ pub enum CallStage {
 /// An attempt that was part of a batch, and whose reply the key's queue has seen.
 pub struct FirstAttempt {
     pub attempt: Attempt,
-    pub next_action: Option<NextAction>,
+    pub result: AttemptResult,
 }
 
 impl CallOutcome {
     #[cold]
-    pub(crate) fn continues_after(request: Request, attempt: Attempt, next_action: Option<NextAction>) -> CallOutcome {
-        let stage = CallStage::Attempted(Box::new(FirstAttempt { attempt, next_action }));
+    pub(crate) fn continues_after(request: Request, attempt: Attempt, result: AttemptResult) -> CallOutcome {
+        let stage = CallStage::Attempted(Box::new(FirstAttempt { attempt, result }));
         CallOutcome::Continues(PendingCall { request, stage })
     }
 }

@@ -96,6 +96,7 @@ impl Release {
             is_rule_key: self.is_rule_key,
             offered_waiters: &self.grant_input.candidates,
             operation: BatchOperation::Release(self.owner.as_ref().map(OwnerId::as_bytes), self.fence),
+            needs_previous_grant: false,
         }
     }
 

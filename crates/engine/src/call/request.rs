@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use lockgate_core::client::ClientLabel;
 use lockgate_core::domain::{Db, LockKey, PriorityLevel, Resp, SetNxExpiry};
 use lockgate_core::fair::Contender;
 use lockgate_resp::commands::lock_args::LockCommand;
@@ -42,6 +43,16 @@ impl Request {
     pub fn reads_first(&self) -> bool {
         matches!(self, Request::SetNx(_, set_nx) if set_nx.contender().is_some() && !set_nx.is_retry())
     }
+}
+
+/// The client that adds a request to a batch.
+#[derive(Clone, Copy)]
+pub struct Submitter<'a> {
+    pub user: &'a [u8],
+    /// Set if an acquire with `WAIT` may make its first attempt in the batch. Nothing can end such a call before the batch's reply.
+    pub waiting_client: Option<&'a ClientLabel>,
+    /// The batch's last call is a blocking acquire of this client, and so is the request.
+    pub follows_blocking_call: bool,
 }
 
 /// The arguments of a `SET NX`, and the settings from the `[[lock_keys]]` rule that matches its key.

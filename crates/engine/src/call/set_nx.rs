@@ -18,7 +18,7 @@ use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::is_max_clients_error;
 
 use super::admission::Admission;
-use super::attempt::Attempt;
+use super::attempt::{Attempt, AttemptResult};
 use super::grants::GrantRecorder;
 use super::ids::CallIdGenerator;
 use super::pending::{CallOutcome, CallStage};
@@ -196,10 +196,11 @@ pub fn finish<C: Caller>(
     reply: Result<ScriptReply, StoreError>,
     now: MonotonicTime,
 ) -> CallOutcome {
-    let next_action = match finish_first_attempt(&runner.waiters, &attempt, reply, None, &ctx.service_link) {
+    let result = match finish_first_attempt(&runner.waiters, &attempt, reply, None, &ctx.service_link) {
         // The answer to a refusal on a frozen key depends on a read.
         ControlFlow::Break(AcquireResult::NotGranted) if runner.store.freezes().is_frozen(&attempt.key) => {
-            Some(NextAction::Answer(AcquireResult::NotGranted))
+            let next_action = Some(NextAction::Answer(AcquireResult::NotGranted));
+            AttemptResult { next_action, refusal: None, has_queue: false }
         }
         ControlFlow::Break(answer) => {
             let rule_pattern = Some(set_nx.rule_pattern.clone());
@@ -209,9 +210,9 @@ pub fn finish<C: Caller>(
             tracker.finish_set_nx(&result, now);
             return CallOutcome::Answered(LockAnswer::from_set_nx(attempt.key, set_nx, result));
         }
-        ControlFlow::Continue(next_action) => next_action,
+        ControlFlow::Continue(result) => result,
     };
-    CallOutcome::continues_after(Request::SetNx(attempt.key.clone(), set_nx), attempt, next_action)
+    CallOutcome::continues_after(Request::SetNx(attempt.key.clone(), set_nx), attempt, result)
 }
 
 pub struct SetNxCall<'a, C> {

@@ -101,10 +101,15 @@ pub fn finish_first_attempt<C: Caller>(
     reply: Result<ScriptReply, StoreError>,
     lease: Option<&InitialLease>,
     service: &C,
-) -> ControlFlow<AcquireResult, Option<NextAction>> {
+) -> ControlFlow<AcquireResult, AttemptResult> {
     let _panic_guard = QueuePanicGuard::new(&waiters.wait_queues, &attempt.key, attempt.grant_input.queue_id);
     let reply = attempt.parse_reply(&waiters.store, &waiters.clock, reply);
-    match waiters.finish_attempt(attempt, reply, service).next_action {
+    let result = waiters.finish_attempt(attempt, reply, service);
+    // A queue tracks its grant to a call that may wait, until the call's `Waiter` is dropped.
+    if result.has_queue && attempt.deadline.is_some() {
+        return ControlFlow::Continue(result);
+    }
+    match result.next_action {
         Some(NextAction::Answer(AcquireResult::NotGranted)) => ControlFlow::Break(AcquireResult::NotGranted),
         Some(NextAction::Answer(answer @ AcquireResult::Granted { is_new: true, .. }))
             if !waiters.grants.needs_grant_confirmation()
@@ -112,7 +117,7 @@ pub fn finish_first_attempt<C: Caller>(
         {
             ControlFlow::Break(answer)
         }
-        next_action => ControlFlow::Continue(next_action),
+        next_action => ControlFlow::Continue(AttemptResult { next_action, ..result }),
     }
 }
 
@@ -254,8 +259,9 @@ impl<C: Caller> Waiter<C> {
         connection: u64,
     ) -> Self {
         let mut waiter = Waiter::after_attempt(waiters, &first.attempt, &ctx.service_link);
-        waiter.next_action = first.next_action;
+        waiter.request.client = waiter.request.may_wait.then(|| ctx.client.label.clone());
         waiter.state.connection = connection;
+        waiter.on_attempt_result(first.result);
         waiter
     }
 
@@ -322,18 +328,22 @@ impl<C: Caller> Waiter<C> {
         waiter
     }
 
-    /// Creates the guard for a call that cannot wait. Such a guard reads only those fields of its request that `attempt` has.
+    /// Creates the guard for a call that began on the fast path.
     fn after_attempt(waiters: &Arc<Waiters>, attempt: &Attempt, service: &C) -> Self {
+        let caller = match &attempt.args.value_spec {
+            ValueSpec::Lock { owner, .. } => Principal::Owner(owner.clone()),
+            ValueSpec::SetNx { .. } => Principal::Call(attempt.args.call),
+        };
         let request = AcquireRequest {
             call: attempt.args.call,
-            caller: Principal::Call(attempt.args.call),
+            caller,
             value_spec: attempt.args.value_spec.clone(),
             priority: attempt.args.priority,
-            may_wait: false,
+            may_wait: attempt.deadline.is_some(),
             ticket_ms: 0,
             max_waiters_override: None,
             inherited_position: None,
-            deadline: None,
+            deadline: attempt.deadline,
             client: None,
         };
         Waiter::new(waiters, &attempt.key, request, service)
@@ -362,6 +372,13 @@ impl<C: Caller> Waiter<C> {
         if let Some(mut effects) = effects {
             self.next_action = effects.next_call_action.take();
             self.waiters.queue_driver.execute_effects(effects, &self.key, &self.service_caller);
+        }
+    }
+
+    fn on_attempt_result(&mut self, AttemptResult { next_action, refusal, .. }: AttemptResult) {
+        self.next_action = next_action;
+        if let Some(refusal) = refusal.filter(|_| !matches!(self.next_action, Some(NextAction::Answer(_)))) {
+            self.on_attempt_refused(refusal);
         }
     }
 
@@ -569,10 +586,7 @@ impl<C: Caller> Waiter<C> {
                 biased;
                 Some(result) = OptionFuture::from(attempt.as_mut()) => {
                     attempt = None;
-                    self.next_action = result.next_action;
-                    if let Some(refusal) = result.refusal.filter(|_| !matches!(self.next_action, Some(NextAction::Answer(_)))) {
-                        self.on_attempt_refused(refusal);
-                    }
+                    self.on_attempt_result(result);
                 }
                 notification = self.next_notification(), if self.has_queue => match notification {
                     CallNotification::Answer(answer) => return Some(answer),
@@ -619,6 +633,8 @@ impl<C: Caller> Waiter<C> {
             is_rule_key: self.waiters.settings.is_rule_key(&self.key),
             args: AcquireAttempt { call, value_spec: value_spec.clone(), priority, rank_input },
             grant_input,
+            deadline: None,
+            needs_previous_grant: false,
         };
         let waiters = self.waiters.clone();
 

@@ -17,6 +17,7 @@ use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::{Link, ReplyLoss};
 use lockgate_upstream::router::Router;
 
+use super::release_replies::{CallEffect, ReleaseReplies, parse_small_integer};
 use crate::clock::Clock;
 use crate::detection::{DetectionTable, Learner, LearningCall};
 use crate::fair::{FairKeys, ScriptAttempt, apply_write, record_script_holder};
@@ -36,6 +37,7 @@ pub struct EffectTargets {
     pub learner: Arc<Learner>,
     pub detection_table: Arc<DetectionTable>,
     pub queue_driver: Arc<QueueDriver>,
+    pub release_replies: ReleaseReplies,
 }
 
 /// Why a key is read.
@@ -52,6 +54,29 @@ pub(super) struct KeyInterest {
     /// The index of the token with which a lock script may take this key besides its first.
     pub further_token: Option<usize>,
     pub learning: Option<Learning>,
+    pub own_release: Option<OwnRelease>,
+}
+
+/// A call that may release this node's hold on its only key.
+#[derive(Clone, Copy)]
+pub(super) struct OwnRelease {
+    /// Identifies the script or command.
+    pub name_hash: u64,
+    /// The reply that it is known to give for a release.
+    pub expected_reply: Option<u8>,
+}
+
+impl KeyInterest {
+    fn effect_on_own_hold<'a>(&self, effect: &WriteEffect, reply: Option<&'a [u8]>) -> CallEffect<'a> {
+        let is_absent = |probe: &KeyProbe| probe.kind == KeyKind::Absent;
+        match effect.after.as_ref().zip(reply) {
+            Some((after, reply)) if is_absent(after) && !effect.before.as_ref().is_some_and(is_absent) => {
+                CallEffect::Released { reply }
+            }
+            Some((after, _)) if after.value.as_deref() == self.own_value.as_deref() => CallEffect::Kept,
+            _ => CallEffect::Other,
+        }
+    }
 }
 
 /// The script, function or command of a call that may show a lock.
@@ -94,6 +119,16 @@ impl Observation {
 
     pub fn key_count(&self) -> usize {
         self.write.keys.len()
+    }
+
+    /// Whether the command is expected to release a lock. Its key is then read briefly, and again if the result is unexpected, so the
+    /// command's reply can be settled after later ones have arrived.
+    pub fn expects_release(&self) -> bool {
+        self.expected_reply().is_some()
+    }
+
+    fn expected_reply(&self) -> Option<u8> {
+        self.interests.keys.first()?.own_release?.expected_reply
     }
 
     /// Whether the command tries to take a lock, and counts as held back after it has waited since then.
@@ -154,11 +189,15 @@ impl Observation {
     /// or is long, and `settle` learns what the client gets instead of it, if anything.
     pub fn send(
         self,
-        (service, link): (&LinkCaller, &Link),
+        (service, link): (&LinkCaller, &Rc<Link>),
         send: impl FnOnce(),
-        reply: impl FnOnce() -> Option<Vec<u8>> + 'static,
+        reply: impl Fn() -> Option<Vec<u8>> + Clone + 'static,
         settle: impl FnOnce(Option<ReplyLoss>) + 'static,
     ) {
+        let has_expected_reply = self.expected_reply().map(|expected| {
+            let reply = reply.clone();
+            move || reply().is_some_and(|reply| parse_small_integer(&reply) == Some(expected))
+        });
         let Observation { write, interests } = self;
         let targets = interests.targets.clone();
         let write = Rc::new(write);
@@ -168,9 +207,15 @@ impl Observation {
             send();
             link.cluster_router().filter(|_| is_held_back).inspect(|cluster| cluster.hold_last_send_for_recovery());
         };
-        targets.store.reclaim_store().send_observed((service, link), write.clone(), send, move |outcome| {
-            settle(outcome.map(|effects| interests.apply(&write, &effects, reply().as_deref(), sent_at)).err());
-        });
+        targets.store.reclaim_store().send_observed(
+            (service, link),
+            write.clone(),
+            send,
+            has_expected_reply,
+            move |outcome| {
+                settle(outcome.map(|effects| interests.apply(&write, &effects, reply().as_deref(), sent_at)).err());
+            },
+        );
     }
 
     /// Reads the keys of a command that is not sent on a shared link. `router` provides Lockgate's own links.
@@ -215,6 +260,9 @@ impl Interests {
         for ((ObservedKey { key, .. }, interest), effect) in write.keys.iter().zip(&self.keys).zip(effects) {
             if let Some(error) = effect.denial.as_ref().filter(|_| interest.learning.is_some() && reply.is_some()) {
                 targets.detection_table.report_denial(error.clone(), targets.clock.now());
+            }
+            if let Some(release) = interest.own_release {
+                targets.release_replies.record(release.name_hash, interest.effect_on_own_hold(effect, reply));
             }
             let Some(after) = &effect.after else {
                 targets.holds.apply(key, HoldChange::Unverified, sent_at);

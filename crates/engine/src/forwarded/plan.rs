@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::detect::KeyScope;
-use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::domain::{Db, LockKey, MonotonicTime};
 use lockgate_core::fair::wake_channel::{MessageLibrary, is_writer_token};
 use lockgate_core::fair::{
     Contender, ContenderId, ScriptFacts, ScriptRole, Turn, delay_limit_ms, is_redisson_token, is_token,
@@ -19,7 +19,7 @@ use lockgate_store::forwarded::{HoldEvidence, KeyRead, ObservedKey};
 use lockgate_telemetry::events::EventClient;
 
 use super::command::{WriteCommand, WriteKind};
-use super::observation::{EffectTargets, KeyInterest, Learning, Observation};
+use super::observation::{EffectTargets, KeyInterest, Learning, Observation, OwnRelease};
 use crate::clock::Clock;
 use crate::detection::{DetectionTable, Learner, LearningCall, TakeAttempt};
 use crate::fair::{FairKeys, LockScriptCall, ScriptAttempt};
@@ -37,6 +37,9 @@ const PROFILE_MEMBERS: usize = 4;
 const FURTHER_KEYS_MAX: usize = 256;
 /// How long the attempt of a script without a lease is remembered.
 const ATTEMPT_KEPT_MS: u64 = 3_600_000;
+
+/// A lease counts as recent for this long. If a peer has extended it in that time, the peer's notes say so in a recovery.
+const RECENT_LEASE_MS: u64 = 1000;
 
 /// The session that sends a command.
 pub trait WriteSource {
@@ -173,6 +176,8 @@ struct OwnHold {
     leased_token: Option<usize>,
     /// Set if the lease is that of a hash or sorted set, with a bit for each of the command's tokens that it has.
     leased_holders: Option<u32>,
+    /// When the lease was acknowledged, on the clock of the leases.
+    leased_at: Option<MonotonicTime>,
 }
 
 struct Planner<'a, 'b> {
@@ -406,7 +411,14 @@ impl Planner<'_, '_> {
         if has_script_holder && !may_be_collection {
             before = before.min(KeyRead::Expiry);
         }
+        let is_plain_hold = after == KeyRead::Value && matches!(script, ScriptPlan::None | ScriptPlan::Learn { .. });
+        let own_release = is_plain_hold.then(|| self.own_release(&own)).flatten();
+        let is_recent = |at: MonotonicTime| observer.store.leases().now() < at.plus_ms(RECENT_LEASE_MS);
+        if own_release.is_some_and(|release| release.expected_reply.is_some()) && own.leased_at.is_some_and(is_recent) {
+            before = KeyRead::Nothing;
+        }
         let mut interest = KeyInterest {
+            own_release,
             scope,
             may_change_hold,
             own_value: own.value,
@@ -448,6 +460,22 @@ impl Planner<'_, '_> {
         (after > KeyRead::Nothing).then(|| (key(), interest))
     }
 
+    /// Set if the command has one key, and may release the hold that this node has granted on it.
+    fn own_release(&self, own: &OwnHold) -> Option<OwnRelease> {
+        let Planner { observer, command, source, .. } = *self;
+        let value = own.value.as_deref()?;
+        let names_hold = match command.kind {
+            WriteKind::Script | WriteKind::Conditional => {
+                command.carried_values().iter().any(|(_, token)| *token == value)
+            }
+            kind => kind == WriteKind::Delete,
+        };
+        (names_hold && source.can_observe_reply() && command.keys().nth(1).is_none()).then(|| {
+            let name_hash = observer.fair.table().hash(command.callee());
+            OwnRelease { name_hash, expected_reply: observer.targets.release_replies.expected_reply(name_hash) }
+        })
+    }
+
     /// Whether the key has pollers, and whether it has the token of a lock script, if the command can free it.
     #[inline]
     fn fair_interest(&self, key_hash: u64) -> (bool, bool) {
@@ -480,10 +508,8 @@ impl Planner<'_, '_> {
     fn own_hold(&self, name: &[u8], key_hash: u64, is_library_key: bool) -> OwnHold {
         let observer = self.observer;
         let leases = observer.store.leases();
-        let lease = leases
-            .is_in_use()
-            .then(|| leases.read_lease(key_hash, self.db, name, |value| Arc::<[u8]>::from(value)))
-            .flatten();
+        let (lease, leased_at) =
+            leases.is_in_use().then(|| leases.find_lease(key_hash, self.db, name)).flatten().unzip();
         // With reclaim, any hold on another key has a lease.
         let may_have_hold =
             lease.is_some() || is_library_key || (leases.gate().is_none() && observer.holds.started_hold_count() > 0);
@@ -498,6 +524,7 @@ impl Planner<'_, '_> {
         };
         OwnHold {
             exists: true,
+            leased_at,
             leased_holders: lease.as_deref().and_then(Snapshot::parse).map(holders_in),
             leased_token: lease.as_ref().and_then(|value| tokens().position(|token| *token == **value)),
             value: lease

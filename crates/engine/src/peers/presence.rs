@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
+use lockgate_core::locks::KeyMask;
 use lockgate_resp::protocol::args::args;
 
 use super::directory::DiscoveryState;
@@ -51,6 +52,8 @@ pub struct NodeStatus {
     pub subscribed_event_mask: u8,
     /// The node has been asked for a lock, so a recovery must wait for it.
     pub keeps_leases: bool,
+    /// The keys for which the node may have registered a waiter.
+    pub awaited_keys: KeyMask,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -94,7 +97,15 @@ pub fn encode_presence(
     knows_recipient: bool,
 ) -> Vec<u8> {
     let flag = |condition: bool| if condition { "1" } else { "0" };
-    let NodeStatus { waiters, renewed_locks, fence_offset_us, max_fence, subscribed_event_mask, keeps_leases } = load;
+    let NodeStatus {
+        waiters,
+        renewed_locks,
+        fence_offset_us,
+        max_fence,
+        subscribed_event_mask,
+        keeps_leases,
+        awaited_keys,
+    } = load;
     let numbers = [
         REQUIRED_DATA_FORMAT,
         READABLE_DATA_FORMAT_MAX,
@@ -114,6 +125,7 @@ pub fn encode_presence(
         "writes", &DATA_FORMAT_VERSION.to_string(), "leases", flag(keeps_leases), "tls", &me.tls_address,
         "host", &me.host_id, "term", &discovery.term.to_string(), "since", &discovery.serving_since_ms.to_string(),
         "leaving", flag(discovery.is_leaving), "asked", flag(discovery.has_discovery_clients),
+        "unawaited", &(!awaited_keys.0).to_string(),
     ];
     encode_resp_array(&fields)
 }
@@ -177,6 +189,8 @@ impl<'a> NodeMessage<'a> {
                 fence_offset_us: self.number_field("ahead"),
                 max_fence: self.number_field("fence"),
                 keeps_leases: self.number_field("leases") == 1,
+                // The mask is inverted, so that a node of format 2, which sends none, may wait for any key.
+                awaited_keys: KeyMask(!self.number_field("unawaited")),
                 subscribed_event_mask: u8::try_from(self.number_field("listens")).unwrap_or(0),
             },
             leader_since: is_leader.then(|| before.and_then(|before| before.leader_since).unwrap_or(now)),

@@ -6,9 +6,11 @@
 //! replayed message cannot revive a dead node, remove a live one or repeat a request.
 
 use std::collections::VecDeque;
+use std::ops::BitOr;
 use std::sync::Arc;
 
 use lockgate_core::domain::{FastMap, FastSet, MonotonicTime};
+use lockgate_core::locks::KeyMask;
 use tokio::sync::Notify;
 
 use super::directory::{DirectoryEntry, DiscoveryState};
@@ -318,6 +320,19 @@ impl PeerRoster {
         })
     }
 
+    /// The keys for which other nodes may have waiters. That is any key while this node may have missed a peer or its announcement.
+    pub fn keys_awaited_elsewhere(&self, now: MonotonicTime) -> KeyMask {
+        let knows_nodes = (self.has_met_subscribers() || self.knows_all_peers(now))
+            && self.can_reach_peers(now)
+            && self.last_auth_failure.is_none()
+            && self.dead_peer_count(now) == 0;
+        let keys_of = |peer: &Peer| {
+            let is_overdue = peer.last_seen.plus_ms(2 * self.local_node.heartbeat_interval_ms) < now;
+            if is_overdue || !peer.has_completed_handshake { KeyMask::ALL } else { peer.status.awaited_keys }
+        };
+        if knows_nodes { self.peers.values().map(keys_of).fold(KeyMask::default(), BitOr::bitor) } else { KeyMask::ALL }
+    }
+
     /// Starts failure detection once the subscription is confirmed.
     pub fn on_subscribed(&mut self, now: MonotonicTime) {
         self.subscribed_since.get_or_insert(now);
@@ -543,6 +558,7 @@ mod tests {
     }
 
     const LOAD: NodeStatus = NodeStatus {
+        awaited_keys: KeyMask(0b101),
         waiters: 2,
         renewed_locks: 1,
         fence_offset_us: 0,

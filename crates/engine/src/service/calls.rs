@@ -22,7 +22,7 @@ use crate::call::acquire_all::acquire_all;
 use crate::call::set_nx::{self, SetNxCall};
 use crate::call::{
     AsyncCalls, Batch, BatchReplies, Batcher, CallOutcome, CallStage, Force, LockAnswer, PendingCall, Request,
-    Requester, SentBatch, release,
+    Requester, SentBatch, Submitter, release,
 };
 use crate::confirmation::GuardedWrite;
 use crate::context::RequestContext;
@@ -58,10 +58,16 @@ impl LockService {
         self.state.store.probe_batch_permission(caller)
     }
 
-    /// Adds a request of `user` to `batch`. Returns the request, without any effect, if it cannot join the calls that are there. An empty
+    /// Adds a request to `batch`. Returns the request, without any effect, if it cannot join the calls that are there. An empty
     /// batch takes every request. `service` has Lockgate's own identity in the request's database.
-    pub fn submit(&self, batch: &mut Batch, user: &[u8], service: &LinkCaller, request: Request) -> Option<Request> {
-        batch.add(&self.acquires.batcher, user, service, request)
+    pub fn submit(
+        &self,
+        batch: &mut Batch,
+        submitter: Submitter<'_>,
+        service: &LinkCaller,
+        request: Request,
+    ) -> Option<Request> {
+        batch.add(&self.acquires.batcher, submitter, service, request)
     }
 
     pub fn send(&self, batch: Batch, caller: &LinkCaller) -> SentBatch {
@@ -76,6 +82,11 @@ impl LockService {
         is_connected: bool,
     ) -> CallOutcome {
         replies.finish_next(&self.acquires.batcher, ctx, is_connected)
+    }
+
+    /// Takes back the next call of a batch, because the blocking call before it has to wait.
+    pub fn withdraw(&self, replies: &mut BatchReplies, service: &LinkCaller) {
+        replies.withdraw_next(&self.acquires.batcher, service);
     }
 
     /// Creates the state of a connection that has begun to use `ASYNC` or `LOCK.POLL`.
@@ -135,7 +146,8 @@ impl LockService {
     ) -> LocalBoxFuture<'a, LockAnswer> {
         let batcher = &self.acquires.batcher;
         let mut batch = self.new_batch();
-        let returned = batch.add(batcher, &ctx.user, &ctx.service_link, request);
+        let submitter = Submitter { user: &ctx.user, waiting_client: None, follows_blocking_call: false };
+        let returned = batch.add(batcher, submitter, &ctx.service_link, request);
         debug_assert!(returned.is_none(), "an empty batch takes every request");
         let finish = move |mut replies: BatchReplies, is_connected| -> LocalBoxFuture<'a, LockAnswer> {
             match replies.finish_next(batcher, ctx, is_connected) {

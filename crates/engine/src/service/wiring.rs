@@ -18,7 +18,7 @@ use crate::confirmation::LeaseConfirmation;
 use crate::deadlock::{DeadlockDetector, DeadlockHistory};
 use crate::detection::{Adoption, DetectionTable, Learner};
 use crate::fair::{FairKeys, FairTable};
-use crate::forwarded::{EffectTargets, WriteObserver};
+use crate::forwarded::{EffectTargets, ReleaseReplies, WriteObserver};
 use crate::health::UpstreamHealth;
 use crate::history::HistoryLog;
 use crate::holders::{HolderLookup, LockReader};
@@ -408,6 +408,7 @@ pub(super) struct Forwarding {
 impl Forwarding {
     pub fn new(state: &State, queues: &Queues, libraries: &Libraries) -> Self {
         let targets = Arc::new(EffectTargets {
+            release_replies: ReleaseReplies::default(),
             clock: state.clock.clone(),
             store: state.store.clone(),
             holds: state.holds.clone(),

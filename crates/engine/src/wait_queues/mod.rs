@@ -1,5 +1,6 @@
 //! The sharded map of wait queues that all workers share. A shard's mutex is held while one queue handles one event, never across an await.
 
+mod awaited_keys;
 mod deliveries;
 pub mod entry;
 #[cfg(any(test, feature = "testing"))]
@@ -14,12 +15,14 @@ use std::task::Waker;
 use lockgate_core::domain::{CallId, FastMap, KeyHashMap, LockKey, MonotonicTime};
 use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{
-    AcquireRequest, AcquireResult, AttemptOutcome, Event, FastPathCall, Grant, QueueSettings, RankInput, WaitQueue,
+    AcquireRequest, AcquireResult, AttemptOutcome, Event, FastPathCall, Grant, KeyMask, QueueSettings, RankInput,
+    WaitQueue,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::error::LockError;
+use awaited_keys::AwaitedKeys;
 use entry::{CallMailbox, CallNotification, NextAction, QueueEffects, QueueEntry, WaitQueueTotals};
 
 /// Enough shards that workers rarely contend.
@@ -72,6 +75,7 @@ pub struct WaitQueues {
     /// Set while the global mode is `off`.
     is_waiting_disabled: AtomicBool,
     totals: Arc<WaitQueueTotals>,
+    pub awaited_keys: AwaitedKeys,
 }
 
 impl WaitQueues {
@@ -88,6 +92,7 @@ impl WaitQueues {
             is_closing: AtomicBool::new(false),
             is_waiting_disabled: AtomicBool::new(false),
             totals: Arc::new(totals),
+            awaited_keys: AwaitedKeys::default(),
         }
     }
 
@@ -112,7 +117,9 @@ impl WaitQueues {
     /// Adds a call to the queue of `key`, or to the fast path.
     pub fn add_call(&self, key: &LockKey, mut request: AcquireRequest, now: MonotonicTime) -> EnqueueResult {
         let mut shard = self.lock_shard(key);
-        if let Some(call) = self.try_fast_path_locked(&mut shard, key, &request, now) {
+        if !request.may_wait
+            && let Some(call) = self.try_fast_path_locked(&mut shard, key, &request, now)
+        {
             let effects = QueueEffects {
                 next_call_action: Some(NextAction::Attempt(call.rank_input(&self.settings()), call.grant_input())),
                 ..QueueEffects::default()
@@ -122,10 +129,12 @@ impl WaitQueues {
         self.move_fast_path_to_queue(&mut shard, key);
         let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
         let is_over_memory_limit = (request.may_wait || request.ticket_ms > 0) && !self.totals.has_room(key, &request);
-        // Check the flags under the shard's mutex. A concurrent `end_waits` then either sees this call, or has already set its flag.
-        if is_over_memory_limit || self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
+        if is_over_memory_limit || self.are_waits_ended() {
             request.may_wait = false;
             request.ticket_ms = 0;
+        }
+        if request.may_wait || request.ticket_ms > 0 {
+            self.awaited_keys.add(key);
         }
         let call = request.call;
         entry.mailboxes.insert(call, CallMailbox::new(request.may_wait));
@@ -146,9 +155,10 @@ impl WaitQueues {
     ) -> Option<QueueEffects> {
         let mut shard = self.lock_and_upgrade(key);
         let is_superseded = shard.entries.get(key).is_some_and(|entry| entry.queue.has_active_call(&request.caller));
-        if is_superseded || self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst) {
+        if is_superseded || self.are_waits_ended() {
             return None;
         }
+        self.awaited_keys.add(key);
         let call = request.call;
         let entry = shard.entries.entry(key.clone()).or_insert_with(|| self.new_entry(key, now));
         entry.mailboxes.insert(call, CallMailbox::new(true));
@@ -156,7 +166,12 @@ impl WaitQueues {
         Some(self.apply_event(&mut shard, key, event, Some(call), true, now).unwrap_or_default())
     }
 
-    /// Registers a non-waiting call on an idle key without creating a queue, and returns its rank input and queue ID. `None` if it needs a
+    /// Ask this under a shard's mutex. A concurrent `end_waits` then either sees the call that is added, or has already set its flag.
+    fn are_waits_ended(&self) -> bool {
+        self.is_closing() || self.is_waiting_disabled.load(Ordering::SeqCst)
+    }
+
+    /// Registers a call on an idle key without creating a queue, and returns its rank input and queue ID. `None` if it needs a
     /// queue.
     #[inline(always)]
     pub fn try_fast_path(
@@ -166,6 +181,9 @@ impl WaitQueues {
         now: MonotonicTime,
     ) -> Option<(RankInput, u64)> {
         let mut shard = self.lock_shard(key);
+        if request.may_wait && (self.are_waits_ended() || !self.totals.has_room(key, request)) {
+            return None;
+        }
         let call = self.try_fast_path_locked(&mut shard, key, request, now)?;
         Some((call.rank_input(&self.settings()), call.queue_id()))
     }
@@ -206,11 +224,7 @@ impl WaitQueues {
         let mut shard = self.lock_shard(key);
         // Remove the entry right away and put it back if needed. Most calls finish here, so this saves a second lookup.
         let Some((key, fast_path)) = shard.fast_path_calls.remove_entry(key) else { return Err(outcome) };
-        let answer = if fast_path.call_id() == call {
-            outcome.into_fast_path_result(fast_path.started_at())
-        } else {
-            Err(outcome)
-        };
+        let answer = if fast_path.call_id() == call { fast_path.result_of(outcome) } else { Err(outcome) };
         if answer.is_err() {
             shard.fast_path_calls.insert(key, fast_path);
         }
@@ -425,8 +439,10 @@ impl WaitQueues {
     fn end_waits(&self, now: MonotonicTime) {
         for shard in &self.shards {
             let mut shard = shard.lock();
-            let keys: Vec<LockKey> = shard.entries.keys().cloned().collect();
+            let attempting = shard.fast_path_calls.iter().filter(|(_, call)| call.may_wait()).map(|(key, _)| key);
+            let keys: Vec<LockKey> = shard.entries.keys().chain(attempting).cloned().collect();
             for key in keys {
+                self.move_fast_path_to_queue(&mut shard, &key);
                 self.apply_event(&mut shard, &key, Event::Shutdown, None, false, now);
             }
         }
@@ -482,6 +498,20 @@ impl WaitQueues {
         all
     }
 
+    /// The keys that have a queue.
+    pub fn queued_keys(&self) -> KeyMask {
+        let mut queued = KeyMask::default();
+        for shard in &self.shards {
+            for key in shard.lock().entries.keys() {
+                queued = queued | KeyMask::of(key);
+                if queued == KeyMask::ALL {
+                    return queued;
+                }
+            }
+        }
+        queued
+    }
+
     /// Whether any queue has a script to send immediately.
     pub fn has_script_to_send(&self) -> bool {
         self.shards.iter().any(|shard| shard.lock().entries.values().any(|entry| entry.queue.has_script_to_send()))
@@ -512,8 +542,12 @@ impl WaitQueues {
         }
         let Some(fast_path) = shard.fast_path_calls.remove(key) else { return };
         let call = fast_path.call_id();
+        let may_wait = fast_path.may_wait();
+        if may_wait {
+            self.awaited_keys.add(key);
+        }
         let mut entry = QueueEntry::new(fast_path.into_wait_queue(self.settings()), key, &self.totals);
-        entry.mailboxes.insert(call, CallMailbox::new(false));
+        entry.mailboxes.insert(call, CallMailbox::new(may_wait));
         self.totals.update((0, 0), entry.waiters_and_bytes());
         shard.entries.insert(key.clone(), entry);
     }

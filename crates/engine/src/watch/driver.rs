@@ -15,6 +15,7 @@ use crate::queue_driver::QueueDriver;
 use crate::reclaim_state::ReclaimState;
 use crate::wait_queues::WaitQueues;
 use lockgate_core::domain::MonotonicTime;
+use lockgate_core::locks::KeyMask;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
@@ -104,7 +105,8 @@ impl WatchLinkDriver {
         let membership = self.membership.clone();
         let events = self.events.clone();
         let queue_driver = self.queue_driver.clone();
-        let mut wakeups = wakeups(&store, &rpc, &membership, &events, &queue_driver.watched_keys);
+        let wait_queues = self.wait_queues.clone();
+        let mut wakeups = wakeups(&store, &rpc, &membership, &events, &queue_driver.watched_keys, &wait_queues);
         // The guard handles the loss of the link even after a panic, or when this worker's runtime shuts down.
         let guard = WatchLinkLossGuard(self);
         while !guard.0.membership.is_shutting_down() {
@@ -154,7 +156,7 @@ impl WatchLinkDriver {
             Some(wakeup) = wakeups.next() => match wakeup {
                 Wakeup::WorkPending => {}
                 Wakeup::ProbesRequested => self.users.capability_probes.repeat(&mut connection.link),
-                Wakeup::SubscriptionsChanged => self.membership.request_heartbeat(),
+                Wakeup::StatusChanged => self.membership.request_heartbeat(),
                 Wakeup::ReadOnlyErrorSeen => self.users.probes.check_role_and_clock(&mut connection.link),
             },
             () = self.users.key_polling.queue_reads( &self.queue_driver.watched_keys) => {}
@@ -188,6 +190,7 @@ impl WatchLinkDriver {
         self.users.node_messages.send_rpc_messages(link);
         self.users.node_messages.send_requested_heartbeat(link);
         let now = self.clock.now();
+        self.store.set_keys_awaited_elsewhere(self.membership.roster().keys_awaited_elsewhere(now));
         self.users.event_publisher.send_events(link, now);
         self.users.probes.send_health_queries(link, now);
         if retry_subscribe_at.take_if(|at| *at <= now).is_some() {
@@ -351,6 +354,7 @@ struct WatchLinkLossGuard<'a>(&'a mut WatchLinkDriver);
 impl Drop for WatchLinkLossGuard<'_> {
     fn drop(&mut self) {
         self.0.membership.roster().on_subscription_lost(self.0.clock.now());
+        self.0.store.set_keys_awaited_elsewhere(KeyMask::ALL);
         self.0.rpc.clear_outbox();
         self.0.users.key_tracking.on_link_lost();
     }

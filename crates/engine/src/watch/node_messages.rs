@@ -128,7 +128,8 @@ impl NodeMessenger {
     }
 
     fn publish_presence(&self, link: &mut NodeWatchLink, kind: &str) {
-        let message = self.membership.presence_message(kind, self.status.snapshot(), self.clock.now());
+        let now = self.clock.now();
+        let message = self.membership.presence_message(kind, self.status.announce(now), now);
         link.send(&[b"PUBLISH", NODE_BROADCAST_CHANNEL, &message], WatchReply::Published);
     }
 

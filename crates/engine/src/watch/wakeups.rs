@@ -8,13 +8,15 @@ use tokio::sync::Notify;
 
 use crate::peers::{Membership, PeerRpc};
 use crate::queue_driver::WatchedKeys;
+use crate::wait_queues::WaitQueues;
 
 #[derive(Clone, Copy)]
 pub enum Wakeup {
     /// There may be something to send, or the node is shutting down.
     WorkPending,
     ProbesRequested,
-    SubscriptionsChanged,
+    /// The peers should get a heartbeat now.
+    StatusChanged,
     ReadOnlyErrorSeen,
 }
 
@@ -25,15 +27,17 @@ pub fn wakeups<'a>(
     membership: &'a Membership,
     events: &'a EventHub,
     keys: &'a WatchedKeys,
+    wait_queues: &'a WaitQueues,
 ) -> impl Stream<Item = Wakeup> + Unpin + 'a {
-    let signals: [(&Notify, Wakeup); 8] = [
+    let signals: [(&Notify, Wakeup); 9] = [
         (&keys.key_added, Wakeup::WorkPending),
         (&store.leases().check_requested, Wakeup::WorkPending),
         (&rpc.message_queued, Wakeup::WorkPending),
         (&membership.wake_watch_link, Wakeup::WorkPending),
         (&membership.shutdown_started, Wakeup::WorkPending),
         (&store.capabilities().probes_requested, Wakeup::ProbesRequested),
-        (&events.subscriptions_changed, Wakeup::SubscriptionsChanged),
+        (&events.subscriptions_changed, Wakeup::StatusChanged),
+        (&wait_queues.awaited_keys.key_added, Wakeup::StatusChanged),
         (store.readonly_error_seen(), Wakeup::ReadOnlyErrorSeen),
     ];
     select_all(signals.map(|(signal, wakeup)| {

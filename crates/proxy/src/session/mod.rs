@@ -1,7 +1,7 @@
 //! A client session: the task that serves one connection.
 //!
-//! Stateless commands are forwarded unchanged on a shared upstream link, and their replies return through the client's output. Lock
-//! commands that do not wait are pipelined among them (`locks/`). Any other command is *serial*: it waits until no replies are pending and
+//! Stateless commands are forwarded unchanged on a shared upstream link, and their replies return through the client's output. The
+//! frequent lock commands are pipelined among them (`locks/`). Any other command is *serial*: it waits until no replies are pending and
 //! then runs alone. While the connection has state, all its commands use a dedicated link.
 //!
 //! A *local* command or reply is one that Lockgate executes or generates itself.
@@ -27,7 +27,7 @@ use self::client::{Client, ClientInput, ClientOutput};
 use self::connection::Connection;
 use self::error::{Disconnected, SerialError, SerialResult};
 use self::forward::{ForwardStop, Forwarder, Interruption};
-use self::locks::LockClient;
+use self::locks::{LockClient, finish_waiting_call};
 use self::serial::{close_with_protocol_error, run_serially};
 use crate::clients::ClientRegistration;
 use crate::wire::{BUFFERED_REQUEST_MAX_BYTES, error_reply};
@@ -135,6 +135,7 @@ impl Session {
             Interruption::SerialWrite(frame, plan) => {
                 Box::pin(run_serially(conn, &mut self.locks, frame, None, Some(plan))).await
             }
+            Interruption::WaitingCall(call) => Box::pin(finish_waiting_call(conn, call)).await,
             Interruption::NeedsDedicatedLink(reason) => Box::pin(switch_to_dedicated_link(conn, reason)).await,
             Interruption::BigRequest => {
                 // If no link is available, disconnect: skipping this big command would require reading all of it.
@@ -162,6 +163,9 @@ impl Session {
     /// Forwards commands and replies until the session has to handle something else.
     fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<Interruption, Disconnected>> {
         self.locks.poll(cx);
+        if let Some(call) = self.locks.take_waiting_call() {
+            return Poll::Ready(Ok(Interruption::WaitingCall(call)));
+        }
         let conn = &mut self.conn;
         let output = &conn.client.output;
         if !output.is_flushed() {

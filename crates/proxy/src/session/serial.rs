@@ -162,7 +162,7 @@ async fn forward_observed(
     command: SerialCommand<'_>,
     mut observation: Box<Observation>,
 ) -> SerialResult {
-    let send_plain = &mut |link: &Link, sink: &_| link.send(command.bytes, sink, 1);
+    let send_plain = &mut |link: &Rc<Link>, sink: &_| link.send(command.bytes, sink, 1);
     if let Some(queued) = conn.dedicated_mut().and_then(DedicatedBackend::queued_writes) {
         queued.add(*observation, command.bytes.len());
         return forward(conn, locks, command, send_plain).await;
@@ -181,7 +181,7 @@ async fn forward_observed(
     }
     let (callers, output) = (locks.callers(&conn.client, &conn.auth).clone(), conn.client.output.clone());
     let mut observation = Some(observation);
-    let send = &mut |link: &Link, _: &_| {
+    let send = &mut |link: &Rc<Link>, _: &_| {
         observation.take().into_iter().for_each(|one| send_observed(*one, command.bytes, &callers, link, &output));
     };
     forward(conn, locks, command, send).await?;
@@ -206,7 +206,7 @@ async fn exec_observed(conn: &mut Connection, locks: &mut LockClient, command: S
             observations.push(observation);
         }
     }
-    let send = &mut |link: &Link, sink: &_| link.send(command.bytes, sink, 1);
+    let send = &mut |link: &Rc<Link>, sink: &_| link.send(command.bytes, sink, 1);
     read_around(conn, &observations, async |conn| forward(conn, locks, command, send).await).await
 }
 
@@ -215,7 +215,7 @@ async fn forward(
     conn: &mut Connection,
     locks: &mut LockClient,
     SerialCommand { bytes: command, frame, filter }: SerialCommand<'_>,
-    send: &mut dyn FnMut(&Link, &Rc<dyn ReplySink>),
+    send: &mut dyn FnMut(&Rc<Link>, &Rc<dyn ReplySink>),
 ) -> SerialResult {
     let (name, table) = (&command[frame.name_range.clone()], &filter.upstream().table);
     if (reveals_server_addresses(name) && Box::pin(handle_address_command(conn, name, command)).await?)
@@ -297,7 +297,7 @@ async fn run_on_shared_link(
     conn: &mut Connection,
     handling: Handling,
     command: &[u8],
-    send: &mut dyn FnMut(&Link, &Rc<dyn ReplySink>),
+    send: &mut dyn FnMut(&Rc<Link>, &Rc<dyn ReplySink>),
 ) -> SerialResult {
     match handling {
         Handling::ByArgs(ArgDependent::AnyMaster) => {

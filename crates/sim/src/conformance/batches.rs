@@ -13,10 +13,13 @@ use fastrand::Rng;
 use super::server::{Server, poll_ready};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
 use lockgate_core::locks::{RankInput, ValueSpec};
+use lockgate_core::reclaim::{Fact, RoundTrip};
 use lockgate_resp::protocol::args::encode_command;
+use lockgate_resp::protocol::frame::decode;
 use lockgate_store::reply::Reply;
 use lockgate_store::{
-    AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, ScriptContext, ScriptReply, Store,
+    AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, LeaseRegistry, ScriptContext, ScriptReply,
+    Store,
 };
 use lockgate_upstream::call::{CallError, Caller};
 
@@ -48,7 +51,7 @@ impl Caller for DirectLink {
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
         let (mut socket, mut reply, mut chunk) = (self.0.borrow_mut(), Vec::new(), [0; 4096]);
         socket.write_all(&request).unwrap();
-        while Reply::parse(&reply).is_none() {
+        while decode(&reply).is_err() {
             let count = socket.read(&mut chunk).unwrap();
             assert!(count > 0, "the server closed the connection");
             reply.extend_from_slice(&chunk[..count]);
@@ -102,6 +105,20 @@ fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
     if counter < 3 { FAR_FUTURE_FENCE } else { now_us + store.fences().failover_offset_us() - 1_000_000 }
 }
 
+/// Gives the node leases, so that it releases by value. Most agree with their keys.
+fn add_leases(rng: &mut Rng, link: &DirectLink, store: &Store) {
+    for name in (0..KEY_COUNT).map(|key| format!("k{key}")) {
+        let value = match (link.run(&format!("GET {name}")), rng.u8(..4)) {
+            (_, 0) => continue,
+            (Reply::Text(stored), 2..) => stored,
+            _ => VALUES[rng.usize(..VALUES.len())].into(),
+        };
+        let (key, now) = (LockKey::new(0, name.as_bytes()), store.leases().now());
+        let lease = Fact::Lease { value: &value, fence: Fence(77), lease_ms: HOUR_MS, is_renewal: false };
+        store.leases().ledger(&key).record(&key, lease, RoundTrip::new(now, now));
+    }
+}
+
 fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
     let (owner, lease_ms) = (["ann", "anna"][rng.usize(..2)].as_bytes(), rng.u64(1..4) * HOUR_MS);
     let value_spec = match rng.u8(..10) {
@@ -117,14 +134,19 @@ fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
             mode: Default::default(),
         },
     };
+    let may_queue = !value_spec.is_set_nx() && rng.u8(..3) == 0;
     let rank_input =
-        RankInput { first_call_id: call, arrival_us: None, promote_after_us: 0, may_queue: false, claim_ms: HOUR_MS };
+        RankInput { first_call_id: call, arrival_us: None, promote_after_us: 0, may_queue, claim_ms: HOUR_MS };
     AcquireAttempt {
         call,
         value_spec,
         priority: [PriorityLevel::Low, PriorityLevel::Normal, PriorityLevel::Critical][rng.usize(..3)],
         rank_input,
     }
+}
+
+fn may_wait(call: &BatchScriptCall<'_>) -> bool {
+    matches!(call.operation, BatchOperation::Acquire(attempt) if attempt.rank_input.may_queue)
 }
 
 /// Formats a reply with fences and timestamps masked, and leases rounded to hours.
@@ -154,17 +176,25 @@ fn masked(reply: &Reply) -> String {
 
 /// Runs the calls of `seed` in batches of `per_script`, and returns the replies followed by the final contents of the keys.
 fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
-    let (rng, store) = (&mut Rng::with_seed(seed), Store::new("n".into(), WallClock::default(), HOUR_MS));
+    let rng = &mut Rng::with_seed(seed);
+    let store =
+        Store::new("n".into(), WallClock::default(), HOUR_MS).with_lease_registry(LeaseRegistry::new(1 << 20, HOUR_MS));
     let mut highest = randomize_state(rng, link, &store);
+    add_leases(rng, link, &store);
     let calls =
         (0..rng.u64(2..30)).map(|call| (format!("k{}", rng.usize(..KEY_COUNT)), random_attempt(rng, CallId(call))));
     let calls: Vec<_> = calls.map(|(key, attempt)| (LockKey::new(0, key.as_bytes()), attempt)).collect();
     let mut steps = Vec::new();
     for (key, attempt) in &calls {
+        // A call that may wait keeps its key busy until it has its reply.
+        if steps.iter().any(|earlier: &BatchScriptCall<'_>| earlier.key == key && may_wait(earlier)) {
+            continue;
+        }
         let release =
             BatchOperation::Release(Some(b"ann"), [None, None, Some(Fence(77)), Some(Fence(7))][rng.usize(..4)]);
-        let transition = if rng.u8(..3) == 0 { release } else { BatchOperation::Acquire(attempt) };
-        steps.push(BatchScriptCall { key, is_rule_key: rng.bool(), offered_waiters: &[], operation: transition });
+        let operation = if rng.u8(..3) == 0 { release } else { BatchOperation::Acquire(attempt) };
+        let is_rule_key = rng.bool();
+        steps.push(BatchScriptCall { key, is_rule_key, offered_waiters: &[], operation, needs_previous_grant: false });
     }
     let replies: Vec<_> =
         steps.chunks(per_script).flat_map(|steps| poll_ready(store.run_batch(link, steps, CONTEXT)).unwrap()).collect();
@@ -236,4 +266,32 @@ fn a_command_that_the_upstream_refuses_fails_only_the_calls_that_need_it() {
             assert_eq!(without_errors(batched), without_errors(singly), "seed {seed} without {command}");
         }
     }
+}
+
+#[test]
+fn a_follower_runs_only_if_the_call_before_it_has_got_a_free_lock() {
+    let server = Server::start();
+    let link = DirectLink(Rc::new(RefCell::new(server.stream())));
+    let store = Store::new("n".into(), WallClock::default(), HOUR_MS);
+    link.run(&format!("SET k2 {} PX {HOUR_MS}", VALUES[3].replace("anna", "bob")));
+    let rng = &mut Rng::with_seed(0);
+    let attempts = (0..).map(|call| random_attempt(rng, CallId(call))).filter(|attempt| attempt.rank_input.may_queue);
+    let calls: Vec<_> = (0..6).map(|key| LockKey::new(0, format!("k{key}").as_bytes())).zip(attempts).collect();
+    let steps = calls.iter().enumerate().map(|(index, (key, attempt))| BatchScriptCall {
+        key,
+        is_rule_key: false,
+        offered_waiters: &[],
+        operation: BatchOperation::Acquire(attempt),
+        needs_previous_grant: (1..5).contains(&index),
+    });
+    let replies = poll_ready(store.run_batch(&link, &steps.collect::<Vec<_>>(), CONTEXT)).unwrap();
+    let kind = |reply| match reply {
+        Ok(ScriptReply::Raw(reply, _)) => masked(&reply).split(' ').next().unwrap().to_owned(),
+        other => panic!("a script's reply is raw: {other:?}"),
+    };
+    assert_eq!(
+        replies.into_iter().map(kind).collect::<Vec<_>>(),
+        ["fence", "fence", "held", "skipped", "skipped", "fence"]
+    );
+    assert_eq!(link.run("EXISTS k3 k4 lockgate:q:k3 lockgate:q:k4"), Reply::Integer(0));
 }

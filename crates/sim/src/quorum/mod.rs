@@ -864,7 +864,13 @@ fn a_batch_runs_its_calls_in_order_on_a_majority() {
         let [ann, bob] = [(1, "ann"), (2, "bob")].map(|(call, owner)| new_attempt(CallId(call), owner, 60_000));
         let calls =
             [BatchOperation::Acquire(&ann), BatchOperation::Acquire(&bob), BatchOperation::Release(Some(b"ann"), None)]
-                .map(|operation| BatchScriptCall { key: &key, is_rule_key: false, offered_waiters: &[], operation });
+                .map(|operation| BatchScriptCall {
+                    key: &key,
+                    is_rule_key: false,
+                    offered_waiters: &[],
+                    operation,
+                    needs_previous_grant: false,
+                });
         let context = script_context(&sim);
         let mut replies = store.run_batch(&all, &calls, context).await.unwrap().into_iter().map(Result::unwrap);
         let [first, second] = [&ann, &bob]

@@ -1,23 +1,32 @@
 //! Recognizes lock scripts in the commands that a test sees on the wire.
 
+use lockgate_core::value::owner_of;
+
 use super::{BATCH, RECLAIM, RELEASE, RENEW, Script, TRANSFER};
 
 /// Returns the owner (`None` for `LOCK.FORCE`) and fence of each release of `key` in a release or batch command.
 pub fn releases_in_command<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a [u8]>, Option<u64>)> {
     let runs_script = |script: &Script| is_call_of(script, argv);
-    let release = |index: usize| {
+    let release = |owner: &'a [u8], terms: &[u8]| {
         let conditions: Vec<&str> =
-            std::str::from_utf8(argv[index + 1]).expect("a well-formed script call").split('\x1f').collect();
-        ((conditions[2] != "1").then_some(argv[index]), conditions[0].parse().ok())
+            std::str::from_utf8(terms).expect("a well-formed script call").split('\x1f').collect();
+        ((conditions[2] != "1").then_some(owner), conditions[0].parse().ok())
     };
     if !runs_script(&BATCH) {
-        return runs_script(&RELEASE).then(|| release(8)).into_iter().collect();
+        return runs_script(&RELEASE).then(|| release(argv[8], argv[9])).into_iter().collect();
     }
     let args_start = 3 + String::from_utf8_lossy(argv[2]).parse::<usize>().expect("a well-formed script call");
+    let lines = argv[args_start + 3].split(|byte| *byte == b'\n');
     let (mut index, mut releases) = (args_start + 4, Vec::new());
-    for (kind, lock) in argv[args_start + 2].iter().zip(&argv[3..]) {
-        releases.extend((*kind == b'R' && *lock == key).then(|| release(index)));
-        index += if *kind == b'A' { 3 } else { 2 };
+    for ((kind, lock), line) in argv[args_start + 2].iter().zip(&argv[3..]).zip(lines) {
+        let (found, arg_count) = match kind {
+            b'R' => (Some(release(argv[index], argv[index + 1])), 2),
+            b'V' => (Some(release(owner_of(argv[index]), line)), 1),
+            b'S' => (None, 2),
+            _ => (None, 3),
+        };
+        releases.extend(found.filter(|_| *lock == key));
+        index += arg_count;
     }
     releases
 }

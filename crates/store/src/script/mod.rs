@@ -24,6 +24,8 @@ pub struct Script {
     effect: ScriptEffect,
     file: &'static str,
     timed: OnceLock<Box<Script>>,
+    /// The reply is that of a [timed](Script::timed) script.
+    pub(crate) is_timed: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,14 +44,17 @@ impl Script {
             ScriptEffect::Grants | ScriptEffect::Writes => loader::assemble_script(REDIS_6_CHECK_FILE),
         };
         let source = ScriptSource::new(&(check + text));
-        Script { source, unchecked: ScriptSource::new(text), effect, file, timed: OnceLock::new() }
+        Script { source, unchecked: ScriptSource::new(text), effect, file, timed: OnceLock::new(), is_timed: false }
     }
 
     /// The same script with the master's time before its reply, which [`split_timed_reply`] reads.
     pub(crate) fn timed(&self) -> &Script {
+        if self.is_timed {
+            return self;
+        }
         self.timed.get_or_init(|| {
             let text = loader::assemble_wrapped_script("timed.lua", self.file);
-            Box::new(Script::new(self.file, &text, self.effect))
+            Box::new(Script { is_timed: true, ..Script::new(self.file, &text, self.effect) })
         })
     }
 
@@ -112,7 +117,11 @@ script!("Releases a hold in any mode and admits waiters atomically.", RELEASE_SH
 script!("Reads shared or counted holds.", READ_GROUP, "read_group.lua", Reads);
 script!("Prepares the keys that a guard of a shared or counted hold watches.", GUARD, "guard.lua", Reads);
 script!("Replaces the stored freezes.", SWAP, "swap.lua", Writes);
-script!("Runs several non-waiting acquires and releases.", BATCH, "batch.lua", Writes);
+/// Runs several acquires and releases. It reads the clock once for the fences and for its reply.
+pub static BATCH: LazyLock<Script> = LazyLock::new(|| Script {
+    is_timed: true,
+    ..Script::new("batch.lua", &loader::assemble_script("batch.lua"), ScriptEffect::Writes)
+});
 script!("Checks whether the user may run batches.", MAY_BATCH, "may_batch.lua", Reads);
 script!("Sets the holder's lease.", EXTEND, "extend.lua", Writes);
 script!("Renews the lease of one grant.", RENEW, "renew.lua", Writes);

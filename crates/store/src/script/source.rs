@@ -1,5 +1,6 @@
 //! Sends Lua scripts to the upstream. The server can lose a script at any time (eviction, `SCRIPT FLUSH`, restart, failover), so `EVALSHA`
-//! may need a retry with `EVAL`. Commands pipelined after the script would overtake that retry, so in a pipeline `EVAL` is used at once.
+//! may need a retry with `EVAL`. Commands pipelined after the script would overtake that retry, so they wait for the reply. Where that would take
+//! long, `EVAL` is used at once.
 
 use super::args::ScriptArgs;
 use lockgate_resp::protocol::frame;
@@ -39,7 +40,7 @@ impl ScriptSource {
     ) -> Result<Vec<u8>, E> {
         if let Some((support, position)) = support.zip(position) {
             let has_choice = may_be_final && support.eval_permission.get() == CommandPermission::Allowed;
-            let is_final = has_choice && position.has_later_command();
+            let is_final = has_choice && position.needs_text(support);
             if is_final {
                 position.mark_no_retry_needed();
             } else if has_choice {

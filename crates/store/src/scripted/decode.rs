@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use lockgate_upstream::call::CallError;
+
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::fences::FenceAllocator;
 use crate::group::{Conflict, parse_holds};
@@ -46,6 +48,9 @@ impl ScriptReplyDecoder {
         match parts {
             [Text(status), Integer(fence), Text(registered)] if status == b"granted" => {
                 Ok(AcquireScriptReply::Granted(grant(*fence)?, Some(CallId::parse(registered))))
+            }
+            [Text(status)] if status == b"skipped" => {
+                Err(CallError::Unavailable("the call before it was not granted at once".into()).into())
             }
             [Text(status), Text(reason), Integer(number)] if status == b"conflict" => {
                 Err(Conflict::parse(reason, *number)?.to_error(input.key, sent.value_spec.mode()))

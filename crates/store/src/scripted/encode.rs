@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::known_values::KnownValues;
 use crate::companion::{KeyLayout, QUEUE_KEY_PREFIX};
 use crate::error::{Result, unexpected_reply};
 use crate::fences::FenceAllocator;
@@ -67,7 +68,7 @@ impl ScriptEncoder {
         };
         let mut args = self.common_grant_args(input, group_owner, known.is_frozen);
         self.push_value_and_lease(&mut args, attempt, input.context);
-        args.push_with(|out| write_waiter_rank(out, attempt, input.is_rule_key));
+        args.push_with(|out| write_standing(out, attempt, input.is_rule_key));
         push_offered_waiters(&mut args, input.offered_waiters);
         if spec.is_set_nx() {
             args.move_policy = MovePolicy::FirstKeySuffices;
@@ -136,7 +137,12 @@ impl ScriptEncoder {
     }
 
     /// Encodes `calls`, which must not be empty, for `lua/batch.lua`. A single call uses the acquire or release script instead.
-    pub fn encode_batch(&self, calls: &[BatchScriptCall<'_>], context: ScriptContext) -> (&'static Script, ScriptArgs) {
+    pub fn encode_batch(
+        &self,
+        calls: &[BatchScriptCall<'_>],
+        known: &KnownValues,
+        context: ScriptContext,
+    ) -> (&'static Script, ScriptArgs) {
         if let [call] = calls {
             let input = call.to_grant_input(context);
             return match call.operation {
@@ -157,29 +163,13 @@ impl ScriptEncoder {
         }
         args.push(&self.key_layout().fence_counter_key(calls[0].key));
         self.push_script_context(&mut args, context, false);
-        let kind = |call: &BatchScriptCall<'_>| match call.operation {
-            BatchOperation::Acquire(attempt) if attempt.value_spec.is_set_nx() => b'S',
-            BatchOperation::Acquire(_) => b'A',
-            BatchOperation::Release(..) => b'R',
-        };
-        args.push_with(|out| out.extend(calls.iter().map(kind)));
-        args.push_with(|out| {
-            let mut previous = None;
-            for call in calls {
-                if let BatchOperation::Acquire(attempt) = call.operation {
-                    let standing = newcomer_standing(attempt, call.is_rule_key);
-                    if standing.is_none() || standing != previous {
-                        write_waiter_rank(out, attempt, call.is_rule_key);
-                    }
-                    previous = standing;
-                }
-                out.push(b'\n');
-            }
-        });
-        for &BatchScriptCall { operation, is_rule_key, .. } in calls {
-            match operation {
-                BatchOperation::Acquire(attempt) => self.push_value_and_lease(&mut args, attempt, context),
-                BatchOperation::Release(owner, fence) => {
+        args.push_with(|out| out.extend(calls.iter().enumerate().map(|(at, call)| letter_of(call, known.get(at)))));
+        args.push_with(|out| write_batch_lines(out, calls, known));
+        for (at, &BatchScriptCall { operation, is_rule_key, .. }) in calls.iter().enumerate() {
+            match (operation, known.get(at)) {
+                (BatchOperation::Acquire(attempt), _) => self.push_value_and_lease(&mut args, attempt, context),
+                (BatchOperation::Release(..), Some(value)) => _ = args.push(value),
+                (BatchOperation::Release(owner, fence), None) => {
                     push_release_conditions(&mut args, (owner, fence), is_rule_key)
                 }
             }
@@ -324,6 +314,41 @@ pub(crate) fn read_holder_script(key: &LockKey, mode: ReadMode, layout: KeyLayou
     }
 }
 
+fn letter_of(call: &BatchScriptCall<'_>, known_value: Option<&[u8]>) -> u8 {
+    match call.operation {
+        BatchOperation::Acquire(attempt) if attempt.value_spec.is_set_nx() => b'S',
+        BatchOperation::Acquire(_) if call.needs_previous_grant => b'F',
+        BatchOperation::Acquire(_) => b'A',
+        BatchOperation::Release(..) if known_value.is_some() => b'V',
+        BatchOperation::Release(..) => b'R',
+    }
+}
+
+/// Writes one line for each call of a batch, with what the script reads only if the call is contended.
+fn write_batch_lines(out: &mut Vec<u8>, calls: &[BatchScriptCall<'_>], known: &KnownValues) {
+    let mut previous = None;
+    for (at, call) in calls.iter().enumerate() {
+        match call.operation {
+            BatchOperation::Acquire(attempt) => {
+                let standing = newcomer_standing(attempt, call.is_rule_key);
+                if standing.is_none() || standing != previous {
+                    write_rank(out, attempt, call.is_rule_key);
+                }
+                if let RankInput { may_queue: true, claim_ms, .. } = attempt.rank_input {
+                    write_waiter_numbers(out, attempt.call, attempt.priority, (&attempt.value_spec, None), claim_ms);
+                }
+                previous = standing;
+            }
+            BatchOperation::Release(owner, fence) if known.get(at).is_some() => {
+                write_release_terms(out, (owner, fence), call.is_rule_key);
+                previous = None;
+            }
+            BatchOperation::Release(..) => {}
+        }
+        out.push(b'\n');
+    }
+}
+
 /// What decides the rank of a call that arrives now and does not wait, apart from its ID. That only breaks ties within a microsecond.
 fn newcomer_standing(attempt: &AcquireAttempt, is_rule_key: bool) -> Option<(PriorityLevel, u64, bool)> {
     let RankInput { arrival_us: None, may_queue: false, promote_after_us, .. } = attempt.rank_input else {
@@ -333,17 +358,21 @@ fn newcomer_standing(attempt: &AcquireAttempt, is_rule_key: bool) -> Option<(Pri
 }
 
 /// Writes the fields from which `lua/lib/caller.lua` computes the caller's position in the wait queue.
-fn write_waiter_rank(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: bool) {
-    let RankInput { first_call_id, arrival_us, promote_after_us, may_queue, claim_ms } = attempt.rank_input;
+fn write_standing(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: bool) {
+    write_rank(out, attempt, is_rule_key);
+    if let RankInput { may_queue: true, claim_ms, .. } = attempt.rank_input {
+        write_waiter_fields(out, attempt.call, attempt.priority, (&attempt.value_spec, None), claim_ms);
+    }
+}
+
+fn write_rank(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: bool) {
+    let RankInput { first_call_id, arrival_us, promote_after_us, .. } = attempt.rank_input;
     let PriorityRankParts { tier, head_start_us, levels_below_critical } =
         rank::priority_rank_parts(attempt.priority, promote_after_us);
     let (mut fields, accepts_any_value) = (FieldWriter(out), is_rule_key || attempt.value_spec.is_set_nx());
     fields.append_optional(arrival_us).end_field().append_number(accepts_any_value.into()).end_field();
     fields.append_number(tier.into()).end_field().append_number(head_start_us).end_field();
     fields.append_number(levels_below_critical.into()).append_padded(first_call_id.0, rank::CALL_ID_DIGITS);
-    if may_queue {
-        write_waiter_fields(out, attempt.call, attempt.priority, (&attempt.value_spec, None), claim_ms);
-    }
 }
 
 /// Pushes one argument per waiter, in the format of a wait queue entry.
@@ -368,7 +397,20 @@ fn write_waiter_fields(
     (spec, last_reader): (&ValueSpec, Option<WaiterRank>),
     claim_ms: u64,
 ) {
-    let (mut fields, owner) = (FieldWriter(out), spec.display_owner());
+    write_waiter_numbers(out, call, level, (spec, last_reader), claim_ms);
+    let owner = spec.display_owner();
+    FieldWriter(out).append_number(owner.len() as u64).end_field().append(owner).append(spec.display_meta());
+}
+
+/// The fields of [`write_waiter_fields`] before the owner's length.
+fn write_waiter_numbers(
+    out: &mut Vec<u8>,
+    call: CallId,
+    level: PriorityLevel,
+    (spec, last_reader): (&ValueSpec, Option<WaiterRank>),
+    claim_ms: u64,
+) {
+    let mut fields = FieldWriter(out);
     fields.end_field().append_number(claim_ms).end_field();
     match *spec {
         ValueSpec::Lock { lease_ms, mode, .. } if !mode.is_exclusive() => {
@@ -382,7 +424,6 @@ fn write_waiter_fields(
         _ => Lease::of(spec).write(fields.0),
     }
     fields.end_field().append_number(level.number().into()).end_field().append_call_id(call).end_field();
-    fields.append_number(owner.len() as u64).end_field().append(owner).append(spec.display_meta());
 }
 
 /// How many of the first `offers` can hold a lock together.
@@ -392,9 +433,11 @@ fn admissible_count(offers: &[CandidateWaiter]) -> u64 {
 
 /// Pushes the owner and the other conditions of a release; see `lua/release.lua`.
 fn push_release_conditions(args: &mut ScriptArgs, (owner, fence): HoldFilter<'_>, is_rule_key: bool) {
-    args.push(owner.unwrap_or_default()).push_with(|out| {
-        let (mut fields, is_forced) = (FieldWriter(out), owner.is_none());
-        fields.append_optional(fence.map(|fence| fence.0)).end_field();
-        fields.append_number(is_rule_key.into()).end_field().append_number(is_forced.into());
-    });
+    args.push(owner.unwrap_or_default()).push_with(|out| write_release_terms(out, (owner, fence), is_rule_key));
+}
+
+fn write_release_terms(out: &mut Vec<u8>, (owner, fence): HoldFilter<'_>, is_rule_key: bool) {
+    let mut fields = FieldWriter(out);
+    fields.append_optional(fence.map(|fence| fence.0)).end_field();
+    fields.append_number(is_rule_key.into()).end_field().append_number(owner.is_none().into());
 }

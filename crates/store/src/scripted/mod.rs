@@ -2,6 +2,8 @@
 
 pub(crate) mod decode;
 pub(crate) mod encode;
+mod known_values;
+mod plain_sets;
 pub(crate) mod record;
 pub(crate) mod runner;
 pub(crate) mod store;

@@ -2,7 +2,9 @@
 //! grants a lock that the master has lost.
 
 use lockgate_core::domain::LockKey;
+use lockgate_core::locks::KeyMask;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -41,6 +43,8 @@ pub struct ScriptRunner {
     pub groups: Arc<KnownGroups>,
     /// Notified when the upstream replies `-READONLY`.
     pub readonly_error_seen: Notify,
+    /// A [`KeyMask`].
+    pub keys_awaited_elsewhere: AtomicU64,
 }
 
 /// A caller that is pinned to a master on which lock scripts may run.
@@ -138,6 +142,12 @@ impl ScriptRunner {
         self.leases.timing().filter(|_| !self.capabilities.lacks(Capability::ScriptTime))
     }
 
+    /// The keys for which other nodes may have waiters.
+    #[inline]
+    pub fn keys_awaited_elsewhere(&self) -> KeyMask {
+        KeyMask(self.keys_awaited_elsewhere.load(Ordering::Relaxed))
+    }
+
     /// See [`clock_estimate_us`].
     pub fn clock_estimate_us(&self) -> Option<u64> {
         clock_estimate_us(&self.capabilities, &self.fences)
@@ -182,7 +192,7 @@ impl ScriptRunner {
             let (sent_at, timing, mut ran_at_us) = (self.leases.now(), self.timing(), None);
             let script = if timing.is_some() { script.timed() } else { script };
             let reply = match script.run_with_encoded_args(&caller, &args).await {
-                Ok(raw) if timing.is_some() => {
+                Ok(raw) if script.is_timed => {
                     let reply;
                     (ran_at_us, reply) = split_timed_reply(&raw);
                     self.parse_reply(reply)
@@ -233,7 +243,7 @@ impl ScriptRunner {
         }
     }
 
-    fn check_error_reply(&self, reply: Reply) -> Result<Reply> {
+    pub(super) fn check_error_reply(&self, reply: Reply) -> Result<Reply> {
         let Reply::Error(line) = reply else { return Ok(reply) };
         let error = StoreError::from_error_line(line);
         if error.kind() == Some(ErrorKind::ReadOnly) {

@@ -6,6 +6,7 @@ use futures_util::future::{LocalBoxFuture, join_all};
 
 use super::decode::{ScriptReplyDecoder, ended_value, error_for_non_lock_reply, parse_hold_outcome, parse_holder};
 use super::encode::{KnownLockState, ScriptEncoder, extend_script_args, read_holder_script, renew_script_args};
+use super::known_values::KnownValues;
 use super::runner::{ScriptRunner, SendConditions, abandoned_error};
 use crate::any_caller::TypeErasedCaller;
 use crate::error::{Result, StoreError};
@@ -92,6 +93,10 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
     /// upstream, and a batch does them only once.
     async fn run_batch(self, calls: &'a [BatchScriptCall<'a>], context: ScriptContext) -> Result<BatchReplies> {
         let Some(first) = calls.first() else { return Ok(Vec::new()) };
+        if let Some(replies) = self.run_as_plain_sets(calls).await {
+            return replies;
+        }
+        let known = KnownValues::find(&self.runner.leases, calls);
         let mut has_frozen_key = false;
         let mut abandoned = Vec::new();
         let encode = |conditions: SendConditions| {
@@ -106,7 +111,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             if has_frozen_key {
                 return Err(CallError::Unavailable("a key of the batch is frozen".into()).into());
             }
-            Ok(self.encoder.encode_batch(calls, trusting_fences_from(context, conditions.min_trusted_fence)))
+            Ok(self.encoder.encode_batch(calls, &known, trusting_fences_from(context, conditions.min_trusted_fence)))
         };
         let outcome = self.runner.run_admitted(self.caller, &first.key.name, encode).await;
         if !abandoned.is_empty() {
@@ -117,6 +122,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         }
         let (reply, receipt) = outcome?;
         let mut replies = self.runner.split_batch_reply(reply, calls.len(), receipt)?;
+        known.fill_in(&mut replies);
         if replies.iter().any(has_met_group) {
             Box::pin(self.repeat_calls_on_groups(calls, context, &mut replies)).await;
         }

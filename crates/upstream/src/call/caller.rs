@@ -12,7 +12,7 @@ use crate::epoch::{AdmissionError, Epoch};
 use crate::link::reply_slot::{CallError, CallResult};
 use crate::link::scripts::PipelinePosition;
 use crate::link::{Link, MovePolicy};
-use crate::links::liveness::call_on_link;
+use crate::links::liveness::{call_on_link, call_several_on_link};
 use crate::links::pools::{Lane, LinkPool};
 use crate::links::replicas::ReplicaWaitOutcome;
 use crate::links::{ClusterNodes, LinkOrUnavailable, ServerLinks, UpstreamUnavailable};
@@ -164,6 +164,15 @@ impl LinkCaller {
         }
     }
 
+    /// Like [`Self::link_for_next_command`], for a command that is sent now.
+    fn take_link_for_next_command(&self, links: &Rc<ServerLinks>, pool: &Rc<LinkPool>) -> LinkOrUnavailable {
+        let link = self.link_for_next_command(links, pool);
+        if let Some(pipelined) = self.next_pipelined_link() {
+            pipelined.position.is_request_sent.set(true);
+        }
+        link
+    }
+
     /// The master for `key` and a link to it, if that master's replication ID still has to be queried.
     fn unidentified_master(
         &self,
@@ -236,7 +245,7 @@ impl Caller for LinkCaller {
     fn pipeline_position(&self) -> Option<Rc<PipelinePosition>> {
         if self.is_data_master {
             let position = Rc::<PipelinePosition>::default();
-            position.mark_later_command();
+            position.forbid_retry();
             return Some(position);
         }
         self.next_pipelined_link().map(|pipelined| pipelined.position.clone())
@@ -366,16 +375,20 @@ impl Caller for LinkCaller {
 
     fn call_with_policy(&self, request: Vec<u8>, policy: MovePolicy) -> impl Future<Output = CallResult> + 'static {
         let (links, pool) = self.target.resolve();
-        let link = self.link_for_next_command(&links, &pool);
-        if let Some(pipelined) = self.next_pipelined_link() {
-            pipelined.position.is_request_sent.set(true);
-        }
+        let link = self.take_link_for_next_command(&links, &pool);
         let marked = link.as_ref().ok().filter(|_| policy != MovePolicy::Wait).cloned();
         let reply = call_on_link(links, link, &request);
         if let Some(cluster) = marked.as_deref().and_then(Link::cluster_router) {
             cluster.set_move_policy(policy);
         }
         reply
+    }
+
+    fn call_in_pipeline(&self, requests: &[u8], count: u32) -> Option<impl Future<Output = CallResult> + use<>> {
+        self.next_pipelined_link()?.position.mark_no_retry_needed();
+        let (links, pool) = self.target.resolve();
+        let link = self.take_link_for_next_command(&links, &pool);
+        Some(call_several_on_link(links, link, requests, count))
     }
 
     fn wait_for_replicas(

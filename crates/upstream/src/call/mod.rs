@@ -80,6 +80,16 @@ pub trait Caller: Clone + 'static {
         self.call(request)
     }
 
+    /// Sends `count` commands at the caller's [pipeline position](Caller::pipeline_position), and resolves to all their replies. They are
+    /// not retried, so the client's next commands can follow at once. Returns `None`, and sends nothing, if there is no such position.
+    fn call_in_pipeline(
+        &self,
+        _requests: &[u8],
+        _count: u32,
+    ) -> Option<impl Future<Output = Result<Vec<u8>, CallError>> + use<Self>> {
+        None::<std::future::Pending<_>>
+    }
+
     /// The pipeline state of the next command; `None` unless client commands may be sent behind it before its reply arrives.
     fn pipeline_position(&self) -> Option<Rc<PipelinePosition>> {
         None

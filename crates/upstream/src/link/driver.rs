@@ -51,6 +51,8 @@ impl Link {
             is_reading_push: false,
             partial_push_frame,
             requires_master,
+            first_write_at: None,
+            is_idle: true,
         };
         let ended = catch_panic(std::future::poll_fn(|cx| self.poll_io(cx, &mut io, &scratch))).await;
         if let Some(kill_handle) = self.kill_handle.borrow().as_ref().filter(|_| self.pending_replies.get() > 0) {
@@ -90,7 +92,9 @@ impl Link {
     fn poll_io(&self, cx: &mut Context<'_>, io: &mut LinkIo, scratch: &RefCell<Box<[u8]>>) -> Poll<Rc<str>> {
         // Sending the deferred request would wake this task needlessly, as the request is written below. Remove the waker meanwhile.
         let waker = self.waker.take().filter(|waker| waker.will_wake(cx.waker()));
-        self.send_deferred();
+        if self.is_deferred_due() {
+            self.send_deferred();
+        }
         self.waker.replace(waker.or_else(|| Some(cx.waker().clone())));
         if let Some(why) = self.abort_reason.get() {
             return Poll::Ready(why.into());
@@ -114,12 +118,22 @@ impl Link {
             };
             self.socket_read_count.set(self.socket_read_count.get() + 1);
             self.is_stuck.set(false);
+            if let Some(written_at) = io.first_write_at.take() {
+                let round_trip = written_at.elapsed();
+                self.script_support
+                    .round_trip_min
+                    .update(|min| Some(min.map_or(round_trip, |min| min.min(round_trip))));
+            }
             let outcome = self.distribute_replies(io, &buffer[..n]);
             drop(buffer);
+            io.is_idle = self.pending_replies.get() == 0;
             self.reply_stalled_since.set((!io.scanner.is_between_frames()).then(Instant::now));
             io.sinks_to_flush.drain(..).for_each(|sink| sink.flush());
             if let Err(why) = outcome {
                 return Poll::Ready(why);
+            }
+            if self.is_deferred_due() {
+                self.wake();
             }
             if self.is_retired.get() && self.pending_by_sink.borrow().is_empty() {
                 return Poll::Ready("retired".into());
@@ -130,12 +144,17 @@ impl Link {
     }
 
     /// Writes as many buffered request bytes as the socket accepts.
-    fn write_backlog(&self, cx: &mut Context<'_>, io: &LinkIo) -> std::io::Result<()> {
+    fn write_backlog(&self, cx: &mut Context<'_>, io: &mut LinkIo) -> std::io::Result<()> {
         let mut out = self.out.borrow_mut();
         let had_backlog = out.len() > 0;
+        // The clock is read first, because the server may run, and answer, before the write returns.
+        let now = had_backlog.then(Instant::now);
         out.poll_flush(&io.writer, cx)?;
+        if had_backlog && std::mem::take(&mut io.is_idle) {
+            io.first_write_at = now;
+        }
         if had_backlog && out.len() == 0 {
-            self.last_used.set(Some(Instant::now()));
+            self.last_used.set(now);
         }
         let has_room = out.len() < BACKLOG_MAX_BYTES / 2;
         drop(out);
@@ -238,6 +257,7 @@ impl Link {
             is_partial = false;
         }
         self.blocked_writers.take().into_iter().for_each(Waker::wake);
+        self.send_deferred();
     }
 }
 
@@ -250,4 +270,8 @@ struct LinkIo {
     is_reading_push: bool,
     partial_push_frame: Vec<u8>,
     requires_master: bool,
+    /// Every request that was written has its reply.
+    is_idle: bool,
+    /// When the link stopped being idle, until its next read.
+    first_write_at: Option<Instant>,
 }

@@ -24,7 +24,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::deferred::{DeferredRequest, LockCallBatching};
+use self::deferred::{DeferredRequest, LockCallBatching, is_server_kept_busy};
 use self::scripts::ScriptSupport;
 pub(crate) use self::sink::PushListener;
 use self::sink::{CallbackSink, RepliesCallback};
@@ -249,6 +249,7 @@ impl Link {
         let is_open = self.stage.get() == LinkStage::Open;
         self.is_stuck.set(self.stuck_detector.record_check(has_pending && is_open, self.socket_read_count.get()));
         if self.is_stuck.get() {
+            self.send_deferred();
             self.notify_reply_delayed();
         }
         has_pending
@@ -320,8 +321,9 @@ impl Link {
     pub fn defer_request(&self, request: Box<dyn DeferredRequest>, is_new: bool) {
         debug_assert!(self.is_open() && self.cluster_router.is_none(), "no task would send the request");
         self.send_deferred();
+        let is_due = (is_new && !self.delays_requests()) || !request.may_be_delayed();
         self.deferred_request.set(Some(request));
-        if is_new {
+        if is_due {
             self.wake();
         }
     }
@@ -340,6 +342,29 @@ impl Link {
         if let Some(request) = self.deferred_request.take() {
             request.send();
         }
+    }
+
+    /// Whether the link has a deferred request that is not to wait for earlier replies.
+    fn is_deferred_due(&self) -> bool {
+        let Some(request) = self.deferred_request.take() else { return false };
+        let is_due = !(request.may_be_delayed() && self.delays_requests());
+        self.deferred_request.set(Some(request));
+        is_due
+    }
+
+    fn delays_requests(&self) -> bool {
+        let unanswered = self.pending_by_sink.borrow().len();
+        is_server_kept_busy(unanswered, self.script_support.round_trip_min.get())
+            && self.is_open()
+            && !self.is_stuck.get()
+    }
+
+    /// Whether a lock script would be sent at once: the master is identified, and has recovered its locks.
+    #[inline]
+    pub fn is_ready_for_locks(&self) -> bool {
+        self.is_master_identified()
+            && !self.is_stuck.get()
+            && self.epoch.borrow().as_ref().is_none_or(|epoch| epoch.is_open())
     }
 
     #[inline]

@@ -1,4 +1,4 @@
-//! Collects the reply to a single command.
+//! Collects the reply to a command, or the replies to a few.
 
 use std::cell::{Cell, RefCell};
 use std::task::{Context, Poll, Waker};
@@ -25,6 +25,9 @@ const REPLY_MAX_BYTES: usize = 64 << 20;
 pub(crate) struct ReplySlot {
     bytes: RefCell<Vec<u8>>,
     is_too_long: Cell<bool>,
+    /// How many replies are expected besides the next one.
+    further_replies: Cell<u32>,
+    is_complete: Cell<bool>,
     outcome: Cell<Option<CallResult>>,
     /// The link has reported that this reply is late.
     pub is_reply_delayed: Cell<bool>,
@@ -32,6 +35,10 @@ pub(crate) struct ReplySlot {
 }
 
 impl ReplySlot {
+    pub fn expecting(replies: u32) -> ReplySlot {
+        ReplySlot { further_replies: Cell::new(replies - 1), ..ReplySlot::default() }
+    }
+
     #[inline]
     pub fn poll(&self, cx: &mut Context<'_>) -> Poll<CallResult> {
         if let Some(outcome) = self.outcome.take() {
@@ -42,8 +49,10 @@ impl ReplySlot {
     }
 
     fn complete(&self, outcome: CallResult) {
-        self.outcome.set(Some(outcome));
-        self.wake();
+        if !self.is_complete.replace(true) {
+            self.outcome.set(Some(outcome));
+            self.wake();
+        }
     }
 
     fn wake(&self) {
@@ -61,7 +70,9 @@ impl ReplySink for ReplySlot {
         } else {
             collected.extend_from_slice(bytes);
         }
-        if completed > 0 {
+        if let Some(further) = self.further_replies.get().checked_sub(completed) {
+            self.further_replies.set(further);
+        } else {
             let reply = std::mem::take(&mut *collected);
             drop(collected);
             self.complete(match self.is_too_long.get() {
@@ -79,6 +90,8 @@ impl ReplySink for ReplySlot {
 
     fn on_replies_lost(&self, _replies: u32, _is_partial: bool, why: &ReplyLoss) {
         self.complete(match why {
+            // The commands before the refused one have run.
+            ReplyLoss::NotSent(why) if !self.bytes.borrow().is_empty() => Err(CallError::Lost(why.to_string())),
             ReplyLoss::NotSent(why) => Err(CallError::Unavailable(why.to_string())),
             ReplyLoss::Unknown(why) => Err(CallError::Lost(why.to_string())),
             ReplyLoss::Refused(line) => Ok([line, &b"\r\n"[..]].concat()),

@@ -33,13 +33,23 @@ pub(crate) fn call_on_link(
     link: LinkOrUnavailable,
     request: &[u8],
 ) -> impl Future<Output = CallResult> + use<> {
-    let slot = Rc::new(ReplySlot::default());
+    call_several_on_link(owner, link, request, 1)
+}
+
+/// Like [`call_on_link`], for `count` commands and all their replies.
+pub(crate) fn call_several_on_link(
+    owner: Rc<dyn AsRef<DeadLinkDetector>>,
+    link: LinkOrUnavailable,
+    request: &[u8],
+    count: u32,
+) -> impl Future<Output = CallResult> + use<> {
+    let slot = Rc::new(ReplySlot::expecting(count));
     let sent = link.map(|link| {
         let sink: Rc<dyn ReplySink> = slot.clone();
         match link.cluster_router() {
             // Fail immediately instead of waiting for an unavailable cluster node.
             Some(stream) => stream.send(request, &sink, true),
-            None => link.send(request, &sink, 1),
+            None => link.send(request, &sink, count),
         }
         (link.socket_read_count(), link)
     });

@@ -71,7 +71,7 @@ pub async fn forward_stateless(conn: &mut Connection, command: &[u8]) -> SerialR
 pub async fn forward_stateless_with(
     conn: &mut Connection,
     command: &[u8],
-    send: &mut dyn FnMut(&Link, &Rc<dyn ReplySink>),
+    send: &mut dyn FnMut(&Rc<Link>, &Rc<dyn ReplySink>),
 ) -> SerialResult {
     // Once the upstream stops requiring a password, no unauthenticated link can be opened, so the client needs its new identity.
     while !poll_fn(|cx| conn.poll_forward_stateless(cx, command, send)).await? {

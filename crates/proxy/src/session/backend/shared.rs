@@ -147,7 +147,7 @@ impl SharedLinks {
         client: &Client,
         auth: &SessionAuth,
         count: u32,
-        send: impl FnOnce(&Link, &Rc<dyn ReplySink>),
+        send: impl FnOnce(&Rc<Link>, &Rc<dyn ReplySink>),
     ) -> Poll<Result<(), Disconnected>> {
         let output = &client.output;
         let next = match &self.bound_link {

@@ -38,6 +38,15 @@ impl ClientInput {
         self.buffer.extend_from_slice(bytes);
     }
 
+    /// Returns complete `commands` to the front of the input.
+    pub fn put_back(&mut self, commands: &[u8]) {
+        if !commands.is_empty() {
+            let later = std::mem::replace(&mut self.buffer, commands.into());
+            self.append(&later);
+            self.scanner = RequestScanner::new();
+        }
+    }
+
     /// Takes the input buffer out. The caller must give it back with [`ClientInput::return_buffer`].
     pub fn take_buffer(&mut self) -> BytesMut {
         std::mem::take(&mut self.buffer)

@@ -136,6 +136,26 @@ impl ClientOutput {
         self.pending_replies.set(self.pending_replies.get() - 1);
     }
 
+    /// Reserves a place for the upstream reply that was expected last, so that it can be filled in after later ones have arrived.
+    pub fn replace_last_reply_with_slot(&self) -> ReplySlot {
+        self.reply_order.borrow_mut().forget_last_upstream_reply();
+        self.pending_replies.set(self.pending_replies.get() - 1);
+        self.reserve_reply_slot()
+    }
+
+    /// Reports `loss` in the place of a reply.
+    pub fn fail_reply_slot(&self, slot: ReplySlot, loss: &ReplyLoss) {
+        let error = self.error_for_loss(loss);
+        if error.is_none() {
+            self.close_after_flush();
+        }
+        self.fill_reply_slot(slot, &error.unwrap_or_default());
+    }
+
+    pub(super) fn limit_bytes(&self) -> usize {
+        self.outbox.borrow().limit_bytes
+    }
+
     /// Queues upstream reply bytes, or errors that replace them, in request order.
     fn push_upstream_replies(&self, bytes: &[u8], completed: u64) {
         let mut reply_order = self.reply_order.borrow_mut();
@@ -258,7 +278,7 @@ impl ClientOutput {
         })
     }
 
-    fn disconnect_slow_client(&self) {
+    pub(super) fn disconnect_slow_client(&self) {
         static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
         if let Some(clients) = LOG_LIMITER.record_occurrence() {
             tracing::warn!(

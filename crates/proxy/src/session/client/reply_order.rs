@@ -45,6 +45,17 @@ impl ReplyReorderQueue {
         }
     }
 
+    /// Undoes [`Self::expect_upstream_replies`] for one reply, before any bytes have arrived.
+    pub fn forget_last_upstream_reply(&mut self) {
+        match self.segments.back_mut() {
+            Some(ReplySegment::Upstream { remaining: 1, buffered }) if buffered.is_empty() => {
+                _ = self.segments.pop_back()
+            }
+            Some(ReplySegment::Upstream { remaining, .. }) => *remaining -= 1,
+            _ => {}
+        }
+    }
+
     /// Appends a slot for a local reply. If the queue is empty, `pending` upstream replies precede the slot.
     pub fn reserve_slot(&mut self, pending: u64) -> ReplySlot {
         if self.segments.is_empty() && pending > 0 {

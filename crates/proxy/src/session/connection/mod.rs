@@ -179,7 +179,7 @@ impl Connection {
         &mut self,
         cx: &mut Context<'_>,
         command: &[u8],
-        send: &mut dyn FnMut(&Link, &Rc<dyn ReplySink>),
+        send: &mut dyn FnMut(&Rc<Link>, &Rc<dyn ReplySink>),
     ) -> Poll<Result<bool, Disconnected>> {
         self.notify_lost_locks();
         self.client.try_flush(cx)?;

@@ -1,6 +1,6 @@
 //! The inputs that both forwarders need, and the reasons for which forwarding stops.
 
-use crate::session::locks::LockCommandFilter;
+use crate::session::locks::{LockCommandFilter, WaitingCall};
 use crate::session::{Client, ClientOutput, SessionAuth};
 use lockgate_acl::Authorizer;
 use lockgate_engine::WritePlan;
@@ -27,6 +27,8 @@ pub enum Interruption {
     SerialCommand(RequestFrame, Option<Box<LockRequest>>),
     /// The next command is a write that must run alone, with this plan.
     SerialWrite(RequestFrame, WritePlan),
+    /// A blocking lock call did not end in its batch.
+    WaitingCall(Box<WaitingCall>),
     /// The next command is incomplete and large enough to be streamed.
     BigRequest,
     /// The next bytes are the last of a streamed command that may name one of Lockgate's keys.

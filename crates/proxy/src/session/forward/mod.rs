@@ -50,7 +50,10 @@ impl Forwarder {
                 _ => {}
             }
             let mut scratch = worker.router.read_buffer().borrow_mut();
-            let Poll::Ready(n) = conn.input.poll_read(cx, &mut scratch).map_err(|_| ForwardStop::Close)? else { break };
+            let Poll::Ready(n) = conn.input.poll_read(cx, &mut scratch).map_err(|_| ForwardStop::Close)? else {
+                locks.on_input_exhausted();
+                break;
+            };
             if n == 0 {
                 continue;
             }

@@ -116,8 +116,7 @@ impl SharedForwarder<'_> {
                 Err(error) => break Err(Interruption::ProtocolError(error).into()),
             };
             let command = &bytes[run.end..run.end + frame.len];
-            let is_plain =
-                frame.is_multibulk && !frame.has_non_crlf_ending && !frame.has_reserved_arg && !runs_all_serially;
+            let is_plain = is_plain_frame(&frame) && !runs_all_serially;
             let frame = match self.authorize(command, frame) {
                 Ok(frame) => frame,
                 Err(NotForwardedReason::SerialCommand(frame)) => {
@@ -145,6 +144,9 @@ impl SharedForwarder<'_> {
                 Route::Other(Handling::Disconnect) => break Err(ForwardStop::Close),
                 Route::Other(Handling::Local(LocalCommand::Lock)) if is_plain => {
                     room = self.forward_lock_call(cx, run, frame, None)?;
+                    if self.locks.is_blocking() {
+                        return self.forward_blocking_calls(cx, run);
+                    }
                 }
                 Route::SetNx(ref found) if is_plain => room = self.forward_lock_call(cx, run, frame, Some(found))?,
                 _ => break Err(Interruption::SerialCommand(frame.into_frame(), None).into()),
@@ -193,7 +195,7 @@ impl SharedForwarder<'_> {
         &mut self,
         cx: &mut Context<'_>,
         run: &mut CommandSpan<'_>,
-        send: impl FnOnce(&mut LockClient, &Link, &Rc<dyn ReplySink>),
+        send: impl FnOnce(&mut LockClient, &Rc<Link>, &Rc<dyn ReplySink>),
     ) -> ForwardResult {
         if run.count > 0 {
             let ForwardContext { client, auth, .. } = self.context;
@@ -332,7 +334,8 @@ impl SharedForwarder<'_> {
                     client.info().record_command(&command[frame.name_range.clone()]);
                 }
                 run.skip_bytes(frame.len);
-                if self.locks.is_pipeline_stalled() { Err(ForwardStop::Wait) } else { Ok(self.window_room()) }
+                let is_stalled = !self.locks.is_blocking() && self.locks.is_pipeline_stalled();
+                if is_stalled { Err(ForwardStop::Wait) } else { Ok(self.window_room()) }
             }
             PipelineOutcome::Blocked => {
                 *self.scanner = RequestScanner::new();
@@ -340,6 +343,29 @@ impl SharedForwarder<'_> {
             }
             PipelineOutcome::RunSerially(parsed) => Err(Interruption::SerialCommand(frame.into_frame(), parsed).into()),
         }
+    }
+
+    /// Adds the blocking acquires that come next to the batch of the one before them. Any other command waits until they have ended.
+    fn forward_blocking_calls(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
+        let ForwardContext { client, auth, authorizer, .. } = self.context;
+        let limits = auth.request_limits();
+        while run.end < run.bytes.len() {
+            let rest = &run.bytes[run.end..];
+            let acquire = RequestScanner::new().scan_command(rest, &limits).ok().flatten().filter(|frame| {
+                is_plain_frame(frame) && rest[frame.name_range.clone()].eq_ignore_ascii_case(b"lock.acquire")
+            });
+            let acquire = acquire.and_then(|frame| authorizer.authorize(&rest[..frame.len], frame, auth.key().db).ok());
+            let started = acquire.filter(|frame| {
+                let outcome = self.locks.start_pipelined_call(cx, client, auth, self.links, &rest[..frame.len], None);
+                matches!(outcome, PipelineOutcome::InFlight)
+            });
+            let Some(frame) = started else {
+                self.locks.wake_when_unblocked();
+                return Err(ForwardStop::Wait);
+            };
+            run.skip_bytes(frame.len);
+        }
+        Ok(())
     }
 
     /// Waits until enough replies have arrived to send more. Only yields if Lockgate has already answered the commands with errors.
@@ -351,6 +377,11 @@ impl SharedForwarder<'_> {
             output.wake_at_pending_count(pending);
         }
     }
+}
+
+#[inline]
+fn is_plain_frame(frame: &RequestFrame) -> bool {
+    frame.is_multibulk && !frame.has_non_crlf_ending && !frame.has_reserved_arg
 }
 
 /// Why a command is not forwarded together with the commands before it.

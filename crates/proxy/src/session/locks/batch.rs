@@ -1,6 +1,8 @@
 //! Sends a session's pipelined lock calls, and finishes them. Consecutive calls on a shared link, from one session or many, share a batch. The
-//! link holds it only until its next write or its next other request, so batching adds no delay and keeps the order of all requests.
+//! link holds it until its next write or its next other request, which keeps the order of all requests. While the upstream is busy with
+//! the link's earlier requests, the batch also waits for their replies.
 
+use std::cell::LazyCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -8,10 +10,10 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 
 use super::callers::LockCallers;
-use super::pipelined::{LockReplyTarget, PipelinedLockCalls};
+use super::pipelined::{LockReplyTarget, PipelinedLockCalls, WaitMode};
 use super::script_order::CallSlot;
 use lockgate_acl::Authorizer;
-use lockgate_engine::{Batch, BatchReplies, CallOutcome, LockService, SentBatch};
+use lockgate_engine::{Batch, BatchReplies, CallOutcome, LockAnswer, LockReply, LockService, SentBatch};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{AbandonCheck, Caller};
 use lockgate_upstream::link::Link;
@@ -30,6 +32,8 @@ pub struct UnsentBatch {
     pub batch: Batch,
     /// Where to send the reply to each lock call in `batch`, in order.
     pub reply_targets: Vec<LockReplyTarget>,
+    /// A call comes after an unanswered request of its session that is not in this batch.
+    follows_request: bool,
 }
 
 impl UnsentBatch {
@@ -53,31 +57,33 @@ impl UnsentBatch {
                 probe_batching_allowed(lock_service.clone(), link.clone(), &callers.as_client);
             }
         }
-        if !open.as_ref().is_some_and(|open| pipelined.is_newest_call_in(&open.pipeline_position))
-            && !pipelined.check_order(slot)
-        {
+        let has_joined = open.as_ref().is_some_and(|open| pipelined.is_newest_call_in(&open.pipeline_position));
+        if !(has_joined || (pipelined.check_unblocked() && pipelined.check_order(slot))) {
             if let Some(open) = open {
                 link.defer_request(open, false);
             }
             return None;
         }
-        open.or_else(|| {
+        let mut open = open.unwrap_or_else(|| {
             let (caller, pipeline_position) = callers.as_client.clone().pipelined_on(link);
-            Some(Box::new(UnsentBatch {
+            Box::new(UnsentBatch {
                 lock_service: lock_service.clone(),
                 link: link.clone(),
                 caller,
                 pipeline_position,
                 batch: lock_service.new_batch(),
                 reply_targets: Vec::with_capacity(INITIAL_BATCH_CAPACITY),
-            }))
-        })
+                follows_request: false,
+            })
+        });
+        open.follows_request |= !has_joined && pipelined.output.pending_replies() > 0;
+        Some(open)
     }
 
     /// Leaves the batch on `link` if more calls can join it, or else sends it. `is_followed` means that another command is likely to
     /// follow.
     #[inline]
-    pub fn defer_or_send(mut self: Box<Self>, link: &Link, is_followed: bool) {
+    pub fn defer_or_send(mut self: Box<Self>, link: &Link, pipelined: &PipelinedLockCalls, is_followed: bool) {
         if !self.batch.is_closed() {
             let is_new = self.reply_targets.len() == 1;
             if is_new {
@@ -90,7 +96,7 @@ impl UnsentBatch {
             }
         }
         if is_followed {
-            self.pipeline_position.mark_later_command();
+            pipelined.mark_command_follows();
         }
         self.send();
     }
@@ -119,6 +125,10 @@ fn check_each_session(targets: Rc<Vec<LockReplyTarget>>) -> AbandonCheck {
 }
 
 impl DeferredRequest for UnsentBatch {
+    fn may_be_delayed(&self) -> bool {
+        !self.follows_request && !self.batch.is_full()
+    }
+
     fn send(self: Box<Self>) {
         let UnsentBatch { lock_service, link, mut caller, batch, reply_targets, .. } = *self;
         let reply_targets = Rc::new(reply_targets);
@@ -170,14 +180,25 @@ fn finish_session_calls(
         context.client_link = client_link;
     }
     let mut scratch = Vec::new();
+    // If the client has disconnected when the grant of a call with `WAIT` arrives, the lock goes to the next waiter.
+    let has_left = LazyCell::new(|| pipelined.as_ref().is_none_or(|calls| calls.output.writer.peer_has_closed()));
     for target in targets {
         let result = catch_unwind(AssertUnwindSafe(|| {
-            let outcome = lock_service.finish(replies, &context, pipelined.is_some());
-            let Some(pipelined) = &pipelined else { return };
-            match outcome {
+            let Some(pipelined) = &pipelined else { return drop(lock_service.finish(replies, &context, false)) };
+            if target.wait_mode != WaitMode::None && pipelined.blocking.borrow().has_waiting_call() {
+                lock_service.withdraw(replies, &context.service_link);
+                return pipelined.end_call(target, b"");
+            }
+            match lock_service.finish(replies, &context, target.wait_mode == WaitMode::None || !*has_left) {
                 CallOutcome::Answered(answer) => pipelined.deliver_reply(target, &answer, &mut scratch),
                 CallOutcome::Continues(call) => pipelined.continue_call(target.clone(), context.clone(), call),
-                CallOutcome::Abandoned => {}
+                CallOutcome::Abandoned if target.wait_mode == WaitMode::Async => {
+                    pipelined.deliver_reply(target, &LockAnswer::Reply(LockReply::Integer(0)), &mut scratch);
+                }
+                CallOutcome::Abandoned => {
+                    pipelined.output.close_after_flush();
+                    pipelined.output.wake();
+                }
             }
         }));
         if let (Err(_), Some(pipelined)) = (result, &pipelined) {

@@ -3,6 +3,7 @@
 //! Other writes to lock keys are [`observed`], or go through [`quorum`].
 
 mod batch;
+mod blocking;
 mod callers;
 mod command;
 mod filter;
@@ -27,17 +28,19 @@ use std::task::Context;
 use smallvec::SmallVec;
 
 use self::batch::UnsentBatch;
+pub use self::blocking::WaitingCall;
 use self::callers::SetNxExecution;
 pub use self::callers::{LockCallers, run_as_service};
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
 pub use self::observed::{Sender, read_around, send_observed};
-use self::pipelined::PipelinedLockCalls;
+use self::pipelined::{PipelinedLockCalls, WaitMode};
 pub use self::quorum::{StreamedKeyScanner, is_exec_with_lock_writes, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;
 pub use self::shadow::shadow_mode_sink;
+pub use self::wait::finish_waiting_call;
 use super::{Client, Connection, SessionAuth, SharedLinks};
 use crate::clients::ExecutionPath;
-use lockgate_engine::{LockService, Request, RequestContext, RuleCounts};
+use lockgate_engine::{LockService, Request, RequestContext, RuleCounts, Submitter};
 use lockgate_resp::commands::lock_args::{LockCommand, LockRequest};
 use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::protocol::args::args;
@@ -95,7 +98,28 @@ impl LockClient {
 
     /// Whether the next command is still waiting for the latest lock call's reply, so that the input need not be scanned again.
     pub fn is_pipeline_stalled(&self) -> bool {
-        self.pipelined_calls.as_ref().is_some_and(|pipelined| pipelined.is_stalled())
+        self.pipelined_calls.as_ref().is_some_and(|pipelined| !pipelined.check_unblocked() || pipelined.is_stalled())
+    }
+
+    /// Whether the latest lock call blocks. Only another blocking acquire may then be started.
+    #[inline]
+    pub fn is_blocking(&self) -> bool {
+        self.pipelined_calls.as_ref().is_some_and(|pipelined| pipelined.is_blocking())
+    }
+
+    pub fn wake_when_unblocked(&self) {
+        self.pipelined_calls.as_ref().inspect(|pipelined| _ = pipelined.check_unblocked());
+    }
+
+    /// A blocking call that did not end in its batch. The session must run it before anything else.
+    #[inline]
+    pub fn take_waiting_call(&self) -> Option<Box<WaitingCall>> {
+        self.pipelined_calls.as_ref()?.blocking.borrow_mut().take_waiting_call()
+    }
+
+    #[inline]
+    pub fn on_input_exhausted(&self) {
+        self.pipelined_calls.as_ref().inspect(|pipelined| pipelined.on_input_exhausted());
     }
 
     /// Returns whether other commands can be sent now without overtaking a pipelined lock call. Sends a deferred lock call first.
@@ -117,52 +141,44 @@ impl LockClient {
         command: &[u8],
         set_nx: Option<&SetNxMatch<'_>>,
     ) -> PipelineOutcome {
-        // Do not pipeline on a quorum, because order cannot be kept across masters. Nor for a mirror user (an upstream copy of a Lockgate
-        // user): it may not run the lock scripts, so they use another link.
-        if client.worker.router.is_quorum() || auth.must_authenticate() || auth.uses_mirror_user() {
+        let mut request = match self.parse_pipelined_call(client, auth, command, set_nx) {
+            Ok(request) => request,
+            Err(parsed) => return PipelineOutcome::RunSerially(parsed),
+        };
+        let (Request::SetNx(key, _) | Request::Lock(Some(key), _)) = &request else {
             return PipelineOutcome::RunSerially(None);
-        }
+        };
         let lock_service = client.worker.lock_service();
-        let db = auth.key().db;
-        let mut request = match set_nx {
-            Some(found) if self.may_pipeline_set_nx(lock_service, auth, found) => {
-                lock_service.set_nx_request(db, found.rule, &found.args)
-            }
-            Some(_) => return PipelineOutcome::RunSerially(None),
-            None => {
-                let mut argv = SmallVec::<[&[u8]; 8]>::new();
-                argv.extend(args(command));
-                match LockRequest::parse(&argv) {
-                    Ok(LockRequest::Engine(command))
-                        if may_pipeline_lock_command(&command) && client.admit_lock_command(&command).is_ok() =>
-                    {
-                        Request::from_command(db, command)
-                    }
-                    parsed => return PipelineOutcome::RunSerially(parsed.ok().map(Box::new)),
-                }
-            }
-        };
-        let key = match &request {
-            Request::SetNx(key, _) if !request.may_wait() && !request.reads_first() => key,
-            Request::Lock(Some(key), _) => key,
-            _ => return PipelineOutcome::RunSerially(None),
-        };
         let pipelined = &*self.pipelined_calls.get_or_insert_with(|| Rc::new(PipelinedLockCalls::new(client)));
-        if request.is_async() {
+        let wait_mode = match () {
+            () if request.may_wait() => WaitMode::Blocking { command_len: command.len() },
+            () if request.is_async() => WaitMode::Async,
+            () => WaitMode::None,
+        };
+        if wait_mode == WaitMode::Async {
             pipelined.async_calls.get_or_init(|| client.start_async_calls().clone());
         }
-        if !pipelined.check_capacity(key.cached_hash()) {
+        let key_hash = key.cached_hash();
+        if !pipelined.check_capacity(key_hash) || !pipelined.check_turn(wait_mode) {
             return PipelineOutcome::Blocked;
         }
         let Some(link) = links.pick_lock_link(&client.output) else { return PipelineOutcome::RunSerially(None) };
+        let may_begin_wait = wait_mode != WaitMode::None && link.is_ready_for_locks();
+        if request.may_wait() && !may_begin_wait {
+            return PipelineOutcome::RunSerially(None);
+        }
         let callers = LockCallers::get_or_refresh(&mut self.callers, client, auth);
-        let key_hash = key.cached_hash();
+        let submitter = Submitter {
+            user: &callers.event_client.user,
+            waiting_client: may_begin_wait.then_some(&callers.event_client.label),
+            follows_blocking_call: pipelined.is_blocking(),
+        };
         let slot = link.cluster_router().map(|_| Slot::for_key(&key.name));
         let mut open = loop {
             let Some(mut open) = UnsentBatch::take_or_create(lock_service, link, pipelined, callers, slot) else {
                 return PipelineOutcome::Blocked;
             };
-            match lock_service.submit(&mut open.batch, &callers.event_client.user, &callers.as_service, request) {
+            match lock_service.submit(&mut open.batch, submitter, &callers.as_service, request) {
                 None => break open,
                 Some(returned) => request = returned,
             }
@@ -173,11 +189,14 @@ impl LockClient {
         if let Some(found) = set_nx {
             RuleCounts::increment(&found.rule.counts.intercepted_set_nx);
         }
+        if let WaitMode::Blocking { .. } = wait_mode {
+            pipelined.blocking.borrow_mut().on_call(command);
+        }
         client.info().count_commands(ExecutionPath::Serial, 1);
         let is_followed = pipelined.expects_later_command(slot);
         let is_closed = open.batch.is_closed();
-        open.reply_targets.push(pipelined.begin_call(callers, (key_hash, slot), &open.pipeline_position));
-        open.defer_or_send(link, is_followed);
+        open.reply_targets.push(pipelined.begin_call(callers, (key_hash, slot), wait_mode, &open.pipeline_position));
+        open.defer_or_send(link, pipelined, is_followed);
         if is_closed {
             // A call without a script has been answered by now, or continues as a future that needs the session's waker.
             if !pipelined.has_call_on(key_hash) {
@@ -186,6 +205,39 @@ impl LockClient {
             self.poll(cx);
         }
         PipelineOutcome::InFlight
+    }
+
+    /// The request for a command that can be pipelined. Otherwise returns the `LOCK.*` command, if it has been parsed.
+    #[inline(always)]
+    fn parse_pipelined_call(
+        &self,
+        client: &Client,
+        auth: &SessionAuth,
+        command: &[u8],
+        set_nx: Option<&SetNxMatch<'_>>,
+    ) -> Result<Request, Option<Box<LockRequest>>> {
+        // Do not pipeline on a quorum, because order cannot be kept across masters. Nor for a mirror user (an upstream copy of a Lockgate
+        // user): it may not run the lock scripts, so they use another link.
+        if client.worker.router.is_quorum() || auth.must_authenticate() || auth.uses_mirror_user() {
+            return Err(None);
+        }
+        let lock_service = client.worker.lock_service();
+        if let Some(found) = set_nx {
+            let request = self
+                .may_pipeline_set_nx(lock_service, auth, found)
+                .then(|| lock_service.set_nx_request(auth.key().db, found.rule, &found.args));
+            return request.filter(|request| !request.may_wait() && !request.reads_first()).ok_or(None);
+        }
+        let mut argv = SmallVec::<[&[u8]; 8]>::new();
+        argv.extend(args(command));
+        match LockRequest::parse(&argv) {
+            Ok(LockRequest::Engine(command))
+                if may_pipeline_lock_command(&command) && client.admit_lock_command(&command).is_ok() =>
+            {
+                Ok(Request::from_command(auth.key().db, command))
+            }
+            parsed => Err(parsed.ok().map(Box::new)),
+        }
     }
 
     /// Whether a `SET NX` can be pipelined: it is a plain `SET`, needs no ticket or check of held locks, and the lock script is known to
@@ -217,10 +269,7 @@ impl LockClient {
     }
 }
 
-/// Whether `command` can be pipelined: it never blocks for a lock, and needs no round trip before its script.
+/// Whether `command` can be pipelined: its first request is its script.
 fn may_pipeline_lock_command(command: &LockCommand) -> bool {
-    match command {
-        LockCommand::Acquire(args) => args.wait_ms == 0 || args.is_async,
-        other => matches!(other, LockCommand::Release { .. } | LockCommand::Extend { .. }),
-    }
+    matches!(command, LockCommand::Acquire(_) | LockCommand::Release { .. } | LockCommand::Extend { .. })
 }

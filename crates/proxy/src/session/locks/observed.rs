@@ -132,10 +132,11 @@ pub fn send_observed(
     observation: Observation,
     command: &[u8],
     callers: &LockCallers,
-    link: &Link,
+    link: &Rc<Link>,
     output: &Rc<ClientOutput>,
 ) {
-    let reply = Rc::new(WithheldReply::new(output.clone()));
+    let slot = observation.expects_release().then(|| output.replace_last_reply_with_slot());
+    let reply = Rc::new(WithheldReply::new(output.clone(), slot));
     let (sink, withheld): (Rc<dyn ReplySink>, _) = (reply.clone(), reply.clone());
     observation.send(
         (&callers.as_service, link),

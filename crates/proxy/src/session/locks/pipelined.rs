@@ -1,8 +1,8 @@
-//! Pipelined lock commands. A command that does not wait is sent in a [batch](super::batch), in its position on the
+//! Pipelined lock commands. A command is sent in a [batch](super::batch), in its position on the
 //! session's current link. Its reply gets a slot in the client's output. The pipeline keeps flowing, and effects happen in the same
 //! order as on a direct connection.
 //!
-//! The pipeline stalls when order cannot be kept: for a call that may wait, a call that cannot be sent immediately, and a second call on a
+//! The pipeline stalls when order cannot be kept: behind a [blocking call](super::blocking), for a call that cannot be sent immediately, and a second call on a
 //! key that has one in flight, which the lock engine would treat as the owner's newer call. It can also stall behind a script that may have to
 //! be resent ([`ScriptOrder`]).
 
@@ -15,6 +15,7 @@ use futures_util::FutureExt;
 use futures_util::future::{Join, LocalBoxFuture, Ready, join, ready};
 use futures_util::stream::{FuturesUnordered, Stream};
 
+use super::blocking::BlockingCalls;
 use super::callers::LockCallers;
 use super::requester::SessionRequester;
 use super::script_order::{CallSlot, ScriptOrder};
@@ -32,6 +33,14 @@ const PIPELINED_CALLS_MAX: usize = 256;
 
 type LockCallFuture = Join<Ready<LockReplyTarget>, LocalBoxFuture<'static, LockAnswer>>;
 
+/// How a call waits for a lock that is held.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WaitMode {
+    None,
+    Async,
+    Blocking { command_len: usize },
+}
+
 /// Where the reply to a pipelined lock call goes.
 #[derive(Clone)]
 pub struct LockReplyTarget {
@@ -40,6 +49,7 @@ pub struct LockReplyTarget {
     pub callers: Rc<LockCallers>,
     reply_slot: ReplySlot,
     pub key_hash: u64,
+    pub wait_mode: WaitMode,
 }
 
 /// The pipelined lock calls that one session has in flight. Only the session holds a strong reference.
@@ -54,8 +64,11 @@ pub struct PipelinedLockCalls {
     /// The key hashes of all calls in flight. A collision only makes a command wait for an earlier one.
     key_hashes: RefCell<KeyHashSet>,
     order: RefCell<ScriptOrder>,
+    pub blocking: RefCell<BlockingCalls>,
     /// The command that had to wait for a script, whose reply therefore wakes the session. Stays set after the reply.
     stalled_command: Cell<Option<CallSlot>>,
+    /// How often a command has waited for a script since the session last ran out of input.
+    script_waits: Cell<u32>,
     /// The session has to be woken when a batch has been answered.
     needs_wake: Cell<bool>,
     /// Holds acquired by `SET NX` calls that the session has not collected yet.
@@ -72,6 +85,8 @@ impl PipelinedLockCalls {
             pending_calls: RefCell::default(),
             key_hashes: RefCell::default(),
             order: RefCell::default(),
+            blocking: RefCell::default(),
+            script_waits: Cell::new(0),
             stalled_command: Cell::new(None),
             needs_wake: Cell::new(false),
             new_set_nx_holds: RefCell::default(),
@@ -103,6 +118,21 @@ impl PipelinedLockCalls {
         has_room
     }
 
+    /// Returns whether the session's unanswered commands let a call start now. If not, the session is woken when they do. A blocking call
+    /// comes after nothing but others of its kind, so that no reply is pending when the session has to wait for it.
+    #[inline]
+    pub fn check_turn(&self, wait_mode: WaitMode) -> bool {
+        let blocks = matches!(wait_mode, WaitMode::Blocking { .. });
+        if self.is_blocking() {
+            return (blocks && self.blocking.borrow().accepts_follower()) || self.check_unblocked();
+        }
+        let must_wait = blocks && self.output.pending_replies() > 0;
+        if must_wait {
+            self.output.wake_at_pending_count(0);
+        }
+        !must_wait
+    }
+
     /// Whether a call on the key with this hash is in flight.
     pub fn has_call_on(&self, key_hash: u64) -> bool {
         self.key_hashes.borrow().contains(&key_hash)
@@ -114,13 +144,20 @@ impl PipelinedLockCalls {
         self: &Rc<Self>,
         callers: &Rc<LockCallers>,
         (key_hash, slot): (u64, CallSlot),
+        wait_mode: WaitMode,
         position: &Rc<PipelinePosition>,
     ) -> LockReplyTarget {
         self.key_hashes.borrow_mut().insert(key_hash);
         let reply_slot = self.output.reserve_reply_slot();
         self.order.borrow_mut().on_call(reply_slot, position, slot);
         self.stalled_command.set(None);
-        LockReplyTarget { session_calls: Rc::downgrade(self), callers: callers.clone(), reply_slot, key_hash }
+        LockReplyTarget {
+            session_calls: Rc::downgrade(self),
+            callers: callers.clone(),
+            reply_slot,
+            key_hash,
+            wait_mode,
+        }
     }
 
     /// Whether the latest lock call is part of the script at `position`.
@@ -128,9 +165,30 @@ impl PipelinedLockCalls {
         self.order.borrow().newest().is_some_and(|newest| Rc::ptr_eq(newest, position))
     }
 
-    /// Records that another command will follow the latest lock call, whose script must therefore be sent as text instead of by SHA.
+    /// Records that another command will follow the latest lock call, whose script may therefore be sent as text instead of by SHA.
     pub fn mark_command_follows(&self) {
-        self.order.borrow().newest().inspect(|position| position.mark_later_command());
+        if !self.is_blocking() {
+            self.order.borrow().newest().inspect(|position| position.mark_later_command(self.script_waits.get()));
+        }
+    }
+
+    pub fn on_input_exhausted(&self) {
+        self.script_waits.set(0);
+    }
+
+    #[inline]
+    pub fn is_blocking(&self) -> bool {
+        self.blocking.borrow().is_blocking()
+    }
+
+    /// Returns whether no blocking call keeps the next command from running. If one does, the session is woken when it ends.
+    #[inline]
+    pub fn check_unblocked(&self) -> bool {
+        let is_blocking = self.is_blocking();
+        if is_blocking {
+            self.needs_wake.set(true);
+        }
+        !is_blocking
     }
 
     /// Whether a lock call in `slot` is likely to be followed by a command that depends on it. The next command may not have been read yet,
@@ -145,8 +203,8 @@ impl PipelinedLockCalls {
     #[inline]
     pub fn check_order(&self, slot: CallSlot) -> bool {
         let must_wait = self.order.borrow_mut().must_wait(slot);
-        if must_wait {
-            self.stalled_command.set(Some(slot));
+        if must_wait && self.stalled_command.replace(Some(slot)).is_none() {
+            self.script_waits.update(|waits| waits.saturating_add(1));
         }
         !must_wait
     }
@@ -166,7 +224,7 @@ impl PipelinedLockCalls {
         self.check_order(None)
     }
 
-    /// Continues a call that its batch did not answer. Unless it ends at once, [`Self::poll`] delivers its reply later.
+    /// Continues a call that its batch did not answer. [`Self::poll`] delivers its reply later, unless it ends at once or blocks the session.
     pub fn continue_call(&self, recipient: LockReplyTarget, context: RequestContext<LinkCaller>, call: PendingCall) {
         let requester = SessionRequester::new(&self.worker, &recipient.callers, None)
             .watching(call.has_wait().then(|| self.output.clone()));
@@ -176,7 +234,14 @@ impl PipelinedLockCalls {
             async move { lock_service.continue_call(&context, call, &requester, async_calls.as_deref()).await }
                 .boxed_local();
         // The first poll puts the call's next request on its link, and makes the call safe to drop.
-        if let Some(answer) = answer.as_mut().now_or_never() {
+        let early_answer = answer.as_mut().now_or_never();
+        if let WaitMode::Blocking { command_len } = recipient.wait_mode {
+            let answer = early_answer.map_or(answer, |answer| ready(answer).boxed_local());
+            self.blocking.borrow_mut().on_wait(command_len, answer);
+            self.end_call(&recipient, b"");
+            return self.output.wake();
+        }
+        if let Some(answer) = early_answer {
             return self.deliver_reply(&recipient, &answer, &mut Vec::new());
         }
         self.pending_calls.borrow_mut().push(join(ready(recipient), answer));
@@ -185,9 +250,8 @@ impl PipelinedLockCalls {
 
     /// Writes `answer` to its reserved place in the client's output. `out` is a scratch buffer.
     pub fn deliver_reply(&self, recipient: &LockReplyTarget, answer: &LockAnswer, out: &mut Vec<u8>) {
-        self.key_hashes.borrow_mut().remove(&recipient.key_hash);
-        if self.order.borrow_mut().on_reply(recipient.reply_slot) && self.stalled_command.get().is_some() {
-            self.needs_wake.set(true);
+        if let WaitMode::Blocking { command_len } = recipient.wait_mode {
+            self.blocking.borrow_mut().on_answer(command_len);
         }
         match answer {
             LockAnswer::Set { .. } if self.worker.lock_service().lock_key_rules().lets_set_nx_wait() => {
@@ -200,7 +264,17 @@ impl PipelinedLockCalls {
         }
         out.clear();
         answer.encode(recipient.callers.resp, out);
-        self.output.fill_reply_slot(recipient.reply_slot, out);
+        self.end_call(recipient, out);
+    }
+
+    /// Takes a call out of the pipeline, and puts `reply` in its place. That is empty if the session is going to answer the call itself.
+    #[inline]
+    pub fn end_call(&self, recipient: &LockReplyTarget, reply: &[u8]) {
+        self.key_hashes.borrow_mut().remove(&recipient.key_hash);
+        if self.order.borrow_mut().on_reply(recipient.reply_slot) && self.stalled_command.get().is_some() {
+            self.needs_wake.set(true);
+        }
+        self.output.fill_reply_slot(recipient.reply_slot, reply);
     }
 
     /// Writes a batch's replies to the client. If more replies may follow, wakes the session instead, which writes them all at once.

@@ -1,4 +1,4 @@
-//! Runs a lock call as a batch of one, after all earlier replies, and cancels it if the client disconnects.
+//! Runs a lock call after all earlier replies, and cancels it if the client disconnects.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -7,10 +7,11 @@ use std::task::Poll;
 
 use futures_util::future::LocalBoxFuture;
 
+use super::blocking::WaitingCall;
 use super::read_ahead::{READ_AHEAD_DELAY, ReadAhead};
 use crate::clients::ControlRequest;
 use crate::session::{Connection, SerialError, SerialResult};
-use crate::wire::{error_reply, parse_request_frame};
+use crate::wire::{build_frame, error_reply, parse_request_frame};
 use lockgate_engine::{LockAnswer, LockReply, Request, RequestContext, Requester, StopWaiting};
 use lockgate_upstream::call::caller::LinkCaller;
 
@@ -35,11 +36,32 @@ pub async fn run_lock_call_serially(
     let async_calls = conn.client.async_calls().cloned();
     let call = lock_service.call(context, request, requester, async_calls.as_deref());
     let outcome = drive_serially(conn, call, waiting_command, stop_waiting).await;
+    answer_for_client(conn, outcome?, waiting_command.is_some(), is_set_nx)
+}
+
+/// Waits for a blocking acquire that did not end in its batch, and answers it.
+pub async fn finish_waiting_call(conn: &mut Connection, call: Box<WaitingCall>) -> SerialResult {
+    let WaitingCall { answer, commands, command_len } = *call;
+    let (command, later_commands) = commands.split_at(command_len);
+    conn.input.put_back(later_commands);
+    let answer = drive_serially(conn, answer, Some(command), None).await?;
+    let answer = answer_for_client(conn, answer, true, false)?.unwrap_or(LockAnswer::Reply(LockReply::Nil));
+    conn.send_reply(&build_frame(|out| answer.encode(conn.key().resp, out)));
+    Ok(())
+}
+
+/// Passes `answer` on, unless the client is better served by another error or by a closed connection.
+fn answer_for_client(
+    conn: &Connection,
+    answer: Option<LockAnswer>,
+    may_wait: bool,
+    is_set_nx: bool,
+) -> SerialResult<Option<LockAnswer>> {
     // If a new Lockgate process has taken over this address, disconnect an interrupted waiter instead of replying. Its client then
     // reconnects, usually automatically, and keeps its queue position.
-    let is_moving = waiting_command.is_some()
-        && conn.worker().shared.shutdown_redirect.get().is_some_and(|drain| drain.has_successor_process);
-    match outcome? {
+    let is_moving =
+        may_wait && conn.worker().shared.shutdown_redirect.get().is_some_and(|drain| drain.has_successor_process);
+    match answer {
         Some(LockAnswer::Reply(LockReply::Nil) | LockAnswer::NotSet(_)) if is_moving => Err(SerialError::Disconnected),
         Some(LockAnswer::Error(_)) if is_moving && !is_set_nx => Err(SerialError::Disconnected),
         Some(LockAnswer::Error(error))

@@ -1,0 +1,92 @@
+//! A library's lock that nobody waits for reaches the upstream with little besides the library's own commands.
+
+use super::{numbered, pipelined};
+use lockgate_testkit::{MultiNodeFixture, Reply, ServerKind, Wire, command, eventually};
+
+const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n";
+const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
+/// Releases or extends a lock, and gives the same reply for both.
+const RELEASE_OR_EXTEND: &str =
+    "if ARGV[2] == '0' then return redis.call('DEL', KEYS[1]) end return redis.call('PEXPIRE', KEYS[1], ARGV[2])";
+
+fn take(client: &mut Wire, key: &str) -> Reply {
+    client.run(&format!("SET {key} {TOKEN} NX PX 600000"))
+}
+
+/// The names of the commands on `key`, and of any `HELLO`, that the upstream gets during `work`.
+fn commands_during(nodes: &MultiNodeFixture, key: &str, work: impl FnOnce()) -> Vec<String> {
+    let mut monitor = nodes.server.side_wire();
+    monitor.run("MONITOR");
+    work();
+    nodes.server.side_wire().run("ECHO the-end");
+    let lines = std::iter::repeat_with(|| monitor.reply().text()).take_while(|line| !line.contains("the-end"));
+    let is_counted = |line: &String| line.contains(&format!("\"{key}\"")) || line.ends_with("\"HELLO\"");
+    let requests = lines.filter(is_counted).filter(|line| !line.contains(" lua]"));
+    requests.map(|line| line.split('"').nth(1).unwrap().to_owned()).collect()
+}
+
+/// Takes and releases `key` until that needs no script of Lockgate's and one read.
+fn await_plain_commands(nodes: &MultiNodeFixture, client: &mut Wire, key: &str, script: &str) {
+    eventually("only the library's commands and a PTTL are sent", || {
+        let commands = commands_during(nodes, key, || {
+            assert_eq!(take(client, key).text(), "OK");
+            assert_eq!(client.call(&["EVAL", script, "1", key, TOKEN, "0"]), b":1\r\n");
+        });
+        (commands == ["SET", "EVAL", "PTTL"]).then_some(())
+    });
+}
+
+#[test]
+fn plain_sets_are_listed_and_have_the_replies_of_redis() {
+    let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
+    let (mut client, mut other, mut direct) = (nodes.client(0), nodes.client(1), nodes.server.side_wire());
+    other.acquires("lock:native", "bob");
+    await_plain_commands(&nodes, &mut client, "lock:a", RELEASE);
+    direct.run("HSET lock:3 field data");
+    direct.run("SET lock:5 other PX 600000");
+    let replies = pipelined(&mut client, &numbered(&format!("SET lock:# {TOKEN} NX PX 600000"), 8));
+    let refused: Vec<usize> = (0..8).filter(|at| replies[*at] == Reply::Nil).collect();
+    assert_eq!(refused, [3, 5], "{replies:?}");
+    assert_eq!(other.run("LOCK.INFO lock:7").field("owner").text(), TOKEN);
+    assert!(direct.run("PTTL lock:7").int() > 500_000);
+    direct.run("CONFIG SET maxmemory 1");
+    assert!(matches!(take(&mut client, "lock:full"), Reply::Error(line) if line.starts_with("OOM")));
+}
+
+#[test]
+fn a_set_nx_does_not_pass_a_waiter_of_another_node() {
+    let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
+    let mut client = nodes.client(0);
+    await_plain_commands(&nodes, &mut client, "lock:a", RELEASE);
+    assert_eq!(take(&mut client, "lock:a").text(), "OK");
+    let mut waiter = nodes.enqueue(1, "lock:a", "bob", "");
+    eventually("the node has heard of the waiter", || {
+        let commands = commands_during(&nodes, "lock:a", || assert_eq!(take(&mut client, "lock:a"), Reply::Nil));
+        (!commands.contains(&"SET".to_owned())).then_some(())
+    });
+    // The waiter's node cannot take the free lock itself.
+    nodes.suspend(1);
+    assert_eq!(client.call(&["EVAL", RELEASE, "1", "lock:a", TOKEN]), b":1\r\n");
+    assert_eq!(take(&mut client, "lock:a"), Reply::Nil);
+    nodes.resume(1);
+    waiter.expect_grant();
+    waiter.releases("lock:a", "bob");
+    await_plain_commands(&nodes, &mut client, "lock:a", RELEASE);
+}
+
+#[test]
+fn an_unexpected_extension_is_read_before_its_reply_and_those_behind_it() {
+    let mut nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
+    let mut client = nodes.client(0);
+    nodes.client(1).acquires("lock:native", "bob");
+    await_plain_commands(&nodes, &mut client, "lock:a", RELEASE_OR_EXTEND);
+    assert_eq!(take(&mut client, "lock:a").text(), "OK");
+    let extend = command(&["EVAL", RELEASE_OR_EXTEND, "1", "lock:a", TOKEN, "6000000"]);
+    client.send(&[command(&["EVAL", "return 'before'", "0"]), extend, command(&["ECHO", "behind"])].concat());
+    assert_eq!(client.frames(3), b"$6\r\nbefore\r\n:1\r\n$6\r\nbehind\r\n");
+    nodes.server.restart_empty();
+    eventually("the lock is back with its longer lease", || {
+        (nodes.server.side_wire().run("PTTL lock:a").int() > 5_000_000).then_some(())
+    });
+}
