@@ -38,7 +38,9 @@ pub use lease_registry::LeaseRegistry;
 pub use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 pub use scan::{KeySelection, LockScanPage, MAX_SCAN_COUNT, ScanRequest, scan_count};
 #[cfg(feature = "testing")]
-pub use script::inspect::{is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command};
+pub use script::inspect::{
+    batch_letters_and_lines, is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command,
+};
 pub use scripted::store::MAX_BATCH_CALLS;
 pub use self_test::{SelfTest, SelfTestFailure};
 pub use store::Store;

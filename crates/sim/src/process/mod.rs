@@ -47,6 +47,7 @@ use self::plan::Plan;
 use crate::env::env_number;
 use crate::redis::data::StoredValue;
 use crate::redis::net::Network;
+use crate::redis::request_forms::RequestForm;
 use crate::redis::server::{Change, ChangeCause, Server};
 use lockgate_config::Config;
 use lockgate_resp::protocol::args::encode_command;
@@ -303,7 +304,9 @@ impl World {
         }
         self.advance(CLEANUP_TIME).await;
         self.assert_no_leftovers().await;
-        (self.checker(|checker| std::mem::take(&mut checker.counts)), self.coverage.take())
+        let request_forms = self.net.with_server(|server| std::mem::take(&mut server.request_forms.counts));
+        let counts = self.checker(|checker| std::mem::take(&mut checker.counts));
+        (RunStats { request_forms, ..counts }, self.coverage.take())
     }
 
     /// Advances time, running the liveness checks periodically. Panics if the checker found a violation.
@@ -423,6 +426,13 @@ const MIN_ENFORCED_PERCENT: [(Check, u64); 9] = [
     (Check::LeftoverQueue, 95),
 ];
 
+#[track_caller]
+fn assert_forms_used(counts: &RunStats, forms: &[RequestForm]) {
+    for form in forms {
+        assert!(counts.request_forms[form] >= 10, "too few requests were a {form:?}: {counts}");
+    }
+}
+
 #[test]
 #[ignore = "prints the trace of the seed in LOCKGATE_DAY"]
 fn replay() {
@@ -450,6 +460,10 @@ fn invariants_hold_with_pipelines() {
     assert!(counts.pipelined >= run_count, "too few pipelines were checked: {counts:?}");
     if env_number("LOCKGATE_DAYS").is_none() {
         counts.checks.borrow().assert_enforced_after_faults(Check::PipelineOrder, 15);
+        assert_forms_used(
+            &counts,
+            &[RequestForm::WaitingAcquireInBatch, RequestForm::AcquireBehindBlockingCall, RequestForm::ReleaseByValue],
+        );
     }
 }
 
@@ -461,6 +475,7 @@ fn invariants_hold_with_failovers() {
         for (check, percent) in [(Check::LeaseSurvives, 40), (Check::ReleaseSurvives, 40)] {
             counts.checks.borrow().assert_enforced_after_faults(check, percent);
         }
+        assert_forms_used(&counts, &[RequestForm::PlainSetNx, RequestForm::BrieflyReadRelease]);
     }
 }
 

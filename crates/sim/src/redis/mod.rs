@@ -7,5 +7,6 @@ pub mod data;
 pub mod lua;
 pub mod net;
 pub mod reply;
+pub mod request_forms;
 pub mod server;
 mod sorted_set;

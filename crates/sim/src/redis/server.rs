@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use super::data::{Database, StoredValue};
 use super::reply::Reply;
+use super::request_forms::RequestForms;
 use super::{lua, sorted_set};
 use lockgate_core::domain::{Db, Resp};
 use lockgate_resp::protocol::args::args;
@@ -116,6 +117,7 @@ pub struct Server {
     pub replicas: i64,
     /// Print every command and reply.
     pub is_tracing: bool,
+    pub request_forms: RequestForms,
 }
 
 /// The error for a nested `EVAL`.
@@ -241,6 +243,7 @@ impl Server {
         successor.set_time(self.now_us);
         successor.remove_expired();
         successor.changes = self.take_changes();
+        successor.request_forms = std::mem::take(&mut self.request_forms);
         let before = std::mem::replace(self, successor).databases;
         let mut names: BTreeSet<(Db, Vec<u8>)> = BTreeSet::new();
         for data in [&before, &self.databases] {
@@ -294,6 +297,7 @@ impl Server {
             let words: Vec<&[u8]> = args(&request).collect();
             self.remove_expired();
             self.request.clone_from(&request);
+            self.request_forms.record(client, &words);
             let reply = self.dispatch(client, &words);
             self.request.clear();
             if self.is_tracing {

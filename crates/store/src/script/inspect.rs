@@ -31,6 +31,13 @@ pub fn releases_in_command<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a
     releases
 }
 
+/// The arguments of a batch that have a letter and a line for each call. `None` for any other command.
+pub fn batch_letters_and_lines<'a>(argv: &[&'a [u8]]) -> Option<(&'a [u8], &'a [u8])> {
+    let key_count: usize = std::str::from_utf8(argv.get(2)?).ok()?.parse().ok()?;
+    let (letters, lines) = (argv.get(key_count.checked_add(5)?)?, argv.get(key_count + 6)?);
+    (key_count == 2 * letters.len() + 1 && is_call_of(&BATCH, argv)).then_some((letters, lines))
+}
+
 pub fn is_renew_script_call(argv: &[&[u8]]) -> bool {
     is_call_of(&RENEW, argv)
 }

@@ -6,6 +6,7 @@ use std::fmt;
 
 use super::Check;
 use crate::check_counts::CheckCounts;
+use crate::redis::request_forms::RequestForm;
 
 /// Event counts of one or more runs.
 #[derive(Debug, Default)]
@@ -34,6 +35,7 @@ pub struct RunStats {
     pub outcomes: BTreeMap<&'static str, u64>,
     /// Grants whose client disconnected instead of polling.
     pub unread_grants: u64,
+    pub request_forms: BTreeMap<RequestForm, u64>,
     pub faults: u64,
     pub checks: RefCell<CheckCounts<Check>>,
 }
@@ -55,6 +57,9 @@ impl RunStats {
         for (event, count) in other.outcomes {
             *self.outcomes.entry(event).or_default() += count;
         }
+        for (form, count) in other.request_forms {
+            *self.request_forms.entry(form).or_default() += count;
+        }
         self.checks.get_mut().merge(other.checks.into_inner());
     }
 }
@@ -65,6 +70,7 @@ impl fmt::Display for RunStats {
         write!(f, "{calls} calls, {grants} grants, {waits} waits, {victims} victims, {writes} guarded writes, ")?;
         write!(f, "{changes} changes, {extensions} extensions, {releases} releases, {} queries, ", self.queries)?;
         write!(f, "outcomes {:?}, {} unread grants, ", self.outcomes, self.unread_grants)?;
+        write!(f, "requests {:?}, ", self.request_forms)?;
         write!(f, "{} pipelined replies, {} faults\n{}", self.pipelined, self.faults, self.checks.borrow())
     }
 }

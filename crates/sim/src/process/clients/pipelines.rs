@@ -53,8 +53,8 @@ impl PrivateCommand {
 
     fn command_line(self, key: &str) -> String {
         match self {
-            PrivateCommand::Acquire(owner, renewal_option) => {
-                format!("LOCK.ACQUIRE {key} {owner} TTL {PRIVATE_LEASE_MS}{renewal_option}")
+            PrivateCommand::Acquire(owner, options) => {
+                format!("LOCK.ACQUIRE {key} {owner} TTL {PRIVATE_LEASE_MS}{options}")
             }
             PrivateCommand::Release(owner) => format!("LOCK.RELEASE {key} {owner}"),
             PrivateCommand::Extend(owner) => format!("LOCK.EXTEND {key} {owner} {PRIVATE_LEASE_MS}"),
@@ -117,9 +117,15 @@ impl Client {
         self.value_count += 1;
         let (prefix, keys) =
             (format!("{PRIVATE_PREFIX}{}.{}", self.id, self.value_count), self.rng.usize(1..=model.keys.len()));
-        let commands: Vec<_> = (0..self.rng.usize(2..=16))
+        let mut commands: Vec<_> = (0..self.rng.usize(2..=16))
             .map(|_| (self.rng.usize(..keys), PrivateCommand::random(&mut self.rng)))
             .collect();
+        if self.rng.u8(..3) == 0 {
+            // Blocking calls in a row share a batch, as releases do. The earlier commands decide which of them have to wait.
+            commands.truncate(self.rng.usize(..4));
+            commands.extend((0..keys).map(|key| (key, PrivateCommand::Acquire("ann", " WAIT 5"))));
+            commands.extend((0..keys).map(|key| (key, PrivateCommand::Release("ann"))));
+        }
         let mut lines: Vec<String> =
             commands.iter().map(|(key, command)| command.command_line(&format!("{prefix}.{key}"))).collect();
         self.world.inject_pipeline_bugs(&mut lines);
