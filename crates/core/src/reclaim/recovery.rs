@@ -423,7 +423,11 @@ impl Ledger {
             }
             None => Verdict::Lost(lost(entry, is_conflict)),
         };
+        let is_library_value =
+            matches!(state, KeyState::Expiring { value: Some(value), .. } if LockValue::parse(value).is_none());
         self.update(at, |entry| {
+            // A peer that knows more about that value may yet replace it with this hold, so only the earlier holds count as ended.
+            entry.fence -= u64::from(is_library_value && entry.kind == EntryKind::FencedLease);
             entry.end_lease();
             // The key has a holder, whose lease this entry must not outdate in a later recovery.
             entry.until = held_until;

@@ -172,6 +172,20 @@ fn value_that_ended_through_another_node_is_lengthened_to_the_end_of_the_lease()
 }
 
 #[test]
+fn hold_that_a_peer_has_restored_stays_although_this_node_could_not_restore_it() {
+    for (round, verdict) in [(ROUND, "conflict"), (RoundState { has_missed_node: true, ..ROUND }, "lengthen")] {
+        let mut own = ledger(&[(10, lease(&hold(7)))]);
+        assert_eq!(judge(&mut own, TOKEN, 2000, round), verdict);
+        assert_eq!(judge(&mut own, &hold(7), 9000, round), "keep");
+        assert_eq!(judge(&mut own, &hold(6), 9000, round), "delete");
+        // Nor does the next recovery take the hold for ended.
+        let mut peer = ledger(&[(5010, lease(&hold(7)))]);
+        exchange_notes(&mut peer, &own);
+        assert!(restored(&peer).is_some());
+    }
+}
+
+#[test]
 fn only_a_token_whose_release_carried_it_is_deleted() {
     let ended_by = |value, end| ledger(&[(10, lease(value)), (20, end)]);
     assert_eq!(judge(&mut ended_by(b"1", ABSENT), b"1", 9000, ROUND), "keep");

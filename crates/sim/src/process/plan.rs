@@ -195,10 +195,7 @@ impl Plan {
 
     /// A plan in which one key changes hands so quickly that the nodes rely on each other's messages.
     pub fn random_with_busy_key(rng: &mut fastrand::Rng) -> Plan {
-        let plan = match rng.u8(..4) {
-            0 => Plan { shared_owner_count: 0, ..Plan::random_with_failovers(rng) },
-            _ => Plan::random(rng, false),
-        };
+        let plan = if rng.u8(..4) == 0 { Plan::random_with_failovers(rng) } else { Plan::random(rng, false) };
         Plan {
             has_busy_key: true,
             node_count: rng.usize(2..4),
