@@ -25,6 +25,18 @@ fn start_lockgate(deployment: &SentinelDeployment) -> Lockgate {
     lockgate
 }
 
+#[test]
+fn the_wait_for_the_first_master_is_no_connection_failure() {
+    let deployment = SentinelDeployment::start(ServerKind::Redis70);
+    let lockgate = start_lockgate(&deployment);
+    let mut client = lockgate.wire3();
+    let health = eventually("the node has reached the master", || {
+        Some(client.run("LOCK.HEALTH")).filter(|health| health.field("role") == Reply::bulk("master"))
+    });
+    let reasons = health.field("reasons");
+    assert!(reasons.items().iter().all(|reason| reason.field("code").text() != "failures"), "{reasons:?}");
+}
+
 on_each_server!(the_master_is_found_and_the_next_one_after_a_crash);
 fn the_master_is_found_and_the_next_one_after_a_crash(kind: ServerKind) {
     let mut deployment = SentinelDeployment::start(kind);

@@ -132,13 +132,19 @@ impl Health {
 
     /// Records that the monitoring connection to the upstream was lost or could not be established.
     pub fn record_connection_failure(&self, reason: &str, now: MonotonicTime) {
+        self.mark_unreachable(reason, now);
         let mut measurements = self.measurements.lock();
-        (measurements.unreachable_reason, measurements.probe_sent_at) = (Some(reason.to_owned()), None);
-        measurements.unreachable_since.get_or_insert(now);
         if measurements.failure_times.len() == MAX_RECORDED_FAILURES {
             measurements.failure_times.pop_front();
         }
         measurements.failure_times.push_back(now);
+    }
+
+    /// Records that there is no connection, without counting a failure.
+    pub fn mark_unreachable(&self, reason: &str, now: MonotonicTime) {
+        let mut measurements = self.measurements.lock();
+        (measurements.unreachable_reason, measurements.probe_sent_at) = (Some(reason.to_owned()), None);
+        measurements.unreachable_since.get_or_insert(now);
     }
 
     /// Records that a probe was sent, which the upstream should answer immediately.

@@ -77,6 +77,10 @@ pub async fn watch_upstream(driver: &mut WatchLinkDriver, router: &Rc<Router>) {
                     }
                 }
             }
+            // The Sentinels have named no master yet, so no connection was tried.
+            Err(why) if links.connector.is_address_unknown() => {
+                health.mark_unreachable(&why.to_string(), driver.clock.now())
+            }
             Err(why) => {
                 health.record_connection_failure(&why.to_string(), driver.clock.now());
                 match &why {
