@@ -423,6 +423,12 @@ impl Ledger {
             }
             None => Verdict::Lost(lost(entry, is_conflict)),
         };
+        self.end_unrestored_lease(at, state, held_until);
+        verdict
+    }
+
+    /// Ends a lease whose key is in `state`, and held by another until `held_until`.
+    fn end_unrestored_lease(&mut self, at: usize, state: KeyState<'_>, held_until: MonotonicTime) {
         let is_library_value =
             matches!(state, KeyState::Expiring { value: Some(value), .. } if LockValue::parse(value).is_none());
         self.update(at, |entry| {
@@ -432,6 +438,5 @@ impl Ledger {
             // The key has a holder, whose lease this entry must not outdate in a later recovery.
             entry.until = held_until;
         });
-        verdict
     }
 }

@@ -413,8 +413,7 @@ impl Planner<'_, '_> {
         }
         let is_plain_hold = after == KeyRead::Value && matches!(script, ScriptPlan::None | ScriptPlan::Learn { .. });
         let own_release = is_plain_hold.then(|| self.own_release(&own)).flatten();
-        let is_recent = |at: MonotonicTime| observer.store.leases().now() < at.plus_ms(RECENT_LEASE_MS);
-        if own_release.is_some_and(|release| release.expected_reply.is_some()) && own.leased_at.is_some_and(is_recent) {
+        if own_release.is_some_and(|release| release.expected_reply.is_some()) && self.is_lease_recent(&own) {
             before = KeyRead::Nothing;
         }
         let mut interest = KeyInterest {
@@ -427,27 +426,7 @@ impl Planner<'_, '_> {
             further_token: None,
             learning: None,
         };
-        let token_index = |token_arg| command.tokens().iter().position(|&(at, _)| at == token_arg);
-        match script {
-            ScriptPlan::Attempt(token_arg, attempt) => {
-                before = KeyRead::Nothing;
-                after = KeyRead::Content(0);
-                interest.attempt = token_index(token_arg).map(|index| (index, attempt));
-            }
-            ScriptPlan::FurtherKey(token_arg) => {
-                before = KeyRead::Nothing;
-                after = after.max(KeyRead::ValueStart);
-                interest.further_token = token_index(token_arg);
-            }
-            // The holder of a string that this node has granted is known, and nobody else can take it.
-            ScriptPlan::Learn { .. } if interest.own_value.is_some() => {}
-            ScriptPlan::Learn { learning, is_string } => {
-                before = if is_string { KeyRead::Value } else { KeyRead::Content(0) };
-                after = after.max(if is_string { KeyRead::Value } else { KeyRead::Content(PROFILE_MEMBERS) });
-                interest.learning = Some(learning);
-            }
-            ScriptPlan::None | ScriptPlan::InTurn(_) => {}
-        }
+        (before, after) = self.add_script_reads(script, &mut interest, (before, after));
         let key = || ObservedKey {
             key: LockKey::new(self.db, name),
             before,
@@ -458,6 +437,41 @@ impl Planner<'_, '_> {
             hold_evidence,
         };
         (after > KeyRead::Nothing).then(|| (key(), interest))
+    }
+
+    /// Adds what a fair rule needs to know to `interest`, and returns the reads before and after the command that show it too.
+    #[inline]
+    fn add_script_reads(
+        &self,
+        script: ScriptPlan,
+        interest: &mut KeyInterest,
+        (before, after): (KeyRead, KeyRead),
+    ) -> (KeyRead, KeyRead) {
+        let token_index = |token_arg| self.command.tokens().iter().position(|&(at, _)| at == token_arg);
+        match script {
+            ScriptPlan::Attempt(token_arg, attempt) => {
+                interest.attempt = token_index(token_arg).map(|index| (index, attempt));
+                (KeyRead::Nothing, KeyRead::Content(0))
+            }
+            ScriptPlan::FurtherKey(token_arg) => {
+                interest.further_token = token_index(token_arg);
+                (KeyRead::Nothing, after.max(KeyRead::ValueStart))
+            }
+            // The holder of a string that this node has granted is known, and nobody else can take it.
+            ScriptPlan::Learn { .. } if interest.own_value.is_some() => (before, after),
+            ScriptPlan::Learn { learning, is_string } => {
+                interest.learning = Some(learning);
+                match is_string {
+                    true => (KeyRead::Value, after.max(KeyRead::Value)),
+                    false => (KeyRead::Content(0), after.max(KeyRead::Content(PROFILE_MEMBERS))),
+                }
+            }
+            ScriptPlan::None | ScriptPlan::InTurn(_) => (before, after),
+        }
+    }
+
+    fn is_lease_recent(&self, own: &OwnHold) -> bool {
+        own.leased_at.is_some_and(|at| self.observer.store.leases().now() < at.plus_ms(RECENT_LEASE_MS))
     }
 
     /// Set if the command has one key, and may release the hold that this node has granted on it.

@@ -7,7 +7,7 @@ use super::auth::{
     AccountOutcome, UNAUTHENTICATED_LIMITS, authorize_reserved, check_auth_required, forward_stateless,
     forward_stateless_with, handle_account_command, may_use_reserved, run_auth, run_hello, run_reset, run_select,
 };
-use super::backend::is_write_command;
+use super::backend::{SendCommand, is_write_command};
 use super::commands::{
     RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, forward_serially_on_dedicated, handle_address_command,
     record_cluster_command, record_library, redirect_cluster_client, reveals_server_addresses, run_client_command,
@@ -30,7 +30,7 @@ use lockgate_resp::protocol::error::ProtocolError;
 use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::request::RequestFrame;
 use lockgate_upstream::connect::Identity;
-use lockgate_upstream::link::{Link, ReplySink};
+use lockgate_upstream::link::Link;
 use lockgate_upstream::links::pools::Lane;
 
 /// A command that makes the session panic, for tests.
@@ -215,7 +215,7 @@ async fn forward(
     conn: &mut Connection,
     locks: &mut LockClient,
     SerialCommand { bytes: command, frame, filter }: SerialCommand<'_>,
-    send: &mut dyn FnMut(&Rc<Link>, &Rc<dyn ReplySink>),
+    send: &mut SendCommand<'_>,
 ) -> SerialResult {
     let (name, table) = (&command[frame.name_range.clone()], &filter.upstream().table);
     if (reveals_server_addresses(name) && Box::pin(handle_address_command(conn, name, command)).await?)
@@ -297,7 +297,7 @@ async fn run_on_shared_link(
     conn: &mut Connection,
     handling: Handling,
     command: &[u8],
-    send: &mut dyn FnMut(&Rc<Link>, &Rc<dyn ReplySink>),
+    send: &mut SendCommand<'_>,
 ) -> SerialResult {
     match handling {
         Handling::ByArgs(ArgDependent::AnyMaster) => {

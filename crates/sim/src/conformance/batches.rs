@@ -166,7 +166,12 @@ fn masked(reply: &Reply) -> String {
         Reply::Text(text) => {
             let text = String::from_utf8_lossy(text);
             text.split('\x1f')
-                .map(|field| if field.len() == 16 { "fence" } else { field })
+                .map(|field| match field.len() {
+                    16 => "fence".into(),
+                    // A rank has its time of arrival after its first digit.
+                    42 => [&field[..1], &field[21..]].concat(),
+                    _ => field.to_owned(),
+                })
                 .collect::<Vec<_>>()
                 .join("|")
         }

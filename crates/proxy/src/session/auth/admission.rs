@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::{AuthCheckStatus, UNAUTHENTICATED_LIMITS};
+use crate::session::backend::SendCommand;
 use crate::session::{Connection, Disconnected, SerialError, SerialResult};
 use crate::wire::{OK_REPLY, error_reply};
 use lockgate_acl::{ClientPermissions, ScriptPolicy, User, needs_upstream_user};
@@ -18,7 +19,6 @@ use lockgate_resp::protocol::request::RequestScanner;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::connect::{Credentials, Identity, LinkKey, auth_check_command, is_noauth, service_credentials};
-use lockgate_upstream::link::{Link, ReplySink};
 use lockgate_upstream::links::auth_check::AnonymousAccess;
 
 /// How long the first client waits for the upstream's command table. After that, Lockgate authorizes commands without the table.
@@ -68,11 +68,7 @@ pub async fn forward_stateless(conn: &mut Connection, command: &[u8]) -> SerialR
 }
 
 /// Like [`forward_stateless`]. On a shared link, `send` is called once with the link and the sink for the client's reply.
-pub async fn forward_stateless_with(
-    conn: &mut Connection,
-    command: &[u8],
-    send: &mut dyn FnMut(&Rc<Link>, &Rc<dyn ReplySink>),
-) -> SerialResult {
+pub async fn forward_stateless_with(conn: &mut Connection, command: &[u8], send: &mut SendCommand<'_>) -> SerialResult {
     // Once the upstream stops requiring a password, no unauthenticated link can be opened, so the client needs its new identity.
     while !poll_fn(|cx| conn.poll_forward_stateless(cx, command, send)).await? {
         check_auth_required(conn).await?;

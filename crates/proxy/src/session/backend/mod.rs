@@ -14,7 +14,7 @@ pub use self::dedicated::{
     DedicatedBackend, EXEC_MARKER_COMMAND, FAILING_COMMAND, ForwardOutcome, NOOP_WRITE, is_write_command,
 };
 pub use self::plan::plan_dedicated_command;
-pub use self::shared::SharedLinks;
+pub use self::shared::{SendCommand, SharedLinks};
 pub use self::state::{
     CommandEffect, ConnectionState, ExpectedReply, QueuedLockSnapshots, ReplyMode, SessionChange, StateChange,
 };

@@ -15,6 +15,9 @@ use lockgate_upstream::link::{Link, ReplySink};
 use lockgate_upstream::links::pools::{Lane, LinkPool};
 use lockgate_upstream::links::{LinkAvailability, NoLinkError, ServerLinks};
 
+/// Puts a command on a shared link. It gets the sink that forwards replies to the client.
+pub type SendCommand<'a> = dyn FnMut(&Rc<Link>, &Rc<dyn ReplySink>) + 'a;
+
 /// Tracks which of the shared upstream links carries a session's commands.
 pub struct SharedLinks {
     master: Rc<ServerLinks>,

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use lockgate_core::domain::LockKey;
 use lockgate_engine::LockError;
 
-use super::backend::CommandEffect;
+use super::backend::{CommandEffect, SendCommand};
 use super::{
     Backend, Client, ClientInput, DedicatedBackend, Disconnected, SerialError, SerialResult, SessionAuth, SharedLinks,
 };
@@ -22,7 +22,6 @@ use crate::clients::{ClientInfo, ControlRequest};
 use crate::wire::{encoded, error_reply, parse_request_frame};
 use crate::worker::{Worker, spawn_with_result};
 use lockgate_upstream::connect::{Identity, LinkKey};
-use lockgate_upstream::link::{Link, ReplySink};
 
 /// A client's socket, authentication state and upstream links, as command handlers use them.
 pub struct Connection {
@@ -179,7 +178,7 @@ impl Connection {
         &mut self,
         cx: &mut Context<'_>,
         command: &[u8],
-        send: &mut dyn FnMut(&Rc<Link>, &Rc<dyn ReplySink>),
+        send: &mut SendCommand<'_>,
     ) -> Poll<Result<bool, Disconnected>> {
         self.notify_lost_locks();
         self.client.try_flush(cx)?;

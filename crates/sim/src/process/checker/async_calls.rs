@@ -71,11 +71,8 @@ impl Checker {
         match (event, call.and_then(|call| self.calls.get(&call))) {
             // The checker has no history of the private keys of pipelines.
             (Event::Lost { .. }, _) if !self.plan.keys.contains(key) => {}
-            (Event::Lost { fence }, _) => {
-                if !self.was_ever(key, 0, |state| state.is_held_by(owner, Some(*fence))) {
-                    self.fail(format!("{text} is about no hold"));
-                }
-            }
+            (Event::Lost { fence }, _) if self.was_ever(key, 0, |state| state.is_held_by(owner, Some(*fence))) => {}
+            (Event::Lost { .. }, _) => self.fail(format!("{text} is about no hold")),
             (_, None) => self.fail(format!("{text} is the outcome of no open call")),
             (Event::Granted { fence, ttl_ms }, _) => {
                 self.check_ttl(key, &HoldId::Fenced(owner.clone(), *fence), *ttl_ms, run);
