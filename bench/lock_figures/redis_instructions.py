@@ -9,7 +9,7 @@ from side_by_side import servers
 from side_by_side.targets import Verdict
 from side_by_side.tell import tell
 
-from . import closed_loops, free_locks
+from . import closed_loops, free_locks, least_scripts
 from .wire import Client
 
 # Instructions per lock and release, by load and by number of connections.
@@ -18,7 +18,10 @@ Found = dict[str, dict[str, float]]
 DIRECT = "a library's lock directly"
 LIBRARY = "a library's lock"
 NATIVE = "`LOCK.ACQUIRE … WAIT` and `LOCK.RELEASE`"
+LEAST = "the least scripts for such a lock, directly"
 CONNECTIONS = (20, 64)
+# Each of the two nodes has one batch in flight while it fills the next.
+BATCHES_IN_PROGRESS = 4
 WARM_UP_LOCKS = 200
 RATIOS_MAX = {(LIBRARY, "20"): 1.3, (NATIVE, "20"): 1.5, (NATIVE, "64"): 1.0}
 HEAD = ("", *(title for connections in CONNECTIONS for title in (f"{connections} connections", "÷ directly")))
@@ -43,10 +46,20 @@ def measure(binary: Path, locks: int, profiles: Path | None) -> Found:
                     client.close()
             return counts
 
-        # This comes first, so that it includes none of the nodes' periodic commands.
+        def count_least(connections: int) -> float:
+            client = Client(redis)
+            calls = least_scripts.exchanges(client, locks, connections // BATCHES_IN_PROGRESS)
+            count.control("zero", {"Redis": redis})
+            closed_loops.run({client: calls})
+            count.control("dump", {"Redis": redis})
+            client.close()
+            return count.take_total(field.folder, "Redis", None) / locks
+
+        # These come first, so that they include none of the nodes' periodic commands.
         direct = count_load(DIRECT, free_locks.of_library, [redis])
+        least = {str(connections): count_least(connections) for connections in CONNECTIONS}
         both = [node.target for node in nodes.start(field, redis, nodes.FAIR)]
-        return {DIRECT: direct, LIBRARY: count_load(LIBRARY, free_locks.of_library, both), NATIVE: count_load(NATIVE, free_locks.native, both)}
+        return {DIRECT: direct, LIBRARY: count_load(LIBRARY, free_locks.of_library, both), NATIVE: count_load(NATIVE, free_locks.native, both), LEAST: least}
 
 
 def _take_locks(clients: list[Client], new_lock: free_locks.NewLock, locks: int) -> None:
