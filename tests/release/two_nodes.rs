@@ -83,10 +83,10 @@ fn share_a_queue(a: &Lockgate, b: &Lockgate) {
         let key = a.wire().run("KEYS lockgate:q:*").items()[0].text();
         a.wire().run(&format!("HGET {key} b")).text().contains("dan").then_some(())
     });
-    // The other node is told of this release too, because it would end a call of that owner there.
-    assert_eq!(a.wire().run("LOCK.RELEASE lock:1 fay"), Reply::Int(0));
     a.wire().releases("lock:1", "ann");
     let second = dan.expect_grant();
+    // The other node is told of this release too, because it would end a call of that owner there.
+    assert_eq!(a.wire().run("LOCK.RELEASE lock:1 ann"), Reply::Int(0));
     a.wire().releases("lock:1", "dan");
     let third = bob.expect_grant();
     assert!(first < second && second < third);
