@@ -20,7 +20,8 @@ AFTERMATH_S = 2.0
 ROLE_POLL_INTERVAL_S = 0.05
 FAILOVER_TIMEOUT_S = 30.0
 SPARE_FAILOVERS = 3
-SENTINEL_SETTINGS =  "sentinel monitor main 127.0.0.1 {port} 2\nsentinel down-after-milliseconds main 30000\n"
+# A Sentinel refuses a new failover until the previous one has ended or timed out, which takes 3 minutes by default.
+SENTINEL_SETTINGS = "sentinel monitor main 127.0.0.1 {port} 2\nsentinel down-after-milliseconds main 30000\nsentinel failover-timeout main 15000\n"
 
 
 @dataclass(frozen=True)
