@@ -1,5 +1,6 @@
 //! A simulated client's RESP connection to a node.
 
+use crate::redis::net::write_all;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::{Value, decode};
 use lockgate_resp::protocol::reply::ReplyScanner;
@@ -77,9 +78,9 @@ impl Connection {
 
     /// Sends a command and waits for its reply.
     pub async fn call<W: AsRef<[u8]>>(&mut self, args: &[W]) -> Option<Reply> {
-        if !self.send(args) {
-            return None;
-        }
+        let mut bytes = Vec::new();
+        encode_command(args, &mut bytes);
+        write_all(&self.pipe.outgoing, &bytes).await.ok()?;
         self.read_reply().await
     }
 }

@@ -110,7 +110,7 @@ fn flush(world: &World) {
 }
 
 /// Waits until a node has written to the roster or the notes a few times.
-async fn await_recovery_step(world: &World, rng: &mut Rng) {
+pub async fn await_recovery_step(world: &World, rng: &mut Rng) {
     let steps = async {
         for _ in 0..rng.usize(1..=4 * world.plan.node_count) {
             world.recovery_step.notified().await;

@@ -25,6 +25,7 @@ mod panics;
 mod plan;
 mod recovery;
 mod scripted;
+mod twin;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -293,20 +294,25 @@ impl World {
         let mut tasks = clients;
         tasks.push(faults);
         tasks.extend(application);
-        while !tasks.iter().all(JoinHandle::is_finished) {
-            self.advance(CHECK_INTERVAL).await;
-        }
-        for task in tasks {
-            // `advance` has already reported any checker violation, so this is an unrelated panic.
-            if let Err(error) = task.await {
-                std::panic::resume_unwind(error.into_panic());
-            }
-        }
+        self.join(tasks).await;
         self.advance(CLEANUP_TIME).await;
         self.assert_no_leftovers().await;
         let request_forms = self.net.with_server(|server| std::mem::take(&mut server.request_forms.counts));
         let counts = self.checker(|checker| std::mem::take(&mut checker.counts));
         (RunStats { request_forms, ..counts }, self.coverage.take())
+    }
+
+    /// Advances time until the tasks have ended.
+    async fn join(&self, mut tasks: Vec<JoinHandle<()>>) {
+        while !tasks.is_empty() {
+            self.advance(CHECK_INTERVAL).await;
+            for task in tasks.extract_if(.., |task| task.is_finished()).collect::<Vec<_>>() {
+                // `advance` has already reported any checker violation, so this is an unrelated panic.
+                if let Err(error) = task.await {
+                    std::panic::resume_unwind(error.into_panic());
+                }
+            }
+        }
     }
 
     /// Advances time, running the liveness checks periodically. Panics if the checker found a violation.

@@ -1,6 +1,6 @@
 //! The simulated server's keyspace: values and their expiry times.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::reply::Reply;
 
@@ -10,17 +10,20 @@ pub enum StoredValue {
     Text(Vec<u8>),
     /// The fields are in insertion order.
     Hash(Vec<Field>),
-    /// All members have the score 0, so they are in lexical order.
-    SortedSet(BTreeSet<Vec<u8>>),
+    SortedSet(Members),
 }
+
+/// The members of a sorted set and their scores, which are whole numbers.
+pub type Members = BTreeMap<Vec<u8>, i64>;
 
 /// A hash field's name and value.
 pub type Field = (Vec<u8>, Vec<u8>);
 
+/// A key's value and expiry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Entry {
-    value: StoredValue,
-    expires_at_ms: Option<u64>,
+pub struct Entry {
+    pub value: StoredValue,
+    pub expires_at_ms: Option<u64>,
 }
 
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
@@ -52,6 +55,10 @@ impl Database {
 
     pub fn remove(&mut self, key: &[u8]) -> Option<StoredValue> {
         self.keys.remove(key).map(|entry| entry.value)
+    }
+
+    pub fn entry(&self, key: &[u8]) -> Option<&Entry> {
+        self.keys.get(key)
     }
 
     pub fn get(&self, key: &[u8]) -> Option<&StoredValue> {
@@ -109,8 +116,8 @@ impl Database {
     }
 
     /// Runs `work` on the members of a sorted set, which exists for as long as it has any.
-    pub fn with_members<T>(&mut self, key: &[u8], work: impl FnOnce(&mut BTreeSet<Vec<u8>>) -> T) -> Result<T, Reply> {
-        let new = || Entry { value: StoredValue::SortedSet(BTreeSet::new()), expires_at_ms: None };
+    pub fn with_members<T>(&mut self, key: &[u8], work: impl FnOnce(&mut Members) -> T) -> Result<T, Reply> {
+        let new = || Entry { value: StoredValue::SortedSet(Members::new()), expires_at_ms: None };
         let StoredValue::SortedSet(members) = &mut self.keys.entry(key.to_vec()).or_insert_with(new).value else {
             return Err(Reply::Error(WRONG_TYPE.into()));
         };

@@ -4,6 +4,8 @@
 //! `conformance` compares the model with a real redis-server.
 
 pub mod data;
+mod hash;
+pub mod journal;
 pub mod lua;
 pub mod net;
 pub mod reply;

@@ -16,7 +16,7 @@ use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use super::server::{Change, Server};
-use lockgate_upstream::transport::pipe::{PipeEnd, pipe};
+use lockgate_upstream::transport::pipe::{PipeChannel, PipeEnd, pipe};
 use lockgate_upstream::transport::socket::Socket;
 
 /// Identifies the source of a connection: a node, or a client that bypasses the nodes.
@@ -30,8 +30,8 @@ type ChangeCallback = Box<dyn FnMut(&[Change], &Server)>;
 const INSTANT_OPERATIONS_MAX: u64 = 200;
 
 /// The commands of a node that `CLIENT PAUSE WRITE` blocks.
-const WRITE_COMMANDS: [&str; 10] =
-    ["EVAL", "EVALSHA", "EXEC", "PUBLISH", "SET", "SETNX", "DEL", "PEXPIRE", "HSET", "APPEND"];
+const WRITE_COMMANDS: [&str; 11] =
+    ["EVAL", "EVALSHA", "EXEC", "PUBLISH", "SET", "SETNX", "DEL", "PEXPIRE", "HSET", "APPEND", "INCR"];
 
 thread_local! {
     static NET: RefCell<Option<Rc<Network>>> = const { RefCell::new(None) };
@@ -43,6 +43,8 @@ struct Conditions {
     /// No data is delivered while this is set.
     is_stalled: Cell<bool>,
     stall_changed: Notify,
+    /// A connection attempt that begins while this is set never gets an answer.
+    drops_attempts: Cell<bool>,
     /// The maximum one-way latency.
     max_latency_ms: Cell<u64>,
 }
@@ -96,6 +98,15 @@ pub async fn connect(node_index: NodeIndex) -> io::Result<Socket> {
         Some(net) => net.connect(node_index).await.map(Socket::Pipe),
         None => Err(io::ErrorKind::NotConnected.into()),
     }
+}
+
+/// Writes `bytes`, and waits for room if they do not fit into the pipe.
+pub async fn write_all(pipe: &PipeChannel, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        std::future::poll_fn(|cx| pipe.poll_writable(cx)).await?;
+        bytes = &bytes[pipe.try_write(bytes)?..];
+    }
+    Ok(())
 }
 
 fn has_write(requests: &[u8]) -> bool {
@@ -257,6 +268,11 @@ impl Network {
         conditions.stall_changed.notify_waiters();
     }
 
+    /// Drops or answers the node's new connection attempts, as a packet filter does.
+    pub fn set_dropping_attempts(&self, node_index: NodeIndex, drops_attempts: bool) {
+        self.conditions(node_index).drops_attempts.set(drops_attempts);
+    }
+
     /// Freezes or resumes the server.
     pub fn set_frozen(&self, is_frozen: bool) {
         self.is_frozen.set(is_frozen);
@@ -330,6 +346,9 @@ impl Network {
     }
 
     async fn connect(self: Rc<Self>, node_index: NodeIndex) -> io::Result<PipeEnd> {
+        if self.conditions(node_index).drops_attempts.get() {
+            std::future::pending::<()>().await;
+        }
         self.delay(node_index).await;
         if self.is_refusing.get() {
             return Err(io::ErrorKind::ConnectionRefused.into());
@@ -385,8 +404,7 @@ impl Network {
                 self.peek_server_of(client, |server| (server.take_output(client), server.has_client(client)));
             if !bytes.is_empty() {
                 self.delay(connection.node_index).await;
-                let is_broken = connection.is_cut.get() || connection.server_end.outgoing.try_write(&bytes).is_err();
-                if is_broken {
+                if connection.is_cut.get() || write_all(&connection.server_end.outgoing, &bytes).await.is_err() {
                     break;
                 }
             } else if !is_connected || connection.is_cut.get() {

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use super::data::{Database, StoredValue};
+use super::data::{Database, Entry, StoredValue};
+use super::journal::{Event, Write};
 use super::reply::Reply;
 use super::request_forms::RequestForms;
-use super::{lua, sorted_set};
+use super::{hash, lua, sorted_set};
 use lockgate_core::domain::{Db, Resp};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame;
@@ -44,6 +45,8 @@ struct Identity {
     run: u64,
     replication: u64,
     previous_replication: Option<u64>,
+    /// When the process started, in Unix µs.
+    started_us: u64,
 }
 
 /// A change to a key that held a string before or holds one afterwards, or a write to a hash.
@@ -91,11 +94,23 @@ struct Client {
 pub struct Snapshot(BTreeMap<Db, Database>);
 
 impl Snapshot {
+    /// A key of database 0.
+    pub fn entry(&self, key: &[u8]) -> Option<&Entry> {
+        self.0.get(&0)?.entry(key)
+    }
+
     /// The names of the fields of a hash in database 0.
     pub fn field_names(&self, key: &[u8]) -> BTreeSet<Vec<u8>> {
         let fields = self.0.get(&0).and_then(|data| data.get_hash(key).ok()).unwrap_or_default();
         fields.iter().map(|(name, _)| name.clone()).collect()
     }
+}
+
+/// A master that keeps running while its name points to another server.
+#[derive(Debug)]
+pub struct FormerMaster {
+    identity: Identity,
+    data: Snapshot,
 }
 
 /// A simulated Redis server.
@@ -110,6 +125,12 @@ pub struct Server {
     tracked: BTreeMap<Vec<u8>, BTreeSet<u64>>,
     changes: Vec<Change>,
     identity: Identity,
+    /// The highest number in the identity of any master so far.
+    last_identity_number: u64,
+    /// `None` unless a test has asked for it.
+    journal: Option<Vec<Event>>,
+    /// The keys of database 0 that the current command has written.
+    written: BTreeSet<Vec<u8>>,
     is_in_script: bool,
     /// The encoded command that is being executed.
     request: Vec<u8>,
@@ -132,6 +153,11 @@ impl Server {
     /// Advances the server's clock to `now_us` (Unix µs). The clock never goes backwards.
     pub fn set_time(&mut self, now_us: u64) {
         self.now_us = self.now_us.max(now_us);
+    }
+
+    /// The server's clock, in Unix µs.
+    pub fn now_us(&self) -> u64 {
+        self.now_us
     }
 
     /// Adds a connection and returns its client ID.
@@ -178,6 +204,11 @@ impl Server {
         std::mem::take(&mut self.changes)
     }
 
+    /// Takes the events since the last call. The first call starts the journal.
+    pub fn take_journal(&mut self) -> Vec<Event> {
+        self.journal.replace(Vec::new()).unwrap_or_default()
+    }
+
     /// The keys of all databases.
     pub fn keys(&self) -> Vec<(Db, Vec<u8>)> {
         let all = self.databases.iter().flat_map(|(db, data)| data.key_names().map(|name| (*db, name.clone())));
@@ -216,21 +247,34 @@ impl Server {
 
     /// Creates the server that will replace this one. It has this data, and no connections or scripts.
     pub fn successor(&self, snapshot: Snapshot, succession: Succession) -> Server {
-        let Identity { run, replication, .. } = self.identity;
+        let Identity { run, replication, started_us, .. } = self.identity;
+        let number = self.last_identity_number + 1;
         let identity = Identity {
-            run: if succession == Succession::Failback { run } else { replication + 1 },
-            replication: replication + 1,
+            run: if succession == Succession::Failback { run } else { number },
+            replication: number,
             previous_replication: (succession != Succession::Restart).then_some(replication),
+            started_us: if succession == Succession::Restart { self.now_us } else { started_us },
         };
         Server {
             now_us: self.now_us,
             databases: snapshot.0,
             last_client_id: self.last_client_id + SUCCESSOR_CLIENT_ID_GAP,
             identity,
+            last_identity_number: number,
             replicas: self.replicas,
             is_tracing: self.is_tracing,
             ..Server::default()
         }
+    }
+
+    /// This server as it stays when its name moves away now.
+    pub fn to_former_master(&self) -> FormerMaster {
+        FormerMaster { identity: self.identity, data: self.snapshot() }
+    }
+
+    /// Like `successor`, for a name that moves back to a former master.
+    pub fn returning_successor(&self, former: FormerMaster) -> Server {
+        Server { identity: former.identity, ..self.successor(former.data, Succession::Promotion) }
     }
 
     /// Simulates a restart with this data.
@@ -243,6 +287,10 @@ impl Server {
         successor.set_time(self.now_us);
         successor.remove_expired();
         successor.changes = self.take_changes();
+        successor.journal = self.journal.take();
+        if let Some(journal) = &mut successor.journal {
+            journal.push(Event::Takeover(Snapshot(successor.databases.clone())));
+        }
         successor.request_forms = std::mem::take(&mut self.request_forms);
         let before = std::mem::replace(self, successor).databases;
         let mut names: BTreeSet<(Db, Vec<u8>)> = BTreeSet::new();
@@ -267,8 +315,12 @@ impl Server {
 
     /// Removes all keys, like `FLUSHALL`.
     pub fn flush(&mut self) {
-        let before = std::mem::take(&mut self.databases);
-        for (db, data) in before {
+        self.flush_databases(self.databases.keys().copied().collect());
+    }
+
+    fn flush_databases(&mut self, dbs: Vec<Db>) {
+        for db in dbs {
+            let data = self.databases.remove(&db).unwrap_or_default();
             for name in data.key_names() {
                 self.invalidate(db, name);
                 self.record_change(db, name, data.get(name).cloned(), ChangeCause::Flush);
@@ -298,7 +350,9 @@ impl Server {
             self.remove_expired();
             self.request.clone_from(&request);
             self.request_forms.record(client, &words);
+            self.written.clear();
             let reply = self.dispatch(client, &words);
+            self.append_to_journal(client);
             self.request.clear();
             if self.is_tracing {
                 let words: Vec<String> = words.iter().map(|arg| arg.escape_ascii().to_string()).collect();
@@ -308,6 +362,21 @@ impl Server {
             if let Some(reply) = reply {
                 reply.encode(state.resp, &mut state.output);
             }
+        }
+    }
+
+    fn append_to_journal(&mut self, client: u64) {
+        let Some(journal) = &mut self.journal else { return };
+        let node_index = self.clients.get(&client).and_then(|client| client.node_index);
+        for key in std::mem::take(&mut self.written) {
+            let after = self.databases.get(&0).and_then(|data| data.entry(&key)).cloned();
+            journal.push(Event::Write(Write {
+                at_us: self.now_us,
+                node_index,
+                request: self.request.clone(),
+                key,
+                after,
+            }));
         }
     }
 
@@ -330,13 +399,6 @@ impl Server {
             }
             (b"AUTH", _) => Reply::ok(),
             (b"RESET", []) => self.reset_client(client)?,
-            (b"SELECT", [db]) => match parse_integer(db) {
-                Some(db) if (0..16).contains(&db) => {
-                    state.db = db as Db;
-                    Reply::ok()
-                }
-                _ => Reply::Error("ERR DB index is out of range".into()),
-            },
             (b"CLIENT", [arg, rest @ ..]) => return self.client_command(client, arg, rest),
             (b"SUBSCRIBE", channels) => {
                 for channel in channels {
@@ -445,6 +507,17 @@ impl Server {
                 self.flush();
                 Reply::ok()
             }
+            (b"FLUSHDB", _) => {
+                self.flush_databases(vec![self.db_of(client)]);
+                Reply::ok()
+            }
+            (b"SELECT", [db]) => match (parse_integer(db), self.clients.get_mut(&client)) {
+                (Some(db @ 0..16), Some(state)) => {
+                    state.db = db as Db;
+                    Reply::ok()
+                }
+                _ => Reply::Error("ERR DB index is out of range".into()),
+            },
             (b"WAIT", [_, _]) if !self.is_in_script => Reply::Integer(self.replicas),
             (b"PUBLISH", [channel, payload]) => Reply::Integer(self.publish(channel, payload)),
             (b"EVAL", [text, rest @ ..]) if !self.is_in_script => {
@@ -457,13 +530,26 @@ impl Server {
                 self.run_script(client, &digest, rest)?
             }
             (b"EVAL" | b"EVALSHA", _) => return Err(Reply::Error(NOT_ALLOWED_IN_SCRIPT.into())),
-            (b"HGET" | b"HGETALL" | b"HSET" | b"HDEL", args) => return self.hash_command(client, &name, args),
-            (b"ZADD" | b"ZREM" | b"ZCARD" | b"ZRANGE", [key, args @ ..]) => {
-                let data = self.databases.entry(self.db_of(client)).or_default();
-                let reply = data.with_members(key, |members| sorted_set::execute(members, &name, args))?;
-                reply.ok_or_else(|| unknown_command(&name))?
+            (b"HSET" | b"HSETNX" | b"HINCRBY" | b"HDEL", args) => return self.write_hash(client, &name, args),
+            (b"HGET" | b"HGETALL" | b"HEXISTS" | b"HLEN" | b"HRANDFIELD", [key, args @ ..]) => {
+                let fields = self.databases.entry(self.db_of(client)).or_default().get_hash(key)?;
+                let reply = hash::read(fields, &name, args).ok_or_else(|| unknown_command(&name))?;
+                self.track_read(client, key);
+                reply
             }
-            (b"GET" | b"MGET" | b"GETRANGE" | b"EXISTS" | b"PTTL" | b"TYPE" | b"SCAN", args) => {
+            (b"ZADD" | b"ZREM" | b"ZCARD" | b"ZSCORE" | b"ZRANGE", [key, args @ ..]) => {
+                let db = self.db_of(client);
+                let data = self.databases.entry(db).or_default();
+                let reply = data.with_members(key, |members| sorted_set::execute(members, &name, args))?;
+                let reply = reply.ok_or_else(|| unknown_command(&name))?;
+                match (name.as_slice(), &reply) {
+                    (b"ZADD", _) | (b"ZREM", Reply::Integer(1..)) => self.invalidate(db, key),
+                    (b"ZREM", _) => {}
+                    _ => self.track_read(client, key),
+                }
+                reply
+            }
+            (b"GET" | b"MGET" | b"STRLEN" | b"GETRANGE" | b"EXISTS" | b"PTTL" | b"TYPE" | b"SCAN", args) => {
                 return self.read_command(client, &name, args);
             }
             (_, args) => return self.write_command(client, &name, args),
@@ -488,6 +574,7 @@ impl Server {
                 keys.iter().for_each(|key| self.track_read(client, key));
                 Reply::Array(values)
             }
+            (b"STRLEN", [key]) => Reply::Integer(data.get_string(key)?.unwrap_or_default().len() as i64),
             (b"GETRANGE", [key, _, end]) => {
                 let text = data.get_string(key)?.unwrap_or_default();
                 let end = parse_integer(end).and_then(|end| usize::try_from(end).ok()).unwrap_or(usize::MAX - 1);
@@ -526,6 +613,13 @@ impl Server {
                 let set = self.set(client, db, key, value, &[b"NX"])?;
                 Reply::Integer(i64::from(set == Reply::ok()))
             }
+            (b"MSETNX", pairs @ [_, _, ..]) if pairs.len() % 2 == 0 => {
+                let are_free = pairs.chunks(2).all(|pair| data.get(pair[0]).is_none());
+                for pair in pairs.chunks(2).filter(|_| are_free) {
+                    self.set(client, db, pair[0], pair[1], &[])?;
+                }
+                Reply::Integer(are_free.into())
+            }
             (b"DEL" | b"UNLINK", keys) => {
                 let mut removed = 0;
                 for key in keys {
@@ -555,8 +649,9 @@ impl Server {
                 self.invalidate(db, key);
                 Reply::Integer(whole.len() as i64)
             }
-            (b"PEXPIRE", [key, ms]) => {
-                let until = now_us / 1000 + parse_integer(ms).unwrap_or(0).max(0) as u64;
+            (b"PEXPIRE" | b"EXPIRE", [key, time]) => {
+                let unit_ms = if name == b"EXPIRE" { 1000 } else { 1 };
+                let until = now_us / 1000 + parse_integer(time).unwrap_or(0).max(0) as u64 * unit_ms;
                 let before = data.get(key).cloned();
                 let exists = data.set_expiry(key, Some(until));
                 if exists {
@@ -566,32 +661,29 @@ impl Server {
             }
             (b"PERSIST", [key]) => {
                 let had_expiry = data.expires_at_ms(key).flatten().is_some();
-                data.set_expiry(key, None);
-                self.invalidate(db, key);
+                if had_expiry {
+                    data.set_expiry(key, None);
+                    self.invalidate(db, key);
+                }
                 Reply::Integer(i64::from(had_expiry))
             }
             _ => return Err(unknown_command(name)),
         })
     }
 
-    fn hash_command(&mut self, client: u64, name: &[u8], args: &[&[u8]]) -> Result<Reply, Reply> {
+    fn write_hash(&mut self, client: u64, name: &[u8], args: &[&[u8]]) -> Result<Reply, Reply> {
         let db = self.db_of(client);
         let data = self.databases.entry(db).or_default();
         Ok(match (name, args) {
-            (b"HGET", [key, field]) => {
-                let fields = data.get_hash(key)?;
-                let value = fields.iter().find(|(name, _)| name == field).map(|(_, value)| value.as_slice());
-                let reply = Reply::bulk_or_nil(value);
-                self.track_read(client, key);
-                reply
-            }
-            (b"HGETALL", [key]) => {
-                let fields = data.get_hash(key)?.iter();
-                let reply = Reply::Map(
-                    fields.flat_map(|(name, value)| [Reply::Bulk(name.clone()), Reply::Bulk(value.clone())]).collect(),
-                );
-                self.track_read(client, key);
-                reply
+            (b"HSETNX", [key, field, _]) if hash::value(data.get_hash(key)?, field).is_some() => Reply::Integer(0),
+            (b"HSETNX", [_, _, _]) => return self.write_hash(client, b"HSET", args),
+            (b"HINCRBY", [key, field, step]) => {
+                let before = hash::value(data.get_hash(key)?, field).map_or(Some(0), parse_integer);
+                let not_a_number = || Reply::Error("ERR hash value is not an integer".into());
+                let sum =
+                    before.zip(parse_integer(step)).map(|(before, step)| before + step).ok_or_else(not_a_number)?;
+                self.write_hash(client, b"HSET", &[key, field, sum.to_string().as_bytes()])?;
+                Reply::Integer(sum)
             }
             (b"HSET", [key, pairs @ ..]) if !pairs.is_empty() && pairs.len() % 2 == 0 => {
                 let mut new = 0;
@@ -684,9 +776,10 @@ impl Server {
     fn info(&self, section: &[u8]) -> String {
         match section.to_ascii_lowercase().as_slice() {
             b"server" => format!(
-                "# Server\r\nredis_version:7.0.15\r\nrun_id:{:040x}\r\nserver_time_usec:{}\r\n",
+                "# Server\r\nredis_version:7.0.15\r\nrun_id:{:040x}\r\nserver_time_usec:{}\r\nuptime_in_seconds:{}\r\n",
                 self.identity.run + 1,
-                self.now_us
+                self.now_us,
+                self.now_us / 1_000_000 - self.identity.started_us / 1_000_000
             ),
             b"replication" => format!(
                 "# Replication\r\nrole:master\r\nmaster_replid:{:040x}\r\nmaster_replid2:{:040x}\r\n",
@@ -716,6 +809,9 @@ impl Server {
 
     /// Sends invalidations to the clients that track the key, and aborts the transactions that watch it.
     fn invalidate(&mut self, db: Db, key: &[u8]) {
+        if db == 0 && self.journal.is_some() {
+            self.written.insert(key.to_vec());
+        }
         for client in self.clients.values_mut().filter(|client| !client.watched.is_empty()) {
             client.is_dirty |= client.watched.contains(&(db, key.to_vec()));
         }
@@ -758,7 +854,7 @@ impl Server {
     }
 }
 
-fn parse_integer(text: &[u8]) -> Option<i64> {
+pub(super) fn parse_integer(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 

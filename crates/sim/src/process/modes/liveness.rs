@@ -41,7 +41,7 @@ impl History {
                 (Some(StoredValue::Text(value)), _) if !is_group_marker(value) => {
                     vec![parse(value, server.expires_at_ms(name.as_bytes()).unwrap_or(u64::MAX))]
                 }
-                (Some(_), Some(StoredValue::SortedSet(members))) => members.iter().filter_map(parse_member).collect(),
+                (Some(_), Some(StoredValue::SortedSet(members))) => members.keys().filter_map(parse_member).collect(),
                 _ => Vec::new(),
             }
         })

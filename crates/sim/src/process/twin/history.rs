@@ -1,0 +1,232 @@
+//! The twin of one key: every state that clients have given it, none of which is ever lost.
+
+use std::fmt;
+
+use crate::redis::data::{Entry, StoredValue};
+use lockgate_core::value::LockValue;
+
+/// A library's string is not restored if it is longer than this.
+const VALUE_BYTES_MAX: usize = 1024;
+
+/// What a call is meant to do to its key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Intent {
+    /// It takes the key, which is protected from then on.
+    Take,
+    /// It carries this token or owner, and removes it.
+    Release(Vec<u8>),
+    Other,
+}
+
+/// A state of the key.
+#[derive(Debug)]
+struct Version {
+    at_us: u64,
+    entry: Option<Entry>,
+    /// The node that wrote it, for as long as that node may still acknowledge the write.
+    node_index: Option<usize>,
+    /// The intent of its call, once a client has the reply. Until then the outcome is unknown.
+    acknowledged: Option<Intent>,
+}
+
+/// Why the master may have the state that it has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// The master has the last acknowledged write, and has had it all along.
+    Kept,
+    /// The master lacked the last acknowledged write, and has it now.
+    Redone,
+    /// The state is that of a later call whose outcome is unknown.
+    UnknownOutcome,
+    /// The new master had a value that was removed without its token.
+    RemovedWithoutToken,
+    /// The key is too large, has no expiry, or no acknowledged call has taken it. It is as on Redis alone.
+    Unprotected,
+}
+
+/// One key, on the twin and on the master.
+#[derive(Debug)]
+pub struct KeyHistory {
+    versions: Vec<Version>,
+    master: Option<Entry>,
+    /// What the latest master had when it took over.
+    inherited: Option<Entry>,
+    /// By how much a restored expiry may differ.
+    slack_ms: u64,
+}
+
+impl KeyHistory {
+    pub fn new(slack_ms: u64) -> Self {
+        let absent = Version { at_us: 0, entry: None, node_index: None, acknowledged: Some(Intent::Other) };
+        KeyHistory { versions: vec![absent], master: None, inherited: None, slack_ms }
+    }
+
+    /// The key on the master.
+    pub fn current(&self, now_us: u64) -> Option<&Entry> {
+        live(self.master.as_ref(), now_us)
+    }
+
+    /// Records a write that a node has made for a client.
+    pub fn write(&mut self, at_us: u64, entry: Option<Entry>, node_index: Option<usize>) {
+        self.master.clone_from(&entry);
+        self.versions.push(Version { at_us, entry, node_index, acknowledged: None });
+    }
+
+    /// Records a write of a recovery, which the twin does not need.
+    pub fn restore(&mut self, entry: Option<Entry>) {
+        self.master = entry;
+    }
+
+    pub fn take_over(&mut self, entry: Option<Entry>) {
+        self.master.clone_from(&entry);
+        self.inherited = entry;
+    }
+
+    /// Records the reply to the only call on this key that the node has had since `sent_us`.
+    pub fn acknowledge(&mut self, node_index: usize, sent_us: u64, intent: Intent) {
+        let mut since_call = self.versions.iter_mut().rev().take_while(|version| version.at_us >= sent_us);
+        if let Some(version) = since_call.find(|version| version.node_index == Some(node_index)) {
+            version.acknowledged.get_or_insert(intent);
+        }
+    }
+
+    /// Continues from the master's state, which `judge` has accepted. A later failover may still bring back any unknown outcome.
+    pub fn end_recovery(&mut self, now_us: u64) {
+        self.versions.iter_mut().for_each(|version| version.node_index = None);
+        if self.versions.last().is_some_and(|last| last.entry != self.master) {
+            self.write(now_us, self.master.clone(), None);
+        }
+    }
+
+    /// Compares the master with the twin. Returns `None` if nothing explains the master's state.
+    pub fn judge(&self, now_us: u64) -> Option<Verdict> {
+        let last = self.versions.iter().rposition(|version| version.acknowledged.is_some()).unwrap_or(0);
+        let is_same = |entry: &Option<Entry>| self.is_same(entry.as_ref(), self.master.as_ref(), now_us);
+        let is_inherited = is_same(&self.inherited);
+        let mut possible = last..self.versions.len();
+        if is_same(&self.versions[last].entry) {
+            Some(if is_inherited { Verdict::Kept } else { Verdict::Redone })
+        } else if possible.clone().any(|at| is_same(&self.versions[at].entry)) {
+            Some(Verdict::UnknownOutcome)
+        } else if is_inherited
+            && possible.clone().any(|at| self.is_same(self.versions[at].entry.as_ref(), None, now_us))
+            && !self.is_released(now_us)
+        {
+            Some(Verdict::RemovedWithoutToken)
+        } else {
+            // The master's own value may have been an earlier, released one.
+            let is_as_on_redis = |at: usize| {
+                is_inherited || (self.current(now_us).is_none() && self.inherited != self.versions[at].entry)
+            };
+            possible.any(|at| self.is_unprotected(at) && is_as_on_redis(at)).then_some(Verdict::Unprotected)
+        }
+    }
+
+    /// Whether two states have the same content and nearly the same expiry. A key that is about to expire also equals an absent one.
+    fn is_same(&self, one: Option<&Entry>, other: Option<&Entry>, now_us: u64) -> bool {
+        let is_ending = |entry| live(entry, now_us + self.slack_ms * 1000).is_none();
+        let is_equal = one.zip(other).is_some_and(|(one, other)| {
+            let [one_ms, other_ms] = [one, other].map(|entry| entry.expires_at_ms.unwrap_or(u64::MAX));
+            has_same_content(&one.value, &other.value) && one_ms.abs_diff(other_ms) <= self.slack_ms
+        });
+        is_equal || (is_ending(one) && is_ending(other))
+    }
+
+    /// Whether each token that the master has was next removed by an acknowledged call that carried it.
+    fn is_released(&self, now_us: u64) -> bool {
+        let is_released_after = |at: usize, token: &[u8]| {
+            let has_token = |entry: Option<&Entry>| entry.is_some_and(|entry| tokens(&entry.value).contains(&token));
+            for (before, after) in self.versions[at..].iter().zip(&self.versions[at + 1..]) {
+                if !has_token(live(before.entry.as_ref(), after.at_us)) {
+                    return false;
+                }
+                if !has_token(after.entry.as_ref()) {
+                    return matches!(&after.acknowledged, Some(Intent::Release(carried)) if carried == token);
+                }
+            }
+            false
+        };
+        let held = self.master.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
+        let is_origin = |at: &usize| self.is_same(self.versions[*at].entry.as_ref(), self.master.as_ref(), now_us);
+        (0..self.versions.len()).filter(is_origin).all(|at| held.iter().all(|token| is_released_after(at, token)))
+    }
+
+    /// Whether the key exists in this version, and Lockgate does not promise to restore it.
+    fn is_unprotected(&self, at: usize) -> bool {
+        let Some(entry) = &self.versions[at].entry else { return false };
+        let is_too_large = matches!(&entry.value, StoredValue::Text(text) if text.len() > VALUE_BYTES_MAX);
+        is_too_large || entry.expires_at_ms.is_none() || !self.is_taken(at)
+    }
+
+    /// Whether an acknowledged call has taken the key, and it has existed from then until this version.
+    fn is_taken(&self, at: usize) -> bool {
+        for (before, version) in self.versions.iter().zip(&self.versions[1..=at]).rev() {
+            if version.acknowledged == Some(Intent::Take) {
+                return true;
+            }
+            if live(before.entry.as_ref(), version.at_us).is_none() {
+                break;
+            }
+        }
+        false
+    }
+}
+
+impl fmt::Display for KeyHistory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "the master has {}", describe(self.master.as_ref()))?;
+        writeln!(f, "it took over with {}", describe(self.inherited.as_ref()))?;
+        for Version { at_us, entry, acknowledged, .. } in &self.versions[self.versions.len().saturating_sub(6)..] {
+            let outcome = match acknowledged {
+                None => "outcome unknown",
+                Some(Intent::Take) => "taken",
+                Some(Intent::Release(_)) => "released",
+                Some(Intent::Other) => "written",
+            };
+            writeln!(f, "{:>10} the twin has {}, {outcome}", at_us % 1_000_000_000, describe(entry.as_ref()))?;
+        }
+        Ok(())
+    }
+}
+
+fn live(entry: Option<&Entry>, at_us: u64) -> Option<&Entry> {
+    entry.filter(|entry| entry.expires_at_ms.is_none_or(|until_ms| at_us / 1000 <= until_ms))
+}
+
+fn has_same_content(one: &StoredValue, other: &StoredValue) -> bool {
+    match (one, other) {
+        (StoredValue::Hash(one), StoredValue::Hash(other)) => {
+            one.len() == other.len() && one.iter().all(|field| other.contains(field))
+        }
+        _ => one == other,
+    }
+}
+
+/// What a call has to carry to release the value: a `LOCK.*` hold's owner, another string as a whole, or the fields or members.
+pub fn tokens(value: &StoredValue) -> Vec<&[u8]> {
+    match value {
+        StoredValue::Text(text) => vec![LockValue::parse(text).map_or(text, |hold| hold.owner)],
+        StoredValue::Hash(fields) => fields.iter().map(|(name, _)| name.as_slice()).collect(),
+        StoredValue::SortedSet(members) => members.keys().map(Vec::as_slice).collect(),
+    }
+}
+
+/// The start of a value or argument, for traces.
+pub fn abbreviate(bytes: &[u8]) -> String {
+    bytes[..bytes.len().min(60)].escape_ascii().to_string()
+}
+
+pub fn describe(entry: Option<&Entry>) -> String {
+    let Some(Entry { value, expires_at_ms }) = entry else { return "nothing".into() };
+    let parts: Vec<String> = match value {
+        StoredValue::Text(text) => vec![abbreviate(text)],
+        StoredValue::Hash(fields) => {
+            fields.iter().map(|(name, value)| format!("{}={}", abbreviate(name), abbreviate(value))).collect()
+        }
+        StoredValue::SortedSet(members) => {
+            members.iter().map(|(member, score)| format!("{}={score}", abbreviate(member))).collect()
+        }
+    };
+    let expiry = expires_at_ms.map_or("for ever".into(), |until_ms| format!("until {}", until_ms % 1_000_000));
+    format!("'{}' {expiry}", parts.join(" "))
+}

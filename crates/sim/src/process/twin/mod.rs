@@ -1,0 +1,283 @@
+//! Runs in which a twin that never loses a write stands beside the master. Every node takes part in every recovery, so afterwards each lock
+//! key must be the same on both.
+
+mod calls;
+mod faults;
+mod history;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use self::calls::{Call, Draw, KeyKind};
+use self::faults::Faults;
+use self::history::{KeyHistory, Verdict, abbreviate, describe};
+use super::connection::{Connection, Reply};
+use super::faults::ms;
+use super::plan::PRIVATE_PREFIX;
+use super::{World, with_world};
+use crate::env::env_number;
+use crate::redis::journal::Event;
+use crate::redis::server::Server;
+use lockgate_config::{Config, RuleConfig};
+use lockgate_resp::protocol::args::args;
+use lockgate_store::is_reclaim_script_call;
+
+/// The number of runs unless `LOCKGATE_DAYS` is set.
+const DEFAULT_RUN_COUNT: u64 = 200;
+const FAILOVERS_PER_RUN: usize = 4;
+/// The one-way trips by which a restored expiry may differ from the twin's.
+const RESTORE_TRIPS: u64 = 12;
+/// Leases are rounded to milliseconds, and a long one may be short by the drift of clocks.
+const ROUNDING_MS: u64 = 25;
+/// Every node grants locks again within this time after a failover.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The keys, after `PRIVATE_PREFIX`. A plain rule declares `lock:*`, and a fair one `fair:*`.
+const KEYS: [(&str, KeyKind); 10] = [
+    ("native", KeyKind::Native),
+    ("lock:string", KeyKind::String),
+    ("lock:mixed", KeyKind::Mixed),
+    ("lock:hash", KeyKind::Hash),
+    ("lock:zset", KeyKind::SortedSet),
+    ("fair:string", KeyKind::String),
+    ("fair:other", KeyKind::String),
+    ("fair:mixed", KeyKind::Mixed),
+    ("fair:hash", KeyKind::Hash),
+    ("fair:zset", KeyKind::SortedSet),
+];
+/// The index of the key whose fence `LOCK.GUARD` uses.
+const GUARD_KEY: usize = 0;
+
+/// How often each verdict was reached after a recovery.
+type Verdicts = BTreeMap<Verdict, u64>;
+
+/// The state of one run.
+struct Run {
+    world: Rc<World>,
+    node_count: usize,
+    max_latency_ms: u64,
+    /// One for each of `KEYS`.
+    histories: RefCell<Vec<KeyHistory>>,
+    /// The nodes and keys with a call in flight. There is one call for each at most, so a write on the master belongs to a known call.
+    in_flight: RefCell<BTreeSet<(usize, usize)>>,
+    /// The keys have not been compared since the master was replaced.
+    is_recovering: Cell<bool>,
+    verdicts: RefCell<Verdicts>,
+}
+
+fn key_name(key: usize) -> String {
+    format!("{PRIVATE_PREFIX}{}", KEYS[key].0)
+}
+
+impl Run {
+    fn new(world: Rc<World>, rng: &mut Rng) -> Run {
+        let max_latency_ms = [0, 3, 20][rng.usize(..3)];
+        let slack_ms = RESTORE_TRIPS * (max_latency_ms + 1) + ROUNDING_MS;
+        world.net.with_server(Server::take_journal);
+        Run {
+            world,
+            node_count: [1, 2, 2, 3][rng.usize(..4)],
+            max_latency_ms,
+            histories: RefCell::new(KEYS.iter().map(|_| KeyHistory::new(slack_ms)).collect()),
+            in_flight: RefCell::default(),
+            is_recovering: Cell::new(false),
+            verdicts: RefCell::default(),
+        }
+    }
+
+    fn trace(&self, text: impl FnOnce() -> String) {
+        self.world.checker(|checker| checker.trace(text));
+    }
+
+    fn start_node(&self, node_index: usize, keeps_id: bool) {
+        let id =
+            if keeps_id { format!("n{node_index}") } else { format!("n{node_index}-{}", self.world.start_count.get()) };
+        self.trace(|| format!("---- {id} starts as node {node_index}"));
+        let mut config = Config::default();
+        config.nodes.id = Some(id);
+        config.lock_keys = vec![
+            RuleConfig::for_pattern(&format!("{PRIVATE_PREFIX}lock:*")),
+            RuleConfig { fair: true, ..RuleConfig::for_pattern(&format!("{PRIVATE_PREFIX}fair:*")) },
+        ];
+        self.world.start_node_with(node_index, config, 0);
+        self.world.net.set_max_latency(node_index, self.max_latency_ms);
+    }
+
+    fn connect(&self, node_index: usize) -> Option<Connection> {
+        self.world.processes.borrow()[node_index].as_ref()?.connect()
+    }
+
+    /// Passes the master's writes to the twin. A client's write shows that the recovery is over, so the keys are compared before it.
+    fn follow_master(&self) {
+        for event in self.world.net.with_server(Server::take_journal) {
+            match event {
+                Event::Takeover(data) => {
+                    self.is_recovering.set(true);
+                    for (key, history) in self.histories.borrow_mut().iter_mut().enumerate() {
+                        history.take_over(data.entry(key_name(key).as_bytes()).cloned());
+                    }
+                }
+                Event::Write(write) if write.key.starts_with(PRIVATE_PREFIX.as_bytes()) => {
+                    let Some(key) = (0..KEYS.len()).find(|key| key_name(*key).as_bytes() == write.key) else {
+                        continue;
+                    };
+                    let is_recovery = is_reclaim_script_call(&args(&write.request).collect::<Vec<_>>());
+                    self.trace(|| {
+                        let (at_us, writer) =
+                            (write.at_us % 1_000_000_000, if is_recovery { "recovery" } else { "client" });
+                        let after = describe(write.after.as_ref());
+                        format!("{} -> {after} at {at_us} by a {writer} of node {:?}", KEYS[key].0, write.node_index)
+                    });
+                    if is_recovery {
+                        self.is_recovering.set(true);
+                        self.histories.borrow_mut()[key].restore(write.after);
+                    } else {
+                        self.compare(write.at_us);
+                        self.histories.borrow_mut()[key].write(write.at_us, write.after, write.node_index);
+                    }
+                }
+                Event::Write(_) => {}
+            }
+        }
+    }
+
+    /// Compares each key with its twin, once after each recovery.
+    fn compare(&self, now_us: u64) {
+        if !self.is_recovering.take() {
+            return;
+        }
+        for (key, history) in self.histories.borrow_mut().iter_mut().enumerate() {
+            let Some(verdict) = history.judge(now_us) else {
+                let message = format!("{} differs from its twin at {}\n{history}", KEYS[key].0, now_us % 1_000_000_000);
+                return self.world.checker(|checker| checker.fail(message));
+            };
+            *self.verdicts.borrow_mut().entry(verdict).or_default() += 1;
+            history.end_recovery(now_us);
+        }
+    }
+
+    /// Waits until every running node grants a lock, and compares the keys unless a client's write has caused that already.
+    async fn await_recovery(&self) {
+        let all_grant = async {
+            for node_index in 0..self.node_count {
+                while let Some(mut connection) = self.connect(node_index) {
+                    let probe = format!("{PRIVATE_PREFIX}probe");
+                    let reply = connection.call(&["LOCK.ACQUIRE", &probe, "probe", "TTL", "1"]).await;
+                    if matches!(reply, Some(Reply::Integer(_))) {
+                        break;
+                    }
+                    ms(50).await;
+                }
+            }
+        };
+        if tokio::time::timeout(RECOVERY_TIMEOUT, all_grant).await.is_err() {
+            self.world.checker(|checker| checker.fail("a node grants no lock after the failover".into()));
+        }
+        self.follow_master();
+        self.compare(self.world.net.with_server(|server| server.now_us()));
+    }
+
+    /// Sends calls through random nodes, as from behind a balancer.
+    async fn run_client(self: Rc<Self>, seed: u64) {
+        let rng = &mut Rng::with_seed(seed);
+        let mut connections = BTreeMap::new();
+        let mut key = 0;
+        while !self.world.is_finished() {
+            // Calls on one key often follow each other closely.
+            if rng.u8(..3) > 0 {
+                key = rng.usize(..KEYS.len());
+                ms(rng.u64(1..200)).await;
+            }
+            let node_index = rng.usize(..self.node_count);
+            let open = connections.remove(&node_index).filter(|open: &Connection| !open.is_closed());
+            let Some(mut connection) = open.or_else(|| self.connect(node_index)) else { continue };
+            if !self.in_flight.borrow_mut().insert((node_index, key)) {
+                continue;
+            }
+            let call = self.draw_call(key, rng);
+            if self.send(&mut connection, node_index, key, call).await.is_some() {
+                connections.insert(node_index, connection);
+            }
+            self.in_flight.borrow_mut().remove(&(node_index, key));
+        }
+    }
+
+    fn draw_call(&self, key: usize, rng: &mut Rng) -> Call {
+        if rng.u8(..100) == 0 {
+            return Call::flush_other_database();
+        }
+        self.follow_master();
+        let (histories, now_us) = (self.histories.borrow(), self.world.net.unix_us());
+        let guard = (&key_name(GUARD_KEY)[..], histories[GUARD_KEY].current(now_us));
+        Draw { rng, key: &key_name(key), current: histories[key].current(now_us), guard }.call(KEYS[key].1)
+    }
+
+    /// Makes a call, and tells the twin if it is acknowledged. Returns `None` if it fails.
+    async fn send(&self, connection: &mut Connection, node_index: usize, key: usize, call: Call) -> Option<()> {
+        let sent_us = self.world.net.with_server(|server| server.now_us());
+        for command in &call.commands {
+            let reply = connection.call(command).await;
+            self.follow_master();
+            self.trace(|| {
+                let words: Vec<String> = command.iter().map(|word| abbreviate(word)).collect();
+                format!("node {node_index}, sent at {}: {} => {reply:.100?}", sent_us % 1_000_000_000, words.join(" "))
+            });
+            reply.filter(|reply| !matches!(reply, Reply::Error(_)))?;
+        }
+        self.histories.borrow_mut()[key].acknowledge(node_index, sent_us, call.intent);
+        Some(())
+    }
+}
+
+async fn run(world: Rc<World>) -> Verdicts {
+    let mut rng = Rng::with_seed(world.seed ^ 0x7319);
+    let run = Rc::new(Run::new(world.clone(), &mut rng));
+    (0..run.node_count).for_each(|node_index| run.start_node(node_index, true));
+    run.await_recovery().await;
+    let mut tasks: Vec<_> =
+        (0..rng.usize(2..6)).map(|_| world.tasks.spawn_local(run.clone().run_client(rng.u64(..)))).collect();
+    let (faulty, seed) = (run.clone(), rng.u64(..));
+    tasks.push(world.tasks.spawn_local(async move {
+        let mut faults = Faults::new(&faulty, seed);
+        for _ in 0..FAILOVERS_PER_RUN {
+            faults.fail_over().await;
+        }
+        faulty.world.is_finished.set(true);
+    }));
+    world.join(tasks).await;
+    run.verdicts.take()
+}
+
+#[test]
+#[ignore = "prints the trace of the seed in LOCKGATE_DAY"]
+fn replay() {
+    let seed = env_number("LOCKGATE_DAY").expect("LOCKGATE_DAY names a seed");
+    eprintln!("{:?}", with_world(seed, true, run));
+}
+
+#[test]
+fn lock_keys_equal_their_twins_after_each_recovery() {
+    let first = env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
+    let (mut verdicts, mut failed) = (Verdicts::new(), Vec::new());
+    for seed in first..first + env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT) {
+        match std::panic::catch_unwind(|| with_world(seed, false, run)) {
+            Ok(counts) => {
+                counts.into_iter().for_each(|(verdict, count)| *verdicts.entry(verdict).or_default() += count)
+            }
+            Err(_) => failed.push(seed),
+        }
+    }
+    println!("{verdicts:?}");
+    assert!(
+        failed.is_empty(),
+        "seeds {failed:?} failed; LOCKGATE_DAY=n cargo test -p lockgate-sim twin::replay -- --ignored --nocapture prints a trace"
+    );
+    if env_number("LOCKGATE_DAYS").is_none() {
+        let excused: u64 = verdicts.range(Verdict::UnknownOutcome..).map(|(_, count)| count).sum();
+        assert!(verdicts[&Verdict::Redone] > 2 * excused, "too many differences are excused: {verdicts:?}");
+    }
+}
