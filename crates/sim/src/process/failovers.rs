@@ -129,7 +129,9 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     };
     world.checker(|checker| checker.set_fault_active(true, &format!("the master is replaced: {replacement:?}")));
     let [listed, kept] = [&last, &data].map(|snapshot| snapshot.field_names(ROSTER_KEY));
-    world.checker(|checker| checker.on_failover_begun(!kept.is_empty() && listed.is_subset(&kept)));
+    let awaits_earlier_nodes =
+        if kept.is_empty() { replacement.succession() == Succession::Restart } else { listed.is_subset(&kept) };
+    world.checker(|checker| checker.on_failover_begun(awaits_earlier_nodes));
     let successor = world.net.with_server(|server| server.successor(data, replacement.succession()));
     let keys = world.plan.keys.iter().map(|key| [b"\n", &key[..], b"\r"].concat());
     world.net.begin_failover(successor, keys.chain([PRIVATE_PREFIX.into()]).collect());

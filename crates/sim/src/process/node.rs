@@ -72,6 +72,8 @@ impl Process {
         tasks.spawn_local(async move {
             let mut locks = lock_settings(&config, &format!("node-{node_index}"));
             locks.clock = clock;
+            // Builds for tests shorten this wait, and simulated time costs nothing.
+            locks.failover.rejoin_ms = locks.failover.grace_ms;
             let mut links = link_settings(&config);
             links.connector = Connector::new(move |_| net::connect(node_index));
             let endpoint = Endpoint::from_address(Address::Tcp { host: "upstream".into(), port: 6379 });

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::connection::Reply;
 use super::faults::{pause_node, stop_node};
-use super::scripted::{connect, run, sleep_ms, text};
+use super::scripted::{connect, run, sleep_ms};
 use super::{World, with_world};
 use crate::redis::server::{Snapshot, Succession};
 use lockgate_config::Config;
@@ -119,12 +119,12 @@ fn released_lock_stays_released_through_any_node_and_with_any_data() {
 }
 
 #[test]
-fn recovery_leaves_a_value_that_was_written_around_lockgate() {
+fn restored_lock_replaces_a_value_that_was_written_around_lockgate() {
     with_world(0, false, |world| async move {
         let stale = start_two_holders(&world).await;
         let write = async { world.run_directly(&[b"SET", b"k1", b"intruder", b"PX", b"60000"]) };
         tokio::join!(biased; fail_over_and_acquire(&world, stale, "k0"), write);
-        assert_eq!(run(&mut connect(&world, 0), "GET k1").await, text("intruder"));
+        assert_eq!(run(&mut connect(&world, 0), "LOCK.RELEASE k1 ann").await, Reply::Integer(1));
     });
 }
 

@@ -112,6 +112,12 @@ impl KeyspaceModel {
         if is_denied { Err(CommandFailure::Denied) } else { Ok(()) }
     }
 
+    /// Checks a command that may use more memory.
+    pub fn check_write(&self, command: &str, key: &str) -> Result<(), CommandFailure> {
+        self.check_permission(command, key)?;
+        if self.faults.is_out_of_memory { Err(CommandFailure::OutOfMemory) } else { Ok(()) }
+    }
+
     pub fn get(&self, key: &str) -> Result<Option<String>, CommandFailure> {
         self.check_permission("get", key)?;
         match self.keys.get(key) {
@@ -121,9 +127,8 @@ impl KeyspaceModel {
     }
 
     pub fn set(&mut self, key: &str, text: impl Into<String>, expiry: KeyExpiry) -> Result<(), CommandFailure> {
-        self.check_permission("set", key)?;
+        self.check_write("set", key)?;
         match expiry {
-            _ if self.faults.is_out_of_memory => return Err(CommandFailure::OutOfMemory),
             KeyExpiry::After(0) => return Err(CommandFailure::InvalidLease),
             KeyExpiry::At(..FAR_FUTURE_MS) => drop(self.keys.remove(key)),
             _ => self.put(key, text, expiry),

@@ -9,6 +9,7 @@ mod found;
 mod harness;
 mod import;
 mod keyspace;
+mod read;
 mod reclaim;
 mod roster;
 mod turns;
@@ -19,7 +20,7 @@ use fastrand::Rng;
 
 use super::each_seed;
 use harness::ScriptHarness;
-use lockgate_store::script::{BALLOT, FOUND, IMPORT, INSPECT, RECLAIM, ROSTER, Script};
+use lockgate_store::script::{BALLOT, FOUND, IMPORT, READ, RECLAIM, ROSTER, Script};
 
 /// The number of calls per seed.
 const STEPS: usize = 250;
@@ -58,12 +59,12 @@ fn import_matches_its_specification() {
 
 #[test]
 fn reclaim_matches_its_specification() {
-    check(&RECLAIM, 8, reclaim::RECLAIM_BRANCHES, reclaim::reclaim_step);
+    check(&RECLAIM, 8, reclaim::BRANCHES, reclaim::step);
 }
 
 #[test]
-fn inspect_matches_its_specification() {
-    check(&INSPECT, 2, reclaim::INSPECT_BRANCHES, reclaim::inspect_step);
+fn a_numbered_read_matches_its_specification() {
+    check(READ.numbered(), 4, read::BRANCHES, read::step);
 }
 
 #[test]

@@ -36,8 +36,8 @@ struct Outage {
 struct Failover {
     from_us: u64,
     to_us: u64,
-    /// The new master's roster lists every node that the old one's did.
-    has_roster: bool,
+    /// A node that starts beside the new master waits for every earlier one: its roster lists them, or it has none and has just started.
+    awaits_earlier_nodes: bool,
 }
 
 #[derive(Debug)]
@@ -71,8 +71,8 @@ impl Availability {
         self.outages.push(Outage { node_index, from_us, to_us });
     }
 
-    pub fn on_failover_begun(&mut self, has_roster: bool, now_us: u64) {
-        self.failovers.push(Failover { from_us: now_us, to_us: u64::MAX, has_roster });
+    pub fn on_failover_begun(&mut self, awaits_earlier_nodes: bool, now_us: u64) {
+        self.failovers.push(Failover { from_us: now_us, to_us: u64::MAX, awaits_earlier_nodes });
     }
 
     pub fn on_failover_completed(&mut self, now_us: u64) {
@@ -161,10 +161,10 @@ impl Availability {
             && !self.may_be_unknown(run, known_us, at_us)
     }
 
-    /// Whether another node has started against a master without a roster. If it heard no peer, it has granted at once.
+    /// Whether another node has started against a master that does not make it wait for this one. If it heard no peer, it has granted at once.
     fn may_be_unknown(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
         let introduction_us = 2 * REPORT_TRIPS * self.max_latency_us;
-        let mut failovers = self.failovers.iter().filter(|failover| !failover.has_roster && failover.to_us >= known_us);
+        let mut failovers = self.failovers.iter().filter(|failover| !failover.awaits_earlier_nodes && failover.to_us >= known_us);
         failovers.any(|failover| {
             let starts = failover.from_us.saturating_sub(introduction_us)..=at_us;
             self.runs

@@ -170,7 +170,7 @@ impl Checker {
                 _ => None,
             };
             let words: Vec<&[u8]> = args(&change.request).collect();
-            let is_undo = words.get(8) == Some(&&b"back"[..]);
+            let is_undo = words.contains(&&b"back"[..]);
             // If a batch has several releases of this key, the first that matches the hold ended it.
             let releases = releases_in_command(&words, &change.key);
             let named = releases.iter().find(|(release_owner, release_fence)| {
@@ -278,6 +278,7 @@ impl Checker {
             self.check_grant_order(key, &hold_id, lock);
         }
         Hold {
+            has_bypassed_locking: writer == Writer::Upstream || !self.is_intercepted(key, &hold_id),
             hold_id,
             is_claim,
             is_provisional,
@@ -293,7 +294,6 @@ impl Checker {
             end: None,
             first_written_us: change.at_us,
             reported_us: None,
-            rivals: Vec::new(),
             is_forfeited: false,
         }
     }

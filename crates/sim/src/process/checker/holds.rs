@@ -71,8 +71,8 @@ pub struct Hold {
     pub first_written_us: u64,
     /// When the hold was first reported.
     pub reported_us: Option<u64>,
-    /// The other holds that had the key while the master had lost this one, without having been granted there.
-    pub rivals: Vec<HoldId>,
+    /// It was written directly, or by a user for whom the key is no lock.
+    pub has_bypassed_locking: bool,
     /// Something that reclaim does not cover has removed the hold or taken its key, so it need not be restored.
     pub is_forfeited: bool,
 }

@@ -274,9 +274,9 @@ impl Checker {
         self.availability.on_outage(node_index, self.now_us, self.now_us + duration_ms * 1000);
     }
 
-    /// Records that another server starts to take over. `has_roster` says that it lists every node that the old master does.
-    pub fn on_failover_begun(&mut self, has_roster: bool) {
-        self.availability.on_failover_begun(has_roster, self.now_us);
+    /// Records that another server starts to take over. `awaits_earlier_nodes` says that a new node waits there for all others.
+    pub fn on_failover_begun(&mut self, awaits_earlier_nodes: bool) {
+        self.availability.on_failover_begun(awaits_earlier_nodes, self.now_us);
     }
 
     pub fn on_clock_step(&mut self, node_index: usize, step_us: i64) {

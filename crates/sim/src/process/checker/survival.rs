@@ -7,7 +7,6 @@ use super::availability::RunId;
 use super::holds::{EndCause, Hold, HoldEnd, HoldId, KeyVersion, LockRecord, Writer};
 use super::{Check, Checker, client_of_owner};
 use crate::redis::server::Change;
-use lockgate_core::locks::MIN_UNIQUE_SET_NX_BYTES;
 
 /// Leases are rounded to milliseconds on the node and on the master.
 const ROUNDING_MS: u64 = 3;
@@ -15,8 +14,6 @@ const ROUNDING_MS: u64 = 3;
 const CLOCK_DRIFT_DIVISOR: u64 = 2000;
 /// The one-way trips by which a restored lease may end later than the original one.
 const RESTORE_TRIPS: u64 = 12;
-/// The one-way trips within which two nodes cannot order what they have seen, because they compare times through the master's clock.
-const ORDER_TRIPS: u64 = 6;
 
 /// The latest lease that a node acknowledged for a hold.
 #[derive(Debug, Clone, Copy)]
@@ -121,7 +118,7 @@ impl Checker {
     pub(super) fn record_rival(&self, key: &[u8], rival: &HoldId, lock: &mut LockRecord, writer: Writer) {
         for hold in lock.past_holds.iter_mut().filter(|hold| hold.end.is_none() && hold.hold_id != *rival) {
             match writer {
-                Writer::Failover | Writer::Reclaim(_) => hold.rivals.push(rival.clone()),
+                Writer::Failover | Writer::Reclaim(_) => {}
                 Writer::Node(run) if self.is_intercepted(key, rival) => {
                     hold.end = Some(HoldEnd { at_us: self.now_us, cause: EndCause::Superseded(run) });
                 }
@@ -196,20 +193,10 @@ impl Checker {
 
     /// Whether a recovery that ended by `at_us` must have restored the lease.
     fn is_protected(&self, key: &[u8], hold: &Hold, lease: AcknowledgedLease, at_us: u64) -> bool {
-        // Reclaim leaves a value alone unless it is known to have ended. A claim or a lower fence is.
-        let is_conflict = |rival: &HoldId| match (rival, &hold.hold_id) {
-            (HoldId::Claimed(_), _) | (HoldId::Fenced(..), HoldId::Fenced(..)) => false,
-            _ => !self
-                .locks
-                .get(key)
-                .and_then(|lock| lock.find(rival))
-                .is_some_and(|rival| rival.end.is_some_and(|end| self.is_end_known(key, rival, end))),
-        };
         self.plan.reclaims
             && self.is_intercepted(key, &hold.hold_id)
             && !hold.is_forfeited
             && self.availability.keeps_lease(lease.run, lease.written_us, at_us)
-            && !hold.rivals.iter().any(is_conflict)
     }
 
     /// Whether a node that knows of the hold's end has taken part in every recovery since.
@@ -230,43 +217,19 @@ impl Checker {
                     nodes.had_contact(run, end.at_us) && nodes.is_in_time(run, end.at_us, self.now_us)
                 })
         };
-        self.plan.reclaims
-            && self.is_intercepted(key, &hold.hold_id)
-            && (is_known_to_ender || is_known_to_grantor())
-            && !self.is_library_end_ambiguous(key, hold, end)
+        let is_known = match hold.hold_id {
+            // A library's token is deleted only if it was released by a call that carried it.
+            HoldId::SetNx(_) => is_known_to_ender && matches!(end.cause, EndCause::Node { carried_value: true, .. }),
+            _ => is_known_to_ender || is_known_to_grantor(),
+        };
+        self.plan.reclaims && self.is_intercepted(key, &hold.hold_id) && is_known
     }
 
-    /// A library's values have no fences. Whether nodes cannot tell that the hold has ended, and so have to keep it.
-    fn is_library_end_ambiguous(&self, key: &[u8], hold: &Hold, end: HoldEnd) -> bool {
-        let HoldId::SetNx(value) = &hold.hold_id else { return false };
-        // Only a token that was released by a call that carried it is deleted.
-        let is_released = matches!(end.cause, EndCause::Node { carried_value: true, .. });
-        // A node that is missing may have granted an equal value.
-        let may_be_reused = !is_released
-            || (value.len() < MIN_UNIQUE_SET_NX_BYTES
-                && self.availability.may_have_missed_a_node(end.at_us, self.now_us));
-        let Some(lock) = self.locks.get(key) else { return may_be_reused };
-        let window_ms = ORDER_TRIPS * (self.plan.max_latency_ms + 1);
-        let is_concurrent = lock.history.iter().find(|version| version.is_hold(&hold.hold_id)).is_some_and(|grant| {
-            // Nodes then go by the expiry. They know only an upper limit for that of another node's `LOCK.*` hold.
-            let has_rival_expiry = |other: &KeyVersion| {
-                let is_fenced =
-                    other.value.as_deref().is_some_and(|value| !matches!(HoldId::parse(value).0, HoldId::SetNx(_)));
-                let latest_ms = other.expires_at_ms.map(|at_ms| at_ms + 2 * (window_ms + ROUNDING_MS));
-                !other.is_hold(&hold.hold_id) && (is_fenced || latest_ms >= grant.expires_at_ms)
-            };
-            matches!((grant.writer, end.cause), (Writer::Node(grantor), EndCause::Node { run, .. }) if grantor != run)
-                && end.at_us < grant.since_us + window_ms * 1000
-                && (lock.history.iter().any(has_rival_expiry)
-                    || self.availability.may_have_missed_a_node(end.at_us, self.now_us))
-        });
-        may_be_reused || is_concurrent
-    }
-
-    /// Checks that a recovery replaces or deletes only a hold that has ended. A lease also replaces a claim, of which no client knows.
+    /// Checks that a recovery replaces or deletes only a hold that has ended. A lease also replaces a claim, of which no client knows, and a
+    /// value that was not written as a lock through Lockgate.
     pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold) {
-        let replaces_claim = matches!(hold.hold_id, HoldId::Claimed(_)) && change.after.is_some();
-        if hold.end.is_none() && !replaces_claim {
+        let may_be_replaced = matches!(hold.hold_id, HoldId::Claimed(_)) || hold.has_bypassed_locking;
+        if hold.end.is_none() && !(may_be_replaced && change.after.is_some()) {
             self.fail(format!("a recovery takes {} from {}", change.key.escape_ascii(), hold.hold_id));
         }
     }
@@ -278,9 +241,7 @@ impl Checker {
         // Of two overlapping requests a node keeps the longer lease, which may be that of a provisional hold.
         let is_same =
             |version: &&KeyVersion| version.value.as_deref().is_some_and(|value| HoldId::parse(value).0 == hold_id);
-        // An ended value that may not be deleted stands in for a later lease.
-        let stands_in = hold.end.is_some() && matches!(hold_id, HoldId::SetNx(_)) && change.before == change.after;
-        let versions = lock.history.iter().filter(|version| stands_in || is_same(version));
+        let versions = lock.history.iter().filter(is_same);
         let Some(longest_ms) = versions.filter_map(|version| version.expires_at_ms).max() else { return };
         // The node counts a lease from its reply, and the master from the request that restores it.
         let slack_ms = RESTORE_TRIPS * (self.plan.max_latency_ms + 1) + ROUNDING_MS;

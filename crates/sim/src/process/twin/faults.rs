@@ -51,6 +51,9 @@ impl<'a> Faults<'a> {
         let stale = self.snapshot();
         self.backup.get_or_insert_with(|| stale.clone());
         ms(self.rng.u64(..1500)).await;
+        if self.rng.u8(..12) == 0 {
+            run.flush().await;
+        }
         let operation = if run.node_count > 1 { self.rng.u8(..6) } else { u8::MAX };
         if operation < 3 {
             run.trace(|| format!("---- node {node_index} stops"));

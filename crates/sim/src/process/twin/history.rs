@@ -90,6 +90,13 @@ impl KeyHistory {
         }
     }
 
+    /// Records that the nodes have had the time to notice a flush.
+    pub fn acknowledge_flush(&mut self, flushed_us: u64) {
+        if let Some(version) = self.versions.iter_mut().find(|version| version.at_us == flushed_us) {
+            version.acknowledged = Some(Intent::Other);
+        }
+    }
+
     /// Continues from the master's state, which `judge` has accepted. A later failover may still bring back any unknown outcome.
     pub fn end_recovery(&mut self, now_us: u64) {
         self.versions.iter_mut().for_each(|version| version.node_index = None);

@@ -33,6 +33,8 @@ const FAILOVERS_PER_RUN: usize = 4;
 const RESTORE_TRIPS: u64 = 12;
 /// Leases are rounded to milliseconds, and a long one may be short by the drift of clocks.
 const ROUNDING_MS: u64 = 25;
+/// Within this time, every node has read its locks again after a flush.
+const FLUSH_NOTICE_MS: u64 = 1500;
 /// Every node grants locks again within this time after a failover.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -179,6 +181,16 @@ impl Run {
         }
         self.follow_master();
         self.compare(self.world.net.with_server(|server| server.now_us()));
+    }
+
+    /// Flushes the master, and gives the nodes the time to notice.
+    async fn flush(&self) {
+        self.trace(|| "---- FLUSHALL".into());
+        self.world.run_directly(&[b"FLUSHALL"]);
+        let flushed_us = self.world.net.with_server(|server| server.now_us());
+        ms(FLUSH_NOTICE_MS).await;
+        self.follow_master();
+        self.histories.borrow_mut().iter_mut().for_each(|history| history.acknowledge_flush(flushed_us));
     }
 
     /// Sends calls through random nodes, as from behind a balancer.
