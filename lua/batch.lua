@@ -6,8 +6,7 @@
 --   A, an acquire: head, lease in ms, tail     S, a SET NX: value, lease     R, a release: owner, terms
 --   F is like A, for an acquire that is skipped unless the call before it has got a lock that was free
 --   V, a release of a hold whose value the node knows, and the last call on its lock: that value. Its line has the terms.
--- Returns: the time as in timed.lua, and an array with the reply of each call, {'skipped'}, or 1 if a V has found its value. An error ends
---   only its own call.
+-- Returns: an array with the reply of each call, {'skipped'}, or 1 if a V has found its value. An error ends only its own call.
 local FOLLOWER, RELEASE, SET_NX, RELEASE_BY_VALUE = ('FRSV'):byte(1, 4)
 -- Locals are faster than globals in the loop.
 local keys, args, redis_pcall = KEYS, ARGV, redis.pcall
@@ -96,7 +95,7 @@ end
 -- Each reply takes the place of its call's letter, so the array never has to grow.
 local replies = {letters:byte(1, -1)}
 local released_calls, released_keys, released_count = {}, {}, 0
-local at = 5
+local at, has_changed = 5, false
 for call = 1, count do
   local kind = replies[call]
   local queues = has_no_queues and 0 or redis_pcall('EXISTS', keys[count + call])
@@ -125,10 +124,12 @@ for call = 1, count do
     if reply ~= 0 and (type(reply) ~= 'table' or reply[1] ~= 'held') then fence = nil end
   end
   replies[call] = reply
+  has_changed = has_changed or (reply ~= 0 and reply ~= -1 and (type(reply) ~= 'table' or not (reply[1] == 'held' or reply.err)))
   at = at + (kind == RELEASE_BY_VALUE and 1 or (kind == RELEASE or kind == SET_NX) and 2 or 3)
 end
 local deleted = released_count > 0 and redis_pcall('DEL', unpack(released_keys))
 if type(deleted) == 'table' then
   for _, call in ipairs(released_calls) do replies[call] = deleted end
 end
-return {now_us or 0, replies}
+replies.needs_number = has_changed
+return replies

@@ -1,55 +1,80 @@
--- Writes leases back to a master that may have lost them, and deletes holds that have ended. A key changes only if it is absent, or has
--- the value that is to be written, or has the expected value.
--- KEYS: lock 1 … n
--- ARGV: for each lock: '=' and the expected value ('' for none), the value to write, its lease in ms (0 to delete the expected value,
---   '' for a string without an expiry)
--- The value of a hash or sorted set is its snapshot (lib/snapshot.lua).
--- After a single lock, the group arguments of lib/group_hold.lua may follow.
--- Returns, for each lock: 0 nothing was missing, 1 it was written, lengthened or deleted, -1 the key has no such value, or
---   {value, pttl} if it has another value. Only the start of a long value is returned and compared.
-local VALUE_BYTES_MAX = 1048577
--- A node knows the end of a lease only to within a round trip, so a small difference does not count as a lost extension.
+-- Redoes records on a master that may have lost them. crates/core/src/reclaim/redo.rs decides what to write.
+-- KEYS: lock 1 … n, and last their counter if there is one. After a single lock, the keys of lib/group_hold.lua may follow.
+-- ARGV: 1 if there is a counter, then for each lock:
+--   its record's number, so that nothing happens once the counter has reached it (0 for no such limit)
+--   the condition: '*' always, '' if the key is free, or '=' and the content that it must have
+--   the content to write: a string, or the snapshot of a hash or sorted set (lib/snapshot.lua)
+--   its lease in ms: '' for no expiry, 0 to delete the key instead
+-- After a single lock, the arguments of lib/group_hold.lua may follow.
+-- Returns, for each lock: 0 nothing was missing, 1 it was written or deleted, 2 it has replaced other content, or what it found instead:
+--   {} no key, {pttl} content that cannot be compared, {pttl, content}
+local VALUE_BYTES_MAX = 1048576
+-- A node knows the end of a lease only to within a round trip, so a smaller difference does not count as a lost write.
 local LOST_LEASE_MIN_MS = 100
 -- Up to half that difference, a key is left as it is if it ends within the part of the lease by which clocks may drift.
 local CLOCK_DRIFT_DIVISOR = 2000
 
-local function apply(target, expected, value, lease_ms)
-  local found = target:read()
-  if type(found) == 'table' then
-    if not found.err:find('WRONGTYPE', 1, true) then return found end
-    found = require('lib.snapshot').read(target.key)
-    if not found then return -1 end
-  end
-  local is_expected = found and expected == '=' .. found:sub(1, VALUE_BYTES_MAX)
-  if lease_ms == '0' then
-    if not found then return 0 end
-    if is_expected then return target:delete() end
-  elseif lease_ms == '' then
-    if found == value and target:left_ms() < 0 then return 0 end
-    if not found or is_expected or found == value then
-      local written = target:write(value)
-      return written.err and written or 1
-    end
-  elseif found == value then
-    local left_ms = target:left_ms()
-    local drift_ms = math.min(math.floor(lease_ms / CLOCK_DRIFT_DIVISOR), LOST_LEASE_MIN_MS / 2)
-    if left_ms < 0 or left_ms + drift_ms >= tonumber(lease_ms) then return 0 end
-    local extended = target:set_lease(lease_ms)
-    if type(extended) == 'table' then return extended end
-    return lease_ms - left_ms >= LOST_LEASE_MIN_MS and 1 or 0
-  elseif not found or is_expected then
-    local written = value:byte(1) == 0 and require('lib.snapshot').write(target.key, value, lease_ms) or target:write(value, 'PX', lease_ms)
-    return written.err and written or 1
-  end
-  return {found:sub(1, VALUE_BYTES_MAX), target:left_ms()}
+local function write(target, content, lease_ms)
+  local written = content:byte(1) == 0 and require('lib.snapshot').write(target.key, content, lease_ms)
+  if written then return written end
+  if lease_ms == '' then return target:write(content) end
+  return target:write(content, 'PX', lease_ms)
 end
 
-local group_hold = #ARGV ~= 3 * #KEYS and require('lib.group_hold').open(KEYS, ARGV)
+-- Gives a key that has the right content the right expiry. Only the latest record may shorten it.
+local function correct_expiry(target, content, left_ms, lease_ms, may_shorten)
+  if left_ms < 0 and (lease_ms == '' or not may_shorten) then return 0 end
+  local missing_ms = (lease_ms == '' or left_ms < 0) and math.huge or lease_ms - left_ms
+  local drift_ms = math.min(math.floor((tonumber(lease_ms) or 0) / CLOCK_DRIFT_DIVISOR), LOST_LEASE_MIN_MS / 2)
+  if missing_ms <= drift_ms and not (may_shorten and -missing_ms >= LOST_LEASE_MIN_MS) then return 0 end
+  local is_string = content:byte(1) ~= 0
+  local written = is_string and lease_ms ~= '' and target:set_lease(lease_ms) or write(target, content, lease_ms)
+  if type(written) == 'table' and written.err then return written end
+  return math.abs(missing_ms) >= LOST_LEASE_MIN_MS and 1 or 0
+end
+
+local function redo(target, condition, content, lease_ms)
+  local found = target:read()
+  local exists, left_ms = found ~= false, found and target:left_ms()
+  if type(found) == 'table' then
+    if not found.err:find('WRONGTYPE', 1, true) then return found end
+    local snapshot, snapshot_left_ms = require('lib.snapshot').read(target.key, redis.call('TYPE', target.key).ok, left_ms)
+    found, left_ms = snapshot, snapshot_left_ms or left_ms
+  end
+  if found and #found > VALUE_BYTES_MAX then found = nil end
+  local is_met = condition == '*' or condition == (found and '=' .. found or not exists and '')
+  if lease_ms == '0' then
+    if not exists then return 0 end
+    if is_met then return target:delete() end
+  elseif found == content then
+    return correct_expiry(target, content, left_ms, lease_ms, condition == '*')
+  elseif is_met then
+    local written = write(target, content, lease_ms)
+    return written.err and written or exists and condition == '*' and 2 or 1
+  end
+  return exists and {left_ms, found or nil} or {}
+end
+
+local count = math.floor((#ARGV - 1) / 4)
+local counter = 0
+if ARGV[1] == '1' then
+  local stored = redis.pcall('GET', table.remove(KEYS))
+  counter = type(stored) == 'string' and tonumber(stored) or 0
+end
+local group_hold = count ~= #KEYS and require('lib.group_hold').open(KEYS, ARGV)
 if group_hold and group_hold.err then return group_hold end
 local replies = {}
-for i = 1, group_hold and 1 or #KEYS do
-  local target = group_hold or require('lib.key_hold').open(KEYS[i])
-  local reply = apply(target, ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i])
+for i = 1, group_hold and 1 or count do
+  local number, condition, content, lease_ms = unpack(ARGV, 4 * i - 2, 4 * i + 1)
+  local reply
+  if number ~= '0' and counter - number >= 0 then
+    reply = 0
+  elseif condition == '*' and not group_hold and content:byte(1) ~= 0 and lease_ms ~= '' then
+    -- An empty master needs one command for each lock.
+    local written = redis.pcall('SET', KEYS[i], content, 'NX', 'PX', lease_ms)
+    reply = written and (written.err and written or 1)
+  end
+  reply = reply or redo(group_hold or require('lib.key_hold').open(KEYS[i]), condition, content, lease_ms)
   if type(reply) == 'table' and reply.err then return reply end
   replies[i] = reply
 end

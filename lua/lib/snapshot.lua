@@ -1,45 +1,73 @@
 -- The whole content of a library's lock in a hash or a sorted set, as one string. crates/core/src/reclaim/snapshot.rs has the layout.
 local PREFIX = '\0lockgate:'
-local MEMBERS_MAX, BYTES_MAX, TOKEN_BYTES_MIN = 256, 16384, 16
+local MEMBERS_MAX, BYTES_MAX = 256, 16384
 
--- Returns nil unless the key is a hash or sorted set within the limits, which expires and has a member that can be a token.
-local function read(key)
-  local kind = redis.call('TYPE', key).ok
-  local is_hash = kind == 'hash'
-  if not (is_hash or kind == 'zset') or redis.call('PTTL', key) < 0 then return nil end
-  local names = is_hash and redis.call('HRANDFIELD', key, MEMBERS_MAX + 1) or redis.call('ZRANGE', key, 0, MEMBERS_MAX)
-  local has_token = false
-  for _, name in ipairs(names) do has_token = has_token or #name >= TOKEN_BYTES_MIN end
-  if not has_token or #names > MEMBERS_MAX then return nil end
-  table.sort(names)
-  local text = PREFIX .. kind
-  for _, name in ipairs(names) do
-    local value = redis.call(is_hash and 'HGET' or 'ZSCORE', key, name)
-    text = text .. ' ' .. #name .. ':' .. name .. ' ' .. #value .. ':' .. value
-    if #text > BYTES_MAX then return nil end
-  end
-  return text
+-- The expiry of each field in Unix ms, or nil if none has one. Redis has such expiries from 7.4 on, and Valkey from 9.
+local function field_expiries(key, names)
+  local is_supported = (redis.VALKEY_VERSION_NUM or 0) >= 0x090000 or (redis.REDIS_VERSION_NUM or 0) >= 0x070400
+  if not is_supported or not redis.acl_check_cmd('HPEXPIRETIME', key, 'FIELDS', '1', '') then return nil end
+  local expiries = redis.call('HPEXPIRETIME', key, 'FIELDS', #names, unpack(names))
+  return math.max(unpack(expiries)) > 0 and expiries or nil
 end
 
--- Replaces the key. Returns nil if `text` is no snapshot, and otherwise a table, which has `err` if the upstream refuses.
+-- `kind` and `left_ms` are the key's TYPE and PTTL. Returns nil unless it is a hash or sorted set within the limits. A hash whose fields
+-- all expire ends with the last of them, so the time that is left follows.
+local function read(key, kind, left_ms)
+  local is_hash = kind == 'hash'
+  if not (is_hash or kind == 'zset') or redis.call(is_hash and 'HLEN' or 'ZCARD', key) > MEMBERS_MAX then return nil end
+  local flat = is_hash and redis.call('HGETALL', key) or redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
+  local names, values = {}, {}
+  for i = 1, #flat, 2 do names[#names + 1], values[flat[i]] = flat[i], flat[i + 1] end
+  if #names == 0 then return nil end
+  table.sort(names)
+  local expiries = is_hash and field_expiries(key, names)
+  local parts, bytes = {PREFIX .. kind}, 0
+  local function add(part)
+    parts[#parts + 1], bytes = ' ' .. #part .. ':' .. part, bytes + #part
+  end
+  if expiries then parts[1] = PREFIX .. 'hashx 0: 0: 1:' .. (left_ms >= 0 and '1' or '0') end
+  for i, name in ipairs(names) do
+    add(name)
+    add(values[name])
+    if expiries then add(expiries[i] > 0 and string.format('%.0f', expiries[i]) or '') end
+    if bytes > BYTES_MAX then return nil end
+  end
+  if expiries and left_ms < 0 and math.min(unpack(expiries)) > 0 then
+    left_ms = math.max(unpack(redis.call('HPTTL', key, 'FIELDS', #names, unpack(names))))
+  end
+  return table.concat(parts), left_ms
+end
+
+-- Replaces the key. `lease_ms` is '' for no expiry. Returns nil if `text` is no snapshot, and otherwise a table, which has `err` if the
+-- upstream refuses.
 local function write(key, text, lease_ms)
   local kind, at = text:match('^%zlockgate:(%l+)()')
-  if kind ~= 'hash' and kind ~= 'zset' then return nil end
+  if kind ~= 'hash' and kind ~= 'hashx' and kind ~= 'zset' then return nil end
   local parts = {}
   while at <= #text do
     local length, start = text:match('^ (%d+):()', at)
     at = start + length
     table.insert(parts, text:sub(start, at - 1))
   end
-  -- ZADD takes each score before its member.
-  for i = 1, kind == 'zset' and #parts or 0, 2 do parts[i], parts[i + 1] = parts[i + 1], parts[i] end
-  local command = kind == 'hash' and 'HSET' or 'ZADD'
+  local has_expiries, members = kind == 'hashx', {}
+  for i = has_expiries and 4 or 1, #parts, has_expiries and 3 or 2 do
+    -- ZADD takes each score before its member.
+    table.insert(members, parts[kind == 'zset' and i + 1 or i])
+    table.insert(members, parts[kind == 'zset' and i or i + 1])
+  end
+  local command = kind == 'zset' and 'ZADD' or 'HSET'
   -- The key must not be deleted if the write would then be denied.
-  local written = redis.pcall(command, key, parts[1], parts[2])
+  local written = redis.pcall(command, key, members[1], members[2])
   if type(written) == 'table' and not written.err:find('WRONGTYPE', 1, true) then return written end
   redis.call('DEL', key)
-  redis.call(command, key, unpack(parts))
-  redis.call('PEXPIRE', key, lease_ms)
+  redis.call(command, key, unpack(members))
+  local needs_key_expiry = not has_expiries or parts[3] == '1'
+  for i = 4, has_expiries and #parts or 0, 3 do
+    local expired = parts[i + 2] ~= '' and redis.pcall('HPEXPIREAT', key, parts[i + 2], 'FIELDS', 1, parts[i])
+    -- A lock must not become permanent.
+    needs_key_expiry = needs_key_expiry or (expired and expired.err)
+  end
+  if needs_key_expiry and lease_ms ~= '' then redis.call('PEXPIRE', key, lease_ms) end
   return {}
 end
 

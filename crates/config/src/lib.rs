@@ -39,5 +39,5 @@ pub use tree::{ConfigProblem, SettingOrigin};
 pub use units::{ByteSize, Percent};
 pub use values::{
     AclLines, AuditFailurePolicy, CertUserField, ClientCertPolicy, CommandLine, DeadlockModeConfig, FileMode,
-    LogFormat, LogLevel, Mode, UnavailablePolicy, UpstreamAuth,
+    LogFormat, LogLevel, Mode, RuleReclaim, UnavailablePolicy, UpstreamAuth,
 };

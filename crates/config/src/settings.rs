@@ -14,7 +14,7 @@ use crate::url::webhook::Webhook;
 use crate::url::{Address, Secret, Upstream};
 use crate::values::{
     AclLines, AuditFailurePolicy, CertUserField, ClientCertPolicy, DeadlockModeConfig, FileMode, LogFormat, LogLevel,
-    Mode, ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
+    Mode, RuleReclaim, ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
 };
 use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 use lockgate_core::locks::victim::VictimPolicy;
@@ -413,6 +413,8 @@ settings! {
         detect: Option<bool> = None;
         /// Treats a SET without NX or XX as an acquire, which fails with LOCKED if another owner has the key.
         set_acquires: bool = false;
+        /// Which locks are written back after a failover: expiring, all or none; empty means expiring, or all with set_acquires.
+        reclaim: Option<RuleReclaim> = None;
         /// JSON pointer to the owner in a lock's value, such as "/Pull/URL"; the rest of the value is never shown.
         owner: Option<String> = None;
         /// Default priority: low, normal, high or critical.
@@ -453,6 +455,10 @@ impl RuleConfig {
     /// Whether the rule's keys are data until they are detected as locks. Any other rule declares its keys to be locks.
     pub fn detects(&self) -> bool {
         self.fair && self.detect.unwrap_or(self.pattern == "*")
+    }
+
+    pub fn reclaims(&self) -> RuleReclaim {
+        self.reclaim.unwrap_or(if self.set_acquires { RuleReclaim::All } else { RuleReclaim::Expiring })
     }
 }
 

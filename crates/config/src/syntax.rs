@@ -10,7 +10,7 @@ use crate::url::webhook::Webhook;
 use crate::url::{Address, Secret, Upstream};
 use crate::values::{
     AclLines, AuditFailurePolicy, CertUserField, ClientCertPolicy, DeadlockModeConfig, FileMode, LogFormat, LogLevel,
-    Mode, ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
+    Mode, RuleReclaim, ScriptReplyConfig, ScriptSha1, UnavailablePolicy, UpstreamAuth,
 };
 use lockgate_core::domain::{PriorityLevel, ReplicaRequirement};
 use lockgate_core::locks::victim::VictimPolicy;
@@ -121,6 +121,7 @@ fn keyword_index(value: &RawValue, keywords: &[&str]) -> Result<usize, String> {
 
 keyword_setting!(Mode: "on" => On, "shadow" => Shadow, "off" => Off);
 keyword_setting!(DeadlockModeConfig: "detect" => Detect, "prevent" => Prevent, "off" => Off);
+keyword_setting!(RuleReclaim: "expiring" => Expiring, "all" => All, "none" => None);
 keyword_setting!(UnavailablePolicy: "close" => Close, "error" => Error);
 keyword_setting!(ClientCertPolicy: "required" => Required, "optional" => Optional);
 keyword_setting!(CertUserField: "none" => None, "cn" => Cn, "san" => San);
@@ -202,6 +203,15 @@ impl SettingValue for bool {
     }
     fn to_toml(&self) -> String {
         self.to_string()
+    }
+}
+
+impl SettingValue for Option<RuleReclaim> {
+    fn from_toml(value: &RawValue) -> Result<Self, String> {
+        if value.as_text() == Some("") { Ok(None) } else { RuleReclaim::from_toml(value).map(Some) }
+    }
+    fn to_toml(&self) -> String {
+        toml_quoted(self.map_or("", RuleReclaim::name))
     }
 }
 

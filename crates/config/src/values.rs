@@ -39,6 +39,15 @@ pub enum DeadlockModeConfig {
     Off,
 }
 
+/// Which locks of a rule are written back after a failover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RuleReclaim {
+    /// Those that have an expiry.
+    Expiring,
+    All,
+    None,
+}
+
 /// What clients see while the upstream is unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnavailablePolicy {

@@ -72,7 +72,7 @@ pub use reports::Metrics;
 pub use service::LockService;
 pub use settings::{
     ConnectionPermit, DeadlockMode, FailoverSettings, LiveSetting, LockKeyRule, LockKeyRules, LockLimits, LockSettings,
-    MasterMode, ReloadableRules, RuleCounts, RuleEffect, UserLimits, UserQuota,
+    MasterMode, ReloadableRules, RuleCounts, RuleEffect, UserLimits, UserQuota, rejoin_ms,
 };
 pub use stats::{DurationHistogram, ShadowCounts, ShadowModeEstimator, ShadowedSetNx};
 pub use stop_waiting::StopWaiting;

@@ -1,23 +1,25 @@
 //! The state that the parts of reclaim share, and what they report to statistics, metrics and health.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use lockgate_core::domain::{Db, LockKey, MonotonicTime};
-use lockgate_core::reclaim::{DueCheck, HeldLeases, RoundTrip};
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::reclaim::{DueCheck, HeldLeases, Round, UnprotectedCounts};
 use lockgate_store::Store;
 
 use crate::peers::Membership;
 
-/// A client's flush explains an invalidation of all keys for this long.
-const FLUSH_REPLY_TIMEOUT_MS: u64 = 1000;
+/// Nodes of this format and later ones number their writes.
+pub const NUMBERING_FORMAT: u64 = 4;
 /// How long checks are screened after one has found its key absent.
 const SCREENING_MS: u64 = 60_000;
-const PENDING_FLUSHES_MAX: usize = 64;
+/// Further requests to read all locks are served, but not answered.
+const WAITING_CHECKS_MAX: usize = 1024;
 
 /// A snapshot of this node's reclaim state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,10 +37,10 @@ pub struct ReclaimStatus {
     pub protected_locks: u64,
     /// The registry's size, which `failover.memory` limits.
     pub registry_bytes: u64,
-    /// Held locks that did not fit into the registry.
-    pub locks_over_memory: u64,
-    /// Held locks whose values are too large for the registry.
-    pub oversized_locks: u64,
+    /// The locks that this node knows and cannot restore.
+    pub unprotected: UnprotectedCounts,
+    /// The live peers of formats 2 and 3. Beside them, a node restores only where a key is free.
+    pub unnumbered_nodes: Vec<String>,
     /// The live peers of format 1. A failover can lose the locks that they acknowledge.
     pub format_1_nodes: Vec<String>,
     /// Set while the upstream refuses a command that reclaim needs. The locks in the registry are then unprotected.
@@ -62,6 +64,8 @@ struct CheckScreening {
     passed: Vec<DueCheck>,
 }
 
+pub type OnChecked = Box<dyn FnOnce() + Send>;
+
 pub struct ReclaimState {
     counters: Mutex<ReclaimStatus>,
     /// What each master refuses, by its address.
@@ -71,12 +75,15 @@ pub struct ReclaimState {
     keys_to_inspect: Mutex<Vec<LockKey>>,
     screening: Mutex<CheckScreening>,
     pub inspection_requested: Notify,
-    /// The database (`None` for all) and time of each flush that a client has just sent.
-    pending_flushes: Mutex<Vec<(Option<Db>, MonotonicTime)>>,
+    /// What to do once all locks have been read again.
+    waiting_checks: Mutex<Vec<OnChecked>>,
+    pub full_check_requested: Notify,
     /// How many holds had begun when a database was last flushed, which may have deleted a roster.
     hold_count_at_flush: Mutex<Option<u64>>,
-    /// The epochs that were open at each node from which this one has inherited leases. `None` if it has inherited none.
-    inherited_epochs: Mutex<Option<Vec<String>>>,
+    /// This node has taken over locks of one that has stopped.
+    has_inherited_leases: AtomicBool,
+    /// Outside a cluster, the round in which this node has last opened an epoch.
+    last_round: Mutex<Option<Round>>,
     leases_of_lost_nodes: Mutex<Vec<HeldLeases>>,
     /// A server has stopped being a master. It may have had leases of this node even if the node never opened it, through a slot move.
     was_master_replaced: AtomicBool,
@@ -95,9 +102,11 @@ impl ReclaimState {
             keys_to_inspect: Mutex::default(),
             screening: Mutex::default(),
             inspection_requested: Notify::new(),
-            pending_flushes: Mutex::default(),
+            waiting_checks: Mutex::default(),
+            full_check_requested: Notify::new(),
             hold_count_at_flush: Mutex::default(),
-            inherited_epochs: Mutex::default(),
+            has_inherited_leases: AtomicBool::new(false),
+            last_round: Mutex::default(),
             leases_of_lost_nodes: Mutex::default(),
             was_master_replaced: AtomicBool::new(false),
             min_trusted_fence: AtomicU64::new(0),
@@ -117,7 +126,14 @@ impl ReclaimState {
         let leases = self.store.leases();
         let Some(gate) = leases.gate() else { return ReclaimStatus::default() };
         let usage = leases.usage();
-        let old_peers = self.membership.peers().into_iter().filter(|(_, peer)| peer.format_version < 2);
+        let peers = self.membership.peers();
+        let of_formats = |formats: Range<u64>| {
+            peers
+                .iter()
+                .filter(|(_, peer)| formats.contains(&peer.format_version))
+                .map(|(id, _)| id.to_string())
+                .collect()
+        };
         let mut closed = gate.epochs();
         closed.retain(|epoch| !epoch.is_open() && !epoch.is_ending() && !gate.is_open_at(&epoch.address));
         closed.dedup_by(|one, other| one.address == other.address);
@@ -125,12 +141,16 @@ impl ReclaimState {
             recovering_masters: closed.len() as u64,
             protected_locks: usage.leases as u64,
             registry_bytes: usage.bytes as u64,
-            locks_over_memory: usage.unprotected as u64,
-            oversized_locks: usage.oversized as u64,
-            format_1_nodes: old_peers.map(|(id, _)| id.to_string()).collect(),
+            unprotected: usage.unprotected,
+            unnumbered_nodes: of_formats(2..NUMBERING_FORMAT),
+            format_1_nodes: of_formats(0..2),
             refusal: self.refusals.lock().values().next().cloned(),
             ..self.counters.lock().clone()
         }
+    }
+
+    pub fn has_unnumbered_peers(&self) -> bool {
+        self.membership.roster().peers().values().any(|peer| peer.format_version < NUMBERING_FORMAT)
     }
 
     pub fn count_restored(&self, restored: u64, conflicts: u64) {
@@ -162,8 +182,8 @@ impl ReclaimState {
         self.min_trusted_fence.load(Ordering::Relaxed)
     }
 
-    pub fn request_inspection(&self, key: LockKey) {
-        self.keys_to_inspect.lock().push(key);
+    pub fn request_checks_of(&self, keys: impl IntoIterator<Item = LockKey>) {
+        self.keys_to_inspect.lock().extend(keys);
         self.inspection_requested.notify_one();
     }
 
@@ -198,7 +218,7 @@ impl ReclaimState {
     pub fn finish_screening(&self, checks: Vec<DueCheck>) {
         let leases = self.store.leases();
         let (held, ended): (Vec<_>, Vec<_>) =
-            checks.into_iter().partition(|check| leases.ledger(&check.key).has_lease(&check.key));
+            checks.into_iter().partition(|check| leases.ledger(&check.key).has_lock(&check.key));
         if !ended.is_empty() {
             self.on_leased_key_absent(leases.now());
         }
@@ -208,31 +228,29 @@ impl ReclaimState {
         }
     }
 
-    /// Records that a client has sent `FLUSHDB` for `db`, or `FLUSHALL`.
-    pub fn on_flush_sent(&self, db: Option<Db>, now: MonotonicTime) {
-        let mut pending = self.pending_flushes.lock();
-        pending.retain(|(_, sent_at)| now < sent_at.plus_ms(FLUSH_REPLY_TIMEOUT_MS));
-        if pending.len() < PENDING_FLUSHES_MAX {
-            pending.push((db, now));
+    /// Has all locks read again, because a database was flushed or swapped. `on_checked` runs afterwards.
+    pub fn request_full_check(&self, on_checked: OnChecked) {
+        self.raise_numbers();
+        let mut waiting = self.waiting_checks.lock();
+        if waiting.len() < WAITING_CHECKS_MAX {
+            waiting.push(on_checked);
         }
+        self.full_check_requested.notify_one();
     }
 
-    /// Handles an invalidation of all keys. If a client's flush explains it, the leases end without waiting for their checks.
+    pub fn take_waiting_checks(&self) -> Vec<OnChecked> {
+        std::mem::take(&mut self.waiting_checks.lock())
+    }
+
+    /// Makes the next number of each counter follow the clock. A counter that was swapped in may be below a peer's numbers, but not this node's.
+    fn raise_numbers(&self) {
+        let fences = self.store.fences();
+        self.store.leases().numbers().raise_all(fences.upstream_now_us() + fences.failover_offset_us());
+    }
+
+    /// Handles an invalidation of all keys.
     pub fn on_flush(&self, hold_count: u64) {
-        let leases = self.store.leases();
         *self.hold_count_at_flush.lock() = Some(hold_count);
-        let pending = std::mem::take(&mut *self.pending_flushes.lock());
-        let replied_at = leases.now();
-        // Of several flushes, the upstream may have refused some.
-        if let [(db, sent_at)] = pending[..]
-            && replied_at < sent_at.plus_ms(FLUSH_REPLY_TIMEOUT_MS)
-        {
-            for ledger in leases.ledgers() {
-                ledger
-                    .lock()
-                    .record_flush(|flushed| db.is_none_or(|db| db == flushed), RoundTrip::new(sent_at, replied_at));
-            }
-        }
     }
 
     /// Whether a lock was granted since the last flush. Only then is the roster written again, so that a flushed database stays empty.
@@ -253,6 +271,11 @@ impl ReclaimState {
             .fold(0, |sum, leases| sum.saturating_add(leases.count))
     }
 
+    /// Whether a lock may be held that no running node knows.
+    pub fn may_have_orphaned_locks(&self, now_unix_ms: u64) -> bool {
+        self.count_leases_of_lost_nodes(now_unix_ms) > 0 || self.membership.roster().locks_lost_at().is_some()
+    }
+
     pub fn mark_master_replaced(&self) {
         self.was_master_replaced.store(true, Ordering::Relaxed);
     }
@@ -261,17 +284,19 @@ impl ReclaimState {
         self.was_master_replaced.load(Ordering::Relaxed)
     }
 
-    pub fn mark_leases_inherited(&self, open_epochs: &[String]) {
-        let mut inherited = self.inherited_epochs.lock();
-        inherited.get_or_insert_with(|| open_epochs.to_vec()).retain(|epoch| open_epochs.contains(epoch));
+    pub fn mark_leases_inherited(&self) {
+        self.has_inherited_leases.store(true, Ordering::Relaxed);
     }
 
     pub fn has_inherited_leases(&self) -> bool {
-        self.inherited_epochs.lock().is_some()
+        self.has_inherited_leases.load(Ordering::Relaxed)
     }
 
-    /// Whether `epoch` may lack an inherited lease. One that was open at the sender has them all, and restoring them could undo a release.
-    pub fn may_lack_inherited_leases(&self, epoch: &str) -> bool {
-        self.inherited_epochs.lock().as_ref().is_some_and(|epochs| !epochs.iter().any(|open| open == epoch))
+    pub fn last_round(&self) -> Option<Round> {
+        self.last_round.lock().clone()
+    }
+
+    pub fn set_last_round(&self, round: Option<Round>) {
+        *self.last_round.lock() = round;
     }
 }

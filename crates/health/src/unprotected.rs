@@ -4,8 +4,8 @@ use super::{HealthReason, HealthReport};
 
 /// Points off the health score. Locks still work, so the status stays `ok` and the node stays ready.
 const UNPROTECTED_PENALTY: u8 = 15;
-/// Lower, because every rolling upgrade from format 1 passes through this state.
-const FORMAT_1_PENALTY: u8 = 5;
+/// Lower, because every rolling upgrade passes through this state.
+const OLD_FORMAT_PENALTY: u8 = 5;
 /// Lower, because it ends by itself.
 const LOST_NODE_PENALTY: u8 = 5;
 /// Maximum node IDs in one message.
@@ -18,12 +18,18 @@ pub struct UnprotectedLocks {
     pub over_memory: u64,
     /// This node's locks whose values are too large.
     pub oversized: u64,
+    /// This node's locks that are no string, hash or sorted set.
+    pub of_other_type: u64,
+    /// This node's locks that their rule's `reclaim` leaves out. That is intended, so they are no health reason.
+    pub left_out_by_rule: u64,
     /// An upper bound on the locks of nodes that ended without passing them on. Every node reports the same ones.
     pub of_lost_nodes: u64,
     /// The upstream's error, while it refuses a command that reclaim needs.
     pub refusal: Option<String>,
-    /// This node's locks that are unprotected only because of `refusal`.
+    /// This node's locks that are unprotected because of `refusal`, or that it may not read.
     pub refused: u64,
+    /// The IDs of the live peers of formats 2 and 3.
+    pub unnumbered_nodes: Vec<String>,
     /// The IDs of the live peers of format 1.
     pub format_1_nodes: Vec<String>,
     /// A lower bound on those peers' locks: they report only the locks that they renew.
@@ -32,11 +38,13 @@ pub struct UnprotectedLocks {
 
 impl UnprotectedLocks {
     /// The counts with their metric labels.
-    pub fn counts_by_reason(&self) -> [(&'static str, u64); 5] {
+    pub fn counts_by_reason(&self) -> [(&'static str, u64); 7] {
         [
             ("memory", self.over_memory),
             ("permission", self.refused),
             ("size", self.oversized),
+            ("type", self.of_other_type),
+            ("rule", self.left_out_by_rule),
             ("lost_node", self.of_lost_nodes),
             ("format_1", self.on_format_1_nodes),
         ]
@@ -49,7 +57,7 @@ impl UnprotectedLocks {
     /// The most serious first.
     fn reasons(&self) -> Vec<HealthReason> {
         let mut reasons = Vec::new();
-        if let Some(refusal) = &self.refusal {
+        if let Some(refusal) = self.refusal.as_deref().or((self.refused > 0).then_some("reading them")) {
             let message = format!(
                 "{} unprotected against a failover, because the upstream refuses a command that reclaim needs \
                  ({refusal}); give the URL's user the permissions in docs/deploy/permissions.md",
@@ -72,6 +80,14 @@ impl UnprotectedLocks {
             );
             reasons.push(HealthReason { code: "unprotected_size", penalty: UNPROTECTED_PENALTY, message });
         }
+        if self.of_other_type > 0 {
+            let message = format!(
+                "{} unprotected against a failover, because only strings, hashes and sorted sets are restored; narrow the \
+                 rule if these keys are data, or give it reclaim = \"none\"",
+                count_of_locks(self.of_other_type)
+            );
+            reasons.push(HealthReason { code: "unprotected_type", penalty: UNPROTECTED_PENALTY, message });
+        }
         if self.of_lost_nodes > 0 {
             let message = format!(
                 "up to {} unprotected against a failover, because a node ended without passing its leases on; a lock \
@@ -81,18 +97,30 @@ impl UnprotectedLocks {
             reasons.push(HealthReason { code: "unprotected_lost_node", penalty: LOST_NODE_PENALTY, message });
         }
         if !self.format_1_nodes.is_empty() {
-            let (named, others) = self.format_1_nodes.split_at(self.format_1_nodes.len().min(NAMED_NODES_MAX));
-            let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
             let message = format!(
-                "all locks taken through nodes of format 1 ({}{others}) are unprotected against a failover, including \
+                "all locks taken through nodes of format 1 ({}) are unprotected against a failover, including \
                  {} that they renew; upgrade these nodes",
-                named.join(", "),
+                list_nodes(&self.format_1_nodes),
                 self.on_format_1_nodes
             );
-            reasons.push(HealthReason { code: "unprotected_format_1", penalty: FORMAT_1_PENALTY, message });
+            reasons.push(HealthReason { code: "unprotected_format_1", penalty: OLD_FORMAT_PENALTY, message });
+        }
+        if !self.unnumbered_nodes.is_empty() {
+            let message = format!(
+                "beside nodes of format 2 or 3 ({}), a recovery restores a lock only where its key is free, and can bring back \
+                 one that was released; upgrade these nodes before a planned failover",
+                list_nodes(&self.unnumbered_nodes)
+            );
+            reasons.push(HealthReason { code: "mixed_formats", penalty: OLD_FORMAT_PENALTY, message });
         }
         reasons
     }
+}
+
+fn list_nodes(ids: &[String]) -> String {
+    let (named, others) = ids.split_at(ids.len().min(NAMED_NODES_MAX));
+    let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    named.join(", ") + &others
 }
 
 fn count_of_locks(count: u64) -> String {

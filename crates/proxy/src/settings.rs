@@ -98,6 +98,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         failover: FailoverSettings {
             reclaims: config.failover.reclaim,
             grace_ms: duration_ms(config.failover.grace),
+            rejoin_ms: lockgate_engine::rejoin_ms(duration_ms(config.failover.grace)),
             memory_bytes: config.failover.memory.0 as u64,
         },
         history_bytes_max: config.history.memory.0 as u64,

@@ -50,10 +50,13 @@ pub(crate) fn stored_leases_key(first_slot: Option<Slot>, node: &str, chunk: usi
     format!("lockgate:leases:{tag}{node}:{chunk}").into_bytes()
 }
 
+const TEST_LOCK_PREFIX: &str = "lockgate:test:";
+const TEST_COUNTER_PREFIX: &[u8] = b"lockgate:test:fence:";
+
 /// Returns the name of a lock on which Lockgate tests the upstream. In a cluster it is in `slot`.
 pub fn test_lock_name(id: &str, slot: Option<Slot>) -> Vec<u8> {
     let tag = slot.map(|slot| format!("{{{}}}:", slot.hash_tag())).unwrap_or_default();
-    format!("lockgate:test:{tag}{id}").into_bytes()
+    format!("{TEST_LOCK_PREFIX}{tag}{id}").into_bytes()
 }
 
 /// How the keys of fence counters and wait queues are named.
@@ -90,12 +93,24 @@ impl KeyLayout {
 
     #[inline]
     pub(crate) fn fence_counter_key(self, key: &LockKey) -> Cow<'static, [u8]> {
-        match self {
-            KeyLayout::Plain => Cow::Borrowed(FENCE_COUNTER_KEY),
-            KeyLayout::BySlot | KeyLayout::Sharded => {
-                let tag = Slot::for_key(&key.name).hash_tag();
-                Cow::Owned([FENCE_COUNTER_KEY, b":{", tag.as_bytes(), b"}"].concat())
-            }
+        // `lockgate check` waits for no recovery, and raising the real counter before one would hide what the master has lost.
+        if key.name.starts_with(TEST_LOCK_PREFIX.as_bytes()) {
+            return Cow::Owned(self.key_beside(TEST_COUNTER_PREFIX, key));
+        }
+        self.counter_key_of_slot(self.counter_slot(key))
+    }
+
+    /// The slot that has the counter of `key`; `None` if one counter serves the database.
+    #[inline]
+    pub(crate) fn counter_slot(self, key: &LockKey) -> Option<Slot> {
+        (self != KeyLayout::Plain).then(|| Slot::for_key(key.lock_name()))
+    }
+
+    #[inline]
+    pub(crate) fn counter_key_of_slot(self, slot: Option<Slot>) -> Cow<'static, [u8]> {
+        match slot.filter(|_| self != KeyLayout::Plain) {
+            None => Cow::Borrowed(FENCE_COUNTER_KEY),
+            Some(slot) => Cow::Owned([FENCE_COUNTER_KEY, b":{", slot.hash_tag().as_bytes(), b"}"].concat()),
         }
     }
 

@@ -11,6 +11,7 @@ use lockgate_core::domain::{Fence, LockKey};
 use lockgate_core::group::{ANY_SHARED_GROUP, is_group_marker};
 use lockgate_core::mode::LockMode;
 use lockgate_core::value::LockValue;
+use lockgate_upstream::link::MovePolicy;
 
 const FILTER_BITS: usize = 1 << 20;
 /// The filter is cleared when this many bits are set, so that at most one exclusive lock in 16 takes the slower scripts.
@@ -66,6 +67,7 @@ impl GroupArgs<'_> {
     pub fn append_to(&self, args: &mut ScriptArgs, last_arg: &[u8]) {
         let owner = self.key.holder().unwrap_or_default();
         args.add_keys(&group_keys(self.layout, &self.key.lock(), owner).each_ref().map(Vec::as_slice));
+        args.move_policy = MovePolicy::Wait;
         args.push(owner).push(self.node.as_bytes()).push_optional(self.clock_estimate_us).push(last_arg);
     }
 }

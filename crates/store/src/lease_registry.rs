@@ -1,4 +1,4 @@
-//! The ledgers of all keys, shared by the workers. A fact enters only from an epoch that this node has not left.
+//! The ledgers of all keys, shared by the workers. A record enters only from an epoch that this node has not left.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,11 +8,10 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::error::Result;
+use crate::reclaim::HighestNumbers;
 use lockgate_core::domain::Db;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::reclaim::KeyState;
-use lockgate_core::reclaim::SetLockKeys;
-use lockgate_core::reclaim::{Fact, Ledger, LedgerUsage, MasterTime, RoundTrip};
+use lockgate_core::reclaim::{KeyState, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::epoch::{Epoch, EpochGate};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
@@ -22,18 +21,38 @@ const LEDGER_SHARDS: usize = 32;
 /// Each shard gets at least this much memory, so a very small limit has fewer shards.
 const SHARD_BYTES_MIN: u64 = 1 << 20;
 
-/// Where and when a request ran.
+/// Whether a request has got a number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Numbering {
+    Number(u64),
+    /// It has changed no lock.
+    Unchanged,
+    /// It has none, but its key was read and recorded afterwards.
+    Read,
+    Failed,
+}
+
+impl Numbering {
+    /// Parses the first element of the reply of `lua/numbered.lua`.
+    #[inline]
+    pub fn from_reply(number: u64) -> Numbering {
+        match number {
+            0 => Numbering::Unchanged,
+            UNNUMBERED => Numbering::Failed,
+            number => Numbering::Number(number),
+        }
+    }
+}
+
+/// Where and in which order a request ran.
 #[derive(Debug, Clone)]
 pub struct Receipt {
     /// `None` without reclaim.
-    epoch: Option<Arc<Epoch>>,
-    trip: RoundTrip,
-}
-
-/// Stands for a request that asks for the master's time.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Timing {
-    reroute_count: u64,
+    pub(crate) epoch: Option<Arc<Epoch>>,
+    pub(crate) numbering: Numbering,
+    /// The index of the call in its batch.
+    pub(crate) position: u8,
+    pub(crate) replied_at: MonotonicTime,
 }
 
 /// The default registry keeps nothing.
@@ -41,7 +60,8 @@ pub(crate) struct Timing {
 pub struct LeaseRegistry {
     gate: Option<Arc<EpochGate>>,
     ledgers: Box<[Mutex<Ledger>]>,
-    set_locks: SetLockKeys,
+    rules: RecordRules,
+    numbers: HighestNumbers,
     started_at: Instant,
     /// The longest lease that another node may have granted.
     pub(crate) lease_max_ms: u64,
@@ -50,45 +70,45 @@ pub struct LeaseRegistry {
     is_check_due: AtomicBool,
     /// Notified when checks may be due.
     pub check_requested: Notify,
-    is_mark_due: AtomicBool,
-    mark_requested: Notify,
+    is_count_due: AtomicBool,
+    count_requested: Notify,
 }
 
 impl Default for LeaseRegistry {
     fn default() -> Self {
-        let without_room = LeaseRegistry::new(0, 0);
+        let without_room = LeaseRegistry::new(0, 0, RecordRules::default());
         LeaseRegistry { gate: None, ..without_room }
     }
 }
 
 impl LeaseRegistry {
-    pub fn new(bytes_max: u64, lease_max_ms: u64) -> LeaseRegistry {
+    pub fn new(bytes_max: u64, lease_max_ms: u64, rules: RecordRules) -> LeaseRegistry {
         let shards = usize::try_from(bytes_max / SHARD_BYTES_MIN).unwrap_or(usize::MAX).clamp(1, LEDGER_SHARDS);
         let shards = 1 << shards.ilog2();
         let shard_bytes = usize::try_from(bytes_max).unwrap_or(usize::MAX) / shards;
         LeaseRegistry {
             gate: Some(Arc::default()),
-            ledgers: (0..shards).map(|_| Mutex::new(Ledger::new(shard_bytes))).collect(),
-            set_locks: SetLockKeys::default(),
+            ledgers: (0..shards).map(|_| Mutex::new(Ledger::new(shard_bytes, rules.clone()))).collect(),
+            rules,
+            numbers: HighestNumbers::default(),
             started_at: Instant::now(),
             lease_max_ms,
             has_peers: AtomicBool::new(false),
             knows_other_nodes: AtomicBool::new(false),
             is_check_due: AtomicBool::new(false),
             check_requested: Notify::new(),
-            is_mark_due: AtomicBool::new(false),
-            mark_requested: Notify::new(),
+            is_count_due: AtomicBool::new(false),
+            count_requested: Notify::new(),
         }
     }
 
-    #[must_use]
-    pub fn with_set_locks(mut self, set_locks: SetLockKeys) -> Self {
-        self.ledgers.iter_mut().for_each(|ledger| ledger.get_mut().use_set_locks(set_locks.clone()));
-        LeaseRegistry { set_locks, ..self }
+    pub fn is_set_lock(&self, key: &LockKey) -> bool {
+        (self.rules.policy_of)(&key.name).is_set_lock
     }
 
-    pub fn is_set_lock(&self, key: &LockKey) -> bool {
-        self.set_locks.contains(&key.name)
+    #[inline]
+    pub fn numbers(&self) -> &HighestNumbers {
+        &self.numbers
     }
 
     /// The gate that lock scripts must pass; `None` without reclaim.
@@ -123,26 +143,6 @@ impl LeaseRegistry {
         self.knows_other_nodes.store(knows_other_nodes, Ordering::Relaxed);
     }
 
-    /// Whether a request that is sent now should report the master's time, because another node may have to order it against its own.
-    #[inline]
-    pub(crate) fn timing(&self) -> Option<Timing> {
-        let is_needed = self.has_peers() || self.knows_other_nodes.load(Ordering::Relaxed);
-        is_needed.then(|| self.required_timing()).flatten()
-    }
-
-    /// Like [`Self::timing`], also on a lone node.
-    #[inline]
-    pub(crate) fn required_timing(&self) -> Option<Timing> {
-        self.gate.as_ref().map(|gate| Timing { reroute_count: gate.reroute_count() })
-    }
-
-    /// Adds the time that the master has reported to `receipt`, unless a cluster may have passed the request to another master.
-    pub(crate) fn add_master_time(&self, receipt: &mut Receipt, timing: Timing, unix_us: u64) {
-        let is_same_master = self.gate.as_ref().is_some_and(|gate| gate.reroute_count() == timing.reroute_count);
-        let epoch = receipt.epoch.as_ref().filter(|_| is_same_master);
-        receipt.trip.ran_at = epoch.and_then(|epoch| MasterTime::new(&epoch.identity.epoch_name, unix_us));
-    }
-
     /// Asks the watch link to take the checks that are due.
     pub fn request_checks(&self) {
         self.is_check_due.store(true, Ordering::SeqCst);
@@ -160,18 +160,18 @@ impl LeaseRegistry {
         self.is_check_due.swap(false, Ordering::SeqCst)
     }
 
-    /// Asks for a new mark on the masters, because a write was acknowledged.
+    /// Asks for the number of leases to be stored on the masters.
     #[inline]
-    pub fn request_mark(&self) {
-        if !self.is_mark_due.load(Ordering::Relaxed) && !self.is_mark_due.swap(true, Ordering::AcqRel) {
-            self.mark_requested.notify_one();
+    pub fn request_lease_count(&self) {
+        if !self.is_count_due.load(Ordering::Relaxed) && !self.is_count_due.swap(true, Ordering::AcqRel) {
+            self.count_requested.notify_one();
         }
     }
 
-    /// Resolves when a mark was requested since the last call resolved.
-    pub async fn wait_for_mark_request(&self) {
-        while !self.is_mark_due.swap(false, Ordering::AcqRel) {
-            self.mark_requested.notified().await;
+    /// Resolves when that was requested since the last call resolved.
+    pub async fn wait_for_count_request(&self) {
+        while !self.is_count_due.swap(false, Ordering::AcqRel) {
+            self.count_requested.notified().await;
         }
     }
 
@@ -182,26 +182,35 @@ impl LeaseRegistry {
         MonotonicTime((elapsed.as_secs() + 1) * 1_000_000 + u64::from(elapsed.subsec_micros()))
     }
 
-    /// The receipt for a request to `epoch` that has just been answered.
+    /// Records the state in which a request has left `key`, and the holds that it has released, each with the longest lease that it can have
+    /// had. Fails if this node has left the epoch. The request then counts as unanswered, because its effect is not restored.
     #[inline]
-    pub fn receipt(&self, epoch: Option<Arc<Epoch>>, sent_at: MonotonicTime) -> Receipt {
-        Receipt { epoch, trip: RoundTrip::new(sent_at, self.now()) }
-    }
-
-    /// Records `fact`, unless this node has left the epoch. The request then counts as unanswered, because its effect is not restored.
-    #[inline]
-    pub fn record(&self, key: &LockKey, fact: Fact<'_>, receipt: &Receipt) -> Result<()> {
-        let Some(epoch) = &receipt.epoch else { return Ok(()) };
-        // A recovery leaves the epoch before it locks the ledger, so it either finds this fact or has caused its rejection.
+    pub fn record<'a>(
+        &self,
+        key: &LockKey,
+        (state, origin): (KeyState<'_>, Origin),
+        released: impl IntoIterator<Item = (Release<'a>, u64)>,
+        receipt: &Receipt,
+    ) -> Result<()> {
+        let Receipt { epoch: Some(epoch), numbering, position, replied_at } = receipt else { return Ok(()) };
+        // A recovery leaves the epoch before it locks the ledger, so it either finds this record or has caused its rejection.
         let mut ledger = self.ledger(key);
         if epoch.is_left() {
             return Err(CallError::Lost(MASTER_CHANGED_MESSAGE.into()).into());
         }
-        ledger.record(key, fact, receipt.trip);
-        // A check that finds a lock gone may follow a flush, after which the database should stay empty.
-        if !matches!(fact, Fact::Read(KeyState::Absent)) {
-            self.request_mark();
+        let number = if let Numbering::Number(number) = numbering { *number } else { 0 };
+        // The ledger still has the hold that has ended, and so knows its lease.
+        for (release, left_max_ms) in released {
+            ledger.record_release(key, release, number, left_max_ms, *replied_at);
         }
+        match numbering {
+            Numbering::Number(_) => {
+                ledger.record(key, Record { number, position: *position, state, origin }, *replied_at)
+            }
+            Numbering::Read => {}
+            Numbering::Unchanged | Numbering::Failed => ledger.record_unreadable(key, origin, *replied_at),
+        }
+        self.request_lease_count();
         Ok(())
     }
 
@@ -227,11 +236,11 @@ impl LeaseRegistry {
         self.ledgers[self.index_of_hash(key_hash)].lock().lease_value(key_hash, db, name).map(read)
     }
 
-    /// The value of that lease, and when it was acknowledged.
+    /// `None` unless the key is a lock of this node. If that is protected, its value follows.
     #[inline]
-    pub fn find_lease(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<(Arc<[u8]>, MonotonicTime)> {
+    pub fn find_lock(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<Option<Arc<[u8]>>> {
         let ledger = self.ledgers[self.index_of_hash(key_hash)].lock();
-        ledger.lease(key_hash, db, name).map(|(value, acknowledged_at)| (value.into(), acknowledged_at))
+        ledger.lock_value(key_hash, db, name).map(|value| value.ok().map(Arc::from))
     }
 
     pub fn ledgers(&self) -> &[Mutex<Ledger>] {
@@ -245,8 +254,7 @@ impl LeaseRegistry {
                 entries: all.entries + one.entries,
                 leases: all.leases + one.leases,
                 bytes: all.bytes + one.bytes,
-                unprotected: all.unprotected + one.unprotected,
-                oversized: all.oversized + one.oversized,
+                unprotected: all.unprotected.plus(one.unprotected),
                 has_forgotten_ends: all.has_forgotten_ends || one.has_forgotten_ends,
             }
         })

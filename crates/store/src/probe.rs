@@ -4,15 +4,12 @@ use std::sync::LazyLock;
 
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::reply::{Reply, command_to_resp};
-use crate::script::loader::{assemble_script, assemble_wrapped_script};
+use crate::script::loader::assemble_script;
 use lockgate_core::fair::{KeyKind, KeyProbe};
 use lockgate_upstream::call::Caller;
 
 /// The script is always sent as text, because a probe between a client's commands cannot be repeated in its place.
 static PROBE_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("probe.lua"));
-
-static SNAPSHOT_PROBE_SCRIPT: LazyLock<String> =
-    LazyLock::new(|| assemble_wrapped_script("probe_snapshot.lua", "probe.lua"));
 
 /// A read of one key.
 #[derive(Debug, Clone)]
@@ -21,26 +18,8 @@ pub struct ProbeRequest(Vec<u8>);
 impl ProbeRequest {
     /// Looks for `tokens` in the key `name`, and returns up to `members_max` of its members.
     pub fn new<'a>(name: &'a [u8], tokens: impl IntoIterator<Item = &'a [u8]>, members_max: usize) -> ProbeRequest {
-        ProbeRequest::of_script(&PROBE_SCRIPT, name, tokens, members_max)
-    }
-
-    /// Like [`Self::new`], and also reads the snapshot of a hash or sorted set.
-    pub(crate) fn with_snapshot<'a>(
-        name: &'a [u8],
-        tokens: impl IntoIterator<Item = &'a [u8]>,
-        members_max: usize,
-    ) -> ProbeRequest {
-        ProbeRequest::of_script(&SNAPSHOT_PROBE_SCRIPT, name, tokens, members_max)
-    }
-
-    fn of_script<'a>(
-        script: &'a str,
-        name: &'a [u8],
-        tokens: impl IntoIterator<Item = &'a [u8]>,
-        members_max: usize,
-    ) -> ProbeRequest {
         let members_max = members_max.to_string();
-        let mut command: Vec<&[u8]> = vec![b"EVAL", script.as_bytes(), b"1", name, members_max.as_bytes()];
+        let mut command: Vec<&[u8]> = vec![b"EVAL", PROBE_SCRIPT.as_bytes(), b"1", name, members_max.as_bytes()];
         for token in tokens {
             command.push(token);
         }
@@ -61,29 +40,29 @@ pub(crate) fn parse_probe_reply(reply: Reply) -> Result<KeyProbe> {
     if let Reply::Error(line) = reply {
         return Err(StoreError::from_error_line(line));
     }
-    let (fields, snapshot) = match reply.as_array()? {
-        [Reply::Array(fields), Reply::Text(snapshot)] => (&fields[..], Some(snapshot.clone())),
-        [Reply::Array(fields)] => (&fields[..], None),
-        fields => (fields, None),
-    };
-    let [Reply::Text(kind), Reply::Integer(size), Reply::Integer(pttl), Reply::Integer(stored), members @ ..] = fields
+    let [Reply::Text(kind), Reply::Integer(size), Reply::Integer(pttl), Reply::Integer(stored), members @ ..] =
+        reply.as_array()?
     else {
         return Err(unexpected_reply());
     };
     let text = |member: &Reply| if let Reply::Text(text) = member { Some(text.clone()) } else { None };
     Ok(KeyProbe {
-        kind: match &kind[..] {
-            b"none" => KeyKind::Absent,
-            b"string" => KeyKind::String,
-            b"hash" => KeyKind::Hash,
-            b"zset" => KeyKind::SortedSet,
-            _ => KeyKind::Other,
-        },
+        kind: parse_key_kind(kind),
         size: u32::try_from(*size).unwrap_or(u32::MAX),
         left_ms: u64::try_from(*pttl).ok(),
         stored_mask: u32::try_from(*stored).unwrap_or(0),
         members: members.iter().filter(|_| kind != b"string").filter_map(text).collect(),
         value: members.first().filter(|_| kind == b"string").and_then(text),
-        snapshot,
     })
+}
+
+/// Parses the reply to `TYPE`.
+pub(crate) fn parse_key_kind(name: &[u8]) -> KeyKind {
+    match name {
+        b"none" => KeyKind::Absent,
+        b"string" => KeyKind::String,
+        b"hash" => KeyKind::Hash,
+        b"zset" => KeyKind::SortedSet,
+        _ => KeyKind::Other,
+    }
 }

@@ -38,12 +38,6 @@ impl Reply {
         if let Reply::Integer(number) = self { Ok(*number) } else { Err(unexpected_reply()) }
     }
 
-    /// The reply to `TIME`, in Unix µs.
-    pub(crate) fn as_time_us(&self) -> Option<u64> {
-        let [Reply::Text(secs), Reply::Text(micros)] = self.as_array().ok()? else { return None };
-        parse_time_us(secs, micros).ok()
-    }
-
     pub fn as_array(&self) -> Result<&[Reply]> {
         if let Reply::Array(elements) = self { Ok(elements) } else { Err(unexpected_reply()) }
     }

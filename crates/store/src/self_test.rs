@@ -58,19 +58,12 @@ impl<'a> SelfTest<'a> {
         caller: &impl Caller,
         key: &LockKey,
     ) -> Result<SharedLockFailure, SelfTestFailure> {
-        let (layout, fences) = (self.store.key_layout(), self.store.fences());
-        let counter = layout.fence_counter_key(key);
-        let is_counter_new = send(caller, &[b"EXISTS", &counter]).await.is_ok_and(|reply| reply == b":0\r\n");
+        let layout = self.store.key_layout();
         let outcome = match self.run_exclusive_steps(caller, key).await {
             Ok(()) => Ok(self.run_shared_steps(caller, key).await.err()),
             Err(failure) => Err(failure),
         };
-        // Whatever cannot be deleted expires, except for the counter, which is the one that nodes use.
-        let _ = send(caller, &[b"DEL", &key.name, &layout.queue_key(key)]).await;
-        if is_counter_new {
-            let args = ScriptArgs::new(&[&counter], &[fences.max_seen_fence().to_string().as_bytes(), b""]);
-            let _ = self.runner.run(&script::UNDO, caller, &args).await;
-        }
+        let _ = send(caller, &[b"DEL", &key.name, &layout.queue_key(key), &layout.fence_counter_key(key)]).await;
         outcome
     }
 

@@ -20,11 +20,11 @@ use crate::nodes::CoordinationStore;
 use crate::plain::{self, NativeSetNxError};
 use crate::quorum::round::{Quorum, QuorumCaller};
 use crate::quorum::{GuardReview, QuorumCommands, TurnNotice};
-use crate::reclaim::ReclaimStore;
+use crate::reclaim::{KeyReader, ReclaimStore};
 use crate::reply::Reply;
 use crate::scan::{LockScanPage, ScanRequest};
 use crate::script::{self, ScriptArgs};
-use crate::scripted::decode::{ScriptReplyDecoder, parse_import_outcome};
+use crate::scripted::decode::{ScriptReplyDecoder, ended_value, parse_import_outcome};
 use crate::scripted::encode::ScriptEncoder;
 use crate::scripted::runner::{ScriptRunner, abandoned_error};
 use crate::scripted::store::ScriptedStore;
@@ -32,6 +32,7 @@ use crate::transition::*;
 use lockgate_core::domain::{Fence, LockKey, WallClock};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::{CandidateWaiter, HandOverTask, KeyMask, LocalGrantee};
+use lockgate_core::reclaim::{Origin, Release};
 use lockgate_core::value::owner_of;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_upstream::call::CallError;
@@ -54,7 +55,7 @@ macro_rules! dispatch {
 pub struct Store {
     encoder: ScriptEncoder,
     decoder: ScriptReplyDecoder,
-    script_runner: ScriptRunner,
+    script_runner: Arc<ScriptRunner>,
     quorum: Arc<Quorum>,
     quorum_commands: QuorumCommands,
     guard_review: GuardReview,
@@ -72,6 +73,7 @@ impl Store {
             fences: fences.clone(),
             leases,
             capabilities: capabilities.clone(),
+            configured_layout: KeyLayout::Plain,
             change_hints,
             freezes,
             groups: quorum.groups.clone(),
@@ -81,16 +83,23 @@ impl Store {
         let (configured_layout, queue_ttl_ms) = (KeyLayout::Plain, queue_ttl_ms.into());
         let encoder = ScriptEncoder { node, fences, configured_layout, capabilities, queue_ttl_ms };
         let (quorum_commands, guard_review) = (QuorumCommands::new(quorum.clone()), GuardReview::new(quorum.clone()));
-        Store { encoder, decoder, script_runner, quorum, quorum_commands, guard_review }
+        Store { encoder, decoder, script_runner: Arc::new(script_runner), quorum, quorum_commands, guard_review }
     }
 
-    pub fn with_key_layout(self, configured_layout: KeyLayout) -> Self {
-        Store { encoder: ScriptEncoder { configured_layout, ..self.encoder }, ..self }
+    pub fn with_key_layout(mut self, layout: KeyLayout) -> Self {
+        self.encoder.configured_layout = layout;
+        self.unshared_runner().configured_layout = layout;
+        self
     }
 
     /// Makes the store keep the leases that it acknowledges in `leases`.
-    pub fn with_lease_registry(self, leases: LeaseRegistry) -> Self {
-        Store { script_runner: ScriptRunner { leases: Arc::new(leases), ..self.script_runner }, ..self }
+    pub fn with_lease_registry(mut self, leases: LeaseRegistry) -> Self {
+        self.unshared_runner().leases = Arc::new(leases);
+        self
+    }
+
+    fn unshared_runner(&mut self) -> &mut ScriptRunner {
+        Arc::get_mut(&mut self.script_runner).expect("a store is configured before it is used")
     }
 
     #[inline]
@@ -99,7 +108,7 @@ impl Store {
     }
 
     pub fn reclaim_store(&self) -> ReclaimStore<'_> {
-        ReclaimStore { runner: &self.script_runner, key_layout: self.key_layout(), node: self.node() }
+        ReclaimStore { runner: &self.script_runner, node: self.node() }
     }
 
     #[inline]
@@ -368,9 +377,9 @@ impl Store {
     ) -> Result<ReleaseScriptReply> {
         let input = GrantInput { key, is_rule_key: false, offered_waiters, context };
         match reply {
-            ScriptReply::Raw(reply, receipt) => {
-                let reply = self.decoder.decode_release(&reply, &input, is_forced)?;
-                self.script_runner.recorder(&receipt).release(&input, &reply).map(|()| reply)
+            ScriptReply::Raw(raw, receipt) => {
+                let reply = self.decoder.decode_release(&raw, &input, is_forced)?;
+                self.script_runner.recorder(&receipt).release(&input, &reply, ended_value(&raw)).map(|()| reply)
             }
             ScriptReply::Release(result) => Ok(*result),
             ScriptReply::Acquire(_) => Err(unexpected_reply()),
@@ -530,13 +539,13 @@ impl Store {
         let encode = |_| {
             let mut args = ScriptArgs::new(&[&key.name], &[value]);
             args.push_optional(left_max_ms);
-            Ok((&*script::UNDO, args))
+            Ok((&*script::UNDO, args.with_only_first_key_needed()))
         };
-        let (reply, receipt) = self.script_runner.run_admitted(caller, &key.name, encode).await?;
+        let (reply, receipt) = self.script_runner.run_admitted(caller, key, encode).await?;
         if reply?.as_integer()? != 1 {
             return Ok(false);
         }
-        self.script_runner.recorder(&receipt).end(key, Fence(0)).map(|()| true)
+        self.script_runner.recorder(&receipt).end(key, Release::Token(value)).map(|()| true)
     }
 
     /// Whether a call that has waited for its master from `since` until now counts as held back.
@@ -562,13 +571,17 @@ impl Store {
                 Err(error) => return Err(NativeSetNxError::Refused(error.to_string())),
             }
         }
-        let sent_at = self.leases().now();
         if !plain::send_native_set_nx(client, service, args).await? {
             return Ok(false);
         }
-        let receipt = self.leases().receipt(epoch, sent_at);
-        let recorded = self.script_runner.recorder(&receipt).set_nx(key, args.value, args.lease);
-        recorded.map(|()| true).map_err(|_| NativeSetNxError::Call(CallError::Lost(MASTER_CHANGED_MESSAGE.into())))
+        let Some(epoch) = epoch else { return Ok(true) };
+        let reader = KeyReader { runner: &self.script_runner };
+        match reader.record_after_write(service, key, &epoch, Origin::Take).await {
+            Ok(true) => {}
+            Ok(false) => self.leases().ledger(key).record_unreadable(key, Origin::Take, self.leases().now()),
+            Err(_) => return Err(NativeSetNxError::Call(CallError::Lost(MASTER_CHANGED_MESSAGE.into()))),
+        }
+        Ok(true)
     }
 
     /// Writes a lock if its key does not exist. Fences issued afterwards are higher than the imported one.
@@ -582,6 +595,6 @@ impl Store {
             }
             Ok((&*script::IMPORT, args))
         };
-        parse_import_outcome(&self.script_runner.run_admitted(caller, &key.name, encode).await?.0?)
+        parse_import_outcome(&self.script_runner.run_admitted(caller, key, encode).await?.0?)
     }
 }

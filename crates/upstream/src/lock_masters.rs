@@ -8,7 +8,6 @@ use crate::cluster::slot::Slot;
 use crate::cluster::state::ClusterState;
 use crate::links::ServerLinks;
 use crate::router::Router;
-use lockgate_core::hash::stable_hash;
 
 /// The keys of one master: all keys, or those of its slots in a cluster.
 #[derive(Clone, Debug, Default)]
@@ -16,14 +15,11 @@ pub struct KeyRange(Option<(Arc<SlotMap>, usize)>);
 
 impl KeyRange {
     pub fn contains(&self, key: &[u8]) -> bool {
-        self.0.as_ref().is_none_or(|(map, index)| map.master_index(Slot::for_key(key)) == Some(*index))
+        self.0.is_none() || self.has_slot(Slot::for_key(key))
     }
 
-    /// Identifies the master's slots, whichever server has them. It takes a pass over all slots.
-    pub fn slots_hash(&self) -> u64 {
-        let Some((map, index)) = &self.0 else { return 0 };
-        let slots = (0..).map_while(Slot::from_number).map(|slot| u8::from(map.master_index(slot) == Some(*index)));
-        stable_hash(&[&slots.collect::<Vec<u8>>()])
+    pub fn has_slot(&self, slot: Slot) -> bool {
+        self.0.as_ref().is_none_or(|(map, index)| map.master_index(slot) == Some(*index))
     }
 
     /// Whether both are from the same reading of the slot map. If not, they may still have the same keys.

@@ -25,8 +25,6 @@ pub struct KeyProbe {
     pub members: Vec<Vec<u8>>,
     /// The value of a string, if it was read. A long one may be truncated.
     pub value: Option<Vec<u8>>,
-    /// The [snapshot](crate::reclaim::Snapshot) of a hash or sorted set, if that was requested and the key can be a lock.
-    pub snapshot: Option<Vec<u8>>,
 }
 
 impl KeyProbe {

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::entry::{Entry, Tracking};
+use super::entry::{Entry, Role, Tracking};
 use crate::domain::MonotonicTime;
 
 /// How long a new lease waits for its check. Most locks are released before that.
@@ -27,14 +27,14 @@ impl CheckQueue {
     }
 
     pub fn schedule_with_lease(&mut self, at: usize, entry: &mut Entry) {
-        if entry.is_lease() && entry.tracking != Tracking::QueuedWithLease {
+        if entry.role == Role::Lock && entry.tracking != Tracking::QueuedWithLease {
             entry.tracking = Tracking::QueuedWithLease;
             self.urgent.push(at as u32);
         }
     }
 
     pub fn schedule_urgently(&mut self, at: usize, entry: &mut Entry) {
-        if entry.is_lease() && entry.tracking == Tracking::Idle {
+        if entry.role == Role::Lock && entry.tracking == Tracking::Idle {
             entry.tracking = Tracking::Queued;
             self.urgent.push(at as u32);
         }

@@ -1,16 +1,15 @@
 //! Keeps a ledger true. A hold can end without this node: by expiry, through another node, or around Lockgate. So a lease that outlives
 //! its first second is read once, which makes the upstream report the key's next change.
 
-use super::entry::{Entry, EntryKind, Tracking};
+use super::entry::{Role, Tracking};
 use super::ledger::Ledger;
-use super::set_locks::is_unlimited;
 use crate::domain::{LockKey, MonotonicTime};
 use crate::value::is_same_hold;
 
 /// A lease that the upstream has confirmed this recently is not read yet.
 const RECENTLY_CONFIRMED_MS: u64 = 500;
-/// With peers, an entry is kept at least this long. A peer may still have a lease for an ended hold, or have extended a library's lease.
-pub const NOTE_RETENTION_MS: u64 = 60_000;
+/// With peers, an entry is kept at least this long, because a peer may still have an older record of its key.
+pub const PEER_RETENTION_MS: u64 = 60_000;
 /// One sweep visits this fraction of the entries.
 const SWEEP_DIVISOR: usize = 8;
 const SWEEP_ENTRIES_MIN: usize = 1024;
@@ -30,10 +29,10 @@ impl Ledger {
             && let Some(at) = self.checks.pop_due(now)
         {
             let Some(entry) = self.entries.get_mut(at) else { continue };
-            let is_recent = now < entry.replied_at.plus_ms(RECENTLY_CONFIRMED_MS);
+            let is_recent = entry.age_ms(now) < RECENTLY_CONFIRMED_MS;
             match std::mem::replace(&mut entry.tracking, Tracking::Idle) {
                 Tracking::Idle => {}
-                _ if !entry.is_lease() => {}
+                _ if entry.role != Role::Lock => {}
                 Tracking::Queued if entry.until <= now => {}
                 Tracking::Queued if is_recent => self.checks.schedule(at, entry, now),
                 queued => due.push(DueCheck { key: entry.key(), needs_lease: queued == Tracking::QueuedWithLease }),
@@ -41,21 +40,21 @@ impl Ledger {
         }
     }
 
-    /// Whether `value` belongs to this node's lease on `key`, or there is no such lease.
+    /// Whether `value` belongs to this node's lock on `key`, or there is no such lock.
     pub fn agrees_with(&self, key: &LockKey, value: Option<&[u8]>) -> bool {
-        let lease = self.find(key).map(|at| &self.entries[at]).filter(|entry| entry.is_lease());
-        lease.is_none_or(|lease| value.is_some_and(|value| is_same_hold(value, lease.value())))
+        let lock = self.find(key).map(|at| &self.entries[at]).filter(|entry| entry.role == Role::Lock);
+        lock.is_none_or(|lock| lock.is_lease() && value.is_some_and(|value| is_same_hold(value, lock.value())))
     }
 
-    /// Schedules a check of a key that may have changed. Returns whether this node has a lease on it.
+    /// Schedules a check of a key that may have changed. Returns whether it is a lock of this node.
     pub fn on_key_changed(&mut self, key: &LockKey) -> bool {
         let Some(at) = self.find(key) else { return false };
         match &mut self.entries[at] {
             // A library changes its lease with ordinary commands.
-            entry if entry.kind == EntryKind::LibraryLease => self.checks.schedule_with_lease(at, entry),
+            entry if entry.fence() == 0 => self.checks.schedule_with_lease(at, entry),
             entry => self.checks.schedule_urgently(at, entry),
         }
-        self.entries[at].is_lease()
+        self.entries[at].role == Role::Lock
     }
 
     /// Schedules another check, because this one failed or armed no tracking.
@@ -67,7 +66,7 @@ impl Ledger {
 
     /// Schedules a check of every lease: the upstream has stopped tracking them. With `were_flushed` the checks are due at once.
     pub fn on_tracking_lost(&mut self, were_flushed: bool, now: MonotonicTime) {
-        for (at, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.is_lease()) {
+        for (at, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.role == Role::Lock) {
             if were_flushed && matches!(entry.tracking, Tracking::Idle | Tracking::Queued) {
                 entry.tracking = Tracking::QueuedAtOnce;
                 self.checks.urgent.push(at as u32);
@@ -82,22 +81,20 @@ impl Ledger {
         let (capacity, start) = (self.entries.capacity(), self.checks.sweep_cursor);
         let end = (start + (capacity / SWEEP_DIVISOR).max(SWEEP_ENTRIES_MIN)).min(capacity);
         for at in start..end {
-            let is_over = |entry: &&mut Entry| entry.until <= now || (!entry.is_lease() && is_unlimited(entry.until));
-            let Some(entry) = self.entries.get_mut(at).filter(is_over) else { continue };
-            if has_peers && entry.kind == EntryKind::LibraryLease && !entry.is_expiry_checked {
-                entry.is_expiry_checked = true;
-                self.checks.schedule_with_lease(at, entry);
+            let Some(entry) = self.entries.get_mut(at) else { continue };
+            if entry.role == Role::Lock && entry.until > now {
                 continue;
             }
-            let is_note = has_peers && now < entry.replied_at.plus_ms(NOTE_RETENTION_MS);
-            if entry.keep_until() <= now && !is_note {
+            // A peer may have extended the lock without knowing that it is one.
+            if has_peers && entry.role == Role::Lock && !entry.is_expiry_checked && entry.fence() == 0 {
+                entry.is_expiry_checked = true;
+                self.checks.schedule_with_lease(at, entry);
+            } else if has_peers && entry.age_ms(now) < PEER_RETENTION_MS && entry.omitted.is_none() {
+                continue;
+            } else if entry.role == Role::Lock {
+                self.end_state(at, now);
+            } else if entry.keep_until() <= now {
                 self.remove(at);
-            } else if entry.keep_until() <= now && entry.kind == EntryKind::FencedLease {
-                // A peer may have extended this hold, but the earlier ones have ended.
-                self.update(at, |entry| {
-                    entry.end_lease();
-                    entry.fence -= 1;
-                });
             }
         }
         self.checks.sweep_cursor = if end < capacity { end } else { 0 };

@@ -1,51 +1,35 @@
-//! What a node knows about one lock key.
+//! A node's latest record of one key.
 
 use std::ops::Range;
 
-use super::set_locks::{UNLIMITED_END_RETENTION_MS, is_unlimited};
-use super::snapshot::is_snapshot;
-use super::trip::{MasterTime, RoundTrip};
+use super::record::{CounterId, NO_EXPIRY};
+use super::unprotected::Unprotected;
 use crate::domain::{Db, LockKey, MonotonicTime, lock_name_of};
-use crate::hash::stable_hash;
-use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
+use crate::value::LockValue;
 
-/// A library's lock with a longer value is not protected.
-pub const LIBRARY_VALUE_BYTES_MAX: usize = 1024;
 /// The memory of an entry besides its key and value: its slot, its index, its place in a check queue and their spare capacity.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>() + 32;
-
 /// Stands for the length of a name that has this many bytes or more.
 const LONG_NAME: u8 = u8::MAX;
+/// A state without an expiry is remembered for this long after it was last seen, unless it is a lock that is still held.
+const NO_EXPIRY_RETENTION_MS: u64 = 3_600_000;
 
 // With this size, a held lock with a typical key and owner costs about 200 bytes.
 const _: () = assert!(size_of::<Entry>() <= 80);
 
-/// Whether a call that carries `value` and deletes a key with that value has released one hold. A short number may be a counter's amount.
-pub fn can_identify_hold(value: &[u8]) -> bool {
-    let is_number = || value.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'-' | b'.'));
-    value.len() <= LIBRARY_VALUE_BYTES_MAX && (value.len() >= MIN_UNIQUE_SET_NX_BYTES || !is_number())
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EntryKind {
-    /// The lease of a `LOCK.*` hold.
-    FencedLease,
-    /// The lease of a `SET NX`.
-    LibraryLease,
-    /// The value is that of a `SET NX` that has ended. An equal value may be another hold, or data, so it is never deleted.
-    LibraryEnded,
-    /// The value is a token that was released by a call that carried it.
-    LibraryReleased,
-    /// The key was read with a value for which this node has no lease. The value is the [`stable_hash`] of that one, or a whole snapshot.
-    OtherValue,
-    /// This node has no lease on the key, and the value means nothing.
-    NoLease,
+pub(super) enum Role {
+    Absent,
+    /// The key exists, and may be data or another node's lock.
+    Unclaimed,
+    /// A write has taken the key, and it has existed ever since.
+    Lock,
 }
 
 /// Whether the upstream will report a change of the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tracking {
-    /// Nothing is queued. The key is tracked if the entry is a lease.
+    /// Nothing is queued. The key is tracked if the entry is a lock.
     Idle,
     /// The key is queued to be read, which arms tracking.
     Queued,
@@ -61,43 +45,56 @@ pub(super) struct Entry {
     bytes: Box<[u8]>,
     name_len: u8,
     pub db: Db,
+    slot: u16,
     short_key_hash: u32,
-    /// The fence of a `FencedLease`. Otherwise the highest fence that is known to have ended, or 0.
-    pub fence: u64,
-    /// The latest time at which the lease ends. Without a lease: until when the key was seen to exist, or 0 if it was free.
+    pub number: u64,
+    pub position: u8,
+    pub role: Role,
+    /// Set if the key exists, and the entry lacks its content.
+    pub omitted: Option<Unprotected>,
+    /// The latest time at which the key expires.
     pub until: MonotonicTime,
-    /// The latest end of any lease that this key had before the current one.
-    pub earlier_until: MonotonicTime,
-    /// When the reply arrived on which the entry is based.
-    pub replied_at: MonotonicTime,
-    /// When the latest reply about the key arrived. A master whose mark is later has every write that the entry knows of.
-    pub changed_at: MonotonicTime,
-    round_trip_us: u32,
-    pub ran_at: Option<MasterTime>,
-    pub kind: EntryKind,
+    /// Every state with a lower number has ended.
+    pub absent_at: u64,
+    /// The highest fence that was released, or 0.
+    pub released_fence: u64,
+    pub has_released_token: bool,
+    /// Until this second, older data can bring back a state of the key.
+    keep_until_s: u32,
+    /// Wraps around.
+    recorded_at_ms: u32,
     pub tracking: Tracking,
     /// The lease has run out by this node's knowledge, and the key was read once more in case another node has extended it.
     pub is_expiry_checked: bool,
+    /// A recovery has shown that another node has a later record.
+    pub is_outranked: bool,
+    /// The key is a hold key, whose latest hold was shared and not counted.
+    pub is_shared: bool,
 }
 
 impl Entry {
     #[inline]
-    pub fn new(key: &LockKey, value: &[u8]) -> Entry {
+    pub fn new(key: &LockKey, slot: u16, value: &[u8]) -> Entry {
         Entry {
             bytes: join(&key.name, value),
             name_len: u8::try_from(key.name.len()).unwrap_or(LONG_NAME),
             db: key.db,
+            slot,
             short_key_hash: key.cached_hash() as u32,
-            fence: 0,
+            number: 0,
+            position: 0,
+            role: Role::Absent,
+            omitted: None,
             until: MonotonicTime(0),
-            earlier_until: MonotonicTime(0),
-            replied_at: MonotonicTime(0),
-            changed_at: MonotonicTime(0),
-            round_trip_us: 0,
-            ran_at: None,
-            kind: EntryKind::NoLease,
+            absent_at: 0,
+            released_fence: 0,
+            has_released_token: false,
+            keep_until_s: 0,
+            recorded_at_ms: 0,
             tracking: Tracking::Idle,
             is_expiry_checked: false,
+            is_outranked: false,
+            is_shared: false,
         }
     }
 
@@ -146,98 +143,52 @@ impl Entry {
         }
     }
 
-    pub fn is_lease(&self) -> bool {
-        matches!(self.kind, EntryKind::FencedLease | EntryKind::LibraryLease)
+    pub fn counter(&self) -> CounterId {
+        CounterId { db: self.db, slot: self.slot }
     }
 
-    /// The latest end of any lease that this key had. Until then, an older copy of the data can bring a hold back.
-    pub fn keep_until(&self) -> MonotonicTime {
-        let earlier_until = self.retention_end(self.earlier_until);
-        if self.is_lease() { earlier_until.max(self.until) } else { earlier_until }
-    }
-
-    /// Until when an ended hold is remembered that would have lasted `until` then.
-    pub fn retention_end(&self, until: MonotonicTime) -> MonotonicTime {
-        if is_unlimited(until) { self.changed_at.plus_ms(UNLIMITED_END_RETENTION_MS) } else { until }
-    }
-
-    pub fn has_library_value(&self) -> bool {
-        matches!(self.kind, EntryKind::LibraryLease | EntryKind::LibraryEnded | EntryKind::LibraryReleased)
-    }
-
-    pub fn has_snapshot(&self) -> bool {
-        self.kind != EntryKind::NoLease && is_snapshot(self.value())
-    }
-
-    /// The hash of the library value that the key had last. `None` if it was free, or its value was not read.
-    pub fn held_value_hash(&self) -> Option<u64> {
-        match self.kind {
-            EntryKind::LibraryLease => Some(stable_hash(&[self.value()])),
-            EntryKind::OtherValue if self.has_snapshot() => Some(stable_hash(&[self.value()])),
-            EntryKind::OtherValue => self.value().try_into().ok().map(u64::from_le_bytes),
-            _ => None,
-        }
-    }
-
+    /// Whether this is a lock that can be restored.
     #[inline]
-    pub fn mark_changed(&mut self, at: MonotonicTime) {
-        self.changed_at = self.changed_at.max(at);
+    pub fn is_lease(&self) -> bool {
+        self.role == Role::Lock && self.omitted.is_none()
+    }
+
+    /// The fence of a `LOCK.*` hold, and otherwise 0.
+    pub fn fence(&self) -> u64 {
+        LockValue::parse(self.value()).map_or(0, |hold| hold.fence.0)
     }
 
     pub fn size_bytes(&self) -> usize {
         with_overhead(self.bytes.len())
     }
 
-    /// The earliest time at which the upstream was in the state that this entry describes.
-    pub fn sent_at(&self) -> MonotonicTime {
-        if self.round_trip_us == u32::MAX {
-            return MonotonicTime(0);
-        }
-        MonotonicTime(self.replied_at.0.saturating_sub(self.round_trip_us.into()))
+    pub fn keep_until(&self) -> MonotonicTime {
+        MonotonicTime(u64::from(self.keep_until_s) * 1_000_000)
     }
 
-    pub fn round_trip(&self) -> RoundTrip {
-        RoundTrip { sent_at: self.sent_at(), replied_at: self.replied_at, ran_at: self.ran_at }
-    }
-
-    /// Whether the request `later` certainly ran after the one on which this entry is based.
+    /// Keeps the entry for as long as a copy of a state can last that expires at `until`.
     #[inline]
-    pub fn precedes(&self, later: RoundTrip) -> bool {
-        self.round_trip().precedes(later) || self.replied_at.0 == 0
+    pub fn keep_for(&mut self, until: MonotonicTime, now: MonotonicTime) {
+        let until = if until == NO_EXPIRY { now.plus_ms(NO_EXPIRY_RETENTION_MS) } else { until };
+        self.keep_until_s = self.keep_until_s.max(u32::try_from(until.0.div_ceil(1_000_000)).unwrap_or(u32::MAX));
     }
 
-    pub fn set_round_trip(&mut self, RoundTrip { sent_at, replied_at, ran_at }: RoundTrip) {
-        (self.replied_at, self.ran_at) = (replied_at, ran_at);
-        self.mark_changed(replied_at);
-        self.round_trip_us = u32::try_from(replied_at.micros_since(sent_at)).unwrap_or(u32::MAX);
+    #[inline]
+    pub fn set_recorded_at(&mut self, now: MonotonicTime) {
+        self.recorded_at_ms = (now.0 / 1000) as u32;
     }
 
-    pub fn set_lease_end(&mut self, until: MonotonicTime) {
-        self.is_expiry_checked &= until <= self.until;
-        (self.earlier_until, self.until) = (self.earlier_until.max(self.until), until);
+    pub fn age_ms(&self, now: MonotonicTime) -> u64 {
+        // Another worker may have read the clock later.
+        u64::try_from(((now.0 / 1000) as u32).wrapping_sub(self.recorded_at_ms).cast_signed()).unwrap_or(0)
     }
 
-    /// Records that a hold which has ended would have lasted `until` then.
-    pub fn add_ended_hold(&mut self, until: MonotonicTime) {
-        self.earlier_until = self.earlier_until.max(until);
-    }
-
-    /// Makes this the lease of a hold with `fence`, or of a library's lock for 0.
-    pub fn set_hold(&mut self, fence: u64) {
-        self.kind = if fence > 0 { EntryKind::FencedLease } else { EntryKind::LibraryLease };
-        self.fence = if fence > 0 { fence } else { self.fence };
-    }
-
-    /// Marks the lease as ended, so that it is not restored.
-    pub fn end_lease(&mut self) {
-        self.earlier_until = self.keep_until();
-        self.kind = match self.kind {
-            EntryKind::LibraryLease | EntryKind::LibraryEnded => EntryKind::LibraryEnded,
-            EntryKind::LibraryReleased => EntryKind::LibraryReleased,
-            _ => EntryKind::NoLease,
-        };
-        // The key was not free at the time of the lease.
-        (self.until, self.ran_at) = (MonotonicTime(0), None);
+    /// Ends the entry's state. The number stays, because it is all that this node knows about the time of the end.
+    #[inline]
+    pub fn end(&mut self, now: MonotonicTime) {
+        self.keep_for(self.until, now);
+        self.absent_at = self.absent_at.max(self.number);
+        (self.role, self.omitted, self.until) = (Role::Absent, None, MonotonicTime(0));
     }
 }
 
@@ -282,7 +233,7 @@ mod tests {
     fn a_name_of_any_length_is_kept_apart_from_its_value() {
         for len in [0, 1, 254, 255, 256, 70_000] {
             let key = LockKey::new(3, &vec![b'k'; len]);
-            let mut entry = Entry::new(&key, b"");
+            let mut entry = Entry::new(&key, 0, b"");
             for value in [&b"one"[..], b"two", b"a longer value", b""] {
                 entry.set_value(value);
                 assert_eq!((entry.key(), entry.value()), (key.clone(), value));

@@ -1,116 +1,113 @@
-//! Passes a stopping node's ledger to a peer: its leases, and the ends of holds that older data could bring back.
+//! Passes a stopping node's ledger to a peer. Numbers mean the same on every node, so the peer keeps the records as they are.
 
-use super::checks::NOTE_RETENTION_MS;
-use super::entry::{Entry, EntryKind, can_identify_hold};
+use super::entry::{Entry, Role};
 use super::ledger::Ledger;
-use super::snapshot::is_snapshot;
-use super::trip::RoundTrip;
-use crate::domain::{LockKey, MonotonicTime};
-use crate::hash::stable_hash;
-use crate::value::LockValue;
+use super::record::{KeyState, NO_EXPIRY, Origin, Record};
+use super::released::ReleasedToken;
+use super::unprotected::Unprotected;
+use crate::domain::{Db, LockKey, MonotonicTime};
 
+/// A record is sent as its key's name, its value, and its other fields as `u64` in little endian.
+pub const INHERITANCE_FIELDS: usize = 3;
+
+/// A lease without its number, as it is stored upstream or sent to a node of an earlier format.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InheritedHold {
+pub struct HeldLease {
     pub key: LockKey,
-    /// `None` for a lease. Otherwise the highest fence that has ended on this key, or 0.
-    pub ended_fence: Option<u64>,
-    /// The value of the lease, or a library's token that was released, or empty.
     pub value: Vec<u8>,
-    /// The rest of the lease, or how long an ended hold can still come back.
-    pub left_ms: u64,
-    /// How long ago it was acknowledged, in µs.
-    pub age_us: u64,
+    /// `None` without an expiry.
+    pub left_ms: Option<u64>,
+}
+
+fn left_ms(until: MonotonicTime, now: MonotonicTime) -> Option<u64> {
+    (until != NO_EXPIRY).then(|| until.micros_since(now).div_ceil(1000))
+}
+
+fn to_bytes(words: impl IntoIterator<Item = u64>) -> Vec<u8> {
+    words.into_iter().flat_map(u64::to_le_bytes).collect()
+}
+
+fn encode(entry: &Entry, now: MonotonicTime) -> [Vec<u8>; INHERITANCE_FIELDS] {
+    let words = [
+        entry.db.into(),
+        entry.number,
+        entry.role as u64,
+        entry.omitted.map_or(u64::MAX, |reason| reason as u64),
+        left_ms(entry.until, now).unwrap_or(u64::MAX),
+        entry.absent_at,
+        entry.released_fence,
+        entry.has_released_token.into(),
+        entry.keep_until().micros_since(now) / 1000,
+    ];
+    [entry.name().to_vec(), entry.value().to_vec(), to_bytes(words)]
 }
 
 impl Ledger {
-    pub fn leases(&self, now: MonotonicTime) -> Vec<InheritedHold> {
+    pub fn leases(&self, now: MonotonicTime) -> Vec<HeldLease> {
         let live = self.entries.iter().map(|(_, entry)| entry).filter(|entry| entry.is_lease() && entry.until > now);
-        live.map(|entry| InheritedHold {
+        live.map(|entry| HeldLease {
             key: entry.key(),
-            ended_fence: None,
             value: entry.value().to_vec(),
-            left_ms: entry.until.micros_since(now).div_ceil(1000),
-            age_us: now.micros_since(entry.replied_at),
+            left_ms: left_ms(entry.until, now),
         })
         .collect()
     }
 
-    pub fn ends(&self, now: MonotonicTime) -> Vec<InheritedHold> {
-        // A late node must still hear of a fence that has superseded its own.
-        let keep_until = |entry: &Entry| match entry.kind {
-            EntryKind::NoLease => entry.keep_until().max(entry.replied_at.plus_ms(NOTE_RETENTION_MS)),
-            _ => entry.keep_until(),
-        };
+    /// The records that are leases, or else the others.
+    pub fn encode_records(&self, are_leases: bool, now: MonotonicTime) -> Vec<[Vec<u8>; INHERITANCE_FIELDS]> {
         let entries = self.entries.iter().map(|(_, entry)| entry);
-        let ended = entries.filter(|entry| !entry.is_lease() && keep_until(entry) > now);
-        let ended = ended.filter(|entry| entry.fence > 0 || entry.kind == EntryKind::LibraryReleased);
-        ended
-            .map(|entry| InheritedHold {
-                key: entry.key(),
-                ended_fence: Some(entry.fence),
-                value: if entry.kind == EntryKind::LibraryReleased { entry.value().to_vec() } else { Vec::new() },
-                left_ms: keep_until(entry).micros_since(now).div_ceil(1000),
-                age_us: now.micros_since(entry.replied_at),
-            })
-            .collect()
+        entries.filter(|entry| entry.is_lease() == are_leases).map(|entry| encode(entry, now)).collect()
     }
 
-    /// Keeps what another node knew about a key, unless this ledger certainly knows better.
-    pub fn inherit(&mut self, hold: &InheritedHold, now: MonotonicTime) {
-        let InheritedHold { key, value, left_ms, age_us, .. } = hold;
-        // The message's delay is unknown, so there is no earliest time.
-        let replied_at = MonotonicTime(now.0.saturating_sub(*age_us).max(1));
-        let (trip, until) = (RoundTrip::new(MonotonicTime(0), replied_at), now.plus_ms(*left_ms));
-        if let Some(fence) = hold.ended_fence {
-            self.inherit_end(key, (value, fence), until, trip);
-        } else if is_snapshot(value) {
-            self.record_snapshot(key, value, until, trip);
-        } else {
-            let fence = LockValue::parse(value).map_or(0, |fields| fields.fence.0);
-            // This node has seen the key later if it has forwarded an extension.
-            let may_be_same_hold = |entry: &Entry| match entry.kind {
-                EntryKind::OtherValue => entry.held_value_hash() == Some(stable_hash(&[value])),
-                kind => kind == EntryKind::NoLease && entry.fence < fence,
-            };
-            match self.find(key).map(|at| &self.entries[at]).filter(|entry| entry.sent_at() > replied_at) {
-                None => self.record_lease(key, (value, fence), until, true, trip),
-                Some(entry) if entry.until > now && may_be_same_hold(entry) => {
-                    self.record_lease(key, (value, fence), entry.until, true, entry.round_trip());
-                }
-                Some(_) => {}
-            }
-        }
-        // The other node may have learnt of later changes than the acknowledgement.
-        if let Some(at) = self.find(key) {
-            self.entries[at].mark_changed(now);
-        }
+    /// The key of an encoded record.
+    pub fn inherited_key([name, _, words]: &[Vec<u8>; INHERITANCE_FIELDS]) -> Option<LockKey> {
+        Some(LockKey::new(Db::try_from(u64::from_le_bytes(*words.first_chunk()?)).ok()?, name))
     }
 
-    fn inherit_end(&mut self, key: &LockKey, (value, fence): (&[u8], u64), keep_until: MonotonicTime, trip: RoundTrip) {
-        let found = self.find(key);
-        let at = found.unwrap_or_else(|| self.insert(key, b""));
-        let is_value_unused = self.entries[at].kind == EntryKind::NoLease;
-        if can_identify_hold(value) && !is_value_unused {
-            self.push_ended_value(at, value, keep_until, true);
+    /// Keeps a record from [`Self::encode_records`], unless this ledger has a later one. Returns its number.
+    pub fn inherit_record(
+        &mut self,
+        key: &LockKey,
+        [_, value, words]: &[Vec<u8>; INHERITANCE_FIELDS],
+        now: MonotonicTime,
+    ) -> Option<u64> {
+        let words: &[[u8; 8]; 9] = words.as_chunks().0.first_chunk()?;
+        let [_, number, role, omitted, left_ms, absent_at, released_fence, has_released_token, keep_ms] =
+            words.map(u64::from_le_bytes);
+        let omitted = usize::try_from(omitted).ok().and_then(|index| Unprotected::ALL.get(index));
+        let content = omitted.map_or(Ok(&value[..]), |reason| Err(*reason));
+        let state = match role == Role::Absent as u64 {
+            true => KeyState::Absent,
+            false => KeyState::Present { content, left_ms: Some(left_ms).filter(|ms| *ms != u64::MAX) },
+        };
+        // This node's lock has ended if the key has been absent since, whatever the key has now.
+        if let Some(at) = self.find(key).filter(|at| self.entries[*at].number < absent_at) {
+            self.end_state(at, now);
         }
-        self.update(at, |entry| {
-            if found.is_none() {
-                entry.set_round_trip(trip);
-            }
-            if entry.kind == EntryKind::FencedLease && entry.fence <= fence {
-                entry.end_lease();
-            }
-            if entry.kind != EntryKind::FencedLease {
-                entry.fence = entry.fence.max(fence);
-            }
-            if can_identify_hold(value) && is_value_unused {
-                entry.set_value(value);
-                entry.kind = EntryKind::LibraryReleased;
-            }
-            entry.earlier_until = entry.earlier_until.max(keep_until);
-        });
-        // Nothing orders the end against a library's lease here, so the upstream decides.
-        self.on_key_changed(key);
-        self.enforce_memory_limit();
+        let origin = if role == Role::Lock as u64 { Origin::Take } else { Origin::Write };
+        if number > 0 {
+            self.record(key, Record { number, position: 0, state, origin }, now);
+        }
+        let at = self.find(key)?;
+        let entry = &mut self.entries[at];
+        entry.absent_at = entry.absent_at.max(absent_at).min(entry.number);
+        entry.released_fence = entry.released_fence.max(released_fence);
+        entry.has_released_token |= has_released_token == 1;
+        entry.keep_for(now.plus_ms(keep_ms), now);
+        Some(number)
+    }
+
+    /// The released tokens: the hash, the number and the remaining ms of each, as `u64` in little endian.
+    pub fn encode_released(&self, now: MonotonicTime) -> Vec<u8> {
+        let tokens = self.released.iter().filter(|token| token.until > now);
+        to_bytes(tokens.flat_map(|token| [token.hash, token.number, token.until.micros_since(now) / 1000]))
+    }
+
+    /// Keeps the tokens from [`Self::encode_released`]. A recovery looks for a token in all ledgers, so any of them can.
+    pub fn inherit_released(&mut self, encoded: &[u8], now: MonotonicTime) {
+        for words in encoded.as_chunks().0.as_chunks::<3>().0 {
+            let [hash, number, left_ms] = words.map(u64::from_le_bytes);
+            self.push_released(ReleasedToken { hash, number, until: now.plus_ms(left_ms) });
+        }
     }
 }

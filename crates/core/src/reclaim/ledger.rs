@@ -1,434 +1,229 @@
-//! The leases that a node has acknowledged, and the holds that it knows to have ended.
-
-use std::collections::VecDeque;
-use std::hash::BuildHasher;
+//! A node's latest record of each key, within a memory limit.
 
 use hashbrown::HashTable;
 use slab::Slab;
 
 use super::check_queue::CheckQueue;
-use super::entry::{Entry, EntryKind, LIBRARY_VALUE_BYTES_MAX, can_identify_hold, entry_bytes, index_hash};
-use super::set_locks::{SET_LOCK_VALUE_BYTES_MAX, SetLockKeys, UNLIMITED_END_RETENTION_MS, is_unlimited};
-use super::snapshot::{is_snapshot, merge, share_holder};
-use super::trip::RoundTrip;
-use crate::domain::{Db, FastHasher, FastMap, FastSet, Fence, LockKey, MonotonicTime};
-use crate::hash::stable_hash;
-use crate::value::LockValue;
-use crate::value::is_same_hold;
+use super::entry::{Entry, Role, entry_bytes, index_hash};
+use super::record::{
+    KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, Record, RecordRules, Release, Restores,
+    SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
+};
+use super::released::{ReleaseLog, ReleasedToken, ReleasedTokens, token_hash};
+use super::snapshot::is_snapshot;
+use super::unprotected::{DroppedLocks, Unprotected, UnprotectedCounts};
+use crate::domain::{Db, Fence, LockKey, MonotonicTime};
+use crate::group::is_group_marker;
+use crate::mode::LockMode;
+use crate::value::{LockValue, mode_of};
 
-/// Entries without a lease may use this fraction of the memory. The values of ended `SET NX` locks may use as much again.
-const ENDED_MEMORY_DIVISOR: usize = 16;
-/// Locks that do not fit are counted individually up to this number, and beyond it until the last of their leases has ended.
-const UNPROTECTED_KEYS_MAX: usize = 4096;
-/// Limit on the locks that have lost their expiry and were not collected yet.
-const PERSISTED_KEYS_MAX: usize = 32;
-
-/// What a reply of the upstream says about a key.
-#[derive(Debug, Clone, Copy)]
-pub enum Fact<'a> {
-    /// The key has `value`, with a lease of `lease_ms`. `fence` is 0 for a library's lock. A renewal never shortens a lease.
-    Lease {
-        value: &'a [u8],
-        fence: Fence,
-        lease_ms: u64,
-        is_renewal: bool,
-    },
-    /// The hold with this fence has ended; 0 stands for a library's lock. Its lease was at most `lease_max_ms`.
-    Ended {
-        fence: Fence,
-        lease_max_ms: u64,
-    },
-    /// A client's command has deleted the key, which had `left_ms` to live, or 0 if that is unknown. `token` is the deleted value, if the
-    /// command carried it.
-    Deleted {
-        left_ms: u64,
-        token: Option<&'a [u8]>,
-    },
-    /// A client's command has taken or extended a library's lock, which then had `value` and `left_ms` to live.
-    Held {
-        value: &'a [u8],
-        left_ms: u64,
-    },
-    /// A client's command has removed `token`, which it carried, from a hash or sorted set that had `left_ms` to live, or 0 if that is unknown.
-    HolderReleased {
-        token: &'a [u8],
-        left_ms: u64,
-    },
-    /// A set lock has had `value`, which a client's command has replaced or deleted.
-    Superseded {
-        value: &'a [u8],
-    },
-    /// Like `Held`, for a lock whose content is too large to keep.
-    Oversized {
-        left_ms: u64,
-    },
-    Read(KeyState<'a>),
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyState<'a> {
-    Absent,
-    /// A key with an expiry. `value` is `None` if it was not read.
-    Expiring {
-        value: Option<&'a [u8]>,
-        left_ms: u64,
-    },
-    /// A key that has no expiry, or is neither a string nor has a [snapshot](super::Snapshot).
-    Data,
-}
+/// Entries without a lease may use this fraction of the memory. The released tokens may use as much again.
+const OTHER_MEMORY_DIVISOR: usize = 16;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LedgerUsage {
     pub entries: usize,
     pub leases: usize,
     pub bytes: usize,
-    /// Locks that were granted while the ledger was full.
-    pub unprotected: usize,
-    /// Libraries' locks whose content is too large to keep.
-    pub oversized: usize,
+    pub unprotected: UnprotectedCounts,
     /// A hold may have come back that this ledger no longer knows to have ended.
     pub has_forgotten_ends: bool,
 }
 
-/// A value of a `SET NX` lock that was replaced in its entry. A master that has lost writes can have any of them.
-#[derive(Debug)]
-pub(super) struct EndedValue {
-    pub key_and_value_hash: u64,
-    pub until: MonotonicTime,
-    pub db: Db,
-    /// See [`EntryKind::LibraryReleased`].
-    pub is_released: bool,
-}
-
-/// Locks that a ledger counts without keeping them.
-#[derive(Debug, Default)]
-struct UnprotectedLocks {
-    until_by_key: FastMap<u64, MonotonicTime>,
-    overflow_count: usize,
-    overflow_until: MonotonicTime,
-}
-
-/// One entry for each lock key, within a memory limit. Leases displace the other entries.
+/// One entry for each key. A *lease* is a lock that can be restored, and displaces the other entries.
 #[derive(Debug, Default)]
 pub struct Ledger {
     pub(super) entries: Slab<Entry>,
     index_by_key: HashTable<u32>,
     pub(super) checks: CheckQueue,
-    pub(super) ended_values: VecDeque<EndedValue>,
-    hasher: FastHasher,
-    unprotected: UnprotectedLocks,
-    oversized: UnprotectedLocks,
-    /// The leases that a late round keeps only if the master still has them, because their locks may have had later holders.
-    pub(super) unverified: FastSet<usize>,
-    persisted: Vec<LockKey>,
-    pub(super) set_locks: SetLockKeys,
+    pub(super) released: ReleaseLog,
+    rules: RecordRules,
     bytes_max: usize,
     lease_count: usize,
-    /// No lease ends later. It falls only when there are none.
+    /// No lease with an expiry ends later. It falls only when there are no leases.
     latest_lease_end: MonotonicTime,
     lease_bytes: usize,
     other_bytes: usize,
+    unprotected: UnprotectedCounts,
+    dropped: DroppedLocks,
     /// Until when an entry that was dropped for lack of memory would have been needed.
     forgotten_until: MonotonicTime,
 }
 
 impl Ledger {
-    pub fn new(bytes_max: usize) -> Ledger {
-        Ledger { bytes_max, ..Ledger::default() }
+    pub fn new(bytes_max: usize, rules: RecordRules) -> Ledger {
+        Ledger { bytes_max, rules, ..Ledger::default() }
     }
 
-    pub fn use_set_locks(&mut self, keys: SetLockKeys) {
-        self.set_locks = keys;
-    }
-
+    /// Keeps `record`, whose reply arrived at `now`, unless the ledger has a later one.
     #[inline]
-    fn is_oversized(&self, key: &LockKey, value: &[u8]) -> bool {
-        value.len() > LIBRARY_VALUE_BYTES_MAX
-            && (value.len() > SET_LOCK_VALUE_BYTES_MAX || !self.set_locks.contains(&key.name))
+    pub fn record(&mut self, key: &LockKey, record: Record<'_>, now: MonotonicTime) {
+        debug_assert!(record.number >= UNNUMBERED);
+        let found = self.find(key);
+        if let Some(at) = found
+            && (record.number, record.position) < (self.entries[at].number, self.entries[at].position)
+        {
+            return self.record_earlier(at, record, now);
+        }
+        let was_dropped = self.dropped.remove(key.cached_hash());
+        let KeyState::Present { content, left_ms } = record.state else {
+            let at = found.unwrap_or_else(|| self.insert(key, b""));
+            (self.entries[at].number, self.entries[at].position) = (record.number, record.position);
+            self.entries[at].set_recorded_at(now);
+            self.end_state(at, now);
+            return self.enforce_memory_limit();
+        };
+        let role = match record.origin {
+            Origin::Take => Some(Role::Lock),
+            _ if was_dropped => Some(Role::Lock),
+            origin => role_after(found.map(|at| &self.entries[at]), origin, content.ok(), now),
+        };
+        let Some(role) = role else { return found.into_iter().for_each(|at| self.end_state(at, now)) };
+        let content = self.restorable(key, found, content, left_ms, role);
+        let value = content.unwrap_or_default();
+        let at = found.unwrap_or_else(|| self.insert(key, value));
+        self.update(at, |entry| {
+            if found.is_some() {
+                entry.set_value(value);
+            }
+            let until = left_ms.map_or(NO_EXPIRY, |left_ms| now.plus_ms(left_ms));
+            entry.is_expiry_checked &= until <= entry.until;
+            (entry.number, entry.position, entry.role) = (record.number, record.position, role);
+            (entry.until, entry.omitted, entry.is_outranked) = (until, content.err(), false);
+            entry.is_shared = key.holder().is_some() && mode_of(value) == LockMode::SHARED;
+            entry.keep_for(until, now);
+            entry.set_recorded_at(now);
+        });
+        // A check comes after the read that makes the upstream track the key.
+        if role == Role::Lock && record.origin != Origin::Check {
+            self.checks.schedule(at, &mut self.entries[at], now);
+        }
+        self.enforce_memory_limit();
     }
 
-    /// Records what the request `trip` has shown about `key`.
-    #[inline]
-    pub fn record(&mut self, key: &LockKey, fact: Fact<'_>, trip: RoundTrip) {
-        match fact {
-            Fact::Lease { value, fence: Fence(0), lease_ms, .. }
-                if self.is_oversized(key, value) || is_snapshot(value) =>
-            {
-                self.record_oversized(key, lease_ms, trip);
+    /// Replies on different links arrive in any order. An earlier one still says whether the key has been a lock since it was last absent.
+    fn record_earlier(&mut self, at: usize, record: Record<'_>, now: MonotonicTime) {
+        match record.state {
+            KeyState::Absent => self.entries[at].absent_at = self.entries[at].absent_at.max(record.number),
+            KeyState::Present { left_ms, .. } => {
+                self.entries[at].keep_for(left_ms.map_or(NO_EXPIRY, |left_ms| now.plus_ms(left_ms)), now);
+                if record.origin == Origin::Take {
+                    self.claim(at, record.number, now);
+                }
             }
-            Fact::Lease { value, fence, lease_ms, is_renewal } => {
-                self.record_lease(key, (value, fence.0), trip.replied_at.plus_ms(lease_ms), is_renewal, trip);
-            }
-            Fact::Ended { fence, lease_max_ms } => self.record_end(key, fence.0, lease_max_ms, trip),
-            Fact::Deleted { left_ms, token } => self.record_deletion(key, left_ms, token, trip),
-            Fact::Held { value, left_ms } => self.record_hold(key, value, left_ms, trip),
-            Fact::HolderReleased { token, left_ms } => self.record_holder_release(key, token, left_ms, trip),
-            Fact::Superseded { value } => {
-                let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
-                self.push_ended_value(at, value, trip.replied_at.plus_ms(UNLIMITED_END_RETENTION_MS), false);
-            }
-            Fact::Oversized { left_ms } => self.record_oversized(key, left_ms, trip),
-            Fact::Read(state) => self.record_read(key, state, trip),
         }
     }
 
-    pub(super) fn record_lease(
+    /// Makes an unclaimed entry a lock, if its key has existed ever since it was a lock under `number`.
+    pub(super) fn claim(&mut self, at: usize, number: u64, now: MonotonicTime) {
+        if self.entries[at].role == Role::Unclaimed && number >= self.entries[at].absent_at {
+            self.update(at, |entry| entry.role = Role::Lock);
+            self.checks.schedule(at, &mut self.entries[at], now);
+        }
+    }
+
+    /// The content to keep, or why there is none.
+    #[inline]
+    fn restorable<'a>(
+        &self,
+        key: &LockKey,
+        found: Option<usize>,
+        content: Result<&'a [u8], Unprotected>,
+        left_ms: Option<u64>,
+        role: Role,
+    ) -> Result<&'a [u8], Unprotected> {
+        let policy = (self.rules.policy_of)(key.lock_name());
+        if policy.restores == Restores::None || (policy.restores == Restores::Expiring && left_ms.is_none()) {
+            return Err(Unprotected::Rule);
+        }
+        let value = content?;
+        let bytes_max = if policy.is_set_lock { SET_LOCK_VALUE_BYTES_MAX } else { LIBRARY_VALUE_BYTES_MAX };
+        if value.len() > bytes_max && !is_snapshot(value) && LockValue::parse(value).is_none() {
+            return Err(Unprotected::Size);
+        }
+        let replaced = found.map(|at| &self.entries[at]).filter(|entry| entry.is_lease()).map_or(0, Entry::size_bytes);
+        let fits = self.lease_bytes + entry_bytes(&key.name, value) <= self.bytes_max + replaced;
+        if fits || role != Role::Lock { Ok(value) } else { Err(Unprotected::Memory) }
+    }
+
+    /// Remembers that the write with `number` has released a hold. If the ledger does not know the hold, it had at most `left_max_ms` to live.
+    #[inline]
+    pub fn record_release(
         &mut self,
         key: &LockKey,
-        (value, fence): (&[u8], u64),
-        until: MonotonicTime,
-        is_renewal: bool,
-        trip: RoundTrip,
+        release: Release<'_>,
+        number: u64,
+        left_max_ms: u64,
+        now: MonotonicTime,
     ) {
-        let found = self.find(key);
-        let replaced = found.map(|at| &self.entries[at]).filter(|entry| entry.is_lease());
-        let added_bytes = entry_bytes(&key.name, value);
-        if self.lease_bytes + added_bytes > self.bytes_max + replaced.map_or(0, Entry::size_bytes) {
-            let left_ms = until.micros_since(trip.replied_at) / 1000;
-            let at = found.unwrap_or_else(|| self.insert(key, b""));
-            self.record_state(at, key, KeyState::Expiring { value: Some(value), left_ms }, trip);
-            return self.unprotected.insert(key, until);
+        let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
+        let entry = &mut self.entries[at];
+        let is_known = match release {
+            Release::Fenced(fence) => entry.fence() == fence.0,
+            Release::Token(token) => entry.value() == token,
+        };
+        if !is_known {
+            entry.keep_for(now.plus_ms(left_max_ms), now);
         }
-        match found {
-            None => {
-                let mut entry = Entry::new(key, value);
-                entry.set_hold(fence);
-                entry.set_lease_end(until);
-                entry.set_round_trip(trip);
-                self.checks.schedule(self.entries.vacant_key(), &mut entry, trip.replied_at);
-                self.insert_entry(entry);
+        match release {
+            Release::Fenced(fence) => entry.released_fence = entry.released_fence.max(fence.0),
+            Release::Token(token) if can_identify_hold(token) => {
+                let hash = token_hash(key.db, &key.name, token);
+                self.log_release(at, hash, number, now);
             }
-            Some(at) => {
-                if !self.replace_lease(at, (value, fence), until, is_renewal, trip) {
-                    return;
-                }
-            }
+            Release::Token(_) => {}
         }
-        self.stop_counting(key);
-        self.enforce_memory_limit();
     }
 
+    fn log_release(&mut self, at: usize, hash: u64, number: u64, now: MonotonicTime) {
+        let entry = &mut self.entries[at];
+        entry.has_released_token = true;
+        // A peer may have extended the hold just before.
+        let until = entry.keep_until().max(now.plus_ms(super::PEER_RETENTION_MS));
+        self.push_released(ReleasedToken { hash, number: number.max(self.entries[at].number), until });
+    }
+
+    pub(super) fn push_released(&mut self, token: ReleasedToken) {
+        self.released.push(token, self.bytes_max / OTHER_MEMORY_DIVISOR);
+    }
+
+    pub fn collect_released(&self, tokens: &mut ReleasedTokens) {
+        self.released.iter().for_each(|token| tokens.add(token));
+    }
+
+    /// Ends an entry's state. A lease that has run out after it was shortened counts as released, because older data has the longer one.
     #[inline]
-    fn stop_counting(&mut self, key: &LockKey) {
-        self.unprotected.remove(key);
-        self.oversized.remove(key);
-    }
-
-    fn record_oversized(&mut self, key: &LockKey, left_ms: u64, trip: RoundTrip) {
-        // Any other value in its place ends a lease that the key had.
-        self.record_read(key, KeyState::Expiring { value: Some(&key.cached_hash().to_le_bytes()), left_ms }, trip);
-        self.oversized.insert(key, trip.replied_at.plus_ms(left_ms));
-    }
-
-    /// Makes `value` the lease of a hash or sorted set, unless a later state is known. Each snapshot has all holders of its time.
-    pub(super) fn record_snapshot(&mut self, key: &LockKey, value: &[u8], until: MonotonicTime, trip: RoundTrip) {
-        let Some(at) = self.find(key).filter(|at| !self.entries[*at].precedes(trip)) else {
-            return self.record_lease(key, (value, 0), until, false, trip);
-        };
+    pub(super) fn end_state(&mut self, at: usize, now: MonotonicTime) {
         let entry = &mut self.entries[at];
-        entry.mark_changed(trip.replied_at);
-        if trip.precedes(entry.round_trip()) {
-            if entry.kind == EntryKind::OtherValue && share_holder(entry.value(), value) {
-                self.update(at, |entry| entry.set_hold(0));
-                self.checks.schedule(at, &mut self.entries[at], trip.replied_at);
+        if entry.is_lease() && entry.until <= now && entry.keep_until() > now.plus_ms(1000) {
+            entry.released_fence = entry.released_fence.max(entry.fence());
+            if entry.fence() == 0 && can_identify_hold(entry.value()) {
+                let hash = token_hash(entry.db, entry.name(), entry.value());
+                self.log_release(at, hash, 0, now);
             }
-            return;
         }
-        let merged = merge(value, entry.value()).filter(|_| entry.is_lease());
-        let until = until.max(entry.until);
-        self.record_lease(key, (merged.as_deref().unwrap_or(value), 0), until, false, trip);
-        self.on_key_changed(key);
+        self.update(at, |entry| entry.end(now));
     }
 
-    fn record_holder_release(&mut self, key: &LockKey, token: &[u8], left_ms: u64, trip: RoundTrip) {
-        let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
-        let entry = &mut self.entries[at];
-        let until = entry.keep_until().max(trip.replied_at.plus_ms(left_ms));
-        entry.add_ended_hold(until);
-        self.push_ended_value(at, token, until, true);
+    /// The number of this node's record of `key`, or 0.
+    pub fn number_of(&self, key: &LockKey) -> u64 {
+        self.find(key).map_or(0, |at| self.entries[at].number)
     }
 
-    /// Gives an entry this lease. Returns `false` if the entry has later knowledge, which it then keeps.
-    fn replace_lease(
-        &mut self,
-        at: usize,
-        (value, fence): (&[u8], u64),
-        until: MonotonicTime,
-        is_renewal: bool,
-        trip: RoundTrip,
-    ) -> bool {
-        self.entries[at].mark_changed(trip.replied_at);
-        let entry = &self.entries[at];
-        let is_same_hold = match entry.kind {
-            EntryKind::FencedLease => entry.fence == fence,
-            EntryKind::LibraryLease => fence == 0 && entry.value() == value,
-            _ => false,
-        };
-        let is_later = entry.precedes(trip);
-        let is_earlier = !is_later && trip.precedes(entry.round_trip());
-        // Of two requests in unknown order, the higher fence is the later one. Without fences, keeping the longer lease is safe.
-        let is_outdated = match fence {
-            _ if is_later || is_same_hold => false,
-            0 => entry.is_lease() && (is_earlier || until < entry.until),
-            _ => fence <= entry.fence,
-        };
-        if is_outdated {
-            if fence == 0 && is_earlier {
-                self.push_ended_value(at, value, until, false);
-            }
-            return false;
-        }
-        // Equal values can be two holds, and the lease must not seem older than the later one.
-        let ran_at = match () {
-            () if is_later || !entry.is_lease() || entry.ran_at == trip.ran_at => trip.ran_at,
-            () if is_earlier => entry.ran_at,
-            () => None,
-        };
-        if entry.kind == EntryKind::LibraryReleased || (entry.has_library_value() && entry.value() != value) {
-            self.remember_ended_value(at);
-        }
-        self.update(at, |entry| {
-            let may_be_longer = is_same_hold && (is_renewal || !is_later);
-            entry.set_lease_end(if may_be_longer { until.max(entry.until) } else { until });
-            entry.set_value(value);
-            entry.set_hold(fence);
-            entry.set_round_trip(RoundTrip { replied_at: trip.replied_at.max(entry.replied_at), ran_at, ..trip });
-        });
-        self.checks.schedule(at, &mut self.entries[at], trip.replied_at);
-        true
-    }
-
-    /// The node that granted the hold may be gone at the next failover, so the node that answers an extension keeps the lease too.
-    fn record_hold(&mut self, key: &LockKey, value: &[u8], left_ms: u64, trip: RoundTrip) {
-        if is_snapshot(value) {
-            return self.record_snapshot(key, value, trip.replied_at.plus_ms(left_ms + 1), trip);
-        }
-        if self.is_oversized(key, value) && LockValue::parse(value).is_none() {
-            return self.record_oversized(key, left_ms, trip);
-        }
-        let is_known = |entry: &Entry| {
-            entry.has_library_value() && entry.value() == value && (entry.is_lease() || !entry.precedes(trip))
-        };
-        if LockValue::parse(value).is_none() && !self.find(key).is_some_and(|at| is_known(&self.entries[at])) {
-            self.record_lease(key, (value, 0), trip.replied_at.plus_ms(left_ms + 1), false, trip);
-        } else {
-            self.record_read(key, KeyState::Expiring { value: Some(value), left_ms }, trip);
+    /// Ends the state with `number`, which a check has found to be gone. That needs no number, because no client was told of it.
+    pub fn forget(&mut self, key: &LockKey, number: u64, now: MonotonicTime) {
+        if let Some(at) = self.find(key).filter(|at| self.entries[*at].number == number) {
+            self.end_state(at, now);
         }
     }
 
-    fn record_end(&mut self, key: &LockKey, fence: u64, lease_max_ms: u64, trip: RoundTrip) {
-        self.stop_counting(key);
-        let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
-        self.update(at, |entry| {
-            let is_own_hold = entry.kind == EntryKind::FencedLease && entry.fence == fence;
-            let is_current = match entry.kind {
-                EntryKind::FencedLease if fence > 0 && entry.fence <= fence => true,
-                _ => entry.precedes(trip),
-            };
-            entry.mark_changed(trip.replied_at);
-            if is_current {
-                // `LOCK.RELEASE` names the token as the owner, and `LOCK.FORCE` reads it in its script.
-                if fence == 0
-                    && entry.kind == EntryKind::LibraryLease
-                    && can_identify_hold(entry.value())
-                    && !entry.has_snapshot()
-                {
-                    entry.earlier_until = entry.keep_until();
-                    entry.kind = EntryKind::LibraryReleased;
-                }
-                entry.end_lease();
-                entry.set_round_trip(trip);
-            }
-            if entry.kind != EntryKind::FencedLease {
-                entry.fence = entry.fence.max(fence);
-            }
-            if fence > 0 && !is_own_hold && !entry.has_library_value() {
-                entry.earlier_until = entry.earlier_until.max(trip.replied_at.plus_ms(lease_max_ms));
-            }
-        });
-        self.enforce_memory_limit();
-    }
-
-    fn record_deletion(&mut self, key: &LockKey, left_ms: u64, token: Option<&[u8]>, trip: RoundTrip) {
-        self.record_read(key, KeyState::Absent, trip);
-        let (Some(at), until) = (self.find(key), trip.replied_at.plus_ms(left_ms)) else { return };
-        let entry = &mut self.entries[at];
-        // The hold may have been extended without the knowledge of the node that has its value.
-        if !entry.is_lease() {
-            entry.add_ended_hold(until);
-        }
-        let Some(token) = token.filter(|token| can_identify_hold(token)) else { return };
-        // The reply to the next grant may have arrived first.
-        if entry.is_lease() || entry.kind == EntryKind::OtherValue {
-            let until = until.max(entry.earlier_until);
-            return self.push_ended_value(at, token, until, true);
-        }
-        if entry.has_library_value() && entry.value() != token {
-            self.remember_ended_value(at);
-        }
-        self.update(at, |entry| {
-            entry.set_value(token);
-            entry.kind = EntryKind::LibraryReleased;
-        });
-    }
-
-    fn record_read(&mut self, key: &LockKey, state: KeyState<'_>, trip: RoundTrip) {
-        let at = self.find(key).unwrap_or_else(|| self.insert(key, b""));
-        let entry = &self.entries[at];
-        // A lease on a hash or sorted set follows its content for as long as the holders overlap. So does one that a recovery has ended.
-        if let KeyState::Expiring { value: Some(value), left_ms } = state
-            && entry.has_library_value()
-            && !(entry.is_lease() && entry.value() == value)
-            && share_holder(entry.value(), value)
-        {
-            return self.record_snapshot(key, value, trip.replied_at.plus_ms(left_ms + 1), trip);
-        }
-        self.record_state(at, key, state, trip);
-    }
-
-    fn record_state(&mut self, at: usize, key: &LockKey, state: KeyState<'_>, trip: RoundTrip) {
-        let entry = &mut self.entries[at];
-        entry.mark_changed(trip.replied_at);
-        let is_undecided = entry.is_lease() && matches!(state, KeyState::Expiring { value: None, .. });
-        if !entry.precedes(trip) || is_undecided {
-            return self.checks.schedule_with_lease(at, entry);
-        }
-        let (value, until) = match state {
-            KeyState::Expiring { value, left_ms } => (value, trip.replied_at.plus_ms(left_ms + 1)),
-            KeyState::Absent | KeyState::Data => (None, MonotonicTime(0)),
-        };
-        if entry.is_lease() && value.is_some_and(|value| is_same_hold(value, entry.value())) {
-            self.latest_lease_end = later_lease_end(self.latest_lease_end, until);
-            // The time stays that of the acknowledgement. A master that has been replaced unnoticed confirms any old lease.
-            return entry.set_lease_end(until);
-        }
-        if entry.is_lease() && state == KeyState::Data && self.persisted.len() < PERSISTED_KEYS_MAX {
-            self.persisted.push(key.clone());
-        }
-        self.update(at, |entry| {
-            if state == KeyState::Absent {
-                entry.add_ended_hold(entry.until);
-            }
-            entry.end_lease();
-            entry.until = until;
-            entry.set_round_trip(trip);
-        });
-        // A peer that has a lease on the key has to learn whether this is its value. Fences say that of a `LOCK.*` value.
-        if let Some(value) = value.filter(|value| LockValue::parse(value).is_none()) {
-            if self.entries[at].has_library_value() {
-                self.remember_ended_value(at);
-            }
-            self.update(at, |entry| {
-                // A snapshot becomes a lease if a peer's note shows that the key is a lock.
-                let hash = stable_hash(&[value]).to_le_bytes();
-                entry.set_value(if is_snapshot(value) { value } else { &hash });
-                entry.kind = EntryKind::OtherValue;
-            });
-        }
-        if state == KeyState::Absent {
-            self.stop_counting(key);
-        }
-        self.enforce_memory_limit();
+    /// Counts `key` as unprotected, because the upstream has refused to read it after a write. A check tries again.
+    pub fn record_unreadable(&mut self, key: &LockKey, origin: Origin, now: MonotonicTime) {
+        let entry = self.find(key).map(|at| &self.entries[at]);
+        let (number, position) = entry.map_or((UNNUMBERED, 0), |entry| (entry.number.max(UNNUMBERED), entry.position));
+        let state =
+            KeyState::Present { content: Err(Unprotected::Unreadable), left_ms: Some(super::PEER_RETENTION_MS) };
+        self.record(key, Record { number, position, state, origin }, now);
     }
 
     /// Whether this node's lease on `key` is that of a hash or sorted set.
@@ -440,64 +235,54 @@ impl Ledger {
         self.lease_value(key.cached_hash(), key.db, &key.name).is_some()
     }
 
+    /// Whether `key` is a lock of this node, protected or not.
+    pub fn has_lock(&self, key: &LockKey) -> bool {
+        self.lock_value(key.cached_hash(), key.db, &key.name).is_some()
+    }
+
     /// The value of this node's lease on a key with this [`LockKey::hash_of`].
     #[inline]
     pub fn lease_value(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<&[u8]> {
-        self.lease(key_hash, db, name).map(|(value, _)| value)
+        self.lock_value(key_hash, db, name)?.ok()
     }
 
-    /// Like [`Self::lease_value`], with the time at which the lease was acknowledged.
+    /// Like [`Self::lease_value`], also for a lock that is unprotected.
     #[inline]
-    pub fn lease(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<(&[u8], MonotonicTime)> {
+    pub fn lock_value(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<Result<&[u8], Unprotected>> {
         let is_match = |at: &u32| self.entries[*at as usize].db == db && self.entries[*at as usize].name() == name;
         let entry = &self.entries[*self.index_by_key.find(index_hash(key_hash), is_match)? as usize];
-        entry.is_lease().then(|| (entry.value(), entry.replied_at))
+        (entry.role == Role::Lock).then(|| entry.omitted.map_or_else(|| Ok(entry.value()), Err))
     }
 
-    /// The names of the locks in `db` on which this node has a lease. One that seems to have run out may have been extended elsewhere.
-    pub fn leased_names(&self, db: Db) -> impl Iterator<Item = &[u8]> {
-        self.entries
-            .iter()
-            .filter(move |(_, entry)| entry.is_lease() && entry.db == db)
-            .map(|(_, entry)| entry.lock_name())
+    /// The names of this node's locks in `db`. One that seems to have run out may have been extended elsewhere.
+    pub fn lock_names(&self, db: Db) -> impl Iterator<Item = &[u8]> {
+        let locks = self.entries.iter().filter(move |(_, entry)| entry.role == Role::Lock && entry.db == db);
+        locks.map(|(_, entry)| entry.lock_name())
     }
 
-    /// The keys whose leases have ended since the last call because they lost their expiry. They may still be held.
-    pub fn take_persisted_keys(&mut self) -> Vec<LockKey> {
-        std::mem::take(&mut self.persisted)
+    /// The keys of this node's locks in the slots that `has_slot` selects.
+    pub fn lock_keys(&self, has_slot: impl Fn(u16) -> bool) -> Vec<LockKey> {
+        let locks = self.entries.iter().filter(|(_, entry)| entry.role == Role::Lock && has_slot(entry.counter().slot));
+        locks.map(|(_, entry)| entry.key()).collect()
     }
 
     /// Whether the hold with `fence`, its end or a later hold has been recorded.
     pub fn knows_fence(&self, key: &LockKey, fence: Fence) -> bool {
-        self.find(key).is_some_and(|at| self.entries[at].fence >= fence.0)
-    }
-
-    /// Ends the leases that `was_flushed` selects by database and that were acknowledged before `trip`. Library values are forgotten, so
-    /// that a restore of the flushed data keeps them.
-    pub fn record_flush(&mut self, was_flushed: impl Fn(Db) -> bool, trip: RoundTrip) {
-        for at in self.indexes(|entry| was_flushed(entry.db) && entry.precedes(trip)) {
-            self.update(at, |entry| {
-                entry.end_lease();
-                entry.kind = EntryKind::NoLease;
-                entry.mark_changed(trip.replied_at);
-            });
-        }
-        self.ended_values.retain(|ended| !was_flushed(ended.db));
-        self.enforce_memory_limit();
+        let entry = self.find(key).map(|at| &self.entries[at]);
+        entry.is_some_and(|entry| entry.fence().max(entry.released_fence) >= fence.0)
     }
 
     pub fn usage(&self, now: MonotonicTime) -> LedgerUsage {
         LedgerUsage {
             entries: self.entries.len(),
             leases: self.lease_count,
-            bytes: self.lease_bytes + self.other_bytes + self.ended_values.len() * size_of::<EndedValue>(),
-            unprotected: self.unprotected.count(now),
-            oversized: self.oversized.count(now),
+            bytes: self.lease_bytes + self.other_bytes + self.released.size_bytes(),
+            unprotected: self.unprotected.plus(self.dropped.counts(now)),
             has_forgotten_ends: now < self.forgotten_until,
         }
     }
 
-    /// The number of leases, and a time after which none of them lasts.
+    /// The number of leases, and a time after which none of them lasts that has an expiry.
     pub fn lease_totals(&self) -> (usize, MonotonicTime) {
         (self.lease_count, if self.lease_count == 0 { MonotonicTime(0) } else { self.latest_lease_end })
     }
@@ -516,16 +301,13 @@ impl Ledger {
         self.entries.iter().filter(|(_, entry)| select(entry)).map(|(at, _)| at).collect()
     }
 
+    #[inline]
     pub(super) fn insert(&mut self, key: &LockKey, value: &[u8]) -> usize {
-        self.insert_entry(Entry::new(key, value))
-    }
-
-    #[inline(always)]
-    fn insert_entry(&mut self, entry: Entry) -> usize {
+        let entry = Entry::new(key, (self.rules.slot_of)(key.lock_name()), value);
         let hash = entry.index_hash();
+        self.other_bytes += entry.size_bytes();
         let (at, entries) = (self.entries.insert(entry), &self.entries);
         self.index_by_key.insert_unique(hash, at as u32, |at| entries[*at as usize].index_hash());
-        self.add_to_totals(at);
         at
     }
 
@@ -540,13 +322,17 @@ impl Ledger {
     #[inline]
     fn add_to_totals(&mut self, at: usize) {
         let entry = &self.entries[at];
+        debug_assert!(entry.absent_at <= entry.number, "a key cannot be known to be absent after its latest record");
         if entry.is_lease() {
             let others_end = if self.lease_count == 0 { MonotonicTime(0) } else { self.latest_lease_end };
-            self.latest_lease_end = later_lease_end(others_end, entry.until);
+            self.latest_lease_end = if entry.until == NO_EXPIRY { others_end } else { others_end.max(entry.until) };
             self.lease_count += 1;
             self.lease_bytes += entry.size_bytes();
-        } else {
-            self.other_bytes += entry.size_bytes();
+            return;
+        }
+        self.other_bytes += entry.size_bytes();
+        if let (Role::Lock, Some(reason)) = (entry.role, entry.omitted) {
+            self.unprotected[reason] += 1;
         }
     }
 
@@ -556,80 +342,46 @@ impl Ledger {
         if entry.is_lease() {
             self.lease_count -= 1;
             self.lease_bytes -= entry.size_bytes();
-        } else {
-            self.other_bytes -= entry.size_bytes();
+            return;
+        }
+        self.other_bytes -= entry.size_bytes();
+        if let (Role::Lock, Some(reason)) = (entry.role, entry.omitted) {
+            self.unprotected[reason] -= 1;
         }
     }
 
     pub(super) fn remove(&mut self, at: usize) {
         self.subtract_from_totals(at);
         let entry = self.entries.remove(at);
-        if !self.unverified.is_empty() {
-            self.unverified.remove(&at);
-        }
         if let Ok(slot) = self.index_by_key.find_entry(entry.index_hash(), |index| *index as usize == at) {
             slot.remove();
         }
     }
 
-    pub(super) fn key_and_value_hash(&self, entry: &Entry, value: &[u8]) -> u64 {
-        self.hasher.hash_one((entry.db, entry.name(), value))
-    }
-
-    /// Keeps the library value of an entry that is about to get another.
-    fn remember_ended_value(&mut self, at: usize) {
-        let entry = &self.entries[at];
-        if entry.has_snapshot() {
-            return;
-        }
-        self.keep_ended_value(EndedValue {
-            key_and_value_hash: self.key_and_value_hash(entry, entry.value()),
-            until: entry.retention_end(entry.keep_until()),
-            db: entry.db,
-            is_released: entry.kind == EntryKind::LibraryReleased,
-        });
-    }
-
-    pub(super) fn push_ended_value(&mut self, at: usize, value: &[u8], until: MonotonicTime, is_released: bool) {
-        let entry = &self.entries[at];
-        let key_and_value_hash = self.key_and_value_hash(entry, value);
-        self.keep_ended_value(EndedValue {
-            key_and_value_hash,
-            until: entry.retention_end(until),
-            db: entry.db,
-            is_released,
-        });
-    }
-
-    fn keep_ended_value(&mut self, ended: EndedValue) {
-        if self.ended_values.len() * size_of::<EndedValue>() >= self.bytes_max / ENDED_MEMORY_DIVISOR {
-            self.ended_values.pop_front();
-        }
-        self.ended_values.push_back(ended);
-    }
-
     #[inline]
     pub(super) fn enforce_memory_limit(&mut self) {
-        let room = self.bytes_max.saturating_sub(self.lease_bytes).min(self.bytes_max / ENDED_MEMORY_DIVISOR);
+        let room = self.bytes_max.saturating_sub(self.lease_bytes).min(self.bytes_max / OTHER_MEMORY_DIVISOR);
         // Dropping entries scans the whole ledger, so a nearly full ledger tolerates a few of them.
         if self.other_bytes > room.max(self.lease_bytes / 256) {
-            self.drop_oldest_ends();
+            self.drop_oldest_entries();
         }
     }
 
     /// Drops the older half of the entries without a lease.
     #[cold]
-    fn drop_oldest_ends(&mut self) {
-        let mut ended = self.indexes(|entry| !entry.is_lease());
-        let count = ended.len().div_ceil(2);
-        if count < ended.len() {
-            ended.select_nth_unstable_by_key(count, |at| self.entries[*at].replied_at);
+    fn drop_oldest_entries(&mut self) {
+        let mut others = self.indexes(|entry| !entry.is_lease());
+        let count = others.len().div_ceil(2);
+        if count < others.len() {
+            others.select_nth_unstable_by_key(count, |at| self.entries[*at].number);
         }
-        for at in ended.into_iter().take(count) {
+        for at in others.into_iter().take(count) {
             let entry = &self.entries[at];
-            // Any other entry is about a value that no recovery deletes.
-            if entry.fence > 0 || entry.kind == EntryKind::LibraryReleased {
+            if entry.released_fence > 0 || entry.has_released_token {
                 self.forgotten_until = self.forgotten_until.max(entry.keep_until());
+            }
+            if let (Role::Lock, Some(reason)) = (entry.role, entry.omitted) {
+                self.dropped.insert(entry.key().cached_hash(), entry.until.min(entry.keep_until()), reason);
             }
             self.remove(at);
         }
@@ -637,14 +389,8 @@ impl Ledger {
 
     /// Forgets what has run out besides the entries, and returns unused memory.
     pub(super) fn trim(&mut self, now: MonotonicTime) {
-        while self.ended_values.front().is_some_and(|ended| ended.until <= now) {
-            self.ended_values.pop_front();
-        }
-        self.unprotected.drop_expired(now);
-        self.oversized.drop_expired(now);
-        if self.ended_values.len() * 4 < self.ended_values.capacity() {
-            self.ended_values.shrink_to_fit();
-        }
+        self.released.drop_expired(now);
+        self.dropped.drop_expired(now);
         if self.entries.len() * 4 < self.index_by_key.capacity() {
             let entries = &mut self.entries;
             entries.shrink_to_fit();
@@ -653,38 +399,24 @@ impl Ledger {
     }
 }
 
-/// A lock without an expiry does not count, because the other nodes adopt it when its node is gone.
-#[inline]
-fn later_lease_end(latest: MonotonicTime, until: MonotonicTime) -> MonotonicTime {
-    if is_unlimited(until) { latest } else { latest.max(until) }
-}
-
-impl UnprotectedLocks {
-    fn insert(&mut self, key: &LockKey, until: MonotonicTime) {
-        if self.until_by_key.len() < UNPROTECTED_KEYS_MAX {
-            self.until_by_key.insert(key.cached_hash(), until);
-        } else {
-            self.overflow_count += 1;
-            self.overflow_until = self.overflow_until.max(until);
-        }
+/// The role of a key that has `content` after something that does not take it. `None` if that is not this node's to record: a lock script
+/// has written it, and the node that sent that script has its own record.
+fn role_after(entry: Option<&Entry>, origin: Origin, content: Option<&[u8]>, now: MonotonicTime) -> Option<Role> {
+    let hold = content.and_then(LockValue::parse);
+    if hold.is_some_and(|hold| hold.is_claim) || content.is_some_and(is_group_marker) {
+        return None;
     }
-
-    #[inline]
-    fn remove(&mut self, key: &LockKey) {
-        if !self.until_by_key.is_empty() {
-            self.until_by_key.remove(&key.cached_hash());
+    let is_same_lock =
+        |entry: &Entry| entry.role == Role::Lock && (entry.until > now || content == Some(entry.value()));
+    let is_data = entry.is_some_and(|entry| entry.role == Role::Unclaimed && entry.until > now);
+    match (origin, hold) {
+        (Origin::Check, Some(hold)) => {
+            let is_own = |entry: &&Entry| entry.omitted.is_some() || entry.fence() == hold.fence.0;
+            entry.filter(is_own).filter(|entry| entry.role == Role::Lock).map(|_| Role::Lock)
         }
-    }
-
-    fn drop_expired(&mut self, now: MonotonicTime) {
-        self.until_by_key.retain(|_, until| *until > now);
-        if self.overflow_until <= now {
-            self.overflow_count = 0;
-        }
-    }
-
-    fn count(&self, now: MonotonicTime) -> usize {
-        let overflow = if self.overflow_until > now { self.overflow_count } else { 0 };
-        self.until_by_key.values().filter(|until| **until > now).count() + overflow
+        _ if hold.is_some() || entry.is_some_and(is_same_lock) => Some(Role::Lock),
+        (Origin::Check, None) => None,
+        (Origin::Renewal, None) if !is_data => Some(Role::Lock),
+        _ => Some(Role::Unclaimed),
     }
 }

@@ -1,5 +1,5 @@
-//! The logic of reclaim. A node keeps the leases that it acknowledged in a [`Ledger`], and writes them back to a master that may have lost
-//! them. Before that, nodes exchange [`Note`]s about holds that have ended. The [`Roster`] on the master keeps them in step.
+//! The logic of reclaim. Every write to a lock has a number, and a node keeps the latest [`Record`] of each key in a [`Ledger`]. A recovery
+//! redoes the records above a new master's counter. [`Note`]s tell which node has the latest, and the [`Roster`] keeps the nodes in step.
 
 mod check_queue;
 mod checks;
@@ -7,27 +7,32 @@ mod entry;
 mod inheritance;
 mod ledger;
 mod notes;
+mod record;
 mod recovery;
+mod redo;
+mod released;
 mod roster;
-mod set_locks;
 mod snapshot;
-mod snapshot_recovery;
 mod stored_leases;
 #[cfg(test)]
 mod tests;
-mod trip;
+mod unprotected;
 
-pub use checks::{DueCheck, NOTE_RETENTION_MS};
-pub use entry::{LIBRARY_VALUE_BYTES_MAX, can_identify_hold};
-pub use inheritance::InheritedHold;
-pub use ledger::{Fact, KeyState, Ledger, LedgerUsage};
-pub use notes::{ClockSample, NOTE_BYTES, Note, NoteSet, encode_notes};
-pub use recovery::{LostLease, NoteDemand, RecoveryScope, RecoveryStep, Verdict};
-pub use roster::{
-    HeldLeases, Mark, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, STORED_CHUNKS_MAX, SilenceTimers,
-    StoredList,
+pub use checks::{DueCheck, PEER_RETENTION_MS};
+pub use inheritance::{HeldLease, INHERITANCE_FIELDS};
+pub use ledger::{Ledger, LedgerUsage};
+pub use notes::{NOTE_BYTES, Note, NoteSet, encode_notes};
+pub use record::{
+    CounterId, KeyPolicy, KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, Record, RecordRules, Release, Restores,
+    SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
 };
-pub use set_locks::{SET_LOCK_VALUE_BYTES_MAX, SetLockKeys, UNLIMITED_LEASE_MS, is_unlimited_lease};
-pub use snapshot::{SNAPSHOT_BYTES_MAX, Snapshot, is_snapshot};
+pub use recovery::{Cutoffs, LostLease, RedoPhase, RedoStep, Trust, Verdict};
+pub use redo::Condition;
+pub use released::ReleasedTokens;
+pub use roster::{
+    HeldLeases, LeaseCount, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, RoundTrip, STORED_CHUNKS_MAX,
+    SilenceTimers, StoredList,
+};
+pub use snapshot::{Snapshot, is_snapshot};
 pub use stored_leases::{LeaseChunk, StoredLease};
-pub use trip::{MasterTime, RoundTrip};
+pub use unprotected::{Unprotected, UnprotectedCounts};

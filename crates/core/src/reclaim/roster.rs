@@ -5,14 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use super::trip::RoundTrip;
 use crate::domain::MonotonicTime;
 use crate::value::MAX_FENCE;
 
 const ROUND_FIELD: &str = "round";
 const FIRST_ROUND_FIELD: &str = "first_round";
 const NODE_FIELD_PREFIX: &str = "node:";
-const MARK_FIELD_PREFIX: &str = "mark:";
+const COUNT_FIELD_PREFIX: &str = "mark:";
 const LIST_FIELD_PREFIX: &str = "stored:";
 /// A list of stored leases has at most this many chunks.
 pub const STORED_CHUNKS_MAX: usize = 1 << 15;
@@ -67,14 +66,18 @@ pub struct NodeRecord {
     pub fence_floor: u64,
 }
 
-/// A node writes its mark behind its lock writes. Replication and persistence keep a prefix of all writes, so a master that has the mark
-/// has every write that was answered before it.
+/// When a request was sent and answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct RoundTrip {
+    pub sent_at: MonotonicTime,
+    pub replied_at: MonotonicTime,
+}
+
+/// What a node has last reported about its leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark {
+pub struct LeaseCount {
     /// On the node's own clock.
     pub at: MonotonicTime,
-    /// Identifies the master's slots at that time. The keys of a slot that it has got since then are later writes.
-    pub slots_hash: u64,
     pub leases: HeldLeases,
 }
 
@@ -106,28 +109,27 @@ impl StoredList<'_> {
     }
 }
 
-impl Mark {
-    /// The field and the value that store the mark of `node`.
+impl LeaseCount {
+    /// The field and the value that store the count of `node`. Only format 3 uses the second word.
     pub fn encode(&self, node: &str) -> (String, String) {
-        let Mark { at, slots_hash, leases: HeldLeases { count, until_unix_ms } } = self;
-        (format!("{MARK_FIELD_PREFIX}{node}"), format!("{} {slots_hash:x} {count} {until_unix_ms}", at.0))
+        let LeaseCount { at, leases: HeldLeases { count, until_unix_ms } } = self;
+        (format!("{COUNT_FIELD_PREFIX}{node}"), format!("{} 0 {count} {until_unix_ms}", at.0))
     }
 
-    fn parse(text: &[u8]) -> Option<Mark> {
+    fn parse(text: &[u8]) -> Option<LeaseCount> {
         let mut words = str::from_utf8(text).ok()?.split(' ');
         let at = MonotonicTime(words.next()?.parse().ok()?);
-        let slots_hash = u64::from_str_radix(words.next()?, 16).ok()?;
-        let leases = HeldLeases { count: parse_number(words.next())?, until_unix_ms: parse_number(words.next())? };
-        Some(Mark { at, slots_hash, leases })
+        let leases = HeldLeases { count: parse_number(words.nth(1))?, until_unix_ms: parse_number(words.next())? };
+        Some(LeaseCount { at, leases })
     }
 }
 
-/// What limits the values that a node may replace or delete in a round.
+/// How a round has gone so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoundState {
     pub is_late: bool,
     pub first_fence: u64,
-    /// Some leases are not written back, because a node is silent, of format 1, or lacked memory.
+    /// Some leases are not written back, because a node is silent, of an earlier format, or lacked memory.
     pub has_missed_node: bool,
 }
 
@@ -222,8 +224,8 @@ impl Roster {
             .filter_map(move |(field, text)| Some((str::from_utf8(field).ok()?.strip_prefix(prefix)?, &text[..])))
     }
 
-    pub fn marks(&self) -> impl Iterator<Item = (&str, Mark)> {
-        self.fields_by_node(MARK_FIELD_PREFIX).filter_map(|(node, text)| Some((node, Mark::parse(text)?)))
+    pub fn lease_counts(&self) -> impl Iterator<Item = (&str, LeaseCount)> {
+        self.fields_by_node(COUNT_FIELD_PREFIX).filter_map(|(node, text)| Some((node, LeaseCount::parse(text)?)))
     }
 
     pub fn stored_lists(&self) -> impl Iterator<Item = StoredList<'_>> {
@@ -233,14 +235,10 @@ impl Roster {
         })
     }
 
-    pub fn mark_of(&self, node: &str) -> Option<Mark> {
-        Mark::parse(self.fields.get(format!("{MARK_FIELD_PREFIX}{node}").as_bytes())?)
-    }
-
-    /// The edits that delete the marks of the nodes that `is_gone` selects.
-    pub fn remove_marks(&self, is_gone: impl Fn(&str) -> bool) -> Vec<RosterEdit> {
+    /// The edits that delete the lease counts of the nodes that `is_gone` selects.
+    pub fn remove_lease_counts(&self, is_gone: impl Fn(&str) -> bool) -> Vec<RosterEdit> {
         let fields = self.fields.keys().filter_map(|field| str::from_utf8(field).ok());
-        let gone = fields.filter(|field| field.strip_prefix(MARK_FIELD_PREFIX).is_some_and(&is_gone));
+        let gone = fields.filter(|field| field.strip_prefix(COUNT_FIELD_PREFIX).is_some_and(&is_gone));
         gone.map(|field| self.edit(field, String::new())).collect()
     }
 
@@ -272,18 +270,19 @@ impl Roster {
         self.round().map_or(0, |round| round.min_trusted_fence).max(if has_missed_node { first_fence } else { 0 })
     }
 
-    /// The edits that start a round in `epoch`. They drop the nodes that were silent in the last one, except `peers`. `fence_floor` is this node's, and
-    /// `min_trusted_fence` is what it remembers, in case the master has lost that.
+    /// The edits that start a round in `epoch`. With `is_return`, the node has opened a later epoch since the listed round. They drop
+    /// the nodes that were silent in the last one, except `peers`. `fence_floor` is this node's, and `min_trusted_fence` is what it
+    /// remembers, in case the master has lost that.
     pub fn start_round(
         &self,
-        epoch: &str,
+        (epoch, is_return): (&str, bool),
         peers: &[String],
         fence_floor: u64,
         min_trusted_fence: u64,
         now_s: u64,
     ) -> (Round, Vec<RosterEdit>) {
         let before = self.round().unwrap_or_default();
-        let (is_same_epoch, number) = (before.epoch == epoch, before.number % MAX_FENCE + 1);
+        let (is_same_epoch, number) = (before.epoch == epoch && !is_return, before.number % MAX_FENCE + 1);
         let is_late = is_same_epoch && (before.is_late || self.is_complete());
         let first_fence = if is_same_epoch { before.first_fence } else { fence_floor };
         let round = Round {

@@ -1,15 +1,16 @@
 //! The list of leased keys that a stopping node stores upstream if no peer takes its leases. A later node reads the keys, and keeps the
 //! leases of those that still have the same hold.
 
-use super::inheritance::InheritedHold;
-use super::ledger::{Fact, KeyState};
-use super::snapshot::is_snapshot;
-use crate::domain::{Fence, LockKey};
+use super::inheritance::HeldLease;
+use super::record::KeyState;
+use crate::domain::LockKey;
 use crate::hash::stable_hash;
 use crate::value::LockValue;
 
 /// A chunk ends with the key that takes it beyond this size.
 const CHUNK_BYTES: usize = 32 << 10;
+/// How long the name of a lock without an expiry waits for the next node.
+const NO_EXPIRY_KEPT_MS: u64 = 30 * 86_400_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredLease {
@@ -31,27 +32,22 @@ fn hold_id(value: &[u8]) -> u64 {
 }
 
 impl StoredLease {
-    /// The lease to record if the key is in `state`. Any other value than the listed hold may be data.
-    pub fn to_fact<'a>(&self, state: KeyState<'a>) -> Option<Fact<'a>> {
-        let KeyState::Expiring { value: Some(value), left_ms } = state else { return None };
-        let fence = LockValue::parse(value).map_or(Fence(0), |fields| fields.fence);
-        (hold_id(value) == self.hold_id).then(|| match is_snapshot(value) {
-            true => Fact::Held { value, left_ms },
-            false => Fact::Lease { value, fence, lease_ms: left_ms + 1, is_renewal: true },
-        })
+    /// Whether a key in `state` still has the listed hold. Any other value may be data.
+    pub fn is_held_in(&self, state: KeyState<'_>) -> bool {
+        matches!(state, KeyState::Present { content: Ok(value), .. } if hold_id(value) == self.hold_id)
     }
 }
 
 impl LeaseChunk {
-    pub fn encode(leases: impl IntoIterator<Item = InheritedHold>) -> Vec<LeaseChunk> {
+    pub fn encode(leases: impl IntoIterator<Item = HeldLease>) -> Vec<LeaseChunk> {
         let mut chunks = Vec::new();
         let mut chunk = LeaseChunk::default();
-        for InheritedHold { key, value, left_ms, .. } in leases {
+        for HeldLease { key, value, left_ms } in leases {
             chunk.bytes.extend(key.db.to_le_bytes());
             chunk.bytes.extend(hold_id(&value).to_le_bytes());
             chunk.bytes.extend((key.name.len() as u32).to_le_bytes());
             chunk.bytes.extend_from_slice(&key.name);
-            chunk.left_ms = chunk.left_ms.max(left_ms);
+            chunk.left_ms = chunk.left_ms.max(left_ms.unwrap_or(NO_EXPIRY_KEPT_MS));
             if chunk.bytes.len() >= CHUNK_BYTES {
                 chunks.push(std::mem::take(&mut chunk));
             }
@@ -81,14 +77,14 @@ impl LeaseChunk {
 mod tests {
     use super::*;
 
-    fn lease(number: u32) -> InheritedHold {
+    fn lease(number: u32) -> HeldLease {
         let key = LockKey::new(number % 3, format!("job:{number}").as_bytes());
-        InheritedHold { key, ended_fence: None, value: b"token".to_vec(), left_ms: number.into(), age_us: 0 }
+        HeldLease { key, value: b"token".to_vec(), left_ms: Some(number.into()) }
     }
 
     #[test]
     fn chunks_have_every_key_and_last_as_long_as_their_leases() {
-        let leases: Vec<InheritedHold> = (0..5000).map(lease).collect();
+        let leases: Vec<HeldLease> = (0..5000).map(lease).collect();
         let chunks = LeaseChunk::encode(leases.clone());
         assert_eq!((chunks.len(), chunks[3].left_ms), (4, 4999));
         let decoded = chunks.iter().flat_map(|chunk| LeaseChunk::decode(&chunk.bytes));
@@ -106,10 +102,10 @@ mod tests {
     #[test]
     fn only_the_listed_hold_becomes_a_lease() {
         let stored = LeaseChunk::decode(&LeaseChunk::encode([lease(1)])[0].bytes).remove(0);
-        let expiring = |value| KeyState::Expiring { value: Some(value), left_ms: 9 };
-        assert!(matches!(stored.to_fact(expiring(b"token")), Some(Fact::Lease { lease_ms: 10, .. })));
-        for state in [expiring(b"other"), KeyState::Data, KeyState::Absent] {
-            assert!(stored.to_fact(state).is_none());
+        let with = |content| KeyState::Present { content, left_ms: Some(9) };
+        assert!(stored.is_held_in(with(Ok(b"token"))));
+        for state in [with(Ok(b"other")), with(Err(crate::reclaim::Unprotected::Type)), KeyState::Absent] {
+            assert!(!stored.is_held_in(state));
         }
     }
 }

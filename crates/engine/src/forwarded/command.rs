@@ -23,8 +23,19 @@ pub(super) enum WriteKind {
     /// It changes only the expiry.
     Expire,
     Other,
-    FlushDb,
-    FlushAll,
+    /// A flush or `SWAPDB`, which names no key.
+    WholeDatabase,
+}
+
+/// How a command can make a key a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Taking {
+    /// It writes only where there is no key or field.
+    IfAbsent,
+    /// It runs a script or a function.
+    ByScript,
+    /// It changes the expiry or the value of a key that exists.
+    ByRenewal,
 }
 
 /// A complete command that may write.
@@ -54,7 +65,16 @@ impl<'a> WriteCommand<'a> {
         (entry.is_write() && !matches!(entry.handling, Handling::Local(_))) || entry.handling == Handling::Script
     }
 
-    /// `bytes` is the command, which has `arg_count` arguments with its name.
+    /// Whether a command with `arg_count` arguments may take a lock. On a node that knows no lock, no other write matters.
+    #[inline]
+    pub fn may_take_lock(entry: &CommandEntry, arg_count: usize) -> bool {
+        match &*entry.name {
+            "set" => arg_count > 3,
+            name => entry.handling == Handling::Script || name.ends_with("nx") || name.contains("ex"),
+        }
+    }
+
+    /// `bytes` is the command, or its start if it is too long to be buffered. It has `arg_count` arguments with its name.
     #[inline]
     pub fn parse(entry: &'a CommandEntry, catalog: &'a Catalog, bytes: &'a [u8], arg_count: usize) -> Option<Self> {
         let kind = match &*entry.name {
@@ -65,13 +85,14 @@ impl<'a> WriteCommand<'a> {
             "fcall" | "delex" | "delifeq" | "hdel" | "zrem" => WriteKind::Conditional,
             "del" | "unlink" | "getdel" => WriteKind::Delete,
             "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" | "getex" => WriteKind::Expire,
-            "flushdb" => WriteKind::FlushDb,
-            "flushall" => WriteKind::FlushAll,
+            "flushdb" | "flushall" | "swapdb" => WriteKind::WholeDatabase,
             _ if entry.is_write() => WriteKind::Other,
             _ => return None,
         };
         let (first_key, keys_end, key_step) = if entry.handling == Handling::Script {
             (3, 3 + usize::try_from(parse_decimal(args(bytes).nth(2)?)?).ok()?.min(arg_count), 1)
+        } else if &*entry.name == "msetex" {
+            (2, 2 + 2 * usize::try_from(parse_decimal(args(bytes).nth(1)?)?).ok()?.min(arg_count), 2)
         } else if entry.flags.contains(CommandFlags::MOVABLE_KEYS) {
             (1, arg_count, 1)
         } else {
@@ -133,6 +154,27 @@ impl<'a> WriteCommand<'a> {
     /// The text, digest or name of the script or function that is called, or else the command's name.
     pub(super) fn callee(&self) -> &'a [u8] {
         self.parameters().next().filter(|_| self.entry.handling == Handling::Script).unwrap_or(self.name())
+    }
+
+    pub(super) fn taking(&self) -> Option<Taking> {
+        let has_option = |first, names: &[&str]| args(self.bytes).skip(first).any(|option| is_one_of(option, names));
+        let by_options = |first| match () {
+            () if has_option(first, &["nx"]) => Some(Taking::IfAbsent),
+            () => has_option(first, &["xx", "ifeq", "ifdeq"]).then_some(Taking::ByRenewal),
+        };
+        match &*self.entry.name {
+            "setnx" | "msetnx" | "hsetnx" => Some(Taking::IfAbsent),
+            "set" => by_options(3),
+            "msetex" => by_options(self.keys_end),
+            "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" => Some(Taking::ByRenewal),
+            _ if self.kind == WriteKind::Expire => Some(Taking::ByRenewal),
+            _ => (self.entry.handling == Handling::Script).then_some(Taking::ByScript),
+        }
+    }
+
+    /// Whether the command most likely deletes its keys. A release carries its token and nothing else, but an extension also has a lease.
+    pub(super) fn is_likely_deletion(&self) -> bool {
+        self.kind == WriteKind::Delete || (self.carried_values().len() == 1 && self.arguments().nth(1).is_none())
     }
 
     /// Whether the command can change a string. One on lists, hashes or sets fails there, unless it stores its result.

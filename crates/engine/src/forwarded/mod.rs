@@ -5,9 +5,7 @@
 mod command;
 mod observation;
 mod plan;
-mod release_replies;
 
 pub use command::WriteCommand;
 pub use observation::{EffectTargets, Observation};
 pub use plan::{WriteObserver, WritePlan, WriteSource};
-pub use release_replies::ReleaseReplies;

@@ -17,13 +17,13 @@ use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::{Link, ReplyLoss};
 use lockgate_upstream::router::Router;
 
-use super::release_replies::{CallEffect, ReleaseReplies, parse_small_integer};
 use crate::clock::Clock;
 use crate::detection::{DetectionTable, Learner, LearningCall};
 use crate::fair::{FairKeys, ScriptAttempt, apply_write, record_script_holder};
 use crate::hold_id::{HoldId, token_hold_key};
 use crate::holds::{Deletion, Deletions, HoldChange, Holds};
 use crate::queue_driver::QueueDriver;
+use crate::reclaim::ReclaimPeers;
 
 const RECOVERY_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -37,7 +37,7 @@ pub struct EffectTargets {
     pub learner: Arc<Learner>,
     pub detection_table: Arc<DetectionTable>,
     pub queue_driver: Arc<QueueDriver>,
-    pub release_replies: ReleaseReplies,
+    pub reclaim_peers: Arc<ReclaimPeers>,
 }
 
 /// Why a key is read.
@@ -45,6 +45,8 @@ pub(super) struct KeyInterest {
     pub scope: KeyScope,
     /// Some node may have a hold on the key as a string.
     pub may_change_hold: bool,
+    /// The key may be a lock, so its state goes into the ledger.
+    pub is_recorded: bool,
     /// The value of this node's hold.
     pub own_value: Option<Arc<[u8]>>,
     /// The key has pollers, or the token of a lock script.
@@ -54,27 +56,19 @@ pub(super) struct KeyInterest {
     /// The index of the token with which a lock script may take this key besides its first.
     pub further_token: Option<usize>,
     pub learning: Option<Learning>,
-    pub own_release: Option<OwnRelease>,
-}
-
-/// A call that may release this node's hold on its only key.
-#[derive(Clone, Copy)]
-pub(super) struct OwnRelease {
-    /// Identifies the script or command.
-    pub name_hash: u64,
-    /// The reply that it is known to give for a release.
-    pub expected_reply: Option<u8>,
 }
 
 impl KeyInterest {
-    fn effect_on_own_hold<'a>(&self, effect: &WriteEffect, reply: Option<&'a [u8]>) -> CallEffect<'a> {
-        let is_absent = |probe: &KeyProbe| probe.kind == KeyKind::Absent;
-        match effect.after.as_ref().zip(reply) {
-            Some((after, reply)) if is_absent(after) && !effect.before.as_ref().is_some_and(is_absent) => {
-                CallEffect::Released { reply }
-            }
-            Some((after, _)) if after.value.as_deref() == self.own_value.as_deref() => CallEffect::Kept,
-            _ => CallEffect::Other,
+    pub fn new(scope: KeyScope) -> KeyInterest {
+        KeyInterest {
+            scope,
+            may_change_hold: false,
+            is_recorded: false,
+            own_value: None,
+            has_fair_state: false,
+            attempt: None,
+            further_token: None,
+            learning: None,
         }
     }
 }
@@ -102,6 +96,15 @@ struct Interests {
 pub struct Observation {
     write: ObservedWrite,
     interests: Interests,
+    subject: Subject,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Write,
+    /// The command only waits for the recovery, so that a holder does not find its lock missing.
+    Read,
+    WholeDatabase,
 }
 
 impl Observation {
@@ -114,21 +117,43 @@ impl Observation {
     ) -> Observation {
         let (keys, interests) = keys.into_iter().unzip();
         let write = ObservedWrite { keys, tokens: tokens.iter().map(|(_, token)| token.clone()).collect() };
-        Observation { write, interests: Interests { targets, client, keys: interests, tokens, is_release } }
+        let interests = Interests { targets, client, keys: interests, tokens, is_release };
+        Observation { write, interests, subject: Subject::Write }
     }
 
     pub fn key_count(&self) -> usize {
         self.write.keys.len()
     }
 
-    /// Whether the command is expected to release a lock. Its key is then read briefly, and again if the result is unexpected, so the
-    /// command's reply can be settled after later ones have arrived.
-    pub fn expects_release(&self) -> bool {
-        self.expected_reply().is_some()
+    /// Observes a command that changes whole databases. Every node then reads all its locks again.
+    pub(super) fn of_whole_database(targets: Arc<EffectTargets>, client: Arc<EventClient>) -> Observation {
+        Observation {
+            subject: Subject::WholeDatabase,
+            ..Observation::new(targets, client, Vec::new(), Vec::new(), false)
+        }
     }
 
-    fn expected_reply(&self) -> Option<u8> {
-        self.interests.keys.first()?.own_release?.expected_reply
+    pub(super) fn of_read(targets: Arc<EffectTargets>, client: Arc<EventClient>, key: LockKey) -> Observation {
+        let keys = vec![(
+            ObservedKey::unread(key),
+            KeyInterest { is_recorded: true, ..KeyInterest::new(KeyScope::Unmatched) },
+        )];
+        Observation { subject: Subject::Read, ..Observation::new(targets, client, keys, Vec::new(), false) }
+    }
+
+    /// Whether nothing remains to be done once the masters have recovered.
+    pub fn is_read(&self) -> bool {
+        self.subject == Subject::Read
+    }
+
+    /// Whether the command can be [sent](Self::send) together with its reads.
+    pub fn can_be_pipelined(&self) -> bool {
+        self.subject == Subject::Write
+    }
+
+    /// Whether the command's reply may be settled after later ones have arrived.
+    pub fn has_numbered_reads(&self) -> bool {
+        self.write.keys.iter().any(|key| key.epoch.is_some())
     }
 
     /// Whether the command tries to take a lock, and counts as held back after it has waited since then.
@@ -142,7 +167,7 @@ impl Observation {
         let leases = self.interests.targets.store.leases();
         let has_leases = leases.gate().is_some() && (leases.is_in_use() || leases.has_peers());
         let is_kept = |at: usize| has_leases || self.write.keys[at].hold_evidence.is_some();
-        (0..self.write.keys.len()).filter(|at| is_kept(*at) && self.interests.keys[*at].may_change_hold).collect()
+        (0..self.write.keys.len()).filter(|at| is_kept(*at) && self.interests.keys[*at].is_recorded).collect()
     }
 
     /// Returns whether the masters of the locks among the keys are known to have recovered, so that the command may be sent.
@@ -167,7 +192,7 @@ impl Observation {
                 let error = match try_join_all(waits).await {
                     Ok(epochs) => {
                         for (at, epoch) in leased.iter().zip(epochs) {
-                            self.interests.keys[*at].may_change_hold &= epoch.is_some();
+                            self.interests.keys[*at].is_recorded &= epoch.is_some();
                             self.write.keys[*at].epoch = epoch;
                         }
                         break;
@@ -191,14 +216,10 @@ impl Observation {
         self,
         (service, link): (&LinkCaller, &Rc<Link>),
         send: impl FnOnce(),
-        reply: impl Fn() -> Option<Vec<u8>> + Clone + 'static,
+        reply: impl Fn() -> Option<Vec<u8>> + 'static,
         settle: impl FnOnce(Option<ReplyLoss>) + 'static,
     ) {
-        let has_expected_reply = self.expected_reply().map(|expected| {
-            let reply = reply.clone();
-            move || reply().is_some_and(|reply| parse_small_integer(&reply) == Some(expected))
-        });
-        let Observation { write, interests } = self;
+        let Observation { write, interests, .. } = self;
         let targets = interests.targets.clone();
         let write = Rc::new(write);
         let sent_at = targets.clock.now();
@@ -207,15 +228,9 @@ impl Observation {
             send();
             link.cluster_router().filter(|_| is_held_back).inspect(|cluster| cluster.hold_last_send_for_recovery());
         };
-        targets.store.reclaim_store().send_observed(
-            (service, link),
-            write.clone(),
-            send,
-            has_expected_reply,
-            move |outcome| {
-                settle(outcome.map(|effects| interests.apply(&write, &effects, reply().as_deref(), sent_at)).err());
-            },
-        );
+        targets.store.reclaim_store().send_observed((service, link), write.clone(), send, move |outcome| {
+            settle(outcome.map(|effects| interests.apply(&write, &effects, reply().as_deref(), sent_at)).err());
+        });
     }
 
     /// Reads the keys of a command that is not sent on a shared link. `router` provides Lockgate's own links.
@@ -236,6 +251,9 @@ impl Observation {
         (before, sent_at): (ReadReplies, MonotonicTime),
     ) -> LocalBoxFuture<'a, bool> {
         Box::pin(async move {
+            if self.subject == Subject::WholeDatabase {
+                self.interests.targets.reclaim_peers.check_all_locks().await;
+            }
             let store = self.interests.targets.store.reclaim_store();
             let effects = store.read_after(&self.write, before, |key| router.service_caller(key.db)).await;
             effects.map(|effects| self.interests.apply(&self.write, &effects, Some(b""), sent_at)).is_ok()
@@ -260,9 +278,6 @@ impl Interests {
         for ((ObservedKey { key, .. }, interest), effect) in write.keys.iter().zip(&self.keys).zip(effects) {
             if let Some(error) = effect.denial.as_ref().filter(|_| interest.learning.is_some() && reply.is_some()) {
                 targets.detection_table.report_denial(error.clone(), targets.clock.now());
-            }
-            if let Some(release) = interest.own_release {
-                targets.release_replies.record(release.name_hash, interest.effect_on_own_hold(effect, reply));
             }
             let Some(after) = &effect.after else {
                 targets.holds.apply(key, HoldChange::Unverified, sent_at);

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::detect::KeyScope;
-use lockgate_core::domain::{Db, LockKey, MonotonicTime};
+use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::fair::wake_channel::{MessageLibrary, is_writer_token};
 use lockgate_core::fair::{
     Contender, ContenderId, ScriptFacts, ScriptRole, Turn, delay_limit_ms, is_redisson_token, is_token,
@@ -16,17 +16,18 @@ use lockgate_resp::commands::lock_scripts::script_digest;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_store::Store;
 use lockgate_store::forwarded::{HoldEvidence, KeyRead, ObservedKey};
+use lockgate_store::reclaim::ReadForm;
 use lockgate_telemetry::events::EventClient;
+use lockgate_upstream::call::caller::LinkCaller;
 
-use super::command::{WriteCommand, WriteKind};
-use super::observation::{EffectTargets, KeyInterest, Learning, Observation, OwnRelease};
+use super::command::{Taking, WriteCommand, WriteKind};
+use super::observation::{EffectTargets, KeyInterest, Learning, Observation};
 use crate::clock::Clock;
 use crate::detection::{DetectionTable, Learner, LearningCall, TakeAttempt};
 use crate::fair::{FairKeys, LockScriptCall, ScriptAttempt};
 use crate::hold_id::HoldId;
 use crate::holds::Holds;
-use crate::peers::{Membership, PeerRpc};
-use crate::reclaim::FlushNotice;
+use crate::peers::Membership;
 use crate::reclaim_state::ReclaimState;
 use crate::settings::{LockKeyRule, LockKeyRules, RuleEffect};
 use crate::value::set_nx_lease_ms;
@@ -37,9 +38,6 @@ const PROFILE_MEMBERS: usize = 4;
 const FURTHER_KEYS_MAX: usize = 256;
 /// How long the attempt of a script without a lease is remembered.
 const ATTEMPT_KEPT_MS: u64 = 3_600_000;
-
-/// A lease counts as recent for this long. If a peer has extended it in that time, the peer's notes say so in a recovery.
-const RECENT_LEASE_MS: u64 = 1000;
 
 /// The session that sends a command.
 pub trait WriteSource {
@@ -69,8 +67,6 @@ pub enum WritePlan {
     Observe(Box<Observation>),
     /// The command is a lock script that may have to be refused or delayed for the key's pollers.
     RunSerially(Box<LockScriptCall>),
-    /// The command is a flush, and is forwarded after this notice.
-    NotifyPeers(Box<FlushNotice>),
 }
 
 /// Plans the commands of all sessions.
@@ -78,7 +74,6 @@ pub struct WriteObserver {
     pub(crate) clock: Clock,
     pub(crate) store: Arc<Store>,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) rpc: Arc<PeerRpc>,
     pub(crate) holds: Arc<Holds>,
     pub(crate) fair: Arc<FairKeys>,
     pub(crate) learner: Arc<Learner>,
@@ -88,7 +83,7 @@ pub struct WriteObserver {
 }
 
 impl WriteObserver {
-    /// Whether any write can concern a lock. Until then commands need no plan.
+    /// Whether any write can concern a lock. Until then only a command that [may take one](WriteCommand::may_take_lock) needs a plan.
     #[inline]
     pub fn is_active(&self, rules: &LockKeyRules) -> bool {
         let leases = self.store.leases();
@@ -117,13 +112,36 @@ impl WriteObserver {
         digest.is_some_and(|digest| rules.known_lock_scripts().contains(&digest))
     }
 
+    /// Whether a recovery could restore a library's lock, so that reads of one have to wait for it.
+    #[inline]
+    pub fn may_restore_locks(&self) -> bool {
+        let leases = self.store.leases();
+        (leases.is_in_use() || leases.may_peers_have_locks()) && leases.gate().is_some()
+    }
+
+    /// Whether `name` can be a library's lock.
+    #[inline]
+    pub fn is_library_key(&self, rules: &LockKeyRules, db: Db, name: &[u8]) -> bool {
+        rules.is_intercepted(name) && self.key_scope(rules, db, name).has_library_locks()
+    }
+
+    /// Plans a read of a [library's key](Self::is_library_key). `service` is Lockgate's own caller.
+    pub fn plan_read(&self, service: &LinkCaller, client: &Arc<EventClient>, db: Db, name: &[u8]) -> WritePlan {
+        if self.store.reclaim_store().open_epoch(service, name).is_some() {
+            return WritePlan::Forward;
+        }
+        WritePlan::Observe(Box::new(Observation::of_read(self.targets.clone(), client.clone(), LockKey::new(db, name))))
+    }
+
     pub fn plan(&self, source: &dyn WriteSource, db: Db, command: &WriteCommand<'_>) -> WritePlan {
-        if let WriteKind::FlushDb | WriteKind::FlushAll = command.kind {
-            let db = (command.kind == WriteKind::FlushDb).then_some(db);
-            self.reclaim.on_flush_sent(db, self.store.leases().now());
-            if self.store.leases().has_peers() {
-                return WritePlan::NotifyPeers(Box::new(FlushNotice { rpc: self.rpc.clone(), db }));
-            }
+        if command.kind == WriteKind::WholeDatabase {
+            let leases = self.store.leases();
+            return match leases.is_in_use() || leases.has_peers() {
+                true => {
+                    WritePlan::Observe(Box::new(Observation::of_whole_database(self.targets.clone(), source.client())))
+                }
+                false => WritePlan::Forward,
+            };
         }
         let planner = Planner { observer: self, source, db, command, first_key_call: Cell::new(None) };
         let mut keys = Vec::new();
@@ -172,12 +190,10 @@ struct OwnHold {
     exists: bool,
     /// The value of the hold, if that is believed to be held.
     value: Option<Arc<[u8]>>,
-    /// The index among the command's tokens of the value of the lease.
-    leased_token: Option<usize>,
-    /// Set if the lease is that of a hash or sorted set, with a bit for each of the command's tokens that it has.
-    leased_holders: Option<u32>,
-    /// When the lease was acknowledged, on the clock of the leases.
-    leased_at: Option<MonotonicTime>,
+    /// A bit for each of the command's tokens that is the value of the lease, or one of its members.
+    leased_tokens: u32,
+    /// Set if there is a lease: whether it is a hash or sorted set.
+    is_collection: Option<bool>,
 }
 
 struct Planner<'a, 'b> {
@@ -395,14 +411,21 @@ impl Planner<'_, '_> {
         let has_peers = observer.store.leases().may_peers_have_locks();
         let is_held_elsewhere =
             is_library_key && (has_peers || (scope == KeyScope::Detected && observer.detection_table.is_adopting()));
-        let hold_evidence = is_library_key.then(|| self.hold_evidence(scope, &own, &script)).flatten();
+        let hold_evidence = is_library_key.then(|| self.hold_evidence(name, scope, &own, &script)).flatten();
         let may_have_hold = own.exists || is_held_elsewhere || hold_evidence.is_some();
         let may_be_collection = may_have_hold && self.may_edit_collection_lock(name, &own, &script);
         let may_change_hold = may_be_collection || (may_have_hold && command.can_change_string());
+        // Under a rule that names its keys, a write is also recorded so that a later `EXPIRE` is known to be one on data.
+        let is_named = || is_library_key && self.source.rules().is_declared_by_name(name);
+        let is_recorded = observer.store.leases().gate().is_some()
+            && (may_change_hold
+                || own.exists
+                || hold_evidence.is_some()
+                || (is_named() && (command.can_change_string() || command.can_edit_collection())));
         let (has_pollers, has_script_holder) = self.fair_interest(key_hash);
         let (mut before, mut after) = match may_change_hold {
             true if may_be_collection => self.reads_of_collection(&own, has_peers),
-            true => self.reads_of_hold(&own, has_peers, self.source.rules().has_long_locks(name)),
+            true => self.reads_of_hold(&own, self.source.rules().has_long_locks(name)),
             false => (KeyRead::Nothing, KeyRead::Nothing),
         };
         if has_script_holder || (has_pollers && !own.exists) {
@@ -411,20 +434,13 @@ impl Planner<'_, '_> {
         if has_script_holder && !may_be_collection {
             before = before.min(KeyRead::Expiry);
         }
-        let is_plain_hold = after == KeyRead::Value && matches!(script, ScriptPlan::None | ScriptPlan::Learn { .. });
-        let own_release = is_plain_hold.then(|| self.own_release(&own)).flatten();
-        if own_release.is_some_and(|release| release.expected_reply.is_some()) && self.is_lease_recent(&own) {
-            before = KeyRead::Nothing;
-        }
+        let form = self.read_form(&own, may_be_collection);
         let mut interest = KeyInterest {
-            own_release,
-            scope,
             may_change_hold,
+            is_recorded,
             own_value: own.value,
             has_fair_state: has_pollers || has_script_holder,
-            attempt: None,
-            further_token: None,
-            learning: None,
+            ..KeyInterest::new(scope)
         };
         (before, after) = self.add_script_reads(script, &mut interest, (before, after));
         let key = || ObservedKey {
@@ -432,11 +448,12 @@ impl Planner<'_, '_> {
             before,
             after,
             epoch: None,
-            leased_token: own.leased_token,
-            leased_holders: own.leased_holders.unwrap_or(0),
+            form,
+            leased_tokens: own.leased_tokens,
+            is_leased_collection: own.is_collection == Some(true),
             hold_evidence,
         };
-        (after > KeyRead::Nothing).then(|| (key(), interest))
+        (is_recorded || after > KeyRead::Nothing).then(|| (key(), interest))
     }
 
     /// Adds what a fair rule needs to know to `interest`, and returns the reads before and after the command that show it too.
@@ -470,24 +487,16 @@ impl Planner<'_, '_> {
         }
     }
 
-    fn is_lease_recent(&self, own: &OwnHold) -> bool {
-        own.leased_at.is_some_and(|at| self.observer.store.leases().now() < at.plus_ms(RECENT_LEASE_MS))
-    }
-
-    /// Set if the command has one key, and may release the hold that this node has granted on it.
-    fn own_release(&self, own: &OwnHold) -> Option<OwnRelease> {
-        let Planner { observer, command, source, .. } = *self;
-        let value = own.value.as_deref()?;
-        let names_hold = match command.kind {
-            WriteKind::Script | WriteKind::Conditional => {
-                command.carried_values().iter().any(|(_, token)| *token == value)
-            }
-            kind => kind == WriteKind::Delete,
-        };
-        (names_hold && source.can_observe_reply() && command.keys().nth(1).is_none()).then(|| {
-            let name_hash = observer.fair.table().hash(command.callee());
-            OwnRelease { name_hash, expected_reply: observer.targets.release_replies.expected_reply(name_hash) }
-        })
+    /// What the key most likely has after the command.
+    fn read_form(&self, own: &OwnHold, may_be_collection: bool) -> ReadForm {
+        let command = self.command;
+        match own.is_collection {
+            _ if command.kind == WriteKind::Delete => ReadForm::Absent,
+            Some(false) if own.leased_tokens != 0 && command.is_likely_deletion() => ReadForm::Absent,
+            Some(false) => ReadForm::String,
+            None if !may_be_collection && command.is_likely_deletion() => ReadForm::String,
+            _ => ReadForm::Any,
+        }
     }
 
     /// Whether the key has pollers, and whether it has the token of a lock script, if the command can free it.
@@ -498,12 +507,27 @@ impl Planner<'_, '_> {
         if may_free { table.interest_in(key_hash) } else { (false, false) }
     }
 
-    /// What would show that the command has taken or extended a lock on a key that can have libraries' locks.
-    fn hold_evidence(&self, scope: KeyScope, own: &OwnHold, script: &ScriptPlan) -> Option<HoldEvidence> {
-        self.observer.store.leases().gate()?;
-        if self.command.kind == WriteKind::Expire {
-            let is_lock = scope == KeyScope::Declared || (scope.is_declared() && own.exists);
-            return is_lock.then_some(HoldEvidence::Expiry);
+    /// What would show that the command has taken or renewed a lock on a key that can have libraries' locks.
+    fn hold_evidence(&self, name: &[u8], scope: KeyScope, own: &OwnHold, script: &ScriptPlan) -> Option<HoldEvidence> {
+        let (observer, rules) = (self.observer, self.source.rules());
+        observer.store.leases().gate()?;
+        let taking = self.command.taking();
+        // A renewal cannot be told from a write to data, unless the key's name says so. That matters only once a lock has lost its node.
+        let has_orphans = || observer.reclaim.may_have_orphaned_locks(observer.clock.now_unix_ms());
+        match taking {
+            _ if rules.is_set_lock(name) && self.command.kind != WriteKind::Delete => {
+                return Some(HoldEvidence::String);
+            }
+            None => return None,
+            Some(Taking::IfAbsent) if scope.is_declared() => return Some(HoldEvidence::Exists),
+            Some(Taking::IfAbsent) => return Some(HoldEvidence::AnyToken),
+            Some(Taking::ByScript) if rules.is_declared_by_name(name) => return Some(HoldEvidence::Exists),
+            Some(Taking::ByRenewal) if scope == KeyScope::Declared && self.command.kind == WriteKind::Expire => {
+                return Some(HoldEvidence::String);
+            }
+            Some(Taking::ByRenewal) if rules.is_declared_by_name(name) => return Some(HoldEvidence::Renewal),
+            Some(Taking::ByRenewal) if !own.exists && has_orphans() => return Some(HoldEvidence::AnyToken),
+            Some(Taking::ByScript | Taking::ByRenewal) => {}
         }
         let values = if scope.is_declared() { self.command.carried_values() } else { self.command.tokens() };
         let known = match script {
@@ -522,25 +546,24 @@ impl Planner<'_, '_> {
     fn own_hold(&self, name: &[u8], key_hash: u64, is_library_key: bool) -> OwnHold {
         let observer = self.observer;
         let leases = observer.store.leases();
-        let (lease, leased_at) =
-            leases.is_in_use().then(|| leases.find_lease(key_hash, self.db, name)).flatten().unzip();
-        // With reclaim, any hold on another key has a lease.
+        let lock = leases.is_in_use().then(|| leases.find_lock(key_hash, self.db, name)).flatten();
+        // With reclaim, any hold on another key is in the ledger.
         let may_have_hold =
-            lease.is_some() || is_library_key || (leases.gate().is_none() && observer.holds.started_hold_count() > 0);
+            lock.is_some() || is_library_key || (leases.gate().is_none() && observer.holds.started_hold_count() > 0);
         let hold = may_have_hold.then(|| observer.holds.table().held_id(key_hash, || observer.clock.now())).flatten();
-        if lease.is_none() && hold.is_none() {
+        if lock.is_none() && hold.is_none() {
             return OwnHold { exists: self.source.has_call_on(key_hash), ..OwnHold::default() };
         }
         let tokens = || self.command.carried_values().iter().map(|&(_, token)| token);
         let is_held = |value: &[u8]| hold == Some(HoldId::from_value(value)) && !self.source.has_call_on(key_hash);
-        let holders_in = |lock: Snapshot<'_>| {
-            tokens().enumerate().map(|(index, token)| u32::from(lock.get(token).is_some()) << index).sum()
-        };
+        let lease = lock.flatten();
+        let snapshot = lease.as_deref().and_then(Snapshot::parse);
+        let is_leased =
+            |token| snapshot.as_ref().map_or(lease.as_deref() == Some(token), |lock| lock.get(token).is_some());
         OwnHold {
             exists: true,
-            leased_at,
-            leased_holders: lease.as_deref().and_then(Snapshot::parse).map(holders_in),
-            leased_token: lease.as_ref().and_then(|value| tokens().position(|token| *token == **value)),
+            leased_tokens: tokens().enumerate().map(|(index, token)| u32::from(is_leased(token)) << index).sum(),
+            is_collection: lease.is_some().then_some(snapshot.is_some()),
             value: lease
                 .filter(|value| is_held(value))
                 .or_else(|| tokens().find(|token| is_held(token)).map(Arc::from)),
@@ -549,7 +572,7 @@ impl Planner<'_, '_> {
 
     /// Whether the key may be a lock in a hash or sorted set, whose new content has to be read. Only a lock script takes such a lock.
     fn may_edit_collection_lock(&self, name: &[u8], own: &OwnHold, script: &ScriptPlan) -> bool {
-        own.leased_holders.is_some()
+        own.is_collection == Some(true)
             || (own.value.is_none()
                 && !matches!(script, ScriptPlan::FurtherKey(_))
                 && self.observer.fair.table().has_lock_scripts()
@@ -559,7 +582,7 @@ impl Planner<'_, '_> {
 
     fn reads_of_collection(&self, own: &OwnHold, has_peers: bool) -> (KeyRead, KeyRead) {
         // This node's lease has the holders, unless one has just come through a peer.
-        let knows_holders = own.leased_holders.is_some() && !has_peers;
+        let knows_holders = own.is_collection == Some(true) && !has_peers;
         let before = match self.command.kind {
             WriteKind::Expire | WriteKind::Other => KeyRead::Nothing,
             _ if knows_holders => KeyRead::Nothing,
@@ -569,7 +592,7 @@ impl Planner<'_, '_> {
     }
 
     /// The reads that show whether the command has ended, changed or extended a hold on a string.
-    fn reads_of_hold(&self, own: &OwnHold, has_peers: bool, is_long: bool) -> (KeyRead, KeyRead) {
+    fn reads_of_hold(&self, own: &OwnHold, is_long: bool) -> (KeyRead, KeyRead) {
         let has_tokens = !self.command.tokens().is_empty();
         // A value that is not this node's, and that the command does not name, may be large.
         let value = if has_tokens || own.exists || is_long { KeyRead::Value } else { KeyRead::ValueStart };
@@ -580,8 +603,6 @@ impl Planner<'_, '_> {
             .is_some_and(|own| carried.is_empty() || carried.iter().any(|&(_, token)| *token == **own));
         let before = match self.command.kind {
             WriteKind::Expire | WriteKind::Other => KeyRead::Nothing,
-            // A peer may not know how long the hold would have lasted.
-            _ if is_value_known && has_peers => KeyRead::Expiry,
             _ if is_value_known => KeyRead::Nothing,
             _ => value,
         };

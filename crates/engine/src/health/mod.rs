@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use futures_util::future::{join_all, select_ok};
 use lockgate_core::domain::{Db, LockKey};
+use lockgate_core::reclaim::Unprotected;
 use lockgate_core::text::escape;
 use lockgate_health::{
     Health, HealthProber, HealthReason, HealthReport, MultiMasterMode, ProbedMasters, QuorumVoteProblem,
@@ -122,11 +123,15 @@ impl UpstreamHealth {
         let peers = if status.format_1_nodes.is_empty() { Vec::new() } else { self.membership.peers() };
         let of_format_1 = peers.iter().filter(|(id, _)| status.format_1_nodes.iter().any(|node| **node == **id));
         UnprotectedLocks {
-            over_memory: status.locks_over_memory,
-            oversized: status.oversized_locks,
+            over_memory: status.unprotected[Unprotected::Memory],
+            oversized: status.unprotected[Unprotected::Size],
+            of_other_type: status.unprotected[Unprotected::Type],
+            left_out_by_rule: status.unprotected[Unprotected::Rule],
+            unnumbered_nodes: status.unnumbered_nodes.clone(),
             of_lost_nodes: self.reclaim.count_leases_of_lost_nodes(self.clock.now_unix_ms()),
             refusal: status.refusal.clone(),
-            refused: if status.refusal.is_some() { status.protected_locks } else { 0 },
+            refused: status.unprotected[Unprotected::Unreadable]
+                + if status.refusal.is_some() { status.protected_locks } else { 0 },
             format_1_nodes: status.format_1_nodes.clone(),
             on_format_1_nodes: of_format_1.map(|(_, peer)| peer.status.renewed_locks).sum(),
         }

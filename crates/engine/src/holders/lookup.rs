@@ -8,6 +8,7 @@ use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::MIN_UNIQUE_SET_NX_BYTES;
+use lockgate_core::reclaim::Snapshot;
 use lockgate_core::value::LockValue;
 use lockgate_store::{HeldLock, Store};
 
@@ -20,7 +21,6 @@ use crate::holds::Holds;
 use crate::peers::{
     Membership, PeerRpc, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, encode_number, parse_number, take_up_to_bytes,
 };
-use crate::reclaim_state::ReclaimState;
 use crate::settings::LockSettings;
 
 /// Asks a peer what it knows about the holders of locks. Request and response have one group of fields per lock.
@@ -135,7 +135,6 @@ pub struct HolderLookup {
     pub history: Arc<HistoryLog>,
     pub fair_table: Arc<FairTable>,
     pub detection_table: Arc<DetectionTable>,
-    pub reclaim: Arc<ReclaimState>,
 }
 
 impl HolderLookup {
@@ -181,7 +180,7 @@ impl HolderLookup {
             .local_holder(query, now)
             .or_else(|| self.script_holder(query))
             .or_else(|| self.undetected_holder(query))
-            .or_else(|| self.inherited_holder(query));
+            .or_else(|| self.protected_holder(query));
         HolderReport { holder, history_since_us: self.history_since_us(&query.key) }
     }
 
@@ -207,15 +206,17 @@ impl HolderLookup {
         })
     }
 
-    /// A library's lock that a stopping node has passed to this one. Its client is unknown.
-    fn inherited_holder(&self, query: &HolderQuery) -> Option<Holder> {
-        let hold = query
-            .hold
-            .filter(|hold| hold.fence().is_none() && query.is_unique && self.reclaim.has_inherited_leases())?;
-        let leased =
-            self.store.leases().read_lease(query.key.cached_hash(), query.key.db, &query.key.name, HoldId::from_value);
+    /// A library's lock that this node protects, although it has not granted it. Its client is unknown.
+    fn protected_holder(&self, query: &HolderQuery) -> Option<Holder> {
+        let hold = query.hold.filter(|hold| hold.fence().is_none())?;
+        let has_hold = |value: &[u8]| match Snapshot::parse(value) {
+            Some(lock) => lock.names().any(|name| HoldId::from_value(name) == hold),
+            None => HoldId::from_value(value) == hold,
+        };
+        let is_leased =
+            self.store.leases().read_lease(query.key.cached_hash(), query.key.db, &query.key.name, has_hold)?;
         let node = self.membership.local_node().id.clone();
-        (leased == Some(hold)).then(|| Holder {
+        is_leased.then(|| Holder {
             client: ClientLabel::default(),
             node,
             granted_at_us: 0,

@@ -111,6 +111,8 @@ impl RpcMessage {
 /// The node that sent an RPC request, and the upstream router that the request's handler may use.
 pub struct RpcOrigin<'a> {
     pub sender_id: &'a str,
+    /// For a response that is sent later.
+    pub request_id: u64,
     pub router: &'a Rc<Router>,
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::join;
 use lockgate_core::detect::{Family, to_family_glob};
 use lockgate_core::domain::{Db, FastSet, LockKey, MonotonicTime};
+use lockgate_core::reclaim::Unprotected;
 use lockgate_store::unlisted::{has_issued_fences, read_import_id};
 use lockgate_store::{Store, StoreError};
 use lockgate_upstream::call::Caller;
@@ -145,14 +146,12 @@ impl LockDirectory {
     fn local_locks(&self, db: Db) -> NodeLocks {
         let leases = self.store.leases();
         let usage = leases.usage();
-        if usage.unprotected > 0 || usage.leases > LOCKS_WITH_FAMILIES_MAX {
+        if usage.unprotected[Unprotected::Memory] > 0 || usage.leases > LOCKS_WITH_FAMILIES_MAX {
             return NodeLocks::TooMany;
         }
         let mut names: FastSet<Arc<[u8]>> = FastSet::default();
         for ledger in leases.ledgers() {
-            let mut ledger = ledger.lock();
-            ledger.take_persisted_keys().into_iter().for_each(|key| self.unlisted.add(key.lock().into_owned()));
-            names.extend(ledger.leased_names(db).map(Arc::from));
+            names.extend(ledger.lock().lock_names(db).map(Arc::from));
         }
         let others = [self.holds.table().held_keys(db), self.fair_table.keys_with_tokens(db), self.unlisted.found(db)];
         names.extend(others.into_iter().flatten().map(|key| key.name));
@@ -219,7 +218,7 @@ impl LockDirectory {
     pub async fn announce_departure(&self, has_passed_leases: bool) {
         let leases = self.store.leases();
         let has_no_locks = || leases.is_empty() && self.holds.table().count_live_holds(self.clock.now()) == 0;
-        if (has_passed_leases && leases.usage().unprotected == 0) || has_no_locks() {
+        if (has_passed_leases && leases.usage().unprotected[Unprotected::Memory] == 0) || has_no_locks() {
             let for_ms = self.unlisted_for_ms().map(encode_number).unwrap_or_default();
             self.rpc.query_since_format(3, RpcRequest::new(RPC_CLEAN_DEPARTURE, [for_ms])).await;
         }

@@ -79,11 +79,6 @@ impl UnlistedLocks {
         }
     }
 
-    /// Remembers a lock that is in no other table of this node.
-    pub fn add(&self, key: LockKey) {
-        self.0.lock().search(key.db).map(|search| search.add([key].into_iter()));
-    }
-
     /// Forgets the keys for which `has_ended` is true.
     pub fn remove(&self, db: Db, has_ended: impl Fn(&LockKey) -> bool) {
         self.0.lock().searches.entry(db).and_modify(|search| search.found.retain(|key| !has_ended(key)));

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::reclaim::Mark;
+use lockgate_core::reclaim::LeaseCount;
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::StoredLeases;
 use lockgate_upstream::lock_masters::LockMaster;
@@ -26,7 +26,7 @@ const RELIEVED_NODES_MAX: usize = 256;
 /// What one master says about other nodes.
 #[derive(Default)]
 struct Findings {
-    marks: Vec<(String, Mark)>,
+    counts: Vec<(String, LeaseCount)>,
     /// The nodes that have left the roster, and whose stored leases this node has taken over.
     relieved_nodes: Vec<String>,
 }
@@ -34,7 +34,7 @@ struct Findings {
 pub struct DepartedNodes<'a> {
     reclaimer: &'a Reclaimer,
     router: &'a Rc<Router>,
-    /// Older data can bring back the marks of these nodes.
+    /// Older data can bring back the counts of these nodes.
     relieved_nodes: BTreeSet<String>,
 }
 
@@ -76,22 +76,23 @@ impl<'a> DepartedNodes<'a> {
         let masters = self.router.lock_masters();
         let outcomes = join_all(masters.iter().map(|master| self.read_master(master))).await;
         let is_complete = !outcomes.is_empty() && outcomes.iter().all(Option::is_some);
-        // Each master of a cluster has a mark with all of a node's leases, so only the latest counts.
-        let mut latest = BTreeMap::<String, Mark>::new();
-        for Findings { marks, relieved_nodes } in outcomes.into_iter().flatten() {
+        // Each master of a cluster has a count with all of a node's leases, so only the latest counts.
+        let mut latest = BTreeMap::<String, LeaseCount>::new();
+        for Findings { counts, relieved_nodes } in outcomes.into_iter().flatten() {
             self.relieved_nodes.extend(relieved_nodes);
-            for (node, mark) in marks {
-                let known = latest.entry(node).or_insert(mark);
-                *known = std::cmp::max_by_key(*known, mark, |mark| mark.at);
+            for (node, count) in counts {
+                let known = latest.entry(node).or_insert(count);
+                *known = std::cmp::max_by_key(*known, count, |count| count.at);
             }
         }
         while self.relieved_nodes.len() > RELIEVED_NODES_MAX {
             self.relieved_nodes.pop_first();
         }
         let now_ms = self.reclaimer.clock.now_unix_ms();
-        latest.retain(|node, mark| mark.leases.is_held_at(now_ms) && !peers.contains(node) && !self.is_protected(node));
+        latest
+            .retain(|node, count| count.leases.is_held_at(now_ms) && !peers.contains(node) && !self.is_protected(node));
         let (lost, undecided): (Vec<_>, Vec<_>) = latest.iter().partition(|(node, _)| self.is_lost(node));
-        self.reclaimer.state.set_leases_of_lost_nodes(lost.iter().map(|(_, mark)| mark.leases).collect());
+        self.reclaimer.state.set_leases_of_lost_nodes(lost.iter().map(|(_, count)| count.leases).collect());
         if !is_complete || !undecided.is_empty() {
             return Some(Duration::ZERO);
         }
@@ -140,10 +141,14 @@ impl<'a> DepartedNodes<'a> {
             let is_complete = roster.phase_of(list.node).is_none();
             if is_complete || self.is_protected(list.node) || self.is_lost(list.node) {
                 stored.take_over(list, |db| self.router.service_caller(db), is_stopping).await?;
+                self.reclaimer.state.mark_leases_inherited();
                 tracing::info!(node = %list.node, "took over the leases that a stopped node has stored");
                 relieved_nodes.extend(is_complete.then(|| list.node.to_owned()));
             }
         }
-        Ok(Findings { marks: roster.marks().map(|(node, mark)| (node.to_owned(), mark)).collect(), relieved_nodes })
+        Ok(Findings {
+            counts: roster.lease_counts().map(|(node, count)| (node.to_owned(), count)).collect(),
+            relieved_nodes,
+        })
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::reclaimer::Reclaimer;
-use super::recovery::Recovery;
+use super::recovery::{Recovery, Report};
 use lockgate_config::url::Address;
 use lockgate_store::reclaim::MasterConnection;
 use lockgate_store::{READONLY_ERROR, StoreError, companion, parse_replication_id};
@@ -150,7 +150,16 @@ impl<'a> MasterFollower<'a> {
         let recovery = Recovery::new(self.reclaimer, self.router, master, connection, &epoch.identity.epoch_name);
         let refusal = if epoch.is_recovered() {
             self.gate.open(&epoch, epoch.min_trusted_fence());
-            recovery.report().await?
+            match recovery.report().await? {
+                Report::Listed => None,
+                Report::Refused(error) => Some(error),
+                Report::Outdated => {
+                    self.reclaimer.state.remember_trusted_fence(epoch.min_trusted_fence());
+                    self.gate.leave(&epoch);
+                    self.report_at = Some(Instant::now());
+                    return Ok(());
+                }
+            }
         } else {
             let has_failed_over = self.gate.left_count() > 0 || self.reclaimer.state.was_master_replaced();
             // Fences have to jump before this node tells the others about them.
@@ -163,7 +172,7 @@ impl<'a> MasterFollower<'a> {
             let (min_trusted_fence, refusal) = recovery.run(has_failed_over).await?;
             self.gate.open(&epoch, min_trusted_fence);
             if !self.reclaimer.store.leases().is_empty() {
-                self.reclaimer.store.leases().request_mark();
+                self.reclaimer.store.leases().request_lease_count();
             }
             refusal
         };

@@ -7,11 +7,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::messages::{Inheritance, ReclaimPeers};
+use super::redo::highest_numbers;
 use crate::clock::Clock;
 use crate::peers::Membership;
 use crate::query::LockDirectory;
+use crate::reclaim_state::NUMBERING_FORMAT;
 use crate::settings::LockSettings;
-use lockgate_core::reclaim::{LeaseChunk, Ledger, STORED_CHUNKS_MAX};
+use lockgate_core::reclaim::{LeaseChunk, STORED_CHUNKS_MAX};
 use lockgate_store::reclaim::{MasterConnection, NotesChange, StoredLeases};
 use lockgate_store::{Store, StoreError, companion};
 use lockgate_upstream::epoch::EpochGate;
@@ -95,10 +97,7 @@ impl LeaseHandOver<'_> {
         let store = self.store.reclaim_store();
         let service = router.service_caller(router.default_db());
         let has_recovered = async |master: &LockMaster| {
-            let has_entries = || {
-                let mut ledgers = self.store.leases().ledgers().iter();
-                ledgers.any(|ledger| ledger.lock().has_entry_in(&|key| master.keys.contains(key)))
-            };
+            let has_entries = || !highest_numbers(self.store.leases(), |slot| master.keys.has_slot(slot)).is_empty();
             let [roster, _] = companion::roster_keys(master.keys.first_slot());
             !has_entries()
                 || store
@@ -135,12 +134,20 @@ impl LeaseHandOver<'_> {
     /// Returns whether `peer` has accepted them, or `None` if it does not answer.
     async fn pass_to(&self, gate: &EpochGate, peer: &Arc<str>) -> Option<bool> {
         let leases = self.store.leases();
+        let has_numbers = self.peers.format_of(peer) >= NUMBERING_FORMAT;
         // The leases go first, in case time runs out.
-        let parts = [Ledger::leases, Ledger::ends].into_iter();
-        for (select, ledger) in parts.flat_map(|select| leases.ledgers().iter().map(move |ledger| (select, ledger))) {
+        let parts = [true, false].into_iter().filter(|are_leases| *are_leases || has_numbers);
+        for (are_leases, ledger) in parts.flat_map(|part| leases.ledgers().iter().map(move |ledger| (part, ledger))) {
             loop {
-                let held = select(&ledger.lock(), leases.now());
-                match self.peers.send_leases(gate, peer, &held).await? {
+                let answer = if has_numbers {
+                    let records = ledger.lock().encode_records(are_leases, leases.now());
+                    let released = if are_leases { Vec::new() } else { ledger.lock().encode_released(leases.now()) };
+                    self.peers.send_records((gate, peer), records, released).await
+                } else {
+                    let held = ledger.lock().leases(leases.now());
+                    self.peers.send_leases((gate, peer), held).await
+                };
+                match answer? {
                     Inheritance::Accepted => break,
                     Inheritance::Refused => return Some(false),
                     Inheritance::Later => tokio::time::sleep(RECOVERY_POLL_INTERVAL).await,
@@ -197,7 +204,7 @@ impl LeaseHandOver<'_> {
         let mut connection = MasterConnection::open(master, self.store.leases().clone()).await?;
         let (_, roster, _) = connection.update_roster(&[], NotesChange::None).await?;
         let name = self.peers.own_name();
-        let edits = [roster.remove_marks(|node| node == name), vec![roster.remove_node(&name)]].concat();
+        let edits = [roster.remove_lease_counts(|node| node == name), vec![roster.remove_node(&name)]].concat();
         connection.update_roster(&edits, NotesChange::None).await?;
         if has_entries {
             connection.wait_for_replicas(REPLICATION_TIMEOUT).await?;

@@ -4,18 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::notes::newest_notes;
+use super::redo::{all_records, collect_notes};
 use crate::peers::{
     Membership, PeerRpc, RPC_RESPONSE_BYTES_MAX, RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number,
     parse_number, run_name,
 };
-use crate::reclaim_state::ReclaimState;
+use crate::reclaim_state::{NUMBERING_FORMAT, ReclaimState};
 use crate::wait_queues::WaitQueues;
-use futures_util::future::{LocalBoxFuture, join_all};
-use lockgate_core::domain::{Db, LockKey, MonotonicTime};
-use lockgate_core::reclaim::is_unlimited_lease;
+use futures_util::future::{join, join_all};
+use lockgate_core::domain::LockKey;
 use lockgate_core::reclaim::{
-    ClockSample, InheritedHold, NOTE_BYTES, NoteDemand, NoteSet, RecoveryScope, RoundTrip, is_snapshot,
+    HeldLease, INHERITANCE_FIELDS, KeyState, Ledger, NOTE_BYTES, Origin, Record, Snapshot, UNNUMBERED, encode_notes,
 };
 use lockgate_store::Store;
 use lockgate_upstream::cluster::slot::Slot;
@@ -25,14 +24,20 @@ use lockgate_upstream::epoch::{EpochGate, LostSlots, SlotLoss};
 const RPC_KEEPS_LEASES: &str = "keeps";
 /// The one-way RPC that says that a round has begun on some master.
 const RPC_ROUND_STARTED: &str = "round";
-/// Says that the sender is about to forward a flush of this database, or of all if there is no argument. The response is empty.
-const RPC_FLUSH: &str = "flush";
-/// Passes on the leases of a node that is stopping: its open epochs, then the database, key, value, remaining ms, age in µs
-/// and ended fence (empty for a lease) of each. The response is an [`Inheritance`].
+/// Says that a database was flushed or swapped. The response is empty, and is sent when the peer has read its locks again.
+const RPC_CHECK_ALL: &str = "reread";
+/// Passes on a part of the ledger of a node that is stopping: its open epochs, released tokens, and then records. The response is an
+/// [`Inheritance`].
+const RPC_INHERIT_RECORDS: &str = "records";
+/// The same to or from a node of format 2 or 3: the open epochs, then the database, key, value, remaining ms, age in µs and ended fence
+/// (empty for a lease) of each hold.
 const RPC_INHERIT_LEASES: &str = "leases";
-/// Says that slots may have lost keys during a move: the ID of the loss, the slots (two bytes each), and 1 to get notes. The response is 1
-/// if the peer has restored its leases there, followed by its time in µs and its notes if those were asked for.
+/// Says that slots may have lost keys during a move: the ID of the loss, the slots (two bytes each), and 2 to get notes. The response is 1
+/// if the peer has restored its leases there, followed by its notes if those were asked for and fit. Format 3 asks for others with 1.
 const RPC_LOST_SLOTS: &str = "slots";
+/// Format 3 gives a lock without an expiry a lease of this length.
+const FORMAT_3_NO_EXPIRY_MS: u64 = 1 << 50;
+const CHECK_ALL_TIMEOUT: Duration = Duration::from_secs(1);
 const SLOT_NOTES_MAX: usize = RPC_RESPONSE_BYTES_MAX / 2 / NOTE_BYTES;
 const INHERIT_RPC_BYTES_MAX: usize = 256 << 10;
 const SLOTS_RPC_TIMEOUT: Duration = Duration::from_millis(500);
@@ -58,7 +63,7 @@ impl ReclaimPeers {
         ReclaimPeers { store, membership, rpc, reclaim, wait_queues }
     }
 
-    /// The name of this run of the node in rosters and marks.
+    /// The name of this run of the node in rosters.
     pub fn own_name(&self) -> String {
         let me = self.membership.local_node();
         run_name(&me.id, me.run_id)
@@ -71,7 +76,7 @@ impl ReclaimPeers {
     /// The live peers that know reclaim.
     pub fn reclaiming_peers(&self) -> Vec<Arc<str>> {
         let (mut reachable, _) = self.rpc.split_by_reachability(&[]);
-        reachable.retain(|id| self.membership.roster().peers().get(id).is_some_and(|peer| peer.format_version >= 2));
+        reachable.retain(|id| self.format_of(id) >= 2);
         reachable
     }
 
@@ -90,25 +95,43 @@ impl ReclaimPeers {
         }
     }
 
+    /// Has all nodes read their locks again. Resolves when they have, so that a failover right after a flush does not undo it.
+    pub async fn check_all_locks(&self) {
+        let (checked, own) = tokio::sync::oneshot::channel();
+        self.reclaim.request_full_check(Box::new(move || _ = checked.send(())));
+        let (mut peers, _) = self.rpc.split_by_reachability(&[]);
+        peers.retain(|id| self.format_of(id) >= NUMBERING_FORMAT);
+        let of_peers = async {
+            if !peers.is_empty() {
+                self.rpc.query_nodes(CHECK_ALL_TIMEOUT, peers, &RpcRequest::new(RPC_CHECK_ALL, [])).await;
+            }
+        };
+        let _ = join(tokio::time::timeout(CHECK_ALL_TIMEOUT, own), of_peers).await;
+    }
+
+    /// 0 for a node that is no peer.
+    pub fn format_of(&self, peer: &str) -> u64 {
+        self.membership.roster().peers().get(peer).map_or(0, |peer| peer.format_version)
+    }
+
     /// Tells the peers of `loss`, and returns the reports of those that answer.
     pub async fn announce_lost_slots(
         &self,
         loss: &SlotLoss,
         has_notes_of: impl Fn(&str) -> bool,
     ) -> Vec<(Arc<str>, SlotReport)> {
-        let leases = self.store.leases();
         let slots: Vec<u8> = loss.slots.iter().flat_map(|slot| (slot.index() as u16).to_be_bytes()).collect();
         let ask = async |peer: Arc<str>| {
             let request = RpcRequest::new(
                 RPC_LOST_SLOTS,
-                [encode_number(loss.id), slots.clone(), encode_number(u8::from(!has_notes_of(&peer)))],
+                [encode_number(loss.id), slots.clone(), encode_number(if has_notes_of(&peer) { 0 } else { 2 })],
             );
-            let sent_at = leases.now();
             let (peer, fields) = self.rpc.query_nodes(SLOTS_RPC_TIMEOUT, vec![peer], &request).await.received.pop()?;
-            Some((peer, SlotReport::parse(&fields, RoundTrip::new(sent_at, leases.now()))?))
+            let mut fields = fields.into_iter();
+            Some((peer, SlotReport { is_restored: fields.next()? == b"1", notes: fields.next() }))
         };
         let mut peers = self.reclaiming_peers();
-        peers.retain(|id| self.membership.roster().peers().get(id).is_some_and(|peer| peer.format_version >= 3));
+        peers.retain(|id| self.format_of(id) >= 3);
         join_all(peers.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
@@ -120,46 +143,56 @@ impl ReclaimPeers {
         lost_slots.add(id, slots.clone());
         let is_restored = lost_slots.pending().iter().all(|loss| loss.is_restored() || loss.slots.is_disjoint(&slots));
         let mut response = vec![encode_number(u8::from(is_restored))];
-        if wants_notes == b"1" {
-            // The slots have no single master, so the notes are in this node's own time.
-            let now = self.store.leases().now();
-            let clock = ClockSample { trip: RoundTrip::new(now, now), master_time_us: now.0 };
-            let scope = RecoveryScope { has_key: &|key| slots.contains(&Slot::for_key(key)), mark: MonotonicTime(0) };
-            let notes = newest_notes(self.store.leases(), scope, NoteDemand::All, &clock, SLOT_NOTES_MAX);
-            response.extend([encode_number(now.0), notes]);
+        if wants_notes == b"2" {
+            let leases = self.store.leases();
+            let notes = collect_notes(leases, &all_records(leases, |slot| slots.contains(&slot)));
+            response.extend((notes.len() <= SLOT_NOTES_MAX).then(|| encode_notes(&notes)));
         }
         Some(response)
     }
 
-    /// Returns `None` if the peer does not answer.
+    /// Sends `records`, and `released` tokens, from a ledger. Returns `None` if the peer does not answer.
+    pub async fn send_records(
+        &self,
+        (gate, peer): (&EpochGate, &Arc<str>),
+        records: Vec<[Vec<u8>; INHERITANCE_FIELDS]>,
+        released: Vec<u8>,
+    ) -> Option<Inheritance> {
+        // The chunks are a multiple of a token's size.
+        let released = released.chunks(INHERIT_RPC_BYTES_MAX / 4 * 3).map(|tokens| vec![tokens.to_vec()]);
+        let records = pack(records).into_iter().map(|fields| [vec![Vec::new()], fields].concat());
+        self.send_inheritance((gate, peer), RPC_INHERIT_RECORDS, records.chain(released)).await
+    }
+
+    /// Like [`Self::send_records`], to a peer of format 2 or 3.
     pub async fn send_leases(
         &self,
-        gate: &EpochGate,
-        peer: &Arc<str>,
-        leases: &[InheritedHold],
+        (gate, peer): (&EpochGate, &Arc<str>),
+        mut leases: Vec<HeldLease>,
     ) -> Option<Inheritance> {
         // Format 2 would restore a snapshot as a string, and give every lock an expiry.
-        let is_of_format_2 = |lease: &InheritedHold| !is_snapshot(&lease.value) && !is_unlimited_lease(lease.left_ms);
-        let has_format_3 = self.membership.roster().peers().get(peer).is_some_and(|peer| peer.format_version >= 3);
-        let mut rest = leases.iter().filter(|lease| has_format_3 || is_of_format_2(lease)).peekable();
-        while rest.peek().is_some() {
-            let mut args = vec![open_epoch_names(gate).into_bytes()];
-            let mut bytes = 0;
-            while let Some(InheritedHold { key, ended_fence, value, left_ms, age_us }) =
-                rest.next_if(|_| bytes < INHERIT_RPC_BYTES_MAX)
-            {
-                bytes += key.name.len() + value.len();
-                args.extend([
-                    encode_number(key.db),
-                    key.name.to_vec(),
-                    value.clone(),
-                    encode_number(left_ms),
-                    encode_number(age_us),
-                    ended_fence.map(encode_number).unwrap_or_default(),
-                ]);
-            }
-            let request = RpcRequest::new(RPC_INHERIT_LEASES, args);
-            let responses = self.rpc.query_nodes(INHERIT_RPC_TIMEOUT, vec![peer.clone()], &request).await;
+        let has_format_3 = self.format_of(peer) >= 3;
+        leases.retain(|lease| match Snapshot::parse(&lease.value) {
+            Some(lock) => has_format_3 && !lock.has_expiring_fields() && lease.left_ms.is_some(),
+            None => has_format_3 || lease.left_ms.is_some(),
+        });
+        let encode = |HeldLease { key, value, left_ms }| {
+            let left_ms = encode_number(left_ms.unwrap_or(FORMAT_3_NO_EXPIRY_MS));
+            [encode_number(key.db), key.name.to_vec(), value, left_ms, encode_number(0), Vec::new()]
+        };
+        self.send_inheritance((gate, peer), RPC_INHERIT_LEASES, pack(leases.into_iter().map(encode)).into_iter()).await
+    }
+
+    async fn send_inheritance(
+        &self,
+        (gate, peer): (&EpochGate, &Arc<str>),
+        method: &'static str,
+        messages: impl Iterator<Item = RpcArgs>,
+    ) -> Option<Inheritance> {
+        for mut args in messages {
+            args.insert(0, open_epoch_names(gate).join(" ").into_bytes());
+            let responses =
+                self.rpc.query_nodes(INHERIT_RPC_TIMEOUT, vec![peer.clone()], &RpcRequest::new(method, args)).await;
             match responses.sum_counts() {
                 _ if !responses.silent_peers.is_empty() => return None,
                 1 => {}
@@ -177,10 +210,11 @@ impl ReclaimPeers {
                 self.store.leases().set_has_peers(true);
                 Some(Vec::new())
             }
-            RPC_FLUSH => {
-                let db = request.args.first().map_or(Some(None), |db| parse_number(db).map(Some))?;
-                self.reclaim.on_flush_sent(db, self.store.leases().now());
-                Some(Vec::new())
+            RPC_CHECK_ALL if self.store.leases().is_empty() => Some(Vec::new()),
+            RPC_CHECK_ALL => {
+                let (rpc, sender, request_id) = (self.rpc.clone(), origin.sender_id.to_owned(), origin.request_id);
+                self.reclaim.request_full_check(Box::new(move || rpc.respond(&sender, request_id, &[])));
+                None
             }
             RPC_ROUND_STARTED => {
                 origin.router.master().report_possible_failover();
@@ -188,81 +222,83 @@ impl ReclaimPeers {
                 None
             }
             RPC_LOST_SLOTS => self.answer_lost_slots(&origin.router.cluster_state()?.lost_slots, &request.args),
-            RPC_INHERIT_LEASES
-                if origin.router.cluster_state().is_some_and(|cluster| cluster.lost_slots.has_pending()) =>
-            {
-                Some(vec![encode_number(Inheritance::Later as u8)])
+            RPC_INHERIT_RECORDS | RPC_INHERIT_LEASES => {
+                Some(vec![encode_number(self.inherit(request, origin).unwrap_or(Inheritance::Refused) as u8)])
             }
-            RPC_INHERIT_LEASES => Some(vec![encode_number(
-                self.inherit_leases(origin.sender_id, &request.args).unwrap_or(Inheritance::Refused) as u8,
-            )]),
             _ => None,
         }
     }
 
-    fn inherit_leases(&self, sender: &str, args: &[Vec<u8>]) -> Option<Inheritance> {
-        // Format 2 also sends the values that have ended otherwise, which must not be deleted.
-        let sends_only_released =
-            self.membership.roster().peers().get(sender).is_some_and(|peer| peer.format_version >= 3);
+    fn inherit(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<Inheritance> {
         let leases = self.store.leases();
         let (gate, (epoch_names, args)) =
-            leases.gate().filter(|_| !self.wait_queues.is_closing()).zip(args.split_first())?;
-        let open_at_sender: Vec<String> = String::from_utf8_lossy(epoch_names).split(' ').map(String::from).collect();
-        if !gate.epochs().iter().all(|epoch| epoch.is_open() && open_at_sender.contains(&epoch.identity.epoch_name)) {
+            leases.gate().filter(|_| !self.wait_queues.is_closing()).zip(request.args.split_first())?;
+        let (open_here, epoch_names) = (open_epoch_names(gate), String::from_utf8_lossy(epoch_names));
+        let has_numbers = request.method == RPC_INHERIT_RECORDS;
+        // This node redoes records only on a master that it has yet to recover, and only after it has known an earlier one.
+        let is_in_step = gate.epochs().len() == open_here.len()
+            && open_here.iter().all(|name| epoch_names.split(' ').any(|open| open == name))
+            && (!has_numbers || epoch_names.split(' ').all(|name| open_here.iter().any(|open| open == name)));
+        if !is_in_step || origin.router.cluster_state().is_some_and(|cluster| cluster.lost_slots.has_pending()) {
+            gate.request_opening();
             return Some(Inheritance::Later);
         }
-        for [db, name, value, left_ms, age_us, ended_fence] in args.as_chunks().0 {
-            let key = LockKey::new(parse_number(db)?, name);
-            let lease = InheritedHold {
-                key,
-                ended_fence: if ended_fence.is_empty() { None } else { Some(parse_number(ended_fence)?) },
-                value: if ended_fence.is_empty() || sends_only_released { value.clone() } else { Vec::new() },
-                left_ms: parse_number(left_ms)?,
-                age_us: parse_number(age_us)?,
-            };
-            leases.ledger(&lease.key).inherit(&lease, leases.now());
-        }
-        self.reclaim.mark_leases_inherited(&open_at_sender);
-        leases.request_mark();
+        if has_numbers { self.inherit_records(args) } else { self.inherit_leases(args) }?;
+        self.reclaim.mark_leases_inherited();
+        leases.request_lease_count();
         gate.request_opening();
         Some(Inheritance::Accepted)
     }
+
+    fn inherit_records(&self, args: &[Vec<u8>]) -> Option<()> {
+        let leases = self.store.leases();
+        let (released, records) = args.split_first()?;
+        let ledgers = leases.ledgers();
+        ledgers[fastrand::usize(..ledgers.len())].lock().inherit_released(released, leases.now());
+        for record in records.as_chunks().0 {
+            let key = Ledger::inherited_key(record)?;
+            let number = leases.ledger(&key).inherit_record(&key, record, leases.now());
+            self.store.fences().observe_fence(number.unwrap_or(0), self.store.fences().upstream_now_us());
+        }
+        Some(())
+    }
+
+    /// These leases have no number, so their keys are read.
+    fn inherit_leases(&self, args: &[Vec<u8>]) -> Option<()> {
+        let leases = self.store.leases();
+        let held = args.as_chunks::<6>().0.iter().filter(|[.., ended_fence]| ended_fence.is_empty());
+        for [db, name, value, left_ms, ..] in held {
+            let key = LockKey::new(parse_number(db)?, name);
+            let left_ms = Some(parse_number(left_ms)?).filter(|left_ms| *left_ms < FORMAT_3_NO_EXPIRY_MS / 2);
+            let mut ledger = leases.ledger(&key);
+            let (number, state) =
+                (ledger.number_of(&key).max(UNNUMBERED), KeyState::Present { content: Ok(value), left_ms });
+            ledger.record(&key, Record { number, position: u8::MAX, state, origin: Origin::Take }, leases.now());
+            drop(ledger);
+            self.reclaim.request_checks_of([key]);
+        }
+        Some(())
+    }
+}
+
+/// Splits `items` into the arguments of several messages.
+fn pack<const FIELDS: usize>(items: impl IntoIterator<Item = [Vec<u8>; FIELDS]>) -> Vec<RpcArgs> {
+    let (mut messages, mut bytes) = (Vec::<RpcArgs>::new(), INHERIT_RPC_BYTES_MAX);
+    for fields in items {
+        if bytes >= INHERIT_RPC_BYTES_MAX {
+            messages.push(Vec::new());
+            bytes = 0;
+        }
+        bytes += fields.iter().map(Vec::len).sum::<usize>();
+        messages.last_mut().into_iter().zip([fields]).for_each(|(args, fields)| args.extend(fields));
+    }
+    messages
 }
 
 /// What a peer answers about lost slots.
 pub struct SlotReport {
     pub is_restored: bool,
-    /// Its notes, and the reading of its clock on which their times are based.
-    pub notes: Option<(NoteSet, ClockSample)>,
-}
-
-impl SlotReport {
-    fn parse(fields: &[Vec<u8>], trip: RoundTrip) -> Option<SlotReport> {
-        let (is_restored, rest) = fields.split_first()?;
-        let mut report = SlotReport { is_restored: is_restored == b"1", notes: None };
-        if let [time_us, encoded] = rest {
-            let mut notes = NoteSet::default();
-            notes.add_encoded(encoded);
-            report.notes = Some((notes, ClockSample { trip, master_time_us: parse_number(time_us)? }));
-        }
-        Some(report)
-    }
-}
-
-/// A client's flush that the peers have to expect, so that their leases end with it even if the master fails right afterwards.
-pub struct FlushNotice {
-    pub(crate) rpc: Arc<PeerRpc>,
-    pub(crate) db: Option<Db>,
-}
-
-impl FlushNotice {
-    pub fn send(&self) -> LocalBoxFuture<'_, ()> {
-        Box::pin(async move {
-            self.rpc
-                .query_since_format(3, RpcRequest::new(RPC_FLUSH, Vec::from_iter(self.db.map(encode_number))))
-                .await;
-        })
-    }
+    pub notes: Option<Vec<u8>>,
 }
 
 /// What a peer answers to a stopping node's leases.
@@ -274,7 +310,7 @@ pub enum Inheritance {
     Later = 2,
 }
 
-fn open_epoch_names(gate: &EpochGate) -> String {
+fn open_epoch_names(gate: &EpochGate) -> Vec<String> {
     let open = gate.epochs().into_iter().filter(|epoch| epoch.is_open());
-    open.map(|epoch| epoch.identity.epoch_name.clone()).collect::<Vec<_>>().join(" ")
+    open.map(|epoch| epoch.identity.epoch_name.clone()).collect()
 }

@@ -1,20 +1,19 @@
 //! Reclaim: writes this node's leases back to a master that may have lost them, before any node grants there.
 //!
 //! `masters` runs a `follower` for each master, which opens its epochs. For a new epoch that takes a `recovery`, in which nodes keep in
-//! step through a `round`. Meanwhile `upkeep` keeps the registry true and `marks` records how far each master has got. At shutdown
+//! step through a `round`, and each runs its `redo`. Meanwhile `upkeep` keeps the registry true. At shutdown
 //! `hand_over` passes the registry on, and `departed_nodes` deals with the leases that no peer has received.
 //! In a cluster, `slots` recovers the slots that were moving when a master failed.
 
 mod departed_nodes;
 mod follower;
 mod hand_over;
-mod marks;
+mod lease_counts;
 mod masters;
 mod messages;
-mod notes;
-mod outcomes;
 mod reclaimer;
 mod recovery;
+mod redo;
 mod round;
 mod set_locks;
 mod slots;
@@ -22,9 +21,9 @@ mod upkeep;
 
 pub use departed_nodes::DepartedNodes;
 pub use hand_over::LeaseHandOver;
-pub use marks::write_marks;
+pub use lease_counts::write_lease_counts;
 pub use masters::follow_masters;
-pub use messages::{FlushNotice, ReclaimPeers};
+pub use messages::ReclaimPeers;
 pub use reclaimer::Reclaimer;
 pub use set_locks::adopt_set_locks;
 pub use upkeep::maintain_registry;

@@ -5,7 +5,9 @@ use std::time::Duration;
 use super::reclaimer::Reclaimer;
 use crate::peers::RPC_TIMEOUT;
 use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::{NodeRecord, Phase, Roster, RosterEdit, Round, RoundTrip, SilenceTimers};
+use lockgate_core::reclaim::{
+    NodeRecord, Note, NoteSet, Phase, Roster, RosterEdit, Round, RoundTrip, SilenceTimers, Unprotected, encode_notes,
+};
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::{MasterConnection, NotesChange};
 
@@ -13,8 +15,6 @@ use lockgate_store::reclaim::{MasterConnection, NotesChange};
 const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
 const ANNOUNCE_INTERVAL_MS: u64 = 100;
 
-/// A node with leases reconnects and starts a round within this time after its master has started again.
-const REJOIN_TIME: Duration = Duration::from_millis(300);
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(1);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(20);
 
@@ -32,6 +32,23 @@ impl From<StoreError> for RoundError {
     }
 }
 
+/// The lists of notes that a node can post in a round.
+#[derive(Clone, Copy)]
+pub enum NoteList {
+    Records,
+    /// Its locks on keys that another node has noted as unclaimed.
+    UnclaimedLocks,
+}
+
+impl NoteList {
+    fn field(self, node: &str) -> String {
+        match self {
+            NoteList::Records => node.to_owned(),
+            NoteList::UnclaimedLocks => format!("locks {node}"),
+        }
+    }
+}
+
 pub struct RoundMember<'a> {
     pub connection: MasterConnection,
     /// As of the latest reply.
@@ -43,6 +60,8 @@ pub struct RoundMember<'a> {
     record: NodeRecord,
     reported_at: MonotonicTime,
     timers: SilenceTimers,
+    /// A late node must not rely on this one's notes.
+    pub has_withheld_notes: bool,
     pub epoch: &'a str,
     reclaimer: &'a Reclaimer,
 }
@@ -58,6 +77,7 @@ impl<'a> RoundMember<'a> {
             record: NodeRecord::default(),
             reported_at: MonotonicTime::default(),
             timers: SilenceTimers::default(),
+            has_withheld_notes: false,
             epoch,
             reclaimer,
         }
@@ -86,9 +106,24 @@ impl<'a> RoundMember<'a> {
         self.roster.phase_of(&self.name).filter(|_| self.is_epoch_listed())
     }
 
-    /// Whether the others have gone on without this node, in this epoch or in the one before.
-    pub fn was_marked_silent(&self) -> bool {
-        self.roster.phase_of(&self.name) == Some(Phase::Silent)
+    /// Whether a round has been completed in the listed epoch, so that nodes may have granted in it.
+    pub fn has_been_completed(&self) -> bool {
+        self.roster.round_state().is_late || self.roster.is_complete()
+    }
+
+    /// Whether this node has opened a later epoch since the listed round, as when a name moves to another server and back.
+    pub fn is_return(&self) -> bool {
+        let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_round()) else { return false };
+        self.is_epoch_listed()
+            && last.epoch != self.epoch
+            && self.has_been_completed()
+            && (listed.first_fence < last.first_fence || self.own_phase() == Some(Phase::Done))
+    }
+
+    /// Whether the listed round was started by a node for which this epoch [is a return](Self::is_return).
+    pub fn has_others_returned(&self) -> bool {
+        let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_round()) else { return false };
+        self.is_epoch_listed() && !self.has_been_completed() && listed.first_fence > last.first_fence
     }
 
     /// The other nodes that take part in the round.
@@ -99,12 +134,18 @@ impl<'a> RoundMember<'a> {
 
     /// A node that has just started knows no peers yet. The upstream says how many have heard its announcement, and those answer promptly.
     /// A master that has just started too may have had other nodes, which have yet to reconnect.
-    pub async fn wait_for_introductions(&mut self) -> Result<(), StoreError> {
-        if !self.reclaimer.settings.is_upstream_embedded
+    pub async fn wait_for_earlier_nodes(&mut self) -> Result<(), StoreError> {
+        let settings = &self.reclaimer.settings;
+        if !settings.is_upstream_embedded
+            && self.roster.round().is_none()
             && let Some(uptime) = self.connection.min_uptime().await?
-            && uptime < REJOIN_TIME
         {
-            tokio::time::sleep(REJOIN_TIME.saturating_sub(uptime)).await;
+            let wait = Duration::from_millis(settings.failover.rejoin_ms).saturating_sub(uptime);
+            let deadline = tokio::time::Instant::now() + wait;
+            while !self.is_epoch_listed() && tokio::time::Instant::now() < deadline {
+                tokio::time::sleep_until(deadline.min(tokio::time::Instant::now() + POLL_PAUSE_MAX)).await;
+                self.read().await?;
+            }
         }
         let introduced = async {
             while !self.reclaimer.membership.roster().has_met_subscribers() {
@@ -115,18 +156,35 @@ impl<'a> RoundMember<'a> {
         Ok(())
     }
 
-    /// Notes can reach a later master by replication, where their times mean nothing. So they start with the epoch.
-    pub fn tag_notes(&self, notes: Vec<u8>) -> Vec<u8> {
-        [self.epoch.as_bytes(), b" ", &notes].concat()
+    /// Notes can reach a later master or round, so they start with the name of theirs. Earlier formats ignore notes with this tag.
+    fn notes_tag(&self, round: u64) -> String {
+        format!("numbers {} {round} ", self.epoch)
     }
 
-    pub fn untag_notes<'b>(&self, posted: &'b [u8]) -> &'b [u8] {
-        posted.strip_prefix(self.epoch.as_bytes()).and_then(|rest| rest.strip_prefix(b" ")).unwrap_or_default()
+    /// Adds the other nodes' `list` to `notes`. Returns whether one of them is of an earlier format.
+    pub async fn read_notes(&mut self, list: NoteList, notes: &mut NoteSet) -> Result<bool, StoreError> {
+        let (tag, mut has_foreign_notes) = (self.notes_tag(self.record.round), false);
+        for node in self.other_nodes() {
+            let posted = self.connection.read_notes(&list.field(&node)).await?;
+            has_foreign_notes |= posted.starts_with(self.epoch.as_bytes()) && !posted.is_empty();
+            notes.add_encoded(posted.strip_prefix(tag.as_bytes()).unwrap_or_default());
+        }
+        Ok(has_foreign_notes)
     }
 
-    /// Whether joining would make this node the only one in its round.
-    pub fn is_alone(&self) -> bool {
-        self.other_nodes().is_empty() && !self.reclaimer.membership.roster().has_lease_keepers()
+    /// Applies `edits`, and posts `notes` with them unless no other node would read those.
+    async fn update_with_notes(
+        &mut self,
+        edits: &[RosterEdit],
+        list: NoteList,
+        notes: &[Note],
+    ) -> Result<bool, StoreError> {
+        let is_alone = self.other_nodes().is_empty() && !self.reclaimer.membership.roster().has_lease_keepers();
+        if notes.is_empty() || is_alone {
+            return self.update(edits, NotesChange::None).await;
+        }
+        let posted = [self.notes_tag(self.record.round).as_bytes(), &encode_notes(notes)].concat();
+        self.update(edits, NotesChange::Post { node: &list.field(&self.name), notes: &posted }).await
     }
 
     /// Joins the current round with `phase`, or starts one if this epoch has none or `needs_new_round`. `has_failed_over` says that this
@@ -134,7 +192,7 @@ impl<'a> RoundMember<'a> {
     pub async fn join(
         &mut self,
         phase: Phase,
-        notes: Option<&[u8]>,
+        notes: &[Note],
         needs_new_round: bool,
         has_failed_over: bool,
     ) -> Result<(), RoundError> {
@@ -154,7 +212,7 @@ impl<'a> RoundMember<'a> {
                 let first_fence = if follows_other_epoch || has_failed_over { fences.fence_floor() } else { 0 };
                 let min_trusted_fence = self.reclaimer.state.min_trusted_fence();
                 self.roster.start_round(
-                    self.epoch,
+                    (self.epoch, self.is_return()),
                     &peers,
                     first_fence,
                     min_trusted_fence,
@@ -174,21 +232,19 @@ impl<'a> RoundMember<'a> {
         let stopped = listed.filter(|node| self.reclaimer.membership.roster().has_stopped(node));
         edits.extend(stopped.map(|node| self.roster.remove_node(node)));
         edits.extend(self.roster.make_room());
-        // The edit would fail on a mark that is still being written, so only those of nodes that are gone are removed.
+        // The edit would fail on a count that is still being written, so only those of nodes that are gone are removed.
         let is_gone = |node: &str| {
             node != self.name && self.roster.phase_of(node).is_none() && !peers.iter().any(|peer| peer == node)
         };
-        edits.extend(self.roster.remove_marks(is_gone));
+        edits.extend(self.roster.remove_lease_counts(is_gone));
         let usage = self.reclaimer.store.leases().usage();
-        let has_old_peers = !self.reclaimer.state.status().format_1_nodes.is_empty();
         self.record.round = round.number;
-        self.record.is_incomplete = usage.unprotected > 0 || usage.has_forgotten_ends || has_old_peers;
+        self.record.is_incomplete = usage.unprotected[Unprotected::Memory] > 0
+            || usage.has_forgotten_ends
+            || self.has_withheld_notes
+            || self.reclaimer.state.has_unnumbered_peers();
         edits.push(self.next_record(phase));
-        let name = self.name.clone();
-        if !self
-            .update(&edits, notes.map_or(NotesChange::None, |notes| NotesChange::Post { node: &name, notes }))
-            .await?
-        {
+        if !self.update_with_notes(&edits, NoteList::Records, notes).await? {
             return Err(RoundError::Superseded);
         }
         self.round = Some(round);
@@ -220,27 +276,28 @@ impl<'a> RoundMember<'a> {
     }
 
     /// Applies `edits` if the round still stands. They may fail even so, if another node has changed their fields.
-    async fn update_in_round(&mut self, mut edits: Vec<RosterEdit>) -> Result<bool, RoundError> {
+    async fn update_in_round(&mut self, mut edits: Vec<RosterEdit>, locks: &[Note]) -> Result<bool, RoundError> {
         edits.push(self.roster.require_round());
-        let is_applied = self.update(&edits, NotesChange::None).await?;
+        let is_applied = self.update_with_notes(&edits, NoteList::UnclaimedLocks, locks).await?;
         let is_member =
             self.roster.round() == self.round && self.own_phase().is_some_and(|phase| phase != Phase::Silent);
         if is_member { Ok(is_applied) } else { Err(RoundError::Superseded) }
     }
 
-    pub async fn report(&mut self, phase: Phase) -> Result<(), RoundError> {
+    /// Reports that `phase` is complete, and posts the notes on `unclaimed_locks`.
+    pub async fn report(&mut self, phase: Phase, unclaimed_locks: &[Note]) -> Result<(), RoundError> {
         if self.round.is_none() {
             return Ok(());
         }
         let edit = self.next_record(phase);
-        if self.update_in_round(vec![edit]).await? { Ok(()) } else { Err(RoundError::Superseded) }
+        if self.update_in_round(vec![edit], unclaimed_locks).await? { Ok(()) } else { Err(RoundError::Superseded) }
     }
 
     /// Shows the other nodes that this one is still at work, unless it has done so recently.
     pub async fn report_progress(&mut self) -> Result<(), RoundError> {
         let due = self.reported_at.plus_ms(self.reclaimer.settings.failover.grace_ms / PROGRESS_REPORTS_PER_GRACE);
         if self.record.phase < Phase::Done && due <= self.reclaimer.store.leases().now() {
-            self.report(self.record.phase).await
+            self.report(self.record.phase, &[]).await
         } else {
             Ok(())
         }
@@ -263,14 +320,12 @@ impl<'a> RoundMember<'a> {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(POLL_PAUSE_MAX);
             }
-            // An open node learns of a late round only by message, and a node that has just reconnected may not have reached it.
-            if self.roster.round_state().is_late
-                && announced_at.plus_ms(ANNOUNCE_INTERVAL_MS) <= self.last_trip.replied_at
-            {
+            // An open node learns of a round only by message, and a node that has just reconnected may not have reached it.
+            if announced_at.plus_ms(ANNOUNCE_INTERVAL_MS) <= self.last_trip.replied_at {
                 announced_at = self.last_trip.replied_at;
                 self.reclaimer.peers.announce_round();
             }
-            self.update_in_round(silent).await?;
+            self.update_in_round(silent, &[]).await?;
             self.report_progress().await?;
         }
         self.adopt_fences();
@@ -287,7 +342,7 @@ impl<'a> RoundMember<'a> {
 
     /// Deletes the notes once every node has used them. They also expire.
     pub async fn delete_notes(&mut self) {
-        if self.round.is_some() && self.roster.is_complete() {
+        if self.round.is_some() && self.roster.is_complete() && self.roster.nodes().nth(1).is_some() {
             let _ = self.connection.update_roster(&[self.roster.require_round()], NotesChange::DeleteAll).await;
         }
     }

@@ -7,23 +7,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::domain::MonotonicTime;
-use lockgate_core::reclaim::{ClockSample, NoteSet, RecoveryScope, RecoveryStep, RoundState};
-use lockgate_core::value::LockValue;
+use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::reclaim::{RedoPhase, RedoStep, Trust};
 use lockgate_store::reclaim::StepOutcome;
+use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::SlotLoss;
 use lockgate_upstream::router::Router;
 
-use super::outcomes::{Outcomes, STEP_ATTEMPTS_MAX};
 use super::reclaimer::Reclaimer;
+use super::redo::{Redo, STEP_ATTEMPTS_MAX, all_records, collect_notes};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The pause before leases are written again to a slot that has refused them.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Each step is a request of its own, because the keys of a moving slot are on two masters.
 const STEPS_IN_FLIGHT_MAX: usize = 128;
-/// Without a roster, nothing shows that every node has taken part.
-const ROUND_STATE: RoundState = RoundState { is_late: false, first_fence: 0, has_missed_node: true };
 
 /// Recovers each loss that this node or a peer notices, until dropped.
 pub async fn recover_lost_slots(reclaimer: &Reclaimer, router: &Rc<Router>) {
@@ -53,8 +51,9 @@ struct SlotRecovery<'a> {
     loss: &'a SlotLoss,
     started_at: MonotonicTime,
     peers: HashMap<Arc<str>, PeerProgress>,
-    peer_notes: Vec<(NoteSet, ClockSample)>,
-    outcomes: Outcomes<'a>,
+    redo: Redo<'a>,
+    /// Some peer's notes are missing or incomplete.
+    lacks_notes: bool,
     router: &'a Rc<Router>,
     reclaimer: &'a Reclaimer,
 }
@@ -65,8 +64,8 @@ impl<'a> SlotRecovery<'a> {
             loss,
             started_at: reclaimer.store.leases().now(),
             peers: HashMap::new(),
-            peer_notes: Vec::new(),
-            outcomes: Outcomes::new(reclaimer),
+            redo: Redo::new(reclaimer),
+            lacks_notes: false,
             router,
             reclaimer,
         }
@@ -74,6 +73,7 @@ impl<'a> SlotRecovery<'a> {
 
     async fn run(mut self) {
         self.wait_for_peers(|_| true).await;
+        self.apply_notes();
         let mut has_warned = false;
         while !self.loss.is_restored() {
             let Err(error) = self.clear_and_restore().await else { break };
@@ -86,9 +86,9 @@ impl<'a> SlotRecovery<'a> {
             self.ask_peers().await;
         }
         self.loss.mark_restored();
-        self.reclaimer.store.leases().request_mark();
         self.wait_for_peers(|peer| peer.is_restored).await;
-        let totals = self.outcomes.totals;
+        self.reclaimer.state.request_checks_of(self.lock_keys());
+        let totals = self.redo.totals;
         tracing::info!(slots = self.loss.slots.len(), ?totals, "recovered the locks in moving slots");
     }
 
@@ -120,33 +120,46 @@ impl<'a> SlotRecovery<'a> {
             .collect()
     }
 
-    /// Tells the peers of the loss. The notes of those that answer for the first time are applied.
+    /// Tells the peers of the loss, and collects the notes of those that answer for the first time.
     async fn ask_peers(&mut self) {
-        let leases = self.reclaimer.store.leases();
         let has_notes_of = |id: &str| self.peers.contains_key(id);
         for (id, report) in self.reclaimer.peers.announce_lost_slots(self.loss, has_notes_of).await {
-            self.peers.insert(id, PeerProgress { heard_at: leases.now(), is_restored: report.is_restored });
-            let Some((notes, clock)) = report.notes.filter(|(notes, _)| !notes.is_empty()) else { continue };
-            for ledger in leases.ledgers() {
-                let lost = ledger.lock().apply_notes(&notes, MonotonicTime(0), &clock, &ROUND_STATE);
-                lost.iter().for_each(|lease| self.outcomes.on_lease_lost(lease));
+            let progress =
+                PeerProgress { heard_at: self.reclaimer.store.leases().now(), is_restored: report.is_restored };
+            if self.peers.insert(id, progress).is_none() {
+                self.lacks_notes |= report.notes.is_none();
+                self.redo.notes.add_encoded(&report.notes.unwrap_or_default());
             }
-            self.peer_notes.push((notes, clock));
         }
+    }
+
+    /// The counter of a moving slot says nothing about its keys, so all records are redone.
+    fn apply_notes(&mut self) {
+        let leases = self.reclaimer.store.leases();
+        self.redo.cutoffs = all_records(leases, |slot| self.loss.slots.contains(&slot));
+        self.redo.notes.extend(collect_notes(leases, &self.redo.cutoffs));
+        let has_all_notes =
+            !self.lacks_notes && self.lease_keepers().iter().all(|id| self.peers.contains_key(id.as_str()));
+        self.redo.trust =
+            if has_all_notes && !self.reclaimer.state.has_unnumbered_peers() { Trust::Full } else { Trust::Partial };
+        self.redo.claim_locks(&self.redo.notes);
+        self.redo.ledgers().iter().for_each(|ledger| self.redo.apply_notes(ledger));
+    }
+
+    fn lock_keys(&self) -> Vec<LockKey> {
+        let has_slot = |slot| Slot::from_number(slot).is_some_and(|slot| self.loss.slots.contains(&slot));
+        self.redo.ledgers().iter().flat_map(|ledger| ledger.lock().lock_keys(has_slot)).collect()
     }
 
     /// Fails with the slot's error unless every live lease is back.
     async fn clear_and_restore(&mut self) -> Result<(), String> {
-        let leases = self.reclaimer.store.leases();
-        let loss = self.loss;
-        let scope = RecoveryScope { has_key: &|key| loss.has_key(key), mark: MonotonicTime(0) };
-        for ledger in leases.ledgers() {
-            let mut steps = ledger.lock().restore_steps(scope, leases.now());
-            steps.retain(|step| step.lease.is_some());
-            self.run_steps(steps).await?;
+        for ledger in self.redo.ledgers() {
+            self.run_steps(self.redo.first_steps(ledger, RedoPhase::Restore)).await?;
         }
-        for ledger in leases.ledgers() {
-            let steps = ledger.lock().removal_steps(scope, leases.now());
+        for ledger in self.redo.ledgers() {
+            // No phase keeps this apart from a peer's later lease, which may have the same token.
+            let mut steps = self.redo.first_steps(ledger, RedoPhase::Clear);
+            steps.retain(|step| step.lease.is_none() && !self.redo.notes.has_lock(&step.key));
             // A value that stays only keeps others waiting, which is no reason to keep the slot closed.
             if self.run_steps(steps).await.is_err() {
                 break;
@@ -155,25 +168,19 @@ impl<'a> SlotRecovery<'a> {
         Ok(())
     }
 
-    async fn run_steps(&mut self, mut steps: Vec<RecoveryStep>) -> Result<(), String> {
+    async fn run_steps(&mut self, mut steps: Vec<RedoStep>) -> Result<(), String> {
         let store = self.reclaimer.store.reclaim_store();
         for _ in 0..STEP_ATTEMPTS_MAX {
             for batch in std::mem::take(&mut steps).chunks(STEPS_IN_FLIGHT_MAX) {
-                let (outcomes, trip) = store.run_routed_steps(batch, |db| self.router.service_caller(db)).await;
+                let outcomes = store.run_routed_steps(batch, |db| self.router.service_caller(db)).await;
                 let failure = outcomes.iter().find_map(|outcome| match outcome {
                     StepOutcome::Refused(error) if !error.is_permission_denied() => Some(error.to_string()),
                     _ => None,
                 });
-                let retries = self.outcomes.apply(batch, &outcomes, trip, &ROUND_STATE, &self.peer_notes);
-                steps.extend(retries.map_err(|error| error.to_string())?.into_iter().filter(is_safe_in_any_order));
+                steps.extend(self.redo.next_steps(batch, &outcomes).map_err(|error| error.to_string())?);
                 failure.map_or(Ok(()), Err)?;
             }
         }
         Ok(())
     }
-}
-
-/// A library's ended value is not deleted, because another node may just have lengthened it in place of a later lease.
-fn is_safe_in_any_order(step: &RecoveryStep) -> bool {
-    step.lease.is_some() || step.expected.as_deref().and_then(LockValue::parse).is_some()
 }

@@ -27,7 +27,7 @@ use crate::{fair, reclaim};
 enum Task {
     Detection,
     Adoption,
-    Marks,
+    LeaseCounts,
     DepartedNodes,
     SetLocks,
     Freezes,
@@ -45,7 +45,7 @@ enum Task {
 const TASKS: [(Task, &str); 14] = [
     (Task::Detection, "detection"),
     (Task::Adoption, "adoption"),
-    (Task::Marks, "marks"),
+    (Task::LeaseCounts, "lease counts"),
     (Task::DepartedNodes, "departed nodes"),
     (Task::SetLocks, "set locks"),
     (Task::Freezes, "freezes"),
@@ -96,7 +96,7 @@ impl LockService {
                 .await
             }
             Task::Adoption => self.libraries.adoption.adopt_holders(router).await,
-            Task::Marks => reclaim::write_marks(&self.node.reclaimer, router).await,
+            Task::LeaseCounts => reclaim::write_lease_counts(&self.node.reclaimer, router).await,
             Task::DepartedNodes => reclaim::DepartedNodes::new(&self.node.reclaimer, router).run().await,
             Task::SetLocks => reclaim::adopt_set_locks(&self.node.reclaimer, router).await,
             Task::Freezes => {

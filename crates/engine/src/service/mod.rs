@@ -32,11 +32,12 @@ impl LockService {
         queues.deadlocks.configure(state.settings.deadlock_mode, state.settings.victim_policy);
         let libraries = Libraries::new(&state, &queues);
         let changes = Changes::new(&state, &queues, &libraries);
+        let node = Node::new(&state);
         Arc::new(LockService {
             acquires: Acquires::new(&state, &queues, &libraries, &changes),
-            forwarding: Forwarding::new(&state, &queues, &libraries),
+            forwarding: Forwarding::new(&state, &queues, &libraries, &node),
             queries: Queries::new(&state, &queues, &libraries),
-            node: Node::new(&state),
+            node,
             state,
             queues,
             libraries,

@@ -18,7 +18,7 @@ use crate::confirmation::LeaseConfirmation;
 use crate::deadlock::{DeadlockDetector, DeadlockHistory};
 use crate::detection::{Adoption, DetectionTable, Learner};
 use crate::fair::{FairKeys, FairTable};
-use crate::forwarded::{EffectTargets, ReleaseReplies, WriteObserver};
+use crate::forwarded::{EffectTargets, WriteObserver};
 use crate::health::UpstreamHealth;
 use crate::history::HistoryLog;
 use crate::holders::{HolderLookup, LockReader};
@@ -244,7 +244,6 @@ impl Libraries {
             history: state.history.clone(),
             fair_table: state.fair_table.clone(),
             detection_table: state.detection_table.clone(),
-            reclaim: state.reclaim.clone(),
         });
         let reader = Arc::new(LockReader::new(
             state.settings.clone(),
@@ -406,9 +405,9 @@ pub(super) struct Forwarding {
 }
 
 impl Forwarding {
-    pub fn new(state: &State, queues: &Queues, libraries: &Libraries) -> Self {
+    pub fn new(state: &State, queues: &Queues, libraries: &Libraries, node: &Node) -> Self {
         let targets = Arc::new(EffectTargets {
-            release_replies: ReleaseReplies::default(),
+            reclaim_peers: node.peers.clone(),
             clock: state.clock.clone(),
             store: state.store.clone(),
             holds: state.holds.clone(),
@@ -422,7 +421,6 @@ impl Forwarding {
             clock: state.clock.clone(),
             store: state.store.clone(),
             membership: state.membership.clone(),
-            rpc: state.rpc.clone(),
             holds: state.holds.clone(),
             fair: libraries.fair.clone(),
             learner: libraries.learner.clone(),

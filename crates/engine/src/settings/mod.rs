@@ -7,15 +7,17 @@ mod user_limits;
 pub use rules::{LockKeyRule, LockKeyRules, ReloadableRules, RuleCounts, RuleEffect};
 pub use user_limits::{ConnectionPermit, UserLimitGuard, UserLimits, UserQuota};
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lockgate_core::domain::{LockKey, ReplicaRequirement, WallClock};
 use lockgate_core::locks::QueueSettings;
 use lockgate_core::locks::victim::VictimPolicy;
-use lockgate_core::reclaim::SetLockKeys;
+use lockgate_core::reclaim::RecordRules;
 use lockgate_health as health;
 use lockgate_health::webhook::Webhook;
 use lockgate_store::{KeyLayout, LeaseRegistry};
+use lockgate_upstream::cluster::slot::Slot;
 
 use crate::peers::SigningKey;
 
@@ -50,13 +52,24 @@ pub struct FailoverSettings {
     pub reclaims: bool,
     /// How long new grants wait for a silent node.
     pub grace_ms: u64,
+    /// How long a master without a roster must have run before a node that knows no earlier one grants there.
+    pub rejoin_ms: u64,
     /// Limit on the memory of the leases that are kept.
     pub memory_bytes: u64,
 }
 
+/// [`FailoverSettings::rejoin_ms`] for a grace period. Tests start thousands of new servers, so they wait less unless they ask for all of it.
+pub fn rejoin_ms(grace_ms: u64) -> u64 {
+    #[cfg(feature = "testing")]
+    if std::env::var_os("LOCKGATE_TEST_REJOIN").is_none() {
+        return grace_ms.min(300);
+    }
+    grace_ms
+}
+
 impl Default for FailoverSettings {
     fn default() -> Self {
-        FailoverSettings { reclaims: true, grace_ms: 3000, memory_bytes: 512 << 20 }
+        FailoverSettings { reclaims: true, grace_ms: 3000, rejoin_ms: rejoin_ms(3000), memory_bytes: 512 << 20 }
     }
 }
 
@@ -276,9 +289,10 @@ impl LockSettings {
 
     pub(crate) fn lease_registry(&self) -> LeaseRegistry {
         let rules = self.lock_keys.clone();
-        let set_locks = SetLockKeys::new(move |name| rules.read(|rules| rules.is_set_lock(name)));
+        let policy_of = Arc::new(move |name: &[u8]| rules.reclaim_policy(name));
+        let rules = RecordRules { policy_of, slot_of: |name| Slot::for_key(name).index() as u16 };
         match self.reclaims() {
-            true => LeaseRegistry::new(self.failover.memory_bytes, self.max_ttl_ms.get()).with_set_locks(set_locks),
+            true => LeaseRegistry::new(self.failover.memory_bytes, self.max_ttl_ms.get(), rules),
             false => LeaseRegistry::default(),
         }
     }

@@ -13,11 +13,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use lockgate_config as config;
-use lockgate_config::Mode;
 use lockgate_config::owner_pointer::owner_at;
+use lockgate_config::{Mode, RuleReclaim};
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::LockKey;
 use lockgate_core::domain::PriorityLevel;
+use lockgate_core::reclaim::{KeyPolicy, Restores};
 use lockgate_core::value::LockValue;
 use lockgate_resp::commands::lock_scripts::LockScripts;
 use lockgate_store::companion;
@@ -55,6 +56,7 @@ pub struct LockKeyRule {
     pub detects: bool,
     /// A `SET` without `NX` or `XX` is an acquire.
     pub set_acquires: bool,
+    restores: Restores,
     /// The JSON pointer to the owner in a value.
     owner_pointer: Option<Arc<str>>,
     pub(crate) default_priority: Option<PriorityLevel>,
@@ -203,6 +205,21 @@ impl LockKeyRules {
         self.has_set_locks && self.declaring_rules(name).any(|rule| rule.enforces_set(name))
     }
 
+    /// Whether a rule declares the key by a pattern that does not match every key.
+    pub(crate) fn is_declared_by_name(&self, name: &[u8]) -> bool {
+        self.declaring_rules(name).any(|rule| rule.name.bytes().any(|byte| byte != b'*'))
+    }
+
+    /// A rule that declares the key goes before one that detects it.
+    fn reclaim_policy(&self, name: &[u8]) -> KeyPolicy {
+        let rule = self.declaring_rules(name).next().or_else(|| self.all_matching(name).next());
+        KeyPolicy { restores: rule.map(|rule| rule.restores).unwrap_or_default(), is_set_lock: self.is_set_lock(name) }
+    }
+
+    fn has_reclaim_policies(&self) -> bool {
+        self.rules.iter().any(|rule| rule.set_acquires || rule.restores != Restores::default())
+    }
+
     /// The rules without `detect` that apply to the key for some user.
     fn declaring_rules(&self, name: &[u8]) -> impl Iterator<Item = &LockKeyRule> {
         let mut is_reachable = !companion::is_reserved_key(name);
@@ -252,6 +269,11 @@ impl LockKeyRule {
             fair_hold_ms: rule.fair.then(|| rule.fair_hold.map_or(0, ms)),
             detects: rule.detects(),
             set_acquires: rule.set_acquires,
+            restores: match rule.reclaims() {
+                RuleReclaim::Expiring => Restores::Expiring,
+                RuleReclaim::All => Restores::All,
+                RuleReclaim::None => Restores::None,
+            },
             owner_pointer: rule.owner.as_deref().map(Arc::from),
             default_priority: rule.priority,
             poller_reservation_ms: rule.poll_ticket.map_or(0, ms),
@@ -321,6 +343,7 @@ struct ActiveRules {
     version: AtomicU64,
     lets_set_nx_wait: AtomicBool,
     has_owner_pointers: AtomicBool,
+    has_reclaim_policies: AtomicBool,
 }
 
 impl Default for ReloadableRules {
@@ -335,6 +358,7 @@ impl ReloadableRules {
         ReloadableRules(Arc::new(ActiveRules {
             lets_set_nx_wait,
             has_owner_pointers: AtomicBool::new(rules.has_owner_pointers()),
+            has_reclaim_policies: AtomicBool::new(rules.has_reclaim_policies()),
             rules: RwLock::new(rules),
             version: AtomicU64::new(0),
         }))
@@ -364,6 +388,13 @@ impl ReloadableRules {
         has_pointers.then(|| self.read(|rules| rules.owner_pointer(key.lock_name()).cloned())).flatten()
     }
 
+    /// Takes no lock while all rules have the default.
+    #[inline]
+    pub(crate) fn reclaim_policy(&self, name: &[u8]) -> KeyPolicy {
+        let has_policies = self.0.has_reclaim_policies.load(Ordering::Relaxed);
+        if has_policies { self.read(|rules| rules.reclaim_policy(name)) } else { KeyPolicy::default() }
+    }
+
     /// The owner that is shown for a lock with `value`.
     pub(crate) fn owner_of<'a>(&self, key: &LockKey, value: &'a [u8]) -> Cow<'a, [u8]> {
         LockValue::parse(value).map_or_else(|| self.owner_of_plain(key, value), |fields| fields.owner.into())
@@ -384,6 +415,7 @@ impl ReloadableRules {
         let mut current = self.0.rules.write();
         self.0.lets_set_nx_wait.store(rules.lets_set_nx_wait(), Ordering::Relaxed);
         self.0.has_owner_pointers.store(rules.has_owner_pointers(), Ordering::Relaxed);
+        self.0.has_reclaim_policies.store(rules.has_reclaim_policies(), Ordering::Relaxed);
         *current = rules;
         self.0.version.fetch_add(1, Ordering::Release);
     }

@@ -151,7 +151,7 @@ impl LeaseChecks {
                 self.groups.on_read(&key, value.flatten(), |hold_key| leases.ledger(hold_key).has_lease(hold_key));
             outdated.iter().for_each(|hold_key| self.store.leases().request_check(hold_key));
             if needs_lease || disagrees {
-                self.reclaim.request_inspection(key);
+                self.reclaim.request_checks_of([key]);
             }
         }
         if is_tracked {

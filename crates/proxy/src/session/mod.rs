@@ -135,6 +135,9 @@ impl Session {
             Interruption::SerialWrite(frame, plan) => {
                 Box::pin(run_serially(conn, &mut self.locks, frame, None, Some(plan))).await
             }
+            Interruption::StreamedWrite(frame, observation) => {
+                Box::pin(serial::finish_streamed_write(conn, &mut self.locks, &frame, observation)).await
+            }
             Interruption::WaitingCall(call) => Box::pin(finish_waiting_call(conn, call)).await,
             Interruption::NeedsDedicatedLink(reason) => Box::pin(switch_to_dedicated_link(conn, reason)).await,
             Interruption::BigRequest => {

@@ -137,7 +137,6 @@ async fn route_serial_command(
         {
             return Ok(());
         }
-        WritePlan::NotifyPeers(notice) => conn.while_connected(notice.send()).await?,
         WritePlan::Observe(observation) => return Box::pin(forward_observed(conn, locks, serial, observation)).await,
         _ => {}
     }
@@ -176,7 +175,7 @@ async fn forward_observed(
         return Err(SerialError::Disconnected);
     }
     let is_paused = conn.worker().shared.client_pause.are_writes_paused();
-    if conn.dedicated().is_some() || is_paused || command.frame.has_non_crlf_ending {
+    if conn.dedicated().is_some() || is_paused || command.frame.has_non_crlf_ending || !observation.can_be_pipelined() {
         return read_around(conn, &[*observation], async |conn| forward(conn, locks, command, send_plain).await).await;
     }
     let (callers, output) = (locks.callers(&conn.client, &conn.auth).clone(), conn.client.output.clone());
@@ -188,6 +187,24 @@ async fn forward_observed(
     // A command that needs a link of its own has not been sent between its reads.
     observation.inspect(|unused| unused.give_up());
     Ok(())
+}
+
+/// Sends the last part of a streamed write that concerns a lock. The upstream runs the command only then.
+pub async fn finish_streamed_write(
+    conn: &mut Connection,
+    locks: &mut LockClient,
+    frame: &RequestFrame,
+    mut observation: Box<Observation>,
+) -> SerialResult {
+    let last_part = conn.input.take_command(frame.len);
+    // Only a closed connection keeps the upstream from waiting for the rest.
+    let is_observed = locks.wait_for_recovery(conn, &mut observation).await.map_err(|_| SerialError::Disconnected)?;
+    conn.drain_replies().await?;
+    let finish = async |conn: &mut Connection| {
+        conn.dedicated_mut().map(|dedicated| dedicated.finish_streaming(&last_part));
+        Ok(())
+    };
+    if is_observed { read_around(conn, &[*observation], finish).await } else { finish(conn).await }
 }
 
 /// Runs the `EXEC` of a transaction with commands that concern locks.

@@ -5,15 +5,15 @@ use std::rc::Rc;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use super::{TIME_SCRIPT, parse_roster};
+use super::parse_roster;
 use crate::companion;
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::lease_registry::LeaseRegistry;
-use crate::reply::{Reply, parse_time_us};
+use crate::reply::Reply;
 use crate::script::loader::assemble_script;
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::domain::{Db, MonotonicTime};
-use lockgate_core::reclaim::{ClockSample, Roster, RosterEdit, RoundTrip};
+use lockgate_core::reclaim::{Roster, RosterEdit, RoundTrip};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::cluster::slot::Slot;
@@ -25,8 +25,6 @@ use lockgate_upstream::links::ServerLinks;
 use lockgate_upstream::lock_masters::LockMaster;
 
 static ROSTER_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("roster.lua"));
-/// The clock is read this often, and the fastest round trip counts.
-const CLOCK_SAMPLES: usize = 3;
 
 /// What a change of the roster does with the notes.
 #[derive(Debug, Clone, Copy)]
@@ -144,32 +142,6 @@ impl MasterConnection {
         })
     }
 
-    pub async fn sample_clock(&mut self) -> Result<ClockSample> {
-        let mut samples = Vec::new();
-        for _ in 0..CLOCK_SAMPLES {
-            samples.push(match self.read_time().await {
-                Err(error) if error.is_permanent_refusal() => self.read_time_from_info().await?.ok_or(error)?,
-                sample => sample?,
-            });
-        }
-        let round_trip_us = |sample: &ClockSample| sample.trip.replied_at.micros_since(sample.trip.sent_at);
-        samples.into_iter().min_by_key(round_trip_us).ok_or_else(unexpected_reply)
-    }
-
-    async fn read_time(&mut self) -> Result<ClockSample> {
-        let roster = self.roster_keys[0].clone();
-        let command: &[&[u8]] = if self.has_slots { &[b"EVAL", TIME_SCRIPT, b"1", &roster] } else { &[b"TIME"] };
-        let (reply, trip) = self.call(command).await?;
-        let [Reply::Text(secs), Reply::Text(micros)] = reply.as_array()? else { return Err(unexpected_reply()) };
-        Ok(ClockSample { trip, master_time_us: parse_time_us(secs, micros)? })
-    }
-
-    async fn read_time_from_info(&mut self) -> Result<Option<ClockSample>> {
-        let (Reply::Text(info), trip) = self.call(&[b"INFO", b"server"]).await? else { return Ok(None) };
-        let time_us = info_field(&info, "server_time_usec").and_then(parse_decimal);
-        Ok(time_us.map(|master_time_us| ClockSample { trip, master_time_us }))
-    }
-
     /// Waits until all connected replicas have this connection's last write and everything before it, for at most `limit`.
     pub async fn wait_for_replicas(&mut self, limit: Duration) -> Result<()> {
         let (_, info) = self.identify().await?;
@@ -191,7 +163,7 @@ impl MasterConnection {
     async fn call(&mut self, command: &[&[u8]]) -> Result<(Reply, RoundTrip)> {
         let sent_at = self.send(command);
         let reply = self.receive().await?;
-        Ok((reply, RoundTrip::new(sent_at, self.leases.now())))
+        Ok((reply, RoundTrip { sent_at, replied_at: self.leases.now() }))
     }
 
     /// Queues `command`, and returns the time.

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use lockgate_core::domain::{Db, LockKey, SetNxExpiry};
-use lockgate_core::reclaim::{Fact, KeyState, is_snapshot};
+use lockgate_core::reclaim::{KeyState, Origin, is_snapshot};
 use lockgate_resp::commands::lock_args::LockListArgs;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
 
 use super::ReclaimStore;
 use crate::any_caller::TypeErasedCaller;
-use crate::companion::KeyLayout;
 use crate::error::{Result, unexpected_reply};
 use crate::plain::call;
 use crate::reply::Reply;
@@ -42,15 +41,14 @@ impl ReclaimStore<'_> {
             Some(SetNxExpiry::AtUnixMs(at_ms)) => vec!["PXAT".to_owned(), at_ms.to_string()],
         };
         let args: Vec<&[u8]> = [expected, value].into_iter().chain(options.iter().map(String::as_bytes)).collect();
-        let encode = |_| Ok((&*script::REPLACE, ScriptArgs::new(&[&key.name], &args)));
-        let (reply, receipt) = self.runner.run_admitted(caller, &key.name, encode).await?;
+        let encode = |_| Ok((&*script::REPLACE, ScriptArgs::new(&[&key.name], &args).with_only_first_key_needed()));
+        let (reply, receipt) = self.runner.run_admitted(caller, key, encode).await?;
         let lease = match reply?.as_array()? {
             [] => return Ok(None),
             [Reply::Integer(-1)] => SetNxExpiry::Never,
             [Reply::Integer(pttl)] => SetNxExpiry::AfterMs(u64::try_from(*pttl).unwrap_or(0)),
             _ => return Err(unexpected_reply()),
         };
-        self.runner.leases.record(key, Fact::Superseded { value: expected }, &receipt)?;
         self.runner.recorder(&receipt).set_nx(key, value, lease)?;
         Ok(Some(lease))
     }
@@ -71,14 +69,13 @@ impl ReclaimStore<'_> {
         let args = LockListArgs { cursor: 0, pattern: Some(pattern.into()), count: Some(MAX_SCAN_COUNT), owner: None };
         let select = |_: &LockKey| KeySelection::default();
         let request = ScanRequest { db, args: &args, select: &select, has_collections: false, may_omit: &|_| true };
-        let keys_per_script = if self.key_layout == KeyLayout::Plain { KEYS_PER_SCRIPT_MAX } else { 1 };
         let mut cursor = 0;
         loop {
             let (next_cursor, mut keys) = request.scan_keys(&TypeErasedCaller::new(service.clone()), cursor).await?;
             keys.retain(|key| self.runner.leases.is_set_lock(key));
             for keys in keys.chunks(KEYS_PER_SCRIPT_MAX) {
-                let inspect = |keys| self.inspect_in_one_script(service, keys, to_hold);
-                try_join_all(keys.chunks(keys_per_script).map(inspect)).await?;
+                let adopt = |keys| self.read_and_record(service, keys, take_string);
+                try_join_all(self.group_for_reads(keys, |key| key).map(adopt)).await?;
             }
             if next_cursor == 0 {
                 return Ok(());
@@ -89,11 +86,6 @@ impl ReclaimStore<'_> {
     }
 }
 
-fn to_hold(_: usize, state: KeyState<'_>) -> Option<Fact<'_>> {
-    match state {
-        KeyState::Expiring { value: Some(value), left_ms } if !is_snapshot(value) => {
-            Some(Fact::Held { value, left_ms })
-        }
-        _ => None,
-    }
+fn take_string(_: usize, state: KeyState<'_>) -> Option<Origin> {
+    matches!(state, KeyState::Present { content: Ok(value), .. } if !is_snapshot(value)).then_some(Origin::Take)
 }

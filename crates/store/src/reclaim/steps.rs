@@ -1,19 +1,17 @@
-//! Runs the writes of a recovery, many keys to a script and several scripts to a round trip.
+//! Reads and raises the counters of a recovery, and runs its writes: many keys to a script, and several scripts to a round trip.
 
+use super::ReclaimStore;
 use super::connection::MasterConnection;
-use super::{ReclaimStore, parse_key_state};
+use crate::companion::KeyLayout;
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::group::join_options;
-use crate::lease_registry::LeaseRegistry;
 use crate::reply::Reply;
-use crate::script::{RECLAIM, ScriptArgs};
+use crate::script::{NUMBER, RECLAIM, ScriptArgs};
 use futures_util::future::join_all;
-use lockgate_core::domain::LockKey;
+use lockgate_core::decimal::parse_decimal;
 use lockgate_core::domain::{Db, MonotonicTime};
-use lockgate_core::group::is_group_marker;
-use lockgate_core::reclaim::is_unlimited_lease;
-use lockgate_core::reclaim::{KeyState, RecoveryStep, RoundTrip};
-use lockgate_core::value::mode_of;
+use lockgate_core::reclaim::{Condition, CounterId, KeyState, NO_EXPIRY, RedoStep, Unprotected};
+use lockgate_core::value::{MAX_FENCE, mode_of};
 use lockgate_resp::protocol::args::args;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::call::caller::LinkCaller;
@@ -28,44 +26,109 @@ pub enum StepOutcome {
     Unchanged,
     /// The key was written, lengthened or deleted.
     Applied,
-    /// The key has an unexpected value or type.
+    /// The lease has replaced other content.
+    Replaced,
+    /// The key does not meet the step's condition.
     Found(Reply),
     /// The master refuses this key for good, or the key's other master has failed.
     Refused(StoreError),
 }
 
 impl StepOutcome {
-    pub fn found_state(&self, leases: &LeaseRegistry, key: &LockKey) -> Option<KeyState<'_>> {
-        if let StepOutcome::Found(reply) = self { parse_key_state(leases, key, reply).ok() } else { None }
+    pub fn found_state(&self) -> Option<KeyState<'_>> {
+        let StepOutcome::Found(Reply::Array(parts)) = self else { return None };
+        let (pttl, content) = match &parts[..] {
+            [Reply::Integer(pttl), Reply::Text(content)] => (pttl, Ok(&content[..])),
+            [Reply::Integer(pttl)] => (pttl, Err(Unprotected::Type)),
+            _ => return Some(KeyState::Absent),
+        };
+        Some(KeyState::Present { content, left_ms: u64::try_from(*pttl).ok() })
     }
 
     fn parse(reply: Reply) -> StepOutcome {
         match reply {
             Reply::Integer(0) => StepOutcome::Unchanged,
             Reply::Integer(1) => StepOutcome::Applied,
+            Reply::Integer(2) => StepOutcome::Replaced,
             reply => StepOutcome::Found(reply),
         }
     }
 }
 
 impl MasterConnection {
+    /// The counter on this master that serves the keys of `counter`.
+    pub fn stored_counter(&self, counter: CounterId) -> CounterId {
+        CounterId { slot: if self.has_slots { counter.slot } else { 0 }, ..counter }
+    }
+
+    /// Returns the value of each of `counters`, which are sorted. It is 0 for one that is missing, damaged or on another master.
+    pub async fn read_counters(&mut self, counters: &[CounterId]) -> Result<Vec<u64>> {
+        let replies = self.call_on_counters(counters, |key| crate::reply::command_to_resp(&[b"GET", key])).await?;
+        let value = |reply: Option<Reply>| match reply {
+            Some(Reply::Text(text)) => parse_decimal(&text).filter(|value| *value <= MAX_FENCE).unwrap_or(0),
+            _ => 0,
+        };
+        Ok(replies.into_iter().map(value).collect())
+    }
+
+    /// Raises each of `counters`, which are sorted, above every fence and number that this node knows.
+    pub async fn raise_counters(&mut self, counters: &[CounterId], store: &ReclaimStore<'_>) -> Result<()> {
+        let mut uses_digest = false;
+        let encode = |key: &[u8]| {
+            let mut args = ScriptArgs::new(&[key], &[]);
+            args.push_with(|out| store.runner.write_number_terms(out, store.runner.fences.fence_floor()));
+            NUMBER.to_request(&args, std::mem::replace(&mut uses_digest, true))
+        };
+        self.call_on_counters(counters, encode).await.map(drop)
+    }
+
+    /// Pipelines the request that `encode` returns for the key of each counter. A refusal gives `None`.
+    async fn call_on_counters(
+        &mut self,
+        counters: &[CounterId],
+        mut encode: impl FnMut(&[u8]) -> Vec<u8>,
+    ) -> Result<Vec<Option<Reply>>> {
+        let layout = if self.has_slots { KeyLayout::BySlot } else { KeyLayout::Plain };
+        let is_refusal = |error: &StoreError| error.is_permanent_refusal() || error.is_redirect();
+        let mut replies = Vec::with_capacity(counters.len());
+        for counters in counters.chunk_by(|one, next| one.db == next.db) {
+            match self.select(counters[0].db).await {
+                Err(error) if is_refusal(&error) => {
+                    replies.extend(counters.iter().map(|_| None));
+                    continue;
+                }
+                selected => selected?,
+            }
+            for counter in counters {
+                let request = encode(&layout.counter_key_of_slot(Slot::from_number(counter.slot)));
+                self.send(&args(&request).collect::<Vec<_>>());
+            }
+            for _ in counters {
+                replies.push(match self.receive().await {
+                    Err(error) if is_refusal(&error) => None,
+                    reply => Some(reply?),
+                });
+            }
+        }
+        Ok(replies)
+    }
+
     /// Sorts `steps` so that those that can share a script are adjacent.
-    pub fn sort_steps(&self, steps: &mut [RecoveryStep]) {
+    pub fn sort_steps(&self, steps: &mut [RedoStep]) {
         steps.sort_by_cached_key(|step| (step.key.db, step.key.holder().is_some(), self.slot_of(step)));
     }
 
-    fn slot_of(&self, step: &RecoveryStep) -> Option<Slot> {
+    fn slot_of(&self, step: &RedoStep) -> Option<Slot> {
         self.has_slots.then(|| Slot::for_key(step.key.lock_name()))
     }
 
     /// Runs `steps`, which must be in one database, and returns an outcome for each. `router` follows a key whose slot is being moved.
     pub async fn run_steps(
         &mut self,
-        steps: &[RecoveryStep],
+        steps: &[RedoStep],
         (store, router): (&ReclaimStore<'_>, &LinkCaller),
-    ) -> Result<(Vec<StepOutcome>, RoundTrip)> {
+    ) -> Result<Vec<StepOutcome>> {
         let Some(first) = steps.first() else { return Ok(Default::default()) };
-        let sent_at = self.leases.now();
         let mut outcomes = Vec::with_capacity(steps.len());
         match self.select(first.key.db).await {
             Err(error) if error.is_permanent_refusal() => {
@@ -76,8 +139,7 @@ impl MasterConnection {
                 let by_slot = steps.chunk_by(|one, next| {
                     self.slot_of(one) == self.slot_of(next) && one.key.holder().is_none() && next.key.holder().is_none()
                 });
-                let scripts: Vec<&[RecoveryStep]> =
-                    by_slot.flat_map(|steps| steps.chunks(KEYS_PER_SCRIPT_MAX)).collect();
+                let scripts: Vec<&[RedoStep]> = by_slot.flat_map(|steps| steps.chunks(KEYS_PER_SCRIPT_MAX)).collect();
                 for (steps, reply) in scripts.iter().zip(self.run_scripts(&scripts, store).await?) {
                     match reply {
                         Ok(replies) => outcomes.extend(replies),
@@ -87,19 +149,19 @@ impl MasterConnection {
                 }
             }
         }
-        Ok((outcomes, RoundTrip::new(sent_at, self.leases.now())))
+        Ok(outcomes)
     }
 
     async fn run_singly(
         &mut self,
-        steps: &[RecoveryStep],
+        steps: &[RedoStep],
         (store, router): (&ReclaimStore<'_>, &LinkCaller),
     ) -> Result<Vec<StepOutcome>> {
         let (scripts, mut outcomes): (Vec<_>, _) = (steps.chunks(1).collect(), Vec::new());
         // If the script was refused, the master may not have it.
         self.has_reclaim_script = false;
         for (step, mut reply) in scripts.iter().zip(self.run_scripts(&scripts, store).await?) {
-            if reply.as_ref().is_err_and(StoreError::is_redirect) {
+            if reply.as_ref().is_err_and(|error| error.is_redirect() || error.to_string().starts_with("TRYAGAIN ")) {
                 // Trouble on another master must not keep this one closed.
                 reply = Ok(vec![store.run_routed_step(&step[0], router).await]);
             }
@@ -115,7 +177,7 @@ impl MasterConnection {
     /// Pipelines one script for each of `scripts`. Fails only if the connection does.
     async fn run_scripts(
         &mut self,
-        scripts: &[&[RecoveryStep]],
+        scripts: &[&[RedoStep]],
         store: &ReclaimStore<'_>,
     ) -> Result<Vec<Result<Vec<StepOutcome>>>> {
         let (now, mut replies) = (self.leases.now(), Vec::new());
@@ -124,7 +186,10 @@ impl MasterConnection {
             let is_shared = steps[0].key.holder().is_some();
             let may_use_digest =
                 if is_shared { std::mem::replace(&mut has_shared_form, true) } else { self.has_reclaim_script };
-            self.send(&args(&encode_request(store, steps, may_use_digest, now)).collect::<Vec<_>>());
+            self.send(
+                &args(&encode_request(store, steps, Form { uses_digest: may_use_digest, has_counter: true }, now))
+                    .collect::<Vec<_>>(),
+            );
         }
         for steps in scripts {
             match self.receive().await {
@@ -140,19 +205,12 @@ impl MasterConnection {
 
 impl ReclaimStore<'_> {
     /// Runs each of `steps` on the master that has its key. `service` returns Lockgate's own caller for a database.
-    pub async fn run_routed_steps(
-        &self,
-        steps: &[RecoveryStep],
-        service: impl Fn(Db) -> LinkCaller,
-    ) -> (Vec<StepOutcome>, RoundTrip) {
-        let sent_at = self.runner.leases.now();
-        let outcomes =
-            join_all(steps.iter().map(async |step| self.run_routed_step(step, &service(step.key.db)).await)).await;
-        (outcomes, RoundTrip::new(sent_at, self.runner.leases.now()))
+    pub async fn run_routed_steps(&self, steps: &[RedoStep], service: impl Fn(Db) -> LinkCaller) -> Vec<StepOutcome> {
+        join_all(steps.iter().map(async |step| self.run_routed_step(step, &service(step.key.db)).await)).await
     }
 
-    async fn run_routed_step(&self, step: &RecoveryStep, router: &LinkCaller) -> StepOutcome {
-        let request = encode_request(self, std::slice::from_ref(step), false, self.runner.leases.now());
+    async fn run_routed_step(&self, step: &RedoStep, router: &LinkCaller) -> StepOutcome {
+        let request = encode_request(self, std::slice::from_ref(step), Form::default(), self.runner.leases.now());
         let raw = router.call_with_policy(request, MovePolicy::Restore).await.map_err(StoreError::from);
         let outcomes = raw.and_then(|raw| parse_outcomes(Reply::parse(&raw).ok_or_else(unexpected_reply)?, 1));
         outcomes.map_or_else(StepOutcome::Refused, |mut outcomes| outcomes.remove(0))
@@ -167,30 +225,44 @@ fn parse_outcomes(reply: Reply, count: usize) -> Result<Vec<StepOutcome>> {
     }
 }
 
-/// The command that runs `steps`: one on a hold key, or several on locks.
-fn encode_request(store: &ReclaimStore<'_>, steps: &[RecoveryStep], uses_digest: bool, now: MonotonicTime) -> Vec<u8> {
+#[derive(Clone, Copy, Default)]
+struct Form {
+    uses_digest: bool,
+    /// In a slot that is being moved, the counter may be on another master than the lock.
+    has_counter: bool,
+}
+
+/// The command that runs `steps`: one on a hold key, or several on locks that share a counter.
+fn encode_request(store: &ReclaimStore<'_>, steps: &[RedoStep], form: Form, now: MonotonicTime) -> Vec<u8> {
+    let has_counter = form.has_counter && steps.iter().any(|step| step.number > 0);
     let names: Vec<&[u8]> = steps.iter().map(|step| step.key.lock_name()).collect();
     let mut args = ScriptArgs::new(&names, &[]);
-    for RecoveryStep { key, expected, lease } in steps {
-        args.push(&expected.as_ref().map(|value| [b"=", &value[..]].concat()).unwrap_or_default());
-        args.push(lease.as_ref().map_or(&[][..], |(value, _)| value));
-        let lease_ms = lease.as_ref().map_or(0, |(_, until)| until.micros_since(now).div_ceil(1000).max(1));
-        if is_unlimited_lease(lease_ms) && store.runner.leases.is_set_lock(key) {
-            args.push(b"");
-        } else {
-            args.push_number(lease_ms);
-        }
+    args.push_flag(has_counter);
+    for RedoStep { number, condition, lease, .. } in steps {
+        args.push_number(*number).push_with(|out| match condition {
+            Condition::Any => out.push(b'*'),
+            Condition::Free => {}
+            Condition::Equals(content) => out.extend([&b"="[..], content].concat()),
+        });
+        match lease {
+            None => args.push(b"").push_number(0),
+            Some((content, NO_EXPIRY)) => args.push(content).push(b""),
+            Some((content, until)) => args.push(content).push_number(until.micros_since(now).div_ceil(1000).max(1)),
+        };
     }
-    let RecoveryStep { key, expected, lease } = &steps[0];
-    if key.holder().is_none() {
-        return RECLAIM.to_request(&args, uses_digest);
+    let RedoStep { key, condition, lease, .. } = &steps[0];
+    if key.holder().is_some() {
+        let mode = lease.as_ref().map(|(value, _)| mode_of(value)).unwrap_or_default();
+        // The group may still be full of holds that have ended. More holds than permits only keep others waiting.
+        let room = match condition {
+            Condition::Any => format!("{},any", mode.limit().unwrap_or(0)).into_bytes(),
+            _ => join_options(mode),
+        };
+        store.group_args(key).append_to(&mut args, &room);
     }
-    let mode = lease.as_ref().map(|(value, _)| mode_of(value)).unwrap_or_default();
-    // A marker changes while other nodes restore their holds, so it cannot be compared.
-    let options = match expected {
-        Some(value) if is_group_marker(value) => format!("{},any", mode.limit().unwrap_or(0)).into_bytes(),
-        _ => join_options(mode),
-    };
-    store.group_args(key).append_to(&mut args, &options);
-    RECLAIM.to_request(&args, uses_digest)
+    if has_counter {
+        let layout = store.runner.key_layout();
+        args.add_keys(&[&layout.counter_key_of_slot(layout.counter_slot(key))]);
+    }
+    RECLAIM.to_request(&args, form.uses_digest)
 }

@@ -3,16 +3,14 @@
 use futures_util::future::join_all;
 
 use super::ReclaimStore;
-use crate::companion::{self, KeyLayout};
+use crate::companion;
 use crate::error::Result;
 use crate::plain::call;
 use crate::reply::Reply;
 use lockgate_core::domain::{Db, LockKey};
-use lockgate_core::reclaim::{LeaseChunk, Roster, StoredLease, StoredList};
+use lockgate_core::reclaim::{KeyState, LeaseChunk, Origin, Roster, StoredLease, StoredList};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
-
-const KEYS_PER_SCRIPT_MAX: usize = 256;
 
 /// The stored leases on one master.
 pub struct StoredLeases<'a> {
@@ -66,16 +64,12 @@ impl StoredLeases<'_> {
 
     async fn record_leases(&self, mut leases: Vec<StoredLease>, service_in: &impl Fn(Db) -> LinkCaller) -> Result<()> {
         leases.sort_by_key(|lease| (lease.key.db, lease.key.holder().is_some()));
-        let can_share_script = |one: &StoredLease, next: &StoredLease| {
-            self.store.key_layout == KeyLayout::Plain && one.key.db == next.key.db && next.key.holder().is_none()
-        };
-        let scripts = leases.chunk_by(can_share_script).flat_map(|leases| leases.chunks(KEYS_PER_SCRIPT_MAX));
-        let inspect = async |leases: &[StoredLease]| {
+        let adopt = async |leases: &[StoredLease]| {
             let keys: Vec<LockKey> = leases.iter().map(|lease| lease.key.clone()).collect();
-            let caller = service_in(keys[0].db);
-            self.store.inspect_in_one_script(&caller, &keys, |index, state| leases[index].to_fact(state)).await
+            let origin_of = |index: usize, state: KeyState<'_>| leases[index].is_held_in(state).then_some(Origin::Take);
+            self.store.read_and_record(&service_in(keys[0].db), &keys, origin_of).await
         };
-        let outcomes = join_all(scripts.map(inspect)).await;
+        let outcomes = join_all(self.store.group_for_reads(&leases, |lease| &lease.key).map(adopt)).await;
         // A key that this node may not read must not keep it from the other chunks.
         let mut errors = outcomes.into_iter().filter_map(Result::err);
         errors.find(|error| !error.is_permanent_refusal() || error.is_redirect()).map_or(Ok(()), Err)

@@ -36,6 +36,11 @@ impl ScriptArgs {
         ScriptArgs { resp_bytes: Vec::with_capacity(bytes), count: 0, key_count, move_policy: MovePolicy::Wait }
     }
 
+    /// Lets a cluster run the script without its further keys while their slot is moving.
+    pub fn with_only_first_key_needed(self) -> ScriptArgs {
+        ScriptArgs { move_policy: MovePolicy::FirstKeySuffices, ..self }
+    }
+
     pub fn push(&mut self, arg: &[u8]) -> &mut ScriptArgs {
         push_bulk_string(&mut self.resp_bytes, arg);
         self.count += 1;
@@ -110,9 +115,10 @@ impl ScriptArgs {
         for _ in 0..self.key_count {
             rest = number::split_bulk_string(rest).map_or(rest, |(_, rest)| rest);
         }
-        let (end, mut added) = (self.resp_bytes.len() - rest.len(), Vec::new());
-        keys.iter().for_each(|key| push_bulk_string(&mut added, key));
-        self.resp_bytes.splice(end..end, added);
+        let (end, old_len) = (self.resp_bytes.len() - rest.len(), self.resp_bytes.len());
+        keys.iter().for_each(|key| push_bulk_string(&mut self.resp_bytes, key));
+        let added_len = self.resp_bytes.len() - old_len;
+        self.resp_bytes[end..].rotate_right(added_len);
         (self.count, self.key_count) = (self.count + keys.len(), self.key_count + keys.len());
         self
     }

@@ -12,10 +12,13 @@ pub fn releases_in_command<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a
             std::str::from_utf8(terms).expect("a well-formed script call").split('\x1f').collect();
         ((conditions[2] != "1").then_some(owner), conditions[0].parse().ok())
     };
-    if !runs_script(&BATCH) {
-        return runs_script(&RELEASE).then(|| release(argv[8], argv[9])).into_iter().collect();
+    if !runs_script(&BATCH) && !runs_script(&RELEASE) {
+        return Vec::new();
     }
     let args_start = 3 + String::from_utf8_lossy(argv[2]).parse::<usize>().expect("a well-formed script call");
+    if runs_script(&RELEASE) {
+        return vec![release(argv[args_start + 2], argv[args_start + 3])];
+    }
     let lines = argv[args_start + 3].split(|byte| *byte == b'\n');
     let (mut index, mut releases) = (args_start + 4, Vec::new());
     for ((kind, lock), line) in argv[args_start + 2].iter().zip(&argv[3..]).zip(lines) {
@@ -35,7 +38,7 @@ pub fn releases_in_command<'a>(argv: &[&'a [u8]], key: &[u8]) -> Vec<(Option<&'a
 pub fn batch_letters_and_lines<'a>(argv: &[&'a [u8]]) -> Option<(&'a [u8], &'a [u8])> {
     let key_count: usize = std::str::from_utf8(argv.get(2)?).ok()?.parse().ok()?;
     let (letters, lines) = (argv.get(key_count.checked_add(5)?)?, argv.get(key_count + 6)?);
-    (key_count == 2 * letters.len() + 1 && is_call_of(&BATCH, argv)).then_some((letters, lines))
+    (key_count > 2 * letters.len() && is_call_of(&BATCH, argv)).then_some((letters, lines))
 }
 
 pub fn is_renew_script_call(argv: &[&[u8]]) -> bool {
@@ -51,5 +54,5 @@ pub fn is_reclaim_script_call(argv: &[&[u8]]) -> bool {
 }
 
 fn is_call_of(script: &Script, argv: &[&[u8]]) -> bool {
-    argv.get(1).is_some_and(|arg| [script, script.timed()].iter().any(|form| form.source.matches_text_or_sha(arg)))
+    argv.get(1).is_some_and(|arg| [script, script.numbered()].iter().any(|form| form.source.matches_text_or_sha(arg)))
 }

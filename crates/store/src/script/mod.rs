@@ -23,9 +23,7 @@ pub struct Script {
     unchecked: ScriptSource,
     effect: ScriptEffect,
     file: &'static str,
-    timed: OnceLock<Box<Script>>,
-    /// The reply is that of a [timed](Script::timed) script.
-    pub(crate) is_timed: bool,
+    numbered: OnceLock<Box<Script>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,17 +42,13 @@ impl Script {
             ScriptEffect::Grants | ScriptEffect::Writes => loader::assemble_script(REDIS_6_CHECK_FILE),
         };
         let source = ScriptSource::new(&(check + text));
-        Script { source, unchecked: ScriptSource::new(text), effect, file, timed: OnceLock::new(), is_timed: false }
+        Script { source, unchecked: ScriptSource::new(text), effect, file, numbered: OnceLock::new() }
     }
 
-    /// The same script with the master's time before its reply, which [`split_timed_reply`] reads.
-    pub(crate) fn timed(&self) -> &Script {
-        if self.is_timed {
-            return self;
-        }
-        self.timed.get_or_init(|| {
-            let text = loader::assemble_wrapped_script("timed.lua", self.file);
-            Box::new(Script { is_timed: true, ..Script::new(self.file, &text, self.effect) })
+    /// The same script inside `lua/numbered.lua`, whose reply [`split_numbered_reply`] reads.
+    pub(crate) fn numbered(&self) -> &Script {
+        self.numbered.get_or_init(|| {
+            Box::new(Script::new(self.file, &loader::assemble_wrapped_script("numbered.lua", self.file), self.effect))
         })
     }
 
@@ -93,11 +87,10 @@ impl Script {
     }
 }
 
-/// Splits the raw reply of a [timed](Script::timed) script into the master's time in Unix µs, if it has one, and the script's own reply.
-pub(crate) fn split_timed_reply(raw: &[u8]) -> (Option<u64>, &[u8]) {
-    let Some(elements) = raw.strip_prefix(b"*2\r\n") else { return (None, raw) };
-    let Some((unix_us, len)) = parse_length_line(elements) else { return (None, raw) };
-    (Some(unix_us).filter(|unix_us| *unix_us > 0), &elements[len..])
+/// Splits the raw reply of a [numbered](Script::numbered) script into its number, which is 0 for an error, and the script's own reply.
+pub(crate) fn split_numbered_reply(raw: &[u8]) -> (u64, &[u8]) {
+    let elements = raw.strip_prefix(b"*2\r\n").unwrap_or_default();
+    parse_length_line(elements).map_or((0, raw), |(number, len)| (number, &elements[len..]))
 }
 
 macro_rules! script {
@@ -117,11 +110,7 @@ script!("Releases a hold in any mode and admits waiters atomically.", RELEASE_SH
 script!("Reads shared or counted holds.", READ_GROUP, "read_group.lua", Reads);
 script!("Prepares the keys that a guard of a shared or counted hold watches.", GUARD, "guard.lua", Reads);
 script!("Replaces the stored freezes.", SWAP, "swap.lua", Writes);
-/// Runs several acquires and releases. It reads the clock once for the fences and for its reply.
-pub static BATCH: LazyLock<Script> = LazyLock::new(|| Script {
-    is_timed: true,
-    ..Script::new("batch.lua", &loader::assemble_script("batch.lua"), ScriptEffect::Writes)
-});
+script!("Runs several acquires and releases.", BATCH, "batch.lua", Writes);
 script!("Checks whether the user may run batches.", MAY_BATCH, "may_batch.lua", Reads);
 script!("Sets the holder's lease.", EXTEND, "extend.lua", Writes);
 script!("Renews the lease of one grant.", RENEW, "renew.lua", Writes);
@@ -135,9 +124,10 @@ script!("Reads the holder if the user may modify the queue.", MAY_CHANGE, "may_c
 script!("Acquires, renews or gives up the leader lease.", LEAD, "lead.lua", Writes);
 script!("Writes an imported lock.", IMPORT, "import.lua", Writes);
 script!("Removes registrations that have no waiter.", CLEAN, "clean.lua", Writes);
-script!("Reads locks on which this node has a lease.", INSPECT, "inspect.lua", Reads);
+script!("Reads keys for the ledger.", READ, "read.lua", Reads);
+script!("Takes a number from a counter.", NUMBER, "number.lua", Reads);
 // A recovery sends these two on a connection of its own.
-script!("Restores leases and deletes holds that have ended.", RECLAIM, "reclaim.lua", Reads);
+script!("Redoes records.", RECLAIM, "reclaim.lua", Reads);
 #[cfg(feature = "testing")]
 script!("Changes and reads the roster.", ROSTER, "roster.lua", Reads);
 script!("Casts one master's vote in a quorum step.", BALLOT, "ballot.lua", Writes);

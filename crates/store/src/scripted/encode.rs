@@ -299,11 +299,12 @@ pub(crate) fn extend_script_args(
 ) -> ScriptArgs {
     let mut args = ScriptArgs::new(&[key.lock_name()], &[owner]);
     args.push_optional(fence.map(|fence| fence.0)).push_number(lease_ms).push_flag(is_rule_key).push_flag(wants_value);
-    args
+    args.with_only_first_key_needed()
 }
 
 pub(crate) fn renew_script_args(key: &LockKey, value: &[u8], lease_ms: u64) -> ScriptArgs {
     ScriptArgs::new(&[key.lock_name()], &[value, itoa::Buffer::new().format(lease_ms).as_bytes()])
+        .with_only_first_key_needed()
 }
 
 /// Returns the script that reads the holder of `key`, and its keys.

@@ -1,14 +1,22 @@
 //! Sends a batch of `SET NX` calls as the plain commands. All that the script adds is the order among waiters, so keys without any do not
 //! need it.
 
-use lockgate_core::domain::SetNxExpiry;
+use std::sync::Arc;
+
+use futures_util::future::OptionFuture;
+use lockgate_core::domain::{LockKey, SetNxExpiry};
 use lockgate_core::locks::ValueSpec;
+use lockgate_core::reclaim::Origin;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::call::{Admission, Caller};
+use lockgate_upstream::epoch::Epoch;
+use tokio::sync::oneshot;
 
 use super::store::ScriptedStore;
 use crate::companion::KeyLayout;
 use crate::error::{Result, unexpected_reply};
+use crate::lease_registry::{Numbering, Receipt};
+use crate::reclaim::{KeyReader, ReadForm, ReadOutcome, ReadRequest, finish_reads_of, read_behind};
 use crate::reply::Reply;
 use crate::transition::{BatchOperation, BatchReplies, BatchScriptCall, ScriptReply};
 
@@ -20,34 +28,61 @@ impl<C: Caller> ScriptedStore<'_, C> {
     pub(super) async fn run_as_plain_sets(&self, calls: &[BatchScriptCall<'_>]) -> Option<Result<BatchReplies>> {
         let ScriptedStore { runner, caller, .. } = *self;
         let first_key = &calls.first()?.key.name;
-        // With several shards, `TIME` may go to another master than a `SET`.
+        // With several shards, the keys would need a counter each.
         if !calls.iter().all(|call| self.can_send_plainly(call))
             || self.encoder.key_layout() != KeyLayout::Plain
             || runner.capabilities.is_probing()
-            || !caller.link_for_key(first_key)?.is_ready_for_locks()
         {
             return None;
         }
+        let link = caller.link_for_key(first_key).filter(|link| link.is_ready_for_locks())?;
         let epoch = match caller.admission(first_key) {
             Admission::Ungated => None,
             Admission::Epoch(epoch) if epoch.is_open() => Some(epoch),
             _ => return None,
         };
-        let timing = runner.timing();
-        let requests = encode_sets(calls, timing.is_some());
-        let sent_at = runner.leases.now();
-        let raw = match caller.call_in_pipeline(&requests, calls.len() as u32 + u32::from(timing.is_some()))?.await {
+        let keys = || calls.iter().map(|call| call.key);
+        finish_reads_of(&link, keys());
+        let sent = caller.call_in_pipeline(&encode_sets(calls), calls.len() as u32)?;
+        let reads = epoch.as_ref().map(|epoch| {
+            let (sender, receiver) = oneshot::channel();
+            let requests =
+                keys().map(|key| ReadRequest { key: key.clone(), form: ReadForm::String, epoch: epoch.clone() });
+            read_behind(runner, &link, requests.collect(), Box::new(move |outcomes| _ = sender.send(outcomes)));
+            receiver
+        });
+        let raw = match sent.await {
             Ok(raw) => raw,
             Err(error) => return Some(Err(error.into())),
         };
+        let mut outcomes = OptionFuture::from(reads).await.and_then(Result::ok).unwrap_or_default().into_iter();
         let mut rest = &raw[..];
-        let replies: Vec<_> = calls.iter().map(|_| next_reply(&mut rest)).collect();
-        let mut receipt = runner.leases.receipt(epoch, sent_at);
-        if let Some((timing, unix_us)) = timing.zip(Reply::parse(rest).and_then(|time| time.as_time_us())) {
-            runner.leases.add_master_time(&mut receipt, timing, unix_us);
+        let mut replies = Vec::with_capacity(calls.len());
+        for call in calls {
+            let mut reply = next_reply(&mut rest).and_then(|reply| runner.check_error_reply(reply));
+            let mut numbering = Numbering::Unchanged;
+            if let (Ok(Reply::Integer(1)), Some(epoch), outcome) = (&reply, &epoch, outcomes.next()) {
+                match self.record_grant(call.key, epoch, outcome).await {
+                    Ok(is_read) => numbering = if is_read { Numbering::Read } else { Numbering::Failed },
+                    Err(error) => reply = Err(error),
+                }
+            }
+            let receipt = Receipt { epoch: epoch.clone(), numbering, position: 0, replied_at: runner.leases.now() };
+            replies.push(reply.map(|reply| ScriptReply::Raw(reply, receipt)));
         }
-        let check = |reply: Result<Reply>| Ok(ScriptReply::Raw(runner.check_error_reply(reply?)?, receipt.clone()));
-        Some(Ok(replies.into_iter().map(check).collect()))
+        Some(Ok(replies))
+    }
+
+    /// Records the state that was read behind a `SET NX` that has succeeded. Returns `false` if the key cannot be read.
+    async fn record_grant(&self, key: &LockKey, epoch: &Arc<Epoch>, outcome: Option<ReadOutcome>) -> Result<bool> {
+        let runner = self.runner;
+        match outcome {
+            Some(Ok((number, read))) => {
+                let receipt = runner.receipt(Some(epoch.clone()), key, number);
+                runner.leases.record(key, (read.state(), Origin::Take), [], &receipt).map(|()| true)
+            }
+            _ => Box::pin(KeyReader { runner }.record_after_write(self.caller, key, epoch, Origin::Take)).await,
+        }
     }
 
     #[inline]
@@ -60,7 +95,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
     }
 }
 
-fn encode_sets(calls: &[BatchScriptCall<'_>], reads_time: bool) -> Vec<u8> {
+fn encode_sets(calls: &[BatchScriptCall<'_>]) -> Vec<u8> {
     let mut requests = Vec::with_capacity(BUFFER_BYTES_PER_CALL * (calls.len() + 1));
     let mut digits = itoa::Buffer::new();
     for call in calls {
@@ -73,9 +108,6 @@ fn encode_sets(calls: &[BatchScriptCall<'_>], reads_time: bool) -> Vec<u8> {
         };
         let command: [&[u8]; 6] = [b"SET", &call.key.name, value, b"NX", unit, digits.format(amount).as_bytes()];
         encode_command(&command[..arg_count], &mut requests);
-    }
-    if reads_time {
-        encode_command(&[b"TIME"], &mut requests);
     }
     requests
 }

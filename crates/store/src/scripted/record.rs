@@ -9,8 +9,7 @@ use lockgate_core::domain::{Fence, LockKey, SetNxExpiry};
 use lockgate_core::grant::AcquireAttempt;
 use lockgate_core::group::GroupMarker;
 use lockgate_core::locks::{Grant, GrantRecipient, HandOverTask, ValueSpec};
-use lockgate_core::reclaim::UNLIMITED_LEASE_MS;
-use lockgate_core::reclaim::{Fact, KeyState};
+use lockgate_core::reclaim::{KeyState, Origin, Release, Unprotected, is_snapshot};
 use lockgate_core::value::{LockValue, is_same_hold, mode_of};
 
 /// Records the effects of one reply. Every method fails if the reply came from an epoch that this node has left.
@@ -55,15 +54,20 @@ impl ReplyRecorder<'_> {
         task: &HandOverTask,
         reply: &HandOverScriptReply,
     ) -> Result<()> {
-        let has_ended = |undone: &[u8]| match reply {
-            HandOverScriptReply::Free(_) | HandOverScriptReply::HandedToWaiter(..) => true,
-            HandOverScriptReply::Group(step) => !step.holds.iter().any(|hold| is_same_hold(&hold.value, undone)),
-            _ => false,
-        };
-        if let HandOverTask::Undo(value) = task
-            && has_ended(value)
-        {
-            self.end_hold(input.key, value)?;
+        match (task, reply) {
+            (HandOverTask::Undo(value), HandOverScriptReply::Free(_) | HandOverScriptReply::HandedToWaiter(..)) => {
+                self.end_hold(input.key, value)?;
+            }
+            // The group may be older than this script, so the lock key must not be recorded as absent.
+            (HandOverTask::Undo(value), HandOverScriptReply::Group(_)) if mode_of(value).is_exclusive() => {
+                self.leases.request_check(input.key);
+            }
+            (HandOverTask::Undo(value), HandOverScriptReply::Group(step))
+                if !step.holds.iter().any(|hold| is_same_hold(&hold.value, value)) =>
+            {
+                self.end_hold(input.key, value)?;
+            }
+            _ => {}
         }
         match (reply, task) {
             (HandOverScriptReply::HandedToWaiter(recipient, _), _) => self.recipient(input, recipient),
@@ -75,12 +79,19 @@ impl ReplyRecorder<'_> {
         }
     }
 
+    /// `ended` is the value that the script has removed.
     #[inline]
-    pub(crate) fn release(&self, input: &GrantInput<'_>, reply: &ReleaseScriptReply) -> Result<()> {
+    pub(crate) fn release(
+        &self,
+        input: &GrantInput<'_>,
+        reply: &ReleaseScriptReply,
+        ended: Option<&[u8]>,
+    ) -> Result<()> {
         if !reply.ended_shared.is_empty() {
             reply.ended_shared.iter().try_for_each(|value| self.end_hold(input.key, value))?;
         } else if reply.outcome == HolderOutcome::Applied {
-            self.end(input.key, reply.ended_fence)?;
+            let token = ended.filter(|_| reply.ended_fence == Fence(0));
+            self.end(input.key, token.map_or(Release::Fenced(reply.ended_fence), Release::Token))?;
         }
         if let Some(step) = &reply.group {
             self.group_step(input.key, step)?;
@@ -97,17 +108,13 @@ impl ReplyRecorder<'_> {
     }
 
     pub fn lease(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<()> {
-        self.record(&key.for_value(value), Fact::Lease { value, fence: fence_of(value), lease_ms, is_renewal: false })
-    }
-
-    pub fn renewal(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<()> {
-        self.record(&key.for_value(value), Fact::Lease { value, fence: fence_of(value), lease_ms, is_renewal: true })
+        self.taken(&key.for_value(value), Ok(value), Some(lease_ms))
     }
 
     /// Records the end of the `LOCK.*` hold that had `value`.
     fn end_hold(&self, key: &LockKey, value: &[u8]) -> Result<()> {
         let hold = LockValue::parse(value).filter(|hold| !hold.is_claim);
-        hold.map_or(Ok(()), |hold| self.end(&key.for_value(value), hold.fence))
+        hold.map_or(Ok(()), |hold| self.end(&key.for_value(value), Release::Fenced(hold.fence)))
     }
 
     fn group_step(&self, key: &LockKey, step: &GroupStep) -> Result<()> {
@@ -119,28 +126,26 @@ impl ReplyRecorder<'_> {
     }
 
     #[inline]
-    pub fn end(&self, key: &LockKey, fence: Fence) -> Result<()> {
-        self.record(key, Fact::Ended { fence, lease_max_ms: self.leases.lease_max_ms })
+    pub fn end(&self, key: &LockKey, release: Release<'_>) -> Result<()> {
+        let released = [(release, self.leases.lease_max_ms)];
+        self.leases.record(key, (KeyState::Absent, Origin::Write), released, self.receipt)
     }
 
     #[inline]
     pub fn set_nx(&self, key: &LockKey, value: &[u8], expiry: SetNxExpiry) -> Result<()> {
-        let lease_ms = match expiry {
-            SetNxExpiry::AfterMs(ms) => ms,
-            SetNxExpiry::AtUnixMs(at_ms) => at_ms.saturating_sub(self.fences.upstream_now_us() / 1000),
-            SetNxExpiry::Never if self.leases.is_set_lock(key) => UNLIMITED_LEASE_MS,
-            SetNxExpiry::Never => return self.record(key, Fact::Read(KeyState::Data)),
+        let left_ms = match expiry {
+            SetNxExpiry::AfterMs(ms) => Some(ms),
+            SetNxExpiry::AtUnixMs(at_ms) => Some(at_ms.saturating_sub(self.fences.upstream_now_us() / 1000)),
+            SetNxExpiry::Never => None,
         };
-        self.record(key, Fact::Lease { value, fence: Fence(0), lease_ms, is_renewal: false })
+        self.taken(key, if is_snapshot(value) { Err(Unprotected::Type) } else { Ok(value) }, left_ms)
     }
 
     #[inline]
-    fn grant(&self, key: &LockKey, Grant { fence, value }: &Grant, spec: &ValueSpec) -> Result<()> {
+    fn grant(&self, key: &LockKey, Grant { value, .. }: &Grant, spec: &ValueSpec) -> Result<()> {
         match *spec {
             ValueSpec::Lock { lease_ms, mode, .. } if !mode.is_exclusive() => self.lease(key, value, lease_ms),
-            ValueSpec::Lock { lease_ms, .. } => {
-                self.record(key, Fact::Lease { value, fence: *fence, lease_ms, is_renewal: false })
-            }
+            ValueSpec::Lock { lease_ms, .. } => self.taken(key, Ok(value), Some(lease_ms)),
             ValueSpec::SetNx { lease, .. } => self.set_nx(key, value, lease),
         }
     }
@@ -157,11 +162,7 @@ impl ReplyRecorder<'_> {
     }
 
     #[inline]
-    fn record(&self, key: &LockKey, fact: Fact<'_>) -> Result<()> {
-        self.leases.record(key, fact, self.receipt)
+    fn taken(&self, key: &LockKey, content: Result<&[u8], Unprotected>, left_ms: Option<u64>) -> Result<()> {
+        self.leases.record(key, (KeyState::Present { content, left_ms }, Origin::Take), [], self.receipt)
     }
-}
-
-fn fence_of(value: &[u8]) -> Fence {
-    LockValue::parse(value).map_or(Fence(0), |fields| fields.fence)
 }

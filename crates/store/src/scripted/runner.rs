@@ -3,6 +3,7 @@
 
 use lockgate_core::domain::LockKey;
 use lockgate_core::locks::KeyMask;
+use lockgate_core::reclaim::Origin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,13 +14,15 @@ use tokio::sync::Notify;
 use super::encode::clock_estimate_us;
 use super::record::ReplyRecorder;
 use crate::change_hints::ChangeHints;
+use crate::companion::KeyLayout;
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
 use crate::fences::{FenceAllocator, parse_replication_id};
 use crate::freezes::Freezes;
 use crate::group::KnownGroups;
-use crate::lease_registry::{LeaseRegistry, Receipt, Timing};
+use crate::lease_registry::{LeaseRegistry, Numbering, Receipt};
+use crate::reclaim::KeyReader;
 use crate::reply::Reply;
-use crate::script::{Script, ScriptArgs, split_timed_reply};
+use crate::script::{FieldWriter, Script, ScriptArgs, split_numbered_reply};
 use crate::transition::{BatchReplies, ScriptReply};
 use lockgate_upstream::call::{Admission, CallError, Caller};
 use lockgate_upstream::capabilities::{Capabilities, Capability, is_cross_slot_error};
@@ -38,6 +41,7 @@ pub struct ScriptRunner {
     pub fences: Arc<FenceAllocator>,
     pub leases: Arc<LeaseRegistry>,
     pub capabilities: Arc<Capabilities>,
+    pub configured_layout: KeyLayout,
     pub change_hints: ChangeHints,
     pub freezes: Arc<Freezes>,
     pub groups: Arc<KnownGroups>,
@@ -136,10 +140,37 @@ impl ScriptRunner {
         self.capabilities.lacks(Capability::Tracking).then_some(&self.change_hints)
     }
 
-    /// `None` unless a request should report the master's time, and can.
     #[inline]
-    pub fn timing(&self) -> Option<Timing> {
-        self.leases.timing().filter(|_| !self.capabilities.lacks(Capability::ScriptTime))
+    pub fn key_layout(&self) -> KeyLayout {
+        self.configured_layout.adapted_to(&self.capabilities)
+    }
+
+    /// Writes the terms of `lua/lib/number.lua` for a number above `highest`.
+    #[inline]
+    pub fn write_number_terms(&self, out: &mut Vec<u8>, highest: u64) {
+        let mut terms = FieldWriter(out);
+        terms.append_number(highest + 1).append(b" ").append_number(self.fences.failover_offset_us()).append(b" ");
+        terms.append_optional(self.clock_estimate_us());
+    }
+
+    /// Adds what `lua/numbered.lua` needs to the arguments of a script on `key`.
+    #[inline]
+    pub fn append_number_args(&self, args: &mut ScriptArgs, key: &LockKey) {
+        let layout = self.key_layout();
+        let slot = layout.counter_slot(key);
+        args.add_keys(&[&layout.counter_key_of_slot(slot)]);
+        args.push_with(|out| self.write_number_terms(out, self.leases.numbers().highest(key.db, slot)));
+    }
+
+    /// The receipt for a request on `key` that has just been answered under `number`.
+    #[inline]
+    pub fn receipt(&self, epoch: Option<Arc<Epoch>>, key: &LockKey, number: u64) -> Receipt {
+        let numbering = Numbering::from_reply(number);
+        if let Numbering::Number(number) = numbering {
+            self.leases.numbers().observe(key.db, self.key_layout().counter_slot(key), number);
+            self.fences.raise_max_seen_fence(number);
+        }
+        Receipt { epoch, numbering, position: 0, replied_at: self.leases.now() }
     }
 
     /// The keys for which other nodes may have waiters.
@@ -176,25 +207,48 @@ impl ScriptRunner {
     }
 
     /// Runs the script that `encode` returns on the master of `key`, once that is admitted. `encode` must read the fence floor
-    /// itself, because it is called again if the script could not be sent.
+    /// itself, because it is called again if the script could not be sent. The script's effect gets a number.
     pub async fn run_admitted<C: Caller>(
         &self,
         caller: &C,
-        key: &[u8],
+        key: &LockKey,
+        encode: impl FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
+    ) -> Result<(Result<Reply>, Receipt)> {
+        let (reply, mut receipt) = self.run_numbered(caller, key, encode).await?;
+        // In a slot that is being moved, the script may have run without its counter.
+        if let (Numbering::Failed, Some(epoch)) = (receipt.numbering, &receipt.epoch)
+            && caller.is_cluster()
+        {
+            let reader = KeyReader { runner: self };
+            if Box::pin(reader.record_after_write(caller, key, epoch, Origin::Take)).await? {
+                receipt.numbering = Numbering::Read;
+            }
+        }
+        Ok((reply, receipt))
+    }
+
+    /// Like [`Self::run_admitted`], but leaves it to the caller if no number could be taken.
+    pub async fn run_numbered<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
         mut encode: impl FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
         let (position, mut is_retry) = (caller.pipeline_position(), false);
         loop {
-            let Admitted { caller, epoch, was_held_back } = self.admit(caller, key).await?;
+            let Admitted { caller, epoch, was_held_back } = self.admit(caller, key.lock_name()).await?;
             let min_trusted_fence = epoch.as_ref().and_then(|epoch| epoch.min_trusted_fence());
             let min_trusted_fence = min_trusted_fence.unwrap_or_else(|| self.fences.min_fence_since_failover());
-            let (script, args) = encode(SendConditions { min_trusted_fence, was_held_back })?;
-            let (sent_at, timing, mut ran_at_us) = (self.leases.now(), self.timing(), None);
-            let script = if timing.is_some() { script.timed() } else { script };
+            let (mut script, mut args) = encode(SendConditions { min_trusted_fence, was_held_back })?;
+            if epoch.is_some() {
+                script = script.numbered();
+                self.append_number_args(&mut args, key);
+            }
+            let mut number = 0;
             let reply = match script.run_with_encoded_args(&caller, &args).await {
-                Ok(raw) if script.is_timed => {
+                Ok(raw) if epoch.is_some() => {
                     let reply;
-                    (ran_at_us, reply) = split_timed_reply(&raw);
+                    (number, reply) = split_numbered_reply(&raw);
                     self.parse_reply(reply)
                 }
                 Ok(raw) => self.parse_reply(&raw),
@@ -213,11 +267,7 @@ impl ScriptRunner {
                 is_retry = true;
                 continue;
             }
-            let mut receipt = self.leases.receipt(epoch, sent_at);
-            if let Some((timing, unix_us)) = timing.zip(ran_at_us) {
-                self.leases.add_master_time(&mut receipt, timing, unix_us);
-            }
-            return Ok((reply, receipt));
+            return Ok((reply, self.receipt(epoch, key, number)));
         }
     }
 
@@ -236,9 +286,11 @@ impl ScriptRunner {
         if count == 1 {
             return Ok(vec![result.map(|reply| ScriptReply::Raw(reply, receipt))]);
         }
-        let check = |reply| self.check_error_reply(reply).map(|reply| ScriptReply::Raw(reply, receipt.clone()));
+        let check = |(position, reply)| {
+            self.check_error_reply(reply).map(|reply| ScriptReply::Raw(reply, Receipt { position, ..receipt.clone() }))
+        };
         match result? {
-            Reply::Array(replies) if replies.len() == count => Ok(replies.into_iter().map(check).collect()),
+            Reply::Array(replies) if replies.len() == count => Ok((0..).zip(replies).map(check).collect()),
             _ => Err(unexpected_reply()),
         }
     }

@@ -22,6 +22,7 @@ use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::HandOverTask;
 use lockgate_core::mode::HOLDERS_MAX;
+use lockgate_core::reclaim::Release;
 use lockgate_core::value::{mode_of, owner_of};
 use lockgate_upstream::call::{CallError, Caller};
 
@@ -33,7 +34,7 @@ pub const MAX_BATCH_CALLS: usize = 64;
 pub(crate) struct ScriptedStore<'a, C> {
     pub encoder: &'a ScriptEncoder,
     pub decoder: &'a ScriptReplyDecoder,
-    pub runner: &'a ScriptRunner,
+    pub runner: &'a Arc<ScriptRunner>,
     pub caller: &'a C,
 }
 
@@ -86,7 +87,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             Some(value) if !mode_of(value).is_exclusive() => reply.ended_shared.push(value.into()),
             _ => {}
         }
-        self.runner.recorder(&receipt).release(input, &reply).map(|()| reply)
+        self.runner.recorder(&receipt).release(input, &reply, ended_value(&raw)).map(|()| reply)
     }
 
     /// Runs all `calls` in one script. Starting a script, reading the clock and writing the fence counter are most of a lock's cost on the
@@ -113,7 +114,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             }
             Ok(self.encoder.encode_batch(calls, &known, trusting_fences_from(context, conditions.min_trusted_fence)))
         };
-        let outcome = self.runner.run_admitted(self.caller, &first.key.name, encode).await;
+        let outcome = self.runner.run_admitted(self.caller, first.key, encode).await;
         if !abandoned.is_empty() {
             return Ok(self.run_batch_without(calls, &abandoned, context).await);
         }
@@ -140,7 +141,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             let min_fence = |key: &LockKey| if min_fence == 0 || is_current(key) { 0 } else { min_fence };
             Ok((&*script::ACQUIRE_ALL, self.encoder.encode_acquire_all(input, min_fence)))
         };
-        let (reply, receipt) = self.runner.run_admitted(self.caller, &first.name, encode).await?;
+        let (reply, receipt) = self.runner.run_admitted(self.caller, first, encode).await?;
         let reply = self.decoder.decode_acquire_all(&reply?, input.keys, input.value)?;
         self.runner.recorder(&receipt).acquire_all(input, &reply).map(|()| reply)
     }
@@ -166,11 +167,11 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let group_owner = (!mode_of(value).is_exclusive()).then(|| owner_of(value));
         let encode =
             |_| Ok((&*script::RENEW, self.with_group_args(renew_script_args(key, value, lease_ms), key, group_owner)));
-        let (reply, receipt) = self.runner.run_admitted(self.caller, key.lock_name(), encode).await?;
-        if reply?.as_integer()? != 1 {
-            return Ok(false);
+        let (reply, receipt) = self.runner.run_admitted(self.caller, key, encode).await?;
+        match reply?.as_integer()? {
+            left_ms @ 1.. => self.runner.recorder(&receipt).lease(key, value, left_ms.unsigned_abs()).map(|()| true),
+            left_ms => Ok(left_ms < 0),
         }
-        self.runner.recorder(&receipt).renewal(key, value, lease_ms).map(|()| true)
     }
 
     async fn transfer(self, input: LockTransferInput<'a>) -> Result<Option<TransferredLock>> {
@@ -184,7 +185,9 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let moved = self.decoder.decode_transfer(&reply?, input.key)?;
         if let Some(TransferredLock { grant, left_ms: Some(left_ms), .. }) = &moved {
             if !mode_of(&grant.value).is_exclusive() {
-                self.runner.recorder(&receipt).end(&input.key.for_holder(giver), Fence(grant.fence.0 - 1))?;
+                self.runner
+                    .recorder(&receipt)
+                    .end(&input.key.for_holder(giver), Release::Fenced(Fence(grant.fence.0 - 1)))?;
             }
             self.runner.recorder(&receipt).lease(input.key, &grant.value, *left_ms)?;
         }
@@ -238,10 +241,8 @@ impl<C: Caller> ScriptedStore<'_, C> {
     ) -> Result<(Result<Reply>, Receipt)> {
         let mut may_have_group = self.runner.groups.contains(key);
         loop {
-            let (reply, receipt) = self
-                .runner
-                .run_admitted(self.caller, &key.name, |conditions| encode(conditions, may_have_group))
-                .await?;
+            let (reply, receipt) =
+                self.runner.run_admitted(self.caller, key, |conditions| encode(conditions, may_have_group)).await?;
             if may_have_group || !reply.as_ref().is_ok_and(shows_group) {
                 return Ok((reply, receipt));
             }

@@ -143,11 +143,6 @@ impl Cluster {
 
     fn on_routes_changed(&self) {
         self.routes_version.update(|version| version + 1);
-        self.count_reroute();
-    }
-
-    pub(super) fn count_reroute(&self) {
-        self.context.epoch_gate.iter().for_each(|gate| gate.count_reroute());
     }
 
     fn new_node(&self, address: &Address) -> Rc<ClusterNode> {

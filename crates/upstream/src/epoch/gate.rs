@@ -78,7 +78,6 @@ pub struct EpochGate {
     is_active: AtomicBool,
     is_stopped: AtomicBool,
     left_count: AtomicU64,
-    reroute_count: AtomicU64,
 }
 
 impl EpochGate {
@@ -122,16 +121,6 @@ impl EpochGate {
     #[inline]
     pub fn left_count(&self) -> u64 {
         self.left_count.load(Ordering::SeqCst)
-    }
-
-    /// Changes whenever a request that is in flight may run on another master of a cluster than the one that admitted it.
-    #[inline]
-    pub fn reroute_count(&self) -> u64 {
-        self.reroute_count.load(Ordering::Relaxed)
-    }
-
-    pub fn count_reroute(&self) {
-        self.reroute_count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Asks the lock engine to verify and open the closed epochs.

@@ -95,6 +95,7 @@ impl Link {
         if self.is_deferred_due() {
             self.send_deferred();
         }
+        self.send_trailing();
         self.waker.replace(waker.or_else(|| Some(cx.waker().clone())));
         if let Some(why) = self.abort_reason.get() {
             return Poll::Ready(why.into());
@@ -258,6 +259,7 @@ impl Link {
         }
         self.blocked_writers.take().into_iter().for_each(Waker::wake);
         self.send_deferred();
+        self.send_trailing();
     }
 }
 

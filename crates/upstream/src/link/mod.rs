@@ -125,6 +125,8 @@ pub struct Link {
     out: RefCell<WriteBuffer>,
     /// A request that can still be extended. It is sent right after the bytes that are already in the write buffer.
     deferred_request: Cell<Option<Box<dyn DeferredRequest>>>,
+    /// A request that is sent behind all others of the next write to the socket.
+    trailing_request: Cell<Option<Box<dyn DeferredRequest>>>,
     lock_batching: Cell<LockCallBatching>,
     pending_by_sink: RefCell<VecDeque<PendingReplies>>,
     pending_replies: Cell<u64>,
@@ -284,6 +286,10 @@ impl Link {
             return stream.send(requests, sink, false);
         }
         self.send_deferred();
+        self.append(requests, sink, count);
+    }
+
+    fn append(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, count: u32) {
         let mut out = self.out.borrow_mut();
         let was_empty = out.len() == 0;
         out.append(requests);
@@ -311,6 +317,14 @@ impl Link {
         }
     }
 
+    /// Like [`Self::send_own`], for requests that concern no call of the deferred request, which may therefore go on waiting.
+    pub fn send_before_deferred(&self, requests: &[u8], count: u32, on_replies: RepliesCallback) {
+        match self.cluster_router() {
+            Some(_) => self.send_own(requests, count, on_replies),
+            None => self.append(requests, &(Rc::new(CallbackSink::new(count, on_replies)) as Rc<dyn ReplySink>), count),
+        }
+    }
+
     /// Whether the link may lead to the master of `epoch`.
     pub fn leads_to(&self, epoch: &Epoch) -> bool {
         let run_id = epoch.identity.run_id.as_bytes();
@@ -330,16 +344,29 @@ impl Link {
 
     /// Takes the deferred request if it is a `T`; the caller must send it or defer it again. A request of another type is sent now.
     pub fn take_deferred<T: DeferredRequest>(&self) -> Option<Box<T>> {
-        let request = self.deferred_request.take()?;
-        if !(&*request as &dyn Any).is::<T>() {
-            request.send();
-            return None;
-        }
-        (request as Box<dyn Any>).downcast().ok()
+        downcast_or_send(self.deferred_request.take()?)
     }
 
     pub fn send_deferred(&self) {
         if let Some(request) = self.deferred_request.take() {
+            request.send();
+        }
+    }
+
+    /// Makes `request` the last of the link's next write to its socket, so that it can serve the requests that are sent until then.
+    pub fn set_trailing_request(&self, request: Box<dyn DeferredRequest>) {
+        debug_assert!(self.is_usable() && self.cluster_router.is_none(), "no task would send the request");
+        self.send_trailing();
+        self.trailing_request.set(Some(request));
+    }
+
+    /// Takes the trailing request if it is a `T`; the caller must send it or set it again. A request of another type is sent now.
+    pub fn take_trailing<T: DeferredRequest>(&self) -> Option<Box<T>> {
+        downcast_or_send(self.trailing_request.take()?)
+    }
+
+    fn send_trailing(&self) {
+        if let Some(request) = self.trailing_request.take() {
             request.send();
         }
     }
@@ -392,6 +419,7 @@ impl Link {
     /// Stops accepting requests. Pending replies are still delivered, and then the link closes.
     pub(crate) fn retire(&self) {
         self.send_deferred();
+        self.send_trailing();
         self.is_retired.set(true);
         // The check for stuck links skips retired links, so tell the receivers of pending replies to start their own timeouts.
         self.notify_reply_delayed();
@@ -403,6 +431,14 @@ impl Link {
             waker.wake_by_ref();
         }
     }
+}
+
+fn downcast_or_send<T: DeferredRequest>(request: Box<dyn DeferredRequest>) -> Option<Box<T>> {
+    if !(&*request as &dyn Any).is::<T>() {
+        request.send();
+        return None;
+    }
+    (request as Box<dyn Any>).downcast().ok()
 }
 
 impl SuspectLink for Link {

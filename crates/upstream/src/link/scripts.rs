@@ -17,6 +17,17 @@ pub enum CommandPermission {
     Denied,
 }
 
+/// How the link's user may number a write and read its keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum NumberedReads {
+    /// The script has not run on this link, or the server has lost it since.
+    #[default]
+    Untried,
+    CommandsOrScript,
+    Script,
+    Denied,
+}
+
 /// Which ways of running a script the link's server and user support. Cached scripts are not tracked: the server may drop them at any time.
 #[derive(Debug, Default)]
 pub struct ScriptSupport {
@@ -26,6 +37,7 @@ pub struct ScriptSupport {
     pub multi_permission: Cell<CommandPermission>,
     /// The server is Redis 6, where scripts may ignore `min-replicas-to-write`.
     pub is_redis_6: Cell<bool>,
+    pub numbered_reads: Cell<NumberedReads>,
     /// The shortest time in which the link has answered a request.
     pub round_trip_min: Cell<Option<Duration>>,
 }

@@ -17,6 +17,7 @@ use crate::session::{Client, Disconnected, SessionAuth};
 use crate::wire::{DISCARD_COMMAND, EXEC_COMMAND, MULTI_COMMAND, error_reply, parse_unsigned, split_args};
 use lockgate_acl::{AuthorizedFrame, PartialCommandPermit, Refusal};
 use lockgate_core::domain::Db;
+use lockgate_engine::Observation;
 use lockgate_resp::commands::sentinel_events::receives_events;
 use lockgate_resp::commands::{CommandTable, ConnectionEffect, SubscriptionKind};
 use lockgate_resp::protocol::args::args;
@@ -50,6 +51,8 @@ pub struct DedicatedBackend {
     sentinel_subscriber: Option<Box<SentinelSubscriber>>,
     /// Set while a big command is forwarded in parts: how to handle its reply once it is complete, and its ACL approval.
     pub streamed_command: Option<(DedicatedPlan, PartialCommandPermit)>,
+    /// Set if that command writes a lock.
+    pub streamed_write: Option<Box<Observation>>,
     /// A later argument of that command that starts like one of Lockgate's keys may be a key.
     pub may_stream_reserved_key: bool,
     /// Data for authorizing commands again when permissions change. Only for Lockgate's own users.
@@ -80,6 +83,7 @@ impl DedicatedBackend {
             event_subscriptions: SubscriptionGuard::new(client.worker.lock_service().events()),
             sentinel_subscriber: None,
             streamed_command: None,
+            streamed_write: None,
             may_stream_reserved_key: false,
             queued_writes: None,
             acl_recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.user_list_version))),
@@ -140,8 +144,19 @@ impl DedicatedBackend {
         self.acl_recheck.as_deref().is_some_and(AclRecheckState::has_stale_transaction)
     }
 
+    /// Notes a `SELECT` that has just been sent.
+    pub fn record_select(&mut self, db: Db) {
+        if let Some(queued) = &mut self.queued_writes {
+            queued.db = Some(db);
+        }
+        if let Some(recheck) = &mut self.acl_recheck {
+            recheck.record_select(db);
+        }
+    }
+
     /// The database of the next command: that of a `SELECT` queued in the open transaction, or else the connection's `db`.
     pub fn effective_db(&self, db: Db) -> Db {
+        let db = self.queued_writes.as_ref().and_then(|writes| writes.db).unwrap_or(db);
         self.acl_recheck.as_ref().map_or(db, |recheck| recheck.effective_db(db))
     }
 
@@ -289,6 +304,7 @@ impl DedicatedBackend {
     /// Sends the last part of the streamed command. Returns `false` if none is being streamed.
     pub fn finish_streaming(&mut self, last_part: &[u8]) -> bool {
         let Some((plan, _)) = self.streamed_command.take() else { return false };
+        self.streamed_write.take().inspect(|unobserved| unobserved.give_up());
         if let Some(recheck) = &mut self.acl_recheck {
             recheck.mark_transaction_too_large();
         }

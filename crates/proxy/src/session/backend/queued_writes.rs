@@ -1,5 +1,6 @@
 //! The commands of a transaction that concern locks. Their keys are read around `EXEC`.
 
+use lockgate_core::domain::Db;
 use lockgate_engine::Observation;
 
 /// The most memory that the observations of one transaction may need. The effects of further commands are found by tracking.
@@ -11,6 +12,8 @@ const OBSERVED_KEY_BYTES: usize = 256;
 #[derive(Default)]
 pub struct QueuedWrites {
     pub observations: Vec<Observation>,
+    /// The database of the latest queued `SELECT`.
+    pub db: Option<Db>,
     bytes: usize,
 }
 

@@ -44,7 +44,7 @@ pub async fn forward_serially_on_dedicated(
         Some(claimed) => conn.while_connected(conn.auth.throttle_login(claimed)).await?,
         None => Ok(()),
     };
-    let databases = conn.auth.account().map_or(0, |account| account.permissions.database_count());
+    let databases = conn.auth.account().map_or(u32::MAX, |account| account.permissions.database_count());
     let Some(dedicated) = conn.backend.dedicated_mut() else {
         return throttled.map(|()| false).map_err(SerialError::Reply);
     };
@@ -56,8 +56,8 @@ pub async fn forward_serially_on_dedicated(
         return Ok(false);
     }
     dedicated.record_queued_command(command);
-    if let Some((recheck, db)) = dedicated.acl_recheck.as_mut().zip(selected_db(&argv, databases)) {
-        recheck.record_select(db);
+    if let Some(db) = selected_db(&argv, databases) {
+        dedicated.record_select(db);
     }
     // Wait for the reply before sending more: Redis 8.2 omits the error of a `HELLO` if another command has already arrived.
     conn.await_state_changes().await?;

@@ -3,7 +3,7 @@
 use crate::session::locks::{LockCommandFilter, WaitingCall};
 use crate::session::{Client, ClientOutput, SessionAuth};
 use lockgate_acl::Authorizer;
-use lockgate_engine::WritePlan;
+use lockgate_engine::{Observation, WritePlan};
 use lockgate_resp::commands::lock_args::LockRequest;
 use lockgate_resp::commands::{CommandTable, DedicatedReason};
 use lockgate_resp::protocol::error::ProtocolError;
@@ -27,6 +27,8 @@ pub enum Interruption {
     SerialCommand(RequestFrame, Option<Box<LockRequest>>),
     /// The next command is a write that must run alone, with this plan.
     SerialWrite(RequestFrame, WritePlan),
+    /// The last part of a streamed write that concerns a lock has arrived.
+    StreamedWrite(RequestFrame, Box<Observation>),
     /// A blocking lock call did not end in its batch.
     WaitingCall(Box<WaitingCall>),
     /// The next command is incomplete and large enough to be streamed.

@@ -98,6 +98,13 @@ impl DedicatedForwarder<'_> {
             && let Some(permit) = self.big_request_acl.authorize(authorizer, bytes, count, db)
         {
             self.backend.streamed_command = Some((plan, permit));
+            let sender =
+                Sender { client: self.context.client, auth, filter: lock_filter, dedicated: Some(self.backend) };
+            match (self.locks.plan_write(&sender, table.find(name), bytes, count), self.backend.queued_writes()) {
+                (WritePlan::Observe(observation), Some(queued)) => queued.add(*observation, 0),
+                (WritePlan::Observe(observation), None) => self.backend.streamed_write = Some(observation),
+                _ => {}
+            }
             self.backend.may_stream_reserved_key = may_stream_reserved_key(table, name, bytes);
             self.context.client.written_slots.iter().for_each(|slots| slots.borrow_mut().new_slots.add_all());
             *self.lock_key_scanner =
@@ -127,6 +134,9 @@ impl DedicatedForwarder<'_> {
         *self.lock_key_scanner = None;
         if frame.has_reserved_arg && self.backend.streamed_command.is_some() && self.backend.may_stream_reserved_key {
             return Err(Interruption::StreamedReservedKey(frame).into());
+        }
+        if let Some(observation) = self.backend.streamed_write.take() {
+            return Err(Interruption::StreamedWrite(frame, observation).into());
         }
         if self.backend.finish_streaming(command) || frame.arg_count == 0 {
             return Ok(());

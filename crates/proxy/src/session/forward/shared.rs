@@ -299,7 +299,7 @@ impl SharedForwarder<'_> {
         }
         let service = &callers.as_service;
         let has_recovered = match &mut plan {
-            WritePlan::Observe(observation) => observation.find_open_epochs(service),
+            WritePlan::Observe(observation) => observation.can_be_pipelined() && observation.find_open_epochs(service),
             _ => false,
         };
         let observation = match plan {

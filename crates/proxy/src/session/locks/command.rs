@@ -1,15 +1,17 @@
 //! Runs a `LOCK.*` command alone, after all earlier replies. A waiting call blocks only its own connection, like `BLPOP`.
 
 use super::LockClient;
+use super::filter::LockCommandFilter;
+use super::observed::{Sender, read_around};
 use super::permissions::check_lock_permission;
 use super::poll::run_poll;
 use super::wait::run_lock_call_serially;
 use crate::session::commands::{lock_help_reply, run_lock_guard};
 use crate::session::{Connection, SerialError, SerialResult};
-use crate::wire::build_frame;
+use crate::wire::{as_byte_slices, build_frame};
 use lockgate_engine::{LockAnswer, LockReply, Request};
 use lockgate_resp::commands::glob;
-use lockgate_resp::commands::lock_args::{LockCommand, LockConfigArgs, LockRequest};
+use lockgate_resp::commands::lock_args::{LockCommand, LockConfigArgs, LockGuardArgs, LockRequest};
 use lockgate_resp::commands::lock_permissions::required_permission;
 use lockgate_telemetry::events::AuditEvent;
 
@@ -36,10 +38,7 @@ impl LockClient {
         }
         let answer = match request {
             LockRequest::Engine(call) => Box::pin(self.call_lock_engine(conn, command, call)).await?,
-            LockRequest::Guard(guard) => {
-                let lock_link = self.request_context(conn).client_link;
-                return Box::pin(run_lock_guard(conn, guard, &lock_link)).await;
-            }
+            LockRequest::Guard(guard) => return Box::pin(self.run_guard(conn, guard)).await,
             LockRequest::Config(args) => {
                 LockAnswer::Reply(conn.while_connected(Box::pin(lock_config_reply(conn, args))).await?)
             }
@@ -48,6 +47,20 @@ impl LockClient {
         };
         conn.send_reply(&build_frame(|out| answer.encode(conn.key().resp, out)));
         Ok(())
+    }
+
+    /// Runs `LOCK.GUARD`, whose command may itself write to a lock.
+    async fn run_guard(&mut self, conn: &mut Connection, guard: LockGuardArgs) -> SerialResult {
+        let (lock_link, filter) =
+            (self.request_context(conn).client_link, LockCommandFilter::new(conn.worker(), &conn.auth));
+        let sender = Sender { client: &conn.client, auth: &conn.auth, filter: &filter, dedicated: conn.dedicated() };
+        if let Some(mut observation) = self.plan_guarded_write(&sender, &as_byte_slices(&guard.guarded_command))
+            && self.wait_for_recovery(conn, &mut observation).await?
+        {
+            return read_around(conn, &[*observation], async |conn| run_lock_guard(conn, guard, &lock_link).await)
+                .await;
+        }
+        run_lock_guard(conn, guard, &lock_link).await
     }
 
     async fn call_lock_engine(

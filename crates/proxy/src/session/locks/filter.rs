@@ -8,7 +8,7 @@ use crate::wire::split_args;
 use crate::worker::Worker;
 use lockgate_acl::ClientPermissions;
 use lockgate_core::domain::{Db, SetNxExpiry};
-use lockgate_engine::{LockKeyRule, LockKeyRules, RuleEffect, WriteObserver};
+use lockgate_engine::{LockKeyRule, LockKeyRules, RuleEffect, WriteCommand, WriteObserver};
 use lockgate_resp::commands::lock_scripts::{LockScriptCall, is_eval_command};
 use lockgate_resp::commands::lock_writes::loads_or_removes_scripts;
 use lockgate_resp::commands::set_nx::SetNxArgs;
@@ -229,10 +229,22 @@ impl LockCommandFilter {
         self.worker.lock_service().write_observer()
     }
 
-    /// The lock rules, if a write that is forwarded can concern a lock. On a quorum, such writes are not forwarded.
+    /// The lock rules, if a forwarded `entry` with `arg_count` arguments can concern a lock. On a quorum, such writes are not forwarded.
     #[inline]
-    pub(super) fn rules_for_writes(&self) -> Option<&LockKeyRules> {
-        self.rules.as_deref().filter(|rules| !self.is_quorum && self.observer().is_active(rules))
+    pub(super) fn rules_for_write(&self, entry: &CommandEntry, arg_count: u32) -> Option<&LockKeyRules> {
+        let may_take_lock =
+            |rules: &LockKeyRules| !rules.is_empty() && WriteCommand::may_take_lock(entry, arg_count as usize);
+        self.rules
+            .as_deref()
+            .filter(|rules| !self.is_quorum && (self.observer().is_active(rules) || may_take_lock(rules)))
+    }
+
+    /// The lock rules, if the first argument of `entry`, which does not write, can be a lock that a recovery restores.
+    #[inline]
+    pub(super) fn rules_for_read(&self, entry: &CommandEntry) -> Option<&LockKeyRules> {
+        self.rules
+            .as_deref()
+            .filter(|rules| !rules.is_empty() && entry.first_key == 1 && self.observer().may_restore_locks())
     }
 
     /// The lock rules, if the upstream is a quorum. They then apply to every user, because any user can write another user's lock key.

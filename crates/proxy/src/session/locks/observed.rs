@@ -13,11 +13,13 @@ use super::filter::LockCommandFilter;
 use super::pipelined::PipelinedLockCalls;
 use crate::session::client::{ClientOutput, WithheldReply};
 use crate::session::{Client, Connection, DedicatedBackend, SerialError, SerialResult, SessionAuth};
+use crate::wire::encoded;
 use lockgate_core::domain::Db;
 use lockgate_engine::{
     EventClient, LockKeyRule, LockKeyRules, Observation, RuleEffect, WriteCommand, WritePlan, WriteSource,
 };
 use lockgate_resp::commands::CommandEntry;
+use lockgate_resp::protocol::args::args;
 use lockgate_store::StoreError;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::link::{Link, ReplyLoss, ReplySink};
@@ -37,6 +39,8 @@ struct SessionSource<'a> {
     pipelined_calls: Option<&'a PipelinedLockCalls>,
     callers: RefCell<&'a mut Option<Rc<LockCallers>>>,
     follows_blocking_command: bool,
+    /// `LOCK.GUARD` runs the command, on a link of its own.
+    is_guarded: bool,
 }
 
 impl WriteSource for SessionSource<'_> {
@@ -58,11 +62,11 @@ impl WriteSource for SessionSource<'_> {
     }
 
     fn can_refuse_script(&self) -> bool {
-        self.sender.dedicated.is_none_or(DedicatedBackend::may_divert_script)
+        !self.is_guarded && self.sender.dedicated.is_none_or(DedicatedBackend::may_divert_script)
     }
 
     fn can_observe_reply(&self) -> bool {
-        self.sender.dedicated.is_none()
+        !self.is_guarded && self.sender.dedicated.is_none()
     }
 
     fn follows_blocking_command(&self) -> bool {
@@ -87,9 +91,35 @@ impl LockClient {
         command: &[u8],
         arg_count: u32,
     ) -> WritePlan {
-        let Some(entry) = entry.filter(|entry| WriteCommand::may_write(entry)) else { return WritePlan::Forward };
-        let plan = |rules| self.plan_with_rules(sender, rules, (entry, command, arg_count));
-        sender.filter.rules_for_writes().and_then(plan).unwrap_or(WritePlan::Forward)
+        let Some(entry) = entry else { return WritePlan::Forward };
+        if !WriteCommand::may_write(entry) {
+            return sender
+                .filter
+                .rules_for_read(entry)
+                .map_or(WritePlan::Forward, |rules| self.plan_read(sender, rules, command));
+        }
+        let plan = |rules| self.plan_with_rules(sender, rules, (entry, command, arg_count), false);
+        sender.filter.rules_for_write(entry, arg_count).and_then(plan).unwrap_or(WritePlan::Forward)
+    }
+
+    fn plan_read(&mut self, sender: &Sender<'_>, rules: &LockKeyRules, command: &[u8]) -> WritePlan {
+        let (observer, db) = (sender.client.worker.lock_service().write_observer(), sender.db());
+        let Some(name) = args(command).nth(1).filter(|name| observer.is_library_key(rules, db, name)) else {
+            return WritePlan::Forward;
+        };
+        let callers = self.callers(sender.client, sender.auth);
+        observer.plan_read(&callers.as_service, &callers.event_client, db, name)
+    }
+
+    /// The reads around the command of a `LOCK.GUARD`, if it concerns a lock.
+    pub(super) fn plan_guarded_write(&mut self, sender: &Sender<'_>, argv: &[&[u8]]) -> Option<Box<Observation>> {
+        let entry =
+            sender.filter.upstream().table.find(argv.first()?).filter(|entry| WriteCommand::may_write(entry))?;
+        let rules = sender.filter.rules_for_write(entry, argv.len() as u32)?;
+        match self.plan_with_rules(sender, rules, (entry, &encoded(argv), argv.len() as u32), true)? {
+            WritePlan::Observe(observation) => Some(observation),
+            _ => None,
+        }
     }
 
     fn plan_with_rules(
@@ -97,6 +127,7 @@ impl LockClient {
         sender: &Sender<'_>,
         rules: &LockKeyRules,
         (entry, command, arg_count): (&CommandEntry, &[u8], u32),
+        is_guarded: bool,
     ) -> Option<WritePlan> {
         let command = WriteCommand::parse(entry, &sender.filter.upstream().acl_catalog, command, arg_count as usize)?;
         let (pipelined_calls, callers) = (self.pipelined_calls.as_deref(), RefCell::new(&mut self.callers));
@@ -106,16 +137,17 @@ impl LockClient {
             pipelined_calls,
             callers,
             follows_blocking_command: self.has_used_blocking_command,
+            is_guarded,
         };
         Some(sender.client.worker.lock_service().write_observer().plan(&source, sender.db(), &command))
     }
 
-    /// Waits until the masters of the locks in `observation` have recovered. Returns `false` if they refuse to, so that the command is
-    /// forwarded as it is: a `DEL` is what frees a master that is full.
+    /// Waits until the masters of the locks in `observation` have recovered. Returns `false` if the command is to be forwarded as it is:
+    /// it only reads, or they refuse to recover, and a `DEL` is what frees a master that is full.
     pub async fn wait_for_recovery(&mut self, conn: &Connection, observation: &mut Observation) -> SerialResult<bool> {
         let service = self.callers(&conn.client, &conn.auth).as_service.clone();
         let loss = match conn.while_connected(observation.wait_for_recovery(&service)).await? {
-            Ok(()) => return Ok(true),
+            Ok(()) => return Ok(!observation.is_read()),
             Err(error) if error.is_permanent_refusal() || conn.dedicated().is_some() => {
                 observation.give_up();
                 return Ok(false);
@@ -135,7 +167,7 @@ pub fn send_observed(
     link: &Rc<Link>,
     output: &Rc<ClientOutput>,
 ) {
-    let slot = observation.expects_release().then(|| output.replace_last_reply_with_slot());
+    let slot = observation.has_numbered_reads().then(|| output.replace_last_reply_with_slot());
     let reply = Rc::new(WithheldReply::new(output.clone(), slot));
     let (sink, withheld): (Rc<dyn ReplySink>, _) = (reply.clone(), reply.clone());
     observation.send(

@@ -214,7 +214,6 @@ impl ClusterStream {
 
     fn resend(self: &Rc<Self>, state: &mut StreamState) {
         self.update_routes(state);
-        self.cluster.count_reroute();
         for (part_id, mode) in std::mem::take(&mut state.retries.pending) {
             // A redirected request must not overtake one that has just been held back.
             if matches!(mode, RetryMode::Asking(_))

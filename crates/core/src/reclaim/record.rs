@@ -1,0 +1,109 @@
+//! What a write or a read has shown about a key, and what the rules say about keeping it.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::unprotected::Unprotected;
+use crate::domain::{Db, Fence, MonotonicTime};
+use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
+
+/// A library's lock with a longer value is not protected.
+pub const LIBRARY_VALUE_BYTES_MAX: usize = 1024;
+/// The same under a rule with `set_acquires`.
+pub const SET_LOCK_VALUE_BYTES_MAX: usize = 1 << 20;
+/// The end of a lease without an expiry.
+pub const NO_EXPIRY: MonotonicTime = MonotonicTime(u64::MAX);
+/// The number of a state that has yet to get one. It is below every real number.
+pub const UNNUMBERED: u64 = 1;
+
+/// Whether a call that carries `value` and deletes a key with that value has released one hold. A short number may be a counter's amount.
+pub fn can_identify_hold(value: &[u8]) -> bool {
+    let is_number = || value.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'-' | b'.'));
+    value.len() <= LIBRARY_VALUE_BYTES_MAX && (value.len() >= MIN_UNIQUE_SET_NX_BYTES || !is_number())
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyState<'a> {
+    Absent,
+    Present {
+        /// A string, a [snapshot](super::Snapshot), or the reason why it cannot be restored.
+        content: Result<&'a [u8], Unprotected>,
+        /// `None` without an expiry.
+        left_ms: Option<u64>,
+    },
+}
+
+/// What has led to a state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// A write that takes a lock.
+    Take,
+    /// A write that renews a lock, unless this node knows that the key was stored as data.
+    Renewal,
+    /// Any other write. The key stays what it was.
+    Write,
+    /// This node has read one of its locks again.
+    Check,
+}
+
+/// The state of a key after every write with a lower number.
+#[derive(Debug, Clone, Copy)]
+pub struct Record<'a> {
+    pub number: u64,
+    /// Orders the calls of a batch, which share a number.
+    pub position: u8,
+    pub state: KeyState<'a>,
+    pub origin: Origin,
+}
+
+/// The end of a hold by a call that named it. Only such a hold is deleted from a master that still has it.
+#[derive(Debug, Clone, Copy)]
+pub enum Release<'a> {
+    Fenced(Fence),
+    /// The value of a string, or a member of a hash or sorted set.
+    Token(&'a [u8]),
+}
+
+/// Identifies the counter from which a key's numbers come. Outside a cluster, all slots of a database share one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CounterId {
+    pub db: Db,
+    pub slot: u16,
+}
+
+/// Which locks of a rule are written back: its setting `reclaim`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Restores {
+    #[default]
+    Expiring,
+    All,
+    None,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KeyPolicy {
+    pub restores: Restores,
+    /// Any string in the key is a lock, up to [`SET_LOCK_VALUE_BYTES_MAX`].
+    pub is_set_lock: bool,
+}
+
+type PolicyLookup = dyn Fn(&[u8]) -> KeyPolicy + Send + Sync;
+
+/// What a ledger needs to know about the name of a lock.
+#[derive(Clone)]
+pub struct RecordRules {
+    pub policy_of: Arc<PolicyLookup>,
+    pub slot_of: fn(&[u8]) -> u16,
+}
+
+impl Default for RecordRules {
+    fn default() -> Self {
+        RecordRules { policy_of: Arc::new(|_| KeyPolicy::default()), slot_of: |_| 0 }
+    }
+}
+
+impl fmt::Debug for RecordRules {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("RecordRules")
+    }
+}

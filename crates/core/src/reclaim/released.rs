@@ -1,0 +1,65 @@
+//! The log of libraries' tokens that were released. A master that has lost writes can have any earlier holder of a key, and nothing in its
+//! value tells that from a direct client's new lock.
+
+use std::collections::VecDeque;
+
+use crate::domain::{Db, FastMap, MonotonicTime};
+use crate::hash::stable_hash;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReleasedToken {
+    pub hash: u64,
+    /// The number of the release.
+    pub number: u64,
+    /// No copy of the hold lasts longer.
+    pub until: MonotonicTime,
+}
+
+pub(super) fn token_hash(db: Db, name: &[u8], token: &[u8]) -> u64 {
+    stable_hash(&[&db.to_le_bytes(), &(name.len() as u32).to_le_bytes(), name, token])
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ReleaseLog(VecDeque<ReleasedToken>);
+
+impl ReleaseLog {
+    /// Drops the oldest token if the log has reached `bytes_max`.
+    pub fn push(&mut self, token: ReleasedToken, bytes_max: usize) {
+        if self.size_bytes() >= bytes_max {
+            self.0.pop_front();
+        }
+        self.0.push_back(token);
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &ReleasedToken> {
+        self.0.iter()
+    }
+
+    pub fn size_bytes(&self) -> usize {
+        self.0.len() * size_of::<ReleasedToken>()
+    }
+
+    pub fn drop_expired(&mut self, now: MonotonicTime) {
+        while self.0.front().is_some_and(|token| token.until <= now) {
+            self.0.pop_front();
+        }
+        if self.0.len() * 4 < self.0.capacity() {
+            self.0.shrink_to_fit();
+        }
+    }
+}
+
+/// The number of each token's latest release, for one recovery.
+#[derive(Debug, Default)]
+pub struct ReleasedTokens(FastMap<u64, u64>);
+
+impl ReleasedTokens {
+    pub(super) fn add(&mut self, token: &ReleasedToken) {
+        let number = self.0.entry(token.hash).or_default();
+        *number = token.number.max(*number);
+    }
+
+    pub(super) fn was_released_after(&self, number: u64, hash: u64) -> bool {
+        self.0.get(&hash).is_some_and(|released_at| *released_at > number)
+    }
+}

@@ -1,0 +1,199 @@
+//! What the reads around a client's command mean, and the records that follow from them.
+
+use std::sync::Arc;
+
+use lockgate_core::detect::is_extension;
+use lockgate_core::domain::LockKey;
+use lockgate_core::fair::{KeyKind, KeyProbe, is_token};
+use lockgate_core::reclaim::{KeyState, Origin, Release, Snapshot, can_identify_hold};
+use lockgate_core::value::LockValue;
+use lockgate_upstream::epoch::Epoch;
+
+use super::probes::{KeyRead, ReadReplies, token_mask};
+use crate::error::Result;
+use crate::lease_registry::{LeaseRegistry, Receipt};
+use crate::reclaim::{KeyContent, ReadForm};
+
+/// What shows that a command has taken or renewed a library's lock. A mask has a bit for each of the command's tokens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HoldEvidence {
+    /// The key exists afterwards.
+    Exists,
+    /// It exists, and was not stored as data through this node.
+    Renewal,
+    String,
+    /// It is a string that expires and can be a token.
+    AnyToken,
+    /// The key expires, and has one of these tokens.
+    StoredToken {
+        mask: u32,
+    },
+    /// It had that token before too, and now expires later.
+    KeptToken {
+        mask: u32,
+    },
+}
+
+impl HoldEvidence {
+    fn to_origin(self, before: Option<&KeyProbe>, after: &KeyProbe) -> Origin {
+        let is_found = match self {
+            HoldEvidence::Exists => true,
+            HoldEvidence::Renewal => return Origin::Renewal,
+            HoldEvidence::String => after.kind == KeyKind::String,
+            HoldEvidence::AnyToken => after.left_ms.is_some() && after.value.as_deref().is_some_and(is_token),
+            HoldEvidence::StoredToken { mask } => after.left_ms.is_some() && after.stored_mask & mask != 0,
+            HoldEvidence::KeptToken { mask } => before.is_some_and(|before| {
+                before.stored_mask & after.stored_mask & mask != 0 && is_extension(before, after)
+            }),
+        };
+        if is_found { Origin::Take } else { Origin::Write }
+    }
+}
+
+/// One key of a forwarded command.
+#[derive(Debug)]
+pub struct ObservedKey {
+    pub key: LockKey,
+    pub before: KeyRead,
+    pub after: KeyRead,
+    /// Set if the key is read under a number afterwards, and recorded.
+    pub epoch: Option<Arc<Epoch>>,
+    pub form: ReadForm,
+    /// A bit for each token that holds this node's lease, which saves reading the key before.
+    pub leased_tokens: u32,
+    /// That lease is a hash or sorted set.
+    pub is_leased_collection: bool,
+    /// With this evidence the key becomes a lock of this node.
+    pub hold_evidence: Option<HoldEvidence>,
+}
+
+impl ObservedKey {
+    pub fn unread(key: LockKey) -> ObservedKey {
+        let (before, after, form) = (KeyRead::Nothing, KeyRead::Nothing, ReadForm::Any);
+        ObservedKey {
+            key,
+            before,
+            after,
+            epoch: None,
+            form,
+            leased_tokens: 0,
+            is_leased_collection: false,
+            hold_evidence: None,
+        }
+    }
+
+    /// What has to be read after the command besides the numbered read, which shows all there is to a string.
+    pub(super) fn probe_after(&self) -> KeyRead {
+        if self.epoch.is_some() && self.after <= KeyRead::Value { KeyRead::Nothing } else { self.after }
+    }
+}
+
+/// The keys of one command, and the arguments that may be tokens.
+#[derive(Debug)]
+pub struct ObservedWrite {
+    pub keys: Vec<ObservedKey>,
+    pub tokens: Vec<Arc<[u8]>>,
+}
+
+/// What the reads have shown about one key. A read that was not made, or has failed, is `None`.
+#[derive(Debug, Default)]
+pub struct WriteEffect {
+    pub before: Option<KeyProbe>,
+    pub after: Option<KeyProbe>,
+    /// A bit for each token that the command has removed from a hash or sorted set.
+    pub released_holders: u32,
+    /// The upstream's error, if it has denied a read.
+    pub denial: Option<String>,
+}
+
+/// The numbered read of a key; `None` if it needs none, or the upstream has refused it.
+pub(super) type NumberedRead = Option<(KeyContent, Receipt)>;
+
+impl ObservedWrite {
+    /// The tokens whose bits are set in `mask`.
+    pub fn tokens_in(&self, mask: u32) -> impl Iterator<Item = &Arc<[u8]>> {
+        self.tokens.iter().enumerate().filter(move |(index, _)| mask >> index & 1 == 1).map(|(_, token)| token)
+    }
+
+    /// Records the numbered reads, which are in the order of the keys. Fails if this node has left the epoch of one.
+    pub(super) fn record(
+        &self,
+        leases: &LeaseRegistry,
+        (before, after): (ReadReplies, ReadReplies),
+        numbered: impl IntoIterator<Item = NumberedRead>,
+    ) -> Result<Vec<WriteEffect>> {
+        let (mut before, mut after) = (before.0.into_iter(), after.0.into_iter());
+        let (mut effects, mut outcome) = (Vec::with_capacity(self.keys.len()), Ok(()));
+        for (key, numbered) in self.keys.iter().zip(numbered) {
+            let mut effect = WriteEffect::default();
+            effect.before = key.before.parse(&self.tokens, &mut before, &mut effect.denial);
+            effect.after = key.probe_after().parse(&self.tokens, &mut after, &mut effect.denial);
+            let read = numbered.as_ref().map(|(content, _)| self.to_probe(content));
+            let released =
+                effect.after.as_ref().or(read.as_ref()).map_or(0, |after| self.released_tokens(key, &effect, after));
+            let was_collection = effect
+                .before
+                .as_ref()
+                .map_or(key.is_leased_collection, |before| before.is_collection() && before.left_ms.is_some());
+            effect.released_holders = if was_collection { released & token_mask(&self.tokens, is_token) } else { 0 };
+            match numbered.as_ref().zip(read.as_ref()) {
+                Some(((content, receipt), read)) => {
+                    let before = effect.before.as_ref();
+                    let origin = key.hold_evidence.map_or(Origin::Write, |evidence| evidence.to_origin(before, read));
+                    let left_ms = before.and_then(|before| before.left_ms).unwrap_or(0);
+                    let released = self.tokens_in(released).map(|token| (to_release(token), left_ms));
+                    outcome = outcome.and(leases.record(&key.key, (content.state(), origin), released, receipt));
+                }
+                None if key.epoch.is_some() && key.hold_evidence == Some(HoldEvidence::Exists) => {
+                    let mut ledger = leases.ledger(&key.key);
+                    if !ledger.has_lock(&key.key) {
+                        ledger.record_unreadable(&key.key, Origin::Take, leases.now());
+                    }
+                }
+                None => {}
+            }
+            effect.after = effect.after.or(read);
+            effects.push(effect);
+        }
+        outcome.map(|()| effects)
+    }
+
+    fn to_probe(&self, content: &KeyContent) -> KeyProbe {
+        let mut probe = KeyProbe { kind: content.kind, left_ms: content.left_ms, ..KeyProbe::default() };
+        match content.state() {
+            KeyState::Absent => {}
+            _ if content.kind == KeyKind::String => {
+                probe.stored_mask = token_mask(&self.tokens, |token| content.is_complete && token == content.bytes);
+                (probe.size, probe.value) = (1, Some(content.bytes.clone()));
+            }
+            _ => match Snapshot::parse(&content.bytes) {
+                Some(lock) => {
+                    probe.stored_mask = token_mask(&self.tokens, |token| lock.get(token).is_some());
+                    probe.size = lock.names().count() as u32;
+                }
+                // Nothing is known about its members.
+                None => (probe.kind, probe.size) = (KeyKind::Other, 1),
+            },
+        }
+        probe
+    }
+
+    /// A bit for each token that the key had, and that the command has removed. Replacing a string's value is no release.
+    fn released_tokens(&self, key: &ObservedKey, effect: &WriteEffect, after: &KeyProbe) -> u32 {
+        // A lock script of this node may have taken the key before it was read.
+        let has_next_holder = after.value.as_deref().and_then(LockValue::parse).is_some();
+        if !(after.kind == KeyKind::Absent || after.is_collection() || has_next_holder) {
+            return 0;
+        }
+        let before =
+            effect.before.as_ref().filter(|before| before.kind != KeyKind::Unknown && before.kind != KeyKind::Other);
+        before.map_or(key.leased_tokens, |before| before.stored_mask)
+            & !after.stored_mask
+            & token_mask(&self.tokens, can_identify_hold)
+    }
+}
+
+/// A client can also release a `LOCK.*` hold by its whole value.
+fn to_release(token: &[u8]) -> Release<'_> {
+    LockValue::parse(token).map_or(Release::Token(token), |hold| Release::Fenced(hold.fence))
+}

@@ -1,0 +1,234 @@
+//! Sends the reads around a client's forwarded command. The client gets its reply after they have been recorded.
+
+mod effect;
+mod probes;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::{join, join_all, try_join_all};
+use lockgate_core::domain::LockKey;
+use lockgate_core::fair::KeyProbe;
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::link::{CollectedReplies, Link, ReplyLoss};
+use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
+
+use self::effect::NumberedRead;
+pub use self::effect::{HoldEvidence, ObservedKey, ObservedWrite, WriteEffect};
+use self::probes::read_separately;
+pub use self::probes::{KeyRead, ReadReplies};
+use crate::error::{Result, StoreError};
+use crate::reclaim::{
+    KeyReader, ReadFailure, ReadForm, ReadOutcome, ReadRequest, ReclaimStore, finish_reads_of, read_behind,
+};
+use crate::reply::Reply;
+use crate::scripted::runner::ScriptRunner;
+
+/// A link collects a limited number of bytes for one callback, so the reads of many keys are sent in groups.
+const KEYS_PER_GROUP_MAX: usize = 32;
+
+/// One effect for each key, or what the client gets instead of the command's reply. That reply does not count if a recovery would undo
+/// the effect, or if a demoted master has answered.
+pub type WriteOutcome = Result<Vec<WriteEffect>, ReplyLoss>;
+
+impl ReclaimStore<'_> {
+    /// Runs `send`, which sends the command of `write` on `link`, between the reads of its keys.
+    pub fn send_observed(
+        &self,
+        (service, link): (&LinkCaller, &Rc<Link>),
+        write: Rc<ObservedWrite>,
+        send: impl FnOnce(),
+        on_outcome: impl FnOnce(WriteOutcome) + 'static,
+    ) {
+        finish_reads_of(link, write.keys.iter().map(|key| &key.key));
+        let collector = Rc::new(Collector {
+            runner: self.runner.clone(),
+            service: service.clone(),
+            link: link.clone(),
+            write,
+            replies: RefCell::default(),
+            open_parts: Cell::new(1),
+            on_outcome: Cell::new(Some(Box::new(on_outcome))),
+        });
+        collector.send_probes(|key| key.before, |replies| &mut replies.before);
+        send();
+        collector.send_probes(ObservedKey::probe_after, |replies| &mut replies.after);
+        collector.send_numbered_reads();
+        collector.finish_part();
+    }
+
+    /// Reads the keys of a command that will not be sent on a shared link. `service` returns Lockgate's own caller for a key.
+    pub async fn read_before(&self, write: &ObservedWrite, service: impl Fn(&LockKey) -> LinkCaller) -> ReadReplies {
+        probe_separately(write, |key| key.before, &service).await
+    }
+
+    /// Reads the keys of a command that has been answered, and records what they show.
+    pub async fn read_after(
+        &self,
+        write: &ObservedWrite,
+        before: ReadReplies,
+        service: impl Fn(&LockKey) -> LinkCaller,
+    ) -> WriteOutcome {
+        let numbered = write.keys.iter().map(async |key| read_numbered(self.runner, &service(&key.key), key).await);
+        let (after, numbered) =
+            join(probe_separately(write, ObservedKey::probe_after, &service), try_join_all(numbered)).await;
+        write.record(&self.runner.leases, (before, after), numbered.map_err(to_loss)?).map_err(to_loss)
+    }
+
+    /// Reads `keys` after a lock script has tried to take them with `token`, and records its grants. Only the first can be other than a string.
+    pub async fn read_after_attempt(
+        &self,
+        service: &LinkCaller,
+        keys: &[&LockKey],
+        token: &Arc<[u8]>,
+        epoch: Option<Arc<Epoch>>,
+    ) -> Result<Vec<Option<KeyProbe>>, CallError> {
+        let observed = |(index, key): (usize, &&LockKey)| ObservedKey {
+            key: (*key).clone(),
+            before: KeyRead::Nothing,
+            after: if index == 0 { KeyRead::Content(0) } else { KeyRead::ValueStart },
+            epoch: epoch.clone(),
+            form: ReadForm::Any,
+            leased_tokens: 0,
+            is_leased_collection: false,
+            hold_evidence: Some(HoldEvidence::StoredToken { mask: 1 }),
+        };
+        let write =
+            ObservedWrite { keys: keys.iter().enumerate().map(observed).collect(), tokens: vec![token.clone()] };
+        let effects = self.read_after(&write, ReadReplies::default(), |_| service.clone()).await;
+        let effects = effects.map_err(|_| CallError::Lost(MASTER_CHANGED_MESSAGE.into()))?;
+        Ok(effects.into_iter().map(|effect| effect.after).collect())
+    }
+}
+
+async fn probe_separately(
+    write: &ObservedWrite,
+    read_of: fn(&ObservedKey) -> KeyRead,
+    service: &impl Fn(&LockKey) -> LinkCaller,
+) -> ReadReplies {
+    let encode = |key: &ObservedKey| {
+        let mut requests = Vec::new();
+        read_of(key).encode(&key.key.name, &write.tokens, &mut requests);
+        (requests, service(&key.key))
+    };
+    read_separately(write.keys.iter().map(encode).collect()).await
+}
+
+async fn read_numbered(runner: &ScriptRunner, service: &LinkCaller, key: &ObservedKey) -> Result<NumberedRead> {
+    let Some(epoch) = &key.epoch else { return Ok(None) };
+    KeyReader { runner }.read_after_write(service, &key.key, epoch).await
+}
+
+fn to_loss(error: StoreError) -> ReplyLoss {
+    match error {
+        StoreError::Refused(refusal) => ReplyLoss::Refused(format!("-{refusal}").as_bytes().into()),
+        _ => ReplyLoss::Unknown(MASTER_CHANGED_MESSAGE.into()),
+    }
+}
+
+#[derive(Default)]
+struct Replies {
+    before: ReadReplies,
+    after: ReadReplies,
+    /// One for each key that has an epoch.
+    numbered: Vec<ReadOutcome>,
+}
+
+/// Collects the replies to the reads around one command on a link.
+struct Collector {
+    runner: Arc<ScriptRunner>,
+    service: LinkCaller,
+    link: Rc<Link>,
+    write: Rc<ObservedWrite>,
+    replies: RefCell<Replies>,
+    /// The groups of reads that are unanswered, and one more until all are sent.
+    open_parts: Cell<usize>,
+    on_outcome: Cell<Option<OnOutcome>>,
+}
+
+type OnOutcome = Box<dyn FnOnce(WriteOutcome)>;
+
+impl Collector {
+    fn send_probes(self: &Rc<Self>, read_of: fn(&ObservedKey) -> KeyRead, side: fn(&mut Replies) -> &mut ReadReplies) {
+        for keys in self.write.keys.chunks(KEYS_PER_GROUP_MAX) {
+            let mut requests = Vec::new();
+            let count: usize =
+                keys.iter().map(|key| read_of(key).encode(&key.key.name, &self.write.tokens, &mut requests)).sum();
+            if count == 0 {
+                continue;
+            }
+            let collector = self.begin_part();
+            let on_replies = move |replies: CollectedReplies<'_>| {
+                let mut raw = if let CollectedReplies::Complete(raw) = replies { raw } else { &[] };
+                side(&mut collector.replies.borrow_mut()).0.extend((0..count).map(|_| Reply::parse_next(&mut raw)));
+                collector.finish_part();
+            };
+            self.link.send_own(&requests, count as u32, Box::new(on_replies));
+        }
+    }
+
+    fn send_numbered_reads(self: &Rc<Self>) {
+        let request =
+            |key: &ObservedKey| Some(ReadRequest { key: key.key.clone(), form: key.form, epoch: key.epoch.clone()? });
+        let requests: Vec<ReadRequest> = self.write.keys.iter().filter_map(request).collect();
+        if !requests.is_empty() {
+            let collector = self.begin_part();
+            let on_read = move |outcomes| {
+                collector.replies.borrow_mut().numbered = outcomes;
+                collector.finish_part();
+            };
+            read_behind(&self.runner, &self.link, requests, Box::new(on_read));
+        }
+    }
+
+    fn begin_part(self: &Rc<Self>) -> Rc<Self> {
+        self.open_parts.update(|parts| parts + 1);
+        self.clone()
+    }
+
+    fn finish_part(self: &Rc<Self>) {
+        self.open_parts.update(|parts| parts - 1);
+        let Some(on_outcome) = (self.open_parts.get() == 0).then(|| self.on_outcome.take()).flatten() else { return };
+        let Replies { before, after, numbered } = self.replies.take();
+        let mut epochs = self.write.keys.iter().filter_map(|key| key.epoch.as_ref());
+        if let Some(epoch) = epochs.find(|epoch| !self.link.leads_to(epoch)).cloned() {
+            let this = self.clone();
+            // A link takes no request while it delivers replies.
+            tokio::task::spawn_local(async move { this.service.replace_stale_links(&this.link, &epoch) });
+            return on_outcome(Err(ReplyLoss::Unknown(MASTER_CHANGED_MESSAGE.into())));
+        }
+        let mut outcomes = numbered.into_iter();
+        let mut reads = Vec::with_capacity(self.write.keys.len());
+        let mut is_complete = true;
+        for key in &self.write.keys {
+            reads.push(match key.epoch.as_ref().and_then(|_| outcomes.next()) {
+                Some(Ok((number, content))) => {
+                    Some((content, self.runner.receipt(key.epoch.clone(), &key.key, number)))
+                }
+                Some(Err(ReadFailure::Lost(loss))) => return on_outcome(Err(loss)),
+                failure => {
+                    is_complete &= failure.is_none();
+                    None
+                }
+            });
+        }
+        if is_complete {
+            return on_outcome(self.write.record(&self.runner.leases, (before, after), reads).map_err(to_loss));
+        }
+        let this = self.clone();
+        tokio::task::spawn_local(async move {
+            let complete = async |(key, read): (&ObservedKey, NumberedRead)| match read {
+                None => read_numbered(&this.runner, &this.service, key).await,
+                read => Ok(read),
+            };
+            let reads: Result<Vec<_>> =
+                join_all(this.write.keys.iter().zip(reads).map(complete)).await.into_iter().collect();
+            on_outcome(
+                reads.and_then(|reads| this.write.record(&this.runner.leases, (before, after), reads)).map_err(to_loss),
+            );
+        });
+    }
+}

@@ -1,0 +1,35 @@
+-- Runs a script, which the loader supplies as the module `script`, and gives its effect a number from the fence counter.
+-- KEYS: those of the script, then the counter. While the slot is moving there may be only the lock.
+-- ARGV: those of the script, then the terms of lib/number.lua
+-- Returns: an error as it is, or {number, the script's reply}. The number is 0 if nothing has changed, and 1 if none could be taken.
+local UNCHANGED, NO_NUMBER = 0, 1
+local FENCE_MIN, AHEAD_MAX_US = 1e15, 2 ^ 52
+
+local terms = table.remove(ARGV)
+local counter = KEYS[2] and table.remove(KEYS)
+local reply = require('script')
+
+if type(reply) == 'table' then
+  if reply.err then return reply end
+  -- A script whose reply has one element for each key says itself whether it needs a number.
+  local needs_number, status = reply.needs_number, reply[1]
+  if needs_number == nil then
+    needs_number = not (status == 'held' or status == 0 or status == 'in the way' or status == 'no lock' or status == nil)
+  end
+  if not needs_number then return {UNCHANGED, reply} end
+elseif type(reply) == 'number' then
+  -- A new fence is a number already.
+  if reply > FENCE_MIN then return {reply, reply} end
+  if reply <= 0 then return {UNCHANGED, reply} end
+end
+if not counter then return {NO_NUMBER, reply} end
+
+-- The usual case loads no module, because Redis creates a module's functions anew on every call.
+if redis.acl_check_cmd and redis.acl_check_cmd('INCR', counter) then
+  local number = redis.pcall('INCR', counter)
+  local lead = type(number) == 'number' and number - terms:sub(1, 16)
+  if lead and lead >= 0 and lead < AHEAD_MAX_US then return {number, reply} end
+end
+-- The script may have written, so this must not fail.
+local has_run, number = pcall(require('lib.number').take, counter, terms)
+return {has_run and type(number) == 'number' and number or NO_NUMBER, reply}
