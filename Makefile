@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 # Tests that run side by side disturb each other's timers.
 .NOTPARALLEL:
-.PHONY: help run build install uninstall deb static test test-extra test-all test-release test-budgets test-long test-repeat lint audit bench bench-tools docker clean
+.PHONY: help run build install uninstall deb static test test-extra test-all test-release test-latest-release test-budgets test-long test-repeat lint audit bench bench-tools docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet, and where the set-up puts cargo-nextest.
 export PATH := $(PATH):$(HOME)/.cargo/bin:$(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-tools/cargo-nextest/bin
@@ -14,7 +14,7 @@ LISTEN ?= 127.0.0.1:7379
 DRIVER = --locked --manifest-path bench/driver/Cargo.toml --target-dir target/driver
 
 help: ## Say what there is
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 22
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 28
 
 run: ## Install what is missing, build the release, serve with the embedded upstream
 	@scripts/setup-run.sh
@@ -56,6 +56,14 @@ test-release: ## Build the released commits and run each beside today's build
 	@scripts/setup-tests.sh
 	@scripts/build-released.sh target/released
 	$(CARGO) test --locked --workspace --profile suite --test release -- --include-ignored --skip record_fixtures
+
+# The module of the latest release in the release test.
+LATEST_RELEASE = $(shell sed -nE 's/^release!.([a-z0-9_]+),.*/\1/p' tests/release/main.rs | tail -n 1)
+
+test-latest-release: ## Build only the latest released commit, and run the tests that need its binary
+	@scripts/setup-tests.sh
+	@scripts/build-released.sh target/released $(LATEST_RELEASE)
+	$(CARGO) test --locked --workspace --profile suite --test release -- --ignored --skip record_fixtures $(LATEST_RELEASE)::
 
 test-budgets: ## Count the instructions of the hot paths, and compare them with their budgets
 	@scripts/setup-budgets.sh

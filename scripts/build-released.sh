@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Extracts each released commit into FOLDER/COMMIT and builds it there, for `make test-release`.
+# Extracts each released commit into FOLDER/COMMIT and builds it there, for `make test-release`. With a MODULE such as format_2, only that one.
 # shellcheck source=scripts/lib.sh
 source "$(dirname "$0")/lib.sh"
 
-parent=${1:?usage: build-released.sh FOLDER}
-commits=$(sed -nE 's/^release!\(.*"([0-9a-f]+)".*/\1/p' tests/release/main.rs)
-[ -n "$commits" ] || die "tests/release/main.rs lists no release"
+parent=${1:?usage: build-released.sh FOLDER [MODULE]}
+module=${2:-[a-z0-9_]+}
+commits=$(sed -nE 's/^release!\('"$module"',.*"([0-9a-f]+)".*/\1/p' tests/release/main.rs)
+[ -n "$commits" ] || die "tests/release/main.rs lists no such release"
 
 need_rust
 for commit in $commits; do

@@ -1,4 +1,4 @@
-//! Today's client packages in front of a released node, which has no `ASYNC`.
+//! Today's client packages in front of a node of format 2 or earlier, which has no `ASYNC`.
 
 use crate::Release;
 use crate::builds::Build;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::Release;
 use crate::builds::{Build, await_waiters, format_of};
 use crate::fixtures::{bytes, includes, latin1, mask_ids, to_json};
-use crate::two_nodes::enqueue;
+use crate::two_nodes::{await_reply, enqueue};
 use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, Wire, eventually, poll_until};
 
 /// A lease that outlasts the fixtures, in ms.
@@ -187,7 +187,15 @@ fn try_store(release: &Release, build: &Build, topology: Topology) -> Option<Val
             groups(release, topology).iter().all(|key| members(key) == Some(2 * MEMBERS_PER_HOLD))
         };
         let is_settled = |dump: &Value| has_locks(dump) && has_groups(dump);
-        (topology != Topology::Quorum || dumps.iter().all(is_settled)).then_some(dumps)
+        let has_mark = |dump: &Value| {
+            let roster = dump["keys"].as_object().unwrap().iter().find(|(key, _)| companion_kind(key) == Some("nodes"));
+            roster.is_some_and(|(_, roster)| roster["value"].as_object().unwrap().keys().any(|field| is_mark(field)))
+        };
+        let is_complete = match topology {
+            Topology::Quorum => dumps.iter().all(is_settled),
+            _ => release.format < 3 || dumps.iter().all(has_mark),
+        };
+        is_complete.then_some(dumps)
     })?;
     Some(json!({ "format": format_of(&node), "servers": servers }))
 }
@@ -196,7 +204,7 @@ pub fn run_id(server: &RedisServer) -> String {
     server.side_wire().run("INFO server").text().split_once("run_id:").unwrap().1[..40].to_owned()
 }
 
-fn dump(server: &RedisServer) -> Value {
+pub fn dump(server: &RedisServer) -> Value {
     let mut wire = server.side_wire();
     wire.run("HELLO 3");
     let keys = to_json(&wire.run("KEYS *"));
@@ -217,7 +225,7 @@ fn dump(server: &RedisServer) -> Value {
 }
 
 /// Loads the dumps as if these servers had been running all along.
-fn restore(servers: &[RedisServer], dumps: &[Value]) {
+pub fn restore(servers: &[RedisServer], dumps: &[Value]) {
     let renamed: Vec<_> = dumps.iter().zip(servers).map(|(dump, server)| (&dump["run_id"], run_id(server))).collect();
     let text = |value: &Value| {
         let rename = |text: String, (old, new): &(&Value, String)| text.replace(old.as_str().unwrap(), new);
@@ -300,6 +308,13 @@ pub fn a_recovery_waits_for_the_node_in_a_stored_roster(release: &Release) {
     assert!(record.text().starts_with("silent "), "{record:?}");
 }
 
+pub fn the_leases_in_the_mark_of_a_crashed_node_count_as_unprotected(release: &Release) {
+    let (servers, url) = Topology::Single.start();
+    restore(&servers, release.fixtures().read_json(&Topology::Single.fixture())["servers"].as_array().unwrap());
+    let node = Build::today().serve(&url, "nodes = { heartbeat = '200ms', timeout = '1s' }");
+    await_reply(&node, "LOCK.HEALTH", |health| health.field("unprotected_locks").int() > 0);
+}
+
 /// The kind of a companion key, such as `q` for `lockgate:q:job`; `None` for a user's key.
 fn companion_kind(key: &str) -> Option<&str> {
     key.strip_prefix("lockgate:")?.split(':').next()
@@ -309,25 +324,40 @@ fn entries(stored: &Value) -> impl Iterator<Item = (&String, &Value)> {
     stored["servers"].as_array().unwrap().iter().flat_map(|server| server["keys"].as_object().unwrap())
 }
 
-/// A released node skips the fields of a roster that it does not know.
-fn without_new_fields(entry: &Value) -> Value {
+fn is_mark(roster_field: &str) -> bool {
+    roster_field.starts_with("mark:")
+}
+
+/// The entry without the fields of a roster that the release skips, and with each number of a mark as `#`.
+fn as_read_by(release: &Release, entry: &Value) -> Value {
     let mut entry = entry.clone();
-    let is_new = |field: &str| field.starts_with("mark:") || field == "first_round";
-    entry["value"].as_object_mut().into_iter().for_each(|fields| fields.retain(|field, _| !is_new(field)));
+    let Some(fields) = entry["value"].as_object_mut() else { return entry };
+    if release.format < 3 {
+        fields.retain(|field, _| !is_mark(field) && field != "first_round");
+    }
+    let is_number = |word: &str| word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    for (_, mark) in fields.iter_mut().filter(|(field, _)| is_mark(field)) {
+        let words = mark.as_str().unwrap().split(' ').map(|word| if is_number(word) { "#" } else { word });
+        *mark = words.collect::<Vec<_>>().join(" ").into();
+    }
     entry
 }
 
-/// A released node reads these keys. Later formats may only add kinds of companion keys that it does not use on that topology, and fields
-/// of the roster.
+/// A released node reads these keys. Later formats may only add kinds of companion keys that it does not use on that topology, fields of the
+/// roster, and the fence counters of further slots.
 pub fn what_the_release_stored_is_stored_in_the_same_form(release: &Release) {
     for topology in TOPOLOGIES {
         let released = release.fixtures().read_json(&topology.fixture());
         let released_kinds: BTreeSet<_> = entries(&released).map(|(key, _)| companion_kind(key)).collect();
+        let is_compared = |key: &str| match companion_kind(key) {
+            Some("fence") => entries(&released).any(|(released_key, _)| released_key == key),
+            kind => released_kinds.contains(&kind),
+        };
         let forms = |stored: &Value| -> BTreeSet<String> {
             entries(stored)
-                .filter(|(key, _)| released_kinds.contains(&companion_kind(key)))
+                .filter(|(key, _)| is_compared(key))
                 .map(|(key, entry)| {
-                    mask_ids(&format!("{key:?} {}", without_new_fields(entry).to_string().replace("\\u001f", "|")))
+                    mask_ids(&format!("{key:?} {}", as_read_by(release, entry).to_string().replace("\\u001f", "|")))
                 })
                 .collect()
         };

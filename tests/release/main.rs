@@ -13,6 +13,7 @@ mod interface;
 mod keyspace;
 mod messages;
 mod reclaim;
+mod stopped_node;
 #[macro_use]
 mod suites;
 mod two_nodes;
@@ -24,13 +25,18 @@ pub struct Release {
     commit: &'static str,
 }
 
-// Each line has a module name, the format, the commit and the suites that apply. `scripts/build-released.sh` reads the commits from here.
-release!(format_1, 1, "adf7ccf", [every_format, only_format_1]);
-release!(format_2, 2, "a039374", [every_format, since_format_2]);
+// Each line has a module name, the format, the commit and the suites that apply. `scripts/build-released.sh` and the Makefile read these
+// lines, and take the last for the latest release.
+release!(format_1, 1, "adf7ccf", [every_format, only_format_1, before_format_3]);
+release!(format_2, 2, "a039374", [every_format, since_format_2, before_format_3]);
+release!(format_3, 3, "07987175", [every_format, since_format_2, since_format_3]);
 
 fn record_fixtures(release: &Release) {
     interface::record(release);
     files::record(release);
     keyspace::record(release);
     messages::record(release);
+    if release.format >= 3 {
+        stopped_node::record(release);
+    }
 }

@@ -82,6 +82,11 @@ impl Message {
         &self.body[if self.body[0] == "ask" { 2 } else { 0 }]
     }
 
+    /// The key that a question is about.
+    fn key(&self) -> Option<&String> {
+        self.body.get(FIRST_ARGUMENT - 1)
+    }
+
     fn answers(&self, question: &Message) -> bool {
         self.kind() == "answer"
             && question.body[0] == "ask"
@@ -200,11 +205,13 @@ impl RecordedNode {
         Message::open(&payload)
     }
 
-    /// The longest recorded answer to a question of that kind.
+    /// The longest recorded answer to a question of that kind, about the same key if there is one.
     fn answer(&mut self, question: &Message) {
         let asked = self.recording.iter().filter(|sent| sent.from == question.from && sent.kind() == question.kind());
-        let answers = asked.filter_map(|asked| self.recording.iter().find(|sent| sent.answers(asked)));
-        if let Some(mut body) = answers.map(|answer| answer.body.clone()).max_by_key(Vec::len) {
+        let exchanges =
+            asked.filter_map(|asked| Some((asked, self.recording.iter().find(|sent| sent.answers(asked))?)));
+        let best = exchanges.max_by_key(|(asked, answer)| (asked.key() == question.key(), answer.body.len()));
+        if let Some(mut body) = best.map(|(_, answer)| answer.body.clone()) {
             body[1].clone_from(&question.body[1]);
             self.send(body);
         }
@@ -293,6 +300,9 @@ pub fn the_leases_that_a_released_node_passed_on_are_reclaimed(release: &Release
 /// One-way messages with further arguments at their end. Released nodes read arguments by position, and ignore the rest.
 const EXTENDED: [&str; 2] = ["poller", "size"];
 
+/// Questions that today's build asks only of released nodes. The tests beside their binaries show that they understand them.
+const FOR_RELEASES_ONLY: [&str; 1] = ["leases"];
+
 /// Later formats may add kinds of questions, but a released node must understand those that it knows.
 pub fn the_questions_of_the_release_keep_their_form(release: &Release) {
     let (released, today) = (
@@ -308,7 +318,7 @@ pub fn the_questions_of_the_release_keep_their_form(release: &Release) {
         };
         match today.get(kind) {
             Some(forms) => assert!(forms.iter().any(is_kept), "keep the form of {known:#?} instead of {forms:#?}"),
-            None => assert!(OCCASIONAL.contains(&kind), "keep asking {kind:?}"),
+            None => assert!(OCCASIONAL.contains(&kind) || FOR_RELEASES_ONLY.contains(&kind), "keep asking {kind:?}"),
         }
     }
 }

@@ -52,7 +52,6 @@ macro_rules! every_format {
             messages::the_questions_of_the_release_keep_their_form,
         }
         with_released_binary! {
-            client_packages::the_packages_say_that_a_released_node_is_too_old,
             files::the_sample_configurations_of_the_release_still_load,
             two_nodes::a_released_node_and_todays_cooperate,
             two_nodes::a_released_node_and_todays_exclude_each_other_under_load,
@@ -79,6 +78,24 @@ macro_rules! since_format_2 {
         with_released_binary! {
             reclaim::a_released_node_and_todays_reclaim_their_locks_together,
             reclaim::either_build_passes_its_leases_to_the_other_when_it_stops,
+        }
+    };
+}
+
+macro_rules! before_format_3 {
+    () => {
+        with_released_binary! {
+            client_packages::the_packages_say_that_a_released_node_is_too_old,
+        }
+    };
+}
+
+macro_rules! since_format_3 {
+    () => {
+        with_fixtures! {
+            keyspace::the_leases_in_the_mark_of_a_crashed_node_count_as_unprotected,
+            stopped_node::a_stored_family_is_detected_from_its_first_acquire,
+            stopped_node::the_leases_that_a_released_node_stored_are_reclaimed,
         }
     };
 }

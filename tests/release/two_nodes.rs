@@ -9,6 +9,8 @@ pub const SECRET: &str = "the secret of the release test";
 /// Lock values as a library chooses them.
 pub const TOKEN: &str = "5f2b8c1e9d4a47b3a6c0";
 const OTHER_TOKEN: &str = "0c6a3b74a4d9e1c8b2f5";
+pub const RELEASE_SCRIPT: &str =
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
 pub fn config(id: &str) -> String {
     format!(
@@ -32,6 +34,11 @@ pub fn enqueue(node: &Lockgate, line: &str, waiters: i64) -> Wire {
     wire
 }
 
+#[track_caller]
+pub fn await_family(node: &Lockgate, glob: &str) {
+    await_reply(node, "LOCK.STATS", |stats| stats.field("detected_families").items().contains(&Reply::bulk(glob)));
+}
+
 /// The owners in a reply to `LOCK.QUEUE`.
 pub fn owners(queue: &Reply) -> Vec<Reply> {
     queue.items().iter().map(|waiter| waiter.field("owner")).collect()
@@ -49,6 +56,10 @@ pub fn cooperate(release: &Release, url: &str, a: &Build, b: &Build) {
         name_clients(&a, &b);
         order_pollers(&a, &b);
         freeze(&a, &b);
+    }
+    if release.format >= 3 {
+        detect_a_family(&a, &b);
+        poll_behind_a_waiter(&a, &b);
     }
     if url.starts_with("redis://") {
         raise_fences(&a, &b);
@@ -188,6 +199,45 @@ fn freeze(a: &Lockgate, b: &Lockgate) {
     }
     assert_eq!(b.wire().run("LOCK.THAW thawed:*"), Reply::Int(1));
     await_reply(a, "LOCK.ACQUIRE thawed:1 ann", |reply| matches!(reply, Reply::Int(_)));
+}
+
+/// One node sees the token being stored, and the other sees it being released.
+fn detect_a_family(a: &Lockgate, b: &Lockgate) {
+    let rules = "[{ match = 'lock:*', wait = '10m' }, { match = 'fair:*', fair = true }, \
+        { match = 'order:*', fair = true, detect = true }]";
+    eventually("both nodes have the rule", || {
+        (a.wire().call(&["LOCK.CONFIG", "SETALL", "lock_keys", rules]) == b"+OK\r\n").then_some(())
+    });
+    let take = |key: &str| assert_eq!(b.wire().run(&format!("SET {key} {TOKEN} NX PX 600000")).text(), "OK");
+    let release = |key: &str| assert_eq!(a.wire().call(&["EVAL", RELEASE_SCRIPT, "1", key, TOKEN]), b":1\r\n");
+    take("order:1");
+    release("order:1");
+    [a, b].iter().for_each(|node| await_family(node, "order:*"));
+    // Only the granting node knows that this string is a lock.
+    take("order:2");
+    eventually("the other node's lock is listed", || {
+        Admin::of(a).ask("GET", "/api/locks?match=order:*&count=1000").body.contains("order:2").then_some(())
+    });
+    release("order:2");
+    await_reply(a, "LOCK.HISTORY order:2", |events| {
+        events.items().iter().any(|entry| entry.field("event") == Reply::bulk("released"))
+    });
+}
+
+/// A library retries with `SET NX` for a lock that has a native waiter on the other node.
+fn poll_behind_a_waiter(a: &Lockgate, b: &Lockgate) {
+    a.wire().run("LOCK.ACQUIRE fair:2 ann TTL 600000").int();
+    let mut bob = enqueue(b, "LOCK.ACQUIRE fair:2 bob WAIT 600000 TTL 600000", 1);
+    let mut poller = a.wire();
+    let attempt = format!("SET fair:2 {TOKEN} NX PX 600000");
+    eventually("the poller is listed", || {
+        assert_eq!(poller.run(&attempt), Reply::Nil);
+        (b.wire().run("LOCK.INFO fair:2").maybe_field("waiters") == Some(Reply::Int(2))).then_some(())
+    });
+    a.wire().releases("fair:2", "ann");
+    bob.expect_grant();
+    bob.releases("fair:2", "bob");
+    eventually("the poller gets the lock", || (poller.run(&attempt) != Reply::Nil).then_some(()));
 }
 
 /// A new replication ID looks like a failover.

@@ -1,6 +1,7 @@
 //! Everything that a program can rely on, as one line per fact. Today's build must have every line that the released one had.
 
 mod format_2;
+mod format_3;
 
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -119,6 +120,9 @@ fn collect(release: &Release, build: &Build) -> BTreeSet<String> {
     quorum_metrics(&mut facts, build);
     if release.format >= 2 {
         format_2::collect(&mut facts, build);
+    }
+    if release.format >= 3 {
+        format_3::collect(&mut facts, build);
     }
     facts.0
 }

@@ -1,0 +1,65 @@
+//! What the last node leaves on the upstream when it stops: the families that it has detected, and the names of its locks.
+
+use serde_json::json;
+
+use crate::Release;
+use crate::builds::{Build, stop};
+use crate::keyspace::{CENTURY, dump, restore};
+use crate::two_nodes::{RELEASE_SCRIPT, TOKEN, await_family, await_reply};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually};
+
+const FIXTURE: &str = "keyspace-stopped.json";
+const CONFIG: &str = "max_ttl = '876000h'\n\
+    lock_keys = [{ match = 'lock:*' }, { match = 'pr/*', set_acquires = true }, { match = '*', fair = true }]";
+/// A native, a declared and a detected lock, and one without an expiry.
+const LOCKS: [&str; 4] = ["job", "lock:plain", "order:2", "pr/1"];
+
+pub fn record(release: &Release) {
+    let server = RedisServer::start();
+    let node = Build::released(release).serve(&server.url(), CONFIG);
+    let mut wire = node.wire();
+    wire.run(&format!("SET order:1 {TOKEN} NX PX 600000"));
+    assert_eq!(wire.call(&["EVAL", RELEASE_SCRIPT, "1", "order:1", TOKEN]), b":1\r\n");
+    await_family(&node, "order:*");
+    wire.run(&format!("LOCK.ACQUIRE job ann TTL {CENTURY}")).int();
+    for key in ["lock:plain", "order:2"] {
+        assert_eq!(wire.run(&format!("SET {key} {TOKEN} NX PX {CENTURY}")).text(), "OK");
+    }
+    assert_eq!(wire.run("SET pr/1 ann").text(), "OK");
+    eventually("the family is stored", || (server.wire().run("EXISTS lockgate:detected").int() == 1).then_some(()));
+    stop(node);
+    release.fixtures().write_json(FIXTURE, &dump(&server));
+}
+
+fn serve_after_stop(release: &Release) -> (RedisServer, Lockgate) {
+    let server = RedisServer::start();
+    let mut stored = release.fixtures().read_json(FIXTURE);
+    // A family is forgotten after 30 days without a lock, so its time of use becomes the present.
+    let now_s = server.wire().run("TIME").items()[0].text();
+    let detected = stored["keys"]["lockgate:detected"]["value"].as_object_mut().unwrap();
+    for (_, used_at_s) in detected.iter_mut().filter(|(field, _)| field.starts_with("family:")) {
+        *used_at_s = json!(now_s);
+    }
+    restore(std::slice::from_ref(&server), &[stored]);
+    let node = Build::today().serve(&server.url(), CONFIG);
+    (server, node)
+}
+
+pub fn a_stored_family_is_detected_from_its_first_acquire(release: &Release) {
+    let (_server, node) = serve_after_stop(release);
+    await_family(&node, "order:*");
+    assert_eq!(node.wire().run(&format!("SET order:3 {TOKEN} NX PX 600000")).text(), "OK");
+    await_reply(&node, "LOCK.LIST 0 MATCH order:3 COUNT 1000", |page| page.items()[1].items().len() == 1);
+}
+
+pub fn the_leases_that_a_released_node_stored_are_reclaimed(release: &Release) {
+    let (mut server, _node) = serve_after_stop(release);
+    let values = |server: &RedisServer| server.wire().run(&format!("MGET {}", LOCKS.join(" ")));
+    let held = values(&server);
+    assert!(!held.items().contains(&Reply::Nil), "{held:?}");
+    eventually("the list is taken over", || {
+        server.wire().run("KEYS lockgate:leases:*").items().is_empty().then_some(())
+    });
+    server.restart_empty();
+    eventually("the locks are back", || (values(&server) == held).then_some(()));
+}
