@@ -1,119 +1,143 @@
-/* Clients' calls. Any client can use any node. A call runs on the master in one step, and its reply is handled in another. */
+/* The calls of clients. A node has one at a time. A lock script is one step, and any other write is three: write, INCR and read. */
 
-#define is_admitted (self.life == RUNNING && self.call.kind == NO_CALL && (self.is_open || (!hold_calls && master.exists)))
-/* The nodes start out alike, so the first call goes to node 0. */
-#define may_call (is_admitted && calls < CALLS && (calls > 0 || me == 0))
-#define may_change_lease (may_call && (is_confirmed(me) || !stop_unconfirmed))
-#define has_live_hold (master.key && holds[master.key].status == LIVE)
-#define has_current_hold (own.kind == FENCED_LEASE && own.hold == master.key)
-#define is_fence_doubtful (fence_of(master.key) < self.min_trusted_fence)
-/* A hold that has come back keeps its fence if nobody knew of the missed node, or through the node that has restored it. */
-#define may_keep_old_fence (master.has_missed_unknown_node || (has_current_hold && is_fence_doubtful))
-#define may_repeat (master.key && found_token == NO_TOKEN && holds[master.key].status != PENDING && (has_live_hold || !may_keep_old_fence))
+#define may_serve (self.step == OPEN && self.epoch >= self.confirmed_from)
+/* To save states: the nodes are alike, so the first call goes through the first. In the last epoch, calls matter only beside a late node. */
+#define is_of_interest ((calls > 0 || me == 0) && (self.epoch < FAILOVERS || (SILENCES && master.silent)))
+#define may_call (may_serve && self.call.stage == 0 && calls < CALLS && is_of_interest)
 
-inline run_request(kind_, hold_) {
-    now = now + (SHARED || UNIQUE);
-    self.call.kind = kind_;
-    self.call.hold = hold_;
-    self.call.epoch = self.epoch;
-    self.call.sent_at = now;
-    self.call.found = (kind_ == READ -> master.key : 0);
-    self.call.is_extended = master.is_extended;
-    forfeit_unprotected_holds();
-    holds[hold_].status = PENDING
+inline end_call(n) {
+    nodes[n].call.stage = 0;
+    nodes[n].call.number = 0;
+    nodes[n].call.takes = false;
+    nodes[n].call.write = 0;
+    erase(nodes[n].call.released);
+    erase(nodes[n].call.early_read)
 }
 
-inline set_key(hold_, is_extended_) {
-    master.key = hold_;
-    master.is_extended = is_extended_
-}
-
-inline write_new_hold(token_) {
-    hold_count++;
-    holds[hold_count].token = token_;
-    holds[hold_count].epoch = self.epoch;
-    set_key(hold_count, false)
-}
-
-inline grant(token_) {
-    calls++;
-    write_new_hold(token_);
-    printf("- node %d writes hold %d (token %d) in epoch %d\n", me, hold_count, holds[hold_count].token, self.epoch);
-    run_request(LEASE, hold_count)
-}
-
-/* The owner of the key's value asks again, whether or not its hold has ended. */
-inline repeat() {
-    calls++;
-    printf("- the owner of hold %d asks node %d again in epoch %d\n", master.key, me, self.epoch);
+inline keep_record(number_, found, is_taken) {
     if
-    :: is_fence_doubtful && !has_current_hold && renew_doubtful_fences -> holds[master.key].status = VOID; write_new_hold(NO_TOKEN)
-    :: else
-    fi;
-    run_request(LEASE, master.key)
+    :: found.value > 0 || record_absence ->
+        own.kind = (found.value == 0 -> ABSENT : (is_taken || own.kind == LOCK -> LOCK : UNCLAIMED));
+        own.number = number_;
+        own.absent_number = (found.value == 0 -> number_ : own.absent_number);
+        own.is_expired = false;
+        own.read_at = writes;
+        copy(own.state, found)
+    :: else -> forget(own)
+    fi
+}
+
+inline count_call() {
+    calls++;
+    add_write();
+    master.written_at = writes;
+    master.has_direct_lock = false
+}
+
+inline take(value_) {
+    master.key.value = value_;
+    master.key.hold = writes + 1
+}
+
+inline end_script() {
+    count_call();
+    keep_record(master.counter, master.key, true);
+    end_holds_except(master.key.hold);
+    acknowledge(writes)
+}
+
+inline acquire_natively() {
+    master.counter++;
+    printf("- node %d grants fence %d\n", me, master.counter);
+    highest_fence = master.counter;
+    take(master.counter);
+    end_script();
+    acknowledge_grant(writes)
+}
+
+inline extend_natively() {
+    master.counter++;
+    printf("- node %d extends fence %d under number %d\n", me, master.key.value, master.counter);
+    master.key.expiry = !master.key.expiry;
+    end_script()
+}
+
+inline release_natively() {
+    master.counter++;
+    printf("- node %d releases fence %d under number %d\n", me, master.key.value, master.counter);
+    self.released_fence = max(self.released_fence, master.key.value);
+    self.fence_released_at = master.counter;
+    released = released | member(master.key.hold);
+    erase(master.key);
+    end_script()
+}
+
+inline forward() {
+    count_call();
+    self.call.stage = WRITTEN;
+    self.call.write = writes;
+    when(!read_after_number, copy(self.call.early_read, master.key))
+}
+
+inline set_nx(token) {
+    printf("- node %d forwards SET NX of token %d: %d\n", me, token, is_free);
+    when(is_free, take(token); self.call.takes = true);
+    forward()
+}
+
+inline release_with_token() {
+    printf("- node %d forwards the release of token %d\n", me, master.key.value);
+    copy(self.call.released, master.key);
+    erase(master.key);
+    forward()
 }
 
 inline extend() {
-    calls++;
-    printf("- node %d extends hold %d in epoch %d\n", me, master.key, self.epoch);
-    master.is_extended = true;
-    run_request((found_token == NO_TOKEN -> LEASE : READ), master.key)
+    master.key.expiry = !master.key.expiry;
+    printf("- node %d forwards a PEXPIRE to expiry %d\n", me, master.key.expiry);
+    forward()
 }
 
-inline release() {
-    calls++;
-    printf("- node %d releases hold %d in epoch %d\n", me, master.key, self.epoch);
-    e = master.key;
-    set_key(0, false);
-    run_request((holds[e].token == NO_TOKEN -> END : READ), e)
+inline delete() {
+    printf("- node %d forwards a DEL\n", me);
+    erase(master.key);
+    forward()
 }
 
-inline release_directly() {
-    calls++;
-    printf("- hold %d is deleted around Lockgate in epoch %d\n", master.key, self.epoch);
-    holds[master.key].status = VOID;
-    set_key(0, false)
+inline set_data() {
+    printf("- node %d forwards a SET of data\n", me);
+    master.key.value = DATA;
+    forward()
 }
 
-inline read_key() {
-    printf("- node %d finds hold %d in epoch %d\n", me, master.key, self.epoch);
+inline take_number() {
+    master.counter++;
+    printf("- node %d gets number %d\n", me, master.counter);
+    self.call.number = master.counter;
+    self.call.stage = NUMBERED
+}
+
+inline read_and_acknowledge() {
     if
-    :: master.key && (holds[master.key].status == PENDING || holds[master.key].status == VOID) -> excuse_hidden_releases()
+    :: read_after_number -> keep_record(self.call.number, master.key, self.call.takes)
+    :: else -> keep_record(self.call.number, self.call.early_read, self.call.takes)
+    fi;
+    printf("- node %d reads value %d with expiry %d, and answers its client\n", me, own.state.value, own.state.expiry);
+    if
+    :: self.call.released.value > 0 && (self.call.released.value != own.state.value || !log_only_gone_tokens) ->
+        self.token_released_at[self.call.released.value] = self.call.number;
+        released = released | member(self.call.released.hold)
     :: else
     fi;
-    run_request(READ, 0)
+    when(self.call.takes, acknowledge_grant(self.call.write));
+    end_holds_except(master.key.hold);
+    acknowledge(self.call.write);
+    end_call(me)
 }
 
-inline end_call(status_) {
-    holds[self.call.hold].status = (self.call.hold -> status_ : PENDING);
-    self.call.kind = NO_CALL; self.call.hold = 0; self.call.found = 0; self.call.epoch = 0; self.call.sent_at = 0;
-    self.call.is_extended = false; self.call.is_delayed = false
-}
-
-#define is_extension (self.call.kind == READ && self.call.hold && self.call.found)
-
-inline handle_reply() {
-    if
-    :: self.call.epoch != self.epoch /* only without reject_late_replies */
-    :: else ->
-        if
-        :: self.call.kind == LEASE -> record_lease(self.call.hold)
-        :: self.call.kind == END && record_releases -> record_end(self.call.hold)
-        :: self.call.kind == READ && (observe_forwarded_writes || !self.call.hold) -> record_read()
-        :: else
-        fi
-    fi;
-    if
-    /* The grant is refused. It is not undone here, because that can fail. */
-    :: self.call.kind == LEASE && !is_confirmed(me) && stop_unconfirmed -> end_call(VOID)
-    :: self.call.kind == LEASE && (is_confirmed(me) || !stop_unconfirmed) ->
-        printf("- node %d acknowledges hold %d\n", me, self.call.hold);
-        check_acknowledged_lease(self.call.hold);
-        holds[self.call.hold].witness = me;
-        holds[self.call.hold].is_extended = self.call.is_extended;
-        masters[self.call.epoch].kept = self.call.hold;
-        end_call(LIVE)
-    :: is_extension -> holds[self.call.hold].is_extended = true; end_call(LIVE)
-    :: else -> holds[self.call.hold].witness = (self.call.hold -> me : 0); end_call((overlaps_late_round || !is_confirmed(me) -> VOID : RELEASED))
-    fi
+inline take_directly() {
+    printf("- a direct client takes the key in epoch %d\n", self.epoch);
+    master.has_direct_lock = true;
+    master.is_redone = false;
+    master.key.value = DIRECT_TOKEN
 }

@@ -1,160 +1,179 @@
-/* A node's part in a recovery. Follows roster.rs in crates/core/src/reclaim, and round.rs and recovery.rs in crates/engine/src/reclaim.
- * A new round sets all phases to EXPECTED, so a node's phase in the roster also says whether it has to join again. */
+/* A round. A node decides and writes in one step, which can come at any time after the others have marked it silent. */
 
-#define is_recovering (self.life == RUNNING && !self.is_open && !self.unsent_phase)
-#define is_in_round (own_phase >= NOTED && own_phase <= DONE)
+#define is_silent(n) (master.silent & member(n))
+#define has_reached(n, phase_) (n >= NODES || is_silent(n) || master.phase[n] >= phase_)
+#define all_reached(phase_) (has_reached(0, phase_) && has_reached(1, phase_) && has_reached(2, phase_))
 
-inline start_round() {
-    printf("- node %d starts a round\n", me);
-    master.min_trusted_fence = max(min_trusted_fence_of(master), self.min_trusted_fence);
-    master.is_late = self.saw_late;
-    if
-    :: !master.has_round && (master.has_roster || self.has_failed_over) -> master.first_fence = first_fence_of(self.epoch)
-    :: else
-    fi;
-    master.known = 0;
-    master.has_roster = true;
-    master.has_round = true;
-    each(i, NODES_MAX) {
-        master.phase[i] = (master.phase[i] == UNLISTED || (master.phase[i] == SILENT && !contains(self.peers, i)) -> UNLISTED : EXPECTED)
-    }
+#define needs_redo(number_) (number_ > self.counter || !redo_above_counter)
+#define passes_guard(number_) (number_ > master.counter || !guard_writes || !redo_above_counter)
+
+/* What the notes say. */
+hidden byte top_number, last_absence, last_lock, last_claim, has_unclaimed, will_be_written;
+
+inline read_notes() {
+    top_number = 0;
+    last_absence = 0;
+    last_lock = 0;
+    last_claim = 0;
+    has_unclaimed = false;
+    will_be_written = false;
+    each(i, NODES) {
+        when(master.notes[i].number > top_number, top_number = master.notes[i].number; will_be_written = !master.notes[i].is_expired);
+        last_absence = max(last_absence, master.notes[i].absent_number);
+        last_claim = max(last_claim, master.notes[i].claim);
+        when(master.notes[i].kind == LOCK, last_lock = max(last_lock, master.notes[i].number));
+        has_unclaimed = has_unclaimed || master.notes[i].kind == UNCLAIMED
+    };
+    will_be_written = will_be_written && last_lock > last_absence
 }
 
-#define restores flag
-#define is_in_progress h
-
-inline join() {
-    printf("- node %d joins in epoch %d\n", me, self.epoch);
+/* A silent node's compare-and-set on the roster fails. It waits for the end of the round, and is then late. */
+inline complete(phase_) {
     if
-    :: !self.is_open && master.phase[me] == SILENT -> forget_uncertain_ends(true)
+    :: is_silent(me) -> self.step = ARRIVED
+    :: else -> self.step = phase_; master.phase[me] = phase_
+    fi;
+    check_master()
+}
+
+inline write_back() {
+    printf("- node %d writes value %d with expiry %d, of number %d\n", me, own.state.value, own.state.expiry, own.number);
+    require(spares_others, has_granted || own.state.value != DATA);
+    copy(master.key, own.state);
+    master.is_redone = true
+}
+
+inline redo() {
+    require(never_back, own.read_at >= master.written_at || is_equal(own.state, master.key));
+    write_back()
+}
+
+inline delete_value() {
+    printf("- node %d deletes value %d\n", me, master.key.value);
+    erase(master.key)
+}
+
+inline raise_counter() {
+    when(jump, master.counter = max(master.counter, (self.epoch + 1) * JUMP))
+}
+
+inline post_note() {
+    self.counter = master.counter;
+    printf("- node %d reads counter %d, and has a record of kind %d with number %d\n", me, self.counter, own.kind, own.number);
+    if
+    :: own.kind > 0 && needs_redo(own.number) ->
+        master.notes[me].kind = own.kind;
+        master.notes[me].number = own.number;
+        master.notes[me].is_expired = own.is_expired;
+        when(own.kind == ABSENT || note_last_absence, master.notes[me].absent_number = own.absent_number)
     :: else
     fi;
-    excuse_skipped_epoch();
-    restores = !self.is_open && own.kind != NO_ENTRY;
+    complete(NOTED)
+}
+
+/* The number under which this node has released the value that the key has; 0 if it has not. */
+#define released_at \
+    (is_token(master.key.value) -> self.token_released_at[master.key.value] : \
+    (is_native(master.key.value) && master.key.value <= self.released_fence -> self.fence_released_at : 0))
+#define is_due(number_) (number_ > 0 && needs_redo(number_) && passes_guard(number_))
+
+inline clear() {
+    printf("- node %d clears\n", me);
+    read_notes();
+    when(own.kind >= UNCLAIMED && own.number < last_absence, forget(own));
+    when(claim_unclaimed && own.kind == LOCK && has_unclaimed && !is_silent(me), master.notes[me].claim = own.number);
     if
-    :: !master.has_round || (restores && own_phase != EXPECTED) -> start_round(); is_in_progress = true
-    :: else -> is_in_progress = !all_reached(DONE)
+    :: delete_released && is_due(released_at) && !(spare_retaken_keys && will_be_written) -> delete_value()
+    :: !compare_before_delete && own.kind == ABSENT && is_due(own.number) && !will_be_written && !is_due(released_at) -> delete_value()
+    :: else
     fi;
-    each(i, NODES_MAX) {
+    if
+    :: write_provisionally && own.kind == LOCK && !own.is_expired && own.number < top_number && is_due(own.number) ->
+        when(is_free || !provisional_only_if_free, redo())
+    :: else
+    fi;
+    complete(CLEARED)
+}
+
+#define is_claimed (own.kind == LOCK || (own.kind == UNCLAIMED && (max(last_claim, last_lock) > max(last_absence, own.absent_number) || !require_claim)))
+
+inline restore() {
+    printf("- node %d restores\n", me);
+    read_notes();
+    if
+    :: is_claimed && is_due(own.number) && (own.number == top_number || !highest_number_wins) ->
         if
-        :: is_in_progress && master.phase[i] == UNLISTED && contains(self.peers, i) && add_peers -> master.phase[i] = EXPECTED
-        :: else
+        :: !own.is_expired -> redo()
+        :: else -> when(master.key.value == own.state.value, delete_value())
         fi
-    }
-    master.known = (is_in_progress -> master.known | self.peers | member(me) : master.known);
-    master.phase[me] = (restores -> NOTED : DONE);
-    master.missed = (own.kind != NO_ENTRY -> master.missed : master.missed & ~member(me));
-    if
-    :: is_in_progress -> post_note()
-    :: else
-    fi
-}
-
-inline remove_ended_value() {
-    if
-    :: own.kind != NO_ENTRY && !has_lease && master.key && remove_ended_values ->
-        judge();
-        if
-        :: flag -> check_removal(); set_key(0, false)
-        :: else
-        fi
-    :: else
-    fi
-}
-
-inline restore_lease() {
-    if
-    :: !has_lease || !restore_leases
-    :: else ->
-        if
-        :: !master.key -> printf("- node %d restores hold %d\n", me, own.hold); set_key(own.hold, own.is_extended)
-        :: is_same_value(master.key, own.hold) ->
-            /* Equal values cannot be told apart, so the key counts as the hold that has the better claim. */
-            master.key = (holds[own.hold].status == LIVE || holds[master.key].status == RELEASED -> own.hold : master.key);
-            master.is_extended = master.is_extended || (own.is_extended && lengthen_leases)
-        :: else ->
-            judge();
-            if
-            :: (flag && replace_ended_values) || !yield_in_conflicts ->
-                check_removal();
-                printf("- node %d restores hold %d\n", me, own.hold);
-                set_key(own.hold, own.is_extended)
-            :: else ->
-                printf("- node %d loses hold %d to hold %d\n", me, own.hold, master.key);
-                excuse_conflict();
-                end_lease();
-                own.is_held = true
-            fi
-        fi
-    fi
-}
-
-/* Chooses the node's next write from the roster as it is now. */
-inline prepare(phase_) {
-    self.unsent_phase = phase_;
-    self.saw_late = master.is_late || (phase_ == NOTED && master.has_round && all_reached(DONE));
-    self.saw_missed_node = has_silent_node(master)
-}
-
-inline discard_prepared_write() {
-    self.unsent_phase = UNLISTED; self.saw_late = false; self.saw_missed_node = false
-}
-
-inline write_prepared() {
-    if
-    :: self.unsent_phase == NOTED -> join()
-    :: self.unsent_phase == CLEARED -> remove_ended_value()
-    :: self.unsent_phase == DONE -> restore_lease()
-    fi;
-    if
-    :: self.unsent_phase != NOTED && own_phase == self.unsent_phase - 1 ->
-        printf("- node %d completes phase %d in epoch %d\n", me, self.unsent_phase - 1, self.epoch);
-        master.phase[me] = self.unsent_phase;
-        master.missed = (own_phase == DONE -> master.missed & ~member(me) : master.missed)
     :: else
     fi;
-    discard_prepared_write()
-}
-
-inline pass(n) {
-    master.missed = master.missed | member(n);
-    first_missed_in = (first_missed_in == 1 -> 1 : self.epoch);
-    if
-    :: nodes[n].life == RUNNING && nodes[n].epoch < self.epoch -> nodes[n].passed_in = max(nodes[n].passed_in, self.epoch)
-    :: else
-    fi
-}
-
-/* Any node can be paused or cut off for the grace period, as long as SILENCES lasts. */
-#define is_waiting (is_recovering && is_in_round && !all_reached(own_phase))
-#define may_mark_silent(n) (is_waiting && n != me && is_before(n, DONE) && (nodes[n].life == DEAD || silences < SILENCES))
-
-inline mark_silent(n) {
-    printf("- node %d marks node %d silent in epoch %d\n", me, n, self.epoch);
-    silences = silences + (nodes[n].life != DEAD);
-    master.phase[n] = SILENT;
-    pass(n)
+    when(!jump_last, raise_counter());
+    complete(DONE)
 }
 
 inline open() {
     printf("- node %d opens epoch %d\n", me, self.epoch);
-    self.is_open = true;
-    self.min_trusted_fence = max(self.min_trusted_fence, min_trusted_fence_of(master));
-    if
-    :: self.has_failed_over && has_silent_node(master) && !master.first_fence -> self.min_trusted_fence = first_fence_of(self.epoch)
-    :: else
-    fi;
-    forget_uncertain_ends(master.is_late);
-    self.has_seen_replaced_master = false;
-    each(i, NODES_MAX) {
+    raise_counter();
+    master.is_open = true;
+    open_epoch = max(open_epoch, self.epoch);
+    self.step = OPEN;
+    self.counter = 0;
+    check_master()
+}
+
+/* A node that waits marks another, which has stopped acknowledging on any earlier master by then. */
+#define may_silence(n) \
+    (n != me && !has_reached(n, self.step) && self.step >= NOTED && self.step <= DONE && !is_silent(me) && \
+    (nodes[n].step == DEAD || silences < SILENCES))
+
+inline silence(n) {
+    printf("- node %d marks node %d silent\n", me, n);
+    when(nodes[n].step != DEAD, silences++);
+    master.silent = master.silent | member(n);
+    nodes[n].confirmed_from = max(nodes[n].confirmed_from, self.epoch);
+    has_missed_node = true;
+    each(i, WRITES_MAX) { keeper[i] = keeper[i] & ~member(n) };
+    skip
+}
+
+/* The late round: the open nodes post notes on all their records, and go on serving. */
+inline read_late_notes() {
+    printf("- node %d is late, and reads its peers' notes\n", me);
+    self.step = LATE;
+    self.counter = 0;
+    late_since = acknowledged;
+    each(i, NODES) {
         if
-        :: master.phase[i] == SILENT && (nodes[i].life == DEAD || nodes[i].epoch != self.epoch) -> self.peers = self.peers & ~member(i)
-        /* Nobody waits for a node that neither the roster nor a peer knows. */
-        :: master.phase[i] == UNLISTED && nodes[i].life != UNSTARTED && !contains(master.known, i) ->
-            pass(i);
-            master.has_missed_unknown_node = true
+        :: i != me && nodes[i].step == OPEN && nodes[i].epoch == self.epoch -> self.counter = max(self.counter, nodes[i].record.number)
+        :: i != me && !(nodes[i].step == OPEN && nodes[i].epoch == self.epoch) -> late_since = 0
+        :: else
+        fi
+    }
+}
+
+#define is_replaceable_late \
+    (is_free || (is_native(master.key.value) && is_native(own.state.value) && master.key.value < own.state.value) || \
+    (released_at > 0 && (is_native(master.key.value) || !late_spares_tokens)))
+
+inline restore_late() {
+    printf("- node %d recovers late\n", me);
+    if
+    :: own.kind == LOCK && !own.is_expired && self.epoch >= self.confirmed_from ->
+        if
+        :: is_replaceable_late && (own.number > self.counter || !late_yields_to_notes) ->
+            require(never_back, own.read_at >= late_since);
+            write_back();
+            check_master()
         :: else
         fi;
-        erase_note(master.notes[i])
-    }
+        add_write();
+        acknowledge(writes);
+        when(master.key.hold == own.state.hold && is_lock(own.state), acknowledge_grant(own.state.hold));
+        when(late_reads_again, master.counter++; keep_record(master.counter, master.key, true))
+    :: else
+    fi;
+    self.step = OPEN;
+    self.counter = 0;
+    late_since = 0
 }
