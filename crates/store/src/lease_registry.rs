@@ -264,3 +264,23 @@ impl LeaseRegistry {
         self.ledgers.iter().all(|ledger| ledger.lock().is_empty())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use lockgate_config::url::Address;
+    use lockgate_upstream::epoch::MasterIdentity;
+
+    #[test]
+    fn reply_from_an_epoch_that_the_node_has_left_is_not_acknowledged() {
+        let (leases, key) = (LeaseRegistry::new(1 << 20, 60_000, RecordRules::default()), LockKey::new(0, b"k"));
+        let gate = leases.gate().expect("reclaim is on");
+        let epoch = gate.epoch(&Address::Tcp { host: "upstream".into(), port: 6379 }, MasterIdentity::default());
+        let receipt =
+            Receipt { epoch: Some(epoch.clone()), numbering: Numbering::Number(7), position: 0, replied_at: leases.now() };
+        let grant = (KeyState::Present { content: Ok(b"token"), left_ms: Some(1000) }, Origin::Take);
+        assert!(leases.record(&key, grant, [], &receipt).is_ok());
+        gate.leave(&epoch);
+        assert!(leases.record(&key, grant, [], &receipt).is_err());
+    }
+}

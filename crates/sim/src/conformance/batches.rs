@@ -13,7 +13,7 @@ use fastrand::Rng;
 use super::server::{Server, poll_ready};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
 use lockgate_core::locks::{RankInput, ValueSpec};
-use lockgate_core::reclaim::{Fact, RoundTrip};
+use lockgate_core::reclaim::{KeyState, Origin, Record, RecordRules};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::decode;
 use lockgate_store::reply::Reply;
@@ -114,8 +114,8 @@ fn add_leases(rng: &mut Rng, link: &DirectLink, store: &Store) {
             _ => VALUES[rng.usize(..VALUES.len())].into(),
         };
         let (key, now) = (LockKey::new(0, name.as_bytes()), store.leases().now());
-        let lease = Fact::Lease { value: &value, fence: Fence(77), lease_ms: HOUR_MS, is_renewal: false };
-        store.leases().ledger(&key).record(&key, lease, RoundTrip::new(now, now));
+        let state = KeyState::Present { content: Ok(&value), left_ms: Some(HOUR_MS) };
+        store.leases().ledger(&key).record(&key, Record { number: 77, position: 0, state, origin: Origin::Take }, now);
     }
 }
 
@@ -182,8 +182,11 @@ fn masked(reply: &Reply) -> String {
 /// Runs the calls of `seed` in batches of `per_script`, and returns the replies followed by the final contents of the keys.
 fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
     let rng = &mut Rng::with_seed(seed);
-    let store =
-        Store::new("n".into(), WallClock::default(), HOUR_MS).with_lease_registry(LeaseRegistry::new(1 << 20, HOUR_MS));
+    let store = Store::new("n".into(), WallClock::default(), HOUR_MS).with_lease_registry(LeaseRegistry::new(
+        1 << 20,
+        HOUR_MS,
+        RecordRules::default(),
+    ));
     let mut highest = randomize_state(rng, link, &store);
     add_leases(rng, link, &store);
     let calls =

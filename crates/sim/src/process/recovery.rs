@@ -10,11 +10,6 @@ use super::scripted::{connect, run, sleep_ms};
 use super::{World, with_world};
 use crate::redis::server::{Snapshot, Succession};
 use lockgate_config::Config;
-use lockgate_config::url::Address;
-use lockgate_core::domain::{Fence, LockKey};
-use lockgate_core::reclaim::Fact;
-use lockgate_store::LeaseRegistry;
-use lockgate_upstream::epoch::MasterIdentity;
 
 const GRACE: Duration = Duration::from_secs(3);
 /// The time for a recovery that waits for nobody, including the reconnection.
@@ -126,17 +121,4 @@ fn restored_lock_replaces_a_value_that_was_written_around_lockgate() {
         tokio::join!(biased; fail_over_and_acquire(&world, stale, "k0"), write);
         assert_eq!(run(&mut connect(&world, 0), "LOCK.RELEASE k1 ann").await, Reply::Integer(1));
     });
-}
-
-/// Only a short race in a whole process reaches this, so the registry is tested alone.
-#[test]
-fn reply_from_an_epoch_that_the_node_has_left_is_not_acknowledged() {
-    let (leases, key) = (LeaseRegistry::new(1 << 20, 60_000), LockKey::new(0, b"k"));
-    let gate = leases.gate().expect("reclaim is on");
-    let epoch = gate.epoch(&Address::Tcp { host: "upstream".into(), port: 6379 }, MasterIdentity::default());
-    let receipt = leases.receipt(Some(epoch.clone()), leases.now());
-    let lease = Fact::Lease { value: b"token", fence: Fence(0), lease_ms: 1000, is_renewal: false };
-    assert!(leases.record(&key, lease, &receipt).is_ok());
-    gate.leave(&epoch);
-    assert!(leases.record(&key, lease, &receipt).is_err());
 }

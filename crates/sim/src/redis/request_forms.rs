@@ -13,7 +13,7 @@ pub enum RequestForm {
     AcquireBehindBlockingCall,
     ReleaseByValue,
     PlainSetNx,
-    /// A library's release that only `TIME` and `PTTL` follow.
+    /// A library's release that only `INCR` and `MGET` follow.
     BrieflyReadRelease,
 }
 
@@ -39,7 +39,7 @@ impl RequestForms {
         let name = match argv {
             [b"SET", _, _, b"NX", ..] => "SET NX",
             [name, ..] => {
-                ["EVAL", "TIME", "PTTL", "GET"].into_iter().find(|known| known.as_bytes() == *name).unwrap_or("")
+                ["EVAL", "INCR", "MGET", "PTTL"].into_iter().find(|known| known.as_bytes() == *name).unwrap_or("")
             }
             [] => "",
         };
@@ -52,9 +52,10 @@ impl RequestForms {
                 RequestForm::WaitingAcquireInBatch => lines.windows(2).any(|end| end == b"\x1f\n"),
                 RequestForm::AcquireBehindBlockingCall => letters.contains(&b'F'),
                 RequestForm::ReleaseByValue => letters.contains(&b'V'),
-                // A `SET NX` that is only forwarded is followed by a `PTTL` if it is followed by `TIME`.
-                RequestForm::PlainSetNx => matches!(latest[..], [.., "SET NX", "TIME", next] if next != "PTTL"),
-                RequestForm::BrieflyReadRelease => matches!(latest[..], ["EVAL", "TIME", "PTTL", "EVAL" | "SET NX"]),
+                RequestForm::PlainSetNx => matches!(latest[..], [.., "SET NX", "INCR"]),
+                RequestForm::BrieflyReadRelease => {
+                    matches!(latest[..], ["EVAL", "INCR", "MGET", next] if next != "PTTL")
+                }
             };
             *self.counts.entry(form).or_default() += u64::from(is_used);
         }

@@ -45,8 +45,8 @@ impl Script {
         Script { source, unchecked: ScriptSource::new(text), effect, file, numbered: OnceLock::new() }
     }
 
-    /// The same script inside `lua/numbered.lua`, whose reply [`split_numbered_reply`] reads.
-    pub(crate) fn numbered(&self) -> &Script {
+    /// The same script inside `lua/numbered.lua`, whose reply `split_numbered_reply` reads.
+    pub fn numbered(&self) -> &Script {
         self.numbered.get_or_init(|| {
             Box::new(Script::new(self.file, &loader::assemble_wrapped_script("numbered.lua", self.file), self.effect))
         })

@@ -4,7 +4,9 @@ use fastrand::Rng;
 
 use super::super::generate::one_of;
 use super::harness::ScriptHarness;
-use super::keyspace::{CommandFailure, ExpectedReply, KeyContent, KeyExpiry, KeyspaceModel, MAX_FENCE_LEAD_US, decimal};
+use super::keyspace::{
+    CommandFailure, ExpectedReply, KeyContent, KeyExpiry, KeyspaceModel, MAX_FENCE_LEAD_US, decimal,
+};
 use super::reclaim::{COUNTER, encode, random_keys};
 use lockgate_core::reclaim::{LIBRARY_VALUE_BYTES_MAX, SET_LOCK_VALUE_BYTES_MAX};
 
@@ -51,7 +53,8 @@ fn read(model: &mut KeyspaceModel, key: &str, bytes_max: usize) -> Result<Expect
 
 /// Takes a number that is at least `floor`, and above the counter unless that is damaged.
 fn take_number(model: &mut KeyspaceModel, floor: u64, ahead_us: u64) -> u64 {
-    let next = model.text(COUNTER).and_then(decimal).filter(|counter| *counter < MAX_FENCE_LEAD_US).map(|counter| counter + 1);
+    let next =
+        model.text(COUNTER).and_then(decimal).filter(|counter| *counter < MAX_FENCE_LEAD_US).map(|counter| counter + 1);
     let from_clock = floor.max(model.now_us + ahead_us);
     let (branch, number) = match (model.check_write("incr", COUNTER), next) {
         (Ok(()), Some(next)) if next >= floor => ("number: the next", next),

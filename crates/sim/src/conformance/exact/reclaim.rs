@@ -227,9 +227,11 @@ pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
     keys.extend(has_counter.then_some(COUNTER));
     // A hash is written with several commands, and the model covers only a refusal of the first.
     let writes_hash = steps.iter().any(|step| matches!(step.content, KeyContent::Hash(_)));
-    let denials = [("get", Some("b")), ("set", Some("b")), ("pttl", None), ("hset", None), ("del", None), ("pexpire", None)];
+    let denials =
+        [("get", Some("b")), ("set", Some("b")), ("pttl", None), ("hset", None), ("del", None), ("pexpire", None)];
     harness.choose_faults(rng, &denials[..if writes_hash { 4 } else { 6 }]);
-    let all: Vec<String> = [u8::from(has_counter).to_string()].into_iter().chain(steps.iter().flat_map(arguments)).collect();
+    let all: Vec<String> =
+        [u8::from(has_counter).to_string()].into_iter().chain(steps.iter().flat_map(arguments)).collect();
     harness.compare(&keys, &all, |model| {
         let counter = model.text(COUNTER).filter(|_| has_counter).and_then(decimal).unwrap_or(0);
         // A failure ends the call, and leaves the earlier writes in place.

@@ -164,7 +164,8 @@ impl Availability {
     /// Whether another node has started against a master that does not make it wait for this one. If it heard no peer, it has granted at once.
     fn may_be_unknown(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
         let introduction_us = 2 * REPORT_TRIPS * self.max_latency_us;
-        let mut failovers = self.failovers.iter().filter(|failover| !failover.awaits_earlier_nodes && failover.to_us >= known_us);
+        let mut failovers =
+            self.failovers.iter().filter(|failover| !failover.awaits_earlier_nodes && failover.to_us >= known_us);
         failovers.any(|failover| {
             let starts = failover.from_us.saturating_sub(introduction_us)..=at_us;
             self.runs
