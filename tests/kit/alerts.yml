@@ -184,6 +184,7 @@ tests:
     input_series:
       - { series: 'lockgate_locks_unprotected{instance="a", reason="memory"}', values: "9 0 0 9 0 0 9 0 0 9 0 0 9 0 0 9 0 0 9" }
       - { series: 'lockgate_locks_unprotected{instance="a", reason="permission"}', values: "0x18" }
+      - { series: 'lockgate_locks_unprotected{instance="a", reason="rule"}', values: "7x18" }
       - { series: 'lockgate_locks_unprotected{instance="a", reason="format_1"}', values: "0x8 3x2 0x6" }
       - { series: 'lockgate_nodes_format_1{instance="a"}', values: "1x18" }
       - { series: 'lockgate_nodes_format_1{instance="b"}', values: "1x18" }

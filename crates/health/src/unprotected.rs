@@ -143,7 +143,10 @@ mod tests {
     use crate::HealthStatus;
 
     #[test]
-    fn protected_locks_cost_nothing() {
+    fn protected_locks_and_those_that_a_rule_leaves_out_cost_nothing() {
+        let left_out = UnprotectedLocks { left_out_by_rule: 3, ..UnprotectedLocks::default() };
+        let report = HealthReport::default().with_unprotected_locks(&left_out);
+        assert_eq!((report.score, report.unprotected_locks, report.reasons), (100, 3, vec![]));
         let report = HealthReport::default().with_unprotected_locks(&UnprotectedLocks::default());
         assert_eq!((report.score, report.unprotected_locks, report.reasons), (100, 0, vec![]));
     }
@@ -153,19 +156,24 @@ mod tests {
         let report = HealthReport::default().with_unprotected_locks(&UnprotectedLocks {
             over_memory: 1,
             oversized: 50_000,
+            of_other_type: 600_000,
+            left_out_by_rule: 7_000_000,
+            unnumbered_nodes: vec!["old".into()],
             of_lost_nodes: 4000,
             refusal: Some("NOPERM info".into()),
             refused: 20,
             format_1_nodes: (1..=7).map(|number| format!("n{number}")).collect(),
             on_format_1_nodes: 300,
         });
-        assert_eq!((report.status, report.score, report.unprotected_locks), (HealthStatus::Ok, 85, 54_321));
+        assert_eq!((report.status, report.score, report.unprotected_locks), (HealthStatus::Ok, 85, 7_654_321));
         let expected = [
             ("unprotected_permission", ["20 locks are unprotected", "(NOPERM info); give"]),
             ("unprotected_memory", ["1 lock is unprotected", "failover.memory is full; raise it"]),
             ("unprotected_size", ["50000 locks are unprotected", "over 1 KB in a string"]),
+            ("unprotected_type", ["600000 locks are unprotected", "reclaim = \"none\""]),
             ("unprotected_lost_node", ["up to 4000 locks are unprotected", "from its next extension"]),
             ("unprotected_format_1", ["(n1, n2, n3, n4, n5 and 2 more)", "300 that they renew; upgrade"]),
+            ("mixed_formats", ["format 2 or 3 (old)", "upgrade these nodes"]),
         ];
         assert_eq!(report.reasons.len(), expected.len());
         for (reason, (code, parts)) in report.reasons.iter().zip(expected) {

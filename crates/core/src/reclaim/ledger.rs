@@ -180,7 +180,8 @@ impl Ledger {
         entry.has_released_token = true;
         // A peer may have extended the hold just before.
         let until = entry.keep_until().max(now.plus_ms(super::PEER_RETENTION_MS));
-        self.push_released(ReleasedToken { hash, number: number.max(self.entries[at].number), until });
+        let number = if number == 0 { entry.number } else { number };
+        self.push_released(ReleasedToken { hash, number, until });
     }
 
     pub(super) fn push_released(&mut self, token: ReleasedToken) {

@@ -118,6 +118,12 @@ impl NoteSet {
         self.about(key_hash(entry)).any(|note| note.is_unclaimed() && note.number > entry.number)
     }
 
+    /// Whether the key of `entry` has a later lock, which its node writes whatever the key holds.
+    pub(super) fn is_retaken(&self, entry: &Entry) -> bool {
+        let latest = self.about(key_hash(entry)).max_by_key(|note| (note.number, note.kind));
+        latest.is_some_and(|note| note.kind == NoteKind::Lock && note.number > entry.number)
+    }
+
     /// Whether the latest note on `key` is that of a lock.
     pub fn has_lock(&self, key: &LockKey) -> bool {
         let latest = self.about(stable_key_hash(key.db, &key.name)).max_by_key(|note| (note.number, note.kind));

@@ -170,14 +170,21 @@ impl Ledger {
     }
 
     /// The first step for each key that is dealt with in `phase`.
-    pub fn redo_steps(&self, phase: RedoPhase, cutoffs: &Cutoffs, trust: Trust, now: MonotonicTime) -> Vec<RedoStep> {
+    pub fn redo_steps(
+        &self,
+        phase: RedoPhase,
+        (notes, cutoffs, trust): (&NoteSet, &Cutoffs, Trust),
+        now: MonotonicTime,
+    ) -> Vec<RedoStep> {
         let mut steps = Vec::new();
         for (_, entry) in self.entries.iter().filter(|(_, entry)| is_above(entry, cutoffs)) {
             let goal = goal_of(entry, trust);
             let is_due = match (phase, goal) {
                 // A library can use a token again, so only the counter tells whether the master has the hold that was released.
                 (RedoPhase::Clear, Goal::Clear) => {
-                    entry.released_fence > 0 || (entry.has_released_token && trust == Trust::Full)
+                    // B releases T, and A takes T again. B pauses and is marked silent, A restores T, and B's deletion would hit that.
+                    entry.released_fence > 0
+                        || (entry.has_released_token && trust == Trust::Full && !notes.is_retaken(entry))
                 }
                 (RedoPhase::Clear, _) => entry.is_outranked,
                 (RedoPhase::Restore, Goal::Clear) => false,
@@ -195,17 +202,18 @@ impl Ledger {
     pub fn judge(
         &mut self,
         (key, state): (&LockKey, KeyState<'_>),
-        cutoffs: &Cutoffs,
-        trust: Trust,
+        (notes, cutoffs, trust): (&NoteSet, &Cutoffs, Trust),
         released: &ReleasedTokens,
         now: MonotonicTime,
     ) -> Verdict {
         let Some(at) = self.find(key).filter(|at| is_above(&self.entries[*at], cutoffs)) else { return Verdict::Keep };
         let entry = &self.entries[at];
+        // Nobody has written the later state yet, so the master has an earlier one than this lease.
+        let is_earlier = entry.is_lease() && notes.rank(entry, u64::MAX) == Rank::Outranked;
         let has_ended = |value: &[u8]| {
             let hash = || token_hash(key.db, &key.name, value);
             has_fenced_hold_ended(entry, value, trust).unwrap_or_else(|| {
-                trust == Trust::Full && released.was_released_after(cutoffs[&entry.counter()], hash())
+                trust == Trust::Full && (is_earlier || released.was_released_after(cutoffs[&entry.counter()], hash()))
             })
         };
         match decide(goal_of(entry, trust), Some(state), has_ended, now) {

@@ -1,1 +1,381 @@
+use super::*;
+use crate::domain::{CallId, Fence, LockKey, MonotonicTime, PriorityLevel};
+use crate::value::NewValue;
 
+const ANN: &[u8] = b"the token of ann, which is long";
+const BOB: &[u8] = b"the token of bob, which is long";
+const LEASE_MS: u64 = 10_000;
+const NOW: MonotonicTime = MonotonicTime(1_000_000);
+
+fn key() -> LockKey {
+    LockKey::new(0, b"job")
+}
+
+fn hold(fence: u64) -> Vec<u8> {
+    NewValue::new(b"ann", PriorityLevel::Normal, 7, "node", CallId(1)).to_grant(Fence(fence)).value.to_vec()
+}
+
+fn hash_of(holders: &[&[u8]]) -> Vec<u8> {
+    let members = holders.iter().map(|name| [format!(" {}:", name.len()).as_bytes(), name, b" 1:1"].concat());
+    [b"\0lockgate:hash".to_vec()].into_iter().chain(members).flatten().collect()
+}
+
+fn present(value: &[u8]) -> KeyState<'_> {
+    KeyState::Present { content: Ok(value), left_ms: Some(LEASE_MS) }
+}
+
+/// What a write to the key has done.
+#[derive(Clone, Copy)]
+enum Write<'a> {
+    Take(&'a [u8]),
+    /// Any other write, after which the key has this content.
+    Leave(&'a [u8]),
+    Release(&'a [u8]),
+    ReleaseFence(u64),
+    Delete,
+    Oversize,
+}
+
+use Write::*;
+
+fn ledger_with(rules: RecordRules, writes: &[(u64, Write<'_>)]) -> Ledger {
+    let mut ledger = Ledger::new(1 << 20, rules);
+    for &(number, write) in writes {
+        match write {
+            Release(token) => ledger.record_release(&key(), super::Release::Token(token), number, LEASE_MS, NOW),
+            ReleaseFence(fence) => {
+                ledger.record_release(&key(), super::Release::Fenced(Fence(fence)), number, LEASE_MS, NOW)
+            }
+            _ => {}
+        }
+        let (state, origin) = match write {
+            Take(value) => (present(value), Origin::Take),
+            Leave(value) => (present(value), Origin::Write),
+            Release(_) | ReleaseFence(_) | Delete => (KeyState::Absent, Origin::Write),
+            Oversize => (KeyState::Present { content: Err(Unprotected::Size), left_ms: Some(LEASE_MS) }, Origin::Write),
+        };
+        ledger.record(&key(), Record { number, position: 0, state, origin }, NOW);
+    }
+    ledger
+}
+
+fn ledger(writes: &[(u64, Write<'_>)]) -> Ledger {
+    ledger_with(RecordRules::default(), writes)
+}
+
+/// A round on a master that has one key.
+struct TestRound {
+    value: Option<Vec<u8>>,
+    cutoffs: Cutoffs,
+    trust: Trust,
+    notes: NoteSet,
+    lost: Vec<LostLease>,
+}
+
+impl TestRound {
+    /// Phase 1 on a master with this counter and value.
+    fn note(nodes: &[Ledger], counter: u64, value: Option<&[u8]>, trust: Trust) -> TestRound {
+        let cutoffs: Cutoffs = [(CounterId { db: 0, slot: 0 }, counter)].into_iter().collect();
+        let (mut posted, mut notes) = (Vec::new(), NoteSet::default());
+        nodes.iter().for_each(|node| node.collect_notes(&cutoffs, NOW, &mut posted));
+        notes.add_encoded(&encode_notes(&posted));
+        TestRound { value: value.map(<[u8]>::to_vec), cutoffs, trust, notes, lost: Vec::new() }
+    }
+
+    /// Phases 2 and 3.
+    fn redo(&mut self, nodes: &mut [Ledger]) {
+        let (mut posted, mut locks) = (Vec::new(), NoteSet::default());
+        for node in &mut *nodes {
+            node.collect_unclaimed_locks(&self.notes, &mut posted);
+            self.lost.extend(node.apply_notes(&self.notes, &self.cutoffs, self.trust, NOW));
+            self.run_phase(node, RedoPhase::Clear);
+        }
+        locks.extend(posted);
+        for node in nodes {
+            node.claim_locks(&locks, &self.cutoffs, NOW);
+            self.run_phase(node, RedoPhase::Restore);
+        }
+    }
+
+    fn run_phase(&mut self, node: &mut Ledger, phase: RedoPhase) {
+        let mut released = ReleasedTokens::default();
+        node.collect_released(&mut released);
+        let round = (&self.notes, &self.cutoffs, self.trust);
+        let mut steps = node.redo_steps(phase, round, NOW);
+        while let Some(RedoStep { condition, lease, .. }) = steps.pop() {
+            let content = lease.map(|(content, _)| content);
+            let is_met = match condition {
+                Condition::Any => true,
+                Condition::Free => self.value.is_none(),
+                Condition::Equals(expected) => self.value == Some(expected),
+            };
+            if is_met || self.value == content {
+                self.value = content;
+                continue;
+            }
+            let found = self.value.as_deref().map_or(KeyState::Absent, present);
+            match node.judge((&key(), found), round, &released, NOW) {
+                Verdict::Retry(step) => steps.push(step),
+                Verdict::Lost(lease) => self.lost.push(lease),
+                Verdict::Keep => {}
+            }
+        }
+    }
+}
+
+/// What the key has after a round of two nodes, which does not depend on the order in which they act.
+fn recover(a: &[(u64, Write<'_>)], b: &[(u64, Write<'_>)], counter: u64, value: Option<&[u8]>) -> Option<Vec<u8>> {
+    let [first, second] = [[a, b], [b, a]].map(|writes| {
+        let mut nodes = writes.map(ledger);
+        let mut round = TestRound::note(&nodes, counter, value, Trust::Full);
+        round.redo(&mut nodes);
+        assert!(round.lost.iter().all(|lease| !lease.is_conflict), "{:?}", round.lost);
+        round.value
+    });
+    assert_eq!(first, second);
+    first
+}
+
+#[test]
+fn a_token_that_is_used_again_is_held_whatever_the_master_has_kept() {
+    let (a, b) = ([(10, Take(ANN)), (30, Take(ANN))], [(20, Release(ANN))]);
+    for (counter, value) in [(0, None), (10, Some(ANN)), (20, None), (30, Some(ANN))] {
+        assert_eq!(recover(&a, &b, counter, value).as_deref(), Some(ANN), "at {counter}");
+    }
+}
+
+#[test]
+fn a_master_that_has_lost_nothing_gets_no_step() {
+    let node = ledger(&[(10, Take(ANN)), (20, Release(ANN)), (30, Take(BOB))]);
+    let round = TestRound::note(&[], 30, None, Trust::Full);
+    for phase in [RedoPhase::Clear, RedoPhase::Restore] {
+        assert_eq!(node.redo_steps(phase, (&round.notes, &round.cutoffs, Trust::Full), NOW), []);
+    }
+}
+
+#[test]
+fn a_release_through_another_node_ends_the_lock() {
+    for (counter, value) in [(0, None), (10, Some(ANN))] {
+        assert_eq!(recover(&[(10, Take(ANN))], &[(20, Release(ANN))], counter, value), None);
+    }
+    let hold = hold(10);
+    assert_eq!(recover(&[(10, Take(&hold))], &[(20, ReleaseFence(10))], 10, Some(&hold)), None);
+}
+
+#[test]
+fn a_value_that_was_deleted_without_its_token_stays_until_the_key_has_a_later_hold() {
+    assert_eq!(recover(&[(10, Take(ANN))], &[(20, Delete)], 10, Some(ANN)).as_deref(), Some(ANN));
+    assert_eq!(recover(&[(10, Take(ANN))], &[(20, Delete)], 0, None), None);
+    let next = [(20, Delete), (30, Take(BOB))];
+    assert_eq!(recover(&[(10, Take(ANN))], &next, 10, Some(ANN)).as_deref(), Some(BOB));
+}
+
+#[test]
+fn a_release_deletes_no_other_value() {
+    assert_eq!(recover(&[(10, Take(ANN)), (20, Release(ANN))], &[], 0, Some(BOB)).as_deref(), Some(BOB));
+    let direct = hold(99);
+    assert_eq!(recover(&[(20, ReleaseFence(10))], &[], 0, Some(&direct)), Some(direct));
+}
+
+#[test]
+fn any_write_to_another_nodes_lock_is_redone() {
+    assert_eq!(recover(&[(10, Take(ANN))], &[(20, Leave(BOB))], 0, None).as_deref(), Some(BOB));
+    assert_eq!(recover(&[(10, Take(ANN))], &[(20, Leave(BOB))], 10, Some(ANN)).as_deref(), Some(BOB));
+}
+
+#[test]
+fn data_is_not_restored_and_neither_is_the_lock_that_its_key_has_had() {
+    assert_eq!(recover(&[], &[(20, Leave(b"data"))], 0, None), None);
+    assert_eq!(recover(&[(10, Take(ANN))], &[(20, Delete), (30, Leave(b"data"))], 0, None), None);
+}
+
+#[test]
+fn a_value_that_cannot_be_restored_keeps_the_earlier_one_away() {
+    assert_eq!(recover(&[(10, Take(ANN))], &[(20, Oversize)], 0, None), None);
+    let node = ledger(&[(10, Take(ANN)), (20, Oversize)]);
+    assert_eq!((node.usage(NOW).leases, node.usage(NOW).unprotected[Unprotected::Size]), (0, 1));
+}
+
+#[test]
+fn only_released_holders_are_removed_from_a_hash() {
+    let (both, bob) = (hash_of(&[ANN, BOB]), hash_of(&[BOB]));
+    assert_eq!(recover(&[(20, Release(ANN))], &[], 10, Some(&both)), Some(bob));
+    assert_eq!(recover(&[(20, Release(ANN)), (30, Release(BOB))], &[], 10, Some(&both)), None);
+}
+
+#[test]
+fn the_order_in_which_replies_arrive_does_not_matter() {
+    let writes = [(10, Take(ANN)), (20, Release(ANN)), (30, Take(BOB)), (40, Leave(b"renewed by bob"))];
+    for order in [[0, 1, 2, 3], [3, 2, 1, 0], [1, 3, 0, 2], [2, 0, 3, 1]] {
+        assert_eq!(recover(&order.map(|at| writes[at]), &[], 0, None).as_deref(), Some(&b"renewed by bob"[..]));
+    }
+    assert_eq!(recover(&[(20, Release(ANN)), (10, Take(ANN))], &[], 0, None), None);
+}
+
+#[test]
+fn a_lease_stands_in_for_a_later_record_whose_node_dies_after_its_notes() {
+    for value in [None, Some(BOB)] {
+        let mut nodes = [ledger(&[(10, Take(ANN))]), ledger(&[(20, Leave(ANN))])];
+        let mut round = TestRound::note(&nodes, 5, value, Trust::Full);
+        round.redo(&mut nodes[..1]);
+        assert_eq!(round.value.as_deref(), Some(ANN));
+    }
+}
+
+#[test]
+fn a_lease_that_was_outranked_in_an_interrupted_round_replaces_nothing() {
+    let mut nodes = [ledger(&[(10, Take(ANN))]), ledger(&[(20, Leave(BOB))])];
+    TestRound::note(&nodes, 0, None, Trust::Full).redo(&mut nodes);
+    let mut again = TestRound::note(&nodes[..1], 0, Some(BOB), Trust::Full);
+    again.redo(&mut nodes[..1]);
+    assert_eq!(again.value.as_deref(), Some(BOB));
+}
+
+#[test]
+fn a_node_sends_no_deletion_of_a_token_that_a_peer_restores() {
+    let nodes = [ledger(&[(20, Release(ANN))]), ledger(&[(30, Take(ANN))])];
+    let round = TestRound::note(&nodes, 10, Some(ANN), Trust::Full);
+    assert_eq!(nodes[0].redo_steps(RedoPhase::Clear, (&round.notes, &round.cutoffs, Trust::Full), NOW), []);
+}
+
+#[test]
+fn without_trust_in_the_counter_a_lease_displaces_no_holder() {
+    let late = Trust::Late { first_fence: 100, is_informed: true };
+    for trust in [Trust::Partial, late] {
+        for (value, expected) in [(None, ANN), (Some(BOB), BOB)] {
+            let mut nodes = [ledger(&[(10, Release(BOB)), (20, Take(ANN))])];
+            let mut round = TestRound::note(&nodes, 0, value, trust);
+            round.redo(&mut nodes);
+            assert_eq!(round.value.as_deref(), Some(expected));
+            assert_eq!(round.lost.iter().filter(|lease| lease.is_conflict).count(), usize::from(value.is_some()));
+        }
+    }
+}
+
+#[test]
+fn a_late_node_restores_no_hold_whose_key_has_had_another_holder_or_may_have() {
+    let hold = hold(10);
+    for (peer, is_informed) in [(&[(200, ReleaseFence(150))][..], true), (&[], false)] {
+        let mut nodes = [ledger(&[(10, Take(&hold))]), ledger(peer)];
+        let mut round = TestRound::note(&nodes, 0, None, Trust::Late { first_fence: 100, is_informed });
+        round.redo(&mut nodes[..1]);
+        assert_eq!((round.value, round.lost.len()), (None, 1));
+    }
+}
+
+#[test]
+fn a_rule_decides_which_locks_are_restored() {
+    for (restores, expiring, lasting) in [(Restores::Expiring, 1, 0), (Restores::All, 1, 1), (Restores::None, 0, 0)] {
+        for (left_ms, leases) in [(Some(LEASE_MS), expiring), (None, lasting)] {
+            let policy_of = std::sync::Arc::new(move |_: &[u8]| KeyPolicy { restores, is_set_lock: false });
+            let mut node = ledger_with(RecordRules { policy_of, ..RecordRules::default() }, &[]);
+            let state = KeyState::Present { content: Ok(ANN), left_ms };
+            node.record(&key(), Record { number: 10, position: 0, state, origin: Origin::Take }, NOW);
+            let usage = node.usage(NOW);
+            assert_eq!((usage.leases, usage.unprotected[Unprotected::Rule] as usize), (leases, 1 - leases));
+        }
+    }
+}
+
+#[test]
+fn a_peer_that_inherits_a_ledger_recovers_like_its_first_owner() {
+    for (writes, expected) in [(&[(10, Take(ANN))][..], Some(ANN)), (&[(10, Take(BOB)), (20, Release(BOB))], None)] {
+        let (stopping, mut heir) = (ledger(writes), ledger(&[(5, Take(BOB))]));
+        for record in [true, false].into_iter().flat_map(|are_leases| stopping.encode_records(are_leases, NOW)) {
+            heir.inherit_record(&Ledger::inherited_key(&record).unwrap(), &record, NOW).unwrap();
+        }
+        heir.inherit_released(&stopping.encode_released(NOW), NOW);
+        let mut nodes = [heir];
+        let mut round = TestRound::note(&nodes, 5, Some(BOB), Trust::Full);
+        round.redo(&mut nodes);
+        assert_eq!(round.value.as_deref(), expected);
+    }
+}
+
+#[test]
+fn a_full_ledger_stays_within_its_limit_and_counts_the_other_locks() {
+    const LOCKS: u64 = 2000;
+    const BYTES_MAX: usize = 64 << 10;
+    let mut node = Ledger::new(BYTES_MAX, RecordRules::default());
+    for number in 0..LOCKS {
+        let key = LockKey::new(0, format!("job:{number}").as_bytes());
+        node.record(&key, Record { number: number + 10, position: 0, state: present(ANN), origin: Origin::Take }, NOW);
+    }
+    let usage = node.usage(NOW);
+    assert!(usage.bytes <= BYTES_MAX + BYTES_MAX / 128 && usage.leases > 300, "{usage:?}");
+    assert_eq!(usage.leases as u64 + usage.unprotected[Unprotected::Memory], LOCKS);
+}
+
+#[test]
+fn an_absence_is_kept_as_long_as_its_hold_could_come_back_and_with_peers_a_minute() {
+    for (has_peers, kept_ms) in [(false, LEASE_MS), (true, PEER_RETENTION_MS)] {
+        let mut node = ledger(&[(10, Take(ANN)), (20, Release(ANN))]);
+        node.sweep(NOW.plus_ms(kept_ms - 1), has_peers);
+        assert!(!node.is_empty());
+        node.sweep(NOW.plus_ms(kept_ms + 1000), has_peers);
+        assert!(node.is_empty());
+    }
+}
+
+#[test]
+fn a_lock_is_read_once_it_is_a_second_old_and_again_when_it_changes() {
+    let mut node = ledger(&[(10, Take(ANN))]);
+    let due_at = |node: &mut Ledger, ms| {
+        let mut due = Vec::new();
+        node.take_due_checks(NOW.plus_ms(ms), 10, &mut due);
+        due.len()
+    };
+    assert_eq!([0, 2000, 3000].map(|ms| due_at(&mut node, ms)), [0, 1, 0]);
+    assert!(node.on_key_changed(&key()));
+    assert_eq!(due_at(&mut node, 3000), 1);
+}
+
+/// A request that is sent at `ms` and takes a millisecond.
+fn trip(ms: u64) -> RoundTrip {
+    RoundTrip { sent_at: MonotonicTime(ms * 1000), replied_at: MonotonicTime((ms + 1) * 1000) }
+}
+
+/// Applies `edits` as `lua/roster.lua` does.
+fn apply(fields: &mut std::collections::BTreeMap<Vec<u8>, Vec<u8>>, edits: Vec<RosterEdit>) -> Roster {
+    for RosterEdit { field, expected, new } in edits {
+        assert_eq!(fields.remove(&field).unwrap_or_default(), expected);
+        fields.extend((!new.is_empty()).then_some((field, new)));
+    }
+    fields.clone().into_iter().collect()
+}
+
+#[test]
+fn silent_node_is_passed_after_the_grace_period_and_lowers_the_trust_in_fences() {
+    let (fields, mut timers) = (&mut Default::default(), SilenceTimers::default());
+    let (round, edits) = Roster::default().start_round(("e1", false), &[], 900, 0, 7);
+    let roster = apply(fields, edits);
+    let roster = apply(fields, roster.add_peers(&["b:1".into()]));
+    let roster = apply(
+        fields,
+        vec![roster.set_node("a:1", NodeRecord { round: round.number, phase: Phase::Done, ..Default::default() })],
+    );
+    assert!(timers.mark_silent(&roster, "a:1", trip(0), 3000).is_empty());
+    // Progress restarts the timer.
+    let roster = apply(fields, vec![roster.set_node("b:1", NodeRecord { progress: 1, ..Default::default() })]);
+    assert!(timers.mark_silent(&roster, "a:1", trip(2000), 3000).is_empty());
+    assert!(timers.mark_silent(&roster, "a:1", trip(4000), 3000).is_empty() && roster.min_trusted_fence() == 0);
+    let roster = apply(fields, timers.mark_silent(&roster, "a:1", trip(5001), 3000));
+    assert!(roster.is_complete() && roster.min_trusted_fence() == 900);
+
+    let (late, _) = roster.start_round(("e1", false), &[], 950, 0, 7);
+    assert!(late.is_late && late.first_fence == 900);
+    assert!(!roster.start_round(("e1", true), &[], 950, 0, 7).0.is_late, "a return starts afresh");
+    let (next, edits) = roster.start_round(("e2", false), &[], 2000, 0, 9);
+    let roster = apply(fields, edits);
+    assert!(!next.is_late && next.min_trusted_fence == 900 && roster.first_round_at_s() == Some(9));
+    assert_eq!((roster.phase_of("a:1"), roster.phase_of("b:1")), (Some(Phase::Expected), None));
+}
+
+#[test]
+fn snapshot_has_binary_members_and_rejects_a_cut_encoding() {
+    let encoded = hash_of(&[b"1:2 3", ANN]);
+    let snapshot = Snapshot::parse(&encoded).unwrap();
+    assert_eq!(snapshot.encode_without(|_| false), encoded);
+    assert_eq!(snapshot.holders().collect::<Vec<_>>(), [ANN]);
+    assert!(Snapshot::parse(&encoded[..encoded.len() - 1]).is_none());
+}

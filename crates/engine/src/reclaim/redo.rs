@@ -87,7 +87,7 @@ impl<'a> Redo<'a> {
     }
 
     pub fn first_steps(&self, ledger: &Mutex<Ledger>, phase: RedoPhase) -> Vec<RedoStep> {
-        ledger.lock().redo_steps(phase, &self.cutoffs, self.trust, self.now())
+        ledger.lock().redo_steps(phase, (&self.notes, &self.cutoffs, self.trust), self.now())
     }
 
     /// Counts the `outcomes` of `steps`, and returns the steps that follow from them.
@@ -115,8 +115,12 @@ impl<'a> Redo<'a> {
                         leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_released(&mut released));
                         released
                     });
-                    let verdict =
-                        leases.ledger(key).judge((key, state), &self.cutoffs, self.trust, released, leases.now());
+                    let verdict = leases.ledger(key).judge(
+                        (key, state),
+                        (&self.notes, &self.cutoffs, self.trust),
+                        released,
+                        leases.now(),
+                    );
                     match verdict {
                         Verdict::Retry(step) => retries.push(step),
                         Verdict::Lost(lease) => self.on_lease_lost(&lease),

@@ -219,6 +219,20 @@ pub const PERMISSIONS: &[Permission] = &[
         cost: "locks with waiters are polled, or held locks are read one by one",
     },
     Permission {
+        rules: &[rule("+incr", ""), rule("+mget", "")],
+        url_user: OnDemand,
+        client_user: OnDemand,
+        purpose: "numbering and reading a library's locks without a script",
+        cost: "those locks cost Redis more, and each new link adds a denial to the ACL LOG",
+    },
+    Permission {
+        rules: &[rule("+hpexpiretime", ""), rule("+hpttl", ""), rule("+hpexpireat", "")],
+        url_user: OnDemand,
+        client_user: OnDemand,
+        purpose: "restoring a library's hash whose fields expire",
+        cost: "it is restored without those expiries",
+    },
+    Permission {
         rules: &[
             rule("+client|id", "CLIENT ID"),
             rule("+client|list", "CLIENT LIST"),
