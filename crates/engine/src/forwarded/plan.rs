@@ -570,9 +570,11 @@ impl Planner<'_, '_> {
         }
     }
 
-    /// Whether the key may be a lock in a hash or sorted set, whose new content has to be read. Only a lock script takes such a lock.
+    /// Whether the key may be a lock in a hash or sorted set, whose content has to be read.
     fn may_edit_collection_lock(&self, name: &[u8], own: &OwnHold, script: &ScriptPlan) -> bool {
+        let removes_members = self.command.kind == WriteKind::Conditional && !self.command.can_change_string();
         own.is_collection == Some(true)
+            || removes_members
             || (own.value.is_none()
                 && !matches!(script, ScriptPlan::FurtherKey(_))
                 && self.observer.fair.table().has_lock_scripts()

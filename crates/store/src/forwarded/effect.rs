@@ -185,11 +185,13 @@ impl ObservedWrite {
         if !(after.kind == KeyKind::Absent || after.is_collection() || has_next_holder) {
             return 0;
         }
-        let before =
-            effect.before.as_ref().filter(|before| before.kind != KeyKind::Unknown && before.kind != KeyKind::Other);
-        before.map_or(key.leased_tokens, |before| before.stored_mask)
-            & !after.stored_mask
-            & token_mask(&self.tokens, can_identify_hold)
+        let stored_before = match effect.before.as_ref() {
+            None | Some(KeyProbe { kind: KeyKind::Unknown, .. }) => key.leased_tokens,
+            // It was read as a string and is none, so it may have had any of them.
+            Some(KeyProbe { kind: KeyKind::Other, .. }) => u32::MAX,
+            Some(before) => before.stored_mask,
+        };
+        stored_before & !after.stored_mask & token_mask(&self.tokens, can_identify_hold)
     }
 }
 
