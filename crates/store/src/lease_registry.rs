@@ -276,8 +276,12 @@ mod tests {
         let (leases, key) = (LeaseRegistry::new(1 << 20, 60_000, RecordRules::default()), LockKey::new(0, b"k"));
         let gate = leases.gate().expect("reclaim is on");
         let epoch = gate.epoch(&Address::Tcp { host: "upstream".into(), port: 6379 }, MasterIdentity::default());
-        let receipt =
-            Receipt { epoch: Some(epoch.clone()), numbering: Numbering::Number(7), position: 0, replied_at: leases.now() };
+        let receipt = Receipt {
+            epoch: Some(epoch.clone()),
+            numbering: Numbering::Number(7),
+            position: 0,
+            replied_at: leases.now(),
+        };
         let grant = (KeyState::Present { content: Ok(b"token"), left_ms: Some(1000) }, Origin::Take);
         assert!(leases.record(&key, grant, [], &receipt).is_ok());
         gate.leave(&epoch);

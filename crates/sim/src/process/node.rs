@@ -27,6 +27,8 @@ use lockgate_upstream::transport::socket::Socket;
 pub struct Process {
     tasks: RefCell<Option<Rc<LocalSet>>>,
     worker: Rc<RefCell<Option<Rc<Worker>>>>,
+    /// The process's ends of its clients' connections.
+    client_ends: RefCell<Vec<PipeEnd>>,
     interrupt: Rc<Notify>,
     is_killed: Rc<Cell<bool>>,
     /// The length of the requested pause.
@@ -62,6 +64,7 @@ impl Process {
         let process = Process {
             tasks: RefCell::new(Some(tasks.clone())),
             worker: Rc::default(),
+            client_ends: RefCell::default(),
             interrupt: Rc::default(),
             is_killed: Rc::default(),
             pause_ms: Rc::default(),
@@ -107,6 +110,9 @@ impl Process {
     pub fn connect(&self) -> Option<Connection> {
         let (client_end, server_end) = pipe();
         let slot = self.worker.clone();
+        let mut client_ends = self.client_ends.borrow_mut();
+        client_ends.retain(|end| !end.incoming.is_closed());
+        client_ends.push(server_end.clone());
         let mut unaccepted = Unaccepted(Some(server_end));
         self.tasks.borrow().as_ref()?.spawn_local(async move {
             let worker = slot.borrow().clone();
@@ -130,11 +136,15 @@ impl Process {
         self.skew_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    /// Shuts down as on SIGTERM: answers the waiters, releases undelivered grants and notifies the other nodes.
+    /// Shuts down as on SIGTERM: answers the waiters, closes the connections, releases undelivered grants and notifies the other nodes.
     pub async fn shut_down(&self) {
         let Some(worker) = self.worker() else { return };
         let lock_service = worker.lock_service();
         lock_service.shut_down();
+        let _ = tokio::time::timeout(Duration::from_millis(500), lock_service.wait_until_idle()).await;
+        self.client_ends.take().iter().for_each(PipeEnd::close);
+        // The sessions end when they next run.
+        tokio::time::sleep(Duration::from_millis(1)).await;
         let _ = tokio::time::timeout(Duration::from_millis(500), lock_service.wait_until_idle()).await;
         worker.hand_over_leases().await;
         lock_service.membership().announce_shutdown();

@@ -147,6 +147,9 @@ const NOT_ALLOWED_IN_SCRIPT: &str = "ERR This Redis command is not allowed from 
 /// How far the client IDs of a successor start above those of its predecessor, so that an ID tells the two apart.
 const SUCCESSOR_CLIENT_ID_GAP: u64 = 10_000;
 
+/// A trace shows only the start of a script or a large value.
+const TRACED_ARG_BYTES_MAX: usize = 120;
+
 const LIMITS: RequestLimits = RequestLimits { args_max: 1 << 20, bulk_max_bytes: 512 << 20, is_unauthenticated: false };
 
 impl Server {
@@ -355,8 +358,12 @@ impl Server {
             self.append_to_journal(client);
             self.request.clear();
             if self.is_tracing {
-                let words: Vec<String> = words.iter().map(|arg| arg.escape_ascii().to_string()).collect();
-                eprintln!("{:>10}   {client} asks {} => {reply:?}", self.now_us % 1_000_000_000, words.join(" "));
+                let start = |arg: &&[u8]| arg[..arg.len().min(TRACED_ARG_BYTES_MAX)].escape_ascii().to_string();
+                let words: Vec<String> = words.iter().map(start).collect();
+                let mut encoded = Vec::new();
+                reply.iter().for_each(|reply| reply.encode(Resp::V2, &mut encoded));
+                let reply = encoded.escape_ascii().to_string().replace("\\r\\n", " ");
+                eprintln!("{:>10}   {client} asks {} => {reply:.2000}", self.now_us % 1_000_000_000, words.join(" "));
             }
             let Some(state) = self.clients.get_mut(&client) else { return false };
             if let Some(reply) = reply {

@@ -106,7 +106,7 @@ impl ScriptHarness {
                 reply.extend_from_slice(&rest[..scan.consumed_bytes]);
                 rest = &rest[scan.consumed_bytes..];
                 if scan.complete_frames == 1 {
-                    replies.push(Reply::parse(&std::mem::take(&mut reply)).expect("a reply that a script may give"));
+                    replies.push(parse_reply(&std::mem::take(&mut reply)).expect("a reply that a script may give"));
                 }
             }
         }
@@ -209,6 +209,12 @@ impl ScriptHarness {
 
 pub fn any_expiry(rng: &mut Rng) -> KeyExpiry {
     if rng.bool() { KeyExpiry::Never } else { KeyExpiry::At(FAR_FUTURE_MS + rng.u64(..3)) }
+}
+
+/// A numbered reply is nested more deeply than `Reply` allows, so its two elements are parsed separately.
+fn parse_reply(raw: &[u8]) -> Option<Reply> {
+    let Some(mut elements) = raw.strip_prefix(b"*2\r\n") else { return Reply::parse(raw) };
+    Some(Reply::Array(vec![Reply::parse_next(&mut elements)?, Reply::parse_next(&mut elements)?]))
 }
 
 fn owned_args(parts: &[&str]) -> Vec<String> {

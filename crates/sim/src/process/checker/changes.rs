@@ -216,7 +216,7 @@ impl Checker {
                 carried_value: args(&change.request).last() == Some(owner),
             }),
             Writer::Reclaim(_) => {
-                self.check_replaceable(change, &hold);
+                self.check_replaceable(change, &hold, lock);
                 None
             }
             Writer::Failover => None,

@@ -109,21 +109,21 @@ impl KeyHistory {
     pub fn judge(&self, now_us: u64) -> Option<Verdict> {
         let last = self.versions.iter().rposition(|version| version.acknowledged.is_some()).unwrap_or(0);
         let is_same = |entry: &Option<Entry>| self.is_same(entry.as_ref(), self.master.as_ref(), now_us);
-        let is_inherited = is_same(&self.inherited);
+        let is_left_over = self.is_left_over(now_us);
         let mut possible = last..self.versions.len();
         if is_same(&self.versions[last].entry) {
-            Some(if is_inherited { Verdict::Kept } else { Verdict::Redone })
+            Some(if is_same(&self.inherited) { Verdict::Kept } else { Verdict::Redone })
         } else if possible.clone().any(|at| is_same(&self.versions[at].entry)) {
             Some(Verdict::UnknownOutcome)
-        } else if is_inherited
+        } else if is_left_over
             && possible.clone().any(|at| self.is_same(self.versions[at].entry.as_ref(), None, now_us))
-            && !self.is_released(now_us)
+            && !self.has_released_token(now_us)
         {
             Some(Verdict::RemovedWithoutToken)
         } else {
             // The master's own value may have been an earlier, released one.
             let is_as_on_redis = |at: usize| {
-                is_inherited || (self.current(now_us).is_none() && self.inherited != self.versions[at].entry)
+                is_left_over || (self.current(now_us).is_none() && self.inherited != self.versions[at].entry)
             };
             possible.any(|at| self.is_unprotected(at) && is_as_on_redis(at)).then_some(Verdict::Unprotected)
         }
@@ -139,8 +139,20 @@ impl KeyHistory {
         is_equal || (is_ending(one) && is_ending(other))
     }
 
-    /// Whether each token that the master has was next removed by an acknowledged call that carried it.
-    fn is_released(&self, now_us: u64) -> bool {
+    /// Whether the master has what it took over with, perhaps without some fields or members.
+    fn is_left_over(&self, now_us: u64) -> bool {
+        let kept = self.master.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
+        let mut rest = self.inherited.clone();
+        match rest.as_mut().map(|entry| &mut entry.value) {
+            Some(StoredValue::Hash(fields)) => fields.retain(|(name, _)| kept.contains(&name.as_slice())),
+            Some(StoredValue::SortedSet(members)) => members.retain(|member, _| kept.contains(&member.as_slice())),
+            _ => {}
+        }
+        [&rest, &self.inherited].iter().any(|entry| self.is_same(entry.as_ref(), self.master.as_ref(), now_us))
+    }
+
+    /// Whether the master has kept a token that was next removed by an acknowledged call that carried it.
+    fn has_released_token(&self, now_us: u64) -> bool {
         let is_released_after = |at: usize, token: &[u8]| {
             let has_token = |entry: Option<&Entry>| entry.is_some_and(|entry| tokens(&entry.value).contains(&token));
             for (before, after) in self.versions[at..].iter().zip(&self.versions[at + 1..]) {
@@ -154,8 +166,9 @@ impl KeyHistory {
             false
         };
         let held = self.master.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
-        let is_origin = |at: &usize| self.is_same(self.versions[*at].entry.as_ref(), self.master.as_ref(), now_us);
-        (0..self.versions.len()).filter(is_origin).all(|at| held.iter().all(|token| is_released_after(at, token)))
+        let is_origin = |at: &usize| self.is_same(self.versions[*at].entry.as_ref(), self.inherited.as_ref(), now_us);
+        let origins = (0..self.versions.len()).filter(is_origin);
+        held.iter().any(|token| origins.clone().all(|at| is_released_after(at, token)))
     }
 
     /// Whether the key exists in this version, and Lockgate does not promise to restore it.

@@ -75,6 +75,14 @@ fn key_name(key: usize) -> String {
     format!("{PRIVATE_PREFIX}{}", KEYS[key].0)
 }
 
+fn describe_reply(reply: Option<&Reply>) -> String {
+    match reply {
+        None => "no reply".into(),
+        Some(Reply::Bytes(bytes)) => abbreviate(bytes),
+        Some(reply) => format!("{reply:?}"),
+    }
+}
+
 impl Run {
     fn new(world: Rc<World>, rng: &mut Rng) -> Run {
         let max_latency_ms = [0, 3, 20][rng.usize(..3)];
@@ -236,7 +244,12 @@ impl Run {
             self.follow_master();
             self.trace(|| {
                 let words: Vec<String> = command.iter().map(|word| abbreviate(word)).collect();
-                format!("node {node_index}, sent at {}: {} => {reply:.100?}", sent_us % 1_000_000_000, words.join(" "))
+                format!(
+                    "node {node_index}, sent at {}: {} => {}",
+                    sent_us % 1_000_000_000,
+                    words.join(" "),
+                    describe_reply(reply.as_ref())
+                )
             });
             reply.filter(|reply| !matches!(reply, Reply::Error(_)))?;
         }
