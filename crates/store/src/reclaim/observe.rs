@@ -82,7 +82,7 @@ impl ReclaimStore<'_> {
     /// Reads one group of keys, and records those for whose index and state `origin_of` returns an origin.
     pub(super) async fn read_and_record(
         &self,
-        caller: &LinkCaller,
+        caller: &impl Caller,
         keys: &[LockKey],
         mut origin_of: impl FnMut(usize, KeyState<'_>) -> Option<Origin>,
     ) -> Result<()> {
@@ -123,9 +123,9 @@ impl ReclaimStore<'_> {
         call(&caller, &[b"HSET", &roster, field.as_bytes(), value.as_bytes()]).await.map(drop)
     }
 
-    /// Enters a library's lock into the registry that was taken before it was known to be one. `tokens` are those that may hold it.
+    /// Enters a lock into the registry that was taken without a record, as before its detection. `tokens` are those that may hold it.
     /// Returns the index of the one that does, and the rest of its lease.
-    pub async fn adopt(&self, caller: &LinkCaller, key: &LockKey, tokens: &[&[u8]]) -> Result<Option<(usize, u64)>> {
+    pub async fn adopt(&self, caller: &impl Caller, key: &LockKey, tokens: &[&[u8]]) -> Result<Option<(usize, u64)>> {
         let mut holder = None;
         let find_holder = |_, state: KeyState<'_>| {
             let KeyState::Present { content: Ok(value), left_ms: Some(left_ms) } = state else { return None };

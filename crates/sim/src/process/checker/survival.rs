@@ -230,7 +230,8 @@ impl Checker {
     pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold, lock: &LockRecord) {
         let may_be_replaced = matches!(hold.hold_id, HoldId::Claimed(_)) || hold.has_bypassed_locking;
         // The master may have lost the write that shortened the lease.
-        let is_written = |version: &&KeyVersion| matches!(version.writer, Writer::Node(_)) && version.is_hold(&hold.hold_id);
+        let is_written =
+            |version: &&KeyVersion| matches!(version.writer, Writer::Node(_)) && version.is_hold(&hold.hold_id);
         let until_ms = lock.history.iter().rfind(is_written).and_then(|version| version.expires_at_ms);
         let has_run_out = until_ms.is_some_and(|until_ms| until_ms <= self.now_us / 1000 + ROUNDING_MS);
         if hold.end.is_none() && !has_run_out && !(may_be_replaced && change.after.is_some()) {
