@@ -12,8 +12,6 @@ pub const LONG_GRACE: &str = "failover.grace = '200s'\n";
 pub const SHORT_GRACE: &str = "failover.grace = '500ms'\n";
 /// A node has noticed the end of a lock after 2 s of contact, however it ended.
 pub const NOTICE_TIME: Duration = Duration::from_millis(2500);
-/// Nodes can order requests that are this far apart by their own clocks.
-pub const ORDERED_GAP: Duration = Duration::from_millis(300);
 
 pub struct Deployment {
     // Fields drop in order: the nodes stop before the servers.

@@ -1,7 +1,7 @@
 //! A lock that has ended stays ended, and old data does not bring it back.
 
 use super::client::{Client, LONG_MS, key};
-use super::deployment::{Deployment, NOTICE_TIME, ORDERED_GAP};
+use super::deployment::{Deployment, NOTICE_TIME};
 use super::upstream::{Failure, Topology};
 use lockgate_testkit::{Reply, eventually};
 
@@ -14,7 +14,6 @@ fn an_old_snapshot_brings_no_lock_back_however_often_it_is_loaded() {
         b.set_nx(&format!("library-{name}"), "first", LONG_MS);
     }
     deployment.upstream.stop_replication();
-    std::thread::sleep(ORDERED_GAP);
     for name in ["released", "retaken"] {
         b.release(name, "ann");
         a.release_by_script(&format!("library-{name}"), "first");

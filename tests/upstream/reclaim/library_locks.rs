@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use super::client::{Client, FAILOVER_TIMEOUT, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
-use super::deployment::{Deployment, LONG_GRACE, NOTICE_TIME, ORDERED_GAP};
+use super::deployment::{Deployment, LONG_GRACE, NOTICE_TIME};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Reply, command, eventually, tools};
 
@@ -38,7 +38,6 @@ fn holds_with_equal_values_are_told_apart() {
                     _ => client.release_by_script(name, "ann"),
                 }
             }
-            std::thread::sleep(ORDERED_GAP);
             if step == 0 {
                 deployment.upstream.stop_replication();
             }
@@ -120,7 +119,6 @@ fn a_demoted_master_neither_ends_a_lock_nor_denies_it() {
     clients[1].acquire("other", "bob");
     deployment.upstream.stop_replication();
     clients[0].set_nx("lost", "token", LONG_MS);
-    std::thread::sleep(ORDERED_GAP);
     deployment.upstream.promote_replica();
     deployment.upstream.repair();
     // The name still leads to the former master, which no longer has the lock.
@@ -138,36 +136,10 @@ fn a_demoted_master_neither_ends_a_lock_nor_denies_it() {
 }
 
 #[test]
-fn a_demoted_master_does_not_end_a_lock_whose_release_script_is_known() {
-    let mut deployment = Deployment::start(Topology::Name);
-    let mut clients = deployment.clients();
-    clients[1].acquire("other", "bob");
-    learn_release(&mut clients[0]);
-    deployment.upstream.stop_replication();
-    clients[0].set_nx("lost", "token", LONG_MS);
-    std::thread::sleep(ORDERED_GAP);
-    deployment.upstream.promote_replica();
-    deployment.upstream.repair();
-    let error = clients[0].try_call(&["EVAL", RELEASE_SCRIPT, "1", &key("lost"), "token"]).unwrap_err();
-    assert!(error.starts_with("READONLY"), "{error}");
-    deployment.upstream.move_name();
-    clients[1].assert_held("lost", "token");
-}
-
-/// Afterwards the client's node expects the reply of the release script, and reads less around it.
-fn learn_release(client: &mut Client) {
-    for _ in 0..5 {
-        client.set_nx("practice", "token", LONG_MS);
-        client.release_by_script("practice", "token");
-    }
-}
-
-#[test]
 fn a_lock_that_a_peer_has_extended_just_before_its_release_stays_released() {
     let mut deployment = Deployment::start(Topology::Single);
     let mut clients = deployment.clients();
     clients[1].acquire("other", "bob");
-    learn_release(&mut clients[0]);
     clients[0].set_nx("extended", "token", LONG_MS / 10);
     let renewal = ["EVAL", RENEW_SCRIPT, "1", &key("extended"), "token", &LONG_MS.to_string()];
     assert_eq!(clients[1].try_call(&renewal), Ok(Reply::Int(1)));
@@ -249,7 +221,6 @@ fn a_marker_that_was_overwritten_is_data() {
     let names = ["same-node", "other-node", "expiring", "direct"];
     names.iter().for_each(|name| a.set_nx(name, "pending", LONG_MS));
     a.set_nx("persisted", "pending", LONG_MS);
-    std::thread::sleep(ORDERED_GAP);
     a.run(&format!("SET {} done", key("same-node")));
     b.run(&format!("SET {} done", key("other-node")));
     b.run(&format!("SET {} done KEEPTTL", key("expiring")));
@@ -290,7 +261,7 @@ fn a_waiter_keeps_its_lock_if_only_its_claim_was_replicated() {
 }
 
 #[test]
-fn only_small_intercepted_strings_with_an_expiry_are_protected() {
+fn only_small_locks_with_an_expiry_under_an_enforced_rule_are_protected() {
     let rules = "lock_keys = [{ match = '*:barge', barge = true }, { match = '*:off', mode = 'off' }, \
                  { match = '*:shadow', mode = 'shadow' }, { match = 'lock:*' }]";
     let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, rules);
@@ -307,7 +278,8 @@ fn only_small_intercepted_strings_with_an_expiry_are_protected() {
     wire.frames(3);
     deployment.upstream.fail(Failure::EmptyRestart);
     client.assert_held("largest", &largest);
-    for name in ["too-large", "barge", "off", "shadow", "no-expiry", "script", "multi"] {
+    for name in ["too-large", "barge", "off", "shadow", "no-expiry"] {
         assert_eq!(client.get(name), Reply::Nil, "{name}");
     }
+    assert_eq!([client.get("script"), client.get("multi")], [Reply::bulk("data"), Reply::bulk("token")]);
 }

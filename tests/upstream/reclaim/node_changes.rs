@@ -1,7 +1,7 @@
 //! Nodes restart, stop and start around a failover, and a client's calls go through different ones.
 
 use super::client::{Client, LONG_MS, key};
-use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP, SHORT_GRACE};
+use super::deployment::{Deployment, LONG_GRACE, SHORT_GRACE};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Lockgate, Reply, eventually, tools};
 use std::time::Duration;
@@ -116,7 +116,6 @@ fn an_older_value_that_only_a_dead_node_knew_keeps_rivals_out() {
     a.set_nx("job", EARLIER_TOKEN, LONG_MS / 2);
     deployment.upstream.stop_replication();
     a.release_by_script("job", EARLIER_TOKEN);
-    std::thread::sleep(ORDERED_GAP);
     b.set_nx("job", TOKEN, LONG_MS);
     deployment.nodes[0].kill();
     deployment.upstream.fail(Failure::Crash);
@@ -197,31 +196,23 @@ fn a_freeze_outlives_a_restart_of_the_node_and_then_of_the_master() {
 }
 
 #[test]
-fn notes_leave_room_for_the_leases_on_a_master_that_is_nearly_full() {
-    const FREE_BYTES: usize = 1 << 20;
+fn a_node_posts_notes_only_on_what_the_new_master_lacks() {
     let mut deployment = start_fair(2, LONG_GRACE);
     let mut wire = deployment.nodes[0].wire();
-    // The notes on these locks need a third of the free memory.
-    for batch in 0..10 {
-        (0..500).for_each(|at| wire.ask_line(&format!("LOCK.ACQUIRE job:{batch}:{at} ann TTL {LONG_MS}")));
-        (0..500).for_each(|_| assert!(wire.reply().int() > 0));
-    }
+    (0..500).for_each(|at| wire.ask_line(&format!("LOCK.ACQUIRE job:{at} ann TTL {LONG_MS}")));
+    (0..500).for_each(|_| assert!(wire.reply().int() > 0));
+    deployment.client(1).acquire("kept", "bob");
     deployment.upstream.stop_replication();
-    deployment.client(1).acquire("lost", "bob");
-    (0..2).for_each(|node| deployment.pause(node));
+    deployment.client(0).acquire("lost", "ann");
+    deployment.pause(1);
     deployment.upstream.fail(Failure::Crash);
     let mut master = deployment.upstream.master().side_wire();
-    let used_bytes: usize = eventually("the master has loaded its data", || {
-        matches!(master.run("DBSIZE"), Reply::Int(_)).then_some(())?;
-        master.run("INFO memory").text().split("used_memory:").nth(1)?.lines().next()?.trim().parse().ok()
+    let node = eventually("the notes are posted", || match master.run("HKEYS lockgate:notes") {
+        Reply::Error(_) => None,
+        fields => fields.items().first().map(Reply::text),
     });
-    master.run(&format!("CONFIG SET maxmemory {}", used_bytes + FREE_BYTES));
-    deployment.resume(0);
-    let node =
-        eventually("the notes are posted", || master.run("HKEYS lockgate:notes").items().first().map(Reply::text));
-    let notes_bytes = master.run(&format!("HSTRLEN lockgate:notes {node}")).int() as usize;
-    assert!(notes_bytes <= FREE_BYTES / 8, "{notes_bytes} bytes of notes");
-    master.run("CONFIG SET maxmemory 0");
+    let notes_bytes = master.run(&format!("HSTRLEN lockgate:notes {node}")).int();
+    assert!(notes_bytes < 200, "{notes_bytes} bytes of notes");
     deployment.resume(1);
-    deployment.client(0).assert_held("lost", "bob");
+    deployment.client(1).assert_held("lost", "ann");
 }

@@ -1,7 +1,7 @@
 //! What waits during a recovery and what does not. A paused node keeps the recovery from ending.
 
 use super::client::{LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
-use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP};
+use super::deployment::{Deployment, LONG_GRACE};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Reply, Wire, eventually};
 use std::time::Duration;
@@ -158,7 +158,6 @@ fn a_second_failover_during_recovery_loses_nothing() {
         a.set_nx("library-released", "token", LONG_MS);
         b.acquire("of-b", "bob");
         b.release("released", "ann");
-        std::thread::sleep(ORDERED_GAP);
         b.release_by_script("library-released", "token");
         deployment.pause(1);
         deployment.begin_recovery();

@@ -1,7 +1,7 @@
 //! Shared and counted holds survive a failover one by one.
 
 use super::client::{Client, LONG_MS, key};
-use super::deployment::{Deployment, NOTICE_TIME, ORDERED_GAP};
+use super::deployment::{Deployment, NOTICE_TIME};
 use super::upstream::{Failure, Topology};
 use lockgate_testkit::Reply;
 
@@ -28,7 +28,6 @@ fn holds_survive(topology: Topology, failure: Failure) {
     a.acquire("was-exclusive", "ann");
     try_hold(&mut b, "was-shared", "bob", "SHARED").int();
     deployment.upstream.stop_replication();
-    std::thread::sleep(ORDERED_GAP);
     for (name, mode) in MODES {
         a.release(name, "released");
         b.release(name, "released-elsewhere");

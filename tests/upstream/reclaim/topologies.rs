@@ -4,7 +4,7 @@ use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
 use super::client::{Client, LONG_MS, key};
-use super::deployment::{Deployment, LONG_GRACE, ORDERED_GAP};
+use super::deployment::{Deployment, LONG_GRACE};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Lockgate, Reply, ServerKind, eventually, on_each_server, tools};
 
@@ -54,7 +54,6 @@ fn change_locks(deployment: &Deployment, [a, b]: &mut [Client; 2]) -> i64 {
     b.release("brief", "ann");
 
     a.set_nx("library-brief", "first", LONG_MS);
-    std::thread::sleep(ORDERED_GAP);
     a.set_nx("library-new", "second", LONG_MS);
     a.renew_by_script("library-renewed", "first", LONG_MS);
     b.release_by_script("library-retaken", "first");

@@ -411,7 +411,9 @@ impl Planner<'_, '_> {
         let has_peers = observer.store.leases().may_peers_have_locks();
         let is_held_elsewhere =
             is_library_key && (has_peers || (scope == KeyScope::Detected && observer.detection_table.is_adopting()));
-        let hold_evidence = is_library_key.then(|| self.hold_evidence(name, scope, &own, &script)).flatten();
+        let is_enforced = || self.source.rule_for(name).is_some_and(|(_, effect)| effect == RuleEffect::Enforced);
+        let hold_evidence =
+            is_library_key.then(|| self.hold_evidence(name, scope, &own, &script)).flatten().filter(|_| is_enforced());
         let may_have_hold = own.exists || is_held_elsewhere || hold_evidence.is_some();
         let may_be_collection = may_have_hold && self.may_edit_collection_lock(name, &own, &script);
         let may_change_hold = may_be_collection || (may_have_hold && command.can_change_string());

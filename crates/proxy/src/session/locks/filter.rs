@@ -242,9 +242,8 @@ impl LockCommandFilter {
     /// The lock rules, if the first argument of `entry`, which does not write, can be a lock that a recovery restores.
     #[inline]
     pub(super) fn rules_for_read(&self, entry: &CommandEntry) -> Option<&LockKeyRules> {
-        self.rules
-            .as_deref()
-            .filter(|rules| !rules.is_empty() && entry.first_key == 1 && self.observer().may_restore_locks())
+        let is_read = entry.first_key == 1 && !matches!(entry.handling, Handling::Local(_));
+        self.rules.as_deref().filter(|rules| is_read && !rules.is_empty() && self.observer().may_restore_locks())
     }
 
     /// The lock rules, if the upstream is a quorum. They then apply to every user, because any user can write another user's lock key.
