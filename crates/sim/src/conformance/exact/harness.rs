@@ -213,8 +213,11 @@ pub fn any_expiry(rng: &mut Rng) -> KeyExpiry {
 
 /// A numbered reply is nested more deeply than `Reply` allows, so its two elements are parsed separately.
 fn parse_reply(raw: &[u8]) -> Option<Reply> {
-    let Some(mut elements) = raw.strip_prefix(b"*2\r\n") else { return Reply::parse(raw) };
-    Some(Reply::Array(vec![Reply::parse_next(&mut elements)?, Reply::parse_next(&mut elements)?]))
+    Reply::parse(raw).or_else(|| {
+        let elements = raw.strip_prefix(b"*2\r\n")?;
+        let (number, reply) = elements.split_at(elements.iter().position(|byte| *byte == b'\n')? + 1);
+        Some(Reply::Array(vec![Reply::parse(number)?, Reply::parse(reply)?]))
+    })
 }
 
 fn owned_args(parts: &[&str]) -> Vec<String> {
