@@ -1,4 +1,9 @@
 -- Sets the lease of the owner that holds the lock. It never brings an expired hold back.
+--
+-- The owner now relies on the hold, even if its grant has not reached it. So the value is marked as a repeat, and the undo of that grant,
+-- which compares the whole value, leaves it alone. The mark comes after the lease, because only a script that has written may go on writing
+-- at maxmemory.
+--
 -- KEYS: lock
 -- ARGV: owner, fence ('' for any), lease in ms, 1 if a rule declares the key a lock, 1 to get the value
 -- The group arguments of lib/group_hold.lua may follow.
@@ -14,7 +19,10 @@ local stored = not has_group_args and redis.pcall('GET', KEYS[1])
 local own_fence = type(stored) == 'string' and owner ~= '' and Value.fence_of_owner(stored, owner)
 if own_fence and (fence == '' or fence == own_fence) then
   local extended = redis.pcall('PEXPIRE', KEYS[1], lease_ms)
-  return extended == 1 and wants_value == '1' and stored or extended
+  if extended ~= 1 then return extended end
+  local marked = Value.to_repeat(stored)
+  if marked and redis.pcall('SET', KEYS[1], marked, 'KEEPTTL').ok then stored = marked end
+  return wants_value == '1' and stored or 1
 end
 
 local Holder = require('lib.holder')
@@ -32,4 +40,7 @@ local holder = Holder.classify(target.key, value, hold, owner, fence, rule_key =
 if holder == 'data' then return {'no lock'} end
 if holder == 'other' then return Holder.deny(target.key, true, 0) end
 local extended = target:set_lease(lease_ms)
-return extended == 1 and wants_value == '1' and value or extended
+if extended ~= 1 then return extended end
+local marked = hold and hold.owner == owner and not hold.is_marker and Value.to_repeat(value)
+if marked and target:write(marked, 'KEEPTTL').ok then value = marked end
+return wants_value == '1' and value or 1

@@ -52,6 +52,12 @@ local function mark_repeat(grantor)
   return grantor .. '+'
 end
 
+-- Returns the hold `value` as a repeat of the same call, or nil if it is a repeat already.
+local function to_repeat(value)
+  local before, after = value:match('^([^\31]*\31%d+\31[0-3]\31%d+\31[^\31]*)(\31.*)$')
+  return before and before:sub(-1) ~= '+' and mark_repeat(before) .. after or nil
+end
+
 -- A group's marker has no owner and no fence. Its grantor is the node that has the turn, and its meta has the totals, which
 -- crates/core/src/group.rs describes. Returns nil for any other string.
 local function parse_marker(value)
@@ -71,5 +77,6 @@ end
 
 return {
   parse = parse, encode = encode, head = head, fence_of = fence_of, fence_of_owner = fence_of_owner, encode_grantor = encode_grantor,
-  node_of = node_of, mode_of = mode_of, mark_repeat = mark_repeat, parse_marker = parse_marker, encode_marker = encode_marker,
+  node_of = node_of, mode_of = mode_of, mark_repeat = mark_repeat, to_repeat = to_repeat, parse_marker = parse_marker,
+  encode_marker = encode_marker,
 }

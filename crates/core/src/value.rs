@@ -35,7 +35,7 @@ pub struct LockValue<'a> {
     pub node: &'a [u8],
     /// The ID of the granted call on that node, in base 36, followed by the mode unless that is exclusive.
     pub call_id: &'a [u8],
-    /// Whether the owner reacquired the lock, so that an earlier call was the first to get this fence.
+    /// Whether the owner reacquired or extended the lock, so that it may know this fence from another call.
     pub is_reacquired: bool,
     /// Whether the value is only a claim (a short reservation for a waiter), in which case nobody holds the lock yet.
     pub is_claim: bool,
@@ -263,6 +263,13 @@ fn split_field(text: &[u8]) -> Option<(&[u8], &[u8])> {
 fn split_number_field(text: &[u8]) -> Option<(u64, &[u8])> {
     let (number, rest) = decimal::split_number(text)?;
     Some((number, rest.strip_prefix(&[FIELD_SEPARATOR])?))
+}
+
+/// The value that the grant `value` has once its owner has extended or resumed it. `None` if that does not change it.
+pub fn extended_value(value: &[u8]) -> Option<Arc<[u8]>> {
+    let fields = LockValue::parse(value).filter(|fields| !fields.is_reacquired && !fields.is_claim)?;
+    let (header, rest) = value.split_at(value.len() - fields.meta.len() - 1);
+    Some([header, REACQUIRED_MARKER, rest].concat().into())
 }
 
 /// Whether two lock values belong to the same hold. A reacquisition changes the call ID in the value, but keeps the owner and fence.

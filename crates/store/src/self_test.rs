@@ -51,7 +51,7 @@ impl<'a> SelfTest<'a> {
         self.runner.run(&script::READY, caller, &args).await.map(drop)
     }
 
-    /// Takes, queues for, extends, renews, hands over and releases `key` with the real scripts, then shares it, and removes what that has
+    /// Takes, queues for, renews, extends, hands over and releases `key` with the real scripts, then shares it, and removes what that has
     /// created.
     pub async fn run_lock_cycle(
         &self,
@@ -89,10 +89,10 @@ impl<'a> SelfTest<'a> {
         expect("queue for a lock", queued, |reply| {
             matches!(reply, AcquireScriptReply::Refused(_, Some(Some(call)), _) if call == waiter.call).then_some(())
         })?;
-        let is_applied = |outcome| (outcome == HolderOutcome::Applied).then_some(());
-        expect("extend a lock", store.extend_lease(caller, key, HOLDER, None, TEST_LEASE_MS, true).await, is_applied)?;
         let renewed = store.renew_lease(caller, key, &grant.value, 2 * TEST_LEASE_MS).await;
         expect("renew a lock", renewed, |is_renewed| is_renewed.then_some(()))?;
+        let is_applied = |outcome| (outcome == HolderOutcome::Applied).then_some(());
+        expect("extend a lock", store.extend_lease(caller, key, HOLDER, None, TEST_LEASE_MS, true).await, is_applied)?;
 
         let AcquireAttempt { call, value_spec, priority, .. } = waiter;
         let rank = WaiterRank::new(priority, QueuePosition { arrival_us: now_us, first_call_id: call }, 0);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::locks::Event;
-use lockgate_core::value::{is_same_hold, owner_of};
+use lockgate_core::value::{extended_value, is_same_hold, owner_of};
 use lockgate_resp::commands::lock_args::LockConnectionBinding;
 use lockgate_telemetry::panic_guard::catch_panic;
 use lockgate_upstream::call::Caller;
@@ -54,11 +54,18 @@ impl<C: Caller> LeaseRenewer for UpstreamRenewer<C> {
 }
 
 impl<C: Caller> UpstreamRenewer<C> {
-    /// Ends the hold that has exactly `value`.
+    /// Ends the hold that was granted with `value`, unless its owner has acquired it again.
     fn release(&self, key: &LockKey, value: &Arc<[u8]>, lease_ms: u64) {
         let ended = Ended::of_value(EndCause::Disconnected, value);
         self.renewals.holds.apply(key, HoldChange::Ended(ended), self.renewals.clock.now());
-        self.renewals.queue_driver.undo_grant(&key.lock(), value.clone(), lease_ms, &self.service_link);
+        self.undo_grant_even_if_extended(key, value, lease_ms);
+    }
+
+    /// An extension can change the value until the first undo has run, so the extended value goes second.
+    fn undo_grant_even_if_extended(&self, key: &LockKey, value: &Arc<[u8]>, lease_ms: u64) {
+        for value in std::iter::once(value.clone()).chain(extended_value(value)) {
+            self.renewals.queue_driver.undo_grant(&key.lock(), value, lease_ms, &self.service_link);
+        }
     }
 
     /// Makes the lease last for at least `delay_ms`, and ends the hold then. Both steps compare the whole value, so an owner that has
@@ -70,14 +77,22 @@ impl<C: Caller> UpstreamRenewer<C> {
         let lease_ms = lock.lease_ms;
         let due_at = self.renewals.clock.now().plus_ms(delay_ms);
         self.renewals.tasks.spawn(Box::pin(async move {
-            if matches!(this.renewals.store.renew_lease(&this.service_link, &key, &value, delay_ms).await, Ok(false)) {
+            let extended = extended_value(&value);
+            let is_gone = async |value: &[u8]| {
+                matches!(this.renewals.store.renew_lease(&this.service_link, &key, value, delay_ms).await, Ok(false))
+            };
+            let mut has_ended = is_gone(&value).await;
+            if has_ended && let Some(extended) = &extended {
+                has_ended = is_gone(extended).await;
+            }
+            if has_ended {
                 return;
             }
             // A node that stops does not wait for this. The lease then ends by itself.
             tokio::task::spawn_local(async move {
                 this.renewals.clock.sleep_until(due_at).await;
                 let held = this.renewals.store.read_holder(&this.service_link, &key, true).await;
-                if held.is_ok_and(|held| held.is_some_and(|held| held.value == value)) {
+                if held.is_ok_and(|held| held.is_some_and(|held| held.value == value || Some(held.value) == extended)) {
                     this.release(&key, &value, lease_ms);
                 }
             });
@@ -175,7 +190,7 @@ impl<C: Caller> UpstreamRenewer<C> {
         renewals.keepalives.unregister(key, owner_of(value), connection.timer_signal());
 
         connection.report_loss(renewals, key, &lock, "max_hold");
-        self.renewals.queue_driver.undo_grant(&key.lock(), value.clone(), lock.lease_ms, &self.service_link);
+        self.undo_grant_even_if_extended(key, value, lock.lease_ms);
     }
 
     /// Handles a renewal that did not find `value` in the key. Returns the delay in ms if renewal continues.
@@ -212,9 +227,11 @@ impl<C: Caller> UpstreamRenewer<C> {
             return Some(1);
         }
         if let Some(value) = repeated {
-            // The owner reacquired the lock in another call. Keep renewing it, but do not release it when this connection closes.
+            if extended_value(&lock.value).as_ref() != Some(&value) {
+                // The owner reacquired the lock in another call. Keep renewing it, but do not release it when this connection closes.
+                lock.binding = LockConnectionBinding::KeepAlive;
+            }
             lock.value = value;
-            lock.binding = LockConnectionBinding::KeepAlive;
             return Some(1);
         }
         let lock = locks.remove_if(key, is_same_grant)?;

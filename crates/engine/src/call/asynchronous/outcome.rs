@@ -105,7 +105,7 @@ impl Drop for EndedCall {
         let CallContext { acquirer, ctx } = &*self.call.context;
         let hold_key = self.call.key.for_value(&grant.value);
         ctx.keepalives.stop_renewing_grant(&acquirer.keepalives, &hold_key, &grant.value);
-        // The owner may have repeated the call on another connection. The undo then finds another value, and the hold goes on.
+        // The owner may have repeated, resumed or extended the hold elsewhere. The undo then finds another value, and the hold goes on.
         let hold = acquirer.holds.table().open_hold(&hold_key);
         if hold.is_some_and(|hold| hold.id.fence() == Some(grant.fence) && hold.client.session_id == ctx.session_id) {
             let ended = Ended::of_value(EndCause::Disconnected, &grant.value);

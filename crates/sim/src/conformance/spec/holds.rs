@@ -73,7 +73,7 @@ impl Spec {
         Ok(ImportOutcome::Written(Fence(fence)))
     }
 
-    /// EXTEND can lengthen or shorten the lease.
+    /// EXTEND can lengthen or shorten the lease. It marks a hold as a repeat.
     pub fn extend(
         &mut self,
         key: &[u8],
@@ -83,6 +83,12 @@ impl Spec {
     ) -> Result<HolderOutcome, SpecError> {
         let outcome = self.check_holder(key, owner, fence, is_rule_key)?;
         if outcome == HolderOutcome::Applied {
+            let own = self
+                .get_string(key)?
+                .filter(|(value, _)| LockValue::parse(value).is_some_and(|hold| hold.owner == owner));
+            if let Some(marked) = own.and_then(|(value, _)| lockgate_core::value::extended_value(value)) {
+                self.write(key, marked.to_vec(), None);
+            }
             self.set_lease(key, lease_ms);
         }
         Ok(outcome)
