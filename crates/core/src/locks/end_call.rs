@@ -115,6 +115,8 @@ impl WaitQueue {
             }
         }
         self.reserved_positions = ReservedQueuePositions::default();
+        // The process may not live until the backoff is over.
+        self.check_backoff.end_failure_pause();
     }
 
     pub(super) fn end_calls_of(&mut self, actor: &Principal, now: MonotonicTime) {

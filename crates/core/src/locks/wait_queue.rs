@@ -136,6 +136,13 @@ impl WaitQueue {
         self.has_pending_writes() && !self.check_backoff.is_failing()
     }
 
+    /// Whether the upstream may have a hold that no client has, and that this queue has yet to end.
+    pub fn has_grant_to_undo(&self) -> bool {
+        self.scripts.is_undoing_grant(|_| true)
+            || self.unverified_grants.needs_check()
+            || self.unverified_grants.being_checked().next().is_some()
+    }
+
     fn has_pending_writes(&self) -> bool {
         self.scripts.has_unsent() || self.upstream_entry.is_stale(self.best_waiter())
     }

@@ -18,8 +18,6 @@ use lockgate_upstream::epoch::EpochGate;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
-/// How long a node with leases waits for masters that are down or have not recovered.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PASS_ON_TIMEOUT: Duration = Duration::from_secs(4);
 const STORE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The stored leases use at most this fraction of the memory that a master has left.
@@ -38,14 +36,15 @@ pub struct LeaseHandOver<'a> {
 }
 
 impl LeaseHandOver<'_> {
-    pub async fn run(self, router: &Rc<Router>) {
+    /// Waits until `outage_deadline` for masters that are down or have not recovered.
+    pub async fn run(self, router: &Rc<Router>, outage_deadline: tokio::time::Instant) {
         let leases = self.store.leases();
         let Some(gate) = leases.gate().filter(|gate| gate.is_active()) else {
             return self.directory.announce_departure(false).await;
         };
         // The embedded server has its writes on disk, and stops with this process.
         if !self.settings.is_upstream_embedded
-            && tokio::time::timeout(OUTAGE_TIMEOUT, self.wait_out_outage(router)).await.is_err()
+            && tokio::time::timeout_at(outage_deadline, self.wait_out_outage(router)).await.is_err()
         {
             tracing::warn!(
                 leases = leases.usage().leases,

@@ -2,8 +2,10 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use tokio::time::Instant;
 
 use super::LockService;
 use crate::reclaim::LeaseHandOver;
@@ -11,6 +13,11 @@ use lockgate_core::domain::LockKey;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::{Epoch, EpochGate};
 use lockgate_upstream::router::Router;
+
+/// How long a node that stops waits for an upstream that is down, in order to release locks and to restore its leases.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often it sends a release again meanwhile, whatever `links.retry_max` is.
+const RELEASE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl LockService {
     /// The gate that this node's links must pass before they send lock scripts; `None` without reclaim.
@@ -27,16 +34,37 @@ impl LockService {
 
     /// Passes this node's leases to a peer, waits briefly until replicas have them, and leaves the masters' rosters.
     pub fn hand_over_leases<'a>(&'a self, router: &'a Rc<Router>) -> LocalBoxFuture<'a, ()> {
-        Box::pin(
-            LeaseHandOver {
+        Box::pin(async move {
+            let outage_deadline = Instant::now() + OUTAGE_TIMEOUT;
+            if !self.wait_for_releases().await {
+                tracing::warn!(
+                    "stopping before some locks of closed connections are released; they last until their leases end"
+                );
+            }
+            let hand_over = LeaseHandOver {
                 settings: &self.state.settings,
+                store: &self.state.store,
                 membership: &self.state.membership,
                 clock: &self.state.clock,
-                store: &self.state.store,
                 peers: &self.node.peers,
                 directory: &self.queries.directory,
+            };
+            hand_over.run(router, outage_deadline).await;
+        })
+    }
+
+    /// Waits through an outage until the `EPHEMERAL` locks of closed connections are released, and undelivered grants are undone. Returns
+    /// whether they are. Each worker has to wait, because a key's scripts are sent by the worker that began them.
+    pub async fn wait_for_releases(&self) -> bool {
+        let deadline = Instant::now() + OUTAGE_TIMEOUT;
+        while self.state.wait_queues.has_grant_to_undo() {
+            if Instant::now() >= deadline {
+                return false;
             }
-            .run(router),
-        )
+            // Closing the queues again ends their backoff.
+            self.state.wait_queues.close(self.state.clock.now());
+            tokio::time::sleep(RELEASE_RETRY_INTERVAL).await;
+        }
+        true
     }
 }

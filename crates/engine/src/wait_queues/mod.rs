@@ -517,6 +517,10 @@ impl WaitQueues {
         self.shards.iter().any(|shard| shard.lock().entries.values().any(|entry| entry.queue.has_script_to_send()))
     }
 
+    pub fn has_grant_to_undo(&self) -> bool {
+        self.shards.iter().any(|shard| shard.lock().entries.values().any(|entry| entry.queue.has_grant_to_undo()))
+    }
+
     fn for_each_queue(&self, visit: &mut dyn FnMut(&LockKey, &WaitQueue)) {
         for shard in &self.shards {
             shard.lock().entries.iter().for_each(|(key, entry)| visit(key, &entry.queue));

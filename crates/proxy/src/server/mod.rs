@@ -20,6 +20,7 @@ pub use self::handle::ProxyHandle;
 use self::listener::{BoundSockets, ListenError, bind};
 pub use self::listener::{InheritedSockets, canonical_address, is_address_in_use};
 use self::worker_thread::{StopSignal, spawn_worker};
+use crate::clients::ControlRequest;
 use crate::drain::ShutdownRedirect;
 use crate::password_rotation::spawn_password_reader;
 use crate::settings::{announced_tls_address, link_settings, lock_settings};
@@ -45,6 +46,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long shutdown waits for the workers to close their listeners. Only a hung worker takes that long.
 const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -196,6 +198,7 @@ impl RunningProxy {
         let left = self.shared.registry.count();
         if left > 0 {
             tracing::warn!(left, "drain_timeout expired; closing the clients that are still busy");
+            close_clients(&self.shared);
         }
         self.stop_sender.send_replace(StopSignal::Exit);
         for worker in self.workers {
@@ -208,6 +211,15 @@ impl RunningProxy {
             let _ = std::fs::remove_file(path);
         }
         drop(self.audit_writer);
+    }
+}
+
+/// Ends all sessions while their workers still run, so that their `EPHEMERAL` locks are released.
+fn close_clients(shared: &SharedState) {
+    shared.registry.all_clients().iter().for_each(|client| client.send_control_request(ControlRequest::Kill));
+    let deadline = Instant::now() + CLIENT_CLOSE_TIMEOUT;
+    while shared.registry.count() > 0 && Instant::now() < deadline {
+        std::thread::sleep(DRAIN_POLL_INTERVAL);
     }
 }
 

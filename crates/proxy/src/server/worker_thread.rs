@@ -35,7 +35,7 @@ const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(3);
 const IDLE_SCAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const IDLE_SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// How long shutdown waits for pending lock releases.
+/// How long shutdown waits for background work other than releases, and for its goodbye to the peers.
 const SHUTDOWN_UNLOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The shutdown stage that the workers are told to enter.
@@ -117,6 +117,8 @@ async fn run_worker(
         worker.hand_over_leases().await;
         worker.lock_service().membership().announce_shutdown();
         let _ = tokio::time::timeout(SHUTDOWN_UNLOCK_TIMEOUT, watch).await;
+    } else {
+        worker.lock_service().wait_for_releases().await;
     }
     Ok(())
 }

@@ -48,6 +48,11 @@ impl KeyCheckBackoff {
         self.no_progress_backoff.not_before = MonotonicTime::default();
     }
 
+    /// Lets a failed script be sent again at once.
+    pub fn end_failure_pause(&mut self) {
+        self.failure_backoff.not_before = MonotonicTime::default();
+    }
+
     pub fn on_script_succeeded(&mut self) {
         self.failure_backoff = Backoff::default();
     }
