@@ -381,7 +381,7 @@ fn a_repeat_keeps_its_fence_if_it_is_the_call_that_detects_a_failover() {
         let node = lockgate(&server, "a");
         let (mut ann, mut direct) = (node.wire(), server.side_wire());
         let fence = ann.acquires("k", "ann");
-        direct.run("DEBUG CHANGE-REPL-ID");
+        server.promote_anew();
         // The watch link is a subscriber and stays, so only a new link shows the change.
         direct.run("CLIENT KILL TYPE normal");
         assert_eq!(ann.run(&format!("LOCK.ACQUIRE k ann WAIT {wait_ms}")).int(), fence);

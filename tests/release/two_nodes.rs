@@ -62,7 +62,7 @@ pub fn cooperate(release: &Release, url: &str, a: &Build, b: &Build) {
         poll_behind_a_waiter(&a, &b);
     }
     if url.starts_with("redis://") {
-        raise_fences(&a, &b);
+        raise_fences(&a, &b, url);
     }
     // A node that stops passes its queue positions on.
     a.wire().acquires("last", "ann");
@@ -240,10 +240,13 @@ fn poll_behind_a_waiter(a: &Lockgate, b: &Lockgate) {
     eventually("the poller gets the lock", || (poller.run(&attempt) != Reply::Nil).then_some(()));
 }
 
-/// A new replication ID looks like a failover.
-fn raise_fences(a: &Lockgate, b: &Lockgate) {
+/// Makes the server at `url` a replica and promotes it again, which is a failover that loses nothing.
+fn raise_fences(a: &Lockgate, b: &Lockgate, url: &str) {
     let before = a.wire().acquires("before", "ann");
-    assert_eq!(a.wire().run("DEBUG CHANGE-REPL-ID").text(), "OK");
+    let address: std::net::SocketAddr = url.trim_start_matches("redis://").parse().unwrap();
+    let mut server = lockgate_testkit::Wire::connect(address);
+    server.send(format!("REPLICAOF {} {}\r\nREPLICAOF NO ONE\r\n", address.ip(), address.port()).as_bytes());
+    assert_eq!(server.frames(2), b"+OK\r\n+OK\r\n");
     for node in [a, b] {
         eventually("fences jump", || {
             let fence = node.wire().acquires("after", "ann");

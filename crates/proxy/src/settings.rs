@@ -14,7 +14,7 @@ use lockgate_health::HealthThresholds;
 use lockgate_resp::commands::lock_scripts::{LockScript, LockScriptReplies, LockScripts};
 use lockgate_store::KeyLayout;
 use lockgate_upstream::connect::Connector;
-use lockgate_upstream::links::LinkSettings;
+use lockgate_upstream::links::{LinkSettings, RejoinTiming};
 
 fn duration_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
@@ -46,6 +46,7 @@ fn lock_script_from_config(script: &ScriptConfig) -> LockScript {
 }
 
 pub fn link_settings(config: &Config) -> LinkSettings {
+    let can_fail_over = !matches!(config.upstream, Upstream::Embedded | Upstream::Quorum(_));
     LinkSettings {
         // Lockgate's own requests need one shared upstream connection, even if `links.shared` is 0.
         links_per_pool: config.links.shared.max(1),
@@ -58,6 +59,7 @@ pub fn link_settings(config: &Config) -> LinkSettings {
         recovery_wait: config.links.hold,
         backoff_base: config.links.retry_base,
         backoff_max: config.links.retry_max,
+        rejoin: (config.failover.reclaim && can_fail_over).then(|| RejoinTiming::for_grace(config.failover.grace)),
         follows_master: matches!(config.upstream, Upstream::Sentinel(_)),
         max_replicas_seen: Arc::default(),
         forwards_lock_commands: config.forwards_lock_commands,

@@ -8,6 +8,8 @@ use parking_lot::Mutex;
 use lockgate_core::domain::{Fence, WallClock};
 use lockgate_core::locks::HandOverTask;
 use lockgate_core::value::{LockValue, MAX_FENCE};
+use lockgate_upstream::epoch::{MasterIdentity, ReplicationHistory};
+use lockgate_upstream::info_field;
 
 /// A fence that is ahead of the clock by up to this many µs is explained by clock skew, not by a failover.
 const MAX_CLOCK_SKEW_US: u64 = 60_000_000;
@@ -18,8 +20,11 @@ const MIN_FENCE: u64 = 1_000_000_000_000_000;
 /// No valid fence is this far ahead of the clock, so such a fence is ignored; see `lua/lib/fence.lua`.
 const MAX_FENCE_AHEAD_OF_CLOCK_US: u64 = 1 << 52;
 
-/// How far fences jump when a master with another replication ID takes over. Covers an hour of clock skew.
+/// How far fences jump when another master takes over. Covers an hour of clock skew.
 const FAILOVER_FENCE_JUMP_US: u64 = 1 << 32;
+
+/// How many jumps fences make if the master may have been restored from a backup, and no node knows what happened since it was taken.
+const JUMPS_AFTER_RESTORE: u64 = 16;
 
 /// A reading of the upstream's clock is taken to be at most this old. The estimate can be ahead of another server's clock by that much.
 const CLOCK_READING_DELAY_MAX_US: u64 = 250_000;
@@ -34,8 +39,9 @@ pub struct FenceAllocator {
     /// The lowest fence that may be issued.
     fence_floor: AtomicU64,
     max_seen_fence: AtomicU64,
-    /// The replication ID of the most recently seen master.
-    replication_id: Mutex<Option<Vec<u8>>>,
+    master_history: Mutex<ReplicationHistory>,
+    /// How far fences jump on a new master.
+    jump_us: AtomicU64,
     /// How far failovers have moved fences ahead of the upstream's clock.
     failover_offset_us: AtomicU64,
     /// The fence floor at the last failover, or 0. A lock with a lower fence may have been released and then restored by the failover.
@@ -51,16 +57,23 @@ impl FenceAllocator {
             has_read_upstream_clock: AtomicBool::new(false),
             fence_floor: AtomicU64::new(MIN_FENCE),
             max_seen_fence: AtomicU64::new(0),
-            replication_id: Mutex::default(),
+            master_history: Mutex::default(),
+            jump_us: AtomicU64::new(FAILOVER_FENCE_JUMP_US),
             failover_offset_us: AtomicU64::new(0),
             min_fence_since_failover: AtomicU64::new(0),
         }
     }
 
+    /// For an upstream whose masters all run on one clock, each after the last has exited. The clock alone then keeps fences rising, also
+    /// through a restore that would forget a jump.
+    pub fn disable_jumps(&self) {
+        self.jump_us.store(0, Ordering::Relaxed);
+    }
+
     /// Raises the fence floor above every fence that this node has seen, because a newly connected master may have lost counter updates.
-    /// With `is_failover` (the replication ID changed), the floor also jumps above the fences that other nodes may have seen.
+    /// With `is_failover` (the master has changed), the floor also jumps above the fences that other nodes may have seen.
     pub fn raise_floor_on_connect(&self, time_us: u64, is_failover: bool) {
-        let gap = if is_failover { FAILOVER_FENCE_JUMP_US } else { 0 };
+        let gap = if is_failover { self.jump_us.load(Ordering::Relaxed) } else { 0 };
         let ahead_us = self.failover_offset_us.fetch_add(gap, Ordering::Relaxed) + gap;
         let above_seen = self.max_seen_fence() + 1;
         let floor = time_us.saturating_add(ahead_us).max(above_seen).min(MAX_FENCE / 2);
@@ -87,21 +100,42 @@ impl FenceAllocator {
         self.clock.unix_us().saturating_add_signed(self.upstream_clock_offset_us.load(Ordering::Relaxed))
     }
 
-    /// Records the replication ID from a master's `INFO` (`None` if it reports none). A changed ID counts as a failover.
-    pub fn observe_replication_id(&self, id: Option<&[u8]>, time_us: u64) {
-        let mut known = self.replication_id.lock();
-        let is_failover = id.is_some() && known.as_deref().is_some_and(|known| Some(known) != id);
-        if let Some(id) = id {
-            *known = Some(id.to_vec());
+    /// Records a server's `INFO replication`, and jumps if the master has changed. Returns whether it has.
+    ///
+    /// Call this before adopting anything from that server. Otherwise node A jumps, node B adopts A's offset from the fence counter, and B
+    /// then jumps from there for the same failover.
+    pub fn observe_master(&self, run_id: Option<&[u8]>, replication_info: &[u8]) -> bool {
+        let mut history = self.master_history.lock();
+        let is_failover = history.observe(run_id, replication_info);
+        // The mutex is still held, so a connection that reconnects at the same time does not go on before the jump.
+        if is_failover {
+            self.raise_floor_on_connect(self.upstream_now_us(), true);
         }
-        // The mutex is still held, so two connections that reconnect at the same time count as one failover.
-        self.raise_floor_on_connect(time_us, is_failover);
+        is_failover
     }
 
-    /// Whether `id` is the replication ID of the most recently seen master. A missing ID counts as known.
-    pub fn is_known_replication_id(&self, id: Option<&[u8]>) -> bool {
-        let known = self.replication_id.lock();
-        id.is_none() || known.as_deref() == id
+    /// Like [`Self::observe_master`], for what [`lockgate_upstream::call::Caller::identify_master`] returns. The link is new, so the floor is
+    /// raised in any case.
+    pub(crate) fn observe_identified_master(&self, info: &[u8]) {
+        self.observe_master(info_field(info, "run_id"), info);
+        self.raise_floor_on_connect(self.upstream_now_us(), false);
+    }
+
+    /// Jumps past the fences of `listed_epoch`, which the roster of the master of `epoch` still names, unless this node is past them
+    /// already. `listed_offset_us` is the largest offset of the nodes in that roster, if it has any.
+    pub fn jump_past_listed_epoch(&self, listed_epoch: &str, epoch: &str, listed_offset_us: Option<u64>) {
+        let _history = self.master_history.lock();
+        let jump_us = self.jump_us.load(Ordering::Relaxed);
+        let from_us = listed_offset_us.unwrap_or(0).min(MAX_FENCE / 4);
+        if MasterIdentity::is_renamed_epoch(listed_epoch, epoch) || self.failover_offset_us() > from_us + jump_us / 2 {
+            return;
+        }
+        // The listed nodes were running when this data was written, and may have jumped several times since.
+        let may_be_backup = listed_offset_us.is_some() && !self.has_seen_failover();
+        let jumps = if may_be_backup { JUMPS_AFTER_RESTORE } else { 1 };
+        self.failover_offset_us.fetch_max(from_us + jumps * jump_us, Ordering::Relaxed);
+        self.raise_floor_on_connect(self.upstream_now_us(), false);
+        self.min_fence_since_failover.fetch_max(self.fence_floor(), Ordering::Relaxed);
     }
 
     /// The offset that this node adds to the upstream's time to form a fence. It grows with every failover.
@@ -202,6 +236,23 @@ pub fn parse_replication_id(info: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
+    const NOW_US: u64 = 1_700_000_000_000_000;
+
+    #[test]
+    fn a_node_jumps_past_a_roster_once_and_further_if_it_may_be_a_backup() {
+        let jumps_after = |has_seen_failover, listed_epoch, listed_offset_us| {
+            let fences = FenceAllocator::new(WallClock::new(|| NOW_US));
+            fences.raise_floor_on_connect(NOW_US, has_seen_failover);
+            (0..2).for_each(|_| fences.jump_past_listed_epoch(listed_epoch, "new", listed_offset_us));
+            fences.failover_offset_us() / FAILOVER_FENCE_JUMP_US
+        };
+        assert_eq!(jumps_after(true, "old", Some(0)), 1);
+        assert_eq!(jumps_after(true, "old", Some(FAILOVER_FENCE_JUMP_US)), 2);
+        assert_eq!(jumps_after(false, "old", None), 1);
+        assert_eq!(jumps_after(false, "old", Some(0)), JUMPS_AFTER_RESTORE);
+        assert_eq!(jumps_after(false, "new-promoted", Some(0)), 0);
+    }
+
     #[test]
     fn the_fence_floor_follows_the_upstreams_clock_if_the_nodes_is_fast() {
         const UPSTREAM_US: u64 = 1_700_000_000_000_000;
@@ -213,7 +264,6 @@ mod tests {
 
     #[test]
     fn a_slow_reading_of_the_clock_does_not_replace_a_better_one() {
-        const NOW_US: u64 = 1_700_000_000_000_000;
         let fences = FenceAllocator::new(WallClock::new(|| NOW_US));
         // Each reading has its age, its round trip, and the age of the estimate afterwards.
         for (age_us, round_trip_us, expected_us) in

@@ -35,6 +35,12 @@ struct State {
     /// Whether a close of one end is hidden from the other.
     hides_closes: bool,
     links: Vec<[TcpStream; 2]>,
+    /// How often the target has vanished. A link from before the last time stays silent.
+    vanish_count: u64,
+    /// The connections that were made since the target has vanished; `None` while it is there.
+    unanswered: Option<usize>,
+    /// Keeps the sockets of silent links open.
+    silent: Vec<TcpStream>,
 }
 
 struct Shared {
@@ -75,6 +81,9 @@ impl FaultyRelay {
             should_stop: false,
             hides_closes: false,
             links: Vec::new(),
+            vanish_count: 0,
+            unanswered: None,
+            silent: Vec::new(),
         };
         let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new(), tap });
         std::thread::spawn({
@@ -119,6 +128,23 @@ impl FaultyRelay {
     pub fn black_hole(&self) {
         self.shared.state.lock().unwrap().hides_closes = true;
         self.set(Direction::Both, Flow::Discard);
+    }
+
+    /// Silences all links for good, as if the target's host were gone. So are new ones, until [`Self::reappear`] is called.
+    pub fn vanish(&self) {
+        let mut state = self.shared.state.lock().unwrap();
+        state.vanish_count += 1;
+        state.unanswered = Some(0);
+    }
+
+    /// How many connections were made since [`Self::vanish`].
+    pub fn unanswered_connections(&self) -> usize {
+        self.shared.state.lock().unwrap().unanswered.unwrap_or(0)
+    }
+
+    /// Forwards new links again.
+    pub fn reappear(&self) {
+        self.shared.state.lock().unwrap().unanswered = None;
     }
 
     /// Sends a FIN in this direction on every link. The other direction stays open until [`Self::cut`] is called.
@@ -176,7 +202,13 @@ impl Shared {
     }
 
     fn connect(self: &Arc<Self>, from: &TcpStream) {
-        let target = self.state.lock().unwrap().target;
+        let mut state = self.state.lock().unwrap();
+        if let Some(count) = &mut state.unanswered {
+            *count += 1;
+            return state.silent.extend(from.try_clone());
+        }
+        let (target, vanish_count) = (state.target, state.vanish_count);
+        drop(state);
         let Ok(to) = TcpStream::connect_timeout(&target, CONNECT_TIMEOUT) else { return };
         let _ = (from.set_nodelay(true), to.set_nodelay(true));
         let mut state = self.state.lock().unwrap();
@@ -190,11 +222,12 @@ impl Shared {
         state.links.push([from_3, to_3]);
         drop(state);
         let (there, back) = (Arc::clone(self), Arc::clone(self));
-        std::thread::spawn(move || there.forward(from_1, to_1, Direction::ToTarget));
-        std::thread::spawn(move || back.forward(to_2, from_2, Direction::FromTarget));
+        std::thread::spawn(move || there.forward(from_1, to_1, Direction::ToTarget, vanish_count));
+        std::thread::spawn(move || back.forward(to_2, from_2, Direction::FromTarget, vanish_count));
     }
 
-    fn forward(&self, mut from: TcpStream, mut to: TcpStream, direction: Direction) {
+    fn forward(&self, mut from: TcpStream, mut to: TcpStream, direction: Direction, vanish_count: u64) {
+        let is_silent = || self.state.lock().unwrap().vanish_count != vanish_count;
         let mut buffer = [0u8; 16 * 1024];
         while let Ok(read @ 1..) = from.read(&mut buffer) {
             let flow = self.flow(direction);
@@ -204,9 +237,12 @@ impl Shared {
             if let (Some(tap), Direction::FromTarget) = (&self.tap, direction) {
                 tap.inspect(&mut buffer[..read]);
             }
-            if flow != Flow::Discard && to.write_all(&buffer[..read]).is_err() {
+            if flow != Flow::Discard && !is_silent() && to.write_all(&buffer[..read]).is_err() {
                 break;
             }
+        }
+        if is_silent() {
+            return self.state.lock().unwrap().silent.extend([from, to]);
         }
         drop(self.changed.wait_while(self.state.lock().unwrap(), |state| state.hides_closes));
         let _ = (to.shutdown(Shutdown::Both), from.shutdown(Shutdown::Both));

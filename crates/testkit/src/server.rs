@@ -239,6 +239,13 @@ impl RedisServer {
         self.restart_with(more);
     }
 
+    /// Makes this master a replica and promotes it again at once, which keeps its data and connections.
+    pub fn promote_anew(&self) {
+        let mut wire = self.side_wire();
+        wire.send(format!("REPLICAOF 127.0.0.1 {}\r\nREPLICAOF NO ONE\r\n", self.port).as_bytes());
+        assert_eq!(wire.frames(2), b"+OK\r\n+OK\r\n");
+    }
+
     /// Disconnects this replica from its master and keeps it from reconnecting. It stays a replica, and can be promoted.
     pub fn stop_replicating(&self) {
         let mut wire = self.side_wire();

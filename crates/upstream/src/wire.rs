@@ -9,6 +9,8 @@ use memchr::memmem::Finder;
 use lockgate_core::domain::Db;
 use lockgate_resp::protocol::args::encode_command;
 
+pub(crate) const INFO_REPLICATION_COMMAND: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
+
 pub(crate) const ASKING_COMMAND: &[u8] = b"*1\r\n$6\r\nASKING\r\n";
 
 pub(crate) fn command_bytes(args: &[&[u8]]) -> Vec<u8> {

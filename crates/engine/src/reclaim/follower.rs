@@ -10,17 +10,16 @@ use super::reclaimer::Reclaimer;
 use super::recovery::Recovery;
 use lockgate_config::url::Address;
 use lockgate_store::reclaim::MasterConnection;
-use lockgate_store::{READONLY_ERROR, StoreError, companion, parse_replication_id};
+use lockgate_store::{READONLY_ERROR, StoreError, companion};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::cluster::slot::Slot;
-use lockgate_upstream::epoch::{AdmissionError, EpochGate};
+use lockgate_upstream::epoch::{AdmissionError, EpochGate, MasterIdentity};
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
 /// How often the master is identified. That costs a request only if the link to it is new.
 const IDENTIFY_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a node with leases tries to reach a master that is down. A node that starts with that master waits only briefly for others.
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(20);
 /// When a master that has refused a command is asked again.
 const REFUSAL_RETRY: Duration = Duration::from_secs(5);
@@ -42,7 +41,17 @@ impl<'a> MasterFollower<'a> {
         MasterFollower { reclaimer, router, gate, address, report_at: None, roster_slot: None }
     }
 
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        // The checks go on during a recovery, whose master may be replaced too.
+        let checks = check_master_regularly(self.reclaimer, self.router, self.address);
+        tokio::select! {
+            biased;
+            () = self.open_epochs() => {}
+            () = checks => {}
+        }
+    }
+
+    async fn open_epochs(mut self) {
         let mut requests = self.gate.watch_requests();
         let mut rounds = self.reclaimer.state.rounds_announced.subscribe();
         let mut is_requested = true;
@@ -70,15 +79,14 @@ impl<'a> MasterFollower<'a> {
                 _ = rounds.changed() => self.report_at = Some(Instant::now()),
                 () = requests.changed() => is_requested = true,
                 () = self.identify(&master, identify_at) => {
-                    let pause = if self.must_reconnect(&master) { RECONNECT_INTERVAL } else { IDENTIFY_INTERVAL };
-                    identify_at = Instant::now() + pause;
+                    identify_at = Instant::now() + master.links.settings().attempt_interval().unwrap_or(IDENTIFY_INTERVAL);
                 }
             }
         }
     }
 
     fn master(&self) -> Option<LockMaster> {
-        self.router.lock_masters().into_iter().find(|master| master.links.endpoint().address == *self.address)
+        master_at(self.router, self.address)
     }
 
     /// In a cluster, slots may have moved to or from the master since the map was read, which also decides where its roster is.
@@ -86,32 +94,26 @@ impl<'a> MasterFollower<'a> {
         let Some(cluster) = self.router.cluster_state().filter(|_| is_closed && master.links.is_available()) else {
             return self.verify_and_open(master).await;
         };
-        cluster.refresh_slot_map().await;
+        // Nodes that do not answer must not make this one miss the round.
+        let limit = master.links.settings().limit_to_check_interval(Duration::MAX);
+        let _ = tokio::time::timeout(limit, cluster.refresh_slot_map()).await;
         match self.master() {
             Some(master) => self.verify_and_open(&master).await,
             None => Ok(()),
         }
     }
 
-    /// Whether a recovery has to happen even if no client asks for a lock.
     fn is_awaited(&self) -> bool {
-        !self.reclaimer.store.leases().is_empty() || self.reclaimer.store.leases().has_peers()
-    }
-
-    fn must_reconnect(&self, master: &LockMaster) -> bool {
-        !master.links.is_available() && self.reclaimer.store.leases().usage().leases > 0
+        is_awaited(self.reclaimer)
     }
 
     /// Identifies the master at `at`, which enters a new epoch into the gate.
     async fn identify(&self, master: &LockMaster, at: Instant) {
         tokio::time::sleep_until(at).await;
-        let links = &master.links;
-        if self.must_reconnect(master) && links.reachability.connect(&links.connector.service_link_key()).await.is_err()
-        {
-            return;
-        }
         if self.is_awaited() {
-            self.identify_now(master).await;
+            // The link may have gone silent.
+            let limit = master.links.settings().limit_to_check_interval(IDENTIFY_TIMEOUT);
+            let _ = tokio::time::timeout(limit, self.identify_now(master)).await;
         }
     }
 
@@ -123,9 +125,22 @@ impl<'a> MasterFollower<'a> {
         }
     }
 
+    /// Jumps if the master has changed, unless a link has shown that already. Sends nothing, because the links may be silent.
+    fn jump_fences(&self, identity: &MasterIdentity, replication_info: &[u8]) {
+        let fences = self.reclaimer.store.fences();
+        match self.router.cluster_state() {
+            Some(cluster) => {
+                fences.observe_master(None, &cluster.record_replication_info(self.address, replication_info))
+            }
+            None => {
+                fences.observe_master(Some(identity.run_id.as_bytes()).filter(|id| !id.is_empty()), replication_info)
+            }
+        };
+        fences.raise_floor_on_connect(fences.upstream_now_us(), false);
+    }
+
     async fn verify_and_open(&mut self, master: &LockMaster) -> Result<(), StoreError> {
         let known = self.gate.epochs_at(self.address);
-        let fences = self.reclaimer.store.fences();
         let connect = async {
             let mut connection = MasterConnection::open(master, self.reclaimer.store.leases().clone()).await?;
             Ok::<_, StoreError>((connection.identify().await?, connection))
@@ -154,12 +169,7 @@ impl<'a> MasterFollower<'a> {
         } else {
             let has_failed_over = self.gate.left_count() > 0 || self.reclaimer.state.was_master_replaced();
             // Fences have to jump before this node tells the others about them.
-            match master.keys.first_slot() {
-                Some(_) => self.identify_now(master).await,
-                None => {
-                    fences.observe_replication_id(parse_replication_id(&replication_info), fences.upstream_now_us())
-                }
-            }
+            self.jump_fences(&epoch.identity, &replication_info);
             let (min_trusted_fence, refusal) = recovery.run(has_failed_over).await?;
             self.gate.open(&epoch, min_trusted_fence);
             if !self.reclaimer.store.leases().is_empty() {
@@ -184,6 +194,30 @@ impl<'a> MasterFollower<'a> {
                 "a failover can lose locks, because the upstream refuses a command of reclaim; see docs/deploy/permissions.md"
             ),
             _ => {}
+        }
+    }
+}
+
+fn master_at(router: &Router, address: &Address) -> Option<LockMaster> {
+    router.lock_masters().into_iter().find(|master| master.links.endpoint().address == *address)
+}
+
+/// Whether a recovery has to happen even if no client asks for a lock.
+fn is_awaited(reclaimer: &Reclaimer) -> bool {
+    !reclaimer.store.leases().is_empty() || reclaimer.store.leases().has_peers()
+}
+
+/// Enters a new epoch at `address` into the gate in time for its round, even if no link shows it.
+async fn check_master_regularly(reclaimer: &Reclaimer, router: &Router, address: &Address) {
+    loop {
+        match master_at(router, address) {
+            Some(master) => {
+                master
+                    .links
+                    .check_master_regularly(|| is_awaited(reclaimer), || reclaimer.store.leases().has_peers())
+                    .await
+            }
+            None => tokio::time::sleep(PAUSE_AFTER_FAILURE).await,
         }
     }
 }

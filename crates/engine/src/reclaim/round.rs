@@ -141,11 +141,11 @@ impl<'a> RoundMember<'a> {
         let fences = self.reclaimer.store.fences();
         let peers = self.reclaimer.membership.roster().lease_keepers();
         let follows_other_epoch = self.roster.round().is_some() && !self.is_epoch_listed();
-        let listed_offset_us = self.roster.nodes().map(|(_, record)| record.fence_offset_us).max().unwrap_or(0);
+        let listed_offset_us = self.roster.nodes().map(|(_, record)| record.fence_offset_us).max();
         self.adopt_fences();
         // Only the roster shows a node that has just started that there was a failover.
-        if follows_other_epoch && fences.failover_offset_us() <= listed_offset_us {
-            fences.raise_floor_on_connect(fences.upstream_now_us(), true);
+        if let Some(listed) = self.roster.round().filter(|_| follows_other_epoch) {
+            fences.jump_past_listed_epoch(&listed.epoch, self.epoch, listed_offset_us);
         }
         let starts_round = needs_new_round || !self.is_epoch_listed();
         let (round, mut edits) = match self.roster.round() {

@@ -77,6 +77,9 @@ impl State {
             .with_lease_registry(settings.lease_registry());
         let store = Arc::new(store);
         store.freezes().require_load();
+        if settings.is_upstream_embedded {
+            store.fences().disable_jumps();
+        }
         store.set_restart_guard_ms(settings.restart_quarantine_ms());
         let wait_queues = Arc::new(WaitQueues::new(settings.queue_settings(), settings.waiter_bytes_max));
         wait_queues

@@ -330,12 +330,10 @@ impl WatchLinkDriver {
             WatchReply::Registration => key_tracking.on_queue_entry_reply(reply),
             WatchReply::ScriptProbe | WatchReply::Info | WatchReply::SlowLog => probes.on_reply(&kind, reply, now),
             WatchReply::Ping(sent_at) => probes.record_round_trip(links, sent_at, now),
-            WatchReply::Counter | WatchReply::Freezes => probes.on_reply(&kind, reply, now),
-            WatchReply::Time(sent_at, replication_id) => {
+            WatchReply::Master | WatchReply::Counter | WatchReply::Freezes => probes.on_reply(&kind, reply, now),
+            WatchReply::Time(sent_at) => {
                 probes.on_clock_reading(link, reply, sent_at);
-                self.store
-                    .fences()
-                    .observe_replication_id(replication_id.as_deref(), self.store.fences().upstream_now_us());
+                self.store.fences().raise_floor_on_connect(self.store.fences().upstream_now_us(), false);
             }
             WatchReply::RepeatedTime(sent_at) => probes.on_clock_reading(link, reply, sent_at),
             WatchReply::Replication(sent_at) => {

@@ -28,11 +28,13 @@ pub enum WatchReply {
     TrackedKeyCount,
     /// The reply to `INFO replication`, with the time at which the request was sent.
     Replication(MonotonicTime),
+    /// The reply to the `INFO replication` that precedes everything else on a new link.
+    Master,
     Counter,
     /// The stored freezes.
     Freezes,
-    /// The reply to `TIME`, with the time of its request and the replication ID from the preceding `INFO replication`.
-    Time(MonotonicTime, Option<Vec<u8>>),
+    /// The reply to `TIME`, with the time of its request.
+    Time(MonotonicTime),
     /// The reply to a `TIME` that was sent at this time because the reading before was slow.
     RepeatedTime(MonotonicTime),
     Capability(Capability),

@@ -97,7 +97,8 @@ pub async fn watch_upstream(driver: &mut WatchLinkDriver, router: &Rc<Router>) {
         }
         capabilities.set_probing(false);
         // Jitter between half and the full pause, so that nodes do not reconnect simultaneously.
-        let sleep = tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
+        let sleep =
+            tokio::time::sleep(links.settings().limit_to_check_interval(pause).mul_f64(0.5 + fastrand::f64() / 2.0));
         tokio::select! {
             biased;
             () = sleep => {}

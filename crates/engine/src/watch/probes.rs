@@ -66,6 +66,8 @@ impl ServerProbes {
 
     pub fn on_connected(&mut self, link: &mut NodeWatchLink, run_id: Option<Rc<[u8]>>) {
         self.server = ProbedServer { run_id, ..ProbedServer::default() };
+        // The master is identified before the counter or a peer shows an offset; see `FenceAllocator::observe_master`.
+        link.send(&[b"INFO", b"replication"], WatchReply::Master);
         // Read the fence counter: other nodes may have issued fences ahead of the clock, and new fences must exceed those.
         link.send(&[b"GET", companion::FENCE_COUNTER_KEY], WatchReply::Counter);
         // The first lock loads the freezes. A node has to know them before that, in order to restore them if the master loses them.
@@ -136,9 +138,11 @@ impl ServerProbes {
             None => {}
             Some(_) => self.store.capabilities().mark_present(Capability::RunId),
         }
-        if !self.server.is_clock_requested || !self.store.fences().is_known_replication_id(replication_history) {
+        let is_new_master =
+            text.is_some_and(|text| self.store.fences().observe_master(self.server.run_id.as_deref(), text));
+        if !self.server.is_clock_requested || is_new_master {
             self.server.is_clock_requested = true;
-            link.send(&[b"TIME"], WatchReply::Time(self.clock.now(), replication_history.map(<[u8]>::to_vec)));
+            link.send(&[b"TIME"], WatchReply::Time(self.clock.now()));
         }
     }
 
@@ -192,6 +196,11 @@ impl ServerProbes {
         let health = self.upstream_health.monitor();
         let fences = self.store.fences();
         match kind {
+            WatchReply::Master => {
+                if let Some(text) = reply.and_then(Value::as_bytes) {
+                    fences.observe_master(self.server.run_id.as_deref(), text);
+                }
+            }
             WatchReply::Counter => {
                 if let Some(fence) = reply.and_then(Value::as_bytes).and_then(parse_number) {
                     fences.observe_fence(fence, fences.upstream_now_us());

@@ -14,7 +14,7 @@ use super::encode::clock_estimate_us;
 use super::record::ReplyRecorder;
 use crate::change_hints::ChangeHints;
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
-use crate::fences::{FenceAllocator, parse_replication_id};
+use crate::fences::FenceAllocator;
 use crate::freezes::Freezes;
 use crate::group::KnownGroups;
 use crate::lease_registry::{LeaseRegistry, Receipt, Timing};
@@ -171,7 +171,7 @@ impl ScriptRunner {
         if ErrorKind::from_raw_reply(info) == Some(ErrorKind::Busy) {
             return Err(StoreError::from_raw_reply(info));
         }
-        self.fences.observe_replication_id(parse_replication_id(info), self.fences.upstream_now_us());
+        self.fences.observe_identified_master(info);
         Ok(())
     }
 

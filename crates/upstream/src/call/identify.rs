@@ -7,13 +7,13 @@ use crate::epoch::MasterIdentity;
 use crate::link::reply_slot::CallResult;
 use crate::links::liveness::call_on_link;
 use crate::links::{LinkOrUnavailable, ServerLinks};
-use crate::wire::is_busy_error;
+use crate::wire::{INFO_REPLICATION_COMMAND, is_busy_error};
 
-const INFO_REPLICATION_COMMAND: &[u8] = b"*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
 const INFO_SERVER_COMMAND: &[u8] = b"*2\r\n$4\r\nINFO\r\n$6\r\nserver\r\n";
 
 /// Sends `INFO replication` on `link`, and records that `master` is identified: on the link, or on the node if the upstream is a cluster.
-/// If the user of `key` gets `NOPERM`, the command is repeated as Lockgate's own user.
+/// If the user of `key` gets `NOPERM`, the command is repeated as Lockgate's own user. Returns the reply, to which a single server's
+/// `run_id` is added.
 pub(super) fn query_master_identity(
     links: Rc<ServerLinks>,
     master: Rc<ServerLinks>,
@@ -45,7 +45,10 @@ pub(super) fn query_master_identity(
         let Some(cluster) = links.cluster() else {
             link.is_master_identified.set(true);
             link.epoch.replace(epoch);
-            return Ok(info);
+            let run_id = link.server_run_id.borrow().clone();
+            return Ok(
+                run_id.map_or_else(|| info.clone(), |run_id| [&info, &b"run_id:"[..], &run_id, b"\r\n"].concat())
+            );
         };
         master.shared.set_master_identified(true);
         master.shared.epoch.replace(epoch);

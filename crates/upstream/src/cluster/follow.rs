@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
@@ -10,6 +11,7 @@ use super::endpoint_type::EndpointType;
 use super::identity::{ClusterSelector, dedup_addresses};
 use super::map::{ClusterView, SlotMap};
 use super::state::ClusterState;
+use crate::connect::attempts::AttemptRace;
 use crate::connect::{ConnectedLink, LinkKey};
 use crate::links::LinkSettings;
 use crate::wire::{command_bytes, info_field, is_busy_error, parse_number};
@@ -62,7 +64,7 @@ pub async fn follow_slot_map(seeds: &ClusterSeeds, settings: &LinkSettings, stat
         }
         let is_settled = !is_fast_refresh && state.map().borrow().is_complete();
         let settled_pause = if state.moves.lock().has_moves() { MOVE_REFRESH_INTERVAL } else { MAP_REFRESH_INTERVAL };
-        let pause = if is_settled { settled_pause } else { FAST_REFRESH_INTERVAL };
+        let pause = if is_settled { settled_pause } else { settings.limit_to_check_interval(FAST_REFRESH_INTERVAL) };
         tokio::select! {
             biased;
             () = state.map_stale_notify.notified() => refresh_requested_at = Some(Instant::now()),
@@ -119,12 +121,15 @@ impl SlotMapPoller<'_> {
     async fn query_nodes(&mut self, addresses: Vec<Address>) -> Vec<(Address, ClusterView)> {
         let limit = self.settings.connect_timeout;
         let queries = addresses.into_iter().map(|address| {
-            let (link, template, settings) = (self.links.remove(&address), &self.seeds.template, self.settings);
+            let (mut link, template, settings) = (self.links.remove(&address), &self.seeds.template, self.settings);
             let state = self.state;
             async move {
+                // If the open link has gone silent, a further attempt replaces it with a new one.
+                let attempt =
+                    || fetch_cluster_view(link.take(), &address, template, settings, state).map(|view| view.ok_or(()));
                 let response =
-                    tokio::time::timeout(limit, fetch_cluster_view(link, &address, template, settings, state)).await;
-                Some((address, response.ok()??))
+                    tokio::time::timeout(limit, AttemptRace::new(settings.attempt_interval()).run(attempt)).await;
+                Some((address, response.ok()?.ok()?))
             }
         });
         let mut queries: FuturesUnordered<_> = queries.collect();
@@ -135,7 +140,10 @@ impl SlotMapPoller<'_> {
             let Some((address, (link, view))) = response else { continue };
             self.links.insert(address.clone(), link);
             views.push((address, view));
-            let grace = if self.identity.needs_more_views(&views) { CLUSTER_VOTE_TIMEOUT } else { LATE_REPLY_TIMEOUT };
+            let grace = match self.identity.needs_more_views(&views) {
+                true => CLUSTER_VOTE_TIMEOUT,
+                false => self.settings.limit_to_check_interval(LATE_REPLY_TIMEOUT),
+            };
             until = *first_answer.get_or_insert_with(Instant::now) + grace;
         }
         views

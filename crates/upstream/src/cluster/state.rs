@@ -12,7 +12,7 @@ use super::control::ConnectionRegistry;
 use super::endpoint_type::EndpointType;
 use super::map::{ClusterView, SlotMap};
 use super::moves::SlotMoves;
-use crate::epoch::LostSlots;
+use crate::epoch::{LostSlots, ReplicationHistory};
 use crate::wire::info_field;
 use lockgate_config::url::Address;
 
@@ -35,10 +35,12 @@ pub struct ClusterState {
 
 const MAP_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The last seen `master_replid` of each master, used to detect failovers and restarts.
+/// Detects failovers and restarts of the masters.
 #[derive(Default)]
 struct ReplicationIds {
-    by_master: HashMap<Address, Vec<u8>>,
+    by_master: HashMap<Address, ReplicationHistory>,
+    /// The run ID from each server's latest handshake.
+    run_ids: HashMap<Address, Vec<u8>>,
     /// Incremented whenever a master may have lost writes.
     write_loss_epoch: u64,
 }
@@ -86,13 +88,14 @@ impl ClusterState {
     }
 
     pub(super) fn set_slot_map(&self, map: SlotMap) {
+        let before = self.map.borrow().clone();
         let mut histories = self.replication_ids.lock();
-        let before = histories.by_master.len();
-        histories.by_master.retain(|address, _| map.masters.iter().any(|master| master.address == *address));
-        if histories.by_master.len() < before {
-            // A master has left, and the node that took its slots may lack some of its writes.
-            histories.write_loss_epoch += 1;
+        let mut has_lost_master = false;
+        for former in before.masters.iter().filter(|master| !map.has_master(&master.address)) {
+            has_lost_master |= histories.by_master.remove(&former.address).is_some();
         }
+        // The node that took a former master's slots may lack some of its writes.
+        histories.write_loss_epoch += u64::from(has_lost_master);
         drop(histories);
         self.map.send_if_modified(|known| {
             let has_changed = **known != map;
@@ -104,27 +107,31 @@ impl ClusterState {
         });
     }
 
+    pub(crate) fn record_run_id(&self, server: &Address, run_id: &[u8]) {
+        self.replication_ids.lock().run_ids.insert(server.clone(), run_id.to_vec());
+    }
+
     /// Records a master's `INFO replication` text, and returns the text with `master_replid` replaced by one ID for the whole cluster. The
     /// ID changes whenever any master may have lost writes, which tells Lockgate to keep new fencing tokens above the old ones.
-    pub(super) fn record_replication_info(&self, master: &Address, info: &[u8]) -> Vec<u8> {
+    pub fn record_replication_info(&self, master: &Address, info: &[u8]) -> Vec<u8> {
         const ID: &[u8] = b"master_replid:";
-        let field = |name| info_field(info, name).map(<[u8]>::to_vec);
-        let (Some(id), before) = (field("master_replid"), field("master_replid2")) else { return info.to_vec() };
-        let mut histories = self.replication_ids.lock();
-        let ReplicationIds { by_master, write_loss_epoch } = &mut *histories;
-        match by_master.get(master) {
-            Some(known) if *known == id => {}
-            Some(_) => *write_loss_epoch += 1,
-            None => {
-                // Check whether this is a promoted replica of a known master.
-                let predecessor = by_master.iter().find(|(_, known)| Some(*known) == before.as_ref());
-                if let Some(predecessor) = predecessor.map(|(address, _)| address.clone()) {
-                    by_master.remove(&predecessor);
-                    *write_loss_epoch += 1;
-                }
-            }
+        if info_field(info, "master_replid").is_none() {
+            return info.to_vec();
         }
-        by_master.insert(master.clone(), id);
+        let mut histories = self.replication_ids.lock();
+        let ReplicationIds { by_master, run_ids, write_loss_epoch } = &mut *histories;
+        let is_new = !by_master.contains_key(master);
+        // A former master that has become a replica is not taken up again, or its failover would count a second time.
+        if !is_new || info_field(info, "role") != Some(b"slave") {
+            let previous_id = info_field(info, "master_replid2").filter(|id| is_new && !id.is_empty());
+            let count = by_master.len();
+            // A promoted replica replaces the master whose ID it had.
+            by_master.retain(|_, history| previous_id.is_none() || history.replication_id() != previous_id);
+            let has_replaced = by_master.len() < count;
+            let run_id = run_ids.get(master).map(Vec::as_slice);
+            let has_changed = by_master.entry(master.clone()).or_default().observe(run_id, info);
+            *write_loss_epoch += u64::from(has_replaced || has_changed);
+        }
         let text = format!("master_replid:cluster-{write_loss_epoch}");
         let lines = info.split(|byte| *byte == b'\n');
         let lines: Vec<&[u8]> =
@@ -167,10 +174,13 @@ mod tests {
         let state = ClusterState::default();
         let met =
             |port, id, before| String::from_utf8(state.record_replication_info(&at(port), &info(id, before))).unwrap();
+        state.record_run_id(&at(1), b"first");
         let first = met(1, "a", "0");
         assert!(first.contains("role:master\r\nmaster_replid:cluster-0\r\nmaster_replid2:0"), "{first}");
         assert!(met(2, "b", "0").contains("cluster-0"), "identifying another master is not a loss");
         assert!(met(1, "a", "0").contains("cluster-0"));
+        assert!(met(1, "w", "0").contains("cluster-0"), "the master has created a backlog");
+        state.record_run_id(&at(1), b"second");
         assert!(met(1, "x", "0").contains("cluster-1"), "the master restarted");
         assert!(met(3, "c", "b").contains("cluster-2"), "a replica has taken its place");
         state.set_slot_map(map(&[1, 3]));

@@ -2,7 +2,9 @@
 
 use std::io;
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Context, Poll, ready};
+
+use futures_util::future::LocalBoxFuture;
 
 use super::kill::KillHandle;
 use crate::transport::socket::{Reader, Socket, Writer};
@@ -32,6 +34,8 @@ pub struct ConnectedLink {
     pub(crate) requires_master: bool,
     /// Schedules `CLIENT KILL` for this connection if it is lost with pending replies.
     pub(crate) kill_handle: Option<Rc<KillHandle>>,
+    /// Resolves when a later connection has found another server at this address. This one may then never get a reply again.
+    pub(crate) server_replaced: Option<LocalBoxFuture<'static, ()>>,
 }
 
 impl ConnectedLink {
@@ -49,12 +53,21 @@ impl ConnectedLink {
             is_cluster_node: false,
             requires_master: false,
             kill_handle: None,
+            server_replaced: None,
         }
+    }
+
+    /// Returns the reason why the connection is lost, once another server has the address. Only a caller that waits for data asks.
+    pub(crate) fn poll_server_replaced(&mut self, cx: &mut Context<'_>) -> Poll<&'static str> {
+        let Some(replaced) = &mut self.server_replaced else { return Poll::Pending };
+        ready!(replaced.as_mut().poll(cx));
+        *replaced = Box::pin(std::future::ready(()));
+        Poll::Ready("another server has taken over the address")
     }
 
     /// Sends complete commands and returns their raw replies. Must only be used before the link carries client commands.
     pub(crate) async fn request_many(&mut self, requests: &[u8], replies: usize) -> ConnectResult<Vec<Vec<u8>>> {
-        let ConnectedLink { reader, writer, .. } = self;
+        let writer = &self.writer;
         let broken = |error: io::Error| ConnectError::Unreachable(format!("the handshake failed: {error}").into());
         let mut out = WriteBuffer::default();
         out.bytes.extend_from_slice(requests);
@@ -68,7 +81,11 @@ impl ConnectedLink {
         let invalid = |error| ConnectError::Unreachable(format!("invalid handshake reply: {error}").into());
         let mut chunk = vec![0u8; 4096];
         while frames.len() < replies {
-            let n = std::future::poll_fn(|cx| reader.poll_read(cx, &mut chunk)).await.map_err(broken)?;
+            let read = std::future::poll_fn(|cx| match self.reader.poll_read(cx, &mut chunk) {
+                Poll::Pending => self.poll_server_replaced(cx).map(|why| Err(io::Error::other(why))),
+                read => read,
+            });
+            let n = read.await.map_err(broken)?;
             if n == 0 {
                 write_result?;
                 return Err(ConnectError::Unreachable("the upstream closed the link during the handshake".into()));

@@ -1,11 +1,13 @@
 //! Connects to the upstream: opens the socket and runs the handshake that sets user, protocol and database.
 
+pub(crate) mod attempts;
 mod connection;
 mod handshake;
 pub mod incompatibility;
 mod key;
 pub(crate) mod kill;
 mod rotation;
+mod tcp;
 
 use std::io;
 use std::sync::Arc;
@@ -19,6 +21,7 @@ pub use self::connection::{ConnectError, ConnectedLink};
 use self::handshake::LinkHandshake;
 pub use self::handshake::{HandshakeMode, auth_check_command};
 pub use self::key::{Credentials, Identity, LinkKey, MirroredUser, service_credentials};
+use self::tcp::KnownNames;
 use crate::transport::socket::Socket;
 pub use crate::wire::{is_busy_error, is_max_clients_error, is_noauth};
 use lockgate_config::url::{Address, Endpoint};
@@ -29,6 +32,7 @@ use lockgate_tls::ClientTls;
 pub struct Connector {
     custom_connect: Option<Arc<ConnectFn>>,
     tls: Option<Arc<ClientTls>>,
+    names: Arc<KnownNames>,
 }
 
 type ConnectFn = dyn Fn(&Address) -> LocalBoxFuture<'static, io::Result<Socket>> + Send + Sync;
@@ -39,21 +43,30 @@ impl Connector {
     where
         F: Future<Output = io::Result<Socket>> + 'static,
     {
-        Connector { custom_connect: Some(Arc::new(move |address| Box::pin(connect(address)))), tls: None }
+        Connector { custom_connect: Some(Arc::new(move |address| Box::pin(connect(address)))), ..Connector::default() }
     }
 
     /// Creates a connector that opens real sockets, and uses `tls` for endpoints that require TLS.
     pub fn with_tls(tls: Option<Arc<ClientTls>>) -> Connector {
-        Connector { custom_connect: None, tls }
+        Connector { tls, ..Connector::default() }
     }
 
     /// Opens a socket. Clients see the error message, so it contains no server address.
-    async fn open_socket(&self, endpoint: &Endpoint, limit: Duration, keepalive: Duration) -> Result<Socket, String> {
+    async fn open_socket(
+        &self,
+        endpoint: &Endpoint,
+        options: ConnectOptions,
+        keepalive: Duration,
+    ) -> Result<Socket, String> {
+        let limit = options.connect_timeout;
         let connecting: LocalBoxFuture<'_, io::Result<Socket>> = match (&endpoint.address, &self.custom_connect) {
             // No master is known. Return the reason without its details in parentheses.
             (Address::Unresolved(why), _) => return Err(why.split(" (").next().unwrap_or_default().to_owned()),
             (address, Some(connect)) => connect(address),
-            (Address::Tcp { host, port }, None) => Box::pin(TcpStream::connect((&**host, *port)).map_ok(Socket::Tcp)),
+            (Address::Tcp { host, port }, None) => match options.attempt_interval {
+                Some(patience) => Box::pin(self.names.connect(host, *port, patience).map_ok(Socket::Tcp)),
+                None => Box::pin(TcpStream::connect((&**host, *port)).map_ok(Socket::Tcp)),
+            },
             (Address::Unix(path), None) => Box::pin(UnixStream::connect(path).map_ok(Socket::Unix)),
         };
         let connected = tokio::time::timeout(limit, connecting).await.map_err(|_| connect_timeout_message(limit))?;
@@ -83,12 +96,14 @@ pub struct ConnectOptions {
     pub total_timeout: Duration,
     /// Rejects a server that reports the replica role, such as a demoted master.
     pub masters_only: bool,
+    /// After this long, a name lookup gives way to the name's last known addresses, and an address to the next one.
+    pub attempt_interval: Option<Duration>,
 }
 
 impl ConnectOptions {
     /// Options that limit the whole connection attempt to `limit`, and accept both masters and replicas.
     pub(crate) fn with_timeout(limit: Duration) -> ConnectOptions {
-        ConnectOptions { connect_timeout: limit, total_timeout: limit, masters_only: false }
+        ConnectOptions { connect_timeout: limit, total_timeout: limit, masters_only: false, attempt_interval: None }
     }
 }
 
@@ -103,7 +118,7 @@ pub fn open_connection<'a>(
 ) -> LocalBoxFuture<'a, ConnectResult> {
     let attempt = async move {
         let connect = async |endpoint: &Endpoint| {
-            let socket = connector.open_socket(endpoint, options.connect_timeout, keepalive).await;
+            let socket = connector.open_socket(endpoint, options, keepalive).await;
             let mut link = ConnectedLink::new(socket.map_err(|why| ConnectError::Unreachable(why.into()))?);
             let handshake = LinkHandshake { link: &mut link, endpoint, key, mode }.run(options.masters_only).await;
             handshake.map(|()| link).map_err(|error| with_password_hint(error, endpoint, key))

@@ -27,11 +27,9 @@ impl MasterIdentity {
         let (run_id, replication_id): (String, String) =
             (text(run_id), text(info_field(replication_info, "master_replid")));
         let is_replica = info_field(replication_info, "role") == Some(b"slave");
-        let was_promoted =
-            info_field(replication_info, "master_replid2").is_none_or(|id| id.iter().any(|digit| *digit != b'0'));
         let epoch_name = match () {
             () if is_replica || (run_id.is_empty() && replication_id.is_empty()) => String::new(),
-            () if was_promoted || run_id.is_empty() => format!("{run_id}-{replication_id}"),
+            () if was_promoted(replication_info) || run_id.is_empty() => format!("{run_id}-{replication_id}"),
             () => run_id.clone(),
         };
         MasterIdentity { run_id, epoch_name, is_replica }
@@ -40,6 +38,59 @@ impl MasterIdentity {
     /// Like [`MasterIdentity::new`], with the run ID from the reply to `INFO server`.
     pub fn from_info(server_info: &[u8], replication_info: &[u8]) -> MasterIdentity {
         MasterIdentity::new(info_field(server_info, "run_id"), replication_info)
+    }
+
+    /// Whether the epoch `name` is the epoch `earlier` of the same master, which has only forgotten its promotion since. A master does so
+    /// when it frees its replication backlog.
+    pub fn is_renamed_epoch(earlier: &str, name: &str) -> bool {
+        !name.is_empty() && earlier.strip_prefix(name).is_some_and(|rest| rest.starts_with('-'))
+    }
+}
+
+/// A server that does not report `master_replid2` may have been promoted.
+fn was_promoted(replication_info: &[u8]) -> bool {
+    info_field(replication_info, "master_replid2").is_none_or(|id| id.iter().any(|digit| *digit != b'0'))
+}
+
+/// What was last seen at one master's address. It tells a change of master from a mere change of the replication ID, which also happens
+/// when a backlog is created or freed, as for `redis-cli --rdb`.
+#[derive(Debug, Default)]
+pub struct ReplicationHistory {
+    run_id: Option<Vec<u8>>,
+    replication_id: Option<Vec<u8>>,
+    /// The server has been seen as a replica since it was last seen as a master.
+    was_replica: bool,
+}
+
+impl ReplicationHistory {
+    /// Records a server's `INFO replication`. Returns whether it is a master that may lack writes of the one before.
+    pub fn observe(&mut self, run_id: Option<&[u8]>, replication_info: &[u8]) -> bool {
+        let differs =
+            |known: &Option<Vec<u8>>, now: Option<&[u8]>| known.as_deref().zip(now).map(|(known, now)| known != now);
+        let is_other_run = differs(&self.run_id, run_id);
+        // A replica has its master's replication ID, and issues no fences. The change counts once, when a master is seen again.
+        if run_id.is_some() && info_field(replication_info, "role") == Some(b"slave") {
+            self.was_replica |= is_other_run != Some(true);
+            return false;
+        }
+        let replication_id = info_field(replication_info, "master_replid");
+        let has_other_id = differs(&self.replication_id, replication_id) == Some(true);
+        let is_new_master = match is_other_run {
+            Some(true) => true,
+            Some(false) => has_other_id && was_promoted(replication_info),
+            None => has_other_id,
+        };
+        if run_id.is_some() || is_new_master {
+            self.run_id = run_id.map(<[u8]>::to_vec);
+        }
+        if replication_id.is_some() || is_new_master {
+            self.replication_id = replication_id.map(<[u8]>::to_vec);
+        }
+        (replication_id.is_some() && std::mem::take(&mut self.was_replica)) | is_new_master
+    }
+
+    pub fn replication_id(&self) -> Option<&[u8]> {
+        self.replication_id.as_deref()
     }
 }
 
@@ -58,6 +109,38 @@ mod tests {
         assert_ne!(epoch("r1", "a", "000"), epoch("r2", "a", "000"));
         assert_ne!(epoch("r1", "a", "000"), epoch("r1", "b", "a"));
         assert_ne!(epoch("r1", "b", "a"), epoch("r1", "d", "c"));
+    }
+
+    /// Returns the steps that show a change of master. Each step is a run ID, a role, and the two replication IDs.
+    fn changes<'a>(steps: &[&'a str]) -> Vec<&'a str> {
+        let mut history = ReplicationHistory::default();
+        let is_change = |step: &&str| {
+            let [run_id, role, id, previous_id] = step.split(' ').collect::<Vec<_>>()[..] else { panic!("{step}") };
+            let info = format!("role:{role}\r\nmaster_replid:{id}\r\nmaster_replid2:{previous_id}\r\n");
+            history.observe(Some(run_id.as_bytes()).filter(|id| *id != b"?"), info.as_bytes())
+        };
+        steps.iter().copied().filter(is_change).collect()
+    }
+
+    #[test]
+    fn a_backlog_that_comes_or_goes_is_no_change_of_master() {
+        assert!(changes(&["r1 master a 0", "r1 master b 0", "r1 master c 0"]).is_empty());
+        assert!(changes(&["r1 master b a", "r1 master c 0", "r1 master d 0"]).is_empty());
+        assert!(MasterIdentity::is_renamed_epoch(&epoch("r1", "b", "a"), &epoch("r1", "c", "000")));
+        assert!(!MasterIdentity::is_renamed_epoch(&epoch("r1", "a", "000"), &epoch("r1", "c", "b")));
+    }
+
+    #[test]
+    fn a_restart_or_promotion_counts_once() {
+        assert_eq!(changes(&["r1 master a 0", "r2 master b 0", "r2 master c 0"]), ["r2 master b 0"]);
+        assert_eq!(changes(&["r1 master a 0", "r1 slave b a", "r2 master b a", "r2 master b a"]), ["r2 master b a"]);
+        assert_eq!(changes(&["r1 master a 0", "r1 master c b"]), ["r1 master c b"]);
+        assert_eq!(changes(&["r1 master a 0", "r1 slave b a", "r1 master d 0"]), ["r1 master d 0"]);
+    }
+
+    #[test]
+    fn without_a_run_id_every_new_replication_id_counts() {
+        assert_eq!(changes(&["r1 master a 0", "? master a 0", "? master b 0", "r2 master b 0"]), ["? master b 0"]);
     }
 
     #[test]

@@ -7,6 +7,6 @@ mod lost_slots;
 mod signal;
 
 pub use gate::{AdmissionError, Epoch, EpochGate};
-pub use identity::MasterIdentity;
+pub use identity::{MasterIdentity, ReplicationHistory};
 pub use lost_slots::{LostSlots, SlotLoss};
 pub use signal::SignalListener;

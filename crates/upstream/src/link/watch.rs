@@ -117,7 +117,11 @@ impl<T> WatchLink<T> {
 
     /// Waits for the next event. Cancel-safe. The error says why the link was lost.
     pub async fn recv(&mut self) -> Result<WatchEvent<T>, String> {
-        std::future::poll_fn(|cx| self.poll_recv(cx)).await
+        std::future::poll_fn(|cx| match self.poll_recv(cx) {
+            Poll::Pending => self.connection.link.poll_server_replaced(cx).map(|why| Err(why.to_owned())),
+            event => event,
+        })
+        .await
     }
 
     fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchEvent<T>, String>> {

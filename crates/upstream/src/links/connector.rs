@@ -12,11 +12,13 @@ use tokio::time::Instant;
 
 use super::pools::Lane;
 use super::settings::{LinkSettings, RouterContext};
+use crate::connect::attempts::AttemptRace;
 use crate::connect::incompatibility::Incompatibility;
 use crate::connect::{ConnectError, ConnectOptions, ConnectResult, HandshakeMode, Identity, LinkKey, open_connection};
 use crate::link::{ClusterRouter, RetryPolicy};
 use crate::servers::ServerHealth;
 use crate::transport::peers::DeadPeerMonitor;
+use crate::wire::is_max_clients_error;
 use lockgate_config::url::{Address, Endpoint};
 
 pub const MASTER_CHANGED_MESSAGE: &str = "another server has become the master";
@@ -51,6 +53,7 @@ pub struct ServerConnector {
     /// Another server has become the master, so no more requests are sent to this one.
     is_former: Cell<bool>,
     demoted: Notify,
+    attempts: AttemptRace,
 }
 
 impl ServerConnector {
@@ -68,6 +71,7 @@ impl ServerConnector {
             (DeadPeerMonitor::new(context.settings.keepalive), Default::default());
         let settings = context.settings.clone();
         ServerConnector {
+            attempts: AttemptRace::new(settings.attempt_interval()),
             endpoint,
             settings,
             context,
@@ -87,28 +91,53 @@ impl ServerConnector {
         // Skip the role check for a former master: its lost links must be killed even if it is a replica.
         let was_former = self.is_former.get();
         let masters_only = *follows_master && !was_former;
-        let options = ConnectOptions { connect_timeout: *connect_timeout, total_timeout: limit, masters_only };
+        let attempt_interval = self.settings.attempt_interval();
+        let options =
+            ConnectOptions { connect_timeout: *connect_timeout, total_timeout: limit, masters_only, attempt_interval };
 
-        let started_at = Instant::now();
-        let connected = tokio::select! {
+        let attempt = || async {
+            let started_at = Instant::now();
+            match open_connection(&self.endpoint, key, mode, connector, options, *keepalive).await {
+                // A refusal is an answer too, unless the earlier attempts may have caused it.
+                Err(ConnectError::Refused(line)) if !is_max_clients_error(&line) => {
+                    Ok(Err(ConnectError::Refused(line)))
+                }
+                outcome => outcome.map(|connected| Ok((connected, started_at.elapsed()))),
+            }
+        };
+        let (mut connected, duration) = tokio::select! {
             biased;
             () = self.demoted(), if !was_former => return Err(ConnectError::Unreachable(MASTER_CHANGED_MESSAGE.into())),
-            connected = open_connection(&self.endpoint, key, mode, connector, options, *keepalive) => connected?,
+            answer = Box::pin(self.attempts.run(attempt)) => answer??,
         };
-        self.server_health.record_rtt(started_at.elapsed() / ROUND_TRIPS_PER_CONNECT);
+        self.server_health.record_rtt(duration / ROUND_TRIPS_PER_CONNECT);
         self.peer_monitor.add_connection(&connected.writer);
         if matches!(mode, HandshakeMode::Full | HandshakeMode::Named(_)) {
             if !connected.is_server_busy {
                 self.server_health.info_permissions.record(&key.identity, connected.run_id.is_some());
             }
-            if let Some(run_id) = &connected.run_id {
-                self.server_health.record_run_id(run_id);
+            if let Some(run_id) = connected.run_id.clone() {
+                connected.writer.set_server_run(self.server_health.record_run_id(&run_id));
+                if let Some(cluster) = &self.context.cluster {
+                    cluster.record_run_id(&self.endpoint.address, &run_id);
+                }
+                if self.settings.rejoin.is_some() {
+                    let health = self.server_health.clone();
+                    connected.server_replaced = Some(Box::pin(async move { health.wait_for_later_run(&run_id).await }));
+                }
                 if self.server_health.has_unreported_restart.swap(false, Ordering::Relaxed) {
                     (self.context.on_possible_failover)(());
                 }
             }
         }
         Ok(connected)
+    }
+
+    /// Tells all workers to close their links to the servers that had this address before.
+    pub(super) fn mark_replaced(&self) {
+        if self.server_health.mark_replaced() {
+            tracing::warn!(upstream = %self.endpoint.address, "this address now points to another server; closing the old links");
+        }
     }
 
     /// Records whether the server accepted Lockgate's own credentials, for readiness and health. Only a new connection can show a

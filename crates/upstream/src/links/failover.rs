@@ -13,6 +13,7 @@ use super::dedicated::DedicatedLinks;
 use super::reachability::Reachability;
 use super::shared::SharedLinks;
 use crate::connect::LinkKey;
+use crate::link::Link;
 use crate::link::dedicated::ReadonlyErrorHandler;
 use crate::transport::socket::TcpWriter;
 use lockgate_core::domain::Resp;
@@ -29,8 +30,8 @@ pub struct FailoverHandler {
     shared_links: Rc<SharedLinks>,
     /// The dedicated links. This type creates them, because they report their `READONLY` errors to it.
     pub dedicated_links: Rc<DedicatedLinks>,
-    /// How often the server at this address had been replaced when this worker last looked.
-    server_replacements_seen: Cell<u64>,
+    /// The latest run that had replaced another server at this address when this worker last looked.
+    replacing_run_seen: Cell<u64>,
     replacement_checked_at: Cell<Option<Instant>>,
     /// A dedicated link has received a `READONLY` error.
     saw_readonly_error: Cell<bool>,
@@ -38,7 +39,7 @@ pub struct FailoverHandler {
 
 impl FailoverHandler {
     pub(super) fn new(shared_links: Rc<SharedLinks>) -> Rc<FailoverHandler> {
-        let (server_replacements_seen, replacement_checked_at, saw_readonly_error) = Default::default();
+        let (replacing_run_seen, replacement_checked_at, saw_readonly_error) = Default::default();
         let (connector, reachability) = (shared_links.connector.clone(), shared_links.reachability.clone());
         Rc::new_cyclic(|owner: &Weak<FailoverHandler>| {
             let dedicated_links = DedicatedLinks::new(reachability.clone(), owner.clone());
@@ -47,7 +48,7 @@ impl FailoverHandler {
                 reachability,
                 shared_links,
                 dedicated_links,
-                server_replacements_seen,
+                replacing_run_seen,
                 replacement_checked_at,
                 saw_readonly_error,
             }
@@ -88,23 +89,37 @@ impl FailoverHandler {
         tokio::task::spawn_local(async move {
             let key = LinkKey { resp: Resp::V3, ..connector.service_link_key() };
             if reachability.connect(&key).await.is_ok_and(|new| new.run_id.is_some_and(|new| new != run_id)) {
-                tracing::warn!(upstream = %connector.endpoint.address, "this address now points to another server; closing the old links");
-                connector.server_health.mark_replaced();
+                connector.mark_replaced();
             }
         });
     }
 
-    /// Closes this worker's links if a different server has taken over the address since the last call.
+    /// Closes this worker's links to earlier servers, if a different one has taken over the address since the last call.
     pub(super) fn close_links_if_replaced(&self) {
-        let times = self.connector.server_health.replacement_count();
-        if self.server_replacements_seen.replace(times) == times {
+        let health = &self.connector.server_health;
+        let leads_to_earlier_run =
+            |link: &Link| link.server_run_id.borrow().as_deref().is_some_and(|run_id| health.is_earlier_run(run_id));
+        let links = self.shared_links.all_links();
+        // A restart closes the links. So one that is still open leads to a server that has vanished, or has lost the address.
+        let has_outlived_run = self.connector.settings.rejoin.is_some()
+            && links.iter().any(|link| link.is_open() && leads_to_earlier_run(link));
+        if has_outlived_run {
+            self.connector.mark_replaced();
+        }
+        let run = health.replacing_run();
+        if self.replacing_run_seen.replace(run) == run && !has_outlived_run {
             return;
         }
-        let old = self.connector.peer_monitor.take_connections();
-        self.retire_all_links();
+        let old_sockets = self.connector.peer_monitor.take_connections_except_to_run(health.run_number());
+        let is_old =
+            |link: &Rc<Link>| leads_to_earlier_run(link) || (link.is_open() && link.server_run_id.borrow().is_none());
+        let old_links: Vec<_> = links.into_iter().filter(is_old).collect();
+        old_links.iter().for_each(|link| link.retire());
+        self.dedicated_links.close_idle_matching(&|_| true);
         tokio::task::spawn_local(async move {
             tokio::time::sleep(OLD_MASTER_REPLY_GRACE).await;
-            shut_down_sockets(&old);
+            old_links.iter().for_each(|link| link.abort(MASTER_CHANGED_MESSAGE));
+            shut_down_sockets(&old_sockets);
         });
     }
 

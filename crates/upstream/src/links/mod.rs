@@ -9,6 +9,7 @@ mod failover;
 mod idle;
 pub(crate) mod liveness;
 mod lost;
+mod master_check;
 pub mod pools;
 mod reachability;
 pub(crate) mod replicas;
@@ -34,8 +35,8 @@ use self::liveness::{DeadLinkDetector, call_on_link};
 use self::pools::{Lane, LinkPool};
 use self::reachability::{RECONNECT_INTERVAL_MAX, Reachability};
 use self::replicas::ReplicaWaitBatcher;
-pub use self::settings::LinkSettings;
 use self::settings::RouterContext;
+pub use self::settings::{LinkSettings, RejoinTiming};
 pub use self::shared::LinkAvailability;
 use self::shared::SharedLinks;
 use self::upstream_info::UpstreamInfo;
@@ -146,6 +147,14 @@ impl ServerLinks {
         {
             tokio::task::spawn_local(Self::follow_password(Rc::downgrade(&links), links.endpoint().current_password()));
         }
+        let (weak, health) = (Rc::downgrade(&links), links.server_health().clone());
+        spawn_restart_on_panic("closing links to a replaced server", async move || {
+            loop {
+                let changed = health.server_changed.notified();
+                let Some(()) = weak.upgrade().map(|links| links.failover.close_links_if_replaced()) else { return };
+                let _ = tokio::time::timeout(LINK_CLEANUP_INTERVAL, changed).await;
+            }
+        });
         let weak = Rc::downgrade(&links);
         spawn_restart_on_panic("closing idle links", async move || {
             loop {
@@ -164,7 +173,6 @@ impl ServerLinks {
             // Apply the slot map here too: blocked or subscribed clients send no command that would trigger it after a failover.
             cluster.apply_latest_slot_map();
         }
-        self.failover.close_links_if_replaced();
         self.failover.handle_readonly_errors();
         let idle_limit = Some(self.settings().idle_timeout).filter(|limit| !limit.is_zero()).unwrap_or(Duration::MAX);
         self.shared.close_stale_links(idle_limit);

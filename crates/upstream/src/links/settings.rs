@@ -17,6 +17,28 @@ use lockgate_config::url::Endpoint;
 
 pub const READ_BUFFER_BYTES: usize = 64 << 10;
 
+/// The longest that an unanswered attempt is left alone.
+const ATTEMPT_INTERVAL_MAX: Duration = Duration::from_millis(250);
+
+/// The pace at which a node looks for a new master, so that it gets there within `failover.grace` whatever the other settings are.
+#[derive(Clone, Copy, Debug)]
+pub struct RejoinTiming {
+    /// How long an attempt to connect or a query may go unanswered before another one starts beside it.
+    pub attempt_interval: Duration,
+    /// The longest pause between two checks of a master or a Sentinel.
+    pub check_interval: Duration,
+}
+
+impl RejoinTiming {
+    /// For a server that can restart but not be replaced.
+    pub(super) const RECONNECT_ONLY: RejoinTiming =
+        RejoinTiming { attempt_interval: ATTEMPT_INTERVAL_MAX, check_interval: Duration::MAX };
+
+    pub fn for_grace(grace: Duration) -> RejoinTiming {
+        RejoinTiming { attempt_interval: (grace / 12).min(ATTEMPT_INTERVAL_MAX), check_interval: grace / 4 }
+    }
+}
+
 /// Link settings, mostly from the `[links]` section of the configuration.
 #[derive(Clone, Default)]
 pub struct LinkSettings {
@@ -40,6 +62,8 @@ pub struct LinkSettings {
     pub backoff_base: Duration,
     /// The longest reconnect backoff, capped at one second.
     pub backoff_max: Duration,
+    /// `None` without reclaim, and for the embedded server.
+    pub rejoin: Option<RejoinTiming>,
     /// The master can change, so every new link verifies that its server is a master.
     pub follows_master: bool,
     /// The highest number of replicas that this process has seen on any master.
@@ -67,9 +91,19 @@ impl LinkSettings {
         }
     }
 
+    pub fn attempt_interval(&self) -> Option<Duration> {
+        self.rejoin.map(|timing| timing.attempt_interval)
+    }
+
+    /// Shortens `pause` so that it cannot make this node miss a recovery.
+    pub fn limit_to_check_interval(&self, pause: Duration) -> Duration {
+        self.rejoin.map_or(pause, |timing| pause.min(timing.check_interval))
+    }
+
     /// Connects to a Sentinel or cluster node in order to query the topology.
     pub(crate) async fn connect_for_discovery(&self, to: &Endpoint, key: &LinkKey, limit: Duration) -> ConnectResult {
-        let options = ConnectOptions::with_timeout(limit);
+        let options =
+            ConnectOptions { attempt_interval: self.attempt_interval(), ..ConnectOptions::with_timeout(limit) };
         open_connection(to, key, HandshakeMode::Minimal, &self.connector, options, self.keepalive).await
     }
 }

@@ -109,7 +109,12 @@ pub struct ServerHealth {
     log_limiter: LogRateLimiter,
     is_down_logged: AtomicBool,
     pub(crate) is_former: AtomicBool,
-    replacement_count: AtomicU64,
+    /// The number of the latest run that has replaced another server, or 0.
+    replacing_run: AtomicU64,
+    /// Notified when the run ID changes, and when the server is found to be replaced.
+    pub(crate) server_changed: Notify,
+    /// How many run IDs the server has had.
+    run_count: AtomicU64,
     /// The newest `run_id` that the server has reported, and when Lockgate first read it.
     latest_run_id: Mutex<Option<(Box<[u8]>, Instant)>>,
     /// The server's `run_id` has changed, and no worker has requested a topology refresh for that restart yet.
@@ -176,16 +181,46 @@ impl ServerHealth {
         self.is_down_logged.swap(false, Ordering::AcqRel)
     }
 
-    pub(crate) fn mark_replaced(&self) {
-        self.replacement_count.fetch_add(1, Ordering::AcqRel);
+    /// Records that the latest run has replaced a server that may still have open links. Returns whether that is news.
+    pub(crate) fn mark_replaced(&self) -> bool {
+        let run = self.run_number();
+        let is_news = self.replacing_run.fetch_max(run, Ordering::AcqRel) < run;
+        if is_news {
+            self.server_changed.notify_waiters();
+        }
+        is_news
     }
 
-    /// Records the run ID that the server has just reported. A change of the ID counts as a restart.
-    pub fn record_run_id(&self, run_id: &[u8]) {
+    /// Records the run ID that the server has just reported. A change of the ID counts as a restart. Returns the run's number.
+    pub fn record_run_id(&self, run_id: &[u8]) -> u64 {
         let mut observed = self.latest_run_id.lock();
         if observed.as_ref().is_none_or(|(known, _)| **known != *run_id) {
             let previous = observed.replace((run_id.into(), Instant::now()));
             self.has_unreported_restart.fetch_or(previous.is_some(), Ordering::Relaxed);
+            self.run_count.fetch_add(1, Ordering::AcqRel);
+            self.server_changed.notify_waiters();
+        }
+        self.run_number()
+    }
+
+    /// The number of the latest run, counted from 1.
+    pub(crate) fn run_number(&self) -> u64 {
+        self.run_count.load(Ordering::Acquire)
+    }
+
+    /// Whether a connection has found another run at this address since one found `run_id`.
+    pub(crate) fn is_earlier_run(&self, run_id: &[u8]) -> bool {
+        self.latest_run_id.lock().as_ref().is_some_and(|(latest, _)| **latest != *run_id)
+    }
+
+    /// Resolves when [`Self::is_earlier_run`] is true.
+    pub(crate) async fn wait_for_later_run(&self, run_id: &[u8]) {
+        loop {
+            let changed = self.server_changed.notified();
+            if self.is_earlier_run(run_id) {
+                return;
+            }
+            changed.await;
         }
     }
 
@@ -195,8 +230,8 @@ impl ServerHealth {
         observed.as_ref().filter(|(known, _)| **known == *run_id).map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    pub(crate) fn replacement_count(&self) -> u64 {
-        self.replacement_count.load(Ordering::Acquire)
+    pub(crate) fn replacing_run(&self) -> u64 {
+        self.replacing_run.load(Ordering::Acquire)
     }
 
     pub(crate) fn breaker_open_count(&self) -> u64 {

@@ -76,6 +76,12 @@ impl DeadPeerMonitor {
         self.writers.take()
     }
 
+    /// Like [`Self::take_connections`], but keeps those that are known to lead to the server's run with this number.
+    pub(crate) fn take_connections_except_to_run(&self, number: u64) -> Vec<Weak<TcpWriter>> {
+        let is_other = |writer: &mut Weak<TcpWriter>| writer.upgrade().is_none_or(|tcp| tcp.server_run.get() != number);
+        self.writers.borrow_mut().extract_if(.., is_other).collect()
+    }
+
     fn close_dead_peers(&self, now: Instant) {
         // Subtract one check interval, so that a dead peer is detected at the timeout and not up to an interval later.
         let limit = self.silence_timeout - self.silence_timeout / PEER_CHECKS_PER_TIMEOUT;

@@ -62,6 +62,8 @@ pub struct TcpWriter {
     /// The peer had acknowledged all data at the last check, and nothing has been written since.
     pub(super) is_fully_acked: Cell<bool>,
     pub(super) unacked: Cell<Option<UnackedData>>,
+    /// The number of the upstream server's run that this connection leads to; 0 if unknown.
+    pub(crate) server_run: Cell<u64>,
 }
 
 /// Describes sent data that the TCP peer has not acknowledged.
@@ -75,7 +77,12 @@ pub(crate) struct UnackedData {
 
 impl TcpWriter {
     fn new(write_half: tcp::OwnedWriteHalf) -> Rc<TcpWriter> {
-        Rc::new(TcpWriter { write_half, is_fully_acked: Cell::new(true), unacked: Cell::new(None) })
+        Rc::new(TcpWriter {
+            write_half,
+            is_fully_acked: Cell::new(true),
+            unacked: Cell::new(None),
+            server_run: Cell::new(0),
+        })
     }
 
     /// Shuts down both directions of the socket, even while the read half is in use.
@@ -192,6 +199,12 @@ impl Reader {
 }
 
 impl Writer {
+    pub(crate) fn set_server_run(&self, number: u64) {
+        if let Writer::Tcp(tcp) | Writer::Tls(tcp, _) = self {
+            tcp.server_run.set(number);
+        }
+    }
+
     /// Resolves when the peer has closed its side, even if unread data remains.
     pub async fn closed_by_peer(&self) {
         // `Interest::PRIORITY` wakes on "read closed" but not on "readable", so unread data does not end the wait.

@@ -6,6 +6,7 @@ mod report;
 mod sentinel_set;
 mod vote;
 
+use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use self::report::SentinelReport;
 use self::sentinel_set::SentinelSet;
 use super::master::Master;
 use crate::confirmation::MasterConfirmation;
+use crate::connect::attempts::AttemptRace;
 use crate::connect::{Connector, Identity, LinkKey};
 use crate::link::watch::{WatchEvent, WatchLink};
 use crate::links::LinkSettings;
@@ -90,70 +92,85 @@ async fn poll_sentinel(
     settings: &LinkSettings,
     confirmation: &MasterConfirmation,
 ) {
-    let endpoint = sentinel_set.url_config.sentinel_endpoint(address.clone());
-    let identity = if endpoint.password.is_some() { Identity::Service } else { Identity::Anonymous };
-    let (key, limit) =
-        (LinkKey { identity, db: 0, resp: Resp::V3 }, settings.connect_timeout.min(SENTINEL_REPLY_TIMEOUT));
-    let mut pause = settings.backoff_base;
+    let first_pause = settings.limit_to_check_interval(settings.backoff_base);
+    let mut pause = first_pause;
     loop {
         let started_at = Instant::now();
-        let why = match settings.connect_for_discovery(&endpoint, &key, limit).await {
-            Ok(link) => poll_until_disconnected(sentinel_set, address, WatchLink::new(link), confirmation).await,
-            Err(why) => why.to_string(),
-        };
+        let Err(why) = poll_until_disconnected(sentinel_set, address, settings, confirmation).await;
         sentinel_set.record_failure(address, &why);
         if sentinel_set.remove_if_obsolete(address) {
             return;
         }
         if started_at.elapsed() > RECONNECT_BACKOFF_MAX {
-            pause = settings.backoff_base;
+            pause = first_pause;
         }
         tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
-        pause = (pause * 2).min(if sentinel_set.is_failover_suspected() {
-            FAILOVER_POLL_INTERVAL
-        } else {
-            RECONNECT_BACKOFF_MAX
-        });
+        let pause_max =
+            if sentinel_set.is_failover_suspected() { FAILOVER_POLL_INTERVAL } else { RECONNECT_BACKOFF_MAX };
+        pause = settings.limit_to_check_interval((pause * 2).min(pause_max));
     }
 }
 
-/// Polls the Sentinel on `link` until the link is lost, and returns the reason.
+/// Connects to the Sentinel, and polls it until it fails to answer.
 async fn poll_until_disconnected(
     sentinel_set: &SentinelSet,
     address: &Address,
-    mut link: SentinelLink,
+    settings: &LinkSettings,
     confirmation: &MasterConfirmation,
-) -> String {
-    let name = sentinel_set.url_config.name.clone();
-    link.subscribe(&FAILOVER_CHANNELS, None);
+) -> Result<Infallible, String> {
+    let sentinels = &sentinel_set.url_config;
+    let attempts = AttemptRace::new(settings.attempt_interval());
+    let mut open_link = None;
     loop {
         let (polled_at, sent_at) = (Instant::now(), confirmation.now());
-        match tokio::time::timeout(SENTINEL_REPLY_TIMEOUT, request_sentinel_report(&mut link, &name)).await {
-            Ok(Ok(report)) => {
-                sentinel_set.record_report(address, report.clone());
-                if let Some(layout) = sentinel_set.count_confirmation(address, report, sent_at) {
-                    confirmation.set_only_layout(layout);
-                }
-            }
-            Ok(Err(why)) => return why,
-            Err(_) => return format!("no answer within {SENTINEL_REPLY_TIMEOUT:?}"),
+        // If the open link has gone silent, a further attempt replaces it with a new one.
+        let (link, report) = attempts.run(|| poll_once(open_link.take(), sentinels, address, settings)).await?;
+        let link = open_link.insert(link);
+        sentinel_set.record_report(address, report.clone());
+        if let Some(layout) = sentinel_set.count_confirmation(address, report, sent_at) {
+            confirmation.set_only_layout(layout);
         }
         loop {
             let every =
                 if sentinel_set.is_failover_suspected() { FAILOVER_POLL_INTERVAL } else { SENTINEL_POLL_INTERVAL };
             let every = confirmation.poll_interval().map_or(every, |needed| needed.min(every));
             tokio::select! {
-                event = link.recv() => match event {
-                    Ok(WatchEvent::Message { payload, .. }) if event_mentions_master(&payload, &name) => break,
-                    Ok(_) => {}
-                    Err(why) => return why,
+                event = link.recv() => match event? {
+                    WatchEvent::Message { payload, .. } if event_mentions_master(&payload, &sentinels.name) => break,
+                    _ => {}
                 },
-                () = tokio::time::sleep_until(polled_at + every) => break,
+                () = tokio::time::sleep_until(polled_at + settings.limit_to_check_interval(every)) => break,
                 () = sentinel_set.fast_polling_started.notified() => {}
                 () = confirmation.poll_requested() => break,
             }
         }
     }
+}
+
+/// Asks the Sentinel at `address` for its report, on `link` or else on a new connection.
+async fn poll_once(
+    link: Option<SentinelLink>,
+    sentinels: &Sentinels,
+    address: &Address,
+    settings: &LinkSettings,
+) -> Result<(SentinelLink, SentinelReport), String> {
+    let mut link = match link {
+        Some(link) => link,
+        None => connect_and_subscribe(&sentinels.sentinel_endpoint(address.clone()), settings).await?,
+    };
+    let report =
+        tokio::time::timeout(SENTINEL_REPLY_TIMEOUT, request_sentinel_report(&mut link, &sentinels.name)).await;
+    Ok((link, report.map_err(|_| format!("no answer within {SENTINEL_REPLY_TIMEOUT:?}"))??))
+}
+
+async fn connect_and_subscribe(endpoint: &Endpoint, settings: &LinkSettings) -> Result<SentinelLink, String> {
+    let identity = if endpoint.password.is_some() { Identity::Service } else { Identity::Anonymous };
+    let key = LinkKey { identity, db: 0, resp: Resp::V3 };
+    let limit = settings.connect_timeout.min(SENTINEL_REPLY_TIMEOUT);
+    let connected = settings.connect_for_discovery(endpoint, &key, limit).await.map_err(|why| why.to_string())?;
+    let mut link = WatchLink::new(connected);
+    link.subscribe(&FAILOVER_CHANNELS, None);
+    Ok(link)
 }
 
 async fn request_sentinel_report(link: &mut SentinelLink, name: &str) -> Result<SentinelReport, String> {
