@@ -1,6 +1,7 @@
 //! A lock survives a master that fails over, restarts empty or restarts from older data.
 
 mod abandoned_calls;
+mod backups;
 mod bound_holders;
 mod client;
 mod collections;
@@ -14,10 +15,13 @@ mod lost_replies;
 mod node_changes;
 mod orderly_stop;
 mod recovery;
+mod rejoining;
 mod set_locks;
 mod shared_locks;
 mod slot_moves;
+mod stop_in_outage;
 mod topologies;
+mod undelivered_grants;
 mod under_load;
 mod unprotected;
 pub mod upstream;
