@@ -5,13 +5,14 @@
 -- at maxmemory.
 --
 -- KEYS: lock
--- ARGV: owner, fence ('' for any), lease in ms, 1 if a rule declares the key a lock, 1 to get the value
+-- ARGV: owner, fence ('' for any), lease in ms, 1 if a rule declares the key a lock, 1 to get the value,
+--   a fence whose grant has reached its client, so that its hold needs no mark ('' for none)
 -- The group arguments of lib/group_hold.lua may follow.
 -- Returns: 1, or the value; 0 if another owner or fence holds the lock; -1 if it is free; {'no lock'} for data; {'group'} if the group
 --   arguments are needed
 local Value = require('lib.value')
 
-local owner, fence, lease_ms, rule_key, wants_value = unpack(ARGV, 1, 5)
+local owner, fence, lease_ms, rule_key, wants_value, delivered_fence = unpack(ARGV, 1, 6)
 local has_group_args = #KEYS > 1
 
 -- The usual case loads no further module, because Redis creates a module's functions anew on every call.
@@ -20,7 +21,7 @@ local own_fence = type(stored) == 'string' and owner ~= '' and Value.fence_of_ow
 if own_fence and (fence == '' or fence == own_fence) then
   local extended = redis.pcall('PEXPIRE', KEYS[1], lease_ms)
   if extended ~= 1 then return extended end
-  local marked = Value.to_repeat(stored)
+  local marked = own_fence ~= delivered_fence and Value.to_repeat(stored)
   if marked and redis.pcall('SET', KEYS[1], marked, 'KEEPTTL').ok then stored = marked end
   return wants_value == '1' and stored or 1
 end
@@ -41,6 +42,6 @@ if holder == 'data' then return {'no lock'} end
 if holder == 'other' then return Holder.deny(target.key, true, 0) end
 local extended = target:set_lease(lease_ms)
 if extended ~= 1 then return extended end
-local marked = hold and hold.owner == owner and not hold.is_marker and Value.to_repeat(value)
+local marked = hold and hold.owner == owner and hold.fence ~= delivered_fence and not hold.is_marker and Value.to_repeat(value)
 if marked and target:write(marked, 'KEEPTTL').ok then value = marked end
 return wants_value == '1' and value or 1

@@ -46,6 +46,6 @@ pub use self_test::{SelfTest, SelfTestFailure};
 pub use store::Store;
 pub use transition::{
     AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, AcquiredLock, ArrivalTimeUs, BatchOperation,
-    BatchScriptCall, GroupStep, HandOverScriptReply, HeldLock, HolderOutcome, ReleaseScriptReply, ScriptReply,
-    TransferRequest, TransferredLock,
+    BatchScriptCall, ExtendLeaseInput, GroupStep, HandOverScriptReply, HeldLock, HolderOutcome, ReleaseScriptReply,
+    ScriptReply, TransferRequest, TransferredLock,
 };

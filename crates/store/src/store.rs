@@ -412,20 +412,13 @@ impl Store {
         lease_ms: u64,
         is_rule_key: bool,
     ) -> Result<HolderOutcome> {
-        Ok(self.extend_hold(caller, key, owner, fence, lease_ms, is_rule_key).await?.0)
+        let input = ExtendLeaseInput { key, is_rule_key, owner, fence, lease_ms, delivered_fence: None };
+        Ok(self.extend_hold(caller, input).await?.0)
     }
 
     /// Like [`Store::extend_lease`], and also says which hold was extended.
-    pub async fn extend_hold(
-        &self,
-        caller: &impl Caller,
-        key: &LockKey,
-        owner: &[u8],
-        fence: Option<Fence>,
-        lease_ms: u64,
-        is_rule_key: bool,
-    ) -> Result<Extension> {
-        dispatch!(self, caller, extend(ExtendLeaseInput { key, is_rule_key, owner, fence, lease_ms }))
+    pub async fn extend_hold(&self, caller: &impl Caller, input: ExtendLeaseInput<'_>) -> Result<Extension> {
+        dispatch!(self, caller, extend(input))
     }
 
     /// Renews the lease of the grant that wrote `value`. Returns `false` if the key no longer has that value.

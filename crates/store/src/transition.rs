@@ -34,13 +34,15 @@ impl GrantInput<'_> {
 pub(crate) type HoldFilter<'a> = (Option<&'a [u8]>, Option<Fence>);
 
 #[derive(Clone, Copy)]
-pub(crate) struct ExtendLeaseInput<'a> {
+pub struct ExtendLeaseInput<'a> {
     pub key: &'a LockKey,
     pub is_rule_key: bool,
     pub owner: &'a [u8],
     /// The fence that the hold must have; `None` accepts any.
     pub fence: Option<Fence>,
     pub lease_ms: u64,
+    /// A fence whose grant has reached its client. That grant cannot be undone, so the hold needs no mark.
+    pub delivered_fence: Option<Fence>,
 }
 
 #[derive(Clone, Copy)]

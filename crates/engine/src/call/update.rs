@@ -18,7 +18,7 @@ use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::{AcquireResult, Event, Grant};
 use lockgate_core::value::{LockValue, mode_of, owner_of};
 use lockgate_resp::commands::lock_args::LockTransferArgs;
-use lockgate_store::{HolderOutcome, Store, StoreError, TransferRequest, TransferredLock};
+use lockgate_store::{ExtendLeaseInput, HolderOutcome, Store, StoreError, TransferRequest, TransferredLock};
 use lockgate_upstream::call::{CallError, Caller};
 
 use crate::context::RequestContext;
@@ -68,17 +68,20 @@ impl Updater {
             lease_ms = lease_ms.min(left_ms);
             fence = fence.or(parse_fence(&held.value));
         }
+        let delivered_fence = self.delivered_fence(ctx, &key, &owner);
         let this = self.clone();
         let caller = ctx.client_link.clone();
         let service = ctx.service_link.clone();
         let work = async move {
             let is_rule_key = this.settings.is_rule_key(&key);
+            let input =
+                ExtendLeaseInput { key: &key, is_rule_key, owner: owner.as_bytes(), fence, lease_ms, delivered_fence };
             let mut attempts = 0;
             let (extended, extension, sent_at) = loop {
                 attempts += 1;
                 let sent_at = this.clock.now();
                 let extension = this.keepalives.begin_extension(&key, owner.as_bytes(), lease_ms, || sent_at);
-                match this.store.extend_hold(&caller, &key, owner.as_bytes(), fence, lease_ms, is_rule_key).await {
+                match this.store.extend_hold(&caller, input).await {
                     Err(StoreError::Call(CallError::Lost(_))) if attempts < MAX_EXTEND_ATTEMPTS => {}
                     extended => break (extended, extension, sent_at),
                 }
@@ -102,6 +105,13 @@ impl Updater {
             Ok(LockReply::Integer(1))
         };
         DetachOnDrop::new(tasks, work).await
+    }
+
+    /// The fence of the owner's hold, if this connection was answered with it. The grant of an `ASYNC` call may still be unread.
+    fn delivered_fence<C: Caller>(&self, ctx: &RequestContext<C>, key: &LockKey, owner: &OwnerId) -> Option<Fence> {
+        let holds = self.holds.table();
+        let hold = holds.open_hold(key).or_else(|| holds.open_hold(&key.for_holder(owner.as_bytes())))?;
+        hold.id.fence().filter(|_| hold.client.session_id == ctx.session_id && !ctx.keepalives.is_polled())
     }
 
     /// `LOCK.ACQUIRE … FENCE n KEEPALIVE`: a holder moves its lock to a new connection, usually on another node. This extends the hold and

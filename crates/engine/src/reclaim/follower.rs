@@ -103,8 +103,9 @@ impl<'a> MasterFollower<'a> {
         }
     }
 
+    /// Whether a recovery has to happen even if no client asks for a lock.
     fn is_awaited(&self) -> bool {
-        is_awaited(self.reclaimer)
+        !self.reclaimer.store.leases().is_empty() || self.reclaimer.store.leases().has_peers()
     }
 
     /// Identifies the master at `at`, which enters a new epoch into the gate.
@@ -202,21 +203,15 @@ fn master_at(router: &Router, address: &Address) -> Option<LockMaster> {
     router.lock_masters().into_iter().find(|master| master.links.endpoint().address == *address)
 }
 
-/// Whether a recovery has to happen even if no client asks for a lock.
-fn is_awaited(reclaimer: &Reclaimer) -> bool {
-    !reclaimer.store.leases().is_empty() || reclaimer.store.leases().has_peers()
-}
-
 /// Enters a new epoch at `address` into the gate in time for its round, even if no link shows it.
 async fn check_master_regularly(reclaimer: &Reclaimer, router: &Router, address: &Address) {
+    let leases = reclaimer.store.leases();
+    let has_peers = || leases.has_peers();
+    // A lone node without locks stays quiet. Nobody waits for it, and nobody can take a lock from it.
+    let is_needed = || has_peers() || leases.usage().leases > 0;
     loop {
         match master_at(router, address) {
-            Some(master) => {
-                master
-                    .links
-                    .check_master_regularly(|| is_awaited(reclaimer), || reclaimer.store.leases().has_peers())
-                    .await
-            }
+            Some(master) => master.links.check_master_regularly(is_needed, has_peers).await,
             None => tokio::time::sleep(PAUSE_AFTER_FAILURE).await,
         }
     }

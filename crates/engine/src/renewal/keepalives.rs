@@ -55,6 +55,11 @@ impl KeepaliveLocks {
         *self.0.lost_locks.waker.borrow_mut() = Some(task);
     }
 
+    /// Whether the connection has used `ASYNC` calls or `LOCK.POLL`.
+    pub(crate) fn is_polled(&self) -> bool {
+        self.0.lost_locks.is_polled.get()
+    }
+
     /// Whether the session has a loss to push.
     pub fn has_lost_lock(&self) -> bool {
         self.0.lost_locks.has_pending.get() && !self.0.lost_locks.is_polled.get()

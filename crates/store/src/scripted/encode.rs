@@ -294,11 +294,12 @@ pub(crate) fn clock_estimate_us(capabilities: &Capabilities, fences: &FenceAlloc
 
 /// With `wants_value`, the script replies with the value of the hold that it has extended.
 pub(crate) fn extend_script_args(
-    ExtendLeaseInput { key, owner, fence, lease_ms, is_rule_key }: ExtendLeaseInput<'_>,
+    ExtendLeaseInput { key, owner, fence, lease_ms, is_rule_key, delivered_fence }: ExtendLeaseInput<'_>,
     wants_value: bool,
 ) -> ScriptArgs {
     let mut args = ScriptArgs::new(&[key.lock_name()], &[owner]);
     args.push_optional(fence.map(|fence| fence.0)).push_number(lease_ms).push_flag(is_rule_key).push_flag(wants_value);
+    args.push_optional(delivered_fence.map(|fence| fence.0));
     args
 }
 

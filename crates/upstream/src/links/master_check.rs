@@ -18,8 +18,8 @@ use crate::wire::{INFO_REPLICATION_COMMAND, command_bytes};
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
 
 impl ServerLinks {
-    /// Checks this master regularly while `is_awaited`, and reports its epoch to the gate. Returns once it is a former master.
-    pub async fn check_master_regularly(self: &Rc<Self>, is_awaited: impl Fn() -> bool, has_peers: impl Fn() -> bool) {
+    /// Checks this master regularly while `is_needed`, and reports its epoch to the gate. Returns once it is a former master.
+    pub async fn check_master_regularly(self: &Rc<Self>, is_needed: impl Fn() -> bool, has_peers: impl Fn() -> bool) {
         let timing = self.settings().rejoin.unwrap_or(RejoinTiming::RECONNECT_ONLY);
         let mut checked_at = Instant::now();
         loop {
@@ -29,7 +29,7 @@ impl ServerLinks {
                 return;
             }
             let is_due = !self.is_available() || checked_at.elapsed() >= timing.check_interval;
-            if is_due && is_awaited() {
+            if is_due && is_needed() {
                 checked_at = Instant::now();
                 tokio::select! {
                     biased;
