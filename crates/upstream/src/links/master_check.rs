@@ -28,8 +28,9 @@ impl ServerLinks {
             if self.is_former() {
                 return;
             }
-            let is_due = !self.is_available() || checked_at.elapsed() >= timing.check_interval;
-            if is_due && is_needed() {
+            if !is_needed() {
+                checked_at = Instant::now();
+            } else if !self.is_available() || checked_at.elapsed() >= timing.check_interval {
                 checked_at = Instant::now();
                 tokio::select! {
                     biased;
