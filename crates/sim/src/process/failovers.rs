@@ -110,7 +110,7 @@ fn flush(world: &World) {
 }
 
 /// Waits until a node has written to the roster or the notes a few times.
-async fn await_recovery_step(world: &World, rng: &mut Rng) {
+pub async fn await_recovery_step(world: &World, rng: &mut Rng) {
     let steps = async {
         for _ in 0..rng.usize(1..=4 * world.plan.node_count) {
             world.recovery_step.notified().await;
@@ -129,7 +129,9 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     };
     world.checker(|checker| checker.set_fault_active(true, &format!("the master is replaced: {replacement:?}")));
     let [listed, kept] = [&last, &data].map(|snapshot| snapshot.field_names(ROSTER_KEY));
-    world.checker(|checker| checker.on_failover_begun(!kept.is_empty() && listed.is_subset(&kept)));
+    let awaits_earlier_nodes =
+        if kept.is_empty() { replacement.succession() == Succession::Restart } else { listed.is_subset(&kept) };
+    world.checker(|checker| checker.on_failover_begun(awaits_earlier_nodes));
     let successor = world.net.with_server(|server| server.successor(data, replacement.succession()));
     let keys = world.plan.keys.iter().map(|key| [b"\n", &key[..], b"\r"].concat());
     world.net.begin_failover(successor, keys.chain([PRIVATE_PREFIX.into()]).collect());
