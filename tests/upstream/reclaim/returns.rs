@@ -1,0 +1,87 @@
+//! A former master, or a node, that comes back after a while.
+
+use super::client::{LONG_MS, key};
+use super::deployment::Deployment;
+use super::key_states::{Keys, Rule, start_with_rules, take, token};
+use super::upstream::{Failure, Topology, Upstream};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually};
+use std::time::Duration;
+
+/// Stands for the passing of an hour since the server's first recovery.
+fn age_roster(server: &RedisServer) {
+    let mut wire = server.side_wire();
+    let first_round = wire.run("HGET lockgate:nodes first_round").text();
+    let (epoch, at_s) = first_round.split_once(' ').unwrap();
+    let aged = format!("{epoch} {}", at_s.parse::<u64>().unwrap() - 3600);
+    wire.call(&["HSET", "lockgate:nodes", "first_round", &aged]);
+}
+
+#[test]
+fn a_name_moves_back_to_a_master_that_has_kept_running() {
+    let mut deployment = Deployment::start(Topology::Name);
+    let (mut clients, mut keys) = (deployment.clients(), Keys::default());
+    let name = |what: &str, node: usize| format!("{what}-{node}");
+    for (node, client) in clients.iter_mut().enumerate() {
+        client.acquire(&name("kept", node), "ann");
+        client.acquire(&name("released", node), "ann");
+        client.acquire(&name("passed-on", node), "ann");
+    }
+    deployment.upstream.fail(Failure::Takeover);
+    (0..2).for_each(|node| _ = deployment.await_grants(node));
+    age_roster(deployment.upstream.replica());
+    for (node, client) in clients.iter_mut().enumerate() {
+        client.release(&name("released", node), "ann");
+        client.release(&name("passed-on", 1 - node), "ann");
+        client.acquire(&name("passed-on", 1 - node), "bob");
+        client.acquire(&name("native", node), "bob");
+        client.set_nx(&name("library", node), &token(1), LONG_MS);
+        for what in ["kept", "released", "passed-on", "native", "library"] {
+            keys.add_in_db(0, &key(&name(what, node)), "while the name was away");
+        }
+    }
+    keys.assert_survive(&mut deployment, Failure::Takeover);
+}
+
+#[test]
+fn a_new_node_beside_an_empty_master_waits_for_the_node_that_has_the_lease() {
+    const GRACE: &str = "failover.grace = '10s'\n";
+    const RECONNECT_DELAY: Duration = Duration::from_millis(1500);
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, GRACE);
+    deployment.client(0).acquire("held", "ann");
+    deployment.upstream.route(0).cut();
+    deployment.nodes[1].kill();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    // Without this variable, a test build shortens the wait, so that the other tests start quickly.
+    let variables = [("LOCKGATE_TEST_REJOIN", "grace")];
+    let (url, config) = (deployment.upstream.url(1), format!("{GRACE}nodes.id = 'n1'"));
+    deployment.nodes[1] = Lockgate::serve_with_env("127.0.0.1:0", &["--upstream", &url], Some(&config), &variables);
+    let mut rival = deployment.client(1);
+    std::thread::scope(|scope| {
+        scope.spawn(|| rival.assert_held("held", "ann"));
+        std::thread::sleep(RECONNECT_DELAY);
+        deployment.upstream.route(0).heal();
+    });
+}
+
+#[test]
+fn a_stuck_lock_is_listed_and_can_be_forced_after_the_only_node_has_restarted() {
+    let mut deployment = start_with_rules(Topology::Single, ServerKind::Redis70, 1);
+    let mut locks: Vec<String> = Rule::ALL.iter().map(|rule| rule.key(1)).collect();
+    locks.sort();
+    locks.iter().for_each(|lock| take(&mut deployment.client(0), lock, &token(1)));
+    deployment.stop_node(0);
+    deployment.restart_node(0);
+    let mut client = deployment.client(0);
+    eventually("all locks are listed", || {
+        let page = client.run("LOCK.LIST 0 COUNT 1000");
+        let mut listed: Vec<String> = page.items()[1].items().iter().map(|lock| lock.field("key").text()).collect();
+        listed.sort();
+        (listed == locks).then_some(())
+    });
+    for lock in &locks {
+        assert_eq!(client.run(&format!("LOCK.FORCE {lock}")), Reply::Int(1), "{lock}");
+    }
+    deployment.upstream.fail(Failure::EmptyRestart);
+    deployment.await_grants(0);
+    assert_eq!(client.run(&format!("EXISTS {}", locks.join(" "))), Reply::Int(0), "a forced lock has returned");
+}
