@@ -4,7 +4,7 @@ use super::client::{Client, LONG_MS, RENEW_SCRIPT, key};
 use super::deployment::Deployment;
 use super::key_states::{Keys, Rule, start_with_rules, take, token};
 use super::upstream::{Failure, Topology};
-use lockgate_testkit::{Reply, ServerKind};
+use lockgate_testkit::{Reply, ServerKind, Wire};
 
 /// The rules under which a sequence of commands is tried, and that sequence. [`run`] has the placeholders.
 type Case = (&'static [Rule], &'static str);
@@ -228,4 +228,24 @@ fn a_flush_in_a_transaction_ends_only_the_locks_of_its_database() {
 #[test]
 fn swapdb_changes_the_locks_of_both_databases() {
     assert_databases_survive("SWAPDB 0 1");
+}
+
+/// Redisson's `isHeldByCurrentThread` and redis-py's `owned` are such reads. Told no, a holder abandons its lock.
+#[test]
+fn a_read_of_a_lock_waits_for_its_recovery() {
+    let mut deployment = start_with_rules(Topology::Single, ServerKind::Redis70, 2);
+    Rule::ALL.iter().for_each(|rule| take(&mut deployment.client(0), &rule.key(1), &token(1)));
+    deployment.pause(0);
+    deployment.begin_recovery();
+    let readers = Rule::ALL.iter().map(|rule| {
+        let mut reader = deployment.nodes[1].wire();
+        reader.ask(&["GET", &rule.key(1)]);
+        reader
+    });
+    let mut readers: Vec<_> = readers.collect();
+    // Data is served meanwhile, so a read that did not wait has had its turn.
+    assert_eq!(deployment.client(1).run("GET data"), Reply::Nil);
+    deployment.resume(0);
+    let replies: Vec<_> = readers.iter_mut().map(Wire::reply).collect();
+    assert_eq!(replies, vec![Reply::bulk(token(1)); Rule::ALL.len()], "{:?}", Rule::ALL);
 }
