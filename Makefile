@@ -68,6 +68,7 @@ SEEDS ?= 1000000
 TOPOLOGY_SEEDS ?= 100000
 MINUTES ?= 30
 FAILOVERS ?= 200
+APPLICATION_FAILOVERS ?= 100
 CONVERSATIONS ?= 100000
 # How many Lua mutants, and how many Rust mutants, the tests must notice. Another seed draws others.
 MUTANTS ?= 6
@@ -93,6 +94,7 @@ test-long: test-release ## The long form: Redis' own suite and redis-py's tests 
 	$(CARGO) test --release --locked --test operations exec::nodes -- --ignored
 	LOCKGATE_HISTORY_MINUTES=$(MINUTES) $(CARGO) test --release --locked --test histories chosen_seeds -- --ignored
 	LOCKGATE_FAILOVERS=$(FAILOVERS) $(CARGO) test --release --locked --test upstream reclaim::under_load -- --ignored --nocapture
+	LOCKGATE_FAILOVERS=$(APPLICATION_FAILOVERS) $(CARGO) test --release --locked --test upstream reclaim::applications -- --ignored --nocapture
 	tests/setup/fetch-servers.sh --long
 	@echo "SKIPPED, the tests cannot restart Kvrocks: managed::held_locks_are_restored"
 	LOCKGATE_KVROCKS=1 $(CARGO) test --release --locked --test upstream --test locks -- managed:: topologies:: \

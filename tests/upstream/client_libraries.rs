@@ -3,7 +3,7 @@
 mod application;
 mod atlantis;
 mod docs;
-mod driver;
+pub mod driver;
 mod run;
 mod table;
 

@@ -1,6 +1,7 @@
 //! A lock survives a master that fails over, restarts empty or restarts from older data.
 
 mod abandoned_calls;
+mod applications;
 mod bound_holders;
 mod client;
 mod collections;

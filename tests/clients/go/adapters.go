@@ -28,6 +28,11 @@ type lock interface {
 	get(ctx context.Context, key string) error
 }
 
+// A renewer is a lock that can be extended. The result is how long it stays held.
+type renewer interface {
+	renew(ctx context.Context) (time.Duration, error)
+}
+
 // A lease of zero means the library's default.
 var adapters = map[string]func(c *client, name string, lease time.Duration) (lock, error){
 	"redsync":       newRedsyncLock,
@@ -51,6 +56,8 @@ type redsyncLock struct {
 	goRedisGetter
 	limited   *redsync.Mutex
 	unlimited *redsync.Mutex
+	// The one of them that was granted last.
+	held *redsync.Mutex
 }
 
 func newRedsyncLock(c *client, name string, lease time.Duration) (lock, error) {
@@ -68,32 +75,43 @@ func newRedsyncLock(c *client, name string, lease time.Duration) (lock, error) {
 	if lease > 0 {
 		options = append(options, redsync.WithExpiry(lease))
 	}
-	return redsyncLock{
+	return &redsyncLock{
 		goRedisGetter: goRedisGetter{pool},
 		limited:       library.NewMutex(name, options...),
 		unlimited:     library.NewMutex(name, append(options, redsync.WithTries(math.MaxInt))...),
 	}, nil
 }
 
-func (l redsyncLock) try(ctx context.Context) (releaseFunc, error) {
-	return redsyncResult(l.limited, l.limited.TryLockContext(ctx))
+func (l *redsyncLock) try(ctx context.Context) (releaseFunc, error) {
+	return l.result(l.limited, l.limited.TryLockContext(ctx))
 }
 
-func (l redsyncLock) acquire(ctx context.Context) (releaseFunc, error) {
-	return redsyncResult(l.unlimited, l.unlimited.LockContext(ctx))
+func (l *redsyncLock) acquire(ctx context.Context) (releaseFunc, error) {
+	return l.result(l.unlimited, l.unlimited.LockContext(ctx))
 }
 
-func (l redsyncLock) wait(ctx context.Context) (releaseFunc, error) {
-	return redsyncResult(l.limited, l.limited.LockContext(ctx))
+func (l *redsyncLock) wait(ctx context.Context) (releaseFunc, error) {
+	return l.result(l.limited, l.limited.LockContext(ctx))
 }
 
-func redsyncResult(mutex *redsync.Mutex, err error) (releaseFunc, error) {
+func (l *redsyncLock) renew(ctx context.Context) (time.Duration, error) {
+	if l.held == nil {
+		return 0, errors.New("the lock was never granted")
+	}
+	if isExtended, err := l.held.ExtendContext(ctx); !isExtended {
+		return 0, cmp.Or(err, redsync.ErrExtendFailed)
+	}
+	return time.Until(l.held.Until()), nil
+}
+
+func (l *redsyncLock) result(mutex *redsync.Mutex, err error) (releaseFunc, error) {
 	if _, isTaken := errors.AsType[*redsync.ErrTaken](err); isTaken || errors.Is(err, redsync.ErrFailed) {
 		return nil, errRefused
 	}
 	if err != nil {
 		return nil, err
 	}
+	l.held = mutex
 	return func() error {
 		_, err := mutex.Unlock()
 		return err

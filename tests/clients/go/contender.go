@@ -70,6 +70,13 @@ func (c *contender) run(ctx context.Context, verb string, args []string) (string
 		return c.take(ctx, c.lock.acquire, "error the library gave up")
 	case "wait":
 		return c.take(ctx, c.lock.wait, "gave-up")
+	case "renew":
+		held, ok := c.lock.(renewer)
+		if !ok {
+			return "", errors.New("this adapter does not renew")
+		}
+		remaining, err := held.renew(ctx)
+		return fmt.Sprint("held ", remaining.Milliseconds()), err
 	case "release":
 		if c.release == nil {
 			return "", errors.New("the lock was never granted")

@@ -1,8 +1,9 @@
 """The Python driver of the lock library tests. `lock_libraries/driver.py` describes the line protocol.
 
 An adapter is a pair of functions. The first connects a client to a port. The second takes that client, the lock's name and the lease in ms,
-and returns `acquire(verb) -> bool` and `release()`. Coroutines run on the event loop, and can be cancelled. Other functions run on a thread
-of their contender. Each adapter imports its library when it is first used, and keeps the library's default retry interval.
+and returns `acquire(verb) -> bool` and `release()`, and perhaps `renew() -> int`. Coroutines run on the event loop, and can be cancelled.
+Other functions run on a thread of their contender. Each adapter imports its library when it is first used, and keeps the library's default
+retry interval.
 """
 
 import asyncio
@@ -45,7 +46,12 @@ async def connect_walrus(port):
 
 def redis_py(client, name, lease_ms):
     lock = client.lock(name, timeout=lease_ms / 1000)
-    return lambda verb: lock.acquire(blocking=verb != "try"), lock.release
+
+    def renew() -> int:
+        lock.reacquire()
+        return lease_ms
+
+    return lambda verb: lock.acquire(blocking=verb != "try"), lock.release, renew
 
 
 def redis_py_asyncio(client, name, lease_ms):
@@ -199,6 +205,8 @@ class Contender:
                 return "granted" if await self._call(self._acquire, verb) else "refused"
             case "acquire" | "wait":
                 return "granted" if await self._call(self._acquire, verb) else "gave-up"
+            case "renew" if self._renew:
+                return f"held {await self._call(self._renew)}"
             case "release":
                 await self._call(self._release)
                 return "released"
@@ -214,7 +222,8 @@ class Contender:
         connect, create_lock = ADAPTERS[adapter]
         self._client_key = (connect, port, client or self)
         self._client = await self._clients.join(self._client_key, lambda: connect(int(port)))
-        self._acquire, self._release = create_lock(self._client, name, int(lease_ms))
+        self._acquire, self._release, *optional = create_lock(self._client, name, int(lease_ms))
+        self._renew = optional[0] if optional else None
         self._is_async = inspect.iscoroutinefunction(self._acquire)
         # The clients connect at their first command.
         await self._time_get_us()

@@ -30,9 +30,16 @@ pub struct Driver {
 impl Driver {
     /// `language` is `java` or `go`.
     pub fn start(language: &str) -> Self {
-        let program = tools::target_dir().join("drivers").join(language).join("lock-driver");
-        let mut command = Command::new(program);
-        command.arg("--sessions").stdin(Stdio::piped()).stdout(Stdio::piped());
+        Self::spawn(Self::command(language).arg("--sessions"))
+    }
+
+    pub fn command(language: &str) -> Command {
+        Command::new(tools::target_dir().join("drivers").join(language).join("lock-driver"))
+    }
+
+    /// Starts any driver whose lines begin with an ID.
+    pub fn spawn(command: &mut Command) -> Self {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("scripts/build-drivers.sh has run");
         let requests = Arc::new(Mutex::new(child.stdin.take().unwrap()));
         let sessions = Arc::new(Mutex::new(HashMap::<String, Sender<String>>::new()));
@@ -80,6 +87,13 @@ impl Session {
             Some(error) => Err(format!("{request}: {error}")),
             None => Ok(reply),
         }
+    }
+
+    /// Waits for the reply however long it takes. Returns `None` if the driver has ended.
+    pub fn call_until_exit(&self, request: &str) -> Option<String> {
+        let replies = self.replies.lock().unwrap();
+        self.requests.lock().unwrap().write_all(format!("{} {request}\n", self.id).as_bytes()).ok()?;
+        replies.recv().ok()
     }
 
     pub fn expect(&self, request: &str, expected: &str) -> Result<(), String> {

@@ -8,6 +8,7 @@ reply for each but `cancel`. A contender has at most one request in progress. Th
     ID acquire                                    granted, cancelled           its blocking acquire, without a limit
     ID wait                                       granted, gave-up, cancelled  the same with its default retry limit and timeouts
     ID cancel                                     (no reply)                   cancels that acquire or wait, if the library can be cancelled
+    ID renew                                      held MILLISECONDS            extends, and says for how long; only some adapters
     ID release                                    released
     ID get                                        got MICROSECONDS             an unrelated GET through the contender's client
     ID close                                      closed

@@ -1,6 +1,6 @@
 //! Clients that take, extend and release locks through two nodes while the master fails.
 
-mod checker;
+pub mod checker;
 pub mod resharding;
 
 use super::client::{Client, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};

@@ -24,6 +24,11 @@ interface Adapter {
 
     void lockInterruptibly() throws InterruptedException;
 
+    /** Returns how long the lock stays held, and throws if it is not held. */
+    default Duration renew() {
+        throw new UnsupportedOperationException("this adapter does not renew");
+    }
+
     void unlock();
 
     /** Sends a GET through the client that the lock uses. */

@@ -39,6 +39,7 @@ final class Contender {
                 latestWait = cancellation;
                 enqueue(() -> acquire(cancellation));
             }
+            case "renew" -> enqueue(() -> "held " + opened().renew().toMillis());
             case "release" -> enqueue(this::release);
             case "get" -> enqueue(this::timeGet);
             default -> enqueue(() -> "error unknown request " + verb);

@@ -33,6 +33,16 @@ final class RedissonAdapter implements Adapter {
         }
     }
 
+    /** Only asks, because renewing is up to the watchdog. */
+    @Override
+    public Duration renew() {
+        long remainingMs = lock.remainTimeToLive();
+        if (remainingMs < 0 || !lock.isHeldByCurrentThread()) {
+            throw new IllegalMonitorStateException("the lock is not held");
+        }
+        return Duration.ofMillis(remainingMs);
+    }
+
     @Override
     public void unlock() {
         lock.unlock();

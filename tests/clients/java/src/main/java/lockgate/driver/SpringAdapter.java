@@ -12,21 +12,27 @@ import org.springframework.integration.redis.util.RedisLockRegistry.RedisLockTyp
 /** A lock of Spring Integration's RedisLockRegistry. */
 final class SpringAdapter implements Adapter {
     private static final String REGISTRY_KEY = "registry";
+    private static final Duration DEFAULT_LEASE = Duration.ofSeconds(60);
     /** Like a registry's own executor, which stops before its subscription does and then logs an error for a late message. */
     private static final Executor EXECUTOR = Executors.newCachedThreadPool();
 
     private final StringRedisTemplate template;
+    private final RedisLockRegistry registry;
+    private final String name;
+    private final Duration lease;
     private final Lock lock;
 
     SpringAdapter(Client client, RedisLockType type, String name, Duration lease) {
         RedisConnectionFactory connections = client.springOnLettuce();
         // The type and the lease are settings of the registry.
-        RedisLockRegistry registry = client.shared(
+        this.registry = client.shared(
                 "registry " + type + " " + lease,
                 RedisLockRegistry.class,
                 () -> createRegistry(connections, type, lease),
                 RedisLockRegistry::destroy);
         this.template = new StringRedisTemplate(connections);
+        this.name = name;
+        this.lease = lease.isZero() ? DEFAULT_LEASE : lease;
         this.lock = registry.obtain(name);
     }
 
@@ -46,6 +52,12 @@ final class SpringAdapter implements Adapter {
     @Override
     public void lockInterruptibly() throws InterruptedException {
         lock.lockInterruptibly();
+    }
+
+    @Override
+    public Duration renew() {
+        registry.renewLock(name);
+        return lease;
     }
 
     @Override
