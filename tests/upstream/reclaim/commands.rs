@@ -4,7 +4,9 @@ use super::client::{Client, LONG_MS, RENEW_SCRIPT, key};
 use super::deployment::Deployment;
 use super::key_states::{Keys, Rule, start_with_rules, take, token};
 use super::upstream::{Failure, Topology};
-use lockgate_testkit::{Reply, ServerKind, Wire};
+use lockgate_testkit::{Reply, ServerKind, SetOnDrop, Wire};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 /// The rules under which a sequence of commands is tried, and that sequence. [`run`] has the placeholders.
 type Case = (&'static [Rule], &'static str);
@@ -248,4 +250,36 @@ fn a_read_of_a_lock_waits_for_its_recovery() {
     deployment.resume(0);
     let replies: Vec<_> = readers.iter_mut().map(Wire::reply).collect();
     assert_eq!(replies, vec![Reply::bulk(token(1)); Rule::ALL.len()], "{:?}", Rule::ALL);
+}
+
+/// A read can be on its way before its node knows of the failover, and follow a redirect or a new link to the new master.
+fn assert_reads_find_the_lock_throughout(topology: Topology, failure: Failure) {
+    let mut deployment = start_with_rules(topology, ServerKind::Redis70, 2);
+    let (lock, should_stop) = (Rule::Declared.key(1), AtomicBool::new(false));
+    deployment.upstream.stop_replication();
+    take(&mut deployment.client(0), &lock, &token(1));
+    std::thread::scope(|scope| {
+        let _stop = SetOnDrop(&should_stop);
+        for mut reader in deployment.clients() {
+            let (lock, should_stop) = (&lock, &should_stop);
+            scope.spawn(move || {
+                while !should_stop.load(Ordering::SeqCst) {
+                    assert_eq!(reader.call(&["GET", lock]), Reply::bulk(token(1)), "{topology:?}, {failure:?}");
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+            });
+        }
+        deployment.upstream.fail(failure);
+        (0..2).for_each(|node| _ = deployment.await_grants(node));
+    });
+}
+
+#[test]
+fn reads_find_a_lock_throughout_a_restart() {
+    assert_reads_find_the_lock_throughout(Topology::Single, Failure::EmptyRestart);
+}
+
+#[test]
+fn reads_find_a_lock_throughout_a_takeover_in_a_cluster() {
+    assert_reads_find_the_lock_throughout(Topology::Cluster, Failure::Takeover);
 }
