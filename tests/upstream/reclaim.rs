@@ -1,13 +1,17 @@
 //! A lock survives a master that fails over, restarts empty or restarts from older data.
 
 mod abandoned_calls;
+mod applications;
 mod backups;
 mod bound_holders;
 mod client;
 mod collections;
+mod commands;
 mod deployment;
 mod ended_locks;
+mod key_states;
 mod late_nodes;
+mod left_out;
 mod libraries;
 mod library_locks;
 mod load;
@@ -16,10 +20,13 @@ mod node_changes;
 mod orderly_stop;
 mod recovery;
 mod rejoining;
+mod returns;
 mod set_locks;
 mod shared_locks;
+mod shared_masters;
 mod slot_moves;
 mod stop_in_outage;
+mod successive_holders;
 mod topologies;
 mod undelivered_grants;
 mod under_load;
