@@ -10,14 +10,20 @@ fn settings(sources: &SourcesBuilder) -> FailoverSettings {
 
 #[test]
 fn the_file_and_the_environment_reach_the_engine() {
+    let expected = |reclaims, grace_ms, memory_bytes| FailoverSettings {
+        reclaims,
+        grace_ms,
+        rejoin_ms: lockgate_engine::rejoin_ms(grace_ms),
+        memory_bytes,
+    };
     assert_eq!(settings(&SourcesBuilder::new()), FailoverSettings::default());
     let sources = file("[failover]\nreclaim = false\ngrace = '1.5s'\nmemory = '64Mi'\n");
-    assert_eq!(settings(&sources), FailoverSettings { reclaims: false, grace_ms: 1500, memory_bytes: 64 << 20 });
+    assert_eq!(settings(&sources), expected(false, 1500, 64 << 20));
     let sources = sources
         .with_env("LOCKGATE_FAILOVER__RECLAIM", "true")
         .with_env("LOCKGATE_FAILOVER__GRACE", "10s")
         .with_env("LOCKGATE_FAILOVER__MEMORY", "2gb");
-    assert_eq!(settings(&sources), FailoverSettings { reclaims: true, grace_ms: 10_000, memory_bytes: 2 << 30 });
+    assert_eq!(settings(&sources), expected(true, 10_000, 2 << 30));
 }
 
 #[test]

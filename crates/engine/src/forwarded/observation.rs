@@ -148,7 +148,7 @@ impl Observation {
 
     /// Whether the command can be [sent](Self::send) together with its reads.
     pub fn can_be_pipelined(&self) -> bool {
-        self.subject == Subject::Write
+        self.subject != Subject::WholeDatabase
     }
 
     /// Whether the command's reply may be settled after later ones have arrived.

@@ -125,9 +125,16 @@ impl WriteObserver {
         rules.is_intercepted(name) && self.key_scope(rules, db, name).has_library_locks()
     }
 
-    /// Plans a read of a [library's key](Self::is_library_key). `service` is Lockgate's own caller.
-    pub fn plan_read(&self, service: &LinkCaller, client: &Arc<EventClient>, db: Db, name: &[u8]) -> WritePlan {
-        if self.store.reclaim_store().open_epoch(service, name).is_some() {
+    /// Plans a read of a [library's key](Self::is_library_key). `service` is Lockgate's own caller. A read that `may_be_rerouted` can end
+    /// up on another master than the one that is open now.
+    pub fn plan_read(
+        &self,
+        service: &LinkCaller,
+        client: &Arc<EventClient>,
+        (db, name): (Db, &[u8]),
+        may_be_rerouted: bool,
+    ) -> WritePlan {
+        if !may_be_rerouted && self.store.reclaim_store().open_epoch(service, name).is_some() {
             return WritePlan::Forward;
         }
         WritePlan::Observe(Box::new(Observation::of_read(self.targets.clone(), client.clone(), LockKey::new(db, name))))

@@ -180,8 +180,11 @@ async fn forward_observed(
     }
     let (callers, output) = (locks.callers(&conn.client, &conn.auth).clone(), conn.client.output.clone());
     let mut observation = Some(observation);
-    let send = &mut |link: &Rc<Link>, _: &_| {
-        observation.take().into_iter().for_each(|one| send_observed(*one, command.bytes, &callers, link, &output));
+    let send = &mut |link: &Rc<Link>, sink: &_| {
+        observation
+            .take()
+            .into_iter()
+            .for_each(|one| send_observed(*one, command.bytes, &callers, (link, sink), &output));
     };
     forward(conn, locks, command, send).await?;
     // A command that needs a link of its own has not been sent between its reads.

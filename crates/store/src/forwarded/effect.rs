@@ -22,7 +22,7 @@ pub enum HoldEvidence {
     /// It exists, and was not stored as data through this node.
     Renewal,
     String,
-    /// It is a string that expires and can be a token.
+    /// It is a string that can be a token. Its expiry may follow in another command.
     AnyToken,
     /// The key expires, and has one of these tokens.
     StoredToken {
@@ -40,7 +40,7 @@ impl HoldEvidence {
             HoldEvidence::Exists => true,
             HoldEvidence::Renewal => return Origin::Renewal,
             HoldEvidence::String => after.kind == KeyKind::String,
-            HoldEvidence::AnyToken => after.left_ms.is_some() && after.value.as_deref().is_some_and(is_token),
+            HoldEvidence::AnyToken => after.value.as_deref().is_some_and(is_token),
             HoldEvidence::StoredToken { mask } => after.left_ms.is_some() && after.stored_mask & mask != 0,
             HoldEvidence::KeptToken { mask } => before.is_some_and(|before| {
                 before.stored_mask & after.stored_mask & mask != 0 && is_extension(before, after)

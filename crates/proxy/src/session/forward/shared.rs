@@ -308,8 +308,8 @@ impl SharedForwarder<'_> {
         };
         let command = &run.bytes[run.end..run.end + frame.len];
         run.add_command(&frame);
-        self.send_span_with(cx, run, |locks, link, _| {
-            send_observed(*observation, command, locks.callers(client, auth), link, &client.output);
+        self.send_span_with(cx, run, |locks, link, sink| {
+            send_observed(*observation, command, locks.callers(client, auth), (link, sink), &client.output);
         })?;
         Ok(self.window_room())
     }

@@ -21,7 +21,7 @@ use lockgate_engine::{
 use lockgate_resp::commands::CommandEntry;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::StoreError;
-use lockgate_upstream::call::CallError;
+use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::link::{Link, ReplyLoss, ReplySink};
 
 /// The session that is about to forward a command.
@@ -108,7 +108,8 @@ impl LockClient {
             return WritePlan::Forward;
         };
         let callers = self.callers(sender.client, sender.auth);
-        observer.plan_read(&callers.as_service, &callers.event_client, db, name)
+        let may_be_rerouted = sender.dedicated.is_none() && callers.as_service.is_cluster();
+        observer.plan_read(&callers.as_service, &callers.event_client, (db, name), may_be_rerouted)
     }
 
     /// The reads around the command of a `LOCK.GUARD`, if it concerns a lock.
@@ -164,9 +165,13 @@ pub fn send_observed(
     observation: Observation,
     command: &[u8],
     callers: &LockCallers,
-    link: &Rc<Link>,
+    (link, sink): (&Rc<Link>, &Rc<dyn ReplySink>),
     output: &Rc<ClientOutput>,
 ) {
+    if observation.is_read() {
+        link.send(command, sink, 1);
+        return link.cluster_router().into_iter().for_each(|cluster| cluster.hold_last_send_for_recovery());
+    }
     let slot = observation.has_numbered_reads().then(|| output.replace_last_reply_with_slot());
     let reply = Rc::new(WithheldReply::new(output.clone(), slot));
     let (sink, withheld): (Rc<dyn ReplySink>, _) = (reply.clone(), reply.clone());
