@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::connection::Connection;
 use crate::redis::net;
-use lockgate_config::url::{Address, Endpoint};
+use lockgate_config::url::{Address, Endpoint, Upstream};
 use lockgate_config::{Config, LiveConfig};
 use lockgate_core::domain::WallClock;
 use lockgate_proxy::accept::start_plaintext_session;
@@ -72,6 +72,8 @@ impl Process {
         };
         let clock = clock(process.skew_us.clone(), origin_us);
         let slot = process.worker.clone();
+        let endpoint = Endpoint::from_address(Address::Tcp { host: "upstream".into(), port: 6379 });
+        let config = Config { upstream: Upstream::Standalone(endpoint.clone()), ..config };
         tasks.spawn_local(async move {
             let mut locks = lock_settings(&config, &format!("node-{node_index}"));
             locks.clock = clock;
@@ -79,7 +81,6 @@ impl Process {
             locks.failover.rejoin_ms = locks.failover.grace_ms;
             let mut links = link_settings(&config);
             links.connector = Connector::new(move |_| net::connect(node_index));
-            let endpoint = Endpoint::from_address(Address::Tcp { host: "upstream".into(), port: 6379 });
             let live = Arc::new(LiveConfig::new(config.clone()));
             let worker =
                 Worker::new(build_shared_state(&config, live, MasterSource::Single(endpoint), locks, links, None));
@@ -136,15 +137,16 @@ impl Process {
         self.skew_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    /// Shuts down as on SIGTERM: answers the waiters, closes the connections, releases undelivered grants and notifies the other nodes.
+    /// Closes the clients' connections, as a node does before it passes on its ledger.
+    pub fn close_connections(&self) {
+        self.client_ends.take().iter().for_each(PipeEnd::close);
+    }
+
+    /// Shuts down as on SIGTERM: answers the waiters, releases undelivered grants and notifies the other nodes.
     pub async fn shut_down(&self) {
         let Some(worker) = self.worker() else { return };
         let lock_service = worker.lock_service();
         lock_service.shut_down();
-        let _ = tokio::time::timeout(Duration::from_millis(500), lock_service.wait_until_idle()).await;
-        self.client_ends.take().iter().for_each(PipeEnd::close);
-        // The sessions end when they next run.
-        tokio::time::sleep(Duration::from_millis(1)).await;
         let _ = tokio::time::timeout(Duration::from_millis(500), lock_service.wait_until_idle()).await;
         worker.hand_over_leases().await;
         lock_service.membership().announce_shutdown();

@@ -141,7 +141,8 @@ impl Availability {
                 && self.had_contact(*heir, stopped_us)
                 && self.keeps_lease(*heir, stopped_us, at_us)
         };
-        !heirs.is_empty()
+        known_us < stopped_us
+            && !heirs.is_empty()
             && heirs.iter().all(is_heir)
             && !self.had_outage(run, stopped_us.saturating_sub(GRACE_US + RECONNECT_US), stopped_us + ORDERLY_STOP_US)
             && self.is_in_time(run, known_us, stopped_us - 1)

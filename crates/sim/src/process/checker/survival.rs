@@ -250,6 +250,8 @@ impl Checker {
         let Some(longest_ms) = versions.filter_map(|version| version.expires_at_ms).max() else { return };
         // The node counts a lease from its reply, and the master from the request that restores it.
         let slack_ms = RESTORE_TRIPS * (self.plan.max_latency_ms + 1) + ROUNDING_MS;
+        // A lease that has run out during the recovery is written with a millisecond, which removes an older state.
+        let longest_ms = longest_ms.max((change.at_us / 1000).saturating_sub(slack_ms) + 1);
         if !self.availability.had_outage(run, hold.first_written_us, self.now_us)
             && change.expires_at_ms.is_none_or(|until_ms| until_ms > longest_ms + slack_ms)
         {

@@ -5,6 +5,7 @@ use fastrand::Rng;
 use super::Run;
 use crate::process::failovers::await_recovery_step;
 use crate::process::faults::{ms, stop_node};
+use crate::process::node::Process;
 use crate::process::plan::PRIVATE_PREFIX;
 use crate::redis::server::{FormerMaster, Server, Snapshot, Succession};
 
@@ -56,7 +57,7 @@ impl<'a> Faults<'a> {
         }
         let operation = if run.node_count > 1 { self.rng.u8(..6) } else { u8::MAX };
         if operation < 3 {
-            run.trace(|| format!("---- node {node_index} stops"));
+            run.world.processes.borrow()[node_index].iter().for_each(Process::close_connections);
             stop_node(&run.world, node_index, true).await;
         }
         if operation == 0 {
