@@ -239,6 +239,16 @@ fn a_node_sends_no_deletion_of_a_token_that_a_peer_restores() {
 }
 
 #[test]
+fn a_lock_that_expires_after_its_note_still_replaces_a_released_value() {
+    let mut nodes = [ledger(&[(20, Release(ANN))]), ledger(&[(30, Take(BOB))])];
+    let round = TestRound::note(&nodes, 10, Some(ANN), Trust::Full);
+    let later = NOW.plus_ms(LEASE_MS + 1);
+    nodes[1].apply_notes(&round.notes, &round.cutoffs, Trust::Full, later);
+    let steps = nodes[1].redo_steps(RedoPhase::Restore, (&round.notes, &round.cutoffs, Trust::Full), later);
+    assert!(matches!(&steps[..], [RedoStep { condition: Condition::Any, .. }]), "{steps:?}");
+}
+
+#[test]
 fn without_trust_in_the_counter_a_lease_displaces_no_holder() {
     let late = Trust::Late { first_fence: 100, is_informed: true };
     for trust in [Trust::Partial, late] {
