@@ -20,7 +20,8 @@ impl Call {
     pub(super) fn pending_until_us(&self, now_us: u64) -> u64 {
         match self.attention {
             Attention::Blocked => now_us,
-            Attention::Polling { sent_us, .. } if sent_us < now_us => now_us,
+            // Within one instant, each operation of the server advances the clock by a microsecond.
+            Attention::Polling { sent_us, .. } if sent_us / 1000 < now_us / 1000 => now_us,
             Attention::Polling { pending_us, .. } | Attention::Away { pending_us } => pending_us,
         }
     }

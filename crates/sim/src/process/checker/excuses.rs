@@ -4,7 +4,7 @@
 use super::{Checker, Key, POSITION_RETENTION_US, PROPAGATION_US};
 
 /// The most one-way trips that a command can take without faults. A pipeline may run six commands one after the other.
-const MAX_TRIPS: u64 = 30;
+pub(super) const MAX_TRIPS: u64 = 30;
 
 /// The checks that can be excused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

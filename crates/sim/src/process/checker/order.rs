@@ -1,7 +1,9 @@
 //! Checks the grant order, allowing for priorities, arrival times, PROMOTE, `promote_after` and poll tickets.
 
+use super::excuses::MAX_TRIPS;
 use super::holds::{HoldId, LockRecord};
 use super::{AcquireRequest, Call, Check, Checker, EndedCall, PROPAGATION_US};
+use crate::process::START_TIME_US;
 
 /// How long order checks are suspended after a forced release. It may remove a claim, whose waiter is unregistered until its node notices.
 const FORCED_RELEASE_GRACE_US: u64 = 1_500_000;
@@ -99,7 +101,14 @@ impl Checker {
         let was_recent_holder = lock.past_holds.last().is_some_and(|past| {
             past.hold_id.owner() == hold_id.owner() && past.started_us + PROPAGATION_US > self.now_us
         });
-        let is_excused = !self.is_fault_free_for(PROPAGATION_US) || was_forced || is_passthrough || was_recent_holder;
+        // Calls wait for a node's first recovery before they queue, and the first to arrive finds its key free.
+        let is_first_grant = lock.past_holds.is_empty()
+            && self.now_us < START_TIME_US + PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000;
+        let is_excused = !self.is_fault_free_for(PROPAGATION_US)
+            || was_forced
+            || is_passthrough
+            || was_recent_holder
+            || is_first_grant;
         let next = if is_excused { None } else { self.best_rank(key, hold_id) };
         self.enforces(Check::GrantOrder, next.is_none());
         let Some(next) = next else { return };

@@ -11,6 +11,8 @@ use crate::redis::server::{FormerMaster, Server, Snapshot, Succession};
 
 /// For how long after a failover a node may be unable to reach the new master.
 const ABSENCE_MAX_MS: u64 = 1500;
+/// A new node has met its peers within this time, so that it inherits the ledger of the next one that stops.
+const INTRODUCTION_MS: u64 = 1200;
 
 /// How the master is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +78,9 @@ impl<'a> Faults<'a> {
         if operation == 2 {
             run.start_node(node_index, keeps_id);
             run.await_recovery().await;
+        }
+        if operation < 3 {
+            ms(INTRODUCTION_MS).await;
         }
     }
 
