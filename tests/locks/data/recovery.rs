@@ -70,7 +70,7 @@ fn only_a_token_that_was_released_with_it_is_deleted_again() {
 }
 
 #[test]
-fn a_key_that_was_changed_through_any_node_is_not_restored() {
+fn a_key_that_was_changed_through_any_node_is_restored_as_it_was_left() {
     let mut fixture = two_nodes(DECLARE_ALL);
     save(&fixture);
     assert_eq!(fixture.client(0).run(&set_nx("unchanged", "ann")), ok());
@@ -87,9 +87,15 @@ fn a_key_that_was_changed_through_any_node_is_not_restored() {
             lines.iter().for_each(|line| assert!(!client.run(line).is_error(""), "{line}"));
         }
     }
+    // The later changes have left no expiry, or no key.
+    let keys: Vec<_> =
+        (0..14).flat_map(|number| [false, true].map(|is_queued| format!("changed:{number}:{is_queued}"))).collect();
+    let read_all = format!("MGET {}", keys.join(" "));
+    let mut expected = fixture.server.wire().run(&read_all).items().to_vec();
+    expected[12..].fill(Reply::Nil);
     restart_and_recover(&mut fixture);
     let mut direct = fixture.server.wire();
-    assert_eq!(direct.run("KEYS changed:*").items(), []);
+    assert_eq!(direct.run(&read_all).items(), expected);
     assert_eq!(direct.run("EXISTS unchanged also-unchanged"), Reply::Int(2));
 }
 

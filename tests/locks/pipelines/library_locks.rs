@@ -14,26 +14,27 @@ fn take(client: &mut Wire, key: &str) -> Reply {
     client.run(&format!("SET {key} {TOKEN} NX PX 600000"))
 }
 
-/// The names of the commands on `key`, and of any `HELLO`, that the upstream gets during `work`.
+/// The names of the commands on `key` that the upstream gets during `work`.
 fn commands_during(nodes: &MultiNodeFixture, key: &str, work: impl FnOnce()) -> Vec<String> {
     let mut monitor = nodes.server.side_wire();
     monitor.run("MONITOR");
     work();
     nodes.server.side_wire().run("ECHO the-end");
     let lines = std::iter::repeat_with(|| monitor.reply().text()).take_while(|line| !line.contains("the-end"));
-    let is_counted = |line: &String| line.contains(&format!("\"{key}\"")) || line.ends_with("\"HELLO\"");
+    let is_counted = |line: &String| line.contains(&format!("\"{key}\""));
     let requests = lines.filter(is_counted).filter(|line| !line.contains(" lua]"));
     requests.map(|line| line.split('"').nth(1).unwrap().to_owned()).collect()
 }
 
-/// Takes and releases `key` until that needs no script of Lockgate's and one read.
+/// Takes and releases `key` until that needs no script of Lockgate's, and each call at most a read of the value and the expiry.
 fn await_plain_commands(nodes: &MultiNodeFixture, client: &mut Wire, key: &str, script: &str) {
-    eventually("only the library's commands and a PTTL are sent", || {
+    eventually("only the library's commands and plain reads are sent", || {
         let commands = commands_during(nodes, key, || {
             assert_eq!(take(client, key).text(), "OK");
             assert_eq!(client.call(&["EVAL", script, "1", key, TOKEN, "0"]), b":1\r\n");
         });
-        (commands == ["SET", "EVAL", "PTTL"]).then_some(())
+        let calls = commands.iter().filter(|name| !["MGET", "PTTL"].contains(&name.as_str()));
+        (calls.eq(["SET", "EVAL"]) && commands.len() <= 6).then_some(())
     });
 }
 

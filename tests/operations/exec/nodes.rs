@@ -280,7 +280,7 @@ fn a_peer_address_that_leads_to_another_deployment_is_not_trusted() {
 fn an_acquire_with_a_fence_resumes_that_hold_and_takes_nothing() {
     let fixture = MultiNodeFixture::start(2);
     let (fence, mut ann) = (fixture.client(0).run("LOCK.ACQUIRE k ann TTL 60000").int(), fixture.nodes[1].wire3());
-    let value = ann.run("GET k");
+    let value = ann.run("GET k").text();
     for (key, owner, fence) in [("k", "bob", fence), ("k", "ann", fence + 1), ("free", "ann", fence)] {
         assert_eq!(ann.run(&format!("LOCK.ACQUIRE {key} {owner} FENCE {fence} KEEPALIVE")), Reply::Nil);
     }
@@ -290,7 +290,8 @@ fn an_acquire_with_a_fence_resumes_that_hold_and_takes_nothing() {
     }
     assert_eq!((ann.run("EXISTS free"), stat(&fixture.nodes[1], "bound_locks")), (Reply::Int(0), 0));
     assert_eq!(ann.run(&format!("LOCK.ACQUIRE k ann TTL 600000 FENCE {fence} KEEPALIVE")), Reply::Int(fence));
-    assert!(ann.run("PTTL k").int() > 60_000 && ann.run("GET k") == value);
+    // Only the mark of a repeat is new.
+    assert!(ann.run("PTTL k").int() > 60_000 && ann.run("GET k").text().replace('+', "") == value);
     fixture.client(1).run("LOCK.FORCE k");
     assert!(matches!(ann.reply(), Reply::Push(parts) if parts[0].text() == "lock.lost"));
 }

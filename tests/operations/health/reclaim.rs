@@ -44,16 +44,17 @@ fn a_recovery_is_counted_and_published() {
 
     let mut subscriber = node.wire();
     let stats = subscriber.run("LOCK.STATS");
-    assert_eq!((stats.field("reclaimed").int(), stats.field("reclaim_conflicts").int()), (2, 1));
-    assert_eq!((metric(&node, "locks_reclaimed_total"), metric(&node, "reclaim_conflicts_total")), (2.0, 1.0));
+    assert_eq!((stats.field("reclaimed").int(), stats.field("reclaim_conflicts").int()), (3, 1));
+    assert_eq!((metric(&node, "locks_reclaimed_total"), metric(&node, "reclaim_conflicts_total")), (3.0, 1.0));
     assert!(metric(&node, "reclaim_duration_seconds_total") > 0.0);
+    assert!(server.wire().run("GET taken").text().starts_with("ann"), "the lock replaces the direct client's value");
     // The restart has disconnected all subscribers, so the event waits for them.
     subscriber.run("SUBSCRIBE lockgate:events");
     let events =
         std::iter::repeat_with(|| serde_json::from_str::<Value>(&subscriber.reply().items()[2].text()).unwrap());
     let event = events.into_iter().find(|event| event["event"] == "reclaimed").unwrap();
     assert_eq!(event["upstream"], server.addr().to_string());
-    assert_eq!(["restored", "conflicts", "silent_nodes"].map(|field| event[field].as_u64()), [2, 1, 0].map(Some));
+    assert_eq!(["restored", "conflicts", "silent_nodes"].map(|field| event[field].as_u64()), [3, 1, 0].map(Some));
 }
 
 #[test]

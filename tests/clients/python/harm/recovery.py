@@ -39,7 +39,7 @@ def classify_loss_recovery(key, facts, before, loaded, after):
         return None
     if after is not None and not is_restored:
         return "rule 3, a key was restored to an earlier state"
-    keeps_value = loaded is None or (after is not None and after.value == loaded.value)
-    if not keeps_value and not facts.may_delete(key, loaded):
+    # The key's latest state replaces any earlier one.
+    if after is None and not facts.may_delete(key, loaded):
         return "rule 2, a recovery deleted a value that no call with its token had released"
     return None

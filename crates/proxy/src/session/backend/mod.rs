@@ -2,6 +2,7 @@
 
 mod acl_recheck;
 mod dedicated;
+mod invalidations;
 mod pattern_message;
 mod plan;
 mod queued_writes;

@@ -1,6 +1,7 @@
 //! Reads from a session's dedicated link. Replies and pushes go to the client, and replies to Lockgate's internal commands are captured.
 //! Reading pauses while Lockgate has to produce a reply itself.
 
+use super::invalidations::{may_be_short_invalidation, remove_bookkeeping_keys};
 use super::pattern_message::is_reserved_pattern_message;
 use super::state::{ConnectionState, FrameEndAction, FrameRoute};
 use crate::session::auth::replace_hello_client_id;
@@ -20,9 +21,6 @@ const CAPTURED_REPLY_MAX_BYTES: usize = 16 << 20;
 
 /// Size limit of an array header, including a sign, 19 digits and CR LF.
 const ARRAY_HEADER_MAX_BYTES: usize = 24;
-
-/// What a client that tracks all keys would get after every lock write, because the node then writes its mark.
-const ROSTER_INVALIDATION: &[u8] = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$14\r\nlockgate:nodes\r\n";
 
 /// Splits the bytes from a dedicated link into RESP frames, and forwards, drops or buffers each frame.
 #[derive(Default)]
@@ -83,12 +81,6 @@ impl ReplyReader {
     /// Stops hiding the invalidation. Returns it if it has arrived and was hidden.
     pub fn stop_hiding_invalidation(&mut self) -> Option<Box<[u8]>> {
         self.invalidation_to_hide.take().filter(|_| std::mem::take(&mut self.was_invalidation_hidden))
-    }
-
-    /// Whether the current push, complete or partial, matches `push`.
-    fn matches_push(&self, push: &[u8], rest: &[u8], is_complete: bool) -> bool {
-        let missing = push.strip_prefix(&*self.unrouted_bytes).and_then(|missing| missing.strip_prefix(rest));
-        missing.is_some_and(|missing| !is_complete || missing.is_empty())
     }
 
     fn record_frame_size(&mut self, bytes: usize, completed: u32) {
@@ -224,6 +216,7 @@ impl ReplyReader {
     ) -> Result<FrameProgress, Disconnected> {
         let seen = scanner.frame_bytes_scanned();
         let (used, head) = scanner.next(rest).map_err(|_| Disconnected)?;
+        let mut part = &rest[..used];
         let mut progress = FrameProgress { consumed_bytes: used, is_forwarded: false, replacement_bytes: Vec::new() };
         let route = match self.frame_route {
             Some(route) => route,
@@ -235,24 +228,26 @@ impl ReplyReader {
                         || state.can_route_by_type_byte(kind)
                         || seen + used as u64 >= ConnectionState::FRAME_PREFIX_BYTES
                 };
-                let matches =
-                    |push: &[u8]| kind == Some(b'>') && self.matches_push(push, &rest[..used], head.is_some());
-                let is_own_write =
-                    !self.was_invalidation_hidden && self.invalidation_to_hide.as_deref().is_some_and(matches);
-                let matches_suppressed = is_own_write || matches(ROSTER_INVALIDATION);
-                if matches_suppressed && head.is_some() {
-                    self.unrouted_bytes.clear();
-                    self.was_invalidation_hidden |= is_own_write;
-                    return Ok(progress);
+                let may_be_filtered = kind == Some(b'>') && may_be_short_invalidation(&self.unrouted_bytes, part);
+                if may_be_filtered && head.is_some() {
+                    self.unrouted_bytes.extend_from_slice(std::mem::take(&mut part));
+                    remove_bookkeeping_keys(&mut self.unrouted_bytes);
+                    let is_own_write = !self.was_invalidation_hidden
+                        && self.invalidation_to_hide.as_deref() == Some(&self.unrouted_bytes);
+                    if is_own_write || self.unrouted_bytes.is_empty() {
+                        self.unrouted_bytes.clear();
+                        self.was_invalidation_hidden |= is_own_write;
+                        return Ok(progress);
+                    }
                 }
+                let is_incomplete = may_be_filtered && head.is_none();
                 let is_hidden = match self.hides_reserved_messages && state.modes.is_subscribed() {
-                    true => is_reserved_pattern_message(&self.unrouted_bytes, &rest[..used])
-                        .or(head.as_ref().map(|_| false)),
+                    true => is_reserved_pattern_message(&self.unrouted_bytes, part).or(head.as_ref().map(|_| false)),
                     false => Some(false),
                 };
-                let Some(kind) = kind.filter(|kind| !matches_suppressed && is_hidden.is_some() && can_classify(*kind))
+                let Some(kind) = kind.filter(|kind| !is_incomplete && is_hidden.is_some() && can_classify(*kind))
                 else {
-                    self.unrouted_bytes.extend_from_slice(&rest[..used]);
+                    self.unrouted_bytes.extend_from_slice(part);
                     return Ok(progress);
                 };
                 let is_message = kind == b'>' || state.modes.resp == Resp::V2;
@@ -267,11 +262,11 @@ impl ReplyReader {
         let unclassified = std::mem::take(&mut self.unrouted_bytes);
         match route {
             FrameRoute::Forward if unclassified.is_empty() => progress.is_forwarded = true,
-            FrameRoute::Forward => progress.replacement_bytes = [&unclassified, &rest[..used]].concat(),
+            FrameRoute::Forward => progress.replacement_bytes = [&unclassified, part].concat(),
             FrameRoute::Capture if self.captured_reply.len() + unclassified.len() + used > CAPTURED_REPLY_MAX_BYTES => {
                 return Err(Disconnected);
             }
-            FrameRoute::Capture => self.captured_reply.extend(unclassified.iter().chain(&rest[..used])),
+            FrameRoute::Capture => self.captured_reply.extend(unclassified.iter().chain(part)),
             FrameRoute::Drop => {}
         }
         self.record_frame_size(used, u32::from(head.is_some()));
