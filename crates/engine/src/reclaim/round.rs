@@ -111,13 +111,13 @@ impl<'a> RoundMember<'a> {
         self.roster.round_state().is_late || self.roster.is_complete()
     }
 
-    /// Whether this node has opened a later epoch since the listed round, as when a name moves to another server and back.
+    /// Whether this node has been on another master since the listed round, as when a name moves to another server and back.
     pub fn is_return(&self) -> bool {
         let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_round()) else { return false };
+        let has_opened_later_epoch = last.epoch != self.epoch && listed.first_fence < last.first_fence;
         self.is_epoch_listed()
-            && last.epoch != self.epoch
             && self.has_been_completed()
-            && (listed.first_fence < last.first_fence || self.own_phase() == Some(Phase::Done))
+            && (has_opened_later_epoch || self.own_phase() == Some(Phase::Done))
     }
 
     /// Whether the listed round was started by a node for which this epoch [is a return](Self::is_return).
