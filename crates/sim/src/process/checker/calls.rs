@@ -298,7 +298,9 @@ impl Checker {
     /// Checks that the hold no longer exists after RELEASE returned 1.
     pub fn check_hold_ended(&mut self, key: &[u8], owner: &[u8], fence: u64) {
         let hold_id = HoldId::Fenced(owner.to_vec(), fence);
-        if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(|hold| hold.hold_id == hold_id) {
+        // A hold with an end has come back in a failover since, which `check_recovered` judges.
+        let is_held = |hold: &Hold| hold.hold_id == hold_id && hold.end.is_none();
+        if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(is_held) {
             self.fail(format!("{hold_id} was told that {} is released, and still holds it", key.escape_ascii()));
         }
     }

@@ -40,11 +40,13 @@ pub struct Faults<'a> {
     rng: Rng,
     backup: Option<Snapshot>,
     former_master: Option<FormerMaster>,
+    /// A node that starts beside a former master cannot know that its peers have been elsewhere, so the name does not move back then.
+    is_node_starting: bool,
 }
 
 impl<'a> Faults<'a> {
     pub fn new(run: &'a Run, seed: u64) -> Self {
-        Faults { run, rng: Rng::with_seed(seed), backup: None, former_master: None }
+        Faults { run, rng: Rng::with_seed(seed), backup: None, former_master: None, is_node_starting: false }
     }
 
     /// Replaces the master once or twice, perhaps after or while a node is replaced, and waits for the recovery.
@@ -58,6 +60,7 @@ impl<'a> Faults<'a> {
             run.flush().await;
         }
         let operation = if run.node_count > 1 { self.rng.u8(..6) } else { u8::MAX };
+        self.is_node_starting = operation < 2;
         if operation < 3 {
             run.world.processes.borrow()[node_index].iter().for_each(Process::close_connections);
             stop_node(&run.world, node_index, true).await;
@@ -100,7 +103,7 @@ impl<'a> Faults<'a> {
 
     fn draw_replacement(&mut self) -> Replacement {
         match self.rng.u8(..12) {
-            0..6 if self.former_master.is_some() => Replacement::MoveBack,
+            0..6 if self.former_master.is_some() && !self.is_node_starting => Replacement::MoveBack,
             0 | 1 => Replacement::Crash,
             2 | 3 => Replacement::Switchover,
             4 => Replacement::Failback,

@@ -3,10 +3,8 @@
 use std::fmt;
 
 use crate::redis::data::{Entry, StoredValue};
+use lockgate_core::reclaim::{LIBRARY_VALUE_BYTES_MAX, can_identify_hold};
 use lockgate_core::value::LockValue;
-
-/// A library's string is not restored if it is longer than this.
-const VALUE_BYTES_MAX: usize = 1024;
 
 /// What a call is meant to do to its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,13 +166,13 @@ impl KeyHistory {
         let held = self.master.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
         let is_origin = |at: &usize| self.is_same(self.versions[*at].entry.as_ref(), self.inherited.as_ref(), now_us);
         let origins = (0..self.versions.len()).filter(is_origin);
-        held.iter().any(|token| origins.clone().all(|at| is_released_after(at, token)))
+        held.iter().any(|token| can_identify_hold(token) && origins.clone().all(|at| is_released_after(at, token)))
     }
 
     /// Whether the key exists in this version, and Lockgate does not promise to restore it.
     fn is_unprotected(&self, at: usize) -> bool {
         let Some(entry) = &self.versions[at].entry else { return false };
-        let is_too_large = matches!(&entry.value, StoredValue::Text(text) if text.len() > VALUE_BYTES_MAX);
+        let is_too_large = matches!(&entry.value, StoredValue::Text(text) if text.len() > LIBRARY_VALUE_BYTES_MAX);
         is_too_large || entry.expires_at_ms.is_none() || !self.is_taken(at)
     }
 

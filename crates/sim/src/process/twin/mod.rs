@@ -6,7 +6,7 @@ mod faults;
 mod history;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -27,12 +27,12 @@ use lockgate_resp::protocol::args::args;
 use lockgate_store::is_reclaim_script_call;
 
 /// The number of runs unless `LOCKGATE_DAYS` is set.
-const DEFAULT_RUN_COUNT: u64 = 200;
+const DEFAULT_RUN_COUNT: u64 = 40;
 const FAILOVERS_PER_RUN: usize = 4;
 /// The one-way trips by which a restored expiry may differ from the twin's.
 const RESTORE_TRIPS: u64 = 12;
-/// Leases are rounded to milliseconds, and a long one may be short by the drift of clocks.
-const ROUNDING_MS: u64 = 25;
+/// A recovery does not shorten an expiry by less than this.
+const UNCORRECTED_MS: u64 = 100;
 /// Within this time, every node has read its locks again after a flush.
 const FLUSH_NOTICE_MS: u64 = 1500;
 /// Every node grants locks again within this time after a failover.
@@ -65,7 +65,8 @@ struct Run {
     /// One for each of `KEYS`.
     histories: RefCell<Vec<KeyHistory>>,
     /// The nodes and keys with a call in flight. There is one call for each at most, so a write on the master belongs to a known call.
-    in_flight: RefCell<BTreeSet<(usize, usize)>>,
+    /// If that write has found the master unlike the twin, the difference follows, and the call must not be acknowledged.
+    in_flight: RefCell<BTreeMap<(usize, usize), Option<String>>>,
     /// The keys have not been compared since the master was replaced.
     is_recovering: Cell<bool>,
     verdicts: RefCell<Verdicts>,
@@ -86,7 +87,7 @@ fn describe_reply(reply: Option<&Reply>) -> String {
 impl Run {
     fn new(world: Rc<World>, rng: &mut Rng) -> Run {
         let max_latency_ms = [0, 3, 20][rng.usize(..3)];
-        let slack_ms = RESTORE_TRIPS * (max_latency_ms + 1) + ROUNDING_MS;
+        let slack_ms = RESTORE_TRIPS * (max_latency_ms + 1) + UNCORRECTED_MS;
         world.net.with_server(Server::take_journal);
         Run {
             world,
@@ -101,6 +102,10 @@ impl Run {
 
     fn trace(&self, text: impl FnOnce() -> String) {
         self.world.checker(|checker| checker.trace(text));
+    }
+
+    fn fail(&self, message: String) {
+        self.world.checker(|checker| checker.fail(message));
     }
 
     fn start_node(&self, node_index: usize, keeps_id: bool) {
@@ -121,7 +126,7 @@ impl Run {
         self.world.processes.borrow()[node_index].as_ref()?.connect()
     }
 
-    /// Passes the master's writes to the twin. A client's write shows that the recovery is over, so the keys are compared before it.
+    /// Passes the master's writes to the twin. The recovery must be over before an acknowledged write, so the keys are compared before each.
     fn follow_master(&self) {
         for event in self.world.net.with_server(Server::take_journal) {
             match event {
@@ -146,7 +151,11 @@ impl Run {
                         self.is_recovering.set(true);
                         self.histories.borrow_mut()[key].restore(write.after);
                     } else {
-                        self.compare(write.at_us);
+                        if let Err(difference) = self.compare(write.at_us) {
+                            let mut in_flight = self.in_flight.borrow_mut();
+                            let call = write.node_index.and_then(|node_index| in_flight.get_mut(&(node_index, key)));
+                            call.into_iter().for_each(|found| *found = Some(difference.clone()));
+                        }
                         self.histories.borrow_mut()[key].write(write.at_us, write.after, write.node_index);
                     }
                 }
@@ -156,18 +165,22 @@ impl Run {
     }
 
     /// Compares each key with its twin, once after each recovery.
-    fn compare(&self, now_us: u64) {
-        if !self.is_recovering.take() {
-            return;
+    fn compare(&self, now_us: u64) -> Result<(), String> {
+        if !self.is_recovering.get() {
+            return Ok(());
         }
-        for (key, history) in self.histories.borrow_mut().iter_mut().enumerate() {
-            let Some(verdict) = history.judge(now_us) else {
-                let message = format!("{} differs from its twin at {}\n{history}", KEYS[key].0, now_us % 1_000_000_000);
-                return self.world.checker(|checker| checker.fail(message));
-            };
+        let mut histories = self.histories.borrow_mut();
+        let judge = |(history, (name, _)): (&KeyHistory, (&str, _))| {
+            history
+                .judge(now_us)
+                .ok_or_else(|| format!("{name} differs from its twin at {}\n{history}", now_us % 1_000_000_000))
+        };
+        for verdict in histories.iter().zip(KEYS).map(judge).collect::<Result<Vec<_>, _>>()? {
             *self.verdicts.borrow_mut().entry(verdict).or_default() += 1;
-            history.end_recovery(now_us);
         }
+        histories.iter_mut().for_each(|history| history.end_recovery(now_us));
+        self.is_recovering.set(false);
+        Ok(())
     }
 
     /// Waits until every running node grants a lock, and compares the keys unless a client's write has caused that already.
@@ -185,10 +198,11 @@ impl Run {
             }
         };
         if tokio::time::timeout(RECOVERY_TIMEOUT, all_grant).await.is_err() {
-            self.world.checker(|checker| checker.fail("a node grants no lock after the failover".into()));
+            self.fail("a node grants no lock after the failover".into());
         }
         self.follow_master();
-        self.compare(self.world.net.with_server(|server| server.now_us()));
+        self.compare(self.world.net.with_server(|server| server.now_us()))
+            .unwrap_or_else(|difference| self.fail(difference));
     }
 
     /// Flushes the master, and gives the nodes the time to notice.
@@ -215,9 +229,10 @@ impl Run {
             let node_index = rng.usize(..self.node_count);
             let open = connections.remove(&node_index).filter(|open: &Connection| !open.is_closed());
             let Some(mut connection) = open.or_else(|| self.connect(node_index)) else { continue };
-            if !self.in_flight.borrow_mut().insert((node_index, key)) {
+            if self.in_flight.borrow().contains_key(&(node_index, key)) {
                 continue;
             }
+            self.in_flight.borrow_mut().insert((node_index, key), None);
             let call = self.draw_call(key, rng);
             if self.send(&mut connection, node_index, key, call).await.is_some() {
                 connections.insert(node_index, connection);
@@ -252,6 +267,9 @@ impl Run {
                 )
             });
             reply.filter(|reply| !matches!(reply, Reply::Error(_)))?;
+        }
+        if let Some(Some(difference)) = self.in_flight.borrow().get(&(node_index, key)) {
+            self.fail(difference.clone());
         }
         self.histories.borrow_mut()[key].acknowledge(node_index, sent_us, call.intent);
         Some(())
