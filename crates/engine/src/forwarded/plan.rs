@@ -567,8 +567,12 @@ impl Planner<'_, '_> {
         let is_held = |value: &[u8]| hold == Some(HoldId::from_value(value)) && !self.source.has_call_on(key_hash);
         let lease = lock.flatten();
         let snapshot = lease.as_deref().and_then(Snapshot::parse);
-        let is_leased =
-            |token| snapshot.as_ref().map_or(lease.as_deref() == Some(token), |lock| lock.get(token).is_some());
+        // An unprotected lock has no lease, and its release has to be logged too.
+        let is_leased = |token: &[u8]| match (&snapshot, &lease) {
+            (Some(lock), _) => lock.get(token).is_some(),
+            (None, Some(value)) => **value == *token,
+            (None, None) => is_held(token),
+        };
         OwnHold {
             exists: true,
             leased_tokens: tokens().enumerate().map(|(index, token)| u32::from(is_leased(token)) << index).sum(),
