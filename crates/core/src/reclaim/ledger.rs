@@ -267,10 +267,10 @@ impl Ledger {
         locks.map(|(_, entry)| entry.key()).collect()
     }
 
-    /// Whether the hold with `fence`, its end or a later hold has been recorded.
+    /// Whether the hold with `fence` or its end has been recorded. A later hold says nothing, because a failover may have lost this one.
     pub fn knows_fence(&self, key: &LockKey, fence: Fence) -> bool {
         let entry = self.find(key).map(|at| &self.entries[at]);
-        entry.is_some_and(|entry| entry.fence().max(entry.released_fence) >= fence.0)
+        entry.is_some_and(|entry| entry.fence() == fence.0 || entry.released_fence == fence.0)
     }
 
     pub fn usage(&self, now: MonotonicTime) -> LedgerUsage {

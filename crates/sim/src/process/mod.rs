@@ -523,6 +523,12 @@ fn a_recovery_does_not_make_a_hold_provisional_again() {
     run_seed(FIRST_FAILOVER_SEED + 540_136, false);
 }
 
+/// A waiter reads its grant from the old master, whose reply was lost, and the new master gives the key to another call.
+#[test]
+fn a_grant_that_a_failover_has_lost_unrecorded_is_not_reported() {
+    run_seed(FIRST_FAILOVER_SEED + 700_075, false);
+}
+
 /// Runs consecutive seeds on all cores, and panics if one fails.
 fn run_seeds(first: u64, run_count: u64) -> (RunStats, Coverage) {
     let (next, last) = (AtomicU64::new(first), first + run_count);
