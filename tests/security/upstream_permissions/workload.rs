@@ -14,12 +14,11 @@ const SEMAPHORE_ACQUIRE: &str = "if redis.call('zcard', KEYS[1]) >= 1 then retur
 const TOKEN: &str = "0123456789abcdef-holder";
 
 fn create_users(servers: &[RedisServer]) {
+    let mut gate = [usual_rules(url_user), rules(url_user, &[Need::WithReplicaWait, Need::OnDemand])].concat();
+    // These servers have no expiries on fields.
+    gate.retain(|rule| !["+hpexpiretime", "+hpttl", "+hpexpireat"].contains(rule));
     for server in servers {
-        set_user(
-            server,
-            "gate",
-            &[usual_rules(url_user), rules(url_user, &[Need::WithReplicaWait, Need::OnDemand])].concat(),
-        );
+        set_user(server, "gate", &gate);
         // Redisson itself subscribes to its channels.
         set_user(server, "app", &[usual_rules(client_user), vec!["+subscribe", "&redisson_*"]].concat());
     }

@@ -223,13 +223,13 @@ pub const PERMISSIONS: &[Permission] = &[
         url_user: OnDemand,
         client_user: OnDemand,
         purpose: "numbering and reading a library's locks without a script",
-        cost: "those locks cost Redis more, and each new link adds a denial to the ACL LOG",
+        cost: "those locks cost Redis more",
     },
     Permission {
         rules: &[rule("+hpexpiretime", ""), rule("+hpttl", ""), rule("+hpexpireat", "")],
         url_user: OnDemand,
         client_user: OnDemand,
-        purpose: "restoring a library's hash whose fields expire",
+        purpose: "restoring a library's hash whose fields expire, from Redis 7.4 and Valkey 9 on",
         cost: "it is restored without those expiries",
     },
     Permission {

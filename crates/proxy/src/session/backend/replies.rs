@@ -83,6 +83,17 @@ impl ReplyReader {
         self.invalidation_to_hide.take().filter(|_| std::mem::take(&mut self.was_invalidation_hidden))
     }
 
+    /// Buffers the last part of an invalidation, and removes what the client must not get. Returns whether anything is left.
+    fn complete_invalidation(&mut self, last_part: &[u8]) -> bool {
+        self.unrouted_bytes.extend_from_slice(last_part);
+        remove_bookkeeping_keys(&mut self.unrouted_bytes);
+        if !self.was_invalidation_hidden && self.invalidation_to_hide.as_deref() == Some(&self.unrouted_bytes) {
+            self.was_invalidation_hidden = true;
+            self.unrouted_bytes.clear();
+        }
+        !self.unrouted_bytes.is_empty()
+    }
+
     fn record_frame_size(&mut self, bytes: usize, completed: u32) {
         self.frame_bytes += bytes as u64;
         self.big_reply_cooldown = match self.frame_bytes > BIG_REPLY_BYTES {
@@ -229,16 +240,8 @@ impl ReplyReader {
                         || seen + used as u64 >= ConnectionState::FRAME_PREFIX_BYTES
                 };
                 let may_be_filtered = kind == Some(b'>') && may_be_short_invalidation(&self.unrouted_bytes, part);
-                if may_be_filtered && head.is_some() {
-                    self.unrouted_bytes.extend_from_slice(std::mem::take(&mut part));
-                    remove_bookkeeping_keys(&mut self.unrouted_bytes);
-                    let is_own_write = !self.was_invalidation_hidden
-                        && self.invalidation_to_hide.as_deref() == Some(&self.unrouted_bytes);
-                    if is_own_write || self.unrouted_bytes.is_empty() {
-                        self.unrouted_bytes.clear();
-                        self.was_invalidation_hidden |= is_own_write;
-                        return Ok(progress);
-                    }
+                if may_be_filtered && head.is_some() && !self.complete_invalidation(std::mem::take(&mut part)) {
+                    return Ok(progress);
                 }
                 let is_incomplete = may_be_filtered && head.is_none();
                 let is_hidden = match self.hides_reserved_messages && state.modes.is_subscribed() {
