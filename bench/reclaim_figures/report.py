@@ -33,13 +33,13 @@ def markdown(about: dict[str, str], results: Results) -> str:
     missing = results.many - many.restored + sum(results.few - one.restored for one in results.few_restored[0])
     pauses_ms = {name: (1000 * median(one.through_lockgate_s), 1000 * median(one.direct_s)) for name, one in results.planned.items()}
     targets = [
-        *((f"ms by which {name} stops locking longer, {results.many:,} locks", 300, own - direct) for name, (own, direct) in pauses_ms.items()),
+        *((f"ms by which {name} stops locking longer, {results.many:,} locks", 100, own - direct) for name, (own, direct) in pauses_ms.items()),
         ("bytes that a held lock costs a node", 300, on.bytes_per_lock),
         ("round trips that reclaim adds to an uncontended call", 0, round(on.round_trips_per_call - off.round_trips_per_call, 1) + 0.0),
         ("bytes that reclaim adds to a held lock", 200, on.bytes_per_lock - off.bytes_per_lock),
         ("upstream key reads that it adds to a lease", 1, round(on.reads_per_lock - off.reads_per_lock, 1)),
         (f"ms by which grants resume later, {results.few:,} locks", 300, resume_ms[0] - resume_ms[1]),
-        (f"seconds to restore {results.many:,} locks", 10, many.first_grant_s),
+        (f"seconds to restore {results.many:,} locks", 8, many.first_grant_s),
         ("locks missing at the first grant", 0, missing),
     ]
     return "\n\n".join([

@@ -65,11 +65,13 @@ impl<'a> WriteCommand<'a> {
         (entry.is_write() && !matches!(entry.handling, Handling::Local(_))) || entry.handling == Handling::Script
     }
 
-    /// Whether a command with `arg_count` arguments may take a lock. On a node that knows no lock, no other write matters.
+    /// Whether the command `bytes` with `arg_count` arguments may take a lock. On a node that knows no lock, no other write matters.
     #[inline]
-    pub fn may_take_lock(entry: &CommandEntry, arg_count: usize) -> bool {
+    pub fn may_take_lock(entry: &CommandEntry, bytes: &[u8], arg_count: usize) -> bool {
         match &*entry.name {
-            "set" => arg_count > 3,
+            "set" => {
+                arg_count > 3 && args(bytes).skip(3).any(|option| is_one_of(option, &["nx", "xx", "ifeq", "ifdeq"]))
+            }
             name => entry.handling == Handling::Script || name.ends_with("nx") || name.contains("ex"),
         }
     }

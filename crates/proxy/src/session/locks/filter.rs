@@ -229,11 +229,16 @@ impl LockCommandFilter {
         self.worker.lock_service().write_observer()
     }
 
-    /// The lock rules, if a forwarded `entry` with `arg_count` arguments can concern a lock. On a quorum, such writes are not forwarded.
+    /// The lock rules, if `command`, an `entry` with `arg_count` arguments, can concern a lock. On a quorum, such writes are not forwarded.
     #[inline]
-    pub(super) fn rules_for_write(&self, entry: &CommandEntry, arg_count: u32) -> Option<&LockKeyRules> {
+    pub(super) fn rules_for_write(
+        &self,
+        entry: &CommandEntry,
+        command: &[u8],
+        arg_count: u32,
+    ) -> Option<&LockKeyRules> {
         let may_take_lock =
-            |rules: &LockKeyRules| !rules.is_empty() && WriteCommand::may_take_lock(entry, arg_count as usize);
+            |rules: &LockKeyRules| !rules.is_empty() && WriteCommand::may_take_lock(entry, command, arg_count as usize);
         self.rules
             .as_deref()
             .filter(|rules| !self.is_quorum && (self.observer().is_active(rules) || may_take_lock(rules)))

@@ -99,7 +99,7 @@ impl LockClient {
                 .map_or(WritePlan::Forward, |rules| self.plan_read(sender, rules, command));
         }
         let plan = |rules| self.plan_with_rules(sender, rules, (entry, command, arg_count), false);
-        sender.filter.rules_for_write(entry, arg_count).and_then(plan).unwrap_or(WritePlan::Forward)
+        sender.filter.rules_for_write(entry, command, arg_count).and_then(plan).unwrap_or(WritePlan::Forward)
     }
 
     fn plan_read(&mut self, sender: &Sender<'_>, rules: &LockKeyRules, command: &[u8]) -> WritePlan {
@@ -116,8 +116,9 @@ impl LockClient {
     pub(super) fn plan_guarded_write(&mut self, sender: &Sender<'_>, argv: &[&[u8]]) -> Option<Box<Observation>> {
         let entry =
             sender.filter.upstream().table.find(argv.first()?).filter(|entry| WriteCommand::may_write(entry))?;
-        let rules = sender.filter.rules_for_write(entry, argv.len() as u32)?;
-        match self.plan_with_rules(sender, rules, (entry, &encoded(argv), argv.len() as u32), true)? {
+        let command = encoded(argv);
+        let rules = sender.filter.rules_for_write(entry, &command, argv.len() as u32)?;
+        match self.plan_with_rules(sender, rules, (entry, &command, argv.len() as u32), true)? {
             WritePlan::Observe(observation) => Some(observation),
             _ => None,
         }
