@@ -3,13 +3,12 @@
 
 use super::entry::{Role, Tracking};
 use super::ledger::Ledger;
+use super::record::PEER_RETENTION_MS;
 use crate::domain::{LockKey, MonotonicTime};
 use crate::value::is_same_hold;
 
 /// A lease that the upstream has confirmed this recently is not read yet.
 const RECENTLY_CONFIRMED_MS: u64 = 500;
-/// With peers, an entry is kept at least this long, because a peer may still have an older record of its key.
-pub const PEER_RETENTION_MS: u64 = 60_000;
 /// One sweep visits this fraction of the entries.
 const SWEEP_DIVISOR: usize = 8;
 const SWEEP_ENTRIES_MIN: usize = 1024;

@@ -6,7 +6,7 @@ use slab::Slab;
 use super::check_queue::CheckQueue;
 use super::entry::{Entry, Role, entry_bytes, index_hash};
 use super::record::{
-    KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, Record, RecordRules, Release, Restores,
+    KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record, RecordRules, Release, Restores,
     SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
 };
 use super::released::{ReleaseLog, ReleasedToken, ReleasedTokens, token_hash};
@@ -179,7 +179,7 @@ impl Ledger {
         let entry = &mut self.entries[at];
         entry.has_released_token = true;
         // A peer may have extended the hold just before.
-        let until = entry.keep_until().max(now.plus_ms(super::PEER_RETENTION_MS));
+        let until = entry.keep_until().max(now.plus_ms(PEER_RETENTION_MS));
         let number = if number == 0 { entry.number } else { number };
         self.push_released(ReleasedToken { hash, number, until });
     }
@@ -222,8 +222,7 @@ impl Ledger {
     pub fn record_unreadable(&mut self, key: &LockKey, origin: Origin, now: MonotonicTime) {
         let entry = self.find(key).map(|at| &self.entries[at]);
         let (number, position) = entry.map_or((UNNUMBERED, 0), |entry| (entry.number.max(UNNUMBERED), entry.position));
-        let state =
-            KeyState::Present { content: Err(Unprotected::Unreadable), left_ms: Some(super::PEER_RETENTION_MS) };
+        let state = KeyState::Present { content: Err(Unprotected::Unreadable), left_ms: Some(PEER_RETENTION_MS) };
         self.record(key, Record { number, position, state, origin }, now);
     }
 

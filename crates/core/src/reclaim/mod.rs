@@ -18,13 +18,13 @@ mod stored_leases;
 mod tests;
 mod unprotected;
 
-pub use checks::{DueCheck, PEER_RETENTION_MS};
+pub use checks::DueCheck;
 pub use inheritance::{HeldLease, INHERITANCE_FIELDS};
 pub use ledger::{Ledger, LedgerUsage};
 pub use notes::{NOTE_BYTES, Note, NoteSet, encode_notes};
 pub use record::{
-    CounterId, KeyPolicy, KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, Record, RecordRules, Release, Restores,
-    SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
+    CounterId, KeyPolicy, KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record, RecordRules,
+    Release, Restores, SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
 };
 pub use recovery::{Cutoffs, LostLease, RedoPhase, RedoStep, Trust, Verdict};
 pub use redo::Condition;

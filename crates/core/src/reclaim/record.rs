@@ -11,6 +11,8 @@ use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
 pub const LIBRARY_VALUE_BYTES_MAX: usize = 1024;
 /// The same under a rule with `set_acquires`.
 pub const SET_LOCK_VALUE_BYTES_MAX: usize = 1 << 20;
+/// With peers, an entry is kept at least this long, because a peer may still have an older record of its key.
+pub const PEER_RETENTION_MS: u64 = 60_000;
 /// The end of a lease without an expiry.
 pub const NO_EXPIRY: MonotonicTime = MonotonicTime(u64::MAX);
 /// The number of a state that has yet to get one. It is below every real number.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::messages::{Inheritance, ReclaimPeers};
-use super::redo::highest_numbers;
+use super::records::highest_numbers;
 use crate::clock::Clock;
 use crate::peers::Membership;
 use crate::query::LockDirectory;

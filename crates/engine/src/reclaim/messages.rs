@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::redo::{all_records, collect_notes};
+use super::records::{all_records, collect_notes};
 use crate::peers::{
     Membership, PeerRpc, RPC_RESPONSE_BYTES_MAX, RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number,
     parse_number, run_name,

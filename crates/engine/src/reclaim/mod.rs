@@ -12,6 +12,7 @@ mod lease_counts;
 mod masters;
 mod messages;
 mod reclaimer;
+mod records;
 mod recovery;
 mod redo;
 mod round;

@@ -3,7 +3,8 @@
 use std::rc::Rc;
 
 use super::reclaimer::Reclaimer;
-use super::redo::{Redo, STEP_ATTEMPTS_MAX, all_records, collect_notes, highest_numbers};
+use super::records::{all_records, collect_notes, highest_numbers};
+use super::redo::{Redo, STEP_ATTEMPTS_MAX};
 use super::round::{NoteList, RoundError, RoundMember};
 use crate::reclaim_state::RecoveryTotals;
 use lockgate_core::domain::FastMap;

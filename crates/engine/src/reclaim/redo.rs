@@ -1,13 +1,12 @@
 //! This node's share of one recovery: the records above the master's counters, the steps for them, and what those have found.
 
-use lockgate_core::domain::{FastMap, MonotonicTime};
+use lockgate_core::domain::MonotonicTime;
 use lockgate_core::reclaim::{
-    CounterId, Cutoffs, Ledger, LostLease, Note, NoteSet, RedoPhase, RedoStep, ReleasedTokens, Snapshot, Trust, Verdict,
+    Cutoffs, Ledger, LostLease, Note, NoteSet, RedoPhase, RedoStep, ReleasedTokens, Snapshot, Trust, Verdict,
 };
 use lockgate_core::value::owner_of;
+use lockgate_store::StoreError;
 use lockgate_store::reclaim::StepOutcome;
-use lockgate_store::{LeaseRegistry, StoreError};
-use lockgate_upstream::cluster::slot::Slot;
 use parking_lot::Mutex;
 
 use super::reclaimer::Reclaimer;
@@ -17,27 +16,6 @@ use crate::reclaim_state::RecoveryTotals;
 pub const STEP_ATTEMPTS_MAX: usize = 4;
 /// Further conflicts of one recovery are only counted.
 const CONFLICTS_LOGGED_MAX: u64 = 20;
-
-/// The highest number that this node has from each counter of the slots that `has_slot` selects.
-pub fn highest_numbers(leases: &LeaseRegistry, has_slot: impl Fn(Slot) -> bool) -> FastMap<CounterId, u64> {
-    let mut highest = FastMap::default();
-    leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_highest_numbers(&mut highest));
-    highest.retain(|counter, _| Slot::from_number(counter.slot).is_some_and(&has_slot));
-    highest
-}
-
-/// The cutoffs above which all records of those slots are.
-pub fn all_records(leases: &LeaseRegistry, has_slot: impl Fn(Slot) -> bool) -> Cutoffs {
-    highest_numbers(leases, has_slot).into_keys().map(|counter| (counter, 0)).collect()
-}
-
-pub fn collect_notes(leases: &LeaseRegistry, cutoffs: &Cutoffs) -> Vec<Note> {
-    let mut notes = Vec::new();
-    for ledger in leases.ledgers().iter().filter(|_| !cutoffs.is_empty()) {
-        ledger.lock().collect_notes(cutoffs, leases.now(), &mut notes);
-    }
-    notes
-}
 
 pub struct Redo<'a> {
     pub cutoffs: Cutoffs,

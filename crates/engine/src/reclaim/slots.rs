@@ -15,7 +15,8 @@ use lockgate_upstream::epoch::SlotLoss;
 use lockgate_upstream::router::Router;
 
 use super::reclaimer::Reclaimer;
-use super::redo::{Redo, STEP_ATTEMPTS_MAX, all_records, collect_notes};
+use super::records::{all_records, collect_notes};
+use super::redo::{Redo, STEP_ATTEMPTS_MAX};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The pause before leases are written again to a slot that has refused them.

@@ -14,8 +14,8 @@ use crate::group::GroupArgs;
 use crate::lease_registry::{Numbering, Receipt};
 use crate::probe::parse_key_kind;
 use crate::reply::Reply;
-use crate::script::{self, ScriptArgs};
-use crate::scripted::runner::ScriptRunner;
+use crate::script::{self, Script, ScriptArgs};
+use crate::scripted::runner::{ScriptRunner, SendConditions};
 
 /// A longer string is read only in part, unless it is this node's lock already or a set lock.
 const UNKNOWN_STRING_BYTES_MAX: usize = 16 << 10;
@@ -173,5 +173,27 @@ impl KeyReader<'_> {
     ) -> Result<bool> {
         let Some((content, receipt)) = self.read_after_write(caller, key, epoch).await? else { return Ok(false) };
         self.runner.leases.record(key, (content.state(), origin), [], &receipt).map(|()| true)
+    }
+}
+
+impl ScriptRunner {
+    /// Like [`Self::run_numbered`], but reads the key under a number if the script could take none.
+    pub async fn run_admitted<C: Caller>(
+        &self,
+        caller: &C,
+        key: &LockKey,
+        encode: impl FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
+    ) -> Result<(Result<Reply>, Receipt)> {
+        let (reply, mut receipt) = self.run_numbered(caller, key, encode).await?;
+        // In a slot that is being moved, the script may have run without its counter.
+        if let (Numbering::Failed, Some(epoch)) = (receipt.numbering, &receipt.epoch)
+            && caller.is_cluster()
+        {
+            let reader = KeyReader { runner: self };
+            if Box::pin(reader.record_after_write(caller, key, epoch, Origin::Take)).await? {
+                receipt.numbering = Numbering::Read;
+            }
+        }
+        Ok((reply, receipt))
     }
 }

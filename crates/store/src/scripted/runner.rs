@@ -3,7 +3,6 @@
 
 use lockgate_core::domain::LockKey;
 use lockgate_core::locks::KeyMask;
-use lockgate_core::reclaim::Origin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,7 +19,6 @@ use crate::fences::FenceAllocator;
 use crate::freezes::Freezes;
 use crate::group::KnownGroups;
 use crate::lease_registry::{LeaseRegistry, Numbering, Receipt};
-use crate::reclaim::KeyReader;
 use crate::reply::Reply;
 use crate::script::{FieldWriter, Script, ScriptArgs, split_numbered_reply};
 use crate::transition::{BatchReplies, ScriptReply};
@@ -207,27 +205,7 @@ impl ScriptRunner {
     }
 
     /// Runs the script that `encode` returns on the master of `key`, once that is admitted. `encode` must read the fence floor
-    /// itself, because it is called again if the script could not be sent. The script's effect gets a number.
-    pub async fn run_admitted<C: Caller>(
-        &self,
-        caller: &C,
-        key: &LockKey,
-        encode: impl FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
-    ) -> Result<(Result<Reply>, Receipt)> {
-        let (reply, mut receipt) = self.run_numbered(caller, key, encode).await?;
-        // In a slot that is being moved, the script may have run without its counter.
-        if let (Numbering::Failed, Some(epoch)) = (receipt.numbering, &receipt.epoch)
-            && caller.is_cluster()
-        {
-            let reader = KeyReader { runner: self };
-            if Box::pin(reader.record_after_write(caller, key, epoch, Origin::Take)).await? {
-                receipt.numbering = Numbering::Read;
-            }
-        }
-        Ok((reply, receipt))
-    }
-
-    /// Like [`Self::run_admitted`], but leaves it to the caller if no number could be taken.
+    /// itself, because it is called again if the script could not be sent. The script's effect gets a number if one can be taken.
     pub async fn run_numbered<C: Caller>(
         &self,
         caller: &C,
