@@ -86,8 +86,11 @@ function rows(nodes) {
   return next;
 }
 
+/** The edges come from deadlock detection, so the queues can have waiters while there are none. */
+const EMPTY_NOTE = 'Nothing to draw. The graph leaves out clients that retry, and is empty if deadlock detection is off.';
+
 export function draw(place, edges) {
-  if (!edges.length) return void place.replaceChildren(h('p.empty', {}, 'No waiters.'));
+  if (!edges.length) return void place.replaceChildren(h('p.empty', {}, EMPTY_NOTE));
   const { nodes, links, columns: across, rows: down } = layout(edges.slice(0, DRAWN_MAX));
   const width = across * BOX.width + (across - 1) * BOX.gapX + 60;
   const height = down * (BOX.height + BOX.gapY) + 16;
