@@ -12,6 +12,7 @@ mod expiry_schedule;
 mod index;
 mod lifecycle;
 mod record;
+mod record_map;
 mod table;
 
 pub use change::{EndCause, Ended, GrantKind, Granted, HoldChange};

@@ -1,7 +1,6 @@
 //! One 40-byte record for each granted key: which hold it is, when it began, when it expires and which client took it.
 
 use std::collections::VecDeque;
-use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use lockgate_core::domain::{Db, Fence, KeyHashMap, LockKey, MonotonicTime};
@@ -10,13 +9,14 @@ use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::record::{HoldRecord, NewHold};
+use super::record_map::RecordMap;
 use crate::history::HistoryLog;
 use crate::hold_id::HoldId;
 
 /// Enough shards that workers rarely contend.
 const HOLD_TABLE_SHARDS: usize = 32;
 /// A full shard records no further grants. All shards together hold 3.67 million, more than fit into the default `failover.memory`, in
-/// at most 172 MB. Unit tests use a smaller table, which they can fill quickly.
+/// at most 225 MB. Unit tests use a smaller table, which they can fill quickly.
 const HOLDS_PER_SHARD_MAX: usize = if cfg!(test) { 7168 } else { 114_688 };
 /// Limit on the holds without a live lease that a shard keeps to remember which client acquired them.
 const ENDED_HOLDS_KEPT_MAX: usize = 2048;
@@ -30,7 +30,7 @@ const REPLACED_HOLDS_MAX: usize = 32;
 #[derive(Debug, Default)]
 struct HoldShard {
     /// Keyed by the hash of the lock key. If two keys collide, the later grant wins.
-    records: KeyHashMap<u64, HoldRecord>,
+    records: RecordMap,
     /// The keys of the records, if no lease registry has them.
     keys: KeyHashMap<u64, LockKey>,
     /// The latest `SET NX` holds that a grant has replaced, with their key's hash and the time. The next grant can be recorded before the
@@ -58,7 +58,7 @@ impl HoldShard {
             self.records.retain(|hash, hold| {
                 let is_kept = hold.is_live(now) || (hold.is_unlimited() && has_room(unlimited));
                 if !is_kept {
-                    record_lease_end(history, *hash, hold, now);
+                    record_lease_end(history, hash, hold, now);
                 }
                 is_kept
             });
@@ -66,7 +66,7 @@ impl HoldShard {
         self.sweep_at_len = (self.records.len() * 2).clamp(SHARD_SWEEP_MIN_HOLDS, HOLDS_PER_SHARD_MAX);
         self.next_sweep = now.plus_ms(SHARD_SWEEP_INTERVAL_MS);
         self.records.shrink_to(self.sweep_at_len);
-        self.keys.retain(|hash, _| self.records.contains_key(hash));
+        self.keys.retain(|hash, _| self.records.get(*hash).is_some());
         self.keys.shrink_to(self.sweep_at_len.min(2 * self.keys.len()));
         live
     }
@@ -77,11 +77,10 @@ impl HoldShard {
         if !self.keys.is_empty() {
             self.keys.remove(&hash);
         }
-        match self.records.entry(hash) {
-            Entry::Occupied(mut hold) if hold.get().connection().is_some() => hold.get_mut().mark_ended(),
-            Entry::Occupied(hold) => drop(hold.remove()),
-            Entry::Vacant(_) => {}
-        }
+        self.records.remove_unless(hash, |hold| {
+            hold.mark_ended();
+            hold.connection().is_some()
+        });
     }
 
     fn make_room(&mut self, history: &HistoryLog, now: MonotonicTime) -> bool {
@@ -133,7 +132,7 @@ impl HoldTable {
     /// Records a grant. Returns `false` if the holder merely reacquired the recorded hold. A `SET NX` is always a new hold.
     pub(super) fn record_grant(&self, key: &LockKey, new: NewHold<'_>, now: MonotonicTime) -> bool {
         let (hash, mut shard) = self.shard(key);
-        if !shard.make_room(&self.history, now) && !shard.records.contains_key(&hash) {
+        if !shard.make_room(&self.history, now) && shard.records.get(hash).is_none() {
             drop(shard);
             self.count_untracked_grant();
             return true;
@@ -142,12 +141,9 @@ impl HoldTable {
         if self.keeps_keys {
             shard.keys.entry(hash).or_insert_with(|| key.clone());
         }
-        let hold = match shard.records.entry(hash) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(slot) => {
-                slot.insert(HoldRecord::new(new, now, now));
-                return true;
-            }
+        let Some(hold) = shard.records.get_mut(hash) else {
+            shard.records.insert(hash, HoldRecord::new(new, now, now));
+            return true;
         };
         // A slow reply can deliver an older grant after a newer one. Keep the one with the higher fence.
         if hold.is_live(now) && new.id.fence().zip(hold.id.fence()).is_some_and(|(late, known)| late.0 < known.0) {
@@ -187,14 +183,16 @@ impl HoldTable {
     /// Sets the end of the lease of the key's hold, unless `id` names another. Returns whether it did.
     pub(super) fn record_extension(&self, key: &LockKey, id: Option<HoldId>, until: MonotonicTime) -> bool {
         let (hash, mut shard) = self.shard(key);
-        let hold = shard.records.get_mut(&hash).filter(|hold| id.is_none_or(|id| id == hold.id));
+        let hold = shard.records.get_mut(hash).filter(|hold| id.is_none_or(|id| id == hold.id));
         hold.map(|hold| hold.extend(until)).is_some()
     }
 
     /// Records that a command whose effect is not read may end or extend the key's hold.
     pub(super) fn mark_unverified(&self, key: &LockKey) {
         let (hash, mut shard) = self.shard(key);
-        shard.records.entry(hash).and_modify(HoldRecord::mark_unverified);
+        if let Some(hold) = shard.records.get_mut(hash) {
+            hold.mark_unverified();
+        }
     }
 
     /// Ends and returns the hold of `key` that a command, sent at `sent_at`, has released. `is_released` gets each hold that it can be, and
@@ -212,7 +210,7 @@ impl HoldTable {
         if let Some(index) = shard.replaced.iter().position(is_match) {
             return shard.replaced.remove(index).map(|(_, hold, _)| hold);
         }
-        let hold = shard.records.get(&hash).filter(|hold| !hold.is_ended() && is_released(hold, false))?.clone();
+        let hold = shard.records.get(hash).filter(|hold| !hold.is_ended() && is_released(hold, false))?.clone();
         shard.end(hash);
         Some(hold)
     }
@@ -221,7 +219,7 @@ impl HoldTable {
     pub fn held_keys(&self, db: Db) -> Vec<LockKey> {
         let mut keys = Vec::new();
         for shard in self.shards.iter().map(Mutex::lock) {
-            let is_open = |hash| shard.records.get(hash).is_some_and(|hold| !hold.is_ended());
+            let is_open = |hash: &u64| shard.records.get(*hash).is_some_and(|hold| !hold.is_ended());
             keys.extend(
                 shard
                     .keys
@@ -236,7 +234,7 @@ impl HoldTable {
     /// Ends the key's hold, unless `id` names another.
     pub(super) fn record_end(&self, key: &LockKey, id: Option<HoldId>, now: MonotonicTime) -> EndedHoldStatus {
         let (hash, mut shard) = self.shard(key);
-        let Some(hold) = shard.records.get(&hash).filter(|hold| id.is_none_or(|id| id == hold.id)) else {
+        let Some(hold) = shard.records.get(hash).filter(|hold| id.is_none_or(|id| id == hold.id)) else {
             return EndedHoldStatus::Unknown;
         };
         let status = match hold.expires_at() {
@@ -276,7 +274,7 @@ impl HoldTable {
     #[inline]
     pub fn held_id(&self, key_hash: u64, now: impl FnOnce() -> MonotonicTime) -> Option<HoldId> {
         let shard = self.shards[key_hash as usize % HOLD_TABLE_SHARDS].lock();
-        shard.records.get(&key_hash).filter(|hold| hold.is_held(now())).map(|hold| hold.id)
+        shard.records.get(key_hash).filter(|hold| hold.is_held(now())).map(|hold| hold.id)
     }
 
     pub fn count_live_holds(&self, now: MonotonicTime) -> usize {
@@ -285,7 +283,7 @@ impl HoldTable {
 
     fn read<T>(&self, key: &LockKey, read: impl FnOnce(&HoldRecord) -> Option<T>) -> Option<T> {
         let (hash, shard) = self.shard(key);
-        shard.records.get(&hash).and_then(read)
+        shard.records.get(hash).and_then(read)
     }
 
     fn shard(&self, key: &LockKey) -> (u64, MutexGuard<'_, HoldShard>) {
