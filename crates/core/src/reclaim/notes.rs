@@ -17,10 +17,14 @@ enum NoteKind {
     /// The lock has had a shared hold with this number as its fence.
     SharedHold,
     CountedHold,
+    /// The key exists, and neither this state nor an earlier one is restored.
+    Omitted,
 }
 
-const KINDS: [NoteKind; 5] =
-    [NoteKind::Ended, NoteKind::Lock, NoteKind::Unclaimed, NoteKind::SharedHold, NoteKind::CountedHold];
+const KINDS: [NoteKind; 6] = {
+    use NoteKind::*;
+    [Ended, Lock, Unclaimed, SharedHold, CountedHold, Omitted]
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Note {
@@ -49,8 +53,9 @@ impl Note {
         let mut add =
             |key_hash, number, kind| notes.extend((number > cutoff).then_some(Note { key_hash, number, kind }));
         let kind = match entry.role {
-            _ if entry.omitted.is_some() || entry.until <= now => NoteKind::Ended,
             Role::Absent => NoteKind::Ended,
+            _ if entry.until <= now => NoteKind::Ended,
+            _ if entry.omitted.is_some() => NoteKind::Omitted,
             Role::Unclaimed => NoteKind::Unclaimed,
             Role::Lock => NoteKind::Lock,
         };
@@ -118,16 +123,19 @@ impl NoteSet {
         self.about(key_hash(entry)).any(|note| note.is_unclaimed() && note.number > entry.number)
     }
 
-    /// Whether the key of `entry` has a later lock, which its node writes whatever the key holds.
-    pub(super) fn is_retaken(&self, entry: &Entry) -> bool {
-        let latest = self.about(key_hash(entry)).max_by_key(|note| (note.number, note.kind));
-        latest.is_some_and(|note| note.kind == NoteKind::Lock && note.number > entry.number)
+    fn latest_kind(&self, key_hash: u64) -> Option<NoteKind> {
+        self.about(key_hash).max_by_key(|note| (note.number, note.kind)).map(|note| note.kind)
+    }
+
+    /// Whether the key of `entry` exists by the latest note on it. It may then have a token that was released before.
+    pub(super) fn is_present(&self, entry: &Entry) -> bool {
+        matches!(self.latest_kind(key_hash(entry)), Some(NoteKind::Lock | NoteKind::Unclaimed | NoteKind::Omitted))
     }
 
     /// Whether the latest note on `key` is that of a lock.
     pub fn has_lock(&self, key: &LockKey) -> bool {
-        let latest = self.about(stable_key_hash(key.db, &key.name)).max_by_key(|note| (note.number, note.kind));
-        latest.is_some_and(|note| note.kind != NoteKind::Ended)
+        let latest = self.latest_kind(stable_key_hash(key.db, &key.name));
+        latest.is_some_and(|kind| !matches!(kind, NoteKind::Ended | NoteKind::Omitted))
     }
 
     /// The highest number under which a node knows the key of `entry` as a lock.
@@ -145,12 +153,12 @@ impl NoteSet {
         let is_later = |note: &&Note| note.number > entry.number;
         let on_key = self.about(key_hash(entry)).filter(is_later).map(|note| match note.kind {
             NoteKind::Lock | NoteKind::Unclaimed => Rank::Outranked,
-            NoteKind::Ended | NoteKind::SharedHold | NoteKind::CountedHold => Rank::Ended(note.number),
+            _ => Rank::Ended(note.number),
         });
         let excludes_hold = |note: &&Note| match note.kind {
             NoteKind::SharedHold => !entry.is_shared,
             NoteKind::CountedHold => entry.is_shared || note.number >= first_rival_fence,
-            NoteKind::Ended | NoteKind::Lock | NoteKind::Unclaimed => true,
+            _ => true,
         };
         let of_lock = entry.is_for_hold_key().then(|| self.about(stable_key_hash(entry.db, entry.lock_name())));
         let on_lock = of_lock.into_iter().flatten().filter(is_later).filter(excludes_hold);

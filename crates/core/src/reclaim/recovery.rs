@@ -184,9 +184,9 @@ impl Ledger {
             let is_due = match (phase, goal) {
                 // A library can use a token again, so only the counter tells whether the master has the hold that was released.
                 (RedoPhase::Clear, Goal::Clear) => {
-                    // B releases T, and A takes T again. B pauses and is marked silent, A restores T, and B's deletion would hit that.
+                    // B releases T, and A stores T again. Whether A restores T or the master has kept it, B's deletion would hit that.
                     entry.released_fence > 0
-                        || (entry.has_released_token && trust == Trust::Full && !notes.is_retaken(entry))
+                        || (entry.has_released_token && trust == Trust::Full && !notes.is_present(entry))
                 }
                 (RedoPhase::Clear, _) => entry.is_outranked,
                 (RedoPhase::Restore, Goal::Clear) => false,

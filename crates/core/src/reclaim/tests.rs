@@ -197,6 +197,16 @@ fn a_value_that_cannot_be_restored_keeps_the_earlier_one_away() {
 }
 
 #[test]
+fn a_released_token_stays_if_its_key_may_have_it_again() {
+    let released = [(10, Take(ANN)), (11, Release(ANN))];
+    for later in [Oversize, Leave(ANN)] {
+        assert_eq!(recover(&released, &[(12, later)], 10, Some(ANN)).as_deref(), Some(ANN));
+        assert_eq!(recover(&[released[0], released[1], (12, later)], &[], 10, Some(ANN)).as_deref(), Some(ANN));
+    }
+    assert_eq!(recover(&released, &[(12, Leave(BOB)), (13, Delete)], 10, Some(ANN)), None);
+}
+
+#[test]
 fn only_released_holders_are_removed_from_a_hash() {
     let (both, bob) = (hash_of(&[ANN, BOB]), hash_of(&[BOB]));
     assert_eq!(recover(&[(20, Release(ANN))], &[], 10, Some(&both)), Some(bob));
