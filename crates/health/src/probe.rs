@@ -159,7 +159,7 @@ impl MasterProbe {
         let LinkSettings { ref connector, connect_timeout, reply_timeout, keepalive, .. } = self.prober.link_settings;
         let key = LinkKey { identity: Identity::Service, db: 0, resp: Resp::V3 };
         let total_timeout = connect_timeout + reply_timeout;
-        let options = ConnectOptions { connect_timeout, total_timeout, masters_only: false, attempt_interval: None };
+        let options = ConnectOptions { connect_timeout, ..ConnectOptions::with_timeout(total_timeout) };
         match open_connection(&self.endpoint, &key, HandshakeMode::Minimal, connector, options, keepalive).await {
             Ok(connection) => Ok(WatchLink::new(connection)),
             Err(ConnectError::Unreachable(reason)) => {

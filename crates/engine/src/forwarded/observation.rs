@@ -151,8 +151,8 @@ impl Observation {
         self.subject != Subject::WholeDatabase
     }
 
-    /// Whether the command's reply may be settled after later ones have arrived.
-    pub fn has_numbered_reads(&self) -> bool {
+    /// Whether an epoch has admitted the command. The reply to such a write may be settled after later ones have arrived.
+    pub fn is_admitted(&self) -> bool {
         self.write.keys.iter().any(|key| key.epoch.is_some())
     }
 
@@ -223,11 +223,6 @@ impl Observation {
         let targets = interests.targets.clone();
         let write = Rc::new(write);
         let sent_at = targets.clock.now();
-        let is_held_back = write.keys.iter().any(|key| key.epoch.is_some());
-        let send = || {
-            send();
-            link.cluster_router().filter(|_| is_held_back).inspect(|cluster| cluster.hold_last_send_for_recovery());
-        };
         targets.store.reclaim_store().send_observed((service, link), write.clone(), send, move |outcome| {
             settle(outcome.map(|effects| interests.apply(&write, &effects, reply().as_deref(), sent_at)).err());
         });

@@ -169,7 +169,9 @@ async fn forward_observed(
     conn.drain_replies().await?;
     let waiting_since = tokio::time::Instant::now();
     if !locks.wait_for_recovery(conn, &mut observation).await? {
-        return forward(conn, locks, command, send_plain).await;
+        let send_admitted = &mut |link: &Rc<Link>, sink: &_| link.send_admitted(command.bytes, sink);
+        let is_admitted_read = observation.is_read() && observation.is_admitted();
+        return forward(conn, locks, command, if is_admitted_read { send_admitted } else { send_plain }).await;
     }
     if observation.is_attempt_held_back_since(waiting_since) && conn.client.output.close_if_client_left() {
         return Err(SerialError::Disconnected);

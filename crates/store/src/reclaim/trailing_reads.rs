@@ -81,8 +81,6 @@ struct TrailingReads {
     runner: Arc<ScriptRunner>,
     link: Rc<Link>,
     epoch: Arc<Epoch>,
-    /// A link that is still connecting when a write is admitted can reach the same server after its demotion and its next promotion.
-    was_connecting: bool,
     keys: Vec<LockKey>,
     callers: Vec<(ReadForm, Rc<Outcomes>)>,
 }
@@ -105,7 +103,6 @@ pub(crate) fn read_behind(runner: &Arc<ScriptRunner>, link: &Rc<Link>, requests:
                 runner: runner.clone(),
                 link: link.clone(),
                 epoch,
-                was_connecting: link.cluster_router().is_none() && !link.is_open(),
                 keys: Vec::new(),
                 callers: Vec::new(),
             })
@@ -231,9 +228,7 @@ impl DeferredRequest for TrailingReads {
             return self.fail(&ReadFailure::Lost(ReplyLoss::Unknown(MASTER_CHANGED_MESSAGE.into())));
         }
         // Raising the counter of a master that is yet to be recovered would hide what it has lost.
-        let server = self
-            .server_link()
-            .filter(|server| !self.was_connecting && server.is_open() && server.leads_to(&self.epoch));
+        let server = self.server_link().filter(|server| server.is_open() && server.leads_to(&self.epoch));
         let support =
             server.as_ref().map_or(NumberedReads::Denied, |server| server.script_support().numbered_reads.get());
         let server = server.filter(|_| support != NumberedReads::Denied);

@@ -22,6 +22,8 @@ pub struct ConnectedLink {
     pub(crate) client_id: u64,
     /// The server's `run_id`; `None` if it was not reported.
     pub run_id: Option<Rc<[u8]>>,
+    /// The master's epoch during the handshake; empty if it is unknown.
+    pub(crate) epoch_name: String,
     /// The upstream's Unix time in µs; `None` if it was not reported.
     pub(crate) server_time_us: Option<u64>,
     /// The upstream requires authentication, and this link is not authenticated.
@@ -47,6 +49,7 @@ impl ConnectedLink {
             writer,
             client_id: 0,
             run_id: None,
+            epoch_name: String::new(),
             server_time_us: None,
             needs_auth: false,
             is_server_busy: false,

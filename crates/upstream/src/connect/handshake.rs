@@ -1,11 +1,13 @@
-//! The handshake of a new upstream connection: sets its user, protocol and database, and queries its client ID and the server's run ID.
+//! The handshake of a new upstream connection: sets its user, protocol and database, and queries its client ID and the server's identity.
 
 use std::rc::Rc;
 
 use super::connection::{ConnectError, ConnectResult, ConnectedLink};
 use super::key::{Credentials, Identity, LinkKey, service_credentials};
+use crate::epoch::MasterIdentity;
 use crate::wire::{
-    command_bytes, info_field, info_shows_cluster, is_busy_error, is_noauth, parse_number, select_command,
+    INFO_REPLICATION_COMMAND, command_bytes, info_field, info_shows_cluster, is_busy_error, is_noauth, parse_number,
+    select_command,
 };
 use lockgate_config::url::Endpoint;
 use lockgate_core::domain::Resp;
@@ -36,6 +38,8 @@ pub(super) struct LinkHandshake<'a> {
     pub endpoint: &'a Endpoint,
     pub key: &'a LinkKey,
     pub mode: HandshakeMode<'a>,
+    /// The ID queries also read the server's epoch.
+    pub reads_epoch: bool,
 }
 
 impl LinkHandshake<'_> {
@@ -142,6 +146,7 @@ impl LinkHandshake<'_> {
         let mut requests: Vec<_> = credentials.iter().map(Credentials::auth_command).collect();
         let first = requests.len();
         requests.extend([command_bytes(&[b"CLIENT", b"ID"]), command_bytes(&[b"INFO", b"server"])]);
+        requests.extend(self.reads_epoch.then(|| INFO_REPLICATION_COMMAND.to_vec()));
         if let HandshakeMode::Named(name) = self.mode {
             requests.push(command_bytes(&[b"CLIENT", b"SETNAME", name.as_bytes()]));
         }
@@ -150,6 +155,9 @@ impl LinkHandshake<'_> {
         link.client_id = decode(id).ok().and_then(|id| u64::try_from(id.as_integer()?).ok()).unwrap_or(0);
         link.is_server_busy = is_busy_error(id);
         link.run_id = info_field(info, "run_id").map(Rc::from);
+        if self.reads_epoch && !replies[first + 2].starts_with(b"-") {
+            link.epoch_name = MasterIdentity::from_info(info, &replies[first + 2]).epoch_name;
+        }
         link.server_time_us = info_field(info, "server_time_usec").and_then(parse_number);
         link.is_cluster_node = info_shows_cluster(info);
         Ok(id.clone())

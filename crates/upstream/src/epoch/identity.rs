@@ -40,6 +40,12 @@ impl MasterIdentity {
         MasterIdentity::new(info_field(server_info, "run_id"), replication_info)
     }
 
+    /// Whether a server that later reports the epoch `name` is known to have left this one.
+    pub fn is_other_epoch(&self, name: &str) -> bool {
+        let own = &self.epoch_name;
+        !own.is_empty() && !name.is_empty() && own != name && !MasterIdentity::is_renamed_epoch(own, name)
+    }
+
     /// Whether the epoch `name` is the epoch `earlier` of the same master, which has only forgotten its promotion since. A master does so
     /// when it frees its replication backlog.
     pub fn is_renamed_epoch(earlier: &str, name: &str) -> bool {

@@ -66,8 +66,8 @@ pub enum MovePolicy {
 pub trait ClusterRouter {
     /// Sends complete commands, whose replies go to `sink`. With `fail_fast`, a command that cannot be sent now fails immediately.
     fn send(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, fail_fast: bool);
-    /// Keeps the commands that were sent last from being rerouted to a master that has not recovered its locks.
-    fn hold_last_send_for_recovery(&self);
+    /// Like [`Self::send`], and keeps the commands from every master that has not recovered its locks.
+    fn send_to_recovered(&self, requests: &[u8], sink: &Rc<dyn ReplySink>);
     /// Applies to the commands that were sent last.
     fn set_move_policy(&self, policy: MovePolicy);
     fn set_retry_policy(&self, retry_policy: RetryPolicy);
@@ -163,6 +163,8 @@ pub struct Link {
     /// The link's `CLIENT ID` on the upstream; 0 if unknown.
     pub(crate) client_id: Cell<u64>,
     pub(crate) server_run_id: RefCell<Option<Rc<[u8]>>>,
+    /// The name of the epoch that the handshake has read, if any, and when the link opened.
+    opened_in: OnceCell<(String, Instant)>,
 }
 
 impl Link {
@@ -289,6 +291,14 @@ impl Link {
         self.append(requests, sink, count);
     }
 
+    /// Sends one command on a lock. A cluster can route it to another master than the one that has admitted it, whose recovery it then awaits.
+    pub fn send_admitted(&self, command: &[u8], sink: &Rc<dyn ReplySink>) {
+        match self.cluster_router() {
+            Some(stream) => stream.send_to_recovered(command, sink),
+            None => self.send(command, sink, 1),
+        }
+    }
+
     fn append(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, count: u32) {
         let mut out = self.out.borrow_mut();
         let was_empty = out.len() == 0;
@@ -328,7 +338,11 @@ impl Link {
     /// Whether the link may lead to the master of `epoch`.
     pub fn leads_to(&self, epoch: &Epoch) -> bool {
         let run_id = epoch.identity.run_id.as_bytes();
-        run_id.is_empty() || self.server_run_id.borrow().as_deref().is_none_or(|id| id == run_id)
+        let is_same_run = run_id.is_empty() || self.server_run_id.borrow().as_deref().is_none_or(|id| id == run_id);
+        // An epoch admits a write, which waits for a new link. Meanwhile the server is demoted, loses writes and is promoted again.
+        let is_later_epoch =
+            |(name, opened_at): &(String, Instant)| *opened_at > epoch.seen_at && epoch.identity.is_other_epoch(name);
+        is_same_run && !self.opened_in.get().is_some_and(is_later_epoch)
     }
 
     /// Makes `request` the link's next request, to be sent later. `is_new` is `false` if it just came from [`Link::take_deferred`].

@@ -169,16 +169,17 @@ pub fn send_observed(
     (link, sink): (&Rc<Link>, &Rc<dyn ReplySink>),
     output: &Rc<ClientOutput>,
 ) {
+    let is_admitted = observation.is_admitted();
+    let send = |sink: &_| if is_admitted { link.send_admitted(command, sink) } else { link.send(command, sink, 1) };
     if observation.is_read() {
-        link.send(command, sink, 1);
-        return link.cluster_router().into_iter().for_each(|cluster| cluster.hold_last_send_for_recovery());
+        return send(sink);
     }
-    let slot = observation.has_numbered_reads().then(|| output.replace_last_reply_with_slot());
+    let slot = is_admitted.then(|| output.replace_last_reply_with_slot());
     let reply = Rc::new(WithheldReply::new(output.clone(), slot));
     let (sink, withheld): (Rc<dyn ReplySink>, _) = (reply.clone(), reply.clone());
     observation.send(
         (&callers.as_service, link),
-        || link.send(command, &sink, 1),
+        || send(&sink),
         move || withheld.success(),
         move |loss| reply.settle(loss),
     );

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::ClusterStream;
 use super::node_pipeline::NodePipeline;
+use super::queue::SendOptions;
 use crate::cluster::nodes::SILENCE_CHECK_INTERVAL;
 use crate::cluster::slot::Slot;
 use crate::link::{ClusterRouter, Link, MovePolicy, ReplySink, RetryPolicy};
@@ -18,6 +19,21 @@ impl ClusterStream {
     fn with_busiest_link<T>(&self, act: impl FnOnce(&Rc<Link>) -> T) -> Option<T> {
         let state = self.state.borrow();
         state.pipelines.iter().filter_map(NodePipeline::link_if_busy).max_by_key(|link| link.backlog()).map(act)
+    }
+
+    fn send_batch(self: &Rc<Self>, requests: &[u8], sink: &Rc<dyn ReplySink>, options: SendOptions) {
+        self.update_and_flush(|state| {
+            self.update_routes(state);
+            let deadline = match self.retry_policy.get() {
+                RetryPolicy::Deadline(limit) => Some(Instant::now() + limit),
+                RetryPolicy::Hold | RetryPolicy::FailFast => None,
+            };
+            let start = state.queue.next_seq();
+            let gate = self.cluster.context.epoch_gate.as_ref().filter(|gate| options.fail_fast && gate.is_active());
+            state.queue.begin_batch(requests, sink.clone(), options, gate.map(|gate| gate.left_count()), deadline);
+            self.dispatch(state, requests, deadline.is_some());
+            state.queue.end_batch(start);
+        });
     }
 
     fn oldest_pending_link(&self) -> Option<(Rc<ServerLinks>, Rc<Link>)> {
@@ -31,22 +47,11 @@ impl ClusterStream {
 
 impl ClusterRouter for Rc<ClusterStream> {
     fn send(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, fail_fast: bool) {
-        self.update_and_flush(|state| {
-            self.update_routes(state);
-            let deadline = match self.retry_policy.get() {
-                RetryPolicy::Deadline(limit) => Some(Instant::now() + limit),
-                RetryPolicy::Hold | RetryPolicy::FailFast => None,
-            };
-            let start = state.queue.next_seq();
-            let gate = self.cluster.context.epoch_gate.as_ref().filter(|gate| fail_fast && gate.is_active());
-            state.queue.begin_batch(requests, sink.clone(), (fail_fast, gate.map(|gate| gate.left_count())), deadline);
-            self.dispatch(state, requests, deadline.is_some());
-            state.queue.end_batch(start);
-        });
+        self.send_batch(requests, sink, SendOptions { fail_fast, awaits_recovery: false });
     }
 
-    fn hold_last_send_for_recovery(&self) {
-        self.state.borrow_mut().queue.hold_last_batch_for_recovery();
+    fn send_to_recovered(&self, requests: &[u8], sink: &Rc<dyn ReplySink>) {
+        self.send_batch(requests, sink, SendOptions { fail_fast: false, awaits_recovery: true });
     }
 
     fn set_move_policy(&self, policy: MovePolicy) {

@@ -44,6 +44,13 @@ pub(super) struct ReplyQueue {
     must_flush: bool,
 }
 
+/// The fields of a [`RequestBatch`] that its sender chooses.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SendOptions {
+    pub fail_fast: bool,
+    pub awaits_recovery: bool,
+}
+
 /// Pipelined commands that were submitted together and whose replies go to the same sink.
 pub(super) struct RequestBatch {
     pub sink: Rc<dyn ReplySink>,
@@ -51,7 +58,7 @@ pub(super) struct RequestBatch {
     pub fail_fast: bool,
     /// For Lockgate's own commands while epochs are followed: how many epochs the node had left when they were submitted.
     pub epochs_left: Option<u64>,
-    /// The batch has a client's command on a lock, which is rerouted only to a master that has recovered.
+    /// The batch has a client's command on a lock, which is sent only to a master that has recovered.
     pub awaits_recovery: bool,
     pub move_policy: MovePolicy,
     pub framing: Framing,
@@ -203,7 +210,8 @@ impl ReplyQueue {
         &mut self,
         bytes: &[u8],
         sink: Rc<dyn ReplySink>,
-        (fail_fast, epochs_left): (bool, Option<u64>),
+        SendOptions { fail_fast, awaits_recovery }: SendOptions,
+        epochs_left: Option<u64>,
         deadline: Option<Instant>,
     ) {
         let (mut requests, replies) = std::mem::take(&mut self.spare_buffers);
@@ -212,7 +220,7 @@ impl ReplyQueue {
             sink,
             fail_fast,
             epochs_left,
-            awaits_recovery: false,
+            awaits_recovery,
             move_policy: MovePolicy::Wait,
             framing: Framing::default(),
             deadline,
@@ -234,12 +242,6 @@ impl ReplyQueue {
         match self.batches.back_mut() {
             Some(batch) if end > start => batch.end_seq = end,
             _ => drop(self.batches.pop_back()),
-        }
-    }
-
-    pub(super) fn hold_last_batch_for_recovery(&mut self) {
-        if let Some(batch) = self.batches.back_mut() {
-            batch.awaits_recovery = true;
         }
     }
 

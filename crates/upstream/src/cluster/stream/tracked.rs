@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::queue::{Framing, PendingCommand, ReplyState};
+use super::queue::{Framing, PendingCommand, ReplyState, SendOptions};
 use super::{ClusterStream, StreamState};
 use crate::cluster::slot::Slot;
 use crate::link::ReplySink;
@@ -52,7 +52,7 @@ impl ClusterStream {
         self.update_and_flush(|state| {
             self.update_routes(state);
             let start = state.queue.next_seq();
-            state.queue.begin_batch(requests, sink.clone(), (false, None), None);
+            state.queue.begin_batch(requests, sink.clone(), SendOptions::default(), None, None);
             state.queue.set_last_framing(framing);
             add_commands(state);
             state.queue.end_batch(start);
