@@ -25,12 +25,12 @@ mod panics;
 mod plan;
 mod recovery;
 mod scripted;
+mod seeds;
 mod twin;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -45,6 +45,7 @@ use self::connection::{Connection, Reply};
 use self::coverage::{Coverage, CoverageCase};
 use self::node::Process;
 use self::plan::Plan;
+use self::seeds::{are_default_runs, run_count, run_each, seed_range};
 use crate::env::env_number;
 use crate::redis::data::StoredValue;
 use crate::redis::net::Network;
@@ -416,9 +417,6 @@ fn with_world<F: Future>(seed: u64, is_tracing: bool, work: impl FnOnce(Rc<World
     outcome
 }
 
-/// The number of runs unless `LOCKGATE_DAYS` is set.
-const DEFAULT_RUN_COUNT: u64 = 300;
-
 /// The share of its occasions on which each check must be enforced after a fault, so that the excuses cannot grow unnoticed.
 const MIN_ENFORCED_PERCENT: [(Check, u64); 9] = [
     (Check::LatestFence, 80),
@@ -448,9 +446,8 @@ fn replay() {
 
 #[test]
 fn invariants_hold_in_random_runs() {
-    let first = env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
-    let (counts, coverage) = run_seeds(first, env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT));
-    if env_number("LOCKGATE_DAYS").is_none() && first == 0 {
+    let (counts, coverage) = run_seeds(0, 300);
+    if are_default_runs() {
         let missing = coverage.missing();
         assert!(missing.is_empty(), "required outcomes did not occur: {missing:#?}");
         for (check, percent) in MIN_ENFORCED_PERCENT {
@@ -461,10 +458,9 @@ fn invariants_hold_in_random_runs() {
 
 #[test]
 fn invariants_hold_with_pipelines() {
-    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(6);
-    let (counts, _) = run_seeds(FIRST_PIPELINE_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
-    assert!(counts.pipelined >= run_count, "too few pipelines were checked: {counts:?}");
-    if env_number("LOCKGATE_DAYS").is_none() {
+    let (counts, _) = run_seeds(FIRST_PIPELINE_SEED, 50);
+    assert!(counts.pipelined >= run_count(50), "too few pipelines were checked: {counts:?}");
+    if are_default_runs() {
         counts.checks.borrow().assert_enforced_after_faults(Check::PipelineOrder, 15);
         assert_forms_used(
             &counts,
@@ -475,9 +471,8 @@ fn invariants_hold_with_pipelines() {
 
 #[test]
 fn invariants_hold_with_failovers() {
-    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(5);
-    let (counts, _) = run_seeds(FIRST_FAILOVER_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
-    if env_number("LOCKGATE_DAYS").is_none() {
+    let (counts, _) = run_seeds(FIRST_FAILOVER_SEED, 60);
+    if are_default_runs() {
         for (check, percent) in [(Check::LeaseSurvives, 40), (Check::ReleaseSurvives, 40)] {
             counts.checks.borrow().assert_enforced_after_faults(check, percent);
         }
@@ -487,22 +482,19 @@ fn invariants_hold_with_failovers() {
 
 #[test]
 fn invariants_hold_with_operations() {
-    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(10);
-    let (counts, _) = run_seeds(FIRST_OPERATIONS_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
-    if env_number("LOCKGATE_DAYS").is_none() {
+    let (counts, _) = run_seeds(FIRST_OPERATIONS_SEED, 30);
+    if are_default_runs() {
         counts.checks.borrow().assert_enforced_after_faults(Check::LeaseSurvives, 25);
     }
 }
 
 #[test]
 fn invariants_hold_with_async_calls() {
-    let first = ASYNC_SEED_OFFSET + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
-    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT);
     let mut counts = RunStats::default();
-    for (kind, divisor) in FIRST_SEEDS.into_iter().zip([5, 30, 20, 30]) {
-        counts.merge(run_seeds(kind + first, run_count.div_ceil(divisor)).0);
+    for (kind, default_count) in FIRST_SEEDS.into_iter().zip([60, 10, 15, 10]) {
+        counts.merge(run_seeds(kind + ASYNC_SEED_OFFSET, default_count).0);
     }
-    if env_number("LOCKGATE_DAYS").is_none() {
+    if are_default_runs() {
         for event in ["granted", "timeout", "cancelled", "failed", "lost"] {
             assert!(counts.outcomes.contains_key(event), "no poll has returned {event}: {counts}");
         }
@@ -513,8 +505,7 @@ fn invariants_hold_with_async_calls() {
 
 #[test]
 fn invariants_hold_with_a_busy_key() {
-    let run_count = env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT).div_ceil(25);
-    run_seeds(FIRST_BUSY_KEY_SEED + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0), run_count);
+    run_seeds(FIRST_BUSY_KEY_SEED, 12);
 }
 
 /// One node has a provisional lease for a hold that the owner's `LOCK.ACQUIREALL` has completed through another.
@@ -529,38 +520,15 @@ fn a_grant_that_a_failover_has_lost_unrecorded_is_not_reported() {
     run_seed(FIRST_FAILOVER_SEED + 700_075, false);
 }
 
-/// Runs consecutive seeds on all cores, and panics if one fails.
-fn run_seeds(first: u64, run_count: u64) -> (RunStats, Coverage) {
-    let (next, last) = (AtomicU64::new(first), first + run_count);
-    let (failed, sum) = (Mutex::new(Vec::new()), Mutex::new((RunStats::default(), Coverage::default())));
-    std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, std::num::NonZero::get) {
-            scope.spawn(|| {
-                while failed.lock().is_ok_and(|failed| failed.is_empty()) {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= last {
-                        return;
-                    }
-                    match std::panic::catch_unwind(|| run_seed(seed, false)) {
-                        Ok((counts, coverage)) => {
-                            let mut sum = sum.lock().expect("not poisoned");
-                            sum.0.merge(counts);
-                            sum.1.merge(coverage);
-                        }
-                        Err(_) => failed.lock().expect("not poisoned").push(seed),
-                    }
-                }
-            });
-        }
-    });
-    let failed = failed.into_inner().expect("not poisoned");
-    let (counts, coverage) = sum.into_inner().expect("not poisoned");
-    println!("{}{} runs: {counts}", coverage.report(), last - first);
-    if let Some(seed) = failed.iter().min() {
-        panic!(
-            "seed {seed} failed; LOCKGATE_DAY={seed} cargo test -p lockgate-sim process::replay -- --ignored --nocapture prints its trace"
-        );
-    }
+/// Runs seeds of the kind that begins at `kind`.
+fn run_seeds(kind: u64, default_count: u64) -> (RunStats, Coverage) {
+    let merge = |sum: &mut (RunStats, Coverage), (counts, coverage)| {
+        sum.0.merge(counts);
+        sum.1.merge(coverage);
+    };
+    let seeds = seed_range(kind, run_count(default_count));
+    let (counts, coverage) = run_each(seeds, "process::replay", |seed| run_seed(seed, false), merge);
+    println!("{}{counts}", coverage.report());
     (counts, coverage)
 }
 

@@ -21,6 +21,7 @@ use super::{
 };
 use crate::check_counts::CheckCounts;
 use crate::env::env_number;
+use crate::process::seeds::{are_default_runs, run_count, run_each, seed_range};
 
 /// The `LIMIT` of every counted request.
 const LIMIT: u64 = 3;
@@ -70,22 +71,11 @@ async fn run(world: Rc<World>) -> CheckCounts<Check> {
     std::mem::take(&mut history.borrow_mut().counts)
 }
 
-/// Runs seeds from `first`, fewer than usual by `divisor`, and returns how often each check was enforced.
-fn run_seeds(first: u64, divisor: u64) -> CheckCounts<Check> {
-    let first = first + env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
-    let (mut counts, mut failed) = (CheckCounts::default(), Vec::new());
-    let run_count = env_number("LOCKGATE_DAYS").map_or(DEFAULT_RUN_COUNT, |runs| runs.div_ceil(5));
-    for seed in first..first + run_count.div_ceil(divisor) {
-        match std::panic::catch_unwind(|| with_world(seed, false, run)) {
-            Ok(run_counts) => counts.merge(run_counts),
-            Err(_) => failed.push(seed),
-        }
-    }
+/// Runs seeds of the kind that begins at `kind`, by default fewer than usual by `divisor`. Returns how often each check was enforced.
+fn run_seeds(kind: u64, divisor: u64) -> CheckCounts<Check> {
+    let seeds = seed_range(kind, run_count(DEFAULT_RUN_COUNT.div_ceil(divisor)));
+    let counts = run_each(seeds, "modes::replay", |seed| with_world(seed, false, run), CheckCounts::merge);
     println!("{counts}");
-    assert!(
-        failed.is_empty(),
-        "seeds {failed:?} failed; LOCKGATE_DAY=n cargo test -p lockgate-sim modes::replay -- --ignored --nocapture prints a trace"
-    );
     counts
 }
 
@@ -99,7 +89,7 @@ fn replay() {
 #[test]
 fn invariants_hold_in_all_modes() {
     let counts = run_seeds(0, 1);
-    for (check, percent) in MIN_ENFORCED_PERCENT.into_iter().filter(|_| env_number("LOCKGATE_DAYS").is_none()) {
+    for (check, percent) in MIN_ENFORCED_PERCENT.into_iter().filter(|_| are_default_runs()) {
         counts.assert_enforced_after_faults(check, percent);
     }
 }
@@ -107,7 +97,7 @@ fn invariants_hold_in_all_modes() {
 #[test]
 fn invariants_hold_in_all_modes_with_failovers() {
     let counts = run_seeds(FIRST_FAILOVER_SEED, 1);
-    if env_number("LOCKGATE_DAYS").is_none() {
+    if are_default_runs() {
         counts.assert_enforced_after_faults(Check::Capacity, 40);
         counts.assert_enforced_after_faults(Check::LeaseSurvives, 60);
     }
@@ -116,7 +106,7 @@ fn invariants_hold_in_all_modes_with_failovers() {
 #[test]
 fn invariants_hold_in_all_modes_with_operations() {
     let counts = run_seeds(FIRST_OPERATIONS_SEED, 1);
-    if env_number("LOCKGATE_DAYS").is_none() {
+    if are_default_runs() {
         counts.assert_enforced_after_faults(Check::Capacity, 40);
         counts.assert_enforced_after_faults(Check::LeaseSurvives, 60);
     }
@@ -125,7 +115,7 @@ fn invariants_hold_in_all_modes_with_operations() {
 #[test]
 fn invariants_hold_in_all_modes_with_async_calls() {
     let counts = run_seeds(ASYNC_SEED_OFFSET, 2);
-    if env_number("LOCKGATE_DAYS").is_none() {
+    if are_default_runs() {
         counts.assert_enforced_after_faults(Check::TtlIsLeft, 40);
         counts.assert_enforced_after_faults(Check::NoOrphan, 10);
     }

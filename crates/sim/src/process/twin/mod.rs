@@ -20,6 +20,7 @@ use super::faults::ms;
 use super::plan::PRIVATE_PREFIX;
 use super::{World, with_world};
 use crate::env::env_number;
+use crate::process::seeds::{are_default_runs, run_count, run_each, seed_range};
 use crate::redis::journal::Event;
 use crate::redis::server::Server;
 use lockgate_config::{Config, RuleConfig};
@@ -304,23 +305,20 @@ fn replay() {
 
 #[test]
 fn lock_keys_equal_their_twins_after_each_recovery() {
-    let first = env_number("LOCKGATE_FIRST_DAY").unwrap_or(0);
-    let (mut verdicts, mut failed) = (Verdicts::new(), Vec::new());
-    for seed in first..first + env_number("LOCKGATE_DAYS").unwrap_or(DEFAULT_RUN_COUNT) {
-        match std::panic::catch_unwind(|| with_world(seed, false, run)) {
-            Ok(counts) => {
-                counts.into_iter().for_each(|(verdict, count)| *verdicts.entry(verdict).or_default() += count)
-            }
-            Err(_) => failed.push(seed),
-        }
-    }
+    let merge = |sum: &mut Verdicts, counts: Verdicts| {
+        counts.into_iter().for_each(|(verdict, count)| *sum.entry(verdict).or_default() += count);
+    };
+    let seeds = seed_range(0, run_count(DEFAULT_RUN_COUNT));
+    let verdicts = run_each(seeds, "twin::replay", |seed| with_world(seed, false, run), merge);
     println!("{verdicts:?}");
-    assert!(
-        failed.is_empty(),
-        "seeds {failed:?} failed; LOCKGATE_DAY=n cargo test -p lockgate-sim twin::replay -- --ignored --nocapture prints a trace"
-    );
-    if env_number("LOCKGATE_DAYS").is_none() {
+    if are_default_runs() {
         let excused: u64 = verdicts.range(Verdict::UnknownOutcome..).map(|(_, count)| count).sum();
         assert!(verdicts[&Verdict::Redone] > 2 * excused, "too many differences are excused: {verdicts:?}");
     }
+}
+
+/// A write waits for a link while the master is replaced, and then promoted again with older data.
+#[test]
+fn a_write_that_waited_through_a_failback_takes_no_number_before_the_recovery() {
+    with_world(1070, false, run);
 }
