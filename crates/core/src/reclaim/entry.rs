@@ -5,7 +5,8 @@ use std::ops::Range;
 use super::record::{CounterId, NO_EXPIRY};
 use super::unprotected::Unprotected;
 use crate::domain::{Db, LockKey, MonotonicTime, lock_name_of};
-use crate::value::LockValue;
+use crate::mode::LockMode;
+use crate::value::{LockValue, mode_of};
 
 /// The memory of an entry besides its key and value: its slot, its index, its place in a check queue and their spare capacity.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<Entry>() + 32;
@@ -68,8 +69,6 @@ pub(super) struct Entry {
     pub is_expiry_checked: bool,
     /// A recovery has shown that another node has a later record.
     pub is_outranked: bool,
-    /// The key is a hold key, whose latest hold was shared and not counted.
-    pub is_shared: bool,
 }
 
 impl Entry {
@@ -94,7 +93,6 @@ impl Entry {
             tracking: Tracking::Idle,
             is_expiry_checked: false,
             is_outranked: false,
-            is_shared: false,
         }
     }
 
@@ -156,6 +154,11 @@ impl Entry {
     /// The fence of a `LOCK.*` hold, and otherwise 0.
     pub fn fence(&self) -> u64 {
         LockValue::parse(self.value()).map_or(0, |hold| hold.fence.0)
+    }
+
+    /// Whether the latest value that this node has seen is that of a shared hold, and not of a counted one.
+    pub fn is_shared(&self) -> bool {
+        mode_of(self.value()) == LockMode::SHARED
     }
 
     pub fn size_bytes(&self) -> usize {

@@ -89,6 +89,10 @@ impl Ledger {
             self.record(key, Record { number, position: 0, state, origin }, now);
         }
         let at = self.find(key)?;
+        // The value of a hold that has ended still shows its fence and mode.
+        if self.entries[at].role == Role::Absent && self.entries[at].number == number {
+            self.update(at, |entry| entry.set_value(value));
+        }
         let entry = &mut self.entries[at];
         entry.absent_at = entry.absent_at.max(absent_at).min(entry.number);
         entry.released_fence = entry.released_fence.max(released_fence);

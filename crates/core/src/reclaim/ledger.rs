@@ -14,8 +14,7 @@ use super::snapshot::is_snapshot;
 use super::unprotected::{DroppedLocks, Unprotected, UnprotectedCounts};
 use crate::domain::{Db, Fence, LockKey, MonotonicTime};
 use crate::group::is_group_marker;
-use crate::mode::LockMode;
-use crate::value::{LockValue, mode_of};
+use crate::value::LockValue;
 
 /// Entries without a lease may use this fraction of the memory. The released tokens may use as much again.
 const OTHER_MEMORY_DIVISOR: usize = 16;
@@ -90,7 +89,6 @@ impl Ledger {
             entry.is_expiry_checked &= until <= entry.until;
             (entry.number, entry.position, entry.role) = (record.number, record.position, role);
             (entry.until, entry.omitted, entry.is_outranked) = (until, content.err(), false);
-            entry.is_shared = key.holder().is_some() && mode_of(value) == LockMode::SHARED;
             entry.keep_for(until, now);
             entry.set_recorded_at(now);
         });

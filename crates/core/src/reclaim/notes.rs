@@ -64,9 +64,10 @@ impl Note {
         if kind != NoteKind::Ended {
             add(hash, entry.absent_at, NoteKind::Ended);
         }
+        // A node that has seen only a release does not know the mode of that hold. The node that has granted it does.
         if entry.is_for_hold_key() {
-            let kind = if entry.is_shared { NoteKind::SharedHold } else { NoteKind::CountedHold };
-            add(stable_key_hash(entry.db, entry.lock_name()), entry.fence().max(entry.released_fence), kind);
+            let kind = if entry.is_shared() { NoteKind::SharedHold } else { NoteKind::CountedHold };
+            add(stable_key_hash(entry.db, entry.lock_name()), entry.fence(), kind);
         }
     }
 
@@ -156,8 +157,8 @@ impl NoteSet {
             _ => Rank::Ended(note.number),
         });
         let excludes_hold = |note: &&Note| match note.kind {
-            NoteKind::SharedHold => !entry.is_shared,
-            NoteKind::CountedHold => entry.is_shared || note.number >= first_rival_fence,
+            NoteKind::SharedHold => !entry.is_shared(),
+            NoteKind::CountedHold => entry.is_shared() || note.number >= first_rival_fence,
             _ => true,
         };
         let of_lock = entry.is_for_hold_key().then(|| self.about(stable_key_hash(entry.db, entry.lock_name())));

@@ -207,6 +207,23 @@ fn a_released_token_stays_if_its_key_may_have_it_again() {
 }
 
 #[test]
+fn the_release_of_a_hold_whose_mode_is_unknown_ends_no_other_hold() {
+    let shared = NewValue {
+        mode: crate::mode::LockMode::SHARED,
+        ..NewValue::new(b"ann", PriorityLevel::Normal, 7, "node", CallId(1))
+    };
+    let (ann, bob) = (key().for_holder(b"ann"), key().for_holder(b"bob"));
+    let mut nodes = [ledger(&[]), ledger(&[])];
+    let value = shared.to_grant(Fence(10)).value;
+    nodes[0].record(&ann, Record { number: 10, position: 0, state: present(&value), origin: Origin::Take }, NOW);
+    nodes[1].record_release(&bob, super::Release::Fenced(Fence(20)), 30, LEASE_MS, NOW);
+    nodes[1].record(&bob, Record { number: 30, position: 0, state: KeyState::Absent, origin: Origin::Write }, NOW);
+    let round = TestRound::note(&nodes, 0, None, Trust::Full);
+    assert_eq!(nodes[0].apply_notes(&round.notes, &round.cutoffs, Trust::Full, NOW), []);
+    assert!(nodes[0].has_lease(&ann));
+}
+
+#[test]
 fn only_released_holders_are_removed_from_a_hash() {
     let (both, bob) = (hash_of(&[ANN, BOB]), hash_of(&[BOB]));
     assert_eq!(recover(&[(20, Release(ANN))], &[], 10, Some(&both)), Some(bob));

@@ -146,3 +146,9 @@ fn readers_do_not_wait_for_the_registration_of_a_restarted_node() {
 fn a_recovery_waits_for_a_node_that_began_to_keep_leases_before_it_met_its_peer() {
     with_world(FIRST_FAILOVER_SEED + 540_422, false, run);
 }
+
+/// Three owners share a lock, and the latest releases it through a node that has not granted its hold.
+#[test]
+fn a_shared_hold_is_restored_although_a_later_one_was_released_through_another_node() {
+    with_world(FIRST_OPERATIONS_SEED + 27, false, run);
+}
