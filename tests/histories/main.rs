@@ -124,7 +124,7 @@ fn seeds_draw_histories_in_which_a_lock_is_a_lock(kind: ServerKind) {
     Seeds::on_server(Topology::Single, kind).run();
 }
 
-on_each_server!(a_lock_is_a_lock_through_every_fault_on_all_topologies: redis_86);
+on_each_server!(a_lock_is_a_lock_through_every_fault_on_all_topologies: redis_70, redis_86);
 fn a_lock_is_a_lock_through_every_fault_on_all_topologies(kind: ServerKind) {
     run_topologies(MULTI_SERVER_TOPOLOGIES.map(|topology| Seeds::on_server(topology, kind)));
 }

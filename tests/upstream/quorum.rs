@@ -8,6 +8,7 @@ mod objections;
 mod restarts;
 mod turns;
 
+use lockgate_core::domain::CallId;
 use lockgate_testkit::{Quorum, RedisServer, Reply, ServerKind, Wire, eventually, on_each_server, poll_until, tools};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -421,4 +422,25 @@ fn five_masters_bear_the_loss_of_two_and_persistent_ones_count_at_once() {
     quorum.masters[2].shut_down();
     quorum.masters[2].restart();
     assert!(quorum.lockgate.wire().run("LOCK.ACQUIRE job bob WAIT 15000").int() > first);
+}
+
+/// The undo of a failed vote can miss a master. The waiter's next vote then finds its own value there.
+#[test]
+fn a_waiter_is_not_granted_what_a_failed_vote_has_left_on_one_master() {
+    let mut quorum = Quorum::start();
+    let [mut ann, mut bob] = [(); 2].map(|()| quorum.lockgate.wire());
+    let fence = ann.run("LOCK.ACQUIRE job ann TTL 600000").int();
+    eventually("all have it", || (quorum.holders("job") == everywhere(Some("ann"))).then_some(()));
+    bob.ask_line("LOCK.ACQUIRE job bob TTL 600000 WAIT 3000");
+    eventually("it waits", || ann.run("LOCK.QUEUE job").items().first().cloned());
+    let value = quorum.masters[0].side_wire().run("GET job").text();
+    let [anns_call, bobs_call] = [0, 1].map(|later| {
+        let call = value.rsplit_once(':').unwrap().1.trim_end_matches('\x1f');
+        CallId(CallId::parse(call.as_bytes()).unwrap().0 + later).to_string()
+    });
+    let left_over = value.replace("ann", "bob").replace(&anns_call, &bobs_call);
+    quorum.masters[2].kill();
+    quorum.masters[1].side_wire().call(&["SET", "job", &left_over, "PX", "600000"]);
+    quorum.masters[0].side_wire().run("DEL job");
+    assert_ne!(bob.reply(), Reply::Int(fence));
 }

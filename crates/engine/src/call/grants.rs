@@ -239,7 +239,8 @@ impl GrantRecorder {
     }
 
     /// Enters a grant that was read from the key into the reclaim ledger, by renewing it. Only script replies enter the ledger, and the
-    /// reply with this grant was lost or is late. Returns `false` if the grant must not be reported.
+    /// reply with this grant was lost or is late. On a quorum, the renewal shows that the value is not one that a failed vote has left on
+    /// some masters. Returns `false` if the grant must not be reported.
     pub async fn protect_observed_grant(
         &self,
         key: &LockKey,
@@ -251,7 +252,8 @@ impl GrantRecorder {
         let leases = store.leases();
         let is_recorded = || leases.ledger(key).knows_fence(key, grant.fence);
         // Shared and counted holds are not in the key's value, so a script has reported them.
-        if leases.gate().is_none() || !value_spec.mode().is_exclusive() || is_recorded() {
+        let needs_record = leases.gate().is_some() && value_spec.mode().is_exclusive() && !is_recorded();
+        if !needs_record && Store::has_single_master(service) {
             return true;
         }
         let lease_ms = value_spec.lease_ms().unwrap_or_default();

@@ -113,6 +113,10 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
     fn renew(self, key: &'a LockKey, value: &'a [u8], lease_ms: u64) -> BoxedResult<'a, bool> {
         Box::pin(async move {
             let (mut locked, args) = (QuorumKey::new(self, key).await?, renew_script_args(key, value, lease_ms));
+            // Such a value may be on a majority, but its deletion is under way.
+            if self.shared.unconfirmed_writes.values(key).iter().any(|unconfirmed| **unconfirmed == *value) {
+                return Ok(false);
+            }
             Ok(locked.set_lease(&key.for_value(value), &script::RENEW, args, lease_ms).await? == HolderOutcome::Applied)
         })
     }
