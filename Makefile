@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 # Tests that run side by side disturb each other's timers.
 .NOTPARALLEL:
-.PHONY: help run build install uninstall deb static test test-extra test-all test-release test-latest-release test-budgets test-long test-repeat lint audit bench bench-tools docker clean
+.PHONY: help run build install uninstall deb static test test-extra test-all test-release test-latest-release test-kubernetes test-budgets test-long test-repeat lint audit bench bench-tools docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet, and where the set-up puts cargo-nextest.
 export PATH := $(PATH):$(HOME)/.cargo/bin:$(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-tools/cargo-nextest/bin
@@ -65,52 +65,18 @@ test-latest-release: ## Build only the latest released commit, and run the tests
 	@scripts/build-released.sh target/released $(LATEST_RELEASE)
 	$(CARGO) test --locked --workspace --profile suite --test release -- --ignored --skip record_fixtures $(LATEST_RELEASE)::
 
+test-kubernetes: ## Run the manifests and the chart on kubectl's cluster; IMAGE and BACKUP_IMAGE name the images
+	@scripts/setup-kubernetes-test.sh
+	tools=$(abspath $(or $(CARGO_TARGET_DIR),target)); PATH="$$PATH:$$tools/test-servers" "$$tools/kit-venv/bin/python" tests/kubernetes/run.py \
+		$(if $(IMAGE),--image $(IMAGE)) $(if $(BACKUP_IMAGE),--backup-image $(BACKUP_IMAGE)) $(if $(REPLACEMENTS),--replacements $(REPLACEMENTS))
+
 test-budgets: ## Count the instructions of the hot paths, and compare them with their budgets
 	@scripts/setup-budgets.sh
 	$(CARGO) test --locked --workspace --profile suite --no-run --quiet
 	bench/run budgets
 
-# The amounts for `make test-long`. DAYS counts runs of the process simulation, and SEEDS those of the wait queue simulation.
-DAYS ?= 20000
-SEEDS ?= 1000000
-TOPOLOGY_SEEDS ?= 100000
-MINUTES ?= 30
-FAILOVERS ?= 200
-APPLICATION_FAILOVERS ?= 100
-CONVERSATIONS ?= 100000
-# How many Lua mutants, and how many Rust mutants, the tests must notice. Another seed draws others.
-MUTANTS ?= 6
-MUTANTS_SEED ?= 1
-
-test-long: test-release ## The long form: Redis' own suite and redis-py's tests through Lockgate, long simulations and histories; hours
-	@scripts/setup-extra-tests.sh
-	@scripts/setup-suites.sh
-	@scripts/setup-mutants.sh
-	$(CARGO) build --release --locked
-	LOCKGATE_WORKERS=1 tests/suites/compare.sh target/suites/shared target/release/lockgate
-	DIRECT=target/suites/shared/direct EXPECTED=/dev/null LOCKGATE_LINKS__SHARED=0 LOCKGATE_WORKERS=1 \
-		tests/suites/compare.sh target/suites/relay target/release/lockgate
-	UNITS=redis-py-cluster EXPECTED=tests/suites/expected-cluster.txt \
-		tests/suites/compare.sh target/suites/cluster target/release/lockgate
-	DIFF_CONVERSATIONS=$(CONVERSATIONS) $(CARGO) test --release --locked --test proxy differential::random_conversations_are_the_same_through
-	LOCKGATE_SEEDS=$(SEEDS) $(CARGO) test --release --locked -p lockgate-sim wait_queue::lock_invariants_hold_in_random_runs
-	LOCKGATE_SEEDS=$(TOPOLOGY_SEEDS) $(CARGO) test --release --locked -p lockgate-sim -- wait_queue::lock_invariants_hold_with \
-		invariants_hold_with_empty_restarts
-	LOCKGATE_DAYS=$(DAYS) $(CARGO) test --release --locked -p lockgate-sim process::
-	LOCKGATE_PAIRS=2000000 $(CARGO) test --release --locked --test locks residue::
-	LOCKGATE_HANDSHAKES=50000 $(CARGO) test --release --locked --test security handshakes_leave
-	$(CARGO) test --release --locked --test operations exec::nodes -- --ignored
-	LOCKGATE_HISTORY_MINUTES=$(MINUTES) $(CARGO) test --release --locked --test histories chosen_seeds -- --ignored
-	LOCKGATE_FAILOVERS=$(FAILOVERS) $(CARGO) test --release --locked --test upstream reclaim::under_load -- --ignored --nocapture
-	LOCKGATE_FAILOVERS=$(APPLICATION_FAILOVERS) $(CARGO) test --release --locked --test upstream reclaim::applications -- --ignored --nocapture
-	tests/setup/fetch-servers.sh --long
-	@echo "SKIPPED, the tests cannot restart Kvrocks: managed::held_locks_are_restored"
-	LOCKGATE_KVROCKS=1 $(CARGO) test --release --locked --test upstream --test locks -- managed:: topologies:: \
-		--skip managed::held_locks_are_restored
-	tests/model/run --long
-	tests/injected_bugs/run
-	tests/mutants/run lua --sample $(MUTANTS) --seed $(MUTANTS_SEED)
-	tests/mutants/run rust --sample $(MUTANTS) --seed $(MUTANTS_SEED)
+test-long: ## Run or resume the long tests with new seeds; hours, or only some PARTS
+	tests/long $(PARTS)
 
 RUNS ?= 10
 

@@ -19,8 +19,8 @@ LABELS = {kind.name: kind.label for kind in KINDS}
 def write_between_marks(page: Path, text: str, begins: str = BEGIN, ends: str = END) -> None:
     """Replaces what stands between the marks and leaves the rest of the page as it is."""
     old = page.read_text()
-    # The targets and system calls are printed only for whoever runs the benchmark.
-    text = re.sub(r"### (Figures to reach|Targets|System calls.*)\n\n(\|.*\n)+\n*", "", text + "\n")
+    # These tables are printed only for whoever runs the benchmark.
+    text = re.sub(r"### (Figures to reach|Targets|Growth, measured|System calls.*)\n\n(\|.*\n)+\n*", "", text + "\n")
     before, begin, rest = old.partition(begins)
     _, end, after = rest.partition(ends)
     if not begin or not end:

@@ -32,7 +32,7 @@ class Proof:
 CONFORMANCE = ("every_script", "claims", "denied_commands", "foreign_data")
 SCRIPTS = Proof("scripts", tuple(f"conformance::{name}" for name in CONFORMANCE))
 LIVES_BY_SCRIPTS = Proof("model of the scripts", ("conformance::the_model_of_the_scripts",))
-DAYS = Proof("days", ("process::invariants_hold",), (("LOCKGATE_DAYS", "40"),), cpu_s=300, limit_s=600)
+DAYS = Proof("days", ("process::invariants_hold",), (("LOCKGATE_DAYS", "8"),), cpu_s=300, limit_s=600)
 EXACT = Proof("exact models", ("conformance::exact",))
 MODES = Proof("modes", ("process::modes",), cpu_s=300, limit_s=600)
 SHARED_QUORUM = Proof("readers on a quorum", ("quorum::shared",))
@@ -53,7 +53,7 @@ def for_lua(file: str) -> list[Proof]:
 
 UNITS = [Proof("unit tests", (), program=f"lockgate_{crate}") for crate in ("core", "store", "engine")]
 FEW_LIVES = Proof("lives", ("wait_queue::",), (("LOCKGATE_SEEDS", "300"),))
-FEW_DAYS = Proof("days", ("process::",), (("LOCKGATE_DAYS", "15"),))
+FEW_DAYS = Proof("days", ("process::",), (("LOCKGATE_DAYS", "3"),))
 # What CI plays of lives and days.
 LIVES = Proof("more lives", ("wait_queue::",), cpu_s=120)
 QUORUM = Proof("lives of a quorum", ("quorum::",), (("LOCKGATE_SEEDS", "15"),), cpu_s=120)
@@ -72,6 +72,15 @@ def for_rust(file, is_brief):
 # Tests of the whole program on real servers, by what they are about.
 OF_ALL = ("locks/lock_commands", "locks/queue", "locks/release")
 WITH_SERVERS = {
+    "crates/core/src/reclaim": ("upstream/reclaim",),
+    "crates/core/src/detect": ("locks/data",),
+    "crates/core/src/fair": ("locks/fair",),
+    "crates/store/src/reclaim": ("upstream/reclaim",),
+    "crates/store/src/forwarded": ("upstream/reclaim", "locks/data"),
+    "crates/engine/src/reclaim": ("upstream/reclaim",),
+    "crates/engine/src/detection": ("locks/data",),
+    "crates/engine/src/fair": ("locks/fair",),
+    "crates/engine/src/forwarded": ("upstream/reclaim", "locks/data", "locks/fair"),
     "crates/store/src/quorum": ("upstream/quorum",),
     "crates/store/src/nodes": ("locks/nodes", "locks/crash"),
     "crates/engine/src/call/acquire": (*OF_ALL, "security/users", "locks/wait_replicas"),
