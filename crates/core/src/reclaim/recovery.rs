@@ -149,9 +149,9 @@ impl Ledger {
         for at in self.indexes(|entry| entry.role != Role::Absent && is_above(entry, cutoffs)) {
             let entry = &mut self.entries[at];
             // A notes its lock, which then expires. B leaves a released value on that key to be overwritten, so A still has to do that.
-            let is_relied_on = trust == Trust::Full && notes.latest_lock(entry) == Some(entry.number);
+            let is_relied_on = |entry: &Entry| trust == Trust::Full && notes.latest_lock(entry) == Some(entry.number);
             match notes.rank(entry, first_rival_fence) {
-                _ if entry.until <= now && !is_relied_on => self.end_state(at, now),
+                _ if entry.until <= now && !is_relied_on(entry) => self.end_state(at, now),
                 Rank::Latest => {}
                 Rank::Outranked => {
                     entry.is_outranked = true;

@@ -13,7 +13,7 @@ use lockgate_store::reclaim::{MasterConnection, NotesChange};
 
 /// A node that works or waits shows progress this often per grace period.
 const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
-const ANNOUNCE_INTERVAL_MS: u64 = 100;
+const ANNOUNCE_INTERVAL_MS: u64 = 30;
 
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(1);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(20);

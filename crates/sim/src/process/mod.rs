@@ -520,6 +520,12 @@ fn a_grant_that_a_failover_has_lost_unrecorded_is_not_reported() {
     run_seed(FIRST_FAILOVER_SEED + 700_075, false);
 }
 
+/// On a slow network, a waiter's lease of 89 ms is over before its node has confirmed the grant.
+#[test]
+fn a_lease_that_is_shorter_than_its_confirmation_is_refused_with_a_cause() {
+    run_seed(FIRST_FAILOVER_SEED + 20_235, false);
+}
+
 /// Runs seeds of the kind that begins at `kind`.
 fn run_seeds(kind: u64, default_count: u64) -> (RunStats, Coverage) {
     let merge = |sum: &mut (RunStats, Coverage), (counts, coverage)| {

@@ -1,7 +1,7 @@
 //! Checks that each reply matches the upstream's state at some moment between request and reply.
 
 use super::holds::{HoldId, KeyVersion};
-use super::{AcquireRequest, Call, Check, Checker, Key, POSITION_RETENTION_US, format_keys};
+use super::{AcquireRequest, Call, Check, Checker, Key, Lease, POSITION_RETENTION_US, format_keys};
 use crate::process::connection::Reply;
 use lockgate_core::value::LockValue;
 
@@ -9,6 +9,9 @@ use lockgate_core::value::LockValue;
 const CLOCK_TOLERANCE_US: u64 = 20_000;
 /// The maximum skew of a node's clock when the node starts.
 const SKEW_MAX_US: u64 = 2_100_000;
+
+/// The one-way trips from a grant until the node's renewal of it runs.
+const RENEWAL_TRIPS: u64 = 6;
 
 impl Checker {
     /// The states of `key` since `from_us`. A change in that exact microsecond may have come before or after, so both states are included.
@@ -86,6 +89,8 @@ impl Checker {
         let code = refusal.split(' ').next().unwrap_or_default();
         let is_full = || request.keys.iter().any(|key| self.may_be_full(key, request.client_id, since_us));
         let was_data = || request.keys.iter().any(|key| self.was_ever(key, since_us, KeyVersion::is_data));
+        let is_brief =
+            |lease: &Lease| matches!(lease, Lease::Ms(ms) if *ms <= RENEWAL_TRIPS * self.plan.max_latency_ms);
         match code {
             // An absolute expiry is compared with both the upstream's clock and the node's.
             "nil" if request.expires_at_ms.is_some_and(|expires_at_ms| self.may_have_expired(expires_at_ms)) => {}
@@ -113,6 +118,8 @@ impl Checker {
             }
             "DEADLOCK" => {}
             "QUEUEFULL" if is_full() => {}
+            // A waiter that has read its grant from the key renews it, which may take a second attempt with the script's text.
+            "UNAVAILABLE" if refusal.contains("did not confirm the grant") && request.leases.iter().any(is_brief) => {}
             "ERR" if refusal.contains("is not a lock") && was_data() => {}
             _ => self.fail(format!("client {} is answered an error without a cause: {refusal}", request.client_id)),
         }

@@ -17,6 +17,7 @@ use self::faults::Faults;
 use self::history::{KeyHistory, Verdict, abbreviate, describe};
 use super::connection::{Connection, Reply};
 use super::faults::ms;
+use super::node::Process;
 use super::plan::PRIVATE_PREFIX;
 use super::{World, with_world};
 use crate::env::env_number;
@@ -252,6 +253,11 @@ impl Run {
         Draw { rng, key: &key_name(key), current: histories[key].current(now_us), guard }.call(KEYS[key].1)
     }
 
+    fn is_node_recording(&self, node_index: usize) -> bool {
+        let worker = self.world.processes.borrow()[node_index].as_ref().and_then(Process::worker);
+        worker.is_none_or(|worker| worker.lock_service().epoch_gate().is_some_and(|gate| gate.is_active()))
+    }
+
     /// Makes a call, and tells the twin if it is acknowledged. Returns `None` if it fails.
     async fn send(&self, connection: &mut Connection, node_index: usize, key: usize, call: Call) -> Option<()> {
         let sent_us = self.world.net.with_server(|server| server.now_us());
@@ -268,6 +274,10 @@ impl Run {
                 )
             });
             reply.filter(|reply| !matches!(reply, Reply::Error(_)))?;
+        }
+        // Guarantees, "Further cases": a node that has neither met a peer nor been asked for a lock does not record what it forwards.
+        if !self.is_node_recording(node_index) {
+            return Some(());
         }
         if let Some(Some(difference)) = self.in_flight.borrow().get(&(node_index, key)) {
             self.fail(difference.clone());
@@ -321,4 +331,10 @@ fn lock_keys_equal_their_twins_after_each_recovery() {
 #[test]
 fn a_write_that_waited_through_a_failback_takes_no_number_before_the_recovery() {
     with_world(1070, false, run);
+}
+
+/// A node starts between two failovers, and forwards a `DEL` before it has met its peer.
+#[test]
+fn a_write_through_a_node_that_records_nothing_yet_counts_as_unknown() {
+    with_world(20_192, false, run);
 }
