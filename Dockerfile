@@ -9,11 +9,10 @@ COPY src src
 COPY lua lua
 # There is no repository here to ask.
 ARG LOCKGATE_COMMIT
-# The caches keep the dependencies. Our own files are touched, because a build context can have older times than the cache.
-RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    find build.rs crates src -name '*.rs' -exec touch {} + \
-    && cargo build --release --locked \
-    && strip -o lockgate target/release/lockgate
+# No cache mounts, because Docker without BuildKit rejects them.
+RUN cargo build --release --locked \
+    && strip -o lockgate target/release/lockgate \
+    && rm -rf target
 
 FROM debian:bookworm-slim AS bare
 # CA certificates for rediss:// upstreams and https:// webhooks. No pinned version: Debian's updates replace it within its release.
@@ -26,6 +25,7 @@ RUN groupadd --gid 7379 lockgate \
     && useradd --uid 7379 --gid lockgate --home-dir /data --no-create-home --shell /usr/sbin/nologin lockgate \
     && install -d -o lockgate -g lockgate -m 700 /data
 COPY --from=build /src/lockgate /usr/local/bin/lockgate
+COPY scripts/container-health.sh /usr/local/bin/lockgate-health
 COPY LICENSE /usr/share/doc/lockgate/LICENSE
 # In a container the loopback is reached by nobody; which networks reach the port is decided where it is published.
 ENV LOCKGATE_LISTEN=0.0.0.0:7379 \
@@ -35,7 +35,7 @@ WORKDIR /data
 EXPOSE 7379
 STOPSIGNAL SIGTERM
 # Lockgate only: Swarm and ECS replace an unhealthy container, which does not help while Redis is down.
-HEALTHCHECK --interval=5s --timeout=4s --start-period=15s --retries=3 CMD ["lockgate", "ping", "--live", "--timeout", "3s"]
+HEALTHCHECK --interval=5s --timeout=4s --start-period=15s --retries=3 CMD ["lockgate-health", "--live", "--timeout", "3s"]
 ENTRYPOINT ["lockgate"]
 CMD ["serve"]
 
