@@ -5,6 +5,11 @@ upstream: ""
 # A URL with passwords stands in a secret instead, under the key url; its name.
 upstreamSecret: ""
 
+# The keys whose locks are served in order of arrival, as with --fair: a glob, or a list of them. "*" finds the locks of any library.
+# Without this or a rule in config, only lock:*, locks:*, redlock:* and *:lock count as locks. They are restored after a failover,
+# but not served in order, and a library's other locks get neither.
+fair: []
+
 image:
   repository: lockgate
   # Empty is the chart's appVersion.
@@ -16,6 +21,7 @@ imagePullSecrets: []
 replicas: 2
 
 # Further settings, as lockgate.toml has them. A change replaces the pods, one after the other.
+# Sentinel and cluster clients are given the service's name. For clients outside the cluster, set nodes.announce to the address that they use.
 config: |
   [log]
   format = "json"
@@ -39,6 +45,7 @@ tls:
   port: 7389
 
 # The page, figures and API. Without a secret a token is made, and kept over upgrades.
+# Name a secret if you use `helm template`, as Argo CD does: it cannot see the token in the cluster, and makes a new one each time.
 admin:
   secret: ""
   key: admin-token

@@ -6,6 +6,14 @@
 {{- if and $terraform.claim (not $terraform.secret) }}
 {{- fail "terraform.secret: states need a password; put it into a secret under the key token, and name that secret here" }}
 {{- end }}
+{{- $fair := .Values.fair | default list }}
+{{- if kindIs "string" $fair }}
+{{- $fair = list $fair }}
+{{- end }}
+{{- /* A variable would override the user's own address in config. */}}
+{{- $setsAnnounce := or (regexMatch "(?m)^[^#\n]*\\bannounce[\"']?\\s*=\\s*[\"'][^\"']" .Values.config) (contains "\"LOCKGATE_NODES__ANNOUNCE\"" (toJson .Values.env)) }}
+{{- $setsAnnounceTls := or (regexMatch "(?m)^[^#\n]*\\bannounce_tls[\"']?\\s*=\\s*[\"'][^\"']" .Values.config) (contains "\"LOCKGATE_NODES__ANNOUNCE_TLS\"" (toJson .Values.env)) }}
+{{- $host := printf "%s.%s" (include "lockgate.name" .) .Release.Namespace }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -59,13 +67,19 @@ spec:
         - name: lockgate
           image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [serve, --config, /etc/lockgate/lockgate.toml]
+          args: [serve, --config, /etc/lockgate/lockgate.toml{{ range $fair }}, {{ printf "--fair=%s" . | quote }}{{ end }}]
           env:
             - { name: LOCKGATE_LISTEN, value: "0.0.0.0:7379" }
             - {{ include "lockgate.upstream" . }}
             - { name: LOCKGATE_ADMIN, value: "0.0.0.0:7380" }
             - { name: LOCKGATE_ADMIN_TOKEN, valueFrom: { secretKeyRef: { name: {{ include "lockgate.adminSecret" . }}, key: {{ .Values.admin.key }} } } }
             - { name: LOCKGATE_NODES__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            {{- if not $setsAnnounce }}
+            - { name: LOCKGATE_NODES__ANNOUNCE, value: "{{ $host }}:{{ .Values.service.port }}" }
+            {{- if and .Values.tls.secret (not $setsAnnounceTls) }}
+            - { name: LOCKGATE_NODES__ANNOUNCE_TLS, value: "{{ $host }}:{{ .Values.tls.port }}" }
+            {{- end }}
+            {{- end }}
             {{- if .Values.users.secret }}
             - { name: LOCKGATE_ACL__FILE, value: /run/lockgate/users/users.acl }
             {{- end }}

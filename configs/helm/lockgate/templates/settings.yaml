@@ -9,6 +9,7 @@ data:
 {{- if not .Values.admin.secret }}
 {{- $standing := lookup "v1" "Secret" .Release.Namespace (include "lockgate.name" .) }}
 ---
+# Each run of `helm template` makes another token here. To keep one, put it into a secret and name that in admin.secret.
 apiVersion: v1
 kind: Secret
 metadata:
