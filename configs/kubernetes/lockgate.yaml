@@ -56,6 +56,8 @@ spec:
         - name: lockgate
           image: lockgate
           imagePullPolicy: IfNotPresent
+          # Finds the locks of any library, serves them in order of arrival, and restores them after a failover.
+          args: [serve, --fair, "*"]
           env:
             - { name: REDIS_PASSWORD, valueFrom: { secretKeyRef: { name: lockgate, key: redis-password } } }
             - name: LOCKGATE_UPSTREAM
@@ -63,6 +65,11 @@ spec:
             - { name: LOCKGATE_ADMIN, value: "0.0.0.0:7380" }
             - { name: LOCKGATE_ADMIN_TOKEN, valueFrom: { secretKeyRef: { name: lockgate, key: admin-token } } }
             - { name: LOCKGATE_NODES__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            # Without it, the nodes sign their messages with the password.
+            - { name: LOCKGATE_NODES__SECRET, valueFrom: { secretKeyRef: { name: lockgate, key: nodes-secret, optional: true } } }
+            # Sentinel and cluster clients are given the service's address.
+            - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            - { name: LOCKGATE_NODES__ANNOUNCE, value: "lockgate.$(NAMESPACE):7379" }
             # Longer than a failover takes: clients do not notice it.
             - { name: LOCKGATE_LINKS__HOLD, value: 15s }
             - { name: LOCKGATE_LOG__FORMAT, value: json }

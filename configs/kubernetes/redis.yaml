@@ -25,6 +25,8 @@ metadata:
 spec:
   serviceName: redis
   replicas: 3
+  # In a rolling update, each server has time to copy the master and be found by the Sentinels before the next one stops.
+  minReadySeconds: 10
   selector: { matchLabels: { app: redis } }
   template:
     metadata:
@@ -52,7 +54,7 @@ spec:
             - { name: REDIS_PASSWORD, valueFrom: { secretKeyRef: { name: lockgate, key: redis-password } } }
             - { name: REDISCLI_AUTH, value: $(REDIS_PASSWORD) }
           ports: [{ name: redis, containerPort: 6379 }]
-          readinessProbe: { exec: { command: [redis-cli, -p, "6379", ping] }, periodSeconds: 5, timeoutSeconds: 3 }
+          readinessProbe: { exec: { command: [redis-cli, -e, -p, "6379", ping] }, periodSeconds: 5, timeoutSeconds: 3 }
           livenessProbe: { tcpSocket: { port: redis }, periodSeconds: 10, failureThreshold: 6 }
           resources: { requests: { cpu: 100m, memory: 256Mi }, limits: { memory: 1Gi } }
           securityContext: { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: { drop: [ALL] } }

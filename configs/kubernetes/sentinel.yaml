@@ -52,7 +52,7 @@ spec:
             - { name: REDIS_PASSWORD, valueFrom: { secretKeyRef: { name: lockgate, key: redis-password } } }
             - { name: REDISCLI_AUTH, value: $(REDIS_PASSWORD) }
           ports: [{ name: redis, containerPort: 26379 }]
-          readinessProbe: { exec: { command: [redis-cli, -p, "26379", ping] }, periodSeconds: 5, timeoutSeconds: 3 }
+          readinessProbe: { exec: { command: [redis-cli, -e, -p, "26379", ping] }, periodSeconds: 5, timeoutSeconds: 3 }
           livenessProbe: { tcpSocket: { port: redis }, periodSeconds: 10, failureThreshold: 6 }
           resources: { requests: { cpu: 100m, memory: 32Mi }, limits: { memory: 64Mi } }
           securityContext: { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: { drop: [ALL] } }

@@ -23,10 +23,12 @@ import yaml
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 CONFIGS = ROOT / "configs"
 HERE = "10.78.0.1"
+# It stands in for the image of Redis, so that the machine's own older tools cannot read what the servers write.
+REDIS_8 = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "test-servers/conda/redis-8.6"
 # What the images bring along: how they begin, and what they set.
 IMAGES = {
     "redis": ([], {}),
-    "lockgate": (["lockgate", "serve"], {"LOCKGATE_LISTEN": "0.0.0.0:7379", "LOCKGATE_DATA_DIR": "/data"}),
+    "lockgate": (["lockgate"], {"LOCKGATE_LISTEN": "0.0.0.0:7379", "LOCKGATE_DATA_DIR": "/data"}),
     "lockgate-backup": ([], {}),
     "prom/prometheus": (["prometheus"], {}),
     "prom/alertmanager": (["prometheus-alertmanager"], {}),
@@ -34,9 +36,16 @@ IMAGES = {
 }
 
 
-def interpolated(text):
-    """`${NAME:-default}` as Compose reads it where nobody has set anything."""
-    return re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", text)
+def compose_file(**variables):
+    """The file as Compose reads it, with `${NAME:-default}` and `$$` replaced."""
+    text = (CONFIGS / "compose.yaml").read_text()
+    return yaml.safe_load(re.sub(r"\$\$|\$\{(\w+):-([^}]*)\}", lambda it: variables.get(it[1], it[2]) if it[1] else "$", text))
+
+
+def base_image(service):
+    if "build" not in service:
+        return service["image"]
+    return re.findall(r"^FROM (\S+)", (CONFIGS / service["build"] / "Dockerfile").read_text(), re.MULTILINE)[-1]
 
 
 def run(*words):
@@ -44,7 +53,7 @@ def run(*words):
 
 
 class Names(threading.Thread):
-    """A name server that knows the services, and nothing else."""
+    """Docker's name server. It knows the running services, and passes other names on to a resolver that never answers."""
 
     def __init__(self):
         super().__init__(daemon=True)
@@ -55,7 +64,8 @@ class Names(threading.Thread):
     def run(self):
         while True:
             question, asker = self.socket.recvfrom(512)
-            self.socket.sendto(self.answer(question), asker)
+            if answer := self.answer(question):
+                self.socket.sendto(answer, asker)
 
     def answer(self, question):
         labels, at = [], 12
@@ -63,10 +73,11 @@ class Names(threading.Thread):
             labels.append(question[at + 1 : at + 1 + question[at]].decode().lower())
             at += question[at] + 1
         (kind,) = struct.unpack("!H", question[at + 1 : at + 3])
-        places = self.known.get(".".join(labels))
-        found = places if places and kind == 1 else []
-        flags = 0x8580 if places else 0x8583
-        head = question[:2] + struct.pack("!5H", flags, 1, len(found), 0, 0) + question[12 : at + 5]
+        places = [place for place, names in self.known.copy().items() if ".".join(labels) in names]
+        if not places:
+            return None
+        found = places if kind == 1 else []
+        head = question[:2] + struct.pack("!5H", 0x8580, 1, len(found), 0, 0) + question[12 : at + 5]
         return head + b"".join(struct.pack("!3HIH", 0xC00C, 1, 1, 1, 4) + socket.inet_aton(place) for place in found)
 
 
@@ -79,10 +90,16 @@ class Stage:
         self.programs.mkdir()
         shutil.copy(lockgate, self.programs / "lockgate")
         shutil.copy(CONFIGS / "backup/lockgate-backup", self.programs)
-        self.file = yaml.safe_load(interpolated((CONFIGS / "compose.yaml").read_text()))
-        self.services = {name: it for name, it in self.file["services"].items() if name not in leave_out}
+        self.leave_out = leave_out
+        self.configure()
         self.running = {}
+        self.places = {}
         self.names = self.make_network()
+
+    def configure(self, **variables):
+        """Sets the variables of the file, for the services that start from now on."""
+        self.file = compose_file(**variables)
+        self.services = {name: it for name, it in self.file["services"].items() if name not in self.leave_out}
 
     def make_network(self):
         run("mount", "--make-rprivate", "/")
@@ -94,16 +111,16 @@ class Stage:
         run("ip", "link", "set", "stage", "up")
         names = Names()
         for number, (name, service) in enumerate(self.services.items(), 2):
-            place = f"10.78.0.{number}"
+            place = self.places[name] = f"10.78.0.{number}"
             run("ip", "netns", "add", name)
             run("ip", "link", "add", f"to{number}", "type", "veth", "peer", "name", "eth0", "netns", name)
             run("ip", "link", "set", f"to{number}", "master", "stage", "up")
             run("ip", "-n", name, "addr", "add", f"{place}/24", "dev", "eth0")
             for link in ("eth0", "lo"):
                 run("ip", "-n", name, "link", "set", link, "up")
-            networks = service.get("networks") or {}
-            for alias in [name, *itertools.chain.from_iterable(it.get("aliases", []) for it in networks.values())]:
-                names.known.setdefault(alias, []).append(place)
+            for network in service.get("networks", {}).values():
+                if "ipv4_address" in network:
+                    run("ip", "-n", name, "addr", "add", f"{network['ipv4_address']}/24", "dev", "eth0")
         names.start()
         resolver = self.scratch / "resolv.conf"
         resolver.write_text(f"nameserver {HERE}\noptions timeout:1 attempts:5\n")
@@ -122,7 +139,14 @@ class Stage:
             words += ["--ro-bind", f"/etc/{name}", f"/etc/{name}"]
         for name in ("resolv.conf", "nsswitch.conf"):
             words += ["--ro-bind", str(self.scratch / name), f"/etc/{name}"]
-        words += ["--ro-bind", str(self.programs), "/programs", "--setenv", "PATH", "/programs:/usr/bin:/bin"]
+        words += ["--ro-bind", str(self.programs), "/programs", "--setenv", "PATH", "/programs:/redis/bin:/usr/bin:/bin"]
+        if base_image(service).startswith("redis:") and REDIS_8.exists():
+            words += ["--ro-bind", str(REDIS_8), "/redis"]
+        if "extra_hosts" in service:
+            hosts = self.scratch / "hosts"
+            if not hosts.exists():
+                hosts.write_text("".join("{1} {0}\n".format(*entry.split(":")) for entry in service["extra_hosts"]))
+            words += ["--ro-bind", str(hosts), "/etc/hosts"]
         for folder in service.get("tmpfs", []):
             words += ["--tmpfs", folder]
         for volume in service.get("volumes", []):
@@ -142,15 +166,28 @@ class Stage:
             words += ["--remount-ro", "/"]
         return words
 
-    def start(self, name):
+    def inside(self, name, **variables):
+        """The start of a command line that runs a program as this service."""
         service = self.services[name]
-        entry, settings = IMAGES[service["image"].split(":")[0]]
-        environment = {**settings, **(service.get("environment") or {})}
+        _, settings = IMAGES[service["image"].split(":")[0]]
+        environment = {**settings, **(service.get("environment") or {}), **variables}
         words = ["ip", "netns", "exec", name, *self.sandbox(service)]
         for variable, value in environment.items():
             words += ["--setenv", variable, str(value or "")]
+        return words
+
+    def is_healthy(self, name, **variables):
+        _, *check = self.services[name]["healthcheck"]["test"]
+        return subprocess.run([*self.inside(name, **variables), *check], capture_output=True, check=False).returncode == 0
+
+    def start(self, name):
+        service = self.services[name]
+        entry, _ = IMAGES[service["image"].split(":")[0]]
+        networks = service.get("networks") or {}
+        aliases = itertools.chain.from_iterable(it.get("aliases", []) for it in networks.values())
+        self.names.known[self.places[name]] = [name, *aliases]
         log = open(self.scratch / f"{name}.log", "ab")
-        command = [*words, *entry, *service.get("command", [])]
+        command = [*self.inside(name), *service.get("entrypoint", entry), *service.get("command", [])]
         clean = {"PATH": os.environ["PATH"]}
         self.running[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=clean)
 
@@ -158,6 +195,11 @@ class Stage:
         """As a machine that loses its power."""
         self.running[name].kill()
         self.running.pop(name).wait()
+        del self.names.known[self.places[name]]
+
+    def restart(self, name):
+        self.kill(name)
+        self.start(name)
 
     def tend(self):
         """What `restart: unless-stopped` does."""

@@ -14,9 +14,12 @@ spec:
       containers:
         - name: lockgate
           image: lockgate
+          args: [serve, --fair, "*"]
           env:
             - { name: LOCKGATE_UPSTREAM, value: "redis://redis.example:6379" }
             - { name: LOCKGATE_NODES__ID, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: MACHINE, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+            - { name: LOCKGATE_NODES__ANNOUNCE, value: "$(MACHINE):7379" }
           ports: [{ name: redis, containerPort: 7379, hostPort: 7379 }]
           readinessProbe: { exec: { command: [lockgate, ping] }, periodSeconds: 5, timeoutSeconds: 4 }
           resources: { requests: { cpu: 100m, memory: 64Mi }, limits: { memory: 1Gi } }

@@ -15,8 +15,11 @@ spec:
         - name: lockgate
           image: lockgate
           restartPolicy: Always
+          args: [serve, --fair, "*"]
           env:
             - { name: LOCKGATE_LISTEN, value: "127.0.0.1:7379" }
+            # The same in every pod, so that each application stays with its own node.
+            - { name: LOCKGATE_NODES__ANNOUNCE, value: "127.0.0.1:7379" }
             - { name: LOCKGATE_UPSTREAM, value: "redis://redis.example:6379" }
             # The default exceeds this container's memory limit.
             - { name: LOCKGATE_FAILOVER__MEMORY, value: 64mb }
