@@ -1,6 +1,7 @@
 //! The deployment files in `configs/`. Each is validated by its own tool's checker, and then tested in use.
 
 mod dashboards;
+mod deployments;
 mod node_alerts;
 
 use lockgate_testkit::{Admin, Certificates, Lockgate, RedisServer, eventually, tools};
