@@ -34,6 +34,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 30
+      # The server waits for each lookup. A Sentinel that a lost packet holds up for 2 s starts no failover for the next 30 s.
+      dnsConfig: { options: [{ name: timeout, value: "1" }] }
       securityContext:
         runAsNonRoot: true
         runAsUser: 999
