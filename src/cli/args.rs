@@ -123,9 +123,8 @@ pub(super) enum CliCommand {
         /// Go through this Lockgate instead of the upstream; repeat it or use commas for several nodes
         #[arg(long, global = true, value_name = "URL", display_order = 50)]
         connect: Vec<String>,
-        /// CA certificates for a rediss:// URL in --connect [default: the system trust store]
-        #[arg(long = "connect-ca", global = true, value_name = "FILE", display_order = 50)]
-        ca: Option<PathBuf>,
+        #[command(flatten)]
+        tls: ConnectTlsArgs,
         #[command(subcommand)]
         command: LocksCommand,
     },
@@ -216,9 +215,22 @@ pub(super) struct ConnectArgs {
     /// The Lockgate to connect to; repeat it or use commas for several nodes [env: LOCKGATE_CONNECT] [default: the listen address]
     #[arg(long, value_name = "URL")]
     pub connect: Vec<String>,
+    #[command(flatten)]
+    pub tls: ConnectTlsArgs,
+}
+
+/// The certificates for a rediss:// URL in --connect.
+#[derive(Args, Clone)]
+pub(super) struct ConnectTlsArgs {
     /// CA certificates for a rediss:// URL [default: the system trust store]
-    #[arg(long = "connect-ca", value_name = "FILE")]
-    pub ca: Option<PathBuf>,
+    #[arg(long = "connect-ca", global = true, value_name = "FILE", display_order = 50)]
+    pub connect_ca: Option<PathBuf>,
+    /// The client certificate for a rediss:// URL
+    #[arg(long, global = true, value_name = "FILE", display_order = 50, requires = "connect_key")]
+    pub connect_cert: Option<PathBuf>,
+    /// The private key of --connect-cert
+    #[arg(long, global = true, value_name = "FILE", display_order = 50, requires = "connect_cert")]
+    pub connect_key: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use super::args::ConnectArgs;
+use super::args::{ConnectArgs, ConnectTlsArgs};
 use super::client::ServerTarget;
 use super::client::race::Race;
 use super::output::{CliResult, fail, load_config, usage_error};
@@ -30,7 +30,8 @@ pub(super) fn resolve_nodes(sources: &ConfigSources, connect: &ConnectArgs) -> C
         [] => vec![Endpoint::from_address(wildcard_to_loopback(load_config(sources)?.config.listen))],
         urls => parse_node_list(urls).map_err(|error| usage_error(&error.to_string()))?,
     };
-    let settings = UpstreamTlsConfig { ca: connect.ca.clone(), ..UpstreamTlsConfig::default() };
+    let ConnectTlsArgs { connect_ca: ca, connect_cert: cert, connect_key: key } = connect.tls.clone();
+    let settings = UpstreamTlsConfig { ca, cert, key, ..UpstreamTlsConfig::default() };
     let uses_tls = endpoints.iter().any(|endpoint| endpoint.is_tls);
     let tls = uses_tls.then(|| ClientTls::load(&settings)).transpose().map_err(fail)?;
     let to_target = |endpoint: Endpoint| ServerTarget { tls: tls.clone().filter(|_| endpoint.is_tls), endpoint };

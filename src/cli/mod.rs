@@ -80,8 +80,8 @@ fn run_subcommand(command: CliCommand, sources: &ConfigSources) -> CliResult {
         }
         CliCommand::Top { every, json, connect } => top::run_top_command(&resolve(&connect)?, every, json),
         CliCommand::Status { json, connect } => status::print_status(&select(&connect)?, json),
-        CliCommand::Locks { connect, ca, command } => {
-            locks::run_locks_command(sources, &ConnectArgs { connect, ca }, &command)
+        CliCommand::Locks { connect, tls, command } => {
+            locks::run_locks_command(sources, &ConnectArgs { connect, tls }, &command)
         }
         CliCommand::Completions { shell } => {
             let mut script = Vec::new();

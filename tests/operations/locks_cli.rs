@@ -102,6 +102,15 @@ fn import_reads_a_file() {
 }
 
 #[test]
+fn an_endless_line_ends_an_import_and_the_check_of_an_audit_log() {
+    let audit = Command::new(env!("CARGO_BIN_EXE_lockgate")).args(["audit", "verify", "/dev/zero"]).output().unwrap();
+    for output in [locks(&Fixture::new(), &["import", "/dev/zero"], b""), audit] {
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(text(&output.stderr).contains("line 1 is longer than"), "{output:?}");
+    }
+}
+
+#[test]
 fn force_gives_the_lock_to_the_next_waiter() {
     let fixture = Fixture::new();
     let (mut ann, mut bob) = (fixture.client(), fixture.client());

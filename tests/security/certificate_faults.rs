@@ -86,6 +86,23 @@ fn a_lack_of_trust_on_either_side_is_explained() {
 }
 
 #[test]
+fn a_command_is_told_how_to_send_a_client_certificate_and_can() {
+    let (server, certificates) = (RedisServer::start(), Certificates::make(&["app"]));
+    let lockgate = Lockgate::for_server_with(&server, &certificates.tls_table("client_ca = '{folder}/ca.crt'"));
+    let url = format!("rediss://localhost:{}", lockgate.tls_addr().port());
+    let [ca, cert, key] = ["ca.crt", "app.crt", "app.key"].map(|name| certificates.path(name).display().to_string());
+    let connect = ["--connect", &url, "--connect-ca", &ca];
+    assert!(failure_of(&[&["status"], &connect[..]].concat()).contains("--connect-cert"));
+    for (before, after) in [(&["status"][..], &[][..]), (&["locks", "list"], &[]), (&["exec", "job"], &["--", "true"])]
+    {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_lockgate"));
+        command.args(before).args(connect).args(["--connect-cert", &cert, "--connect-key", &key]).args(after);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{before:?}: {output:?}");
+    }
+}
+
+#[test]
 fn a_clients_unusable_certificate_is_explained_in_the_log() {
     let (server, certificates) = (RedisServer::start(), Certificates::make(&[]));
     issue(&certificates, "", "-days 1");

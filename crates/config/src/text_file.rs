@@ -8,6 +8,8 @@ use lockgate_core::text::{convert_cr_line_endings, strip_bom};
 
 /// Size limit for UTF-16 input, which is converted in memory rather than streamed.
 const UTF16_MAX_BYTES: u64 = 1 << 30;
+/// An exported lock can have a key, an owner and a `META` of a megabyte each, and JSON can need six bytes for one.
+const LINE_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum TextFileError {
@@ -80,6 +82,26 @@ pub fn utf8_reader<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead 
         Ok(text) if odd_byte.is_empty() => Ok(Box::new(Cursor::new(strip_bom(text.as_bytes()).to_vec()))),
         _ => Err(encoding_error("incomplete or invalid UTF-16")),
     }
+}
+
+/// Splits `input` at line feeds. A line of over [`LINE_BYTES_MAX`] is an error, after which there is no further item.
+pub fn split_lines(mut input: impl BufRead) -> impl Iterator<Item = io::Result<Vec<u8>>> {
+    let mut numbers = Some(1u64..);
+    std::iter::from_fn(move || {
+        let (number, mut line) = (numbers.as_mut()?.next()?, Vec::new());
+        match input.by_ref().take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut line) {
+            Ok(0) => None,
+            Ok(_) if line.pop_if(|last| *last == b'\n').is_some() || line.len() as u64 <= LINE_BYTES_MAX => {
+                Some(Ok(line))
+            }
+            failure => {
+                numbers = None;
+                let message =
+                    format!("line {number} is longer than {} MB; is this a file of JSON lines?", LINE_BYTES_MAX >> 20);
+                Some(Err(failure.err().unwrap_or_else(|| io::Error::new(io::ErrorKind::InvalidData, message))))
+            }
+        }
+    })
 }
 
 fn encoding_error(encoding: &str) -> io::Error {

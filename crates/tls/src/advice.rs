@@ -156,7 +156,7 @@ fn explain_alert(alert: AlertDescription, peer: Side) -> Option<&'static str> {
     Some(match alert {
         AlertDescription::CertificateRequired => {
             "requires a client certificate; for the upstream set upstream_tls.cert and upstream_tls.key, and for \
-             --connect use the node's listener without TLS"
+             --connect give --connect-cert and --connect-key"
         }
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
             "does not trust Lockgate's certificate; give it the CA, and put the intermediates into the certificate's file"

@@ -10,7 +10,7 @@ use super::record::{LockKind, LockRecord};
 use crate::cli::output::{CliResult, EXIT_FAILURE, fail};
 use crate::cli::table::now_ms;
 use crate::cli::upstream::{MasterConnections, block_on};
-use lockgate_config::text_file;
+use lockgate_config::{Config, text_file};
 use lockgate_core::domain::{LockKey, OwnerId};
 use lockgate_core::text;
 use lockgate_store::Store;
@@ -20,11 +20,16 @@ use lockgate_store::unlisted::announce_import;
 use lockgate_telemetry::log::print_error;
 
 /// Reads the lines that `export` writes, from `file` or else from standard input. Existing keys are skipped.
-pub(super) fn import_locks(file: Option<&Path>, masters: &MasterConnections, is_cluster: bool) -> CliResult {
+pub(super) fn import_locks(
+    file: Option<&Path>,
+    masters: &MasterConnections,
+    is_cluster: bool,
+    config: &Config,
+) -> CliResult {
     let store = masters.lock_store(is_cluster).map_err(fail)?;
     let (mut written, mut skipped, mut failed_count) = (0, 0, 0);
     let (mut longest_native_lease_ms, mut is_announced) = (None, true);
-    for (at, line) in open_input(file)?.split(b'\n').enumerate() {
+    for (at, line) in text_file::split_lines(open_input(file)?).enumerate() {
         let line = match line.as_deref().map(|line| text::strip_bom(line).trim_ascii()) {
             Ok([] | [b'#', ..] | [b'/', b'/', ..]) => continue,
             Ok(line) => str::from_utf8(line),
@@ -33,6 +38,7 @@ pub(super) fn import_locks(file: Option<&Path>, masters: &MasterConnections, is_
         let line = line
             .map_err(|_| "is not UTF-8; save the file as UTF-8, and write other bytes as {\"base64\": …}".to_owned());
         let import = |record: LockRecord| {
+            record.check_limits(&config.limits, now_ms())?;
             let outcome = import_record(&store, masters, &record)?;
             if matches!((&outcome, &record.kind), (ImportOutcome::Written(_), LockKind::Fenced { .. })) {
                 longest_native_lease_ms = longest_native_lease_ms.max(record.ttl_ms);
@@ -82,7 +88,7 @@ fn import_record(store: &Store, masters: &MasterConnections, record: &LockRecord
     let import = match &record.kind {
         LockKind::SetNx => ImportedLock::Plain { value: owner, lease_ms: record.ttl_ms },
         LockKind::Fenced { fence, level, acquired_at_ms, meta, mode } => {
-            OwnerId::new(owner).ok_or("has an invalid owner: too long, or contains the byte 0x1F")?;
+            OwnerId::new(owner).ok_or("has an owner with the byte 0x1F")?;
             let acquired_at_ms = acquired_at_ms.unwrap_or_else(now_ms);
             let lease_ms = record.ttl_ms.unwrap_or_default();
             ImportedLock::Fenced { owner, fence: *fence, level: *level, mode: *mode, acquired_at_ms, meta, lease_ms }

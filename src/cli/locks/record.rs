@@ -3,10 +3,15 @@
 use base64::Engine;
 use serde_json::{Map, Value, json};
 
+use lockgate_config::LimitsConfig;
 use lockgate_core::domain::{Fence, PriorityLevel};
 use lockgate_core::mode::{LIMIT_MAX, LockMode};
 use lockgate_core::value::{LockValue, MAX_FENCE};
 use lockgate_telemetry::events::bytes_to_json;
+
+/// A lease this close to the current Unix time in milliseconds, or in seconds, is taken for a point in time: ten years, and a month.
+const END_TIME_MARGIN_MS: u64 = 315_360_000_000;
+const END_TIME_MARGIN_S: u64 = 2_592_000;
 
 /// A lock that was read from the upstream or is to be imported.
 #[derive(Debug, PartialEq)]
@@ -66,6 +71,35 @@ impl LockRecord {
 
     pub(super) fn mode(&self) -> LockMode {
         if let LockKind::Fenced { mode, .. } = self.kind { mode } else { LockMode::EXCLUSIVE }
+    }
+
+    /// Refuses a lock that a node could not list or release, and a lease that is evidently a point in time.
+    pub(super) fn check_limits(&self, limits: &LimitsConfig, now_ms: u64) -> Result<(), String> {
+        let is_near = |ttl_ms: u64, now: u64, margin: u64| ttl_ms.abs_diff(now) <= margin;
+        let is_end_time = |ttl_ms: u64| match self.kind {
+            LockKind::SetNx => is_near(ttl_ms, now_ms, END_TIME_MARGIN_MS),
+            // An export always has the fence, and its lease can have any length.
+            LockKind::Fenced { fence: None, .. } if is_near(ttl_ms, now_ms / 1000, END_TIME_MARGIN_S) => true,
+            LockKind::Fenced { .. } => ttl_ms >= now_ms.saturating_sub(END_TIME_MARGIN_MS),
+        };
+        if let Some(ttl_ms) = self.ttl_ms.filter(|ttl_ms| is_end_time(*ttl_ms)) {
+            return Err(format!(
+                "has a ttl_ms of {ttl_ms}, which looks like an end time; give the milliseconds that are left"
+            ));
+        }
+        let LockKind::Fenced { meta, acquired_at_ms, .. } = &self.kind else { return Ok(()) };
+        if acquired_at_ms.is_some_and(|at_ms| at_ms > now_ms + END_TIME_MARGIN_MS) {
+            return Err("has an acquired_at that is far in the future; give it in Unix milliseconds".into());
+        }
+        for (name, len, limit) in [("owner", self.owner.len(), limits.owner), ("meta", meta.len(), limits.meta)] {
+            if len > limit.0 {
+                return Err(format!(
+                    "has {len} bytes in its {name}, and limits.{name} allows {}; shorten it, or raise that setting here and on the nodes",
+                    limit.0
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Parses one line of an import file. If `fence` is absent, the import assigns one; `"fence": null` means a plain `SET NX` lock.
@@ -181,6 +215,33 @@ mod tests {
             mode: LockMode::EXCLUSIVE,
         };
         assert_eq!(read, Ok(LockRecord { key: b"k".into(), owner: b"w1".into(), ttl_ms: Some(60_000), kind }));
+    }
+
+    #[test]
+    fn an_end_time_is_no_lease_and_a_node_must_accept_the_owner() {
+        let check = |fields: &str| {
+            let record = LockRecord::from_json(&format!(r#"{{"key": "k", "owner": "ann", {fields}}}"#)).unwrap();
+            record.check_limits(&lockgate_config::Config::default().limits, 1_800_000_000_000)
+        };
+        let long = "x".repeat(5000);
+        for (fields, reason) in [
+            (r#""ttl_ms": 1800000060000"#, "end time"),
+            (r#""ttl_ms": 1800000060000, "fence": null"#, "end time"),
+            (r#""ttl_ms": 1800000060000000"#, "end time"),
+            (r#""ttl_ms": 1800000060"#, "end time"),
+            (r#""ttl_ms": 1, "acquired_at": 1800000000000000"#, "acquired_at"),
+            (&format!(r#""ttl_ms": 1, "owner": "{long}""#), "limits.owner"),
+            (&format!(r#""ttl_ms": 1, "meta": "{long}""#), "limits.meta"),
+        ] {
+            assert!(check(fields).is_err_and(|error| error.contains(reason)), "{fields}");
+        }
+        for fields in [
+            r#""ttl_ms": 1800000060, "fence": 7"#,
+            r#""ttl_ms": 86400000"#,
+            r#""ttl_ms": 3153600000000, "fence": null"#,
+        ] {
+            assert_eq!(check(fields), Ok(()), "{fields}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Verifies the hash chain of an audit log.
 
 use std::fs::File;
-use std::io::{self, BufRead};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::chain::{GENESIS_HASH, HashChainLink, is_audit_record_prefix};
@@ -48,7 +48,7 @@ pub fn verify_audit_chain(paths: &[PathBuf]) -> Result<AuditChainStatus, (PathBu
 /// copied through Windows still verifies.
 fn read_lines(path: &Path) -> io::Result<impl Iterator<Item = io::Result<(u64, Vec<u8>)>>> {
     let lines = (1..)
-        .zip(text_file::utf8_reader(File::open(path)?)?.split(b'\n'))
+        .zip(text_file::split_lines(text_file::utf8_reader(File::open(path)?)?))
         .map(|(number, line)| Ok((number, text::strip_bom(&line?).trim_ascii().to_vec())));
     Ok(lines.filter(|line| !matches!(line, Ok((_, line)) if line.is_empty())))
 }
