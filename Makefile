@@ -52,10 +52,13 @@ test-extra: ## Run only what test-all adds
 	@scripts/setup-extra-tests.sh
 	tests/run --extra
 
+RELEASED_CLIENTS_TEST = scripts/setup-extra-tests.sh && $(CARGO) test --locked --workspace --profile suite --test upstream -- --ignored work_with_a_release
+
 test-release: ## Build the released commits and run each beside today's build
 	@scripts/setup-tests.sh
 	@scripts/build-released.sh target/released
 	$(CARGO) test --locked --workspace --profile suite --test release -- --include-ignored --skip record_fixtures
+	$(RELEASED_CLIENTS_TEST)
 
 # The module of the latest release in the release test.
 LATEST_RELEASE = $(shell sed -nE 's/^release!.([a-z0-9_]+),.*/\1/p' tests/release/main.rs | tail -n 1)
@@ -64,6 +67,7 @@ test-latest-release: ## Build only the latest released commit, and run the tests
 	@scripts/setup-tests.sh
 	@scripts/build-released.sh target/released $(LATEST_RELEASE)
 	$(CARGO) test --locked --workspace --profile suite --test release -- --ignored --skip record_fixtures $(LATEST_RELEASE)::
+	$(RELEASED_CLIENTS_TEST)
 
 test-kubernetes: ## Run the manifests and the chart on kubectl's cluster; IMAGE and BACKUP_IMAGE name the images
 	@scripts/setup-kubernetes-test.sh

@@ -9,6 +9,9 @@ scripts/setup-tests.sh
 # A browser for the dashboard.
 have chromium || apt_install chromium fonts-dejavu-core
 
+# The load balancer of the client tests.
+have haproxy || apt_install haproxy
+
 # The model checker for tests/model.
 have spin || apt_install spin
 

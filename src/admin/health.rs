@@ -10,7 +10,7 @@ use super::stats::pool_stats;
 use lockgate_health::webhook::reason_json;
 use lockgate_health::{HealthReport, HealthStatus};
 
-/// The readiness probe: responds with 200 if Lockgate can grant locks, and otherwise with 503 and the reason.
+/// The readiness probe: responds with 200 if this node should get connections, and otherwise with 503 and the reason.
 pub(super) async fn readyz(State(admin): State<SharedState>) -> Result<&'static str, (StatusCode, String)> {
     let readiness = if admin.proxy.is_draining() { Err("shutting down".to_owned()) } else { admin.readiness().await };
     readiness.map(|()| "ready\n").map_err(|reason| (StatusCode::SERVICE_UNAVAILABLE, reason + "\n"))

@@ -40,12 +40,15 @@ const UPSTREAM_HEALTH_GAUGES: [GaugeSpec<HealthReport, Option<f64>>; 5] = [
     }),
 ];
 
-const REDIS_INFO_GAUGES: [GaugeSpec<ServerInfo, u64>; 7] = [
+const REDIS_INFO_GAUGES: [GaugeSpec<ServerInfo, u64>; 8] = [
     ("upstream_memory_used_bytes", "Memory used by the master", |info| info.memory_used_bytes),
     ("upstream_memory_max_bytes", "The master's maxmemory; 0 means no limit", |info| info.memory_max_bytes),
     ("upstream_clients_connected", "Clients connected to the master", |info| info.clients),
     ("upstream_clients_max", "The master's maxclients", |info| info.max_clients),
     ("upstream_replicas_connected", "Replicas connected to the master", |info| info.replicas),
+    ("upstream_min_replicas_ok", "0 if no replica counts for min-replicas-to-write", |info| {
+        (!info.lacks_write_replicas()).into()
+    }),
     ("upstream_append_only_file_ok", "0 if the last append-only file write failed", |info| info.aof_write_ok.into()),
     ("upstream_snapshot_ok", "0 if the last snapshot failed", |info| info.last_snapshot_ok.into()),
 ];

@@ -24,6 +24,7 @@ use lockgate_upstream::router::Router;
 
 /// The readiness probe fails if a request to the upstream takes longer than this.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
+const GRANT_TEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 tokio::task_local! {
     /// The client ID of the HTTP connection that the current task serves.
@@ -67,14 +68,14 @@ impl AdminState {
         lock_service.events().emit_audit_event(&AuditEvent::AuthFailed, &current_client(), lock_service.unix_ms());
     }
 
-    /// Whether the upstream can grant locks, or why not.
+    /// Whether this node should get connections, or why not.
     pub async fn readiness(&self) -> Result<(), String> {
         self.reachability().await?;
         let lock_service = self.proxy.lock_service().clone();
         let try_grant = async move |router: Rc<Router>| {
             let health = lock_service.upstream_health();
-            let failure = tokio::time::timeout(READINESS_TIMEOUT, health.grant_failure(&router)).await;
-            failure.unwrap_or_else(|_| Some("a lock is not granted in time".to_owned()))
+            // Writes are paused or a recovery is under way if this takes long, and reads are served meanwhile.
+            tokio::time::timeout(GRANT_TEST_TIMEOUT, health.grant_failure(&router)).await.ok().flatten()
         };
         let failure = self.run_on_admin_thread(try_grant).await.ok_or("the test of a lock did not finish")?;
         failure.map_or(Ok(()), Err)
@@ -84,7 +85,12 @@ impl AdminState {
         let health = self.proxy.lock_service().upstream_health();
         if health.has_several_masters() {
             let report = health.fresh_health_report().await;
-            let cause = report.reasons.into_iter().next().filter(|_| report.status == HealthStatus::Down);
+            // The masters of a quorum still serve data while they refuse locks or have no vote.
+            let answering = report.master_reports.iter().filter(|(_, master)| master.status != HealthStatus::Down);
+            let lacks_only_votes = 2 * answering.count() > report.master_reports.len()
+                && report.reasons.first().is_some_and(|cause| matches!(cause.code, "away" | "restart_guard"));
+            let is_down = report.status == HealthStatus::Down && !lacks_only_votes;
+            let cause = report.reasons.into_iter().next().filter(|_| is_down);
             return cause.map_or(Ok(()), |cause| Err(cause.message));
         }
         let is_reachable = self.run_on_admin_thread(ping_upstream).await == Some(true);
@@ -120,9 +126,14 @@ fn current_client() -> EventClient {
     EventClient::new(CLIENT_ID.get(), b"(admin)")
 }
 
+/// A server that cannot save refuses `PING`, although it serves reads.
+fn is_serving(ping_reply: &[u8]) -> bool {
+    ping_reply == b"+PONG\r\n" || ping_reply.starts_with(b"-MISCONF")
+}
+
 async fn ping_upstream(router: Rc<Router>) -> bool {
     let ping = router.service_caller(router.default_db()).call(b"*1\r\n$4\r\nPING\r\n".to_vec());
-    matches!(tokio::time::timeout(READINESS_TIMEOUT, ping).await, Ok(Ok(reply)) if reply == b"+PONG\r\n")
+    matches!(tokio::time::timeout(READINESS_TIMEOUT, ping).await, Ok(Ok(reply)) if is_serving(&reply))
 }
 
 pub(super) type SharedState = Arc<AdminState>;

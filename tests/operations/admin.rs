@@ -39,6 +39,32 @@ fn probes_report_liveness_and_readiness() {
 }
 
 #[test]
+fn a_node_stays_ready_while_its_upstream_refuses_writes_and_health_says_why() {
+    let (server, _lockgate, admin) = start_with_admin("[health]\ncheck_interval = '100ms'\n");
+    let mut direct = server.side_wire();
+    // The snapshot cannot replace a folder.
+    let folder = direct.run("CONFIG GET dir").items()[1].text();
+    std::fs::create_dir(format!("{folder}/{}", direct.run("CONFIG GET dbfilename").items()[1].text())).unwrap();
+    for (damage, refusal, code, repair) in [
+        (&["CONFIG SET maxmemory 1"][..], "OOM", "memory", "CONFIG SET maxmemory 0"),
+        (&["CONFIG SET min-replicas-to-write 1"], "NOREPLICAS", "min_replicas", "CONFIG SET min-replicas-to-write 0"),
+        (&["CONFIG SET save \"3600 1\"", "BGSAVE"], "MISCONF", "snapshot", "CONFIG SET stop-writes-on-bgsave-error no"),
+    ] {
+        for line in damage {
+            direct.send(format!("{line}\r\n").as_bytes());
+            direct.reply();
+        }
+        eventually(refusal, || direct.run("SET k v").is_error(refusal).then_some(()));
+        eventually(code, || {
+            let health = admin.get("/api/health");
+            (health["status"] == "degraded" && health["reasons"].to_string().contains(code)).then_some(())
+        });
+        assert_eq!(admin.ask("GET", "/readyz").status, 200, "{refusal}");
+        direct.run(repair);
+    }
+}
+
+#[test]
 fn readyz_reports_an_unusable_upstream() {
     let master = RedisServer::start();
     let of_master = format!("127.0.0.1 {}", master.port());

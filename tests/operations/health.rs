@@ -328,11 +328,11 @@ fn a_quorum_is_scored_by_master_and_is_ready_with_any_majority() {
     assert!(ready.status == 503 && ready.body.contains("only 1 of 3"), "{}", ready.body);
     masters[0].restart();
     eventually("the restarted master does not count yet", || {
-        let ready = admin.ask("GET", "/readyz");
-        (ready.status == 503 && ready.body.contains("restarted")).then_some(())
+        let health = admin.ask("GET", "/api/health");
+        (health.status == 503 && health.body.contains("restarted")).then_some(())
     });
     masters[1].wire().run("REPLICAOF NO ONE");
-    eventually("it is ready again", || (admin.ask("GET", "/readyz").status == 200).then_some(()));
+    eventually("it is up again", || (admin.ask("GET", "/api/health").status == 200).then_some(()));
 }
 
 #[test]

@@ -1,30 +1,50 @@
-//! The most used Java and Go clients, with their default settings, in each of their modes and against each upstream.
+//! The most used clients, with their default settings, in each of their modes and against each upstream.
 
 mod application;
 mod atlantis;
+pub mod deployment;
 mod docs;
 pub mod driver;
+mod releases;
 mod run;
 mod table;
 
 /// These need Java or Go, so only `make test-all` runs them.
 mod other_languages {
+    use super::deployment::Entry;
+    use super::releases::check_releases;
     use super::run::check_clients;
     use crate::reclaim::upstream::Topology;
 
     #[test]
-    fn java_and_go_clients_work_in_front_of_one_redis() {
-        check_clients(Topology::Single);
+    fn clients_work_in_front_of_one_redis() {
+        check_clients(Topology::Single, Entry::Direct);
     }
 
     #[test]
-    fn java_and_go_clients_work_in_front_of_sentinel() {
-        check_clients(Topology::Sentinel);
+    fn clients_work_in_front_of_sentinel() {
+        check_clients(Topology::Sentinel, Entry::Direct);
     }
 
     #[test]
-    fn java_and_go_clients_work_in_front_of_a_cluster() {
-        check_clients(Topology::Cluster);
+    fn clients_work_in_front_of_a_cluster() {
+        check_clients(Topology::Cluster, Entry::Direct);
+    }
+
+    #[test]
+    fn clients_work_behind_one_address_in_front_of_one_redis() {
+        check_clients(Topology::Single, Entry::Balancer);
+    }
+
+    #[test]
+    fn clients_work_behind_one_address_in_front_of_a_cluster() {
+        check_clients(Topology::Cluster, Entry::Balancer);
+    }
+
+    #[test]
+    #[ignore = "needs the released binaries: make test-release"]
+    fn clients_that_work_with_a_release_still_do() {
+        [Topology::Single, Topology::Cluster].into_iter().for_each(check_releases);
     }
 
     #[test]

@@ -126,6 +126,9 @@ fn stop_node_under_clients(server: &RedisServer, staying: &Lockgate) -> Option<(
     pooled.run("CLIENT SETINFO LIB-NAME go-redis(,go1.24)");
     staying.wire().run("DEL foo");
     eventually("the nodes have met", || (routed.run("CLUSTER SLOTS").items().len() == 2).then_some(()));
+    let mut of_same_client = stopping.wire();
+    of_same_client.run("CLIENT SETINFO LIB-NAME go-redis(,go1.24)");
+    of_same_client.run("CLUSTER SLOTS");
     let mut elsewhere = staying.wire();
     eventually("the staying node has met the other", || {
         (elsewhere.run("CLUSTER SLOTS").items().len() == 2).then_some(())

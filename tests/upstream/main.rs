@@ -11,6 +11,7 @@ mod cluster;
 mod cluster_clients;
 mod lost_links;
 mod managed;
+mod one_address;
 mod outages;
 mod quorum;
 mod reclaim;

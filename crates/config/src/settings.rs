@@ -189,6 +189,8 @@ settings! {
         announce_tls: Option<String> = None;
         /// Master name reported to Sentinel clients; empty uses the name in the upstream URL, or mymaster.
         master_name: Option<String> = None;
+        /// Give rueidis and valkey-go a slot map even if the upstream is no cluster, as they need with several addresses.
+        always_slot_map: bool = false;
     }
 }
 

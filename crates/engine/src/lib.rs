@@ -61,7 +61,7 @@ pub use health::{UpstreamHealth, exchange_http};
 pub use wait_queues::failpoint;
 
 pub use lockgate_telemetry::events::EventClient;
-pub use peers::{DirectoryEntry, DiscoveryState, Membership, PeerConfigSync, signing};
+pub use peers::{DirectoryEntry, DiscoveryClients, DiscoveryState, Membership, PeerConfigSync, signing};
 pub use query::QueueLengths;
 pub use quorum::QuorumWrites;
 

@@ -187,6 +187,10 @@ fn add_server_info_reasons(
             add_reason("evicts", 10, message);
         }
     }
+    if details.lacks_write_replicas() {
+        let message = "the upstream refuses writes (NOREPLICAS): no replica counts for min-replicas-to-write";
+        add_reason("min_replicas", 40, message.to_owned());
+    }
     if *replicas < max_replicas_seen {
         add_reason("replicas", 15, format!("{replicas} of {max_replicas_seen} replicas are connected"));
     }
@@ -200,7 +204,11 @@ fn add_server_info_reasons(
         add_reason("append_only_file", 25, message.to_owned());
     }
     if !details.last_snapshot_ok {
-        add_reason("snapshot", 15, "the upstream's last snapshot failed (rdb_last_bgsave_status)".to_owned());
+        add_reason(
+            "snapshot",
+            25,
+            "the upstream's last snapshot failed, after which it refuses writes by default (MISCONF)".to_owned(),
+        );
     }
     if *max_clients > 0 && clients * 10 >= max_clients * 9 {
         add_reason("clients", 15, format!("{clients} of {max_clients} clients are connected upstream (maxclients)"));

@@ -17,6 +17,8 @@ pub struct ServerInfo {
     pub replicas: u64,
     /// Connected replicas that are lagging or still synchronizing.
     pub(crate) replicas_behind: u64,
+    /// The replicas that count for `min-replicas-to-write`; `None` if that is not set.
+    pub(crate) good_replicas: Option<u64>,
     pub(crate) is_loading: bool,
     /// The last snapshot succeeded, or none was attempted.
     pub last_snapshot_ok: bool,
@@ -46,6 +48,7 @@ impl ServerInfo {
                 "connected_slaves" => parsed.replicas = number(),
                 _ if is_rdb_backup_client(name, value) => backups += 1,
                 _ if is_replica_behind(name, value) => parsed.replicas_behind += 1,
+                "min_slaves_good_slaves" => parsed.good_replicas = Some(number()),
                 "loading" => parsed.is_loading = value == "1",
                 "rdb_last_bgsave_status" => parsed.last_snapshot_ok = value == "ok",
                 "rdb_changes_since_last_save" => parsed.unsaved_changes = number(),
@@ -61,6 +64,11 @@ impl ServerInfo {
             parsed.name_and_version = format!("{product} {version}");
         }
         parsed
+    }
+
+    /// Whether `min-replicas-to-write` is set and no replica counts for it.
+    pub fn lacks_write_replicas(&self) -> bool {
+        self.role == "master" && self.good_replicas == Some(0)
     }
 
     /// The state of the append-only file: `ok`, `failing` or `off`.

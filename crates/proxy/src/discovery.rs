@@ -4,42 +4,14 @@
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv6Addr};
 
+use crate::topology_reader::TopologyReader;
 use lockgate_config::url::Address;
 use lockgate_engine::DirectoryEntry;
 use lockgate_resp::commands::replication::{AdvertisedAddress, AdvertisedNode, ReplicationView};
+use lockgate_upstream::cluster::announced::AnnouncedNode;
 
 const MASTER_NAMES_MAX: usize = 64;
 const MASTER_NAME_BYTES_MAX: usize = 256;
-
-/// How a client library reads the topology, if it differs from the others.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum TopologyReader {
-    #[default]
-    Other,
-    /// Lettuce tells nodes apart by their addresses as text, and its older versions subscribe to the pattern `*` on a Sentinel.
-    Lettuce,
-    /// StackExchange.Redis and Valkey GLIDE refuse to write to a server that calls itself a replica, even if they know no other.
-    NeedsMasterRole,
-    /// go-redis reads the slot map again after `MOVED` or `READONLY`, and otherwise once a minute.
-    GoRedis,
-    /// rueidis and its fork valkey-go take any server that has a slot map for a cluster.
-    Rueidis,
-}
-
-impl TopologyReader {
-    /// `name` is the value of `CLIENT SETINFO LIB-NAME`.
-    pub fn of_library(name: &[u8]) -> Self {
-        match name {
-            _ if name.starts_with(b"Lettuce") => TopologyReader::Lettuce,
-            _ if name.starts_with(b"SE.Redis") || name.starts_with(b"Glide") => TopologyReader::NeedsMasterRole,
-            _ if name.starts_with(b"go-redis") => TopologyReader::GoRedis,
-            _ if name.starts_with(b"rueidis") || name == b"valkey" || name.starts_with(b"valkey(") => {
-                TopologyReader::Rueidis
-            }
-            _ => TopologyReader::Other,
-        }
-    }
-}
 
 /// How one client reaches this node.
 pub struct ClientRoute {
@@ -73,6 +45,34 @@ impl ClientRoute {
         ReplicationView { own_address: self.own_address.clone(), master, replicas, lists_all_replicas: is_lettuce }
     }
 
+    /// The nodes that share the slots, sorted by ID: those that are not about to stop, or else all. Nodes behind one address count as one,
+    /// so that no client is sent to the address that it is using.
+    pub fn slot_owners(&self, directory: &[DirectoryEntry]) -> Vec<AnnouncedNode> {
+        let nodes: Vec<_> = directory.iter().filter_map(|node| Some((node, self.address_of(node)?))).collect();
+        let has_staying_node = nodes.iter().any(|(node, _)| !node.state.is_leaving);
+        let owners = nodes.iter().filter(|(node, _)| !(has_staying_node && node.state.is_leaving));
+        let announce = |(node, address): &(&DirectoryEntry, AdvertisedAddress)| {
+            let text = format!("{}:{}", address.host, address.port);
+            // Whichever of them answers, the client has to see the same ID.
+            let is_shared = nodes.iter().filter(|(_, other)| other == address).count() > 1;
+            AnnouncedNode::parse(if is_shared { &text } else { &node.id }, &text, *address == self.own_address)
+        };
+        let mut owners: Vec<_> = owners.filter_map(announce).collect();
+        owners.sort();
+        owners.dedup();
+        owners
+    }
+
+    /// The route of any client, for a reply that is built where the client is not known. Without an address of its own, the node gives an
+    /// empty host, which stands for the one that the client has used.
+    pub fn of_any_client(local_address: &str) -> Option<ClientRoute> {
+        let mut own_address = parse_address(local_address)?;
+        if own_address.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
+            own_address.host.clear();
+        }
+        Some(ClientRoute { own_address, is_announced: true, is_tls: false, reader: TopologyReader::Other })
+    }
+
     /// The address at which the client reaches `node`; `None` if it is unknown.
     pub fn address_of(&self, node: &DirectoryEntry) -> Option<AdvertisedAddress> {
         if node.is_local {
@@ -96,7 +96,7 @@ impl ClientRoute {
     }
 
     /// The address that `node` announces for clients like this one, whether or not they can reach it.
-    pub fn listed_address(&self, node: &DirectoryEntry) -> Option<AdvertisedAddress> {
+    fn listed_address(&self, node: &DirectoryEntry) -> Option<AdvertisedAddress> {
         parse_address(if self.is_tls { &node.tls_address } else { &node.address })
     }
 
@@ -196,6 +196,23 @@ mod tests {
             "192.0.2.1:6379",
             "through a load balancer"
         );
+    }
+
+    /// The slot owners that the first of `nodes`, which is about to stop, names to a client that has used `used`.
+    fn slot_owners(nodes: [&str; 2], used: &str, is_announced: bool) -> Vec<AnnouncedNode> {
+        let mut directory =
+            nodes.map(|address| DirectoryEntry { address: address.into(), ..DirectoryEntry::default() });
+        (directory[0].id, directory[0].is_local, directory[0].state.is_leaving) = ("a".into(), true, true);
+        let own_address = parse_address(used).unwrap();
+        ClientRoute { own_address, is_announced, is_tls: false, reader: TopologyReader::Other }.slot_owners(&directory)
+    }
+
+    #[test]
+    fn a_cluster_client_is_sent_only_to_another_address_that_it_can_dial() {
+        let node = |name, address, is_self| [AnnouncedNode::parse(name, address, is_self).unwrap()];
+        assert_eq!(slot_owners(["0.0.0.0:1"; 2], "10.0.0.1:1", false), node("a", "10.0.0.1:1", true));
+        assert_eq!(slot_owners(["lock:1"; 2], "lock:1", true), node("lock:1", "lock:1", true));
+        assert_eq!(slot_owners(["10.0.0.1:1", "10.0.0.2:1"], "10.0.0.1:1", true), node("", "10.0.0.2:1", false));
     }
 
     #[test]

@@ -6,35 +6,20 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::clients::ClientOrigin;
-use lockgate_engine::DirectoryEntry;
-use lockgate_upstream::cluster::announced::AnnouncedNode;
 
 /// Time that a new connection gets to send its first command before draining closes it.
 pub const NEW_CONNECTION_GRACE: Duration = Duration::from_millis(500);
 /// Time that a client gets to reconnect after a `MOVING` notification.
 const RECONNECT_GRACE: Duration = Duration::from_secs(2);
-/// How long a client keeps using the other node's address from a `MOVING` notification, in seconds. Longer than a node takes to restart.
-const MOVING_REDIRECT_TTL_S: i64 = 30;
+/// How long a client opens its connections to the node that a `MOVING` notification names, in seconds. It is short, because that node may be
+/// the next to stop, and because some client libraries cannot exit until it has passed.
+const MOVING_REDIRECT_TTL_S: i64 = 3;
 /// The TTL in `MOVING` when a new process takes over this address, in seconds. A client given no address reconnects after half the TTL.
 const MOVING_RECONNECT_TTL_S: i64 = 2;
 
 /// The pause between two prompts to one host. It is far longer than go-redis waits before it repeats a command.
 const RELOAD_PROMPT_INTERVAL: Duration = Duration::from_millis(250);
 const PROMPTED_HOSTS_MAX: usize = 16_384;
-
-/// The nodes that share the slots, sorted by ID: those that are not about to stop, or else all. `own_address` replaces this node's.
-pub fn slot_owners(directory: &[DirectoryEntry], is_tls: bool, own_address: Option<&str>) -> Vec<AnnouncedNode> {
-    let announce = |node: &DirectoryEntry| {
-        let listed = if is_tls { &node.tls_address } else { &node.address };
-        AnnouncedNode::parse(&node.id, own_address.filter(|_| node.is_local).unwrap_or(listed), node.is_local)
-    };
-    let mut owners: Vec<_> = directory.iter().filter(|node| !node.state.is_leaving).filter_map(announce).collect();
-    if owners.is_empty() {
-        owners.extend(directory.iter().filter_map(announce));
-    }
-    owners.sort();
-    owners
-}
 
 /// When a client of each host was last refused a command so that it reads the slot map again.
 #[derive(Default)]
@@ -62,6 +47,7 @@ pub struct ShutdownRedirect {
     pub announced_tls_address: Option<String>,
     /// The addresses at which the other Lockgate nodes accept clients.
     pub other_nodes: Vec<SocketAddr>,
+    pub started_at: Instant,
 }
 
 #[derive(Debug, PartialEq)]
@@ -90,20 +76,17 @@ impl ShutdownRedirect {
         let (peer, local) = (client.peer.parse::<SocketAddr>().ok()?, client.local_addr.parse::<SocketAddr>().ok()?);
         // Behind NAT or in a container, this socket's local address may be reachable only for a client on the same host.
         let is_same_host = peer.ip() == local.ip();
+        let announced = if client.is_tls { &self.announced_tls_address } else { &self.announced_address };
         let target = match self.has_successor_process {
-            true => {
-                let announced = if client.is_tls { &self.announced_tls_address } else { &self.announced_address };
-                announced.clone().or_else(|| is_same_host.then(|| local.to_string()))
-            }
+            true => announced.clone().or_else(|| is_same_host.then(|| local.to_string())),
             // Choose a node with the same port, because some clients ignore the port in a `MOVING` notification.
             false => {
                 let is_reachable = |ip: IpAddr| !ip.is_unspecified() && (!ip.is_loopback() || peer.ip().is_loopback());
-                let other =
-                    self.other_nodes.iter().find(|other| other.port() == local.port() && is_reachable(other.ip()));
-                other.map(SocketAddr::to_string)
+                let others = self.other_nodes.iter().filter(|other| other.port() == local.port() && **other != local);
+                let mut others = others.filter(|other| is_reachable(other.ip())).map(SocketAddr::to_string);
+                others.find(|other| announced.as_ref() != Some(other))
             }
         };
-        // Keep the TTL short where possible, because some client libraries cannot exit until it has passed.
         let ttl_s = if self.has_successor_process { MOVING_RECONNECT_TTL_S } else { MOVING_REDIRECT_TTL_S };
         target.map(|target| ReconnectNotification { ttl_s, address: Some(target) })
     }
@@ -120,6 +103,7 @@ mod tests {
             announced_address: None,
             announced_tls_address: None,
             other_nodes: others,
+            started_at: Instant::now(),
         }
     }
 
@@ -151,6 +135,9 @@ mod tests {
         let without_successor = drain(false, &["0.0.0.0:7379", "127.0.0.2:7379", "10.0.0.2:7380", "10.0.0.3:7379"]);
         assert_eq!(redirect_address(&without_successor, local_client).as_deref(), Some("127.0.0.2:7379"));
         assert_eq!(redirect_address(&without_successor, remote_client).as_deref(), Some("10.0.0.3:7379"));
+        let mut behind_one_address = drain(false, &["10.0.0.5:7379"]);
+        behind_one_address.announced_address = Some("10.0.0.5:7379".into());
+        assert_eq!(behind_one_address.notification_for(remote_client, true), None);
         assert_eq!(drain(false, &[]).notification_for(local_client, true), None);
         assert_eq!(drain(false, &[]).notification_for(local_client, false), None);
     }

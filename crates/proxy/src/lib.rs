@@ -8,6 +8,7 @@ mod server;
 pub mod session;
 mod settings;
 mod shared;
+mod topology_reader;
 mod users;
 mod warmup;
 mod wire;

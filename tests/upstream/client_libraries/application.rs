@@ -18,6 +18,17 @@ const PAUSE: Duration = Duration::from_millis(100);
 const HOLDER: &str = "the-token-of-the-holder";
 const RIVAL: &str = "the-token-of-the-rival";
 
+/// How the clients report a connection that was closed or refused, and what a node answers to a lock call while it closes them.
+const CONNECTION_ERRORS: &[&str] = &[
+    "connect",
+    "eof",
+    "broken pipe",
+    "socket closed",
+    "end of stream",
+    "response timeout",
+    "unavailable shutting down",
+];
+
 /// Where an application connects.
 #[derive(Clone)]
 pub struct Target {
@@ -37,7 +48,8 @@ pub struct Application {
     /// Numbers the rounds and the locks. A call that fails can leave a lock behind, so no name is used again.
     counter: AtomicU64,
     last_good_round: AtomicU64,
-    last_error: Mutex<String>,
+    /// The errors of the rounds so far.
+    errors: Mutex<Vec<String>>,
     held: Mutex<String>,
     phase: Mutex<String>,
     failure: OnceLock<String>,
@@ -54,7 +66,7 @@ impl Application {
             rival: driver.session(),
             counter: AtomicU64::new(1),
             last_good_round: AtomicU64::new(0),
-            last_error: Mutex::default(),
+            errors: Mutex::default(),
             held: Mutex::default(),
             phase: Mutex::default(),
             failure: OnceLock::new(),
@@ -143,10 +155,36 @@ impl Application {
             let round = self.next_number();
             match self.use_data(round).and_then(|()| self.use_locks(round)).and_then(|()| self.contend()) {
                 Ok(()) => self.last_good_round.store(round, Ordering::SeqCst),
-                Err(error) => *self.last_error.lock().unwrap() = error,
+                Err(error) => self.errors.lock().unwrap().push(error),
             }
             std::thread::sleep(PAUSE);
         }
+    }
+
+    pub fn forget_errors(&self) {
+        self.errors.lock().unwrap().clear();
+    }
+
+    /// Fails if a round has had an error that closing the client's connection would not have caused.
+    pub fn expect_only_connection_errors(&self) {
+        let is_of_connection =
+            |error: &String| CONNECTION_ERRORS.iter().any(|text| error.to_lowercase().contains(text));
+        let errors = std::mem::take(&mut *self.errors.lock().unwrap());
+        eprintln!("{}: {} errors, {:?}", self.prefix, errors.len(), errors.first());
+        if let Some(error) = errors.iter().find(|error| !is_of_connection(error)) {
+            self.fail(&format!("a restart has caused {error}"));
+        }
+    }
+
+    /// Connects and runs one round, up to `attempts` times.
+    pub fn try_round(&self, attempts: usize) -> Result<(), String> {
+        let attempt = || {
+            self.connect_session(&self.holder, 0)?;
+            self.connect_session(&self.rival, 1)?;
+            let round = self.next_number();
+            self.use_data(round).and_then(|()| self.use_locks(round))
+        };
+        (1..attempts).fold(attempt(), |result, _| result.or_else(|_| attempt()))
     }
 
     /// Waits until a round that begins from now on has no error.
@@ -154,7 +192,7 @@ impl Application {
         let now = self.next_number();
         self.retry(|| {
             let has_worked = self.last_good_round.load(Ordering::SeqCst) > now;
-            if has_worked { Ok(()) } else { Err(format!("no good round: {}", self.last_error.lock().unwrap())) }
+            if has_worked { Ok(()) } else { Err(format!("no good round: {:?}", self.errors.lock().unwrap().last())) }
         });
     }
 

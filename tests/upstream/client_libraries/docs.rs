@@ -1,5 +1,6 @@
 //! The docs show the outcomes that the tests expect, and the code that the drivers run.
 
+use super::deployment::Entry;
 use super::table::{Outcome, setups};
 use crate::reclaim::upstream::Topology;
 use lockgate_testkit::tools;
@@ -16,7 +17,11 @@ fn version(client: &str) -> String {
         "Lettuce" => ("java/pom.xml", "<artifactId>lettuce-core</artifactId>"),
         "Spring" => ("java/pom.xml", "<artifactId>spring-data-redis</artifactId>"),
         "go-redis" => ("go/go.mod", "go-redis/v9 "),
-        _ => ("go/go.mod", "rueidis "),
+        "rueidis" => ("go/go.mod", "rueidis "),
+        "redis-py" => ("python/requirements.txt", "\nredis=="),
+        "GLIDE" => ("python/requirements.txt", "valkey-glide-sync=="),
+        "ioredis" => ("node/package.json", "\"ioredis6\": \"npm"),
+        _ => ("node/package.json", "\"redis\":"),
     };
     let text = read(&format!("tests/clients/{file}"));
     let after = text.split_once(before).unwrap().1;
@@ -31,11 +36,12 @@ fn the_documented_table_is_the_tested_table() {
         let name = setup.client.replace("Spring", "Spring Data Redis");
         let mode = setup.mode.replace("single", "single server").replace("sentinel", "Sentinel");
         let mode = mode.replace("-replica", ", `ReadFrom.REPLICA`");
-        let cells =
-            [Topology::Single, Topology::Sentinel, Topology::Cluster].map(|topology| match setup.outcome(topology) {
+        let cells = [Topology::Single, Topology::Sentinel, Topology::Cluster].map(|topology| {
+            match setup.outcome(topology, Entry::Direct) {
                 Outcome::Works => "works",
                 Outcome::Refused(_) => "refused",
-            });
+            }
+        });
         table += &format!("| {name} {} | {mode} | {} |\n", version(setup.client), cells.join(" | "));
     }
     assert!(

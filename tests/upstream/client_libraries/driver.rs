@@ -1,4 +1,4 @@
-//! The Java and Go drivers, started with `--sessions`. A session is one client. The lines are `ID REQUEST` and `ID REPLY`, and each session
+//! The Java and Go drivers, started with `--sessions`, and `sessions.py` and `sessions.mjs`. A session is one client. The lines are `ID REQUEST` and `ID REPLY`, and each session
 //! has one request in progress at most. Any reply can be `error TEXT`.
 //!
 //! | Request | Reply |
@@ -10,6 +10,7 @@
 //! | `lock KEY TOKEN`, `unlock KEY TOKEN` | `true` or `false`, from Redisson's `RLock` or from `SET NX` and a script |
 //! | `acquire KEY OWNER`, `release KEY OWNER` | the number or `null`, from `LOCK.ACQUIRE` and `LOCK.RELEASE` |
 
+use super::table::Setup;
 use lockgate_testkit::tools;
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};
@@ -20,6 +21,26 @@ use std::time::Duration;
 
 /// Longer than the longest timeout of a client, which is Lettuce's minute.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// One driver for each language.
+pub struct Drivers([Driver; 4]);
+
+impl Drivers {
+    pub fn start() -> Self {
+        let script = |file| Driver::spawn(&mut tools::client_script(file));
+        Self([Driver::start("java"), Driver::start("go"), script("sessions.py"), script("sessions.mjs")])
+    }
+
+    pub fn of(&self, setup: Setup) -> &Driver {
+        let [java, go, python, node] = &self.0;
+        match setup.client {
+            "go-redis" | "rueidis" => go,
+            "redis-py" | "GLIDE" => python,
+            "ioredis" | "node-redis" => node,
+            _ => java,
+        }
+    }
+}
 
 pub struct Driver {
     child: Child,

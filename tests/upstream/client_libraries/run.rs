@@ -1,67 +1,65 @@
 //! Takes all clients through the same faults at once: through two nodes, and directly on the nodes' upstream as the control.
 
 use super::application::{Application, Target};
-use super::driver::Driver;
+use super::deployment::{Deployment, Entry, NodeSettings};
+use super::driver::Drivers;
 use super::table::{Outcome, Setup, setups};
 use crate::reclaim::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::sentinels::MASTER_NAME;
-use lockgate_testkit::server::free_port;
-use lockgate_testkit::{Lockgate, Reply, SetOnDrop, eventually};
+use lockgate_testkit::{Reply, SetOnDrop};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-/// A busy machine makes no node miss a recovery.
-const LONG_GRACE: &str = "failover.grace = '200s'";
-
-pub fn check_clients(topology: Topology) {
+pub fn check_clients(topology: Topology, entry: Entry) {
     let mut upstream = Upstream::start(topology);
     let url = if topology == Topology::Single { upstream.master().url() } else { upstream.url(0) };
-    let addresses = [(); 2].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
-    let mut nodes = addresses.map(|address| start_node(address, &url));
-    await_discovery(&nodes);
+    let mut deployment = Deployment::start(NodeSettings::today(&url), entry);
 
-    let java = Driver::start("java");
-    let go = Driver::start("go");
-    let create = |setup: Setup, target: &Target| {
-        Application::new(setup, target.clone(), if setup.is_java() { &java } else { &go })
-    };
+    let drivers = Drivers::start();
+    let create = |setup: Setup, target: &Target| Application::new(setup, target.clone(), drivers.of(setup));
     let has_cluster = topology == Topology::Cluster;
     let master_name = if topology == Topology::Sentinel { MASTER_NAME } else { "mymaster" };
-    let lockgate = Target { addresses: addresses.to_vec(), master_name, is_lockgate: true, has_cluster };
+    let lockgate = Target { addresses: deployment.client_addresses(), master_name, is_lockgate: true, has_cluster };
     let direct = Target { addresses: addresses_in(&url), master_name, is_lockgate: false, has_cluster };
-    let controls = setups().filter(|setup| setup.fits(topology)).map(|setup| create(setup, &direct));
+    let controls =
+        setups().filter(|setup| setup.fits(topology) && entry == Entry::Direct).map(|setup| create(setup, &direct));
     let applications: Vec<Application> = setups().map(|setup| create(setup, &lockgate)).chain(controls).collect();
 
-    each(applications.iter(), "connecting", |application| match application.setup.outcome(topology) {
+    let outcome = |application: &Application| application.setup.outcome(topology, entry);
+    each(applications.iter(), "connecting", |application| match outcome(application) {
         Outcome::Works => application.connect(),
         Outcome::Refused(text) => application.expect_refusal(text),
     });
     let working: Vec<&Application> =
-        applications.iter().filter(|application| application.setup.outcome(topology) == Outcome::Works).collect();
-    restart_nodes(&working, &mut nodes, &url);
-    fail_over(&working, &mut upstream, topology);
+        applications.iter().filter(|application| outcome(application) == Outcome::Works).collect();
+    restart_nodes(&working, &mut deployment, entry);
+    if entry == Entry::Direct {
+        fail_over(&working, &mut upstream, topology);
+    }
 
     let failures: Vec<&str> = applications.iter().filter_map(Application::failure).collect();
     assert!(failures.is_empty(), "in front of {topology:?}:\n{}", failures.join("\n"));
 }
 
-fn restart_nodes(applications: &[&Application], nodes: &mut [Lockgate; 2], url: &str) {
+fn restart_nodes(applications: &[&Application], deployment: &mut Deployment, entry: Entry) {
     let all = || applications.iter().copied();
     each(all(), "locking at rest", Application::hold);
     each(all().filter(|application| application.target.is_lockgate), "listing", Application::await_listing);
     while_working(applications, || {
         each(all(), "at rest", Application::await_good_round);
-        for number in 0..nodes.len() {
-            nodes[number].terminate();
-            assert!(nodes[number].exit().success());
-            let movable = all().filter(|application| !application.setup.has_one_address());
+        all().for_each(Application::forget_errors);
+        for number in 0..deployment.nodes.len() {
+            deployment.stop_node(number);
+            let movable = all().filter(|application| entry == Entry::Balancer || !application.setup.has_one_address());
             each(movable, &format!("while node {number} is down"), Application::await_good_round);
-            nodes[number] = start_node(nodes[number].addr(), url);
-            await_discovery(nodes);
+            deployment.restart_node(number);
             each(all(), &format!("after node {number} is back"), Application::await_good_round);
         }
     });
+    if entry == Entry::Balancer {
+        each(all(), "during the rolling restart", Application::expect_only_connection_errors);
+    }
     each(all(), "releasing after the rolling restart", Application::hand_over);
 }
 
@@ -110,18 +108,6 @@ fn while_working(applications: &[&Application], faults: impl FnOnce()) {
         }
         faults();
     });
-}
-
-fn start_node(address: SocketAddr, url: &str) -> Lockgate {
-    Lockgate::serve_at(&address.to_string(), &["--upstream", url, "--fair", "*"], Some(LONG_GRACE))
-}
-
-pub fn await_discovery(nodes: &[Lockgate]) {
-    for node in nodes {
-        eventually("the nodes know one another", || {
-            (node.wire().run("LOCK.NODES").items().len() == nodes.len()).then_some(())
-        });
-    }
 }
 
 fn await_replicas(upstream: &Upstream, topology: Topology) {

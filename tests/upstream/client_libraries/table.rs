@@ -1,5 +1,6 @@
 //! The clients, their modes and the expected outcomes.
 
+use super::deployment::Entry;
 use crate::reclaim::upstream::Topology;
 
 #[derive(Clone, Copy)]
@@ -16,13 +17,17 @@ pub enum Outcome {
 }
 
 const MODES: &[&str] = &["single", "sentinel", "cluster"];
-const CLIENTS: [(&str, &[&str]); 6] = [
-    ("Redisson", MODES),
+const CLIENTS: [(&str, &[&str]); 10] = [
+    ("Redisson", &["single", "sentinel", "replicated", "cluster"]),
     ("Jedis", MODES),
     ("Lettuce", &["single", "sentinel", "cluster", "single-replica", "sentinel-replica", "cluster-replica"]),
     ("Spring", &["single"]),
     ("go-redis", MODES),
     ("rueidis", MODES),
+    ("redis-py", MODES),
+    ("GLIDE", &["single", "cluster"]),
+    ("ioredis", MODES),
+    ("node-redis", MODES),
 ];
 
 pub fn setups() -> impl Iterator<Item = Setup> {
@@ -30,13 +35,17 @@ pub fn setups() -> impl Iterator<Item = Setup> {
 }
 
 impl Setup {
-    pub fn outcome(self, topology: Topology) -> Outcome {
+    pub fn outcome(self, topology: Topology, entry: Entry) -> Outcome {
+        // Redisson wants to find two Sentinels.
+        if (self.client, self.mode, entry) == ("Redisson", "sentinel", Entry::Balancer) {
+            return Outcome::Refused("checkSentinelsList");
+        }
         if topology == Topology::Cluster || !self.mode.starts_with("cluster") {
             return Outcome::Works;
         }
         match self.client {
             "Redisson" | "Lettuce" => Outcome::Refused("configure the client for a single server or for Sentinel"),
-            "rueidis" => Outcome::Refused("give InitAddress one address"),
+            "rueidis" if entry == Entry::Direct => Outcome::Refused("nodes.always_slot_map"),
             _ => Outcome::Works,
         }
     }
@@ -48,10 +57,6 @@ impl Setup {
             Topology::Sentinel => self.mode.starts_with("sentinel"),
             Topology::Cluster => self.mode.starts_with("cluster"),
         }
-    }
-
-    pub fn is_java(self) -> bool {
-        !matches!(self.client, "go-redis" | "rueidis")
     }
 
     pub fn has_one_address(self) -> bool {

@@ -47,7 +47,7 @@ fn check_leaves_no_key_behind() {
 }
 
 #[test]
-fn check_and_readiness_fail_while_no_lock_can_be_granted() {
+fn check_fails_while_no_lock_can_be_granted_and_readiness_only_for_the_nodes_own_permissions() {
     let server = RedisServer::start();
     let node = Lockgate::serve(&["--upstream", &server.url(), "--admin", "127.0.0.1:0"], None);
     let (admin, mut side) = (Admin::of(&node), server.side_wire());
@@ -61,7 +61,7 @@ fn check_and_readiness_fail_while_no_lock_can_be_granted() {
         assert_eq!(side.run(damage), ok());
         assert!(matches!(node.wire().run("LOCK.ACQUIRE app:job ann"), Reply::Error(_)), "{damage}");
         let (readiness, (code, report)) = (admin.ask("GET", "/readyz"), check(&server.url()));
-        assert_eq!(readiness.status, 503, "{damage}");
+        assert_eq!(readiness.status, if damage.starts_with("ACL") { 503 } else { 200 }, "{damage}");
         let blocker = report.lines().find(|line| line.starts_with("BLOCKER")).unwrap_or_default();
         assert!(code == Some(1) && blocker.contains(cause), "{damage}: {report}");
         assert_eq!(side.run(repair), ok());

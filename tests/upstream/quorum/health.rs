@@ -39,7 +39,11 @@ fn await_health(quorum: &Quorum, status: &str, cause: &str) {
 fn assert_down(quorum: &Quorum, cause: &str) {
     await_health(quorum, "down", cause);
     let admin = Admin::of(&quorum.lockgate);
-    assert_eq!(["/readyz", "/api/health"].map(|path| admin.ask("GET", path).status), [503, 503]);
+    assert_eq!(
+        ["/readyz", "/api/health"].map(|path| admin.ask("GET", path).status),
+        [200, 503],
+        "data is still served"
+    );
     assert!(admin.ask("GET", "/metrics").body.lines().any(|line| line.ends_with("health_score 0")));
     let (is_ok, output) = run_cli(&["ping", "--strict", "--connect", &format!("redis://{}", quorum.lockgate.addr())]);
     assert!(!is_ok, "{output}");
@@ -67,7 +71,7 @@ fn a_new_quorum_is_down_until_it_has_every_master() {
     quorum.masters[2].kill();
     assert_down(&quorum, "the first lock needs every master");
     quorum.masters[2].restart();
-    eventually("it is ready", || (Admin::of(&quorum.lockgate).ask("GET", "/readyz").status == 200).then_some(()));
+    eventually("it is up", || (Admin::of(&quorum.lockgate).ask("GET", "/api/health").status == 200).then_some(()));
     quorum.lockgate.wire().acquires("job", "ann");
 }
 
@@ -85,6 +89,6 @@ fn masters_that_answer_but_refuse_locks_do_not_count() {
         on_majority(fault);
         assert_down(&quorum, cause);
         on_majority(repair);
-        eventually("it is ready", || (Admin::of(&quorum.lockgate).ask("GET", "/readyz").status == 200).then_some(()));
+        eventually("it is up", || (Admin::of(&quorum.lockgate).ask("GET", "/api/health").status == 200).then_some(()));
     }
 }

@@ -48,6 +48,7 @@ fn a_node_that_joins_names_the_same_master() {
     assert_eq!([master_port(&mut a.wire()), master_port(&mut b.wire())], [a.port(); 2]);
     assert_eq!(a.wire().run("ROLE").items()[0].text(), "master");
     let mut wire = b.wire();
+    wire.run("SENTINEL replicas mymaster");
     assert_eq!(
         wire.run("ROLE").items()[..3],
         [Reply::bulk("slave"), Reply::bulk("127.0.0.1"), Reply::Int(a.port().into())]

@@ -19,7 +19,7 @@ use lockgate_health::{
     UnprotectedLocks, combine_master_reports,
 };
 use lockgate_store::quorum::VoteEligibility;
-use lockgate_store::{ErrorKind, SelfTest, Store, companion};
+use lockgate_store::{ErrorKind, SelfTest, Store, StoreError, companion};
 use lockgate_telemetry::events::{EventHub, SystemEvent};
 use lockgate_tls::effective_validity_per_file;
 use lockgate_upstream::call::Caller;
@@ -99,7 +99,7 @@ impl UpstreamHealth {
             .with_detection_problems(&self.detection_table.problems(self.clock.now()))
     }
 
-    /// Why no lock can be granted now, if so. One master that would grant a lock of Lockgate's own is enough. A quorum's votes are in the report.
+    /// Why this node's own state or permissions let it grant no lock, if so. One master that would grant a lock of Lockgate's own is enough.
     pub async fn grant_failure(&self, router: &Rc<Router>) -> Option<String> {
         if self.events.is_audit_blocked() {
             return Some("the audit log cannot be written, and audit.on_failure refuses locks".to_owned());
@@ -116,7 +116,10 @@ impl UpstreamHealth {
             return Some("no master is known".to_owned());
         }
         let outcome = select_ok(keys.iter().map(|key| Box::pin(test.try_grant(&caller, key)))).await;
-        outcome.err().map(|error| format!("no lock can be granted: {}", escape(error.to_string())))
+        // A master that is full, cannot save or lacks replicas refuses every node alike, and still serves reads and releases.
+        let is_denied =
+            |error: &StoreError| error.is_permission_denied() || error.kind() == Some(ErrorKind::UnknownCommand);
+        outcome.err().filter(is_denied).map(|error| format!("no lock can be granted: {}", escape(error.to_string())))
     }
 
     pub(crate) fn unprotected_locks(&self, status: &ReclaimStatus) -> UnprotectedLocks {

@@ -13,8 +13,28 @@ pub struct DiscoveryState {
     pub serving_since_ms: u64,
     /// The node is about to stop. It still serves, but clients are sent elsewhere.
     pub is_leaving: bool,
-    /// A client has asked the node for the topology, so there are clients that follow a redirect.
-    pub has_discovery_clients: bool,
+    pub clients: DiscoveryClients,
+}
+
+/// The kinds of client that have asked any node for the topology. Nodes adopt this from each other, so it outlasts a rolling restart.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiscoveryClients {
+    /// There are clients that follow a redirect.
+    pub has_any: bool,
+    /// A Sentinel client has asked for the replicas.
+    pub has_replica_readers: bool,
+    /// A cluster client of go-redis can be told of a change only by an error.
+    pub has_go_redis_cluster: bool,
+}
+
+impl DiscoveryClients {
+    pub const ANY: Self = Self { has_any: true, has_replica_readers: false, has_go_redis_cluster: false };
+
+    pub(super) fn add(&mut self, other: DiscoveryClients) {
+        self.has_any |= other.has_any;
+        self.has_replica_readers |= other.has_replica_readers;
+        self.has_go_redis_cluster |= other.has_go_redis_cluster;
+    }
 }
 
 /// This node or a live peer.

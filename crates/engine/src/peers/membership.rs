@@ -8,7 +8,7 @@ use lockgate_core::text::escape;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::directory::{DirectoryEntry, DiscoveryState};
+use super::directory::{DirectoryEntry, DiscoveryClients, DiscoveryState};
 use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer, encode_presence};
 use super::roster::{NodeMessageAction, PeerIntroduction, PeerRoster};
 use super::signing::{MessageEnvelope, MessageRecipient, SignatureError, SigningKey, SigningKeys};
@@ -104,8 +104,12 @@ impl Membership {
     }
 
     /// Records that a client has asked for the topology. A node that stops then gives such clients time to move.
-    pub fn record_discovery_client(&self) {
-        self.update_discovery(|state| state.has_discovery_clients = true);
+    pub fn record_discovery_clients(&self, clients: DiscoveryClients) {
+        self.update_discovery(|state| state.clients.add(clients));
+    }
+
+    pub fn discovery_clients(&self) -> DiscoveryClients {
+        self.roster().discovery.clients
     }
 
     /// Takes the place in the directory of the peer whose address this process has taken over.

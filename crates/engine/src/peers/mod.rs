@@ -15,7 +15,7 @@ mod wire;
 
 pub use cleanup::DeadNodeCleanup;
 pub use configure::PeerConfigSync;
-pub use directory::{DirectoryEntry, DiscoveryState};
+pub use directory::{DirectoryEntry, DiscoveryClients, DiscoveryState};
 pub use inherited_positions::{InheritedQueuePositions, send_queue_positions};
 pub use leadership::Leadership;
 pub use membership::Membership;

@@ -7,7 +7,7 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_core::locks::KeyMask;
 use lockgate_resp::protocol::args::args;
 
-use super::directory::DiscoveryState;
+use super::directory::{DiscoveryClients, DiscoveryState};
 use super::signing::MessageEnvelope;
 use super::wire::{encode_resp_array, parse_number};
 
@@ -124,7 +124,8 @@ pub fn encode_presence(
         "fence", &fence, "knows", flag(knows_recipient), "listens", &event_mask,
         "writes", &DATA_FORMAT_VERSION.to_string(), "leases", flag(keeps_leases), "tls", &me.tls_address,
         "host", &me.host_id, "term", &discovery.term.to_string(), "since", &discovery.serving_since_ms.to_string(),
-        "leaving", flag(discovery.is_leaving), "asked", flag(discovery.has_discovery_clients),
+        "leaving", flag(discovery.is_leaving), "asked", flag(discovery.clients.has_any),
+        "asked_replicas", flag(discovery.clients.has_replica_readers), "asked_go", flag(discovery.clients.has_go_redis_cluster),
         "unawaited", &(!awaited_keys.0).to_string(),
     ];
     encode_resp_array(&fields)
@@ -181,7 +182,11 @@ impl<'a> NodeMessage<'a> {
                 term: self.number_field("term"),
                 serving_since_ms: self.number_field("since"),
                 is_leaving: self.number_field("leaving") == 1,
-                has_discovery_clients: self.number_field("asked") == 1,
+                clients: DiscoveryClients {
+                    has_any: self.number_field("asked") == 1,
+                    has_replica_readers: self.number_field("asked_replicas") == 1,
+                    has_go_redis_cluster: self.number_field("asked_go") == 1,
+                },
             },
             status: NodeStatus {
                 waiters: self.number_field("waiters"),

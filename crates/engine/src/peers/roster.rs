@@ -155,6 +155,9 @@ impl PeerRoster {
             },
             (None, _) => None,
         };
+        if let Some(peer) = self.peers.get(envelope.from) {
+            self.discovery.clients.add(peer.discovery.clients);
+        }
         introduction
             .filter(|_| self.try_count_introduction(now))
             .map_or(NodeMessageAction::None, NodeMessageAction::Introduce)

@@ -182,6 +182,7 @@ impl RunningProxy {
             announced_address: self.shared.announced_address(false).map(str::to_owned),
             announced_tls_address: self.shared.announced_address(true).map(str::to_owned),
             other_nodes: others,
+            started_at: Instant::now(),
         });
         self.stop_sender.send_replace(StopSignal::Drain);
         // Close the listeners before sending `MOVING`, so that a client that reconnects immediately does not reach this process again.
@@ -238,7 +239,7 @@ fn redirect_clients(shared: &SharedState, period: Duration) {
     let membership = shared.lock_service.membership();
     let nodes = membership.directory();
     let has_target = nodes.iter().any(|node| !node.is_local && !node.state.is_leaving);
-    let must_wait = has_target && nodes.iter().any(|node| node.state.has_discovery_clients);
+    let must_wait = has_target && membership.discovery_clients().has_any;
     if must_wait {
         // A waiter that follows the redirect keeps its position.
         hand_over_queue_positions(&shared.lock_service);

@@ -13,7 +13,7 @@ use tokio::task::LocalSet;
 
 use super::accept::handle_connection;
 use super::listener::Listener;
-use crate::drain::slot_owners;
+use crate::discovery::ClientRoute;
 use crate::shared::SharedState;
 use crate::warmup::WarmupReplySender;
 use crate::worker::Worker;
@@ -159,7 +159,11 @@ fn spawn_client_housekeeping(shared: &SharedState) {
         let lock_service = shared.lock_service.clone();
         spawn_restart_on_panic("announcing nodes to clients", async move || {
             loop {
-                cluster.set_announced_nodes(slot_owners(&lock_service.membership().directory(), false, None));
+                let membership = lock_service.membership();
+                let route = ClientRoute::of_any_client(&membership.local_node().address);
+                cluster.set_announced_nodes(
+                    route.map_or_else(Vec::new, |route| route.slot_owners(&membership.directory())),
+                );
                 tokio::time::sleep(NODE_LIST_REFRESH_INTERVAL).await;
             }
         });

@@ -176,6 +176,7 @@ impl Session {
         }
         if conn.worker().is_draining()
             && conn.key().resp == Resp::V3
+            && !conn.client.is_notified_with_reply()
             && output.pending_replies() == 0
             && conn.dedicated().is_none_or(DedicatedBackend::is_between_frames)
         {

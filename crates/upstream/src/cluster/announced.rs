@@ -28,9 +28,13 @@ impl AnnouncedNode {
         self.is_self
     }
 
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
+    }
+
     /// The error that sends a command on `slot` to this node.
     pub fn moved_error(&self, slot: Slot) -> String {
-        format!("MOVED {} {}:{}", slot.index(), self.host, self.port)
+        format!("MOVED {} {}", slot.index(), self.address())
     }
 }
 

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::LocalBoxFuture;
 
 use super::kill::KillHandle;
+use crate::epoch::MasterIdentity;
 use crate::transport::socket::{Reader, Socket, Writer};
 use crate::transport::write_buffer::WriteBuffer;
 use crate::wire::is_connection_rejection;
@@ -22,8 +23,10 @@ pub struct ConnectedLink {
     pub(crate) client_id: u64,
     /// The server's `run_id`; `None` if it was not reported.
     pub run_id: Option<Rc<[u8]>>,
-    /// The master's epoch during the handshake; empty if it is unknown.
-    pub(crate) epoch_name: String,
+    /// As of the handshake; empty if it is unknown.
+    pub(crate) identity: MasterIdentity,
+    /// The replicas that count for `min-replicas-to-write`; `None` if that is not set.
+    pub(crate) good_replicas: Option<u64>,
     /// The upstream's Unix time in µs; `None` if it was not reported.
     pub(crate) server_time_us: Option<u64>,
     /// The upstream requires authentication, and this link is not authenticated.
@@ -49,7 +52,8 @@ impl ConnectedLink {
             writer,
             client_id: 0,
             run_id: None,
-            epoch_name: String::new(),
+            identity: MasterIdentity::default(),
+            good_replicas: None,
             server_time_us: None,
             needs_auth: false,
             is_server_busy: false,

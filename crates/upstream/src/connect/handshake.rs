@@ -38,8 +38,6 @@ pub(super) struct LinkHandshake<'a> {
     pub endpoint: &'a Endpoint,
     pub key: &'a LinkKey,
     pub mode: HandshakeMode<'a>,
-    /// The ID queries also read the server's epoch.
-    pub reads_epoch: bool,
 }
 
 impl LinkHandshake<'_> {
@@ -146,7 +144,7 @@ impl LinkHandshake<'_> {
         let mut requests: Vec<_> = credentials.iter().map(Credentials::auth_command).collect();
         let first = requests.len();
         requests.extend([command_bytes(&[b"CLIENT", b"ID"]), command_bytes(&[b"INFO", b"server"])]);
-        requests.extend(self.reads_epoch.then(|| INFO_REPLICATION_COMMAND.to_vec()));
+        requests.push(INFO_REPLICATION_COMMAND.to_vec());
         if let HandshakeMode::Named(name) = self.mode {
             requests.push(command_bytes(&[b"CLIENT", b"SETNAME", name.as_bytes()]));
         }
@@ -155,8 +153,10 @@ impl LinkHandshake<'_> {
         link.client_id = decode(id).ok().and_then(|id| u64::try_from(id.as_integer()?).ok()).unwrap_or(0);
         link.is_server_busy = is_busy_error(id);
         link.run_id = info_field(info, "run_id").map(Rc::from);
-        if self.reads_epoch && !replies[first + 2].starts_with(b"-") {
-            link.epoch_name = MasterIdentity::from_info(info, &replies[first + 2]).epoch_name;
+        let replication = &replies[first + 2];
+        if !replication.starts_with(b"-") {
+            link.identity = MasterIdentity::from_info(info, replication);
+            link.good_replicas = info_field(replication, "min_slaves_good_slaves").and_then(parse_number);
         }
         link.server_time_us = info_field(info, "server_time_usec").and_then(parse_number);
         link.is_cluster_node = info_shows_cluster(info);

@@ -98,20 +98,12 @@ pub struct ConnectOptions {
     pub masters_only: bool,
     /// After this long, a name lookup gives way to the name's last known addresses, and an address to the next one.
     pub attempt_interval: Option<Duration>,
-    /// A full handshake also reads the master's epoch.
-    pub reads_epoch: bool,
 }
 
 impl ConnectOptions {
     /// Options that limit the whole connection attempt to `limit`, and accept both masters and replicas.
     pub fn with_timeout(limit: Duration) -> ConnectOptions {
-        ConnectOptions {
-            connect_timeout: limit,
-            total_timeout: limit,
-            masters_only: false,
-            attempt_interval: None,
-            reads_epoch: false,
-        }
+        ConnectOptions { connect_timeout: limit, total_timeout: limit, masters_only: false, attempt_interval: None }
     }
 }
 
@@ -128,8 +120,7 @@ pub fn open_connection<'a>(
         let connect = async |endpoint: &Endpoint| {
             let socket = connector.open_socket(endpoint, options, keepalive).await;
             let mut link = ConnectedLink::new(socket.map_err(|why| ConnectError::Unreachable(why.into()))?);
-            let reads_epoch = options.reads_epoch;
-            let handshake = LinkHandshake { link: &mut link, endpoint, key, mode, reads_epoch };
+            let handshake = LinkHandshake { link: &mut link, endpoint, key, mode };
             let handshake = handshake.run(options.masters_only).await;
             handshake.map(|()| link).map_err(|error| with_password_hint(error, endpoint, key))
         };

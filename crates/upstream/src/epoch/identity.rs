@@ -40,6 +40,10 @@ impl MasterIdentity {
         MasterIdentity::new(info_field(server_info, "run_id"), replication_info)
     }
 
+    pub fn was_promoted(&self) -> bool {
+        self.epoch_name.len() > self.run_id.len()
+    }
+
     /// Whether a server that later reports the epoch `name` is known to have left this one.
     pub fn is_other_epoch(&self, name: &str) -> bool {
         let own = &self.epoch_name;

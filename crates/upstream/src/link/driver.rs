@@ -40,7 +40,7 @@ impl Link {
         self.opened_while_busy.set(connected.is_server_busy);
         self.client_id.set(connected.client_id);
         self.server_run_id.replace(connected.run_id);
-        self.opened_in.get_or_init(|| (connected.epoch_name, Instant::now()));
+        self.opened_in.get_or_init(|| (connected.identity.epoch_name, Instant::now()));
         self.kill_handle.replace(connected.kill_handle);
         let ConnectedLink { reader, writer, requires_master, .. } = connected;
         let (scanner, sinks_to_flush, partial_push_frame) = (ReplyScanner::new(), Vec::new(), Vec::new());

@@ -92,13 +92,8 @@ impl ServerConnector {
         let was_former = self.is_former.get();
         let masters_only = *follows_master && !was_former;
         let attempt_interval = self.settings.attempt_interval();
-        let options = ConnectOptions {
-            connect_timeout: *connect_timeout,
-            total_timeout: limit,
-            masters_only,
-            attempt_interval,
-            reads_epoch: self.settings.rejoin.is_some(),
-        };
+        let options =
+            ConnectOptions { connect_timeout: *connect_timeout, total_timeout: limit, masters_only, attempt_interval };
 
         let attempt = || async {
             let started_at = Instant::now();

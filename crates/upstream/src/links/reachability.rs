@@ -16,11 +16,15 @@ use super::settings::LinkSettings;
 use crate::connect::kill::ClientKillQueue;
 use crate::connect::{ConnectError, ConnectResult, ConnectedLink, HandshakeMode, Identity, LinkKey};
 use crate::servers::breaker::BreakerState;
+use crate::wire::command_bytes;
 use lockgate_telemetry::panic_guard::spawn_restart_on_panic;
 
 pub(crate) const RECONNECT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Longest pause between attempts to reach a former master, where lost connections still need `CLIENT KILL`.
 const OLD_MASTER_RECONNECT_INTERVAL_MAX: Duration = Duration::from_secs(30);
+const LACKS_REPLICAS_MESSAGE: &str = "the new master is waiting for the replicas that min-replicas-to-write asks for";
+/// Since Redis 7.0, a script with this header counts as a write.
+const EMPTY_WRITE: &[&[u8]] = &[b"EVAL", b"#!lua\nreturn 1", b"0"];
 const NOAUTH_ERROR: &[u8] = b"-NOAUTH Authentication required.";
 /// Reconnect attempts within the time that requests wait for a recovery (`links.hold`), so that they notice a recovery early.
 const RECONNECTS_PER_HOLD_TIMEOUT: u32 = 10;
@@ -83,10 +87,38 @@ impl Reachability {
                 outcome = Err(ConnectError::Refused(NOAUTH_ERROR.into()));
             } else if let Err(why) = self.kill_lost_links(key, connected).await {
                 outcome = Err(why);
+            } else if self.is_awaiting_replicas(connected).await {
+                outcome = Err(ConnectError::Unreachable(LACKS_REPLICAS_MESSAGE.into()));
             }
         }
         self.record_connect_result(outcome.as_ref().err());
         outcome
+    }
+
+    /// Whether the outage goes on, because the master that `connected` has reached does not take writes yet.
+    async fn is_awaiting_replicas(&self, connected: &ConnectedLink) -> bool {
+        let (connector, identity) = (&self.connector, &connected.identity);
+        let (check, hold) = (&connector.server_health.write_check, connector.settings.recovery_wait);
+        if identity.epoch_name.is_empty()
+            || !check.lock().on_connect(&identity.epoch_name, identity.was_promoted(), hold, Instant::now())
+        {
+            return false;
+        }
+        // `INFO` does not say how many replicas are needed.
+        let refuses_writes = async {
+            let (key, limit) = (connector.service_link_key(), connector.silence_timeout());
+            let mut link = connector.connect(HandshakeMode::Minimal, &key, limit).await.ok()?;
+            let reply = tokio::time::timeout(limit, link.request_one(&command_bytes(EMPTY_WRITE))).await;
+            Some(reply.ok()?.ok()?.starts_with(b"-NOREPLICAS"))
+        };
+        let lacks_replicas = match connected.good_replicas {
+            None => false,
+            Some(count) => count == 0 || Box::pin(refuses_writes).await == Some(true),
+        };
+        if !lacks_replicas {
+            check.lock().on_writable();
+        }
+        lacks_replicas
     }
 
     /// Kills lost links. Must run before the new connection sends any request, and before the upstream is marked as available.
@@ -128,6 +160,7 @@ impl Reachability {
             Some(ConnectError::Unreachable(why)) => {
                 if !self.connector.is_address_unknown() {
                     self.connector.server_health.record_failure(why);
+                    self.connector.server_health.write_check.lock().on_outage();
                 }
                 self.mark_down(why);
             }

@@ -3,6 +3,7 @@
 pub mod breaker;
 mod info_permissions;
 mod rtt;
+mod write_check;
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use self::breaker::{BreakerState, BreakerThresholds, CircuitBreaker};
 use self::info_permissions::InfoPermissionCache;
 use self::rtt::RttEstimator;
+use self::write_check::WriteCheck;
 use lockgate_config::url::Address;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 
@@ -121,6 +123,7 @@ pub struct ServerHealth {
     pub(crate) has_unreported_restart: AtomicBool,
     /// The users that the server allowed to run `INFO`.
     pub(crate) info_permissions: InfoPermissionCache,
+    pub(crate) write_check: Mutex<WriteCheck>,
 }
 
 impl ServerHealth {

@@ -21,7 +21,8 @@ pub use self::topology::SentinelSubscriber;
 pub use self::withheld_reply::WithheldReply;
 use super::error::Disconnected;
 use crate::clients::{ClientInfo, ClientOutputBuffer, ClientRegistration};
-use crate::discovery::{ClientRoute, TopologyReader};
+use crate::discovery::ClientRoute;
+use crate::topology_reader::TopologyReader;
 use crate::wire::start_push_frame;
 use crate::worker::Worker;
 use lockgate_core::domain::Resp;
@@ -188,13 +189,33 @@ impl Client {
         }
     }
 
+    /// Whether `MOVING` may be sent only ahead of a reply. A client that read it later would move to a node that may have stopped by then.
+    pub fn is_notified_with_reply(&self) -> bool {
+        let names_other_node =
+            || self.worker.shared.shutdown_redirect.get().is_some_and(|drain| !drain.has_successor_process);
+        self.topology_reader.get() == TopologyReader::RedisPy && names_other_node() && !self.has_lock_state()
+    }
+
     /// Whether the client has had enough time to reconnect elsewhere during shutdown.
     pub fn may_close_for_drain(&self) -> bool {
+        let awaited_since = || {
+            let drain = self.worker.shared.shutdown_redirect.get();
+            drain.filter(|_| self.is_notified_with_reply() && self.has_moving_push()).map(|drain| drain.started_at)
+        };
         let notified_at = self.maint_notifications.get().and_then(|notifications| notifications.notified_at);
+        let notified_at = notified_at.or_else(awaited_since);
         self.worker.may_close_for_drain(self.info(), notified_at)
     }
 
+    pub fn has_maint_notifications(&self) -> bool {
+        self.maint_notifications.get().is_some()
+    }
+
     pub fn is_moving_push_due(&self) -> bool {
+        !self.is_notified_with_reply() && self.has_moving_push()
+    }
+
+    fn has_moving_push(&self) -> bool {
         let Some(notifications) = self.maint_notifications.get() else { return false };
         notifications.due(&self.worker, self.info(), self.has_lock_state()).is_some()
     }

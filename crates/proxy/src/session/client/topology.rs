@@ -3,9 +3,11 @@
 use std::sync::atomic::Ordering;
 
 use crate::clients::ClientOrigin;
-use crate::discovery::{ClientRoute, TopologyReader, parse_address};
+use crate::discovery::{ClientRoute, parse_address};
 use crate::shared::SharedState;
+use crate::topology_reader::TopologyReader;
 use lockgate_core::domain::Resp;
+use lockgate_engine::DiscoveryClients;
 use lockgate_resp::commands::SubscriptionKind;
 use lockgate_resp::commands::replication::{AdvertisedAddress, ReplicationView};
 use lockgate_resp::commands::sentinel_events::{EventSubscriptions, events_between};
@@ -35,7 +37,7 @@ impl SentinelSubscriber {
             let membership = shared.lock_service.membership();
             // Applications subscribe to patterns too, so only a channel shows that this is a Sentinel client.
             if self.subscriptions.names(SubscriptionKind::Plain).next().is_some() {
-                membership.record_discovery_client();
+                membership.record_discovery_clients(DiscoveryClients::ANY);
             }
             let route = route();
             shared.has_lettuce_subscribers.fetch_or(route.reader == TopologyReader::Lettuce, Ordering::Relaxed);

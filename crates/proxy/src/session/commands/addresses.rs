@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use super::cluster::{cluster_reply, is_emulated_subcommand};
-use crate::discovery::TopologyReader;
 use crate::session::backend::{CommandEffect, FAILING_COMMAND};
 use crate::session::{Client, Connection, DedicatedBackend, SerialResult};
+use crate::topology_reader::TopologyReader;
 use crate::wire::split_args;
 
 use lockgate_core::domain::Resp;
+use lockgate_engine::DiscoveryClients;
 use lockgate_resp::commands::ReplyRewriter;
 use lockgate_resp::commands::replication::{AdvertisedNode, ReplicationView};
 use lockgate_resp::commands::sentinel::EmulatedSentinel;
-use lockgate_resp::protocol::args::args;
+use lockgate_resp::protocol::args::{args, is_one_of};
 
 /// For how long after its start a node delays naming a master while it has not met its peers.
 const PEER_DISCOVERY_WAIT_MS: u64 = 2000;
@@ -33,9 +34,9 @@ pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command:
     let (is_cluster, is_sentinel) = (name.eq_ignore_ascii_case(b"cluster"), name.eq_ignore_ascii_case(b"sentinel"));
     let is_relay = conn.dedicated().is_some_and(|dedicated| dedicated.is_relay);
     let subcommand = args(command).nth(1).unwrap_or_default();
-    // In relay mode, a cluster's router would list the nodes with their plain addresses, because it does not know the client.
-    let needs_tls_addresses = is_cluster && conn.info().origin.is_tls && conn.worker().links().cluster().is_some();
-    if (is_relay && !needs_tls_addresses) || (is_cluster && !is_emulated_subcommand(&conn.client, subcommand)) {
+    // In relay mode, a cluster's router would list the nodes without knowing how the client reaches them.
+    let lists_nodes = is_cluster && conn.worker().links().cluster().is_some();
+    if (is_relay && !lists_nodes) || (is_cluster && !is_emulated_subcommand(&conn.client, subcommand)) {
         return Ok(false);
     }
     conn.drain_replies().await?;
@@ -77,7 +78,7 @@ pub fn queue_info_or_role(client: &Client, dedicated: &mut DedicatedBackend, nam
     if !is_info_or_role(name) || !dedicated.state.is_multi || dedicated.is_relay {
         return false;
     }
-    let merge = ReplyRewriter::for_hiding_addresses(view_for_info(client), dedicated.modes().resp);
+    let merge = ReplyRewriter::for_hiding_addresses(view_for_info(client, command), dedicated.modes().resp);
     match dedicated.state.transaction.is_full() {
         true => dedicated.forward_with_effect(FAILING_COMMAND, CommandEffect::Plain),
         false => dedicated.forward_with_effect(command, CommandEffect::Merge(merge)),
@@ -89,11 +90,11 @@ pub fn queue_info_or_role(client: &Client, dedicated: &mut DedicatedBackend, nam
 /// Notes the library that a `CLIENT SETINFO` names, even if the upstream is too old for that command or wants a password first.
 pub fn record_library(client: &Client, name: &[u8], command: &[u8]) {
     if name.eq_ignore_ascii_case(b"client")
-        && let [_, subcommand, field, library] = split_args(command)[..]
+        && let [_, subcommand, field, value] = split_args(command)[..]
         && subcommand.eq_ignore_ascii_case(b"setinfo")
         && field.eq_ignore_ascii_case(b"lib-name")
     {
-        client.topology_reader.set(TopologyReader::of_library(library));
+        client.topology_reader.set(TopologyReader::of_library(value));
     }
 }
 
@@ -102,21 +103,29 @@ pub async fn rewrite_info_or_role(conn: &Connection, command: &[u8], reply: Vec<
     if reply.starts_with(b"-") {
         return Ok(reply);
     }
-    // Many clients send a plain `INFO` on connecting, and do not follow the master that it names.
-    if args(command).any(|arg| arg.eq_ignore_ascii_case(b"role") || arg.eq_ignore_ascii_case(b"replication")) {
-        conn.worker().lock_service().membership().record_discovery_client();
-    }
-    if reply.starts_with(b"*") || memchr::memmem::find(&reply, b"\nrole:").is_some() {
+    let shows_role = reply.starts_with(b"*") || memchr::memmem::find(&reply, b"\nrole:").is_some();
+    if shows_role && needs_single_master(&conn.client, command) {
+        // Many clients send a plain `INFO` on connecting, and do not follow the master that it names.
+        if args(command).any(|arg| is_one_of(arg, &["role", "replication"])) {
+            conn.worker().lock_service().membership().record_discovery_clients(DiscoveryClients::ANY);
+        }
         wait_for_peers(conn).await?;
     }
-    Ok(view_for_info(&conn.client).rewrite_reply(reply))
+    Ok(view_for_info(&conn.client, command).rewrite_reply(reply))
 }
 
-fn view_for_info(client: &Client) -> ReplicationView {
-    let route = client.route();
+fn needs_single_master(client: &Client, command: &[u8]) -> bool {
+    let has_replica_readers = client.worker.lock_service().membership().discovery_clients().has_replica_readers;
+    let name = client.info().profile().name.clone();
+    client.topology_reader.get().needs_single_master(&split_args(command), &name, has_replica_readers)
+}
+
+fn view_for_info(client: &Client, command: &[u8]) -> ReplicationView {
     let mut directory = client.worker.lock_service().membership().directory();
-    directory.retain(|node| node.is_local || route.reader != TopologyReader::NeedsMasterRole);
-    route.view(&directory)
+    if !needs_single_master(client, command) {
+        directory.retain(|node| node.is_local);
+    }
+    client.route().view(&directory)
 }
 
 /// Keeps a node that has just started from naming itself as the master only because it has not met the others yet.
@@ -136,15 +145,18 @@ fn emulated_sentinel_reply(client: &Client, command: &[u8], resp: Resp) -> Vec<u
     let shared = &client.worker.shared;
     let membership = shared.lock_service.membership();
     let argv = split_args(command);
-    membership.record_discovery_client();
+    let asks_for_replicas = argv.get(1).is_some_and(|subcommand| is_one_of(subcommand, &["replicas", "slaves"]));
+    membership
+        .record_discovery_clients(DiscoveryClients { has_replica_readers: asks_for_replicas, ..DiscoveryClients::ANY });
     if let [_, _, name] = argv[..] {
         shared.master_names.lock().record(name);
     }
     let route = client.route();
     let directory = membership.directory();
-    let peers = directory.iter().filter(|node| !node.is_local).filter_map(|node| {
-        let address = route.address_of(node).or_else(|| route.listed_address(node))?;
-        Some(AdvertisedNode { id: node.id.to_string(), address })
+    // Redisson refuses a single Sentinel, so a node that the client may not reach is listed under this one's address.
+    let peers = directory.iter().filter(|node| !node.is_local).map(|node| AdvertisedNode {
+        id: node.id.to_string(),
+        address: route.address_of(node).unwrap_or_else(|| route.own_address.clone()),
     });
     let sentinel = EmulatedSentinel {
         master_name: shared.master_name(),

@@ -2,12 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::discovery::TopologyReader;
-use crate::drain::slot_owners;
 use crate::session::Client;
+use crate::topology_reader::TopologyReader;
 
 use crate::wire::error_reply;
 use lockgate_core::domain::Resp;
+use lockgate_engine::DiscoveryClients;
 use lockgate_upstream::cluster::announced::{AnnouncedNode, emulated_cluster_reply, is_slot_map_subcommand};
 
 /// Clients recognize a single server by this text, so Lockgate's advice follows it.
@@ -33,7 +33,7 @@ pub fn cluster_reply(client: &Client, subcommand: &[u8], upstream_reply: Vec<u8>
         return upstream_reply;
     }
 
-    if is_disabled && let Some(advice) = single_server_advice(client.topology_reader.get(), subcommand) {
+    if is_disabled && let Some(advice) = single_server_advice(client, subcommand) {
         return error_reply(format!(
             "{CLUSTER_DISABLED_ERROR}; {advice}, or set Lockgate's upstream to a redis-cluster:// URL"
         ));
@@ -41,7 +41,9 @@ pub fn cluster_reply(client: &Client, subcommand: &[u8], upstream_reply: Vec<u8>
     if is_slot_map_subcommand(subcommand) {
         client.follows_moved.set(true);
         client.slot_map_version.set(client.worker.shared.directory_version.load(Ordering::Acquire));
-        client.worker.lock_service().membership().record_discovery_client();
+        let has_go_redis_cluster = client.topology_reader.get() == TopologyReader::GoRedis;
+        let clients = DiscoveryClients { has_go_redis_cluster, ..DiscoveryClients::ANY };
+        client.worker.lock_service().membership().record_discovery_clients(clients);
     }
     // Lettuce fails a read with `ReadFrom.REPLICA` if the map has no replica. Other libraries then read from the master.
     let has_replicas = client.info().profile().name == LETTUCE_TOPOLOGY_CONNECTION;
@@ -49,9 +51,11 @@ pub fn cluster_reply(client: &Client, subcommand: &[u8], upstream_reply: Vec<u8>
 }
 
 /// What to change if the upstream is no cluster, and an answer would lead a client into cluster mode that only asks which mode to use.
-fn single_server_advice(library: TopologyReader, subcommand: &[u8]) -> Option<&'static str> {
-    match library {
-        TopologyReader::Rueidis => Some("give InitAddress one address or set ForceSingleClient"),
+fn single_server_advice(client: &Client, subcommand: &[u8]) -> Option<&'static str> {
+    match client.topology_reader.get() {
+        TopologyReader::Rueidis if !client.worker.shared.startup_config.nodes.always_slot_map => {
+            Some("give InitAddress one address, or set nodes.always_slot_map = true on the Lockgate nodes")
+        }
         // StackExchange.Redis sends `CLUSTER NODES` to every server, and rejects commands with keys of several slots if it succeeds.
         _ if subcommand.eq_ignore_ascii_case(b"nodes") => {
             Some("configure the client for a single server or for Sentinel")
@@ -62,10 +66,5 @@ fn single_server_advice(library: TopologyReader, subcommand: &[u8]) -> Option<&'
 
 /// The nodes among which the slots are divided, sorted by ID.
 pub fn announced_nodes(client: &Client) -> Vec<AnnouncedNode> {
-    let is_tls = client.info().origin.is_tls;
-    let own_address = (is_tls || !has_cluster_upstream(client)).then(|| {
-        let address = client.route().own_address;
-        format!("{}:{}", address.host, address.port)
-    });
-    slot_owners(&client.worker.lock_service().membership().directory(), is_tls, own_address.as_deref())
+    client.route().slot_owners(&client.worker.lock_service().membership().directory())
 }

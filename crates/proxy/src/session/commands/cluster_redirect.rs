@@ -5,10 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::cluster::announced_nodes;
-use crate::discovery::TopologyReader;
-use crate::session::{Connection, SerialResult};
-use crate::wire::{error_reply, parse_request_frame};
+use crate::session::{Connection, DedicatedBackend, SerialResult};
+use crate::topology_reader::TopologyReader;
+use crate::wire::{error_reply, parse_request_frame, start_push_frame};
+use lockgate_config::url::Address;
+use lockgate_core::domain::Resp;
 use lockgate_resp::protocol::args::is_one_of;
+use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::request::RequestFrame;
 use lockgate_upstream::cluster::announced::{AnnouncedNode, moved_error};
 use lockgate_upstream::cluster::slot::Slot;
@@ -36,12 +39,19 @@ pub fn record_cluster_command(conn: &Connection, name: &[u8]) {
     }
 }
 
-/// Refuses the one command in `input`, if its client has to be made to read the slot map again. Returns whether it did.
+/// Makes a client look for another node, ahead of the reply to the commands in `input`. Returns whether it has refused the one command there.
 #[inline]
-pub fn prompt_slot_map_reload(conn: &Connection, input: &[u8]) -> bool {
+pub fn prompt_reconnect(conn: &Connection, input: &[u8]) -> bool {
     let client = &conn.client;
     let is_map_old = || client.slot_map_version.get() != client.worker.shared.directory_version.load(Ordering::Acquire);
     let prompt = match (client.topology_reader.get(), client.follows_moved.get()) {
+        (TopologyReader::RedisPy, _) if client.worker.is_leaving() && may_push(conn) => {
+            push_slot_move(conn);
+            if client.worker.is_draining() {
+                client.send_moving_push();
+            }
+            None
+        }
         (TopologyReader::GoRedis, false) if client.worker.is_leaving() => go_redis_prompt(conn, input),
         (TopologyReader::Rueidis, true) if is_map_old() => rueidis_prompt(conn, input),
         _ => None,
@@ -49,8 +59,35 @@ pub fn prompt_slot_map_reload(conn: &Connection, input: &[u8]) -> bool {
     prompt.inspect(|error| client.output.send(&error_reply(error))).is_some()
 }
 
-/// After `READONLY`, the cluster client of go-redis reads the map, and its other clients repeat the command on a new connection.
+fn may_push(conn: &Connection) -> bool {
+    conn.key().resp == Resp::V3 && conn.is_idle() && conn.dedicated().is_none_or(DedicatedBackend::is_between_frames)
+}
+
+/// Sends `SMIGRATED`, once, if the client has enabled maintenance notifications. Only a cluster client acts on it.
+fn push_slot_move(conn: &Connection) {
+    let client = &conn.client;
+    let version = client.worker.shared.directory_version.load(Ordering::Acquire);
+    if !client.has_maint_notifications() || client.slot_map_version.replace(version) == version {
+        return;
+    }
+    let own = client.route().own_address;
+    let nodes = announced_nodes(client);
+    let Some(target) = nodes.first().filter(|_| !nodes.iter().any(AnnouncedNode::is_self)) else { return };
+    let mut push = start_push_frame("SMIGRATED", 2);
+    frame::write_integer(i64::try_from(client.worker.lock_service().unix_ms()).unwrap_or_default(), &mut push);
+    frame::write_array_header(1, &mut push);
+    frame::write_array_header(3, &mut push);
+    let source = Address::Tcp { host: own.host, port: own.port }.to_string();
+    [&source, &target.address(), "0-16383"].iter().for_each(|text| frame::bulk(text, &mut push));
+    client.output.send(&push);
+}
+
+/// After `READONLY`, the cluster client of go-redis reads the map, and its other clients repeat the command on a new connection. One
+/// without retries fails, so this is only for deployments that have such a cluster client.
 fn go_redis_prompt(conn: &Connection, input: &[u8]) -> Option<String> {
+    if !conn.worker().lock_service().membership().discovery_clients().has_go_redis_cluster {
+        return None;
+    }
     // A transaction, a renewed lock or an `ASYNC` call would end with the connection.
     let has_state = conn.dedicated().is_some() || conn.client.has_lock_state();
     let slot = slot_of_single_command(conn, input).filter(|_| !has_state)?;

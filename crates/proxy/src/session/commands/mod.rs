@@ -15,7 +15,7 @@ mod stand_ins;
 pub use self::acl::{disconnect_deleted_users, execute_acl_command};
 pub use self::addresses::{handle_address_command, queue_info_or_role, record_library, reveals_server_addresses};
 pub use self::client::{execute_subcommand, run_client_command};
-pub use self::cluster_redirect::{prompt_slot_map_reload, record_cluster_command, redirect_cluster_client};
+pub use self::cluster_redirect::{prompt_reconnect, record_cluster_command, redirect_cluster_client};
 pub use self::dedicated_serial::forward_serially_on_dedicated;
 pub use self::guard::run_lock_guard;
 pub use self::lock_help::lock_help_reply;

@@ -1,9 +1,9 @@
 //! Answers a Sentinel client that looks for its master without a password, as Sentinels without one would. Nothing here reaches the upstream
 //! or reveals more than the `SENTINEL` command does.
 
-use crate::discovery::TopologyReader;
 use crate::session::auth::{HelloCommand, check_auth_required, local_hello_reply};
 use crate::session::{Client, Connection, SerialResult};
+use crate::topology_reader::TopologyReader;
 use crate::wire::{OK_REPLY, build_frame, split_args};
 use lockgate_config::Config;
 use lockgate_config::url::Upstream;

@@ -14,7 +14,7 @@ pub use self::context::{ForwardStop, Interruption};
 use self::dedicated::DedicatedForwarder;
 use self::shared::{SharedForwarder, check_shared_link_capacity};
 use self::window::ReplyWindow;
-use super::commands::prompt_slot_map_reload;
+use super::commands::prompt_reconnect;
 use super::locks::{LockCommandFilter, StreamedKeyScanner};
 use super::{Backend, Connection, LockClient};
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
@@ -96,7 +96,7 @@ impl Forwarder {
         locks: &mut LockClient,
         bytes: &[u8],
     ) -> (usize, ForwardResult) {
-        if prompt_slot_map_reload(conn, bytes) {
+        if prompt_reconnect(conn, bytes) {
             conn.client.output.poll_flush(cx);
             return (bytes.len(), Ok(()));
         }

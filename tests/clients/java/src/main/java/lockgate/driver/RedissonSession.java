@@ -20,6 +20,7 @@ final class RedissonSession implements Session {
         Config config = Client.redissonConfig();
         switch (mode) {
             case "sentinel" -> config.useSentinelServers().setMasterName(master).addSentinelAddress(urls);
+            case "replicated" -> config.useReplicatedServers().addNodeAddress(urls);
             case "cluster" -> config.useClusterServers().addNodeAddress(urls);
             default -> config.useSingleServer().setAddress(urls[0]);
         }

@@ -1,0 +1,89 @@
+"""redis-py and Valkey GLIDE with their default settings. tests/upstream/client_libraries/driver.rs describes the requests."""
+
+import os
+import sys
+import threading
+
+import glide_sync
+import redis
+
+# Longer than any test, so that a slow machine ends no lock.
+LEASE_MS = "1200000"
+UNLOCK_SCRIPT = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
+
+sessions = {}
+output = threading.Lock()
+# GLIDE logs to standard output.
+replies = os.fdopen(os.dup(sys.stdout.fileno()), "w")
+os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+
+
+def connect_redis_py(mode, master, addresses):
+    if mode == "sentinel":
+        client = redis.Sentinel(addresses).master_for(master)
+    elif mode == "cluster":
+        cluster = redis.RedisCluster(startup_nodes=[redis.cluster.ClusterNode(*address) for address in addresses])
+
+        def call(key, *words):
+            # The client finds the keys only of commands that it knows.
+            return cluster.execute_command(*words, target_nodes=cluster.get_node_from_key(key) if "." in words[0] else None)
+
+        return call
+    else:
+        client = redis.Redis(*addresses[0])
+    client.ping()
+    return lambda _, *words: client.execute_command(*words)
+
+
+def connect_glide(mode, addresses):
+    nodes = [glide_sync.NodeAddress(*address) for address in addresses]
+    # Frameworks give the library a name of their own.
+    options = {"lib_name": "framework", "request_timeout": 10_000}
+    if mode == "cluster":
+        advanced = glide_sync.AdvancedGlideClusterClientConfiguration(connection_timeout=10_000)
+        cluster = glide_sync.GlideClusterClient.create(glide_sync.GlideClusterClientConfiguration(nodes, advanced_config=advanced, **options))
+        return lambda key, *words: cluster.custom_command(list(words), glide_sync.SlotKeyRoute(glide_sync.SlotType.PRIMARY, key))
+    advanced = glide_sync.AdvancedGlideClientConfiguration(connection_timeout=10_000)
+    client = glide_sync.GlideClient.create(glide_sync.GlideClientConfiguration(nodes, advanced_config=advanced, **options))
+    return lambda _, *words: client.custom_command(list(words))
+
+
+def to_text(reply):
+    if isinstance(reply, list):
+        return " ".join(map(to_text, reply))
+    if isinstance(reply, bytes):
+        return reply.decode()
+    return "null" if reply is None else "OK" if reply is True else str(reply)
+
+
+def run(session, verb, *args):
+    if verb == "connect":
+        library, mode, master, *listed = args
+        addresses = [(host, int(port)) for host, port in (address.split(":") for address in listed)]
+        sessions[session] = connect_redis_py(mode, master, addresses) if library == "redis-py" else connect_glide(mode, addresses)
+        return "OK"
+    key, value = args
+    words = {
+        "set": ("SET", key, value),
+        "mget": ("MGET", key, value),
+        "lock": ("SET", key, value, "NX", "PX", LEASE_MS),
+        "unlock": ("EVAL", UNLOCK_SCRIPT, "1", key, value),
+        "acquire": ("LOCK.ACQUIRE", key, value, "TTL", LEASE_MS),
+        "release": ("LOCK.RELEASE", key, value),
+    }[verb]
+    reply = sessions[session](key, *words)
+    return str(bool(reply)).lower() if verb in ("lock", "unlock") else to_text(reply)
+
+
+def answer(session, *request):
+    try:
+        reply = run(session, *request)
+    except Exception as error:  # noqa: BLE001 - the test judges any error of the client.
+        reply = f"error {type(error).__name__}: {' '.join(str(error).split())}"
+    with output:
+        print(session, reply, file=replies, flush=True)
+
+
+for line in sys.stdin:
+    threading.Thread(target=answer, args=line.split(), daemon=True).start()
+os._exit(0)
