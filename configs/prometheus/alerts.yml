@@ -220,11 +220,26 @@ groups:
           summary: "The upstream has {{ $value }} replicas, and had more: a failover may be impossible, or lose more data"
           runbook: docs/runbooks/replication.md
 
+      - alert: LockgateTooFewReplicas
+        expr: lockgate_upstream_min_replicas_ok == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The upstream refuses writes and locks (NOREPLICAS): no replica counts for min-replicas-to-write"
+          runbook: docs/runbooks/replication.md
+
       - alert: LockgateAppendOnlyFileFails
         expr: lockgate_upstream_append_only_file_ok == 0
         labels: { severity: critical }
         annotations:
           summary: "The upstream cannot write its append-only file: it refuses writes, and a restart loses what is new"
+          runbook: docs/runbooks/restore.md
+
+      - alert: LockgateSnapshotFails
+        expr: lockgate_upstream_snapshot_ok == 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The upstream cannot write its snapshot: by default it refuses writes and locks (MISCONF)"
           runbook: docs/runbooks/restore.md
 
       - alert: LockgateBackupOld

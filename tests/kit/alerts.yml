@@ -146,6 +146,8 @@ tests:
       - { series: 'lockgate_upstream_replicas_connected{instance="a"}', values: "2x20 1x20" }
       - { series: 'lockgate_upstream_replicas_most{instance="a"}', values: "2x40" }
       - { series: 'lockgate_upstream_append_only_file_ok{instance="a"}', values: "1x20 0x20" }
+      - { series: 'lockgate_upstream_snapshot_ok{instance="a"}', values: "1x20 0x20" }
+      - { series: 'lockgate_upstream_min_replicas_ok{instance="a"}', values: "1x20 0x20" }
     alert_rule_test:
       - { eval_time: 6m, alertname: LockgateReplicationBroken, exp_alerts: [] }
       - eval_time: 8m
@@ -155,6 +157,21 @@ tests:
             exp_annotations:
               summary: "The upstream has 1 replicas, and had more: a failover may be impossible, or lose more data"
               runbook: docs/runbooks/replication.md
+      - { eval_time: 6m, alertname: LockgateTooFewReplicas, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: LockgateTooFewReplicas
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a }
+            exp_annotations:
+              summary: "The upstream refuses writes and locks (NOREPLICAS): no replica counts for min-replicas-to-write"
+              runbook: docs/runbooks/replication.md
+      - eval_time: 5m30s
+        alertname: LockgateSnapshotFails
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a }
+            exp_annotations:
+              summary: "The upstream cannot write its snapshot: by default it refuses writes and locks (MISCONF)"
+              runbook: docs/runbooks/restore.md
       - eval_time: 5m30s
         alertname: LockgateAppendOnlyFileFails
         exp_alerts:
