@@ -1,4 +1,4 @@
-"""redis-py and Valkey GLIDE with their default settings. tests/upstream/client_libraries/driver.rs describes the requests."""
+"""redis-py and Valkey GLIDE with the settings of the manual. tests/upstream/client_libraries/driver.rs describes the requests."""
 
 import os
 import sys
@@ -22,7 +22,9 @@ def connect_redis_py(mode, master, addresses):
     if mode == "sentinel":
         client = redis.Sentinel(addresses).master_for(master)
     elif mode == "cluster":
-        cluster = redis.RedisCluster(startup_nodes=[redis.cluster.ClusterNode(*address) for address in addresses])
+        # By default, a client that is idle during a stop knows only the nodes of its last slot map.
+        nodes = [redis.cluster.ClusterNode(*address) for address in addresses]
+        cluster = redis.RedisCluster(startup_nodes=nodes, dynamic_startup_nodes=False)
 
         def call(key, *words):
             # The client finds the keys only of commands that it knows.

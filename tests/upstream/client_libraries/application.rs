@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Some clients look for another server only once a minute.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(100);
 /// Leaves the CPU to the servers.
-const PAUSE: Duration = Duration::from_millis(100);
+const PAUSE: Duration = Duration::from_millis(250);
 const HOLDER: &str = "the-token-of-the-holder";
 const RIVAL: &str = "the-token-of-the-rival";
 
@@ -215,9 +215,11 @@ impl Application {
         self.rival.expect(&format!("mget {first} {second}"), &format!("{round} {round}"))?;
         if self.setup.client == "rueidis" {
             // The last round has cached these keys. Invalidations arrive a little after the writes.
-            std::thread::sleep(PAUSE);
             for key in [&first, &other_slot] {
-                self.rival.expect(&format!("cached {key}"), &round.to_string())?;
+                let is_stale =
+                    |reply: &Result<String, String>| reply.as_ref().is_ok_and(|value| *value != round.to_string());
+                let read = || Some(self.rival.call(&format!("cached {key}"))).filter(|reply| !is_stale(reply));
+                poll_until(lockgate_testkit::TIMEOUT, read).ok_or(format!("the cached {key} stays stale"))??;
             }
         }
         Ok(())

@@ -45,11 +45,12 @@ pub fn prompt_reconnect(conn: &Connection, input: &[u8]) -> bool {
     let client = &conn.client;
     let is_map_old = || client.slot_map_version.get() != client.worker.shared.directory_version.load(Ordering::Acquire);
     let prompt = match (client.topology_reader.get(), client.follows_moved.get()) {
+        (TopologyReader::RedisPy, _) if client.worker.is_draining() && may_push(conn) => {
+            client.send_moving_push();
+            None
+        }
         (TopologyReader::RedisPy, _) if client.worker.is_leaving() && may_push(conn) => {
             push_slot_move(conn);
-            if client.worker.is_draining() {
-                client.send_moving_push();
-            }
             None
         }
         (TopologyReader::GoRedis, false) if client.worker.is_leaving() => go_redis_prompt(conn, input),
@@ -102,7 +103,10 @@ fn rueidis_prompt(conn: &Connection, input: &[u8]) -> Option<String> {
     let slot = slot_of_single_command(conn, input)?;
     let shared = &conn.worker().shared;
     conn.client.slot_map_version.set(shared.directory_version.load(Ordering::Acquire));
-    let is_peer_leaving = shared.lock_service.membership().directory().iter().any(|node| node.state.is_leaving);
+    let route = conn.client.route();
+    let has_other_address = |node| route.address_of(node).is_some_and(|address| address != route.own_address);
+    let nodes = shared.lock_service.membership().directory();
+    let is_peer_leaving = nodes.iter().any(|node| node.state.is_leaving && has_other_address(node));
     let own = announced_nodes(&conn.client).into_iter().find(AnnouncedNode::is_self)?;
     is_peer_leaving.then(|| own.moved_error(slot))
 }
