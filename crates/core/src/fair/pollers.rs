@@ -144,7 +144,7 @@ impl<C> PollerQueue<C> {
     }
 
     pub fn mean_sleep_us(&self) -> u64 {
-        self.usual_sleep.mean_us
+        self.usual_sleep.mean_us()
     }
 
     /// Whether a poller certainly retries on a timer.
@@ -210,7 +210,7 @@ impl<C> PollerQueue<C> {
             && at <= last_release.plus_ms(PROMPT_RETRY_MS);
         if !is_prompted && sleep_us <= super::RETRY_WINDOW_MS * 1000 {
             poller.rhythm.record(sleep_us);
-            self.usual_sleep.record(sleep_us);
+            self.usual_sleep.record(sleep_us, poller.rhythm.sleep_count());
         }
         poller.id = id;
         poller.client = client;

@@ -11,6 +11,9 @@ const MEAN_SLEEPS: u64 = 8;
 const LONG_HOLD_PERCENT: u64 = 75;
 /// The shortest sleeps of a burst are seen first, so a hold below this is not compared with fewer than [`MEAN_SLEEPS`].
 const EARLY_LONG_HOLD_MIN_US: u64 = 50_000;
+/// Pollers back off if their sleeps from the third on are this many times as long as their first.
+const BACKOFF_FACTOR: u64 = 3;
+const LATER_SLEEP_NUMBER_MIN: u32 = 3;
 
 /// The sleeps of one poller.
 #[derive(Debug, Clone, Copy, Default)]
@@ -24,9 +27,23 @@ pub struct Rhythm {
 /// The recent sleeps of all pollers of a key. They usually run the same library, so these stand in for a poller's own.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UsualSleep {
-    pub mean_us: u64,
     longest_us: u64,
+    all_sleeps: RunningMean,
+    first_sleeps: RunningMean,
+    later_sleeps: RunningMean,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct RunningMean {
+    us: u64,
     count: u64,
+}
+
+impl RunningMean {
+    fn record(&mut self, us: u64) {
+        self.count = (self.count + 1).min(MEAN_SLEEPS);
+        self.us = ((self.count - 1) * self.us + us) / self.count;
+    }
 }
 
 /// When a retry comes, counted from the previous refusal.
@@ -66,20 +83,35 @@ impl Rhythm {
 }
 
 impl UsualSleep {
-    pub fn record(&mut self, sleep_us: u64) {
-        self.count = (self.count + 1).min(MEAN_SLEEPS);
-        self.mean_us = ((self.count - 1) * self.mean_us + sleep_us) / self.count;
+    /// `number` counts the sleeps of its poller from 1.
+    pub fn record(&mut self, sleep_us: u64, number: u32) {
+        self.all_sleeps.record(sleep_us);
+        match number {
+            1 => self.first_sleeps.record(sleep_us),
+            LATER_SLEEP_NUMBER_MIN.. => self.later_sleeps.record(sleep_us),
+            _ => {}
+        }
         self.longest_us = sleep_us.max(self.longest_us - self.longest_us / 64);
+    }
+
+    pub fn mean_us(&self) -> u64 {
+        self.all_sleeps.us
     }
 
     /// Takes the mean from another node, which sends it after each retry of its first poller.
     pub fn adopt_mean(&mut self, mean_us: u64) {
-        self.count = (self.count + 1).min(MEAN_SLEEPS);
-        self.mean_us = mean_us;
+        self.all_sleeps.record(mean_us);
+        self.all_sleeps.us = mean_us;
     }
 
     pub fn is_long_hold(&self, hold_us: u64) -> bool {
-        let is_comparable = self.count >= MEAN_SLEEPS || (self.count > 0 && hold_us >= EARLY_LONG_HOLD_MIN_US);
-        is_comparable && 100 * hold_us >= LONG_HOLD_PERCENT * self.mean_us
+        let RunningMean { us: mean_us, count } = self.all_sleeps;
+        let is_comparable = count >= MEAN_SLEEPS || (count > 0 && hold_us >= EARLY_LONG_HOLD_MIN_US);
+        is_comparable && 100 * hold_us >= LONG_HOLD_PERCENT * mean_us
+    }
+
+    /// Whether the pollers sleep longer the longer they have waited.
+    pub fn has_backoff(&self) -> bool {
+        self.first_sleeps.count > 0 && self.later_sleeps.us > BACKOFF_FACTOR * self.first_sleeps.us
     }
 }

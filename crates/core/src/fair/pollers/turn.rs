@@ -3,6 +3,9 @@
 //! Strict order leaves the lock free for about half a sleep at each hand-over. That is affordable after a long hold, and for pollers that
 //! do not sleep. Between short holds it would halve the rate at which a crowd is served, and clients would run out of retries. There
 //! the lock is kept only from those who came much later, such as a client that asks again right after its release.
+//!
+//! A client that backs off sleeps longest when it is first in line, and usually has a deadline. Waiting for it would make the others miss
+//! theirs, so the lock is kept for it only after a hold that has earned the whole budget.
 
 use super::PollerQueue;
 use crate::domain::MonotonicTime;
@@ -112,8 +115,11 @@ impl<C> PollerQueue<C> {
     /// The first poller before `contender` that can be back within the largest budget.
     pub(super) fn first_due(&self, contender: Option<&Contender>, now: MonotonicTime) -> Option<AwaitedPoller> {
         let limit = MonotonicTime(self.budget.free_since().0 + BUDGET_MAX_US);
+        let skips_sleepers = self.usual_sleep.has_backoff() && self.budget.hold_us() < BUDGET_MAX_US;
         self.earlier_pollers(contender, now)
-            .filter(|poller| !matches!(poller.due, Due::Sleeping { latest_at, .. } if latest_at > limit))
+            .filter(
+                |poller| !matches!(poller.due, Due::Sleeping { latest_at, .. } if skips_sleepers || latest_at > limit),
+            )
             .min_by_key(|poller| (poller.arrival_us, poller.id.token_hash))
     }
 
@@ -160,7 +166,7 @@ impl<C> PollerQueue<C> {
 
     /// Called when the present hold is seen to go on or to end.
     pub(super) fn update_strictness(&mut self, now: MonotonicTime) {
-        let (hold_us, sleep_us) = (self.budget.hold_us(), self.usual_sleep.mean_us);
+        let (hold_us, sleep_us) = (self.budget.hold_us(), self.usual_sleep.mean_us());
         if hold_us >= WAKE_ALL_HOLD_US + self.pollers.len() as u64 * WAKE_ALL_HOLD_PER_WAITER_US {
             self.wake_all_until = Some(now);
         }

@@ -129,3 +129,67 @@ fn long_holds_in_a_loop_are_granted_in_turn() {
         });
     }
 }
+
+/// Clients that come once within `spread_ms`, double their sleeps from 20 ms to 1 s, and give up after `deadline_ms`.
+#[derive(Clone, Copy, Debug)]
+struct Burst {
+    clients: u64,
+    spread_ms: u64,
+    hold_ms: u64,
+    deadline_ms: u64,
+    /// A sleep is shortened by up to this share.
+    jitter_percent: u64,
+}
+
+/// Returns how many have given up, and how many grants have passed an earlier client.
+fn run_burst(burst: Burst, style: WaitStyle, seed: u64) -> (usize, usize) {
+    let random = |text: String| stable_hash(&[format!("{seed} {text} random").as_bytes()]) >> 20;
+    let mut lock = Lock::new(style);
+    lock.release(0);
+    let arrivals: Vec<u64> =
+        (0..burst.clients).map(|client| 1 + random(client.to_string()) % burst.spread_ms).collect();
+    let mut events: BinaryHeap<_> =
+        arrivals.iter().zip(0..).map(|(ms, client)| Reverse((*ms, true, 0, client))).collect();
+    let (mut gave_up, mut passes, mut latest_arrival) = (0, 0, 0);
+    while let Some(Reverse((ms, is_attempt, attempts, client))) = events.pop() {
+        let arrival: u64 = arrivals[client];
+        if !is_attempt {
+            lock.release(ms);
+            lock.queue.expire(at(ms));
+        } else if ms > arrival + burst.deadline_ms {
+            gave_up += 1;
+        } else if lock.attempt(&client.to_string(), ms) {
+            passes += usize::from(arrival < latest_arrival);
+            latest_arrival = latest_arrival.max(arrival);
+            events.push(Reverse((ms + burst.hold_ms, false, 0, client)));
+        } else {
+            let sleep_ms: u64 = (20 << attempts.min(6)).min(1000);
+            let jitter_ms = sleep_ms * (random(format!("{client} {ms}")) % (burst.jitter_percent + 1)) / 100;
+            events.push(Reverse((ms + sleep_ms - jitter_ms, true, attempts + 1u32, client)));
+        }
+    }
+    (gave_up, passes)
+}
+
+#[test]
+fn of_clients_that_back_off_no_more_miss_their_deadline_than_without_order() {
+    for (clients, hold_ms, deadline_ms) in
+        [(20, 200, 5000), (30, 100, 3000), (10, 400, 5000), (60, 50, 5000), (8, 700, 5000), (20, 200, 3000)]
+    {
+        for jitter_percent in [0, 50, 95] {
+            let burst = Burst { clients, spread_ms: 3000, hold_ms, deadline_ms, jitter_percent };
+            let [redis, ordered] = [WaitStyle::Unordered, WaitStyle::Timer]
+                .map(|style| (0..400).map(|seed| run_burst(burst, style, seed).0).sum::<usize>());
+            // One different grant changes the rest of a run, so the counts vary like those of independent runs.
+            assert!(ordered <= redis + 3 * (redis + 1).isqrt(), "{burst:?}: {ordered} against {redis}");
+        }
+    }
+}
+
+#[test]
+fn clients_that_back_off_get_long_holds_in_order() {
+    for (hold_ms, jitter_percent) in [(2000, 0), (2000, 50), (5000, 50)] {
+        let burst = Burst { clients: 8, spread_ms: 1000, hold_ms, deadline_ms: 600_000, jitter_percent };
+        assert_eq!((0..20).map(|seed| run_burst(burst, WaitStyle::Timer, seed).1).sum::<usize>(), 0, "{burst:?}");
+    }
+}

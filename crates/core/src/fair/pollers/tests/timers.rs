@@ -43,11 +43,13 @@ fn a_poller_that_sleeps_beyond_the_budget_is_passed_for_one_that_is_due() {
 }
 
 #[test]
-fn a_poller_that_backs_off_is_waited_for() {
-    let mut lock = Lock::new(WaitStyle::Timer);
-    [0, 100, 300, 700].into_iter().for_each(|ms| assert!(!lock.attempt("ann", ms)));
-    lock.release(750);
-    assert_eq!([lock.attempt("bob", 1490), lock.attempt("ann", 1500)], [false, true]);
+fn a_poller_that_backs_off_is_waited_for_only_after_a_long_hold() {
+    for (hold_ms, is_kept) in [(1050, true), (900, false)] {
+        let mut lock = Lock::new(WaitStyle::Timer);
+        [0, 125, 375, 875].into_iter().for_each(|ms| assert!(!lock.attempt("ann", ms)));
+        lock.release(hold_ms);
+        assert_eq!([lock.attempt("bob", 1865), lock.attempt("ann", 1875)], [!is_kept, is_kept]);
+    }
 }
 
 #[test]
