@@ -18,6 +18,7 @@ use crate::holds::Holds;
 use crate::keepalives::KeepaliveRegistry;
 use crate::local_status::LocalStatus;
 use crate::peers::{DATA_FORMAT_VERSION, Membership, Peer};
+use crate::query::LocalWaiters;
 use crate::reclaim_state::{ReclaimState, ReclaimStatus};
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::settings::LockSettings;
@@ -25,7 +26,6 @@ use crate::stats::{
     DurationHistogram, DurationMetric, GrantCounts, GrantCountsByName, LatencySummary, LockStats, ShadowCounts,
     ShadowModeEstimator,
 };
-use crate::wait_queues::WaitQueues;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const LISTED_FAMILIES_MAX: usize = 100;
@@ -90,7 +90,7 @@ pub struct NodeReports<'a> {
     pub store: &'a Store,
     pub membership: &'a Membership,
     pub events: &'a EventHub,
-    pub wait_queues: &'a WaitQueues,
+    pub local_waiters: &'a LocalWaiters,
     pub keepalives: &'a KeepaliveRegistry,
     pub holds: &'a Holds,
     pub history: &'a HistoryLog,
@@ -105,7 +105,7 @@ pub struct NodeReports<'a> {
 
 impl NodeReports<'_> {
     pub fn metrics(&self) -> Metrics {
-        let NodeReports { clock, settings, wait_queues, events, keepalives, membership, holds, stats, .. } = self;
+        let NodeReports { clock, settings, events, keepalives, membership, holds, stats, .. } = self;
         let counts = stats.counters.sum();
         let now = clock.now();
         let ends = |end: LockCallOutcome| counts.outcomes[end as usize];
@@ -113,6 +113,7 @@ impl NodeReports<'_> {
         let nodes_lost = membership.roster().dead_peer_count(now);
         let reclaim = self.reclaim.status();
         let fair = self.fair_table.status();
+        let (queue_depth, longest_wait_ms) = self.local_waiters.totals();
         Metrics {
             requests: counts.requests,
             requests_by_outcome: [
@@ -129,8 +130,8 @@ impl NodeReports<'_> {
             released_holds: holds.released_hold_count(),
             set_nx_fallbacks: stats.set_nx_fallbacks.occurrence_count(),
             deadlocks: stats.deadlock_count.load(Ordering::Relaxed),
-            queue_depth: wait_queues.total_waiters(),
-            longest_wait_ms: wait_queues.longest_wait_ms(now),
+            queue_depth,
+            longest_wait_ms,
             active_locks: holds.table().count_live_holds(now) as u64,
             untracked_holds: holds.table().untracked_count(),
             history_events_dropped: self.history.dropped_count(),
@@ -156,7 +157,7 @@ impl NodeReports<'_> {
 
     /// Builds the `LOCK.STATS` reply.
     pub fn stats_reply(&self) -> LockReply {
-        let NodeReports { clock, settings, store, wait_queues, keepalives, holds, stats, .. } = self;
+        let NodeReports { clock, settings, store, keepalives, holds, stats, .. } = self;
         let counts = stats.counters.sum();
         let reclaim = self.reclaim.status();
         let families = self.detection_table.list_families(LISTED_FAMILIES_MAX);
@@ -189,7 +190,7 @@ impl NodeReports<'_> {
             ("fallbacks", integer(stats.set_nx_fallbacks.occurrence_count())),
             ("deadlocks", integer(stats.deadlock_count.load(Ordering::Relaxed))),
             ("health_score", integer(u64::from(self.upstream_health.health_report().score))),
-            ("queue_depth", integer(wait_queues.total_waiters())),
+            ("queue_depth", integer(self.local_waiters.totals().0)),
             ("bound_locks", integer(keepalives.count() as u64)),
             ("wait_ms", latency_reply(counts.latency_summary(DurationMetric::Wait))),
             ("hold_ms", latency_reply(counts.latency_summary(DurationMetric::Hold))),
@@ -199,7 +200,7 @@ impl NodeReports<'_> {
             ("shadow", self.shadow_reply()),
             ("reclaimed", integer(reclaim.reclaimed)),
             ("reclaim_conflicts", integer(reclaim.conflicts)),
-            ("detected_families", array(families.iter().map(|family| bulk(&family.glob)))),
+            ("detected_families", array(families.iter().map(|family| bulk(&family.pattern.glob)))),
             ("detected_family_count", integer(self.detection_table.family_count() as u64)),
         ])
     }

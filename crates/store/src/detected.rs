@@ -3,10 +3,12 @@
 //! | Field | Value |
 //! |---|---|
 //! | `family:<db>:<glob>` | when a lock of the family was last taken, in Unix seconds |
+//! | `form:<db>:<glob>` | [`StoredFamily::form_text`]. Format 3 has no such field, and ignores it. |
 //! | `script:<sha1>` | the index of the token in `ARGV`, and the kind and number of the lease |
 
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::detect::{FamilyChanges, StoredFamily};
+use lockgate_core::domain::FastMap;
 use lockgate_core::fair::{LockScriptShape, ScriptDigest};
 use lockgate_resp::commands::lock_scripts::parse_sha1;
 use lockgate_upstream::call::Caller;
@@ -17,31 +19,36 @@ use crate::plain::call;
 use crate::reply::Reply;
 
 const FAMILY_FIELD_PREFIX: &[u8] = b"family:";
+const FORM_FIELD_PREFIX: &[u8] = b"form:";
 const SCRIPT_FIELD_PREFIX: &[u8] = b"script:";
 
 pub type LockScripts = Vec<(ScriptDigest, LockScriptShape)>;
 
 /// Reads the families and the lock scripts. Fields that cannot be parsed count as absent. `caller` must be in the database of the URL.
 pub async fn read_detected(caller: &impl Caller) -> Result<(Vec<StoredFamily>, LockScripts)> {
-    let (mut families, mut scripts) = (Vec::new(), Vec::new());
-    for pair in call(caller, &[b"HGETALL", DETECTED_KEY]).await?.as_array()?.chunks(2) {
+    let reply = call(caller, &[b"HGETALL", DETECTED_KEY]).await?;
+    let (mut fields, mut forms) = (Vec::new(), FastMap::default());
+    for pair in reply.as_array()?.chunks(2) {
         if let [Reply::Text(field), Reply::Text(value)] = pair {
-            families.extend(parse_family(field, value));
-            scripts.extend(parse_script(field, value));
+            fields.push((&field[..], &value[..]));
+            forms.extend(field.strip_prefix(FORM_FIELD_PREFIX).map(|name| (name, &value[..])));
         }
     }
-    Ok((families, scripts))
+    let families = fields.iter().filter_map(|(field, value)| parse_family(field, value, &forms)).collect();
+    Ok((families, fields.iter().filter_map(|(field, value)| parse_script(field, value)).collect()))
 }
 
 pub async fn write_detected(caller: &impl Caller, families: &FamilyChanges, scripts: &LockScripts) -> Result<()> {
-    let families_written =
-        families.written.iter().map(|family| [family_field(family), family.used_at_s.to_string().into()]);
+    let families_written = families.written.iter().flat_map(|family| {
+        let [used_at_field, form_field] = family_fields(family);
+        [[used_at_field, family.used_at_s.to_string().into()], [form_field, family.form_text()]]
+    });
     let scripts_written = scripts.iter().map(|(digest, shape)| {
         let sha1 = digest.map(|byte| format!("{byte:02x}")).concat();
         [[SCRIPT_FIELD_PREFIX, sha1.as_bytes()].concat(), shape.to_words().join(&b' ')]
     });
     let written: Vec<Vec<u8>> = families_written.chain(scripts_written).flatten().collect();
-    let deleted: Vec<Vec<u8>> = families.deleted.iter().map(family_field).collect();
+    let deleted: Vec<Vec<u8>> = families.deleted.iter().flat_map(family_fields).collect();
     for (name, args) in [(b"HDEL", deleted), (b"HSET", written)].into_iter().filter(|(_, args)| !args.is_empty()) {
         let command: Vec<&[u8]> = [&name[..], DETECTED_KEY].into_iter().chain(args.iter().map(Vec::as_slice)).collect();
         call(caller, &command).await?;
@@ -49,14 +56,16 @@ pub async fn write_detected(caller: &impl Caller, families: &FamilyChanges, scri
     Ok(())
 }
 
-fn family_field(family: &StoredFamily) -> Vec<u8> {
-    [FAMILY_FIELD_PREFIX, family.db.to_string().as_bytes(), b":", &family.glob].concat()
+fn family_fields(family: &StoredFamily) -> [Vec<u8>; 2] {
+    [FAMILY_FIELD_PREFIX, FORM_FIELD_PREFIX]
+        .map(|prefix| [prefix, family.db.to_string().as_bytes(), b":", &family.pattern.glob].concat())
 }
 
-fn parse_family(field: &[u8], value: &[u8]) -> Option<StoredFamily> {
-    let mut parts = field.strip_prefix(FAMILY_FIELD_PREFIX)?.splitn(2, |byte| *byte == b':');
+fn parse_family(field: &[u8], value: &[u8], forms: &FastMap<&[u8], &[u8]>) -> Option<StoredFamily> {
+    let name = field.strip_prefix(FAMILY_FIELD_PREFIX)?;
+    let mut parts = name.splitn(2, |byte| *byte == b':');
     let db = parse_decimal(parts.next()?)?.try_into().ok()?;
-    Some(StoredFamily { db, glob: parts.next()?.to_vec(), used_at_s: parse_decimal(value)? })
+    Some(StoredFamily::parse(db, parts.next()?, forms.get(name).copied(), parse_decimal(value)?))
 }
 
 fn parse_script(field: &[u8], value: &[u8]) -> Option<(ScriptDigest, LockScriptShape)> {

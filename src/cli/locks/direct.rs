@@ -84,14 +84,15 @@ impl DirectLocks<'_> {
 
     /// Whether `key` is of a family that the nodes have detected, and has a token and an expiry.
     fn is_detected_lock(&self, store: &Store, key: &LockKey) -> bool {
-        let is_in_family = || {
+        let detected_scope = || {
             let (families, _) = block_on(read_detected(self.masters.master_for_key(DETECTED_KEY))).unwrap_or_default();
-            families.iter().any(|family| family.db == key.db && glob::matches(&family.glob, &key.name))
+            families.iter().find(|family| family.has_key(key)).map(|family| KeyScope::Detected(family.tokens))
         };
         let read = || block_on(store.read_holder(self.masters.master_for_key(&key.name), key, true)).ok().flatten();
-        find_rule(self.rules, &key.name).is_some()
-            && is_in_family()
-            && read().is_some_and(|held| KeyScope::Detected.is_lock_attempt(&held.value, held.left_ms.is_some(), false))
+        let has_token = |scope: KeyScope| {
+            read().is_some_and(|held| scope.is_lock_attempt(&held.value, held.left_ms.is_some(), false))
+        };
+        find_rule(self.rules, &key.name).is_some() && detected_scope().is_some_and(has_token)
     }
 
     /// The holds in a string of which the scan has read the start.

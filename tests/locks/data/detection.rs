@@ -168,3 +168,70 @@ fn a_semaphore_is_detected_by_a_refusal_or_by_its_name() {
         assert_eq!(families(&node), expected, "{key}");
     }
 }
+
+#[test]
+fn locks_that_are_named_after_people_become_one_family_and_their_names_are_not_stored() {
+    let fixture = two_nodes(DETECT);
+    let name = |person: &str| format!("account:{person}@{person}.example");
+    for (number, person) in ["ann", "bob", "cat", "dan", "eve", "fay"].into_iter().enumerate() {
+        assert_eq!(fixture.client(number % 2).run(&set_nx(&name(person), person)), ok());
+        release(&mut fixture.client(0), &name(person), person);
+        let is_known = |node| families(node).iter().any(|family| *family == name(person) || family == "account:*");
+        eventually("both nodes know the lock", || fixture.nodes.iter().all(is_known).then_some(()));
+    }
+    eventually("only the wide family is stored", || {
+        let fields = fixture.server.wire().run("HKEYS lockgate:detected");
+        let is_wide = |field: &Reply| field.text().ends_with(":account:*");
+        (fields.items().len() == 2 && fields.items().iter().all(is_wide)).then_some(())
+    });
+    let later = start_node(&fixture.server, DETECT);
+    await_family(&later, "account:*");
+    for key in [name("gus"), name("gus") + ":session"] {
+        assert_eq!(later.wire().run(&set_nx(&key, "gus")), ok());
+    }
+    assert_eq!(listed_keys(&later), [name("gus")]);
+}
+
+#[test]
+fn a_value_of_another_form_is_data_until_it_is_released_like_a_token() {
+    const HEX: &str = "9f3a5c0e7b1d4e6f8a2b3c4d5e6f7a8b";
+    let fixture = two_nodes(DETECT);
+    detect(&fixture.nodes, "6f1c2d9e-beef-4c5d-8e6f-0a1b2c3d4e5f", "*");
+    let mut client = fixture.client(0);
+    let mut store = |key, value| assert_eq!(client.call(&["SET", key, value, "NX", "EX", "3600"]), b"+OK\r\n");
+    store("1", r#"{"user":17,"admin":1}"#);
+    store("2", HEX);
+    store("3", HEX);
+    store("4", &token("ann"));
+    assert_eq!(listed_keys(&fixture.nodes[1]), ["4"]);
+    assert_eq!(script(&mut fixture.client(1), RELEASE, &["2", HEX]), Reply::Int(1));
+    eventually("the other library's lock is listed", || (listed_keys(&fixture.nodes[1]) == ["3", "4"]).then_some(()));
+}
+
+#[test]
+fn an_extension_detects_a_leader_whoever_saw_it_take_its_lock() {
+    const LEAD: &str = "local holder = redis.call('get', KEYS[1]) if holder and holder ~= ARGV[1] then return 0 end \
+        redis.call('set', KEYS[1], ARGV[1], 'px', ARGV[2]) return 1";
+    let fixture = two_nodes(DETECT);
+    assert_eq!(fixture.server.wire().run(&set_nx("earlier", "ann")), ok());
+    let mut client = fixture.client(0);
+    assert_eq!(script(&mut client, EXTEND, &["earlier", &token("ann"), "7200000"]), Reply::Int(1));
+    for (key, value) in [("page", "<p>A cached page is no token</p>"), ("scheduler", &token("bob"))] {
+        for lease_ms in [LEASE_MS, "7200000"] {
+            assert_eq!(script(&mut client, LEAD, &[key, value, lease_ms]), Reply::Int(1));
+        }
+    }
+    eventually("both are listed", || (listed_keys(&fixture.nodes[1]) == ["earlier", "scheduler"]).then_some(()));
+    assert_eq!(families(&fixture.nodes[0]), ["earlier", "scheduler"]);
+}
+
+#[test]
+fn a_holder_is_listed_once_a_lock_script_has_refused_somebody() {
+    const ACQUIRE: &str = "if redis.call('set', KEYS[1], ARGV[1], 'nx', 'px', ARGV[2]) then return 1 end";
+    let fixture = two_nodes(DETECT);
+    let acquire = |key, name| script(&mut fixture.client(0), ACQUIRE, &[key, &token(name), LEASE_MS]);
+    assert_eq!(acquire("first", "ann"), Reply::Int(1));
+    release(&mut fixture.client(0), "first", "ann");
+    assert_eq!([acquire("second", "ann"), acquire("second", "bob")], [Reply::Int(1), Reply::Nil]);
+    eventually("the holder is listed", || (listed_keys(&fixture.nodes[1]) == ["second"]).then_some(()));
+}

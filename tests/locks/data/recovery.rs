@@ -113,7 +113,7 @@ fn detected_locks_are_restored_and_data_is_not() {
     let values = fixture.server.wire().run("MGET order:1 order:2 order:3 session:1");
     assert_eq!(values.items(), [Reply::bulk(token("ann")), Reply::Nil, Reply::bulk(token("bob")), Reply::Nil]);
     eventually("the family is stored again", || {
-        (fixture.server.wire().run("HLEN lockgate:detected").int() == 1).then_some(())
+        (fixture.server.wire().run("HLEN lockgate:detected").int() == 2).then_some(())
     });
 }
 

@@ -128,3 +128,22 @@ fn other_scripts_and_data_are_not_held_listed_or_forced() {
     assert_eq!(client.run("LOCK.FORCE job"), Reply::Int(1));
     assert!(!fixture.lockgate.output().contains("recognized a lock script"));
 }
+
+#[test]
+fn a_script_with_a_key_that_is_no_lock_runs_for_every_call_and_its_pollers_count_as_waiters() {
+    let counting = format!("redis.call('incr', KEYS[2]) {SEMAPHORE_ACQUIRE}");
+    let fixture = Fixture::with_config(RULES);
+    let mut holder = fixture.client();
+    let acquire = |wire: &mut Wire, name: &str| {
+        Reply::parse(&wire.call(&["EVAL", &counting, "2", "pool", "calls", LEASE_MS, &token(name)])).int()
+    };
+    acquire(&mut holder, "first");
+    holder.run(&format!("ZREM pool {}", token("first")));
+    assert_eq!(["ann", "bob"].map(|name| acquire(&mut holder, name)), [1, 1]);
+    let mut pollers = ["cat", "dan"].map(|name| (name, fixture.client()));
+    start_polling(&mut pollers, |wire, name| acquire(wire, name) == 0);
+    assert_eq!(holder.run("LOCK.STATS").field("queue_depth").int(), 2);
+    holder.run(&format!("ZREM pool {}", token("ann")));
+    assert_eq!(["dan", "cat"].map(|name| acquire(&mut holder, name)), [1, 0]);
+    assert_eq!(holder.run("GET calls"), Reply::bulk("9"));
+}

@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::family::Family;
+use super::stored_family::StoredFamily;
 use crate::domain::{FastMap, LockKey, MonotonicTime};
 use crate::fair::{RETRY_WINDOW_MS, RefusalReply, ScriptDigest};
 use crate::hash::stable_hash;
@@ -167,12 +168,16 @@ impl<C> Candidates<C> {
         Some(extracted).filter(|extracted| !extracted.attempts.is_empty())
     }
 
-    /// Removes and returns the attempts on the keys of `family` that `select` accepts.
-    pub fn extract_family(&mut self, family: Family, select: impl Fn(&Attempt<C>) -> bool) -> Vec<Candidate<C>> {
-        if !self.count_by_family.contains_key(&family) {
-            return Vec::new();
+    /// Removes and returns the attempts that `family` takes for locks, and that `select` accepts.
+    pub fn extract_family(&mut self, family: &StoredFamily, select: impl Fn(&Attempt<C>) -> bool) -> Vec<Candidate<C>> {
+        let select = |attempt: &Attempt<C>| family.tokens.fits(&attempt.token) && select(attempt);
+        match family.id() {
+            _ if family.pattern.is_wide() => self.extract_where(|candidate| family.has_key(&candidate.key), select),
+            id if self.count_by_family.contains_key(&id) => {
+                self.extract_where(|candidate| candidate.family == id, select)
+            }
+            _ => Vec::new(),
         }
-        self.extract_where(|candidate| candidate.family == family, select)
     }
 
     /// Forgets the attempts that can neither hold their key nor wait for it any more.

@@ -1,38 +1,35 @@
-//! The families that were detected as locks, and what the stored copy of them lacks.
+//! The families that were detected as locks, and what the stored copy of them lacks. A family that covers others replaces them.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::family::Family;
-use crate::domain::{Db, FastMap};
+use super::family::{Family, NAME_BYTES_MAX, to_family_glob};
+use super::pattern::{Pattern, prefixes};
+use super::stored_family::StoredFamily;
+use super::token_form::TokenForm;
+use crate::domain::{Db, FastMap, LockKey};
 
 /// A family in which no lock was taken for this long is forgotten.
 const UNUSED_LIFETIME_S: u64 = 30 * 86_400;
 /// The stored time of a family's last use may lag by this much.
 const USE_STORED_EVERY_S: u64 = 86_400;
 /// The memory of a family, besides its glob.
-const ENTRY_BYTES: usize = 128;
+const ENTRY_BYTES: usize = 160;
+/// A new family is compared with this many of the latest.
+const COMPARED_MAX: usize = 256;
+/// A key is compared with all wide patterns of its prefixes, so a prefix gets no more than this many.
+const WIDE_PER_PREFIX_MAX: usize = 32;
 
-/// A family as it is stored upstream and sent to peers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoredFamily {
-    pub db: Db,
-    pub glob: Vec<u8>,
-    /// Unix time.
-    pub used_at_s: u64,
+fn size_bytes(family: &StoredFamily) -> usize {
+    ENTRY_BYTES + family.pattern.glob.len()
 }
 
-impl StoredFamily {
-    fn family(&self) -> Family {
-        Family::of_glob(self.db, &self.glob)
-    }
+fn is_expired(family: &StoredFamily, now_s: u64) -> bool {
+    family.used_at_s.saturating_add(UNUSED_LIFETIME_S) <= now_s
+}
 
-    fn size_bytes(&self) -> usize {
-        ENTRY_BYTES + self.glob.len()
-    }
-
-    fn is_expired(&self, now_s: u64) -> bool {
-        self.used_at_s.saturating_add(UNUSED_LIFETIME_S) <= now_s
-    }
+fn prefix_id(family: &StoredFamily) -> Family {
+    Family::of_glob(family.db, family.pattern.prefix())
 }
 
 #[derive(Debug)]
@@ -40,6 +37,8 @@ struct Entry {
     stored: StoredFamily,
     /// A lock was taken since `used_at_s`. It is set under a shared borrow, because every lock call does so.
     was_used: AtomicBool,
+    /// [`Families::added_count`] at its last use.
+    last_use: AtomicU64,
     is_stored: bool,
 }
 
@@ -54,6 +53,9 @@ pub struct FamilyChanges {
 #[derive(Debug, Default)]
 pub struct Families {
     entries: FastMap<Family, Entry>,
+    wide_by_prefix: FastMap<Family, Vec<Family>>,
+    latest: VecDeque<Family>,
+    added_count: u64,
     bytes: usize,
     bytes_max: usize,
     /// Families that were dropped here, and are still stored.
@@ -66,61 +68,157 @@ impl Families {
         Families { bytes_max, ..Families::default() }
     }
 
+    /// The family of a key.
     #[inline]
-    pub fn contains(&self, family: Family) -> bool {
-        self.entries.contains_key(&family)
+    pub fn find(&self, db: Db, name: &[u8]) -> Option<&StoredFamily> {
+        self.entry_of_key(db, name).map(|entry| &entry.stored)
     }
 
-    /// Records that a lock of `family` is being taken. Returns whether the family is known.
-    pub fn mark_used(&self, family: Family) -> bool {
-        self.entries.get(&family).map(|entry| entry.was_used.store(true, Ordering::Relaxed)).is_some()
+    #[inline]
+    fn entry_of_key(&self, db: Db, name: &[u8]) -> Option<&Entry> {
+        self.entry_covering(db, &Pattern::narrow((name.len() <= NAME_BYTES_MAX).then(|| to_family_glob(name))?))
     }
 
-    /// Returns whether the family is new. `is_stored` means that storing it is not up to this node.
-    pub fn insert(&mut self, stored: StoredFamily, is_stored: bool) -> bool {
-        let family = stored.family();
-        if let Some(entry) = self.entries.get_mut(&family) {
-            entry.stored.used_at_s = entry.stored.used_at_s.max(stored.used_at_s);
-            return false;
+    #[inline]
+    fn entry_covering(&self, db: Db, pattern: &Pattern) -> Option<&Entry> {
+        let same = self.entries.get(&Family::of_glob(db, &pattern.glob));
+        let same = same.filter(|entry| !pattern.is_wide() || entry.stored.pattern.covers(pattern));
+        if same.is_some() || self.wide_by_prefix.is_empty() {
+            return same;
         }
-        if self.bytes + stored.size_bytes() > self.bytes_max {
+        let wide = prefixes(&pattern.glob).filter_map(|prefix| self.wide_by_prefix.get(&Family::of_glob(db, prefix)));
+        wide.flatten().filter_map(|id| self.entries.get(id)).find(|entry| entry.stored.pattern.covers(pattern))
+    }
+
+    /// Records that a lock is being taken with `token`. Returns whether it is of a known family.
+    pub fn mark_used(&self, key: &LockKey, token: &[u8]) -> bool {
+        let entry = self.entry_of_key(key.db, &key.name).filter(|entry| entry.stored.tokens.fits(token));
+        entry.inspect(|entry| self.mark_entry_used(entry)).is_some()
+    }
+
+    fn mark_entry_used(&self, entry: &Entry) {
+        entry.was_used.store(true, Ordering::Relaxed);
+        entry.last_use.store(self.added_count, Ordering::Relaxed);
+    }
+
+    /// Records that `key` is a lock with `token`. Returns its family, and whether that is new or has grown. A node of format 3 knows only
+    /// narrow patterns, so beside one `may_widen` is `false`.
+    pub fn detect(&mut self, key: &LockKey, token: &[u8], may_widen: bool, now_s: u64) -> Option<(StoredFamily, bool)> {
+        let narrow = Pattern::narrow((key.name.len() <= NAME_BYTES_MAX).then(|| to_family_glob(&key.name))?);
+        let mut family = StoredFamily { db: key.db, pattern: narrow, tokens: TokenForm::of(token), used_at_s: now_s };
+        if let Some(known) = self.entry_covering(key.db, &family.pattern) {
+            self.mark_entry_used(known);
+            let tokens = if known.stored.tokens.fits(token) { known.stored.tokens } else { family.tokens };
+            family = StoredFamily { tokens, ..known.stored.clone() };
+        } else if may_widen {
+            let first = StoredFamily { pattern: Pattern::of_name(&key.name), ..family.clone() };
+            let widened = self.widen(&first).map(|pattern| StoredFamily { pattern, ..family.clone() });
+            family = widened.into_iter().chain([first]).find(|wide| self.has_room_for(wide)).unwrap_or(family);
+        }
+        let grown = self.insert(family.clone(), false);
+        Some((grown.clone().unwrap_or(family), grown.is_some()))
+    }
+
+    /// Only locks whose tokens are alike are of one kind.
+    fn widen(&self, new: &StoredFamily) -> Option<Pattern> {
+        let latest = self.latest.iter().filter_map(|id| self.entries.get(id)).map(|entry| &entry.stored);
+        let alike = latest.filter(|other| other.db == new.db && other.tokens.overlaps(new.tokens));
+        new.pattern.widen(&alike.map(|other| &other.pattern).collect::<Vec<_>>())
+    }
+
+    fn has_room_for(&self, new: &StoredFamily) -> bool {
+        self.wide_by_prefix.get(&prefix_id(new)).is_none_or(|wide| wide.len() < WIDE_PER_PREFIX_MAX)
+            && self.entries.get(&new.id()).is_none_or(|same| new.pattern.covers(&same.stored.pattern))
+    }
+
+    /// Returns the family that covers `new` now, if that is new or has grown. `is_stored` means that storing it is not up to this node.
+    pub fn insert(&mut self, mut new: StoredFamily, is_stored: bool) -> Option<StoredFamily> {
+        let covering = self.entry_covering(new.db, &new.pattern).map(|entry| entry.stored.id());
+        if let Some(Entry { stored, is_stored: is_entry_stored, .. }) =
+            covering.and_then(|id| self.entries.get_mut(&id))
+        {
+            let tokens = stored.tokens.with(new.tokens);
+            let has_grown = std::mem::replace(&mut stored.tokens, tokens) != tokens;
+            stored.used_at_s = stored.used_at_s.max(new.used_at_s);
+            *is_entry_stored &= is_stored || !has_grown;
+            return has_grown.then(|| stored.clone());
+        }
+        if new.pattern.is_wide() {
+            let is_replaced = |other: &StoredFamily| {
+                other.db == new.db && (other.pattern.glob == new.pattern.glob || new.pattern.covers(&other.pattern))
+            };
+            for id in self.ids_where(is_replaced) {
+                new.tokens = self.remove(id).map_or(new.tokens, |tokens| new.tokens.with(tokens));
+            }
+        }
+        self.add(new.clone(), is_stored);
+        Some(new)
+    }
+
+    fn add(&mut self, stored: StoredFamily, is_stored: bool) {
+        if self.bytes + size_bytes(&stored) > self.bytes_max {
             self.evict_least_recently_used();
         }
-        self.bytes += stored.size_bytes();
-        self.entries.insert(family, Entry { stored, was_used: AtomicBool::new(false), is_stored });
-        true
+        let id = stored.id();
+        if stored.pattern.is_wide() {
+            self.wide_by_prefix.entry(prefix_id(&stored)).or_default().push(id);
+        }
+        self.latest.retain(|other| *other != id);
+        self.latest.truncate(COMPARED_MAX - 1);
+        self.latest.push_front(id);
+        self.bytes += size_bytes(&stored);
+        self.added_count += 1;
+        self.entries.insert(id, Entry { stored, was_used: false.into(), last_use: self.added_count.into(), is_stored });
+    }
+
+    fn ids_where(&self, select: impl Fn(&StoredFamily) -> bool) -> Vec<Family> {
+        self.entries.iter().filter(|(_, entry)| select(&entry.stored)).map(|(id, _)| *id).collect()
     }
 
     fn evict_least_recently_used(&mut self) {
-        let use_of = |entry: &Entry| (entry.was_used.load(Ordering::Relaxed), entry.stored.used_at_s);
-        let mut by_use: Vec<_> = self.entries.iter().map(|(family, entry)| (use_of(entry), *family)).collect();
+        let use_of = |entry: &Entry| (entry.was_used.load(Ordering::Relaxed), entry.last_use.load(Ordering::Relaxed));
+        let mut by_use: Vec<_> = self.entries.iter().map(|(id, entry)| (use_of(entry), *id)).collect();
         by_use.sort_unstable();
-        for (_, family) in by_use {
+        for (_, id) in by_use {
             if self.bytes <= self.bytes_max / 4 * 3 {
                 break;
             }
-            self.remove(family);
+            self.remove(id);
             self.evicted_count += 1;
         }
     }
 
-    fn remove(&mut self, family: Family) {
-        let Some(Entry { stored, .. }) = self.entries.remove(&family) else { return };
-        self.bytes -= stored.size_bytes();
+    /// Returns the form of the family's tokens.
+    fn remove(&mut self, id: Family) -> Option<TokenForm> {
+        let Entry { stored, .. } = self.entries.remove(&id)?;
+        self.bytes -= size_bytes(&stored);
+        if let Some(wide) = self.wide_by_prefix.get_mut(&prefix_id(&stored)) {
+            wide.retain(|other| *other != id);
+            if wide.is_empty() {
+                self.wide_by_prefix.remove(&prefix_id(&stored));
+            }
+        }
+        let tokens = stored.tokens;
+        self.drop_stored(stored);
+        Some(tokens)
+    }
+
+    fn drop_stored(&mut self, stored: StoredFamily) {
         if self.dropped.len() * ENTRY_BYTES < self.bytes_max {
             self.dropped.push(stored);
         }
     }
 
-    /// Adds what the upstream has stored, and notes what it lacks. Returns the families that are new here.
-    pub fn merge(&mut self, mut stored: Vec<StoredFamily>, now_s: u64) -> Vec<Family> {
+    /// Adds what the upstream has stored, and notes what it lacks. Returns the families that are new here or have grown.
+    pub fn merge(&mut self, mut stored: Vec<StoredFamily>, now_s: u64) -> Vec<StoredFamily> {
         self.entries.values_mut().for_each(|entry| entry.is_stored = false);
         stored.sort_by_key(|found| found.used_at_s);
-        let mut added = Vec::new();
+        let mut grown: Vec<StoredFamily> = stored.iter().filter_map(|found| self.insert(found.clone(), true)).collect();
         for found in stored {
-            let family = found.family();
-            added.extend((self.insert(found.clone(), true) && !found.is_expired(now_s)).then_some(family));
-            self.entries.entry(family).and_modify(|entry| entry.is_stored = entry.stored == found);
+            match self.entries.get_mut(&found.id()) {
+                Some(entry) => entry.is_stored = entry.stored == found,
+                None => self.drop_stored(found),
+            }
         }
         for entry in self.entries.values_mut() {
             if entry.stored.used_at_s.saturating_add(USE_STORED_EVERY_S) <= now_s
@@ -130,20 +228,17 @@ impl Families {
                 entry.is_stored = false;
             }
         }
-        let expired: Vec<Family> = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| entry.stored.is_expired(now_s))
-            .map(|(family, _)| *family)
-            .collect();
-        expired.into_iter().for_each(|family| self.remove(family));
-        added
+        for id in self.ids_where(|family| is_expired(family, now_s)) {
+            self.remove(id);
+        }
+        grown.retain(|family| self.entries.contains_key(&family.id()));
+        grown
     }
 
     /// Returns what has to be written, which then counts as stored. After a failed write, [`Self::merge`] finds it again.
     pub fn take_changes(&mut self) -> FamilyChanges {
         let mut deleted = std::mem::take(&mut self.dropped);
-        deleted.retain(|dropped| !self.contains(dropped.family()));
+        deleted.retain(|dropped| !self.entries.contains_key(&dropped.id()));
         let take = |entry: &mut Entry| (!std::mem::replace(&mut entry.is_stored, true)).then(|| entry.stored.clone());
         FamilyChanges { written: self.entries.values_mut().filter_map(take).collect(), deleted }
     }

@@ -1,21 +1,26 @@
-//! A *family* is the keys of one database whose names differ only in IDs, such as `order:17` and `order:9f3a`.
+//! A *family* is the keys of one database that have one [`Pattern`](super::Pattern). This module finds the IDs in a single name, such as the
+//! ends of `order:17` and `order:9f3a`.
+
+use std::ops::Range;
 
 use crate::domain::{Db, LockKey};
 
 /// A key with a longer name is in no family, so it is never detected.
-const NAME_BYTES_MAX: usize = 512;
-const UUID_BYTES: usize = 36;
+pub(super) const NAME_BYTES_MAX: usize = 512;
+pub(super) const UUID_BYTES: usize = 36;
 /// A word of this many hexadecimal digits is an ID even if they are all letters.
 const HEX_ID_BYTES_MIN: usize = 8;
 /// A word of this length is an ID if it has any digit.
 const RANDOM_ID_BYTES_MIN: usize = 16;
+/// The words with which libraries and their users name locks.
+const LOCK_WORDS: [&str; 4] = ["lock", "locks", "mutex", "semaphore"];
 
 /// Identifies a family within this process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Family(u64);
 
 impl Family {
-    /// `None` if the name is too long.
+    /// The narrow family of a key. `None` if the name is too long.
     #[inline]
     pub fn of_key(db: Db, name: &[u8]) -> Option<Family> {
         (name.len() <= NAME_BYTES_MAX).then(|| Family::of_glob(db, &to_family_glob(name)))
@@ -57,6 +62,24 @@ pub fn to_family_glob(name: &[u8]) -> Vec<u8> {
         rest = after;
     }
     glob
+}
+
+/// From the first to the last ID of letters and digits that is no hexadecimal number, between the last two colons that have such an ID.
+pub(super) fn random_id_span(name: &[u8]) -> Option<Range<usize>> {
+    let (mut span, mut start) = (None::<Range<usize>>, 0);
+    for word in name.split(|byte| !is_word_byte(*byte)) {
+        let end = start + word.len();
+        if is_id(word) && !word.iter().all(u8::is_ascii_hexdigit) {
+            let earlier = span.filter(|span| !name[span.end..start].contains(&b':'));
+            span = Some(earlier.map_or(start, |span| span.start)..end);
+        }
+        start = end + 1;
+    }
+    span
+}
+
+pub(super) fn is_lock_word(word: &[u8]) -> bool {
+    LOCK_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known.as_bytes()))
 }
 
 fn is_word_byte(byte: u8) -> bool {

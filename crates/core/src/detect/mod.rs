@@ -5,12 +5,18 @@ mod candidates;
 mod evidence;
 mod families;
 mod family;
+mod pattern;
 mod scope;
+mod stored_family;
 #[cfg(test)]
 mod tests;
+mod token_form;
 
 pub use candidates::{Attempt, Candidate, Candidates};
 pub use evidence::{Evidence, is_extension};
-pub use families::{Families, FamilyChanges, StoredFamily};
+pub use families::{Families, FamilyChanges};
 pub use family::{Family, starts_with_uuid, to_family_glob};
+pub use pattern::Pattern;
 pub use scope::{KeyContent, KeyScope};
+pub use stored_family::StoredFamily;
+pub use token_form::{TokenForm, is_identifier};

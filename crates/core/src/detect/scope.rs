@@ -1,10 +1,9 @@
 //! Whether a key is a lock, from the rules, what was detected, and what the key holds.
 
+use super::family::is_lock_word;
+use super::token_form::TokenForm;
 use crate::fair::is_token;
 use crate::value::LockValue;
-
-/// The words with which libraries and their users name locks.
-const LOCK_WORDS: [&str; 4] = ["lock", "locks", "mutex", "semaphore"];
 
 /// What the name of a key says about it, from the least to the most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,8 +12,8 @@ pub enum KeyScope {
     Unmatched,
     /// Only a rule with `detect` matches it, and its family is not known to have locks.
     Undetected,
-    /// Only a rule with `detect` matches it, and its family has locks. The family can have data too.
-    Detected,
+    /// Only a rule with `detect` matches it, and its family has locks with tokens of this form. The family can have data too.
+    Detected(TokenForm),
     /// Fair rules declare it. Whatever is taken like a lock is one, but a value that a plain `SET` has stored is not.
     DeclaredFair,
     /// A rule that is not fair declares it, so any string is a lock.
@@ -42,20 +41,34 @@ impl KeyScope {
         matches!(self, KeyScope::DeclaredFair | KeyScope::Declared)
     }
 
+    /// The tokens that the locks of this scope can have.
+    #[inline]
+    pub fn token_form(self) -> TokenForm {
+        if let KeyScope::Detected(form) = self { form } else { TokenForm::UNKNOWN }
+    }
+
+    /// The scope for a call that carries these tokens. In a detected family, those of another form have yet to be detected.
+    #[inline]
+    pub fn for_tokens<'a>(self, tokens: impl IntoIterator<Item = &'a [u8]>) -> KeyScope {
+        match self {
+            KeyScope::Detected(form) if !tokens.into_iter().any(|token| form.fits(token)) => KeyScope::Undetected,
+            _ => self,
+        }
+    }
+
     /// Whether a call that stores `value` unless the key exists takes a lock. `is_known_script` is for the acquire script of a library.
     #[inline]
     pub fn is_lock_attempt(self, value: &[u8], has_expiry: bool, is_known_script: bool) -> bool {
         match self {
             KeyScope::Unmatched => false,
             KeyScope::Undetected => is_known_script && has_expiry && is_token(value),
-            KeyScope::Detected => has_expiry && is_token(value),
+            KeyScope::Detected(form) => has_expiry && is_token(value) && (is_known_script || form.fits(value)),
             KeyScope::DeclaredFair | KeyScope::Declared => true,
         }
     }
 
     /// Whether a script on the key `name` is a lock only if it has also kept somebody out. Carts and rooms add and remove IDs too.
     pub fn needs_exclusion(self, name: &[u8]) -> bool {
-        let is_lock_word = |word: &[u8]| LOCK_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known.as_bytes()));
         !self.has_library_locks() && !name.split(|byte| !byte.is_ascii_alphabetic()).any(is_lock_word)
     }
 

@@ -45,7 +45,8 @@ fn only_a_token_with_an_expiry_takes_a_detected_lock() {
         |scope: KeyScope| attempts.map(|(value, expires, is_known)| scope.is_lock_attempt(value, expires, is_known));
     assert_eq!(verdicts(KeyScope::Unmatched), [false; 4]);
     assert_eq!(verdicts(KeyScope::Undetected), [false, true, false, false]);
-    assert_eq!(verdicts(KeyScope::Detected), [true, true, false, false]);
+    assert_eq!(verdicts(KeyScope::Detected(TokenForm::of(TOKEN))), [true, true, false, false]);
+    assert_eq!(verdicts(KeyScope::Detected(TokenForm::of(b"0123456789abcdef"))), [false, true, false, false]);
     assert_eq!(verdicts(KeyScope::DeclaredFair), [true; 4]);
 }
 
@@ -53,7 +54,7 @@ fn only_a_token_with_an_expiry_takes_a_detected_lock() {
 fn content_alone_makes_no_string_a_lock() {
     use KeyScope::*;
     let verdicts = |has_known_holder| {
-        [Unmatched, Undetected, Detected, DeclaredFair, Declared]
+        [Unmatched, Undetected, Detected(TokenForm::UNKNOWN), DeclaredFair, Declared]
             .map(|scope| scope.is_lock(KeyContent::String { value: TOKEN, has_known_holder }))
     };
     assert_eq!(verdicts(false), [false, false, false, false, true]);
@@ -127,24 +128,28 @@ fn a_waiter_keeps_the_time_of_its_first_attempt_while_it_retries() {
         record(&mut candidates, "order:1", token.as_bytes(), ms);
     }
     record(&mut candidates, "session:1", TOKEN, 0);
-    let [order] = &candidates.extract_family(family("order:2"), |_| true)[..] else { panic!() };
+    let [order] = &candidates.extract_family(&stored("order:*", 0), |_| true)[..] else { panic!() };
     let attempts: Vec<_> = order.attempts.iter().map(|attempt| (attempt.first_at, attempt.has_retried())).collect();
     assert_eq!(attempts, [(at(0), false), (at(10), true), (at(8000), false)]);
-    assert!(candidates.extract_family(family("order:2"), |_| true).is_empty());
+    assert!(candidates.extract_family(&stored("order:*", 0), |_| true).is_empty());
+}
+
+fn key(name: &str) -> LockKey {
+    LockKey::new(0, name.as_bytes())
 }
 
 fn stored(glob: &str, used_at_s: u64) -> StoredFamily {
-    StoredFamily { db: 0, glob: glob.into(), used_at_s }
+    StoredFamily::parse(0, glob.as_bytes(), None, used_at_s)
 }
 
 #[test]
 fn families_are_merged_with_the_stored_ones_and_forgotten_when_unused() {
     let mut families = Families::new(10_000);
-    assert!(families.insert(stored("own:*", 100), false) && !families.insert(stored("own:*", 100), false));
-    assert_eq!(families.merge(vec![stored("other:*", 100)], 200), [family("other:1")]);
+    assert_eq!([(); 2].map(|()| families.insert(stored("own:*", 100), false).is_some()), [true, false]);
+    assert_eq!(families.merge(vec![stored("other:*", 100)], 200), [stored("other:*", 100)]);
     assert_eq!(families.take_changes(), FamilyChanges { written: vec![stored("own:*", 100)], deleted: vec![] });
     assert_eq!(families.take_changes(), FamilyChanges::default());
-    assert!(families.mark_used(family("own:1")));
+    assert!(families.mark_used(&key("own:1"), TOKEN));
     families.merge(vec![stored("own:*", 100), stored("other:*", 100)], 31 * DAY_S);
     let changes = FamilyChanges { written: vec![stored("own:*", 31 * DAY_S)], deleted: vec![stored("other:*", 100)] };
     assert_eq!(families.take_changes(), changes);
@@ -152,12 +157,125 @@ fn families_are_merged_with_the_stored_ones_and_forgotten_when_unused() {
 
 #[test]
 fn a_family_in_use_survives_a_flood_of_others() {
-    let mut families = Families::new(2000);
-    families.insert(stored("order:*", 0), false);
-    families.mark_used(family("order:1"));
-    for id in 1..500 {
-        families.insert(stored(&format!("name{id}"), id), false);
-        assert!(families.size_bytes() <= 2000);
+    let mut families = Families::new(4000);
+    families.detect(&key("order:1"), TOKEN, true, 0);
+    for id in 1..5000 {
+        let name = key(&random_text(id, LETTERS, 12));
+        families.detect(&name, TOKEN, true, id);
+        assert!(families.mark_used(&name, TOKEN) && families.size_bytes() <= 4000);
+        assert!(id % 8 != 0 || families.mark_used(&key("order:2"), TOKEN));
     }
-    assert!(families.contains(family("order:1")) && families.evicted_count() > 400);
+    assert!(families.evicted_count() > 4900);
+}
+
+const LETTERS: &str = "abcdefghijklmnopqrstuvwxyz";
+const BASE62: &str = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789";
+
+fn random_text(seed: u64, alphabet: &str, len: usize) -> String {
+    let pick =
+        |at: usize| (stable_hash(&[format!("{at} {seed} {len} text").as_bytes()]) >> 20) as usize % alphabet.len();
+    (0..len).map(|at| char::from(alphabet.as_bytes()[pick(at)])).collect()
+}
+
+fn detected(names: &[&str]) -> Families {
+    let mut families = Families::new(1 << 20);
+    names.iter().for_each(|name| _ = families.detect(&key(name), TOKEN, true, 0));
+    families
+}
+
+fn globs(families: &Families) -> Vec<String> {
+    let mut globs: Vec<_> =
+        families.iter().map(|family| String::from_utf8_lossy(&family.pattern.glob).into()).collect();
+    globs.sort();
+    globs
+}
+
+#[test]
+fn after_ten_locks_a_new_one_of_their_kind_is_known_whatever_its_name() {
+    let word = |seed, len| random_text(seed, LETTERS, len);
+    let middles: [&dyn Fn(u64) -> String; 10] = [
+        &|seed| word(seed, 6),
+        &|seed| {
+            format!("{}.{}@{}.{}", word(seed, 4), word(seed, 7), word(seed, 5), ["com", "org"][seed as usize / 10 % 2])
+        },
+        &|seed| format!("/{}/{}/{}.pdf", word(seed, 3), word(seed, 5), word(seed, 8)),
+        &|seed| format!("{}:{}", word(seed, 5), word(seed, 6)),
+        &|seed| random_text(seed, &format!("{BASE62}_-"), 21),
+        &|seed| random_text(seed, &format!("{BASE62}+/"), 22) + "==",
+        &|seed| random_text(seed, BASE62, 6),
+        &|seed| random_text(seed, BASE62, 11),
+        &|seed| random_text(seed, BASE62, 20),
+        &|seed| random_text(seed, "0123456789abcdef", 12),
+    ];
+    for (prefix, suffix) in [("app:order:", ""), (":1:", ""), ("user:", ":sync"), ("job_", ".lock"), ("{", "}:mutex")] {
+        for (kind, middle) in middles.iter().enumerate() {
+            let mut missed = 0;
+            for first in (0..20u64).map(|round| round * 1000) {
+                let name = |seed: u64| format!("{prefix}{}{suffix}", middle(first + seed));
+                let families =
+                    detected(&(0..10).map(name).collect::<Vec<_>>().iter().map(String::as_str).collect::<Vec<_>>());
+                missed += (10..110).filter(|seed| families.find(0, name(*seed).as_bytes()).is_none()).count();
+            }
+            assert!(missed <= 10, "{missed} of 2,000 of kind {kind}: {prefix}…{suffix}");
+        }
+    }
+}
+
+#[test]
+fn a_wide_family_replaces_the_narrow_ones_and_leaves_out_other_names() {
+    let mut families = detected(&["user:ann@a.com:sync", "user:bob@b.com:sync", "user:cat@c.com:sync", "order:17"]);
+    let mut of_peer = Families::new(1 << 20);
+    of_peer.merge(families.take_changes().written, 0);
+    assert!(families.find(0, b"user:dan@d.com:sync").is_none());
+    let (wide, is_new) = families.detect(&key("user:dan@d.com:sync"), TOKEN, true, 0).unwrap();
+    assert!(is_new && families.take_changes().deleted.len() == 3);
+    of_peer.insert(StoredFamily::parse(0, &wide.pattern.glob, Some(&wide.form_text()), 0), true);
+    for families in [families, of_peer] {
+        assert_eq!(globs(&families), ["order:*", "user:*:sync"]);
+        assert_eq!(families.find(0, b"user:eve@e.org:sync"), Some(&wide));
+        for name in
+            ["user:eve@e.org", "user:eve@e.org:cart", "user:a:b:sync", "user::sync", "order:ann", "order:17:cart"]
+        {
+            assert_eq!(families.find(0, name.as_bytes()), None, "{name}");
+        }
+    }
+}
+
+#[test]
+fn no_family_is_widened_to_all_names_across_kinds_of_tokens_or_beside_an_older_node() {
+    assert_eq!(
+        globs(&detected(&["ann", "bob", "cat", "dan", "V1StGXR8Z5jdHi6BmyT"])),
+        ["*", "ann", "bob", "cat", "dan"]
+    );
+    assert!(detected(&["V1StGXR8Z5jdHi6BmyT"]).find(0, b"session:17").is_none());
+    for (token, may_widen) in [(&b"0123456789abcdef"[..], true), (TOKEN, false)] {
+        let mut families = detected(&["job:ann", "job:bob", "job:cat"]);
+        families.detect(&key("job:dan"), token, may_widen, 0);
+        assert_eq!(families.iter().len(), 4);
+    }
+}
+
+#[test]
+fn a_family_has_the_form_of_its_tokens() {
+    let values: [[&str; 2]; 6] = [
+        ["9f3a5c0e7b1d4e6f8a2b3c4d5e6f7a8b", "123456789012345678901234567890"],
+        ["6f1c2d9e-beef-4c5d-8e6f-0a1b2c3d4e5f", "00000000-0000-4000-8000-000000000001"],
+        ["q83vEjRWeJCrze8SNFZ4kA==", "V1StGXR8_Z5jdHi6B-myT"],
+        ["6f1c2d9e-beef-4c5d-8e6f-0a1b2c3d4e5f:7", "6f1c2d9e-beef-4c5d-8e6f-0a1b2c3d4e5f:1207:write"],
+        [r#"{"user":17,"role":"administrator"}"#, r#"{"user":1207,"role":"guest"}"#],
+        [&"9f".repeat(32), &"3a".repeat(32)],
+    ];
+    for (kind, [first, _]) in values.iter().enumerate() {
+        let form = TokenForm::of(first.as_bytes());
+        let fitting: Vec<usize> = (0..values.len()).filter(|other| form.fits(values[*other][1].as_bytes())).collect();
+        assert_eq!(fitting, [kind]);
+    }
+    let mut families = Families::new(10_000);
+    let has_grown =
+        [0, 0, 1, 0].map(|kind| families.detect(&key("order:1"), values[kind][0].as_bytes(), true, 0).unwrap().1);
+    assert_eq!(has_grown, [true, false, true, false]);
+    assert_eq!(
+        [0, 1, 4].map(|kind| families.mark_used(&key("order:2"), values[kind][1].as_bytes())),
+        [true, true, false]
+    );
 }

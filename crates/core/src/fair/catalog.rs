@@ -1,7 +1,7 @@
 //! The clients' scripts, and which of them acquire locks. The effect of a share of the calls of every other script is sampled.
 
 use crate::decimal::parse_decimal;
-use crate::domain::{FastMap, KeyHashMap};
+use crate::domain::{FastMap, FastSet, KeyHashMap};
 
 /// A script's first calls are all sampled. Later ones are sampled ever more rarely, down to one in [`SAMPLE_INTERVAL_MAX`].
 const FIRST_SAMPLES: u64 = 32;
@@ -98,6 +98,8 @@ pub struct ScriptFacts {
     pub role: Option<(ScriptRole, LockScriptShape)>,
     /// The effect of this call is to be read.
     pub is_sampled: bool,
+    /// A call with several keys was seen to store its token in all of them.
+    pub takes_all_keys: bool,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -133,6 +135,8 @@ pub struct ScriptCatalog {
     /// By a hash of the argument that names the script, which is its text or its digest.
     by_name: KeyHashMap<u64, KnownScript>,
     roles: FastMap<ScriptDigest, (ScriptRole, LockScriptShape)>,
+    /// Some of the lock scripts in `roles`.
+    taking_all_keys: FastSet<ScriptDigest>,
     len_max: usize,
     has_lock_scripts: bool,
 }
@@ -164,7 +168,8 @@ impl ScriptCatalog {
             None => self.insert(name_hash, digest()?)?,
         };
         let sampler = if is_key_undetected { &mut script.on_undetected_keys } else { &mut script.on_locks };
-        Some(ScriptFacts { digest: script.digest, role: script.role, is_sampled: sampler.count_call() })
+        let (is_sampled, digest, role) = (sampler.count_call(), script.digest, script.role);
+        Some(ScriptFacts { digest, role, is_sampled, takes_all_keys: self.taking_all_keys.contains(&digest) })
     }
 
     #[cold]
@@ -193,6 +198,11 @@ impl ScriptCatalog {
             .filter(|script| script.digest == digest)
             .for_each(|script| script.role = Some((role, shape)));
         true
+    }
+
+    /// Records that a lock script has stored its token in all its keys.
+    pub fn on_all_keys_taken(&mut self, digest: ScriptDigest) {
+        self.taking_all_keys.extend(is_lock(self.role(&digest)).then_some(digest));
     }
 
     /// Samples the script's next calls on undetected keys, because one of them has detected a lock.

@@ -86,7 +86,7 @@ impl LockKeyRule {
 pub fn set_nx_from_rule(runner: &SetNxRunner, key: &LockKey, rule: &LockKeyRule, args: &SetNxArgs<'_>) -> SetNxRequest {
     let SetNxRunner { clock, settings, fair, .. } = runner;
     if rule.detects {
-        runner.learner.on_lock_attempt(key);
+        runner.learner.on_lock_attempt(key, args.value);
     }
     let wait_ms = settings.cap_wait_ms(rule.set_nx_wait_ms);
     // Only an absolute expiry needs the clock.

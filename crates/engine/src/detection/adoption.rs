@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use lockgate_core::detect::Family;
+use lockgate_core::detect::{Family, StoredFamily};
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyProbe, ScriptRole};
 use lockgate_store::probe::ProbeRequest;
@@ -45,7 +45,7 @@ pub struct Adoption {
 }
 
 impl Adoption {
-    pub(super) fn adopt_family(&self, family: Family) {
+    pub(super) fn adopt_family(&self, family: &StoredFamily) {
         let is_of_lock = |attempt: &TakeAttempt| {
             attempt
                 .script

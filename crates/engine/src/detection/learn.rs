@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lockgate_core::detect::{Evidence, Family, KeyScope, StoredFamily, to_family_glob};
+use lockgate_core::detect::{Evidence, Family, KeyScope, StoredFamily, is_identifier, to_family_glob};
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{
     KeyProbe, LeaseArg, LibraryProfile, LockScriptShape, RefusalReply, ScriptDigest, ScriptRole, is_token,
@@ -18,7 +18,7 @@ use crate::fair::{FairTable, announce_lock_script, token_expiry};
 use crate::peers::{Membership, PeerRpc, RpcArgs, RpcRequest, encode_number};
 use crate::tasks::BackgroundTasks;
 
-/// The one-way RPC that says that a family has locks. Its key is the family's glob.
+/// The one-way RPC that says that a family has locks. Its key is the family's glob, and since format 4 its argument is the family's form.
 const RPC_FAMILY_DETECTED: &str = "detected";
 /// Says that a call has released (1) or extended (0) a token that the sender has not seen stored: the hashes of the key and the token, that
 /// flag, and the call's script. It names nothing, because the key may be data. The response is 1 if the peer has detected a lock by it.
@@ -48,11 +48,18 @@ impl LearningCall<'_> {
     /// Remembers that the call tries to store `token` until then.
     pub fn record_attempt(&self, token: Arc<[u8]>, script: Option<ScriptDigest>, until: MonotonicTime) {
         let Some(family) = Family::of_key(self.key.db, &self.key.name) else { return };
-        self.learner.detection_table.record_attempt(self.key, family, self.to_attempt(token, script, until));
+        let table = &self.learner.detection_table;
+        table.record_attempt(self.key, family, self.to_attempt(token.clone(), script, until));
         // Another worker may have detected the family since this one looked.
-        if self.scope == KeyScope::Undetected && self.learner.detection_table.has_family(family) {
-            self.learner.adoption.adopt_family(family);
+        if self.is_undetected(&token)
+            && let Some(family) = table.family_of_lock(self.key, &token)
+        {
+            self.learner.adoption.adopt_family(&family);
         }
+    }
+
+    fn is_undetected(&self, token: &[u8]) -> bool {
+        self.scope.for_tokens([token]) == KeyScope::Undetected
     }
 
     fn to_attempt(&self, token: Arc<[u8]>, script: Option<ScriptDigest>, until: MonotonicTime) -> TakeAttempt {
@@ -98,6 +105,8 @@ impl LearningCall<'_> {
                     );
                     if role == ScriptRole::Adds {
                         self.learner.fair_table.learn_script(digest, ScriptRole::Excludes, shape);
+                    } else if role == ScriptRole::Lock && self.is_undetected(token) && expires(before) {
+                        self.learner.detect_family(self.key, token);
                     }
                 }
                 (Some(evidence @ (Evidence::Released | Evidence::Extended)), ..) if expires(before) => {
@@ -107,7 +116,11 @@ impl LearningCall<'_> {
                         is_release: evidence == Evidence::Released,
                         script: digest,
                     };
-                    self.on_token_used(name_hash, used);
+                    // A script that refreshes a cached document looks the same, so this needs more if the value is one.
+                    let is_own_proof = evidence == Evidence::Extended && numbers.is_some() && is_identifier(token);
+                    let holder =
+                        is_own_proof.then(|| self.to_attempt(token.clone(), None, token_expiry(after, self.sent_at)));
+                    self.on_token_used(name_hash, used, self.is_undetected(token), holder);
                 }
                 _ => {}
             }
@@ -129,7 +142,7 @@ impl LearningCall<'_> {
         let key_hash = stable_key_hash(self.key.db, &self.key.name);
         self.learner.detection_table.shard(key_hash).extract(key_hash, |attempt| attempt.token == *token);
         self.learner.learn_lock_script(digest, shape);
-        self.learner.detect_family(self.key);
+        self.learner.detect_family(self.key, token);
         let attempt = self.to_attempt(token.clone(), Some(digest), until);
         self.learner.adoption.record_holder(self.key, &attempt, after);
         if let Some(family) = Family::of_key(self.key.db, &self.key.name) {
@@ -137,20 +150,24 @@ impl LearningCall<'_> {
         }
     }
 
-    fn on_token_used(&self, name_hash: u64, used: TokenUse) {
-        let learner = self.learner;
+    /// `holder` is recorded if no node has seen the token stored.
+    fn on_token_used(&self, name_hash: u64, used: TokenUse, is_undetected: bool, holder: Option<TakeAttempt>) {
+        let (learner, key) = (self.learner, self.key.clone());
         match learner.detect_by_token(&used, Some((self.client, self.sent_at))) {
             Some(true) => learner.fair_table.resample_script(name_hash),
-            None if self.scope == KeyScope::Undetected && !learner.membership.is_alone() => {
+            None if is_undetected && !learner.membership.is_alone() => {
                 let numbers = [used.key_hash, used.token_hash, used.is_release.into()].map(encode_number);
                 let request = RpcRequest::new(RPC_TOKEN_USED, [&numbers[..], &[used.script.to_vec()]].concat());
                 let learner = learner.clone();
                 self.learner.tasks.spawn(Box::pin(async move {
                     if learner.rpc.query_since_format(3, request).await.sum_counts() > 0 {
                         learner.fair_table.resample_script(name_hash);
+                    } else if let Some(holder) = holder {
+                        learner.detect_holder(&key, holder);
                     }
                 }));
             }
+            None if is_undetected => holder.into_iter().for_each(|holder| learner.detect_holder(&key, holder)),
             _ => {}
         }
     }
@@ -181,19 +198,21 @@ impl Learner {
     }
 
     /// Handles a call that takes `key` as a lock under a rule that detects. A library's known script needs no further evidence.
-    pub fn on_lock_attempt(&self, key: &LockKey) {
-        if Family::of_key(key.db, &key.name).is_some_and(|family| !self.detection_table.mark_used(family))
-            && self.detection_table.scope_of(key) == KeyScope::Undetected
+    pub fn on_lock_attempt(&self, key: &LockKey, token: &[u8]) {
+        if !self.detection_table.mark_used(key, token)
+            && self.detection_table.scope_of(key).for_tokens([token]) == KeyScope::Undetected
         {
-            self.detect_family(key);
+            self.detect_family(key, token);
         }
     }
 
     pub fn answer_peer_rpc(&self, request: &RpcRequest) -> Option<RpcArgs> {
         match &*request.method {
             RPC_FAMILY_DETECTED => {
-                self.add_family(&request.key, true);
-                self.adoption.adopt_family(Family::of_glob(request.key.db, &request.key.name));
+                let family = StoredFamily::parse(request.key.db, &request.key.name, request.arg(0), self.now_s());
+                let grown =
+                    self.detection_table.update_families(self.clock.now(), |all| all.insert(family.clone(), true));
+                self.adoption.adopt_family(grown.as_ref().inspect(|grown| log_family(grown)).unwrap_or(&family));
                 None
             }
             RPC_TOKEN_USED => {
@@ -215,11 +234,12 @@ impl Learner {
         let (key, attempt) =
             self.detection_table.shard(used.key_hash).find(used.key_hash, used.token_hash).map(found)?;
         if let Some(digest) = attempt.script {
-            // A cache script that refreshes its own value has not been given that value as a token.
+            // One script can take and extend a lock, but so does one that caches a document.
+            let is_extended_by_holder = !used.is_release && is_identifier(&attempt.token);
+            let scope = self.detection_table.scope_of(&key).for_tokens([&*attempt.token]);
             let is_proof = |(role, _): &(ScriptRole, _)| {
-                digest != used.script
-                    && (*role >= ScriptRole::Excludes
-                        || !self.detection_table.scope_of(&key).needs_exclusion(&key.name))
+                (digest != used.script || is_extended_by_holder)
+                    && (*role >= ScriptRole::Excludes || !scope.needs_exclusion(&key.name))
             };
             let Some((_, shape)) = self.fair_table.script_role(&digest).filter(is_proof) else { return Some(false) };
             self.learn_lock_script(digest, shape);
@@ -228,7 +248,7 @@ impl Learner {
             self.detection_table.shard(used.key_hash).extract(used.key_hash, |other| other.token == attempt.token);
             self.adoption.record_whole_hold(&key, &attempt, by.unwrap_or((&attempt.client, self.clock.now())));
         }
-        self.detect_family(&key);
+        self.detect_family(&key, &attempt.token);
         Some(true)
     }
 
@@ -240,27 +260,40 @@ impl Learner {
         }
     }
 
-    /// Records that `key` is a lock, and takes over the holders and waiters of its family on all nodes.
-    fn detect_family(&self, key: &LockKey) {
+    fn detect_holder(&self, key: &LockKey, holder: TakeAttempt) {
         let Some(family) = Family::of_key(key.db, &key.name) else { return };
-        if !self.detection_table.scope_of(key).is_declared() {
-            let glob = LockKey::new(key.db, &to_family_glob(&key.name));
-            if self.add_family(&glob, false) {
-                self.detection_table.sync_requested.notify_one();
-            }
-            self.rpc.broadcast(&RpcRequest::for_key(RPC_FAMILY_DETECTED, &glob, []));
-        }
-        self.adoption.adopt_family(family);
+        let token = holder.token.clone();
+        self.detection_table.record_attempt(key, family, holder);
+        self.detect_family(key, &token);
     }
 
-    fn add_family(&self, glob: &LockKey, is_stored: bool) -> bool {
-        let family = StoredFamily { db: glob.db, glob: glob.name.to_vec(), used_at_s: self.clock.now_unix_ms() / 1000 };
-        let is_new =
-            self.detection_table.update_families(self.clock.now(), |families| families.insert(family, is_stored));
-        static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
-        if is_new && let Some(times) = LOG_LIMITER.record_occurrence() {
-            tracing::info!(family = %glob, db = glob.db, times, "detected a family of locks; 'lockgate status' lists them");
+    /// Records that `key` is a lock with `token`, and takes over the holders and waiters of its family on all nodes.
+    fn detect_family(&self, key: &LockKey, token: &[u8]) {
+        let table = &self.detection_table;
+        if table.scope_of(key).is_declared() {
+            return self.adoption.adopt_family(&StoredFamily::parse(key.db, &to_family_glob(&key.name), None, 0));
         }
-        is_new
+        let may_widen = self.membership.peers().iter().all(|(_, peer)| peer.format_version >= 4);
+        let detected = table.update_families(self.clock.now(), |all| all.detect(key, token, may_widen, self.now_s()));
+        let Some((family, has_grown)) = detected else { return };
+        if has_grown {
+            log_family(&family);
+            table.sync_requested.notify_one();
+        }
+        let glob = LockKey::new(family.db, &family.pattern.glob);
+        self.rpc.broadcast(&RpcRequest::for_key(RPC_FAMILY_DETECTED, &glob, [family.form_text()]));
+        self.adoption.adopt_family(&family);
+    }
+
+    fn now_s(&self) -> u64 {
+        self.clock.now_unix_ms() / 1000
+    }
+}
+
+fn log_family(family: &StoredFamily) {
+    static LOG_LIMITER: LogRateLimiter = LogRateLimiter::new();
+    if let Some(times) = LOG_LIMITER.record_occurrence() {
+        let glob = LockKey::new(family.db, &family.pattern.glob);
+        tracing::info!(family = %glob, db = glob.db, times, "detected a family of locks; 'lockgate status' lists them");
     }
 }

@@ -70,7 +70,7 @@ impl DetectionSync<'_> {
             unstored_scripts.retain(|(digest, _)| stored_scripts.iter().all(|(stored, _)| stored != digest));
             let now_s = self.clock.now_unix_ms() / 1000;
             for family in table.update_families(self.clock.now(), |families| families.merge(stored_families, now_s)) {
-                self.adoption.adopt_family(family);
+                self.adoption.adopt_family(&family);
             }
         }
         // Shadow mode writes nothing.

@@ -73,9 +73,11 @@ impl DetectionTable {
     #[inline]
     pub fn key_scope(&self, rules: &LockKeyRules, db: Db, name: &[u8]) -> KeyScope {
         match rules.scope(name) {
-            KeyScope::Undetected if self.has_families.load(Ordering::Acquire) && self.is_detected(db, name) => {
-                KeyScope::Detected
-            }
+            KeyScope::Undetected if self.has_families.load(Ordering::Acquire) => self
+                .families
+                .read()
+                .find(db, name)
+                .map_or(KeyScope::Undetected, |family| KeyScope::Detected(family.tokens)),
             scope => scope,
         }
     }
@@ -85,20 +87,17 @@ impl DetectionTable {
         self.settings.lock_keys.read(|rules| self.key_scope(rules, key.db, &key.name))
     }
 
-    fn is_detected(&self, db: Db, name: &[u8]) -> bool {
-        Family::of_key(db, name).is_some_and(|family| self.has_family(family))
+    /// The family in which `key` is a lock if it has `token`.
+    pub(super) fn family_of_lock(&self, key: &LockKey, token: &[u8]) -> Option<StoredFamily> {
+        self.families.read().find(key.db, &key.name).filter(|family| family.tokens.fits(token)).cloned()
     }
 
-    pub(super) fn has_family(&self, family: Family) -> bool {
-        self.families.read().contains(family)
-    }
-
-    /// Records that a lock of `family` is being taken. Returns whether the family is known.
-    pub(super) fn mark_used(&self, family: Family) -> bool {
+    /// Records that a lock is being taken with `token`. Returns whether it is of a known family.
+    pub(super) fn mark_used(&self, key: &LockKey, token: &[u8]) -> bool {
         if self.was_flushed.load(Ordering::Relaxed) && self.was_flushed.swap(false, Ordering::Relaxed) {
             self.request_sync();
         }
-        self.families.read().mark_used(family)
+        self.families.read().mark_used(key, token)
     }
 
     /// Changes the families, and notes for health if that has evicted any.
@@ -117,7 +116,7 @@ impl DetectionTable {
     pub fn list_families(&self, count_max: usize) -> Vec<StoredFamily> {
         let families = self.families.read();
         let mut sorted: Vec<&StoredFamily> = families.iter().collect();
-        sorted.sort_unstable_by_key(|family| (family.db, &family.glob));
+        sorted.sort_unstable_by_key(|family| (family.db, &family.pattern.glob));
         sorted.into_iter().take(count_max).cloned().collect()
     }
 
@@ -209,6 +208,7 @@ impl DetectionTable {
     }
 
     pub fn size_bytes(&self) -> usize {
-        self.families.read().size_bytes() + self.shards().map(|shard| shard.size_bytes()).sum::<usize>()
+        let family_bytes = self.families.read().size_bytes();
+        family_bytes + self.shards().map(|shard| shard.size_bytes()).sum::<usize>()
     }
 }

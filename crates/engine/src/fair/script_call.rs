@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::{LocalBoxFuture, OptionFuture, join3};
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel, Resp};
 use lockgate_core::fair::wake_channel::MessageLibrary;
-use lockgate_core::fair::{Contender, KeyProbe, RefusalReply, Turn, WaitStyle};
+use lockgate_core::fair::{Contender, KeyProbe, RefusalReply, ScriptDigest, Turn, WaitStyle};
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::{StoreError, plain};
 use lockgate_telemetry::events::EventClient;
@@ -31,6 +31,8 @@ pub struct ScriptAttempt {
     pub token: Arc<[u8]>,
     pub contender: Contender,
     pub pollers_max: Option<u64>,
+    /// The script and its number of keys, if that is more than one and it has not been seen to take them all.
+    pub untested_keys: Option<(ScriptDigest, usize)>,
 }
 
 impl ScriptAttempt {

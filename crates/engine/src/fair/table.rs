@@ -203,6 +203,10 @@ impl FairTable {
         self.catalog.lock().learn(digest, role, shape)
     }
 
+    pub fn on_all_keys_taken(&self, digest: ScriptDigest) {
+        self.catalog.lock().on_all_keys_taken(digest);
+    }
+
     pub fn resample_script(&self, name_hash: u64) {
         self.catalog.lock().resample(name_hash);
     }

@@ -270,6 +270,13 @@ impl Interests {
     /// `reply` is `None` if the command has failed, and empty if it is unknown.
     fn apply(&self, write: &ObservedWrite, effects: &[WriteEffect], reply: Option<&[u8]>, sent_at: MonotonicTime) {
         let Interests { targets, client, .. } = self;
+        if let Some((index, attempt)) = self.keys.first().and_then(|first| first.attempt.as_ref())
+            && let Some((digest, key_count)) = attempt.untested_keys
+            && effects.len() == key_count
+            && effects.iter().all(|effect| effect.after.as_ref().is_some_and(|after| after.has_token(*index)))
+        {
+            targets.fair.table().on_all_keys_taken(digest);
+        }
         for ((ObservedKey { key, .. }, interest), effect) in write.keys.iter().zip(&self.keys).zip(effects) {
             if let Some(error) = effect.denial.as_ref().filter(|_| interest.learning.is_some() && reply.is_some()) {
                 targets.detection_table.report_denial(error.clone(), targets.clock.now());

@@ -220,23 +220,29 @@ enum FirstKeyCall {
 
 impl Planner<'_, '_> {
     fn plan_first_key(&self, name: &[u8], scope: KeyScope) -> ScriptPlan {
-        let is_set = scope == KeyScope::Undetected && self.command.name() == b"set";
+        let is_set = !scope.is_declared() && self.command.name() == b"set";
         let set_nx = is_set.then(|| SetNxArgs::parse_set(self.command.parameters())).flatten();
         if set_nx.is_none() && self.command.tokens().is_empty() {
             return ScriptPlan::None;
         }
+        let scope = set_nx.as_ref().map_or_else(|| self.scope_for_tokens(scope), |set| scope.for_tokens([set.value]));
         // Shadow mode detects too, so that it counts locks and not data.
         let applies = |(rule, effect): &(&LockKeyRule, RuleEffect)| {
             rule.fair_hold_ms.is_some() && (*effect == RuleEffect::Enforced || scope == KeyScope::Undetected)
         };
         let Some((rule, _)) = self.source.rule_for(name).filter(applies) else { return ScriptPlan::None };
         let Some(set_nx) = set_nx else { return self.plan_call_with_tokens(name, scope, rule) };
-        if is_token(set_nx.value)
+        if scope == KeyScope::Undetected
+            && is_token(set_nx.value)
             && let Some(lease_ms) = set_nx_lease_ms(set_nx.lease, self.observer.clock.now_unix_ms())
         {
             self.record_attempt(&LockKey::new(self.db, name), scope, set_nx.value, None, lease_ms);
         }
         ScriptPlan::None
+    }
+
+    fn scope_for_tokens(&self, scope: KeyScope) -> KeyScope {
+        scope.for_tokens(self.command.tokens().iter().map(|&(_, token)| token))
     }
 
     fn record_attempt(
@@ -330,7 +336,9 @@ impl Planner<'_, '_> {
                 self.record_attempt(&key, scope, token, Some(&script), lease_ms.unwrap_or(ATTEMPT_KEPT_MS));
                 ScriptPlan::None
             }
-            Some(FirstKeyCall::MayRelease { script, name_hash }) if scope == KeyScope::Undetected => {
+            Some(FirstKeyCall::MayRelease { script, name_hash })
+                if self.scope_for_tokens(scope) == KeyScope::Undetected =>
+            {
                 let is_carried = self.observer.detection_table.read_attempts(self.db, name, |attempts| {
                     attempts.iter().any(|attempt| self.may_end_attempt(attempt, &script, true)).then_some(())
                 });
@@ -363,7 +371,7 @@ impl Planner<'_, '_> {
     ) -> ScriptPlan {
         let fair = self.observer.fair.table();
         if rule.detects {
-            self.observer.learner.on_lock_attempt(&key);
+            self.observer.learner.on_lock_attempt(&key, token);
         }
         let is_reader =
             !is_writer_token(token) && self.command.tokens().iter().any(|(_, other)| is_writer_token(other));
@@ -371,7 +379,10 @@ impl Planner<'_, '_> {
         let (contender, turn) = fair
             .find_contender(key.cached_hash(), token, || id, || self.observer.clock.now())
             .unwrap_or((Contender { id, first_attempt: None, has_retried: false }, Turn::First));
-        let attempt = ScriptAttempt { token: token.into(), contender, pollers_max: rule.max_waiters };
+        // Redisson's further keys belong to its lock. Another script may do other work in them, which must not be left out.
+        let key_count = if is_redisson_token(token) { 1 } else { self.command.keys().count() };
+        let untested_keys = (key_count > 1 && !script.takes_all_keys).then_some((script.digest, key_count));
+        let attempt = ScriptAttempt { token: token.into(), contender, pollers_max: rule.max_waiters, untested_keys };
         let is_retry = contender.first_attempt.is_some();
         let delay_ms = if is_retry { delay_limit_ms(rule.fair_hold_ms.unwrap_or(0), lease_ms) } else { 0 };
         let follows_blocking_command = is_retry && self.source.follows_blocking_command();
@@ -381,6 +392,7 @@ impl Planner<'_, '_> {
         let may_run =
             turn == Turn::First || (turn == Turn::Passes && is_retry && fair.has_timed_pollers(key.cached_hash()));
         if !self.source.can_refuse_script()
+            || untested_keys.is_some()
             || (self.source.can_observe_reply()
                 && may_run
                 && delay_ms == 0
@@ -391,10 +403,14 @@ impl Planner<'_, '_> {
         }
 
         let is_taken = |name: &[u8], scope| matches!(self.plan_further_key(name, scope), ScriptPlan::FurtherKey(_));
+        let further_keys = self.further_keys(is_taken);
+        if 1 + further_keys.len() < key_count {
+            return ScriptPlan::Attempt(token_arg, Box::new(attempt));
+        }
         ScriptPlan::InTurn(Box::new(LockScriptCall {
             fair: self.observer.fair.clone(),
             key,
-            further_keys: self.further_keys(is_taken),
+            further_keys,
             attempt,
             lease_ms,
             delay_ms,
@@ -417,7 +433,7 @@ impl Planner<'_, '_> {
         }
         let has_peers = observer.store.leases().may_peers_have_locks();
         let is_held_elsewhere =
-            is_library_key && (has_peers || (scope == KeyScope::Detected && observer.detection_table.is_adopting()));
+            is_library_key && (has_peers || (!scope.is_declared() && observer.detection_table.is_adopting()));
         let is_enforced = || self.source.rule_for(name).is_some_and(|(_, effect)| effect == RuleEffect::Enforced);
         let hold_evidence =
             is_library_key.then(|| self.hold_evidence(name, scope, &own, &script)).flatten().filter(|_| is_enforced());
@@ -529,13 +545,15 @@ impl Planner<'_, '_> {
             }
             None => return None,
             Some(Taking::IfAbsent) if scope.is_declared() => return Some(HoldEvidence::Exists),
-            Some(Taking::IfAbsent) => return Some(HoldEvidence::AnyToken),
+            Some(Taking::IfAbsent) => return Some(HoldEvidence::AnyToken(scope.token_form())),
             Some(Taking::ByScript) if rules.is_declared_by_name(name) => return Some(HoldEvidence::Exists),
             Some(Taking::ByRenewal) if scope == KeyScope::Declared && self.command.kind == WriteKind::Expire => {
                 return Some(HoldEvidence::String);
             }
             Some(Taking::ByRenewal) if rules.is_declared_by_name(name) => return Some(HoldEvidence::Renewal),
-            Some(Taking::ByRenewal) if !own.exists && has_orphans() => return Some(HoldEvidence::AnyToken),
+            Some(Taking::ByRenewal) if !own.exists && has_orphans() => {
+                return Some(HoldEvidence::AnyToken(scope.token_form()));
+            }
             Some(Taking::ByScript | Taking::ByRenewal) => {}
         }
         let values = if scope.is_declared() { self.command.carried_values() } else { self.command.tokens() };
@@ -547,7 +565,11 @@ impl Planner<'_, '_> {
         };
         match known {
             Some(index) => Some(HoldEvidence::StoredToken { mask: 1 << index }),
-            None => (!values.is_empty()).then(|| HoldEvidence::KeptToken { mask: (1 << values.len()) - 1 }),
+            None => {
+                let fits = values.iter().map(|(_, value)| scope.token_form().fits(value));
+                let mask = fits.enumerate().map(|(index, fits)| u32::from(fits) << index).sum();
+                (mask != 0).then_some(HoldEvidence::KeptToken { mask })
+            }
         }
     }
 

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lockgate_core::detect::{KeyContent, KeyScope};
+use lockgate_core::detect::{KeyContent, KeyScope, TokenForm};
 use lockgate_core::domain::{LockKey, OwnerId};
 use lockgate_core::fair::{KeyProbe, LibraryProfile};
 use lockgate_core::group::is_group_marker;
@@ -159,7 +159,7 @@ impl LockReader {
             let profile = LibraryProfile::of_key(&probe);
             let known = is_known.iter().position(|is_known| *is_known);
             let scope = self.detection_table.scope_of(&key).max(if accepts_undetected {
-                KeyScope::Detected
+                KeyScope::Detected(TokenForm::UNKNOWN)
             } else {
                 KeyScope::Unmatched
             });

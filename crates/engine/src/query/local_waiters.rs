@@ -100,6 +100,15 @@ impl LocalWaiters {
         (self.wait_queues.waiter_count(key) + self.unqueued_pollers(key).len()) as u64
     }
 
+    /// The number of waiters for all keys, and the longest wait of a key's first waiter, in ms.
+    pub fn totals(&self) -> (u64, u64) {
+        let queued = (self.wait_queues.total_waiters(), self.wait_queues.longest_wait_ms(self.clock.now()));
+        self.fair_table.keys_with_pollers().iter().fold(queued, |(count, longest_ms), key| {
+            let pollers = self.unqueued_pollers(key);
+            (count + pollers.len() as u64, longest_ms.max(pollers.first().map_or(0, |first| first.waited_ms)))
+        })
+    }
+
     /// Up to `max` keys with their numbers of waiters, longest queue first.
     pub fn queue_lengths(&self, max: usize) -> Vec<(LockKey, u64)> {
         let mut lengths: FastMap<LockKey, u64> = self.wait_queues.queue_lengths(max).into_iter().collect();

@@ -52,7 +52,7 @@ impl LockService {
             store: &self.state.store,
             membership: &self.state.membership,
             events: &self.state.events,
-            wait_queues: &self.state.wait_queues,
+            local_waiters: &self.queries.local_waiters,
             keepalives: &self.state.keepalives,
             holds: &self.state.holds,
             history: &self.state.history,

@@ -448,6 +448,7 @@ impl Forwarding {
 
 /// What answers the commands that inspect locks.
 pub(super) struct Queries {
+    pub local_waiters: Arc<LocalWaiters>,
     pub waiter_counts: Arc<WaiterCounts>,
     pub waiter_commands: Arc<WaiterCommands>,
     pub directory: Arc<LockDirectory>,
@@ -523,7 +524,16 @@ impl Queries {
             state.stats.clone(),
             queues.deadlocks.clone(),
         ));
-        Queries { waiter_counts, waiter_commands, directory, scanner, listing, history_query, deadlock_history }
+        Queries {
+            local_waiters,
+            waiter_counts,
+            waiter_commands,
+            directory,
+            scanner,
+            listing,
+            history_query,
+            deadlock_history,
+        }
     }
 }
 

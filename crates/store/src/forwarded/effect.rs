@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lockgate_core::detect::is_extension;
+use lockgate_core::detect::{TokenForm, is_extension};
 use lockgate_core::domain::LockKey;
 use lockgate_core::fair::{KeyKind, KeyProbe, is_token};
 use lockgate_core::reclaim::{KeyState, Origin, Release, Snapshot, can_identify_hold};
@@ -22,8 +22,8 @@ pub enum HoldEvidence {
     /// It exists, and was not stored as data through this node.
     Renewal,
     String,
-    /// It is a string that can be a token. Its expiry may follow in another command.
-    AnyToken,
+    /// It is a string that can be a token of this form. Its expiry may follow in another command.
+    AnyToken(TokenForm),
     /// The key expires, and has one of these tokens.
     StoredToken {
         mask: u32,
@@ -40,7 +40,9 @@ impl HoldEvidence {
             HoldEvidence::Exists => true,
             HoldEvidence::Renewal => return Origin::Renewal,
             HoldEvidence::String => after.kind == KeyKind::String,
-            HoldEvidence::AnyToken => after.value.as_deref().is_some_and(is_token),
+            HoldEvidence::AnyToken(form) => {
+                after.value.as_deref().is_some_and(|value| is_token(value) && form.fits(value))
+            }
             HoldEvidence::StoredToken { mask } => after.left_ms.is_some() && after.stored_mask & mask != 0,
             HoldEvidence::KeptToken { mask } => before.is_some_and(|before| {
                 before.stored_mask & after.stored_mask & mask != 0 && is_extension(before, after)
