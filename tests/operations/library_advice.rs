@@ -110,3 +110,32 @@ fn check_recommends_fair_and_warns_about_a_wait() {
     let fair = check("[[lock_keys]]\nmatch = '*'\nfair = true\n");
     assert!(fair.contains("all under a fair rule: 2") && !fair.contains("expiry"), "{fair}");
 }
+
+#[test]
+fn learn_says_which_locks_detection_misses_and_prints_the_rules_that_protect_them() {
+    const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then redis.call('del', KEYS[1]) end";
+    const TOKEN: &str = "9f3a5c0e7b1d4e6f8a2b3c4d5e6f7a8b";
+    const DETECT: &str = "[[lock_keys]]\nmatch = '*'\nfair = true\n";
+    let traffic = |client: &mut Wire| {
+        for name in ["ann@a.example", "bob@b.example", "cat@c.example", "dan@d.example"] {
+            for (prefix, value, lease) in [("order", TOKEN, "EX 60"), ("cart", "web-1", "EX 60"), ("page", TOKEN, "")] {
+                client.run(format!("SET {prefix}:{name} {value} NX {lease}").trim_end());
+                client.call(&["EVAL", RELEASE, "1", &format!("{prefix}:{name}"), value]);
+            }
+        }
+        client.run("SET 17 web-1 NX EX 60");
+        client.call(&["EVAL", RELEASE, "1", "17", "web-1"]);
+    };
+    let verdicts = |config: &str| -> Value {
+        let groups: Vec<Value> = serde_json::from_str(&learn(&["--json"], config, traffic)).unwrap();
+        groups.iter().map(|group| json!([group["match"], group["protected"]])).collect()
+    };
+    assert_eq!(verdicts(DETECT), json!([["cart:*", false], ["order:*", true], ["page:*", false], ["*", false]]));
+    let report = learn(&[], DETECT, traffic);
+    assert!(report.contains("no rule can tell it from data"), "{report}");
+    let printed = &report[report.find("[[lock_keys]]").unwrap()..];
+    assert_eq!(
+        verdicts(&format!("{printed}{DETECT}")),
+        json!([["cart:*", true], ["order:*", true], ["page:*", true], ["*", false]])
+    );
+}

@@ -1,6 +1,7 @@
 //! `lockgate learn`: watches `MONITOR` for a while and reports which keys are locks, what polling for them costs, and which rules would
-//! queue them.
+//! queue and protect them.
 
+mod protection;
 mod report;
 
 use std::io::{self, IsTerminal};

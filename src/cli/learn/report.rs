@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use serde_json::json;
 
+use super::protection::Protection;
 use crate::cli::rules::{fair_flag, find_rule, has_wait};
 use crate::cli::table::{escape_truncated, format_duration_ms, format_table};
 use crate::cli::traffic::{KeyType, LockKeyGroup, TrafficReport};
@@ -17,13 +18,15 @@ const RULE_ORDER_HINT: &str = "# The first matching rule applies, and any rule r
 
 pub(super) fn report_json(report: &TrafficReport, rules: &[RuleConfig]) -> serde_json::Value {
     let to_json = |group: &LockKeyGroup| {
-        let rule = find_rule(rules, &group.example_key);
+        let (rule, protection) = (find_rule(rules, &group.example_key), Protection::of(group, rules));
         json!({
             "match": group.pattern, "example": bytes_to_json(&group.example_key), "keys": group.key_count,
             "type": group.key_type.name(), "taken": group.acquire_count, "refused": group.failed_attempts,
             "retried": group.retried, "tried_once": group.tried_once, "median_hold_ms": group.median_hold_us.map(|us| us / 1000),
             "queued": group.is_queued_by_lockgate, "rule": rule.map(|rule| &rule.pattern),
-            "recommend": needs_fair_rule(group, rule).then_some("fair"),
+            "recommend": needs_fair_rule(group, rules).then_some("fair"),
+            "protected": protection == Protection::Protected,
+            "reclaim": (protection == Protection::NeedsReclaimAll).then_some("all"),
         })
     };
     report.locks.iter().map(to_json).collect()
@@ -59,13 +62,17 @@ fn table_cells(group: &LockKeyGroup, rules: &[RuleConfig], seconds: f64) -> Vec<
         Some(rule) => format!("rule '{}' matches", rule.pattern),
         None => "no rule".to_owned(),
     };
+    let status = format!("{status}; {}", Protection::of(group, rules).describe());
     let held = group.median_hold_us.map_or(String::new(), |us| format_duration_ms(us / 1000));
     let pattern = escape_truncated(group.pattern.as_bytes(), 60);
     vec![pattern, group.key_count.to_string(), taken, refused, held, group.key_type.name().to_owned(), status]
 }
 
-fn needs_fair_rule(group: &LockKeyGroup, rule: Option<&RuleConfig>) -> bool {
-    match rule {
+fn needs_fair_rule(group: &LockKeyGroup, rules: &[RuleConfig]) -> bool {
+    let protection = Protection::of(group, rules);
+    match find_rule(rules, &group.example_key) {
+        _ if protection == Protection::NoRuleFits => false,
+        _ if protection.needs_rule() => true,
         // Without a rule, only `LOCK.*` commands reach Lockgate's scripts, and those always queue.
         None => !group.is_queued_by_lockgate,
         Some(rule) if has_wait(rule) => group.key_type != KeyType::String || group.tried_once > 0,
@@ -74,22 +81,30 @@ fn needs_fair_rule(group: &LockKeyGroup, rule: Option<&RuleConfig>) -> bool {
 }
 
 fn format_proposal(report: &TrafficReport, rules: &[RuleConfig]) -> String {
-    let groups = report.locks.iter().filter(|group| needs_fair_rule(group, find_rule(rules, &group.example_key)));
-    let patterns: Vec<&str> = groups.map(|group| group.pattern.as_str()).collect();
-    if patterns.is_empty() {
+    let groups: Vec<_> = report.locks.iter().filter(|group| needs_fair_rule(group, rules)).collect();
+    if groups.is_empty() {
         return String::new();
     }
-    let flags: Vec<String> = patterns.iter().map(|pattern| fair_flag(pattern)).collect();
     let mut out =
-        "\nTo grant these locks in order of arrival, with try-locks still answered at once, start Lockgate with\n"
+        "\nTo protect these locks and grant them in order of arrival, with try-locks still answered at once, "
             .to_owned();
-    let _ = write!(
-        out,
-        "\n  {}\n\nor, if your configuration has rules, put these before them:\n\n{RULE_ORDER_HINT}",
-        escape(flags.join(" "))
-    );
-    for pattern in patterns {
-        let _ = writeln!(out, "\n[[lock_keys]]\nmatch = {}\nfair = true", escape_json(&json!(pattern).to_string()));
+    // No flag sets `reclaim`.
+    if groups.iter().any(|group| group.lacks_expiry) {
+        out += "put these rules first in your configuration:";
+    } else {
+        let flags = escape(groups.iter().map(|group| fair_flag(&group.pattern)).collect::<Vec<_>>().join(" "));
+        let _ = write!(
+            out,
+            "start Lockgate with\n\n  {flags}\n\nor, if your configuration has rules, put these before them:"
+        );
+    }
+    let _ = write!(out, "\n\n{RULE_ORDER_HINT}");
+    for group in groups {
+        let _ =
+            writeln!(out, "\n[[lock_keys]]\nmatch = {}\nfair = true", escape_json(&json!(group.pattern).to_string()));
+        if group.lacks_expiry {
+            out += "reclaim = \"all\"\n";
+        }
     }
     out
 }

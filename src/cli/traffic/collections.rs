@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use super::group::{KeyType, LockKeyGroup, LockUsage};
 use super::key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
 use super::monitor_line::MonitorLine;
-use lockgate_core::detect::starts_with_uuid;
+use lockgate_core::detect::{KeyScope, starts_with_uuid};
 
 /// Bounds the memory for tokens that are never removed, as those of a rate limiter.
 const MAX_TRACKED_TOKENS: usize = 200_000;
@@ -155,10 +155,15 @@ impl CollectionLocks {
     }
 
     pub(super) fn lock_groups(&self, end_us: u64) -> Vec<LockKeyGroup> {
-        let groups = group_by_pattern(&self.stats_by_key).into_iter().filter(|(_, keys)| looks_like_lock(keys));
+        let groups =
+            group_by_pattern(&self.stats_by_key, |_| Some(b"")).into_iter().filter(|(_, keys)| looks_like_lock(keys));
         let summarize = |(pattern, keys): (String, Vec<(&[u8], &CollectionStats)>)| {
             let usage: Vec<_> = keys.iter().map(|(name, key)| (*name, &key.usage)).collect();
-            LockKeyGroup { key_type: keys[0].1.key_type, ..LockKeyGroup::summarize(pattern, &usage, end_us) }
+            let group = LockKeyGroup::summarize(pattern, &usage, end_us);
+            let is_detectable = keys.iter().any(|(_, key)| key.has_known_layout)
+                || group.failed_attempts > 0
+                || !KeyScope::Undetected.needs_exclusion(&group.example_key);
+            LockKeyGroup { key_type: keys[0].1.key_type, is_detectable, ..group }
         };
         groups.map(summarize).collect()
     }

@@ -2,7 +2,7 @@
 
 use super::retries::{Retries, count_retried_and_tried_once};
 
-/// Statistics for keys whose names differ only in IDs, such as `order:1` and `order:2`.
+/// Statistics for keys of one family, such as `order:1` and `order:2`.
 #[derive(Debug, Default)]
 pub struct LockKeyGroup {
     /// A glob that matches all keys of the group.
@@ -21,6 +21,10 @@ pub struct LockKeyGroup {
     pub median_hold_us: Option<u64>,
     /// Lockgate already queues requests for these keys.
     pub is_queued_by_lockgate: bool,
+    /// A rule with `detect` finds these locks.
+    pub is_detectable: bool,
+    /// Some were taken without an expiry.
+    pub lacks_expiry: bool,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]

@@ -81,7 +81,7 @@ impl TrafficAnalysis {
         let end_us = self.last_command_us;
         let (mut locks, refusing_non_locks) = self.strings.partition_key_groups(end_us);
         locks.extend(self.collections.lock_groups(end_us));
-        let mut queued = group_by_pattern(&self.lockgate_managed_keys);
+        let mut queued = group_by_pattern(&self.lockgate_managed_keys, |_| Some(b""));
         for group in &mut locks {
             group.is_queued_by_lockgate = queued.remove(&group.pattern).is_some();
         }

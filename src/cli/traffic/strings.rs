@@ -2,6 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 
+use lockgate_core::detect::is_identifier;
+use lockgate_core::fair::is_token;
+
 use super::group::{LockKeyGroup, LockUsage};
 use super::key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
 use super::monitor_line::MonitorLine;
@@ -19,6 +22,12 @@ struct KeyStats {
     contended_attempts: u64,
     /// Deletes that first compared the key's value, as safe lock releases do.
     compare_and_deletes: u64,
+    /// A script has extended the lock after it had compared the value.
+    was_extended: bool,
+    has_expiry: bool,
+    /// The call that took it also set its expiry.
+    was_taken_with_expiry: bool,
+    was_taken_by_script: bool,
     /// A command used the key as data, or set it to a value that is too long for an owner name.
     is_used_as_data: bool,
     read_count: u64,
@@ -33,6 +42,10 @@ struct KeyStats {
 }
 
 impl KeyStats {
+    fn token(&self) -> Option<&[u8]> {
+        (self.usage.acquire_count > 0 && !self.is_used_as_data).then_some(&self.holder_value)
+    }
+
     fn is_held_at(&self, at_us: u64) -> bool {
         self.current_hold.is_some_and(|held| held.until_us > at_us)
     }
@@ -69,7 +82,8 @@ impl StringLocks {
             [b"GET", key] => self.record_read(line, key),
             [b"WATCH", keys @ ..] => keys.iter().for_each(|key| self.record_watch(key)),
             [b"EXISTS", key] if line.is_from_script => self.keys_tested_by_script.push(key.to_vec()),
-            [b"PEXPIRE" | b"EXPIRE" | b"PEXPIREAT" | b"EXPIREAT" | b"PTTL" | b"TTL" | b"EXISTS", ..] => {}
+            [b"PEXPIRE" | b"EXPIRE" | b"PEXPIREAT" | b"EXPIREAT", key, ..] => self.record_expiry(line, key),
+            [b"PTTL" | b"TTL" | b"EXISTS", ..] => {}
             [b"EVAL" | b"EVALSHA" | b"PUBLISH" | b"SUBSCRIBE" | b"PING" | b"CLIENT" | b"HELLO" | b"INFO", ..] => {}
             [b"MGET", keys @ ..] => keys.iter().for_each(|key| self.record_data_access(key)),
             [b"MSET", pairs @ ..] => pairs.iter().step_by(2).for_each(|key| self.record_data_access(key)),
@@ -92,8 +106,13 @@ impl StringLocks {
             std::str::from_utf8(options.get(at + 1)?).ok()?.parse::<u64>().ok()
         };
         let lease_us = option_value(b"PX").map(|ms| ms.saturating_mul(1000));
+        let until_us = |name: &[u8], unit_us: u64| {
+            Some(option_value(name)?.saturating_mul(unit_us).saturating_sub(line.timestamp_us))
+        };
+        let lease_us = lease_us
+            .or_else(|| option_value(b"EX").map(|s| s.saturating_mul(1_000_000)))
+            .or_else(|| until_us(b"PXAT", 1000).or_else(|| until_us(b"EXAT", 1_000_000)));
         if has_option(b"NX") {
-            let lease_us = lease_us.or_else(|| option_value(b"EX").map(|s| s.saturating_mul(1_000_000)));
             self.record_acquire_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
         } else if has_option(b"XX") || has_option(b"IFEQ") || self.try_record_renewal(line, name, value, lease_us) {
             // A renewal: only the lease changes.
@@ -125,7 +144,15 @@ impl StringLocks {
             return false;
         };
         held.until_us = line.timestamp_us.saturating_add(lease_us.unwrap_or(u64::MAX));
+        key.was_extended |= key.was_value_compared && is_identifier(value);
         true
+    }
+
+    fn record_expiry(&mut self, line: &MonitorLine, name: &[u8]) {
+        let Some(key) = self.stats_by_key.get_mut(name).filter(|key| key.current_hold.is_some()) else { return };
+        key.has_expiry = true;
+        key.was_taken_with_expiry |= line.is_from_script && key.was_taken_by_script;
+        key.was_extended |= line.is_from_script && key.was_value_compared && is_identifier(&key.holder_value);
     }
 
     /// Handles the end of a Lua script. If it tested a held key with `EXISTS` and did not set it, counts a failed acquire attempt.
@@ -155,6 +182,9 @@ impl StringLocks {
         }
         key.usage.retries.record_grant(value);
         key.usage.acquire_count += 1;
+        key.has_expiry |= lease_us < u64::MAX;
+        key.was_taken_with_expiry |= lease_us < u64::MAX;
+        key.was_taken_by_script = line.is_from_script;
         if key.owner_values.len() < 1000 {
             key.owner_values.insert(value.to_vec());
         }
@@ -202,10 +232,16 @@ impl StringLocks {
     pub(super) fn partition_key_groups(&self, end_us: u64) -> (Vec<LockKeyGroup>, Vec<LockKeyGroup>) {
         let mut locks = Vec::new();
         let mut others = Vec::new();
-        for (pattern, keys) in group_by_pattern(&self.stats_by_key) {
+        for (pattern, keys) in group_by_pattern(&self.stats_by_key, KeyStats::token) {
             let is_lock = looks_like_lock(&pattern, &keys);
             let usage: Vec<_> = keys.iter().map(|(name, key)| (*name, &key.usage)).collect();
-            let group = LockKeyGroup::summarize(pattern, &usage, end_us);
+            let taken = || keys.iter().map(|(_, key)| key).filter(|key| key.usage.acquire_count > 0);
+            let group = LockKeyGroup {
+                is_detectable: taken().all(|key| key.was_taken_with_expiry && is_token(&key.holder_value))
+                    && taken().any(|key| key.compare_and_deletes > 0 || key.was_extended),
+                lacks_expiry: taken().any(|key| !key.has_expiry),
+                ..LockKeyGroup::summarize(pattern, &usage, end_us)
+            };
             if is_lock {
                 locks.push(group);
             } else if group.failed_attempts > 0 {
@@ -227,7 +263,7 @@ fn looks_like_lock(pattern: &str, keys: &[(&[u8], &KeyStats)]) -> bool {
     if attempts == 0 || keys.iter().any(|(_, key)| key.is_used_as_data) {
         return false;
     }
-    if sum(|key| key.compare_and_deletes) > 0 {
+    if keys.iter().any(|(_, key)| key.compare_and_deletes > 0 || (key.was_extended && is_token(&key.holder_value))) {
         return true;
     }
     // A key that is read more often than it is set is probably a cache entry.

@@ -1,0 +1,51 @@
+//! Whether the rules have a group of locks restored after a failover, and which rule would. No I/O.
+
+use lockgate_config::{Mode, RuleConfig, RuleReclaim};
+
+use crate::cli::rules::{find_rule, is_lock_by_name};
+use crate::cli::traffic::LockKeyGroup;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protection {
+    Protected,
+    /// A rule has to declare its keys.
+    NeedsRule,
+    /// That rule also needs `reclaim = "all"`.
+    NeedsReclaimAll,
+    /// Its rule has `barge`, `reclaim = "none"` or a mode other than `on`.
+    TurnedOff,
+    /// Its names are nothing but IDs, so a rule for them would match all data too.
+    NoRuleFits,
+}
+
+impl Protection {
+    pub(super) fn of(group: &LockKeyGroup, rules: &[RuleConfig]) -> Protection {
+        let rule = find_rule(rules, &group.example_key);
+        let is_known = is_lock_by_name(rules, &group.example_key) || (rule.is_some() && group.is_detectable);
+        let reclaim = rule.map(RuleConfig::reclaims);
+        match rule {
+            Some(rule) if rule.barge || rule.mode != Mode::On || reclaim == Some(RuleReclaim::None) => {
+                Protection::TurnedOff
+            }
+            _ if group.is_queued_by_lockgate => Protection::Protected,
+            _ if is_known && (!group.lacks_expiry || reclaim == Some(RuleReclaim::All)) => Protection::Protected,
+            _ if group.pattern == "*" && !group.is_detectable => Protection::NoRuleFits,
+            _ if group.lacks_expiry => Protection::NeedsReclaimAll,
+            _ => Protection::NeedsRule,
+        }
+    }
+
+    pub(super) fn needs_rule(self) -> bool {
+        matches!(self, Protection::NeedsRule | Protection::NeedsReclaimAll)
+    }
+
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            Protection::Protected => "protected",
+            Protection::NeedsRule => "not protected",
+            Protection::NeedsReclaimAll => "not protected: no expiry",
+            Protection::TurnedOff => "not protected: its rule turns that off",
+            Protection::NoRuleFits => "not protected, and no rule can tell it from data: give its keys a prefix",
+        }
+    }
+}
