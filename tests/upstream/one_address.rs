@@ -143,9 +143,7 @@ fn commands_wait_until_a_new_master_has_the_replicas_that_it_needs_to_write() {
     let _first = start_replica();
     eventually("one replica counts", || has_replicas(1));
     wire.ask_line("SET data 1");
-    eventually("health says why it waits", || {
-        format!("{:?}", node.wire().run("LOCK.HEALTH")).contains("min-replicas-to-write").then_some(())
-    });
+    node.await_log("min-replicas-to-write");
     let _second = start_replica();
     assert_eq!(wire.reply(), Reply::Simple("OK".into()));
 }

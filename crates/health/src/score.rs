@@ -330,7 +330,8 @@ mod tests {
             (ServerInfo { replicas: 1, ..healthy_info() }, 85, Some("replicas")),
             (ServerInfo { replicas_behind: 1, ..healthy_info() }, 85, Some("replicas_behind")),
             (ServerInfo { aof_write_ok: false, ..healthy_info() }, 75, Some("append_only_file")),
-            (ServerInfo { last_snapshot_ok: false, ..healthy_info() }, 85, Some("snapshot")),
+            (ServerInfo { role: "master".into(), good_replicas: Some(0), ..healthy_info() }, 60, Some("min_replicas")),
+            (ServerInfo { last_snapshot_ok: false, ..healthy_info() }, 75, Some("snapshot")),
             (ServerInfo { is_loading: true, ..healthy_info() }, 50, Some("loading")),
             (ServerInfo { clients: 90, max_clients: 100, ..healthy_info() }, 85, Some("clients")),
         ] {
@@ -358,6 +359,6 @@ mod tests {
             at(1),
         );
         let penalty: Vec<u8> = report.reasons.iter().map(|reason| reason.penalty).collect();
-        assert_eq!((penalty, report.score, report.status), (vec![50, 40, 25, 15, 15, 10], 0, HealthStatus::Degraded));
+        assert_eq!((penalty, report.score, report.status), (vec![50, 40, 25, 25, 15, 10], 0, HealthStatus::Degraded));
     }
 }

@@ -62,7 +62,7 @@ fn table_cells(group: &LockKeyGroup, rules: &[RuleConfig], seconds: f64) -> Vec<
         Some(rule) => format!("rule '{}' matches", rule.pattern),
         None => "no rule".to_owned(),
     };
-    let status = format!("{status}; {}", Protection::of(group, rules).describe());
+    let status = format!("{}; {status}", Protection::of(group, rules).describe());
     let held = group.median_hold_us.map_or(String::new(), |us| format_duration_ms(us / 1000));
     let pattern = escape_truncated(group.pattern.as_bytes(), 60);
     vec![pattern, group.key_count.to_string(), taken, refused, held, group.key_type.name().to_owned(), status]
@@ -76,7 +76,8 @@ fn needs_fair_rule(group: &LockKeyGroup, rules: &[RuleConfig]) -> bool {
         // Without a rule, only `LOCK.*` commands reach Lockgate's scripts, and those always queue.
         None => !group.is_queued_by_lockgate,
         Some(rule) if has_wait(rule) => group.key_type != KeyType::String || group.tried_once > 0,
-        Some(rule) => !rule.fair,
+        // A default rule may declare such a lock now, but the printed rules replace those.
+        Some(rule) => !rule.fair || (rule.detects() && !group.is_detectable && !group.is_queued_by_lockgate),
     }
 }
 

@@ -77,10 +77,11 @@ impl LockRecord {
     pub(super) fn check_limits(&self, limits: &LimitsConfig, now_ms: u64) -> Result<(), String> {
         let is_near = |ttl_ms: u64, now: u64, margin: u64| ttl_ms.abs_diff(now) <= margin;
         let is_end_time = |ttl_ms: u64| match self.kind {
-            LockKind::SetNx => is_near(ttl_ms, now_ms, END_TIME_MARGIN_MS),
-            // An export always has the fence, and its lease can have any length.
-            LockKind::Fenced { fence: None, .. } if is_near(ttl_ms, now_ms / 1000, END_TIME_MARGIN_S) => true,
-            LockKind::Fenced { .. } => ttl_ms >= now_ms.saturating_sub(END_TIME_MARGIN_MS),
+            LockKind::Fenced { fence: None, .. } => {
+                is_near(ttl_ms, now_ms / 1000, END_TIME_MARGIN_S) || ttl_ms >= now_ms.saturating_sub(END_TIME_MARGIN_MS)
+            }
+            // An export always has the field `fence`, and its lease can have any length.
+            _ => is_near(ttl_ms, now_ms, END_TIME_MARGIN_MS),
         };
         if let Some(ttl_ms) = self.ttl_ms.filter(|ttl_ms| is_end_time(*ttl_ms)) {
             return Err(format!(
@@ -238,6 +239,7 @@ mod tests {
         for fields in [
             r#""ttl_ms": 1800000060, "fence": 7"#,
             r#""ttl_ms": 86400000"#,
+            r#""ttl_ms": 3153600000000, "fence": 7"#,
             r#""ttl_ms": 3153600000000, "fence": null"#,
         ] {
             assert_eq!(check(fields), Ok(()), "{fields}");

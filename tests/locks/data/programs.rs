@@ -41,6 +41,11 @@ fn a_rule_that_is_too_wide_loses_nothing_under_sentinel() {
 }
 
 #[test]
+fn the_locks_of_applications_are_protected_as_the_manual_says() {
+    run_script("check_application_locks.py", &[]);
+}
+
+#[test]
 fn django_and_bullmq_run_through_a_failover_and_the_dashboard_shows_their_locks() {
     run_script("check_application.py", &[]);
 }

@@ -3,10 +3,10 @@
 
 use super::family::{is_lock_word, random_id_span, to_family_glob};
 
-/// This many patterns with one prefix make a wide one. It takes more if it crosses a colon, because then the prefix may be that of a whole
-/// application, with its data.
+/// This many patterns with one prefix make a wide one. It takes more if it crosses a colon or is followed by an ID, because then they may be
+/// several kinds of lock, and the prefix that of a whole application with its data.
 const MEMBERS_MIN: usize = 4;
-const MEMBERS_ACROSS_COLONS_MIN: usize = 8;
+const MEMBERS_OF_BROAD_MIN: usize = 8;
 /// A prefix ends at one of a glob's first separators, and a suffix starts at one of its last.
 const CUTS_MAX: usize = 8;
 
@@ -31,7 +31,9 @@ impl Pattern {
 
     fn wide(prefix: &[u8], suffix: &[u8], has_colons: bool) -> Option<Pattern> {
         let middle = Some(Middle { at: prefix.len(), has_colons });
-        (!prefix.is_empty() || !suffix.is_empty()).then(|| Pattern { glob: [prefix, b"*", suffix].concat(), middle })
+        let has_word = |text: &[u8]| text.iter().any(|byte| byte.is_ascii_alphabetic() || !byte.is_ascii());
+        (has_word(prefix) || has_word(suffix) || (!prefix.is_empty() && suffix.is_empty()))
+            .then(|| Pattern { glob: [prefix, b"*", suffix].concat(), middle })
     }
 
     /// The pattern of the first lock of a kind. A random ID makes it wide at once, because the next such ID may look like a word.
@@ -84,13 +86,12 @@ impl Pattern {
         let prefixes: Vec<&[u8]> = prefixes(&self.glob).collect();
         prefixes.into_iter().rev().find_map(|prefix| {
             let related: Vec<_> = others.iter().filter(|other| other.glob.starts_with(prefix)).collect();
-            let try_middle = |suffix, has_colons, members_min: usize| {
+            let try_middle = |suffix: &[u8], has_colons| {
+                let members_min = if has_colons || suffix.contains(&b'*') { MEMBERS_OF_BROAD_MIN } else { MEMBERS_MIN };
                 let wide = Pattern::wide(prefix, suffix, has_colons).filter(|wide| wide.covers(self))?;
                 (1 + related.iter().filter(|other| wide.covers(other)).count() >= members_min).then_some(wide)
             };
-            suffixes(&self.glob).find_map(|suffix| {
-                try_middle(suffix, false, MEMBERS_MIN).or_else(|| try_middle(suffix, true, MEMBERS_ACROSS_COLONS_MIN))
-            })
+            suffixes(&self.glob).find_map(|suffix| try_middle(suffix, false).or_else(|| try_middle(suffix, true)))
         })
     }
 }

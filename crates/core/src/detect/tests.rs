@@ -248,6 +248,9 @@ fn no_family_is_widened_to_all_names_across_kinds_of_tokens_or_beside_an_older_n
         ["*", "ann", "bob", "cat", "dan"]
     );
     assert!(detected(&["V1StGXR8Z5jdHi6BmyT"]).find(0, b"session:17").is_none());
+    let kinds: Vec<String> = ('a'..='t').map(|letter| format!("kind{letter}:17")).collect();
+    assert_eq!(detected(&kinds.iter().map(String::as_str).collect::<Vec<_>>()).iter().len(), kinds.len());
+    assert_eq!(detected(&["app:order:1", "app:cart:1", "app:user:1", "app:job:1", "app:mail:1"]).iter().len(), 5);
     for (token, may_widen) in [(&b"0123456789abcdef"[..], true), (TOKEN, false)] {
         let mut families = detected(&["job:ann", "job:bob", "job:cat"]);
         families.detect(&key("job:dan"), token, may_widen, 0);

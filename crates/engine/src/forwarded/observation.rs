@@ -270,13 +270,7 @@ impl Interests {
     /// `reply` is `None` if the command has failed, and empty if it is unknown.
     fn apply(&self, write: &ObservedWrite, effects: &[WriteEffect], reply: Option<&[u8]>, sent_at: MonotonicTime) {
         let Interests { targets, client, .. } = self;
-        if let Some((index, attempt)) = self.keys.first().and_then(|first| first.attempt.as_ref())
-            && let Some((digest, key_count)) = attempt.untested_keys
-            && effects.len() == key_count
-            && effects.iter().all(|effect| effect.after.as_ref().is_some_and(|after| after.has_token(*index)))
-        {
-            targets.fair.table().on_all_keys_taken(digest);
-        }
+        self.learn_further_keys(effects);
         for ((ObservedKey { key, .. }, interest), effect) in write.keys.iter().zip(&self.keys).zip(effects) {
             if let Some(error) = effect.denial.as_ref().filter(|_| interest.learning.is_some() && reply.is_some()) {
                 targets.detection_table.report_denial(error.clone(), targets.clock.now());
@@ -341,6 +335,17 @@ impl Interests {
             if after.kind == KeyKind::Absent {
                 targets.queue_driver.on_key_deleted(key);
             }
+        }
+    }
+
+    /// Notes a lock script that has stored its token in all its keys.
+    fn learn_further_keys(&self, effects: &[WriteEffect]) {
+        if let Some((index, attempt)) = self.keys.first().and_then(|first| first.attempt.as_ref())
+            && let Some((digest, key_count)) = attempt.untested_keys
+            && effects.len() == key_count
+            && effects.iter().all(|effect| effect.after.as_ref().is_some_and(|after| after.has_token(*index)))
+        {
+            self.targets.fair.table().on_all_keys_taken(digest);
         }
     }
 

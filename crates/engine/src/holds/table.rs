@@ -224,7 +224,7 @@ impl HoldTable {
                 shard
                     .keys
                     .iter()
-                    .filter(|(hash, key)| key.db == db && is_open(*hash))
+                    .filter(|(hash, key)| key.db == db && is_open(hash))
                     .map(|(_, key)| key.lock().into_owned()),
             );
         }

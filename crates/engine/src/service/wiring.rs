@@ -459,15 +459,19 @@ pub(super) struct Queries {
 }
 
 impl Queries {
-    pub fn new(state: &State, queues: &Queues, libraries: &Libraries) -> Self {
-        let local_waiters = Arc::new(LocalWaiters::new(
+    fn local_waiters(state: &State) -> Arc<LocalWaiters> {
+        Arc::new(LocalWaiters::new(
             state.clock.clone(),
             state.settings.clone(),
             state.store.clone(),
             state.wait_queues.clone(),
             state.fair_table.clone(),
             state.detection_table.clone(),
-        ));
+        ))
+    }
+
+    pub fn new(state: &State, queues: &Queues, libraries: &Libraries) -> Self {
+        let local_waiters = Self::local_waiters(state);
         let waiter_counts = Arc::new(WaiterCounts::new(local_waiters.clone(), state.rpc.clone()));
         let waiter_commands = Arc::new(WaiterCommands {
             clock: state.clock.clone(),

@@ -1,0 +1,1 @@
+"""The locks of real applications, taken through two nodes and an empty restart."""

@@ -1,0 +1,98 @@
+"""Takes the locks of real applications through two nodes and an empty restart: under `--fair '*'`, and then with the rules that
+`lockgate learn` has printed. The result has to be the table in docs/start/libraries.md."""
+
+import argparse
+import contextlib
+import random
+import signal
+import string
+import subprocess
+import sys
+from pathlib import Path
+
+from application_locks.locks import APPLICATIONS
+from harm.deployment import Deployment, Rules
+from harm.ports import HOST
+from harm.processes import clean_environment
+from harm.topologies import OneServer
+from harm.wait import TIMEOUT_S, eventually
+
+MANUAL = Path(__file__).resolve().parents[3] / "docs/start/libraries.md"
+DETECT = ("--fair", "*")
+RELEASES = 10
+HELD = 5
+
+
+def emails(count, rng):
+    def word():
+        return "".join(rng.choices(string.ascii_lowercase, k=6))
+
+    return [f"{word()}.{word()}@{word()}.example" for _ in range(count)]
+
+
+def use_locks(client, rng):
+    for application in APPLICATIONS:
+        for name in emails(RELEASES, rng):
+            application.take(client, name)()
+
+
+def learn_rules(binary, rng):
+    with contextlib.ExitStack() as cleanup:
+        topology = OneServer(cleanup)
+        client, server = topology.connect(), topology.masters[0]
+        command = [binary, "learn", *DETECT, "--duration", "10m", "--connect", f"{HOST}:{server.port}"]
+        learn = cleanup.enter_context(subprocess.Popen(command, env=clean_environment(), stdout=subprocess.PIPE, text=True))
+        cleanup.callback(learn.kill)
+
+        def monitors():
+            return [entry for entry in server.client.client_list() if entry["cmd"] == "monitor"]
+
+        eventually("learn watches", monitors)
+        use_locks(client, rng)
+        eventually("learn has read everything", lambda: has_read_all(monitors()[0]))
+        learn.send_signal(signal.SIGINT)
+        report = learn.communicate(timeout=TIMEOUT_S)[0]
+    print(report)
+    return report[report.index("[[lock_keys]]") :]
+
+
+def has_read_all(monitor):
+    """Whether the kernel has no unread bytes for this client of Redis."""
+    port = f":{int(monitor['addr'].rsplit(':', 1)[1]):04X}"
+    sockets = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    return all(int(queue, 16) == 0 for fields in sockets if port in fields[1] + fields[2] for queue in fields[4].split(":"))
+
+
+def find_protected(binary, rules, rng):
+    """The titles of the applications whose new locks refuse a rival after the restart."""
+    with contextlib.ExitStack() as cleanup:
+        deployment = Deployment(cleanup, OneServer(cleanup), binary, rules)
+        holder, rival = deployment.clients
+        use_locks(holder, rng)
+        deployment.settle()
+        names = {application: emails(1 if application.has_one_lock else HELD, rng) for application in APPLICATIONS}
+        # Some locks release themselves when they are collected.
+        releases = [application.take(holder, name) for application in APPLICATIONS for name in names[application]]
+        assert all(releases)
+        deployment.topology.restart_empty()
+        deployment.settle()
+        protected = {app.title for app in APPLICATIONS if not any(app.take(rival, name) for name in names[app])}
+        releases.clear()
+        return protected
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--lockgate", required=True)
+    binary, rng = str(Path(parser.parse_args().lockgate).resolve()), random.Random(1)
+    unaided = find_protected(binary, Rules(DETECT), rng)
+    with_rules = find_protected(binary, Rules(DETECT, learn_rules(binary, rng)), rng)
+    table = "| Lock | Under `--fair '*'` | With the rules of `learn` |\n|---|---|---|\n"
+    for application in APPLICATIONS:
+        cells = ["protected" if application.title in protected else "no" for protected in (unaided, with_rules)]
+        table += f"| {application.title} | {' | '.join(cells)} |\n"
+    if f"\n{table}\n" not in MANUAL.read_text():
+        sys.exit(f"{MANUAL} should have:\n{table}")
+
+
+main()
