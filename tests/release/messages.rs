@@ -298,7 +298,7 @@ pub fn the_leases_that_a_released_node_passed_on_are_reclaimed(release: &Release
 }
 
 /// One-way messages with further arguments at their end. Released nodes read arguments by position, and ignore the rest.
-const EXTENDED: [&str; 2] = ["poller", "size"];
+const EXTENDED: [&str; 3] = ["detected", "poller", "size"];
 
 /// Questions that today's build asks only of released nodes. The tests beside their binaries show that they understand them.
 const FOR_RELEASES_ONLY: [&str; 1] = ["leases"];
