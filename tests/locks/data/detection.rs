@@ -235,3 +235,16 @@ fn a_holder_is_listed_once_a_lock_script_has_refused_somebody() {
     assert_eq!([acquire("second", "ann"), acquire("second", "bob")], [Reply::Int(1), Reply::Nil]);
     eventually("the holder is listed", || (listed_keys(&fixture.nodes[1]) == ["second"]).then_some(()));
 }
+
+#[test]
+fn a_token_that_is_used_again_right_after_its_first_release_through_a_peer_is_listed() {
+    let fixture = two_nodes(DETECT);
+    let (mut taker, mut releaser) = (fixture.client(0), fixture.client(1));
+    let keys: Vec<String> = ('a'..='z').map(|letter| format!("kind{letter}")).collect();
+    for key in &keys {
+        assert_eq!(taker.run(&set_nx(key, "ann")), ok());
+        release(&mut releaser, key, "ann");
+        assert_eq!(taker.run(&set_nx(key, "ann")), ok());
+    }
+    eventually("all are listed", || (listed_keys(&fixture.nodes[1]) == keys).then_some(()));
+}

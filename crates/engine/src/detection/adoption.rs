@@ -151,7 +151,7 @@ impl Adoption {
         }
     }
 
-    /// Has the lock that `attempt` holds read again, which makes it a lease.
+    /// Has the key read again, which makes it a lease if `attempt` holds it.
     pub(super) fn request_lease(&self, key: &LockKey, family: Family, attempt: TakeAttempt) {
         if self.is_enforced(key) {
             self.detection_table.queue_adoptions(vec![CandidateKey {

@@ -18,7 +18,7 @@ use crate::fair::{FairTable, announce_lock_script, token_expiry};
 use crate::peers::{Membership, PeerRpc, RpcArgs, RpcRequest, encode_number};
 use crate::tasks::BackgroundTasks;
 
-/// The one-way RPC that says that a family has locks. Its key is the family's glob, and between nodes of format 4 its argument is the family's form.
+/// The one-way RPC that says that a family has locks. Its key is the family's glob, and since format 4 its argument is the family's form.
 const RPC_FAMILY_DETECTED: &str = "detected";
 /// Says that a call has released (1) or extended (0) a token that the sender has not seen stored: the hashes of the key and the token, that
 /// flag, and the call's script. It names nothing, because the key may be data. The response is 1 if the peer has detected a lock by it.
@@ -249,6 +249,10 @@ impl Learner {
             self.adoption.record_whole_hold(&key, &attempt, by.unwrap_or((&attempt.client, self.clock.now())));
         }
         self.detect_family(&key, &attempt.token);
+        // By the time that a peer's message arrives, the client may have taken the lock again with the same token.
+        if let Some(family) = Family::of_key(key.db, &key.name).filter(|_| used.is_release && by.is_none()) {
+            self.adoption.request_lease(&key, family, attempt);
+        }
         Some(true)
     }
 
@@ -273,17 +277,15 @@ impl Learner {
         if table.scope_of(key).is_declared() {
             return self.adoption.adopt_family(&StoredFamily::parse(key.db, &to_family_glob(&key.name), None, 0));
         }
-        let has_only_format_4 = self.membership.peers().iter().all(|(_, peer)| peer.format_version >= 4);
-        let detected =
-            table.update_families(self.clock.now(), |all| all.detect(key, token, has_only_format_4, self.now_s()));
+        let may_widen = self.membership.peers().iter().all(|(_, peer)| peer.format_version >= 4);
+        let detected = table.update_families(self.clock.now(), |all| all.detect(key, token, may_widen, self.now_s()));
         let Some((family, has_grown)) = detected else { return };
         if has_grown {
             log_family(&family);
             table.sync_requested.notify_one();
         }
         let glob = LockKey::new(family.db, &family.pattern.glob);
-        let form = has_only_format_4.then(|| family.form_text());
-        self.rpc.broadcast(&RpcRequest::for_key(RPC_FAMILY_DETECTED, &glob, Vec::from_iter(form)));
+        self.rpc.broadcast(&RpcRequest::for_key(RPC_FAMILY_DETECTED, &glob, [family.form_text()]));
         self.adoption.adopt_family(&family);
     }
 
