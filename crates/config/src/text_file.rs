@@ -84,7 +84,7 @@ pub fn utf8_reader<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead 
     }
 }
 
-/// Splits `input` at line feeds. A line of over [`LINE_BYTES_MAX`] is an error, after which there is no further item.
+/// Splits `input` at line feeds. A line of over `LINE_BYTES_MAX` is an error, after which there is no further item.
 pub fn split_lines(mut input: impl BufRead) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     let mut numbers = Some(1u64..);
     std::iter::from_fn(move || {
