@@ -430,7 +430,10 @@ impl<C: Caller> Waiter<C> {
                 self.undelivered_grant = is_new.then(|| grant.value.clone());
                 let spec = &self.request.value_spec;
                 if !Box::pin(self.waiters.grants.protect_observed_grant(key, grant, spec, service)).await {
-                    return Ok(Some(AcquireResult::Unavailable("the upstream did not confirm the grant".into())));
+                    match self.drop_observed_grant(wait) {
+                        Some(answer) => return Ok(Some(answer)),
+                        None => continue,
+                    }
                 }
                 self.undelivered_grant = None;
             }
@@ -468,6 +471,28 @@ impl<C: Caller> Waiter<C> {
             }
             return Ok(Some(answer));
         }
+    }
+
+    /// Handles an observed grant that the upstream has not confirmed. Returns the answer, unless the call waits again. On a quorum, such a
+    /// value is the ordinary result of a failed vote.
+    fn drop_observed_grant(&mut self, wait: &WaitContext<'_, C>) -> Option<AcquireResult> {
+        let unavailable = || AcquireResult::Unavailable("the upstream did not confirm the grant".into());
+        if self.service_caller.quorum_callers().is_none() || !self.request.may_wait {
+            return Some(unavailable());
+        }
+        if self.is_overdue() || wait.stop_waiting.is_some_and(StopWaiting::is_triggered) {
+            return Some(AcquireResult::NotGranted);
+        }
+        if self.state.position.arrival_us == 0 {
+            self.state.position.arrival_us = self.waiters.store.fences().upstream_now_us();
+        }
+        // The next grant of a `SET NX` has the same value, so its undo could delete that.
+        let undo = self.undelivered_grant.clone().filter(|_| matches!(self.request.value_spec, ValueSpec::Lock { .. }));
+        if !self.requeue(undo) {
+            return Some(unavailable());
+        }
+        self.undelivered_grant = None;
+        None
     }
 
     fn is_overdue(&self) -> bool {
