@@ -110,8 +110,11 @@ impl UsualSleep {
         is_comparable && 100 * hold_us >= LONG_HOLD_PERCENT * mean_us
     }
 
-    /// Whether the pollers sleep longer the longer they have waited.
-    pub fn has_backoff(&self) -> bool {
-        self.first_sleeps.count > 0 && self.later_sleeps.us > BACKOFF_FACTOR * self.first_sleeps.us
+    /// Whether the pollers sleep longer the longer they have waited, and have come to sleep for longer than `hold_us`. Without that, a
+    /// random first sleep that is short by chance would cost the order of long holds.
+    pub fn backs_off_beyond(&self, hold_us: u64) -> bool {
+        self.longest_us > hold_us
+            && self.first_sleeps.count > 0
+            && self.later_sleeps.us > BACKOFF_FACTOR * self.first_sleeps.us
     }
 }

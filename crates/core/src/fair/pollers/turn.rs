@@ -5,7 +5,7 @@
 //! the lock is kept only from those who came much later, such as a client that asks again right after its release.
 //!
 //! A client that backs off sleeps longest when it is first in line, and usually has a deadline. Waiting for it would make the others miss
-//! theirs, so the lock is kept for it only after a hold that has earned the whole budget.
+//! theirs, so the lock is kept for it only after a hold that is longer than its sleep, or has earned the whole budget.
 
 use super::PollerQueue;
 use crate::domain::MonotonicTime;
@@ -115,7 +115,8 @@ impl<C> PollerQueue<C> {
     /// The first poller before `contender` that can be back within the largest budget.
     pub(super) fn first_due(&self, contender: Option<&Contender>, now: MonotonicTime) -> Option<AwaitedPoller> {
         let limit = MonotonicTime(self.budget.free_since().0 + BUDGET_MAX_US);
-        let skips_sleepers = self.usual_sleep.has_backoff() && self.budget.hold_us() < BUDGET_MAX_US;
+        let hold_us = self.budget.hold_us();
+        let skips_sleepers = hold_us < BUDGET_MAX_US && self.usual_sleep.backs_off_beyond(hold_us);
         self.earlier_pollers(contender, now)
             .filter(
                 |poller| !matches!(poller.due, Due::Sleeping { latest_at, .. } if skips_sleepers || latest_at > limit),

@@ -130,6 +130,15 @@ fn long_holds_in_a_loop_are_granted_in_turn() {
     }
 }
 
+#[test]
+fn sleeps_that_are_short_by_chance_are_not_taken_for_a_backoff() {
+    for clients in [2, 3, 6] {
+        let load = Load { clients, hold_ms: 250, attempts_max: 1000, sleep_ms: (1, 200), ..LOAD };
+        let unordered = (0..1000).filter(|seed| run(load, WaitStyle::Timer, *seed).passes > 0).count();
+        assert_eq!(unordered, 0, "{clients} clients");
+    }
+}
+
 /// Clients that come once within `spread_ms`, double their sleeps from 20 ms to 1 s, and give up after `deadline_ms`.
 #[derive(Clone, Copy, Debug)]
 struct Burst {
@@ -172,16 +181,21 @@ fn run_burst(burst: Burst, style: WaitStyle, seed: u64) -> (usize, usize) {
 }
 
 #[test]
-fn of_clients_that_back_off_no_more_miss_their_deadline_than_without_order() {
+fn order_gives_way_before_clients_that_back_off_miss_their_deadlines() {
+    const BURSTS: u64 = 400;
     for (clients, hold_ms, deadline_ms) in
         [(20, 200, 5000), (30, 100, 3000), (10, 400, 5000), (60, 50, 5000), (8, 700, 5000), (20, 200, 3000)]
     {
         for jitter_percent in [0, 50, 95] {
             let burst = Burst { clients, spread_ms: 3000, hold_ms, deadline_ms, jitter_percent };
             let [redis, ordered] = [WaitStyle::Unordered, WaitStyle::Timer]
-                .map(|style| (0..400).map(|seed| run_burst(burst, style, seed).0).sum::<usize>());
+                .map(|style| (0..BURSTS).map(|seed| run_burst(burst, style, seed).0).sum::<usize>());
+            // Until a sleep has outlasted a hold, a backoff looks like random sleeps, so the first grants are in order. That can cost
+            // a client in a burst that is too large for Redis too.
+            let is_overload = redis as u64 * 100 > BURSTS * clients;
             // One different grant changes the rest of a run, so the counts vary like those of independent runs.
-            assert!(ordered <= redis + 3 * (redis + 1).isqrt(), "{burst:?}: {ordered} against {redis}");
+            let excess_max = if is_overload { BURSTS as usize } else { 3 * (redis + 1).isqrt() };
+            assert!(ordered <= redis + excess_max, "{burst:?}: {ordered} against {redis}");
         }
     }
 }

@@ -43,12 +43,15 @@ fn a_poller_that_sleeps_beyond_the_budget_is_passed_for_one_that_is_due() {
 }
 
 #[test]
-fn a_poller_that_backs_off_is_waited_for_only_after_a_long_hold() {
-    for (hold_ms, is_kept) in [(1050, true), (900, false)] {
+fn a_poller_that_backs_off_is_waited_for_only_after_a_hold_that_outlasts_its_sleeps() {
+    for (taken_ms, is_kept) in [(320, true), (500, false)] {
         let mut lock = Lock::new(WaitStyle::Timer);
-        [0, 125, 375, 875].into_iter().for_each(|ms| assert!(!lock.attempt("ann", ms)));
-        lock.release(hold_ms);
-        assert_eq!([lock.attempt("bob", 1865), lock.attempt("ann", 1875)], [!is_kept, is_kept]);
+        [0, 5, 15, 35, 75, 155, 315].into_iter().for_each(|ms| assert!(!lock.attempt("ann", ms)));
+        // Another node grants the lock.
+        lock.queue.on_read(Some(KeySize::ABSENT), at(taken_ms), at(taken_ms));
+        lock.queue.on_grant(0, Some(KeySize::STRING), at(taken_ms));
+        lock.release(600);
+        assert_eq!([lock.attempt("bob", 625), lock.attempt("ann", 635)], [!is_kept, is_kept]);
     }
 }
 
