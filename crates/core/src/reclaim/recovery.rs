@@ -151,6 +151,8 @@ impl Ledger {
             // A notes its lock, which then expires. B leaves a released value on that key to be overwritten, so A still has to do that.
             let is_relied_on = |entry: &Entry| trust == Trust::Full && notes.latest_lock(entry) == Some(entry.number);
             match notes.rank(entry, first_rival_fence) {
+                // A shortens a lease, and B extends it. That A's lease has run out must not count as the end of the hold.
+                Rank::Outranked if entry.until <= now => self.update(at, |entry| entry.end(now)),
                 _ if entry.until <= now && !is_relied_on(entry) => self.end_state(at, now),
                 Rank::Latest => {}
                 Rank::Outranked => {

@@ -266,6 +266,18 @@ fn a_node_sends_no_deletion_of_a_token_that_a_peer_restores() {
 }
 
 #[test]
+fn a_hold_that_a_peer_has_extended_is_not_deleted_because_its_shortened_lease_has_run_out() {
+    let (hold, later) = (hold(5), NOW.plus_ms(200));
+    let [mut shortener, extender] = [ledger(&[(5, Take(&hold))]), ledger(&[(7, Take(&hold))])];
+    let state = KeyState::Present { content: Ok(&hold), left_ms: Some(100) };
+    shortener.record(&key(), Record { number: 6, position: 0, state, origin: Origin::Take }, NOW);
+    let mut round = TestRound::note(&[extender], 5, Some(&hold), Trust::Full);
+    shortener.apply_notes(&round.notes, &round.cutoffs, round.trust, later);
+    round.run_phase(&mut shortener, RedoPhase::Clear);
+    assert_eq!(round.value, Some(hold));
+}
+
+#[test]
 fn a_lock_that_expires_after_its_note_still_replaces_a_released_value() {
     let mut nodes = [ledger(&[(20, Release(ANN))]), ledger(&[(30, Take(BOB))])];
     let round = TestRound::note(&nodes, 10, Some(ANN), Trust::Full);

@@ -111,7 +111,7 @@ impl KeyHistory {
         let mut possible = last..self.versions.len();
         if is_same(&self.versions[last].entry) {
             Some(if is_same(&self.inherited) { Verdict::Kept } else { Verdict::Redone })
-        } else if possible.clone().any(|at| is_same(&self.versions[at].entry)) {
+        } else if possible.clone().any(|at| is_same(&self.versions[at].entry) || is_same(&self.rebased(at, last))) {
             Some(Verdict::UnknownOutcome)
         } else if is_left_over
             && possible.clone().any(|at| self.is_same(self.versions[at].entry.as_ref(), None, now_us))
@@ -127,6 +127,17 @@ impl KeyHistory {
         }
     }
 
+    /// A call whose outcome is unknown can reach a new master before its recovery, and find holders there that the twin no longer has.
+    /// Returns its version without those of them that the recovery has removed.
+    fn rebased(&self, at: usize, last_acknowledged: usize) -> Option<Entry> {
+        let Version { at_us, entry, .. } = &self.versions[at];
+        let has = |entry: Option<&Entry>, name: &[u8]| entry.is_some_and(|entry| tokens(&entry.value).contains(&name));
+        let twin = live(self.versions[last_acknowledged].entry.as_ref(), *at_us);
+        retain_members(entry.clone(), |name| {
+            has(self.master.as_ref(), name) || has(twin, name) || !has(self.inherited.as_ref(), name)
+        })
+    }
+
     /// Whether two states have the same content and nearly the same expiry. A key that is about to expire also equals an absent one.
     fn is_same(&self, one: Option<&Entry>, other: Option<&Entry>, now_us: u64) -> bool {
         let is_ending = |entry| live(entry, now_us + self.slack_ms * 1000).is_none();
@@ -140,12 +151,7 @@ impl KeyHistory {
     /// Whether the master has what it took over with, perhaps without some fields or members.
     fn is_left_over(&self, now_us: u64) -> bool {
         let kept = self.master.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
-        let mut rest = self.inherited.clone();
-        match rest.as_mut().map(|entry| &mut entry.value) {
-            Some(StoredValue::Hash(fields)) => fields.retain(|(name, _)| kept.contains(&name.as_slice())),
-            Some(StoredValue::SortedSet(members)) => members.retain(|member, _| kept.contains(&member.as_slice())),
-            _ => {}
-        }
+        let rest = retain_members(self.inherited.clone(), |name| kept.contains(&name));
         [&rest, &self.inherited].iter().any(|entry| self.is_same(entry.as_ref(), self.master.as_ref(), now_us))
     }
 
@@ -209,6 +215,15 @@ impl fmt::Display for KeyHistory {
 
 fn live(entry: Option<&Entry>, at_us: u64) -> Option<&Entry> {
     entry.filter(|entry| entry.expires_at_ms.is_none_or(|until_ms| at_us / 1000 <= until_ms))
+}
+
+fn retain_members(mut entry: Option<Entry>, is_kept: impl Fn(&[u8]) -> bool) -> Option<Entry> {
+    match entry.as_mut().map(|entry| &mut entry.value) {
+        Some(StoredValue::Hash(fields)) => fields.retain(|(name, _)| is_kept(name)),
+        Some(StoredValue::SortedSet(members)) => members.retain(|member, _| is_kept(member)),
+        _ => {}
+    }
+    entry
 }
 
 fn has_same_content(one: &StoredValue, other: &StoredValue) -> bool {

@@ -338,3 +338,9 @@ fn a_write_that_waited_through_a_failback_takes_no_number_before_the_recovery() 
 fn a_write_through_a_node_that_records_nothing_yet_counts_as_unknown() {
     with_world(20_192, false, run);
 }
+
+/// A script adds a member to a backup's sorted set, gets no reply, and the recovery then removes a released member.
+#[test]
+fn an_unanswered_write_before_the_recovery_is_compared_as_if_the_twin_had_run_it() {
+    with_world(731_531, false, run);
+}
