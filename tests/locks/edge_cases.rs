@@ -296,7 +296,8 @@ fn an_owner_who_waits_on_several_nodes_is_told_on_all_of_them() {
         assert_eq!(observer.run("LOCK.INFO k").field("waiters"), Reply::Int(0));
         // Holds are not counted: the first release frees the lock for all of the owner's calls.
         calls[0].releases("k", "ann");
-        assert_eq!(nodes.server.wire().run("EXISTS k"), Reply::Int(0));
+        // A node withdraws its registration after its reply, so the release may still leave it a claim, which it then deletes.
+        eventually("the key is free", || (bob.run("EXISTS k") == Reply::Int(0)).then_some(()));
     }
 }
 
