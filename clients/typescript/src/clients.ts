@@ -1,5 +1,8 @@
 // The differences between ioredis and node-redis, and between their plain, Sentinel and cluster clients. Neither library is imported.
 
+import { toMap } from "./connection.js";
+import { LockError } from "./errors.js";
+
 export type Argument = string | number | Uint8Array;
 
 /** A client of ioredis (`Redis`, `Cluster`) or node-redis (`createClient`, `createClientPool`, `createSentinel`, `createCluster`). */
@@ -7,11 +10,10 @@ export interface Client {
   sendCommand(...args: never[]): unknown;
 }
 
-/** One RESP2 connection with the user's address, database, credentials and TLS. It never reconnects, resends or times out by itself. */
+/** One RESP2 connection with the user's address, database, credentials and TLS. It never reconnects, resends or times out by itself, and keeps no process alive. */
 export interface Transport {
   connect(): Promise<unknown>;
   send(command: string[]): Promise<unknown>;
-  keepProcessAlive(isWanted: boolean): void;
   destroy(): void;
 }
 
@@ -19,8 +21,8 @@ export interface Adapter {
   readonly keyPrefix: string;
   /** Runs a command on the user's own client, without its key prefix. */
   call(command: Argument[]): Promise<unknown>;
-  /** Successive calls go to different nodes, if the client knows several. */
-  createTransport(onEnd: (error: unknown) => void): Promise<Transport>;
+  /** Successive calls go to different nodes, if the client knows several. `isReplacement` says that the last one has failed or is slow. */
+  createTransport(onEnd: (error: unknown) => void, isReplacement: boolean): Promise<Transport>;
 }
 
 interface Ioredis {
@@ -28,7 +30,7 @@ interface Ioredis {
   options: { keyPrefix?: string; db?: number; sentinels?: unknown };
   condition?: { select: number } | null;
   connector?: { sentinelIterator?: { sentinels: unknown } };
-  stream?: { ref(): void; unref(): void; destroy(): void };
+  stream?: { unref(): void; destroy(): void };
   call(...command: Argument[]): Promise<unknown>;
   nodes(role: "master"): Ioredis[];
   duplicate(overrides: object): Ioredis;
@@ -39,7 +41,7 @@ interface Ioredis {
 
 interface NodeRedis {
   _keyPrefix?: string | Buffer;
-  options?: { socket?: object };
+  options?: { socket?: object; legacyMode?: boolean };
   masters?: unknown[];
   getMasterNode?: unknown;
   destroy?: () => void;
@@ -52,15 +54,24 @@ interface NodeRedis {
   connect(): Promise<unknown>;
   disconnect(): Promise<unknown>;
   isOpen: boolean;
-  ref(): void;
   unref(): void;
 }
 
 export function adapt(client: Client): Adapter {
-  if (typeof (client as Partial<Client> | undefined)?.sendCommand !== "function") {
-    throw new TypeError("Locks needs a client of ioredis or node-redis");
+  const { sendCommand, duplicate, execute, getMasterNode, options } = (client ?? {}) as Partial<NodeRedis>;
+  if (typeof sendCommand !== "function" || !(duplicate ?? execute ?? getMasterNode) || options?.legacyMode) {
+    throw new TypeError("Locks needs a client of ioredis or node-redis, and not a pipeline or a client in legacy mode");
   }
   return "defineCommand" in client ? adaptIoredis(client as unknown as Ioredis) : adaptNodeRedis(client as NodeRedis);
+}
+
+/** The clients send only a `Buffer` as bytes, and turn any other `Uint8Array` into text. */
+export function toBuffer(bytes: Uint8Array): Buffer {
+  return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength);
+}
+
+function toClientArgument(arg: Argument): string | Buffer {
+  return typeof arg === "number" ? String(arg) : ArrayBuffer.isView(arg) ? toBuffer(arg) : arg;
 }
 
 /** Returns a function that picks each item of a list in turn, from a random start that spreads processes over the nodes. */
@@ -77,7 +88,7 @@ function adaptIoredis(client: Ioredis): Adapter {
   const pick = roundRobin();
   return {
     keyPrefix: client.options.keyPrefix ?? "",
-    call: (command) => client.call(...command),
+    call: (command) => client.call(...command.map(toClientArgument)),
     async createTransport(onEnd) {
       // A cluster client learns its nodes when it connects.
       if (client.isCluster && client.nodes("master").length === 0) await client.call("PING");
@@ -106,9 +117,8 @@ function adaptIoredis(client: Ioredis): Adapter {
       own.on("error", onEnd);
       own.on("end", () => onEnd(new Error("it was closed")));
       return {
-        connect: () => own.connect(),
+        connect: () => own.connect().then(() => own.stream?.unref()),
         send: (command) => own.call(...command),
-        keepProcessAlive: (isWanted) => (isWanted ? own.stream?.ref() : own.stream?.unref()),
         destroy() {
           own.disconnect();
           own.stream?.destroy();
@@ -122,7 +132,10 @@ function adaptNodeRedis(client: NodeRedis): Adapter {
   const pick = roundRobin();
   const isCluster = client.masters !== undefined;
   const isSentinel = client.getMasterNode !== undefined;
+  /** The other nodes of a Sentinel client, which itself stays with a node that is frozen. */
+  let otherNodes: { model: NodeRedis; address: object }[] = [];
   const findPlainClient = async () => {
+    if ((isCluster || isSentinel) && !client.isOpen) throw new LockError("the client is not connected: call its connect() before the first lock");
     if (isCluster) return client.nodeClient(pick(client.masters ?? []));
     if (isSentinel) return client._execute(false, (master) => master);
     return client.execute ? client.execute((pooled) => pooled) : client;
@@ -130,14 +143,15 @@ function adaptNodeRedis(client: NodeRedis): Adapter {
   return {
     keyPrefix: client._keyPrefix?.toString() ?? "",
     call(command) {
-      const args = command.map((arg) => (typeof arg === "number" ? String(arg) : arg));
+      const args = command.map(toClientArgument);
       if (isCluster) return client.sendCommand(undefined, false, args);
       return isSentinel ? client.sendCommand(false, args) : client.sendCommand(args);
     },
-    async createTransport(onEnd) {
-      const model = await findPlainClient();
+    async createTransport(onEnd, isReplacement) {
+      const other = isReplacement ? pick([null, ...otherNodes]) : null;
+      const model = other?.model ?? (await findPlainClient());
       const own = model.duplicate({
-        socket: { ...model.options?.socket, reconnectStrategy: false, socketTimeout: undefined },
+        socket: { ...model.options?.socket, ...other?.address, reconnectStrategy: false, socketTimeout: undefined },
         RESP: 2,
         commandOptions: { timeout: undefined },
         commandsQueueMaxLength: undefined,
@@ -148,9 +162,15 @@ function adaptNodeRedis(client: NodeRedis): Adapter {
       });
       own.on("error", onEnd);
       return {
-        connect: () => own.connect(),
+        async connect() {
+          await own.connect();
+          own.unref();
+          if (!isSentinel || other) return;
+          // Every node is a Sentinel, and answers for any name.
+          const nodes = (await own.sendCommand(["SENTINEL", "SENTINELS", "lockgate"]).catch(() => [])) as unknown[];
+          otherNodes = nodes.map(toMap).map(({ ip, port }) => ({ model, address: { host: ip, port: Number(port) } }));
+        },
         send: (command) => own.sendCommand(command),
-        keepProcessAlive: (isWanted) => (isWanted ? own.ref() : own.unref()),
         destroy() {
           if (!own.isOpen) return;
           if (own.destroy) own.destroy();

@@ -1,4 +1,4 @@
-import type { Adapter, Transport } from "./clients.js";
+import type { Transport } from "./clients.js";
 import { fromClient, LockError, UnavailableError, UnsupportedServerError } from "./errors.js";
 
 /** An entry of a `LOCK.POLL` reply. */
@@ -14,13 +14,23 @@ export interface Outcome {
 }
 
 export interface Listener {
+  /** Its owner and its key, with a space between them. */
+  readonly name: string;
   onOutcome(outcome: Outcome): void;
   onDisconnect(): void;
 }
 
+/** Replies come in order, so a command for a master that hangs delays all later ones. After this long, others use another connection. */
+export const STALL_MS = 300;
 const POLL_WAIT_MS = 1000;
 /** A poll is always under way, so a node that is silent for this long is frozen or cut off. */
 const SILENCE_LIMIT_S = 4;
+const IDLE_LIMIT_S = 10;
+/** A program that makes a client for each request would otherwise keep a connection for each. */
+const IDLE_CONNECTIONS_MAX = 8;
+
+/** The connections without a listener, oldest first. */
+const idleConnections = new Set<Connection>();
 
 /** Converts a map of RESP2, which is a flat array. */
 export function toMap(reply: unknown): Record<string, unknown> {
@@ -30,53 +40,81 @@ export function toMap(reply: unknown): Record<string, unknown> {
   return map;
 }
 
-/** One connection, from its handshake to its end. It polls for outcomes all the time. */
+/** One connection, from its handshake to its end. It polls for outcomes all the time, and does not keep the process alive. */
 export class Connection {
   /** Why the connection has ended. */
   failure: LockError | undefined;
   /** Resolves after the handshake, or after its failure. */
   readonly settled: Promise<void>;
-  /** Whether the node is known to have one upstream server, and so no quorum. */
-  hasOneUpstream = false;
-  readonly #listener: Listener;
+  readonly openedAt = performance.now();
+  readonly listeners = new Map<string, Listener>();
+  readonly #onClose: () => void;
   readonly #rejecters = new Set<(error: LockError) => void>();
-  readonly #watchdog: NodeJS.Timeout;
+  readonly #ticker = setInterval(() => this.#onTick(), 1000).unref();
   #transport: Transport | undefined;
-  #keepsProcessAlive = true;
+  /** The calls without a reply, except for the poll. */
+  #callCount = 0;
+  #quietSince = 0;
   /** Counted in ticks, so that a blocked event loop is not taken for a silent node. */
   #silentSeconds = 0;
+  #idleSeconds = 0;
 
-  constructor(adapter: Adapter, listener: Listener) {
-    this.#listener = listener;
-    this.#watchdog = setInterval(() => {
-      if (++this.#silentSeconds > SILENCE_LIMIT_S) this.close(new Error(`no reply for ${String(SILENCE_LIMIT_S)} s`));
-    }, 1000);
+  constructor(createTransport: (onEnd: (error: unknown) => void) => Promise<Transport>, onClose: () => void) {
+    this.#onClose = onClose;
     const close = (error: unknown) => this.close(error);
-    this.settled = this.#untilClosed(this.#open(adapter)).then(() => void this.#poll().catch(close), close);
+    this.settled = this.#untilClosed(this.#open(createTransport(close))).then(() => void this.#poll().catch(close), close);
+  }
+
+  attach(listener: Listener): void {
+    this.listeners.set(listener.name, listener);
+    this.#idleSeconds = 0;
+    idleConnections.delete(this);
+  }
+
+  detach(listener: Listener): void {
+    this.listeners.delete(listener.name);
+    if (this.listeners.size > 0 || this.failure) return;
+    const [oldest] = idleConnections.add(this);
+    if (idleConnections.size > IDLE_CONNECTIONS_MAX) oldest?.close();
   }
 
   /** Rejects with a `LockError`. */
   async call(...command: string[]): Promise<unknown> {
-    if (this.failure || !this.#transport) throw new UnavailableError(this.failure?.message);
-    const reply = this.#transport.send(command).finally(() => (this.#silentSeconds = 0));
-    return this.#untilClosed(reply);
+    if (this.#callCount++ === 0) this.#quietSince = performance.now();
+    try {
+      return await this.#send(command);
+    } finally {
+      this.#callCount--;
+    }
   }
 
-  keepProcessAlive(isWanted: boolean): void {
-    this.#keepsProcessAlive = isWanted;
-    if (this.failure) return;
-    this.#transport?.keepProcessAlive(isWanted);
-    if (isWanted) this.#watchdog.ref();
-    else this.#watchdog.unref();
+  stallsAt(): number {
+    return this.#callCount > 0 ? this.#quietSince + STALL_MS : Infinity;
   }
 
-  close(cause: unknown): void {
+  close(cause: unknown = new Error("it was closed")): void {
     if (this.failure) return;
     this.failure = fromClient(cause);
-    clearInterval(this.#watchdog);
+    clearInterval(this.#ticker);
+    idleConnections.delete(this);
     for (const reject of this.#rejecters) reject(new UnavailableError(this.failure.message));
     this.#transport?.destroy();
-    this.#listener.onDisconnect();
+    this.#onClose();
+    for (const listener of this.listeners.values()) listener.onDisconnect();
+  }
+
+  #onTick(): void {
+    if (++this.#silentSeconds > SILENCE_LIMIT_S) this.close(new Error(`no reply for ${String(SILENCE_LIMIT_S)} s`));
+    else if (this.listeners.size === 0 && ++this.#idleSeconds >= IDLE_LIMIT_S) this.close();
+  }
+
+  async #send(command: string[]): Promise<unknown> {
+    if (this.failure || !this.#transport) throw new UnavailableError(this.failure?.message);
+    const reply = this.#transport.send(command).finally(() => {
+      this.#silentSeconds = 0;
+      this.#quietSince = performance.now();
+    });
+    return this.#untilClosed(reply);
   }
 
   #untilClosed<T>(promise: Promise<T>): Promise<T> {
@@ -86,8 +124,8 @@ export class Connection {
     });
   }
 
-  async #open(adapter: Adapter): Promise<void> {
-    const transport = await adapter.createTransport((error) => this.close(error));
+  async #open(created: Promise<Transport>): Promise<void> {
+    const transport = await created;
     if (this.failure) return;
     this.#transport = transport;
     try {
@@ -96,18 +134,15 @@ export class Connection {
       // A socket that was still connecting can survive `close`.
       if (this.failure as LockError | undefined) transport.destroy();
     }
-    this.keepProcessAlive(this.#keepsProcessAlive);
     await this.#checkServer();
-    const health = await this.call("LOCK.HEALTH").catch(() => []);
-    this.hasOneUpstream = (toMap(health).upstreams as unknown[] | undefined)?.length === 1;
   }
 
   async #checkServer(): Promise<void> {
     try {
-      await this.call("LOCK.POLL");
+      await this.#send(["LOCK.POLL"]);
     } catch (error) {
       if (!(error instanceof LockError && /^ERR unknown\b/i.test(error.message))) throw error;
-      const isLockgate = await this.call("LOCK.HELP").then(Array.isArray, () => false);
+      const isLockgate = await this.#send(["LOCK.HELP"]).then(Array.isArray, () => false);
       throw new UnsupportedServerError(
         isLockgate
           ? "this Lockgate is too old: the package needs version 0.3.0 or later"
@@ -119,8 +154,9 @@ export class Connection {
   async #poll(): Promise<never> {
     for (;;) {
       const polledAt = performance.now();
-      for (const entry of (await this.call("LOCK.POLL", "WAIT", String(POLL_WAIT_MS))) as unknown[]) {
-        this.#listener.onOutcome({ ...toMap(entry), polledAt } as Outcome);
+      for (const entry of (await this.#send(["LOCK.POLL", "WAIT", String(POLL_WAIT_MS)])) as unknown[]) {
+        const outcome = { ...toMap(entry), polledAt } as Outcome;
+        this.listeners.get(`${outcome.owner} ${outcome.key}`)?.onOutcome(outcome);
       }
     }
   }

@@ -1,8 +1,12 @@
+import { types } from "node:util";
+
 /** The base of all errors of this package. It is thrown itself if the server refuses a call, for example with `QUEUEFULL` or `NOPERM`. */
 export class LockError extends Error {
   override readonly name: string = this.constructor.name;
   /** The first word of the server's error, if there was one. */
   code: string | undefined;
+  /** The key of the lock, as the call has named it. */
+  key: string | undefined;
 }
 
 /** The lock was not granted within `wait`. */
@@ -32,10 +36,22 @@ export function fromReply(text: string): LockError {
   return Object.assign(new Type(text), { code });
 }
 
+/** Returns a copy of a `LockError`, because the failure of a connection goes to the calls of many keys. Anything else stays as it is. */
+export function withKey(error: unknown, key: string): unknown {
+  if (!(error instanceof LockError) || error.key !== undefined) return error;
+  const Type = error.constructor as typeof LockError;
+  return Object.assign(new Type(error.message, "cause" in error ? { cause: error.cause } : {}), { code: error.code, key });
+}
+
+/** Under Jest, the errors of Node.js itself are no instances of `Error`. */
+export function describe(error: unknown): string {
+  return types.isNativeError(error) || error instanceof Error ? error.message || error.name : String(error);
+}
+
 /** Converts what a client has thrown. The clients share no error classes, so a reply is told from a broken connection by its code. */
 export function fromClient(error: unknown): LockError {
   if (error instanceof LockError) return error;
-  const text = error instanceof Error ? error.message || error.name : String(error);
+  const text = describe(error);
   if (/^[A-Z]{3,} /.test(text) && !text.startsWith("ERR max number of clients")) return fromReply(text);
   return new UnavailableError(`the connection to Lockgate failed: ${text}`, { cause: error });
 }

@@ -1,7 +1,8 @@
-import { type Connection, type Listener, type Outcome, toMap } from "./connection.js";
-import { fromReply, LockCancelledError, LockLostError, LockTimeoutError, UnavailableError } from "./errors.js";
+import { type Connection, type Listener, type Outcome, STALL_MS, toMap } from "./connection.js";
+import { describe, fromReply, LockCancelledError, LockLostError, LockTimeoutError, UnavailableError } from "./errors.js";
+import type { Logger } from "./logger.js";
 import type { Owner } from "./owner.js";
-import type { Request } from "./request.js";
+import type { LockKey, Request } from "./request.js";
 import { RETRY_MS, type Session } from "./session.js";
 
 /** A loss is reported after this part of the lease. The rest is for clock drift, and for the block to stop. */
@@ -12,19 +13,38 @@ const RETRY_GRACE_MS = 500;
 /** How long a task waits for its release before that goes on in the background. */
 const RELEASE_PATIENCE_MS = 2000;
 /** The longest delay that `setTimeout` takes. */
-const DELAY_MAX_MS = 2 ** 31 - 1;
+export const DELAY_MAX_MS = 2 ** 31 - 1;
 
-/** One task's lock, from its first request until the server has confirmed its release. All times are those of `performance.now()`. */
-export class Hold implements Listener {
+export interface HoldSettings {
+  readonly session: Session;
   readonly request: Request;
+  readonly key: LockKey;
   readonly owner: Owner;
+  /** The end of the wait. */
+  readonly deadline: number;
+  readonly logger: Logger;
+  readonly onLoss: (loss: LockLostError) => void;
+}
+
+/** The connections whose end has been logged, and those that are logged as their replacement. */
+const loggedConnections = { warn: new WeakSet<Connection>(), info: new WeakSet<Connection>() };
+
+/** One key's lock, from its first request until the server has confirmed its release. All times are those of `performance.now()`. */
+export class Hold implements Listener {
+  readonly key: LockKey;
+  readonly owner: Owner;
+  readonly name: string;
   /** Resolves when work can start. */
   readonly granted: Promise<void>;
   fence = 0;
   state: "waiting" | "held" | "ended" = "waiting";
-  loss: LockLostError | undefined;
-  onLoss: ((loss: LockLostError) => void) | undefined;
-  readonly #session: Session;
+  readonly #settings: HoldSettings;
+  #loss: LockLostError | undefined;
+  #wasGranted = false;
+  #connection: Connection | undefined;
+  /** Its last command has stalled, so the next one must neither delay other holds nor be delayed by them. */
+  #isIsolated = false;
+  #isDisconnected = false;
   readonly #finished: Promise<void>;
   #rejectGrant: (reason: unknown) => void = () => undefined;
   #wake: (() => void) | undefined;
@@ -36,12 +56,13 @@ export class Hold implements Listener {
   #leaseMs = 0;
   #lossTimer: NodeJS.Timeout | undefined;
 
-  constructor(session: Session, request: Request, owner: Owner) {
-    this.#session = session;
-    this.request = request;
-    this.owner = owner;
-    owner.add(request.key);
-    session.add(request.key, owner.name, this);
+  constructor(settings: HoldSettings) {
+    this.#settings = settings;
+    this.key = settings.key;
+    this.owner = settings.owner;
+    this.name = `${this.owner.name} ${this.key.stored}`;
+    this.owner.add(this.key.stored);
+    settings.session.addHold();
     let resolveGrant: () => void = () => undefined;
     this.granted = new Promise((resolve, reject) => {
       resolveGrant = resolve;
@@ -58,7 +79,7 @@ export class Hold implements Listener {
     this.#wake?.();
   }
 
-  /** Gives up the lock after its block. */
+  /** Gives up the lock. */
   async end(): Promise<void> {
     this.checkLease();
     this.state = "ended";
@@ -75,11 +96,12 @@ export class Hold implements Listener {
   }
 
   lose(reason: string): LockLostError {
-    if (!this.loss) {
-      this.loss = new LockLostError(`the lock '${this.request.key}' is lost: ${reason}`);
-      this.onLoss?.(this.loss);
+    if (!this.#loss) {
+      this.#loss = Object.assign(new LockLostError(`the lock ${this.key.quoted} is lost: ${reason}`), { key: this.key.given });
+      this.#settings.logger.warn(this.#loss.message);
+      this.#settings.onLoss(this.#loss);
     }
-    return this.loss;
+    return this.#loss;
   }
 
   onOutcome(outcome: Outcome): void {
@@ -89,6 +111,8 @@ export class Hold implements Listener {
   }
 
   onDisconnect(): void {
+    if (!this.#isDisconnected) this.#logOnce("warn", this.#connection?.failure?.message ?? "");
+    this.#isDisconnected = true;
     this.#wake?.();
   }
 
@@ -104,27 +128,30 @@ export class Hold implements Listener {
     }
     if (this.fence !== 0 || this.#hasUnansweredRequest) await this.#release();
     if (this.#hasUnansweredRequest) this.owner.retire();
-    this.owner.remove(this.request.key);
-    this.#session.remove(this.request.key, this.owner.name);
+    this.owner.remove(this.key.stored);
+    this.#connection?.detach(this);
+    this.#settings.session.removeHold();
   }
 
   /** Returns the connection that has the lock, or nothing after a cancellation. Asking again is safe, and keeps the position in the queue. */
   async #acquire(): Promise<Connection | undefined> {
-    const { key, waitMs } = this.request;
-    const deadline = performance.now() + waitMs;
+    const { request, deadline } = this.#settings;
     while (this.#is("waiting")) {
+      const askedAt = performance.now();
       try {
-        const connection = await this.#session.connect();
-        const isGranted = this.#is("waiting") && (await this.#ask(connection, deadline));
+        const connection = await this.#connect();
+        const isGranted = this.#is("waiting") && (await this.#ask(connection));
         if (!this.#is("waiting")) break;
         if (isGranted) {
-          if (this.#timeUntil(0.5) <= 0) throw new UnavailableError(`the lease of '${key}' was half over when its grant arrived`);
+          if (this.#timeUntil(0.5) <= 0) throw new UnavailableError(`the lease of ${this.key.quoted} was half over when its grant arrived`);
           this.state = "held";
+          this.#wasGranted = true;
           this.#startLossTimer();
           return connection;
         }
         // A wait ends early if the server caps it.
-        if (performance.now() >= deadline) throw new LockTimeoutError(`the lock '${key}' was not free within ${String(waitMs)} ms`);
+        if (performance.now() >= deadline) throw new LockTimeoutError(`the lock ${this.key.quoted} was not free within ${String(request.waitMs)} ms`);
+        await this.#sleep(Math.min(askedAt + RETRY_MS, deadline) - performance.now());
       } catch (error) {
         if (!(error instanceof UnavailableError) || performance.now() > deadline + RETRY_GRACE_MS) throw error;
         await this.#sleep(RETRY_MS);
@@ -134,30 +161,30 @@ export class Hold implements Listener {
   }
 
   /** Makes one request, and follows it to its outcome even after a cancellation, because that may be a grant. */
-  async #ask(connection: Connection, deadline: number): Promise<boolean> {
-    const { key, options } = this.request;
+  async #ask(connection: Connection): Promise<boolean> {
+    const { request, deadline } = this.#settings;
     const sentAt = performance.now();
     const waitMs = Math.min(Math.ceil(deadline - sentAt), DELAY_MAX_MS);
     const wait = waitMs > 0 ? ["WAIT", String(waitMs), "ASYNC"] : [];
     this.#outcome = undefined;
     this.#lostOutcome = undefined;
     try {
-      const reply = (await connection.call("LOCK.ACQUIRE", key, this.owner.name, ...options, ...wait)) as number | null;
+      const { reply, holders } = await this.#callAndReadLease(connection, "LOCK.ACQUIRE", [...request.options, ...wait]);
       if (reply === null) return false;
       if (reply === 0) {
         const outcome = await this.#awaitOutcome(connection);
         if (outcome.event === "timeout") return false;
-        if (outcome.event === "cancelled") throw new LockCancelledError(`the wait for '${key}' was cancelled`);
+        if (outcome.event === "cancelled") throw new LockCancelledError(`the wait for ${this.key.quoted} was cancelled`);
         if (outcome.event === "failed") throw fromReply(outcome.reason ?? "ERR");
         this.fence = outcome.fence ?? 0;
         this.#leaseStart = Math.max(sentAt, outcome.polledAt);
         this.#leaseMs = outcome.ttl ?? 0;
         // Otherwise the lease may be nearly over, and a repeat starts a new one.
-        if (this.#timeUntil(1) > this.request.ttlMs * 0.75 || !this.#is("waiting")) return true;
-        return (await this.#renew(connection)) || (await this.#ask(connection, deadline));
+        if (this.#timeUntil(1) > request.ttlMs * 0.75 || !this.#is("waiting")) return true;
+        return (await this.#renew(connection)) || (await this.#ask(connection));
       }
       this.fence = reply;
-      await this.#measureLease(connection, sentAt);
+      this.#startLease(sentAt, await holders);
       return true;
     } catch (error) {
       if (error instanceof UnavailableError) this.#hasUnansweredRequest = true;
@@ -173,88 +200,143 @@ export class Hold implements Listener {
         await this.#sleep();
       } else {
         isCancelSent = true;
-        await connection.call("LOCK.CANCEL", this.request.key, this.owner.name).catch(() => undefined);
+        await this.#call(connection, "LOCK.CANCEL", []).catch(() => undefined);
       }
     }
     return this.#outcome;
   }
 
-  /** Renews the lease until the block ends. The node does that too, but only a reply tells this process that the lock is still held. */
+  /** Renews the lease until the hold ends. The node does that too, but only a reply tells this process that the lock is still held. */
   async #keep(first: Connection): Promise<void> {
+    const { request, logger } = this.#settings;
     let connection = first;
+    let hasFailed = false;
     while (this.#is("held")) {
       const lost = this.#lostOutcome;
       if (lost && (lost.fence ?? this.fence) === this.fence) this.lose(`the server reports '${lost.reason ?? ""}'`);
+      if (connection.failure && request.isEphemeral) this.lose(`it is ephemeral, and ${connection.failure.message}`);
       const dueInMs = Math.min(this.#timeUntil(1 / 3), this.#leaseStart + RENEWAL_INTERVAL_MAX_MS - performance.now());
       if (!this.#is("held")) break;
-      if (this.loss || (dueInMs > 0 && !connection.failure)) {
-        await this.#sleep(this.loss ? undefined : dueInMs);
+      if (this.#loss || (dueInMs > 0 && !connection.failure && !hasFailed)) {
+        await this.#sleep(this.#loss ? undefined : dueInMs);
         continue;
       }
       try {
-        connection = await this.#session.connect();
+        if (!request.isEphemeral) connection = await this.#connect();
         if (!this.#is("held")) break;
         if (await this.#renew(connection)) this.#startLossTimer();
         else this.lose("it has expired or was taken away");
-      } catch {
+        hasFailed = false;
+      } catch (error) {
+        if (!hasFailed) logger.warn(`the lock ${this.key.quoted} could not be renewed, which is tried again: ${describe(error)}`);
+        hasFailed = true;
+        if (!connection.failure || !request.isEphemeral) await this.#sleep(RETRY_MS);
+      }
+    }
+  }
+
+  /** Starts a new lease, and binds a lock that is not ephemeral to this connection. Returns whether the lock is still held. */
+  async #renew(connection: Connection): Promise<boolean> {
+    const { ttlMs, isEphemeral } = this.#settings.request;
+    const sentAt = performance.now();
+    const lease = [String(ttlMs), "FENCE", String(this.fence)];
+    const mayAbandon = this.#is("held") && !isEphemeral && !this.#isIsolated;
+    const renewal = isEphemeral
+      ? this.#callAndReadLease(connection, "LOCK.EXTEND", lease)
+      : this.#callAndReadLease(connection, "LOCK.ACQUIRE", ["TTL", ...lease, "KEEPALIVE"]);
+    const renewed = renewal.then(({ reply, holders }) => (reply ? holders : null));
+    const holders = await (mayAbandon ? this.#untilStalled(connection, renewed) : renewed);
+    if (holders) this.#startLease(sentAt, holders);
+    return holders !== null;
+  }
+
+  /** Abandons a call whose reply is overdue. That is for calls which do no harm if they run late. */
+  async #untilStalled<T>(connection: Connection, call: Promise<T>): Promise<T> {
+    let timer: NodeJS.Timeout | undefined;
+    const stalled = new Promise<never>((_, reject) => {
+      const check = () => {
+        const leftMs = Math.min(connection.stallsAt() - performance.now(), STALL_MS);
+        this.#isIsolated ||= leftMs <= 0;
+        if (leftMs <= 0) reject(new UnavailableError("its reply is overdue"));
+        else timer = setTimeout(check, leftMs).unref();
+      };
+      check();
+    });
+    return Promise.race([call, stalled]).finally(() => clearTimeout(timer));
+  }
+
+  /** Also asks for the lease in the same round trip, because the server may have capped it. `PTTL` would give that of the longest holder. */
+  async #callAndReadLease(connection: Connection, name: string, options: string[]) {
+    const reply = this.#call(connection, name, options) as Promise<number | null>;
+    const holders = connection.call("LOCK.HOLDERS", this.key.stored, "OWNER", this.owner.name) as Promise<unknown[]>;
+    holders.catch(() => undefined);
+    return { reply: await reply, holders };
+  }
+
+  #startLease(sentAt: number, [hold]: unknown[]): void {
+    this.#leaseStart = sentAt;
+    this.#leaseMs = Math.min(hold ? Number(toMap(hold).ttl) : 0, this.#settings.request.ttlMs);
+  }
+
+  /** Retries for one lease, after which the lock has expired unless a node renews it. */
+  async #release(): Promise<void> {
+    const { session, request, logger } = this.#settings;
+    const giveUpAt = performance.now() + request.ttlMs;
+    // An unanswered request may have got another fence.
+    const fence = this.#hasUnansweredRequest ? [] : ["FENCE", String(this.fence)];
+    for (let isRepeat = false; ; isRepeat = true) {
+      try {
+        const reply = await this.#call(await this.#connect(), "LOCK.RELEASE", fence);
+        if (reply !== 1 && this.#wasGranted && !isRepeat) this.lose("it was no longer held at its release");
+        return;
+      } catch (error) {
+        if (!(error instanceof UnavailableError) || performance.now() > giveUpAt) {
+          if (this.fence !== 0) logger.warn(`the lock ${this.key.quoted} could not be released, and is left to expire: ${describe(error)}`);
+          // The node must not go on renewing the lock. The other holds move to a new connection.
+          session.disconnect();
+          this.owner.retire();
+          return;
+        }
         await this.#sleep(RETRY_MS);
       }
     }
   }
 
-  /** Starts a new lease, and binds the lock to this connection. Returns whether the lock is still held. */
-  async #renew(connection: Connection): Promise<boolean> {
-    const { key, ttlMs } = this.request;
+  /** Rejects with a `LockError` if this attempt fails. */
+  async #connect(): Promise<Connection> {
+    this.#connection?.detach(this);
+    const connection = (this.#connection = this.#settings.session.chooseConnection(this.#isIsolated));
+    connection.attach(this);
+    await connection.settled;
+    if (connection.failure) throw connection.failure;
+    if (this.#isDisconnected) this.#logOnce("info", "reconnected to Lockgate");
+    this.#isDisconnected = false;
+    return connection;
+  }
+
+  async #call(connection: Connection, name: string, options: string[]): Promise<unknown> {
     const sentAt = performance.now();
-    const fence = String(this.fence);
-    if ((await connection.call("LOCK.ACQUIRE", key, this.owner.name, "TTL", String(ttlMs), "FENCE", fence, "KEEPALIVE")) === null) return false;
-    await this.#measureLease(connection, sentAt);
-    return true;
+    try {
+      return await connection.call(name, this.key.stored, this.owner.name, ...options);
+    } finally {
+      // The reply to an abandoned call says nothing about the present connection.
+      if (connection === this.#connection) this.#isIsolated = performance.now() - sentAt >= STALL_MS;
+    }
   }
 
-  /** Reads the length of a lease that began after `sentAt`, because the server may have capped it. */
-  async #measureLease(connection: Connection, sentAt: number): Promise<void> {
-    const { key, ttlMs } = this.request;
-    // PTTL is faster, because it involves no other node. On a quorum it would wait for the first server, which can be down.
-    let leftMs = connection.hasOneUpstream ? Number(await connection.call("PTTL", key).catch(() => 0)) : 0;
-    if (leftMs <= 0) {
-      const [hold] = (await connection.call("LOCK.HOLDERS", key, "OWNER", this.owner.name)) as unknown[];
-      leftMs = hold ? Number(toMap(hold).ttl) : 0;
-    }
-    this.#leaseStart = sentAt;
-    this.#leaseMs = Math.min(leftMs, ttlMs);
-  }
-
-  /** Retries for one lease, after which the lock has expired unless a node renews it. */
-  async #release(): Promise<void> {
-    const { key, ttlMs } = this.request;
-    const startedAt = performance.now();
-    // An unanswered request may have got another fence.
-    const fence = this.#hasUnansweredRequest ? [] : ["FENCE", String(this.fence)];
-    for (let isRepeat = false; ; isRepeat = true) {
-      try {
-        const connection = await this.#session.connect();
-        const reply = await connection.call("LOCK.RELEASE", key, this.owner.name, ...fence);
-        if (reply !== 1 && !isRepeat) this.lose("it was no longer held at its release");
-        return;
-      } catch (error) {
-        const limitMs = this.#session.isClosing ? RELEASE_PATIENCE_MS : ttlMs;
-        if (!(error instanceof UnavailableError) || performance.now() - startedAt > limitMs) {
-          // The node must not go on renewing the lock. The other holds move to a new connection.
-          this.#session.disconnect();
-          this.owner.retire();
-          return;
-        }
-        await new Promise((resolve) => setTimeout(resolve, RETRY_MS).unref());
-      }
-    }
+  /** Logs what has happened to the connection, unless another of its holds has done so. */
+  #logOnce(level: keyof Logger, message: string): void {
+    const logged = loggedConnections[level];
+    if (!this.#connection || logged.has(this.#connection)) return;
+    logged.add(this.#connection);
+    this.#settings.logger[level](message);
   }
 
   #startLossTimer(): void {
     clearTimeout(this.#lossTimer);
     this.checkLease();
-    if (!this.#is("held") || this.loss) return;
-    this.#lossTimer = setTimeout(() => this.#startLossTimer(), Math.min(this.#timeUntil(TRUSTED_PART), DELAY_MAX_MS));
+    if (!this.#is("held") || this.#loss) return;
+    this.#lossTimer = setTimeout(() => this.#startLossTimer(), Math.min(this.#timeUntil(TRUSTED_PART), DELAY_MAX_MS)).unref();
   }
 
   /** The time until this part of the lease has passed. */
@@ -272,7 +354,7 @@ export class Hold implements Listener {
     let timer: NodeJS.Timeout | undefined;
     await new Promise<void>((resolve) => {
       this.#wake = resolve;
-      if (ms !== undefined) timer = setTimeout(resolve, ms);
+      if (ms !== undefined) timer = setTimeout(resolve, Math.max(ms, 0)).unref();
     });
     clearTimeout(timer);
   }

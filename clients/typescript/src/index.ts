@@ -8,5 +8,7 @@ export {
   UnavailableError,
   UnsupportedServerError,
 } from "./errors.js";
-export { type Lock, Locks } from "./locks.js";
-export type { LockOptions, Priority } from "./request.js";
+export type { Holder } from "./holders.js";
+export { type AcquiredLock, type Lock, Locks, type LocksOptions } from "./locks.js";
+export type { Logger } from "./logger.js";
+export type { Keys, LockOptions, Priority } from "./request.js";

@@ -1,4 +1,5 @@
-import type { Adapter, Argument } from "./clients.js";
+import { type Adapter, type Argument, toBuffer } from "./clients.js";
+import { describe } from "./errors.js";
 
 /** Puts the client's key prefix before the keys of a command. The clients do not do that inside `LOCK.GUARD`, so the server is asked for them. */
 export async function prefixKeys(adapter: Adapter, command: Argument[]): Promise<Argument[]> {
@@ -19,13 +20,13 @@ async function findKeys(adapter: Adapter, command: Argument[]): Promise<string[]
   try {
     return ((await adapter.call(["COMMAND", "GETKEYS", ...command])) as Argument[]).map(toText);
   } catch (error) {
-    if (error instanceof Error && error.message.includes("no key arguments")) return [];
+    if (describe(error).includes("no key arguments")) return [];
     throw error;
   }
 }
 
 function toBytes(arg: Argument): Buffer {
-  return arg instanceof Uint8Array ? Buffer.from(arg) : Buffer.from(String(arg));
+  return typeof arg === "object" ? toBuffer(arg) : Buffer.from(String(arg));
 }
 
 function toText(arg: Argument): string {

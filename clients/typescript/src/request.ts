@@ -3,7 +3,7 @@ export type Priority = "low" | "normal" | "high" | "critical" | 0 | 1 | 2 | 3;
 export interface LockOptions {
   /** The longest wait in milliseconds: 30,000 by default, 0 for a single try, or `Infinity`. */
   wait?: number | undefined;
-  /** The lease in milliseconds, 30,000 by default. It is renewed while the block runs, and bounds how long a crashed holder keeps the lock. */
+  /** The lease in milliseconds, 30,000 by default. It is renewed while the lock is held, and bounds how long a crashed holder keeps it. */
   ttl?: number | undefined;
   priority?: Priority | undefined;
   /** Holds the lock beside other shared holders. */
@@ -14,8 +14,21 @@ export interface LockOptions {
   permits?: number | undefined;
   /** Text that `LOCK.INFO` and `LOCK.QUEUE` show. */
   meta?: string | undefined;
+  /** Frees the lock as soon as this process dies. It is then also lost whenever its connection ends, as when its node restarts. */
+  ephemeral?: boolean | undefined;
   /** Ends the wait with the signal's reason. After the grant, it aborts the block's own signal. */
   signal?: AbortSignal | undefined;
+}
+
+/** One key, or several that are held together. */
+export type Keys = string | readonly string[];
+
+export interface LockKey {
+  readonly given: string;
+  /** The key on the server, with the prefix. */
+  readonly stored: string;
+  /** For messages, with control characters escaped. */
+  readonly quoted: string;
 }
 
 const DEFAULT_WAIT_MS = 30_000;
@@ -23,24 +36,43 @@ const DEFAULT_TTL_MS = 30_000;
 
 /** What a task asks for, in the server's terms. */
 export class Request {
-  readonly key: string;
+  readonly keys: readonly [LockKey, ...LockKey[]];
+  readonly signal: AbortSignal | undefined;
+  readonly isEphemeral: boolean;
   readonly waitMs: number;
   readonly ttlMs: number;
   readonly isExclusive: boolean;
   /** The options of `LOCK.ACQUIRE`, except for the wait. The server checks their values. */
   readonly options: string[];
 
-  constructor(key: string, options: LockOptions) {
+  constructor(prefix: string, keys: Keys, options: LockOptions) {
+    const [first, ...others] = [keys].flat().map((given) => toLockKey(prefix, given));
+    if (!first) throw new TypeError("a lock needs at least one key");
+    if (typeof options !== "object") throw new TypeError("the options of a lock are an object, such as { ttl: 5000 }");
     const { wait = DEFAULT_WAIT_MS, ttl = DEFAULT_TTL_MS, priority, shared, limit, permits, meta } = options;
     if (typeof wait !== "number" || !(wait >= 0)) throw new RangeError("wait must be at least 0 milliseconds");
     if (!Number.isFinite(ttl) || ttl <= 0) throw new RangeError("ttl must be a positive number of milliseconds");
-    // Outcomes name the key as the server got it, which differs if it has a lone surrogate.
-    this.key = Buffer.from(key).toString();
+    this.keys = [first, ...others];
+    this.signal = options.signal;
+    this.isEphemeral = Boolean(options.ephemeral);
     this.waitMs = wait;
     this.ttlMs = Math.ceil(ttl);
     this.isExclusive = !shared && limit === undefined;
     const values = { TTL: this.ttlMs, PRIORITY: priority, LIMIT: limit, PERMITS: permits, META: meta };
     this.options = Object.entries(values).flatMap(([name, value]) => (value === undefined ? [] : [name, String(value)]));
-    this.options.push("KEEPALIVE", ...(shared ? ["SHARED"] : []));
+    this.options.push(this.isEphemeral ? "EPHEMERAL" : "KEEPALIVE", ...(shared ? ["SHARED"] : []));
   }
+
+  /** Each key once, in the order of its bytes, as in the Python package. */
+  sortedKeys(): LockKey[] {
+    const distinct = [...new Map(this.keys.map((key) => [key.stored, key])).values()];
+    return distinct.sort((one, other) => Buffer.compare(Buffer.from(one.stored), Buffer.from(other.stored)));
+  }
+}
+
+function toLockKey(prefix: string, given: string): LockKey {
+  if (typeof given !== "string") throw new TypeError("the key of a lock is a string, or an array of strings");
+  // Outcomes name the key as the server got it, which differs if it has a lone surrogate.
+  const stored = Buffer.from(prefix + given).toString();
+  return { given, stored, quoted: `'${JSON.stringify(stored).slice(1, -1)}'` };
 }

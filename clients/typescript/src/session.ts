@@ -1,63 +1,75 @@
 import type { Adapter } from "./clients.js";
-import { Connection, type Listener } from "./connection.js";
+import { Connection } from "./connection.js";
 
 /** The pause between attempts to connect, or to repeat a command that could not be served. */
 export const RETRY_MS = 100;
-const IDLE_MS = 10_000;
+const CONNECTIONS_MAX = 32;
 
-/** Shares one connection among all holds: opens it on demand, replaces it when it ends, and closes it when it is idle. */
+/** The connections of one client's holds. All share one, which opens on demand. There are more only while replies are overdue. */
 export class Session {
   readonly #adapter: Adapter;
-  readonly #listeners = new Map<string, Listener>();
-  #connection: Connection | undefined;
-  #openedAt = 0;
-  #idleTimer: NodeJS.Timeout | undefined;
-  isClosing = false;
+  readonly #connections = new Set<Connection>();
+  readonly #reserved = new WeakSet<Connection>();
+  #lastFailed: Connection | undefined;
+  #holdCount = 0;
+  #closesWhenIdle = false;
 
   constructor(adapter: Adapter) {
     this.#adapter = adapter;
   }
 
-  /** Rejects with a `LockError` if this attempt fails. */
-  async connect(): Promise<Connection> {
-    if (!this.#connection || (this.#connection.failure && performance.now() - this.#openedAt >= RETRY_MS)) {
-      this.#openedAt = performance.now();
-      this.#connection = new Connection(this.#adapter, {
-        onOutcome: (outcome) => this.#listeners.get(`${outcome.owner} ${outcome.key}`)?.onOutcome(outcome),
-        onDisconnect: () => this.#listeners.forEach((listener) => listener.onDisconnect()),
-      });
+  /** With `isIsolated`, one that no other hold uses. It may not be ready yet, or have just failed. */
+  chooseConnection(isIsolated: boolean): Connection {
+    const now = performance.now();
+    const isFull = this.#connections.size >= CONNECTIONS_MAX;
+    for (const connection of this.#connections) {
+      const isReserved = this.#reserved.has(connection);
+      const isSuitable = isFull || (isIsolated ? isReserved && connection.listeners.size === 0 : !isReserved);
+      if (isSuitable && now < connection.stallsAt()) return connection;
     }
-    const connection = this.#connection;
-    await connection.settled;
-    if (connection.failure) throw connection.failure;
+    const [oldest] = this.#connections;
+    if (oldest && isFull) return oldest;
+    if (this.#lastFailed && now < this.#lastFailed.openedAt + RETRY_MS) return this.#lastFailed;
+    const connection = this.#open();
+    if (isIsolated) this.#reserved.add(connection);
     return connection;
   }
 
-  add(key: string, owner: string, listener: Listener): void {
-    clearTimeout(this.#idleTimer);
-    if (this.#listeners.size === 0) this.#connection?.keepProcessAlive(true);
-    this.#listeners.set(`${owner} ${key}`, listener);
+  addHold(): void {
+    this.#holdCount++;
   }
 
-  remove(key: string, owner: string): void {
-    this.#listeners.delete(`${owner} ${key}`);
+  removeHold(): void {
+    this.#holdCount--;
     this.#closeIfIdle();
   }
 
   disconnect(): void {
-    this.#connection?.close(new Error("it was closed"));
+    for (const connection of [...this.#connections]) connection.close();
   }
 
-  /** Closes the connection as soon as the last hold has ended. */
+  /** Closes the connections as soon as they have no hold. */
   close(): void {
-    this.isClosing = true;
+    this.#closesWhenIdle = true;
     this.#closeIfIdle();
   }
 
+  #open(): Connection {
+    const isReplacement = this.#lastFailed !== undefined || this.#connections.size > 0;
+    const connection: Connection = new Connection(
+      (onEnd) => this.#adapter.createTransport(onEnd, isReplacement),
+      () => {
+        this.#connections.delete(connection);
+        this.#lastFailed = connection.listeners.size > 0 ? connection : undefined;
+      },
+    );
+    this.#connections.add(connection);
+    return connection;
+  }
+
   #closeIfIdle(): void {
-    if (this.#listeners.size > 0) return;
-    this.#connection?.keepProcessAlive(false);
-    if (this.isClosing) this.disconnect();
-    else this.#idleTimer = setTimeout(() => this.disconnect(), IDLE_MS).unref();
+    if (this.#holdCount > 0 || !this.#closesWhenIdle) return;
+    this.#closesWhenIdle = false;
+    this.disconnect();
   }
 }

@@ -9,6 +9,7 @@ from ._errors import (
     UnavailableError,
     UnsupportedServerError,
 )
+from ._holders import Holder
 from ._lock import AsyncLock, Lock
 from ._locks import AsyncLocks, Locks
 from ._request import LockOptions
@@ -17,6 +18,7 @@ __all__ = [
     "AsyncLock",
     "AsyncLocks",
     "DeadlockError",
+    "Holder",
     "Lock",
     "LockCancelledError",
     "LockError",

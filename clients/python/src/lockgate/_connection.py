@@ -1,27 +1,30 @@
-"""One connection, from its handshake to its end."""
+"""The protocol of one connection, from its handshake to its end."""
 
-import asyncio
-import contextlib
-import time
+from __future__ import annotations
+
+import math
 from collections import deque
-from collections.abc import Coroutine
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Callable, NamedTuple, Protocol, Sequence
 
-import redis
+from . import _resp
+from ._driver import Driver
+from ._errors import LockError, UnsupportedServerError, from_client, from_reply
+from ._resp import Command, ErrorReply, to_map
 
-from ._errors import LockError, UnavailableError, UnsupportedServerError, from_client
-from ._request import Argument
-from ._transports import SILENCE_LIMIT_S, Transport
-
-_POLL_WAIT_MS = 1000
+# A connection that owes a reply for this long is closed, because its node may be frozen or cut off.
+SILENCE_LIMIT_S = 4
+# Replies come in order, so a command for a master that hangs delays all later ones. After this long, others use another connection.
+STALL_S = 0.3
+_IDLE_LIMIT_S = 10
+# A program that makes a client for each request would otherwise keep a connection for each.
+_IDLE_CONNECTIONS_MAX = 8
+_POLL = _resp.encode((b"LOCK.POLL", b"WAIT", b"1000"))
 
 
 class Outcome(NamedTuple):
     """An entry of a `LOCK.POLL` reply."""
 
     event: bytes
-    key: bytes
-    owner: bytes
     fence: int | None
     ttl_ms: int | None
     reason: str
@@ -30,121 +33,151 @@ class Outcome(NamedTuple):
 
 
 class Listener(Protocol):
+    @property
+    def name(self) -> tuple[bytes, bytes]:
+        """Its key and its owner."""
+
     def on_outcome(self, outcome: Outcome) -> None: ...
 
-    def on_disconnect(self) -> None: ...
+    def wake(self) -> None:
+        """The connection has become ready, or has ended."""
 
 
-def to_map(fields: list[Any]) -> dict[bytes, Any]:
-    return dict(zip(fields[::2], fields[1::2], strict=True))
+class Observer(Protocol):
+    def on_ready(self) -> None: ...
+
+    def on_close(self, connection: Connection) -> None: ...
 
 
 class Connection:
-    """Pipelines the commands of all tasks, and polls for outcomes all the time."""
+    """Pipelines the commands of its listeners, and polls for their outcomes."""
 
-    def __init__(self, transport: Transport, listener: Listener) -> None:
+    def __init__(self, driver: Driver, observer: Observer, client: Any, turn: int) -> None:
+        self.is_ready = False
         self.failure: LockError | None = None
-        # Set after the handshake, or after its failure.
-        self.is_settled = asyncio.Event()
-        # Whether the node is known to have one upstream server, and so no quorum.
-        self.has_one_upstream = False
-        self._transport = transport
-        self._listener = listener
-        self._replies: deque[asyncio.Future[Any]] = deque()
+        self.opened_at = driver.now()
+        self.listeners: dict[tuple[bytes, bytes], Listener] = {}
+        self._driver = driver
+        self._observer = observer
+        self._watchers: set[Listener] = set()
+        self._reply_handlers: deque[Callable[[Any], object]] = deque()
+        self._input = b""
+        self._polled_at: float | None = None
+        self._quiet_since = self.opened_at
         # Counted in ticks, so that a blocked event loop is not taken for a silent node.
         self._silent_seconds = 0
-        self.tasks: list[asyncio.Task[None]] = []
-        self._start(self._read())
-        self._start(self._watch())
+        self._idle_seconds = 0
+        self._tick = driver.call_at(self.opened_at + 1, self._on_tick)
+        self._transport = driver.open(self, client, turn)
 
-    async def call(self, *command: Argument) -> Any:
-        """Raises a `LockError`."""
-        if not self.failure:
+    def attach(self, listener: Listener) -> None:
+        self.listeners[listener.name] = listener
+        self._idle_seconds = 0
+        self._driver.idle_connections.pop(self, None)
+
+    def detach(self, listener: Listener) -> None:
+        del self.listeners[listener.name]
+        self._watchers.discard(listener)
+        if self.listeners or self.failure:
+            return
+        idle = self._driver.idle_connections
+        idle[self] = None
+        if len(idle) > _IDLE_CONNECTIONS_MAX:
+            next(iter(idle)).close()
+
+    def watch(self, listener: Listener) -> None:
+        """Polls for outcomes for as long as `listener` is attached."""
+        self._watchers.add(listener)
+        self._poll()
+
+    def send(self, commands: Sequence[Command], on_reply: Callable[[Any], object]) -> None:
+        """`on_reply` is called for each command, unless the connection ends first."""
+        if not self._has_commands():
+            self._quiet_since = self._driver.now()
+        self._reply_handlers.extend([on_reply] * len(commands))
+        self._transport.write(b"".join(map(_resp.encode, commands)))
+
+    def stalls_at(self) -> float:
+        return self._quiet_since + STALL_S if self.is_ready and self._has_commands() else math.inf
+
+    def on_connect(self) -> None:
+        self.send([(b"LOCK.POLL",)], self._on_first_poll)
+
+    def on_data(self, data: bytes) -> None:
+        self._silent_seconds = 0
+        self._quiet_since = self._driver.now()
+        data, start = self._input + data, 0
+        while start < len(data) and not self.failure:
             try:
-                self._transport.send(command)
-            except Exception as error:  # noqa: BLE001 - a part of the command may have been sent
-                self.close(error)
-        if self.failure:
-            raise from_client(self.failure)
-        reply = asyncio.get_running_loop().create_future()
-        self._replies.append(reply)
-        result = await reply
-        if isinstance(result, Exception):
-            raise from_client(result)
-        return result
+                reply, start = _resp.parse(data, start)
+            except _resp.IncompleteError:
+                break
+            except (ConnectionError, ValueError) as error:
+                self.close(ConnectionError(error))
+                break
+            if self._reply_handlers:
+                self._reply_handlers.popleft()(reply)
+            else:
+                self.close(ConnectionError(f"the server has said {reply!r}"))
+        self._input = data[start:]
 
-    def close(self, cause: BaseException) -> None:
+    def close(self, cause: BaseException | None = None) -> None:
         if self.failure:
             return
-        self.failure = from_client(cause)
-        self.is_settled.set()
-        while self._replies:
-            self._resolve(UnavailableError(str(self.failure)))
-        for task in self.tasks:
-            task.cancel()
-        self._listener.on_disconnect()
+        self.failure = from_client(cause or ConnectionError("it was closed"))
+        self._tick.cancel()
+        self._transport.close()
+        self._driver.idle_connections.pop(self, None)
+        self._observer.on_close(self)
+        self._wake_listeners()
 
-    def _start(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        def on_done(task: asyncio.Task[None]) -> None:
-            self.close(ConnectionError("it was closed") if task.cancelled() else task.exception() or ConnectionError())
+    def _wake_listeners(self) -> None:
+        for listener in list(self.listeners.values()):
+            listener.wake()
 
-        self.tasks.append(asyncio.create_task(coroutine))
-        self.tasks[-1].add_done_callback(on_done)
+    def _has_commands(self) -> bool:
+        return len(self._reply_handlers) > (self._polled_at is not None)
 
-    def _resolve(self, result: object) -> None:
-        reply = self._replies.popleft()
-        if not reply.done():
-            reply.set_result(result)
-
-    async def _read(self) -> None:
-        try:
-            await self._transport.connect()
-            # Some versions of asyncio lose a cancellation that coincides with the end of a timed wait, as in the handshake.
-            if not self.failure:
-                self._start(self._poll())
-            while not self.failure:
-                try:
-                    result = await self._transport.receive()
-                except redis.ResponseError as error:
-                    result = error
-                self._silent_seconds = 0
-                self._resolve(result)
-        except Exception as error:  # noqa: BLE001 - every failure ends the connection
-            self.close(error)
-        finally:
-            with contextlib.suppress(redis.RedisError, OSError):
-                await self._transport.close()
-
-    async def _watch(self) -> None:
-        while self._silent_seconds <= SILENCE_LIMIT_S:
-            await asyncio.sleep(1)
-            self._silent_seconds += 1
-        raise TimeoutError(f"no reply for {SILENCE_LIMIT_S} s")
-
-    async def _poll(self) -> None:
-        await self._check_server()
-        with contextlib.suppress(LockError):
-            self.has_one_upstream = len(to_map(await self.call("LOCK.HEALTH"))[b"upstreams"]) == 1
-        self.is_settled.set()
-        while True:
-            polled_at = time.monotonic()
-            for entry in map(to_map, await self.call("LOCK.POLL", "WAIT", _POLL_WAIT_MS)):
-                reason = (entry[b"reason"] or b"").decode(errors="replace")
-                outcome = Outcome(entry[b"event"], entry[b"key"], entry[b"owner"], entry[b"fence"], entry[b"ttl"], reason, polled_at)
-                self._listener.on_outcome(outcome)
-
-    async def _check_server(self) -> None:
-        try:
-            await self.call("LOCK.POLL")
-        except LockError as error:
-            if not str(error).lower().startswith("err unknown"):
-                raise
+    def _on_tick(self) -> None:
+        self._silent_seconds += bool(self._reply_handlers) or not self.is_ready
+        self._idle_seconds += not self.listeners
+        if self._silent_seconds > SILENCE_LIMIT_S:
+            self.close(TimeoutError(f"no reply for {SILENCE_LIMIT_S} s"))
+        elif self._idle_seconds >= _IDLE_LIMIT_S:
+            self.close()
         else:
+            self._tick = self._driver.call_at(self._driver.now() + 1, self._on_tick)
+
+    def _on_first_poll(self, reply: Any) -> None:
+        if not isinstance(reply, ErrorReply):
+            self.is_ready = True
+            self._observer.on_ready()
+            self._wake_listeners()
+        elif reply.lower().startswith("err unknown"):
+            self.send([(b"LOCK.HELP",)], self._on_help)
+        else:
+            self.close(ConnectionError(reply) if reply.startswith("ERR max number of clients") else from_reply(reply))
+
+    def _on_help(self, reply: Any) -> None:
+        if isinstance(reply, ErrorReply):
+            text = "the server is not Lockgate: connect the client to a Lockgate node (port 7379 by default) in front of Redis"
+        else:
+            text = "this Lockgate is too old: the package needs version 0.3.0 or later"
+        self.close(UnsupportedServerError(text))
+
+    def _poll(self) -> None:
+        if self._watchers and self._polled_at is None and not self.failure:
+            self._polled_at = self._driver.now()
+            self._reply_handlers.append(self._on_outcomes)
+            self._transport.write(_POLL)
+
+    def _on_outcomes(self, reply: Any) -> None:
+        polled_at, self._polled_at = self._polled_at or 0, None
+        if isinstance(reply, ErrorReply):
+            self.close(ConnectionError(reply))
             return
-        try:
-            await self.call("LOCK.HELP")
-        except LockError:
-            raise UnsupportedServerError(
-                "the server is not Lockgate: connect the client to a Lockgate node (port 7379 by default) in front of Redis"
-            ) from None
-        raise UnsupportedServerError("this Lockgate is too old: the package needs version 0.3.0 or later")
+        for entry in map(to_map, reply or []):
+            if listener := self.listeners.get((entry[b"key"], entry[b"owner"])):
+                reason = (entry[b"reason"] or b"").decode(errors="replace")
+                listener.on_outcome(Outcome(entry[b"event"], entry[b"fence"], entry[b"ttl"], reason, polled_at))
+        self._poll()

@@ -1,5 +1,9 @@
 """The package's errors, and how those of the server and of redis-py become them."""
 
+from __future__ import annotations
+
+import asyncio
+
 import redis
 
 _TRANSIENT = {"UNAVAILABLE", "NOREPLICAS", "LOADING", "BUSY", "READONLY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"}
@@ -20,6 +24,8 @@ class LockError(Exception):
 
     code: str | None = None
     """The first word of the server's error, if there was one."""
+    key: str | bytes | None = None
+    """The key of the lock, as the call has named it."""
 
 
 class LockTimeoutError(LockError):
@@ -59,7 +65,9 @@ def from_client(error: BaseException) -> LockError:
         copy = type(error)(*error.args)
         copy.code = error.code
         return copy
-    if not isinstance(error, redis.ResponseError | redis.AuthenticationError):
+    if not isinstance(error, (redis.RedisError, redis.exceptions.RedisClusterException, OSError, asyncio.TimeoutError)):
+        return LockError(f"the client's settings do not work for the package's connection: {error!r}")
+    if not isinstance(error, (redis.ResponseError, redis.AuthenticationError)):
         return UnavailableError(f"the connection to Lockgate failed: {str(error) or type(error).__name__}")
     text = str(error)
     code = getattr(error, "status_code", None) or _REMOVED_CODES.get(type(error))

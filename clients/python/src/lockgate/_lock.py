@@ -1,27 +1,38 @@
-"""What a block gets."""
+"""A lock that is held."""
+
+from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import threading
-from collections.abc import Iterator
-from typing import Any
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Iterator
 
 import redis
 
-from ._errors import LockLostError
+from . import _loop_driver, _nesting
+from ._acquisition import RELEASE_PATIENCE_S, Acquisition, Scope
+from ._driver import Driver
+from ._errors import LockLostError, UnavailableError
 from ._hold import Hold
-from ._request import Argument
+from ._request import Argument, Request
+from ._thread_driver import ThreadDriver
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 
 class LostEvent(threading.Event):
     """Set, and true, once the lock is lost."""
 
-    def __init__(self, hold: Hold) -> None:
+    def __init__(self, acquisition: Acquisition) -> None:
         super().__init__()
-        self._hold = hold
+        self._acquisition = acquisition
+        acquisition.loss_listeners.append(self.set)
 
     def is_set(self) -> bool:
-        return self._hold.find_loss() is not None
+        return self._acquisition.find_loss() is not None
 
     def __bool__(self) -> bool:
         return self.is_set()
@@ -33,63 +44,151 @@ class LostEvent(threading.Event):
 class AsyncLostEvent(asyncio.Event):
     """Set, and true, once the lock is lost."""
 
-    def __init__(self, hold: Hold) -> None:
+    def __init__(self, acquisition: Acquisition) -> None:
         super().__init__()
-        self._hold = hold
+        self._acquisition = acquisition
+        acquisition.loss_listeners.append(self.set)
+        if self.is_set():
+            self.set()
 
     def is_set(self) -> bool:
-        return self._hold.find_loss() is not None
+        return self._acquisition.find_loss() is not None
 
     def __bool__(self) -> bool:
         return self.is_set()
 
 
 class _BaseLock:
-    key: bytes
-    """The key on the server, with the prefix."""
-    owner: str
-    fence: int
-    """The fencing token, which is greater than that of every earlier holder."""
+    """With several keys, `key`, `owner`, `fence` and `guard` are those of the first that the call has named."""
 
-    def __init__(self, client: Any, hold: Hold, lost: threading.Event | asyncio.Event) -> None:
-        self.key = hold.request.key
-        self.owner = hold.owner.name.decode()
-        self.fence = hold.fence
-        self._client = client
-        self._hold = hold
-        hold.on_loss = lost.set
-        if hold.find_loss():
-            lost.set()
+    def __init__(self, driver: Driver, scope: Scope, request: Request, block: object = None) -> None:
+        # A program that drops the result of `acquire` may be at work all the same, and expect the lock to last for its `ttl`.
+        self._acquisition = Acquisition(driver, scope, request, block or self, 0 if block else request.ttl_s)
+        self._acquisition.thread = threading.get_ident()
+
+    @property
+    def key(self) -> bytes:
+        """The key on the server, with the prefix."""
+        return self._acquisition.request.keys[0].stored
+
+    @property
+    def owner(self) -> str:
+        return self._find_hold(self.key).owner.name.decode()
+
+    @property
+    def fence(self) -> int:
+        """The fencing token, which is greater than that of every earlier holder."""
+        return self._find_hold(self.key).fence
+
+    @property
+    def fences(self) -> list[int]:
+        """The fence of each key, in the order of the call."""
+        return [self._find_hold(key.stored).fence for key in self._acquisition.request.keys]
+
+    def _find_hold(self, key: bytes) -> Hold:
+        return next(hold for hold in self._acquisition.holds if hold.key.stored == key)
+
+    async def _acquire_async(self) -> None:
+        acquisition = self._acquisition
+        try:
+            await _loop_driver.run(acquisition.driver, functools.partial(acquisition.start, _nesting.find_outer(acquisition)))
+            self._raise_refusal()
+        except BaseException as error:
+            await self._end_async(error)
+            raise
+
+    async def _end_async(self, error: BaseException | None) -> None:
+        acquisition = self._acquisition
+        # A coroutine that is being closed cannot wait.
+        if isinstance(error, GeneratorExit):
+            acquisition.driver.post(acquisition.end)
+        else:
+            await _loop_driver.run(acquisition.driver, acquisition.end, RELEASE_PATIENCE_S)
+
+    def _raise_refusal(self) -> None:
+        if self._acquisition.error:
+            raise self._acquisition.error
+        if not self._acquisition.was_granted:
+            raise UnavailableError("no lock can be taken while the interpreter shuts down, or by the thread that renews locks")
+
+    def _raise_loss(self, error: BaseException | None = None) -> None:
+        """A loss replaces the block's error, which often is only its consequence."""
+        is_replaceable = error is None or (isinstance(error, Exception) and not isinstance(error, LockLostError))
+        if is_replaceable and (loss := self._acquisition.find_loss()):
+            raise loss from error
 
     @contextlib.contextmanager
     def _raising_on_loss(self) -> Iterator[None]:
-        if loss := self._hold.find_loss():
-            raise LockLostError(loss)
+        self._raise_loss()
         try:
             yield
         except redis.ResponseError as error:
-            if not str(error).startswith("FENCED "):
-                raise
-            raise LockLostError(self._hold.lose(str(error))) from None
+            if str(error).startswith("FENCED "):
+                self._find_hold(self.key).lose(str(error))
+                self._raise_loss()
+            raise
 
 
 class Lock(_BaseLock):
-    def __init__(self, client: Any, hold: Hold) -> None:
-        self.lost = LostEvent(hold)
-        super().__init__(client, hold, self.lost)
+    @functools.cached_property
+    def lost(self) -> LostEvent:
+        return LostEvent(self._acquisition)
 
     def guard(self, name: str, *args: Argument) -> Any:
         """Runs a command, such as `guard("SET", key, value)`, only if the lock is still held. Otherwise it raises `LockLostError`."""
         with self._raising_on_loss():
-            return self._client.execute_command("LOCK.GUARD", self.key, self.fence, name, *args)
+            return self._acquisition.scope.client.execute_command("LOCK.GUARD", self.key, self.fence, name, *args)
+
+    def release(self) -> None:
+        """Gives up the lock, from any thread. Raises `LockLostError` if it was lost meanwhile. A second release does nothing more."""
+        self.__exit__(None, None, None)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+        self._end(error)
+        self._raise_loss(error)
+
+    def _acquire(self) -> None:
+        acquisition = self._acquisition
+        try:
+            self._thread_driver().run(functools.partial(acquisition.start, _nesting.find_outer(acquisition)))
+            self._raise_refusal()
+        except BaseException as error:
+            self._end(error)
+            raise
+
+    def _end(self, error: BaseException | None) -> None:
+        # The garbage collector closes generators at any point, also where nothing may block.
+        if isinstance(error, GeneratorExit):
+            self._acquisition.driver.post(self._acquisition.end)
+        else:
+            self._thread_driver().run(self._acquisition.end, RELEASE_PATIENCE_S)
+
+    def _thread_driver(self) -> ThreadDriver:
+        driver = self._acquisition.driver
+        assert isinstance(driver, ThreadDriver)
+        return driver
 
 
 class AsyncLock(_BaseLock):
-    def __init__(self, client: Any, hold: Hold) -> None:
-        self.lost = AsyncLostEvent(hold)
-        super().__init__(client, hold, self.lost)
+    @functools.cached_property
+    def lost(self) -> AsyncLostEvent:
+        return AsyncLostEvent(self._acquisition)
 
     async def guard(self, name: str, *args: Argument) -> Any:
         """Runs a command, such as `guard("SET", key, value)`, only if the lock is still held. Otherwise it raises `LockLostError`."""
         with self._raising_on_loss():
-            return await self._client.execute_command("LOCK.GUARD", self.key, self.fence, name, *args)
+            return await self._acquisition.scope.client.execute_command("LOCK.GUARD", self.key, self.fence, name, *args)
+
+    async def release(self) -> None:
+        """Gives up the lock, from any task. Raises `LockLostError` if it was lost meanwhile. A second release does nothing more."""
+        await self.__aexit__(None, None, None)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+        await self._end_async(error)
+        self._raise_loss(error)

@@ -1,8 +1,24 @@
 """Owner names, and when nested locks share one."""
 
+from __future__ import annotations
+
+import functools
+import itertools
 import os
 import secrets
 import socket
+
+_numbers = itertools.count(1)
+
+
+@functools.lru_cache(maxsize=1)
+def _name_process(pid: int) -> bytes:
+    return f"{socket.gethostname()[:32]}:{pid}:{secrets.token_urlsafe(9)}".encode()
+
+
+def _forget_process_name() -> None:
+    """A child can have its parent's process ID in a namespace of its own."""
+    _name_process.cache_clear()
 
 
 class Owner:
@@ -13,10 +29,14 @@ class Owner:
     """
 
     def __init__(self) -> None:
-        self.name = f"{socket.gethostname()[:32]}:{os.getpid()}:{secrets.token_urlsafe(12)}".encode()
+        self.name = b"%b:%d" % (_name_process(os.getpid()), next(_numbers))
         self.keys: list[bytes] = []
         # Set when a command with this name got no reply, and could still affect a later call.
         self.is_retired = False
 
     def can_nest(self, outer_key: bytes, key: bytes) -> bool:
         return not self.is_retired and self.keys[-1:] == [outer_key] and key not in self.keys
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_process_name)

@@ -1,0 +1,180 @@
+"""The holds of one call, which are granted, lost and ended together."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from typing import Any
+
+from ._driver import Callback, Driver, logger
+from ._errors import LockCancelledError, LockError, LockLostError
+from ._hold import Hold
+from ._owner import Owner
+from ._request import Request
+from ._session import Session
+
+# How long a task waits for its release before that goes on in the background.
+RELEASE_PATIENCE_S = 2
+
+
+class Scope:
+    """The calls of one `Locks`."""
+
+    def __init__(self, client: Any) -> None:
+        self.client = client
+        self.is_closed = False
+
+
+class Acquisition:
+    """Takes its keys in sorted order, so that two calls cannot deadlock. Only `find_loss` may be called from outside of the driver.
+
+    It lasts only while the program refers to `handle`, because an exception can skip any code that would end it.
+    """
+
+    def __init__(self, driver: Driver, scope: Scope, request: Request, handle: object, orphan_grace_s: float) -> None:
+        self.driver = driver
+        self.scope = scope
+        self.request = request
+        self.holds: list[Hold] = []
+        self.is_held = False
+        self.error: LockError | None = None
+        self.loss_listeners: list[Callback] = []
+        # The thread that has asked for the lock.
+        self.thread: Any = None
+        self._handle = weakref.ref(handle)
+        self._orphan_grace_s = orphan_grace_s
+        self._orphan_ends_at = math.inf
+        self._keys = sorted({key.stored: key for key in request.keys}.values(), key=lambda key: key.stored)
+        self._outer: Hold | None = None
+        self._deadline = 0.0
+        self._loss: tuple[Hold, str] | None = None
+        self.was_granted = False
+        self._is_ended = False
+        self._unfinished_count = 0
+        self._on_settled: Callback | None = None
+        self._on_finished: list[Callback] = []
+
+    def start(self, outer: Acquisition | None, on_settled: Callback) -> None:
+        """Calls `on_settled` when all locks are held, or `error` is set. `end` has to follow in any case."""
+        self._on_settled = on_settled
+        if self.scope.is_closed or self._is_ended:
+            self.interrupt("the locks are closed")
+            return
+        self._outer = outer.holds[-1] if outer and outer.is_held else None
+        self._deadline = self.driver.now() + self.request.wait_s
+        self.driver.acquisitions.add(self)
+        self._start_next_hold()
+
+    def end(self, on_finished: Callback | None = None) -> None:
+        """Leaves the queue, or gives up the locks."""
+        self._is_ended = True
+        self.is_held = False
+        self._settle(LockCancelledError("the wait was abandoned"))
+        self._on_finished += [on_finished] if on_finished else []
+        for hold in reversed(self.holds):
+            hold.end()
+        self._report_finish()
+
+    def interrupt(self, reason: str) -> None:
+        """Ends the wait, or tells the holder that its lock is lost."""
+        if self.is_held:
+            self.holds[0].lose(reason)
+        else:
+            self._settle(LockCancelledError(reason))
+            self.end()
+
+    def find_loss(self) -> LockLostError | None:
+        for hold in self.holds:
+            hold.check_lease()
+        if not self._loss:
+            return None
+        hold, reason = self._loss
+        error = LockLostError(f"the lock {hold.key} is lost: {reason}")
+        error.key = hold.key.given
+        return error
+
+    def on_grant(self) -> None:
+        if len(self.holds) < len(self._keys):
+            self._outer = self.holds[-1]
+            self._start_next_hold()
+        elif loss := self.find_loss():
+            self._settle(loss)
+        else:
+            self.is_held = self.was_granted = True
+            self._settle(None)
+
+    def on_refusal(self, hold: Hold, error: LockError) -> None:
+        error.key = hold.key.given
+        self._settle(error)
+
+    def on_loss(self, hold: Hold, reason: str) -> None:
+        if self._loss or (self._is_ended and not self.was_granted):
+            return
+        self._loss = (hold, reason)
+        for listener in self.loss_listeners:
+            listener()
+        logger.warning("the lock %s is lost: %s", hold.key, reason)
+
+    def on_finish(self) -> None:
+        self._unfinished_count -= 1
+        self._report_finish()
+
+    def end_if_orphaned(self) -> None:
+        if self._handle() is not None:
+            return
+        if self._orphan_ends_at == math.inf:
+            self._orphan_ends_at = self.driver.now() + self._orphan_grace_s
+            logger.warning("the lock %s was dropped without a release, and ends in %s s", self.holds[0].key, self._orphan_grace_s)
+        if self.driver.now() >= self._orphan_ends_at:
+            self.interrupt("it was dropped without a release")
+            self.end()
+
+    def _start_next_hold(self) -> None:
+        key, outer = self._keys[len(self.holds)], self._outer
+        owner = outer.owner if outer and outer.owner.can_nest(outer.key.stored, key.stored) else Owner()
+        session = Session.find(self.driver, self.scope.client, self.request.is_ephemeral)
+        self._outer = None
+        self._unfinished_count += 1
+        self.holds.append(Hold(session, self, self.request, key, owner, self._deadline))
+        self.holds[-1].wake()
+
+    def _settle(self, error: LockError | None) -> None:
+        on_settled, self._on_settled = self._on_settled, None
+        if on_settled:
+            if error and error.key is None:
+                error.key = self.request.keys[0].given
+            self.error = error
+            on_settled()
+
+    def _report_finish(self) -> None:
+        if self._is_ended and not self._unfinished_count:
+            self.driver.acquisitions.discard(self)
+            while self._on_finished:
+                self._on_finished.pop()()
+
+
+def end_all(acquisitions: list[Acquisition], reason: str, on_finished: Callback) -> None:
+    """Interrupts and ends the acquisitions, and calls `on_finished` after the last release."""
+    left = len(acquisitions) + 1
+
+    def count_down() -> None:
+        nonlocal left
+        left -= 1
+        if not left:
+            on_finished()
+
+    for acquisition in acquisitions:
+        acquisition.interrupt(reason)
+        acquisition.end(count_down)
+    count_down()
+
+
+def close_scope(driver: Driver, scope: Scope, on_finished: Callback) -> None:
+    """Held locks are reported as lost, but stay held until their holders end them."""
+    acquisitions = [acquisition for acquisition in driver.acquisitions if acquisition.scope is scope]
+    for is_ephemeral in (False, True):
+        Session.find(driver, scope.client, is_ephemeral).close()
+    held = [acquisition for acquisition in acquisitions if acquisition.is_held]
+    for acquisition in held:
+        acquisition.interrupt("the locks are closed")
+    end_all([acquisition for acquisition in acquisitions if not acquisition.is_held], "the locks are closed", on_finished)

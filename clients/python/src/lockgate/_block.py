@@ -1,0 +1,106 @@
+"""What `hold` returns: a context manager for one block, and a decorator that holds the lock during each call."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from types import TracebackType
+from typing import Any, AsyncIterator, Callable, Generator, TypeVar, cast
+
+from . import _nesting
+from ._acquisition import Scope
+from ._driver import Driver
+from ._lock import AsyncLock, Lock
+from ._request import Request
+from ._thread_driver import ThreadDriver
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_REUSED = "the result of hold() serves one block; call hold() again for the next"
+
+
+class Block:
+    def __init__(self, scope: Scope, request: Request) -> None:
+        self._scope = scope
+        self._request = request
+        self._lock: Lock | None = None
+
+    def __enter__(self) -> Lock:
+        if self._lock:
+            raise RuntimeError(_REUSED)
+        lock = self._lock = Lock(ThreadDriver.find(), self._scope, self._request, self)
+        try:
+            lock._acquire()
+            _nesting.enter(lock._acquisition)
+        except BaseException:
+            lock._acquisition.driver.post(lock._acquisition.end)
+            raise
+        return lock
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+        if lock := self._lock:
+            try:
+                lock.__exit__(kind, error, traceback)
+            except BaseException:
+                # A signal handler may have raised before the release was queued.
+                lock._acquisition.driver.post(lock._acquisition.end)
+                raise
+
+    def __call__(self, function: F) -> F:
+        """A generator holds the lock until it ends. A coroutine waits for it without blocking its event loop."""
+        in_task = AsyncBlock(ThreadDriver.find, self._scope, self._request)
+        if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
+            return in_task(function)
+
+        def iterate(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
+            with Block(self._scope, self._request):
+                return (yield from function(*args, **kwargs))
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            with Block(self._scope, self._request):
+                result = function(*args, **kwargs)
+            # Another decorator hides that the function is asynchronous, and its body has not run yet.
+            return in_task(lambda: result)() if inspect.iscoroutine(result) else result
+
+        return cast("F", functools.wraps(function)(iterate if inspect.isgeneratorfunction(function) else call))
+
+
+class AsyncBlock:
+    def __init__(self, find_driver: Callable[[], Driver], scope: Scope, request: Request) -> None:
+        self._find_driver = find_driver
+        self._scope = scope
+        self._request = request
+        self._lock: AsyncLock | None = None
+
+    async def __aenter__(self) -> AsyncLock:
+        if self._lock:
+            raise RuntimeError(_REUSED)
+        lock = self._lock = AsyncLock(self._find_driver(), self._scope, self._request, self)
+        await lock._acquire_async()
+        _nesting.enter(lock._acquisition)
+        return lock
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+        if self._lock:
+            await self._lock.__aexit__(kind, error, traceback)
+
+    def __call__(self, function: F) -> F:
+        """The result has to be awaited, also if `function` is not asynchronous."""
+        if inspect.isgeneratorfunction(function):
+            raise TypeError("AsyncLocks cannot hold a lock for a generator that is not asynchronous; Locks can")
+
+        async def iterate(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+            async with AsyncBlock(self._find_driver, self._scope, self._request):
+                items = function(*args, **kwargs)
+                try:
+                    async for item in items:
+                        yield item
+                finally:
+                    await items.aclose()
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            async with AsyncBlock(self._find_driver, self._scope, self._request):
+                result = function(*args, **kwargs)
+                return await result if inspect.isawaitable(result) else result
+
+        return cast("F", functools.wraps(function)(iterate if inspect.isasyncgenfunction(function) else call))

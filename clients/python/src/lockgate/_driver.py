@@ -1,0 +1,55 @@
+"""What the state machines need from a thread or an event loop. They have no I/O and no clock of their own."""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any, Callable, Protocol
+
+if TYPE_CHECKING:
+    from ._acquisition import Acquisition
+    from ._connection import Connection
+    from ._session import Session
+
+Callback = Callable[[], object]
+
+logger = logging.getLogger("lockgate")
+logger.addHandler(logging.NullHandler())
+
+
+class Timer(Protocol):
+    def cancel(self) -> None: ...
+
+
+class Transport(Protocol):
+    """A socket that never reconnects or resends by itself."""
+
+    def write(self, data: bytes) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class Driver(ABC):
+    """Runs all holds of one process or event loop, one callback at a time. Only `now` and `post` may be called from elsewhere."""
+
+    def __init__(self) -> None:
+        self.sessions: dict[tuple[int, bool], Session] = {}
+        self.acquisitions: set[Acquisition] = set()
+        # The connections without a hold, oldest first.
+        self.idle_connections: dict[Connection, None] = {}
+        # Set in a forked child, where the holds stay with the parent.
+        self.is_inherited = False
+
+    @abstractmethod
+    def now(self) -> float: ...
+
+    @abstractmethod
+    def post(self, callback: Callback) -> None:
+        """Queues a callback. It takes no lock, so that neither a signal handler nor the garbage collector can leave anything half done."""
+
+    @abstractmethod
+    def call_at(self, time_s: float, callback: Callback) -> Timer: ...
+
+    @abstractmethod
+    def open(self, connection: Connection, client: Any, turn: int) -> Transport:
+        """Connects with the settings of `client`, and reports to `connection` later. Successive turns go to different nodes, if there are several."""

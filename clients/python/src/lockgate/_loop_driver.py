@@ -1,0 +1,159 @@
+"""Runs the locks of asyncio's tasks on their own event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import os
+import time
+from typing import Any, Callable
+
+from . import _clients
+from ._acquisition import RELEASE_PATIENCE_S, end_all
+from ._connection import Connection
+from ._driver import Callback, Driver
+
+_SHUTDOWN_CHECK_INTERVAL_S = 0.01
+
+_drivers: dict[asyncio.AbstractEventLoop, LoopDriver] = {}
+# A forked child keeps the drivers of its parent, whose tasks must not be finalized.
+_inherited: list[LoopDriver] = []
+
+
+class _Transport(asyncio.Protocol):
+    def __init__(self, driver: LoopDriver, connection: Connection, client: Any, turn: int) -> None:
+        self.socket: Any = None
+        self._driver = driver
+        self._connection = connection
+        self._stream: Any = None
+        self._is_closed = driver.loop.create_future()
+        self._task = driver.loop.create_task(self._run(client, turn))
+        driver.tasks.add(self._task)
+        self._task.add_done_callback(self._on_task_done)
+
+    def write(self, data: bytes) -> None:
+        self._stream.write(data)
+
+    def close(self) -> None:
+        _clients.connected.discard(self)
+        _resolve(self._is_closed)
+        if self._stream:
+            self._stream.abort()
+        else:
+            self._task.cancel()
+
+    def data_received(self, data: bytes) -> None:
+        self._connection.on_data(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._connection.close(exc or ConnectionError("the server has closed it"))
+
+    async def _run(self, client: Any, turn: int) -> None:
+        client_connection = await _clients.connect_async(client, turn)
+        try:
+            # Some versions of asyncio lose a cancellation that coincides with the end of a timed wait, as in the handshake.
+            if self._connection.failure:
+                return
+            self._stream = client_connection._writer.transport
+            self._stream.set_protocol(self)
+            self.socket = self._stream.get_extra_info("socket")
+            _clients.connected.add(self)
+            self._connection.on_connect()
+            await self._is_closed
+        except asyncio.CancelledError:
+            await self._driver.outlast_other_tasks()
+            raise
+        finally:
+            self._connection.close()
+            with contextlib.suppress(Exception):
+                await client_connection.disconnect(nowait=True)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._driver.tasks.discard(task)
+        self._connection.close(None if task.cancelled() else task.exception())
+
+
+class LoopDriver(Driver):
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__()
+        self.loop = loop
+        self.tasks: set[asyncio.Task[None]] = set()
+
+    @classmethod
+    def find(cls) -> LoopDriver:
+        loop = asyncio.get_running_loop()
+        if driver := _drivers.get(loop):
+            return driver
+        for other in _drivers.copy():
+            if other.is_closed():
+                _drivers.pop(other, None)
+        return _drivers.setdefault(loop, cls(loop))
+
+    def now(self) -> float:
+        return time.monotonic()
+
+    def post(self, callback: Callback) -> None:
+        if not self.is_inherited and not self.loop.is_closed():
+            (self.loop.call_soon if _find_running_loop() is self.loop else self.loop.call_soon_threadsafe)(callback)
+
+    def call_at(self, time_s: float, callback: Callback) -> asyncio.TimerHandle:
+        return self.loop.call_later(time_s - time.monotonic(), callback)
+
+    def open(self, connection: Connection, client: Any, turn: int) -> _Transport:
+        return _Transport(self, connection, client, turn)
+
+    async def outlast_other_tasks(self) -> None:
+        """`asyncio.run` cancels all tasks at its end. The connection stays until they have left their blocks, and then releases what is left."""
+        deadline = time.monotonic() + RELEASE_PATIENCE_S
+        while self.acquisitions and time.monotonic() < deadline:
+            if asyncio.all_tasks() <= self.tasks:
+                end_all(list(self.acquisitions), "the event loop is shutting down", lambda: None)
+            await asyncio.sleep(_SHUTDOWN_CHECK_INTERVAL_S)
+
+
+async def run(driver: Driver, operation: Callable[[Callback], object], timeout_s: float | None = None) -> None:
+    """Posts `operation` to a driver of any kind, and waits until it has called its argument."""
+    loop = asyncio.get_running_loop()
+    is_done = loop.create_future()
+    on_done: Callback = functools.partial(_resolve, is_done)
+    if not (isinstance(driver, LoopDriver) and driver.loop is loop):
+        on_done = functools.partial(_resolve_from_other_thread, is_done)
+    driver.post(functools.partial(operation, on_done))
+    if driver.is_inherited:
+        return
+    timer = None if timeout_s is None else loop.call_later(timeout_s, _resolve, is_done)
+    try:
+        await is_done
+    finally:
+        if timer:
+            timer.cancel()
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+def _resolve_from_other_thread(future: asyncio.Future[None]) -> None:
+    # The loop may have been closed meanwhile.
+    with contextlib.suppress(RuntimeError):
+        future.get_loop().call_soon_threadsafe(_resolve, future)
+
+
+def _find_running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def _leave_drivers_to_parent() -> None:
+    for driver in _drivers.values():
+        driver.is_inherited = True
+        _inherited.append(driver)
+    _drivers.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_leave_drivers_to_parent)

@@ -1,0 +1,237 @@
+"""The thread on which the locks of all threads run.
+
+It has no event loop of asyncio, which every greenlet would see under gevent. `threading`, `socket` and `selectors` are looked into only when
+they are used, because gevent may patch them after this module is imported.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import heapq
+import itertools
+import os
+import selectors
+import socket
+import ssl
+import sys
+import threading
+import time
+from collections import deque
+from typing import Any, Callable
+
+from . import _clients
+from ._acquisition import RELEASE_PATIENCE_S, end_all
+from ._connection import Connection
+from ._driver import Callback, Driver, logger
+from ._errors import UnavailableError
+
+_READ_BYTES = 65_536
+# A thread gets an exception from another thread, such as a job's time limit, only between two waits.
+_WAIT_SLICE_S = 0.25
+_WOULD_BLOCK = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+_current: dict[None, ThreadDriver] = {}
+# A forked child keeps the driver of its parent, whose sockets must not be finalized.
+_inherited: list[ThreadDriver] = []
+
+
+class _Timer:
+    def __init__(self, callback: Callback) -> None:
+        self.callback: Callback | None = callback
+
+    def cancel(self) -> None:
+        self.callback = None
+
+
+class _Transport:
+    def __init__(self, driver: ThreadDriver, connection: Connection) -> None:
+        self.socket: Any = None
+        self._driver = driver
+        self._connection = connection
+        self._client_connection: Any = None
+        self._output = b""
+        self._events = selectors.EVENT_READ
+
+    def connect(self, client: Any, turn: int) -> None:
+        """Blocks, and so runs on a thread of its own."""
+        try:
+            self._driver.post(functools.partial(self._on_connect, _clients.connect(client, turn)))
+        except Exception as error:  # noqa: BLE001 - the holds get it
+            self._driver.post(functools.partial(self._connection.close, error))
+
+    def write(self, data: bytes) -> None:
+        self._output += data
+        self._driver.unflushed.add(self)
+
+    def close(self) -> None:
+        self._driver.unflushed.discard(self)
+        _clients.connected.discard(self)
+        if self.socket:
+            self._driver.selector.unregister(self.socket)
+            self.socket = None
+            self._client_connection.disconnect()
+
+    def flush(self) -> None:
+        try:
+            self._output = self._output[self.socket.send(self._output) :]
+        except _WOULD_BLOCK:
+            pass
+        except OSError as error:
+            self._connection.close(error)
+            return
+        events = selectors.EVENT_READ | (selectors.EVENT_WRITE if self._output else 0)
+        if events != self._events:
+            self._events = events
+            self._driver.selector.modify(self.socket, events, self._on_ready)
+
+    def _on_connect(self, client_connection: Any) -> None:
+        if self._connection.failure:
+            client_connection.disconnect()
+            return
+        self._client_connection = client_connection
+        self.socket = client_connection._sock
+        self.socket.setblocking(False)
+        self._driver.selector.register(self.socket, self._events, self._on_ready)
+        _clients.connected.add(self)
+        self._connection.on_connect()
+
+    def _on_ready(self) -> None:
+        if not self.socket:
+            return
+        if self._output:
+            self._driver.unflushed.add(self)
+        try:
+            data = self.socket.recv(_READ_BYTES)
+        except _WOULD_BLOCK:
+            return
+        except OSError as error:
+            self._connection.close(error)
+            return
+        if data:
+            self._connection.on_data(data)
+        else:
+            self._connection.close(ConnectionError("the server has closed it"))
+
+
+class ThreadDriver(Driver):
+    def __init__(self) -> None:
+        super().__init__()
+        self.selector = selectors.DefaultSelector()
+        self.unflushed: set[_Transport] = set()
+        self._posted: deque[Callback] = deque()
+        self._timers: list[tuple[float, int, _Timer]] = []
+        self._timer_numbers = itertools.count()
+        self._thread_id: int | None = None
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._wakeup_reader.setblocking(False)
+        self._wakeup_writer.setblocking(False)
+        self.selector.register(self._wakeup_reader, selectors.EVENT_READ, self._run_posted)
+
+    @classmethod
+    def find(cls) -> ThreadDriver:
+        """Threads that start a driver at the same time agree on one of them, without a mutex that a signal or a fork could leave locked."""
+        if driver := _current.get(None):
+            return driver
+        driver = cls()
+        _start_thread("lockgate", driver._run)
+        return _current.setdefault(None, driver)
+
+    def now(self) -> float:
+        return time.monotonic()
+
+    def post(self, callback: Callback) -> None:
+        if not self.is_inherited:
+            self._posted.append(callback)
+            # If the socket is full, the thread wakes anyway.
+            with contextlib.suppress(BlockingIOError):
+                self._wakeup_writer.send(b"\0")
+
+    def run(self, operation: Callable[[Callback], object], timeout_s: float | None = None) -> None:
+        """Posts `operation`, and waits until it has called its argument.
+
+        The garbage collector can end a block on the driver's own thread, or when the interpreter has stopped that thread. Then it does not wait.
+        """
+        is_done = threading.Lock()
+        is_done.acquire()
+        self.post(functools.partial(operation, is_done.release))
+        if self.is_inherited or sys.is_finalizing() or threading.get_ident() == self._thread_id:
+            return
+        while not is_done.acquire(timeout=timeout_s or _WAIT_SLICE_S) and timeout_s is None:
+            pass
+
+    def call_at(self, time_s: float, callback: Callback) -> _Timer:
+        timer = _Timer(callback)
+        heapq.heappush(self._timers, (time_s, next(self._timer_numbers), timer))
+        return timer
+
+    def open(self, connection: Connection, client: Any, turn: int) -> _Transport:
+        transport = _Transport(self, connection)
+        try:
+            _start_thread("lockgate-connect", functools.partial(transport.connect, client, turn))
+        except UnavailableError as error:
+            self.post(functools.partial(connection.close, error))
+        return transport
+
+    def _run(self) -> None:
+        if _current.setdefault(None, self) is not self:
+            for resource in (self.selector, self._wakeup_reader, self._wakeup_writer):
+                resource.close()
+            return
+        self._thread_id = threading.get_ident()
+        # Under gevent this is a greenlet, which a forked child inherits.
+        while not self.is_inherited:
+            try:
+                self._run_once()
+            except Exception:  # noqa: BLE001 - the other holds depend on this thread
+                logger.exception("internal error in the thread that renews locks")
+
+    def _run_once(self) -> None:
+        timers = self._timers
+        while timers and (timers[0][2].callback is None or timers[0][0] <= time.monotonic()):
+            if callback := heapq.heappop(timers)[2].callback:
+                callback()
+        if self._posted:
+            self._run_posted()
+        while self.unflushed:
+            self.unflushed.pop().flush()
+        for key, _ in self.selector.select(max(timers[0][0] - time.monotonic(), 0) if timers else None):
+            if not self.is_inherited:
+                key.data()
+
+    def _run_posted(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            self._wakeup_reader.recv(_READ_BYTES)
+        while self._posted:
+            self._posted.popleft()()
+
+    def end_holds_at_exit(self, on_finished: Callback) -> None:
+        """A daemon thread may still be at work, so its locks are left to expire."""
+        threads = threading.enumerate()
+        running = {thread.ident for thread in threads if thread.is_alive() and thread is not threading.main_thread()}
+        acquisitions = [acquisition for acquisition in self.acquisitions if acquisition.thread not in running]
+        end_all(acquisitions, "the program is ending", on_finished)
+
+
+def _start_thread(name: str, run: Callback) -> None:
+    try:
+        threading.Thread(target=run, name=name, daemon=True).start()
+    except RuntimeError as error:
+        raise UnavailableError(f"the package could not start its thread: {error}") from error
+
+
+@atexit.register
+def _end_holds_at_exit() -> None:
+    if (driver := _current.get(None)) and driver.acquisitions:
+        driver.run(driver.end_holds_at_exit, RELEASE_PATIENCE_S)
+
+
+def _leave_driver_to_parent() -> None:
+    if driver := _current.pop(None, None):
+        driver.is_inherited = True
+        _inherited.append(driver)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_leave_driver_to_parent)
