@@ -7,6 +7,7 @@ source "$(dirname "$0")/lib.sh"
 TARGET=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 OUTPUT=$TARGET/packages
 REQUIREMENTS=tests/clients/python/requirements.txt
+OLDER_REDIS_PY=(5.0.8 6.4.0 7.4.1)
 
 pip() {
     "$TARGET/test-venv/bin/python" -m pip --quiet --disable-pip-version-check "$@"
@@ -16,6 +17,9 @@ install_python() {
     pip wheel --no-deps --wheel-dir "$OUTPUT" clients/python
     python3 -m venv --without-pip "$OUTPUT/python"
     pip --python "$OUTPUT/python/bin/python" install --constraint "$REQUIREMENTS" "$OUTPUT"/lockgate-*.whl
+    for version in "${OLDER_REDIS_PY[@]}"; do
+        pip install --no-warn-conflicts --target "$OUTPUT/redis-py-${version%%.*}" "redis==$version"
+    done
 }
 
 install_node() {

@@ -14,7 +14,7 @@ python=() typed=() javascript=() lua=() php=()
 while IFS= read -r file; do
     [ -f "$file" ] || continue
     case "$file" in
-        *.js | *.mjs | *.cjs | *.ts) javascript+=("$file") ;;
+        *.js | *.mjs | *.cjs | *.ts | *.mts) javascript+=("$file") ;;
         *.lua) lua+=("$file") ;;
         *.php) php+=("$file") ;;
         *)

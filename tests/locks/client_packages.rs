@@ -29,6 +29,16 @@ mod behaviour {
     fn node_redis_tasks_wait_nest_and_learn_of_losses() {
         check(&["behaviour", "--libraries", "redis"]);
     }
+
+    #[test]
+    fn sentinel_clients_leave_a_frozen_node_and_keep_their_locks() {
+        check(&["frozen_node"]);
+    }
+
+    #[test]
+    fn a_master_that_hangs_costs_no_lock_on_another() {
+        check(&["hung_master"]);
+    }
 }
 
 #[test]
@@ -47,8 +57,42 @@ fn a_quorum_grants_locks_without_its_first_server() {
 }
 
 #[test]
-fn python_locks_bear_a_fork_an_interrupt_and_the_end_of_an_event_loop() {
-    check(&["processes"]);
+fn python_programs_leave_no_lock_behind_however_they_end_a_hold() {
+    check(&["python_programs"]);
+}
+
+#[test]
+fn django_takes_locks_under_gunicorn_with_gevent() {
+    check(&["gevent"]);
+}
+
+#[test]
+fn node_programs_load_the_package_in_jest_and_with_either_kind_of_module() {
+    check(&["node_programs"]);
+}
+
+#[test]
+fn the_ephemeral_lock_of_a_killed_process_is_free_at_once() {
+    check(&["killed_holder"]);
+}
+
+/// Only `make test-all` installs these.
+mod other_pythons {
+    use lockgate_testkit::tools;
+
+    fn check(name: &str) {
+        super::check(&["other_python", "--python", tools::target_dir().join("test-servers").join(name).to_str().unwrap()]);
+    }
+
+    #[test]
+    fn the_oldest_runs_the_programs() {
+        check("python-3.8");
+    }
+
+    #[test]
+    fn the_newest_runs_the_programs() {
+        check("python-3.14");
+    }
 }
 
 #[test]

@@ -97,5 +97,8 @@ macro_rules! since_format_3 {
             stopped_node::a_stored_family_is_detected_from_its_first_acquire,
             stopped_node::the_leases_that_a_released_node_stored_are_reclaimed,
         }
+        with_released_binary! {
+            client_packages::the_packages_work_with_a_released_node,
+        }
     };
 }

@@ -17,7 +17,7 @@ fetch() {
 
 if ! have micromamba; then
     [ "${1:-}" != --long ] || die "micromamba is missing: install it, then try again"
-    say "SKIPPED, micromamba is missing: other versions of Redis, Valkey, Helm, OpenTofu and mdBook are not installed"
+    say "SKIPPED, micromamba is missing: other versions of Redis and Python, Valkey, Helm, OpenTofu and mdBook are not installed"
     exit 0
 fi
 
@@ -29,6 +29,8 @@ fetch valkey-9.1 valkey-server=9.1 valkey-server
 fetch helm kubernetes-helm=4 helm
 fetch tofu opentofu tofu
 fetch mdbook mdbook=0.5 mdbook
+fetch python-3.8 python=3.8 python
+fetch python-3.14 python=3.14 python
 if [ "${1:-}" = --long ]; then
     fetch kvrocks kvrocks=2.14 kvrocks
 fi

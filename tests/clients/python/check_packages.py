@@ -5,23 +5,22 @@ import contextlib
 import functools
 import itertools
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
 
-from application.expect import expect_equal
 from harm.ports import HOST
 from harm.servers import Server
-from harm.topologies import OneServer, WithSentinel
+from harm.topologies import Cluster, OneServer, WithSentinel
 from harm.wait import eventually
-from packages import behaviour, settings
-from packages.driver import Driver
+from packages import behaviour, outages, programs, settings
+from packages.driver import PYTHON_LIBRARIES, Driver
 from packages.faults import Faults
 from packages.servers import Node
 
 LIBRARIES = ["threads", "asyncio", "ioredis", "redis"]
 OLDER_LIBRARIES = ["ioredis5", "redis4"]
+OLDER_REDIS_PY = [5, 6, 7]
 # The two timeouts are so long that no node takes a stalled peer for dead, which would void the failover guarantee.
 PATIENT_NODE = 'nodes.id = "{}"\nnodes.timeout = "2m"\nfailover.grace = "2m"\n'
 
@@ -43,6 +42,12 @@ class Scenarios:
         self.start_driver = functools.partial(Driver, cleanup, options.projects)
         self.start_node = functools.partial(Node, cleanup, options.lockgate)
 
+    def _start_two_nodes(self):
+        topology = OneServer(self.cleanup)
+        nodes = [self.start_node(topology.url(), f'nodes.id = "{name}"') for name in "ab"]
+        eventually("the nodes know each other", lambda: all(len(node.call("LOCK.NODES")) == len(nodes) for node in nodes))
+        return nodes
+
     def behaviour(self):
         topology = OneServer(self.cleanup)
         node = self.start_node(topology.url(), config=behaviour.CONFIG)
@@ -60,11 +65,12 @@ class Scenarios:
             settings.check_secure_client(self.start_driver, node, ca, library)
             settings.check_wrong_password(self.start_driver, node, library)
             settings.check_unsupported_server(self.start_driver, topology.masters[0].port, library, "not Lockgate")
+        for library, version in itertools.product(PYTHON_LIBRARIES, OLDER_REDIS_PY):
+            report(f"{library} with redis-py {version}")
+            settings.check_secure_client(functools.partial(self.start_driver, redis_py=version), node, ca, library)
 
     def modes(self):
-        topology = OneServer(self.cleanup)
-        nodes = [self.start_node(topology.url(), f'nodes.id = "{name}"') for name in "ab"]
-        eventually("the nodes know each other", lambda: all(len(node.call("LOCK.NODES")) == len(nodes) for node in nodes))
+        nodes = self._start_two_nodes()
         drivers = []
         for library, mode in itertools.product(self.options.libraries, ["sentinel", "cluster"]):
             report(f"{library} {mode}")
@@ -86,12 +92,34 @@ class Scenarios:
             report(library)
             self.start_driver(library, node.port).hold(library).end()
 
-    def processes(self):
+    def frozen_node(self):
+        nodes = self._start_two_nodes()
+        start = functools.partial(self.start_driver, port=nodes[0].port, other_port=nodes[1].port, mode="sentinel")
+        drivers = [start(library) for library in self.options.libraries]
+        drivers += [start(library, redis_py=version) for library, version in itertools.product(PYTHON_LIBRARIES, OLDER_REDIS_PY)]
+        outages.check_frozen_node(drivers, nodes)
+
+    def hung_master(self):
+        topology = Cluster(self.cleanup)
+        node = self.start_node(topology.url())
+        outages.check_hung_master([self.start_driver(library, node.port) for library in self.options.libraries], node, topology)
+
+    def killed_holder(self):
         node = self.start_node(OneServer(self.cleanup).url())
-        script = Path(__file__).with_name("package_processes.py")
-        command = [self.options.projects / "python/bin/python", "-I", script, str(node.port)]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-        expect_equal("the exit code and the error output", (result.returncode, result.stderr), (0, ""))
+        outages.check_killed_holders([self.start_driver(library, node.port) for library in self.options.libraries], node)
+
+    def python_programs(self):
+        programs.check_python(self.options.projects / "python/bin/python", self.start_node(OneServer(self.cleanup).url()))
+
+    def other_python(self):
+        python = programs.install_wheel(self.cleanup, self.options.python, self.options.projects)
+        programs.check_python(python, self.start_node(OneServer(self.cleanup).url()))
+
+    def gevent(self):
+        programs.check_gunicorn(self.cleanup, self.options.projects, self.start_node(OneServer(self.cleanup).url()))
+
+    def node_programs(self):
+        programs.check_node(self.cleanup, self.options.projects, self.start_node(OneServer(self.cleanup).url()))
 
     def faults(self):
         topology = WithSentinel(self.cleanup)
@@ -113,10 +141,11 @@ class Scenarios:
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("scenario", choices=["behaviour", "settings", "modes", "quorum", "processes", "faults", "released"])
+    parser.add_argument("scenario", choices=[name for name in vars(Scenarios) if not name.startswith("_")])
     parser.add_argument("--lockgate", type=lambda path: Path(path).absolute(), required=True, metavar="BINARY")
     parser.add_argument("--projects", type=lambda path: Path(path).absolute(), default="target/packages", metavar="FOLDER")
     parser.add_argument("--libraries", nargs="+", choices=LIBRARIES + OLDER_LIBRARIES, default=LIBRARIES)
+    parser.add_argument("--python", type=Path, metavar="PROGRAM", help="the interpreter for other_python")
     options = parser.parse_args()
     # An exit unwinds the stack, which stops the servers and removes their folders.
     for number in [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]:

@@ -105,7 +105,8 @@ class Tasks:
     Inbox = asyncio.Queue
 
     def __init__(self):
-        self.locks = lockgate.AsyncLocks(connect(redis.asyncio), prefix=PREFIX)
+        self.client = connect(redis.asyncio)
+        self.locks = lockgate.AsyncLocks(self.client, prefix=PREFIX)
         self.tasks = {}
 
     def spawn(self, function, *arguments, name=None):
@@ -182,6 +183,7 @@ async def serve_tasks():
     runner = Tasks()
     while line := await asyncio.to_thread(sys.stdin.readline):
         dispatch(runner, line)
+    await runner.client.aclose()
 
 
 def serve_threads():

@@ -1,27 +1,67 @@
-"""The Python package across a fork, an interrupt and several event loops. argv: the node's port."""
+"""The Python package in programs as people write them. It runs on every supported Python. argv: the node's port."""
 
 import asyncio
+import contextlib
+import gc
+import logging
 import os
+import pickle
+import random
 import signal
+import subprocess
 import sys
 import threading
 import time
+import warnings
 
 import redis
 import redis.asyncio
-from lockgate import AsyncLocks, Locks, LockTimeoutError
+from lockgate import AsyncLocks, DeadlockError, LockError, LockLostError, Locks, LockTimeoutError
 
 PORT = int(sys.argv[1])
-client = redis.Redis(port=PORT, socket_timeout=60)
+TIMEOUT_S = 60
+client = redis.Redis(port=PORT, socket_timeout=TIMEOUT_S)
 locks = Locks(client)
+checks = []
 
 
-def await_waiters(key, count):
-    while len(client.execute_command("LOCK.QUEUE", key)) != count:
+def check(function):
+    checks.append(function)
+    return function
+
+
+def eventually(condition):
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline
         time.sleep(0.01)
 
 
+def await_waiters(key, count):
+    eventually(lambda: len(client.execute_command("LOCK.QUEUE", key)) == count)
+
+
+def await_free(*keys):
+    eventually(lambda: not client.exists(*keys))
+
+
+@contextlib.contextmanager
+def raises(kind, key=None):
+    try:
+        yield
+    except kind as error:
+        assert key is None or pickle.loads(pickle.dumps(error)).key == key, error.key
+    else:
+        raise AssertionError(f"no {kind.__name__}")
+
+
+def count_open_files():
+    return len(os.listdir("/proc/self/fd"))
+
+
+@check
 def fork_inside_a_block():
+    warnings.filterwarnings("ignore", ".* is multi-threaded")
     with locks.hold("fork", ttl=600) as lock:
         child = os.fork()
         if child == 0:
@@ -41,6 +81,7 @@ def fork_inside_a_block():
     assert not client.exists("fork")
 
 
+@check
 def interrupt_a_wait():
     def interrupt():
         await_waiters("interrupt", 1)
@@ -56,6 +97,7 @@ def interrupt_a_wait():
         await_waiters("interrupt", 0)
 
 
+@check
 def end_event_loops_during_a_block():
     async_locks = AsyncLocks(redis.asyncio.Redis(port=PORT))
 
@@ -75,6 +117,196 @@ def end_event_loops_during_a_block():
         assert not client.exists("loops")
 
 
-fork_inside_a_block()
-interrupt_a_wait()
-end_event_loops_during_a_block()
+@check
+def end_the_program_while_a_lock_is_held():
+    start = f"import asyncio, contextlib, redis, redis.asyncio, lockgate\nlocks = lockgate.Locks(redis.Redis(port={PORT}))\n"
+    holders = [
+        "stack = contextlib.ExitStack()\nstack.enter_context(locks.hold('exit', ttl=600))",
+        "def rows():\n  with locks.hold('exit', ttl=600):\n    yield\nleft = rows()\nnext(left)",
+        "lock = locks.acquire('exit', ttl=600)",
+        f"async def main():\n  return await lockgate.AsyncLocks(redis.asyncio.Redis(port={PORT})).acquire('exit', ttl=600)\nasyncio.run(main())",
+    ]
+    for holder in holders:
+        for ending, code in [("", 0), ("raise KeyError", 1)]:
+            result = subprocess.run([sys.executable, "-c", f"{start}{holder}\n{ending}"], capture_output=True, timeout=TIMEOUT_S, check=False)
+            assert result.returncode == code and result.stderr.count(b"Traceback") == code and (code or not result.stderr), result
+            await_free("exit")
+
+
+@check
+def abandon_generators_to_the_collector():
+    def rows(key):
+        with locks.hold(key, ttl=600):
+            yield
+
+    thresholds = gc.get_threshold()
+    # The collector then also runs on the package's own thread.
+    gc.set_threshold(20, 1, 1)
+    keys = [f"generator:{number}" for number in range(100)]
+    for key in keys:
+        cycle = [rows(key)]
+        cycle.append(cycle)
+        next(cycle[0])
+    gc.set_threshold(*thresholds)
+    del cycle
+    gc.collect()
+    await_free(*keys)
+
+
+@check
+def raise_from_a_signal_handler_at_any_point():
+    class TimeLimit(Exception):
+        pass
+
+    def on_alarm(*_):
+        if is_armed:
+            raise TimeLimit
+
+    signal.signal(signal.SIGALRM, on_alarm)
+    keys = [f"alarm:{number}" for number in range(1500)]
+    # An exception inside of a finalizer is printed.
+    gc.disable()
+    sys.unraisablehook = lambda _: None
+    interruptions = 0
+    for key in keys:
+        try:
+            is_armed = True
+            signal.setitimer(signal.ITIMER_REAL, random.uniform(0.00001, 0.002))
+            with locks.hold(key, ttl=600):
+                pass
+            is_armed = False
+        except TimeLimit:
+            is_armed = False
+            interruptions += 1
+    signal.setitimer(signal.ITIMER_REAL, 0)
+    sys.unraisablehook = sys.__unraisablehook__
+    gc.enable()
+    assert interruptions
+    await_free(*keys)
+
+
+@check
+def drop_a_lock_without_ending_it():
+    locks.hold("dropped:block", ttl=600).__enter__()
+    started = time.monotonic()
+    locks.acquire("dropped:lock", ttl=2)
+    await_free("dropped:block", "dropped:lock")
+    assert time.monotonic() - started >= 2
+
+
+@check
+def make_locks_or_a_client_for_each_request():
+    async def request(async_client):
+        async with AsyncLocks(async_client).hold("request"):
+            pass
+
+    async def serve():
+        async_client = redis.asyncio.Redis(port=PORT)
+        for _ in range(100):
+            await request(async_client)
+        assert count_open_files() < files + 20
+
+    files = count_open_files()
+    for _ in range(100):
+        with Locks(client).hold("request"), Locks(client) as closed, closed.hold("request:2"):
+            pass
+    assert count_open_files() <= files + 1
+    for _ in range(30):
+        with Locks(redis.Redis(port=PORT)).hold("request"):
+            pass
+    asyncio.run(serve())
+
+
+@check
+def acquire_and_release_without_a_block():
+    lock = locks.acquire(["manual:b", "manual:a"], meta="a note")
+    assert lock.key == b"manual:b" and lock.fences[0] == lock.fence > lock.fences[1]
+    for protocol in (2, 3):
+        [holder] = Locks(redis.Redis(port=PORT, protocol=protocol, decode_responses=protocol == 2), prefix="manual:").holders("b")
+        assert (holder.owner, holder.fence, holder.meta) == (lock.owner, lock.fence, "a note") and 0 < holder.ttl <= 30
+    assert locks.try_acquire("manual:a") is None
+    with raises(LockTimeoutError, "manual:a"):
+        locks.acquire(["manual:0", "manual:a"], wait=0.01)
+    releaser = threading.Thread(target=lock.release)
+    releaser.start()
+    releaser.join()
+    lock.release()
+    await_free("manual:0", "manual:a", "manual:b")
+    assert locks.holders("manual:a") == [] and not lock.lost
+    with raises(LockLostError, "manual:a"), locks.try_acquire("manual:a") as lock:
+        client.execute_command("LOCK.FORCE", "manual:a")
+        assert lock.lost.wait(TIMEOUT_S)
+    with raises(LockError, "lockgate:own"):
+        locks.try_acquire("lockgate:own")
+    with raises(TypeError):
+        Locks(client.pipeline())
+
+    async def main():
+        async_locks = AsyncLocks(redis.asyncio.Redis(port=PORT))
+        lock = await async_locks.acquire("manual")
+        assert await async_locks.try_acquire("manual") is None and (await async_locks.holders("manual"))[0].fence == lock.fence
+        await lock.release()
+        async with await async_locks.try_acquire("manual", wait=TIMEOUT_S):
+            pass
+
+    asyncio.run(main())
+
+
+@check
+def find_the_deadlock_of_a_gathered_task():
+    async def main():
+        async_locks = AsyncLocks(redis.asyncio.Redis(port=PORT))
+        async with async_locks.hold("gathered"):
+            with raises(DeadlockError, "gathered"):
+                await asyncio.gather(async_locks.acquire("gathered"))
+
+    asyncio.run(main())
+
+
+@check
+def decorate_every_kind_of_function():
+    def is_held():
+        return bool(client.exists("decorated"))
+
+    def rows():
+        yield is_held()
+
+    async def is_held_after_a_pause():
+        await asyncio.sleep(0)
+        return is_held()
+
+    async def async_rows():
+        yield await is_held_after_a_pause()
+
+    async def main():
+        for decorate in (locks.hold("decorated"), AsyncLocks(redis.asyncio.Redis(port=PORT)).hold("decorated")):
+            # The second call would block the first if it waited on the event loop's thread.
+            assert await asyncio.gather(*[decorate(is_held_after_a_pause)() for _ in range(2)]) == [True, True]
+            assert await decorate(lambda: is_held_after_a_pause())()  # noqa: PLW0108 - the wrapper is the point
+            assert [row async for row in decorate(async_rows)()] == [True]
+
+    decorate = locks.hold("decorated")
+    assert decorate(is_held)() and decorate(is_held).__name__ == "is_held" and list(decorate(rows)()) == [True]
+    asyncio.run(main())
+    await_free("decorated")
+
+
+@check
+def log_reconnections_and_losses():
+    messages = []
+    handler = logging.Handler()
+    handler.emit = lambda record: messages.append(f"{record.levelname} {record.getMessage()}")
+    logging.getLogger("lockgate").addHandler(handler)
+    logging.getLogger("lockgate").setLevel(logging.INFO)
+    with raises(LockLostError), locks.hold("logged\n") as lock:
+        assert client.client_kill(locks.holders("logged\n")[0].client)
+        eventually(lambda: "INFO reconnected to Lockgate" in messages)
+        client.execute_command("LOCK.FORCE", "logged\n")
+        lock.lost.wait()
+    assert messages[0].startswith("WARNING the connection to Lockgate failed"), messages
+    eventually(lambda: any(message.startswith("WARNING the lock 'logged\\n' is lost") for message in messages))
+
+
+for function in checks:
+    print(function.__name__, flush=True)
+    function()

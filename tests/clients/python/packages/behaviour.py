@@ -22,15 +22,20 @@ class Behaviour:
         steps = [
             self.waiters_are_served_by_priority_with_rising_fences,
             self.shared_and_counted_locks_admit_several_holders,
+            self.several_keys_are_held_together_or_not_at_all,
             self.refusals_are_typed,
+            self.a_wait_outlasts_the_servers_limit_and_ends_with_a_freeze,
             self.nested_locks_share_an_owner_so_that_a_deadlock_is_found,
+            self.a_task_that_its_block_does_not_await_causes_no_deadlock,
             self.tasks_inside_a_lock_exclude_each_other,
             self.nesting_on_the_same_key_keeps_the_outer_lock,
             self.a_forced_lock_is_reported_and_writes_nothing,
             self.a_grant_that_arrives_late_starts_no_work,
             self.locks_waits_and_releases_survive_a_kill_of_the_node,
+            self.an_ephemeral_lock_is_lost_with_its_node,
             self.a_lock_outlasts_its_lease,
             self.a_loss_is_reported_before_a_capped_lease_ends_on_a_frozen_node,
+            self.a_capped_permit_is_lost_by_its_own_lease,
         ]
         if self.driver.library != "threads":
             steps.append(self.a_cancellation_leaves_nothing_behind)
@@ -57,6 +62,37 @@ class Behaviour:
         for block in readers + jobs:
             block.end()
 
+    def several_keys_are_held_together_or_not_at_all(self):
+        holder = self.driver.hold("all:b")
+        self.driver.start(["all:b", "all:a"], wait=0.05).expect_end("LockTimeoutError", "all:b")
+        self.node.await_free("all:a")
+        waiters = [self.driver.start(["all:b", "all:a", "all:b"], **LONG)]
+        self.node.await_waiters("all:b", 1)
+        waiters.append(self.driver.start(["all:a", "all:b"], **LONG))
+        self.node.await_waiters("all:a", 1)
+        holder.end()
+        expect_equal("the fence of the first key", waiters[0].await_grant().fence, self.node.call("LOCK.INFO", "all:b")["fence"])
+        waiters[0].end()
+        waiters[1].await_grant()
+        self.node.call("LOCK.FORCE", "all:b")
+        waiters[1].await_loss()
+        waiters[1].end("LockLostError")
+        self.node.await_free("all:a")
+
+    def a_wait_outlasts_the_servers_limit_and_ends_with_a_freeze(self):
+        holder = self.driver.hold("impatient")
+        self.node.call("LOCK.CONFIG", "SET", "max_wait", "50ms")
+        timeouts = self.node.call("LOCK.STATS")["timeouts"]
+        waiter = self.driver.start("impatient", **LONG)
+        eventually("the server has ended two waits", lambda: self.node.call("LOCK.STATS")["timeouts"] >= timeouts + 2)
+        self.node.call("LOCK.CONFIG", "SET", "max_wait", "10m")
+        holder.end()
+        waiter.await_grant().end()
+        self.node.call("LOCK.FREEZE", "frozen", "a reason")
+        for wait in (0, 0.05):
+            self.driver.start("frozen", wait=wait).expect_end("LockError", "FROZEN a reason")
+        self.node.call("LOCK.THAW", "frozen")
+
     def refusals_are_typed(self):
         self.driver.start("lockgate:own").expect_end("LockError", "lockgate:")
         self.driver.start("any", wait=-1).expect_end("ValueError" if self.driver.library in ("threads", "asyncio") else "RangeError")
@@ -77,6 +113,19 @@ class Behaviour:
         expect_equal("the owner of the nested lock", survivor.await_grant().owner, ann.owner)
         survivor.end()
         ann.end()
+
+    def a_task_that_its_block_does_not_await_causes_no_deadlock(self):
+        ann = self.driver.hold("first")
+        bob = self.driver.hold("second")
+        background = ann.spawn("second", **LONG)
+        self.node.await_waiters("second", 1)
+        nested = bob.nest("first", **LONG)
+        self.node.await_waiters("first", 1)
+        ann.end()
+        nested.await_grant().end()
+        bob.end()
+        expect_equal("the task has its block's owner", background.await_grant().owner == ann.owner, False)
+        background.end()
 
     def tasks_inside_a_lock_exclude_each_other(self):
         outer = self.driver.hold("outer")
@@ -149,12 +198,22 @@ class Behaviour:
         holder.end()
         waiter.await_grant().end()
 
+    def an_ephemeral_lock_is_lost_with_its_node(self):
+        holder = self.driver.hold("ephemeral", ephemeral=True, **LONG)
+        waiter = self.driver.start("ephemeral", ephemeral=True, **LONG)
+        self.node.await_waiters("ephemeral", 1)
+        self.node.kill()
+        holder.await_loss()
+        self.node.start()
+        holder.end("LockLostError")
+        waiter.await_grant().end()
+
     def a_lock_outlasts_its_lease(self):
         # A long stall of the machine can cost the lock. A package that does not renew it fails every attempt.
         for attempt in range(5):
-            holder = self.driver.hold(f"capped:renewed:{attempt}", **LONG)
+            holders = [self.driver.hold(f"capped:renewed:{attempt}:{flag}", ephemeral=flag, **LONG) for flag in (False, True)]
             time.sleep(CAPPED_LEASE_S)
-            if holder.leave()["error"] is None:
+            if [holder.leave()["error"] for holder in holders] == [None, None]:
                 return
         raise Failure("the lock was lost although its node ran")
 
@@ -170,6 +229,16 @@ class Behaviour:
             if lost_at < expires_at:
                 return
         raise Failure(f"the loss was reported {lost_at - expires_at:.3f} s after the end of the lease")
+
+    def a_capped_permit_is_lost_by_its_own_lease(self):
+        self.node.call("LOCK.ACQUIRE", "permits", "rival", "TTL", 600_000, "LIMIT", 2)
+        self.node.call("LOCK.CONFIG", "SET", "default_ttl", "1s", "max_ttl", f"{CAPPED_LEASE_S}s")
+        holder = self.driver.hold("permits", limit=2, **LONG)
+        self.node.kill()
+        holder.await_loss()
+        self.node.start()
+        holder.end("LockLostError")
+        self.node.call("LOCK.RELEASE", "permits", "rival")
 
     def a_cancellation_leaves_nothing_behind(self):
         for number in range(20):

@@ -8,6 +8,7 @@ turns until `stop`, and report `worked`, `cancelled` and `failed`. Options are i
 import collections
 import itertools
 import json
+import os
 import subprocess
 import tempfile
 import threading
@@ -25,27 +26,33 @@ PYTHON_LIBRARIES = ("threads", "asyncio")
 
 
 class Driver:
-    def __init__(self, cleanup, projects, library, port, **settings):
+    def __init__(self, cleanup, projects, library, port, redis_py=None, **settings):
+        """`redis_py` is the major version of an older redis-py."""
         self.library = library
         self.events = collections.defaultdict(list)
         self._ids = itertools.count(1)
         settings = json.dumps({"library": library, "mode": "plain", "host": HOST, "port": port, **settings})
         if library in PYTHON_LIBRARIES:
-            command = [projects / "python/bin/python", "-I", CLIENTS / "python/package_driver.py", settings]
+            command = [projects / "python/bin/python", "-B", CLIENTS / "python/package_driver.py", settings]
         else:
             command = ["node", CLIENTS / "node/package-driver.mjs", projects / "node", settings]
         self._errors = cleanup.enter_context(tempfile.TemporaryFile("w+"))  # noqa: SIM115 - `cleanup` closes it
         self._child = subprocess.Popen(
-            ["setpriv", "--pdeathsig", "KILL", *command], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors, text=True
+            ["setpriv", "--pdeathsig", "KILL", *command],
+            env={**os.environ, "PYTHONPATH": str(projects / f"redis-py-{redis_py}") if redis_py else ""},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=self._errors,
+            text=True,
         )
-        cleanup.callback(self._kill)
+        cleanup.callback(self.kill)
         threading.Thread(target=self._read_events, daemon=True).start()
 
     def _read_events(self):
         for event in map(json.loads, self._child.stdout):
             self.events[event["id"], event["event"]].append(event)
 
-    def _kill(self):
+    def kill(self):
         self._child.kill()
         self._child.wait()
         print(self._read_errors(), end="")

@@ -1,0 +1,96 @@
+"""Runs programs that use the installed packages."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from application.expect import expect_equal
+from harm.ports import HOST, free_port
+from harm.processes import Process
+from harm.report import Failure
+from harm.wait import TIMEOUT_S
+
+from .driver import CLIENTS
+
+PROGRAM_TIMEOUT_S = 300
+REQUESTS = 100
+
+
+def _run(*command, is_quiet=True, **options):
+    result = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_S, check=False, **options)
+    if result.returncode or (is_quiet and result.stderr):
+        raise Failure(f"{command} has ended with {result.returncode}:\n{result.stdout}{result.stderr}")
+
+
+def _make_folder(cleanup):
+    return Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="lockgate-test-")))
+
+
+def install_wheel(cleanup, python, projects):
+    """Returns the interpreter of a project with the package, and the newest redis-py for that Python."""
+    folder = _make_folder(cleanup)
+    _run(python.resolve(), "-m", "venv", folder)
+    _run(folder / "bin/pip", "install", "--quiet", *projects.glob("lockgate-*.whl"), is_quiet=False)
+    return folder / "bin/python"
+
+
+def check_python(python, node):
+    _run(python, "-I", CLIENTS / "python/package_programs.py", str(node.port))
+
+
+class Gunicorn(Process):
+    def __init__(self, cleanup, projects, node, flags):
+        [package_folder] = projects.glob("python/lib/*/site-packages")
+        self._command = ["env", f"NODE_PORT={node.port}", f"HOME={_make_folder(cleanup)}", sys.executable, "-B", "-m", "gunicorn", *flags]
+        self._command += ["--worker-class=gevent", "--workers=2", f"--pythonpath={package_folder},{CLIENTS / 'python'}"]
+        super().__init__(cleanup)
+        # A master that is killed leaves its workers behind.
+        cleanup.callback(self.terminate)
+
+    def _choose_ports(self):
+        self.port = free_port()
+
+    def _prepare_command(self):
+        return [*self._command, f"--bind={HOST}:{self.port}", "package_site:application"]
+
+    def _is_ready(self):
+        return "Listening at" in self.log()
+
+    def get(self, _number):
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{HOST}:{self.port}/", timeout=TIMEOUT_S) as response:
+            return int(response.read())
+
+
+def check_gunicorn(cleanup, projects, node):
+    # Django can be preloaded only if gevent has patched the master.
+    config = _make_folder(cleanup) / "patch.py"
+    config.write_text("from gevent import monkey\nmonkey.patch_all()\n")
+    for flags in ([], ["--preload", f"--config={config}"]):
+        node.client.delete("site:count")
+        site = Gunicorn(cleanup, projects, node, flags)
+        try:
+            with ThreadPoolExecutor(10) as pool:
+                expect_equal(f"the counts with {flags}", sorted(pool.map(site.get, range(REQUESTS))), list(range(1, REQUESTS + 1)))
+        except Exception:
+            print(site.log())
+            raise
+
+
+def check_node(cleanup, projects, node):
+    folder = _make_folder(cleanup)
+    shutil.copytree(CLIENTS / "node/package-programs", folder, dirs_exist_ok=True)
+    (folder / "node_modules").symlink_to(projects / "node/node_modules")
+    options = {"cwd": folder, "env": {**os.environ, "NODE_PORT": str(node.port)}}
+    _run(CLIENTS / "node/node_modules/.bin/jest", "--no-cache", "--runInBand", f"--testTimeout={TIMEOUT_S * 1000}", is_quiet=False, **options)
+
+    tools = CLIENTS.parents[1] / "clients/typescript/node_modules"
+    sources = [shutil.copy(folder / "scoped.txt", folder / f"scoped.{kind}") for kind in ("cts", "mts")]
+    flags = ["--strict", "--module", "node16", "--target", "es2022", "--skipLibCheck", "--typeRoots", tools / "@types", "--types", "node"]
+    _run(tools / ".bin/tsc", *flags, *sources, **options)
+    for program in ("scoped.cjs", "scoped.mjs", "dropped.cjs"):
+        _run("node", "--expose-gc", program, **options)
