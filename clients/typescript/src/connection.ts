@@ -20,6 +20,11 @@ export interface Listener {
   onDisconnect(): void;
 }
 
+export interface Upstream {
+  /** Whether it is neither a cluster nor a quorum. The first connection finds out. */
+  isOneServer?: boolean;
+}
+
 /** Replies come in order, so a command for a master that hangs delays all later ones. After this long, others use another connection. */
 export const STALL_MS = 300;
 const POLL_WAIT_MS = 1000;
@@ -59,10 +64,10 @@ export class Connection {
   #silentSeconds = 0;
   #idleSeconds = 0;
 
-  constructor(createTransport: (onEnd: (error: unknown) => void) => Promise<Transport>, onClose: () => void) {
+  constructor(createTransport: (onEnd: (error: unknown) => void) => Promise<Transport>, onClose: () => void, upstream: Upstream) {
     this.#onClose = onClose;
     const close = (error: unknown) => this.close(error);
-    this.settled = this.#untilClosed(this.#open(createTransport(close))).then(() => void this.#poll().catch(close), close);
+    this.settled = this.#untilClosed(this.#open(createTransport(close), upstream)).then(() => void this.#poll().catch(close), close);
   }
 
   attach(listener: Listener): void {
@@ -124,7 +129,7 @@ export class Connection {
     });
   }
 
-  async #open(created: Promise<Transport>): Promise<void> {
+  async #open(created: Promise<Transport>, upstream: Upstream): Promise<void> {
     const transport = await created;
     if (this.failure) return;
     this.#transport = transport;
@@ -135,6 +140,9 @@ export class Connection {
       if (this.failure as LockError | undefined) transport.destroy();
     }
     await this.#checkServer();
+    if (upstream.isOneServer !== undefined) return;
+    const health = await this.#send(["LOCK.HEALTH"]).catch(() => []);
+    if (!this.failure) upstream.isOneServer = (toMap(health).upstreams as unknown[] | undefined)?.length === 1;
   }
 
   async #checkServer(): Promise<void> {

@@ -169,7 +169,7 @@ export class Hold implements Listener {
     this.#outcome = undefined;
     this.#lostOutcome = undefined;
     try {
-      const { reply, holders } = await this.#callAndReadLease(connection, "LOCK.ACQUIRE", [...request.options, ...wait]);
+      const { reply, lease } = await this.#callAndReadLease(connection, "LOCK.ACQUIRE", [...request.options, ...wait]);
       if (reply === null) return false;
       if (reply === 0) {
         const outcome = await this.#awaitOutcome(connection);
@@ -184,7 +184,7 @@ export class Hold implements Listener {
         return (await this.#renew(connection)) || (await this.#ask(connection));
       }
       this.fence = reply;
-      this.#startLease(sentAt, await holders);
+      this.#startLease(sentAt, await lease);
       return true;
     } catch (error) {
       if (error instanceof UnavailableError) this.#hasUnansweredRequest = true;
@@ -239,15 +239,15 @@ export class Hold implements Listener {
   async #renew(connection: Connection): Promise<boolean> {
     const { ttlMs, isEphemeral } = this.#settings.request;
     const sentAt = performance.now();
-    const lease = [String(ttlMs), "FENCE", String(this.fence)];
+    const options = [String(ttlMs), "FENCE", String(this.fence)];
     const mayAbandon = this.#is("held") && !isEphemeral && !this.#isIsolated;
     const renewal = isEphemeral
-      ? this.#callAndReadLease(connection, "LOCK.EXTEND", lease)
-      : this.#callAndReadLease(connection, "LOCK.ACQUIRE", ["TTL", ...lease, "KEEPALIVE"]);
-    const renewed = renewal.then(({ reply, holders }) => (reply ? holders : null));
-    const holders = await (mayAbandon ? this.#untilStalled(connection, renewed) : renewed);
-    if (holders) this.#startLease(sentAt, holders);
-    return holders !== null;
+      ? this.#callAndReadLease(connection, "LOCK.EXTEND", options)
+      : this.#callAndReadLease(connection, "LOCK.ACQUIRE", ["TTL", ...options, "KEEPALIVE"]);
+    const renewed = renewal.then(({ reply, lease }) => (reply ? lease : null));
+    const leftMs = await (mayAbandon ? this.#untilStalled(connection, renewed) : renewed);
+    if (leftMs !== null) this.#startLease(sentAt, leftMs);
+    return leftMs !== null;
   }
 
   /** Abandons a call whose reply is overdue. That is for calls which do no harm if they run late. */
@@ -265,17 +265,26 @@ export class Hold implements Listener {
     return Promise.race([call, stalled]).finally(() => clearTimeout(timer));
   }
 
-  /** Also asks for the lease in the same round trip, because the server may have capped it. `PTTL` would give that of the longest holder. */
+  /**
+   * Also reads the lease in the same round trip, because the server may have capped it. `PTTL` is faster, but gives that of the longest holder,
+   * waits for a master that hangs, and may not be permitted.
+   */
   async #callAndReadLease(connection: Connection, name: string, options: string[]) {
+    const { request, session } = this.#settings;
+    const readHolders = async () => {
+      const [hold] = (await connection.call("LOCK.HOLDERS", this.key.stored, "OWNER", this.owner.name)) as unknown[];
+      return hold ? Number(toMap(hold).ttl) : 0;
+    };
     const reply = this.#call(connection, name, options) as Promise<number | null>;
-    const holders = connection.call("LOCK.HOLDERS", this.key.stored, "OWNER", this.owner.name) as Promise<unknown[]>;
-    holders.catch(() => undefined);
-    return { reply: await reply, holders };
+    const canUsePttl = request.isExclusive && session.upstream.isOneServer;
+    const lease = canUsePttl ? connection.call("PTTL", this.key.stored).then(Number, readHolders) : readHolders();
+    lease.catch(() => undefined);
+    return { reply: await reply, lease };
   }
 
-  #startLease(sentAt: number, [hold]: unknown[]): void {
+  #startLease(sentAt: number, leftMs: number): void {
     this.#leaseStart = sentAt;
-    this.#leaseMs = Math.min(hold ? Number(toMap(hold).ttl) : 0, this.#settings.request.ttlMs);
+    this.#leaseMs = Math.min(Math.max(leftMs, 0), this.#settings.request.ttlMs);
   }
 
   /** Retries for one lease, after which the lock has expired unless a node renews it. */

@@ -1,5 +1,5 @@
 import type { Adapter } from "./clients.js";
-import { Connection } from "./connection.js";
+import { Connection, type Upstream } from "./connection.js";
 
 /** The pause between attempts to connect, or to repeat a command that could not be served. */
 export const RETRY_MS = 100;
@@ -7,6 +7,7 @@ const CONNECTIONS_MAX = 32;
 
 /** The connections of one client's holds. All share one, which opens on demand. There are more only while replies are overdue. */
 export class Session {
+  readonly upstream: Upstream = {};
   readonly #adapter: Adapter;
   readonly #connections = new Set<Connection>();
   readonly #reserved = new WeakSet<Connection>();
@@ -62,6 +63,7 @@ export class Session {
         this.#connections.delete(connection);
         this.#lastFailed = connection.listeners.size > 0 ? connection : undefined;
       },
+      this.upstream,
     );
     this.#connections.add(connection);
     return connection;

@@ -44,6 +44,9 @@ class Listener(Protocol):
 
 
 class Observer(Protocol):
+    has_one_upstream: bool | None
+    """Whether the nodes have one upstream server, and so neither a cluster nor a quorum. The first connection finds out."""
+
     def on_ready(self) -> None: ...
 
     def on_close(self, connection: Connection) -> None: ...
@@ -150,13 +153,23 @@ class Connection:
 
     def _on_first_poll(self, reply: Any) -> None:
         if not isinstance(reply, ErrorReply):
-            self.is_ready = True
-            self._observer.on_ready()
-            self._wake_listeners()
+            if self._observer.has_one_upstream is None:
+                self.send([(b"LOCK.HEALTH",)], self._on_health)
+            else:
+                self._become_ready()
         elif reply.lower().startswith("err unknown"):
             self.send([(b"LOCK.HELP",)], self._on_help)
         else:
             self.close(ConnectionError(reply) if reply.startswith("ERR max number of clients") else from_reply(reply))
+
+    def _on_health(self, reply: Any) -> None:
+        self._observer.has_one_upstream = not isinstance(reply, ErrorReply) and len(to_map(reply)[b"upstreams"]) == 1
+        self._become_ready()
+
+    def _become_ready(self) -> None:
+        self.is_ready = True
+        self._observer.on_ready()
+        self._wake_listeners()
 
     def _on_help(self, reply: Any) -> None:
         if isinstance(reply, ErrorReply):

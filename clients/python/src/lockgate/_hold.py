@@ -175,12 +175,12 @@ class Hold:
         self._outcome = self._lost_outcome = None
         try:
             acquire = (b"LOCK.ACQUIRE", *self.name, *self._request.options, *wait)
-            reply, holders = yield from self._call(connection, acquire, self._read_lease())
+            reply, lease = yield from self._call(connection, acquire, self._read_lease())
             if reply is None:
                 return False
             if reply:
                 self.fence = reply
-                self._start_lease(sent_at, holders)
+                yield from self._start_lease(connection, sent_at, lease)
                 return True
             outcome = yield from self._await_outcome(connection)
             if outcome.event == b"timeout":
@@ -250,20 +250,24 @@ class Hold:
         if self._request.is_ephemeral:
             renewal = (b"LOCK.EXTEND", *self.name, ttl_ms, b"FENCE", fence)
         may_abandon = self._is("held") and not self._request.is_ephemeral and not self._is_isolated
-        reply, holders = yield from self._call(connection, renewal, self._read_lease(), may_abandon=may_abandon)
+        reply, lease = yield from self._call(connection, renewal, self._read_lease(), may_abandon=may_abandon)
         if reply:
-            self._start_lease(sent_at, holders)
+            yield from self._start_lease(connection, sent_at, lease)
         return bool(reply)
 
     def _read_lease(self) -> Command:
-        """The server may have capped the lease. `PTTL` would give that of the longest holder."""
+        """The server may have capped the lease. `PTTL` is faster, but gives that of the longest holder, and waits for a master that hangs."""
+        if self._request.is_exclusive and self._session.has_one_upstream:
+            return (b"PTTL", self.key.stored)
         return (b"LOCK.HOLDERS", self.key.stored, b"OWNER", self.owner.name)
 
-    def _start_lease(self, sent_at: float, holders: Any) -> None:
-        if isinstance(holders, ErrorReply):
-            raise from_reply(holders)
-        left_s = to_map(holders[0])[b"ttl"] / 1000 if holders else 0
-        self._lease = Lease(sent_at, min(left_s, self._request.ttl_s))
+    def _start_lease(self, connection: Connection, sent_at: float, lease: Any) -> Steps[None]:
+        """`lease` is the reply to `_read_lease`. The user may lack the permission for `PTTL`."""
+        if isinstance(lease, ErrorReply):
+            (lease,) = yield from self._call(connection, (b"LOCK.HOLDERS", self.key.stored, b"OWNER", self.owner.name))
+        if isinstance(lease, list):
+            lease = to_map(lease[0])[b"ttl"] if lease else 0
+        self._lease = Lease(sent_at, min(max(lease, 0) / 1000, self._request.ttl_s))
 
     def _release(self) -> Steps[None]:
         """Retries for one lease, after which the lock has expired unless a node renews it."""

@@ -26,6 +26,7 @@ class Session:
 
     def __init__(self, driver: Driver, client: Any, key: tuple[int, bool]) -> None:
         self.driver = driver
+        self.has_one_upstream: bool | None = None
         self._client = client
         self._key = key
         # Starting from the process ID spreads processes over the nodes.

@@ -7,7 +7,6 @@ they are used, because gevent may patch them after this module is imported.
 from __future__ import annotations
 
 import atexit
-import contextlib
 import functools
 import heapq
 import itertools
@@ -28,6 +27,7 @@ from ._driver import Callback, Driver, logger
 from ._errors import UnavailableError
 
 _READ_BYTES = 65_536
+_WAKEUP_BYTES = 256
 # A thread gets an exception from another thread, such as a job's time limit, only between two waits.
 _WAIT_SLICE_S = 0.25
 _WOULD_BLOCK = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -121,6 +121,7 @@ class ThreadDriver(Driver):
         self.selector = selectors.DefaultSelector()
         self.unflushed: set[_Transport] = set()
         self._posted: deque[Callback] = deque()
+        self._finished: list[threading.Lock] = []
         self._timers: list[tuple[float, int, _Timer]] = []
         self._timer_numbers = itertools.count()
         self._thread_id: int | None = None
@@ -145,8 +146,10 @@ class ThreadDriver(Driver):
         if not self.is_inherited:
             self._posted.append(callback)
             # If the socket is full, the thread wakes anyway.
-            with contextlib.suppress(BlockingIOError):
+            try:
                 self._wakeup_writer.send(b"\0")
+            except BlockingIOError:
+                pass
 
     def run(self, operation: Callable[[Callback], object], timeout_s: float | None = None) -> None:
         """Posts `operation`, and waits until it has called its argument.
@@ -155,7 +158,7 @@ class ThreadDriver(Driver):
         """
         is_done = threading.Lock()
         is_done.acquire()
-        self.post(functools.partial(operation, is_done.release))
+        self.post(functools.partial(operation, functools.partial(self._finished.append, is_done)))
         if self.is_inherited or sys.is_finalizing() or threading.get_ident() == self._thread_id:
             return
         while not is_done.acquire(timeout=timeout_s or _WAIT_SLICE_S) and timeout_s is None:
@@ -192,17 +195,21 @@ class ThreadDriver(Driver):
         while timers and (timers[0][2].callback is None or timers[0][0] <= time.monotonic()):
             if callback := heapq.heappop(timers)[2].callback:
                 callback()
-        if self._posted:
-            self._run_posted()
         while self.unflushed:
             self.unflushed.pop().flush()
-        for key, _ in self.selector.select(max(timers[0][0] - time.monotonic(), 0) if timers else None):
+        timeout_s = max(timers[0][0] - time.monotonic(), 0) if timers else None
+        # This comes last, because a thread that wakes earlier has to sleep again until this one gives up the interpreter.
+        while self._finished:
+            self._finished.pop().release()
+        for key, _ in self.selector.select(timeout_s):
             if not self.is_inherited:
                 key.data()
 
     def _run_posted(self) -> None:
-        with contextlib.suppress(BlockingIOError):
-            self._wakeup_reader.recv(_READ_BYTES)
+        try:
+            self._wakeup_reader.recv(_WAKEUP_BYTES)
+        except BlockingIOError:
+            pass
         while self._posted:
             self._posted.popleft()()
 

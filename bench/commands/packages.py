@@ -1,0 +1,44 @@
+"""Measures a free lock and its release with the Python package, beside redis-py's Lock through the same node.
+
+With --docs the table goes to docs/contributing/benchmarks/README.md.
+"""
+
+import argparse
+import json
+import subprocess
+from pathlib import Path
+from statistics import median
+
+from data_figures.report import header
+from lock_figures.report import table
+from side_by_side import machine, servers
+from side_by_side.report import write_between_marks
+
+ROOT = Path(__file__).resolve().parents[2]
+BEGIN = "<!-- packages: begin (written by bench/run packages; text outside these two marks is kept) -->"
+END = "<!-- packages: end -->"
+
+
+def _to_row(name: str, rounds: list[list[float]]) -> tuple[str, ...]:
+    times = (f"{median(times_us):.0f}" for times_us in zip(*rounds, strict=True))
+    return (name, *times, f"{median(ours / theirs for theirs, ours in rounds):.2f}")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="bench/run packages", description=__doc__.split("\n")[0])
+    parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
+    parser.add_argument("--docs", action="store_true", help="write the table into the docs")
+    options = parser.parse_args()
+    if not options.lockgate.is_file():
+        parser.error(f"{options.lockgate} is missing; run `make build`")
+    subprocess.run([ROOT / "scripts/setup-tests.sh"], check=True)
+    with servers.Field(options.lockgate.resolve()) as field:
+        program = [ROOT / "target/packages/python/bin/python", "-I", ROOT / "bench/package_figures/time_locks.py"]
+        rounds = json.loads(subprocess.check_output([*program, str(field.start(servers.LOCKGATE).port)]))
+    rows = [_to_row(name, times) for name, times in rounds.items()]
+    figures = table("A free lock and its release, µs", ("", "redis-py's `Lock`", "the package", "ratio"), rows)
+    text = f"{header(machine.describe(ROOT))}\n\n{figures}"
+    print(text)
+    if options.docs:
+        write_between_marks(ROOT / "docs/contributing/benchmarks/README.md", text, BEGIN, END)
+    return 0
