@@ -33,7 +33,7 @@ def main() -> int:
         parser.error(f"{options.lockgate} is missing; run `make build`")
     subprocess.run([ROOT / "scripts/setup-tests.sh"], check=True)
     with servers.Field(options.lockgate.resolve()) as field:
-        program = [ROOT / "target/packages/python/bin/python", "-I", ROOT / "bench/package_figures/time_locks.py"]
+        program: list[Path | str] = [ROOT / "target/packages/python/bin/python", "-I", ROOT / "bench/package_figures/time_locks.py"]
         rounds = json.loads(subprocess.check_output([*program, str(field.start(servers.LOCKGATE).port)]))
     rows = [_to_row(name, times) for name, times in rounds.items()]
     figures = table("A free lock and its release, µs", ("", "redis-py's `Lock`", "the package", "ratio"), rows)

@@ -81,7 +81,11 @@ mod other_pythons {
     use lockgate_testkit::tools;
 
     fn check(name: &str) {
-        super::check(&["other_python", "--python", tools::target_dir().join("test-servers").join(name).to_str().unwrap()]);
+        super::check(&[
+            "other_python",
+            "--python",
+            tools::target_dir().join("test-servers").join(name).to_str().unwrap(),
+        ]);
     }
 
     #[test]

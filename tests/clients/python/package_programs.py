@@ -16,7 +16,14 @@ import warnings
 
 import redis
 import redis.asyncio
-from lockgate import AsyncLocks, DeadlockError, LockError, LockLostError, Locks, LockTimeoutError
+from lockgate import (
+    AsyncLocks,
+    DeadlockError,
+    LockError,
+    LockLostError,
+    Locks,
+    LockTimeoutError,
+)
 
 PORT = int(sys.argv[1])
 TIMEOUT_S = 60
@@ -282,7 +289,7 @@ def decorate_every_kind_of_function():
         for decorate in (locks.hold("decorated"), AsyncLocks(redis.asyncio.Redis(port=PORT)).hold("decorated")):
             # The second call would block the first if it waited on the event loop's thread.
             assert await asyncio.gather(*[decorate(is_held_after_a_pause)() for _ in range(2)]) == [True, True]
-            assert await decorate(lambda: is_held_after_a_pause())()  # noqa: PLW0108 - the wrapper is the point
+            assert await decorate(lambda: is_held_after_a_pause())()
             assert [row async for row in decorate(async_rows)()] == [True]
 
     decorate = locks.hold("decorated")
