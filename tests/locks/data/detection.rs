@@ -248,3 +248,22 @@ fn a_token_that_is_used_again_right_after_its_first_release_through_a_peer_is_li
     }
     eventually("all are listed", || (listed_keys(&fixture.nodes[1]) == keys).then_some(()));
 }
+
+#[test]
+fn a_lock_that_was_never_released_is_detected_by_its_waiter_and_a_repeated_filter_is_not() {
+    let fixture = two_nodes(DETECT);
+    let [holder, waiter] = [0, 1].map(|node| &fixture.nodes[node]);
+    for key in ["report", "seen"] {
+        assert_eq!(holder.wire().run(&set_nx(key, "ann")), ok());
+    }
+    let mut client = waiter.wire();
+    eventually("the holder is listed, and the waiter is counted", || {
+        assert_eq!(
+            [client.run(&set_nx("seen", "ann")), client.run(&set_nx("report", "bob"))],
+            [Reply::Nil, Reply::Nil]
+        );
+        let is_counted = client.run("LOCK.STATS").field("queue_depth") == Reply::Int(1);
+        (is_counted && listed_keys(holder) == ["report"]).then_some(())
+    });
+    assert_eq!(families(holder), ["report"]);
+}

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::family::Family;
 use super::stored_family::StoredFamily;
+use super::token_form::is_identifier;
 use crate::domain::{FastMap, LockKey, MonotonicTime};
 use crate::fair::{RETRY_WINDOW_MS, RefusalReply, ScriptDigest};
 use crate::hash::stable_hash;
@@ -18,6 +19,9 @@ const KEY_BYTES: usize = 192;
 const ATTEMPT_BYTES: usize = 128;
 /// A command that has to wait for a link is looked at again, which is no retry.
 const RETRY_INTERVAL_MIN_MS: u64 = 1;
+/// A client that has sent one `SET NX` this often in a row, and for this long, waits for a lock unless the key has its value.
+const WAITER_RETRIES_MIN: u32 = 10;
+const WAITER_WAIT_MIN_MS: u64 = 2000;
 
 /// The calls that have tried to store one token in a key. `C` is what the caller keeps about their client.
 #[derive(Debug, Clone)]
@@ -30,6 +34,9 @@ pub struct Attempt<C> {
     /// The call before the last.
     pub previous_at: MonotonicTime,
     pub last_at: MonotonicTime,
+    /// The calls after `first_at`, and how many there were when its key was last read for it.
+    pub retries: u32,
+    pub checked_retries: u32,
     /// When the lease that the last call asked for ends.
     pub until: MonotonicTime,
     /// How its script has refused it, if that was seen.
@@ -44,6 +51,14 @@ impl<C> Attempt<C> {
     /// Whether its client may still be waiting, if it was refused.
     pub fn is_recent(&self, now: MonotonicTime) -> bool {
         now < self.last_at.plus_ms(RETRY_WINDOW_MS)
+    }
+
+    fn is_suspected_waiter(&self) -> bool {
+        self.retries >= WAITER_RETRIES_MIN
+            && self.retries / 2 >= self.checked_retries
+            && self.first_at.plus_ms(WAITER_WAIT_MIN_MS) <= self.last_at
+            && self.script.is_none()
+            && is_identifier(&self.token)
     }
 
     fn size_bytes(&self) -> usize {
@@ -102,7 +117,11 @@ impl<C> Candidates<C> {
             let first_at = if known.is_recent(now) { known.first_at } else { now };
             let is_retry = known.last_at.plus_ms(RETRY_INTERVAL_MIN_MS) <= now;
             let previous_at = if is_retry { known.last_at } else { known.previous_at }.max(first_at);
-            *known = Attempt { first_at, previous_at, refusal: known.refusal, ..attempt };
+            let (retries, checked_retries) = match known.is_recent(now) {
+                true => (known.retries.saturating_add(is_retry.into()), known.checked_retries),
+                false => (0, 0),
+            };
+            *known = Attempt { first_at, previous_at, retries, checked_retries, refusal: known.refusal, ..attempt };
             return 0;
         }
         // The first attempt is the likeliest holder.
@@ -137,6 +156,18 @@ impl<C> Candidates<C> {
             forgotten += 1;
         }
         forgotten
+    }
+
+    /// Returns the keys and tokens of the attempts that look like waiters. Each comes again when its retries have doubled.
+    pub fn take_suspected_waiters(&mut self) -> Vec<(LockKey, Arc<[u8]>)> {
+        let mut suspects = Vec::new();
+        for Candidate { key, attempts, .. } in self.by_key.values_mut() {
+            for attempt in attempts.iter_mut().filter(|attempt| attempt.is_suspected_waiter()) {
+                attempt.checked_retries = attempt.retries;
+                suspects.push((key.clone(), attempt.token.clone()));
+            }
+        }
+        suspects
     }
 
     pub fn get(&self, key_hash: u64) -> Option<&Candidate<C>> {

@@ -98,6 +98,8 @@ fn record(candidates: &mut Candidates<()>, name: &str, token: &[u8], ms: u64) ->
         first_at: at(ms),
         previous_at: at(ms),
         last_at: at(ms),
+        retries: 0,
+        checked_retries: 0,
         refusal: None,
         until: at(ms + 60_000),
     };
@@ -118,6 +120,23 @@ fn a_flood_of_data_stays_within_the_limit_and_does_not_displace_a_lock() {
     assert!(candidates.get(stable_key_hash(0, b"session:4999")).is_some());
     candidates.expire(at(100_000));
     assert_eq!(candidates.size_bytes(), 0);
+}
+
+#[test]
+fn only_a_long_series_of_retries_with_an_id_is_checked_and_ever_more_rarely() {
+    const ID: &[u8] = b"6a34cc5203ff11f29bf302fc00000001";
+    let count_checks = |token: &[u8], calls: u64, interval_ms: u64| {
+        let mut candidates = Candidates::new(20_000);
+        let call = |number| {
+            record(&mut candidates, "report", token, number * interval_ms);
+            candidates.take_suspected_waiters().len()
+        };
+        (0..calls).map(call).sum::<usize>()
+    };
+    assert_eq!([21, 40, 41, 1000].map(|calls| count_checks(ID, calls, 100)), [1, 1, 2, 6]);
+    assert_eq!(count_checks(ID, 1000, 1), 0, "a burst");
+    assert_eq!(count_checks(ID, 1000, 6000), 0, "calls with pauses");
+    assert_eq!(count_checks(br#"{"a cached": "document"}"#, 1000, 100), 0);
 }
 
 #[test]

@@ -70,6 +70,8 @@ impl LearningCall<'_> {
             first_at: self.sent_at,
             previous_at: self.sent_at,
             last_at: self.sent_at,
+            retries: 0,
+            checked_retries: 0,
             until,
             refusal: None,
         }
@@ -272,7 +274,7 @@ impl Learner {
     }
 
     /// Records that `key` is a lock with `token`, and takes over the holders and waiters of its family on all nodes.
-    fn detect_family(&self, key: &LockKey, token: &[u8]) {
+    pub(super) fn detect_family(&self, key: &LockKey, token: &[u8]) {
         let table = &self.detection_table;
         if table.scope_of(key).is_declared() {
             return self.adoption.adopt_family(&StoredFamily::parse(key.db, &to_family_glob(&key.name), None, 0));

@@ -1,12 +1,14 @@
-//! Runs [`lockgate_core::detect`] for all workers. `table` has the state, and `learn` changes it by what a forwarded call has done. Once a
-//! family is detected, `adoption` takes over its holders and waiters, and `sync` stores it.
+//! Runs [`lockgate_core::detect`] for all workers. `table` has the state, and `learn` changes it by what a forwarded call has done, as does
+//! `waiters`. Once a family is detected, `adoption` takes over its holders and waiters, and `sync` stores it.
 
 mod adoption;
 mod learn;
 mod sync;
 mod table;
+mod waiters;
 
 pub use adoption::Adoption;
 pub use learn::{Learner, LearningCall};
 pub use sync::DetectionSync;
 pub use table::{DetectionTable, TakeAttempt};
+pub use waiters::detect_by_waiters;

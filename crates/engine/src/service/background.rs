@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::LockService;
 use crate::call::release;
 use crate::deadlock::DeadlockSearch;
-use crate::detection::DetectionSync;
+use crate::detection::{DetectionSync, detect_by_waiters};
 use crate::expiry::ExpiryWatcher;
 use crate::freeze::{FreezeFollower, answer_freeze_rpc};
 use crate::health::run_health_alerts;
@@ -27,6 +27,7 @@ use crate::{fair, reclaim};
 enum Task {
     Detection,
     Adoption,
+    DetectionByWaiters,
     LeaseCounts,
     DepartedNodes,
     SetLocks,
@@ -42,9 +43,10 @@ enum Task {
 }
 
 /// The tasks other than the watch link, with the names that they have in the log.
-const TASKS: [(Task, &str); 14] = [
+const TASKS: [(Task, &str); 15] = [
     (Task::Detection, "detection"),
     (Task::Adoption, "adoption"),
+    (Task::DetectionByWaiters, "detection by waiters"),
     (Task::LeaseCounts, "lease counts"),
     (Task::DepartedNodes, "departed nodes"),
     (Task::SetLocks, "set locks"),
@@ -96,6 +98,9 @@ impl LockService {
                 .await
             }
             Task::Adoption => self.libraries.adoption.adopt_holders(router).await,
+            Task::DetectionByWaiters => {
+                detect_by_waiters(&self.state.detection_table, &self.libraries.learner, router).await
+            }
             Task::LeaseCounts => reclaim::write_lease_counts(&self.node.reclaimer, router).await,
             Task::DepartedNodes => reclaim::DepartedNodes::new(&self.node.reclaimer, router).run().await,
             Task::SetLocks => reclaim::adopt_set_locks(&self.node.reclaimer, router).await,

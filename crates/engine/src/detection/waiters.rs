@@ -1,0 +1,27 @@
+//! Detects a lock by its waiter. A lock that is stuck is never released, and its waiters would otherwise show nowhere.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use lockgate_store::probe::ProbeRequest;
+use lockgate_upstream::router::Router;
+
+use super::learn::Learner;
+use super::table::DetectionTable;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Reads the keys on which a client keeps repeating one `SET NX`, until dropped. A filter for duplicates does that too, but then the key has
+/// that very value.
+pub async fn detect_by_waiters(table: &DetectionTable, learner: &Learner, router: &Rc<Router>) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let suspects: Vec<_> = table.shards().flat_map(|mut shard| shard.take_suspected_waiters()).collect();
+        for (key, token) in suspects {
+            let probe = ProbeRequest::new(&key.name, [&*token], 0).run(&router.service_caller(key.db)).await;
+            if probe.is_ok_and(|probe| probe.left_ms.is_some() && !probe.is_collection() && !probe.has_token(0)) {
+                learner.detect_family(&key, &token);
+            }
+        }
+    }
+}
