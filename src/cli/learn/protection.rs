@@ -16,6 +16,8 @@ pub(super) enum Protection {
     TurnedOff,
     /// Its names are nothing but IDs, so a rule for them would match all data too.
     NoRuleFits,
+    /// The locks are fields of a hash, which has no expiry and usually has data too.
+    NoKeyOfItsOwn,
 }
 
 impl Protection {
@@ -24,6 +26,7 @@ impl Protection {
         let is_known = is_lock_by_name(rules, &group.example_key) || (rule.is_some() && group.is_detectable);
         let reclaim = rule.map(RuleConfig::reclaims);
         match rule {
+            _ if group.has_field_locks => Protection::NoKeyOfItsOwn,
             Some(rule) if rule.barge || rule.mode != Mode::On || reclaim == Some(RuleReclaim::None) => {
                 Protection::TurnedOff
             }
@@ -46,6 +49,7 @@ impl Protection {
             Protection::NeedsReclaimAll => "not protected: no expiry",
             Protection::TurnedOff => "not protected: its rule turns that off",
             Protection::NoRuleFits => "not protected, and no rule can tell it from data: give its keys a prefix",
+            Protection::NoKeyOfItsOwn => "not protected, and no rule can protect a single field: give each lock a key",
         }
     }
 }

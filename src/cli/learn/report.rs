@@ -71,7 +71,7 @@ fn table_cells(group: &LockKeyGroup, rules: &[RuleConfig], seconds: f64) -> Vec<
 fn needs_fair_rule(group: &LockKeyGroup, rules: &[RuleConfig]) -> bool {
     let protection = Protection::of(group, rules);
     match find_rule(rules, &group.example_key) {
-        _ if protection == Protection::NoRuleFits => false,
+        _ if matches!(protection, Protection::NoRuleFits | Protection::NoKeyOfItsOwn) => false,
         _ if protection.needs_rule() => true,
         // Without a rule, only `LOCK.*` commands reach Lockgate's scripts, and those always queue.
         None => !group.is_queued_by_lockgate,

@@ -1,5 +1,6 @@
 //! Detects locks in hashes and sorted sets. A script tests the key, stores a token from its arguments and sets an expiry, and a later call
-//! that carries the token removes it. Job queues set no expiry, and rate limiters never remove a token by name.
+//! that carries the token removes it. Job queues set no expiry, and rate limiters never remove a token by name. A field that
+//! `HSETNX` creates and `HDEL` removes is a lock too.
 
 use std::collections::HashMap;
 
@@ -27,6 +28,7 @@ struct CollectionStats {
     holders: HashMap<Vec<u8>, u64>,
     /// The key has the layout of a known library, so it is a lock even if no release is seen.
     has_known_layout: bool,
+    has_field_locks: bool,
 }
 
 /// What the running script has done to one key.
@@ -60,6 +62,10 @@ impl CollectionLocks {
                 tokens.iter().for_each(|token| self.record_removal(key, token, line.timestamp_us));
             }
             _ if line.is_from_script => self.record_script_command(line, args),
+            [b"HSETNX", key, field, _] if field.len() <= MAX_TOKEN_BYTES => {
+                self.record_grant(key.to_vec(), KeyType::Hash, field.to_vec(), false, line.timestamp_us);
+                self.stats_by_key.get_mut(*key).into_iter().for_each(|key| key.has_field_locks = true);
+            }
             [b"EVAL" | b"EVALSHA" | b"FCALL", _, key_count, rest @ ..] => {
                 let key_count = str::from_utf8(key_count).ok().and_then(|count| count.parse().ok()).unwrap_or(0);
                 let arguments = rest.iter().skip(key_count).filter(|argument| argument.len() <= MAX_TOKEN_BYTES);
@@ -163,7 +169,8 @@ impl CollectionLocks {
             let is_detectable = keys.iter().any(|(_, key)| key.has_known_layout)
                 || group.failed_attempts > 0
                 || !KeyScope::Undetected.needs_exclusion(&group.example_key);
-            LockKeyGroup { key_type: keys[0].1.key_type, is_detectable, ..group }
+            let has_field_locks = keys.iter().all(|(_, key)| key.has_field_locks);
+            LockKeyGroup { key_type: keys[0].1.key_type, is_detectable, has_field_locks, ..group }
         };
         groups.map(summarize).collect()
     }

@@ -25,6 +25,8 @@ pub struct LockKeyGroup {
     pub is_detectable: bool,
     /// Some were taken without an expiry.
     pub lacks_expiry: bool,
+    /// Each lock is a field of the key, and not a key of its own.
+    pub has_field_locks: bool,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]

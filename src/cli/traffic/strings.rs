@@ -116,6 +116,8 @@ impl StringLocks {
             self.record_acquire_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
         } else if has_option(b"XX") || has_option(b"IFEQ") || self.try_record_renewal(line, name, value, lease_us) {
             // A renewal: only the lease changes.
+        } else if lease_us.is_some() && self.try_record_count(line, name, value) {
+            // A permit of a counter was taken or returned.
         } else if self.take_script_key_check(name) {
             self.record_acquire_attempt(line, name, value, lease_us.unwrap_or(u64::MAX));
         } else {
@@ -145,6 +147,23 @@ impl StringLocks {
         };
         held.until_us = line.timestamp_us.saturating_add(lease_us.unwrap_or(u64::MAX));
         key.was_extended |= key.was_value_compared && is_identifier(value);
+        true
+    }
+
+    /// Recognizes a semaphore: a number that `SET NX` has created, and that a transaction counts up or down by one after it has read it. A
+    /// rate limiter never counts down.
+    fn try_record_count(&mut self, line: &MonitorLine, name: &[u8], value: &[u8]) -> bool {
+        let parse = |text: &[u8]| str::from_utf8(text).ok()?.parse::<u32>().ok();
+        let is_compared = |key: &&mut KeyStats| key.was_value_compared && !line.is_from_script;
+        let Some(key) = self.stats_by_key.get_mut(name).filter(is_compared) else { return false };
+        let counts = parse(&key.holder_value).zip(parse(value)).filter(|(old, new)| old.abs_diff(*new) == 1);
+        let Some((old, new)) = counts else { return false };
+        if new < old {
+            key.usage.releases += 1;
+            key.compare_and_deletes += 1;
+        }
+        key.was_value_compared = false;
+        key.holder_value = value.to_vec();
         true
     }
 

@@ -39,6 +39,10 @@ fn lock_library_traffic_is_detected() {
         // Spring's lock registry: GET instead of NX.
         "a: EVALSHA f 1 orders:17 x1\n lua: GET orders:17\n lua: SET orders:17 x1 PX 5000\n b: EVALSHA f 1 orders:17 x2\n \
          lua: GET orders:17\n a: EVALSHA g 1 orders:17 x1\n lua: GET orders:17\n lua: UNLINK orders:17",
+        // Dramatiq's mutex, which is a counter.
+        "a: SET orders:17 1 NX PX 5000\n a: WATCH orders:17\n a: GET orders:17\n a: SET orders:17 0 PX 5000",
+        // A field as a lock.
+        "a: HSETNX orders:17 job 1\n a: HDEL orders:17 job",
         // A job that one of several hosts runs. Its key is never deleted and only expires.
         "a: SET orders:17 web-a NX EX 60\n b: SET orders:17 web-b NX EX 60",
     ] {
@@ -58,6 +62,8 @@ fn caches_and_markers_are_not_locks() {
         "a: SET page:1 html NX EX 60\n a: GET page:1\n b: GET page:1\n a: DEL page:1",
         "a: SET seen:8f3a 1 NX EX 86400\n a: SET seen:8f3b 1 NX EX 86400",
         "a: SETNX counter:1 0\n a: INCR counter:1\n a: DEL counter:1",
+        "a: SET rate:1 1 NX PX 5000\n a: WATCH rate:1\n a: GET rate:1\n a: SET rate:1 2 PX 5000",
+        "a: HSETNX user:1 created 5",
         "a: GET k\n a: DEL k",
         // One-time passwords, and "done" markers of which some are deleted.
         "a: SET otp:1 123456 NX EX 60\n a: GET otp:1\n a: DEL otp:1\n a: SET otp:2 654321 NX EX 60\n a: GET otp:2\n a: DEL otp:2",

@@ -53,6 +53,7 @@ def learn_rules(binary, rng):
         learn.send_signal(signal.SIGINT)
         report = learn.communicate(timeout=TIMEOUT_S)[0]
     print(report)
+    assert any("huey" in line and "no rule can" in line for line in report.splitlines())
     return report[report.index("[[lock_keys]]") :]
 
 
