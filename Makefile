@@ -118,6 +118,7 @@ bench: bench-tools ## Measure side by side with direct Redis, other proxies and 
 	@bench/run scale --docs
 	@bench/run reclaim --docs
 	@bench/run fair --docs
+	@bench/run backoff --docs
 	@bench/run packages --docs
 	@bench/run data --docs
 	@bench/run topologies --docs
