@@ -2,7 +2,7 @@
 -- a new lease, and keeps its fence unless a failover came between. A refusal writes nothing but the registration of a caller that waits.
 -- KEYS: lock, fence counter, queue
 -- ARGV: fence floor, context (lib/lock.lua), head of the new value (lib/value.lua), lease in ms, tail of the new value,
---   standing (lib/caller.lua), this node's best waiters (0 to 2; lib/queue.lua)
+--   position (lib/caller.lua), this node's best waiters (0 to 2; lib/queue.lua)
 -- Returns: the fence if the lock was free and nobody waited, or one of
 --   'granted', fence, registered
 --   'handed', fence, call, registered, time     a waiter has it now (lib/hand_over.lua)
@@ -35,4 +35,4 @@ if existing == 0 and not first then
 end
 
 local lock = require('lib.lock').open(key, counter, queue, floor, context)
-return require('lib.acquire').run(lock, {head = head, lease_ms = lease_ms, tail = tail, standing = ARGV[6]}, first, ARGV[8])
+return require('lib.acquire').run(lock, {head = head, lease_ms = lease_ms, tail = tail, position = ARGV[6]}, first, ARGV[8])

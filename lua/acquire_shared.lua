@@ -6,7 +6,7 @@ local Grant = require('lib.grant')
 local Group = require('lib.group')
 
 local key, counter, queue = KEYS[1], KEYS[2], KEYS[3]
-local floor, context, head, lease_ms, tail, standing, first, second = unpack(ARGV, 1, 8)
+local floor, context, head, lease_ms, tail, position, first, second = unpack(ARGV, 1, 8)
 local ahead_us, clock_estimate, frozen, node = context:match('^(%d+)\31(%d*)\31([01])\31([^\31]*)')
 local group = Group.open(key, KEYS[4], KEYS[5], node, clock_estimate)
 if group.err then return group end
@@ -35,6 +35,6 @@ if is_allowed and not own and not first and redis.call('EXISTS', queue) == 0 the
 end
 
 local lock = require('lib.lock').open(key, counter, queue, floor, context)
-local request = {head = head, lease_ms = lease_ms, tail = tail, standing = standing, wanted = wanted, own = own, is_allowed = is_allowed}
+local request = {head = head, lease_ms = lease_ms, tail = tail, position = position, wanted = wanted, own = own, is_allowed = is_allowed}
 if not wanted and not group.marker then return require('lib.acquire').run(lock, request, first, second) end
 return require('lib.join').run(lock, group, request, first, second)

@@ -1,7 +1,7 @@
 -- Runs several calls in order, with the effects and replies of acquire.lua, set_nx.lua and release.lua. The uncontended calls share one
 -- look at the queues, one at the clock, one write of the fence counter and one DEL. The others run the code of a single call.
 -- KEYS: the lock of each call, the queue of each call, fence counter
--- ARGV: fence floor, context (lib/lock.lua), one letter for each call, one line for each call with its standing (lib/caller.lua; up to the
+-- ARGV: fence floor, context (lib/lock.lua), one letter for each call, one line for each call with its position (lib/caller.lua; up to the
 --   owner's length if the call waits; empty for R, or if the last one applies), and then for each call
 --   A, an acquire: head, lease in ms, tail     S, a SET NX: value, lease     R, a release: owner, terms
 --   F is like A, for an acquire that is skipped unless the call before it has got a lock that was free

@@ -34,16 +34,16 @@ local function repeat_hold(lock, request, value)
   return Lock.write(lock, repeated, 'PX', request.lease_ms) or {'repeat', value, repeated}
 end
 
--- `request` has head, lease_ms, tail and standing. `first` and `second` are this node's offered waiters.
+-- `request` has head, lease_ms, tail and position. `first` and `second` are this node's offered waiters.
 local function run(lock, request, first, second)
   local value = redis.pcall('GET', lock.key)
   if type(value) == 'table' then return value end
   if not value then
-    local caller = Caller.parse(lock, request.standing)
+    local caller = Caller.parse(lock, request.position)
     return Caller.ask_free(lock, caller, nil, first, second, function() return take(lock, request) end)
   end
   local has_same_owner = value:sub(1, #request.head) == request.head
-  return has_same_owner and repeat_hold(lock, request, value) or Caller.refuse(lock, Caller.parse(lock, request.standing), value)
+  return has_same_owner and repeat_hold(lock, request, value) or Caller.refuse(lock, Caller.parse(lock, request.position), value)
 end
 
 return {run = run}

@@ -2,10 +2,10 @@
 local Clock = require('lib.clock')
 local Queue = require('lib.queue')
 
--- `standing` has these fields, separated by 0x1F: the arrival in Unix µs ('' for now), 1 if a rule declares the key a lock, the first
+-- `position` has these fields, separated by 0x1F: the arrival in Unix µs ('' for now), 1 if a rule declares the key a lock, the first
 -- digit of the rank, the head start in µs, and the last digits of the rank. If the caller waits, a waiter's fields from claim_ms on follow.
-local function parse(lock, standing)
-  local arrival_us, rule_key, tier, head_start_us, rank_end, waiting = standing:match('^(%d*)\31([01])\31(%d)\31(%d+)\31(%d+)(.*)$')
+local function parse(lock, position)
+  local arrival_us, rule_key, tier, head_start_us, rank_end, waiting = position:match('^(%d*)\31([01])\31(%d)\31(%d+)\31(%d+)(.*)$')
   local now_us, time = Clock.read(lock.clock_estimate)
   local ranked_us = math.max((arrival_us == '' and now_us or arrival_us) - head_start_us, 0)
   -- `%020.0f` is slower, and a single `%d` overflows on a 32-bit server.

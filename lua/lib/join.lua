@@ -71,7 +71,7 @@ local function run(lock, group, request, first, second)
   local own = request.own or (not group.marker and exclusive_hold(group, request.wanted))
   local settled = conflict(group.marker, own, request.wanted) or (own and repeat_hold(lock, group, own, request.wanted))
   if settled then return settled end
-  local caller = Caller.parse(lock, request.standing)
+  local caller = Caller.parse(lock, request.position)
   if group.marker then return ask_group(lock, group, request, caller, first, second) end
   if group.stored then return Caller.refuse(lock, caller, group.stored) end
   return Caller.ask_free(lock, caller, request.wanted, first, second, function(queue, best) return take(lock, group, request, queue, best) end)

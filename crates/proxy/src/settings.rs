@@ -131,7 +131,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
             .map_or_else(SigningKey::default, |secret| SigningKey::from_secret(secret.as_bytes())),
         key_layout: match &config.upstream {
             Upstream::Cluster(_) => KeyLayout::BySlot,
-            _ => KeyLayout::Plain,
+            _ => KeyLayout::PerDatabase,
         },
         node_id: config.nodes.id.clone().unwrap_or_else(random_node_id),
         ..LockSettings::default()

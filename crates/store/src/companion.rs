@@ -64,7 +64,7 @@ pub fn test_lock_name(id: &str, slot: Option<Slot>) -> Vec<u8> {
 pub enum KeyLayout {
     /// Outside a cluster: one fence counter serves all locks of a database.
     #[default]
-    Plain,
+    PerDatabase,
     /// In a cluster: a hash tag puts the counter and the queue in their lock's slot, even if the lock's name contains braces.
     BySlot,
     /// Behind one endpoint that is sharded. Like `BySlot`, but a queue reuses its lock's own hash tag, because some services take another
@@ -84,7 +84,7 @@ impl KeyLayout {
     /// This layout, or the one that a sharded endpoint needs instead.
     #[inline]
     pub(crate) fn adapted_to(self, capabilities: &Capabilities) -> KeyLayout {
-        if capabilities.lacks(Capability::CrossSlotScripts) && self == KeyLayout::Plain {
+        if capabilities.lacks(Capability::CrossSlotScripts) && self == KeyLayout::PerDatabase {
             KeyLayout::Sharded
         } else {
             self
@@ -103,12 +103,12 @@ impl KeyLayout {
     /// The slot that has the counter of `key`; `None` if one counter serves the database.
     #[inline]
     pub(crate) fn counter_slot(self, key: &LockKey) -> Option<Slot> {
-        (self != KeyLayout::Plain).then(|| Slot::for_key(key.lock_name()))
+        (self != KeyLayout::PerDatabase).then(|| Slot::for_key(key.lock_name()))
     }
 
     #[inline]
     pub(crate) fn counter_key_of_slot(self, slot: Option<Slot>) -> Cow<'static, [u8]> {
-        match slot.filter(|_| self != KeyLayout::Plain) {
+        match slot.filter(|_| self != KeyLayout::PerDatabase) {
             None => Cow::Borrowed(FENCE_COUNTER_KEY),
             Some(slot) => Cow::Owned([FENCE_COUNTER_KEY, b":{", slot.hash_tag().as_bytes(), b"}"].concat()),
         }
@@ -136,7 +136,7 @@ impl KeyLayout {
     #[inline]
     fn key_beside(self, prefix: &[u8], key: &LockKey) -> Vec<u8> {
         match self {
-            KeyLayout::Plain => [prefix, &*key.name].concat(),
+            KeyLayout::PerDatabase => [prefix, &*key.name].concat(),
             KeyLayout::Sharded if has_hash_tag(&key.name) => [prefix, OWN_TAG_MARK, &key.name].concat(),
             KeyLayout::BySlot | KeyLayout::Sharded => {
                 let tag = Slot::for_key(&key.name).hash_tag();
@@ -148,7 +148,7 @@ impl KeyLayout {
     pub fn lock_name_of_queue(self, queue_key: &[u8]) -> Option<&[u8]> {
         let rest = queue_key.strip_prefix(QUEUE_KEY_PREFIX)?;
         match self {
-            KeyLayout::Plain => Some(rest),
+            KeyLayout::PerDatabase => Some(rest),
             KeyLayout::Sharded if rest.starts_with(OWN_TAG_MARK) => rest.strip_prefix(OWN_TAG_MARK),
             KeyLayout::BySlot | KeyLayout::Sharded => {
                 let rest = rest.strip_prefix(b"{")?;
@@ -211,9 +211,9 @@ mod tests {
     #[test]
     fn without_slots_names_are_short_and_one_counter_serves_all() {
         let key = LockKey::new(0, b"{a}b");
-        assert_eq!(KeyLayout::Plain.queue_key(&key), b"lockgate:q:{a}b");
-        assert_eq!(KeyLayout::Plain.lock_name_of_queue(b"lockgate:q:{a}b"), Some(&b"{a}b"[..]));
-        assert_eq!(&*KeyLayout::Plain.fence_counter_key(&key), b"lockgate:fence");
+        assert_eq!(KeyLayout::PerDatabase.queue_key(&key), b"lockgate:q:{a}b");
+        assert_eq!(KeyLayout::PerDatabase.lock_name_of_queue(b"lockgate:q:{a}b"), Some(&b"{a}b"[..]));
+        assert_eq!(&*KeyLayout::PerDatabase.fence_counter_key(&key), b"lockgate:fence");
     }
 
     proptest! {

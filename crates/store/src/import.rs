@@ -6,7 +6,7 @@ use lockgate_core::mode::LockMode;
 #[derive(Debug, Clone, Copy)]
 pub enum ImportedLock<'a> {
     /// A `SET NX` lock and its remaining lease, which is `None` for no expiry.
-    Plain { value: &'a [u8], lease_ms: Option<u64> },
+    SetNx { value: &'a [u8], lease_ms: Option<u64> },
     /// A lock acquired with a `LOCK.*` command, which has an owner and a fence.
     Fenced {
         owner: &'a [u8],

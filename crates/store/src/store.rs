@@ -73,14 +73,14 @@ impl Store {
             fences: fences.clone(),
             leases,
             capabilities: capabilities.clone(),
-            configured_layout: KeyLayout::Plain,
+            configured_layout: KeyLayout::PerDatabase,
             change_hints,
             freezes,
             groups: quorum.groups.clone(),
             readonly_error_seen,
             keys_awaited_elsewhere: KeyMask::ALL.0.into(),
         };
-        let (configured_layout, queue_ttl_ms) = (KeyLayout::Plain, queue_ttl_ms.into());
+        let (configured_layout, queue_ttl_ms) = (KeyLayout::PerDatabase, queue_ttl_ms.into());
         let encoder = ScriptEncoder { node, fences, configured_layout, capabilities, queue_ttl_ms };
         let (quorum_commands, guard_review) = (QuorumCommands::new(quorum.clone()), GuardReview::new(quorum.clone()));
         Store { encoder, decoder, script_runner: Arc::new(script_runner), quorum, quorum_commands, guard_review }
@@ -205,7 +205,7 @@ impl Store {
 
     /// Groups the indices of `keys` by cluster slot, in order of first appearance. Outside a cluster there is one group.
     pub fn group_by_slot(&self, keys: &[LockKey]) -> Vec<Vec<usize>> {
-        if self.key_layout() == KeyLayout::Plain {
+        if self.key_layout() == KeyLayout::PerDatabase {
             return vec![(0..keys.len()).collect()];
         }
         let mut groups: Vec<(Slot, Vec<usize>)> = Vec::new();
@@ -297,7 +297,9 @@ impl Store {
         context: ScriptContext,
     ) -> Result<BatchReplies> {
         match calls {
-            [call] if !self.is_plain(call, caller) => Ok(vec![Box::pin(self.run_general(caller, call, context)).await]),
+            [call] if !self.is_batchable(call, caller) => {
+                Ok(vec![Box::pin(self.run_general(caller, call, context)).await])
+            }
             _ => dispatch!(self, caller, run_batch(calls, context)),
         }
     }
@@ -314,18 +316,18 @@ impl Store {
 
     /// Whether `call` is an exclusive acquire or an owner's release that involves no other waiter of this node, no freeze and no group.
     #[inline]
-    fn is_plain(&self, call: &BatchScriptCall<'_>, caller: &impl Caller) -> bool {
-        let is_plain_operation = match call.operation {
+    fn is_batchable(&self, call: &BatchScriptCall<'_>, caller: &impl Caller) -> bool {
+        let is_batchable_operation = match call.operation {
             BatchOperation::Acquire(attempt) => {
                 attempt.value_spec.mode().is_exclusive()
                     && (!attempt.rank_input.may_queue || Store::has_single_master(caller))
             }
             BatchOperation::Release(owner, _) => owner.is_some(),
         };
-        is_plain_operation && call.offered_waiters.is_empty() && self.may_share_script(call.key)
+        is_batchable_operation && call.offered_waiters.is_empty() && self.may_share_script(call.key)
     }
 
-    /// Runs a call that is not [plain](Self::is_plain).
+    /// Runs a call that is not [batchable](Self::is_batchable).
     async fn run_general(
         &self,
         caller: &impl Caller,
@@ -473,7 +475,7 @@ impl Store {
         key: &LockKey,
         is_rule_key: bool,
     ) -> Result<Option<HeldLock>> {
-        dispatch!(self, caller, read_holder(key, ReadMode::Plain, is_rule_key))
+        dispatch!(self, caller, read_holder(key, ReadMode::Unconfirmed, is_rule_key))
     }
 
     /// Like [`Store::read_holder`], but on a quorum it fails unless a majority confirms the hold. `read_holder` assumes that masters that

@@ -58,7 +58,7 @@ pub type BatchReplies = Vec<Result<ScriptReply>>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadMode {
     /// On a quorum, masters that do not reply are assumed to have the lock too.
-    Plain,
+    Unconfirmed,
     /// Fails unless a majority confirms the hold.
     Confirmed,
     /// Fails if the user may not modify the key's queue.

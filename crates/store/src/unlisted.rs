@@ -22,7 +22,7 @@ pub async fn has_issued_fences<C: Caller>(
     first_slots: &[Option<Slot>],
 ) -> Result<bool> {
     let exists = async |db: Db, key: &[u8]| Ok(call(&caller_in(db), &[b"EXISTS", key]).await? == Reply::Integer(1));
-    let found: Result<Vec<bool>> = if layout == KeyLayout::Plain {
+    let found: Result<Vec<bool>> = if layout == KeyLayout::PerDatabase {
         let Reply::Text(info) = call(&caller_in(default_db), &[b"INFO", b"keyspace"]).await? else {
             return Err(unexpected_reply());
         };

@@ -86,7 +86,7 @@ fn import_record(store: &Store, masters: &MasterConnections, record: &LockRecord
     }
     let owner = &record.owner;
     let import = match &record.kind {
-        LockKind::SetNx => ImportedLock::Plain { value: owner, lease_ms: record.ttl_ms },
+        LockKind::SetNx => ImportedLock::SetNx { value: owner, lease_ms: record.ttl_ms },
         LockKind::Fenced { fence, level, acquired_at_ms, meta, mode } => {
             OwnerId::new(owner).ok_or("has an owner with the byte 0x1F")?;
             let acquired_at_ms = acquired_at_ms.unwrap_or_else(now_ms);

@@ -227,8 +227,8 @@ impl GrantRecorder {
         value_spec: &'a ValueSpec,
         service_caller: &'a C,
     ) -> PendingGrant<'a, C> {
-        let is_plain = matches!(value_spec, ValueSpec::SetNx { .. });
-        let is_unreported = is_plain
+        let is_set_nx = matches!(value_spec, ValueSpec::SetNx { .. });
+        let is_unreported = is_set_nx
             || self.unreported_fences.register_call(
                 &key.for_mode(value_spec.mode(), value_spec.display_owner()),
                 grant.fence,

@@ -96,12 +96,12 @@ fn decode_wait_report<'a>(args: &mut impl Iterator<Item = &'a [u8]>) -> Option<W
     let node: Arc<str> = std::str::from_utf8(args.next()?).ok()?.into();
     let call = CallId(decode_next_number(args)?);
     let connection = decode_next_number(args)?;
-    let is_plain = decode_next_number(args)? == 1;
+    let is_set_nx = decode_next_number(args)? == 1;
     let display_name: Arc<[u8]> = args.next()?.into();
     let key = decode_lock_key(args)?;
     let priority = PriorityLevel::parse(args.next()?)?;
     let started_at_us = decode_next_number(args)?;
-    let owner = if is_plain { None } else { Some(OwnerId::new(&display_name)?) };
+    let owner = if is_set_nx { None } else { Some(OwnerId::new(&display_name)?) };
     let wait = LockWait { id: WaitId { node, call }, connection, owner, display_name, key, priority, started_at_us };
     Some(WaitReport { wait, holder: decode_holder(args)? })
 }
@@ -193,8 +193,8 @@ pub fn decode_lock_keys(args: &[Vec<u8>]) -> Vec<LockKey> {
 mod tests {
     use super::*;
 
-    fn wait_report(shown: &[u8], is_plain: bool, by: Option<HeldBy>) -> WaitReport {
-        let owner = if is_plain { None } else { OwnerId::new(shown) };
+    fn wait_report(shown: &[u8], is_set_nx: bool, by: Option<HeldBy>) -> WaitReport {
+        let owner = if is_set_nx { None } else { OwnerId::new(shown) };
         let wait = LockWait {
             id: WaitId { node: "n1".into(), call: CallId(9) },
             connection: 4,

@@ -195,7 +195,7 @@ impl Adoption {
         let TakeAttempt { token, client, last_at: granted_at, .. } = attempt;
         let lease_ms = until.micros_since(*granted_at) / 1000;
 
-        let owner = self.settings.lock_keys.owner_of_plain(key, token);
+        let owner = self.settings.lock_keys.owner_of_set_nx(key, token);
         let request = TrackedRequest {
             keys: slice::from_ref(key),
             owner: &owner,

@@ -158,7 +158,7 @@ impl Attempt<'_> {
                     contention.event = (!queue.is_free()).then_some(KeyEvent::SeenHeld);
                 }
                 Outcome::NotItsTurn => {
-                    queue.on_kept_from(&contender, now);
+                    queue.on_refused_for_order(&contender, now);
                     queue.on_sleep(id.token_hash, false, now);
                 }
                 Outcome::Unknown => queue.on_sleep(id.token_hash, follows_blocking_command, now),

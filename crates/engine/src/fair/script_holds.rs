@@ -89,7 +89,7 @@ pub(super) fn count_script_call(
     is_granted: bool,
     (at, waited_us): (MonotonicTime, Option<u64>),
 ) {
-    let owner = fair.settings.lock_keys.owner_of_plain(key, token);
+    let owner = fair.settings.lock_keys.owner_of_set_nx(key, token);
     let request = TrackedRequest {
         keys: slice::from_ref(key),
         owner: &owner,

@@ -121,7 +121,7 @@ impl Holds {
     pub fn shown_owner<'a>(&self, key: &LockKey, owner: &'a [u8], fence: Option<Fence>) -> Cow<'a, [u8]> {
         match fence.is_some_and(|fence| fence.0 > 0) || owner.is_empty() {
             true => owner.into(),
-            false => self.settings.lock_keys.owner_of_plain(key, owner),
+            false => self.settings.lock_keys.owner_of_set_nx(key, owner),
         }
     }
 
@@ -323,7 +323,7 @@ impl Holds {
     pub fn holder_of(&self, key: &LockKey, value: &[u8]) -> Option<HeldBy> {
         Some(match parse_holder(value)? {
             HeldBy::SetNx { .. } => {
-                HeldBy::from_named_value(value, &self.settings.lock_keys.owner_of_plain(key, value))
+                HeldBy::from_named_value(value, &self.settings.lock_keys.owner_of_set_nx(key, value))
             }
             holder => holder,
         })

@@ -2,10 +2,10 @@
 
 mod cleanup;
 mod configure;
+mod crashed_nodes;
 mod directory;
 mod inherited_positions;
 mod leadership;
-mod lost_keepers;
 mod membership;
 mod presence;
 mod roster;

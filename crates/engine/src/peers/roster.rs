@@ -13,8 +13,8 @@ use lockgate_core::domain::{FastMap, FastSet, MonotonicTime};
 use lockgate_core::locks::KeyMask;
 use tokio::sync::Notify;
 
+use super::crashed_nodes::CrashedNodes;
 use super::directory::{DirectoryEntry, DiscoveryState};
-use super::lost_keepers::LostKeepers;
 use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer};
 use super::signing::MessageEnvelope;
 
@@ -40,7 +40,7 @@ pub struct PeerRoster {
     /// The peers that were declared dead, and when. Oldest first, and at most `PEERS_MAX`.
     dead_peers: VecDeque<(Arc<str>, MonotonicTime)>,
     /// By their [`run_name`]s. The next recovery counts them as missed.
-    lost_lease_keepers: LostKeepers,
+    crashed_nodes: CrashedNodes,
     /// The nodes that have said goodbye, as [`run_name`]s. Older data can still list them.
     stopped_nodes: VecDeque<String>,
     clean_departures: FastSet<Arc<str>>,
@@ -182,7 +182,7 @@ impl PeerRoster {
         if let Some(peer) = self.peers.get(envelope.from).filter(|peer| peer.is_fresh_message(envelope)) {
             tracing::info!(node = %envelope.from, "a node has left");
             let name = run_name(envelope.from, envelope.run_id);
-            self.lost_lease_keepers.remove(&name);
+            self.crashed_nodes.remove(&name);
             if self.stopped_nodes.len() == PEERS_MAX {
                 self.stopped_nodes.pop_front();
             }
@@ -343,7 +343,7 @@ impl PeerRoster {
 
     /// Suspends failure detection until the subscription is restored.
     pub fn on_subscription_lost(&mut self, now: MonotonicTime) {
-        self.lost_lease_keepers.on_subscription_lost(self.subscribed_since.take(), now);
+        self.crashed_nodes.on_subscription_lost(self.subscribed_since.take(), now);
         self.last_own_message_at = None;
     }
 
@@ -401,14 +401,14 @@ impl PeerRoster {
     pub fn lease_keepers(&self) -> Vec<String> {
         let live = self.peers.iter().filter(|(_, peer)| peer.status.keeps_leases);
         let mut names: Vec<String> = live.map(|(id, peer)| run_name(id, peer.run_id)).collect();
-        names.extend(self.lost_lease_keepers.names().map(str::to_owned));
+        names.extend(self.crashed_nodes.names().map(str::to_owned));
         names.sort();
         names.dedup();
         names
     }
 
     pub fn has_lease_keepers(&self) -> bool {
-        !self.lost_lease_keepers.is_empty() || self.peers.values().any(|peer| peer.status.keeps_leases)
+        !self.crashed_nodes.is_empty() || self.peers.values().any(|peer| peer.status.keeps_leases)
     }
 
     /// Whether the node with this [`run_name`] has stopped in an orderly way.
@@ -426,7 +426,7 @@ impl PeerRoster {
         }
         match self.peers.get(id) {
             Some(peer) => run_id < peer.run_id,
-            None => self.lost_lease_keepers.silence_ms(name, self.subscribed_since, now) >= silence_ms,
+            None => self.crashed_nodes.silence_ms(name, self.subscribed_since, now) >= silence_ms,
         }
     }
 
@@ -436,12 +436,12 @@ impl PeerRoster {
 
     /// Forgets a lost node for which a recovery has waited in vain.
     pub fn forget_lease_keeper(&mut self, name: &str) {
-        self.lost_lease_keepers.remove(name);
+        self.crashed_nodes.remove(name);
     }
 
     fn remember_lease_keeper(&mut self, id: &str, now: MonotonicTime) {
         let Some(peer) = self.peers.get(id).filter(|peer| peer.status.keeps_leases) else { return };
-        self.lost_lease_keepers.insert(run_name(id, peer.run_id), now, PEERS_MAX);
+        self.crashed_nodes.insert(run_name(id, peer.run_id), now, PEERS_MAX);
     }
 
     /// Records how many connections received a message of this node. The first message of a subscription is its announcement.

@@ -92,7 +92,7 @@ impl LocalWaiters {
         let is_native = || self.wait_queues.read_queue(key, |queue| queue.has_owner_waiting(&waiter.owner));
         match rules.owner_pointer(key).is_none() || is_native() == Some(true) {
             true => waiter.owner.clone(),
-            false => rules.owner_of_plain(key, &waiter.owner).into(),
+            false => rules.owner_of_set_nx(key, &waiter.owner).into(),
         }
     }
 

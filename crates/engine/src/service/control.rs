@@ -88,7 +88,7 @@ impl LockService {
     /// Whether one script may run lock calls on different keys.
     #[inline]
     pub fn may_batch_keys(&self) -> bool {
-        self.state.store.key_layout() == KeyLayout::Plain && !self.capabilities().is_probing()
+        self.state.store.key_layout() == KeyLayout::PerDatabase && !self.capabilities().is_probing()
     }
 
     /// Where to report the locks that a client's command may change; `None` while the upstream reports changes itself.

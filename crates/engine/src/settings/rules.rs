@@ -397,12 +397,12 @@ impl ReloadableRules {
 
     /// The owner that is shown for a lock with `value`.
     pub(crate) fn owner_of<'a>(&self, key: &LockKey, value: &'a [u8]) -> Cow<'a, [u8]> {
-        LockValue::parse(value).map_or_else(|| self.owner_of_plain(key, value), |fields| fields.owner.into())
+        LockValue::parse(value).map_or_else(|| self.owner_of_set_nx(key, value), |fields| fields.owner.into())
     }
 
     /// Like [`Self::owner_of`], for a value that no `LOCK.*` command has written.
     #[inline]
-    pub(crate) fn owner_of_plain<'a>(&self, key: &LockKey, value: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(crate) fn owner_of_set_nx<'a>(&self, key: &LockKey, value: &'a [u8]) -> Cow<'a, [u8]> {
         self.owner_pointer(key).map_or(value.into(), |pointer| owner_at(&pointer, value).into())
     }
 

@@ -49,7 +49,7 @@ impl CapabilityProbes {
         let CapabilityProbes { settings, store, .. } = self;
         let has_one_master = settings.master_mode == MasterMode::One;
         let is_one_endpoint =
-            has_one_master && store.key_layout() == KeyLayout::Plain && !link.server().is_cluster_node;
+            has_one_master && store.key_layout() == KeyLayout::PerDatabase && !link.server().is_cluster_node;
         let has_resp3 = !store.capabilities().lacks(Capability::Resp3);
         if !has_resp3 {
             store.capabilities().mark_missing(Capability::Tracking, b"it needs RESP3");

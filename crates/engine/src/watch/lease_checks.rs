@@ -85,7 +85,7 @@ impl LeaseChecks {
         due.extend(self.groups.take_changed().map(|key| DueCheck { key, needs_lease: false }));
         self.keys_in_flight += due.len();
         due.sort_by_key(|check| check.key.db);
-        let may_group = self.may_use_mget && self.store.key_layout() == KeyLayout::Plain;
+        let may_group = self.may_use_mget && self.store.key_layout() == KeyLayout::PerDatabase;
         let group_len_max = if may_group { KEYS_PER_READ_MAX } else { 1 };
         let mut groups = Vec::<Vec<DueCheck>>::new();
         for check in due {

@@ -161,24 +161,25 @@ async fn forward_observed(
     command: SerialCommand<'_>,
     mut observation: Box<Observation>,
 ) -> SerialResult {
-    let send_plain = &mut |link: &Rc<Link>, sink: &_| link.send(command.bytes, sink, 1);
+    let send_unchanged = &mut |link: &Rc<Link>, sink: &_| link.send(command.bytes, sink, 1);
     if let Some(queued) = conn.dedicated_mut().and_then(DedicatedBackend::queued_writes) {
         queued.add(*observation, command.bytes.len());
-        return forward(conn, locks, command, send_plain).await;
+        return forward(conn, locks, command, send_unchanged).await;
     }
     conn.drain_replies().await?;
     let waiting_since = tokio::time::Instant::now();
     if !locks.wait_for_recovery(conn, &mut observation).await? {
         let send_admitted = &mut |link: &Rc<Link>, sink: &_| link.send_admitted(command.bytes, sink);
         let is_admitted_read = observation.is_read() && observation.is_admitted();
-        return forward(conn, locks, command, if is_admitted_read { send_admitted } else { send_plain }).await;
+        return forward(conn, locks, command, if is_admitted_read { send_admitted } else { send_unchanged }).await;
     }
     if observation.is_attempt_held_back_since(waiting_since) && conn.client.output.close_if_client_left() {
         return Err(SerialError::Disconnected);
     }
     let is_paused = conn.worker().shared.client_pause.are_writes_paused();
     if conn.dedicated().is_some() || is_paused || command.frame.has_non_crlf_ending || !observation.can_be_pipelined() {
-        return read_around(conn, &[*observation], async |conn| forward(conn, locks, command, send_plain).await).await;
+        return read_around(conn, &[*observation], async |conn| forward(conn, locks, command, send_unchanged).await)
+            .await;
     }
     let (callers, output) = (locks.callers(&conn.client, &conn.auth).clone(), conn.client.output.clone());
     let mut observation = Some(observation);

@@ -114,10 +114,10 @@ pub(super) const BUILTIN_COMMANDS: &[CommandGroup] = &[
     dedicated(DedicatedReason::Wait, NONE, NO_KEYS, 4, "waitaof").with_effect(ConnectionEffect::Wait),
     dedicated(DedicatedReason::Watch, NONE, ALL_KEYS, -2, "watch").with_effect(ConnectionEffect::Watch),
     pubsub_commands(ConnectionEffect::Subscribe(SubscriptionKind::Pattern), NO_KEYS, -2, "psubscribe"),
-    pubsub_commands(ConnectionEffect::Subscribe(SubscriptionKind::Plain), NO_KEYS, -2, "subscribe"),
+    pubsub_commands(ConnectionEffect::Subscribe(SubscriptionKind::Channel), NO_KEYS, -2, "subscribe"),
     pubsub_commands(ConnectionEffect::Subscribe(SubscriptionKind::Shard), ALL_KEYS, -2, "ssubscribe"),
     pubsub_commands(ConnectionEffect::Unsubscribe(SubscriptionKind::Pattern), NO_KEYS, -1, "punsubscribe"),
-    pubsub_commands(ConnectionEffect::Unsubscribe(SubscriptionKind::Plain), NO_KEYS, -1, "unsubscribe"),
+    pubsub_commands(ConnectionEffect::Unsubscribe(SubscriptionKind::Channel), NO_KEYS, -1, "unsubscribe"),
     pubsub_commands(ConnectionEffect::Unsubscribe(SubscriptionKind::Shard), ALL_KEYS, -1, "sunsubscribe"),
     // Commands whose handling depends on their arguments.
     handled_by_args(ArgDependent::Acl, NONE, NO_KEYS, -2, "acl"),

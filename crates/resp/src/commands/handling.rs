@@ -208,7 +208,7 @@ pub enum ConnectionEffect {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SubscriptionKind {
     /// `SUBSCRIBE`
-    Plain,
+    Channel,
     /// `PSUBSCRIBE`
     Pattern,
     /// `SSUBSCRIBE`

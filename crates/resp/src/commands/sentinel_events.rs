@@ -52,7 +52,7 @@ pub fn receives_events(kind: SubscriptionKind, name: &[u8]) -> bool {
 
 fn receives(kind: SubscriptionKind, name: &[u8], channel: &str) -> bool {
     match kind {
-        SubscriptionKind::Plain => name == channel.as_bytes(),
+        SubscriptionKind::Channel => name == channel.as_bytes(),
         SubscriptionKind::Pattern => glob::matches(name, channel.as_bytes()),
         SubscriptionKind::Shard => false,
     }

@@ -157,8 +157,8 @@ impl Fixture {
     }
 }
 
-fn new_attempt(owner: &[u8], waits: bool, is_plain: bool, lease_ms: u64) -> AcquireAttempt {
-    let value_spec = match is_plain {
+fn new_attempt(owner: &[u8], waits: bool, is_set_nx: bool, lease_ms: u64) -> AcquireAttempt {
+    let value_spec = match is_set_nx {
         true => ValueSpec::SetNx { value: Arc::from(owner), lease: SetNxExpiry::AfterMs(lease_ms) },
         false => ValueSpec::Lock {
             owner: OwnerId::new(owner).expect("a valid owner"),

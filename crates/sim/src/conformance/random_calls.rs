@@ -395,7 +395,7 @@ impl<'a> ConformanceRun<'a> {
             _ => None,
         };
         let import = match self.rng.u8(..4) {
-            0 => ImportedLock::Plain { value: owner.as_bytes(), lease_ms: self.rng.bool().then_some(lease_ms) },
+            0 => ImportedLock::SetNx { value: owner.as_bytes(), lease_ms: self.rng.bool().then_some(lease_ms) },
             _ => ImportedLock::Fenced {
                 owner: owner.as_bytes(),
                 fence: fence.map(Fence),

@@ -204,7 +204,9 @@ impl<'a> QuorumKey<'a> {
         if let HandOverTask::Verify(owners) = task {
             let mut holds = Vec::new();
             for owner in owners {
-                holds.extend(self.quorum.read_holder(&key.for_holder(owner.as_bytes()), ReadMode::Plain, true).await?);
+                holds.extend(
+                    self.quorum.read_holder(&key.for_holder(owner.as_bytes()), ReadMode::Unconfirmed, true).await?,
+                );
             }
             // The short lease makes the queue look again at once.
             let registered = self.key_guard.set_best_waiter(waiters.best());

@@ -32,7 +32,7 @@ impl QuorumCaller {
     }
 
     pub(super) fn group_args<'a>(&'a self, key: &'a LockKey) -> GroupArgs<'a> {
-        GroupArgs { layout: KeyLayout::Plain, node: &self.shared.node, clock_estimate_us: None, key }
+        GroupArgs { layout: KeyLayout::PerDatabase, node: &self.shared.node, clock_estimate_us: None, key }
     }
 
     pub(super) fn read_group_script(&self, key: &LockKey, selection: HoldSelection) -> (&'static Script, ScriptArgs) {
@@ -48,9 +48,9 @@ impl QuorumCaller {
         owner: &[u8],
         is_rule_key: bool,
     ) -> Result<Option<HeldLock>> {
-        match self.read_holder(key, ReadMode::Plain, is_rule_key).await? {
+        match self.read_holder(key, ReadMode::Unconfirmed, is_rule_key).await? {
             Some(held) if is_group_marker(&held.value) => {
-                Ok(self.read_holder(&key.for_holder(owner), ReadMode::Plain, true).await?.or(Some(held)))
+                Ok(self.read_holder(&key.for_holder(owner), ReadMode::Unconfirmed, true).await?.or(Some(held)))
             }
             held => Ok(held),
         }
@@ -62,7 +62,7 @@ impl QuorumCaller {
         if attempt.value_spec.is_set_nx() || !self.has_seen_group(key) {
             return Ok(false);
         }
-        let held = self.read_holder(&key.for_holder(owner), ReadMode::Plain, true).await?;
+        let held = self.read_holder(&key.for_holder(owner), ReadMode::Unconfirmed, true).await?;
         let own = held.filter(|held| LockValue::parse(&held.value).is_some_and(|fields| fields.owner == owner));
         match own {
             Some(own) if wanted.is_exclusive() && !mode_of(&own.value).is_exclusive() => {
@@ -75,7 +75,7 @@ impl QuorumCaller {
 
     /// Reads the lock, and all holds of its group that a majority may have.
     pub(super) async fn list_holds(&self, key: &LockKey) -> Result<LockHolds> {
-        let lock = self.read_holder(key, ReadMode::Plain, true).await?;
+        let lock = self.read_holder(key, ReadMode::Unconfirmed, true).await?;
         if !lock.as_ref().is_some_and(|lock| is_group_marker(&lock.value)) {
             return Ok(LockHolds { lock, ..LockHolds::default() });
         }

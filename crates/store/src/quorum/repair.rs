@@ -17,7 +17,7 @@ impl QuorumCaller {
     async fn copy_lock_to_minority(&self, key: &LockKey) {
         let Ok(mut guard) = self.shared.key_mutexes.lock(&key.lock()).await else { return };
         let is_decided = |votes: &Votes| votes.has_majority_holder() || votes.has_majority_in_state(HoldState::Free);
-        let (script, args) = self.read_script(key, ReadMode::Plain);
+        let (script, args) = self.read_script(key, ReadMode::Unconfirmed);
         let (votes, _pending) = self.run_script(script, args, is_decided).await;
         let Some((HeldLock { value, left_ms }, _)) =
             votes.most_common_hold().filter(|(held, _)| votes.has_majority_holder() && !is_group_marker(&held.value))

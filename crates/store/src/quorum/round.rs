@@ -126,7 +126,7 @@ impl QuorumCaller {
         self.masters.send_with_run_id(targets, async move |index, master, run| {
             let mut args = encoded.args_for_master(run_id_or_placeholder(&run), restart_guard_left_ms(guard_ms, &run));
             if let Some((key, options)) = &subject {
-                GroupArgs { layout: KeyLayout::Plain, node: &node, clock_estimate_us: None, key }
+                GroupArgs { layout: KeyLayout::PerDatabase, node: &node, clock_estimate_us: None, key }
                     .append_to(&mut args, options);
             }
             let reply = BALLOT.run_with_encoded_args(&master, &args).await?;

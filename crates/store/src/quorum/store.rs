@@ -177,7 +177,7 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
                         return Ok(None);
                     }
                 }
-                let held = self.read_holder(&key, ReadMode::Plain, true).await;
+                let held = self.read_holder(&key, ReadMode::Unconfirmed, true).await;
                 request.keep_if_held(key, held)
             });
             let strings = join_all(reads).await.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
@@ -216,7 +216,7 @@ impl QuorumCaller {
     pub(super) fn read_script(&self, key: &LockKey, mode: ReadMode) -> (&'static Script, ScriptArgs) {
         match key.holder() {
             Some(_) => self.read_group_script(key, HoldSelection::OfHolder),
-            None => read_holder_script(key, mode, KeyLayout::Plain),
+            None => read_holder_script(key, mode, KeyLayout::PerDatabase),
         }
     }
 }

@@ -60,7 +60,7 @@ impl ReclaimStore<'_> {
         keys: &'k [T],
         key_of: fn(&T) -> &LockKey,
     ) -> impl Iterator<Item = &'k [T]> {
-        let has_one_counter = self.runner.key_layout() == KeyLayout::Plain;
+        let has_one_counter = self.runner.key_layout() == KeyLayout::PerDatabase;
         let can_share_script = move |one: &T, next: &T| {
             let (one, next) = (key_of(one), key_of(next));
             has_one_counter && one.db == next.db && one.holder().is_none() && next.holder().is_none()

@@ -88,7 +88,7 @@ impl MasterConnection {
         counters: &[CounterId],
         mut encode: impl FnMut(&[u8]) -> Vec<u8>,
     ) -> Result<Vec<Option<Reply>>> {
-        let layout = if self.has_slots { KeyLayout::BySlot } else { KeyLayout::Plain };
+        let layout = if self.has_slots { KeyLayout::BySlot } else { KeyLayout::PerDatabase };
         let is_refusal = |error: &StoreError| error.is_permanent_refusal() || error.is_redirect();
         let mut replies = Vec::with_capacity(counters.len());
         for counters in counters.chunk_by(|one, next| one.db == next.db) {

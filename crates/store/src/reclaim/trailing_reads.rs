@@ -89,7 +89,7 @@ struct TrailingReads {
 pub(crate) fn read_behind(runner: &Arc<ScriptRunner>, link: &Rc<Link>, requests: Vec<ReadRequest>, on_read: OnRead) {
     let outcomes = RefCell::new(Vec::with_capacity(requests.len()));
     let outcomes = Rc::new(Outcomes { outcomes, key_count: requests.len(), on_read: Cell::new(Some(on_read)) });
-    let is_shared = runner.key_layout() == KeyLayout::Plain && link.cluster_router().is_none();
+    let is_shared = runner.key_layout() == KeyLayout::PerDatabase && link.cluster_router().is_none();
     let mut open = link.take_trailing::<TrailingReads>();
     for ReadRequest { key, form, epoch } in requests {
         let is_full = |reads: &mut Box<TrailingReads>| {
@@ -134,7 +134,7 @@ impl TrailingReads {
 
     fn encode_script(&self, support: NumberedReads) -> Vec<u8> {
         let is_untried = support == NumberedReads::Untried;
-        let asks_permission = is_untried && self.runner.key_layout() == KeyLayout::Plain;
+        let asks_permission = is_untried && self.runner.key_layout() == KeyLayout::PerDatabase;
         let options = ReadOptions { follows_write: true, asks_permission, ..ReadOptions::default() };
         let mut args = KeyReader { runner: &self.runner }.encode(&self.keys, options);
         self.runner.append_number_args(&mut args, &self.keys[0]);
@@ -233,8 +233,9 @@ impl DeferredRequest for TrailingReads {
             server.as_ref().map_or(NumberedReads::Denied, |server| server.script_support().numbered_reads.get());
         let server = server.filter(|_| support != NumberedReads::Denied);
         let are_strings = || self.callers.iter().all(|(form, _)| *form != ReadForm::Any);
-        let uses_commands =
-            support == NumberedReads::CommandsOrScript && self.runner.key_layout() == KeyLayout::Plain && are_strings();
+        let uses_commands = support == NumberedReads::CommandsOrScript
+            && self.runner.key_layout() == KeyLayout::PerDatabase
+            && are_strings();
         let (requests, count) = match &server {
             Some(_) if uses_commands => self.encode_commands(),
             Some(_) => (self.encode_script(support), 1),

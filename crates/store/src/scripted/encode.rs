@@ -68,7 +68,7 @@ impl ScriptEncoder {
         };
         let mut args = self.common_grant_args(input, group_owner, known.is_frozen);
         self.push_value_and_lease(&mut args, attempt, input.context);
-        args.push_with(|out| write_standing(out, attempt, input.is_rule_key));
+        args.push_with(|out| write_queue_position(out, attempt, input.is_rule_key));
         push_offered_waiters(&mut args, input.offered_waiters);
         if spec.is_set_nx() {
             args.move_policy = MovePolicy::FirstKeySuffices;
@@ -221,7 +221,7 @@ impl ScriptEncoder {
         let mut args = ScriptArgs::new(&[&key.name, &self.key_layout().fence_counter_key(key)], &[]);
         args.push_number(self.fences.fence_floor());
         match *lock {
-            ImportedLock::Plain { value, lease_ms } => args.push_optional(lease_ms).push_all(&[b"none", value, b""]),
+            ImportedLock::SetNx { value, lease_ms } => args.push_optional(lease_ms).push_all(&[b"none", value, b""]),
             ImportedLock::Fenced { owner, fence, level, mode, acquired_at_ms, meta, lease_ms } => {
                 let value =
                     NewValue { mode, meta, ..NewValue::new(owner, level, acquired_at_ms, &self.node, CallId(0)) };
@@ -312,7 +312,7 @@ pub(crate) fn renew_script_args(key: &LockKey, value: &[u8], lease_ms: u64) -> S
 pub(crate) fn read_holder_script(key: &LockKey, mode: ReadMode, layout: KeyLayout) -> (&'static Script, ScriptArgs) {
     match mode {
         ReadMode::ForUpdate => (&script::MAY_CHANGE, ScriptArgs::new(&[&key.name, &layout.queue_key(key)], &[])),
-        ReadMode::Plain | ReadMode::Confirmed => (&script::LOOK, ScriptArgs::new(&[&key.name], &[])),
+        ReadMode::Unconfirmed | ReadMode::Confirmed => (&script::LOOK, ScriptArgs::new(&[&key.name], &[])),
     }
 }
 
@@ -332,14 +332,14 @@ fn write_batch_lines(out: &mut Vec<u8>, calls: &[BatchScriptCall<'_>], known: &K
     for (at, call) in calls.iter().enumerate() {
         match call.operation {
             BatchOperation::Acquire(attempt) => {
-                let standing = newcomer_standing(attempt, call.is_rule_key);
-                if standing.is_none() || standing != previous {
+                let position = newcomer_position(attempt, call.is_rule_key);
+                if position.is_none() || position != previous {
                     write_rank(out, attempt, call.is_rule_key);
                 }
                 if let RankInput { may_queue: true, claim_ms, .. } = attempt.rank_input {
                     write_waiter_numbers(out, attempt.call, attempt.priority, (&attempt.value_spec, None), claim_ms);
                 }
-                previous = standing;
+                previous = position;
             }
             BatchOperation::Release(owner, fence) if known.get(at).is_some() => {
                 write_release_terms(out, (owner, fence), call.is_rule_key);
@@ -352,7 +352,7 @@ fn write_batch_lines(out: &mut Vec<u8>, calls: &[BatchScriptCall<'_>], known: &K
 }
 
 /// What decides the rank of a call that arrives now and does not wait, apart from its ID. That only breaks ties within a microsecond.
-fn newcomer_standing(attempt: &AcquireAttempt, is_rule_key: bool) -> Option<(PriorityLevel, u64, bool)> {
+fn newcomer_position(attempt: &AcquireAttempt, is_rule_key: bool) -> Option<(PriorityLevel, u64, bool)> {
     let RankInput { arrival_us: None, may_queue: false, promote_after_us, .. } = attempt.rank_input else {
         return None;
     };
@@ -360,7 +360,7 @@ fn newcomer_standing(attempt: &AcquireAttempt, is_rule_key: bool) -> Option<(Pri
 }
 
 /// Writes the fields from which `lua/lib/caller.lua` computes the caller's position in the wait queue.
-fn write_standing(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: bool) {
+fn write_queue_position(out: &mut Vec<u8>, attempt: &AcquireAttempt, is_rule_key: bool) {
     write_rank(out, attempt, is_rule_key);
     if let RankInput { may_queue: true, claim_ms, .. } = attempt.rank_input {
         write_waiter_fields(out, attempt.call, attempt.priority, (&attempt.value_spec, None), claim_ms);

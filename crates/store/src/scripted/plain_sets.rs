@@ -30,7 +30,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
         let first_key = &calls.first()?.key.name;
         // With several shards, the keys would need a counter each.
         if !calls.iter().all(|call| self.can_send_plainly(call))
-            || self.encoder.key_layout() != KeyLayout::Plain
+            || self.encoder.key_layout() != KeyLayout::PerDatabase
             || runner.capabilities.is_probing()
         {
             return None;

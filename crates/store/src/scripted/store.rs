@@ -268,7 +268,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
 
     /// The values of the holds that a forced release is about to end. The release reports any failure.
     async fn list_holds_if_any(&self, key: &LockKey) -> Vec<Arc<[u8]>> {
-        let lock = self.read_holder(key, ReadMode::Plain, true).await.ok().flatten();
+        let lock = self.read_holder(key, ReadMode::Unconfirmed, true).await.ok().flatten();
         if !lock.is_some_and(|lock| is_group_marker(&lock.value)) {
             return Vec::new();
         }

@@ -80,7 +80,7 @@ impl<C> PollerQueue<C> {
     }
 
     /// Records that Lockgate has refused `contender` for an earlier poller.
-    pub fn on_kept_from(&mut self, contender: &Contender, now: MonotonicTime) {
+    pub fn on_refused_for_order(&mut self, contender: &Contender, now: MonotonicTime) {
         if let Some(ahead) = self.first_due(Some(contender), now) {
             self.budget.on_kept(self.is_strict(&ahead));
             self.needs_wake_up |= self.is_free() && is_woken_instead(contender, &ahead);

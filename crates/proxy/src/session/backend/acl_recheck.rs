@@ -105,7 +105,7 @@ impl AclRecheckState {
 
     /// The subscribed channels, including shard channels.
     pub fn channels(&self) -> impl Iterator<Item = &[u8]> {
-        self.subscribed_names(SubscriptionKind::Plain).chain(self.subscribed_names(SubscriptionKind::Shard))
+        self.subscribed_names(SubscriptionKind::Channel).chain(self.subscribed_names(SubscriptionKind::Shard))
     }
 
     /// The subscribed patterns. If some subscriptions did not fit in the record, adds a pattern that fails the ACL check.
@@ -145,12 +145,12 @@ mod tests {
     #[test]
     fn channels_are_tracked_until_unsubscribed() {
         let mut recheck = AclRecheckState::default();
-        recheck.record_subscribe(SubscriptionKind::Plain, &[b"a", b"b"]);
+        recheck.record_subscribe(SubscriptionKind::Channel, &[b"a", b"b"]);
         recheck.record_subscribe(SubscriptionKind::Pattern, &[b"p*"]);
-        recheck.record_unsubscribe(SubscriptionKind::Plain, &[b"a"]);
+        recheck.record_unsubscribe(SubscriptionKind::Channel, &[b"a"]);
         assert_eq!((recheck.channels().count(), recheck.patterns().count()), (1, 1));
         recheck.record_subscribe(SubscriptionKind::Shard, &[b"b"]);
-        recheck.record_unsubscribe(SubscriptionKind::Plain, &[]);
+        recheck.record_unsubscribe(SubscriptionKind::Channel, &[]);
         assert_eq!(
             (recheck.channels().count(), recheck.patterns().count()),
             (1, 1),
@@ -158,7 +158,7 @@ mod tests {
         );
         recheck.record_unsubscribe(SubscriptionKind::Shard, &[]);
         assert_eq!((recheck.channels().count(), recheck.patterns().count()), (0, 1));
-        recheck.record_subscribe(SubscriptionKind::Plain, &[&vec![0; CHANNEL_NAMES_MAX_BYTES + 1]]);
+        recheck.record_subscribe(SubscriptionKind::Channel, &[&vec![0; CHANNEL_NAMES_MAX_BYTES + 1]]);
         assert_eq!(recheck.patterns().count(), 2, "an overflow adds a placeholder pattern");
     }
 }

@@ -129,7 +129,7 @@ impl DedicatedBackend {
 
     /// The writes of the transaction in which the next command is queued, if there is one or its `MULTI` is unanswered.
     pub fn queued_writes(&mut self) -> Option<&mut QueuedWrites> {
-        self.queued_writes.take_if(|_| !self.state.is_multi && self.state.has_only_plain_pending());
+        self.queued_writes.take_if(|_| !self.state.is_multi && self.state.has_only_stateless_pending());
         self.queued_writes.as_mut()
     }
 
@@ -329,7 +329,7 @@ impl DedicatedBackend {
             DedicatedPlan::Local => return ForwardOutcome::NotSent,
             DedicatedPlan::Forward { effect, .. } => effect,
         };
-        if matches!(effect, Wait | Monitor | Replication) && !self.state.has_only_plain_pending() {
+        if matches!(effect, Wait | Monitor | Replication) && !self.state.has_only_stateless_pending() {
             return ForwardOutcome::NotSent;
         }
         // `WAIT` covers only its own connection's writes, and earlier writes used a shared link. So send a no-op write, which replicates
@@ -413,7 +413,7 @@ impl DedicatedBackend {
     fn expect_reply_for(&mut self, plan: DedicatedPlan, args: &[&[u8]]) {
         use ConnectionEffect::{ReplyOff, ReplyOn, ReplySkip, TrackingOff, TrackingOn};
         let DedicatedPlan::Forward { effect, is_blocking, is_known } = plan else {
-            return self.state.expect_reply(ExpectedReply::Plain(1));
+            return self.state.expect_reply(ExpectedReply::Stateless(1));
         };
         let on_success = |change: StateChange| ExpectedReply::WithEffect(change.into());
         let expected = match effect {
@@ -451,7 +451,7 @@ impl DedicatedBackend {
             ConnectionEffect::PermanentState => on_success(StateChange::StickyFlag),
             // Only `CLIENT` subcommands have these effects, and they never reach this function.
             ReplyOn | ReplyOff | ReplySkip | TrackingOn | TrackingOff => on_success(StateChange::Unknown),
-            ConnectionEffect::None | ConnectionEffect::Wait => ExpectedReply::Plain(1),
+            ConnectionEffect::None | ConnectionEffect::Wait => ExpectedReply::Stateless(1),
         };
         self.state.expect_reply(expected);
     }

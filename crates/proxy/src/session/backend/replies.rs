@@ -132,10 +132,10 @@ impl ReplyReader {
                     output.flush_now();
                     return Err(Disconnected);
                 }
-                let plain =
-                    if may_be_demoted { 0 } else { self.consume_plain_replies(rest, &mut link.scanner, state)? };
-                if plain > 0 {
-                    at += plain;
+                let stateless =
+                    if may_be_demoted { 0 } else { self.consume_stateless_replies(rest, &mut link.scanner, state)? };
+                if stateless > 0 {
+                    at += stateless;
                     continue;
                 }
                 if state.must_parse_exec_reply() && (rest[0] == b'*' || !self.exec_header.is_empty()) {
@@ -163,14 +163,14 @@ impl ReplyReader {
     }
 
     /// Consumes the leading replies that need no inspection. Returns the number of bytes consumed.
-    fn consume_plain_replies(
+    fn consume_stateless_replies(
         &mut self,
         rest: &[u8],
         scanner: &mut ReplyScanner,
         state: &mut ConnectionState,
     ) -> Result<usize, Disconnected> {
         const QUEUED: &[u8] = b"+QUEUED\r\n";
-        let ahead = state.plain_replies_ahead();
+        let ahead = state.stateless_replies_ahead();
         if ahead == 0 {
             return Ok(0);
         }
@@ -178,12 +178,12 @@ impl ReplyReader {
             let whole = rest.chunks_exact(QUEUED.len()).take(ahead as usize);
             let queued = whole.take_while(|frame| *frame == QUEUED).count();
             // The cast is lossless: the count is at most `ahead`, a `u32`.
-            state.on_plain_replies(queued as u32);
+            state.on_stateless_replies(queued as u32);
             return Ok(queued * QUEUED.len());
         }
         let scan = scanner.scan(rest, ahead).map_err(|_| Disconnected)?;
         self.record_frame_size(scan.consumed_bytes, scan.complete_frames);
-        state.on_plain_replies(scan.complete_frames);
+        state.on_stateless_replies(scan.complete_frames);
         Ok(scan.consumed_bytes)
     }
 

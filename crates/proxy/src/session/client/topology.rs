@@ -36,7 +36,7 @@ impl SentinelSubscriber {
         if self.known.is_none() {
             let membership = shared.lock_service.membership();
             // Applications subscribe to patterns too, so only a channel shows that this is a Sentinel client.
-            if self.subscriptions.names(SubscriptionKind::Plain).next().is_some() {
+            if self.subscriptions.names(SubscriptionKind::Channel).next().is_some() {
                 membership.record_discovery_clients(DiscoveryClients::ANY);
             }
             let route = route();

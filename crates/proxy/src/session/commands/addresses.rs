@@ -45,7 +45,7 @@ pub async fn handle_address_command(conn: &mut Connection, name: &[u8], command:
             return Ok(true);
         }
         if !dedicated.may_answer_locally()
-            || !dedicated.state.has_only_plain_pending()
+            || !dedicated.state.has_only_stateless_pending()
             || dedicated.modes().is_pubsub_only()
         {
             return Ok(false);
@@ -80,7 +80,7 @@ pub fn queue_info_or_role(client: &Client, dedicated: &mut DedicatedBackend, nam
     }
     let merge = ReplyRewriter::for_hiding_addresses(view_for_info(client, command), dedicated.modes().resp);
     match dedicated.state.transaction.is_full() {
-        true => dedicated.forward_with_effect(FAILING_COMMAND, CommandEffect::Plain),
+        true => dedicated.forward_with_effect(FAILING_COMMAND, CommandEffect::None),
         false => dedicated.forward_with_effect(command, CommandEffect::Merge(merge)),
     }
     dedicated.record_queued_command(command);

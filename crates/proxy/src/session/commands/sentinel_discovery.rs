@@ -36,7 +36,7 @@ impl DiscoveryCommand {
         let is_at = |at: usize, words: &[&str]| {
             args.get(at).is_some_and(|arg| words.iter().any(|word| arg.eq_ignore_ascii_case(word.as_bytes())))
         };
-        let kind = if name.starts_with(b"p") { SubscriptionKind::Pattern } else { SubscriptionKind::Plain };
+        let kind = if name.starts_with(b"p") { SubscriptionKind::Pattern } else { SubscriptionKind::Channel };
         let may_match_all =
             kind == SubscriptionKind::Pattern && conn.client.topology_reader.get() == TopologyReader::Lettuce;
         let has_only_events = args.iter().all(|name| is_event_channel(name) || (may_match_all && *name == b"*"));

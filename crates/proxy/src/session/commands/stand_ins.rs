@@ -42,7 +42,7 @@ pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, co
         && let Some(effect) = relayed_command_effect(local, &args)
     {
         let is_rejected = is_pubsub_only && local != LocalCommand::Reset;
-        dedicated.forward_with_effect(command, if is_rejected { CommandEffect::Plain } else { effect });
+        dedicated.forward_with_effect(command, if is_rejected { CommandEffect::None } else { effect });
         return true;
     }
     let runs_immediately = local == LocalCommand::Quit || (local == LocalCommand::Reset && args.len() == 1);
@@ -60,15 +60,15 @@ pub fn queue_local_command(client: &Client, dedicated: &mut DedicatedBackend, co
         }
         LocalCommand::ReservedChannel if is_multi => Err(error_reply(RESERVED_CHANNEL_ERROR)),
         LocalCommand::ReservedChannel => Err(not_while_subscribed_error(name)),
-        _ if is_pubsub_only => unchanged(CommandEffect::Plain),
-        _ if dedicated.state.transaction.is_full() => Ok((FAILING_COMMAND.to_vec(), CommandEffect::Plain)),
+        _ if is_pubsub_only => unchanged(CommandEffect::None),
+        _ if dedicated.state.transaction.is_full() => Ok((FAILING_COMMAND.to_vec(), CommandEffect::None)),
         LocalCommand::Client => substitute_client_command(client, dedicated, command, &args),
         LocalCommand::Hello => {
             let hello = HelloCommand::parse(&args);
             Ok((hello.upstream_request(command), hello.into()))
         }
         LocalCommand::Command => Ok(match plan_introspection(&args, dedicated.modes().resp) {
-            IntrospectionPlan::Forward => (command.to_vec(), CommandEffect::Plain),
+            IntrospectionPlan::Forward => (command.to_vec(), CommandEffect::None),
             IntrospectionPlan::Rewrite { request, merge } => (request, CommandEffect::Merge(merge)),
         }),
         LocalCommand::DeleteUsers => unchanged(CommandEffect::Local(args.iter().copied().map(Box::from).collect())),
@@ -109,7 +109,7 @@ fn session_command_effect(local: LocalCommand, args: &[&[u8]]) -> CommandEffect 
         (LocalCommand::Reset, [_]) => Some(SessionChange::Reset),
         _ => None,
     };
-    change.map_or(CommandEffect::Plain, CommandEffect::from)
+    change.map_or(CommandEffect::None, CommandEffect::from)
 }
 
 /// The effect of a successful `CLIENT TRACKING`, `CLIENT NO-EVICT` or similar setting.
@@ -127,7 +127,7 @@ pub fn client_setting_effect(args: &[&[u8]]) -> CommandEffect {
         ConnectionEffect::TrackingOff => StateChange::TrackingOff.into(),
         ConnectionEffect::SetFlag => StateChange::Flag.into(),
         ConnectionEffect::PermanentState => StateChange::StickyFlag.into(),
-        _ => CommandEffect::Plain,
+        _ => CommandEffect::None,
     }
 }
 
@@ -138,7 +138,7 @@ fn substitute_client_command(
     command: &[u8],
     args: &[&[u8]],
 ) -> Result<SubstituteCommand, Vec<u8>> {
-    let Some(subcommand) = args.get(1) else { return Ok((command.to_vec(), CommandEffect::Plain)) };
+    let Some(subcommand) = args.get(1) else { return Ok((command.to_vec(), CommandEffect::None)) };
     if let Some(call) = ClientSubcommand::parse(args) {
         // Truncate client names: they are stored here until `EXEC` and never sent upstream, so nothing else limits their size.
         let is_naming = matches!(call, ClientSubcommand::SetName(_) | ClientSubcommand::SetInfo(..));
@@ -152,7 +152,7 @@ fn substitute_client_command(
     Ok(match (subcommand.to_ascii_lowercase().as_slice(), &args[2..]) {
         (b"reply", [mode]) => match parse_reply_mode(mode) {
             Some(mode) => (CLIENT_REPLY_ON.to_vec(), StateChange::ReplyMode(mode).into()),
-            None => (command.to_vec(), CommandEffect::Plain),
+            None => (command.to_vec(), CommandEffect::None),
         },
         (b"tracking", _) => {
             match TrackingRedirect::find(args)
@@ -163,7 +163,7 @@ fn substitute_client_command(
                     (request, client_setting_effect(args))
                 }
                 // The target is unknown, has no dedicated link or is killed earlier in the transaction.
-                Some((_, redirect)) => (redirect.encode_with_unknown_id(), CommandEffect::Plain),
+                Some((_, redirect)) => (redirect.encode_with_unknown_id(), CommandEffect::None),
             }
         }
         // If the upstream accepted this subcommand, its notifications would send clients directly to upstream servers.

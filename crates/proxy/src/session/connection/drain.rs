@@ -22,7 +22,7 @@ impl Connection {
 
     /// Waits for the pending replies if one of them could change how the next command is handled.
     pub async fn await_state_changes(&mut self) -> Result<(), Disconnected> {
-        let is_known = self.dedicated().is_none_or(|dedicated| dedicated.state.has_only_plain_pending());
+        let is_known = self.dedicated().is_none_or(|dedicated| dedicated.state.has_only_stateless_pending());
         if is_known { Ok(()) } else { self.drain_replies().await }
     }
 

@@ -190,7 +190,7 @@ impl Connection {
                 }
                 ready!(sent)?;
             }
-            Backend::Dedicated(dedicated) => dedicated.forward_with_effect(command, CommandEffect::Plain),
+            Backend::Dedicated(dedicated) => dedicated.forward_with_effect(command, CommandEffect::None),
         }
         Poll::Ready(Ok(true))
     }

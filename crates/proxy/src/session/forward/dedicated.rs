@@ -30,7 +30,7 @@ impl DedicatedForwarder<'_> {
     pub fn run(mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, ForwardResult) {
         // If the client's permissions need another upstream identity, switch it as soon as the link can take an `AUTH`.
         if self.context.auth.needs_identity_sync()
-            && self.backend.state.has_only_plain_pending()
+            && self.backend.state.has_only_stateless_pending()
             && self.backend.accepts_internal_commands()
         {
             return (0, Err(Interruption::NeedsAuthCheck.into()));
@@ -173,7 +173,7 @@ impl DedicatedForwarder<'_> {
 
     /// Whether Lockgate may answer the next command itself. Also true while a pending reply could still change the connection state.
     fn may_be_answered_locally(&self) -> bool {
-        self.backend.may_answer_locally() || !self.backend.state.has_only_plain_pending()
+        self.backend.may_answer_locally() || !self.backend.state.has_only_stateless_pending()
     }
 
     /// Whether `command` must run alone, after all earlier replies, because Lockgate may have to answer it.
@@ -189,7 +189,7 @@ impl DedicatedForwarder<'_> {
         }
         match lock_filter.find_set_nx(table, command, frame) {
             Some(found) if !found.is_shadow_mode && self.may_be_answered_locally() => true,
-            Some(found) if found.is_shadow_mode && !state.has_only_plain_pending() => true,
+            Some(found) if found.is_shadow_mode && !state.has_only_stateless_pending() => true,
             _ if self.backend.is_observed_exec(name) => true,
             _ if self.backend.is_relay => false,
             _ if reveals_server_addresses(name) && (self.may_be_answered_locally() || state.is_multi) => true,

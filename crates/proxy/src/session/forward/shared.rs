@@ -116,7 +116,7 @@ impl SharedForwarder<'_> {
                 Err(error) => break Err(Interruption::ProtocolError(error).into()),
             };
             let command = &bytes[run.end..run.end + frame.len];
-            let is_plain = is_plain_frame(&frame) && !runs_all_serially;
+            let is_canonical = is_canonical_frame(&frame) && !runs_all_serially;
             let frame = match self.authorize(command, frame) {
                 Ok(frame) => frame,
                 Err(NotForwardedReason::SerialCommand(frame)) => {
@@ -135,20 +135,22 @@ impl SharedForwarder<'_> {
             self.context.client.record_writes(command, &frame);
             let entry = table.find(&command[frame.name_range.clone()]);
             match lock_filter.route(entry, command, &frame) {
-                Route::Other(handling @ (Handling::Shared | Handling::Script)) if is_plain => {
+                Route::Other(handling @ (Handling::Shared | Handling::Script)) if is_canonical => {
                     if handling == Handling::Script && !self.try_use_script_lane(run) {
                         break wait_for_replies(&client.output, 0);
                     }
                     room = self.add_command(cx, run, frame, entry)?.unwrap_or(room);
                 }
                 Route::Other(Handling::Disconnect) => break Err(ForwardStop::Close),
-                Route::Other(Handling::Local(LocalCommand::Lock)) if is_plain => {
+                Route::Other(Handling::Local(LocalCommand::Lock)) if is_canonical => {
                     room = self.forward_lock_call(cx, run, frame, None)?;
                     if self.locks.is_blocking() {
                         return self.forward_blocking_calls(cx, run);
                     }
                 }
-                Route::SetNx(ref found) if is_plain => room = self.forward_lock_call(cx, run, frame, Some(found))?,
+                Route::SetNx(ref found) if is_canonical => {
+                    room = self.forward_lock_call(cx, run, frame, Some(found))?
+                }
                 _ => break Err(Interruption::SerialCommand(frame.into_frame(), None).into()),
             }
         };
@@ -352,7 +354,7 @@ impl SharedForwarder<'_> {
         while run.end < run.bytes.len() {
             let rest = &run.bytes[run.end..];
             let acquire = RequestScanner::new().scan_command(rest, &limits).ok().flatten().filter(|frame| {
-                is_plain_frame(frame) && rest[frame.name_range.clone()].eq_ignore_ascii_case(b"lock.acquire")
+                is_canonical_frame(frame) && rest[frame.name_range.clone()].eq_ignore_ascii_case(b"lock.acquire")
             });
             let acquire = acquire.and_then(|frame| authorizer.authorize(&rest[..frame.len], frame, auth.key().db).ok());
             let started = acquire.filter(|frame| {
@@ -380,7 +382,7 @@ impl SharedForwarder<'_> {
 }
 
 #[inline]
-fn is_plain_frame(frame: &RequestFrame) -> bool {
+fn is_canonical_frame(frame: &RequestFrame) -> bool {
     frame.is_multibulk && !frame.has_non_crlf_ending && !frame.has_reserved_arg
 }
 

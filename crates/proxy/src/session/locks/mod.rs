@@ -246,10 +246,10 @@ impl LockClient {
         let uses_engine = |callers: &LockCallers| {
             callers.is_current(auth) && callers.set_nx_execution.get() == SetNxExecution::LockEngine
         };
-        let is_plain =
+        let can_pipeline =
             !found.is_shadow_mode && found.args.syntax == SetNxSyntax::Set && found.rule.poller_reservation_ms == 0;
         let needs_hold_check = self.set_nx_holds.is_full() && lock_service.lock_key_rules().lets_set_nx_wait();
-        is_plain
+        can_pipeline
             && !needs_hold_check
             && !self.has_used_blocking_command
             && self.callers.as_deref().is_some_and(uses_engine)

@@ -29,7 +29,7 @@ impl LockClient {
     ) -> SerialResult<bool> {
         if conn
             .dedicated()
-            .is_some_and(|dedicated| dedicated.state.has_only_plain_pending() && !dedicated.may_answer_locally())
+            .is_some_and(|dedicated| dedicated.state.has_only_stateless_pending() && !dedicated.may_answer_locally())
         {
             return Ok(false);
         }

@@ -58,7 +58,7 @@ impl Spec {
             return Ok(ImportOutcome::KeyExists);
         }
         let (value, lease_ms, fence) = match *import {
-            ImportedLock::Plain { value, lease_ms } => (value.to_vec(), lease_ms, 0),
+            ImportedLock::SetNx { value, lease_ms } => (value.to_vec(), lease_ms, 0),
             ImportedLock::Fenced { owner, fence, level, acquired_at_ms, meta, lease_ms, .. } => {
                 if fence.is_some_and(|fence| fence.0 >= self.now_us + super::MAX_FENCE_LEAD_US) {
                     return Err(SpecError::ImplausibleFence);

@@ -12,7 +12,7 @@ use lockgate_resp::protocol::args::encode_command;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PubSubLink {
     /// Ordinary (not sharded) channels and patterns.
-    Plain,
+    Unsharded,
     Shard,
     /// Keyspace notifications from one of the masters that do not serve the ordinary channels.
     Keyspace,

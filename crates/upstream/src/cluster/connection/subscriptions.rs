@@ -102,7 +102,7 @@ impl Subscriptions {
 
     /// Finds the open upstream link to `node` for `purpose`. Ordinary channels share a single link, so `node` is ignored for them.
     fn find_link(&self, purpose: PubSubLink, node: Option<&Rc<ClusterNode>>) -> Option<Rc<SubscriptionLink>> {
-        let leads_there = |to: &_| purpose == PubSubLink::Plain || node.is_some_and(|node| Rc::ptr_eq(to, node));
+        let leads_there = |to: &_| purpose == PubSubLink::Unsharded || node.is_some_and(|node| Rc::ptr_eq(to, node));
         self.links.borrow().iter().find(|link| link.kind == purpose && leads_there(&link.node)).cloned()
     }
 
@@ -149,19 +149,19 @@ impl Subscriptions {
 
     /// Subscribes to `names` on the responsible node, following redirects. With `is_quiet`, the client gets no acknowledgements.
     async fn subscribe(self: &Rc<Self>, kind: SubscriptionKind, names: &[Vec<u8>], is_quiet: bool) -> CommandResult {
-        let purpose = if kind == SubscriptionKind::Shard { PubSubLink::Shard } else { PubSubLink::Plain };
+        let purpose = if kind == SubscriptionKind::Shard { PubSubLink::Shard } else { PubSubLink::Unsharded };
         let slot = names.first().map(|name| Slot::for_key(name));
         for _ in 0..SUBSCRIBE_ATTEMPTS_MAX {
-            let (is_any_node, node) = match (purpose, self.find_link(PubSubLink::Plain, None)) {
+            let (is_any_node, node) = match (purpose, self.find_link(PubSubLink::Unsharded, None)) {
                 (PubSubLink::Shard, _) => (false, slot.and_then(|slot| self.cluster.master_of(slot))),
-                (_, Some(plain)) => (false, Some(plain.node.clone())),
+                (_, Some(unsharded)) => (false, Some(unsharded.node.clone())),
                 (_, None) => (true, self.cluster.keyless_node()),
             };
             let Some(node) = node else {
                 tokio::time::sleep(SUBSCRIBE_RETRY_DELAY).await;
                 continue;
             };
-            if purpose == PubSubLink::Plain {
+            if purpose == PubSubLink::Unsharded {
                 self.subscribe_keyspace(&node, kind, names).await;
             }
             let attempt = self.subscribe_on_node(purpose, &node, kind, names, is_quiet);
@@ -174,7 +174,9 @@ impl Subscriptions {
                     None => return Err(CommandError::Rejected(line)),
                 },
                 Some(outcome) => return outcome,
-                None => self.close_links_where(&|link| matches!(link.kind, PubSubLink::Plain | PubSubLink::Keyspace)),
+                None => {
+                    self.close_links_where(&|link| matches!(link.kind, PubSubLink::Unsharded | PubSubLink::Keyspace))
+                }
             }
         }
         Err(CommandError::Rejected(error_reply("CLUSTERDOWN no node serves the slot of this channel; try again")))
@@ -211,17 +213,22 @@ impl Subscriptions {
         self.links.borrow_mut().extract_if(.., |link| predicate(link)).for_each(|link| link.close());
     }
 
-    /// Subscribes to keyspace notifications on every master except `plain`, because a node publishes them only for its own keys. Each
+    /// Subscribes to keyspace notifications on every master except `unsharded`, because a node publishes them only for its own keys. Each
     /// master gets the `new` channels. A master that is not connected yet also gets the existing channels.
-    async fn subscribe_keyspace(self: &Rc<Self>, plain: &Rc<ClusterNode>, new_kind: SubscriptionKind, new: &[Vec<u8>]) {
+    async fn subscribe_keyspace(
+        self: &Rc<Self>,
+        unsharded: &Rc<ClusterNode>,
+        new_kind: SubscriptionKind,
+        new: &[Vec<u8>],
+    ) {
         let is_keyspace = |name: &&Vec<u8>| name.starts_with(KEYSPACE_CHANNEL_PREFIX);
-        let known = [SubscriptionKind::Plain, SubscriptionKind::Pattern].map(|kind| {
+        let known = [SubscriptionKind::Channel, SubscriptionKind::Pattern].map(|kind| {
             let names = self.channels_of(kind);
             (kind, names.range(KEYSPACE_CHANNEL_PREFIX.to_vec()..).take_while(is_keyspace).cloned().collect::<Vec<_>>())
         });
         let new = (new_kind, new.iter().filter(is_keyspace).cloned().collect::<Vec<_>>());
         let masters = self.cluster.known_masters();
-        for node in masters.iter().filter(|node| !Rc::ptr_eq(node, plain)) {
+        for node in masters.iter().filter(|node| !Rc::ptr_eq(node, unsharded)) {
             let missing = if self.find_link(PubSubLink::Keyspace, Some(node)).is_some() { &[][..] } else { &known };
             for (kind, names) in missing.iter().chain([&new]).filter(|(_, names)| !names.is_empty()) {
                 let attempt = self.subscribe_on_node(PubSubLink::Keyspace, node, *kind, names, true);
@@ -233,14 +240,14 @@ impl Subscriptions {
         }
     }
 
-    /// Periodically subscribes new masters to keyspace notifications. Returns when the subscriber should move away from the node `plain`.
-    async fn sync_keyspace_links(self: &Rc<Self>, plain: &Rc<ClusterNode>) {
+    /// Periodically subscribes new masters to keyspace notifications. Returns when the subscriber should move away from the node `unsharded`.
+    async fn sync_keyspace_links(self: &Rc<Self>, unsharded: &Rc<ClusterNode>) {
         // Only Lockgate's own subscriber leaves an unresponsive node, because Lockgate nodes must keep receiving each other's messages.
         // Client subscribers stay: otherwise a slow script on the node would make them lose messages.
-        while !(matches!(self.retry_policy, RetryPolicy::Deadline(_)) && self.cluster.should_avoid_node(plain)) {
+        while !(matches!(self.retry_policy, RetryPolicy::Deadline(_)) && self.cluster.should_avoid_node(unsharded)) {
             tokio::time::sleep(SUBSCRIPTION_SYNC_INTERVAL).await;
             let _guard = self.update_mutex.lock().await;
-            self.subscribe_keyspace(plain, SubscriptionKind::Plain, &[]).await;
+            self.subscribe_keyspace(unsharded, SubscriptionKind::Channel, &[]).await;
         }
     }
 
@@ -258,7 +265,7 @@ impl Subscriptions {
     fn send_ack(&self, kind: SubscriptionKind, is_new: bool, name: Option<&[u8]>, resp: Resp) {
         let count = match kind {
             SubscriptionKind::Shard => self.channels_of(kind).len(),
-            _ => self.channels_of(SubscriptionKind::Plain).len() + self.channels_of(SubscriptionKind::Pattern).len(),
+            _ => self.channels_of(SubscriptionKind::Channel).len() + self.channels_of(SubscriptionKind::Pattern).len(),
         };
         let mut out = Vec::new();
         frame::write_push_header(resp, 3, &mut out);
@@ -277,7 +284,7 @@ impl Subscriptions {
         let ended = std::future::poll_fn(|cx| self.poll_messages(cx, subscription, &mut link, &mut chunk, &mut frame));
         tokio::select! {
             () = ended => {}
-            () = self.sync_keyspace_links(&subscription.node), if subscription.kind == PubSubLink::Plain => {}
+            () = self.sync_keyspace_links(&subscription.node), if subscription.kind == PubSubLink::Unsharded => {}
         }
         let was_in_use = !subscription.is_closed.replace(true);
         self.links.borrow_mut().retain(|other| !Rc::ptr_eq(other, subscription));
@@ -353,7 +360,7 @@ impl Subscriptions {
                 let name = parts.get(1).and_then(Value::as_bytes).unwrap_or_default();
                 let is_subscribed = || self.channels_by_kind.borrow().iter().any(|names| names.contains(name));
                 let kind = match frame_type {
-                    b"subscribe" => SubscriptionKind::Plain,
+                    b"subscribe" => SubscriptionKind::Channel,
                     b"psubscribe" => SubscriptionKind::Pattern,
                     b"ssubscribe" => SubscriptionKind::Shard,
                     // The client did not unsubscribe, so the channel's slot has moved to another node.
@@ -406,8 +413,8 @@ impl Subscriptions {
 /// The name of the subscribe (`is_new`) or unsubscribe command for `kind`. Its acknowledgement carries the same name.
 fn pubsub_command_name(kind: SubscriptionKind, is_new: bool) -> &'static str {
     match (kind, is_new) {
-        (SubscriptionKind::Plain, true) => "subscribe",
-        (SubscriptionKind::Plain, false) => "unsubscribe",
+        (SubscriptionKind::Channel, true) => "subscribe",
+        (SubscriptionKind::Channel, false) => "unsubscribe",
         (SubscriptionKind::Pattern, true) => "psubscribe",
         (SubscriptionKind::Pattern, false) => "punsubscribe",
         (SubscriptionKind::Shard, true) => "ssubscribe",

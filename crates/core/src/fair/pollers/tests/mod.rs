@@ -47,7 +47,7 @@ impl Lock {
         }
         queue.on_retry(id, (), now);
         if matches!(turn, Turn::Behind { .. }) {
-            queue.on_kept_from(&contender, now);
+            queue.on_refused_for_order(&contender, now);
         } else if self.is_held {
             queue.on_upstream_refusal(0, KeySize::STRING, now, now);
         } else {

@@ -10,7 +10,7 @@ pub type DeferredCommandArgs = Box<[Box<[u8]>]>;
 /// The effect of a command once its reply shows that it ran, immediately or in `EXEC`.
 #[cfg_attr(test, derive(Debug))]
 pub enum CommandEffect {
-    Plain,
+    None,
     StateChange(StateChange),
     /// A subscription command, which gets one acknowledgement per channel instead of a reply.
     Channels(SubscriptionCommand),

@@ -62,7 +62,7 @@ pub fn is_queued_reply(head: &ReplySummary) -> bool {
 
 pub fn subscription_ack_kind(first_word: &[u8]) -> Option<SubscriptionKind> {
     match first_word {
-        b"subscribe" | b"unsubscribe" => Some(SubscriptionKind::Plain),
+        b"subscribe" | b"unsubscribe" => Some(SubscriptionKind::Channel),
         b"psubscribe" | b"punsubscribe" => Some(SubscriptionKind::Pattern),
         b"ssubscribe" | b"sunsubscribe" => Some(SubscriptionKind::Shard),
         _ => None,

@@ -87,8 +87,8 @@ impl ConnectionState {
     }
 
     /// Whether no pending reply can change the connection state, so that the state for the next command is already known.
-    pub fn has_only_plain_pending(&self) -> bool {
-        self.pending_replies.non_plain_count == 0
+    pub fn has_only_stateless_pending(&self) -> bool {
+        self.pending_replies.stateful_count == 0
     }
 
     /// Whether the link is neither in the middle of an `EXEC` reply nor in a replication stream.

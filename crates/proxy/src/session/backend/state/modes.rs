@@ -108,8 +108,8 @@ impl ConnectionModes {
     /// Applies the count from a subscribe or unsubscribe reply. Redis adds up channels and patterns, so this subtracts the other kind.
     pub fn set_subscription_count(&mut self, kind: SubscriptionKind, total: u64) {
         let other = match kind {
-            SubscriptionKind::Plain => self.subscription_counts[SubscriptionKind::Pattern as usize],
-            SubscriptionKind::Pattern => self.subscription_counts[SubscriptionKind::Plain as usize],
+            SubscriptionKind::Channel => self.subscription_counts[SubscriptionKind::Pattern as usize],
+            SubscriptionKind::Pattern => self.subscription_counts[SubscriptionKind::Channel as usize],
             SubscriptionKind::Shard => 0,
         };
         self.subscription_counts[kind as usize] = total.saturating_sub(other);

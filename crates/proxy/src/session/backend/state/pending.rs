@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::effects::{CommandEffect, SubscriptionCommand};
 
 pub enum ExpectedReply {
-    Plain(u64),
+    Stateless(u64),
     Blocking,
     Multi,
     Exec,
@@ -31,15 +31,15 @@ pub enum ExpectedReply {
 
 impl From<CommandEffect> for ExpectedReply {
     fn from(effect: CommandEffect) -> Self {
-        if let CommandEffect::Plain = effect { ExpectedReply::Plain(1) } else { ExpectedReply::WithEffect(effect) }
+        if let CommandEffect::None = effect { ExpectedReply::Stateless(1) } else { ExpectedReply::WithEffect(effect) }
     }
 }
 
-/// The expected replies, in order. Adjacent plain replies (those that need no handling) are stored as one count.
+/// The expected replies, in order. Adjacent stateless replies (those that need no handling) are stored as one count.
 #[derive(Default)]
 pub struct PendingReplies {
     pub(super) queue: VecDeque<ExpectedReply>,
-    pub(super) non_plain_count: usize,
+    pub(super) stateful_count: usize,
     pub(super) blocking_count: usize,
 }
 
@@ -56,28 +56,30 @@ impl PendingReplies {
     }
 
     pub fn push(&mut self, expected: ExpectedReply) {
-        if let (ExpectedReply::Plain(more), Some(ExpectedReply::Plain(count))) = (&expected, self.queue.back_mut()) {
+        if let (ExpectedReply::Stateless(more), Some(ExpectedReply::Stateless(count))) =
+            (&expected, self.queue.back_mut())
+        {
             return *count += more;
         }
-        self.non_plain_count += usize::from(!matches!(expected, ExpectedReply::Plain(_)));
+        self.stateful_count += usize::from(!matches!(expected, ExpectedReply::Stateless(_)));
         self.blocking_count += usize::from(matches!(expected, ExpectedReply::Blocking));
         self.queue.push_back(expected);
     }
 
     pub fn pop(&mut self) -> Option<ExpectedReply> {
-        if let Some(ExpectedReply::Plain(_)) = self.front() {
-            self.pop_plain(1);
-            return Some(ExpectedReply::Plain(1));
+        if let Some(ExpectedReply::Stateless(_)) = self.front() {
+            self.pop_stateless(1);
+            return Some(ExpectedReply::Stateless(1));
         }
         let expected = self.queue.pop_front()?;
-        self.non_plain_count -= 1;
+        self.stateful_count -= 1;
         self.blocking_count -= usize::from(matches!(expected, ExpectedReply::Blocking));
         Some(expected)
     }
 
-    /// Removes `n` replies from the plain replies at the front of the queue.
-    pub fn pop_plain(&mut self, n: u64) {
-        if let Some(ExpectedReply::Plain(left)) = self.queue.front_mut() {
+    /// Removes `n` replies from the stateless replies at the front of the queue.
+    pub fn pop_stateless(&mut self, n: u64) {
+        if let Some(ExpectedReply::Stateless(left)) = self.queue.front_mut() {
             *left -= n;
             if *left == 0 {
                 self.queue.pop_front();

@@ -118,21 +118,21 @@ impl ConnectionState {
         self.exec_progress.as_ref().is_some_and(|exec| exec.transaction.is_front_followed_by_marker())
     }
 
-    /// The number of upcoming frames that can only be plain replies, and can be forwarded without inspection.
-    pub fn plain_replies_ahead(&self) -> u32 {
+    /// The number of upcoming frames that can only be stateless replies, and can be forwarded without inspection.
+    pub fn stateless_replies_ahead(&self) -> u32 {
         let may_interleave = self.modes.resp == Resp::V3 || self.modes.is_subscribed() || self.modes.is_monitor;
         match self.pending_replies.front() {
             _ if may_interleave || !self.modes.replies_enabled() => 0,
-            Some(ExpectedReply::Plain(n)) => u32::try_from(*n).unwrap_or(u32::MAX),
+            Some(ExpectedReply::Stateless(n)) => u32::try_from(*n).unwrap_or(u32::MAX),
             _ => 0,
         }
     }
 
     /// Records that `n` replies were forwarded without inspection. In a transaction, all of them must be `+QUEUED`.
-    pub fn on_plain_replies(&mut self, n: u32) {
-        self.pending_replies.pop_plain(n.into());
+    pub fn on_stateless_replies(&mut self, n: u32) {
+        self.pending_replies.pop_stateless(n.into());
         if self.is_multi {
-            self.transaction.push_plain(n.into());
+            self.transaction.push_stateless(n.into());
         }
     }
 
@@ -149,7 +149,7 @@ impl ConnectionState {
     /// Whether the next frame is an `EXEC` reply whose elements need individual handling.
     pub fn must_parse_exec_reply(&self) -> bool {
         let is_next = self.exec_progress.is_none() && matches!(self.pending_replies.front(), Some(ExpectedReply::Exec));
-        is_next && self.is_multi && (self.transaction.non_plain_count() > 0 || self.modes.is_subscribed())
+        is_next && self.is_multi && (self.transaction.stateful_count() > 0 || self.modes.is_subscribed())
     }
 
     /// Handles the header of a parsed `EXEC` reply. `elements` is `None` if the transaction did not run.
@@ -280,7 +280,7 @@ impl ConnectionState {
             // The client gets the replacement text even if the upstream did not reject the command.
             ExpectedReply::Replace(text) => {
                 if is_queued {
-                    self.transaction.push(CommandEffect::Plain);
+                    self.transaction.push(CommandEffect::None);
                 }
                 return send(text);
             }
@@ -290,7 +290,7 @@ impl ConnectionState {
             }
             ExpectedReply::WithEffect(entry) if is_queued => self.transaction.push(entry),
             ExpectedReply::Raw if is_queued => self.transaction.push(StateChange::Unknown.into()),
-            _ if is_queued => self.transaction.push(CommandEffect::Plain),
+            _ if is_queued => self.transaction.push(CommandEffect::None),
             ExpectedReply::Wait(wanted) => {
                 self.is_wait_satisfied =
                     Some(wanted.zip(head.last_integer).is_some_and(|(wanted, reached)| reached >= wanted));

@@ -82,7 +82,7 @@ fn wrong_credentials_are_reported_inside_a_transaction() {
     state.expect_reply(auth("bob").into());
     assert_forwarded(&mut state, "-ERR wrong number of arguments|");
     assert_eq!(names(take(&mut state.session_changes.wrong_credentials)), [b"ann"]);
-    let mut state = transaction(vec![auth("eve"), CommandEffect::Plain]);
+    let mut state = transaction(vec![auth("eve"), CommandEffect::None]);
     state.on_exec_header(Some(2));
     assert_forwarded(&mut state, "-WRONGPASS invalid username-password pair|");
     assert_forwarded(&mut state, "+OK|");
@@ -95,7 +95,7 @@ fn a_change_applies_only_after_a_successful_reply() {
     state.expect_reply(select(5).into());
     state.expect_reply(auth("boss").into());
     assert!(
-        take(&mut state.session_changes.accepted).is_empty() && !state.has_only_plain_pending(),
+        take(&mut state.session_changes.accepted).is_empty() && !state.has_only_stateless_pending(),
         "neither is known yet"
     );
     assert_forwarded(&mut state, "-ERR DB index is out of range|");
@@ -104,15 +104,15 @@ fn a_change_applies_only_after_a_successful_reply() {
     assert!(
         matches!(&take(&mut state.session_changes.accepted)[..], [SessionChange::Identity(credentials)] if credentials.user.as_deref() == Some(b"boss"))
     );
-    assert!(state.has_only_plain_pending() && state.has_no_pending());
+    assert!(state.has_only_stateless_pending() && state.has_no_pending());
     assert_eq!(state.required_cleanup(), LinkCleanup::Reset);
 }
 
 #[test]
 fn a_queued_change_applies_with_its_exec_element() {
-    let mut state = transaction(vec![CommandEffect::Plain, select(3), select(99), CommandEffect::Plain, select(4)]);
+    let mut state = transaction(vec![CommandEffect::None, select(3), select(99), CommandEffect::None, select(4)]);
     assert!(state.is_multi && take(&mut state.session_changes.accepted).is_empty());
-    assert_eq!((state.transaction.len, state.transaction.non_plain_count()), (5, 3));
+    assert_eq!((state.transaction.len, state.transaction.stateful_count()), (5, 3));
     assert!(state.must_parse_exec_reply());
     state.on_exec_header(Some(5));
     assert!(!state.is_multi && !state.has_no_pending() && !state.is_between_replies());
@@ -169,7 +169,7 @@ fn a_watch_lasts_until_exec_discard_or_unwatch() {
 #[test]
 fn channel_and_pattern_counts_are_derived_from_their_sum() {
     let mut state = ConnectionState::new(Resp::V2);
-    state.expect_reply(channels(SubscriptionKind::Plain, 3));
+    state.expect_reply(channels(SubscriptionKind::Channel, 3));
     state.expect_reply(channels(SubscriptionKind::Pattern, 2));
     state.expect_reply(channels(SubscriptionKind::Shard, 1));
     // One of the channels was named twice, so the count repeats.
@@ -184,19 +184,19 @@ fn channel_and_pattern_counts_are_derived_from_their_sum() {
     assert_eq!(state.modes.subscription_counts, [2, 2, 1]);
     assert!(state.has_no_pending() && state.modes.is_pubsub_only());
     // A pub/sub message does not count as a reply.
-    state.expect_reply(ExpectedReply::Plain(1));
+    state.expect_reply(ExpectedReply::Stateless(1));
     assert_forwarded(&mut state, "*3|$7|message|$1|c|$2|hi|");
     assert!(!state.has_no_pending());
     assert_forwarded(&mut state, "*2|$4|pong|$0||");
     assert!(state.has_no_pending());
     // `UNSUBSCRIBE` without names gets one acknowledgement per subscribed channel.
-    state.expect_reply(channels(SubscriptionKind::Plain, 0));
+    state.expect_reply(channels(SubscriptionKind::Channel, 0));
     ack(&mut state, "unsubscribe", 3);
     assert!(!state.has_no_pending());
     ack(&mut state, "unsubscribe", 2);
     assert_eq!((state.modes.subscription_counts, state.has_no_pending()), ([0, 2, 1], true));
     // Without subscriptions there is still one acknowledgement.
-    state.expect_reply(channels(SubscriptionKind::Plain, 0));
+    state.expect_reply(channels(SubscriptionKind::Channel, 0));
     ack(&mut state, "unsubscribe", 2);
     assert!(state.has_no_pending());
     // The upstream ends a shard subscription by itself when its slot moves.
@@ -218,7 +218,7 @@ fn unsolicited_ack(state: &mut ConnectionState, word: &str, count: u64) {
 #[test]
 fn a_refused_subscription_is_one_error_and_no_channel() {
     let mut state = ConnectionState::new(Resp::V2);
-    state.expect_reply(channels(SubscriptionKind::Plain, 3));
+    state.expect_reply(channels(SubscriptionKind::Channel, 3));
     assert_forwarded(&mut state, "-NOPERM No permissions to access a channel|");
     assert!(state.is_stateless());
 }
@@ -227,14 +227,14 @@ fn a_refused_subscription_is_one_error_and_no_channel() {
 fn replies_suppressed_by_client_reply_are_dropped() {
     let mut state = ConnectionState::new(Resp::V2);
     state.modes.set_reply_mode(ReplyMode::Off);
-    state.expect_reply(ExpectedReply::Plain(1));
+    state.expect_reply(ExpectedReply::Stateless(1));
     assert_eq!(receive(&mut state, "+OK|").0, FrameRoute::Drop);
     state.modes.set_reply_mode(ReplyMode::Skip);
     assert!(!state.modes.replies_enabled(), "SKIP changes nothing while replies are off");
     state.modes.set_reply_mode(ReplyMode::On);
     state.modes.set_reply_mode(ReplyMode::Skip);
-    state.expect_reply(ExpectedReply::Plain(1));
-    assert_eq!(state.plain_replies_ahead(), 0, "every reply must be inspected");
+    state.expect_reply(ExpectedReply::Stateless(1));
+    assert_eq!(state.stateless_replies_ahead(), 0, "every reply must be inspected");
     assert_eq!(receive(&mut state, "+OK|").0, FrameRoute::Drop);
     assert!(state.modes.replies_enabled() && state.is_stateless(), "SKIP is for one command");
     state.modes.set_reply_mode(ReplyMode::Off);
@@ -244,16 +244,16 @@ fn replies_suppressed_by_client_reply_are_dropped() {
 }
 
 #[test]
-fn plain_replies_skip_inspection_unless_pushes_can_interleave() {
+fn stateless_replies_skip_inspection_unless_pushes_can_interleave() {
     let mut state = ConnectionState::new(Resp::V2);
-    (0..5).for_each(|_| state.expect_reply(ExpectedReply::Plain(1)));
-    assert_eq!(state.plain_replies_ahead(), 5);
-    state.on_plain_replies(3);
-    assert_eq!(state.plain_replies_ahead(), 2);
+    (0..5).for_each(|_| state.expect_reply(ExpectedReply::Stateless(1)));
+    assert_eq!(state.stateless_replies_ahead(), 5);
+    state.on_stateless_replies(3);
+    assert_eq!(state.stateless_replies_ahead(), 2);
     state.modes.resp = Resp::V3;
-    assert_eq!(state.plain_replies_ahead(), 0, "a push may come between");
+    assert_eq!(state.stateless_replies_ahead(), 0, "a push may come between");
     state.modes.resp = Resp::V2;
-    state.on_plain_replies(2);
+    state.on_stateless_replies(2);
     assert!(state.has_no_pending());
 }
 
@@ -278,7 +278,7 @@ fn an_unknown_command_prevents_link_reuse_unless_the_upstream_lacks_it() {
 #[test]
 fn reset_restores_the_default_state() {
     let mut state = ConnectionState::new(Resp::V2);
-    state.expect_reply(channels(SubscriptionKind::Plain, 1));
+    state.expect_reply(channels(SubscriptionKind::Channel, 1));
     ack(&mut state, "subscribe", 1);
     state.expect_reply(CommandEffect::StateChange(StateChange::Monitor).into());
     assert_forwarded(&mut state, "+OK|");
@@ -298,7 +298,7 @@ fn a_repeated_monitor_gets_a_reply_only_on_error() {
     assert_forwarded(&mut state, "+OK|");
     for refusal in [None, Some("-NOPERM no|")] {
         state.expect_error_or_nothing();
-        state.expect_reply(ExpectedReply::Plain(1));
+        state.expect_reply(ExpectedReply::Stateless(1));
         if let Some(refusal) = refusal {
             assert_forwarded(&mut state, refusal);
         }
@@ -345,7 +345,7 @@ fn raw_mode_starts_only_if_the_command_succeeds() {
     assert!(!state.try_enter_raw_mode(b'-'), "it is refused");
     assert_forwarded(&mut state, "-NOPERM no|");
     state.expect_reply(ExpectedReply::Raw);
-    state.expect_reply(ExpectedReply::Plain(1));
+    state.expect_reply(ExpectedReply::Stateless(1));
     assert!(state.try_enter_raw_mode(b'+') && state.modes.is_raw_stream);
     assert_eq!(state.required_cleanup(), LinkCleanup::Close);
 }

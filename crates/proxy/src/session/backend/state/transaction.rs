@@ -41,10 +41,10 @@ impl TransactionQueue {
         self.exec_elements.push(entry.into());
     }
 
-    pub fn push_plain(&mut self, n: u64) {
+    pub fn push_stateless(&mut self, n: u64) {
         self.len = self.len.saturating_add(u32::try_from(n).unwrap_or(u32::MAX));
         if n > 0 {
-            self.exec_elements.push(ExpectedReply::Plain(n));
+            self.exec_elements.push(ExpectedReply::Stateless(n));
         }
     }
 
@@ -60,13 +60,13 @@ impl TransactionQueue {
     }
 
     /// The number of queued commands whose `EXEC` elements need individual handling.
-    pub fn non_plain_count(&self) -> usize {
-        self.exec_elements.non_plain_count
+    pub fn stateful_count(&self) -> usize {
+        self.exec_elements.stateful_count
     }
 
     /// Whether the transaction has reached the limit of commands whose replies need individual handling.
     pub fn is_full(&self) -> bool {
-        self.non_plain_count() >= MULTI_TRACKED_COMMANDS_MAX
+        self.stateful_count() >= MULTI_TRACKED_COMMANDS_MAX
     }
 
     /// The effect of the command that the next `EXEC` element answers.
@@ -74,12 +74,12 @@ impl TransactionQueue {
         if let Some(ExpectedReply::WithEffect(entry)) = self.exec_elements.front() {
             entry
         } else {
-            &CommandEffect::Plain
+            &CommandEffect::None
         }
     }
 
     pub fn pop(&mut self) -> CommandEffect {
-        if let Some(ExpectedReply::WithEffect(entry)) = self.exec_elements.pop() { entry } else { CommandEffect::Plain }
+        if let Some(ExpectedReply::WithEffect(entry)) = self.exec_elements.pop() { entry } else { CommandEffect::None }
     }
 }
 

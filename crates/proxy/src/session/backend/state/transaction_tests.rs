@@ -10,23 +10,23 @@ fn select(db: Db) -> CommandEffect {
 }
 
 #[test]
-fn adjacent_plain_commands_are_merged_and_popped_singly() {
+fn adjacent_stateless_commands_are_merged_and_popped_singly() {
     let mut queue = TransactionQueue::default();
-    queue.push(CommandEffect::Plain);
-    queue.push_plain(1_000_000);
+    queue.push(CommandEffect::None);
+    queue.push_stateless(1_000_000);
     queue.push(select(3));
-    queue.push_plain(2);
-    assert_eq!((queue.len, queue.non_plain_count(), queue.exec_elements.queue.len()), (1_000_004, 1, 3));
+    queue.push_stateless(2);
+    assert_eq!((queue.len, queue.stateful_count(), queue.exec_elements.queue.len()), (1_000_004, 1, 3));
     for _ in 0..1_000_001 {
-        assert!(matches!(queue.front(), CommandEffect::Plain));
-        assert!(matches!(queue.pop(), CommandEffect::Plain));
+        assert!(matches!(queue.front(), CommandEffect::None));
+        assert!(matches!(queue.pop(), CommandEffect::None));
     }
     assert!(matches!(queue.pop(), CommandEffect::StateChange(StateChange::Session(SessionChange::Db(3)))));
-    assert!(matches!((queue.pop(), queue.pop()), (CommandEffect::Plain, CommandEffect::Plain)));
+    assert!(matches!((queue.pop(), queue.pop()), (CommandEffect::None, CommandEffect::None)));
     assert!(queue.exec_elements.queue.is_empty());
     assert!(
-        matches!(queue.front(), CommandEffect::Plain) && matches!(queue.pop(), CommandEffect::Plain),
-        "an empty queue yields plain entries"
+        matches!(queue.front(), CommandEffect::None) && matches!(queue.pop(), CommandEffect::None),
+        "an empty queue yields stateless entries"
     );
 }
 
@@ -50,7 +50,7 @@ fn only_authenticating_commands_may_omit_their_reply() {
     let auth = CommandEffect::StateChange(StateChange::Session(SessionChange::Identity(credentials)));
     let hello = CommandEffect::Hello { change: StateChange::Flag, unverified: Vec::new() };
     assert!(auth.may_omit_reply() && hello.may_omit_reply());
-    assert!(!select(1).may_omit_reply() && !CommandEffect::Plain.may_omit_reply());
+    assert!(!select(1).may_omit_reply() && !CommandEffect::None.may_omit_reply());
     let shown = format!("{auth:?}");
     assert!(!shown.contains("secret"), "{shown}");
 }

@@ -71,7 +71,7 @@ fn record_lock_snapshot(
     mut keys: Vec<LockKey>,
     strongest_access: KeyAccess,
 ) -> Result<Vec<LockKey>, String> {
-    if state.transaction.non_plain_count() > 0 || state.modes.is_subscribed() {
+    if state.transaction.stateful_count() > 0 || state.modes.is_subscribed() {
         return Err(format!("ERR {CONNECTION_COMMAND_IN_MULTI_ERROR}"));
     }
     let position = state.transaction.len as usize;
@@ -105,7 +105,7 @@ pub async fn exec_with_lock_writes(conn: &mut Connection, locks: &mut LockClient
         return Ok(false);
     };
     let masters = locks.master_callers(conn);
-    let route = if queue.non_plain_count() > 0 {
+    let route = if queue.stateful_count() > 0 {
         Err(CONNECTION_COMMAND_IN_MULTI_ERROR.to_owned())
     } else {
         let usage =
