@@ -44,22 +44,6 @@ class Deployment:
         self.nodes[number].terminate()
         self.nodes[number].start()
 
-    def await_marks(self):
-        """Waits until both nodes have written a mark that covers all their lock writes so far. It supports one master."""
-        # The first new mark may have been on its way before those writes. The second was sent after the first.
-        for _ in range(2):
-            self._await_new_marks()
-
-    def _await_new_marks(self):
-        def read_marks():
-            roster = self.topology.masters[0].client.hgetall("lockgate:nodes")
-            return {field: value for field, value in roster.items() if field.startswith(b"mark:")}
-
-        earlier = read_marks()
-        for node in self.nodes:
-            self._probe(node)
-        eventually("both nodes write a mark", lambda: len(read_marks().items() - earlier.items()) >= len(self.nodes))
-
     def _probe(self, node):
         """Takes and releases a lock on each master, which waits for a recovery there. Returns the owner, or None if that failed."""
         owner = f"probe-{next(self._probes)}-end"

@@ -96,6 +96,3 @@ class WideRule:
         self._comparison.run("locks that end", take_and_end)
         self._facts.released.add(token.encode())
         self._comparison.run("the same locks directly on Redis", retake)
-        # Until its mark is written, a node cannot tell a lock that was taken again from one whose release Redis has lost.
-        if not self._options.before_detect:
-            self._comparison.subject.await_marks()
