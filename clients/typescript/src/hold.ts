@@ -214,7 +214,7 @@ export class Hold implements Listener {
     while (this.#is("held")) {
       const lost = this.#lostOutcome;
       if (lost && (lost.fence ?? this.fence) === this.fence) this.lose(`the server reports '${lost.reason ?? ""}'`);
-      if (connection.failure && request.isEphemeral) this.lose(`it is ephemeral, and ${connection.failure.message}`);
+      this.#checkEphemeral(connection);
       const dueInMs = Math.min(this.#timeUntil(1 / 3), this.#leaseStart + RENEWAL_INTERVAL_MAX_MS - performance.now());
       if (!this.#is("held")) break;
       if (this.#loss || (dueInMs > 0 && !connection.failure && !hasFailed)) {
@@ -293,12 +293,18 @@ export class Hold implements Listener {
     const giveUpAt = performance.now() + request.ttlMs;
     // An unanswered request may have got another fence.
     const fence = this.#hasUnansweredRequest ? [] : ["FENCE", String(this.fence)];
-    for (let isRepeat = false; ; isRepeat = true) {
+    const ownConnection = this.#connection;
+    let sentCount = 0;
+    for (;;) {
       try {
-        const reply = await this.#call(await this.#connect(), "LOCK.RELEASE", fence);
-        if (reply !== 1 && this.#wasGranted && !isRepeat) this.lose("it was no longer held at its release");
+        this.#checkEphemeral(ownConnection);
+        const connection = await this.#connect();
+        sentCount++;
+        const reply = await this.#call(connection, "LOCK.RELEASE", fence);
+        if (reply !== 1 && this.#wasGranted && sentCount === 1) this.lose("it was no longer held at its release");
         return;
       } catch (error) {
+        this.#checkEphemeral(ownConnection);
         if (!(error instanceof UnavailableError) || performance.now() > giveUpAt) {
           if (this.fence !== 0) logger.warn(`the lock ${this.key.quoted} could not be released, and is left to expire: ${describe(error)}`);
           // The node must not go on renewing the lock. The other holds move to a new connection.
@@ -308,6 +314,13 @@ export class Hold implements Listener {
         }
         await this.#sleep(RETRY_MS);
       }
+    }
+  }
+
+  /** The end of the connection can show only at the release, if the event loop was blocked until then. */
+  #checkEphemeral(connection: Connection | undefined): void {
+    if (this.#settings.request.isEphemeral && this.#wasGranted && connection?.failure) {
+      this.lose(`it is ephemeral, and ${connection.failure.message}`);
     }
   }
 

@@ -169,7 +169,10 @@ export class Locks {
   /** A program that has dropped its lock may be at work all the same, and expect the lock to last for its `ttl`. */
   private endDropped(acquisition: Acquisition): void {
     const { keys, ttlMs } = acquisition.request;
-    this.logger.warn(`the lock ${keys[0].quoted} was dropped without a release, and ends in ${String(ttlMs)} ms`);
+    const message = `the lock ${keys[0].quoted} was dropped without a release, and ends in ${String(ttlMs)} ms`;
+    this.logger.warn(message);
+    // That is a mistake in the program, which has to show without a logger too.
+    process.emitWarning(message, "LockgateWarning");
     const end = () => {
       acquisition.holds[0]?.lose("it was dropped without a release");
       void this.end(acquisition);

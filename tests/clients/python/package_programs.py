@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import gc
 import logging
 import os
@@ -196,9 +197,56 @@ def raise_from_a_signal_handler_at_any_point():
 def drop_a_lock_without_ending_it():
     locks.hold("dropped:block", ttl=600).__enter__()
     started = time.monotonic()
-    locks.acquire("dropped:lock", ttl=2)
-    await_free("dropped:block", "dropped:lock")
-    assert time.monotonic() - started >= 2
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", RuntimeWarning)
+        locks.acquire("dropped:lock", ttl=2)
+        await_free("dropped:block", "dropped:lock")
+    assert time.monotonic() - started >= 2 and any("dropped:lock" in str(warning.message) for warning in caught)
+
+
+@check
+def take_a_lock_again_right_after_closing_its_generator():
+    def rows():
+        with locks.hold("again"):
+            yield
+
+    for _ in range(50):
+        for _ in rows():
+            break
+        with locks.hold("again"):
+            pass
+
+
+@check
+def close_an_event_loop_during_a_block():
+    program = f"""
+import asyncio, gc, sys, redis.asyncio, lockgate
+async def job():
+    async with lockgate.AsyncLocks(redis.asyncio.Redis(port={PORT})).hold("closed loop", ttl=600, ephemeral=True):
+        asyncio.get_running_loop().stop()
+        await asyncio.sleep(600)
+loop = asyncio.new_event_loop()
+loop.create_task(job())
+loop.run_forever()
+loop.close()
+gc.collect()
+print(flush=True)
+sys.stdin.read()
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as child:
+        assert child.stdout.readline()
+        await_free("closed loop")
+
+
+@check
+def lose_an_ephemeral_lock_while_the_event_loop_is_blocked():
+    async def main():
+        with raises(LockLostError):
+            async with AsyncLocks(redis.asyncio.Redis(port=PORT)).hold("blocked", ephemeral=True):
+                client.client_kill(locks.holders("blocked")[0].client)
+                await_free("blocked")
+
+    asyncio.run(main())
 
 
 @check
@@ -285,15 +333,33 @@ def decorate_every_kind_of_function():
     async def async_rows():
         yield await is_held_after_a_pause()
 
+    def hide(function):
+        return functools.wraps(function)(lambda: function())
+
+    async def transaction():
+        try:
+            yield is_held()
+        except KeyError:
+            assert is_held()
+
     async def main():
         for decorate in (locks.hold("decorated"), AsyncLocks(redis.asyncio.Redis(port=PORT)).hold("decorated")):
             # The second call would block the first if it waited on the event loop's thread.
             assert await asyncio.gather(*[decorate(is_held_after_a_pause)() for _ in range(2)]) == [True, True]
             assert await decorate(lambda: is_held_after_a_pause())()
             assert [row async for row in decorate(async_rows)()] == [True]
+            assert await asyncio.gather(*[decorate(hide(is_held_after_a_pause))() for _ in range(2)]) == [True, True]
+            assert [row async for row in decorate(hide(async_rows))()] == [True]
+            for manager in (decorate(contextlib.asynccontextmanager(transaction)), contextlib.asynccontextmanager(decorate(transaction))):
+                async with manager() as was_held:
+                    assert was_held
+                    raise KeyError
 
     decorate = locks.hold("decorated")
     assert decorate(is_held)() and decorate(is_held).__name__ == "is_held" and list(decorate(rows)()) == [True]
+    with decorate(contextlib.contextmanager(rows))() as was_held:
+        assert was_held and is_held()
+    assert list(decorate(hide(rows))()) == [True]
     asyncio.run(main())
     await_free("decorated")
 

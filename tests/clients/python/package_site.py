@@ -1,8 +1,10 @@
 """A Django site whose view takes a lock and then uses the database. The node's port is in NODE_PORT."""
 
 import os
+import sys
 import time
 
+import gevent
 import redis
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
@@ -29,6 +31,9 @@ def count(_request):
     return HttpResponse(number)
 
 
+# The first lock is taken on a native thread. gevent cannot fork after such a thread has connected anywhere.
+if "--preload" not in sys.argv:
+    gevent.get_hub().threadpool.apply(lambda: Locks(client).acquire("site:native thread").release())
 # With --preload, the master has used the package before its workers fork.
 with Locks(client).hold("site:start"):
     urlpatterns = [path("", count)]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
+import warnings
 import weakref
 from typing import Any
 
@@ -26,7 +28,7 @@ class Scope:
 
 
 class Acquisition:
-    """Takes its keys in sorted order, so that two calls cannot deadlock. Only `find_loss` may be called from outside of the driver.
+    """Takes its keys in sorted order, so that two calls cannot deadlock. Only `find_loss` and `post_end` may be called from outside of the driver.
 
     It lasts only while the program refers to `handle`, because an exception can skip any code that would end it.
     """
@@ -37,6 +39,8 @@ class Acquisition:
         self.request = request
         self.holds: list[Hold] = []
         self.is_held = False
+        # Set by the holder before it posts the end.
+        self.is_leaving = False
         self.error: LockError | None = None
         self.loss_listeners: list[Callback] = []
         # The thread that has asked for the lock.
@@ -74,6 +78,10 @@ class Acquisition:
         for hold in reversed(self.holds):
             hold.end()
         self._report_finish()
+
+    def post_end(self) -> None:
+        self.is_leaving = True
+        self.driver.post(self.end)
 
     def interrupt(self, reason: str) -> None:
         """Ends the wait, or tells the holder that its lock is lost."""
@@ -124,7 +132,12 @@ class Acquisition:
             return
         if self._orphan_ends_at == math.inf:
             self._orphan_ends_at = self.driver.now() + self._orphan_grace_s
-            logger.warning("the lock %s was dropped without a release, and ends in %s s", self.holds[0].key, self._orphan_grace_s)
+            message = f"the lock {self.holds[0].key} was dropped without a release, and ends in {self._orphan_grace_s} s"
+            logger.warning("%s", message)
+            # That is a mistake in the program, which has to show without logging too. A filter can make the warning an exception.
+            if self._orphan_grace_s:
+                with contextlib.suppress(RuntimeWarning):
+                    warnings.warn(message, RuntimeWarning, stacklevel=1)
         if self.driver.now() >= self._orphan_ends_at:
             self.interrupt("it was dropped without a release")
             self.end()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from types import TracebackType
-from typing import Any, AsyncIterator, Callable, Generator, TypeVar, cast
+from typing import Any, Callable, TypeVar, cast
 
 from . import _nesting
 from ._acquisition import Scope
+from ._decorator import Decorator
 from ._driver import Driver
 from ._lock import AsyncLock, Lock
 from ._request import Request
@@ -33,7 +33,7 @@ class Block:
             lock._acquire()
             _nesting.enter(lock._acquisition)
         except BaseException:
-            lock._acquisition.driver.post(lock._acquisition.end)
+            lock._acquisition.post_end()
             raise
         return lock
 
@@ -43,26 +43,13 @@ class Block:
                 lock.__exit__(kind, error, traceback)
             except BaseException:
                 # A signal handler may have raised before the release was queued.
-                lock._acquisition.driver.post(lock._acquisition.end)
+                lock._acquisition.post_end()
                 raise
 
     def __call__(self, function: F) -> F:
         """A generator holds the lock until it ends. A coroutine waits for it without blocking its event loop."""
-        in_task = AsyncBlock(ThreadDriver.find, self._scope, self._request)
-        if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
-            return in_task(function)
-
-        def iterate(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-            with Block(self._scope, self._request):
-                return (yield from function(*args, **kwargs))
-
-        def call(*args: Any, **kwargs: Any) -> Any:
-            with Block(self._scope, self._request):
-                result = function(*args, **kwargs)
-            # Another decorator hides that the function is asynchronous, and its body has not run yet.
-            return in_task(lambda: result)() if inspect.iscoroutine(result) else result
-
-        return cast("F", functools.wraps(function)(iterate if inspect.isgeneratorfunction(function) else call))
+        hold_async = functools.partial(AsyncBlock, ThreadDriver.find, self._scope, self._request)
+        return cast("F", Decorator(hold_async, functools.partial(Block, self._scope, self._request)).decorate(function))
 
 
 class AsyncBlock:
@@ -86,21 +73,4 @@ class AsyncBlock:
 
     def __call__(self, function: F) -> F:
         """The result has to be awaited, also if `function` is not asynchronous."""
-        if inspect.isgeneratorfunction(function):
-            raise TypeError("AsyncLocks cannot hold a lock for a generator that is not asynchronous; Locks can")
-
-        async def iterate(*args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-            async with AsyncBlock(self._find_driver, self._scope, self._request):
-                items = function(*args, **kwargs)
-                try:
-                    async for item in items:
-                        yield item
-                finally:
-                    await items.aclose()
-
-        async def call(*args: Any, **kwargs: Any) -> Any:
-            async with AsyncBlock(self._find_driver, self._scope, self._request):
-                result = function(*args, **kwargs)
-                return await result if inspect.isawaitable(result) else result
-
-        return cast("F", functools.wraps(function)(iterate if inspect.isasyncgenfunction(function) else call))
+        return cast("F", Decorator(functools.partial(AsyncBlock, self._find_driver, self._scope, self._request)).decorate(function))

@@ -17,6 +17,8 @@ _IGNORED_SETTINGS = ("retry", "maint", "orig_", "oss_cluster_maint", "parser_cla
 
 # The transports that are connected. Each has a `socket`.
 connected: weakref.WeakSet[Any] = weakref.WeakSet()
+# Rises before and after each fork.
+fork_count = 0
 
 
 def _create_connection(pool: Any, timeout_s: float) -> Any:
@@ -87,6 +89,17 @@ async def connect_async(client: Any, turn: int) -> Any:
     return connection
 
 
+def register(transport: Any, earlier_fork_count: int) -> bool:
+    """Returns False if a child may have inherited the socket during its handshake, and so would not close it."""
+    connected.add(transport)
+    return fork_count == earlier_fork_count
+
+
+def _count_fork() -> None:
+    global fork_count
+    fork_count += 1
+
+
 def _drop_inherited_sockets() -> None:
     """A child that kept its parent's connection open would have the node renew the parent's locks after its death."""
     with open(os.devnull, "rb") as null:
@@ -98,4 +111,4 @@ def _drop_inherited_sockets() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_drop_inherited_sockets)
+    os.register_at_fork(before=_count_fork, after_in_parent=_count_fork, after_in_child=_drop_inherited_sockets)

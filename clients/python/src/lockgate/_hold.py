@@ -221,8 +221,7 @@ class Hold:
             connection.watch(self)
             if (lost := self._lost_outcome) and lost.fence in (None, self.fence):
                 self.lose(f"the server reports {lost.reason!r}")
-            if connection.failure and self._request.is_ephemeral:
-                self.lose(f"it is ephemeral, and {connection.failure}")
+            self._check_ephemeral(connection)
             self._observer.end_if_orphaned()
             due = min(self._lease.time_at(1 / 3), self._lease.start + _RENEWAL_INTERVAL_MAX_S)
             if self._is_lost or not self._is("held") or (self._now() < due and not connection.failure and not has_failed):
@@ -274,12 +273,15 @@ class Hold:
         give_up_at = self._now() + self._request.ttl_s
         # An unanswered request may have got another fence.
         fence = () if self._has_unanswered_request else (b"FENCE", b"%d" % self.fence)
-        was_held, is_repeat = self._lease.length_s > 0, False
+        was_held, own_connection, sent_count = self._lease.length_s > 0, self._connection, 0
         while True:
             try:
+                self._check_ephemeral(own_connection)
                 connection = yield from self._connect()
+                sent_count += 1
                 (reply,) = yield from self._call(connection, (b"LOCK.RELEASE", *self.name, *fence))
             except LockError as error:
+                self._check_ephemeral(own_connection)
                 if not isinstance(error, UnavailableError) or self._now() > give_up_at:
                     if self.fence:
                         logger.warning("the lock %s could not be released, and is left to expire: %s", self.key, error)
@@ -287,12 +289,16 @@ class Hold:
                     self._session.disconnect()
                     self.owner.is_retired = True
                     return
-                is_repeat = True
                 yield self._now() + RETRY_S
             else:
-                if reply != 1 and was_held and not is_repeat:
+                if reply != 1 and was_held and sent_count == 1:
                     self.lose("it was no longer held at its release")
                 return
+
+    def _check_ephemeral(self, connection: Connection | None) -> None:
+        """The end of the connection can show only at the release, if the driver was blocked until then."""
+        if self._request.is_ephemeral and connection and connection.failure:
+            self.lose(f"it is ephemeral, and {connection.failure}")
 
     def _connect(self) -> Steps[Connection]:
         """Raises a `LockError` if this attempt fails."""

@@ -99,9 +99,10 @@ class _BaseLock:
 
     async def _end_async(self, error: BaseException | None) -> None:
         acquisition = self._acquisition
+        acquisition.is_leaving = True
         # A coroutine that is being closed cannot wait.
         if isinstance(error, GeneratorExit):
-            acquisition.driver.post(acquisition.end)
+            acquisition.post_end()
         else:
             await _loop_driver.run(acquisition.driver, acquisition.end, RELEASE_PATIENCE_S)
 
@@ -160,9 +161,10 @@ class Lock(_BaseLock):
             raise
 
     def _end(self, error: BaseException | None) -> None:
+        self._acquisition.is_leaving = True
         # The garbage collector closes generators at any point, also where nothing may block.
         if isinstance(error, GeneratorExit):
-            self._acquisition.driver.post(self._acquisition.end)
+            self._acquisition.post_end()
         else:
             self._thread_driver().run(self._acquisition.end, RELEASE_PATIENCE_S)
 

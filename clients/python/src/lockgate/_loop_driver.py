@@ -7,6 +7,7 @@ import contextlib
 import functools
 import os
 import time
+import weakref
 from typing import Any, Callable
 
 from . import _clients
@@ -16,7 +17,8 @@ from ._driver import Callback, Driver
 
 _SHUTDOWN_CHECK_INTERVAL_S = 0.01
 
-_drivers: dict[asyncio.AbstractEventLoop, LoopDriver] = {}
+# By the ID of their loop, which keeps them alive. When a loop is closed with a lock held, the garbage collector thus closes the connection.
+_drivers: weakref.WeakValueDictionary[int, LoopDriver] = weakref.WeakValueDictionary()
 # A forked child keeps the drivers of its parent, whose tasks must not be finalized.
 _inherited: list[LoopDriver] = []
 
@@ -50,6 +52,7 @@ class _Transport(asyncio.Protocol):
         self._connection.close(exc or ConnectionError("the server has closed it"))
 
     async def _run(self, client: Any, turn: int) -> None:
+        fork_count = _clients.fork_count
         client_connection = await _clients.connect_async(client, turn)
         try:
             # Some versions of asyncio lose a cancellation that coincides with the end of a timed wait, as in the handshake.
@@ -58,16 +61,19 @@ class _Transport(asyncio.Protocol):
             self._stream = client_connection._writer.transport
             self._stream.set_protocol(self)
             self.socket = self._stream.get_extra_info("socket")
-            _clients.connected.add(self)
+            if not _clients.register(self, fork_count):
+                self._connection.close(ConnectionError("the process has forked during its handshake"))
+                return
             self._connection.on_connect()
             await self._is_closed
         except asyncio.CancelledError:
             await self._driver.outlast_other_tasks()
             raise
         finally:
-            self._connection.close()
-            with contextlib.suppress(Exception):
-                await client_connection.disconnect(nowait=True)
+            if not self._driver.loop.is_closed():
+                self._connection.close()
+                with contextlib.suppress(Exception):
+                    await client_connection.disconnect(nowait=True)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._driver.tasks.discard(task)
@@ -83,19 +89,14 @@ class LoopDriver(Driver):
     @classmethod
     def find(cls) -> LoopDriver:
         loop = asyncio.get_running_loop()
-        if driver := _drivers.get(loop):
-            return driver
-        for other in _drivers.copy():
-            if other.is_closed():
-                _drivers.pop(other, None)
-        return _drivers.setdefault(loop, cls(loop))
+        return _drivers.get(id(loop)) or _drivers.setdefault(id(loop), cls(loop))
 
     def now(self) -> float:
         return time.monotonic()
 
     def post(self, callback: Callback) -> None:
         if not self.is_inherited and not self.loop.is_closed():
-            (self.loop.call_soon if _find_running_loop() is self.loop else self.loop.call_soon_threadsafe)(callback)
+            (self.loop.call_soon if find_running_loop() is self.loop else self.loop.call_soon_threadsafe)(callback)
 
     def call_at(self, time_s: float, callback: Callback) -> asyncio.TimerHandle:
         return self.loop.call_later(time_s - time.monotonic(), callback)
@@ -141,7 +142,7 @@ def _resolve_from_other_thread(future: asyncio.Future[None]) -> None:
         future.get_loop().call_soon_threadsafe(_resolve, future)
 
 
-def _find_running_loop() -> asyncio.AbstractEventLoop | None:
+def find_running_loop() -> asyncio.AbstractEventLoop | None:
     try:
         return asyncio.get_running_loop()
     except RuntimeError:

@@ -32,7 +32,8 @@ _WAKEUP_BYTES = 256
 _WAIT_SLICE_S = 0.25
 _WOULD_BLOCK = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
-_current: dict[None, ThreadDriver] = {}
+# Under gevent the driver is a greenlet, which runs only with its hub. So each hub has its own.
+_current: dict[object, ThreadDriver] = {}
 # A forked child keeps the driver of its parent, whose sockets must not be finalized.
 _inherited: list[ThreadDriver] = []
 
@@ -51,6 +52,7 @@ class _Transport:
         self._driver = driver
         self._connection = connection
         self._client_connection: Any = None
+        self._fork_count = _clients.fork_count
         self._output = b""
         self._events = selectors.EVENT_READ
 
@@ -94,8 +96,10 @@ class _Transport:
         self.socket = client_connection._sock
         self.socket.setblocking(False)
         self._driver.selector.register(self.socket, self._events, self._on_ready)
-        _clients.connected.add(self)
-        self._connection.on_connect()
+        if _clients.register(self, self._fork_count):
+            self._connection.on_connect()
+        else:
+            self._connection.close(ConnectionError("the process has forked during its handshake"))
 
     def _on_ready(self) -> None:
         if not self.socket:
@@ -124,6 +128,7 @@ class ThreadDriver(Driver):
         self._finished: list[threading.Lock] = []
         self._timers: list[tuple[float, int, _Timer]] = []
         self._timer_numbers = itertools.count()
+        self._never_set = threading.Event()
         self._thread_id: int | None = None
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._wakeup_reader.setblocking(False)
@@ -133,11 +138,12 @@ class ThreadDriver(Driver):
     @classmethod
     def find(cls) -> ThreadDriver:
         """Threads that start a driver at the same time agree on one of them, without a mutex that a signal or a fork could leave locked."""
-        if driver := _current.get(None):
+        hub = _find_gevent_hub()
+        if driver := _current.get(hub):
             return driver
         driver = cls()
-        _start_thread("lockgate", driver._run)
-        return _current.setdefault(None, driver)
+        _start_thread("lockgate", functools.partial(driver._run, hub))
+        return _current.setdefault(hub, driver)
 
     def now(self) -> float:
         return time.monotonic()
@@ -177,18 +183,19 @@ class ThreadDriver(Driver):
             self.post(functools.partial(connection.close, error))
         return transport
 
-    def _run(self) -> None:
-        if _current.setdefault(None, self) is not self:
+    def _run(self, hub: object) -> None:
+        if _current.setdefault(hub, self) is not self:
             for resource in (self.selector, self._wakeup_reader, self._wakeup_writer):
                 resource.close()
             return
         self._thread_id = threading.get_ident()
-        # Under gevent this is a greenlet, which a forked child inherits.
         while not self.is_inherited:
             try:
                 self._run_once()
             except Exception:  # noqa: BLE001 - the other holds depend on this thread
                 logger.exception("internal error in the thread that renews locks")
+        # A forked child inherits a greenlet. It must not return, because `threading` has forgotten it there.
+        self._never_set.wait()
 
     def _run_once(self) -> None:
         timers = self._timers
@@ -221,6 +228,11 @@ class ThreadDriver(Driver):
         end_all(acquisitions, "the program is ending", on_finished)
 
 
+def _find_gevent_hub() -> object:
+    monkey = sys.modules.get("gevent.monkey")
+    return sys.modules["gevent"].get_hub() if monkey and monkey.is_module_patched("threading") else None
+
+
 def _start_thread(name: str, run: Callback) -> None:
     try:
         threading.Thread(target=run, name=name, daemon=True).start()
@@ -230,15 +242,17 @@ def _start_thread(name: str, run: Callback) -> None:
 
 @atexit.register
 def _end_holds_at_exit() -> None:
-    if (driver := _current.get(None)) and driver.acquisitions:
-        driver.run(driver.end_holds_at_exit, RELEASE_PATIENCE_S)
+    for driver in list(_current.values()):
+        if driver.acquisitions:
+            driver.run(driver.end_holds_at_exit, RELEASE_PATIENCE_S)
 
 
-def _leave_driver_to_parent() -> None:
-    if driver := _current.pop(None, None):
+def _leave_drivers_to_parent() -> None:
+    for driver in _current.values():
         driver.is_inherited = True
         _inherited.append(driver)
+    _current.clear()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_leave_driver_to_parent)
+    os.register_at_fork(after_in_child=_leave_drivers_to_parent)

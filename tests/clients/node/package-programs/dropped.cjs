@@ -11,6 +11,8 @@ async function main() {
   assert.equal((await import("lockgate")).Locks, Locks);
   const client = new Redis(Number(process.env.NODE_PORT));
   const locks = new Locks(client);
+  const warnings = [];
+  process.removeAllListeners("warning").on("warning", (warning) => warnings.push(warning.name));
   const { release } = await locks.acquire("kept");
   const started = performance.now();
   await locks.acquire("dropped", { ttl: TTL_MS }).then(() => undefined);
@@ -19,6 +21,7 @@ async function main() {
     await sleep(50);
   }
   assert(performance.now() - started >= TTL_MS);
+  assert.deepEqual(warnings, ["LockgateWarning"]);
   await release();
   client.disconnect();
 }

@@ -1,5 +1,6 @@
 /* global afterAll, beforeAll, describe, expect, test */
 
+const { execFileSync } = require("node:child_process");
 const { readdirSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Redis } = require("ioredis");
@@ -64,6 +65,14 @@ describe.each([
       expect(other).not.toBe(owner);
     });
     expect(await failureOf(locks.using("outer", () => locks.acquire("outer", { wait: 10 })))).toBeInstanceOf(DeadlockError);
+  });
+
+  test("an ephemeral lock whose connection ends while the event loop is blocked is lost", async () => {
+    const block = async () => {
+      const [{ client: address }] = await locks.holders("blocked");
+      execFileSync("redis-cli", ["-p", String(port), "CLIENT", "KILL", address]);
+    };
+    expect(await failureOf(locks.using("blocked", { ephemeral: true }, block))).toBeInstanceOf(LockLostError);
   });
 
   test("a Locks for each request costs no connection", async () => {
