@@ -133,6 +133,12 @@ impl NoteSet {
         matches!(self.latest_kind(key_hash(entry)), Some(NoteKind::Lock | NoteKind::Unclaimed | NoteKind::Omitted))
     }
 
+    /// Whether `entry` was noted before it expired, as a state that may be restored.
+    pub(super) fn was_noted_as_present(&self, entry: &Entry) -> bool {
+        let is_present = |note: &Note| matches!(note.kind, NoteKind::Lock | NoteKind::Unclaimed);
+        self.about(key_hash(entry)).any(|note| note.number == entry.number && is_present(note))
+    }
+
     /// Whether the latest note on `key` is that of a lock.
     pub fn has_lock(&self, key: &LockKey) -> bool {
         let latest = self.latest_kind(stable_key_hash(key.db, &key.name));

@@ -148,12 +148,13 @@ impl Ledger {
         let mut lost = Vec::new();
         for at in self.indexes(|entry| entry.role != Role::Absent && is_above(entry, cutoffs)) {
             let entry = &mut self.entries[at];
-            // A notes its lock, which then expires. B leaves a released value on that key to be overwritten, so A still has to do that.
-            let is_relied_on = |entry: &Entry| trust == Trust::Full && notes.latest_lock(entry) == Some(entry.number);
+            // A notes its state, which then expires. B leaves a released value or its own earlier lease on that key to be overwritten, so
+            // A still has to do that.
+            let has_run_out = entry.until <= now && !(trust == Trust::Full && notes.was_noted_as_present(entry));
             match notes.rank(entry, first_rival_fence) {
                 // A shortens a lease, and B extends it. That A's lease has run out must not count as the end of the hold.
-                Rank::Outranked if entry.until <= now => self.update(at, |entry| entry.end(now)),
-                _ if entry.until <= now && !is_relied_on(entry) => self.end_state(at, now),
+                Rank::Outranked if has_run_out => self.update(at, |entry| entry.end(now)),
+                _ if has_run_out => self.end_state(at, now),
                 Rank::Latest => {}
                 Rank::Outranked => {
                     entry.is_outranked = true;

@@ -215,7 +215,13 @@ impl Session {
     }
 
     /// Sends a command that lets the hold last for `ttl_ms`, and returns its reply unless the hold has ended.
-    async fn change_lease(&mut self, index: usize, ttl_ms: u64, line: String) -> Option<(u64, Lease)> {
+    async fn change_lease(
+        &mut self,
+        index: usize,
+        ttl_ms: u64,
+        line: String,
+        is_downgrade: bool,
+    ) -> Option<(u64, Lease)> {
         self.choose_node();
         let (before, sent_us) = (self.hold(index).lease, self.now_us());
         let until_us = (sent_us + ttl_ms * 1000).saturating_sub(ROUNDING_US);
@@ -226,8 +232,10 @@ impl Session {
             _ => return None,
         };
         let mut history = self.history.borrow_mut();
+        // guarantees.md: "A downgrade that a failover interrupts".
+        let may_be_lost = is_downgrade && history.checker(|checker| checker.availability.had_failover_since(sent_us));
         // Under faults, a command can take effect and then be sent again.
-        if ttl_ms > 0 || !history.had_fault_since(sent_us) {
+        if !may_be_lost && (ttl_ms > 0 || !history.had_fault_since(sent_us)) {
             let lease = if ttl_ms > 0 { history.holds[index].lease } else { before };
             history.check_hold_found(index, lease, number > 0);
         }
@@ -248,10 +256,11 @@ impl Session {
         } else {
             (format!("LOCK.EXTEND {name} {owner} {ttl_ms} FENCE {fence}"), None)
         };
+        let is_downgrade = mode.is_some_and(|mode| mode != self.hold(index).mode);
         if let Some(mode) = mode {
             self.history.borrow_mut().holds[index].mode = mode;
         }
-        let (number, lease) = self.change_lease(index, ttl_ms, line).await?;
+        let (number, lease) = self.change_lease(index, ttl_ms, line, is_downgrade).await?;
         let mut history = self.history.borrow_mut();
         if mode.is_some() && number != fence {
             if !history.had_fault_since(history.holds[index].reported_us) {
@@ -273,13 +282,15 @@ impl Session {
             1 => {
                 let heir = format!("{owner}>{fence}");
                 let line = format!("LOCK.TRANSFER {name} {owner} {heir} TTL 500 FENCE {fence}");
-                let (fence, lease) = self.change_lease(index, 0, line).await?;
+                let (fence, lease) = self.change_lease(index, 0, line, false).await?;
                 let (lease, reported_us) = (Lease { until_us: lease.until_us + 500_000, ..lease }, self.now_us());
                 let hold = Hold { owner: heir, fence, reported_us, lease, ends_by_us: reported_us + 600_000, ..hold };
                 self.history.borrow_mut().add_hold(hold, lease.sent_us);
                 Some(())
             }
-            _ => self.change_lease(index, 0, format!("LOCK.RELEASE {name} {owner} FENCE {fence}")).await.map(drop),
+            _ => {
+                self.change_lease(index, 0, format!("LOCK.RELEASE {name} {owner} FENCE {fence}"), false).await.map(drop)
+            }
         }
     }
 }

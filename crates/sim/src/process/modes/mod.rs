@@ -152,3 +152,9 @@ fn a_recovery_waits_for_a_node_that_began_to_keep_leases_before_it_met_its_peer(
 fn a_shared_hold_is_restored_although_a_later_one_was_released_through_another_node() {
     with_world(FIRST_OPERATIONS_SEED + 27, false, run);
 }
+
+/// A downgrade runs on the old master and gets no reply. A reader joins it there through another node.
+#[test]
+fn a_downgrade_that_a_failover_interrupts_is_told_that_its_lock_is_lost() {
+    with_world(FIRST_FAILOVER_SEED + 508_120_282, false, run);
+}

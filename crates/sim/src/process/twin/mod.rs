@@ -344,3 +344,9 @@ fn a_write_through_a_node_that_records_nothing_yet_counts_as_unknown() {
 fn an_unanswered_write_before_the_recovery_is_compared_as_if_the_twin_had_run_it() {
     with_world(731_531, false, run);
 }
+
+/// A node overwrites a peer's lock with a short expiry, which ends while the round waits for a third node.
+#[test]
+fn a_lease_that_stands_in_is_removed_although_the_later_state_has_expired_meanwhile() {
+    with_world(8_120_270, false, run);
+}
