@@ -9,6 +9,7 @@ use super::record::{
     KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record, RecordRules, Release, Restores,
     SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
 };
+use super::redo;
 use super::released::{ReleaseLog, ReleasedToken, ReleasedTokens, token_hash};
 use super::snapshot::is_snapshot;
 use super::unprotected::{DroppedLocks, Unprotected, UnprotectedCounts};
@@ -404,8 +405,9 @@ fn role_after(entry: Option<&Entry>, origin: Origin, content: Option<&[u8]>, now
     if hold.is_some_and(|hold| hold.is_claim) || content.is_some_and(is_group_marker) {
         return None;
     }
-    let is_same_lock =
-        |entry: &Entry| entry.role == Role::Lock && (entry.until > now || content == Some(entry.value()));
+    // A peer may have extended a lock that seems to have run out, and removed some of its holders.
+    let has_same_holder = |entry: &Entry| content.is_some_and(|content| redo::is_same_lock(content, entry.value()));
+    let is_same_lock = |entry: &Entry| entry.role == Role::Lock && (entry.until > now || has_same_holder(entry));
     let is_data = entry.is_some_and(|entry| entry.role == Role::Unclaimed && entry.until > now);
     match (origin, hold) {
         (Origin::Check, Some(hold)) => {

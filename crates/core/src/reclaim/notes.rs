@@ -124,13 +124,17 @@ impl NoteSet {
         self.about(key_hash(entry)).any(|note| note.is_unclaimed() && note.number > entry.number)
     }
 
-    fn latest_kind(&self, key_hash: u64) -> Option<NoteKind> {
-        self.about(key_hash).max_by_key(|note| (note.number, note.kind)).map(|note| note.kind)
+    fn latest(&self, key_hash: u64) -> Option<&Note> {
+        self.about(key_hash).max_by_key(|note| (note.number, note.kind))
     }
 
     /// Whether the key of `entry` exists by the latest note on it. It may then have a token that was released before.
     pub(super) fn is_present(&self, entry: &Entry) -> bool {
-        matches!(self.latest_kind(key_hash(entry)), Some(NoteKind::Lock | NoteKind::Unclaimed | NoteKind::Omitted))
+        // This node's own state can have ended since its note.
+        let has_ended = |note: &Note| entry.role == Role::Absent && note.number == entry.number;
+        self.latest(key_hash(entry)).is_some_and(|note| {
+            matches!(note.kind, NoteKind::Lock | NoteKind::Unclaimed | NoteKind::Omitted) && !has_ended(note)
+        })
     }
 
     /// Whether `entry` was noted before it expired, as a state that may be restored.
@@ -141,8 +145,8 @@ impl NoteSet {
 
     /// Whether the latest note on `key` is that of a lock.
     pub fn has_lock(&self, key: &LockKey) -> bool {
-        let latest = self.latest_kind(stable_key_hash(key.db, &key.name));
-        latest.is_some_and(|kind| !matches!(kind, NoteKind::Ended | NoteKind::Omitted))
+        let latest = self.latest(stable_key_hash(key.db, &key.name));
+        latest.is_some_and(|note| !matches!(note.kind, NoteKind::Ended | NoteKind::Omitted))
     }
 
     /// The highest number under which a node knows the key of `entry` as a lock.

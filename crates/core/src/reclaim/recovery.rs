@@ -152,14 +152,13 @@ impl Ledger {
             // A still has to do that.
             let has_run_out = entry.until <= now && !(trust == Trust::Full && notes.was_noted_as_present(entry));
             match notes.rank(entry, first_rival_fence) {
-                // A shortens a lease, and B extends it. That A's lease has run out must not count as the end of the hold.
-                Rank::Outranked if has_run_out => self.update(at, |entry| entry.end(now)),
-                _ if has_run_out => self.end_state(at, now),
-                Rank::Latest => {}
+                // B may have extended A's lease. That it has run out then ends nothing, and A may have to claim the key for B in a later round.
                 Rank::Outranked => {
                     entry.is_outranked = true;
                     self.checks.schedule_with_lease(at, entry);
                 }
+                _ if has_run_out => self.end_state(at, now),
+                Rank::Latest => {}
                 Rank::Ended(number) => lost.extend(self.lose_lease(at, number >= first_rival_fence, now)),
             }
         }
@@ -191,7 +190,7 @@ impl Ledger {
                     entry.released_fence > 0
                         || (entry.has_released_token && trust == Trust::Full && !notes.is_present(entry))
                 }
-                (RedoPhase::Clear, _) => entry.is_outranked,
+                (RedoPhase::Clear, _) => entry.is_outranked && entry.until > now,
                 (RedoPhase::Restore, Goal::Clear) => false,
                 (RedoPhase::Restore, _) => !entry.is_outranked,
             };
@@ -215,10 +214,13 @@ impl Ledger {
         let entry = &self.entries[at];
         // Nobody has written the later state yet, so the master has an earlier one than this lease.
         let is_earlier = entry.is_lease() && notes.rank(entry, u64::MAX) == Rank::Outranked;
+        // A state that is not restored can have a released token again.
+        let may_be_reused = !entry.is_lease() && notes.is_present(entry);
         let has_ended = |value: &[u8]| {
             let hash = || token_hash(key.db, &key.name, value);
             has_fenced_hold_ended(entry, value, trust).unwrap_or_else(|| {
-                trust == Trust::Full && (is_earlier || released.was_released_after(cutoffs[&entry.counter()], hash()))
+                let was_released = || !may_be_reused && released.was_released_after(cutoffs[&entry.counter()], hash());
+                trust == Trust::Full && (is_earlier || was_released())
             })
         };
         match decide(goal_of(entry, trust), Some(state), has_ended, now) {

@@ -80,7 +80,7 @@ fn remainder(content: &[u8], has_ended: impl Fn(&[u8]) -> bool) -> Option<Vec<u8
     is_held.then(|| snapshot.encode_without(has_ended))
 }
 
-fn is_same_lock(found: &[u8], lease: &[u8]) -> bool {
+pub(super) fn is_same_lock(found: &[u8], lease: &[u8]) -> bool {
     match Snapshot::parse(found).zip(Snapshot::parse(lease)) {
         Some((found, lease)) => found == lease || lease.holders().any(|holder| found.get(holder).is_some()),
         None => is_same_hold(found, lease),

@@ -271,10 +271,9 @@ fn a_hold_that_a_peer_has_extended_is_not_deleted_because_its_shortened_lease_ha
     let [mut shortener, extender] = [ledger(&[(5, Take(&hold))]), ledger(&[(7, Take(&hold))])];
     let state = KeyState::Present { content: Ok(&hold), left_ms: Some(100) };
     shortener.record(&key(), Record { number: 6, position: 0, state, origin: Origin::Take }, NOW);
-    let mut round = TestRound::note(&[extender], 5, Some(&hold), Trust::Full);
+    let round = TestRound::note(&[extender], 5, Some(&hold), Trust::Full);
     shortener.apply_notes(&round.notes, &round.cutoffs, round.trust, later);
-    round.run_phase(&mut shortener, RedoPhase::Clear);
-    assert_eq!(round.value, Some(hold));
+    assert_eq!(shortener.redo_steps(RedoPhase::Clear, (&round.notes, &round.cutoffs, round.trust), later), []);
 }
 
 #[test]

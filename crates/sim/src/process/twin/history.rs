@@ -170,7 +170,12 @@ impl KeyHistory {
             false
         };
         let held = self.master.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
-        let is_origin = |at: &usize| self.is_same(self.versions[*at].entry.as_ref(), self.inherited.as_ref(), now_us);
+        // A recovery that a failover has interrupted may have removed some of its members.
+        let inherited = self.inherited.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
+        let is_origin = |at: &usize| {
+            let rest = retain_members(self.versions[*at].entry.clone(), |name| inherited.contains(&name));
+            self.is_same(rest.as_ref(), self.inherited.as_ref(), now_us)
+        };
         let origins = (0..self.versions.len()).filter(is_origin);
         held.iter().any(|token| can_identify_hold(token) && origins.clone().all(|at| is_released_after(at, token)))
     }

@@ -273,7 +273,11 @@ impl Run {
                     describe_reply(reply.as_ref())
                 )
             });
-            reply.filter(|reply| !matches!(reply, Reply::Error(_)))?;
+            let reply = reply.filter(|reply| !matches!(reply, Reply::Error(_)))?;
+            // The node sends an extension again if its reply is lost. A refusal then says nothing about the first one.
+            if command[0] == b"LOCK.EXTEND" && reply == Reply::Integer(0) {
+                return Some(());
+            }
         }
         // Guarantees, "Further cases": a node that has neither met a peer nor been asked for a lock does not record what it forwards.
         if !self.is_node_recording(node_index) {
@@ -349,4 +353,41 @@ fn an_unanswered_write_before_the_recovery_is_compared_as_if_the_twin_had_run_it
 #[test]
 fn a_lease_that_stands_in_is_removed_although_the_later_state_has_expired_meanwhile() {
     with_world(8_120_270, false, run);
+}
+
+/// A recovery removes a released member, and leaves two that `DEL` had removed. Then the master fails again.
+#[test]
+fn what_an_interrupted_recovery_has_left_is_traced_to_its_origin() {
+    with_world(9_310_108, false, run);
+}
+
+/// A short lease is extended through a peer, which also removes one of its two holders.
+#[test]
+fn a_lock_that_seems_to_have_run_out_is_known_again_by_one_of_its_holders() {
+    with_world(9_310_514, false, run);
+}
+
+/// A short lease is extended through a peer that takes the key for data. It runs out during a round, which a failover interrupts.
+#[test]
+fn a_lease_that_has_run_out_still_claims_its_key_for_a_peer_in_the_next_round() {
+    with_world(9_310_551, false, run);
+}
+
+/// The key has had a `LOCK.*` hold, and its token is used again without an expiry.
+#[test]
+fn a_reused_token_stays_although_the_key_is_read_for_a_released_fence() {
+    with_world(9_310_624, false, run);
+}
+
+/// The only node waits for those in a backup's roster, and its latest lock on the key expires meanwhile.
+#[test]
+fn a_released_token_is_deleted_although_a_later_lock_was_noted_before_it_expired() {
+    for seed in [9_310_935, 9_310_947] {
+        with_world(seed, false, run);
+    }
+}
+
+#[test]
+fn a_refused_repeat_of_an_extension_acknowledges_nothing() {
+    with_world(9_310_936, false, run);
 }
