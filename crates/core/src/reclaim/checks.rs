@@ -75,8 +75,9 @@ impl Ledger {
         }
     }
 
-    /// Drops a share of the entries that are no longer needed. Call it periodically.
-    pub fn sweep(&mut self, now: MonotonicTime, has_peers: bool) {
+    /// Drops a share of the entries that are no longer needed. Call it periodically. `keeps_expired` is for when a peer or a round may
+    /// rely on a lock that has run out.
+    pub fn sweep(&mut self, now: MonotonicTime, keeps_expired: bool) {
         let (capacity, start) = (self.entries.capacity(), self.checks.sweep_cursor);
         let end = (start + (capacity / SWEEP_DIVISOR).max(SWEEP_ENTRIES_MIN)).min(capacity);
         for at in start..end {
@@ -85,10 +86,10 @@ impl Ledger {
                 continue;
             }
             // A peer may have extended the lock without knowing that it is one.
-            if has_peers && entry.role == Role::Lock && !entry.is_expiry_checked && entry.fence() == 0 {
+            if keeps_expired && entry.role == Role::Lock && !entry.is_expiry_checked && entry.fence() == 0 {
                 entry.is_expiry_checked = true;
                 self.checks.schedule_with_lease(at, entry);
-            } else if has_peers && entry.age_ms(now) < PEER_RETENTION_MS && entry.omitted.is_none() {
+            } else if keeps_expired && entry.age_ms(now) < PEER_RETENTION_MS && entry.omitted.is_none() {
                 continue;
             } else if entry.role == Role::Lock {
                 self.end_state(at, now);

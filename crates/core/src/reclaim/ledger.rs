@@ -78,7 +78,11 @@ impl Ledger {
             _ if was_dropped => Some(Role::Lock),
             origin => role_after(found.map(|at| &self.entries[at]), origin, content.ok(), now),
         };
-        let Some(role) = role else { return found.into_iter().for_each(|at| self.end_state(at, now)) };
+        let Some(role) = role else {
+            // A peer may have overwritten the lock before it ran out, and needs its claim.
+            let has_run_out = |at: usize| record.origin == Origin::Check && self.entries[at].until <= now;
+            return found.filter(|at| !has_run_out(*at)).into_iter().for_each(|at| self.end_state(at, now));
+        };
         let content = self.restorable(key, found, content, left_ms, role);
         let value = content.unwrap_or_default();
         let at = found.unwrap_or_else(|| self.insert(key, value));

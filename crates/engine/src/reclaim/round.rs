@@ -303,6 +303,13 @@ impl<'a> RoundMember<'a> {
         }
     }
 
+    fn remember_members(&self) {
+        let is_at_work = |record: &NodeRecord| matches!(record.phase, Phase::Noted | Phase::Cleared);
+        for (node, _) in self.roster.nodes().filter(|(node, record)| *node != self.name && is_at_work(record)) {
+            self.reclaimer.membership.roster().remember_round_member(node, self.reclaimer.clock.now());
+        }
+    }
+
     /// The edits that end the wait for the nodes that are gone, or have shown no progress for the grace period.
     fn mark_silent(&mut self) -> Vec<RosterEdit> {
         let gone = self.roster.mark_gone(|node| self.reclaimer.is_node_gone(node));
@@ -315,6 +322,7 @@ impl<'a> RoundMember<'a> {
         let mut pause = POLL_PAUSE_MIN;
         let mut announced_at = self.last_trip.replied_at;
         while self.roster.nodes_before(phase).next().is_some() {
+            self.remember_members();
             let silent = self.mark_silent();
             if silent.is_empty() {
                 tokio::time::sleep(pause).await;

@@ -41,7 +41,10 @@ async fn sweep_periodically(store: &Store, reclaim: &ReclaimState, holds: &Holds
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         reclaim.report_peers_to_registry();
-        leases.ledgers().iter().for_each(|ledger| ledger.lock().sweep(leases.now(), leases.has_peers()));
+        // A round relies on a lock that it has noted, also if that expires before it is written.
+        let is_recovering = leases.gate().is_some_and(|gate| gate.epochs().iter().any(|epoch| !epoch.is_recovered()));
+        let keeps_expired = leases.has_peers() || is_recovering;
+        leases.ledgers().iter().for_each(|ledger| ledger.lock().sweep(leases.now(), keeps_expired));
         if !leases.is_empty() {
             leases.request_checks();
         }

@@ -103,6 +103,7 @@ pub async fn watch_upstream(driver: &mut WatchLinkDriver, router: &Rc<Router>) {
             biased;
             () = sleep => {}
             () = driver.membership.shutdown_started.notified() => {}
+            () = driver.membership.recovery_started.notified() => {}
             () = links.connector.demoted() => {}
         }
         if links.is_former() {

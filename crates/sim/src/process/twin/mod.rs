@@ -391,3 +391,21 @@ fn a_released_token_is_deleted_although_a_later_lock_was_noted_before_it_expired
 fn a_refused_repeat_of_an_extension_acknowledges_nothing() {
     with_world(9_310_936, false, run);
 }
+
+#[test]
+fn a_lock_that_a_peer_has_overwritten_before_it_ran_out_is_restored() {
+    with_world(11_500_607, false, run);
+}
+
+#[test]
+fn a_lock_that_expires_between_two_phases_still_replaces_released_tokens() {
+    with_world(11_500_755, false, run);
+}
+
+/// A node starts between two failovers that are about a second apart.
+#[test]
+fn nodes_that_have_recovered_together_wait_for_each_other_in_the_next_failover() {
+    for seed in [11_500_070, 11_500_375, 11_500_951, 11_501_059] {
+        with_world(seed, false, run);
+    }
+}
