@@ -103,7 +103,9 @@ fn the_ttl_is_what_is_left_when_the_outcome_is_delivered() {
     client.releases("short", "holder");
     fixture.await_free("short");
     let upstream_ms = direct.run("PTTL long").int();
-    let found = outcomes(&mut client, 2);
+    // The two keys are handed over independently.
+    let mut found = outcomes(&mut client, 2);
+    found.sort_by_key(|outcome| outcome.field("key").text());
     let ttl_ms = found[0].field("ttl").int();
     assert!(ttl_ms <= upstream_ms + 1, "{ttl_ms} > {upstream_ms}");
     assert!(ttl_ms >= 60_000 - released_at.elapsed().as_millis() as i64 - 1000, "{ttl_ms}");
