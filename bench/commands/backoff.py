@@ -16,6 +16,7 @@ from typing import NamedTuple
 from data_figures.report import header
 from lock_figures.report import table
 from side_by_side import machine, servers
+from side_by_side.options import parse_with_binary
 from side_by_side.report import write_between_marks
 
 from .fair import start_fair_nodes
@@ -88,11 +89,8 @@ async def _compare(load: Load, routes: list[list[int]]) -> tuple[str, ...]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/run backoff", description=__doc__.split("\n")[0])
-    parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--docs", action="store_true", help="write the table into the docs")
-    options = parser.parse_args()
-    if not options.lockgate.is_file():
-        parser.error(f"{options.lockgate} is missing; run `make build`")
+    options = parse_with_binary(parser)
     machine.raise_open_files()
     with servers.Field(options.lockgate.resolve()) as field:
         routes = [[field.start_redis().port], start_fair_nodes(field, ("--fair", "burst:*"))]

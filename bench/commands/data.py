@@ -13,6 +13,7 @@ from pathlib import Path
 
 from data_figures import instructions, listing, memory, report
 from side_by_side import machine, servers
+from side_by_side.options import parse_with_binary
 from side_by_side.report import write_between_marks
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -25,13 +26,10 @@ PARTS: dict[str, Callable[[Path], str]] = {
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/run data", description=__doc__.split("\n")[0])
-    parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     output = parser.add_mutually_exclusive_group()
     output.add_argument("--only", choices=PARTS, help="measure only this part")
     output.add_argument("--docs", action="store_true", help="write the tables into the docs")
-    options = parser.parse_args()
-    if not options.lockgate.is_file():
-        parser.error(f"{options.lockgate} is missing; run `make build`")
+    options = parse_with_binary(parser)
     if missing := [program for program in ("valgrind", "node", "chromium") if not shutil.which(program)]:
         parser.error(f"install {' and '.join(missing)} first")
     signal.signal(signal.SIGTERM, signal.default_int_handler)

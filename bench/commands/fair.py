@@ -16,6 +16,7 @@ from fair_figures.rounds import Route
 from lock_libraries.driver import RUST_DRIVER, DriverError
 from lock_libraries.lock import TooManyHolders
 from side_by_side import machine, servers
+from side_by_side.options import parse_with_binary
 from side_by_side.report import write_between_marks
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -56,16 +57,13 @@ def measure_contention(binary: Path, results: list[rounds.Comparison], options: 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/run fair", description=__doc__.split("\n")[0])
-    parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--only", nargs="+", default=[], metavar="ADAPTER", help="only these libraries, such as redis-py")
     parser.add_argument("--loads", nargs="+", default=list(rounds.LOADS), choices=rounds.LOADS, help="only these loads")
     parser.add_argument("--rounds", type=int, default=1, help="rounds of each load (default 1)")
     parser.add_argument("--at-once", type=int, default=3, help="libraries that are measured at the same time (default 3)")
     parser.add_argument("--rust-driver", type=Path, default=RUST_DRIVER, help="the rslock driver")
     parser.add_argument("--docs", action="store_true", help="write the tables into the docs")
-    options = parser.parse_args()
-    if not options.lockgate.is_file():
-        parser.error(f"{options.lockgate} is missing; run `make build`")
+    options = parse_with_binary(parser)
     if min(options.rounds, options.at_once) < 1:
         parser.error("--rounds and --at-once must be at least 1")
     try:

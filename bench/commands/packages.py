@@ -12,6 +12,7 @@ from statistics import median
 from data_figures.report import header
 from lock_figures.report import table
 from side_by_side import machine, servers
+from side_by_side.options import parse_with_binary
 from side_by_side.report import write_between_marks
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -26,11 +27,8 @@ def _to_row(name: str, rounds: list[list[float]]) -> tuple[str, ...]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/run packages", description=__doc__.split("\n")[0])
-    parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--docs", action="store_true", help="write the table into the docs")
-    options = parser.parse_args()
-    if not options.lockgate.is_file():
-        parser.error(f"{options.lockgate} is missing; run `make build`")
+    options = parse_with_binary(parser)
     subprocess.run([ROOT / "scripts/setup-tests.sh"], check=True)
     with servers.Field(options.lockgate.resolve()) as field:
         program: list[Path | str] = [ROOT / "target/packages/python/bin/python", "-I", ROOT / "bench/package_figures/time_locks.py"]

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from reclaim_figures import holding, planned_failover, recovery, report
 from side_by_side import machine, servers
+from side_by_side.options import parse_with_binary
 from side_by_side.report import write_between_marks
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -28,15 +29,12 @@ def measure(binary: Path, few: int, many: int, rounds: int, failovers: int) -> r
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/run reclaim", description=__doc__.split("\n")[0])
-    parser.add_argument("--lockgate", type=Path, default=ROOT / "target/release/lockgate", help="the binary to measure")
     parser.add_argument("--few", type=int, default=10_000, help="held locks for the delay of grants (default 10,000)")
     parser.add_argument("--many", type=int, default=1_000_000, help="held locks for the other figures (default 1,000,000)")
     parser.add_argument("--rounds", type=int, default=3, help="restarts for the delay of grants (default 3)")
     parser.add_argument("--failovers", type=int, default=2, help="planned failovers of each kind (default 2)")
     parser.add_argument("--docs", action="store_true", help="write the tables into the docs")
-    options = parser.parse_args()
-    if not options.lockgate.is_file():
-        parser.error(f"{options.lockgate} is missing; run `make build`")
+    options = parse_with_binary(parser)
     if min(options.few, options.many, options.rounds, options.failovers) < 1:
         parser.error("--few, --many, --rounds and --failovers must be at least 1")
     signal.signal(signal.SIGTERM, signal.default_int_handler)

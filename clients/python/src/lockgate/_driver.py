@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+import os
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Callable, Protocol
+from typing import TYPE_CHECKING, Any, Callable, MutableMapping, Protocol
 
 if TYPE_CHECKING:
     from ._acquisition import Acquisition
@@ -15,6 +16,9 @@ Callback = Callable[[], object]
 
 logger = logging.getLogger("lockgate")
 logger.addHandler(logging.NullHandler())
+
+# A forked child keeps the drivers of its parent, whose sockets and tasks must not be finalized.
+_inherited: list[Driver] = []
 
 
 class Timer(Protocol):
@@ -53,3 +57,16 @@ class Driver(ABC):
     @abstractmethod
     def open(self, connection: Connection, client: Any, turn: int) -> Transport:
         """Connects with the settings of `client`, and reports to `connection` later. Successive turns go to different nodes, if there are several."""
+
+
+def leave_to_parent_at_fork(drivers: MutableMapping[Any, Any]) -> None:
+    """Has a forked child mark all `drivers` as inherited, and start without any."""
+
+    def leave_to_parent() -> None:
+        for driver in drivers.values():
+            driver.is_inherited = True
+            _inherited.append(driver)
+        drivers.clear()
+
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=leave_to_parent)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import os
 import time
 import weakref
 from typing import Any, Callable
@@ -13,14 +12,12 @@ from typing import Any, Callable
 from . import _clients
 from ._acquisition import RELEASE_PATIENCE_S, end_all
 from ._connection import Connection
-from ._driver import Callback, Driver
+from ._driver import Callback, Driver, leave_to_parent_at_fork
 
 _SHUTDOWN_CHECK_INTERVAL_S = 0.01
 
 # By the ID of their loop, which keeps them alive. When a loop is closed with a lock held, the garbage collector thus closes the connection.
 _drivers: weakref.WeakValueDictionary[int, LoopDriver] = weakref.WeakValueDictionary()
-# A forked child keeps the drivers of its parent, whose tasks must not be finalized.
-_inherited: list[LoopDriver] = []
 
 
 class _Transport(asyncio.Protocol):
@@ -149,12 +146,4 @@ def find_running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-def _leave_drivers_to_parent() -> None:
-    for driver in _drivers.values():
-        driver.is_inherited = True
-        _inherited.append(driver)
-    _drivers.clear()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_leave_drivers_to_parent)
+leave_to_parent_at_fork(_drivers)

@@ -10,7 +10,6 @@ import atexit
 import functools
 import heapq
 import itertools
-import os
 import selectors
 import socket
 import ssl
@@ -23,7 +22,7 @@ from typing import Any, Callable
 from . import _clients
 from ._acquisition import RELEASE_PATIENCE_S, end_all
 from ._connection import Connection
-from ._driver import Callback, Driver, logger
+from ._driver import Callback, Driver, leave_to_parent_at_fork, logger
 from ._errors import UnavailableError
 
 _READ_BYTES = 65_536
@@ -34,8 +33,6 @@ _WOULD_BLOCK = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSL
 
 # Under gevent the driver is a greenlet, which runs only with its hub. So each hub has its own.
 _current: dict[object, ThreadDriver] = {}
-# A forked child keeps the driver of its parent, whose sockets must not be finalized.
-_inherited: list[ThreadDriver] = []
 
 
 class _Timer:
@@ -247,12 +244,4 @@ def _end_holds_at_exit() -> None:
             driver.run(driver.end_holds_at_exit, RELEASE_PATIENCE_S)
 
 
-def _leave_drivers_to_parent() -> None:
-    for driver in _current.values():
-        driver.is_inherited = True
-        _inherited.append(driver)
-    _current.clear()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_leave_drivers_to_parent)
+leave_to_parent_at_fork(_current)
