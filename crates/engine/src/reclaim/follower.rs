@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::reclaimer::Reclaimer;
 use super::recovery::{Recovery, Report};
+use super::round::WatchedRound;
 use lockgate_config::url::Address;
 use lockgate_store::reclaim::MasterConnection;
 use lockgate_store::{READONLY_ERROR, StoreError, companion};
@@ -34,11 +35,13 @@ pub struct MasterFollower<'a> {
     report_at: Option<Instant>,
     /// The slot in which this node has joined the roster.
     roster_slot: Option<Slot>,
+    watched_round: WatchedRound,
 }
 
 impl<'a> MasterFollower<'a> {
     pub fn new(reclaimer: &'a Reclaimer, router: &'a Rc<Router>, gate: &'a EpochGate, address: &'a Address) -> Self {
-        MasterFollower { reclaimer, router, gate, address, report_at: None, roster_slot: None }
+        let watched_round = WatchedRound::default();
+        MasterFollower { reclaimer, router, gate, address, report_at: None, roster_slot: None, watched_round }
     }
 
     pub async fn run(self) {
@@ -164,10 +167,15 @@ impl<'a> MasterFollower<'a> {
             self.gate.leave(other);
         }
         let recovery = Recovery::new(self.reclaimer, self.router, master, connection, &epoch.identity.epoch_name);
+        let mut is_round_incomplete = false;
         let refusal = if epoch.is_recovered() {
             self.gate.open(&epoch, epoch.min_trusted_fence());
-            match recovery.report().await? {
+            match recovery.report(&mut self.watched_round).await? {
                 Report::Listed => None,
+                Report::Incomplete => {
+                    is_round_incomplete = true;
+                    None
+                }
                 Report::Refused(error) => Some(error),
                 Report::Outdated => {
                     self.reclaimer.state.remember_trusted_fence(epoch.min_trusted_fence());
@@ -190,6 +198,9 @@ impl<'a> MasterFollower<'a> {
         };
         self.roster_slot = master.keys.first_slot();
         self.on_refusal(refusal.as_ref());
+        if is_round_incomplete {
+            self.report_at = Some(Instant::now() + Duration::from_millis(self.reclaimer.settings.failover.grace_ms));
+        }
         Ok(())
     }
 

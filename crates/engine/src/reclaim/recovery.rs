@@ -5,7 +5,7 @@ use std::rc::Rc;
 use super::reclaimer::Reclaimer;
 use super::records::{all_records, collect_notes, highest_numbers};
 use super::redo::{Redo, STEP_ATTEMPTS_MAX};
-use super::round::{NoteList, RoundError, RoundMember};
+use super::round::{NoteList, RoundError, RoundMember, WatchedRound};
 use crate::reclaim_state::RecoveryTotals;
 use lockgate_core::domain::FastMap;
 use lockgate_core::reclaim::{
@@ -25,6 +25,8 @@ const STEPS_PER_ROUND_TRIP: usize = 1024;
 /// What an open node finds when it looks at the roster.
 pub enum Report {
     Listed,
+    /// It is listed in a round that is not complete. Nobody may be waiting for that round, as after a flush, and a node that starts would.
+    Incomplete,
     Refused(StoreError),
     /// Other nodes have come back from a later master, and are recovering this one.
     Outdated,
@@ -259,9 +261,9 @@ impl<'a> Recovery<'a> {
     }
 
     /// Lists this node in the roster of an epoch that is open here. If a late node has started a round, it gets this node's notes.
-    pub async fn report(mut self) -> Result<Report, StoreError> {
+    pub async fn report(mut self, watched: &mut WatchedRound) -> Result<Report, StoreError> {
         loop {
-            match self.try_report().await {
+            match self.try_report(watched).await {
                 Ok(report) => return Ok(report),
                 Err(RoundError::Superseded) => {}
                 Err(RoundError::Store(error)) if self.is_roster_refused(&error).await => {
@@ -272,21 +274,26 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    async fn try_report(&mut self) -> Result<Report, RoundError> {
+    async fn try_report(&mut self, watched: &mut WatchedRound) -> Result<Report, RoundError> {
         self.member.read().await?;
-        if self.member.own_phase() == Some(Phase::Done) {
-            return Ok(Report::Listed);
+        if self.member.own_phase() != Some(Phase::Done) {
+            if self.member.has_others_returned() {
+                return Ok(Report::Outdated);
+            }
+            self.join_as_open_node().await?;
         }
-        if self.member.has_others_returned() {
-            return Ok(Report::Outdated);
-        }
+        self.member.mark_silent_since(watched).await?;
+        Ok(if self.member.roster.is_complete() { Report::Listed } else { Report::Incomplete })
+    }
+
+    async fn join_as_open_node(&mut self) -> Result<(), RoundError> {
         let is_awaited = self.member.is_epoch_listed()
             && self.member.roster.round_state().is_late
             && !self.member.roster.is_complete();
         let notes = if is_awaited { self.notes_for_late_node().await? } else { Vec::new() };
         self.member.join(Phase::Done, &notes, false, false).await?;
         self.member.delete_notes().await;
-        Ok(Report::Listed)
+        Ok(())
     }
 
     /// Notes on all records, or none if they would take the memory that the master needs for its clients.

@@ -49,6 +49,13 @@ impl NoteList {
     }
 }
 
+/// What an open node remembers of an incomplete round between two reads of the roster.
+#[derive(Default)]
+pub struct WatchedRound {
+    round: Option<Round>,
+    timers: SilenceTimers,
+}
+
 pub struct RoundMember<'a> {
     pub connection: MasterConnection,
     /// As of the latest reply.
@@ -340,6 +347,21 @@ impl<'a> RoundMember<'a> {
         Ok(())
     }
 
+    /// Marks the nodes as silent that have shown no progress since an earlier call with the same `watched`, and does not wait.
+    pub async fn mark_silent_since(&mut self, watched: &mut WatchedRound) -> Result<(), StoreError> {
+        if watched.round != self.roster.round() {
+            *watched = WatchedRound { round: self.roster.round(), timers: SilenceTimers::default() };
+        }
+        let grace_ms = self.reclaimer.settings.failover.grace_ms;
+        let mut edits = watched.timers.mark_silent(&self.roster, &self.name, self.last_trip, grace_ms);
+        if !edits.is_empty() {
+            edits.push(self.roster.require_round());
+            self.update(&edits, NotesChange::None).await?;
+            self.delete_notes().await;
+        }
+        Ok(())
+    }
+
     /// Returns the nodes that were silent, which later rounds do not wait for unless they show up.
     pub fn forget_silent_nodes(&self) -> Vec<String> {
         let silent = self.roster.nodes().filter(|(_, record)| record.phase == Phase::Silent);
@@ -348,9 +370,10 @@ impl<'a> RoundMember<'a> {
         names
     }
 
-    /// Deletes the notes once every node has used them. They also expire.
+    /// Deletes the notes once every node has used them. They also expire. After a failover, the master may have those of an earlier round.
     pub async fn delete_notes(&mut self) {
-        if self.round.is_some() && self.roster.is_complete() && self.roster.nodes().nth(1).is_some() {
+        let may_have_notes = self.roster.nodes().nth(1).is_some() || self.roster.round_state().first_fence > 0;
+        if may_have_notes && self.roster.is_complete() {
             let _ = self.connection.update_roster(&[self.roster.require_round()], NotesChange::DeleteAll).await;
         }
     }

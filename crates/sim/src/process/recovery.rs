@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::checker::Checker;
 use super::connection::Reply;
 use super::faults::{pause_node, stop_node};
-use super::scripted::{connect, run, sleep_ms};
-use super::{World, with_world};
+use super::scripted::{connect, default_config, run, sleep_ms, with_nodes};
+use super::{NOTES_KEY, World, with_world};
 use crate::redis::server::{Snapshot, Succession};
 use lockgate_config::Config;
 
@@ -121,4 +122,58 @@ fn restored_lock_replaces_a_value_that_was_written_around_lockgate() {
         tokio::join!(biased; fail_over_and_acquire(&world, stale, "k0"), write);
         assert_eq!(run(&mut connect(&world, 0), "LOCK.RELEASE k1 ann").await, Reply::Integer(1));
     });
+}
+
+fn has_notes(world: &World) -> bool {
+    !world.upstream_keys(NOTES_KEY).is_empty()
+}
+
+#[test]
+fn a_lone_node_deletes_the_notes_that_a_failover_has_brought_back() {
+    with_nodes(1, default_config, |world| async move {
+        run(&mut connect(&world, 0), "LOCK.ACQUIRE k0 ann TTL 60000").await;
+        world.run_directly(&[b"HSET", NOTES_KEY, b"n1:1", b"notes"]);
+        assert!(has_notes(&world));
+        fail_over_and_acquire(&world, world.net.with_server(|server| server.snapshot()), "k0").await;
+        assert!(!has_notes(&world));
+    });
+}
+
+#[test]
+fn a_new_node_does_not_wait_for_a_dead_one_that_was_listed_after_a_flush() {
+    with_world(0, false, |world| async move {
+        start_two_holders(&world).await;
+        stop_node(&world, 1, false).await;
+        world.checker(Checker::on_flush);
+        world.net.with_server(|server| server.flush());
+        // A node lists itself again after its next lock.
+        sleep_ms(2000).await;
+        run(&mut connect(&world, 0), "LOCK.ACQUIRE k0 ann").await;
+        tokio::time::sleep(2 * GRACE).await;
+        world.start_node_with(1, Config::default(), 0);
+        world.net.set_max_latency(1, 0);
+        let began = Instant::now();
+        assert!(matches!(run(&mut connect(&world, 1), "LOCK.ACQUIRE k2 bob").await, Reply::Integer(_)));
+        assert!(began.elapsed() < PROMPT, "{:?}", began.elapsed());
+    });
+}
+
+#[test]
+fn without_reclaim_a_hold_that_came_back_gets_a_new_fence() {
+    for request in ["LOCK.ACQUIRE k ann", "LOCK.ACQUIREALL 1 k ann"] {
+        let without_reclaim = |config: &mut Config| config.failover.reclaim = false;
+        with_nodes(1, without_reclaim, |world| async move {
+            let mut conn = connect(&world, 0);
+            run(&mut conn, "LOCK.ACQUIRE k ann TTL 60000").await;
+            let stale = world.net.with_server(|server| server.snapshot());
+            run(&mut conn, "LOCK.RELEASE k ann").await;
+            let Reply::Integer(later) = run(&mut conn, "LOCK.ACQUIRE k bob").await else { panic!("k is free") };
+            assert_eq!(fail_over_and_acquire(&world, stale, "k").await.0, Reply::Nil);
+            let fence = match run(&mut conn, request).await {
+                Reply::Array(mut fences) => fences.remove(0),
+                fence => fence,
+            };
+            assert!(matches!(fence, Reply::Integer(fence) if fence > later), "{request}: {fence:?} after {later}");
+        });
+    }
 }
