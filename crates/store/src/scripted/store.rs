@@ -132,9 +132,9 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
 
     async fn acquire_all(self, input: &'a AcquireAllInput<'a>) -> Result<AcquireAllReply> {
         let Some(first) = input.keys.first() else { return Ok(AcquireAllReply::Granted(Vec::new())) };
-        // A hold that this node has a lease for is current. Without reclaim it knows no leases, and every hold keeps its fence.
+        // Only a hold that this node has a lease for is known to be current.
         let leases = &self.runner.leases;
-        let is_current = |key: &LockKey| leases.gate().is_none() || leases.ledger(key).has_lease(key);
+        let is_current = |key: &LockKey| leases.ledger(key).has_lease(key);
         let encode = |conditions: SendConditions| {
             conditions.ensure_not_abandoned(self.caller, first)?;
             let min_fence = conditions.min_trusted_fence;
