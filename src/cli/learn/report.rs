@@ -13,8 +13,10 @@ use lockgate_config::units::format_duration;
 use lockgate_core::text::{escape, escape_json};
 use lockgate_telemetry::events::bytes_to_json;
 
-/// Printed above the suggested rules. It is a TOML comment, so that users can paste it along with them.
-const RULE_ORDER_HINT: &str = "# The first matching rule applies, and any rule replaces the default ones.";
+/// Printed above the suggested rules. They are TOML comments, so that users can paste them along with the rules.
+const RULE_HINTS: &str = "\
+# Keep only the rules for your locks. Idempotency keys can look alike, and lists show a declared key's value.
+# The first matching rule applies, and any rule replaces the default ones.";
 
 pub(super) fn report_json(report: &TrafficReport, rules: &[RuleConfig]) -> serde_json::Value {
     let to_json = |group: &LockKeyGroup| {
@@ -99,7 +101,7 @@ fn format_proposal(report: &TrafficReport, rules: &[RuleConfig]) -> String {
             "start Lockgate with\n\n  {flags}\n\nor, if your configuration has rules, put these before them:"
         );
     }
-    let _ = write!(out, "\n\n{RULE_ORDER_HINT}");
+    let _ = write!(out, "\n\n{RULE_HINTS}");
     for group in groups {
         let _ =
             writeln!(out, "\n[[lock_keys]]\nmatch = {}\nfair = true", escape_json(&json!(group.pattern).to_string()));
