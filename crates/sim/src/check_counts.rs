@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 
+use crate::limits::Limit;
+
 #[derive(Debug, Default, Clone, Copy)]
 struct Count {
     enforced: u64,
@@ -13,12 +15,13 @@ struct Count {
 #[derive(Debug, Clone)]
 pub struct CheckCounts<C> {
     counts: BTreeMap<C, [Count; 2]>,
+    limits: BTreeMap<Limit, u64>,
     is_after_fault: bool,
 }
 
 impl<C> Default for CheckCounts<C> {
     fn default() -> Self {
-        CheckCounts { counts: BTreeMap::new(), is_after_fault: false }
+        CheckCounts { counts: BTreeMap::new(), limits: BTreeMap::new(), is_after_fault: false }
     }
 }
 
@@ -35,8 +38,19 @@ impl<C: Ord + Debug> CheckCounts<C> {
         !is_excused
     }
 
+    /// Like `record`, for a check of exclusion, fences or leases.
+    pub fn record_guarantee(&mut self, check: C, limit: Option<Limit>) -> bool {
+        if let Some(limit) = limit {
+            *self.limits.entry(limit).or_default() += 1;
+        }
+        self.record(check, limit.is_some())
+    }
+
     /// Adds the counts of another run.
     pub fn merge(&mut self, other: CheckCounts<C>) {
+        for (limit, count) in other.limits {
+            *self.limits.entry(limit).or_default() += count;
+        }
         for (check, counts) in other.counts {
             for (sum, count) in self.counts.entry(check).or_default().iter_mut().zip(counts) {
                 sum.enforced += count.enforced;
@@ -62,6 +76,6 @@ impl<C: Debug> fmt::Display for CheckCounts<C> {
             let [before, after] = counts.map(|count| format!("{} / {}", count.enforced, count.excused));
             writeln!(f, "{:<28}{before:>24}{after:>24}", format!("{check:?}"))?;
         }
-        Ok(())
+        writeln!(f, "excused by a limit of the guarantees: {:?}", self.limits)
     }
 }

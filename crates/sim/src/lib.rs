@@ -6,6 +6,7 @@ mod check_counts;
 mod conformance;
 mod env;
 mod injected;
+mod limits;
 mod links;
 mod process;
 mod quorum;

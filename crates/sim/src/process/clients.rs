@@ -20,6 +20,9 @@ use super::coverage::CoverageCase;
 const BURST_MS: u64 = 500;
 const BURST_INTERVAL_MS: u64 = 2000;
 
+/// The plain data that clients store under a lock's key.
+pub const DATA: &[u8] = b"data";
+
 /// A lock that the client believes it holds.
 struct HeldLock {
     key: Vec<u8>,

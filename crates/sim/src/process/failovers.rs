@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
+use super::checker::Checker;
 use super::faults::{ms, pause_node, stall_node, start_replacement, stop_node};
 use super::plan::PRIVATE_PREFIX;
 use super::{ROSTER_KEY, World};
@@ -132,6 +133,9 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     let awaits_earlier_nodes =
         if kept.is_empty() { replacement.succession() == Succession::Restart } else { listed.is_subset(&kept) };
     world.checker(|checker| checker.on_failover_begun(awaits_earlier_nodes));
+    if kept.is_empty() && awaits_earlier_nodes {
+        world.checker(Checker::on_empty_restart);
+    }
     let successor = world.net.with_server(|server| server.successor(data, replacement.succession()));
     let keys = world.plan.keys.iter().map(|key| [b"\n", &key[..], b"\r"].concat());
     world.net.begin_failover(successor, keys.chain([PRIVATE_PREFIX.into()]).collect());

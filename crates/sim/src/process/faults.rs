@@ -171,7 +171,9 @@ pub async fn stop_node(world: &World, node_index: usize, is_orderly: bool) {
     let Some(process) = stopped else { return };
     world.checker(|checker| checker.on_node_stopped(node_index, is_orderly));
     if is_orderly {
+        let run = world.checker(|checker| checker.availability.run_of(node_index));
         process.shut_down().await;
+        world.checker(|checker| checker.availability.on_stop_ended(run, world.net.unix_us()));
     }
     world.net.cut_connections(Some(node_index), 100);
     process.kill();

@@ -40,7 +40,7 @@ use tokio::time::Instant;
 use self::application::{APPLICATION_PREFIX, ApplicationLog, run_application};
 use self::bugs::BugTriggers;
 use self::checker::{Check, Checker, Key, RunStats};
-use self::clients::{Client, PastHold};
+use self::clients::{Client, DATA, PastHold};
 use self::connection::{Connection, Reply};
 use self::coverage::{Coverage, CoverageCase};
 use self::node::Process;
@@ -347,18 +347,11 @@ impl World {
             let is_permanent = [b"lockgate:fence", &b"lockgate:leader"[..], b"lockgate:detected", ROSTER_KEY]
                 .contains(&&key[..])
                 || key.starts_with(b"data:");
-            let is_excused = key == NOTES_KEY && self.is_round_open_since_flush();
+            // A failover can undo the deletion of data.
+            let is_data = self.net.with_server(|server| server.value(&key) == Some(&StoredValue::Text(DATA.into())));
+            let is_excused = is_data && self.checker(|checker| checker.availability.has_failovers());
             assert!(is_permanent || is_excused, "seed {}: {} is left behind", self.seed, key.escape_ascii());
         }
-    }
-
-    /// A round that begins after a flush waits for nobody. If it lists a dead node it is never complete, and its notes are left to expire.
-    fn is_round_open_since_flush(&self) -> bool {
-        let has_expected_node = self.net.with_server(|server| match server.value(ROSTER_KEY) {
-            Some(StoredValue::Hash(fields)) => fields.iter().any(|(_, record)| record.starts_with(b"expected ")),
-            _ => false,
-        });
-        has_expected_node && self.checker(|checker| checker.flushed_us > 0)
     }
 
     /// Checks that no state is left upstream or on the nodes after all clients have disconnected.
@@ -371,10 +364,12 @@ impl World {
         }
         self.assert_no_keys_left(&restored);
         if !restored.is_empty() {
-            let node = self.processes.borrow().iter().flatten().next().and_then(Process::connect);
-            let Some(mut node) = node else { panic!("seed {}: no node is left", self.seed) };
-            let reply = node.call(&["LOCK.CLEANUP"]).await;
-            assert!(matches!(reply, Some(Reply::Integer(_))), "seed {}: CLEANUP says {reply:?}", self.seed);
+            // Only a live node itself knows that its registration has no waiter.
+            let nodes: Vec<_> = self.processes.borrow().iter().flatten().filter_map(Process::connect).collect();
+            for mut node in nodes {
+                let reply = node.call(&["LOCK.CLEANUP"]).await;
+                assert!(matches!(reply, Some(Reply::Integer(_))), "seed {}: CLEANUP says {reply:?}", self.seed);
+            }
             self.assert_no_keys_left(&[]);
         }
         for (node_index, process) in self.processes.borrow().iter().enumerate() {
@@ -524,6 +519,35 @@ fn a_grant_that_a_failover_has_lost_unrecorded_is_not_reported() {
 #[test]
 fn a_lease_that_is_shorter_than_its_confirmation_is_refused_with_a_cause() {
     run_seed(FIRST_FAILOVER_SEED + 20_235, false);
+}
+
+/// A failover brings back the registration of a live node that is not the leader.
+#[test]
+fn each_node_cleans_up_its_own_restored_registration() {
+    run_seed(FIRST_FAILOVER_SEED + 77_230_598, false);
+}
+
+#[test]
+fn data_whose_deletion_a_failover_has_lost_may_stay() {
+    run_seed(FIRST_FAILOVER_SEED + 15_800_183, false);
+}
+
+/// Two connections of one owner get the same hold by `ASYNC` calls on two nodes, and one of them then waits in a `SET NX` for it.
+#[test]
+fn a_hold_with_an_unread_second_grant_is_in_no_certain_deadlock() {
+    run_seed(ASYNC_SEED_OFFSET + 8_120_100, false);
+}
+
+/// `LOCK.FORCE` hands the lock to a call that has just been granted, and the owner extends it before its node takes that back.
+#[test]
+fn a_hold_that_its_owner_has_extended_is_no_orphan() {
+    run_seed(FIRST_BUSY_KEY_SEED + 8_120_197, false);
+}
+
+/// On a slow network, one node grants twice before another has completed its first round.
+#[test]
+fn a_call_has_no_place_in_the_order_while_its_node_starts() {
+    run_seed(FIRST_PIPELINE_SEED + ASYNC_SEED_OFFSET + 21_000_174, false);
 }
 
 /// Runs seeds of the kind that begins at `kind`.

@@ -148,6 +148,9 @@ impl Process {
         let lock_service = worker.lock_service();
         lock_service.shut_down();
         let _ = tokio::time::timeout(Duration::from_millis(500), lock_service.wait_until_idle()).await;
+        self.close_connections();
+        tokio::task::yield_now().await;
+        let _ = tokio::time::timeout(Duration::from_millis(500), lock_service.wait_until_idle()).await;
         worker.hand_over_leases().await;
         lock_service.membership().announce_shutdown();
         tokio::time::sleep(Duration::from_millis(500)).await;

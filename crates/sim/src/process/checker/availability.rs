@@ -1,26 +1,33 @@
 //! Records when each node ran and could reach the master. Reclaim's guarantees depend on that.
 
+use crate::limits::Limit;
+
 /// Identifies one run of a node, from its start to its stop.
 pub type RunId = usize;
 
 /// The default of `failover.grace`.
-const GRACE_US: u64 = 3_000_000;
+pub(super) const GRACE_US: u64 = 3_000_000;
 /// The longest pause between two connection attempts.
 const RECONNECT_US: u64 = 1_000_000;
 /// The one-way trips that a node needs to connect to a master and report there.
 const REPORT_TRIPS: u64 = 8;
 /// The time within which a node learns of an end that bypassed it.
 const CONTACT_US: u64 = 2_000_000;
-/// How long an orderly stop takes at most, without faults.
-const ORDERLY_STOP_US: u64 = 2_000_000;
 
 #[derive(Debug)]
 struct Run {
     node_index: usize,
     started_us: u64,
     stopped_us: Option<u64>,
-    /// After an orderly stop, the peers that may have taken over its leases.
+    /// `None` unless it was stopped in an orderly way.
+    orderly_stop: Option<OrderlyStop>,
+}
+
+#[derive(Debug)]
+struct OrderlyStop {
+    /// The peers that may have taken over the node's leases.
     heirs: Vec<RunId>,
+    ended_us: u64,
 }
 
 /// A time during which a node, or every node, could not reach the master. A broken connection is an outage of no length.
@@ -56,15 +63,20 @@ impl Availability {
     }
 
     pub fn on_started(&mut self, node_index: usize, now_us: u64) {
-        self.runs.push(Run { node_index, started_us: now_us, stopped_us: None, heirs: Vec::new() });
+        self.runs.push(Run { node_index, started_us: now_us, stopped_us: None, orderly_stop: None });
     }
 
     pub fn on_stopped(&mut self, node_index: usize, is_orderly: bool, now_us: u64) {
         let run = self.run_of(node_index);
         self.runs[run].stopped_us = Some(now_us);
         if is_orderly {
-            self.runs[run].heirs = (0..self.runs.len()).filter(|peer| self.runs[*peer].stopped_us.is_none()).collect();
+            let heirs = (0..self.runs.len()).filter(|peer| self.runs[*peer].stopped_us.is_none()).collect();
+            self.runs[run].orderly_stop = Some(OrderlyStop { heirs, ended_us: u64::MAX });
         }
+    }
+
+    pub fn on_stop_ended(&mut self, run: RunId, now_us: u64) {
+        self.runs[run].orderly_stop.iter_mut().for_each(|stop| stop.ended_us = now_us);
     }
 
     pub fn on_outage(&mut self, node_index: Option<usize>, from_us: u64, to_us: u64) {
@@ -90,6 +102,10 @@ impl Availability {
     /// Whether the node still runs, and the master has stayed the same since `since_us`.
     pub fn has_run_on_one_master(&self, run: RunId, since_us: u64) -> bool {
         self.runs[run].stopped_us.is_none() && !self.had_failover_since(since_us)
+    }
+
+    pub fn is_stopped_in_order(&self, run: RunId) -> bool {
+        self.runs[run].orderly_stop.is_some()
     }
 
     /// The latest run of a node.
@@ -130,36 +146,39 @@ impl Availability {
         self.is_undisturbed(run, changed_us.saturating_sub(recovery_us), changed_us + CONTACT_US)
     }
 
-    /// Like `is_in_time`, for a lease, which a node passes to a peer when it stops in an orderly way.
-    pub fn keeps_lease(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
-        let Run { stopped_us, heirs, .. } = &self.runs[run];
+    /// Why a recovery until `at_us` need not restore a lease that the node had at `known_us`. A node that stops in an orderly way passes its
+    /// leases to a peer.
+    pub fn lease_limit(&self, run: RunId, known_us: u64, at_us: u64) -> Option<Limit> {
+        let Run { stopped_us, orderly_stop, .. } = &self.runs[run];
         let Some(stopped_us) = stopped_us.filter(|stopped_us| *stopped_us <= at_us) else {
-            return self.is_in_time(run, known_us, at_us);
+            return self.lateness(run, known_us, at_us);
         };
-        let is_heir = |heir: &RunId| {
-            self.runs[*heir].started_us + CONTACT_US < stopped_us
-                && self.had_contact(*heir, stopped_us)
-                && self.keeps_lease(*heir, stopped_us, at_us)
-        };
-        known_us < stopped_us
-            && !heirs.is_empty()
-            && heirs.iter().all(is_heir)
-            && !self.had_outage(run, stopped_us.saturating_sub(GRACE_US + RECONNECT_US), stopped_us + ORDERLY_STOP_US)
-            && self.is_in_time(run, known_us, stopped_us - 1)
+        let Some(OrderlyStop { heirs, ended_us }) = orderly_stop else { return Some(Limit::NodeCrashed) };
+        if heirs.is_empty() {
+            return Some(Limit::NoNodeRunning);
+        }
+        self.lateness(run, known_us, at_us.min(*ended_us))
+            .or_else(|| heirs.iter().find_map(|heir| self.lease_limit(*heir, stopped_us, at_us)))
     }
 
-    /// Whether what the node knew at `known_us` must have reached every master that it has had until `at_us`: it has been running, and
-    /// could reach each within `grace`.
+    /// Whether what the node knew at `known_us` must have reached every master that it has had until `at_us`.
     pub fn is_in_time(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
+        self.runs[run].stopped_us.is_none_or(|stopped_us| stopped_us > at_us)
+            && self.lateness(run, known_us, at_us).is_none()
+    }
+
+    /// Why a recovery between these times may have gone on without a node that was running.
+    fn lateness(&self, run: RunId, known_us: u64, at_us: u64) -> Option<Limit> {
         let first_failover = self.failovers.iter().find(|failover| failover.to_us >= known_us);
         let from_us = first_failover.map_or(known_us, |failover| failover.from_us);
         let report_us = REPORT_TRIPS * self.max_latency_us;
         let outages = self.outages_between(run, from_us, at_us);
         let away_us: u64 =
             outages.map(|outage| outage.to_us.min(at_us) - outage.from_us.max(from_us).min(at_us) + report_us).sum();
-        self.runs[run].stopped_us.is_none_or(|stopped_us| stopped_us > at_us)
-            && away_us + RECONNECT_US + report_us < GRACE_US
-            && !self.may_be_unknown(run, known_us, at_us)
+        if away_us + RECONNECT_US + report_us >= GRACE_US {
+            return Some(Limit::NodeAway);
+        }
+        self.may_be_unknown(run, known_us, at_us).then_some(Limit::NodeUnknown)
     }
 
     /// Whether another node has started against a master that does not make it wait for this one. If it heard no peer, it has granted at once.

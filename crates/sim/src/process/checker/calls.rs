@@ -3,7 +3,7 @@
 use super::holds::{Hold, HoldId};
 use super::{
     AcquireRequest, Attention, Call, Checker, ClientId, EndedCall, Key, POSITION_RETENTION_US, PROPAGATION_US,
-    RECOVERY_US, ReleaseIntent, format_keys,
+    RECOVERY_US, ReleaseIntent, RunId, format_keys,
 };
 
 /// A deadlock victim must have been in a cycle within this time.
@@ -16,6 +16,21 @@ impl Checker {
 
     pub fn on_disconnect(&mut self, client_id: ClientId) {
         self.connections.remove(&client_id);
+        self.ephemeral_calls.retain(|(request, _)| request.client_id != client_id);
+    }
+
+    pub fn on_ephemeral_call(&mut self, request: &AcquireRequest, run: RunId) {
+        self.ephemeral_calls.push((request.clone(), run));
+        if self.availability.is_stopped_in_order(run) {
+            self.on_connections_closing(run);
+        }
+    }
+
+    /// Records that a node is about to close its clients' connections, which releases their `EPHEMERAL` holds before they notice.
+    pub(super) fn on_connections_closing(&mut self, closing: RunId) {
+        for (request, _) in self.ephemeral_calls.extract_if(.., |(_, run)| *run == closing).collect::<Vec<_>>() {
+            self.add_disconnect_intent(&request.keys[0], &request.owner, request.connection_id);
+        }
     }
 
     /// Records the start of an acquire call and returns its ID.
@@ -175,6 +190,12 @@ impl Checker {
     /// Checks and records that a hold was reported to a client.
     pub fn on_hold_reported(&mut self, key: &[u8], hold_id: &HoldId, client_id: Option<ClientId>, sent_us: u64) {
         self.trace(|| format!("granted: {hold_id} holds {}", key.escape_ascii()));
+        // The owner's other calls may have got the hold too, without their clients having read that yet.
+        let has_sibling = self.calls.values().any(|call| {
+            call.request.owner == hold_id.owner()
+                && call.request.has_key(key)
+                && Some(call.request.client_id) != client_id
+        });
         let lock = self.locks.entry(key.to_vec()).or_default();
         let present = lock.hold.as_mut().filter(|hold| hold.hold_id == *hold_id);
         let Some(hold) = present.or_else(|| lock.past_holds.iter_mut().rev().find(|hold| hold.hold_id == *hold_id))
@@ -182,7 +203,7 @@ impl Checker {
             self.fail(format!("{hold_id} was granted {} and never held it", key.escape_ascii()));
         };
         let connection = client_id.and_then(|client_id| self.connections.get(&client_id).copied());
-        hold.is_shared |= hold.reported_on.is_some() && hold.reported_on != connection;
+        hold.is_shared |= has_sibling || (hold.reported_on.is_some() && hold.reported_on != connection);
         hold.reported_on = connection;
         hold.reported_us.get_or_insert(self.now_us);
         let (was_reported, hold_copy) = (std::mem::replace(&mut hold.is_reported, true), hold.clone());

@@ -1,7 +1,7 @@
 //! Checks that each change to a lock on the upstream is allowed.
 
 use super::holds::{EndCause, Hold, HoldEnd, HoldId, KeyVersion, LockRecord, Writer};
-use super::{Check, Checker, ReleaseIntent};
+use super::{Checker, ReleaseIntent};
 use crate::process::plan::PRIVATE_PREFIX;
 use crate::redis::server::{Change, ChangeCause};
 use lockgate_core::value::LockValue;
@@ -51,7 +51,7 @@ impl Checker {
                     self.fail(format!("{hold_id} held {} and has only a claim now", change.key.escape_ascii()));
                 }
                 if !hold.is_claim && matches!(hold_id, HoldId::Fenced(..)) {
-                    self.enforces(Check::FenceKept, self.may_get_new_fence(&hold));
+                    self.must_keep_fence(&hold);
                 }
                 hold.is_claim = is_claim;
                 hold.may_be_orphaned |= change.cause == ChangeCause::DataLoss;
@@ -163,7 +163,7 @@ impl Checker {
         let continues = is_by_node
             && !hold.is_claim
             && change.after.as_deref().map(HoldId::parse).is_some_and(is_owners_hold)
-            && !self.enforces(Check::FenceKept, self.may_get_new_fence(&hold));
+            && !self.must_keep_fence(&hold);
         if is_by_node && !hold.is_claim && !hold.is_provisional && !continues {
             let fence = match hold.hold_id {
                 HoldId::Fenced(_, fence) => Some(fence),
@@ -217,6 +217,7 @@ impl Checker {
             }),
             Writer::Reclaim(_) => {
                 self.check_replaceable(change, &hold, lock);
+                hold.undone_us = hold.undone_us.or((!hold.is_reported && hold.end.is_none()).then_some(self.now_us));
                 None
             }
             Writer::Failover => None,
@@ -294,7 +295,7 @@ impl Checker {
             end: None,
             first_written_us: change.at_us,
             reported_us: None,
-            is_forfeited: false,
+            forfeited: None,
         }
     }
 

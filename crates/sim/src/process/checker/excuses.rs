@@ -2,6 +2,7 @@
 //! Each such excuse is dropped once the command can no longer be running.
 
 use super::{Checker, Key, POSITION_RETENTION_US, PROPAGATION_US};
+use crate::limits::Limit;
 
 /// The most one-way trips that a command can take without faults. A pipeline may run six commands one after the other.
 pub(super) const MAX_TRIPS: u64 = 30;
@@ -49,6 +50,11 @@ impl Checker {
     /// Counts one occasion for `check`, and returns whether it must be enforced.
     pub fn enforces(&self, check: Check, is_excused: bool) -> bool {
         self.counts.checks.borrow_mut().record(check, is_excused)
+    }
+
+    /// Like `enforces`, for a check of exclusion, fences or leases.
+    pub fn enforces_guarantee(&self, check: Check, limit: Option<Limit>) -> bool {
+        self.counts.checks.borrow_mut().record_guarantee(check, limit)
     }
 
     /// Records that this owner may have received the lock without knowing it.

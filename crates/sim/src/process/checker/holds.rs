@@ -2,6 +2,7 @@
 
 use super::Lease;
 use super::availability::RunId;
+use crate::limits::Limit;
 use lockgate_core::value::LockValue;
 
 /// Identifies a hold by its owner and fence, or by the whole value of a `SET NX`.
@@ -73,8 +74,8 @@ pub struct Hold {
     pub reported_us: Option<u64>,
     /// It was written directly, or by a user for whom the key is no lock.
     pub has_bypassed_locking: bool,
-    /// Something that reclaim does not cover has removed the hold or taken its key, so it need not be restored.
-    pub is_forfeited: bool,
+    /// What has removed the hold or taken its key, so that it need not be restored.
+    pub forfeited: Option<Limit>,
 }
 
 /// How a hold ended.

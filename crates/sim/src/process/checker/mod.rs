@@ -19,8 +19,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_calls::Attention;
-use availability::Availability;
 pub use availability::RunId;
+use availability::{Availability, GRACE_US};
 pub use counts::RunStats;
 pub use excuses::Check;
 use excuses::UnknownOutcome;
@@ -29,6 +29,7 @@ use holds::LockRecord;
 use order::Ticket;
 
 use super::plan::Plan;
+use crate::limits::Limit;
 
 /// The index of a simulated client.
 pub type ClientId = usize;
@@ -144,6 +145,8 @@ pub struct Checker {
     locks: BTreeMap<Key, LockRecord>,
     calls: BTreeMap<u64, Call>,
     release_intents: Vec<ReleaseIntent>,
+    /// The `EPHEMERAL` calls of open connections, each with the run of its node.
+    ephemeral_calls: Vec<(AcquireRequest, RunId)>,
     /// Release intents that have been matched to the end of a hold.
     consumed_intents: Vec<ReleaseIntent>,
     last_id: u64,
@@ -186,6 +189,7 @@ impl Checker {
             locks: BTreeMap::new(),
             calls: BTreeMap::new(),
             release_intents: Vec::new(),
+            ephemeral_calls: Vec::new(),
             consumed_intents: Vec::new(),
             last_id: 0,
             max_returned_fence: 0,
@@ -258,7 +262,12 @@ impl Checker {
         self.counts.faults += u64::from(is_fault_active);
         self.counts.checks.get_mut().record_fault();
         self.is_fault_active = is_fault_active;
-        self.last_fault_us = self.now_us;
+        self.last_fault_us = self.last_fault_us.max(self.now_us);
+    }
+
+    /// Records that the master has restarted without a roster. A new node waits there for `grace` before it starts to wait for a dead one.
+    pub fn on_empty_restart(&mut self) {
+        self.last_fault_us = self.now_us + GRACE_US;
     }
 
     pub fn on_node_started(&mut self, node_index: usize) {
@@ -267,6 +276,9 @@ impl Checker {
 
     pub fn on_node_stopped(&mut self, node_index: usize, is_orderly: bool) {
         self.availability.on_stopped(node_index, is_orderly, self.now_us);
+        if is_orderly {
+            self.on_connections_closing(self.availability.run_of(node_index));
+        }
     }
 
     /// Records that a node, or every node, cannot reach the master from now on for `duration_ms`.
@@ -286,9 +298,10 @@ impl Checker {
     /// Lowers the required fence to the server's `counter` or the current time. Called when no node remembers how far a failover moved fences
     /// ahead of the clock (docs/contributing/internals/corner-cases.md).
     pub fn lower_fence_floor(&mut self, counter: Option<u64>) {
-        if counter.is_none_or(|counter| counter < self.max_returned_fence) {
+        if !self.plan.reclaims || counter.is_none_or(|counter| counter < self.max_returned_fence) {
             self.max_returned_fence = self.max_returned_fence.min(self.now_us.max(counter.unwrap_or(0)));
             self.fence_lead_lost_us = self.now_us;
+            self.enforces_guarantee(Check::LatestFence, Some(Limit::FenceCounterLost));
         }
     }
 
@@ -302,11 +315,35 @@ impl Checker {
         self.enforces(Check::PipelineOrder, self.had_fault_since(sent_us))
     }
 
-    /// Whether reclaim or the lack of any data loss guarantees, at present, a lease that `run` wrote at `since_us` or later.
-    pub fn guarantees_lease(&self, run: RunId, since_us: u64) -> bool {
-        self.flushed_us < since_us
-            && (!self.availability.had_failover_since(since_us)
-                || (self.plan.reclaims && self.availability.keeps_lease(run, since_us, self.now_us)))
+    /// Why a lease that `run` wrote at `since_us` or later may be lost by now.
+    pub fn lease_limit(&self, run: RunId, since_us: u64) -> Option<Limit> {
+        if self.flushed_us >= since_us {
+            Some(Limit::Flushed)
+        } else if !self.availability.had_failover_since(since_us) {
+            None
+        } else if self.plan.reclaims {
+            self.availability.lease_limit(run, since_us, self.now_us)
+        } else {
+            Some(Limit::ReclaimOff)
+        }
+    }
+
+    /// Why a hold that was granted at `since_us` may get a new fence when its owner repeats the call.
+    pub fn new_fence_limit(&self, since_us: u64) -> Option<Limit> {
+        if !self.availability.had_failover_since(since_us) {
+            None
+        } else if self.plan.reclaims {
+            self.availability.may_have_missed_a_node(since_us, self.now_us).then_some(Limit::NewFence)
+        } else {
+            Some(Limit::ReclaimOff)
+        }
+    }
+
+    /// Why a hold that was granted at `since_us` and has ended may be granted to its owner again, with its fence.
+    pub fn old_fence_limit(&self, since_us: u64) -> Option<Limit> {
+        let nodes = &self.availability;
+        (nodes.had_failover_since(since_us) && nodes.may_have_missed_a_node(since_us, self.now_us))
+            .then_some(Limit::OldFence)
     }
 
     /// Checks that no call is unanswered at the end of the run.

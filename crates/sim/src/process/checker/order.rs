@@ -101,14 +101,10 @@ impl Checker {
         let was_recent_holder = lock.past_holds.last().is_some_and(|past| {
             past.hold_id.owner() == hold_id.owner() && past.started_us + PROPAGATION_US > self.now_us
         });
-        // Calls wait for a node's first recovery before they queue, and the first to arrive finds its key free.
-        let is_first_grant = lock.past_holds.is_empty()
-            && self.now_us < START_TIME_US + PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000;
-        let is_excused = !self.is_fault_free_for(PROPAGATION_US)
-            || was_forced
-            || is_passthrough
-            || was_recent_holder
-            || is_first_grant;
+        // Calls wait for their node's first round before they queue, and the nodes do not complete that at the same moment.
+        let is_starting = self.now_us < START_TIME_US + PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000;
+        let is_excused =
+            !self.is_fault_free_for(PROPAGATION_US) || was_forced || is_passthrough || was_recent_holder || is_starting;
         let next = if is_excused { None } else { self.best_rank(key, hold_id) };
         self.enforces(Check::GrantOrder, next.is_none());
         let Some(next) = next else { return };

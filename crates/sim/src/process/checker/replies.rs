@@ -144,6 +144,11 @@ impl Checker {
         let has_lease = |state: &KeyVersion| holds(state) && state.lease_ms() == Some(lease_ms);
         if was_extended {
             self.mark_answered(key, sent_us, has_lease);
+            // An extension without a fence tells the owner that it holds the lock, whichever of its calls has got it.
+            let hold = self.locks.get_mut(key).and_then(|lock| lock.hold.as_mut());
+            if let Some(hold) = hold.filter(|hold| fence.is_none() && hold.hold_id.owner() == owner) {
+                hold.may_be_orphaned = true;
+            }
         }
         let (owner_name, key_name) = (owner.escape_ascii(), key.escape_ascii());
         match was_extended {

@@ -6,6 +6,7 @@
 use super::availability::RunId;
 use super::holds::{EndCause, Hold, HoldEnd, HoldId, KeyVersion, LockRecord, Writer};
 use super::{Check, Checker, client_of_owner};
+use crate::limits::Limit;
 use crate::redis::server::Change;
 
 /// Leases are rounded to milliseconds on the node and on the master.
@@ -50,7 +51,10 @@ impl Checker {
     /// Records a flush. It is deliberate, so it also covers the leases that a recovery has not restored yet.
     pub fn on_flush(&mut self) {
         self.flushed_us = self.now_us;
-        self.locks.values_mut().flat_map(|lock| &mut lock.past_holds).for_each(|hold| hold.is_forfeited = true);
+        self.locks
+            .values_mut()
+            .flat_map(|lock| &mut lock.past_holds)
+            .for_each(|hold| hold.forfeited = Some(Limit::Flushed));
     }
 
     /// Whether Lockgate treats the hold as a lock, instead of forwarding its `SET NX`.
@@ -59,14 +63,17 @@ impl Checker {
             || client_of_owner(hold_id.owner()).is_some_and(|client_id| self.plan.is_lock_key(key, client_id))
     }
 
-    /// Whether a repeat may give the hold a new fence, because another may have been issued for its key.
-    pub(super) fn may_get_new_fence(&self, hold: &Hold) -> bool {
-        let since_us = hold.reported_us.unwrap_or(0);
-        hold.predates_failover
-            && (!self.plan.reclaims
-                || !hold.is_reported
-                || hold.end.is_some()
-                || self.availability.may_have_missed_a_node(since_us, self.now_us))
+    /// Counts a write that leaves the hold with its owner, and returns whether the fence must stay. One that no client has, or that has
+    /// come back after its end, need not.
+    pub(super) fn must_keep_fence(&self, hold: &Hold) -> bool {
+        let is_live = hold.is_reported && hold.end.is_none();
+        let limit = match hold.predates_failover {
+            false => None,
+            true if !is_live => return false,
+            true if self.plan.reclaims => self.new_fence_limit(hold.first_written_us),
+            true => Some(Limit::ReclaimOff),
+        };
+        self.enforces_guarantee(Check::FenceKept, limit)
     }
 
     /// Records that a client has the reply to a command sent at `sent_us`, whose write satisfies `is_match`. It is not recorded if several
@@ -97,8 +104,9 @@ impl Checker {
                 matches!(other.hold_id, HoldId::Fenced(_, later) if later > *fence)
                     && other.reported_us.is_some_and(|reported_us| reported_us < sent_us)
             };
-            let is_excused = !self.plan.reclaims && self.availability.has_failovers();
-            if self.enforces(Check::LatestFence, is_excused)
+            let returned = lock.find(hold_id).filter(|hold| hold.predates_failover && hold.end.is_some());
+            let limit = returned.and_then(|hold| self.old_fence_limit(hold.first_written_us));
+            if self.enforces_guarantee(Check::LatestFence, limit)
                 && let Some(later) = lock.past_holds.iter().find(is_later)
                 && later.reported_us > lock.find(hold_id).map(|hold| hold.first_written_us)
             {
@@ -122,7 +130,7 @@ impl Checker {
                 Writer::Node(run) if self.is_intercepted(key, rival) => {
                     hold.end = Some(HoldEnd { at_us: self.now_us, cause: EndCause::Superseded(run) });
                 }
-                Writer::Node(_) | Writer::Upstream => hold.is_forfeited = true,
+                Writer::Node(_) | Writer::Upstream => hold.forfeited = Some(Limit::KeyTakenAround),
             }
         }
     }
@@ -193,10 +201,17 @@ impl Checker {
 
     /// Whether a recovery that ended by `at_us` must have restored the lease.
     fn is_protected(&self, key: &[u8], hold: &Hold, lease: AcknowledgedLease, at_us: u64) -> bool {
-        self.plan.reclaims
-            && self.is_intercepted(key, &hold.hold_id)
-            && !hold.is_forfeited
-            && self.availability.keeps_lease(lease.run, lease.written_us, at_us)
+        self.restore_limit(key, hold, lease, at_us).is_none()
+    }
+
+    fn restore_limit(&self, key: &[u8], hold: &Hold, lease: AcknowledgedLease, at_us: u64) -> Option<Limit> {
+        if !self.plan.reclaims {
+            Some(Limit::ReclaimOff)
+        } else if !self.is_intercepted(key, &hold.hold_id) {
+            Some(Limit::NoRule)
+        } else {
+            hold.forfeited.or_else(|| self.availability.lease_limit(lease.run, lease.written_us, at_us))
+        }
     }
 
     /// Whether a node that knows of the hold's end has taken part in every recovery since.
@@ -225,10 +240,11 @@ impl Checker {
         self.plan.reclaims && self.is_intercepted(key, &hold.hold_id) && is_known
     }
 
-    /// Checks that a recovery replaces or deletes only a hold that has ended. A lease also replaces a claim, of which no client knows, and a
-    /// value that was not written as a lock through Lockgate.
+    /// Checks that a recovery replaces or deletes only a hold that has ended. A lease also replaces a claim or a grant of which no client knows,
+    /// and a value that was not written as a lock through Lockgate.
     pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold, lock: &LockRecord) {
-        let may_be_replaced = matches!(hold.hold_id, HoldId::Claimed(_)) || hold.has_bypassed_locking;
+        let may_be_replaced =
+            hold.is_claim || (hold.predates_failover && !hold.is_reported) || hold.has_bypassed_locking;
         // The master may have lost the write that shortened the lease.
         let is_written =
             |version: &&KeyVersion| matches!(version.writer, Writer::Node(_)) && version.is_hold(&hold.hold_id);
@@ -266,7 +282,7 @@ impl Checker {
             let Some(hold) = self.locks.get(&key).and_then(|lock| lock.find(&hold_id)) else { continue };
             match loss {
                 Loss::Lease(lease) if lease.until_ms * 1000 > self.now_us => {
-                    self.enforces(Check::LeaseSurvives, !self.is_protected(&key, hold, lease, self.now_us));
+                    self.enforces_guarantee(Check::LeaseSurvives, self.restore_limit(&key, hold, lease, self.now_us));
                 }
                 Loss::Lease(_) => {}
                 Loss::End(end) => _ = self.enforces(Check::ReleaseSurvives, !self.is_end_known(&key, hold, end)),

@@ -160,7 +160,11 @@ impl Client {
         let mut request = self.new_request(vec![key.clone()], owner.clone(), effective_level, wait_ms);
         (request.leases, request.meta) = (vec![Lease::Ms(lease_ms)], meta.to_vec());
         let args = args.into_iter().map(<[u8]>::to_vec).collect();
-        AcquireCommand { request, args, is_ephemeral: renewal_option == [b"EPHEMERAL"] }
+        let is_ephemeral = renewal_option == [b"EPHEMERAL"];
+        if is_ephemeral {
+            self.world.checker(|checker| checker.on_ephemeral_call(&request, self.run));
+        }
+        AcquireCommand { request, args, is_ephemeral }
     }
 
     pub(super) fn new_request(&self, keys: Vec<Vec<u8>>, owner: Vec<u8>, level: u8, wait_ms: u64) -> AcquireRequest {

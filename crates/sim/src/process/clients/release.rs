@@ -1,14 +1,12 @@
 //! Client actions that release, transfer, extend and use locks, including with stale fences.
 
-use super::{Client, HeldLock, PastHold};
+use super::{Client, DATA, HeldLock, PastHold};
 use crate::process::checker::HoldId;
 use crate::process::connection::Reply;
 
 /// Deletes a key if it still holds what the client wrote.
 const COMPARE_AND_DELETE: &[u8] =
     b"if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
-/// The plain data that clients store under a lock's key.
-const DATA: &[u8] = b"data";
 
 impl Client {
     pub(super) async fn release_random_hold(&mut self) {

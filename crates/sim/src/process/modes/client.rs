@@ -209,9 +209,9 @@ impl Session {
         let begun_us = if history.had_fault_since(sent_us) { sent_us } else { sent_us.max(now_us - delay_us) };
         let lease = Lease { run, sent_us, until_us: until_us.unwrap_or(begun_us + ttl_ms * 1000) - ROUNDING_US };
         let ends_by_us = if binding.is_empty() { now_us + ttl_ms * 1000 + ROUNDING_US } else { u64::MAX };
-        let is_ephemeral = binding == "EPHEMERAL";
-        let hold = Hold { key, owner, mode, fence, reported_us: now_us, lease, ends_by_us, is_ephemeral };
-        Some(Some(history.add_hold(hold, asked_us)))
+        let bound_to = (binding == "EPHEMERAL").then_some(run);
+        let hold = Hold { key, owner, mode, fence, asked_us, reported_us: now_us, lease, ends_by_us, bound_to };
+        Some(Some(history.add_hold(hold)))
     }
 
     /// Sends a command that lets the hold last for `ttl_ms`, and returns its reply unless the hold has ended.
@@ -232,13 +232,9 @@ impl Session {
             _ => return None,
         };
         let mut history = self.history.borrow_mut();
-        // guarantees.md: "A downgrade that a failover interrupts".
-        let may_be_lost = is_downgrade && history.checker(|checker| checker.availability.had_failover_since(sent_us));
-        // Under faults, a command can take effect and then be sent again.
-        if !may_be_lost && (ttl_ms > 0 || !history.had_fault_since(sent_us)) {
-            let lease = if ttl_ms > 0 { history.holds[index].lease } else { before };
-            history.check_hold_found(index, lease, number > 0);
-        }
+        let lease = if ttl_ms > 0 { history.holds[index].lease } else { before };
+        let limit = history.downgrade_limit(is_downgrade, sent_us);
+        history.check_hold_found(index, lease, number > 0, limit);
         let ends_by_us = &mut history.holds[index].ends_by_us;
         *ends_by_us = (self.now_us() + ttl_ms * 1000 + ROUNDING_US).max(if ttl_ms > 0 { *ends_by_us } else { 0 });
         (number > 0).then_some((number, Lease { run: self.run, sent_us, until_us }))
@@ -262,10 +258,11 @@ impl Session {
         }
         let (number, lease) = self.change_lease(index, ttl_ms, line, is_downgrade).await?;
         let mut history = self.history.borrow_mut();
+        if mode.is_some() {
+            let limit = history.downgrade_limit(is_downgrade, lease.sent_us);
+            history.check_fence_kept(index, number, limit);
+        }
         if mode.is_some() && number != fence {
-            if !history.had_fault_since(history.holds[index].reported_us) {
-                history.fail(format!("a repeat changes the fence of {:?}", history.holds[index]));
-            }
             history.holds[index].lease.until_us = 0;
             return None;
         }
@@ -284,8 +281,10 @@ impl Session {
                 let line = format!("LOCK.TRANSFER {name} {owner} {heir} TTL 500 FENCE {fence}");
                 let (fence, lease) = self.change_lease(index, 0, line, false).await?;
                 let (lease, reported_us) = (Lease { until_us: lease.until_us + 500_000, ..lease }, self.now_us());
-                let hold = Hold { owner: heir, fence, reported_us, lease, ends_by_us: reported_us + 600_000, ..hold };
-                self.history.borrow_mut().add_hold(hold, lease.sent_us);
+                let (asked_us, ends_by_us) = (lease.sent_us, reported_us + 600_000);
+                let hold =
+                    Hold { owner: heir, fence, asked_us, reported_us, lease, ends_by_us, bound_to: None, ..hold };
+                self.history.borrow_mut().add_hold(hold);
                 Some(())
             }
             _ => {
@@ -303,7 +302,7 @@ impl Drop for Session {
             history.end_call(call.request.index, if call.is_polled { Outcome::Unknown } else { Outcome::Abandoned });
         }
         let is_own = |hold: &Hold| hold.owner.split('/').next() == Some(&self.owner);
-        for hold in history.holds.iter_mut().filter(|hold| is_own(hold) && hold.is_ephemeral) {
+        for hold in history.holds.iter_mut().filter(|hold| is_own(hold) && hold.bound_to.is_some()) {
             hold.lease.until_us = 0;
         }
     }

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use super::KEY_COUNT;
 use crate::check_counts::CheckCounts;
+use crate::limits::Limit;
 use crate::process::World;
 use crate::process::checker::{Checker, RunId};
 use lockgate_core::mode::LockMode;
@@ -20,6 +21,8 @@ pub enum Check {
     Capacity,
     /// Counted for each new hold: its fence is above all that were returned before its call.
     FenceGrows,
+    /// Counted for each repeat of a call: it returns the same fence.
+    FenceKept,
     /// Counted for each command on a lease that has not ended: it finds the hold.
     LeaseSurvives,
     /// Counted for each new hold: it has passed no waiter that it keeps out.
@@ -121,11 +124,14 @@ pub struct Hold {
     pub owner: String,
     pub mode: LockMode,
     pub fence: u64,
+    /// Since when its owner had asked for it.
+    pub asked_us: u64,
     pub reported_us: u64,
     pub lease: Lease,
     /// The hold lasts at most until then.
     pub ends_by_us: u64,
-    pub is_ephemeral: bool,
+    /// If it is `EPHEMERAL`, the run of its connection's node.
+    pub bound_to: Option<RunId>,
 }
 
 pub struct History {
@@ -168,10 +174,19 @@ impl History {
 
     /// Counts one occasion for `check`, and returns whether it must be enforced.
     pub fn enforces(&mut self, check: Check, is_excused: bool) -> bool {
+        self.current_counts().record(check, is_excused)
+    }
+
+    /// Like `enforces`, for a check of exclusion, fences or leases.
+    pub fn enforces_guarantee(&mut self, check: Check, limit: Option<Limit>) -> bool {
+        self.current_counts().record_guarantee(check, limit)
+    }
+
+    fn current_counts(&mut self) -> &mut CheckCounts<Check> {
         if self.checker(|checker| checker.counts.faults > 0) {
             self.counts.record_fault();
         }
-        self.counts.record(check, is_excused)
+        &mut self.counts
     }
 
     pub fn fail(&self, message: String) -> ! {

@@ -158,3 +158,15 @@ fn a_shared_hold_is_restored_although_a_later_one_was_released_through_another_n
 fn a_downgrade_that_a_failover_interrupts_is_told_that_its_lock_is_lost() {
     with_world(FIRST_FAILOVER_SEED + 508_120_282, false, run);
 }
+
+/// Two new nodes wait for a master that has restarted empty, and then for a dead node.
+#[test]
+fn grants_may_wait_for_grace_twice_after_an_empty_restart() {
+    with_world(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 21_000_335, false, run);
+}
+
+/// Without reclaim, the only node is stopped while the master goes back to data from before a failover.
+#[test]
+fn fences_may_fall_if_no_node_remembers_their_lead() {
+    with_world(FIRST_FAILOVER_SEED + 21_000_186, false, run);
+}

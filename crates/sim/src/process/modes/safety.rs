@@ -2,26 +2,39 @@
 
 use super::LIMIT;
 use super::history::{Call, Check, History, Hold, Lease, Outcome, excludes};
+use crate::limits::Limit;
 use lockgate_core::mode::LockMode;
 
 impl History {
-    fn is_guaranteed(&self, lease: Lease) -> bool {
-        self.checker(|checker| checker.guarantees_lease(lease.run, lease.sent_us))
+    fn lease_limit(&self, hold: &Hold, lease: Lease) -> Option<Limit> {
+        self.checker(|checker| {
+            let is_closed = hold.bound_to.is_some_and(|run| checker.availability.is_stopped_in_order(run));
+            checker.lease_limit(lease.run, lease.sent_us).or(is_closed.then_some(Limit::ConnectionClosed))
+        })
     }
 
-    /// Checks and records a new hold, and returns its index. Its owner has asked for it since `asked_us`.
-    pub fn add_hold(&mut self, hold: Hold, asked_us: u64) -> usize {
-        if let Some(twin) = self.holds.iter().find(|other| other.fence == hold.fence) {
-            self.fail(format!("two holds have one fence: {twin:?} and {hold:?}"));
-        }
-        let has_failovers = self.checker(|checker| checker.availability.has_failovers());
-        let lead_lost_us = self.checker(|checker| checker.fence_lead_lost_us);
-        let is_forgotten = |other: &Hold| other.reported_us < lead_lost_us && other.fence > lead_lost_us;
-        let is_earlier = |other: &&Hold| other.key == hold.key && other.reported_us < asked_us && !is_forgotten(other);
-        if self.enforces(Check::FenceGrows, has_failovers && !self.world.plan.reclaims)
-            && let Some(earlier) = self.holds.iter().filter(is_earlier).find(|other| other.fence > hold.fence)
-        {
-            self.fail(format!("{hold:?} comes after {earlier:?}"));
+    pub fn downgrade_limit(&self, is_downgrade: bool, sent_us: u64) -> Option<Limit> {
+        let is_interrupted = is_downgrade && self.checker(|checker| checker.availability.had_failover_since(sent_us));
+        is_interrupted.then_some(Limit::InterruptedDowngrade)
+    }
+
+    /// Checks and records a new hold, and returns its index.
+    pub fn add_hold(&mut self, hold: Hold) -> usize {
+        let twin = self.holds.iter().find(|other| other.fence == hold.fence).cloned();
+        let returned = twin.as_ref().filter(|twin| twin.owner == hold.owner && twin.key == hold.key);
+        let limit = returned.and_then(|twin| self.checker(|checker| checker.old_fence_limit(twin.asked_us)));
+        if self.enforces_guarantee(Check::FenceGrows, limit) {
+            if let Some(twin) = twin {
+                self.fail(format!("two holds have one fence: {twin:?} and {hold:?}"));
+            }
+            // `Limit::FenceCounterLost`.
+            let lead_lost_us = self.checker(|checker| checker.fence_lead_lost_us);
+            let is_forgotten = |other: &Hold| other.reported_us < lead_lost_us && other.fence > lead_lost_us;
+            let mut earlier =
+                self.holds.iter().filter(|other| other.key == hold.key && other.reported_us < hold.asked_us);
+            if let Some(earlier) = earlier.find(|other| other.fence > hold.fence && !is_forgotten(other)) {
+                self.fail(format!("{hold:?} comes after {earlier:?}"));
+            }
         }
         self.holds.push(hold);
         self.check_capacity(self.holds.len() - 1);
@@ -60,7 +73,8 @@ impl History {
         let others = self.holds.iter().enumerate().filter(|(at, other)| *at != index && is_live(other));
         let mut others: Vec<Hold> = others.map(|(_, other)| other.clone()).collect();
         others.retain(|other| {
-            self.enforces(Check::Capacity, !self.is_guaranteed(hold.lease) || !self.is_guaranteed(other.lease))
+            let limit = self.lease_limit(&hold, hold.lease).or(self.lease_limit(other, other.lease));
+            self.enforces_guarantee(Check::Capacity, limit)
         });
         let permits = others.iter().chain([&hold]).map(|hold| hold.mode.permits()).sum::<u64>();
         if others.iter().any(|other| excludes(hold.mode, other.mode))
@@ -70,13 +84,23 @@ impl History {
         }
     }
 
-    /// Checks the reply to a command on a hold, which had `lease` when the command was sent.
-    pub fn check_hold_found(&mut self, index: usize, lease: Lease, is_found: bool) {
+    /// Checks the reply to a command on a hold, which had `lease` when the command was sent. `limit` is one that applies to this command.
+    pub fn check_hold_found(&mut self, index: usize, lease: Lease, is_found: bool, limit: Option<Limit>) {
         if lease.until_us > self.now_us()
-            && self.enforces(Check::LeaseSurvives, !self.is_guaranteed(lease))
+            && self.enforces_guarantee(Check::LeaseSurvives, self.lease_limit(&self.holds[index], lease).or(limit))
             && !is_found
         {
             self.fail(format!("{:?} was lost during {lease:?}", self.holds[index]));
+        }
+    }
+
+    /// Checks the fence with which a repeat was answered. `limit` is one that applies to this call.
+    pub fn check_fence_kept(&mut self, index: usize, fence: u64, limit: Option<Limit>) {
+        let hold @ Hold { lease, .. } = self.holds[index].clone();
+        let limit =
+            self.lease_limit(&hold, lease).or(self.checker(|checker| checker.new_fence_limit(hold.asked_us))).or(limit);
+        if lease.until_us > self.now_us() && self.enforces_guarantee(Check::FenceKept, limit) && fence != hold.fence {
+            self.fail(format!("a repeat changes the fence of {hold:?} to {fence}"));
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::limits::Limit;
 use crate::redis::data::{Entry, StoredValue};
 use lockgate_core::reclaim::{LIBRARY_VALUE_BYTES_MAX, can_identify_hold};
 use lockgate_core::value::LockValue;
@@ -36,10 +37,8 @@ pub enum Verdict {
     Redone,
     /// The state is that of a later call whose outcome is unknown.
     UnknownOutcome,
-    /// The new master had a value that was removed without its token.
-    RemovedWithoutToken,
-    /// The key is too large, has no expiry, or no acknowledged call has taken it. It is as on Redis alone.
-    Unprotected,
+    /// The key is as on Redis alone.
+    Limited(Limit),
 }
 
 /// One key, on the twin and on the master.
@@ -108,7 +107,7 @@ impl KeyHistory {
         let last = self.versions.iter().rposition(|version| version.acknowledged.is_some()).unwrap_or(0);
         let is_same = |entry: &Option<Entry>| self.is_same(entry.as_ref(), self.master.as_ref(), now_us);
         let is_left_over = self.is_left_over(now_us);
-        let mut possible = last..self.versions.len();
+        let possible = last..self.versions.len();
         if is_same(&self.versions[last].entry) {
             Some(if is_same(&self.inherited) { Verdict::Kept } else { Verdict::Redone })
         } else if possible.clone().any(|at| is_same(&self.versions[at].entry) || is_same(&self.rebased(at, last))) {
@@ -117,13 +116,13 @@ impl KeyHistory {
             && possible.clone().any(|at| self.is_same(self.versions[at].entry.as_ref(), None, now_us))
             && !self.has_released_token(now_us)
         {
-            Some(Verdict::RemovedWithoutToken)
+            Some(Verdict::Limited(Limit::RemovedWithoutToken))
         } else {
             // The master's own value may have been an earlier, released one.
             let is_as_on_redis = |at: usize| {
                 is_left_over || (self.current(now_us).is_none() && self.inherited != self.versions[at].entry)
             };
-            possible.any(|at| self.is_unprotected(at) && is_as_on_redis(at)).then_some(Verdict::Unprotected)
+            possible.filter(|at| is_as_on_redis(*at)).find_map(|at| self.restore_limit(at)).map(Verdict::Limited)
         }
     }
 
@@ -180,11 +179,16 @@ impl KeyHistory {
         held.iter().any(|token| can_identify_hold(token) && origins.clone().all(|at| is_released_after(at, token)))
     }
 
-    /// Whether the key exists in this version, and Lockgate does not promise to restore it.
-    fn is_unprotected(&self, at: usize) -> bool {
-        let Some(entry) = &self.versions[at].entry else { return false };
-        let is_too_large = matches!(&entry.value, StoredValue::Text(text) if text.len() > LIBRARY_VALUE_BYTES_MAX);
-        is_too_large || entry.expires_at_ms.is_none() || !self.is_taken(at)
+    /// Why Lockgate does not promise to restore this version, if the key exists in it.
+    fn restore_limit(&self, at: usize) -> Option<Limit> {
+        let entry = self.versions[at].entry.as_ref()?;
+        if matches!(&entry.value, StoredValue::Text(text) if text.len() > LIBRARY_VALUE_BYTES_MAX) {
+            Some(Limit::TooLarge)
+        } else if entry.expires_at_ms.is_none() {
+            Some(Limit::NoExpiry)
+        } else {
+            (!self.is_taken(at)).then_some(Limit::NotKnownAsLock)
+        }
     }
 
     /// Whether an acknowledged call has taken the key, and it has existed from then until this version.

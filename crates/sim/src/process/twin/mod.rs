@@ -21,6 +21,7 @@ use super::node::Process;
 use super::plan::PRIVATE_PREFIX;
 use super::{World, with_world};
 use crate::env::env_number;
+use crate::limits::Limit;
 use crate::process::seeds::{are_default_runs, run_count, run_each, seed_range};
 use crate::redis::journal::Event;
 use crate::redis::server::Server;
@@ -279,8 +280,8 @@ impl Run {
                 return Some(());
             }
         }
-        // Guarantees, "Further cases": a node that has neither met a peer nor been asked for a lock does not record what it forwards.
         if !self.is_node_recording(node_index) {
+            *self.verdicts.borrow_mut().entry(Verdict::Limited(Limit::NodeJustStarted)).or_default() += 1;
             return Some(());
         }
         if let Some(Some(difference)) = self.in_flight.borrow().get(&(node_index, key)) {

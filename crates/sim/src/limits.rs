@@ -1,0 +1,42 @@
+//! The limits of the guarantees. Only one of these can excuse a second holder, a fence or a lost lease.
+
+macro_rules! limits {
+    ($($name:ident: $words:literal,)*) => {
+        /// A case in which Lockgate promises less, with the words in which docs/concepts/guarantees.md tells its users.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Limit {
+            $(#[doc = $words] $name,)*
+        }
+
+        const WORDS: &[(Limit, &str)] = &[$((Limit::$name, $words),)*];
+    };
+}
+
+limits! {
+    Flushed: "A client deletes the key, or runs `FLUSHDB` or `FLUSHALL`.",
+    ConnectionClosed: "The connection of an `EPHEMERAL` lock closes, for example because its node stops",
+    NodeCrashed: "has crashed, or is paused or cut off",
+    NodeAway: "is paused or cut off for longer than `failover.grace` (3 s), including up to a second to reconnect",
+    NoNodeRunning: "was stopped, and no node is running",
+    NodeUnknown: "**A recovery does not know of a node.**",
+    NodeJustStarted: "**A node has just started**, and has neither met a peer nor been asked for a lock.",
+    NoRule: "a command on a key that matches no rule",
+    KeyTakenAround: "They can therefore take a key that another client holds",
+    ReclaimOff: "or if `failover.reclaim` is `false`",
+    TooLarge: "A node also cannot write back a library's lock that is too large",
+    NoExpiry: "that has no expiry and no rule with `reclaim = \"all\"`",
+    NotKnownAsLock: "a lock that Lockgate [does not know to be one](#by-the-kind-of-lock)",
+    RemovedWithoutToken: "a value which was [removed without its token](failover.md#released-locks) is not deleted again",
+    InterruptedDowngrade: "that a failover interrupts can lose its lock",
+    NewFence: "An owner that repeats its call after such a recovery can get a new fence.",
+    OldFence: "If its owner then asks for the lock again, it can get that old fence too.",
+    FenceCounterLost: "in which the fence counter is lost too, or a restore while all nodes are stopped",
+}
+
+#[test]
+fn the_guarantees_state_every_limit() {
+    let page = include_str!("../../../docs/concepts/guarantees.md").split_whitespace().collect::<Vec<_>>().join(" ");
+    for (limit, words) in WORDS {
+        assert!(page.contains(words), "guarantees.md does not say what allows {limit:?}: {words}");
+    }
+}
