@@ -1,4 +1,5 @@
-//! Removes the queue registrations of dead nodes, automatically and for `LOCK.CLEANUP`.
+//! Removes the queue registrations that have no waiter, automatically and for `LOCK.CLEANUP`. A dead node leaves them, and a failover can
+//! bring them back. That of a writer keeps readers waiting for as long as the lock is shared.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,6 +16,8 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::membership::Membership;
+use super::rpc::{PeerRpc, RPC_COUNT_WAITERS, RPC_TIMEOUT};
+use super::wire::{RpcRequest, parse_number};
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
 use crate::error::LockError;
@@ -36,8 +39,9 @@ type CleanupResultSender = oneshot::Sender<Result<u64, String>>;
 struct PendingCleanup {
     /// A dead node may have left registrations behind, or the last cleanup failed.
     is_due: bool,
-    /// The one-time cleanup after startup is done or unnecessary. That cleanup is deferred until this node has peers or serves a lock.
-    is_startup_cleanup_done: bool,
+    /// The last failover after which a cleanup is done or unnecessary, as its lowest fence; 0 for the one after startup. These cleanups are
+    /// deferred until this node has peers or serves a lock.
+    cleaned_failover: Option<u64>,
     result_senders: Vec<CleanupResultSender>,
 }
 
@@ -46,6 +50,7 @@ pub struct DeadNodeCleanup {
     clock: Clock,
     store: Arc<Store>,
     membership: Arc<Membership>,
+    rpc: Arc<PeerRpc>,
     wait_queues: Arc<WaitQueues>,
     compatibility: Arc<UpstreamCompatibility>,
 }
@@ -55,10 +60,11 @@ impl DeadNodeCleanup {
         clock: Clock,
         store: Arc<Store>,
         membership: Arc<Membership>,
+        rpc: Arc<PeerRpc>,
         wait_queues: Arc<WaitQueues>,
         compatibility: Arc<UpstreamCompatibility>,
     ) -> Self {
-        DeadNodeCleanup { pending: Mutex::default(), clock, store, membership, wait_queues, compatibility }
+        DeadNodeCleanup { pending: Mutex::default(), clock, store, membership, rpc, wait_queues, compatibility }
     }
 
     /// Starts a cleanup if `LOCK.CLEANUP` asked for one. Also starts a due cleanup if this node is the leader or has no peers.
@@ -68,18 +74,17 @@ impl DeadNodeCleanup {
         let mut pending = self.pending.lock();
         let status = membership.leadership_status(now);
         pending.is_due |= membership.roster().take_queue_cleanup_flag();
-        if status.peer_is_leader && !status.is_leader {
+        let failover = Some(self.store.fences().min_fence_since_failover());
+        let knows_all_peers = membership.roster().knows_all_peers(now);
+        if status.peer_is_leader && !status.is_leader && knows_all_peers {
             // The leader has seen the same failures and cleans up after them.
-            pending.is_due = false;
-            pending.is_startup_cleanup_done = true;
+            (pending.is_due, pending.cleaned_failover) = (false, failover);
         }
-        let is_due =
-            pending.is_due || (!pending.is_startup_cleanup_done && (status.has_peers || membership.has_lock_traffic()));
+        let is_due = pending.is_due
+            || (pending.cleaned_failover != failover && (status.has_peers || membership.has_lock_traffic()));
         let is_responsible = status.is_leader || !status.has_peers;
-        if (is_due && is_responsible && membership.roster().knows_all_peers(now)) || !pending.result_senders.is_empty()
-        {
-            pending.is_due = false;
-            pending.is_startup_cleanup_done = true;
+        if (is_due && is_responsible && knows_all_peers) || !pending.result_senders.is_empty() {
+            (pending.is_due, pending.cleaned_failover) = (false, failover);
             // Clean up in a separate task, so that the calling task keeps renewing the leader lease.
             tokio::task::spawn_local(
                 self.clone().clean_and_report(router.clone(), std::mem::take(&mut pending.result_senders)),
@@ -113,7 +118,7 @@ impl DeadNodeCleanup {
         self.pending.lock().result_senders.clear();
     }
 
-    /// Removes stale registrations from all upstream queues: those of dead nodes, and this node's own for keys without a local waiter.
+    /// Removes stale registrations from all upstream queues: those of dead nodes, and of nodes that have no waiter for the key.
     async fn remove_stale_registrations(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
         let mut removed = 0;
         for db in
@@ -137,11 +142,14 @@ impl DeadNodeCleanup {
     async fn clean_queue<C: Caller>(&self, service: &C, db: Db, queue: &[u8]) -> Result<u64, StoreError> {
         let Some(name) = self.store.key_layout().lock_name_of_queue(queue) else { return Ok(0) };
         let key = LockKey::new(db, name);
-        let mut stale = self.store.coordination_store().read_registered_waiters(service, queue).await?;
-        stale.retain(|(node, registration)| match **node == *self.membership.local_node().id.as_bytes() {
-            true => self.wait_queues.waiter_count(&key) == 0,
-            false => self.is_from_ended_process(node, registration),
-        });
+        let mut stale = Vec::new();
+        for (node, registration) in self.store.coordination_store().read_registered_waiters(service, queue).await? {
+            let is_stale = match *node == *self.membership.local_node().id.as_bytes() {
+                true => self.wait_queues.waiter_count(&key) == 0,
+                false => self.is_from_ended_process(&node, &registration) || self.has_no_waiter(&node, &key).await,
+            };
+            stale.extend(is_stale.then_some((node, registration)));
+        }
         if stale.is_empty() {
             return Ok(0);
         }
@@ -154,6 +162,17 @@ impl DeadNodeCleanup {
         let peer = str::from_utf8(node).ok().and_then(|id| roster.peers().get(id));
         let call = registration.split(|byte| *byte == 0x1f).nth(REGISTRATION_CALL_FIELD).and_then(CallId::parse);
         !roster.is_node_alive(node) || peer.zip(call).is_some_and(|(peer, call)| call.0 < peer.run_id)
+    }
+
+    /// Whether the peer `node` answers that none of its calls waits for `key`.
+    async fn has_no_waiter(&self, node: &[u8], key: &LockKey) -> bool {
+        let (mut peers, _) = self.rpc.split_by_reachability(&[]);
+        peers.retain(|peer| peer.as_bytes() == node);
+        if peers.is_empty() {
+            return false;
+        }
+        let answers = self.rpc.query_nodes(RPC_TIMEOUT, peers, &RpcRequest::for_key(RPC_COUNT_WAITERS, key, [])).await;
+        answers.received.iter().any(|(_, args)| args.first().and_then(|count| parse_number(count)) == Some(0))
     }
 
     /// `LOCK.CLEANUP`: returns the number of registrations removed.

@@ -21,7 +21,7 @@ pub use leadership::Leadership;
 pub use membership::Membership;
 pub use presence::{DATA_FORMAT_VERSION, LocalNode, NodeStatus, Peer};
 pub use roster::{NodeMessageAction, PeerIntroduction, run_name};
-pub use rpc::{PeerRpc, RPC_TIMEOUT, RpcResponses};
+pub use rpc::{PeerRpc, RPC_COUNT_WAITERS, RPC_TIMEOUT, RpcResponses};
 pub use signing::SigningKey;
 pub use wire::{
     PeerRpcHandler, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcMessage, RpcOrigin, RpcRequest, encode_number, parse_number,

@@ -14,6 +14,8 @@ use crate::clock::Clock;
 
 /// The default time to wait for responses.
 pub const RPC_TIMEOUT: Duration = Duration::from_millis(200);
+/// Asks a peer how many of its calls wait for a key.
+pub const RPC_COUNT_WAITERS: &str = "waiters";
 
 /// Limit on RPCs in flight. A further request is not sent, and is treated as if no peer had responded.
 const PENDING_RPCS_MAX: usize = 1024;

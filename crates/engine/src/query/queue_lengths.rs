@@ -7,12 +7,11 @@ use lockgate_core::domain::{FastMap, LockKey};
 use super::local_waiters::LocalWaiters;
 use super::waiters::RPC_LIST_ENTRIES_MAX;
 use crate::peers::{
-    PeerRpc, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, RpcResponses, encode_number, parse_number, take_up_to_bytes,
+    PeerRpc, RPC_COUNT_WAITERS, RPC_RESPONSE_BYTES_MAX, RpcArgs, RpcRequest, RpcResponses, encode_number, parse_number,
+    take_up_to_bytes,
 };
 use crate::wait_queues::longest_queues;
 
-/// Asks a peer how many of its calls wait for a key.
-const RPC_COUNT_WAITERS: &str = "waiters";
 /// Asks a peer for the keys that have waiters, with their waiter counts. The argument limits the number of keys.
 const RPC_LIST_QUEUES: &str = "queues";
 /// RPC arguments per queue: database, key, waiter count.

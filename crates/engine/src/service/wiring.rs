@@ -575,6 +575,7 @@ impl Node {
             state.clock.clone(),
             state.store.clone(),
             state.membership.clone(),
+            state.rpc.clone(),
             state.wait_queues.clone(),
             state.compatibility.clone(),
         ));

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::checker::Checker;
 use super::connection::Reply;
 use super::faults::{pause_node, stop_node};
-use super::scripted::{connect, default_config, run, sleep_ms, with_nodes};
+use super::scripted::{connect, default_config, run, send_blocking, sleep_ms, with_nodes};
 use super::{NOTES_KEY, World, with_world};
 use crate::redis::server::{Snapshot, Succession};
 use lockgate_config::Config;
@@ -174,6 +174,26 @@ fn without_reclaim_a_hold_that_came_back_gets_a_new_fence() {
                 fence => fence,
             };
             assert!(matches!(fence, Reply::Integer(fence) if fence > later), "{request}: {fence:?} after {later}");
+        });
+    }
+}
+
+#[test]
+fn readers_do_not_wait_for_a_writer_whose_registration_a_failover_has_brought_back() {
+    for (writer_node, reader_node, is_killed) in [(0, 1, false), (1, 0, false), (1, 0, true)] {
+        with_nodes(2, default_config, |world| async move {
+            run(&mut connect(&world, reader_node), "LOCK.ACQUIRE k ann SHARED TTL 60000").await;
+            let mut writer = connect(&world, writer_node);
+            send_blocking(&writer, "LOCK.ACQUIRE k bob WAIT 500").await;
+            let stale = world.net.with_server(|server| server.snapshot());
+            assert_eq!(writer.read_reply().await, Some(Reply::Nil));
+            if is_killed {
+                stop_node(&world, writer_node, false).await;
+            }
+            sleep_ms(10_000).await;
+            fail_over_and_acquire(&world, stale, "other").await;
+            let reply = run(&mut connect(&world, reader_node), "LOCK.ACQUIRE k cat SHARED WAIT 6000").await;
+            assert!(matches!(reply, Reply::Integer(_)), "{writer_node} {is_killed}: {reply:?}");
         });
     }
 }
