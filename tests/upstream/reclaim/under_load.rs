@@ -6,7 +6,6 @@ use super::load::Load;
 use super::load::resharding::{Direction, SlotMove};
 use super::upstream::Failure::{self, Crash, EmptyRestart, Planned, Takeover};
 use super::upstream::{Topology, Upstream};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// A failure of the master, and for how long before it replication has stalled.
@@ -33,7 +32,6 @@ fn run_with_imports(topology: Topology, config: &str, failovers: &[Failover], im
     Load::run(&mut deployment, |deployment, load| {
         for (number, failover @ (failure, stall)) in failovers.iter().enumerate() {
             let import = imports.get(number).copied().unwrap_or(Import::Never);
-            load.are_slots_moving.store(import != Import::Never, Ordering::SeqCst);
             if import != Import::Never {
                 SlotMove::open(&deployment.upstream, Direction::Away).finish();
                 load.await_grants(10);
@@ -104,11 +102,8 @@ fn the_importing_master_fails_under_load() {
     );
 }
 
-fn random_import((failure, stall): &Failover) -> Import {
-    // A library's lock comes back if the importing master's replica has its grant, but not its release.
-    let may_lose_only_release = matches!(failure, Crash | Takeover) && stall.is_none();
-    let imports = [Import::Never, Import::BeforeFailover, Import::DuringFailover];
-    imports[fastrand::usize(..imports.len() - usize::from(may_lose_only_release))]
+fn random_import() -> Import {
+    [Import::Never, Import::BeforeFailover, Import::DuringFailover][fastrand::usize(..3)]
 }
 
 fn random_failover(topology: Topology) -> Failover {
@@ -140,7 +135,7 @@ fn many_failovers_of_mixed_kinds() {
             let failovers: Vec<_> = (0..total.div_ceil(upstreams.len())).map(|_| random_failover(topology)).collect();
             scope.spawn(move || {
                 let imports: Vec<_> =
-                    failovers.iter().filter(|_| topology == Topology::Cluster).map(random_import).collect();
+                    failovers.iter().filter(|_| topology == Topology::Cluster).map(|_| random_import()).collect();
                 let (grants, releases) = run_with_imports(topology, config, &failovers, &imports);
                 let counts = [Crash, EmptyRestart, Planned, Takeover]
                     .map(|kind| (kind, failovers.iter().filter(|(failure, _)| *failure == kind).count()));

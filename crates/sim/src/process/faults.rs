@@ -186,9 +186,7 @@ pub fn start_replacement(world: &World, node_index: usize, rng: &mut fastrand::R
         _ => None,
     });
     // Older data has lost the counter as much as an empty server.
-    if (counter.is_none() || world.bug_triggers.borrow().has_lost_data)
-        && world.processes.borrow().iter().all(Option::is_none)
-    {
+    if counter.is_none() || world.bug_triggers.borrow().has_lost_data {
         world.checker(|checker| checker.lower_fence_floor(counter));
     }
     let name = if rng.bool() { format!("n{node_index}") } else { format!("n{node_index}-{}", world.start_count.get()) };

@@ -67,7 +67,6 @@ const BUSY_MS_MAX: usize = 500;
 /// How much longer clients act in a run with faults. The planned run ends about when the last fault stops excusing the liveness checks.
 const TIME_AFTER_RECOVERY: Duration = Duration::from_secs(5);
 
-const QUEUE_PREFIX: &[u8] = b"lockgate:q:";
 const ROSTER_KEY: &[u8] = b"lockgate:nodes";
 const NOTES_KEY: &[u8] = b"lockgate:notes";
 
@@ -112,8 +111,6 @@ pub struct World {
     connection_count: Cell<u64>,
     /// How many times a node has been started.
     start_count: Cell<u64>,
-    /// The queue keys that a stale replica has restored and that have existed ever since. They may stay until they expire.
-    restored_queues: RefCell<Vec<Key>>,
     bug_triggers: RefCell<BugTriggers>,
     application: RefCell<ApplicationLog>,
 }
@@ -149,7 +146,6 @@ impl World {
             is_finished: Cell::new(false),
             connection_count: Cell::new(0),
             start_count: Cell::new(0),
-            restored_queues: RefCell::default(),
             bug_triggers: RefCell::default(),
             application: RefCell::default(),
             plan,
@@ -166,7 +162,6 @@ impl World {
         net.on_failover(move || {
             if let Some(world) = weak.upgrade() {
                 world.checker(Checker::on_failover);
-                world.restored_queues.replace(world.upstream_keys(QUEUE_PREFIX));
             }
         });
         world
@@ -297,7 +292,7 @@ impl World {
         tasks.extend(application);
         self.join(tasks).await;
         self.advance(CLEANUP_TIME).await;
-        self.assert_no_leftovers().await;
+        self.assert_no_leftovers();
         let request_forms = self.net.with_server(|server| std::mem::take(&mut server.request_forms.counts));
         let counts = self.checker(|checker| std::mem::take(&mut checker.counts));
         (RunStats { request_forms, ..counts }, self.coverage.take())
@@ -322,7 +317,6 @@ impl World {
         while Instant::now() < until {
             tokio::time::sleep(CHECK_INTERVAL).await;
             self.net.with_server(|_| ());
-            self.restored_queues.borrow_mut().retain(|key| self.upstream_keys(QUEUE_PREFIX).contains(key));
             assert!(self.net.busy_ms() < BUSY_MS_MAX, "seed {}: a node sends requests in a loop", self.seed);
             let now_us = self.net.unix_us();
             let run_checks = std::panic::AssertUnwindSafe(|| {
@@ -341,9 +335,9 @@ impl World {
         keys.into_iter().map(|(_, key)| key).filter(|key| key.starts_with(prefix)).collect()
     }
 
-    /// Checks that the upstream has only permanent keys, and those that are `excused`.
-    fn assert_no_keys_left(&self, excused: &[Key]) {
-        for key in self.upstream_keys(b"").into_iter().filter(|key| !excused.contains(key)) {
+    /// Checks that the upstream has only permanent keys.
+    fn assert_no_keys_left(&self) {
+        for key in self.upstream_keys(b"") {
             let is_permanent = [b"lockgate:fence", &b"lockgate:leader"[..], b"lockgate:detected", ROSTER_KEY]
                 .contains(&&key[..])
                 || key.starts_with(b"data:");
@@ -355,23 +349,9 @@ impl World {
     }
 
     /// Checks that no state is left upstream or on the nodes after all clients have disconnected.
-    async fn assert_no_leftovers(&self) {
+    fn assert_no_leftovers(&self) {
         self.checker(|checker| checker.check_no_pending_calls());
-        let restored = self.restored_queues.take();
-        for key in &self.plan.keys {
-            let is_restored = restored.contains(&[QUEUE_PREFIX, key].concat());
-            self.checker(|checker| checker.enforces(Check::LeftoverQueue, is_restored));
-        }
-        self.assert_no_keys_left(&restored);
-        if !restored.is_empty() {
-            // Only a live node itself knows that its registration has no waiter.
-            let nodes: Vec<_> = self.processes.borrow().iter().flatten().filter_map(Process::connect).collect();
-            for mut node in nodes {
-                let reply = node.call(&["LOCK.CLEANUP"]).await;
-                assert!(matches!(reply, Some(Reply::Integer(_))), "seed {}: CLEANUP says {reply:?}", self.seed);
-            }
-            self.assert_no_keys_left(&[]);
-        }
+        self.assert_no_keys_left();
         for (node_index, process) in self.processes.borrow().iter().enumerate() {
             let Some(worker) = process.as_ref().and_then(Process::worker) else { continue };
             let left = worker.lock_service().leaked_resources();
@@ -413,7 +393,7 @@ fn with_world<F: Future>(seed: u64, is_tracing: bool, work: impl FnOnce(Rc<World
 }
 
 /// The share of its occasions on which each check must be enforced after a fault, so that the excuses cannot grow unnoticed.
-const MIN_ENFORCED_PERCENT: [(Check, u64); 9] = [
+const MIN_ENFORCED_PERCENT: [(Check, u64); 8] = [
     (Check::LatestFence, 80),
     (Check::FenceKept, 80),
     (Check::GrantOrder, 12),
@@ -422,7 +402,6 @@ const MIN_ENFORCED_PERCENT: [(Check, u64); 9] = [
     (Check::OrphanedHold, 3),
     (Check::FreeKey, 15),
     (Check::WaitersListed, 20),
-    (Check::LeftoverQueue, 95),
 ];
 
 #[track_caller]
@@ -519,12 +498,6 @@ fn a_grant_that_a_failover_has_lost_unrecorded_is_not_reported() {
 #[test]
 fn a_lease_that_is_shorter_than_its_confirmation_is_refused_with_a_cause() {
     run_seed(FIRST_FAILOVER_SEED + 20_235, false);
-}
-
-/// A failover brings back the registration of a live node that is not the leader.
-#[test]
-fn each_node_cleans_up_its_own_restored_registration() {
-    run_seed(FIRST_FAILOVER_SEED + 77_230_598, false);
 }
 
 #[test]

@@ -24,7 +24,6 @@ const CONTENDED_LEASE_MS: u64 = 3000;
 pub struct Load {
     checker: Mutex<Checker>,
     should_stop: AtomicBool,
-    pub are_slots_moving: AtomicBool,
     last_owner: AtomicUsize,
     /// For each node, the last key that it granted.
     newest_keys: [Mutex<Option<String>>; 2],
@@ -163,23 +162,13 @@ impl Worker<'_> {
         Some(hold)
     }
 
-    /// In a moving slot, nothing orders two nodes' calls on a library's lock that are a few round trips apart.
-    fn node_for(&self, hold: &Hold) -> usize {
-        if hold.fence.is_none() && self.load.are_slots_moving.load(Ordering::SeqCst) {
-            self.node
-        } else {
-            fastrand::usize(..2)
-        }
-    }
-
     fn extend(&mut self, hold: &mut Hold) {
         let (ttl, until) = (LONG_MS.to_string(), Instant::now() + Duration::from_millis(LONG_MS));
         let args: &[&str] = match hold.fence {
             None => &["EVAL", RENEW_SCRIPT, "1", &hold.key, &hold.owner, &ttl],
             Some(_) => &["LOCK.EXTEND", &hold.key, &hold.owner, &ttl],
         };
-        let node = self.node_for(hold);
-        match self.clients[node].try_call(args) {
+        match self.clients[fastrand::usize(..2)].try_call(args) {
             Ok(Reply::Int(1)) => {
                 hold.until = until;
                 self.load.checker().record_extension(hold);
@@ -191,8 +180,7 @@ impl Worker<'_> {
 
     fn release(&mut self, hold: &Hold) {
         let args = release_args(&hold.key, &hold.owner, hold.fence.is_none());
-        let node = self.node_for(hold);
-        let client = &mut self.clients[node];
+        let client = &mut self.clients[fastrand::usize(..2)];
         self.load.checker().begin_release(hold);
         match client.try_call(&args) {
             Ok(Reply::Int(1)) => {}

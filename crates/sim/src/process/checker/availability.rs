@@ -19,6 +19,7 @@ struct Run {
     node_index: usize,
     started_us: u64,
     stopped_us: Option<u64>,
+    has_raised_counter: bool,
     /// `None` unless it was stopped in an orderly way.
     orderly_stop: Option<OrderlyStop>,
 }
@@ -63,7 +64,13 @@ impl Availability {
     }
 
     pub fn on_started(&mut self, node_index: usize, now_us: u64) {
-        self.runs.push(Run { node_index, started_us: now_us, stopped_us: None, orderly_stop: None });
+        self.runs.push(Run {
+            node_index,
+            started_us: now_us,
+            stopped_us: None,
+            has_raised_counter: false,
+            orderly_stop: None,
+        });
     }
 
     pub fn on_stopped(&mut self, node_index: usize, is_orderly: bool, now_us: u64) {
@@ -77,6 +84,19 @@ impl Availability {
 
     pub fn on_stop_ended(&mut self, run: RunId, now_us: u64) {
         self.runs[run].orderly_stop.iter_mut().for_each(|stop| stop.ended_us = now_us);
+    }
+
+    pub fn on_counter_raised(&mut self, node_index: usize) {
+        let run = self.run_of(node_index);
+        self.runs[run].has_raised_counter = true;
+    }
+
+    /// Whether some node that can reach the master is certain to know how far fences are ahead of the clock.
+    pub fn is_fence_lead_known(&self, now_us: u64) -> bool {
+        let knows = |(id, run): (RunId, &Run)| {
+            run.has_raised_counter && run.stopped_us.is_none() && !self.had_outage(id, now_us, now_us)
+        };
+        self.runs.iter().enumerate().any(knows)
     }
 
     pub fn on_outage(&mut self, node_index: Option<usize>, from_us: u64, to_us: u64) {

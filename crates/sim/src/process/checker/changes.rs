@@ -12,6 +12,9 @@ impl Checker {
     /// Checks and records a change to a key. `via_lockgate` is false for commands sent directly to the upstream.
     pub fn on_key_changed(&mut self, change: &Change, via_lockgate: bool) {
         if change.key.starts_with(b"lockgate:") {
+            if let Some(node_index) = change.node_index.filter(|_| change.key == b"lockgate:fence") {
+                self.availability.on_counter_raised(node_index);
+            }
             return;
         }
         self.advance_to(change.at_us);

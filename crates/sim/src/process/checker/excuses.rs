@@ -34,8 +34,6 @@ pub enum Check {
     WaitersListed,
     /// Pipelined commands take effect in order.
     PipelineOrder,
-    /// Counted for each lock at the end of the run: its queue key is gone.
-    LeftoverQueue,
 }
 
 /// A call or transfer that may have given `owner` the lock without its client knowing.

@@ -295,9 +295,12 @@ impl Checker {
         *self.clock_jumps_us.entry(node_index).or_default() += u64::try_from(step_us).unwrap_or(0);
     }
 
-    /// Lowers the required fence to the server's `counter` or the current time. Called when no node remembers how far a failover moved fences
+    /// Lowers the required fence to the server's `counter` or the current time, unless a node remembers how far a failover moved fences
     /// ahead of the clock (docs/contributing/internals/corner-cases.md).
     pub fn lower_fence_floor(&mut self, counter: Option<u64>) {
+        if self.availability.is_fence_lead_known(self.now_us) {
+            return;
+        }
         if !self.plan.reclaims || counter.is_none_or(|counter| counter < self.max_returned_fence) {
             self.max_returned_fence = self.max_returned_fence.min(self.now_us.max(counter.unwrap_or(0)));
             self.fence_lead_lost_us = self.now_us;
@@ -330,13 +333,13 @@ impl Checker {
 
     /// Why a hold that was granted at `since_us` may get a new fence when its owner repeats the call.
     pub fn new_fence_limit(&self, since_us: u64) -> Option<Limit> {
-        if !self.availability.had_failover_since(since_us) {
-            None
-        } else if self.plan.reclaims {
-            self.availability.may_have_missed_a_node(since_us, self.now_us).then_some(Limit::NewFence)
-        } else {
-            Some(Limit::ReclaimOff)
-        }
+        let nodes = &self.availability;
+        let is_excused = match self.plan.reclaims {
+            true => nodes.had_failover_since(since_us) && nodes.may_have_missed_a_node(since_us, self.now_us),
+            // The nodes find out about a failover one by one.
+            false => nodes.has_failovers() && self.had_fault_since(since_us),
+        };
+        is_excused.then_some(Limit::NewFence)
     }
 
     /// Why a hold that was granted at `since_us` and has ended may be granted to its owner again, with its fence.

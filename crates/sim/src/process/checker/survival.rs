@@ -51,6 +51,7 @@ impl Checker {
     /// Records a flush. It is deliberate, so it also covers the leases that a recovery has not restored yet.
     pub fn on_flush(&mut self) {
         self.flushed_us = self.now_us;
+        self.lower_fence_floor(None);
         self.locks
             .values_mut()
             .flat_map(|lock| &mut lock.past_holds)
@@ -71,7 +72,7 @@ impl Checker {
             false => None,
             true if !is_live => return false,
             true if self.plan.reclaims => self.new_fence_limit(hold.first_written_us),
-            true => Some(Limit::ReclaimOff),
+            true => Some(Limit::NewFence),
         };
         self.enforces_guarantee(Check::FenceKept, limit)
     }

@@ -72,6 +72,8 @@ pub struct Call {
     pub is_orphan_checked: bool,
     /// Until then, the call may have an outcome that its client has not polled.
     pub unpolled_until_us: u64,
+    /// When a poll last showed that it had no outcome.
+    pub polled_us: u64,
 }
 
 impl Call {
@@ -99,6 +101,7 @@ impl Call {
             in_cycle_since_us,
             is_orphan_checked,
             unpolled_until_us: 0,
+            polled_us: sent_us,
         }
     }
 
@@ -206,11 +209,15 @@ impl History {
     }
 
     pub fn end_call(&mut self, index: usize, outcome: Outcome) {
-        let Call { sent_us, wait_ms, .. } = self.calls[index];
-        // A call that was not granted has left its queue at its deadline, however late its client polls.
-        let is_late = !self.calls[index].is_attended(self.now_us()) && !matches!(outcome, Outcome::Granted(_));
-        self.calls[index].left_queue_by_us =
-            self.now_us().min(if is_late { sent_us + wait_ms * 1000 } else { u64::MAX });
+        let Call { sent_us, wait_ms, polled_us, .. } = self.calls[index];
+        self.calls[index].left_queue_by_us = match outcome {
+            _ if self.calls[index].is_attended(self.now_us()) => self.now_us(),
+            Outcome::Granted(_) => self.now_us(),
+            // It may have been granted unseen, and its lease may have ended since.
+            Outcome::Abandoned | Outcome::Unknown => polled_us,
+            // It has left its queue at its deadline, however late its client polls.
+            Outcome::Refused | Outcome::Failed => self.now_us().min(sent_us + wait_ms * 1000),
+        };
         self.calls[index].end = Some((self.now_us(), outcome));
         self.calls[index].is_surely_queued = wait_ms > 0 && !self.had_fault_since(sent_us);
         if matches!(outcome, Outcome::Granted(_)) {

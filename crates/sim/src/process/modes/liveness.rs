@@ -5,7 +5,7 @@ use super::{KEY_COUNT, LIMIT, key_name};
 use crate::redis::data::StoredValue;
 use lockgate_core::group::is_group_marker;
 use lockgate_core::mode::LockMode;
-use lockgate_core::value::{mode_of, owner_of};
+use lockgate_core::value::{LockValue, mode_of, owner_of};
 
 /// The digits that follow the value in a hold's member: the end of its lease and one flag.
 const MEMBER_SUFFIX_BYTES: usize = 17;
@@ -13,6 +13,7 @@ const MEMBER_SUFFIX_BYTES: usize = 17;
 /// An unexpired hold or claim.
 pub struct UpstreamHold {
     pub owner: Vec<u8>,
+    fence: Option<u64>,
     mode: LockMode,
     pub until_ms: u64,
 }
@@ -29,8 +30,12 @@ impl History {
 
     pub fn upstream_holds(&self, key: usize) -> Vec<UpstreamHold> {
         let name = key_name(key);
-        let parse =
-            |value: &[u8], until_ms| UpstreamHold { owner: owner_of(value).to_vec(), mode: mode_of(value), until_ms };
+        let parse = |value: &[u8], until_ms| UpstreamHold {
+            owner: owner_of(value).to_vec(),
+            fence: LockValue::parse(value).map(|hold| hold.fence.0),
+            mode: mode_of(value),
+            until_ms,
+        };
         let parse_member = |member: &Vec<u8>| {
             let (value, [digits @ .., _flag]) = member.strip_prefix(b"o")?.split_last_chunk::<MEMBER_SUFFIX_BYTES>()?;
             let until_ms: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
@@ -85,9 +90,12 @@ impl History {
             }
             let is_forgotten =
                 self.checker(|checker| !checker.availability.has_run_on_one_master(call.run, call.sent_us));
-            if self.enforces(Check::NoOrphan, is_forgotten)
-                && holds.iter().any(|hold| hold.owner == call.owner.as_bytes())
-            {
+            // A failover may have brought back an earlier hold of the owner.
+            let is_orphan = |hold: &UpstreamHold| {
+                hold.owner == call.owner.as_bytes() && !self.holds.iter().any(|known| Some(known.fence) == hold.fence)
+            };
+            let has_orphan = holds.iter().any(is_orphan);
+            if self.enforces(Check::NoOrphan, is_forgotten) && has_orphan {
                 self.fail(format!("{call:?} was not granted, and has a hold"));
             }
         }

@@ -66,7 +66,7 @@ async fn run(world: Rc<World>) -> CheckCounts<Check> {
         }
     }
     world.advance(CLEANUP_TIME + Duration::from_secs(1)).await;
-    world.assert_no_leftovers().await;
+    world.assert_no_leftovers();
     history.borrow_mut().check_order();
     std::mem::take(&mut history.borrow_mut().counts)
 }
@@ -169,4 +169,22 @@ fn grants_may_wait_for_grace_twice_after_an_empty_restart() {
 #[test]
 fn fences_may_fall_if_no_node_remembers_their_lead() {
     with_world(FIRST_FAILOVER_SEED + 21_000_186, false, run);
+}
+
+/// An `ASYNC` call is granted, its lease ends, and its client leaves without having polled.
+#[test]
+fn a_call_that_was_granted_unseen_is_not_overtaken() {
+    with_world(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 22_000_036, false, run);
+}
+
+/// The only node restarts, and the master is flushed before that node has read the counter.
+#[test]
+fn a_flush_may_lose_the_lead_of_fences_if_no_node_has_granted_since_its_start() {
+    with_world(FIRST_OPERATIONS_SEED + 22_000_378, false, run);
+}
+
+/// Without reclaim, a failover undoes a transfer, and the former owner's next call is refused for the hold that is back.
+#[test]
+fn a_hold_that_came_back_is_no_orphan_of_a_later_call() {
+    with_world(FIRST_OPERATIONS_SEED + 22_000_545, false, run);
 }

@@ -60,7 +60,11 @@ impl Session {
 
     fn set_unpolled_until(&self, until_us: u64) {
         for call in &self.async_calls {
-            self.history.borrow_mut().calls[call.request.index].unpolled_until_us = until_us;
+            let call = &mut self.history.borrow_mut().calls[call.request.index];
+            call.unpolled_until_us = until_us;
+            if until_us == u64::MAX {
+                call.polled_us = self.now_us();
+            }
         }
     }
 
