@@ -44,7 +44,7 @@ use self::clients::{Client, DATA, PastHold};
 use self::connection::{Connection, Reply};
 use self::coverage::{Coverage, CoverageCase};
 use self::node::Process;
-use self::plan::Plan;
+use self::plan::{PRIVATE_PREFIX, Plan};
 use self::seeds::{are_default_runs, run_count, run_each, seed_range};
 use crate::env::env_number;
 use crate::redis::data::StoredValue;
@@ -291,8 +291,7 @@ impl World {
         tasks.push(faults);
         tasks.extend(application);
         self.join(tasks).await;
-        self.advance(CLEANUP_TIME).await;
-        self.assert_no_leftovers();
+        self.assert_no_leftovers(CLEANUP_TIME).await;
         let request_forms = self.net.with_server(|server| std::mem::take(&mut server.request_forms.counts));
         let counts = self.checker(|checker| std::mem::take(&mut checker.counts));
         (RunStats { request_forms, ..counts }, self.coverage.take())
@@ -348,8 +347,14 @@ impl World {
         }
     }
 
-    /// Checks that no state is left upstream or on the nodes after all clients have disconnected.
-    fn assert_no_leftovers(&self) {
+    /// Checks that no state is left upstream or on the nodes `time` after all clients have disconnected.
+    async fn assert_no_leftovers(&self, time: Duration) {
+        // A lone node cleans up after its predecessors only once it has been asked for a lock.
+        let node = self.processes.borrow().iter().flatten().next().and_then(Process::connect);
+        if let Some(mut node) = node.filter(|_| self.start_count.get() > self.plan.node_count as u64) {
+            node.call(&["LOCK.ACQUIRE", &format!("{PRIVATE_PREFIX}last"), "ann", "TTL", "1"]).await;
+        }
+        self.advance(time).await;
         self.checker(|checker| checker.check_no_pending_calls());
         self.assert_no_keys_left();
         for (node_index, process) in self.processes.borrow().iter().enumerate() {
@@ -521,6 +526,12 @@ fn a_hold_that_its_owner_has_extended_is_no_orphan() {
 #[test]
 fn a_call_has_no_place_in_the_order_while_its_node_starts() {
     run_seed(FIRST_PIPELINE_SEED + ASYNC_SEED_OFFSET + 21_000_174, false);
+}
+
+/// Two calls wait for a recovery on different nodes, and the later one reaches the new master first.
+#[test]
+fn a_call_that_a_recovery_holds_back_arrives_after_it() {
+    run_seed(FIRST_OPERATIONS_SEED + 23_000_240, false);
 }
 
 /// Runs seeds of the kind that begins at `kind`.

@@ -52,6 +52,7 @@ impl Checker {
         let call = Call {
             sent_us: self.now_us,
             arrival_us: kept.unwrap_or(self.now_us),
+            may_be_held_back: self.had_fault_since(self.now_us),
             level_range: levels,
             promoted: None,
             may_end,

@@ -95,6 +95,8 @@ struct Call {
     sent_us: u64,
     /// The earliest arrival time that the call may have, counting a position inherited from an earlier call.
     arrival_us: u64,
+    /// It was sent during a fault or a recovery, so it may have reached its queue only after that.
+    may_be_held_back: bool,
     /// The lowest and highest priority that the call may have after PROMOTE.
     level_range: (u8, u8),
     /// The time from which the call's priority is certain, and that priority.

@@ -2,7 +2,7 @@
 
 use super::excuses::MAX_TRIPS;
 use super::holds::{HoldId, LockRecord};
-use super::{AcquireRequest, Call, Check, Checker, EndedCall, PROPAGATION_US};
+use super::{AcquireRequest, Call, Check, Checker, EndedCall, PROPAGATION_US, RECOVERY_US};
 use crate::process::START_TIME_US;
 
 /// How long order checks are suspended after a forced release. It may remove a claim, whose waiter is unregistered until its node notices.
@@ -109,8 +109,7 @@ impl Checker {
         self.enforces(Check::GrantOrder, next.is_none());
         let Some(next) = next else { return };
         for call in self.calls.values() {
-            if self.is_certainly_waiting(call, key, self.now_us, lock)
-                && self.ranks_ahead(call.worst_rank(self.now_us), next)
+            if self.is_certainly_waiting(call, key, self.now_us, lock) && self.ranks_ahead(self.worst_rank(call), next)
             {
                 let (one, since) = (&call.request, call.sent_us % 1_000_000_000);
                 if !call.matches_hold(hold_id) {
@@ -132,6 +131,12 @@ impl Checker {
                 self.fail(format!("{hold_id} begins to hold {key}, before {poller} who polls for it since {since}"));
             }
         }
+    }
+
+    /// The worst rank that the call may have.
+    pub(super) fn worst_rank(&self, call: &Call) -> RankBound {
+        let held_back_until_us = if call.may_be_held_back { self.last_fault_us + RECOVERY_US } else { 0 };
+        RankBound { level: call.level_range_at(self.now_us).0, arrival_us: call.sent_us.max(held_back_until_us) }
     }
 
     /// The best rank that the new holder may have had; `None` if it is unknown.
@@ -186,11 +191,6 @@ impl Call {
             Some((since_us, level)) if since_us <= now_us => (level, level),
             _ => self.level_range,
         }
-    }
-
-    /// The worst rank that the call may have.
-    pub(super) fn worst_rank(&self, now_us: u64) -> RankBound {
-        RankBound { level: self.level_range_at(now_us).0, arrival_us: self.sent_us }
     }
 
     /// Whether the hold belongs to this call or to another call of its owner.

@@ -125,8 +125,7 @@ impl Checker {
             return 1;
         }
         let best = super::order::RankBound { level: call.level_range_at(self.now_us).1, arrival_us: call.arrival_us };
-        let is_before =
-            |other: &&Call| other.request.owner != owner && self.ranks_ahead(other.worst_rank(self.now_us), best);
+        let is_before = |other: &&Call| other.request.owner != owner && self.ranks_ahead(self.worst_rank(other), best);
         1 + self.certain_waiters(key, sent_us).filter(is_before).count()
     }
 

@@ -65,8 +65,7 @@ async fn run(world: Rc<World>) -> CheckCounts<Check> {
             std::panic::resume_unwind(error.into_panic());
         }
     }
-    world.advance(CLEANUP_TIME + Duration::from_secs(1)).await;
-    world.assert_no_leftovers();
+    world.assert_no_leftovers(CLEANUP_TIME + Duration::from_secs(1)).await;
     history.borrow_mut().check_order();
     std::mem::take(&mut history.borrow_mut().counts)
 }
