@@ -1,7 +1,14 @@
 """Measures lock libraries under `--fair '*'`, beside the same libraries directly on Redis.
 
-It needs the clients of scripts/setup-extra-tests.sh, and the rslock driver that `make test` and `make bench` build. With --docs the tables go to
-docs/contributing/benchmarks/README.md.
+It needs the clients of scripts/setup-extra-tests.sh, and the rslock driver that `make test` and `make bench` build. With --docs the first table
+goes to docs/contributing/benchmarks/README.md, which describes the loads `short`, `long` and `hand-over`. The others are:
+
+bursts: Tasks that share one client ask at the same time, and hold the lock once for 10 ms, with the library's default pool, timeouts and retry
+  limit. Their number is one that the library can serve on Redis. An error counts as giving up, and no more may give up than on Redis. Meanwhile
+  another task of that client reads a key every 5 ms, which should be as fast as through a Lockgate that has no rule.
+overload: Three times as many tasks, for libraries that give up within 3 s.
+
+A first attempt is the median round trip of a raw command through one node, under `match = "*"` with and without `fair`.
 """
 
 import argparse
@@ -56,7 +63,7 @@ def measure_contention(binary: Path, results: list[rounds.Comparison], options: 
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/run fair", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="bench/run fair", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", default=[], metavar="ADAPTER", help="only these libraries, such as redis-py")
     parser.add_argument("--loads", nargs="+", default=list(rounds.LOADS), choices=rounds.LOADS, help="only these loads")
     parser.add_argument("--rounds", type=int, default=1, help="rounds of each load (default 1)")

@@ -9,6 +9,7 @@ from functools import partial
 from data_figures import nodes
 from lock_figures import wire
 from side_by_side import servers
+from topology_figures import clusters
 
 from . import peers
 from .driver import Endpoint
@@ -18,6 +19,8 @@ STALL_S = 0.2
 # How bench/driver names its locks.
 DRIVER_KEY = b"lock:%d"
 SENTINEL_SETTINGS = "sentinel monitor main 127.0.0.1 {port} 1\nsentinel down-after-milliseconds main 1000\n"
+CLUSTER_MASTERS = 3
+CLUSTER_FAILOVER_OPTIONS = ("--cluster-node-timeout", "1000", "--cluster-replica-validity-factor", "0", "--repl-diskless-sync-delay", "0")
 
 # Kills the master, the primary or the leader, and returns the endpoint once another has taken over.
 Failover = Callable[[], Endpoint]
@@ -53,6 +56,43 @@ def _redis(client: str, count: int, field: servers.Field, _: ExitStack) -> Endpo
     return _endpoint(client, [field.start_redis() for _ in range(count)])
 
 
+def _kill_after_stall(master: servers.Target, to_replica: wire.Client) -> None:
+    to_replica.call(b"CONFIG", b"SET", b"masterauth", b"wrong", b"masteruser", b"nobody")
+    to_replica.call(b"CLIENT", b"KILL", b"TYPE", b"master")
+    time.sleep(STALL_S)
+    master.process.kill()
+
+
+def _in_front_of_cluster(field: servers.Field, masters: list[servers.Target]) -> Endpoint:
+    clusters.wait_until_up(masters)
+    url = "redis-cluster://" + ",".join(f"127.0.0.1:{master.port}" for master in masters)
+    return _endpoint("lockgate", _start_nodes(field, "lockgate", url), tuple(masters))
+
+
+def _cluster(field: servers.Field, _: ExitStack) -> Endpoint:
+    return _in_front_of_cluster(field, clusters.start_cluster(field, CLUSTER_MASTERS))
+
+
+def _cluster_with_replica(field: servers.Field, _: ExitStack) -> tuple[Endpoint, Failover]:
+    masters = clusters.start_cluster(field, CLUSTER_MASTERS, *CLUSTER_FAILOVER_OPTIONS)
+    replica = clusters.add_member(field, masters, *CLUSTER_FAILOVER_OPTIONS)
+    to_replica = wire.Client(replica)
+    to_masters = [wire.Client(master) for master in masters]
+    master_id = to_masters[0].text(b"CLUSTER", b"MYID")
+    servers.wait_until("the replica knows its master", lambda: to_replica.call(b"CLUSTER", b"REPLICATE", master_id) == b"+OK")
+    servers.wait_until("the replica follows", lambda: b"master_link_status:up" in to_replica.text(b"INFO", b"replication"))
+    servers.wait_until("the masters know the replica", lambda: all(b"slave" in master.text(b"CLUSTER", b"NODES") for master in to_masters))
+    endpoint = _in_front_of_cluster(field, masters)
+
+    def fail_over() -> Endpoint:
+        _kill_after_stall(masters[0], to_replica)
+        servers.wait_until("the replica is promoted", lambda: "Failover election won" in field.log_of(replica))
+        clusters.wait_until_up([replica, *masters[1:]])
+        return endpoint
+
+    return endpoint, fail_over
+
+
 def _sentinel(client_of_lockgate: str | None, field: servers.Field, _: ExitStack) -> tuple[Endpoint, Failover]:
     master = field.start_redis("--repl-diskless-sync-delay", "0")
     replica = field.start_redis("--replicaof", "127.0.0.1", str(master.port))
@@ -67,10 +107,7 @@ def _sentinel(client_of_lockgate: str | None, field: servers.Field, _: ExitStack
         before = after = _endpoint(client_of_lockgate, started)
 
     def fail_over() -> Endpoint:
-        to_replica.call(b"CONFIG", b"SET", b"masterauth", b"wrong", b"masteruser", b"nobody")
-        to_replica.call(b"CLIENT", b"KILL", b"TYPE", b"master")
-        time.sleep(STALL_S)
-        master.process.kill()
+        _kill_after_stall(master, to_replica)
         servers.wait_until("Sentinel has switched", lambda: "+switch-master" in field.log_of(sentinel))
         return after
 
@@ -120,6 +157,7 @@ LIBRARY = System("Lockgate, `SET NX`", partial(_lockgate, "set-nx"), partial(_se
 POSTGRES = System("PostgreSQL", lambda _, stack: _of_members("postgres", [peers.start_postgres(stack)]), _postgres_with_standby)
 ALL = (
     LOCKGATE,
+    System("Lockgate, `LOCK.*`, cluster", _cluster, _cluster_with_replica),
     LIBRARY,
     System("Redis, `SET NX`", partial(_redis, "set-nx", 1), partial(_sentinel, None)),
     System("Redlock", partial(_redis, "redlock", 3), _redlock),

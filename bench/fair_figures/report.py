@@ -103,8 +103,17 @@ def _hand_over(result: Comparison) -> Row:
     return _shown(1000 * default.base(), 1), _shown(1000 * default.fair(), 1), default.ratio(), _shown(1000 * delaying.fair(), 1), delaying.ratio()
 
 
+def _overview(result: Comparison) -> Row:
+    missing = ("",) * 5
+    _, rate_ratio, _, wait_ratio = _short_holds(result) if result.has_run("short") else missing[:4]
+    index, _, _ = _long_holds(result) if result.has_run("long") else missing[:3]
+    on_redis, fair, *_ = _hand_over(result) if result.has_run("hand-over") else missing
+    return rate_ratio, wait_ratio, index, on_redis and f"{on_redis} / {fair}"
+
+
 # For each table: the loads that fill it, its title, its columns after the library, and its row.
 TABLES: list[tuple[Row, str, Row, Callable[[Comparison], Row]]] = [
+    (("short", "long", "hand-over"), "By library", ("rate ÷ Redis", "longest wait ÷ Redis", "Jain's index", "hand-over, ms"), _overview),
     (("bursts", "overload"), "Tasks that give up, Redis / Lockgate", ("tasks", "give up", "tasks in overload", "give up"), _give_ups),
     (("bursts",), "An unrelated `GET`, without / with the rule in ms", ("median", "÷ without", "p99", "÷ without"), _unrelated_get),
     (("short",), "10 ms holds, Redis / Lockgate", ("grants per second", "÷ Redis", "longest wait in ms", "÷ Redis"), _short_holds),

@@ -74,14 +74,14 @@ def markdown(results: dict) -> str:
             ("the node's growth after 7 s, MiB", "", f"{memory['proxy_growth'] / MIB:.1f}", f"{memory['ephemeral_growth'] / MIB:.1f}"),
         ]))
     if crowd := results.get("crowd"):
-        parts.append(table(f"Beside and among {crowd['waiters']:,} waiters for one key, µs", ("", "p50", "p99", "CPU of the proxy", "CPU of Redis"), [
+        title = f"Beside and among {crowd['waiters']:,} waiters for one key, which were queued within {crowd['joined_s']:.1f} s, µs"
+        parts.append(table(title, ("", "p50", "p99", "CPU of the proxy", "CPU of Redis"), [
             ("take and release another key without waiters", f"{crowd['without_us']['p50']:.0f}", f"{crowd['without_us']['p99']:.0f}", "", ""),
             ("take and release another key beside them", f"{crowd['beside_us']['p50']:.0f}", f"{crowd['beside_us']['p99']:.0f}", "", ""),
             *((f"a turn (release, hand-over, queue again) among {name}", f"{row['p50_us']:.0f}", f"{row['p99_us']:.0f}",
                f"{row['proxy_us']:.0f}", f"{row['redis_us']:.0f}")
               for name, row in (("10", crowd["turns"]["short"]), (f"{crowd['waiters']:,}", crowd["turns"]["long"]))),
         ]))
-        parts.append(f"All {crowd['waiters']:,} were queued {crowd['joined_s']:.1f} s after the first request.")
     return "\n\n".join(parts)
 
 

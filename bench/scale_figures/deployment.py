@@ -8,7 +8,6 @@ from statistics import median
 
 from comparison import driver
 from data_figures.nodes import FAIR, warm_up
-from lock_figures import wire
 from side_by_side import servers
 from topology_figures import clusters
 
@@ -46,8 +45,7 @@ def start(binary: Path, nodes: int = 1, cluster_masters: int = 0) -> Iterator[De
     with servers.Field(binary) as field:
         assert field.redis
         masters = clusters.start_cluster(field, cluster_masters) if cluster_masters else [field.redis]
-        sides = [wire.Client(master) for master in masters if cluster_masters]
-        servers.wait_until("the cluster is up", lambda: all(b"cluster_state:ok" in side.text(b"CLUSTER", b"INFO") for side in sides))
+        clusters.wait_until_up(masters if cluster_masters else [])
         url = f"redis{'-cluster' if cluster_masters else ''}://127.0.0.1:{masters[0].port}"
         deployment = Deployment([field.start_lockgate(url, options=FAIR.options) for _ in range(nodes)], masters)
         warm_up(field, deployment.nodes, FAIR)

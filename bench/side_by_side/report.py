@@ -13,14 +13,20 @@ from .servers import KINDS
 BEGIN = "<!-- figures: begin (written by bench/run proxies; what stands outside these two marks is kept) -->"
 END = "<!-- figures: end -->"
 
+# Tables whose titles begin like this are printed for whoever runs the benchmark, and left out of the docs.
+UNPUBLISHED_TABLES = (
+    "Figures to reach", "Targets", "Growth, measured", "System calls", "CPU of Redis behind it", "Latency under that load", "What calm clients wait",
+    "Bytes sent to Redis", "Beside and among", "Tasks that give up", "An unrelated `GET`", "10 ms holds", "200 ms holds", "Hand-over in ms",
+    "A first attempt", "A node's memory for data keys",
+)
+
 LABELS = {kind.name: kind.label for kind in KINDS}
 
 
 def write_between_marks(page: Path, text: str, begins: str = BEGIN, ends: str = END) -> None:
     """Replaces what stands between the marks and leaves the rest of the page as it is."""
     old = page.read_text()
-    # These tables are printed only for whoever runs the benchmark.
-    text = re.sub(r"### (Figures to reach|Targets|Growth, measured|System calls.*)\n\n(\|.*\n)+\n*", "", text + "\n")
+    text = re.sub(rf"### ({'|'.join(map(re.escape, UNPUBLISHED_TABLES))}).*\n\n(\|.*\n)+\n*", "", text + "\n")
     before, begin, rest = old.partition(begins)
     _, end, after = rest.partition(ends)
     if not begin or not end:

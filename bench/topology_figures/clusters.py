@@ -32,9 +32,7 @@ LOCKS = Load(rates.COMMANDS[rates.NO_WAIT], 16, 64_000, (SINGLE, *MASTERS))
 def measure(field: servers.Field, rounds: int) -> dict[Load, list[dict]]:
     """For each load a list of rounds; a round has a sample of each upstream, taken in random order."""
     clusters = {count: start_cluster(field, count) for count in MASTERS}
-    for master in sum(clusters.values(), []):
-        client = wire.Client(master)
-        servers.wait_until("the cluster is up", lambda: b"cluster_state:ok" in client.text(b"CLUSTER", b"INFO"))
+    wait_until_up([master for masters in clusters.values() for master in masters])
     found = {load: [] for load in (*GETS.values(), LOCKS)}
     for number in range(rounds):
         for load, samples in found.items():
@@ -44,17 +42,27 @@ def measure(field: servers.Field, rounds: int) -> dict[Load, list[dict]]:
     return found
 
 
-def start_cluster(field: servers.Field, count: int) -> list[servers.Target]:
-    masters, buses = [], []
+def start_cluster(field: servers.Field, count: int, *options: str) -> list[servers.Target]:
+    masters: list[servers.Target] = []
     for place in range(count):
-        buses.append(servers.free_port())
-        options = f"--cluster-enabled yes --cluster-port {buses[-1]} --cluster-config-file nodes-{buses[-1]}.conf"
-        masters.append(field.start_redis(*options.split()))
-        client = wire.Client(masters[-1])
-        client.call(b"CLUSTER", b"ADDSLOTSRANGE", b"%d" % (SLOTS * place // count), b"%d" % (SLOTS * (place + 1) // count - 1))
-        for master, bus in zip(masters[:-1], buses):
-            client.call(b"CLUSTER", b"MEET", b"127.0.0.1", b"%d" % master.port, b"%d" % bus)
+        master = add_member(field, masters, *options)
+        wire.Client(master).call(b"CLUSTER", b"ADDSLOTSRANGE", b"%d" % (SLOTS * place // count), b"%d" % (SLOTS * (place + 1) // count - 1))
+        masters.append(master)
     return masters
+
+
+def add_member(field: servers.Field, members: list[servers.Target], *options: str) -> servers.Target:
+    """Starts a server without slots, and introduces it to `members`."""
+    bus = servers.free_port()
+    member = field.start_redis(*f"--cluster-enabled yes --cluster-port {bus} --cluster-config-file nodes-{bus}.conf".split(), *options)
+    for known in members:
+        wire.Client(known).call(b"CLUSTER", b"MEET", b"127.0.0.1", b"%d" % member.port, b"%d" % bus)
+    return member
+
+
+def wait_until_up(members: list[servers.Target]) -> None:
+    clients = [wire.Client(member) for member in members]
+    servers.wait_until("the cluster is up", lambda: all(b"cluster_state:ok" in client.text(b"CLUSTER", b"INFO") for client in clients))
 
 
 def _sample(field: servers.Field, name: str | int, masters: list[servers.Target], load: Load) -> dict:
