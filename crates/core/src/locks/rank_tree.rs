@@ -132,6 +132,8 @@ impl RankTree {
             self.nodes[at as usize] = node;
             return at;
         }
+        // Most keys have one waiter, and a first `push` would make room for four.
+        self.nodes.reserve_exact(usize::from(self.nodes.is_empty()));
         self.nodes.push(node);
         (self.nodes.len() - 1) as u32
     }

@@ -97,7 +97,7 @@ impl WatchedKeys {
                     queue_changes: QueueChangeThrottle::None,
                     hand_overs: HandOverRate::default(),
                 };
-                table.by_name.entry(key.name.clone()).or_default().push(entry);
+                table.by_name.entry(key.name.clone()).or_insert_with(|| Vec::with_capacity(1)).push(entry);
                 table.count += 1;
                 table.to_read.push_back(key.clone());
                 false

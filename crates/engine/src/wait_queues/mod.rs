@@ -50,7 +50,8 @@ pub struct WaiterPosition {
 /// The queues under one mutex.
 #[derive(Debug, Default)]
 struct WaitQueueShard {
-    entries: FastMap<LockKey, QueueEntry>,
+    /// Boxed, because up to half of the entries of a hash table are unused.
+    entries: FastMap<LockKey, Box<QueueEntry>>,
     /// Calls on keys that have no queue.
     fast_path_calls: KeyHashMap<LockKey, FastPathCall>,
     /// Undelivered answers for calls whose queue was aborted.
@@ -350,7 +351,7 @@ impl WaitQueues {
     pub fn abort_queue_by_id(&self, key: &LockKey, queue_id: u64) {
         let mut shard = self.lock_and_upgrade(key);
         let entry = shard.entries.get(key).filter(|entry| entry.queue.id() == queue_id);
-        if let Some(counted) = entry.map(QueueEntry::waiters_and_bytes) {
+        if let Some(counted) = entry.map(|entry| entry.waiters_and_bytes()) {
             self.abort_queue(&mut shard, key, None, counted);
         }
     }
@@ -411,7 +412,8 @@ impl WaitQueues {
     /// must exit, and it is detached from the queue.
     pub fn next_timer_deadline(&self, key: &LockKey, notify: &Arc<Notify>) -> Option<Option<MonotonicTime>> {
         let mut shard = self.lock_and_upgrade(key);
-        let owns_timer = |entry: &&mut QueueEntry| entry.timer.as_ref().is_some_and(|timer| Arc::ptr_eq(timer, notify));
+        let owns_timer =
+            |entry: &&mut Box<QueueEntry>| entry.timer.as_ref().is_some_and(|timer| Arc::ptr_eq(timer, notify));
         let entry = shard.entries.get_mut(key).filter(owns_timer)?;
         if entry.queue.needs_timer() {
             entry.timer_deadline = entry.queue.wake_at();
@@ -553,7 +555,7 @@ impl WaitQueues {
         let mut entry = QueueEntry::new(fast_path.into_wait_queue(self.settings()), key, &self.totals);
         entry.mailboxes.insert(call, CallMailbox::new(may_wait));
         self.totals.update((0, 0), entry.waiters_and_bytes());
-        shard.entries.insert(key.clone(), entry);
+        shard.entries.insert(key.clone(), Box::new(entry));
     }
 
     fn lock_shard(&self, key: &LockKey) -> MutexGuard<'_, WaitQueueShard> {
@@ -562,13 +564,13 @@ impl WaitQueues {
         self.shards[index].lock()
     }
 
-    fn new_entry(&self, key: &LockKey, now: MonotonicTime) -> QueueEntry {
+    fn new_entry(&self, key: &LockKey, now: MonotonicTime) -> Box<QueueEntry> {
         let queue_id = self.last_queue_id.fetch_add(1, Ordering::Relaxed) + 1;
-        QueueEntry::new(WaitQueue::with_id(self.settings(), queue_id, now), key, &self.totals)
+        Box::new(QueueEntry::new(WaitQueue::with_id(self.settings(), queue_id, now), key, &self.totals))
     }
 
     fn remove_if_idle(shard: &mut WaitQueueShard, key: &LockKey) {
-        if shard.entries.get(key).is_some_and(QueueEntry::is_idle) {
+        if shard.entries.get(key).is_some_and(|entry| entry.is_idle()) {
             shard.entries.remove(key);
         }
     }
