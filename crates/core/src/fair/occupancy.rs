@@ -31,7 +31,7 @@ pub(super) struct Occupancy {
     /// The size at which a script was last refused, and that script.
     limit: Option<(u32, u64)>,
     /// When the latest read was sent. Replies on different links arrive in any order.
-    read_at: MonotonicTime,
+    pub read_at: MonotonicTime,
 }
 
 impl Occupancy {

@@ -49,7 +49,8 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
         let delay = Delay::begin(&mut attempt, self.set_nx.wait_ms, requester.stop_waiting_signal().unwrap_or(&never));
         // A retry behind others gets nil whether the lock is held or kept, so it needs no read.
         let mut read_at = clock.now();
-        if (delay.is_some() || !attempt.is_retry()) && !self.read_key(&attempt).await {
+        let needs_read = !attempt.is_retry() || (delay.is_some() && attempt.needs_key_read());
+        if needs_read && !self.read_key(&attempt).await {
             attempt.finish(Outcome::ByHolder, None);
             return self.enter_queue(false, &self.wait_context(requester, None)).await;
         }
@@ -67,7 +68,9 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
                 (Turn::Behind { .. }, Some(delay)) => {
                     if delay.wait(read_at).await {
                         read_at = clock.now();
-                        self.read_key(&attempt).await;
+                        if attempt.needs_key_read() {
+                            self.read_key(&attempt).await;
+                        }
                     }
                 }
                 (turn, delay) => {

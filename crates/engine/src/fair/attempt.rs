@@ -12,6 +12,9 @@ use super::key_state::{Contention, KeyEvent, KeyState, PollerClient};
 use super::keys::FairKeys;
 use super::peers::has_lock_waiters;
 
+/// How often the key of a delayed retry is read. That covers expiry and clients that bypass Lockgate.
+pub(super) const READ_INTERVAL_MS: u64 = 40;
+
 #[derive(Debug, Clone, Copy)]
 pub enum Outcome {
     /// The key has this size afterwards.
@@ -54,6 +57,16 @@ impl Attempt<'_> {
             Some(Turn::Behind { .. }) if self.follows_blocking_command => Turn::Passes,
             Some(turn) => turn,
         }
+    }
+
+    /// Whether a delayed retry has to read its key. Those behind other pollers share their reads, which would otherwise grow with the crowd.
+    pub fn needs_key_read(&self) -> bool {
+        let now = self.fair.clock.now();
+        let is_covered = |contention: &Contention| {
+            now < contention.queue.read_at().plus_ms(READ_INTERVAL_MS)
+                && matches!(contention.queue.turn(&self.contender, now), Turn::Behind { .. })
+        };
+        self.read(is_covered) != Some(true)
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&Contention) -> T) -> Option<T> {

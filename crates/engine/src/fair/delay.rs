@@ -6,12 +6,9 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_core::fair::WaitStyle;
 use tokio::sync::Notify;
 
-use super::attempt::Attempt;
+use super::attempt::{Attempt, READ_INTERVAL_MS};
 use super::keys::FairKeys;
 use crate::stop_waiting::StopWaiting;
-
-/// How often a delayed retry reads its key. That covers expiry and clients that bypass Lockgate.
-const READ_INTERVAL_MS: u64 = 40;
 
 pub struct Delay<'a> {
     fair: &'a FairKeys,

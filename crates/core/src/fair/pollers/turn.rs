@@ -74,6 +74,11 @@ impl<C> PollerQueue<C> {
         }
     }
 
+    /// When the latest read, grant or release was sent that has shown the state of the key.
+    pub fn read_at(&self) -> MonotonicTime {
+        self.occupancy.read_at
+    }
+
     /// Whether the lock is free, or may have room for `id` beside its holders.
     pub fn may_admit(&self, id: ContenderId) -> bool {
         self.is_free() || !self.occupancy.predicts(id)
@@ -96,7 +101,8 @@ impl<C> PollerQueue<C> {
 
     /// Whether a grant to `contender` gives up the order.
     pub fn is_passing(&self, contender: &Contender, now: MonotonicTime) -> bool {
-        self.earlier_pollers(Some(contender), now).any(|ahead| !(ahead.id.is_reader && contender.id.is_reader))
+        let (local, peers) = self.earlier_pollers(Some(contender), now);
+        local.chain(peers).any(|ahead| !(ahead.id.is_reader && contender.id.is_reader))
     }
 
     /// For how many ms the lock may be reserved for a poller that was just refused, against waiters that do not sleep. The reservation
@@ -117,19 +123,22 @@ impl<C> PollerQueue<C> {
         let limit = MonotonicTime(self.budget.free_since().0 + BUDGET_MAX_US);
         let hold_us = self.budget.hold_us();
         let skips_sleepers = hold_us < BUDGET_MAX_US && self.usual_sleep.backs_off_beyond(hold_us);
-        self.earlier_pollers(contender, now)
-            .filter(
-                |poller| !matches!(poller.due, Due::Sleeping { latest_at, .. } if skips_sleepers || latest_at > limit),
-            )
-            .min_by_key(|poller| (poller.arrival_us, poller.id.token_hash))
+        let is_due = |poller: &AwaitedPoller| !matches!(poller.due, Due::Sleeping { latest_at, .. } if skips_sleepers || latest_at > limit);
+        let (local, peers) = self.earlier_pollers(contender, now);
+        // The local pollers are in order of arrival, so the time to find the first does not grow with their number.
+        let mut local = local.filter(is_due);
+        let first = local.next();
+        let tied = local.take_while(|poller| first.is_some_and(|first| first.arrival_us == poller.arrival_us));
+        let candidates = first.into_iter().chain(tied).chain(peers.filter(is_due));
+        candidates.min_by_key(|poller| (poller.arrival_us, poller.id.token_hash))
     }
 
-    /// The pollers of all nodes that arrived before `contender` and are not overdue.
+    /// The pollers of this node and of the others that arrived before `contender` and are not overdue.
     fn earlier_pollers(
         &self,
         contender: Option<&Contender>,
         now: MonotonicTime,
-    ) -> impl Iterator<Item = AwaitedPoller> {
+    ) -> (impl Iterator<Item = AwaitedPoller>, impl Iterator<Item = AwaitedPoller>) {
         let own_hash = contender.map(|contender| contender.id.token_hash);
         let peers = || self.peer_heads();
         // A client whose calls go through several nodes has the earliest of its positions.
@@ -137,9 +146,10 @@ impl<C> PollerQueue<C> {
         let here = contender.and_then(|contender| contender.first_attempt).map(|first| first.arrival_us);
         let arrival_us = elsewhere.chain(here).min().unwrap_or(u64::MAX);
         let local = self.local_awaited().take_while(move |poller| poller.arrival_us < arrival_us);
-        local.chain(peers().filter(move |peer| peer.arrival_us < arrival_us)).filter(move |poller| {
+        let is_awaited = move |poller: &AwaitedPoller| {
             Some(poller.id.token_hash) != own_hash && self.overdue_at(poller).is_none_or(|at| now < at)
-        })
+        };
+        (local.filter(is_awaited), peers().filter(move |peer| peer.arrival_us < arrival_us && is_awaited(peer)))
     }
 
     pub(super) fn overdue_at(&self, poller: &AwaitedPoller) -> Option<MonotonicTime> {
