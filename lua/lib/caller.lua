@@ -11,7 +11,10 @@ local function parse(lock, position)
   -- `%020.0f` is slower, and a single `%d` overflows on a 32-bit server.
   local low = ranked_us % 100000000
   local rank = tier .. string.format('%012d%08d', (ranked_us - low) / 100000000, low) .. rank_end
-  return {waiter = rank .. '\31' .. lock.sent_us .. waiting, is_waiting = waiting ~= '', is_rule_key = rule_key == '1', time = time}
+  return {
+    waiter = rank .. '\31' .. lock.sent_us .. waiting, is_waiting = waiting ~= '', arrives_now = arrival_us == '',
+    is_rule_key = rule_key == '1', time = time,
+  }
 end
 
 -- Answers that the lock has `value`. A caller that waits is registered if it is its node's best waiter. Nobody waits for data.
@@ -21,7 +24,9 @@ local function refuse(lock, caller, value)
   local registered
   if caller.is_waiting and not is_data then
     registered = Queue.read_own(lock)
-    if Queue.goes_before(caller.waiter, registered) then
+    -- If the call is sent again, its node takes the arrival from this reply, and every node must rank it alike.
+    if Queue.goes_before(caller.waiter, registered)
+      or (caller.arrives_now and Queue.call_of(registered) == Queue.call_of(caller.waiter)) then
       Queue.register(lock, caller.waiter, registered)
       registered = caller.waiter
     end

@@ -450,7 +450,9 @@ impl Upstream {
             return AttemptOutcome::NotSet;
         }
         if rank_input.may_queue
-            && self.queue.get(&node).is_none_or(|registered_entry| rank < registered_entry.offer.rank)
+            && self.queue.get(&node).is_none_or(|own| {
+                rank < own.offer.rank || (rank_input.arrival_us.is_none() && own.offer.call == caller_entry.offer.call)
+            })
         {
             self.register(node, Some(caller_entry));
         }

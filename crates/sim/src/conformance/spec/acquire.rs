@@ -84,7 +84,9 @@ impl Spec {
         let mut registered =
             self.registration_of(key, &sender.node).map(|own_registration| own_registration.offer.call);
         if rank_input.may_queue
-            && self.registration_of(key, &sender.node).is_none_or(|own_registration| rank < own_registration.offer.rank)
+            && self.registration_of(key, &sender.node).is_none_or(|own| {
+                rank < own.offer.rank || (rank_input.arrival_us.is_none() && own.offer.call == attempt.call)
+            })
         {
             registered = self.register(key, sender, Some(requester));
         }

@@ -187,3 +187,9 @@ fn a_flush_may_lose_the_lead_of_fences_if_no_node_has_granted_since_its_start() 
 fn a_hold_that_came_back_is_no_orphan_of_a_later_call() {
     with_world(FIRST_OPERATIONS_SEED + 22_000_545, false, run);
 }
+
+/// A writer's call meets a group and is sent again, and a reader arrives on another node between the two.
+#[test]
+fn a_call_that_is_sent_again_has_one_rank_on_all_nodes() {
+    with_world(ASYNC_SEED_OFFSET + 24_000_568, false, run);
+}
