@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::membership::Membership;
-use super::rpc::{PeerRpc, RPC_COUNT_WAITERS, RPC_TIMEOUT};
+use super::rpc::{PeerRpc, RPC_COUNT_WAITERS};
 use super::wire::{RpcRequest, parse_number};
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
@@ -171,7 +171,8 @@ impl DeadNodeCleanup {
         if peers.is_empty() {
             return false;
         }
-        let answers = self.rpc.query_nodes(RPC_TIMEOUT, peers, &RpcRequest::for_key(RPC_COUNT_WAITERS, key, [])).await;
+        let timeout = Duration::from_millis(self.membership.local_node().peer_timeout_ms);
+        let answers = self.rpc.query_nodes(timeout, peers, &RpcRequest::for_key(RPC_COUNT_WAITERS, key, [])).await;
         answers.received.iter().any(|(_, args)| args.first().and_then(|count| parse_number(count)) == Some(0))
     }
 

@@ -434,7 +434,7 @@ impl PeerRoster {
         self.peers.get_mut(id).into_iter().for_each(|peer| peer.status.keeps_leases = true);
     }
 
-    /// Remembers a node that restores leases in a round, unless its messages have been heard. The next master may lack the round's list.
+    /// Remembers a node that has joined a round, unless its messages have been heard. The next master may lack the round's list.
     pub fn remember_round_member(&mut self, name: &str, now: MonotonicTime) {
         let is_peer = self.peers.iter().any(|(id, peer)| run_name(id, peer.run_id) == name);
         if !is_peer && !self.has_stopped(name) && !self.crashed_nodes.names().any(|known| known == name) {

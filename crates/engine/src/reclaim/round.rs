@@ -255,6 +255,7 @@ impl<'a> RoundMember<'a> {
             return Err(RoundError::Superseded);
         }
         self.round = Some(round);
+        self.remember_members();
         if starts_round && !self.roster.is_complete() {
             self.reclaimer.peers.announce_round();
         }
@@ -311,8 +312,8 @@ impl<'a> RoundMember<'a> {
     }
 
     fn remember_members(&self) {
-        let is_at_work = |record: &NodeRecord| matches!(record.phase, Phase::Noted | Phase::Cleared);
-        for (node, _) in self.roster.nodes().filter(|(node, record)| *node != self.name && is_at_work(record)) {
+        let members = self.roster.nodes().filter(|(_, record)| (Phase::Noted..=Phase::Done).contains(&record.phase));
+        for (node, _) in members.filter(|(node, _)| *node != self.name && !self.reclaimer.is_node_gone(node)) {
             self.reclaimer.membership.roster().remember_round_member(node, self.reclaimer.clock.now());
         }
     }

@@ -18,7 +18,7 @@ pub enum Intent {
 }
 
 /// A state of the key.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Version {
     at_us: u64,
     entry: Option<Entry>,
@@ -42,12 +42,15 @@ pub enum Verdict {
 }
 
 /// One key, on the twin and on the master.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct KeyHistory {
     versions: Vec<Version>,
     master: Option<Entry>,
     /// What the latest master had when it took over.
     inherited: Option<Entry>,
+    /// The same for the masters before it, since the last comparison. What a recovery has left there, the next one may restore.
+    inherited_before: Vec<Option<Entry>>,
+    is_compared: bool,
     /// By how much a restored expiry may differ.
     slack_ms: u64,
 }
@@ -55,7 +58,14 @@ pub struct KeyHistory {
 impl KeyHistory {
     pub fn new(slack_ms: u64) -> Self {
         let absent = Version { at_us: 0, entry: None, node_index: None, acknowledged: Some(Intent::Other) };
-        KeyHistory { versions: vec![absent], master: None, inherited: None, slack_ms }
+        KeyHistory {
+            versions: vec![absent],
+            master: None,
+            inherited: None,
+            inherited_before: Vec::new(),
+            is_compared: true,
+            slack_ms,
+        }
     }
 
     /// The key on the master.
@@ -76,7 +86,9 @@ impl KeyHistory {
 
     pub fn take_over(&mut self, entry: Option<Entry>) {
         self.master.clone_from(&entry);
-        self.inherited = entry;
+        let before = std::mem::replace(&mut self.inherited, entry);
+        self.inherited_before.extend((!self.is_compared).then_some(before));
+        self.is_compared = false;
     }
 
     /// Records the reply to the only call on this key that the node has had since `sent_us`.
@@ -96,6 +108,7 @@ impl KeyHistory {
 
     /// Continues from the master's state, which `judge` has accepted. A later failover may still bring back any unknown outcome.
     pub fn end_recovery(&mut self, now_us: u64) {
+        (self.inherited_before, self.is_compared) = (Vec::new(), true);
         self.versions.iter_mut().for_each(|version| version.node_index = None);
         if self.versions.last().is_some_and(|last| last.entry != self.master) {
             self.write(now_us, self.master.clone(), None);
@@ -104,6 +117,14 @@ impl KeyHistory {
 
     /// Compares the master with the twin. Returns `None` if nothing explains the master's state.
     pub fn judge(&self, now_us: u64) -> Option<Verdict> {
+        let after_earlier_master = |inherited: &Option<Entry>| {
+            self.master.as_ref()?;
+            KeyHistory { inherited: inherited.clone(), ..self.clone() }.judge_latest_master(now_us)
+        };
+        self.judge_latest_master(now_us).or_else(|| self.inherited_before.iter().find_map(after_earlier_master))
+    }
+
+    fn judge_latest_master(&self, now_us: u64) -> Option<Verdict> {
         let last = self.versions.iter().rposition(|version| version.acknowledged.is_some()).unwrap_or(0);
         let is_same = |entry: &Option<Entry>| self.is_same(entry.as_ref(), self.master.as_ref(), now_us);
         let is_left_over = self.is_left_over(now_us);

@@ -410,3 +410,15 @@ fn nodes_that_have_recovered_together_wait_for_each_other_in_the_next_failover()
         with_world(seed, false, run);
     }
 }
+
+/// A lock without an expiry is left as a backup had it, and the master restarts empty before the next write.
+#[test]
+fn a_second_recovery_may_restore_what_the_first_has_left() {
+    with_world(24_000_045, false, run);
+}
+
+/// A node starts after a round, joins it before it has heard its peer, and the master restarts empty.
+#[test]
+fn a_recovery_waits_for_a_node_that_was_only_seen_in_the_last_roster() {
+    with_world(24_000_310, false, run);
+}
