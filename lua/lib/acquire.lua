@@ -25,7 +25,7 @@ local function repeat_hold(lock, request, value)
   if not hold.is_claim and hold.grantor ~= grantor then grantor = Value.mark_repeat(grantor) end
   local fence = hold.fence
   -- A failover may have brought the hold back after it had ended, and after others were given higher fences.
-  if hold.is_claim or tonumber(fence) < tonumber(lock.min_trusted_fence) then
+  if hold.is_claim or (tonumber(fence) < tonumber(lock.min_trusted_fence) and fence ~= lock.current_fence) then
     local issued = require('lib.fence').issue(lock, fence)
     if issued.err then return issued end
     fence = issued.text

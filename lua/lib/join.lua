@@ -29,7 +29,7 @@ end
 -- Replaces the owner's hold with the wanted one. As in lib/acquire.lua, it keeps its fence unless a failover came between.
 local function repeat_hold(lock, group, own, wanted)
   local fence = own.fence
-  if tonumber(fence) < tonumber(lock.min_trusted_fence) then
+  if tonumber(fence) < tonumber(lock.min_trusted_fence) and fence ~= lock.current_fence then
     local issued = Fence.issue(lock, group.marker and group.marker.latest or fence)
     if issued.err then return issued end
     fence = issued.text

@@ -10,14 +10,15 @@
 --   known_until_us      the node had the replies to all attempts that it sent until then
 --   stale_call          a call that an earlier run of the node has left in the queue, or ''
 --   min_trusted_fence   a hold with a lower fence may have been brought back by a failover
+--   current_fence       a lower fence whose hold the node has granted and not seen end, or ''
 -- A batch may add `oom_error`, the error with which every write that needs memory must then fail.
 local function open(key, counter, queue, floor, context)
-  local ahead_us, clock_estimate, frozen, node, sent_us, queue_ttl_ms, known_until_us, stale_call, min_trusted_fence =
-    context:match('^(%d+)\31(%d*)\31([01])\31([^\31]*)\31(%d+)\31(%d+)\31(%d+)\31([^\31]*)\31(%d+)$')
+  local ahead_us, clock_estimate, frozen, node, sent_us, queue_ttl_ms, known_until_us, stale_call, min_trusted_fence, current_fence =
+    context:match('^(%d+)\31(%d*)\31([01])\31([^\31]*)\31(%d+)\31(%d+)\31(%d+)\31([^\31]*)\31(%d+)\31(%d*)$')
   return {
     key = key, counter = counter, queue = queue, floor = floor, ahead_us = ahead_us, clock_estimate = clock_estimate,
     is_frozen = frozen == '1', node = node, sent_us = sent_us, queue_ttl_ms = queue_ttl_ms, known_until_us = known_until_us,
-    stale_call = stale_call, min_trusted_fence = min_trusted_fence,
+    stale_call = stale_call, min_trusted_fence = min_trusted_fence, current_fence = current_fence,
   }
 end
 

@@ -15,8 +15,9 @@ pub struct ScriptContext {
     /// A waiter that is registered upstream under this node's name, but that this process did not create.
     pub stale_waiter: Option<CallId>,
     /// The fence of a hold that this node granted and has not seen end. It tells that hold apart from an old one that a failover restored.
-    /// The store lowers it to the lowest fence that a holder may keep.
     pub current_hold_fence: Option<Fence>,
+    /// The lowest fence that any other hold may keep when its owner asks again. The store sets it.
+    pub min_trusted_fence: u64,
 }
 
 #[derive(Debug, Clone)]
@@ -161,6 +162,7 @@ mod tests {
             attempts_known_until_us: 90,
             stale_waiter: None,
             current_hold_fence: None,
+            min_trusted_fence: 0,
         };
         let known = [offer(1, PriorityLevel::Normal), offer(2, PriorityLevel::Normal)];
         let registered_waiter =

@@ -58,6 +58,7 @@ impl Clock {
             attempts_known_until_us: self.unix_us_at(grant_input.attempts_known_until),
             stale_waiter: grant_input.stale_waiter,
             current_hold_fence: None,
+            min_trusted_fence: 0,
         }
     }
 

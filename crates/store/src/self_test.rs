@@ -118,7 +118,13 @@ impl<'a> SelfTest<'a> {
 }
 
 fn script_context(now_us: u64) -> ScriptContext {
-    ScriptContext { sent_at_us: now_us, attempts_known_until_us: now_us, stale_waiter: None, current_hold_fence: None }
+    ScriptContext {
+        sent_at_us: now_us,
+        attempts_known_until_us: now_us,
+        stale_waiter: None,
+        current_hold_fence: None,
+        min_trusted_fence: 0,
+    }
 }
 
 fn attempt(number: u64, owner: &[u8], mode: LockMode, now_us: u64) -> AcquireAttempt {

@@ -29,6 +29,7 @@ const CONTEXT: ScriptContext = ScriptContext {
     attempts_known_until_us: 7_000_000,
     stale_waiter: None,
     current_hold_fence: None,
+    min_trusted_fence: 0,
 };
 /// Leases are multiples of this, so that a slow machine does not affect the comparison.
 const HOUR_MS: u64 = 3_600_000;

@@ -22,6 +22,7 @@ const CONTEXT: ScriptContext = ScriptContext {
     attempts_known_until_us: 1_763_740_000_000_000,
     stale_waiter: None,
     current_hold_fence: None,
+    min_trusted_fence: 0,
 };
 
 /// Claims for `ann`: one on the sending node and one on another node.

@@ -31,6 +31,7 @@ const CONTEXT: ScriptContext = ScriptContext {
     attempts_known_until_us: 1_763_740_000_000_000,
     stale_waiter: None,
     current_hold_fence: None,
+    min_trusted_fence: 0,
 };
 const HOLD: &[u8] = b"ann\x1f7\x1f1\x1f1\x1fn:4\x1fmeta";
 /// A claim whose fence is above every fence that the node has seen.

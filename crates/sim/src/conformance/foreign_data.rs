@@ -49,6 +49,7 @@ const CONTEXT: ScriptContext = ScriptContext {
     attempts_known_until_us: 1_763_740_000_000_000,
     stale_waiter: None,
     current_hold_fence: None,
+    min_trusted_fence: 0,
 };
 
 /// Runs each command that distinguishes data from locks, and returns its name and whether it treated the key as data.

@@ -120,8 +120,13 @@ impl<'a> ConformanceRun<'a> {
             failover_floor: store.fences().min_fence_since_failover(),
             queue_ttl_ms: store.queue_ttl_ms(),
         };
-        let context =
-            ScriptContext { sent_at_us: self.sent_us, attempts_known_until_us, stale_waiter, current_hold_fence: None };
+        let context = ScriptContext {
+            sent_at_us: self.sent_us,
+            attempts_known_until_us,
+            stale_waiter,
+            current_hold_fence: None,
+            min_trusted_fence: 0,
+        };
         CallSetup { key_index, node, sender, context, offers, is_rule_key: self.rng.bool() }
     }
 

@@ -68,6 +68,7 @@ impl ModelComparison {
             attempts_known_until_us: grant_input.attempts_known_until.0,
             stale_waiter: grant_input.stale_waiter,
             current_hold_fence: None,
+            min_trusted_fence: 0,
         }
     }
 

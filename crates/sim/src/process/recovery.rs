@@ -182,9 +182,9 @@ fn without_reclaim_a_hold_that_came_back_gets_a_new_fence() {
 fn readers_do_not_wait_for_a_writer_whose_registration_a_failover_has_brought_back() {
     for (writer_node, reader_node, is_killed) in [(0, 1, false), (1, 0, false), (1, 0, true)] {
         with_nodes(2, default_config, |world| async move {
-            run(&mut connect(&world, reader_node), "LOCK.ACQUIRE k ann SHARED TTL 60000").await;
+            run(&mut connect(&world, reader_node), "LOCK.ACQUIRE private:k ann SHARED TTL 60000").await;
             let mut writer = connect(&world, writer_node);
-            send_blocking(&writer, "LOCK.ACQUIRE k bob WAIT 500").await;
+            send_blocking(&writer, "LOCK.ACQUIRE private:k bob WAIT 500").await;
             let stale = world.net.with_server(|server| server.snapshot());
             assert_eq!(writer.read_reply().await, Some(Reply::Nil));
             if is_killed {
@@ -192,8 +192,29 @@ fn readers_do_not_wait_for_a_writer_whose_registration_a_failover_has_brought_ba
             }
             sleep_ms(10_000).await;
             fail_over_and_acquire(&world, stale, "other").await;
-            let reply = run(&mut connect(&world, reader_node), "LOCK.ACQUIRE k cat SHARED WAIT 6000").await;
+            let reply = run(&mut connect(&world, reader_node), "LOCK.ACQUIRE private:k cat SHARED WAIT 6000").await;
             assert!(matches!(reply, Reply::Integer(_)), "{writer_node} {is_killed}: {reply:?}");
+        });
+    }
+}
+
+#[test]
+fn a_node_trusts_only_the_fence_of_the_hold_that_it_has_granted() {
+    for mode in ["", " SHARED"] {
+        let without_reclaim = |config: &mut Config| config.failover.reclaim = false;
+        with_nodes(2, without_reclaim, |world| async move {
+            let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
+            let request = format!("LOCK.ACQUIRE private:k ann TTL 60000{mode}");
+            run(&mut first, &request).await;
+            run(&mut second, "LOCK.RELEASE private:k ann").await;
+            run(&mut second, &request).await;
+            let stale = world.net.with_server(|server| server.snapshot());
+            run(&mut second, "LOCK.RELEASE private:k ann").await;
+            let later = run(&mut second, "LOCK.ACQUIRE private:k bob").await;
+            let Reply::Integer(later) = later else { panic!("{request}: {later:?}") };
+            fail_over_and_acquire(&world, stale, "other").await;
+            let fence = run(&mut first, &request).await;
+            assert!(matches!(fence, Reply::Integer(fence) if fence > later), "{request}: {fence:?} after {later}");
         });
     }
 }

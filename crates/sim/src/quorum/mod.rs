@@ -355,6 +355,7 @@ fn script_context(sim: &Simulation) -> ScriptContext {
         attempts_known_until_us: sim.now_us(),
         stale_waiter: None,
         current_hold_fence: None,
+        min_trusted_fence: 0,
     }
 }
 

@@ -255,7 +255,8 @@ impl ScriptEncoder {
 
     /// Pushes the lowest fence that may be issued, and the context that `lua/lib/lock.lua` describes.
     fn push_script_context(&self, args: &mut ScriptArgs, context: ScriptContext, is_frozen: bool) {
-        let ScriptContext { sent_at_us, attempts_known_until_us, stale_waiter, current_hold_fence } = context;
+        let ScriptContext { sent_at_us, attempts_known_until_us, stale_waiter, current_hold_fence, min_trusted_fence } =
+            context;
         args.push_number(self.fences.fence_floor()).push_with(|out| {
             let mut fields = FieldWriter(out);
             fields.append_number(self.fences.failover_offset_us()).end_field();
@@ -268,7 +269,8 @@ impl ScriptEncoder {
             if let Some(stale_call) = stale_waiter {
                 fields.append_call_id(stale_call);
             }
-            fields.end_field().append_number(current_hold_fence.map_or(0, |fence| fence.0));
+            fields.end_field().append_number(min_trusted_fence).end_field();
+            fields.append_optional(current_hold_fence.map(|fence| fence.0).filter(|fence| *fence < min_trusted_fence));
         });
     }
 

@@ -342,6 +342,5 @@ impl GrantInput<'_> {
 
 /// Lets a holder keep a fence from `min_fence` on, or the fence of the hold that this node knows to be current.
 fn trusting_fences_from(context: ScriptContext, min_fence: u64) -> ScriptContext {
-    let fence = context.current_hold_fence.map_or(min_fence, |fence| min_fence.min(fence.0));
-    ScriptContext { current_hold_fence: Some(Fence(fence)), ..context }
+    ScriptContext { min_trusted_fence: min_fence, ..context }
 }

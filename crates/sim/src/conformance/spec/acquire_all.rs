@@ -72,9 +72,12 @@ impl Spec {
         }
         let meta: &[u8] = if fields.meta == PROVISIONAL_META { b"" } else { fields.meta };
         let name = if is_new || fields.meta == PROVISIONAL_META { name } else { format!("{name}+") };
-        let new_value =
-            encode_lock_value(request.owner, fields.fence.0, fields.priority, fields.acquired_at_ms, &name, meta);
-        let fence = fields.fence.0;
+        let mut fence = fields.fence.0;
+        if fence < sender.failover_floor {
+            self.ending_fence = Some(fence);
+            fence = self.next_fence(sender.floor, sender.ahead_us);
+        }
+        let new_value = encode_lock_value(request.owner, fence, fields.priority, fields.acquired_at_ms, &name, meta);
         self.write(key, new_value.clone(), until_ms);
         AcquiredLock { grant: new_grant(fence, new_value), is_new, previous_value: Some(before.into()) }
     }

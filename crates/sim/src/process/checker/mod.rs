@@ -347,8 +347,8 @@ impl Checker {
     /// Why a hold that was granted at `since_us` and has ended may be granted to its owner again, with its fence.
     pub fn old_fence_limit(&self, since_us: u64) -> Option<Limit> {
         let nodes = &self.availability;
-        (nodes.had_failover_since(since_us) && nodes.may_have_missed_a_node(since_us, self.now_us))
-            .then_some(Limit::OldFence)
+        let may_be_back = !self.plan.reclaims || nodes.may_have_missed_a_node(since_us, self.now_us);
+        (nodes.had_failover_since(since_us) && may_be_back).then_some(Limit::OldFence)
     }
 
     /// Checks that no call is unanswered at the end of the run.

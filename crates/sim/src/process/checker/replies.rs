@@ -1,6 +1,6 @@
 //! Checks that each reply matches the upstream's state at some moment between request and reply.
 
-use super::holds::{HoldId, KeyVersion};
+use super::holds::{Hold, HoldId, KeyVersion};
 use super::{AcquireRequest, Call, Check, Checker, Key, Lease, POSITION_RETENTION_US, format_keys};
 use crate::process::connection::Reply;
 use lockgate_core::value::LockValue;
@@ -144,9 +144,10 @@ impl Checker {
         let has_lease = |state: &KeyVersion| holds(state) && state.lease_ms() == Some(lease_ms);
         if was_extended {
             self.mark_answered(key, sent_us, has_lease);
-            // An extension without a fence tells the owner that it holds the lock, whichever of its calls has got it.
+            // An extension tells the owner that it holds the lock, even if it has not read the grant.
             let hold = self.locks.get_mut(key).and_then(|lock| lock.hold.as_mut());
-            if let Some(hold) = hold.filter(|hold| fence.is_none() && hold.hold_id.owner() == owner) {
+            let is_extended = |hold: &&mut Hold| matches!(&hold.hold_id, HoldId::Fenced(holder, of) if holder == owner && fence.is_none_or(|fence| fence == *of));
+            if let Some(hold) = hold.filter(is_extended) {
                 hold.may_be_orphaned = true;
             }
         }
