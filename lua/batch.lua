@@ -1,13 +1,12 @@
 -- Runs several calls in order, with the effects and replies of acquire.lua, set_nx.lua and release.lua. The uncontended calls share one
--- look at the queues, one at the clock, one write of the fence counter and one DEL. The others run the code of a single call.
+-- look at the queues, one at the clock and one write of the fence counter. The others run the code of a single call.
 -- KEYS: the lock of each call, the queue of each call, fence counter
 -- ARGV: fence floor, context (lib/lock.lua), one letter for each call, one line for each call with its position (lib/caller.lua; up to the
 --   owner's length if the call waits; empty for R, or if the last one applies), and then for each call
 --   A, an acquire: head, lease in ms, tail     S, a SET NX: value, lease     R, a release: owner, terms
 --   F is like A, for an acquire that is skipped unless the call before it has got a lock that was free
---   V, a release of a hold whose value the node knows, and the last call on its lock: that value. Its line has the terms.
--- Returns: an array with the reply of each call, {'skipped'}, or 1 if a V has found its value. An error ends only its own call.
-local FOLLOWER, RELEASE, SET_NX, RELEASE_BY_VALUE = ('FRSV'):byte(1, 4)
+-- Returns: an array with the reply of each call, or {'skipped'}. An error ends only its own call.
+local FOLLOWER, RELEASE, SET_NX = ('FRS'):byte(1, 3)
 -- Locals are faster than globals in the loop.
 local keys, args, redis_pcall = KEYS, ARGV, redis.pcall
 local floor, context, letters = args[1], args[2], args[3]
@@ -77,7 +76,7 @@ local function set_if_free(key, value, lease)
   if not written.err then return 1 end
 end
 
-local Value, is_master
+local is_master
 local function release_own(key, owner, terms)
   local value = redis_pcall('GET', key)
   if not value then
@@ -85,8 +84,8 @@ local function release_own(key, owner, terms)
     is_master = reply == -1
     return reply
   end
-  Value = Value or require('lib.value')
-  local held_fence = not value.err and Value.fence_of_owner(value, owner)
+  -- The pattern is that of `fence_of_owner` in lib/value.lua.
+  local held_fence = not value.err and value:find(owner, 1, true) == 1 and value:match('^\31(%d+)\31[0-3]\31%d+\31[^\31?]*\31', #owner + 1)
   if not held_fence then return nil end
   if terms ~= '\0311\0310' and terms ~= '\0310\0310' and terms:match('^(%d+)\31[01]\0310$') ~= held_fence then return nil end
   if redis_pcall('DEL', key) == 1 then return value end
@@ -94,19 +93,14 @@ end
 
 -- Each reply takes the place of its call's letter, so the array never has to grow.
 local replies = {letters:byte(1, -1)}
-local released_calls, released_keys, released_count = {}, {}, 0
 local at, has_changed = 5, false
 for call = 1, count do
   local kind = replies[call]
   local queues = has_no_queues and 0 or redis_pcall('EXISTS', keys[count + call])
   local reply
-  if kind == RELEASE_BY_VALUE and queues == 0 and redis_pcall('GET', keys[call]) == args[at] then
-    released_count = released_count + 1
-    released_calls[released_count], released_keys[released_count] = call, keys[call]
-    reply = 1
-  elseif kind == RELEASE or kind == RELEASE_BY_VALUE then
+  if kind == RELEASE then
     if not is_memory_checked then check_memory(call) end
-    reply = kind == RELEASE and queues == 0 and release_own(keys[call], args[at], args[at + 1])
+    reply = queues == 0 and release_own(keys[call], args[at], args[at + 1])
   elseif kind == FOLLOWER and type(replies[call - 1]) ~= 'number' then
     reply = {'skipped'}
   elseif queues ~= 0 or oom_error then
@@ -125,11 +119,7 @@ for call = 1, count do
   end
   replies[call] = reply
   has_changed = has_changed or (reply ~= 0 and reply ~= -1 and (type(reply) ~= 'table' or not (reply[1] == 'held' or reply.err)))
-  at = at + (kind == RELEASE_BY_VALUE and 1 or (kind == RELEASE or kind == SET_NX) and 2 or 3)
-end
-local deleted = released_count > 0 and redis_pcall('DEL', unpack(released_keys))
-if type(deleted) == 'table' then
-  for _, call in ipairs(released_calls) do replies[call] = deleted end
+  at = at + ((kind == RELEASE or kind == SET_NX) and 2 or 3)
 end
 replies.needs_number = has_changed
 return replies

@@ -1,6 +1,7 @@
 //! Lock commands in pipelines do not stall later commands, and have the same effects and replies as when they are sent one at a time.
 
 mod blocking_calls;
+mod dedicated_links;
 mod library_locks;
 mod missing_scripts;
 
@@ -69,8 +70,9 @@ fn mask(line: String) -> String {
     }
 }
 
-fn run_pipeline(pipeline: &[Vec<String>], at_once: bool, fixture: &Fixture) -> Vec<String> {
+fn run_pipeline(pipeline: &[Vec<String>], at_once: bool, fixture: &Fixture, first_command: &str) -> Vec<String> {
     let mut client = fixture.client();
+    client.run(first_command);
     if at_once {
         client.send(&pipeline.iter().flat_map(|args| command(args)).collect::<Vec<u8>>());
         return pipeline.iter().map(|_| normalize(&client.frame())).collect();
@@ -98,22 +100,29 @@ fn await_unbound(fixture: &Fixture) {
 
 #[test]
 fn a_pipeline_of_locks_and_data_is_as_its_commands_one_by_one() {
-    compare_pipelines(ServerKind::Redis70, 0..150);
+    compare_pipelines(ServerKind::Redis70, 0..150, "PING");
+}
+
+/// A RESP2 client gets no invalidations, but has a dedicated link.
+#[test]
+fn a_pipeline_is_as_its_commands_one_by_one_on_a_connection_that_tracks_keys() {
+    compare_pipelines(ServerKind::Redis70, 230..290, "CLIENT TRACKING ON OPTIN");
+    compare_pipelines(ServerKind::Redis70, 290..350, "CLIENT TRACKING ON OPTOUT");
 }
 
 #[test]
 fn a_pipeline_is_as_its_commands_one_by_one_where_scripts_are_evicted_on_valkey_91() {
-    compare_pipelines(ServerKind::Valkey91, 150..190);
+    compare_pipelines(ServerKind::Valkey91, 150..190, "PING");
 }
 
 #[test]
 fn a_pipeline_is_as_its_commands_one_by_one_on_redis_62() {
-    compare_pipelines(ServerKind::Redis62, 190..230);
+    compare_pipelines(ServerKind::Redis62, 190..230, "PING");
 }
 
 /// Compares pipelined with sequential execution. Some pipelines flush the script cache, and before others it is flushed or evicted
 /// externally.
-fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
+fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>, first_command: &str) {
     let [one, other] = [0, 1].map(|_| {
         let server = RedisServer::start_with(kind, &[]);
         Fixture { lockgate: Lockgate::for_server_with(&server, RULES), server }
@@ -127,7 +136,8 @@ fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>) {
             1 if kind == ServerKind::Valkey91 => missing_scripts::evict_scripts(&mut other.direct_client()),
             _ => {}
         }
-        let (slow, fast) = (run_pipeline(&pipeline, false, &one), run_pipeline(&pipeline, true, &other));
+        let slow = run_pipeline(&pipeline, false, &one, first_command);
+        let fast = run_pipeline(&pipeline, true, &other, first_command);
         for (at, args) in pipeline.iter().enumerate() {
             assert_eq!(fast[at], slow[at], "seed {seed}, number {at}, {args:?} of {pipeline:?}");
         }

@@ -55,7 +55,7 @@ pub use context::RequestContext;
 pub use deadlock::PipelinedReleases;
 pub use error::{LockError, RESERVED_KEY_ERROR};
 pub use fair::{FairStatus, LockScriptCall};
-pub use forwarded::{Observation, WriteCommand, WriteObserver, WritePlan, WriteSource};
+pub use forwarded::{Observation, SentWrite, WriteCommand, WriteObserver, WritePlan, WriteSource};
 pub use health::{UpstreamHealth, exchange_http};
 #[cfg(any(test, feature = "testing"))]
 pub use wait_queues::failpoint;

@@ -284,8 +284,7 @@ impl Store {
     /// Whether a call on `key` may share a script with other calls. The batch script knows neither freezes nor groups.
     #[inline]
     pub fn may_share_script(&self, key: &LockKey) -> bool {
-        let freezes = self.freezes();
-        freezes.is_loaded() && !freezes.is_frozen(key) && !self.script_runner.groups.contains(key)
+        self.script_runner.may_share_script(key)
     }
 
     /// Runs `calls` in order and returns one reply per call. In a cluster, a batch must have only one call. A quorum runs them one by one.
@@ -296,12 +295,7 @@ impl Store {
         calls: &[BatchScriptCall<'_>],
         context: ScriptContext,
     ) -> Result<BatchReplies> {
-        match calls {
-            [call] if !self.is_batchable(call, caller) => {
-                Ok(vec![Box::pin(self.run_general(caller, call, context)).await])
-            }
-            _ => dispatch!(self, caller, run_batch(calls, context)),
-        }
+        dispatch!(self, caller, run_batch(calls, context))
     }
 
     /// Like [`Store::run_batch`], for a single call.
@@ -312,37 +306,6 @@ impl Store {
         context: ScriptContext,
     ) -> Result<ScriptReply> {
         self.run_batch(caller, &[call], context).await?.pop().ok_or_else(unexpected_reply)?
-    }
-
-    /// Whether `call` is an exclusive acquire or an owner's release that involves no other waiter of this node, no freeze and no group.
-    #[inline]
-    fn is_batchable(&self, call: &BatchScriptCall<'_>, caller: &impl Caller) -> bool {
-        let is_batchable_operation = match call.operation {
-            BatchOperation::Acquire(attempt) => {
-                attempt.value_spec.mode().is_exclusive()
-                    && (!attempt.rank_input.may_queue || Store::has_single_master(caller))
-            }
-            BatchOperation::Release(owner, _) => owner.is_some(),
-        };
-        is_batchable_operation && call.offered_waiters.is_empty() && self.may_share_script(call.key)
-    }
-
-    /// Runs a call that is not [batchable](Self::is_batchable).
-    async fn run_general(
-        &self,
-        caller: &impl Caller,
-        call: &BatchScriptCall<'_>,
-        context: ScriptContext,
-    ) -> Result<ScriptReply> {
-        let input = call.to_grant_input(context);
-        match call.operation {
-            BatchOperation::Acquire(attempt) => {
-                dispatch!(self, caller, acquire(&input, attempt)).map(Box::new).map(ScriptReply::Acquire)
-            }
-            BatchOperation::Release(owner, fence) => {
-                dispatch!(self, caller, release(&input, (owner, fence))).map(Box::new).map(ScriptReply::Release)
-            }
-        }
     }
 
     /// Parses the reply to one acquire of a batch. The other arguments must be those with which the acquire was sent.

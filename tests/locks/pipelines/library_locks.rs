@@ -1,7 +1,9 @@
 //! A library's lock that nobody waits for reaches the upstream with little besides the library's own commands.
 
 use super::{numbered, pipelined};
-use lockgate_testkit::{MultiNodeFixture, Reply, ServerKind, Wire, command, eventually};
+use lockgate_testkit::{
+    Cluster, Lockgate, MultiNodeFixture, RedisServer, Reply, ServerKind, Wire, command, eventually,
+};
 
 const RULES: &str = "[[lock_keys]]\nmatch = \"lock:*\"\n";
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
@@ -15,11 +17,11 @@ fn take(client: &mut Wire, key: &str) -> Reply {
 }
 
 /// The names of the commands on `key` that the upstream gets during `work`.
-fn commands_during(nodes: &MultiNodeFixture, key: &str, work: impl FnOnce()) -> Vec<String> {
-    let mut monitor = nodes.server.side_wire();
+fn commands_during(server: &RedisServer, key: &str, work: impl FnOnce()) -> Vec<String> {
+    let mut monitor = server.side_wire();
     monitor.run("MONITOR");
     work();
-    nodes.server.side_wire().run("ECHO the-end");
+    server.side_wire().run("ECHO the-end");
     let lines = std::iter::repeat_with(|| monitor.reply().text()).take_while(|line| !line.contains("the-end"));
     let is_counted = |line: &String| line.contains(&format!("\"{key}\""));
     let requests = lines.filter(is_counted).filter(|line| !line.contains(" lua]"));
@@ -27,9 +29,9 @@ fn commands_during(nodes: &MultiNodeFixture, key: &str, work: impl FnOnce()) -> 
 }
 
 /// Takes and releases `key` until that needs no script of Lockgate's, and each call at most a read of the value and the expiry.
-fn await_plain_commands(nodes: &MultiNodeFixture, client: &mut Wire, key: &str, script: &str) {
+fn await_plain_commands(server: &RedisServer, client: &mut Wire, key: &str, script: &str) {
     eventually("only the library's commands and plain reads are sent", || {
-        let commands = commands_during(nodes, key, || {
+        let commands = commands_during(server, key, || {
             assert_eq!(take(client, key).text(), "OK");
             assert_eq!(client.call(&["EVAL", script, "1", key, TOKEN, "0"]), b":1\r\n");
         });
@@ -43,7 +45,7 @@ fn plain_sets_are_listed_and_have_the_replies_of_redis() {
     let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
     let (mut client, mut other, mut direct) = (nodes.client(0), nodes.client(1), nodes.server.side_wire());
     other.acquires("lock:native", "bob");
-    await_plain_commands(&nodes, &mut client, "lock:a", RELEASE);
+    await_plain_commands(&nodes.server, &mut client, "lock:a", RELEASE);
     direct.run("HSET lock:3 field data");
     direct.run("SET lock:5 other PX 600000");
     let replies = pipelined(&mut client, &numbered(&format!("SET lock:# {TOKEN} NX PX 600000"), 8));
@@ -59,11 +61,11 @@ fn plain_sets_are_listed_and_have_the_replies_of_redis() {
 fn a_set_nx_does_not_pass_a_waiter_of_another_node() {
     let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
     let mut client = nodes.client(0);
-    await_plain_commands(&nodes, &mut client, "lock:a", RELEASE);
+    await_plain_commands(&nodes.server, &mut client, "lock:a", RELEASE);
     assert_eq!(take(&mut client, "lock:a").text(), "OK");
     let mut waiter = nodes.enqueue(1, "lock:a", "bob", "");
     eventually("the node has heard of the waiter", || {
-        let commands = commands_during(&nodes, "lock:a", || assert_eq!(take(&mut client, "lock:a"), Reply::Nil));
+        let commands = commands_during(&nodes.server, "lock:a", || assert_eq!(take(&mut client, "lock:a"), Reply::Nil));
         (!commands.contains(&"SET".to_owned())).then_some(())
     });
     // The waiter's node cannot take the free lock itself.
@@ -73,7 +75,7 @@ fn a_set_nx_does_not_pass_a_waiter_of_another_node() {
     nodes.resume(1);
     waiter.expect_grant();
     waiter.releases("lock:a", "bob");
-    await_plain_commands(&nodes, &mut client, "lock:a", RELEASE);
+    await_plain_commands(&nodes.server, &mut client, "lock:a", RELEASE);
 }
 
 #[test]
@@ -81,7 +83,7 @@ fn an_unexpected_extension_is_read_before_its_reply_and_those_behind_it() {
     let mut nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
     let mut client = nodes.client(0);
     nodes.client(1).acquires("lock:native", "bob");
-    await_plain_commands(&nodes, &mut client, "lock:a", RELEASE_OR_EXTEND);
+    await_plain_commands(&nodes.server, &mut client, "lock:a", RELEASE_OR_EXTEND);
     assert_eq!(take(&mut client, "lock:a").text(), "OK");
     let extend = command(&["EVAL", RELEASE_OR_EXTEND, "1", "lock:a", TOKEN, "6000000"]);
     client.send(&[command(&["EVAL", "return 'before'", "0"]), extend, command(&["ECHO", "behind"])].concat());
@@ -90,4 +92,22 @@ fn an_unexpected_extension_is_read_before_its_reply_and_those_behind_it() {
     eventually("the lock is back with its longer lease", || {
         (nodes.server.side_wire().run("PTTL lock:a").int() > 5_000_000).then_some(())
     });
+}
+
+#[test]
+fn a_cluster_gets_commands_too_and_a_script_reads_a_lock_again_that_was_redirected() {
+    let cluster = Cluster::with(ServerKind::Redis70, 2, false, &["--cluster-node-timeout", "600000"]);
+    let node = Lockgate::serve(&["--upstream", &format!("redis-cluster://{}", cluster.servers[0].addr())], Some(RULES));
+    let key = format!("lock:{{{}}}", cluster.key_on(0, "order"));
+    let mut client = node.wire();
+    await_plain_commands(&cluster.servers[0], &mut client, &key, RELEASE);
+
+    // The counter stays on the old master, and a new key goes to the new one.
+    let migration = cluster.begin_migration(&key, 1);
+    let commands = commands_during(&cluster.servers[1], &key, || assert_eq!(take(&mut client, &key).text(), "OK"));
+    assert!(commands[0] == "SET" && commands.last().unwrap().starts_with("EVAL"), "{commands:?}");
+    migration.finish();
+    assert_eq!(take(&mut client, &key), Reply::Nil);
+    assert_eq!(client.call(&["EVAL", RELEASE, "1", &key, TOKEN]), b":1\r\n");
+    await_plain_commands(&cluster.servers[1], &mut client, &key, RELEASE);
 }

@@ -100,6 +100,8 @@ pub struct ScriptFacts {
     pub is_sampled: bool,
     /// A call with several keys was seen to store its token in all of them.
     pub takes_all_keys: bool,
+    /// The last lock that it was seen to take is a string, which is cheaper to read than a key of unknown type.
+    pub takes_string: bool,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -137,8 +139,10 @@ pub struct ScriptCatalog {
     roles: FastMap<ScriptDigest, (ScriptRole, LockScriptShape)>,
     /// Some of the lock scripts in `roles`.
     taking_all_keys: FastSet<ScriptDigest>,
+    /// Also some of the lock scripts in `roles`.
+    taking_strings: FastSet<ScriptDigest>,
     len_max: usize,
-    has_lock_scripts: bool,
+    lock_script_count: usize,
 }
 
 impl ScriptCatalog {
@@ -169,7 +173,14 @@ impl ScriptCatalog {
         };
         let sampler = if is_key_undetected { &mut script.on_undetected_keys } else { &mut script.on_locks };
         let (is_sampled, digest, role) = (sampler.count_call(), script.digest, script.role);
-        Some(ScriptFacts { digest, role, is_sampled, takes_all_keys: self.taking_all_keys.contains(&digest) })
+        let takes_all_keys = self.taking_all_keys.contains(&digest);
+        Some(ScriptFacts {
+            digest,
+            role,
+            is_sampled,
+            takes_all_keys,
+            takes_string: self.taking_strings.contains(&digest),
+        })
     }
 
     #[cold]
@@ -192,7 +203,7 @@ impl ScriptCatalog {
             return false;
         }
         self.roles.insert(digest, (role, shape));
-        self.has_lock_scripts |= role == ScriptRole::Lock;
+        self.lock_script_count += usize::from(role == ScriptRole::Lock);
         self.by_name
             .values_mut()
             .filter(|script| script.digest == digest)
@@ -203,6 +214,14 @@ impl ScriptCatalog {
     /// Records that a lock script has stored its token in all its keys.
     pub fn on_all_keys_taken(&mut self, digest: ScriptDigest) {
         self.taking_all_keys.extend(is_lock(self.role(&digest)).then_some(digest));
+    }
+
+    pub fn set_takes_string(&mut self, digest: ScriptDigest, takes_string: bool) {
+        if takes_string && is_lock(self.role(&digest)) {
+            self.taking_strings.insert(digest);
+        } else {
+            self.taking_strings.remove(&digest);
+        }
     }
 
     /// Samples the script's next calls on undetected keys, because one of them has detected a lock.
@@ -218,8 +237,9 @@ impl ScriptCatalog {
         }
     }
 
-    pub fn has_lock_scripts(&self) -> bool {
-        self.has_lock_scripts
+    /// Whether a lock script may keep its holders in a hash or sorted set.
+    pub fn may_have_collection_locks(&self) -> bool {
+        self.lock_script_count > self.taking_strings.len()
     }
 
     pub fn lock_scripts(&self) -> impl Iterator<Item = (ScriptDigest, LockScriptShape)> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::{LocalBoxFuture, OptionFuture, join3};
 use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel, Resp};
 use lockgate_core::fair::wake_channel::MessageLibrary;
-use lockgate_core::fair::{Contender, KeyProbe, RefusalReply, ScriptDigest, Turn, WaitStyle};
+use lockgate_core::fair::{Contender, KeyProbe, RefusalReply, ScriptFacts, Turn, WaitStyle};
 use lockgate_store::probe::ProbeRequest;
 use lockgate_store::{StoreError, plain};
 use lockgate_telemetry::events::EventClient;
@@ -31,8 +31,9 @@ pub struct ScriptAttempt {
     pub token: Arc<[u8]>,
     pub contender: Contender,
     pub pollers_max: Option<u64>,
-    /// The script and its number of keys, if that is more than one and it has not been seen to take them all.
-    pub untested_keys: Option<(ScriptDigest, usize)>,
+    pub script: ScriptFacts,
+    /// The number of keys, if that is more than one and the script has not been seen to take them all.
+    pub untested_key_count: Option<usize>,
 }
 
 impl ScriptAttempt {
@@ -166,7 +167,12 @@ impl LockScriptCall {
             return None;
         }
         let mut read_at = self.fair.clock.now();
-        let mut key = self.read_key(attempt, ctx).await?;
+        let has_lease = self.refusal_reply(attempt).is_none_or(|reply| reply.has_lease());
+        let needs_read = |attempt: &Attempt<'_>| delay.is_none() || has_lease || attempt.needs_key_read();
+        let mut left_ms = None;
+        if needs_read(attempt) {
+            left_ms = self.read_key(attempt, ctx).await?.left_ms;
+        }
         while let Some(delay) = delay.as_ref().filter(|delay| !delay.is_over()) {
             let may_admit = attempt.read(|contention| contention.queue.may_admit(attempt.contender.id))?;
             if may_admit && !matches!(attempt.turn(), Turn::Behind { .. }) {
@@ -174,12 +180,14 @@ impl LockScriptCall {
             }
             if delay.wait(read_at).await {
                 read_at = self.fair.clock.now();
-                key = self.read_key(attempt, ctx).await?;
+                if needs_read(attempt) {
+                    left_ms = self.read_key(attempt, ctx).await?.left_ms;
+                }
             }
         }
         let Turn::Behind { until } = attempt.turn() else { return None };
         let (is_free, is_watched) = attempt.read(|contention| (contention.queue.is_free(), contention.is_woken()))?;
-        let lease_ms = match key.left_ms {
+        let lease_ms = match left_ms {
             // The script knows best how to refuse a first attempt.
             _ if !is_free && !attempt.is_retry() => return None,
             Some(left_ms) if !is_free => left_ms,

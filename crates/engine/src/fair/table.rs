@@ -207,12 +207,16 @@ impl FairTable {
         self.catalog.lock().on_all_keys_taken(digest);
     }
 
+    pub fn set_takes_string(&self, digest: ScriptDigest, takes_string: bool) {
+        self.catalog.lock().set_takes_string(digest, takes_string);
+    }
+
     pub fn resample_script(&self, name_hash: u64) {
         self.catalog.lock().resample(name_hash);
     }
 
-    pub fn has_lock_scripts(&self) -> bool {
-        self.catalog.lock().has_lock_scripts()
+    pub fn may_have_collection_locks(&self) -> bool {
+        self.catalog.lock().may_have_collection_locks()
     }
 
     pub fn lock_scripts(&self) -> Vec<(ScriptDigest, LockScriptShape)> {

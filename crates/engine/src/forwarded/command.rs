@@ -65,6 +65,16 @@ impl<'a> WriteCommand<'a> {
         (entry.is_write() && !matches!(entry.handling, Handling::Local(_))) || entry.handling == Handling::Script
     }
 
+    /// The first key of the command `bytes`, if it may write and has that key in the usual place.
+    #[inline]
+    pub fn first_key(entry: &CommandEntry, bytes: &'a [u8]) -> Option<&'a [u8]> {
+        let mut rest = args(bytes);
+        if entry.handling == Handling::Script {
+            return rest.nth(2).filter(|key_count| *key_count != b"0").and_then(|_| rest.next());
+        }
+        (Self::may_write(entry) && entry.first_key == 1).then(|| rest.nth(1)).flatten()
+    }
+
     /// Whether the command `bytes` with `arg_count` arguments may take a lock. On a node that knows no lock, no other write matters.
     #[inline]
     pub fn may_take_lock(entry: &CommandEntry, bytes: &[u8], arg_count: usize) -> bool {

@@ -7,5 +7,5 @@ mod observation;
 mod plan;
 
 pub use command::WriteCommand;
-pub use observation::{EffectTargets, Observation};
+pub use observation::{EffectTargets, Observation, SentWrite};
 pub use plan::{WriteObserver, WritePlan, WriteSource};

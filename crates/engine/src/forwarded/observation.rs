@@ -10,7 +10,7 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyKind, KeyProbe, ScriptDigest};
-use lockgate_store::forwarded::{ObservedKey, ObservedWrite, ReadReplies, WriteEffect};
+use lockgate_store::forwarded::{KeyRead, ObservedKey, ObservedWrite, ReadReplies, WriteEffect};
 use lockgate_store::{Store, StoreError};
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
@@ -125,6 +125,10 @@ impl Observation {
         self.write.keys.len()
     }
 
+    pub fn key_hashes(&self) -> impl Iterator<Item = u64> {
+        self.write.keys.iter().map(|key| key.key.cached_hash())
+    }
+
     /// Observes a command that changes whole databases. Every node then reads all its locks again.
     pub(super) fn of_whole_database(targets: Arc<EffectTargets>, client: Arc<EventClient>) -> Observation {
         Observation {
@@ -229,35 +233,44 @@ impl Observation {
     }
 
     /// Reads the keys of a command that is not sent on a shared link. `router` provides Lockgate's own links.
-    pub fn read_before<'a>(&'a self, router: &'a Rc<Router>) -> LocalBoxFuture<'a, (ReadReplies, MonotonicTime)> {
+    pub fn read_before(self, router: &Rc<Router>) -> LocalBoxFuture<'_, SentWrite> {
         Box::pin(async move {
             let targets = &self.interests.targets;
-            let before =
-                targets.store.reclaim_store().read_before(&self.write, |key| router.service_caller(key.db)).await;
-            (before, targets.clock.now())
-        })
-    }
-
-    /// Reads the keys again once that command has been answered, and applies its effect. `before` is from [`Self::read_before`]. Returns
-    /// `false` if the client must not get the reply, because a recovery would not restore that effect.
-    pub fn read_after<'a>(
-        &'a self,
-        router: &'a Rc<Router>,
-        (before, sent_at): (ReadReplies, MonotonicTime),
-    ) -> LocalBoxFuture<'a, bool> {
-        Box::pin(async move {
-            if self.subject == Subject::WholeDatabase {
-                self.interests.targets.reclaim_peers.check_all_locks().await;
-            }
-            let store = self.interests.targets.store.reclaim_store();
-            let effects = store.read_after(&self.write, before, |key| router.service_caller(key.db)).await;
-            effects.map(|effects| self.interests.apply(&self.write, &effects, Some(b""), sent_at)).is_ok()
+            let before = match self.write.keys.iter().find(|key| key.before != KeyRead::Nothing) {
+                Some(key) => self.write.read_before(&router.service_caller(key.key.db)).await,
+                None => ReadReplies::default(),
+            };
+            SentWrite { sent_at: targets.clock.now(), observation: self, before }
         })
     }
 
     /// Has the keys read later, because the command is sent where its effect cannot be awaited.
     pub fn give_up(&self) {
         self.write.keys.iter().for_each(|key| self.interests.mark_unverified(&key.key));
+    }
+}
+
+/// A command that is sent on a link of its client's own, with what its keys had before.
+pub struct SentWrite {
+    observation: Observation,
+    before: ReadReplies,
+    sent_at: MonotonicTime,
+}
+
+impl SentWrite {
+    /// Reads the keys again once the command has been answered, and applies its effect. Returns `false` if the client must not get the
+    /// reply, because a recovery would not restore that effect.
+    pub fn read_after(self, router: &Rc<Router>) -> LocalBoxFuture<'_, bool> {
+        let SentWrite { observation: Observation { write, interests, subject }, before, sent_at } = self;
+        Box::pin(async move {
+            if subject == Subject::WholeDatabase {
+                interests.targets.reclaim_peers.check_all_locks().await;
+            }
+            let Some(service) = write.keys.first().map(|key| router.service_caller(key.key.db)) else { return true };
+            let write = Rc::new(write);
+            let effects = interests.targets.store.reclaim_store().read_after(&service, write.clone(), before).await;
+            effects.map(|effects| interests.apply(&write, &effects, Some(b""), sent_at)).is_ok()
+        })
     }
 }
 
@@ -270,7 +283,7 @@ impl Interests {
     /// `reply` is `None` if the command has failed, and empty if it is unknown.
     fn apply(&self, write: &ObservedWrite, effects: &[WriteEffect], reply: Option<&[u8]>, sent_at: MonotonicTime) {
         let Interests { targets, client, .. } = self;
-        self.learn_further_keys(effects);
+        self.learn_from_attempt(effects);
         for ((ObservedKey { key, .. }, interest), effect) in write.keys.iter().zip(&self.keys).zip(effects) {
             if let Some(error) = effect.denial.as_ref().filter(|_| interest.learning.is_some() && reply.is_some()) {
                 targets.detection_table.report_denial(error.clone(), targets.clock.now());
@@ -338,14 +351,20 @@ impl Interests {
         }
     }
 
-    /// Notes a lock script that has stored its token in all its keys.
-    fn learn_further_keys(&self, effects: &[WriteEffect]) {
-        if let Some((index, attempt)) = self.keys.first().and_then(|first| first.attempt.as_ref())
-            && let Some((digest, key_count)) = attempt.untested_keys
-            && effects.len() == key_count
-            && effects.iter().all(|effect| effect.after.as_ref().is_some_and(|after| after.has_token(*index)))
+    /// Notes how a lock script has stored its token: in a string or not, and whether in all its keys.
+    fn learn_from_attempt(&self, effects: &[WriteEffect]) {
+        let Some((index, attempt)) = self.keys.first().and_then(|first| first.attempt.as_ref()) else { return };
+        let (table, script) = (self.targets.fair.table(), &attempt.script);
+        let taken = |effect: &WriteEffect| {
+            effect.after.as_ref().filter(|after| after.has_token(*index)).map(|after| after.kind)
+        };
+        if let Some(kind) = effects.first().and_then(taken)
+            && script.takes_string != (kind == KeyKind::String)
         {
-            self.targets.fair.table().on_all_keys_taken(digest);
+            table.set_takes_string(script.digest, !script.takes_string);
+        }
+        if attempt.untested_key_count == Some(effects.len()) && effects.iter().all(|effect| taken(effect).is_some()) {
+            table.on_all_keys_taken(script.digest);
         }
     }
 

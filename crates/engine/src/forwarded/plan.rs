@@ -381,8 +381,14 @@ impl Planner<'_, '_> {
             .unwrap_or((Contender { id, first_attempt: None, has_retried: false }, Turn::First));
         // Redisson's further keys belong to its lock. Another script may do other work in them, which must not be left out.
         let key_count = if is_redisson_token(token) { 1 } else { self.command.keys().count() };
-        let untested_keys = (key_count > 1 && !script.takes_all_keys).then_some((script.digest, key_count));
-        let attempt = ScriptAttempt { token: token.into(), contender, pollers_max: rule.max_waiters, untested_keys };
+        let untested_key_count = (key_count > 1 && !script.takes_all_keys).then_some(key_count);
+        let attempt = ScriptAttempt {
+            token: token.into(),
+            contender,
+            pollers_max: rule.max_waiters,
+            script: *script,
+            untested_key_count,
+        };
         let is_retry = contender.first_attempt.is_some();
         let delay_ms = if is_retry { delay_limit_ms(rule.fair_hold_ms.unwrap_or(0), lease_ms) } else { 0 };
         let follows_blocking_command = is_retry && self.source.follows_blocking_command();
@@ -392,7 +398,7 @@ impl Planner<'_, '_> {
         let may_run =
             turn == Turn::First || (turn == Turn::Passes && is_retry && fair.has_timed_pollers(key.cached_hash()));
         if !self.source.can_refuse_script()
-            || untested_keys.is_some()
+            || untested_key_count.is_some()
             || (self.source.can_observe_reply()
                 && may_run
                 && delay_ms == 0
@@ -454,12 +460,12 @@ impl Planner<'_, '_> {
             false => (KeyRead::Nothing, KeyRead::Nothing),
         };
         if has_script_holder || (has_pollers && !own.exists) {
-            after = KeyRead::Content(0);
+            after = if own.is_collection == Some(false) { after.max(KeyRead::Value) } else { KeyRead::Content(0) };
         }
         if has_script_holder && !may_be_collection {
             before = before.min(KeyRead::Expiry);
         }
-        let form = self.read_form(&own, may_be_collection);
+        let form = self.read_form(&own, may_be_collection, &script);
         let mut interest = KeyInterest {
             may_change_hold,
             is_recorded,
@@ -492,8 +498,9 @@ impl Planner<'_, '_> {
         let token_index = |token_arg| self.command.tokens().iter().position(|&(at, _)| at == token_arg);
         match script {
             ScriptPlan::Attempt(token_arg, attempt) => {
+                let after = if attempt.script.takes_string { KeyRead::Value } else { KeyRead::Content(0) };
                 interest.attempt = token_index(token_arg).map(|index| (index, attempt));
-                (KeyRead::Nothing, KeyRead::Content(0))
+                (KeyRead::Nothing, after)
             }
             ScriptPlan::FurtherKey(token_arg) => {
                 interest.further_token = token_index(token_arg);
@@ -513,10 +520,11 @@ impl Planner<'_, '_> {
     }
 
     /// What the key most likely has after the command.
-    fn read_form(&self, own: &OwnHold, may_be_collection: bool) -> ReadForm {
+    fn read_form(&self, own: &OwnHold, may_be_collection: bool, script: &ScriptPlan) -> ReadForm {
         let command = self.command;
         match own.is_collection {
             _ if command.kind == WriteKind::Delete => ReadForm::Absent,
+            _ if matches!(script, ScriptPlan::Attempt(_, attempt) if attempt.script.takes_string) => ReadForm::String,
             Some(false) if own.leased_tokens != 0 && command.is_likely_deletion() => ReadForm::Absent,
             Some(false) => ReadForm::String,
             None if !may_be_collection && command.is_likely_deletion() => ReadForm::String,
@@ -612,7 +620,7 @@ impl Planner<'_, '_> {
             || removes_members
             || (own.value.is_none()
                 && !matches!(script, ScriptPlan::FurtherKey(_))
-                && self.observer.fair.table().has_lock_scripts()
+                && self.observer.fair.table().may_have_collection_locks()
                 && self.command.can_edit_collection()
                 && self.has_fair_rule(name))
     }

@@ -2,7 +2,8 @@
 //!
 //! Stateless commands are forwarded unchanged on a shared upstream link, and their replies return through the client's output. The
 //! frequent lock commands are pipelined among them (`locks/`). Any other command is *serial*: it waits until no replies are pending and
-//! then runs alone. While the connection has state, all its commands use a dedicated link.
+//! then runs alone. While the connection has state, its commands use a dedicated link, except those on locks
+//! that do not depend on that state.
 //!
 //! A *local* command or reply is one that Lockgate executes or generates itself.
 
@@ -128,7 +129,12 @@ impl Session {
 
     async fn handle_interruption(&mut self, pause: Interruption) -> Result<(), Disconnected> {
         let conn = &mut self.conn;
+        // Whatever follows may use the dedicated link, and must not overtake the commands that were diverted from it.
+        if conn.dedicated().is_some() && conn.client.output.pending_replies() > 0 {
+            Box::pin(conn.drain_replies()).await?;
+        }
         let outcome = match pause {
+            Interruption::ObservedPipeline(pipeline) => return Box::pin(pipeline.run(conn)).await,
             Interruption::SerialCommand(frame, parsed) => {
                 run_serially(conn, &mut self.locks, frame, parsed, None).await
             }

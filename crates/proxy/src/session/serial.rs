@@ -8,6 +8,7 @@ use super::auth::{
     forward_stateless_with, handle_account_command, may_use_reserved, run_auth, run_hello, run_reset, run_select,
 };
 use super::backend::{SendCommand, is_write_command};
+use super::client::DelayedOutput;
 use super::commands::{
     RESERVED_CHANNEL_ERROR, answer_sentinel_discovery, forward_serially_on_dedicated, handle_address_command,
     record_cluster_command, record_library, redirect_cluster_client, reveals_server_addresses, run_client_command,
@@ -178,7 +179,7 @@ async fn forward_observed(
     }
     let is_paused = conn.worker().shared.client_pause.are_writes_paused();
     if conn.dedicated().is_some() || is_paused || command.frame.has_non_crlf_ending || !observation.can_be_pipelined() {
-        return read_around(conn, &[*observation], async |conn| forward(conn, locks, command, send_unchanged).await)
+        return read_around(conn, vec![*observation], async |conn| forward(conn, locks, command, send_unchanged).await)
             .await;
     }
     let (callers, output) = (locks.callers(&conn.client, &conn.auth).clone(), conn.client.output.clone());
@@ -210,14 +211,14 @@ pub async fn finish_streamed_write(
         conn.dedicated_mut().map(|dedicated| dedicated.finish_streaming(&last_part));
         Ok(())
     };
-    if is_observed { read_around(conn, &[*observation], finish).await } else { finish(conn).await }
+    if is_observed { read_around(conn, vec![*observation], finish).await } else { finish(conn).await }
 }
 
 /// Runs the `EXEC` of a transaction with commands that concern locks.
 async fn exec_observed(conn: &mut Connection, locks: &mut LockClient, command: SerialCommand<'_>) -> SerialResult {
     // Writing to a client that has sent its transaction and gone would end the session before `EXEC`.
     let is_blocked = conn.dedicated().is_some_and(|dedicated| dedicated.state.has_blocking_command());
-    let _delay = (!is_blocked).then(|| conn.client.output.delay_writes());
+    let _delay = (!is_blocked).then(|| conn.client.output.delay_writes(DelayedOutput::Short));
     conn.drain_replies().await?;
     let queued = conn
         .dedicated_mut()
@@ -230,7 +231,7 @@ async fn exec_observed(conn: &mut Connection, locks: &mut LockClient, command: S
         }
     }
     let send = &mut |link: &Rc<Link>, sink: &_| link.send(command.bytes, sink, 1);
-    read_around(conn, &observations, async |conn| forward(conn, locks, command, send).await).await
+    read_around(conn, observations, async |conn| forward(conn, locks, command, send).await).await
 }
 
 /// Hides addresses, asks the quorum, or else forwards `command` on the link that it needs. `send` puts it on a shared link.

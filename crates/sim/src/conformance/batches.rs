@@ -13,13 +13,11 @@ use fastrand::Rng;
 use super::server::{Server, poll_ready};
 use lockgate_core::domain::{CallId, Fence, LockKey, OwnerId, PriorityLevel, SetNxExpiry, WallClock};
 use lockgate_core::locks::{RankInput, ValueSpec};
-use lockgate_core::reclaim::{KeyState, Origin, Record, RecordRules};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_resp::protocol::frame::decode;
 use lockgate_store::reply::Reply;
 use lockgate_store::{
-    AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, LeaseRegistry, ScriptContext, ScriptReply,
-    Store,
+    AcquireAttempt, AcquireScriptReply, BatchOperation, BatchScriptCall, ScriptContext, ScriptReply, Store,
 };
 use lockgate_upstream::call::{CallError, Caller};
 
@@ -46,22 +44,30 @@ const VALUES: [&str; 7] = [
 ];
 
 #[derive(Clone)]
-struct DirectLink(Rc<RefCell<UnixStream>>);
+struct DirectLink {
+    socket: Rc<RefCell<UnixStream>>,
+    last_reply: Rc<RefCell<Vec<u8>>>,
+}
 
 impl Caller for DirectLink {
     fn call(&self, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, CallError>> + 'static {
-        let (mut socket, mut reply, mut chunk) = (self.0.borrow_mut(), Vec::new(), [0; 4096]);
+        let (mut socket, mut reply, mut chunk) = (self.socket.borrow_mut(), Vec::new(), [0; 4096]);
         socket.write_all(&request).unwrap();
         while decode(&reply).is_err() {
             let count = socket.read(&mut chunk).unwrap();
             assert!(count > 0, "the server closed the connection");
             reply.extend_from_slice(&chunk[..count]);
         }
+        self.last_reply.replace(reply.clone());
         ready(Ok(reply))
     }
 }
 
 impl DirectLink {
+    fn new(server: &Server) -> DirectLink {
+        DirectLink { socket: Rc::new(RefCell::new(server.stream())), last_reply: Rc::default() }
+    }
+
     fn run(&self, line: &str) -> Reply {
         let mut request = Vec::new();
         encode_command(&line.split(' ').collect::<Vec<_>>(), &mut request);
@@ -104,20 +110,6 @@ fn randomize_state(rng: &mut Rng, link: &DirectLink, store: &Store) -> u64 {
         _ => {}
     }
     if counter < 3 { FAR_FUTURE_FENCE } else { now_us + store.fences().failover_offset_us() - 1_000_000 }
-}
-
-/// Gives the node leases, so that it releases by value. Most agree with their keys.
-fn add_leases(rng: &mut Rng, link: &DirectLink, store: &Store) {
-    for name in (0..KEY_COUNT).map(|key| format!("k{key}")) {
-        let value = match (link.run(&format!("GET {name}")), rng.u8(..4)) {
-            (_, 0) => continue,
-            (Reply::Text(stored), 2..) => stored,
-            _ => VALUES[rng.usize(..VALUES.len())].into(),
-        };
-        let (key, now) = (LockKey::new(0, name.as_bytes()), store.leases().now());
-        let state = KeyState::Present { content: Ok(&value), left_ms: Some(HOUR_MS) };
-        store.leases().ledger(&key).record(&key, Record { number: 77, position: 0, state, origin: Origin::Take }, now);
-    }
 }
 
 fn random_attempt(rng: &mut Rng, call: CallId) -> AcquireAttempt {
@@ -183,13 +175,8 @@ fn masked(reply: &Reply) -> String {
 /// Runs the calls of `seed` in batches of `per_script`, and returns the replies followed by the final contents of the keys.
 fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
     let rng = &mut Rng::with_seed(seed);
-    let store = Store::new("n".into(), WallClock::default(), HOUR_MS).with_lease_registry(LeaseRegistry::new(
-        1 << 20,
-        HOUR_MS,
-        RecordRules::default(),
-    ));
+    let store = Store::new("n".into(), WallClock::default(), HOUR_MS);
     let mut highest = randomize_state(rng, link, &store);
-    add_leases(rng, link, &store);
     let calls =
         (0..rng.u64(2..30)).map(|call| (format!("k{}", rng.usize(..KEY_COUNT)), random_attempt(rng, CallId(call))));
     let calls: Vec<_> = calls.map(|(key, attempt)| (LockKey::new(0, key.as_bytes()), attempt)).collect();
@@ -205,19 +192,20 @@ fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
         let is_rule_key = rng.bool();
         steps.push(BatchScriptCall { key, is_rule_key, offered_waiters: &[], operation, needs_previous_grant: false });
     }
-    let replies: Vec<_> =
-        steps.chunks(per_script).flat_map(|steps| poll_ready(store.run_batch(link, steps, CONTEXT)).unwrap()).collect();
+    let (mut replies, mut raw_replies) = (Vec::new(), Vec::new());
+    for steps in steps.chunks(per_script) {
+        replies.extend(poll_ready(store.run_batch(link, steps, CONTEXT)).unwrap());
+        match Reply::parse(&link.last_reply.borrow()).unwrap() {
+            Reply::Array(of_calls) if steps.len() > 1 => raw_replies.extend(of_calls),
+            of_call => raw_replies.push(of_call),
+        }
+    }
     let (mut seen, mut has_fenced) = (Vec::new(), false);
-    for (index, (step, reply)) in steps.iter().zip(replies).enumerate() {
-        seen.push(match &reply {
-            Ok(ScriptReply::Raw(value @ Reply::Text(_), _))
-                if matches!(step.operation, BatchOperation::Release(..)) =>
-            {
-                format!("released {}", masked(value))
-            }
-            Ok(ScriptReply::Raw(reply, _)) => masked(reply),
-            Ok(other) => panic!("a script's reply is raw: {other:?}"),
-            Err(error) => error.to_string(),
+    for (index, ((step, reply), raw)) in steps.iter().zip(replies).zip(&raw_replies).enumerate() {
+        seen.push(match (raw, step.operation) {
+            (Reply::Error(_), _) => reply.as_ref().unwrap_err().to_string(),
+            (Reply::Text(_), BatchOperation::Release(..)) => format!("released {}", masked(raw)),
+            _ => masked(raw),
         });
         let (BatchOperation::Acquire(attempt), Ok(reply)) = (step.operation, reply) else { continue };
         let grant = match store.parse_acquire_reply(reply, step.key, attempt, &[], CONTEXT, true) {
@@ -249,7 +237,7 @@ fn run_calls(seed: u64, link: &DirectLink, per_script: usize) -> Vec<String> {
 #[test]
 fn a_batch_matches_its_calls_sent_one_by_one() {
     let server = Server::start();
-    let link = DirectLink(Rc::new(RefCell::new(server.stream())));
+    let link = DirectLink::new(&server);
     let mut kinds = BTreeSet::new();
     for seed in 0..400 {
         let seen = run_calls(seed, &link, usize::MAX);
@@ -264,7 +252,7 @@ fn a_batch_matches_its_calls_sent_one_by_one() {
 #[test]
 fn a_command_that_the_upstream_refuses_fails_only_the_calls_that_need_it() {
     let server = Server::start();
-    let link = DirectLink(Rc::new(RefCell::new(server.stream())));
+    let link = DirectLink::new(&server);
     let without_errors = |seen: Vec<String>| -> Vec<_> {
         seen.into_iter().map(|line| (!line.starts_with("ERR")).then_some(line)).collect()
     };
@@ -280,7 +268,7 @@ fn a_command_that_the_upstream_refuses_fails_only_the_calls_that_need_it() {
 #[test]
 fn a_follower_runs_only_if_the_call_before_it_has_got_a_free_lock() {
     let server = Server::start();
-    let link = DirectLink(Rc::new(RefCell::new(server.stream())));
+    let link = DirectLink::new(&server);
     let store = Store::new("n".into(), WallClock::default(), HOUR_MS);
     link.run(&format!("SET k2 {} PX {HOUR_MS}", VALUES[3].replace("anna", "bob")));
     let rng = &mut Rng::with_seed(0);

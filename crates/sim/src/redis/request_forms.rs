@@ -12,16 +12,18 @@ pub enum RequestForm {
     WaitingAcquireInBatch,
     AcquireBehindBlockingCall,
     ReleaseByValue,
+    SetNxInBatch,
     PlainSetNx,
     /// A library's release that only `INCR` and `MGET` follow.
     BrieflyReadRelease,
 }
 
 impl RequestForm {
-    pub const ALL: [RequestForm; 5] = [
+    pub const ALL: [RequestForm; 6] = [
         RequestForm::WaitingAcquireInBatch,
         RequestForm::AcquireBehindBlockingCall,
         RequestForm::ReleaseByValue,
+        RequestForm::SetNxInBatch,
         RequestForm::PlainSetNx,
         RequestForm::BrieflyReadRelease,
     ];
@@ -51,7 +53,8 @@ impl RequestForms {
             let is_used = match form {
                 RequestForm::WaitingAcquireInBatch => lines.windows(2).any(|end| end == b"\x1f\n"),
                 RequestForm::AcquireBehindBlockingCall => letters.contains(&b'F'),
-                RequestForm::ReleaseByValue => letters.contains(&b'V'),
+                RequestForm::ReleaseByValue => letters.contains(&b'R'),
+                RequestForm::SetNxInBatch => letters.contains(&b'S'),
                 RequestForm::PlainSetNx => matches!(latest[..], [.., "SET NX", "INCR"]),
                 RequestForm::BrieflyReadRelease => {
                     matches!(latest[..], ["EVAL", "INCR", "MGET", next] if next != "PTTL")

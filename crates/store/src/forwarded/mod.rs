@@ -15,6 +15,7 @@ use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::link::{CollectedReplies, Link, ReplyLoss};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
+use tokio::sync::oneshot;
 
 use self::effect::NumberedRead;
 pub use self::effect::{HoldEvidence, ObservedKey, ObservedWrite, WriteEffect};
@@ -44,38 +45,33 @@ impl ReclaimStore<'_> {
         on_outcome: impl FnOnce(WriteOutcome) + 'static,
     ) {
         finish_reads_of(link, write.keys.iter().map(|key| &key.key));
-        let collector = Rc::new(Collector {
-            runner: self.runner.clone(),
-            service: service.clone(),
-            link: link.clone(),
-            write,
-            replies: RefCell::default(),
-            open_parts: Cell::new(1),
-            on_outcome: Cell::new(Some(Box::new(on_outcome))),
-        });
+        let collector = Collector::new(self.runner, (service, link), write, Box::new(on_outcome));
         collector.send_probes(|key| key.before, |replies| &mut replies.before);
         send();
-        collector.send_probes(ObservedKey::probe_after, |replies| &mut replies.after);
-        collector.send_numbered_reads();
-        collector.finish_part();
+        collector.send_reads_after();
     }
 
-    /// Reads the keys of a command that will not be sent on a shared link. `service` returns Lockgate's own caller for a key.
-    pub async fn read_before(&self, write: &ObservedWrite, service: impl Fn(&LockKey) -> LinkCaller) -> ReadReplies {
-        probe_separately(write, |key| key.before, &service).await
-    }
-
-    /// Reads the keys of a command that has been answered, and records what they show.
+    /// Reads the keys of a command that another link has answered, and records what they show. `service` is Lockgate's own caller.
     pub async fn read_after(
         &self,
-        write: &ObservedWrite,
+        service: &LinkCaller,
+        write: Rc<ObservedWrite>,
         before: ReadReplies,
-        service: impl Fn(&LockKey) -> LinkCaller,
     ) -> WriteOutcome {
-        let numbered = write.keys.iter().map(async |key| read_numbered(self.runner, &service(&key.key), key).await);
-        let (after, numbered) =
-            join(probe_separately(write, ObservedKey::probe_after, &service), try_join_all(numbered)).await;
-        write.record(&self.runner.leases, (before, after), numbered.map_err(to_loss)?).map_err(to_loss)
+        // The command was admitted a round trip ago. A link that has the same epoch open cannot lead to a master that has lost it.
+        let is_admitted =
+            |link: &Rc<Link>| write.keys.iter().flat_map(|key| &key.epoch).all(|epoch| link.is_open_in(epoch));
+        let Some(link) = service.open_server_link().filter(is_admitted) else {
+            let numbered = write.keys.iter().map(|key| read_numbered(self.runner, service, key));
+            let (after, numbered) = join(write.probe(ObservedKey::probe_after, service), try_join_all(numbered)).await;
+            return write.record(&self.runner.leases, (before, after), numbered.map_err(to_loss)?).map_err(to_loss);
+        };
+        let (sender, receiver) = oneshot::channel();
+        let collector =
+            Collector::new(self.runner, (service, &link), write, Box::new(|outcome| _ = sender.send(outcome)));
+        collector.replies.borrow_mut().before = before;
+        collector.send_reads_after();
+        receiver.await.unwrap_or_else(|_| Err(ReplyLoss::Unknown(MASTER_CHANGED_MESSAGE.into())))
     }
 
     /// Reads `keys` after a lock script has tried to take them with `token`, and records its grants. Only the first can be other than a string.
@@ -98,23 +94,25 @@ impl ReclaimStore<'_> {
         };
         let write =
             ObservedWrite { keys: keys.iter().enumerate().map(observed).collect(), tokens: vec![token.clone()] };
-        let effects = self.read_after(&write, ReadReplies::default(), |_| service.clone()).await;
+        let effects = self.read_after(service, Rc::new(write), ReadReplies::default()).await;
         let effects = effects.map_err(|_| CallError::Lost(MASTER_CHANGED_MESSAGE.into()))?;
         Ok(effects.into_iter().map(|effect| effect.after).collect())
     }
 }
 
-async fn probe_separately(
-    write: &ObservedWrite,
-    read_of: fn(&ObservedKey) -> KeyRead,
-    service: &impl Fn(&LockKey) -> LinkCaller,
-) -> ReadReplies {
-    let encode = |key: &ObservedKey| {
+impl ObservedWrite {
+    /// Reads the keys of a command that will not be sent on a shared link. `service` is Lockgate's own caller.
+    pub async fn read_before(&self, service: &LinkCaller) -> ReadReplies {
+        self.probe(|key| key.before, service).await
+    }
+
+    async fn probe(&self, read_of: fn(&ObservedKey) -> KeyRead, service: &LinkCaller) -> ReadReplies {
         let mut requests = Vec::new();
-        read_of(key).encode(&key.key.name, &write.tokens, &mut requests);
-        (requests, service(&key.key))
-    };
-    read_separately(write.keys.iter().map(encode).collect()).await
+        for key in &self.keys {
+            read_of(key).encode(&key.key.name, &self.tokens, &mut requests);
+        }
+        read_separately(&requests, service).await
+    }
 }
 
 async fn read_numbered(runner: &ScriptRunner, service: &LinkCaller, key: &ObservedKey) -> Result<NumberedRead> {
@@ -152,6 +150,29 @@ struct Collector {
 type OnOutcome = Box<dyn FnOnce(WriteOutcome)>;
 
 impl Collector {
+    fn new(
+        runner: &Arc<ScriptRunner>,
+        (service, link): (&LinkCaller, &Rc<Link>),
+        write: Rc<ObservedWrite>,
+        on_outcome: OnOutcome,
+    ) -> Rc<Collector> {
+        Rc::new(Collector {
+            runner: runner.clone(),
+            service: service.clone(),
+            link: link.clone(),
+            write,
+            replies: RefCell::default(),
+            open_parts: Cell::new(1),
+            on_outcome: Cell::new(Some(on_outcome)),
+        })
+    }
+
+    fn send_reads_after(self: Rc<Self>) {
+        self.send_probes(ObservedKey::probe_after, |replies| &mut replies.after);
+        self.send_numbered_reads();
+        self.finish_part();
+    }
+
     fn send_probes(self: &Rc<Self>, read_of: fn(&ObservedKey) -> KeyRead, side: fn(&mut Replies) -> &mut ReadReplies) {
         for keys in self.write.keys.chunks(KEYS_PER_GROUP_MAX) {
             let mut requests = Vec::new();

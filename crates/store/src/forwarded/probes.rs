@@ -99,15 +99,9 @@ impl KeyRead {
     }
 }
 
-/// Sends each command of `reads` through the caller beside it.
-pub(super) async fn read_separately(reads: Vec<(Vec<u8>, impl Caller)>) -> ReadReplies {
-    let mut calls = Vec::new();
-    for (requests, caller) in &reads {
-        let mut rest = &requests[..];
-        while let Some(request) = split_first_command(&mut rest) {
-            calls.push(caller.call(request.to_vec()));
-        }
-    }
+/// Sends each command of `requests` through `caller`.
+pub(super) async fn read_separately(mut requests: &[u8], caller: &impl Caller) -> ReadReplies {
+    let calls = std::iter::from_fn(|| split_first_command(&mut requests)).map(|request| caller.call(request.to_vec()));
     ReadReplies(join_all(calls).await.into_iter().map(|raw| Reply::parse(&raw.ok()?)).collect())
 }
 

@@ -17,7 +17,9 @@ pub use set_locks::Replacement;
 pub use steps::StepOutcome;
 pub use stored_leases::StoredLeases;
 pub use trailing_reads::ReadForm;
-pub(crate) use trailing_reads::{ReadFailure, ReadOutcome, ReadRequest, finish_reads_of, read_behind};
+pub(crate) use trailing_reads::{
+    ReadFailure, ReadOutcome, ReadRequest, can_read_by_commands, finish_reads_of, read_behind,
+};
 
 use crate::reply::Reply;
 use lockgate_core::reclaim::Roster;

@@ -38,6 +38,12 @@ impl HighestNumbers {
         self.place(db, slot).load(Ordering::Relaxed).max(self.of_all.load(Ordering::Relaxed))
     }
 
+    /// Whether the counter of `slot` has been seen since all numbers were last raised, so that `INCR` is likely to give a valid one.
+    #[inline]
+    pub(crate) fn is_counter_current(&self, db: Db, slot: Slot) -> bool {
+        self.place(db, Some(slot)).load(Ordering::Relaxed) >= self.of_all.load(Ordering::Relaxed)
+    }
+
     #[inline]
     pub(crate) fn observe(&self, db: Db, slot: Option<Slot>, number: u64) {
         self.place(db, slot).fetch_max(number, Ordering::Relaxed);

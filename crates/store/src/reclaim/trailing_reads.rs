@@ -9,15 +9,16 @@ use lockgate_core::domain::LockKey;
 use lockgate_core::fair::KeyKind;
 use lockgate_core::reclaim::UNNUMBERED;
 use lockgate_resp::protocol::args::encode_command;
+use lockgate_upstream::cluster::slot::Slot;
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::link::deferred::DeferredRequest;
 use lockgate_upstream::link::scripts::NumberedReads;
-use lockgate_upstream::link::{CollectedReplies, Link, MovePolicy, ReplyLoss};
+use lockgate_upstream::link::{ClusterRouter, CollectedReplies, Link, MovePolicy, ReplyLoss};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 
 use super::numbers::follows;
 use super::read::{KeyContent, KeyReader, ReadOptions};
-use crate::companion::{FENCE_COUNTER_KEY, KeyLayout};
+use crate::companion::KeyLayout;
 use crate::error::{ErrorKind, READONLY_ERROR};
 use crate::reply::{Reply, command_to_resp};
 use crate::script::{self, split_numbered_reply};
@@ -123,6 +124,18 @@ pub(crate) fn finish_reads_of<'a>(link: &Link, mut keys: impl Iterator<Item = &'
     }
 }
 
+/// Whether commands on a lock and on its counter run in the order in which `link` sends them. A sharded endpoint does not promise that.
+fn keeps_order(runner: &ScriptRunner, link: &Link) -> bool {
+    runner.key_layout() == KeyLayout::PerDatabase || link.cluster_router().is_some()
+}
+
+/// Whether `INCR` and `MGET` behind a write on `link` are likely to number and read `key`, so that no script is needed.
+pub(crate) fn can_read_by_commands(runner: &ScriptRunner, link: &Link, key: &LockKey) -> bool {
+    let is_slot_ready =
+        |slot| runner.leases.numbers().is_counter_current(key.db, slot) && link.is_ready_for_locks(&key.name);
+    keeps_order(runner, link) && runner.key_layout().counter_slot(key).is_none_or(is_slot_ready)
+}
+
 impl TrailingReads {
     /// The link that reaches the server. In a cluster that is not the client's.
     fn server_link(&self) -> Option<Rc<Link>> {
@@ -134,16 +147,16 @@ impl TrailingReads {
 
     fn encode_script(&self, support: NumberedReads) -> Vec<u8> {
         let is_untried = support == NumberedReads::Untried;
-        let asks_permission = is_untried && self.runner.key_layout() == KeyLayout::PerDatabase;
+        let asks_permission = is_untried && keeps_order(&self.runner, &self.link);
         let options = ReadOptions { follows_write: true, asks_permission, ..ReadOptions::default() };
         let mut args = KeyReader { runner: &self.runner }.encode(&self.keys, options);
         self.runner.append_number_args(&mut args, &self.keys[0]);
         script::READ.numbered().to_request(&args, !is_untried)
     }
 
-    fn encode_commands(&self) -> (Vec<u8>, usize) {
+    fn encode_commands(&self, slot: Option<Slot>) -> (Vec<u8>, usize) {
         let mut requests = Vec::with_capacity(64 + 96 * self.keys.len());
-        encode_command(&[b"INCR", FENCE_COUNTER_KEY], &mut requests);
+        encode_command(&[&b"INCR"[..], &self.runner.key_layout().counter_key_of_slot(slot)], &mut requests);
         let names = self.keys.iter().map(|key| &*key.name);
         encode_command(&[&b"MGET"[..]].into_iter().chain(names.clone()).collect::<Vec<_>>(), &mut requests);
         let expiring = names.zip(&self.callers).filter(|(_, (form, _))| *form != ReadForm::Absent);
@@ -170,8 +183,8 @@ impl TrailingReads {
     }
 
     /// `highest` was the highest known number when the commands were sent.
-    fn on_command_replies(&self, mut raw: &[u8], highest: u64) {
-        if let Some(failure) = Self::to_failure(&self.link, raw, NumberedReads::Script) {
+    fn on_command_replies(&self, server: &Link, mut raw: &[u8], highest: u64) {
+        if let Some(failure) = Self::to_failure(server, raw, NumberedReads::Script) {
             return self.fail(&failure);
         }
         let (Some(Reply::Integer(number)), Some(Reply::Array(values))) =
@@ -232,22 +245,28 @@ impl DeferredRequest for TrailingReads {
         let support =
             server.as_ref().map_or(NumberedReads::Denied, |server| server.script_support().numbered_reads.get());
         let server = server.filter(|_| support != NumberedReads::Denied);
-        let are_strings = || self.callers.iter().all(|(form, _)| *form != ReadForm::Any);
+        let slot = self.runner.key_layout().counter_slot(&self.keys[0]);
         let uses_commands = support == NumberedReads::CommandsOrScript
-            && self.runner.key_layout() == KeyLayout::PerDatabase
-            && are_strings();
+            && self.callers.iter().all(|(form, _)| *form != ReadForm::Any)
+            && can_read_by_commands(&self.runner, &link, &self.keys[0]);
         let (requests, count) = match &server {
-            Some(_) if uses_commands => self.encode_commands(),
+            Some(_) if uses_commands => self.encode_commands(slot),
             Some(_) => (self.encode_script(support), 1),
             // Any reply to this shows that the writes have been answered.
             None => (command_to_resp(&[b"PTTL", &self.keys[0].name]), 1),
         };
         let is_script = server.is_some() && !uses_commands;
-        let highest = self.runner.leases.numbers().highest(self.keys[0].db, None);
+        let highest = self.runner.leases.numbers().highest(self.keys[0].db, slot);
+        let pause_count = link.cluster_router().map(ClusterRouter::pause_count);
         let on_replies = move |replies: CollectedReplies<'_>| match (replies, server) {
             (CollectedReplies::Lost(loss @ ReplyLoss::Unknown(_)), _) => self.fail(&ReadFailure::Lost(loss.clone())),
             (CollectedReplies::Complete(raw), Some(server)) if is_script => self.on_script_reply(&server, raw),
-            (CollectedReplies::Complete(raw), Some(_)) => self.on_command_replies(raw, highest),
+            // After a redirect, the number may have been taken before the write, after the read, or on another master.
+            (CollectedReplies::Complete(raw), Some(server))
+                if self.link.cluster_router().map(ClusterRouter::pause_count) == pause_count =>
+            {
+                self.on_command_replies(&server, raw, highest)
+            }
             _ => self.fail(&ReadFailure::Incomplete),
         };
         link.send_before_deferred(&requests, count as u32, Box::new(on_replies));

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::known_values::KnownValues;
 use crate::companion::{KeyLayout, QUEUE_KEY_PREFIX};
 use crate::error::{Result, unexpected_reply};
 use crate::fences::FenceAllocator;
@@ -136,22 +135,8 @@ impl ScriptEncoder {
         (if known.may_have_group { &script::RELEASE_SHARED } else { &script::RELEASE }, args)
     }
 
-    /// Encodes `calls`, which must not be empty, for `lua/batch.lua`. A single call uses the acquire or release script instead.
-    pub fn encode_batch(
-        &self,
-        calls: &[BatchScriptCall<'_>],
-        known: &KnownValues,
-        context: ScriptContext,
-    ) -> (&'static Script, ScriptArgs) {
-        if let [call] = calls {
-            let input = call.to_grant_input(context);
-            return match call.operation {
-                BatchOperation::Acquire(attempt) => self.encode_acquire(&input, attempt, KnownLockState::default()),
-                BatchOperation::Release(owner, fence) => {
-                    self.encode_release(&input, (owner, fence), KnownLockState::default())
-                }
-            };
-        }
+    /// Encodes `calls`, which must not be empty, for `lua/batch.lua`.
+    pub fn encode_batch(&self, calls: &[BatchScriptCall<'_>], context: ScriptContext) -> ScriptArgs {
         let mut args = ScriptArgs::with_capacity(2 * calls.len() + 1, BUFFER_BYTES_PER_LOCK_CALL * (calls.len() + 1));
         for call in calls {
             args.push(&call.key.name);
@@ -163,18 +148,17 @@ impl ScriptEncoder {
         }
         args.push(&self.key_layout().fence_counter_key(calls[0].key));
         self.push_script_context(&mut args, context, false);
-        args.push_with(|out| out.extend(calls.iter().enumerate().map(|(at, call)| letter_of(call, known.get(at)))));
-        args.push_with(|out| write_batch_lines(out, calls, known));
-        for (at, &BatchScriptCall { operation, is_rule_key, .. }) in calls.iter().enumerate() {
-            match (operation, known.get(at)) {
-                (BatchOperation::Acquire(attempt), _) => self.push_value_and_lease(&mut args, attempt, context),
-                (BatchOperation::Release(..), Some(value)) => _ = args.push(value),
-                (BatchOperation::Release(owner, fence), None) => {
+        args.push_with(|out| out.extend(calls.iter().map(letter_of)));
+        args.push_with(|out| write_batch_lines(out, calls));
+        for &BatchScriptCall { operation, is_rule_key, .. } in calls {
+            match operation {
+                BatchOperation::Acquire(attempt) => self.push_value_and_lease(&mut args, attempt, context),
+                BatchOperation::Release(owner, fence) => {
                     push_release_conditions(&mut args, (owner, fence), is_rule_key)
                 }
             }
         }
-        (&script::BATCH, args)
+        args
     }
 
     /// Encodes the arguments of `lua/acquire_all.lua`. `input.keys` must not be empty. `min_fence` is the lowest fence that a holder may keep.
@@ -318,36 +302,28 @@ pub(crate) fn read_holder_script(key: &LockKey, mode: ReadMode, layout: KeyLayou
     }
 }
 
-fn letter_of(call: &BatchScriptCall<'_>, known_value: Option<&[u8]>) -> u8 {
+fn letter_of(call: &BatchScriptCall<'_>) -> u8 {
     match call.operation {
         BatchOperation::Acquire(attempt) if attempt.value_spec.is_set_nx() => b'S',
         BatchOperation::Acquire(_) if call.needs_previous_grant => b'F',
         BatchOperation::Acquire(_) => b'A',
-        BatchOperation::Release(..) if known_value.is_some() => b'V',
         BatchOperation::Release(..) => b'R',
     }
 }
 
 /// Writes one line for each call of a batch, with what the script reads only if the call is contended.
-fn write_batch_lines(out: &mut Vec<u8>, calls: &[BatchScriptCall<'_>], known: &KnownValues) {
+fn write_batch_lines(out: &mut Vec<u8>, calls: &[BatchScriptCall<'_>]) {
     let mut previous = None;
-    for (at, call) in calls.iter().enumerate() {
-        match call.operation {
-            BatchOperation::Acquire(attempt) => {
-                let position = newcomer_position(attempt, call.is_rule_key);
-                if position.is_none() || position != previous {
-                    write_rank(out, attempt, call.is_rule_key);
-                }
-                if let RankInput { may_queue: true, claim_ms, .. } = attempt.rank_input {
-                    write_waiter_numbers(out, attempt.call, attempt.priority, (&attempt.value_spec, None), claim_ms);
-                }
-                previous = position;
+    for call in calls {
+        if let BatchOperation::Acquire(attempt) = call.operation {
+            let position = newcomer_position(attempt, call.is_rule_key);
+            if position.is_none() || position != previous {
+                write_rank(out, attempt, call.is_rule_key);
             }
-            BatchOperation::Release(owner, fence) if known.get(at).is_some() => {
-                write_release_terms(out, (owner, fence), call.is_rule_key);
-                previous = None;
+            if let RankInput { may_queue: true, claim_ms, .. } = attempt.rank_input {
+                write_waiter_numbers(out, attempt.call, attempt.priority, (&attempt.value_spec, None), claim_ms);
             }
-            BatchOperation::Release(..) => {}
+            previous = position;
         }
         out.push(b'\n');
     }

@@ -2,8 +2,8 @@
 
 pub(crate) mod decode;
 pub(crate) mod encode;
-mod known_values;
-mod plain_sets;
+mod form;
 pub(crate) mod record;
 pub(crate) mod runner;
+mod set_commands;
 pub(crate) mod store;

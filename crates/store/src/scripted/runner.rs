@@ -171,6 +171,12 @@ impl ScriptRunner {
         Receipt { epoch, numbering, position: 0, replied_at: self.leases.now() }
     }
 
+    /// Whether a call on `key` can do without its own script, which alone knows freezes and groups.
+    #[inline]
+    pub fn may_share_script(&self, key: &LockKey) -> bool {
+        self.freezes.is_loaded() && !self.freezes.is_frozen(key) && !self.groups.contains(key)
+    }
+
     /// The keys for which other nodes may have waiters.
     #[inline]
     pub fn keys_awaited_elsewhere(&self) -> KeyMask {
@@ -258,12 +264,8 @@ impl ScriptRunner {
         self.check_error_reply(Reply::parse(raw).ok_or_else(unexpected_reply)?)
     }
 
-    /// Splits the reply to a batch into one result for each of its `count` calls. A batch of one call ran as an ordinary script, so its
-    /// reply or error belongs to that call.
+    /// Splits the reply of `lua/batch.lua` into one result for each of its `count` calls.
     pub fn split_batch_reply(&self, result: Result<Reply>, count: usize, receipt: Receipt) -> Result<BatchReplies> {
-        if count == 1 {
-            return Ok(vec![result.map(|reply| ScriptReply::Raw(reply, receipt))]);
-        }
         let check = |(position, reply)| {
             self.check_error_reply(reply).map(|reply| ScriptReply::Raw(reply, Receipt { position, ..receipt.clone() }))
         };

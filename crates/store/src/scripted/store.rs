@@ -6,7 +6,7 @@ use futures_util::future::{LocalBoxFuture, join_all};
 
 use super::decode::{ScriptReplyDecoder, ended_value, error_for_non_lock_reply, parse_hold_outcome, parse_holder};
 use super::encode::{KnownLockState, ScriptEncoder, extend_script_args, read_holder_script, renew_script_args};
-use super::known_values::KnownValues;
+use super::form::RequestForm;
 use super::runner::{ScriptRunner, SendConditions, abandoned_error};
 use crate::any_caller::TypeErasedCaller;
 use crate::error::{Result, StoreError};
@@ -90,44 +90,13 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         self.runner.recorder(&receipt).release(input, &reply, ended_value(&raw)).map(|()| reply)
     }
 
-    /// Runs all `calls` in one script. Starting a script, reading the clock and writing the fence counter are most of a lock's cost on the
-    /// upstream, and a batch does them only once.
     async fn run_batch(self, calls: &'a [BatchScriptCall<'a>], context: ScriptContext) -> Result<BatchReplies> {
         let Some(first) = calls.first() else { return Ok(Vec::new()) };
-        if let Some(replies) = self.run_as_plain_sets(calls).await {
-            return replies;
+        match RequestForm::choose(self.runner, self.caller, calls) {
+            RequestForm::SetCommands(link, epoch) => self.run_set_commands(calls, link, epoch).await,
+            RequestForm::OwnScript => Ok(vec![self.run_alone(first, context).await]),
+            RequestForm::SharedScript => self.run_shared_script(calls, context).await,
         }
-        let known = KnownValues::find(&self.runner.leases, calls);
-        let mut has_frozen_key = false;
-        let mut abandoned = Vec::new();
-        let encode = |conditions: SendConditions| {
-            if conditions.was_held_back {
-                abandoned = self.find_abandoned(calls);
-                if !abandoned.is_empty() {
-                    return Err(abandoned_error().into());
-                }
-            }
-            // A freeze can begin while the batch waits for a recovery, and the batch script knows no freezes.
-            has_frozen_key = calls.iter().any(|call| self.runner.freezes.is_frozen(call.key));
-            if has_frozen_key {
-                return Err(CallError::Unavailable("a key of the batch is frozen".into()).into());
-            }
-            Ok(self.encoder.encode_batch(calls, &known, trusting_fences_from(context, conditions.min_trusted_fence)))
-        };
-        let outcome = self.runner.run_admitted(self.caller, first.key, encode).await;
-        if !abandoned.is_empty() {
-            return Ok(self.run_batch_without(calls, &abandoned, context).await);
-        }
-        if has_frozen_key {
-            return Ok(Box::pin(join_all(calls.iter().map(|call| self.run_alone(call, context)))).await);
-        }
-        let (reply, receipt) = outcome?;
-        let mut replies = self.runner.split_batch_reply(reply, calls.len(), receipt)?;
-        known.fill_in(&mut replies);
-        if replies.iter().any(has_met_group) {
-            Box::pin(self.repeat_calls_on_groups(calls, context, &mut replies)).await;
-        }
-        Ok(replies)
     }
 
     async fn acquire_all(self, input: &'a AcquireAllInput<'a>) -> Result<AcquireAllReply> {
@@ -217,6 +186,42 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
 }
 
 impl<C: Caller> ScriptedStore<'_, C> {
+    /// Starting a script, reading the clock and writing the fence counter are most of a lock's cost on the upstream, and are done only once here.
+    async fn run_shared_script(&self, calls: &[BatchScriptCall<'_>], context: ScriptContext) -> Result<BatchReplies> {
+        let mut has_frozen_key = false;
+        let mut abandoned = Vec::new();
+        let encode = |conditions: SendConditions| {
+            if conditions.was_held_back {
+                abandoned = self.find_abandoned(calls);
+                if !abandoned.is_empty() {
+                    return Err(abandoned_error().into());
+                }
+            }
+            // A freeze can begin while the batch waits for a recovery, and the batch script knows no freezes.
+            has_frozen_key = calls.iter().any(|call| self.runner.freezes.is_frozen(call.key));
+            if has_frozen_key {
+                return Err(CallError::Unavailable("a key of the batch is frozen".into()).into());
+            }
+            Ok((
+                &*script::BATCH,
+                self.encoder.encode_batch(calls, trusting_fences_from(context, conditions.min_trusted_fence)),
+            ))
+        };
+        let outcome = self.runner.run_admitted(self.caller, calls[0].key, encode).await;
+        if !abandoned.is_empty() {
+            return Ok(self.run_batch_without(calls, &abandoned, context).await);
+        }
+        if has_frozen_key {
+            return Ok(Box::pin(join_all(calls.iter().map(|call| self.run_alone(call, context)))).await);
+        }
+        let (reply, receipt) = outcome?;
+        let mut replies = self.runner.split_batch_reply(reply, calls.len(), receipt)?;
+        if replies.iter().any(has_met_group) {
+            Box::pin(self.repeat_calls_on_groups(calls, context, &mut replies)).await;
+        }
+        Ok(replies)
+    }
+
     /// Reading alone gives a node no reason to join the roster. A master that refuses to recover can still be read.
     async fn wait_for_recovery(&self, key: &LockKey) -> Result<()> {
         if self.runner.leases.is_in_use()

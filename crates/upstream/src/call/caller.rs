@@ -129,6 +129,13 @@ impl LinkCaller {
         }
     }
 
+    /// The link for the next command, if it is open and leads to one server instead of a cluster.
+    pub fn open_server_link(&self) -> Option<Rc<Link>> {
+        let (links, pool) = self.target.resolve();
+        let link = links.cluster().is_none().then(|| self.link_for_next_command(&links, &pool))?;
+        link.ok().filter(|link| link.is_open())
+    }
+
     /// Handles a `link` that leads to another server than the master of `epoch`. Either may be the one that has the address now.
     pub fn replace_stale_links(&self, link: &Link, epoch: &Epoch) {
         link.retire();
@@ -249,6 +256,10 @@ impl Caller for LinkCaller {
             return Some(position);
         }
         self.next_pipelined_link().map(|pipelined| pipelined.position.clone())
+    }
+
+    fn pipelined_link(&self) -> Option<Rc<Link>> {
+        self.next_pipelined_link().map(|pipelined| pipelined.link.clone())
     }
 
     fn link_for_key(&self, key: &[u8]) -> Option<Rc<Link>> {

@@ -95,6 +95,11 @@ pub trait Caller: Clone + 'static {
         None
     }
 
+    /// The link of the caller's [pipeline position](Caller::pipeline_position), which can stand for a whole cluster.
+    fn pipelined_link(&self) -> Option<Rc<Link>> {
+        None
+    }
+
     /// The connection that the next command on `key` would use. In a cluster it leads to the key's node.
     fn link_for_key(&self, _key: &[u8]) -> Option<Rc<Link>> {
         None

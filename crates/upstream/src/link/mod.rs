@@ -82,6 +82,10 @@ pub trait ClusterRouter {
     fn wait_until_reply_lost(&self) -> LocalBoxFuture<'_, String>;
     /// The node link that the next command on `key` will use, and whether `INFO replication` has identified that node's master.
     fn link_for_key(&self, key: &[u8]) -> Option<(Rc<Link>, bool)>;
+    /// See [`Link::is_ready_for_locks`].
+    fn is_ready_for_locks(&self, key: &[u8]) -> bool;
+    /// Rises before any command is resent or held back. While it stays the same, the commands of one slot run in order on one master.
+    fn pause_count(&self) -> u64;
 }
 
 /// A pool's idle cluster routers. Reuse keeps their buffers and routes, which matters because an unpipelined client takes one per command.
@@ -372,6 +376,9 @@ impl Link {
         debug_assert!(self.is_usable() && self.cluster_router.is_none(), "no task would send the request");
         self.send_trailing();
         self.trailing_request.set(Some(request));
+        if self.out.borrow().len() == 0 {
+            self.wake();
+        }
     }
 
     /// Takes the trailing request if it is a `T`; the caller must send it or set it again. A request of another type is sent now.
@@ -400,12 +407,22 @@ impl Link {
             && !self.is_stuck.get()
     }
 
-    /// Whether a lock script would be sent at once: the master is identified, and has recovered its locks.
+    /// Whether a lock script on `key` would be sent at once: its master is identified, and has recovered its locks.
     #[inline]
-    pub fn is_ready_for_locks(&self) -> bool {
+    pub fn is_ready_for_locks(&self, key: &[u8]) -> bool {
+        if let Some(stream) = self.cluster_router() {
+            return stream.is_ready_for_locks(key);
+        }
         self.is_master_identified()
             && !self.is_stuck.get()
             && self.epoch.borrow().as_ref().is_none_or(|epoch| epoch.is_open())
+    }
+
+    /// Whether the link's master has been identified as that of `epoch`, and that is still open.
+    pub fn is_open_in(&self, epoch: &Arc<Epoch>) -> bool {
+        self.is_master_identified()
+            && epoch.is_open()
+            && self.epoch.borrow().as_ref().is_some_and(|own| Arc::ptr_eq(own, epoch))
     }
 
     #[inline]

@@ -8,6 +8,7 @@ use super::acl_recheck::AclRecheckState;
 use super::plan::{DedicatedPlan, is_client_caching, plan_dedicated_command};
 use super::queued_writes::QueuedWrites;
 use super::replies::ReplyReader;
+use super::shared::SharedLinks;
 use super::state::{
     CommandEffect, ConnectionModes, ConnectionState, DeferredCommandArgs, ExpectedReply, LinkCleanup, StateChange,
     SubscriptionCommand,
@@ -59,6 +60,10 @@ pub struct DedicatedBackend {
     pub acl_recheck: Option<Box<AclRecheckState>>,
     /// Set from `MULTI` until `EXEC` or `DISCARD` is sent.
     queued_writes: Option<QueuedWrites>,
+    /// Carries the commands on locks that are diverted from this link. Created on first use.
+    shared_links: Option<Box<SharedLinks>>,
+    /// How many replies were pending when the last command had been diverted.
+    pub diverted_count: u64,
 }
 
 #[derive(PartialEq, Eq)]
@@ -86,6 +91,8 @@ impl DedicatedBackend {
             streamed_write: None,
             may_stream_reserved_key: false,
             queued_writes: None,
+            shared_links: None,
+            diverted_count: 0,
             acl_recheck: auth.account().map(|account| Box::new(AclRecheckState::new(account.user_list_version))),
         }
     }
@@ -173,6 +180,31 @@ impl DedicatedBackend {
         self.may_answer_locally() && !(is_queued || is_tracked || modes.is_pubsub_only() || modes.is_noop_write_refused)
     }
 
+    /// Whether a lock call may be pipelined on a shared link, once this link has no pending replies.
+    pub fn may_divert_lock_call(&self) -> bool {
+        let modes = self.modes();
+        let needs_link = self.is_relay || modes.is_noloop() || modes.is_pubsub_only() || modes.is_noop_write_refused;
+        let is_queued = self.queued_writes.is_some();
+        self.state.has_only_stateless_pending()
+            && self.may_answer_locally()
+            && modes.replies_enabled()
+            && !(needs_link || is_queued || self.is_client_caching_pending)
+    }
+
+    /// Whether that also holds for a client's own write. Only the states that last, and are known not to affect it, are worth that.
+    pub fn may_divert_write(&self) -> bool {
+        (self.modes().is_tracking || self.modes().is_subscribed()) && self.may_divert_script()
+    }
+
+    /// The links for a write that is diverted from this link.
+    pub fn divert_write(&mut self, client: &Client, key: &LinkKey) -> &mut SharedLinks {
+        self.wrote_on_other_links = true;
+        let links = self.shared_links.get_or_insert_with(|| Box::new(SharedLinks::new(client, key)));
+        // A big reply asks for a dedicated link, which the session has.
+        links.had_big_reply = false;
+        links
+    }
+
     /// Whether the upstream runs a command at once (no `MULTI`), and sends nothing but pub/sub messages before its reply.
     pub fn runs_immediately(&self) -> bool {
         self.accepts_internal_commands() && !self.modes().is_monitor
@@ -186,6 +218,11 @@ impl DedicatedBackend {
     /// Forwards the next bytes from the upstream to the client. Returns `false` if none can be processed now.
     pub fn read_replies(&mut self, cx: &mut Context<'_>, client: &Client) -> Result<bool, Disconnected> {
         let (output, budget) = (&client.output, &client.worker.task_budget.replies);
+        // A push must not come before the reply to the diverted write that has caused it, and no reply must split a push.
+        if output.pending_replies() > 0 {
+            output.wake_at_pending_count(0);
+            return Ok(false);
+        }
         // Backpressure: a slow client's replies stay on the upstream. Flushing the client's output wakes this task.
         if !output.is_keeping_up() || self.state.due_local_command.is_some() || budget.yield_if_exhausted(cx) {
             return Ok(false);
@@ -286,6 +323,7 @@ impl DedicatedBackend {
         self.state.modes.resp = key.resp;
         self.state.modes.require_cleanup(LinkCleanup::Reset);
         self.link.set_key(key);
+        self.shared_links = None;
     }
 
     /// Uses up a pending `CLIENT CACHING` when the current command bypasses this link. Otherwise it would apply to the next command.

@@ -11,6 +11,11 @@ pub enum DedicatedPlan {
 }
 
 impl DedicatedPlan {
+    /// Whether the command is forwarded, is answered at once, and leaves the connection as it is.
+    pub fn is_stateless(self) -> bool {
+        matches!(self, DedicatedPlan::Forward { effect: ConnectionEffect::None, is_blocking: false, is_known: true })
+    }
+
     /// Whether the command must be complete before any of it is forwarded.
     pub fn must_be_buffered(self) -> bool {
         use ConnectionEffect::{Subscribe, Unsubscribe};

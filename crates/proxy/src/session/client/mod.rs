@@ -15,7 +15,7 @@ use std::task::{Context, Poll, Waker};
 
 pub use self::input::ClientInput;
 use self::maint_notifications::MaintNotifications;
-pub use self::output::{BIG_REPLY_BYTES, ClientOutput};
+pub use self::output::{BIG_REPLY_BYTES, ClientOutput, DelayedOutput};
 pub use self::reply_order::ReplySlot;
 pub use self::topology::SentinelSubscriber;
 pub use self::withheld_reply::WithheldReply;
@@ -143,7 +143,7 @@ impl Client {
     }
 
     pub async fn flush(&self) -> Result<(), Disconnected> {
-        self.output.is_delayed.set(false);
+        self.output.delayed.set(None);
         poll_fn(|cx| {
             self.try_flush(cx)?;
             if self.output.is_flushed() { Poll::Ready(Ok(())) } else { Poll::Pending }

@@ -55,19 +55,28 @@ pub struct ClientOutput {
     is_mid_reply: Cell<bool>,
     /// A `lock.lost` push could not be sent yet. The session is woken to retry when more replies have arrived.
     pub(super) has_waiting_push: Cell<bool>,
-    /// A [`WriteDelay`] exists.
-    pub(super) is_delayed: Cell<bool>,
+    /// Set while a [`WriteDelay`] exists.
+    pub(super) delayed: Cell<Option<DelayedOutput>>,
     had_big_reply: Cell<bool>,
     /// The number and total bytes of shared-link replies since the last `take_mean_reply_bytes`.
     reply_stats: Cell<(u64, u64)>,
 }
 
-/// While it exists, short output stays in the outbox.
+/// Which output a [`WriteDelay`] keeps from the client.
+#[derive(Clone, Copy, PartialEq)]
+pub enum DelayedOutput {
+    /// Output is written once the outbox is full, so replies of any length can be awaited.
+    Short,
+    /// A dedicated link is not read while the outbox is full, so the delay has to end then.
+    All,
+}
+
+/// While it exists, output stays in the outbox.
 pub struct WriteDelay(Rc<ClientOutput>);
 
 impl Drop for WriteDelay {
     fn drop(&mut self) {
-        self.0.is_delayed.set(false);
+        self.0.delayed.set(None);
         self.0.flush();
     }
 }
@@ -88,7 +97,7 @@ impl ClientOutput {
             current_reply_bytes: Cell::new(0),
             is_mid_reply: Cell::new(false),
             has_waiting_push: Cell::new(false),
-            is_delayed: Cell::new(false),
+            delayed: Cell::new(None),
             had_big_reply: Cell::new(false),
             reply_stats: Cell::new((0, 0)),
         }
@@ -169,8 +178,8 @@ impl ClientOutput {
         }
     }
 
-    pub fn delay_writes(self: &Rc<Self>) -> WriteDelay {
-        self.is_delayed.set(true);
+    pub fn delay_writes(self: &Rc<Self>, delayed: DelayedOutput) -> WriteDelay {
+        self.delayed.set(Some(delayed));
         WriteDelay(self.clone())
     }
 
@@ -240,7 +249,8 @@ impl ClientOutput {
             return;
         }
         let mut outbox = self.outbox.borrow_mut();
-        if bytes.len() >= DIRECT_WRITE_MIN_BYTES && outbox.is_empty() {
+        if bytes.len() >= DIRECT_WRITE_MIN_BYTES && outbox.is_empty() && self.delayed.get() != Some(DelayedOutput::All)
+        {
             match self.writer.try_write(bytes) {
                 Ok(n) => bytes = &bytes[n..],
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -293,7 +303,9 @@ impl ClientOutput {
     /// Writes as much as the socket accepts. Returns `false` if output remains buffered.
     pub fn flush_now(&self) -> bool {
         let mut outbox = self.outbox.borrow_mut();
-        if self.is_delayed.get() && outbox.has_room() && self.state.get() == OutputState::Open {
+        let is_kept =
+            |delayed| delayed == DelayedOutput::All || (outbox.has_room() && self.state.get() == OutputState::Open);
+        if self.delayed.get().is_some_and(is_kept) {
             return true;
         }
         let outcome = outbox.drain(|bytes| self.writer.try_write(bytes));

@@ -236,6 +236,7 @@ impl Connection {
     fn release_dedicated_if_idle(&mut self) {
         if self.dedicated().is_some_and(DedicatedBackend::is_releasable)
             && !self.info().needs_dedicated_link()
+            && self.client.output.pending_replies() == 0
             && self.client.output.is_keeping_up()
             // The link may have been acquired for a command that is still incomplete.
             && self.input.scanner.is_between_commands()

@@ -1,6 +1,6 @@
 //! The inputs that both forwarders need, and the reasons for which forwarding stops.
 
-use crate::session::locks::{LockCommandFilter, WaitingCall};
+use crate::session::locks::{LockCommandFilter, ObservedPipeline, WaitingCall};
 use crate::session::{Client, ClientOutput, SessionAuth};
 use lockgate_acl::Authorizer;
 use lockgate_engine::{Observation, WritePlan};
@@ -27,6 +27,8 @@ pub enum Interruption {
     SerialCommand(RequestFrame, Option<Box<LockRequest>>),
     /// The next command is a write that must run alone, with this plan.
     SerialWrite(RequestFrame, WritePlan),
+    /// Writes to locks are queued on the dedicated link, and wait for their reads.
+    ObservedPipeline(Box<ObservedPipeline>),
     /// The last part of a streamed write that concerns a lock has arrived.
     StreamedWrite(RequestFrame, Box<Observation>),
     /// A blocking lock call did not end in its batch.

@@ -1,17 +1,22 @@
-//! Forwards complete commands, and the received part of a big one, on a dedicated link.
+//! Forwards complete commands, and the received part of a big one, on a dedicated link. Commands on locks that do not need the link are
+//! *diverted* to a shared one, where they are pipelined as those of any session. Only one of the two links has pending replies at a time.
 
 use std::task::Context;
 
 use super::big_request::{BIG_REQUEST_BYTES, BigRequestAcl, check_buffer_limit};
-use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption};
+use super::context::{ForwardContext, ForwardResult, ForwardStop, Interruption, wait_for_replies};
+use super::shared::{SharedForwarder, is_canonical_frame};
+use super::window::ReplyWindow;
 use crate::clients::ExecutionPath;
 use crate::session::auth::{may_stream_reserved_key, may_use_reserved};
 use crate::session::backend::{DedicatedBackend, ForwardOutcome, plan_dedicated_command};
 use crate::session::commands::reveals_server_addresses;
-use crate::session::locks::{LockClient, Sender, StreamedKeyScanner, is_exec_with_lock_writes};
+use crate::session::locks::{LockClient, ObservedPipeline, Sender, StreamedKeyScanner, is_exec_with_lock_writes};
 use crate::wire::{BUFFERED_REQUEST_MAX_BYTES, split_args};
 use lockgate_acl::AuthorizedFrame;
-use lockgate_engine::WritePlan;
+use lockgate_core::domain::LockKey;
+use lockgate_engine::{Observation, WriteCommand, WritePlan};
+use lockgate_resp::commands::{Handling, LocalCommand};
 use lockgate_resp::protocol::request::{RequestFrame, RequestScanner};
 use lockgate_upstream::link::BACKLOG_MAX_BYTES;
 
@@ -21,13 +26,20 @@ pub struct DedicatedForwarder<'a> {
     pub scanner: &'a mut RequestScanner,
     pub backend: &'a mut DedicatedBackend,
     pub locks: &'a mut LockClient,
+    pub reply_window: &'a mut ReplyWindow,
     pub big_request_acl: &'a mut BigRequestAcl,
     pub lock_key_scanner: &'a mut Option<Box<StreamedKeyScanner>>,
+    /// The writes to locks that have been queued on the link so far.
+    pub observed: Option<Box<ObservedPipeline>>,
 }
 
 impl DedicatedForwarder<'_> {
     /// Forwards the commands in `bytes`. Returns the number of bytes consumed, and why forwarding stopped.
     pub fn run(mut self, cx: &mut Context<'_>, bytes: &[u8]) -> (usize, ForwardResult) {
+        // The link is not read while diverted commands are pending. None follows the first reply, or the link's pushes could wait for ever.
+        if self.has_diverted_commands() && self.context.client.output.pending_replies() < self.backend.diverted_count {
+            return (0, self.wait_for_diverted_commands());
+        }
         // If the client's permissions need another upstream identity, switch it as soon as the link can take an `AUTH`.
         if self.context.auth.needs_identity_sync()
             && self.backend.state.has_only_stateless_pending()
@@ -36,13 +48,29 @@ impl DedicatedForwarder<'_> {
             return (0, Err(Interruption::NeedsAuthCheck.into()));
         }
         let mut rest = bytes;
-        let flow = self.forward(&mut rest);
-        self.backend.link.poll_flush(cx);
+        let mut flow = self.forward(cx, &mut rest);
+        match self.observed {
+            // The command that has stopped the forwarding is scanned again afterwards.
+            Some(pipeline) => {
+                *self.scanner = RequestScanner::new();
+                flow = Err(Interruption::ObservedPipeline(pipeline).into());
+            }
+            None => self.backend.link.poll_flush(cx),
+        }
         (bytes.len() - rest.len(), flow)
     }
 
+    fn has_diverted_commands(&self) -> bool {
+        self.context.client.output.pending_replies() > 0 || self.locks.is_blocking()
+    }
+
+    fn wait_for_diverted_commands(&self) -> ForwardResult {
+        self.locks.wake_when_unblocked();
+        wait_for_replies(&self.context.client.output, 0)
+    }
+
     /// Forwards the commands in `rest`, and advances `rest` past them.
-    fn forward(&mut self, rest: &mut &[u8]) -> ForwardResult {
+    fn forward(&mut self, cx: &mut Context<'_>, rest: &mut &[u8]) -> ForwardResult {
         if self.backend.modes().is_raw_stream {
             self.backend.link.queue_request(std::mem::take(rest));
             return Ok(());
@@ -53,13 +81,83 @@ impl DedicatedForwarder<'_> {
                 return Ok(());
             }
             let Some(frame) = self.scanner.scan_command(rest, &limits).map_err(Interruption::ProtocolError)? else {
-                return self.stream_partial_command(rest);
+                return match () {
+                    () if self.observed.is_some() => Ok(()),
+                    () if self.has_diverted_commands() => self.wait_for_diverted_commands(),
+                    () => self.stream_partial_command(rest),
+                };
             };
             let (command, after) = rest.split_at(frame.len);
-            self.send(command, frame)?;
-            *rest = after;
+            if self.observed.is_none() && self.may_divert(command, &frame) {
+                self.divert(cx, command, rest)?;
+            } else if self.has_diverted_commands() {
+                return self.wait_for_diverted_commands();
+            } else if self.observed.as_ref().is_some_and(|pipeline| !self.may_follow(pipeline, command, &frame)) {
+                return Ok(());
+            } else {
+                self.send(command, frame)?;
+                *rest = after;
+            }
         }
         Err(ForwardStop::Wait)
+    }
+
+    /// Whether `command` is a lock call or a write to a library's lock, and has the same effect on a shared link.
+    fn may_divert(&self, command: &[u8], frame: &RequestFrame) -> bool {
+        let ForwardContext { client, auth, table, lock_filter, are_writes_paused, .. } = self.context;
+        let is_whole = self.backend.streamed_command.is_none() && !self.big_request_acl.is_pending();
+        if !(is_whole && is_canonical_frame(frame) && self.backend.may_divert_lock_call()) {
+            return false;
+        }
+        let Some(entry) = table.find(&command[frame.name_range.clone()]) else { return false };
+        let is_on_lock = match lock_filter.find_set_nx(table, command, frame) {
+            Some(found) => !found.is_shadow_mode,
+            None if matches!(entry.handling, Handling::Shared | Handling::Script) => {
+                self.backend.may_divert_write() && lock_filter.writes_library_key(entry, command)
+            }
+            None => entry.handling == Handling::Local(LocalCommand::Lock),
+        };
+        is_on_lock
+            && !(are_writes_paused || client.is_redirected() || lock_filter.is_quorum() || auth.needs_auth_check())
+            && client.output.is_keeping_up()
+    }
+
+    /// Forwards `command`, which `rest` begins with, on a shared link.
+    fn divert(&mut self, cx: &mut Context<'_>, command: &[u8], rest: &mut &[u8]) -> ForwardResult {
+        if !(self.backend.state.has_no_pending() && self.backend.is_between_frames()) {
+            return Err(ForwardStop::Wait);
+        }
+        let DedicatedForwarder { context, scanner, backend, locks, reply_window, big_request_acl, .. } = self;
+        let links = backend.divert_write(context.client, context.auth.key());
+        let (used, flow) = SharedForwarder { context: *context, scanner, links, locks, reply_window, big_request_acl }
+            .run(cx, command);
+        backend.diverted_count = context.client.output.pending_replies();
+        *rest = &rest[used..];
+        flow
+    }
+
+    /// Whether `command` may be sent behind the writes of `pipeline`, before they have been read.
+    fn may_follow(&self, pipeline: &ObservedPipeline, command: &[u8], frame: &RequestFrame) -> bool {
+        let ForwardContext { auth, table, authorizer, .. } = self.context;
+        let (name, db) = (&command[frame.name_range.clone()], auth.key().db);
+        // Planning a write counts its script's calls, so the usual reason not to take it is found beforehand.
+        let first_key = table.find(name).and_then(|entry| WriteCommand::first_key(entry, command));
+        is_canonical_frame(frame)
+            && plan_dedicated_command(table, name, &split_args(command)).is_stateless()
+            && first_key.is_none_or(|key| pipeline.accepts_key(LockKey::hash_of(db, key)))
+            && authorizer.authorize(command, frame.clone(), db).is_ok()
+    }
+
+    /// Whether the write `command` may be queued on the link now, and read together with others.
+    fn may_pipeline(&mut self, observation: &mut Observation, command: &[u8], frame: &RequestFrame) -> bool {
+        let ForwardContext { client, auth, table, are_writes_paused, .. } = self.context;
+        let accepts_keys = |pipeline: &ObservedPipeline| observation.key_hashes().all(|key| pipeline.accepts_key(key));
+        self.observed.as_deref().is_none_or(accepts_keys)
+            && !(are_writes_paused || observation.is_read() || frame.has_non_crlf_ending)
+            && self.backend.state.has_only_stateless_pending()
+            && plan_dedicated_command(table, &command[frame.name_range.clone()], &split_args(command)).is_stateless()
+            && observation.can_be_pipelined()
+            && observation.find_open_epochs(&self.locks.callers(client, auth).as_service)
     }
 
     /// Handles the incomplete command in `rest`, which is streamed if it is big.
@@ -155,6 +253,15 @@ impl DedicatedForwarder<'_> {
                 match (self.locks.plan_write(&sender, entry, command, frame.arg_count), self.backend.queued_writes()) {
                     (WritePlan::Forward, _) => {}
                     (WritePlan::Observe(observation), Some(queued)) => queued.add(*observation, command.len()),
+                    (WritePlan::Observe(mut observation), None) => {
+                        if !self.may_pipeline(&mut observation, command, &frame) {
+                            return Err(
+                                Interruption::SerialWrite(frame.into_frame(), WritePlan::Observe(observation)).into()
+                            );
+                        }
+                        let position = self.backend.state.pending_stateless_replies() + 1;
+                        self.observed.get_or_insert_default().add(*observation, position);
+                    }
                     (plan, _) => return Err(Interruption::SerialWrite(frame.into_frame(), plan).into()),
                 }
                 if self.backend.forward(table, command, &frame, are_writes_paused) != ForwardOutcome::Sent {

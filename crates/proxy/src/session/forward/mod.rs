@@ -111,10 +111,17 @@ impl Forwarder {
             Backend::Shared(links) => {
                 SharedForwarder { context, scanner, links, locks, reply_window, big_request_acl }.run(cx, bytes)
             }
-            Backend::Dedicated(dedicated) => {
-                DedicatedForwarder { context, scanner, backend: dedicated, locks, big_request_acl, lock_key_scanner }
-                    .run(cx, bytes)
+            Backend::Dedicated(dedicated) => DedicatedForwarder {
+                context,
+                scanner,
+                backend: dedicated,
+                locks,
+                reply_window,
+                big_request_acl,
+                lock_key_scanner,
+                observed: None,
             }
+            .run(cx, bytes),
         }
     }
 }

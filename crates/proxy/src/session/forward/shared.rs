@@ -382,7 +382,7 @@ impl SharedForwarder<'_> {
 }
 
 #[inline]
-fn is_canonical_frame(frame: &RequestFrame) -> bool {
+pub fn is_canonical_frame(frame: &RequestFrame) -> bool {
     frame.is_multibulk && !frame.has_non_crlf_ending && !frame.has_reserved_arg
 }
 

@@ -244,6 +244,12 @@ impl LockCommandFilter {
             .filter(|rules| !self.is_quorum && (self.observer().is_active(rules) || may_take_lock(rules)))
     }
 
+    /// Whether `command`, which is an `entry`, may write to a library's lock as its first key.
+    pub fn writes_library_key(&self, entry: &CommandEntry, command: &[u8]) -> bool {
+        let key = self.rules.as_deref().zip(WriteCommand::first_key(entry, command));
+        key.is_some_and(|(rules, key)| self.observer().is_library_key(rules, self.db, key))
+    }
+
     /// The lock rules, if the first argument of `entry`, which does not write, can be a lock that a recovery restores.
     #[inline]
     pub(super) fn rules_for_read(&self, entry: &CommandEntry) -> Option<&LockKeyRules> {

@@ -8,6 +8,7 @@ mod callers;
 mod command;
 mod filter;
 mod observed;
+mod observed_pipeline;
 mod pause;
 mod permissions;
 mod pipelined;
@@ -33,6 +34,7 @@ use self::callers::SetNxExecution;
 pub use self::callers::{LockCallers, run_as_service};
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
 pub use self::observed::{Sender, read_around, send_observed};
+pub use self::observed_pipeline::ObservedPipeline;
 use self::pipelined::{PipelinedLockCalls, WaitMode};
 pub use self::quorum::{StreamedKeyScanner, is_exec_with_lock_writes, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;
@@ -163,7 +165,7 @@ impl LockClient {
             return PipelineOutcome::Blocked;
         }
         let Some(link) = links.pick_lock_link(&client.output) else { return PipelineOutcome::RunSerially(None) };
-        let may_begin_wait = wait_mode != WaitMode::None && link.is_ready_for_locks();
+        let may_begin_wait = wait_mode != WaitMode::None && link.is_ready_for_locks(&key.name);
         if request.may_wait() && !may_begin_wait {
             return PipelineOutcome::RunSerially(None);
         }

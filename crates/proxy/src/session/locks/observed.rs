@@ -11,12 +11,12 @@ use super::LockClient;
 use super::callers::LockCallers;
 use super::filter::LockCommandFilter;
 use super::pipelined::PipelinedLockCalls;
-use crate::session::client::{ClientOutput, WithheldReply};
-use crate::session::{Client, Connection, DedicatedBackend, SerialError, SerialResult, SessionAuth};
+use crate::session::client::{ClientOutput, DelayedOutput, WithheldReply};
+use crate::session::{Client, Connection, DedicatedBackend, Disconnected, SerialError, SerialResult, SessionAuth};
 use crate::wire::encoded;
 use lockgate_core::domain::Db;
 use lockgate_engine::{
-    EventClient, LockKeyRule, LockKeyRules, Observation, RuleEffect, WriteCommand, WritePlan, WriteSource,
+    EventClient, LockKeyRule, LockKeyRules, Observation, RuleEffect, SentWrite, WriteCommand, WritePlan, WriteSource,
 };
 use lockgate_resp::commands::CommandEntry;
 use lockgate_resp::protocol::args::args;
@@ -188,23 +188,37 @@ pub fn send_observed(
 /// Runs `forward` between the reads of `observations`. The client gets its reply after them. No replies may be pending.
 pub async fn read_around(
     conn: &mut Connection,
-    observations: &[Observation],
+    observations: Vec<Observation>,
     forward: impl AsyncFnOnce(&mut Connection) -> SerialResult,
 ) -> SerialResult {
-    let router = conn.worker().router.clone();
-    let before = conn.while_connected(join_all(observations.iter().map(|one| one.read_before(&router)))).await?;
-    let _delay = conn.client.output.delay_writes();
+    let writes = read_before(conn, observations).await?;
+    let _delay = conn.client.output.delay_writes(DelayedOutput::Short);
     let outcome = async {
         forward(conn).await?;
         conn.drain_replies().await.map_err(SerialError::from)
     };
     let outcome = outcome.await;
     // The command may have run even if the client is gone.
-    let reads = join_all(observations.iter().zip(before).map(|(one, before)| one.read_after(&router, before))).await;
-    if reads.contains(&false) {
+    read_after(conn, writes).await?;
+    outcome
+}
+
+/// Reads the keys of commands that are about to be sent on a dedicated link.
+pub(super) async fn read_before(
+    conn: &Connection,
+    observations: Vec<Observation>,
+) -> Result<Vec<SentWrite>, Disconnected> {
+    let router = &conn.worker().router;
+    conn.while_connected(join_all(observations.into_iter().map(|one| one.read_before(router)))).await
+}
+
+/// Reads and records the keys of commands whose replies are delayed in the client's output.
+pub(super) async fn read_after(conn: &Connection, writes: Vec<SentWrite>) -> Result<(), Disconnected> {
+    let router = &conn.worker().router;
+    if join_all(writes.into_iter().map(|write| write.read_after(router))).await.contains(&false) {
         // The reply is in the client's output already, so only a lost connection can say that the outcome is unknown.
         conn.client.output.close();
-        return Err(SerialError::Disconnected);
+        return Err(Disconnected);
     }
-    outcome
+    Ok(())
 }

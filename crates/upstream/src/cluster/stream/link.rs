@@ -110,4 +110,23 @@ impl ClusterRouter for Rc<ClusterStream> {
         let pipeline = &mut state.pipelines[at];
         Some((pipeline.ensure_link(None).ok()?.clone(), pipeline.node.links.shared.is_master_identified()))
     }
+
+    fn pause_count(&self) -> u64 {
+        self.pause_count.get()
+    }
+
+    fn is_ready_for_locks(&self, key: &[u8]) -> bool {
+        let state = &mut *self.state.borrow_mut();
+        self.update_routes(state);
+        let lost_slots = &self.cluster.state.lost_slots;
+        let slot = Slot::for_key(key);
+        if state.retries.is_sending_paused() || (lost_slots.has_pending() && lost_slots.is_closed(slot)) {
+            return false;
+        }
+        let Some(at) = self.pipeline_for_slot(state, slot) else { return false };
+        let pipeline = &mut state.pipelines[at];
+        let has_link = pipeline.ensure_link(None).is_ok_and(|link| link.is_open() && !link.is_stuck.get());
+        let master = &pipeline.node.links.shared;
+        has_link && master.is_master_identified() && master.epoch.borrow().as_ref().is_none_or(|epoch| epoch.is_open())
+    }
 }

@@ -45,6 +45,8 @@ pub(super) struct ClusterStream {
     dedicated_links: Option<DedicatedLinkSetup>,
     state: RefCell<StreamState>,
     retry_wakeup: Notify,
+    /// See [`ClusterRouter::pause_count`](crate::link::ClusterRouter::pause_count).
+    pause_count: Cell<u64>,
 }
 
 /// Caches which node pipeline serves each slot. It is rebuilt whenever a slot changes its master.
@@ -75,7 +77,7 @@ struct StreamState {
 impl ClusterStream {
     /// Creates a stream that shares its upstream connections with other clients.
     pub(super) fn new(cluster: Rc<Cluster>, key: LinkKey, lane: Lane, retry_policy: RetryPolicy) -> ClusterStream {
-        let (dedicated_links, state, retry_wakeup) = Default::default();
+        let (dedicated_links, state, retry_wakeup, pause_count) = Default::default();
         ClusterStream {
             cluster,
             key,
@@ -84,6 +86,7 @@ impl ClusterStream {
             dedicated_links,
             state,
             retry_wakeup,
+            pause_count,
         }
     }
 

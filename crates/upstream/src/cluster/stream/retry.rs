@@ -174,6 +174,7 @@ impl ClusterStream {
         if !state.retries.is_sending_paused() {
             return;
         }
+        self.pause_count.update(|count| count + 1);
         if !std::mem::replace(&mut state.retries.has_retry_task, true) {
             tokio::task::spawn_local(self.clone().run_retry_loop());
         } else if !state.retries.pending.is_empty() || state.has_no_awaited_replies() {

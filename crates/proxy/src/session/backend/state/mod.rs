@@ -91,6 +91,11 @@ impl ConnectionState {
         self.pending_replies.stateful_count == 0
     }
 
+    /// The number of pending replies, if [all are stateless](Self::has_only_stateless_pending).
+    pub fn pending_stateless_replies(&self) -> u64 {
+        if let Some(ExpectedReply::Stateless(count)) = self.pending_replies.front() { *count } else { 0 }
+    }
+
     /// Whether the link is neither in the middle of an `EXEC` reply nor in a replication stream.
     pub fn is_between_replies(&self) -> bool {
         self.exec_progress.is_none() && !self.modes.is_raw_stream

@@ -62,6 +62,10 @@ impl ConnectionModes {
         self.is_tracking && self.is_noloop && self.redirect.is_none_or(|to| to == client_id && !self.is_subscribed())
     }
 
+    pub fn is_noloop(&self) -> bool {
+        self.is_tracking && self.is_noloop
+    }
+
     pub fn is_subscribed(&self) -> bool {
         self.subscription_counts != [0; 3]
     }

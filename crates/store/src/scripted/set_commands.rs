@@ -1,6 +1,6 @@
-//! Sends a batch of `SET NX` calls as the plain commands. All that the script adds is the order among waiters, so keys without any do not
-//! need it.
+//! Sends a batch of `SET NX` calls as those commands, and records the grants.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
@@ -8,12 +8,12 @@ use lockgate_core::domain::{LockKey, SetNxExpiry};
 use lockgate_core::locks::ValueSpec;
 use lockgate_core::reclaim::Origin;
 use lockgate_resp::protocol::args::encode_command;
-use lockgate_upstream::call::{Admission, Caller};
+use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::link::Link;
 use tokio::sync::oneshot;
 
 use super::store::ScriptedStore;
-use crate::companion::KeyLayout;
 use crate::error::{Result, unexpected_reply};
 use crate::lease_registry::{Numbering, Receipt};
 use crate::reclaim::{KeyReader, ReadForm, ReadOutcome, ReadRequest, finish_reads_of, read_behind};
@@ -24,26 +24,18 @@ use crate::transition::{BatchOperation, BatchReplies, BatchScriptCall, ScriptRep
 const BUFFER_BYTES_PER_CALL: usize = 128;
 
 impl<C: Caller> ScriptedStore<'_, C> {
-    /// Returns the replies that the script would give. `None` if nothing was sent, because the calls need the script or have to wait.
-    pub(super) async fn run_as_plain_sets(&self, calls: &[BatchScriptCall<'_>]) -> Option<Result<BatchReplies>> {
+    /// Returns the replies that the script would give. `link` is that of the caller's pipeline position.
+    pub(super) async fn run_set_commands(
+        &self,
+        calls: &[BatchScriptCall<'_>],
+        link: Rc<Link>,
+        epoch: Option<Arc<Epoch>>,
+    ) -> Result<BatchReplies> {
         let ScriptedStore { runner, caller, .. } = *self;
-        let first_key = &calls.first()?.key.name;
-        // With several shards, the keys would need a counter each.
-        if !calls.iter().all(|call| self.can_send_plainly(call))
-            || self.encoder.key_layout() != KeyLayout::PerDatabase
-            || runner.capabilities.is_probing()
-        {
-            return None;
-        }
-        let link = caller.link_for_key(first_key).filter(|link| link.is_ready_for_locks())?;
-        let epoch = match caller.admission(first_key) {
-            Admission::Ungated => None,
-            Admission::Epoch(epoch) if epoch.is_open() => Some(epoch),
-            _ => return None,
-        };
         let keys = || calls.iter().map(|call| call.key);
         finish_reads_of(&link, keys());
-        let sent = caller.call_in_pipeline(&encode_sets(calls), calls.len() as u32)?;
+        let sent = caller.call_in_pipeline(&encode_sets(calls), calls.len() as u32);
+        let sent = sent.ok_or_else(|| CallError::Unavailable("the link was closed".into()))?;
         let reads = epoch.as_ref().map(|epoch| {
             let (sender, receiver) = oneshot::channel();
             let requests =
@@ -51,10 +43,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
             read_behind(runner, &link, requests.collect(), Box::new(move |outcomes| _ = sender.send(outcomes)));
             receiver
         });
-        let raw = match sent.await {
-            Ok(raw) => raw,
-            Err(error) => return Some(Err(error.into())),
-        };
+        let raw = sent.await?;
         let mut outcomes = OptionFuture::from(reads).await.and_then(Result::ok).unwrap_or_default().into_iter();
         let mut rest = &raw[..];
         let mut replies = Vec::with_capacity(calls.len());
@@ -70,7 +59,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
             let receipt = Receipt { epoch: epoch.clone(), numbering, position: 0, replied_at: runner.leases.now() };
             replies.push(reply.map(|reply| ScriptReply::Raw(reply, receipt)));
         }
-        Some(Ok(replies))
+        Ok(replies)
     }
 
     /// Records the state that was read behind a `SET NX` that has succeeded. Returns `false` if the key cannot be read.
@@ -83,15 +72,6 @@ impl<C: Caller> ScriptedStore<'_, C> {
             }
             _ => Box::pin(KeyReader { runner }.record_after_write(self.caller, key, epoch, Origin::Take)).await,
         }
-    }
-
-    #[inline]
-    fn can_send_plainly(&self, call: &BatchScriptCall<'_>) -> bool {
-        // A call with an arrival time has waited before, so this node may have registered it.
-        matches!(call.operation, BatchOperation::Acquire(attempt)
-            if attempt.value_spec.is_set_nx() && !attempt.rank_input.may_queue && attempt.rank_input.arrival_us.is_none())
-            && !self.runner.keys_awaited_elsewhere().may_contain(call.key)
-            && !self.runner.freezes.is_frozen(call.key)
     }
 }
 
