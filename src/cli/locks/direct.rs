@@ -44,6 +44,7 @@ impl DirectLocks<'_> {
                 attempts_known_until_us: sent_at_us,
                 stale_waiter: None,
                 current_hold_fence: None,
+                min_trusted_fence: 0,
             };
             let is_rule_key = is_lock_by_name(rules, &key.name) || self.is_detected_lock(&store, &key);
             match block_on(store.release(connection, &key, None, None, &[], times, is_rule_key)) {
