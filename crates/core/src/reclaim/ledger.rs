@@ -199,7 +199,12 @@ impl Ledger {
     #[inline]
     pub(super) fn end_state(&mut self, at: usize, now: MonotonicTime) {
         let entry = &mut self.entries[at];
-        if entry.is_lease() && entry.until <= now && entry.keep_until() > now.plus_ms(1000) {
+        let has_run_out = entry.is_lease() && entry.until <= now;
+        if has_run_out {
+            // The earlier holds had ended before this one was granted.
+            entry.released_fence = entry.released_fence.max(entry.fence().saturating_sub(1));
+        }
+        if has_run_out && entry.keep_until() > now.plus_ms(1000) {
             entry.released_fence = entry.released_fence.max(entry.fence());
             if entry.fence() == 0 && can_identify_hold(entry.value()) {
                 let hash = token_hash(entry.db, entry.name(), entry.value());

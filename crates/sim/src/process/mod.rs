@@ -534,6 +534,24 @@ fn a_call_that_a_recovery_holds_back_arrives_after_it() {
     run_seed(FIRST_OPERATIONS_SEED + 23_000_240, false);
 }
 
+/// An owner's connection breaks before its grant is written, and it asks again through another node.
+#[test]
+fn a_hold_with_an_unknown_first_grant_is_in_no_certain_deadlock() {
+    run_seed(FIRST_PIPELINE_SEED + 24_000_890, false);
+}
+
+/// A lease runs out during a failover, which has lost the reply to its repeat and brought back an earlier, longer lease.
+#[test]
+fn a_recovery_may_remove_a_hold_whose_acknowledged_lease_is_over() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 25_000_343, false);
+}
+
+/// The node with the latest hold of a key dies between its note and its write.
+#[test]
+fn a_released_hold_may_stay_if_the_node_of_a_later_one_is_missing() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 25_000_192, false);
+}
+
 /// Runs seeds of the kind that begins at `kind`.
 fn run_seeds(kind: u64, default_count: u64) -> (RunStats, Coverage) {
     let merge = |sum: &mut (RunStats, Coverage), (counts, coverage)| {

@@ -218,3 +218,17 @@ fn a_node_trusts_only_the_fence_of_the_hold_that_it_has_granted() {
         });
     }
 }
+
+#[test]
+fn a_hold_stays_ended_if_a_later_one_has_run_out() {
+    with_world(0, false, |world| async move {
+        start_two_holders(&world).await;
+        run(&mut connect(&world, 0), "LOCK.ACQUIRE k ann TTL 60000").await;
+        let stale = world.net.with_server(|server| server.snapshot());
+        world.run_directly(&[b"DEL", b"k"]);
+        assert!(matches!(run(&mut connect(&world, 1), "LOCK.ACQUIRE k cat TTL 50").await, Reply::Integer(_)));
+        sleep_ms(100).await;
+        let (reply, _) = fail_over_and_acquire(&world, stale, "k").await;
+        assert!(matches!(reply, Reply::Integer(_)), "{reply:?}");
+    });
+}

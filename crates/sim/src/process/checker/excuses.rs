@@ -65,6 +65,7 @@ impl Checker {
         for UnknownOutcome { key, owner, .. } in &self.unknown_outcomes {
             if let Some(hold) = self.locks.get_mut(key).and_then(|lock| lock.hold.as_mut()) {
                 hold.may_be_orphaned |= hold.hold_id.owner() == owner;
+                hold.is_shared |= hold.hold_id.owner() == owner;
             }
         }
         let now_us = self.now_us;

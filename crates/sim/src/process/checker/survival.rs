@@ -238,7 +238,13 @@ impl Checker {
             HoldId::SetNx(_) => is_known_to_ender && matches!(end.cause, EndCause::Node { carried_value: true, .. }),
             _ => is_known_to_ender || is_known_to_grantor(),
         };
-        self.plan.reclaims && self.is_intercepted(key, &hold.hold_id) && is_known
+        // It is for the node with the latest state of the key to replace the hold.
+        let is_of_missing_node = |version: &KeyVersion| {
+            matches!(version.writer, Writer::Node(run) if !nodes.is_in_time(run, version.since_us, self.now_us))
+                && version.since_us > end.at_us
+        };
+        let is_outranked = || self.locks.get(key).is_some_and(|lock| lock.history.iter().any(is_of_missing_node));
+        self.plan.reclaims && self.is_intercepted(key, &hold.hold_id) && is_known && !is_outranked()
     }
 
     /// Checks that a recovery replaces or deletes only a hold that has ended. A lease also replaces a claim or a grant of which no client knows,
@@ -246,11 +252,12 @@ impl Checker {
     pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold, lock: &LockRecord) {
         let may_be_replaced =
             hold.is_claim || (hold.predates_failover && !hold.is_reported) || hold.has_bypassed_locking;
-        // The master may have lost the write that shortened the lease.
+        // The master may have lost the write that shortened the lease, and the reply to one that lengthened it.
         let is_written =
             |version: &&KeyVersion| matches!(version.writer, Writer::Node(_)) && version.is_hold(&hold.hold_id);
         let until_ms = lock.history.iter().rfind(is_written).and_then(|version| version.expires_at_ms);
-        let has_run_out = until_ms.is_some_and(|until_ms| until_ms <= self.now_us / 1000 + ROUNDING_MS);
+        let has_run_out = until_ms.is_some_and(|until_ms| until_ms <= self.now_us / 1000 + ROUNDING_MS)
+            || (hold.is_reported && self.live_lease(lock, hold, self.now_us).is_none());
         if hold.end.is_none() && !has_run_out && !(may_be_replaced && change.after.is_some()) {
             self.fail(format!("a recovery takes {} from {}", change.key.escape_ascii(), hold.hold_id));
         }
