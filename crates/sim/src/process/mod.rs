@@ -443,7 +443,7 @@ fn invariants_hold_with_pipelines() {
         counts.checks.borrow().assert_enforced_after_faults(Check::PipelineOrder, 15);
         assert_forms_used(
             &counts,
-            &[RequestForm::WaitingAcquireInBatch, RequestForm::AcquireBehindBlockingCall, RequestForm::ReleaseByValue],
+            &[RequestForm::WaitingAcquireInBatch, RequestForm::AcquireBehindBlockingCall, RequestForm::ReleaseInBatch],
         );
     }
 }

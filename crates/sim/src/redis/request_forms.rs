@@ -11,7 +11,7 @@ const SEQUENCE_LEN: usize = 4;
 pub enum RequestForm {
     WaitingAcquireInBatch,
     AcquireBehindBlockingCall,
-    ReleaseByValue,
+    ReleaseInBatch,
     SetNxInBatch,
     PlainSetNx,
     /// A library's release that only `INCR` and `MGET` follow.
@@ -22,7 +22,7 @@ impl RequestForm {
     pub const ALL: [RequestForm; 6] = [
         RequestForm::WaitingAcquireInBatch,
         RequestForm::AcquireBehindBlockingCall,
-        RequestForm::ReleaseByValue,
+        RequestForm::ReleaseInBatch,
         RequestForm::SetNxInBatch,
         RequestForm::PlainSetNx,
         RequestForm::BrieflyReadRelease,
@@ -53,7 +53,7 @@ impl RequestForms {
             let is_used = match form {
                 RequestForm::WaitingAcquireInBatch => lines.windows(2).any(|end| end == b"\x1f\n"),
                 RequestForm::AcquireBehindBlockingCall => letters.contains(&b'F'),
-                RequestForm::ReleaseByValue => letters.contains(&b'R'),
+                RequestForm::ReleaseInBatch => letters.contains(&b'R'),
                 RequestForm::SetNxInBatch => letters.contains(&b'S'),
                 RequestForm::PlainSetNx => matches!(latest[..], [.., "SET NX", "INCR"]),
                 RequestForm::BrieflyReadRelease => {
