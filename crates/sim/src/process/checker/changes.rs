@@ -12,10 +12,7 @@ impl Checker {
     /// Checks and records a change to a key. `via_lockgate` is false for commands sent directly to the upstream.
     pub fn on_key_changed(&mut self, change: &Change, via_lockgate: bool) {
         if change.key.starts_with(b"lockgate:") {
-            if let Some(node_index) = change.node_index.filter(|_| change.key == b"lockgate:fence") {
-                self.availability.on_counter_raised(node_index);
-            }
-            return;
+            return self.on_companion_changed(change);
         }
         self.advance_to(change.at_us);
         let writer = self.writer(change, via_lockgate);
@@ -85,6 +82,12 @@ impl Checker {
         }
         self.locks.insert(change.key.clone(), lock);
         self.update_cycles();
+    }
+
+    fn on_companion_changed(&mut self, change: &Change) {
+        if let Some(node_index) = change.node_index.filter(|_| change.key == b"lockgate:fence") {
+            self.availability.on_counter_raised(node_index);
+        }
     }
 
     fn trace_change(&self, change: &Change, after: Option<&(HoldId, bool)>, writer: Writer) {

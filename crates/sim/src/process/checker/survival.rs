@@ -239,11 +239,14 @@ impl Checker {
             _ => is_known_to_ender || is_known_to_grantor(),
         };
         // It is for the node with the latest state of the key to replace the hold.
-        let is_of_missing_node = |version: &KeyVersion| {
-            matches!(version.writer, Writer::Node(run) if !nodes.is_in_time(run, version.since_us, self.now_us))
-                && version.since_us > end.at_us
+        let is_outranked = || {
+            let mut versions = self.locks.get(key).into_iter().flat_map(|lock| &lock.history);
+            versions.rfind(|version| matches!(version.writer, Writer::Node(_))).is_some_and(|latest| {
+                matches!(latest.writer, Writer::Node(run) if !nodes.is_in_time(run, latest.since_us, self.now_us))
+                    && latest.since_us > end.at_us
+                    && latest.value.is_some()
+            })
         };
-        let is_outranked = || self.locks.get(key).is_some_and(|lock| lock.history.iter().any(is_of_missing_node));
         self.plan.reclaims && self.is_intercepted(key, &hold.hold_id) && is_known && !is_outranked()
     }
 
