@@ -344,11 +344,12 @@ fn cleanup_removes_and_counts_orphaned_registrations() {
     direct.run("HSET lockgate:q:k a nobody-waits-here b his ghost x");
     direct.run("SELECT 5");
     direct.run("HSET lockgate:q:k ghost x spectre y");
-    assert_eq!(a.cleanup(), LockReply::Integer(5));
+    assert_eq!(a.cleanup(), LockReply::Integer(7));
     assert_eq!(direct.run("EXISTS lockgate:q:k"), Reply::Int(0));
     direct.run("SELECT 0");
-    assert_eq!(direct.run("HKEYS lockgate:q:waited").items().len(), 2);
-    assert_eq!(direct.run("HKEYS lockgate:q:k"), Reply::Array(vec![Reply::bulk("b")]));
+    assert_eq!(direct.run("HKEYS lockgate:q:waited"), Reply::Array(vec![Reply::bulk("a")]));
+    assert_eq!(direct.run("EXISTS lockgate:q:k"), Reply::Int(0));
+    assert_eq!(b.wire().run("LOCK.CLEANUP"), Reply::Int(0), "the registration of a peer's waiter stays");
     assert_eq!(a.cleanup(), LockReply::Integer(0));
     waits.assert_waiting();
 }
