@@ -145,6 +145,8 @@ impl MultiServerUpstream {
             _ if self.topology == Topology::Quorum => None,
             // The keys of a slot are lost with the importing master, however old they are.
             MultiServerFault::Emptied | MultiServerFault::ImporterKilled => Some(Loss::Everything),
+            // The Sentinels may promote the killed master again after it has restarted empty.
+            _ if fails_over && self.topology == Topology::Sentinel && !self.has_mark(key) => Some(Loss::Everything),
             // The old master's other replica can confirm what the promoted one lacks.
             MultiServerFault::TakenOver => Some(Loss::Newest),
             _ if fails_over => Some(if self.waits_for_replicas { Loss::Unconfirmed } else { Loss::Newest }),
@@ -166,6 +168,12 @@ impl MultiServerUpstream {
             wait_until("the replicas follow", || (self.run(master, &[&mark, &wait]) == confirmed).then_some(()));
         }
         self.set_down_after(FAILOVER_DOWN_AFTER_MS);
+    }
+
+    /// Whether the master of `key` has what [`Self::allow_failover`] wrote.
+    fn has_mark(&self, key: &str) -> bool {
+        let master = wait_until("the key has a master", || self.master_of(key));
+        self.run_ok(master, &format!("EXISTS {}", self.data_key_on(master))) == Reply::Int(1)
     }
 
     fn inject(&self, fault: MultiServerFault, parts: &FaultTargets, (master, key): (usize, &str), rng: &mut Rng) {
