@@ -552,6 +552,12 @@ fn a_released_hold_may_stay_if_the_node_of_a_later_one_is_missing() {
     run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 25_000_192, false);
 }
 
+/// On a slow network, a poll reads the key of an old grant before it reports any outcome.
+#[test]
+fn a_poll_may_take_a_round_trip() {
+    run_seed(FIRST_PIPELINE_SEED + ASYNC_SEED_OFFSET + 28_689_616, false);
+}
+
 /// Runs seeds of the kind that begins at `kind`.
 fn run_seeds(kind: u64, default_count: u64) -> (RunStats, Coverage) {
     let merge = |sum: &mut (RunStats, Coverage), (counts, coverage)| {

@@ -4,13 +4,16 @@ use super::holds::{EndCause, HoldId, KeyVersion, Writer};
 use super::{Call, Check, Checker, ClientId, RunId};
 use crate::process::outcomes::{Event, PolledOutcome};
 
+/// The one-way trips of a poll that reads a key before it reports a grant, with the script's text in a second attempt.
+const POLL_TRIPS: u64 = 4;
+
 /// Whether a client would learn of the end of its call at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Attention {
     /// It waits for the reply to the call.
     Blocked,
-    /// It has waited for the reply to a poll since `sent_us`. The call had not ended at `pending_us`.
-    Polling { sent_us: u64, pending_us: u64 },
+    /// It waits for the reply to a poll, which would have reported an earlier end by `due_us`. The call had not ended at `pending_us`.
+    Polling { due_us: u64, pending_us: u64 },
     /// It does something else. The call had not ended at `pending_us`.
     Away { pending_us: u64 },
 }
@@ -21,7 +24,7 @@ impl Call {
         match self.attention {
             Attention::Blocked => now_us,
             // Within one instant, each operation of the server advances the clock by a microsecond.
-            Attention::Polling { sent_us, .. } if sent_us / 1000 < now_us / 1000 => now_us,
+            Attention::Polling { due_us, .. } if due_us / 1000 < now_us / 1000 => now_us,
             Attention::Polling { pending_us, .. } | Attention::Away { pending_us } => pending_us,
         }
     }
@@ -37,9 +40,10 @@ impl Checker {
 
     pub fn on_poll_sent(&mut self, client_id: ClientId) {
         self.trace(|| format!("client {client_id} polls"));
+        let due_us = self.now_us + POLL_TRIPS * self.plan.max_latency_ms * 1000;
         for call in self.calls.values_mut().filter(|call| call.request.client_id == client_id) {
             if let Attention::Away { pending_us } = call.attention {
-                call.attention = Attention::Polling { sent_us: self.now_us, pending_us };
+                call.attention = Attention::Polling { due_us, pending_us };
             }
         }
         self.update_cycles();
