@@ -70,7 +70,7 @@ impl WaitQueue {
                 if let Some(registered) = registered {
                     self.record_registered_waiter(registered, &sent);
                 }
-                self.on_attempt_granted(id, grant, true, now);
+                self.on_attempt_granted(id, grant, true, None, now);
             }
             // This call's client has disconnected. Its script reacquired a lock that was granted to an older call of the same owner. The
             // older call is still unanswered, so it receives the new value.
@@ -86,7 +86,7 @@ impl WaitQueue {
                     || self.calls[id].unreported_grant.matches_value(&previous_value)
                     || local_call.is_some_and(|local_call| self.calls.is_grant_unreported(local_call, id))
                     || self.is_undoing_grant(&previous_value);
-                self.on_attempt_granted(id, grant, is_new, now);
+                self.on_attempt_granted(id, grant, is_new, Some(previous_value), now);
             }
             AttemptOutcome::HandedOver { recipient, registered, arrival_us } => {
                 self.record_registered_waiter(registered, &sent);
@@ -133,7 +133,14 @@ impl WaitQueue {
     }
 
     /// Handles an acquire script that got the lock, because the key was free or already held by the same owner.
-    fn on_attempt_granted(&mut self, id: CallId, grant: Grant, is_new: bool, now: MonotonicTime) {
+    fn on_attempt_granted(
+        &mut self,
+        id: CallId,
+        grant: Grant,
+        is_new: bool,
+        replaced_value: Option<Arc<[u8]>>,
+        now: MonotonicTime,
+    ) {
         self.calls[id].unreported_grant.take_pending();
         let call = &self.calls[id];
         self.key_state.record_grant(call.request.value_spec.lease_ms(), now);
@@ -141,7 +148,7 @@ impl WaitQueue {
             let offered_at = call.offered_at;
             self.supersede_older_calls(id, now);
             self.end_call(id, AcquireStage::Granted(grant.fence), now);
-            let answer = AcquireResult::Granted { grant, is_new, is_observed: false, offered_at };
+            let answer = AcquireResult::Granted { grant, is_new, is_observed: false, offered_at, replaced_value };
             self.actions.push(Action::Reply { call: id, answer });
             return;
         }

@@ -360,8 +360,14 @@ impl Event {
 pub enum AcquireResult {
     /// `is_new` is `false` if the owner already held the lock with this fence. Such a grant must not be undone if the client has gone.
     /// `is_observed` means that the grant is known from the key's value, and not from the reply of the script that made it.
-    /// The lease began at `offered_at` or later.
-    Granted { grant: Grant, is_new: bool, is_observed: bool, offered_at: MonotonicTime },
+    /// The lease began at `offered_at` or later. `replaced_value` is what the call's own repeat has overwritten.
+    Granted {
+        grant: Grant,
+        is_new: bool,
+        is_observed: bool,
+        offered_at: MonotonicTime,
+        replaced_value: Option<Arc<[u8]>>,
+    },
     /// The client gets nil.
     NotGranted,
     /// The key already has the maximum number of waiters.

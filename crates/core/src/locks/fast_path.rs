@@ -100,9 +100,13 @@ impl FastPathCall {
     #[inline]
     pub fn result_of(&self, outcome: AttemptOutcome) -> Result<AcquireResult, AttemptOutcome> {
         match outcome {
-            AttemptOutcome::Granted { grant, registered: None } => {
-                Ok(AcquireResult::Granted { grant, is_new: true, is_observed: false, offered_at: self.started_at })
-            }
+            AttemptOutcome::Granted { grant, registered: None } => Ok(AcquireResult::Granted {
+                grant,
+                is_new: true,
+                is_observed: false,
+                offered_at: self.started_at,
+                replaced_value: None,
+            }),
             needs_queue if self.may_wait() => Err(needs_queue),
             AttemptOutcome::Refused { observed_lock, registered: None, .. }
                 if observed_lock.local_grantee.is_none() =>

@@ -115,8 +115,13 @@ impl WaitQueue {
         match call.stage {
             AcquireStage::Waiting(_) => {
                 let actor = call.request.caller.clone();
-                let answer =
-                    AcquireResult::Granted { grant: grant.clone(), is_new, is_observed, offered_at: call.offered_at };
+                let answer = AcquireResult::Granted {
+                    grant: grant.clone(),
+                    is_new,
+                    is_observed,
+                    offered_at: call.offered_at,
+                    replaced_value: None,
+                };
                 self.end_call(id, AcquireStage::Granted(grant.fence), now);
                 for newer in self.calls.pending_calls_of(&actor) {
                     let has_attempt_in_flight = self.calls[newer].has_attempt_in_flight();

@@ -5,13 +5,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use lockgate_core::domain::{FastMap, Fence, LockKey, MonotonicTime, SetNxExpiry};
+use lockgate_core::domain::{LockKey, MonotonicTime, SetNxExpiry};
 use lockgate_core::locks::{Grant, ValueSpec};
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::Caller;
-use parking_lot::Mutex;
 
+use super::unreported::{GrantOrigin, Outcome, UnreportedGrants};
 use crate::clock::Clock;
 use crate::confirmation::{LeaseConfirmation, WrittenLease};
 use crate::deadlock::DeadlockDetector;
@@ -32,35 +32,6 @@ const OBSERVED_GRANT_ATTEMPTS: u32 = 4;
 
 /// The RPC that announces the highest fence and how far fences lead the clock, in µs. The peer returns 1 once it has adopted both.
 const RPC_ANNOUNCE_FENCE_OFFSET: &str = "fences";
-
-/// For each key, a granted fence that no client has received yet, and the number of calls that are waiting to report it.
-#[derive(Debug, Default)]
-struct UnreportedFences(Mutex<FastMap<LockKey, (Fence, usize)>>);
-
-impl UnreportedFences {
-    /// Registers a call that was granted `fence`. Returns whether no client has received that fence yet.
-    fn register_call(&self, key: &LockKey, fence: Fence, is_new: bool) -> bool {
-        let mut unreported = self.0.lock();
-        match unreported.get_mut(key) {
-            Some((known, calls)) if *known == fence => *calls += 1,
-            _ if is_new => drop(unreported.insert(key.clone(), (fence, 1))),
-            _ => return false,
-        }
-        true
-    }
-
-    /// Unregisters a call. Returns whether the fence is still unreported.
-    fn finish(&self, key: &LockKey, fence: Fence, is_reported: bool) -> bool {
-        let mut unreported = self.0.lock();
-        let Some((_, calls)) = unreported.get_mut(key).filter(|(known, _)| *known == fence) else { return false };
-
-        *calls -= 1;
-        if is_reported || *calls == 0 {
-            unreported.remove(key);
-        }
-        !is_reported
-    }
-}
 
 /// A grant that is waiting for replicas or peers. Dropping it undoes the grant, unless a client has already received its fence.
 pub struct PendingGrant<'a, C: Caller> {
@@ -90,7 +61,7 @@ impl<C: Caller> PendingGrant<'_, C> {
     /// Keeps the grant, which is about to be reported.
     pub fn commit(mut self) {
         if self.is_unreported {
-            self.grants.unreported_fences.finish(&self.hold_key(), self.grant.fence, true);
+            self.grants.unreported.on_reported(&self.hold_key(), self.grant.fence);
         }
         self.is_unreported = false;
     }
@@ -107,12 +78,14 @@ impl<C: Caller> PendingGrant<'_, C> {
     pub fn undo_and_requeue(mut self, requeue: impl FnOnce(Option<Arc<[u8]>>) -> bool) -> bool {
         let ValueSpec::Lock { lease_ms, .. } = *self.value_spec else { return requeue(None) };
         self.is_unreported = false;
-        if !self.grants.unreported_fences.finish(&self.hold_key(), self.grant.fence, false) {
-            return false;
-        }
-        let is_requeued = requeue(Some(self.grant.value.clone()));
+        let value = match self.grants.unreported.on_failed(&self.hold_key(), self.grant.fence) {
+            Outcome::Reported => return false,
+            Outcome::OthersPending => return requeue(None),
+            Outcome::Undo(value) => value,
+        };
+        let is_requeued = requeue(Some(value.clone()));
         if !is_requeued {
-            self.grants.queue_driver.undo_grant(self.key, self.grant.value.clone(), lease_ms, self.service_caller);
+            self.grants.queue_driver.undo_grant(self.key, value, lease_ms, self.service_caller);
         }
         is_requeued
     }
@@ -134,10 +107,10 @@ impl<C: Caller> Drop for PendingGrant<'_, C> {
             let undo =
                 undo_set_nx(grants.clone(), key.clone(), value.clone(), *lease, granted_at, service_caller.clone());
             grants.tasks.spawn(Box::pin(undo));
-        } else if grants.unreported_fences.finish(&self.hold_key(), grant.fence, false) {
+        } else if let Outcome::Undo(value) = grants.unreported.on_failed(&self.hold_key(), grant.fence) {
             grants.queue_driver.undo_grant(
                 key,
-                grant.value.clone(),
+                value,
                 value_spec.lease_ms().unwrap_or(GRANT_UNDO_TIMEOUT_MS),
                 service_caller,
             );
@@ -174,7 +147,7 @@ async fn undo_set_nx(
 
 /// Waits until grants are safe to report to the client, and records them as holds of this node.
 pub struct GrantRecorder {
-    unreported_fences: UnreportedFences,
+    unreported: UnreportedGrants,
     /// The largest lead of fences over the upstream's clock that this node has announced to the other nodes, in µs.
     announced_fence_offset_us: AtomicU64,
     clock: Clock,
@@ -204,7 +177,7 @@ impl GrantRecorder {
         tasks: Arc<BackgroundTasks>,
     ) -> Self {
         GrantRecorder {
-            unreported_fences: UnreportedFences::default(),
+            unreported: UnreportedGrants::default(),
             announced_fence_offset_us: AtomicU64::new(0),
             clock,
             settings,
@@ -223,17 +196,13 @@ impl GrantRecorder {
     pub fn begin_confirmation<'a, C: Caller>(
         self: &'a Arc<Self>,
         key: &'a LockKey,
-        (grant, is_new): (&'a Grant, bool),
+        (grant, origin): (&'a Grant, GrantOrigin<'_>),
         value_spec: &'a ValueSpec,
         service_caller: &'a C,
     ) -> PendingGrant<'a, C> {
         let is_set_nx = matches!(value_spec, ValueSpec::SetNx { .. });
         let is_unreported = is_set_nx
-            || self.unreported_fences.register_call(
-                &key.for_mode(value_spec.mode(), value_spec.display_owner()),
-                grant.fence,
-                is_new,
-            );
+            || self.unreported.register(&key.for_mode(value_spec.mode(), value_spec.display_owner()), grant, origin);
         let granted_at = self.clock.now();
         PendingGrant { grants: self, key, grant, value_spec, service_caller, granted_at, is_unreported }
     }
@@ -331,26 +300,5 @@ impl GrantRecorder {
         fences.adopt_peer_offset(offset_us, fences.upstream_now_us());
         fences.observe_fence(fence, fences.upstream_now_us());
         Some(vec![encode_number(1)])
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_fence_is_unreported_until_one_of_its_calls_is_answered() {
-        let unreported = UnreportedFences::default();
-        let key = LockKey::new(0, b"k");
-        assert!(!unreported.register_call(&key, Fence(1), false), "the owner already has this fence");
-        assert!(unreported.register_call(&key, Fence(2), true));
-        assert!(unreported.register_call(&key, Fence(2), false), "a repeat of an unreported fence");
-        assert!(unreported.finish(&key, Fence(2), false), "the first call fails and undoes the grant");
-        assert!(!unreported.finish(&key, Fence(2), true), "the second call is answered");
-        assert!(unreported.register_call(&key, Fence(3), true));
-        assert!(unreported.register_call(&key, Fence(3), false));
-        unreported.finish(&key, Fence(3), true);
-        assert!(!unreported.finish(&key, Fence(3), false), "a reported grant is not undone");
-        assert!(unreported.0.lock().is_empty());
     }
 }

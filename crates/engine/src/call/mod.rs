@@ -20,6 +20,7 @@ mod request;
 mod requester;
 mod running;
 pub mod set_nx;
+mod unreported;
 mod update;
 mod wait_state;
 mod waiter;

@@ -15,6 +15,7 @@ use super::pending::CallStage;
 use super::request::LockAnswer;
 use super::requester::Requester;
 use super::set_nx::SetNxCall;
+use super::unreported::GrantOrigin;
 use crate::error::LockError;
 use crate::freeze::ensure_not_frozen;
 use crate::holds::GrantKind;
@@ -92,7 +93,7 @@ impl<C: Caller> SetNxCall<'_, C> {
         if runner.grants.needs_grant_confirmation() {
             let grant = Grant { fence: Fence(0), value: value.clone() };
             let spec = ValueSpec::SetNx { value: value.clone(), lease };
-            let pending = runner.grants.begin_confirmation(key, (&grant, false), &spec, &ctx.service_link);
+            let pending = runner.grants.begin_confirmation(key, (&grant, GrantOrigin::New), &spec, &ctx.service_link);
             pending.confirm().await.map_err(|why| pending.to_error(why))?;
             pending.commit();
         }

@@ -24,6 +24,7 @@ use super::ids::CallIdGenerator;
 use super::pending::{CallOutcome, CallStage};
 use super::request::{FairRole, LockAnswer, Request, SetNxRequest, SetNxResult};
 use super::requester::Requester;
+use super::unreported::GrantOrigin;
 use super::waiter::{WaitContext, WaitResult, Waiters, continue_in_queue, finish_first_attempt, wait_in_queue};
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
@@ -425,7 +426,7 @@ impl<C: Caller> SetNxCall<'_, C> {
         let grant = Grant { fence: Fence(0), value: value.clone() };
         let spec = ValueSpec::SetNx { value: value.clone(), lease };
         if runner.grants.needs_grant_confirmation() {
-            let pending = runner.grants.begin_confirmation(key, (&grant, true), &spec, &ctx.service_link);
+            let pending = runner.grants.begin_confirmation(key, (&grant, GrantOrigin::New), &spec, &ctx.service_link);
             pending.confirm().await.map_err(|why| pending.to_error(why))?;
             pending.commit();
         }

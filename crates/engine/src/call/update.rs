@@ -136,6 +136,7 @@ impl Updater {
                     grant: Grant { fence, value: held.value },
                     is_new: false,
                     is_observed: false,
+                    replaced_value: None,
                     offered_at: sent_at,
                 }
             }

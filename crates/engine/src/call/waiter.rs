@@ -22,6 +22,7 @@ use super::ids::CallIdGenerator;
 use super::pending::FirstAttempt;
 use super::requester::Requester;
 use super::running::RunningCall;
+use super::unreported::GrantOrigin;
 use super::wait_state::{CallLimits, SuspendedWaiter, WaitState};
 use crate::clock::Clock;
 use crate::confirmation::{LeaseConfirmation, UNCONFIRMED_RETRY_INTERVAL_MS};
@@ -416,7 +417,7 @@ impl<C: Caller> Waiter<C> {
             let Some(answer) = self.run_attempts(wait.ctx, wait.stop_waiting, false).await else { continue };
             self.is_answered = true;
             self.state.wait_graph_entry = None;
-            let AcquireResult::Granted { grant, is_new, is_observed, .. } = &answer else {
+            let AcquireResult::Granted { grant, is_new, is_observed, replaced_value, .. } = &answer else {
                 let error = unconfirmed.filter(|_| self.is_overdue()).map(|error| *error);
                 return match error.or_else(|| self.state.limits.as_mut()?.error.take()) {
                     Some(error) if answer == AcquireResult::NotGranted => Err(error),
@@ -454,7 +455,8 @@ impl<C: Caller> Waiter<C> {
             }
             // No client hears of a provisional hold. The grant that replaces it is confirmed.
             if self.waiters.grants.needs_grant_confirmation() && !self.request.value_spec.is_provisional() {
-                match Box::pin(self.confirm_grant(wait, grant, *is_new)).await? {
+                let origin = if *is_new { GrantOrigin::New } else { GrantOrigin::Repeat(replaced_value.as_deref()) };
+                match Box::pin(self.confirm_grant(wait, grant, origin)).await? {
                     GrantConfirmation::Confirmed => {}
                     GrantConfirmation::Cancelled => return Ok(Some(AcquireResult::NotGranted)),
                     GrantConfirmation::Requeued(error) => {
@@ -504,7 +506,7 @@ impl<C: Caller> Waiter<C> {
         &mut self,
         wait: &WaitContext<'_, C>,
         grant: &Grant,
-        is_new: bool,
+        origin: GrantOrigin<'_>,
     ) -> Result<GrantConfirmation, LockError> {
         let waiters = self.waiters.clone();
         let key = self.key.clone();
@@ -512,10 +514,15 @@ impl<C: Caller> Waiter<C> {
         let started_at = waiters.clock.now();
         let upstream_time_us = waiters.store.fences().upstream_now_us();
         let pending =
-            waiters.grants.begin_confirmation(&key, (grant, is_new), &request.value_spec, &wait.ctx.service_link);
-        let cancellable = (request.may_wait && is_new && waiters.confirmation.is_needed()).then(|| {
-            waiters.queue_driver.unconfirmed_waiters.register(&key, request.call, request.value_spec.display_owner())
-        });
+            waiters.grants.begin_confirmation(&key, (grant, origin), &request.value_spec, &wait.ctx.service_link);
+        let cancellable =
+            (request.may_wait && origin == GrantOrigin::New && waiters.confirmation.is_needed()).then(|| {
+                waiters.queue_driver.unconfirmed_waiters.register(
+                    &key,
+                    request.call,
+                    request.value_spec.display_owner(),
+                )
+            });
         let failure = pending.confirm().await.err();
         let may_retry = request.may_wait && failure.as_ref().is_some_and(|why| pending.is_worth_retrying(why));
         if may_retry {
