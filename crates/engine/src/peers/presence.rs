@@ -161,6 +161,19 @@ impl<'a> NodeMessage<'a> {
         self.fields.get(name.as_bytes()).and_then(|text| parse_number(text)).unwrap_or(0)
     }
 
+    pub fn status(&self) -> NodeStatus {
+        NodeStatus {
+            waiters: self.number_field("waiters"),
+            renewed_locks: self.number_field("locks"),
+            fence_offset_us: self.number_field("ahead"),
+            max_fence: self.number_field("fence"),
+            keeps_leases: self.number_field("leases") == 1,
+            // The mask is inverted, so that a node of format 2, which sends none, may wait for any key.
+            awaited_keys: KeyMask(!self.number_field("unawaited")),
+            subscribed_event_mask: u8::try_from(self.number_field("listens")).unwrap_or(0),
+        }
+    }
+
     /// Builds the sender's peer record. `before` is its previous record, unless the sender has restarted since.
     pub fn to_peer(&self, now: MonotonicTime, before: Option<&Peer>) -> Peer {
         let message = &self.envelope;
@@ -188,16 +201,7 @@ impl<'a> NodeMessage<'a> {
                     has_go_redis_cluster: self.number_field("asked_go") == 1,
                 },
             },
-            status: NodeStatus {
-                waiters: self.number_field("waiters"),
-                renewed_locks: self.number_field("locks"),
-                fence_offset_us: self.number_field("ahead"),
-                max_fence: self.number_field("fence"),
-                keeps_leases: self.number_field("leases") == 1,
-                // The mask is inverted, so that a node of format 2, which sends none, may wait for any key.
-                awaited_keys: KeyMask(!self.number_field("unawaited")),
-                subscribed_event_mask: u8::try_from(self.number_field("listens")).unwrap_or(0),
-            },
+            status: self.status(),
             leader_since: is_leader.then(|| before.and_then(|before| before.leader_since).unwrap_or(now)),
             last_seen: now,
             is_compatible: required_format <= READABLE_DATA_FORMAT_MAX

@@ -64,6 +64,8 @@ pub struct PeerRoster {
     leader_term: Option<(MonotonicTime, MonotonicTime)>,
     /// A departed peer may have left registrations in the upstream's queues.
     needs_queue_cleanup: bool,
+    /// The highest fence offset and fence that any node has announced, peer or not. A replay is harmless, because fences only rise.
+    announced_fences: (u64, u64),
     /// The run ID of the last node that was logged for using this node's ID, so that each duplicate is logged once.
     reported_duplicate_run_id: u64,
 }
@@ -135,6 +137,10 @@ impl PeerRoster {
         let envelope = &message.envelope;
         let is_name = envelope.from.len() <= NODE_ID_BYTES_MAX && !envelope.from.contains(char::is_control);
         let is_for_me = envelope.to.is_none_or(|to| *to.id == *self.local_node.id);
+        if matches!(message.kind, b"alive" | b"meet") {
+            let ((offset_us, fence), status) = (self.announced_fences, message.status());
+            self.announced_fences = (offset_us.max(status.fence_offset_us), fence.max(status.max_fence));
+        }
         let introduction = match (envelope.to, message.kind) {
             _ if !is_name || !is_for_me => None,
             _ if *envelope.from == *self.local_node.id => self.on_message_from_own_id(message, now),
@@ -313,14 +319,11 @@ impl PeerRoster {
         had != self.leader_term.is_some()
     }
 
-    /// The highest fence and fence offset of any peer, and all event kinds that their clients subscribe to.
+    /// The highest fence and fence offset of any node, and all event kinds that the peers' clients subscribe to.
     pub fn merged_peer_status(&self) -> NodeStatus {
-        self.peers.values().fold(NodeStatus::default(), |all, Peer { status, .. }| NodeStatus {
-            fence_offset_us: all.fence_offset_us.max(status.fence_offset_us),
-            max_fence: all.max_fence.max(status.max_fence),
-            subscribed_event_mask: all.subscribed_event_mask | status.subscribed_event_mask,
-            ..all
-        })
+        let (fence_offset_us, max_fence) = self.announced_fences;
+        let subscribed_event_mask = self.peers.values().fold(0, |all, peer| all | peer.status.subscribed_event_mask);
+        NodeStatus { fence_offset_us, max_fence, subscribed_event_mask, ..NodeStatus::default() }
     }
 
     /// The keys for which other nodes may have waiters. That is any key while this node may have missed a peer or its announcement.
@@ -628,6 +631,17 @@ mod tests {
         assert_eq!(names(&a), ["b"]);
         a.on_message(&presence_of(&newer, "bye"), at(1300));
         assert!(a.is_alone());
+    }
+
+    /// A node that restarts with its clock set back is nobody's peer until its earlier run has timed out.
+    #[test]
+    fn fences_are_adopted_from_a_node_that_is_no_peer_yet() {
+        let (a, b) = (node("a", 1), node("b", 1));
+        let status = NodeStatus { fence_offset_us: 7, max_fence: 9, ..LOAD };
+        a.on_message(&b.presence_message("alive", status, at(0)), at(0));
+        a.on_message(&presence_of(&b, "alive"), at(1));
+        let merged = a.roster().merged_peer_status();
+        assert_eq!((a.is_alone(), merged.fence_offset_us, merged.max_fence), (true, 7, 9));
     }
 
     #[test]
