@@ -140,7 +140,7 @@ def lines_of(span):
 
 
 def built(folder, environment, programs):
-    command = ["cargo", "test", "--locked", "--workspace", "--no-run", "--message-format=json"]
+    command = ["cargo", "test", "--locked", "--workspace", "--profile", "suite", "--no-run", "--message-format=json"]
     for program in programs:
         command += ["--lib"] if program == "--lib" else ["--test", program]
     done = subprocess.run(command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
