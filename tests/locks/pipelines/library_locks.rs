@@ -35,7 +35,7 @@ fn await_plain_commands(server: &RedisServer, client: &mut Wire, key: &str, scri
             assert_eq!(take(client, key).text(), "OK");
             assert_eq!(client.call(&["EVAL", script, "1", key, TOKEN, "0"]), b":1\r\n");
         });
-        let calls = commands.iter().filter(|name| !["MGET", "PTTL"].contains(&name.as_str()));
+        let calls = commands.iter().filter(|name| !["EXISTS", "MGET", "PTTL"].contains(&name.as_str()));
         (calls.eq(["SET", "EVAL"]) && commands.len() <= 6).then_some(())
     });
 }

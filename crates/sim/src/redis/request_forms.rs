@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use lockgate_store::batch_letters_and_lines;
 
 /// The longest sequence of commands that makes a form.
-const SEQUENCE_LEN: usize = 4;
+const SEQUENCE_LEN: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestForm {
@@ -14,7 +14,7 @@ pub enum RequestForm {
     ReleaseInBatch,
     SetNxInBatch,
     PlainSetNx,
-    /// A library's release that only `INCR` and `MGET` follow.
+    /// A library's release that only `INCR` and `EXISTS` follow.
     BrieflyReadRelease,
 }
 
@@ -40,9 +40,7 @@ impl RequestForms {
     pub fn record(&mut self, client: u64, argv: &[&[u8]]) {
         let name = match argv {
             [b"SET", _, _, b"NX", ..] => "SET NX",
-            [name, ..] => {
-                ["EVAL", "INCR", "MGET", "PTTL"].into_iter().find(|known| known.as_bytes() == *name).unwrap_or("")
-            }
+            [name, ..] => ["EVAL", "INCR", "EXISTS"].into_iter().find(|known| known.as_bytes() == *name).unwrap_or(""),
             [] => "",
         };
         let latest = self.latest.entry(client).or_default();
@@ -56,9 +54,7 @@ impl RequestForms {
                 RequestForm::ReleaseInBatch => letters.contains(&b'R'),
                 RequestForm::SetNxInBatch => letters.contains(&b'S'),
                 RequestForm::PlainSetNx => matches!(latest[..], [.., "SET NX", "INCR"]),
-                RequestForm::BrieflyReadRelease => {
-                    matches!(latest[..], ["EVAL", "INCR", "MGET", next] if next != "PTTL")
-                }
+                RequestForm::BrieflyReadRelease => matches!(latest[..], ["EVAL", "INCR", "EXISTS"]),
             };
             *self.counts.entry(form).or_default() += u64::from(is_used);
         }

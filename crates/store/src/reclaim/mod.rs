@@ -1,5 +1,6 @@
 //! The upstream operations of reclaim: the numbered reads that fill the ledgers, and the writes of a recovery on a connection of its own.
 
+mod command_reads;
 mod connection;
 mod numbers;
 mod observe;

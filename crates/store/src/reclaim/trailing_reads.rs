@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lockgate_core::domain::LockKey;
-use lockgate_core::fair::KeyKind;
 use lockgate_core::reclaim::UNNUMBERED;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::cluster::slot::Slot;
@@ -16,6 +15,7 @@ use lockgate_upstream::link::scripts::NumberedReads;
 use lockgate_upstream::link::{ClusterRouter, CollectedReplies, Link, MovePolicy, ReplyLoss};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 
+use super::command_reads;
 use super::numbers::follows;
 use super::read::{KeyContent, KeyReader, ReadOptions};
 use crate::companion::KeyLayout;
@@ -129,7 +129,7 @@ fn keeps_order(runner: &ScriptRunner, link: &Link) -> bool {
     runner.key_layout() == KeyLayout::PerDatabase || link.cluster_router().is_some()
 }
 
-/// Whether `INCR` and `MGET` behind a write on `link` are likely to number and read `key`, so that no script is needed.
+/// Whether `INCR` and plain reads behind a write on `link` are likely to number and read `key`, so that no script is needed.
 pub(crate) fn can_read_by_commands(runner: &ScriptRunner, link: &Link, key: &LockKey) -> bool {
     let is_slot_ready =
         |slot| runner.leases.numbers().is_counter_current(key.db, slot) && link.is_ready_for_locks(&key.name);
@@ -157,11 +157,9 @@ impl TrailingReads {
     fn encode_commands(&self, slot: Option<Slot>) -> (Vec<u8>, usize) {
         let mut requests = Vec::with_capacity(64 + 96 * self.keys.len());
         encode_command(&[&b"INCR"[..], &self.runner.key_layout().counter_key_of_slot(slot)], &mut requests);
-        let names = self.keys.iter().map(|key| &*key.name);
-        encode_command(&[&b"MGET"[..]].into_iter().chain(names.clone()).collect::<Vec<_>>(), &mut requests);
-        let expiring = names.zip(&self.callers).filter(|(_, (form, _))| *form != ReadForm::Absent);
-        let count = expiring.map(|(name, _)| encode_command(&[b"PTTL", name], &mut requests)).count();
-        (requests, 2 + count)
+        let forms = self.callers.iter().map(|(form, _)| *form);
+        let count = command_reads::encode(self.keys.iter().map(|key| &*key.name).zip(forms), &mut requests);
+        (requests, 1 + count)
     }
 
     fn fail(&self, failure: &ReadFailure) {
@@ -187,28 +185,13 @@ impl TrailingReads {
         if let Some(failure) = Self::to_failure(server, raw, NumberedReads::Script) {
             return self.fail(&failure);
         }
-        let (Some(Reply::Integer(number)), Some(Reply::Array(values))) =
-            (Reply::parse_next(&mut raw), Reply::parse_next(&mut raw))
-        else {
-            return self.fail(&ReadFailure::Incomplete);
+        let number = match Reply::parse_next(&mut raw) {
+            Some(Reply::Integer(number)) => u64::try_from(number).ok().filter(|number| follows(*number, highest)),
+            _ => None,
         };
-        let Some(number) = u64::try_from(number).ok().filter(|number| follows(*number, highest)) else {
-            return self.fail(&ReadFailure::Incomplete);
-        };
-        let mut values = values.into_iter();
-        for (form, outcomes) in &self.callers {
-            let pttl = if *form == ReadForm::Absent { None } else { Reply::parse_next(&mut raw) };
-            // `MGET` gives nil for a key of another type too.
-            let content = match (values.next(), pttl) {
-                (Some(Reply::Nil), None) | (_, Some(Reply::Integer(-2))) => Some(KeyContent::default()),
-                (Some(Reply::Text(bytes)), Some(Reply::Integer(pttl))) => Some(KeyContent {
-                    kind: KeyKind::String,
-                    left_ms: u64::try_from(pttl).ok(),
-                    bytes,
-                    is_complete: true,
-                }),
-                _ => None,
-            };
+        let Some(number) = number else { return self.fail(&ReadFailure::Incomplete) };
+        let contents = command_reads::parse(self.callers.iter().map(|(form, _)| *form), raw);
+        for ((_, outcomes), content) in self.callers.iter().zip(contents) {
             outcomes.push(content.map(|content| (number, content)).ok_or(ReadFailure::Incomplete));
         }
     }
