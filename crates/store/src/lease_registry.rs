@@ -13,7 +13,7 @@ use lockgate_core::domain::Db;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::reclaim::{KeyState, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED};
 use lockgate_upstream::call::CallError;
-use lockgate_upstream::epoch::{Epoch, EpochGate};
+use lockgate_upstream::epoch::{EpochGate, WriteEpoch};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 
 /// Enough shards that workers rarely contend, and that a recovery copies only a small part of the leases at a time.
@@ -48,7 +48,7 @@ impl Numbering {
 #[derive(Debug, Clone)]
 pub struct Receipt {
     /// `None` without reclaim.
-    pub(crate) epoch: Option<Arc<Epoch>>,
+    pub(crate) epoch: Option<WriteEpoch>,
     pub(crate) numbering: Numbering,
     /// The index of the call in its batch.
     pub(crate) position: u8,
@@ -183,7 +183,7 @@ impl LeaseRegistry {
     }
 
     /// Records the state in which a request has left `key`, and the holds that it has released, each with the longest lease that it can have
-    /// had. Fails if this node has left the epoch. The request then counts as unanswered, because its effect is not restored.
+    /// had. Fails if the epoch has ended for the key. The request then counts as unanswered, because its effect is not restored.
     #[inline]
     pub fn record<'a>(
         &self,
@@ -193,9 +193,9 @@ impl LeaseRegistry {
         receipt: &Receipt,
     ) -> Result<()> {
         let Receipt { epoch: Some(epoch), numbering, position, replied_at } = receipt else { return Ok(()) };
-        // A recovery leaves the epoch before it locks the ledger, so it either finds this record or has caused its rejection.
+        // A recovery ends the epoch before it locks the ledger, so it either finds this record or has caused its rejection.
         let mut ledger = self.ledger(key);
-        if epoch.is_left() {
+        if epoch.has_ended_for(key.lock_name()) {
             return Err(CallError::Lost(MASTER_CHANGED_MESSAGE.into()).into());
         }
         let number = if let Numbering::Number(number) = numbering { *number } else { 0 };
@@ -269,7 +269,8 @@ impl LeaseRegistry {
 mod tests {
     use super::*;
     use lockgate_config::url::Address;
-    use lockgate_upstream::epoch::MasterIdentity;
+    use lockgate_upstream::cluster::slot::Slot;
+    use lockgate_upstream::epoch::{LostSlots, MasterIdentity};
 
     #[test]
     fn reply_from_an_epoch_that_the_node_has_left_is_not_acknowledged() {
@@ -277,7 +278,7 @@ mod tests {
         let gate = leases.gate().expect("reclaim is on");
         let epoch = gate.epoch(&Address::Tcp { host: "upstream".into(), port: 6379 }, MasterIdentity::default());
         let receipt = Receipt {
-            epoch: Some(epoch.clone()),
+            epoch: Some(epoch.clone().into()),
             numbering: Numbering::Number(7),
             position: 0,
             replied_at: leases.now(),
@@ -286,5 +287,28 @@ mod tests {
         assert!(leases.record(&key, grant, [], &receipt).is_ok());
         gate.leave(&epoch);
         assert!(leases.record(&key, grant, [], &receipt).is_err());
+    }
+
+    #[test]
+    fn reply_that_was_in_flight_during_the_recovery_of_its_slot_is_not_acknowledged() {
+        let leases = LeaseRegistry::new(1 << 20, 60_000, RecordRules::default());
+        let gate = leases.gate().expect("reclaim is on");
+        let epoch = gate.epoch(&Address::Tcp { host: "upstream".into(), port: 6379 }, MasterIdentity::default());
+        let slots = Arc::new(LostSlots::default());
+        let admit = || Receipt {
+            epoch: Some(WriteEpoch::in_cluster(epoch.clone(), slots.clone(), slots.loss_count())),
+            numbering: Numbering::Number(7),
+            position: 0,
+            replied_at: leases.now(),
+        };
+        let is_acknowledged = |name: &[u8], receipt: &Receipt| {
+            leases.record(&LockKey::new(0, name), (KeyState::Absent, Origin::Write), [], receipt).is_ok()
+        };
+        let in_flight = admit();
+        slots.add(1, [Slot::for_key(b"moving")].into());
+        assert!(!is_acknowledged(b"moving", &in_flight));
+        slots.remove(1);
+        assert!(!is_acknowledged(b"moving", &in_flight), "the recovery may have undone the write");
+        assert!(is_acknowledged(b"other", &in_flight) && is_acknowledged(b"moving", &admit()));
     }
 }

@@ -178,7 +178,7 @@ impl Observation {
     pub fn find_open_epochs(&mut self, service: &LinkCaller) -> bool {
         self.leased_keys().into_iter().all(|at| {
             let key = &mut self.write.keys[at];
-            let known = key.epoch.take().filter(|epoch| epoch.is_open());
+            let known = key.epoch.take().filter(|epoch| epoch.is_open() && !epoch.has_ended_for(&key.key.name));
             key.epoch = self.interests.targets.store.reclaim_store().open_epoch(service, &key.key.name).or(known);
             key.epoch.is_some()
         })

@@ -29,7 +29,9 @@ impl LockService {
     /// Returns the master's epoch if that is open.
     pub fn wait_for_recovery(&self, service: LinkCaller, key: LockKey) -> LocalBoxFuture<'static, Option<Arc<Epoch>>> {
         let store = self.state.store.clone();
-        Box::pin(async move { store.reclaim_store().wait_for_recovery(&service, &key.name).await.ok().flatten() })
+        Box::pin(
+            async move { Some(store.reclaim_store().wait_for_recovery(&service, &key.name).await.ok()??.into_epoch()) },
+        )
     }
 
     /// Passes this node's leases to a peer, waits briefly until replicas have them, and leaves the masters' rosters.

@@ -7,7 +7,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_core::fair::{KeyKind, KeyProbe, is_token};
 use lockgate_core::reclaim::{KeyState, Origin, Release, Snapshot, can_identify_hold};
 use lockgate_core::value::LockValue;
-use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::epoch::WriteEpoch;
 
 use super::probes::{KeyRead, ReadReplies, token_mask};
 use crate::error::Result;
@@ -59,7 +59,7 @@ pub struct ObservedKey {
     pub before: KeyRead,
     pub after: KeyRead,
     /// Set if the key is read under a number afterwards, and recorded.
-    pub epoch: Option<Arc<Epoch>>,
+    pub epoch: Option<WriteEpoch>,
     pub form: ReadForm,
     /// A bit for each token that holds this node's lease, which saves reading the key before.
     pub leased_tokens: u32,

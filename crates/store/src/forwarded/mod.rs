@@ -12,7 +12,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_core::fair::KeyProbe;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::link::{CollectedReplies, Link, ReplyLoss};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 use tokio::sync::oneshot;
@@ -80,7 +80,7 @@ impl ReclaimStore<'_> {
         service: &LinkCaller,
         keys: &[&LockKey],
         token: &Arc<[u8]>,
-        epoch: Option<Arc<Epoch>>,
+        epoch: Option<WriteEpoch>,
     ) -> Result<Vec<Option<KeyProbe>>, CallError> {
         let observed = |(index, key): (usize, &&LockKey)| ObservedKey {
             key: (*key).clone(),
@@ -192,8 +192,9 @@ impl Collector {
     }
 
     fn send_numbered_reads(self: &Rc<Self>) {
-        let request =
-            |key: &ObservedKey| Some(ReadRequest { key: key.key.clone(), form: key.form, epoch: key.epoch.clone()? });
+        let request = |key: &ObservedKey| {
+            Some(ReadRequest { key: key.key.clone(), form: key.form, epoch: Arc::clone(key.epoch.as_ref()?) })
+        };
         let requests: Vec<ReadRequest> = self.write.keys.iter().filter_map(request).collect();
         if !requests.is_empty() {
             let collector = self.begin_part();

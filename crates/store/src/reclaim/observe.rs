@@ -16,7 +16,7 @@ use lockgate_core::reclaim::{HeldLeases, KeyState, LeaseCount, Origin, Snapshot}
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{Admission, Caller};
 use lockgate_upstream::cluster::slot::Slot;
-use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::epoch::{Epoch, WriteEpoch};
 
 const KEYS_PER_SCRIPT_MAX: usize = 256;
 
@@ -38,11 +38,11 @@ impl ReclaimStore<'_> {
     /// Identifies the master of `key`, which costs no request unless the link is new. Returns its epoch.
     pub async fn identify(&self, caller: &LinkCaller, key: &[u8]) -> Result<Option<Arc<Epoch>>> {
         let caller = self.runner.pin_to_identified_master(caller, key).await?;
-        Ok(if let Admission::Epoch(epoch) = caller.admission(key) { Some(epoch) } else { None })
+        Ok(if let Admission::Epoch(epoch) = caller.admission(key) { Some(epoch.into_epoch()) } else { None })
     }
 
     /// Resolves when the master of `key` has recovered. Returns its epoch, or `None` without reclaim.
-    pub async fn wait_for_recovery(&self, caller: &LinkCaller, key: &[u8]) -> Result<Option<Arc<Epoch>>> {
+    pub async fn wait_for_recovery(&self, caller: &LinkCaller, key: &[u8]) -> Result<Option<WriteEpoch>> {
         if self.runner.leases.gate().is_none() {
             return Ok(None);
         }
@@ -50,7 +50,7 @@ impl ReclaimStore<'_> {
     }
 
     /// The epoch of the master of `key`, if it is known without a request and open.
-    pub fn open_epoch(&self, caller: &LinkCaller, key: &[u8]) -> Option<Arc<Epoch>> {
+    pub fn open_epoch(&self, caller: &LinkCaller, key: &[u8]) -> Option<WriteEpoch> {
         caller.identified_epoch(key).filter(|epoch| epoch.is_open())
     }
 
@@ -96,7 +96,7 @@ impl ReclaimStore<'_> {
                 // No key exists. A number would bring the counter back into a database that was flushed.
                 Some(epoch) if receipt.numbering == Numbering::Unchanged => {
                     let mut ledger = leases.ledger(key);
-                    if !epoch.is_left() {
+                    if !epoch.has_ended_for(key.lock_name()) {
                         ledger.forget(key, numbers[index], receipt.replied_at);
                     }
                 }

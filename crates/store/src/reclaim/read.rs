@@ -6,7 +6,7 @@ use lockgate_core::domain::LockKey;
 use lockgate_core::fair::KeyKind;
 use lockgate_core::reclaim::{KeyState, Origin, SET_LOCK_VALUE_BYTES_MAX, Unprotected, is_snapshot};
 use lockgate_upstream::call::{CallError, Caller};
-use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 
 use crate::error::{ErrorKind, Result, StoreError, unexpected_reply};
@@ -128,16 +128,17 @@ impl KeyReader<'_> {
         Ok(runner.run(&script::NUMBER, &admitted.caller, &args).await?.as_integer()?.unsigned_abs())
     }
 
-    /// Reads `key` after a write that `epoch` has admitted. `None` if the upstream refuses, which leaves the key to a check. Fails if that
-    /// master has been replaced, because a recovery would not restore the write.
+    /// Reads `key` after a write that `epoch` has admitted. `None` if the upstream refuses, which leaves the key to a check. Fails if the
+    /// epoch has ended for the key, because its recovery does not know of the write.
     pub async fn read_after_write(
         &self,
         caller: &impl Caller,
         key: &LockKey,
-        epoch: &Arc<Epoch>,
+        epoch: &WriteEpoch,
     ) -> Result<Option<(KeyContent, Receipt)>> {
         let master_changed = || Err(CallError::Lost(MASTER_CHANGED_MESSAGE.into()).into());
-        if epoch.is_left() {
+        let has_ended = || epoch.has_ended_for(key.lock_name());
+        if has_ended() {
             return master_changed();
         }
         let options = ReadOptions { follows_write: true, ..ReadOptions::default() };
@@ -145,14 +146,14 @@ impl KeyReader<'_> {
             Ok((mut contents, receipt)) => {
                 let is_same_master = receipt.epoch.as_ref().is_some_and(|now| Arc::ptr_eq(now, epoch));
                 // The key's slot may have moved to another master, which has lost nothing.
-                match is_same_master || (caller.is_cluster() && epoch.is_open()) {
+                match !has_ended() && (is_same_master || (caller.is_cluster() && epoch.is_open())) {
                     true => Ok(contents.pop().map(|content| (content, receipt))),
                     false => master_changed(),
                 }
             }
             Err(StoreError::Call(_)) => master_changed(),
             Err(error) if error.kind() == Some(ErrorKind::ReadOnly) => Err(error),
-            Err(_) if epoch.is_left() => master_changed(),
+            Err(_) if has_ended() => master_changed(),
             Err(error) => {
                 self.runner.leases.request_check(key);
                 if error.is_permission_denied() {
@@ -168,7 +169,7 @@ impl KeyReader<'_> {
         &self,
         caller: &impl Caller,
         key: &LockKey,
-        epoch: &Arc<Epoch>,
+        epoch: &WriteEpoch,
         origin: Origin,
     ) -> Result<bool> {
         let Some((content, receipt)) = self.read_after_write(caller, key, epoch).await? else { return Ok(false) };

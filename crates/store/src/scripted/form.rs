@@ -1,10 +1,9 @@
 //! Chooses the form in which the calls of a batch are sent. `docs/contributing/internals/proxy.md` has what each form gains.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use lockgate_upstream::call::{Admission, Caller};
-use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::link::Link;
 
 use super::runner::ScriptRunner;
@@ -13,7 +12,7 @@ use crate::transition::{BatchOperation, BatchScriptCall};
 
 pub(super) enum RequestForm {
     /// `SET NX` commands on this link, which the numbered read follows. The epoch is `None` without reclaim.
-    SetCommands(Rc<Link>, Option<Arc<Epoch>>),
+    SetCommands(Rc<Link>, Option<WriteEpoch>),
     /// The script of one operation, which also knows freezes, groups and this node's waiters.
     OwnScript,
     /// `lua/batch.lua`.

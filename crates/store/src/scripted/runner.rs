@@ -24,7 +24,7 @@ use crate::script::{FieldWriter, Script, ScriptArgs, split_numbered_reply};
 use crate::transition::{BatchReplies, ScriptReply};
 use lockgate_upstream::call::{Admission, CallError, Caller};
 use lockgate_upstream::capabilities::{Capabilities, Capability, is_cross_slot_error};
-use lockgate_upstream::epoch::{AdmissionError, Epoch};
+use lockgate_upstream::epoch::{AdmissionError, WriteEpoch};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 
 /// How often a call identifies its master before it gives up. Every attempt but the last is due to a failover or a recovery.
@@ -53,7 +53,7 @@ pub struct ScriptRunner {
 pub struct Admitted<C> {
     pub caller: C,
     /// `None` without reclaim.
-    pub epoch: Option<Arc<Epoch>>,
+    pub epoch: Option<WriteEpoch>,
     pub was_held_back: bool,
 }
 
@@ -107,7 +107,7 @@ impl ScriptRunner {
                 }
                 Admission::Epoch(epoch) => {
                     waiting_since.get_or_insert_with(Instant::now);
-                    caller.wait_for_epoch(key, epoch).await.map_err(|error| match error {
+                    caller.wait_for_epoch(key, epoch.into_epoch()).await.map_err(|error| match error {
                         AdmissionError::Unavailable(why) => CallError::Unavailable(why).into(),
                         AdmissionError::Refused(line) => StoreError::from_error_line(line),
                     })?;
@@ -162,7 +162,7 @@ impl ScriptRunner {
 
     /// The receipt for a request on `key` that has just been answered under `number`.
     #[inline]
-    pub fn receipt(&self, epoch: Option<Arc<Epoch>>, key: &LockKey, number: u64) -> Receipt {
+    pub fn receipt(&self, epoch: Option<WriteEpoch>, key: &LockKey, number: u64) -> Receipt {
         let numbering = Numbering::from_reply(number);
         if let Numbering::Number(number) = numbering {
             self.leases.numbers().observe(key.db, self.key_layout().counter_slot(key), number);

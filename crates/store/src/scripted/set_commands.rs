@@ -9,7 +9,7 @@ use lockgate_core::locks::ValueSpec;
 use lockgate_core::reclaim::Origin;
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::call::{CallError, Caller};
-use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::link::Link;
 use tokio::sync::oneshot;
 
@@ -29,7 +29,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
         &self,
         calls: &[BatchScriptCall<'_>],
         link: Rc<Link>,
-        epoch: Option<Arc<Epoch>>,
+        epoch: Option<WriteEpoch>,
     ) -> Result<BatchReplies> {
         let ScriptedStore { runner, caller, .. } = *self;
         let keys = || calls.iter().map(|call| call.key);
@@ -39,7 +39,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
         let reads = epoch.as_ref().map(|epoch| {
             let (sender, receiver) = oneshot::channel();
             let requests =
-                keys().map(|key| ReadRequest { key: key.clone(), form: ReadForm::String, epoch: epoch.clone() });
+                keys().map(|key| ReadRequest { key: key.clone(), form: ReadForm::String, epoch: Arc::clone(epoch) });
             read_behind(runner, &link, requests.collect(), Box::new(move |outcomes| _ = sender.send(outcomes)));
             receiver
         });
@@ -63,7 +63,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
     }
 
     /// Records the state that was read behind a `SET NX` that has succeeded. Returns `false` if the key cannot be read.
-    async fn record_grant(&self, key: &LockKey, epoch: &Arc<Epoch>, outcome: Option<ReadOutcome>) -> Result<bool> {
+    async fn record_grant(&self, key: &LockKey, epoch: &WriteEpoch, outcome: Option<ReadOutcome>) -> Result<bool> {
         let runner = self.runner;
         match outcome {
             Some(Ok((number, read))) => {

@@ -8,7 +8,7 @@ use super::{AbandonCheck, Admission, BindToRunError, Caller, ServerRun};
 use crate::cluster::NO_SLOT_MAP_REASON;
 use crate::cluster::slot::Slot;
 use crate::connect::LinkKey;
-use crate::epoch::{AdmissionError, Epoch};
+use crate::epoch::{AdmissionError, Epoch, WriteEpoch};
 use crate::link::reply_slot::{CallError, CallResult};
 use crate::link::scripts::PipelinePosition;
 use crate::link::{Link, MovePolicy};
@@ -120,7 +120,7 @@ impl LinkCaller {
     }
 
     /// The epoch of the master for `key`, if that master is identified on an open link. Sends nothing.
-    pub fn identified_epoch(&self, key: &[u8]) -> Option<Arc<Epoch>> {
+    pub fn identified_epoch(&self, key: &[u8]) -> Option<WriteEpoch> {
         let (links, pool) = self.target.resolve();
         let pinned = self.pin_to_link();
         match pinned.admission(key) {
@@ -324,14 +324,19 @@ impl Caller for LinkCaller {
             return Admission::Ungated;
         }
         let epoch = match links.cluster() {
-            Some(cluster)
-                if cluster.state().lost_slots.has_pending()
-                    && cluster.state().lost_slots.is_closed(Slot::for_key(key)) =>
-            {
-                return Admission::SlotClosed;
+            Some(cluster) => {
+                let slots = &cluster.state().lost_slots;
+                let loss_count = slots.loss_count();
+                if slots.has_pending() && slots.is_closed(Slot::for_key(key)) {
+                    return Admission::SlotClosed;
+                }
+                let epoch = cluster.cached_master_for_key(key).and_then(|node| node.shared.epoch.borrow().clone());
+                epoch.map(|epoch| WriteEpoch::in_cluster(epoch, slots.clone(), loss_count))
             }
-            Some(cluster) => cluster.cached_master_for_key(key).and_then(|node| node.shared.epoch.borrow().clone()),
-            None => self.link_for_next_command(&links, &pool).ok().and_then(|link| link.epoch.borrow().clone()),
+            None => {
+                let link = self.link_for_next_command(&links, &pool).ok();
+                link.and_then(|link| link.epoch.borrow().clone()).map(WriteEpoch::from)
+            }
         };
         epoch.map_or(Admission::Unidentified, Admission::Epoch)
     }

@@ -3,7 +3,7 @@
 pub mod caller;
 mod identify;
 
-use crate::epoch::{AdmissionError, Epoch};
+use crate::epoch::{AdmissionError, Epoch, WriteEpoch};
 use futures_util::future::LocalBoxFuture;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub enum Admission {
     /// Lock scripts never wait for a recovery.
     Ungated,
     /// Scripts may be sent while this epoch is open.
-    Epoch(Arc<Epoch>),
+    Epoch(WriteEpoch),
     /// The master has changed since [`Caller::identify_master`].
     Unidentified,
     /// The key's slot may have lost keys during a move, and is yet to be recovered.

@@ -30,7 +30,7 @@ pub struct ClusterState {
     pub(crate) endpoint_type: Mutex<EndpointType>,
     pub(super) connections: ConnectionRegistry,
     pub(super) moves: Mutex<SlotMoves>,
-    pub lost_slots: LostSlots,
+    pub lost_slots: Arc<LostSlots>,
 }
 
 const MAP_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);

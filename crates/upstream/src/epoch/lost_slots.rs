@@ -1,8 +1,8 @@
 //! Holds lock commands back from the slots that may have lost keys during a move, until the lock engine has recovered them.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -42,6 +42,8 @@ impl SlotLoss {
 struct Losses {
     pending: Vec<Arc<SlotLoss>>,
     known_ids: VecDeque<u64>,
+    /// The value of `loss_count` after each slot's latest loss.
+    latest: BTreeMap<Slot, u64>,
 }
 
 /// Shared by all workers. A slot is closed while a pending loss has it.
@@ -50,6 +52,7 @@ pub struct LostSlots {
     losses: Mutex<Losses>,
     /// Spares each lock call the mutex.
     has_pending: AtomicBool,
+    loss_count: AtomicU64,
     added: Signal,
     removed: Signal,
 }
@@ -68,8 +71,11 @@ impl LostSlots {
             losses.known_ids.push_front(id);
         }
         losses.known_ids.truncate(KNOWN_IDS_MAX);
-        losses.pending.push(Arc::new(SlotLoss { id, slots, is_restored: AtomicBool::new(false) }));
+        // In this order, an admission that reads the new count also finds the slots closed.
         self.has_pending.store(true, Ordering::SeqCst);
+        let count = self.loss_count.fetch_add(1, Ordering::SeqCst) + 1;
+        losses.latest.extend(slots.iter().map(|slot| (*slot, count)));
+        losses.pending.push(Arc::new(SlotLoss { id, slots, is_restored: AtomicBool::new(false) }));
         self.added.raise();
     }
 
@@ -92,6 +98,15 @@ impl LostSlots {
     #[inline]
     pub fn has_pending(&self) -> bool {
         self.has_pending.load(Ordering::SeqCst)
+    }
+
+    #[inline]
+    pub fn loss_count(&self) -> u64 {
+        self.loss_count.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn was_lost_after(&self, loss_count: u64, slot: Slot) -> bool {
+        self.losses.lock().latest.get(&slot).is_some_and(|latest| *latest > loss_count)
     }
 
     pub(crate) fn is_closed(&self, slot: Slot) -> bool {

@@ -5,8 +5,10 @@ mod gate;
 mod identity;
 mod lost_slots;
 mod signal;
+mod write_epoch;
 
 pub use gate::{AdmissionError, Epoch, EpochGate};
 pub use identity::{MasterIdentity, ReplicationHistory};
 pub use lost_slots::{LostSlots, SlotLoss};
 pub use signal::SignalListener;
+pub use write_epoch::WriteEpoch;
