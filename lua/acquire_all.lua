@@ -3,7 +3,8 @@
 -- If the new values are provisional, the call can still fail in another slot, and locks that the caller holds stay as they are.
 -- KEYS: lock 1 … n, queue 1 … n, fence counter
 -- ARGV: fence floor, head of a new value (lib/value.lua), lease in ms, its tail, how far fences run ahead of the upstream's clock in µs,
---   clock estimate (lib/clock.lua), for each lock 1 if a rule declares the key a lock, for each lock the lowest fence that its holder may keep
+--   clock estimate (lib/clock.lua), min_trusted_fence (lib/lock.lua), for each lock 1 if a rule declares the key a lock, for each lock the
+--   fence of this node's lease on it or ''
 -- Returns: one of
 --   'granted', then for each lock its fence if it was free, or {value before, value now} if the caller held it
 --   'in the way', number, is provisional     the first lock that another holds, or that is free and has waiters
@@ -12,7 +13,7 @@ local Fence = require('lib.fence')
 local Value = require('lib.value')
 
 local count = (#KEYS - 1) / 2
-local floor, head, lease_ms, tail, ahead_us, clock_estimate = unpack(ARGV, 1, 6)
+local floor, head, lease_ms, tail, ahead_us, clock_estimate, min_trusted_fence = unpack(ARGV, 1, 7)
 local fences = {counter = KEYS[#KEYS], floor = floor, ahead_us = ahead_us, clock_estimate = clock_estimate}
 local wanted = Value.parse(head .. '0' .. tail)
 
@@ -23,7 +24,7 @@ for i = 1, count do
   if type(value) == 'table' then return value end
   if value then
     local hold = Value.parse(value)
-    if not hold and ARGV[6 + i] ~= '1' and redis.call('PTTL', KEYS[i]) == -1 then return {'no lock', i} end
+    if not hold and ARGV[7 + i] ~= '1' and redis.call('PTTL', KEYS[i]) == -1 then return {'no lock', i} end
     -- A claim is not a hold yet.
     if not hold or hold.owner ~= wanted.owner or hold.is_claim then return {'in the way', i, hold and hold.is_provisional and 1 or 0} end
     hold.left_ms = redis.call('PTTL', KEYS[i])
@@ -43,11 +44,11 @@ local function take(key)
   return written.err and written or fence.number
 end
 
-local function repeat_hold(key, hold, min_trusted_fence)
+local function repeat_hold(key, hold, current_fence)
   if wanted.is_provisional then return {hold.value, hold.value} end
   local fence = hold.fence
   -- A failover may have brought the hold back after it had ended, and after others were given higher fences.
-  if tonumber(fence) < tonumber(min_trusted_fence) then
+  if tonumber(fence) < tonumber(min_trusted_fence) and fence ~= current_fence then
     local issued = Fence.issue(fences, fence)
     if issued.err then return issued end
     fence = issued.text
@@ -72,7 +73,7 @@ end
 
 local reply = {'granted'}
 for i = 1, count do
-  local result = holds[i] and repeat_hold(KEYS[i], holds[i], ARGV[6 + count + i]) or take(KEYS[i])
+  local result = holds[i] and repeat_hold(KEYS[i], holds[i], ARGV[7 + count + i]) or take(KEYS[i])
   if type(result) == 'table' and result.err then
     for written = 1, i - 1 do restore(KEYS[written], holds[written]) end
     return result

@@ -33,13 +33,18 @@ async fn start_two_holders(world: &World) -> Snapshot {
     stale
 }
 
-/// Promotes a replica with this data. Returns node 0's reply to a call for `key`, and how long that took.
-async fn fail_over_and_acquire(world: &World, data: Snapshot, key: &str) -> (Reply, Duration) {
-    let began = Instant::now();
+/// Promotes a replica with this data.
+async fn fail_over(world: &World, data: Snapshot) {
     world.checker(|checker| checker.on_failover_begun(false));
     world.net.begin_failover(world.net.with_server(|server| server.successor(data, Succession::Promotion)), Vec::new());
     world.net.complete_failover();
     sleep_ms(10).await;
+}
+
+/// Returns node 0's reply to a call for `key` after a failover, and how long that took.
+async fn fail_over_and_acquire(world: &World, data: Snapshot, key: &str) -> (Reply, Duration) {
+    let began = Instant::now();
+    fail_over(world, data).await;
     (run(&mut connect(world, 0), &format!("LOCK.ACQUIRE {key} bob")).await, began.elapsed())
 }
 
@@ -230,5 +235,24 @@ fn a_hold_stays_ended_if_a_later_one_has_run_out() {
         sleep_ms(100).await;
         let (reply, _) = fail_over_and_acquire(&world, stale, "k").await;
         assert!(matches!(reply, Reply::Integer(_)), "{reply:?}");
+    });
+}
+
+#[test]
+fn acquire_all_trusts_only_the_fence_of_the_lease_that_its_node_has() {
+    with_nodes(2, default_config, |world| async move {
+        let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
+        let request = "LOCK.ACQUIREALL 1 private:k ann TTL 60000";
+        run(&mut first, request).await;
+        run(&mut second, "LOCK.RELEASE private:k ann").await;
+        run(&mut second, request).await;
+        let stale = world.net.with_server(|server| server.snapshot());
+        run(&mut second, "LOCK.RELEASE private:k ann").await;
+        let Reply::Integer(later) = run(&mut second, "LOCK.ACQUIRE private:k bob").await else { panic!("it is free") };
+        stop_node(&world, 1, false).await;
+        fail_over(&world, stale).await;
+        let reply = run(&mut first, &format!("{request} WAIT 10000")).await;
+        let Reply::Array(fences) = &reply else { panic!("ann's hold is back: {reply:?}") };
+        assert!(matches!(fences[..], [Reply::Integer(fence)] if fence > later), "{fences:?} after {later}");
     });
 }

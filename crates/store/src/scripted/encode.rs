@@ -11,7 +11,7 @@ use crate::import::ImportedLock;
 use crate::lease::Lease;
 use crate::script::{self, FieldWriter, Script, ScriptArgs};
 use crate::transition::*;
-use lockgate_core::domain::{CallId, LockKey, PriorityLevel};
+use lockgate_core::domain::{CallId, Fence, LockKey, PriorityLevel};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::locks::rank::{self, PriorityRankParts, WaiterRank};
 use lockgate_core::locks::{CandidateWaiter, Grant, HandOverTask, RankInput, ValueSpec};
@@ -161,8 +161,13 @@ impl ScriptEncoder {
         args
     }
 
-    /// Encodes the arguments of `lua/acquire_all.lua`. `input.keys` must not be empty. `min_fence` is the lowest fence that a holder may keep.
-    pub fn encode_acquire_all(&self, input: &AcquireAllInput<'_>, min_fence: impl Fn(&LockKey) -> u64) -> ScriptArgs {
+    /// Encodes the arguments of `lua/acquire_all.lua`. `input.keys` must not be empty. `current_fence` is that of this node's lease on a key.
+    pub fn encode_acquire_all(
+        &self,
+        input: &AcquireAllInput<'_>,
+        min_trusted_fence: u64,
+        current_fence: impl Fn(&LockKey) -> Option<Fence>,
+    ) -> ScriptArgs {
         let AcquireAllInput { keys, value, lease_ms, .. } = *input;
         let mut args = ScriptArgs::with_capacity(2 * keys.len() + 1, BUFFER_BYTES_PER_LOCK_CALL * keys.len());
         for key in keys {
@@ -177,11 +182,12 @@ impl ScriptEncoder {
             .push_number(lease_ms);
         args.push_with(|out| value.write_after_fence(out)).push_number(self.fences.failover_offset_us());
         args.push_optional(self.clock_estimate_us());
+        args.push_number(min_trusted_fence);
         for is_rule_key in &input.is_rule_key {
             args.push_flag(*is_rule_key);
         }
         for key in keys {
-            args.push_number(min_fence(key));
+            args.push_optional(current_fence(key).map(|fence| fence.0));
         }
         args
     }

@@ -23,7 +23,7 @@ use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::HandOverTask;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::reclaim::Release;
-use lockgate_core::value::{mode_of, owner_of};
+use lockgate_core::value::{LockValue, mode_of, owner_of};
 use lockgate_upstream::call::{CallError, Caller};
 
 /// Maximum number of lock calls in one batch script. The script blocks the upstream for about 3 µs per call.
@@ -46,7 +46,8 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let encode = |conditions: SendConditions, may_have_group| {
             conditions.ensure_not_abandoned(self.caller, input.key)?;
             let known = self.known_state(input.key, may_have_group);
-            Ok(self.encoder.encode_acquire(&input.trusting_fences_from(conditions.min_trusted_fence), attempt, known))
+            let context = ScriptContext { min_trusted_fence: conditions.min_trusted_fence, ..input.context };
+            Ok(self.encoder.encode_acquire(&GrantInput { context, ..*input }, attempt, known))
         };
         let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
         let reply = self.decoder.decode_acquire(&reply?, input, attempt)?;
@@ -101,14 +102,14 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
 
     async fn acquire_all(self, input: &'a AcquireAllInput<'a>) -> Result<AcquireAllReply> {
         let Some(first) = input.keys.first() else { return Ok(AcquireAllReply::Granted(Vec::new())) };
-        // Only a hold that this node has a lease for is known to be current.
         let leases = &self.runner.leases;
-        let is_current = |key: &LockKey| leases.ledger(key).has_lease(key);
+        let current_fence = |key: &LockKey| {
+            leases.read_lease(key.cached_hash(), key.db, &key.name, |value| Some(LockValue::parse(value)?.fence))?
+        };
         let encode = |conditions: SendConditions| {
             conditions.ensure_not_abandoned(self.caller, first)?;
-            let min_fence = conditions.min_trusted_fence;
-            let min_fence = |key: &LockKey| if min_fence == 0 || is_current(key) { 0 } else { min_fence };
-            Ok((&*script::ACQUIRE_ALL, self.encoder.encode_acquire_all(input, min_fence)))
+            let args = self.encoder.encode_acquire_all(input, conditions.min_trusted_fence, current_fence);
+            Ok((&*script::ACQUIRE_ALL, args))
         };
         let (reply, receipt) = self.runner.run_admitted(self.caller, first, encode).await?;
         let reply = self.decoder.decode_acquire_all(&reply?, input.keys, input.value)?;
@@ -202,10 +203,8 @@ impl<C: Caller> ScriptedStore<'_, C> {
             if has_frozen_key {
                 return Err(CallError::Unavailable("a key of the batch is frozen".into()).into());
             }
-            Ok((
-                &*script::BATCH,
-                self.encoder.encode_batch(calls, trusting_fences_from(context, conditions.min_trusted_fence)),
-            ))
+            let context = ScriptContext { min_trusted_fence: conditions.min_trusted_fence, ..context };
+            Ok((&*script::BATCH, self.encoder.encode_batch(calls, context)))
         };
         let outcome = self.runner.run_admitted(self.caller, calls[0].key, encode).await;
         if !abandoned.is_empty() {
@@ -337,15 +336,4 @@ impl<C: Caller> ScriptedStore<'_, C> {
 #[inline]
 fn has_met_group(reply: &Result<ScriptReply>) -> bool {
     matches!(reply, Ok(ScriptReply::Raw(reply, _)) if shows_group(reply))
-}
-
-impl GrantInput<'_> {
-    fn trusting_fences_from(self, min_fence: u64) -> Self {
-        GrantInput { context: trusting_fences_from(self.context, min_fence), ..self }
-    }
-}
-
-/// Lets a holder keep a fence from `min_fence` on, or the fence of the hold that this node knows to be current.
-fn trusting_fences_from(context: ScriptContext, min_fence: u64) -> ScriptContext {
-    ScriptContext { min_trusted_fence: min_fence, ..context }
 }
