@@ -142,10 +142,12 @@ impl<'a> Faults<'a> {
         let successor = net.with_server(|master| self.successor(master, replacement, stale));
         net.begin_failover(successor, vec![PRIVATE_PREFIX.into()]);
         if replacement == Replacement::Switchover {
+            run.two_masters_until_us.set(u64::MAX);
             for node_index in 0..run.node_count {
                 net.move_to_successor(node_index, if self.rng.u8(..3) == 0 { 50 } else { 100 });
                 ms(self.rng.u64(..ABSENCE_MAX_MS / run.node_count as u64)).await;
             }
+            run.two_masters_until_us.set(net.with_server(|server| server.now_us()));
             return net.complete_failover();
         }
         // Otherwise the replies that the master has sent still arrive.

@@ -72,6 +72,8 @@ struct Run {
     in_flight: RefCell<BTreeMap<(usize, usize), Option<String>>>,
     /// The keys have not been compared since the master was replaced.
     is_recovering: Cell<bool>,
+    /// Until when the latest switchover has had two masters.
+    two_masters_until_us: Cell<u64>,
     verdicts: RefCell<Verdicts>,
 }
 
@@ -99,6 +101,7 @@ impl Run {
             histories: RefCell::new(KEYS.iter().map(|_| KeyHistory::new(slack_ms)).collect()),
             in_flight: RefCell::default(),
             is_recovering: Cell::new(false),
+            two_masters_until_us: Cell::new(0),
             verdicts: RefCell::default(),
         }
     }
@@ -254,9 +257,19 @@ impl Run {
         Draw { rng, key: &key_name(key), current: histories[key].current(now_us), guard }.call(KEYS[key].1)
     }
 
-    fn is_node_recording(&self, node_index: usize) -> bool {
-        let worker = self.world.processes.borrow()[node_index].as_ref().and_then(Process::worker);
-        worker.is_none_or(|worker| worker.lock_service().epoch_gate().is_some_and(|gate| gate.is_active()))
+    /// Why a recovery may not know of a write that was sent at `sent_us`, and that this node has just acknowledged.
+    fn write_limit(&self, node_index: usize, sent_us: u64) -> Option<Limit> {
+        let processes = self.world.processes.borrow();
+        let worker = processes[node_index].as_ref().and_then(Process::worker)?;
+        let service = worker.lock_service();
+        if !service.epoch_gate().is_some_and(|gate| gate.is_active()) {
+            return Some(Limit::NodeJustStarted);
+        }
+        let is_known = processes.iter().flatten().filter_map(Process::worker).all(|other| {
+            let (other, id) = (other.lock_service(), service.node_id());
+            other.node_id() == id || other.membership().is_live_peer(id)
+        });
+        (sent_us <= self.two_masters_until_us.get() && !is_known).then_some(Limit::NodeUnknown)
     }
 
     /// Makes a call, and tells the twin if it is acknowledged. Returns `None` if it fails.
@@ -280,8 +293,8 @@ impl Run {
                 return Some(());
             }
         }
-        if !self.is_node_recording(node_index) {
-            *self.verdicts.borrow_mut().entry(Verdict::Limited(Limit::NodeJustStarted)).or_default() += 1;
+        if let Some(limit) = self.write_limit(node_index, sent_us) {
+            *self.verdicts.borrow_mut().entry(Verdict::Limited(limit)).or_default() += 1;
             return Some(());
         }
         if let Some(Some(difference)) = self.in_flight.borrow().get(&(node_index, key)) {
@@ -421,4 +434,11 @@ fn a_second_recovery_may_restore_what_the_first_has_left() {
 #[test]
 fn a_recovery_waits_for_a_node_that_was_only_seen_in_the_last_roster() {
     with_world(24_000_310, false, run);
+}
+
+/// A new node reaches the old master of a switchover just after its peer has left that, and deletes a lock there.
+#[test]
+fn a_write_through_a_node_that_no_peer_has_met_may_be_lost_in_a_switchover() {
+    let verdicts = with_world(43_000_028, false, run);
+    assert!(verdicts.contains_key(&Verdict::Limited(Limit::NodeUnknown)), "{verdicts:?}");
 }
