@@ -303,6 +303,7 @@ fn backups_are_encrypted_uploaded_and_restored() {
     for round in 1..=3 {
         let output = run(backup("secret").arg("run"));
         assert!(output.contains("2 keys"), "round {round}: {output}");
+        run(backup("secret").arg("drill").arg(output.split(':').next().unwrap()));
         // Backup names have a resolution of one second.
         let second = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
         let before = second();
