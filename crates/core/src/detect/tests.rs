@@ -301,3 +301,15 @@ fn a_family_has_the_form_of_its_tokens() {
         [true, true, false]
     );
 }
+
+#[test]
+fn a_prefix_gets_a_limited_number_of_wide_families() {
+    let name = |index: u8| format!("job:V1StGXR8Z5jdHi6BmyT:{}", "x".repeat(index.into()));
+    let mut families = Families::new(1 << 20);
+    for index in 1..=32 {
+        let (wide, _) = Families::new(1 << 20).detect(&key(&name(index)), TOKEN, true, 0).unwrap();
+        assert!(wide.pattern.is_wide() && families.insert(wide, true).is_some());
+    }
+    let (family, _) = families.detect(&key(&name(33)), TOKEN, true, 0).unwrap();
+    assert!(!family.pattern.is_wide() && families.find(0, name(33).as_bytes()).is_some());
+}

@@ -1,5 +1,6 @@
 use super::*;
 use crate::domain::{CallId, Fence, LockKey, MonotonicTime, PriorityLevel};
+use crate::mode::LockMode;
 use crate::value::NewValue;
 
 const ANN: &[u8] = b"the token of ann, which is long";
@@ -208,10 +209,8 @@ fn a_released_token_stays_if_its_key_may_have_it_again() {
 
 #[test]
 fn the_release_of_a_hold_whose_mode_is_unknown_ends_no_other_hold() {
-    let shared = NewValue {
-        mode: crate::mode::LockMode::SHARED,
-        ..NewValue::new(b"ann", PriorityLevel::Normal, 7, "node", CallId(1))
-    };
+    let shared =
+        NewValue { mode: LockMode::SHARED, ..NewValue::new(b"ann", PriorityLevel::Normal, 7, "node", CallId(1)) };
     let (ann, bob) = (key().for_holder(b"ann"), key().for_holder(b"bob"));
     let mut nodes = [ledger(&[]), ledger(&[])];
     let value = shared.to_grant(Fence(10)).value;
@@ -309,6 +308,49 @@ fn a_late_node_restores_no_hold_whose_key_has_had_another_holder_or_may_have() {
         round.redo(&mut nodes[..1]);
         assert_eq!((round.value, round.lost.len()), (None, 1));
     }
+}
+
+#[test]
+fn a_late_node_restores_a_free_lock_if_the_notes_are_complete_or_it_has_no_fence() {
+    let hold = hold(10);
+    for (value, is_informed) in [(&hold[..], true), (ANN, true), (ANN, false)] {
+        let mut nodes = [ledger(&[(10, Take(value))])];
+        let mut round = TestRound::note(&nodes, 0, None, Trust::Late { first_fence: 100, is_informed });
+        round.redo(&mut nodes);
+        assert_eq!((round.value.as_deref(), round.lost.len()), (Some(value), 0), "{is_informed}");
+    }
+}
+
+#[test]
+fn a_later_hold_ends_one_that_it_could_not_have_joined() {
+    let (shared, counted) = (LockMode::SHARED, LockMode::counted(2, 1).unwrap());
+    let late = Trust::Late { first_fence: 15, is_informed: true };
+    for (own, later, trust, is_ended) in [
+        (shared, shared, late, false),
+        (shared, counted, Trust::Full, true),
+        (counted, shared, Trust::Full, true),
+        (counted, counted, Trust::Full, false),
+        (counted, counted, late, true),
+    ] {
+        let mut nodes = [(&b"ann"[..], own, 10), (b"bob", later, 20)].map(|(owner, mode, number)| {
+            let value = NewValue { mode, ..NewValue::new(owner, PriorityLevel::Normal, 7, "node", CallId(1)) };
+            let (value, mut node) = (value.to_grant(Fence(number)).value, ledger(&[]));
+            let record = Record { number, position: 0, state: present(&value), origin: Origin::Take };
+            node.record(&key().for_holder(owner), record, NOW);
+            node
+        });
+        let round = TestRound::note(&nodes, 0, None, trust);
+        let lost = nodes[0].apply_notes(&round.notes, &round.cutoffs, trust, NOW);
+        assert_eq!(lost.len(), usize::from(is_ended), "{own:?} before {later:?}, {trust:?}");
+    }
+}
+
+#[test]
+fn the_log_of_releases_drops_its_oldest_tokens_when_it_is_full() {
+    let mut log = released::ReleaseLog::default();
+    let bytes_max = 3 * size_of::<released::ReleasedToken>();
+    (1..=5).for_each(|number| log.push(released::ReleasedToken { hash: number, number, until: NOW }, bytes_max));
+    assert_eq!(log.iter().map(|token| token.number).collect::<Vec<_>>(), [3, 4, 5]);
 }
 
 #[test]
@@ -417,6 +459,15 @@ fn silent_node_is_passed_after_the_grace_period_and_lowers_the_trust_in_fences()
     let roster = apply(fields, edits);
     assert!(!next.is_late && next.min_trusted_fence == 900 && roster.first_round_at_s() == Some(9));
     assert_eq!((roster.phase_of("a:1"), roster.phase_of("b:1")), (Some(Phase::Expected), None));
+}
+
+#[test]
+fn a_round_does_not_wait_for_a_node_that_is_known_to_be_gone() {
+    let fields = &mut Default::default();
+    let roster = apply(fields, Roster::default().start_round(("e1", false), &[], 900, 0, 7).1);
+    let roster = apply(fields, roster.add_peers(&["a:1".into(), "b:1".into()]));
+    let roster = apply(fields, roster.mark_gone(|node| node == "b:1"));
+    assert_eq!((roster.phase_of("a:1"), roster.phase_of("b:1")), (Some(Phase::Expected), Some(Phase::Silent)));
 }
 
 #[test]

@@ -145,3 +145,20 @@ impl Contention {
         self.queue.style() == WaitStyle::Timer && !self.is_woken()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn contention_and_its_watcher_count_as_memory() {
+        let mut state = KeyState::new(&LockKey::new(0, b"job"));
+        assert_eq!(state.size_bytes(), 0);
+        let contention = Contention::new(MonotonicTime(1), MonotonicTime(1));
+        state.contention = Some(Box::new(contention));
+        let unwatched = state.size_bytes();
+        assert!(unwatched >= size_of::<KeyState>() + size_of::<Contention>(), "{unwatched}");
+        state.contention.as_mut().unwrap().watch = Watch::Running(Arc::default());
+        assert_eq!(state.size_bytes() - unwatched, WATCHER_BYTES);
+    }
+}

@@ -267,3 +267,17 @@ impl FairTable {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_calls_that_find_the_table_full_are_counted_as_over_the_limit() {
+        let table = FairTable::new(1600);
+        for (key_bytes, has_room, over_limit) in [(0, true, 0), (699, true, 0), (700, false, 1), (900, false, 2)] {
+            table.key_bytes.store(key_bytes, Ordering::Relaxed);
+            assert_eq!((table.reserve_room(), table.status().over_limit), (has_room, over_limit), "{key_bytes}");
+        }
+    }
+}

@@ -66,3 +66,14 @@ fn clients_that_have_not_subscribed_keep_nothing() {
     lock.release(20);
     assert!(lock.attempt("bob", 21));
 }
+
+#[test]
+fn nobody_is_woken_while_the_lock_is_kept_for_a_waiter_of_another_node() {
+    let mut lock = Lock::new(WaitStyle::Message);
+    assert!(!lock.attempt("bob", 20) && !lock.attempt("bob", 21));
+    let id = ContenderId::new(b"ann", None);
+    let head = AwaitedPoller { id, arrival_us: 10_000, arrived_at: at(10), due: Due::OnMessage };
+    lock.queue.set_peer_head("peer", Some(head), 0, at(30));
+    lock.release(1000);
+    assert_eq!(next_wake_ms(&mut lock, 1000), Some(1000 + turn::MESSAGE_WAIT_MAX_MS));
+}

@@ -116,3 +116,23 @@ fn pollers_that_are_gone_are_forgotten_and_then_the_queue() {
     assert_eq!(lock.queue.listed().map(|poller| poller.token.to_vec()).collect::<Vec<_>>(), [b"unknown"]);
     assert!(!lock.queue.expire(at(61_000)) && lock.queue.size_bytes() == 0);
 }
+
+#[test]
+fn a_lock_is_reserved_only_for_a_poller_whose_sleep_the_budget_pays() {
+    for (sleep_ms, reserved_ms) in [(100, Some(200)), (1500, None)] {
+        let mut lock = Lock::new(WaitStyle::Timer);
+        lock.poll(&[("ann", 0, sleep_ms)], 5000);
+        assert_eq!(lock.queue.reservation_ms(hash_token(b"ann")), reserved_ms, "{sleep_ms}");
+    }
+}
+
+#[test]
+fn a_reported_refusal_shows_that_a_hold_goes_on_but_not_that_a_free_lock_is_held() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    lock.poll(&[("ann", 0, 100)], 400);
+    lock.queue.on_reported_refusal(at(700));
+    assert_eq!(lock.queue.budget.hold_us(), 700_000);
+    lock.release(800);
+    lock.queue.on_reported_refusal(at(801));
+    assert!(lock.queue.is_free());
+}
