@@ -1,5 +1,6 @@
 """The least that a fenced lock with a queue can cost Redis: scripts that handle no error and no contention, and get every value ready-made."""
 
+import hashlib
 from collections.abc import Iterator
 
 from data_figures.nodes import new_token
@@ -25,6 +26,15 @@ for at = 1, count do if call('GET', keys[at]) ~= values[at] then return 0 end en
 call('DEL', unpack(keys, 1, count))
 return 1
 """
+# For a cluster. It names the other keys of the slot itself, because redis-benchmark cannot repeat a random number.
+SINGLE_ACQUIRE = b"""
+local key, call = KEYS[1], redis.call
+if call('EXISTS', key, 'q:{' .. key .. '}') > 0 then return 0 end
+call('SET', 'fence:{' .. key .. '}', call('TIME')[1], 'GET')
+call('SET', key, ARGV[1], 'PX', '%s')
+return 1
+""" % LEASE
+SINGLE_ACQUIRE_DIGEST = hashlib.sha1(SINGLE_ACQUIRE, usedforsecurity=False).hexdigest()
 # What follows the owner in a lock's value.
 _VALUE_TAIL = b"\x1f1763740000000123\x1f1\x1f1763740000456\x1fweb1-5f0c2a9e:md2k9a1q0b\x1f"
 

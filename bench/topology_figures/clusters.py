@@ -3,7 +3,7 @@
 import random
 from typing import NamedTuple
 
-from lock_figures import rates, wire
+from lock_figures import least_scripts, rates, wire
 from side_by_side import machine, servers
 from side_by_side.tell import tell
 
@@ -19,6 +19,9 @@ class Load(NamedTuple):
     count: int
     # Each is SINGLE, TWEMPROXY or the number of masters in a cluster.
     upstreams: tuple
+    # What the tables call it, if not by its command's name.
+    label: str = ""
+    options: tuple[str, ...] = ()
 
 
 GETS = {
@@ -27,13 +30,23 @@ GETS = {
     64: Load(GET, 64, 640_000, (SINGLE, TWEMPROXY, *MASTERS)),
 }
 LOCKS = Load(rates.COMMANDS[rates.NO_WAIT], 16, 64_000, (SINGLE, *MASTERS))
+FORWARDED = Load(rates.COMMANDS[rates.FORWARDED], 1, 30_000, (3,), rates.FORWARDED)
+# Loads without pipelining on three masters, each compared with the first.
+FREE_LOCKS = (
+    FORWARDED,
+    FORWARDED._replace(command=rates.COMMANDS[rates.SET_NX], label=rates.SET_NX, options=("--fair", "order:*")),
+    FORWARDED._replace(command=rates.COMMANDS[rates.ACQUIRE], label=rates.ACQUIRE),
+    FORWARDED._replace(command=f"EVALSHA {least_scripts.SINGLE_ACQUIRE_DIGEST} 1 stock:{rates.ID} {rates.TOKEN}", label="the least script, forwarded"),
+)
 
 
 def measure(field: servers.Field, rounds: int) -> dict[Load, list[dict]]:
     """For each load a list of rounds; a round has a sample of each upstream, taken in random order."""
     clusters = {count: start_cluster(field, count) for count in MASTERS}
     wait_until_up([master for masters in clusters.values() for master in masters])
-    found = {load: [] for load in (*GETS.values(), LOCKS)}
+    for master in clusters[3]:
+        wire.Client(master).call(b"SCRIPT", b"LOAD", least_scripts.SINGLE_ACQUIRE)
+    found = {load: [] for load in (*GETS.values(), LOCKS, *FREE_LOCKS)}
     for number in range(rounds):
         for load, samples in found.items():
             order = random.sample(load.upstreams, len(load.upstreams))
@@ -67,7 +80,7 @@ def wait_until_up(members: list[servers.Target]) -> None:
 
 def _sample(field: servers.Field, name: str | int, masters: list[servers.Target], load: Load) -> dict:
     if name in MASTERS:
-        proxy = field.start_lockgate(f"redis-cluster://127.0.0.1:{masters[0].port}")
+        proxy = field.start_lockgate(f"redis-cluster://127.0.0.1:{masters[0].port}", options=load.options)
     else:
         proxy = field.start(servers.LOCKGATE if name == SINGLE else servers.TWEMPROXY)
     # twemproxy needs seconds for the full count at a deep pipeline.

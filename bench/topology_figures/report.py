@@ -4,7 +4,7 @@ from statistics import median
 
 from lock_figures.report import table
 
-from .clusters import GETS, LOCKS, MASTERS, SINGLE, TWEMPROXY
+from .clusters import FORWARDED, FREE_LOCKS, GETS, LOCKS, MASTERS, SINGLE, TWEMPROXY
 
 BEGIN = "<!-- topologies: begin (written by bench/run topologies; text outside these two marks is kept) -->"
 END = "<!-- topologies: end -->"
@@ -20,7 +20,12 @@ def markdown(about: dict, loads: dict, failovers: list[dict]) -> str:
     measured = [
         (f"`{load.command.split()[0]} -P {load.depth}`, {LABELS[name]}", f"{of(rounds, name, 'rate'):,.0f}",
          *(f"{of(rounds, name, figure):.2f}" for figure in ("proxy_us", "masters_us", "commands")))
-        for load, rounds in loads.items() for name in load.upstreams
+        for load, rounds in loads.items() if load not in FREE_LOCKS for name in load.upstreams
+    ]
+    free_locks = [
+        (load.label, f"{median(one[3]['rate'] / base[3]['rate'] for one, base in zip(loads[load], loads[FORWARDED], strict=True)):.2f}",
+         *(f"{of(loads[load], 3, figure):.2f}" for figure in ("proxy_us", "masters_us", "commands")))
+        for load in FREE_LOCKS
     ]
     sizing = [
         (f"{rate:,} acquires/s, {LABELS[name]}", f"{of(loads[LOCKS], name, 'proxy_us') * rate / 1e6:.2f}",
@@ -36,6 +41,7 @@ def markdown(about: dict, loads: dict, failovers: list[dict]) -> str:
             ("from Sentinel's `+promoted-slave`, at most", f"{max(one['granted_s'] - one['promoted_s'] for one in failovers):.2f}"),
         ]),
         table("Per request", ("", "requests/s", "proxy CPU, µs", "CPU of all masters, µs", "upstream commands"), measured),
+        table("Free locks on three masters, `-P 1`", ("", "rate ÷ a forwarded `SET`", "proxy CPU, µs", "CPU of all masters, µs", "upstream commands"), free_locks),
         table("Cores needed, extrapolated", ("", "Lockgate", "each master"), sizing),
     ])
 
