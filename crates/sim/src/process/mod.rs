@@ -597,3 +597,9 @@ fn same_seed_reproduces_the_same_run() {
         assert_eq!(format!("{one:?}"), format!("{other:?}"), "seed {seed}");
     }
 }
+
+/// A hold is forced through a node that misses the next recovery. Its grantor has only seen it go.
+#[test]
+fn a_hold_may_come_back_if_the_node_that_ended_it_is_missing() {
+    run_seed(2_043_000_842, false);
+}

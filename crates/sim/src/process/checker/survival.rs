@@ -225,10 +225,13 @@ impl Checker {
             }
             EndCause::Upstream | EndCause::Superseded(_) => false,
         };
-        // The node that acknowledged the lease watches it.
+        // The node that acknowledged the lease watches it, and does not restore it once it is gone. It cannot tell a release from a flush,
+        // so it does not delete a hold that the new master still has.
         let is_known_to_grantor = || {
-            let lease = self.locks.get(key).and_then(|lock| self.live_lease(lock, hold, end.at_us));
-            !matches!(end.cause, EndCause::Superseded(_))
+            let Some(lock) = self.locks.get(key) else { return false };
+            let lease = self.live_lease(lock, hold, end.at_us);
+            lock.history.last().is_some_and(|version| matches!(version.writer, Writer::Reclaim(_)))
+                && !matches!(end.cause, EndCause::Superseded(_))
                 && lease.is_some_and(|AcknowledgedLease { run, .. }| {
                     nodes.had_contact(run, end.at_us) && nodes.is_in_time(run, end.at_us, self.now_us)
                 })
