@@ -4,6 +4,7 @@ use super::entry::{Entry, Role};
 use super::ledger::Ledger;
 use super::record::{KeyState, NO_EXPIRY, Origin, Record};
 use super::released::ReleasedToken;
+use super::snapshot::Snapshot;
 use super::unprotected::Unprotected;
 use crate::domain::{Db, LockKey, MonotonicTime};
 
@@ -17,6 +18,16 @@ pub struct HeldLease {
     pub value: Vec<u8>,
     /// `None` without an expiry.
     pub left_ms: Option<u64>,
+}
+
+impl HeldLease {
+    /// Whether a node of format 2 or 3 would restore it as it is. Format 2 takes a snapshot for a string, and gives every lock an expiry.
+    pub fn is_restorable_by(&self, format: u64) -> bool {
+        match Snapshot::parse(&self.value) {
+            Some(lock) => format >= 3 && !lock.has_expiring_fields() && self.left_ms.is_some(),
+            None => format >= 3 || self.left_ms.is_some(),
+        }
+    }
 }
 
 fn left_ms(until: MonotonicTime, now: MonotonicTime) -> Option<u64> {

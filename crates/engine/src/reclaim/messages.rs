@@ -14,7 +14,7 @@ use crate::wait_queues::WaitQueues;
 use futures_util::future::{join, join_all};
 use lockgate_core::domain::LockKey;
 use lockgate_core::reclaim::{
-    HeldLease, INHERITANCE_FIELDS, KeyState, Ledger, NOTE_BYTES, Origin, Record, Snapshot, UNNUMBERED, encode_notes,
+    HeldLease, INHERITANCE_FIELDS, KeyState, Ledger, NOTE_BYTES, Origin, Record, UNNUMBERED, encode_notes,
 };
 use lockgate_store::Store;
 use lockgate_upstream::cluster::slot::Slot;
@@ -170,12 +170,8 @@ impl ReclaimPeers {
         (gate, peer): (&EpochGate, &Arc<str>),
         mut leases: Vec<HeldLease>,
     ) -> Option<Inheritance> {
-        // Format 2 would restore a snapshot as a string, and give every lock an expiry.
-        let has_format_3 = self.format_of(peer) >= 3;
-        leases.retain(|lease| match Snapshot::parse(&lease.value) {
-            Some(lock) => has_format_3 && !lock.has_expiring_fields() && lease.left_ms.is_some(),
-            None => has_format_3 || lease.left_ms.is_some(),
-        });
+        let format = self.format_of(peer);
+        leases.retain(|lease| lease.is_restorable_by(format));
         let encode = |HeldLease { key, value, left_ms }| {
             let left_ms = encode_number(left_ms.unwrap_or(FORMAT_3_NO_EXPIRY_MS));
             [encode_number(key.db), key.name.to_vec(), value, left_ms, encode_number(0), Vec::new()]
