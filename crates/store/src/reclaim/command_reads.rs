@@ -5,8 +5,17 @@ use lockgate_core::fair::KeyKind;
 use lockgate_resp::protocol::args::encode_command;
 
 use super::read::KeyContent;
-use super::trailing_reads::ReadForm;
 use crate::reply::Reply;
+
+/// What a key is expected to have after a write. If it has something else, the read fails as incomplete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadForm {
+    Absent,
+    /// A string or nothing.
+    String,
+    /// This takes a script, which costs the upstream several times as much.
+    Any,
+}
 
 /// Appends the commands to `requests`, and returns their number.
 pub(super) fn encode<'a>(keys: impl Iterator<Item = (&'a [u8], ReadForm)> + Clone, requests: &mut Vec<u8>) -> usize {

@@ -10,6 +10,7 @@ mod steps;
 mod stored_leases;
 mod trailing_reads;
 
+pub use command_reads::ReadForm;
 pub use connection::{MasterConnection, NotesChange};
 pub use numbers::HighestNumbers;
 pub use observe::ReclaimStore;
@@ -17,7 +18,6 @@ pub(crate) use read::{KeyContent, KeyReader};
 pub use set_locks::Replacement;
 pub use steps::StepOutcome;
 pub use stored_leases::StoredLeases;
-pub use trailing_reads::ReadForm;
 pub(crate) use trailing_reads::{
     ReadFailure, ReadOutcome, ReadRequest, can_read_by_commands, finish_reads_of, read_behind,
 };

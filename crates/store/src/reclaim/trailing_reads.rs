@@ -15,7 +15,7 @@ use lockgate_upstream::link::scripts::NumberedReads;
 use lockgate_upstream::link::{ClusterRouter, CollectedReplies, Link, MovePolicy, ReplyLoss};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 
-use super::command_reads;
+use super::command_reads::{self, ReadForm};
 use super::numbers::follows;
 use super::read::{KeyContent, KeyReader, ReadOptions};
 use crate::companion::KeyLayout;
@@ -26,16 +26,6 @@ use crate::scripted::runner::ScriptRunner;
 
 /// A link collects a limited number of bytes for one callback.
 const KEYS_PER_READ_MAX: usize = 64;
-
-/// What a key is expected to have after a write. If it has something else, the read fails as incomplete.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadForm {
-    Absent,
-    /// A string or nothing.
-    String,
-    /// This takes a script, which costs the upstream several times as much.
-    Any,
-}
 
 pub(crate) struct ReadRequest {
     pub key: LockKey,
