@@ -157,6 +157,22 @@ fn moved_locks_survive_an_empty_restart_of_the_importing_master() {
 }
 
 #[test]
+fn writes_to_keys_that_have_moved_without_their_counter_are_restored() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let Locks { fenced, library, .. } = Locks::take(&deployment, HEALTHY);
+    let migration = deployment.upstream.cluster().begin_migration(&fenced, FAILING);
+    [&fenced, &library].into_iter().for_each(|key| migration.migrate_key(key.as_bytes()));
+    let [mut a, mut b] = deployment.clients();
+    assert_eq!(b.run(&format!("LOCK.RELEASE {fenced} ann")), Reply::Int(1));
+    assert_eq!(a.try_call(&["EVAL", RELEASE_SCRIPT, "1", &library, "token"]), Ok(Reply::Int(1)));
+    assert_eq!(set_nx(&mut a, &library, "next").text(), "OK");
+    run_on(&deployment, FAILING, "CLUSTER SAVECONFIG");
+    deployment.upstream.fail(Failure::EmptyRestart);
+    assert_eq!(set_nx(&mut b, &library, "rival"), Reply::Nil);
+    assert_eq!([&library, &fenced].map(|key| b.run(&format!("GET {key}"))), [Reply::bulk("next"), Reply::Nil]);
+}
+
+#[test]
 fn moved_locks_survive_an_empty_restart_of_a_master_that_imports_its_first_slot() {
     let mut deployment = Deployment::start(Topology::Cluster);
     let added = deployment.upstream.cluster_mut().add_master();
