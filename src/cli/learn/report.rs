@@ -14,9 +14,8 @@ use lockgate_core::text::{escape, escape_json};
 use lockgate_telemetry::events::bytes_to_json;
 
 /// Printed above the suggested rules. They are TOML comments, so that users can paste them along with the rules.
-const RULE_HINTS: &str = "\
-# Keep only the rules for your locks. Idempotency keys can look alike, and lists show a declared key's value.
-# The first matching rule applies, and any rule replaces the default ones.";
+const RULE_WARNING: &str = "Use only the rules for keys that you know to be locks. Data such as idempotency keys can look alike, and lists show a declared key's value.";
+const RULE_HINT: &str = "# The first matching rule applies, and any rule replaces the default ones.";
 
 pub(super) fn report_json(report: &TrafficReport, rules: &[RuleConfig]) -> serde_json::Value {
     let to_json = |group: &LockKeyGroup| {
@@ -88,9 +87,9 @@ fn format_proposal(report: &TrafficReport, rules: &[RuleConfig]) -> String {
     if groups.is_empty() {
         return String::new();
     }
-    let mut out =
-        "\nTo protect these locks and grant them in order of arrival, with try-locks still answered at once, "
-            .to_owned();
+    let mut out = format!(
+        "\n{RULE_WARNING}\nTo protect these locks and grant them in order of arrival, with try-locks still answered at once, "
+    );
     // No flag sets `reclaim`.
     if groups.iter().any(|group| group.lacks_expiry) {
         out += "put these rules first in your configuration:";
@@ -98,10 +97,10 @@ fn format_proposal(report: &TrafficReport, rules: &[RuleConfig]) -> String {
         let flags = escape(groups.iter().map(|group| fair_flag(&group.pattern)).collect::<Vec<_>>().join(" "));
         let _ = write!(
             out,
-            "start Lockgate with\n\n  {flags}\n\nor, if your configuration has rules, put these before them:"
+            "add these flags before any other --fair:\n\n  {flags}\n\nor, if your configuration has rules, put these before them:"
         );
     }
-    let _ = write!(out, "\n\n{RULE_HINTS}");
+    let _ = write!(out, "\n\n{RULE_HINT}");
     for group in groups {
         let _ =
             writeln!(out, "\n[[lock_keys]]\nmatch = {}\nfair = true", escape_json(&json!(group.pattern).to_string()));
