@@ -98,12 +98,12 @@ impl LeaseHandOver<'_> {
         let has_recovered = async |master: &LockMaster| {
             let has_entries = || !highest_numbers(self.store.leases(), |slot| master.keys.has_slot(slot)).is_empty();
             let [roster, _] = companion::roster_keys(master.keys.first_slot());
-            !has_entries()
-                || store
-                    .wait_for_recovery(&service, &roster)
-                    .await
-                    .err()
-                    .is_none_or(|error| error.is_permanent_refusal())
+            let recover = async || {
+                // The links may not have noticed yet that their master has just died.
+                MasterConnection::open(master, self.store.leases().clone()).await?;
+                store.wait_for_recovery(&service, &roster).await
+            };
+            !has_entries() || recover().await.err().is_none_or(|error| error.is_permanent_refusal())
         };
         let masters = router.lock_masters();
         !masters.is_empty() && !join_all(masters.iter().map(has_recovered)).await.contains(&false)
