@@ -157,21 +157,8 @@ impl<'a> NodeMessage<'a> {
             .into()
     }
 
-    fn number_field(&self, name: &str) -> u64 {
+    pub fn number_field(&self, name: &str) -> u64 {
         self.fields.get(name.as_bytes()).and_then(|text| parse_number(text)).unwrap_or(0)
-    }
-
-    pub fn status(&self) -> NodeStatus {
-        NodeStatus {
-            waiters: self.number_field("waiters"),
-            renewed_locks: self.number_field("locks"),
-            fence_offset_us: self.number_field("ahead"),
-            max_fence: self.number_field("fence"),
-            keeps_leases: self.number_field("leases") == 1,
-            // The mask is inverted, so that a node of format 2, which sends none, may wait for any key.
-            awaited_keys: KeyMask(!self.number_field("unawaited")),
-            subscribed_event_mask: u8::try_from(self.number_field("listens")).unwrap_or(0),
-        }
     }
 
     /// Builds the sender's peer record. `before` is its previous record, unless the sender has restarted since.
@@ -201,7 +188,16 @@ impl<'a> NodeMessage<'a> {
                     has_go_redis_cluster: self.number_field("asked_go") == 1,
                 },
             },
-            status: self.status(),
+            status: NodeStatus {
+                waiters: self.number_field("waiters"),
+                renewed_locks: self.number_field("locks"),
+                fence_offset_us: self.number_field("ahead"),
+                max_fence: self.number_field("fence"),
+                keeps_leases: self.number_field("leases") == 1,
+                // The mask is inverted, so that a node of format 2, which sends none, may wait for any key.
+                awaited_keys: KeyMask(!self.number_field("unawaited")),
+                subscribed_event_mask: u8::try_from(self.number_field("listens")).unwrap_or(0),
+            },
             leader_since: is_leader.then(|| before.and_then(|before| before.leader_since).unwrap_or(now)),
             last_seen: now,
             is_compatible: required_format <= READABLE_DATA_FORMAT_MAX

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 use super::crashed_nodes::CrashedNodes;
 use super::directory::{DirectoryEntry, DiscoveryState};
-use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer};
+use super::presence::{LocalNode, NodeMessage, Peer};
 use super::signing::MessageEnvelope;
 
 /// Nodes beyond this number of peers are ignored.
@@ -138,8 +138,9 @@ impl PeerRoster {
         let is_name = envelope.from.len() <= NODE_ID_BYTES_MAX && !envelope.from.contains(char::is_control);
         let is_for_me = envelope.to.is_none_or(|to| *to.id == *self.local_node.id);
         if matches!(message.kind, b"alive" | b"meet") {
-            let ((offset_us, fence), status) = (self.announced_fences, message.status());
-            self.announced_fences = (offset_us.max(status.fence_offset_us), fence.max(status.max_fence));
+            let (offset_us, fence) = &mut self.announced_fences;
+            *offset_us = message.number_field("ahead").max(*offset_us);
+            *fence = message.number_field("fence").max(*fence);
         }
         let introduction = match (envelope.to, message.kind) {
             _ if !is_name || !is_for_me => None,
@@ -319,11 +320,13 @@ impl PeerRoster {
         had != self.leader_term.is_some()
     }
 
-    /// The highest fence and fence offset of any node, and all event kinds that the peers' clients subscribe to.
-    pub fn merged_peer_status(&self) -> NodeStatus {
-        let (fence_offset_us, max_fence) = self.announced_fences;
-        let subscribed_event_mask = self.peers.values().fold(0, |all, peer| all | peer.status.subscribed_event_mask);
-        NodeStatus { fence_offset_us, max_fence, subscribed_event_mask, ..NodeStatus::default() }
+    pub fn announced_fences(&self) -> (u64, u64) {
+        self.announced_fences
+    }
+
+    /// All event kinds that the peers' clients subscribe to.
+    pub fn subscribed_event_mask(&self) -> u8 {
+        self.peers.values().fold(0, |all, peer| all | peer.status.subscribed_event_mask)
     }
 
     /// The keys for which other nodes may have waiters. That is any key while this node may have missed a peer or its announcement.
@@ -540,6 +543,7 @@ fn log_new_peer(node: &str, peer: &Peer) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peers::NodeStatus;
     use crate::peers::membership::Membership;
     use crate::peers::signing::{MessageRecipient, SigningKey};
     use lockgate_resp::protocol::args::encode_command;
@@ -640,8 +644,8 @@ mod tests {
         let status = NodeStatus { fence_offset_us: 7, max_fence: 9, ..LOAD };
         a.on_message(&b.presence_message("alive", status, at(0)), at(0));
         a.on_message(&presence_of(&b, "alive"), at(1));
-        let merged = a.roster().merged_peer_status();
-        assert_eq!((a.is_alone(), merged.fence_offset_us, merged.max_fence), (true, 7, 9));
+        let (offset_us, fence) = a.roster().announced_fences();
+        assert_eq!((a.is_alone(), offset_us, fence), (true, 7, 9));
     }
 
     #[test]

@@ -89,7 +89,7 @@ impl EventPublisher {
 
     /// Updates the peers' event subscriptions, and emits events for peers that joined or left.
     pub fn report_membership_changes(&mut self) {
-        let mask = self.membership.roster().merged_peer_status().subscribed_event_mask;
+        let mask = self.membership.roster().subscribed_event_mask();
         self.events.set_remote_subscriber_mask(mask);
         let names: BTreeSet<Arc<str>> = self.membership.roster().peers().keys().cloned().collect();
         let at_ms = self.clock.steady_unix_ms();

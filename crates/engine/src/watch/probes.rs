@@ -158,10 +158,10 @@ impl ServerProbes {
 
     /// Raises this node's fences above its peers' fences, in case this node missed a failover or noticed it late.
     pub fn adopt_peer_fences(&self) {
-        let peers = self.membership.roster().merged_peer_status();
+        let (offset_us, max_fence) = self.membership.roster().announced_fences();
         let fences = self.store.fences();
-        fences.adopt_peer_offset(peers.fence_offset_us, fences.upstream_now_us());
-        fences.observe_fence(peers.max_fence, fences.upstream_now_us());
+        fences.adopt_peer_offset(offset_us, fences.upstream_now_us());
+        fences.observe_fence(max_fence, fences.upstream_now_us());
     }
 
     /// Checks whether Lockgate's user may run scripts.

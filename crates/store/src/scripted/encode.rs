@@ -187,7 +187,7 @@ impl ScriptEncoder {
             args.push_flag(*is_rule_key);
         }
         for key in keys {
-            args.push_optional(current_fence(key).map(|fence| fence.0));
+            args.push_optional((min_trusted_fence > 0).then(|| Some(current_fence(key)?.0)).flatten());
         }
         args
     }
