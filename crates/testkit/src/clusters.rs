@@ -196,9 +196,7 @@ impl Cluster {
 
     /// Migrates the slot of `key` to server `to`, with all its keys.
     pub fn migrate_slot(&self, key: &str, to: usize) {
-        let migration = self.begin_migration(key, to);
-        migration.migrate_keys();
-        migration.finish();
+        self.begin_migration(key, to).finish();
     }
 }
 
@@ -236,8 +234,9 @@ impl SlotMigration<'_> {
         assert!(reply.starts_with(b"+"), "{}", reply.escape_ascii());
     }
 
-    /// Assigns the slot to the target, and waits until all masters agree.
+    /// Migrates the remaining keys, assigns the slot to the target, and waits until all masters agree.
     pub fn finish(self) {
+        self.migrate_keys();
         // Notify every master, as `redis-cli --cluster reshard` does. One that learns of the move late can take the slot from the target
         // again, which leaves it unserved.
         let others = (0..self.cluster.masters).filter(|at| ![self.to, self.from].contains(at));

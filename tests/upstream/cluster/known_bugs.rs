@@ -86,7 +86,6 @@ fn keys_on_two_nodes_are_waited_for_before_a_command_is_split() {
     let before = refusals();
     ann.ask_line("LOCK.RELEASE {k}lock ann");
     eventually("the script is refused", || (refusals() > before).then_some(()));
-    migration.migrate_keys();
     migration.finish();
     assert_eq!((ann.reply(), ann.run("EXISTS {k}lock")), (Reply::Int(1), Reply::Int(0)));
 }

@@ -88,7 +88,6 @@ fn single_key_calls_work_in_a_slot_that_is_left_migrating() {
     }
     let imported = cluster.servers[HEALTHY].side_wire().run(&format!("CLUSTER COUNTKEYSINSLOT {}", migration.slot));
     assert_eq!(imported, Reply::Int(2), "only the two library locks are on the importing master");
-    migration.migrate_keys();
     migration.finish();
     a.assert_held("library-stays", "next");
     a.assert_free("fenced-moves");
