@@ -11,7 +11,7 @@ use super::record::{
 };
 use super::redo;
 use super::released::{ReleaseLog, ReleasedToken, ReleasedTokens, token_hash};
-use super::snapshot::is_snapshot;
+use super::snapshot::{Snapshot, is_snapshot};
 use super::unprotected::{DroppedLocks, Unprotected, UnprotectedCounts};
 use crate::domain::{Db, Fence, LockKey, MonotonicTime};
 use crate::group::is_group_marker;
@@ -206,8 +206,7 @@ impl Ledger {
         }
         if has_run_out && entry.keep_until() > now.plus_ms(1000) {
             entry.released_fence = entry.released_fence.max(entry.fence());
-            if entry.fence() == 0 && can_identify_hold(entry.value()) {
-                let hash = token_hash(entry.db, entry.name(), entry.value());
+            for hash in token_hashes(entry) {
                 self.log_release(at, hash, 0, now);
             }
         }
@@ -407,6 +406,17 @@ impl Ledger {
     }
 }
 
+/// The hashes of a library's tokens in the value of `entry`.
+fn token_hashes(entry: &Entry) -> Vec<u64> {
+    let tokens = match Snapshot::parse(entry.value()) {
+        Some(snapshot) => snapshot.holders().collect(),
+        None if entry.fence() == 0 => vec![entry.value()],
+        None => Vec::new(),
+    };
+    let tokens = tokens.into_iter().filter(|token| can_identify_hold(token));
+    tokens.map(|token| token_hash(entry.db, entry.name(), token)).collect()
+}
+
 /// The role of a key that has `content` after something that does not take it. `None` if that is not this node's to record: a lock script
 /// has written it, and the node that sent that script has its own record.
 fn role_after(entry: Option<&Entry>, origin: Origin, content: Option<&[u8]>, now: MonotonicTime) -> Option<Role> {
@@ -424,7 +434,8 @@ fn role_after(entry: Option<&Entry>, origin: Origin, content: Option<&[u8]>, now
             entry.filter(is_own).filter(|entry| entry.role == Role::Lock).map(|_| Role::Lock)
         }
         _ if hold.is_some() || entry.is_some_and(is_same_lock) => Some(Role::Lock),
-        (Origin::Check, None) => None,
+        // A check can have been sent for an earlier lock on the key.
+        (Origin::Check, None) if !is_data => None,
         (Origin::Renewal, None) if !is_data => Some(Role::Lock),
         _ => Some(Role::Unclaimed),
     }

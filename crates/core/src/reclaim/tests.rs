@@ -276,6 +276,29 @@ fn a_hold_that_a_peer_has_extended_is_not_deleted_because_its_shortened_lease_ha
 }
 
 #[test]
+fn a_lock_whose_shortened_lease_has_run_out_is_deleted_from_older_data() {
+    for value in [hold(5), ANN.to_vec(), hash_of(&[ANN, BOB])] {
+        let mut node = ledger(&[(5, Take(&value))]);
+        let state = KeyState::Present { content: Ok(&value), left_ms: Some(0) };
+        node.record(&key(), Record { number: 6, position: 0, state, origin: Origin::Write }, NOW);
+        let mut nodes = [node];
+        let mut round = TestRound::note(&nodes, 5, Some(&value), Trust::Full);
+        round.redo(&mut nodes);
+        assert_eq!(round.value, None, "{}", value.escape_ascii());
+    }
+}
+
+#[test]
+fn a_late_check_does_not_end_a_write_to_another_nodes_lock() {
+    let mut writer = ledger(&[(30, Leave(BOB))]);
+    writer.record(&key(), Record { number: 31, position: 0, state: present(BOB), origin: Origin::Check }, NOW);
+    let mut nodes = [ledger(&[(20, Take(ANN))]), writer];
+    let mut round = TestRound::note(&nodes, 10, None, Trust::Full);
+    round.redo(&mut nodes);
+    assert_eq!(round.value.as_deref(), Some(BOB));
+}
+
+#[test]
 fn a_lock_that_expires_after_its_note_still_replaces_a_released_value() {
     let mut nodes = [ledger(&[(20, Release(ANN))]), ledger(&[(30, Take(BOB))])];
     let round = TestRound::note(&nodes, 10, Some(ANN), Trust::Full);
