@@ -145,6 +145,16 @@ async fn undo_set_nx(
     }
 }
 
+/// What has become of a grant that was read from its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ObservedGrant {
+    /// It may be reported.
+    Protected,
+    Gone,
+    /// The upstream has not answered.
+    Unconfirmed,
+}
+
 /// Waits until grants are safe to report to the client, and records them as holds of this node.
 pub struct GrantRecorder {
     unreported: UnreportedGrants,
@@ -209,30 +219,36 @@ impl GrantRecorder {
 
     /// Enters a grant that was read from the key into the reclaim ledger, by renewing it. Only script replies enter the ledger, and the
     /// reply with this grant was lost or is late. On a quorum, the renewal shows that the value is not one that a failed vote has left on
-    /// some masters. Returns `false` if the grant must not be reported.
+    /// some masters.
     pub async fn protect_observed_grant(
         &self,
         key: &LockKey,
         grant: &Grant,
         value_spec: &ValueSpec,
         service: &impl Caller,
-    ) -> bool {
+    ) -> ObservedGrant {
         let store = &self.store;
         let leases = store.leases();
         let is_recorded = || leases.ledger(key).knows_fence(key, grant.fence);
         // Shared and counted holds are not in the key's value, so a script has reported them.
         let needs_record = leases.gate().is_some() && value_spec.mode().is_exclusive() && !is_recorded();
         if !needs_record && Store::has_single_master(service) {
-            return true;
+            return ObservedGrant::Protected;
         }
         let lease_ms = value_spec.lease_ms().unwrap_or_default();
         for failures in 1..=OBSERVED_GRANT_ATTEMPTS {
             match store.renew_lease(service, key, &grant.value, lease_ms).await {
-                Ok(is_renewed) => return is_renewed || is_recorded(),
+                Ok(is_renewed) if is_renewed || is_recorded() => return ObservedGrant::Protected,
+                Ok(_) => return ObservedGrant::Gone,
                 Err(_) => self.clock.sleep_ms(self.settings.retry_delay_ms(failures), None).await,
             }
         }
-        is_recorded()
+        match is_recorded() {
+            true => ObservedGrant::Protected,
+            // A vote without a majority is an ordinary refusal.
+            false if service.quorum_callers().is_some() => ObservedGrant::Gone,
+            false => ObservedGrant::Unconfirmed,
+        }
     }
 
     /// Whether a grant must wait for replicas or peers before it is reported.

@@ -17,7 +17,7 @@ use lockgate_telemetry::events::LockEventKind;
 use lockgate_upstream::call::Caller;
 
 use super::attempt::{Attempt, AttemptRefusal, AttemptResult};
-use super::grants::GrantRecorder;
+use super::grants::{GrantRecorder, ObservedGrant};
 use super::ids::CallIdGenerator;
 use super::pending::FirstAttempt;
 use super::requester::Requester;
@@ -430,8 +430,9 @@ impl<C: Caller> Waiter<C> {
             if *is_observed {
                 self.undelivered_grant = is_new.then(|| grant.value.clone());
                 let spec = &self.request.value_spec;
-                if !Box::pin(self.waiters.grants.protect_observed_grant(key, grant, spec, service)).await {
-                    match self.drop_observed_grant(wait) {
+                let observed = Box::pin(self.waiters.grants.protect_observed_grant(key, grant, spec, service)).await;
+                if observed != ObservedGrant::Protected {
+                    match self.drop_observed_grant(wait, observed) {
                         Some(answer) => return Ok(Some(answer)),
                         None => continue,
                     }
@@ -475,11 +476,10 @@ impl<C: Caller> Waiter<C> {
         }
     }
 
-    /// Handles an observed grant that the upstream has not confirmed. Returns the answer, unless the call waits again. On a quorum, such a
-    /// value is the ordinary result of a failed vote.
-    fn drop_observed_grant(&mut self, wait: &WaitContext<'_, C>) -> Option<AcquireResult> {
+    /// Handles an observed grant that the upstream has not confirmed. Returns the answer, unless the call waits again.
+    fn drop_observed_grant(&mut self, wait: &WaitContext<'_, C>, observed: ObservedGrant) -> Option<AcquireResult> {
         let unavailable = || AcquireResult::Unavailable("the upstream did not confirm the grant".into());
-        if self.service_caller.quorum_callers().is_none() || !self.request.may_wait {
+        if observed == ObservedGrant::Unconfirmed || !self.request.may_wait {
             return Some(unavailable());
         }
         if self.is_overdue() || wait.stop_waiting.is_some_and(StopWaiting::is_triggered) {
