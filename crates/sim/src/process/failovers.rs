@@ -9,7 +9,9 @@ use super::checker::Checker;
 use super::faults::{ms, pause_node, stall_node, start_replacement, stop_node};
 use super::plan::PRIVATE_PREFIX;
 use super::{ROSTER_KEY, World};
-use crate::redis::server::{Snapshot, Succession};
+use crate::redis::data::StoredValue;
+use crate::redis::server::{Server, Snapshot, Succession};
+use lockgate_core::reclaim::Roster;
 
 /// How long a fault waits for the step of a recovery at which it is to occur.
 const RECOVERY_STEP_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -136,11 +138,12 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     if kept.is_empty() && awaits_earlier_nodes {
         world.checker(Checker::on_empty_restart);
     }
+    let is_recovering = world.net.with_server(is_awaiting_recovery);
     let successor = world.net.with_server(|server| server.successor(data, replacement.succession()));
     let keys = world.plan.keys.iter().map(|key| [b"\n", &key[..], b"\r"].concat());
     world.net.begin_failover(successor, keys.chain([PRIVATE_PREFIX.into()]).collect());
     if replacement == Replacement::Switchover {
-        move_nodes(world, rng).await;
+        move_nodes(world, is_recovering, rng).await;
         world.net.complete_failover();
         return last;
     }
@@ -157,8 +160,16 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     last
 }
 
-/// Moves the nodes to the new master one by one. A node may keep some connections to the old one until all have moved.
-async fn move_nodes(world: &World, rng: &mut Rng) {
+/// Whether the nodes have yet to complete a round on this master.
+fn is_awaiting_recovery(server: &mut Server) -> bool {
+    let Some(StoredValue::Hash(fields)) = server.value(ROSTER_KEY) else { return true };
+    let roster: Roster = fields.iter().cloned().collect();
+    !roster.is_complete() || roster.round().is_none_or(|round| round.epoch != server.epoch_name())
+}
+
+/// Moves the nodes to the new master one by one. A node may keep some connections to the old one until all have moved. If that
+/// `is_recovering`, it misses the nodes that have left it.
+async fn move_nodes(world: &World, is_recovering: bool, rng: &mut Rng) {
     let mut nodes: Vec<usize> = (0..world.plan.node_count).collect();
     rng.shuffle(&mut nodes);
     let max_gap_ms = if rng.u8(..6) == 0 { 4000 } else { 400 };
@@ -168,7 +179,8 @@ async fn move_nodes(world: &World, rng: &mut Rng) {
     let mut moved_ms = 0;
     for (node_index, gap_ms) in nodes.into_iter().zip(gaps_ms) {
         let percent = if rng.u8(..3) == 0 { 50 } else { 100 };
-        world.checker(|checker| checker.on_outage(Some(node_index), if percent == 100 { moved_ms } else { total_ms }));
+        let away_ms = if percent == 100 && !is_recovering { moved_ms } else { total_ms };
+        world.checker(|checker| checker.on_outage(Some(node_index), away_ms));
         moves.push((node_index, percent, gap_ms));
         moved_ms += gap_ms;
     }

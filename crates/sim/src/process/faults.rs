@@ -187,7 +187,7 @@ pub fn start_replacement(world: &World, node_index: usize, rng: &mut fastrand::R
     });
     // Older data has lost the counter as much as an empty server.
     if counter.is_none() || world.bug_triggers.borrow().has_lost_data {
-        world.checker(|checker| checker.lower_fence_floor(counter));
+        world.checker(|checker| checker.lower_fence_floor_for_new_node(counter));
     }
     let name = if rng.bool() { format!("n{node_index}") } else { format!("n{node_index}-{}", world.start_count.get()) };
     world.checker(|checker| checker.trace(|| format!("---- {name} starts as node {node_index}")));

@@ -16,6 +16,7 @@ use lockgate_core::domain::{Db, Resp};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
+use lockgate_upstream::epoch::MasterIdentity;
 
 /// Why a key changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -304,6 +305,10 @@ impl Server {
             let old_value = before.get(&db).and_then(|data| data.get(&key)).cloned();
             self.record_change(db, &key, old_value, ChangeCause::DataLoss);
         }
+    }
+
+    pub fn epoch_name(&self) -> String {
+        MasterIdentity::from_info(self.info(b"server").as_bytes(), self.info(b"replication").as_bytes()).epoch_name
     }
 
     /// Whether `client` is connected and has never sent `INFO replication`.

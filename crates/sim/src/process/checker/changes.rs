@@ -53,6 +53,9 @@ impl Checker {
                 if !hold.is_claim && matches!(hold_id, HoldId::Fenced(..)) {
                     self.must_keep_fence(&hold);
                 }
+                if hold.is_claim && !is_claim {
+                    self.record_rival(&change.key, &hold_id, &mut lock, writer);
+                }
                 hold.is_claim = is_claim;
                 hold.may_be_orphaned |= change.cause == ChangeCause::DataLoss;
                 hold.is_provisional &= is_provisional(change.after.as_deref());
@@ -246,7 +249,10 @@ impl Checker {
         writer: Writer,
     ) -> Hold {
         let key = &change.key[..];
-        self.record_rival(key, &hold_id, lock, writer);
+        // A late node's lease may still replace a claim.
+        if !is_claim {
+            self.record_rival(key, &hold_id, lock, writer);
+        }
         // `check_recovered` decides whether a hold that comes back in this way may stay.
         let is_restored = matches!(writer, Writer::Failover | Writer::Reclaim(_));
         let must_be_new = matches!(hold_id, HoldId::Fenced(..)) && !is_restored;

@@ -300,9 +300,20 @@ impl Checker {
     /// Lowers the required fence to the server's `counter` or the current time, unless a node remembers how far a failover moved fences
     /// ahead of the clock (docs/contributing/internals/corner-cases.md).
     pub fn lower_fence_floor(&mut self, counter: Option<u64>) {
-        if self.availability.is_fence_lead_known(self.now_us) {
-            return;
+        if !self.availability.is_fence_lead_known(self.now_us) {
+            self.forget_fence_lead(counter);
         }
+    }
+
+    /// Like `lower_fence_floor`, when a node starts. Without reclaim, it may grant before it has heard a peer.
+    pub fn lower_fence_floor_for_new_node(&mut self, counter: Option<u64>) {
+        match !self.plan.reclaims && counter.is_none_or(|counter| counter < self.max_returned_fence) {
+            true => self.forget_fence_lead(counter),
+            false => self.lower_fence_floor(counter),
+        }
+    }
+
+    fn forget_fence_lead(&mut self, counter: Option<u64>) {
         if !self.plan.reclaims || counter.is_none_or(|counter| counter < self.max_returned_fence) {
             self.max_returned_fence = self.max_returned_fence.min(self.now_us.max(counter.unwrap_or(0)));
             self.fence_lead_lost_us = self.now_us;

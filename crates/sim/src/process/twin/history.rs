@@ -190,11 +190,13 @@ impl KeyHistory {
             false
         };
         let held = self.master.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
-        // A recovery that a failover has interrupted may have removed some of its members.
+        // A recovery that a failover has interrupted may have removed some of its members, and lengthened it.
         let inherited = self.inherited.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
         let is_origin = |at: &usize| {
             let rest = retain_members(self.versions[*at].entry.clone(), |name| inherited.contains(&name));
+            let both = rest.as_ref().zip(self.inherited.as_ref()).filter(|_| !self.inherited_before.is_empty());
             self.is_same(rest.as_ref(), self.inherited.as_ref(), now_us)
+                || both.is_some_and(|(rest, inherited)| has_same_content(&rest.value, &inherited.value))
         };
         let origins = (0..self.versions.len()).filter(is_origin);
         held.iter().any(|token| can_identify_hold(token) && origins.clone().all(|at| is_released_after(at, token)))
