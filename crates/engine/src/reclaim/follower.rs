@@ -166,7 +166,7 @@ impl<'a> MasterFollower<'a> {
             self.reclaimer.state.remember_trusted_fence(other.min_trusted_fence());
             self.gate.leave(other);
         }
-        let recovery = Recovery::new(self.reclaimer, self.router, master, connection, &epoch.identity.epoch_name);
+        let recovery = Recovery::new(self.reclaimer, self.router, master, connection, &epoch);
         let mut is_round_incomplete = false;
         let refusal = if epoch.is_recovered() {
             self.gate.open(&epoch, epoch.min_trusted_fence());

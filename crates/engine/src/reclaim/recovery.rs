@@ -14,6 +14,7 @@ use lockgate_core::reclaim::{
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::MasterConnection;
 use lockgate_telemetry::events::SystemEvent;
+use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
@@ -46,7 +47,7 @@ impl<'a> Recovery<'a> {
         router: &'a Rc<Router>,
         master: &'a LockMaster,
         connection: MasterConnection,
-        epoch: &'a str,
+        epoch: &'a Epoch,
     ) -> Self {
         let member = RoundMember::new(reclaimer, connection, epoch);
         Recovery { member, redo: Redo::new(reclaimer), master, router, reclaimer }

@@ -1,5 +1,6 @@
 //! This node's part in a master's roster: joins or starts a round, reports its phases, and waits for the other nodes.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::reclaimer::Reclaimer;
@@ -10,6 +11,7 @@ use lockgate_core::reclaim::{
 };
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::{MasterConnection, NotesChange};
+use lockgate_upstream::epoch::Epoch;
 
 /// A node that works or waits shows progress this often per grace period.
 const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
@@ -69,12 +71,13 @@ pub struct RoundMember<'a> {
     timers: SilenceTimers,
     /// A late node must not rely on this one's notes.
     pub has_withheld_notes: bool,
-    pub epoch: &'a str,
+    epoch: &'a str,
+    earlier_round: &'a OnceLock<Option<u64>>,
     reclaimer: &'a Reclaimer,
 }
 
 impl<'a> RoundMember<'a> {
-    pub fn new(reclaimer: &'a Reclaimer, connection: MasterConnection, epoch: &'a str) -> Self {
+    pub fn new(reclaimer: &'a Reclaimer, connection: MasterConnection, epoch: &'a Epoch) -> Self {
         RoundMember {
             connection,
             roster: Roster::default(),
@@ -85,13 +88,18 @@ impl<'a> RoundMember<'a> {
             reported_at: MonotonicTime::default(),
             timers: SilenceTimers::default(),
             has_withheld_notes: false,
-            epoch,
+            epoch: &epoch.identity.epoch_name,
+            earlier_round: &epoch.earlier_round,
             reclaimer,
         }
     }
 
     pub async fn read(&mut self) -> Result<(), StoreError> {
-        self.update(&[], NotesChange::None).await.map(drop)
+        self.update(&[], NotesChange::None).await?;
+        // Only the first read comes before every join. A later one can find a round that this node's lost connection has interrupted.
+        let is_done = self.own_phase() == Some(Phase::Done);
+        self.earlier_round.get_or_init(|| is_done.then(|| self.roster.round_state().first_fence));
+        Ok(())
     }
 
     async fn update(&mut self, edits: &[RosterEdit], notes: NotesChange<'_>) -> Result<bool, StoreError> {
@@ -122,9 +130,8 @@ impl<'a> RoundMember<'a> {
     pub fn is_return(&self) -> bool {
         let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_round()) else { return false };
         let has_opened_later_epoch = last.epoch != self.epoch && listed.first_fence < last.first_fence;
-        self.is_epoch_listed()
-            && self.has_been_completed()
-            && (has_opened_later_epoch || self.own_phase() == Some(Phase::Done))
+        let was_done_before = self.earlier_round.get() == Some(&Some(listed.first_fence));
+        self.is_epoch_listed() && self.has_been_completed() && (has_opened_later_epoch || was_done_before)
     }
 
     /// Whether the listed round was started by a node for which this epoch [is a return](Self::is_return).

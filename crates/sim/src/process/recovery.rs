@@ -6,9 +6,10 @@ use tokio::time::Instant;
 
 use super::checker::Checker;
 use super::connection::Reply;
-use super::faults::{pause_node, stop_node};
+use super::faults::{pause_node, stall_node, stop_node};
 use super::scripted::{connect, default_config, run, send_blocking, sleep_ms, with_nodes};
-use super::{NOTES_KEY, World, with_world};
+use super::{NOTES_KEY, ROSTER_KEY, World, with_world};
+use crate::redis::data::StoredValue;
 use crate::redis::server::{Snapshot, Succession};
 use lockgate_config::Config;
 
@@ -160,6 +161,33 @@ fn a_new_node_does_not_wait_for_a_dead_one_that_was_listed_after_a_flush() {
         let began = Instant::now();
         assert!(matches!(run(&mut connect(&world, 1), "LOCK.ACQUIRE k2 bob").await, Reply::Integer(_)));
         assert!(began.elapsed() < PROMPT, "{:?}", began.elapsed());
+    });
+}
+
+#[test]
+fn a_node_that_misses_the_end_of_its_round_does_not_make_the_others_recover_again() {
+    with_nodes(3, default_config, |world| async move {
+        for node_index in 0..3 {
+            run(&mut connect(&world, node_index), &format!("LOCK.ACQUIRE private:{node_index} ann TTL 1")).await;
+        }
+        sleep_ms(120_000).await;
+        stop_node(&world, 2, false).await;
+        fail_over(&world, world.net.with_server(|server| server.snapshot())).await;
+        sleep_ms(1500).await;
+        let request = "LOCK.ACQUIRE private:k ann TTL 60000";
+        let mut first = connect(&world, 0);
+        let ((), fence) = tokio::join!(biased; stall_node(&world, 1, 4000, true), run(&mut first, request));
+        assert!(matches!(fence, Reply::Integer(_)), "{fence:?}");
+        let round = || {
+            world.net.with_server(|server| match server.value(ROSTER_KEY) {
+                Some(StoredValue::Hash(fields)) => fields.iter().find(|(name, _)| name == b"round").cloned(),
+                _ => None,
+            })
+        };
+        let before = round().expect("the round is listed");
+        sleep_ms(5000).await;
+        assert_eq!(round(), Some(before));
+        assert_eq!(run(&mut connect(&world, 1), request).await, fence);
     });
 }
 

@@ -1,8 +1,8 @@
 //! Holds lock scripts back from a master until its epoch is open. Links report the epochs that they lead to, and the lock engine verifies,
 //! recovers and opens them.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -36,6 +36,8 @@ pub struct Epoch {
     is_recovered: AtomicBool,
     /// The lowest fence that a holder keeps when it asks again; `u64::MAX` if the nodes could not recover together.
     min_trusted_fence: AtomicU64,
+    /// The first fence of the round that this node had completed here before it last left the master, if the roster still listed that.
+    pub earlier_round: OnceLock<Option<u64>>,
     /// How often verification or recovery has failed, and why it last did and when that attempt began.
     failures: Mutex<(u64, Option<(AdmissionError, Instant)>)>,
 }
@@ -94,6 +96,7 @@ impl EpochGate {
             state: AtomicU8::new(CLOSED),
             is_recovered: AtomicBool::new(false),
             min_trusted_fence: AtomicU64::new(u64::MAX),
+            earlier_round: OnceLock::new(),
             failures: Mutex::default(),
         });
         epochs.push(epoch.clone());
