@@ -198,6 +198,11 @@ impl Session {
                 history.check_deadlock_reply(index);
                 Outcome::Refused
             }
+            Some(Reply::Error(error))
+                if error.starts_with("ERR this owner") && history.may_have_returned_hold(&history.calls[index]) =>
+            {
+                Outcome::Failed
+            }
             Some(_) if !history.had_fault_since(asked_us) => history.fail(format!("{owner} gets {reply:?}")),
             Some(_) => Outcome::Failed,
             None => Outcome::Unknown,

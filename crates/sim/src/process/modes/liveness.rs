@@ -22,6 +22,7 @@ impl History {
     pub fn check_liveness(&mut self) {
         for key in 0..KEY_COUNT {
             let holds = self.upstream_holds(key);
+            self.record_returned_holds(&holds);
             self.check_room_is_used(key, &holds);
             self.check_no_orphans(key, &holds);
         }
@@ -49,6 +50,26 @@ impl History {
                 (Some(_), Some(StoredValue::SortedSet(members))) => members.keys().filter_map(parse_member).collect(),
                 _ => Vec::new(),
             }
+        })
+    }
+
+    /// An ended hold that a failover was allowed to bring back is in the way of other calls again.
+    fn record_returned_holds(&mut self, holds: &[UpstreamHold]) {
+        for found in holds {
+            let Some(index) = self.holds.iter().position(|hold| Some(hold.fence) == found.fence) else { continue };
+            if self.checker(|checker| checker.old_fence_limit(self.holds[index].asked_us)).is_some() {
+                let ends_by_us = &mut self.holds[index].ends_by_us;
+                *ends_by_us = found.until_ms.saturating_mul(1000).max(*ends_by_us);
+            }
+        }
+    }
+
+    /// Whether the owner of `call` may have such a hold on its key, with which a call in another mode conflicts.
+    pub fn may_have_returned_hold(&self, call: &Call) -> bool {
+        self.holds.iter().any(|hold| {
+            (hold.key, &hold.owner) == (call.key, &call.owner)
+                && hold.ends_by_us > call.sent_us
+                && self.checker(|checker| checker.old_fence_limit(hold.asked_us)).is_some()
         })
     }
 
