@@ -100,32 +100,38 @@ fn await_unbound(fixture: &Fixture) {
 
 #[test]
 fn a_pipeline_of_locks_and_data_is_as_its_commands_one_by_one() {
-    compare_pipelines(ServerKind::Redis70, 0..150, "PING");
+    compare_pipelines(ServerKind::Redis70, 0..150, RULES, "PING");
 }
 
 /// A RESP2 client gets no invalidations, but has a dedicated link.
 #[test]
 fn a_pipeline_is_as_its_commands_one_by_one_on_a_connection_that_tracks_keys() {
-    compare_pipelines(ServerKind::Redis70, 230..290, "CLIENT TRACKING ON OPTIN");
-    compare_pipelines(ServerKind::Redis70, 290..350, "CLIENT TRACKING ON OPTOUT");
+    compare_pipelines(ServerKind::Redis70, 230..290, RULES, "CLIENT TRACKING ON OPTIN");
+    compare_pipelines(ServerKind::Redis70, 290..350, RULES, "CLIENT TRACKING ON OPTOUT");
+    compare_pipelines(ServerKind::Redis70, 350..390, RULES, "CLIENT TRACKING ON NOLOOP");
+}
+
+#[test]
+fn a_pipeline_is_as_its_commands_one_by_one_in_relay_mode() {
+    compare_pipelines(ServerKind::Redis70, 390..450, &format!("links.shared = 0\n{RULES}"), "PING");
 }
 
 #[test]
 fn a_pipeline_is_as_its_commands_one_by_one_where_scripts_are_evicted_on_valkey_91() {
-    compare_pipelines(ServerKind::Valkey91, 150..190, "PING");
+    compare_pipelines(ServerKind::Valkey91, 150..190, RULES, "PING");
 }
 
 #[test]
 fn a_pipeline_is_as_its_commands_one_by_one_on_redis_62() {
-    compare_pipelines(ServerKind::Redis62, 190..230, "PING");
+    compare_pipelines(ServerKind::Redis62, 190..230, RULES, "PING");
 }
 
 /// Compares pipelined with sequential execution. Some pipelines flush the script cache, and before others it is flushed or evicted
 /// externally.
-fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>, first_command: &str) {
+fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>, config: &str, first_command: &str) {
     let [one, other] = [0, 1].map(|_| {
         let server = RedisServer::start_with(kind, &[]);
-        Fixture { lockgate: Lockgate::for_server_with(&server, RULES), server }
+        Fixture { lockgate: Lockgate::for_server_with(&server, config), server }
     });
     let first = std::env::var("LOCKGATE_SEED").ok().map(|seed| seed.parse().expect("LOCKGATE_SEED is a number"));
     let seeds = first.map_or(seeds, |seed: u64| seed..seed + 1);

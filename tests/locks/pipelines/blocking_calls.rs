@@ -1,7 +1,10 @@
 //! Acquires with `WAIT` share a script like other calls, and still keep everything behind them from running early.
 
+use super::missing_scripts::await_digests;
 use super::{await_batching, numbered, pipelined, scripts_run};
-use lockgate_testkit::{Fixture, MultiNodeFixture, Reply, ServerKind, Wire, command, eventually, on_each_server};
+use lockgate_testkit::{
+    Cluster, Fixture, MultiNodeFixture, Reply, ServerKind, Wire, command, eventually, on_each_server,
+};
 
 fn send_lines(client: &mut Wire, lines: &[String]) {
     client.send(&lines.iter().flat_map(|line| command(&line.split(' ').collect::<Vec<_>>())).collect::<Vec<u8>>());
@@ -116,4 +119,43 @@ fn calls_of_many_connections_share_a_script_while_the_upstream_is_busy() {
         clients.iter_mut().for_each(|client| _ = client.expect_grant());
         (scripts_run(&mut direct) - before < 10).then_some(())
     });
+}
+
+#[test]
+fn in_a_cluster_calls_for_other_slots_go_at_once_and_are_undone_if_an_earlier_one_waits() {
+    let cluster = Cluster::with(ServerKind::Redis70, 2, false, &[]);
+    let node = cluster.lockgate();
+    let (mut client, mut holder) = (node.wire(), node.wire());
+    await_digests(&mut client, &cluster);
+    let [mut paused, mut running] = [0, 1].map(|master| cluster.servers[master].side_wire());
+    for is_held in [false, true] {
+        let [first, other] = [0, 1].map(|master| cluster.key_on(master, &format!("held-{is_held}")));
+        let same_slot = format!("{{{other}}}:next");
+        // The first calls open the links and load the scripts.
+        for key in [&first, &other] {
+            client.run(&format!("LOCK.ACQUIRE {key} ann WAIT 60000"));
+            client.releases(key, "ann");
+        }
+        if is_held {
+            holder.acquires(&first, "bob");
+        }
+        paused.run("CLIENT PAUSE 600000 WRITE");
+        let lines = [&first, &other, &same_slot].map(|key| format!("LOCK.ACQUIRE {key} ann TTL 600000 WAIT 60000"));
+        send_lines(&mut client, &[&lines[..], &["PING".into()]].concat());
+        let mut exists = |key: &str| running.run(&format!("EXISTS {key}")) == Reply::Int(1);
+        eventually("the second call has run", || exists(&other).then_some(()));
+        assert!(!exists(&same_slot));
+        client.assert_waiting();
+        paused.run("CLIENT UNPAUSE");
+        if is_held {
+            eventually("the second call is undone", || (!exists(&other)).then_some(()));
+            assert!(!exists(&same_slot));
+            client.assert_waiting();
+            holder.releases(&first, "bob");
+        }
+        for key in [&first, &other, &same_slot] {
+            assert_eq!(client.expect_grant(), holder.run(&format!("LOCK.INFO {key}")).field("fence").int(), "{key}");
+        }
+        assert_eq!(client.reply().text(), "PONG");
+    }
 }

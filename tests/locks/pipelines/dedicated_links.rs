@@ -1,4 +1,4 @@
-//! Locks stay pipelined on a connection that has a dedicated link because it tracks keys, as those of rueidis do.
+//! Locks stay pipelined on a connection that has a dedicated link because it tracks keys, as those of rueidis do, or in relay mode.
 
 use super::await_batching;
 use lockgate_testkit::faulty_relay::{Direction, FaultyRelay, Flow};
@@ -21,11 +21,15 @@ struct Setup {
 
 impl Setup {
     fn start(tracking_options: &str) -> Setup {
+        Setup::start_with(CONFIG, &format!("CLIENT TRACKING ON {tracking_options}"))
+    }
+
+    fn start_with(config: &str, first_command: &str) -> Setup {
         let server = RedisServer::start();
         let relay = FaultyRelay::new(server.addr());
-        let node = Lockgate::serve(&["--upstream", &format!("redis://{}", relay.addr())], Some(CONFIG));
+        let node = Lockgate::serve(&["--upstream", &format!("redis://{}", relay.addr())], Some(config));
         let mut client = node.wire3();
-        assert_eq!(client.run(&format!("CLIENT TRACKING ON {tracking_options}")).text(), "OK");
+        assert_eq!(client.run(first_command).text(), "OK");
         await_batching(&mut client, &mut server.side_wire());
         let mut setup = Setup { client, _node: node, relay, server };
         // The first calls open the links, and find out what their user may do.
@@ -75,6 +79,51 @@ fn untracked_attempts_and_releases_take_one_round_trip() {
         setup.await_lock_count(locks_after);
         setup.relay.heal();
         assert_eq!(setup.replies(LOCKS), vec![reply; LOCKS]);
+    }
+}
+
+#[test]
+fn lock_calls_take_one_round_trip_with_noloop_and_in_relay_mode() {
+    let relay = format!("links.shared = 0\n{CONFIG}");
+    for (config, first_command) in [(CONFIG, "CLIENT TRACKING ON NOLOOP"), (&relay, "SELECT 0")] {
+        let mut setup = Setup::start_with(config, first_command);
+        let acquires = |name: &str, wait: &str| -> Vec<_> {
+            let keys = (0..LOCKS).map(|number| format!("lock:{name}:{number}"));
+            keys.map(|key| command(&["LOCK.ACQUIRE", &key, "ann", "TTL", "600000", "WAIT", wait])).collect()
+        };
+        let pipelines = [(0..LOCKS).map(set_nx).collect(), acquires("tried", "0"), acquires("awaited", "60000")];
+        for (index, commands) in pipelines.iter().enumerate() {
+            // With `NOLOOP`, the node waits for the invalidations of the previous calls.
+            setup.run(&[command(&["PING"])]);
+            setup.relay.set(Direction::FromTarget, Flow::Buffer);
+            setup.client.send(&commands.concat());
+            setup.await_lock_count((index + 1) * LOCKS);
+            setup.relay.heal();
+            assert!(setup.replies(LOCKS).iter().all(|reply| *reply == ok() || reply.int() > 0), "{first_command}");
+        }
+    }
+}
+
+#[test]
+fn noloop_hides_the_invalidations_of_pipelined_grants_and_no_others() {
+    for options in ["NOLOOP", "NOLOOP BCAST PREFIX lock:"] {
+        let mut setup = Setup::start(options);
+        let mut direct = setup.server.side_wire();
+        let reads = ["lock:a", "lock:b", "lock:taken"].map(|key| command(&["GET", key]));
+        setup.run(&reads);
+        // Another client's write is still on its way to the node when that diverts the calls.
+        setup.relay.set(Direction::FromTarget, Flow::Buffer);
+        direct.run("SET lock:taken other");
+        setup.client.send(&[set_nx("a"), set_nx("taken"), set_nx("b"), command(&["PING"])].concat());
+        setup.await_lock_count(3);
+        setup.relay.heal();
+        assert_eq!([(); 3].map(|()| setup.client.reply()), [ok(), Reply::Nil, ok()], "{options}");
+        assert_eq!(setup.client.reply().items()[1].items(), [Reply::bulk("lock:taken")], "{options}");
+        assert_eq!(setup.client.reply().text(), "PONG", "{options}");
+
+        setup.run(&reads);
+        direct.run("DEL lock:a");
+        assert_eq!(setup.client.reply().items()[1].items(), [Reply::bulk("lock:a")], "{options}");
     }
 }
 

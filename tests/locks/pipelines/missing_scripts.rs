@@ -110,7 +110,7 @@ fn a_cluster_keeps_the_order_after_a_flush_and_after_a_slot_has_moved_on_valkey_
 }
 
 /// Takes and releases locks in many slots until no call needs its script's text.
-fn await_digests(client: &mut Wire, cluster: &Cluster) {
+pub fn await_digests(client: &mut Wire, cluster: &Cluster) {
     let ask_all =
         |line: &str| -> Vec<_> { cluster.servers.iter().map(|server| server.side_wire().run(line)).collect() };
     eventually("a round sends no script text", || {

@@ -94,9 +94,7 @@ pub fn begin(
         (build_request(acquirer, args, key, user, rule), rule.map(|rule| rule.name.clone()), is_rule_key)
     });
     request.client = waiting_client.filter(|_| request.may_wait).cloned();
-    let mut attempt = Attempt::on_idle_key(&acquirer.wait_queues, key, is_rule_key, request, now)?;
-    attempt.needs_previous_grant = follows_blocking_call;
-    Some((attempt, rule_pattern))
+    Some((Attempt::on_idle_key(&acquirer.wait_queues, key, is_rule_key, request, now)?, rule_pattern))
 }
 
 /// Handles the reply to the attempt that [`begin`] returned.

@@ -102,7 +102,8 @@ impl Batch {
         self.is_closed
     }
 
-    /// Admits or refuses `request`, and adds it to the batch. Returns it, without any effect, if it needs an empty batch.
+    /// Admits or refuses `request`, and adds it to the batch. Returns it, without any effect, if it needs an empty batch, or has to wait
+    /// for the blocking call before it.
     pub(crate) fn add<C: Caller>(
         &mut self,
         batcher: &Batcher,
@@ -113,7 +114,8 @@ impl Batch {
         let user = submitter.user;
         let admitted = batcher.admission.admit_request(user, &mut request);
         let may_share = admitted.is_ok() && may_share_script(batcher, &request);
-        if !may_share && !self.calls.is_empty() {
+        let needs_script = submitter.follows_blocking_call || !self.calls.is_empty();
+        if !may_share && needs_script {
             return Some(request);
         }
         if self.calls.len() == SMALL_BATCH_CALLS {
@@ -127,10 +129,17 @@ impl Batch {
         let call = match request {
             Request::Lock(Some(key), LockCommand::Acquire(args)) => {
                 match acquire::begin(&batcher.acquirer, submitter, &key, &args, now) {
-                    Some((attempt, rule_pattern)) => Call::Acquire(attempt, args, rule_pattern),
+                    Some((mut attempt, rule_pattern)) => {
+                        attempt.needs_previous_grant = submitter.follows_blocking_call && !self.calls.is_empty();
+                        Call::Acquire(attempt, args, rule_pattern)
+                    }
                     None => {
                         let request = Request::Lock(Some(key), LockCommand::Acquire(args));
-                        return self.add_without_script(request, CallStage::Admitted);
+                        return if needs_script {
+                            Some(request)
+                        } else {
+                            self.add_without_script(request, CallStage::Admitted)
+                        };
                     }
                 }
             }

@@ -51,7 +51,8 @@ pub struct Submitter<'a> {
     pub user: &'a [u8],
     /// Set if an acquire with `WAIT` may make its first attempt in the batch. Nothing can end such a call before the batch's reply.
     pub waiting_client: Option<&'a ClientLabel>,
-    /// The batch's last call is a blocking acquire of this client, and so is the request.
+    /// The client's previous call is an unanswered blocking acquire, and so is the request. It is taken only if it can be withdrawn. If
+    /// that call is in the batch, the script skips this one unless that got its lock.
     pub follows_blocking_call: bool,
 }
 

@@ -59,7 +59,7 @@ impl LockService {
     }
 
     /// Adds a request to `batch`. Returns the request, without any effect, if it cannot join the calls that are there. An empty
-    /// batch takes every request. `service` has Lockgate's own identity in the request's database.
+    /// batch takes every request that follows no blocking call. `service` has Lockgate's own identity in the request's database.
     pub fn submit(
         &self,
         batch: &mut Batch,

@@ -133,7 +133,11 @@ impl Session {
         if conn.dedicated().is_some() && conn.client.output.pending_replies() > 0 {
             Box::pin(conn.drain_replies()).await?;
         }
+        if conn.dedicated().is_some_and(|dedicated| dedicated.reader.invalidations.is_hiding()) {
+            Box::pin(self.locks.stop_hiding_invalidations(conn, None)).await?;
+        }
         let outcome = match pause {
+            Interruption::HiddenWritesAnswered => Ok(()),
             Interruption::ObservedPipeline(pipeline) => return Box::pin(pipeline.run(conn)).await,
             Interruption::SerialCommand(frame, parsed) => {
                 run_serially(conn, &mut self.locks, frame, parsed, None).await
@@ -202,6 +206,11 @@ impl Session {
             _ if conn.client.output.is_broken() => return Poll::Ready(Err(Disconnected)),
             Some(dedicated) if dedicated.state.due_local_command.is_some() => {
                 return Poll::Ready(Ok(Interruption::LocalCommandDue));
+            }
+            Some(dedicated)
+                if dedicated.reader.invalidations.is_hiding() && conn.client.output.pending_replies() == 0 =>
+            {
+                return Poll::Ready(Ok(Interruption::HiddenWritesAnswered));
             }
             None if conn.info().needs_dedicated_link() => {
                 return Poll::Ready(Ok(Interruption::NeedsDedicatedLink(DedicatedReason::Tracking)));

@@ -183,7 +183,7 @@ impl DedicatedBackend {
     /// Whether a lock call may be pipelined on a shared link, once this link has no pending replies.
     pub fn may_divert_lock_call(&self) -> bool {
         let modes = self.modes();
-        let needs_link = self.is_relay || modes.is_noloop() || modes.is_pubsub_only() || modes.is_noop_write_refused;
+        let needs_link = modes.is_pubsub_only() || modes.is_noop_write_refused;
         let is_queued = self.queued_writes.is_some();
         self.state.has_only_stateless_pending()
             && self.may_answer_locally()
@@ -193,7 +193,10 @@ impl DedicatedBackend {
 
     /// Whether that also holds for a client's own write. Only the states that last, and are known not to affect it, are worth that.
     pub fn may_divert_write(&self) -> bool {
-        (self.modes().is_tracking || self.modes().is_subscribed()) && self.may_divert_script()
+        let modes = self.modes();
+        (modes.is_tracking || modes.is_subscribed())
+            && !(self.is_relay || modes.is_noloop())
+            && self.may_divert_script()
     }
 
     /// The links for a write that is diverted from this link.

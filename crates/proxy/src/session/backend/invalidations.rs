@@ -1,6 +1,7 @@
-//! Keeps the counter and the roster out of a client's invalidations. Both change with every write to a lock, which a client that tracks all
-//! keys would not see on Redis alone.
+//! Keeps Lockgate's writes out of a client's invalidations, where the client would not see them on Redis alone: those to the counter and the
+//! roster, and those that Lockgate makes for a client with `NOLOOP`.
 
+use lockgate_core::domain::FastMap;
 use lockgate_resp::protocol::args::{args, encode_command};
 
 const PUSH_START: &[u8] = b">2\r\n$10\r\ninvalidate\r\n";
@@ -13,21 +14,61 @@ pub fn may_be_short_invalidation(start: &[u8], next: &[u8]) -> bool {
         && start.iter().chain(next).zip(PUSH_START).all(|(one, other)| one == other)
 }
 
-/// Leaves the complete `push` empty if it has no other keys.
-pub fn remove_bookkeeping_keys(push: &mut Vec<u8>) {
-    let is_bookkeeping = |key: &[u8]| matches!(key, b"lockgate:fence" | b"lockgate:nodes");
-    let Some(keys) =
-        push.strip_prefix(PUSH_START).filter(|keys| keys.starts_with(b"*") && args(keys).any(is_bookkeeping))
-    else {
-        return;
-    };
-    let kept: Vec<&[u8]> = args(keys).filter(|key| !is_bookkeeping(key)).collect();
-    let mut filtered = Vec::new();
-    if !kept.is_empty() {
-        filtered.extend_from_slice(PUSH_START);
-        encode_command(&kept, &mut filtered);
+#[derive(Default)]
+pub struct InvalidationFilter {
+    /// The keys that Lockgate may be writing for the client on another link, and whether their invalidation has been removed.
+    own_keys: FastMap<Box<[u8]>, bool>,
+}
+
+impl InvalidationFilter {
+    /// Removes the next invalidation of `key`.
+    pub fn hide_next(&mut self, key: &[u8]) {
+        self.own_keys.entry(key.into()).or_default();
     }
-    *push = filtered;
+
+    #[inline]
+    pub fn is_hiding(&self) -> bool {
+        !self.own_keys.is_empty()
+    }
+
+    /// Returns the invalidations that were removed although another client had caused them.
+    pub fn stop_hiding(&mut self, was_written: impl Fn(&[u8]) -> bool) -> Vec<u8> {
+        let mut pushes = Vec::new();
+        for (key, was_removed) in std::mem::take(&mut self.own_keys) {
+            if was_removed && !was_written(&key) {
+                write_push(&[&key], &mut pushes);
+            }
+        }
+        pushes
+    }
+
+    /// Leaves the complete `push` empty if it has no other keys.
+    pub fn apply(&mut self, push: &mut Vec<u8>) {
+        let is_hidden = |key: &[u8]| is_bookkeeping(key) || self.own_keys.get(key) == Some(&false);
+        let Some(keys) =
+            push.strip_prefix(PUSH_START).filter(|keys| keys.starts_with(b"*") && args(keys).any(is_hidden))
+        else {
+            return;
+        };
+        let (hidden, kept): (Vec<&[u8]>, Vec<&[u8]>) = args(keys).partition(|key| is_hidden(key));
+        for key in hidden {
+            self.own_keys.get_mut(key).into_iter().for_each(|was_removed| *was_removed = true);
+        }
+        let mut filtered = Vec::new();
+        if !kept.is_empty() {
+            write_push(&kept, &mut filtered);
+        }
+        *push = filtered;
+    }
+}
+
+fn is_bookkeeping(key: &[u8]) -> bool {
+    matches!(key, b"lockgate:fence" | b"lockgate:nodes")
+}
+
+fn write_push(keys: &[&[u8]], out: &mut Vec<u8>) {
+    out.extend_from_slice(PUSH_START);
+    encode_command(keys, out);
 }
 
 #[cfg(test)]
@@ -45,8 +86,25 @@ mod tests {
         ] {
             let mut push = [PUSH_START, keys.as_bytes()].concat();
             assert!(may_be_short_invalidation(&push[..3], &push[3..]));
-            remove_bookkeeping_keys(&mut push);
+            InvalidationFilter::default().apply(&mut push);
             assert_eq!(push, expected.map_or(Vec::new(), |keys| [PUSH_START, keys.as_bytes()].concat()));
         }
+    }
+
+    #[test]
+    fn an_own_key_is_removed_once_and_sent_later_unless_the_client_has_written_it() {
+        let push = |keys: &[&[u8]]| {
+            let mut push = Vec::new();
+            write_push(keys, &mut push);
+            push
+        };
+        let mut filter = InvalidationFilter::default();
+        ["written", "refused", "unchanged"].iter().for_each(|key| filter.hide_next(key.as_bytes()));
+        let (mut first, mut second) = (push(&[b"written", b"other", b"refused"]), push(&[b"written"]));
+        filter.apply(&mut first);
+        filter.apply(&mut second);
+        assert_eq!([first, second], [push(&[b"other"]), push(&[b"written"])]);
+        assert_eq!(filter.stop_hiding(|key| key == b"written"), push(&[b"refused"]));
+        assert!(!filter.is_hiding());
     }
 }

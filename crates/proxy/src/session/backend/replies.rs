@@ -1,15 +1,13 @@
 //! Reads from a session's dedicated link. Replies and pushes go to the client, and replies to Lockgate's internal commands are captured.
 //! Reading pauses while Lockgate has to produce a reply itself.
 
-use super::invalidations::{may_be_short_invalidation, remove_bookkeeping_keys};
+use super::invalidations::{InvalidationFilter, may_be_short_invalidation};
 use super::pattern_message::is_reserved_pattern_message;
 use super::state::{ConnectionState, FrameEndAction, FrameRoute};
 use crate::session::auth::replace_hello_client_id;
 use crate::session::client::{BIG_REPLY_BYTES, ClientOutput};
 use crate::session::error::Disconnected;
-use crate::wire::start_push_frame;
 use lockgate_core::domain::Resp;
-use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_upstream::link::dedicated::DedicatedLink;
 
@@ -35,9 +33,7 @@ pub struct ReplyReader {
     frame_route: Option<FrameRoute>,
     /// Bytes of the current frame received so far.
     frame_bytes: u64,
-    /// The invalidation push to hide from a `NOLOOP` client, because Lockgate writes the key on that client's behalf.
-    invalidation_to_hide: Option<Box<[u8]>>,
-    was_invalidation_hidden: bool,
+    pub invalidations: InvalidationFilter,
     /// The client ID to show in `HELLO` replies; `None` keeps the upstream's.
     hello_client_id: Option<u64>,
     /// How many more small replies must arrive after a big one before the session may leave its dedicated link.
@@ -69,28 +65,10 @@ impl ReplyReader {
         std::mem::take(&mut self.captured_reply)
     }
 
-    /// Hides the next invalidation of `key`, which Lockgate is about to write for this client on another link.
-    pub fn hide_invalidation(&mut self, key: &[u8]) {
-        let mut push = start_push_frame("invalidate", 1);
-        frame::write_array_header(1, &mut push);
-        frame::bulk(key, &mut push);
-        self.invalidation_to_hide = Some(push.into());
-        self.was_invalidation_hidden = false;
-    }
-
-    /// Stops hiding the invalidation. Returns it if it has arrived and was hidden.
-    pub fn stop_hiding_invalidation(&mut self) -> Option<Box<[u8]>> {
-        self.invalidation_to_hide.take().filter(|_| std::mem::take(&mut self.was_invalidation_hidden))
-    }
-
     /// Buffers the last part of an invalidation, and removes what the client must not get. Returns whether anything is left.
     fn complete_invalidation(&mut self, last_part: &[u8]) -> bool {
         self.unrouted_bytes.extend_from_slice(last_part);
-        remove_bookkeeping_keys(&mut self.unrouted_bytes);
-        if !self.was_invalidation_hidden && self.invalidation_to_hide.as_deref() == Some(&self.unrouted_bytes) {
-            self.was_invalidation_hidden = true;
-            self.unrouted_bytes.clear();
-        }
+        self.invalidations.apply(&mut self.unrouted_bytes);
         !self.unrouted_bytes.is_empty()
     }
 

@@ -33,6 +33,8 @@ pub enum Interruption {
     StreamedWrite(RequestFrame, Box<Observation>),
     /// A blocking lock call did not end in its batch.
     WaitingCall(Box<WaitingCall>),
+    /// The diverted commands whose invalidations are hidden have been answered.
+    HiddenWritesAnswered,
     /// The next command is incomplete and large enough to be streamed.
     BigRequest,
     /// The next bytes are the last of a streamed command that may name one of Lockgate's keys.

@@ -89,7 +89,7 @@ impl DedicatedForwarder<'_> {
             };
             let (command, after) = rest.split_at(frame.len);
             if self.observed.is_none() && self.may_divert(command, &frame) {
-                self.divert(cx, command, rest)?;
+                self.divert(cx, &frame, rest)?;
             } else if self.has_diverted_commands() {
                 return self.wait_for_diverted_commands();
             } else if self.observed.as_ref().is_some_and(|pipeline| !self.may_follow(pipeline, command, &frame)) {
@@ -122,15 +122,21 @@ impl DedicatedForwarder<'_> {
             && client.output.is_keeping_up()
     }
 
-    /// Forwards `command`, which `rest` begins with, on a shared link.
-    fn divert(&mut self, cx: &mut Context<'_>, command: &[u8], rest: &mut &[u8]) -> ForwardResult {
+    /// Forwards the command in `frame`, which `rest` begins with, on a shared link.
+    fn divert(&mut self, cx: &mut Context<'_>, frame: &RequestFrame, rest: &mut &[u8]) -> ForwardResult {
         if !(self.backend.state.has_no_pending() && self.backend.is_between_frames()) {
             return Err(ForwardStop::Wait);
         }
         let DedicatedForwarder { context, scanner, backend, locks, reply_window, big_request_acl, .. } = self;
+        let command = &rest[..frame.len];
+        if backend.modes().is_noloop()
+            && let Some(found) = context.lock_filter.find_set_nx(context.table, command, frame)
+        {
+            locks.hide_own_invalidation(context.client, backend, found.args.key);
+        }
         let links = backend.divert_write(context.client, context.auth.key());
         let (used, flow) = SharedForwarder { context: *context, scanner, links, locks, reply_window, big_request_acl }
-            .run(cx, command);
+            .run_first(cx, rest, frame.len);
         backend.diverted_count = context.client.output.pending_replies();
         *rest = &rest[used..];
         flow

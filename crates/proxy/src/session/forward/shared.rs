@@ -64,6 +64,17 @@ impl SharedForwarder<'_> {
         (run.start, flow)
     }
 
+    /// Like [`Self::run`], for the first command of `bytes`, which has `len` bytes, and any blocking acquires that may go with it.
+    pub fn run_first(mut self, cx: &mut Context<'_>, bytes: &[u8], len: usize) -> (usize, ForwardResult) {
+        let mut run = CommandSpan { bytes: &bytes[..len], start: 0, end: 0, count: 0, last_name_range: 0..0 };
+        let mut flow = self.check_ready(cx, run.bytes).and_then(|()| self.forward(cx, &mut run));
+        if flow.is_ok() && self.locks.is_blocking() {
+            run.bytes = bytes;
+            flow = self.forward_blocking_calls(cx, &mut run);
+        }
+        (run.start, flow)
+    }
+
     /// Stops if the commands in `bytes` cannot use a shared link yet, because they must wait or need a dedicated link.
     fn check_ready(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> ForwardResult {
         let ForwardContext { client, auth, .. } = self.context;
@@ -347,7 +358,7 @@ impl SharedForwarder<'_> {
         }
     }
 
-    /// Adds the blocking acquires that come next to the batch of the one before them. Any other command waits until they have ended.
+    /// Starts the blocking acquires that come next, together with the one before them. Any other command waits until they have ended.
     fn forward_blocking_calls(&mut self, cx: &mut Context<'_>, run: &mut CommandSpan<'_>) -> ForwardResult {
         let ForwardContext { client, auth, authorizer, .. } = self.context;
         let limits = auth.request_limits();

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 
+use super::blocking::Turn;
 use super::callers::LockCallers;
 use super::pipelined::{LockReplyTarget, PipelinedLockCalls, WaitMode};
 use super::script_order::CallSlot;
@@ -34,6 +35,8 @@ pub struct UnsentBatch {
     pub reply_targets: Vec<LockReplyTarget>,
     /// A call comes after an unanswered request of its session that is not in this batch.
     follows_request: bool,
+    /// Set for a blocking call in a cluster.
+    pub turn: Option<Turn>,
 }
 
 impl UnsentBatch {
@@ -58,7 +61,7 @@ impl UnsentBatch {
             }
         }
         let has_joined = open.as_ref().is_some_and(|open| pipelined.is_newest_call_in(&open.pipeline_position));
-        if !(has_joined || (pipelined.check_unblocked() && pipelined.check_order(slot))) {
+        if !(has_joined || (pipelined.check_new_script(slot) && pipelined.check_order(slot))) {
             if let Some(open) = open {
                 link.defer_request(open, false);
             }
@@ -74,6 +77,7 @@ impl UnsentBatch {
                 batch: lock_service.new_batch(),
                 reply_targets: Vec::with_capacity(INITIAL_BATCH_CAPACITY),
                 follows_request: false,
+                turn: None,
             })
         });
         open.follows_request |= !has_joined && pipelined.output.pending_replies() > 0;
@@ -130,7 +134,7 @@ impl DeferredRequest for UnsentBatch {
     }
 
     fn send(self: Box<Self>) {
-        let UnsentBatch { lock_service, link, mut caller, batch, reply_targets, .. } = *self;
+        let UnsentBatch { lock_service, link, mut caller, batch, reply_targets, mut turn, .. } = *self;
         let reply_targets = Rc::new(reply_targets);
         if reply_targets.len() > 1 {
             caller = caller.with_abandon_check(check_each_session(reply_targets.clone()));
@@ -150,6 +154,9 @@ impl DeferredRequest for UnsentBatch {
                 Some(replies) => replies,
                 None => in_flight.await,
             };
+            if let Some(turn) = &mut turn {
+                turn.begin().await;
+            }
             if replies.was_denied_by_acl {
                 link.set_lock_batching(LockCallBatching::Off);
             }

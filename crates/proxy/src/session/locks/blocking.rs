@@ -3,9 +3,12 @@
 //!
 //! Nothing may run before a blocking call has ended. Only further blocking acquires follow it into its batch, where the script skips them
 //! unless it was granted. They then return to the session's input.
+//!
+//! In a cluster, calls for different slots have no order, and each follower has its own script. It cannot be skipped, so it is undone.
 
 use futures_util::future::LocalBoxFuture;
 use lockgate_engine::LockAnswer;
+use tokio::sync::oneshot;
 
 /// After calls had to be taken back, this many go without followers. Each wait would otherwise repeat the rest of a pipeline.
 const CALLS_WITHOUT_FOLLOWERS: u32 = 64;
@@ -20,13 +23,29 @@ pub struct WaitingCall {
     pub command_len: usize,
 }
 
+/// A blocking call's place among those that have scripts of their own, whose replies arrive in any order. Dropping it ends its turn.
+pub struct Turn {
+    previous: Option<oneshot::Receiver<()>>,
+    _end: oneshot::Sender<()>,
+}
+
+impl Turn {
+    /// Resolves when the call before this one has been finished.
+    pub async fn begin(&mut self) {
+        if let Some(previous) = self.previous.take() {
+            let _ = previous.await;
+        }
+    }
+}
+
 #[derive(Default)]
 pub struct BlockingCalls {
-    /// The commands of the calls in the batch. The first `answered_bytes` are those of calls that have ended.
+    /// The commands of the calls in flight. The first `answered_bytes` are those of calls that have ended.
     commands: Vec<u8>,
     answered_bytes: usize,
     waiting: Option<Box<WaitingCall>>,
     calls_without_followers: u32,
+    last_turn: Option<oneshot::Receiver<()>>,
 }
 
 impl BlockingCalls {
@@ -48,6 +67,11 @@ impl BlockingCalls {
     pub fn on_call(&mut self, command: &[u8]) {
         self.calls_without_followers = self.calls_without_followers.saturating_sub(1);
         self.commands.extend_from_slice(command);
+    }
+
+    pub fn next_turn(&mut self) -> Turn {
+        let (_end, ended) = oneshot::channel();
+        Turn { previous: self.last_turn.replace(ended), _end }
     }
 
     /// The oldest call, whose command has `command_len` bytes, has its answer.

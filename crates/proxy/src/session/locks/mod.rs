@@ -7,6 +7,7 @@ mod blocking;
 mod callers;
 mod command;
 mod filter;
+mod noloop;
 mod observed;
 mod observed_pipeline;
 mod pause;
@@ -116,7 +117,7 @@ impl LockClient {
     /// A blocking call that did not end in its batch. The session must run it before anything else.
     #[inline]
     pub fn take_waiting_call(&self) -> Option<Box<WaitingCall>> {
-        self.pipelined_calls.as_ref()?.blocking.borrow_mut().take_waiting_call()
+        self.pipelined_calls.as_ref()?.take_waiting_call()
     }
 
     #[inline]
@@ -151,7 +152,7 @@ impl LockClient {
             return PipelineOutcome::RunSerially(None);
         };
         let lock_service = client.worker.lock_service();
-        let pipelined = &*self.pipelined_calls.get_or_insert_with(|| Rc::new(PipelinedLockCalls::new(client)));
+        let pipelined = &*self.pipelined_calls.get_or_insert_with(|| PipelinedLockCalls::new(client));
         let wait_mode = match () {
             () if request.may_wait() => WaitMode::Blocking { command_len: command.len() },
             () if request.is_async() => WaitMode::Async,
@@ -184,15 +185,22 @@ impl LockClient {
                 None => break open,
                 Some(returned) => request = returned,
             }
-            // The call cannot join this batch. The next one is empty, and takes it.
+            // The call cannot join this batch. The next one is empty, and takes it unless a blocking call comes before it.
             pipelined.mark_command_follows();
             open.send();
+            if !pipelined.check_unblocked() {
+                return PipelineOutcome::Blocked;
+            }
         };
         if let Some(found) = set_nx {
             RuleCounts::increment(&found.rule.counts.intercepted_set_nx);
         }
         if let WaitMode::Blocking { .. } = wait_mode {
-            pipelined.blocking.borrow_mut().on_call(command);
+            let mut blocking = pipelined.blocking.borrow_mut();
+            blocking.on_call(command);
+            if slot.is_some() {
+                open.turn = Some(blocking.next_turn());
+            }
         }
         client.info().count_commands(ExecutionPath::Serial, 1);
         let is_followed = pipelined.expects_later_command(slot);

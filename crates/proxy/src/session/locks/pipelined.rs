@@ -15,14 +15,14 @@ use futures_util::FutureExt;
 use futures_util::future::{Join, LocalBoxFuture, Ready, join, ready};
 use futures_util::stream::{FuturesUnordered, Stream};
 
-use super::blocking::BlockingCalls;
+use super::blocking::{BlockingCalls, WaitingCall};
 use super::callers::LockCallers;
 use super::requester::SessionRequester;
 use super::script_order::{CallSlot, ScriptOrder};
 use super::set_nx_holds::SetNxHold;
 use crate::session::client::{Client, ClientOutput, ReplySlot};
 use crate::worker::Worker;
-use lockgate_core::domain::KeyHashSet;
+use lockgate_core::domain::{KeyHashSet, LockKey};
 use lockgate_engine::{AsyncCalls, KeepaliveLocks, LockAnswer, PendingCall, RequestContext};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::link::scripts::PipelinePosition;
@@ -73,11 +73,13 @@ pub struct PipelinedLockCalls {
     needs_wake: Cell<bool>,
     /// Holds acquired by `SET NX` calls that the session has not collected yet.
     pub new_set_nx_holds: RefCell<Vec<SetNxHold>>,
+    /// The keys that `SET NX` calls have written, while their [invalidations are hidden](super::noloop).
+    pub written_keys: RefCell<Option<Vec<LockKey>>>,
 }
 
 impl PipelinedLockCalls {
-    pub fn new(client: &Client) -> PipelinedLockCalls {
-        PipelinedLockCalls {
+    pub fn new(client: &Client) -> Rc<PipelinedLockCalls> {
+        Rc::new(PipelinedLockCalls {
             worker: client.worker.clone(),
             output: client.output.clone(),
             keepalives: client.keepalives.clone(),
@@ -90,7 +92,8 @@ impl PipelinedLockCalls {
             stalled_command: Cell::new(None),
             needs_wake: Cell::new(false),
             new_set_nx_holds: RefCell::default(),
-        }
+            written_keys: RefCell::default(),
+        })
     }
 
     /// Polls the calls that have their own future, and delivers their replies.
@@ -191,6 +194,23 @@ impl PipelinedLockCalls {
         !is_blocking
     }
 
+    /// Whether a call in `slot` may begin a new script as far as blocking calls are concerned. If not, the session is woken when they end.
+    #[inline]
+    pub fn check_new_script(&self, slot: CallSlot) -> bool {
+        (slot.is_some() && self.is_blocking() && self.order.borrow().is_independent(slot)) || self.check_unblocked()
+    }
+
+    /// A blocking call that did not end in its batch, once the calls behind it have been taken back.
+    #[inline]
+    pub fn take_waiting_call(&self) -> Option<Box<WaitingCall>> {
+        let mut blocking = self.blocking.borrow_mut();
+        if blocking.has_waiting_call() && !self.key_hashes.borrow().is_empty() {
+            self.needs_wake.set(true);
+            return None;
+        }
+        blocking.take_waiting_call()
+    }
+
     /// Whether a lock call in `slot` is likely to be followed by a command that depends on it. The next command may not have been read yet,
     /// so one is assumed to follow if the client has been pipelining.
     #[inline]
@@ -252,6 +272,9 @@ impl PipelinedLockCalls {
     pub fn deliver_reply(&self, recipient: &LockReplyTarget, answer: &LockAnswer, out: &mut Vec<u8>) {
         if let WaitMode::Blocking { command_len } = recipient.wait_mode {
             self.blocking.borrow_mut().on_answer(command_len);
+        }
+        if let LockAnswer::Set { key, .. } = answer {
+            self.written_keys.borrow_mut().iter_mut().for_each(|keys| keys.push(key.clone()));
         }
         match answer {
             LockAnswer::Set { .. } if self.worker.lock_service().lock_key_rules().lets_set_nx_wait() => {

@@ -59,6 +59,11 @@ impl ScriptOrder {
         self.scripts.back().map(|script| &script.position)
     }
 
+    /// Whether a lock call in the slot `next` has no order with any script in flight.
+    pub fn is_independent(&self, next: CallSlot) -> bool {
+        self.scripts.iter().all(|script| script.is_independent_of(next))
+    }
+
     /// Whether a command in the slot `next` could overtake a script that is unsent or may have to be resent.
     #[inline]
     pub fn must_wait(&mut self, next: CallSlot) -> bool {

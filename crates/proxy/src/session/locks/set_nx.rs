@@ -103,7 +103,11 @@ impl LockClient {
         }
         let wait = request.may_wait().then(|| self.prepare_set_nx_wait(conn, found));
         // `NOLOOP` hides only a client's own writes. A waiting call may be granted by another client's script, so hide nothing then.
-        let hides_invalidation = wait.is_none() && start_hiding_invalidation(conn, args.key);
+        let hides_invalidation = wait.is_none()
+            && conn
+                .backend
+                .dedicated_mut()
+                .is_some_and(|backend| self.hide_own_invalidation(&conn.client, backend, args.key));
         let callers = LockCallers::get_or_refresh(&mut self.callers, &conn.client, &conn.auth).clone();
         let requester = SessionRequester::new(conn.worker(), &callers, wait.as_ref());
         let stop_waiting = wait.as_ref().filter(|_| rule.stops_wait_on_command).map(|wait| &wait.stop_waiting);
@@ -126,7 +130,7 @@ impl LockClient {
         }
         conn.send_reply(&reply);
         if hides_invalidation {
-            Box::pin(finish_hiding_invalidation(conn, hold.is_some())).await?;
+            Box::pin(self.stop_hiding_invalidations(conn, hold.is_some().then_some(args.key))).await?;
         }
         if let Some(hold) = hold.filter(|_| conn.worker().lock_service().lock_key_rules().lets_set_nx_wait()) {
             self.record_hold(conn, hold).await?;
@@ -160,27 +164,4 @@ impl LockClient {
         self.set_nx_holds.add(hold);
         Ok(())
     }
-}
-
-/// Hides the next invalidation of `key` if the client has `CLIENT TRACKING … NOLOOP` on. Returns whether hiding has started.
-fn start_hiding_invalidation(conn: &mut Connection, key: &[u8]) -> bool {
-    let Some(dedicated) = conn.backend.dedicated_mut() else { return false };
-    let is_noloop = dedicated.modes().suppresses_own_invalidations(conn.client.info().id);
-    if is_noloop {
-        dedicated.reader.hide_invalidation(key);
-    }
-    is_noloop
-}
-
-/// Stops hiding the invalidation. If this client did not write the key, an invalidation that was hidden is sent now.
-async fn finish_hiding_invalidation(conn: &mut Connection, was_written: bool) -> Result<(), Disconnected> {
-    if was_written {
-        // The write's invalidation arrives before the reply to this `PING`.
-        conn.call_on_dedicated(&encoded(&[b"PING"])).await?;
-    }
-    let push = conn.dedicated_mut().and_then(|dedicated| dedicated.reader.stop_hiding_invalidation());
-    if let Some(push) = push.filter(|_| !was_written) {
-        conn.client.output.push(&push);
-    }
-    Ok(())
 }
