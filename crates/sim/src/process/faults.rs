@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{World, failovers, operations};
 use crate::redis::data::StoredValue;
+use crate::redis::server::Server;
 use lockgate_core::decimal::parse_decimal;
 
 /// The kinds of fault that are enabled in a run.
@@ -179,12 +180,16 @@ pub async fn stop_node(world: &World, node_index: usize, is_orderly: bool) {
     process.kill();
 }
 
-/// Starts a node in the place of a stopped one, under the same ID or a new one.
-pub fn start_replacement(world: &World, node_index: usize, rng: &mut fastrand::Rng) {
-    let counter = world.net.with_server(|server| match server.value(b"lockgate:fence") {
+pub fn fence_counter(server: &Server) -> Option<u64> {
+    match server.value(b"lockgate:fence") {
         Some(StoredValue::Text(digits)) => parse_decimal(digits),
         _ => None,
-    });
+    }
+}
+
+/// Starts a node in the place of a stopped one, under the same ID or a new one.
+pub fn start_replacement(world: &World, node_index: usize, rng: &mut fastrand::Rng) {
+    let counter = world.net.with_server(|server| fence_counter(server));
     // Older data has lost the counter as much as an empty server.
     if counter.is_none() || world.bug_triggers.borrow().has_lost_data {
         world.checker(|checker| checker.lower_fence_floor_for_new_node(counter));

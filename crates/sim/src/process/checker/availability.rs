@@ -99,6 +99,11 @@ impl Availability {
         self.runs.iter().enumerate().any(knows)
     }
 
+    /// Whether a node is running that has not issued a fence yet.
+    pub fn has_new_node(&self) -> bool {
+        self.runs.iter().any(|run| run.stopped_us.is_none() && !run.has_raised_counter)
+    }
+
     pub fn on_outage(&mut self, node_index: Option<usize>, from_us: u64, to_us: u64) {
         self.outages.push(Outage { node_index, from_us, to_us });
     }

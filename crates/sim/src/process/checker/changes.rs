@@ -37,7 +37,9 @@ impl Checker {
         if let Writer::Reclaim(run) = writer {
             self.check_restored_lease(change, run, &lock);
         }
+        let is_late_renewal = self.is_late_renewal(change, writer, &lock);
         lock.history.push(KeyVersion {
+            is_late_renewal,
             since_us: change.at_us,
             value: change.after.clone(),
             expires_at_ms: change.expires_at_ms,
@@ -113,6 +115,12 @@ impl Checker {
             }
             _ => Writer::Upstream,
         }
+    }
+
+    fn is_late_renewal(&self, change: &Change, writer: Writer, lock: &LockRecord) -> bool {
+        let (Writer::Node(run), Some(before)) = (writer, lock.history.last()) else { return false };
+        self.availability.had_outage(run, before.since_us, change.at_us)
+            && is_renew_script_call(&args(&change.request).collect::<Vec<_>>())
     }
 
     /// Whether the change is a grant, extension or guarded write, which no node may make during a recovery.

@@ -118,12 +118,20 @@ pub struct KeyVersion {
     pub writer: Writer,
     /// A client has the reply to the command that wrote it.
     pub is_answered: bool,
+    /// A renewal that an outage may have delayed until its node had reported the lock as lost, and stopped waiting for the reply.
+    pub is_late_renewal: bool,
 }
 
 impl KeyVersion {
     /// The state of a key that was never written.
-    pub const INITIAL: KeyVersion =
-        KeyVersion { since_us: 0, value: None, expires_at_ms: None, writer: Writer::Upstream, is_answered: false };
+    pub const INITIAL: KeyVersion = KeyVersion {
+        since_us: 0,
+        value: None,
+        expires_at_ms: None,
+        writer: Writer::Upstream,
+        is_answered: false,
+        is_late_renewal: false,
+    };
 
     /// Whether the value is this hold, and not only its claim or provisional hold.
     pub fn is_hold(&self, hold_id: &HoldId) -> bool {

@@ -305,7 +305,7 @@ impl Checker {
         }
     }
 
-    /// Like `lower_fence_floor`, when a node starts. Without reclaim, it may grant before it has heard a peer.
+    /// Like `lower_fence_floor`, when a node meets a master before its first fence. Without reclaim, it may grant before it has heard a peer.
     pub fn lower_fence_floor_for_new_node(&mut self, counter: Option<u64>) {
         match !self.plan.reclaims && counter.is_none_or(|counter| counter < self.max_returned_fence) {
             true => self.forget_fence_lead(counter),

@@ -192,7 +192,9 @@ impl Checker {
             let Writer::Node(run) = version.writer else { continue };
             let drift_ms = version.expires_at_ms?.saturating_sub(version.since_us / 1000) / CLOCK_DRIFT_DIVISOR;
             until_ms = until_ms.min(version.expires_at_ms?.saturating_sub(ROUNDING_MS + drift_ms));
-            if version.is_answered || self.availability.has_reply(run, version.since_us, self.now_us) {
+            let has_reply =
+                || !version.is_late_renewal && self.availability.has_reply(run, version.since_us, self.now_us);
+            if version.is_answered || has_reply() {
                 let lease = AcknowledgedLease { run, written_us: version.since_us, until_ms };
                 return (until_ms * 1000 > at_us).then_some(lease);
             }
