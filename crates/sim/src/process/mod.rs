@@ -16,6 +16,7 @@ mod connection;
 mod coverage;
 mod failovers;
 mod faults;
+mod known_seeds;
 mod lease_loss;
 mod modes;
 mod node;
@@ -487,77 +488,6 @@ fn invariants_hold_with_a_busy_key() {
     run_seeds(FIRST_BUSY_KEY_SEED, 12);
 }
 
-/// One node has a provisional lease for a hold that the owner's `LOCK.ACQUIREALL` has completed through another.
-#[test]
-fn a_recovery_does_not_make_a_hold_provisional_again() {
-    run_seed(FIRST_FAILOVER_SEED + 540_136, false);
-}
-
-/// A waiter reads its grant from the old master, whose reply was lost, and the new master gives the key to another call.
-#[test]
-fn a_grant_that_a_failover_has_lost_unrecorded_is_not_reported() {
-    run_seed(FIRST_FAILOVER_SEED + 700_075, false);
-}
-
-/// On a slow network, a waiter's lease of 89 ms is over before its node has confirmed the grant.
-#[test]
-fn a_lease_that_is_shorter_than_its_confirmation_is_refused_with_a_cause() {
-    run_seed(FIRST_FAILOVER_SEED + 20_235, false);
-}
-
-#[test]
-fn data_whose_deletion_a_failover_has_lost_may_stay() {
-    run_seed(FIRST_FAILOVER_SEED + 15_800_183, false);
-}
-
-/// Two connections of one owner get the same hold by `ASYNC` calls on two nodes, and one of them then waits in a `SET NX` for it.
-#[test]
-fn a_hold_with_an_unread_second_grant_is_in_no_certain_deadlock() {
-    run_seed(ASYNC_SEED_OFFSET + 8_120_100, false);
-}
-
-/// `LOCK.FORCE` hands the lock to a call that has just been granted, and the owner extends it before its node takes that back.
-#[test]
-fn a_hold_that_its_owner_has_extended_is_no_orphan() {
-    run_seed(FIRST_BUSY_KEY_SEED + 8_120_197, false);
-}
-
-/// On a slow network, one node grants twice before another has completed its first round.
-#[test]
-fn a_call_has_no_place_in_the_order_while_its_node_starts() {
-    run_seed(FIRST_PIPELINE_SEED + ASYNC_SEED_OFFSET + 21_000_174, false);
-}
-
-/// Two calls wait for a recovery on different nodes, and the later one reaches the new master first.
-#[test]
-fn a_call_that_a_recovery_holds_back_arrives_after_it() {
-    run_seed(FIRST_OPERATIONS_SEED + 23_000_240, false);
-}
-
-/// An owner's connection breaks before its grant is written, and it asks again through another node.
-#[test]
-fn a_hold_with_an_unknown_first_grant_is_in_no_certain_deadlock() {
-    run_seed(FIRST_PIPELINE_SEED + 24_000_890, false);
-}
-
-/// A lease runs out during a failover, which has lost the reply to its repeat and brought back an earlier, longer lease.
-#[test]
-fn a_recovery_may_remove_a_hold_whose_acknowledged_lease_is_over() {
-    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 25_000_343, false);
-}
-
-/// The node with the latest hold of a key dies between its note and its write.
-#[test]
-fn a_released_hold_may_stay_if_the_node_of_a_later_one_is_missing() {
-    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 25_000_192, false);
-}
-
-/// On a slow network, a poll reads the key of an old grant before it reports any outcome.
-#[test]
-fn a_poll_may_take_a_round_trip() {
-    run_seed(FIRST_PIPELINE_SEED + ASYNC_SEED_OFFSET + 28_689_616, false);
-}
-
 /// Runs seeds of the kind that begins at `kind`.
 fn run_seeds(kind: u64, default_count: u64) -> (RunStats, Coverage) {
     let merge = |sum: &mut (RunStats, Coverage), (counts, coverage)| {
@@ -596,10 +526,4 @@ fn same_seed_reproduces_the_same_run() {
         let (one, other) = (run_seed(seed, false), run_seed(seed, false));
         assert_eq!(format!("{one:?}"), format!("{other:?}"), "seed {seed}");
     }
-}
-
-/// A hold is forced through a node that misses the next recovery. Its grantor has only seen it go.
-#[test]
-fn a_hold_may_come_back_if_the_node_that_ended_it_is_missing() {
-    run_seed(2_043_000_842, false);
 }

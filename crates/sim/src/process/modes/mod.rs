@@ -193,3 +193,17 @@ fn a_hold_that_came_back_is_no_orphan_of_a_later_call() {
 fn a_call_that_is_sent_again_has_one_rank_on_all_nodes() {
     with_world(ASYNC_SEED_OFFSET + 24_000_568, false, run);
 }
+
+/// A switchover interrupts a recovery, and the old master goes on without the first node that has left it.
+#[test]
+fn two_masters_may_both_grant_a_lock() {
+    with_world(FIRST_FAILOVER_SEED + 57_310_197, false, run);
+}
+
+/// Without reclaim, a released hold comes back. Its owner waits for a lock that others want, or asks for it in another mode.
+#[test]
+fn a_hold_that_came_back_may_cause_a_deadlock_or_a_conflict() {
+    for seed in [81_000_422, 81_000_759, 81_001_371] {
+        with_world(FIRST_OPERATIONS_SEED + seed, false, run);
+    }
+}
