@@ -147,6 +147,9 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     world.net.begin_failover(successor, keys.chain([PRIVATE_PREFIX.into()]).collect());
     if replacement == Replacement::Switchover {
         move_nodes(world, is_recovering, rng).await;
+        if !snapshot(world).field_names(ROSTER_KEY).is_subset(&kept) {
+            world.checker(|checker| checker.availability.on_unlisted_node());
+        }
         world.net.complete_failover();
         return last;
     }

@@ -97,3 +97,14 @@ fn a_poll_may_take_a_round_trip() {
 fn a_hold_may_come_back_if_the_node_that_ended_it_is_missing() {
     run_seed(FIRST_FAILOVER_SEED + 43_000_842, false);
 }
+
+#[test]
+fn a_call_is_not_listed_while_its_node_starts() {
+    run_seed(FIRST_FAILOVER_SEED + 82_000_698, false);
+}
+
+/// A node gets its first lock on the old master of a switchover, and a new node starts beside the new one.
+#[test]
+fn a_recovery_may_not_know_of_a_node_that_joined_the_old_master() {
+    run_seed(FIRST_OPERATIONS_SEED + 82_000_916, false);
+}

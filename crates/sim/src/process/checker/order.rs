@@ -101,10 +101,11 @@ impl Checker {
         let was_recent_holder = lock.past_holds.last().is_some_and(|past| {
             past.hold_id.owner() == hold_id.owner() && past.started_us + PROPAGATION_US > self.now_us
         });
-        // Calls wait for their node's first round before they queue, and the nodes do not complete that at the same moment.
-        let is_starting = self.now_us < START_TIME_US + PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000;
-        let is_excused =
-            !self.is_fault_free_for(PROPAGATION_US) || was_forced || is_passthrough || was_recent_holder || is_starting;
+        let is_excused = !self.is_fault_free_for(PROPAGATION_US)
+            || was_forced
+            || is_passthrough
+            || was_recent_holder
+            || self.is_starting(self.now_us);
         let next = if is_excused { None } else { self.best_rank(key, hold_id) };
         self.enforces(Check::GrantOrder, next.is_none());
         let Some(next) = next else { return };
@@ -131,6 +132,11 @@ impl Checker {
                 self.fail(format!("{hold_id} begins to hold {key}, before {poller} who polls for it since {since}"));
             }
         }
+    }
+
+    /// Calls wait for their node's first round before they queue, and the nodes do not complete that at the same moment.
+    fn is_starting(&self, at_us: u64) -> bool {
+        at_us < START_TIME_US + PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000
     }
 
     /// The worst rank that the call may have.
@@ -176,6 +182,7 @@ impl Checker {
         request.keys == [key]
             && request.wait_us > 0
             && call.sent_us + PROPAGATION_US < at_us
+            && !self.is_starting(at_us)
             && request.deadline_us(call.sent_us) > self.now_us + PROPAGATION_US
             && request.expires_at_ms.is_none_or(|expires_at_ms| !self.may_have_expired(expires_at_ms))
             && !call.may_end
