@@ -329,7 +329,12 @@ impl<'a> RoundMember<'a> {
     fn mark_silent(&mut self) -> Vec<RosterEdit> {
         let gone = self.roster.mark_gone(|node| self.reclaimer.is_node_gone(node));
         let grace_ms = self.reclaimer.settings.failover.grace_ms;
-        if gone.is_empty() { self.timers.mark_silent(&self.roster, &self.name, self.last_trip, grace_ms) } else { gone }
+        if gone.is_empty() {
+            return self.timers.mark_silent(&self.roster, &self.name, self.last_trip, grace_ms);
+        }
+        // A later run may have shown that a node is gone, and the master may have lost the record of that run.
+        let peers = self.reclaimer.membership.roster().lease_keepers();
+        gone.into_iter().chain(self.roster.add_peers(&peers)).collect()
     }
 
     /// Resolves when every node has completed `phase`, or has been silent for the grace period.

@@ -17,13 +17,17 @@ const GRACE: Duration = Duration::from_secs(3);
 /// The time for a recovery that waits for nobody, including the reconnection.
 const PROMPT: Duration = Duration::from_millis(500);
 
+fn start_named(world: &World, node_index: usize, max_latency_ms: u64) {
+    let mut config = Config::default();
+    config.nodes.id = Some(format!("n{node_index}"));
+    world.start_node_with(node_index, config, 0);
+    world.net.set_max_latency(node_index, max_latency_ms);
+}
+
 /// Starts two nodes without latency, each of which holds one lock. Returns the master's data from before those were granted.
 async fn start_two_holders(world: &World) -> Snapshot {
     for node_index in 0..2 {
-        let mut config = Config::default();
-        config.nodes.id = Some(format!("n{node_index}"));
-        world.start_node_with(node_index, config, 0);
-        world.net.set_max_latency(node_index, 0);
+        start_named(world, node_index, 0);
         run(&mut connect(world, node_index), &format!("LOCK.ACQUIRE warm-up-{node_index} ann TTL 1")).await;
     }
     sleep_ms(5000).await;
@@ -189,6 +193,30 @@ fn a_node_that_misses_the_end_of_its_round_does_not_make_the_others_recover_agai
         assert_eq!(round(), Some(before));
         assert_eq!(run(&mut connect(&world, 1), request).await, fence);
     });
+}
+
+#[test]
+fn a_new_node_waits_for_a_later_run_of_a_node_that_an_old_roster_lists() {
+    for latency_ms in [3, 10, 20] {
+        with_world(0, false, |world| async move {
+            let backup = start_two_holders(&world).await;
+            stop_node(&world, 1, true).await;
+            start_named(&world, 1, latency_ms);
+            sleep_ms(5000).await;
+            run(&mut connect(&world, 1), "LOCK.ACQUIRE private:k ann TTL 60000").await;
+            stop_node(&world, 0, true).await;
+            world.net.set_dropping_attempts(1, true);
+            fail_over(&world, backup).await;
+            start_named(&world, 0, 0);
+            let reconnect = async {
+                sleep_ms(1000).await;
+                world.net.set_dropping_attempts(1, false);
+            };
+            let mut bob = connect(&world, 0);
+            let ((), reply) = tokio::join!(biased; reconnect, run(&mut bob, "LOCK.ACQUIRE private:k bob"));
+            assert_eq!(reply, Reply::Nil, "{latency_ms} ms");
+        });
+    }
 }
 
 #[test]
