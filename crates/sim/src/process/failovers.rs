@@ -132,24 +132,24 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     };
     world.checker(|checker| checker.set_fault_active(true, &format!("the master is replaced: {replacement:?}")));
     let [listed, kept] = [&last, &data].map(|snapshot| snapshot.field_names(ROSTER_KEY));
+    let has_new_node = world.checker(|checker| checker.availability.has_new_node());
+    // In a switchover, a node can still join the old master.
+    let lists_all_nodes = listed.is_subset(&kept) && !(has_new_node && replacement == Replacement::Switchover);
     let awaits_earlier_nodes =
-        if kept.is_empty() { replacement.succession() == Succession::Restart } else { listed.is_subset(&kept) };
+        if kept.is_empty() { replacement.succession() == Succession::Restart } else { lists_all_nodes };
     world.checker(|checker| checker.on_failover_begun(awaits_earlier_nodes));
     if kept.is_empty() && awaits_earlier_nodes {
         world.checker(Checker::on_empty_restart);
     }
     let is_recovering = world.net.with_server(is_awaiting_recovery);
     let successor = world.net.with_server(|server| server.successor(data, replacement.succession()));
-    if world.checker(|checker| checker.availability.has_new_node()) {
+    if has_new_node {
         world.checker(|checker| checker.lower_fence_floor_for_new_node(fence_counter(&successor)));
     }
     let keys = world.plan.keys.iter().map(|key| [b"\n", &key[..], b"\r"].concat());
     world.net.begin_failover(successor, keys.chain([PRIVATE_PREFIX.into()]).collect());
     if replacement == Replacement::Switchover {
         move_nodes(world, is_recovering, rng).await;
-        if !snapshot(world).field_names(ROSTER_KEY).is_subset(&kept) {
-            world.checker(|checker| checker.availability.on_unlisted_node());
-        }
         world.net.complete_failover();
         return last;
     }

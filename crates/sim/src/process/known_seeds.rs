@@ -108,3 +108,14 @@ fn a_call_is_not_listed_while_its_node_starts() {
 fn a_recovery_may_not_know_of_a_node_that_joined_the_old_master() {
     run_seed(FIRST_OPERATIONS_SEED + 82_000_916, false);
 }
+
+#[test]
+fn a_late_grant_may_hide_a_set_nx_from_deadlock_detection() {
+    run_seed(84_000_461, false);
+}
+
+/// The watch link shows the grant before its script's reply arrives.
+#[test]
+fn a_waiter_whose_grant_is_deleted_before_it_is_reported_gets_no_error() {
+    run_seed(FIRST_FAILOVER_SEED + 57_310_871, false);
+}

@@ -236,27 +236,6 @@ fn direct_delete_wakes_waiters_immediately() {
 }
 
 #[test]
-fn a_waiter_whose_grant_is_deleted_before_it_is_reported_gets_no_error() {
-    with_nodes(1, default_config, |world| async move {
-        world.net.set_max_latency(0, 20);
-        let (mut ann, mut bob) = (connect(&world, 0), connect(&world, 0));
-        for round in 0..400 {
-            let key = format!("private:{round}");
-            run(&mut ann, &format!("LOCK.ACQUIRE {key} ann")).await;
-            send_blocking(&bob, &format!("LOCK.ACQUIRE {key} bob TTL 1000 WAIT 5000")).await;
-            let delete = async {
-                sleep_ms(round % 40).await;
-                world.run_directly(&[b"DEL", key.as_bytes()]);
-            };
-            let release = format!("LOCK.RELEASE {key} ann");
-            tokio::join!(biased; run(&mut ann, &release), delete);
-            let reply = bob.read_reply().await;
-            assert!(matches!(reply, Some(Reply::Integer(_))), "round {round}: {reply:?}");
-        }
-    });
-}
-
-#[test]
 fn lost_event_reports_the_reason() {
     with_nodes(1, default_config, |world| async move {
         let (mut listener, mut ann) = (subscribe_to_events(&world, 0).await, connect(&world, 0));

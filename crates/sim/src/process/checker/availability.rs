@@ -112,11 +112,6 @@ impl Availability {
         self.failovers.push(Failover { from_us: now_us, to_us: u64::MAX, awaits_earlier_nodes });
     }
 
-    /// Records that the old master lists a node which the new one does not. It may have joined since the failover began.
-    pub fn on_unlisted_node(&mut self) {
-        self.failovers.last_mut().expect("a failover has begun").awaits_earlier_nodes = false;
-    }
-
     pub fn on_failover_completed(&mut self, now_us: u64) {
         self.failovers.last_mut().expect("a failover has begun").to_us = now_us;
     }

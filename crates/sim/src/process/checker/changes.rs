@@ -4,6 +4,7 @@ use super::holds::{EndCause, Hold, HoldEnd, HoldId, KeyVersion, LockRecord, Writ
 use super::{Checker, ReleaseIntent};
 use crate::process::plan::PRIVATE_PREFIX;
 use crate::redis::server::{Change, ChangeCause};
+use lockgate_core::decimal::parse_decimal;
 use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::{is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command};
@@ -92,6 +93,7 @@ impl Checker {
     fn on_companion_changed(&mut self, change: &Change) {
         if let Some(node_index) = change.node_index.filter(|_| change.key == b"lockgate:fence") {
             self.availability.on_counter_raised(node_index);
+            self.max_counter = self.max_counter.max(change.after.as_deref().and_then(parse_decimal).unwrap_or(0));
         }
     }
 
@@ -308,6 +310,7 @@ impl Checker {
             is_reported: false,
             reported_on: None,
             is_shared: false,
+            is_hidden_by_late_grant: false,
             undone_us: None,
             // Without reclaim, nodes find out about a failover one by one.
             predates_failover: !self.plan.reclaims && self.availability.has_failovers() && !self.is_fault_free_for(0),

@@ -167,6 +167,8 @@ pub struct Checker {
     pub flushed_us: u64,
     /// When the lead of fences over the clock was last forgotten, or 0.
     pub fence_lead_lost_us: u64,
+    /// The highest value that the fence counter has had.
+    max_counter: u64,
     /// The sum of the forward jumps of each node's clock, in µs.
     clock_jumps_us: BTreeMap<usize, u64>,
     /// Every CANCEL and PROMOTE of the run.
@@ -204,6 +206,7 @@ impl Checker {
             plan,
             flushed_us: 0,
             fence_lead_lost_us: 0,
+            max_counter: 0,
             clock_jumps_us: BTreeMap::new(),
             waiter_updates: Vec::new(),
             unknown_outcomes: Vec::new(),
@@ -307,7 +310,7 @@ impl Checker {
 
     /// Like `lower_fence_floor`, when a node meets a master before its first fence. Without reclaim, it may grant before it has heard a peer.
     pub fn lower_fence_floor_for_new_node(&mut self, counter: Option<u64>) {
-        match !self.plan.reclaims && counter.is_none_or(|counter| counter < self.max_returned_fence) {
+        match !self.plan.reclaims && counter.is_none_or(|counter| counter < self.max_counter) {
             true => self.forget_fence_lead(counter),
             false => self.lower_fence_floor(counter),
         }

@@ -136,12 +136,17 @@ impl Checker {
 
     /// Calls wait for their node's first round before they queue, and the nodes do not complete that at the same moment.
     fn is_starting(&self, at_us: u64) -> bool {
-        at_us < START_TIME_US + PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000
+        at_us < self.started_by_us()
+    }
+
+    fn started_by_us(&self) -> u64 {
+        START_TIME_US + PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000
     }
 
     /// The worst rank that the call may have.
     pub(super) fn worst_rank(&self, call: &Call) -> RankBound {
-        let held_back_until_us = if call.may_be_held_back { self.last_fault_us + RECOVERY_US } else { 0 };
+        let held_back_until_us =
+            if call.may_be_held_back { self.last_fault_us + RECOVERY_US } else { self.started_by_us() };
         RankBound { level: call.level_range_at(self.now_us).0, arrival_us: call.sent_us.max(held_back_until_us) }
     }
 

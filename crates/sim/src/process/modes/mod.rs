@@ -207,3 +207,8 @@ fn a_hold_that_came_back_may_cause_a_deadlock_or_a_conflict() {
         with_world(FIRST_OPERATIONS_SEED + seed, false, run);
     }
 }
+
+#[test]
+fn without_reclaim_a_new_node_may_not_know_the_lead_of_fences() {
+    with_world(FIRST_OPERATIONS_SEED + ASYNC_SEED_OFFSET + 84_000_434, false, run);
+}
