@@ -431,7 +431,8 @@ impl PeerRoster {
             return run_id < self.local_node.run_id && run_id != self.reported_duplicate_run_id;
         }
         match self.peers.get(id) {
-            Some(peer) => run_id < peer.run_id,
+            // A node that restarts with its clock set back has the lower run ID, and the known run may be the dead one.
+            Some(peer) => run_id < peer.run_id && peer.has_completed_handshake && self.subscribed_since.is_some(),
             None => self.crashed_nodes.silence_ms(name, self.subscribed_since, now) >= silence_ms,
         }
     }
@@ -646,6 +647,21 @@ mod tests {
         a.on_message(&presence_of(&b, "alive"), at(1));
         let (offset_us, fence) = a.roster().announced_fences();
         assert_eq!((a.is_alone(), offset_us, fence), (true, 7, 9));
+    }
+
+    #[test]
+    fn a_run_is_gone_only_if_one_with_a_higher_id_has_answered_since_the_failover() {
+        let (a, b) = (node("a", 1), node("b", 5));
+        deliver(&a, &b, &presence_of(&b, "alive"), at(0));
+        let is_gone = |name| a.roster().is_gone(name, u64::MAX, at(1));
+        assert_eq!(["b:4", "b:5", "b:6"].map(is_gone), [true, false, false]);
+        a.roster().on_subscription_lost(at(1));
+        assert!(!is_gone("b:4"));
+        a.roster().begin_subscription(2);
+        a.roster().on_subscribed(at(1));
+        assert!(!is_gone("b:4"));
+        deliver(&b, &a, &presence_of(&a, "alive"), at(1));
+        assert!(is_gone("b:4"));
     }
 
     #[test]

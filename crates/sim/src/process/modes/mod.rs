@@ -212,3 +212,8 @@ fn a_hold_that_came_back_may_cause_a_deadlock_or_a_conflict() {
 fn without_reclaim_a_new_node_may_not_know_the_lead_of_fences() {
     with_world(FIRST_OPERATIONS_SEED + ASYNC_SEED_OFFSET + 84_000_434, false, run);
 }
+
+#[test]
+fn a_recovery_waits_for_a_node_that_has_restarted_with_its_clock_set_back() {
+    with_world(FIRST_OPERATIONS_SEED + ASYNC_SEED_OFFSET + 86_000_697, false, run);
+}
