@@ -119,3 +119,8 @@ fn a_late_grant_may_hide_a_set_nx_from_deadlock_detection() {
 fn a_waiter_whose_grant_is_deleted_before_it_is_reported_gets_no_error() {
     run_seed(FIRST_FAILOVER_SEED + 57_310_871, false);
 }
+
+#[test]
+fn a_call_whose_wait_ends_before_its_attempt_keeps_an_inherited_position() {
+    run_seed(ASYNC_SEED_OFFSET + 86_000_961, false);
+}

@@ -1,5 +1,6 @@
 //! Tracks the clients' acquire calls, release intents and their results.
 
+use super::excuses::MAX_TRIPS;
 use super::holds::{Hold, HoldId};
 use super::{
     AcquireRequest, Attention, Call, Checker, ClientId, EndedCall, Key, POSITION_RETENTION_US, PROPAGATION_US,
@@ -231,8 +232,8 @@ impl Checker {
     pub fn on_refused(&mut self, call: u64, refusal: &str) {
         let Some(call) = self.calls.remove(&call) else { return };
         self.record_ended_call(&call, false);
-        if call.request.wait_us == 0 && call.arrival_us < call.sent_us {
-            // A call without WAIT preserves the queue position that it inherited from an earlier call.
+        if call.request.wait_us <= MAX_TRIPS * self.plan.max_latency_ms * 1000 && call.arrival_us < call.sent_us {
+            // A call without WAIT, or whose wait ends before its attempt, preserves the queue position that it inherited from an earlier call.
             let latest = self.ended_calls.get_mut(&(call.request.keys.clone(), call.request.owner.clone()));
             if let Some(latest) = latest.and_then(|all| all.last_mut()) {
                 latest.keeps_position = true;

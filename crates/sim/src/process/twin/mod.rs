@@ -257,14 +257,17 @@ impl Run {
         Draw { rng, key: &key_name(key), current: histories[key].current(now_us), guard }.call(KEYS[key].1)
     }
 
+    /// Whether the node has neither met a peer nor been asked for a lock.
+    fn has_just_started(&self, node_index: usize) -> bool {
+        let worker = self.world.processes.borrow()[node_index].as_ref().and_then(Process::worker);
+        worker.is_some_and(|worker| !worker.lock_service().epoch_gate().is_some_and(|gate| gate.is_active()))
+    }
+
     /// Why a recovery may not know of a write that was sent at `sent_us`, and that this node has just acknowledged.
     fn write_limit(&self, node_index: usize, sent_us: u64) -> Option<Limit> {
         let processes = self.world.processes.borrow();
         let worker = processes[node_index].as_ref().and_then(Process::worker)?;
         let service = worker.lock_service();
-        if !service.epoch_gate().is_some_and(|gate| gate.is_active()) {
-            return Some(Limit::NodeJustStarted);
-        }
         let is_known = processes.iter().flatten().filter_map(Process::worker).all(|other| {
             let (other, id) = (other.lock_service(), service.node_id());
             other.node_id() == id || other.membership().is_live_peer(id)
@@ -275,6 +278,8 @@ impl Run {
     /// Makes a call, and tells the twin if it is acknowledged. Returns `None` if it fails.
     async fn send(&self, connection: &mut Connection, node_index: usize, key: usize, call: Call) -> Option<()> {
         let sent_us = self.world.net.with_server(|server| server.now_us());
+        let is_forwarded = !call.commands[0][0].starts_with(b"LOCK.");
+        let start_limit = (is_forwarded && self.has_just_started(node_index)).then_some(Limit::NodeJustStarted);
         for command in &call.commands {
             let reply = connection.call(command).await;
             self.follow_master();
@@ -293,7 +298,7 @@ impl Run {
                 return Some(());
             }
         }
-        if let Some(limit) = self.write_limit(node_index, sent_us) {
+        if let Some(limit) = start_limit.or_else(|| self.write_limit(node_index, sent_us)) {
             *self.verdicts.borrow_mut().entry(Verdict::Limited(limit)).or_default() += 1;
             return Some(());
         }
@@ -441,4 +446,10 @@ fn a_recovery_waits_for_a_node_that_was_only_seen_in_the_last_roster() {
 fn a_write_through_a_node_that_no_peer_has_met_may_be_lost_in_a_switchover() {
     let verdicts = with_world(43_000_028, false, run);
     assert!(verdicts.contains_key(&Verdict::Limited(Limit::NodeUnknown)), "{verdicts:?}");
+}
+
+#[test]
+fn a_write_that_a_new_node_forwards_before_its_first_lock_is_not_held_back() {
+    let verdicts = with_world(86_000_597, false, run);
+    assert!(verdicts.contains_key(&Verdict::Limited(Limit::NodeJustStarted)), "{verdicts:?}");
 }
