@@ -462,9 +462,6 @@ impl Planner<'_, '_> {
         if has_script_holder || (has_pollers && !own.exists) {
             after = if own.is_collection == Some(false) { after.max(KeyRead::Value) } else { KeyRead::Content(0) };
         }
-        if has_script_holder && !may_be_collection {
-            before = before.min(KeyRead::Expiry);
-        }
         let form = self.read_form(&own, may_be_collection, &script);
         let mut interest = KeyInterest {
             may_change_hold,

@@ -5,13 +5,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::checker::Checker;
-use super::connection::Reply;
+use super::connection::{Connection, Reply};
 use super::faults::{pause_node, stall_node, stop_node};
 use super::scripted::{connect, default_config, run, send_blocking, sleep_ms, with_nodes};
+use super::twin::calls::{RELEASE_STRING, TAKE_STRING};
 use super::{NOTES_KEY, ROSTER_KEY, World, with_world};
 use crate::redis::data::StoredValue;
 use crate::redis::server::{Snapshot, Succession};
-use lockgate_config::Config;
+use lockgate_config::{Config, RuleConfig};
 
 const GRACE: Duration = Duration::from_secs(3);
 /// The time for a recovery that waits for nobody, including the reconnection.
@@ -122,6 +123,35 @@ fn released_lock_stays_released_through_any_node_and_with_any_data() {
             });
         }
     }
+}
+
+#[test]
+fn a_token_stays_released_although_its_node_last_saw_a_script_store_another() {
+    let with_fair_rule = |config: &mut Config| {
+        config.lock_keys = vec![RuleConfig { fair: true, ..RuleConfig::for_pattern("private:*") }]
+    };
+    with_nodes(2, with_fair_rule, |world| async move {
+        let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
+        let eval = async |conn: &mut Connection, script: &str, token: u8| {
+            conn.call(&["EVAL", script, "1", "private:k", &format!("token-0123456789abcdef-{token}"), "60000"]).await
+        };
+        // The nodes learn the scripts from the first calls.
+        for token in 0..10 {
+            for conn in [&mut first, &mut second] {
+                for script in [TAKE_STRING, TAKE_STRING, RELEASE_STRING] {
+                    eval(conn, script, token).await;
+                    eval(conn, TAKE_STRING, 99).await;
+                    eval(conn, RELEASE_STRING, 99).await;
+                }
+            }
+        }
+        assert_eq!(eval(&mut first, TAKE_STRING, 10).await, Some(Reply::Integer(1)));
+        run(&mut second, "SET private:k token-0123456789abcdef-11 XX PX 60000").await;
+        let stale = world.net.with_server(|server| server.snapshot());
+        assert_eq!(eval(&mut first, RELEASE_STRING, 11).await, Some(Reply::Integer(1)));
+        fail_over_and_acquire(&world, stale, "other").await;
+        assert_eq!(run(&mut connect(&world, 0), "GET private:k").await, Reply::Nil);
+    });
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::history::{Intent, tokens};
 use crate::redis::data::{Entry, StoredValue};
 use lockgate_core::value::LockValue;
 
-const TAKE_STRING: &str = "if redis.call('EXISTS', KEYS[1]) == 1 then return 0 end \
+pub const TAKE_STRING: &str = "if redis.call('EXISTS', KEYS[1]) == 1 then return 0 end \
     redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]) return 1";
 /// Spring's `RedisLockRegistry` takes and renews with one script.
 const TAKE_OR_RENEW_STRING: &str = "local held = redis.call('GET', KEYS[1]) \
@@ -14,7 +14,7 @@ const TAKE_OR_RENEW_STRING: &str = "local held = redis.call('GET', KEYS[1]) \
     elseif not held then redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]) return true end return false";
 const RENEW_STRING: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0";
-const RELEASE_STRING: &str =
+pub const RELEASE_STRING: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 /// A reentrant lock, as in Redisson.
 const TAKE_HASH: &str = "if redis.call('EXISTS', KEYS[1]) == 0 or redis.call('HEXISTS', KEYS[1], ARGV[1]) == 1 then \

@@ -1,7 +1,7 @@
 //! Runs in which a twin that never loses a write stands beside the master. Every node takes part in every recovery, so afterwards each lock
 //! key must be the same on both.
 
-mod calls;
+pub mod calls;
 mod faults;
 mod history;
 
