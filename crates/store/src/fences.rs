@@ -122,11 +122,19 @@ impl FenceAllocator {
     }
 
     /// Jumps past the fences of `listed_epoch`, which the roster of the master of `epoch` still names, unless this node is past them
-    /// already. `listed_offset_us` is the largest offset of the nodes in that roster, if it has any.
-    pub fn jump_past_listed_epoch(&self, listed_epoch: &str, epoch: &str, listed_offset_us: Option<u64>) {
+    /// already. `listed_offset_us` is the largest offset of the nodes in that roster, if it has any. `first_offset_us` is that of the
+    /// epoch's first fence, to within a second.
+    pub fn jump_past_listed_epoch(
+        &self,
+        listed_epoch: &str,
+        epoch: &str,
+        listed_offset_us: Option<u64>,
+        first_offset_us: u64,
+    ) {
         let _history = self.master_history.lock();
         let jump_us = self.jump_us.load(Ordering::Relaxed);
-        let from_us = listed_offset_us.unwrap_or(0).min(MAX_FENCE / 4);
+        let whole_jumps = first_offset_us.saturating_add(jump_us / 2).checked_div(jump_us).unwrap_or(0);
+        let from_us = listed_offset_us.unwrap_or(whole_jumps * jump_us).min(MAX_FENCE / 4);
         if MasterIdentity::is_renamed_epoch(listed_epoch, epoch) || self.failover_offset_us() > from_us + jump_us / 2 {
             return;
         }
@@ -243,7 +251,7 @@ mod tests {
         let jumps_after = |has_seen_failover, listed_epoch, listed_offset_us| {
             let fences = FenceAllocator::new(WallClock::new(|| NOW_US));
             fences.raise_floor_on_connect(NOW_US, has_seen_failover);
-            (0..2).for_each(|_| fences.jump_past_listed_epoch(listed_epoch, "new", listed_offset_us));
+            (0..2).for_each(|_| fences.jump_past_listed_epoch(listed_epoch, "new", listed_offset_us, 0));
             fences.failover_offset_us() / FAILOVER_FENCE_JUMP_US
         };
         assert_eq!(jumps_after(true, "old", Some(0)), 1);

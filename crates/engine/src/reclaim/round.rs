@@ -217,7 +217,13 @@ impl<'a> RoundMember<'a> {
         self.adopt_fences();
         // Only the roster shows a node that has just started that there was a failover.
         if let Some(listed) = self.roster.round().filter(|_| follows_other_epoch) {
-            fences.jump_past_listed_epoch(&listed.epoch, self.epoch, listed_offset_us);
+            let began_us = self.roster.first_round_at_s().map_or(u64::MAX, |at_s| at_s.saturating_mul(1_000_000));
+            fences.jump_past_listed_epoch(
+                &listed.epoch,
+                self.epoch,
+                listed_offset_us,
+                listed.first_fence.saturating_sub(began_us),
+            );
         }
         let starts_round = needs_new_round || !self.is_epoch_listed();
         let (round, mut edits) = match self.roster.round() {

@@ -250,6 +250,34 @@ fn a_new_node_waits_for_a_later_run_of_a_node_that_an_old_roster_lists() {
 }
 
 #[test]
+fn fences_jump_again_if_a_new_master_lists_no_node() {
+    with_nodes(1, default_config, |world| async move {
+        let snapshot = || world.net.with_server(|server| server.snapshot());
+        let fence = async |key: &str| match run(
+            &mut connect(&world, 0),
+            &format!("LOCK.ACQUIRE private:{key} ann TTL 1 WAIT 9000"),
+        )
+        .await
+        {
+            Reply::Integer(fence) => fence,
+            reply => panic!("{reply:?}"),
+        };
+        fence("a").await;
+        fail_over(&world, snapshot()).await;
+        fence("b").await;
+        stop_node(&world, 0, true).await;
+        let stale = snapshot();
+        start_named(&world, 0, 0);
+        sleep_ms(10_000).await;
+        let lost = fence("c").await;
+        stop_node(&world, 0, false).await;
+        fail_over(&world, stale).await;
+        start_named(&world, 0, 0);
+        assert!(fence("d").await > lost);
+    });
+}
+
+#[test]
 fn without_reclaim_a_hold_that_came_back_gets_a_new_fence() {
     for request in ["LOCK.ACQUIRE k ann", "LOCK.ACQUIREALL 1 k ann"] {
         let without_reclaim = |config: &mut Config| config.failover.reclaim = false;
