@@ -86,10 +86,10 @@ fn a_released_hold_may_stay_if_the_node_of_a_later_one_is_missing() {
     run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 25_000_192, false);
 }
 
-/// On a slow network, a poll reads the key of an old grant before it reports any outcome.
 #[test]
-fn a_poll_may_take_a_round_trip() {
+fn a_poll_may_wait_for_the_end_of_an_answered_command() {
     run_seed(FIRST_PIPELINE_SEED + ASYNC_SEED_OFFSET + 28_689_616, false);
+    run_seed(ASYNC_SEED_OFFSET + 88_000_215, false);
 }
 
 /// A hold is forced through a node that misses the next recovery. Its grantor has only seen it go.

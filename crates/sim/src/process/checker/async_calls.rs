@@ -4,7 +4,7 @@ use super::holds::{EndCause, HoldId, KeyVersion, Writer};
 use super::{Call, Check, Checker, ClientId, RunId};
 use crate::process::outcomes::{Event, PolledOutcome};
 
-/// The one-way trips of a poll that reads a key before it reports a grant, with the script's text in a second attempt.
+/// The one-way trips for which a poll can wait for the end of an answered command, such as the `DISCARD` of a refused `LOCK.GUARD`.
 const POLL_TRIPS: u64 = 4;
 
 /// Whether a client would learn of the end of its call at once.
@@ -38,9 +38,14 @@ impl Checker {
         self.update_cycles();
     }
 
+    /// When a poll that was sent at `sent_us` has certainly begun.
+    pub fn poll_due_us(&self, sent_us: u64) -> u64 {
+        sent_us + POLL_TRIPS * self.plan.max_latency_ms * 1000
+    }
+
     pub fn on_poll_sent(&mut self, client_id: ClientId) {
         self.trace(|| format!("client {client_id} polls"));
-        let due_us = self.now_us + POLL_TRIPS * self.plan.max_latency_ms * 1000;
+        let due_us = self.poll_due_us(self.now_us);
         for call in self.calls.values_mut().filter(|call| call.request.client_id == client_id) {
             if let Attention::Away { pending_us } = call.attention {
                 call.attention = Attention::Polling { due_us, pending_us };

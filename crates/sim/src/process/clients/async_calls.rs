@@ -116,6 +116,7 @@ impl Client {
 
     /// Sends another command while a poll waits, which must end the poll.
     async fn interrupt_poll(&mut self) {
+        let due_us = self.world.checker(|checker| checker.poll_due_us(self.world.net.unix_us()));
         self.send_poll(60_000);
         let delay = Duration::from_millis(self.rng.u64(..200));
         if let Ok(reply) = tokio::time::timeout(delay, self.next_reply()).await {
@@ -124,7 +125,9 @@ impl Client {
         let sent_us = self.world.net.unix_us();
         self.conn.as_ref().inspect(|conn| _ = conn.send(&["LOCK.HELP"]));
         let reply = self.next_reply().await;
-        if self.world.net.unix_us() > sent_us && !self.world.checker(|checker| checker.had_fault_since(sent_us)) {
+        if self.world.net.unix_us() > sent_us.max(due_us)
+            && !self.world.checker(|checker| checker.had_fault_since(sent_us))
+        {
             self.fail("a poll goes on waiting after another command has arrived".into());
         }
         self.handle_poll_reply(reply);
