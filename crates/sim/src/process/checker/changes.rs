@@ -50,18 +50,7 @@ impl Checker {
         let before = lock.hold.take();
         match (before, after) {
             (Some(mut hold), Some((hold_id, is_claim))) if hold.hold_id == hold_id => {
-                if is_claim && !hold.is_claim && change.cause != ChangeCause::DataLoss {
-                    self.fail(format!("{hold_id} held {} and has only a claim now", change.key.escape_ascii()));
-                }
-                if !hold.is_claim && matches!(hold_id, HoldId::Fenced(..)) {
-                    self.must_keep_fence(&hold);
-                }
-                if hold.is_claim && !is_claim {
-                    self.record_rival(&change.key, &hold_id, &mut lock, writer);
-                }
-                hold.is_claim = is_claim;
-                hold.may_be_orphaned |= change.cause == ChangeCause::DataLoss;
-                hold.is_provisional &= is_provisional(change.after.as_deref());
+                self.continue_hold(change, &mut hold, is_claim, &mut lock, writer);
                 lock.hold = Some(hold);
             }
             (before, after) => {
@@ -171,6 +160,29 @@ impl Checker {
         {
             self.fail(format!("a renewal shortens the lease of {key} from {:?} to {until_ms:?}", before.expires_at_ms));
         }
+    }
+
+    fn continue_hold(
+        &mut self,
+        change: &Change,
+        hold: &mut Hold,
+        is_claim: bool,
+        lock: &mut LockRecord,
+        writer: Writer,
+    ) {
+        let hold_id = &hold.hold_id;
+        if is_claim && !hold.is_claim && change.cause != ChangeCause::DataLoss {
+            self.fail(format!("{hold_id} held {} and has only a claim now", change.key.escape_ascii()));
+        }
+        if !hold.is_claim && matches!(hold_id, HoldId::Fenced(..)) {
+            self.must_keep_fence(hold);
+        }
+        if hold.is_claim && !is_claim {
+            self.record_rival(&change.key, hold_id, lock, writer);
+        }
+        hold.is_claim = is_claim;
+        hold.may_be_orphaned |= change.cause == ChangeCause::DataLoss;
+        hold.is_provisional &= is_provisional(change.after.as_deref());
     }
 
     fn end_hold(&mut self, change: &Change, mut hold: Hold, lock: &mut LockRecord, writer: Writer) {
