@@ -64,10 +64,22 @@ impl Ledger {
         .collect()
     }
 
-    /// The records that are leases, or else the others.
-    pub fn encode_records(&self, are_leases: bool, now: MonotonicTime) -> Vec<[Vec<u8>; INHERITANCE_FIELDS]> {
-        let entries = self.entries.iter().map(|(_, entry)| entry);
-        entries.filter(|entry| entry.is_lease() == are_leases).map(|entry| encode(entry, now)).collect()
+    pub fn encode_leases(&self, now: MonotonicTime) -> Vec<[Vec<u8>; INHERITANCE_FIELDS]> {
+        self.encode_records(Entry::is_lease, now)
+    }
+
+    /// The records that are no leases, and those that may have become one after `since`.
+    pub fn encode_other_records(&self, since: MonotonicTime, now: MonotonicTime) -> Vec<[Vec<u8>; INHERITANCE_FIELDS]> {
+        let elapsed_ms = now.micros_since(since).div_ceil(1000);
+        self.encode_records(|entry| !entry.is_lease() || entry.age_ms(now) <= elapsed_ms, now)
+    }
+
+    fn encode_records(
+        &self,
+        select: impl Fn(&Entry) -> bool,
+        now: MonotonicTime,
+    ) -> Vec<[Vec<u8>; INHERITANCE_FIELDS]> {
+        self.entries.iter().filter(|(_, entry)| select(entry)).map(|(_, entry)| encode(entry, now)).collect()
     }
 
     /// The key of an encoded record.
@@ -75,7 +87,7 @@ impl Ledger {
         Some(LockKey::new(Db::try_from(u64::from_le_bytes(*words.first_chunk()?)).ok()?, name))
     }
 
-    /// Keeps a record from [`Self::encode_records`], unless this ledger has a later one. Returns its number.
+    /// Keeps an encoded record, unless this ledger has a later one. Returns its number.
     pub fn inherit_record(
         &mut self,
         key: &LockKey,

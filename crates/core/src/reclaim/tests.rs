@@ -394,7 +394,7 @@ fn a_rule_decides_which_locks_are_restored() {
 fn a_peer_that_inherits_a_ledger_recovers_like_its_first_owner() {
     for (writes, expected) in [(&[(10, Take(ANN))][..], Some(ANN)), (&[(10, Take(BOB)), (20, Release(BOB))], None)] {
         let (stopping, mut heir) = (ledger(writes), ledger(&[(5, Take(BOB))]));
-        for record in [true, false].into_iter().flat_map(|are_leases| stopping.encode_records(are_leases, NOW)) {
+        for record in [stopping.encode_leases(NOW), stopping.encode_other_records(NOW, NOW)].concat() {
             heir.inherit_record(&Ledger::inherited_key(&record).unwrap(), &record, NOW).unwrap();
         }
         heir.inherit_released(&stopping.encode_released(NOW), NOW);
@@ -403,6 +403,16 @@ fn a_peer_that_inherits_a_ledger_recovers_like_its_first_owner() {
         round.redo(&mut nodes);
         assert_eq!(round.value.as_deref(), expected);
     }
+}
+
+#[test]
+fn a_record_that_becomes_a_lease_while_its_node_stops_is_passed_on() {
+    let (began_at, later) = (NOW.plus_ms(100), NOW.plus_ms(200));
+    assert!(ledger(&[(20, Take(ANN))]).encode_other_records(began_at, later).is_empty());
+    let mut node = ledger(&[(20, Leave(ANN))]);
+    assert!(node.encode_leases(began_at).is_empty());
+    node.record(&key(), Record { number: 21, position: 0, state: present(ANN), origin: Origin::Take }, began_at);
+    assert_eq!(node.encode_other_records(began_at, later).len(), 1);
 }
 
 #[test]

@@ -134,13 +134,16 @@ impl LeaseHandOver<'_> {
     async fn pass_to(&self, gate: &EpochGate, peer: &Arc<str>) -> Option<bool> {
         let leases = self.store.leases();
         let has_numbers = self.peers.format_of(peer) >= NUMBERING_FORMAT;
+        let began_at = leases.now();
         // The leases go first, in case time runs out.
         let parts = [true, false].into_iter().filter(|are_leases| *are_leases || has_numbers);
         for (are_leases, ledger) in parts.flat_map(|part| leases.ledgers().iter().map(move |ledger| (part, ledger))) {
             loop {
                 let answer = if has_numbers {
-                    let records = ledger.lock().encode_records(are_leases, leases.now());
-                    let released = if are_leases { Vec::new() } else { ledger.lock().encode_released(leases.now()) };
+                    let (records, released) = match (ledger.lock(), leases.now()) {
+                        (ledger, now) if are_leases => (ledger.encode_leases(now), Vec::new()),
+                        (ledger, now) => (ledger.encode_other_records(began_at, now), ledger.encode_released(now)),
+                    };
                     self.peers.send_records((gate, peer), records, released).await
                 } else {
                     let held = ledger.lock().leases(leases.now());
