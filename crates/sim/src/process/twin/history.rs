@@ -91,11 +91,15 @@ impl KeyHistory {
         self.is_compared = false;
     }
 
-    /// Records the reply to the only call on this key that the node has had since `sent_us`.
-    pub fn acknowledge(&mut self, node_index: usize, sent_us: u64, intent: Intent) {
-        let mut since_call = self.versions.iter_mut().rev().take_while(|version| version.at_us >= sent_us);
-        if let Some(version) = since_call.find(|version| version.node_index == Some(node_index)) {
-            version.acknowledged.get_or_insert(intent);
+    /// Records the reply to the only call on this key that the node has had since `sent_us`. If the key `is_read_later`, on another link,
+    /// a release that the next holder follows at once looks like an update.
+    pub fn acknowledge(&mut self, node_index: usize, sent_us: u64, intent: Intent, is_read_later: bool) {
+        let since_call = self.versions.iter_mut().rev().take_while(|version| version.at_us >= sent_us);
+        if let Some((later_count, version)) =
+            since_call.enumerate().find(|(_, version)| version.node_index == Some(node_index))
+        {
+            let is_hidden = is_read_later && later_count > 0 && matches!(intent, Intent::Release(_));
+            version.acknowledged.get_or_insert(if is_hidden { Intent::Other } else { intent });
         }
     }
 

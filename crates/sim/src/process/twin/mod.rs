@@ -305,7 +305,8 @@ impl Run {
         if let Some(Some(difference)) = self.in_flight.borrow().get(&(node_index, key)) {
             self.fail(difference.clone());
         }
-        self.histories.borrow_mut()[key].acknowledge(node_index, sent_us, call.intent);
+        let is_read_later = matches!(&call.commands[0][0][..], b"MULTI" | b"LOCK.GUARD");
+        self.histories.borrow_mut()[key].acknowledge(node_index, sent_us, call.intent, is_read_later);
         Some(())
     }
 }
@@ -452,4 +453,9 @@ fn a_write_through_a_node_that_no_peer_has_met_may_be_lost_in_a_switchover() {
 fn a_write_that_a_new_node_forwards_before_its_first_lock_is_not_held_back() {
     let verdicts = with_world(86_000_597, false, run);
     assert!(verdicts.contains_key(&Verdict::Limited(Limit::NodeJustStarted)), "{verdicts:?}");
+}
+
+#[test]
+fn a_release_in_a_transaction_may_be_hidden_by_the_next_holder() {
+    with_world(90_000_299, false, run);
 }
