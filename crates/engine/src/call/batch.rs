@@ -123,7 +123,7 @@ impl Batch {
         }
         self.is_closed = !may_share;
         if let Err(error) = admitted {
-            return self.add_without_script(request, CallStage::Refused(Box::new(error)));
+            return self.add_without_script(request, CallStage::Refused(Box::new(error)), needs_script);
         }
         let now = self.started_at;
         let call = match request {
@@ -135,17 +135,13 @@ impl Batch {
                     }
                     None => {
                         let request = Request::Lock(Some(key), LockCommand::Acquire(args));
-                        return if needs_script {
-                            Some(request)
-                        } else {
-                            self.add_without_script(request, CallStage::Admitted)
-                        };
+                        return self.add_without_script(request, CallStage::Admitted, needs_script);
                     }
                 }
             }
             Request::SetNx(key, set_nx) => match set_nx::begin(&batcher.set_nx, user, &key, &set_nx, now) {
                 Some(attempt) => Call::SetNx(attempt, set_nx),
-                None => return self.add_without_script(Request::SetNx(key, set_nx), CallStage::Admitted),
+                None => return self.add_without_script(Request::SetNx(key, set_nx), CallStage::Admitted, needs_script),
             },
             Request::Lock(Some(key), LockCommand::Release { owner, fence, .. }) => {
                 let Releaser { settings, wait_queues, queue_driver, .. } = &*batcher.releaser;
@@ -155,14 +151,14 @@ impl Batch {
                 }
                 Call::Release(release)
             }
-            request => return self.add_without_script(request, CallStage::Admitted),
+            request => return self.add_without_script(request, CallStage::Admitted, needs_script),
         };
         self.calls.push(call);
         None
     }
 
-    fn add_without_script(&mut self, request: Request, stage: CallStage) -> Option<Request> {
-        if !self.calls.is_empty() {
+    fn add_without_script(&mut self, request: Request, stage: CallStage, needs_script: bool) -> Option<Request> {
+        if needs_script {
             return Some(request);
         }
         self.is_closed = true;
