@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::event::{AcquireResult, Action, HandOverTask, ObservedLock, Principal, ValueSpec};
+use super::rank::WaiterRank;
 use super::state::{AcquireStage, QueueScript, backoff_ms};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
@@ -88,10 +89,11 @@ impl WaitQueue {
     }
 
     /// A shared waiter's registration promises that the waiters behind it are shared too, up to some rank. `id` may have broken that.
-    pub(super) fn on_waiter_inserted(&mut self, id: CallId) {
-        let is_last = || self.ranked_waiters.nth(self.ranked_waiters.len() - 1).is_some_and(|(_, last)| last == id);
-        let is_behind_reader = self.best_waiter().is_some_and(|best| self.calls.mode_of(best) == LockMode::SHARED);
-        if is_behind_reader && self.calls.mode_of(id) != LockMode::SHARED && !is_last() {
+    pub(super) fn on_waiter_inserted(&mut self, id: CallId, rank: WaiterRank) {
+        let is_behind_reader = || self.best_waiter().is_some_and(|best| self.calls.mode_of(best) == LockMode::SHARED);
+        if self.calls.mode_of(id) == LockMode::SHARED {
+            self.last_shared_rank = self.last_shared_rank.max(Some(rank));
+        } else if Some(rank) < self.last_shared_rank && is_behind_reader() {
             self.upstream_entry.invalidate();
         }
     }

@@ -41,7 +41,7 @@ impl WaitQueue {
         let rank = self.calls[id].rank(self.settings.promote_after_us).expect("only a waiting call is queued");
         self.upstream_entry.on_queue_changed();
         self.ranked_waiters.insert(rank, id);
-        self.on_waiter_inserted(id);
+        self.on_waiter_inserted(id, rank);
     }
 
     /// Removes the call from the ranked waiters, if it is among them.

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::event::{Action, Event, Principal};
+use super::rank::WaiterRank;
 use super::rank_tree::RankTree;
 use super::settings::QueueSettings;
 use super::state::{
@@ -20,6 +21,8 @@ pub struct WaitQueue {
     pub(super) calls: CallTable,
     /// The queued calls in rank order: exactly those whose stage is `Waiting`.
     pub(super) ranked_waiters: RankTree,
+    /// The worst rank that a shared waiter has had. A registration can name it after that waiter has left.
+    pub(super) last_shared_rank: Option<WaiterRank>,
     pub(super) reserved_positions: ReservedQueuePositions,
     pub(super) key_state: ObservedKeyState,
     pub(super) upstream_entry: UpstreamQueueEntry,

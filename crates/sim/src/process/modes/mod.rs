@@ -217,3 +217,9 @@ fn without_reclaim_a_new_node_may_not_know_the_lead_of_fences() {
 fn a_recovery_waits_for_a_node_that_has_restarted_with_its_clock_set_back() {
     with_world(FIRST_OPERATIONS_SEED + ASYNC_SEED_OFFSET + 86_000_697, false, run);
 }
+
+/// The readers that the registration of a node has named leave, and a counted waiter takes a rank before theirs.
+#[test]
+fn a_reader_passes_no_waiter_that_has_come_after_its_node_registered() {
+    with_world(ASYNC_SEED_OFFSET + 91_000_100, false, run);
+}
