@@ -1,7 +1,7 @@
 //! A former master, or a node, that comes back after a while.
 
-use super::client::{LONG_MS, key};
-use super::deployment::Deployment;
+use super::client::{FAILOVER_TIMEOUT, LONG_MS, key};
+use super::deployment::{Deployment, LONG_GRACE};
 use super::key_states::{Keys, Rule, start_with_rules, take, token};
 use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually};
@@ -84,4 +84,28 @@ fn a_stuck_lock_is_listed_and_can_be_forced_after_the_only_node_has_restarted() 
     deployment.upstream.fail(Failure::EmptyRestart);
     deployment.await_grants(0);
     assert_eq!(client.run(&format!("EXISTS {}", locks.join(" "))), Reply::Int(0), "a forced lock has returned");
+}
+
+#[test]
+fn a_transaction_that_reaches_the_former_master_is_not_acknowledged() {
+    for (topology, links) in [Topology::Name, Topology::Sentinel].into_iter().flat_map(|one| [(one, 0), (one, 1)]) {
+        let config = format!("{LONG_GRACE}links.shared = {links}");
+        let mut deployment = Deployment::start_with(Upstream::start(topology), 2, &config);
+        deployment.client(0).set_nx("job", &token(1), LONG_MS);
+        let mut holder = deployment.nodes[0].wire();
+        holder.run("MULTI");
+        holder.run(&format!("PEXPIRE {} {}", key("job"), 2 * LONG_MS));
+        if topology == Topology::Name {
+            deployment.upstream.promote_replica();
+            (0..2).for_each(|node| deployment.upstream.route(node).set_target(deployment.upstream.master().addr()));
+            deployment.upstream.replica().side_wire().run("CLIENT KILL TYPE pubsub");
+        } else {
+            deployment.upstream.fail(Failure::Planned);
+        }
+        deployment.await_grants(0);
+        holder.ask_line("EXEC");
+        let is_extended = holder.try_frame(FAILOVER_TIMEOUT).ok().is_some_and(|reply| reply == b"*1\r\n:1\r\n");
+        let left_ms = deployment.upstream.master().side_wire().run(&format!("PTTL {}", key("job"))).int();
+        assert_eq!(is_extended, left_ms > LONG_MS as i64, "{topology:?} with {links} shared links");
+    }
 }

@@ -14,6 +14,7 @@ use lockgate_store::forwarded::{KeyRead, ObservedKey, ObservedWrite, ReadReplies
 use lockgate_store::{Store, StoreError};
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
+use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::link::{Link, ReplyLoss};
 use lockgate_upstream::router::Router;
 
@@ -157,7 +158,12 @@ impl Observation {
 
     /// Whether an epoch has admitted the command. The reply to such a write may be settled after later ones have arrived.
     pub fn is_admitted(&self) -> bool {
-        self.write.keys.iter().any(|key| key.epoch.is_some())
+        self.epochs().next().is_some()
+    }
+
+    /// The epochs that have admitted the command.
+    pub fn epochs(&self) -> impl Iterator<Item = &WriteEpoch> {
+        self.write.keys.iter().filter_map(|key| key.epoch.as_ref())
     }
 
     /// Whether the command tries to take a lock, and counts as held back after it has waited since then.

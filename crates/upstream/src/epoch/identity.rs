@@ -40,6 +40,10 @@ impl MasterIdentity {
         MasterIdentity::new(info_field(server_info, "run_id"), replication_info)
     }
 
+    pub fn may_have_run_id(&self, run_id: &[u8]) -> bool {
+        self.run_id.is_empty() || self.run_id.as_bytes() == run_id
+    }
+
     pub fn was_promoted(&self) -> bool {
         self.epoch_name.len() > self.run_id.len()
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use crate::connect::{ConnectedLink, LinkKey};
+use crate::epoch::Epoch;
 use crate::transport::write_buffer::WriteBuffer;
 use crate::wire::may_contain_readonly_error;
 use lockgate_resp::protocol::reply::ReplyScanner;
@@ -16,8 +17,12 @@ use lockgate_resp::protocol::script_error::is_read_only_error;
 const FRAME_MAX_BYTES: usize = 16 << 20;
 const READ_MAX_BYTES: usize = 4096;
 
-/// Reacts to `READONLY` errors on dedicated links. Such an error shows that the server is no longer the master.
-pub(crate) trait ReadonlyErrorHandler {
+/// Follows the failovers of a dedicated link's server. A `READONLY` error shows that the server is no longer the master.
+pub(crate) trait FailoverObserver {
+    /// Counts the servers that have answered at the link's address, and their restarts.
+    fn run_number(&self) -> u64;
+    /// Whether the master has moved away from the server that had this run number, while that may still answer.
+    fn has_master_moved(&self, run_number: u64) -> bool;
     /// Remembers a `READONLY` error until the next call of `handle_readonly_errors`.
     fn record_readonly_error(&self);
     /// Requests a topology refresh if any link has received `READONLY`. With Sentinel, also stops using all links to the server.
@@ -26,7 +31,9 @@ pub(crate) trait ReadonlyErrorHandler {
 
 /// A connection that one session uses exclusively. The session keeps track of pending replies.
 pub struct DedicatedLink {
-    pub(crate) readonly_handler: Weak<dyn ReadonlyErrorHandler>,
+    pub(crate) failover: Weak<dyn FailoverObserver>,
+    /// The run number of the server when the link opened.
+    opened_in_run: u64,
     key: LinkKey,
     connection: ConnectedLink,
     out: WriteBuffer,
@@ -45,11 +52,12 @@ impl DedicatedLink {
         key: LinkKey,
         connection: ConnectedLink,
         permit: Option<DedicatedLinkPermit>,
-        readonly_handler: Weak<dyn ReadonlyErrorHandler>,
+        failover: Weak<dyn FailoverObserver>,
     ) -> Self {
         let (out, scanner, has_sent_request, is_broken, read_ahead) = Default::default();
         DedicatedLink {
-            readonly_handler,
+            opened_in_run: failover.upgrade().map_or(0, |failover| failover.run_number()),
+            failover,
             key,
             connection,
             out,
@@ -61,6 +69,14 @@ impl DedicatedLink {
         }
     }
 
+    /// Whether the link may lead to the master of `epoch`. A relay link has not asked its server for a run ID.
+    pub fn leads_to(&self, epoch: &Epoch) -> bool {
+        match &self.connection.run_id {
+            Some(run_id) => epoch.identity.may_have_run_id(run_id),
+            None => self.failover.upgrade().is_some_and(|failover| !failover.has_master_moved(self.opened_in_run)),
+        }
+    }
+
     /// Whether `replies` may contain a `READONLY` error, which shows that the master named by the Sentinels has become a replica.
     pub fn may_show_demotion(&self, replies: &[u8]) -> bool {
         self.connection.requires_master && may_contain_readonly_error(replies)
@@ -68,7 +84,7 @@ impl DedicatedLink {
 
     /// If `reply` is a `READONLY` error, stops using all links to this server and returns `true`.
     pub fn handle_demotion(&self, reply: &[u8]) -> bool {
-        let Some(owner) = self.readonly_handler.upgrade().filter(|_| is_read_only_error(reply)) else { return false };
+        let Some(owner) = self.failover.upgrade().filter(|_| is_read_only_error(reply)) else { return false };
         owner.record_readonly_error();
         owner.handle_readonly_errors();
         true
@@ -122,7 +138,7 @@ impl DedicatedLink {
         let outcome = self.connection.reader.poll_read(cx, buffer);
         self.is_broken |= matches!(&outcome, Poll::Ready(Ok(0) | Err(_)));
         if matches!(&outcome, Poll::Ready(Ok(n)) if is_read_only_error(&buffer[..*n]))
-            && let Some(owner) = self.readonly_handler.upgrade()
+            && let Some(owner) = self.failover.upgrade()
         {
             owner.record_readonly_error();
         }

@@ -341,8 +341,7 @@ impl Link {
 
     /// Whether the link may lead to the master of `epoch`.
     pub fn leads_to(&self, epoch: &Epoch) -> bool {
-        let run_id = epoch.identity.run_id.as_bytes();
-        let is_same_run = run_id.is_empty() || self.server_run_id.borrow().as_deref().is_none_or(|id| id == run_id);
+        let is_same_run = self.server_run_id.borrow().as_deref().is_none_or(|id| epoch.identity.may_have_run_id(id));
         // An epoch admits a write, which waits for a new link. Meanwhile the server is demoted, loses writes and is promoted again.
         let is_later_epoch =
             |(name, opened_at): &(String, Instant)| *opened_at > epoch.seen_at && epoch.identity.is_other_epoch(name);

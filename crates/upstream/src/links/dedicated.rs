@@ -12,7 +12,7 @@ use super::idle::{IdleLinks, reset_link};
 use super::reachability::Reachability;
 use crate::capabilities::Capability;
 use crate::connect::{ConnectError, ConnectResult, HandshakeMode, Identity, LinkKey};
-use crate::link::dedicated::{DedicatedLink, DedicatedLinkPermit, ReadonlyErrorHandler};
+use crate::link::dedicated::{DedicatedLink, DedicatedLinkPermit, FailoverObserver};
 use crate::servers::breaker::BreakerState;
 
 /// Maximum dedicated links that a worker opens concurrently while the circuit breaker is half-open.
@@ -34,24 +34,15 @@ pub(crate) enum DedicatedUse {
 pub struct DedicatedLinks {
     connector: Rc<ServerConnector>,
     reachability: Rc<Reachability>,
-    readonly_handler: Weak<dyn ReadonlyErrorHandler>,
+    failover: Weak<dyn FailoverObserver>,
     idle: RefCell<IdleLinks>,
     half_open_permits: Semaphore,
 }
 
 impl DedicatedLinks {
-    pub(super) fn new(
-        reachability: Rc<Reachability>,
-        readonly_handler: Weak<dyn ReadonlyErrorHandler>,
-    ) -> Rc<DedicatedLinks> {
+    pub(super) fn new(reachability: Rc<Reachability>, failover: Weak<dyn FailoverObserver>) -> Rc<DedicatedLinks> {
         let (connector, half_open_permits) = (reachability.connector.clone(), Semaphore::new(HALF_OPEN_CONNECTS_MAX));
-        Rc::new(DedicatedLinks {
-            connector,
-            reachability,
-            readonly_handler,
-            idle: RefCell::default(),
-            half_open_permits,
-        })
+        Rc::new(DedicatedLinks { connector, reachability, failover, idle: RefCell::default(), half_open_permits })
     }
 
     /// Like `try_take`, but waits for up to `links.hold` if the upstream is unavailable.
@@ -82,7 +73,7 @@ impl DedicatedLinks {
             DedicatedUse::Relay => self.connect_relay_link(key).await?,
             DedicatedUse::Session | DedicatedUse::ClusterNode => self.reachability.connect(key).await?,
         };
-        Ok(DedicatedLink::new(key.clone(), connected, permit, self.readonly_handler.clone()))
+        Ok(DedicatedLink::new(key.clone(), connected, permit, self.failover.clone()))
     }
 
     /// Connects with the minimal handshake. Only a failure is recorded, because an open socket does not prove that the upstream responds.
@@ -98,7 +89,7 @@ impl DedicatedLinks {
     fn is_reusable(&self, link: &DedicatedLink) -> bool {
         link.key().identity != Identity::Unauthenticated
             && !self.connector.is_former()
-            && link.readonly_handler.ptr_eq(&self.readonly_handler)
+            && link.failover.ptr_eq(&self.failover)
             && self.connector.cluster_transport.is_none()
     }
 

@@ -14,7 +14,7 @@ use super::reachability::Reachability;
 use super::shared::SharedLinks;
 use crate::connect::LinkKey;
 use crate::link::Link;
-use crate::link::dedicated::ReadonlyErrorHandler;
+use crate::link::dedicated::FailoverObserver;
 use crate::transport::socket::TcpWriter;
 use lockgate_core::domain::Resp;
 
@@ -135,7 +135,15 @@ fn shut_down_sockets(writers: &[Weak<TcpWriter>]) {
     writers.iter().filter_map(Weak::upgrade).for_each(|writer| writer.shut_down());
 }
 
-impl ReadonlyErrorHandler for FailoverHandler {
+impl FailoverObserver for FailoverHandler {
+    fn run_number(&self) -> u64 {
+        self.connector.server_health.run_number()
+    }
+
+    fn has_master_moved(&self, run_number: u64) -> bool {
+        self.connector.is_former() || self.connector.server_health.replacing_run() > run_number
+    }
+
     fn record_readonly_error(&self) {
         self.saw_readonly_error.set(true);
     }

@@ -46,7 +46,7 @@ use crate::cluster::state::ClusterState;
 use crate::connect::{ConnectError, ConnectResult, HandshakeMode, Identity, LinkKey, service_credentials};
 use crate::epoch::EpochGate;
 use crate::link::RetryPolicy;
-use crate::link::dedicated::ReadonlyErrorHandler;
+use crate::link::dedicated::FailoverObserver;
 use crate::link::reply_slot::CallResult;
 use crate::link::watch::WatchLink;
 use crate::servers::ServerHealth;

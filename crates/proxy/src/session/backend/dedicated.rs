@@ -112,6 +112,10 @@ impl DedicatedBackend {
         }
     }
 
+    pub fn prevent_reuse(&mut self) {
+        self.state.modes.require_cleanup(LinkCleanup::Close);
+    }
+
     pub fn modes(&self) -> &ConnectionModes {
         &self.state.modes
     }

@@ -44,7 +44,7 @@ enum GuardError {
     Link(io::Error),
     /// The lock changed before `EXEC`, so the command did not run.
     LockChanged,
-    /// The lock may have been read on a new master before that had recovered, so the command was not sent.
+    /// The lock may have been read on a former master, or on a new one before that had recovered, so the command was not sent.
     MasterChanged,
 }
 
@@ -150,7 +150,9 @@ impl LockGuardAttempt<'_> {
         };
         let recovered = conn.worker().wait_for_recovery(LockKey::new(conn.key().db, &guard.key));
         let epoch = conn.while_connected(recovered).await.map_err(|_| GuardError::Disconnected)?;
-        if epoch.as_ref().map(Arc::as_ptr) != self.epoch.as_ref().map(Arc::as_ptr) {
+        if epoch.as_ref().map(Arc::as_ptr) != self.epoch.as_ref().map(Arc::as_ptr)
+            || epoch.is_some_and(|epoch| !self.link.leads_to(&epoch))
+        {
             return Err(GuardError::MasterChanged);
         }
         if let Some(message) = refusal {

@@ -205,9 +205,17 @@ pub async fn read_around(
 
 /// Reads the keys of commands that are about to be sent on a dedicated link.
 pub(super) async fn read_before(
-    conn: &Connection,
+    conn: &mut Connection,
     observations: Vec<Observation>,
 ) -> Result<Vec<SentWrite>, Disconnected> {
+    // The link can outlive a switchover. The write would then run on the old master, and the reads would show the new one.
+    if let Some(dedicated) = conn.dedicated_mut()
+        && observations.iter().flat_map(Observation::epochs).any(|epoch| !dedicated.link.leads_to(epoch))
+    {
+        dedicated.prevent_reuse();
+        conn.client.output.close();
+        return Err(Disconnected);
+    }
     let router = &conn.worker().router;
     conn.while_connected(join_all(observations.into_iter().map(|one| one.read_before(router)))).await
 }
