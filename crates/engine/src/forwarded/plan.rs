@@ -443,11 +443,13 @@ impl Planner<'_, '_> {
         let is_enforced = || self.source.rule_for(name).is_some_and(|(_, effect)| effect == RuleEffect::Enforced);
         let hold_evidence =
             is_library_key.then(|| self.hold_evidence(name, scope, &own, &script)).flatten().filter(|_| is_enforced());
-        let may_have_hold = own.exists || is_held_elsewhere || hold_evidence.is_some();
+        let is_named = || is_library_key && self.source.rules().is_declared_by_name(name);
+        // The lock that the command releases may have outlived its node.
+        let may_release_orphan = || command.kind == WriteKind::Conditional && is_named();
+        let may_have_hold = own.exists || is_held_elsewhere || hold_evidence.is_some() || may_release_orphan();
         let may_be_collection = may_have_hold && self.may_edit_collection_lock(name, &own, &script);
         let may_change_hold = may_be_collection || (may_have_hold && command.can_change_string());
         // Under a rule that names its keys, a write is also recorded so that a later `EXPIRE` is known to be one on data.
-        let is_named = || is_library_key && self.source.rules().is_declared_by_name(name);
         let is_recorded = observer.store.leases().gate().is_some()
             && (may_change_hold
                 || own.exists

@@ -48,7 +48,8 @@ pub struct KeyHistory {
     master: Option<Entry>,
     /// What the latest master had when it took over.
     inherited: Option<Entry>,
-    /// The same for the masters before it, since the last comparison. What a recovery has left there, the next one may restore.
+    /// The same for the masters before it, since the last comparison. What a recovery has left there, the next one may restore. A write
+    /// that reaches a master before its recovery changes what that finds, and is listed too.
     inherited_before: Vec<Option<Entry>>,
     is_compared: bool,
     /// By how much a restored expiry may differ.
@@ -75,6 +76,7 @@ impl KeyHistory {
 
     /// Records a write that a node has made for a client.
     pub fn write(&mut self, at_us: u64, entry: Option<Entry>, node_index: Option<usize>) {
+        self.inherited_before.extend((!self.is_compared).then(|| entry.clone()));
         self.master.clone_from(&entry);
         self.versions.push(Version { at_us, entry, node_index, acknowledged: None });
     }

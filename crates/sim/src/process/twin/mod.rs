@@ -459,3 +459,19 @@ fn a_write_that_a_new_node_forwards_before_its_first_lock_is_not_held_back() {
 fn a_release_in_a_transaction_may_be_hidden_by_the_next_holder() {
     with_world(90_000_299, false, run);
 }
+
+/// A lone node has forgotten a sorted set in a flush, which a failback undoes. A `ZREM` then releases it.
+#[test]
+fn a_release_of_a_lock_that_no_node_knows_is_redone() {
+    with_world(92_000_299, false, run);
+}
+
+#[test]
+fn a_recovery_may_undo_a_part_of_an_unanswered_write() {
+    with_world(93_001_000, false, run);
+}
+
+#[test]
+fn a_transaction_that_reaches_the_old_master_of_a_switchover_is_not_acknowledged() {
+    with_world(91_000_506, false, run);
+}
