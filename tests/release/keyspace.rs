@@ -332,6 +332,9 @@ fn is_mark(roster_field: &str) -> bool {
 fn as_read_by(release: &Release, entry: &Value) -> Value {
     let mut entry = entry.clone();
     let Some(fields) = entry["value"].as_object_mut() else { return entry };
+    if release.format < 4 {
+        fields.remove("data_round");
+    }
     if release.format < 3 {
         fields.retain(|field, _| !is_mark(field) && field != "first_round");
     }

@@ -11,8 +11,16 @@ use tokio::sync::{Notify, watch};
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::reclaim::{DueCheck, HeldLeases, Round, UnprotectedCounts};
 use lockgate_store::Store;
+use lockgate_upstream::cluster::slot::Slot;
 
 use crate::peers::Membership;
+
+/// When the first round of an epoch began, in Unix seconds, and the lowest number that the epoch can have.
+#[derive(Debug, Clone, Copy)]
+pub struct EpochStart {
+    pub at_s: u64,
+    pub first_fence: u64,
+}
 
 /// Nodes of this format and later ones number their writes.
 pub const NUMBERING_FORMAT: u64 = 4;
@@ -84,6 +92,8 @@ pub struct ReclaimState {
     has_inherited_leases: AtomicBool,
     /// Outside a cluster, the round in which this node has last opened an epoch.
     last_round: Mutex<Option<Round>>,
+    /// The first epoch that this node has opened, by the slot of its roster.
+    first_epochs: Mutex<BTreeMap<Option<Slot>, EpochStart>>,
     leases_of_lost_nodes: Mutex<Vec<HeldLeases>>,
     /// A server has stopped being a master. It may have had leases of this node even if the node never opened it, through a slot move.
     was_master_replaced: AtomicBool,
@@ -107,6 +117,7 @@ impl ReclaimState {
             hold_count_at_flush: Mutex::default(),
             has_inherited_leases: AtomicBool::new(false),
             last_round: Mutex::default(),
+            first_epochs: Mutex::default(),
             leases_of_lost_nodes: Mutex::default(),
             was_master_replaced: AtomicBool::new(false),
             min_trusted_fence: AtomicU64::new(0),
@@ -294,6 +305,17 @@ impl ReclaimState {
 
     pub fn last_round(&self) -> Option<Round> {
         self.last_round.lock().clone()
+    }
+
+    pub fn first_epoch(&self, roster_slot: Option<Slot>) -> Option<EpochStart> {
+        self.first_epochs.lock().get(&roster_slot).copied()
+    }
+
+    pub fn record_opened_epoch(&self, roster_slot: Option<Slot>, start: EpochStart) {
+        let mut first_epochs = self.first_epochs.lock();
+        let first = first_epochs.entry(roster_slot).or_insert(start);
+        // The clock of a later master may be behind.
+        first.at_s = first.at_s.min(start.at_s);
     }
 
     pub fn set_last_round(&self, round: Option<Round>) {

@@ -10,6 +10,7 @@ use crate::value::MAX_FENCE;
 
 const ROUND_FIELD: &str = "round";
 const FIRST_ROUND_FIELD: &str = "first_round";
+const DATA_ROUND_FIELD: &str = "data_round";
 const NODE_FIELD_PREFIX: &str = "node:";
 const COUNT_FIELD_PREFIX: &str = "mark:";
 const LIST_FIELD_PREFIX: &str = "stored:";
@@ -201,7 +202,16 @@ impl Roster {
 
     /// The Unix time of the epoch's first round by the master's clock, in seconds. `None` if a node of format 2 has started that round.
     pub fn first_round_at_s(&self) -> Option<u64> {
-        let (epoch, at_s) = str::from_utf8(self.fields.get(FIRST_ROUND_FIELD.as_bytes())?).ok()?.split_once(' ')?;
+        self.time_in(FIRST_ROUND_FIELD)
+    }
+
+    /// The [`Self::first_round_at_s`] of the latest epoch whose grants the master's data can have.
+    pub fn data_round_at_s(&self) -> Option<u64> {
+        self.time_in(if self.has_been_completed() { FIRST_ROUND_FIELD } else { DATA_ROUND_FIELD })
+    }
+
+    fn time_in(&self, field: &str) -> Option<u64> {
+        let (epoch, at_s) = str::from_utf8(self.fields.get(field.as_bytes())?).ok()?.split_once(' ')?;
         parse_number(Some(at_s)).filter(|_| self.round().is_some_and(|round| round.epoch == epoch))
     }
 
@@ -255,6 +265,11 @@ impl Roster {
         self.nodes_before(Phase::Done).next().is_none()
     }
 
+    /// Whether a round has been completed in the listed epoch, so that nodes may have granted in it.
+    pub fn has_been_completed(&self) -> bool {
+        self.round().is_some_and(|round| round.is_late) || self.is_complete()
+    }
+
     /// Without a round, a node recovers alone and must assume the worst of the others.
     pub fn round_state(&self) -> RoundState {
         let Some(Round { is_late, first_fence, .. }) = self.round() else {
@@ -283,7 +298,7 @@ impl Roster {
     ) -> (Round, Vec<RosterEdit>) {
         let before = self.round().unwrap_or_default();
         let (is_same_epoch, number) = (before.epoch == epoch && !is_return, before.number % MAX_FENCE + 1);
-        let is_late = is_same_epoch && (before.is_late || self.is_complete());
+        let is_late = is_same_epoch && self.has_been_completed();
         let first_fence = if is_same_epoch { before.first_fence } else { fence_floor };
         let round = Round {
             epoch: epoch.to_owned(),
@@ -293,7 +308,10 @@ impl Roster {
             min_trusted_fence: self.min_trusted_fence().max(min_trusted_fence),
         };
         let mut edits = vec![self.edit(ROUND_FIELD, round.encode())];
-        edits.extend((!is_same_epoch).then(|| self.edit(FIRST_ROUND_FIELD, format!("{epoch} {now_s}"))));
+        if !is_same_epoch {
+            edits.push(self.edit(FIRST_ROUND_FIELD, format!("{epoch} {now_s}")));
+            edits.extend(self.data_round_at_s().map(|at_s| self.edit(DATA_ROUND_FIELD, format!("{epoch} {at_s}"))));
+        }
         let is_peer = |node: &str| peers.iter().any(|peer| peer == node);
         let silent = self.nodes().filter(|(node, record)| record.phase == Phase::Silent && !is_peer(node));
         edits.extend(silent.map(|(node, _)| self.remove_node(node)));

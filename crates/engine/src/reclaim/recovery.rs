@@ -6,7 +6,7 @@ use super::reclaimer::Reclaimer;
 use super::records::{all_records, collect_notes, highest_numbers};
 use super::redo::{Redo, STEP_ATTEMPTS_MAX};
 use super::round::{NoteList, RoundError, RoundMember, WatchedRound};
-use crate::reclaim_state::RecoveryTotals;
+use crate::reclaim_state::{EpochStart, RecoveryTotals};
 use lockgate_core::domain::FastMap;
 use lockgate_core::reclaim::{
     CounterId, Cutoffs, NOTE_BYTES, Note, NoteSet, PEER_RETENTION_MS, Phase, RedoPhase, Trust,
@@ -84,6 +84,10 @@ impl<'a> Recovery<'a> {
         self.finish_redo().await?;
         let silent = self.member.forget_silent_nodes();
         state.set_last_round(self.member.roster.round().filter(|_| self.master.keys.first_slot().is_none()));
+        if let Some(at_s) = self.member.roster.first_round_at_s() {
+            let first_fence = self.member.roster.round_state().first_fence;
+            state.record_opened_epoch(self.master.keys.first_slot(), EpochStart { at_s, first_fence });
+        }
         let RecoveryTotals { restored, removed, conflicts } = self.redo.totals;
         if has_failed_over {
             let duration_us = clock.now().micros_since(started_at);
@@ -128,7 +132,7 @@ impl<'a> Recovery<'a> {
         let restores = !highest.is_empty();
         let is_return = self.member.is_return();
         let needs_new_round = is_return || (restores && self.member.own_phase() != Some(Phase::Expected));
-        let is_late = self.member.is_epoch_listed() && !is_return && self.member.has_been_completed();
+        let is_late = self.member.is_epoch_listed() && !is_return && self.member.roster.has_been_completed();
         let trust = if self.reclaimer.state.has_unnumbered_peers() { Trust::Partial } else { Trust::Full };
         // Nobody raises a counter before the round is over, and it cannot be over before this node has joined or been marked silent.
         let cutoffs = self.read_cutoffs(highest, trust == Trust::Full && !is_late).await?;
@@ -166,13 +170,26 @@ impl<'a> Recovery<'a> {
         }
         let stored = self.stored_counters(highest.keys());
         let values = self.member.connection.read_counters(&stored).await?;
-        let cutoff =
-            |counter| stored.binary_search(&self.member.connection.stored_counter(counter)).map_or(0, |at| values[at]);
+        let cutoff_max = self.cutoff_max();
+        self.redo.has_foreign_counters = values.iter().any(|value| *value > cutoff_max);
+        let cutoff = |counter| {
+            let index = stored.binary_search(&self.member.connection.stored_counter(counter));
+            index.map_or(0, |at| values[at].min(cutoff_max))
+        };
         let cutoffs = highest.iter().map(|(counter, number)| (*counter, cutoff(*counter), *number));
         Ok(cutoffs
             .filter(|(_, cutoff, number)| number > cutoff)
             .map(|(counter, cutoff, _)| (counter, cutoff))
             .collect())
+    }
+
+    /// Data from before this node's first epoch lacks every write since. Its counters can still be higher, if no node of that epoch knew them.
+    fn cutoff_max(&self) -> u64 {
+        let first_epoch = self.reclaimer.state.first_epoch(self.master.keys.first_slot());
+        match first_epoch.zip(self.member.roster.data_round_at_s()) {
+            Some((first, data_at_s)) if data_at_s < first.at_s => first.first_fence.saturating_sub(1),
+            _ => u64::MAX,
+        }
     }
 
     fn stored_counters<'c>(&self, counters: impl Iterator<Item = &'c CounterId>) -> Vec<CounterId> {
@@ -250,7 +267,7 @@ impl<'a> Recovery<'a> {
     async fn finish_redo(&mut self) -> Result<(), StoreError> {
         let Reclaimer { store, state, .. } = self.reclaimer;
         store.leases().numbers().raise_all(store.fences().fence_floor() - 1);
-        if self.redo.trust == Trust::Full {
+        if self.redo.trust == Trust::Full && !self.redo.has_foreign_counters {
             let stored = self.stored_counters(self.redo.cutoffs.keys());
             return self.member.connection.raise_counters(&stored, &store.reclaim_store()).await;
         }

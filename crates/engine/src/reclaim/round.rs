@@ -121,23 +121,18 @@ impl<'a> RoundMember<'a> {
         self.roster.phase_of(&self.name).filter(|_| self.is_epoch_listed())
     }
 
-    /// Whether a round has been completed in the listed epoch, so that nodes may have granted in it.
-    pub fn has_been_completed(&self) -> bool {
-        self.roster.round_state().is_late || self.roster.is_complete()
-    }
-
     /// Whether this node has been on another master since the listed round, as when a name moves to another server and back.
     pub fn is_return(&self) -> bool {
         let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_round()) else { return false };
         let has_opened_later_epoch = last.epoch != self.epoch && listed.first_fence < last.first_fence;
         let was_done_before = self.earlier_round.get() == Some(&Some(listed.first_fence));
-        self.is_epoch_listed() && self.has_been_completed() && (has_opened_later_epoch || was_done_before)
+        self.is_epoch_listed() && self.roster.has_been_completed() && (has_opened_later_epoch || was_done_before)
     }
 
     /// Whether the listed round was started by a node for which this epoch [is a return](Self::is_return).
     pub fn has_others_returned(&self) -> bool {
         let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_round()) else { return false };
-        self.is_epoch_listed() && !self.has_been_completed() && listed.first_fence > last.first_fence
+        self.is_epoch_listed() && !self.roster.has_been_completed() && listed.first_fence > last.first_fence
     }
 
     /// The other nodes that take part in the round.

@@ -370,3 +370,30 @@ fn acquire_all_trusts_only_the_fence_of_the_lease_that_its_node_has() {
         assert!(matches!(fences[..], [Reply::Integer(fence)] if fence > later), "{fences:?} after {later}");
     });
 }
+
+#[test]
+fn a_lock_survives_the_restore_of_a_backup_whose_counter_no_node_has_seen() {
+    with_world(0, false, |world| async move {
+        let stale = start_two_holders(&world).await;
+        fail_over(&world, stale).await;
+        run(&mut connect(&world, 0), "LOCK.ACQUIRE raises-counter ann TTL 1").await;
+        let backup = world.net.with_server(|server| server.snapshot());
+        for node_index in 0..2 {
+            stop_node(&world, node_index, false).await;
+        }
+        world.net.begin_failover(
+            world.net.with_server(|server| server.successor(Snapshot::default(), Succession::Restart)),
+            Vec::new(),
+        );
+        world.net.complete_failover();
+        sleep_ms(5000).await;
+        for node_index in 0..2 {
+            start_named(&world, node_index, 0);
+            run(&mut connect(&world, node_index), &format!("LOCK.ACQUIRE new{node_index} cat TTL 60000")).await;
+        }
+        fail_over(&world, backup).await;
+        for key in ["new0", "new1"] {
+            assert_eq!(run(&mut connect(&world, 0), &format!("LOCK.ACQUIRE {key} bob")).await, Reply::Nil, "{key}");
+        }
+    });
+}
