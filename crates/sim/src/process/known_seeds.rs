@@ -124,3 +124,29 @@ fn a_waiter_whose_grant_is_deleted_before_it_is_reported_gets_no_error() {
 fn a_call_whose_wait_ends_before_its_attempt_keeps_an_inherited_position() {
     run_seed(ASYNC_SEED_OFFSET + 86_000_961, false);
 }
+
+#[test]
+fn a_waiter_on_a_key_that_held_data_may_have_failed_unread() {
+    run_seed(ASYNC_SEED_OFFSET + 91_000_333, false);
+}
+
+#[test]
+fn a_repeat_whose_client_has_left_may_shorten_the_lease_of_an_unread_grant() {
+    run_seed(ASYNC_SEED_OFFSET + 91_000_866, false);
+}
+
+#[test]
+fn a_release_may_be_undone_while_a_late_node_restores_that_lease() {
+    run_seed(FIRST_OPERATIONS_SEED + 92_001_218, false);
+}
+
+/// Two masters descend from one, the only node is new on the second, and the first is promoted again.
+#[test]
+fn a_lock_survives_a_failback_to_an_epoch_that_no_node_has_seen() {
+    run_seed(FIRST_OPERATIONS_SEED + 93_001_366, false);
+}
+
+#[test]
+fn a_recovery_may_remove_a_hold_that_was_lost_with_its_node_and_has_come_back() {
+    run_seed(FIRST_OPERATIONS_SEED + 93_000_613, false);
+}

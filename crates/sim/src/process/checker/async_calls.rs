@@ -1,6 +1,6 @@
 //! Checks the outcomes of `ASYNC` calls, and tracks until when such a call is known not to have ended.
 
-use super::holds::{EndCause, HoldId, KeyVersion, Writer};
+use super::holds::{EndCause, HoldId, KeyVersion, LockRecord, Writer};
 use super::{Call, Check, Checker, ClientId, RunId};
 use crate::process::outcomes::{Event, PolledOutcome};
 
@@ -63,13 +63,13 @@ impl Checker {
     }
 
     /// Whether the call may have failed without its client having read that yet.
-    pub(super) fn may_have_failed_unread(&self, call: &Call) -> bool {
+    pub(super) fn may_have_failed_unread(&self, call: &Call, lock: &LockRecord) -> bool {
         let key = &call.request.keys[0];
         call.pending_until_us(self.now_us) < self.now_us
             && (call.last_in_cycle_us.is_some()
                 || self.had_fault_since(call.sent_us)
                 || self.may_be_full(key, call.request.client_id, call.sent_us)
-                || self.was_ever(key, call.sent_us, KeyVersion::is_data))
+                || lock.history_since(call.sent_us).iter().any(KeyVersion::is_data))
     }
 
     /// Checks what a blocking call's reply would not say. `call` is the open call with the outcome's key and owner, on the node's `run`.
@@ -84,6 +84,8 @@ impl Checker {
             (Event::Lost { fence }, _) if self.was_ever(key, 0, |state| state.is_held_by(owner, Some(*fence))) => {}
             (Event::Lost { .. }, _) => self.fail(format!("{text} is about no hold")),
             (_, None) => self.fail(format!("{text} is the outcome of no open call")),
+            // The owner's other call may have shortened the lease, and has got no reply.
+            (Event::Granted { .. }, Some(call)) if self.has_sibling_left(call) => {}
             (Event::Granted { fence, ttl_ms }, _) => {
                 self.check_ttl(key, &HoldId::Fenced(owner.clone(), *fence), *ttl_ms, run);
             }
@@ -96,6 +98,12 @@ impl Checker {
             }
             _ => {}
         }
+    }
+
+    /// Whether another call of the same owner on the key has lost its client since this one was sent.
+    fn has_sibling_left(&self, call: &Call) -> bool {
+        self.recently_ended_calls(&call.request.keys[0], call.sent_us)
+            .any(|(owner, ended)| owner == call.request.owner && ended.keeps_position && ended.at_us >= call.sent_us)
     }
 
     /// Checks that `ttl_ms` is at most what the upstream has left of the lease, apart from changes that the node may not know of.

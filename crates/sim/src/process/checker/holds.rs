@@ -206,6 +206,14 @@ pub struct LockRecord {
 }
 
 impl LockRecord {
+    /// The states since `from_us`. A change in that exact microsecond may have come before or after, so both states are included.
+    pub fn history_since(&self, from_us: u64) -> Vec<KeyVersion> {
+        match self.history.iter().rposition(|state| state.since_us < from_us) {
+            Some(at) => self.history[at..].to_vec(),
+            None => std::iter::once(KeyVersion::INITIAL).chain(self.history.iter().cloned()).collect(),
+        }
+    }
+
     /// The record of a key that was never held.
     pub const NEVER_HELD: LockRecord =
         LockRecord { hold: None, history: Vec::new(), past_holds: Vec::new(), free_since_us: 0, forced_us: None };

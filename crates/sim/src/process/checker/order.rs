@@ -191,7 +191,7 @@ impl Checker {
             && request.deadline_us(call.sent_us) > self.now_us + PROPAGATION_US
             && request.expires_at_ms.is_none_or(|expires_at_ms| !self.may_have_expired(expires_at_ms))
             && !call.may_end
-            && !self.may_have_failed_unread(call)
+            && !self.may_have_failed_unread(call, lock)
             && !lock.past_holds.iter().any(was_granted)
     }
 }

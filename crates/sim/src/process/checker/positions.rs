@@ -90,7 +90,7 @@ impl Checker {
         all.filter(move |(_, ended)| ended.at_us + POSITION_RETENTION_US > sent_us)
     }
 
-    fn lock_record(&self, key: &[u8]) -> &LockRecord {
+    pub(super) fn lock_record(&self, key: &[u8]) -> &LockRecord {
         static NONE: LockRecord = LockRecord::NEVER_HELD;
         self.locks.get(key).unwrap_or(&NONE)
     }

@@ -14,14 +14,8 @@ const SKEW_MAX_US: u64 = 2_100_000;
 const RENEWAL_TRIPS: u64 = 6;
 
 impl Checker {
-    /// The states of `key` since `from_us`. A change in that exact microsecond may have come before or after, so both states are included.
     pub(super) fn history_since(&self, key: &[u8], from_us: u64) -> Vec<KeyVersion> {
-        let history = self.locks.get(key).map_or(&[][..], |lock| &lock.history);
-        let start = history.iter().rposition(|state| state.since_us < from_us);
-        match start {
-            Some(at) => history[at..].to_vec(),
-            None => std::iter::once(KeyVersion::INITIAL).chain(history.iter().cloned()).collect(),
-        }
+        self.lock_record(key).history_since(from_us)
     }
 
     pub(super) fn was_ever(&self, key: &[u8], from_us: u64, predicate: impl Fn(&KeyVersion) -> bool) -> bool {

@@ -256,7 +256,23 @@ impl Checker {
                     && latest.value.is_some()
             })
         };
-        self.plan.reclaims && self.is_intercepted(key, &hold.hold_id) && is_known && !is_outranked()
+        self.plan.reclaims
+            && self.is_intercepted(key, &hold.hold_id)
+            && is_known
+            && !is_outranked()
+            && !self.has_ended_during_late_recovery(key, hold, end)
+    }
+
+    /// Whether a late node has restored the hold both before and after its end.
+    fn has_ended_during_late_recovery(&self, key: &[u8], hold: &Hold, end: HoldEnd) -> bool {
+        let Some(history) = self.locks.get(key).map(|lock| &lock.history) else { return false };
+        let Some(Writer::Reclaim(run)) = history.last().map(|version| version.writer) else { return false };
+        let was_restored = |version: &KeyVersion| {
+            version.writer == Writer::Reclaim(run) && version.is_hold(&hold.hold_id) && version.since_us < end.at_us
+        };
+        history.iter().any(was_restored)
+            && !self.availability.had_failover_since(end.at_us)
+            && !self.availability.is_in_time(run, hold.first_written_us, self.now_us)
     }
 
     /// Checks that a recovery replaces or deletes only a hold that has ended. A lease also replaces a claim or a grant of which no client knows,
@@ -270,7 +286,15 @@ impl Checker {
         let until_ms = lock.history.iter().rfind(is_written).and_then(|version| version.expires_at_ms);
         let has_run_out = until_ms.is_some_and(|until_ms| until_ms <= self.now_us / 1000 + ROUNDING_MS)
             || (hold.is_reported && self.live_lease(lock, hold, self.now_us).is_none());
-        if hold.end.is_none() && !has_run_out && !(may_be_replaced && change.after.is_some()) {
+        // A master has lost the hold for good, a node has used the key there, and the next master has the hold again.
+        let is_later_write = |version: &KeyVersion| {
+            version.since_us > hold.first_written_us
+                && matches!(version.writer, Writer::Node(_))
+                && !version.is_hold(&hold.hold_id)
+        };
+        let lease = self.live_lease(lock, hold, self.now_us).filter(|_| lock.history.iter().any(is_later_write));
+        let was_lost = lease.is_some_and(|lease| !self.is_protected(&change.key, hold, lease, self.now_us));
+        if hold.end.is_none() && !has_run_out && !was_lost && !(may_be_replaced && change.after.is_some()) {
             self.fail(format!("a recovery takes {} from {}", change.key.escape_ascii(), hold.hold_id));
         }
     }
