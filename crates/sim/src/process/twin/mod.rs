@@ -70,6 +70,8 @@ struct Run {
     /// The nodes and keys with a call in flight. There is one call for each at most, so a write on the master belongs to a known call.
     /// If that write has found the master unlike the twin, the difference follows, and the call must not be acknowledged.
     in_flight: RefCell<BTreeMap<(usize, usize), Option<String>>>,
+    /// Until when a call that has failed on a node and key may still reach the master.
+    late_write_until_us: RefCell<BTreeMap<(usize, usize), u64>>,
     /// The keys have not been compared since the master was replaced.
     is_recovering: Cell<bool>,
     /// Until when the latest switchover has had two masters.
@@ -100,6 +102,7 @@ impl Run {
             max_latency_ms,
             histories: RefCell::new(KEYS.iter().map(|_| KeyHistory::new(slack_ms)).collect()),
             in_flight: RefCell::default(),
+            late_write_until_us: RefCell::default(),
             is_recovering: Cell::new(false),
             two_masters_until_us: Cell::new(0),
             verdicts: RefCell::default(),
@@ -242,6 +245,9 @@ impl Run {
             let call = self.draw_call(key, rng);
             if self.send(&mut connection, node_index, key, call).await.is_some() {
                 connections.insert(node_index, connection);
+            } else {
+                let until_us = self.world.net.unix_us() + (self.max_latency_ms + 1) * 1000;
+                self.late_write_until_us.borrow_mut().insert((node_index, key), until_us);
             }
             self.in_flight.borrow_mut().remove(&(node_index, key));
         }
@@ -305,6 +311,8 @@ impl Run {
         if let Some(Some(difference)) = self.in_flight.borrow().get(&(node_index, key)) {
             self.fail(difference.clone());
         }
+        // A write in that time may belong to either call.
+        let sent_us = sent_us.max(self.late_write_until_us.borrow().get(&(node_index, key)).copied().unwrap_or(0));
         let is_read_later = matches!(&call.commands[0][0][..], b"MULTI" | b"LOCK.GUARD");
         self.histories.borrow_mut()[key].acknowledge(node_index, sent_us, call.intent, is_read_later);
         Some(())
@@ -474,4 +482,9 @@ fn a_recovery_may_undo_a_part_of_an_unanswered_write() {
 #[test]
 fn a_transaction_that_reaches_the_old_master_of_a_switchover_is_not_acknowledged() {
     with_world(91_000_506, false, run);
+}
+
+#[test]
+fn a_write_that_arrives_after_its_call_has_failed_belongs_to_no_later_call() {
+    with_world(94_000_314, false, run);
 }
