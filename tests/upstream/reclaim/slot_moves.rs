@@ -4,6 +4,7 @@ use lockgate_testkit::{Reply, eventually};
 
 use super::client::{Client, FAILOVER_TIMEOUT, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
 use super::deployment::{Deployment, LONG_GRACE};
+use super::key_states::token;
 use super::upstream::{Failure, Topology, Upstream};
 
 /// The master that fails in a [`Topology::Cluster`], its replica, and a master that does not fail.
@@ -236,4 +237,34 @@ fn moved_locks_survive_a_failover_of_the_migrating_master() {
     deployment.upstream.fail(Failure::Takeover);
     deployment.upstream.repair();
     locks.assert_held(&deployment);
+}
+
+#[test]
+fn a_write_that_is_in_flight_while_its_slot_is_recovered_is_kept_or_not_acknowledged() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let Locks { library: extended, .. } = Locks::take(&deployment, HEALTHY);
+    let released = format!("{extended}:released");
+    assert_eq!(set_nx(&mut deployment.client(1), &released, &token(1)).text(), "OK");
+    deployment.upstream.cluster().begin_migration(&extended, FAILING);
+    run_on(&deployment, FAILING, "CLUSTER SAVECONFIG");
+    let mut source = deployment.upstream.cluster().servers[HEALTHY].side_wire();
+    source.run("CLIENT PAUSE 60000 WRITE");
+    let [mut extender, mut releaser] = [1, 0].map(|node| deployment.nodes[node].wire());
+    extender.ask(&["EVAL", RENEW_SCRIPT, "1", &extended, "token", &(2 * LONG_MS).to_string()]);
+    releaser.ask(&["EVAL", RELEASE_SCRIPT, "1", &released, &token(1)]);
+    eventually("both writes have reached the master", || {
+        let clients = source.run("CLIENT LIST").text();
+        let paused = clients.lines().filter(|client| client.contains(" flags=b ") && client.contains(" cmd=eval "));
+        (paused.count() == 2).then_some(())
+    });
+    deployment.upstream.fail(Failure::EmptyRestart);
+    (0..2).for_each(|node| _ = deployment.await_grants(node));
+    source.run("CLIENT UNPAUSE");
+    let [is_extended, is_released] =
+        [extender, releaser].map(|mut wire| wire.try_frame(FAILOVER_TIMEOUT).is_ok_and(|reply| reply == b":1\r\n"));
+    for mut client in deployment.clients() {
+        assert_eq!(set_nx(&mut client, &extended, "rival"), Reply::Nil);
+    }
+    assert!(!is_extended || source.run(&format!("PTTL {extended}")).int() > LONG_MS as i64);
+    assert!(!is_released || source.run(&format!("EXISTS {released}")) == Reply::Int(0));
 }
