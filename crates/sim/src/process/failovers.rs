@@ -6,7 +6,7 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use super::checker::Checker;
-use super::faults::{fence_counter, ms, pause_node, stall_node, start_replacement, stop_node};
+use super::faults::{ms, pause_node, stall_node, start_replacement, stop_node};
 use super::plan::PRIVATE_PREFIX;
 use super::{ROSTER_KEY, World};
 use crate::redis::data::StoredValue;
@@ -143,9 +143,6 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     }
     let is_recovering = world.net.with_server(is_awaiting_recovery);
     let successor = world.net.with_server(|server| server.successor(data, replacement.succession()));
-    if has_new_node {
-        world.checker(|checker| checker.lower_fence_floor_for_new_node(fence_counter(&successor)));
-    }
     let keys = world.plan.keys.iter().map(|key| [b"\n", &key[..], b"\r"].concat());
     world.net.begin_failover(successor, keys.chain([PRIVATE_PREFIX.into()]).collect());
     if replacement == Replacement::Switchover {

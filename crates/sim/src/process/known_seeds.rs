@@ -150,3 +150,28 @@ fn a_lock_survives_a_failback_to_an_epoch_that_no_node_has_seen() {
 fn a_recovery_may_remove_a_hold_that_was_lost_with_its_node_and_has_come_back() {
     run_seed(FIRST_OPERATIONS_SEED + 93_000_613, false);
 }
+
+#[test]
+fn a_renewal_whose_reply_comes_after_the_end_of_the_lease_need_not_survive() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 94_000_411, false);
+}
+
+#[test]
+fn a_repeat_that_gets_a_new_fence_overtakes_nobody() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 94_001_117, false);
+}
+
+#[test]
+fn a_node_that_starts_in_a_switchover_may_find_no_counter_on_the_new_master() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 94_001_692, false);
+}
+
+#[test]
+fn a_set_nx_may_be_in_a_deadlock_through_a_hold_that_another_connection_has_got_since() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 94_001_914, false);
+}
+
+#[test]
+fn a_grant_may_be_reported_after_a_failover_has_brought_its_claim_back() {
+    run_seed(FIRST_OPERATIONS_SEED + 95_050_795, false);
+}

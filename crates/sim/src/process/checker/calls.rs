@@ -206,10 +206,12 @@ impl Checker {
         };
         let connection = client_id.and_then(|client_id| self.connections.get(&client_id).copied());
         hold.is_shared |= has_sibling || (hold.reported_on.is_some() && hold.reported_on != connection);
+        hold.earlier_connections.extend(hold.reported_on.filter(|earlier| Some(*earlier) != connection));
         hold.reported_on = connection;
         hold.reported_us.get_or_insert(self.now_us);
         let (was_reported, hold_copy) = (std::mem::replace(&mut hold.is_reported, true), hold.clone());
-        if hold_copy.is_claim {
+        // The reply may come from a master that has been replaced by one with the claim.
+        if hold_copy.is_claim && !self.was_ever(key, sent_us, |version| version.is_hold(hold_id)) {
             self.fail(format!("{hold_id} was granted {} while it was only a claim", key.escape_ascii()));
         }
         if let Some(at_us) = hold_copy.undone_us {

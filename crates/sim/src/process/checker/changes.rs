@@ -110,7 +110,10 @@ impl Checker {
 
     fn is_late_renewal(&self, change: &Change, writer: Writer, lock: &LockRecord) -> bool {
         let (Writer::Node(run), Some(before)) = (writer, lock.history.last()) else { return false };
-        self.availability.had_outage(run, before.since_us, change.at_us)
+        // The node stops waiting for the reply when the lease that it knows has ended.
+        let replied_ms = change.at_us / 1000 + 2 * self.plan.max_latency_ms;
+        let may_be_given_up = before.expires_at_ms.is_some_and(|until_ms| until_ms <= replied_ms);
+        (may_be_given_up || self.availability.had_outage(run, before.since_us, change.at_us))
             && is_renew_script_call(&args(&change.request).collect::<Vec<_>>())
     }
 
@@ -321,6 +324,7 @@ impl Checker {
             abandoned_us: 0,
             is_reported: false,
             reported_on: None,
+            earlier_connections: Vec::new(),
             is_shared: false,
             is_hidden_by_late_grant: false,
             undone_us: None,

@@ -58,6 +58,8 @@ pub struct Hold {
     pub is_reported: bool,
     /// The connection on which the hold was last reported.
     pub reported_on: Option<u64>,
+    /// The connections that got it before that one.
+    pub earlier_connections: Vec<u64>,
     /// The hold was or may have been reported on several connections of its owner, and any of them may release it.
     pub is_shared: bool,
     /// An earlier `LOCK.*` grant of the key was reported during this hold, so deadlock detection may not know who has it.

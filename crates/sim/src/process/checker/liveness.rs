@@ -252,6 +252,7 @@ impl Waiter {
                 let is_certain = self.owner.is_none() && !hold.is_shared;
                 self.owner.as_ref() == Some(owner)
                     || (is_own_connection(hold.reported_on) && (is_certain || !for_certain))
+                    || (!for_certain && self.connection.is_some_and(|own| hold.earlier_connections.contains(&own)))
                     || (!for_certain && self.unread_grants.contains(&hold.hold_id))
             }
         }

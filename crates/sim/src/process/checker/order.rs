@@ -101,10 +101,17 @@ impl Checker {
         let was_recent_holder = lock.past_holds.last().is_some_and(|past| {
             past.hold_id.owner() == hold_id.owner() && past.started_us + PROPAGATION_US > self.now_us
         });
+        // The owner of a hold that a failover may have brought back gets a new fence when it asks again.
+        let is_repeat = lock.past_holds.last().is_some_and(|past| {
+            past.predates_failover
+                && past.hold_id.owner() == hold_id.owner()
+                && lock.history.iter().nth_back(1).is_some_and(|before| before.is_hold(&past.hold_id))
+        });
         let is_excused = !self.is_fault_free_for(PROPAGATION_US)
             || was_forced
             || is_passthrough
             || was_recent_holder
+            || is_repeat
             || self.is_starting(self.now_us);
         let next = if is_excused { None } else { self.best_rank(key, hold_id) };
         self.enforces(Check::GrantOrder, next.is_none());
