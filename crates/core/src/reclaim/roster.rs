@@ -52,6 +52,8 @@ pub struct Round {
     pub first_fence: u64,
     /// A hold with a lower fence may have ended and come back, because a recovery missed a node.
     pub min_trusted_fence: u64,
+    /// How far fences are ahead of the clock, in µs. It outlasts the nodes' records. Earlier formats leave it out.
+    pub fence_offset_us: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -150,8 +152,9 @@ pub struct Roster {
 
 impl Round {
     pub fn encode(&self) -> String {
-        let Round { epoch, number, is_late, first_fence, min_trusted_fence } = self;
-        format!("{epoch} {number} {} {first_fence} {min_trusted_fence}", u8::from(*is_late))
+        let Round { epoch, number, is_late, first_fence, min_trusted_fence, fence_offset_us } = self;
+        let offset = if *fence_offset_us > 0 { format!(" {fence_offset_us}") } else { String::new() };
+        format!("{epoch} {number} {} {first_fence} {min_trusted_fence}{offset}", u8::from(*is_late))
     }
 
     fn parse(text: &[u8]) -> Option<Round> {
@@ -164,6 +167,7 @@ impl Round {
             is_late: number()? == 1,
             first_fence: number()?,
             min_trusted_fence: number()?,
+            fence_offset_us: number().unwrap_or(0),
         })
     }
 }
@@ -286,13 +290,13 @@ impl Roster {
     }
 
     /// The edits that start a round in `epoch`. With `is_return`, the node has opened a later epoch since the listed round. They drop
-    /// the nodes that were silent in the last one, except `peers`. `fence_floor` is this node's, and `min_trusted_fence` is what it
+    /// the nodes that were silent in the last one, except `peers`. The floor and offset are this node's, and `min_trusted_fence` is what it
     /// remembers, in case the master has lost that.
     pub fn start_round(
         &self,
         (epoch, is_return): (&str, bool),
         peers: &[String],
-        fence_floor: u64,
+        (fence_floor, fence_offset_us): (u64, u64),
         min_trusted_fence: u64,
         now_s: u64,
     ) -> (Round, Vec<RosterEdit>) {
@@ -306,6 +310,7 @@ impl Roster {
             is_late,
             first_fence,
             min_trusted_fence: self.min_trusted_fence().max(min_trusted_fence),
+            fence_offset_us,
         };
         let mut edits = vec![self.edit(ROUND_FIELD, round.encode())];
         if !is_same_epoch {

@@ -484,7 +484,7 @@ fn apply(fields: &mut std::collections::BTreeMap<Vec<u8>, Vec<u8>>, edits: Vec<R
 #[test]
 fn silent_node_is_passed_after_the_grace_period_and_lowers_the_trust_in_fences() {
     let (fields, mut timers) = (&mut Default::default(), SilenceTimers::default());
-    let (round, edits) = Roster::default().start_round(("e1", false), &[], 900, 0, 7);
+    let (round, edits) = Roster::default().start_round(("e1", false), &[], (900, 0), 0, 7);
     let roster = apply(fields, edits);
     let roster = apply(fields, roster.add_peers(&["b:1".into()]));
     let roster = apply(
@@ -499,10 +499,10 @@ fn silent_node_is_passed_after_the_grace_period_and_lowers_the_trust_in_fences()
     let roster = apply(fields, timers.mark_silent(&roster, "a:1", trip(5001), 3000));
     assert!(roster.is_complete() && roster.min_trusted_fence() == 900);
 
-    let (late, _) = roster.start_round(("e1", false), &[], 950, 0, 7);
+    let (late, _) = roster.start_round(("e1", false), &[], (950, 0), 0, 7);
     assert!(late.is_late && late.first_fence == 900);
-    assert!(!roster.start_round(("e1", true), &[], 950, 0, 7).0.is_late, "a return starts afresh");
-    let (next, edits) = roster.start_round(("e2", false), &[], 2000, 0, 9);
+    assert!(!roster.start_round(("e1", true), &[], (950, 0), 0, 7).0.is_late, "a return starts afresh");
+    let (next, edits) = roster.start_round(("e2", false), &[], (2000, 0), 0, 9);
     let roster = apply(fields, edits);
     assert!(!next.is_late && next.min_trusted_fence == 900 && roster.first_round_at_s() == Some(9));
     assert_eq!((roster.phase_of("a:1"), roster.phase_of("b:1")), (Some(Phase::Expected), None));
@@ -511,7 +511,7 @@ fn silent_node_is_passed_after_the_grace_period_and_lowers_the_trust_in_fences()
 #[test]
 fn a_round_does_not_wait_for_a_node_that_is_known_to_be_gone() {
     let fields = &mut Default::default();
-    let roster = apply(fields, Roster::default().start_round(("e1", false), &[], 900, 0, 7).1);
+    let roster = apply(fields, Roster::default().start_round(("e1", false), &[], (900, 0), 0, 7).1);
     let roster = apply(fields, roster.add_peers(&["a:1".into(), "b:1".into()]));
     let roster = apply(fields, roster.mark_gone(|node| node == "b:1"));
     assert_eq!((roster.phase_of("a:1"), roster.phase_of("b:1")), (Some(Phase::Expected), Some(Phase::Silent)));

@@ -217,7 +217,7 @@ impl<'a> RoundMember<'a> {
                 &listed.epoch,
                 self.epoch,
                 listed_offset_us,
-                listed.first_fence.saturating_sub(began_us),
+                listed.first_fence.saturating_sub(began_us).max(listed.fence_offset_us),
             );
         }
         let starts_round = needs_new_round || !self.is_epoch_listed();
@@ -229,7 +229,7 @@ impl<'a> RoundMember<'a> {
                 self.roster.start_round(
                     (self.epoch, self.is_return()),
                     &peers,
-                    first_fence,
+                    (first_fence, fences.failover_offset_us()),
                     min_trusted_fence,
                     fences.upstream_now_us() / 1_000_000,
                 )
