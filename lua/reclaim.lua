@@ -17,6 +17,9 @@ local CLOCK_DRIFT_DIVISOR = 2000
 local function write(target, content, lease_ms)
   local written = content:byte(1) == 0 and require('lib.snapshot').write(target.key, content, lease_ms)
   if written then return written end
+  -- The owner's earlier hold may be in a group of another mode. That group has ended as a whole, and the write replaces it.
+  local restored = target.hold and require('lib.group').to_hold(content, 0)
+  if restored and restored.limit ~= target.hold.limit then target.hold = nil end
   if lease_ms == '' then return target:write(content) end
   return target:write(content, 'PX', lease_ms)
 end

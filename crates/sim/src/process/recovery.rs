@@ -426,3 +426,17 @@ fn fences_increase_after_a_failover_although_a_flush_has_removed_the_roster_and_
         assert!(fence("f").await > last);
     });
 }
+
+#[test]
+fn a_shared_hold_replaces_the_counted_group_in_which_its_owner_had_a_hold() {
+    with_nodes(1, default_config, |world| async move {
+        let mut client = connect(&world, 0);
+        run(&mut client, "LOCK.ACQUIRE private:k ann TTL 60000 LIMIT 3").await;
+        run(&mut client, "LOCK.ACQUIRE private:k bob TTL 60000 LIMIT 3").await;
+        let stale = world.net.with_server(|server| server.snapshot());
+        world.run_directly(&[b"DEL", b"private:k"]);
+        assert!(matches!(run(&mut client, "LOCK.ACQUIRE private:k ann TTL 60000 SHARED").await, Reply::Integer(_)));
+        fail_over(&world, stale).await;
+        assert_eq!(run(&mut connect(&world, 0), "LOCK.ACQUIRE private:k cat LIMIT 3").await, Reply::Nil);
+    });
+}
