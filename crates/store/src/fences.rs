@@ -134,7 +134,10 @@ impl FenceAllocator {
         let _history = self.master_history.lock();
         let jump_us = self.jump_us.load(Ordering::Relaxed);
         let whole_jumps = first_offset_us.saturating_add(jump_us / 2).checked_div(jump_us).unwrap_or(0);
-        let from_us = listed_offset_us.unwrap_or(whole_jumps * jump_us).min(MAX_FENCE / 4);
+        // A node that has seen no failover has its offset from the master's counter, which is that of the listed epoch.
+        let counter_offset_us = if self.has_seen_failover() { 0 } else { self.failover_offset_us() };
+        let from_us =
+            listed_offset_us.unwrap_or(0).max(whole_jumps * jump_us).max(counter_offset_us).min(MAX_FENCE / 4);
         if MasterIdentity::is_renamed_epoch(listed_epoch, epoch) || self.failover_offset_us() > from_us + jump_us / 2 {
             return;
         }
@@ -259,6 +262,16 @@ mod tests {
         assert_eq!(jumps_after(false, "old", None), 1);
         assert_eq!(jumps_after(false, "old", Some(0)), JUMPS_AFTER_RESTORE);
         assert_eq!(jumps_after(false, "new-promoted", Some(0)), 0);
+    }
+
+    #[test]
+    fn a_new_node_jumps_past_an_offset_that_only_the_counter_or_the_round_shows() {
+        for (counter, first_offset_us) in [(NOW_US + FAILOVER_FENCE_JUMP_US, 0), (NOW_US, FAILOVER_FENCE_JUMP_US)] {
+            let fences = FenceAllocator::new(WallClock::new(|| NOW_US));
+            fences.observe_fence(counter, NOW_US);
+            fences.jump_past_listed_epoch("old", "new", None, first_offset_us);
+            assert_eq!(fences.failover_offset_us(), 2 * FAILOVER_FENCE_JUMP_US);
+        }
     }
 
     #[test]
