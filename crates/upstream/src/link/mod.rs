@@ -344,7 +344,7 @@ impl Link {
         let is_same_run = self.server_run_id.borrow().as_deref().is_none_or(|id| epoch.identity.may_have_run_id(id));
         // An epoch admits a write, which waits for a new link. Meanwhile the server is demoted, loses writes and is promoted again.
         let is_later_epoch =
-            |(name, opened_at): &(String, Instant)| *opened_at > epoch.seen_at && epoch.identity.is_other_epoch(name);
+            |(name, opened_at): &(String, Instant)| *opened_at >= epoch.seen_at && epoch.identity.is_other_epoch(name);
         is_same_run && !self.opened_in.get().is_some_and(is_later_epoch)
     }
 
