@@ -223,3 +223,20 @@ fn a_recovery_waits_for_a_node_that_has_restarted_with_its_clock_set_back() {
 fn a_reader_passes_no_waiter_that_has_come_after_its_node_registered() {
     with_world(ASYNC_SEED_OFFSET + 91_000_100, false, run);
 }
+
+#[test]
+fn a_restored_shared_hold_does_not_join_the_counted_group_of_its_owners_earlier_hold() {
+    with_world(FIRST_OPERATIONS_SEED + 95_190_794, false, run);
+}
+
+#[test]
+fn a_call_that_repeats_a_grant_to_its_owners_ended_call_passes_nobody() {
+    for seed in [95_080_123, 95_420_476] {
+        with_world(seed, false, run);
+    }
+}
+
+#[test]
+fn a_grant_with_a_lower_fence_passes_no_call_that_had_ended_before() {
+    with_world(FIRST_OPERATIONS_SEED + 95_110_206, false, run);
+}

@@ -109,13 +109,24 @@ impl History {
         let margin_us = self.propagation_us();
         for granted in self.orderly_grants.iter().map(|index| &self.calls[*index]) {
             let Some((granted_us, Outcome::Granted(fence))) = granted.end else { continue };
+            // The owner's last call may have been granted in its turn as it ended. This one then repeats that hold before it is undone.
+            let may_have_left_hold = |earlier: &Call| {
+                (earlier.key, &earlier.owner) == (granted.key, &granted.owner)
+                    && earlier.wait_ms > 0
+                    && matches!(earlier.end, Some((at_us, Outcome::Refused | Outcome::Abandoned))
+                        if (at_us..at_us + margin_us).contains(&granted.sent_us))
+            };
+            if self.calls.iter().any(may_have_left_hold) {
+                continue;
+            }
             let is_passed = |waiter: &&Call| {
                 waiter.key == granted.key
                     && waiter.level >= granted.level
                     && (waiter.mode, granted.mode) != (LockMode::SHARED, LockMode::SHARED)
                     && waiter.sent_us + margin_us < granted.sent_us
                     && match waiter.end {
-                        Some((_, Outcome::Granted(later))) => later > fence,
+                        // Fences start lower again if their counter is lost.
+                        Some((at_us, Outcome::Granted(later))) => later > fence && at_us >= granted.sent_us,
                         _ => waiter.left_queue_by_us > granted_us + margin_us,
                     }
             };

@@ -299,8 +299,9 @@ impl Run {
                 )
             });
             let reply = reply.filter(|reply| !matches!(reply, Reply::Error(_)))?;
-            // The node sends an extension again if its reply is lost. A refusal then says nothing about the first one.
-            if command[0] == b"LOCK.EXTEND" && reply == Reply::Integer(0) {
+            // The node sends these again if their reply is lost. A refusal then says nothing about the first one.
+            if matches!((&command[0][..], &reply), (b"LOCK.EXTEND", Reply::Integer(0)) | (b"LOCK.ACQUIRE", Reply::Nil))
+            {
                 return Some(());
             }
         }
@@ -487,4 +488,14 @@ fn a_transaction_that_reaches_the_old_master_of_a_switchover_is_not_acknowledged
 #[test]
 fn a_write_that_arrives_after_its_call_has_failed_belongs_to_no_later_call() {
     with_world(94_000_314, false, run);
+}
+
+#[test]
+fn a_refused_repeat_of_an_acquire_acknowledges_nothing() {
+    with_world(95_210_184, false, run);
+}
+
+#[test]
+fn a_write_on_a_link_that_opens_as_its_epoch_ends_takes_no_number() {
+    with_world(95_170_452, false, run);
 }
