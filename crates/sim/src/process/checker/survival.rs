@@ -294,7 +294,8 @@ impl Checker {
         };
         let lease = self.live_lease(lock, hold, self.now_us).filter(|_| lock.history.iter().any(is_later_write));
         let was_lost = lease.is_some_and(|lease| !self.is_protected(&change.key, hold, lease, self.now_us));
-        if hold.end.is_none() && !has_run_out && !was_lost && !(may_be_replaced && change.after.is_some()) {
+        let has_ended = hold.end.is_some() || has_run_out || was_lost;
+        if !(has_ended || (may_be_replaced && change.after.is_some())) {
             self.fail(format!("a recovery takes {} from {}", change.key.escape_ascii(), hold.hold_id));
         }
     }
