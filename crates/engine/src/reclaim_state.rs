@@ -78,7 +78,7 @@ pub struct ReclaimState {
     counters: Mutex<ReclaimStatus>,
     /// What each master refuses, by its address.
     refusals: Mutex<BTreeMap<String, String>>,
-    /// Changes when a peer has started a round.
+    /// Changes when a peer has started a round, or a roster has lost this node.
     pub rounds_announced: watch::Sender<()>,
     keys_to_inspect: Mutex<Vec<LockKey>>,
     screening: Mutex<CheckScreening>,
@@ -86,8 +86,6 @@ pub struct ReclaimState {
     /// What to do once all locks have been read again.
     waiting_checks: Mutex<Vec<OnChecked>>,
     pub full_check_requested: Notify,
-    /// How many holds had begun when a database was last flushed, which may have deleted a roster.
-    hold_count_at_flush: Mutex<Option<u64>>,
     /// This node has taken over locks of one that has stopped.
     has_inherited_leases: AtomicBool,
     /// Outside a cluster, the round in which this node has last opened an epoch.
@@ -114,7 +112,6 @@ impl ReclaimState {
             inspection_requested: Notify::new(),
             waiting_checks: Mutex::default(),
             full_check_requested: Notify::new(),
-            hold_count_at_flush: Mutex::default(),
             has_inherited_leases: AtomicBool::new(false),
             last_round: Mutex::default(),
             first_epochs: Mutex::default(),
@@ -257,16 +254,6 @@ impl ReclaimState {
     fn raise_numbers(&self) {
         let fences = self.store.fences();
         self.store.leases().numbers().raise_all(fences.upstream_now_us() + fences.failover_offset_us());
-    }
-
-    /// Handles an invalidation of all keys.
-    pub fn on_flush(&self, hold_count: u64) {
-        *self.hold_count_at_flush.lock() = Some(hold_count);
-    }
-
-    /// Whether a lock was granted since the last flush. Only then is the roster written again, so that a flushed database stays empty.
-    pub fn take_lock_after_flush(&self, hold_count: u64) -> bool {
-        self.hold_count_at_flush.lock().take_if(|count| *count != hold_count).is_some()
     }
 
     pub fn set_leases_of_lost_nodes(&self, leases: Vec<HeldLeases>) {

@@ -60,6 +60,8 @@ pub(super) struct Entry {
     /// The highest fence that was released, or 0.
     pub released_fence: u64,
     pub has_released_token: bool,
+    /// The hold was first seen when it was extended, so older data can have a longer lease than any that this entry has had.
+    pub has_missed_grant: bool,
     /// Until this second, older data can bring back a state of the key.
     keep_until_s: u32,
     /// Wraps around.
@@ -88,6 +90,7 @@ impl Entry {
             absent_at: 0,
             released_fence: 0,
             has_released_token: false,
+            has_missed_grant: false,
             keep_until_s: 0,
             recorded_at_ms: 0,
             tracking: Tracking::Idle,

@@ -74,7 +74,7 @@ impl Ledger {
             return self.enforce_memory_limit();
         };
         let role = match record.origin {
-            Origin::Take => Some(Role::Lock),
+            Origin::Take | Origin::Extension => Some(Role::Lock),
             _ if was_dropped => Some(Role::Lock),
             origin => role_after(found.map(|at| &self.entries[at]), origin, content.ok(), now),
         };
@@ -87,6 +87,9 @@ impl Ledger {
         let value = content.unwrap_or_default();
         let at = found.unwrap_or_else(|| self.insert(key, value));
         self.update(at, |entry| {
+            if matches!(record.origin, Origin::Extension | Origin::Renewal) {
+                entry.has_missed_grant |= found.is_none() || !redo::is_same_lock(value, entry.value());
+            }
             if found.is_some() {
                 entry.set_value(value);
             }
@@ -110,7 +113,7 @@ impl Ledger {
             KeyState::Absent => self.entries[at].absent_at = self.entries[at].absent_at.max(record.number),
             KeyState::Present { left_ms, .. } => {
                 self.entries[at].keep_for(left_ms.map_or(NO_EXPIRY, |left_ms| now.plus_ms(left_ms)), now);
-                if record.origin == Origin::Take {
+                if matches!(record.origin, Origin::Take | Origin::Extension) {
                     self.claim(at, record.number, now);
                 }
             }
@@ -149,7 +152,7 @@ impl Ledger {
         if fits || role != Role::Lock { Ok(value) } else { Err(Unprotected::Memory) }
     }
 
-    /// Remembers that the write with `number` has released a hold. If the ledger does not know the hold, it had at most `left_max_ms` to live.
+    /// Remembers that the write with `number` has released a hold. If the ledger has not seen its grant, it had at most `left_max_ms` to live.
     #[inline]
     pub fn record_release(
         &mut self,
@@ -165,7 +168,7 @@ impl Ledger {
             Release::Fenced(fence) => entry.fence() == fence.0,
             Release::Token(token) => entry.value() == token,
         };
-        if !is_known {
+        if std::mem::take(&mut entry.has_missed_grant) || !is_known {
             entry.keep_for(now.plus_ms(left_max_ms), now);
         }
         match release {

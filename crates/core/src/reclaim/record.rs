@@ -40,6 +40,8 @@ pub enum KeyState<'a> {
 pub enum Origin {
     /// A write that takes a lock.
     Take,
+    /// A lock script has set a new lease of an existing hold.
+    Extension,
     /// A write that renews a lock, unless this node knows that the key was stored as data.
     Renewal,
     /// Any other write. The key stays what it was.

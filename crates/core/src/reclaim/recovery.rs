@@ -20,10 +20,19 @@ pub type Cutoffs = FastMap<CounterId, u64>;
 pub enum Trust {
     /// Every node that takes part numbers its writes, and none has granted on this master.
     Full,
+    /// Like `Full`, but a counter of the master is above records that it lacks, so it cannot show that a step is outdated.
+    NotesOnly,
     /// Some node has not told its numbers, and may have a later record of any key.
     Partial,
     /// Other nodes have granted on this master, from `first_fence` on. Without `is_informed`, their notes may lack some of that.
     Late { first_fence: u64, is_informed: bool },
+}
+
+impl Trust {
+    /// Whether the notes show which record of a key is the latest.
+    fn has_all_notes(self) -> bool {
+        matches!(self, Trust::Full | Trust::NotesOnly)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,11 +74,16 @@ fn is_above(entry: &Entry, cutoffs: &Cutoffs) -> bool {
     cutoffs.get(&entry.counter()).is_some_and(|cutoff| entry.number > *cutoff)
 }
 
-fn goal_of(entry: &Entry, trust: Trust) -> Goal<'_> {
+/// An outranked lease that has run out is kept only to claim its key for a peer.
+fn has_lease_to_write(entry: &Entry, now: MonotonicTime) -> bool {
+    entry.is_lease() && !(entry.is_outranked && entry.until <= now)
+}
+
+fn goal_of(entry: &Entry, trust: Trust, now: MonotonicTime) -> Goal<'_> {
     let (value, until) = (entry.value(), entry.until);
     match trust {
-        _ if !entry.is_lease() => Goal::Clear,
-        Trust::Full if !entry.is_outranked => Goal::Overwrite(value, until),
+        _ if !has_lease_to_write(entry, now) => Goal::Clear,
+        Trust::Full | Trust::NotesOnly if !entry.is_outranked => Goal::Overwrite(value, until),
         Trust::Late { is_informed, .. } if entry.is_outranked || (!is_informed && entry.fence() > 0) => {
             Goal::Lengthen(value, until)
         }
@@ -88,9 +102,10 @@ fn to_step(entry: &Entry, action: Action, trust: Trust) -> Option<RedoStep> {
 }
 
 /// Whether the `LOCK.*` value `found` is of a hold that ended before the state of `entry`. `None` for any other value.
-fn has_fenced_hold_ended(entry: &Entry, found: &[u8], trust: Trust) -> Option<bool> {
+fn has_fenced_hold_ended(entry: &Entry, found: &[u8], trust: Trust, now: MonotonicTime) -> Option<bool> {
     let hold = LockValue::parse(found)?;
-    let own_fence = if entry.is_lease() { entry.fence() } else { 0 };
+    let has_lease = has_lease_to_write(entry, now);
+    let own_fence = if has_lease { entry.fence() } else { 0 };
     let is_of_this_epoch = |fence| matches!(trust, Trust::Late { first_fence, .. } if fence >= first_fence);
     Some(match GroupMarker::parse(found) {
         // The other holds of a group say nothing about this one.
@@ -99,7 +114,7 @@ fn has_fenced_hold_ended(entry: &Entry, found: &[u8], trust: Trust) -> Option<bo
             marker.latest_fence.0 < own_fence.max(entry.released_fence) && !is_of_this_epoch(marker.latest_fence.0)
         }
         // No client has been told of a claim.
-        None if hold.is_claim && entry.is_lease() => true,
+        None if hold.is_claim && has_lease => true,
         None if hold.fence.0 == 0 || is_of_this_epoch(hold.fence.0) => false,
         None => hold.fence.0 <= entry.released_fence || hold.fence.0 < own_fence,
     })
@@ -150,8 +165,16 @@ impl Ledger {
             let entry = &mut self.entries[at];
             // A notes its state, which then expires. B leaves a released value or its own earlier lease on that key to be overwritten, so
             // A still has to do that.
-            let has_run_out = entry.until <= now && !(trust == Trust::Full && notes.was_noted_as_present(entry));
-            match notes.rank(entry, first_rival_fence) {
+            let has_run_out = entry.until <= now && !(trust.has_all_notes() && notes.was_noted_as_present(entry));
+            let rank = match notes.rank(entry, first_rival_fence) {
+                // B's shorter lease has run out, and C has a later state. A may have to claim the key for C in a later round.
+                Rank::Ended(_) if entry.role == Role::Lock && notes.is_unclaimed_later(entry) => {
+                    entry.until = entry.until.min(now);
+                    Rank::Outranked
+                }
+                rank => rank,
+            };
+            match rank {
                 // B may have extended A's lease. That it has run out then ends nothing, and A may have to claim the key for B in a later round.
                 Rank::Outranked => {
                     entry.is_outranked = true;
@@ -182,15 +205,15 @@ impl Ledger {
     ) -> Vec<RedoStep> {
         let mut steps = Vec::new();
         for (_, entry) in self.entries.iter().filter(|(_, entry)| is_above(entry, cutoffs)) {
-            let goal = goal_of(entry, trust);
+            let goal = goal_of(entry, trust, now);
             let is_due = match (phase, goal) {
                 // A library can use a token again, so only the counter tells whether the master has the hold that was released.
                 (RedoPhase::Clear, Goal::Clear) => {
                     // B releases T, and A stores T again. Whether A restores T or the master has kept it, B's deletion would hit that.
                     entry.released_fence > 0
-                        || (entry.has_released_token && trust == Trust::Full && !notes.is_present(entry))
+                        || (entry.has_released_token && trust.has_all_notes() && !notes.is_present(entry))
                 }
-                (RedoPhase::Clear, _) => entry.is_outranked && entry.until > now,
+                (RedoPhase::Clear, _) => entry.is_outranked,
                 (RedoPhase::Restore, Goal::Clear) => false,
                 (RedoPhase::Restore, _) => !entry.is_outranked,
             };
@@ -212,18 +235,19 @@ impl Ledger {
     ) -> Verdict {
         let Some(at) = self.find(key).filter(|at| is_above(&self.entries[*at], cutoffs)) else { return Verdict::Keep };
         let entry = &self.entries[at];
+        let has_lease = has_lease_to_write(entry, now);
         // Nobody has written the later state yet, so the master has an earlier one than this lease.
-        let is_earlier = entry.is_lease() && notes.rank(entry, u64::MAX) == Rank::Outranked;
+        let is_earlier = has_lease && notes.rank(entry, u64::MAX) == Rank::Outranked;
         // A state that is not restored can have a released token again.
-        let may_be_reused = !entry.is_lease() && notes.is_present(entry);
+        let may_be_reused = !has_lease && notes.is_present(entry);
         let has_ended = |value: &[u8]| {
             let hash = || token_hash(key.db, &key.name, value);
-            has_fenced_hold_ended(entry, value, trust).unwrap_or_else(|| {
+            has_fenced_hold_ended(entry, value, trust, now).unwrap_or_else(|| {
                 let was_released = || !may_be_reused && released.was_released_after(cutoffs[&entry.counter()], hash());
-                trust == Trust::Full && (is_earlier || was_released())
+                trust.has_all_notes() && (is_earlier || was_released())
             })
         };
-        match decide(goal_of(entry, trust), Some(state), has_ended, now) {
+        match decide(goal_of(entry, trust, now), Some(state), has_ended, now) {
             // The node with the later record writes the key in the next phase.
             Action::GiveUp if entry.is_outranked && !matches!(trust, Trust::Late { .. }) => Verdict::Keep,
             Action::GiveUp => self.lose_lease(at, true, now).map_or(Verdict::Keep, Verdict::Lost),

@@ -173,6 +173,11 @@ impl Round {
 }
 
 impl NodeRecord {
+    /// The field that stores the record of `node`.
+    pub fn field(node: &str) -> String {
+        format!("{NODE_FIELD_PREFIX}{node}")
+    }
+
     fn encode(&self) -> String {
         let NodeRecord { round, progress, is_incomplete, fence_offset_us, fence_floor, .. } = *self;
         let phase = PHASE_NAMES[self.phase as usize].1;
@@ -353,11 +358,11 @@ impl Roster {
     }
 
     pub fn set_node(&self, node: &str, record: NodeRecord) -> RosterEdit {
-        self.edit(&format!("{NODE_FIELD_PREFIX}{node}"), record.encode())
+        self.edit(&NodeRecord::field(node), record.encode())
     }
 
     pub fn remove_node(&self, node: &str) -> RosterEdit {
-        self.edit(&format!("{NODE_FIELD_PREFIX}{node}"), String::new())
+        self.edit(&NodeRecord::field(node), String::new())
     }
 
     /// The edit that keeps the roster within its limit when a node joins. Nodes that crashed stay listed until the next recovery.

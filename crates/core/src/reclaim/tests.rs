@@ -276,6 +276,45 @@ fn a_hold_that_a_peer_has_extended_is_not_deleted_because_its_shortened_lease_ha
 }
 
 #[test]
+fn a_released_hold_is_deleted_although_the_next_one_has_run_out_and_the_peer_that_has_extended_it_dies() {
+    let (released, next) = (hold(5), hold(7));
+    let mut nodes = [ledger(&[(6, ReleaseFence(5))]), ledger(&[(8, Take(&next))])];
+    let state = KeyState::Present { content: Ok(&next), left_ms: Some(0) };
+    nodes[0].record(&key(), Record { number: 7, position: 0, state, origin: Origin::Take }, NOW);
+    let mut round = TestRound::note(&nodes, 5, Some(&released), Trust::Full);
+    round.redo(&mut nodes[..1]);
+    assert_eq!(round.value, None);
+}
+
+#[test]
+fn a_lock_that_one_peer_has_shortened_and_another_has_extended_survives_an_interrupted_round() {
+    let mut nodes = [ledger(&[(10, Take(ANN))]), ledger(&[]), ledger(&[(30, Leave(ANN))])];
+    let state = KeyState::Present { content: Ok(ANN), left_ms: Some(0) };
+    nodes[1].record(&key(), Record { number: 20, position: 0, state, origin: Origin::Write }, NOW);
+    let mut interrupted = TestRound::note(&nodes, 5, None, Trust::Full);
+    interrupted.redo(&mut nodes[..1]);
+    assert_eq!(interrupted.value, None);
+    let mut round = TestRound::note(&nodes, 5, None, Trust::Full);
+    round.redo(&mut nodes);
+    assert_eq!(round.value.as_deref(), Some(ANN));
+}
+
+#[test]
+fn a_release_is_kept_for_the_longest_lease_if_the_hold_was_first_seen_when_it_was_shortened() {
+    let hold = hold(5);
+    let fenced = (&hold[..], Origin::Extension, super::Release::Fenced(Fence(5)));
+    for (value, origin, release) in [fenced, (ANN, Origin::Renewal, super::Release::Token(ANN))] {
+        let mut node = ledger(&[]);
+        let state = KeyState::Present { content: Ok(value), left_ms: Some(100) };
+        node.record(&key(), Record { number: 6, position: 0, state, origin }, NOW);
+        node.record_release(&key(), release, 7, LEASE_MS, NOW);
+        node.record(&key(), Record { number: 7, position: 0, state: KeyState::Absent, origin: Origin::Write }, NOW);
+        node.sweep(NOW.plus_ms(LEASE_MS - 1), false);
+        assert!(!node.is_empty(), "{origin:?}");
+    }
+}
+
+#[test]
 fn a_lock_whose_shortened_lease_has_run_out_is_deleted_from_older_data() {
     for value in [hold(5), ANN.to_vec(), hash_of(&[ANN, BOB])] {
         let mut node = ledger(&[(5, Take(&value))]);

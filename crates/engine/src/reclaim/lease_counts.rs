@@ -1,4 +1,5 @@
-//! Stores the number of this node's leases on each master, so that other nodes can report them as unprotected if it crashes.
+//! Stores the number of this node's leases on each master, so that other nodes can report them as unprotected if it crashes. That also shows
+//! when a flush has deleted the roster, which is thus written again only with the next lock.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn write_lease_counts(reclaimer: &Reclaimer, router: &Rc<Router>) {
-    let Reclaimer { store, peers, clock, .. } = reclaimer;
+    let Reclaimer { store, peers, clock, state, .. } = reclaimer;
     let name = peers.own_name();
     loop {
         store.leases().wait_for_count_request().await;
@@ -26,8 +27,11 @@ pub async fn write_lease_counts(reclaimer: &Reclaimer, router: &Rc<Router>) {
         let (masters, counts) = (router.lock_masters(), store.reclaim_store());
         let service = router.service_caller(router.default_db());
         let leases = held_leases(store, clock.now_unix_ms());
-        let writes =
-            masters.iter().map(|master| counts.write_lease_count(&service, master.keys.first_slot(), &name, leases));
+        let writes = masters.iter().map(async |master| {
+            if let Ok(true) = counts.write_lease_count(&service, master.keys.first_slot(), &name, leases).await {
+                state.rounds_announced.send_replace(());
+            }
+        });
         let _ = tokio::time::timeout(WRITE_TIMEOUT, join_all(writes)).await;
         tokio::time::sleep(WRITE_INTERVAL).await;
     }

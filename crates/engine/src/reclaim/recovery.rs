@@ -72,7 +72,7 @@ impl<'a> Recovery<'a> {
                 Err(RoundError::Store(error)) if self.is_roster_refused(&error).await => {
                     self.redo.refusal = Some(error);
                     self.member.go_alone();
-                    self.begin_redo(highest.keys().map(|counter| (*counter, 0)).collect(), Trust::Partial);
+                    self.begin_redo(without_cutoffs(&highest), Trust::Partial);
                     if let Err(RoundError::Store(error)) = self.clear_and_restore().await {
                         return Err(error);
                     }
@@ -135,7 +135,10 @@ impl<'a> Recovery<'a> {
         let is_late = self.member.is_epoch_listed() && !is_return && self.member.roster.has_been_completed();
         let trust = if self.reclaimer.state.has_unnumbered_peers() { Trust::Partial } else { Trust::Full };
         // Nobody raises a counter before the round is over, and it cannot be over before this node has joined or been marked silent.
-        let cutoffs = self.read_cutoffs(highest, trust == Trust::Full && !is_late).await?;
+        let (cutoffs, trust) = match trust == Trust::Full && !is_late {
+            true => self.read_cutoffs(highest).await?,
+            false => (without_cutoffs(highest), trust),
+        };
         let notes = self.begin_redo(cutoffs, trust);
         self.member
             .join(if restores { Phase::Noted } else { Phase::Done }, &notes, needs_new_round, has_failed_over)
@@ -159,28 +162,19 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    /// The cutoffs of the counters above which this node has a record. Without `trusts_counters`, that is all of them.
-    async fn read_cutoffs(
-        &mut self,
-        highest: &FastMap<CounterId, u64>,
-        trusts_counters: bool,
-    ) -> Result<Cutoffs, StoreError> {
-        if !trusts_counters {
-            return Ok(highest.keys().map(|counter| (*counter, 0)).collect());
-        }
+    /// The cutoffs of the counters above which this node has a record, and whether those counters can show that a step is outdated.
+    async fn read_cutoffs(&mut self, highest: &FastMap<CounterId, u64>) -> Result<(Cutoffs, Trust), StoreError> {
         let stored = self.stored_counters(highest.keys());
         let values = self.member.connection.read_counters(&stored).await?;
         let cutoff_max = self.cutoff_max();
-        self.redo.has_foreign_counters = values.iter().any(|value| *value > cutoff_max);
+        let trust = if values.iter().any(|value| *value > cutoff_max) { Trust::NotesOnly } else { Trust::Full };
         let cutoff = |counter| {
             let index = stored.binary_search(&self.member.connection.stored_counter(counter));
             index.map_or(0, |at| values[at].min(cutoff_max))
         };
         let cutoffs = highest.iter().map(|(counter, number)| (*counter, cutoff(*counter), *number));
-        Ok(cutoffs
-            .filter(|(_, cutoff, number)| number > cutoff)
-            .map(|(counter, cutoff, _)| (counter, cutoff))
-            .collect())
+        let below_records = cutoffs.filter(|(_, cutoff, number)| number > cutoff);
+        Ok((below_records.map(|(counter, cutoff, _)| (counter, cutoff)).collect(), trust))
     }
 
     /// Data from before this node's first epoch lacks every write since. Its counters can still be higher, if no node of that epoch knew them.
@@ -267,7 +261,7 @@ impl<'a> Recovery<'a> {
     async fn finish_redo(&mut self) -> Result<(), StoreError> {
         let Reclaimer { store, state, .. } = self.reclaimer;
         store.leases().numbers().raise_all(store.fences().fence_floor() - 1);
-        if self.redo.trust == Trust::Full && !self.redo.has_foreign_counters {
+        if self.redo.trust == Trust::Full {
             let stored = self.stored_counters(self.redo.cutoffs.keys());
             return self.member.connection.raise_counters(&stored, &store.reclaim_store()).await;
         }
@@ -322,4 +316,9 @@ impl<'a> Recovery<'a> {
         self.member.has_withheld_notes = (notes.len() * NOTE_BYTES) as u64 > free_bytes / NOTES_MEMORY_DIVISOR;
         Ok(if self.member.has_withheld_notes { Vec::new() } else { notes })
     }
+}
+
+/// Makes a recovery look at all records.
+fn without_cutoffs(highest: &FastMap<CounterId, u64>) -> Cutoffs {
+    highest.keys().map(|counter| (*counter, 0)).collect()
 }

@@ -20,8 +20,6 @@ const CONFLICTS_LOGGED_MAX: u64 = 20;
 pub struct Redo<'a> {
     pub cutoffs: Cutoffs,
     pub trust: Trust,
-    /// A counter of the master is above records that it lacks, so it cannot show that a step is outdated.
-    pub has_foreign_counters: bool,
     /// Of all nodes, this one included.
     pub notes: NoteSet,
     pub totals: RecoveryTotals,
@@ -35,16 +33,7 @@ pub struct Redo<'a> {
 impl<'a> Redo<'a> {
     pub fn new(reclaimer: &'a Reclaimer) -> Self {
         let (cutoffs, notes, totals, refusal, released) = Default::default();
-        Redo {
-            cutoffs,
-            trust: Trust::Partial,
-            has_foreign_counters: false,
-            notes,
-            totals,
-            refusal,
-            released,
-            reclaimer,
-        }
+        Redo { cutoffs, trust: Trust::Partial, notes, totals, refusal, released, reclaimer }
     }
 
     /// The ledgers that may have something to redo.
@@ -76,13 +65,7 @@ impl<'a> Redo<'a> {
     }
 
     pub fn first_steps(&self, ledger: &Mutex<Ledger>, phase: RedoPhase) -> Vec<RedoStep> {
-        let steps = ledger.lock().redo_steps(phase, (&self.notes, &self.cutoffs, self.trust), self.now());
-        self.with_valid_numbers(steps)
-    }
-
-    fn with_valid_numbers(&self, mut steps: Vec<RedoStep>) -> Vec<RedoStep> {
-        steps.iter_mut().filter(|_| self.has_foreign_counters).for_each(|step| step.number = 0);
-        steps
+        ledger.lock().redo_steps(phase, (&self.notes, &self.cutoffs, self.trust), self.now())
     }
 
     /// Counts the `outcomes` of `steps`, and returns the steps that follow from them.
@@ -126,7 +109,7 @@ impl<'a> Redo<'a> {
         }
         self.totals.restored += restored;
         self.reclaimer.state.count_restored(restored, 0);
-        Ok(self.with_valid_numbers(retries))
+        Ok(retries)
     }
 
     /// Returns whether to log the conflict.

@@ -29,14 +29,14 @@ pub async fn maintain_registry(
     wait_until_in_use(store).await;
     let checker = Checker { store, reclaim, holds, clock, router };
     tokio::join!(
-        sweep_periodically(store, reclaim, holds),
+        sweep_periodically(store, reclaim),
         checker.check_changed_keys(),
         checker.check_all_on_request(),
         checker.check_moved_slots(),
     );
 }
 
-async fn sweep_periodically(store: &Store, reclaim: &ReclaimState, holds: &Holds) {
+async fn sweep_periodically(store: &Store, reclaim: &ReclaimState) {
     let leases = store.leases();
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
@@ -47,9 +47,6 @@ async fn sweep_periodically(store: &Store, reclaim: &ReclaimState, holds: &Holds
         leases.ledgers().iter().for_each(|ledger| ledger.lock().sweep(leases.now(), keeps_expired));
         if !leases.is_empty() {
             leases.request_checks();
-        }
-        if reclaim.take_lock_after_flush(holds.started_hold_count()) {
-            reclaim.rounds_announced.send_replace(());
         }
     }
 }

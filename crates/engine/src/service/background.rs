@@ -177,12 +177,8 @@ impl LockService {
     fn watch_link_driver(self: &Arc<Self>) -> WatchLinkDriver {
         let service = self.clone();
         let rpc_handler: PeerRpcHandler = Box::new(move |request, origin| service.answer_peer_rpc(request, origin));
-        let lease_checks = LeaseChecks::new(
-            self.state.store.clone(),
-            self.state.reclaim.clone(),
-            self.state.holds.clone(),
-            self.state.detection_table.clone(),
-        );
+        let lease_checks =
+            LeaseChecks::new(self.state.store.clone(), self.state.reclaim.clone(), self.state.detection_table.clone());
         let users = WatchLinkUsers {
             key_tracking: KeyTracking::new(
                 self.state.clock.clone(),

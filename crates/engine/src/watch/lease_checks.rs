@@ -7,7 +7,6 @@ use super::group_leases::GroupLeases;
 use super::link::{NodeWatchLink, WatchReply};
 use super::tracking_limit::{LIMIT_SETTING, TrackingLimit};
 use crate::detection::DetectionTable;
-use crate::holds::Holds;
 use crate::reclaim_state::ReclaimState;
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::group::is_group_marker;
@@ -30,17 +29,11 @@ pub struct LeaseChecks {
     pub limit: TrackingLimit,
     store: Arc<Store>,
     reclaim: Arc<ReclaimState>,
-    holds: Arc<Holds>,
     detection_table: Arc<DetectionTable>,
 }
 
 impl LeaseChecks {
-    pub fn new(
-        store: Arc<Store>,
-        reclaim: Arc<ReclaimState>,
-        holds: Arc<Holds>,
-        detection_table: Arc<DetectionTable>,
-    ) -> Self {
+    pub fn new(store: Arc<Store>, reclaim: Arc<ReclaimState>, detection_table: Arc<DetectionTable>) -> Self {
         LeaseChecks {
             keys_in_flight: 0,
             next_ledger: 0,
@@ -50,7 +43,6 @@ impl LeaseChecks {
             limit: TrackingLimit::default(),
             store,
             reclaim,
-            holds,
             detection_table,
         }
     }
@@ -171,7 +163,6 @@ impl LeaseChecks {
     pub fn on_all_keys_changed(&mut self) {
         let leases = self.store.leases();
         self.limit = TrackingLimit::default();
-        self.reclaim.on_flush(self.holds.started_hold_count());
         self.detection_table.on_flush();
         leases.ledgers().iter().for_each(|ledger| ledger.lock().on_tracking_lost(true, leases.now()));
         leases.request_checks();

@@ -400,31 +400,36 @@ fn a_lock_survives_the_restore_of_a_backup_whose_counter_no_node_has_seen() {
 
 #[test]
 fn fences_increase_after_a_failover_although_a_flush_has_removed_the_roster_and_its_nodes_have_left() {
-    with_world(0, false, |world| async move {
-        let fence = async |key: &str| match run(&mut connect(&world, 0), &format!("LOCK.ACQUIRE {key} ann TTL 1")).await
-        {
-            Reply::Integer(fence) => fence,
-            reply => panic!("{reply:?}"),
-        };
-        start_named(&world, 0, 0);
-        fence("a").await;
-        fail_over(&world, world.net.with_server(|server| server.snapshot())).await;
-        fence("b").await;
-        run(&mut connect(&world, 0), "FLUSHALL").await;
-        sleep_ms(2000).await;
-        fence("c").await;
-        sleep_ms(2000).await;
-        stop_node(&world, 0, true).await;
-        let stale = world.net.with_server(|server| server.snapshot());
-        start_named(&world, 0, 0);
-        fence("d").await;
-        sleep_ms(2000).await;
-        let last = fence("e").await;
-        stop_node(&world, 0, false).await;
-        fail_over(&world, stale).await;
-        start_named(&world, 0, 0);
-        assert!(fence("f").await > last);
-    });
+    for is_through_node in [true, false] {
+        with_world(0, false, |world| async move {
+            let fence =
+                async |key: &str| match run(&mut connect(&world, 0), &format!("LOCK.ACQUIRE {key} ann TTL 1")).await {
+                    Reply::Integer(fence) => fence,
+                    reply => panic!("{reply:?}"),
+                };
+            start_named(&world, 0, 0);
+            fence("a").await;
+            fail_over(&world, world.net.with_server(|server| server.snapshot())).await;
+            fence("b").await;
+            match is_through_node {
+                true => drop(run(&mut connect(&world, 0), "FLUSHALL").await),
+                false => world.run_directly(&[b"FLUSHALL"]),
+            }
+            sleep_ms(2000).await;
+            fence("c").await;
+            sleep_ms(2000).await;
+            stop_node(&world, 0, true).await;
+            let stale = world.net.with_server(|server| server.snapshot());
+            start_named(&world, 0, 0);
+            fence("d").await;
+            sleep_ms(2000).await;
+            let last = fence("e").await;
+            stop_node(&world, 0, false).await;
+            fail_over(&world, stale).await;
+            start_named(&world, 0, 0);
+            assert!(fence("f").await > last);
+        });
+    }
 }
 
 #[test]

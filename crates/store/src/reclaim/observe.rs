@@ -10,9 +10,10 @@ use crate::error::Result;
 use crate::group::GroupArgs;
 use crate::lease_registry::Numbering;
 use crate::plain::call;
+use crate::reply::Reply;
 use crate::scripted::runner::ScriptRunner;
 use lockgate_core::domain::LockKey;
-use lockgate_core::reclaim::{HeldLeases, KeyState, LeaseCount, Origin, Snapshot};
+use lockgate_core::reclaim::{HeldLeases, KeyState, LeaseCount, NodeRecord, Origin, Snapshot};
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{Admission, Caller};
 use lockgate_upstream::cluster::slot::Slot;
@@ -106,21 +107,25 @@ impl ReclaimStore<'_> {
         Ok(())
     }
 
-    /// Stores the count of `node`'s leases in the roster of the master with `first_slot`, if its epoch is open.
+    /// Stores the count of `node`'s leases in the roster of the master with `first_slot`, if its epoch is open. Returns whether that
+    /// roster has lost the node's record, as in a flush.
     pub async fn write_lease_count(
         &self,
         caller: &LinkCaller,
         first_slot: Option<Slot>,
         node: &str,
         leases: HeldLeases,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let [roster, _] = companion::roster_keys(first_slot);
         let caller = self.runner.pin_to_identified_master(caller, &roster).await?;
         if self.open_epoch(&caller, &roster).is_none() {
-            return Ok(());
+            return Ok(false);
         }
         let (field, value) = LeaseCount { at: self.runner.leases.now(), leases }.encode(node);
-        call(&caller, &[b"HSET", &roster, field.as_bytes(), value.as_bytes()]).await.map(drop)
+        let is_new_field =
+            call(&caller, &[b"HSET", &roster, field.as_bytes(), value.as_bytes()]).await?.as_integer()? == 1;
+        let record_field = NodeRecord::field(node);
+        Ok(is_new_field && matches!(call(&caller, &[b"HGET", &roster, record_field.as_bytes()]).await?, Reply::Nil))
     }
 
     /// Enters a lock into the registry that was taken without a record, as before its detection. `tokens` are those that may hold it.

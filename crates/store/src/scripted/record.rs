@@ -40,9 +40,11 @@ impl ReplyRecorder<'_> {
                 self.end_hold(input.key, before)?;
                 self.grant(input.key, grant, &attempt.value_spec)
             }
-            AcquireScriptReply::Granted(grant, _) | AcquireScriptReply::Repeated(grant, _) => {
-                self.grant(input.key, grant, &attempt.value_spec)
-            }
+            AcquireScriptReply::Repeated(grant, _) => match attempt.value_spec {
+                ValueSpec::Lock { lease_ms, .. } => self.extension(input.key, &grant.value, lease_ms),
+                ValueSpec::SetNx { .. } => self.grant(input.key, grant, &attempt.value_spec),
+            },
+            AcquireScriptReply::Granted(grant, _) => self.grant(input.key, grant, &attempt.value_spec),
             AcquireScriptReply::HandedToWaiter(recipient, ..) => self.recipient(input, recipient),
             AcquireScriptReply::Refused(..) | AcquireScriptReply::NotSet => Ok(()),
         }
@@ -104,7 +106,15 @@ impl ReplyRecorder<'_> {
         let is_provisional = input.value.meta == input.value.provisional().meta;
         let mut written =
             input.keys.iter().zip(locks).filter(|(_, lock)| !is_provisional || lock.previous_value.is_none());
-        written.try_for_each(|(key, lock)| self.lease(key, &lock.grant.value, input.lease_ms))
+        written.try_for_each(|(key, lock)| match lock.previous_value {
+            Some(_) => self.extension(key, &lock.grant.value, input.lease_ms),
+            None => self.lease(key, &lock.grant.value, input.lease_ms),
+        })
+    }
+
+    pub fn extension(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<()> {
+        let state = KeyState::Present { content: Ok(value), left_ms: Some(lease_ms) };
+        self.leases.record(&key.for_value(value), (state, Origin::Extension), [], self.receipt)
     }
 
     pub fn lease(&self, key: &LockKey, value: &[u8], lease_ms: u64) -> Result<()> {

@@ -125,7 +125,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
         match reply? {
             Reply::Text(value) => {
-                self.runner.recorder(&receipt).lease(input.key, &value, input.lease_ms)?;
+                self.runner.recorder(&receipt).extension(input.key, &value, input.lease_ms)?;
                 Ok((HolderOutcome::Applied, Some(input.key.for_value(&value).into_owned())))
             }
             Reply::Integer(code) => Ok((parse_hold_outcome(code)?, None)),
@@ -139,7 +139,9 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             |_| Ok((&*script::RENEW, self.with_group_args(renew_script_args(key, value, lease_ms), key, group_owner)));
         let (reply, receipt) = self.runner.run_admitted(self.caller, key, encode).await?;
         match reply?.as_integer()? {
-            left_ms @ 1.. => self.runner.recorder(&receipt).lease(key, value, left_ms.unsigned_abs()).map(|()| true),
+            left_ms @ 1.. => {
+                self.runner.recorder(&receipt).extension(key, value, left_ms.unsigned_abs()).map(|()| true)
+            }
             left_ms => Ok(left_ms < 0),
         }
     }

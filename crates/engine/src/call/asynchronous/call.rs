@@ -105,6 +105,11 @@ impl AsyncCall {
     }
 
     async fn conclude(&self, lease: &InitialLease, answer: Option<AcquireResult>) -> CallEnd {
+        // A new hold that has a record already was extended by its owner before this reply came.
+        let extended_until = match &answer {
+            Some(AcquireResult::Granted { grant, is_new: true, .. }) => self.recorded_lease_end(grant),
+            _ => None,
+        };
         let result = self.as_acquire().conclude(lease, answer.clone()).await;
         let now = self.record_result(&result);
         match (result, answer) {
@@ -112,13 +117,9 @@ impl AsyncCall {
             (Ok(LockReply::Integer(_)), Some(AcquireResult::Granted { grant, is_new, offered_at, .. })) => {
                 let earliest_start = offered_at.max(lease.earliest_start());
                 let recorded_end = self.recorded_lease_end(&grant);
-                CallEnd::Granted(RecordedGrant {
-                    grant,
-                    is_new,
-                    lease_ms: lease.lease_ms,
-                    earliest_start,
-                    recorded_end,
-                })
+                let lease_ms =
+                    extended_until.map_or(u64::MAX, |until| until.micros_since(now) / 1000).min(lease.lease_ms);
+                CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms, earliest_start, recorded_end })
             }
             _ if now >= self.arrived_at.plus_ms(self.tracked_request().wait_ms) => CallEnd::TimedOut,
             _ => CallEnd::Cancelled,

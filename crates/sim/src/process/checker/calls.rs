@@ -148,10 +148,11 @@ impl Checker {
         let finished = self.release_intents.remove(at);
         // If this command released the hold but a similar intent was consumed for it, restore that intent: its command may still run.
         let is_similar = |known: &ReleaseIntent| known.key == finished.key && known.owner == finished.owner;
-        // Prefer the same fence. An unanswered intent with another fence stays consumed forever and is the wrong one to restore.
-        let with_same_fence =
-            self.consumed_intents.iter().position(|known| is_similar(known) && known.fence == finished.fence);
-        let taken = with_same_fence.or_else(|| self.consumed_intents.iter().position(is_similar));
+        // Prefer the latest of the same kind. An unanswered intent stays consumed forever and is the wrong one to restore.
+        let is_same_kind =
+            |known: &ReleaseIntent| known.fence == finished.fence && known.connection == finished.connection;
+        let of_same_kind = self.consumed_intents.iter().rposition(|known| is_similar(known) && is_same_kind(known));
+        let taken = of_same_kind.or_else(|| self.consumed_intents.iter().position(is_similar));
         if let (true, Some(at)) = (did_release, taken) {
             self.release_intents.push(self.consumed_intents.remove(at));
         }
