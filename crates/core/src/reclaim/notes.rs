@@ -129,9 +129,9 @@ impl NoteSet {
     }
 
     /// Whether the key of `entry` exists by the latest note on it. It may then have a token that was released before.
-    pub(super) fn is_present(&self, entry: &Entry) -> bool {
+    pub(super) fn is_present(&self, entry: &Entry, now: MonotonicTime) -> bool {
         // This node's own state can have ended since its note.
-        let has_ended = |note: &Note| entry.role == Role::Absent && note.number == entry.number;
+        let has_ended = |note: &Note| entry.until <= now && note.number == entry.number;
         self.latest(key_hash(entry)).is_some_and(|note| {
             matches!(note.kind, NoteKind::Lock | NoteKind::Unclaimed | NoteKind::Omitted) && !has_ended(note)
         })

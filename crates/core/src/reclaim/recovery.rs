@@ -211,7 +211,7 @@ impl Ledger {
                 (RedoPhase::Clear, Goal::Clear) => {
                     // B releases T, and A stores T again. Whether A restores T or the master has kept it, B's deletion would hit that.
                     entry.released_fence > 0
-                        || (entry.has_released_token && trust.has_all_notes() && !notes.is_present(entry))
+                        || (entry.has_released_token && trust.has_all_notes() && !notes.is_present(entry, now))
                 }
                 (RedoPhase::Clear, _) => entry.is_outranked,
                 (RedoPhase::Restore, Goal::Clear) => false,
@@ -239,7 +239,7 @@ impl Ledger {
         // Nobody has written the later state yet, so the master has an earlier one than this lease.
         let is_earlier = has_lease && notes.rank(entry, u64::MAX) == Rank::Outranked;
         // A state that is not restored can have a released token again.
-        let may_be_reused = !has_lease && notes.is_present(entry);
+        let may_be_reused = !has_lease && notes.is_present(entry, now);
         let has_ended = |value: &[u8]| {
             let hash = || token_hash(key.db, &key.name, value);
             has_fenced_hold_ended(entry, value, trust, now).unwrap_or_else(|| {

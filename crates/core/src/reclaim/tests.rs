@@ -348,6 +348,25 @@ fn a_lock_that_expires_after_its_note_still_replaces_a_released_value() {
 }
 
 #[test]
+fn a_released_member_is_looked_for_if_the_rest_of_its_key_expires_after_its_note_and_nobody_claims_it() {
+    let mut node = ledger(&[]);
+    node.record_release(&key(), super::Release::Token(ANN), 20, LEASE_MS, NOW);
+    node.record(
+        &key(),
+        Record { number: 20, position: 0, state: present(&hash_of(&[BOB])), origin: Origin::Write },
+        NOW,
+    );
+    let round = TestRound::note(std::slice::from_ref(&node), 10, None, Trust::Full);
+    let (round, later) = ((&round.notes, &round.cutoffs, Trust::Full), NOW.plus_ms(LEASE_MS + 1));
+    node.apply_notes(round.0, round.1, Trust::Full, later);
+    let [step] = &node.redo_steps(RedoPhase::Clear, round, later)[..] else { panic!("no single step") };
+    let mut released = ReleasedTokens::default();
+    node.collect_released(&mut released);
+    let verdict = node.judge((&step.key, present(&hash_of(&[ANN]))), round, &released, later);
+    assert!(matches!(verdict, Verdict::Retry(RedoStep { lease: None, .. })), "{verdict:?}");
+}
+
+#[test]
 fn without_trust_in_the_counter_a_lease_displaces_no_holder() {
     let late = Trust::Late { first_fence: 100, is_informed: true };
     for trust in [Trust::Partial, late] {

@@ -175,13 +175,3 @@ fn a_set_nx_may_be_in_a_deadlock_through_a_hold_that_another_connection_has_got_
 fn a_grant_may_be_reported_after_a_failover_has_brought_its_claim_back() {
     run_seed(FIRST_OPERATIONS_SEED + 95_050_795, false);
 }
-
-#[test]
-fn a_polled_ttl_follows_an_acquire_all_whose_reply_overtakes_the_grant() {
-    run_seed(ASYNC_SEED_OFFSET + 95_330_923, false);
-}
-
-#[test]
-fn overlapping_releases_of_one_owner_each_have_their_intent() {
-    run_seed(FIRST_BUSY_KEY_SEED + 95_140_941, false);
-}

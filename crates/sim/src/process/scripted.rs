@@ -432,3 +432,30 @@ fn a_call_that_waits_through_an_outage_is_granted_within_a_second_of_its_end() {
         }
     }
 }
+
+#[test]
+fn a_polled_ttl_follows_a_repeat_whose_reply_overtakes_the_grant() {
+    with_nodes(1, default_config, |world| async move {
+        world.net.set_max_latency(0, 5);
+        let (mut ann, mut bob, mut bobs_other) = (connect(&world, 0), connect(&world, 0), connect(&world, 0));
+        let mut repeats = 0;
+        for round in 0..300 {
+            let key = format!("private:{round}");
+            run(&mut ann, &format!("LOCK.ACQUIRE {key} ann TTL 60000")).await;
+            run(&mut bob, &format!("LOCK.ACQUIRE {key} bob TTL 60000 WAIT 60000 ASYNC")).await;
+            sleep_ms(50).await;
+            let (release, repeat) =
+                (format!("LOCK.RELEASE {key} ann"), format!("LOCK.ACQUIREALL 1 {key} bob TTL 5000"));
+            let (_, fences) = tokio::join!(biased; run(&mut ann, &release), async {
+                sleep_ms(round % 8).await;
+                run(&mut bobs_other, &repeat).await
+            });
+            sleep_ms(50).await;
+            let ttl_ms = number(&items(&run(&mut bob, "LOCK.POLL").await)[0], "ttl");
+            let Reply::Integer(left_ms) = run(&mut bob, &format!("PTTL {key}")).await else { panic!("no PTTL") };
+            assert!(ttl_ms <= left_ms + 50, "round {round}: a ttl of {ttl_ms} ms, and {left_ms} ms are left");
+            repeats += u32::from(matches!(fences, Reply::Array(_)));
+        }
+        assert!(repeats >= 50, "only {repeats} calls were repeats");
+    });
+}
