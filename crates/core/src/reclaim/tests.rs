@@ -276,6 +276,19 @@ fn a_hold_that_a_peer_has_extended_is_not_deleted_because_its_shortened_lease_ha
 }
 
 #[test]
+fn a_hold_that_two_nodes_have_shortened_stays_if_the_peer_that_has_extended_it_dies() {
+    let hold = hold(5);
+    let mut nodes = [ledger(&[(5, Take(&hold))]), ledger(&[]), ledger(&[(8, Take(&hold))])];
+    for (node, number) in nodes.iter_mut().zip([6, 7]) {
+        let state = KeyState::Present { content: Ok(&hold), left_ms: Some(0) };
+        node.record(&key(), Record { number, position: 0, state, origin: Origin::Extension }, NOW);
+    }
+    let mut round = TestRound::note(&nodes, 5, Some(&hold), Trust::Full);
+    round.redo(&mut nodes[..2]);
+    assert_eq!(round.value, Some(hold));
+}
+
+#[test]
 fn a_released_hold_is_deleted_although_the_next_one_has_run_out_and_the_peer_that_has_extended_it_dies() {
     let (released, next) = (hold(5), hold(7));
     let mut nodes = [ledger(&[(6, ReleaseFence(5))]), ledger(&[(8, Take(&next))])];

@@ -12,7 +12,7 @@ use lockgate_core::decimal::parse_decimal;
 #[derive(Debug, Clone, Copy)]
 pub struct Faults {
     /// Connections break or stall.
-    network: bool,
+    pub network: bool,
     /// Nodes are killed or stopped, then restarted.
     has_crashes: bool,
     /// Nodes and the server freeze, and clocks jump.

@@ -175,3 +175,24 @@ fn a_set_nx_may_be_in_a_deadlock_through_a_hold_that_another_connection_has_got_
 fn a_grant_may_be_reported_after_a_failover_has_brought_its_claim_back() {
     run_seed(FIRST_OPERATIONS_SEED + 95_050_795, false);
 }
+
+/// The failover has lost the repeat with which the owner had taken over its abandoned grant.
+#[test]
+fn an_undo_may_end_a_hold_after_a_failover_without_reclaim() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 98_006_152, false);
+}
+
+#[test]
+fn a_fence_that_is_polled_after_the_counter_was_lost_may_be_above_later_ones() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 98_006_354, false);
+}
+
+#[test]
+fn notes_may_stay_until_they_expire_if_the_connection_breaks_at_the_end_of_a_round() {
+    run_seed(FIRST_FAILOVER_SEED + 98_010_789, false);
+}
+
+#[test]
+fn a_polled_ttl_may_ignore_an_extension_that_came_while_its_grant_was_confirmed() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 98_013_563, false);
+}

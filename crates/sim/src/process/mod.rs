@@ -348,6 +348,8 @@ impl World {
             // A failover can undo the deletion of data.
             let is_data = self.net.with_server(|server| server.value(&key) == Some(&StoredValue::Text(DATA.into())));
             let is_excused = is_data && self.checker(|checker| checker.availability.has_failovers());
+            // A node does not repeat the deletion of notes on a broken connection. They expire.
+            let is_excused = is_excused || (key == NOTES_KEY && self.plan.faults.network);
             assert!(is_permanent || is_excused, "seed {}: {} is left behind", self.seed, key.escape_ascii());
         }
     }

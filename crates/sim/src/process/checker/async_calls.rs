@@ -6,6 +6,8 @@ use crate::process::outcomes::{Event, PolledOutcome};
 
 /// The one-way trips for which a poll can wait for the end of an answered command, such as the `DISCARD` of a refused `LOCK.GUARD`.
 const POLL_TRIPS: u64 = 4;
+/// How long a grant waits for a peer that does not acknowledge the new fences after a failover.
+const ANNOUNCEMENT_US: u64 = 200_000;
 
 /// Whether a client would learn of the end of its call at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,8 +119,17 @@ impl Checker {
             self.fail(format!("{hold_id} has a ttl of {ttl_ms} ms after it has ended through the same node"));
         }
         let versions: Vec<&KeyVersion> = lock.history.iter().filter(|version| version.is_hold(hold_id)).collect();
+        // A node records a grant when it has confirmed it, and does not know of an extension before that.
+        let is_grant = |version: &&&KeyVersion| {
+            version.writer == Writer::Node(run) && version.fields().is_some_and(|fields| !fields.is_claim)
+        };
+        let granted_us = versions.iter().find(is_grant).map_or(0, |version| version.since_us);
+        let announcement_us = if self.availability.has_failovers() { ANNOUNCEMENT_US } else { 0 };
+        let recorded_us = self.poll_due_us(granted_us) + announcement_us;
         let known = versions.iter().rposition(|version| {
-            version.is_answered && matches!(version.writer, Writer::Node(writer) if is_known(writer, version.since_us))
+            version.is_answered
+                && !(granted_us + 1..=recorded_us).contains(&version.since_us)
+                && matches!(version.writer, Writer::Node(writer) if is_known(writer, version.since_us))
         });
         let until_ms = versions[known.unwrap_or(0)..].iter().filter_map(|version| version.expires_at_ms).max();
         self.enforces(Check::LatestTtl, until_ms != versions.last().and_then(|version| version.expires_at_ms));

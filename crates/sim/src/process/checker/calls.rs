@@ -226,7 +226,10 @@ impl Checker {
                     key.escape_ascii()
                 ));
             }
-            self.max_returned_fence = self.max_returned_fence.max(*fence);
+            // `Limit::FenceCounterLost` also covers a fence that was issued before the loss, and is returned after it.
+            if hold_copy.first_written_us >= self.fence_lead_lost_us || *fence <= self.fence_lead_lost_us {
+                self.max_returned_fence = self.max_returned_fence.max(*fence);
+            }
         }
         self.on_lease_granted(key, hold_id, sent_us);
     }

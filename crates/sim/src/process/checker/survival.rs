@@ -206,6 +206,12 @@ impl Checker {
         None
     }
 
+    /// Whether the hold is from before a failover, and a limit of the guarantees allows that to have lost its lease.
+    pub(super) fn has_lost_lease(&self, key: &[u8], hold: &Hold, lock: &LockRecord) -> bool {
+        let lease = self.live_lease(lock, hold, self.now_us).filter(|_| hold.predates_failover);
+        lease.is_some_and(|lease| !self.is_protected(key, hold, lease, self.now_us))
+    }
+
     /// Whether a recovery that ended by `at_us` must have restored the lease.
     fn is_protected(&self, key: &[u8], hold: &Hold, lease: AcknowledgedLease, at_us: u64) -> bool {
         self.restore_limit(key, hold, lease, at_us).is_none()

@@ -29,7 +29,7 @@ impl History {
             }
             // `Limit::FenceCounterLost`.
             let lead_lost_us = self.checker(|checker| checker.fence_lead_lost_us);
-            let is_forgotten = |other: &Hold| other.reported_us < lead_lost_us && other.fence > lead_lost_us;
+            let is_forgotten = |other: &Hold| other.asked_us < lead_lost_us && other.fence > lead_lost_us;
             let mut earlier =
                 self.holds.iter().filter(|other| other.key == hold.key && other.reported_us < hold.asked_us);
             if let Some(earlier) = earlier.find(|other| other.fence > hold.fence && !is_forgotten(other)) {

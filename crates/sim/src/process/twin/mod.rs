@@ -266,7 +266,7 @@ impl Run {
     /// Whether the node has neither met a peer nor been asked for a lock.
     fn has_just_started(&self, node_index: usize) -> bool {
         let worker = self.world.processes.borrow()[node_index].as_ref().and_then(Process::worker);
-        worker.is_some_and(|worker| !worker.lock_service().epoch_gate().is_some_and(|gate| gate.is_active()))
+        worker.is_none_or(|worker| !worker.lock_service().epoch_gate().is_some_and(|gate| gate.is_active()))
     }
 
     /// Why a recovery may not know of a write that was sent at `sent_us`, and that this node has just acknowledged.
@@ -498,4 +498,9 @@ fn a_refused_repeat_of_an_acquire_acknowledges_nothing() {
 #[test]
 fn a_write_on_a_link_that_opens_as_its_epoch_ends_takes_no_number() {
     with_world(95_170_452, false, run);
+}
+
+#[test]
+fn a_write_that_is_sent_while_its_node_starts_may_be_unrecorded() {
+    with_world(98_007_849, false, run);
 }
