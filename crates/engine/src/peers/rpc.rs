@@ -104,6 +104,12 @@ impl PeerRpc {
         responses
     }
 
+    /// Whether this node knows peers, and cannot send them messages.
+    pub fn is_cut_off(&self) -> bool {
+        let roster = self.membership.roster();
+        !roster.peers().is_empty() && !roster.can_reach_peers(self.clock.now())
+    }
+
     /// Splits the peers, without those in `except`, into those that can be queried and those that cannot.
     pub fn split_by_reachability(&self, except: &[Arc<str>]) -> (Vec<Arc<str>>, Vec<Arc<str>>) {
         let peers = self.membership.peers().into_iter().filter(|(id, _)| !except.contains(id));

@@ -150,6 +150,11 @@ impl LockClient {
         let service = self.callers(&conn.client, &conn.auth).as_service.clone();
         let loss = match conn.while_connected(observation.wait_for_recovery(&service)).await? {
             Ok(()) => return Ok(!observation.is_read()),
+            // The dedicated link may still work, and the write would then go unrecorded. An error would leave its transaction open.
+            Err(StoreError::Call(_)) if conn.dedicated().is_some() && !observation.is_read() => {
+                conn.client.output.close();
+                return Err(SerialError::Disconnected);
+            }
             Err(error) if error.is_permanent_refusal() || conn.dedicated().is_some() => {
                 observation.give_up();
                 return Ok(false);

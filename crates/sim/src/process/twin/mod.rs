@@ -305,7 +305,7 @@ impl Run {
                 return Some(());
             }
         }
-        if let Some(limit) = start_limit.or_else(|| self.write_limit(node_index, sent_us)) {
+        if let Some(limit) = self.write_limit(node_index, sent_us).or(start_limit) {
             *self.verdicts.borrow_mut().entry(Verdict::Limited(limit)).or_default() += 1;
             return Some(());
         }
@@ -451,10 +451,9 @@ fn a_recovery_waits_for_a_node_that_was_only_seen_in_the_last_roster() {
     with_world(24_000_310, false, run);
 }
 
-/// A new node reaches the old master of a switchover just after its peer has left that, and deletes a lock there.
 #[test]
 fn a_write_through_a_node_that_no_peer_has_met_may_be_lost_in_a_switchover() {
-    let verdicts = with_world(43_000_028, false, run);
+    let verdicts = with_world(98_030_012, false, run);
     assert!(verdicts.contains_key(&Verdict::Limited(Limit::NodeUnknown)), "{verdicts:?}");
 }
 
@@ -480,6 +479,7 @@ fn a_recovery_may_undo_a_part_of_an_unanswered_write() {
     with_world(93_001_000, false, run);
 }
 
+/// The node has lost its own links, and the wait for the recovery fails while the transaction's link still works.
 #[test]
 fn a_transaction_that_reaches_the_old_master_of_a_switchover_is_not_acknowledged() {
     with_world(91_000_506, false, run);
@@ -503,4 +503,10 @@ fn a_write_on_a_link_that_opens_as_its_epoch_ends_takes_no_number() {
 #[test]
 fn a_write_that_is_sent_while_its_node_starts_may_be_unrecorded() {
     with_world(98_007_849, false, run);
+}
+
+/// A node is asked for its first lock between two failovers, before its watch link has reconnected.
+#[test]
+fn a_node_grants_its_first_lock_only_after_it_has_told_its_peers_to_wait_for_it() {
+    with_world(98_020_510, false, run);
 }
