@@ -135,7 +135,7 @@ impl Upstream {
                 self.move_name();
             }
             (Failure::Crash, _) => {
-                self.set_down_after(SHORT_DOWN_AFTER_MS);
+                self.set_down_after(self.shortest_down_after_ms());
                 self.master_mut().kill();
                 self.await_promotion(|_| {});
             }
@@ -233,6 +233,7 @@ impl Upstream {
 
     /// Waits for a promotion. `request` is repeated, because Sentinels and clusters give up a failover if a server stalls.
     fn await_promotion(&mut self, request: impl Fn(&Self)) {
+        let down_after_ms = self.shortest_down_after_ms();
         let is_promoted = |at: &usize| {
             *at != self.master && text_of(&self.servers()[*at], "INFO replication").contains("role:master")
         };
@@ -241,11 +242,21 @@ impl Upstream {
             let promoted = poll_until(Duration::from_secs(3), || self.shard.iter().copied().find(is_promoted));
             // A cluster's masters vote again for a shard only after twice the timeout.
             if promoted.is_none() {
-                self.set_down_after(SHORT_DOWN_AFTER_MS);
+                self.set_down_after(down_after_ms);
             }
             promoted
         });
         self.master = master;
+    }
+
+    /// Sentinels promote no replica that has been disconnected for ten times the timeout, which a test on a busy machine can reach.
+    fn shortest_down_after_ms(&self) -> u64 {
+        let disconnected_s = |replica: &RedisServer| -> Option<u64> {
+            let info = text_of(replica, "INFO replication");
+            info.lines().find_map(|line| line.strip_prefix("master_link_down_since_seconds:"))?.parse().ok()
+        };
+        let replicas = self.replicas().filter(|_| self.topology == Topology::Sentinel);
+        SHORT_DOWN_AFTER_MS.max(replicas.filter_map(disconnected_s).max().unwrap_or(0) * 1000 / 5)
     }
 
     fn set_down_after(&self, ms: u64) {
