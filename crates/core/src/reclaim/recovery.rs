@@ -166,11 +166,11 @@ impl Ledger {
             // A notes its state, which then expires. B leaves a released value or its own earlier lease on that key to be overwritten, so
             // A still has to do that.
             let has_run_out = entry.until <= now && !(trust.has_all_notes() && notes.was_noted_as_present(entry));
-            let may_be_continued = notes.is_unclaimed_later(entry) || (has_run_out && notes.is_present(entry, now));
+            let may_be_continued = || notes.is_unclaimed_later(entry) || (has_run_out && notes.is_present(entry, now));
             let rank = match notes.rank(entry, first_rival_fence) {
                 // B's shorter lease has run out, and C has a later state, which may be of A's hold. A must not take that for released, and may
                 // have to claim the key for C in a later round.
-                Rank::Ended(_) if entry.role == Role::Lock && may_be_continued => {
+                Rank::Ended(_) if entry.role == Role::Lock && may_be_continued() => {
                     entry.until = entry.until.min(now);
                     Rank::Outranked
                 }
