@@ -445,3 +445,20 @@ fn a_shared_hold_replaces_the_counted_group_in_which_its_owner_had_a_hold() {
         assert_eq!(run(&mut connect(&world, 0), "LOCK.ACQUIRE private:k cat LIMIT 3").await, Reply::Nil);
     });
 }
+
+#[test]
+fn a_transferred_hold_stays_ended_after_its_recipient_has_expired_and_a_library_has_used_the_key() {
+    with_nodes(1, default_config, |world| async move {
+        let mut client = connect(&world, 0);
+        let Reply::Integer(fence) = run(&mut client, "LOCK.ACQUIRE lock:k ann TTL 60000").await else { panic!() };
+        let stale = world.net.with_server(|server| server.snapshot());
+        assert!(
+            matches!(run(&mut client, "LOCK.TRANSFER lock:k ann bob TTL 50").await, Reply::Integer(new) if new > fence)
+        );
+        sleep_ms(100).await;
+        run(&mut client, "SET lock:k token NX PX 60000").await;
+        run(&mut client, "DEL lock:k").await;
+        fail_over(&world, stale).await;
+        assert!(matches!(run(&mut connect(&world, 0), "LOCK.ACQUIRE lock:k cat").await, Reply::Integer(_)));
+    });
+}

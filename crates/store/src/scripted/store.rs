@@ -156,12 +156,10 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
         let moved = self.decoder.decode_transfer(&reply?, input.key)?;
         if let Some(TransferredLock { grant, left_ms: Some(left_ms), .. }) = &moved {
-            if !mode_of(&grant.value).is_exclusive() {
-                self.runner
-                    .recorder(&receipt)
-                    .end(&input.key.for_holder(giver), Release::Fenced(Fence(grant.fence.0 - 1)))?;
-            }
-            self.runner.recorder(&receipt).lease(input.key, &grant.value, *left_ms)?;
+            let recorder = self.runner.recorder(&receipt);
+            recorder
+                .end(&input.key.for_mode(mode_of(&grant.value), giver), Release::Fenced(Fence(grant.fence.0 - 1)))?;
+            recorder.lease(input.key, &grant.value, *left_ms)?;
         }
         Ok(moved)
     }
