@@ -196,3 +196,13 @@ fn notes_may_stay_until_they_expire_if_the_connection_breaks_at_the_end_of_a_rou
 fn a_polled_ttl_may_ignore_an_extension_that_came_while_its_grant_was_confirmed() {
     run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 98_013_563, false);
 }
+
+#[test]
+fn a_polled_ttl_may_ignore_a_release_that_came_while_its_grant_was_confirmed() {
+    run_seed(ASYNC_SEED_OFFSET + 98_203_481, false);
+}
+
+#[test]
+fn a_call_without_wait_keeps_the_position_of_a_call_from_the_same_instant() {
+    run_seed(ASYNC_SEED_OFFSET + 98_203_262, false);
+}

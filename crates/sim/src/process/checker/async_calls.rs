@@ -113,19 +113,20 @@ impl Checker {
         let Some(lock) = self.locks.get(key).filter(|_| ttl_ms > 0) else { return };
         let is_known =
             |writer: RunId, at_us: u64| writer == run && self.availability.has_reply(run, at_us, self.now_us);
-        if let Some(end) = lock.find(hold_id).filter(|_| !self.availability.has_failovers()).and_then(|hold| hold.end)
-            && matches!(end.cause, EndCause::Node { run: ender, is_answered: true, .. } if is_known(ender, end.at_us))
-        {
-            self.fail(format!("{hold_id} has a ttl of {ttl_ms} ms after it has ended through the same node"));
-        }
         let versions: Vec<&KeyVersion> = lock.history.iter().filter(|version| version.is_hold(hold_id)).collect();
-        // A node records a grant when it has confirmed it, and does not know of an extension before that.
+        // A node records a grant when it has confirmed it, and does not know of an extension or a release before that.
         let is_grant = |version: &&&KeyVersion| {
             version.writer == Writer::Node(run) && version.fields().is_some_and(|fields| !fields.is_claim)
         };
         let granted_us = versions.iter().find(is_grant).map_or(0, |version| version.since_us);
         let announcement_us = if self.availability.has_failovers() { ANNOUNCEMENT_US } else { 0 };
         let recorded_us = self.poll_due_us(granted_us) + announcement_us;
+        if let Some(end) = lock.find(hold_id).filter(|_| !self.availability.has_failovers()).and_then(|hold| hold.end)
+            && matches!(end.cause, EndCause::Node { run: ender, is_answered: true, .. } if is_known(ender, end.at_us))
+            && end.at_us > recorded_us
+        {
+            self.fail(format!("{hold_id} has a ttl of {ttl_ms} ms after it has ended through the same node"));
+        }
         let known = versions.iter().rposition(|version| {
             version.is_answered
                 && !(granted_us + 1..=recorded_us).contains(&version.since_us)

@@ -53,6 +53,7 @@ impl Checker {
         let call = Call {
             sent_us: self.now_us,
             arrival_us: kept.unwrap_or(self.now_us),
+            may_have_inherited: kept.is_some(),
             may_be_held_back: self.had_fault_since(self.now_us),
             level_range: levels,
             promoted: None,
@@ -238,7 +239,7 @@ impl Checker {
     pub fn on_refused(&mut self, call: u64, refusal: &str) {
         let Some(call) = self.calls.remove(&call) else { return };
         self.record_ended_call(&call, false);
-        if call.request.wait_us <= MAX_TRIPS * self.plan.max_latency_ms * 1000 && call.arrival_us < call.sent_us {
+        if call.request.wait_us <= MAX_TRIPS * self.plan.max_latency_ms * 1000 && call.may_have_inherited {
             // A call without WAIT, or whose wait ends before its attempt, preserves the queue position that it inherited from an earlier call.
             let latest = self.ended_calls.get_mut(&(call.request.keys.clone(), call.request.owner.clone()));
             if let Some(latest) = latest.and_then(|all| all.last_mut()) {

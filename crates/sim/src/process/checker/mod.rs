@@ -95,6 +95,8 @@ struct Call {
     sent_us: u64,
     /// The earliest arrival time that the call may have, counting a position inherited from an earlier call.
     arrival_us: u64,
+    /// Its queue position may be that of another call of its owner.
+    may_have_inherited: bool,
     /// It was sent during a fault or a recovery, so it may have reached its queue only after that.
     may_be_held_back: bool,
     /// The lowest and highest priority that the call may have after PROMOTE.
