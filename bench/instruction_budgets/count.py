@@ -21,7 +21,8 @@ WARM_UP_ROUNDS = 20
 NODES = ("Lockgate", "Peer")
 # Periodic work would count as much more often as the machine is slower, so it is made rare, or left out.
 QUIET_LOCKGATE = "admin = 'off'\nnodes.heartbeat = '1m'\nnodes.timeout = '5m'\n"
-PERIODIC_FUNCTIONS = ("*Ledger*::sweep", "*SlotMap::from_views")
+# Callgrind toggles the count at each of these, so none may call another.
+PERIODIC_FUNCTIONS = ("*LockService>::run_task::{{closure}}", "*ClusterState::apply_views")
 
 
 def under_callgrind(folder: Path, process: str) -> tuple[str, ...]:
