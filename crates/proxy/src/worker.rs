@@ -12,6 +12,7 @@ use crate::shared::SharedState;
 use crate::wire::encoded;
 use lockgate_core::domain::LockKey;
 use lockgate_engine::{LockKeyRules, LockService};
+use lockgate_store::StoreError;
 use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::links::ServerLinks;
@@ -63,7 +64,10 @@ impl Worker {
     }
 
     /// Resolves when the master of `key` has recovered, or cannot be reached.
-    pub(crate) fn wait_for_recovery(&self, key: LockKey) -> impl Future<Output = Option<Arc<Epoch>>> + 'static {
+    pub(crate) fn wait_for_recovery(
+        &self,
+        key: LockKey,
+    ) -> impl Future<Output = Result<Option<Arc<Epoch>>, StoreError>> + 'static {
         self.lock_service().wait_for_recovery(self.router.service_caller(key.db), key)
     }
 

@@ -4,7 +4,7 @@ use super::client::{FAILOVER_TIMEOUT, LONG_MS, key};
 use super::deployment::{Deployment, LONG_GRACE};
 use super::key_states::{Keys, Rule, start_with_rules, take, token};
 use super::upstream::{Failure, Topology, Upstream};
-use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 use std::time::Duration;
 
 /// Stands for the passing of an hour since the server's first recovery.
@@ -108,4 +108,45 @@ fn a_transaction_that_reaches_the_former_master_is_not_acknowledged() {
         let left_ms = deployment.upstream.master().side_wire().run(&format!("PTTL {}", key("job"))).int();
         assert_eq!(is_extended, left_ms > LONG_MS as i64, "{topology:?} with {links} shared links");
     }
+}
+
+/// Closes the node's links other than those whose last command is one of `kept`, and accepts no new ones.
+fn close_other_links(master: &mut Wire, kept: &[&str]) {
+    master.run("CONFIG SET maxclients 1");
+    let list = master.run("CLIENT LIST").text();
+    for line in list.lines().filter(|line| !kept.iter().any(|command| line.contains(&format!(" cmd={command} ")))) {
+        let id = line.split(' ').find_map(|field| field.strip_prefix("id=")).unwrap();
+        master.run(&format!("CLIENT KILL ID {id}"));
+    }
+}
+
+#[test]
+fn a_guarded_command_is_not_sent_while_only_its_own_link_works() {
+    let deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, "links.hold = '100ms'");
+    let (mut client, mut master) = (deployment.client(0), deployment.upstream.master().side_wire());
+    let guard = format!("LOCK.GUARD {} {}", key("job"), client.acquire("job", "ann"));
+    assert_eq!(client.run(&format!("{guard} INCR writes")), Reply::Int(1));
+    let mut holder = deployment.nodes[0].wire();
+    holder.run("PING");
+    close_other_links(&mut master, &["exec"]);
+    eventually("the node has lost its links", || matches!(holder.run("LOCK.INFO job"), Reply::Error(_)).then_some(()));
+    let reply = holder.run(&format!("{guard} INCR writes"));
+    assert!(matches!(&reply, Reply::Error(line) if line.starts_with("UNAVAILABLE")), "{reply:?}");
+    assert_eq!(master.run("GET writes").text(), "1");
+}
+
+#[test]
+fn a_transaction_that_extends_a_lock_is_not_sent_while_only_its_own_link_works() {
+    let deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, "links.hold = '100ms'");
+    let mut master = deployment.upstream.master().side_wire();
+    deployment.client(0).set_nx("job", &token(1), LONG_MS);
+    let (mut holder, mut other) = (deployment.nodes[0].wire(), deployment.nodes[0].wire());
+    other.run("PING");
+    holder.run("MULTI");
+    holder.run(&format!("PEXPIRE {} {}", key("job"), 2 * LONG_MS));
+    close_other_links(&mut master, &["pexpire"]);
+    eventually("the node has lost its links", || matches!(other.run("LOCK.INFO job"), Reply::Error(_)).then_some(()));
+    holder.ask_line("EXEC");
+    assert_eq!(holder.try_frame(FAILOVER_TIMEOUT).ok(), None);
+    assert!(master.run(&format!("PTTL {}", key("job"))).int() <= LONG_MS as i64);
 }

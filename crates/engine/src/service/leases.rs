@@ -10,8 +10,9 @@ use tokio::time::Instant;
 use super::LockService;
 use crate::reclaim::LeaseHandOver;
 use lockgate_core::domain::LockKey;
+use lockgate_store::StoreError;
 use lockgate_upstream::call::caller::LinkCaller;
-use lockgate_upstream::epoch::{Epoch, EpochGate};
+use lockgate_upstream::epoch::{Epoch, EpochGate, WriteEpoch};
 use lockgate_upstream::router::Router;
 
 /// How long a node that stops waits for an upstream that is down, in order to release locks and to restore its leases.
@@ -25,13 +26,21 @@ impl LockService {
         self.state.store.leases().gate()
     }
 
-    /// Resolves when the master of `key` has recovered, or cannot be reached. `service` is Lockgate's own caller.
-    /// Returns the master's epoch if that is open.
-    pub fn wait_for_recovery(&self, service: LinkCaller, key: LockKey) -> LocalBoxFuture<'static, Option<Arc<Epoch>>> {
+    /// Returns the epoch of the master of `key` when that has recovered, or `None` if it has no recoveries. Fails if the master cannot be
+    /// reached. `service` is Lockgate's own caller.
+    pub fn wait_for_recovery(
+        &self,
+        service: LinkCaller,
+        key: LockKey,
+    ) -> LocalBoxFuture<'static, Result<Option<Arc<Epoch>>, StoreError>> {
         let store = self.state.store.clone();
-        Box::pin(
-            async move { Some(store.reclaim_store().wait_for_recovery(&service, &key.name).await.ok()??.into_epoch()) },
-        )
+        Box::pin(async move {
+            match store.reclaim_store().wait_for_recovery(&service, &key.name).await {
+                Ok(epoch) => Ok(epoch.map(WriteEpoch::into_epoch)),
+                Err(error) if error.is_permanent_refusal() => Ok(None),
+                Err(error) => Err(error),
+            }
+        })
     }
 
     /// Passes this node's leases to a peer, waits briefly until replicas have them, and leaves the masters' rosters.

@@ -46,6 +46,8 @@ enum GuardError {
     LockChanged,
     /// The lock may have been read on a former master, or on a new one before that had recovered, so the command was not sent.
     MasterChanged,
+    /// It is not known whether the master has recovered, so the command was not sent.
+    RecoveryUnknown,
 }
 
 pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs, lock_link: &LinkCaller) -> SerialResult {
@@ -73,7 +75,7 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs, lock_li
         }
         // A master that is still recovering may lack this hold, or have one that has ended.
         let recovered = conn.worker().wait_for_recovery(LockKey::new(key.db, &guard.key));
-        let epoch = conn.while_connected(recovered).await?;
+        let epoch = conn.while_connected(recovered).await?.unwrap_or(None);
         let links = conn.worker().links();
         let link = conn.while_connected(links.try_take_dedicated(&key)).await?.map_err(SerialError::reply)?;
         conn.worker().registry().count_dedicated_link(DedicatedReason::Watch);
@@ -96,6 +98,10 @@ pub async fn run_lock_guard(conn: &mut Connection, guard: LockGuardArgs, lock_li
             Err(GuardError::Disconnected) => return Err(SerialError::Disconnected),
             Err(GuardError::LockChanged) => "the lock changed during every attempt",
             Err(GuardError::MasterChanged) => "the master changed during every attempt",
+            Err(GuardError::RecoveryUnknown) => {
+                failure = "it is not known whether the master has recovered";
+                break;
+            }
             Err(GuardError::Link(error)) if attempt.was_command_sent => {
                 let cause = format!("the link to the upstream broke: {error}");
                 return Err(SerialError::reply(unavailable::unavailable_with_outcome(cause, CommandOutcome::MaybeRun)));
@@ -150,6 +156,7 @@ impl LockGuardAttempt<'_> {
         };
         let recovered = conn.worker().wait_for_recovery(LockKey::new(conn.key().db, &guard.key));
         let epoch = conn.while_connected(recovered).await.map_err(|_| GuardError::Disconnected)?;
+        let epoch = epoch.map_err(|_| GuardError::RecoveryUnknown)?;
         if epoch.as_ref().map(Arc::as_ptr) != self.epoch.as_ref().map(Arc::as_ptr)
             || epoch.is_some_and(|epoch| !self.link.leads_to(&epoch))
         {
