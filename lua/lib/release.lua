@@ -55,6 +55,8 @@ local function run(lock, owner, terms, value, waiters, hand_over)
   if not value then
     local demoted = Holder.deny(lock.key, false, nil)
     if demoted then return demoted end
+    -- The owner's calls then keep waiting, and a hand-over would pass them, because they are not among `waiters`.
+    if fence ~= '' then return -1 end
   elseif forced == '1' then
     -- A string that is like a lock only in having an expiry may be a session, for example.
     if not hold and rule_key == '0' then return {'no lock'} end

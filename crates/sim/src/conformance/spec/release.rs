@@ -128,6 +128,9 @@ impl Spec {
             released_at_us: others_wait.then(|| at_us.unwrap_or_default()),
             ..release_result(outcome)
         };
+        if held.is_none() && fence.is_some() {
+            return Ok(self::release_result(HolderOutcome::NotHeld));
+        }
         let ended = match held {
             None => release_result(HolderOutcome::NotHeld),
             Some((value, until_ms)) => {
