@@ -206,3 +206,18 @@ fn a_polled_ttl_may_ignore_a_release_that_came_while_its_grant_was_confirmed() {
 fn a_call_without_wait_keeps_the_position_of_a_call_from_the_same_instant() {
     run_seed(ASYNC_SEED_OFFSET + 98_203_262, false);
 }
+
+#[test]
+fn a_call_that_joins_an_older_batch_waits_for_its_whole_time() {
+    run_seed(ASYNC_SEED_OFFSET + 98_220_178, false);
+}
+
+#[test]
+fn a_release_with_a_stale_fence_hands_no_free_lock_past_the_waiter_of_its_owner() {
+    run_seed(FIRST_OPERATIONS_SEED + 98_223_399, false);
+}
+
+#[test]
+fn a_call_no_longer_waits_if_it_has_repeated_a_hold_that_expires_before_the_poll() {
+    run_seed(ASYNC_SEED_OFFSET + 98_228_153, false);
+}

@@ -1,7 +1,7 @@
 //! Checks the grant order, allowing for priorities, arrival times, PROMOTE, `promote_after` and poll tickets.
 
 use super::excuses::MAX_TRIPS;
-use super::holds::{HoldId, LockRecord};
+use super::holds::{Hold, HoldId, KeyVersion, LockRecord};
 use super::{AcquireRequest, Call, Check, Checker, EndedCall, PROPAGATION_US, RECOVERY_US};
 use crate::process::START_TIME_US;
 
@@ -188,9 +188,12 @@ impl Checker {
     /// Whether all nodes knew by `at_us` that the call waits for only this key, and the call is certain to keep waiting.
     pub(super) fn is_certainly_waiting(&self, call: &Call, key: &[u8], at_us: u64, lock: &LockRecord) -> bool {
         let request = &call.request;
-        // The call may have been granted a lease that expired before the reply was sent.
-        let was_granted =
-            |past: &super::holds::Hold| past.hold_id.owner() == request.owner && past.started_us >= call.sent_us;
+        // The call may have been granted, or have repeated, a lease that expired before its client read that.
+        let was_granted = |past: &Hold| {
+            let is_repeat = |version: &KeyVersion| version.since_us >= call.sent_us && version.is_hold(&past.hold_id);
+            past.hold_id.owner() == request.owner
+                && (past.started_us >= call.sent_us || lock.history_since(call.sent_us).iter().any(is_repeat))
+        };
         request.keys == [key]
             && request.wait_us > 0
             && call.sent_us + PROPAGATION_US < at_us
