@@ -51,7 +51,7 @@ pub struct Batcher {
 /// Lock calls that go to one master and database together, as one user. A batch must be sent, and each of its calls finished.
 #[must_use]
 pub struct Batch {
-    /// When the first call arrived. The other calls arrive within a round trip, and share this time unless it would shorten their wait.
+    /// When the first call arrived. The other calls arrive within a round trip, and share this time.
     started_at: MonotonicTime,
     calls: Vec<Call>,
     is_closed: bool,
@@ -125,8 +125,7 @@ impl Batch {
         if let Err(error) = admitted {
             return self.add_without_script(request, CallStage::Refused(Box::new(error)), needs_script);
         }
-        let has_wait = request.may_wait() || request.is_async();
-        let now = if has_wait && !self.calls.is_empty() { batcher.clock.now() } else { self.started_at };
+        let now = self.started_at;
         let call = match request {
             Request::Lock(Some(key), LockCommand::Acquire(args)) => {
                 match acquire::begin(&batcher.acquirer, submitter, &key, &args, now) {

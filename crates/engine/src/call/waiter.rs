@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use futures_util::future::OptionFuture;
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::locks::rank::QueuePosition;
 use lockgate_core::locks::{AcquireRequest, AcquireResult, Event, Grant, GrantInput, Principal, RankInput, ValueSpec};
 use lockgate_core::value::LockValue;
@@ -272,6 +272,10 @@ impl<C: Caller> Waiter<C> {
             self.state.limits.get_or_insert_default()._lock_quota = quota;
         }
         self
+    }
+
+    pub fn deadline(&self) -> Option<MonotonicTime> {
+        self.request.deadline
     }
 
     pub fn lease_ms(&self) -> u64 {

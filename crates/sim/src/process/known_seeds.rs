@@ -208,7 +208,7 @@ fn a_call_without_wait_keeps_the_position_of_a_call_from_the_same_instant() {
 }
 
 #[test]
-fn a_call_that_joins_an_older_batch_waits_for_its_whole_time() {
+fn a_cancelled_call_that_has_joined_an_older_batch_is_not_reported_as_a_timeout() {
     run_seed(ASYNC_SEED_OFFSET + 98_220_178, false);
 }
 
@@ -220,4 +220,10 @@ fn a_release_with_a_stale_fence_hands_no_free_lock_past_the_waiter_of_its_owner(
 #[test]
 fn a_call_no_longer_waits_if_it_has_repeated_a_hold_that_expires_before_the_poll() {
     run_seed(ASYNC_SEED_OFFSET + 98_228_153, false);
+}
+
+/// The undo names the value that the script has written, which has the time of the batch.
+#[test]
+fn a_grant_is_undone_if_its_call_has_joined_an_older_batch_and_its_client_has_left() {
+    run_seed(FIRST_OPERATIONS_SEED + 98_243_511, false);
 }

@@ -97,14 +97,20 @@ impl AsyncCall {
         // The outcome undoes its grant if the client never reads it.
         let wait = WaitContext { ctx, requester: &|| true, lease: Some(&lease), stop_waiting: None };
         let answer = waiter.wait_for_answer(&wait).await;
+        let deadline = waiter.deadline();
         let _limits = waiter.leave();
         Progress::Ended(match answer {
-            Ok(answer) => self.conclude(&lease, answer).await,
+            Ok(answer) => self.conclude(&lease, deadline, answer).await,
             Err(error) => self.fail(error),
         })
     }
 
-    async fn conclude(&self, lease: &InitialLease, answer: Option<AcquireResult>) -> CallEnd {
+    async fn conclude(
+        &self,
+        lease: &InitialLease,
+        deadline: Option<MonotonicTime>,
+        answer: Option<AcquireResult>,
+    ) -> CallEnd {
         // A new hold that has a record already was extended by its owner before this reply came.
         let extended_until = match &answer {
             Some(AcquireResult::Granted { grant, is_new: true, .. }) => self.recorded_lease_end(grant),
@@ -121,7 +127,7 @@ impl AsyncCall {
                     extended_until.map_or(u64::MAX, |until| until.micros_since(now) / 1000).min(lease.lease_ms);
                 CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms, earliest_start, recorded_end })
             }
-            _ if now >= self.arrived_at.plus_ms(self.tracked_request().wait_ms) => CallEnd::TimedOut,
+            _ if deadline.is_none_or(|deadline| now >= deadline) => CallEnd::TimedOut,
             _ => CallEnd::Cancelled,
         }
     }

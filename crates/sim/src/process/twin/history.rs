@@ -198,11 +198,13 @@ impl KeyHistory {
         let held = self.master.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
         // A recovery that a failover has interrupted may have removed some of its members, and lengthened it.
         let inherited = self.inherited.as_ref().map(|entry| tokens(&entry.value)).unwrap_or_default();
+        let rest = |at: usize| retain_members(self.versions[at].entry.clone(), |name| inherited.contains(&name));
+        let is_unchanged = |at: usize| self.is_same(rest(at).as_ref(), self.inherited.as_ref(), now_us);
+        // The master may also be a former one, on which that has happened before the last comparison.
+        let may_be_lengthened = !self.inherited_before.is_empty() || !(0..self.versions.len()).any(is_unchanged);
         let is_origin = |at: &usize| {
-            let rest = retain_members(self.versions[*at].entry.clone(), |name| inherited.contains(&name));
-            let both = rest.as_ref().zip(self.inherited.as_ref()).filter(|_| !self.inherited_before.is_empty());
-            self.is_same(rest.as_ref(), self.inherited.as_ref(), now_us)
-                || both.is_some_and(|(rest, inherited)| has_same_content(&rest.value, &inherited.value))
+            let both = rest(*at).zip(self.inherited.as_ref()).filter(|_| may_be_lengthened);
+            is_unchanged(*at) || both.is_some_and(|(rest, inherited)| has_same_content(&rest.value, &inherited.value))
         };
         let origins = (0..self.versions.len()).filter(is_origin);
         held.iter().any(|token| can_identify_hold(token) && origins.clone().all(|at| is_released_after(at, token)))

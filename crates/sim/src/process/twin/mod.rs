@@ -510,3 +510,8 @@ fn a_write_that_is_sent_while_its_node_starts_may_be_unrecorded() {
 fn a_node_grants_its_first_lock_only_after_it_has_told_its_peers_to_wait_for_it() {
     with_world(98_020_510, false, run);
 }
+
+#[test]
+fn a_former_master_may_keep_a_deleted_member_that_an_interrupted_recovery_has_lengthened() {
+    with_world(98_241_102, false, run);
+}
