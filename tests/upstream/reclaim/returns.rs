@@ -123,11 +123,10 @@ fn close_other_links(master: &mut Wire, kept: &[&str]) {
 #[test]
 fn a_guarded_command_is_not_sent_while_only_its_own_link_works() {
     let deployment = Deployment::start_with(Upstream::start(Topology::Single), 1, "links.hold = '100ms'");
-    let (mut client, mut master) = (deployment.client(0), deployment.upstream.master().side_wire());
-    let guard = format!("LOCK.GUARD {} {}", key("job"), client.acquire("job", "ann"));
-    assert_eq!(client.run(&format!("{guard} INCR writes")), Reply::Int(1));
-    let mut holder = deployment.nodes[0].wire();
-    holder.run("PING");
+    let (mut holder, mut master) = (deployment.nodes[0].wire(), deployment.upstream.master().side_wire());
+    let guard = format!("LOCK.GUARD {} {}", key("job"), deployment.client(0).acquire("job", "ann"));
+    // This leaves an idle dedicated link with the worker of the connection.
+    assert_eq!(holder.run(&format!("{guard} INCR writes")), Reply::Int(1));
     close_other_links(&mut master, &["exec"]);
     eventually("the node has lost its links", || matches!(holder.run("LOCK.INFO job"), Reply::Error(_)).then_some(()));
     let reply = holder.run(&format!("{guard} INCR writes"));
