@@ -10,6 +10,8 @@ const KINDS = [
 ];
 const HEIGHT = 150;
 const SECONDS = 120;
+// The right side leaves room for half of the last label.
+const PADDING = [8, 26, 0, 0];
 
 const css = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 const short = (seconds) => (seconds < 0.001 ? `${seconds * 1e6} µs` : seconds < 1 ? `${seconds * 1000} ms` : seconds < 60 ? `${seconds} s` : `${seconds / 60} min`);
@@ -65,7 +67,7 @@ export class Charts {
     if (!buckets.length) return;
     const names = buckets.map(({ up_to }) => (up_to === null ? 'more' : short(up_to)));
     const options = {
-      width: this.width(kind), height: HEIGHT, legend: { show: false }, padding: [8, 4, 0, 0],
+      width: this.width(kind), height: HEIGHT, legend: { show: false }, padding: PADDING,
       cursor: { points: { show: false }, drag: { x: false }, y: false },
       scales: { x: { time: false, range: [-0.6, buckets.length - 0.4] }, y: { range: (_, __, most) => [0, Math.max(1, most * 1.1)] } },
       axes: [
@@ -98,7 +100,7 @@ export class Charts {
     if (known) return void known.setData(data);
     const axis = { stroke: css('--faint'), ticks: { show: false }, font: '11px system-ui', gap: 2 };
     const options = {
-      width: this.width('live'), height: HEIGHT, legend: { show: false }, padding: [8, 4, 0, 0], cursor: { points: { show: false }, drag: { x: false } },
+      width: this.width('live'), height: HEIGHT, legend: { show: false }, padding: PADDING, cursor: { points: { show: false }, drag: { x: false } },
       scales: { x: { range: (_, __, most) => [most - SECONDS, most] }, y: { range: (_, __, most) => [0, Math.max(4, most * 1.15)] } },
       axes: [{ ...axis, grid: { show: false }, size: 26, space: 70, values: (_, splits) => splits.map((s) => new Date(s * 1000).toTimeString().slice(0, 8)) },
         { ...axis, grid: { stroke: css('--line'), width: 1 }, size: 44, values: (_, splits) => splits.map((count) => (Number.isInteger(count) ? compact(count) : '')) }],

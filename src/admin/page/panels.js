@@ -82,7 +82,7 @@ export function deadlocks(found, isDown) {
 
 export function nodes(told) {
   put($('node-list'), told.map((node) => ({ ...node, last_seen: node.last_seen > 2000 })), () => h('div.wide', {}, h('table', {},
-    h('thead', {}, h('tr', {}, ['Node', 'Address', 'Version', 'Waiting', 'Renewed locks', 'Uptime'].map((title) => h('th', { scope: 'col' }, title)))),
+    h('thead', {}, h('tr', {}, ['Node', 'Address', 'Version', 'Waiting calls', 'Renewed locks', 'Uptime'].map((title) => h('th', { scope: 'col' }, title)))),
     h('tbody', {}, told.map((node) => h('tr', {},
       h('th', { scope: 'row' }, h('bdi', {}, shown(node.id)), node.is_leader ? h('span.badge', { title: 'cleans up after failed nodes' }, 'leader') : null,
         node.is_self ? h('span.badge.plain', {}, 'this node') : null,
