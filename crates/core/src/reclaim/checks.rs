@@ -78,6 +78,7 @@ impl Ledger {
     /// Drops a share of the entries that are no longer needed. Call it periodically. `keeps_expired` is for when a peer or a round may
     /// rely on a lock that has run out.
     pub fn sweep(&mut self, now: MonotonicTime, keeps_expired: bool) {
+        self.keeps_expired = keeps_expired;
         let (capacity, start) = (self.entries.capacity(), self.checks.sweep_cursor);
         let end = (start + (capacity / SWEEP_DIVISOR).max(SWEEP_ENTRIES_MIN)).min(capacity);
         for at in start..end {

@@ -48,6 +48,8 @@ pub struct Ledger {
     dropped: DroppedLocks,
     /// Until when an entry that was dropped for lack of memory would have been needed.
     forgotten_until: MonotonicTime,
+    /// As of the last sweep, a peer or a round may rely on a lock that has run out.
+    pub(super) keeps_expired: bool,
 }
 
 impl Ledger {
@@ -76,7 +78,7 @@ impl Ledger {
         let role = match record.origin {
             Origin::Take | Origin::Extension => Some(Role::Lock),
             _ if was_dropped => Some(Role::Lock),
-            origin => role_after(found.map(|at| &self.entries[at]), origin, content.ok(), now),
+            origin => role_after(found.map(|at| &self.entries[at]), origin, content.ok(), self.keeps_expired, now),
         };
         let Some(role) = role else {
             // A peer may have overwritten the lock before it ran out, and needs its claim.
@@ -422,14 +424,24 @@ fn token_hashes(entry: &Entry) -> Vec<u64> {
 
 /// The role of a key that has `content` after something that does not take it. `None` if that is not this node's to record: a lock script
 /// has written it, and the node that sent that script has its own record.
-fn role_after(entry: Option<&Entry>, origin: Origin, content: Option<&[u8]>, now: MonotonicTime) -> Option<Role> {
+fn role_after(
+    entry: Option<&Entry>,
+    origin: Origin,
+    content: Option<&[u8]>,
+    keeps_expired: bool,
+    now: MonotonicTime,
+) -> Option<Role> {
     let hold = content.and_then(LockValue::parse);
     if hold.is_some_and(|hold| hold.is_claim) || content.is_some_and(is_group_marker) {
         return None;
     }
     // A peer may have extended a lock that seems to have run out, and removed some of its holders.
     let has_same_holder = |entry: &Entry| content.is_some_and(|content| redo::is_same_lock(content, entry.value()));
-    let is_same_lock = |entry: &Entry| entry.role == Role::Lock && (entry.until > now || has_same_holder(entry));
+    // It may also have overwritten a library's lock. This entry is then the only one that says that the key is a lock, and a write replaces it.
+    let may_be_overwritten = |entry: &Entry| keeps_expired && entry.fence() == 0 && origin != Origin::Check;
+    let is_same_lock = |entry: &Entry| {
+        entry.role == Role::Lock && (entry.until > now || has_same_holder(entry) || may_be_overwritten(entry))
+    };
     let is_data = entry.is_some_and(|entry| entry.role == Role::Unclaimed && entry.until > now);
     match (origin, hold) {
         (Origin::Check, Some(hold)) => {

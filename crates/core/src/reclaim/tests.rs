@@ -351,6 +351,19 @@ fn a_late_check_does_not_end_a_write_to_another_nodes_lock() {
 }
 
 #[test]
+fn a_write_after_the_lease_has_run_out_continues_the_lock_only_if_a_peer_may_have_overwritten_it() {
+    let later = NOW.plus_ms(LEASE_MS + 1);
+    for (value, has_peers, is_lock) in
+        [(ANN.to_vec(), true, true), (ANN.to_vec(), false, false), (hold(5), true, false)]
+    {
+        let mut node = ledger(&[(5, Take(&value))]);
+        node.sweep(NOW, has_peers);
+        node.record(&key(), Record { number: 7, position: 0, state: present(BOB), origin: Origin::Write }, later);
+        assert_eq!(node.has_lease(&key()), is_lock, "{}, with peers: {has_peers}", value.escape_ascii());
+    }
+}
+
+#[test]
 fn a_lock_that_expires_after_its_note_still_replaces_a_released_value() {
     let mut nodes = [ledger(&[(20, Release(ANN))]), ledger(&[(30, Take(BOB))])];
     let round = TestRound::note(&nodes, 10, Some(ANN), Trust::Full);

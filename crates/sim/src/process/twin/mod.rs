@@ -515,3 +515,9 @@ fn a_node_grants_its_first_lock_only_after_it_has_told_its_peers_to_wait_for_it(
 fn a_former_master_may_keep_a_deleted_member_that_an_interrupted_recovery_has_lengthened() {
     with_world(98_241_102, false, run);
 }
+
+/// A peer overwrites a short lease with a long one, and a later write comes through the node that took the lock.
+#[test]
+fn a_lock_that_a_peer_has_overwritten_stays_a_lock_after_a_write_through_its_first_node() {
+    with_world(98_400_975, false, run);
+}
