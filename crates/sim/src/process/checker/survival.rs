@@ -118,9 +118,11 @@ impl Checker {
                 self.fail(format!("{hold_id} was granted {} after {}", key.escape_ascii(), later.hold_id));
             }
         }
-        // The reply may come from a master that has since been replaced.
+        // The reply may come from a master that has since been replaced, unless a later master has had the hold again for a repeat.
+        let is_written = |version: &&KeyVersion| matches!(version.writer, Writer::Node(_)) && version.is_hold(hold_id);
         if let Some(hold) = lock.find(hold_id)
             && let Some(HoldEnd { at_us, cause: EndCause::Superseded(_) }) = hold.end
+            && lock.history.iter().rfind(is_written).is_none_or(|version| version.since_us <= at_us)
             && self.live_lease(lock, hold, self.now_us).is_some_and(|lease| self.is_protected(key, hold, lease, at_us))
         {
             self.fail(format!("{hold_id} was granted {}, which the new master has given away", key.escape_ascii()));
