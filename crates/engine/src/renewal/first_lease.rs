@@ -23,6 +23,7 @@ pub struct InitialLease {
 
     is_auto_renewed: bool,
     earliest_start: Cell<MonotonicTime>,
+    has_ended: Cell<bool>,
 }
 
 impl InitialLease {
@@ -33,11 +34,17 @@ impl InitialLease {
 
             is_auto_renewed: binding != LockConnectionBinding::None,
             earliest_start: Cell::new(start),
+            has_ended: Cell::new(false),
         }
     }
 
     pub fn earliest_start(&self) -> MonotonicTime {
         self.earliest_start.get()
+    }
+
+    /// Whether the last renewal has found the lock gone.
+    pub fn has_ended(&self) -> bool {
+        self.has_ended.get()
     }
 
     /// Whether the lock is to be renewed and more than a quarter of its lease may have elapsed.
@@ -57,13 +64,16 @@ impl InitialLease {
         let now = renewals.clock.now();
         let timeout_at = now.plus_ms(FIRST_RENEWAL_TIMEOUT_MIN_MS).max(call_deadline.unwrap_or(now));
         let attempts = async {
-            while self.renew_once(renewals, (service, user), key, value).await.is_err() {
+            loop {
+                if let Ok(is_held) = self.renew_once(renewals, (service, user), key, value).await {
+                    self.has_ended.set(!is_held);
+                    return true;
+                }
                 if renewals.clock.now() > now.plus_ms(self.lease_ms) || renewals.wait_queues.is_closing() {
                     return false;
                 }
                 renewals.clock.sleep_ms(renewal_retry_pause_ms(self.lease_ms), None).await;
             }
-            true
         };
         let is_answered = tokio::select! {
             biased;
@@ -73,13 +83,14 @@ impl InitialLease {
         is_answered || renewals.clock.now() < safe_lease_deadline(self.earliest_start(), self.lease_ms)
     }
 
+    /// Returns whether the lock is still held.
     async fn renew_once<C: Caller>(
         &self,
         renewals: &Renewals,
         (service, user): (&C, &[u8]),
         key: &LockKey,
         value: &Arc<[u8]>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<bool, StoreError> {
         let mut value = value.clone();
         loop {
             let left_ms = renewals.holds.remaining_hold_ms(key, user, &value).unwrap_or(u64::MAX);
@@ -88,16 +99,16 @@ impl InitialLease {
             match renewals.store.renew_lease(service, key, &value, lease_ms).await {
                 Ok(true) => {
                     self.earliest_start.set(sent_at);
-                    return Ok(());
+                    return Ok(true);
                 }
                 Ok(false) => {}
-                Err(error) if error.is_wrong_type() => return Ok(()),
+                Err(error) if error.is_wrong_type() => return Ok(false),
                 Err(error) => return Err(error),
             }
             // The owner may have reacquired the lock in another call, which changes the stored value.
             match renewals.store.read_holder(service, &key.for_value(&value), true).await? {
                 Some(held) if held.value != value && is_same_hold(&held.value, &value) => value = held.value,
-                _ => return Ok(()),
+                _ => return Ok(false),
             }
         }
     }

@@ -227,3 +227,14 @@ fn a_call_no_longer_waits_if_it_has_repeated_a_hold_that_expires_before_the_poll
 fn a_grant_is_undone_if_its_call_has_joined_an_older_batch_and_its_client_has_left() {
     run_seed(FIRST_OPERATIONS_SEED + 98_243_511, false);
 }
+
+/// The grant's reply is lost, the next master gives the key to a `SET NX` that expires, and a third one has the first hold again.
+#[test]
+fn an_unanswered_grant_may_be_repeated_on_older_data_after_its_rival_has_expired() {
+    run_seed(FIRST_OPERATIONS_SEED + 98_401_998, false);
+}
+
+#[test]
+fn a_polled_grant_has_no_ttl_if_its_first_renewal_has_found_it_released() {
+    run_seed(ASYNC_SEED_OFFSET + 98_402_324, false);
+}

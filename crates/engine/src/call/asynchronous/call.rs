@@ -123,8 +123,8 @@ impl AsyncCall {
             (Ok(LockReply::Integer(_)), Some(AcquireResult::Granted { grant, is_new, offered_at, .. })) => {
                 let earliest_start = offered_at.max(lease.earliest_start());
                 let recorded_end = self.recorded_lease_end(&grant);
-                let lease_ms =
-                    extended_until.map_or(u64::MAX, |until| until.micros_since(now) / 1000).min(lease.lease_ms);
+                let extended_ms = extended_until.map_or(u64::MAX, |until| until.micros_since(now) / 1000);
+                let lease_ms = if lease.has_ended() { 0 } else { extended_ms.min(lease.lease_ms) };
                 CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms, earliest_start, recorded_end })
             }
             _ if deadline.is_none_or(|deadline| now >= deadline) => CallEnd::TimedOut,
