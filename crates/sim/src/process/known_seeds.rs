@@ -238,3 +238,9 @@ fn an_unanswered_grant_may_be_repeated_on_older_data_after_its_rival_has_expired
 fn a_polled_grant_has_no_ttl_if_its_first_renewal_has_found_it_released() {
     run_seed(ASYNC_SEED_OFFSET + 98_402_324, false);
 }
+
+/// Only a repeat through a peer has reported the hold. A failover loses the repeat, and its shorter lease runs out.
+#[test]
+fn an_unpolled_grant_may_be_undone_once_the_lease_of_its_lost_repeat_has_run_out() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 98_410_356, false);
+}

@@ -208,10 +208,10 @@ impl Checker {
         None
     }
 
-    /// Whether the hold is from before a failover, and a limit of the guarantees allows that to have lost its lease.
+    /// Whether the hold is from before a failover, and its lease has run out or a limit of the guarantees allows that to have lost it.
     pub(super) fn has_lost_lease(&self, key: &[u8], hold: &Hold, lock: &LockRecord) -> bool {
-        let lease = self.live_lease(lock, hold, self.now_us).filter(|_| hold.predates_failover);
-        lease.is_some_and(|lease| !self.is_protected(key, hold, lease, self.now_us))
+        let lease = self.live_lease(lock, hold, self.now_us);
+        hold.predates_failover && lease.is_none_or(|lease| !self.is_protected(key, hold, lease, self.now_us))
     }
 
     /// Whether a recovery that ended by `at_us` must have restored the lease.
