@@ -244,3 +244,8 @@ fn a_polled_grant_has_no_ttl_if_its_first_renewal_has_found_it_released() {
 fn an_unpolled_grant_may_be_undone_once_the_lease_of_its_lost_repeat_has_run_out() {
     run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 98_410_356, false);
 }
+
+#[test]
+fn a_set_nx_is_in_a_cycle_with_a_hold_whose_release_has_failed_on_its_connection() {
+    run_seed(FIRST_FAILOVER_SEED + 98_411_827, false);
+}

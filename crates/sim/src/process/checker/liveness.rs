@@ -123,6 +123,16 @@ impl Checker {
             let holders = || keys.iter().filter_map(|key| self.holder(key, false));
             // A call needs all its keys but waits for one at a time. The wait-for edge is certain only if a single key is blocked.
             needs.entry(client_id).or_default().extend(keys.iter().filter_map(|key| self.holder(key, true)));
+            // So may a `SET NX` on a key that its client still has as a `LOCK.*` lock, after a release that has failed.
+            let has_own_hold = |key: &Key| {
+                let hold = self.locks.get(key).and_then(|lock| lock.hold.as_ref());
+                hold.is_some_and(
+                    |hold| matches!(&hold.hold_id, HoldId::Fenced(owner, _) if *owner == call.request.owner),
+                )
+            };
+            if call.request.value.is_some() && call.request.keys.iter().any(has_own_hold) {
+                needs.entry(client_id).or_default().extend([client_id]);
+            }
             if keys.len() == 1 {
                 waits_for.entry(client_id).or_default().extend(holders());
             }
