@@ -215,18 +215,23 @@ impl Session {
         let lease = Lease { run, sent_us, until_us: until_us.unwrap_or(begun_us + ttl_ms * 1000) - ROUNDING_US };
         let ends_by_us = if binding.is_empty() { now_us + ttl_ms * 1000 + ROUNDING_US } else { u64::MAX };
         let bound_to = (binding == "EPHEMERAL").then_some(run);
-        let hold = Hold { key, owner, mode, fence, asked_us, reported_us: now_us, lease, ends_by_us, bound_to };
+        let hold = Hold {
+            key,
+            owner,
+            mode,
+            fence,
+            asked_us,
+            reported_us: now_us,
+            lease,
+            ends_by_us,
+            bound_to,
+            downgrade_sent_us: None,
+        };
         Some(Some(history.add_hold(hold)))
     }
 
     /// Sends a command that lets the hold last for `ttl_ms`, and returns its reply unless the hold has ended.
-    async fn change_lease(
-        &mut self,
-        index: usize,
-        ttl_ms: u64,
-        line: String,
-        is_downgrade: bool,
-    ) -> Option<(u64, Lease)> {
+    async fn change_lease(&mut self, index: usize, ttl_ms: u64, line: String) -> Option<(u64, Lease)> {
         self.choose_node();
         let (before, sent_us) = (self.hold(index).lease, self.now_us());
         let until_us = (sent_us + ttl_ms * 1000).saturating_sub(ROUNDING_US);
@@ -238,8 +243,7 @@ impl Session {
         };
         let mut history = self.history.borrow_mut();
         let lease = if ttl_ms > 0 { history.holds[index].lease } else { before };
-        let limit = history.downgrade_limit(is_downgrade, sent_us);
-        history.check_hold_found(index, lease, number > 0, limit);
+        history.check_hold_found(index, lease, number > 0);
         let ends_by_us = &mut history.holds[index].ends_by_us;
         *ends_by_us = (self.now_us() + ttl_ms * 1000 + ROUNDING_US).max(if ttl_ms > 0 { *ends_by_us } else { 0 });
         (number > 0).then_some((number, Lease { run: self.run, sent_us, until_us }))
@@ -257,20 +261,20 @@ impl Session {
         } else {
             (format!("LOCK.EXTEND {name} {owner} {ttl_ms} FENCE {fence}"), None)
         };
-        let is_downgrade = mode.is_some_and(|mode| mode != self.hold(index).mode);
-        if let Some(mode) = mode {
-            self.history.borrow_mut().holds[index].mode = mode;
+        if let Some(mode) = mode.filter(|mode| *mode != self.hold(index).mode) {
+            let (now_us, hold) = (self.now_us(), &mut self.history.borrow_mut().holds[index]);
+            (hold.mode, hold.downgrade_sent_us) = (mode, Some(now_us));
         }
-        let (number, lease) = self.change_lease(index, ttl_ms, line, is_downgrade).await?;
+        let (number, lease) = self.change_lease(index, ttl_ms, line).await?;
         let mut history = self.history.borrow_mut();
         if mode.is_some() {
-            let limit = history.downgrade_limit(is_downgrade, lease.sent_us);
-            history.check_fence_kept(index, number, limit);
+            history.check_fence_kept(index, number);
         }
         if mode.is_some() && number != fence {
             history.holds[index].lease.until_us = 0;
             return None;
         }
+        history.holds[index].downgrade_sent_us = None;
         history.renew_lease(index, lease);
         Some(())
     }
@@ -284,7 +288,7 @@ impl Session {
             1 => {
                 let heir = format!("{owner}>{fence}");
                 let line = format!("LOCK.TRANSFER {name} {owner} {heir} TTL 500 FENCE {fence}");
-                let (fence, lease) = self.change_lease(index, 0, line, false).await?;
+                let (fence, lease) = self.change_lease(index, 0, line).await?;
                 let (lease, reported_us) = (Lease { until_us: lease.until_us + 500_000, ..lease }, self.now_us());
                 let (asked_us, ends_by_us) = (lease.sent_us, reported_us + 600_000);
                 let hold =
@@ -292,9 +296,7 @@ impl Session {
                 self.history.borrow_mut().add_hold(hold);
                 Some(())
             }
-            _ => {
-                self.change_lease(index, 0, format!("LOCK.RELEASE {name} {owner} FENCE {fence}"), false).await.map(drop)
-            }
+            _ => self.change_lease(index, 0, format!("LOCK.RELEASE {name} {owner} FENCE {fence}")).await.map(drop),
         }
     }
 }

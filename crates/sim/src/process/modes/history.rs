@@ -135,6 +135,8 @@ pub struct Hold {
     pub ends_by_us: u64,
     /// If it is `EPHEMERAL`, the run of its connection's node.
     pub bound_to: Option<RunId>,
+    /// When a downgrade was sent that has not returned the hold's fence.
+    pub downgrade_sent_us: Option<u64>,
 }
 
 pub struct History {

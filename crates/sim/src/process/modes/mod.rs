@@ -240,3 +240,8 @@ fn a_call_that_repeats_a_grant_to_its_owners_ended_call_passes_nobody() {
 fn a_grant_with_a_lower_fence_passes_no_call_that_had_ended_before() {
     with_world(FIRST_OPERATIONS_SEED + 95_110_206, false, run);
 }
+
+#[test]
+fn a_lock_that_an_interrupted_downgrade_has_lost_may_be_granted_within_its_lease() {
+    with_world(FIRST_OPERATIONS_SEED + ASYNC_SEED_OFFSET + 98_413_891, false, run);
+}

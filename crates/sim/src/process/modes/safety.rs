@@ -9,13 +9,13 @@ impl History {
     fn lease_limit(&self, hold: &Hold, lease: Lease) -> Option<Limit> {
         self.checker(|checker| {
             let is_closed = hold.bound_to.is_some_and(|run| checker.availability.is_stopped_in_order(run));
-            checker.lease_limit(lease.run, lease.sent_us).or(is_closed.then_some(Limit::ConnectionClosed))
+            let is_interrupted =
+                hold.downgrade_sent_us.is_some_and(|sent_us| checker.availability.had_failover_since(sent_us));
+            checker
+                .lease_limit(lease.run, lease.sent_us)
+                .or(is_closed.then_some(Limit::ConnectionClosed))
+                .or(is_interrupted.then_some(Limit::InterruptedDowngrade))
         })
-    }
-
-    pub fn downgrade_limit(&self, is_downgrade: bool, sent_us: u64) -> Option<Limit> {
-        let is_interrupted = is_downgrade && self.checker(|checker| checker.availability.had_failover_since(sent_us));
-        is_interrupted.then_some(Limit::InterruptedDowngrade)
     }
 
     /// Checks and records a new hold, and returns its index.
@@ -84,21 +84,20 @@ impl History {
         }
     }
 
-    /// Checks the reply to a command on a hold, which had `lease` when the command was sent. `limit` is one that applies to this command.
-    pub fn check_hold_found(&mut self, index: usize, lease: Lease, is_found: bool, limit: Option<Limit>) {
+    /// Checks the reply to a command on a hold, which had `lease` when the command was sent.
+    pub fn check_hold_found(&mut self, index: usize, lease: Lease, is_found: bool) {
         if lease.until_us > self.now_us()
-            && self.enforces_guarantee(Check::LeaseSurvives, self.lease_limit(&self.holds[index], lease).or(limit))
+            && self.enforces_guarantee(Check::LeaseSurvives, self.lease_limit(&self.holds[index], lease))
             && !is_found
         {
             self.fail(format!("{:?} was lost during {lease:?}", self.holds[index]));
         }
     }
 
-    /// Checks the fence with which a repeat was answered. `limit` is one that applies to this call.
-    pub fn check_fence_kept(&mut self, index: usize, fence: u64, limit: Option<Limit>) {
+    /// Checks the fence with which a repeat was answered.
+    pub fn check_fence_kept(&mut self, index: usize, fence: u64) {
         let hold @ Hold { lease, .. } = self.holds[index].clone();
-        let limit =
-            self.lease_limit(&hold, lease).or(self.checker(|checker| checker.new_fence_limit(hold.asked_us))).or(limit);
+        let limit = self.lease_limit(&hold, lease).or(self.checker(|checker| checker.new_fence_limit(hold.asked_us)));
         if lease.until_us > self.now_us() && self.enforces_guarantee(Check::FenceKept, limit) && fence != hold.fence {
             self.fail(format!("a repeat changes the fence of {hold:?} to {fence}"));
         }
