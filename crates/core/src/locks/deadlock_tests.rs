@@ -106,6 +106,17 @@ fn describe(cycle: &DeadlockCycle, node: &str, call: CallId) -> String {
 }
 
 #[test]
+fn the_order_in_which_nodes_answer_does_not_change_the_cycle() {
+    let [mut a, mut b, mut c] = [node("a", 0), node("b", 10), node("c", 20)];
+    let call = a.wait_for_owner("ann", "x", "bob");
+    b.wait_for_owner("bob", "y", "ann");
+    c.wait_for_owner("bob", "y", "ann");
+    let start = a.graph.wait_report(call).unwrap();
+    let cycle = search_cycle(&[&a, &b, &c], &start).unwrap();
+    assert_eq!(search_cycle(&[&a, &c, &b], &start), Some(cycle));
+}
+
+#[test]
 fn a_former_holder_is_no_longer_awaited() {
     let mut n = node("n", 0);
     n.wait_for_owner("c", "k1", "a");

@@ -31,6 +31,7 @@ pub struct DeadlockCycle {
 /// The wait-for edges reported by all nodes.
 #[derive(Debug, Default)]
 pub struct MergedWaitGraph {
+    /// Sorted by wait, so that two searches find the same cycle in whatever order the nodes have answered.
     edges: FastMap<Hold, Vec<WaitEdge>>,
     /// For each held lock, the `(node, connection)` pairs that report having acquired it.
     holder_connections: FastMap<Hold, FastSet<(Arc<str>, u64)>>,
@@ -46,7 +47,8 @@ impl MergedWaitGraph {
             if !known.iter().any(|other| {
                 (other.dependency, &other.blocking_wait.wait.id) == (edge.dependency, &edge.blocking_wait.wait.id)
             }) {
-                known.push(edge);
+                let at = known.partition_point(|other| other.blocking_wait.wait.id <= edge.blocking_wait.wait.id);
+                known.insert(at, edge);
             }
         }
     }
