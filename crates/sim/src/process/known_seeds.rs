@@ -249,3 +249,14 @@ fn an_unpolled_grant_may_be_undone_once_the_lease_of_its_lost_repeat_has_run_out
 fn a_set_nx_is_in_a_cycle_with_a_hold_whose_release_has_failed_on_its_connection() {
     run_seed(FIRST_FAILOVER_SEED + 98_411_827, false);
 }
+
+/// An owner waits for one key on two nodes, which answer the two passes of each search in opposite orders.
+#[test]
+fn a_deadlock_with_two_equal_paths_is_confirmed() {
+    run_seed(FIRST_FAILOVER_SEED + 98_419_156, false);
+}
+
+#[test]
+fn a_polled_ttl_may_miss_an_extension_in_the_instant_of_its_grant() {
+    run_seed(ASYNC_SEED_OFFSET + 98_423_485, false);
+}

@@ -120,7 +120,8 @@ impl Checker {
         };
         let granted_us = versions.iter().find(is_grant).map_or(0, |version| version.since_us);
         let announcement_us = if self.availability.has_failovers() { ANNOUNCEMENT_US } else { 0 };
-        let recorded_us = self.poll_due_us(granted_us) + announcement_us;
+        // Within one instant, each operation of the server advances the clock by a microsecond.
+        let recorded_us = (self.poll_due_us(granted_us) + announcement_us + 1).next_multiple_of(1000) - 1;
         if let Some(end) = lock.find(hold_id).filter(|_| !self.availability.has_failovers()).and_then(|hold| hold.end)
             && matches!(end.cause, EndCause::Node { run: ender, is_answered: true, .. } if is_known(ender, end.at_us))
             && end.at_us > recorded_us
