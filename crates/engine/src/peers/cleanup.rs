@@ -28,12 +28,18 @@ use crate::wait_queues::WaitQueues;
 const CLEANUP_SCAN_PAUSE: Duration = Duration::from_millis(2);
 /// How often `LOCK.CLEANUP` checks whether this node has subscribed to node messages.
 const PEER_DISCOVERY_POLL_MS: u64 = 20;
+/// How often a queue is cleaned again, after a node timeout each, if a node with a registration in it has not answered. A node that stays
+/// silent is declared dead, which starts a new cleanup.
+const UNANSWERED_RETRIES: usize = 3;
 
 /// The index of the call ID among the fields of a registration; see `lua/lib/queue.lua`.
 const REGISTRATION_CALL_FIELD: usize = 5;
 
 /// Sends a `LOCK.CLEANUP` call its result: the number of queue registrations removed, or an error.
 type CleanupResultSender = oneshot::Sender<Result<u64, String>>;
+
+/// The queues with a registration whose node has not said whether it has a waiter.
+type UnansweredQueues = Vec<(Db, Vec<u8>)>;
 
 #[derive(Default)]
 struct PendingCleanup {
@@ -94,7 +100,9 @@ impl DeadNodeCleanup {
 
     async fn clean_and_report(self: Arc<Self>, router: Rc<Router>, requesters: Vec<CleanupResultSender>) {
         let internal_error = |Panicked| Err(StoreError::Call(CallError::Lost("internal error during cleanup".into())));
-        let removed = catch_panic(self.remove_stale_registrations(&router)).await.unwrap_or_else(internal_error);
+        let mut unanswered = UnansweredQueues::new();
+        let removed =
+            catch_panic(self.remove_stale_registrations(&router, &mut unanswered)).await.unwrap_or_else(internal_error);
         match &removed {
             Ok(0) => {}
             Ok(removed) => tracing::info!(removed, "removed queue entries left by dead nodes"),
@@ -111,6 +119,22 @@ impl DeadNodeCleanup {
         for requester in requesters {
             let _ = requester.send(removed.as_ref().copied().map_err(ToString::to_string));
         }
+        if removed.is_ok() && !matches!(catch_panic(self.clean_again(&router, unanswered)).await, Ok(Ok(()))) {
+            self.pending.lock().is_due = true;
+        }
+    }
+
+    async fn clean_again(&self, router: &Rc<Router>, mut unanswered: UnansweredQueues) -> Result<(), StoreError> {
+        for _ in 0..UNANSWERED_RETRIES {
+            if unanswered.is_empty() {
+                break;
+            }
+            self.clock.sleep_ms(self.membership.local_node().peer_timeout_ms, None).await;
+            for (db, queue) in std::mem::take(&mut unanswered) {
+                self.clean_queue(&router.service_caller(db), db, &queue, &mut unanswered).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Fails the pending `LOCK.CLEANUP` calls, after the housekeeping task has ended.
@@ -119,7 +143,11 @@ impl DeadNodeCleanup {
     }
 
     /// Removes stale registrations from all upstream queues: those of dead nodes, and of nodes that have no waiter for the key.
-    async fn remove_stale_registrations(&self, router: &Rc<Router>) -> Result<u64, StoreError> {
+    async fn remove_stale_registrations(
+        &self,
+        router: &Rc<Router>,
+        unanswered: &mut UnansweredQueues,
+    ) -> Result<u64, StoreError> {
         let mut removed = 0;
         for db in
             self.store.coordination_store().non_empty_databases(&router.service_caller(router.default_db())).await?
@@ -129,7 +157,7 @@ impl DeadNodeCleanup {
             loop {
                 let scanned = self.store.coordination_store().scan_queue_keys(&service, &cursor).await?;
                 for queue in scanned.queue_keys {
-                    removed += self.clean_queue(&service, db, &queue).await?;
+                    removed += self.clean_queue(&service, db, &queue, unanswered).await?;
                 }
                 let Some(next) = scanned.cursor else { break };
                 cursor = next;
@@ -139,17 +167,29 @@ impl DeadNodeCleanup {
         Ok(removed)
     }
 
-    async fn clean_queue<C: Caller>(&self, service: &C, db: Db, queue: &[u8]) -> Result<u64, StoreError> {
+    async fn clean_queue<C: Caller>(
+        &self,
+        service: &C,
+        db: Db,
+        queue: &[u8],
+        unanswered: &mut UnansweredQueues,
+    ) -> Result<u64, StoreError> {
         let Some(name) = self.store.key_layout().lock_name_of_queue(queue) else { return Ok(0) };
         let key = LockKey::new(db, name);
-        let mut stale = Vec::new();
+        let (mut stale, mut is_unanswered) = (Vec::new(), false);
         for (node, registration) in self.store.coordination_store().read_registered_waiters(service, queue).await? {
-            let is_stale = match *node == *self.membership.local_node().id.as_bytes() {
-                true => self.wait_queues.waiter_count(&key) == 0,
-                false => self.is_from_ended_process(&node, &registration) || self.has_no_waiter(&node, &key).await,
+            let is_stale = if *node == *self.membership.local_node().id.as_bytes() {
+                self.wait_queues.waiter_count(&key) == 0
+            } else if self.is_from_ended_process(&node, &registration) {
+                true
+            } else {
+                let count = self.query_waiter_count(&node, &key).await;
+                is_unanswered |= count.is_none();
+                count == Some(0)
             };
             stale.extend(is_stale.then_some((node, registration)));
         }
+        unanswered.extend(is_unanswered.then(|| (db, queue.to_vec())));
         if stale.is_empty() {
             return Ok(0);
         }
@@ -164,16 +204,16 @@ impl DeadNodeCleanup {
         !roster.is_node_alive(node) || peer.zip(call).is_some_and(|(peer, call)| call.0 < peer.run_id)
     }
 
-    /// Whether the peer `node` answers that none of its calls waits for `key`.
-    async fn has_no_waiter(&self, node: &[u8], key: &LockKey) -> bool {
+    /// How many calls wait for `key` on the peer `node`, if it answers.
+    async fn query_waiter_count(&self, node: &[u8], key: &LockKey) -> Option<u64> {
         let (mut peers, _) = self.rpc.split_by_reachability(&[]);
         peers.retain(|peer| peer.as_bytes() == node);
         if peers.is_empty() {
-            return false;
+            return None;
         }
         let timeout = Duration::from_millis(self.membership.local_node().peer_timeout_ms);
         let answers = self.rpc.query_nodes(timeout, peers, &RpcRequest::for_key(RPC_COUNT_WAITERS, key, [])).await;
-        answers.received.iter().any(|(_, args)| args.first().and_then(|count| parse_number(count)) == Some(0))
+        answers.received.iter().find_map(|(_, args)| parse_number(args.first()?))
     }
 
     /// `LOCK.CLEANUP`: returns the number of registrations removed.
