@@ -159,6 +159,13 @@ impl NoteSet {
         self.about(key_hash(entry)).any(|note| note.number < entry.number)
     }
 
+    /// Whether a node has noted a lock on the key of `entry` that is later than `entry`, and is not the latest state.
+    pub(super) fn has_later_outranked_lock(&self, entry: &Entry) -> bool {
+        let latest = self.latest(key_hash(entry)).map_or(0, |note| note.number);
+        let is_between = |note: &Note| entry.number < note.number && note.number < latest;
+        self.about(key_hash(entry)).any(|note| note.kind == NoteKind::Lock && is_between(note))
+    }
+
     /// A counted hold from `first_rival_fence` on was granted without regard to the permits of `entry`.
     pub(super) fn rank(&self, entry: &Entry, first_rival_fence: u64) -> Rank {
         let is_later = |note: &&Note| note.number > entry.number;

@@ -105,7 +105,12 @@ fn to_step(entry: &Entry, action: Action, trust: Trust) -> Option<RedoStep> {
 fn has_fenced_hold_ended(entry: &Entry, found: &[u8], trust: Trust, now: MonotonicTime) -> Option<bool> {
     let hold = LockValue::parse(found)?;
     let has_lease = has_lease_to_write(entry, now);
-    let own_fence = if has_lease { entry.fence() } else { 0 };
+    let own_fence = match entry.fence() {
+        _ if !has_lease => 0,
+        // A library's lock has no fence, but its number is from the same counter.
+        0 if trust.has_all_notes() => entry.number,
+        fence => fence,
+    };
     let is_of_this_epoch = |fence| matches!(trust, Trust::Late { first_fence, .. } if fence >= first_fence);
     Some(match GroupMarker::parse(found) {
         // The other holds of a group say nothing about this one.
@@ -238,10 +243,12 @@ impl Ledger {
         let Some(at) = self.find(key).filter(|at| is_above(&self.entries[*at], cutoffs)) else { return Verdict::Keep };
         let entry = &self.entries[at];
         let has_lease = has_lease_to_write(entry, now);
-        // Nobody has written the later state yet, so the master has an earlier one than this lease.
-        let is_earlier = has_lease && notes.rank(entry, u64::MAX) == Rank::Outranked;
-        // A state that is not restored can have a released token again.
-        let may_be_reused = !has_lease && notes.is_present(entry, now);
+        // Of several leases that stand in, the latest stays.
+        let may_replace = has_lease && !notes.has_later_outranked_lock(entry);
+        // Nobody has written the latest state yet, so the master has an earlier one than this lease.
+        let is_earlier = may_replace && notes.rank(entry, u64::MAX) == Rank::Outranked;
+        // A state that this node does not restore can have a released token again.
+        let may_be_reused = !may_replace && notes.is_present(entry, now);
         let has_ended = |value: &[u8]| {
             let hash = || token_hash(key.db, &key.name, value);
             has_fenced_hold_ended(entry, value, trust, now).unwrap_or_else(|| {

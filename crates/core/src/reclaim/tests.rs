@@ -249,6 +249,21 @@ fn a_lease_stands_in_for_a_later_record_whose_node_dies_after_its_notes() {
 }
 
 #[test]
+fn the_latest_of_several_leases_stands_in_whichever_is_written_first() {
+    for earliest in [hold(10), BOB.to_vec()] {
+        for is_reversed in [false, true] {
+            let mut nodes = [ledger(&[(10, Take(&earliest))]), ledger(&[(20, Take(ANN))]), ledger(&[(30, Take(ANN))])];
+            let mut round = TestRound::note(&nodes, 5, None, Trust::Full);
+            if is_reversed {
+                nodes.swap(0, 1);
+            }
+            round.redo(&mut nodes[..2]);
+            assert_eq!(round.value.as_deref(), Some(ANN), "{}, reversed: {is_reversed}", earliest.escape_ascii());
+        }
+    }
+}
+
+#[test]
 fn a_lease_that_was_outranked_in_an_interrupted_round_replaces_nothing() {
     let mut nodes = [ledger(&[(10, Take(ANN))]), ledger(&[(20, Leave(BOB))])];
     TestRound::note(&nodes, 0, None, Trust::Full).redo(&mut nodes);

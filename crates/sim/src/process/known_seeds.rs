@@ -260,3 +260,15 @@ fn a_deadlock_with_two_equal_paths_is_confirmed() {
 fn a_polled_ttl_may_miss_an_extension_in_the_instant_of_its_grant() {
     run_seed(ASYNC_SEED_OFFSET + 98_423_485, false);
 }
+
+/// A failover brings the registration back, and its node's network stalls during the cleanup.
+#[test]
+fn a_stale_registration_is_removed_once_its_node_answers() {
+    run_seed(FIRST_OPERATIONS_SEED + 98_427_063, false);
+}
+
+/// Three nodes have a record of the key, and the first has not noticed that its hold was deleted.
+#[test]
+fn a_lease_that_stands_in_replaces_no_later_one_that_stands_in() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 98_428_762, false);
+}
