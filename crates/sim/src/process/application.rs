@@ -26,6 +26,8 @@ pub struct ApplicationLog {
     /// The commands on data that have not had their effect yet. Equal ones are told apart by a number.
     unapplied: BTreeSet<(Vec<u8>, u64)>,
     released_tokens: BTreeSet<Vec<u8>>,
+    /// The tokens that a failover has lost and no recovery has restored. If older data brings one back, a later lock may replace it.
+    lost_tokens: BTreeSet<Vec<u8>>,
     sent_count: u64,
 }
 
@@ -33,22 +35,39 @@ impl ApplicationLog {
     /// Returns what is wrong with `change` to one of the application's keys.
     pub fn check(&mut self, change: &Change) -> Result<(), String> {
         let (key, argv) = (change.key.escape_ascii(), args(&change.request).collect::<Vec<_>>());
+        if change.key.starts_with(LOCK_PREFIX.as_bytes()) {
+            return self.check_lock(change, is_reclaim_script_call(&argv));
+        }
         if !matches!(change.cause, ChangeCause::Client(_)) {
             return Ok(());
-        }
-        if change.key.starts_with(LOCK_PREFIX.as_bytes()) {
-            let removed =
-                change.before.as_ref().filter(|_| change.before != change.after && is_reclaim_script_call(&argv));
-            return match removed.filter(|token| !self.released_tokens.contains(*token)) {
-                Some(token) => Err(format!("a recovery takes {key} from {}", token.escape_ascii())),
-                None => Ok(()),
-            };
         }
         let sent = self.unapplied.iter().find(|(request, _)| *request == change.request).cloned();
         match sent.is_some_and(|sent| self.unapplied.remove(&sent)) {
             true => Ok(()),
             false => Err(format!("the data in {key} is changed by {}", change.request.escape_ascii())),
         }
+    }
+
+    fn check_lock(&mut self, change: &Change, is_recovery: bool) -> Result<(), String> {
+        let removed = change.before.as_ref().filter(|_| change.before != change.after);
+        match change.cause {
+            ChangeCause::DataLoss => self.lost_tokens.extend(removed.cloned()),
+            ChangeCause::Client(_) if is_recovery => {
+                let may_go = |token: &Vec<u8>| {
+                    self.released_tokens.contains(token) || (change.after.is_some() && self.lost_tokens.contains(token))
+                };
+                if let Some(token) = removed.filter(|token| !may_go(token)) {
+                    return Err(format!(
+                        "a recovery takes {} from {}",
+                        change.key.escape_ascii(),
+                        token.escape_ascii()
+                    ));
+                }
+                self.lost_tokens.retain(|token| Some(token) != change.after.as_ref());
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     fn record(&mut self, command: &[String]) {

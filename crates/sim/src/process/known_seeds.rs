@@ -272,3 +272,9 @@ fn a_stale_registration_is_removed_once_its_node_answers() {
 fn a_lease_that_stands_in_replaces_no_later_one_that_stands_in() {
     run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 98_428_762, false);
 }
+
+/// The reply to a library's grant is lost with its master, and the master after the next has that grant again.
+#[test]
+fn a_later_lock_replaces_an_unanswered_grant_that_older_data_brings_back() {
+    run_seed(FIRST_FAILOVER_SEED + 98_429_244, false);
+}
