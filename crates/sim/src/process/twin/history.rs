@@ -87,6 +87,11 @@ impl KeyHistory {
     }
 
     pub fn take_over(&mut self, entry: Option<Entry>) {
+        // What a limit has left on a master that was never compared is still there if that master returns.
+        let at_us = self.versions.last().map_or(0, |last| last.at_us);
+        if !self.is_compared && self.master.is_some() && matches!(self.judge(at_us), Some(Verdict::Limited(_))) {
+            self.versions.push(Version { at_us, entry: self.master.clone(), node_index: None, acknowledged: None });
+        }
         self.master.clone_from(&entry);
         let before = std::mem::replace(&mut self.inherited, entry);
         self.inherited_before.extend((!self.is_compared).then_some(before));

@@ -521,3 +521,9 @@ fn a_former_master_may_keep_a_deleted_member_that_an_interrupted_recovery_has_le
 fn a_lock_that_a_peer_has_overwritten_stays_a_lock_after_a_write_through_its_first_node() {
     with_world(98_400_975, false, run);
 }
+
+/// A recovery leaves a released token, because a lock without an expiry has followed it. The name moves away at once, and later back.
+#[test]
+fn a_former_master_may_keep_what_a_recovery_has_left_there_before_any_comparison() {
+    with_world(98_431_171, false, run);
+}
