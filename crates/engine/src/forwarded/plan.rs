@@ -641,10 +641,9 @@ impl Planner<'_, '_> {
         // A value that is not this node's, and that the command does not name, may be large.
         let value = if has_tokens || own.exists || is_long { KeyRead::Value } else { KeyRead::ValueStart };
         let carried = self.command.carried_values();
-        let is_value_known = own
-            .value
-            .as_ref()
-            .is_some_and(|own| carried.is_empty() || carried.iter().any(|&(_, token)| *token == **own));
+        // Without the read, only the release of a leased token is logged. The lease is later than the hold if the key was overwritten.
+        let is_carried = |value: &[u8]| own.leased_tokens != 0 && carried.iter().any(|&(_, token)| token == value);
+        let is_value_known = own.value.as_ref().is_some_and(|value| carried.is_empty() || is_carried(value));
         let before = match self.command.kind {
             WriteKind::Expire | WriteKind::Other => KeyRead::Nothing,
             _ if is_value_known => KeyRead::Nothing,

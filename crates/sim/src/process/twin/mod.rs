@@ -527,3 +527,9 @@ fn a_lock_that_a_peer_has_overwritten_stays_a_lock_after_a_write_through_its_fir
 fn a_former_master_may_keep_what_a_recovery_has_left_there_before_any_comparison() {
     with_world(98_431_171, false, run);
 }
+
+/// A node grants a token and overwrites it. The token is then taken again through a peer, and released through the first node.
+#[test]
+fn a_release_is_redone_although_its_node_has_an_outdated_hold_of_that_token() {
+    with_world(98_436_784, false, run);
+}
