@@ -23,7 +23,7 @@ pub(super) enum Check {
 }
 
 impl Simulation {
-    /// Applies the consequences of a hold or claim that has just ended. `by` is the node whose script ended it.
+    /// Applies the consequences of a hold or claim that has just ended. `by` is the node whose script ended it and registered a waiter.
     pub(super) fn on_hold_ended(&mut self, key: &Key, by: Option<usize>) {
         // The claim has consumed its node's registration, and only that node knows its next waiter.
         if let Some(node) = key.claimant().filter(|node| Some(*node) != by) {

@@ -80,10 +80,11 @@ enum SimEvent {
         node: usize,
         run_id: u32,
     },
-    /// The result of the watch link's read reaches the node.
+    /// The result of the watch link's read reaches the node, unless the link has been replaced since `read_at`.
     WatchReply {
         node: usize,
         run_id: u32,
+        read_at: MonotonicTime,
         observed_lock: Option<ObservedLock>,
         registered: RegisteredWaiter,
     },
@@ -417,16 +418,21 @@ impl Simulation {
                 }
                 let (observed_lock, registered) =
                     (self.upstream.observed_lock(node, self.now), self.upstream.registered(node));
-                self.send_on_watch_link(node, SimEvent::WatchReply { node, run_id, observed_lock, registered });
+                let reply = SimEvent::WatchReply { node, run_id, read_at: self.now, observed_lock, registered };
+                self.send_on_watch_link(node, reply);
             }
-            SimEvent::WatchReply { node, run_id, observed_lock, registered } if self.is_current_run(node, run_id) => {
+            SimEvent::WatchReply { node, run_id, read_at, observed_lock, registered }
+                if self.is_current_run(node, run_id) && read_at >= self.nodes[node].excuses.watched_since =>
+            {
                 self.on_watch_reply(node, observed_lock, registered);
             }
             SimEvent::Invalidated { node, run_id } if self.is_current_run(node, run_id) => {
                 self.nodes[node].is_tracking = false;
                 self.start_watch_read(node);
             }
-            SimEvent::WatchReconnects { node, run_id } if self.is_current_run(node, run_id) => {
+            SimEvent::WatchReconnects { node, run_id }
+                if self.is_current_run(node, run_id) && !self.nodes[node].has_watch =>
+            {
                 self.nodes[node].has_watch = true;
                 self.nodes[node].excuses.watched_since = self.now;
                 if std::mem::take(&mut self.nodes[node].has_new_history) {
@@ -564,7 +570,9 @@ impl Simulation {
                 }
                 self.assert_hold_not_stolen(&before, &script);
                 if before.is_claim() || self.upstream.key.as_ref().is_none_or(|key| key.hold != before.hold) {
-                    self.on_hold_ended(&before, Some(node));
+                    // A repeated call that takes its owner's claim does not register the node's next waiter.
+                    let registering_node = (!matches!(script, Script::Acquire { .. })).then_some(node);
+                    self.on_hold_ended(&before, registering_node);
                 }
             }
         }
@@ -841,6 +849,18 @@ fn a_second_grant_to_an_answered_call_is_undone_after_a_lost_reply() {
     for seed in [1699, 5587] {
         Simulation::new(seed, RunKind::Any, false).run();
     }
+}
+
+/// The reply to a read on the old master arrived after the node had reconnected, so the node took the key for tracked.
+#[test]
+fn a_read_is_lost_with_its_watch_link() {
+    Simulation::new(98_600_065, RunKind::Failovers, false).run();
+}
+
+/// The key was forced free within a round trip of the repeat, before the node had registered its next waiter.
+#[test]
+fn a_repeat_that_takes_a_claim_leaves_its_node_unregistered_for_a_moment() {
+    Simulation::new(98_603_886, RunKind::SlotMoves, false).run();
 }
 
 /// Runs seeds until enough runs were of this kind. A run without the required failover or move is checked, but not counted.
