@@ -324,6 +324,34 @@ fn what_lockgate_answers_itself_is_answered_while_writes_are_paused() {
     assert_eq!(fixture.client().run("ACL DELUSER nobody"), Reply::Int(0));
 }
 
+// Valkey 9 reads 16 KB at a time, and after a pause runs only the commands of the first read until more input arrives.
+on_each_server!(a_long_pipeline_is_answered_after_a_pause);
+fn a_long_pipeline_is_answered_after_a_pause(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    let (mut admin, mut writer) = (fixture.direct_client(), fixture.client());
+    assert_eq!(writer.run("SET k v"), ok());
+    assert_eq!(admin.run("CLIENT PAUSE 600000 WRITE"), ok());
+    let long = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$20000\r\n{}\r\n", "x".repeat(20_000));
+    writer.send(format!("*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n{long}").as_bytes());
+    fixture.server.await_blocked("del", 1);
+    assert_eq!(admin.run("CLIENT UNPAUSE"), ok());
+    assert_eq!([writer.reply(), writer.reply()], [Reply::Int(1), ok()]);
+}
+
+// The client sends one short command, but the first read behind it on a link has the text of its script.
+on_each_server!(the_release_of_a_library_is_answered_after_a_pause);
+fn the_release_of_a_library_is_answered_after_a_pause(kind: ServerKind) {
+    let fixture = Fixture::on_server(kind);
+    let (mut admin, mut holder) = (fixture.direct_client(), fixture.client());
+    assert_eq!(holder.run("SET lock:n 0123456789abcdef NX PX 60000"), ok());
+    assert_eq!(admin.run("CLIENT PAUSE 600000 WRITE"), ok());
+    let release = "if redis.call('get',KEYS[1]) == ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
+    holder.ask(&["EVAL", release, "1", "lock:n", "0123456789abcdef"]);
+    fixture.server.await_paused_script();
+    assert_eq!(admin.run("CLIENT UNPAUSE"), ok());
+    assert_eq!(holder.reply(), Reply::Int(1));
+}
+
 on_each_server!(a_pause_that_is_ended_around_lockgate_is_over);
 fn a_pause_that_is_ended_around_lockgate_is_over(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);

@@ -35,6 +35,8 @@ pub struct ConnectedLink {
     pub is_server_busy: bool,
     /// The server is a cluster node; `false` if the handshake did not check.
     pub is_cluster_node: bool,
+    /// See [`crate::link::stalled_pipeline`].
+    pub(crate) may_stall_pipelines: bool,
     /// The server must be the master that the Sentinels name. A `READONLY` error then means a failover, and is not passed to clients.
     pub(crate) requires_master: bool,
     /// Schedules `CLIENT KILL` for this connection if it is lost with pending replies.
@@ -58,6 +60,7 @@ impl ConnectedLink {
             needs_auth: false,
             is_server_busy: false,
             is_cluster_node: false,
+            may_stall_pipelines: false,
             requires_master: false,
             kill_handle: None,
             server_replaced: None,

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use super::connection::{ConnectError, ConnectResult, ConnectedLink};
 use super::key::{Credentials, Identity, LinkKey, service_credentials};
 use crate::epoch::MasterIdentity;
+use crate::link::stalled_pipeline::may_stall_pipelines;
 use crate::wire::{
     INFO_REPLICATION_COMMAND, command_bytes, info_field, info_shows_cluster, is_busy_error, is_noauth, parse_number,
     select_command,
@@ -160,6 +161,7 @@ impl LinkHandshake<'_> {
         }
         link.server_time_us = info_field(info, "server_time_usec").and_then(parse_number);
         link.is_cluster_node = info_shows_cluster(info);
+        link.may_stall_pipelines = may_stall_pipelines(info);
         Ok(id.clone())
     }
 

@@ -8,6 +8,7 @@ mod framed;
 pub(crate) mod reply_slot;
 pub mod scripts;
 mod sink;
+pub(crate) mod stalled_pipeline;
 pub(crate) mod stuck;
 pub mod watch;
 

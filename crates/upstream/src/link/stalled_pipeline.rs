@@ -1,0 +1,66 @@
+//! Works around a bug of Valkey 9. If `CLIENT PAUSE` blocks a pipeline that spans several of its reads, it runs only the first part when
+//! the pause ends. The rest stays in its buffer until more input arrives, which never happens on a link that new requests avoid as stuck.
+
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
+
+use super::Link;
+use super::stuck::StuckLinkDetector;
+use crate::wire::{command_bytes, info_field, parse_number};
+
+/// Whether the server with this `INFO server` may have the bug.
+pub(crate) fn may_stall_pipelines(info: &[u8]) -> bool {
+    let major = info_field(info, "valkey_version").and_then(|version| version.split(|byte| *byte == b'.').next());
+    major.and_then(parse_number::<u32>).is_some_and(|major| major >= 9)
+}
+
+/// The shared links to such a server, including the retired ones.
+#[derive(Default)]
+pub(super) struct StalledPipelineCheck {
+    links: RefCell<Vec<CheckedLink>>,
+}
+
+struct CheckedLink {
+    link: Weak<Link>,
+    detector: StuckLinkDetector,
+    /// The link's number of reads when it last got further input.
+    resumed_at_read_count: Option<u64>,
+}
+
+impl StalledPipelineCheck {
+    pub fn add(&self, link: &Rc<Link>) {
+        let mut links = self.links.borrow_mut();
+        links.retain(|checked| checked.link.strong_count() > 0);
+        let (link, detector) = (Rc::downgrade(link), StuckLinkDetector::default());
+        links.push(CheckedLink { link, detector, resumed_at_read_count: None });
+    }
+
+    /// Sends further input on each link that has gone silent. Returns whether any link has pending replies.
+    pub fn run(&self) -> bool {
+        let mut has_pending = false;
+        for checked in self.links.borrow_mut().iter_mut() {
+            let Some(link) = checked.link.upgrade() else { continue };
+            let (is_pending, read_count) = (link.pending_replies() > 0, link.socket_read_count());
+            has_pending |= is_pending;
+            // A stall always follows a reply, that to the blocked command, so a long pause needs only one request.
+            if checked.detector.record_check(is_pending, read_count)
+                && checked.resumed_at_read_count.replace(read_count) != Some(read_count)
+            {
+                // `HELLO` changes nothing, and needs no permission.
+                link.send_before_deferred(&command_bytes(&[b"HELLO"]), 1, Box::new(|_| {}));
+            }
+        }
+        has_pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_valkey_from_version_9_on_is_affected() {
+        let versions = ["redis_version:9.0.0", "valkey_version:8.1.3", "valkey_version:9.1.0", "valkey_version:10.0.0"];
+        assert_eq!(versions.map(|info| may_stall_pipelines(info.as_bytes())), [false, false, true, true]);
+    }
+}
