@@ -65,6 +65,7 @@ enum SimEvent {
         script: Script,
         delivery: Delivery,
         purpose: ScriptPurpose,
+        sent_at: MonotonicTime,
         floor: (u64, u64),
         master: u32,
     },
@@ -399,7 +400,7 @@ impl Simulation {
     #[expect(clippy::too_many_lines, reason = "one branch for each kind of event")]
     fn handle_event(&mut self, event: SimEvent) {
         match event {
-            SimEvent::ScriptArrives { node, run_id, script, delivery, purpose, floor, master } => {
+            SimEvent::ScriptArrives { node, run_id, script, delivery, purpose, sent_at, floor, master } => {
                 // A script in flight to a failed master is lost.
                 // So is a script that runs after a FLUSHALL but was sent before its node learned the fence offset, because it would issue a
                 // lower fence (seed 705468; docs/contributing/internals/corner-cases.md).
@@ -408,6 +409,9 @@ impl Simulation {
                 let delivery = if is_lost { Delivery::RequestLost } else { delivery };
                 (self.upstream.floor, self.upstream.fence_offset_us) = floor;
                 self.run_script(node, run_id, script, delivery, purpose);
+                for granted in std::mem::take(&mut self.upstream.unchecked_grants) {
+                    self.assert_grant_order(&granted, node, sent_at);
+                }
             }
             SimEvent::ReplyArrives { node, run_id, reply, sent, purpose } if self.is_current_run(node, run_id) => {
                 self.on_script_reply(node, reply, sent, purpose);
@@ -537,10 +541,10 @@ impl Simulation {
     fn run_script(&mut self, node: usize, run_id: u32, script: Script, delivery: Delivery, purpose: ScriptPurpose) {
         let is_run = matches!(delivery, Delivery::Delivered | Delivery::ReplyLost);
         let key_before = self.is_tracing.then(|| format!("{:?}", self.upstream.key));
-        let (sent, at) = match &script {
+        let sent = match &script {
             Script::Acquire { grant_input, .. }
             | Script::HandOver { grant_input, .. }
-            | Script::Release { grant_input, .. } => (grant_input.to_sent_script(), grant_input.sent_at),
+            | Script::Release { grant_input, .. } => grant_input.to_sent_script(),
         };
         if self.has_failovers && self.rng.u8(..4) == 0 {
             // The replica catches up to the current state.
@@ -584,10 +588,6 @@ impl Simulation {
         });
         if let Some(key) = self.upstream.key.as_ref().filter(|key| key.fence > 0) {
             self.hold_by_fence.insert(key.fence, key.hold);
-        }
-        for granted in std::mem::take(&mut self.upstream.unchecked_grants) {
-            let at = self.nodes[node].to_sim_time(at);
-            self.assert_grant_order(&granted, node, at);
         }
         let reply = reply.filter(|_| delivery == Delivery::Delivered).unwrap_or_else(|| match (&script, delivery) {
             (Script::Acquire { .. }, Delivery::NeverSent) => {
@@ -647,7 +647,9 @@ impl Simulation {
             self.sync_fence_offsets();
         }
         let (floor, master) = ((self.nodes[node].floor, self.nodes[node].fence_offset_us), self.master);
-        self.schedule_after(delay, SimEvent::ScriptArrives { node, run_id, script, delivery, purpose, floor, master });
+        let event =
+            SimEvent::ScriptArrives { node, run_id, script, delivery, purpose, sent_at: self.now, floor, master };
+        self.schedule_after(delay, event);
     }
 
     fn step_if_waiting(&mut self, call: u64, event: Event) {
@@ -861,6 +863,12 @@ fn a_read_is_lost_with_its_watch_link() {
 #[test]
 fn a_repeat_that_takes_a_claim_leaves_its_node_unregistered_for_a_moment() {
     Simulation::new(98_603_886, RunKind::SlotMoves, false).run();
+}
+
+/// The script's node had restarted with another clock, by which the checker took the script for a later one.
+#[test]
+fn the_order_is_judged_by_when_the_script_was_sent() {
+    Simulation::new(98_698_147, RunKind::SlotMoves, false).run();
 }
 
 /// Runs seeds until enough runs were of this kind. A run without the required failover or move is checked, but not counted.
