@@ -329,6 +329,8 @@ on_each_server!(a_long_pipeline_is_answered_after_a_pause);
 fn a_long_pipeline_is_answered_after_a_pause(kind: ServerKind) {
     let fixture = Fixture::on_server(kind);
     let (mut admin, mut writer) = (fixture.direct_client(), fixture.client());
+    // Lockgate's own commands would be further input on the links of database 0.
+    assert_eq!(writer.run("SELECT 1"), ok());
     assert_eq!(writer.run("SET k v"), ok());
     assert_eq!(admin.run("CLIENT PAUSE 600000 WRITE"), ok());
     let long = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$20000\r\n{}\r\n", "x".repeat(20_000));
