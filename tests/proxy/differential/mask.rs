@@ -101,6 +101,10 @@ fn before_unknown_lock_command(frame: &[u8]) -> Option<&[u8]> {
     Some(&frame[..at])
 }
 
+pub fn is_broken_redirect(frame: &[u8]) -> bool {
+    frame.starts_with(b">2\r\n$21\r\ntracking-redir-broken\r\n")
+}
+
 /// Returns true for out-of-band frames: pushes, pub/sub messages and `MONITOR` lines.
 pub fn is_out_of_band(frame: &[u8]) -> bool {
     let is_message = [&b"*3\r\n$7\r\nmessage\r\n"[..], b"*4\r\n$8\r\npmessage\r\n", b"*3\r\n$8\r\nsmessage\r\n"];

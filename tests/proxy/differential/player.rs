@@ -47,6 +47,8 @@ struct Player<'a> {
     timed_commands: u32,
     /// Whether the conversation pauses the server indefinitely.
     has_long_pauses: bool,
+    /// A client redirects the invalidations of all keys. If its target is gone, a write to Lockgate's own keys tells it so too.
+    has_redirected_broadcasts: bool,
     /// For each connection, its masked frames and the number of raw frames processed.
     seen: Vec<(Vec<Vec<u8>>, usize)>,
 }
@@ -127,6 +129,7 @@ impl<'a> Player<'a> {
             ids: Ids::new(are_turned),
             timed_commands: 0,
             has_long_pauses: steps.iter().flat_map(Step::sent).any(is_long_pause),
+            has_redirected_broadcasts: steps.iter().flat_map(Step::sent).any(is_redirected_broadcast),
             seen: Vec::new(),
         }
     }
@@ -207,7 +210,8 @@ impl<'a> Player<'a> {
         for (connection, (shown, count)) in self.connections.iter_mut().zip(&mut self.seen) {
             let before = (shown.len(), connection.rest().len(), connection.is_closed);
             connection.read_available();
-            for frame in &connection.frames[*count..] {
+            let is_compared = |frame: &&Vec<u8>| !(self.has_redirected_broadcasts && mask::is_broken_redirect(frame));
+            for frame in connection.frames[*count..].iter().filter(is_compared) {
                 shown.extend(mask::masked(frame, &self.ids));
             }
             *count = connection.frames.len();
@@ -374,6 +378,11 @@ fn timed(step: &Step) -> u32 {
 /// Returns true for a `CLIENT PAUSE` of a second or more.
 fn is_long_pause(args: &Command) -> bool {
     matches!(&args[..], [_, pause, ms, ..] if pause.eq_ignore_ascii_case(b"pause") && ms.len() > 3)
+}
+
+fn is_redirected_broadcast(args: &Command) -> bool {
+    let has = |option: &[u8]| args.iter().any(|arg| arg.eq_ignore_ascii_case(option));
+    has(b"redirect") && has(b"bcast") && !has(b"prefix")
 }
 
 fn is_flush(name: &str) -> bool {

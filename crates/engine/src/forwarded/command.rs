@@ -90,6 +90,7 @@ impl<'a> WriteCommand<'a> {
     #[inline]
     pub fn parse(entry: &'a CommandEntry, catalog: &'a Catalog, bytes: &'a [u8], arg_count: usize) -> Option<Self> {
         let kind = match &*entry.name {
+            _ if !entry.accepts_arg_count(arg_count) => return None,
             "set" if arg_count > 4 && args(bytes).skip(3).any(|option| is_one_of(option, &["ifeq"])) => {
                 WriteKind::Conditional
             }
@@ -253,7 +254,7 @@ mod tests {
         ] {
             assert_eq!(describe(line), Some((keys.to_owned(), tokens, can_change_string)), "{line}");
         }
-        for line in ["GET a", "EVAL_RO f 1 a", "EVAL f many a"] {
+        for line in ["GET a", "EVAL_RO f 1 a", "EVAL f many a", "SETNX a", "GETDEL a b"] {
             assert_eq!(describe(line), None, "{line}");
         }
     }

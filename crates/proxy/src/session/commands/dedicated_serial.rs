@@ -7,7 +7,8 @@ use crate::session::backend::{ForwardOutcome, ReplyMode};
 use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::split_args;
 use lockgate_acl::AuthorizedFrame;
-use lockgate_upstream::connect::Identity;
+use lockgate_core::domain::Db;
+use lockgate_upstream::connect::{Identity, LinkKey};
 
 /// Sends one complete multibulk command on the dedicated link, first waiting for replies that determine its handling. Returns `false` if
 /// Lockgate has to execute it locally.
@@ -44,7 +45,7 @@ pub async fn forward_serially_on_dedicated(
         Some(claimed) => conn.while_connected(conn.auth.throttle_login(claimed)).await?,
         None => Ok(()),
     };
-    let databases = conn.auth.account().map_or(u32::MAX, |account| account.permissions.database_count());
+    let next_db = db_after_queued_select(conn, command, &argv).await?;
     let Some(dedicated) = conn.backend.dedicated_mut() else {
         return throttled.map(|()| false).map_err(SerialError::Reply);
     };
@@ -56,7 +57,7 @@ pub async fn forward_serially_on_dedicated(
         return Ok(false);
     }
     dedicated.record_queued_command(command);
-    if let Some(db) = selected_db(&argv, databases) {
+    if let Some(db) = next_db {
         dedicated.record_select(db);
     }
     // Wait for the reply before sending more: Redis 8.2 omits the error of a `HELLO` if another command has already arrived.
@@ -65,6 +66,21 @@ pub async fn forward_serially_on_dedicated(
         conn.auth.acquire_connection_permit(true)?;
     }
     Ok(true)
+}
+
+/// The database in which the rest of the open transaction runs, if `command` is a `SELECT` that changes it. The upstream queues one for a
+/// database that it lacks, and refuses it only in `EXEC`.
+async fn db_after_queued_select(conn: &Connection, command: &[u8], argv: &[&[u8]]) -> SerialResult<Option<Db>> {
+    let databases = conn.auth.account().map_or(u32::MAX, |account| account.permissions.database_count());
+    let is_queued = conn.dedicated().is_some_and(|dedicated| dedicated.state.is_multi);
+    match selected_db(argv, databases) {
+        Some(db) if is_queued && db != 0 && db != conn.key().db => {
+            let key = LinkKey { db, ..conn.key().clone() };
+            let reply = conn.while_connected(Box::pin(conn.auth.validate_on_upstream(command.to_vec(), &key))).await?;
+            Ok((!reply.is_ok_and(|reply| reply.starts_with(b"-ERR "))).then_some(db))
+        }
+        db => Ok(db),
+    }
 }
 
 fn is_client_tracking(argv: &[&[u8]]) -> bool {
