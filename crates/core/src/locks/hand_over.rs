@@ -121,7 +121,7 @@ impl WaitQueue {
         if let QueueScript::Undo(undo) = job
             && let Some(newer) = observed_lock.local_grantee.and_then(|local_call| self.calls.get_mut(local_call.call))
         {
-            newer.unreported_grant.replaced_value = Some(undo.value.clone());
+            newer.unreported_grant.replaced_values.push(undo.value.clone());
         }
         if let Some(named) = observed_lock.local_grantee.filter(|named| named.is_reacquired) {
             self.record_possibly_replaced_grants(named.call);

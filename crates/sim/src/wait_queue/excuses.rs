@@ -77,6 +77,16 @@ impl Simulation {
         excuses.unregistered_until = excuses.unregistered_until.max(until);
     }
 
+    /// Excuses a node whose registered call, with the rank that it had `before`, was sent again and now ranks lower. That call may have
+    /// displaced a waiter that is now ahead of it.
+    pub(super) fn excuse_lowered_registration(&mut self, node: usize, before: Option<(CallId, WaiterRank)>) {
+        let attempt = self.upstream.queue.get(&node).filter(|entry| entry.attempt_sent_at.is_some());
+        if attempt.zip(before).is_some_and(|(entry, (call, rank))| entry.offer.call == call && entry.offer.rank > rank)
+        {
+            self.record_lost_registration(node);
+        }
+    }
+
     /// Excuses the matching waiters until a script that starts now has returned and they are registered again.
     pub(super) fn excuse_waiters(&mut self, predicate: impl Fn(u64, &Client) -> bool) {
         let until = self.deadline_after(REPAIR_US);

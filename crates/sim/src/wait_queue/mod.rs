@@ -558,7 +558,9 @@ impl Simulation {
             self.restored_registrations.remove(&node);
         }
         let before = self.upstream.key.clone();
+        let entry_before = self.upstream.queue.get(&node).map(|entry| (entry.offer.call, entry.offer.rank));
         let reply = is_run.then(|| self.upstream.run(node, &script, self.now));
+        self.excuse_lowered_registration(node, entry_before);
         if is_run && before != self.upstream.key {
             self.changes += 1;
             self.record_write(node, run_id, delivery);
@@ -869,6 +871,20 @@ fn a_repeat_that_takes_a_claim_leaves_its_node_unregistered_for_a_moment() {
 #[test]
 fn the_order_is_judged_by_when_the_script_was_sent() {
     Simulation::new(98_698_147, RunKind::SlotMoves, false).run();
+}
+
+/// A repeat overwrote an undelivered grant. The undo of that grant missed, and so did that of an older one, before the repeat's reply came.
+#[test]
+fn a_repeat_of_an_undelivered_grant_is_undone_after_several_missed_undos() {
+    for seed in [98_716_002, 98_728_288] {
+        Simulation::new(seed, RunKind::Any, false).run();
+    }
+}
+
+/// The call had inherited the position of its owner's older call, which was granted meanwhile.
+#[test]
+fn a_call_that_is_sent_again_with_a_lower_rank_leaves_a_better_waiter_unregistered_for_a_moment() {
+    Simulation::new(99_078_158, RunKind::Any, false).run();
 }
 
 /// Runs seeds until enough runs were of this kind. A run without the required failover or move is checked, but not counted.

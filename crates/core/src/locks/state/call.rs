@@ -116,8 +116,8 @@ pub struct UnreportedGrant {
     pub is_reply_lost: bool,
     /// The lock value granted to an older, disconnected call of the same owner. This call must reacquire or undo that grant.
     pub inherited_value: Option<Arc<[u8]>>,
-    /// A lock value that the queue failed to undo, because this call had just overwritten it by reacquiring the lock.
-    pub replaced_value: Option<Arc<[u8]>>,
+    /// The lock values that the queue failed to undo while the key named this call. Its reacquisition may have overwritten any of them.
+    pub replaced_values: Vec<Arc<[u8]>>,
     /// Calls that ended without the lock after a lost reply, and that the queue may forget before this call's reacquisition returns. If the
     /// overwritten value was granted to one of them, no client received it.
     pub ended_calls: Vec<CallId>,
@@ -135,8 +135,7 @@ impl UnreportedGrant {
     /// Whether `before`, the value that this call's reacquisition overwrote, is a grant that no client received. Comparing only fences
     /// would be wrong, because the owner may have learned the fence by reacquiring through another node.
     pub fn matches_value(&self, before: &Arc<[u8]>) -> bool {
-        self.inherited_value.as_ref().is_some_and(|value| value == before)
-            || self.replaced_value.as_ref() == Some(before)
+        self.inherited_value.as_ref().is_some_and(|value| value == before) || self.replaced_values.contains(before)
     }
 }
 
