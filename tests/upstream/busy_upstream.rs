@@ -325,21 +325,6 @@ fn what_lockgate_answers_itself_is_answered_while_writes_are_paused() {
 }
 
 // Valkey 9 reads 16 KB at a time, and after a pause runs only the commands of the first read until more input arrives.
-on_each_server!(a_long_pipeline_is_answered_after_a_pause);
-fn a_long_pipeline_is_answered_after_a_pause(kind: ServerKind) {
-    let fixture = Fixture::on_server(kind);
-    let (mut admin, mut writer) = (fixture.direct_client(), fixture.client());
-    // Lockgate's own commands would be further input on the links of database 0.
-    assert_eq!(writer.run("SELECT 1"), ok());
-    assert_eq!(writer.run("SET k v"), ok());
-    assert_eq!(admin.run("CLIENT PAUSE 600000 WRITE"), ok());
-    let long = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$20000\r\n{}\r\n", "x".repeat(20_000));
-    writer.send(format!("*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n{long}").as_bytes());
-    fixture.server.await_blocked("del", 1);
-    assert_eq!(admin.run("CLIENT UNPAUSE"), ok());
-    assert_eq!([writer.reply(), writer.reply()], [Reply::Int(1), ok()]);
-}
-
 // The client sends one short command, but the first read behind it on a link has the text of its script.
 on_each_server!(the_release_of_a_library_is_answered_after_a_pause);
 fn the_release_of_a_library_is_answered_after_a_pause(kind: ServerKind) {

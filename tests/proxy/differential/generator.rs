@@ -196,35 +196,44 @@ fn isolate_disconnects(steps: Vec<Step>) -> Vec<Step> {
     alone
 }
 
-/// Replaces the commands in transactions that match the predicate with `PING`. The predicate's second argument says whether a `CLIENT KILL`
-/// precedes the command.
-fn replace_in_transactions(mut steps: Vec<Step>, is_wrong: impl Fn(&Command, bool) -> bool) -> Vec<Step> {
-    let mut have_killed = HashMap::new();
+/// Replaces the commands in transactions that match the predicate with `PING`. It also gets the transaction's earlier commands.
+fn replace_in_transactions(mut steps: Vec<Step>, is_wrong: impl Fn(&Command, &[Command]) -> bool) -> Vec<Step> {
+    let mut transactions: HashMap<String, Vec<Command>> = HashMap::new();
     for step in &mut steps {
         let Action::Commands(commands) = &mut step.action else { continue };
         for command in commands {
             if arg_equals(command, 0, "multi") {
-                have_killed.insert(step.session_name.clone(), false);
+                transactions.entry(step.session_name.clone()).or_default();
             } else if arg_equals(command, 0, "exec") || arg_equals(command, 0, "discard") {
-                have_killed.remove(&step.session_name);
-            } else if let Some(has_killed) = have_killed.get_mut(&step.session_name) {
-                if is_wrong(command, *has_killed) {
+                transactions.remove(&step.session_name);
+            } else if let Some(earlier) = transactions.get_mut(&step.session_name) {
+                if is_wrong(command, earlier) {
                     *command = vec![b"PING".to_vec()];
                 }
-                *has_killed |= arg_equals(command, 1, "kill");
+                earlier.push(command.clone());
             }
         }
     }
     steps
 }
 
-/// Avoids a known difference: Lockgate runs a transaction's `CLIENT KILL` and `CLIENT LIST` after `EXEC`. A later `PUBSUB` would still
-/// count the killed client's channels, and the list would show watched keys as already changed.
+/// Avoids a known difference: Lockgate runs a transaction's `CLIENT KILL` and `CLIENT LIST`, and reads its locks, after `EXEC`. A later
+/// `PUBSUB` would still count the killed client's channels, the list would show watched keys as changed and blocked clients as served, and a
+/// pause would block the reads.
 fn avoid_known_transaction_differences(steps: Vec<Step>) -> Vec<Step> {
-    let somebody_watches = steps.iter().flat_map(Step::sent).any(|command| arg_equals(command, 0, "watch"));
-    replace_in_transactions(steps, |command, has_killed| {
-        (has_killed && arg_equals(command, 0, "pubsub")) || (somebody_watches && arg_equals(command, 1, "list"))
+    let is_sent = |name: &str| steps.iter().flat_map(Step::sent).any(|command| arg_equals(command, 0, name));
+    let may_list_differ = ["watch", "blpop", "blmove", "xread", "bzpopmin"].into_iter().any(is_sent);
+    let pauses = |command: &Command| arg_equals(command, 1, "pause") && arg_equals(command, 2, "100000");
+    replace_in_transactions(steps, |command, earlier| {
+        (arg_equals(command, 0, "pubsub") && earlier.iter().any(|command| arg_equals(command, 1, "kill")))
+            || (may_list_differ && arg_equals(command, 1, "list"))
+            || (pauses(command) && earlier.iter().any(writes_lock))
+            || (writes_lock(command) && earlier.iter().any(pauses))
     })
+}
+
+fn writes_lock(command: &Command) -> bool {
+    command[0] != b"GET" && command[1..].iter().any(|arg| LOCK_KEY_NAMES.iter().any(|name| arg == name.as_bytes()))
 }
 
 fn arg_equals(command: &Command, at: usize, arg: &str) -> bool {
@@ -447,10 +456,6 @@ impl Generator {
         };
         // Allow one writer of lock keys per pause. A server resumes paused clients in arrival order, but Lockgate's own calls run last.
         if self.is_paused {
-            let writes_lock = |command: &Command| {
-                command[0] != b"GET"
-                    && command[1..].iter().any(|arg| LOCK_KEY_NAMES.iter().any(|name| arg == name.as_bytes()))
-            };
             if self.lock_writer.is_none() && commands.iter().any(writes_lock) {
                 self.lock_writer = Some(session);
             }

@@ -4,6 +4,8 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
+use lockgate_testkit::command;
+
 use super::vocabulary::CHANNELS;
 
 /// Client IDs start above this, so that no count is mistaken for an ID.
@@ -50,12 +52,23 @@ pub fn masked(frame: &[u8], ids: &Ids) -> Option<Vec<u8>> {
     match monitor_line(frame) {
         Some(line) => line,
         None => {
-            let frame = mask_unordered(frame);
+            let frame = without_own_keys(frame)?;
+            let frame = mask_unordered(&frame);
             let compared = command_listing_offset(&frame).unwrap_or(frame.len());
             // A `BCAST` client is also told of writes to the companion keys, which `rewritten` leaves out.
             Some(rewritten(&frame[..compared], ids)).filter(|frame| !frame.ends_with(b"invalidate\r\n*0\r\n"))
         }
     }
+}
+
+/// Removes Lockgate's keys from an invalidation that is redirected to a RESP2 subscriber. Returns `None` if it has no others.
+fn without_own_keys(frame: &[u8]) -> Option<Cow<'_, [u8]>> {
+    const START: &str = "*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n";
+    let keys = std::str::from_utf8(frame).ok().and_then(|text| text.strip_prefix(START));
+    let Some(keys) = keys.filter(|keys| keys.contains("\r\nlockgate:")) else { return Some(Cow::Borrowed(frame)) };
+    let names = keys.split_terminator("\r\n").skip(2).step_by(2);
+    let others: Vec<&str> = names.filter(|name| !name.starts_with("lockgate:")).collect();
+    (!others.is_empty()).then(|| Cow::Owned([START.as_bytes(), &command(&others)].concat()))
 }
 
 /// Returns the offset of a full `COMMAND` listing, which is not compared because it is in hash order and includes the `LOCK.*` commands.

@@ -168,6 +168,11 @@ async fn forward_observed(
         return forward(conn, locks, command, send_unchanged).await;
     }
     conn.drain_replies().await?;
+    // The upstream refuses such a client's write at once, even during a `CLIENT PAUSE` that would block the reads around it.
+    if conn.dedicated().is_some_and(|dedicated| dedicated.modes().is_pubsub_only() || dedicated.modes().is_monitor) {
+        observation.give_up();
+        return forward(conn, locks, command, send_unchanged).await;
+    }
     let waiting_since = tokio::time::Instant::now();
     if !locks.wait_for_recovery(conn, &mut observation).await? {
         let send_admitted = &mut |link: &Rc<Link>, sink: &_| link.send_admitted(command.bytes, sink);
