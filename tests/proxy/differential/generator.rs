@@ -218,14 +218,16 @@ fn replace_in_transactions(mut steps: Vec<Step>, is_wrong: impl Fn(&Command, &[C
 }
 
 /// Avoids a known difference: Lockgate runs a transaction's `CLIENT KILL` and `CLIENT LIST`, and reads its locks, after `EXEC`. A later
-/// `PUBSUB` would still count the killed client's channels, the list would show watched keys as changed and blocked clients as served, and a
-/// pause would block the reads.
+/// `PUBSUB` or `PUBLISH` would still count the killed client, the list would show watched keys as changed and blocked clients as served,
+/// and a pause would block the reads.
 fn avoid_known_transaction_differences(steps: Vec<Step>) -> Vec<Step> {
     let is_sent = |name: &str| steps.iter().flat_map(Step::sent).any(|command| arg_equals(command, 0, name));
     let may_list_differ = ["watch", "blpop", "blmove", "xread", "bzpopmin"].into_iter().any(is_sent);
+    let counts_subscribers =
+        |command: &Command| ["pubsub", "publish", "spublish"].iter().any(|name| arg_equals(command, 0, name));
     let pauses = |command: &Command| arg_equals(command, 1, "pause") && arg_equals(command, 2, "100000");
     replace_in_transactions(steps, |command, earlier| {
-        (arg_equals(command, 0, "pubsub") && earlier.iter().any(|command| arg_equals(command, 1, "kill")))
+        (counts_subscribers(command) && earlier.iter().any(|command| arg_equals(command, 1, "kill")))
             || (may_list_differ && arg_equals(command, 1, "list"))
             || (pauses(command) && earlier.iter().any(writes_lock))
             || (writes_lock(command) && earlier.iter().any(pauses))
