@@ -43,6 +43,11 @@ pub fn info_shows_cluster(info: &[u8]) -> bool {
     ["redis_mode", "server_mode"].iter().any(|name| info_field(info, name) == Some(b"cluster"))
 }
 
+/// From `INFO server`; `None` for another server.
+pub(crate) fn valkey_major_version(info: &[u8]) -> Option<u32> {
+    parse_number(info_field(info, "valkey_version")?.split(|byte| *byte == b'.').next()?)
+}
+
 pub fn is_noauth(reply: &[u8]) -> bool {
     reply.starts_with(b"-NOAUTH")
 }

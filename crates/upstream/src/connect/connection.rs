@@ -35,7 +35,7 @@ pub struct ConnectedLink {
     pub is_server_busy: bool,
     /// The server is a cluster node; `false` if the handshake did not check.
     pub is_cluster_node: bool,
-    /// See [`crate::link::stalled_pipeline`].
+    /// The server may leave a pipeline unanswered after `CLIENT PAUSE`.
     pub(crate) may_stall_pipelines: bool,
     /// The server must be the master that the Sentinels name. A `READONLY` error then means a failover, and is not passed to clients.
     pub(crate) requires_master: bool,

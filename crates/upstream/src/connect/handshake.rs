@@ -5,10 +5,9 @@ use std::rc::Rc;
 use super::connection::{ConnectError, ConnectResult, ConnectedLink};
 use super::key::{Credentials, Identity, LinkKey, service_credentials};
 use crate::epoch::MasterIdentity;
-use crate::link::stalled_pipeline::may_stall_pipelines;
 use crate::wire::{
     INFO_REPLICATION_COMMAND, command_bytes, info_field, info_shows_cluster, is_busy_error, is_noauth, parse_number,
-    select_command,
+    select_command, valkey_major_version,
 };
 use lockgate_config::url::Endpoint;
 use lockgate_core::domain::Resp;
@@ -161,7 +160,7 @@ impl LinkHandshake<'_> {
         }
         link.server_time_us = info_field(info, "server_time_usec").and_then(parse_number);
         link.is_cluster_node = info_shows_cluster(info);
-        link.may_stall_pipelines = may_stall_pipelines(info);
+        link.may_stall_pipelines = valkey_major_version(info).is_some_and(|major| major >= 9);
         Ok(id.clone())
     }
 

@@ -42,10 +42,7 @@ impl Link {
         self.server_run_id.replace(connected.run_id);
         self.opened_in.get_or_init(|| (connected.identity.epoch_name, Instant::now()));
         self.kill_handle.replace(connected.kill_handle);
-        // A link with a push listener has its client's state, such as an open transaction.
-        if let (true, None, Some(monitor)) = (connected.may_stall_pipelines, &self.push_listener, &self.stuck_monitor) {
-            monitor.stalled_pipelines.add(&self);
-        }
+        self.may_stall_pipelines.set(connected.may_stall_pipelines);
         let ConnectedLink { reader, writer, requires_master, .. } = connected;
         let (scanner, sinks_to_flush, partial_push_frame) = (ReplyScanner::new(), Vec::new(), Vec::new());
         let mut io = LinkIo {

@@ -8,7 +8,6 @@ mod framed;
 pub(crate) mod reply_slot;
 pub mod scripts;
 mod sink;
-pub(crate) mod stalled_pipeline;
 pub(crate) mod stuck;
 pub mod watch;
 
@@ -149,6 +148,7 @@ pub struct Link {
     pub(crate) is_stuck: Cell<bool>,
     /// The upstream was busy with a script during the handshake, so the IDs needed for `CLIENT KILL` are unknown.
     opened_while_busy: Cell<bool>,
+    pub(crate) may_stall_pipelines: Cell<bool>,
     pub(crate) is_master_identified: Cell<bool>,
     /// The epoch of the master, once that is identified.
     pub(crate) epoch: RefCell<Option<Arc<Epoch>>>,

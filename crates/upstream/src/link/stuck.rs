@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::stalled_pipeline::StalledPipelineCheck;
-
 /// How often links with pending replies are checked. A link counts as stuck if it reads nothing for two intervals.
 const STUCK_LINK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -16,7 +14,6 @@ const STUCK_LINK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 pub struct StuckLinkMonitor {
     is_timer_running: Cell<bool>,
     wakeup: Notify,
-    pub(super) stalled_pipelines: StalledPipelineCheck,
 }
 
 impl StuckLinkMonitor {
@@ -28,7 +25,7 @@ impl StuckLinkMonitor {
             #[cfg(feature = "testing")]
             lockgate_telemetry::panic_guard::failpoint::hit("detecting stuck links");
             let Some(has_pending) = check() else { return };
-            if !(self.stalled_pipelines.run() || has_pending) {
+            if !has_pending {
                 self.is_timer_running.set(false);
                 self.wakeup.notified().await;
             }

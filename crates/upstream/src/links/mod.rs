@@ -15,6 +15,7 @@ mod reachability;
 pub(crate) mod replicas;
 pub(crate) mod settings;
 mod shared;
+mod stalled_pipelines;
 pub mod upstream_info;
 
 use std::cell::RefCell;

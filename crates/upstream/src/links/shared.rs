@@ -13,6 +13,7 @@ use super::error::{LinkOrUnavailable, NoLinkError, UpstreamUnavailable};
 use super::liveness::DeadLinkDetector;
 use super::pools::{Lane, LinkPool};
 use super::reachability::Reachability;
+use super::stalled_pipelines::StalledPipelineCheck;
 use crate::connect::{ConnectResult, Credentials, HandshakeMode, Identity, LinkKey};
 use crate::link::stuck::StuckLinkMonitor;
 use crate::link::{Link, PooledClusterRouter, PushListener, RetryPolicy};
@@ -40,6 +41,7 @@ pub struct SharedLinks {
     pub(crate) link_liveness: DeadLinkDetector,
     pools: RefCell<FastMap<LinkKey, Rc<LinkPool>>>,
     stuck_monitor: Rc<StuckLinkMonitor>,
+    stalled_pipelines: StalledPipelineCheck,
     /// Whether this cluster node's replication ID has been read since the last link opened; `None` before the first link. Each new link
     /// resets it, because the server may have restarted.
     is_master_known: Cell<Option<bool>>,
@@ -55,7 +57,7 @@ impl AsRef<DeadLinkDetector> for SharedLinks {
 
 impl SharedLinks {
     pub(super) fn new(reachability: Rc<Reachability>, auth_check: Rc<AuthCheck>) -> Rc<SharedLinks> {
-        let (pools, stuck_monitor, is_master_known, epoch) = Default::default();
+        let (pools, stuck_monitor, stalled_pipelines, is_master_known, epoch) = Default::default();
         let (connector, link_liveness) = (reachability.connector.clone(), DeadLinkDetector::new(reachability.clone()));
         let this = Rc::new(Self {
             connector,
@@ -64,6 +66,7 @@ impl SharedLinks {
             link_liveness,
             pools,
             stuck_monitor,
+            stalled_pipelines,
             is_master_known,
             epoch,
         });
@@ -213,6 +216,7 @@ impl SharedLinks {
         self.evict_idle_link_if_full();
         let link = self.spawn_link(pool.key().clone(), None);
         pool.links.borrow_mut().push(link.clone());
+        self.stalled_pipelines.add(&link);
         link
     }
 
@@ -280,7 +284,7 @@ impl SharedLinks {
 
     /// Opens an extra link for each pool whose links are all stuck. Returns whether any link has pending replies.
     fn bypass_stuck_links(self: &Rc<Self>) -> bool {
-        let mut has_pending = false;
+        let mut has_pending = self.stalled_pipelines.run();
         for pool in self.all_pools() {
             pool.links.borrow().iter().for_each(|link| has_pending |= link.update_stuck_state());
             let has_room = pool.can_add_link(self.connector.settings.links_per_pool);

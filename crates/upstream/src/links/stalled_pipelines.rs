@@ -4,17 +4,11 @@
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 
-use super::Link;
-use super::stuck::StuckLinkDetector;
-use crate::wire::{command_bytes, info_field, parse_number};
+use crate::link::Link;
+use crate::link::stuck::StuckLinkDetector;
+use crate::wire::command_bytes;
 
-/// Whether the server with this `INFO server` may have the bug.
-pub(crate) fn may_stall_pipelines(info: &[u8]) -> bool {
-    let major = info_field(info, "valkey_version").and_then(|version| version.split(|byte| *byte == b'.').next());
-    major.and_then(parse_number::<u32>).is_some_and(|major| major >= 9)
-}
-
-/// The shared links to such a server, including the retired ones.
+/// The pooled links to one server, including those that have been retired.
 #[derive(Default)]
 pub(super) struct StalledPipelineCheck {
     links: RefCell<Vec<CheckedLink>>,
@@ -39,7 +33,7 @@ impl StalledPipelineCheck {
     pub fn run(&self) -> bool {
         let mut has_pending = false;
         for checked in self.links.borrow_mut().iter_mut() {
-            let Some(link) = checked.link.upgrade() else { continue };
+            let Some(link) = checked.link.upgrade().filter(|link| link.may_stall_pipelines.get()) else { continue };
             let (is_pending, read_count) = (link.pending_replies() > 0, link.socket_read_count());
             has_pending |= is_pending;
             // A stall always follows a reply, that to the blocked command, so a long pause needs only one request.
@@ -51,16 +45,5 @@ impl StalledPipelineCheck {
             }
         }
         has_pending
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_valkey_from_version_9_on_is_affected() {
-        let versions = ["redis_version:9.0.0", "valkey_version:8.1.3", "valkey_version:9.1.0", "valkey_version:10.0.0"];
-        assert_eq!(versions.map(|info| may_stall_pipelines(info.as_bytes())), [false, false, true, true]);
     }
 }
