@@ -115,6 +115,8 @@ fn used_memory(direct: &mut Wire) -> u64 {
 
 fn measure_memory(fixture: &MultiNodeFixture) -> MemoryUsage {
     let mut direct = fixture.server.wire();
+    // On a loaded machine the slow log fills with the arguments of scripts.
+    direct.run("SLOWLOG RESET");
     let proxies = fixture.nodes.iter().map(|node| lockgate_testkit::tools::resident_bytes(node.pid())).collect();
     MemoryUsage { keys: direct.run("DBSIZE").int(), server: used_memory(&mut direct), proxies }
 }

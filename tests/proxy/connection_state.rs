@@ -159,6 +159,10 @@ fn a_reused_link_keeps_no_name_database_protocol_or_flag(kind: ServerKind) {
             "EXEC",
         ]));
         first.frames(7);
+        // The link that has checked the queued `SELECT` is kept for that database. Unlike the client's, it has no flags.
+        let links = await_links(&server, "the links are listed", |_| true);
+        let checkers = links.lines().filter(|link| link.contains(" flags=N ") && link.contains(" db=7"));
+        let checker_ids: Vec<_> = checkers.map(|link| link.split(' ').next()).collect();
         assert_eq!(first.run("RESET"), Reply::Simple("RESET".into()));
         let mut next = lockgate.wire();
         assert_eq!(run(&mut next, &["MULTI", "SET k v", "HGETALL none", "EXEC"])[3].items().len(), 2);
@@ -168,7 +172,8 @@ fn a_reused_link_keeps_no_name_database_protocol_or_flag(kind: ServerKind) {
             // Skip the watch link, which always has tracking and subscriptions.
             links.lines().filter(|link| link.contains(" sub=0 ")).all(|link| {
                 let flags = link.split(" flags=").nth(1).and_then(|rest| rest.split(' ').next()).unwrap_or("");
-                !link.contains("name=leftover") && !link.contains(" db=7") && !flags.contains(['e', 't', 'x'])
+                let has_old_db = link.contains(" db=7") && !checker_ids.contains(&link.split(' ').next());
+                !link.contains("name=leftover") && !has_old_db && !flags.contains(['e', 't', 'x'])
             })
         });
     }
