@@ -227,8 +227,8 @@ impl<'a> Player<'a> {
         }
         let bytes: usize =
             step.sent().iter().flatten().map(|arg| if arg == b"{big}" { 99_991 } else { arg.len() }).sum();
-        // The server reads 16 KB per connection and event loop iteration.
         self.timed_commands += timed(step);
+        // The server reads 16 KB per connection and event loop iteration.
         for _ in 0..bytes / 16_384 {
             self.side.barrier(true)?;
             self.await_timeouts()?;
