@@ -1,6 +1,7 @@
 """Waiters are granted in order of arrival when the lock is held for longer than they sleep."""
 
 import asyncio
+import itertools
 
 from ..loads import SHORT_HOLD_S
 from ..trial import expect
@@ -10,10 +11,22 @@ WAITERS = 5
 THREADS = 4
 THREADS_APART_S = 0.05
 READERS = 3
+# A retry is awaited for half as long again as the longest sleep so far.
+LONG_SLEEP_SHARE = 2 / 3
 
 
 def _longer_than_a_sleep_s(trial):
     return SHORT_HOLD_S + (1.2 * trial.library.sleep_ms / 1000 if trial.is_queued else 0)
+
+
+async def _until_slept_long(trial, tap):
+    """A poller loses its turn if it sleeps much longer than it did before, as one does whose first random sleeps were all short."""
+
+    async def longest_sleep_ms():
+        return max((1000 * (later.sent_at - earlier.sent_at) for earlier, later in itertools.pairwise(tap.calls)), default=0)
+
+    if trial.is_queued:
+        await trial.until("a long sleep of the waiter", longest_sleep_ms, lambda seen: seen >= LONG_SLEEP_SHARE * trial.library.sleep_ms)
 
 
 async def _grant_all(trial, holders, waiting):
@@ -66,9 +79,10 @@ async def on_one_client(trial):
 async def holder_in_a_loop(trial):
     """A holder that asks again right after its release does not pass the waiter, on the same node or on the other."""
     for port in trial.ports:
-        waiter = await trial.open(port)
+        waiter, tap = await trial.open_tapped(port)
         *others, holder = await trial.take_all_permits(trial.ports[0])
         acquire = await trial.start_waiting(waiter, 1)
+        await _until_slept_long(trial, tap)
         await asyncio.sleep(_longer_than_a_sleep_s(trial))
         await trial.until_subscribed(1)
         await trial.release(holder)
