@@ -15,7 +15,8 @@ use super::commands::{
     run_command_introspection, run_deluser, run_info,
 };
 use super::locks::{
-    LockCommandFilter, Route, Sender, read_around, route_quorum_command, send_observed, shadow_mode_sink,
+    LockCommandFilter, PauseOutcome, Route, Sender, read_around, route_quorum_command, send_observed, shadow_mode_sink,
+    wait_out_client_pause,
 };
 use super::{Backend, Connection, DedicatedBackend, Disconnected, LockClient, SerialError, SerialResult};
 use crate::clients::ExecutionPath;
@@ -173,6 +174,10 @@ async fn forward_observed(
         observation.give_up();
         return forward(conn, locks, command, send_unchanged).await;
     }
+    let may_be_denied = !observation.is_read() && conn.dedicated().is_none_or(DedicatedBackend::may_answer_locally);
+    if may_be_denied && wait_out_client_pause(conn, command.bytes).await? == PauseOutcome::Denied {
+        return Ok(());
+    }
     let waiting_since = tokio::time::Instant::now();
     if !locks.wait_for_recovery(conn, &mut observation).await? {
         let send_admitted = &mut |link: &Rc<Link>, sink: &_| link.send_admitted(command.bytes, sink);
@@ -229,9 +234,14 @@ async fn exec_observed(conn: &mut Connection, locks: &mut LockClient, command: S
         .dedicated_mut()
         .and_then(DedicatedBackend::queued_writes)
         .map(|writes| std::mem::take(&mut writes.observations));
+    // The upstream refuses an aborted transaction at once, but a pause would block the reads around it.
+    let skips_reads = conn.worker().shared.client_pause.are_writes_paused()
+        && conn.dedicated().is_some_and(|dedicated| dedicated.state.transaction.is_aborted);
     let mut observations = Vec::new();
     for mut observation in queued.unwrap_or_default() {
-        if locks.wait_for_recovery(conn, &mut observation).await? {
+        if skips_reads {
+            observation.give_up();
+        } else if locks.wait_for_recovery(conn, &mut observation).await? {
             observations.push(observation);
         }
     }

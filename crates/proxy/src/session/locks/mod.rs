@@ -36,6 +36,7 @@ pub use self::callers::{LockCallers, run_as_service};
 pub use self::filter::{LockCommandFilter, Route, SetNxMatch};
 pub use self::observed::{Sender, read_around, send_observed};
 pub use self::observed_pipeline::ObservedPipeline;
+pub use self::pause::{PauseOutcome, wait_out_client_pause};
 use self::pipelined::{PipelinedLockCalls, WaitMode};
 pub use self::quorum::{StreamedKeyScanner, is_exec_with_lock_writes, route_quorum_command};
 use self::set_nx_holds::SetNxHolds;

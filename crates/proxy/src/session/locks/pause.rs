@@ -1,4 +1,4 @@
-//! Holds back a `SET NX` during `CLIENT PAUSE`, because a blocked write would delay every session on its link.
+//! Holds back a write to a lock during `CLIENT PAUSE`. Its script, or the reads around it, would block a shared link until they time out.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -16,8 +16,26 @@ use lockgate_upstream::links::pools::Lane;
 /// How often a call blocked by `CLIENT PAUSE` checks whether the pause has ended.
 const CLIENT_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Waits until the pause ends. For a client without permission for `command`, returns the upstream's error immediately, as Redis does.
-pub async fn wait_out_client_pause(conn: &mut Connection, command: &[u8]) -> SerialResult<Option<Vec<u8>>> {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PauseOutcome {
+    NotPaused,
+    /// The client has been sent the upstream's `-NOPERM`.
+    Denied,
+}
+
+/// Waits until writes are not paused. A client without permission for `command` is answered immediately, as on Redis.
+pub async fn wait_out_client_pause(conn: &mut Connection, command: &[u8]) -> SerialResult<PauseOutcome> {
+    let is_paused = conn.worker().shared.client_pause.are_writes_paused();
+    let denial = if is_paused { Box::pin(wait_for_end_or_denial(conn, command)).await? } else { None };
+    let Some(denial) = denial else { return Ok(PauseOutcome::NotPaused) };
+    if let Some(dedicated) = conn.dedicated_mut() {
+        dedicated.consume_client_caching();
+    }
+    conn.send_reply(&denial);
+    Ok(PauseOutcome::Denied)
+}
+
+async fn wait_for_end_or_denial(conn: &mut Connection, command: &[u8]) -> SerialResult<Option<Vec<u8>>> {
     let worker = conn.worker().clone();
     let pause = &worker.shared.client_pause;
     let mut permission_check = pin!(check_permission_during_pause(&worker, conn.key().clone(), command));

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use super::LockClient;
 use super::callers::{LockCallers, SetNxExecution};
 use super::filter::SetNxMatch;
-use super::pause::wait_out_client_pause;
+use super::pause::{PauseOutcome, wait_out_client_pause};
 use super::requester::{SessionRequester, SetNxWait};
 use super::set_nx_holds::{SetNxHold, verify_set_nx_holds};
 use super::wait::run_lock_call_serially;
@@ -50,15 +50,13 @@ impl LockClient {
         {
             return Ok(false);
         }
-        let is_paused = conn.worker().shared.client_pause.are_writes_paused();
-        let mut early_reply = if is_paused { Box::pin(wait_out_client_pause(conn, command)).await? } else { None };
-        if early_reply.is_none()
-            && conn.worker().router.is_quorum()
-            && Box::pin(self.check_key_holds_data(conn, &found.args)).await?
-        {
-            early_reply = Some(build_frame(|out| LockAnswer::NotSet(found.args.syntax).encode(conn.key().resp, out)));
+        if wait_out_client_pause(conn, command).await? == PauseOutcome::Denied {
+            return Ok(true);
         }
-        let Some(reply) = early_reply else { return self.run_set_nx(conn, command, found).await.map(|()| true) };
+        if !(conn.worker().router.is_quorum() && Box::pin(self.check_key_holds_data(conn, &found.args)).await?) {
+            return self.run_set_nx(conn, command, found).await.map(|()| true);
+        }
+        let reply = build_frame(|out| LockAnswer::NotSet(found.args.syntax).encode(conn.key().resp, out));
         if let Some(dedicated) = conn.dedicated_mut() {
             dedicated.consume_client_caching();
         }
