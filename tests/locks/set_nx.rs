@@ -430,6 +430,25 @@ fn what_client_pause_holds_back_holds_nobody_else_up() {
 }
 
 #[test]
+fn a_paused_lock_call_does_not_delay_the_denial_of_another_write() {
+    let fixture = Fixture::with_config(&format!("workers = 1\nlinks.shared = 1\n{DEFAULT_TTL_RULE}"));
+    let (mut ann, mut bob, mut reader) = (fixture.client(), fixture.client(), fixture.client());
+    bob.run("ACL SETUSER reader on >pw ~* +@read");
+    reader.run("AUTH reader pw");
+    bob.run("LOCK.ACQUIRE lock:0 bob TTL 60000");
+    bob.run("CLIENT PAUSE 60000 WRITE");
+    ann.ask_line("LOCK.ACQUIRE lock:1 ann TTL 60000");
+    eventually("the lock script is paused", || {
+        let clients = fixture.server.wire().run("CLIENT LIST").text();
+        clients.lines().any(|client| client.contains(" flags=b ") && client.contains(" name=lockgate:")).then_some(())
+    });
+    for write in ["SET lock:2 v NX", "DEL lock:0"] {
+        assert!(reader.run(write).is_error("NOPERM"), "{write}");
+    }
+    bob.run("CLIENT UNPAUSE");
+}
+
+#[test]
 fn wait_asks_about_the_locks_of_its_connection_too() {
     let fixture = Fixture::with_config(DEFAULT_TTL_RULE);
     let address = fixture.server.port().to_string();

@@ -10,12 +10,15 @@ use std::time::Instant;
 use crate::clients::{ClientInfo, ClientRegistry};
 use crate::shared::SharedState;
 use crate::wire::encoded;
-use lockgate_core::domain::LockKey;
+use lockgate_core::domain::{Db, LockKey};
 use lockgate_engine::{LockKeyRules, LockService};
 use lockgate_store::StoreError;
+use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::links::ServerLinks;
+use lockgate_upstream::links::pools::Lane;
 use lockgate_upstream::router::{Router, RouterContext, UpstreamInfoCallback};
 use lockgate_upstream::transport::budget::TaskBudget;
 use lockgate_upstream::transport::peers::DeadPeerMonitor;
@@ -121,10 +124,15 @@ impl Worker {
             .is_none_or(|drain| drain.may_close_connection(info.connected_at.elapsed(), notified_at))
     }
 
-    /// Sends one command to the master, authenticated as Lockgate itself rather than as a client.
+    /// A caller for Lockgate's own commands that write no key. It avoids the links of lock scripts, which a pause of writes blocks.
+    pub(crate) fn admin_caller(&self, db: Db) -> LinkCaller {
+        self.router.caller(LinkKey::for_service_user(db), Lane::Data)
+    }
+
+    /// Sends one command that writes no key to the master, authenticated as Lockgate itself rather than as a client.
     pub(crate) async fn call_as_service(&self, argv: &[&[u8]]) -> Result<Vec<u8>, CallError> {
         let links = self.links();
-        links.caller(&links.service_user_pool(links.default_db())).call(encoded(argv)).await
+        links.caller(&links.pool(LinkKey::for_service_user(links.default_db()))).call(encoded(argv)).await
     }
 }
 

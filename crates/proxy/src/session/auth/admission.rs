@@ -110,7 +110,7 @@ pub async fn sync_upstream_identity(conn: &mut Connection) -> SerialResult {
     }
     let permissions = account.permissions.clone();
     let (users, user) = (permissions.users(), permissions.user());
-    let upstream = |conn: &Connection| conn.worker().router.service_caller(conn.key().db);
+    let upstream = |conn: &Connection| conn.worker().admin_caller(conn.key().db);
     let (mut identity, mut scripts) = (Identity::Service, ScriptPolicy::Allowed);
     if needs_upstream_user(user, users.catalog()) {
         let service = service_credentials(conn.worker().links().endpoint());

@@ -110,7 +110,7 @@ async fn run_acl(conn: &mut Connection, argv: &[&[u8]]) -> Result<(), Disconnect
         conn.auth.account().and_then(|account| account.user_store.outdated_mirror_users.take_deluser_for_deleted())
     {
         // Delete the upstream copies of deleted users. A failure is harmless, because no client can log in as such a copy.
-        drop(conn.worker().router.service_caller(conn.key().db).call(deluser));
+        drop(conn.worker().admin_caller(conn.key().db).call(deluser));
     }
     if closes_connection { conn.close().await } else { Ok(()) }
 }
