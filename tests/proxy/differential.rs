@@ -5,6 +5,7 @@ mod comparer;
 mod connection;
 mod conversation;
 mod generator;
+mod known_differences;
 mod links;
 mod mask;
 mod player;

@@ -1,10 +1,9 @@
 //! Generates a random conversation from a seed, deterministically.
 
-use std::collections::{HashMap, HashSet};
-
 use fastrand::Rng;
 
 use super::conversation::{ADMIN, Action, Command, Conversation, Step};
+use super::known_differences::{arg_equals, remove_known_differences, writes_lock};
 use super::vocabulary::{CHANNELS, DATABASES, KEYS, LISTS, LOCK_KEY_NAMES, NAMES, Topic, USERS};
 use lockgate_testkit::{ServerKind, cli_syntax};
 
@@ -59,9 +58,6 @@ struct Generator {
     steps: Vec<Step>,
 }
 
-/// Users that can always authenticate with their password.
-const VALID_USERS: [&str; 10] = ["u1", "u3", "u4", "u5", "u7", "u8", "u9", "ua", "uc", "default"];
-
 /// Generates the conversation of `seed` for this kind of server, excluding the topics in `without`.
 pub fn conversation(seed: u64, kind: ServerKind, without: Option<&[Topic]>) -> Conversation {
     let topics: Vec<_> =
@@ -96,11 +92,7 @@ pub fn conversation(seed: u64, kind: ServerKind, without: Option<&[Topic]>) -> C
     for _ in 0..generator.rng.usize(5..25) {
         generator.add_random_step();
     }
-    let mut steps = avoid_known_transaction_differences(isolate_disconnects(generator.steps));
-    if kind == ServerKind::Redis86 {
-        steps.iter_mut().for_each(remove_failing_auth);
-        steps = remove_raw_input_while_blocked(steps);
-    }
+    let steps = remove_known_differences(generator.steps, kind);
     Conversation { only_on: Vec::new(), steps }
 }
 
@@ -111,135 +103,6 @@ fn pick_few_topics(mut topics: Vec<(Topic, u32)>, rng: &mut Rng) -> Vec<(Topic, 
     topics.truncate(rng.usize(2..=4));
     topics.iter_mut().for_each(|(_, weight)| *weight = 1);
     topics
-}
-
-/// Replaces each `AUTH` that may fail with `PING`. Redis 8.2 sends no reply to a failed `AUTH` in a pipeline or transaction, which
-/// misaligns the later replies.
-fn remove_failing_auth(step: &mut Step) {
-    let Action::Commands(commands) = &mut step.action else { return };
-    for command in commands {
-        let named = command.iter().position(|arg| arg.eq_ignore_ascii_case(b"auth")).map(|at| &command[at + 1..]);
-        let is_refused = match named {
-            Some([user, password, ..]) => {
-                let is_sure = VALID_USERS.iter().any(|sure| sure.as_bytes() == user);
-                !is_sure || password != b"pw"
-            }
-            // The single-argument form authenticates the default user.
-            Some([password]) => password != b"pw",
-            _ => false,
-        };
-        if is_refused {
-            *command = vec![b"PING".to_vec()];
-        }
-    }
-}
-
-/// Removes raw input from sessions that may be blocked. Redis 8.2 reports a protocol error in such input only when more bytes arrive.
-fn remove_raw_input_while_blocked(steps: Vec<Step>) -> Vec<Step> {
-    const WAITS: [&str; 5] = ["blpop", "brpop", "blmove", "bzpopmin", "xread"];
-    let waits = |command: &Command| {
-        command.first().is_some_and(|name| WAITS.iter().any(|wait| name.eq_ignore_ascii_case(wait.as_bytes())))
-    };
-    let mut have_waited = HashSet::new();
-    let should_keep = |step: &Step| {
-        match &step.action {
-            Action::Close => {
-                have_waited.remove(&step.session_name);
-            }
-            Action::Commands(commands) if commands.iter().any(waits) => {
-                have_waited.insert(step.session_name.clone());
-            }
-            _ => {}
-        }
-        !matches!(step.action, Action::Raw(_)) || !have_waited.contains(&step.session_name)
-    };
-    steps.into_iter().filter(should_keep).collect()
-}
-
-/// In conversations that use `CLIENT REPLY`, sends each `QUIT` and `CLIENT KILL` in a separate write. With replies off, a server closes a
-/// connection only if it has other output pending for it.
-fn isolate_disconnects(steps: Vec<Step>) -> Vec<Step> {
-    let arg_is = |command: &Command, at: usize, arg: &str| {
-        command.get(at).is_some_and(|actual| actual.eq_ignore_ascii_case(arg.as_bytes()))
-    };
-    let ends = |command: &Command| arg_is(command, 0, "quit") || arg_is(command, 1, "kill");
-    if !steps.iter().flat_map(Step::sent).any(|command| arg_is(command, 1, "reply")) {
-        return steps;
-    }
-    // A command in a transaction cannot be isolated in this way, so replace it.
-    let mut steps = replace_in_transactions(steps, |command, _| arg_equals(command, 1, "kill"));
-    // Also replace `MONITOR`, whose own line is suppressed along with its reply, and `ACL DELUSER`, because a client that deletes its own
-    // user stays connected until it gets a reply.
-    for step in &mut steps {
-        if let Action::Commands(commands) = &mut step.action {
-            commands
-                .iter_mut()
-                .filter(|command| {
-                    arg_is(command, 0, "monitor") || (arg_is(command, 1, "deluser") && step.session_name != ADMIN)
-                })
-                .for_each(|it| *it = vec![b"PING".to_vec()]);
-        }
-    }
-    let mut alone = Vec::new();
-    for step in steps {
-        match &step.action {
-            // Servers disagree on whether an empty line or a malformed command uses up `CLIENT REPLY SKIP`.
-            Action::Raw(bytes) if !bytes.ends_with(b"\n") || bytes.starts_with(b"\r\n") || bytes.starts_with(b"*0") => {
-            }
-            Action::Commands(commands) if commands.iter().any(ends) => {
-                let writes = commands.chunk_by(|one, next| !ends(one) && !ends(next));
-                alone.extend(writes.map(|commands| Step::commands(&step.session_name, commands.to_vec())));
-            }
-            _ => alone.push(step),
-        }
-    }
-    alone
-}
-
-/// Replaces the commands in transactions that match the predicate with `PING`. It also gets the transaction's earlier commands.
-fn replace_in_transactions(mut steps: Vec<Step>, is_wrong: impl Fn(&Command, &[Command]) -> bool) -> Vec<Step> {
-    let mut transactions: HashMap<String, Vec<Command>> = HashMap::new();
-    for step in &mut steps {
-        let Action::Commands(commands) = &mut step.action else { continue };
-        for command in commands {
-            if arg_equals(command, 0, "multi") {
-                transactions.entry(step.session_name.clone()).or_default();
-            } else if arg_equals(command, 0, "exec") || arg_equals(command, 0, "discard") {
-                transactions.remove(&step.session_name);
-            } else if let Some(earlier) = transactions.get_mut(&step.session_name) {
-                if is_wrong(command, earlier) {
-                    *command = vec![b"PING".to_vec()];
-                }
-                earlier.push(command.clone());
-            }
-        }
-    }
-    steps
-}
-
-/// Avoids a known difference: Lockgate runs a transaction's `CLIENT KILL` and `CLIENT LIST`, and reads its locks, after `EXEC`. A later
-/// `PUBSUB` or `PUBLISH` would still count the killed client, the list would show watched keys as changed and blocked clients as served,
-/// and a pause would block the reads.
-fn avoid_known_transaction_differences(steps: Vec<Step>) -> Vec<Step> {
-    let is_sent = |name: &str| steps.iter().flat_map(Step::sent).any(|command| arg_equals(command, 0, name));
-    let may_list_differ = ["watch", "blpop", "blmove", "xread", "bzpopmin"].into_iter().any(is_sent);
-    let counts_subscribers =
-        |command: &Command| ["pubsub", "publish", "spublish"].iter().any(|name| arg_equals(command, 0, name));
-    let pauses = |command: &Command| arg_equals(command, 1, "pause") && arg_equals(command, 2, "100000");
-    replace_in_transactions(steps, |command, earlier| {
-        (counts_subscribers(command) && earlier.iter().any(|command| arg_equals(command, 1, "kill")))
-            || (may_list_differ && arg_equals(command, 1, "list"))
-            || (pauses(command) && earlier.iter().any(writes_lock))
-            || (writes_lock(command) && earlier.iter().any(pauses))
-    })
-}
-
-fn writes_lock(command: &Command) -> bool {
-    command[0] != b"GET" && command[1..].iter().any(|arg| LOCK_KEY_NAMES.iter().any(|name| arg == name.as_bytes()))
-}
-
-fn arg_equals(command: &Command, at: usize, arg: &str) -> bool {
-    command.get(at).is_some_and(|actual| actual.eq_ignore_ascii_case(arg.as_bytes()))
 }
 
 /// Returns the setup steps, which create the users and store each database's number in its key `db`.
