@@ -78,6 +78,8 @@ impl ExecutionPath {
 #[derive(Default)]
 pub struct ConnectionStatus {
     pub is_waiting_for_lock: AtomicBool,
+    /// Lockgate holds back the client's write to a lock until a `CLIENT PAUSE` ends.
+    pub is_paused: AtomicBool,
     /// The client sent `QUIT` with replies turned off. No more input is read, and the client is expected to close the connection.
     pub is_quitting: AtomicBool,
     /// The client is waiting in a blocking command, such as `BLPOP`, on the upstream.
@@ -102,9 +104,14 @@ impl ConnectionStatus {
         self.subscription_counts.iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
+    /// Whether the client waits in Lockgate, where the upstream does not see it as blocked.
+    pub fn is_blocked_locally(&self) -> bool {
+        self.is_waiting_for_lock.load(Ordering::Relaxed) || self.is_paused.load(Ordering::Relaxed)
+    }
+
     fn is_exempt_from_idle_timeout(&self) -> bool {
-        let flags = [&self.is_waiting_for_lock, &self.is_blocked, &self.is_monitor];
-        flags.iter().any(|flag| flag.load(Ordering::Relaxed)) || self.is_subscribed()
+        let flags = [&self.is_blocked, &self.is_monitor];
+        flags.iter().any(|flag| flag.load(Ordering::Relaxed)) || self.is_blocked_locally() || self.is_subscribed()
     }
 }
 

@@ -189,11 +189,11 @@ pub fn client_capabilities(client_info: &ClientInfo) -> &'static str {
     if client_info.profile().supports_redirect { "r" } else { "" }
 }
 
-/// Converts the `CLIENT LIST` flags of an upstream connection into those of its client. Sets `b` if the client waits for a lock, `c` if it
+/// Converts the `CLIENT LIST` flags of an upstream connection into those of its client. Sets `b` if the client waits in Lockgate, `c` if it
 /// is quitting, and `U` only if the client itself uses a unix socket.
 fn merge_client_flags(client_info: &ClientInfo, flags: &[u8]) -> Vec<u8> {
     let client_flags = [
-        (client_info.status.is_waiting_for_lock.load(Ordering::Relaxed), b'b'),
+        (client_info.status.is_blocked_locally(), b'b'),
         (client_info.status.is_quitting.load(Ordering::Relaxed), b'c'),
         (client_info.origin.is_unix, b'U'),
     ];
@@ -225,7 +225,7 @@ fn client_list_flags(client_info: &ClientInfo) -> Vec<u8> {
         (is_replica, b'S'),
         (!is_replica && status.is_subscribed(), b'P'),
         (status.queued_commands.load(Ordering::Relaxed) >= 0, b'x'),
-        (is_on(&status.is_blocked) || is_on(&status.is_waiting_for_lock), b'b'),
+        (is_on(&status.is_blocked) || status.is_blocked_locally(), b'b'),
         (is_on(&status.is_quitting), b'c'),
         (is_on(&status.is_tracking_keys), b't'),
         (client_info.origin.is_unix, b'U'),

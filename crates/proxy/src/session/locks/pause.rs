@@ -1,6 +1,7 @@
 //! Holds back a write to a lock during `CLIENT PAUSE`. Its script, or the reads around it, would block a shared link until they time out.
 
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::session::auth::{switch_to_dedicated_link, upstream_user};
@@ -25,9 +26,13 @@ pub enum PauseOutcome {
 
 /// Waits until writes are not paused. A client without permission for `command` is answered immediately, as on Redis.
 pub async fn wait_out_client_pause(conn: &mut Connection, command: &[u8]) -> SerialResult<PauseOutcome> {
-    let is_paused = conn.worker().shared.client_pause.are_writes_paused();
-    let denial = if is_paused { Box::pin(wait_for_end_or_denial(conn, command)).await? } else { None };
-    let Some(denial) = denial else { return Ok(PauseOutcome::NotPaused) };
+    if !conn.worker().shared.client_pause.are_writes_paused() {
+        return Ok(PauseOutcome::NotPaused);
+    }
+    conn.info().status.is_paused.store(true, Ordering::Relaxed);
+    let denial = Box::pin(wait_for_end_or_denial(conn, command)).await;
+    conn.info().status.is_paused.store(false, Ordering::Relaxed);
+    let Some(denial) = denial? else { return Ok(PauseOutcome::NotPaused) };
     if let Some(dedicated) = conn.dedicated_mut() {
         dedicated.consume_client_caching();
     }
