@@ -234,12 +234,11 @@ async fn exec_observed(conn: &mut Connection, locks: &mut LockClient, command: S
         .dedicated_mut()
         .and_then(DedicatedBackend::queued_writes)
         .map(|writes| std::mem::take(&mut writes.observations));
-    // The upstream refuses an aborted transaction at once, but a pause would block the reads around it.
-    let skips_reads = conn.worker().shared.client_pause.are_writes_paused()
-        && conn.dedicated().is_some_and(|dedicated| dedicated.state.transaction.is_aborted);
+    // An aborted transaction writes nothing. Its reads could be paused, or name a database that does not exist.
+    let is_aborted = conn.dedicated().is_some_and(|dedicated| dedicated.state.transaction.is_aborted);
     let mut observations = Vec::new();
     for mut observation in queued.unwrap_or_default() {
-        if skips_reads {
+        if is_aborted {
             observation.give_up();
         } else if locks.wait_for_recovery(conn, &mut observation).await? {
             observations.push(observation);
