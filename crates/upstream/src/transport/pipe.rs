@@ -107,7 +107,7 @@ impl PipeChannel {
     pub async fn read_available(&self) -> Option<Vec<u8>> {
         let mut state = std::future::poll_fn(|cx| self.poll_readable(cx)).await;
         wake(&mut state.write_waker);
-        (!state.bytes.is_empty()).then(|| state.bytes.drain(..).collect())
+        (!state.bytes.is_empty()).then(|| std::mem::take(&mut state.bytes).into())
     }
 }
 
