@@ -278,3 +278,15 @@ fn a_lease_that_stands_in_replaces_no_later_one_that_stands_in() {
 fn a_later_lock_replaces_an_unanswered_grant_that_older_data_brings_back() {
     run_seed(FIRST_FAILOVER_SEED + 98_429_244, false);
 }
+
+/// The closed connection's session still waits for the end of a refused guard, so its call runs after that of the new connection.
+#[test]
+fn a_call_without_wait_from_a_closed_connection_may_end_a_later_call_of_its_owner() {
+    run_seed(FIRST_PIPELINE_SEED + ASYNC_SEED_OFFSET + 156_701_685, false);
+}
+
+/// After a failover, the master is flushed between the start of a node and its first read of the counter. It grants before it hears its peer.
+#[test]
+fn without_reclaim_a_flush_may_hide_the_lead_of_fences_from_a_starting_node() {
+    run_seed(FIRST_OPERATIONS_SEED + 156_702_507, false);
+}

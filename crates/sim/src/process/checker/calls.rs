@@ -304,7 +304,14 @@ impl Checker {
                 }
             }
         }
-        let ended = EndedCall { at_us: self.now_us, arrival_us: *arrival_us, level: request.level, keeps_position };
+        let may_arrive = keeps_position && request.wait_us == 0 && request.value.is_none();
+        let ended = EndedCall {
+            at_us: self.now_us,
+            arrival_us: *arrival_us,
+            level: request.level,
+            keeps_position,
+            may_arrive_until_us: if may_arrive { call.sent_us + PROPAGATION_US } else { 0 },
+        };
         let is_recent = |ended: &EndedCall| self.now_us < ended.at_us + POSITION_RETENTION_US;
         let has_left_before = self.ended_calls.iter().any(|((keys, owner), all)| {
             let is_same = *owner == request.owner && keys.iter().any(|key| request.keys.contains(key));

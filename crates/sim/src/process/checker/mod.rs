@@ -124,6 +124,8 @@ struct EndedCall {
     level: u8,
     /// The queue position stays reserved, usually because the client disconnected.
     keeps_position: bool,
+    /// Until when the call may still reach its queue, or 0. One without `WAIT` runs even if its client has left, as any command on Redis does.
+    may_arrive_until_us: u64,
 }
 
 /// A client action that may end a hold. Every release of a reported hold must match one.

@@ -51,7 +51,10 @@ impl Checker {
     /// Records a flush. It is deliberate, so it also covers the leases that a recovery has not restored yet.
     pub fn on_flush(&mut self) {
         self.flushed_us = self.now_us;
-        self.lower_fence_floor(None);
+        match self.availability.has_new_node() {
+            true => self.lower_fence_floor_for_new_node(None),
+            false => self.lower_fence_floor(None),
+        }
         self.locks
             .values_mut()
             .flat_map(|lock| &mut lock.past_holds)

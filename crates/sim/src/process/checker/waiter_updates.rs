@@ -55,6 +55,8 @@ impl Checker {
             let may_arrive_later = other.keys.len() > 1 || self.now_us < call.sent_us + PROPAGATION_US;
             may_arrive_later && other.owner == request.owner && request.keys.iter().any(|key| other.has_key(key))
         });
+        let mut ended_calls = request.keys.iter().flat_map(|key| self.recently_ended_calls(key, self.now_us));
+        may_end |= ended_calls.any(|(owner, ended)| owner == request.owner && self.now_us < ended.may_arrive_until_us);
         for update in self.waiter_updates.iter().filter(|update| update.applies_to(request)) {
             if update.finished_us.is_none_or(|finished_at| self.now_us < finished_at + PROPAGATION_US) {
                 update.apply(&mut levels, &mut may_end);
