@@ -6,8 +6,8 @@ use std::sync::Mutex;
 
 use crate::env::env_number;
 
-/// A broken build fails on nearly every seed, so a test ends after this many.
-const FAILURES_MAX: usize = 20;
+/// A broken build fails on nearly every seed, so a test ends after this many, or after `LOCKGATE_FAILURES_MAX`.
+const DEFAULT_FAILURES_MAX: u64 = 20;
 
 /// `run_count` seeds of the kind that begins at `kind`, from `LOCKGATE_FIRST_DAY`.
 pub fn seed_range(kind: u64, run_count: u64) -> Range<u64> {
@@ -33,11 +33,12 @@ pub fn run_each<T: Send, Sum: Default + Send>(
     merge: impl Fn(&mut Sum, T) + Sync,
 ) -> Sum {
     println!("seeds {seeds:?}");
+    let failures_max = env_number("LOCKGATE_FAILURES_MAX").unwrap_or(DEFAULT_FAILURES_MAX).max(1);
     let state = Mutex::new((seeds, Sum::default(), Vec::new()));
     let lock = || state.lock().expect("no run holds the lock");
     let next_seed = || {
         let (seeds, _, failed) = &mut *lock();
-        seeds.next().filter(|_| failed.len() < FAILURES_MAX)
+        seeds.next().filter(|_| (failed.len() as u64) < failures_max)
     };
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, std::num::NonZero::get) {
