@@ -20,7 +20,7 @@ mod spec;
 use crate::env::env_number;
 use coverage::Coverage;
 use random_calls::ConformanceRun;
-use server::{AmbiguousExpiry, Server};
+use server::{AmbiguousTiming, Server};
 use simulation_model::ModelComparison;
 
 /// Calls `run` for each seed selected by the environment, or for `default_seeds` seeds.
@@ -31,7 +31,7 @@ fn each_seed(default_seeds: u64, mut run: impl FnMut(u64)) {
     };
     for seed in seeds {
         while let Err(panic) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(seed))) {
-            if !panic.is::<AmbiguousExpiry>() {
+            if !panic.is::<AmbiguousTiming>() {
                 eprintln!("seed {seed} failed; replay it with LOCKGATE_SEED={seed}");
                 std::panic::resume_unwind(panic);
             }

@@ -48,10 +48,8 @@ impl Server {
 
     /// Opens a link to both the real server and a new simulated one.
     pub fn link(&self) -> MirroredLink {
-        let mut model = Redis::default();
-        let client = model.connect();
-        let socket = self.stream();
-        MirroredLink(Arc::new(Mutex::new(MirroredConnection { socket, model, client, now_us: 0, slack_ms: 0 })))
+        let (socket, model, late_model) = (self.stream(), ModelConnection::open(), ModelConnection::open());
+        MirroredLink(Arc::new(Mutex::new(MirroredConnection { socket, model, late_model, now_us: 0, slack_ms: 0 })))
     }
 }
 
@@ -74,10 +72,32 @@ const MIN_LEASE_MS: i64 = 60_000;
 #[derive(Clone)]
 pub struct MirroredLink(Arc<Mutex<MirroredConnection>>);
 
+/// A simulated Redis with its only client.
+struct ModelConnection {
+    redis: Redis,
+    client: u64,
+}
+
+impl ModelConnection {
+    fn open() -> Self {
+        let mut redis = Redis::default();
+        let client = redis.connect();
+        ModelConnection { redis, client }
+    }
+
+    fn send(&mut self, request: &[u8]) -> Vec<u8> {
+        assert!(self.redis.receive(self.client, request), "the model closed the link");
+        self.redis.take_output(self.client)
+    }
+}
+
+/// The real server runs each command at an unknown time between two `TIME` calls.
 struct MirroredConnection {
     socket: UnixStream,
-    model: Redis,
-    client: u64,
+    /// Runs each command at the first of these times.
+    model: ModelConnection,
+    /// Runs it at the second. If the two models disagree, the reply depends on the exact time.
+    late_model: ModelConnection,
     now_us: u64,
     /// Possible difference between a lease on the server and in the model. A write between two `TIME` calls can start at either time.
     slack_ms: u64,
@@ -106,40 +126,43 @@ impl MirroredConnection {
         replies
     }
 
-    fn send_to_both(&mut self, request: &[u8]) -> Result<Vec<u8>, AmbiguousExpiry> {
+    fn send_to_both(&mut self, request: &[u8]) -> Result<Vec<u8>, AmbiguousTiming> {
         // Pipelined, so that almost no time passes between the three commands.
         let replies = self.send_to_server(&[TIME_REQUEST, request, TIME_REQUEST].concat(), 3);
         let [before, real, after] = &replies[..] else { panic!("expected three replies") };
         let (real, until_us) = (real.clone(), time_us(after));
         self.now_us = time_us(before);
-        self.model.set_time(self.now_us);
+        self.model.redis.set_time(self.now_us);
+        self.late_model.redis.set_time(until_us);
         let (now_ms, until_ms) = (self.now_us / 1000, until_us / 1000);
         self.slack_ms = self.slack_ms.max(until_ms.saturating_sub(now_ms + 1));
         let is_ambiguous =
-            self.model.has_expiry_between(now_ms.saturating_sub(self.slack_ms), until_ms + self.slack_ms);
-        assert!(self.model.receive(self.client, request), "the model closed the link");
-        let modelled = self.model.take_output(self.client);
+            self.model.redis.has_expiry_between(now_ms.saturating_sub(self.slack_ms), until_ms + self.slack_ms);
+        let (modelled, modelled_late) = (self.model.send(request), self.late_model.send(request));
         if is_ambiguous {
             self.slack_ms = 0;
-            return Err(AmbiguousExpiry);
+            return Err(AmbiguousTiming);
         }
-        let (Ok(one), Ok(other)) = (decode(&real), decode(&modelled)) else { panic!("unparsable reply") };
+        let [one, other, late] = [&real, &modelled, &modelled_late].map(|reply| decode(reply).expect("a valid reply"));
         let command: Vec<_> =
             lockgate_resp::protocol::args::args(request).map(|arg| arg.escape_ascii().to_string()).collect();
         // Hash fields are unordered.
-        let is_match = match (command[0] == "HGETALL", &one, &other) {
+        let matches_model = |reply: &Value<'_>| match (command[0] == "HGETALL", reply, &other) {
             (true, Value::Array(one), Value::Array(other)) => replies_match(&sorted(one), &sorted(other)),
-            _ => replies_match(&one, &other),
+            _ => replies_match(reply, &other),
         };
-        assert!(is_match, "asked {command:?}\n a server said {one:?}\n the model {other:?}");
-        if one != other {
-            // Fences and arrival times differ by microseconds, so copy the server's values into the model.
+        if !matches_model(&one) {
+            assert!(!matches_model(&late), "asked {command:?}\n a server said {one:?}\n the model {other:?}");
+            return Err(AmbiguousTiming);
+        }
+        if one != other || one != late {
+            // Fences and arrival times differ by microseconds, so copy the server's values into the models.
             let key = lockgate_resp::protocol::args::args(request).nth(1).unwrap_or_default();
             match (&command[0][..], &one) {
-                ("GET", value) => self.apply_to_model(&[b"SET", key, value.as_bytes().unwrap_or_default(), b"KEEPTTL"]),
+                ("GET", Value::Bulk(value)) => self.apply_to_models(&[b"SET", key, value, b"KEEPTTL"]),
                 ("HGETALL", Value::Array(fields)) => {
                     let fields: Vec<&[u8]> = fields.iter().filter_map(Value::as_bytes).collect();
-                    self.apply_to_model(&[&[b"HSET", key], &fields[..]].concat());
+                    self.apply_to_models(&[&[b"HSET", key], &fields[..]].concat());
                 }
                 _ => {}
             }
@@ -147,17 +170,17 @@ impl MirroredConnection {
         Ok(real)
     }
 
-    fn apply_to_model(&mut self, argv: &[&[u8]]) {
+    fn apply_to_models(&mut self, argv: &[&[u8]]) {
         let mut request = Vec::new();
         lockgate_resp::protocol::args::encode_command(argv, &mut request);
-        self.model.receive(self.client, &request);
-        self.model.take_output(self.client);
+        self.model.send(&request);
+        self.late_model.send(&request);
     }
 }
 
-/// Panic payload for a command during which a key may or may not have expired, because the machine stalled within this pipeline or the one
-/// that wrote the lease. The seed is then run again from the start.
-pub struct AmbiguousExpiry;
+/// Panic payload for a command whose outcome depends on its exact time: meanwhile a key may have expired, or the clock has passed the fence
+/// counter or a waiter's arrival time. The seed is then run again from the start.
+pub struct AmbiguousTiming;
 
 /// Parses a reply to `TIME` into Unix µs.
 fn time_us(reply: &[u8]) -> u64 {
@@ -323,4 +346,23 @@ fn the_model_expires_a_key_that_the_server_deleted_early() {
         link.wait_until_expired(b"k");
         assert!(matches!(link.run(&[b"GET", b"k"]), Reply::Nil));
     });
+}
+
+#[test]
+fn a_reply_that_depends_on_the_exact_time_is_ambiguous() {
+    let server = Server::start();
+    let link = server.link();
+    let mut request = Vec::new();
+    let script = b"return redis.call('TIME')[2] % 59999";
+    lockgate_resp::protocol::args::encode_command(&[&b"EVAL"[..], script, b"0"], &mut request);
+    assert!((0..1000).any(|_| link.0.lock().unwrap().send_to_both(&request).is_err()));
+}
+
+#[test]
+#[should_panic(expected = "a server said")]
+fn a_difference_that_does_not_depend_on_the_time_fails() {
+    let server = Server::start();
+    let link = server.link();
+    link.0.lock().unwrap().apply_to_models(&[b"SET", b"k", b"v"]);
+    link.run(&[b"GET", b"k"]);
 }

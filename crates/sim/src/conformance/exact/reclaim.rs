@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use fastrand::Rng;
 
 use super::super::generate::one_of;
-use super::super::server::AmbiguousExpiry;
+use super::super::server::AmbiguousTiming;
 use super::harness::ScriptHarness;
 use super::keyspace::{CommandFailure, ExpectedReply, HashFields, KeyContent, KeyExpiry, KeyspaceModel, decimal};
 use lockgate_core::reclaim::SET_LOCK_VALUE_BYTES_MAX;
@@ -148,7 +148,7 @@ fn correct_expiry(model: &mut KeyspaceModel, step: &Step, expiry: KeyExpiry) -> 
     };
     let branch = branch_at(model.call_time_ms.0);
     if branch != branch_at(model.call_time_ms.1) {
-        std::panic::resume_unwind(Box::new(AmbiguousExpiry));
+        std::panic::resume_unwind(Box::new(AmbiguousTiming));
     }
     match (&step.content, step.lease) {
         _ if branch == "same: kept" => {}
