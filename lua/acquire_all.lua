@@ -56,7 +56,8 @@ local function repeat_hold(key, hold, current_fence)
   -- No client was told of a provisional hold, so replacing one is no repeat; see lib/acquire.lua.
   local is_repeat = not hold.is_provisional and hold.grantor ~= wanted.grantor
   local grantor = is_repeat and Value.mark_repeat(wanted.grantor) or wanted.grantor
-  local value = Value.encode(hold.owner, fence, hold.level, hold.acquired_at, grantor, hold.is_provisional and '' or hold.meta)
+  local meta = hold.meta == Value.PROVISIONAL_META and '' or hold.meta
+  local value = Value.encode(hold.owner, fence, hold.level, hold.acquired_at, grantor, meta)
   local written = redis.pcall('SET', key, value, 'PX', lease_ms)
   return written.err and written or {hold.value, value}
 end

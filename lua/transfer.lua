@@ -31,7 +31,8 @@ local new_fence = require('lib.fence').issue(fences, hold.fence)
 if new_fence.err then return new_fence end
 local limit, permits = Value.mode_of(hold.grantor)
 local grantor = Value.encode_grantor(node, call, false, has_group_args and limit, permits)
-local moved = Value.encode(to, new_fence.text, hold.level, to == from and hold.acquired_at or now_ms, grantor, hold.meta)
+local meta = hold.meta == Value.PROVISIONAL_META and '' or hold.meta
+local moved = Value.encode(to, new_fence.text, hold.level, to == from and hold.acquired_at or now_ms, grantor, meta)
 local written = lease_ms == '' and target:write(moved, 'KEEPTTL') or target:write(moved, 'PX', lease_ms)
 if written.err then return written end
 return {'moved', moved, tonumber(lease_ms) or left_ms, tonumber(hold.acquired_at or 0)}

@@ -4,13 +4,16 @@
 -- hold `*limit,permits` follows, and then `?` in a claim or `+` in a repeat. For a new value a node sends the head and the tail, which
 -- are the parts before and after the fence.
 
+local PROVISIONAL_META = 'lockgate:bridge'
+
 -- Returns nil for a string in another format. A provisional hold is one that LOCK.ACQUIREALL keeps only until it attempts all its keys.
+-- Once its owner has extended it, it is an ordinary hold.
 local function parse(value)
   local owner, fence, level, acquired_at, grantor, meta = value:match('^([^\31]*)\31(%d+)\31([0-3])\31(%d+)\31([^\31]*)\31(.*)$')
   return owner and {
     value = value, owner = owner, fence = fence, level = level, acquired_at = acquired_at, grantor = grantor, meta = meta,
     is_claim = grantor:sub(-1) == '?',
-    is_provisional = meta == 'lockgate:bridge',
+    is_provisional = meta == PROVISIONAL_META and grantor:sub(-1) ~= '+',
     is_marker = fence == '0' and value:find('^\0310\0311\31%d+\31[^\31]*:0\31lockgate:group ') ~= nil,
   }
 end
@@ -78,5 +81,5 @@ end
 return {
   parse = parse, encode = encode, head = head, fence_of = fence_of, fence_of_owner = fence_of_owner, encode_grantor = encode_grantor,
   node_of = node_of, mode_of = mode_of, mark_repeat = mark_repeat, to_repeat = to_repeat, parse_marker = parse_marker,
-  encode_marker = encode_marker,
+  encode_marker = encode_marker, PROVISIONAL_META = PROVISIONAL_META,
 }

@@ -162,3 +162,24 @@ fn random_lock_commands_have_the_same_replies_and_effects_as_on_one_server() {
         }
     });
 }
+
+#[test]
+fn a_provisional_hold_becomes_an_ordinary_one_if_it_is_extended_or_transferred() {
+    on_topologies(&[], |topology, [node, _]| {
+        for (owner, command) in [("ann", "LOCK.EXTEND a ann 60000"), ("cat", "LOCK.TRANSFER a cat ann")] {
+            let (mut ann, mut bob) = (node.wire(), node.wire());
+            // `LOCK.ACQUIREALL` keeps such a value only for a round trip.
+            assert!(ann.run(&format!("LOCK.ACQUIRE a {owner} TTL 60000 META lockgate:bridge")).int() > 0);
+            assert!(node.wire().run(command).int() > 0);
+            bob.acquires("b", "bob");
+            bob.ask_line("LOCK.ACQUIRE a bob WAIT 60000 PRIORITY high");
+            await_waiter(&mut ann, "a", "bob");
+            let reply = ann.run("LOCK.ACQUIRE b ann WAIT 15000");
+            let is_victim = matches!(&reply, Reply::Error(line) if line.starts_with("DEADLOCK"));
+            assert!(is_victim, "{topology}, after {command}: {reply:?}");
+            assert_eq!(ann.run("LOCK.RELEASE a ann"), Reply::Int(1));
+            assert!(bob.reply().int() > 0);
+            assert_eq!(bob.run("LOCK.RELEASEALL 2 a b bob"), Reply::Int(2));
+        }
+    });
+}

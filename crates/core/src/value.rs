@@ -102,9 +102,15 @@ impl<'a> LockValue<'a> {
     }
 
     /// Whether this is a short internal hold that `LOCK.ACQUIREALL` keeps while it tries to get its other keys. No client knows of it.
+    /// Once its owner has extended it, it is an ordinary hold.
     #[inline]
     pub fn is_provisional(&self) -> bool {
-        self.meta == PROVISIONAL_HOLD_META
+        self.meta == PROVISIONAL_HOLD_META && !self.is_reacquired
+    }
+
+    /// The metadata without the marker of a provisional hold, which a value that replaces this one must not inherit.
+    pub fn client_meta(&self) -> &'a [u8] {
+        if self.meta == PROVISIONAL_HOLD_META { b"" } else { self.meta }
     }
 }
 

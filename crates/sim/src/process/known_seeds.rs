@@ -290,3 +290,9 @@ fn a_call_without_wait_from_a_closed_connection_may_end_a_later_call_of_its_owne
 fn without_reclaim_a_flush_may_hide_the_lead_of_fences_from_a_starting_node() {
     run_seed(FIRST_OPERATIONS_SEED + 156_702_507, false);
 }
+
+/// The owner's `LOCK.EXTEND` arrives while its `LOCK.ACQUIREALL` has the key, so the key stays held while that call waits for another.
+#[test]
+fn a_deadlock_through_an_extended_provisional_hold_is_broken() {
+    run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 288_600_284, false);
+}

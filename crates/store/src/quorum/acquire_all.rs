@@ -89,7 +89,7 @@ impl QuorumKey<'_> {
         // No client knows of a provisional hold, so replacing one does not count as a reacquisition.
         if !fields.is_provisional() {
             (value.kind, value.meta) =
-                (if lock.is_new { GrantKind::First } else { GrantKind::Reacquisition }, fields.meta);
+                (if lock.is_new { GrantKind::First } else { GrantKind::Reacquisition }, fields.client_meta());
         }
         let next = LockWrite::Literal(value.to_grant(fields.fence).value, Lease::LockMs(input.lease_ms));
         let replaced = self.replace_value(&lock.grant.value, &next).await;

@@ -140,7 +140,7 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
             if let Some(fields) = &fields {
                 self.shared.fences.observe_fence(fields.fence.0, self.shared.fences.upstream_now_us());
             }
-            let (level, meta) = fields.map(|fields| (fields.priority, fields.meta)).unwrap_or_default();
+            let (level, meta) = fields.map(|fields| (fields.priority, fields.client_meta())).unwrap_or_default();
             let left_ms = lease_ms.or(holder.left_ms);
             let value = NewValue {
                 meta,

@@ -28,7 +28,7 @@ impl Spec {
                     if !is_lock(value, until_ms, is_rule_key) {
                         return Err(SpecError::NotALock);
                     }
-                    let is_provisional = LockValue::parse(value).is_some_and(|fields| fields.meta == PROVISIONAL_META);
+                    let is_provisional = LockValue::parse(value).is_some_and(|fields| fields.is_provisional());
                     return Ok(AcquireAllReply::Blocked { key_index, is_provisional });
                 }
             }
@@ -70,8 +70,8 @@ impl Spec {
                 previous_value: Some(before.into()),
             };
         }
-        let meta: &[u8] = if fields.meta == PROVISIONAL_META { b"" } else { fields.meta };
-        let name = if is_new || fields.meta == PROVISIONAL_META { name } else { format!("{name}+") };
+        let meta = fields.client_meta();
+        let name = if is_new || fields.is_provisional() { name } else { format!("{name}+") };
         let mut fence = fields.fence.0;
         if fence < sender.failover_floor {
             self.ending_fence = Some(fence);

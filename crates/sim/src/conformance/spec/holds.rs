@@ -120,8 +120,8 @@ impl Spec {
         }
         let Some((value, until_ms)) = self.get_string(key)? else { return Ok(None) };
         let fields = LockValue::parse(value);
-        let (level, meta) =
-            fields.map_or((PriorityLevel::Normal, Vec::new()), |fields| (fields.priority, fields.meta.to_vec()));
+        let (level, meta) = fields
+            .map_or((PriorityLevel::Normal, Vec::new()), |fields| (fields.priority, fields.client_meta().to_vec()));
         let since_ms = fields.map(|fields| fields.acquired_at_ms).filter(|since| *since > 0);
         let ending = fields.map(|fields| fields.fence.0);
         // A transfer to the same owner keeps the start time of the hold.
