@@ -7,6 +7,7 @@ use super::{Lockgate, Reply};
 
 /// The number of hash slots in a cluster.
 const SLOTS: usize = 16_384;
+const NODE_TIMEOUT_MS: &str = "1000";
 
 /// A running cluster. `servers` lists the masters first, then their replicas in the same order.
 pub struct Cluster {
@@ -16,7 +17,7 @@ pub struct Cluster {
 
 fn start_node(kind: ServerKind, extra: &[&str]) -> RedisServer {
     let bus = free_port().to_string();
-    let own = ["--cluster-enabled", "yes", "--cluster-node-timeout", "1000", "--cluster-port", &bus];
+    let own = ["--cluster-enabled", "yes", "--cluster-node-timeout", NODE_TIMEOUT_MS, "--cluster-port", &bus];
     // Redis 6.2 has no `cluster-port`: its bus port is always the client port plus 10000.
     let own = if kind == ServerKind::Redis62 { &own[..4] } else { &own };
     RedisServer::start_with(kind, &[own, extra].concat())
@@ -60,10 +61,7 @@ impl Cluster {
                 (replica.side_wire().run(&format!("CLUSTER REPLICATE {id}")).text() == "OK").then_some(())
             });
         }
-        eventually("the cluster is whole", || {
-            let is_up = |server: &RedisServer| self.info_contains(server, "cluster_state:ok");
-            self.servers.iter().all(is_up).then_some(())
-        });
+        self.await_layout_known();
         eventually("the replicas have their data", || {
             let is_up = |server: &RedisServer| {
                 String::from_utf8_lossy(&server.side_wire().call(&["INFO", "replication"]))
@@ -71,6 +69,26 @@ impl Cluster {
             };
             self.servers[self.masters..].iter().all(is_up).then_some(())
         });
+    }
+
+    /// A server learns another's slots and role only from a ping between the two, which is rare with a long node timeout. So a test's own
+    /// timeout applies only afterwards.
+    fn await_layout_known(&self) {
+        let set_timeout = |ms: &str| {
+            for server in &self.servers {
+                assert_eq!(server.side_wire().run(&format!("CONFIG SET cluster-node-timeout {ms}")).text(), "OK");
+            }
+        };
+        let configured_ms = self.servers[0].side_wire().run("CONFIG GET cluster-node-timeout").items()[1].text();
+        set_timeout(NODE_TIMEOUT_MS);
+        eventually("the cluster is whole", || {
+            let is_up = |server: &RedisServer| {
+                let replicas = server.side_wire().run("CLUSTER NODES").text().matches("slave").count();
+                replicas == self.servers.len() - self.masters && self.info_contains(server, "cluster_state:ok")
+            };
+            self.servers.iter().all(is_up).then_some(())
+        });
+        set_timeout(&configured_ms);
     }
 
     /// Sends `CLUSTER MEET` for server `at` to all earlier servers.
