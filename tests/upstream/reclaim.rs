@@ -24,6 +24,7 @@ mod returns;
 mod set_locks;
 mod shared_locks;
 mod shared_masters;
+mod slot_map_changes;
 mod slot_moves;
 mod stop_in_outage;
 mod successive_holders;

@@ -12,7 +12,7 @@ use crate::epoch::{AdmissionError, Epoch, WriteEpoch};
 use crate::link::reply_slot::{CallError, CallResult};
 use crate::link::scripts::PipelinePosition;
 use crate::link::{Link, MovePolicy};
-use crate::links::liveness::{call_on_link, call_several_on_link};
+use crate::links::liveness::call_several_on_link;
 use crate::links::pools::{Lane, LinkPool};
 use crate::links::replicas::ReplicaWaitOutcome;
 use crate::links::{ClusterNodes, LinkOrUnavailable, ServerLinks, UpstreamUnavailable};
@@ -29,6 +29,8 @@ pub struct LinkCaller {
     pipelined_link: Option<PipelinedLink>,
     /// If set, every command uses this link; see [`Caller::pin_to_link`].
     pinned_link: Option<Rc<Link>>,
+    /// Takes the place of `pinned_link` in a cluster: how many epochs the node had left when the caller was pinned.
+    pinned_epochs_left: Option<u64>,
     quorum_callers: Option<Rc<[LinkCaller]>>,
     /// The target is the quorum master that holds the data. The other masters can grant a lock before this one replies, so the client's
     /// next command may be pipelined behind any script sent here.
@@ -107,6 +109,7 @@ impl LinkCaller {
             target,
             pipelined_link: None,
             pinned_link: None,
+            pinned_epochs_left: None,
             quorum_callers: None,
             is_data_master: false,
             abandon_check: None,
@@ -212,6 +215,10 @@ fn pool_for_key(cluster: &dyn ClusterNodes, pool: &LinkPool, key: &[u8]) -> Opti
     Some((node, pool))
 }
 
+fn epochs_left(links: &ServerLinks) -> Option<u64> {
+    links.epoch_gate().map(|gate| gate.left_count())
+}
+
 impl Caller for LinkCaller {
     fn quorum_callers(&self) -> Option<&[Self]> {
         self.quorum_callers.as_deref()
@@ -286,6 +293,9 @@ impl Caller for LinkCaller {
             return None;
         }
         let (node, pool) = pool_for_key(&**cluster, &pool, key)?;
+        if self.pinned_epochs_left.is_some_and(|count| !node.has_open_epoch() || Some(count) != epochs_left(&links)) {
+            return None;
+        }
         let pinned_link = Some(node.shared.pick_link(&pool).ok()?);
         Some(LinkCaller { pinned_link, ..LinkCaller::new(CallTarget::Fixed(node, pool)) })
     }
@@ -293,7 +303,7 @@ impl Caller for LinkCaller {
     fn pin_to_link(&self) -> Self {
         let (links, pool) = self.target.resolve();
         if links.cluster().is_some() {
-            return self.clone();
+            return LinkCaller { pinned_epochs_left: epochs_left(&links), ..self.clone() };
         }
         let pinned_link = self
             .next_pipelined_link()
@@ -393,7 +403,7 @@ impl Caller for LinkCaller {
         let (links, pool) = self.target.resolve();
         let link = self.take_link_for_next_command(&links, &pool);
         let marked = link.as_ref().ok().filter(|_| policy != MovePolicy::Wait).cloned();
-        let reply = call_on_link(links, link, &request);
+        let reply = call_several_on_link(links, link, &request, 1, self.pinned_epochs_left);
         if let Some(cluster) = marked.as_deref().and_then(Link::cluster_router) {
             cluster.set_move_policy(policy);
         }
@@ -404,7 +414,8 @@ impl Caller for LinkCaller {
         self.next_pipelined_link()?.position.mark_no_retry_needed();
         let (links, pool) = self.target.resolve();
         let link = self.take_link_for_next_command(&links, &pool);
-        Some(call_several_on_link(links, link, requests, count))
+        let epochs_left = epochs_left(&links);
+        Some(call_several_on_link(links, link, requests, count, epochs_left))
     }
 
     fn wait_for_replicas(

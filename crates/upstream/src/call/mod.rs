@@ -80,7 +80,7 @@ pub trait Caller: Clone + 'static {
         self.call(request)
     }
 
-    /// Sends `count` commands at the caller's [pipeline position](Caller::pipeline_position), and resolves to all their replies. They are
+    /// Sends `count` admitted commands at the caller's [pipeline position](Caller::pipeline_position), and resolves to all their replies. They are
     /// not retried, so the client's next commands can follow at once. Returns `None`, and sends nothing, if there is no such position.
     fn call_in_pipeline(
         &self,
@@ -106,13 +106,14 @@ pub trait Caller: Clone + 'static {
     }
 
     /// Returns a caller that uses only the connection for `key` and follows no cluster redirects, as a transaction requires. Returns `None`
-    /// if there is no connection, or if the new caller's commands could overtake earlier ones.
+    /// if there is no connection, if a pinned caller's master has changed, or if the new caller's commands could overtake earlier ones.
     fn pin_to_link_for_key(&self, _key: &[u8]) -> Option<Self> {
         None
     }
 
     /// Returns a caller bound to the link that the next command would use. Once that link is lost or retired, calls fail with
-    /// [`CallError::Unavailable`], because a new link might lead to a different master. Cluster commands still follow redirects.
+    /// [`CallError::Unavailable`], because a new link might lead to a different master. Cluster commands still follow redirects, but
+    /// reach only a master whose epoch is open.
     fn pin_to_link(&self) -> Self {
         self.clone()
     }

@@ -19,7 +19,7 @@ mod renewal_scripts;
 mod route;
 mod scan;
 pub mod slot;
-pub(crate) mod state;
+pub mod state;
 mod stream;
 pub mod written;
 

@@ -87,7 +87,7 @@ impl ClusterState {
         self.set_slot_map(map);
     }
 
-    pub(super) fn set_slot_map(&self, map: SlotMap) {
+    pub fn set_slot_map(&self, map: SlotMap) {
         let before = self.map.borrow().clone();
         let mut histories = self.replication_ids.lock();
         let mut has_lost_master = false;

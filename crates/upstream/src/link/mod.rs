@@ -68,6 +68,8 @@ pub trait ClusterRouter {
     fn send(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, fail_fast: bool);
     /// Like [`Self::send`], and keeps the commands from every master that has not recovered its locks.
     fn send_to_recovered(&self, requests: &[u8], sink: &Rc<dyn ReplySink>);
+    /// Like [`Self::send_to_recovered`], for Lockgate's own commands. They fail fast, also if the node has left more than `epochs_left` epochs.
+    fn send_own_to_recovered(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, epochs_left: u64);
     /// Applies to the commands that were sent last.
     fn set_move_policy(&self, policy: MovePolicy);
     fn set_retry_policy(&self, retry_policy: RetryPolicy);

@@ -33,23 +33,26 @@ pub(crate) fn call_on_link(
     link: LinkOrUnavailable,
     request: &[u8],
 ) -> impl Future<Output = CallResult> + use<> {
-    call_several_on_link(owner, link, request, 1)
+    call_several_on_link(owner, link, request, 1, None)
 }
 
-/// Like [`call_on_link`], for `count` commands and all their replies.
+/// Like [`call_on_link`], for `count` commands and all their replies. Commands that a cluster's master has admitted have `epochs_left`
+/// (see [`ClusterRouter::send_own_to_recovered`]).
 pub(crate) fn call_several_on_link(
     owner: Rc<dyn AsRef<DeadLinkDetector>>,
     link: LinkOrUnavailable,
     request: &[u8],
     count: u32,
+    epochs_left: Option<u64>,
 ) -> impl Future<Output = CallResult> + use<> {
     let slot = Rc::new(ReplySlot::expecting(count));
     let sent = link.map(|link| {
         let sink: Rc<dyn ReplySink> = slot.clone();
-        match link.cluster_router() {
+        match (link.cluster_router(), epochs_left) {
+            (Some(stream), Some(epochs_left)) => stream.send_own_to_recovered(request, &sink, epochs_left),
             // Fail immediately instead of waiting for an unavailable cluster node.
-            Some(stream) => stream.send(request, &sink, true),
-            None => link.send(request, &sink, count),
+            (Some(stream), None) => stream.send(request, &sink, true),
+            (None, _) => link.send(request, &sink, count),
         }
         (link.socket_read_count(), link)
     });

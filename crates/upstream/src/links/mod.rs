@@ -291,6 +291,12 @@ impl ServerLinks {
         self.reachability.require_available().is_ok()
     }
 
+    /// Whether this worker has identified the cluster node in an epoch that is open.
+    #[inline]
+    pub(crate) fn has_open_epoch(&self) -> bool {
+        self.shared.epoch.borrow().as_ref().is_some_and(|epoch| epoch.is_open())
+    }
+
     /// If the upstream is unavailable, returns the reason and whether `user` was last allowed to run `INFO`.
     pub fn info_access_if_down(&self, user: &Identity) -> Option<(Rc<str>, bool)> {
         let why = self.reachability.unavailable_reason()?;

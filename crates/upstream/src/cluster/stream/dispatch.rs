@@ -19,10 +19,18 @@ use lockgate_resp::protocol::args::{args, peek_command};
 
 const CACHING_NO_COMMAND: &[u8] = b"*3\r\n$6\r\nCLIENT\r\n$7\r\nCACHING\r\n$2\r\nNO\r\n";
 
+/// When a command with one slot goes through the checks of [`ClusterStream::send_subrequest`], instead of straight to its master.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Checks {
+    Never,
+    /// For an admitted command on a lock. Another worker can publish a new slot map at any time after the admission.
+    UnlessEpochIsOpen,
+    Always,
+}
+
 impl ClusterStream {
-    /// Adds each command in `requests` to the reply queue, and buffers it for sending to its node. `needs_checks` is set for a
-    /// batch with a deadline or a framing.
-    pub(super) fn dispatch(self: &Rc<Self>, state: &mut StreamState, requests: &[u8], needs_checks: bool) {
+    /// Adds each command in `requests` to the reply queue, and buffers it for sending to its node.
+    pub(super) fn dispatch(self: &Rc<Self>, state: &mut StreamState, requests: &[u8], checks: Checks) {
         let known = self.cluster.upstream_info();
         // Pipelines tend to repeat a command, so remember the last single-key command's name to skip its table lookup.
         let mut keyed_name = None;
@@ -52,7 +60,10 @@ impl ClusterStream {
                 continue;
             }
             let part_id = SubrequestId { command_seq, index: 0 };
-            let pipeline = slot.filter(|_| !needs_checks).and_then(|slot| self.pipeline_for_slot(state, slot));
+            let pipeline = slot
+                .filter(|_| checks != Checks::Always)
+                .and_then(|slot| self.pipeline_for_slot(state, slot))
+                .filter(|at| checks == Checks::Never || state.pipelines[*at].node.links.has_open_epoch());
             if pipeline.is_none_or(|pipeline| {
                 state.pipelines[pipeline]
                     .buffer_request(Some(part_id), &rest[..length], self.dedicated_links.as_ref())

@@ -8,6 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::Instant;
 
 use super::ClusterStream;
+use super::dispatch::Checks;
 use super::node_pipeline::NodePipeline;
 use super::queue::SendOptions;
 use crate::cluster::nodes::SILENCE_CHECK_INTERVAL;
@@ -21,6 +22,11 @@ impl ClusterStream {
         state.pipelines.iter().filter_map(NodePipeline::link_if_busy).max_by_key(|link| link.backlog()).map(act)
     }
 
+    /// `None` unless the node follows epochs.
+    fn epochs_left(&self) -> Option<u64> {
+        self.cluster.context.epoch_gate.as_ref().filter(|gate| gate.is_active()).map(|gate| gate.left_count())
+    }
+
     fn send_batch(self: &Rc<Self>, requests: &[u8], sink: &Rc<dyn ReplySink>, options: SendOptions) {
         self.update_and_flush(|state| {
             self.update_routes(state);
@@ -29,9 +35,15 @@ impl ClusterStream {
                 RetryPolicy::Hold | RetryPolicy::FailFast => None,
             };
             let start = state.queue.next_seq();
-            let gate = self.cluster.context.epoch_gate.as_ref().filter(|gate| options.fail_fast && gate.is_active());
-            state.queue.begin_batch(requests, sink.clone(), options, gate.map(|gate| gate.left_count()), deadline);
-            self.dispatch(state, requests, deadline.is_some());
+            let is_outdated = || options.epochs_left.is_some_and(|count| Some(count) != self.epochs_left());
+            let checks = match options.awaits_recovery {
+                _ if deadline.is_some() => Checks::Always,
+                true if is_outdated() => Checks::Always,
+                true => Checks::UnlessEpochIsOpen,
+                false => Checks::Never,
+            };
+            state.queue.begin_batch(requests, sink.clone(), options, deadline);
+            self.dispatch(state, requests, checks);
             state.queue.end_batch(start);
         });
     }
@@ -47,11 +59,17 @@ impl ClusterStream {
 
 impl ClusterRouter for Rc<ClusterStream> {
     fn send(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, fail_fast: bool) {
-        self.send_batch(requests, sink, SendOptions { fail_fast, awaits_recovery: false });
+        let epochs_left = if fail_fast { self.epochs_left() } else { None };
+        self.send_batch(requests, sink, SendOptions { fail_fast, awaits_recovery: false, epochs_left });
     }
 
     fn send_to_recovered(&self, requests: &[u8], sink: &Rc<dyn ReplySink>) {
-        self.send_batch(requests, sink, SendOptions { fail_fast: false, awaits_recovery: true });
+        self.send_batch(requests, sink, SendOptions { fail_fast: false, awaits_recovery: true, epochs_left: None });
+    }
+
+    fn send_own_to_recovered(&self, requests: &[u8], sink: &Rc<dyn ReplySink>, epochs_left: u64) {
+        let epochs_left = Some(epochs_left);
+        self.send_batch(requests, sink, SendOptions { fail_fast: true, awaits_recovery: true, epochs_left });
     }
 
     fn set_move_policy(&self, policy: MovePolicy) {

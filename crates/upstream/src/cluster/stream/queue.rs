@@ -49,6 +49,7 @@ pub(super) struct ReplyQueue {
 pub(super) struct SendOptions {
     pub fail_fast: bool,
     pub awaits_recovery: bool,
+    pub epochs_left: Option<u64>,
 }
 
 /// Pipelined commands that were submitted together and whose replies go to the same sink.
@@ -56,9 +57,9 @@ pub(super) struct RequestBatch {
     pub sink: Rc<dyn ReplySink>,
     /// Fail these commands at once if their node is down, instead of waiting for it.
     pub fail_fast: bool,
-    /// For Lockgate's own commands while epochs are followed: how many epochs the node had left when they were submitted.
+    /// For Lockgate's own commands while epochs are followed: how many epochs the node had left when they were admitted or submitted.
     pub epochs_left: Option<u64>,
-    /// The batch has a client's command on a lock, which is sent only to a master that has recovered.
+    /// The batch has an admitted command on a lock, which is sent only to a master that has recovered.
     pub awaits_recovery: bool,
     pub move_policy: MovePolicy,
     pub framing: Framing,
@@ -210,8 +211,7 @@ impl ReplyQueue {
         &mut self,
         bytes: &[u8],
         sink: Rc<dyn ReplySink>,
-        SendOptions { fail_fast, awaits_recovery }: SendOptions,
-        epochs_left: Option<u64>,
+        SendOptions { fail_fast, awaits_recovery, epochs_left }: SendOptions,
         deadline: Option<Instant>,
     ) {
         let (mut requests, replies) = std::mem::take(&mut self.spare_buffers);

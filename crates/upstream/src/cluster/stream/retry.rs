@@ -94,7 +94,7 @@ impl ClusterStream {
         }
     }
 
-    /// Keeps a command on a lock from being rerouted to a master or slot that has not recovered. Returns whether it has scheduled a
+    /// Keeps a command on a lock from being routed to a master or slot that has not recovered. Returns whether it has scheduled a
     /// retry or failed the request instead.
     pub(super) fn hold_for_recovery(
         self: &Rc<Self>,
@@ -122,8 +122,13 @@ impl ClusterStream {
             && (is_restore || !self.cluster.state.lost_slots.is_closed(slot));
         // After a failover a lock script has to be encoded again, with the new master's fence floor.
         let is_outdated = epochs_left.is_some_and(|count| count != gate.left_count());
-        if (is_recovered && !is_outdated) || !node.links.is_available() {
+        if is_recovered && !is_outdated {
             return false;
+        }
+        // A node that counts as down can still have a link that works.
+        if let Some(why) = node.links.reachability.unavailable_reason() {
+            self.on_request_lost(&mut state.queue, &mut state.retries, part_id, ReplyLoss::NotSent(why));
+            return true;
         }
         if !is_open {
             gate.request_opening();

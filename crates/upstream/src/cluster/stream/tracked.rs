@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use super::dispatch::Checks;
 use super::queue::{Framing, PendingCommand, ReplyState, SendOptions};
 use super::{ClusterStream, StreamState};
 use crate::cluster::slot::Slot;
@@ -11,7 +12,7 @@ impl ClusterStream {
     /// Sends one command whose keys the node must not track.
     pub fn send_untracked(self: &Rc<Self>, command: &[u8], sink: &Rc<dyn ReplySink>) {
         let framing = Framing { is_untracked: true, discarded_replies: 0 };
-        self.add_batch(command, sink, framing, |state| self.dispatch(state, command, true));
+        self.add_batch(command, sink, framing, |state| self.dispatch(state, command, Checks::Always));
     }
 
     /// Sends the commands from `MULTI` to `EXEC` to the master of `slot`. Only the reply to `EXEC` goes to `sink`.
@@ -52,7 +53,7 @@ impl ClusterStream {
         self.update_and_flush(|state| {
             self.update_routes(state);
             let start = state.queue.next_seq();
-            state.queue.begin_batch(requests, sink.clone(), SendOptions::default(), None, None);
+            state.queue.begin_batch(requests, sink.clone(), SendOptions::default(), None);
             state.queue.set_last_framing(framing);
             add_commands(state);
             state.queue.end_batch(start);
