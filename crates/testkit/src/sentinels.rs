@@ -194,7 +194,8 @@ impl SentinelDeployment {
         let sentinels: Vec<Sentinel> = (0..3).map(|_| Sentinel::start(kind, port, &passwords, "")).collect();
         for sentinel in &sentinels {
             // Shorten the timers. By default, a clock jump or a 2 s stall puts a Sentinel into TILT mode for 30 s.
-            for (option, ms) in [("info-period", "200"), ("publish-period", "200"), ("tilt-period", "1000")] {
+            // The others undo a promotion after four publish periods, and the Sentinel that made it can take a second to announce it.
+            for (option, ms) in [("info-period", "200"), ("publish-period", "500"), ("tilt-period", "1000")] {
                 sentinel.wire().call(&["SENTINEL", "DEBUG", option, ms]);
             }
             eventually("a Sentinel knows everybody", || {
