@@ -9,11 +9,15 @@ fn pairs() -> u64 {
     std::env::var("LOCKGATE_PAIRS").ok().map_or(60_000, |text| text.parse().expect("LOCKGATE_PAIRS is a number"))
 }
 
-/// The reply timeout is long, because slow replies on a busy machine are irrelevant here.
-const RULES: &str = "[links]\nreply_timeout = '60s'\n[[lock_keys]]\nmatch = 'queued:*'\nwait = '60s'\n[[lock_keys]]\nmatch = 'ticket:*'\npoll_ticket = '50ms'\n";
+/// The reply timeout is long, because slow replies on a busy machine are irrelevant here. The history is full after the warm-up.
+const RULES: &str = "history.memory = '1mb'\n[links]\nreply_timeout = '60s'\n[[lock_keys]]\nmatch = 'queued:*'\nwait = '60s'\n[[lock_keys]]\nmatch = 'ticket:*'\npoll_ticket = '50ms'\n";
 /// The number of acquire/release pairs in flight per connection.
 const PIPELINE: u64 = 250;
 const CONNECTIONS: u64 = 8;
+/// What Redis keeps for a key that a node has read after its deletion (docs/deploy/sizing.md).
+const TRACKED_KEY_BYTES: u64 = 200;
+/// A node remembers a release until the lease would have ended, which is up to 90 s here.
+const RETENTION_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Returns commands that acquire and free lock `number` in one of several ways, each with the expected prefix of its reply.
 fn pair(number: u64) -> Vec<(Vec<u8>, &'static [u8])> {
@@ -104,12 +108,13 @@ fn run_waits(fixture: &MultiNodeFixture, keys: &str, rounds: u64) {
 struct MemoryUsage {
     keys: i64,
     server: u64,
+    tracked_keys: u64,
     proxies: Vec<u64>,
 }
 
-fn used_memory(direct: &mut Wire) -> u64 {
-    let info = direct.run("INFO memory").text();
-    let line = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap();
+fn info_number(direct: &mut Wire, prefix: &str) -> u64 {
+    let info = direct.run("INFO").text();
+    let line = info.lines().find_map(|line| line.strip_prefix(prefix)).unwrap();
     line.trim().parse().unwrap()
 }
 
@@ -118,7 +123,9 @@ fn measure_memory(fixture: &MultiNodeFixture) -> MemoryUsage {
     // On a loaded machine the slow log fills with the arguments of scripts.
     direct.run("SLOWLOG RESET");
     let proxies = fixture.nodes.iter().map(|node| lockgate_testkit::tools::resident_bytes(node.pid())).collect();
-    MemoryUsage { keys: direct.run("DBSIZE").int(), server: used_memory(&mut direct), proxies }
+    let [server, tracked_keys] =
+        ["used_memory:", "tracking_total_keys:"].map(|prefix| info_number(&mut direct, prefix));
+    MemoryUsage { keys: direct.run("DBSIZE").int(), server, tracked_keys, proxies }
 }
 
 /// Asserts that no node has waiters, connection-bound locks or wait queues left.
@@ -169,15 +176,19 @@ fn a_great_many_locks_leave_one_counter_behind() {
         (last == before.keys).then_some(())
     });
     assert!(same.is_some(), "{last} keys instead of {}: {:?}", before.keys, fixture.companion_keys());
+    let tracked_keys = measure_memory(&fixture).tracked_keys.saturating_sub(before.tracked_keys);
+    assert!(tracked_keys < 3000 + pairs() / 100, "the server tracks {tracked_keys} deleted keys");
     let mut grown = 0;
     let settled = poll_until(lockgate_testkit::TIMEOUT, || {
         grown = measure_memory(&fixture).server.saturating_sub(before.server);
         // This allows for connection buffers. A leak of a byte or two per lock would exceed it.
-        (grown < 400_000).then_some(())
+        (grown < 400_000 + tracked_keys * TRACKED_KEY_BYTES).then_some(())
     });
     assert!(settled.is_some(), "the server holds {grown} bytes more");
     for (node, before) in fixture.nodes.iter().zip(before.proxies) {
-        node.assert_memory_settles_below(before + 48 * 1024 * 1024);
+        let grown = || lockgate_testkit::tools::resident_bytes(node.pid()).saturating_sub(before);
+        let settled = poll_until(RETENTION_TIMEOUT, || (grown() < 48 * 1024 * 1024).then_some(()));
+        assert!(settled.is_some(), "a node holds {} bytes more", grown());
     }
     assert_idle(&fixture);
 }
