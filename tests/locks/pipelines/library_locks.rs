@@ -94,12 +94,29 @@ fn an_unexpected_extension_is_read_before_its_reply_and_those_behind_it() {
     });
 }
 
+/// A read behind both calls would show the first one the effect of the second.
+#[test]
+fn a_lock_is_read_between_two_pipelined_writes_to_it() {
+    let nodes = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
+    let mut client = nodes.client(0);
+    await_plain_commands(&nodes.server, &mut client, "lock:a", RELEASE);
+    assert_eq!(take(&mut client, "lock:a").text(), "OK");
+    let commands = commands_during(&nodes.server, "lock:a", || {
+        client.send(&[command(&["PEXPIRE", "lock:a", "700000"]), command(&["EXPIRE", "lock:a", "800"])].concat());
+        assert_eq!(client.frames(2), b":1\r\n:1\r\n");
+    });
+    let [first, second] = ["PEXPIRE", "EXPIRE"].map(|write| commands.iter().position(|name| name == write).unwrap());
+    assert!(commands[first..second].iter().any(|name| name == "MGET" || name.starts_with("EVAL")), "{commands:?}");
+}
+
 #[test]
 fn a_cluster_gets_commands_too_and_a_script_reads_a_lock_again_that_was_redirected() {
     let cluster = Cluster::with(ServerKind::Redis70, 2, false, &["--cluster-node-timeout", "600000"]);
     let node = Lockgate::serve(&["--upstream", &format!("redis-cluster://{}", cluster.servers[0].addr())], Some(RULES));
     let key = format!("lock:{{{}}}", cluster.key_on(0, "order"));
     let mut client = node.wire();
+    // After a node's first recovery of any master, the next call in each slot is a script.
+    client.acquires(&cluster.key_on(1, "other"), "bob");
     await_plain_commands(&cluster.servers[0], &mut client, &key, RELEASE);
 
     // The counter stays on the old master, and a new key goes to the new one.

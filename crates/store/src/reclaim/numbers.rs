@@ -59,3 +59,17 @@ impl HighestNumbers {
 pub(super) fn follows(number: u64, highest: u64) -> bool {
     number > highest && number - highest < LEAD_MAX
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_counter_that_has_gone_back_is_noticed() {
+        let (numbers, seen) = (HighestNumbers::default(), NUMBER_MIN + 100);
+        numbers.observe(0, None, seen);
+        numbers.observe(0, None, seen - 1);
+        assert_eq!([seen, seen + 1].map(|number| follows(number, numbers.highest(0, None))), [false, true]);
+        assert_eq!(numbers.highest(1, None), NUMBER_MIN, "each database has its own counter");
+    }
+}

@@ -136,3 +136,25 @@ fn a_reported_refusal_shows_that_a_hold_goes_on_but_not_that_a_free_lock_is_held
     lock.queue.on_reported_refusal(at(801));
     assert!(lock.queue.is_free());
 }
+
+#[test]
+fn a_queue_stays_while_its_lock_is_contended_or_a_peer_has_a_poller() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    assert!(lock.queue.expire(at(IDLE_MS - 1)));
+    let due = Due::Sleeping { latest_at: at(4000), overdue_at: at(5000) };
+    let head = AwaitedPoller { id: ContenderId::new(b"ann", None), arrival_us: 0, arrived_at: at(0), due };
+    lock.queue.set_peer_head("peer", Some(head), 0, at(IDLE_MS));
+    assert!(lock.queue.expire(at(IDLE_MS + PEER_SILENCE_MS - 1)));
+    assert!(!lock.queue.expire(at(IDLE_MS + PEER_SILENCE_MS)));
+}
+
+#[test]
+fn a_read_of_the_value_saves_further_reads_for_a_while() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    assert!(!lock.queue.is_group_known(at(0)));
+    lock.queue.on_value_read(true, at(0));
+    assert_eq!(
+        [GROUP_READ_VALID_MS - 1, GROUP_READ_VALID_MS].map(|ms| lock.queue.is_group_known(at(ms))),
+        [true, false]
+    );
+}
