@@ -2,6 +2,7 @@
 import dataclasses
 import json
 import os
+import re
 import resource
 import signal
 import subprocess
@@ -37,7 +38,11 @@ EXACT = Proof("exact models", ("conformance::exact",))
 MODES = Proof("modes", ("process::modes",), cpu_s=300, limit_s=600)
 SHARED_QUORUM = Proof("readers on a quorum", ("quorum::shared",))
 BATCHES = Proof("batches", ("conformance::batches",))
-FOR_LUA = [SCRIPTS, BATCHES, LIVES_BY_SCRIPTS, EXACT, DAYS, MODES]
+SCENARIOS = Proof("scenarios", tuple(f"process::{name}" for name in ("busy_key", "fences", "lease_loss", "panics", "recovery", "scripted")))
+TWIN = Proof("twin", ("process::twin",), (("LOCKGATE_DAYS", "3"),), cpu_s=120)
+QUORUM = Proof("lives of a quorum", ("quorum::",), (("LOCKGATE_SEEDS", "15"),), cpu_s=120)
+FOR_LUA = [SCENARIOS, BATCHES, SCRIPTS, LIVES_BY_SCRIPTS, EXACT, TWIN, DAYS, MODES]
+QUORUM_FILES = ("key_state.lua", "lib/turns.lua")
 GROUP_FILES = (
     "acquire_shared.lua", "release_shared.lua", "read_group.lua", "guard.lua",
     "lib/admit.lua", "lib/group.lua", "lib/group_hold.lua", "lib/join.lua",
@@ -48,15 +53,17 @@ def for_lua(file: str) -> list[Proof]:
     """A script with an exact model of its own must be caught by that alone."""
     if file in lua.EXACTLY_MODELLED:
         return [dataclasses.replace(EXACT, words=(f"{EXACT.words[0]}::{file.removesuffix('.lua')}",))]
+    if file in QUORUM_FILES:
+        return [EXACT, QUORUM]
     return [MODES, SHARED_QUORUM] if file in GROUP_FILES else FOR_LUA
 
 
 UNITS = [Proof("unit tests", (), program=f"lockgate_{crate}") for crate in ("core", "store", "engine")]
 FEW_LIVES = Proof("lives", ("wait_queue::",), (("LOCKGATE_SEEDS", "300"),))
-FEW_DAYS = Proof("days", ("process::",), (("LOCKGATE_DAYS", "3"),))
+FEW_DAYS = Proof("days", ("process::invariants_hold", "process::modes"), (("LOCKGATE_DAYS", "3"),), cpu_s=120)
+KNOWN_SEEDS = Proof("known seeds", ("process::known_seeds",), cpu_s=120)
 # What CI plays of lives and days.
 LIVES = Proof("more lives", ("wait_queue::",), cpu_s=120)
-QUORUM = Proof("lives of a quorum", ("quorum::",), (("LOCKGATE_SEEDS", "15"),), cpu_s=120)
 MORE_DAYS = Proof("more days", ("process::invariants_hold",), cpu_s=300, limit_s=900)
 
 
@@ -65,22 +72,25 @@ def for_rust(file, is_brief):
     if "/quorum/" in file:
         return [*UNITS, QUORUM]
     of_scripts, of_lives = [SCRIPTS, LIVES_BY_SCRIPTS] * ("crates/store/" in file), [FEW_LIVES] * ("/locks/" in file)
-    whole = [] if is_brief else [LIVES] * ("/locks/" in file) + [MORE_DAYS]
-    return [*UNITS, *of_scripts, *of_lives, FEW_DAYS, *whole]
+    whole = [] if is_brief else [LIVES] * ("/locks/" in file) + [KNOWN_SEEDS, MORE_DAYS]
+    return [*UNITS, *of_scripts, *of_lives, SCENARIOS, TWIN, FEW_DAYS, *whole]
 
 
 # Tests of the whole program on real servers, by what they are about.
 OF_ALL = ("locks/lock_commands", "locks/queue", "locks/release")
 WITH_SERVERS = {
+    **dict.fromkeys(QUORUM_FILES, ("upstream/quorum",)),
+    **dict.fromkeys(("lib/snapshot.lua", "number", "read.lua", "reclaim.lua", "replace.lua", "roster.lua"), ("upstream/reclaim",)),
+    "probe.lua": ("locks/data", "locks/fair"),
     "crates/core/src/reclaim": ("upstream/reclaim",),
     "crates/core/src/detect": ("locks/data",),
     "crates/core/src/fair": ("locks/fair",),
-    "crates/store/src/reclaim": ("upstream/reclaim",),
-    "crates/store/src/forwarded": ("upstream/reclaim", "locks/data"),
+    "crates/store/src/reclaim": ("locks/library_locks", "locks/data", "upstream/reclaim"),
+    "crates/store/src/forwarded": ("locks/library_locks", "locks/data", "upstream/reclaim"),
     "crates/engine/src/reclaim": ("upstream/reclaim",),
     "crates/engine/src/detection": ("locks/data",),
     "crates/engine/src/fair": ("locks/fair",),
-    "crates/engine/src/forwarded": ("upstream/reclaim", "locks/data", "locks/fair"),
+    "crates/engine/src/forwarded": ("locks/library_locks", "locks/data", "locks/fair", "upstream/reclaim"),
     "crates/store/src/quorum": ("upstream/quorum",),
     "crates/store/src/nodes": ("locks/nodes", "locks/crash"),
     "crates/engine/src/call/acquire": (*OF_ALL, "security/users", "locks/wait_replicas"),
@@ -104,12 +114,21 @@ WITH_SERVERS = {
     "crates/engine/src/watch": ("locks/hints", "locks/nodes", "upstream/unusable", "operations/health"),
     "crates/engine/src/call/set_nx": ("locks/set_nx", "locks/set_nx_queue"),
 }
+# These tests mostly wait.
+SERVER_ENVIRONMENT = (("RUST_TEST_THREADS", "8"),)
+# These run under load, or need a browser or the drivers of other languages.
+HEAVY_TESTS = ("under_load", "applications::", "programs::", "other_languages::", "redissons_")
 
 
 def with_servers(file):
     """What a change of that file is shown that no fast proof notices."""
+    if file in lua.EXACTLY_MODELLED:
+        return []
     programs = next((programs for place, programs in WITH_SERVERS.items() if file.startswith(place)), OF_ALL)
-    return [Proof(name, (name.split("/")[1] + "::",), program=name.split("/")[0], cpu_s=300) for name in programs]
+    return [
+        Proof(name, (name.split("/")[1] + "::",), SERVER_ENVIRONMENT, HEAVY_TESTS, name.split("/")[0], cpu_s=300, limit_s=1200)
+        for name in programs
+    ]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -165,7 +184,7 @@ MEMORY_MAX = 8 << 30
 def passes(proof, programs, folder, environment):
     """Whether its tests pass, whether they ended by themselves, and what they said. Whatever they have begun ends with them."""
     told = tempfile.TemporaryFile()
-    environment = dict(environment, RUST_BACKTRACE="0", **dict(proof.environment))
+    environment = dict(environment, RUST_BACKTRACE="0", LOCKGATE_FAILURES_MAX="1", **dict(proof.environment))
 
     def bounded():
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_MAX, MEMORY_MAX))
@@ -195,10 +214,18 @@ def passes(proof, programs, folder, environment):
     return status == 0, has_ended, output
 
 
+def failed_tests(output: str) -> tuple[str, ...]:
+    return tuple(re.findall(r"^---- (\S+) stdout ----$", output, re.MULTILINE))
+
+
 def shown_to(proofs, programs, folder, environment):
     began = time.monotonic()
     for proof in proofs:
         has_passed, has_ended, told = passes(proof, programs, folder, environment)
-        if not has_passed:
+        # A flaky test must not count as having caught the mutant.
+        failed = failed_tests(told)
+        if len(failed) == 1 and passes(dataclasses.replace(proof, words=failed), programs, folder, environment)[0]:
+            print(f"{told}\n{failed[0]} is flaky: it has failed only once", file=sys.stderr, flush=True)
+        elif not has_passed:
             return Outcome(proof.name if has_ended else f"{proof.name} (no end)", time.monotonic() - began, told)
     return Outcome(None, time.monotonic() - began)

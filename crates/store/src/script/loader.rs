@@ -92,10 +92,11 @@ fn strip_comment_lines(source: &str) -> String {
 }
 
 fn read_lua_file(file: &str) -> String {
-    // The environment variable `LOCKGATE_LUA` names a folder to read instead of `lua/`, so that one build can test many mutated scripts.
+    // The environment variable `MUTATED_LUA` names a folder to read instead of `lua/`, so that one build can test many mutated scripts.
+    // The prefix `LOCKGATE_` would make it a setting.
     #[cfg(feature = "testing")]
-    if let Some(folder) = std::env::var_os("LOCKGATE_LUA") {
-        return std::fs::read_to_string(std::path::Path::new(&folder).join(file)).expect("LOCKGATE_LUA has every file");
+    if let Some(folder) = std::env::var_os("MUTATED_LUA") {
+        return std::fs::read_to_string(std::path::Path::new(&folder).join(file)).expect("MUTATED_LUA has every file");
     }
     LUA_FILES.iter().find(|(name, _)| *name == file).expect("LUA_FILES lists every file").1.to_owned()
 }
