@@ -16,7 +16,7 @@ use crate::epoch::{LostSlots, ReplicationHistory};
 use crate::wire::info_field;
 use lockgate_config::url::Address;
 
-/// The slot map, replication history and connection registry. One worker keeps the map up to date ([`super::follow`]).
+/// The slot map, replication history and connection registry. One worker keeps the map up to date (`follow.rs`).
 #[derive(Default)]
 pub struct ClusterState {
     map: watch::Sender<Arc<SlotMap>>,
