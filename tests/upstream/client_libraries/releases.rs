@@ -7,6 +7,7 @@ use super::table::{Setup, setups};
 use crate::reclaim::upstream::{Topology, Upstream};
 use lockgate_testkit::tools;
 use std::path::PathBuf;
+use std::process::Command;
 
 /// The binaries that `scripts/build-released.sh` has built.
 fn released_binaries() -> Vec<PathBuf> {
@@ -14,6 +15,16 @@ fn released_binaries() -> Vec<PathBuf> {
     let releases =
         std::fs::read_dir(tools::source_dir().join(folder)).expect("`make test-release` builds the releases");
     releases.map(|release| release.unwrap().path().join("target/debug/lockgate")).filter(|path| path.exists()).collect()
+}
+
+/// The first release knows neither `[failover]` nor `--fair`.
+fn released_settings(binary: PathBuf, url: &str) -> NodeSettings {
+    let help = Command::new(&binary).arg("--help").output().unwrap().stdout;
+    let arguments = match String::from_utf8_lossy(&help).contains("--fair") {
+        true => NodeSettings::today(url).arguments,
+        false => vec!["--upstream".into(), url.into()],
+    };
+    NodeSettings { binary, arguments, config: String::new() }
 }
 
 /// The result of connecting and one round for each of `setups`.
@@ -44,8 +55,7 @@ pub fn check_releases(topology: Topology) {
     let (all, has_cluster): (Vec<Setup>, _) = (setups().collect(), topology == Topology::Cluster);
     let mut working = vec![false; all.len()];
     for binary in released_binaries() {
-        // The first release knows no `[failover]`.
-        let settings = NodeSettings { binary, config: String::new(), ..NodeSettings::today(&url) };
+        let settings = released_settings(binary, &url);
         let results = try_setups(&Drivers::start(), settings, &all, has_cluster, 2);
         working.iter_mut().zip(results).for_each(|(works, result)| *works |= result.is_ok());
     }
