@@ -90,3 +90,27 @@ fn a_delayed_script_runs_once_when_its_lock_has_room() {
     holder.run(&format!("ZREM pool {}", token("ann")));
     assert_eq!([poller.reply(), holder.run("GET runs")], [Reply::Int(1), Reply::bulk("6")]);
 }
+
+#[test]
+fn a_poller_keeps_its_turn_if_a_release_comes_right_after_its_refusal() {
+    // The script itself removes the holder, so that this falls between the refusal and Lockgate's read.
+    const ACQUIRE: &str = "if redis.call('zcard', KEYS[1]) >= tonumber(ARGV[3]) then \
+        if redis.call('del', 'release') == 1 then redis.call('zpopmin', KEYS[1]) end return 0 end \
+        redis.call('zadd', KEYS[1], 1, ARGV[2]) redis.call('pexpire', KEYS[1], ARGV[1]) return 1";
+    for holders in [&["ann"][..], &["ann", "bob"]] {
+        let fixture = Fixture::with_config(&DELAYING.replace("60s", "20ms"));
+        let (mut other, mut poller, permits) = (fixture.client(), fixture.client(), holders.len().to_string());
+        let acquire =
+            |wire: &mut Wire, name: &str| script(wire, ACQUIRE, &["pool", LEASE_MS, &token(name), &permits]).int();
+        acquire(&mut other, "first");
+        other.run(&format!("ZREM pool {}", token("first")));
+        holders.iter().for_each(|name| assert_eq!(acquire(&mut other, name), 1));
+        for _ in 0..2 {
+            assert_eq!(acquire(&mut poller, "cat"), 0);
+            std::thread::sleep(SLEEP);
+        }
+        other.run("SET release 1");
+        let replies = [acquire(&mut poller, "cat"), acquire(&mut other, "dan"), acquire(&mut poller, "cat")];
+        assert_eq!(replies, [0, 0, 1], "{permits} permits");
+    }
+}

@@ -139,6 +139,11 @@ impl<C> PollerQueue<C> {
         self.occupancy.members
     }
 
+    /// How many members the key has at least, by the latest read or grant.
+    pub fn key_members_min(&self) -> u32 {
+        self.occupancy.members.unwrap_or(u32::from(self.read_at() > MonotonicTime::default()))
+    }
+
     pub fn style(&self) -> WaitStyle {
         self.style
     }

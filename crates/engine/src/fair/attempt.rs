@@ -21,6 +21,8 @@ pub enum Outcome {
     Granted(KeySize),
     /// The upstream has refused it, or would have. The read of this size was sent at `read_at`.
     Refused { size: KeySize, read_at: MonotonicTime },
+    /// The upstream has refused it, and a holder has left by the time of this read. So the size may not be the one that refused it.
+    RefusedBeforeRelease { size: KeySize, read_at: MonotonicTime },
     /// Lockgate has refused it, because an earlier poller is due.
     NotItsTurn,
     /// It has failed or was cancelled, which says nothing about the lock.
@@ -148,7 +150,8 @@ impl Attempt<'_> {
         let Attempt { fair, key, contender, follows_blocking_command, .. } = *self;
         let id = contender.id;
         let now = fair.clock.now();
-        let is_refused = matches!(outcome, Outcome::Refused { .. } | Outcome::NotItsTurn);
+        let is_refused =
+            matches!(outcome, Outcome::Refused { .. } | Outcome::RefusedBeforeRelease { .. } | Outcome::NotItsTurn);
         if is_refused && !self.is_retry() {
             fair.record_refused_attempt(key, self.token, self.arrived_at.unwrap_or(now), reply);
         }
@@ -169,6 +172,10 @@ impl Attempt<'_> {
                     queue.on_upstream_refusal(id.script, size, read_at, now);
                     queue.on_sleep(id.token_hash, follows_blocking_command, now);
                     contention.event = (!queue.is_free()).then_some(KeyEvent::SeenHeld);
+                }
+                Outcome::RefusedBeforeRelease { size, read_at } => {
+                    queue.on_read(Some(size), read_at, now);
+                    queue.on_sleep(id.token_hash, follows_blocking_command, now);
                 }
                 Outcome::NotItsTurn => {
                     queue.on_refused_for_order(&contender, now);

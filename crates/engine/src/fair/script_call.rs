@@ -243,6 +243,7 @@ impl LockScriptCall {
         if self.fair.store.is_held_back_since(waiting_since) && ctx.client_link.check_abandoned(&self.key) {
             return Err(CallError::Unavailable("the client has left".into()));
         }
+        let members_before = attempt.read(|contention| contention.queue.key_members_min()).unwrap_or(0);
         let reply = caller.call(command.to_vec()).await?;
         let read_at = self.fair.clock.now();
         if reply.starts_with(b"-") {
@@ -250,8 +251,17 @@ impl LockScriptCall {
         }
         let keys: Vec<&LockKey> = std::iter::once(&self.key).chain(&self.further_keys).collect();
         let reads = store.read_after_attempt(service, &keys, &self.attempt.token, epoch).await?;
-        if let Some(Some(after)) = reads.first() {
-            record_run(attempt, (after, after.has_token(0)), &reply, read_at);
+        match reads.first() {
+            // Unlike that of a forwarded call, this read comes a round trip after the script.
+            Some(Some(after)) if !after.has_token(0) && after.size < members_before => {
+                refuse(
+                    attempt,
+                    Outcome::RefusedBeforeRelease { size: after.into(), read_at },
+                    RefusalReply::parse(&reply),
+                );
+            }
+            Some(Some(after)) => record_run(attempt, (after, after.has_token(0)), &reply, read_at),
+            _ => {}
         }
         for (key, after) in keys.iter().zip(&reads).skip(1) {
             if let Some(after) = after.as_ref().filter(|after| after.has_token(0) && after.left_ms.is_some()) {

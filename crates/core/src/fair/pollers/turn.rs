@@ -21,6 +21,8 @@ const SAME_BURST_MS: u64 = 20;
 const SEEN_HELD_MS: u64 = 5;
 /// The longest that a free lock waits for a poller that a message wakes, in case the node that has to wake it does not.
 pub(super) const MESSAGE_WAIT_MAX_MS: u64 = 250;
+/// A poller stays due for this long after its delay, while its last attempt runs and the other nodes hear that it sleeps.
+pub(super) const DELAY_END_WAIT_MS: u64 = 100;
 /// All threads of a process are woken for one that has waited through a hold of this length, plus that much for each waiter.
 const WAKE_ALL_HOLD_US: u64 = 20_000;
 const WAKE_ALL_HOLD_PER_WAITER_US: u64 = 1000;
@@ -154,7 +156,7 @@ impl<C> PollerQueue<C> {
 
     pub(super) fn overdue_at(&self, poller: &AwaitedPoller) -> Option<MonotonicTime> {
         match poller.due {
-            Due::Delayed { until } => Some(until),
+            Due::Delayed { until } => Some(until.plus_ms(DELAY_END_WAIT_MS)),
             Due::Sleeping { overdue_at, .. } => Some(overdue_at),
             Due::OnMessage => self.is_free().then(|| self.budget.free_since().plus_ms(MESSAGE_WAIT_MAX_MS)),
         }
@@ -164,7 +166,7 @@ impl<C> PollerQueue<C> {
     pub(super) fn kept_until(&self, poller: &AwaitedPoller) -> Option<MonotonicTime> {
         let budget_end = self.budget.ends_at(self.is_strict(poller));
         match poller.due {
-            Due::Delayed { until } => Some(until),
+            Due::Delayed { .. } => self.overdue_at(poller),
             Due::Sleeping { latest_at, overdue_at } => (latest_at <= budget_end).then(|| overdue_at.min(budget_end)),
             Due::OnMessage => Some(self.overdue_at(poller).map_or(budget_end, |at| at.min(budget_end))),
         }

@@ -158,3 +158,30 @@ fn a_read_of_the_value_saves_further_reads_for_a_while() {
         [true, false]
     );
 }
+
+#[test]
+fn a_poller_keeps_its_turn_between_the_end_of_its_delay_and_the_news_of_its_refusal() {
+    for is_local in [true, false] {
+        let mut lock = Lock::new(WaitStyle::Timer);
+        let id = ContenderId::new(b"ann", None);
+        if is_local {
+            lock.poll(&[("ann", 0, 100)], 400);
+            assert!(lock.queue.begin_delay(id.token_hash, at(500)));
+        } else {
+            let head = AwaitedPoller { id, arrival_us: 0, arrived_at: at(0), due: Due::Delayed { until: at(500) } };
+            lock.queue.set_peer_head("peer", Some(head), 100_000, at(400));
+        }
+        lock.release(501);
+        assert_eq!(lock.first_try_that_succeeds(502), 500 + turn::DELAY_END_WAIT_MS, "local: {is_local}");
+    }
+}
+
+#[test]
+fn a_key_is_known_to_have_members_only_after_a_read_or_a_grant() {
+    let mut lock = Lock::new(WaitStyle::Timer);
+    assert_eq!(lock.queue.key_members_min(), 0);
+    lock.queue.on_grant(0, None, at(100));
+    assert_eq!(lock.queue.key_members_min(), 1);
+    lock.release(200);
+    assert_eq!(lock.queue.key_members_min(), 0);
+}
