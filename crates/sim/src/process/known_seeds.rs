@@ -296,3 +296,8 @@ fn without_reclaim_a_flush_may_hide_the_lead_of_fences_from_a_starting_node() {
 fn a_deadlock_through_an_extended_provisional_hold_is_broken() {
     run_seed(FIRST_FAILOVER_SEED + ASYNC_SEED_OFFSET + 288_600_284, false);
 }
+
+#[test]
+fn a_polled_ttl_may_miss_an_extension_in_the_same_microsecond_as_its_grant() {
+    run_seed(889_985_815, false);
+}

@@ -115,10 +115,11 @@ impl Checker {
             |writer: RunId, at_us: u64| writer == run && self.availability.has_reply(run, at_us, self.now_us);
         let versions: Vec<&KeyVersion> = lock.history.iter().filter(|version| version.is_hold(hold_id)).collect();
         // A node records a grant when it has confirmed it, and does not know of an extension or a release before that.
-        let is_grant = |version: &&&KeyVersion| {
+        let is_grant = |version: &&KeyVersion| {
             version.writer == Writer::Node(run) && version.fields().is_some_and(|fields| !fields.is_claim)
         };
-        let granted_us = versions.iter().find(is_grant).map_or(0, |version| version.since_us);
+        let grant = versions.iter().position(is_grant);
+        let granted_us = grant.map_or(0, |index| versions[index].since_us);
         let announcement_us = if self.availability.has_failovers() { ANNOUNCEMENT_US } else { 0 };
         // Within one instant, each operation of the server advances the clock by a microsecond.
         let recorded_us = (self.poll_due_us(granted_us) + announcement_us + 1).next_multiple_of(1000) - 1;
@@ -128,9 +129,9 @@ impl Checker {
         {
             self.fail(format!("{hold_id} has a ttl of {ttl_ms} ms after it has ended through the same node"));
         }
-        let known = versions.iter().rposition(|version| {
+        let known = versions.iter().enumerate().rposition(|(index, version)| {
             version.is_answered
-                && !(granted_us + 1..=recorded_us).contains(&version.since_us)
+                && (Some(index) <= grant || version.since_us > recorded_us)
                 && matches!(version.writer, Writer::Node(writer) if is_known(writer, version.since_us))
         });
         let until_ms = versions[known.unwrap_or(0)..].iter().filter_map(|version| version.expires_at_ms).max();
