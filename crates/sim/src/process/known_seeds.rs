@@ -301,3 +301,8 @@ fn a_deadlock_through_an_extended_provisional_hold_is_broken() {
 fn a_polled_ttl_may_miss_an_extension_in_the_same_microsecond_as_its_grant() {
     run_seed(889_985_815, false);
 }
+
+#[test]
+fn a_recovery_may_replace_a_set_nx_that_matches_no_rule_before_its_reply_arrives() {
+    run_seed(3_389_986_536, false);
+}

@@ -253,7 +253,9 @@ impl Checker {
             }),
             Writer::Reclaim(_) => {
                 self.check_replaceable(change, &hold, lock);
-                hold.undone_us = hold.undone_us.or((!hold.is_reported && hold.end.is_none()).then_some(self.now_us));
+                // `Limit::KeyTakenAround`: the reply to a forwarded command can still be on its way.
+                let is_undone = !hold.is_reported && hold.end.is_none() && !hold.has_bypassed_locking;
+                hold.undone_us = hold.undone_us.or(is_undone.then_some(self.now_us));
                 None
             }
             Writer::Failover => None,
