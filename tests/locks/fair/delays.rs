@@ -97,8 +97,11 @@ fn a_poller_keeps_its_turn_if_a_release_comes_right_after_its_refusal() {
     const ACQUIRE: &str = "if redis.call('zcard', KEYS[1]) >= tonumber(ARGV[3]) then \
         if redis.call('del', 'release') == 1 then redis.call('zpopmin', KEYS[1]) end return 0 end \
         redis.call('zadd', KEYS[1], 1, ARGV[2]) redis.call('pexpire', KEYS[1], ARGV[1]) return 1";
-    for holders in [&["ann"][..], &["ann", "bob"]] {
-        let fixture = Fixture::with_config(&DELAYING.replace("60s", "20ms"));
+    let delaying = DELAYING.replace("60s", "20ms");
+    for (rules, holders) in
+        [RULES, &delaying].into_iter().flat_map(|rules| [(rules, &["ann"][..]), (rules, &["ann", "bob"])])
+    {
+        let fixture = Fixture::with_config(rules);
         let (mut other, mut poller, permits) = (fixture.client(), fixture.client(), holders.len().to_string());
         let acquire =
             |wire: &mut Wire, name: &str| script(wire, ACQUIRE, &["pool", LEASE_MS, &token(name), &permits]).int();
@@ -111,6 +114,6 @@ fn a_poller_keeps_its_turn_if_a_release_comes_right_after_its_refusal() {
         }
         other.run("SET release 1");
         let replies = [acquire(&mut poller, "cat"), acquire(&mut other, "dan"), acquire(&mut poller, "cat")];
-        assert_eq!(replies, [0, 0, 1], "{permits} permits");
+        assert_eq!(replies, [0, 0, 1], "{permits} permits under {rules}");
     }
 }

@@ -53,6 +53,11 @@ impl Occupancy {
         self.limit = Some((members, script));
     }
 
+    /// How many members the key has at least, by the latest read or grant.
+    pub fn members_min(&self) -> u32 {
+        self.members.unwrap_or(u32::from(self.read_at > MonotonicTime::default()))
+    }
+
     pub fn has_room(&self) -> bool {
         self.members.is_some_and(|members| members < self.limit.map_or(1, |(limit, _)| limit))
     }

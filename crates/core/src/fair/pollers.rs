@@ -139,11 +139,6 @@ impl<C> PollerQueue<C> {
         self.occupancy.members
     }
 
-    /// How many members the key has at least, by the latest read or grant.
-    pub fn key_members_min(&self) -> u32 {
-        self.occupancy.members.unwrap_or(u32::from(self.read_at() > MonotonicTime::default()))
-    }
-
     pub fn style(&self) -> WaitStyle {
         self.style
     }
@@ -265,12 +260,25 @@ impl<C> PollerQueue<C> {
         self.value_read_at = Some(now);
     }
 
-    /// Records that the upstream has refused `script` while the key had this size.
-    pub fn on_upstream_refusal(&mut self, script: u64, size: KeySize, sent_at: MonotonicTime, now: MonotonicTime) {
-        if self.occupancy.update(Some(size), sent_at) {
-            self.occupancy.set_limit(size.members.max(1), script);
+    /// Records that the upstream has refused `script`, and that the key had this size afterwards. Returns whether the lock explains the
+    /// refusal. Otherwise the client waits for something else, such as another key.
+    pub fn on_upstream_refusal(
+        &mut self,
+        script: u64,
+        size: KeySize,
+        sent_at: MonotonicTime,
+        now: MonotonicTime,
+    ) -> bool {
+        // A release can come between the refusal and the read, which then does not show the size that has refused.
+        if size.members < self.occupancy.members_min() || sent_at < self.released_at[0] {
+            self.on_read(Some(size), sent_at, now);
+            return true;
+        }
+        if size.members > 0 && self.occupancy.update(Some(size), sent_at) {
+            self.occupancy.set_limit(size.members, script);
             self.apply_occupancy(now);
         }
+        size.members > 0
     }
 
     /// Records that the present hold began at `at`. A new queue takes it to be as old as its first poller, but there may have been several.

@@ -84,7 +84,7 @@ impl<'a, C: Caller> SetNxCall<'a, C> {
                     let outcome = match result {
                         Ok(true) => Outcome::Granted(KeySize::STRING),
                         Ok(false) if delay.is_some_and(|delay| !delay.is_over()) && is_behind(&attempt) => continue,
-                        Ok(false) => Outcome::Refused { size: KeySize::STRING, read_at: sent_at },
+                        Ok(false) => Outcome::Refused { size: KeySize::STRING, sent_at },
                         Err(_) => return result,
                     };
                     attempt.finish(outcome, None);

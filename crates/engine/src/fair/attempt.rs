@@ -19,10 +19,8 @@ pub(super) const READ_INTERVAL_MS: u64 = 40;
 pub enum Outcome {
     /// The key has this size afterwards.
     Granted(KeySize),
-    /// The upstream has refused it, or would have. The read of this size was sent at `read_at`.
-    Refused { size: KeySize, read_at: MonotonicTime },
-    /// The upstream has refused it, and a holder has left by the time of this read. So the size may not be the one that refused it.
-    RefusedBeforeRelease { size: KeySize, read_at: MonotonicTime },
+    /// The upstream has refused it, or would have. The key has this size afterwards.
+    Refused { size: KeySize, sent_at: MonotonicTime },
     /// Lockgate has refused it, because an earlier poller is due.
     NotItsTurn,
     /// It has failed or was cancelled, which says nothing about the lock.
@@ -150,8 +148,7 @@ impl Attempt<'_> {
         let Attempt { fair, key, contender, follows_blocking_command, .. } = *self;
         let id = contender.id;
         let now = fair.clock.now();
-        let is_refused =
-            matches!(outcome, Outcome::Refused { .. } | Outcome::RefusedBeforeRelease { .. } | Outcome::NotItsTurn);
+        let is_refused = matches!(outcome, Outcome::Refused { .. } | Outcome::NotItsTurn);
         if is_refused && !self.is_retry() {
             fair.record_refused_attempt(key, self.token, self.arrived_at.unwrap_or(now), reply);
         }
@@ -166,16 +163,10 @@ impl Attempt<'_> {
             let queue = &mut contention.queue;
             match outcome {
                 Outcome::Granted(size) => fair.record_grant(contention, &contender, size),
-                // It waits for something else, such as another key.
-                Outcome::Refused { size: KeySize::ABSENT, .. } => queue.on_sleep(id.token_hash, true, now),
-                Outcome::Refused { size, read_at } => {
-                    queue.on_upstream_refusal(id.script, size, read_at, now);
-                    queue.on_sleep(id.token_hash, follows_blocking_command, now);
-                    contention.event = (!queue.is_free()).then_some(KeyEvent::SeenHeld);
-                }
-                Outcome::RefusedBeforeRelease { size, read_at } => {
-                    queue.on_read(Some(size), read_at, now);
-                    queue.on_sleep(id.token_hash, follows_blocking_command, now);
+                Outcome::Refused { size, sent_at } => {
+                    let waits_for_key = queue.on_upstream_refusal(id.script, size, sent_at, now);
+                    queue.on_sleep(id.token_hash, follows_blocking_command || !waits_for_key, now);
+                    contention.event = (waits_for_key && !queue.is_free()).then_some(KeyEvent::SeenHeld);
                 }
                 Outcome::NotItsTurn => {
                     queue.on_refused_for_order(&contender, now);

@@ -77,10 +77,10 @@ fn refuse(attempt: &mut Attempt<'_>, outcome: Outcome, reply: Option<RefusalRepl
     attempt.finish(outcome, reply);
 }
 
-fn record_run(attempt: &mut Attempt<'_>, (after, has_token): (&KeyProbe, bool), reply: &[u8], read_at: MonotonicTime) {
+fn record_run(attempt: &mut Attempt<'_>, (after, has_token): (&KeyProbe, bool), reply: &[u8], sent_at: MonotonicTime) {
     let Attempt { fair, key, token, client, contender, .. } = *attempt;
     if !has_token {
-        return refuse(attempt, Outcome::Refused { size: after.into(), read_at }, RefusalReply::parse(reply));
+        return refuse(attempt, Outcome::Refused { size: after.into(), sent_at }, RefusalReply::parse(reply));
     }
     let now = fair.clock.now();
     // Without a release before it, this is a re-entry or another reader.
@@ -243,7 +243,7 @@ impl LockScriptCall {
         if self.fair.store.is_held_back_since(waiting_since) && ctx.client_link.check_abandoned(&self.key) {
             return Err(CallError::Unavailable("the client has left".into()));
         }
-        let members_before = attempt.read(|contention| contention.queue.key_members_min()).unwrap_or(0);
+        let sent_at = self.fair.clock.now();
         let reply = caller.call(command.to_vec()).await?;
         let read_at = self.fair.clock.now();
         if reply.starts_with(b"-") {
@@ -251,17 +251,8 @@ impl LockScriptCall {
         }
         let keys: Vec<&LockKey> = std::iter::once(&self.key).chain(&self.further_keys).collect();
         let reads = store.read_after_attempt(service, &keys, &self.attempt.token, epoch).await?;
-        match reads.first() {
-            // Unlike that of a forwarded call, this read comes a round trip after the script.
-            Some(Some(after)) if !after.has_token(0) && after.size < members_before => {
-                refuse(
-                    attempt,
-                    Outcome::RefusedBeforeRelease { size: after.into(), read_at },
-                    RefusalReply::parse(&reply),
-                );
-            }
-            Some(Some(after)) => record_run(attempt, (after, after.has_token(0)), &reply, read_at),
-            _ => {}
+        if let Some(Some(after)) = reads.first() {
+            record_run(attempt, (after, after.has_token(0)), &reply, sent_at);
         }
         for (key, after) in keys.iter().zip(&reads).skip(1) {
             if let Some(after) = after.as_ref().filter(|after| after.has_token(0) && after.left_ms.is_some()) {

@@ -177,11 +177,14 @@ fn a_poller_keeps_its_turn_between_the_end_of_its_delay_and_the_news_of_its_refu
 }
 
 #[test]
-fn a_key_is_known_to_have_members_only_after_a_read_or_a_grant() {
+fn an_absent_key_explains_a_refusal_only_if_it_may_just_have_been_released() {
     let mut lock = Lock::new(WaitStyle::Timer);
-    assert_eq!(lock.queue.key_members_min(), 0);
-    lock.queue.on_grant(0, None, at(100));
-    assert_eq!(lock.queue.key_members_min(), 1);
-    lock.release(200);
-    assert_eq!(lock.queue.key_members_min(), 0);
+    let explains = |lock: &mut Lock, ms| lock.queue.on_upstream_refusal(7, KeySize::ABSENT, at(ms), at(ms + 2));
+    assert!(!explains(&mut lock, 100), "it was never seen held");
+    lock.queue.on_grant(0, None, at(150));
+    assert!(explains(&mut lock, 200), "the read is the first news of the release");
+    assert!(!explains(&mut lock, 300), "it has been free since");
+    lock.queue.on_grant(0, Some(KeySize::STRING), at(350));
+    lock.release(401);
+    assert!(explains(&mut lock, 400), "the news of the release comes before the reply");
 }
