@@ -18,7 +18,7 @@ pub enum Intent {
 }
 
 /// A state of the key.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 struct Version {
     at_us: u64,
     entry: Option<Entry>,
@@ -26,6 +26,8 @@ struct Version {
     node_index: Option<usize>,
     /// The intent of its call, once a client has the reply. Until then the outcome is unknown.
     acknowledged: Option<Intent>,
+    /// A recovery has left this content in place of a lock that it need not restore.
+    replaces_lost_lock: bool,
 }
 
 /// Why the master may have the state that it has.
@@ -58,7 +60,7 @@ pub struct KeyHistory {
 
 impl KeyHistory {
     pub fn new(slack_ms: u64) -> Self {
-        let absent = Version { at_us: 0, entry: None, node_index: None, acknowledged: Some(Intent::Other) };
+        let absent = Version { acknowledged: Some(Intent::Other), ..Version::default() };
         KeyHistory {
             versions: vec![absent],
             master: None,
@@ -78,7 +80,7 @@ impl KeyHistory {
     pub fn write(&mut self, at_us: u64, entry: Option<Entry>, node_index: Option<usize>) {
         self.inherited_before.extend((!self.is_compared).then(|| entry.clone()));
         self.master.clone_from(&entry);
-        self.versions.push(Version { at_us, entry, node_index, acknowledged: None });
+        self.versions.push(Version { at_us, entry, node_index, ..Version::default() });
     }
 
     /// Records a write of a recovery, which the twin does not need.
@@ -90,7 +92,7 @@ impl KeyHistory {
         // What a limit has left on a master that was never compared is still there if that master returns.
         let at_us = self.versions.last().map_or(0, |last| last.at_us);
         if !self.is_compared && self.master.is_some() && matches!(self.judge(at_us), Some(Verdict::Limited(_))) {
-            self.versions.push(Version { at_us, entry: self.master.clone(), node_index: None, acknowledged: None });
+            self.continue_from_master(at_us);
         }
         self.master.clone_from(&entry);
         let before = std::mem::replace(&mut self.inherited, entry);
@@ -119,11 +121,20 @@ impl KeyHistory {
 
     /// Continues from the master's state, which `judge` has accepted. A later failover may still bring back any unknown outcome.
     pub fn end_recovery(&mut self, now_us: u64) {
-        (self.inherited_before, self.is_compared) = (Vec::new(), true);
         self.versions.iter_mut().for_each(|version| version.node_index = None);
         if self.versions.last().is_some_and(|last| last.entry != self.master) {
-            self.write(now_us, self.master.clone(), None);
+            self.continue_from_master(now_us);
         }
+        (self.inherited_before, self.is_compared) = (Vec::new(), true);
+    }
+
+    fn continue_from_master(&mut self, at_us: u64) {
+        let twin = self.versions.last().and_then(|last| last.entry.as_ref());
+        let replaces_lost_lock = matches!(self.judge(at_us), Some(Verdict::Limited(_)))
+            && twin
+                .zip(self.master.as_ref())
+                .is_some_and(|(twin, master)| !has_same_content(&twin.value, &master.value));
+        self.versions.push(Version { at_us, entry: self.master.clone(), replaces_lost_lock, ..Version::default() });
     }
 
     /// Compares the master with the twin. Returns `None` if nothing explains the master's state.
@@ -233,7 +244,7 @@ impl KeyHistory {
             if version.acknowledged == Some(Intent::Take) {
                 return true;
             }
-            if live(before.entry.as_ref(), version.at_us).is_none() {
+            if version.replaces_lost_lock || live(before.entry.as_ref(), version.at_us).is_none() {
                 break;
             }
         }

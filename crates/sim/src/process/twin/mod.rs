@@ -533,3 +533,9 @@ fn a_former_master_may_keep_what_a_recovery_has_left_there_before_any_comparison
 fn a_release_is_redone_although_its_node_has_an_outdated_hold_of_that_token() {
     with_world(98_436_784, false, run);
 }
+
+/// A failover loses a lock without an expiry and brings back an older value. The next failover loses a `SET XX` on that value.
+#[test]
+fn a_value_that_is_left_in_place_of_an_unprotected_lock_is_not_protected_either() {
+    with_world(207_709_203, false, run);
+}
