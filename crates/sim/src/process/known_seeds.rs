@@ -306,3 +306,9 @@ fn a_polled_ttl_may_miss_an_extension_in_the_same_microsecond_as_its_grant() {
 fn a_recovery_may_replace_a_set_nx_that_matches_no_rule_before_its_reply_arrives() {
     run_seed(3_389_986_536, false);
 }
+
+/// A node wakes after a recovery that did not know of it, and starts a round that misses a crashed node.
+#[test]
+fn a_repeat_may_get_a_new_fence_after_the_recovery_of_a_late_node() {
+    run_seed(2_707_710_156, false);
+}

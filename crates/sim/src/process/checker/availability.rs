@@ -167,8 +167,11 @@ impl Availability {
     /// Whether the node had enough contact with the master to learn of a change at `changed_us`, or has had nothing but contact since.
     pub fn had_contact(&self, run: RunId, changed_us: u64) -> bool {
         // Contact resumes only after the recovery from an earlier fault.
-        let recovery_us = GRACE_US + RECONNECT_US + 2 * REPORT_TRIPS * self.max_latency_us;
-        self.is_undisturbed(run, changed_us.saturating_sub(recovery_us), changed_us + CONTACT_US)
+        self.is_undisturbed(run, changed_us.saturating_sub(self.recovery_us()), changed_us + CONTACT_US)
+    }
+
+    fn recovery_us(&self) -> u64 {
+        GRACE_US + RECONNECT_US + 2 * REPORT_TRIPS * self.max_latency_us
     }
 
     /// Why a recovery until `at_us` need not restore a lease that the node had at `known_us`. A node that stops in an orderly way passes its
@@ -217,6 +220,22 @@ impl Availability {
                 .iter()
                 .enumerate()
                 .any(|(other, Run { started_us, .. })| other != run && starts.contains(started_us))
+        })
+    }
+
+    /// Whether a node that has missed the latest recovery may have made up for it between these times.
+    pub fn may_have_recovered_late(&self, since_us: u64, now_us: u64) -> bool {
+        let Some(failover) = self.failovers.last() else { return false };
+        let returns = since_us.saturating_sub(self.recovery_us())..=now_us;
+        let has_returned = |run: RunId| {
+            self.outages_between(run, failover.from_us, failover.to_us.saturating_add(self.recovery_us()))
+                .any(|outage| returns.contains(&outage.to_us))
+        };
+        self.runs.iter().enumerate().any(|(id, run)| {
+            run.started_us <= failover.to_us
+                && run.stopped_us.is_none_or(|stopped_us| stopped_us >= since_us)
+                && has_returned(id)
+                && self.lateness(id, failover.from_us, now_us).is_some()
         })
     }
 

@@ -359,7 +359,12 @@ impl Checker {
             // The nodes find out about a failover one by one.
             false => nodes.has_failovers() && self.had_fault_since(since_us),
         };
-        is_excused.then_some(Limit::NewFence)
+        is_excused.then_some(Limit::NewFence).or_else(|| self.late_node_limit(since_us))
+    }
+
+    fn late_node_limit(&self, since_us: u64) -> Option<Limit> {
+        (self.plan.reclaims && self.availability.may_have_recovered_late(since_us, self.now_us))
+            .then_some(Limit::NewFenceAfterReturn)
     }
 
     /// Why a hold that was granted at `since_us` and has ended may be granted to its owner again, with its fence.

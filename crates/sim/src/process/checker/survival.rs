@@ -72,7 +72,7 @@ impl Checker {
     pub(super) fn must_keep_fence(&self, hold: &Hold) -> bool {
         let is_live = hold.is_reported && hold.end.is_none();
         let limit = match hold.predates_failover {
-            false => None,
+            false => self.late_node_limit(hold.first_written_us),
             true if !is_live => return false,
             true if self.plan.reclaims => self.new_fence_limit(hold.first_written_us),
             true => Some(Limit::NewFence),
