@@ -205,13 +205,7 @@ impl Checker {
             };
             let words: Vec<&[u8]> = args(&change.request).collect();
             let is_undo = words.contains(&&b"back"[..]);
-            // If a batch has several releases of this key, the first that matches the hold ended it.
-            let releases = releases_in_command(&words, &change.key);
-            let named = releases.iter().find(|(release_owner, release_fence)| {
-                release_owner.is_none_or(|release_owner| release_owner == owner)
-                    && (release_fence.is_none() || *release_fence == fence)
-            });
-            let release = named.or(releases.first()).copied();
+            let release = effective_release(&releases_in_command(&words, &change.key), owner, fence);
             let is_match = |intent: &ReleaseIntent| {
                 intent.key == change.key
                     && match release {
@@ -358,4 +352,17 @@ impl Checker {
 
 fn is_provisional(value: Option<&[u8]>) -> bool {
     value.and_then(LockValue::parse).is_some_and(|fields| fields.is_provisional())
+}
+
+/// If a batch has several releases of a key, the first that matches the hold has ended it.
+fn effective_release<'a>(
+    releases: &[(Option<&'a [u8]>, Option<u64>)],
+    owner: &[u8],
+    fence: Option<u64>,
+) -> Option<(Option<&'a [u8]>, Option<u64>)> {
+    let named = releases.iter().find(|(release_owner, release_fence)| {
+        release_owner.is_none_or(|release_owner| release_owner == owner)
+            && (release_fence.is_none() || *release_fence == fence)
+    });
+    named.or(releases.first()).copied()
 }
