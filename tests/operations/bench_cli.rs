@@ -111,6 +111,21 @@ fn learn_proposes_rules_and_knows_what_is_queued() {
 }
 
 #[test]
+fn learn_does_not_call_a_queued_lock_without_an_expiry_protected() {
+    let fixture = Fixture::new();
+    let child = start_learn(fixture.lockgate.addr(), &mut fixture.direct_client(), &["--json"]);
+    let mut client = fixture.client();
+    client.run("SET lock:daily x NX");
+    client.run("SET lock:daily y NX");
+    client.run("SET lock:hourly x NX PX 60000");
+    client.run("SET lock:note text");
+    let groups = json(&child.wait_with_output().unwrap());
+    let found: BTreeSet<_> =
+        groups.iter().map(|group| (group["match"].as_str().unwrap(), group["protected"] == true)).collect();
+    assert_eq!(found, [("lock:daily", false), ("lock:hourly", true)].into());
+}
+
+#[test]
 fn top_is_a_table_where_there_is_no_terminal() {
     let fixture = Fixture::new();
     fixture.client().run("LOCK.ACQUIRE orders:1 ann TTL 60000 PRIORITY high");

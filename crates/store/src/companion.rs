@@ -14,7 +14,7 @@ pub(crate) const RESERVED_KEY_PREFIX: &[u8] = b"lockgate:";
 pub const FENCE_COUNTER_KEY: &[u8] = b"lockgate:fence";
 
 /// The prefix of wait queue keys, in which nodes register their waiters.
-pub(crate) const QUEUE_KEY_PREFIX: &[u8] = b"lockgate:q:";
+pub const QUEUE_KEY_PREFIX: &[u8] = b"lockgate:q:";
 
 /// The prefixes of the sorted set with a lock's shared or counted holds, and of the keys that `LOCK.GUARD` watches for them.
 const HOLDS_KEY_PREFIX: &[u8] = b"lockgate:h:";

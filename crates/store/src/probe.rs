@@ -9,7 +9,7 @@ use lockgate_core::fair::{KeyKind, KeyProbe};
 use lockgate_upstream::call::Caller;
 
 /// The script is always sent as text, because a probe between a client's commands cannot be repeated in its place.
-static PROBE_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("probe.lua"));
+pub(crate) static PROBE_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("probe.lua"));
 
 /// A read of one key.
 #[derive(Debug, Clone)]

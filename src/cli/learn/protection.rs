@@ -30,7 +30,7 @@ impl Protection {
             Some(rule) if rule.barge || rule.mode != Mode::On || reclaim == Some(RuleReclaim::None) => {
                 Protection::TurnedOff
             }
-            _ if group.is_queued_by_lockgate => Protection::Protected,
+            _ if group.is_queued_by_lockgate && !group.lacks_expiry => Protection::Protected,
             _ if is_known && (!group.lacks_expiry || reclaim == Some(RuleReclaim::All)) => Protection::Protected,
             _ if group.pattern == "*" && !group.is_detectable => Protection::NoRuleFits,
             _ if group.lacks_expiry => Protection::NeedsReclaimAll,

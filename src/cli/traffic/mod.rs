@@ -4,21 +4,20 @@ mod collections;
 mod group;
 mod key_pattern;
 mod monitor_line;
+mod node_commands;
 mod retries;
 mod strings;
 #[cfg(test)]
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
 
 pub use self::collections::{SYMFONY_WRITE_MEMBER, is_redisson_holder};
 pub use self::group::{KeyType, LockKeyGroup};
 pub use self::key_pattern::key_to_glob;
 use collections::CollectionLocks;
-use group::LockUsage;
-use key_pattern::{MAX_TRACKED_KEYS, group_by_pattern};
 use monitor_line::MonitorLine;
+use node_commands::NodeCommands;
 use strings::StringLocks;
 
 /// Accumulates per-key statistics from `MONITOR` lines.
@@ -26,10 +25,7 @@ use strings::StringLocks;
 pub struct TrafficAnalysis {
     strings: StringLocks,
     collections: CollectionLocks,
-    /// Keys that Lockgate already queues, recognized because they were passed to its own scripts. Their usage is not visible.
-    lockgate_managed_keys: HashMap<Vec<u8>, LockUsage>,
-    /// The `MONITOR` lines being read come from one of Lockgate's own Lua scripts.
-    is_in_lockgate_script: bool,
+    node_commands: NodeCommands,
     command_count: u64,
     first_command_us: Option<u64>,
     last_command_us: u64,
@@ -55,17 +51,9 @@ impl TrafficAnalysis {
         self.last_command_us = self.last_command_us.max(line.timestamp_us);
         if !line.is_from_script {
             self.record_script_end();
-            let is_lockgate_key = |arg: &Vec<u8>| arg.starts_with(b"lockgate:fence") || arg.starts_with(b"lockgate:q:");
-            self.is_in_lockgate_script = line.args.iter().any(is_lockgate_key);
-            if self.is_in_lockgate_script
-                && line.args[0].starts_with(b"EVAL")
-                && self.lockgate_managed_keys.len() < MAX_TRACKED_KEYS
-            {
-                self.lockgate_managed_keys.extend(line.args.get(3).map(|key| (key.clone(), LockUsage::default())));
-            }
         }
-        if !self.is_in_lockgate_script {
-            let args: Vec<&[u8]> = line.args.iter().map(Vec::as_slice).collect();
+        let args: Vec<&[u8]> = line.args.iter().map(Vec::as_slice).collect();
+        if !self.node_commands.try_record(line, &args) {
             self.strings.record_command(line, &args);
             self.collections.record_command(line, &args);
         }
@@ -81,14 +69,7 @@ impl TrafficAnalysis {
         let end_us = self.last_command_us;
         let (mut locks, refusing_non_locks) = self.strings.partition_key_groups(end_us);
         locks.extend(self.collections.lock_groups(end_us));
-        let mut queued = group_by_pattern(&self.lockgate_managed_keys, |_| Some(b""));
-        for group in &mut locks {
-            group.is_queued_by_lockgate = queued.remove(&group.pattern).is_some();
-        }
-        locks.extend(queued.into_iter().map(|(pattern, keys)| LockKeyGroup {
-            is_queued_by_lockgate: true,
-            ..LockKeyGroup::summarize(pattern, &keys, end_us)
-        }));
+        self.node_commands.add_queued_groups(&mut locks, end_us);
         locks.sort_by_key(|group| (Reverse((group.failed_attempts, group.acquire_count)), group.pattern.clone()));
         let duration_us = self.first_command_us.map_or(0, |first| end_us - first);
         TrafficReport { command_count: self.command_count, duration_us, locks, refusing_non_locks }

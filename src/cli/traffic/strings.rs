@@ -79,13 +79,13 @@ impl StringLocks {
             [b"DEL" | b"UNLINK", keys @ ..] => keys.iter().for_each(|key| self.record_delete(line, key, false)),
             [b"DELEX", key, _, ..] | [b"DELIFEQ", key, _] => self.record_delete(line, key, true),
             [b"GETDEL", key] => self.record_delete(line, key, false),
-            [b"GET", key] => self.record_read(line, key),
+            [b"GET" | b"MGET", keys @ ..] => keys.iter().for_each(|key| self.record_read(line, key)),
             [b"WATCH", keys @ ..] => keys.iter().for_each(|key| self.record_watch(key)),
             [b"EXISTS", key] if line.is_from_script => self.keys_tested_by_script.push(key.to_vec()),
             [b"PEXPIRE" | b"EXPIRE" | b"PEXPIREAT" | b"EXPIREAT", key, ..] => self.record_expiry(line, key),
-            [b"PTTL" | b"TTL" | b"EXISTS", ..] => {}
+            // Tools that list keys, and Lockgate itself, send these for locks too.
+            [b"PTTL" | b"TTL" | b"EXISTS" | b"TYPE" | b"STRLEN" | b"GETRANGE", ..] => {}
             [b"EVAL" | b"EVALSHA" | b"PUBLISH" | b"SUBSCRIBE" | b"PING" | b"CLIENT" | b"HELLO" | b"INFO", ..] => {}
-            [b"MGET", keys @ ..] => keys.iter().for_each(|key| self.record_data_access(key)),
             [b"MSET", pairs @ ..] => pairs.iter().step_by(2).for_each(|key| self.record_data_access(key)),
             [_, key, ..] => self.record_data_access(key),
             _ => {}

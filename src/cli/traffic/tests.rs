@@ -125,6 +125,23 @@ fn keys_queued_by_lockgate_are_recognized() {
 }
 
 #[test]
+fn the_reads_of_a_node_do_not_make_a_lock_look_like_a_cache() {
+    let read = "n: INCR lockgate:fence\n n: EXISTS other\n n: MGET job:1\n n: PTTL job:1";
+    let transcript = format!("n: SET job:1 x NX\n {read}\n n: DEL job:1\n {read}\n n: TYPE job:1");
+    assert_eq!(patterns(&transcript), ["job:*"]);
+    assert_eq!(patterns(&format!("{transcript}\n a: MGET job:1")), [""; 0]);
+}
+
+#[test]
+fn each_lock_of_a_batch_is_queued_with_its_own_expiry() {
+    let transcript =
+        "n: EVALSHA f 5 a b lockgate:q:a lockgate:q:b lockgate:fence w\n lua: SET a x NX PX 5000\n lua: SET b y NX";
+    let groups = analyze(transcript).locks;
+    let found: Vec<_> = groups.iter().map(|group| (&*group.pattern, group.lacks_expiry)).collect();
+    assert_eq!(found, [("a", false), ("b", true)]);
+}
+
+#[test]
 fn names_that_differ_only_in_ids_share_a_pattern() {
     for (name, expected) in [
         ("orders:17", "orders:*"),

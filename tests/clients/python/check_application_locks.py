@@ -36,10 +36,11 @@ def use_locks(client, rng):
             application.take(client, name)()
 
 
-def learn_rules(binary, rng):
+def learn_rules(binary, nodes=None):
+    """The rules that `learn` prints. The applications connect to Redis, or to nodes with the rules `nodes`."""
     with contextlib.ExitStack() as cleanup:
         topology = OneServer(cleanup)
-        client, server = topology.connect(), topology.masters[0]
+        client, server = Deployment(cleanup, topology, nodes and binary, nodes).clients[0], topology.masters[0]
         command = [binary, "learn", *DETECT, "--duration", "10m", "--connect", f"{HOST}:{server.port}"]
         learn = cleanup.enter_context(subprocess.Popen(command, env=clean_environment(), stdout=subprocess.PIPE, text=True))
         cleanup.callback(learn.kill)
@@ -48,7 +49,7 @@ def learn_rules(binary, rng):
             return [entry for entry in server.client.client_list() if entry["cmd"] == "monitor"]
 
         eventually("learn watches", monitors)
-        use_locks(client, rng)
+        use_locks(client, random.Random(2))
         eventually("learn has read everything", lambda: has_read_all(monitors()[0]))
         learn.send_signal(signal.SIGINT)
         report = learn.communicate(timeout=TIMEOUT_S)[0]
@@ -87,7 +88,9 @@ def main():
     parser.add_argument("--lockgate", required=True)
     binary, rng = str(Path(parser.parse_args().lockgate).resolve()), random.Random(1)
     unaided = find_protected(binary, Rules(DETECT), rng)
-    with_rules = find_protected(binary, Rules(DETECT, learn_rules(binary, rng)), rng)
+    rules = learn_rules(binary)
+    assert learn_rules(binary, Rules(DETECT)) == rules, "the nodes' own commands change what learn advises"
+    with_rules = find_protected(binary, Rules(DETECT, rules), rng)
     table = "| Lock | Under `--fair '*'` | With the rules of `learn` |\n|---|---|---|\n"
     for application in APPLICATIONS:
         cells = ["protected" if application.title in protected else "no" for protected in (unaided, with_rules)]

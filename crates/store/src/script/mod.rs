@@ -9,6 +9,7 @@ pub(crate) mod source;
 
 use std::sync::{LazyLock, OnceLock};
 
+use crate::probe::PROBE_SCRIPT;
 pub(crate) use args::{FieldWriter, ScriptArgs};
 use lockgate_resp::protocol::number::parse_length_line;
 use lockgate_upstream::call::{CallError, Caller};
@@ -91,6 +92,12 @@ impl Script {
 pub(crate) fn split_numbered_reply(raw: &[u8]) -> (u64, &[u8]) {
     let elements = raw.strip_prefix(b"*2\r\n").unwrap_or_default();
     parse_length_line(elements).map_or((0, raw), |(number, len)| (number, &elements[len..]))
+}
+
+/// Whether `arg` is the text or digest of a script with which a node reads a key that need not be a lock.
+pub fn is_read_script(arg: &[u8]) -> bool {
+    arg == PROBE_SCRIPT.as_bytes()
+        || [&LOOK, &READ, READ.numbered()].iter().any(|script| script.source.matches_text_or_sha(arg))
 }
 
 macro_rules! script {

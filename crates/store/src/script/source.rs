@@ -68,7 +68,6 @@ impl ScriptSource {
     }
 
     /// Whether the command argument `arg` is this script's digest or text.
-    #[cfg(feature = "testing")]
     pub fn matches_text_or_sha(&self, arg: &[u8]) -> bool {
         encode_prefix(b"EVAL", arg) == self.eval_prefix || encode_prefix(b"EVALSHA", arg) == self.evalsha_prefix
     }

@@ -65,9 +65,14 @@ def try_context(context, refusal):
     return lambda: context.__exit__(None, None, None)
 
 
-@application("redis-py `Lock`")
+@application("redis-py `Lock` with a `timeout`")
 def _(client, name):
     return try_lock(client.lock(f"sync:{name}", timeout=LEASE_S), blocking=False)
+
+
+@application("redis-py `Lock` without one, its default")
+def _(client, name):
+    return try_lock(client.lock(f"export:{name}"), blocking=False)
 
 
 @application("django-redis `cache.lock`")
