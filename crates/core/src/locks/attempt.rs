@@ -128,7 +128,7 @@ impl WaitQueue {
             self.check_after_grant(mode);
         }
         self.calls.unpin(sent.candidate_calls);
-        self.actions.extend(self.calls.find_pending(&actor, AcquireState::is_deferred).map(Action::ResumeAttempt));
+        self.actions.extend(self.calls.next_to_resume(&actor).map(Action::ResumeAttempt));
         self.calls.remove_if_finished(id);
     }
 

@@ -148,6 +148,10 @@ impl WaitQueue {
             self.clean_up_unreported_grant(id, now);
         }
         self.calls.end_call(id, stage);
+        // If the call was told to resume, no reply is left that would resume the calls behind it.
+        if self.calls[id].is_deferred() {
+            self.actions.extend(self.calls.next_to_resume(&self.calls[id].request.caller).map(Action::ResumeAttempt));
+        }
         self.calls.remove_if_finished(id);
     }
 

@@ -672,6 +672,20 @@ fn a_lost_hand_over_is_found_by_a_check() {
 }
 
 #[test]
+fn a_deferred_call_that_ends_before_it_has_resumed_lets_the_next_one_resume() {
+    for end in [Event::Disconnect, Event::Timeout] {
+        let mut scenario = Scenario::new();
+        for name in ["ann", "ann'", "ann''", "ann'''"] {
+            scenario.start_acquire(name, PriorityLevel::Normal, true);
+        }
+        assert_eq!(scenario.disconnect("ann'"), [""; 0], "the first attempt is still in flight");
+        assert_eq!(scenario.refuse_attempt("ann"), ["ann'' resumes"]);
+        assert!(scenario.step(end(scenario.id("ann''"))).contains(&"ann''' resumes".into()));
+        assert_eq!(scenario.step(Event::Retry(scenario.id("ann'''"))), ["ann''' tries"]);
+    }
+}
+
+#[test]
 fn an_attempt_in_flight_defers_the_owners_newer_call() {
     let mut scenario = Scenario::new();
     scenario.start_acquire("ann", PriorityLevel::Normal, true);

@@ -179,6 +179,11 @@ impl CallTable {
         self.by_caller.get(actor)?.pending.iter().copied().find(|id| predicate(&self[*id]))
     }
 
+    /// The caller's oldest deferred call, unless an acquire script in flight still holds it back.
+    pub fn next_to_resume(&self, caller: &Principal) -> Option<CallId> {
+        self.find_pending(caller, AcquireState::is_deferred).filter(|_| !self.by_caller[caller].has_attempt_in_flight)
+    }
+
     pub fn queued_call_of(&self, actor: &Principal) -> Option<CallId> {
         self.find_pending(actor, |call| call.queued_state().is_some())
     }
