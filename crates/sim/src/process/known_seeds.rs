@@ -312,3 +312,15 @@ fn a_recovery_may_replace_a_set_nx_that_matches_no_rule_before_its_reply_arrives
 fn a_repeat_may_get_a_new_fence_after_the_recovery_of_a_late_node() {
     run_seed(2_707_710_156, false);
 }
+
+/// An owner's deferred call is told to resume, and its client leaves before it does.
+#[test]
+fn the_calls_behind_a_deferred_call_that_has_ended_are_answered() {
+    run_seed(2_861_953_639, false);
+    run_seed(3_861_952_932, false);
+}
+
+#[test]
+fn a_recovery_may_redo_a_set_nx_that_expired_as_it_ran() {
+    run_seed(2_361_953_869, false);
+}

@@ -47,6 +47,10 @@ impl Checker {
             )
         });
         self.mark_calls_may_end(&request.keys, &request.owner);
+        if let (Some(value), Some(at_ms)) = (&request.value, request.expires_at_ms) {
+            let earliest_ms = self.absolute_expiries.entry((request.keys[0].clone(), value.clone())).or_insert(at_ms);
+            *earliest_ms = at_ms.min(*earliest_ms);
+        }
         let kept = self.inherited_arrival_us(&request);
         let (levels, may_end) = self.in_flight_effects(&request);
         let has_sibling = self.mark_siblings(&request);

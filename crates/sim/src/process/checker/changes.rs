@@ -295,7 +295,7 @@ impl Checker {
                 ..past
             };
         }
-        if matches!(writer, Writer::Reclaim(_)) {
+        if matches!(writer, Writer::Reclaim(_)) && !self.redoes_expired_set_nx(change) {
             self.fail(format!("{hold_id} is restored to {}, and never held it", key.escape_ascii()));
         }
         if let HoldId::Fenced(_, fence) = hold_id

@@ -182,6 +182,8 @@ pub struct Checker {
     ended_calls: BTreeMap<(Vec<Key>, Vec<u8>), Vec<EndedCall>>,
     /// Pollers that were refused and have not given up, by key and value.
     tickets: BTreeMap<(Key, Vec<u8>), Ticket>,
+    /// The earliest `PXAT` or `EXAT` time with which each `SET NX` value was sent, in Unix ms.
+    absolute_expiries: BTreeMap<(Key, Vec<u8>), u64>,
     /// The open connection of each client.
     connections: BTreeMap<ClientId, u64>,
     violation: RefCell<Option<String>>,
@@ -216,6 +218,7 @@ impl Checker {
             unknown_outcomes: Vec::new(),
             ended_calls: BTreeMap::new(),
             tickets: BTreeMap::new(),
+            absolute_expiries: BTreeMap::new(),
             connections: BTreeMap::new(),
             violation: RefCell::default(),
             counts: RunStats::default(),

@@ -332,6 +332,15 @@ impl Checker {
         }
     }
 
+    /// Whether a recovery writes, for a millisecond, a `SET NX` whose expiry time has passed. If it had passed when the call ran, the key never
+    /// showed that value.
+    pub(super) fn redoes_expired_set_nx(&self, change: &Change) -> bool {
+        let now_ms = change.at_us / 1000;
+        let expiry =
+            change.after.as_ref().and_then(|value| self.absolute_expiries.get(&(change.key.to_vec(), value.to_vec())));
+        expiry.is_some_and(|at_ms| *at_ms <= now_ms) && change.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms + 1)
+    }
+
     /// Counts the leases and ends that a failover has lost, and how many of them the recovery had to put right.
     fn count_losses(&mut self) {
         for (key, hold_id, loss) in std::mem::take(&mut self.losses) {
