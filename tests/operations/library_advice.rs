@@ -131,6 +131,7 @@ fn learn_says_which_locks_detection_misses_and_prints_the_rules_that_protect_the
         groups.iter().map(|group| json!([group["match"], group["protected"]])).collect()
     };
     assert_eq!(verdicts(DETECT), json!([["cart:*", false], ["order:*", true], ["page:*", false], ["*", false]]));
+    assert_eq!(verdicts(&format!("{DETECT}percent = 10"))[1], json!(["order:*", false]));
     let report = learn(&[], DETECT, traffic);
     assert!(report.contains("no rule can tell it from data"), "{report}");
     let printed = &report[report.find("[[lock_keys]]").unwrap()..];
