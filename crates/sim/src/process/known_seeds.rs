@@ -324,3 +324,9 @@ fn the_calls_behind_a_deferred_call_that_has_ended_are_answered() {
 fn a_recovery_may_redo_a_set_nx_that_expired_as_it_ran() {
     run_seed(2_361_953_869, false);
 }
+
+/// On slow links, the second call of a pipeline reaches its queue after a call that its owner has sent 700 ms later.
+#[test]
+fn a_delayed_call_of_a_pipeline_may_end_a_later_call_of_its_owner() {
+    run_seed(2_643_503_907, false);
+}

@@ -314,7 +314,7 @@ impl Checker {
             arrival_us: *arrival_us,
             level: request.level,
             keeps_position,
-            may_arrive_until_us: if may_arrive { call.sent_us + PROPAGATION_US } else { 0 },
+            may_arrive_until_us: if may_arrive { call.sent_us + self.command_time_max_us() } else { 0 },
         };
         let is_recent = |ended: &EndedCall| self.now_us < ended.at_us + POSITION_RETENTION_US;
         let has_left_before = self.ended_calls.iter().any(|((keys, owner), all)| {

@@ -60,6 +60,11 @@ impl Checker {
         self.unknown_outcomes.push(UnknownOutcome { key: key.to_vec(), owner: owner.to_vec(), since_us: self.now_us });
     }
 
+    /// How long after it was sent a command can take effect, without faults.
+    pub(super) fn command_time_max_us(&self) -> u64 {
+        PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000
+    }
+
     /// Drops the excuses whose commands can no longer be running. A fault can delay any command, so it postpones that until the recovery.
     pub(super) fn expire_excuses(&mut self) {
         for UnknownOutcome { key, owner, .. } in &self.unknown_outcomes {
@@ -77,7 +82,7 @@ impl Checker {
         if !self.is_fault_free_for(0) {
             return;
         }
-        let max_us = PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000;
+        let max_us = self.command_time_max_us();
         let may_be_running = |since_us: u64| now_us < since_us + max_us;
         self.unknown_outcomes.retain(|unknown| may_be_running(unknown.since_us));
         self.release_intents.retain(|intent| may_be_running(intent.since_us));

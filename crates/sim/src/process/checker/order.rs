@@ -1,6 +1,5 @@
 //! Checks the grant order, allowing for priorities, arrival times, PROMOTE, `promote_after` and poll tickets.
 
-use super::excuses::MAX_TRIPS;
 use super::holds::{Hold, HoldId, KeyVersion, LockRecord};
 use super::{AcquireRequest, Call, Check, Checker, EndedCall, PROPAGATION_US, RECOVERY_US};
 use crate::process::START_TIME_US;
@@ -147,7 +146,7 @@ impl Checker {
     }
 
     fn started_by_us(&self) -> u64 {
-        START_TIME_US + PROPAGATION_US + MAX_TRIPS * self.plan.max_latency_ms * 1000
+        START_TIME_US + self.command_time_max_us()
     }
 
     /// The worst rank that the call may have.

@@ -52,7 +52,7 @@ impl Checker {
         // because it acquires several keys one at a time.
         may_end |= self.calls.values().any(|call| {
             let other = &call.request;
-            let may_arrive_later = other.keys.len() > 1 || self.now_us < call.sent_us + PROPAGATION_US;
+            let may_arrive_later = other.keys.len() > 1 || self.now_us < call.sent_us + self.command_time_max_us();
             may_arrive_later && other.owner == request.owner && request.keys.iter().any(|key| other.has_key(key))
         });
         let mut ended_calls = request.keys.iter().flat_map(|key| self.recently_ended_calls(key, self.now_us));
