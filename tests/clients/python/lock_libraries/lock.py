@@ -34,7 +34,8 @@ class Lock:
     """A lock with a new name. Leaving the context closes its contenders, and raises TooManyHolders if a grant was wrong.
 
     A contender counts as a holder from the reply that grants it until its release is sent, or its lease can have ended. That lies within
-    the time for which it really holds the lock, however slow the machine is.
+    the time for which it really holds the lock, however slow the machine is. Leases are counted on the system clock, as Redis counts
+    them. That clock jumps forward when a suspended machine resumes.
     """
 
     def __init__(self, library: Library, drivers: Drivers) -> None:
@@ -84,11 +85,11 @@ class Lock:
         del self._holders[holder]
 
     async def _ask(self, contender: Contender, request: str, *failures: str) -> bool:
-        asked_at = time.monotonic()
+        asked_at = time.time()
         if await contender.call(request, "granted", *failures) != "granted":
             return False
         self._holders[contender] = asked_at + self._contenders[contender].lease_s
-        holders = [self._contenders[holder] for holder, ends_at in self._holders.items() if ends_at > time.monotonic()]
+        holders = [self._contenders[holder] for holder, ends_at in self._holders.items() if ends_at > time.time()]
         if len(holders) > self.library.permits and not all(holder.is_reader for holder in holders):
             self._violation = f"{len(holders)} contenders held {self.key} at once"
             raise TooManyHolders(self._violation)

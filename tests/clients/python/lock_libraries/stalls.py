@@ -15,12 +15,12 @@ class Stalls:
         self._rounds = []
 
     async def measure(self):
-        """Runs until it is cancelled."""
+        """Runs until it is cancelled. Only the system clock counts the time for which the whole machine was suspended."""
         while True:
-            started = time.monotonic()
+            started = time.time()
             await asyncio.sleep(PROBE_INTERVAL_S)
             await asyncio.gather(*(probe() for probe in self._probes))
-            self._rounds.append((time.monotonic(), time.monotonic() - started - PROBE_INTERVAL_S))
+            self._rounds.append((time.monotonic(), time.time() - started - PROBE_INTERVAL_S))
 
     async def longest_s(self, since):
         """The longest stall, including one that is not over yet."""
