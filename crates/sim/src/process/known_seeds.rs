@@ -330,3 +330,9 @@ fn a_recovery_may_redo_a_set_nx_that_expired_as_it_ran() {
 fn a_delayed_call_of_a_pipeline_may_end_a_later_call_of_its_owner() {
     run_seed(2_643_503_907, false);
 }
+
+/// A master loses a claim, its owner releases the key there, and the next master has the claim again.
+#[test]
+fn a_recovery_may_delete_a_claim_that_later_writes_have_superseded() {
+    run_seed(3_280_834_445, false);
+}

@@ -289,8 +289,8 @@ impl Checker {
     /// Checks that a recovery replaces or deletes only a hold that has ended. A lease also replaces a claim or a grant of which no client knows,
     /// and a value that was not written as a lock through Lockgate.
     pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold, lock: &LockRecord) {
-        let may_be_replaced =
-            hold.is_claim || (hold.predates_failover && !hold.is_reported) || hold.has_bypassed_locking;
+        let is_unacknowledged = hold.is_claim || (hold.predates_failover && !hold.is_reported);
+        let may_be_replaced = is_unacknowledged || hold.has_bypassed_locking;
         // The master may have lost the write that shortened the lease, and the reply to one that lengthened it.
         let is_written =
             |version: &&KeyVersion| matches!(version.writer, Writer::Node(_)) && version.is_hold(&hold.hold_id);
@@ -303,8 +303,9 @@ impl Checker {
                 && matches!(version.writer, Writer::Node(_))
                 && !version.is_hold(&hold.hold_id)
         };
-        let lease = self.live_lease(lock, hold, self.now_us).filter(|_| lock.history.iter().any(is_later_write));
-        let was_lost = lease.is_some_and(|lease| !self.is_protected(&change.key, hold, lease, self.now_us));
+        let lease = self.live_lease(lock, hold, self.now_us);
+        let was_lost = lock.history.iter().any(is_later_write)
+            && lease.map_or(is_unacknowledged, |lease| !self.is_protected(&change.key, hold, lease, self.now_us));
         let has_ended = hold.end.is_some() || has_run_out || was_lost;
         if !(has_ended || (may_be_replaced && change.after.is_some())) {
             self.fail(format!("a recovery takes {} from {}", change.key.escape_ascii(), hold.hold_id));
