@@ -90,7 +90,7 @@ impl Ledger {
             if keeps_expired && entry.role == Role::Lock && !entry.is_expiry_checked && entry.fence() == 0 {
                 entry.is_expiry_checked = true;
                 self.checks.schedule_with_lease(at, entry);
-            } else if keeps_expired && entry.age_ms(now) < PEER_RETENTION_MS && entry.omitted.is_none() {
+            } else if keeps_expired && entry.age_ms(now) < PEER_RETENTION_MS {
                 continue;
             } else if entry.role == Role::Lock {
                 self.end_state(at, now);

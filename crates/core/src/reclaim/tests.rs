@@ -379,6 +379,16 @@ fn a_write_after_the_lease_has_run_out_continues_the_lock_only_if_a_peer_may_hav
 }
 
 #[test]
+fn an_unprotected_lock_that_has_run_out_still_claims_its_key_for_a_peer() {
+    let mut nodes = [ledger(&[(10, Take(ANN)), (20, Oversize)]), ledger(&[(30, Leave(BOB))])];
+    // The first sweep only asks for a check, which gets no answer during a failover.
+    (0..2).for_each(|_| nodes[0].sweep(NOW.plus_ms(LEASE_MS + 1), true));
+    let mut round = TestRound::note(&nodes, 10, Some(ANN), Trust::Full);
+    round.redo(&mut nodes);
+    assert_eq!(round.value.as_deref(), Some(BOB));
+}
+
+#[test]
 fn a_lock_that_expires_after_its_note_still_replaces_a_released_value() {
     let mut nodes = [ledger(&[(20, Release(ANN))]), ledger(&[(30, Take(BOB))])];
     let round = TestRound::note(&nodes, 10, Some(ANN), Trust::Full);

@@ -539,3 +539,9 @@ fn a_release_is_redone_although_its_node_has_an_outdated_hold_of_that_token() {
 fn a_value_that_is_left_in_place_of_an_unprotected_lock_is_not_protected_either() {
     with_world(207_709_203, false, run);
 }
+
+/// The large value's lease runs out while its node is cut off.
+#[test]
+fn a_lock_that_was_too_large_is_restored_after_a_peer_has_overwritten_it() {
+    with_world(61_995_018, false, run);
+}
