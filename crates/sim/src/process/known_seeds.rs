@@ -336,3 +336,9 @@ fn a_delayed_call_of_a_pipeline_may_end_a_later_call_of_its_owner() {
 fn a_recovery_may_delete_a_claim_that_later_writes_have_superseded() {
     run_seed(3_280_834_445, false);
 }
+
+/// Fences are ahead of the clock, and the master restarts from older data while the only node is replaced.
+#[test]
+fn a_fence_may_be_repeated_after_a_restore_that_no_node_has_seen() {
+    run_seed(3_061_994_814, false);
+}

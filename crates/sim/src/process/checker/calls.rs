@@ -224,17 +224,17 @@ impl Checker {
             let ms = (self.now_us - at_us) / 1000;
             self.fail(format!("{hold_id} was granted {} {ms} ms after it was undone", key.escape_ascii()));
         }
-        if let (HoldId::Fenced(_, fence), false) = (hold_id, was_reported) {
+        // `Limit::FenceCounterLost` also covers a fence that was issued before the loss, and is returned after it.
+        if let (HoldId::Fenced(_, fence), false) = (hold_id, was_reported)
+            && (hold_copy.first_written_us >= self.fence_lead_lost_us || *fence <= self.fence_lead_lost_us)
+        {
             if !self.returned_fences.insert(*fence) {
                 self.fail(format!(
                     "{hold_id} was granted {}, and that fence had been returned before",
                     key.escape_ascii()
                 ));
             }
-            // `Limit::FenceCounterLost` also covers a fence that was issued before the loss, and is returned after it.
-            if hold_copy.first_written_us >= self.fence_lead_lost_us || *fence <= self.fence_lead_lost_us {
-                self.max_returned_fence = self.max_returned_fence.max(*fence);
-            }
+            self.max_returned_fence = self.max_returned_fence.max(*fence);
         }
         self.on_lease_granted(key, hold_id, sent_us);
     }

@@ -326,6 +326,7 @@ impl Checker {
     fn forget_fence_lead(&mut self, counter: Option<u64>) {
         if !self.plan.reclaims || counter.is_none_or(|counter| counter < self.max_returned_fence) {
             self.max_returned_fence = self.max_returned_fence.min(self.now_us.max(counter.unwrap_or(0)));
+            self.returned_fences.retain(|fence| *fence <= self.max_returned_fence);
             self.fence_lead_lost_us = self.now_us;
             self.enforces_guarantee(Check::LatestFence, Some(Limit::FenceCounterLost));
         }

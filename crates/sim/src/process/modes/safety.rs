@@ -24,12 +24,12 @@ impl History {
         let returned = twin.as_ref().filter(|twin| twin.owner == hold.owner && twin.key == hold.key);
         let limit = returned.and_then(|twin| self.checker(|checker| checker.old_fence_limit(twin.asked_us)));
         if self.enforces_guarantee(Check::FenceGrows, limit) {
-            if let Some(twin) = twin {
-                self.fail(format!("two holds have one fence: {twin:?} and {hold:?}"));
-            }
             // `Limit::FenceCounterLost`.
             let lead_lost_us = self.checker(|checker| checker.fence_lead_lost_us);
             let is_forgotten = |other: &Hold| other.asked_us < lead_lost_us && other.fence > lead_lost_us;
+            if let Some(twin) = twin.filter(|twin| !is_forgotten(twin)) {
+                self.fail(format!("two holds have one fence: {twin:?} and {hold:?}"));
+            }
             let mut earlier =
                 self.holds.iter().filter(|other| other.key == hold.key && other.reported_us < hold.asked_us);
             if let Some(earlier) = earlier.find(|other| other.fence > hold.fence && !is_forgotten(other)) {
