@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::reclaim::{DueCheck, HeldLeases, Round, UnprotectedCounts};
+use lockgate_core::reclaim::{DueCheck, HeldLeases, Roster, UnprotectedCounts};
 use lockgate_store::Store;
 use lockgate_upstream::cluster::slot::Slot;
 
@@ -20,6 +20,14 @@ use crate::peers::Membership;
 pub struct EpochStart {
     pub at_s: u64,
     pub first_fence: u64,
+}
+
+/// An epoch as its roster described it when this node opened it.
+#[derive(Debug, Clone)]
+pub struct OpenedEpoch {
+    pub name: String,
+    pub first_fence: u64,
+    pub first_round_at_s: Option<u64>,
 }
 
 /// Nodes of this format and later ones number their writes.
@@ -88,8 +96,8 @@ pub struct ReclaimState {
     pub full_check_requested: Notify,
     /// This node has taken over locks of one that has stopped.
     has_inherited_leases: AtomicBool,
-    /// Outside a cluster, the round in which this node has last opened an epoch.
-    last_round: Mutex<Option<Round>>,
+    /// Outside a cluster, the last epoch that this node has opened.
+    last_epoch: Mutex<Option<OpenedEpoch>>,
     /// The first epoch that this node has opened, by the slot of its roster.
     first_epochs: Mutex<BTreeMap<Option<Slot>, EpochStart>>,
     leases_of_lost_nodes: Mutex<Vec<HeldLeases>>,
@@ -113,7 +121,7 @@ impl ReclaimState {
             waiting_checks: Mutex::default(),
             full_check_requested: Notify::new(),
             has_inherited_leases: AtomicBool::new(false),
-            last_round: Mutex::default(),
+            last_epoch: Mutex::default(),
             first_epochs: Mutex::default(),
             leases_of_lost_nodes: Mutex::default(),
             was_master_replaced: AtomicBool::new(false),
@@ -290,8 +298,8 @@ impl ReclaimState {
         self.has_inherited_leases.load(Ordering::Relaxed)
     }
 
-    pub fn last_round(&self) -> Option<Round> {
-        self.last_round.lock().clone()
+    pub fn last_epoch(&self) -> Option<OpenedEpoch> {
+        self.last_epoch.lock().clone()
     }
 
     pub fn first_epoch(&self, roster_slot: Option<Slot>) -> Option<EpochStart> {
@@ -305,7 +313,11 @@ impl ReclaimState {
         first.at_s = first.at_s.min(start.at_s);
     }
 
-    pub fn set_last_round(&self, round: Option<Round>) {
-        *self.last_round.lock() = round;
+    pub fn set_last_epoch(&self, roster_slot: Option<Slot>, roster: &Roster) {
+        *self.last_epoch.lock() = roster.round().filter(|_| roster_slot.is_none()).map(|round| OpenedEpoch {
+            name: round.epoch,
+            first_fence: round.first_fence,
+            first_round_at_s: roster.first_round_at_s(),
+        });
     }
 }

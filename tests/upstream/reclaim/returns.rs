@@ -16,6 +16,14 @@ fn age_roster(server: &RedisServer) {
     wire.call(&["HSET", "lockgate:nodes", "first_round", &aged]);
 }
 
+/// A test build otherwise shortens the wait for earlier nodes, so that the other tests start quickly.
+fn start_node_that_waits(deployment: &mut Deployment, number: usize, config: &str) {
+    let variables = [("LOCKGATE_TEST_REJOIN", "grace")];
+    let (url, config) = (deployment.upstream.url(number), format!("{config}nodes.id = 'n{number}'"));
+    deployment.nodes[number] =
+        Lockgate::serve_with_env("127.0.0.1:0", &["--upstream", &url], Some(&config), &variables);
+}
+
 #[test]
 fn a_name_moves_back_to_a_master_that_has_kept_running() {
     let mut deployment = Deployment::start(Topology::Name);
@@ -51,16 +59,45 @@ fn a_new_node_beside_an_empty_master_waits_for_the_node_that_has_the_lease() {
     deployment.upstream.route(0).cut();
     deployment.nodes[1].kill();
     deployment.upstream.fail(Failure::EmptyRestart);
-    // Without this variable, a test build shortens the wait, so that the other tests start quickly.
-    let variables = [("LOCKGATE_TEST_REJOIN", "grace")];
-    let (url, config) = (deployment.upstream.url(1), format!("{GRACE}nodes.id = 'n1'"));
-    deployment.nodes[1] = Lockgate::serve_with_env("127.0.0.1:0", &["--upstream", &url], Some(&config), &variables);
+    start_node_that_waits(&mut deployment, 1, GRACE);
     let mut rival = deployment.client(1);
     std::thread::scope(|scope| {
         scope.spawn(|| rival.assert_held("held", "ann"));
         std::thread::sleep(RECONNECT_DELAY);
         deployment.upstream.route(0).heal();
     });
+}
+
+#[test]
+fn a_node_with_higher_fences_displaces_no_holder_of_a_node_that_has_never_heard_of_it() {
+    let mut deployment = Deployment::start(Topology::Single);
+    (0..2).for_each(|node| _ = deployment.await_grants(node));
+    // This moves the fences ahead of the clock.
+    deployment.upstream.fail(Failure::EmptyRestart);
+    let mut earlier = deployment.client(0);
+    let high_fence = earlier.acquire("released", "ann");
+    earlier.release("released", "ann");
+    earlier.acquire("native", "ann");
+    earlier.set_nx("library", &token(1), LONG_MS);
+    deployment.upstream.route(0).cut();
+    deployment.nodes[1].kill();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    start_node_that_waits(&mut deployment, 1, "");
+    let mut later = deployment.client(1);
+    assert!(later.acquire("released", "bob") < high_fence);
+    later.acquire("native", "bob");
+    later.set_nx("library", &token(2), LONG_MS);
+    let mut assert_all_held = || {
+        earlier.assert_held("released", "bob");
+        earlier.assert_held("native", "bob");
+        earlier.assert_held("library", &token(2));
+    };
+
+    deployment.upstream.route(0).heal();
+    assert_all_held();
+    deployment.upstream.stop_replication();
+    deployment.upstream.fail(Failure::Crash);
+    assert_all_held();
 }
 
 #[test]

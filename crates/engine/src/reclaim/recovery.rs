@@ -83,7 +83,7 @@ impl<'a> Recovery<'a> {
         };
         self.finish_redo().await?;
         let silent = self.member.forget_silent_nodes();
-        state.set_last_round(self.member.roster.round().filter(|_| self.master.keys.first_slot().is_none()));
+        state.set_last_epoch(self.master.keys.first_slot(), &self.member.roster);
         if let Some(at_s) = self.member.roster.first_round_at_s() {
             let first_fence = self.member.roster.round_state().first_fence;
             state.record_opened_epoch(self.master.keys.first_slot(), EpochStart { at_s, first_fence });
@@ -261,12 +261,13 @@ impl<'a> Recovery<'a> {
     async fn finish_redo(&mut self) -> Result<(), StoreError> {
         let Reclaimer { store, state, .. } = self.reclaimer;
         store.leases().numbers().raise_all(store.fences().fence_floor() - 1);
-        if self.redo.trust == Trust::Full {
+        // Nodes that knew of no failover can have left the counters below this node's records.
+        if matches!(self.redo.trust, Trust::Full | Trust::Late { first_fence: 0, .. }) {
             let stored = self.stored_counters(self.redo.cutoffs.keys());
-            return self.member.connection.raise_counters(&stored, &store.reclaim_store()).await;
+            self.member.connection.raise_counters(&stored, &store.reclaim_store()).await?;
         }
         // The counters are above these records already, so a replica could have them and still lack what was restored.
-        if !self.redo.cutoffs.is_empty() {
+        if self.redo.trust != Trust::Full && !self.redo.cutoffs.is_empty() {
             state.request_full_check(Box::new(|| {}));
         }
         Ok(())

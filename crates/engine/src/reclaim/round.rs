@@ -123,15 +123,22 @@ impl<'a> RoundMember<'a> {
 
     /// Whether this node has been on another master since the listed round, as when a name moves to another server and back.
     pub fn is_return(&self) -> bool {
-        let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_round()) else { return false };
-        let has_opened_later_epoch = last.epoch != self.epoch && listed.first_fence < last.first_fence;
+        let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_epoch()) else { return false };
+        // A later epoch has lower fences too, if it was opened by nodes that knew of no earlier one.
+        let is_listed_later = self
+            .roster
+            .first_round_at_s()
+            .zip(last.first_round_at_s)
+            .is_some_and(|(listed_s, last_s)| listed_s > last_s);
+        let has_opened_later_epoch =
+            last.name != self.epoch && listed.first_fence < last.first_fence && !is_listed_later;
         let was_done_before = self.earlier_round.get() == Some(&Some(listed.first_fence));
         self.is_epoch_listed() && self.roster.has_been_completed() && (has_opened_later_epoch || was_done_before)
     }
 
     /// Whether the listed round was started by a node for which this epoch [is a return](Self::is_return).
     pub fn has_others_returned(&self) -> bool {
-        let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_round()) else { return false };
+        let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_epoch()) else { return false };
         self.is_epoch_listed() && !self.roster.has_been_completed() && listed.first_fence > last.first_fence
     }
 
