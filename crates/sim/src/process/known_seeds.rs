@@ -342,3 +342,32 @@ fn a_recovery_may_delete_a_claim_that_later_writes_have_superseded() {
 fn a_fence_may_be_repeated_after_a_restore_that_no_node_has_seen() {
     run_seed(3_061_994_814, false);
 }
+
+/// An `ASYNC` call repeats an `EPHEMERAL` hold whose connection has just closed, and its client leaves without a poll.
+#[test]
+fn an_unread_repeat_does_not_keep_an_ephemeral_hold() {
+    run_seed(1_596_132_601, false);
+}
+
+/// The owner shortens a lease before it has polled the grant, a failover loses that, and the recovery ends the lease.
+#[test]
+fn a_grant_may_be_polled_after_a_recovery_has_redone_its_expiry() {
+    run_seed(2_596_133_057, false);
+}
+
+/// While a node is paused, the master restarts empty and a new node grants there with lower fences.
+#[test]
+fn a_late_node_does_not_take_a_master_with_lower_fences_for_a_former_one() {
+    run_seed(2_596_133_480, false);
+}
+
+/// A lease is shortened through one node and lengthened through another, which crashes. A failover loses both writes.
+#[test]
+fn a_lease_may_end_early_if_its_extension_is_lost_with_its_node() {
+    run_seed(2_596_134_371, false);
+}
+
+#[test]
+fn counting_the_owners_locks_over_slow_links_delays_the_end_of_a_deadlock() {
+    run_seed(1_596_135_613, false);
+}

@@ -117,7 +117,7 @@ pub struct Plan {
     pub duration_ms: u64,
     pub max_latency_ms: u64,
     deadlock_mode: DeadlockModeConfig,
-    victim: VictimConfig,
+    pub victim: VictimConfig,
     pub promote_after_ms: u64,
     pub faults: Faults,
     /// Clients often reconnect, so that their locks end through another node than the one that granted them.

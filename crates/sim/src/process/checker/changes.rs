@@ -247,8 +247,9 @@ impl Checker {
             }),
             Writer::Reclaim(_) => {
                 self.check_replaceable(change, &hold, lock);
+                let has_ended = hold.end.is_some() || self.has_run_out(&hold, lock);
                 // `Limit::KeyTakenAround`: the reply to a forwarded command can still be on its way.
-                let is_undone = !hold.is_reported && hold.end.is_none() && !hold.has_bypassed_locking;
+                let is_undone = !hold.is_reported && !has_ended && !hold.has_bypassed_locking;
                 hold.undone_us = hold.undone_us.or(is_undone.then_some(self.now_us));
                 None
             }

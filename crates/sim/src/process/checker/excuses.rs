@@ -1,7 +1,7 @@
 //! The lifetime of excuses. A command with an unknown outcome may still take effect for a while, and so excuses something on its key.
 //! Each such excuse is dropped once the command can no longer be running.
 
-use super::{Checker, Key, POSITION_RETENTION_US, PROPAGATION_US};
+use super::{Attention, Call, Checker, Key, POSITION_RETENTION_US, PROPAGATION_US};
 use crate::limits::Limit;
 
 /// The most one-way trips that a command can take without faults. A pipeline may run six commands one after the other.
@@ -75,7 +75,14 @@ impl Checker {
         }
         let now_us = self.now_us;
         for intent in &mut self.release_intents {
-            if intent.connection.is_some_and(|connection| self.connections.values().any(|open| *open == connection)) {
+            let Some(connection) = intent.connection else { continue };
+            // A repeat that overtakes the release of an `EPHEMERAL` hold counts as a new grant, which is undone unless it is polled.
+            let hold = self.locks.get(&intent.key).and_then(|lock| lock.hold.as_ref());
+            let has_unread_repeat = hold.is_some_and(|hold| hold.hold_id.owner() == intent.owner)
+                && self.calls.values().any(|Call { request, attention, .. }| {
+                    *attention != Attention::Blocked && request.owner == intent.owner && request.has_key(&intent.key)
+                });
+            if has_unread_repeat || self.connections.values().any(|open| *open == connection) {
                 intent.since_us = now_us;
             }
         }

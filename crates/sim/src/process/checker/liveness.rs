@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::holds::{Hold, HoldId};
 use super::{Attention, Call, Check, Checker, ClientId, Key, RECOVERY_US, client_of_owner, format_keys};
+use lockgate_config::VictimConfig;
 
 /// The longest that a key with waiters may stay free when there are no faults.
 const FREE_KEY_WAIT_MAX_US: u64 = 1_500_000;
@@ -11,6 +12,8 @@ const FREE_KEY_WAIT_MAX_US: u64 = 1_500_000;
 const DEADLOCK_MAX_US: u64 = 1_000_000;
 /// The extra time allowed for a deadlock, in multiples of the maximum latency. Nodes exchange several RPCs before choosing a victim.
 const DEADLOCK_LATENCY_FACTOR: u64 = 13;
+/// Likewise, for counting the locks of two owners. Each takes an RPC and a read, and an RPC that times out repeats the search.
+const LOCK_COUNT_LATENCY_FACTOR: u64 = 12;
 /// The longest that an undelivered grant may hold a lock when there are no faults.
 const ORPHANED_HOLD_MAX_US: u64 = 1_500_000;
 /// How long after the end of its wait a call must have a reply.
@@ -56,7 +59,8 @@ impl Checker {
     }
 
     pub(super) fn check_no_lasting_deadlock(&self) {
-        let max_us = DEADLOCK_MAX_US + DEADLOCK_LATENCY_FACTOR * self.plan.max_latency_ms * 1000;
+        let counting = if self.plan.victim == VictimConfig::FewestLocks { LOCK_COUNT_LATENCY_FACTOR } else { 0 };
+        let max_us = DEADLOCK_MAX_US + (DEADLOCK_LATENCY_FACTOR + counting) * self.plan.max_latency_ms * 1000;
         if !self.is_fault_free_for(max_us) {
             return;
         }

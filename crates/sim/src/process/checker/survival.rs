@@ -286,17 +286,32 @@ impl Checker {
             && !self.availability.is_in_time(run, hold.first_written_us, self.now_us)
     }
 
+    /// Whether the lease is over, although the master may have lost the write that shortened it, or the reply to one that lengthened it.
+    pub(super) fn has_run_out(&self, hold: &Hold, lock: &LockRecord) -> bool {
+        let is_written =
+            |version: &&KeyVersion| matches!(version.writer, Writer::Node(_)) && version.is_hold(&hold.hold_id);
+        lock.history.iter().rfind(is_written).is_some_and(|version| self.has_expired(version))
+            || (hold.is_reported && self.live_lease(lock, hold, self.now_us).is_none())
+    }
+
+    /// Whether the master lacks a later lease of the hold that has run out. A recovery that misses the latest lease redoes that one.
+    fn has_lost_expired_lease(&self, hold: &Hold, lock: &LockRecord) -> bool {
+        let versions = lock.history.iter().filter(|version| version.is_hold(&hold.hold_id));
+        let on_master_ms = versions.clone().next_back().and_then(|version| version.expires_at_ms);
+        versions
+            .skip_while(|version| version.expires_at_ms != on_master_ms)
+            .any(|version| matches!(version.writer, Writer::Node(_)) && self.has_expired(version))
+    }
+
+    fn has_expired(&self, version: &KeyVersion) -> bool {
+        version.expires_at_ms.is_some_and(|until_ms| until_ms <= self.now_us / 1000 + ROUNDING_MS)
+    }
+
     /// Checks that a recovery replaces or deletes only a hold that has ended. A lease also replaces a claim or a grant of which no client knows,
     /// and a value that was not written as a lock through Lockgate.
     pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold, lock: &LockRecord) {
         let is_unacknowledged = hold.is_claim || (hold.predates_failover && !hold.is_reported);
         let may_be_replaced = is_unacknowledged || hold.has_bypassed_locking;
-        // The master may have lost the write that shortened the lease, and the reply to one that lengthened it.
-        let is_written =
-            |version: &&KeyVersion| matches!(version.writer, Writer::Node(_)) && version.is_hold(&hold.hold_id);
-        let until_ms = lock.history.iter().rfind(is_written).and_then(|version| version.expires_at_ms);
-        let has_run_out = until_ms.is_some_and(|until_ms| until_ms <= self.now_us / 1000 + ROUNDING_MS)
-            || (hold.is_reported && self.live_lease(lock, hold, self.now_us).is_none());
         // A master has lost the hold for good, a node has used the key there, and the next master has the hold again.
         let is_later_write = |version: &KeyVersion| {
             version.since_us > hold.first_written_us
@@ -304,9 +319,9 @@ impl Checker {
                 && !version.is_hold(&hold.hold_id)
         };
         let lease = self.live_lease(lock, hold, self.now_us);
-        let was_lost = lock.history.iter().any(is_later_write)
+        let was_lost = (lock.history.iter().any(is_later_write) || self.has_lost_expired_lease(hold, lock))
             && lease.map_or(is_unacknowledged, |lease| !self.is_protected(&change.key, hold, lease, self.now_us));
-        let has_ended = hold.end.is_some() || has_run_out || was_lost;
+        let has_ended = hold.end.is_some() || self.has_run_out(hold, lock) || was_lost;
         if !(has_ended || (may_be_replaced && change.after.is_some())) {
             self.fail(format!("a recovery takes {} from {}", change.key.escape_ascii(), hold.hold_id));
         }
