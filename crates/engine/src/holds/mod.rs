@@ -19,3 +19,4 @@ pub use change::{EndCause, Ended, GrantKind, Granted, HoldChange};
 pub use deletions::{Deletion, Deletions};
 pub use expiry_schedule::{ExpiryCheckStage, TrackedLease};
 pub use lifecycle::Holds;
+pub use record::RecordedLease;

@@ -9,11 +9,13 @@ use lockgate_telemetry::events::EventClient;
 use crate::history::{HistoryEvent, HistoryKind, LEASE_END_LAG_MS};
 use crate::hold_id::HoldId;
 
-/// The flags share a word with the time of the grant, which keeps a record at 32 bytes.
-const FLAG_BITS: u32 = 3;
-const TRACKS_CONNECTION: u64 = 1;
-const ENDED: u64 = 2;
-const UNVERIFIED: u64 = 4;
+/// The flags and the lease count share a word with the time of the grant, which keeps a record at 32 bytes.
+const FLAG_BITS: u32 = 11;
+/// How often the lease has been replaced. It wraps around.
+const LEASE_COUNT: u64 = 0xff;
+const TRACKS_CONNECTION: u64 = 1 << 8;
+const ENDED: u64 = 1 << 9;
+const UNVERIFIED: u64 = 1 << 10;
 
 /// A grant, or a reacquisition by the holder.
 #[derive(Debug, Clone, Copy)]
@@ -23,6 +25,14 @@ pub struct NewHold<'a> {
     /// Deadlock detection needs the client's connection.
     pub tracks_connection: bool,
     pub lease_ms: Option<u64>,
+}
+
+/// One lease of a hold. Two leases differ even if they have the same end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordedLease {
+    /// Counted from the reply, so the lease ends at this time or earlier.
+    pub end: MonotonicTime,
+    count: u8,
 }
 
 #[derive(Debug, Clone)]
@@ -37,14 +47,30 @@ pub struct HoldRecord {
 
 impl HoldRecord {
     #[inline]
-    pub fn new(hold: NewHold<'_>, granted_at: MonotonicTime, now: MonotonicTime) -> Self {
+    pub fn new(hold: NewHold<'_>, now: MonotonicTime) -> Self {
         let flags = if hold.tracks_connection { TRACKS_CONNECTION } else { 0 };
         HoldRecord {
             id: hold.id,
-            granted_at_and_flags: (granted_at.0 << FLAG_BITS) | flags,
+            granted_at_and_flags: (now.0 << FLAG_BITS) | flags,
             expires_at: hold.lease_ms.and_then(|ms| NonZeroU64::new(now.plus_ms(ms).0)),
             client: hold.client.clone(),
         }
+    }
+
+    /// The record after the holder has acquired the lock again.
+    pub fn repeated(&self, hold: NewHold<'_>, now: MonotonicTime) -> Self {
+        let mut record = HoldRecord::new(hold, now);
+        record.granted_at_and_flags &= TRACKS_CONNECTION;
+        record.granted_at_and_flags |= (self.granted_at().0 << FLAG_BITS) | self.next_lease_count();
+        record
+    }
+
+    fn next_lease_count(&self) -> u64 {
+        self.granted_at_and_flags.wrapping_add(1) & LEASE_COUNT
+    }
+
+    pub fn lease(&self) -> Option<RecordedLease> {
+        Some(RecordedLease { end: self.expires_at()?, count: (self.granted_at_and_flags & LEASE_COUNT) as u8 })
     }
 
     pub fn granted_at(&self) -> MonotonicTime {
@@ -87,6 +113,7 @@ impl HoldRecord {
     pub fn extend(&mut self, until: MonotonicTime) {
         if !self.is_ended() {
             self.expires_at = NonZeroU64::new(until.0);
+            self.granted_at_and_flags = (self.granted_at_and_flags & !LEASE_COUNT) | self.next_lease_count();
         }
     }
 

@@ -142,7 +142,7 @@ impl HoldTable {
             shard.keys.entry(hash).or_insert_with(|| key.clone());
         }
         let Some(hold) = shard.records.get_mut(hash) else {
-            shard.records.insert(hash, HoldRecord::new(new, now, now));
+            shard.records.insert(hash, HoldRecord::new(new, now));
             return true;
         };
         // A slow reply can deliver an older grant after a newer one. Keep the one with the higher fence.
@@ -154,7 +154,7 @@ impl HoldTable {
             record_lease_end(&self.history, hash, hold, now);
         }
         let replaced =
-            std::mem::replace(hold, HoldRecord::new(new, if is_repeat { hold.granted_at() } else { now }, now));
+            std::mem::replace(hold, if is_repeat { hold.repeated(new, now) } else { HoldRecord::new(new, now) });
         if replaced.id.fence().is_none() && !replaced.is_ended() {
             if shard.replaced.len() == REPLACED_HOLDS_MAX {
                 shard.replaced.pop_front();

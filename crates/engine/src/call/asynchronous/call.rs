@@ -18,6 +18,7 @@ use crate::call::wait_state::SuspendedWaiter;
 use crate::call::waiter::{WaitContext, Waiter};
 use crate::context::RequestContext;
 use crate::error::LockError;
+use crate::holds::RecordedLease;
 use crate::renewal::InitialLease;
 use crate::reply::{CallResult, LockReply};
 use crate::stats::TrackedRequest;
@@ -62,8 +63,8 @@ pub struct RecordedGrant {
     pub lease_ms: u64,
     /// The lease began at this time or later.
     pub earliest_start: MonotonicTime,
-    /// The end of the lease in the hold's record, which counts from the reply. Every later lease changes it.
-    pub recorded_end: Option<MonotonicTime>,
+    /// The lease in the hold's record, which every later lease replaces.
+    pub first_lease: Option<RecordedLease>,
 }
 
 impl AsyncCall {
@@ -113,7 +114,9 @@ impl AsyncCall {
     ) -> CallEnd {
         // A new hold that has a record already was extended by its owner before this reply came.
         let extended_until = match &answer {
-            Some(AcquireResult::Granted { grant, is_new: true, .. }) => self.recorded_lease_end(grant),
+            Some(AcquireResult::Granted { grant, is_new: true, .. }) => {
+                self.recorded_lease(grant).map(|lease| lease.end)
+            }
             _ => None,
         };
         let result = self.as_acquire().conclude(lease, answer.clone()).await;
@@ -122,20 +125,20 @@ impl AsyncCall {
             (Err(error), _) => CallEnd::Failed(Box::new(error)),
             (Ok(LockReply::Integer(_)), Some(AcquireResult::Granted { grant, is_new, offered_at, .. })) => {
                 let earliest_start = offered_at.max(lease.earliest_start());
-                let recorded_end = self.recorded_lease_end(&grant);
+                let first_lease = self.recorded_lease(&grant);
                 let extended_ms = extended_until.map_or(u64::MAX, |until| until.micros_since(now) / 1000);
                 let lease_ms = if lease.has_ended() { 0 } else { extended_ms.min(lease.lease_ms) };
-                CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms, earliest_start, recorded_end })
+                CallEnd::Granted(RecordedGrant { grant, is_new, lease_ms, earliest_start, first_lease })
             }
             _ if deadline.is_none_or(|deadline| now >= deadline) => CallEnd::TimedOut,
             _ => CallEnd::Cancelled,
         }
     }
 
-    /// When the lease of `grant` ends at the latest, as far as this node knows. `None` if it has seen the hold end.
-    pub fn recorded_lease_end(&self, grant: &Grant) -> Option<MonotonicTime> {
+    /// The latest lease of `grant` that this node knows of. `None` if it has seen the hold end.
+    pub fn recorded_lease(&self, grant: &Grant) -> Option<RecordedLease> {
         let hold = self.context.acquirer.holds.table().open_hold(&self.key.for_value(&grant.value))?;
-        hold.expires_at().filter(|_| hold.id.fence() == Some(grant.fence))
+        hold.lease().filter(|_| hold.id.fence() == Some(grant.fence))
     }
 
     /// Ends the call, which must have left its queue.

@@ -79,20 +79,20 @@ fn remaining_lease_ms(call: &AsyncCall, granted: &RecordedGrant) -> u64 {
     let CallContext { acquirer, ctx } = &*call.context;
     let value = &granted.grant.value;
     let now = acquirer.clock.now();
-    let Some(recorded_end) = call.recorded_lease_end(&granted.grant) else { return 0 };
+    let Some(lease) = call.recorded_lease(&granted.grant) else { return 0 };
     let hold_key = call.key.for_value(value);
     let first_left_us = granted.earliest_start.plus_ms(granted.lease_ms).micros_since(now);
-    let left_us = if Some(recorded_end) == granted.recorded_end {
+    let left_us = if Some(lease) == granted.first_lease {
         first_left_us
     } else if acquirer.keepalives.is_renewed(&hold_key, call.args.owner.as_bytes()) {
         acquirer
             .keepalives
             .check_loss_deadline(&hold_key, call.args.owner.as_bytes(), now)
-            .min(recorded_end)
+            .min(lease.end)
             .micros_since(now)
     } else {
         // An extension is recorded when its reply comes. It may have begun as early as the grant, or belong to the previous holder.
-        recorded_end.micros_since(now).saturating_sub(now.micros_since(granted.earliest_start)).min(first_left_us)
+        lease.end.micros_since(now).saturating_sub(now.micros_since(granted.earliest_start)).min(first_left_us)
     };
     (left_us / 1000).min(acquirer.holds.remaining_hold_ms(&call.key, &ctx.user, value).unwrap_or(u64::MAX))
 }
