@@ -371,3 +371,25 @@ fn a_lease_may_end_early_if_its_extension_is_lost_with_its_node() {
 fn counting_the_owners_locks_over_slow_links_delays_the_end_of_a_deadlock() {
     run_seed(1_596_135_613, false);
 }
+
+/// An owner's release ends its calls on two other nodes, whose attempts are in flight.
+#[test]
+fn a_grant_and_its_repeat_on_another_node_stay_if_neither_is_delivered() {
+    run_seed(96_135_633, false);
+}
+
+#[test]
+fn a_paused_node_reserves_a_position_from_when_it_notices_the_disconnect() {
+    run_seed(2_096_138_731, false);
+}
+
+#[test]
+fn a_late_node_may_restore_a_hold_before_its_failed_release_is_answered() {
+    run_seed(3_730_500_932, false);
+}
+
+/// The reply to a short renewal is delayed so that its recorded end is that of the first lease.
+#[test]
+fn a_polled_ttl_does_not_take_a_later_lease_for_the_first() {
+    run_seed(1_596_136_631, false);
+}

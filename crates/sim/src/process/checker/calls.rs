@@ -3,8 +3,8 @@
 use super::excuses::MAX_TRIPS;
 use super::holds::{Hold, HoldId};
 use super::{
-    AcquireRequest, Attention, Call, Checker, ClientId, EndedCall, Key, POSITION_RETENTION_US, PROPAGATION_US,
-    RECOVERY_US, ReleaseIntent, RunId, format_keys,
+    AcquireRequest, Attention, Call, Checker, ClientId, EndedCall, Key, PROPAGATION_US, RECOVERY_US, ReleaseIntent,
+    RunId, format_keys,
 };
 
 /// A deadlock victim must have been in a cycle within this time.
@@ -100,9 +100,8 @@ impl Checker {
         }
         let is_shared = |keys: &[Key]| keys.iter().any(|key| request.has_key(key));
         let is_shared_owner = self.plan.shared_owner_count > 0;
-        let is_kept = |ended: &&EndedCall| {
-            (ended.keeps_position || is_shared_owner) && self.now_us < ended.at_us + POSITION_RETENTION_US
-        };
+        let is_kept =
+            |ended: &&EndedCall| (ended.keeps_position || is_shared_owner) && ended.may_be_reserved_at(self.now_us);
         let ended = self.ended_calls.iter().filter(|((keys, owner), _)| *owner == request.owner && is_shared(keys));
         let kept = ended.flat_map(|(_, all)| all).filter(is_kept).map(|ended| ended.arrival_us);
         let is_same_owner = |call: &&Call| {
@@ -314,9 +313,10 @@ impl Checker {
             arrival_us: *arrival_us,
             level: request.level,
             keeps_position,
+            noticed_us: if keeps_position && self.is_fault_active { u64::MAX } else { self.now_us },
             may_arrive_until_us: if may_arrive { call.sent_us + self.command_time_max_us() } else { 0 },
         };
-        let is_recent = |ended: &EndedCall| self.now_us < ended.at_us + POSITION_RETENTION_US;
+        let is_recent = |ended: &EndedCall| ended.may_be_reserved_at(self.now_us);
         let has_left_before = self.ended_calls.iter().any(|((keys, owner), all)| {
             let is_same = *owner == request.owner && keys.iter().any(|key| request.keys.contains(key));
             is_same && keeps_position && all.iter().any(|ended| ended.keeps_position && is_recent(ended))
@@ -347,11 +347,13 @@ impl Checker {
     }
 
     /// Checks a reply that says the owner does not hold the lock with this fence.
-    pub fn check_not_holder(&mut self, key: &[u8], owner: &[u8], fence: u64) {
+    pub fn check_not_holder(&mut self, key: &[u8], owner: &[u8], fence: u64, sent_us: u64) {
         let hold_id = HoldId::Fenced(owner.to_vec(), fence);
         // A failover may have brought back a hold that had ended when the command ran.
         let holds = |hold: &Hold| hold.hold_id == hold_id && hold.is_reported && hold.end.is_none();
-        if self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(holds) {
+        // A late node may have restored it while the reply was on its way.
+        let was_missing = self.was_ever(key, sent_us, |version| !version.is_hold(&hold_id));
+        if !was_missing && self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(holds) {
             self.fail(format!("{hold_id} holds {} and was told that it does not", key.escape_ascii()));
         }
         self.check_not_lost(key, &hold_id);

@@ -230,6 +230,13 @@ impl LockRecord {
         self.hold.as_ref().filter(|hold| hold.is_reported).and_then(|hold| Some((hold, hold.end?)))
     }
 
+    /// Whether two nodes have granted the hold, so that neither knows whether the other has delivered it.
+    pub fn was_repeated_elsewhere(&self, hold: &Hold) -> bool {
+        let versions = self.history.iter().rev().take_while(|version| version.since_us >= hold.first_written_us);
+        let mut grants = versions.filter(|version| version.is_hold(&hold.hold_id)).filter_map(KeyVersion::fields);
+        grants.next().is_some_and(|last| grants.any(|earlier| earlier.node != last.node))
+    }
+
     pub fn find(&self, hold_id: &HoldId) -> Option<&Hold> {
         self.hold.iter().chain(self.past_holds.iter().rev()).find(|hold| hold.hold_id == *hold_id)
     }

@@ -83,7 +83,9 @@ impl Checker {
             let is_known = hold.is_reported
                 || matches!(hold.hold_id, HoldId::SetNx(_))
                 || self.call_for_hold(key, &hold.hold_id).is_some();
-            let is_excused = hold.may_be_orphaned || !self.is_fault_free_for(ORPHANED_HOLD_MAX_US);
+            let is_excused = hold.may_be_orphaned
+                || (!is_known && lock.was_repeated_elsewhere(hold))
+                || !self.is_fault_free_for(ORPHANED_HOLD_MAX_US);
             if !is_known
                 && self.enforces(Check::OrphanedHold, is_excused)
                 && self.now_us > hold.started_us.max(hold.abandoned_us) + ORPHANED_HOLD_MAX_US

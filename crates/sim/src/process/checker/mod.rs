@@ -124,8 +124,16 @@ struct EndedCall {
     level: u8,
     /// The queue position stays reserved, usually because the client disconnected.
     keeps_position: bool,
+    /// When its node has noticed the end at the latest, and begun to count the reservation. `u64::MAX` until a fault is over.
+    noticed_us: u64,
     /// Until when the call may still reach its queue, or 0. One without `WAIT` runs even if its client has left, as any command on Redis does.
     may_arrive_until_us: u64,
+}
+
+impl EndedCall {
+    fn may_be_reserved_at(&self, at_us: u64) -> bool {
+        at_us < self.noticed_us.saturating_add(POSITION_RETENTION_US)
+    }
 }
 
 /// A client action that may end a hold. Every release of a reported hold must match one.
@@ -274,6 +282,11 @@ impl Checker {
         self.counts.faults += u64::from(is_fault_active);
         self.counts.checks.get_mut().record_fault();
         self.is_fault_active = is_fault_active;
+        if !is_fault_active {
+            for ended in self.ended_calls.values_mut().flatten() {
+                ended.noticed_us = ended.noticed_us.min(self.now_us);
+            }
+        }
         self.last_fault_us = self.last_fault_us.max(self.now_us);
     }
 

@@ -87,7 +87,7 @@ impl Checker {
         let is_about = move |(of, _): &(&(Vec<Key>, Vec<u8>), &Vec<EndedCall>)| of.0.iter().any(|known| known == key);
         let all =
             self.ended_calls.iter().filter(is_about).flat_map(|((_, of), all)| all.iter().map(|one| (&of[..], one)));
-        all.filter(move |(_, ended)| ended.at_us + POSITION_RETENTION_US > sent_us)
+        all.filter(move |(_, ended)| ended.may_be_reserved_at(sent_us))
     }
 
     pub(super) fn lock_record(&self, key: &[u8]) -> &LockRecord {

@@ -1,7 +1,7 @@
 //! Checks that each reply matches the upstream's state at some moment between request and reply.
 
 use super::holds::{Hold, HoldId, KeyVersion};
-use super::{AcquireRequest, Call, Check, Checker, Key, Lease, POSITION_RETENTION_US, format_keys};
+use super::{AcquireRequest, Call, Check, Checker, Key, Lease, format_keys};
 use crate::process::connection::Reply;
 use lockgate_core::value::LockValue;
 
@@ -103,7 +103,7 @@ impl Checker {
                     self.calls.values().any(|call| is_of_key(&call.request.keys))
                         || self.tickets.keys().any(|(of, _)| of == key)
                         || self.ended_calls.iter().any(|((of, _), all)| {
-                            is_of_key(of) && all.iter().any(|ended| ended.at_us + POSITION_RETENTION_US > since_us)
+                            is_of_key(of) && all.iter().any(|ended| ended.may_be_reserved_at(since_us))
                         })
                 };
                 if !keys.iter().any(|key| self.was_ever(key, since_us, is_blocking) || had_waiters(key)) {

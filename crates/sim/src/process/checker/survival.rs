@@ -181,7 +181,7 @@ impl Checker {
     /// Checks a reply that denies a hold which the master has lost.
     pub(super) fn check_not_lost(&self, key: &[u8], hold_id: &HoldId) {
         if let Some(lock) = self.locks.get(key)
-            && let Some(hold) = lock.past_holds.iter().find(|hold| hold.hold_id == *hold_id && hold.end.is_none())
+            && let Some(hold) = lock.live_holds().find(|hold| hold.hold_id == *hold_id)
             && self
                 .live_lease(lock, hold, self.now_us)
                 .is_some_and(|lease| self.is_protected(key, hold, lease, self.now_us))

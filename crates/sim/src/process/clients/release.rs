@@ -54,7 +54,9 @@ impl Client {
         let reply = self.call_with_coverage(key, owner, &args).await;
         match &reply {
             Some(Reply::Integer(1)) => self.world.checker(|checker| checker.check_hold_ended(key, owner, fence)),
-            Some(Reply::Integer(_)) => self.world.checker(|checker| checker.check_not_holder(key, owner, fence)),
+            Some(Reply::Integer(_)) => {
+                self.world.checker(|checker| checker.check_not_holder(key, owner, fence, sent_us))
+            }
             _ => {}
         }
         if let Some(Reply::Integer(reply)) = &reply {
@@ -146,7 +148,7 @@ impl Client {
         self.world
             .checker(|checker| checker.check_extend_reply(&key, (&owner, named_fence), lease_ms, sent_us, reply == 1));
         if reply == 0 {
-            self.world.checker(|checker| checker.check_not_holder(&key, &owner, fence));
+            self.world.checker(|checker| checker.check_not_holder(&key, &owner, fence, sent_us));
             self.held.retain(|held| held.key != key);
         }
     }

@@ -28,6 +28,8 @@ struct Version {
     acknowledged: Option<Intent>,
     /// A recovery has left this content in place of a lock that it need not restore.
     replaces_lost_lock: bool,
+    /// A recovery may not wait for its node, which then restores it late.
+    is_of_unknown_node: bool,
 }
 
 /// Why the master may have the state that it has.
@@ -112,6 +114,13 @@ impl KeyHistory {
         }
     }
 
+    /// Records that the node has acknowledged its writes since `sent_us` before its peers knew of it.
+    pub fn mark_node_unknown(&mut self, node_index: usize, sent_us: u64) {
+        for version in self.versions.iter_mut().filter(|version| version.at_us >= sent_us) {
+            version.is_of_unknown_node |= version.node_index == Some(node_index);
+        }
+    }
+
     /// Records that the nodes have had the time to notice a flush.
     pub fn acknowledge_flush(&mut self, flushed_us: u64) {
         if let Some(version) = self.versions.iter_mut().find(|version| version.at_us == flushed_us) {
@@ -155,6 +164,8 @@ impl KeyHistory {
             Some(if is_same(&self.inherited) { Verdict::Kept } else { Verdict::Redone })
         } else if possible.clone().any(|at| is_same(&self.versions[at].entry) || is_same(&self.rebased(at, last))) {
             Some(Verdict::UnknownOutcome)
+        } else if possible.clone().any(|at| self.is_lengthened_late(at, now_us)) {
+            Some(Verdict::Limited(Limit::NodeUnknown))
         } else if is_left_over
             && possible.clone().any(|at| self.is_same(self.versions[at].entry.as_ref(), None, now_us))
             && !self.has_released_token(now_us)
@@ -167,6 +178,16 @@ impl KeyHistory {
             };
             possible.filter(|at| is_as_on_redis(*at)).find_map(|at| self.restore_limit(at)).map(Verdict::Limited)
         }
+    }
+
+    /// Whether the master has this version with the longer lease of a late node, which adds no holder to a lock that is held.
+    fn is_lengthened_late(&self, at: usize, now_us: u64) -> bool {
+        let Some(entry) = &self.versions[at].entry else { return false };
+        let late = self.versions.iter().filter(|late| late.is_of_unknown_node).filter_map(|late| late.entry.as_ref());
+        late.filter(|late| late.expires_at_ms > entry.expires_at_ms).any(|late| {
+            let lengthened = Entry { expires_at_ms: late.expires_at_ms, ..entry.clone() };
+            self.is_same(Some(&lengthened), self.master.as_ref(), now_us)
+        })
     }
 
     /// A call whose outcome is unknown can reach a new master before its recovery, and find holders there that the twin no longer has.

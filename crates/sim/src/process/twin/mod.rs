@@ -307,6 +307,9 @@ impl Run {
         }
         if let Some(limit) = self.write_limit(node_index, sent_us).or(start_limit) {
             *self.verdicts.borrow_mut().entry(Verdict::Limited(limit)).or_default() += 1;
+            if limit == Limit::NodeUnknown {
+                self.histories.borrow_mut()[key].mark_node_unknown(node_index, sent_us);
+            }
             return Some(());
         }
         if let Some(Some(difference)) = self.in_flight.borrow().get(&(node_index, key)) {
@@ -544,4 +547,10 @@ fn a_value_that_is_left_in_place_of_an_unprotected_lock_is_not_protected_either(
 #[test]
 fn a_lock_that_was_too_large_is_restored_after_a_peer_has_overwritten_it() {
     with_world(61_995_018, false, run);
+}
+
+/// A new node adds a holder on the old master before its peer has met it, and reaches the new master after the recovery.
+#[test]
+fn a_late_node_may_lengthen_a_lock_without_adding_its_holder() {
+    with_world(96_139_150, false, run);
 }
