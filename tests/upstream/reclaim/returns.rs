@@ -98,6 +98,8 @@ fn a_node_with_higher_fences_displaces_no_holder_of_a_node_that_has_never_heard_
     deployment.upstream.stop_replication();
     deployment.upstream.fail(Failure::Crash);
     assert_all_held();
+    deployment.upstream.fail(Failure::EmptyRestart);
+    assert_all_held();
 }
 
 #[test]

@@ -104,10 +104,15 @@ impl ReclaimPeers {
         }
     }
 
-    /// Has all nodes read their locks again. Resolves when they have, so that a failover right after a flush does not undo it.
-    pub async fn check_all_locks(&self) {
+    /// Has this node read its locks again. Resolves when it has, or after `CHECK_ALL_TIMEOUT`.
+    pub async fn check_own_locks(&self) {
         let (checked, own) = tokio::sync::oneshot::channel();
         self.reclaim.request_full_check(Box::new(move || _ = checked.send(())));
+        let _ = tokio::time::timeout(CHECK_ALL_TIMEOUT, own).await;
+    }
+
+    /// Has all nodes read their locks again. Resolves when they have, so that a failover right after a flush does not undo it.
+    pub async fn check_all_locks(&self) {
         let (mut peers, _) = self.rpc.split_by_reachability(&[]);
         peers.retain(|id| self.format_of(id) >= NUMBERING_FORMAT);
         let of_peers = async {
@@ -115,7 +120,7 @@ impl ReclaimPeers {
                 self.rpc.query_nodes(CHECK_ALL_TIMEOUT, peers, &RpcRequest::new(RPC_CHECK_ALL, [])).await;
             }
         };
-        let _ = join(tokio::time::timeout(CHECK_ALL_TIMEOUT, own), of_peers).await;
+        join(self.check_own_locks(), of_peers).await;
     }
 
     /// 0 for a node that is no peer.

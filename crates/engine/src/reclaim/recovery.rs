@@ -311,6 +311,11 @@ impl<'a> Recovery<'a> {
 
     /// Notes on all records, or none if they would take the memory that the master needs for its clients.
     async fn notes_for_late_node(&mut self) -> Result<Vec<Note>, StoreError> {
+        // This epoch began without a fence jump, so the late node's earlier records can have higher numbers than the locks held now.
+        if self.member.roster.round_state().first_fence == 0 {
+            self.member.adopt_fences();
+            self.reclaimer.peers.check_own_locks().await;
+        }
         let leases = self.reclaimer.store.leases();
         let notes = collect_notes(leases, &all_records(leases, |slot| self.master.keys.has_slot(slot)));
         let free_bytes = self.member.connection.free_memory().await?.unwrap_or(u64::MAX);

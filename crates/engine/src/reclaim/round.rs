@@ -288,7 +288,7 @@ impl<'a> RoundMember<'a> {
     }
 
     /// Raises this node's fences above those of all listed nodes, and of all earlier epochs, whose nodes may have left.
-    fn adopt_fences(&self) {
+    pub fn adopt_fences(&self) {
         let fences = self.reclaimer.store.fences();
         let first_fence = self.roster.round().map_or(0, |round| round.first_fence);
         fences.observe_fence(first_fence.saturating_sub(1), fences.upstream_now_us());
