@@ -393,3 +393,13 @@ fn a_late_node_may_restore_a_hold_before_its_failed_release_is_answered() {
 fn a_polled_ttl_does_not_take_a_later_lease_for_the_first() {
     run_seed(1_596_136_631, false);
 }
+
+#[test]
+fn a_guard_that_was_sent_before_its_grant_may_be_refused() {
+    run_seed(599_143_141, false);
+}
+
+#[test]
+fn undoing_an_earlier_grant_does_not_use_up_the_release_of_an_ephemeral_hold() {
+    run_seed(3_599_145_174, false);
+}

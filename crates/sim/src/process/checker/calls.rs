@@ -356,7 +356,7 @@ impl Checker {
         if !was_missing && self.locks.get(key).and_then(|lock| lock.hold.as_ref()).is_some_and(holds) {
             self.fail(format!("{hold_id} holds {} and was told that it does not", key.escape_ascii()));
         }
-        self.check_not_lost(key, &hold_id);
+        self.check_not_lost(key, &hold_id, sent_us);
     }
 
     pub fn had_fault_since(&self, us: u64) -> bool {

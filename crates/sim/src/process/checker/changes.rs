@@ -219,6 +219,8 @@ impl Checker {
                     }
             };
             match self.release_intents.iter().position(is_match) {
+                // This may be the grant of an earlier call, and the intent that of a hold which is yet to come.
+                Some(at) if is_undo && !hold.is_reported => intent = Some(self.release_intents[at].id),
                 Some(at) => {
                     intent = Some(self.release_intents[at].id);
                     self.consumed_intents.push(self.release_intents.remove(at));

@@ -165,7 +165,7 @@ impl Checker {
         if !self.was_ever(key, sent_us, |state| !holds(state)) {
             self.fail(format!("{hold_id} holds {}, and a guarded command was refused", key.escape_ascii()));
         }
-        self.check_not_lost(key, hold_id);
+        self.check_not_lost(key, hold_id, sent_us);
     }
 
     /// Checks the reply to RELEASE.

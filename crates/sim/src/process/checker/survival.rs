@@ -179,9 +179,10 @@ impl Checker {
     }
 
     /// Checks a reply that denies a hold which the master has lost.
-    pub(super) fn check_not_lost(&self, key: &[u8], hold_id: &HoldId) {
+    pub(super) fn check_not_lost(&self, key: &[u8], hold_id: &HoldId, sent_us: u64) {
         if let Some(lock) = self.locks.get(key)
             && let Some(hold) = lock.live_holds().find(|hold| hold.hold_id == *hold_id)
+            && hold.reported_us.is_some_and(|reported_us| reported_us < sent_us)
             && self
                 .live_lease(lock, hold, self.now_us)
                 .is_some_and(|lease| self.is_protected(key, hold, lease, self.now_us))

@@ -30,6 +30,7 @@ struct Version {
     replaces_lost_lock: bool,
     /// A recovery may not wait for its node, which then restores it late.
     is_of_unknown_node: bool,
+    is_flushed: bool,
 }
 
 /// Why the master may have the state that it has.
@@ -78,11 +79,17 @@ impl KeyHistory {
         live(self.master.as_ref(), now_us)
     }
 
-    /// Records a write that a node has made for a client.
+    /// Records a write that a node has made for a client. Without a node, it is a flush.
     pub fn write(&mut self, at_us: u64, entry: Option<Entry>, node_index: Option<usize>) {
         self.inherited_before.extend((!self.is_compared).then(|| entry.clone()));
         self.master.clone_from(&entry);
-        self.versions.push(Version { at_us, entry, node_index, ..Version::default() });
+        self.versions.push(Version {
+            at_us,
+            entry,
+            node_index,
+            is_flushed: node_index.is_none(),
+            ..Version::default()
+        });
     }
 
     /// Records a write of a recovery, which the twin does not need.
@@ -122,8 +129,8 @@ impl KeyHistory {
     }
 
     /// Records that the nodes have had the time to notice a flush.
-    pub fn acknowledge_flush(&mut self, flushed_us: u64) {
-        if let Some(version) = self.versions.iter_mut().find(|version| version.at_us == flushed_us) {
+    pub fn acknowledge_flush(&mut self) {
+        for version in self.versions.iter_mut().filter(|version| version.is_flushed) {
             version.acknowledged = Some(Intent::Other);
         }
     }
@@ -168,7 +175,7 @@ impl KeyHistory {
             Some(Verdict::Limited(Limit::NodeUnknown))
         } else if is_left_over
             && possible.clone().any(|at| self.is_same(self.versions[at].entry.as_ref(), None, now_us))
-            && !self.has_released_token(now_us)
+            && (self.versions[last].is_flushed || !self.has_released_token(now_us))
         {
             Some(Verdict::Limited(Limit::RemovedWithoutToken))
         } else {

@@ -218,10 +218,10 @@ impl Run {
     async fn flush(&self) {
         self.trace(|| "---- FLUSHALL".into());
         self.world.run_directly(&[b"FLUSHALL"]);
-        let flushed_us = self.world.net.with_server(|server| server.now_us());
+        self.follow_master();
         ms(FLUSH_NOTICE_MS).await;
         self.follow_master();
-        self.histories.borrow_mut().iter_mut().for_each(|history| history.acknowledge_flush(flushed_us));
+        self.histories.borrow_mut().iter_mut().for_each(KeyHistory::acknowledge_flush);
     }
 
     /// Sends calls through random nodes, as from behind a balancer.
@@ -553,4 +553,10 @@ fn a_lock_that_was_too_large_is_restored_after_a_peer_has_overwritten_it() {
 #[test]
 fn a_late_node_may_lengthen_a_lock_without_adding_its_holder() {
     with_world(96_139_150, false, run);
+}
+
+/// A node has extended a peer's later lock without knowing that it is one, and does not read the key again after the flush.
+#[test]
+fn a_released_token_may_stay_if_its_key_was_flushed_later() {
+    with_world(99_145_487, false, run);
 }
