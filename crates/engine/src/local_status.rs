@@ -6,6 +6,7 @@ use lockgate_core::domain::MonotonicTime;
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
 
+use crate::detection::DetectionTable;
 use crate::keepalives::KeepaliveRegistry;
 use crate::peers::NodeStatus;
 use crate::wait_queues::WaitQueues;
@@ -16,6 +17,7 @@ pub struct LocalStatus {
     wait_queues: Arc<WaitQueues>,
     keepalives: Arc<KeepaliveRegistry>,
     events: Arc<EventHub>,
+    detection_table: Arc<DetectionTable>,
 }
 
 impl LocalStatus {
@@ -24,8 +26,9 @@ impl LocalStatus {
         wait_queues: Arc<WaitQueues>,
         keepalives: Arc<KeepaliveRegistry>,
         events: Arc<EventHub>,
+        detection_table: Arc<DetectionTable>,
     ) -> Self {
-        LocalStatus { store, wait_queues, keepalives, events }
+        LocalStatus { store, wait_queues, keepalives, events, detection_table }
     }
 
     /// The status for a heartbeat, which all peers get.
@@ -43,6 +46,7 @@ impl LocalStatus {
             max_fence: self.store.fences().max_seen_fence(),
             keeps_leases: self.store.leases().is_in_use(),
             subscribed_event_mask: self.events.local_subscriber_mask(),
+            detection_writes: self.detection_table.write_count(),
         }
     }
 }

@@ -24,6 +24,23 @@ fn a_release_detects_its_family_on_all_nodes_and_for_later_ones() {
 }
 
 #[test]
+fn a_node_that_has_missed_a_message_reads_the_families_after_its_peers_write() {
+    let fixture = two_nodes(DETECT);
+    fixture.server.wire().call(&[
+        "HSET",
+        "lockgate:detected",
+        "family:0:missed:*",
+        fixture.server.wire().run("TIME").items()[0].text().as_ref(),
+        "form:0:missed:*",
+        "1 29 35",
+    ]);
+    let mut client = fixture.client(0);
+    assert_eq!(client.run(&set_nx("order:1", "ann")), ok());
+    release(&mut client, "order:1", "ann");
+    await_family(&fixture.nodes[1], "missed:*");
+}
+
+#[test]
 fn an_extension_detects_a_lock_that_is_still_held() {
     let fixture = two_nodes(DETECT);
     let mut client = fixture.client(0);

@@ -78,6 +78,12 @@ impl DetectionSync<'_> {
             return Ok(());
         }
         let changes = table.families.write().take_changes();
-        write_detected(service, &changes, &unstored_scripts).await
+        let outcome = write_detected(service, &changes, &unstored_scripts).await;
+        // A write whose reply is lost may have run, and is then not repeated.
+        let may_have_run = !matches!(outcome, Err(StoreError::Refused(_)));
+        if may_have_run && !(changes.written.is_empty() && unstored_scripts.is_empty()) {
+            table.write_count.fetch_add(1, Ordering::Relaxed);
+        }
+        outcome
     }
 }

@@ -1,7 +1,7 @@
 //! What a node remembers in order to tell locks from data, within its share of `limits.fair_memory`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use lockgate_core::detect::{Attempt, Candidate, Candidates, Families, Family, KeyScope, StoredFamily};
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
@@ -45,6 +45,7 @@ pub struct DetectionTable {
     /// A flush may have deleted the stored copy. It is written again only with the next lock, so that a flushed database stays empty.
     was_flushed: AtomicBool,
     pub(super) sync_requested: Notify,
+    pub(super) write_count: AtomicU64,
     problems: Mutex<Problems>,
     settings: Arc<LockSettings>,
 }
@@ -64,6 +65,7 @@ impl DetectionTable {
             needs_read: AtomicBool::new(true),
             was_flushed: AtomicBool::new(false),
             sync_requested: Notify::new(),
+            write_count: AtomicU64::new(0),
             problems: Mutex::default(),
             settings,
         }
@@ -179,6 +181,11 @@ impl DetectionTable {
     pub fn request_sync(&self) {
         self.needs_read.store(true, Ordering::Relaxed);
         self.sync_requested.notify_one();
+    }
+
+    /// How often this node has added to the stored copy.
+    pub fn write_count(&self) -> u64 {
+        self.write_count.load(Ordering::Relaxed)
     }
 
     pub fn on_flush(&self) {

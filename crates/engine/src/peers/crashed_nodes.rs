@@ -1,4 +1,4 @@
-//! The nodes that kept leases and have died or restarted without a goodbye, and those that only a round has shown so far. No I/O.
+//! The nodes that kept leases and have died or restarted without a goodbye, and those that may keep leases and are no peers yet. No I/O.
 
 use std::collections::VecDeque;
 

@@ -54,6 +54,8 @@ pub struct NodeStatus {
     pub keeps_leases: bool,
     /// The keys for which the node may have registered a waiter.
     pub awaited_keys: KeyMask,
+    /// How often the node has stored detected families or lock scripts.
+    pub detection_writes: u64,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -105,6 +107,7 @@ pub fn encode_presence(
         subscribed_event_mask,
         keeps_leases,
         awaited_keys,
+        detection_writes,
     } = load;
     let numbers = [
         REQUIRED_DATA_FORMAT,
@@ -126,7 +129,7 @@ pub fn encode_presence(
         "host", &me.host_id, "term", &discovery.term.to_string(), "since", &discovery.serving_since_ms.to_string(),
         "leaving", flag(discovery.is_leaving), "asked", flag(discovery.clients.has_any),
         "asked_replicas", flag(discovery.clients.has_replica_readers), "asked_go", flag(discovery.clients.has_go_redis_cluster),
-        "unawaited", &(!awaited_keys.0).to_string(),
+        "unawaited", &(!awaited_keys.0).to_string(), "detected", &detection_writes.to_string(),
     ];
     encode_resp_array(&fields)
 }
@@ -194,6 +197,7 @@ impl<'a> NodeMessage<'a> {
                 fence_offset_us: self.number_field("ahead"),
                 max_fence: self.number_field("fence"),
                 keeps_leases: self.number_field("leases") == 1,
+                detection_writes: self.number_field("detected"),
                 // The mask is inverted, so that a node of format 2, which sends none, may wait for any key.
                 awaited_keys: KeyMask(!self.number_field("unawaited")),
                 subscribed_event_mask: u8::try_from(self.number_field("listens")).unwrap_or(0),

@@ -141,6 +141,10 @@ impl PeerRoster {
             let (offset_us, fence) = &mut self.announced_fences;
             *offset_us = message.number_field("ahead").max(*offset_us);
             *fence = message.number_field("fence").max(*fence);
+            // A node that restarts with its clock set back becomes a peer only when its earlier run has timed out, and grants before that.
+            if self.peers.get(envelope.from).is_some_and(|known| envelope.run_id < known.run_id) {
+                self.remember_unmet_node(&run_name(envelope.from, envelope.run_id), now);
+            }
         }
         let introduction = match (envelope.to, message.kind) {
             _ if !is_name || !is_for_me => None,
@@ -324,6 +328,11 @@ impl PeerRoster {
         self.announced_fences
     }
 
+    /// Changes whenever a peer has stored detected families or lock scripts.
+    pub fn detection_writes(&self) -> u64 {
+        self.peers.values().fold(0, |sum, peer| sum.wrapping_add(peer.status.detection_writes))
+    }
+
     /// All event kinds that the peers' clients subscribe to.
     pub fn subscribed_event_mask(&self) -> u8 {
         self.peers.values().fold(0, |all, peer| all | peer.status.subscribed_event_mask)
@@ -441,8 +450,8 @@ impl PeerRoster {
         self.peers.get_mut(id).into_iter().for_each(|peer| peer.status.keeps_leases = true);
     }
 
-    /// Remembers a node that has joined a round, unless its messages have been heard. The next master may lack the round's list.
-    pub fn remember_round_member(&mut self, name: &str, now: MonotonicTime) {
+    /// Makes the next recovery wait for a node that is no peer yet. The next master may lack the roster that lists it.
+    pub fn remember_unmet_node(&mut self, name: &str, now: MonotonicTime) {
         let is_peer = self.peers.iter().any(|(id, peer)| run_name(id, peer.run_id) == name);
         if !is_peer && !self.has_stopped(name) && !self.crashed_nodes.names().any(|known| known == name) {
             self.crashed_nodes.insert(name.to_owned(), now, PEERS_MAX);
@@ -584,6 +593,7 @@ mod tests {
         max_fence: 0,
         subscribed_event_mask: 0,
         keeps_leases: false,
+        detection_writes: 0,
     };
 
     fn presence_of(node: &Membership, kind: &str) -> Vec<u8> {
@@ -662,6 +672,15 @@ mod tests {
         assert!(!is_gone("b:4"));
         deliver(&b, &a, &presence_of(&a, "alive"), at(1));
         assert!(is_gone("b:4"));
+    }
+
+    #[test]
+    fn a_recovery_waits_for_a_node_that_has_restarted_with_its_clock_set_back() {
+        let (local, earlier, restarted) = (node("a", 1), node("b", 9), node("b", 5));
+        for sender in [&earlier, &restarted] {
+            deliver(&local, sender, &presence_of(sender, "alive"), at(0));
+        }
+        assert_eq!(local.roster().lease_keepers(), ["b:5"]);
     }
 
     #[test]

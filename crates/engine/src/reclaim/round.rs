@@ -329,7 +329,7 @@ impl<'a> RoundMember<'a> {
     fn remember_members(&self) {
         let members = self.roster.nodes().filter(|(_, record)| (Phase::Noted..=Phase::Done).contains(&record.phase));
         for (node, _) in members.filter(|(node, _)| *node != self.name && !self.reclaimer.is_node_gone(node)) {
-            self.reclaimer.membership.roster().remember_round_member(node, self.reclaimer.clock.now());
+            self.reclaimer.membership.roster().remember_unmet_node(node, self.reclaimer.clock.now());
         }
     }
 

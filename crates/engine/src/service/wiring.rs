@@ -559,6 +559,7 @@ impl Node {
             state.wait_queues.clone(),
             state.keepalives.clone(),
             state.events.clone(),
+            state.detection_table.clone(),
         ));
         let upstream_health = Arc::new(UpstreamHealth::new(
             state.clock.clone(),

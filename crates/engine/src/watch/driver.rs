@@ -294,6 +294,7 @@ impl WatchLinkDriver {
         }
         self.users.event_publisher.report_membership_changes();
         self.users.probes.adopt_peer_fences();
+        self.users.node_messages.follow_peer_detections();
         self.reclaim.report_peers_to_registry();
     }
 

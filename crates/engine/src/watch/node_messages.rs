@@ -30,6 +30,7 @@ pub struct NodeMessenger {
     /// The earliest time at which a node without peers repeats its announcement.
     next_announcement_at: MonotonicTime,
     pub last_heartbeat_at: MonotonicTime,
+    peer_detection_writes: u64,
     clock: Clock,
     store: Arc<Store>,
     membership: Arc<Membership>,
@@ -53,6 +54,7 @@ impl NodeMessenger {
             is_subscribed: false,
             next_announcement_at: MonotonicTime::default(),
             last_heartbeat_at: MonotonicTime::default(),
+            peer_detection_writes: 0,
             rpc_handler,
             clock,
             store,
@@ -143,6 +145,14 @@ impl NodeMessenger {
         // A message about a freeze may have been missed, or the master may have lost one.
         if self.store.freezes().is_loaded() {
             self.store.freezes().sync_requested.notify_one();
+        }
+    }
+
+    /// Reads the detected families if a peer has stored some, because its message about them may have been lost.
+    pub fn follow_peer_detections(&mut self) {
+        let writes = self.membership.roster().detection_writes();
+        if std::mem::replace(&mut self.peer_detection_writes, writes) != writes && writes > 0 {
+            self.detection_table.request_sync();
         }
     }
 

@@ -403,3 +403,14 @@ fn a_guard_that_was_sent_before_its_grant_may_be_refused() {
 fn undoing_an_earlier_grant_does_not_use_up_the_release_of_an_ephemeral_hold() {
     run_seed(3_599_145_174, false);
 }
+
+/// A node detects a family on the old master, when its peer has moved to the new one.
+#[test]
+fn a_node_learns_of_a_family_whose_message_it_has_missed() {
+    run_seed(2_580_956_796, false);
+}
+
+#[test]
+fn a_recovery_waits_for_a_node_whose_run_id_is_below_that_of_its_earlier_run() {
+    run_seed(3_580_957_723, false);
+}
