@@ -278,6 +278,12 @@ pub fn extended_value(value: &[u8]) -> Option<Arc<[u8]>> {
     Some([header, REACQUIRED_MARKER, rest].concat().into())
 }
 
+/// Whether `value` is a claim. Most other values are rejected without parsing.
+#[inline]
+pub fn is_claim(value: &[u8]) -> bool {
+    value.contains(&LOCK_CLAIM_MARKER[0]) && LockValue::parse(value).is_some_and(|hold| hold.is_claim)
+}
+
 /// Whether two lock values belong to the same hold. A reacquisition changes the call ID in the value, but keeps the owner and fence.
 pub fn is_same_hold(current: &[u8], granted: &[u8]) -> bool {
     let is_repeat = |(current, granted): (LockValue<'_>, LockValue<'_>)| {

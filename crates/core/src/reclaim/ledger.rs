@@ -15,7 +15,7 @@ use super::snapshot::{Snapshot, is_snapshot};
 use super::unprotected::{DroppedLocks, Unprotected, UnprotectedCounts};
 use crate::domain::{Db, Fence, LockKey, MonotonicTime};
 use crate::group::is_group_marker;
-use crate::value::LockValue;
+use crate::value::{LockValue, is_claim};
 
 /// Entries without a lease may use this fraction of the memory. The released tokens may use as much again.
 const OTHER_MEMORY_DIVISOR: usize = 16;
@@ -76,6 +76,8 @@ impl Ledger {
             return self.enforce_memory_limit();
         };
         let role = match record.origin {
+            // The read after a library's call can find these. They are no holds.
+            _ if content.is_ok_and(|content| is_claim(content) || is_group_marker(content)) => None,
             Origin::Take | Origin::Extension => Some(Role::Lock),
             _ if was_dropped => Some(Role::Lock),
             origin => role_after(found.map(|at| &self.entries[at]), origin, content.ok(), self.keeps_expired, now),
@@ -432,9 +434,6 @@ fn role_after(
     now: MonotonicTime,
 ) -> Option<Role> {
     let hold = content.and_then(LockValue::parse);
-    if hold.is_some_and(|hold| hold.is_claim) || content.is_some_and(is_group_marker) {
-        return None;
-    }
     // A peer may have extended a lock that seems to have run out, and removed some of its holders.
     let has_same_holder = |entry: &Entry| content.is_some_and(|content| redo::is_same_lock(content, entry.value()));
     // It may also have overwritten a library's lock. This entry is then the only one that says that the key is a lock, and a write replaces it.

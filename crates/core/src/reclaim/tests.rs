@@ -379,6 +379,13 @@ fn a_write_after_the_lease_has_run_out_continues_the_lock_only_if_a_peer_may_hav
 }
 
 #[test]
+fn a_claim_or_a_group_marker_is_never_recorded_as_a_lock() {
+    for found in [&b"\x1f0\x1f1\x1f5\x1fn:1?\x1f"[..], crate::group::ANY_SHARED_GROUP] {
+        assert!(!ledger(&[(10, Take(ANN)), (20, Take(found))]).has_lock(&key()));
+    }
+}
+
+#[test]
 fn an_unprotected_lock_that_has_run_out_still_claims_its_key_for_a_peer() {
     let mut nodes = [ledger(&[(10, Take(ANN)), (20, Oversize)]), ledger(&[(30, Leave(BOB))])];
     // The first sweep only asks for a check, which gets no answer during a failover.

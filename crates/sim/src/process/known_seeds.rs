@@ -414,3 +414,8 @@ fn a_node_learns_of_a_family_whose_message_it_has_missed() {
 fn a_recovery_waits_for_a_node_whose_run_id_is_below_that_of_its_earlier_run() {
     run_seed(3_580_957_723, false);
 }
+
+#[test]
+fn a_claim_that_a_librarys_script_has_found_is_not_restored() {
+    run_seed(3_264_785_756, false);
+}
