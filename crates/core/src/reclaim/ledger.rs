@@ -211,7 +211,8 @@ impl Ledger {
             // The earlier holds had ended before this one was granted.
             entry.released_fence = entry.released_fence.max(entry.fence().saturating_sub(1));
         }
-        if has_run_out && entry.keep_until() > now.plus_ms(1000) {
+        // A peer's later record may have extended the hold, and that peer may be missing from the next round.
+        if has_run_out && !entry.is_outranked && entry.keep_until() > now.plus_ms(1000) {
             entry.released_fence = entry.released_fence.max(entry.fence());
             for hash in token_hashes(entry) {
                 self.log_release(at, hash, 0, now);

@@ -291,6 +291,20 @@ fn a_hold_that_a_peer_has_extended_is_not_deleted_because_its_shortened_lease_ha
 }
 
 #[test]
+fn a_restored_hold_stays_if_the_round_is_repeated_without_the_peer_that_has_extended_it() {
+    for value in [hold(5), ANN.to_vec()] {
+        let mut nodes = [ledger(&[(5, Take(&value))]), ledger(&[(7, Take(&value))])];
+        let state = KeyState::Present { content: Ok(&value), left_ms: Some(0) };
+        nodes[0].record(&key(), Record { number: 6, position: 0, state, origin: Origin::Extension }, NOW);
+        let mut first = TestRound::note(&nodes, 4, None, Trust::Full);
+        first.redo(&mut nodes);
+        let mut second = TestRound::note(&nodes[..1], 4, first.value.as_deref(), Trust::Full);
+        second.redo(&mut nodes[..1]);
+        assert_eq!(second.value, Some(value));
+    }
+}
+
+#[test]
 fn a_hold_that_two_nodes_have_shortened_stays_if_the_peer_that_has_extended_it_dies() {
     let hold = hold(5);
     let mut nodes = [ledger(&[(5, Take(&hold))]), ledger(&[]), ledger(&[(8, Take(&hold))])];
