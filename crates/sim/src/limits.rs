@@ -19,6 +19,7 @@ limits! {
     NodeAway: "is paused or cut off for longer than `failover.grace` (3 s), including up to a second to reconnect",
     NoNodeRunning: "was stopped, and no node is running",
     NodeUnknown: "**A recovery does not know of a node.**",
+    TwoMasters: "both sides grant the lock. Either holder can lose it when the nodes reach one master again.",
     NodeJustStarted: "**A node has just started**, and has neither met a peer nor been asked for a lock.",
     NoRule: "a command on a key that matches no rule",
     KeyTakenAround: "They can therefore take a key that another client holds",

@@ -173,6 +173,9 @@ fn is_awaiting_recovery(server: &mut Server) -> bool {
 /// Moves the nodes to the new master one by one. A node may keep some connections to the old one until all have moved. If that
 /// `is_recovering`, it misses the nodes that have left it.
 async fn move_nodes(world: &World, is_recovering: bool, rng: &mut Rng) {
+    if is_recovering {
+        world.checker(|checker| checker.availability.on_concurrent_rounds());
+    }
     let mut nodes: Vec<usize> = (0..world.plan.node_count).collect();
     rng.shuffle(&mut nodes);
     let max_gap_ms = if rng.u8(..6) == 0 { 4000 } else { 400 };

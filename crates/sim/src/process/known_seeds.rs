@@ -419,3 +419,9 @@ fn a_recovery_waits_for_a_node_whose_run_id_is_below_that_of_its_earlier_run() {
 fn a_claim_that_a_librarys_script_has_found_is_not_restored() {
     run_seed(3_264_785_756, false);
 }
+
+/// Each node recovers another master for longer than the grace period, and then grants the same key there.
+#[test]
+fn either_holder_may_keep_a_lock_that_two_masters_have_granted() {
+    run_seed(3_769_733_102, false);
+}

@@ -46,6 +46,8 @@ struct Failover {
     to_us: u64,
     /// A node that starts beside the new master waits for every earlier one: its roster lists them, or it has none and has just started.
     awaits_earlier_nodes: bool,
+    /// The old master was still being recovered, so each master may have had a round without the other's nodes.
+    has_concurrent_rounds: bool,
 }
 
 #[derive(Debug)]
@@ -109,7 +111,16 @@ impl Availability {
     }
 
     pub fn on_failover_begun(&mut self, awaits_earlier_nodes: bool, now_us: u64) {
-        self.failovers.push(Failover { from_us: now_us, to_us: u64::MAX, awaits_earlier_nodes });
+        self.failovers.push(Failover {
+            from_us: now_us,
+            to_us: u64::MAX,
+            awaits_earlier_nodes,
+            has_concurrent_rounds: false,
+        });
+    }
+
+    pub fn on_concurrent_rounds(&mut self) {
+        self.failovers.last_mut().expect("a failover has begun").has_concurrent_rounds = true;
     }
 
     pub fn on_failover_completed(&mut self, now_us: u64) {
@@ -221,6 +232,14 @@ impl Availability {
                 .enumerate()
                 .any(|(other, Run { started_us, .. })| other != run && starts.contains(started_us))
         })
+    }
+
+    /// Whether the node wrote at `written_us` to one of two masters whose nodes may not have waited for each other.
+    pub fn two_masters_limit(&self, run: RunId, written_us: u64) -> Option<Limit> {
+        let failover =
+            self.failovers.iter().find(|failover| (failover.from_us..=failover.to_us).contains(&written_us))?;
+        (failover.has_concurrent_rounds && self.lateness(run, written_us, failover.to_us).is_some())
+            .then_some(Limit::TwoMasters)
     }
 
     /// Whether a node that has missed the latest recovery may have made up for it between these times.

@@ -248,11 +248,7 @@ impl Checker {
                 carried_value: args(&change.request).last() == Some(owner),
             }),
             Writer::Reclaim(_) => {
-                self.check_replaceable(change, &hold, lock);
-                let has_ended = hold.end.is_some() || self.has_run_out(&hold, lock);
-                // `Limit::KeyTakenAround`: the reply to a forwarded command can still be on its way.
-                let is_undone = !hold.is_reported && !has_ended && !hold.has_bypassed_locking;
-                hold.undone_us = hold.undone_us.or(is_undone.then_some(self.now_us));
+                self.on_removed_by_recovery(change, &mut hold, lock);
                 None
             }
             Writer::Failover => None,
@@ -264,6 +260,17 @@ impl Checker {
         };
         hold.end = cause.map(|cause| HoldEnd { at_us: self.now_us, cause }).or(hold.end);
         lock.past_holds.push(hold);
+    }
+
+    fn on_removed_by_recovery(&self, change: &Change, hold: &mut Hold, lock: &LockRecord) {
+        match self.replacement_limit(change, lock) {
+            None => self.check_replaceable(change, hold, lock),
+            limit => hold.forfeited = limit,
+        }
+        let has_ended = hold.end.is_some() || self.has_run_out(hold, lock);
+        // `Limit::KeyTakenAround`: the reply to a forwarded command can still be on its way.
+        let is_undone = !hold.is_reported && !has_ended && !hold.has_bypassed_locking;
+        hold.undone_us = hold.undone_us.or(is_undone.then_some(self.now_us));
     }
 
     fn begin_hold(

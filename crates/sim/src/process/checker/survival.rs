@@ -328,6 +328,15 @@ impl Checker {
         }
     }
 
+    /// Why the hold that a recovery writes may replace a live one.
+    pub(super) fn replacement_limit(&self, change: &Change, lock: &LockRecord) -> Option<Limit> {
+        let (hold_id, _) = HoldId::parse(change.after.as_deref()?);
+        lock.history.iter().filter(|version| version.is_hold(&hold_id)).find_map(|version| match version.writer {
+            Writer::Node(run) => self.availability.two_masters_limit(run, version.since_us),
+            _ => None,
+        })
+    }
+
     /// Checks that a recovery does not give a lease more time than it had.
     pub(super) fn check_restored_lease(&self, change: &Change, run: RunId, lock: &LockRecord) {
         let Some((hold_id, _)) = change.after.as_deref().map(HoldId::parse) else { return };
