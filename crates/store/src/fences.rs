@@ -1,7 +1,7 @@
 //! Keeps fences increasing across flushes, failovers and clock differences. A fence is a time in µs on the upstream's clock, plus an offset
 //! that grows with every failover.
 
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -10,6 +10,8 @@ use lockgate_core::locks::HandOverTask;
 use lockgate_core::value::{LockValue, MAX_FENCE};
 use lockgate_upstream::epoch::{MasterIdentity, ReplicationHistory};
 use lockgate_upstream::info_field;
+
+use crate::upstream_clock::UpstreamClock;
 
 /// A fence that is ahead of the clock by up to this many µs is explained by clock skew, not by a failover.
 const MAX_CLOCK_SKEW_US: u64 = 60_000_000;
@@ -26,16 +28,12 @@ const FAILOVER_FENCE_JUMP_US: u64 = 1 << 32;
 /// How many jumps fences make if the master may have been restored from a backup, and no node knows what happened since it was taken.
 const JUMPS_AFTER_RESTORE: u64 = 16;
 
-/// A reading of the upstream's clock is taken to be at most this old. The estimate can be ahead of another server's clock by that much.
-const CLOCK_READING_DELAY_MAX_US: u64 = 250_000;
-
 /// Tracks the fences that this node has seen. It tells lock scripts the lowest fence that they may issue, and issues fences for a quorum.
 pub struct FenceAllocator {
-    clock: WallClock,
-    /// How far the upstream's clock is ahead of this node's, as last measured. Fences follow only the upstream's clock, so they keep
-    /// increasing even if the fence counter is flushed right after this node raised it.
-    upstream_clock_offset_us: AtomicI64,
-    has_read_upstream_clock: AtomicBool,
+    /// Fences follow only the upstream's clock, so they keep increasing even if the fence counter is flushed right after this node raised it.
+    fence_clock: UpstreamClock,
+    /// For expiry times. A lock would not be restored if this were ahead.
+    expiry_clock: UpstreamClock,
     /// The lowest fence that may be issued.
     fence_floor: AtomicU64,
     max_seen_fence: AtomicU64,
@@ -52,9 +50,8 @@ impl FenceAllocator {
     /// Creates an allocator that has seen no fence. If the fence counter was flushed meanwhile, fences resume at the upstream's time.
     pub fn new(clock: WallClock) -> Self {
         FenceAllocator {
-            clock,
-            upstream_clock_offset_us: AtomicI64::new(0),
-            has_read_upstream_clock: AtomicBool::new(false),
+            expiry_clock: UpstreamClock::monotonic(clock.unix_us()),
+            fence_clock: UpstreamClock::new(clock),
             fence_floor: AtomicU64::new(MIN_FENCE),
             max_seen_fence: AtomicU64::new(0),
             master_history: Mutex::default(),
@@ -83,21 +80,21 @@ impl FenceAllocator {
         }
     }
 
-    /// Records a reading of the upstream's clock, in Unix µs, whose request was sent `round_trip_us` ago. A slow reading does not replace
-    /// an estimate that it agrees with.
+    /// Records a reading of the upstream's clock, in Unix µs, whose request was sent `round_trip_us` ago.
     pub fn observe_upstream_time(&self, time_us: u64, round_trip_us: u64) {
-        let least_us = i64::try_from(i128::from(time_us) - i128::from(self.clock.unix_us())).unwrap_or(0);
-        let possible = least_us..=least_us.saturating_add_unsigned(round_trip_us.min(CLOCK_READING_DELAY_MAX_US));
-        let is_first = !self.has_read_upstream_clock.swap(true, Ordering::Relaxed);
-        if is_first || !possible.contains(&self.upstream_clock_offset_us.load(Ordering::Relaxed)) {
-            self.upstream_clock_offset_us.store(least_us, Ordering::Relaxed);
-        }
+        self.fence_clock.observe(time_us, round_trip_us);
+        self.expiry_clock.observe(time_us, round_trip_us);
+    }
+
+    /// The ms until the upstream's clock shows `unix_ms`.
+    pub(crate) fn ms_until(&self, unix_ms: u64) -> u64 {
+        unix_ms.saturating_sub(self.expiry_clock.now_us() / 1000)
     }
 
     /// Estimates the upstream's current time, in Unix µs.
     #[inline]
     pub fn upstream_now_us(&self) -> u64 {
-        self.clock.unix_us().saturating_add_signed(self.upstream_clock_offset_us.load(Ordering::Relaxed))
+        self.fence_clock.now_us()
     }
 
     /// Records a server's `INFO replication`, and jumps if the master has changed. Returns whether it has.

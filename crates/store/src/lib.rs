@@ -28,6 +28,7 @@ mod self_test;
 mod store;
 mod transition;
 pub mod unlisted;
+mod upstream_clock;
 
 pub use change_hints::ChangeHints;
 pub use companion::KeyLayout;

@@ -145,7 +145,7 @@ impl ReplyRecorder<'_> {
     pub fn set_nx(&self, key: &LockKey, value: &[u8], expiry: SetNxExpiry) -> Result<()> {
         let left_ms = match expiry {
             SetNxExpiry::AfterMs(ms) => Some(ms),
-            SetNxExpiry::AtUnixMs(at_ms) => Some(at_ms.saturating_sub(self.fences.upstream_now_us() / 1000)),
+            SetNxExpiry::AtUnixMs(at_ms) => Some(self.fences.ms_until(at_ms)),
             SetNxExpiry::Never => None,
         };
         self.taken(key, if is_snapshot(value) { Err(Unprotected::Type) } else { Ok(value) }, left_ms)
