@@ -153,8 +153,14 @@ impl<C: Caller> UpstreamRenewer<C> {
         let lease_ms = lease_ms.min(last_ms);
         let deadline_on_success = if is_last { hold_deadline } else { safe_lease_deadline(sent_at, lease_ms) };
         let renewal = renewals.keepalives.begin_renewal(key, owner_of(&value), sent_at, deadline_on_success);
+        let recorded_lease = || renewals.holds.table().open_hold(key).and_then(|hold| hold.lease());
+        let earlier_lease = recorded_lease();
         let renewed = renewals.store.renew_lease(&self.service_link, key, &value, lease_ms).await;
         match renewed {
+            // A repeat has overtaken this reply. It has set another lease, and ended the renewals.
+            Ok(true) if !renewals.keepalives.is_renewed(key, owner_of(&value)) && recorded_lease() != earlier_lease => {
+                Some(1)
+            }
             Ok(true) => {
                 let now = renewals.clock.now();
                 // The reply can come after the next holder's grant.
