@@ -425,3 +425,34 @@ fn a_claim_that_a_librarys_script_has_found_is_not_restored() {
 fn either_holder_may_keep_a_lock_that_two_masters_have_granted() {
     run_seed(3_769_733_102, false);
 }
+
+#[test]
+fn a_repeat_that_got_a_new_fence_stays_when_its_client_leaves() {
+    run_seed(3_218_768_902, false);
+}
+
+#[test]
+fn a_renewal_whose_reply_comes_after_lock_lost_need_not_be_restored() {
+    run_seed(2_718_770_125, false);
+}
+
+#[test]
+fn a_renewal_whose_reply_comes_after_a_repeat_does_not_lengthen_the_polled_ttl() {
+    run_seed(2_718_772_171, false);
+    run_seed(1_718_776_342, false);
+}
+
+#[test]
+fn a_lock_with_an_expiry_time_is_restored_although_its_nodes_clock_was_set_forward() {
+    run_seed(2_218_775_472, false);
+}
+
+#[test]
+fn a_late_node_may_undo_a_release_that_came_after_the_notes() {
+    run_seed(2_218_773_872, false);
+}
+
+#[test]
+fn a_flush_just_after_a_restart_may_delay_a_new_node_for_two_grace_periods() {
+    run_seed(3_718_773_068, false);
+}

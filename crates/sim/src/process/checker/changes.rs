@@ -9,6 +9,9 @@ use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::{is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command};
 
+/// A node reports a lock as lost when only this part of its lease is left.
+const LOSS_MARGIN_DIVISOR: u64 = 10;
+
 impl Checker {
     /// Checks and records a change to a key. `via_lockgate` is false for commands sent directly to the upstream.
     pub fn on_key_changed(&mut self, change: &Change, via_lockgate: bool) {
@@ -62,6 +65,7 @@ impl Checker {
                 if takes_own_claim {
                     lock.forced_us = Some(self.now_us);
                 }
+                let must_stay = before.as_ref().is_some_and(|hold| repeats_known_hold(change, hold));
                 if let Some(hold) = before {
                     self.end_hold(change, hold, &mut lock, writer);
                 }
@@ -70,7 +74,7 @@ impl Checker {
                     Some((hold_id, is_claim)) => {
                         let is_provisional = is_provisional(change.after.as_deref());
                         let hold = self.begin_hold(change, hold_id, (is_claim, is_provisional), &mut lock, writer);
-                        lock.hold = Some(hold);
+                        lock.hold = Some(Hold { may_be_orphaned: hold.may_be_orphaned || must_stay, ..hold });
                     }
                 }
             }
@@ -110,9 +114,11 @@ impl Checker {
 
     fn is_late_renewal(&self, change: &Change, writer: Writer, lock: &LockRecord) -> bool {
         let (Writer::Node(run), Some(before)) = (writer, lock.history.last()) else { return false };
-        // The node stops waiting for the reply when the lease that it knows has ended.
+        // The node stops waiting for the reply when it reports the lock as lost.
+        let lease_ms = change.expires_at_ms.map_or(0, |until_ms| until_ms.saturating_sub(change.at_us / 1000));
         let replied_ms = change.at_us / 1000 + 2 * self.plan.max_latency_ms;
-        let may_be_given_up = before.expires_at_ms.is_some_and(|until_ms| until_ms <= replied_ms);
+        let may_be_given_up =
+            before.expires_at_ms.is_some_and(|until_ms| until_ms <= replied_ms + lease_ms / LOSS_MARGIN_DIVISOR);
         (may_be_given_up || self.availability.had_outage(run, before.since_us, change.at_us))
             && is_renew_script_call(&args(&change.request).collect::<Vec<_>>())
     }
@@ -358,6 +364,13 @@ impl Checker {
             self.fail(format!("{written} wrote what {} guards, whose fence is '{fence}'", lock.escape_ascii()));
         }
     }
+}
+
+/// Whether the change gives a new fence to a hold that its owner may know under the old one. No node may undo that.
+fn repeats_known_hold(change: &Change, hold: &Hold) -> bool {
+    let after = change.after.as_deref().and_then(LockValue::parse);
+    (hold.is_reported || hold.may_be_orphaned)
+        && after.is_some_and(|fields| fields.is_reacquired && fields.owner == hold.hold_id.owner())
 }
 
 fn is_provisional(value: Option<&[u8]>) -> bool {

@@ -3,7 +3,8 @@
 //! A hold that the master loses stays live in the checker's records, and one that comes back keeps its end. Either must be put right
 //! before the next lock is granted, unless the node that knew better did not reach the master in time.
 
-use super::availability::RunId;
+use super::availability::{GRACE_US, RunId};
+use super::excuses::MAX_TRIPS;
 use super::holds::{EndCause, Hold, HoldEnd, HoldId, KeyVersion, LockRecord, Writer};
 use super::{Check, Checker, client_of_owner};
 use crate::limits::Limit;
@@ -51,6 +52,9 @@ impl Checker {
     /// Records a flush. It is deliberate, so it also covers the leases that a recovery has not restored yet.
     pub fn on_flush(&mut self) {
         self.flushed_us = self.now_us;
+        if self.availability.has_new_node() && self.availability.had_failover_since(self.now_us - GRACE_US) {
+            self.on_empty_restart();
+        }
         match self.availability.has_new_node() {
             true => self.lower_fence_floor_for_new_node(None),
             false => self.lower_fence_floor(None),
@@ -275,14 +279,15 @@ impl Checker {
             && !self.has_ended_during_late_recovery(key, hold, end)
     }
 
-    /// Whether a late node has restored the hold both before and after its end.
+    /// Whether a late node has restored the hold after its end, and was already recovering at that end.
     fn has_ended_during_late_recovery(&self, key: &[u8], hold: &Hold, end: HoldEnd) -> bool {
         let Some(history) = self.locks.get(key).map(|lock| &lock.history) else { return false };
-        let Some(Writer::Reclaim(run)) = history.last().map(|version| version.writer) else { return false };
+        let Some(&KeyVersion { writer: Writer::Reclaim(run), since_us, .. }) = history.last() else { return false };
+        let may_have_older_notes = since_us <= end.at_us + MAX_TRIPS * (self.plan.max_latency_ms + 1) * 1000;
         let was_restored = |version: &KeyVersion| {
             version.writer == Writer::Reclaim(run) && version.is_hold(&hold.hold_id) && version.since_us < end.at_us
         };
-        history.iter().any(was_restored)
+        (may_have_older_notes || history.iter().any(was_restored))
             && !self.availability.had_failover_since(end.at_us)
             && !self.availability.is_in_time(run, hold.first_written_us, self.now_us)
     }
