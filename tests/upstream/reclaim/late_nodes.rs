@@ -72,6 +72,31 @@ fn a_late_node_restores_no_fence_that_a_holder_in_any_mode_has_superseded() {
     assert_eq!(b.run(&format!("LOCK.GUARD {} {of_reader} INCR data", key("read"))), Reply::Int(1));
 }
 
+#[test]
+fn a_late_node_leaves_a_lock_that_a_peer_has_extended_beyond_the_lease_that_it_knows() {
+    const KNOWN_LEASE_MS: u64 = 4000;
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, SHORT_GRACE);
+    let [mut a, mut b] = deployment.clients();
+    a.assert_free("first");
+    b.acquire("job", "ann");
+    assert_eq!(b.run(&format!("LOCK.EXTEND {} ann {KNOWN_LEASE_MS}", key("job"))), Reply::Int(1));
+    deployment.pause(1);
+    assert_eq!(a.run(&format!("LOCK.EXTEND {} ann {LONG_MS}", key("job"))), Reply::Int(1));
+    // The master keeps the extension, and no node remembers it.
+    deployment.upstream.stop_replication();
+    deployment.nodes[0].kill();
+    deployment.upstream.fail(Failure::Crash);
+    deployment.restart_node(0);
+    deployment.await_grants(0);
+    let mut master = deployment.upstream.master().side_wire();
+    eventually("the lease that the paused node knows has run out", || {
+        (master.run(&format!("PTTL {}", key("job"))).int() < (LONG_MS - KNOWN_LEASE_MS) as i64).then_some(())
+    });
+    deployment.resume(1);
+    deployment.await_grants(1);
+    b.assert_held("job", "ann");
+}
+
 /// Ann's release and Bob's hold are not in the snapshot. Returns the fences of both.
 fn hand_over_after_the_snapshot(deployment: &Deployment) -> (i64, i64) {
     let mut client = deployment.client(0);

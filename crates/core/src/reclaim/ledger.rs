@@ -10,7 +10,7 @@ use super::record::{
     SET_LOCK_VALUE_BYTES_MAX, UNNUMBERED, can_identify_hold,
 };
 use super::redo;
-use super::released::{ReleaseLog, ReleasedToken, ReleasedTokens, token_hash};
+use super::released::{ReleaseLog, ReleasedToken, ReleasedTokens, fence_hash, token_hash};
 use super::snapshot::{Snapshot, is_snapshot};
 use super::unprotected::{DroppedLocks, Unprotected, UnprotectedCounts};
 use crate::domain::{Db, Fence, LockKey, MonotonicTime};
@@ -91,7 +91,7 @@ impl Ledger {
         let value = content.unwrap_or_default();
         let at = found.unwrap_or_else(|| self.insert(key, value));
         self.update(at, |entry| {
-            if matches!(record.origin, Origin::Extension | Origin::Renewal) {
+            if matches!(record.origin, Origin::Extension | Origin::Renewal | Origin::Check) {
                 entry.has_missed_grant |= found.is_none() || !redo::is_same_lock(value, entry.value());
             }
             if found.is_some() {
@@ -202,7 +202,8 @@ impl Ledger {
         self.released.iter().for_each(|token| tokens.add(token));
     }
 
-    /// Ends an entry's state. A lease that has run out after it was shortened counts as released, because older data has the longer one.
+    /// Ends an entry's state. A lease that has run out after it was shortened is logged like a released token, because older data has the
+    /// longer one. Its fence does not count as released, because a peer may have extended the hold.
     #[inline]
     pub(super) fn end_state(&mut self, at: usize, now: MonotonicTime) {
         let entry = &mut self.entries[at];
@@ -213,7 +214,6 @@ impl Ledger {
         }
         // A peer's later record may have extended the hold, and that peer may be missing from the next round.
         if has_run_out && !entry.is_outranked && entry.keep_until() > now.plus_ms(1000) {
-            entry.released_fence = entry.released_fence.max(entry.fence());
             for hash in token_hashes(entry) {
                 self.log_release(at, hash, 0, now);
             }
@@ -414,19 +414,19 @@ impl Ledger {
     }
 }
 
-/// The hashes of a library's tokens in the value of `entry`.
+/// The hashes under which the holders of `entry` are logged.
 fn token_hashes(entry: &Entry) -> Vec<u64> {
     let tokens = match Snapshot::parse(entry.value()) {
         Some(snapshot) => snapshot.holders().collect(),
         None if entry.fence() == 0 => vec![entry.value()],
-        None => Vec::new(),
+        None => return vec![fence_hash(entry.db, entry.name(), entry.fence())],
     };
     let tokens = tokens.into_iter().filter(|token| can_identify_hold(token));
     tokens.map(|token| token_hash(entry.db, entry.name(), token)).collect()
 }
 
-/// The role of a key that has `content` after something that does not take it. `None` if that is not this node's to record: a lock script
-/// has written it, and the node that sent that script has its own record.
+/// The role of a key that has `content` after something that does not take it. `None` if a check has found a lock that was taken after
+/// this node's had ended. A hold that has replaced one with time left is recorded, because the reply to its transfer may never arrive.
 fn role_after(
     entry: Option<&Entry>,
     origin: Origin,
@@ -445,8 +445,9 @@ fn role_after(
     let is_data = entry.is_some_and(|entry| entry.role == Role::Unclaimed && entry.until > now);
     match (origin, hold) {
         (Origin::Check, Some(hold)) => {
-            let is_own = |entry: &&Entry| entry.omitted.is_some() || entry.fence() == hold.fence.0;
-            entry.filter(is_own).filter(|entry| entry.role == Role::Lock).map(|_| Role::Lock)
+            let is_continued =
+                |entry: &&Entry| entry.until > now || entry.omitted.is_some() || entry.fence() == hold.fence.0;
+            entry.filter(is_continued).filter(|entry| entry.role == Role::Lock).map(|_| Role::Lock)
         }
         _ if hold.is_some() || entry.is_some_and(is_same_lock) => Some(Role::Lock),
         // A check can have been sent for an earlier lock on the key.

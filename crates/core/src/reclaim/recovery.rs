@@ -5,7 +5,7 @@ use super::ledger::Ledger;
 use super::notes::{Note, NoteSet, Rank};
 use super::record::{CounterId, KeyState};
 use super::redo::{Action, Condition, Goal, decide};
-use super::released::{ReleasedTokens, token_hash};
+use super::released::{ReleasedTokens, fence_hash, token_hash};
 use super::snapshot::Snapshot;
 use crate::domain::{FastMap, LockKey, MonotonicTime};
 use crate::fair::redisson_read_timeout_keys;
@@ -101,9 +101,8 @@ fn to_step(entry: &Entry, action: Action, trust: Trust) -> Option<RedoStep> {
     Some(RedoStep { key: entry.key(), number: if trust == Trust::Full { entry.number } else { 0 }, condition, lease })
 }
 
-/// Whether the `LOCK.*` value `found` is of a hold that ended before the state of `entry`. `None` for any other value.
-fn has_fenced_hold_ended(entry: &Entry, found: &[u8], trust: Trust, now: MonotonicTime) -> Option<bool> {
-    let hold = LockValue::parse(found)?;
+/// Whether the `LOCK.*` value `found`, parsed as `hold`, ended before the state of `entry`.
+fn has_fenced_hold_ended(entry: &Entry, found: &[u8], hold: &LockValue<'_>, trust: Trust, now: MonotonicTime) -> bool {
     let has_lease = has_lease_to_write(entry, now);
     let own_fence = match entry.fence() {
         _ if !has_lease => 0,
@@ -112,7 +111,7 @@ fn has_fenced_hold_ended(entry: &Entry, found: &[u8], trust: Trust, now: Monoton
         fence => fence,
     };
     let is_of_this_epoch = |fence| matches!(trust, Trust::Late { first_fence, .. } if fence >= first_fence);
-    Some(match GroupMarker::parse(found) {
+    match GroupMarker::parse(found) {
         // The other holds of a group say nothing about this one.
         Some(_) if entry.is_for_hold_key() => false,
         Some(marker) => {
@@ -122,7 +121,7 @@ fn has_fenced_hold_ended(entry: &Entry, found: &[u8], trust: Trust, now: Monoton
         None if hold.is_claim && has_lease => true,
         None if hold.fence.0 == 0 || is_of_this_epoch(hold.fence.0) => false,
         None => hold.fence.0 <= entry.released_fence || hold.fence.0 < own_fence,
-    })
+    }
 }
 
 impl Ledger {
@@ -249,12 +248,15 @@ impl Ledger {
         let is_earlier = may_replace && notes.rank(entry, u64::MAX) == Rank::Outranked;
         // A state that this node does not restore can have a released token again.
         let may_be_reused = !may_replace && notes.is_present(entry, now);
-        let has_ended = |value: &[u8]| {
-            let hash = || token_hash(key.db, &key.name, value);
-            has_fenced_hold_ended(entry, value, trust, now).unwrap_or_else(|| {
-                let was_released = || !may_be_reused && released.was_released_after(cutoffs[&entry.counter()], hash());
-                trust.has_all_notes() && (is_earlier || was_released())
-            })
+        let is_logged = |hash| {
+            trust.has_all_notes() && !may_be_reused && released.was_released_after(cutoffs[&entry.counter()], hash)
+        };
+        let has_ended = |value: &[u8]| match LockValue::parse(value) {
+            Some(hold) => {
+                has_fenced_hold_ended(entry, value, &hold, trust, now)
+                    || is_logged(fence_hash(key.db, &key.name, hold.fence.0))
+            }
+            None => (trust.has_all_notes() && is_earlier) || is_logged(token_hash(key.db, &key.name, value)),
         };
         match decide(goal_of(entry, trust, now), Some(state), has_ended, now) {
             // The node with the later record writes the key in the next phase.

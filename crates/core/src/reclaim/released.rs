@@ -19,6 +19,11 @@ pub(super) fn token_hash(db: Db, name: &[u8], token: &[u8]) -> u64 {
     stable_hash(&[&db.to_le_bytes(), &(name.len() as u32).to_le_bytes(), name, token])
 }
 
+/// Stands for the token of a `LOCK.*` hold, whose value changes with an extension.
+pub(super) fn fence_hash(db: Db, name: &[u8], fence: u64) -> u64 {
+    token_hash(db, name, &fence.to_le_bytes())
+}
+
 #[derive(Debug, Default)]
 pub(super) struct ReleaseLog(VecDeque<ReleasedToken>);
 

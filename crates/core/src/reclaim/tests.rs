@@ -370,6 +370,41 @@ fn a_lock_whose_shortened_lease_has_run_out_is_deleted_from_older_data() {
 }
 
 #[test]
+fn without_trust_in_the_counter_a_lease_that_has_run_out_is_not_deleted_because_a_peer_may_have_extended_it() {
+    for trust in [Trust::Partial, Trust::Late { first_fence: 100, is_informed: true }] {
+        for (value, is_swept) in [(hold(5), false), (hold(5), true), (ANN.to_vec(), false)] {
+            let mut node = ledger(&[(5, Take(&value))]);
+            let state = KeyState::Present { content: Ok(&value), left_ms: Some(0) };
+            node.record(&key(), Record { number: 6, position: 0, state, origin: Origin::Extension }, NOW);
+            if is_swept {
+                node.sweep(NOW, false);
+            }
+            let mut nodes = [node];
+            let mut round = TestRound::note(&nodes, 0, Some(&value), trust);
+            round.redo(&mut nodes);
+            assert_eq!(round.value, Some(value), "{trust:?}");
+        }
+    }
+}
+
+#[test]
+fn a_check_records_a_hold_that_has_replaced_a_lock_with_time_left() {
+    let transferred = hold(20);
+    let record = Record { number: 21, position: 0, state: present(&transferred), origin: Origin::Check };
+    for value in [hold(10), ANN.to_vec()] {
+        let mut nodes = [ledger(&[(10, Take(&value))])];
+        nodes[0].record(&key(), record, NOW);
+        let mut round = TestRound::note(&nodes, 0, None, Trust::Full);
+        round.redo(&mut nodes);
+        assert_eq!(round.value.as_ref(), Some(&transferred));
+
+        let mut expired = ledger(&[(10, Take(&value))]);
+        expired.record(&key(), record, NOW.plus_ms(LEASE_MS));
+        assert!(!expired.knows_fence(&key(), Fence(20)));
+    }
+}
+
+#[test]
 fn a_late_check_does_not_end_a_write_to_another_nodes_lock() {
     let mut writer = ledger(&[(30, Leave(BOB))]);
     writer.record(&key(), Record { number: 31, position: 0, state: present(BOB), origin: Origin::Check }, NOW);

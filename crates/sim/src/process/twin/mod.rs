@@ -560,3 +560,9 @@ fn a_late_node_may_lengthen_a_lock_without_adding_its_holder() {
 fn a_released_token_may_stay_if_its_key_was_flushed_later() {
     with_world(99_145_487, false, run);
 }
+
+/// The nodes that have the former holder's lease read the key before the master fails.
+#[test]
+fn a_lock_is_not_free_after_a_transfer_whose_reply_a_failover_has_lost() {
+    with_world(379_340_911, false, run);
+}
