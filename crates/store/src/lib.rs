@@ -50,3 +50,4 @@ pub use transition::{
     BatchScriptCall, ExtendLeaseInput, GroupStep, HandOverScriptReply, HeldLock, HolderOutcome, ReleaseScriptReply,
     ScriptReply, TransferRequest, TransferredLock,
 };
+pub use upstream_clock::CLOCK_READING_DELAY_MAX_US;

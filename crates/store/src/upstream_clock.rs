@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use lockgate_core::domain::WallClock;
 
 /// A reading of the upstream's clock is taken to be at most this old. The estimate can be ahead of another server's clock by that much.
-const CLOCK_READING_DELAY_MAX_US: u64 = 250_000;
+pub const CLOCK_READING_DELAY_MAX_US: u64 = 250_000;
 
 pub(crate) struct UpstreamClock {
     local: WallClock,

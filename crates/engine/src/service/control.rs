@@ -8,7 +8,7 @@ use lockgate_config::Mode;
 use lockgate_core::domain::LockKey;
 use lockgate_core::locks::victim::VictimPolicy;
 use lockgate_health::webhook::Webhook;
-use lockgate_store::{ChangeHints, KeyLayout};
+use lockgate_store::{CLOCK_READING_DELAY_MAX_US, ChangeHints, KeyLayout};
 use lockgate_telemetry::events::EventHub;
 use lockgate_telemetry::panic_guard::BoxedTask;
 use lockgate_upstream::call::Caller;
@@ -128,12 +128,17 @@ impl LockService {
     /// have restarted and lost its fence counter, so new fences must exceed both that time and every fence that this node has seen.
     pub fn on_master_reconnected(&self, time_us: Option<u64>, duration: Duration) {
         if let Some(time_us) = time_us {
-            self.state.store.fences().observe_upstream_time(time_us, duration.as_micros() as u64);
+            let duration_us = duration.as_micros() as u64;
+            self.state.store.fences().observe_upstream_time(time_us, duration_us);
+            // Such a reading can set the estimate back by its age.
+            if duration_us > CLOCK_READING_DELAY_MAX_US {
+                self.request_master_check();
+            }
         }
         self.state.store.fences().raise_floor_on_connect(self.state.store.fences().upstream_now_us(), false);
     }
 
-    /// Asks the connection that watches lock keys to check whether the master has changed.
+    /// Asks the connection that watches lock keys to check whether the master has changed, and to read its clock.
     pub fn request_master_check(&self) {
         self.state.store.readonly_error_seen().notify_one();
     }
