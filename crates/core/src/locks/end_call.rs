@@ -141,6 +141,9 @@ impl WaitQueue {
         self.dequeue(id);
         self.unconfirmed_set_nx.remove(&id);
         let call = &mut self.calls[id];
+        if matches!(stage, AcquireStage::Granted(_)) {
+            self.reserved_positions.remove(&call.request.caller);
+        }
         if let Some(reserved) = call.take_reserved_claim() {
             self.scripts.schedule_grant_undo(reserved, call.claim_ms(&self.settings), now);
         }

@@ -307,6 +307,21 @@ fn waiters_are_granted_in_order_and_disconnected_ones_are_skipped() {
 }
 
 #[test]
+fn a_grant_uses_up_the_position_that_was_reserved_for_its_owner() {
+    let mut scenario = Scenario::new();
+    scenario.enqueue("ann");
+    scenario.disconnect("ann");
+    scenario.reply_free();
+    scenario.start_acquire("ann'", PriorityLevel::Normal, true);
+    let outcome = AttemptOutcome::Granted { grant: scenario.next_grant(), registered: None };
+    assert_eq!(scenario.complete_attempt("ann'", outcome), ["ann' has 101"]);
+    // Her lease ends without a release.
+    scenario.enqueue("bob");
+    scenario.enqueue("ann''");
+    assert_eq!(scenario.queue.position(b"bob"), Some(1));
+}
+
+#[test]
 fn a_higher_level_goes_first() {
     let mut scenario = Scenario::new();
     scenario.enqueue_at_level("low", PriorityLevel::Low);
