@@ -22,7 +22,7 @@ limits! {
     TwoMasters: "both sides grant the lock. Either holder can lose it when the nodes reach one master again.",
     NodeJustStarted: "**A node has just started**, and has neither met a peer nor been asked for a lock.",
     NoRule: "a command on a key that matches no rule",
-    KeyTakenAround: "They can therefore take a key that another client holds",
+    KeyTakenAround: "They can therefore take a key that another client holds, and lose it again to the restored lock",
     ReclaimOff: "or if `failover.reclaim` is `false`",
     TooLarge: "A node also cannot write back a library's lock that is too large",
     NoExpiry: "that has no expiry and no rule with `reclaim = \"all\"`",

@@ -28,6 +28,8 @@ pub struct ApplicationLog {
     released_tokens: BTreeSet<Vec<u8>>,
     /// The tokens that a failover has lost and no recovery has restored. If older data brings one back, a later lock may replace it.
     lost_tokens: BTreeSet<Vec<u8>>,
+    /// The tokens that a node has written as locks. The others have not waited for a recovery (`Limit::KeyTakenAround`).
+    detected_tokens: BTreeSet<Vec<u8>>,
     sent_count: u64,
 }
 
@@ -36,6 +38,10 @@ impl ApplicationLog {
     pub fn check(&mut self, change: &Change) -> Result<(), String> {
         let (key, argv) = (change.key.escape_ascii(), args(&change.request).collect::<Vec<_>>());
         if change.key.starts_with(LOCK_PREFIX.as_bytes()) {
+            // A script takes a detected lock.
+            if matches!((change.cause, &argv[..]), (ChangeCause::Client(_), [b"EVAL" | b"EVALSHA", ..])) {
+                self.detected_tokens.extend(change.after.clone());
+            }
             return self.check_lock(change, is_reclaim_script_call(&argv));
         }
         if !matches!(change.cause, ChangeCause::Client(_)) {
@@ -54,7 +60,8 @@ impl ApplicationLog {
             ChangeCause::DataLoss => self.lost_tokens.extend(removed.cloned()),
             ChangeCause::Client(_) if is_recovery => {
                 let may_go = |token: &Vec<u8>| {
-                    self.released_tokens.contains(token) || (change.after.is_some() && self.lost_tokens.contains(token))
+                    let may_be_replaced = self.lost_tokens.contains(token) || !self.detected_tokens.contains(token);
+                    self.released_tokens.contains(token) || (change.after.is_some() && may_be_replaced)
                 };
                 if let Some(token) = removed.filter(|token| !may_go(token)) {
                     return Err(format!(

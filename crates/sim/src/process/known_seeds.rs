@@ -456,3 +456,18 @@ fn a_late_node_may_undo_a_release_that_came_after_the_notes() {
 fn a_flush_just_after_a_restart_may_delay_a_new_node_for_two_grace_periods() {
     run_seed(3_718_773_068, false);
 }
+
+#[test]
+fn a_pause_during_a_handshake_does_not_lengthen_later_locks_with_an_expiry_time() {
+    run_seed(3_385_726_848, false);
+}
+
+#[test]
+fn an_owner_that_has_had_the_lock_does_not_get_its_reserved_position_again() {
+    run_seed(3_885_730_560, false);
+}
+
+#[test]
+fn a_restored_lock_may_replace_one_that_was_taken_on_the_new_master_before_its_detection() {
+    run_seed(2_885_731_602, false);
+}
