@@ -71,7 +71,6 @@ pub fn serve(sources: &ConfigSources, show_hints: bool, should_take_over: bool) 
     for address in inheritance.sockets.unused_addresses() {
         tracing::warn!("ignoring the inherited socket on {address}: it does not match listen, listen_tls or admin");
     }
-    running.wait_for_master();
     let upstream = match &embedded {
         Some(embedded) => format!("embedded, data in {}", embedded.data_dir().display()),
         None => config.upstream.to_string(),

@@ -1,12 +1,15 @@
 //! Master discovery and failover with Sentinel.
 
+use lockgate_testkit::faulty_relay::{Direction, FaultyRelay, Flow};
 use lockgate_testkit::sentinels::{MASTER_NAME, Passwords, Sentinel};
+use lockgate_testkit::server::free_port;
 use lockgate_testkit::{
     Certificates, Lockgate, RedisServer, Reply, SentinelDeployment, ServerKind, TIMEOUT, Wire, eventually,
     on_each_server,
 };
+use std::net::SocketAddr;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const OK: fn() -> Reply = || Reply::Simple("OK".into());
 
@@ -23,6 +26,28 @@ fn start_lockgate(deployment: &SentinelDeployment) -> Lockgate {
     let reply = lockgate.wire().run("PING");
     assert!(reply == Reply::Simple("PONG".into()) || reply.is_error("NOAUTH"), "{reply:?}");
     lockgate
+}
+
+#[test]
+fn a_client_that_connects_before_the_master_is_known_gets_its_lock() {
+    let master = RedisServer::start();
+    let sentinel = Sentinel::start_alone(master.port(), "");
+    // Startup waits only briefly for the Sentinels, so a busy machine may need another attempt.
+    let reply = eventually("a starting node delays the call until it knows the master", || {
+        let relay = FaultyRelay::new(SocketAddr::from(([127, 0, 0, 1], sentinel.port())));
+        relay.set(Direction::Both, Flow::Buffer);
+        let url = format!("redis-sentinel://{}/{MASTER_NAME}", relay.addr());
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
+        let starting =
+            std::thread::spawn(move || Lockgate::serve_at(&address.to_string(), &["--upstream", &url], None));
+        let mut ann = eventually("the port is open", || Wire::try_connect(address));
+        ann.ask_line("LOCK.ACQUIRE lock:1 ann");
+        let is_delayed = ann.try_frame(Duration::from_millis(200)).is_err();
+        relay.heal();
+        let _lockgate = starting.join().unwrap();
+        is_delayed.then(|| ann.reply()).filter(|reply| !reply.is_error("UNAVAILABLE"))
+    });
+    assert!(reply.int() > 0);
 }
 
 #[test]

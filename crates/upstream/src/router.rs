@@ -64,6 +64,16 @@ impl Router {
         self.master.borrow().clone()
     }
 
+    /// Resolves when this router knows the master's address or, in a cluster, the master of every slot.
+    pub async fn wait_for_master(&self) {
+        if let Some(cluster) = &self.context.cluster {
+            let _ = cluster.map().wait_for(|map| map.is_complete()).await;
+        }
+        while self.master().connector.is_address_unknown() {
+            self.master().connector.demoted().await;
+        }
+    }
+
     /// The links to the master, followed by those to the other masters of a quorum.
     pub fn masters(&self) -> Vec<Rc<ServerLinks>> {
         std::iter::once(self.master()).chain(self.other_masters.iter().cloned()).collect()

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 pub use self::handle::ProxyHandle;
 use self::listener::{BoundSockets, ListenError, bind};
 pub use self::listener::{InheritedSockets, canonical_address, is_address_in_use};
-use self::worker_thread::{StopSignal, spawn_worker};
+use self::worker_thread::{StopSignal, start_workers};
 use crate::clients::ControlRequest;
 use crate::drain::ShutdownRedirect;
 use crate::password_rotation::spawn_password_reader;
@@ -32,9 +32,6 @@ use lockgate_tls::{ClientTls, ServerTls, TlsConfigs, TlsError, spawn_reload_thre
 use lockgate_upstream::connect::Connector;
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::topology::MasterSource;
-
-/// How long startup waits for the Sentinels to report the master before announcing that Lockgate is listening.
-const MASTER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a stopping node goes on serving while its clients move to other nodes. Redisson asks for its master once a second.
 const REDIRECT_PERIOD: Duration = Duration::from_secs(2);
@@ -80,7 +77,7 @@ pub struct ProcessInheritance {
     pub has_predecessor: bool,
 }
 
-/// Binds the listeners and starts the workers. Returns without waiting for the upstream. `live` is the reloadable configuration.
+/// Binds the listeners and starts the workers. Returns when they accept clients. `live` is the reloadable configuration.
 pub fn start_proxy(
     config: Arc<Config>,
     live: Arc<LiveConfig>,
@@ -128,8 +125,7 @@ pub fn start_proxy(
         shared.lock_service.events().enable_audit(audit, move |id| registry.address_of(id));
     }
     let (stop_sender, stop_receiver) = watch::channel(StopSignal::Run);
-    let spawn = |(number, sockets)| spawn_worker(number, shared.clone(), sockets, stop_receiver.clone());
-    let workers = worker_sockets.into_iter().enumerate().map(spawn).collect::<io::Result<_>>()?;
+    let workers = start_workers(&shared, worker_sockets, &stop_receiver)?;
     Ok(RunningProxy {
         address,
         shared,
@@ -149,11 +145,6 @@ impl RunningProxy {
 
     pub fn handle(&self) -> ProxyHandle {
         ProxyHandle(self.shared.clone())
-    }
-
-    /// Waits briefly for the master's address to be discovered, so that the first clients get no errors. Returns whether it is known.
-    pub fn wait_for_master(&self) -> bool {
-        self.shared.topology.wait_for_master(MASTER_DISCOVERY_TIMEOUT)
     }
 
     /// Takes the listening sockets' file descriptors, to pass them to the process that replaces this one. While they are open, the kernel

@@ -1,5 +1,6 @@
 //! The thread of a worker: its runtime, its background tasks and its accept loop.
 
+use std::convert::Infallible;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
@@ -26,6 +27,9 @@ use lockgate_upstream::router::Router;
 /// The number of tasks that the runtime runs between polls for I/O. A high value batches more requests into each upstream write.
 const TASKS_PER_IO_POLL: u32 = 256;
 
+/// How long a new worker waits for the master to be discovered before it accepts clients.
+const MASTER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How often Lockgate refreshes the list of its nodes that it reports to Redis Cluster clients.
 const NODE_LIST_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -51,18 +55,35 @@ pub enum StopSignal {
 /// The listening sockets of one worker. The `bool` is `true` for a TLS listener.
 type WorkerSockets = Vec<(socket2::Socket, bool)>;
 
+/// A worker drops this when it accepts clients, or has failed to start.
+type StartupGuard = std::sync::mpsc::Sender<Infallible>;
+
+/// Starts a worker for each set of sockets, and blocks until all accept clients.
+pub fn start_workers(
+    shared: &Arc<SharedState>,
+    sockets: Vec<WorkerSockets>,
+    stop: &watch::Receiver<StopSignal>,
+) -> io::Result<Vec<JoinHandle<()>>> {
+    let (startup, all_started) = std::sync::mpsc::channel();
+    let spawn = move |(number, sockets)| spawn_worker(number, shared.clone(), sockets, stop.clone(), startup.clone());
+    let workers = sockets.into_iter().enumerate().map(spawn).collect::<io::Result<_>>()?;
+    let Err(_) = all_started.recv();
+    Ok(workers)
+}
+
 /// Starts a worker thread, which runs until `stop` tells it to exit. Worker 0 also runs the process-wide background tasks.
-pub fn spawn_worker(
+fn spawn_worker(
     number: usize,
     shared: Arc<SharedState>,
     sockets: WorkerSockets,
     stop: watch::Receiver<StopSignal>,
+    startup: StartupGuard,
 ) -> io::Result<JoinHandle<()>> {
     let warmups = shared.warmup_channels.add_worker();
     let run_thread = move || {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().event_interval(TASKS_PER_IO_POLL).build()?;
-        LocalSet::new().block_on(&runtime, run_worker(shared, sockets, stop, number == 0, warmups))
+        LocalSet::new().block_on(&runtime, run_worker(shared, sockets, stop, number == 0, warmups, startup))
     };
     std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
         match catch_unwind(AssertUnwindSafe(run_thread)) {
@@ -83,6 +104,7 @@ async fn run_worker(
     mut stop: watch::Receiver<StopSignal>,
     is_primary: bool,
     mut warmups: mpsc::UnboundedReceiver<WarmupReplySender>,
+    startup: StartupGuard,
 ) -> io::Result<()> {
     let worker = Worker::new(shared);
     spawn_restart_on_panic("releasing memory", async || {
@@ -104,12 +126,15 @@ async fn run_worker(
         spawn_directory_follower(worker.shared.clone());
         spawn_upstream_monitors(&worker.shared, &worker.router);
     }
+    // A lock call fails while no master is known. Early clients wait in the listen queue, or go to the process that this one replaces.
+    let _ = tokio::time::timeout(MASTER_DISCOVERY_TIMEOUT, worker.router.wait_for_master()).await;
     for (socket, is_tls) in sockets {
         let listener = Listener::from_bound_socket(socket)
             .inspect_err(|error| tracing::error!(%error, "a worker cannot listen"))?;
         // Accept in a spawned task, not in this future: a `LocalSet` polls its main future again whenever any task has run.
         tokio::task::spawn_local(accept_connections(worker.clone(), listener, is_tls, stop.clone()));
     }
+    drop(startup);
     let _ = stop.wait_for(|stop| *stop == StopSignal::Exit).await;
     // Before exiting, wait for the release of the disconnected clients' `EPHEMERAL` locks, and of locks granted too late to reach them.
     let _ = tokio::time::timeout(SHUTDOWN_UNLOCK_TIMEOUT, worker.lock_service().wait_until_idle()).await;

@@ -5,7 +5,6 @@ mod master;
 pub mod sentinel;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, watch};
 
@@ -15,9 +14,6 @@ use crate::cluster::state::ClusterState;
 use crate::confirmation::{ConfirmationMonitor, MasterConfirmation, Peers};
 use crate::links::LinkSettings;
 use lockgate_config::url::{ClusterSeeds, Endpoint, QuorumMembers, Sentinels};
-
-/// How often startup checks whether a master has been discovered.
-const DISCOVERY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug)]
 pub enum MasterSource {
@@ -73,19 +69,6 @@ impl Topology {
 
     pub fn watch_master(&self) -> watch::Receiver<Master> {
         self.master_tx.subscribe()
-    }
-
-    /// Blocks the thread until a master is known or `limit` has passed. Returns whether a master is known.
-    pub fn wait_for_master(&self, limit: Duration) -> bool {
-        let until = Instant::now() + limit;
-        let is_known = || match &self.cluster {
-            Some(cluster) => cluster.map().borrow().is_complete(),
-            None => matches!(*self.master_tx.borrow(), Master::At(_)),
-        };
-        while !is_known() && Instant::now() < until {
-            std::thread::sleep(DISCOVERY_POLL_INTERVAL);
-        }
-        is_known()
     }
 
     /// Triggers an immediate query of the Sentinels or cluster nodes, because the master may have changed.
