@@ -240,6 +240,32 @@ fn moved_locks_survive_a_failover_of_the_migrating_master() {
 }
 
 #[test]
+fn the_recovery_of_a_slot_keeps_the_extensions_of_a_node_that_has_crashed() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let tag = deployment.upstream.cluster().key_on(HEALTHY, "slot");
+    let locks = ["", "SHARED"].map(|mode| {
+        let lock = format!("lock:{{{tag}}}:{mode}");
+        let [mut a, mut b] = deployment.clients();
+        assert!(a.run(format!("LOCK.ACQUIRE {lock} ann TTL {LONG_MS} {mode}").trim_end()).int() > 0);
+        assert_eq!(b.run(&format!("LOCK.EXTEND {lock} ann {}", 2 * LONG_MS)), Reply::Int(1));
+        lock
+    });
+    deployment.restart_node(1);
+    deployment.await_grants(1);
+    let slot = deployment.upstream.cluster().begin_migration(&locks[0], FAILING).slot;
+    run_on(&deployment, FAILING, "CLUSTER SAVECONFIG");
+    deployment.upstream.fail(Failure::EmptyRestart);
+    deployment.await_grants(0);
+    run_on(&deployment, HEALTHY, &format!("CLUSTER SETSLOT {slot} STABLE"));
+    deployment.nodes[0].await_log("recovered the locks in moving slots");
+    let mut master = deployment.upstream.cluster().servers[HEALTHY].side_wire();
+    for lock in locks {
+        let left_ms = master.run(&format!("PTTL {lock}")).int();
+        assert!(left_ms > LONG_MS as i64, "{lock} has {left_ms} ms left");
+    }
+}
+
+#[test]
 fn a_write_that_is_in_flight_while_its_slot_is_recovered_is_kept_or_not_acknowledged() {
     let mut deployment = Deployment::start(Topology::Cluster);
     let Locks { library: extended, .. } = Locks::take(&deployment, HEALTHY);

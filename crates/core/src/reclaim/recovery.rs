@@ -22,6 +22,9 @@ pub enum Trust {
     Full,
     /// Like `Full`, but a counter of the master is above records that it lacks, so it cannot show that a step is outdated.
     NotesOnly,
+    /// Like `Full`, but the slot has no counter to show what it has kept. That can be the extension of a `LOCK.*` hold by a node that has
+    /// crashed since, so no such hold is shortened.
+    MovingSlot,
     /// Some node has not told its numbers, and may have a later record of any key.
     Partial,
     /// Other nodes have granted on this master, from `first_fence` on. Without `is_informed`, their notes may lack some of that.
@@ -31,7 +34,7 @@ pub enum Trust {
 impl Trust {
     /// Whether the notes show which record of a key is the latest.
     fn has_all_notes(self) -> bool {
-        matches!(self, Trust::Full | Trust::NotesOnly)
+        matches!(self, Trust::Full | Trust::NotesOnly | Trust::MovingSlot)
     }
 }
 
@@ -83,7 +86,8 @@ fn goal_of(entry: &Entry, trust: Trust, now: MonotonicTime) -> Goal<'_> {
     let (value, until) = (entry.value(), entry.until);
     match trust {
         _ if !has_lease_to_write(entry, now) => Goal::Clear,
-        Trust::Full | Trust::NotesOnly if !entry.is_outranked => Goal::Overwrite(value, until),
+        Trust::MovingSlot if !entry.is_outranked && entry.fence() > 0 => Goal::OverwriteOrLengthen(value, until),
+        _ if trust.has_all_notes() && !entry.is_outranked => Goal::Overwrite(value, until),
         Trust::Late { is_informed, .. } if entry.is_outranked || (!is_informed && entry.fence() > 0) => {
             Goal::Lengthen(value, until)
         }
@@ -98,7 +102,8 @@ fn to_step(entry: &Entry, action: Action, trust: Trust) -> Option<RedoStep> {
         Action::Delete(content) => (Condition::Equals(content), None),
         Action::Keep | Action::GiveUp => return None,
     };
-    Some(RedoStep { key: entry.key(), number: if trust == Trust::Full { entry.number } else { 0 }, condition, lease })
+    let number = if matches!(trust, Trust::Full | Trust::MovingSlot) { entry.number } else { 0 };
+    Some(RedoStep { key: entry.key(), number, condition, lease })
 }
 
 /// Whether the `LOCK.*` value `found`, parsed as `hold`, ended before the state of `entry`.
@@ -254,7 +259,7 @@ impl Ledger {
         let has_ended = |value: &[u8]| match LockValue::parse(value) {
             Some(hold) => {
                 has_fenced_hold_ended(entry, value, &hold, trust, now)
-                    || is_logged(fence_hash(key.db, &key.name, hold.fence.0))
+                    || (trust != Trust::MovingSlot && is_logged(fence_hash(key.db, &key.name, hold.fence.0)))
             }
             None => (trust.has_all_notes() && is_earlier) || is_logged(token_hash(key.db, &key.name, value)),
         };

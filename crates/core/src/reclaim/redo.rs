@@ -11,6 +11,8 @@ use crate::value::is_same_hold;
 pub(super) enum Goal<'a> {
     /// The record is the latest, and the master lacks it. The lease replaces whatever the key has.
     Overwrite(&'a [u8], MonotonicTime),
+    /// Like `Overwrite`, but the same hold keeps a later expiry.
+    OverwriteOrLengthen(&'a [u8], MonotonicTime),
     /// There may be a later record. The lease is written only where it displaces nobody.
     FillIn(&'a [u8], MonotonicTime),
     /// The lock may have had another holder since. The lease counts only if the master still has it.
@@ -47,8 +49,15 @@ pub(super) fn decide(
     now: MonotonicTime,
 ) -> Action {
     use {Action::*, Condition::*, Goal::*, KeyState::*};
+    let expiry = |left_ms: Option<u64>| left_ms.map_or(NO_EXPIRY, |ms| now.plus_ms(ms));
     match (goal, found) {
-        (Overwrite(lease, until), _) => Write(Any, lease.to_vec(), until),
+        (OverwriteOrLengthen(lease, until), None) => Write(Free, lease.to_vec(), until),
+        (OverwriteOrLengthen(lease, until), Some(Present { content: Ok(found), left_ms }))
+            if is_same_lock(found, lease) =>
+        {
+            Write(Any, lease.to_vec(), until.max(expiry(left_ms)))
+        }
+        (Overwrite(lease, until) | OverwriteOrLengthen(lease, until), _) => Write(Any, lease.to_vec(), until),
         (FillIn(lease, until), None | Some(Absent)) => Write(Free, lease.to_vec(), until),
         (Lengthen(lease, until), None) => Write(Equals(lease.to_vec()), lease.to_vec(), until),
         (FillIn(lease, until) | Lengthen(lease, until), Some(Present { content: Ok(found), .. })) => {
@@ -65,7 +74,7 @@ pub(super) fn decide(
         (Clear, Some(Present { content: Ok(found), left_ms })) => match remainder(found, has_ended) {
             None => Delete(found.to_vec()),
             Some(rest) if rest == found => Keep,
-            Some(rest) => Write(Equals(found.to_vec()), rest, left_ms.map_or(NO_EXPIRY, |ms| now.plus_ms(ms))),
+            Some(rest) => Write(Equals(found.to_vec()), rest, expiry(left_ms)),
         },
         (Clear, Some(_)) => Keep,
     }

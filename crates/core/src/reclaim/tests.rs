@@ -371,8 +371,9 @@ fn a_lock_whose_shortened_lease_has_run_out_is_deleted_from_older_data() {
 
 #[test]
 fn without_trust_in_the_counter_a_lease_that_has_run_out_is_not_deleted_because_a_peer_may_have_extended_it() {
-    for trust in [Trust::Partial, Trust::Late { first_fence: 100, is_informed: true }] {
-        for (value, is_swept) in [(hold(5), false), (hold(5), true), (ANN.to_vec(), false)] {
+    for trust in [Trust::Partial, Trust::Late { first_fence: 100, is_informed: true }, Trust::MovingSlot] {
+        let token = (trust != Trust::MovingSlot).then(|| (ANN.to_vec(), false));
+        for (value, is_swept) in [(hold(5), false), (hold(5), true)].into_iter().chain(token) {
             let mut node = ledger(&[(5, Take(&value))]);
             let state = KeyState::Present { content: Ok(&value), left_ms: Some(0) };
             node.record(&key(), Record { number: 6, position: 0, state, origin: Origin::Extension }, NOW);
@@ -384,6 +385,16 @@ fn without_trust_in_the_counter_a_lease_that_has_run_out_is_not_deleted_because_
             round.redo(&mut nodes);
             assert_eq!(round.value, Some(value), "{trust:?}");
         }
+    }
+}
+
+#[test]
+fn in_a_moving_slot_a_hold_replaces_any_other_value() {
+    for found in [None, Some(hold(3)), Some(ANN.to_vec())] {
+        let mut nodes = [ledger(&[(5, Take(&hold(5)))])];
+        let mut round = TestRound::note(&nodes, 0, found.as_deref(), Trust::MovingSlot);
+        round.redo(&mut nodes);
+        assert_eq!(round.value, Some(hold(5)));
     }
 }
 

@@ -141,8 +141,11 @@ impl<'a> SlotRecovery<'a> {
         self.redo.notes.extend(collect_notes(leases, &self.redo.cutoffs));
         let has_all_notes =
             !self.lacks_notes && self.lease_keepers().iter().all(|id| self.peers.contains_key(id.as_str()));
-        self.redo.trust =
-            if has_all_notes && !self.reclaimer.state.has_unnumbered_peers() { Trust::Full } else { Trust::Partial };
+        self.redo.trust = if has_all_notes && !self.reclaimer.state.has_unnumbered_peers() {
+            Trust::MovingSlot
+        } else {
+            Trust::Partial
+        };
         self.redo.claim_locks(&self.redo.notes);
         self.redo.ledgers().iter().for_each(|ledger| self.redo.apply_notes(ledger));
     }
