@@ -72,6 +72,23 @@ fn a_node_leaves_a_recovery_whose_master_has_vanished() {
     assert_first_node_grants_no_second_hold(&deployment);
 }
 
+/// The end of loading a snapshot changes the epoch in the same way.
+#[test]
+fn a_node_leaves_a_recovery_whose_epoch_has_changed_under_its_connection() {
+    let mut deployment = Deployment::start(Topology::Single);
+    deployment.client(0).acquire("first", "ann");
+    deployment.client(1).acquire("second", "bob");
+    deployment.pause(1);
+    deployment.begin_recovery();
+    let mut master = deployment.upstream.master().side_wire();
+    master.send(b"REPLICAOF 127.0.0.1 1\r\nREPLICAOF NO ONE\r\n");
+    assert_eq!(master.frames(2), b"+OK\r\n+OK\r\n");
+    deployment.resume(1);
+    deployment.await_grants(0);
+    deployment.client(0).assert_held("second", "bob");
+    deployment.client(1).assert_held("first", "ann");
+}
+
 #[test]
 fn a_frozen_master_of_a_cluster_keeps_no_node_from_its_successor() {
     let mut deployment = start_with_unreplicated_lock(Topology::Cluster);

@@ -11,7 +11,8 @@ use lockgate_core::reclaim::{
 };
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::{MasterConnection, NotesChange};
-use lockgate_upstream::epoch::Epoch;
+use lockgate_upstream::call::CallError;
+use lockgate_upstream::epoch::{Epoch, MasterIdentity};
 
 /// A node that works or waits shows progress this often per grace period.
 const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
@@ -72,6 +73,7 @@ pub struct RoundMember<'a> {
     /// A late node must not rely on this one's notes.
     pub has_withheld_notes: bool,
     epoch: &'a str,
+    identity: &'a MasterIdentity,
     earlier_round: &'a OnceLock<Option<u64>>,
     reclaimer: &'a Reclaimer,
 }
@@ -89,13 +91,19 @@ impl<'a> RoundMember<'a> {
             timers: SilenceTimers::default(),
             has_withheld_notes: false,
             epoch: &epoch.identity.epoch_name,
+            identity: &epoch.identity,
             earlier_round: &epoch.earlier_round,
             reclaimer,
         }
     }
 
+    /// Fails if the listed round is of a later epoch, which this node must not replace with its own.
     pub async fn read(&mut self) -> Result<(), StoreError> {
         self.update(&[], NotesChange::None).await?;
+        let may_be_outdated = self.roster.round().is_some_and(|listed| self.identity.can_change_to(&listed.epoch));
+        if may_be_outdated && self.connection.identify().await?.0 != *self.identity {
+            return Err(CallError::Unavailable("the master has changed during its recovery".into()).into());
+        }
         // Only the first read comes before every join. A later one can find a round that this node's lost connection has interrupted.
         let is_done = self.own_phase() == Some(Phase::Done);
         self.earlier_round.get_or_init(|| is_done.then(|| self.roster.round_state().first_fence));

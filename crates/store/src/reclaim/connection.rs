@@ -1,5 +1,5 @@
 //! The connection on which a node recovers one master. It is new, so it leads to the server that has the address now, and everything on it
-//! runs in one epoch.
+//! runs on one process.
 
 use std::rc::Rc;
 use std::sync::{Arc, LazyLock};

@@ -13,7 +13,7 @@ pub struct MasterIdentity {
 
 impl MasterIdentity {
     /// A restart changes the run ID, and a promotion the replication ID. The latter also changes when the first replica attaches, but only
-    /// a promotion keeps the previous one in `master_replid2`.
+    /// a promotion or a start from a snapshot keeps the previous one in `master_replid2`.
     pub fn new(run_id: Option<&[u8]>, replication_info: &[u8]) -> MasterIdentity {
         let text = |field: Option<&[u8]>| {
             field
@@ -52,6 +52,12 @@ impl MasterIdentity {
     pub fn is_other_epoch(&self, name: &str) -> bool {
         let own = &self.epoch_name;
         !own.is_empty() && !name.is_empty() && own != name && !MasterIdentity::is_renamed_epoch(own, name)
+    }
+
+    /// Whether this server can enter the epoch `name` without closing its connections. Its epoch changes when it is promoted, frees its
+    /// backlog, or has loaded a snapshot that has a replication ID.
+    pub fn can_change_to(&self, name: &str) -> bool {
+        name != self.epoch_name && name.starts_with(&self.run_id)
     }
 
     /// Whether the epoch `name` is the epoch `earlier` of the same master, which has only forgotten its promotion since. A master does so
@@ -123,6 +129,14 @@ mod tests {
         assert_ne!(epoch("r1", "a", "000"), epoch("r2", "a", "000"));
         assert_ne!(epoch("r1", "a", "000"), epoch("r1", "b", "a"));
         assert_ne!(epoch("r1", "b", "a"), epoch("r1", "d", "c"));
+    }
+
+    #[test]
+    fn an_open_connection_can_lead_only_to_other_epochs_of_the_same_run() {
+        let identity = |run_id| MasterIdentity::new(run_id, b"master_replid:b\r\nmaster_replid2:a\r\n");
+        let names = [epoch("r1", "b", "a"), epoch("r1", "c", "b"), epoch("r1", "c", "000"), epoch("r2", "c", "b")];
+        assert_eq!(names.map(|name| identity(Some(b"r1")).can_change_to(&name)), [false, true, true, false]);
+        assert!(identity(None).can_change_to(&epoch("", "c", "b")));
     }
 
     /// Returns the steps that show a change of master. Each step is a run ID, a role, and the two replication IDs.
