@@ -12,6 +12,10 @@ const VALID_USERS: [&str; 10] = ["u1", "u3", "u4", "u5", "u7", "u8", "u9", "ua",
 pub fn remove_known_differences(steps: Vec<Step>, kind: ServerKind) -> Vec<Step> {
     let steps = avoid_known_transaction_differences(isolate_disconnects(steps));
     let mut steps = avoid_monitors_that_unpause(avoid_races_after_a_pause(steps));
+    avoid_broadcasts_within_resumed_input(&mut steps);
+    if kind == ServerKind::Valkey91 {
+        steps = steps.into_iter().flat_map(split_before_big_values).collect();
+    }
     if kind == ServerKind::Redis70 {
         remove_late_names_without_login(&mut steps);
     }
@@ -46,7 +50,6 @@ fn remove_failing_auth(step: &mut Step) {
 /// Redis 7.0 names a client although it answers its `HELLO` with `-NOAUTH`. Lockgate cannot see that name on a dedicated link, which a
 /// session may have after its first step.
 fn remove_late_names_without_login(steps: &mut [Step]) {
-    let has_arg = |command: &Command, arg: &str| (0..command.len()).any(|at| arg_equals(command, at, arg));
     if !steps.iter().flat_map(Step::sent).any(|command| has_arg(command, "requirepass")) {
         return;
     }
@@ -65,17 +68,13 @@ fn remove_late_names_without_login(steps: &mut [Step]) {
 
 /// Removes raw input from sessions that may be blocked. Redis 8.2 reports a protocol error in such input only when more bytes arrive.
 fn remove_raw_input_while_blocked(steps: Vec<Step>) -> Vec<Step> {
-    const WAITS: [&str; 5] = ["blpop", "brpop", "blmove", "bzpopmin", "xread"];
-    let waits = |command: &Command| {
-        command.first().is_some_and(|name| WAITS.iter().any(|wait| name.eq_ignore_ascii_case(wait.as_bytes())))
-    };
     let mut have_waited = HashSet::new();
     let should_keep = |step: &Step| {
         match &step.action {
             Action::Close => {
                 have_waited.remove(&step.session_name);
             }
-            Action::Commands(commands) if commands.iter().any(waits) => {
+            Action::Commands(commands) if commands.iter().any(may_block) => {
                 have_waited.insert(step.session_name.clone());
             }
             _ => {}
@@ -83,6 +82,36 @@ fn remove_raw_input_while_blocked(steps: Vec<Step>) -> Vec<Step> {
         !matches!(step.action, Action::Raw(_)) || !have_waited.contains(&step.session_name)
     };
     steps.into_iter().filter(should_keep).collect()
+}
+
+/// Starts a new write at each big value, if the step may block. Valkey 9.1 runs a command whose end it has read while the client was blocked
+/// only when more bytes arrive.
+fn split_before_big_values(step: Step) -> Vec<Step> {
+    if !step.sent().iter().any(may_block) {
+        return vec![step];
+    }
+    let writes = step.sent().chunk_by(|_, next| !has_arg(next, "{big}"));
+    writes.map(|commands| Step::commands(&step.session_name, commands.to_vec())).collect()
+}
+
+/// In conversations with `BCAST`, replaces a blocking command if a later one of its session is sent only after its reply. A server would
+/// resume both in one batch, and it broadcasts once per batch.
+fn avoid_broadcasts_within_resumed_input(steps: &mut [Step]) {
+    const SERIAL: [&str; 5] = ["select", "auth", "hello", "reset", "client"];
+    if !steps.iter().flat_map(Step::sent).any(|command| has_arg(command, "bcast")) {
+        return;
+    }
+    let mut with_later_serial = HashSet::new();
+    for step in steps.iter_mut().rev() {
+        let Action::Commands(commands) = &mut step.action else { continue };
+        for command in commands.iter_mut().rev() {
+            if SERIAL.iter().any(|name| arg_equals(command, 0, name)) {
+                with_later_serial.insert(step.session_name.clone());
+            } else if may_block(command) && with_later_serial.contains(&step.session_name) {
+                *command = vec![b"PING".to_vec()];
+            }
+        }
+    }
 }
 
 /// In conversations that use `CLIENT REPLY`, sends each `QUIT` and `CLIENT KILL` in a separate write. With replies off, a server closes a
@@ -212,6 +241,14 @@ fn avoid_monitors_that_unpause(mut steps: Vec<Step>) -> Vec<Step> {
         }
     }
     steps
+}
+
+fn may_block(command: &Command) -> bool {
+    ["blpop", "brpop", "blmove", "bzpopmin", "xread"].iter().any(|name| arg_equals(command, 0, name))
+}
+
+fn has_arg(command: &Command, arg: &str) -> bool {
+    (0..command.len()).any(|at| arg_equals(command, at, arg))
 }
 
 fn is_long_pause(command: &Command) -> bool {
