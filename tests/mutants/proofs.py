@@ -82,6 +82,7 @@ WITH_SERVERS = {
     **dict.fromkeys(QUORUM_FILES, ("upstream/quorum",)),
     **dict.fromkeys(("lib/snapshot.lua", "number", "read.lua", "reclaim.lua", "replace.lua", "roster.lua"), ("upstream/reclaim",)),
     "probe.lua": ("locks/data", "locks/fair"),
+    "lib/clock.lua": ("upstream/managed", *OF_ALL),
     "crates/core/src/reclaim": ("upstream/reclaim",),
     "crates/core/src/detect": ("locks/data",),
     "crates/core/src/fair": ("locks/fair",),
