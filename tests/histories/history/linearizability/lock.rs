@@ -54,6 +54,16 @@ pub enum Effect {
     Lost,
 }
 
+impl Effect {
+    /// Whether a reply has shown the effect. The others are possible in every state.
+    pub fn is_certain(self) -> bool {
+        !matches!(
+            self,
+            Effect::MayRelease { .. } | Effect::MayShorten { .. } | Effect::MayTransfer { .. } | Effect::Lost
+        )
+    }
+}
+
 /// An operation on the model lock, with its time bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {

@@ -98,7 +98,7 @@ fn shortest_failing_prefix(operations: &[TimedOperation]) -> Vec<TimedOperation>
         }
     }
     let mut wrong = prefix(bad);
-    wrong.sort_by_key(|timed| timed.until_us);
+    wrong.sort_by_key(|timed| timed.from_us);
     wrong.split_off(wrong.len().saturating_sub(SHOWN))
 }
 

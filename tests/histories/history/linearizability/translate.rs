@@ -27,7 +27,7 @@ impl TimedOperation {
         let mut cut = self.clone();
         if self.until_us > cut_us {
             cut.until_us = cut_us;
-            cut.operation.is_near_data_loss = true;
+            cut.operation.is_near_data_loss |= self.operation.effect.is_certain();
         }
         cut
     }
@@ -119,11 +119,7 @@ impl<'a> RunEvents<'a> {
     fn operation(&self, owners: &mut Owners, calls: &[&Call], call: &Call) -> Option<TimedOperation> {
         let is_answered = !matches!(call.outcome, Outcome::Unknown | Outcome::Missing | Outcome::Error(_));
         let effect = effect_of(owners, call, is_answered)?;
-        let is_certain = !matches!(
-            effect,
-            Effect::MayRelease { .. } | Effect::MayShorten { .. } | Effect::MayTransfer { .. } | Effect::Lost
-        );
-        let is_complete = is_certain || matches!(call.op, Op::ReleaseAll { .. }) && is_answered;
+        let is_complete = effect.is_certain() || matches!(call.op, Op::ReleaseAll { .. }) && is_answered;
         let until_us = if is_complete { call.until_us } else { (call.until_us + MAX_LATE_EFFECT_US).min(self.end_us) };
         Some(TimedOperation {
             operation: Operation {
