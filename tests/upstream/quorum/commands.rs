@@ -159,6 +159,19 @@ fn a_lock_that_only_the_first_master_still_has_is_lost() {
 }
 
 #[test]
+fn a_forced_lock_stays_lost_if_its_grant_reaches_the_first_master_late() {
+    let quorum = start_initialized_quorum();
+    let other = quorum.start_another_node("");
+    take(&quorum, "lock:a");
+    let mut wire = other.wire();
+    assert_eq!(wire.run("LOCK.FORCE lock:a"), Reply::Int(1));
+    await_holder(&quorum, "lock:a", None);
+    quorum.masters[0].side_wire().run("SET lock:a ann PX 600000");
+    assert_eq!(eval(&mut wire, RENEW, "1 lock:a ann"), Reply::Int(0));
+    assert_eq!(wire.run("GET lock:a"), Reply::Nil);
+}
+
+#[test]
 fn restarted_masters_grant_nothing_to_a_script_or_a_transaction() {
     let mut quorum = start_initialized_quorum();
     take(&quorum, "lock:a");

@@ -2,9 +2,10 @@
 
 use super::turns::{Turn, another_node};
 use super::vote_request::{HoldSelector, TargetHold};
-use super::votes::{HoldState, VoteOutcome};
+use super::votes::{HoldState, VoteOutcome, Votes};
 use super::write::{LockWrite, QuorumKey, VoteResult};
 use crate::error::{Result, StoreError};
+use crate::script::source::sha1_hex;
 use crate::transition::{GrantInput, HoldFilter, HolderOutcome, ReleaseScriptReply};
 use lockgate_core::domain::Fence;
 use lockgate_core::grant::GrantCandidates;
@@ -45,6 +46,7 @@ impl QuorumKey<'_> {
             result = self.end_hold_and_write(target(Some(remaining)), is_rule_key, next.as_ref(), turn).await;
         }
         let votes = &result.votes;
+        self.remember_ended_token(votes);
         let (matched, other_holds) =
             (votes.count_in_state(HoldState::Matched), votes.count_in_state(HoldState::OtherHold));
         if !votes.has_majority_voted() {
@@ -74,6 +76,16 @@ impl QuorumKey<'_> {
         };
         reply.registered_waiter = has_waiters.then_some(self.key_guard.set_best_waiter(waiters.best()));
         Ok(reply)
+    }
+
+    /// Another node's write of a library's token can reach the first master after the token has ended. It must not count as data there.
+    fn remember_ended_token(&self, votes: &Votes) {
+        let mut others = (1..self.quorum.masters.count()).filter_map(|index| votes.vote_of_master(index));
+        let ended =
+            others.find(|vote| vote.hold_state == HoldState::Matched).and_then(|vote| vote.previous_hold.as_ref());
+        if let Some(token) = ended.map(|held| &held.value).filter(|value| LockValue::parse(value).is_none()) {
+            self.quorum.shared.placement_history.record_replicated(&self.key_guard.key, sha1_hex(token).as_bytes());
+        }
     }
 }
 

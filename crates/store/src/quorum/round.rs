@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use futures_util::stream::StreamExt;
 use tokio::sync::watch;
 
+use super::client_keys::KeyPlacementHistory;
 use super::fan_out::{ALL_MASTERS, InFlightCounters, MasterIndexAndReply, PendingReplies, QuorumMasters};
 use super::key_guards::{KeyGuard, KeyMutexTable};
 use super::restart_guard::RestartGuard;
@@ -41,6 +42,7 @@ pub struct Quorum {
     pub key_mutexes: Arc<KeyMutexTable>,
     pub(crate) restart_guard: RestartGuard,
     pub(super) unconfirmed_writes: UnconfirmedWrites,
+    pub(super) placement_history: KeyPlacementHistory,
     pub(crate) turns: Turns,
     in_flight_counters: Arc<InFlightCounters>,
 }
@@ -56,6 +58,7 @@ impl Quorum {
             key_mutexes,
             restart_guard,
             unconfirmed_writes,
+            placement_history: KeyPlacementHistory::default(),
             turns,
             in_flight_counters,
         }

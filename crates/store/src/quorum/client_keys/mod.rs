@@ -15,6 +15,7 @@ mod script_cache;
 mod state;
 
 pub use eligibility::VoteEligibility;
+pub(super) use history::KeyPlacementHistory;
 pub use replicate::PendingReplication;
 pub use route::CommandRoute;
 pub(super) use state::compare_and_set_request;
@@ -25,7 +26,6 @@ use std::sync::Arc;
 use super::round::{Quorum, QuorumCaller};
 use crate::error::Result;
 use crate::script::source::sha1_hex;
-use history::KeyPlacementHistory;
 use locate::{QuorumRouter, StalledMasters};
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_resp::commands::lock_writes::{KeyAccess, LockKeyUse, uses_undeclared_keys};
@@ -46,19 +46,13 @@ pub struct MasterCallers<C> {
 /// Runs ordinary Redis commands, such as `DEL` or `EVAL`, on lock keys that are stored on a quorum of masters.
 pub struct QuorumCommands {
     quorum: Arc<Quorum>,
-    placement_history: KeyPlacementHistory,
     script_cache: ScriptCache,
     stalled_masters: Arc<StalledMasters>,
 }
 
 impl QuorumCommands {
     pub(crate) fn new(quorum: Arc<Quorum>) -> QuorumCommands {
-        QuorumCommands {
-            quorum,
-            placement_history: KeyPlacementHistory::default(),
-            script_cache: ScriptCache::default(),
-            stalled_masters: Arc::default(),
-        }
+        QuorumCommands { quorum, script_cache: ScriptCache::default(), stalled_masters: Arc::default() }
     }
 
     fn router<C: Caller>(&self, service: &[C], client: &[C]) -> QuorumRouter<'_> {
@@ -67,7 +61,7 @@ impl QuorumCommands {
         QuorumRouter {
             as_service_user,
             as_client_user,
-            placement_history: &self.placement_history,
+            placement_history: &self.quorum.placement_history,
             stalled_masters: &self.stalled_masters,
         }
     }
@@ -120,13 +114,13 @@ impl QuorumCommands {
         key: &LockKey,
         value: &[u8],
     ) -> bool {
-        let is_data = self.placement_history.is_data_key(key) && {
+        let is_data = self.quorum.placement_history.is_data_key(key) && {
             let router = self.router(&masters.as_service_user, &masters.as_client_user);
             let located = router.locate(std::slice::from_ref(key), LockKeyUse::lock_keys_only(KeyAccess::Read)).await;
             located.is_ok_and(|locations| locations.iter().all(KeyLocation::is_on_data_master_only))
         };
         if !is_data {
-            self.placement_history.record_replicated(key, sha1_hex(value).as_bytes());
+            self.quorum.placement_history.record_replicated(key, sha1_hex(value).as_bytes());
         }
         is_data
     }
