@@ -156,8 +156,9 @@ fn compare_pipelines(kind: ServerKind, seeds: std::ops::Range<u64>, config: &str
             (last.0 == last.1).then_some(())
         });
         assert!(are_alike.is_some(), "seed {seed}: {pipeline:?} leaves {last:?}");
+        // A node learns of a direct flush asynchronously. Until then it takes the next value of a key for a change of its lock.
         for fixture in [&one, &other] {
-            fixture.direct_client().run("FLUSHALL");
+            fixture.client().run("FLUSHALL");
         }
     }
 }
