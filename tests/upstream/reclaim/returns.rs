@@ -24,6 +24,17 @@ fn start_node_that_waits(deployment: &mut Deployment, number: usize, config: &st
         Lockgate::serve_with_env("127.0.0.1:0", &["--upstream", &url], Some(&config), &variables);
 }
 
+/// Asks the second node for Ann's lock while the first, which has its lease, is still cut off.
+fn assert_held_before_first_node_reconnects(deployment: &Deployment) {
+    const RECONNECT_DELAY: Duration = Duration::from_millis(1500);
+    let mut rival = deployment.client(1);
+    std::thread::scope(|scope| {
+        scope.spawn(|| rival.assert_held("held", "ann"));
+        std::thread::sleep(RECONNECT_DELAY);
+        deployment.upstream.route(0).heal();
+    });
+}
+
 #[test]
 fn a_name_moves_back_to_a_master_that_has_kept_running() {
     let mut deployment = Deployment::start(Topology::Name);
@@ -53,19 +64,32 @@ fn a_name_moves_back_to_a_master_that_has_kept_running() {
 #[test]
 fn a_new_node_beside_an_empty_master_waits_for_the_node_that_has_the_lease() {
     const GRACE: &str = "failover.grace = '10s'\n";
-    const RECONNECT_DELAY: Duration = Duration::from_millis(1500);
     let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, GRACE);
     deployment.client(0).acquire("held", "ann");
     deployment.upstream.route(0).cut();
     deployment.nodes[1].kill();
     deployment.upstream.fail(Failure::EmptyRestart);
     start_node_that_waits(&mut deployment, 1, GRACE);
-    let mut rival = deployment.client(1);
-    std::thread::scope(|scope| {
-        scope.spawn(|| rival.assert_held("held", "ann"));
-        std::thread::sleep(RECONNECT_DELAY);
-        deployment.upstream.route(0).heal();
-    });
+    assert_held_before_first_node_reconnects(&deployment);
+}
+
+#[test]
+fn a_new_node_beside_a_promoted_replica_without_a_roster_waits_for_the_node_that_has_the_lease() {
+    const GRACE_S: u64 = 10;
+    let config = format!("failover.grace = '{GRACE_S}s'\n");
+    let upstream = Upstream::start(Topology::Name);
+    upstream.stop_replication();
+    let mut deployment = Deployment::start_with(upstream, 2, &config);
+    // The replica's uptime must exceed the grace period, also when it is rounded down.
+    std::thread::sleep(Duration::from_secs(GRACE_S + 1));
+    let fence = deployment.client(0).acquire("held", "ann");
+    deployment.upstream.route(0).cut();
+    deployment.nodes[1].kill();
+    deployment.upstream.fail(Failure::Crash);
+    assert_eq!(deployment.upstream.master().side_wire().run("EXISTS lockgate:nodes").int(), 0);
+    start_node_that_waits(&mut deployment, 1, &config);
+    assert_held_before_first_node_reconnects(&deployment);
+    assert!(deployment.client(1).acquire("next", "bob") > fence);
 }
 
 #[test]

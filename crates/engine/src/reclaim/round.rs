@@ -157,14 +157,14 @@ impl<'a> RoundMember<'a> {
     }
 
     /// A node that has just started knows no peers yet. The upstream says how many have heard its announcement, and those answer promptly.
-    /// A master that has just started too may have had other nodes, which have yet to reconnect.
+    /// A master that has just started or been promoted may have had other nodes, which have yet to reconnect.
     pub async fn wait_for_earlier_nodes(&mut self) -> Result<(), StoreError> {
         let settings = &self.reclaimer.settings;
         if !settings.is_upstream_embedded
             && self.roster.round().is_none()
-            && let Some(uptime) = self.connection.min_uptime().await?
+            && let Some(time_as_master) = self.connection.time_as_master(self.identity).await?
         {
-            let wait = Duration::from_millis(settings.failover.rejoin_ms).saturating_sub(uptime);
+            let wait = Duration::from_millis(settings.failover.rejoin_ms).saturating_sub(time_as_master);
             let deadline = tokio::time::Instant::now() + wait;
             while !self.is_epoch_listed() && tokio::time::Instant::now() < deadline {
                 tokio::time::sleep_until(deadline.min(tokio::time::Instant::now() + POLL_PAUSE_MAX)).await;

@@ -52,7 +52,7 @@ pub struct FailoverSettings {
     pub reclaims: bool,
     /// How long new grants wait for a silent node.
     pub grace_ms: u64,
-    /// How long a master without a roster must have run before a node that knows no earlier one grants there.
+    /// How long a server without a roster must have been the master before a node that knows no earlier one grants there.
     pub rejoin_ms: u64,
     /// Limit on the memory of the leases that are kept.
     pub memory_bytes: u64,

@@ -135,11 +135,12 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     let has_new_node = world.checker(|checker| checker.availability.has_new_node());
     // In a switchover, a node can still join the old master.
     let lists_all_nodes = listed.is_subset(&kept) && !(has_new_node && replacement == Replacement::Switchover);
-    let awaits_earlier_nodes =
-        if kept.is_empty() { replacement.succession() == Succession::Restart } else { lists_all_nodes };
+    // After a failback, the wait of a node that has reached this server before may be over.
+    let waits_for_grace = !(has_new_node && matches!(replacement, Replacement::Switchover | Replacement::Failback));
+    let awaits_earlier_nodes = if kept.is_empty() { waits_for_grace } else { lists_all_nodes };
     world.checker(|checker| checker.on_failover_begun(awaits_earlier_nodes));
-    if kept.is_empty() && awaits_earlier_nodes {
-        world.checker(Checker::on_empty_restart);
+    if kept.is_empty() {
+        world.checker(Checker::on_master_without_roster);
     }
     let is_recovering = world.net.with_server(is_awaiting_recovery);
     let successor = world.net.with_server(|server| server.successor(data, replacement.succession()));

@@ -471,3 +471,9 @@ fn an_owner_that_has_had_the_lock_does_not_get_its_reserved_position_again() {
 fn a_restored_lock_may_replace_one_that_was_taken_on_the_new_master_before_its_detection() {
     run_seed(2_885_731_602, false);
 }
+
+/// A promoted master is flushed before the only node that knows the earlier fences has reconnected.
+#[test]
+fn a_new_node_beside_a_promoted_master_without_a_roster_issues_no_lower_fence() {
+    run_seed(2_094_484_659, false);
+}

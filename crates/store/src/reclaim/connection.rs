@@ -84,13 +84,16 @@ impl MasterConnection {
         }
     }
 
-    /// The time for which the master has certainly been running. `None` if it does not say.
-    pub async fn min_uptime(&mut self) -> Result<Option<Duration>> {
+    /// The time that other nodes have had to reach this master. `None` if it reports no uptime.
+    ///
+    /// A promoted server's uptime includes its time as a replica, so only the time since this node first reached it counts.
+    pub async fn time_as_master(&mut self, identity: &MasterIdentity) -> Result<Option<Duration>> {
         let info = self.info(b"server").await?;
         let observed = info_field(&info, "run_id").map(|run_id| self.links.server_health().observed_uptime(run_id));
         // The reported number is the difference of two times that were both rounded down.
         let reported = info_field(&info, "uptime_in_seconds").and_then(parse_decimal);
-        Ok(reported.map(|secs| Duration::from_secs(secs.saturating_sub(1)).max(observed.unwrap_or_default())))
+        let reported = reported.map(|secs| if identity.was_promoted() { 0 } else { secs.saturating_sub(1) });
+        Ok(reported.map(|secs| Duration::from_secs(secs).max(observed.unwrap_or_default())))
     }
 
     /// How many bytes the master can take before it reaches `maxmemory`. `None` without a known limit.

@@ -44,7 +44,7 @@ struct Outage {
 struct Failover {
     from_us: u64,
     to_us: u64,
-    /// A node that starts beside the new master waits for every earlier one: its roster lists them, or it has none and has just started.
+    /// A node that starts beside the new master waits for every earlier one: its roster lists them, or it has none.
     awaits_earlier_nodes: bool,
     /// The old master was still being recovered, so each master may have had a round without the other's nodes.
     has_concurrent_rounds: bool,

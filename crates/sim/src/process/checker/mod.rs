@@ -290,8 +290,8 @@ impl Checker {
         self.last_fault_us = self.last_fault_us.max(self.now_us);
     }
 
-    /// Records that the master has restarted without a roster. A new node waits there for `grace` before it starts to wait for a dead one.
-    pub fn on_empty_restart(&mut self) {
+    /// Records that a new master has no roster. A new node waits there for `grace` before it starts to wait for a dead one.
+    pub fn on_master_without_roster(&mut self) {
         self.last_fault_us = self.now_us + GRACE_US;
     }
 

@@ -53,7 +53,7 @@ impl Checker {
     pub fn on_flush(&mut self) {
         self.flushed_us = self.now_us;
         if self.availability.has_new_node() && self.availability.had_failover_since(self.now_us - GRACE_US) {
-            self.on_empty_restart();
+            self.on_master_without_roster();
         }
         match self.availability.has_new_node() {
             true => self.lower_fence_floor_for_new_node(None),
