@@ -477,3 +477,9 @@ fn a_restored_lock_may_replace_one_that_was_taken_on_the_new_master_before_its_d
 fn a_new_node_beside_a_promoted_master_without_a_roster_issues_no_lower_fence() {
     run_seed(2_094_484_659, false);
 }
+
+/// A node starts on the old master during a switchover, while its only peer has no subscription.
+#[test]
+fn a_recovery_may_miss_a_new_node_whose_messages_have_reached_no_peer() {
+    run_seed(4_341_308_894, false);
+}

@@ -217,11 +217,28 @@ impl Availability {
         if away_us + RECONNECT_US + report_us >= GRACE_US {
             return Some(Limit::NodeAway);
         }
-        self.may_be_unknown(run, known_us, at_us).then_some(Limit::NodeUnknown)
+        let is_unknown = self.may_be_unknown_to_new_node(run, known_us, at_us)
+            || first_failover.is_some_and(|failover| self.may_be_unknown_to_earlier_node(run, failover, at_us));
+        is_unknown.then_some(Limit::NodeUnknown)
+    }
+
+    /// Whether the new master may not list the node, and an earlier node was cut off from the node's start until that failover.
+    fn may_be_unknown_to_earlier_node(&self, run: RunId, failover: &Failover, at_us: u64) -> bool {
+        let started_us = self.runs[run].started_us;
+        let moved_us = failover.to_us.min(at_us);
+        let is_listed = failover.awaits_earlier_nodes && started_us < failover.from_us;
+        let introduction_us = 2 * REPORT_TRIPS * self.max_latency_us;
+        let was_cut_off = |peer: RunId| {
+            self.runs[peer].stopped_us.is_none_or(|stopped_us| stopped_us > moved_us)
+                && self
+                    .outages_between(peer, started_us, started_us + introduction_us)
+                    .any(|outage| outage.to_us + RECONNECT_US >= moved_us)
+        };
+        !is_listed && failover.from_us <= at_us && started_us < moved_us && (0..run).any(was_cut_off)
     }
 
     /// Whether another node has started against a master that does not make it wait for this one. If it heard no peer, it has granted at once.
-    fn may_be_unknown(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
+    fn may_be_unknown_to_new_node(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
         let introduction_us = 2 * REPORT_TRIPS * self.max_latency_us;
         let mut failovers =
             self.failovers.iter().filter(|failover| !failover.awaits_earlier_nodes && failover.to_us >= known_us);
@@ -262,4 +279,22 @@ impl Availability {
     pub fn may_have_missed_a_node(&self, since_us: u64, now_us: u64) -> bool {
         (0..self.runs.len()).any(|run| !self.is_in_time(run, since_us, now_us))
     }
+}
+
+#[test]
+fn a_new_node_is_unknown_only_to_a_peer_that_is_cut_off_from_its_start_until_the_failover() {
+    const SECOND_US: u64 = 1_000_000;
+    let limit = |(from_s, to_s): (u64, u64), failover_from_s: u64| {
+        let mut nodes = Availability::new(0);
+        nodes.on_started(0, 0);
+        nodes.on_outage(Some(0), from_s * SECOND_US, to_s * SECOND_US);
+        nodes.on_started(1, 10 * SECOND_US);
+        nodes.on_failover_begun(true, failover_from_s * SECOND_US);
+        nodes.on_failover_completed(15 * SECOND_US);
+        nodes.lease_limit(1, 14 * SECOND_US, 16 * SECOND_US)
+    };
+    assert!(matches!(limit((9, 15), 9), Some(Limit::NodeUnknown)));
+    assert!(limit((11, 15), 9).is_none(), "the peer has heard it before the outage");
+    assert!(limit((9, 12), 9).is_none(), "the peer has heard it after the outage");
+    assert!(limit((9, 15), 12).is_none(), "the new master lists it");
 }
