@@ -483,3 +483,15 @@ fn a_new_node_beside_a_promoted_master_without_a_roster_issues_no_lower_fence() 
 fn a_recovery_may_miss_a_new_node_whose_messages_have_reached_no_peer() {
     run_seed(4_341_308_894, false);
 }
+
+/// A node has met its peer, but is first asked for a lock after that peer has moved to the new master.
+#[test]
+fn a_recovery_may_miss_a_node_whose_first_lock_comes_during_a_switchover() {
+    run_seed(3_396_084_258, false);
+}
+
+/// The node is paused through the promotion. It then waits for unknown nodes, and for a dead one.
+#[test]
+fn a_release_may_wait_twice_the_grace_period_on_a_promoted_master_without_a_roster() {
+    run_seed(2_396_084_213, false);
+}

@@ -19,7 +19,7 @@ struct Run {
     node_index: usize,
     started_us: u64,
     stopped_us: Option<u64>,
-    has_raised_counter: bool,
+    first_fence_us: Option<u64>,
     /// `None` unless it was stopped in an orderly way.
     orderly_stop: Option<OrderlyStop>,
 }
@@ -70,7 +70,7 @@ impl Availability {
             node_index,
             started_us: now_us,
             stopped_us: None,
-            has_raised_counter: false,
+            first_fence_us: None,
             orderly_stop: None,
         });
     }
@@ -88,22 +88,22 @@ impl Availability {
         self.runs[run].orderly_stop.iter_mut().for_each(|stop| stop.ended_us = now_us);
     }
 
-    pub fn on_counter_raised(&mut self, node_index: usize) {
+    pub fn on_counter_raised(&mut self, node_index: usize, now_us: u64) {
         let run = self.run_of(node_index);
-        self.runs[run].has_raised_counter = true;
+        self.runs[run].first_fence_us.get_or_insert(now_us);
     }
 
     /// Whether some node that can reach the master is certain to know how far fences are ahead of the clock.
     pub fn is_fence_lead_known(&self, now_us: u64) -> bool {
         let knows = |(id, run): (RunId, &Run)| {
-            run.has_raised_counter && run.stopped_us.is_none() && !self.had_outage(id, now_us, now_us)
+            run.first_fence_us.is_some() && run.stopped_us.is_none() && !self.had_outage(id, now_us, now_us)
         };
         self.runs.iter().enumerate().any(knows)
     }
 
     /// Whether a node is running that has not issued a fence yet.
     pub fn has_new_node(&self) -> bool {
-        self.runs.iter().any(|run| run.stopped_us.is_none() && !run.has_raised_counter)
+        self.runs.iter().any(|run| run.stopped_us.is_none() && run.first_fence_us.is_none())
     }
 
     pub fn on_outage(&mut self, node_index: Option<usize>, from_us: u64, to_us: u64) {
@@ -218,23 +218,28 @@ impl Availability {
             return Some(Limit::NodeAway);
         }
         let is_unknown = self.may_be_unknown_to_new_node(run, known_us, at_us)
-            || first_failover.is_some_and(|failover| self.may_be_unknown_to_earlier_node(run, failover, at_us));
+            || first_failover.is_some_and(|failover| self.may_be_unknown_to_peer(run, failover, at_us));
         is_unknown.then_some(Limit::NodeUnknown)
     }
 
-    /// Whether the new master may not list the node, and an earlier node was cut off from the node's start until that failover.
-    fn may_be_unknown_to_earlier_node(&self, run: RunId, failover: &Failover, at_us: u64) -> bool {
-        let started_us = self.runs[run].started_us;
+    /// Whether the node has granted its first lock while its messages did not reach a peer, and the new master may not list it.
+    fn may_be_unknown_to_peer(&self, run: RunId, failover: &Failover, at_us: u64) -> bool {
         let moved_us = failover.to_us.min(at_us);
-        let is_listed = failover.awaits_earlier_nodes && started_us < failover.from_us;
-        let introduction_us = 2 * REPORT_TRIPS * self.max_latency_us;
-        let was_cut_off = |peer: RunId| {
-            self.runs[peer].stopped_us.is_none_or(|stopped_us| stopped_us > moved_us)
-                && self
-                    .outages_between(peer, started_us, started_us + introduction_us)
-                    .any(|outage| outage.to_us + RECONNECT_US >= moved_us)
+        let Some(first_us) = self.runs[run].first_fence_us.filter(|first_us| *first_us < moved_us) else {
+            return false;
         };
-        !is_listed && failover.from_us <= at_us && started_us < moved_us && (0..run).any(was_cut_off)
+        let is_running = |peer: &RunId| {
+            let Run { started_us, stopped_us, .. } = self.runs[*peer];
+            *peer != run && started_us <= first_us && stopped_us.is_none_or(|stopped_us| stopped_us > failover.from_us)
+        };
+        // From the start of a switchover, a peer may be subscribed on the other master.
+        let has_missed_it = |peer: RunId| {
+            let mut outages = self.outages_between(peer, first_us, first_us);
+            first_us >= failover.from_us
+                || (!failover.awaits_earlier_nodes
+                    && outages.any(|outage| outage.to_us + RECONNECT_US >= failover.from_us))
+        };
+        failover.from_us <= at_us && (0..self.runs.len()).filter(is_running).any(has_missed_it)
     }
 
     /// Whether another node has started against a master that does not make it wait for this one. If it heard no peer, it has granted at once.
@@ -282,19 +287,20 @@ impl Availability {
 }
 
 #[test]
-fn a_new_node_is_unknown_only_to_a_peer_that_is_cut_off_from_its_start_until_the_failover() {
+fn a_node_is_unknown_only_if_a_peer_could_not_hear_of_its_first_lock_before_the_failover() {
     const SECOND_US: u64 = 1_000_000;
-    let limit = |(from_s, to_s): (u64, u64), failover_from_s: u64| {
+    let is_unknown = |(from_s, to_s): (u64, u64), first_lock_s: u64, is_listed: bool| {
         let mut nodes = Availability::new(0);
-        nodes.on_started(0, 0);
+        (0..2).for_each(|node_index| nodes.on_started(node_index, 0));
         nodes.on_outage(Some(0), from_s * SECOND_US, to_s * SECOND_US);
-        nodes.on_started(1, 10 * SECOND_US);
-        nodes.on_failover_begun(true, failover_from_s * SECOND_US);
+        nodes.on_counter_raised(1, first_lock_s * SECOND_US);
+        nodes.on_failover_begun(is_listed, 13 * SECOND_US);
         nodes.on_failover_completed(15 * SECOND_US);
-        nodes.lease_limit(1, 14 * SECOND_US, 16 * SECOND_US)
+        matches!(nodes.lease_limit(1, 14 * SECOND_US, 16 * SECOND_US), Some(Limit::NodeUnknown))
     };
-    assert!(matches!(limit((9, 15), 9), Some(Limit::NodeUnknown)));
-    assert!(limit((11, 15), 9).is_none(), "the peer has heard it before the outage");
-    assert!(limit((9, 12), 9).is_none(), "the peer has heard it after the outage");
-    assert!(limit((9, 15), 12).is_none(), "the new master lists it");
+    assert!(is_unknown((0, 0), 14, true), "the switchover has begun");
+    assert!(is_unknown((9, 15), 10, false), "the peer is cut off");
+    assert!(!is_unknown((11, 15), 10, false), "the peer has heard it before the outage");
+    assert!(!is_unknown((9, 11), 10, false), "the peer has heard it after the outage");
+    assert!(!is_unknown((9, 15), 10, true), "the new master lists it");
 }

@@ -85,7 +85,7 @@ impl Checker {
 
     fn on_companion_changed(&mut self, change: &Change) {
         if let Some(node_index) = change.node_index.filter(|_| change.key == b"lockgate:fence") {
-            self.availability.on_counter_raised(node_index);
+            self.availability.on_counter_raised(node_index, self.now_us);
             self.max_counter = self.max_counter.max(change.after.as_deref().and_then(parse_decimal).unwrap_or(0));
         }
     }

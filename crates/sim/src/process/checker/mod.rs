@@ -170,6 +170,8 @@ pub struct Checker {
     /// Every fence written upstream, whether or not it was returned to a client.
     written_fences: BTreeSet<u64>,
     last_fault_us: u64,
+    /// The current fault has left a master without a roster.
+    has_lost_roster: bool,
     is_fault_active: bool,
     pub availability: Availability,
     /// What the last failover has lost, until its recovery is over.
@@ -214,6 +216,7 @@ impl Checker {
             returned_fences: BTreeSet::new(),
             written_fences: BTreeSet::new(),
             last_fault_us: 0,
+            has_lost_roster: false,
             is_fault_active: false,
             availability: Availability::new(plan.max_latency_ms),
             losses: Vec::new(),
@@ -286,12 +289,17 @@ impl Checker {
             for ended in self.ended_calls.values_mut().flatten() {
                 ended.noticed_us = ended.noticed_us.min(self.now_us);
             }
+            // On a promoted master, a new node's wait begins only when the node reaches it.
+            if std::mem::take(&mut self.has_lost_roster) && self.availability.has_new_node() {
+                self.last_fault_us = self.now_us + GRACE_US;
+            }
         }
         self.last_fault_us = self.last_fault_us.max(self.now_us);
     }
 
     /// Records that a new master has no roster. A new node waits there for `grace` before it starts to wait for a dead one.
     pub fn on_master_without_roster(&mut self) {
+        self.has_lost_roster = true;
         self.last_fault_us = self.now_us + GRACE_US;
     }
 

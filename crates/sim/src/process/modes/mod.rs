@@ -245,3 +245,8 @@ fn a_grant_with_a_lower_fence_passes_no_call_that_had_ended_before() {
 fn a_lock_that_an_interrupted_downgrade_has_lost_may_be_granted_within_its_lease() {
     with_world(FIRST_OPERATIONS_SEED + ASYNC_SEED_OFFSET + 98_413_891, false, run);
 }
+
+#[test]
+fn a_new_node_that_was_paused_through_a_promotion_and_a_flush_may_wait_twice_the_grace_period() {
+    with_world(FIRST_OPERATIONS_SEED + ASYNC_SEED_OFFSET + 396_084_416, false, run);
+}
