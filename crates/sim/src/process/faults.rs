@@ -192,7 +192,7 @@ pub fn start_replacement(world: &World, node_index: usize, rng: &mut fastrand::R
     let counter = world.net.with_server(|server| fence_counter(server));
     // Older data has lost the counter as much as an empty server.
     if counter.is_none() || world.bug_triggers.borrow().has_lost_data {
-        world.checker(|checker| checker.lower_fence_floor_for_new_node(counter));
+        world.checker(|checker| checker.lower_fence_floor_for_uninformed_node(counter));
     }
     let name = if rng.bool() { format!("n{node_index}") } else { format!("n{node_index}-{}", world.start_count.get()) };
     world.checker(|checker| checker.trace(|| format!("---- {name} starts as node {node_index}")));

@@ -495,3 +495,9 @@ fn a_recovery_may_miss_a_node_whose_first_lock_comes_during_a_switchover() {
 fn a_release_may_wait_twice_the_grace_period_on_a_promoted_master_without_a_roster() {
     run_seed(2_396_084_213, false);
 }
+
+/// A node is paused through one restart of the master, and the next one loses the counter.
+#[test]
+fn without_reclaim_a_node_that_has_missed_a_fence_jump_may_issue_a_lower_fence() {
+    run_seed(2_671_689_037, false);
+}

@@ -163,9 +163,10 @@ impl World {
         net.on_failover(move || {
             if let Some(world) = weak.upgrade() {
                 world.checker(Checker::on_failover);
-                if world.checker(|checker| checker.availability.has_new_node()) {
+                let now_us = world.net.unix_us();
+                if world.checker(|checker| checker.availability.has_uninformed_node(now_us)) {
                     let counter = world.net.with_server(|server| faults::fence_counter(server));
-                    world.checker(|checker| checker.lower_fence_floor_for_new_node(counter));
+                    world.checker(|checker| checker.lower_fence_floor_for_uninformed_node(counter));
                 }
             }
         });

@@ -55,6 +55,8 @@ pub struct Availability {
     runs: Vec<Run>,
     outages: Vec<Outage>,
     failovers: Vec<Failover>,
+    /// When the fence counter last jumped ahead.
+    fence_jump_us: Option<u64>,
     max_latency_us: u64,
 }
 
@@ -62,7 +64,13 @@ impl Availability {
     pub fn new(max_latency_ms: u64) -> Self {
         // Timers fire up to a millisecond late.
         let max_latency_us = (max_latency_ms + 1) * 1000;
-        Availability { runs: Vec::new(), outages: Vec::new(), failovers: Vec::new(), max_latency_us }
+        Availability {
+            runs: Vec::new(),
+            outages: Vec::new(),
+            failovers: Vec::new(),
+            fence_jump_us: None,
+            max_latency_us,
+        }
     }
 
     pub fn on_started(&mut self, node_index: usize, now_us: u64) {
@@ -93,10 +101,26 @@ impl Availability {
         self.runs[run].first_fence_us.get_or_insert(now_us);
     }
 
+    pub fn on_fence_jump(&mut self, now_us: u64) {
+        self.fence_jump_us = Some(now_us);
+    }
+
+    /// Whether the node has issued no fence yet, or has been away ever since fences last jumped.
+    fn may_lack_fence_lead(&self, run: RunId, now_us: u64) -> bool {
+        let is_away_since =
+            |at_us| self.outages_between(run, at_us, at_us).any(|outage| outage.to_us + RECONNECT_US >= now_us);
+        self.runs[run].first_fence_us.is_none() || self.fence_jump_us.is_some_and(is_away_since)
+    }
+
+    /// Whether a node is running that may not know how far fences are ahead of the clock.
+    pub fn has_uninformed_node(&self, now_us: u64) -> bool {
+        self.runs.iter().enumerate().any(|(id, run)| run.stopped_us.is_none() && self.may_lack_fence_lead(id, now_us))
+    }
+
     /// Whether some node that can reach the master is certain to know how far fences are ahead of the clock.
     pub fn is_fence_lead_known(&self, now_us: u64) -> bool {
         let knows = |(id, run): (RunId, &Run)| {
-            run.first_fence_us.is_some() && run.stopped_us.is_none() && !self.had_outage(id, now_us, now_us)
+            !self.may_lack_fence_lead(id, now_us) && run.stopped_us.is_none() && !self.had_outage(id, now_us, now_us)
         };
         self.runs.iter().enumerate().any(knows)
     }
@@ -303,4 +327,17 @@ fn a_node_is_unknown_only_if_a_peer_could_not_hear_of_its_first_lock_before_the_
     assert!(!is_unknown((11, 15), 10, false), "the peer has heard it before the outage");
     assert!(!is_unknown((9, 11), 10, false), "the peer has heard it after the outage");
     assert!(!is_unknown((9, 15), 10, true), "the new master lists it");
+}
+
+#[test]
+fn a_node_is_uninformed_only_from_a_fence_jump_in_its_outage_until_it_has_reconnected() {
+    let mut nodes = Availability::new(0);
+    nodes.on_started(0, 0);
+    nodes.on_counter_raised(0, 0);
+    nodes.on_fence_jump(10);
+    nodes.on_outage(Some(0), 20, 50);
+    assert!(!nodes.has_uninformed_node(30));
+    nodes.on_fence_jump(40);
+    assert!(nodes.has_uninformed_node(60));
+    assert!(!nodes.has_uninformed_node(60 + RECONNECT_US));
 }

@@ -9,6 +9,9 @@ use lockgate_core::value::LockValue;
 use lockgate_resp::protocol::args::args;
 use lockgate_store::{is_reclaim_script_call, is_renew_script_call, is_transfer_script_call, releases_in_command};
 
+/// Only a failover raises the fence counter by this much at once.
+const FENCE_JUMP_MIN_US: u64 = 1 << 31;
+
 /// A node reports a lock as lost when only this part of its lease is left.
 const LOSS_MARGIN_DIVISOR: u64 = 10;
 
@@ -86,7 +89,11 @@ impl Checker {
     fn on_companion_changed(&mut self, change: &Change) {
         if let Some(node_index) = change.node_index.filter(|_| change.key == b"lockgate:fence") {
             self.availability.on_counter_raised(node_index, self.now_us);
-            self.max_counter = self.max_counter.max(change.after.as_deref().and_then(parse_decimal).unwrap_or(0));
+            let counter = change.after.as_deref().and_then(parse_decimal).unwrap_or(0);
+            if counter > self.max_counter.max(self.now_us) + FENCE_JUMP_MIN_US {
+                self.availability.on_fence_jump(self.now_us);
+            }
+            self.max_counter = self.max_counter.max(counter);
         }
     }
 

@@ -336,8 +336,8 @@ impl Checker {
         }
     }
 
-    /// Like `lower_fence_floor`, when a node meets a master before its first fence. Without reclaim, it may grant before it has heard a peer.
-    pub fn lower_fence_floor_for_new_node(&mut self, counter: Option<u64>) {
+    /// Like `lower_fence_floor`, when a node that may not know that lead meets a master. Without reclaim, it may grant before it has heard a peer.
+    pub fn lower_fence_floor_for_uninformed_node(&mut self, counter: Option<u64>) {
         match !self.plan.reclaims && counter.is_none_or(|counter| counter < self.max_counter) {
             true => self.forget_fence_lead(counter),
             false => self.lower_fence_floor(counter),

@@ -55,8 +55,8 @@ impl Checker {
         if self.availability.has_new_node() && self.availability.had_failover_since(self.now_us - GRACE_US) {
             self.on_master_without_roster();
         }
-        match self.availability.has_new_node() {
-            true => self.lower_fence_floor_for_new_node(None),
+        match self.availability.has_uninformed_node(self.now_us) {
+            true => self.lower_fence_floor_for_uninformed_node(None),
             false => self.lower_fence_floor(None),
         }
         self.locks
