@@ -262,7 +262,17 @@ impl HoldTable {
     /// The ID of the local connection through which the holder `by` acquired `key`.
     pub fn holder_connection(&self, key: &LockKey, by: &HeldBy) -> Option<u64> {
         let connection = |hold: &HoldRecord| hold.connection().filter(|_| hold.id == HoldId::from_holder(by));
-        self.read(key, connection).or_else(|| self.read(&key.for_holder(by.display_name()), connection))
+        self.read(key, connection)
+            .or_else(|| self.read(&key.for_holder(by.display_name()), connection))
+            .or_else(|| self.read_replaced(key, connection))
+    }
+
+    /// Reads the key's last replaced `SET NX` hold, if its lease was still running. It may be the current hold, because the reply to an
+    /// earlier grant can arrive after its own.
+    fn read_replaced<T>(&self, key: &LockKey, read: impl FnOnce(&HoldRecord) -> Option<T>) -> Option<T> {
+        let (hash, shard) = self.shard(key);
+        let (_, hold, replaced_at) = shard.replaced.iter().rfind(|(of_key, ..)| *of_key == hash)?;
+        read(hold).filter(|_| hold.is_held(*replaced_at))
     }
 
     /// The key's latest hold, unless this node has seen it end. Its lease may be over.
@@ -318,6 +328,18 @@ mod tests {
         record(&table, &key, HoldId::from_fence(Fence(2)), Some(20), Some(1000), now);
         record(&table, &key, HoldId::from_fence(Fence(1)), Some(10), Some(1000), now);
         assert_eq!(table.fence(&key, now), Some(Fence(2)));
+    }
+
+    #[test]
+    fn a_set_nx_keeps_its_connection_if_another_grant_is_recorded_within_its_lease() {
+        let (key, now) = (LockKey::new(0, b"k"), MonotonicTime::default());
+        for (delay_ms, expected) in [(5, Some(20)), (1000, None)] {
+            let table = HoldTable::default();
+            record(&table, &key, HoldId::from_set_nx_value(b"v"), Some(20), Some(1000), now);
+            record(&table, &key, HoldId::from_fence(Fence(1)), Some(10), Some(1000), now.plus_ms(delay_ms));
+            let connection = |value| table.holder_connection(&key, &HeldBy::from_set_nx_value(value));
+            assert_eq!((connection(b"v"), connection(b"w")), (expected, None));
+        }
     }
 
     #[test]

@@ -110,7 +110,7 @@ fn a_recovery_may_not_know_of_a_node_that_joined_the_old_master() {
 }
 
 #[test]
-fn a_late_grant_may_hide_a_set_nx_from_deadlock_detection() {
+fn a_late_grant_hides_no_set_nx_from_deadlock_detection() {
     run_seed(84_000_461, false);
 }
 
@@ -500,4 +500,9 @@ fn a_release_may_wait_twice_the_grace_period_on_a_promoted_master_without_a_rost
 #[test]
 fn without_reclaim_a_node_that_has_missed_a_fence_jump_may_issue_a_lower_fence() {
     run_seed(2_671_689_037, false);
+}
+
+#[test]
+fn a_deadlock_through_a_set_nx_is_found_if_the_reply_to_an_abandoned_repeat_comes_after_its_grant() {
+    run_seed(171_692_208, false);
 }

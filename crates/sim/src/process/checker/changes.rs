@@ -347,7 +347,6 @@ impl Checker {
             reported_on: None,
             earlier_connections: Vec::new(),
             is_shared: false,
-            is_hidden_by_late_grant: false,
             undone_us: None,
             // Without reclaim, nodes find out about a failover one by one.
             predates_failover: !self.plan.reclaims && self.availability.has_failovers() && !self.is_fault_free_for(0),

@@ -62,8 +62,6 @@ pub struct Hold {
     pub earlier_connections: Vec<u64>,
     /// The hold was or may have been reported on several connections of its owner, and any of them may release it.
     pub is_shared: bool,
-    /// An earlier `LOCK.*` grant of the key was reported during this hold, so deadlock detection may not know who has it.
-    pub is_hidden_by_late_grant: bool,
     /// When a node undid the hold without any client requesting it.
     pub undone_us: Option<u64>,
     /// The hold existed when the upstream was replaced.

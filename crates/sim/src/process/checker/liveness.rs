@@ -210,7 +210,7 @@ impl Checker {
         let client_id = client_of_owner(hold.hold_id.owner())?;
         if let HoldId::SetNx(value) = &hold.hold_id {
             // A `SET NX` value belongs to its connection, but only if a rule treated it as a lock.
-            if !self.plan.is_lock_key(key, client_id) || (hold.is_hidden_by_late_grant && !include_uncertain) {
+            if !self.plan.is_lock_key(key, client_id) {
                 return None;
             }
             let connection = value.split(|byte| *byte == b'.').nth(1).and_then(|text| std::str::from_utf8(text).ok());
@@ -256,7 +256,6 @@ impl Waiter {
         let is_own_connection = |connection: Option<u64>| connection.is_some() && connection == self.connection;
         match &hold.hold_id {
             HoldId::Claimed(_) => false,
-            HoldId::SetNx(_) if for_certain && hold.is_hidden_by_late_grant => false,
             HoldId::SetNx(value) => {
                 let connection =
                     value.split(|byte| *byte == b'.').nth(1).and_then(|text| std::str::from_utf8(text).ok());

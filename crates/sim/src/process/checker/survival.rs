@@ -106,10 +106,6 @@ impl Checker {
     /// Checks and records the reply to a grant, repeat or transfer.
     pub(super) fn on_lease_granted(&mut self, key: &[u8], hold_id: &HoldId, sent_us: u64) {
         self.mark_answered(key, sent_us, |version| version.is_hold(hold_id));
-        if let (HoldId::Fenced(..), Some(hold)) = (hold_id, self.locks.get_mut(key).and_then(|lock| lock.hold.as_mut()))
-        {
-            hold.is_hidden_by_late_grant |= matches!(hold.hold_id, HoldId::SetNx(_));
-        }
         let lock = &self.locks[key];
         if let HoldId::Fenced(_, fence) = hold_id {
             let is_later = |other: &&Hold| {
