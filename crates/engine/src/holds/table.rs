@@ -267,12 +267,13 @@ impl HoldTable {
             .or_else(|| self.read_replaced(key, connection))
     }
 
-    /// Reads the key's last replaced `SET NX` hold, if its lease was still running. It may be the current hold, because the reply to an
-    /// earlier grant can arrive after its own.
+    /// Reads the `SET NX` hold that the key's last `LOCK.*` grant has replaced within its lease. It may be the current hold, because the
+    /// reply to an earlier grant can arrive after its own.
     fn read_replaced<T>(&self, key: &LockKey, read: impl FnOnce(&HoldRecord) -> Option<T>) -> Option<T> {
         let (hash, shard) = self.shard(key);
         let (_, hold, replaced_at) = shard.replaced.iter().rfind(|(of_key, ..)| *of_key == hash)?;
-        read(hold).filter(|_| hold.is_held(*replaced_at))
+        let is_later = |latest: &HoldRecord| latest.id.fence().is_none() || latest.granted_at() > *replaced_at;
+        read(hold).filter(|_| hold.is_held(*replaced_at) && !shard.records.get(hash).is_some_and(is_later))
     }
 
     /// The key's latest hold, unless this node has seen it end. Its lease may be over.
@@ -339,6 +340,8 @@ mod tests {
             record(&table, &key, HoldId::from_fence(Fence(1)), Some(10), Some(1000), now.plus_ms(delay_ms));
             let connection = |value| table.holder_connection(&key, &HeldBy::from_set_nx_value(value));
             assert_eq!((connection(b"v"), connection(b"w")), (expected, None));
+            record(&table, &key, HoldId::from_fence(Fence(2)), Some(10), Some(1000), now.plus_ms(delay_ms + 1));
+            assert_eq!(connection(b"v"), None, "another hold has followed");
         }
     }
 
