@@ -224,6 +224,10 @@ impl PeerRoster {
             None => {
                 let peer = message.to_peer(now, None);
                 log_new_peer(envelope.from, &peer);
+                // A node without leases joins no recovery. As a peer, it announces its first one.
+                if !peer.status.keeps_leases {
+                    self.crashed_nodes.remove(&run_name(envelope.from, envelope.run_id));
+                }
                 self.peers.insert(envelope.from.into(), peer);
                 self.dead_peers.retain(|(id, _)| **id != *envelope.from);
                 self.peers_changed.notify_one();
@@ -680,6 +684,19 @@ mod tests {
         for sender in [&earlier, &restarted] {
             deliver(&local, sender, &presence_of(sender, "alive"), at(0));
         }
+        assert_eq!(local.roster().lease_keepers(), ["b:5"]);
+    }
+
+    #[test]
+    fn a_recovery_does_not_wait_for_an_idle_peer_that_has_restarted_with_its_clock_set_back() {
+        let (local, earlier, restarted) = (node("a", 1), node("b", 9), node("b", 5));
+        for sender in [&earlier, &restarted] {
+            deliver(&local, sender, &presence_of(sender, "alive"), at(0));
+        }
+        assert!(local.roster().remove_dead_peers(at(3000)));
+        deliver(&restarted, &local, &presence_of(&local, "alive"), at(3000));
+        assert!(!local.roster().has_lease_keepers());
+        local.roster().mark_lease_keeper("b");
         assert_eq!(local.roster().lease_keepers(), ["b:5"]);
     }
 

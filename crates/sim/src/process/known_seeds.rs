@@ -506,3 +506,8 @@ fn without_reclaim_a_node_that_has_missed_a_fence_jump_may_issue_a_lower_fence()
 fn a_deadlock_through_a_set_nx_is_found_if_the_reply_to_an_abandoned_repeat_comes_after_its_grant() {
     run_seed(171_692_208, false);
 }
+
+#[test]
+fn an_idle_node_that_has_restarted_with_its_clock_set_back_does_not_prolong_a_recovery() {
+    run_seed(4_035_657_328, false);
+}
