@@ -75,6 +75,17 @@ impl Membership {
         self.roster().peers().contains_key(id)
     }
 
+    /// Whether a recovery on this node would wait for `other`, even if the master's roster lacked it.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn would_wait_for(&self, other: &LocalNode) -> bool {
+        self.roster().lease_keepers().contains(&super::run_name(&other.id, other.run_id))
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub fn is_subscribed(&self) -> bool {
+        self.roster().is_subscribed()
+    }
+
     /// The IDs of the live peers, and their addresses for clients with or without TLS.
     pub fn peer_addresses(&self, is_tls: bool) -> Vec<(String, String)> {
         let addresses =

@@ -124,6 +124,11 @@ impl PeerRoster {
         &self.peers
     }
 
+    #[cfg(any(test, feature = "testing"))]
+    pub fn is_subscribed(&self) -> bool {
+        self.subscribed_since.is_some()
+    }
+
     pub fn subscription_id(&self) -> u64 {
         self.subscription_id
     }

@@ -274,11 +274,16 @@ impl Run {
         let processes = self.world.processes.borrow();
         let worker = processes[node_index].as_ref().and_then(Process::worker)?;
         let service = worker.lock_service();
-        let is_known = processes.iter().flatten().filter_map(Process::worker).all(|other| {
-            let (other, id) = (other.lock_service(), service.node_id());
-            other.node_id() == id || other.membership().is_live_peer(id)
+        let is_unknown = (0..self.node_count).filter(|peer_index| *peer_index != node_index).any(|peer_index| {
+            let Some(peer) = processes[peer_index].as_ref().and_then(Process::worker) else { return false };
+            let peer = peer.lock_service().membership();
+            let has_missed_first_lock = !peer.is_subscribed()
+                && !peer.would_wait_for(service.membership().local_node())
+                && ![node_index, peer_index].into_iter().any(|index| self.has_just_started(index));
+            has_missed_first_lock
+                || (sent_us <= self.two_masters_until_us.get() && !peer.is_live_peer(service.node_id()))
         });
-        (sent_us <= self.two_masters_until_us.get() && !is_known).then_some(Limit::NodeUnknown)
+        is_unknown.then_some(Limit::NodeUnknown)
     }
 
     /// Makes a call, and tells the twin if it is acknowledged. Returns `None` if it fails.
@@ -306,6 +311,7 @@ impl Run {
             }
         }
         if let Some(limit) = self.write_limit(node_index, sent_us).or(start_limit) {
+            self.trace(|| format!("a recovery may not know of that write: {limit:?}"));
             *self.verdicts.borrow_mut().entry(Verdict::Limited(limit)).or_default() += 1;
             if limit == Limit::NodeUnknown {
                 self.histories.borrow_mut()[key].mark_node_unknown(node_index, sent_us);
@@ -340,6 +346,11 @@ async fn run(world: Rc<World>) -> Verdicts {
     }));
     world.join(tasks).await;
     run.verdicts.take()
+}
+
+/// Runs the seed, and returns whether a write was excused because a peer could not know its node.
+fn has_unknown_node(seed: u64) -> bool {
+    with_world(seed, false, run).contains_key(&Verdict::Limited(Limit::NodeUnknown))
 }
 
 #[test]
@@ -437,9 +448,10 @@ fn a_lock_that_expires_between_two_phases_still_replaces_released_tokens() {
 /// A node starts between two failovers that are about a second apart.
 #[test]
 fn nodes_that_have_recovered_together_wait_for_each_other_in_the_next_failover() {
-    for seed in [11_500_070, 11_500_375, 11_500_951, 11_501_059] {
-        with_world(seed, false, run);
+    for seed in [11_500_070, 11_500_375, 11_500_951] {
+        assert!(!has_unknown_node(seed));
     }
+    with_world(11_501_059, false, run);
 }
 
 /// A lock without an expiry is left as a backup had it, and the master restarts empty before the next write.
@@ -451,13 +463,18 @@ fn a_second_recovery_may_restore_what_the_first_has_left() {
 /// A node starts after a round, joins it before it has heard its peer, and the master restarts empty.
 #[test]
 fn a_recovery_waits_for_a_node_that_was_only_seen_in_the_last_roster() {
-    with_world(24_000_310, false, run);
+    assert!(!has_unknown_node(24_000_310));
 }
 
 #[test]
 fn a_write_through_a_node_that_no_peer_has_met_may_be_lost_in_a_switchover() {
-    let verdicts = with_world(98_030_012, false, run);
-    assert!(verdicts.contains_key(&Verdict::Limited(Limit::NodeUnknown)), "{verdicts:?}");
+    assert!(has_unknown_node(98_030_012));
+}
+
+/// The peer has recovered, and its watch link is still reconnecting when the master fails again.
+#[test]
+fn a_first_lock_of_which_no_peer_could_hear_may_be_lost() {
+    assert!(has_unknown_node(76_090_553));
 }
 
 #[test]
