@@ -7,6 +7,7 @@ use fastrand::Rng;
 
 use super::checker::Checker;
 use super::faults::{ms, pause_node, stall_node, start_replacement, stop_node};
+use super::node::Process;
 use super::plan::PRIVATE_PREFIX;
 use super::{ROSTER_KEY, World};
 use crate::redis::data::StoredValue;
@@ -106,9 +107,17 @@ fn snapshot(world: &World) -> Snapshot {
     world.net.with_server(|server| server.snapshot())
 }
 
+fn have_nodes_met(world: &World) -> bool {
+    let workers: Vec<_> = world.processes.borrow().iter().flatten().filter_map(Process::worker).collect();
+    let nodes = || workers.iter().map(|worker| worker.lock_service());
+    nodes().all(|node| {
+        nodes().all(|other| other.node_id() == node.node_id() || node.membership().is_live_peer(other.node_id()))
+    })
+}
+
 fn flush(world: &World) {
     world.checker(|checker| checker.set_fault_active(true, "FLUSHALL"));
-    world.checker(|checker| checker.on_flush());
+    world.checker(|checker| checker.on_flush(have_nodes_met(world)));
     world.net.with_server(|server| server.flush());
 }
 

@@ -511,3 +511,18 @@ fn a_deadlock_through_a_set_nx_is_found_if_the_reply_to_an_abandoned_repeat_come
 fn an_idle_node_that_has_restarted_with_its_clock_set_back_does_not_prolong_a_recovery() {
     run_seed(4_035_657_328, false);
 }
+
+#[test]
+fn without_reclaim_a_flush_may_hide_a_fence_jump_whose_node_is_still_reconnecting() {
+    run_seed(3_076_093_558, false);
+}
+
+#[test]
+fn a_new_node_knows_the_lead_of_fences_only_from_the_reply_to_its_first_grant() {
+    run_seed(3_576_087_986, false);
+}
+
+#[test]
+fn a_renewal_that_is_in_flight_when_its_client_leaves_is_not_acknowledged() {
+    run_seed(3_576_093_489, false);
+}

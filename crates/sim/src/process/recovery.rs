@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::checker::Checker;
 use super::connection::{Connection, Reply};
 use super::faults::{pause_node, stall_node, stop_node};
 use super::scripted::{connect, default_config, run, send_blocking, sleep_ms, with_nodes};
@@ -184,7 +183,7 @@ fn a_new_node_does_not_wait_for_a_dead_one_that_was_listed_after_a_flush() {
     with_world(0, false, |world| async move {
         start_two_holders(&world).await;
         stop_node(&world, 1, false).await;
-        world.checker(Checker::on_flush);
+        world.checker(|checker| checker.on_flush(true));
         world.net.with_server(|server| server.flush());
         // A node lists itself again after its next lock.
         sleep_ms(2000).await;

@@ -11,6 +11,8 @@ pub(super) const GRACE_US: u64 = 3_000_000;
 const RECONNECT_US: u64 = 1_000_000;
 /// The one-way trips that a node needs to connect to a master and report there.
 const REPORT_TRIPS: u64 = 8;
+/// The one-way trips of a reply, and of a script that was sent before it arrived and has to be loaded.
+const SCRIPT_TRIPS: u64 = 4;
 /// The time within which a node learns of an end that bypassed it.
 const CONTACT_US: u64 = 2_000_000;
 
@@ -105,11 +107,12 @@ impl Availability {
         self.fence_jump_us = Some(now_us);
     }
 
-    /// Whether the node has issued no fence yet, or has been away ever since fences last jumped.
+    /// Whether a script from before the node had its first fence may still run, or the node has been away ever since fences last jumped.
     fn may_lack_fence_lead(&self, run: RunId, now_us: u64) -> bool {
         let is_away_since =
             |at_us| self.outages_between(run, at_us, at_us).any(|outage| outage.to_us + RECONNECT_US >= now_us);
-        self.runs[run].first_fence_us.is_none() || self.fence_jump_us.is_some_and(is_away_since)
+        self.runs[run].first_fence_us.is_none_or(|first_us| now_us <= first_us + SCRIPT_TRIPS * self.max_latency_us)
+            || self.fence_jump_us.is_some_and(is_away_since)
     }
 
     /// Whether a node is running that may not know how far fences are ahead of the clock.
@@ -334,10 +337,10 @@ fn a_node_is_uninformed_only_from_a_fence_jump_in_its_outage_until_it_has_reconn
     let mut nodes = Availability::new(0);
     nodes.on_started(0, 0);
     nodes.on_counter_raised(0, 0);
-    nodes.on_fence_jump(10);
-    nodes.on_outage(Some(0), 20, 50);
-    assert!(!nodes.has_uninformed_node(30));
-    nodes.on_fence_jump(40);
-    assert!(nodes.has_uninformed_node(60));
-    assert!(!nodes.has_uninformed_node(60 + RECONNECT_US));
+    nodes.on_fence_jump(10_000);
+    nodes.on_outage(Some(0), 20_000, 50_000);
+    assert!(!nodes.has_uninformed_node(30_000));
+    nodes.on_fence_jump(40_000);
+    assert!(nodes.has_uninformed_node(60_000));
+    assert!(!nodes.has_uninformed_node(60_000 + RECONNECT_US));
 }

@@ -17,6 +17,7 @@ impl Checker {
 
     pub fn on_disconnect(&mut self, client_id: ClientId) {
         self.connections.remove(&client_id);
+        self.disconnects.push((client_id, self.now_us));
         self.ephemeral_calls.retain(|(request, _)| request.client_id != client_id);
     }
 

@@ -44,8 +44,10 @@ impl Checker {
         if let Writer::Reclaim(run) = writer {
             self.check_restored_lease(change, run, &lock);
         }
-        let is_late_renewal = self.is_late_renewal(change, writer, &lock);
+        let is_renewal = is_renew_script_call(&args(&change.request).collect::<Vec<_>>());
+        let is_late_renewal = is_renewal && self.is_late_renewal(change, writer, &lock);
         lock.history.push(KeyVersion {
+            is_renewal,
             is_late_renewal,
             since_us: change.at_us,
             value: change.after.clone(),
@@ -126,8 +128,7 @@ impl Checker {
         let replied_ms = change.at_us / 1000 + 2 * self.plan.max_latency_ms;
         let may_be_given_up =
             before.expires_at_ms.is_some_and(|until_ms| until_ms <= replied_ms + lease_ms / LOSS_MARGIN_DIVISOR);
-        (may_be_given_up || self.availability.had_outage(run, before.since_us, change.at_us))
-            && is_renew_script_call(&args(&change.request).collect::<Vec<_>>())
+        may_be_given_up || self.availability.had_outage(run, before.since_us, change.at_us)
     }
 
     /// Whether the change is a grant, extension or guarded write, which no node may make during a recovery.

@@ -120,6 +120,8 @@ pub struct KeyVersion {
     pub writer: Writer,
     /// A client has the reply to the command that wrote it.
     pub is_answered: bool,
+    /// The node has renewed the lease on its own.
+    pub is_renewal: bool,
     /// A renewal that an outage may have delayed until its node had reported the lock as lost, and stopped waiting for the reply.
     pub is_late_renewal: bool,
 }
@@ -132,6 +134,7 @@ impl KeyVersion {
         expires_at_ms: None,
         writer: Writer::Upstream,
         is_answered: false,
+        is_renewal: false,
         is_late_renewal: false,
     };
 

@@ -196,6 +196,8 @@ pub struct Checker {
     absolute_expiries: BTreeMap<(Key, Vec<u8>), u64>,
     /// The open connection of each client.
     connections: BTreeMap<ClientId, u64>,
+    /// When clients have closed or lost a connection.
+    disconnects: Vec<(ClientId, u64)>,
     violation: RefCell<Option<String>>,
     pub counts: RunStats,
 }
@@ -231,6 +233,7 @@ impl Checker {
             tickets: BTreeMap::new(),
             absolute_expiries: BTreeMap::new(),
             connections: BTreeMap::new(),
+            disconnects: Vec::new(),
             violation: RefCell::default(),
             counts: RunStats::default(),
         }

@@ -3,10 +3,10 @@
 //! A hold that the master loses stays live in the checker's records, and one that comes back keeps its end. Either must be put right
 //! before the next lock is granted, unless the node that knew better did not reach the master in time.
 
-use super::availability::{GRACE_US, RunId};
+use super::availability::RunId;
 use super::excuses::MAX_TRIPS;
 use super::holds::{EndCause, Hold, HoldEnd, HoldId, KeyVersion, LockRecord, Writer};
-use super::{Check, Checker, client_of_owner};
+use super::{Check, Checker, ClientId, client_of_owner};
 use crate::limits::Limit;
 use crate::redis::server::Change;
 
@@ -50,12 +50,12 @@ impl Checker {
     }
 
     /// Records a flush. It is deliberate, so it also covers the leases that a recovery has not restored yet.
-    pub fn on_flush(&mut self) {
+    pub fn on_flush(&mut self, have_nodes_met: bool) {
         self.flushed_us = self.now_us;
-        if self.availability.has_new_node() && self.availability.had_failover_since(self.now_us - GRACE_US) {
+        if self.availability.has_new_node() && self.availability.has_failovers() {
             self.on_master_without_roster();
         }
-        match self.availability.has_uninformed_node(self.now_us) {
+        match !have_nodes_met || self.availability.has_uninformed_node(self.now_us) {
             true => self.lower_fence_floor_for_uninformed_node(None),
             false => self.lower_fence_floor(None),
         }
@@ -202,14 +202,25 @@ impl Checker {
             let Writer::Node(run) = version.writer else { continue };
             let drift_ms = version.expires_at_ms?.saturating_sub(version.since_us / 1000) / CLOCK_DRIFT_DIVISOR;
             until_ms = until_ms.min(version.expires_at_ms?.saturating_sub(ROUNDING_MS + drift_ms));
-            let has_reply =
-                || !version.is_late_renewal && self.availability.has_reply(run, version.since_us, self.now_us);
+            let has_reply = || {
+                !self.may_be_abandoned_renewal(hold, version)
+                    && self.availability.has_reply(run, version.since_us, self.now_us)
+            };
             if version.is_answered || has_reply() {
                 let lease = AcknowledgedLease { run, written_us: version.since_us, until_ms };
                 return (until_ms * 1000 > at_us).then_some(lease);
             }
         }
         None
+    }
+
+    /// A node stops waiting for a renewal when it reports the lock as lost, or when the holder disconnects. No client is told of that lease.
+    fn may_be_abandoned_renewal(&self, hold: &Hold, version: &KeyVersion) -> bool {
+        let has_left_meanwhile = |&(client_id, at_us): &(ClientId, u64)| {
+            at_us.abs_diff(version.since_us) <= 2 * (self.plan.max_latency_ms + 1) * 1000
+                && client_of_owner(hold.hold_id.owner()).is_none_or(|holder| holder == client_id)
+        };
+        version.is_late_renewal || (version.is_renewal && self.disconnects.iter().any(has_left_meanwhile))
     }
 
     /// Whether the hold is from before a failover, and its lease has run out or a limit of the guarantees allows that to have lost it.

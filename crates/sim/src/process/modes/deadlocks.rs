@@ -73,6 +73,8 @@ impl History {
         if self.enforces(Check::DeadlockIsReal, is_excused) && !was_in_cycle {
             self.fail(format!("{:?} was in no deadlock", self.calls[index]));
         }
+        // A wait for readers can be in one cycle for each of them, and a search breaks one of those.
+        self.calls.iter_mut().for_each(|call| call.in_cycle_since_us = None);
     }
 
     pub fn check_no_lasting_cycle(&mut self) {

@@ -250,3 +250,13 @@ fn a_lock_that_an_interrupted_downgrade_has_lost_may_be_granted_within_its_lease
 fn a_new_node_that_was_paused_through_a_promotion_and_a_flush_may_wait_twice_the_grace_period() {
     with_world(FIRST_OPERATIONS_SEED + ASYNC_SEED_OFFSET + 396_084_416, false, run);
 }
+
+#[test]
+fn the_cycles_through_several_readers_are_broken_one_after_the_other() {
+    with_world(76_092_633, false, run);
+}
+
+#[test]
+fn a_flush_may_double_the_wait_of_a_recovery_that_restarts_have_drawn_out() {
+    with_world(3_576_095_384, false, run);
+}
