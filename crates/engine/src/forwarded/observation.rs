@@ -22,7 +22,7 @@ use crate::clock::Clock;
 use crate::detection::{DetectionTable, Learner, LearningCall};
 use crate::fair::{FairKeys, ScriptAttempt, apply_write, record_script_holder};
 use crate::hold_id::{HoldId, token_hold_key};
-use crate::holds::{Deletion, Deletions, HoldChange, Holds};
+use crate::holds::{Deletion, Deletions, HoldChange, Holds, RecordedLease};
 use crate::queue_driver::QueueDriver;
 use crate::reclaim::ReclaimPeers;
 
@@ -50,6 +50,8 @@ pub(super) struct KeyInterest {
     pub is_recorded: bool,
     /// The value of this node's hold.
     pub own_value: Option<Arc<[u8]>>,
+    /// The lease of this node's `LOCK.*` hold before the command was sent.
+    pub own_lease: Option<RecordedLease>,
     /// The key has pollers, or the token of a lock script.
     pub has_fair_state: bool,
     /// The call of a lock script that tries to take the key, and the index of its token.
@@ -66,6 +68,7 @@ impl KeyInterest {
             may_change_hold: false,
             is_recorded: false,
             own_value: None,
+            own_lease: None,
             has_fair_state: false,
             attempt: None,
             further_token: None,
@@ -385,7 +388,12 @@ impl Interests {
         let present = after.value.as_deref().map(HoldId::from_value);
         if let Some((id, left_ms)) = present.zip(after.left_ms) {
             let now = targets.clock.now();
-            targets.holds.apply(key, HoldChange::Extended { hold: Some(id), until: now.plus_ms(left_ms) }, now);
+            let until = now.plus_ms(left_ms);
+            // A lease that was recorded meanwhile may be later than the read, and `LOCK.POLL` must not report more time than is left.
+            let latest = id.fence().and_then(|_| targets.holds.table().fenced_lease(key.cached_hash()));
+            if latest == interest.own_lease || latest.is_none_or(|lease| until < lease.end) {
+                targets.holds.apply(key, HoldChange::Extended { hold: Some(id), until }, now);
+            }
         }
         let value = match before {
             Some(KeyProbe { kind: KeyKind::Absent, .. }) => return,

@@ -469,6 +469,7 @@ impl Planner<'_, '_> {
             may_change_hold,
             is_recorded,
             own_value: own.value,
+            own_lease: own.exists.then(|| observer.holds.table().fenced_lease(key_hash)).flatten(),
             has_fair_state: has_pollers || has_script_holder,
             ..KeyInterest::new(scope)
         };

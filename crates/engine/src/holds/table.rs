@@ -8,7 +8,7 @@ use lockgate_core::locks::wait::HeldBy;
 use lockgate_telemetry::rate_limit::LogRateLimiter;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::record::{HoldRecord, NewHold};
+use super::record::{HoldRecord, NewHold, RecordedLease};
 use super::record_map::RecordMap;
 use crate::history::HistoryLog;
 use crate::hold_id::HoldId;
@@ -279,6 +279,12 @@ impl HoldTable {
     /// The key's latest hold, unless this node has seen it end. Its lease may be over.
     pub fn open_hold(&self, key: &LockKey) -> Option<HoldRecord> {
         self.read(key, |hold| (!hold.is_ended()).then(|| hold.clone()))
+    }
+
+    /// The latest lease of the `LOCK.*` hold of the key with this hash.
+    pub fn fenced_lease(&self, key_hash: u64) -> Option<RecordedLease> {
+        let shard = self.shards[key_hash as usize % HOLD_TABLE_SHARDS].lock();
+        shard.records.get(key_hash).filter(|hold| hold.id.fence().is_some())?.lease()
     }
 
     /// The ID of the hold of the key with this hash, if this node believes that it is held.

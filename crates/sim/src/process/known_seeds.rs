@@ -526,3 +526,8 @@ fn a_new_node_knows_the_lead_of_fences_only_from_the_reply_to_its_first_grant() 
 fn a_renewal_that_is_in_flight_when_its_client_leaves_is_not_acknowledged() {
     run_seed(3_576_093_489, false);
 }
+
+#[test]
+fn a_slow_read_of_a_lease_does_not_hide_that_a_repeat_has_shortened_it() {
+    run_seed(1_869_290_955, false);
+}
