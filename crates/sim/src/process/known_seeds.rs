@@ -531,3 +531,8 @@ fn a_renewal_that_is_in_flight_when_its_client_leaves_is_not_acknowledged() {
 fn a_slow_read_of_a_lease_does_not_hide_that_a_repeat_has_shortened_it() {
     run_seed(1_869_290_955, false);
 }
+
+#[test]
+fn a_node_may_give_up_a_first_renewal_early_because_it_counts_the_lease_from_the_call() {
+    run_seed(3_670_195_923, false);
+}

@@ -14,6 +14,8 @@ const FENCE_JUMP_MIN_US: u64 = 1 << 31;
 
 /// A node reports a lock as lost when only this part of its lease is left.
 const LOSS_MARGIN_DIVISOR: u64 = 10;
+/// A node counts the lease of a grant from its call, if that began at most this part of the lease earlier.
+const EARLY_START_DIVISOR: u64 = 4;
 
 impl Checker {
     /// Checks and records a change to a key. `via_lockgate` is false for commands sent directly to the upstream.
@@ -126,8 +128,9 @@ impl Checker {
         // The node stops waiting for the reply when it reports the lock as lost.
         let lease_ms = change.expires_at_ms.map_or(0, |until_ms| until_ms.saturating_sub(change.at_us / 1000));
         let replied_ms = change.at_us / 1000 + 2 * self.plan.max_latency_ms;
-        let may_be_given_up =
-            before.expires_at_ms.is_some_and(|until_ms| until_ms <= replied_ms + lease_ms / LOSS_MARGIN_DIVISOR);
+        let margin_ms =
+            lease_ms / LOSS_MARGIN_DIVISOR + if before.is_renewal { 0 } else { lease_ms / EARLY_START_DIVISOR };
+        let may_be_given_up = before.expires_at_ms.is_some_and(|until_ms| until_ms <= replied_ms + margin_ms);
         may_be_given_up || self.availability.had_outage(run, before.since_us, change.at_us)
     }
 
