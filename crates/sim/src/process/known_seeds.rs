@@ -536,3 +536,8 @@ fn a_slow_read_of_a_lease_does_not_hide_that_a_repeat_has_shortened_it() {
 fn a_node_may_give_up_a_first_renewal_early_because_it_counts_the_lease_from_the_call() {
     run_seed(3_670_195_923, false);
 }
+
+#[test]
+fn a_node_that_stops_before_it_has_met_a_new_peer_passes_no_leases_on() {
+    run_seed(3_258_885_551, false);
+}

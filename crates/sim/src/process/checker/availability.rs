@@ -223,6 +223,12 @@ impl Availability {
         if heirs.is_empty() {
             return Some(Limit::NoNodeRunning);
         }
+        // A node that it has not met has the leases only when it has read them from the master.
+        let may_be_unmet = |heir: &RunId| stopped_us < self.runs[*heir].started_us + REPORT_TRIPS * self.max_latency_us;
+        let unread = stopped_us..=ended_us.saturating_add(CONTACT_US);
+        if heirs.iter().all(may_be_unmet) && self.failovers.iter().any(|failover| unread.contains(&failover.from_us)) {
+            return Some(Limit::HeirJustStarted);
+        }
         self.lateness(run, known_us, at_us.min(*ended_us))
             .or_else(|| heirs.iter().find_map(|heir| self.lease_limit(*heir, stopped_us, at_us)))
     }
