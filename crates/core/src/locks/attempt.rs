@@ -7,6 +7,7 @@ use super::rank::QueuePosition;
 use super::state::{AcquireStage, AcquireState, QueuedState, WaitState, backoff_ms};
 use super::wait_queue::WaitQueue;
 use crate::domain::{CallId, MonotonicTime};
+use crate::value::LockValue;
 
 /// How often a non-waiting call sends its acquire script if the replies are lost. Each attempt can take the whole reply timeout.
 pub(super) const MAX_LOST_REPLY_ATTEMPTS: u32 = 2;
@@ -75,7 +76,9 @@ impl WaitQueue {
             // This call's client has disconnected. Its script reacquired a lock that was granted to an older call of the same owner. The
             // older call is still unanswered, so it receives the new value.
             AttemptOutcome::Reacquired { grant, local_call: Some(local_call), .. }
-                if !self.calls[id].is_pending() && local_call.call != id && self.is_client_blocked(local_call.call) =>
+                if !self.calls[id].is_pending()
+                    && local_call.call != id
+                    && self.can_receive(local_call.call, &grant) =>
             {
                 // The lock value names this call. Marking the call as granted keeps the queue from undoing that value.
                 self.calls[id].stage = AcquireStage::Granted(grant.fence);
@@ -130,6 +133,13 @@ impl WaitQueue {
         self.calls.unpin(sent.candidate_calls);
         self.actions.extend(self.calls.next_to_resume(&actor).map(Action::ResumeAttempt));
         self.calls.remove_if_finished(id);
+    }
+
+    /// Whether the call can be answered with another call's `grant`. No client may get a provisional hold, because any `LOCK.ACQUIREALL` of
+    /// its owner takes that for unreported, and may undo it.
+    fn can_receive(&self, id: CallId, grant: &Grant) -> bool {
+        let is_provisional = LockValue::parse(&grant.value).is_some_and(|fields| fields.is_provisional());
+        self.is_client_blocked(id) && (!is_provisional || self.calls[id].request.value_spec.is_provisional())
     }
 
     /// Handles an acquire script that got the lock, because the key was free or already held by the same owner.

@@ -789,6 +789,23 @@ fn a_disconnected_calls_repeat_goes_to_the_older_call_being_granted() {
 }
 
 #[test]
+fn a_disconnected_calls_provisional_hold_is_undone_although_an_older_call_waits() {
+    let mut scenario = Scenario::new();
+    scenario.enqueue("ann");
+    scenario.start_acquire("ann'", PriorityLevel::Normal, true);
+    scenario.disconnect("ann'");
+    let value = ["ann", "102", "1", "5", "n:2", "lockgate:bridge"].join("\x1f");
+    let outcome = AttemptOutcome::Reacquired {
+        grant: Grant { fence: Fence(102), value: value.as_bytes().into() },
+        previous_value: Arc::from(&b"claim"[..]),
+        was_claim: true,
+        local_call: Some(call_ref(&scenario, "ann", 101)),
+    };
+    let outputs = scenario.complete_attempt("ann'", outcome);
+    assert!(matches!(&outputs[..], [undo] if undo.starts_with("undo ann")), "{outputs:?}");
+}
+
+#[test]
 fn a_disconnected_calls_repeat_goes_to_the_older_call_being_confirmed() {
     for was_claim in [false, true] {
         let mut scenario = Scenario::new();

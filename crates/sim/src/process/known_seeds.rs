@@ -541,3 +541,8 @@ fn a_node_may_give_up_a_first_renewal_early_because_it_counts_the_lease_from_the
 fn a_node_that_stops_before_it_has_met_a_new_peer_passes_no_leases_on() {
     run_seed(3_258_885_551, false);
 }
+
+#[test]
+fn a_waiter_is_not_answered_with_the_provisional_hold_of_an_abandoned_call() {
+    run_seed(1_317_435_179, false);
+}
