@@ -10,7 +10,7 @@ use lockgate_core::grant::AcquireAttempt;
 use lockgate_core::group::GroupMarker;
 use lockgate_core::locks::{Grant, GrantRecipient, HandOverTask, ValueSpec};
 use lockgate_core::reclaim::{KeyState, Origin, Release, Unprotected, is_snapshot};
-use lockgate_core::value::{LockValue, is_same_hold, mode_of};
+use lockgate_core::value::{LockValue, mode_of, owner_of};
 
 /// Records the effects of one reply. Every method fails if the reply came from an epoch that this node has left.
 pub struct ReplyRecorder<'a> {
@@ -64,8 +64,9 @@ impl ReplyRecorder<'_> {
             (HandOverTask::Undo(value), HandOverScriptReply::Group(_)) if mode_of(value).is_exclusive() => {
                 self.leases.request_check(input.key);
             }
+            // All holds of one owner have one key. If it has a later hold, an absence would end that in the ledger of the node that granted it.
             (HandOverTask::Undo(value), HandOverScriptReply::Group(step))
-                if !step.holds.iter().any(|hold| is_same_hold(&hold.value, value)) =>
+                if !step.holds.iter().any(|hold| owner_of(&hold.value) == owner_of(value)) =>
             {
                 self.end_hold(input.key, value)?;
             }
@@ -174,5 +175,61 @@ impl ReplyRecorder<'_> {
     #[inline]
     fn taken(&self, key: &LockKey, content: Result<&[u8], Unprotected>, left_ms: Option<u64>) -> Result<()> {
         self.leases.record(key, (KeyState::Present { content, left_ms }, Origin::Take), [], self.receipt)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lease_registry::Numbering;
+    use lockgate_config::url::Address;
+    use lockgate_core::domain::WallClock;
+    use lockgate_core::grant::ScriptContext;
+    use lockgate_core::reclaim::{CounterId, Cutoffs, Ledger, NoteSet, Record, RecordRules, Trust};
+    use lockgate_upstream::epoch::MasterIdentity;
+
+    const FIRST_HOLD: &[u8] = b"ann\x1f10\x1f1\x1f1000\x1fa:1*0,1\x1f";
+    const NEXT_HOLD: &[u8] = b"ann\x1f20\x1f1\x1f2000\x1fb:1*0,1\x1f";
+    const OTHER_OWNERS_HOLD: &[u8] = b"bob\x1f21\x1f1\x1f2000\x1fa:2*0,1\x1f";
+
+    /// Records an undo of [`FIRST_HOLD`] whose reply reports the hold `reported`.
+    fn record_undo(key: &LockKey, reported: &[u8]) -> LeaseRegistry {
+        let leases = LeaseRegistry::new(1 << 20, 60_000, RecordRules::default());
+        let address = Address::Tcp { host: "upstream".into(), port: 6379 };
+        let epoch = leases.gate().map(|gate| gate.epoch(&address, MasterIdentity::default()).into());
+        let receipt = Receipt { epoch, numbering: Numbering::Number(30), position: 0, replied_at: leases.now() };
+        let context = ScriptContext {
+            sent_at_us: 0,
+            attempts_known_until_us: 0,
+            stale_waiter: None,
+            current_hold_fence: None,
+            min_trusted_fence: 0,
+        };
+        let input = GrantInput { key, is_rule_key: false, offered_waiters: &[], context };
+        let holds = vec![HeldLock::new(reported, 60_000)];
+        let step = Box::new(GroupStep { marker: HeldLock::new(b"", 60_000), registered: None, holds });
+        let fences = FenceAllocator::new(WallClock::new(|| 0));
+        ReplyRecorder { leases: &leases, fences: &fences, change_hints: None, receipt: &receipt }
+            .hand_over(&input, &HandOverTask::Undo(FIRST_HOLD.into()), &HandOverScriptReply::Group(step))
+            .expect("the epoch has not ended");
+        leases
+    }
+
+    #[test]
+    fn undo_ends_the_lease_of_a_peer_only_if_the_owner_has_no_hold_left() {
+        let key = LockKey::new(0, b"k");
+        let cutoffs = Cutoffs::from_iter([(CounterId { db: 0, slot: 0 }, 0)]);
+        for (peers_hold, reported, is_kept) in [(NEXT_HOLD, NEXT_HOLD, true), (FIRST_HOLD, OTHER_OWNERS_HOLD, false)] {
+            let leases = record_undo(&key, reported);
+            let (mut posted, mut notes, now) = (Vec::new(), NoteSet::default(), leases.now());
+            leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_notes(&cutoffs, now, &mut posted));
+            notes.extend(posted);
+
+            let (mut peer, hold_key) = (Ledger::new(1 << 20, RecordRules::default()), key.for_value(peers_hold));
+            let state = KeyState::Present { content: Ok(peers_hold), left_ms: Some(60_000) };
+            peer.record(&hold_key, Record { number: 20, position: 0, state, origin: Origin::Take }, now);
+            peer.apply_notes(&notes, &cutoffs, Trust::Full, now);
+            assert_eq!(peer.has_lease(&hold_key), is_kept);
+        }
     }
 }

@@ -260,3 +260,9 @@ fn the_cycles_through_several_readers_are_broken_one_after_the_other() {
 fn a_flush_may_double_the_wait_of_a_recovery_that_restarts_have_drawn_out() {
     with_world(3_576_095_384, false, run);
 }
+
+/// A reader releases an `EPHEMERAL` hold and acquires again through another node. The first node sees its connection close, and dies in a recovery.
+#[test]
+fn undoing_a_released_shared_hold_leaves_the_next_hold_of_its_owner_protected() {
+    with_world(3_058_796_394, false, run);
+}
