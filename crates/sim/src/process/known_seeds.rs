@@ -546,3 +546,9 @@ fn a_node_that_stops_before_it_has_met_a_new_peer_passes_no_leases_on() {
 fn a_waiter_is_not_answered_with_the_provisional_hold_of_an_abandoned_call() {
     run_seed(1_317_435_179, false);
 }
+
+/// A user's link breaks with an acquire in flight, and the node's own link stays open.
+#[test]
+fn the_check_after_a_lost_reply_does_not_overtake_its_script() {
+    run_seed(1_076_429_645, false);
+}

@@ -92,7 +92,11 @@ impl ClientKillQueue {
     pub(crate) fn prune_and_check_pending(&self) -> bool {
         let mut suspects = self.silent_links.borrow_mut();
         suspects.retain(|suspect| suspect.upgrade_if_silent().is_some());
-        !self.lost_links.borrow().is_empty() || !suspects.is_empty()
+        self.has_lost_links() || !suspects.is_empty()
+    }
+
+    pub(crate) fn has_lost_links(&self) -> bool {
+        !self.lost_links.borrow().is_empty()
     }
 
     pub(crate) fn targets(&self) -> Vec<ClientKillTarget> {

@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::Mutex;
@@ -15,6 +16,16 @@ use crate::connect::{ConnectError, HandshakeMode};
 use crate::link::reply_slot::{CallError, CallResult, ReplySlot};
 use crate::link::{ClusterRouter, Link, ReplySink};
 use crate::wire::{is_busy_error, is_max_clients_error};
+
+/// A lost reply is reported after this time even if its link could not be killed, as at the server's client limit.
+const KILL_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// What a call needs when its link is silent or lost.
+pub(crate) trait LinkOwner {
+    fn dead_link_detector(&self) -> &DeadLinkDetector;
+    /// The servers that a request on one of its links can reach.
+    fn servers(&self) -> Vec<Rc<Reachability>>;
+}
 
 #[derive(Clone)]
 enum LivenessProbeResult {
@@ -29,7 +40,7 @@ enum LivenessProbeResult {
 /// Sends one command on `link` immediately, and returns a future for the complete reply. The future keeps `owner` alive, because the
 /// owner's check for stuck links is what reports a late reply.
 pub(crate) fn call_on_link(
-    owner: Rc<dyn AsRef<DeadLinkDetector>>,
+    owner: Rc<dyn LinkOwner>,
     link: LinkOrUnavailable,
     request: &[u8],
 ) -> impl Future<Output = CallResult> + use<> {
@@ -39,7 +50,7 @@ pub(crate) fn call_on_link(
 /// Like [`call_on_link`], for `count` commands and all their replies. Commands that a cluster's master has admitted have `epochs_left`
 /// (see [`ClusterRouter::send_own_to_recovered`]).
 pub(crate) fn call_several_on_link(
-    owner: Rc<dyn AsRef<DeadLinkDetector>>,
+    owner: Rc<dyn LinkOwner>,
     link: LinkOrUnavailable,
     request: &[u8],
     count: u32,
@@ -63,15 +74,31 @@ pub(crate) fn call_several_on_link(
             Poll::Pending if !slot.is_reply_delayed.get() => Poll::Pending,
             reply => Poll::Ready(reply),
         });
-        if let Poll::Ready(outcome) = fast_path.await {
-            return outcome;
+        let outcome = if let Poll::Ready(outcome) = fast_path.await {
+            outcome
+        } else {
+            tokio::select! {
+                biased;
+                outcome = std::future::poll_fn(|cx| slot.poll(cx)) => outcome,
+                why = owner.dead_link_detector().wait_until_dead(&link, read_count) => return Err(CallError::Lost(why)),
+            }
+        };
+        if matches!(outcome, Err(CallError::Lost(_))) {
+            wait_for_kills(&*owner).await;
         }
-        tokio::select! {
-            biased;
-            outcome = std::future::poll_fn(|cx| slot.poll(cx)) => outcome,
-            why = (*owner).as_ref().wait_until_dead(&link, read_count) => Err(CallError::Lost(why)),
-        }
+        outcome
     }
+}
+
+/// The caller of a lost request checks what it has done. On a link that is still open, that check could overtake the request.
+#[cold]
+fn wait_for_kills(owner: &dyn LinkOwner) -> LocalBoxFuture<'static, ()> {
+    let (servers, deadline) = (owner.servers(), Instant::now() + KILL_WAIT_MAX);
+    Box::pin(async move {
+        for server in servers {
+            let _ = tokio::time::timeout_at(deadline, server.wait_for_kills()).await;
+        }
+    })
 }
 
 pub(crate) struct DeadLinkDetector {

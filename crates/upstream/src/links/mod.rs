@@ -32,7 +32,7 @@ use self::dedicated::{DedicatedLinkResult, DedicatedLinks, DedicatedUse};
 pub use self::error::{DedicatedLinkError, NoLinkError};
 pub(crate) use self::error::{LinkOrUnavailable, UpstreamUnavailable};
 use self::failover::FailoverHandler;
-use self::liveness::{DeadLinkDetector, call_on_link};
+use self::liveness::{DeadLinkDetector, LinkOwner, call_on_link};
 use self::pools::{Lane, LinkPool};
 use self::reachability::{RECONNECT_INTERVAL_MAX, Reachability};
 use self::replicas::ReplicaWaitBatcher;
@@ -104,9 +104,16 @@ pub struct ServerLinks {
     info: RefCell<Rc<UpstreamInfo>>,
 }
 
-impl AsRef<DeadLinkDetector> for ServerLinks {
-    fn as_ref(&self) -> &DeadLinkDetector {
+impl LinkOwner for ServerLinks {
+    fn dead_link_detector(&self) -> &DeadLinkDetector {
         &self.shared.link_liveness
+    }
+
+    fn servers(&self) -> Vec<Rc<Reachability>> {
+        match self.cluster() {
+            Some(cluster) => cluster.masters().iter().map(|master| master.reachability.clone()).collect(),
+            None => self.shared.servers(),
+        }
     }
 }
 

@@ -41,6 +41,7 @@ pub struct Reachability {
     /// The server required authentication from the last connection that had no credentials.
     auth_required: Cell<bool>,
     recovery_signal: Notify,
+    connect_ended: Notify,
     on_recovered: Box<dyn Fn()>,
 }
 
@@ -54,6 +55,7 @@ impl Reachability {
             is_reconnecting,
             auth_required,
             recovery_signal,
+            connect_ended: Notify::new(),
             on_recovered,
         });
         let (weak, queue) = (Rc::downgrade(&this), this.lost_link_killer.queue.clone());
@@ -135,6 +137,13 @@ impl Reachability {
         outcome.map_err(|_| ConnectError::Unreachable(format!("no answer to CLIENT KILL within {limit:?}").into()))?
     }
 
+    /// Resolves when the lost links have been killed, or the server is unavailable.
+    pub(super) async fn wait_for_kills(self: &Rc<Self>) {
+        while self.lost_link_killer.queue.has_lost_links() && self.unavailable_reason().is_none() {
+            self.connect_ended.notified().await;
+        }
+    }
+
     /// Tests on a new connection whether the server requires authentication.
     pub(super) async fn check_auth_required(self: &Rc<Self>) -> ConnectResult<bool> {
         let key = LinkKey { identity: Identity::Unauthenticated, ..self.connector.service_link_key() };
@@ -150,6 +159,7 @@ impl Reachability {
 
     /// Records how a connection attempt ended. A rejection also proves that the upstream is reachable.
     pub(super) fn record_connect_result(self: &Rc<Self>, error: Option<&ConnectError>) {
+        self.connect_ended.notify_waiters();
         match error {
             None | Some(ConnectError::Refused(_)) => {
                 self.connector.server_health.record_connect();

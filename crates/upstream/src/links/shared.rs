@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::auth_check::AuthCheck;
 use super::connector::{ClusterTransport, ServerConnector};
 use super::error::{LinkOrUnavailable, NoLinkError, UpstreamUnavailable};
-use super::liveness::DeadLinkDetector;
+use super::liveness::{DeadLinkDetector, LinkOwner};
 use super::pools::{Lane, LinkPool};
 use super::reachability::Reachability;
 use super::stalled_pipelines::StalledPipelineCheck;
@@ -49,9 +49,13 @@ pub struct SharedLinks {
     pub(crate) epoch: RefCell<Option<Arc<Epoch>>>,
 }
 
-impl AsRef<DeadLinkDetector> for SharedLinks {
-    fn as_ref(&self) -> &DeadLinkDetector {
+impl LinkOwner for SharedLinks {
+    fn dead_link_detector(&self) -> &DeadLinkDetector {
         &self.link_liveness
+    }
+
+    fn servers(&self) -> Vec<Rc<Reachability>> {
+        vec![self.reachability.clone()]
     }
 }
 
