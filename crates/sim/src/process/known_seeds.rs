@@ -552,3 +552,9 @@ fn a_waiter_is_not_answered_with_the_provisional_hold_of_an_abandoned_call() {
 fn the_check_after_a_lost_reply_does_not_overtake_its_script() {
     run_seed(1_076_429_645, false);
 }
+
+/// A repeat shortens the lease, and the node reports the lock as lost with two renewals in flight.
+#[test]
+fn overlapping_renewals_whose_replies_come_after_lock_lost_need_not_be_restored() {
+    run_seed(2_584_082_986, false);
+}

@@ -128,9 +128,17 @@ impl Checker {
         // The node stops waiting for the reply when it reports the lock as lost.
         let lease_ms = change.expires_at_ms.map_or(0, |until_ms| until_ms.saturating_sub(change.at_us / 1000));
         let replied_ms = change.at_us / 1000 + 2 * self.plan.max_latency_ms;
-        let margin_ms =
-            lease_ms / LOSS_MARGIN_DIVISOR + if before.is_renewal { 0 } else { lease_ms / EARLY_START_DIVISOR };
-        let may_be_given_up = before.expires_at_ms.is_some_and(|until_ms| until_ms <= replied_ms + margin_ms);
+        let ends_before_reply = |version: &KeyVersion| {
+            let margin_ms =
+                lease_ms / LOSS_MARGIN_DIVISOR + if version.is_renewal { 0 } else { lease_ms / EARLY_START_DIVISOR };
+            version.expires_at_ms.is_some_and(|until_ms| until_ms <= replied_ms + margin_ms)
+        };
+        // Renewals can overlap, and one moves the node's deadline only with its reply.
+        let may_be_unanswered = |version: &&KeyVersion| {
+            version.is_late_renewal && change.at_us <= version.since_us + 2 * (self.plan.max_latency_ms + 1) * 1000
+        };
+        let unanswered_count = lock.history.iter().rev().take_while(may_be_unanswered).count();
+        let may_be_given_up = lock.history.iter().rev().take(unanswered_count + 1).any(ends_before_reply);
         may_be_given_up || self.availability.had_outage(run, before.since_us, change.at_us)
     }
 
