@@ -260,3 +260,35 @@ fn the_recovery_of_one_shard_neither_delays_another_nor_changes_its_fences() {
     assert_eq!(rival.reply(), Reply::Nil);
     assert_eq!(b.run(&acquire), Reply::Int(fence));
 }
+
+#[test]
+fn a_released_lock_stays_released_if_a_flush_deletes_the_notes_of_the_recovery() {
+    let (granter, releaser, starter) = (0, 1, 2);
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 3, LONG_GRACE);
+    deployment.client(starter).assert_free("first");
+    deployment.client(releaser).assert_free("first");
+    deployment.client(granter).acquire("job", "ann");
+    deployment.pause(granter);
+    deployment.client(releaser).release("job", "ann");
+    deployment.pause(releaser);
+    deployment.begin_recovery();
+    let run = |line: &str| deployment.upstream.master().side_wire().run(line);
+    let await_notes = |node_count| {
+        eventually("the notes are posted", || (run("HLEN lockgate:notes").int() == node_count).then_some(()));
+    };
+    await_notes(1);
+    // A round includes the fence floor of its starter, which rises until all links have reconnected.
+    eventually("the round after the flush is identical to the one before", || {
+        deployment.resume(releaser);
+        await_notes(2);
+        deployment.pause(releaser);
+        let round = run("HGET lockgate:nodes round");
+        run("FLUSHALL");
+        await_notes(1);
+        (run("HGET lockgate:nodes round") == round).then_some(())
+    });
+    deployment.resume(releaser);
+    await_notes(2);
+    deployment.resume(granter);
+    deployment.client(starter).assert_free("job");
+}

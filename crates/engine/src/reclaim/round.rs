@@ -24,7 +24,7 @@ const POLL_PAUSE_MAX: Duration = Duration::from_millis(20);
 /// Why a node cannot go on in its round.
 #[derive(Debug)]
 pub enum RoundError {
-    /// Another round has begun, or this node was marked silent. It has to join again.
+    /// Another round has begun, or the roster no longer has the phase that this node has reported. It has to join again.
     Superseded,
     Store(StoreError),
 }
@@ -310,8 +310,8 @@ impl<'a> RoundMember<'a> {
     async fn update_in_round(&mut self, mut edits: Vec<RosterEdit>, locks: &[Note]) -> Result<bool, RoundError> {
         edits.push(self.roster.require_round());
         let is_applied = self.update_with_notes(&edits, NoteList::UnclaimedLocks, locks).await?;
-        let is_member =
-            self.roster.round() == self.round && self.own_phase().is_some_and(|phase| phase != Phase::Silent);
+        // After a flush, a peer can start an identical round, which lacks this node's notes and lists it as expected.
+        let is_member = self.roster.round() == self.round && self.own_phase() == Some(self.record.phase);
         if is_member { Ok(is_applied) } else { Err(RoundError::Superseded) }
     }
 

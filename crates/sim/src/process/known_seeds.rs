@@ -558,3 +558,8 @@ fn the_check_after_a_lost_reply_does_not_overtake_its_script() {
 fn overlapping_renewals_whose_replies_come_after_lock_lost_need_not_be_restored() {
     run_seed(2_584_082_986, false);
 }
+
+#[test]
+fn a_node_posts_its_notes_again_if_a_flushed_round_is_started_anew() {
+    run_seed(2_594_877_788, false);
+}
