@@ -97,6 +97,34 @@ fn a_late_node_leaves_a_lock_that_a_peer_has_extended_beyond_the_lease_that_it_k
     b.assert_held("job", "ann");
 }
 
+#[test]
+fn a_late_node_leaves_a_released_lock_that_has_come_back_and_been_acquired_again() {
+    let locks = [("exclusive", ""), ("shared", " SHARED"), ("counted", " LIMIT 2"), ("written", " SHARED")];
+    let acquire_all = |client: &mut Client| {
+        locks.map(|(name, mode)| client.run(&format!("LOCK.ACQUIRE {} ann TTL {LONG_MS}{mode}", key(name))).int())
+    };
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, SHORT_GRACE);
+    let [mut a, mut b] = deployment.clients();
+    b.assert_free("first");
+    acquire_all(&mut a);
+    // The first node must not learn of the releases.
+    deployment.pause(0);
+    locks.iter().for_each(|(name, _)| b.release(name, "ann"));
+    b.assert_free("written");
+    deployment.pause(1);
+    deployment.upstream.fail(Failure::EmptyRestart);
+    deployment.resume(0);
+    deployment.await_grants(0);
+    let fences = acquire_all(&mut a);
+    deployment.resume(1);
+    deployment.await_grants(1);
+    let is_lost = |((name, _), fence): &(&(&str, &str), i64)| {
+        b.run(&format!("LOCK.EXTEND {} ann {LONG_MS} FENCE {fence}", key(name))) != Reply::Int(1)
+    };
+    let lost: Vec<_> = locks.iter().zip(fences).filter(is_lost).collect();
+    assert!(lost.is_empty(), "{lost:?}");
+}
+
 /// Ann's release and Bob's hold are not in the snapshot. Returns the fences of both.
 fn hand_over_after_the_snapshot(deployment: &Deployment) -> (i64, i64) {
     let mut client = deployment.client(0);

@@ -9,7 +9,7 @@ use super::released::{ReleasedTokens, fence_hash, token_hash};
 use super::snapshot::Snapshot;
 use crate::domain::{FastMap, LockKey, MonotonicTime};
 use crate::fair::redisson_read_timeout_keys;
-use crate::group::GroupMarker;
+use crate::group::{GroupMarker, is_group_marker};
 use crate::value::LockValue;
 
 /// For each counter, the number up to which the master has every write. A recovery leaves the keys of other counters alone.
@@ -115,18 +115,24 @@ fn has_fenced_hold_ended(entry: &Entry, found: &[u8], hold: &LockValue<'_>, trus
         0 if trust.has_all_notes() => entry.number,
         fence => fence,
     };
-    let is_of_this_epoch = |fence| matches!(trust, Trust::Late { first_fence, .. } if fence >= first_fence);
     match GroupMarker::parse(found) {
         // The other holds of a group say nothing about this one.
         Some(_) if entry.is_for_hold_key() => false,
-        Some(marker) => {
-            marker.latest_fence.0 < own_fence.max(entry.released_fence) && !is_of_this_epoch(marker.latest_fence.0)
-        }
+        Some(marker) => marker.latest_fence.0 < own_fence.max(entry.released_fence),
         // No client has been told of a claim.
         None if hold.is_claim && has_lease => true,
-        None if hold.fence.0 == 0 || is_of_this_epoch(hold.fence.0) => false,
+        None if hold.fence.0 == 0 => false,
         None => hold.fence.0 <= entry.released_fence || hold.fence.0 < own_fence,
     }
+}
+
+/// Whether an open node may have acknowledged the `LOCK.*` value `found` while this one was missing. That includes a hold that had ended:
+/// the recovery can have brought it back, and its owner keeps the fence if it acquires or extends it then.
+fn may_be_acknowledged(entry: &Entry, found: &[u8], hold: &LockValue<'_>, notes: &NoteSet, trust: Trust) -> bool {
+    let Trust::Late { first_fence, .. } = trust else { return false };
+    // The open nodes go on granting after they have posted their notes. A repeat shows in its hold, but not in the marker of a group.
+    let may_be_repeated = hold.is_reacquired || is_group_marker(found);
+    !hold.is_claim && (hold.fence.0 >= first_fence || may_be_repeated || notes.rank(entry, u64::MAX) != Rank::Latest)
 }
 
 impl Ledger {
@@ -257,6 +263,7 @@ impl Ledger {
             trust.has_all_notes() && !may_be_reused && released.was_released_after(cutoffs[&entry.counter()], hash)
         };
         let has_ended = |value: &[u8]| match LockValue::parse(value) {
+            Some(hold) if may_be_acknowledged(entry, value, &hold, notes, trust) => false,
             Some(hold) => {
                 has_fenced_hold_ended(entry, value, &hold, trust, now)
                     || (trust != Trust::MovingSlot && is_logged(fence_hash(key.db, &key.name, hold.fence.0)))

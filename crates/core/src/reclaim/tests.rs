@@ -1,7 +1,7 @@
 use super::*;
 use crate::domain::{CallId, Fence, LockKey, MonotonicTime, PriorityLevel};
 use crate::mode::LockMode;
-use crate::value::NewValue;
+use crate::value::{NewValue, extended_value};
 
 const ANN: &[u8] = b"the token of ann, which is long";
 const BOB: &[u8] = b"the token of bob, which is long";
@@ -517,6 +517,23 @@ fn a_late_node_restores_a_free_lock_if_the_notes_are_complete_or_it_has_no_fence
         let mut round = TestRound::note(&nodes, 0, None, Trust::Late { first_fence: 100, is_informed });
         round.redo(&mut nodes);
         assert_eq!((round.value.as_deref(), round.lost.len()), (Some(value), 0), "{is_informed}");
+    }
+}
+
+#[test]
+fn a_late_node_removes_a_hold_that_has_come_back_only_if_its_owner_has_not_used_it() {
+    let (ended, next) = (hold(10), hold(30));
+    let repeated = extended_value(&ended).unwrap();
+    for successor in [None, Some(&next[..])] {
+        let own: Vec<_> = [(20, ReleaseFence(10))].into_iter().chain(successor.map(|next| (30, Take(next)))).collect();
+        // Unused, extended before the peer's notes, and acquired again after them.
+        for (peer_number, found, is_kept) in [(10, &ended[..], false), (200, &ended, true), (10, &repeated, true)] {
+            let mut nodes = [ledger(&own), ledger(&[(peer_number, Take(&ended))])];
+            let mut round =
+                TestRound::note(&nodes, 0, Some(found), Trust::Late { first_fence: 100, is_informed: true });
+            round.redo(&mut nodes[..1]);
+            assert_eq!(round.value.as_deref(), if is_kept { Some(found) } else { successor }, "{peer_number}");
+        }
     }
 }
 

@@ -266,3 +266,9 @@ fn a_flush_may_double_the_wait_of_a_recovery_that_restarts_have_drawn_out() {
 fn undoing_a_released_shared_hold_leaves_the_next_hold_of_its_owner_protected() {
     with_world(3_058_796_394, false, run);
 }
+
+/// A release goes through a node that then misses a recovery. The hold comes back, and its owner acquires it again under the same fence.
+#[test]
+fn a_late_node_leaves_a_released_hold_that_its_owner_has_acquired_again() {
+    with_world(3_077_953_850, false, run);
+}
