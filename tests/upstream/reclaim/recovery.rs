@@ -292,3 +292,32 @@ fn a_released_lock_stays_released_if_a_flush_deletes_the_notes_of_the_recovery()
     deployment.resume(granter);
     deployment.client(starter).assert_free("job");
 }
+
+#[test]
+fn a_released_lock_stays_released_if_a_flush_hides_the_end_of_the_recovery_from_a_node() {
+    let (granter, releaser) = (0, 1);
+    for starter in [granter, releaser] {
+        let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, LONG_GRACE);
+        deployment.client(releaser).acquire("other", "bob");
+        deployment.client(granter).acquire("job", "ann");
+        deployment.pause(releaser);
+        deployment.begin_recovery();
+        let run = |line: &str| deployment.upstream.master().side_wire().run(line);
+        let await_phase = |phase: &str| {
+            let has_phase = |record: &Reply| record.text().starts_with(&format!("{phase} "));
+            eventually(phase, || run("HVALS lockgate:nodes").items().iter().any(has_phase).then_some(()));
+        };
+        for (phase, node) in [("noted", granter), ("cleared", releaser), ("done", granter)] {
+            await_phase(phase);
+            deployment.pause(node);
+            deployment.resume(1 - node);
+        }
+        deployment.client(releaser).release("job", "ann");
+        deployment.pause(releaser);
+        run("FLUSHALL");
+        deployment.resume(starter);
+        await_phase("expected");
+        deployment.resume(1 - starter);
+        deployment.client(granter).assert_free("job");
+    }
+}

@@ -274,6 +274,16 @@ impl Roster {
         self.nodes_before(Phase::Done).next().is_none()
     }
 
+    /// Whether a node has joined with records to redo, and has not finished.
+    pub fn has_restoring_node(&self) -> bool {
+        self.nodes_before(Phase::Done).any(|(_, record)| record.phase >= Phase::Noted)
+    }
+
+    /// Whether open nodes may have joined without their notes. The round in which they list themselves after a flush names no failover.
+    pub fn may_lack_notes(&self) -> bool {
+        self.round_state().first_fence == 0 && !self.has_restoring_node()
+    }
+
     /// Whether a round has been completed in the listed epoch, so that nodes may have granted in it.
     pub fn has_been_completed(&self) -> bool {
         self.round().is_some_and(|round| round.is_late) || self.is_complete()

@@ -29,7 +29,7 @@ pub enum Report {
     /// It is listed in a round that is not complete. Nobody may be waiting for that round, as after a flush, and a node that starts would.
     Incomplete,
     Refused(StoreError),
-    /// Other nodes have come back from a later master, and are recovering this one.
+    /// Other nodes are recovering this master from the start, so this one has to take part again.
     Outdated,
 }
 
@@ -131,7 +131,8 @@ impl<'a> Recovery<'a> {
         }
         let restores = !highest.is_empty();
         let is_return = self.member.is_return();
-        let needs_new_round = is_return || (restores && self.member.own_phase() != Some(Phase::Expected));
+        let can_join = self.member.own_phase() == Some(Phase::Expected) && !self.member.roster.may_lack_notes();
+        let needs_new_round = is_return || (restores && !can_join);
         let is_late = self.member.is_epoch_listed() && !is_return && self.member.roster.has_been_completed();
         let trust = if self.reclaimer.state.has_unnumbered_peers() { Trust::Partial } else { Trust::Full };
         // Nobody raises a counter before the round is over, and it cannot be over before this node has joined or been marked silent.
@@ -290,7 +291,7 @@ impl<'a> Recovery<'a> {
     async fn try_report(&mut self, watched: &mut WatchedRound) -> Result<Report, RoundError> {
         self.member.read().await?;
         if self.member.own_phase() != Some(Phase::Done) {
-            if self.member.has_others_returned() {
+            if self.member.is_recovered_again() {
                 return Ok(Report::Outdated);
             }
             self.join_as_open_node().await?;

@@ -144,10 +144,12 @@ impl<'a> RoundMember<'a> {
         self.is_epoch_listed() && self.roster.has_been_completed() && (has_opened_later_epoch || was_done_before)
     }
 
-    /// Whether the listed round was started by a node for which this epoch [is a return](Self::is_return).
-    pub fn has_others_returned(&self) -> bool {
+    /// Whether other nodes recover this master as if no node had opened it. Either the epoch [is a return](Self::is_return) for them, or a
+    /// flush has deleted the round before they saw it complete.
+    pub fn is_recovered_again(&self) -> bool {
         let Some((listed, last)) = self.roster.round().zip(self.reclaimer.state.last_epoch()) else { return false };
-        self.is_epoch_listed() && !self.roster.has_been_completed() && listed.first_fence > last.first_fence
+        let is_recovery = listed.first_fence > last.first_fence || self.roster.has_restoring_node();
+        self.is_epoch_listed() && !self.roster.has_been_completed() && is_recovery
     }
 
     /// The other nodes that take part in the round.

@@ -563,3 +563,9 @@ fn overlapping_renewals_whose_replies_come_after_lock_lost_need_not_be_restored(
 fn a_node_posts_its_notes_again_if_a_flushed_round_is_started_anew() {
     run_seed(2_594_877_788, false);
 }
+
+/// A node opens the epoch, releases a lock, and lists itself again after a flush. Its peer has not seen the round complete, and recovers again.
+#[test]
+fn a_recovery_that_a_flush_repeats_gets_the_notes_of_the_open_nodes() {
+    run_seed(2_540_326_661, false);
+}
