@@ -17,7 +17,7 @@ use crate::confirmation::{LeaseConfirmation, WrittenLease};
 use crate::deadlock::DeadlockDetector;
 use crate::error::{LockError, Unconfirmed, UnconfirmedChange};
 use crate::holds::{GrantKind, Granted, HoldChange, Holds};
-use crate::peers::{Membership, PeerRpc, RpcArgs, RpcRequest, encode_number};
+use crate::peers::{Membership, PeerRpc, RPC_TIMEOUT, RpcArgs, RpcRequest, encode_number};
 use crate::queue_driver::QueueDriver;
 use crate::settings::LockSettings;
 use crate::tasks::BackgroundTasks;
@@ -268,12 +268,13 @@ impl GrantRecorder {
         if self.has_unannounced_fence_offset() {
             let fences = self.store.fences();
             let ahead_us = fences.failover_offset_us();
-            self.rpc
-                .query_all(RpcRequest::new(
-                    RPC_ANNOUNCE_FENCE_OFFSET,
-                    [ahead_us, fences.max_seen_fence()].map(encode_number),
-                ))
-                .await;
+            let args = [ahead_us, fences.max_seen_fence()].map(encode_number);
+            let announcement = async {
+                // After a failover, a client's link can be back before the watch link.
+                self.rpc.wait_until_connected().await;
+                self.rpc.query_all(RpcRequest::new(RPC_ANNOUNCE_FENCE_OFFSET, args)).await
+            };
+            let _ = tokio::time::timeout(RPC_TIMEOUT, announcement).await;
             self.announced_fence_offset_us.fetch_max(ahead_us, Ordering::Relaxed);
         }
     }

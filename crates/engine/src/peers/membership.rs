@@ -33,8 +33,8 @@ pub struct Membership {
     pub(super) wake_housekeeping: Arc<Notify>,
     /// Wakes the watch link's task when a heartbeat is requested, or when this node serves its first lock.
     pub(crate) wake_watch_link: Notify,
-    /// Ends the watch link's pause before it reconnects. Until it has, no other node would wait for this one in a further failover.
-    pub(crate) recovery_started: Notify,
+    /// Ends the watch link's pause before it reconnects.
+    pub(crate) reconnect_requested: Notify,
     pub(crate) shutdown_started: Notify,
     /// Notified when the [directory](Self::directory) may have changed. It has one listener.
     pub directory_changed: Notify,

@@ -21,6 +21,7 @@ pub const RPC_COUNT_WAITERS: &str = "waiters";
 const PENDING_RPCS_MAX: usize = 1024;
 /// Limit on queued outgoing messages. Further messages are dropped.
 const RPC_OUTBOX_MAX: usize = 8192;
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Default)]
 pub struct RpcResponses {
@@ -104,8 +105,18 @@ impl PeerRpc {
         responses
     }
 
+    /// Resolves when this node can send messages to the peers that it knows. A lost watch link is reconnected without its backoff.
+    pub async fn wait_until_connected(&self) {
+        if self.is_cut_off() {
+            self.membership.reconnect_requested.notify_waiters();
+        }
+        while self.is_cut_off() {
+            tokio::time::sleep(RECONNECT_POLL_INTERVAL).await;
+        }
+    }
+
     /// Whether this node knows peers, and cannot send them messages.
-    pub fn is_cut_off(&self) -> bool {
+    fn is_cut_off(&self) -> bool {
         let roster = self.membership.roster();
         !roster.peers().is_empty() && !roster.can_reach_peers(self.clock.now())
     }

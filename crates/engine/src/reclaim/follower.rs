@@ -188,7 +188,8 @@ impl<'a> MasterFollower<'a> {
             let has_failed_over = self.gate.left_count() > 0 || self.reclaimer.state.was_master_replaced();
             // Fences have to jump before this node tells the others about them.
             self.jump_fences(&epoch.identity, &replication_info);
-            self.reclaimer.membership.recovery_started.notify_waiters();
+            // Until the watch link is back, no other node would wait for this one in a further failover.
+            self.reclaimer.membership.reconnect_requested.notify_waiters();
             let (min_trusted_fence, refusal) = recovery.run(has_failed_over).await?;
             self.gate.open(&epoch, min_trusted_fence);
             if !self.reclaimer.store.leases().is_empty() {

@@ -40,7 +40,6 @@ const FORMAT_3_NO_EXPIRY_MS: u64 = 1 << 50;
 const CHECK_ALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node's first lock waits for its watch link, which may reconnect after the other links.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SLOT_NOTES_MAX: usize = RPC_RESPONSE_BYTES_MAX / 2 / NOTE_BYTES;
 const INHERIT_RPC_BYTES_MAX: usize = 256 << 10;
 const SLOTS_RPC_TIMEOUT: Duration = Duration::from_millis(500);
@@ -85,12 +84,7 @@ impl ReclaimPeers {
 
     /// Tells the peers to wait for this node in a recovery, even if the master loses its roster.
     pub async fn announce_leases(&self) {
-        let reconnected = async {
-            while self.rpc.is_cut_off() {
-                tokio::time::sleep(RECONNECT_POLL_INTERVAL).await;
-            }
-        };
-        let _ = tokio::time::timeout(RECONNECT_TIMEOUT, reconnected).await;
+        let _ = tokio::time::timeout(RECONNECT_TIMEOUT, self.rpc.wait_until_connected()).await;
         self.membership.request_heartbeat();
         let peers = self.reclaiming_peers();
         if !peers.is_empty() {

@@ -103,7 +103,7 @@ pub async fn watch_upstream(driver: &mut WatchLinkDriver, router: &Rc<Router>) {
             biased;
             () = sleep => {}
             () = driver.membership.shutdown_started.notified() => {}
-            () = driver.membership.recovery_started.notified() => {}
+            () = driver.membership.reconnect_requested.notified() => {}
             () = links.connector.demoted() => {}
         }
         if links.is_former() {

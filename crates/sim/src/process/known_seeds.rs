@@ -569,3 +569,9 @@ fn a_node_posts_its_notes_again_if_a_flushed_round_is_started_anew() {
 fn a_recovery_that_a_flush_repeats_gets_the_notes_of_the_open_nodes() {
     run_seed(2_540_326_661, false);
 }
+
+/// Without reclaim, one node has seen a failover that its paused peers have missed. A flush follows its first grant.
+#[test]
+fn a_node_reconnects_its_watch_link_to_announce_a_fence_jump() {
+    run_seed(2_058_801_634, false);
+}
