@@ -575,3 +575,9 @@ fn a_recovery_that_a_flush_repeats_gets_the_notes_of_the_open_nodes() {
 fn a_node_reconnects_its_watch_link_to_announce_a_fence_jump() {
     run_seed(2_058_801_634, false);
 }
+
+/// The repeat has gone through a node that misses the recovery. The first node restores its own grant, and renews it for a poll that never comes.
+#[test]
+fn an_unread_grant_may_be_undone_if_a_failover_has_lost_its_repeat() {
+    run_seed(2_523_933_327, false);
+}

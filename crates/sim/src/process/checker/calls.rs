@@ -215,6 +215,7 @@ impl Checker {
         hold.earlier_connections.extend(hold.reported_on.filter(|earlier| Some(*earlier) != connection));
         hold.reported_on = connection;
         hold.reported_us.get_or_insert(self.now_us);
+        hold.last_reported_us = Some(self.now_us);
         let (was_reported, hold_copy) = (std::mem::replace(&mut hold.is_reported, true), hold.clone());
         // The reply may come from a master that has been replaced by one with the claim.
         if hold_copy.is_claim && !self.was_ever(key, sent_us, |version| version.is_hold(hold_id)) {

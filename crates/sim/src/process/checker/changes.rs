@@ -254,6 +254,7 @@ impl Checker {
                 None if is_undo && hold.end.is_some() => {}
                 // A failover has lost the repeat that made the undo void.
                 None if is_undo && self.has_lost_lease(&change.key, &hold, lock) => {}
+                None if is_undo && self.has_lost_repeat(change, &hold, lock) => {}
                 None if hold.is_reported => {
                     let (key, request) = (change.key.escape_ascii(), words.join(&b' '));
                     self.fail(format!(
@@ -366,6 +367,7 @@ impl Checker {
             end: None,
             first_written_us: change.at_us,
             reported_us: None,
+            last_reported_us: None,
             forfeited: None,
         }
     }

@@ -74,6 +74,7 @@ pub struct Hold {
     pub first_written_us: u64,
     /// When the hold was first reported.
     pub reported_us: Option<u64>,
+    pub last_reported_us: Option<u64>,
     /// It was written directly, or by a user for whom the key is no lock.
     pub has_bypassed_locking: bool,
     /// What has removed the hold or taken its key, so that it need not be restored.

@@ -229,6 +229,15 @@ impl Checker {
         hold.predates_failover && lease.is_none_or(|lease| !self.is_protected(key, hold, lease, self.now_us))
     }
 
+    /// Whether the last write that a client was told of has another value than the one that `undo` removes, and a limit of the guarantees
+    /// allows a failover to have lost it. Later leases belong to the grant that no client has.
+    pub(super) fn has_lost_repeat(&self, undo: &Change, hold: &Hold, lock: &LockRecord) -> bool {
+        let is_told = |version: &KeyVersion| version.is_answered || Some(version.since_us) <= hold.last_reported_us;
+        let told = lock.history.iter().rfind(|version| version.is_hold(&hold.hold_id) && is_told(version));
+        let Some(KeyVersion { writer: Writer::Node(run), value, since_us, .. }) = told else { return false };
+        hold.predates_failover && *value != undo.before && self.lease_limit(*run, *since_us).is_some()
+    }
+
     /// Whether a recovery that ended by `at_us` must have restored the lease.
     fn is_protected(&self, key: &[u8], hold: &Hold, lease: AcknowledgedLease, at_us: u64) -> bool {
         self.restore_limit(key, hold, lease, at_us).is_none()
