@@ -45,7 +45,7 @@ type UnansweredQueues = Vec<(Db, Vec<u8>)>;
 struct PendingCleanup {
     /// A dead node may have left registrations behind, or the last cleanup failed.
     is_due: bool,
-    /// The last failover after which a cleanup is done or unnecessary, as its lowest fence; 0 for the one after startup. These cleanups are
+    /// The last failover after which this node has cleaned up, as its lowest fence; 0 for the one after startup. These cleanups are
     /// deferred until this node has peers or serves a lock.
     cleaned_failover: Option<u64>,
     result_senders: Vec<CleanupResultSender>,
@@ -73,7 +73,8 @@ impl DeadNodeCleanup {
         DeadNodeCleanup { pending: Mutex::default(), clock, store, membership, rpc, wait_queues, compatibility }
     }
 
-    /// Starts a cleanup if `LOCK.CLEANUP` asked for one. Also starts a due cleanup if this node is the leader or has no peers.
+    /// Starts a cleanup if `LOCK.CLEANUP` asked for one. Also starts a due cleanup if this node is the leader or has no peers. Until then
+    /// it stays due, because another leader can stop before it has finished its own.
     pub fn start_if_due(self: &Arc<Self>, router: &Rc<Router>) {
         let membership = &self.membership;
         let now = self.clock.now();
@@ -82,10 +83,6 @@ impl DeadNodeCleanup {
         pending.is_due |= membership.roster().take_queue_cleanup_flag();
         let failover = Some(self.store.fences().min_fence_since_failover());
         let knows_all_peers = membership.roster().knows_all_peers(now);
-        if status.peer_is_leader && !status.is_leader && knows_all_peers {
-            // The leader has seen the same failures and cleans up after them.
-            (pending.is_due, pending.cleaned_failover) = (false, failover);
-        }
         let is_due = pending.is_due
             || (pending.cleaned_failover != failover && (status.has_peers || membership.has_lock_traffic()));
         let is_responsible = status.is_leader || !status.has_peers;

@@ -581,3 +581,8 @@ fn a_node_reconnects_its_watch_link_to_announce_a_fence_jump() {
 fn an_unread_grant_may_be_undone_if_a_failover_has_lost_its_repeat() {
     run_seed(2_523_933_327, false);
 }
+
+#[test]
+fn a_new_leader_repeats_the_cleanup_that_a_stopping_one_has_left_unfinished() {
+    run_seed(3_549_530_244, false);
+}
