@@ -47,6 +47,9 @@ class Comparison:
         else:
             client.set(key, entry.value, pxat=entry.expires_at_ms if entry.expires_at_ms > 0 else None)
 
+    def copy_expiry_to_control(self, key, entry):
+        self.control.topology.master_of(key).client.pexpireat(key, entry.expires_at_ms)
+
 
 def outcome_of(call, *arguments):
     """The result of a call, or the error reply that ended it."""

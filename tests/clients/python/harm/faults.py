@@ -1,8 +1,9 @@
 """Restarts, failovers and restores of both sides, each followed by a check of what it did to the keys."""
 
+import time
 from typing import NamedTuple
 
-from .recovery import classify_loss_recovery, is_same_lease
+from .recovery import classify_loss_recovery, is_lengthened_by_stall, is_same_lease
 from .snapshot import take_snapshot
 
 
@@ -22,7 +23,8 @@ class Faults:
         self._inject_lossless(lambda side: side.topology.restart())
 
     def fail_over(self):
-        self._inject_lossless(lambda side: side.topology.fail_over())
+        # A node can read a lock on the old master after the promotion. The new master lacks that read's number, so the lease is redone.
+        self._inject_lossless(lambda side: side.topology.fail_over(), redoable_keys=self._facts.keys)
 
     def restart_node(self, number):
         self._inject_lossless(lambda side: side.nodes and side.restart_node(number))
@@ -42,10 +44,14 @@ class Faults:
     def restore(self, backup):
         self._inject_loss(lambda side: side.topology.restore(backup.files[side]), loaded=backup.snapshot)
 
-    def _inject_lossless(self, fault):
+    def _inject_lossless(self, fault, redoable_keys=()):
+        started = time.monotonic()
         before, after = self._inject(fault)
+        duration_ms = (time.monotonic() - started) * 1000
         for key in sorted(before.keys() | after.keys()):
-            if before.get(key) != after.get(key):
+            if key in redoable_keys and is_lengthened_by_stall(before.get(key), after.get(key), duration_ms):
+                self._comparison.copy_expiry_to_control(key, after[key])
+            elif before.get(key) != after.get(key):
                 change = f"{key} was {before.get(key)}, and is {after.get(key)}"
                 self._report.add("rule 1, a fault that lost no write changed a key", change)
         self._comparison.compare_keys()

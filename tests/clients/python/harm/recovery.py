@@ -4,6 +4,8 @@ from dataclasses import dataclass, field
 
 # A node knows the end of a lease only to within its round trips. The expiries that a key can have are much further apart than this.
 RESTORED_LEASE_TOLERANCE_MS = 300_000
+# lua/reclaim.lua leaves a long lease as it is if no more than this is missing.
+IGNORED_LEASE_DIFFERENCE_MS = 50
 
 
 @dataclass
@@ -26,6 +28,13 @@ class LockFacts:
 
 def is_same_lease(entry, other):
     return entry is not None and entry.matches(other, RESTORED_LEASE_TOLERANCE_MS)
+
+
+def is_lengthened_by_stall(before, after, stall_max_ms):
+    """Whether a lease differs only by the time that its redo took to reach the master."""
+    if before is None or not before.matches(after, stall_max_ms):
+        return False
+    return after.expires_at_ms - before.expires_at_ms > IGNORED_LEASE_DIFFERENCE_MS
 
 
 def classify_loss_recovery(key, facts, before, loaded, after):
