@@ -252,8 +252,6 @@ impl Checker {
                 }
                 // The hold had been released and has come back in a failover. Its node may undo it when its connection closes.
                 None if is_undo && hold.end.is_some() => {}
-                // A failover has lost the repeat that made the undo void.
-                None if is_undo && self.has_lost_lease(&change.key, &hold, lock) => {}
                 None if is_undo && self.has_lost_repeat(change, &hold, lock) => {}
                 None if hold.is_reported => {
                     let (key, request) = (change.key.escape_ascii(), words.join(&b' '));

@@ -223,19 +223,21 @@ impl Checker {
         version.is_late_renewal || (version.is_renewal && self.disconnects.iter().any(has_left_meanwhile))
     }
 
-    /// Whether the hold is from before a failover, and its lease has run out or a limit of the guarantees allows that to have lost it.
-    pub(super) fn has_lost_lease(&self, key: &[u8], hold: &Hold, lock: &LockRecord) -> bool {
-        let lease = self.live_lease(lock, hold, self.now_us);
-        hold.predates_failover && lease.is_none_or(|lease| !self.is_protected(key, hold, lease, self.now_us))
-    }
-
-    /// Whether the last write that a client was told of has another value than the one that `undo` removes, and a limit of the guarantees
-    /// allows a failover to have lost it. Later leases belong to the grant that no client has.
+    /// Whether a failover may have lost the repeat that made `undo` void. That is so if the hold's lease has run out, or if a limit of the
+    /// guarantees covers that lease or the last write that a client was told of.
     pub(super) fn has_lost_repeat(&self, undo: &Change, hold: &Hold, lock: &LockRecord) -> bool {
+        if !hold.predates_failover {
+            return false;
+        }
+        let lease = self.live_lease(lock, hold, self.now_us);
+        if lease.is_none_or(|lease| !self.is_protected(&undo.key, hold, lease, self.now_us)) {
+            return true;
+        }
+        // The protected lease can be the renewal of a grant that no client has.
         let is_told = |version: &KeyVersion| version.is_answered || Some(version.since_us) <= hold.last_reported_us;
         let told = lock.history.iter().rfind(|version| version.is_hold(&hold.hold_id) && is_told(version));
         let Some(KeyVersion { writer: Writer::Node(run), value, since_us, .. }) = told else { return false };
-        hold.predates_failover && *value != undo.before && self.lease_limit(*run, *since_us).is_some()
+        *value != undo.before && self.lease_limit(*run, *since_us).is_some()
     }
 
     /// Whether a recovery that ended by `at_us` must have restored the lease.
