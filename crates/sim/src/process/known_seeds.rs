@@ -586,3 +586,9 @@ fn an_unread_grant_may_be_undone_if_a_failover_has_lost_its_repeat() {
 fn a_new_leader_repeats_the_cleanup_that_a_stopping_one_has_left_unfinished() {
     run_seed(3_549_530_244, false);
 }
+
+/// An `ASYNC` repeat waits for a paused peer to acknowledge the new fences. Meanwhile its owner acquires the lock with a shorter lease.
+#[test]
+fn the_ttl_of_a_repeat_may_miss_a_change_before_its_confirmation() {
+    run_seed(2_562_812_483, false);
+}

@@ -88,8 +88,8 @@ impl Checker {
             (_, None) => self.fail(format!("{text} is the outcome of no open call")),
             // The owner's other call may have shortened the lease, and has got no reply.
             (Event::Granted { .. }, Some(call)) if self.has_sibling_left(call) => {}
-            (Event::Granted { fence, ttl_ms }, _) => {
-                self.check_ttl(key, &HoldId::Fenced(owner.clone(), *fence), *ttl_ms, run);
+            (Event::Granted { fence, ttl_ms }, Some(call)) => {
+                self.check_ttl(call, &HoldId::Fenced(owner.clone(), *fence), *ttl_ms, run);
             }
             // Within a millisecond, the time of the checker advances with each upstream command, and that of a node stands still.
             (Event::Timeout, Some(call)) if self.now_us / 1000 < call.request.deadline_us(call.sent_us) / 1000 => {
@@ -109,8 +109,8 @@ impl Checker {
     }
 
     /// Checks that `ttl_ms` is at most what the upstream has left of the lease, apart from changes that the node may not know of.
-    fn check_ttl(&self, key: &[u8], hold_id: &HoldId, ttl_ms: u64, run: RunId) {
-        let Some(lock) = self.locks.get(key).filter(|_| ttl_ms > 0) else { return };
+    fn check_ttl(&self, call: &Call, hold_id: &HoldId, ttl_ms: u64, run: RunId) {
+        let Some(lock) = self.locks.get(&call.request.keys[0]).filter(|_| ttl_ms > 0) else { return };
         let is_known =
             |writer: RunId, at_us: u64| writer == run && self.availability.has_reply(run, at_us, self.now_us);
         let versions: Vec<&KeyVersion> = lock.history.iter().filter(|version| version.is_hold(hold_id)).collect();
@@ -118,7 +118,13 @@ impl Checker {
         let is_grant = |version: &&KeyVersion| {
             version.writer == Writer::Node(run) && version.fields().is_some_and(|fields| !fields.is_claim)
         };
-        let grant = versions.iter().position(is_grant);
+        // A repeat is confirmed like the first grant. A call without a write of its own reports the grant of an earlier one.
+        let is_own_grant = |version: &&KeyVersion| {
+            is_grant(version)
+                && version.since_us >= call.sent_us
+                && call.request.leases.iter().any(|lease| version.has_lease(*lease))
+        };
+        let grant = versions.iter().position(is_own_grant).or_else(|| versions.iter().position(is_grant));
         let granted_us = grant.map_or(0, |index| versions[index].since_us);
         let announcement_us = if self.availability.has_failovers() { ANNOUNCEMENT_US } else { 0 };
         // Within one instant, each operation of the server advances the clock by a microsecond.
