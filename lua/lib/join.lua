@@ -13,13 +13,20 @@ local function exclusive_hold(group, wanted)
   return hold and not hold.is_provisional and hold
 end
 
--- Returns a reply if the request cannot be granted however long it waits.
+-- A recovery that misses a release can leave more holds than the limit allows. One of them has then ended, and its owner's next call looks
+-- like a repeat. Only the latest hold is known to fit beside all those that are still in use.
+local function may_exceed_limit(marker, own)
+  return marker and marker.limit > 0 and marker.used > marker.limit and own.fence - marker.latest < 0
+end
+
+-- Returns a reply if the request fails instead of waiting.
 local function conflict(marker, own, wanted)
   if own then
     if not wanted then return {'conflict', 'upgrade', own.limit} end
     if own.limit and own.limit ~= wanted.limit then return {'conflict', 'limit', own.limit} end
     if own.limit and own.permits ~= wanted.permits then return {'conflict', 'permits', own.permits} end
     if not own.limit and wanted.limit > 0 then return {'conflict', 'exclusive', 0} end
+    if may_exceed_limit(marker, own) then return {'conflict', 'over_limit', marker.used} end
   elseif wanted and marker then
     if wanted.limit > 0 and marker.limit > 0 and wanted.limit ~= marker.limit then return {'conflict', 'limit', marker.limit} end
     if wanted.limit == marker.limit and marker.count >= Grant.HOLDERS_MAX then return {'conflict', 'holders', Grant.HOLDERS_MAX} end

@@ -174,7 +174,7 @@ pub(crate) fn parse_holds(parts: &[Reply]) -> Result<Vec<HeldLock>> {
     parts.chunks(2).map(parse).collect()
 }
 
-/// Why a request cannot be granted, however long it waits.
+/// Why a request fails instead of waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Conflict {
     /// A shared or counted holder asks for the exclusive lock.
@@ -187,6 +187,8 @@ pub(crate) enum Conflict {
     Permits(u64),
     /// The group has this many holds, which is the most.
     Holders(u64),
+    /// The group uses this many permits, which is above its limit, so the owner's hold may be one that had ended.
+    OverLimit(u64),
 }
 
 impl Conflict {
@@ -198,6 +200,7 @@ impl Conflict {
             (b"limit", limit) => Conflict::Limit(limit),
             (b"permits", permits) => Conflict::Permits(permits),
             (b"holders", count) => Conflict::Holders(count),
+            (b"over_limit", permits) => Conflict::OverLimit(permits),
             _ => return Err(unexpected_reply()),
         })
     }
@@ -226,6 +229,10 @@ impl Conflict {
             Conflict::Holders(count) => {
                 format!("'{key}' has {count} holders, which is the maximum; try again when one has left")
             }
+            Conflict::OverLimit(permits) => format!(
+                "this owner holds '{key}', but a failover has left {permits} permits in use with {asked}; \
+                 extend the hold if you still use it, or else release it and ask again"
+            ),
         })
     }
 }

@@ -1,8 +1,8 @@
 //! Shared and counted holds survive a failover one by one.
 
 use super::client::{Client, LONG_MS, key};
-use super::deployment::{Deployment, NOTICE_TIME};
-use super::upstream::{Failure, Topology};
+use super::deployment::{Deployment, NOTICE_TIME, SHORT_GRACE};
+use super::upstream::{Failure, Topology, Upstream};
 use lockgate_testkit::Reply;
 
 const MODES: [(&str, &str); 2] = [("data", "SHARED"), ("jobs", "LIMIT 3")];
@@ -73,4 +73,31 @@ fn holds_survive_a_sentinel_failover() {
 #[test]
 fn holds_survive_a_cluster_failover() {
     holds_survive(Topology::Cluster, Failure::Crash);
+}
+
+#[test]
+fn a_released_hold_that_has_come_back_is_not_repeated_above_the_limit() {
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Single), 2, SHORT_GRACE);
+    let [mut a, mut b] = deployment.clients();
+    try_hold(&mut a, "jobs", "kept", "LIMIT 2").int();
+    try_hold(&mut b, "jobs", "released", "LIMIT 2").int();
+    deployment.upstream.stop_replication();
+    b.release("jobs", "released");
+    try_hold(&mut a, "jobs", "latest", "LIMIT 2").int();
+    deployment.nodes[1].kill();
+    deployment.upstream.fail(Failure::Crash);
+    deployment.await_grants(0);
+    assert_eq!(holds(&mut a, "jobs").len(), 3);
+
+    for options in ["LIMIT 2", "LIMIT 2 WAIT 200000", "LIMIT 2 WAIT 200000 KEEPALIVE"] {
+        let reply = try_hold(&mut a, "jobs", "released", options);
+        assert!(reply.is_error("ERR this owner holds"), "{options}: {reply:?}");
+    }
+    assert!(try_hold(&mut a, "jobs", "kept", "LIMIT 2").is_error("ERR this owner holds"));
+    assert_eq!(a.run(&format!("LOCK.EXTEND {} kept {LONG_MS}", key("jobs"))), Reply::Int(1));
+    assert!(try_hold(&mut a, "jobs", "latest", "LIMIT 2").int() > 0);
+
+    a.release("jobs", "released");
+    assert_eq!(try_hold(&mut a, "jobs", "released", "LIMIT 2"), Reply::Nil);
+    assert!(try_hold(&mut a, "jobs", "kept", "LIMIT 2").int() > 0);
 }

@@ -272,3 +272,9 @@ fn undoing_a_released_shared_hold_leaves_the_next_hold_of_its_owner_protected() 
 fn a_late_node_leaves_a_released_hold_that_its_owner_has_acquired_again() {
     with_world(3_077_953_850, false, run);
 }
+
+/// A counted hold is released through a node that then misses a recovery, and comes back beside its successor. Its owner is waiting again.
+#[test]
+fn a_released_hold_that_has_come_back_is_not_repeated_above_the_limit() {
+    with_world(3_021_472_771, false, run);
+}
