@@ -592,3 +592,9 @@ fn a_new_leader_repeats_the_cleanup_that_a_stopping_one_has_left_unfinished() {
 fn the_ttl_of_a_repeat_may_miss_a_change_before_its_confirmation() {
     run_seed(2_562_812_483, false);
 }
+
+/// A repeat is lost with a node that misses a recovery, and the earlier lease expires. That node restores the hold on the next master.
+#[test]
+fn a_recovery_may_redo_the_expiry_of_a_hold_whose_node_was_missing() {
+    run_seed(2_521_473_010, false);
+}

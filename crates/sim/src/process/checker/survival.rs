@@ -336,14 +336,14 @@ impl Checker {
     pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold, lock: &LockRecord) {
         let is_unacknowledged = hold.is_claim || (hold.predates_failover && !hold.is_reported);
         let may_be_replaced = is_unacknowledged || hold.has_bypassed_locking;
-        // A master has lost the hold for good, a node has used the key there, and the next master has the hold again.
-        let is_later_write = |version: &KeyVersion| {
+        // A master has lost the hold for good, the key has expired or been used there, and the next master has the hold again.
+        let is_later_state = |version: &KeyVersion| {
             version.since_us > hold.first_written_us
-                && matches!(version.writer, Writer::Node(_))
+                && matches!((version.writer, &version.value), (Writer::Node(_), _) | (Writer::Upstream, None))
                 && !version.is_hold(&hold.hold_id)
         };
         let lease = self.live_lease(lock, hold, self.now_us);
-        let was_lost = (lock.history.iter().any(is_later_write) || self.has_lost_expired_lease(hold, lock))
+        let was_lost = (lock.history.iter().any(is_later_state) || self.has_lost_expired_lease(hold, lock))
             && lease.map_or(is_unacknowledged, |lease| !self.is_protected(&change.key, hold, lease, self.now_us));
         let has_ended = hold.end.is_some() || self.has_run_out(hold, lock) || was_lost;
         if !(has_ended || (may_be_replaced && change.after.is_some())) {
