@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::reclaim::{DueCheck, HeldLeases, Roster, UnprotectedCounts};
+use lockgate_core::reclaim::{DueCheck, HeldLeases, PEER_RETENTION_MS, Roster, UnprotectedCounts};
 use lockgate_store::Store;
 use lockgate_upstream::cluster::slot::Slot;
 
@@ -101,6 +101,8 @@ pub struct ReclaimState {
     /// The first epoch that this node has opened, by the slot of its roster.
     first_epochs: Mutex<BTreeMap<Option<Slot>, EpochStart>>,
     leases_of_lost_nodes: Mutex<Vec<HeldLeases>>,
+    /// Until then, a node that has missed a recovery takes this one's notes for complete if it returns.
+    late_node_deadline: Mutex<MonotonicTime>,
     /// A server has stopped being a master. It may have had leases of this node even if the node never opened it, through a slot move.
     was_master_replaced: AtomicBool,
     /// The highest limit on trusted fences of any epoch that this node has left. A new master may have lost it.
@@ -124,6 +126,7 @@ impl ReclaimState {
             last_epoch: Mutex::default(),
             first_epochs: Mutex::default(),
             leases_of_lost_nodes: Mutex::default(),
+            late_node_deadline: Mutex::default(),
             was_master_replaced: AtomicBool::new(false),
             min_trusted_fence: AtomicU64::new(0),
             store,
@@ -133,9 +136,16 @@ impl ReclaimState {
 
     /// Tells the lease registry whether other nodes exist, and whether any of them keeps leases.
     pub fn report_peers_to_registry(&self) {
+        let expects_late_node = self.store.leases().now() < *self.late_node_deadline.lock();
         let roster = self.membership.roster();
         self.store.leases().set_knows_other_nodes(!roster.peers().is_empty());
-        self.store.leases().set_has_peers(roster.has_lease_keepers());
+        self.store.leases().set_has_peers(roster.has_lease_keepers() || expects_late_node);
+    }
+
+    /// Keeps the records that a peer would need, although no later round waits for the node that was silent.
+    pub fn expect_late_node(&self) {
+        *self.late_node_deadline.lock() = self.store.leases().now().plus_ms(PEER_RETENTION_MS);
+        self.report_peers_to_registry();
     }
 
     pub fn status(&self) -> ReclaimStatus {

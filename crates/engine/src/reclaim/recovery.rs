@@ -83,6 +83,9 @@ impl<'a> Recovery<'a> {
         };
         self.finish_redo().await?;
         let silent = self.member.forget_silent_nodes();
+        if silent.iter().any(|node| !self.reclaimer.is_node_gone(node)) {
+            state.expect_late_node();
+        }
         state.set_last_epoch(self.master.keys.first_slot(), &self.member.roster);
         if let Some(at_s) = self.member.roster.first_round_at_s() {
             let first_fence = self.member.roster.round_state().first_fence;

@@ -598,3 +598,9 @@ fn the_ttl_of_a_repeat_may_miss_a_change_before_its_confirmation() {
 fn a_recovery_may_redo_the_expiry_of_a_hold_whose_node_was_missing() {
     run_seed(2_521_473_010, false);
 }
+
+/// The recovery ends when its only peer already counts as lost. That peer returns with a lease that was released through the open node.
+#[test]
+fn a_node_keeps_its_records_for_a_peer_that_has_missed_the_recovery() {
+    run_seed(2_056_196_987, false);
+}

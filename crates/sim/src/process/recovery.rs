@@ -461,3 +461,25 @@ fn a_transferred_hold_stays_ended_after_its_recipient_has_expired_and_a_library_
         assert!(matches!(run(&mut connect(&world, 0), "LOCK.ACQUIRE lock:k cat").await, Reply::Integer(_)));
     });
 }
+
+#[test]
+fn a_node_that_was_taken_for_lost_restores_no_hold_that_has_ended_meanwhile() {
+    with_nodes(2, default_config, |world| async move {
+        run(&mut connect(&world, 0), "LOCK.ACQUIRE private:warm-up ann TTL 1").await;
+        run(&mut connect(&world, 1), "SET lock:released token NX PX 600000").await;
+        let stale = world.net.with_server(|server| server.snapshot());
+        run(&mut connect(&world, 1), "LOCK.ACQUIRE private:superseded ann TTL 600000").await;
+        let end_holds = async {
+            sleep_ms(4000).await;
+            fail_over(&world, stale).await;
+            let mut bob = connect(&world, 0);
+            assert!(matches!(run(&mut bob, "LOCK.ACQUIRE private:superseded bob TTL 100").await, Reply::Integer(_)));
+            sleep_ms(1000).await;
+            assert_eq!(run(&mut bob, "DEL lock:released").await, Reply::Integer(1));
+        };
+        tokio::join!(biased; pause_node(&world, 1, 40_000), end_holds);
+        sleep_ms(3000).await;
+        let left = [world.upstream_keys(b"private:"), world.upstream_keys(b"lock:")].concat();
+        assert!(left.is_empty(), "{} came back", left.join(&b' ').escape_ascii());
+    });
+}
