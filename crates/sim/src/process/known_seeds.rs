@@ -604,3 +604,9 @@ fn a_recovery_may_redo_the_expiry_of_a_hold_whose_node_was_missing() {
 fn a_node_keeps_its_records_for_a_peer_that_has_missed_the_recovery() {
     run_seed(2_056_196_987, false);
 }
+
+/// A stall ends with broken connections, and the release still arrives. Neither its node nor its client gets the reply.
+#[test]
+fn a_release_that_ran_after_its_connection_broke_may_be_undone() {
+    run_seed(3_686_774_392, false);
+}

@@ -197,9 +197,10 @@ impl Availability {
 
     /// Whether the node is certain to have read the reply to a command that ran at `ran_us`.
     pub fn has_reply(&self, run: RunId, ran_us: u64, now_us: u64) -> bool {
-        // It may be queued behind other replies.
+        // The command and its reply may each be queued behind others. A command still runs if its connection breaks while it is on its way.
+        let sent_us = ran_us.saturating_sub(2 * self.max_latency_us);
         let arrived_us = ran_us + 2 * self.max_latency_us;
-        arrived_us <= now_us && self.is_undisturbed(run, ran_us, arrived_us)
+        arrived_us <= now_us && !self.had_outage(run, sent_us, ran_us) && self.is_undisturbed(run, ran_us, arrived_us)
     }
 
     /// Whether the node had enough contact with the master to learn of a change at `changed_us`, or has had nothing but contact since.
