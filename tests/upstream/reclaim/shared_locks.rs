@@ -89,11 +89,12 @@ fn a_released_hold_that_has_come_back_is_not_repeated_above_the_limit() {
     deployment.await_grants(0);
     assert_eq!(holds(&mut a, "jobs").len(), 3);
 
-    for options in ["LIMIT 2", "LIMIT 2 WAIT 200000", "LIMIT 2 WAIT 200000 KEEPALIVE"] {
-        let reply = try_hold(&mut a, "jobs", "released", options);
-        assert!(reply.is_error("ERR this owner holds"), "{options}: {reply:?}");
+    // A `Client` would retry after the error.
+    let mut wire = deployment.nodes[0].wire();
+    for call in ["released", "released WAIT 200000", "released WAIT 200000 KEEPALIVE", "kept"] {
+        let reply = wire.run(&format!("LOCK.ACQUIRE {} {call} LIMIT 2", key("jobs")));
+        assert!(reply.is_error("ERR this owner holds"), "{call}: {reply:?}");
     }
-    assert!(try_hold(&mut a, "jobs", "kept", "LIMIT 2").is_error("ERR this owner holds"));
     assert_eq!(a.run(&format!("LOCK.EXTEND {} kept {LONG_MS}", key("jobs"))), Reply::Int(1));
     assert!(try_hold(&mut a, "jobs", "latest", "LIMIT 2").int() > 0);
 
