@@ -123,7 +123,7 @@ impl LeaseRegistry {
         self.gate.as_ref().is_some_and(|gate| gate.is_active())
     }
 
-    /// Whether other nodes keep leases.
+    /// Whether other nodes keep leases, or one that has missed a recovery may return with some.
     #[inline]
     pub fn has_peers(&self) -> bool {
         self.has_peers.load(Ordering::Relaxed)
