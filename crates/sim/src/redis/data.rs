@@ -29,9 +29,11 @@ pub struct Entry {
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
 /// One logical database.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub struct Database {
     keys: BTreeMap<Vec<u8>, Entry>,
+    /// No key has an earlier expiry.
+    earliest_expiry_ms: u64,
 }
 
 impl Database {
@@ -39,6 +41,14 @@ impl Database {
     pub fn expired_keys(&self, now_ms: u64) -> Vec<Vec<u8>> {
         let expired = self.keys.iter().filter(|(_, entry)| entry.expires_at_ms.is_some_and(|until| now_ms > until));
         expired.map(|(name, _)| name.clone()).collect()
+    }
+
+    pub fn may_have_expired_keys(&self, now_ms: u64) -> bool {
+        now_ms > self.earliest_expiry_ms
+    }
+
+    pub fn update_earliest_expiry(&mut self) {
+        self.earliest_expiry_ms = self.keys.values().filter_map(|entry| entry.expires_at_ms).min().unwrap_or(u64::MAX);
     }
 
     pub fn is_empty(&self) -> bool {
@@ -84,6 +94,7 @@ impl Database {
     }
 
     pub fn set(&mut self, key: &[u8], text: &[u8], expires_at_ms: Option<u64>) {
+        self.earliest_expiry_ms = self.earliest_expiry_ms.min(expires_at_ms.unwrap_or(u64::MAX));
         self.keys.insert(key.to_vec(), Entry { value: StoredValue::Text(text.to_vec()), expires_at_ms });
     }
 
@@ -94,6 +105,7 @@ impl Database {
 
     /// Sets or clears a key's expiry. Returns whether the key exists.
     pub fn set_expiry(&mut self, key: &[u8], expires_at_ms: Option<u64>) -> bool {
+        self.earliest_expiry_ms = self.earliest_expiry_ms.min(expires_at_ms.unwrap_or(u64::MAX));
         self.keys.get_mut(key).map(|entry| entry.expires_at_ms = expires_at_ms).is_some()
     }
 

@@ -1,22 +1,38 @@
 //! Runs scripts unmodified in Lua 5.1, the version that Redis embeds.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::io::Write;
 use std::rc::Rc;
 
-use mlua::{Function, Lua, MultiValue, Value};
+use mlua::{Function, Lua, MultiValue, Table, Value};
 
 use super::reply::Reply;
+use lockgate_core::domain::FastMap;
 
 thread_local! {
     /// Scripts keep no state in the interpreter, so all simulations on a thread share one.
-    static ENGINE: Rc<Engine> = Rc::default();
+    static ENGINE: Rc<Engine> = Rc::new(Engine::new().expect("Lua starts"));
 }
 
-#[derive(Default)]
 struct Engine {
     lua: Lua,
-    compiled: RefCell<HashMap<String, Function>>,
+    /// The global `redis`.
+    redis: Table,
+    compiled: RefCell<FastMap<String, Function>>,
+    /// A simulated server gets the same long scripts again after each restart, and SHA1 is slow.
+    digests: RefCell<FastMap<Vec<u8>, String>>,
+}
+
+/// The SHA1 digest of a script, in hexadecimal.
+pub fn digest_of(text: &[u8]) -> String {
+    ENGINE.with(|engine| {
+        let known = engine.digests.borrow().get(text).cloned();
+        known.unwrap_or_else(|| engine.digests.borrow_mut().entry(text.to_vec()).or_insert(sha1_hex(text)).clone())
+    })
+}
+
+fn sha1_hex(text: &[u8]) -> String {
+    sha1_smol::Sha1::from(text).digest().to_string()
 }
 
 /// Runs the script `text` with these KEYS and ARGV, caching it by `digest`. `call` executes the script's Redis commands.
@@ -39,6 +55,20 @@ pub fn run(
 }
 
 impl Engine {
+    fn new() -> mlua::Result<Engine> {
+        let lua = Lua::new();
+        let redis = lua.create_table()?;
+        let sha1hex = |_: &Lua, value: Value| {
+            let mut text = Vec::new();
+            append_arg(&value, &mut text).map(|()| sha1_hex(&text))
+        };
+        redis.raw_set("sha1hex", lua.create_function(sha1hex)?)?;
+        // The model has no ACL.
+        redis.raw_set("acl_check_cmd", lua.create_function(|_, ()| Ok(true))?)?;
+        lua.globals().raw_set("redis", &redis)?;
+        Ok(Engine { lua, redis, compiled: RefCell::default(), digests: RefCell::default() })
+    }
+
     fn run(
         &self,
         digest: &str,
@@ -63,27 +93,27 @@ impl Engine {
             }
             Ok::<_, mlua::Error>(table)
         };
-        lua.globals().raw_set("KEYS", strings(keys)?)?;
-        lua.globals().raw_set("ARGV", strings(args)?)?;
+        let globals = lua.globals();
+        globals.raw_set("KEYS", strings(keys)?)?;
+        globals.raw_set("ARGV", strings(args)?)?;
         let call = &RefCell::new(call);
         lua.scope(|scope| {
-            let redis = lua.create_table()?;
             for (name, raises) in [("call", true), ("pcall", false)] {
                 let redis_call = scope.create_function(move |lua, words: MultiValue| {
-                    let words: Vec<Vec<u8>> = words.iter().map(to_arg).collect::<mlua::Result<_>>()?;
-                    let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+                    let (mut bytes, mut ranges) = (Vec::with_capacity(256), Vec::with_capacity(words.len()));
+                    for word in &words {
+                        let start = bytes.len();
+                        append_arg(word, &mut bytes)?;
+                        ranges.push(start..bytes.len());
+                    }
+                    let words: Vec<&[u8]> = ranges.into_iter().map(|range| &bytes[range]).collect();
                     match (call.borrow_mut())(&words) {
                         Reply::Error(line) if raises => Err(mlua::Error::runtime(line)),
                         reply => to_lua(lua, &reply),
                     }
                 })?;
-                redis.raw_set(name, redis_call)?;
+                self.redis.raw_set(name, redis_call)?;
             }
-            let sha1hex = |_: &Lua, text: Value| Ok(sha1_smol::Sha1::from(to_arg(&text)?).digest().to_string());
-            redis.raw_set("sha1hex", scope.create_function(sha1hex)?)?;
-            // The model has no ACL.
-            redis.raw_set("acl_check_cmd", scope.create_function(|_, _: MultiValue| Ok(true))?)?;
-            lua.globals().raw_set("redis", redis)?;
             let returned: Value = function.call(())?;
             from_lua(&returned)
         })
@@ -91,16 +121,15 @@ impl Engine {
 }
 
 /// Converts a Lua string or number to a command argument, as Redis does.
-fn to_arg(value: &Value) -> mlua::Result<Vec<u8>> {
+fn append_arg(value: &Value, out: &mut Vec<u8>) -> mlua::Result<()> {
     match value {
-        Value::String(text) => Ok(text.as_bytes().to_vec()),
-        Value::Integer(number) => Ok(number.to_string().into_bytes()),
-        Value::Number(number) if number.fract() == 0.0 && number.abs() < 1e17 => {
-            Ok((*number as i64).to_string().into_bytes())
-        }
-        Value::Number(number) => Ok(number.to_string().into_bytes()),
-        _ => Err(mlua::Error::runtime("ERR Lua redis lib command arguments must be strings or integers")),
+        Value::String(text) => out.extend_from_slice(&text.as_bytes()),
+        Value::Integer(number) => write!(out, "{number}")?,
+        Value::Number(number) if number.fract() == 0.0 && number.abs() < 1e17 => write!(out, "{}", *number as i64)?,
+        Value::Number(number) => write!(out, "{number}")?,
+        _ => return Err(mlua::Error::runtime("ERR Lua redis lib command arguments must be strings or integers")),
     }
+    Ok(())
 }
 
 fn to_lua(lua: &Lua, reply: &Reply) -> mlua::Result<Value> {

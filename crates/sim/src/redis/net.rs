@@ -213,8 +213,9 @@ impl Network {
     }
 
     fn wake_connections(&self) {
+        let (master, successor) = (self.server.borrow(), self.successor.borrow());
         for (&client, connection) in self.connections.borrow().iter() {
-            if self.peek_server_of(client, |server| !server.has_client(client) || server.has_output(client)) {
+            if !master.is_idle(client) && !successor.as_ref().is_some_and(|next| next.server.is_idle(client)) {
                 connection.output_ready.notify_one();
             }
         }

@@ -3,7 +3,7 @@
 //! The caller sets the time before each operation. Expired keys are removed before each command and by [`Server::remove_expired`]. Time
 //! does not advance during a script.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::journal::{Event, Write};
 use super::reply::Reply;
 use super::request_forms::RequestForms;
 use super::{hash, lua, sorted_set};
-use lockgate_core::domain::{Db, Resp};
+use lockgate_core::domain::{Db, FastMap, Resp};
 use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::frame;
 use lockgate_resp::protocol::request::{RequestLimits, RequestScanner};
@@ -119,7 +119,7 @@ pub struct FormerMaster {
 pub struct Server {
     now_us: u64,
     databases: BTreeMap<Db, Database>,
-    scripts: HashMap<String, Arc<[u8]>>,
+    scripts: FastMap<String, Arc<[u8]>>,
     clients: BTreeMap<u64, Client>,
     last_client_id: u64,
     /// For each key, the tracking clients that get an invalidation when it changes.
@@ -199,8 +199,9 @@ impl Server {
         self.clients.get_mut(&client).map(|client| std::mem::take(&mut client.output)).unwrap_or_default()
     }
 
-    pub fn has_output(&self, client: u64) -> bool {
-        self.clients.get(&client).is_some_and(|client| !client.output.is_empty())
+    /// Whether the client is connected and has no output waiting.
+    pub fn is_idle(&self, client: u64) -> bool {
+        self.clients.get(&client).is_some_and(|client| client.output.is_empty())
     }
 
     /// Takes the changes recorded since the last call.
@@ -231,6 +232,9 @@ impl Server {
 
     pub fn remove_expired(&mut self) {
         let now_ms = self.now_us / 1000;
+        if !self.databases.values().any(|data| data.may_have_expired_keys(now_ms)) {
+            return;
+        }
         let expired: Vec<_> = self.databases.iter().map(|(db, data)| (*db, data.expired_keys(now_ms))).collect();
         for (db, keys) in expired {
             for key in keys {
@@ -238,6 +242,7 @@ impl Server {
                 self.on_key_changed(db, &key, before, ChangeCause::Expiry);
             }
         }
+        self.databases.values_mut().for_each(Database::update_earliest_expiry);
     }
 
     pub fn snapshot(&self) -> Snapshot {
@@ -533,8 +538,8 @@ impl Server {
             (b"WAIT", [_, _]) if !self.is_in_script => Reply::Integer(self.replicas),
             (b"PUBLISH", [channel, payload]) => Reply::Integer(self.publish(channel, payload)),
             (b"EVAL", [text, rest @ ..]) if !self.is_in_script => {
-                let digest = sha1_smol::Sha1::from(text).digest().to_string();
-                self.scripts.insert(digest.clone(), Arc::from(*text));
+                let digest = lua::digest_of(text);
+                self.scripts.entry(digest.clone()).or_insert_with(|| Arc::from(*text));
                 self.run_script(client, &digest, rest)?
             }
             (b"EVALSHA", [digest, rest @ ..]) if !self.is_in_script => {

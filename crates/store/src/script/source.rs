@@ -69,7 +69,11 @@ impl ScriptSource {
 
     /// Whether the command argument `arg` is this script's digest or text.
     pub fn matches_text_or_sha(&self, arg: &[u8]) -> bool {
-        encode_prefix(b"EVAL", arg) == self.eval_prefix || encode_prefix(b"EVALSHA", arg) == self.evalsha_prefix
+        // The script follows the two lines of the command and its own length.
+        let has_arg = |prefix: &[u8]| {
+            prefix.splitn(4, |byte| *byte == b'\n').nth(3).and_then(|script| script.strip_suffix(b"\r\n")) == Some(arg)
+        };
+        has_arg(&self.eval_prefix) || has_arg(&self.evalsha_prefix)
     }
 }
 
