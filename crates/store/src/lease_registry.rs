@@ -11,7 +11,9 @@ use crate::error::Result;
 use crate::reclaim::HighestNumbers;
 use lockgate_core::domain::Db;
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::reclaim::{KeyState, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED};
+use lockgate_core::reclaim::{
+    KeyState, KnownLock, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED,
+};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::epoch::{EpochGate, WriteEpoch};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
@@ -236,11 +238,10 @@ impl LeaseRegistry {
         self.ledgers[self.index_of_hash(key_hash)].lock().lease_value(key_hash, db, name).map(read)
     }
 
-    /// `None` unless the key is a lock of this node. If that is protected, its value follows.
+    /// Passes this node's lock on a key with this [`LockKey::hash_of`] to `read`, whether or not it is protected.
     #[inline]
-    pub fn find_lock(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<Option<Arc<[u8]>>> {
-        let ledger = self.ledgers[self.index_of_hash(key_hash)].lock();
-        ledger.lock_value(key_hash, db, name).map(|value| value.ok().map(Arc::from))
+    pub fn read_lock<T>(&self, key_hash: u64, db: Db, name: &[u8], read: impl FnOnce(KnownLock<'_>) -> T) -> Option<T> {
+        self.ledgers[self.index_of_hash(key_hash)].lock().find_lock(key_hash, db, name).map(read)
     }
 
     pub fn ledgers(&self) -> &[Mutex<Ledger>] {

@@ -30,6 +30,17 @@ pub struct LedgerUsage {
     pub has_forgotten_ends: bool,
 }
 
+/// What a node knows of one of its locks.
+#[derive(Debug, Clone, Copy)]
+pub struct KnownLock<'a> {
+    /// The number of its latest record.
+    pub number: u64,
+    /// The latest time at which it expires.
+    pub until: MonotonicTime,
+    /// `None` if it is unprotected.
+    pub value: Option<&'a [u8]>,
+}
+
 /// One entry for each key. A *lease* is a lock that can be restored, and displaces the other entries.
 #[derive(Debug, Default)]
 pub struct Ledger {
@@ -117,8 +128,10 @@ impl Ledger {
             KeyState::Absent => self.entries[at].absent_at = self.entries[at].absent_at.max(record.number),
             KeyState::Present { left_ms, .. } => {
                 self.entries[at].keep_for(left_ms.map_or(NO_EXPIRY, |left_ms| now.plus_ms(left_ms)), now);
-                if matches!(record.origin, Origin::Take | Origin::Extension) {
-                    self.claim(at, record.number, now);
+                match record.origin {
+                    Origin::Take | Origin::Extension => self.claim(at, record.number, now),
+                    Origin::WriteToLock(number) => self.claim(at, number, now),
+                    Origin::Renewal | Origin::Write | Origin::Check => {}
                 }
             }
         }
@@ -252,21 +265,22 @@ impl Ledger {
 
     /// Whether `key` is a lock of this node, protected or not.
     pub fn has_lock(&self, key: &LockKey) -> bool {
-        self.lock_value(key.cached_hash(), key.db, &key.name).is_some()
+        self.find_lock(key.cached_hash(), key.db, &key.name).is_some()
     }
 
     /// The value of this node's lease on a key with this [`LockKey::hash_of`].
     #[inline]
     pub fn lease_value(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<&[u8]> {
-        self.lock_value(key_hash, db, name)?.ok()
+        self.find_lock(key_hash, db, name)?.value
     }
 
-    /// Like [`Self::lease_value`], also for a lock that is unprotected.
+    /// This node's lock on a key with this [`LockKey::hash_of`], protected or not.
     #[inline]
-    pub fn lock_value(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<Result<&[u8], Unprotected>> {
+    pub fn find_lock(&self, key_hash: u64, db: Db, name: &[u8]) -> Option<KnownLock<'_>> {
         let is_match = |at: &u32| self.entries[*at as usize].db == db && self.entries[*at as usize].name() == name;
         let entry = &self.entries[*self.index_by_key.find(index_hash(key_hash), is_match)? as usize];
-        (entry.role == Role::Lock).then(|| entry.omitted.map_or_else(|| Ok(entry.value()), Err))
+        let value = || entry.omitted.is_none().then(|| entry.value());
+        (entry.role == Role::Lock).then(|| KnownLock { number: entry.number, until: entry.until, value: value() })
     }
 
     /// The names of this node's locks in `db`. One that seems to have run out may have been extended elsewhere.
@@ -450,6 +464,7 @@ fn role_after(
             entry.filter(is_continued).filter(|entry| entry.role == Role::Lock).map(|_| Role::Lock)
         }
         _ if hold.is_some() || entry.is_some_and(is_same_lock) => Some(Role::Lock),
+        (Origin::WriteToLock(number), None) if entry.is_none_or(|entry| entry.absent_at <= number) => Some(Role::Lock),
         // A check can have been sent for an earlier lock on the key.
         (Origin::Check, None) if !is_data => None,
         (Origin::Renewal, None) if !is_data => Some(Role::Lock),

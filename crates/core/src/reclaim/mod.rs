@@ -20,7 +20,7 @@ mod unprotected;
 
 pub use checks::DueCheck;
 pub use inheritance::{HeldLease, INHERITANCE_FIELDS};
-pub use ledger::{Ledger, LedgerUsage};
+pub use ledger::{KnownLock, Ledger, LedgerUsage};
 pub use notes::{NOTE_BYTES, Note, NoteSet, encode_notes};
 pub use record::{
     CounterId, KeyPolicy, KeyState, LIBRARY_VALUE_BYTES_MAX, NO_EXPIRY, Origin, PEER_RETENTION_MS, Record, RecordRules,

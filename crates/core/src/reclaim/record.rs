@@ -46,6 +46,8 @@ pub enum Origin {
     Renewal,
     /// Any other write. The key stays what it was.
     Write,
+    /// Such a write, sent while the key was this node's lock under this number and had time left. The lease may run out before the reply.
+    WriteToLock(u64),
     /// This node has read one of its locks again.
     Check,
 }

@@ -439,6 +439,32 @@ fn a_write_after_the_lease_has_run_out_continues_the_lock_only_if_a_peer_may_hav
 }
 
 #[test]
+fn a_write_to_a_lock_continues_it_although_its_lease_runs_out_before_the_reply() {
+    let later = NOW.plus_ms(LEASE_MS + 2000);
+    let write = Record { number: 7, position: 0, state: present(BOB), origin: Origin::WriteToLock(5) };
+    // The first sweep ends the entry, and the second drops it.
+    for sweep_count in 0..3 {
+        let mut node = ledger(&[(5, Take(ANN))]);
+        (0..sweep_count).for_each(|_| node.sweep(later, false));
+        node.record(&key(), write, later);
+        assert!(node.has_lease(&key()), "after {sweep_count} sweeps");
+    }
+
+    let mut overtaken = ledger(&[(5, Take(ANN))]);
+    overtaken.record(&key(), Record { number: 8, origin: Origin::Write, ..write }, later);
+    assert!(!overtaken.has_lock(&key()));
+    overtaken.record(&key(), write, later);
+    assert!(overtaken.has_lease(&key()));
+}
+
+#[test]
+fn a_write_that_was_sent_to_a_lock_is_data_if_the_lock_was_removed_before_it_ran() {
+    let mut node = ledger(&[(5, Take(ANN)), (6, Release(ANN))]);
+    node.record(&key(), Record { number: 7, position: 0, state: present(BOB), origin: Origin::WriteToLock(5) }, NOW);
+    assert!(!node.has_lock(&key()));
+}
+
+#[test]
 fn a_claim_or_a_group_marker_is_never_recorded_as_a_lock() {
     for found in [&b"\x1f0\x1f1\x1f5\x1fn:1?\x1f"[..], crate::group::ANY_SHARED_GROUP] {
         assert!(!ledger(&[(10, Take(ANN)), (20, Take(found))]).has_lock(&key()));

@@ -11,7 +11,7 @@ use lockgate_core::fair::wake_channel::{MessageLibrary, is_writer_token};
 use lockgate_core::fair::{
     Contender, ContenderId, ScriptFacts, ScriptRole, Turn, delay_limit_ms, is_redisson_token, is_token,
 };
-use lockgate_core::reclaim::Snapshot;
+use lockgate_core::reclaim::{KnownLock, Snapshot};
 use lockgate_resp::commands::lock_scripts::script_digest;
 use lockgate_resp::commands::set_nx::SetNxArgs;
 use lockgate_store::Store;
@@ -201,6 +201,8 @@ struct OwnHold {
     leased_tokens: u32,
     /// Set if there is a lease: whether it is a hash or sorted set.
     is_collection: Option<bool>,
+    /// The number of the lock's record, if the lock has time left.
+    lock_number: Option<u64>,
 }
 
 struct Planner<'a, 'b> {
@@ -482,6 +484,7 @@ impl Planner<'_, '_> {
             form,
             leased_tokens: own.leased_tokens,
             is_leased_collection: own.is_collection == Some(true),
+            lock_number: own.lock_number,
             hold_evidence,
         };
         (is_recorded || after > KeyRead::Nothing).then(|| (key(), interest))
@@ -585,7 +588,10 @@ impl Planner<'_, '_> {
     fn own_hold(&self, name: &[u8], key_hash: u64, is_library_key: bool) -> OwnHold {
         let observer = self.observer;
         let leases = observer.store.leases();
-        let lock = leases.is_in_use().then(|| leases.find_lock(key_hash, self.db, name)).flatten();
+        let read = |lock: KnownLock<'_>| {
+            (lock.value.map(Arc::<[u8]>::from), (lock.until > leases.now()).then_some(lock.number))
+        };
+        let lock = leases.is_in_use().then(|| leases.read_lock(key_hash, self.db, name, read)).flatten();
         // With reclaim, any hold on another key is in the ledger.
         let may_have_hold =
             lock.is_some() || is_library_key || (leases.gate().is_none() && observer.holds.started_hold_count() > 0);
@@ -595,7 +601,7 @@ impl Planner<'_, '_> {
         }
         let tokens = || self.command.carried_values().iter().map(|&(_, token)| token);
         let is_held = |value: &[u8]| hold == Some(HoldId::from_value(value)) && !self.source.has_call_on(key_hash);
-        let lease = lock.flatten();
+        let (lease, lock_number) = lock.unwrap_or_default();
         let snapshot = lease.as_deref().and_then(Snapshot::parse);
         // An unprotected lock has no lease, and its release has to be logged too.
         let is_leased = |token: &[u8]| match (&snapshot, &lease) {
@@ -607,6 +613,7 @@ impl Planner<'_, '_> {
             exists: true,
             leased_tokens: tokens().enumerate().map(|(index, token)| u32::from(is_leased(token)) << index).sum(),
             is_collection: lease.is_some().then_some(snapshot.is_some()),
+            lock_number,
             value: lease
                 .filter(|value| is_held(value))
                 .or_else(|| tokens().find(|token| is_held(token)).map(Arc::from)),

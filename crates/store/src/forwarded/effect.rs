@@ -35,10 +35,11 @@ pub enum HoldEvidence {
 }
 
 impl HoldEvidence {
-    fn to_origin(self, before: Option<&KeyProbe>, after: &KeyProbe) -> Origin {
+    /// `None` if the reads do not show this evidence.
+    fn to_origin(self, before: Option<&KeyProbe>, after: &KeyProbe) -> Option<Origin> {
         let is_found = match self {
             HoldEvidence::Exists => true,
-            HoldEvidence::Renewal => return Origin::Renewal,
+            HoldEvidence::Renewal => return Some(Origin::Renewal),
             HoldEvidence::String => after.kind == KeyKind::String,
             HoldEvidence::AnyToken(form) => {
                 after.value.as_deref().is_some_and(|value| is_token(value) && form.fits(value))
@@ -48,7 +49,7 @@ impl HoldEvidence {
                 before.stored_mask & after.stored_mask & mask != 0 && is_extension(before, after)
             }),
         };
-        if is_found { Origin::Take } else { Origin::Write }
+        is_found.then_some(Origin::Take)
     }
 }
 
@@ -65,6 +66,8 @@ pub struct ObservedKey {
     pub leased_tokens: u32,
     /// That lease is a hash or sorted set.
     pub is_leased_collection: bool,
+    /// The number of this node's record, if the key is its lock and has time left before the command.
+    pub lock_number: Option<u64>,
     /// With this evidence the key becomes a lock of this node.
     pub hold_evidence: Option<HoldEvidence>,
 }
@@ -80,6 +83,7 @@ impl ObservedKey {
             form,
             leased_tokens: 0,
             is_leased_collection: false,
+            lock_number: None,
             hold_evidence: None,
         }
     }
@@ -141,7 +145,8 @@ impl ObservedWrite {
             match numbered.as_ref().zip(read.as_ref()) {
                 Some(((content, receipt), read)) => {
                     let before = effect.before.as_ref();
-                    let origin = key.hold_evidence.map_or(Origin::Write, |evidence| evidence.to_origin(before, read));
+                    let origin = key.hold_evidence.and_then(|evidence| evidence.to_origin(before, read));
+                    let origin = origin.unwrap_or_else(|| key.lock_number.map_or(Origin::Write, Origin::WriteToLock));
                     let left_ms = before.and_then(|before| before.left_ms).unwrap_or(0);
                     let released = self.tokens_in(released).map(|token| (to_release(token), left_ms));
                     outcome = outcome.and(leases.record(&key.key, (content.state(), origin), released, receipt));

@@ -22,9 +22,7 @@ pub use self::effect::{HoldEvidence, ObservedKey, ObservedWrite, WriteEffect};
 use self::probes::read_separately;
 pub use self::probes::{KeyRead, ReadReplies};
 use crate::error::{Result, StoreError};
-use crate::reclaim::{
-    KeyReader, ReadFailure, ReadForm, ReadOutcome, ReadRequest, ReclaimStore, finish_reads_of, read_behind,
-};
+use crate::reclaim::{KeyReader, ReadFailure, ReadOutcome, ReadRequest, ReclaimStore, finish_reads_of, read_behind};
 use crate::reply::Reply;
 use crate::scripted::runner::ScriptRunner;
 
@@ -83,14 +81,10 @@ impl ReclaimStore<'_> {
         epoch: Option<WriteEpoch>,
     ) -> Result<Vec<Option<KeyProbe>>, CallError> {
         let observed = |(index, key): (usize, &&LockKey)| ObservedKey {
-            key: (*key).clone(),
-            before: KeyRead::Nothing,
             after: if index == 0 { KeyRead::Content(0) } else { KeyRead::ValueStart },
             epoch: epoch.clone(),
-            form: ReadForm::Any,
-            leased_tokens: 0,
-            is_leased_collection: false,
             hold_evidence: Some(HoldEvidence::StoredToken { mask: 1 }),
+            ..ObservedKey::unread((*key).clone())
         };
         let write =
             ObservedWrite { keys: keys.iter().enumerate().map(observed).collect(), tokens: vec![token.clone()] };

@@ -583,3 +583,9 @@ fn a_released_token_may_stay_if_its_key_was_flushed_later() {
 fn a_lock_is_not_free_after_a_transfer_whose_reply_a_failover_has_lost() {
     with_world(379_340_911, false, run);
 }
+
+/// A plain `SET` runs 1 ms before the lock expires, on a node without a peer.
+#[test]
+fn a_lock_that_is_overwritten_just_before_it_runs_out_is_restored() {
+    with_world(135_647_443, false, run);
+}
