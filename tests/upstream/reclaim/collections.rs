@@ -121,6 +121,21 @@ fn hashes_and_sorted_sets_replace_their_older_content() {
 }
 
 #[test]
+fn a_permit_stays_released_although_the_only_node_has_not_seen_its_grant() {
+    let mut deployment = start(Topology::Single, 1);
+    let (mut client, pool) = (deployment.client(0), key("pool"));
+    assert_eq!(call(&mut client, PERMIT_TAKE, &[&pool], "ann"), 1);
+    assert_eq!(deployment.upstream.master().wire().run(&format!("ZADD {pool} 1 {}", token("bob"))), Reply::Int(1));
+    deployment.upstream.stop_replication();
+    for name in ["bob", "ann"] {
+        release_permit(&mut client, &pool, name);
+    }
+    deployment.upstream.fail(Failure::Crash);
+    assert_eq!(call(&mut client, PERMIT_TAKE, &[&pool], "cat"), 1);
+    assert_eq!(permits(&mut client, &pool), [token("cat")]);
+}
+
+#[test]
 fn hashes_and_sorted_sets_survive_a_failover_in_a_cluster() {
     assert_restored_with_counts_and_holders(Topology::Cluster, 2, Failure::Crash);
 }

@@ -138,6 +138,11 @@ impl<'a> WriteCommand<'a> {
         &self.carried().values
     }
 
+    /// The start of [`Self::carried_values`] that may name holders of a hash or sorted set. For a script with tokens, that is those.
+    pub(super) fn possible_members(&self) -> &[(u8, &'a [u8])] {
+        if self.kind == WriteKind::Script && !self.tokens().is_empty() { self.tokens() } else { self.carried_values() }
+    }
+
     fn carried(&self) -> &CarriedValues<'a> {
         self.carried.get_or_init(|| {
             let mut carried = CarriedValues::default();

@@ -633,8 +633,10 @@ impl Planner<'_, '_> {
     }
 
     fn reads_of_collection(&self, own: &OwnHold, has_peers: bool) -> (KeyRead, KeyRead) {
-        // This node's lease has the holders, unless one has just come through a peer.
-        let knows_holders = own.is_collection == Some(true) && !has_peers;
+        // Without the read, only the release of a leased holder is logged. The lease lacks one that has come through a peer, around
+        // Lockgate, or by a call whose reply was lost.
+        let names_only_leased = own.leased_tokens.trailing_ones() as usize >= self.command.possible_members().len();
+        let knows_holders = own.is_collection == Some(true) && !has_peers && names_only_leased;
         let before = match self.command.kind {
             WriteKind::Expire | WriteKind::Other => KeyRead::Nothing,
             _ if knows_holders => KeyRead::Nothing,

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::connection::{Connection, Reply};
 use super::faults::{pause_node, stall_node, stop_node};
 use super::scripted::{connect, default_config, run, send_blocking, sleep_ms, with_nodes};
-use super::twin::calls::{RELEASE_STRING, TAKE_STRING};
+use super::twin::calls::{RELEASE_MEMBER, RELEASE_STRING, TAKE_MEMBER, TAKE_STRING};
 use super::{NOTES_KEY, ROSTER_KEY, World, with_world};
 use crate::redis::data::StoredValue;
 use crate::redis::server::{Snapshot, Succession};
@@ -151,6 +151,28 @@ fn a_token_stays_released_although_its_node_last_saw_a_script_store_another() {
         fail_over_and_acquire(&world, stale, "other").await;
         assert_eq!(run(&mut connect(&world, 0), "GET private:k").await, Reply::Nil);
     });
+}
+
+#[test]
+fn a_holder_stays_released_although_a_lone_node_has_not_seen_it_join() {
+    const KNOWN: &str = "token-0123456789abcdef-1";
+    let with_rule = |config: &mut Config| config.lock_keys = vec![RuleConfig::for_pattern("private:*")];
+    for unseen in ["token-0123456789abcdef-2", "cat"] {
+        let by_script = [vec!["EVAL", RELEASE_MEMBER, "1", "private:k", unseen], vec!["ZREM", "private:k", KNOWN]];
+        for releases in [&by_script[..], &[vec!["ZREM", "private:k", KNOWN, unseen]]] {
+            with_nodes(1, with_rule, |world| async move {
+                let mut conn = connect(&world, 0);
+                conn.call(&["EVAL", TAKE_MEMBER, "1", "private:k", KNOWN, "60000"]).await;
+                world.run_directly(&[b"ZADD", b"private:k", b"1", unseen.as_bytes()]);
+                let stale = world.net.with_server(|server| server.snapshot());
+                for release in releases {
+                    assert!(matches!(conn.call(release).await, Some(Reply::Integer(1..))));
+                }
+                fail_over_and_acquire(&world, stale, "other").await;
+                assert_eq!(run(&mut connect(&world, 0), "ZCARD private:k").await, Reply::Integer(0), "{releases:?}");
+            });
+        }
+    }
 }
 
 #[test]

@@ -23,9 +23,9 @@ const TAKE_HASH: &str = "if redis.call('EXISTS', KEYS[1]) == 0 or redis.call('HE
 const RELEASE_HASH: &str = "if redis.call('HEXISTS', KEYS[1], ARGV[1]) == 0 then return nil end \
     if redis.call('HINCRBY', KEYS[1], ARGV[1], -1) > 0 then return 0 end redis.call('HDEL', KEYS[1], ARGV[1]) return 1";
 /// A semaphore with three permits.
-const TAKE_MEMBER: &str = "if redis.call('ZCARD', KEYS[1]) >= 3 and not redis.call('ZSCORE', KEYS[1], ARGV[1]) then return 0 end \
+pub const TAKE_MEMBER: &str = "if redis.call('ZCARD', KEYS[1]) >= 3 and not redis.call('ZSCORE', KEYS[1], ARGV[1]) then return 0 end \
     redis.call('ZADD', KEYS[1], ARGV[2], ARGV[1]) redis.call('PEXPIRE', KEYS[1], ARGV[2]) return 1";
-const RELEASE_MEMBER: &str = "return redis.call('ZREM', KEYS[1], ARGV[1])";
+pub const RELEASE_MEMBER: &str = "return redis.call('ZREM', KEYS[1], ARGV[1])";
 
 /// Tokens that clients use again and again. `INCR` works on the last.
 const REUSED_TOKENS: [&str; 4] = ["ann-0123456789abcdef", "bob-0123456789abcdef", "cat", "12345678901234567"];
