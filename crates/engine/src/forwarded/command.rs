@@ -138,7 +138,7 @@ impl<'a> WriteCommand<'a> {
         &self.carried().values
     }
 
-    /// The start of [`Self::carried_values`] that may name holders of a hash or sorted set. For a script with tokens, that is those.
+    /// The arguments that may be holders of a hash or sorted set: a script's tokens if it has any, and otherwise all carried values.
     pub(super) fn possible_members(&self) -> &[(u8, &'a [u8])] {
         if self.kind == WriteKind::Script && !self.tokens().is_empty() { self.tokens() } else { self.carried_values() }
     }
