@@ -118,7 +118,8 @@ fn have_nodes_met(world: &World) -> bool {
 fn flush(world: &World) {
     world.checker(|checker| checker.set_fault_active(true, "FLUSHALL"));
     world.checker(|checker| checker.on_flush(have_nodes_met(world)));
-    world.net.with_server(|server| server.flush());
+    let loss = world.net.with_server(|server| server.lose_data(Server::flush));
+    world.data_losses.borrow_mut().push(loss);
 }
 
 /// Waits until a node has written to the roster or the notes a few times.

@@ -51,7 +51,7 @@ use crate::env::env_number;
 use crate::redis::data::StoredValue;
 use crate::redis::net::Network;
 use crate::redis::request_forms::RequestForm;
-use crate::redis::server::{Change, ChangeCause, Server};
+use crate::redis::server::{Change, ChangeCause, DataLoss, Server};
 use lockgate_config::Config;
 use lockgate_resp::protocol::args::encode_command;
 
@@ -97,6 +97,7 @@ pub struct World {
     processes: RefCell<Vec<Option<Process>>>,
     /// Holds that their clients have released.
     past_holds: RefCell<Vec<PastHold>>,
+    data_losses: RefCell<Vec<DataLoss>>,
     /// Notified whenever a lock changes upstream.
     lock_changed: Notify,
     /// Notified when the upstream writes several locks at once.
@@ -138,6 +139,7 @@ impl World {
             checker: RefCell::new(checker),
             processes: RefCell::default(),
             past_holds: RefCell::default(),
+            data_losses: RefCell::default(),
             lock_changed: Notify::new(),
             multi_key_written: Notify::new(),
             recovery_step: Notify::new(),
@@ -160,8 +162,9 @@ impl World {
             }
         });
         let weak = Rc::downgrade(&world);
-        net.on_failover(move || {
+        net.on_failover(move |loss| {
             if let Some(world) = weak.upgrade() {
+                world.data_losses.borrow_mut().push(loss);
                 world.checker(Checker::on_failover);
                 let now_us = world.net.unix_us();
                 if world.checker(|checker| checker.availability.has_uninformed_node(now_us)) {

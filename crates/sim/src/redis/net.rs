@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
-use super::server::{Change, Server};
+use super::server::{Change, DataLoss, Server};
 use lockgate_upstream::transport::pipe::{PipeChannel, PipeEnd, pipe};
 use lockgate_upstream::transport::socket::Socket;
 
@@ -24,6 +24,9 @@ pub type NodeIndex = usize;
 
 /// A callback that receives every change to the server's data.
 type ChangeCallback = Box<dyn FnMut(&[Change], &Server)>;
+
+/// A callback that receives what each failover has lost.
+type FailoverCallback = Box<dyn FnMut(DataLoss)>;
 
 /// After this many server operations in one instant, data takes a millisecond. Otherwise the clock could stand still while a node repeats
 /// a request until it is later than another.
@@ -77,7 +80,7 @@ pub struct Network {
     connections: RefCell<BTreeMap<u64, Rc<Connection>>>,
     conditions: RefCell<BTreeMap<NodeIndex, Rc<Conditions>>>,
     on_change: RefCell<Option<ChangeCallback>>,
-    on_failover: RefCell<Option<Box<dyn FnMut()>>>,
+    on_failover: RefCell<Option<FailoverCallback>>,
     /// The server processes no commands while this is set.
     is_frozen: Cell<bool>,
     /// A connection stops at its first write while this is set.
@@ -151,7 +154,7 @@ impl Network {
     }
 
     /// Sets the callback that runs when the master has been replaced, after its changes have been reported.
-    pub fn on_failover(&self, callback: impl FnMut() + 'static) {
+    pub fn on_failover(&self, callback: impl FnMut(DataLoss) + 'static) {
         *self.on_failover.borrow_mut() = Some(Box::new(callback));
     }
 
@@ -239,9 +242,9 @@ impl Network {
     /// Ends the old master. The replies that it has sent still arrive.
     pub fn complete_failover(&self) {
         let Some(successor) = self.successor.take() else { return };
-        self.with_server(|server| server.become_successor(successor.server));
+        let loss = self.with_server(|server| server.lose_data(|server| server.become_successor(successor.server)));
         if let Some(callback) = &mut *self.on_failover.borrow_mut() {
-            callback();
+            callback(loss);
         }
     }
 

@@ -107,6 +107,14 @@ impl Snapshot {
     }
 }
 
+/// The server's data just before and after a failover or a flush.
+#[derive(Debug)]
+pub struct DataLoss {
+    pub at_us: u64,
+    pub before: Snapshot,
+    pub after: Snapshot,
+}
+
 /// A master that keeps running while its name points to another server.
 #[derive(Debug)]
 pub struct FormerMaster {
@@ -220,14 +228,14 @@ impl Server {
         all.collect()
     }
 
+    /// A key of database 0.
+    pub fn entry(&self, key: &[u8]) -> Option<&Entry> {
+        self.databases.get(&0)?.entry(key)
+    }
+
     /// The value of a key in database 0.
     pub fn value(&self, key: &[u8]) -> Option<&StoredValue> {
         self.databases.get(&0)?.get(key)
-    }
-
-    /// The expiry of a key in database 0, in Unix ms.
-    pub fn expires_at_ms(&self, key: &[u8]) -> Option<u64> {
-        self.databases.get(&0)?.expires_at_ms(key)?
     }
 
     pub fn remove_expired(&mut self) {
@@ -247,6 +255,13 @@ impl Server {
 
     pub fn snapshot(&self) -> Snapshot {
         Snapshot(self.databases.clone())
+    }
+
+    /// Runs `fault`, and returns what it has done to the data.
+    pub fn lose_data(&mut self, fault: impl FnOnce(&mut Server)) -> DataLoss {
+        let before = self.snapshot();
+        fault(self);
+        DataLoss { at_us: self.now_us, before, after: self.snapshot() }
     }
 
     /// Whether any key expires between these two Unix times in ms.

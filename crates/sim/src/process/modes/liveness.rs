@@ -1,22 +1,8 @@
 //! The periodic checks, which compare the clients' calls with the holds that the upstream has.
 
 use super::history::{Call, Check, History, Outcome, excludes};
-use super::{KEY_COUNT, LIMIT, key_name};
-use crate::redis::data::StoredValue;
-use lockgate_core::group::is_group_marker;
-use lockgate_core::mode::LockMode;
-use lockgate_core::value::{LockValue, mode_of, owner_of};
-
-/// The digits that follow the value in a hold's member: the end of its lease and one flag.
-const MEMBER_SUFFIX_BYTES: usize = 17;
-
-/// An unexpired hold or claim.
-pub struct UpstreamHold {
-    pub owner: Vec<u8>,
-    fence: Option<u64>,
-    mode: LockMode,
-    pub until_ms: u64,
-}
+use super::upstream::UpstreamHold;
+use super::{KEY_COUNT, LIMIT};
 
 impl History {
     pub fn check_liveness(&mut self) {
@@ -27,30 +13,6 @@ impl History {
             self.check_no_orphans(key, &holds);
         }
         self.check_no_lasting_cycle();
-    }
-
-    pub fn upstream_holds(&self, key: usize) -> Vec<UpstreamHold> {
-        let name = key_name(key);
-        let parse = |value: &[u8], until_ms| UpstreamHold {
-            owner: owner_of(value).to_vec(),
-            fence: LockValue::parse(value).map(|hold| hold.fence.0),
-            mode: mode_of(value),
-            until_ms,
-        };
-        let parse_member = |member: &Vec<u8>| {
-            let (value, [digits @ .., _flag]) = member.strip_prefix(b"o")?.split_last_chunk::<MEMBER_SUFFIX_BYTES>()?;
-            let until_ms: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
-            (until_ms >= self.now_us() / 1000).then(|| parse(value, until_ms))
-        };
-        self.world.net.with_server(|server| {
-            match (server.value(name.as_bytes()), server.value(format!("lockgate:h:{name}").as_bytes())) {
-                (Some(StoredValue::Text(value)), _) if !is_group_marker(value) => {
-                    vec![parse(value, server.expires_at_ms(name.as_bytes()).unwrap_or(u64::MAX))]
-                }
-                (Some(_), Some(StoredValue::SortedSet(members))) => members.keys().filter_map(parse_member).collect(),
-                _ => Vec::new(),
-            }
-        })
     }
 
     /// An ended hold that a failover was allowed to bring back is in the way of other calls again.

@@ -6,6 +6,7 @@ mod deadlocks;
 mod history;
 mod liveness;
 mod safety;
+mod upstream;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -97,8 +98,8 @@ fn invariants_hold_in_all_modes() {
 fn invariants_hold_in_all_modes_with_failovers() {
     let counts = run_seeds(FIRST_FAILOVER_SEED, 1);
     if are_default_runs() {
-        counts.assert_enforced_after_faults(Check::Capacity, 40);
-        counts.assert_enforced_after_faults(Check::LeaseSurvives, 60);
+        counts.assert_enforced_after_faults(Check::Capacity, 70);
+        counts.assert_enforced_after_faults(Check::LeaseSurvives, 97);
     }
 }
 
@@ -106,8 +107,8 @@ fn invariants_hold_in_all_modes_with_failovers() {
 fn invariants_hold_in_all_modes_with_operations() {
     let counts = run_seeds(FIRST_OPERATIONS_SEED, 1);
     if are_default_runs() {
-        counts.assert_enforced_after_faults(Check::Capacity, 40);
-        counts.assert_enforced_after_faults(Check::LeaseSurvives, 60);
+        counts.assert_enforced_after_faults(Check::Capacity, 70);
+        counts.assert_enforced_after_faults(Check::LeaseSurvives, 97);
     }
 }
 

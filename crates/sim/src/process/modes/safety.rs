@@ -13,6 +13,7 @@ impl History {
                 hold.downgrade_sent_us.is_some_and(|sent_us| checker.availability.had_failover_since(sent_us));
             checker
                 .lease_limit(lease.run, lease.sent_us)
+                .filter(|_| self.has_upstream_lost(hold, lease))
                 .or(is_closed.then_some(Limit::ConnectionClosed))
                 .or(is_interrupted.then_some(Limit::InterruptedDowngrade))
         })
