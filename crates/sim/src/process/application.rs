@@ -1,7 +1,7 @@
 //! An application that keeps data and a library's locks under a rule that detects. Only its own commands may change the data, each at most
 //! once, and a recovery may delete a lock only if the application has released it with its token.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use fastrand::Rng;
@@ -30,6 +30,8 @@ pub struct ApplicationLog {
     lost_tokens: BTreeSet<Vec<u8>>,
     /// The tokens that a node has written as locks. The others have not waited for a recovery (`Limit::KeyTakenAround`).
     detected_tokens: BTreeSet<Vec<u8>>,
+    /// The order in which the tokens were first written.
+    write_order: BTreeMap<Vec<u8>, usize>,
     sent_count: u64,
 }
 
@@ -55,13 +57,17 @@ impl ApplicationLog {
     }
 
     fn check_lock(&mut self, change: &Change, is_recovery: bool) -> Result<(), String> {
+        if let Some(token) = &change.after {
+            let position = self.write_order.len();
+            self.write_order.entry(token.clone()).or_insert(position);
+        }
         let removed = change.before.as_ref().filter(|_| change.before != change.after);
         match change.cause {
             ChangeCause::DataLoss => self.lost_tokens.extend(removed.cloned()),
             ChangeCause::Client(_) if is_recovery => {
                 let may_go = |token: &Vec<u8>| {
-                    let may_be_replaced = self.lost_tokens.contains(token) || !self.detected_tokens.contains(token);
-                    self.released_tokens.contains(token) || (change.after.is_some() && may_be_replaced)
+                    self.released_tokens.contains(token)
+                        || change.after.as_ref().is_some_and(|restored| self.may_replace(restored, token))
                 };
                 if let Some(token) = removed.filter(|token| !may_go(token)) {
                     return Err(format!(
@@ -75,6 +81,12 @@ impl ApplicationLog {
             _ => {}
         }
         Ok(())
+    }
+
+    /// An undetected lock may be replaced only by one that had the key before it.
+    fn may_replace(&self, restored: &[u8], token: &[u8]) -> bool {
+        let was_taken_later = self.write_order.get(restored) < self.write_order.get(token);
+        self.lost_tokens.contains(token) || (was_taken_later && !self.detected_tokens.contains(token))
     }
 
     fn record(&mut self, command: &[String]) {
@@ -136,4 +148,33 @@ fn data_commands(rng: &mut Rng) -> Vec<Vec<String>> {
             &["EVAL", COMPARE_AND_SET_SCRIPT, "1", version, first, second, "1500"],
         ]),
     }
+}
+
+#[test]
+fn a_recovery_may_replace_an_undetected_lock_only_by_an_earlier_one() {
+    let change = |cause, before: Option<&str>, after: Option<&str>| Change {
+        at_us: 0,
+        db: 0,
+        key: LOCK_PREFIX.into(),
+        before: before.map(Into::into),
+        after: after.map(Into::into),
+        expires_at_ms: None,
+        cause,
+        node_index: None,
+        request: Vec::new(),
+    };
+    let (client, loss) = (ChangeCause::Client(1), ChangeCause::DataLoss);
+    let recover_after = |history: &[Change]| {
+        let mut log = ApplicationLog::default();
+        for change in history {
+            assert_eq!(log.check_lock(change, false), Ok(()));
+        }
+        log.check_lock(&change(client, Some("undetected"), Some("restored")), true)
+    };
+    let [take, lose] = [change(client, None, Some("restored")), change(loss, Some("restored"), None)];
+    assert_eq!(recover_after(&[take, lose, change(client, None, Some("undetected"))]), Ok(()));
+    let (take, overwrite) =
+        (change(client, None, Some("undetected")), change(client, Some("undetected"), Some("restored")));
+    let lose = change(loss, Some("restored"), Some("undetected"));
+    assert!(recover_after(&[take, overwrite, lose]).is_err());
 }
