@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
 use super::messages::{Inheritance, ReclaimPeers};
 use super::records::highest_numbers;
@@ -39,7 +40,7 @@ pub struct LeaseHandOver<'a> {
 
 impl LeaseHandOver<'_> {
     /// Waits until `outage_deadline` for masters that are down or have not recovered.
-    pub async fn run(self, router: &Rc<Router>, outage_deadline: tokio::time::Instant) {
+    pub async fn run(self, router: &Rc<Router>, outage_deadline: Instant) {
         let leases = self.store.leases();
         let Some(gate) = leases.gate().filter(|gate| gate.is_active()) else {
             return self.directory.announce_departure(false).await;
@@ -54,8 +55,7 @@ impl LeaseHandOver<'_> {
             );
         }
         let has_entries = !leases.is_empty();
-        let is_passed_on =
-            !has_entries || tokio::time::timeout(PASS_ON_TIMEOUT, self.pass_to_a_peer(gate)).await == Ok(true);
+        let is_passed_on = !has_entries || self.try_pass_on(gate, outage_deadline).await;
         self.directory.announce_departure(is_passed_on).await;
         gate.stop();
         let mut masters = router.lock_masters();
@@ -107,6 +107,21 @@ impl LeaseHandOver<'_> {
         };
         let masters = router.lock_masters();
         !masters.is_empty() && !join_all(masters.iter().map(has_recovered)).await.contains(&false)
+    }
+
+    /// Returns whether a peer has accepted the ledger. An outage can also begin now, and no peer accepts it before the recovery.
+    async fn try_pass_on(&self, gate: &EpochGate, outage_deadline: Instant) -> bool {
+        let lease_count = || self.store.leases().usage().leases;
+        let deadline = Instant::now() + PASS_ON_TIMEOUT;
+        let deadline = if lease_count() > 0 { deadline.max(outage_deadline) } else { deadline };
+        let outcome = tokio::time::timeout_at(deadline, self.pass_to_a_peer(gate)).await;
+        if outcome.is_err() && lease_count() > 0 {
+            tracing::warn!(
+                leases = lease_count(),
+                "no peer has taken over this node's leases; a failover can lose those locks"
+            );
+        }
+        outcome == Ok(true)
     }
 
     /// Returns whether a peer has accepted them. One that is silent is asked again, because it may have yet to reconnect after an outage.

@@ -610,3 +610,9 @@ fn a_node_keeps_its_records_for_a_peer_that_has_missed_the_recovery() {
 fn a_release_that_ran_after_its_connection_broke_may_be_undone() {
     run_seed(3_686_774_392, false);
 }
+
+/// The master restarts twice after a node has begun to pass its leases on, and each recovery waits for a dead node.
+#[test]
+fn a_stopping_node_stays_for_a_recovery_that_begins_during_its_hand_over() {
+    run_seed(2_645_413_530, false);
+}

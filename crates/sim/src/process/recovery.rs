@@ -103,6 +103,28 @@ fn calls_do_not_wait_for_a_node_that_has_left_and_its_lease_survives() {
 }
 
 #[test]
+fn a_stopping_node_waits_out_an_outage_that_begins_while_it_passes_its_leases_on() {
+    with_world(0, false, |world| async move {
+        start_named(&world, 2, 0);
+        start_two_holders(&world).await;
+        // The dead node is asked first, and delays each recovery by `GRACE`.
+        stop_node(&world, 0, false).await;
+        let fail_over_twice = async {
+            for delay_ms in [100, 2000] {
+                sleep_ms(delay_ms).await;
+                fail_over(&world, Snapshot::default()).await;
+            }
+        };
+        tokio::join!(biased; stop_node(&world, 1, true), fail_over_twice);
+        let mut rival = connect(&world, 2);
+        sleep_ms(5000).await;
+        assert_eq!(run(&mut rival, "LOCK.ACQUIRE k1 bob").await, Reply::Nil);
+        fail_over(&world, Snapshot::default()).await;
+        assert_eq!(run(&mut rival, "LOCK.ACQUIRE k1 bob").await, Reply::Nil, "the peer has taken the lease over");
+    });
+}
+
+#[test]
 fn released_lock_stays_released_through_any_node_and_with_any_data() {
     for (node_index, is_replicated) in [(0, false), (0, true), (1, false), (1, true)] {
         for has_successor in [false, true] {
