@@ -350,6 +350,12 @@ impl Roster {
         gone.map(|(node, record)| self.set_silent(node, record)).collect()
     }
 
+    /// The edits that make the nodes that are done join the round again.
+    pub fn expect_done_nodes(&self) -> Vec<RosterEdit> {
+        let done = self.nodes().filter(|(_, record)| record.phase == Phase::Done);
+        done.map(|(node, record)| self.set_node(node, NodeRecord { phase: Phase::Expected, ..record })).collect()
+    }
+
     fn set_silent(&self, node: &str, record: NodeRecord) -> RosterEdit {
         let round = self.round().unwrap_or_default().number;
         self.set_node(node, NodeRecord { round, phase: Phase::Silent, ..record })

@@ -153,6 +153,9 @@ impl<'a> Recovery<'a> {
                 return Err(RoundError::Superseded);
             }
             self.member.wait_for_all(Phase::Noted).await?;
+            if is_late {
+                self.member.renew_notes().await?;
+            }
             let has_foreign_notes = self.member.read_notes(NoteList::Records, &mut self.redo.notes).await?;
             if is_late {
                 self.redo.trust = self.late_trust();

@@ -66,6 +66,8 @@ pub struct RoundMember<'a> {
     last_trip: RoundTrip,
     /// `None` until this node has joined.
     round: Option<Round>,
+    /// The last round in which this node has asked for new notes. Two late nodes would otherwise keep asking each other.
+    renewed_round: Option<Round>,
     name: String,
     record: NodeRecord,
     reported_at: MonotonicTime,
@@ -85,6 +87,7 @@ impl<'a> RoundMember<'a> {
             roster: Roster::default(),
             last_trip: RoundTrip::default(),
             round: None,
+            renewed_round: None,
             name: reclaimer.peers.own_name(),
             record: NodeRecord::default(),
             reported_at: MonotonicTime::default(),
@@ -376,6 +379,17 @@ impl<'a> RoundMember<'a> {
         }
         self.adopt_fences();
         Ok(())
+    }
+
+    /// Has the open nodes post their notes again if the round may have waited for a third node, because they have gone on writing meanwhile.
+    pub async fn renew_notes(&mut self) -> Result<(), RoundError> {
+        if self.roster.nodes().count() <= 2 || self.renewed_round == self.round {
+            return Ok(());
+        }
+        self.renewed_round.clone_from(&self.round);
+        while !self.update_in_round(self.roster.expect_done_nodes(), &[]).await? {}
+        self.reclaimer.peers.announce_round();
+        self.wait_for_all(Phase::Noted).await
     }
 
     /// Marks the nodes as silent that have shown no progress since an earlier call with the same `watched`, and does not wait.

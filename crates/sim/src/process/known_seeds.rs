@@ -616,3 +616,9 @@ fn a_release_that_ran_after_its_connection_broke_may_be_undone() {
 fn a_stopping_node_stays_for_a_recovery_that_begins_during_its_hand_over() {
     run_seed(2_645_413_530, false);
 }
+
+/// Two nodes miss a recovery, and return 2 s apart. The open node releases a lock in between.
+#[test]
+fn a_late_node_does_not_rely_on_notes_from_before_its_return() {
+    run_seed(2_897_709_722, false);
+}

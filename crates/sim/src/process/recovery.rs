@@ -125,6 +125,26 @@ fn a_stopping_node_waits_out_an_outage_that_begins_while_it_passes_its_leases_on
 }
 
 #[test]
+fn locks_stay_released_if_their_late_nodes_have_waited_for_each_other() {
+    with_world(0, false, |world| async move {
+        start_named(&world, 2, 0);
+        start_two_holders(&world).await;
+        run(&mut connect(&world, 2), "LOCK.ACQUIRE k2 ann TTL 60000").await;
+        let release_between_their_returns = async {
+            sleep_ms(10).await;
+            fail_over(&world, world.net.with_server(|server| server.snapshot())).await;
+            sleep_ms(5000).await;
+            for key in ["k1", "k2"] {
+                assert_eq!(run(&mut connect(&world, 0), &format!("LOCK.RELEASE {key} ann")).await, Reply::Integer(1));
+            }
+        };
+        tokio::join!(biased; pause_node(&world, 1, 4000), pause_node(&world, 2, 6000), release_between_their_returns);
+        sleep_ms(2000).await;
+        assert_eq!(run(&mut connect(&world, 0), "EXISTS k1 k2").await, Reply::Integer(0));
+    });
+}
+
+#[test]
 fn released_lock_stays_released_through_any_node_and_with_any_data() {
     for (node_index, is_replicated) in [(0, false), (0, true), (1, false), (1, true)] {
         for has_successor in [false, true] {
