@@ -622,3 +622,9 @@ fn a_stopping_node_stays_for_a_recovery_that_begins_during_its_hand_over() {
 fn a_late_node_does_not_rely_on_notes_from_before_its_return() {
     run_seed(2_897_709_722, false);
 }
+
+/// After a failover, the only node is replaced. Redis is flushed before the new one has the reply to its first lock.
+#[test]
+fn an_owner_may_get_a_fence_again_once_the_counter_is_lost() {
+    run_seed(3_897_711_554, false);
+}

@@ -227,7 +227,7 @@ impl Checker {
         }
         // `Limit::FenceCounterLost` also covers a fence that was issued before the loss, and is returned after it.
         if let (HoldId::Fenced(_, fence), false) = (hold_id, was_reported)
-            && (hold_copy.first_written_us >= self.fence_lead_lost_us || *fence <= self.fence_lead_lost_us)
+            && !self.is_fence_forgotten(&hold_copy)
         {
             if !self.returned_fences.insert(*fence) {
                 self.fail(format!(

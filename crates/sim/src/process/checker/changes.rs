@@ -313,6 +313,10 @@ impl Checker {
         // `check_recovered` decides whether a hold that comes back in this way may stay.
         let is_restored = matches!(writer, Writer::Failover | Writer::Reclaim(_));
         let must_be_new = matches!(hold_id, HoldId::Fenced(..)) && !is_restored;
+        if must_be_new {
+            // Another hold can get the same fence and owner.
+            lock.past_holds.retain(|past| past.hold_id != hold_id || !self.is_fence_forgotten(past));
+        }
         if let Some(at) = lock.past_holds.iter().position(|past| past.hold_id == hold_id) {
             if must_be_new {
                 self.fail(format!("{hold_id} holds {} once more, after it had ended", key.escape_ascii()));

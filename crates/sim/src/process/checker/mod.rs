@@ -25,7 +25,7 @@ pub use counts::RunStats;
 pub use excuses::Check;
 use excuses::UnknownOutcome;
 pub use holds::HoldId;
-use holds::LockRecord;
+use holds::{Hold, LockRecord};
 use order::Ticket;
 
 use super::plan::Plan;
@@ -354,6 +354,12 @@ impl Checker {
             self.fence_lead_lost_us = self.now_us;
             self.enforces_guarantee(Check::LatestFence, Some(Limit::FenceCounterLost));
         }
+    }
+
+    /// Whether the hold's fence was ahead of the clock when that lead was forgotten (`Limit::FenceCounterLost`).
+    fn is_fence_forgotten(&self, hold: &Hold) -> bool {
+        hold.first_written_us < self.fence_lead_lost_us
+            && matches!(hold.hold_id, HoldId::Fenced(_, fence) if fence > self.fence_lead_lost_us)
     }
 
     pub(super) fn is_fault_free_for(&self, us: u64) -> bool {
