@@ -628,3 +628,9 @@ fn a_late_node_does_not_rely_on_notes_from_before_its_return() {
 fn an_owner_may_get_a_fence_again_once_the_counter_is_lost() {
     run_seed(3_897_711_554, false);
 }
+
+/// The master restarts between the last write of a recovery and the jump of its counter, so the next round redoes both leases in order.
+#[test]
+fn a_repeated_recovery_may_write_a_stand_in_before_the_latest_lease() {
+    run_seed(3_029_749_333, false);
+}

@@ -335,7 +335,8 @@ impl Checker {
     /// and a value that was not written as a lock through Lockgate.
     pub(super) fn check_replaceable(&self, change: &Change, hold: &Hold, lock: &LockRecord) {
         let is_unacknowledged = hold.is_claim || (hold.predates_failover && !hold.is_reported);
-        let may_be_replaced = is_unacknowledged || hold.has_bypassed_locking;
+        let may_be_replaced =
+            is_unacknowledged || hold.has_bypassed_locking || self.is_stand_in_for_redone_hold(change, hold, lock);
         // A master has lost the hold for good, the key has expired or been used there, and the next master has the hold again.
         let is_later_state = |version: &KeyVersion| {
             version.since_us > hold.first_written_us
@@ -349,6 +350,17 @@ impl Checker {
         if !(has_ended || (may_be_replaced && change.after.is_some())) {
             self.fail(format!("a recovery takes {} from {}", change.key.escape_ascii(), hold.hold_id));
         }
+    }
+
+    /// Whether `change` writes an earlier lease as a stand-in for `hold`, which only a recovery on an earlier master has written. The hold stays live, so
+    /// `check_recovered` requires that it is written again.
+    fn is_stand_in_for_redone_hold(&self, change: &Change, hold: &Hold, lock: &LockRecord) -> bool {
+        let Some((stand_in, _)) = change.after.as_deref().map(HoldId::parse) else { return false };
+        let writes = lock.history.iter().rev().filter(|version| version.writer != Writer::Failover);
+        let mut redone = writes.take_while(|version| matches!(version.writer, Writer::Reclaim(_)));
+        let restored = redone.find(|version| version.is_hold(&hold.hold_id));
+        restored.is_some_and(|version| self.availability.had_failover_since(version.since_us))
+            && lock.find(&stand_in).is_some_and(|earlier| earlier.first_written_us < hold.first_written_us)
     }
 
     /// Why the hold that a recovery writes may replace a live one.
