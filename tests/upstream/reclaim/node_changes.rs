@@ -55,6 +55,22 @@ fn a_lock_that_gets_its_expiry_afterwards_is_protected_and_data_is_not() {
 }
 
 #[test]
+fn a_lock_that_had_no_expiry_during_a_failover_is_protected_once_it_has_one() {
+    let mut deployment = start_fair(2, LONG_GRACE);
+    let [mut a, mut b] = deployment.clients();
+    b.assert_free("first");
+    a.set_nx("job", TOKEN, LONG_MS / 2);
+    deployment.upstream.stop_replication();
+    assert_eq!(a.run(&format!("PEXPIRE {} {LONG_MS}", key("job"))), Reply::Int(1));
+    assert_eq!(b.run(&format!("PERSIST {}", key("job"))), Reply::Int(1));
+    deployment.upstream.fail(Failure::Crash);
+    deployment.await_grants(1);
+    assert_eq!(b.run(&format!("PEXPIRE {} {LONG_MS}", key("job"))), Reply::Int(1));
+    deployment.upstream.fail(Failure::EmptyRestart);
+    assert_kept_out(&mut a, "job");
+}
+
+#[test]
 fn a_lock_that_a_script_takes_is_protected() {
     const TAKE: &str = "if redis.call('exists',KEYS[1]) == 1 and redis.call('get',KEYS[1]) ~= ARGV[1] then return 0 end \
                         redis.call('set',KEYS[1],ARGV[1],'px',ARGV[2]) return 1";

@@ -76,8 +76,9 @@ impl Note {
         Note { key_hash: key_hash(entry), number: entry.number, kind: NoteKind::Lock }
     }
 
-    fn is_unclaimed(&self) -> bool {
-        self.kind == NoteKind::Unclaimed
+    /// An omitted state is not restored, but the next write to its key can be.
+    fn may_be_unclaimed(&self) -> bool {
+        matches!(self.kind, NoteKind::Unclaimed | NoteKind::Omitted)
     }
 }
 
@@ -107,7 +108,7 @@ impl NoteSet {
     pub fn extend(&mut self, notes: impl IntoIterator<Item = Note>) {
         self.notes.extend(notes);
         self.notes.sort_unstable_by_key(|note| note.key_hash);
-        self.has_unclaimed = self.notes.iter().any(Note::is_unclaimed);
+        self.has_unclaimed = self.notes.iter().any(Note::may_be_unclaimed);
     }
 
     pub fn has_unclaimed(&self) -> bool {
@@ -121,7 +122,12 @@ impl NoteSet {
 
     /// Whether a node has a later state of the key of `entry`, and does not know that it is a lock.
     pub(super) fn is_unclaimed_later(&self, entry: &Entry) -> bool {
-        self.about(key_hash(entry)).any(|note| note.is_unclaimed() && note.number > entry.number)
+        self.about(key_hash(entry)).any(|note| note.kind == NoteKind::Unclaimed && note.number > entry.number)
+    }
+
+    /// Like [`Self::is_unclaimed_later`], also if that state is omitted.
+    pub(super) fn may_be_unclaimed_later(&self, entry: &Entry) -> bool {
+        self.about(key_hash(entry)).any(|note| note.may_be_unclaimed() && note.number > entry.number)
     }
 
     fn latest(&self, key_hash: u64) -> Option<&Note> {

@@ -150,10 +150,10 @@ impl Ledger {
         }
     }
 
-    /// Adds a note on each lock of which another node has a later state without knowing that it is one.
+    /// Adds a note on each lock of which another node has a later state, and may not know that it is one.
     pub fn collect_unclaimed_locks(&self, notes: &NoteSet, locks: &mut Vec<Note>) {
         let entries = self.entries.iter().map(|(_, entry)| entry);
-        let unclaimed = entries.filter(|entry| entry.role == Role::Lock && notes.is_unclaimed_later(entry));
+        let unclaimed = entries.filter(|entry| entry.role == Role::Lock && notes.may_be_unclaimed_later(entry));
         locks.extend(unclaimed.map(Note::of_lock));
     }
 

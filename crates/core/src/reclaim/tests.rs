@@ -472,6 +472,16 @@ fn a_claim_or_a_group_marker_is_never_recorded_as_a_lock() {
 }
 
 #[test]
+fn a_key_stays_a_lock_through_a_round_in_which_a_peer_has_an_omitted_state() {
+    let mut nodes = [ledger(&[(10, Take(ANN))]), ledger(&[(20, Oversize)])];
+    TestRound::note(&nodes, 0, None, Trust::Full).redo(&mut nodes);
+    nodes[1].record(&key(), Record { number: 30, position: 0, state: present(ANN), origin: Origin::Write }, NOW);
+    let mut round = TestRound::note(&nodes, 0, None, Trust::Full);
+    round.redo(&mut nodes);
+    assert_eq!(round.value.as_deref(), Some(ANN));
+}
+
+#[test]
 fn an_unprotected_lock_that_has_run_out_still_claims_its_key_for_a_peer() {
     let mut nodes = [ledger(&[(10, Take(ANN)), (20, Oversize)]), ledger(&[(30, Leave(BOB))])];
     // The first sweep only asks for a check, which gets no answer during a failover.

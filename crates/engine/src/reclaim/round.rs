@@ -39,7 +39,7 @@ impl From<StoreError> for RoundError {
 #[derive(Clone, Copy)]
 pub enum NoteList {
     Records,
-    /// Its locks on keys that another node has noted as unclaimed.
+    /// Its locks on keys that another node has noted as unclaimed or omitted.
     UnclaimedLocks,
 }
 

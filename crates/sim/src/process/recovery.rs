@@ -167,6 +167,25 @@ fn released_lock_stays_released_through_any_node_and_with_any_data() {
 }
 
 #[test]
+fn a_lock_that_had_no_expiry_during_a_failover_is_protected_once_it_has_one() {
+    let with_fair_rule = |config: &mut Config| {
+        config.lock_keys = vec![RuleConfig { fair: true, ..RuleConfig::for_pattern("private:*") }]
+    };
+    with_nodes(2, with_fair_rule, |world| async move {
+        let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
+        run(&mut second, "LOCK.ACQUIRE warm-up ann TTL 1").await;
+        run(&mut first, "SET private:k token-0123456789abcdef NX PX 30000").await;
+        let stale = world.net.with_server(|server| server.snapshot());
+        assert_eq!(run(&mut first, "PEXPIRE private:k 40000").await, Reply::Integer(1));
+        assert_eq!(run(&mut second, "PERSIST private:k").await, Reply::Integer(1));
+        fail_over(&world, stale).await;
+        assert_eq!(run(&mut connect(&world, 1), "PEXPIRE private:k 50000").await, Reply::Integer(1));
+        fail_over(&world, Snapshot::default()).await;
+        assert_eq!(run(&mut connect(&world, 0), "SET private:k token-of-a-rival NX PX 1000").await, Reply::Nil);
+    });
+}
+
+#[test]
 fn a_token_stays_released_although_its_node_last_saw_a_script_store_another() {
     let with_fair_rule = |config: &mut Config| {
         config.lock_keys = vec![RuleConfig { fair: true, ..RuleConfig::for_pattern("private:*") }]

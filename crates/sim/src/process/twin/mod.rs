@@ -589,3 +589,9 @@ fn a_lock_is_not_free_after_a_transfer_whose_reply_a_failover_has_lost() {
 fn a_lock_that_is_overwritten_just_before_it_runs_out_is_restored() {
     with_world(135_647_443, false, run);
 }
+
+/// A `PERSIST` through a peer is the latest write at one failover, and the lock gets an expiry again before the next.
+#[test]
+fn a_key_stays_a_lock_through_a_recovery_that_omits_it() {
+    with_world(274_221_810, false, run);
+}
