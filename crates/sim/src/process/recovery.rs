@@ -17,6 +17,10 @@ const GRACE: Duration = Duration::from_secs(3);
 /// The time for a recovery that waits for nobody, including the reconnection.
 const PROMPT: Duration = Duration::from_millis(500);
 
+fn with_fair_rule(config: &mut Config) {
+    config.lock_keys = vec![RuleConfig { fair: true, ..RuleConfig::for_pattern("private:*") }];
+}
+
 fn start_named(world: &World, node_index: usize, max_latency_ms: u64) {
     let mut config = Config::default();
     config.nodes.id = Some(format!("n{node_index}"));
@@ -168,9 +172,6 @@ fn released_lock_stays_released_through_any_node_and_with_any_data() {
 
 #[test]
 fn a_lock_that_had_no_expiry_during_a_failover_is_protected_once_it_has_one() {
-    let with_fair_rule = |config: &mut Config| {
-        config.lock_keys = vec![RuleConfig { fair: true, ..RuleConfig::for_pattern("private:*") }]
-    };
     with_nodes(2, with_fair_rule, |world| async move {
         let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
         run(&mut second, "LOCK.ACQUIRE warm-up ann TTL 1").await;
@@ -187,9 +188,6 @@ fn a_lock_that_had_no_expiry_during_a_failover_is_protected_once_it_has_one() {
 
 #[test]
 fn a_token_stays_released_although_its_node_last_saw_a_script_store_another() {
-    let with_fair_rule = |config: &mut Config| {
-        config.lock_keys = vec![RuleConfig { fair: true, ..RuleConfig::for_pattern("private:*") }]
-    };
     with_nodes(2, with_fair_rule, |world| async move {
         let (mut first, mut second) = (connect(&world, 0), connect(&world, 1));
         let eval = async |conn: &mut Connection, script: &str, token: u8| {
