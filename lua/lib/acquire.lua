@@ -22,7 +22,8 @@ local function repeat_hold(lock, request, value)
   if wanted.is_provisional and not hold.is_claim then return {'repeat', value, value} end
   -- If this reply is lost, the mark keeps the node from undoing a hold that an earlier call has reported to its client.
   local grantor = wanted.grantor
-  if not hold.is_claim and hold.grantor ~= grantor then grantor = Value.mark_repeat(grantor) end
+  local may_be_reported = not hold.is_claim and not hold.is_provisional
+  if may_be_reported and hold.grantor ~= grantor then grantor = Value.mark_repeat(grantor) end
   local fence = hold.fence
   -- A failover may have brought the hold back after it had ended, and after others were given higher fences.
   if hold.is_claim or (tonumber(fence) < tonumber(lock.min_trusted_fence) and fence ~= lock.current_fence) then

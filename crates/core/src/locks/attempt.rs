@@ -86,6 +86,7 @@ impl WaitQueue {
             }
             AttemptOutcome::Reacquired { grant, previous_value, was_claim, local_call } => {
                 let is_new = was_claim
+                    || (is_provisional(&previous_value) && !is_provisional(&grant.value))
                     || self.calls[id].unreported_grant.matches_value(&previous_value)
                     || local_call.is_some_and(|local_call| self.calls.is_grant_unreported(local_call, id))
                     || self.is_undoing_grant(&previous_value);
@@ -138,8 +139,8 @@ impl WaitQueue {
     /// Whether the call can be answered with another call's `grant`. No client may get a provisional hold, because any `LOCK.ACQUIREALL` of
     /// its owner takes that for unreported, and may undo it.
     fn can_receive(&self, id: CallId, grant: &Grant) -> bool {
-        let is_provisional = LockValue::parse(&grant.value).is_some_and(|fields| fields.is_provisional());
-        self.is_client_blocked(id) && (!is_provisional || self.calls[id].request.value_spec.is_provisional())
+        self.is_client_blocked(id)
+            && (!is_provisional(&grant.value) || self.calls[id].request.value_spec.is_provisional())
     }
 
     /// Handles an acquire script that got the lock, because the key was free or already held by the same owner.
@@ -273,4 +274,8 @@ impl WaitQueue {
             }
         }
     }
+}
+
+fn is_provisional(value: &[u8]) -> bool {
+    LockValue::parse(value).is_some_and(|fields| fields.is_provisional())
 }

@@ -806,6 +806,27 @@ fn a_disconnected_calls_provisional_hold_is_undone_although_an_older_call_waits(
 }
 
 #[test]
+fn a_disconnected_calls_grant_is_undone_if_it_replaced_a_provisional_hold_of_another_node() {
+    let value = |grantor, meta| Arc::<[u8]>::from(["ann", "102", "1", "5", grantor, meta].join("\x1f").as_bytes());
+    let provisional = value("other:1", "lockgate:bridge");
+    for (previous_value, written, is_undone) in [
+        (provisional.clone(), value("n:1", ""), true),
+        // Its owner has extended it, and relies on it.
+        (value("other:1+", "lockgate:bridge"), value("n:1+", ""), false),
+        // A `LOCK.ACQUIREALL` leaves it to the call that wrote it.
+        (provisional.clone(), provisional, false),
+    ] {
+        let mut scenario = Scenario::new();
+        scenario.start_acquire("ann", PriorityLevel::Normal, true);
+        scenario.disconnect("ann");
+        let grant = Grant { fence: Fence(102), value: written };
+        let outcome = AttemptOutcome::Reacquired { grant, previous_value, was_claim: false, local_call: None };
+        let outputs = scenario.complete_attempt("ann", outcome);
+        assert_eq!(outputs.iter().any(|output| output.starts_with("undo ann")), is_undone, "{outputs:?}");
+    }
+}
+
+#[test]
 fn a_disconnected_calls_repeat_goes_to_the_older_call_being_confirmed() {
     for was_claim in [false, true] {
         let mut scenario = Scenario::new();

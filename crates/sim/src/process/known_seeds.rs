@@ -634,3 +634,9 @@ fn an_owner_may_get_a_fence_again_once_the_counter_is_lost() {
 fn a_repeated_recovery_may_write_a_stand_in_before_the_latest_lease() {
     run_seed(3_029_749_333, false);
 }
+
+/// One owner has calls on two nodes. Its `LOCK.ACQUIRE` replaces the provisional hold of its `LOCK.ACQUIREALL`, and both get nil.
+#[test]
+fn an_undelivered_grant_that_replaced_a_provisional_hold_is_undone() {
+    run_seed(4_457_368_400, false);
+}

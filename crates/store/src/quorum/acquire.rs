@@ -159,8 +159,8 @@ impl<'a> QuorumKey<'a> {
         if attempt.value_spec.is_provisional() {
             return Some(LockWrite::Literal(holder.value.clone(), lease));
         }
-        let kind =
-            if fields.was_acquired_by(self.node(), attempt.call) { GrantKind::First } else { GrantKind::Reacquisition };
+        let is_first = fields.is_provisional() || fields.was_acquired_by(self.node(), attempt.call);
+        let kind = if is_first { GrantKind::First } else { GrantKind::Reacquisition };
         Some(LockWrite::Literal(NewValue { kind, ..value }.to_grant(fields.fence).value, lease))
     }
 
