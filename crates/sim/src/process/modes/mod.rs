@@ -279,3 +279,9 @@ fn a_late_node_leaves_a_released_hold_that_its_owner_has_acquired_again() {
 fn a_released_hold_that_has_come_back_is_not_repeated_above_the_limit() {
     with_world(3_021_472_771, false, run);
 }
+
+/// Without reclaim, the promoted replica has a waiter's claim, but not its confirmation.
+#[test]
+fn a_hold_is_lost_if_a_failover_leaves_only_its_claim() {
+    with_world(2_638_951_041, false, run);
+}

@@ -15,6 +15,7 @@ const MEMBER_SUFFIX_BYTES: usize = 17;
 pub struct UpstreamHold {
     pub owner: Vec<u8>,
     pub fence: Option<u64>,
+    pub is_claim: bool,
     pub mode: LockMode,
     pub until_ms: u64,
 }
@@ -24,6 +25,7 @@ fn parse_holds<'a>(key: usize, now_us: u64, entry: impl Fn(&[u8]) -> Option<&'a 
     let parse = |value: &[u8], until_ms| UpstreamHold {
         owner: owner_of(value).to_vec(),
         fence: LockValue::parse(value).map(|hold| hold.fence.0),
+        is_claim: LockValue::parse(value).is_some_and(|hold| hold.is_claim),
         mode: mode_of(value),
         until_ms,
     };
@@ -60,6 +62,8 @@ fn loses_lease(loss: &DataLoss, hold: &Hold, lease: Lease) -> bool {
         holds.into_iter().find(|found| found.fence == Some(hold.fence))
     };
     find(&loss.before).is_some_and(|old| {
-        find(&loss.after).is_none_or(|new| new.mode != old.mode || new.until_ms < lease.until_us.div_ceil(1000))
+        // A claim has the fence of the hold that replaces it.
+        let kept = find(&loss.after).filter(|new| old.is_claim || !new.is_claim);
+        kept.is_none_or(|new| new.mode != old.mode || new.until_ms < lease.until_us.div_ceil(1000))
     })
 }
