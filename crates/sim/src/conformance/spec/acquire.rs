@@ -51,10 +51,9 @@ impl Spec {
                         ));
                     }
                     let name = format_call_field(&sender.node, attempt.call);
-                    let current_call = call_field(&value);
                     // Only another call's hold gets the repeat marker. A claim or a provisional hold was never returned to a client.
                     let is_unreported = fields.is_claim || fields.is_provisional();
-                    let marker = if current_call == name.as_bytes() || is_unreported { "" } else { "+" };
+                    let marker = if call_field(&value) == name.as_bytes() || is_unreported { "" } else { "+" };
                     let acquired_at_ms = fields.acquired_at_ms;
                     let fence = match fields.is_claim || fields.fence.0 < sender.failover_floor {
                         true => {
