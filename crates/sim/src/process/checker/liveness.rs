@@ -58,9 +58,15 @@ impl Checker {
         }
     }
 
+    /// How much longer a deadlock may last because its victim is chosen by counting locks.
+    pub fn lock_count_max_us(&self) -> u64 {
+        let factor = if self.plan.victim == VictimConfig::FewestLocks { LOCK_COUNT_LATENCY_FACTOR } else { 0 };
+        factor * self.plan.max_latency_ms * 1000
+    }
+
     pub(super) fn check_no_lasting_deadlock(&self) {
-        let counting = if self.plan.victim == VictimConfig::FewestLocks { LOCK_COUNT_LATENCY_FACTOR } else { 0 };
-        let max_us = DEADLOCK_MAX_US + (DEADLOCK_LATENCY_FACTOR + counting) * self.plan.max_latency_ms * 1000;
+        let search_us = DEADLOCK_MAX_US + DEADLOCK_LATENCY_FACTOR * self.plan.max_latency_ms * 1000;
+        let max_us = search_us + self.lock_count_max_us();
         if !self.is_fault_free_for(max_us) {
             return;
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::history::{Call, Check, History, Hold, Outcome, excludes};
+use crate::process::checker::Checker;
 use lockgate_core::mode::LockMode;
 
 /// How long a cycle may last without latency.
@@ -79,12 +80,13 @@ impl History {
 
     pub fn check_no_lasting_cycle(&mut self) {
         let (in_cycles, now_us) = (self.calls_in_cycles(Edges::Certain), self.now_us());
+        let max_us = CYCLE_MAX_US + 2 * self.propagation_us() + self.checker(Checker::lock_count_max_us);
         for index in self.waiting_calls().map(|(index, _)| index).collect::<Vec<_>>() {
             let is_enforced = in_cycles.contains(&index)
                 && self.enforces(Check::DeadlockIsFound, self.had_fault_since(self.calls[index].sent_us));
             let since_us = is_enforced.then(|| self.calls[index].in_cycle_since_us.unwrap_or(now_us));
             self.calls[index].in_cycle_since_us = since_us;
-            if since_us.is_some_and(|since_us| now_us > since_us + CYCLE_MAX_US + 2 * self.propagation_us()) {
+            if since_us.is_some_and(|since_us| now_us > since_us + max_us) {
                 self.fail(format!("{:?} stays in a deadlock", self.calls[index]));
             }
         }

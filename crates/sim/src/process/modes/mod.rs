@@ -285,3 +285,9 @@ fn a_released_hold_that_has_come_back_is_not_repeated_above_the_limit() {
 fn a_hold_is_lost_if_a_failover_leaves_only_its_claim() {
     with_world(2_638_951_041, false, run);
 }
+
+/// The victim's node confirms the cycle three times, and each time a peer's count of locks takes longer than the RPC timeout.
+#[test]
+fn a_slow_count_of_locks_may_delay_the_end_of_a_deadlock() {
+    with_world(655_703_232, false, run);
+}
