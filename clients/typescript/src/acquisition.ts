@@ -1,7 +1,7 @@
 import { DeadlockError, type LockLostError, LockTimeoutError, withKey } from "./errors.js";
 import { DELAY_MAX_MS, Hold } from "./hold.js";
 import type { Logger } from "./logger.js";
-import { findAwaitingBlocks, isInBlock } from "./nesting.js";
+import type { Caller } from "./nesting.js";
 import { Owner } from "./owner.js";
 import type { LockKey, Request } from "./request.js";
 import type { Session } from "./session.js";
@@ -38,9 +38,9 @@ export class Acquisition {
   }
 
   /** Resolves when work can start. `end` has to follow in any case. */
-  async start(): Promise<void> {
+  async start(caller: Caller): Promise<void> {
     const deadline = performance.now() + this.request.waitMs;
-    let outer = isInBlock() ? (await this.#findAwaitingBlocks()).at(-1)?.holds.at(-1) : undefined;
+    let outer = caller.isInBlock ? (await this.#findWaitingBlocks(caller)).at(-1)?.holds.at(-1) : undefined;
     for (const key of this.request.sortedKeys()) {
       if (this.#cancellation) break;
       const owner = outer?.owner.canNest(outer.key.stored, key.stored) ? outer.owner : new Owner();
@@ -50,7 +50,7 @@ export class Acquisition {
       try {
         await outer.granted;
       } catch (error) {
-        throw withKey(await this.#explain(error, key), key.given);
+        throw withKey(await this.#explain(error, key, caller), key.given);
       }
     }
     if (this.#cancellation) throw withKey(this.#cancellation.reason, this.request.keys[0].given);
@@ -92,16 +92,16 @@ export class Acquisition {
     this.#controller.abort(loss);
   }
 
-  async #findAwaitingBlocks(): Promise<Acquisition[]> {
-    return (await findAwaitingBlocks()).filter((outer) => outer.#client === this.#client);
+  async #findWaitingBlocks(caller: Caller): Promise<Acquisition[]> {
+    return (await caller.findWaitingBlocks()).filter((outer) => outer.#client === this.#client);
   }
 
   /** A block can await a call together with something else, as in `Promise.race`, so a wait for its own key is a deadlock only at its end. */
-  async #explain(error: unknown, key: LockKey): Promise<unknown> {
-    if (!(error instanceof LockTimeoutError) || this.request.waitMs === 0 || !isInBlock()) return error;
+  async #explain(error: unknown, key: LockKey, caller: Caller): Promise<unknown> {
+    if (!(error instanceof LockTimeoutError) || this.request.waitMs === 0 || !caller.isInBlock) return error;
     const isInTheWay = ({ request }: Acquisition) =>
       (request.isExclusive || this.request.isExclusive) && request.keys.some((held) => held.stored === key.stored);
-    if (!(await this.#findAwaitingBlocks()).some(isInTheWay)) return error;
+    if (!(await this.#findWaitingBlocks(caller)).some(isInTheWay)) return error;
     return new DeadlockError(`the lock ${key.quoted} is held by an enclosing block, and locks are not re-entrant`);
   }
 }

@@ -65,7 +65,11 @@ export function adapt(client: Client): Adapter {
   return "defineCommand" in client ? adaptIoredis(client as unknown as Ioredis) : adaptNodeRedis(client as NodeRedis);
 }
 
-/** The clients send only a `Buffer` as bytes, and turn any other `Uint8Array` into text. */
+/**
+ * The clients send only a `Buffer` as bytes, and turn any other `Uint8Array` into text.
+ *
+ * @internal A program that has not loaded the types of Node.js could not compile its declaration.
+ */
 export function toBuffer(bytes: Uint8Array): Buffer {
   return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength);
 }

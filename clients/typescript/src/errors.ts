@@ -6,7 +6,7 @@ export class LockError extends Error {
   /** The first word of the server's error, if there was one. */
   code: string | undefined;
   /** The key of the lock, as the call has named it. */
-  key: string | undefined;
+  key?: string | undefined;
 }
 
 /** The lock was not granted within `wait`. */

@@ -9,6 +9,7 @@ export {
   UnsupportedServerError,
 } from "./errors.js";
 export type { Holder } from "./holders.js";
-export { type AcquiredLock, type Lock, Locks, type LocksOptions } from "./locks.js";
+export type { AcquiredLock, Lock } from "./lock.js";
+export { Locks, type LocksOptions } from "./locks.js";
 export type { Logger } from "./logger.js";
 export type { Keys, LockOptions, Priority } from "./request.js";

@@ -1,199 +1,61 @@
-/// <reference lib="esnext.disposable" preserve="true" />
-
-import { Acquisition } from "./acquisition.js";
-import { adapt, type Adapter, type Argument, type Client } from "./clients.js";
-import { describe, fromClient, LockCancelledError, LockLostError, LockTimeoutError, withKey } from "./errors.js";
-import { DELAY_MAX_MS } from "./hold.js";
-import { type Holder, parseHolders } from "./holders.js";
-import { adaptLogger, type Logger } from "./logger.js";
-import { runBlock } from "./nesting.js";
-import { prefixKeys } from "./prefix.js";
-import { type Keys, type LockOptions, Request } from "./request.js";
-import { Session } from "./session.js";
-
-/** What a block gets. With several keys, `key`, `owner`, `fence` and `guard` are those of the first that the call has named. */
-export interface Lock {
-  /** The key on the server, with the client's prefix. */
-  readonly key: string;
-  readonly owner: string;
-  /** The fencing token, which is greater than that of every earlier holder. */
-  readonly fence: number;
-  /** The fence of each key, in the order of the call. */
-  readonly fences: readonly number[];
-  /** Aborted with a `LockLostError` when the lock is lost, and with the reason of the call's own `signal`. */
-  readonly signal: AbortSignal;
-  /** Runs a command, such as `guard("SET", key, value)`, only if the lock is still held. Otherwise it throws a `LockLostError`. */
-  readonly guard: (name: string, ...args: Argument[]) => Promise<unknown>;
-}
-
-/** A lock without a block. `await using` releases it at the end of its scope. */
-export interface AcquiredLock extends Lock, AsyncDisposable {
-  /** Gives up the lock. Throws a `LockLostError` if it was lost meanwhile. A second release does nothing more. */
-  readonly release: () => Promise<void>;
-}
+import type { Client } from "./clients.js";
+import { LockTimeoutError } from "./errors.js";
+import type { Holder } from "./holders.js";
+import type { AcquiredLock, Block } from "./lock.js";
+import type { Logger } from "./logger.js";
+import { Caller } from "./nesting.js";
+import type { Keys, LockOptions } from "./request.js";
+import { Scope } from "./scope.js";
 
 export interface LocksOptions {
   /** Gets reconnections, failed renewals and losses. Without it they show under `NODE_DEBUG=lockgate`. */
   logger?: Logger | undefined;
 }
 
-type Block<T> = (lock: Lock) => T | PromiseLike<T>;
-
-/** What all `Locks` of a client share. Ephemeral holds end with their connection, so other holds must give no reason to close it. */
-interface Shared {
-  readonly adapter: Adapter;
-  readonly session: Session;
-  readonly ephemeralSession: Session;
-}
-
-const sharedByClient = new WeakMap<Client, Shared>();
-/** Watches the `release` functions, so that a lock which nobody can release is not renewed for ever. */
-const droppedReleases = new FinalizationRegistry<() => void>((onDrop) => onDrop());
-
-function findShared(client: Client): Shared {
-  let shared = sharedByClient.get(client);
-  if (!shared) {
-    const adapter = adapt(client);
-    shared = { adapter, session: new Session(adapter), ephemeralSession: new Session(adapter) };
-    sharedByClient.set(client, shared);
-  }
-  return shared;
-}
+/** A private member with a name could clash with one of a program's subclass, and a `#` member would not work through a `Proxy`. */
+const scope = Symbol("scope");
 
 /** Lockgate's locks for any number of tasks. All `Locks` of a client share one connection, which has the client's settings. */
 export class Locks {
-  private readonly shared: Shared;
-  private readonly logger: Logger;
-  private readonly acquisitions = new Set<Acquisition>();
-  private isClosed = false;
+  private readonly [scope]: Scope;
 
   constructor(client: Client, options: LocksOptions = {}) {
-    this.shared = findShared(client);
-    this.logger = adaptLogger(options.logger);
+    this[scope] = new Scope(client, options.logger);
   }
 
   /** Waits for the lock, runs `block` while renewing it, and releases it. Throws a `LockLostError` if the lock was lost meanwhile. */
   using<T>(key: Keys, block: Block<T>): Promise<T>;
   using<T>(key: Keys, options: LockOptions, block: Block<T>): Promise<T>;
-  async using<T>(key: Keys, second: LockOptions | Block<T> | undefined, third?: Block<T>): Promise<T> {
+  using<T>(key: Keys, second: LockOptions | Block<T> | undefined, third?: Block<T>): Promise<T> {
     const [options = {}, block] = typeof second === "function" ? [{}, second] : [second, third];
-    if (typeof block !== "function") throw new TypeError("using() needs a key and a function");
-    const acquisition = await this.start(key, options);
-    let result: T;
-    try {
-      acquisition.signal.throwIfAborted();
-      result = await runBlock(acquisition, () => block(this.createLock(acquisition)));
-    } catch (error) {
-      await this.end(acquisition);
-      // A loss replaces the block's error, which often is only its consequence.
-      const { loss } = acquisition;
-      throw loss && error !== loss ? Object.assign(new LockLostError(loss.message, { cause: error }), { key: loss.key }) : error;
-    }
-    await this.end(acquisition);
-    acquisition.throwIfLost();
-    return result;
+    return Caller.watch((caller) => this[scope].using(caller, key, options, block));
   }
 
   /** Waits for the lock, and renews it until its `release()`. It does not keep the process alive. */
-  async acquire(key: Keys, options: LockOptions = {}): Promise<AcquiredLock> {
-    const acquisition = await this.start(key, options);
-    acquisition.unref();
-    const release = this.createRelease(acquisition);
-    droppedReleases.register(release, this.endDropped.bind(this, acquisition), acquisition);
-    return { ...this.createLock(acquisition), release, [Symbol.asyncDispose]: release };
+  acquire(key: Keys, options: LockOptions = {}): Promise<AcquiredLock> {
+    return Caller.watch((caller) => this[scope].acquire(caller, key, options));
   }
 
   /** Like `acquire`, but returns null if the lock is not free within `wait`, which is 0 by default. */
-  async tryAcquire(key: Keys, options: LockOptions = {}): Promise<AcquiredLock | null> {
-    try {
-      return await this.acquire(key, { ...options, wait: options.wait ?? 0 });
-    } catch (error) {
-      if (error instanceof LockTimeoutError) return null;
-      throw error;
-    }
+  tryAcquire(key: Keys, options: LockOptions = {}): Promise<AcquiredLock | null> {
+    // It goes through `acquire`, which a subclass may override.
+    return Caller.watch(async () => {
+      try {
+        return await this.acquire(key, { ...options, wait: options.wait ?? 0 });
+      } catch (error) {
+        if (error instanceof LockTimeoutError) return null;
+        throw error;
+      }
+    });
   }
 
   /** Lists who holds the lock now, in any process. */
-  async holders(key: string): Promise<Holder[]> {
-    const { adapter } = this.shared;
-    if (typeof key !== "string") throw new TypeError("holders() needs a key");
-    try {
-      return parseHolders(await adapter.call(["LOCK.HOLDERS", adapter.keyPrefix + key]));
-    } catch (error) {
-      throw withKey(fromClient(error), key);
-    }
+  holders(key: string): Promise<Holder[]> {
+    return this[scope].holders(key);
   }
 
   /** Ends all waits, and tells holders that their locks are lost. The connection closes after the last release. The client stays open. */
-  async close(): Promise<void> {
-    this.isClosed = true;
-    this.shared.session.close();
-    this.shared.ephemeralSession.close();
-    const waiting = [...this.acquisitions].filter((acquisition) => !acquisition.isHeld);
-    for (const acquisition of this.acquisitions) {
-      if (acquisition.isHeld) acquisition.holds[0]?.lose("the locks are closed");
-      else acquisition.cancel(new LockCancelledError("the locks are closed"));
-    }
-    await Promise.all(waiting.map((acquisition) => acquisition.end()));
-  }
-
-  private async start(keys: Keys, options: LockOptions): Promise<Acquisition> {
-    const { adapter, session, ephemeralSession } = this.shared;
-    const request = new Request(adapter.keyPrefix, keys, options);
-    if (this.isClosed) throw withKey(new LockCancelledError("the locks are closed"), request.keys[0].given);
-    options.signal?.throwIfAborted();
-    const acquisition = new Acquisition(adapter, request.isEphemeral ? ephemeralSession : session, request, this.logger);
-    this.acquisitions.add(acquisition);
-    try {
-      await acquisition.start();
-      return acquisition;
-    } catch (error) {
-      await this.end(acquisition);
-      throw error;
-    }
-  }
-
-  private async end(acquisition: Acquisition): Promise<void> {
-    droppedReleases.unregister(acquisition);
-    await acquisition.end();
-    this.acquisitions.delete(acquisition);
-  }
-
-  private createRelease(acquisition: Acquisition): () => Promise<void> {
-    return async () => {
-      await this.end(acquisition);
-      acquisition.throwIfLost();
-    };
-  }
-
-  /** A program that has dropped its lock may be at work all the same, and expect the lock to last for its `ttl`. */
-  private endDropped(acquisition: Acquisition): void {
-    const { keys, ttlMs } = acquisition.request;
-    const message = `the lock ${keys[0].quoted} was dropped without a release, and ends in ${String(ttlMs)} ms`;
-    this.logger.warn(message);
-    // That is a mistake in the program, which has to show without a logger too.
-    process.emitWarning(message, "LockgateWarning");
-    const end = () => {
-      acquisition.holds[0]?.lose("it was dropped without a release");
-      void this.end(acquisition);
-    };
-    setTimeout(end, Math.min(ttlMs, DELAY_MAX_MS)).unref();
-  }
-
-  private createLock(acquisition: Acquisition): Lock {
-    const { adapter } = this.shared;
-    const { keys } = acquisition.request;
-    const hold = acquisition.findHold(keys[0]);
-    const guard = async (...command: Argument[]) => {
-      const prefixed = await prefixKeys(adapter, command);
-      acquisition.throwIfLost();
-      try {
-        return await adapter.call(["LOCK.GUARD", hold.key.stored, hold.fence, ...prefixed]);
-      } catch (error) {
-        throw describe(error).startsWith("FENCED ") ? hold.lose(describe(error)) : error;
-      }
-    };
-    const fences = keys.map((key) => acquisition.findHold(key).fence);
-    return { key: hold.key.stored, owner: hold.owner.name, fence: hold.fence, fences, signal: acquisition.signal, guard };
+  close(): Promise<void> {
+    return this[scope].close();
   }
 }

@@ -1,9 +1,12 @@
 """The Python package in programs as people write them. It runs on every supported Python. argv: the node's port."""
 
 import asyncio
+import concurrent.futures
 import contextlib
+import contextvars
 import functools
 import gc
+import inspect
 import logging
 import os
 import pickle
@@ -13,8 +16,10 @@ import subprocess
 import sys
 import threading
 import time
+import typing
 import warnings
 
+import lockgate
 import redis
 import redis.asyncio
 from lockgate import (
@@ -316,6 +321,181 @@ def find_the_deadlock_of_a_gathered_task():
                 await asyncio.gather(async_locks.acquire("gathered"))
 
     asyncio.run(main())
+
+
+async def in_task_group(call):
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(call)
+    return task.result()
+
+
+async def in_busy_task_group(call):
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(call)
+        await asyncio.sleep(0.01)
+    return task.result()
+
+
+async def in_timeout(call):
+    async with asyncio.timeout(TIMEOUT_S):
+        return await call
+
+
+async def by_wait(call):
+    [task], _ = await asyncio.wait([asyncio.ensure_future(call)])
+    return task.result()
+
+
+async def by_as_completed(call):
+    return await next(iter(asyncio.as_completed([call])))
+
+
+async def by_nested_gather(call):
+    [[result]] = await asyncio.gather(asyncio.gather(call))
+    return result
+
+
+async def by_wait_for(call):
+    return await asyncio.wait_for(call, TIMEOUT_S)
+
+
+async def by_shield(call):
+    return await asyncio.shield(call)
+
+
+async def by_several_helpers(call):
+    return await by_wait_for(by_shield(by_nested_gather(call)))
+
+
+WAYS_TO_WAIT = [asyncio.ensure_future, by_wait, by_as_completed, by_nested_gather, by_wait_for, by_shield, by_several_helpers]
+if hasattr(asyncio, "TaskGroup"):
+    WAYS_TO_WAIT += [in_task_group, in_busy_task_group, in_timeout]
+
+
+def run_with_each_task_factory(main):
+    async def run(factory):
+        asyncio.get_running_loop().set_task_factory(factory)
+        await main(AsyncLocks(redis.asyncio.Redis(port=PORT)))
+
+    for factory in {None, getattr(asyncio, "eager_task_factory", None)}:
+        asyncio.run(run(factory))
+
+
+async def find_owner(async_locks, key):
+    async with async_locks.hold(key) as lock:
+        return lock.owner
+
+
+@check
+def find_a_deadlock_however_a_block_waits_for_its_task():
+    async def main(async_locks):
+        async def lock_inner(key):
+            try:
+                await find_owner(async_locks, key)
+            except LockError as error:
+                return type(error)
+
+        async def lock_both(first, second, wait, held):
+            async with async_locks.hold(first):
+                held[first].set()
+                await held[second].wait()
+                return await wait(lock_inner(second))
+
+        for wait in WAYS_TO_WAIT:
+            held = {"left": asyncio.Event(), "right": asyncio.Event()}
+            errors = await asyncio.gather(lock_both("left", "right", wait, held), lock_both("right", "left", wait, held))
+            assert set(errors) == {DeadlockError, None}, (wait, errors)
+
+    run_with_each_task_factory(main)
+
+
+@check
+def exclude_the_tasks_that_a_block_waits_for():
+    async def main(async_locks):
+        holders = []
+
+        async def work():
+            async with async_locks.hold("siblings:inner") as lock:
+                holders.append(lock)
+                await asyncio.sleep(0.002)
+                assert holders == [lock]
+                holders.clear()
+
+        async with async_locks.hold("siblings"):
+            await asyncio.gather(*(wait(work()) for wait in WAYS_TO_WAIT * 2))
+            # The block can stop waiting, so its own key is no deadlock.
+            successor = asyncio.ensure_future(find_owner(async_locks, "siblings"))
+            assert not (await asyncio.wait([successor], timeout=0.02))[0]
+        await successor
+
+    run_with_each_task_factory(main)
+
+
+@check
+def share_no_owner_with_a_task_that_outlives_its_block():
+    async def main(async_locks):
+        async def start_in_block(start, wait):
+            found = asyncio.get_running_loop().create_future()
+
+            async def background():
+                found.set_result(await wait(find_owner(async_locks, "detached:inner")))
+
+            async with async_locks.hold("detached") as lock:
+                task = start(background())
+                tasks.add(task)
+                task.add_done_callback(tasks.discard)
+                assert await found != lock.owner, (start, wait)
+
+        tasks = set()
+        for wait in WAYS_TO_WAIT:
+            await start_in_block(asyncio.ensure_future, wait)
+            if hasattr(asyncio, "TaskGroup"):
+                async with asyncio.TaskGroup() as group:
+                    await start_in_block(group.create_task, wait)
+
+    run_with_each_task_factory(main)
+
+
+@check
+def share_the_owner_with_a_thread_or_event_loop_that_has_the_blocks_context():
+    def find_inner_owner():
+        with locks.hold("context:inner") as inner:
+            return inner.owner
+
+    async def in_event_loop():
+        return find_inner_owner()
+
+    async def main():
+        with locks.hold("context") as lock:
+            assert await asyncio.get_running_loop().run_in_executor(None, contextvars.copy_context().run, find_inner_owner) == lock.owner
+
+    with locks.hold("context") as lock, concurrent.futures.ThreadPoolExecutor() as pool:
+        assert pool.submit(contextvars.copy_context().run, find_inner_owner).result() == lock.owner
+        assert asyncio.run(in_event_loop()) == lock.owner
+    asyncio.run(main())
+
+
+@check
+def evaluate_every_public_annotation():
+    classes = [getattr(lockgate, name) for name in lockgate.__all__]
+    factories = [Locks.hold, AsyncLocks.hold, lockgate.Lock.lost.func, lockgate.AsyncLock.lost.func]
+    classes += [typing.get_type_hints(factory)["return"] for factory in factories]
+    for kind in classes:
+        typing.get_type_hints(kind)
+        for name, member in inspect.getmembers(kind):
+            function = getattr(member, "func", member)
+            is_public = not name.startswith("_") or name.endswith("__")
+            if is_public and (inspect.isfunction(function) or hasattr(function, "__wrapped__")):
+                typing.get_type_hints(function)
+    assert typing.get_type_hints(lockgate.Lock.fence) == {"return": int}
+
+
+@check
+def fake_a_lock_by_setting_its_attributes():
+    for kind in (lockgate.Lock, lockgate.AsyncLock):
+        fake = kind.__new__(kind)
+        fake.key, fake.owner, fake.fence, fake.fences, fake.lost = b"key", "owner", 7, [7], threading.Event()
+        assert (fake.key, fake.owner, fake.fence, fake.fences) == (b"key", "owner", 7, [7])
 
 
 @check

@@ -45,7 +45,7 @@ class Acquisition:
         self.loss_listeners: list[Callback] = []
         # The thread that has asked for the lock.
         self.thread: Any = None
-        self._handle = weakref.ref(handle)
+        self.handle = weakref.ref(handle)
         self._orphan_grace_s = orphan_grace_s
         self._orphan_ends_at = math.inf
         self._keys = sorted({key.stored: key for key in request.keys}.values(), key=lambda key: key.stored)
@@ -128,7 +128,7 @@ class Acquisition:
         self._report_finish()
 
     def end_if_orphaned(self) -> None:
-        if self._handle() is not None:
+        if self.handle() is not None:
             return
         if self._orphan_ends_at == math.inf:
             self._orphan_ends_at = self.driver.now() + self._orphan_grace_s

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from types import TracebackType
-from typing import Any, Callable, TypeVar, cast
+from typing import Any, Callable, Optional, Type, TypeVar, cast
 
 from . import _nesting
 from ._acquisition import Scope
@@ -37,7 +37,7 @@ class Block:
             raise
         return lock
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(self, kind: Optional[Type[BaseException]], error: Optional[BaseException], traceback: Optional[TracebackType]) -> None:
         if lock := self._lock:
             try:
                 lock.__exit__(kind, error, traceback)
@@ -67,7 +67,7 @@ class AsyncBlock:
         _nesting.enter(lock._acquisition)
         return lock
 
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    async def __aexit__(self, kind: Optional[Type[BaseException]], error: Optional[BaseException], traceback: Optional[TracebackType]) -> None:
         if self._lock:
             await self._lock.__aexit__(kind, error, traceback)
 

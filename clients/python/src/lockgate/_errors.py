@@ -1,8 +1,7 @@
 """The package's errors, and how those of the server and of redis-py become them."""
 
-from __future__ import annotations
-
 import asyncio
+from typing import Optional, Union
 
 import redis
 
@@ -22,9 +21,9 @@ _REMOVED_CODES = {
 class LockError(Exception):
     """The base of all errors of this package. It is raised itself if the server refuses a call, for example with `QUEUEFULL` or `NOPERM`."""
 
-    code: str | None = None
+    code: Optional[str] = None
     """The first word of the server's error, if there was one."""
-    key: str | bytes | None = None
+    key: Union[str, bytes, None] = None
     """The key of the lock, as the call has named it."""
 
 

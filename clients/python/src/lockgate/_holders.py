@@ -1,19 +1,17 @@
 """Who holds a lock."""
 
-from __future__ import annotations
-
-from typing import Any, NamedTuple
+from typing import Any, List, NamedTuple, Optional
 
 
 class Holder(NamedTuple):
     owner: str
-    fence: int | None
+    fence: Optional[int]
     """None for the lock of another library."""
-    ttl: float | None
+    ttl: Optional[float]
     """The rest of its lease in seconds, or None if it has no expiry."""
     permits: int
     meta: str
-    client: str | None
+    client: Optional[str]
     """The address of its connection, if that is known."""
 
 
@@ -21,7 +19,7 @@ def _to_text(value: Any) -> Any:
     return value.decode(errors="backslashreplace") if isinstance(value, bytes) else value
 
 
-def parse_holders(reply: list[Any]) -> list[Holder]:
+def parse_holders(reply: List[Any]) -> List[Holder]:
     """The reply to `LOCK.HOLDERS` has come through the user's client, with its protocol and decoding."""
     holders = []
     for entry in reply:

@@ -7,7 +7,7 @@ import contextlib
 import functools
 import threading
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Iterator
+from typing import Any, Callable, Generic, Iterator, List, Optional, Type, TypeVar
 
 import redis
 
@@ -18,9 +18,20 @@ from ._errors import LockLostError, UnavailableError
 from ._hold import Hold
 from ._request import Argument, Request
 from ._thread_driver import ThreadDriver
+from ._typing import Self
 
-if TYPE_CHECKING:
-    from typing_extensions import Self
+T = TypeVar("T")
+
+
+class _Attribute(Generic[T]):
+    """Like `property`, but an instance can have a value of its own, as a test's fake of a lock does."""
+
+    def __init__(self, read: Callable[[Any], T]) -> None:
+        self._read = read
+        functools.update_wrapper(self, read)  # type: ignore[arg-type]
+
+    def __get__(self, instance: object, kind: object = None) -> T:
+        return self if instance is None else self._read(instance)  # type: ignore[return-value]
 
 
 class LostEvent(threading.Event):
@@ -37,7 +48,7 @@ class LostEvent(threading.Event):
     def __bool__(self) -> bool:
         return self.is_set()
 
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: Optional[float] = None) -> bool:
         return self.is_set() or super().wait(timeout)
 
 
@@ -66,22 +77,22 @@ class _BaseLock:
         self._acquisition = Acquisition(driver, scope, request, block or self, 0 if block else request.ttl_s)
         self._acquisition.thread = threading.get_ident()
 
-    @property
+    @_Attribute
     def key(self) -> bytes:
         """The key on the server, with the prefix."""
         return self._acquisition.request.keys[0].stored
 
-    @property
+    @_Attribute
     def owner(self) -> str:
         return self._find_hold(self.key).owner.name.decode()
 
-    @property
+    @_Attribute
     def fence(self) -> int:
         """The fencing token, which is greater than that of every earlier holder."""
         return self._find_hold(self.key).fence
 
-    @property
-    def fences(self) -> list[int]:
+    @_Attribute
+    def fences(self) -> List[int]:
         """The fence of each key, in the order of the call."""
         return [self._find_hold(key.stored).fence for key in self._acquisition.request.keys]
 
@@ -91,13 +102,14 @@ class _BaseLock:
     async def _acquire_async(self) -> None:
         acquisition = self._acquisition
         try:
+            await _nesting.wait_until_linked()
             await _loop_driver.run(acquisition.driver, functools.partial(acquisition.start, _nesting.find_outer(acquisition)))
             self._raise_refusal()
         except BaseException as error:
             await self._end_async(error)
             raise
 
-    async def _end_async(self, error: BaseException | None) -> None:
+    async def _end_async(self, error: Optional[BaseException]) -> None:
         acquisition = self._acquisition
         acquisition.is_leaving = True
         # A coroutine that is being closed cannot wait.
@@ -112,7 +124,7 @@ class _BaseLock:
         if not self._acquisition.was_granted:
             raise UnavailableError("no lock can be taken while the interpreter shuts down, or by the thread that renews locks")
 
-    def _raise_loss(self, error: BaseException | None = None) -> None:
+    def _raise_loss(self, error: Optional[BaseException] = None) -> None:
         """A loss replaces the block's error, which often is only its consequence."""
         is_replaceable = error is None or (isinstance(error, Exception) and not isinstance(error, LockLostError))
         if is_replaceable and (loss := self._acquisition.find_loss()):
@@ -147,7 +159,7 @@ class Lock(_BaseLock):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(self, kind: Optional[Type[BaseException]], error: Optional[BaseException], traceback: Optional[TracebackType]) -> None:
         self._end(error)
         self._raise_loss(error)
 
@@ -160,7 +172,7 @@ class Lock(_BaseLock):
             self._end(error)
             raise
 
-    def _end(self, error: BaseException | None) -> None:
+    def _end(self, error: Optional[BaseException]) -> None:
         self._acquisition.is_leaving = True
         # The garbage collector closes generators at any point, also where nothing may block.
         if isinstance(error, GeneratorExit):
@@ -191,6 +203,6 @@ class AsyncLock(_BaseLock):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    async def __aexit__(self, kind: Optional[Type[BaseException]], error: Optional[BaseException], traceback: Optional[TracebackType]) -> None:
         await self._end_async(error)
         self._raise_loss(error)

@@ -1,9 +1,7 @@
 """The keys and options of a call."""
 
-from __future__ import annotations
-
 import math
-from typing import Any, Callable, Literal, NamedTuple, Sequence, TypedDict, Union
+from typing import Any, Callable, Literal, NamedTuple, Optional, Sequence, TypedDict, Union
 
 Argument = Union[str, bytes, int, float]
 Key = Union[str, bytes]
@@ -18,14 +16,14 @@ class LockOptions(TypedDict, total=False):
     """The longest wait in seconds: 30 by default, 0 for a single try, or `math.inf`."""
     ttl: float
     """The lease in seconds, 30 by default. It is renewed while the lock is held, and bounds how long a crashed holder keeps it."""
-    priority: Literal["low", "normal", "high", "critical", 0, 1, 2, 3] | None
+    priority: Optional[Literal["low", "normal", "high", "critical", 0, 1, 2, 3]]
     shared: bool
     """Holds the lock beside other shared holders."""
-    limit: int | None
+    limit: Optional[int]
     """Makes it a counted lock with this many permits."""
-    permits: int | None
+    permits: Optional[int]
     """How many of the `limit` permits to take, 1 by default."""
-    meta: str | bytes | None
+    meta: Union[str, bytes, None]
     """Text that `LOCK.INFO` and `LOCK.QUEUE` show."""
     ephemeral: bool
     """Frees the lock as soon as this process dies. It is then also lost whenever its connection ends, as when its node restarts."""

@@ -90,7 +90,13 @@ def check_node(cleanup, projects, node):
 
     tools = CLIENTS.parents[1] / "clients/typescript/node_modules"
     sources = [shutil.copy(folder / "scoped.txt", folder / f"scoped.{kind}") for kind in ("cts", "mts")]
+    sources.append(shutil.copy(folder / "fakes.txt", folder / "fakes.cts"))
     flags = ["--strict", "--module", "node16", "--target", "es2022", "--skipLibCheck", "--typeRoots", tools / "@types", "--types", "node"]
     _run(tools / ".bin/tsc", *flags, *sources, **options)
-    for program in ("scoped.cjs", "scoped.mjs", "dropped.cjs"):
+    # The declarations must not need the types of Node.js.
+    _run(tools / ".bin/tsc", "--strict", "--noEmit", "--skipDefaultLibCheck", "node_modules/lockgate/dist/index.d.ts", **options)
+    for program in ("scoped.cjs", "scoped.mjs", "dropped.cjs", "fakes.cjs"):
         _run("node", "--expose-gc", program, **options)
+    _run("node", "nesting.cjs", tools / "typescript", "es5", "es2016", "es2017", **options)
+    # Without these traces, Node.js stands for runtimes that lack them, such as Bun.
+    _run("node", "--no-async-stack-traces", "nesting.cjs", tools / "typescript", "es2017", **options)

@@ -1,0 +1,153 @@
+import { Acquisition } from "./acquisition.js";
+import { adapt, type Adapter, type Argument, type Client } from "./clients.js";
+import { describe, fromClient, LockCancelledError, LockLostError, withKey } from "./errors.js";
+import { DELAY_MAX_MS } from "./hold.js";
+import { type Holder, parseHolders } from "./holders.js";
+import type { AcquiredLock, Block, Lock } from "./lock.js";
+import { adaptLogger, type Logger } from "./logger.js";
+import { type Caller, runBlock } from "./nesting.js";
+import { prefixKeys } from "./prefix.js";
+import { type Keys, type LockOptions, Request } from "./request.js";
+import { Session } from "./session.js";
+
+/** What all `Locks` of a client share. Ephemeral holds end with their connection, so other holds must give no reason to close it. */
+interface Shared {
+  readonly adapter: Adapter;
+  readonly session: Session;
+  readonly ephemeralSession: Session;
+}
+
+const sharedByClient = new WeakMap<Client, Shared>();
+/** Watches the `release` functions, so that a lock which nobody can release is not renewed for ever. */
+const droppedReleases = new FinalizationRegistry<() => void>((onDrop) => onDrop());
+
+function findShared(client: Client): Shared {
+  let shared = sharedByClient.get(client);
+  if (!shared) {
+    const adapter = adapt(client);
+    shared = { adapter, session: new Session(adapter), ephemeralSession: new Session(adapter) };
+    sharedByClient.set(client, shared);
+  }
+  return shared;
+}
+
+/** The calls of one `Locks`. */
+export class Scope {
+  private readonly shared: Shared;
+  private readonly logger: Logger;
+  private readonly acquisitions = new Set<Acquisition>();
+  private isClosed = false;
+
+  constructor(client: Client, logger: Logger | undefined) {
+    this.shared = findShared(client);
+    this.logger = adaptLogger(logger);
+  }
+
+  async using<T>(caller: Caller, key: Keys, options: LockOptions, block: Block<T> | undefined): Promise<T> {
+    if (typeof block !== "function") throw new TypeError("using() needs a key and a function");
+    const acquisition = await this.start(caller, key, options);
+    let result: T;
+    try {
+      acquisition.signal.throwIfAborted();
+      result = await runBlock(acquisition, block, this.createLock(acquisition));
+    } catch (error) {
+      await this.end(acquisition);
+      // A loss replaces the block's error, which often is only its consequence.
+      const { loss } = acquisition;
+      throw loss && error !== loss ? Object.assign(new LockLostError(loss.message, { cause: error }), { key: loss.key }) : error;
+    }
+    await this.end(acquisition);
+    acquisition.throwIfLost();
+    return result;
+  }
+
+  async acquire(caller: Caller, key: Keys, options: LockOptions): Promise<AcquiredLock> {
+    const acquisition = await this.start(caller, key, options);
+    acquisition.unref();
+    const release = this.createRelease(acquisition);
+    droppedReleases.register(release, this.endDropped.bind(this, acquisition), acquisition);
+    return { ...this.createLock(acquisition), release, [Symbol.asyncDispose]: release };
+  }
+
+  async holders(key: string): Promise<Holder[]> {
+    const { adapter } = this.shared;
+    if (typeof key !== "string") throw new TypeError("holders() needs a key");
+    try {
+      return parseHolders(await adapter.call(["LOCK.HOLDERS", adapter.keyPrefix + key]));
+    } catch (error) {
+      throw withKey(fromClient(error), key);
+    }
+  }
+
+  async close(): Promise<void> {
+    this.isClosed = true;
+    this.shared.session.close();
+    this.shared.ephemeralSession.close();
+    const waiting = [...this.acquisitions].filter((acquisition) => !acquisition.isHeld);
+    for (const acquisition of this.acquisitions) {
+      if (acquisition.isHeld) acquisition.holds[0]?.lose("the locks are closed");
+      else acquisition.cancel(new LockCancelledError("the locks are closed"));
+    }
+    await Promise.all(waiting.map((acquisition) => acquisition.end()));
+  }
+
+  private async start(caller: Caller, keys: Keys, options: LockOptions): Promise<Acquisition> {
+    const { adapter, session, ephemeralSession } = this.shared;
+    const request = new Request(adapter.keyPrefix, keys, options);
+    if (this.isClosed) throw withKey(new LockCancelledError("the locks are closed"), request.keys[0].given);
+    options.signal?.throwIfAborted();
+    const acquisition = new Acquisition(adapter, request.isEphemeral ? ephemeralSession : session, request, this.logger);
+    this.acquisitions.add(acquisition);
+    try {
+      await acquisition.start(caller);
+      return acquisition;
+    } catch (error) {
+      await this.end(acquisition);
+      throw error;
+    }
+  }
+
+  private async end(acquisition: Acquisition): Promise<void> {
+    droppedReleases.unregister(acquisition);
+    await acquisition.end();
+    this.acquisitions.delete(acquisition);
+  }
+
+  private createRelease(acquisition: Acquisition): () => Promise<void> {
+    return async () => {
+      await this.end(acquisition);
+      acquisition.throwIfLost();
+    };
+  }
+
+  /** A program that has dropped its lock may be at work all the same, and expect the lock to last for its `ttl`. */
+  private endDropped(acquisition: Acquisition): void {
+    const { keys, ttlMs } = acquisition.request;
+    const message = `the lock ${keys[0].quoted} was dropped without a release, and ends in ${String(ttlMs)} ms`;
+    this.logger.warn(message);
+    // That is a mistake in the program, which has to show without a logger too.
+    process.emitWarning(message, "LockgateWarning");
+    const end = () => {
+      acquisition.holds[0]?.lose("it was dropped without a release");
+      void this.end(acquisition);
+    };
+    setTimeout(end, Math.min(ttlMs, DELAY_MAX_MS)).unref();
+  }
+
+  private createLock(acquisition: Acquisition): Required<Lock> {
+    const { adapter } = this.shared;
+    const { keys } = acquisition.request;
+    const hold = acquisition.findHold(keys[0]);
+    const guard = async (...command: Argument[]) => {
+      const prefixed = await prefixKeys(adapter, command);
+      acquisition.throwIfLost();
+      try {
+        return await adapter.call(["LOCK.GUARD", hold.key.stored, hold.fence, ...prefixed]);
+      } catch (error) {
+        throw describe(error).startsWith("FENCED ") ? hold.lose(describe(error)) : error;
+      }
+    };
+    const fences = keys.map((key) => acquisition.findHold(key).fence);
+    return { key: hold.key.stored, owner: hold.owner.name, fence: hold.fence, fences, signal: acquisition.signal, guard };
+  }
+}
