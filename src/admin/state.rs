@@ -72,6 +72,7 @@ impl AdminState {
     pub async fn readiness(&self) -> Result<(), String> {
         self.reachability().await?;
         let lock_service = self.proxy.lock_service().clone();
+        lock_service.upstream_health().start_failure().await.map_or(Ok(()), Err)?;
         let try_grant = async move |router: Rc<Router>| {
             let health = lock_service.upstream_health();
             // Writes are paused or a recovery is under way if this takes long, and reads are served meanwhile.

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod admission;
+mod arrival_order;
 mod bad_input;
 mod bounds;
 mod clients;

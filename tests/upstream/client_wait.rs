@@ -1,4 +1,4 @@
-//! A client's own `WAIT` is as strict as on Redis, although it has a dedicated link only until the reply.
+//! A client's own `WAIT` and `WAITAOF` are as strict as on Redis, although they have a dedicated link only until the reply.
 
 use lockgate_testkit::{Lockgate, RedisServer, Reply, SentinelDeployment, ServerKind, TIMEOUT, Wire, eventually};
 
@@ -52,4 +52,29 @@ fn the_next_master_does_not_confirm_a_write_to_the_former_one() {
     });
     client.ask_line("WAIT 1 20");
     assert_eq!(client.read_until_closed(TIMEOUT), Ok(Vec::new()));
+}
+
+lockgate_testkit::on_each_server!(waitaof_reports_only_what_is_on_disk: redis_86, valkey_91);
+
+fn waitaof_reports_only_what_is_on_disk(kind: ServerKind) {
+    let master = RedisServer::start_with(kind, &["--appendonly", "yes", "--appendfsync", "no"]);
+    let node = Lockgate::for_server(&master);
+    master.side_wire().run("ACL SETUSER ann on >secret ~app:* +@all");
+    master.side_wire().run("ACL SETUSER bob on >secret ~app:* +@all -waitaof");
+    let [mut anybody, mut restricted, mut denied] = [(); 3].map(|()| node.wire());
+    assert_eq!(restricted.run("AUTH ann secret").text(), "OK");
+    assert_eq!(denied.run("AUTH bob secret").text(), "OK");
+    for (policy, timeout_ms, synced) in [("no", 50, 0), ("always", 0, 1)] {
+        master.side_wire().run(&format!("CONFIG SET appendfsync {policy}"));
+        for client in [&mut anybody, &mut restricted] {
+            let wait = format!("WAITAOF 1 0 {timeout_ms}\r\n");
+            client.send(format!("SET app:k v\r\n{wait}{wait}PING\r\n").as_bytes());
+            let counts = || Reply::Array(vec![Reply::Int(synced), Reply::Int(0)]);
+            assert_eq!(client.reply().text(), "OK");
+            assert_eq!([client.reply(), client.reply()], [counts(), counts()], "appendfsync {policy}");
+            assert_eq!(client.reply().text(), "PONG");
+        }
+    }
+    assert!(denied.run("WAITAOF 1 0 0").is_error("NOPERM"));
+    assert_eq!(master.wire().run("DBSIZE"), Reply::Int(1));
 }

@@ -5,6 +5,7 @@ mod applications;
 mod backups;
 mod bound_holders;
 mod client;
+mod cold_start;
 mod collections;
 mod commands;
 mod deployment;

@@ -116,7 +116,7 @@ pub fn format_duration(duration: Duration) -> String {
 const SIZE_UNITS: [(&str, u128); 4] = [("b", 1), ("kb", 1 << 10), ("mb", 1 << 20), ("gb", 1 << 30)];
 
 /// Reads "256mb", "64Mi", "64 MiB", "1.5G" or a plain number of bytes. All units are powers of 1024, in any case.
-pub(crate) fn parse_size(text: &str) -> Result<u64, UnitParseError> {
+pub fn parse_size(text: &str) -> Result<u64, UnitParseError> {
     /// A number with more digits could overflow inside the `parse-size` crate.
     const MAX_DIGITS: usize = 19;
     let (number, unit) = split_leading_number(strip_plus_sign(text)?);

@@ -62,8 +62,12 @@ impl Clock {
         }
     }
 
+    pub fn to_instant(&self, at: MonotonicTime) -> Instant {
+        self.started_at + Duration::from_micros(at.0)
+    }
+
     pub async fn sleep_until(&self, at: MonotonicTime) {
-        tokio::time::sleep_until(self.started_at + Duration::from_micros(at.0)).await;
+        tokio::time::sleep_until(self.to_instant(at)).await;
     }
 
     /// Sleeps for `ms`, but not beyond `deadline`.

@@ -46,7 +46,7 @@ impl LocalStatus {
             max_fence: self.store.fences().max_seen_fence(),
             keeps_leases: self.store.leases().is_in_use(),
             subscribed_event_mask: self.events.local_subscriber_mask(),
-            detection_writes: self.detection_table.write_count(),
+            stored_detections: self.detection_table.stored_count(),
         }
     }
 }

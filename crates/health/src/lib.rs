@@ -11,6 +11,7 @@ mod permissions;
 mod probe;
 mod score;
 mod server_info;
+mod starting;
 mod unconfirmed;
 mod unprotected;
 mod votes;

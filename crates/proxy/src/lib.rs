@@ -1,5 +1,6 @@
 //! The client-facing proxy: listeners, worker threads, and one session per connection.
 
+mod arrival_order;
 mod clients;
 mod discovery;
 mod drain;

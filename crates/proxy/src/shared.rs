@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::arrival_order::ArrivalOrder;
 use crate::clients::{ClientPause, ClientRegistry, OutputBufferBudget};
 use crate::discovery::MasterNames;
 use crate::drain::{ReloadPrompts, ShutdownRedirect};
@@ -37,6 +38,7 @@ pub struct SharedState {
     pub link_settings: LinkSettings,
     pub registry: Arc<ClientRegistry>,
     pub client_pause: ClientPause,
+    pub arrival_order: ArrivalOrder,
     /// Lockgate's own ACL users, if any are configured.
     pub acl_accounts: Option<Arc<AclAccounts>>,
     /// The scripts of users for whom no upstream user could be created.
@@ -156,6 +158,7 @@ pub fn build_shared_state(
         link_settings: links,
         registry,
         client_pause: ClientPause::new(),
+        arrival_order: ArrivalOrder::default(),
         acl_accounts,
         known_scripts: Arc::default(),
         lock_service,

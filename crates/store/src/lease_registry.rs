@@ -125,6 +125,11 @@ impl LeaseRegistry {
         self.gate.as_ref().is_some_and(|gate| gate.is_active())
     }
 
+    /// Whether this node has just started, and may have to wait for earlier nodes.
+    pub fn is_starting(&self) -> bool {
+        self.gate.as_ref().is_some_and(|gate| !gate.start_waits.is_over())
+    }
+
     /// Whether other nodes keep leases, or one that has missed a recovery may return with some.
     #[inline]
     pub fn has_peers(&self) -> bool {

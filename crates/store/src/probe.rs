@@ -10,6 +10,9 @@ use lockgate_upstream::call::Caller;
 
 /// The script is always sent as text, because a probe between a client's commands cannot be repeated in its place.
 pub(crate) static PROBE_SCRIPT: LazyLock<String> = LazyLock::new(|| assemble_script("probe.lua"));
+/// A pause of writes blocks every script that does not declare this flag.
+pub(crate) static NO_WRITES_PROBE_SCRIPT: LazyLock<String> =
+    LazyLock::new(|| format!("#!lua flags=no-writes\n{}", *PROBE_SCRIPT));
 
 /// A read of one key.
 #[derive(Debug, Clone)]
@@ -18,22 +21,27 @@ pub struct ProbeRequest(Vec<u8>);
 impl ProbeRequest {
     /// Looks for `tokens` in the key `name`, and returns up to `members_max` of its members.
     pub fn new<'a>(name: &'a [u8], tokens: impl IntoIterator<Item = &'a [u8]>, members_max: usize) -> ProbeRequest {
-        let members_max = members_max.to_string();
-        let mut command: Vec<&[u8]> = vec![b"EVAL", PROBE_SCRIPT.as_bytes(), b"1", name, members_max.as_bytes()];
-        for token in tokens {
-            command.push(token);
-        }
-        ProbeRequest(command_to_resp(&command))
+        ProbeRequest(encode_probe(&PROBE_SCRIPT, name, tokens, members_max))
     }
 
     pub fn run<C: Caller>(self, caller: &C) -> impl Future<Output = Result<KeyProbe>> + use<'_, C> {
         let reply = caller.call(self.0);
         async move { parse_probe_reply(Reply::parse(&reply.await?).ok_or_else(unexpected_reply)?) }
     }
+}
 
-    pub(crate) fn into_bytes(self) -> Vec<u8> {
-        self.0
+pub(crate) fn encode_probe<'a>(
+    script: &str,
+    name: &'a [u8],
+    tokens: impl IntoIterator<Item = &'a [u8]>,
+    members_max: usize,
+) -> Vec<u8> {
+    let members_max = members_max.to_string();
+    let mut command: Vec<&[u8]> = vec![b"EVAL", script.as_bytes(), b"1", name, members_max.as_bytes()];
+    for token in tokens {
+        command.push(token);
     }
+    command_to_resp(&command)
 }
 
 pub(crate) fn parse_probe_reply(reply: Reply) -> Result<KeyProbe> {

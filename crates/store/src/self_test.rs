@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::error::{Result, StoreError, unexpected_reply};
 use crate::reply::send;
 use crate::script::{self, ScriptArgs};
-use crate::scripted::runner::ScriptRunner;
+use crate::scripted::runner::{Access, ScriptRunner};
 use crate::store::Store;
 use crate::transition::{AcquireScriptReply, HolderOutcome};
 use lockgate_core::domain::{CallId, LockKey, OwnerId, PriorityLevel};
@@ -43,7 +43,7 @@ impl<'a> SelfTest<'a> {
     /// Shows in one round trip that `key` could be granted now. It makes no node take part in recoveries, but waits for one.
     pub async fn try_grant(&self, caller: &impl Caller, key: &LockKey) -> Result<()> {
         if self.runner.leases.is_in_use() {
-            self.runner.admit(caller, &key.name).await?;
+            self.runner.admit(caller, &key.name, Access::ExistingHold).await?;
         }
         self.runner.capabilities.wait_for_probes().await;
         let mut args = ScriptArgs::new(&[&key.name, &self.store.key_layout().queue_key(key)], &[]);

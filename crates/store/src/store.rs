@@ -26,7 +26,7 @@ use crate::scan::{LockScanPage, ScanRequest};
 use crate::script::{self, ScriptArgs};
 use crate::scripted::decode::{ScriptReplyDecoder, ended_value, parse_import_outcome};
 use crate::scripted::encode::ScriptEncoder;
-use crate::scripted::runner::{ScriptRunner, abandoned_error};
+use crate::scripted::runner::{Access, ScriptRunner, abandoned_error};
 use crate::scripted::store::ScriptedStore;
 use crate::transition::*;
 use lockgate_core::domain::{Fence, LockKey, WallClock};
@@ -499,7 +499,7 @@ impl Store {
             args.push_optional(left_max_ms);
             Ok((&*script::UNDO, args.with_only_first_key_needed()))
         };
-        let (reply, receipt) = self.script_runner.run_admitted(caller, key, encode).await?;
+        let (reply, receipt) = self.script_runner.run_admitted(caller, (key, Access::Grant), encode).await?;
         if reply?.as_integer()? != 1 {
             return Ok(false);
         }
@@ -520,7 +520,7 @@ impl Store {
     ) -> Result<bool, NativeSetNxError> {
         let mut epoch = None;
         if self.leases().gate().is_some() {
-            match self.script_runner.admit(client, &key.name).await {
+            match self.script_runner.admit(client, &key.name, Access::Grant).await {
                 Ok(admitted) if admitted.was_held_back && client.check_abandoned(key) => {
                     return Err(NativeSetNxError::Call(abandoned_error()));
                 }
@@ -553,6 +553,6 @@ impl Store {
             }
             Ok((&*script::IMPORT, args))
         };
-        parse_import_outcome(&self.script_runner.run_admitted(caller, key, encode).await?.0?)
+        parse_import_outcome(&self.script_runner.run_admitted(caller, (key, Access::Grant), encode).await?.0?)
     }
 }

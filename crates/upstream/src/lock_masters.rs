@@ -30,6 +30,11 @@ impl KeyRange {
         }
     }
 
+    /// Whether every key has a known master.
+    pub fn is_from_complete_map(&self) -> bool {
+        self.0.as_ref().is_none_or(|(map, _)| map.is_complete())
+    }
+
     /// The master's lowest slot that is not being moved, if it is part of a cluster.
     pub fn first_slot(&self) -> Option<Slot> {
         self.0.as_ref().map(|(map, index)| map.masters[*index].first_stable_slot)

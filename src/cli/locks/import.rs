@@ -10,7 +10,7 @@ use super::record::{LockKind, LockRecord};
 use crate::cli::output::{CliResult, EXIT_FAILURE, fail};
 use crate::cli::table::now_ms;
 use crate::cli::upstream::{MasterConnections, block_on};
-use lockgate_config::{Config, text_file};
+use lockgate_config::{LimitsConfig, text_file};
 use lockgate_core::domain::{LockKey, OwnerId};
 use lockgate_core::text;
 use lockgate_store::Store;
@@ -24,7 +24,7 @@ pub(super) fn import_locks(
     file: Option<&Path>,
     masters: &MasterConnections,
     is_cluster: bool,
-    config: &Config,
+    limits: &LimitsConfig,
 ) -> CliResult {
     let store = masters.lock_store(is_cluster).map_err(fail)?;
     let (mut written, mut skipped, mut failed_count) = (0, 0, 0);
@@ -38,7 +38,7 @@ pub(super) fn import_locks(
         let line = line
             .map_err(|_| "is not UTF-8; save the file as UTF-8, and write other bytes as {\"base64\": …}".to_owned());
         let import = |record: LockRecord| {
-            record.check_limits(&config.limits, now_ms())?;
+            record.check_limits(limits, now_ms())?;
             let outcome = import_record(&store, masters, &record)?;
             if matches!((&outcome, &record.kind), (ImportOutcome::Written(_), LockKind::Fenced { .. })) {
                 longest_native_lease_ms = longest_native_lease_ms.max(record.ttl_ms);

@@ -49,7 +49,7 @@ fn run_on_upstream(config: &Config, command: &LocksCommand) -> CliResult {
             "not supported on a quorum; use 'locks force --connect URL', or send LOCK.ACQUIRE to a running Lockgate",
         )),
         LocksCommand::Import { file } => {
-            import::import_locks(file.as_deref(), &masters, masters.cluster_slots.is_some(), config)
+            import::import_locks(file.as_deref(), &masters, masters.cluster_slots.is_some(), &config.limits)
         }
         LocksCommand::Force { keys } => locks.force(keys),
         _ => unreachable!("the other subcommands need a node"),
@@ -69,7 +69,8 @@ fn run_through_node(sources: &ConfigSources, connect: &ConnectArgs, command: &Lo
         }
         LocksCommand::Import { file } => {
             let is_cluster = node.is_cluster_for_import()?;
-            import::import_locks(file.as_deref(), &node.as_single_master()?, is_cluster, &load_config(sources)?.config)
+            let limits = node.read_limits()?;
+            import::import_locks(file.as_deref(), &node.as_single_master()?, is_cluster, &limits)
         }
         LocksCommand::Freeze { pattern, reason, ttl } => freezes::freeze(&mut node, pattern, reason, *ttl),
         LocksCommand::Thaw { pattern } => freezes::thaw(&mut node, pattern),

@@ -11,6 +11,8 @@ use crate::cli::fields::{ClientIdentity, map_bytes, map_text, map_u64};
 use crate::cli::lock_list::{FIRST_CURSOR, read_lock_page};
 use crate::cli::output::{CliResult, fail, print};
 use crate::cli::upstream::MasterConnections;
+use lockgate_config::units::{ByteSize, parse_size};
+use lockgate_config::{Config, LimitsConfig};
 use lockgate_core::domain::{Fence, PriorityLevel};
 use lockgate_core::mode::LockMode;
 use lockgate_core::text::escape;
@@ -165,6 +167,16 @@ impl<'a> NodeLocks<'a> {
             return Err(fail("not supported on a quorum; take the locks with LOCK.ACQUIRE"));
         }
         Ok(scheme.contains("cluster"))
+    }
+
+    /// The limits, with the node's own for a lock's owner and `META`.
+    pub(super) fn read_limits(&mut self) -> CliResult<LimitsConfig> {
+        let reply = self.call(&[b"LOCK.CONFIG", b"GET", b"limits.*"])?;
+        let settings = decode(&reply).map_err(fail)?;
+        let size =
+            |name, default| parse_size(&map_text(&settings, name)).map_or(default, |bytes| ByteSize(bytes as usize));
+        let limits = Config::default().limits;
+        Ok(LimitsConfig { owner: size("limits.owner", limits.owner), meta: size("limits.meta", limits.meta), ..limits })
     }
 
     /// The node as the only master, because it routes each script to the right one.

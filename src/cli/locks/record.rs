@@ -88,14 +88,18 @@ impl LockRecord {
                 "has a ttl_ms of {ttl_ms}, which looks like an end time; give the milliseconds that are left"
             ));
         }
-        let LockKind::Fenced { meta, acquired_at_ms, .. } = &self.kind else { return Ok(()) };
+        let LockKind::Fenced { meta, acquired_at_ms, fence, .. } = &self.kind else { return Ok(()) };
         if acquired_at_ms.is_some_and(|at_ms| at_ms > now_ms + END_TIME_MARGIN_MS) {
             return Err("has an acquired_at that is far in the future; give it in Unix milliseconds".into());
+        }
+        // A node has granted an exported lock, under limits that may be higher than those known here.
+        if fence.is_some() {
+            return Ok(());
         }
         for (name, len, limit) in [("owner", self.owner.len(), limits.owner), ("meta", meta.len(), limits.meta)] {
             if len > limit.0 {
                 return Err(format!(
-                    "has {len} bytes in its {name}, and limits.{name} allows {}; shorten it, or raise that setting here and on the nodes",
+                    "has {len} bytes in its {name}, and limits.{name} allows {}; shorten it, or raise that setting on the nodes and, without --connect, here",
                     limit.0
                 ));
             }
@@ -239,6 +243,7 @@ mod tests {
         for fields in [
             r#""ttl_ms": 1800000060, "fence": 7"#,
             r#""ttl_ms": 86400000"#,
+            &format!(r#""ttl_ms": 1, "fence": 7, "owner": "{long}", "meta": "{long}""#),
             r#""ttl_ms": 3153600000000, "fence": 7"#,
             r#""ttl_ms": 3153600000000, "fence": null"#,
         ] {

@@ -25,19 +25,51 @@ fn a_release_detects_its_family_on_all_nodes_and_for_later_ones() {
 
 #[test]
 fn a_node_that_has_missed_a_message_reads_the_families_after_its_peers_write() {
+    let fixture = two_nodes(&format!("{DETECT}nodes.heartbeat = '100ms'\nnodes.timeout = '1s'"));
+    fixture.suspend(1);
+    fixture.nodes[0].await_log("is considered dead");
+    detect(&fixture.nodes[..1], "order:1", "order:*");
+    fixture.resume(1);
+    await_family(&fixture.nodes[1], "order:*");
+}
+
+#[test]
+fn a_node_that_gets_every_message_does_not_read_the_families_again() {
+    let fixture = two_nodes(&format!("{DETECT}nodes.heartbeat = '20ms'"));
+    let mut direct = fixture.server.wire();
+    direct.run("MONITOR");
+    let names: Vec<String> = ('a'..='z').map(|letter| format!("{letter}{letter}n@example.org")).collect();
+    for name in &names {
+        detect(&fixture.nodes, name, name);
+        let mut stored = fixture.server.wire();
+        eventually("it is stored", || {
+            (stored.run(&format!("HEXISTS lockgate:detected family:0:{name}")).int() == 1).then_some(())
+        });
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    fixture.server.wire().run("ECHO end-of-test");
+    let lines = std::iter::repeat_with(|| direct.reply().text()).take_while(|line| !line.contains("end-of-test"));
+    let reads = lines.filter(|line| line.contains(r#""HGETALL" "lockgate:detected""#)).count();
+    // Each node may still be reading them for its start.
+    assert!(reads <= 4, "{reads} reads");
+}
+
+#[test]
+fn a_busy_release_script_detects_a_new_family_by_its_first_release() {
     let fixture = two_nodes(DETECT);
-    fixture.server.wire().call(&[
-        "HSET",
-        "lockgate:detected",
-        "family:0:missed:*",
-        fixture.server.wire().run("TIME").items()[0].text().as_ref(),
-        "form:0:missed:*",
-        "1 29 35",
-    ]);
-    let mut client = fixture.client(0);
-    assert_eq!(client.run(&set_nx("order:1", "ann")), ok());
-    release(&mut client, "order:1", "ann");
-    await_family(&fixture.nodes[1], "missed:*");
+    let (mut taker, mut releaser) = (fixture.client(0), fixture.client(1));
+    let token = token("ann");
+    for batch in 0..20 {
+        for number in 0..500 {
+            let key = format!("endless:{batch}:{number}");
+            releaser.ask(&["SET", &key, &token, "NX"]);
+            releaser.ask(&["EVAL", RELEASE, "1", &key, &token]);
+        }
+        releaser.frames(1000);
+    }
+    assert_eq!(taker.run(&set_nx("order:1", "ann")), ok());
+    release(&mut releaser, "order:1", "ann");
+    await_family(&fixture.nodes[1], "order:*");
 }
 
 #[test]

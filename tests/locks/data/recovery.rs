@@ -144,3 +144,26 @@ fn a_lock_that_was_extended_through_a_peer_stays_protected_when_its_node_stops()
     restart_and_recover(&mut fixture);
     assert!(fixture.server.wire().run("PTTL order:2").int() > 3_600_000);
 }
+
+#[test]
+fn a_placeholder_that_a_cached_value_has_replaced_is_data() {
+    const FILL: &str =
+        "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('set', KEYS[1], ARGV[2], 'PX', 3600000) end";
+    let mut fixture = two_nodes(DETECT);
+    detect(&fixture.nodes, "user:0", "user:*");
+    save(&fixture);
+    let mut clients = [fixture.client(0), fixture.client(1)];
+    let values = [r#"{"name": "Ann"}"#.to_owned(), "7".to_owned(), "x".repeat(100_000)];
+    for (number, (value, filler)) in values.iter().flat_map(|value| [(value, 0), (value, 1)]).enumerate() {
+        let key = format!("user:{}", number + 1);
+        assert_eq!(clients[0].run(&set_nx(&key, "first")), ok());
+        assert_eq!(script(&mut clients[filler], FILL, &[&key, &token("first"), value]), ok());
+    }
+    assert_eq!(clients[0].run(&set_nx("user:99", "first")), ok());
+    for node in &fixture.nodes {
+        assert_eq!(listed_keys(node), ["user:99"]);
+        assert_eq!(Admin::of(node).get("/api/health")["unprotected_locks"], 0);
+    }
+    restart_and_recover(&mut fixture);
+    assert_eq!(fixture.server.wire().run("KEYS user:*").items(), [Reply::bulk("user:99")]);
+}

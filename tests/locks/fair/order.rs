@@ -178,3 +178,22 @@ fn a_poller_is_not_starved_by_overlapping_holds_of_any_node() {
         eventually("Ann gets the lock", || (!is_set_nx_refused(ann, "ann")).then_some(()));
     }
 }
+
+#[test]
+fn after_a_flush_a_lock_is_kept_only_for_a_poller_that_retries() {
+    let fixture = MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES);
+    let nodes = [&fixture.nodes[0], &fixture.nodes[1]];
+    let mut client = nodes[0].wire();
+    assert_eq!(client.run(&set_nx("holder")), ok());
+    let mut pollers = [("gone", nodes[0].wire()), ("left", nodes[1].wire()), ("cat", nodes[1].wire())];
+    start_polling(&mut pollers, is_set_nx_refused);
+    assert_eq!(client.run("FLUSHDB"), ok());
+    assert_eq!(client.run(&set_nx("next-test")), ok());
+
+    let (_, cat) = &mut pollers[2];
+    assert!(is_set_nx_refused(cat, "cat"));
+    await_messages(&nodes);
+    assert_eq!(client.run("DEL job"), Reply::Int(1));
+    assert!(is_set_nx_refused(&mut client, "newcomer"));
+    assert_eq!(cat.run(&set_nx("cat")), ok());
+}

@@ -33,8 +33,8 @@ fn a_node_lists_by_its_own_rules_and_names_the_clients() {
 
 #[test]
 fn an_export_through_a_node_is_imported_through_a_node() {
-    let fixture = Fixture::new();
-    let (node, mut ann, meta) = (fixture.lockgate.addr(), fixture.client(), "m".repeat(4090));
+    let fixture = Fixture::with_config("limits.meta = '8kb'");
+    let (node, mut ann, meta) = (fixture.lockgate.addr(), fixture.client(), "m".repeat(6000));
     let fence = ann.run(&format!("LOCK.ACQUIRE orders:1 ann TTL 60000 META {meta}"));
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), stdout_of(&through(node, &["export"]))).unwrap();
@@ -44,6 +44,13 @@ fn an_export_through_a_node_is_imported_through_a_node() {
     assert_eq!((info.field("fence"), info.field("meta")), (fence, Reply::bulk(meta)));
     let listed = through(node, &["list", "--json"]).stdout;
     assert!(text(&locks(&fixture, &["import"], &listed).stderr).contains("1 skipped, 0 failed"));
+
+    for (meta_bytes, is_allowed) in [(9000, false), (6000, true)] {
+        let lock = json!({ "key": "orders:2", "owner": "ann", "ttl_ms": 60000, "meta": "m".repeat(meta_bytes) });
+        std::fs::write(file.path(), lock.to_string()).unwrap();
+        let import = through(node, &["import", file.path().to_str().unwrap()]);
+        assert_eq!(import.status.success(), is_allowed, "{import:?}");
+    }
 }
 
 #[test]

@@ -29,6 +29,10 @@ impl Family {
     pub fn of_glob(db: Db, glob: &[u8]) -> Family {
         Family(LockKey::hash_of(db, glob))
     }
+
+    pub fn to_hash(self) -> u64 {
+        self.0
+    }
 }
 
 /// The glob of a key's family: its name with a `*` for each ID.

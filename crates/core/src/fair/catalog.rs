@@ -1,11 +1,9 @@
 //! The clients' scripts, and which of them acquire locks. The effect of a share of the calls of every other script is sampled.
 
+use super::sampling::{FamilySamples, SampleRate, Sampler};
 use crate::decimal::parse_decimal;
-use crate::domain::{FastMap, FastSet, KeyHashMap};
+use crate::domain::{FastMap, FastSet, KeyHashMap, MonotonicTime};
 
-/// A script's first calls are all sampled. Later ones are sampled ever more rarely, down to one in [`SAMPLE_INTERVAL_MAX`].
-const FIRST_SAMPLES: u64 = 32;
-const SAMPLE_INTERVAL_MAX: u64 = 1024;
 /// The memory of one script, with the spare capacity of its maps.
 const ENTRY_BYTES: usize = 256;
 /// An argument is the lease if the key's expiry, read right after the call, is at most this much shorter.
@@ -104,25 +102,6 @@ pub struct ScriptFacts {
     pub takes_string: bool,
 }
 
-#[derive(Debug, Default, Clone, Copy)]
-struct Sampler {
-    calls: u64,
-    next_sample: u64,
-}
-
-impl Sampler {
-    /// Counts a call, and returns whether it is sampled.
-    fn count_call(&mut self) -> bool {
-        self.calls += 1;
-        let is_sampled = self.calls >= self.next_sample;
-        if is_sampled {
-            // An odd interval does not keep hitting the same step of a client's cycle.
-            self.next_sample = self.calls + ((self.calls / FIRST_SAMPLES).min(SAMPLE_INTERVAL_MAX) | 1);
-        }
-        is_sampled
-    }
-}
-
 #[derive(Debug)]
 struct KnownScript {
     digest: ScriptDigest,
@@ -130,6 +109,7 @@ struct KnownScript {
     on_locks: Sampler,
     /// A release script that is busy with known locks must not miss the first release in a new family.
     on_undetected_keys: Sampler,
+    in_new_families: SampleRate,
 }
 
 #[derive(Debug, Default)]
@@ -141,6 +121,7 @@ pub struct ScriptCatalog {
     taking_all_keys: FastSet<ScriptDigest>,
     /// Also some of the lock scripts in `roles`.
     taking_strings: FastSet<ScriptDigest>,
+    family_samples: FamilySamples,
     len_max: usize,
     lock_script_count: usize,
 }
@@ -160,19 +141,27 @@ impl ScriptCatalog {
     }
 
     /// Counts a call. `digest` is called only for a new name. Returns `None` if that name is invalid or there is no room for it.
+    /// `undetected_family` is a hash of the family of the call's key, unless that is known to have locks.
     #[inline]
     pub fn classify(
         &mut self,
         name_hash: u64,
-        is_key_undetected: bool,
+        undetected_family: Option<u64>,
+        now: impl FnOnce() -> MonotonicTime,
         digest: impl FnOnce() -> Option<ScriptDigest>,
     ) -> Option<ScriptFacts> {
-        let script = match self.by_name.get_mut(&name_hash) {
-            Some(script) => script,
-            None => self.insert(name_hash, digest()?)?,
+        if !self.by_name.contains_key(&name_hash) {
+            self.insert(name_hash, digest()?)?;
+        }
+        let script = self.by_name.get_mut(&name_hash)?;
+        let is_sampled = match undetected_family {
+            Some(family) => {
+                script.on_undetected_keys.count_call()
+                    | self.family_samples.try_take(name_hash ^ family, &mut script.in_new_families, now)
+            }
+            None => script.on_locks.count_call(),
         };
-        let sampler = if is_key_undetected { &mut script.on_undetected_keys } else { &mut script.on_locks };
-        let (is_sampled, digest, role) = (sampler.count_call(), script.digest, script.role);
+        let (digest, role) = (script.digest, script.role);
         let takes_all_keys = self.taking_all_keys.contains(&digest);
         Some(ScriptFacts {
             digest,
@@ -188,7 +177,13 @@ impl ScriptCatalog {
         let role = self.roles.get(&digest).copied();
         // A lock script has two names, and room for them is kept.
         let has_room = self.by_name.len() < self.len_max / if is_lock(role) { 1 } else { 2 };
-        let script = KnownScript { digest, role, on_locks: Sampler::default(), on_undetected_keys: Sampler::default() };
+        let script = KnownScript {
+            digest,
+            role,
+            on_locks: Sampler::default(),
+            on_undetected_keys: Sampler::default(),
+            in_new_families: SampleRate::default(),
+        };
         has_room.then(|| self.by_name.entry(name_hash).or_insert(script))
     }
 

@@ -11,6 +11,7 @@ mod profile;
 mod refusals;
 mod reply;
 mod rhythm;
+mod sampling;
 #[cfg(test)]
 mod tests;
 pub mod wake_channel;

@@ -239,6 +239,12 @@ impl<C> PollerQueue<C> {
         }
     }
 
+    /// Keeps the lock for no poller until that has retried. The pollers keep their order.
+    pub fn skip_all(&mut self) {
+        self.pollers.iter_mut().for_each(|poller| poller.is_skipped = true);
+        self.peers.clear();
+    }
+
     /// Records that a read, sent at `sent_at`, has found the key with this size. `None` means that it is held.
     pub fn on_read(&mut self, size: Option<KeySize>, sent_at: MonotonicTime, now: MonotonicTime) {
         if self.occupancy.update(size, sent_at) {

@@ -57,11 +57,25 @@ fn refusals_expire_and_stay_within_their_memory() {
     assert!(forgotten > 500 && refusals.size_bytes() <= 10_000 && refusals.get(999, || at(20)).is_some());
 }
 
+fn is_sampled(catalog: &mut ScriptCatalog, family: Option<u64>, at_ms: u64) -> bool {
+    catalog.classify(1, family, || at(at_ms), || Some([1; 20])).unwrap().is_sampled
+}
+
+#[test]
+fn a_busy_script_is_sampled_in_a_new_family_but_not_in_ever_new_ones() {
+    let mut catalog = ScriptCatalog::new(1 << 20);
+    (0..20_000).for_each(|_| _ = is_sampled(&mut catalog, Some(7 << 32), 0));
+    assert!(is_sampled(&mut catalog, Some(8 << 32), 0));
+    let in_ten_seconds = (0..10_000).filter(|ms| is_sampled(&mut catalog, Some((ms + 9) << 32), *ms)).count();
+    assert!((100..160).contains(&in_ten_seconds), "{in_ten_seconds}");
+    assert!(is_sampled(&mut catalog, Some(1 << 60), 10_100));
+}
+
 #[test]
 fn a_script_is_sampled_ever_more_rarely_until_it_detects_a_lock() {
     let mut catalog = ScriptCatalog::new(1 << 20);
-    let samples = |catalog: &mut ScriptCatalog, is_undetected, calls| {
-        (0..calls).filter(|_| catalog.classify(1, is_undetected, || Some([1; 20])).unwrap().is_sampled).count()
+    let samples = |catalog: &mut ScriptCatalog, is_undetected: bool, calls| {
+        (0..calls).filter(|_| is_sampled(catalog, is_undetected.then_some(7), 0)).count()
     };
     assert_eq!(samples(&mut catalog, true, 32), 32);
     samples(&mut catalog, true, 50_000);
@@ -75,11 +89,14 @@ fn a_script_is_sampled_ever_more_rarely_until_it_detects_a_lock() {
 fn the_role_of_a_script_only_rises_and_applies_to_both_of_its_names() {
     let (mut catalog, shape) =
         (ScriptCatalog::new(1 << 20), LockScriptShape { token_arg: 1, lease: LeaseArg::Millis(0) });
-    catalog.classify(1, true, || Some([1; 20]));
+    catalog.classify(1, Some(7), || at(0), || Some([1; 20]));
     let roles = [ScriptRole::Adds, ScriptRole::Lock, ScriptRole::Lock, ScriptRole::Excludes];
     assert_eq!(roles.map(|role| catalog.learn([1; 20], role, shape)), [true, true, false, false]);
     for name in [1, 2] {
-        assert_eq!(catalog.classify(name, true, || Some([1; 20])).unwrap().role, Some((ScriptRole::Lock, shape)));
+        assert_eq!(
+            catalog.classify(name, Some(7), || at(0), || Some([1; 20])).unwrap().role,
+            Some((ScriptRole::Lock, shape))
+        );
     }
 }
 
@@ -87,12 +104,13 @@ fn the_role_of_a_script_only_rises_and_applies_to_both_of_its_names() {
 fn a_full_catalog_keeps_its_lock_scripts() {
     let (mut catalog, shape) = (ScriptCatalog::new(10_000), LockScriptShape { token_arg: 0, lease: LeaseArg::None });
     catalog.learn([0; 20], ScriptRole::Lock, shape);
-    let known =
-        (1..200u8).filter(|name| catalog.classify((*name).into(), true, || Some([*name; 20])).is_some()).count();
+    let known = (1..200u8)
+        .filter(|name| catalog.classify((*name).into(), Some(7), || at(0), || Some([*name; 20])).is_some())
+        .count();
     assert!(known < 100 && catalog.size_bytes() <= 10_000);
-    assert_eq!(catalog.classify(0, true, || Some([0; 20])).unwrap().role, Some((ScriptRole::Lock, shape)));
+    assert_eq!(catalog.classify(0, Some(7), || at(0), || Some([0; 20])).unwrap().role, Some((ScriptRole::Lock, shape)));
     catalog.make_room();
-    assert!(catalog.classify(199, true, || Some([199; 20])).is_some());
+    assert!(catalog.classify(199, Some(7), || at(0), || Some([199; 20])).is_some());
 }
 
 #[test]

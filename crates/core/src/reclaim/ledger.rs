@@ -70,9 +70,13 @@ impl Ledger {
 
     /// Keeps `record`, whose reply arrived at `now`, unless the ledger has a later one.
     #[inline]
-    pub fn record(&mut self, key: &LockKey, record: Record<'_>, now: MonotonicTime) {
+    pub fn record(&mut self, key: &LockKey, mut record: Record<'_>, now: MonotonicTime) {
         debug_assert!(record.number >= UNNUMBERED);
         let found = self.find(key);
+        // An absence ends the lock in every node's ledger, and makes no recovery write or delete anything.
+        if self.shows_data(key, found, &record) {
+            record.state = KeyState::Absent;
+        }
         if let Some(at) = found
             && (record.number, record.position) < (self.entries[at].number, self.entries[at].position)
         {
@@ -120,6 +124,25 @@ impl Ledger {
             self.checks.schedule(at, &mut self.entries[at], now);
         }
         self.enforce_memory_limit();
+    }
+
+    /// Whether `record` shows a detected key with a value of another form than its tokens, as when a cache has replaced its placeholder.
+    #[inline]
+    fn shows_data(&self, key: &LockKey, found: Option<usize>, record: &Record<'_>) -> bool {
+        let KeyState::Present { content, .. } = record.state else { return false };
+        if matches!(record.origin, Origin::Take | Origin::Extension) {
+            return false;
+        }
+        let known = found.map(|at| self.entries[at].value()).filter(|value| !value.is_empty());
+        match content {
+            Ok(value) if Some(value) == known || LockValue::parse(value).is_some() || is_group_marker(value) => false,
+            Ok(value) if !is_snapshot(value) => (self.rules.token_form_of)(key).is_some_and(|form| !form.fits(value)),
+            // A hash, a sorted set or something long can be a lock, but not one that was a string.
+            Ok(_) | Err(Unprotected::Size | Unprotected::Type) => {
+                known.is_some_and(|value| !is_snapshot(value)) && (self.rules.token_form_of)(key).is_some()
+            }
+            Err(_) => false,
+        }
     }
 
     /// Replies on different links arrive in any order. An earlier one still says whether the key has been a lock since it was last absent.

@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::unprotected::Unprotected;
-use crate::domain::{Db, Fence, MonotonicTime};
+use crate::detect::TokenForm;
+use crate::domain::{Db, Fence, LockKey, MonotonicTime};
 use crate::locks::MIN_UNIQUE_SET_NX_BYTES;
 
 /// A library's lock with a longer value is not protected.
@@ -94,17 +95,20 @@ pub struct KeyPolicy {
 }
 
 type PolicyLookup = dyn Fn(&[u8]) -> KeyPolicy + Send + Sync;
+type TokenFormLookup = dyn Fn(&LockKey) -> Option<TokenForm> + Send + Sync;
 
 /// What a ledger needs to know about the name of a lock.
 #[derive(Clone)]
 pub struct RecordRules {
     pub policy_of: Arc<PolicyLookup>,
+    /// The form of the key's tokens, if only detection has made it a lock.
+    pub token_form_of: Arc<TokenFormLookup>,
     pub slot_of: fn(&[u8]) -> u16,
 }
 
 impl Default for RecordRules {
     fn default() -> Self {
-        RecordRules { policy_of: Arc::new(|_| KeyPolicy::default()), slot_of: |_| 0 }
+        RecordRules { policy_of: Arc::new(|_| KeyPolicy::default()), token_form_of: Arc::new(|_| None), slot_of: |_| 0 }
     }
 }
 

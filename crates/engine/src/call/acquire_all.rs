@@ -137,7 +137,8 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
             let reply = match self.find_frozen_key().await {
                 Some(key_index) => Ok(AcquireAllReply::Blocked { key_index, is_provisional: false }),
                 None => {
-                    DetachOnDrop::new(tasks, attempts.clone().send(running.bind(&self.ctx.client_link), self.id)).await
+                    let caller = running.bind(&self.ctx.client_link, deadline.map(|at| clock.to_instant(at)));
+                    DetachOnDrop::new(tasks, attempts.clone().send(caller, self.id)).await
                 }
             };
             match reply {

@@ -606,7 +606,8 @@ impl<C: Caller> Waiter<C> {
                     if let Some(arrival_us) = rank_input.arrival_us {
                         self.state.position = QueuePosition { arrival_us, first_call_id: rank_input.first_call_id };
                     }
-                    attempt = Some(self.send_attempt(ctx, running.bind(&ctx.client_link), rank_input, step));
+                    let deadline = self.request.deadline.map(|at| self.waiters.clock.to_instant(at));
+                    attempt = Some(self.send_attempt(ctx, running.bind(&ctx.client_link, deadline), rank_input, step));
                 }
                 Some(NextAction::RetryAfterMs(after_ms)) => {
                     self.state.retry_at = Some(self.waiters.clock.now().plus_ms(after_ms))

@@ -15,7 +15,7 @@ use super::adoption::Adoption;
 use super::table::{DetectionTable, TakeAttempt};
 use crate::clock::Clock;
 use crate::fair::{FairTable, announce_lock_script, token_expiry};
-use crate::peers::{Membership, PeerRpc, RpcArgs, RpcRequest, encode_number};
+use crate::peers::{Membership, PeerRpc, RpcArgs, RpcOrigin, RpcRequest, encode_number};
 use crate::tasks::BackgroundTasks;
 
 /// The one-way RPC that says that a family has locks. Its key is the family's glob, and since format 4 its argument is the family's form.
@@ -208,9 +208,10 @@ impl Learner {
         }
     }
 
-    pub fn answer_peer_rpc(&self, request: &RpcRequest) -> Option<RpcArgs> {
+    pub fn answer_peer_rpc(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
         match &*request.method {
             RPC_FAMILY_DETECTED => {
+                self.membership.roster().count_detection(origin.sender_id);
                 let family = StoredFamily::parse(request.key.db, &request.key.name, request.arg(0), self.now_s());
                 let grown =
                     self.detection_table.update_families(self.clock.now(), |all| all.insert(family.clone(), true));
@@ -263,6 +264,7 @@ impl Learner {
             tracing::info!(sha1 = %digest.map(|byte| format!("{byte:02x}")).concat(), "recognized a lock script");
             announce_lock_script(&self.rpc, digest, shape);
             self.detection_table.request_sync();
+            self.detection_table.store_announced();
         }
     }
 
@@ -284,10 +286,10 @@ impl Learner {
         let Some((family, has_grown)) = detected else { return };
         if has_grown {
             log_family(&family);
-            table.sync_requested.notify_one();
         }
         let glob = LockKey::new(family.db, &family.pattern.glob);
         self.rpc.broadcast(&RpcRequest::for_key(RPC_FAMILY_DETECTED, &glob, [family.form_text()]));
+        table.store_announced();
         self.adoption.adopt_family(&family);
     }
 

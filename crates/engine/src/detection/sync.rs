@@ -60,6 +60,7 @@ impl DetectionSync<'_> {
 
     async fn sync(&self, service: &LinkCaller) -> Result<(), StoreError> {
         let table = &self.detection_table;
+        let announced_count = table.announced_count.load(Ordering::SeqCst);
         let mut unstored_scripts = LockScripts::new();
         if table.needs_read.swap(false, Ordering::Relaxed) {
             let (stored_families, stored_scripts) = read_detected(service).await?;
@@ -80,9 +81,8 @@ impl DetectionSync<'_> {
         let changes = table.families.write().take_changes();
         let outcome = write_detected(service, &changes, &unstored_scripts).await;
         // A write whose reply is lost may have run, and is then not repeated.
-        let may_have_run = !matches!(outcome, Err(StoreError::Refused(_)));
-        if may_have_run && !(changes.written.is_empty() && unstored_scripts.is_empty()) {
-            table.write_count.fetch_add(1, Ordering::Relaxed);
+        if !matches!(outcome, Err(StoreError::Refused(_))) {
+            table.stored_count.store(announced_count, Ordering::Relaxed);
         }
         outcome
     }

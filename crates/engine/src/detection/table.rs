@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use lockgate_core::detect::{Attempt, Candidate, Candidates, Families, Family, KeyScope, StoredFamily};
+use lockgate_core::detect::{Attempt, Candidate, Candidates, Families, Family, KeyScope, StoredFamily, TokenForm};
 use lockgate_core::domain::{Db, LockKey, MonotonicTime};
 use lockgate_core::hash::stable_key_hash;
 use lockgate_health::DetectionProblems;
@@ -45,7 +45,10 @@ pub struct DetectionTable {
     /// A flush may have deleted the stored copy. It is written again only with the next lock, so that a flushed database stays empty.
     was_flushed: AtomicBool,
     pub(super) sync_requested: Notify,
-    pub(super) write_count: AtomicU64,
+    /// The `detected` messages that this node has sent, and the lock scripts that it has learnt.
+    pub(super) announced_count: AtomicU64,
+    /// How many of those the stored copy has.
+    pub(super) stored_count: AtomicU64,
     problems: Mutex<Problems>,
     settings: Arc<LockSettings>,
 }
@@ -65,7 +68,8 @@ impl DetectionTable {
             needs_read: AtomicBool::new(true),
             was_flushed: AtomicBool::new(false),
             sync_requested: Notify::new(),
-            write_count: AtomicU64::new(0),
+            announced_count: AtomicU64::new(0),
+            stored_count: AtomicU64::new(0),
             problems: Mutex::default(),
             settings,
         }
@@ -87,6 +91,11 @@ impl DetectionTable {
     /// Like [`Self::key_scope`], under the current rules.
     pub fn scope_of(&self, key: &LockKey) -> KeyScope {
         self.settings.lock_keys.read(|rules| self.key_scope(rules, key.db, &key.name))
+    }
+
+    /// The form of the tokens of `key`, if it is in a detected family and no rule declares it.
+    pub fn token_form_of(&self, key: &LockKey) -> Option<TokenForm> {
+        if let KeyScope::Detected(form) = self.scope_of(key) { Some(form) } else { None }
     }
 
     /// The family in which `key` is a lock if it has `token`.
@@ -183,9 +192,15 @@ impl DetectionTable {
         self.sync_requested.notify_one();
     }
 
-    /// How often this node has added to the stored copy.
-    pub fn write_count(&self) -> u64 {
-        self.write_count.load(Ordering::Relaxed)
+    /// Has a detection stored that the peers have been told of.
+    pub(super) fn store_announced(&self) {
+        self.announced_count.fetch_add(1, Ordering::SeqCst);
+        self.sync_requested.notify_one();
+    }
+
+    /// How many of its detections this node has stored. A peer that has had fewer `detected` messages reads the stored copy.
+    pub fn stored_count(&self) -> u64 {
+        self.stored_count.load(Ordering::Relaxed)
     }
 
     pub fn on_flush(&self) {

@@ -96,6 +96,13 @@ impl FairKeys {
         self.update(key, |state| state.queue().map(|queue| queue.remove(hash_token(token))));
     }
 
+    /// Handles a flush or `SWAPDB`. A test suite flushes between its tests, and the pollers of the last one must not keep a lock from the next.
+    pub fn on_flush(&self) {
+        for key in self.table.contended_keys() {
+            self.update(&key, |state| state.queue().map(|queue| queue.skip_all()));
+        }
+    }
+
     /// Tells the pollers of `key` that the first attempt of a `SET NX` has got the lock.
     #[inline]
     pub fn record_granted_attempt(&self, key: &LockKey, token: &[u8]) {

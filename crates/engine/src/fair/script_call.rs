@@ -8,6 +8,7 @@ use lockgate_core::domain::{LockKey, MonotonicTime, PriorityLevel, Resp};
 use lockgate_core::fair::wake_channel::MessageLibrary;
 use lockgate_core::fair::{Contender, KeyProbe, RefusalReply, ScriptFacts, Turn, WaitStyle};
 use lockgate_store::probe::ProbeRequest;
+use lockgate_store::reclaim::Access;
 use lockgate_store::{StoreError, plain};
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
@@ -233,7 +234,7 @@ impl LockScriptCall {
         let service = &ctx.service_link;
         let waiting_since = tokio::time::Instant::now();
         let store = self.fair.store.reclaim_store();
-        let epoch = match store.wait_for_recovery(service, &self.key.name).await {
+        let epoch = match store.wait_for_recovery(service, &self.key.name, Access::Grant).await {
             Err(StoreError::Call(CallError::Unavailable(why) | CallError::Lost(why))) => {
                 return Err(CallError::Unavailable(why));
             }

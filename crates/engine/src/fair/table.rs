@@ -168,6 +168,15 @@ impl FairTable {
         self.shards.iter().flat_map(|shard| shard.lock().keys.values().filter_map(held).collect::<Vec<_>>()).collect()
     }
 
+    /// The keys that have had pollers lately, on any node.
+    pub(super) fn contended_keys(&self) -> Vec<LockKey> {
+        let contended = |state: &KeyState| state.contention.is_some().then(|| state.key.clone());
+        self.shards
+            .iter()
+            .flat_map(|shard| shard.lock().keys.values().filter_map(contended).collect::<Vec<_>>())
+            .collect()
+    }
+
     /// Whether the retry of the poller with `token` is being delayed.
     pub fn is_retrying(&self, key: &LockKey, token: &[u8]) -> bool {
         let token_hash = hash_token(token);
@@ -186,10 +195,11 @@ impl FairTable {
     pub fn classify_script(
         &self,
         name_hash: u64,
-        is_key_undetected: bool,
+        undetected_family: Option<u64>,
+        now: impl FnOnce() -> MonotonicTime,
         digest: impl FnOnce() -> Option<ScriptDigest>,
     ) -> Option<ScriptFacts> {
-        let facts = self.catalog.lock().classify(name_hash, is_key_undetected, digest);
+        let facts = self.catalog.lock().classify(name_hash, undetected_family, now, digest);
         self.count_over_limit(usize::from(facts.is_none()));
         facts
     }

@@ -169,9 +169,14 @@ impl<'a> WriteCommand<'a> {
         args(self.bytes).skip(1)
     }
 
-    /// The text, digest or name of the script or function that is called, or else the command's name.
+    /// The text, digest or name of the script or function that is called.
+    pub(super) fn script(&self) -> Option<&'a [u8]> {
+        (self.entry.handling == Handling::Script).then(|| self.parameters().next()).flatten()
+    }
+
+    /// [`Self::script`], or else the command's name.
     pub(super) fn callee(&self) -> &'a [u8] {
-        self.parameters().next().filter(|_| self.entry.handling == Handling::Script).unwrap_or(self.name())
+        self.script().unwrap_or(self.name())
     }
 
     pub(super) fn taking(&self) -> Option<Taking> {

@@ -5,6 +5,7 @@
 mod command;
 mod observation;
 mod plan;
+mod writing_scripts;
 
 pub use command::WriteCommand;
 pub use observation::{EffectTargets, Observation, SentWrite};

@@ -11,6 +11,8 @@ use lockgate_core::detect::KeyScope;
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::fair::{KeyKind, KeyProbe, ScriptDigest};
 use lockgate_store::forwarded::{KeyRead, ObservedKey, ObservedWrite, ReadReplies, WriteEffect};
+use lockgate_store::probe::ProbeRequest;
+use lockgate_store::reclaim::Access;
 use lockgate_store::{Store, StoreError};
 use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
@@ -18,6 +20,7 @@ use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::link::{Link, ReplyLoss};
 use lockgate_upstream::router::Router;
 
+use super::writing_scripts::WritingScripts;
 use crate::clock::Clock;
 use crate::detection::{DetectionTable, Learner, LearningCall};
 use crate::fair::{FairKeys, ScriptAttempt, apply_write, record_script_holder};
@@ -39,6 +42,16 @@ pub struct EffectTargets {
     pub detection_table: Arc<DetectionTable>,
     pub queue_driver: Arc<QueueDriver>,
     pub reclaim_peers: Arc<ReclaimPeers>,
+    pub writing_scripts: WritingScripts,
+}
+
+/// Whether a command can give its client the lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Grants {
+    Never,
+    /// It is a script, which extends or releases the lock if the key has one of its tokens.
+    UnlessHeld,
+    Maybe,
 }
 
 /// Why a key is read.
@@ -59,6 +72,9 @@ pub(super) struct KeyInterest {
     /// The index of the token with which a lock script may take this key besides its first.
     pub further_token: Option<usize>,
     pub learning: Option<Learning>,
+    pub grants: Grants,
+    /// The hash of the command's script, unless that is [known to write](WritingScripts).
+    pub unproven_script: Option<u64>,
 }
 
 impl KeyInterest {
@@ -73,6 +89,8 @@ impl KeyInterest {
             attempt: None,
             further_token: None,
             learning: None,
+            grants: Grants::Never,
+            unproven_script: None,
         }
     }
 }
@@ -154,6 +172,16 @@ impl Observation {
         self.subject == Subject::Read
     }
 
+    /// Whether the command is a script that may only read. A pause of writes must then not hold it back.
+    pub fn may_only_read(&self) -> bool {
+        self.subject == Subject::Write
+            && self
+                .interests
+                .keys
+                .iter()
+                .all(|key| key.unproven_script.is_some() || key.learning.is_some() && !key.is_recorded)
+    }
+
     /// Whether the command can be [sent](Self::send) together with its reads.
     pub fn can_be_pipelined(&self) -> bool {
         self.subject != Subject::WholeDatabase
@@ -201,8 +229,11 @@ impl Observation {
             let leased = self.leased_keys();
             let mut hold = pin!(service.hold_timer());
             while !self.find_open_epochs(service) {
-                let waits = leased.iter().map(|at| store.wait_for_recovery(service, &self.write.keys[*at].key.name));
-                let error = match try_join_all(waits).await {
+                let wait = async |at: &usize| {
+                    let access = self.access(service, *at).await;
+                    store.wait_for_recovery(service, &self.write.keys[*at].key.name, access).await
+                };
+                let error = match try_join_all(leased.iter().map(wait)).await {
                     Ok(epochs) => {
                         for (at, epoch) in leased.iter().zip(epochs) {
                             self.interests.keys[*at].is_recorded &= epoch.is_some();
@@ -221,6 +252,22 @@ impl Observation {
             }
             Ok(())
         })
+    }
+
+    /// What the command may do to the key with this index. The key is read only if that makes a difference.
+    async fn access(&self, service: &LinkCaller, index: usize) -> Access {
+        let is_held = async || {
+            let probe =
+                ProbeRequest::new(&self.write.keys[index].key.name, self.write.tokens.iter().map(|token| &**token), 0);
+            probe.run(service).await.is_ok_and(|key| key.stored_mask != 0)
+        };
+        match self.interests.keys[index].grants {
+            Grants::Never => Access::ExistingHold,
+            Grants::UnlessHeld if self.interests.targets.store.leases().is_starting() && is_held().await => {
+                Access::ExistingHold
+            }
+            Grants::UnlessHeld | Grants::Maybe => Access::Grant,
+        }
     }
 
     /// Runs `send`, which sends the command on `link`, between the reads. Then `reply` returns the command's reply, unless that is an error
@@ -273,6 +320,7 @@ impl SentWrite {
         let SentWrite { observation: Observation { write, interests, subject }, before, sent_at } = self;
         Box::pin(async move {
             if subject == Subject::WholeDatabase {
+                interests.targets.fair.on_flush();
                 interests.targets.reclaim_peers.check_all_locks().await;
             }
             let Some(service) = write.keys.first().map(|key| router.service_caller(key.key.db)) else { return true };
@@ -296,6 +344,9 @@ impl Interests {
         for ((ObservedKey { key, .. }, interest), effect) in write.keys.iter().zip(&self.keys).zip(effects) {
             if let Some(error) = effect.denial.as_ref().filter(|_| interest.learning.is_some() && reply.is_some()) {
                 targets.detection_table.report_denial(error.clone(), targets.clock.now());
+            }
+            if let Some(script) = interest.unproven_script.filter(|_| effect.shows_write()) {
+                targets.writing_scripts.insert(script);
             }
             let Some(after) = &effect.after else {
                 targets.holds.apply(key, HoldChange::Unverified, sent_at);

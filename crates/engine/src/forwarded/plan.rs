@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use lockgate_core::decimal::parse_decimal;
-use lockgate_core::detect::KeyScope;
+use lockgate_core::detect::{Family, KeyScope};
 use lockgate_core::domain::{Db, LockKey};
 use lockgate_core::fair::wake_channel::{MessageLibrary, is_writer_token};
 use lockgate_core::fair::{
@@ -21,7 +21,7 @@ use lockgate_telemetry::events::EventClient;
 use lockgate_upstream::call::caller::LinkCaller;
 
 use super::command::{Taking, WriteCommand, WriteKind};
-use super::observation::{EffectTargets, KeyInterest, Learning, Observation};
+use super::observation::{EffectTargets, Grants, KeyInterest, Learning, Observation};
 use crate::clock::Clock;
 use crate::detection::{DetectionTable, Learner, LearningCall, TakeAttempt};
 use crate::fair::{FairKeys, LockScriptCall, ScriptAttempt};
@@ -143,7 +143,7 @@ impl WriteObserver {
     pub fn plan(&self, source: &dyn WriteSource, db: Db, command: &WriteCommand<'_>) -> WritePlan {
         if command.kind == WriteKind::WholeDatabase {
             let leases = self.store.leases();
-            return match leases.is_in_use() || leases.has_peers() {
+            return match leases.is_in_use() || leases.has_peers() || self.fair.table().has_keys() {
                 true => {
                     WritePlan::Observe(Box::new(Observation::of_whole_database(self.targets.clone(), source.client())))
                 }
@@ -188,6 +188,12 @@ enum ScriptPlan {
         learning: Learning,
         is_string: bool,
     },
+}
+
+impl ScriptPlan {
+    fn takes_key(&self) -> bool {
+        matches!(self, ScriptPlan::Attempt(..) | ScriptPlan::FurtherKey(_))
+    }
 }
 
 /// What this node knows about its own hold on a key.
@@ -267,7 +273,8 @@ impl Planner<'_, '_> {
         let name_hash = observer.fair.table().hash(command.callee());
         // A function or a command gets the digest that its name would have as a script.
         let digest = || script_digest(if is_script { command.name() } else { b"eval" }, command.callee());
-        let Some(script) = observer.fair.table().classify_script(name_hash, scope == KeyScope::Undetected, digest)
+        let family = (scope == KeyScope::Undetected).then(|| Family::of_key(self.db, name).map_or(0, Family::to_hash));
+        let Some(script) = observer.fair.table().classify_script(name_hash, family, || observer.clock.now(), digest)
         else {
             return ScriptPlan::None;
         };
@@ -473,10 +480,18 @@ impl Planner<'_, '_> {
             own_value: own.value,
             own_lease: own.exists.then(|| observer.holds.table().fenced_lease(key_hash)).flatten(),
             has_fair_state: has_pollers || has_script_holder,
+            grants: hold_evidence.map_or(Grants::Never, |_| self.grants(scope, &script)),
+            unproven_script: is_recorded.then(|| self.unproven_script(&script)).flatten(),
             ..KeyInterest::new(scope)
         };
         (before, after) = self.add_script_reads(script, &mut interest, (before, after));
+        let needs_number_only_if_changed = interest.unproven_script.is_some();
+        if needs_number_only_if_changed {
+            after = after.max(before).max(KeyRead::ValueStart);
+            before = after;
+        }
         let key = || ObservedKey {
+            needs_number_only_if_changed,
             key: LockKey::new(self.db, name),
             before,
             after,
@@ -488,6 +503,22 @@ impl Planner<'_, '_> {
             hold_evidence,
         };
         (is_recorded || after > KeyRead::Nothing).then(|| (key(), interest))
+    }
+
+    /// Whether a command that may take or renew a lock can grant it.
+    fn grants(&self, scope: KeyScope, script: &ScriptPlan) -> Grants {
+        match self.command.taking() {
+            Some(Taking::ByScript) if scope.is_declared() || script.takes_key() => Grants::UnlessHeld,
+            Some(Taking::ByScript | Taking::ByRenewal) => Grants::Never,
+            Some(Taking::IfAbsent) | None => Grants::Maybe,
+        }
+    }
+
+    /// The hash of the command's script or function, unless that is known to change locks.
+    #[inline]
+    fn unproven_script(&self, script: &ScriptPlan) -> Option<u64> {
+        let name_hash = self.observer.fair.table().hash(self.command.script()?);
+        (!script.takes_key() && !self.observer.targets.writing_scripts.contains(name_hash)).then_some(name_hash)
     }
 
     /// Adds what a fair rule needs to know to `interest`, and returns the reads before and after the command that show it too.

@@ -9,6 +9,7 @@ pub use webhook_client::exchange_http;
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
 use lockgate_core::domain::{Db, LockKey};
@@ -37,6 +38,8 @@ use crate::peers::Membership;
 use crate::reclaim_state::{ReclaimState, ReclaimStatus};
 use crate::reply::{LockReply, array, bulk, integer};
 use crate::settings::LockSettings;
+
+const START_SETTLE_TIME: Duration = Duration::from_millis(500);
 
 /// Combines the probes of the upstream's servers into health reports.
 pub struct UpstreamHealth {
@@ -96,7 +99,33 @@ impl UpstreamHealth {
             .with_unprotected_locks(&self.unprotected_locks(&self.reclaim.status()))
             .with_missing_capabilities(&self.store.capabilities().missing())
             .with_permission_problem(self.permissions.problem())
+            .with_start_wait(self.start_wait())
             .with_detection_problems(&self.detection_table.problems(self.clock.now()))
+    }
+
+    fn start_wait(&self) -> Option<String> {
+        let wait = self.store.leases().gate()?.start_waits.longest()?;
+        Some(format!(
+            "this node has just started, and grants no lock for another {:.1} s, because {} may have lost the locks of earlier \
+             nodes; failover.grace sets the time",
+            wait.until.saturating_duration_since(tokio::time::Instant::now()).as_secs_f64(),
+            wait.address
+        ))
+    }
+
+    /// A report waits for a start that is about to end, so that the node does not lose a whole period of its probe.
+    async fn settle_start(&self) {
+        if let Some(gate) = self.store.leases().gate() {
+            gate.start_waits.settle(START_SETTLE_TIME).await;
+        }
+    }
+
+    /// Why this node grants no lock yet, if it has just started.
+    pub async fn start_failure(&self) -> Option<String> {
+        self.settle_start().await;
+        let is_checking = self.store.leases().gate().is_some_and(|gate| !gate.start_waits.is_known());
+        self.start_wait()
+            .or_else(|| is_checking.then(|| "this node has just started, and is checking its masters".to_owned()))
     }
 
     /// Why this node's own state or permissions let it grant no lock, if so. One master that would grant a lock of Lockgate's own is enough.
@@ -193,7 +222,13 @@ impl UpstreamHealth {
 
     /// Like [`Self::health_report`], but first refreshes what is older than `health.check_interval`.
     pub async fn fresh_health_report(&self) -> HealthReport {
-        tokio::join!(self.refresh_server_details(), self.refresh_permissions());
+        let start = async {
+            // A node whose upstream is down cannot check its masters.
+            if self.upstream_report().reasons.iter().all(|reason| reason.code != "away") {
+                self.settle_start().await;
+            }
+        };
+        tokio::join!(self.refresh_server_details(), self.refresh_permissions(), start);
         self.health_report()
     }
 

@@ -54,8 +54,8 @@ pub struct NodeStatus {
     pub keeps_leases: bool,
     /// The keys for which the node may have registered a waiter.
     pub awaited_keys: KeyMask,
-    /// How often the node has stored detected families or lock scripts.
-    pub detection_writes: u64,
+    /// How many detections of families and lock scripts the node has stored.
+    pub stored_detections: u64,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -66,6 +66,8 @@ pub struct Peer {
     pub last_sequence: u64,
     /// The peer has sent a message with this node's current subscription ID, which proves that the peer is alive and not a replay.
     pub has_completed_handshake: bool,
+    /// How many of the peer's detections this node knows, from its messages or from the stored copy.
+    pub known_detections: u64,
     pub version: Arc<str>,
     /// The format that the peer writes.
     pub format_version: u64,
@@ -107,7 +109,7 @@ pub fn encode_presence(
         subscribed_event_mask,
         keeps_leases,
         awaited_keys,
-        detection_writes,
+        stored_detections,
     } = load;
     let numbers = [
         REQUIRED_DATA_FORMAT,
@@ -129,7 +131,7 @@ pub fn encode_presence(
         "host", &me.host_id, "term", &discovery.term.to_string(), "since", &discovery.serving_since_ms.to_string(),
         "leaving", flag(discovery.is_leaving), "asked", flag(discovery.clients.has_any),
         "asked_replicas", flag(discovery.clients.has_replica_readers), "asked_go", flag(discovery.clients.has_go_redis_cluster),
-        "unawaited", &(!awaited_keys.0).to_string(), "detected", &detection_writes.to_string(),
+        "unawaited", &(!awaited_keys.0).to_string(), "detected", &stored_detections.to_string(),
     ];
     encode_resp_array(&fields)
 }
@@ -174,6 +176,7 @@ impl<'a> NodeMessage<'a> {
             subscription_id: message.subscription_id,
             last_sequence: message.sequence,
             has_completed_handshake: true,
+            known_detections: before.map_or(0, |before| before.known_detections),
             version: self.text_field("version"),
             // Nodes of format 1 do not announce `writes`.
             format_version: self.number_field("writes").max(required_format),
@@ -197,7 +200,7 @@ impl<'a> NodeMessage<'a> {
                 fence_offset_us: self.number_field("ahead"),
                 max_fence: self.number_field("fence"),
                 keeps_leases: self.number_field("leases") == 1,
-                detection_writes: self.number_field("detected"),
+                stored_detections: self.number_field("detected"),
                 // The mask is inverted, so that a node of format 2, which sends none, may wait for any key.
                 awaited_keys: KeyMask(!self.number_field("unawaited")),
                 subscribed_event_mask: u8::try_from(self.number_field("listens")).unwrap_or(0),

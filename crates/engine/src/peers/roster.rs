@@ -337,9 +337,19 @@ impl PeerRoster {
         self.announced_fences
     }
 
-    /// Changes whenever a peer has stored detected families or lock scripts.
-    pub fn detection_writes(&self) -> u64 {
-        self.peers.values().fold(0, |sum, peer| sum.wrapping_add(peer.status.detection_writes))
+    /// Records that the peer `id` has told of a detected family.
+    pub fn count_detection(&mut self, id: &str) {
+        self.peers.get_mut(id).into_iter().for_each(|peer| peer.known_detections += 1);
+    }
+
+    /// Returns whether a peer has stored detections whose messages this node has missed. They then count as known.
+    pub fn take_missed_detections(&mut self) -> bool {
+        let mut has_missed = false;
+        for peer in self.peers.values_mut().filter(|peer| peer.known_detections < peer.status.stored_detections) {
+            peer.known_detections = peer.status.stored_detections;
+            has_missed = true;
+        }
+        has_missed
     }
 
     /// All event kinds that the peers' clients subscribe to.
@@ -602,7 +612,7 @@ mod tests {
         max_fence: 0,
         subscribed_event_mask: 0,
         keeps_leases: false,
-        detection_writes: 0,
+        stored_detections: 0,
     };
 
     fn presence_of(node: &Membership, kind: &str) -> Vec<u8> {

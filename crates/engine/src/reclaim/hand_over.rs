@@ -15,7 +15,7 @@ use crate::query::LockDirectory;
 use crate::reclaim_state::NUMBERING_FORMAT;
 use crate::settings::LockSettings;
 use lockgate_core::reclaim::{LeaseChunk, STORED_CHUNKS_MAX};
-use lockgate_store::reclaim::{MasterConnection, NotesChange, StoredLeases};
+use lockgate_store::reclaim::{Access, MasterConnection, NotesChange, StoredLeases};
 use lockgate_store::{Store, StoreError, companion};
 use lockgate_upstream::epoch::EpochGate;
 use lockgate_upstream::lock_masters::LockMaster;
@@ -101,7 +101,7 @@ impl LeaseHandOver<'_> {
             let recover = async || {
                 // The links may not have noticed yet that their master has just died.
                 MasterConnection::open(master, self.store.leases().clone()).await?;
-                store.wait_for_recovery(&service, &roster).await
+                store.wait_for_recovery(&service, &roster, Access::Grant).await
             };
             !has_entries() || recover().await.err().is_none_or(|error| error.is_permanent_refusal())
         };

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::earlier_nodes::check_first_masters;
 use super::follower::MasterFollower;
 use super::reclaimer::Reclaimer;
 use super::slots::recover_lost_slots;
@@ -36,7 +37,11 @@ pub async fn wait_until_in_use(store: &Store) -> &Arc<EpochGate> {
 
 /// Opens the epochs of all masters and the slots that have lost keys, until dropped.
 pub async fn follow_masters(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
-    tokio::join!(run_followers(reclaimer, router), recover_lost_slots(reclaimer, router));
+    tokio::join!(
+        check_first_masters(reclaimer, router),
+        run_followers(reclaimer, router),
+        recover_lost_slots(reclaimer, router)
+    );
 }
 
 async fn run_followers(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {

@@ -25,7 +25,7 @@ const RPC_KEEPS_LEASES: &str = "keeps";
 /// The one-way RPC that says that a round has begun on some master.
 const RPC_ROUND_STARTED: &str = "round";
 /// Says that a database was flushed or swapped. The response is empty, and is sent when the peer has read its locks again.
-const RPC_CHECK_ALL: &str = "reread";
+pub const RPC_CHECK_ALL: &str = "reread";
 /// Passes on a part of the ledger of a node that is stopping: its open epochs, released tokens, and then records. The response is an
 /// [`Inheritance`].
 const RPC_INHERIT_RECORDS: &str = "records";
@@ -100,6 +100,10 @@ impl ReclaimPeers {
 
     /// Has this node read its locks again. Resolves when it has, or after `CHECK_ALL_TIMEOUT`.
     pub async fn check_own_locks(&self) {
+        // Such a node has no locks, and runs no task that would answer.
+        if !self.store.leases().is_in_use() {
+            return;
+        }
         let (checked, own) = tokio::sync::oneshot::channel();
         self.reclaim.request_full_check(Box::new(move || _ = checked.send(())));
         let _ = tokio::time::timeout(CHECK_ALL_TIMEOUT, own).await;

@@ -1,8 +1,8 @@
 //! This node's part in a master's roster: joins or starts a round, reports its phases, and waits for the other nodes.
 
-use std::sync::OnceLock;
 use std::time::Duration;
 
+use super::earlier_nodes::{log_wait, rejoin_deadline};
 use super::reclaimer::Reclaimer;
 use crate::peers::RPC_TIMEOUT;
 use lockgate_core::domain::MonotonicTime;
@@ -12,7 +12,7 @@ use lockgate_core::reclaim::{
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::{MasterConnection, NotesChange};
 use lockgate_upstream::call::CallError;
-use lockgate_upstream::epoch::{Epoch, MasterIdentity};
+use lockgate_upstream::epoch::Epoch;
 
 /// A node that works or waits shows progress this often per grace period.
 const PROGRESS_REPORTS_PER_GRACE: u64 = 8;
@@ -74,9 +74,7 @@ pub struct RoundMember<'a> {
     timers: SilenceTimers,
     /// A late node must not rely on this one's notes.
     pub has_withheld_notes: bool,
-    epoch: &'a str,
-    identity: &'a MasterIdentity,
-    earlier_round: &'a OnceLock<Option<u64>>,
+    epoch: &'a Epoch,
     reclaimer: &'a Reclaimer,
 }
 
@@ -93,23 +91,26 @@ impl<'a> RoundMember<'a> {
             reported_at: MonotonicTime::default(),
             timers: SilenceTimers::default(),
             has_withheld_notes: false,
-            epoch: &epoch.identity.epoch_name,
-            identity: &epoch.identity,
-            earlier_round: &epoch.earlier_round,
+            epoch,
             reclaimer,
         }
+    }
+
+    fn epoch_name(&self) -> &'a str {
+        &self.epoch.identity.epoch_name
     }
 
     /// Fails if the listed round is of a later epoch, which this node must not replace with its own.
     pub async fn read(&mut self) -> Result<(), StoreError> {
         self.update(&[], NotesChange::None).await?;
-        let may_be_outdated = self.roster.round().is_some_and(|listed| self.identity.can_change_to(&listed.epoch));
-        if may_be_outdated && self.connection.identify().await?.0 != *self.identity {
+        let may_be_outdated =
+            self.roster.round().is_some_and(|listed| self.epoch.identity.can_change_to(&listed.epoch));
+        if may_be_outdated && self.connection.identify().await?.0 != self.epoch.identity {
             return Err(CallError::Unavailable("the master has changed during its recovery".into()).into());
         }
         // Only the first read comes before every join. A later one can find a round that this node's lost connection has interrupted.
         let is_done = self.own_phase() == Some(Phase::Done);
-        self.earlier_round.get_or_init(|| is_done.then(|| self.roster.round_state().first_fence));
+        self.epoch.earlier_round.get_or_init(|| is_done.then(|| self.roster.round_state().first_fence));
         Ok(())
     }
 
@@ -125,7 +126,7 @@ impl<'a> RoundMember<'a> {
     }
 
     pub fn is_epoch_listed(&self) -> bool {
-        self.roster.round().is_some_and(|round| round.epoch == self.epoch)
+        self.roster.round().is_some_and(|round| round.epoch == self.epoch_name())
     }
 
     pub fn own_phase(&self) -> Option<Phase> {
@@ -142,8 +143,8 @@ impl<'a> RoundMember<'a> {
             .zip(last.first_round_at_s)
             .is_some_and(|(listed_s, last_s)| listed_s > last_s);
         let has_opened_later_epoch =
-            last.name != self.epoch && listed.first_fence < last.first_fence && !is_listed_later;
-        let was_done_before = self.earlier_round.get() == Some(&Some(listed.first_fence));
+            last.name != self.epoch_name() && listed.first_fence < last.first_fence && !is_listed_later;
+        let was_done_before = self.epoch.earlier_round.get() == Some(&Some(listed.first_fence));
         self.is_epoch_listed() && self.roster.has_been_completed() && (has_opened_later_epoch || was_done_before)
     }
 
@@ -164,13 +165,12 @@ impl<'a> RoundMember<'a> {
     /// A node that has just started knows no peers yet. The upstream says how many have heard its announcement, and those answer promptly.
     /// A master that has just started or been promoted may have had other nodes, which have yet to reconnect.
     pub async fn wait_for_earlier_nodes(&mut self) -> Result<(), StoreError> {
-        let settings = &self.reclaimer.settings;
-        if !settings.is_upstream_embedded
-            && self.roster.round().is_none()
-            && let Some(time_as_master) = self.connection.time_as_master(self.identity).await?
+        if self.roster.round().is_none()
+            && let Some(deadline) = rejoin_deadline(self.reclaimer, &mut self.connection, &self.epoch.identity).await?
         {
-            let wait = Duration::from_millis(settings.failover.rejoin_ms).saturating_sub(time_as_master);
-            let deadline = tokio::time::Instant::now() + wait;
+            if !self.reclaimer.store.leases().is_starting() {
+                log_wait(self.reclaimer, &self.epoch.address, deadline);
+            }
             while !self.is_epoch_listed() && tokio::time::Instant::now() < deadline {
                 tokio::time::sleep_until(deadline.min(tokio::time::Instant::now() + POLL_PAUSE_MAX)).await;
                 self.read().await?;
@@ -187,7 +187,7 @@ impl<'a> RoundMember<'a> {
 
     /// Notes can reach a later master or round, so they start with the name of theirs. Earlier formats ignore notes with this tag.
     fn notes_tag(&self, round: u64) -> String {
-        format!("numbers {} {round} ", self.epoch)
+        format!("numbers {} {round} ", self.epoch_name())
     }
 
     /// Adds the other nodes' `list` to `notes`. Returns whether one of them is of an earlier format.
@@ -195,7 +195,7 @@ impl<'a> RoundMember<'a> {
         let (tag, mut has_foreign_notes) = (self.notes_tag(self.record.round), false);
         for node in self.other_nodes() {
             let posted = self.connection.read_notes(&list.field(&node)).await?;
-            has_foreign_notes |= posted.starts_with(self.epoch.as_bytes()) && !posted.is_empty();
+            has_foreign_notes |= posted.starts_with(self.epoch_name().as_bytes()) && !posted.is_empty();
             notes.add_encoded(posted.strip_prefix(tag.as_bytes()).unwrap_or_default());
         }
         Ok(has_foreign_notes)
@@ -235,7 +235,7 @@ impl<'a> RoundMember<'a> {
             let began_us = self.roster.first_round_at_s().map_or(u64::MAX, |at_s| at_s.saturating_mul(1_000_000));
             fences.jump_past_listed_epoch(
                 &listed.epoch,
-                self.epoch,
+                self.epoch_name(),
                 listed_offset_us,
                 listed.first_fence.saturating_sub(began_us).max(listed.fence_offset_us),
             );
@@ -247,7 +247,7 @@ impl<'a> RoundMember<'a> {
                 let first_fence = if follows_other_epoch || has_failed_over { fences.fence_floor() } else { 0 };
                 let min_trusted_fence = self.reclaimer.state.min_trusted_fence();
                 self.roster.start_round(
-                    (self.epoch, self.is_return()),
+                    (self.epoch_name(), self.is_return()),
                     &peers,
                     (first_fence, fences.failover_offset_us()),
                     min_trusted_fence,

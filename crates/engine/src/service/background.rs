@@ -230,6 +230,7 @@ impl LockService {
             reclaim: self.state.reclaim.clone(),
             upstream_health: self.node.upstream_health.clone(),
             queue_driver: self.queues.queue_driver.clone(),
+            fair: self.libraries.fair.clone(),
         }
     }
 
@@ -240,6 +241,9 @@ impl LockService {
         release::on_peer_force(&changes.releaser, request);
         queues.queue_driver.on_peer_notice(request, origin);
         on_peer_changes(&queues.queue_driver.watched_keys, request);
+        if request.method == reclaim::RPC_CHECK_ALL {
+            libraries.fair.on_flush();
+        }
         changes
             .admission
             .answer_peer_rpc(request)
@@ -253,7 +257,7 @@ impl LockService {
             .or_else(|| queries.deadlock_history.answer_peer_rpc(request))
             .or_else(|| node.peers.answer_peer_rpc(request, origin))
             .or_else(|| fair::answer_peer_rpc(&libraries.fair, request, origin))
-            .or_else(|| libraries.learner.answer_peer_rpc(request))
+            .or_else(|| libraries.learner.answer_peer_rpc(request, origin))
             .or_else(|| state.deletions.answer_peer_rpc(request))
             .or_else(|| queries.directory.answer_peer_rpc(request, origin))
             .or_else(|| answer_freeze_rpc(&state.store, request))

@@ -88,7 +88,11 @@ impl LockService {
     /// Whether one script may run lock calls on different keys.
     #[inline]
     pub fn may_batch_keys(&self) -> bool {
-        self.state.store.key_layout() == KeyLayout::PerDatabase && !self.capabilities().is_probing()
+        // A release must not wait in one script with a grant.
+        let are_grants_waiting = self.epoch_gate().is_some_and(|gate| gate.start_waits.is_waiting());
+        self.state.store.key_layout() == KeyLayout::PerDatabase
+            && !self.capabilities().is_probing()
+            && !are_grants_waiting
     }
 
     /// Where to report the locks that a client's command may change; `None` while the upstream reports changes itself.

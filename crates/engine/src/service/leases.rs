@@ -11,6 +11,7 @@ use super::LockService;
 use crate::reclaim::LeaseHandOver;
 use lockgate_core::domain::LockKey;
 use lockgate_store::StoreError;
+use lockgate_store::reclaim::Access;
 use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::epoch::{Epoch, EpochGate, WriteEpoch};
 use lockgate_upstream::router::Router;
@@ -35,7 +36,7 @@ impl LockService {
     ) -> LocalBoxFuture<'static, Result<Option<Arc<Epoch>>, StoreError>> {
         let store = self.state.store.clone();
         Box::pin(async move {
-            match store.reclaim_store().wait_for_recovery(&service, &key.name).await {
+            match store.reclaim_store().wait_for_recovery(&service, &key.name, Access::ExistingHold).await {
                 Ok(epoch) => Ok(epoch.map(WriteEpoch::into_epoch)),
                 Err(error) if error.is_permanent_refusal() => Ok(None),
                 Err(error) => Err(error),

@@ -72,9 +72,11 @@ impl State {
         let clock = Clock::start(settings.clock.clone());
         let now_us = clock.unix_us_at(MonotonicTime::default());
         let me = local_node(&settings, now_us);
+        let detection_table = Arc::new(DetectionTable::new(settings.clone()));
+        let families = detection_table.clone();
         let store = Store::new(me.id.clone(), settings.clock.clone(), settings.queue_ttl_ms())
             .with_key_layout(settings.key_layout)
-            .with_lease_registry(settings.lease_registry());
+            .with_lease_registry(settings.lease_registry(move |key| families.token_form_of(key)));
         let store = Arc::new(store);
         store.freezes().require_load();
         if settings.is_upstream_embedded {
@@ -109,7 +111,7 @@ impl State {
         State {
             compatibility: Arc::default(),
             fair_table: Arc::new(FairTable::new(settings.fair_bytes_max)),
-            detection_table: Arc::new(DetectionTable::new(settings.clone())),
+            detection_table,
             inherited_positions: Arc::default(),
             call_ids: Arc::new(CallIdGenerator::new(now_us)),
             clock,
@@ -410,6 +412,7 @@ pub(super) struct Forwarding {
 impl Forwarding {
     pub fn new(state: &State, queues: &Queues, libraries: &Libraries, node: &Node) -> Self {
         let targets = Arc::new(EffectTargets {
+            writing_scripts: Default::default(),
             reclaim_peers: node.peers.clone(),
             clock: state.clock.clone(),
             store: state.store.clone(),

@@ -10,6 +10,7 @@ pub use user_limits::{ConnectionPermit, UserLimitGuard, UserLimits, UserQuota};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use lockgate_core::detect::TokenForm;
 use lockgate_core::domain::{LockKey, ReplicaRequirement, WallClock};
 use lockgate_core::locks::QueueSettings;
 use lockgate_core::locks::victim::VictimPolicy;
@@ -287,10 +288,18 @@ impl LockSettings {
         self.master_mode == MasterMode::One
     }
 
-    pub(crate) fn lease_registry(&self) -> LeaseRegistry {
+    /// See [`RecordRules`] for `token_form_of`.
+    pub(crate) fn lease_registry(
+        &self,
+        token_form_of: impl Fn(&LockKey) -> Option<TokenForm> + Send + Sync + 'static,
+    ) -> LeaseRegistry {
         let rules = self.lock_keys.clone();
         let policy_of = Arc::new(move |name: &[u8]| rules.reclaim_policy(name));
-        let rules = RecordRules { policy_of, slot_of: |name| Slot::for_key(name).index() as u16 };
+        let rules = RecordRules {
+            policy_of,
+            token_form_of: Arc::new(token_form_of),
+            slot_of: |name| Slot::for_key(name).index() as u16,
+        };
         match self.reclaims() {
             true => LeaseRegistry::new(self.failover.memory_bytes, self.max_ttl_ms.get(), rules),
             false => LeaseRegistry::default(),

@@ -31,6 +31,7 @@ use super::node_messages::NodeMessenger;
 use super::probes::ServerProbes;
 use super::tracking::KeyTracking;
 use super::wakeups::{Wakeup, wakeups};
+use crate::fair::FairKeys;
 use crate::health::UpstreamHealth;
 
 /// At most this many buffered replies and pushes are handled before other work runs.
@@ -83,6 +84,7 @@ pub struct WatchLinkDriver {
     pub reclaim: Arc<ReclaimState>,
     pub upstream_health: Arc<UpstreamHealth>,
     pub queue_driver: Arc<QueueDriver>,
+    pub fair: Arc<FairKeys>,
 }
 
 impl WatchLinkDriver {
@@ -277,6 +279,7 @@ impl WatchLinkDriver {
             WatchEvent::AllKeysChanged => {
                 self.queue_driver.watched_keys.on_all_keys_changed();
                 self.users.key_tracking.lease_checks.on_all_keys_changed();
+                self.fair.on_flush();
                 // All keys are invalidated by a flush or by a full sync from another master, so check for a failover.
                 self.users.probes.check_master_role(&mut connection.link);
             }

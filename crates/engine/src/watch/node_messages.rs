@@ -30,7 +30,6 @@ pub struct NodeMessenger {
     /// The earliest time at which a node without peers repeats its announcement.
     next_announcement_at: MonotonicTime,
     pub last_heartbeat_at: MonotonicTime,
-    peer_detection_writes: u64,
     clock: Clock,
     store: Arc<Store>,
     membership: Arc<Membership>,
@@ -54,7 +53,6 @@ impl NodeMessenger {
             is_subscribed: false,
             next_announcement_at: MonotonicTime::default(),
             last_heartbeat_at: MonotonicTime::default(),
-            peer_detection_writes: 0,
             rpc_handler,
             clock,
             store,
@@ -148,10 +146,9 @@ impl NodeMessenger {
         }
     }
 
-    /// Reads the detected families if a peer has stored some, because its message about them may have been lost.
-    pub fn follow_peer_detections(&mut self) {
-        let writes = self.membership.roster().detection_writes();
-        if std::mem::replace(&mut self.peer_detection_writes, writes) != writes && writes > 0 {
+    /// Reads the detected families if a peer has stored some whose messages have not arrived.
+    pub fn follow_peer_detections(&self) {
+        if self.membership.roster().take_missed_detections() {
             self.detection_table.request_sync();
         }
     }

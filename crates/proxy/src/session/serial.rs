@@ -1,7 +1,9 @@
 //! Serial commands: those that run alone, because Lockgate answers them itself or they need a dedicated link first.
 
 use std::borrow::Cow;
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::task::Poll;
 
 use super::auth::{
     AccountOutcome, UNAUTHENTICATED_LIMITS, authorize_reserved, check_auth_required, forward_stateless,
@@ -102,10 +104,17 @@ async fn route_serial_command(
     plan: Option<WritePlan>,
 ) -> SerialResult {
     let (name, upstream) = (&command[frame.name_range.clone()], conn.worker().links().upstream_info());
+    let handling = upstream.table.find(name).map(|entry| entry.handling);
+    // Such a command takes its own place first.
+    if !matches!(handling, Some(Handling::Dedicated(reason)) if keeps_arrival_order(reason))
+        && conn.worker().shared.arrival_order.must_wait(command)
+    {
+        conn.while_connected(Box::pin(conn.worker().shared.arrival_order.wait_for_earlier(command, None))).await?;
+    }
     conn.client.record_writes(command, frame);
     record_library(&conn.client, name, command);
     if let Backend::Shared(links) = &mut conn.backend
-        && upstream.table.find(name).is_none_or(|entry| entry.handling != Handling::Dedicated(DedicatedReason::Wait))
+        && handling != Some(Handling::Dedicated(DedicatedReason::Wait))
     {
         links.mark_master_used();
     }
@@ -174,7 +183,8 @@ async fn forward_observed(
         observation.give_up();
         return forward(conn, locks, command, send_unchanged).await;
     }
-    let may_be_denied = !observation.is_read() && conn.dedicated().is_none_or(DedicatedBackend::may_answer_locally);
+    let is_write = !observation.is_read() && !observation.may_only_read();
+    let may_be_denied = is_write && conn.dedicated().is_none_or(DedicatedBackend::may_answer_locally);
     if may_be_denied && wait_out_client_pause(conn, command.bytes).await? == PauseOutcome::Denied {
         return Ok(());
     }
@@ -284,7 +294,44 @@ async fn forward(
         _ => return Box::pin(run_on_shared_link(conn, handling, command, send)).await,
     };
     locks.has_used_blocking_command |= handling == Handling::Dedicated(DedicatedReason::Blocking);
-    Box::pin(run_on_dedicated_link(conn, reason, command, frame)).await
+    match handling {
+        Handling::Dedicated(_) if keeps_arrival_order(reason) => {
+            Box::pin(run_in_arrival_order(conn, reason, command, frame)).await
+        }
+        _ => Box::pin(run_on_dedicated_link(conn, reason, command, frame)).await,
+    }
+}
+
+/// Whether clients send such a command without waiting for its reply, and count on its effect.
+fn keeps_arrival_order(reason: DedicatedReason) -> bool {
+    matches!(reason, DedicatedReason::Subscribe | DedicatedReason::Blocking)
+}
+
+/// Like [`run_on_dedicated_link`], and keeps later commands on the same names from reaching the upstream first.
+async fn run_in_arrival_order(
+    conn: &mut Connection,
+    reason: DedicatedReason,
+    command: &[u8],
+    frame: &AuthorizedFrame,
+) -> SerialResult {
+    conn.drain_replies().await?;
+    let shared = conn.worker().shared.clone();
+    let place = shared.arrival_order.enter(command);
+    conn.require_dedicated_link(reason).await?;
+    // The order among subscriptions has no effect, and that among blocked clients decides who is served first.
+    if reason == DedicatedReason::Blocking {
+        conn.while_connected(shared.arrival_order.wait_for_earlier(command, place.as_ref())).await?;
+    }
+    forward_serially_on_dedicated(conn, command, frame).await?;
+    match reason {
+        // In a cluster, only the reply shows that the subscription has reached a server.
+        DedicatedReason::Subscribe => {
+            conn.drain_replies().await?;
+            conn.worker().links().dedicated.open_spare(conn.key());
+        }
+        _ => poll_fn(|cx| Poll::Ready(conn.poll_dedicated_replies(cx))).await?,
+    }
+    Ok(())
 }
 
 /// Converts an inline command to multibulk form. Returns `None` if the line is empty or has already been handled.

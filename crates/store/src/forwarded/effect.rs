@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use lockgate_core::detect::{TokenForm, is_extension};
 use lockgate_core::domain::LockKey;
-use lockgate_core::fair::{KeyKind, KeyProbe, is_token};
+use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX, is_token};
 use lockgate_core::reclaim::{KeyState, Origin, Release, Snapshot, can_identify_hold};
 use lockgate_core::value::LockValue;
 use lockgate_upstream::epoch::WriteEpoch;
@@ -13,6 +13,9 @@ use super::probes::{KeyRead, ReadReplies, token_mask};
 use crate::error::Result;
 use crate::lease_registry::{LeaseRegistry, Receipt};
 use crate::reclaim::{KeyContent, ReadForm};
+
+/// If a lease has lost more than this between the reads around a command, the command may have shortened it.
+const READ_GAP_MAX_MS: u64 = 100;
 
 /// What shows that a command has taken or renewed a library's lock. A mask has a bit for each of the command's tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +64,8 @@ pub struct ObservedKey {
     pub after: KeyRead,
     /// Set if the key is read under a number afterwards, and recorded.
     pub epoch: Option<WriteEpoch>,
+    /// The command may only read. The key is then read under a number only if `before` and `after` differ.
+    pub needs_number_only_if_changed: bool,
     pub form: ReadForm,
     /// A bit for each token that holds this node's lease, which saves reading the key before.
     pub leased_tokens: u32,
@@ -80,6 +85,7 @@ impl ObservedKey {
             before,
             after,
             epoch: None,
+            needs_number_only_if_changed: false,
             form,
             leased_tokens: 0,
             is_leased_collection: false,
@@ -90,7 +96,19 @@ impl ObservedKey {
 
     /// What has to be read after the command besides the numbered read, which shows all there is to a string.
     pub(super) fn probe_after(&self) -> KeyRead {
-        if self.epoch.is_some() && self.after <= KeyRead::Value { KeyRead::Nothing } else { self.after }
+        if self.is_numbered_at_once() && self.after <= KeyRead::Value { KeyRead::Nothing } else { self.after }
+    }
+
+    /// Whether the numbered read is sent together with the command.
+    pub(super) fn is_numbered_at_once(&self) -> bool {
+        self.epoch.is_some() && !self.needs_number_only_if_changed
+    }
+
+    /// Whether the key needs no numbered read after a command with this `effect`.
+    pub(super) fn can_do_without_number(&self, effect: &WriteEffect) -> bool {
+        self.epoch.as_ref().is_none_or(|epoch| {
+            self.needs_number_only_if_changed && effect.is_unchanged() && !epoch.has_ended_for(self.key.lock_name())
+        })
     }
 }
 
@@ -112,6 +130,30 @@ pub struct WriteEffect {
     pub denial: Option<String>,
 }
 
+impl WriteEffect {
+    /// Whether the reads show the whole key twice, with the same value and no later expiry.
+    fn has_same_value(&self) -> bool {
+        let Some((before, after)) = self.before.as_ref().zip(self.after.as_ref()) else { return false };
+        let is_whole =
+            before.kind == KeyKind::Absent || before.value.as_ref().is_some_and(|value| value.len() <= TOKEN_BYTES_MAX);
+        is_whole
+            && (before.kind, &before.value) == (after.kind, &after.value)
+            && before.left_ms.is_some() == after.left_ms.is_some()
+            && before.left_ms >= after.left_ms
+    }
+
+    fn is_unchanged(&self) -> bool {
+        let left_ms = |read: &Option<KeyProbe>| read.as_ref().and_then(|read| read.left_ms).unwrap_or(0);
+        self.has_same_value() && left_ms(&self.before) <= left_ms(&self.after) + READ_GAP_MAX_MS
+    }
+
+    /// Whether the command has changed the key, or has used one whose changes the reads cannot show. A shorter lease proves nothing, because
+    /// the reads may have been delayed.
+    pub fn shows_write(&self) -> bool {
+        self.before.is_some() && self.after.is_some() && !self.has_same_value()
+    }
+}
+
 /// The numbered read of a key; `None` if it needs none, or the upstream has refused it.
 pub(super) type NumberedRead = Option<(KeyContent, Receipt)>;
 
@@ -121,22 +163,31 @@ impl ObservedWrite {
         self.tokens.iter().enumerate().filter(move |(index, _)| mask >> index & 1 == 1).map(|(_, token)| token)
     }
 
-    /// Records the numbered reads, which are in the order of the keys. Fails if this node has left the epoch of one.
-    pub(super) fn record(
-        &self,
-        leases: &LeaseRegistry,
-        (before, after): (ReadReplies, ReadReplies),
-        numbered: impl IntoIterator<Item = NumberedRead>,
-    ) -> Result<Vec<WriteEffect>> {
+    /// What the reads without a number show about each key.
+    pub(super) fn parse_probes(&self, before: ReadReplies, after: ReadReplies) -> Vec<WriteEffect> {
         let (mut before, mut after) = (before.0.into_iter(), after.0.into_iter());
-        let (mut effects, mut outcome) = (Vec::with_capacity(self.keys.len()), Ok(()));
-        for (key, numbered) in self.keys.iter().zip(numbered) {
+        let parse = |key: &ObservedKey| {
             let mut effect = WriteEffect::default();
             effect.before = key.before.parse(&self.tokens, &mut before, &mut effect.denial);
             effect.after = key.probe_after().parse(&self.tokens, &mut after, &mut effect.denial);
+            effect
+        };
+        self.keys.iter().map(parse).collect()
+    }
+
+    /// Records the numbered reads, which are in the order of the keys, and completes the `effects` of [`Self::parse_probes`] with them. Fails
+    /// if this node has left the epoch of one.
+    pub(super) fn record(
+        &self,
+        leases: &LeaseRegistry,
+        mut effects: Vec<WriteEffect>,
+        numbered: impl IntoIterator<Item = NumberedRead>,
+    ) -> Result<Vec<WriteEffect>> {
+        let mut outcome = Ok(());
+        for ((key, effect), numbered) in self.keys.iter().zip(&mut effects).zip(numbered) {
             let read = numbered.as_ref().map(|(content, _)| self.to_probe(content));
             let released =
-                effect.after.as_ref().or(read.as_ref()).map_or(0, |after| self.released_tokens(key, &effect, after));
+                effect.after.as_ref().or(read.as_ref()).map_or(0, |after| self.released_tokens(key, effect, after));
             let was_collection = effect
                 .before
                 .as_ref()
@@ -151,7 +202,7 @@ impl ObservedWrite {
                     let released = self.tokens_in(released).map(|token| (to_release(token), left_ms));
                     outcome = outcome.and(leases.record(&key.key, (content.state(), origin), released, receipt));
                 }
-                None if key.epoch.is_some() && key.hold_evidence == Some(HoldEvidence::Exists) => {
+                None if !key.can_do_without_number(effect) && key.hold_evidence == Some(HoldEvidence::Exists) => {
                     let mut ledger = leases.ledger(&key.key);
                     if !ledger.has_lock(&key.key) {
                         ledger.record_unreadable(&key.key, Origin::Take, leases.now());
@@ -159,8 +210,7 @@ impl ObservedWrite {
                 }
                 None => {}
             }
-            effect.after = effect.after.or(read);
-            effects.push(effect);
+            effect.after = effect.after.take().or(read);
         }
         outcome.map(|()| effects)
     }

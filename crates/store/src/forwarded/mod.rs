@@ -60,9 +60,19 @@ impl ReclaimStore<'_> {
         let is_admitted =
             |link: &Rc<Link>| write.keys.iter().flat_map(|key| &key.epoch).all(|epoch| link.is_open_in(epoch));
         let Some(link) = service.open_server_link().filter(is_admitted) else {
-            let numbered = write.keys.iter().map(|key| read_numbered(self.runner, service, key));
-            let (after, numbered) = join(write.probe(ObservedKey::probe_after, service), try_join_all(numbered)).await;
-            return write.record(&self.runner.leases, (before, after), numbered.map_err(to_loss)?).map_err(to_loss);
+            let read_at_once = async |key: &ObservedKey| match key.is_numbered_at_once() {
+                true => read_numbered(self.runner, service, key).await,
+                false => Ok(None),
+            };
+            let numbered = try_join_all(write.keys.iter().map(read_at_once));
+            let (after, numbered) = join(write.probe(ObservedKey::probe_after, service), numbered).await;
+            let effects = write.parse_probes(before, after);
+            let reads = write.keys.iter().zip(&effects).zip(numbered.map_err(to_loss)?);
+            let reads = reads.map(|((key, effect), read)| {
+                (key.is_numbered_at_once() || key.can_do_without_number(effect)).then_some(read)
+            });
+            let reads = reads.collect();
+            return write.complete_and_record(self.runner, service, effects, reads).await;
         };
         let (sender, receiver) = oneshot::channel();
         let collector =
@@ -100,10 +110,26 @@ impl ObservedWrite {
         self.probe(|key| key.before, service).await
     }
 
+    /// Makes the numbered reads that are `None` in `reads`, and records all.
+    async fn complete_and_record(
+        &self,
+        runner: &ScriptRunner,
+        service: &LinkCaller,
+        effects: Vec<WriteEffect>,
+        reads: Vec<Option<NumberedRead>>,
+    ) -> WriteOutcome {
+        let complete = async |(key, read): (&ObservedKey, Option<NumberedRead>)| match read {
+            Some(read) => Ok(read),
+            None => read_numbered(runner, service, key).await,
+        };
+        let reads: Result<Vec<_>> = join_all(self.keys.iter().zip(reads).map(complete)).await.into_iter().collect();
+        reads.and_then(|reads| self.record(&runner.leases, effects, reads)).map_err(to_loss)
+    }
+
     async fn probe(&self, read_of: fn(&ObservedKey) -> KeyRead, service: &LinkCaller) -> ReadReplies {
         let mut requests = Vec::new();
         for key in &self.keys {
-            read_of(key).encode(&key.key.name, &self.tokens, &mut requests);
+            read_of(key).encode(&key.key.name, &self.tokens, service, &mut requests);
         }
         read_separately(&requests, service).await
     }
@@ -170,8 +196,10 @@ impl Collector {
     fn send_probes(self: &Rc<Self>, read_of: fn(&ObservedKey) -> KeyRead, side: fn(&mut Replies) -> &mut ReadReplies) {
         for keys in self.write.keys.chunks(KEYS_PER_GROUP_MAX) {
             let mut requests = Vec::new();
-            let count: usize =
-                keys.iter().map(|key| read_of(key).encode(&key.key.name, &self.write.tokens, &mut requests)).sum();
+            let count: usize = keys
+                .iter()
+                .map(|key| read_of(key).encode(&key.key.name, &self.write.tokens, &self.service, &mut requests))
+                .sum();
             if count == 0 {
                 continue;
             }
@@ -187,7 +215,8 @@ impl Collector {
 
     fn send_numbered_reads(self: &Rc<Self>) {
         let request = |key: &ObservedKey| {
-            Some(ReadRequest { key: key.key.clone(), form: key.form, epoch: Arc::clone(key.epoch.as_ref()?) })
+            let epoch = key.epoch.as_ref().filter(|_| key.is_numbered_at_once())?;
+            Some(ReadRequest { key: key.key.clone(), form: key.form, epoch: Arc::clone(epoch) })
         };
         let requests: Vec<ReadRequest> = self.write.keys.iter().filter_map(request).collect();
         if !requests.is_empty() {
@@ -216,35 +245,26 @@ impl Collector {
             tokio::task::spawn_local(async move { this.service.replace_stale_links(&this.link, &epoch) });
             return on_outcome(Err(ReplyLoss::Unknown(MASTER_CHANGED_MESSAGE.into())));
         }
+        let effects = self.write.parse_probes(before, after);
         let mut outcomes = numbered.into_iter();
         let mut reads = Vec::with_capacity(self.write.keys.len());
-        let mut is_complete = true;
-        for key in &self.write.keys {
-            reads.push(match key.epoch.as_ref().and_then(|_| outcomes.next()) {
+        for (key, effect) in self.write.keys.iter().zip(&effects) {
+            reads.push(match key.is_numbered_at_once().then(|| outcomes.next()).flatten() {
                 Some(Ok((number, content))) => {
-                    Some((content, self.runner.receipt(key.epoch.clone(), &key.key, number)))
+                    Some(Some((content, self.runner.receipt(key.epoch.clone(), &key.key, number))))
                 }
                 Some(Err(ReadFailure::Lost(loss))) => return on_outcome(Err(loss)),
-                failure => {
-                    is_complete &= failure.is_none();
-                    None
-                }
+                Some(Err(ReadFailure::Incomplete)) => None,
+                None => key.can_do_without_number(effect).then_some(None),
             });
         }
-        if is_complete {
-            return on_outcome(self.write.record(&self.runner.leases, (before, after), reads).map_err(to_loss));
+        if reads.iter().all(Option::is_some) {
+            let recorded = self.write.record(&self.runner.leases, effects, reads.into_iter().flatten());
+            return on_outcome(recorded.map_err(to_loss));
         }
         let this = self.clone();
         tokio::task::spawn_local(async move {
-            let complete = async |(key, read): (&ObservedKey, NumberedRead)| match read {
-                None => read_numbered(&this.runner, &this.service, key).await,
-                read => Ok(read),
-            };
-            let reads: Result<Vec<_>> =
-                join_all(this.write.keys.iter().zip(reads).map(complete)).await.into_iter().collect();
-            on_outcome(
-                reads.and_then(|reads| this.write.record(&this.runner.leases, (before, after), reads)).map_err(to_loss),
-            );
+            on_outcome(this.write.complete_and_record(&this.runner, &this.service, effects, reads).await);
         });
     }
 }

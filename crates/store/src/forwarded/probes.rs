@@ -6,9 +6,10 @@ use futures_util::future::join_all;
 use lockgate_core::fair::{KeyKind, KeyProbe, TOKEN_BYTES_MAX};
 use lockgate_resp::protocol::args::encode_command;
 use lockgate_upstream::call::Caller;
+use lockgate_upstream::call::caller::LinkCaller;
 
 use crate::error::ErrorKind;
-use crate::probe::{ProbeRequest, parse_probe_reply};
+use crate::probe::{NO_WRITES_PROBE_SCRIPT, PROBE_SCRIPT, encode_probe, parse_probe_reply};
 use crate::reply::Reply;
 
 /// How much of a key is read.
@@ -43,9 +44,16 @@ impl KeyRead {
     }
 
     /// Appends the commands that read the key `name`, and returns their number.
-    pub(super) fn encode(self, name: &[u8], tokens: &[Arc<[u8]>], requests: &mut Vec<u8>) -> usize {
+    pub(super) fn encode(
+        self,
+        name: &[u8],
+        tokens: &[Arc<[u8]>],
+        service: &LinkCaller,
+        requests: &mut Vec<u8>,
+    ) -> usize {
         if let KeyRead::Content(members_max) = self {
-            requests.extend(ProbeRequest::new(name, tokens.iter().map(|token| &**token), members_max).into_bytes());
+            let script = if service.has_script_flags() { &NO_WRITES_PROBE_SCRIPT } else { &PROBE_SCRIPT };
+            requests.extend(encode_probe(script, name, tokens.iter().map(|token| &**token), members_max));
         } else if self > KeyRead::Nothing {
             encode_command(&[b"PTTL", name], requests);
         }

@@ -33,12 +33,18 @@ impl QuorumCaller {
     }
 
     /// Copies the lock, in the background, to masters that may have lost it in a restart. Does so only if `has_mismatch` is set or a `late`
-    /// reply differs from the majority's `reply`.
-    pub fn repair_if_inconsistent(&self, key: LockKey, mut late: PendingReplies, reply: Vec<u8>, has_mismatch: bool) {
+    /// reply is not one that `agrees` with the majority.
+    pub fn repair_if_inconsistent(
+        &self,
+        key: LockKey,
+        mut late: PendingReplies,
+        agrees: impl Fn(&[u8]) -> bool + 'static,
+        has_mismatch: bool,
+    ) {
         let (quorum, mut differs) = (self.clone(), has_mismatch);
         tokio::task::spawn_local(async move {
             while let Some((_, response)) = late.next().await {
-                differs |= response.is_ok_and(|response| response != reply);
+                differs |= response.is_ok_and(|response| !agrees(&response));
             }
             if differs {
                 quorum.copy_lock_to_minority(&key).await;

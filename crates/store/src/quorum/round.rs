@@ -15,7 +15,7 @@ use super::runs::{restart_guard_left_ms, run_id_or_placeholder};
 use super::turns::Turns;
 use super::unconfirmed::UnconfirmedWrites;
 use super::vote_request::{VoteRequest, parse_vote_reply};
-use super::votes::{HoldState, MasterResponse, Vote, Votes};
+use super::votes::{HoldState, MasterResponse, ToVote, Vote, Votes};
 use crate::any_caller::TypeErasedCaller;
 use crate::companion::KeyLayout;
 use crate::fences::FenceAllocator;
@@ -106,12 +106,23 @@ impl QuorumCaller {
         args: ScriptArgs,
         is_decided: fn(&Votes) -> bool,
     ) -> VotesAndPendingReplies {
+        self.run_script_with(script, args, reply_to_vote, is_decided).await
+    }
+
+    /// Like [`Self::run_script`], for a script whose replies `to_vote` understands.
+    pub async fn run_script_with(
+        &self,
+        script: &'static Script,
+        args: ScriptArgs,
+        to_vote: ToVote,
+        is_decided: fn(&Votes) -> bool,
+    ) -> VotesAndPendingReplies {
         let run = async move |_, master: TypeErasedCaller, _| script.run_with_encoded_args(&master, &args).await;
         // Wait for the connection in the same way as vote requests do, so that scripts and vote requests reach a master in order.
         let mut pending = self.masters.send_with_run_id(ALL_MASTERS, run);
         let mut votes = Votes::new(self.masters.count(), ALL_MASTERS);
         let record = |votes: &mut Votes, (index, reply): MasterIndexAndReply| {
-            votes.0[index] = Some(MasterResponse::parse(reply, reply_to_vote))
+            votes.0[index] = Some(MasterResponse::parse(reply, to_vote))
         };
         // A lease that one master has set may depend on the last master's reply.
         let can_conclude = |votes: &Votes| votes.count_in_state(HoldState::Matched) == 0;
@@ -218,6 +229,14 @@ impl QuorumCaller {
     pub async fn undo_write(&self, targets: &[usize], key: &LockKey, value: &[u8]) -> bool {
         let (votes, _) = self.run_vote(targets, key, VoteRequest::delete_value(value)).await;
         votes.count(|vote| vote.confirms_deletion(value)) == targets.len().min(self.masters.count())
+    }
+}
+
+/// Converts a master's reply to `lua/renew.lua`, whose number is the lease that is left and not a result code.
+pub(super) fn renewal_to_vote(reply: &Reply) -> Option<Vote> {
+    match reply {
+        Reply::Integer(-1 | 1..) => Some(Vote::without_write(HoldState::Matched, None)),
+        reply => reply_to_vote(reply),
     }
 }
 

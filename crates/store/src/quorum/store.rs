@@ -5,15 +5,15 @@ use tokio::time::Instant;
 
 use super::acquire_all::acquire_all;
 use super::frozen::frozen_placeholder;
-use super::round::QuorumCaller;
-use super::votes::{HoldState, Votes};
+use super::round::{QuorumCaller, renewal_to_vote, reply_to_vote};
+use super::votes::{HoldState, ToVote, Votes};
 use super::write::{LockWrite, QuorumKey};
 use crate::companion::KeyLayout;
 use crate::error::{BoxedResult, Result, StoreError};
 use crate::group::{HoldSelection, LockHolds};
 use crate::lease::Lease;
 use crate::lock_store::LockStore;
-use crate::reply::send;
+use crate::reply::{Reply, send};
 use crate::scan::{LockScanPage, ScanRequest};
 use crate::script::{self, Script, ScriptArgs};
 use crate::scripted::encode::{extend_script_args, read_holder_script, renew_script_args};
@@ -101,8 +101,14 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
                     input.fence = input.fence.or(LockValue::parse(&held.value).map(|fields| fields.fence));
                     hold = input.key.for_value(&held.value).into_owned();
                 }
-                let outcome =
-                    locked.set_lease(&hold, &script::EXTEND, extend_script_args(input, false), input.lease_ms).await?;
+                let outcome = locked
+                    .set_lease(
+                        &hold,
+                        (&script::EXTEND, reply_to_vote),
+                        extend_script_args(input, false),
+                        input.lease_ms,
+                    )
+                    .await?;
                 if outcome == HolderOutcome::Applied || had_seen_group || !self.has_seen_group(input.key) {
                     return Ok((outcome, Some(hold).filter(|_| outcome == HolderOutcome::Applied)));
                 }
@@ -117,7 +123,9 @@ impl<'a> LockStore<'a> for &'a QuorumCaller {
             if self.shared.unconfirmed_writes.values(key).iter().any(|unconfirmed| **unconfirmed == *value) {
                 return Ok(false);
             }
-            Ok(locked.set_lease(&key.for_value(value), &script::RENEW, args, lease_ms).await? == HolderOutcome::Applied)
+            let outcome =
+                locked.set_lease(&key.for_value(value), (&script::RENEW, renewal_to_vote), args, lease_ms).await?;
+            Ok(outcome == HolderOutcome::Applied)
         })
     }
 
@@ -226,7 +234,7 @@ impl QuorumKey<'_> {
     async fn set_lease(
         &mut self,
         key: &LockKey,
-        script: &'static Script,
+        (script, to_vote): (&'static Script, ToVote),
         mut args: ScriptArgs,
         lease_ms: u64,
     ) -> Result<HolderOutcome> {
@@ -234,13 +242,16 @@ impl QuorumKey<'_> {
             self.quorum.group_args(key).append_to(&mut args, b"");
         }
         let started_at = Instant::now();
-        let (votes, pending) = self.quorum.run_script(script, args, majority_agrees).await;
+        let (votes, pending) = self.quorum.run_script_with(script, args, to_vote, majority_agrees).await;
         self.quorum.note_groups(key, &votes);
         let matched = votes.count_in_state(HoldState::Matched);
         if matched >= votes.majority_size() {
             // Copy the renewed lock to any master that lacks it, even if that master replies last.
             let is_missing = votes.iter().count() > matched;
-            self.quorum.repair_if_inconsistent(key.clone(), pending, b":1\r\n".to_vec(), is_missing);
+            let has_lock = move |reply: &[u8]| {
+                Reply::parse(reply).as_ref().and_then(to_vote).is_some_and(|vote| vote.hold_state == HoldState::Matched)
+            };
+            self.quorum.repair_if_inconsistent(key.clone(), pending, has_lock, is_missing);
         } else {
             self.quorum.process_late_replies(&mut self.key_guard, pending, b"");
         }

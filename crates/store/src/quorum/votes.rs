@@ -93,6 +93,9 @@ impl Vote {
     }
 }
 
+/// Reads a script's reply. `None` if the script never gives such a reply.
+pub(crate) type ToVote = fn(&Reply) -> Option<Vote>;
+
 #[derive(Clone)]
 pub(crate) enum MasterResponse {
     Vote(Vote),
@@ -107,7 +110,7 @@ impl MasterResponse {
     }
 
     /// Parses a script's reply. A transient error, such as from a loading, busy or demoted master, counts as no reply.
-    pub fn parse(response: RawReply, to_vote: fn(&Reply) -> Option<Vote>) -> MasterResponse {
+    pub fn parse(response: RawReply, to_vote: ToVote) -> MasterResponse {
         const UNEXPECTED: &str = "ERR unexpected reply to a lock script; is every master a Redis or Valkey?";
         let Ok(raw) = response else { return MasterResponse::Silent };
         let refusal = match Reply::parse(&raw) {

@@ -134,6 +134,13 @@ impl MasterConnection {
         Ok((*is_applied == 1, parse_roster(fields), trip))
     }
 
+    /// Reads the roster without a script, which a pause of writes would block.
+    pub async fn read_roster(&mut self) -> Result<Roster> {
+        self.select(self.links.default_db()).await?;
+        let key = self.roster_keys[0].clone();
+        Ok(parse_roster(self.call(&[b"HGETALL", &key]).await?.0.as_array()?))
+    }
+
     /// Reads the notes that `node` has posted; empty if there are none.
     pub async fn read_notes(&mut self, node: &str) -> Result<Vec<u8>> {
         self.select(self.links.default_db()).await?;

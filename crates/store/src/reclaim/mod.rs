@@ -10,6 +10,7 @@ mod steps;
 mod stored_leases;
 mod trailing_reads;
 
+pub use crate::scripted::runner::Access;
 pub use command_reads::ReadForm;
 pub use connection::{MasterConnection, NotesChange};
 pub use numbers::HighestNumbers;

@@ -11,7 +11,7 @@ use crate::group::GroupArgs;
 use crate::lease_registry::Numbering;
 use crate::plain::call;
 use crate::reply::Reply;
-use crate::scripted::runner::ScriptRunner;
+use crate::scripted::runner::{Access, ScriptRunner};
 use lockgate_core::domain::LockKey;
 use lockgate_core::reclaim::{HeldLeases, KeyState, LeaseCount, NodeRecord, Origin, Snapshot};
 use lockgate_upstream::call::caller::LinkCaller;
@@ -42,12 +42,17 @@ impl ReclaimStore<'_> {
         Ok(if let Admission::Epoch(epoch) = caller.admission(key) { Some(epoch.into_epoch()) } else { None })
     }
 
-    /// Resolves when the master of `key` has recovered. Returns its epoch, or `None` without reclaim.
-    pub async fn wait_for_recovery(&self, caller: &LinkCaller, key: &[u8]) -> Result<Option<WriteEpoch>> {
+    /// Resolves when the master of `key` has recovered. Returns its epoch, or `None` if the call is to run without one.
+    pub async fn wait_for_recovery(
+        &self,
+        caller: &LinkCaller,
+        key: &[u8],
+        access: Access,
+    ) -> Result<Option<WriteEpoch>> {
         if self.runner.leases.gate().is_none() {
             return Ok(None);
         }
-        Ok(self.runner.admit(caller, key).await?.epoch)
+        Ok(self.runner.admit(caller, key, access).await?.epoch)
     }
 
     /// The epoch of the master of `key`, if it is known without a request and open.

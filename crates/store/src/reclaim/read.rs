@@ -15,7 +15,7 @@ use crate::lease_registry::{Numbering, Receipt};
 use crate::probe::parse_key_kind;
 use crate::reply::Reply;
 use crate::script::{self, Script, ScriptArgs};
-use crate::scripted::runner::{ScriptRunner, SendConditions};
+use crate::scripted::runner::{Access, ScriptRunner, SendConditions};
 
 /// A longer string is read only in part, unless it is this node's lock already or a set lock.
 const UNKNOWN_STRING_BYTES_MAX: usize = 16 << 10;
@@ -98,7 +98,7 @@ impl KeyReader<'_> {
     ) -> Result<(Vec<KeyContent>, Receipt)> {
         let read = async || {
             let encode = |_| Ok((&*script::READ, self.encode(keys, options)));
-            let (reply, receipt) = self.runner.run_numbered(caller, &keys[0], encode).await?;
+            let (reply, receipt) = self.runner.run_numbered(caller, (&keys[0], Access::Grant), encode).await?;
             match reply? {
                 Reply::Array(states) if states.len() == keys.len() => {
                     Ok((states.into_iter().map(KeyContent::parse).collect::<Result<Vec<_>>>()?, receipt))
@@ -122,7 +122,7 @@ impl KeyReader<'_> {
     async fn take_number(&self, caller: &impl Caller, key: &LockKey) -> Result<u64> {
         let runner = self.runner;
         let slot = runner.key_layout().counter_slot(key);
-        let admitted = runner.admit(caller, key.lock_name()).await?;
+        let admitted = runner.admit(caller, key.lock_name(), Access::Grant).await?;
         let mut args = ScriptArgs::new(&[&runner.key_layout().counter_key_of_slot(slot)], &[]);
         args.push_with(|out| runner.write_number_terms(out, runner.leases.numbers().highest(key.db, slot)));
         Ok(runner.run(&script::NUMBER, &admitted.caller, &args).await?.as_integer()?.unsigned_abs())
@@ -182,10 +182,10 @@ impl ScriptRunner {
     pub async fn run_admitted<C: Caller>(
         &self,
         caller: &C,
-        key: &LockKey,
+        (key, access): (&LockKey, Access),
         encode: impl FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
-        let (reply, mut receipt) = self.run_numbered(caller, key, encode).await?;
+        let (reply, mut receipt) = self.run_numbered(caller, (key, access), encode).await?;
         // In a slot that is being moved, the script may have run without its counter.
         if let (Numbering::Failed, Some(epoch)) = (receipt.numbering, &receipt.epoch)
             && caller.is_cluster()

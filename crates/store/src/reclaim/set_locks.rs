@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::scripted::runner::Access;
 use futures_util::future::try_join_all;
 use lockgate_core::domain::{Db, LockKey, SetNxExpiry};
 use lockgate_core::reclaim::{KeyState, Origin, is_snapshot};
@@ -42,7 +43,7 @@ impl ReclaimStore<'_> {
         };
         let args: Vec<&[u8]> = [expected, value].into_iter().chain(options.iter().map(String::as_bytes)).collect();
         let encode = |_| Ok((&*script::REPLACE, ScriptArgs::new(&[&key.name], &args).with_only_first_key_needed()));
-        let (reply, receipt) = self.runner.run_admitted(caller, key, encode).await?;
+        let (reply, receipt) = self.runner.run_admitted(caller, (key, Access::Grant), encode).await?;
         let lease = match reply?.as_array()? {
             [] => return Ok(None),
             [Reply::Integer(-1)] => SetNxExpiry::Never,

@@ -9,7 +9,7 @@ pub(crate) mod source;
 
 use std::sync::{LazyLock, OnceLock};
 
-use crate::probe::PROBE_SCRIPT;
+use crate::probe::{NO_WRITES_PROBE_SCRIPT, PROBE_SCRIPT};
 pub(crate) use args::{FieldWriter, ScriptArgs};
 use lockgate_resp::protocol::number::parse_length_line;
 use lockgate_upstream::call::{CallError, Caller};
@@ -97,6 +97,7 @@ pub(crate) fn split_numbered_reply(raw: &[u8]) -> (u64, &[u8]) {
 /// Whether `arg` is the text or digest of a script with which a node reads a key that need not be a lock.
 pub fn is_read_script(arg: &[u8]) -> bool {
     arg == PROBE_SCRIPT.as_bytes()
+        || arg == NO_WRITES_PROBE_SCRIPT.as_bytes()
         || [&LOOK, &READ, READ.numbered()].iter().any(|script| script.source.matches_text_or_sha(arg))
 }
 

@@ -3,6 +3,7 @@
 
 use lockgate_core::domain::LockKey;
 use lockgate_core::locks::KeyMask;
+use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -24,7 +25,7 @@ use crate::script::{FieldWriter, Script, ScriptArgs, split_numbered_reply};
 use crate::transition::{BatchReplies, ScriptReply};
 use lockgate_upstream::call::{Admission, CallError, Caller};
 use lockgate_upstream::capabilities::{Capabilities, Capability, is_cross_slot_error};
-use lockgate_upstream::epoch::{AdmissionError, WriteEpoch};
+use lockgate_upstream::epoch::{AdmissionError, Epoch, WriteEpoch};
 use lockgate_upstream::links::MASTER_CHANGED_MESSAGE;
 
 /// How often a call identifies its master before it gives up. Every attempt but the last is due to a failover or a recovery.
@@ -34,6 +35,9 @@ const ADMISSION_ATTEMPTS_MAX: usize = 8;
 /// run, so the usual wait for a node's first epoch does not count.
 const HELD_BACK_MIN: Duration = Duration::from_millis(20);
 const HELD_BACK_IN_FIRST_EPOCH_MIN: Duration = Duration::from_secs(1);
+
+const START_WAIT_REASON: &str =
+    "this node has just started, and grants nothing until earlier nodes have had time to reconnect";
 
 pub struct ScriptRunner {
     pub fences: Arc<FenceAllocator>,
@@ -49,10 +53,20 @@ pub struct ScriptRunner {
     pub keys_awaited_elsewhere: AtomicU64,
 }
 
+/// What a call may do to a lock. While a node that has just started waits for earlier nodes, that decides whether the call waits too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// It may grant the lock, or needs a number.
+    Grant,
+    /// It only reads, extends or ends a hold. During that wait it runs at once, and without a number, because a raised counter would hide
+    /// from the earlier nodes what the master has lost.
+    ExistingHold,
+}
+
 /// A caller that is pinned to a master on which lock scripts may run.
 pub struct Admitted<C> {
     pub caller: C,
-    /// `None` without reclaim.
+    /// `None` without reclaim, and for an [`Access::ExistingHold`] that has not waited.
     pub epoch: Option<WriteEpoch>,
     pub was_held_back: bool,
 }
@@ -89,7 +103,7 @@ impl ScriptRunner {
     }
 
     /// Like [`Self::pin_to_identified_master`], and waits until the master's epoch is open.
-    pub async fn admit<C: Caller>(&self, caller: &C, key: &[u8]) -> Result<Admitted<C>> {
+    pub async fn admit<C: Caller>(&self, caller: &C, key: &[u8], access: Access) -> Result<Admitted<C>> {
         let mut waiting_since = None;
         for _ in 0..ADMISSION_ATTEMPTS_MAX {
             let caller = self.pin_to_identified_master(caller, key).await?;
@@ -107,10 +121,9 @@ impl ScriptRunner {
                 }
                 Admission::Epoch(epoch) => {
                     waiting_since.get_or_insert_with(Instant::now);
-                    caller.wait_for_epoch(key, epoch.into_epoch()).await.map_err(|error| match error {
-                        AdmissionError::Unavailable(why) => CallError::Unavailable(why).into(),
-                        AdmissionError::Refused(line) => StoreError::from_error_line(line),
-                    })?;
+                    if !Box::pin(self.wait_for_epoch(&caller, key, &epoch, access)).await? {
+                        return Ok(Admitted { caller, epoch: None, was_held_back });
+                    }
                 }
                 Admission::SlotClosed => {
                     waiting_since.get_or_insert_with(Instant::now);
@@ -120,6 +133,36 @@ impl ScriptRunner {
             }
         }
         Err(CallError::Unavailable("no master is known for this key".into()).into())
+    }
+
+    /// Waits until `epoch` is open or has been left. Returns `false` if the call may run without that.
+    async fn wait_for_epoch(
+        &self,
+        caller: &impl Caller,
+        key: &[u8],
+        epoch: &Arc<Epoch>,
+        access: Access,
+    ) -> Result<bool> {
+        let start_wait = async {
+            let Some(gate) = self.leases.gate() else { return pending().await };
+            match (access, caller.wait_deadline()) {
+                (Access::ExistingHold, _) => {}
+                (Access::Grant, Some(deadline)) => tokio::time::sleep_until(deadline).await,
+                (Access::Grant, None) => pending().await,
+            }
+            gate.start_waits.until_waiting_in(epoch).await;
+        };
+        tokio::select! {
+            biased;
+            () = start_wait => match access {
+                Access::ExistingHold => Ok(false),
+                Access::Grant => Err(CallError::Unavailable(START_WAIT_REASON.into()).into()),
+            },
+            decision = caller.wait_for_epoch(key, epoch.clone()) => decision.map(|()| true).map_err(|error| match error {
+                AdmissionError::Unavailable(why) => CallError::Unavailable(why).into(),
+                AdmissionError::Refused(line) => StoreError::from_error_line(line),
+            }),
+        }
     }
 
     /// Whether a call that has waited for its master from `since` until now counts as held back.
@@ -215,12 +258,12 @@ impl ScriptRunner {
     pub async fn run_numbered<C: Caller>(
         &self,
         caller: &C,
-        key: &LockKey,
+        (key, access): (&LockKey, Access),
         mut encode: impl FnMut(SendConditions) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
         let (position, mut is_retry) = (caller.pipeline_position(), false);
         loop {
-            let Admitted { caller, epoch, was_held_back } = self.admit(caller, key.lock_name()).await?;
+            let Admitted { caller, epoch, was_held_back } = self.admit(caller, key.lock_name(), access).await?;
             let min_trusted_fence = epoch.as_ref().and_then(|epoch| epoch.min_trusted_fence());
             let min_trusted_fence = min_trusted_fence.unwrap_or_else(|| self.fences.min_fence_since_failover());
             let (mut script, mut args) = encode(SendConditions { min_trusted_fence, was_held_back })?;

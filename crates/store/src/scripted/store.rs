@@ -7,7 +7,7 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use super::decode::{ScriptReplyDecoder, ended_value, error_for_non_lock_reply, parse_hold_outcome, parse_holder};
 use super::encode::{KnownLockState, ScriptEncoder, extend_script_args, read_holder_script, renew_script_args};
 use super::form::RequestForm;
-use super::runner::{ScriptRunner, SendConditions, abandoned_error};
+use super::runner::{Access, ScriptRunner, SendConditions, abandoned_error};
 use crate::any_caller::TypeErasedCaller;
 use crate::error::{Result, StoreError};
 use crate::group::{HoldSelection, LockHolds, shows_group};
@@ -49,7 +49,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             let context = ScriptContext { min_trusted_fence: conditions.min_trusted_fence, ..input.context };
             Ok(self.encoder.encode_acquire(&GrantInput { context, ..*input }, attempt, known))
         };
-        let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed((input.key, Access::Grant), encode).await?;
         let reply = self.decoder.decode_acquire(&reply?, input, attempt)?;
         self.runner.recorder(&receipt).acquire(input, attempt, &reply).map(|()| reply)
     }
@@ -63,7 +63,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
                 self.encoder.encode_hand_over(input, task, self.known_state(input.key, may_have_group))?;
             Ok((&*script::HAND_OVER, args))
         };
-        let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed((input.key, Access::Grant), encode).await?;
         let reply = self.decoder.decode_hand_over(&reply?, input, confirmed)?;
         self.runner.recorder(&receipt).hand_over(input, task, &reply).map(|()| reply)
     }
@@ -75,12 +75,13 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         if is_forced {
             forced_holds = Box::pin(self.list_holds_if_any(input.key)).await;
         }
+        let access = if input.offered_waiters.is_empty() { Access::ExistingHold } else { Access::Grant };
         let mut had_group_keys = false;
         let encode = |_, may_have_group| {
             had_group_keys = may_have_group;
             Ok(self.encoder.encode_release(input, hold, self.known_state(input.key, may_have_group)))
         };
-        let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed((input.key, access), encode).await?;
         let raw = reply?;
         let mut reply = self.decoder.decode_release(&raw, input, is_forced)?;
         match ended_value(&raw).filter(|_| had_group_keys) {
@@ -111,7 +112,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             let args = self.encoder.encode_acquire_all(input, conditions.min_trusted_fence, current_fence);
             Ok((&*script::ACQUIRE_ALL, args))
         };
-        let (reply, receipt) = self.runner.run_admitted(self.caller, first, encode).await?;
+        let (reply, receipt) = self.runner.run_admitted(self.caller, (first, Access::Grant), encode).await?;
         let reply = self.decoder.decode_acquire_all(&reply?, input.keys, input.value)?;
         self.runner.recorder(&receipt).acquire_all(input, &reply).map(|()| reply)
     }
@@ -122,7 +123,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             let args = extend_script_args(input, true);
             Ok((&*script::EXTEND, self.with_group_args(args, input.key, may_have_group.then_some(input.owner))))
         };
-        let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed((input.key, Access::ExistingHold), encode).await?;
         match reply? {
             Reply::Text(value) => {
                 self.runner.recorder(&receipt).extension(input.key, &value, input.lease_ms)?;
@@ -137,7 +138,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let group_owner = (!mode_of(value).is_exclusive()).then(|| owner_of(value));
         let encode =
             |_| Ok((&*script::RENEW, self.with_group_args(renew_script_args(key, value, lease_ms), key, group_owner)));
-        let (reply, receipt) = self.runner.run_admitted(self.caller, key, encode).await?;
+        let (reply, receipt) = self.runner.run_admitted(self.caller, (key, Access::ExistingHold), encode).await?;
         match reply?.as_integer()? {
             left_ms @ 1.. => {
                 self.runner.recorder(&receipt).extension(key, value, left_ms.unsigned_abs()).map(|()| true)
@@ -153,7 +154,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
             let args = self.encoder.encode_lock_transfer(input);
             Ok((&*script::TRANSFER, self.with_group_args(args, input.key, may_have_group.then_some(giver))))
         };
-        let (reply, receipt) = self.run_with_group_if_needed(input.key, encode).await?;
+        let (reply, receipt) = self.run_with_group_if_needed((input.key, Access::Grant), encode).await?;
         let moved = self.decoder.decode_transfer(&reply?, input.key)?;
         if let Some(TransferredLock { grant, left_ms: Some(left_ms), .. }) = &moved {
             let recorder = self.runner.recorder(&receipt);
@@ -206,7 +207,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
             let context = ScriptContext { min_trusted_fence: conditions.min_trusted_fence, ..context };
             Ok((&*script::BATCH, self.encoder.encode_batch(calls, context)))
         };
-        let outcome = self.runner.run_admitted(self.caller, calls[0].key, encode).await;
+        let outcome = self.runner.run_admitted(self.caller, (calls[0].key, Access::Grant), encode).await;
         if !abandoned.is_empty() {
             return Ok(self.run_batch_without(calls, &abandoned, context).await);
         }
@@ -224,7 +225,8 @@ impl<C: Caller> ScriptedStore<'_, C> {
     /// Reading alone gives a node no reason to join the roster. A master that refuses to recover can still be read.
     async fn wait_for_recovery(&self, key: &LockKey) -> Result<()> {
         if self.runner.leases.is_in_use()
-            && let Err(error @ StoreError::Call(_)) = Box::pin(self.runner.admit(self.caller, key.lock_name())).await
+            && let Err(error @ StoreError::Call(_)) =
+                Box::pin(self.runner.admit(self.caller, key.lock_name(), Access::ExistingHold)).await
         {
             return Err(error);
         }
@@ -240,13 +242,15 @@ impl<C: Caller> ScriptedStore<'_, C> {
     /// group, it is encoded and run again.
     async fn run_with_group_if_needed(
         &self,
-        key: &LockKey,
+        (key, access): (&LockKey, Access),
         mut encode: impl FnMut(SendConditions, bool) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
         let mut may_have_group = self.runner.groups.contains(key);
         loop {
-            let (reply, receipt) =
-                self.runner.run_admitted(self.caller, key, |conditions| encode(conditions, may_have_group)).await?;
+            let (reply, receipt) = self
+                .runner
+                .run_admitted(self.caller, (key, access), |conditions| encode(conditions, may_have_group))
+                .await?;
             if may_have_group || !reply.as_ref().is_ok_and(shows_group) {
                 return Ok((reply, receipt));
             }

@@ -20,6 +20,7 @@ use crate::router::Router;
 use futures_util::future::LocalBoxFuture;
 use lockgate_core::domain::{Db, LockKey, ReplicaRequirement};
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// Sends single commands over the shared links of one pool.
 #[derive(Clone)]
@@ -36,6 +37,7 @@ pub struct LinkCaller {
     /// next command may be pipelined behind any script sent here.
     is_data_master: bool,
     abandon_check: Option<AbandonCheck>,
+    wait_deadline: Option<Instant>,
 }
 
 #[derive(Clone)]
@@ -113,7 +115,13 @@ impl LinkCaller {
             quorum_callers: None,
             is_data_master: false,
             abandon_check: None,
+            wait_deadline: None,
         }
+    }
+
+    /// Whether the upstream knows `#!lua flags=…`.
+    pub fn has_script_flags(&self) -> bool {
+        self.target.resolve().0.upstream_info().has_script_flags()
     }
 
     /// Makes the caller stay with the current master, even after a failover.
@@ -379,6 +387,14 @@ impl Caller for LinkCaller {
 
     fn check_abandoned(&self, key: &LockKey) -> bool {
         self.abandon_check.as_ref().is_some_and(|check| check(key))
+    }
+
+    fn with_wait_deadline(self, wait_deadline: Option<Instant>) -> Self {
+        LinkCaller { wait_deadline, ..self }
+    }
+
+    fn wait_deadline(&self) -> Option<Instant> {
+        self.wait_deadline
     }
 
     fn wait_for_slot(&self, key: &[u8]) -> LocalBoxFuture<'static, Result<(), CallError>> {

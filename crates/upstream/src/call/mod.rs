@@ -149,6 +149,15 @@ pub trait Caller: Clone + 'static {
         false
     }
 
+    /// Returns a caller whose grants stop waiting for the start of the node at `deadline`.
+    fn with_wait_deadline(self, _deadline: Option<tokio::time::Instant>) -> Self {
+        self
+    }
+
+    fn wait_deadline(&self) -> Option<tokio::time::Instant> {
+        None
+    }
+
     /// Waits until the slot of `key` is open, for up to `links.hold`. It may stay closed until an operator finishes its move.
     fn wait_for_slot(&self, _key: &[u8]) -> LocalBoxFuture<'static, Result<(), CallError>> {
         Box::pin(std::future::ready(Ok(())))

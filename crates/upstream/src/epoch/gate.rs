@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::identity::MasterIdentity;
 use super::signal::{Signal, SignalListener};
+use super::start_waits::StartWaits;
 use lockgate_config::url::Address;
 
 const CLOSED: u8 = 0;
@@ -80,6 +81,7 @@ pub struct EpochGate {
     is_active: AtomicBool,
     is_stopped: AtomicBool,
     left_count: AtomicU64,
+    pub start_waits: StartWaits,
 }
 
 impl EpochGate {

@@ -1,6 +1,6 @@
 //! Hands out dedicated links to one server, and takes them back for reuse.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -36,13 +36,15 @@ pub struct DedicatedLinks {
     reachability: Rc<Reachability>,
     failover: Weak<dyn FailoverObserver>,
     idle: RefCell<IdleLinks>,
+    is_opening_spare: Cell<bool>,
     half_open_permits: Semaphore,
 }
 
 impl DedicatedLinks {
     pub(super) fn new(reachability: Rc<Reachability>, failover: Weak<dyn FailoverObserver>) -> Rc<DedicatedLinks> {
         let (connector, half_open_permits) = (reachability.connector.clone(), Semaphore::new(HALF_OPEN_CONNECTS_MAX));
-        Rc::new(DedicatedLinks { connector, reachability, failover, idle: RefCell::default(), half_open_permits })
+        let (idle, is_opening_spare) = Default::default();
+        Rc::new(DedicatedLinks { connector, reachability, failover, idle, is_opening_spare, half_open_permits })
     }
 
     /// Like `try_take`, but waits for up to `links.hold` if the upstream is unavailable.
@@ -76,6 +78,27 @@ impl DedicatedLinks {
         Ok(DedicatedLink::new(key.clone(), connected, permit, self.failover.clone()))
     }
 
+    /// Opens an idle link in the background if there is none for `key`.
+    ///
+    /// Subscribers keep their links, so each would have to wait for a new one, and a `PUBLISH` through another node would overtake it.
+    pub fn open_spare(self: &Rc<Self>, key: &LinkKey) {
+        let is_healthy = self.connector.server_health.breaker_state() == BreakerState::Closed;
+        if !is_healthy
+            || !self.pools_links_for(key)
+            || self.idle.borrow().has(key)
+            || self.is_opening_spare.replace(true)
+        {
+            return;
+        }
+        let (this, key) = (self.clone(), key.clone());
+        tokio::task::spawn_local(async move {
+            if let Ok(connected) = this.reachability.connect(&key).await {
+                this.put_back(DedicatedLink::new(key, connected, None, this.failover.clone()));
+            }
+            this.is_opening_spare.set(false);
+        });
+    }
+
     /// Connects with the minimal handshake. Only a failure is recorded, because an open socket does not prove that the upstream responds.
     async fn connect_relay_link(&self, key: &LinkKey) -> ConnectResult {
         let outcome = self.connector.connect(HandshakeMode::Minimal, key, self.connector.silence_timeout()).await;
@@ -86,11 +109,14 @@ impl DedicatedLinks {
     }
 
     /// An unauthenticated link is never reused, because `RESET` could give it the default user's permissions.
-    fn is_reusable(&self, link: &DedicatedLink) -> bool {
-        link.key().identity != Identity::Unauthenticated
+    fn pools_links_for(&self, key: &LinkKey) -> bool {
+        key.identity != Identity::Unauthenticated
             && !self.connector.is_former()
-            && link.failover.ptr_eq(&self.failover)
             && self.connector.cluster_transport.is_none()
+    }
+
+    fn is_reusable(&self, link: &DedicatedLink) -> bool {
+        self.pools_links_for(link.key()) && link.failover.ptr_eq(&self.failover)
     }
 
     /// Returns a link to the idle pool. The link must have no session state and no pending replies.

@@ -34,6 +34,10 @@ impl IdleLinks {
         self.links.push((link, Instant::now()));
     }
 
+    pub(crate) fn has(&self, key: &LinkKey) -> bool {
+        self.links.iter().any(|(link, _)| link.key() == key)
+    }
+
     /// Takes the most recently used link for `key` that the upstream has not closed.
     pub(crate) fn take(&mut self, key: &LinkKey) -> Option<DedicatedLink> {
         loop {

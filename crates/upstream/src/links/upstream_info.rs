@@ -41,6 +41,11 @@ impl UpstreamInfo {
         self.version != (0, 0) && self.version < (7, 2)
     }
 
+    /// Whether a script can declare flags. They came with functions, which some servers lack although they report version 7.
+    pub fn has_script_flags(&self) -> bool {
+        self.version >= (7, 0) && self.table.find(b"fcall_ro").is_some()
+    }
+
     /// The defaults that apply until the upstream has replied.
     pub fn builtin_defaults() -> UpstreamInfo {
         let (table, acl_catalog) = (CommandTable::builtin(), Catalog::builtin());

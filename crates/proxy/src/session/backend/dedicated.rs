@@ -44,6 +44,10 @@ pub struct DedicatedBackend {
     pub is_link_lost: bool,
     /// The client may have written through other upstream links. Its next `WAIT` must also wait for those writes.
     wrote_on_other_links: bool,
+    /// The same for its next `WAITAOF`.
+    has_writes_to_sync: bool,
+    /// Lockgate is between two commands of its own on this link, so the session keeps it.
+    pub is_reserved: bool,
     written_slots: Option<Rc<RefCell<UnreplicatedWrites>>>,
     /// `CLIENT CACHING` was sent, and applies to the next command.
     is_client_caching_pending: bool,
@@ -83,6 +87,8 @@ impl DedicatedBackend {
             is_relay,
             is_link_lost: false,
             wrote_on_other_links: !is_relay,
+            has_writes_to_sync: !is_relay,
+            is_reserved: false,
             written_slots: client.written_slots.clone(),
             is_client_caching_pending: false,
             event_subscriptions: SubscriptionGuard::new(client.worker.lock_service().events()),
@@ -122,7 +128,10 @@ impl DedicatedBackend {
 
     /// Whether the session could continue on shared links.
     pub fn is_releasable(&self) -> bool {
-        !self.is_relay && self.state.is_stateless() && self.is_idle() && self.reader.big_reply_cooldown == 0
+        !(self.is_relay || self.is_reserved)
+            && self.state.is_stateless()
+            && self.is_idle()
+            && self.reader.big_reply_cooldown == 0
     }
 
     /// Whether no partial command or reply is in transit on the link.
@@ -205,7 +214,7 @@ impl DedicatedBackend {
 
     /// The links for a write that is diverted from this link.
     pub fn divert_write(&mut self, client: &Client, key: &LinkKey) -> &mut SharedLinks {
-        self.wrote_on_other_links = true;
+        (self.wrote_on_other_links, self.has_writes_to_sync) = (true, true);
         let links = self.shared_links.get_or_insert_with(|| Box::new(SharedLinks::new(client, key)));
         // A big reply asks for a dedicated link, which the session has.
         links.had_big_reply = false;
@@ -342,7 +351,7 @@ impl DedicatedBackend {
 
     /// Records that the current command was a write that ran on another link.
     pub fn record_other_link_write(&mut self) {
-        self.wrote_on_other_links = true;
+        (self.wrote_on_other_links, self.has_writes_to_sync) = (true, true);
         self.consume_client_caching();
     }
 
@@ -374,16 +383,14 @@ impl DedicatedBackend {
             DedicatedPlan::Local => return ForwardOutcome::NotSent,
             DedicatedPlan::Forward { effect, .. } => effect,
         };
-        if matches!(effect, Wait | Monitor | Replication) && !self.state.has_only_stateless_pending() {
+        if (matches!(effect, Wait | Monitor | Replication) && !self.state.has_only_stateless_pending())
+            || (effect == Wait && self.needs_aof_marker(table, command, frame, is_paused))
+        {
             return ForwardOutcome::NotSent;
         }
         // `WAIT` covers only its own connection's writes, and earlier writes used a shared link. So send a no-op write, which replicates
-        // after them. Skip it for `WAIT 0` during `CLIENT PAUSE`: the write would block, but that `WAIT` must return immediately.
-        if effect == Wait
-            && !(is_paused && waits_for_zero_replicas(&argv))
-            && self.may_answer_locally()
-            && !self.modes().is_pubsub_only()
-        {
+        // after them.
+        if effect == Wait && self.may_write_before_wait(&argv, is_paused) {
             // A cluster connection does that write itself, on the masters that the client has written to.
             match self.written_slots.as_ref().map(|slots| slots.borrow_mut().begin_wait()) {
                 Some(written_slots) => self.send(&written_slots, ExpectedReply::Ignore),
@@ -410,6 +417,33 @@ impl DedicatedBackend {
             false => self.expect_reply_for(plan, args),
         }
         ForwardOutcome::Sent
+    }
+
+    /// During `CLIENT PAUSE` the write would block, but a `WAIT 0` must return immediately.
+    fn may_write_before_wait(&self, argv: &[&[u8]], is_paused: bool) -> bool {
+        !(is_paused && waits_for_zero_replicas(argv)) && self.may_answer_locally() && !self.modes().is_pubsub_only()
+    }
+
+    /// Whether `command` is a `WAITAOF` that would miss writes on other links. A cluster connection covers those itself.
+    pub fn needs_aof_marker(
+        &self,
+        table: &CommandTable,
+        command: &[u8],
+        frame: &AuthorizedFrame,
+        is_paused: bool,
+    ) -> bool {
+        let name = &command[frame.name_range.clone()];
+        name.eq_ignore_ascii_case(b"waitaof")
+            && self.has_writes_to_sync
+            && self.written_slots.is_none()
+            && self.state.has_only_stateless_pending()
+            && table.find(name).is_some()
+            && self.may_write_before_wait(&split_args(command), is_paused)
+    }
+
+    /// The marker is replicated too.
+    pub fn on_aof_marker_written(&mut self) {
+        (self.wrote_on_other_links, self.has_writes_to_sync) = (false, false);
     }
 
     /// The client's subscriptions to Sentinel events, and whether it can be sent a message now.

@@ -2,8 +2,9 @@
 
 use super::client::prepare_tracking_redirect;
 use super::stand_ins::queue_local_command;
+use super::wait_aof::cover_earlier_writes;
 use crate::session::auth::{command_credentials, selected_db};
-use crate::session::backend::{ForwardOutcome, ReplyMode};
+use crate::session::backend::{DedicatedBackend, ForwardOutcome, ReplyMode};
 use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::split_args;
 use lockgate_acl::AuthorizedFrame;
@@ -20,6 +21,11 @@ pub async fn forward_serially_on_dedicated(
     let (upstream, is_paused) =
         (conn.worker().links().upstream_info(), conn.worker().shared.client_pause.are_writes_paused());
     for _ in 0..2 {
+        let needs_marker =
+            |dedicated: &DedicatedBackend| dedicated.needs_aof_marker(&upstream.table, command, frame, is_paused);
+        if conn.dedicated().is_some_and(needs_marker) && Box::pin(cover_earlier_writes(conn, command)).await? {
+            return Ok(true);
+        }
         let Some(dedicated) = conn.dedicated_mut() else { return Ok(false) };
         match dedicated.forward(&upstream.table, command, frame, is_paused) {
             ForwardOutcome::Sent => return Ok(true),

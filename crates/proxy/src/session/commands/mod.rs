@@ -11,6 +11,7 @@ mod lock_help;
 mod sentinel_discovery;
 mod server;
 mod stand_ins;
+mod wait_aof;
 
 pub use self::acl::{disconnect_deleted_users, execute_acl_command};
 pub use self::addresses::{handle_address_command, queue_info_or_role, record_library, reveals_server_addresses};

@@ -295,6 +295,7 @@ impl DedicatedForwarder<'_> {
         let (name, state) = (&command[frame.name_range.clone()], &self.backend.state);
         let needs_recheck = || name.eq_ignore_ascii_case(b"exec") && self.backend.has_stale_transaction();
         if may_use_reserved(command, frame)
+            || self.context.client.worker.shared.arrival_order.must_wait(command)
             || (self.context.client.is_redirected() && !state.is_multi)
             || (authorizer.uses_local_users() && (name.eq_ignore_ascii_case(b"acl") || needs_recheck()))
         {

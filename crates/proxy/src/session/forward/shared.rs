@@ -109,6 +109,7 @@ impl SharedForwarder<'_> {
         // Lockgate answers the `PING` of a client that has subscribed without a password.
         let runs_all_serially =
             are_writes_paused || client.is_redirected() || client.open_subscriber.borrow().is_some();
+        let order = Some(&client.worker.shared.arrival_order).filter(|order| order.has_unsent());
         let flow = loop {
             if u64::from(run.count) >= room && run.end < bytes.len() {
                 break Err(ForwardStop::Wait);
@@ -127,7 +128,8 @@ impl SharedForwarder<'_> {
                 Err(error) => break Err(Interruption::ProtocolError(error).into()),
             };
             let command = &bytes[run.end..run.end + frame.len];
-            let is_canonical = is_canonical_frame(&frame) && !runs_all_serially;
+            let is_canonical =
+                is_canonical_frame(&frame) && !runs_all_serially && order.is_none_or(|order| !order.must_wait(command));
             let frame = match self.authorize(command, frame) {
                 Ok(frame) => frame,
                 Err(NotForwardedReason::SerialCommand(frame)) => {

@@ -62,7 +62,8 @@ pub(super) fn broadcast_command<'a>(
         match (&outcome, guards.first_mut()) {
             (Some(outcome), Some(guard)) if !only_deletes && keys.len() == 1 => {
                 let (key, differs) = (guard.key.clone(), replies.iter().any(|reply| reply != outcome));
-                quorum.repair_if_inconsistent(key, pending, outcome.clone(), differs);
+                let outcome = outcome.clone();
+                quorum.repair_if_inconsistent(key, pending, move |reply| reply == outcome, differs);
             }
             (_, Some(guard)) => quorum.process_late_replies(guard, pending, b""),
             (_, None) => drop(tokio::task::spawn_local(async move { while pending.next().await.is_some() {} })),

@@ -141,6 +141,7 @@ impl Subscriptions {
             }
             _ => CommandError::Closed,
         })?;
+        node.links.dedicated.open_spare(&key);
         let subscription = SubscriptionLink::new(purpose, node);
         self.links.borrow_mut().push(subscription.clone());
         tokio::task::spawn_local(self.forward_messages(subscription.clone(), link));

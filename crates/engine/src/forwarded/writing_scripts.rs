@@ -1,0 +1,31 @@
+//! The clients' scripts that have been seen to change a lock. Numbering a call takes a write, which a pause of writes blocks. So the call of
+//! any other script gets a number only after the reads around it have shown a change, which costs a round trip.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A script that loses its slot to another costs that round trip again.
+const SLOTS: usize = 4096;
+
+/// Has the hashes of the scripts' texts, digests or function names.
+pub struct WritingScripts(Box<[AtomicU64]>);
+
+impl Default for WritingScripts {
+    fn default() -> Self {
+        WritingScripts((0..SLOTS).map(|_| AtomicU64::new(0)).collect())
+    }
+}
+
+impl WritingScripts {
+    #[inline]
+    pub fn contains(&self, name_hash: u64) -> bool {
+        self.slot(name_hash).load(Ordering::Relaxed) == name_hash
+    }
+
+    pub fn insert(&self, name_hash: u64) {
+        self.slot(name_hash).store(name_hash, Ordering::Relaxed);
+    }
+
+    fn slot(&self, name_hash: u64) -> &AtomicU64 {
+        &self.0[name_hash as usize % SLOTS]
+    }
+}

@@ -1,0 +1,93 @@
+//! The masters on which a node that has just started waits for nodes that it does not know. They may have locks to restore, so nothing is
+//! granted there meanwhile.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::gate::Epoch;
+use super::identity::MasterIdentity;
+use super::signal::Signal;
+use lockgate_config::url::Address;
+
+#[derive(Debug, Clone)]
+pub struct StartWait {
+    pub address: Address,
+    pub identity: MasterIdentity,
+    /// It ends earlier if another node shows up.
+    pub until: Instant,
+}
+
+#[derive(Debug, Default)]
+pub struct StartWaits {
+    waits: Mutex<Vec<StartWait>>,
+    is_waiting: AtomicBool,
+    /// The masters that answer have been checked, so `waits` is not empty by ignorance.
+    is_known: AtomicBool,
+    changed: Signal,
+}
+
+impl StartWaits {
+    pub fn begin(&self, wait: StartWait) {
+        self.update(|waits| waits.push(wait));
+    }
+
+    pub fn end(&self, address: &Address) {
+        self.update(|waits| waits.retain(|wait| wait.address != *address));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Vec<StartWait>)) {
+        let mut waits = self.waits.lock();
+        change(&mut waits);
+        self.is_waiting.store(!waits.is_empty(), Ordering::SeqCst);
+        self.changed.raise();
+    }
+
+    pub fn mark_known(&self) {
+        self.is_known.store(true, Ordering::SeqCst);
+        self.changed.raise();
+    }
+
+    pub fn is_known(&self) -> bool {
+        self.is_known.load(Ordering::SeqCst)
+    }
+
+    #[inline]
+    pub fn is_waiting(&self) -> bool {
+        self.is_waiting.load(Ordering::Relaxed)
+    }
+
+    pub fn is_over(&self) -> bool {
+        self.is_known() && !self.is_waiting()
+    }
+
+    /// The wait that ends last.
+    pub fn longest(&self) -> Option<StartWait> {
+        self.waits.lock().iter().max_by_key(|wait| wait.until).cloned()
+    }
+
+    pub fn is_waiting_in(&self, epoch: &Epoch) -> bool {
+        let is_same = |wait: &StartWait| wait.address == epoch.address && wait.identity == epoch.identity;
+        !epoch.is_recovered() && self.waits.lock().iter().any(is_same)
+    }
+
+    /// Resolves when [`Self::is_waiting_in`] holds, which may be never.
+    pub async fn until_waiting_in(&self, epoch: &Epoch) {
+        let mut changes = self.changed.subscribe();
+        while !self.is_waiting_in(epoch) {
+            changes.changed().await;
+        }
+    }
+
+    /// Resolves when all waits are over, or when it is clear that this takes longer than `limit`.
+    pub async fn settle(&self, limit: Duration) {
+        let deadline = Instant::now() + limit;
+        let mut changes = self.changed.subscribe();
+        while !self.is_over()
+            && self.longest().is_none_or(|wait| wait.until < deadline)
+            && tokio::time::timeout_at(deadline, changes.changed()).await.is_ok()
+        {}
+    }
+}

@@ -1,0 +1,31 @@
+//! A script that only reads is answered during `CLIENT PAUSE WRITE`, as on Redis, although the reads around it concern a lock.
+
+use super::*;
+
+const IS_MINE: &str = "#!lua flags=no-writes\nreturn redis.call('get', KEYS[1]) == ARGV[1] and 1 or 0";
+const LIBRARY: &str = "#!lua name=locks\nredis.register_function{function_name = 'is_mine', flags = {'no-writes'}, \
+    callback = function(keys, args) return redis.call('get', keys[1]) == args[1] and 1 or 0 end}";
+
+#[test]
+fn a_script_without_writes_does_not_wait_for_the_end_of_a_pause() {
+    let fixture = two_nodes("lock_keys = [{ match = 'lock:*' }, { match = '*', fair = true }]");
+    detect(&fixture.nodes, "order:0", "order:*");
+    let mut direct = fixture.server.wire();
+    let digest = Reply::parse(&direct.call(&["SCRIPT", "LOAD", IS_MINE])).text();
+    direct.call(&["FUNCTION", "LOAD", LIBRARY]);
+    let keys = ["lock:1", "order:1", "undetected"];
+    for (node, key) in [1, 0, 0].into_iter().zip(keys) {
+        assert_eq!(fixture.client(node).run(&set_nx(key, "first")), ok());
+    }
+    for mut pauser in [fixture.server.wire(), fixture.client(0)] {
+        assert_eq!(pauser.run("CLIENT PAUSE 600000 WRITE"), ok());
+        for mut client in [fixture.client(0), fixture.client(1)] {
+            for (command, name) in [("EVAL", IS_MINE), ("EVALSHA", &digest), ("FCALL", "is_mine")] {
+                for key in keys {
+                    assert_eq!(client.call(&[command, name, "1", key, &token("first")]), b":1\r\n", "{command} {key}");
+                }
+            }
+        }
+        assert_eq!(pauser.run("CLIENT UNPAUSE"), ok());
+    }
+}
