@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 # Tests that run side by side disturb each other's timers.
 .NOTPARALLEL:
-.PHONY: help run build install uninstall deb static test test-extra test-all test-release test-latest-release test-kubernetes test-budgets test-long test-repeat lint audit bench bench-tools docker clean
+.PHONY: help run build install uninstall deb static test test-extra test-all test-release test-latest-release test-peers test-kubernetes test-budgets test-long test-repeat lint audit bench bench-tools docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet, and where the set-up puts cargo-nextest.
 export PATH := $(PATH):$(HOME)/.cargo/bin:$(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-tools/cargo-nextest/bin
@@ -68,6 +68,13 @@ test-latest-release: ## Build only the latest released commit, and run the tests
 	@scripts/build-released.sh target/released $(LATEST_RELEASE)
 	$(CARGO) test --locked --workspace --profile suite --test release -- --ignored --skip record_fixtures $(LATEST_RELEASE)::
 	$(RELEASED_CLIENTS_TEST)
+
+PEERS_PYTHON = PYTHONPATH=tests/clients/python $(or $(CARGO_TARGET_DIR),target)/peers/venv/bin/python -B
+
+test-peers: $(if $(LOCKGATE_BINARY),,build) ## Run other projects' tests on Redis and through two nodes; PEERS selects projects, LOCKGATE_BINARY the binary
+	@scripts/setup-peers.sh
+	@$(PEERS_PYTHON) tests/peers/comparison_test.py --quiet
+	$(PEERS_PYTHON) tests/peers/run.py --binary "$(or $(LOCKGATE_BINARY),$(or $(CARGO_TARGET_DIR),target)/release/lockgate)" $(PEERS)
 
 test-kubernetes: ## Run the manifests and the chart on kubectl's cluster; IMAGE and BACKUP_IMAGE name the images
 	@scripts/setup-kubernetes-test.sh

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Lints the Python, JavaScript, TypeScript, Lua and PHP files that are not listed in scripts/lint/exempt.txt, and type-checks the TypeScript and
-# the Python that is no test. Then lints the Go and Java drivers.
+# the Python that is no test or is in tests/peers. Then lints the Go and Java drivers.
 # The linters are installed when a file first needs them.
 # shellcheck source=scripts/lib-drivers.sh
 source "$(dirname "$0")/lib-drivers.sh"
@@ -33,6 +33,9 @@ if [ ${#python[@]} -gt 0 ]; then
         MYPYPATH=bench:tests/clients/python "$TOOLS/python/bin/mypy" --strict --follow-imports=silent --cache-dir "$TOOLS/mypy-cache" "$file"
     done
     "$TOOLS/python/bin/mypy" --strict --cache-dir "$TOOLS/mypy-cache" clients/python/src
+    # The helpers in harm/ have no types.
+    MYPYPATH=tests/clients/python "$TOOLS/python/bin/mypy" --strict --follow-imports=silent --allow-untyped-calls --scripts-are-modules \
+        --cache-dir "$TOOLS/mypy-cache" tests/peers/*.py tests/peers/plugins/*.py tests/peers/bin/*
 fi
 
 if [ ${#javascript[@]} -gt 0 ]; then
