@@ -1,4 +1,4 @@
-"""Runs the same seeded traffic and faults through two Lockgate nodes and on a Redis of its own, and reports the first difference.
+"""Runs the same seeded traffic and faults through Lockgate nodes and on a Redis of its own, and reports the first difference.
 
 It starts all its servers itself. docs/contributing/testing/harm.md describes the scenarios.
 """
@@ -27,7 +27,7 @@ def parse_options():
     options = parser.parse_args()
     faults = SCENARIOS[options.scenario].faults
     if not set(options.fault or []) <= set(faults):
-        parser.error(f"the faults of {options.scenario} are {', '.join(sorted(set(faults)))}")
+        parser.error(f"the faults of {options.scenario} are {', '.join(sorted(set(faults))) or 'none'}")
     if options.lockgate and not options.lockgate.is_file():
         parser.error(f"{options.lockgate} does not exist")
     return options

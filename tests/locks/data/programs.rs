@@ -14,6 +14,21 @@ fn check_harm(scenario: &str) {
 }
 
 #[test]
+fn from_a_cold_start_no_call_waits_for_a_timer_and_traffic_does_not_grow_with_past_use() {
+    check_harm("ordinary");
+}
+
+#[test]
+fn no_call_waits_for_an_idle_node_under_sentinel() {
+    check_harm("ordinary-sentinel");
+}
+
+#[test]
+fn no_call_waits_for_an_idle_node_in_a_cluster() {
+    check_harm("ordinary-cluster");
+}
+
+#[test]
 fn data_is_unharmed_on_one_server() {
     check_harm("server");
     // With this seed, a node stops while it has a lock that was extended through its peer.

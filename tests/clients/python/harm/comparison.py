@@ -6,6 +6,7 @@ import redis
 
 from .recovery import LockFacts
 from .snapshot import take_snapshot
+from .timers import TimerWatch
 
 
 class Comparison:
@@ -16,6 +17,7 @@ class Comparison:
         self.control = control
         self.report = report
         self.facts = LockFacts()
+        self.timers = TimerWatch(subject, report)
         self._longest_step_ms = 0
 
     @property

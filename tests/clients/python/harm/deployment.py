@@ -1,4 +1,4 @@
-"""One side of the comparison: Redis, with or without two nodes in front of it."""
+"""One side of the comparison: Redis, with or without nodes in front of it."""
 
 import itertools
 from dataclasses import dataclass
@@ -19,23 +19,41 @@ class Rules:
 
 
 class Deployment:
-    """`clients` are the application's two clients, at redis-py's default settings. Each uses its own node, if there are nodes."""
+    """`clients` are the application's two clients, at redis-py's default settings. Each uses its own one of `nodes`, if there are nodes.
 
-    def __init__(self, cleanup, topology, binary=None, rules=None):
+    The idle node is a third one, which is not in `nodes` and is never asked for a lock. After a `cold_start` the nodes may not be ready.
+    """
+
+    def __init__(self, cleanup, topology, binary=None, rules=None, *, cold_start=None, has_idle_node=False):
         self.topology = topology
-        names = ["node-a", "node-b"] if binary else []
-        self.nodes = [Node(cleanup, binary, name, topology.url(), rules) for name in names]
-        self.clients = [redis.Redis(host=HOST, port=node.port) for node in self.nodes]
+        names = ["node-a", "node-b", *(["node-idle"] if has_idle_node else [])] if binary else []
+        self.all_nodes = [Node(cleanup, binary, name, topology.url(), rules, cold_start) for name in names]
+        self.all_clients = [redis.Redis(host=HOST, port=node.port) for node in self.all_nodes]
+        self.nodes = self.all_nodes[:2]
         self._probes = itertools.count()
-        self.settle()
+        if not (cold_start and binary):
+            self.settle()
+
+    @property
+    def clients(self):
+        return self.all_clients[:2]
+
+    @property
+    def idle_client(self):
+        return self.all_clients[2]
+
+    def await_readiness(self):
+        """Waits for what a load balancer waits for, and no more."""
+        for node in self.all_nodes:
+            eventually(f"{node.name} is ready", node.reports_ready)
 
     def settle(self):
-        """Waits until each node knows the other, has recovered every master, and has delivered its events so far."""
+        """Waits until each of `nodes` knows its peers, has recovered every master, and has delivered its events so far."""
         if not self.nodes:
             # After a failover the master has another address.
-            self.clients = [self.topology.connect(), self.topology.connect()]
+            self.all_clients = [self.topology.connect() for _ in range(3)]
         for node in self.nodes:
-            eventually(f"{node.name} knows its peer", lambda node=node: len(node.call("LOCK.NODES")) == 2)
+            eventually(f"{node.name} knows its peers", lambda node=node: len(node.call("LOCK.NODES")) == len(self.all_nodes))
             eventually(f"{node.name} grants locks", lambda node=node: self._probe(node))
         for node in self.nodes:
             self._await_events(node)

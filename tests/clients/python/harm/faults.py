@@ -73,9 +73,10 @@ class Faults:
     def _inject(self, fault):
         """Returns the subject's keys before the fault and after the recovery."""
         before = take_snapshot(self._subject.topology)
-        for side in self._comparison.sides:
-            fault(side)
-            side.settle()
+        with self._comparison.timers.suspended():
+            for side in self._comparison.sides:
+                fault(side)
+                side.settle()
         for node in self._subject.nodes:
             if conflicts := node.call("LOCK.STATS")[b"reclaim_conflicts"]:
                 self._report.add("rule 3, a reclaim conflict was counted", f"{node.name} has {conflicts}")

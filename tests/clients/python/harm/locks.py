@@ -7,6 +7,9 @@ LEASE_S = 3600
 # A default rule declares `lock:*`. The nodes have to detect `order:*`.
 LIBRARY_KEYS = [f"{family}:{number}" for family in ["order", "lock"] for number in range(4)]
 NATIVE_KEYS = [f"job:{number}" for number in range(4)]
+# The pause is ended as soon as the reads are done.
+PAUSE_MS = 3000
+READ = "return redis.call('GET', KEYS[1])"
 
 
 class Locks:
@@ -24,6 +27,12 @@ class Locks:
         key = self._random.choice(self._keys)
         actions = [self.acquire, self.extend, self.release, self.release] if key in self.tokens else [self.acquire]
         self._random.choice(actions)(key)
+
+    def use_one_of_each_kind(self):
+        for key in sorted(key for key in self._keys if key.endswith(":0")):
+            self.acquire(key)
+            self.extend(key)
+            self.release(key)
 
     def acquire(self, key):
         token = f"{self._random.getrandbits(128):032x}".encode()
@@ -48,6 +57,22 @@ class Locks:
         self._call("release", key, ["LOCK.RELEASE", key, self.tokens[key]], lambda lock: lock.release() is None)
         self._facts.released.add(self.tokens.pop(key))
         self._facts.protected.discard(key)
+
+    def read_during_pause(self, random):
+        """Reads each library lock while writes are paused, which delays no read on Redis."""
+        number = random.randrange(2)
+
+        def read(side):
+            client = side.clients[number]
+            client.client_pause(PAUSE_MS, all=False)
+            replies = [
+                (client.eval(f"#!lua flags=no-writes\n{READ}", 1, key), client.eval_ro(READ, 1, key), client.get(key))
+                for key in LIBRARY_KEYS
+            ]
+            client.client_unpause()
+            return replies
+
+        self._comparison.run("reads during CLIENT PAUSE WRITE", read)
 
     def release_leftovers(self):
         """After a loss of writes, forgets the locks that are gone, and releases those that only the older data has brought back."""

@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import re
 import subprocess
+from dataclasses import dataclass
 
 from .ports import HOST, free_port
 from .processes import Process, clean_environment
@@ -12,27 +13,39 @@ from .servers import connect_for_inspection
 from .streams import Recorder
 from .wait import TIMEOUT_S
 
-# The two timeouts are so long that no node takes a stalled peer for dead, which would void the failover guarantee.
+# So long that no node takes a stalled peer for dead, which would void the failover guarantee.
+PEER_TIMEOUT = "2m"
 CONFIG = """
 listen = "{host}:{port}"
 admin = "{host}:{admin_port}"
 upstream = "{upstream}"
 workers = 2
 nodes.id = "{name}"
-nodes.timeout = "2m"
-failover.grace = "2m"
+nodes.timeout = "{peer_timeout}"
+failover.grace = "{grace}"
 audit.file = "audit.jsonl"
 log.level = "debug"
 """
 
 
+@dataclass(frozen=True)
+class ColdStart:
+    """A start that does not wait for `/readyz`, so that several nodes start together."""
+
+    # A node on a new server waits this long for earlier nodes. With None, it waits the 300 ms of a test build.
+    grace: str | None = None
+
+
 class Node(Process):
-    def __init__(self, cleanup, binary, name, upstream_url, rules):
+    def __init__(self, cleanup, binary, name, upstream_url, rules, cold_start=None):
         self.name = name
+        self._grace = cold_start and cold_start.grace
+        self._awaits_readiness = cold_start is None
         self._binary = binary
         self._upstream_url = upstream_url
         self._rules = rules
         super().__init__(cleanup)
+        self._awaits_readiness = True
         request = f"GET /api/events HTTP/1.1\r\nHost: {HOST}:{self.admin_port}\r\nConnection: close\r\n\r\n"
         self._server_sent_events = Recorder(cleanup, self.admin_port, request.encode())
         self._published_events = Recorder(cleanup, self.port, b"PSUBSCRIBE lockgate:events*\r\n")
@@ -44,17 +57,29 @@ class Node(Process):
 
     def _prepare_command(self):
         settings = CONFIG.format(
-            host=HOST, port=self.port, admin_port=self.admin_port, upstream=self._upstream_url, name=self.name
+            host=HOST,
+            port=self.port,
+            admin_port=self.admin_port,
+            upstream=self._upstream_url,
+            name=self.name,
+            peer_timeout=PEER_TIMEOUT,
+            grace=self._grace or PEER_TIMEOUT,
         )
         (self.folder / "lockgate.toml").write_text(settings + self._rules.config)
         self._earlier_starts = self._count_starts()
         return [self._binary, "serve", "--config", "lockgate.toml", *self._rules.arguments]
 
+    def _environment(self):
+        return clean_environment() | ({"LOCKGATE_TEST_REJOIN": "grace"} if self._grace else {})
+
     def _count_starts(self):
         return self.log().count(f"listening on {HOST}:{self.port}") if (self.folder / "log").exists() else 0
 
     def _is_ready(self):
-        return self._count_starts() > self._earlier_starts and self.get("/readyz")[0] == http.HTTPStatus.OK
+        return self._count_starts() > self._earlier_starts and (not self._awaits_readiness or self.reports_ready())
+
+    def reports_ready(self):
+        return self.get("/readyz")[0] == http.HTTPStatus.OK
 
     def call(self, *command):
         return self.client.execute_command(*command)

@@ -18,9 +18,9 @@ def check_outputs(comparison, held_keys):
     samples = _sample_data(take_snapshot(subject.topology))
     for key, entry in samples.items():
         _make_idle(subject.topology, key, entry)
-    for node in subject.nodes:
-        _check_list(node, "LOCK.LIST", _read_command_page, held_keys, report)
-        _check_list(node, "/api/locks", _read_http_page, held_keys, report)
+    for node in subject.all_nodes:
+        _check_list(node, "LOCK.LIST", _read_command_page, held_keys, comparison.facts.keys, report)
+        _check_list(node, "/api/locks", _read_http_page, held_keys, comparison.facts.keys, report)
         _check_summaries(node, report)
     for key in samples:
         idle_s = subject.topology.master_of(key).client.object("idletime", key)
@@ -29,7 +29,7 @@ def check_outputs(comparison, held_keys):
     for node in subject.nodes:
         _check_lookups(node, samples, report)
     subject.settle()
-    for node in subject.nodes:
+    for node in subject.all_nodes:
         _search(node, node.event_streams() | {"the log": node.log()}, report)
 
 
@@ -57,14 +57,20 @@ def _read_http_page(node, cursor):
     return int(page["cursor"]), [lock["key"] for lock in page["locks"]], body
 
 
-def _check_list(node, output, read_page, held_keys, report):
+def _check_list(node, output, read_page, held_keys, lock_keys, report):
     missing = set(held_keys)
+
+    # The probes of `Deployment` are locks too.
+    def is_data(key):
+        return key not in lock_keys and not key.startswith("probe:")
 
     def has_shown_all_locks():
         cursor = 0
         while True:
             cursor, keys, text = read_page(node, cursor)
             _search(node, {output: text}, report)
+            if data := list(filter(is_data, keys)):
+                report.add(f"{output} takes data for locks", f"{node.name} lists {data}")
             missing.difference_update(keys)
             if cursor == 0:
                 return not missing

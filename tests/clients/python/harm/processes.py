@@ -1,5 +1,6 @@
 """Child processes that do not outlive the run."""
 
+import contextlib
 import os
 import subprocess
 import tempfile
@@ -50,12 +51,25 @@ class Process:
         """The output of all runs of the process."""
         return (self.folder / "log").read_text(errors="replace")
 
+    def is_asleep(self):
+        """Whether no thread is running, ready to run, stopped or waiting for the disk."""
+        for thread in Path(f"/proc/{self._child.pid}/task").iterdir():
+            # A thread can end at any time.
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                state = (thread / "stat").read_bytes().rpartition(b")")[2].split()[0]
+                if state != b"S":
+                    return False
+        return True
+
+    def _environment(self):
+        return clean_environment()
+
     def _launch(self):
         # With this, the kernel ends the child even if the test itself gets SIGKILL.
         command = ["setpriv", "--pdeathsig", "KILL", *map(str, self._prepare_command())]
         with (self.folder / "log").open("ab") as log:
             self._child = subprocess.Popen(
-                command, cwd=self.folder, env=clean_environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                command, cwd=self.folder, env=self._environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         eventually(f"{type(self).__name__} is ready", lambda: self._child.poll() is not None or self._is_ready())
         return self._child.poll() is None

@@ -1,5 +1,10 @@
 """What a run has found."""
 
+import re
+
+# A difference can contain a large value.
+REPEATS = re.compile(r"(.{16,64}?)\1{3,}")
+
 
 class Failure(Exception):
     """Ends a run."""
@@ -15,6 +20,7 @@ class Report:
         self.logs = {}
 
     def add(self, check, description):
+        description = REPEATS.sub(r"\1...", description)
         if not self._keep_going:
             raise Failure(f"{check}: {description}")
         self.differences.setdefault(check, f"{self.position}: {check}: {description}")

@@ -15,6 +15,11 @@ class Topology:
 
     replicas = ()
 
+    @property
+    def servers(self):
+        """Every process."""
+        return [*self.masters, *self.replicas]
+
     def connect(self):
         """An application's client that bypasses Lockgate."""
         return redis.Redis(host=HOST, port=self.masters[0].port)
@@ -82,6 +87,10 @@ class WithSentinel(Topology):
         self.replicas = [Server(cleanup, master=self.masters[0])]
         self._await_ready()
         self._sentinel = Sentinel(cleanup, self.masters[0])
+
+    @property
+    def servers(self):
+        return [*super().servers, self._sentinel]
 
     def url(self):
         return f"redis-sentinel://{HOST}:{self._sentinel.port}/{MASTER_NAME}"

@@ -38,6 +38,8 @@ class WideRule:
         for case in cases:
             self._create(case)
         self._create_batch(batch)
+        # The first round begins before the nodes have met, and a node waits only for peers that it knows.
+        self._comparison.subject.settle()
         backup = self._faults.back_up() if fault_name in ("restore", "flush-and-restore") else None
         for case in cases:
             self._change(case)
