@@ -81,7 +81,9 @@ impl Engine {
         let function = match cached {
             Some(function) => function,
             None => {
-                let function = lua.load(text).into_function()?;
+                // The model ignores a script's flags, so their line becomes a comment.
+                let comment: &[u8] = if text.starts_with(b"#!") { b"--" } else { b"" };
+                let function = lua.load([comment, text].concat()).into_function()?;
                 self.compiled.borrow_mut().insert(digest.to_owned(), function.clone());
                 function
             }
