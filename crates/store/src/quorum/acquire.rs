@@ -183,7 +183,10 @@ impl<'a> QuorumKey<'a> {
         let value = if is_unchanged && attempt.value_spec.is_provisional() {
             holder.value.clone()
         } else {
-            let replaced = self.replace_value(&holder.value, &repeat).await;
+            // The refused attempt has registered its call as a waiter, which would keep the free lock from the other nodes.
+            let turn = Some(Turn::keeping(None, self.key_guard.state().best_local_waiter.as_ref()));
+            let step = VoteRequest { turn, ..VoteRequest::replace_value(&holder.value) };
+            let replaced = self.write_to_majority(step, &repeat).await;
             match (replaced.grant, replaced.votes.outcome()) {
                 (Some(grant), _) => grant.value,
                 (None, VoteOutcome::Refused(refusal)) => return Err(StoreError::Refused(refusal)),
