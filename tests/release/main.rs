@@ -30,6 +30,7 @@ pub struct Release {
 release!(format_1, 1, "adf7ccf", [every_format, only_format_1, before_format_3]);
 release!(format_2, 2, "a039374", [every_format, since_format_2, before_format_3]);
 release!(format_3, 3, "07987175", [every_format, since_format_2, since_format_3]);
+release!(format_4, 4, "bcb6f6b1", [every_format, since_format_2, since_format_3, since_format_4]);
 
 fn record_fixtures(release: &Release) {
     interface::record(release);

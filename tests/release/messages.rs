@@ -99,7 +99,19 @@ impl Message {
             1..20 if word.bytes().all(|byte| byte.is_ascii_digit()) => "#".to_owned(),
             _ => fixtures::mask_ids(&without_port(word)),
         };
-        self.body.iter().map(mask).collect::<Vec<_>>().join(" ")
+        if self.kind() != "records" {
+            return self.body.iter().map(mask).collect::<Vec<_>>().join(" ");
+        }
+        // The order and number of records depend on timing, and their numbers are binary.
+        let form =
+            |[key, value, numbers]: &[String; 3]| format!("{key} {} <{} bytes>", mask(value), bytes(numbers).len());
+        let records = BTreeSet::from_iter(self.named_records().map(form));
+        self.body[..=FIRST_ARGUMENT].iter().map(mask).chain(records).collect::<Vec<_>>().join(" ")
+    }
+
+    /// The records of the locks `named` and `lock:named` in a message `records`. They follow the epochs and the released tokens.
+    fn named_records(&self) -> impl Iterator<Item = &[String; 3]> {
+        self.body[FIRST_ARGUMENT + 2..].as_chunks::<3>().0.iter().filter(|[key, ..]| key.ends_with("named"))
     }
 }
 
@@ -135,7 +147,8 @@ fn recording(release: &Release) -> Vec<Message> {
 /// For each kind of question, its forms, each with the form of its answer.
 fn exchanges(messages: &[Message]) -> BTreeMap<&str, BTreeSet<String>> {
     let mut forms: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
-    for question in messages.iter().filter(|message| message.body[0] == "ask") {
+    let has_content = |message: &&Message| message.kind() != "records" || message.named_records().next().is_some();
+    for question in messages.iter().filter(|message| message.body[0] == "ask").filter(has_content) {
         let answer = messages.iter().find(|message| message.answers(question));
         let form = format!("{} => {}", question.form(), answer.map(Message::form).unwrap_or_default());
         forms.entry(question.kind()).or_default().insert(form);
@@ -288,6 +301,13 @@ pub fn the_leases_that_a_released_node_passed_on_are_reclaimed(release: &Release
             }
         }
         assert_eq!(recorded.ask(&question), ["1"], "the leases are accepted");
+    }
+    for mut question in recording(release).into_iter().filter(|sent| sent.kind() == "records") {
+        question.body[FIRST_ARGUMENT] = run_id(&server);
+        for [key, value, _numbers] in question.named_records() {
+            server.wire().call(&["SET", key, value, "PX", "600000"].map(bytes));
+        }
+        assert_eq!(recorded.ask(&question), ["1"], "the records are accepted");
     }
     recorded.say_goodbye();
     await_nodes(&node, 1);

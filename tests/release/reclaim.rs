@@ -6,7 +6,14 @@ use crate::two_nodes::await_reply;
 use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually};
 
 /// A recovery that waited for this grace period would exceed every timeout of the test, so the nodes must understand each other.
-fn serve_pair(server: &RedisServer, builds: &[Build; 2]) -> [Lockgate; 2] {
+fn serve_pair(release: &Release, server: &RedisServer, builds: &[Build; 2]) -> [Lockgate; 2] {
+    if release.format >= 4 {
+        // Such nodes would wait for the whole grace period on a new server, unless a lock has been taken there before.
+        let first = builds[0].serve(&server.url(), "failover.grace = '1s'");
+        first.wire().acquires("first", "ann");
+        first.wire().releases("first", "ann");
+        stop(first);
+    }
     let nodes = [(&builds[0], "a"), (&builds[1], "b")].map(|(build, id)| {
         build.serve(&server.url(), &format!("failover.grace = '1h'\nnodes = {{ id = '{id}', timeout = '15s' }}"))
     });
@@ -60,7 +67,7 @@ fn await_recovery(node: &Lockgate) -> i64 {
 pub fn a_released_node_and_todays_reclaim_their_locks_together(release: &Release) {
     for builds in both_orders(release) {
         let mut server = RedisServer::start();
-        let [a, b] = serve_pair(&server, &builds);
+        let [a, b] = serve_pair(release, &server, &builds);
         let held = [Locks::take(&a, "ann"), Locks::take(&b, "bob")];
         // The nodes do not understand each other's notes, so only a release through the granting node is certain to last.
         Locks::take(&a, "gone");
@@ -83,7 +90,7 @@ pub fn a_released_node_and_todays_reclaim_their_locks_together(release: &Release
 pub fn either_build_passes_its_leases_to_the_other_when_it_stops(release: &Release) {
     for builds in both_orders(release) {
         let mut server = RedisServer::start();
-        let [staying, leaving] = serve_pair(&server, &builds);
+        let [staying, leaving] = serve_pair(release, &server, &builds);
         let held = [Locks::take(&staying, "ann"), Locks::take(&leaving, "bob")];
         stop(leaving);
         await_nodes(&staying, 1);
@@ -94,5 +101,54 @@ pub fn either_build_passes_its_leases_to_the_other_when_it_stops(release: &Relea
         });
         assert!(await_recovery(&staying) > held[1].shared_fence);
         held.iter().for_each(|locks| locks.assert_held(&server, &staying));
+    }
+}
+
+/// Only the other node has a record of these writes, so each node must understand the other's numbers and notes.
+pub fn a_recovery_keeps_what_either_build_did_to_the_locks_of_the_other(release: &Release) {
+    for builds in both_orders(release) {
+        let mut server = RedisServer::start();
+        let [a, b] = serve_pair(release, &server, &builds);
+        let held = Locks::take(&b, "bob");
+        for owner in ["gone", "longer", "giver"] {
+            Locks::take(&a, owner);
+        }
+        let mut wire = b.wire();
+        for line in [
+            "LOCK.RELEASE job:gone gone",
+            "LOCK.RELEASE readers gone",
+            "DEL lock:gone",
+            "LOCK.EXTEND job:longer longer 3600000",
+            "PEXPIRE lock:longer 3600000",
+        ] {
+            assert_eq!(wire.run(line), Reply::Int(1), "{line}");
+        }
+        let fence = wire.run("LOCK.TRANSFER job:giver giver taker");
+
+        server.restart_empty();
+        [&a, &b].iter().for_each(|node| _ = await_recovery(node));
+        held.assert_held(&server, &a);
+        let mut direct = server.wire();
+        assert_eq!(direct.run("EXISTS job:gone lock:gone"), Reply::Int(0));
+        assert_eq!(a.wire().run("LOCK.HOLDERS readers OWNER gone").items(), []);
+        for key in ["job:longer", "lock:longer"] {
+            assert!(direct.run(&format!("PTTL {key}")).int() > 3_000_000, "{key}");
+        }
+        let info = a.wire().run("LOCK.INFO job:giver");
+        assert_eq!([info.field("owner"), info.field("fence")], [Reply::bulk("taker"), fence]);
+    }
+}
+
+pub fn a_flush_through_either_build_ends_the_locks_of_the_other(release: &Release) {
+    for builds in both_orders(release) {
+        let mut server = RedisServer::start();
+        let [a, b] = serve_pair(release, &server, &builds);
+        Locks::take(&a, "ann");
+        Locks::take(&b, "bob");
+        assert_eq!(a.wire().run("FLUSHDB").text(), "OK");
+
+        server.restart_empty();
+        [&a, &b].iter().for_each(|node| _ = await_recovery(node));
+        assert_eq!(server.wire().run("EXISTS job:ann lock:ann job:bob lock:bob readers"), Reply::Int(0));
     }
 }

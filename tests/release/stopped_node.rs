@@ -13,6 +13,8 @@ const CONFIG: &str = "max_ttl = '876000h'\n\
     lock_keys = [{ match = 'lock:*' }, { match = 'pr/*', set_acquires = true }, { match = '*', fair = true }]";
 /// A native, a declared and a detected lock, and one without an expiry.
 const LOCKS: [&str; 4] = ["job", "lock:plain", "order:2", "pr/1"];
+/// The pattern that a node makes of several names that differ in more than an ID.
+const WIDE_FAMILY: &str = "mailbox:*";
 
 pub fn record(release: &Release) {
     let server = RedisServer::start();
@@ -21,6 +23,18 @@ pub fn record(release: &Release) {
     wire.run(&format!("SET order:1 {TOKEN} NX PX 600000"));
     assert_eq!(wire.call(&["EVAL", RELEASE_SCRIPT, "1", "order:1", TOKEN]), b":1\r\n");
     await_family(&node, "order:*");
+    if release.format >= 4 {
+        for name in ["ann", "bob", "cat", "dan", "eve"] {
+            let key = format!("mailbox:{name}@mail.{name}");
+            wire.run(&format!("SET {key} {TOKEN} NX PX 600000"));
+            assert_eq!(wire.call(&["EVAL", RELEASE_SCRIPT, "1", &key, TOKEN]), b":1\r\n");
+        }
+        await_family(&node, WIDE_FAMILY);
+        eventually("the wide family is stored", || {
+            let fields = server.wire().run("HKEYS lockgate:detected");
+            fields.items().iter().any(|field| field.text().ends_with(WIDE_FAMILY)).then_some(())
+        });
+    }
     wire.run(&format!("LOCK.ACQUIRE job ann TTL {CENTURY}")).int();
     for key in ["lock:plain", "order:2"] {
         assert_eq!(wire.run(&format!("SET {key} {TOKEN} NX PX {CENTURY}")).text(), "OK");
@@ -50,6 +64,13 @@ pub fn a_stored_family_is_detected_from_its_first_acquire(release: &Release) {
     await_family(&node, "order:*");
     assert_eq!(node.wire().run(&format!("SET order:3 {TOKEN} NX PX 600000")).text(), "OK");
     await_reply(&node, "LOCK.LIST 0 MATCH order:3 COUNT 1000", |page| page.items()[1].items().len() == 1);
+}
+
+pub fn a_stored_wide_family_covers_a_new_name(release: &Release) {
+    let (_server, node) = serve_after_stop(release);
+    await_family(&node, WIDE_FAMILY);
+    assert_eq!(node.wire().run(&format!("SET mailbox:zoe@example.org {TOKEN} NX PX 600000")).text(), "OK");
+    await_reply(&node, "LOCK.LIST 0 MATCH mailbox:* COUNT 1000", |page| page.items()[1].items().len() == 1);
 }
 
 pub fn the_leases_that_a_released_node_stored_are_reclaimed(release: &Release) {

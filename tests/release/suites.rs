@@ -102,3 +102,15 @@ macro_rules! since_format_3 {
         }
     };
 }
+
+macro_rules! since_format_4 {
+    () => {
+        with_fixtures! {
+            stopped_node::a_stored_wide_family_covers_a_new_name,
+        }
+        with_released_binary! {
+            reclaim::a_recovery_keeps_what_either_build_did_to_the_locks_of_the_other,
+            reclaim::a_flush_through_either_build_ends_the_locks_of_the_other,
+        }
+    };
+}

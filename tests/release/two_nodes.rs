@@ -62,6 +62,9 @@ pub fn cooperate(release: &Release, url: &str, a: &Build, b: &Build) {
         poll_behind_a_waiter(&a, &b);
     }
     if url.starts_with("redis://") {
+        if release.format >= 4 {
+            flush_another_database(&a);
+        }
         raise_fences(&a, &b, url);
     }
     // A node that stops passes its queue positions on.
@@ -110,6 +113,8 @@ fn break_a_deadlock(a: &Lockgate, b: &Lockgate) {
         node.wire().run(&format!("LOCK.ACQUIRE {key} {owner} TTL 600000")).int();
     }
     let mut bob = enqueue(b, "LOCK.ACQUIRE left bob WAIT 600000", 1);
+    // A node searches from a new wait within 200 ms. After that, it is the other node that finds the cycle and reports the victim.
+    assert!(bob.try_frame(std::time::Duration::from_millis(300)).is_err());
     let mut ann = a.wire();
     ann.ask_line("LOCK.ACQUIRE right ann WAIT 600000");
     assert!(bob.reply().is_error("DEADLOCK bob -> left -> ann -> right -> bob"));
@@ -238,6 +243,14 @@ fn poll_behind_a_waiter(a: &Lockgate, b: &Lockgate) {
     bob.expect_grant();
     bob.releases("fair:2", "bob");
     eventually("the poller gets the lock", || (poller.run(&attempt) != Reply::Nil).then_some(()));
+}
+
+/// The other node is asked to read its locks again.
+fn flush_another_database(node: &Lockgate) {
+    let mut wire = node.wire();
+    for line in ["SELECT 9", "FLUSHDB"] {
+        assert_eq!(wire.run(line).text(), "OK");
+    }
 }
 
 /// Makes the server at `url` a replica and promotes it again, which is a failover that loses nothing.

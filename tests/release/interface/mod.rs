@@ -2,6 +2,7 @@
 
 mod format_2;
 mod format_3;
+mod format_4;
 
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -123,6 +124,9 @@ fn collect(release: &Release, build: &Build) -> BTreeSet<String> {
     }
     if release.format >= 3 {
         format_3::collect(&mut facts, build);
+    }
+    if release.format >= 4 {
+        format_4::collect(&mut facts, build);
     }
     facts.0
 }
