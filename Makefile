@@ -53,11 +53,13 @@ test-extra: ## Run only what test-all adds
 	tests/run --extra
 
 RELEASED_CLIENTS_TEST = scripts/setup-extra-tests.sh && $(CARGO) test --locked --workspace --profile suite --test upstream -- --ignored work_with_a_release
+RELEASED_BEHAVIOUR_TEST = $(CARGO) test --locked --workspace --profile suite --test behaviour -- --ignored --test-threads 2 latest_release::
 
 test-release: ## Build the released commits and run each beside today's build
 	@scripts/setup-tests.sh
 	@scripts/build-released.sh target/released
 	$(CARGO) test --locked --workspace --profile suite --test release -- --include-ignored --skip record_fixtures
+	$(RELEASED_BEHAVIOUR_TEST)
 	$(RELEASED_CLIENTS_TEST)
 
 # The module of the latest release in the release test.
@@ -67,6 +69,7 @@ test-latest-release: ## Build only the latest released commit, and run the tests
 	@scripts/setup-tests.sh
 	@scripts/build-released.sh target/released $(LATEST_RELEASE)
 	$(CARGO) test --locked --workspace --profile suite --test release -- --ignored --skip record_fixtures $(LATEST_RELEASE)::
+	$(RELEASED_BEHAVIOUR_TEST)
 	$(RELEASED_CLIENTS_TEST)
 
 PEERS_PYTHON = PYTHONPATH=tests/clients/python $(or $(CARGO_TARGET_DIR),target)/peers/venv/bin/python -B

@@ -93,35 +93,6 @@ fn assert_no_deadlock(on: &Lockgate, clients: &mut [&mut Wire]) {
 }
 
 #[test]
-fn a_two_owner_cycle_fails_one_call_and_grants_the_other() {
-    let fixture = Fixture::new();
-    let (mut a, mut b) =
-        (client_holding(&fixture.lockgate, "a", &["orders:2"]), client_holding(&fixture.lockgate, "b", &["orders:1"]));
-    b.send_waiting_acquire("orders:2", "b");
-    fixture.await_waiters("orders:2", 1);
-    let started_at = Instant::now();
-    a.send_waiting_acquire("orders:1", "a");
-    let (victim, line) = await_first_reply(&mut [&mut a, &mut b]);
-    assert!(started_at.elapsed() < Duration::from_secs(1), "found after {:?}", started_at.elapsed());
-    assert_eq!((victim, line.as_str()), (0, "DEADLOCK a -> orders:1 -> b -> orders:2 -> a"), "the latest of equals");
-    // The victim keeps its locks and can release them.
-    assert_eq!(fixture.holder("orders:2").as_deref(), Some("a"));
-    b.assert_waiting();
-    a.releases("orders:2", "a");
-    b.expect_grant();
-    let found = history(&fixture.lockgate, "");
-    assert_eq!(found.len(), 1);
-    assert_eq!(found[0], (line.strip_prefix("DEADLOCK ").unwrap().into(), "a".into(), "lowest_priority".into()));
-    assert_eq!(fixture.client().run("LOCK.STATS").field("deadlocks"), Reply::Int(1));
-    // The same two owners can keep locking afterwards.
-    b.send_waiting_acquire("orders:3", "b");
-    b.expect_grant();
-    a.send_waiting_acquire("orders:2", "a");
-    fixture.await_waiters("orders:2", 1);
-    a.assert_waiting();
-}
-
-#[test]
 fn five_parties_in_a_ring_lose_one_call_and_no_more() {
     let fixture = Fixture::new();
     let mut ring: Vec<Wire> =
@@ -480,41 +451,6 @@ fn detection_that_started_as_off_can_be_switched_on() {
     b.send_waiting_acquire("k1", "b");
     let (_, reply) = await_first_reply(&mut [&mut a, &mut b]);
     assert!(reply.contains("DEADLOCK"), "{reply}");
-}
-
-#[test]
-fn lock_graph_lists_the_wait_edges_of_all_nodes() {
-    let server = RedisServer::start();
-    let [x, y] = nodes(&server, "");
-    let _held = (client_holding(&x, "ann", &["k1"]), server.wire().run("SET lock:1 someone PX 60000"));
-    let (mut bob, mut cat) = (x.wire(), y.wire());
-    bob.send_waiting_acquire("k1", "bob");
-    await_waiters(&x, "k1", 1);
-    cat.send_waiting_acquire("lock:1", "cat");
-    await_waiters(&x, "lock:1", 1);
-    for node in [&x, &y] {
-        for mut client in [node.wire(), node.wire3()] {
-            let edges = client.run("LOCK.GRAPH").items().to_vec();
-            let reported = |edge: &Reply| ["waiter", "resource", "holder"].map(|name| edge.field(name).text());
-            let expected = [["bob", "k1", "ann"], ["cat", "lock:1", "someone"]];
-            let mut names: Vec<_> = edges.iter().map(reported).collect();
-            names.sort();
-            assert_eq!(names, expected);
-            // Each node measures `waited` when it is asked, so two waits that began close together can come in either order.
-            let waited: Vec<_> = edges.iter().map(|edge| edge.field("waited").int()).collect();
-            assert!(waited[0] < 60_000 && waited[0] >= waited[1] && waited[1] >= 0, "{waited:?}");
-        }
-    }
-    drop(bob);
-    eventually("who has gone waits for nobody", || (x.wire().run("LOCK.GRAPH").items().len() == 1).then_some(()));
-    for (line, expected) in [
-        ("LOCK.GRAPH x", "ERR wrong number of arguments for 'lock.graph' command"),
-        ("LOCK.DEADLOCKS x", "ERR syntax error at 'x'"),
-        ("LOCK.DEADLOCKS COUNT 0", "ERR COUNT must be"),
-    ] {
-        let reply = reply_text(&x.wire().run(line));
-        assert!(reply.starts_with(expected), "{line}: {reply}");
-    }
 }
 
 #[test]

@@ -1,12 +1,10 @@
-//! `LOCK.FREEZE`, `LOCK.THAW` and `LOCK.FREEZES`.
+//! `LOCK.FREEZE`, `LOCK.THAW` and `LOCK.FREEZES` under contention and faults.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::topologies::on_topologies;
-use lockgate_testkit::{
-    FakeNode, Fixture, Lockgate, MultiNodeFixture, Profile, Reply, Wire, command, eventually, tools,
-};
+use lockgate_testkit::{FakeNode, Fixture, Lockgate, MultiNodeFixture, Profile, Reply, Wire, eventually, tools};
 
 const FROZEN: &str = "FROZEN incident-7 (frozen by default)";
 /// A stock server, and one with the least to offer.
@@ -22,76 +20,6 @@ fn await_refusal(wire: &mut Wire, key: &str) {
     eventually("the lock is frozen", || {
         let reply = wire.run(&format!("LOCK.ACQUIRE {key} probe TTL 1"));
         (reply == Reply::Error(FROZEN.into())).then_some(())
-    });
-}
-
-#[track_caller]
-fn await_waiters(wire: &mut Wire, key: &str, count: i64) {
-    eventually(&format!("{count} wait"), || {
-        (wire.run(&format!("LOCK.INFO {key}")).field("waiters") == Reply::Int(count)).then_some(())
-    });
-}
-
-#[test]
-fn nothing_new_is_granted_while_holders_go_on() {
-    on_topologies(&SERVERS, |_, [near, far]| {
-        let (mut admin, mut ann) = (near.wire(), far.wire());
-        let fence = ann.run("LOCK.ACQUIRE lock:held ann TTL 600000").int();
-        freeze(&mut admin, "lock:*");
-        await_refusal(&mut ann, "lock:probe");
-        for refused in [
-            "LOCK.ACQUIRE lock:free bob",
-            "LOCK.ACQUIRE lock:free bob WAIT 30",
-            "LOCK.ACQUIRE lock:held bob",
-            "LOCK.ACQUIREALL 2 other lock:free bob",
-            "LOCK.ACQUIREALL 2 other lock:free bob WAIT 30",
-            "LOCK.TRANSFER lock:held ann bob",
-            "SET lock:free token NX PX 60000",
-        ] {
-            assert_eq!(ann.run(refused), Reply::Error(FROZEN.into()), "{refused}");
-        }
-        ann.send(&["lock:a", "lock:b", "free"].map(|key| command(&["LOCK.ACQUIRE", key, "bob"])).concat());
-        assert!(ann.reply().is_error(FROZEN) && ann.reply().is_error(FROZEN) && ann.reply().int() > 0);
-        assert_eq!(ann.run("SET lock:held token NX PX 60000"), Reply::Nil);
-        assert_eq!(ann.run("LOCK.ACQUIRE lock:held ann TTL 600000"), Reply::Int(fence));
-        assert_eq!(ann.run("LOCK.ACQUIREALL 2 lock:held other ann").items()[0], Reply::Int(fence));
-        assert_eq!(ann.run("LOCK.EXTEND lock:held ann 600000"), Reply::Int(1));
-        let info = ann.run("LOCK.INFO lock:free");
-        assert_eq!(
-            [info.field("held"), info.field("frozen_by"), info.field("frozen_reason")],
-            [Reply::Int(0), Reply::bulk("default"), Reply::bulk("incident-7")]
-        );
-        ann.releases("lock:held", "ann");
-        assert!(ann.run("LOCK.ACQUIRE lock:held ann").is_error(FROZEN));
-        assert_eq!([ann.run("LOCK.THAW lock:*"), ann.run("LOCK.THAW lock:*")], [Reply::Int(1), Reply::Int(0)]);
-        assert!(admin.run("LOCK.ACQUIRE lock:free bob WAIT 10000").int() > 0);
-    });
-}
-
-#[test]
-fn waiters_keep_their_positions() {
-    on_topologies(&SERVERS, |topology, nodes| {
-        let mut holder = nodes[0].wire();
-        holder.run("LOCK.ACQUIRE job ann TTL 600000").int();
-        let mut waiters = Vec::new();
-        for number in 1..=4 {
-            if number == 3 {
-                freeze(&mut holder, "job");
-                await_refusal(&mut nodes[1].wire(), "job");
-                holder.releases("job", "ann");
-            }
-            // After a thaw, the nodes of a quorum do not know each other's waiters yet.
-            let mut waiter = nodes[if topology == "quorum" { 1 } else { number % 2 }].wire();
-            waiter.send_waiting_acquire("job", &format!("w{number}"));
-            await_waiters(&mut holder, "job", number as i64);
-            waiters.push((format!("w{number}"), waiter));
-        }
-        waiters.iter_mut().for_each(|(_, waiter)| waiter.assert_waiting());
-        assert_eq!(holder.run("LOCK.THAW job"), Reply::Int(1));
-        for (owner, mut waiter) in waiters {
-            waiter.expect_grant();
-            waiter.releases("job", &owner);
-        }
     });
 }
 
@@ -135,23 +63,6 @@ fn a_freeze_is_refused_while_a_node_of_format_1_runs() {
         admin.run("LOCK.FREEZE * why").is_error("ERR node 'old' is of version 0.1.0").then_some(())
     });
     assert_eq!(admin.run("LOCK.FREEZES").items(), []);
-}
-
-#[test]
-fn a_freeze_covers_one_database_and_ends_with_its_ttl() {
-    let fixture = Fixture::new();
-    let (mut admin, mut other) = (fixture.client(), fixture.client());
-    other.run("SELECT 2");
-    assert_eq!(other.run("LOCK.FREEZE * incident-7 TTL 600000").text(), "OK");
-    admin.acquires("job", "ann");
-    assert_eq!(admin.run("LOCK.FREEZES").items(), []);
-    let listed = other.run("LOCK.FREEZES").items()[0].clone();
-    assert_eq!(["match", "reason", "user"].map(|name| listed.field(name).text()), ["*", "incident-7", "default"]);
-    assert!((1..=600_001).contains(&listed.field("ttl").int()) && listed.field("since").int() > 0);
-    assert!(other.run("LOCK.ACQUIRE job bob").is_error(FROZEN));
-    assert_eq!(other.run("LOCK.FREEZE * incident-7 TTL 100").text(), "OK");
-    other.run("LOCK.ACQUIRE job bob WAIT 15000").int();
-    assert_eq!(other.run("LOCK.FREEZES").items(), []);
 }
 
 #[test]

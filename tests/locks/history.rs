@@ -1,7 +1,18 @@
 //! `LOCK.HISTORY`: the events of a key from all nodes, who may read them, and their memory limit.
 
-use crate::holders::{RELEASE_SCRIPT, RULES, address, named_client, two_nodes};
 use lockgate_testkit::{Admin, Lockgate, MultiNodeFixture, RedisServer, Reply, ServerKind, Wire, command, eventually};
+
+const RULES: &str = "[[lock_keys]]\nmatch = 'lock:*'\n[[lock_keys]]\nmatch = 'queued:*'\nwait = '60s'\n";
+const RELEASE_SCRIPT: &str =
+    "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end";
+
+fn two_nodes() -> MultiNodeFixture {
+    MultiNodeFixture::start_with(ServerKind::Redis70, 2, RULES)
+}
+
+fn address(client: &Wire) -> Reply {
+    Reply::bulk(client.local_addr().to_string())
+}
 
 /// The events of `key` as `event owner node`, oldest first.
 fn events(client: &mut Wire, key: &str) -> Vec<String> {
@@ -10,45 +21,6 @@ fn events(client: &mut Wire, key: &str) -> Vec<String> {
         Vec::from_iter(fields.iter().filter(|field| **field != Reply::Nil).map(Reply::text)).join(" ")
     };
     client.run(&format!("LOCK.HISTORY {key}")).items().iter().rev().map(describe).collect()
-}
-
-#[test]
-fn the_events_of_all_nodes_are_listed_newest_first() {
-    let fixture = two_nodes();
-    let (mut ann, mut other) = (named_client(&fixture, 0, "worker"), fixture.client(1));
-    assert_eq!(events(&mut ann, "k"), [""; 0]);
-    let fence = ann.run("LOCK.ACQUIRE k ann TTL 60000");
-    assert_eq!(other.run("LOCK.ACQUIRE k refused"), Reply::Nil);
-    assert_eq!(other.run("LOCK.ACQUIRE k late WAIT 20"), Reply::Nil);
-    let mut bob = fixture.enqueue(1, "k", "bob", "TTL 60000");
-    ann.run("LOCK.RELEASE k ann");
-    bob.reply();
-    bob.run("LOCK.TRANSFER k bob cat");
-    ann.run("LOCK.FORCE k");
-    let expected = [
-        "acquired ann n0",
-        "timeout late n1",
-        "released ann n0",
-        "acquired bob n1",
-        "transferred bob n1",
-        "acquired cat n1",
-        "forced cat n0",
-    ];
-    assert_eq!(events(&mut ann, "k"), expected);
-    assert_eq!(events(&mut other, "k"), expected);
-
-    let history = other.run("LOCK.HISTORY k");
-    let [.., released, timeout, acquired] = history.items() else { panic!("{history:?}") };
-    for event in [acquired, released] {
-        let fields = ["fence", "client", "client_name", "user"].map(|name| event.field(name));
-        assert_eq!(fields, [fence.clone(), address(&ann), Reply::bulk("worker"), Reply::bulk("default")]);
-    }
-    assert!(timeout.field("ms").int() >= 20 && released.field("ms").int() >= 20, "{history:?}");
-    assert!(other.run("LOCK.INFO k").field("history_since").int() <= acquired.field("at").int());
-    assert_eq!(other.run("LOCK.HISTORY k COUNT 2").items(), &history.items()[..2]);
-    assert!(other.run("LOCK.HISTORY k COUNT 0").is_error("ERR"));
-    other.run("SELECT 1");
-    assert_eq!(events(&mut other, "k"), [""; 0]);
 }
 
 #[test]
@@ -70,20 +42,6 @@ fn a_library_releases_its_lock_with_a_command_or_a_script_on_any_node() {
         assert_eq!(events(&mut ann, "lock:1"), [("a", 0), ("b", last), ("c", 0), ("d", 0)].map(pair).concat());
         assert_eq!(ann.run("LOCK.HISTORY lock:1").items()[4].field("client"), address(&bob));
     }
-}
-
-#[test]
-fn a_lease_that_ends_without_a_release_is_listed_as_expired() {
-    let fixture = two_nodes();
-    let (mut ann, mut bob) = (fixture.client(0), fixture.client(1));
-    ann.run("LOCK.ACQUIRE k ann TTL 20");
-    bob.run("LOCK.ACQUIRE k bob TTL 60000 WAIT 60000");
-    assert_eq!(events(&mut bob, "k"), ["acquired ann n0", "expired ann n0", "acquired bob n1"]);
-    assert_eq!(bob.run("LOCK.HISTORY k").items()[1].field("client"), address(&ann));
-
-    ann.run("SET lock:1 a NX PX 20");
-    eventually("the lease ends", || (ann.run("SET lock:1 b NX PX 60000") != Reply::Nil).then_some(()));
-    assert_eq!(events(&mut bob, "lock:1"), ["acquired a n0", "expired a n0", "acquired b n0"]);
 }
 
 #[test]

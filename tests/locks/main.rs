@@ -1,4 +1,4 @@
-//! Lock behaviour through real nodes and servers: `LOCK.*`, `SET NX`, queues, deadlocks and lock libraries.
+//! Locks under faults, limits and load, mostly on one server, and lock libraries. `tests/behaviour/` has the plain cases.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,20 +15,16 @@ mod freezes;
 mod grant;
 mod hints;
 mod history;
-mod holders;
 mod libraries;
 mod lock_commands;
 mod lock_scripts;
 mod migration;
 mod modes;
 mod nodes;
-mod observe;
 mod order;
 mod pipelines;
 mod protocol;
 mod queue;
-mod release;
-mod release_delay;
 mod residue;
 mod self_repair;
 mod set_acquires;

@@ -3,41 +3,6 @@
 use lockgate_testkit::{Fixture, Reply, command};
 
 #[test]
-fn options_come_in_any_order_and_any_case() {
-    let fixture = Fixture::new();
-    let mut client = fixture.client();
-    for (number, options) in [
-        "TTL 5000 WAIT 10 PRIORITY high META note KEEPALIVE",
-        "ephemeral meta note priority HIGH wait 10 ttl 5000",
-        "Wait 0 Ttl 5000 Meta TTL Priority 2",
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        let line = format!("lock.Acquire orders:{number} ann {options}");
-        assert!(client.run(&line).int() > 0, "{line}");
-        assert_eq!(client.run(&format!("LOCK.INFO orders:{number}")).field("priority").text(), "high");
-    }
-    assert_eq!(client.run("LOCK.INFO orders:2").field("meta"), Reply::bulk("TTL"), "META takes any word for its text");
-    assert!(client.run("LOCK.PRIORITY orders:4 ann CRITICAL ttl 5000 wait 1 meta x keepalive").int() > 0);
-}
-
-#[test]
-fn every_level_has_a_name_and_a_number() {
-    let fixture = Fixture::new();
-    let mut client = fixture.client();
-    for (number, name) in ["low", "normal", "high", "critical"].into_iter().enumerate() {
-        for (key, level) in [(format!("n:{number}"), number.to_string()), (format!("w:{number}"), name.to_uppercase())]
-        {
-            assert!(client.run(&format!("LOCK.ACQUIRE {key} ann PRIORITY {level}")).int() > 0);
-            assert_eq!(client.run(&format!("LOCK.INFO {key}")).field("priority").text(), name);
-        }
-    }
-    client.acquires("plain", "ann");
-    assert_eq!(client.run("LOCK.INFO plain").field("priority").text(), "normal");
-}
-
-#[test]
 fn wrong_options_are_refused_and_nothing_is_locked() {
     let fixture = Fixture::new();
     let mut client = fixture.client();
@@ -186,55 +151,6 @@ fn requests_cut_anywhere_are_understood() {
         let here = client.reply().int();
         assert_eq!(*fence.get_or_insert(here), here);
         assert_eq!(client.reply(), Reply::Simple("PONG".into()));
-    }
-}
-
-#[test]
-fn info_is_a_flat_array_in_resp2_and_a_map_in_resp3() {
-    let fixture = Fixture::new();
-    let (mut two, mut three) = (fixture.client(), fixture.client3());
-    let fields = ["key", "held", "owner", "fence", "ttl", "priority", "acquired_at", "meta", "waiters", "node"];
-    let fence = two.run("LOCK.ACQUIRE orders:1 ann TTL 60000 META note PRIORITY low").int();
-    let raw = two.call(&["LOCK.INFO", "orders:1"]);
-    assert!(raw.starts_with(b"*42\r\n"), "{}", raw.escape_ascii());
-    let raw = three.call(&["LOCK.INFO", "orders:1"]);
-    assert!(raw.starts_with(b"%21\r\n"), "{}", raw.escape_ascii());
-    for client in [&mut two, &mut three] {
-        let info = client.run("LOCK.INFO orders:1");
-        for field in fields {
-            info.field(field);
-        }
-        assert_eq!(info.field("key"), Reply::bulk("orders:1"));
-        assert!(matches!(info.field("held"), Reply::Int(1) | Reply::Bool(true)), "{info:?}");
-        assert_eq!(info.field("owner"), Reply::bulk("ann"));
-        assert_eq!(info.field("fence"), Reply::Int(fence));
-        let ttl = info.field("ttl").int();
-        assert!(ttl > 50_000 && ttl <= 60_000, "{ttl}");
-        assert_eq!(info.field("priority").text(), "low");
-        assert!(info.field("acquired_at").int() > 1_600_000_000_000);
-        assert_eq!(info.field("meta"), Reply::bulk("note"));
-        assert_eq!(info.field("waiters"), Reply::Int(0));
-        assert!(!info.field("node").text().is_empty());
-
-        let free = client.run("LOCK.INFO orders:free");
-        assert_eq!(free.field("key"), Reply::bulk("orders:free"));
-        assert!(matches!(free.field("held"), Reply::Int(0) | Reply::Bool(false)), "{free:?}");
-        for field in ["owner", "fence", "priority", "acquired_at", "meta"] {
-            assert_eq!(free.field(field), Reply::Nil, "{field}");
-        }
-    }
-}
-
-#[test]
-fn info_on_a_lock_of_set_nx_knows_its_owner_and_no_fence() {
-    let fixture = Fixture::new();
-    fixture.direct_client().run("SET lock:1 somebody NX PX 60000");
-    let info = fixture.client().run("LOCK.INFO lock:1");
-    assert_eq!(info.field("owner"), Reply::bulk("somebody"));
-    assert_eq!(info.field("fence"), Reply::Nil);
-    assert!(info.field("ttl").int() > 50_000);
-    for field in ["priority", "acquired_at", "meta"] {
-        assert_eq!(info.field(field), Reply::Nil, "{field}");
     }
 }
 

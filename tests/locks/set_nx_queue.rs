@@ -2,7 +2,7 @@
 
 use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, TIMEOUT, Wire, command, eventually};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 const QUEUEING_RULES: &str = "[[lock_keys]]\nmatch = 'lock:*'\nwait = '60s'\n";
 /// A rule under which a call keeps waiting even if other commands are pipelined behind it.
@@ -88,55 +88,6 @@ fn whichever_way_the_key_comes_free_the_next_one_has_it() {
     }
 }
 
-#[test]
-fn the_order_is_that_of_arrival() {
-    let fixture = Fixture::with_config(QUEUEING_RULES);
-    let mut ann = fixture.client();
-    ann.take_lock("lock:1", "ann");
-    let mut waiters: Vec<Wire> = Vec::new();
-    for number in 0..20 {
-        let mut waiter = fixture.client();
-        // Many clients write the same value.
-        waiter.send_set_nx("lock:1", "worker");
-        fixture.await_waiters("lock:1", number + 1);
-        waiters.push(waiter);
-    }
-    ann.run("DEL lock:1");
-    for number in 0..20 {
-        waiters[number].expect_ok();
-        for later in &mut waiters[number + 1..] {
-            assert!(later.try_frame(Duration::from_millis(1)).is_err(), "one at a time");
-        }
-        waiters[number].run("DEL lock:1");
-    }
-    assert_eq!(fixture.direct_client().run("EXISTS lock:1"), Reply::Int(0));
-}
-
-#[test]
-fn the_order_is_that_of_arrival_over_two_nodes_as_well() {
-    let server = RedisServer::start();
-    let nodes =
-        [Lockgate::for_server_with(&server, QUEUEING_RULES), Lockgate::for_server_with(&server, QUEUEING_RULES)];
-    let mut ann = nodes[0].wire();
-    ann.take_lock("lock:1", "ann");
-    let mut waiters: Vec<Wire> = Vec::new();
-    for number in 0..10 {
-        let mut waiter = nodes[number % 2].wire();
-        waiter.send_set_nx("lock:1", &format!("w{number}"));
-        let count = i64::try_from(number).unwrap() + 1;
-        eventually(&format!("{count} stand in line"), || {
-            (nodes[0].wire().run("LOCK.INFO lock:1").field("waiters") == Reply::Int(count)).then_some(())
-        });
-        waiters.push(waiter);
-    }
-    ann.run("DEL lock:1");
-    for (number, waiter) in waiters.iter_mut().enumerate() {
-        waiter.expect_ok();
-        assert_eq!(server.wire().run("GET lock:1"), Reply::bulk(format!("w{number}")));
-        waiter.run("DEL lock:1");
-    }
-}
-
 /// Waits until `lock:1` has `count` waiters across all nodes.
 #[track_caller]
 fn await_waiters(node: &Lockgate, count: i64) {
@@ -164,88 +115,10 @@ fn a_node_that_dies_with_its_waiters_does_not_hold_up_the_others() {
 }
 
 #[test]
-fn a_timed_out_wait_gets_the_redis_reply() {
-    let fixture = Fixture::with_config("[[lock_keys]]\nmatch = 'lock:*'\nwait = '200ms'\n");
-    fixture.client().take_lock("lock:1", "ann");
-    let mut bob = fixture.client3();
-    for (form, no) in [("SET lock:1 bob NX", &b"_\r\n"[..]), ("SETNX lock:1 bob", b":0\r\n")] {
-        let started_at = Instant::now();
-        bob.ask_line(form);
-        assert_eq!(bob.frame(), no, "{form}");
-        assert!(started_at.elapsed() >= Duration::from_millis(190), "{form}: it waited {:?}", started_at.elapsed());
-    }
-    assert_eq!(fixture.client().call(&["SET", "lock:1", "cat", "NX"]), b"$-1\r\n");
-    fixture.await_waiters("lock:1", 0);
-}
-
-#[test]
 fn max_wait_cuts_the_wait_of_a_rule() {
     let fixture = Fixture::with_config(&format!("max_wait = '100ms'\n{QUEUEING_RULES}"));
     fixture.client().take_lock("lock:1", "ann");
     assert_eq!(fixture.client().run("SET lock:1 bob NX"), Reply::Nil);
-}
-
-#[test]
-fn setnx_waits_as_well() {
-    let fixture = Fixture::with_config(QUEUEING_RULES);
-    let mut ann = fixture.client();
-    assert_eq!(ann.run("SETNX lock:1 ann"), Reply::Int(1));
-    let mut bob = fixture.client();
-    bob.ask_line("SETNX lock:1 bob");
-    fixture.await_waiters("lock:1", 1);
-    ann.run("DEL lock:1");
-    assert_eq!(bob.reply(), Reply::Int(1));
-    assert_eq!(bob.run("PTTL lock:1"), Reply::Int(-1), "it has no expiry, as the client wrote it");
-}
-
-#[test]
-fn a_lease_starts_at_the_grant_and_a_past_deadline_gets_nil() {
-    let fixture = Fixture::with_config(QUEUEING_RULES);
-    fixture.client().take_lock("lock:1", "ann");
-    let mut bob = fixture.client();
-    bob.ask_line("SET lock:1 bob NX EX 30");
-    fixture.await_waiters("lock:1", 1);
-    let now_ms = i64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
-    let mut cat = fixture.client();
-    cat.ask_line(&format!("SET lock:1 cat NX PXAT {}", now_ms + 500));
-    fixture.await_waiters("lock:1", 2);
-    let mut dan = fixture.client();
-    dan.ask_line(&format!("SET lock:1 dan NX PXAT {}", now_ms + 100_000));
-    fixture.await_waiters("lock:1", 3);
-    eventually("half a second is over", || {
-        (std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() > (now_ms + 500) as u128).then_some(())
-    });
-    fixture.client().run("DEL lock:1");
-    bob.expect_ok();
-    assert!((29_000..=30_000).contains(&fixture.direct_client().run("PTTL lock:1").int()));
-    bob.run("DEL lock:1");
-    dan.expect_ok();
-    assert_eq!(cat.reply(), Reply::Nil, "its time had passed");
-    assert_eq!(fixture.direct_client().run("PEXPIRETIME lock:1"), Reply::Int(now_ms + 100_000));
-}
-
-#[test]
-fn set_nx_and_lock_clients_share_one_queue() {
-    let fixture = Fixture::with_config(QUEUEING_RULES);
-    let mut ann = fixture.client();
-    ann.acquires("lock:1", "ann");
-    let (mut bob, mut cat, mut dan) = (fixture.client(), fixture.client(), fixture.client());
-    bob.send_set_nx("lock:1", "bob");
-    fixture.await_waiters("lock:1", 1);
-    cat.send_waiting_acquire("lock:1", "cat");
-    fixture.await_waiters("lock:1", 2);
-    dan.send_set_nx("lock:1", "dan");
-    fixture.await_waiters("lock:1", 3);
-    ann.releases("lock:1", "ann");
-    bob.expect_ok();
-    let info = bob.run("LOCK.INFO lock:1");
-    assert_eq!((info.field("owner"), info.field("fence")), (Reply::bulk("bob"), Reply::Nil));
-    assert_eq!(info.field("waiters"), Reply::Int(2));
-    bob.run("DEL lock:1");
-    cat.expect_grant();
-    cat.releases("lock:1", "cat");
-    dan.expect_ok();
-    assert_eq!(fixture.direct_client().run("GET lock:1"), Reply::bulk("dan"));
 }
 
 #[test]
@@ -267,16 +140,6 @@ fn a_higher_level_goes_first() {
     low.assert_waiting();
     plain.run("DEL lock:1");
     low.expect_grant();
-}
-
-#[test]
-fn a_value_says_nothing_about_who_holds_the_lock() {
-    let fixture = Fixture::with_config("[[lock_keys]]\nmatch = 'lock:*'\nwait = '100ms'\n");
-    let mut ann = fixture.client();
-    ann.take_lock("lock:1", "same");
-    assert_eq!(ann.run("SET lock:1 same NX"), Reply::Nil, "SET NX is never re-entrant");
-    assert_eq!(fixture.client().run("SET lock:1 same NX"), Reply::Nil);
-    assert_eq!(fixture.client().run("LOCK.ACQUIRE lock:1 same"), Reply::Nil, "nor is it the owner's");
 }
 
 #[test]

@@ -40,8 +40,3 @@ fn holders(wire: &mut Wire, key: &str) -> Vec<String> {
 fn await_holders(wire: &mut Wire, key: &str, owners: &[&str]) {
     eventually(&format!("{owners:?} hold {key}"), || (holders(wire, key) == owners).then_some(()));
 }
-
-/// The modes in which several owners hold a lock on this topology.
-fn modes(topology: &str) -> &'static [&'static str] {
-    if topology == "quorum" { &["SHARED"] } else { &["SHARED", "LIMIT 3"] }
-}

@@ -2,7 +2,7 @@
 
 mod lease_loss;
 
-use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, TIMEOUT, Wire, eventually, poll_until};
+use lockgate_testkit::{Fixture, Lockgate, RedisServer, Reply, TIMEOUT, Wire, eventually};
 use std::time::{Duration, Instant};
 
 trait TryReply {
@@ -34,6 +34,18 @@ fn shutdown_answers_waiters_and_exits_successfully() {
     assert_eq!(status.code(), Some(0), "{status:?}");
     assert_eq!(fixture.holder("orders:1").as_deref(), Some("ann"), "a lease outlives Lockgate");
     assert!(std::net::TcpStream::connect(fixture.lockgate.addr()).is_err());
+}
+
+#[test]
+fn shutdown_answers_observers() {
+    let fixture = Fixture::new();
+    let mut observer = fixture.client();
+    assert_eq!(observer.run("LOCK.OBSERVE job 0"), Reply::Nil);
+    observer.ask_line("LOCK.OBSERVE job 0 WAIT 60000");
+    let mut admin = fixture.client();
+    eventually("the observer waits", || admin.run("CLIENT LIST").text().contains("flags=b").then_some(()));
+    fixture.lockgate.terminate();
+    assert!(observer.reply().is_error("UNAVAILABLE shutting down"));
 }
 
 #[test]
@@ -159,116 +171,4 @@ fn a_broken_link_loses_no_waiter() {
     });
     assert!(matches!(released, Reply::Int(-1..=1)), "{released:?}");
     bob.expect_grant();
-}
-
-#[test]
-fn keepalive_renews_the_lease_for_as_long_as_the_connection_lives() {
-    let fixture = Fixture::new();
-    let (mut ann, mut bob) = (fixture.client(), fixture.direct_client());
-    let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 1500 KEEPALIVE").int();
-    let mut renewals = 0;
-    let mut last = i64::MAX;
-    eventually("the lease is renewed three times", || {
-        let pttl = bob.run("PTTL orders:1").int();
-        assert!(pttl > 0, "the lock was lost: {pttl}");
-        renewals += i32::from(pttl > last);
-        last = pttl;
-        (renewals >= 3).then_some(())
-    });
-    assert_eq!(ann.run("LOCK.INFO orders:1").field("fence"), Reply::Int(fence));
-    drop(ann);
-    // After the disconnect the lock is neither renewed nor released, so it expires.
-    eventually("the lease ends", || (bob.run("EXISTS orders:1") == Reply::Int(0)).then_some(()));
-}
-
-#[test]
-fn an_idle_connection_keeps_its_renewed_lock_from_others() {
-    let fixture = Fixture::new();
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
-    ann.run("LOCK.ACQUIRE orders:1 ann TTL 1000 KEEPALIVE").int();
-    assert_eq!(bob.run("LOCK.ACQUIRE orders:1 bob WAIT 2500"), Reply::Nil);
-    ann.releases("orders:1", "ann");
-    bob.acquires("orders:1", "bob");
-}
-
-#[test]
-fn a_release_ends_the_renewal() {
-    let fixture = Fixture::new();
-    let mut ann = fixture.client();
-    ann.run("LOCK.ACQUIRE orders:1 ann TTL 1500 KEEPALIVE").int();
-    ann.releases("orders:1", "ann");
-    fixture.client().run("LOCK.ACQUIRE orders:1 bob TTL 700").int();
-    let mut observer = fixture.direct_client();
-    let mut last = i64::MAX;
-    eventually("bob's lease runs out", || {
-        let pttl = observer.run("PTTL orders:1").int();
-        assert!(pttl <= last, "somebody renewed it: {pttl} after {last}");
-        last = pttl;
-        (pttl == -2).then_some(())
-    });
-}
-
-#[test]
-fn asking_again_without_keepalive_ends_the_renewal() {
-    let fixture = Fixture::new();
-    let mut ann = fixture.client();
-    let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 1000 KEEPALIVE").int();
-    assert_eq!(ann.run("LOCK.ACQUIRE orders:1 ann TTL 1000"), Reply::Int(fence));
-    eventually("its lease runs out", || fixture.holder("orders:1").is_none().then_some(()));
-}
-
-#[test]
-fn ephemeral_frees_the_lock_as_soon_as_the_connection_closes() {
-    let fixture = Fixture::new();
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
-    ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000 EPHEMERAL").int();
-    ann.run("LOCK.ACQUIRE orders:2 ann TTL 60000 EPHEMERAL").int();
-    bob.send_waiting_acquire("orders:1", "bob");
-    fixture.await_waiters("orders:1", 1);
-    let started_at = Instant::now();
-    drop(ann);
-    bob.expect_grant();
-    eventually("the other lock is free too", || fixture.holder("orders:2").is_none().then_some(()));
-    assert!(started_at.elapsed() < Duration::from_secs(2), "{:?}", started_at.elapsed());
-}
-
-#[test]
-fn ephemeral_renews_as_well() {
-    let fixture = Fixture::new();
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
-    ann.run("LOCK.ACQUIRE orders:1 ann TTL 1000 EPHEMERAL").int();
-    assert_eq!(bob.run("LOCK.ACQUIRE orders:1 bob WAIT 2500"), Reply::Nil);
-    assert_eq!(ann.run("LOCK.POSITION orders:1 ann"), Reply::Int(0));
-}
-
-#[test]
-fn the_end_of_an_ephemeral_connection_frees_no_lock_of_another() {
-    let fixture = Fixture::new();
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
-    ann.run("LOCK.ACQUIRE orders:1 ann TTL 60000 EPHEMERAL").int();
-    ann.releases("orders:1", "ann");
-    bob.acquires("orders:1", "bob");
-    // A hold that the same owner acquired again on a newer connection also survives.
-    ann.run("LOCK.ACQUIRE orders:2 ann TTL 60000 EPHEMERAL").int();
-    let mut newer = fixture.client();
-    newer.acquires("orders:2", "ann");
-    drop(ann);
-    let lost = poll_until(Duration::from_millis(500), || {
-        (fixture.holder("orders:1").as_deref() != Some("bob") || fixture.holder("orders:2").as_deref() != Some("ann"))
-            .then_some(())
-    });
-    assert!(lost.is_none(), "a lock was freed that was another's");
-}
-
-#[test]
-fn ephemeral_holds_for_a_waiter_that_was_granted_later() {
-    let fixture = Fixture::new();
-    let (mut ann, mut bob) = (fixture.client(), fixture.client());
-    ann.acquires("orders:1", "ann");
-    bob.ask_line("LOCK.ACQUIRE orders:1 bob TTL 60000 WAIT 60000 EPHEMERAL");
-    fixture.await_waiters("orders:1", 1);
-    ann.releases("orders:1", "ann");
-    bob.expect_grant();
-    drop(bob);
-    eventually("the lock is free", || fixture.holder("orders:1").is_none().then_some(()));
 }

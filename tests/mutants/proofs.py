@@ -77,9 +77,12 @@ def for_rust(file, is_brief):
 
 
 # Tests of the whole program on real servers, by what they are about.
-OF_ALL = ("locks/lock_commands", "locks/queue", "locks/release")
+# In tests/behaviour, a test is named after its upstream.
+BEHAVIOUR = "behaviour/one_server"
+QUORUM = ("behaviour/quorum", "upstream/quorum")
+OF_ALL = (BEHAVIOUR, "locks/lock_commands", "locks/queue")
 WITH_SERVERS = {
-    **dict.fromkeys(QUORUM_FILES, ("upstream/quorum",)),
+    **dict.fromkeys(QUORUM_FILES, QUORUM),
     **dict.fromkeys(("lib/snapshot.lua", "number", "read.lua", "reclaim.lua", "replace.lua", "roster.lua"), ("upstream/reclaim",)),
     "probe.lua": ("locks/data", "locks/fair"),
     "lib/clock.lua": ("upstream/managed", *OF_ALL),
@@ -92,28 +95,28 @@ WITH_SERVERS = {
     "crates/engine/src/detection": ("locks/data",),
     "crates/engine/src/fair": ("locks/fair",),
     "crates/engine/src/forwarded": ("locks/library_locks", "locks/data", "locks/fair", "upstream/reclaim"),
-    "crates/store/src/quorum": ("upstream/quorum",),
+    "crates/store/src/quorum": QUORUM,
     "crates/store/src/nodes": ("locks/nodes", "locks/crash"),
     "crates/engine/src/call/acquire": (*OF_ALL, "security/users", "locks/wait_replicas"),
-    "crates/engine/src/deadlock": ("locks/deadlocks",),
-    "crates/engine/src/renewal": ("locks/lock_commands", "locks/self_repair", "locks/upstream", "proxy/connection_limits"),
+    "crates/engine/src/deadlock": (BEHAVIOUR, "locks/deadlocks"),
+    "crates/engine/src/renewal": (BEHAVIOUR, "locks/lock_commands", "locks/self_repair", "locks/upstream", "proxy/connection_limits"),
     "crates/engine/src/holds": ("operations/events",),
     "crates/engine/src/expiry": ("operations/events",),
-    "crates/engine/src/keepalives": ("locks/lock_commands", "locks/self_repair", "locks/upstream"),
-    "crates/core/src/locks/wait_graph": ("locks/deadlocks",),
-    "crates/engine/src/query/listing": ("locks/lock_commands", "operations/locks_cli", "upstream/quorum"),
+    "crates/engine/src/keepalives": (BEHAVIOUR, "locks/lock_commands", "locks/self_repair", "locks/upstream"),
+    "crates/core/src/locks/wait_graph": (BEHAVIOUR, "locks/deadlocks"),
+    "crates/engine/src/query/listing": (BEHAVIOUR, "locks/lock_commands", "operations/locks_cli", *QUORUM),
     "crates/engine/src/call/grants": ("locks/wait_replicas",),
     "crates/engine/src/confirmation": ("locks/wait_replicas", "upstream/split_brain"),
     "crates/engine/src/reports": ("operations/config", "operations/health", "operations/admin"),
     "crates/engine/src/stats/shadow": ("locks/modes", "locks/set_nx"),
-    "crates/engine/src/stats": ("operations/events", "operations/admin", "locks/lock_commands"),
+    "crates/engine/src/stats": ("operations/events", "operations/admin", BEHAVIOUR),
     "crates/engine/src/service": (*OF_ALL, "locks/engine"),
     "crates/engine/src/peers/membership": ("locks/nodes", "locks/order"),
     "crates/engine/src/peers/cleanup": ("locks/nodes", "locks/crash"),
     "crates/engine/src/peers": ("locks/nodes", "locks/order"),
-    "crates/engine/src/query": ("locks/queue", "locks/nodes", "locks/lock_commands"),
+    "crates/engine/src/query": (BEHAVIOUR, "locks/queue", "locks/nodes", "locks/lock_commands"),
     "crates/engine/src/watch": ("locks/hints", "locks/nodes", "upstream/unusable", "operations/health"),
-    "crates/engine/src/call/set_nx": ("locks/set_nx", "locks/set_nx_queue"),
+    "crates/engine/src/call/set_nx": (BEHAVIOUR, "locks/set_nx", "locks/set_nx_queue"),
 }
 # These tests mostly wait.
 SERVER_ENVIRONMENT = (("RUST_TEST_THREADS", "8"),)
@@ -121,15 +124,18 @@ SERVER_ENVIRONMENT = (("RUST_TEST_THREADS", "8"),)
 HEAVY_TESTS = ("under_load", "applications::", "programs::", "other_languages::", "redissons_")
 
 
+def server_proof(name):
+    program, tests = name.split("/")
+    word = tests if program == "behaviour" else tests + "::"
+    return Proof(name, (word,), SERVER_ENVIRONMENT, HEAVY_TESTS, program, cpu_s=300, limit_s=1200)
+
+
 def with_servers(file):
     """What a change of that file is shown that no fast proof notices."""
     if file in lua.EXACTLY_MODELLED:
         return []
     programs = next((programs for place, programs in WITH_SERVERS.items() if file.startswith(place)), OF_ALL)
-    return [
-        Proof(name, (name.split("/")[1] + "::",), SERVER_ENVIRONMENT, HEAVY_TESTS, name.split("/")[0], cpu_s=300, limit_s=1200)
-        for name in programs
-    ]
+    return [server_proof(name) for name in programs]
 
 
 @dataclasses.dataclass(frozen=True)

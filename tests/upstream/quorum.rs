@@ -45,30 +45,6 @@ fn a_lock_is_written_to_and_released_from_every_master(kind: ServerKind) {
 }
 
 #[test]
-fn waiters_get_it_in_order_and_by_priority() {
-    let quorum = Quorum::start();
-    let mut holder = quorum.lockgate.wire();
-    holder.acquires("job", "holder");
-    let mut look = quorum.lockgate.wire();
-    let mut waiters: Vec<Wire> = Vec::new();
-    for (position, (name, level)) in [("a", "normal"), ("b", "normal"), ("c", "high")].into_iter().enumerate() {
-        let mut wire = quorum.lockgate.wire();
-        wire.ask_line(&format!("LOCK.ACQUIRE job {name} PRIORITY {level} WAIT 60000"));
-        eventually("it waits", || (look.run("LOCK.QUEUE job").items().len() == position + 1).then_some(()));
-        waiters.push(wire);
-    }
-    let mut fence = 0;
-    let mut last = "holder";
-    for (number, name) in [(2, "c"), (0, "a"), (1, "b")] {
-        holder.releases("job", last);
-        let granted = waiters[number].expect_grant();
-        assert!(granted > fence, "fences grow");
-        (fence, last) = (granted, name);
-    }
-    holder.releases("job", "b");
-}
-
-#[test]
 fn one_of_three_masters_may_fail() {
     for dead in 0..3 {
         let mut quorum = Quorum::start();
@@ -269,27 +245,6 @@ fn twenty_clients_of_two_nodes_never_hold_it_together() {
         }
     });
     eventually("nothing is left", || (quorum.holders("job") == everywhere(None)).then_some(()));
-}
-
-#[test]
-fn locks_are_listed_once_each() {
-    let quorum = Quorum::start();
-    let mut wire = quorum.lockgate.wire();
-    for number in 0..30 {
-        wire.acquires(&format!("job:{number}"), "ann");
-    }
-    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
-    loop {
-        let page = wire.run(&format!("LOCK.LIST {cursor} COUNT 7"));
-        keys.extend(page.items()[1].items().iter().map(|lock| lock.field("key").text().to_owned()));
-        cursor = page.items()[0].text().to_owned();
-        if cursor == "0" {
-            break;
-        }
-    }
-    keys.sort();
-    keys.dedup_by(|a, b| a == b && panic!("{a} is told twice"));
-    assert_eq!(keys.len(), 30);
 }
 
 /// Starts a quorum and grants a first lock, so that all masters may vote.
