@@ -1,5 +1,7 @@
 //! Tests that drive a `WaitQueue` with events and check its actions.
 
+mod undelivered_grants;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 

@@ -1,3 +1,5 @@
+mod late_records;
+
 use super::*;
 use crate::domain::{CallId, Fence, LockKey, MonotonicTime, PriorityLevel};
 use crate::mode::LockMode;
