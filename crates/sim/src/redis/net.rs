@@ -28,6 +28,9 @@ type ChangeCallback = Box<dyn FnMut(&[Change], &Server)>;
 /// A callback that receives what each failover has lost.
 type FailoverCallback = Box<dyn FnMut(DataLoss)>;
 
+/// Selects the requests that the network delays.
+type RequestFilter = Box<dyn FnMut(&str) -> bool>;
+
 /// After this many server operations in one instant, data takes a millisecond. Otherwise the clock could stand still while a node repeats
 /// a request until it is later than another.
 const INSTANT_OPERATIONS_MAX: u64 = 200;
@@ -50,6 +53,11 @@ struct Conditions {
     drops_attempts: Cell<bool>,
     /// The maximum one-way latency.
     max_latency_ms: Cell<u64>,
+    /// A connection stops at the first request that this selects, until `deliver_delayed`.
+    delay_filter: RefCell<Option<RequestFilter>>,
+    /// The client ID of each stopped connection, and the requests that wait on it.
+    delayed: RefCell<BTreeMap<u64, String>>,
+    delay_ended: Notify,
 }
 
 /// The server's side of one connection.
@@ -277,6 +285,31 @@ impl Network {
         self.conditions(node_index).drops_attempts.set(drops_attempts);
     }
 
+    /// Stops each connection of the node at the first write that `filter` selects. Its other connections go on.
+    pub fn delay_requests(&self, node_index: NodeIndex, filter: impl FnMut(&str) -> bool + 'static) {
+        self.conditions(node_index).delay_filter.replace(Some(Box::new(filter)));
+    }
+
+    /// The writes that `delay_requests` has stopped.
+    pub fn delayed_requests(&self, node_index: NodeIndex) -> Vec<String> {
+        self.conditions(node_index).delayed.borrow().values().cloned().collect()
+    }
+
+    /// Breaks the connections that `delay_requests` has stopped. Their requests still reach the server at `deliver_delayed`.
+    pub fn cut_delayed_connections(&self, node_index: NodeIndex) {
+        let conditions = self.conditions(node_index);
+        self.cut(|connection| conditions.delayed.borrow().contains_key(&connection.client), 100);
+    }
+
+    /// Ends `delay_requests`. Panics if it has stopped nothing, because the test has then missed its race.
+    #[track_caller]
+    pub fn deliver_delayed(&self, node_index: NodeIndex) {
+        let conditions = self.conditions(node_index);
+        conditions.delay_filter.take();
+        assert!(!conditions.delayed.take().is_empty(), "no request of node {node_index} was delayed");
+        conditions.delay_ended.notify_waiters();
+    }
+
     /// Freezes or resumes the server.
     pub fn set_frozen(&self, is_frozen: bool) {
         self.is_frozen.set(is_frozen);
@@ -343,6 +376,15 @@ impl Network {
         }
     }
 
+    async fn wait_if_delayed(&self, connection: &Connection, requests: &[u8]) {
+        let conditions = self.conditions(connection.node_index);
+        let text = || String::from_utf8_lossy(requests);
+        if conditions.delay_filter.borrow_mut().as_mut().is_some_and(|filter| filter(&text())) {
+            conditions.delayed.borrow_mut().insert(connection.client, text().into_owned());
+            conditions.delay_ended.notified().await;
+        }
+    }
+
     async fn wait_until_resumed(&self) {
         while self.is_frozen.get() {
             self.resumed.notified().await;
@@ -382,6 +424,7 @@ impl Network {
             if connection.is_cut.get() && self.rng.borrow_mut().bool() {
                 break;
             }
+            self.wait_if_delayed(&connection, &bytes).await;
             while self.are_writes_paused.get() && has_write(&bytes) {
                 self.resumed.notified().await;
                 // The connections resume in any order.
