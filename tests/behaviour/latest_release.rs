@@ -44,11 +44,12 @@ fn check(kind: UpstreamKind) {
     let folder = std::env::var_os("LOCKGATE_RELEASED").unwrap_or("target/released".into());
     let binary = source_dir().join(folder).join(COMMIT).join("target/debug/lockgate");
     assert!(binary.exists(), "{} is missing; `make test-latest-release` builds it", binary.display());
-    let runner = Runner::start(kind, binary);
+    let mut runner = Runner::start(kind, binary);
     let (mut failing, passing): (Vec<Case>, Vec<Case>) =
         cases::selected().partition(|case| is_expected_to_fail(case, kind));
     assert_none_failed(&runner.run(&passing));
     // These run afterwards, because a bug can load the nodes enough to disturb other cases.
+    runner.max_repeats = 0;
     for _ in 0..RUNS_TO_PASS {
         let failures = runner.run(&failing);
         failing.retain(|case| failures.iter().all(|failure| failure.case != case.name()));

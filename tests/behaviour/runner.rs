@@ -16,8 +16,6 @@ use crate::stalls::StallMonitor;
 use crate::upstream::{Upstream, UpstreamKind};
 
 const CASES_AT_A_TIME: usize = 16;
-/// How often a case is run if it fails during a stall of the machine each time.
-const MAX_ATTEMPTS: usize = 3;
 
 pub struct Failure {
     pub case: String,
@@ -38,11 +36,19 @@ pub struct Runner {
     accepted: Arc<Mutex<Usages>>,
     /// Numbers the namespaces.
     runs: AtomicUsize,
+    /// How often a case is repeated if it fails during a stall of the machine each time.
+    pub max_repeats: usize,
 }
 
 impl Runner {
     pub fn start(kind: UpstreamKind, binary: PathBuf) -> Self {
-        let runner = Runner { upstream: Upstream::start(kind), binary, accepted: Arc::default(), runs: 0.into() };
+        let runner = Runner {
+            upstream: Upstream::start(kind),
+            binary,
+            accepted: Arc::default(),
+            runs: 0.into(),
+            max_repeats: 2,
+        };
         runner.await_first_grants();
         runner
     }
@@ -71,7 +77,7 @@ impl Runner {
             let group = Vec::from_iter(shared.iter().filter(|case| case.config == config));
             failures.extend(self.run_side_by_side(&group, &self.start_nodes(config)));
         }
-        failures.extend(alone.iter().filter_map(|case| self.run_alone(case).err()));
+        failures.extend(alone.iter().filter_map(|case| self.run_alone(case)));
         failures
     }
 
@@ -92,13 +98,17 @@ impl Runner {
         let failures = StallMonitor::during(nodes, |stalls| {
             let run = |case| run_in_each_placement(case, |placement| self.run_once(case, nodes, placement, stalls));
             let work = || {
-                let own_cases = std::iter::from_fn(|| cases.get(next.fetch_add(1, Ordering::SeqCst)));
-                Vec::from_iter(own_cases.filter_map(|case| run(case).err()))
+                let own_cases = std::iter::from_fn(|| cases.get(next.fetch_add(1, Ordering::SeqCst)).copied());
+                Vec::from_iter(own_cases.filter_map(|case| Some((case, run(case).err()?))))
             };
-            std::thread::scope(|scope| {
+            let failed = std::thread::scope(|scope| {
                 let workers = [(); CASES_AT_A_TIME].map(|()| scope.spawn(work));
                 Vec::from_iter(workers.into_iter().flat_map(|worker| worker.join().unwrap()))
-            })
+            });
+            // The other cases may have caused the stall, so the repeats come after them.
+            Vec::from_iter(
+                failed.into_iter().filter_map(|(case, failure)| self.repeat_after_stall(failure, || run(case))),
+            )
         });
         if !failures.is_empty() {
             print_logs(nodes);
@@ -106,12 +116,27 @@ impl Runner {
         failures
     }
 
-    fn run_alone(&self, case: &Case) -> Result<(), Failure> {
-        run_in_each_placement(case, |placement| {
-            let nodes = self.start_nodes(case.config);
-            StallMonitor::during(&nodes, |stalls| self.run_once(case, &nodes, placement, stalls))
-                .inspect_err(|_| print_logs(&nodes))
-        })
+    fn run_alone(&self, case: &Case) -> Option<Failure> {
+        let run = || {
+            run_in_each_placement(case, |placement| {
+                let nodes = self.start_nodes(case.config);
+                StallMonitor::during(&nodes, |stalls| self.run_once(case, &nodes, placement, stalls))
+                    .inspect_err(|_| print_logs(&nodes))
+            })
+        };
+        self.repeat_after_stall(run().err()?, run)
+    }
+
+    /// Returns the failure that counts, or `None` if a repeat has passed.
+    fn repeat_after_stall(&self, mut failure: Failure, run: impl Fn() -> Result<(), Failure>) -> Option<Failure> {
+        for _ in 0..self.max_repeats {
+            if !failure.is_during_stall {
+                break;
+            }
+            println!("repeating {}, which failed during a stall", failure.case);
+            failure = run().err()?;
+        }
+        Some(failure)
     }
 
     /// Returns the number of clients whose node depended on the placement.
@@ -151,19 +176,8 @@ impl Runner {
 
 /// `run_once` returns the number of clients whose node depended on the placement.
 fn run_in_each_placement(case: &Case, run_once: impl Fn(Placement) -> Result<usize, Failure>) -> Result<(), Failure> {
-    let run = |placement| {
-        for _ in 1..MAX_ATTEMPTS {
-            match run_once(placement) {
-                Err(failure) if failure.is_during_stall => {
-                    println!("repeating {}, which failed during a stall", failure.case)
-                }
-                result => return result,
-            }
-        }
-        run_once(placement)
-    };
-    if case.is_on_one_node || run(Placement::Alternating)? > 1 {
-        run(Placement::FirstNode)?;
+    if case.is_on_one_node || run_once(Placement::Alternating)? > 1 {
+        run_once(Placement::FirstNode)?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Granting locks: who gets a lock, the stored value, leases and fences.
 
-use lockgate_testkit::Reply;
+use lockgate_testkit::{Reply, eventually};
 
 use crate::client::Client;
 use crate::exclusions::{DATABASES, REFUSAL_OF_DATA, SHORTEST_LEASES};
@@ -88,7 +88,8 @@ fn the_key_is_the_lock_and_its_value_says_who_holds_it(fixture: &Fixture) {
     assert_eq!(fields[5], "A \x1f note");
     let pttl = fixture.lease_ms("orders:1");
     assert!(pttl > 10_000 && pttl <= 20_000, "{pttl}");
-    assert_eq!(ann.run("GET orders:1").text(), value);
+    // A quorum reads this key on its first master, which may lag behind.
+    eventually("a GET shows the value", || (ann.run("GET orders:1") == Reply::bulk(&value)).then_some(()));
 }
 
 fn unix_ms() -> u128 {

@@ -4,7 +4,7 @@ use lockgate_testkit::{Reply, eventually};
 
 use super::set_nx::{QUEUEING_RULES, RELEASE_SCRIPT};
 use crate::client::Client;
-use crate::exclusions::{DATABASES, END_OF_LIBRARY_LOCKS, REFUSAL_OF_DATA};
+use crate::exclusions::{ATOMIC_HAND_OVER, DATABASES, END_OF_LIBRARY_LOCKS, REFUSAL_OF_DATA};
 use crate::fixture::Fixture;
 use crate::upstream::MANAGED_SERVICES;
 
@@ -323,11 +323,18 @@ fn the_events_of_all_nodes_are_listed_newest_first(fixture: &Fixture) {
         "acquired cat n1",
         "forced cat n0",
     ];
-    assert_eq!(events(&mut ann, "k"), expected);
-    assert_eq!(events(&mut other, "k"), expected);
+    for client in [&mut ann, &mut other] {
+        let mut found = events(client, "k");
+        // A node that takes the free lock itself can record that before the other has recorded the release.
+        if !fixture.supports(ATOMIC_HAND_OVER) && found[2] == "acquired bob n1" {
+            found.swap(2, 3);
+        }
+        assert_eq!(found, expected);
+    }
 
     let history = other.run("LOCK.HISTORY k");
-    let [.., released, timeout, acquired] = history.items() else { panic!("{history:?}") };
+    let oldest = |kind| history.items().iter().rfind(|event| event.field("event").text() == kind).unwrap();
+    let [released, timeout, acquired] = ["released", "timeout", "acquired"].map(oldest);
     for event in [acquired, released] {
         let fields = ["fence", "client", "client_name", "user"].map(|name| event.field(name));
         assert_eq!(fields, [fence.clone(), address(&ann), Reply::bulk("worker"), Reply::bulk("default")]);

@@ -72,12 +72,12 @@ fn after_its_expiry_a_lock_cannot_be_released_or_extended(fixture: &Fixture) {
 fn an_extension_sets_the_lease_for_the_holder_alone(fixture: &Fixture) {
     let (mut ann, mut bob) = (fixture.client(), fixture.client());
     let fence = ann.run("LOCK.ACQUIRE orders:1 ann TTL 5000").int();
-    let value = ann.run("GET orders:1");
+    let value = fixture.direct_client().run("GET orders:1");
     assert_eq!(ann.run("LOCK.EXTEND orders:1 ann 60000"), Reply::Int(1));
     assert!(fixture.lease_ms("orders:1") > 50_000);
     assert_eq!(ann.run("LOCK.REFRESH orders:1 ann 20000"), Reply::Int(1));
     assert!(fixture.lease_ms("orders:1") <= 20_000);
-    assert_eq!(ann.run("GET orders:1"), value, "an extension changes nothing but the lease");
+    assert_eq!(fixture.direct_client().run("GET orders:1"), value, "an extension changes nothing but the lease");
     assert_eq!(bob.run("LOCK.EXTEND orders:1 bob 60000"), Reply::Int(0));
     assert_eq!(ann.run(&format!("LOCK.EXTEND orders:1 ann 60000 FENCE {}", fence + 1)), Reply::Int(0));
     assert!(fixture.lease_ms("orders:1") <= 20_000);

@@ -152,6 +152,7 @@ fn an_idle_connection_keeps_its_renewed_lock_from_others(fixture: &Fixture) {
     ann.run("LOCK.ACQUIRE orders:1 ann TTL 1000 KEEPALIVE").int();
     assert_eq!(bob.run("LOCK.ACQUIRE orders:1 bob WAIT 2500"), Reply::Nil);
     ann.releases("orders:1", "ann");
+    fixture.await_free("orders:1");
     bob.acquires("orders:1", "bob");
 }
 

@@ -30,7 +30,7 @@ fn all_keys_are_granted_or_none(fixture: &Fixture) {
         assert!(info.field("ttl").int() > 50_000);
     }
     assert_eq!(bob.run("LOCK.ACQUIREALL 3 x b y bob"), Reply::Nil);
-    assert_eq!(bob.run("EXISTS x y"), Reply::Int(0), "nothing is left of what was not granted");
+    assert_eq!(["x", "y"].map(|key| fixture.holder(key)), [None, None], "nothing is left of what was not granted");
     assert_eq!(fixture.client3().call(&["LOCK.ACQUIREALL", "1", "b", "bob"]), b"_\r\n");
     assert_eq!(ann.run("LOCK.RELEASEALL 3 a b nothing ann"), Reply::Int(2));
     assert_eq!(fences(&bob.run("LOCK.ACQUIREALL 2 b a bob")).len(), 2);
@@ -46,8 +46,10 @@ fn keys_that_the_owner_holds_keep_their_fence_and_stay_his_when_the_rest_fails(f
     assert!(fixture.lease_ms("b") <= 5000);
     assert_eq!(ann.run("LOCK.ACQUIREALL 3 a b c ann WAIT 50"), Reply::Nil);
     assert_eq!(fixture.holder("b").as_deref(), Some("ann"));
-    assert_eq!(ann.run("EXISTS a"), Reply::Int(0));
+    assert_eq!(fixture.holder("a"), None);
     bob.releases("c", "bob");
+    // A release through the other node can still offer the key to the call that has just timed out.
+    fixture.await_free("c");
     let all = fences(&ann.run("LOCK.ACQUIREALL 3 a b c ann TTL 60000"));
     assert_eq!(all[1], held);
     assert!(all[0] > held && all[2] > held);

@@ -52,7 +52,7 @@ fn a_lock_of_set_nx_can_be_transferred_and_data_cannot(fixture: &Fixture) {
     assert!(client.run("LOCK.TRANSFER lock:1 token bob").int() > 0);
     assert_eq!(client.run("LOCK.INFO lock:1").field("owner"), Reply::bulk("bob"));
     assert!(client.run("LOCK.TRANSFER lock:2 forever bob").int() > 0);
-    assert_eq!(client.run("PTTL lock:2"), Reply::Int(-1));
+    assert_eq!(fixture.lease_ms("lock:2"), -1);
     assert_eq!(client.run("LOCK.TRANSFER data ann bob"), Reply::Error("ERR 'data' is not a lock".into()));
     assert!(client.run("LOCK.TRANSFER list ann bob").is_error("WRONGTYPE"));
     for line in ["LOCK.TRANSFER k a b TTL", "LOCK.TRANSFER k a b TTL 5 TTL 5", "LOCK.TRANSFER k a b WAIT 5"] {
