@@ -47,7 +47,7 @@ def any_of(names: Iterable[str]) -> str:
 
 class Pytest:
     def command(self, installation: Path, folder: Path, arguments: Sequence[str], tests: Sequence[str]) -> list[str]:
-        options = ["-v", "-p", "no:cacheprovider", "--continue-on-collection-errors", f"--timeout={PYTEST_TIMEOUT_S}"]
+        options = ["-v", "-p", "no:cacheprovider", f"--timeout={PYTEST_TIMEOUT_S}"]
         python = installation / "venv/bin/python"
         return [str(python), "-m", "pytest", *options, f"--report-log={folder / REPORT}", *arguments, *(tests or ["tests"])]
 
@@ -59,7 +59,7 @@ class Pytest:
             for event in events
             if event.get("outcome") == "failed" or (event.get("outcome") == "passed" and event.get("when") == "call")
         ]
-        # With any other status than 0 and 1, pytest has not run all tests.
+        # With any other status than 0 and 1, pytest has not run all tests, as when it cannot import a file.
         return Results(merge(outcomes), any(event.get("exitstatus") in (0, 1) for event in events))
 
 

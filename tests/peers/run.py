@@ -39,7 +39,7 @@ class SuiteRunner:
         placeholders = {"source": project.source, "redis_version": redis_version()}
         environment = {name: value.format(**placeholders) for name, value in project.environment.items()}
         started = time.monotonic()
-        self.connections += run_in_sandbox(Job(project, side, self._binary, command, environment, folder))
+        self.connections += run_in_sandbox(Job(project, side, self._binary, command, environment, folder, self._suite.framework))
         results = framework.read_results(folder)
         counts = f"{sum(results.passed.values())} of {len(results.passed)} pass"
         print(f"  {folder.relative_to(TARGET)}: {counts} in {time.monotonic() - started:.0f} s", flush=True)

@@ -13,20 +13,24 @@ import socketserver
 import subprocess
 import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from deployments import Address, Deployment, Side
-from frameworks import OUTPUT
+from frameworks import FRAMEWORKS, OUTPUT
 from harm.report import Failure
 from projects import HERE, ROOT, TARGET, Project, SentinelAddress
 
 SUITE_TIMEOUT_S = 1800
+EXIT_WAIT_S = 5
 PRIVATE_FOLDERS = (Path("/tmp"), Path("/run"))
 SHIM_SOCKET = "/run/sandbox.sock"
 DEFAULT_PORT = 6379
+# No suite listens on these. In the default range, a connection can take one of redsync's fixed ports.
+OUTGOING_PORTS = "30000 49999"
 # The files of a run.
 SANDBOX_LOG = "sandbox.log"
 NODES_LOG = "nodes.log"
@@ -41,6 +45,7 @@ class Job(NamedTuple):
     environment: dict[str, str]
     # For the logs and reports.
     folder: Path
+    framework: str
 
 
 def run_in_sandbox(job: Job) -> Counter[str]:
@@ -70,6 +75,8 @@ def isolate() -> None:
     if subprocess.check_output(["ip", "link", "show", "up"]):
         sys.exit("this is no new network namespace; start the tests with `make test-peers`")
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    # This setting belongs to the network namespace.
+    Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(OUTGOING_PORTS)
     # The checkout itself can be below /tmp.
     kept = {path: os.open(path, os.O_PATH) for path in (ROOT, TARGET) if any(map(path.is_relative_to, PRIVATE_FOLDERS))}
     for folder in PRIVATE_FOLDERS:
@@ -138,21 +145,32 @@ def run_suite(job: Job) -> None:
         "PEERS_SANDBOX": SHIM_SOCKET,
     }
     with (job.folder / OUTPUT).open("wb") as output:
-        try:
-            subprocess.run(
-                job.command,
-                cwd=job.project.source,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                timeout=SUITE_TIMEOUT_S,
-                # Some suites signal their whole process group.
-                start_new_session=True,
-                check=False,
-            )
-        except subprocess.TimeoutExpired:
-            output.write(f"\nstopped after {SUITE_TIMEOUT_S} s\n".encode())
+        suite = subprocess.Popen(
+            job.command,
+            cwd=job.project.source,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            # Some suites signal their whole process group.
+            start_new_session=True,
+        )
+    await_results(job, suite)
+    suite.kill()
+    suite.wait()
+
+
+def await_results(job: Job, suite: subprocess.Popen[bytes]) -> None:
+    """A suite need not exit: after its report, pytest waits for the workers that a failed test has left running."""
+    deadline = time.monotonic() + SUITE_TIMEOUT_S
+    is_complete = False
+    while not is_complete and time.monotonic() < deadline:
+        # A report that is being written can be invalid.
+        with contextlib.suppress(json.JSONDecodeError):
+            is_complete = FRAMEWORKS[job.framework].read_results(job.folder).is_complete
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            suite.wait(EXIT_WAIT_S)
+            return
 
 
 def main() -> None:
