@@ -32,7 +32,7 @@ log.level = "debug"
 class ColdStart:
     """A start that does not wait for `/readyz`, so that several nodes start together."""
 
-    # A node on a new server waits this long for earlier nodes. With None, it waits the 300 ms of a test build.
+    # A node on a new server waits this long for earlier nodes. With None, a test build skips the wait.
     grace: str | None = None
 
 
