@@ -179,7 +179,8 @@ fn the_wait_for_a_confirmed_grant_ends_at_its_deadline_or_on_cancel() {
     bob.ask_line("LOCK.ACQUIRE lock:2 bob TTL 60000 WAIT 60000");
     assert_refused(&ann.reply(), "lock:1");
     assert!(sent_at.elapsed() >= Duration::from_millis(2500));
-    assert_eq!(operator.run("LOCK.CANCEL lock:2 bob"), Reply::Int(1));
+    // Bob's next try begins at about this moment, and is not found in the instant of its grant.
+    eventually("the wait is cancelled", || (operator.run("LOCK.CANCEL lock:2 bob") == Reply::Int(1)).then_some(()));
     assert_eq!(bob.reply(), Reply::Nil);
     fixture.await_free("lock:1");
     fixture.await_free("lock:2");

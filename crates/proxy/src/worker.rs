@@ -18,7 +18,6 @@ use lockgate_upstream::call::{CallError, Caller};
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::epoch::Epoch;
 use lockgate_upstream::links::ServerLinks;
-use lockgate_upstream::links::pools::Lane;
 use lockgate_upstream::router::{Router, RouterContext, UpstreamInfoCallback};
 use lockgate_upstream::transport::budget::TaskBudget;
 use lockgate_upstream::transport::peers::DeadPeerMonitor;
@@ -126,7 +125,7 @@ impl Worker {
 
     /// A caller for Lockgate's own commands that write no key. It avoids the links of lock scripts, which a pause of writes blocks.
     pub(crate) fn admin_caller(&self, db: Db) -> LinkCaller {
-        self.router.caller(LinkKey::for_service_user(db), Lane::Data)
+        self.router.service_reader(db)
     }
 
     /// Sends one command that writes no key to the master, authenticated as Lockgate itself rather than as a client.

@@ -1,5 +1,8 @@
 //! A node that starts together with its master waits for earlier nodes. It says so, and only grants wait.
 
+use std::time::Duration;
+
+use lockgate_testkit::wire::ReadError;
 use lockgate_testkit::{Admin, Cluster, Lockgate, RedisServer, Reply, ServerKind, Wire, eventually};
 
 const TOKEN: &str = "ann-0123456789abcdef";
@@ -9,10 +12,10 @@ const EXTEND: &str =
 /// Longer than a test waits for a reply, so a call that is answered has not waited for it.
 const ENDLESS_GRACE: &str = "5m";
 
-/// A test build otherwise shortens the wait.
+/// A test build otherwise skips the wait.
 fn start_node(url: &str, grace: &str) -> Lockgate {
-    let config =
-        format!("failover.grace = '{grace}'\nlock_keys = [{{ match = 'lock:*' }}, {{ match = '*', fair = true }}]");
+    let rules = "{ match = 'lock:*' }, { match = 'queued:*', wait = '10ms' }, { match = '*', fair = true }";
+    let config = format!("failover.grace = '{grace}'\nlock_keys = [{rules}]");
     let arguments = ["--upstream", url, "--admin", "127.0.0.1:0"];
     Lockgate::serve_with_env("127.0.0.1:0", &arguments, Some(&config), &[("LOCKGATE_TEST_REJOIN", "grace")])
 }
@@ -36,11 +39,12 @@ fn await_start_wait(node: &Lockgate) {
 fn assert_only_grants_wait(url: &str, held_before: &str) {
     let nodes = [(); 2].map(|()| start_node(url, ENDLESS_GRACE));
     nodes.iter().for_each(await_start_wait);
-    let mut grants = ["LOCK.ACQUIRE native bob", "SET lock:free token NX PX 60000"].map(|line| {
-        let mut wire = nodes[0].wire();
-        wire.ask_line(line);
-        wire
-    });
+    let mut grants = ["LOCK.ACQUIRE native bob", "SET lock:free token NX PX 60000", "SET queued:1 token NX PX 60000"]
+        .map(|line| {
+            let mut wire = nodes[0].wire();
+            wire.ask_line(line);
+            wire
+        });
     let mut clients = nodes.each_ref().map(Lockgate::wire);
     assert_eq!(clients[0].run(&format!("SET order:1 {TOKEN} NX PX 600000")).text(), "OK");
     for key in ["order:1", held_before] {
@@ -60,11 +64,13 @@ fn assert_only_grants_wait(url: &str, held_before: &str) {
         }
         assert_eq!(client.run("LOCK.EXTEND k ann 1000"), Reply::Int(0));
         assert_eq!(client.run("LOCK.RELEASE k ann"), Reply::Int(-1));
-        assert_eq!(client.run("LOCK.INFO k"), Reply::Nil);
+        assert_eq!(client.run("LOCK.INFO k").field("held"), Reply::Int(0));
         assert_eq!(client.run("DEL lock:other"), Reply::Int(0));
         assert_eq!(client.run("FLUSHDB").text(), "OK");
     }
-    grants.iter_mut().for_each(Wire::assert_no_pending_reply);
+    for grant in &mut grants {
+        assert!(matches!(grant.try_frame(Duration::from_millis(20)), Err(ReadError::TimedOut(_))));
+    }
 }
 
 #[test]
@@ -102,7 +108,12 @@ fn the_round_of_another_node_ends_the_wait() {
     let waiting = start_node(&server.url(), ENDLESS_GRACE);
     await_start_wait(&waiting);
     let other = start_node(&server.url(), "100ms");
+    let mut client = waiting.wire();
     other.wire().acquires("k", "ann");
+    let counter = || server.wire().run("GET lockgate:fence");
+    let before = counter();
+    assert_eq!(client.run("LOCK.EXTEND k ann 600000"), Reply::Int(1));
+    assert_ne!(counter(), before, "the extension has a number, so that a recovery restores it");
     eventually("the node is ready", || (Admin::of(&waiting).ask("GET", "/readyz").status == 200).then_some(()));
     assert_eq!(waiting.wire().run("LOCK.ACQUIRE k bob"), Reply::Nil);
 }

@@ -606,7 +606,10 @@ impl<C: Caller> Waiter<C> {
                     if let Some(arrival_us) = rank_input.arrival_us {
                         self.state.position = QueuePosition { arrival_us, first_call_id: rank_input.first_call_id };
                     }
-                    let deadline = self.request.deadline.map(|at| self.waiters.clock.to_instant(at));
+                    // The `wait` of a rule is no deadline of the client's, and a library expects no error from its `SET NX`.
+                    let is_native = matches!(self.request.value_spec, ValueSpec::Lock { .. });
+                    let deadline =
+                        self.request.deadline.filter(|_| is_native).map(|at| self.waiters.clock.to_instant(at));
                     attempt = Some(self.send_attempt(ctx, running.bind(&ctx.client_link, deadline), rank_input, step));
                 }
                 Some(NextAction::RetryAfterMs(after_ms)) => {

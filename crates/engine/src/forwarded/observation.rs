@@ -293,6 +293,7 @@ impl Observation {
         Box::pin(async move {
             let targets = &self.interests.targets;
             let before = match self.write.keys.iter().find(|key| key.before != KeyRead::Nothing) {
+                Some(key) if self.may_only_read() => self.write.read_before(&router.service_reader(key.key.db)).await,
                 Some(key) => self.write.read_before(&router.service_caller(key.key.db)).await,
                 None => ReadReplies::default(),
             };
@@ -317,15 +318,20 @@ impl SentWrite {
     /// Reads the keys again once the command has been answered, and applies its effect. Returns `false` if the client must not get the
     /// reply, because a recovery would not restore that effect.
     pub fn read_after(self, router: &Rc<Router>) -> LocalBoxFuture<'_, bool> {
+        let may_only_read = self.observation.may_only_read();
         let SentWrite { observation: Observation { write, interests, subject }, before, sent_at } = self;
         Box::pin(async move {
             if subject == Subject::WholeDatabase {
                 interests.targets.fair.on_flush();
                 interests.targets.reclaim_peers.check_all_locks().await;
             }
-            let Some(service) = write.keys.first().map(|key| router.service_caller(key.key.db)) else { return true };
-            let write = Rc::new(write);
-            let effects = interests.targets.store.reclaim_store().read_after(&service, write.clone(), before).await;
+            let Some(db) = write.keys.first().map(|key| key.key.db) else { return true };
+            let (write, store, service) =
+                (Rc::new(write), interests.targets.store.reclaim_store(), router.service_caller(db));
+            let effects = match may_only_read {
+                true => store.read_after_with(&service, &router.service_reader(db), &write, before).await,
+                false => store.read_after(&service, write.clone(), before).await,
+            };
             effects.map(|effects| interests.apply(&write, &effects, Some(b""), sent_at)).is_ok()
         })
     }

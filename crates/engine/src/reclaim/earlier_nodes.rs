@@ -66,12 +66,16 @@ pub async fn check_first_masters(reclaimer: &Reclaimer, router: &Rc<Router>) {
                 continue;
             }
             checked.push(master.links.endpoint().address.clone());
-            if let Ok(Some((wait, connection))) = outcome {
+            if let Ok(Some((wait, mut connection))) = outcome {
                 log_wait(reclaimer, &wait.address, wait.until);
                 gate.start_waits.begin(wait.clone());
                 let gate = gate.clone();
                 waits.spawn_local(async move {
-                    let _ = tokio::time::timeout_at(wait.until, wait_for_round(connection)).await;
+                    // The wait also ends when another node has begun a round, or the master has failed.
+                    let has_no_round =
+                        async || connection.read_roster().await.is_ok_and(|roster| roster.round().is_none());
+                    let checks = gate.start_waits.check_while(&wait.address, POLL_INTERVAL, has_no_round);
+                    let _ = tokio::time::timeout_at(wait.until, checks).await;
                     gate.start_waits.end(&wait.address);
                 });
             }
@@ -97,7 +101,8 @@ async fn find_wait(
     let until = rejoin_deadline(reclaimer, &mut connection, &identity).await?.filter(|_| !identity.is_replica);
     match until {
         Some(until) if connection.read_roster().await?.round().is_none() => {
-            Ok(Some((StartWait { address: master.links.endpoint().address.clone(), identity, until }, connection)))
+            let address = master.links.endpoint().address.clone();
+            Ok(Some((StartWait { address, identity, until, confirmed_checks: 0 }, connection)))
         }
         _ => Ok(None),
     }
@@ -106,14 +111,4 @@ async fn find_wait(
 /// After any other error a recovery does not wait either, or the node is not ready for another reason.
 fn is_temporary(error: &StoreError) -> bool {
     matches!(error, StoreError::Call(_)) || error.kind() == Some(ErrorKind::Unavailable)
-}
-
-/// Resolves when another node has begun a round, or the master has failed.
-async fn wait_for_round(mut connection: MasterConnection) {
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        if !connection.read_roster().await.is_ok_and(|roster| roster.round().is_none()) {
-            return;
-        }
-    }
 }

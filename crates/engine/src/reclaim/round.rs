@@ -377,6 +377,8 @@ impl<'a> RoundMember<'a> {
             self.update_in_round(silent, &[]).await?;
             self.report_progress().await?;
         }
+        // A node may have joined and finished between two reads.
+        self.remember_members();
         self.adopt_fences();
         Ok(())
     }

@@ -59,11 +59,11 @@ pub struct FailoverSettings {
     pub memory_bytes: u64,
 }
 
-/// [`FailoverSettings::rejoin_ms`] for a grace period. Tests start thousands of new servers, so they wait less unless they ask for all of it.
+/// [`FailoverSettings::rejoin_ms`] for a grace period. Tests start thousands of new servers, so they wait only if they ask for it.
 pub fn rejoin_ms(grace_ms: u64) -> u64 {
     #[cfg(feature = "testing")]
     if std::env::var_os("LOCKGATE_TEST_REJOIN").is_none() {
-        return grace_ms.min(300);
+        return 0;
     }
     grace_ms
 }

@@ -30,6 +30,7 @@ use lockgate_engine::{Observation, WritePlan};
 use lockgate_resp::commands::lock_args::LockRequest;
 use lockgate_resp::commands::set_nx::SetNxSyntax;
 use lockgate_resp::commands::{ArgDependent, DedicatedReason, Handling, LocalCommand};
+use lockgate_resp::protocol::args::args;
 use lockgate_resp::protocol::error::ProtocolError;
 use lockgate_resp::protocol::inline;
 use lockgate_resp::protocol::request::RequestFrame;
@@ -183,7 +184,7 @@ async fn forward_observed(
         observation.give_up();
         return forward(conn, locks, command, send_unchanged).await;
     }
-    let is_write = !observation.is_read() && !observation.may_only_read();
+    let is_write = !observation.is_read() && (!observation.may_only_read() || is_script_without_flags(command.bytes));
     let may_be_denied = is_write && conn.dedicated().is_none_or(DedicatedBackend::may_answer_locally);
     if may_be_denied && wait_out_client_pause(conn, command.bytes).await? == PauseOutcome::Denied {
         return Ok(());
@@ -214,6 +215,13 @@ async fn forward_observed(
     // A command that needs a link of its own has not been sent between its reads.
     observation.inspect(|unused| unused.give_up());
     Ok(())
+}
+
+/// Redis counts such a script as a write, whatever it does.
+fn is_script_without_flags(command: &[u8]) -> bool {
+    let mut args = args(command);
+    args.next().is_some_and(|name| name.eq_ignore_ascii_case(b"eval"))
+        && args.next().is_some_and(|text| !text.starts_with(b"#!"))
 }
 
 /// Sends the last part of a streamed write that concerns a lock. The upstream runs the command only then.

@@ -103,10 +103,10 @@ impl ScriptRunner {
     }
 
     /// Like [`Self::pin_to_identified_master`], and waits until the master's epoch is open.
-    pub async fn admit<C: Caller>(&self, caller: &C, key: &[u8], access: Access) -> Result<Admitted<C>> {
+    pub async fn admit<C: Caller>(&self, unpinned: &C, key: &[u8], access: Access) -> Result<Admitted<C>> {
         let mut waiting_since = None;
         for _ in 0..ADMISSION_ATTEMPTS_MAX {
-            let caller = self.pin_to_identified_master(caller, key).await?;
+            let caller = self.pin_to_identified_master(unpinned, key).await?;
             if self.capabilities.is_probing() {
                 Box::pin(self.capabilities.wait_for_probes()).await;
             }
@@ -122,6 +122,8 @@ impl ScriptRunner {
                 Admission::Epoch(epoch) => {
                     waiting_since.get_or_insert_with(Instant::now);
                     if !Box::pin(self.wait_for_epoch(&caller, key, &epoch, access)).await? {
+                        // A cluster's router sends the calls of a pinned caller only to a master whose epoch is open.
+                        let caller = if caller.is_cluster() { unpinned.clone() } else { caller };
                         return Ok(Admitted { caller, epoch: None, was_held_back });
                     }
                 }
@@ -146,11 +148,13 @@ impl ScriptRunner {
         let start_wait = async {
             let Some(gate) = self.leases.gate() else { return pending().await };
             match (access, caller.wait_deadline()) {
-                (Access::ExistingHold, _) => {}
-                (Access::Grant, Some(deadline)) => tokio::time::sleep_until(deadline).await,
+                (Access::ExistingHold, _) => gate.start_waits.until_still_waiting_in(epoch).await,
+                (Access::Grant, Some(deadline)) => {
+                    tokio::time::sleep_until(deadline).await;
+                    gate.start_waits.until_waiting_in(epoch).await;
+                }
                 (Access::Grant, None) => pending().await,
             }
-            gate.start_waits.until_waiting_in(epoch).await;
         };
         tokio::select! {
             biased;

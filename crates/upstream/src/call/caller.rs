@@ -103,6 +103,11 @@ impl Router {
     pub fn service_caller(self: &Rc<Self>, db: Db) -> LinkCaller {
         self.caller(LinkKey::for_service_user(db), Lane::Locks)
     }
+
+    /// Like [`Self::service_caller`], on links that carry no writes, so that a pause of writes does not block them.
+    pub fn service_reader(self: &Rc<Self>, db: Db) -> LinkCaller {
+        self.caller(LinkKey::for_service_user(db), Lane::Data)
+    }
 }
 
 impl LinkCaller {

@@ -23,6 +23,11 @@ impl Signal {
         self.notify.notify_waiters();
     }
 
+    /// How often it has been raised.
+    pub fn count(&self) -> u64 {
+        self.count.load(Ordering::SeqCst)
+    }
+
     pub fn subscribe(&self) -> SignalListener<'_> {
         SignalListener { signal: self, seen_count: self.count.load(Ordering::SeqCst) }
     }

@@ -18,6 +18,8 @@ pub struct StartWait {
     pub identity: MasterIdentity,
     /// It ends earlier if another node shows up.
     pub until: Instant,
+    /// How many checks had been requested when the master was last found without another node's round.
+    pub confirmed_checks: u64,
 }
 
 #[derive(Debug, Default)]
@@ -27,6 +29,7 @@ pub struct StartWaits {
     /// The masters that answer have been checked, so `waits` is not empty by ignorance.
     is_known: AtomicBool,
     changed: Signal,
+    check_requested: Signal,
 }
 
 impl StartWaits {
@@ -68,16 +71,47 @@ impl StartWaits {
         self.waits.lock().iter().max_by_key(|wait| wait.until).cloned()
     }
 
-    pub fn is_waiting_in(&self, epoch: &Epoch) -> bool {
-        let is_same = |wait: &StartWait| wait.address == epoch.address && wait.identity == epoch.identity;
-        !epoch.is_recovered() && self.waits.lock().iter().any(is_same)
+    /// Resolves when this node waits in `epoch`, which may be never.
+    pub async fn until_waiting_in(&self, epoch: &Epoch) {
+        self.until_confirmed(epoch, 0).await;
     }
 
-    /// Resolves when [`Self::is_waiting_in`] holds, which may be never.
-    pub async fn until_waiting_in(&self, epoch: &Epoch) {
+    /// Like [`Self::until_waiting_in`], and has the master checked once more. Another node may have just ended its own wait, and granted.
+    pub async fn until_still_waiting_in(&self, epoch: &Epoch) {
+        self.check_requested.raise();
+        self.until_confirmed(epoch, self.check_requested.count()).await;
+    }
+
+    async fn until_confirmed(&self, epoch: &Epoch, checks: u64) {
+        let is_confirmed = |wait: &StartWait| {
+            wait.address == epoch.address && wait.identity == epoch.identity && wait.confirmed_checks >= checks
+        };
         let mut changes = self.changed.subscribe();
-        while !self.is_waiting_in(epoch) {
+        while epoch.is_recovered() || !self.waits.lock().iter().any(is_confirmed) {
             changes.changed().await;
+        }
+    }
+
+    /// Runs `has_no_round` on request and after each `interval`, and resolves when it returns `false`.
+    pub async fn check_while(
+        &self,
+        address: &Address,
+        interval: Duration,
+        mut has_no_round: impl AsyncFnMut() -> bool,
+    ) {
+        let mut requests = self.check_requested.subscribe();
+        loop {
+            let checks = self.check_requested.count();
+            if !has_no_round().await {
+                return;
+            }
+            self.update(|waits| {
+                waits
+                    .iter_mut()
+                    .filter(|wait| wait.address == *address)
+                    .for_each(|wait| wait.confirmed_checks = checks);
+            });
+            let _ = tokio::time::timeout(interval, requests.changed()).await;
         }
     }
 

@@ -10,9 +10,7 @@ use crate::session::{Connection, SerialError, SerialResult};
 use crate::wire::{MULTI_COMMAND, OK_REPLY, split_args};
 use crate::worker::Worker;
 use lockgate_resp::commands::DedicatedReason;
-use lockgate_upstream::call::Caller;
 use lockgate_upstream::connect::LinkKey;
-use lockgate_upstream::links::pools::Lane;
 
 /// How often a call blocked by `CLIENT PAUSE` checks whether the pause has ended.
 const CLIENT_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -72,14 +70,17 @@ async fn wait_for_end_or_denial(conn: &mut Connection, command: &[u8]) -> Serial
     Ok(None)
 }
 
-/// Detects a `CLIENT PAUSE` that was ended directly on the upstream: a no-op write completes when the pause ends. The write uses a link
-/// that only such probes share.
+/// Detects a `CLIENT PAUSE` that was ended directly on the upstream: a no-op write completes when the pause ends. The write has a link of
+/// its own, so that no read waits behind it.
 fn probe_client_pause_end(worker: &Worker, pause_count: u64) {
-    let (router, shared) = (&worker.router, worker.shared.clone());
-    let probe = router.caller(LinkKey::for_service_user(router.default_db()), Lane::Scripts).call(NOOP_WRITE.to_vec());
+    let (links, shared) = (worker.links(), worker.shared.clone());
     tokio::task::spawn_local(async move {
-        if probe.await.is_ok_and(|reply| reply.starts_with(b":")) {
+        let Ok(mut link) = links.try_take_dedicated(&LinkKey::for_service_user(links.default_db())).await else {
+            return;
+        };
+        if link.request(NOOP_WRITE).await.is_ok_and(|reply| reply.starts_with(b":")) {
             shared.client_pause.finish_unpause_probe(pause_count);
+            links.dedicated.put_back(link);
         }
     });
 }

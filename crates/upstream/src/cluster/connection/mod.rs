@@ -64,7 +64,9 @@ pub(super) fn open_virtual_connection(cluster: &Rc<Cluster>, key: LinkKey, retry
     let invalidations = Arc::new(InvalidationInbox::default());
     let (id, control_inbox) = cluster.state.connections.register(invalidations.clone());
     let output = ConnectionOutput::new(theirs.outgoing.clone(), key.resp);
-    let shared_stream = Rc::new(ClusterStream::new(cluster.clone(), key.clone(), Lane::Data, retry_policy));
+    // Lockgate's own subscriber publishes, which a pause of writes blocks. Clients' reads must not wait behind that.
+    let lane = if matches!(retry_policy, RetryPolicy::Deadline(_)) { Lane::Locks } else { Lane::Data };
+    let shared_stream = Rc::new(ClusterStream::new(cluster.clone(), key.clone(), lane, retry_policy));
     let connection = ClusterConnection {
         subscriptions: Subscriptions::new(cluster.clone(), output.clone(), retry_policy),
         cluster: cluster.clone(),
