@@ -152,7 +152,7 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     if kept.is_empty() {
         world.checker(Checker::on_master_without_roster);
     }
-    let is_recovering = world.net.with_server(is_awaiting_recovery);
+    let is_recovering = world.net.with_server(|server| is_awaiting_recovery(server));
     let successor = world.net.with_server(|server| server.successor(data, replacement.succession()));
     let keys = world.plan.keys.iter().map(|key| [b"\n", &key[..], b"\r"].concat());
     world.net.begin_failover(successor, keys.chain([PRIVATE_PREFIX.into()]).collect());
@@ -175,7 +175,7 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
 }
 
 /// Whether the nodes have yet to complete a round on this master.
-fn is_awaiting_recovery(server: &mut Server) -> bool {
+pub fn is_awaiting_recovery(server: &Server) -> bool {
     let Some(StoredValue::Hash(fields)) = server.value(ROSTER_KEY) else { return true };
     let roster: Roster = fields.iter().cloned().collect();
     !roster.is_complete() || roster.round().is_none_or(|round| round.epoch != server.epoch_name())

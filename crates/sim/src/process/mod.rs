@@ -204,6 +204,15 @@ impl World {
             .any(|change| change.node_index.is_some() && [ROSTER_KEY, NOTES_KEY].contains(&&change.key[..]))
         {
             self.recovery_step.notify_waiters();
+            self.record_end_of_recovery(server);
+        }
+    }
+
+    fn record_end_of_recovery(&self, server: &Server) {
+        let mut checker = self.checker.borrow_mut();
+        if checker.availability.is_recovering() && !failovers::is_awaiting_recovery(server) {
+            checker.advance_to(server.now_us());
+            checker.on_recovered();
         }
     }
 
@@ -324,7 +333,7 @@ impl World {
         let until = Instant::now() + time;
         while Instant::now() < until {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            self.net.with_server(|_| ());
+            self.net.with_server(|server| self.record_end_of_recovery(server));
             assert!(self.net.busy_ms() < BUSY_MS_MAX, "seed {}: a node sends requests in a loop", self.seed);
             let now_us = self.net.unix_us();
             let run_checks = std::panic::AssertUnwindSafe(|| {

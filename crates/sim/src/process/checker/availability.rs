@@ -1,5 +1,7 @@
 //! Records when each node ran and could reach the master. Reclaim's guarantees depend on that.
 
+use std::ops::RangeInclusive;
+
 use crate::limits::Limit;
 
 /// Identifies one run of a node, from its start to its stop.
@@ -8,7 +10,7 @@ pub type RunId = usize;
 /// The default of `failover.grace`.
 pub(super) const GRACE_US: u64 = 3_000_000;
 /// The longest pause between two connection attempts.
-const RECONNECT_US: u64 = 1_000_000;
+pub(super) const RECONNECT_US: u64 = 1_000_000;
 /// The one-way trips that a node needs to connect to a master and report there.
 const REPORT_TRIPS: u64 = 8;
 /// The one-way trips of a reply, and of a script that was sent before it arrived and has to be loaded.
@@ -46,6 +48,8 @@ struct Outage {
 struct Failover {
     from_us: u64,
     to_us: u64,
+    /// When the first round on this master or a later one was complete.
+    recovered_us: u64,
     /// A node that starts beside the new master waits for every earlier one: its roster lists them, or it has none.
     awaits_earlier_nodes: bool,
     /// The old master was still being recovered, so each master may have had a round without the other's nodes.
@@ -141,6 +145,7 @@ impl Availability {
         self.failovers.push(Failover {
             from_us: now_us,
             to_us: u64::MAX,
+            recovered_us: u64::MAX,
             awaits_earlier_nodes,
             has_concurrent_rounds: false,
         });
@@ -152,6 +157,27 @@ impl Availability {
 
     pub fn on_failover_completed(&mut self, now_us: u64) {
         self.failovers.last_mut().expect("a failover has begun").to_us = now_us;
+    }
+
+    /// Whether the latest master is the only one, and no round has been completed on it.
+    pub fn is_recovering(&self) -> bool {
+        self.failovers.last().is_some_and(|failover| failover.to_us < u64::MAX && failover.recovered_us == u64::MAX)
+    }
+
+    pub fn on_recovered(&mut self, now_us: u64) {
+        self.failovers.iter_mut().for_each(|failover| failover.recovered_us = failover.recovered_us.min(now_us));
+    }
+
+    /// The failovers that can have lost a write at `written_us`, and that had begun by `at_us`.
+    fn failovers_between(&self, written_us: u64, at_us: u64) -> impl DoubleEndedIterator<Item = &Failover> {
+        self.failovers.iter().filter(move |failover| failover.to_us >= written_us && failover.from_us <= at_us)
+    }
+
+    /// When the node stopped, if that was before the last of these recoveries was over.
+    fn stop_before_recovery(&self, run: RunId, known_us: u64, at_us: u64) -> Option<u64> {
+        let last = self.failovers_between(known_us, at_us).next_back();
+        let end_us = last.map_or(at_us, |failover| failover.recovered_us.min(at_us));
+        self.runs[run].stopped_us.filter(|stopped_us| *stopped_us <= end_us)
     }
 
     pub fn has_failovers(&self) -> bool {
@@ -173,7 +199,11 @@ impl Availability {
 
     /// The latest run of a node.
     pub fn run_of(&self, node_index: usize) -> RunId {
-        self.runs.iter().rposition(|run| run.node_index == node_index).expect("the node has started")
+        self.latest_run(node_index).expect("the node has started")
+    }
+
+    pub fn latest_run(&self, node_index: usize) -> Option<RunId> {
+        self.runs.iter().rposition(|run| run.node_index == node_index)
     }
 
     fn outages_between(&self, run: RunId, from_us: u64, to_us: u64) -> impl Iterator<Item = &Outage> {
@@ -216,11 +246,12 @@ impl Availability {
     /// Why a recovery until `at_us` need not restore a lease that the node had at `known_us`. A node that stops in an orderly way passes its
     /// leases to a peer.
     pub fn lease_limit(&self, run: RunId, known_us: u64, at_us: u64) -> Option<Limit> {
-        let Run { stopped_us, orderly_stop, .. } = &self.runs[run];
-        let Some(stopped_us) = stopped_us.filter(|stopped_us| *stopped_us <= at_us) else {
+        let Some(stopped_us) = self.stop_before_recovery(run, known_us, at_us) else {
             return self.lateness(run, known_us, at_us);
         };
-        let Some(OrderlyStop { heirs, ended_us }) = orderly_stop else { return Some(Limit::NodeCrashed) };
+        let Some(OrderlyStop { heirs, ended_us }) = &self.runs[run].orderly_stop else {
+            return Some(Limit::NodeCrashed);
+        };
         if heirs.is_empty() {
             return Some(Limit::NoNodeRunning);
         }
@@ -230,30 +261,44 @@ impl Availability {
         if heirs.iter().all(may_be_unmet) && self.failovers.iter().any(|failover| unread.contains(&failover.from_us)) {
             return Some(Limit::HeirJustStarted);
         }
-        self.lateness(run, known_us, at_us.min(*ended_us))
+        let is_away = |node: &RunId| self.is_away_too_long(*node, stopped_us..=*ended_us, at_us);
+        (is_away(&run) || heirs.iter().any(is_away))
+            .then_some(Limit::NodeAway)
+            .or_else(|| self.lateness(run, known_us, at_us.min(*ended_us)))
             .or_else(|| heirs.iter().find_map(|heir| self.lease_limit(*heir, stopped_us, at_us)))
     }
 
     /// Whether what the node knew at `known_us` must have reached every master that it has had until `at_us`.
     pub fn is_in_time(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
-        self.runs[run].stopped_us.is_none_or(|stopped_us| stopped_us > at_us)
-            && self.lateness(run, known_us, at_us).is_none()
+        self.stop_before_recovery(run, known_us, at_us).is_none() && self.lateness(run, known_us, at_us).is_none()
     }
 
     /// Why a recovery between these times may have gone on without a node that was running.
     fn lateness(&self, run: RunId, known_us: u64, at_us: u64) -> Option<Limit> {
         let first_failover = self.failovers.iter().find(|failover| failover.to_us >= known_us);
-        let from_us = first_failover.map_or(known_us, |failover| failover.from_us);
-        let report_us = REPORT_TRIPS * self.max_latency_us;
-        let outages = self.outages_between(run, from_us, at_us);
-        let away_us: u64 =
-            outages.map(|outage| outage.to_us.min(at_us) - outage.from_us.max(from_us).min(at_us) + report_us).sum();
-        if away_us + RECONNECT_US + report_us >= GRACE_US {
+        let is_away = |failover: &Failover| self.is_away_too_long(run, failover.from_us..=failover.recovered_us, at_us);
+        if self.failovers_between(known_us, at_us).any(is_away) {
             return Some(Limit::NodeAway);
         }
         let is_unknown = self.may_be_unknown_to_new_node(run, known_us, at_us)
             || first_failover.is_some_and(|failover| self.may_be_unknown_to_peer(run, failover, at_us));
         is_unknown.then_some(Limit::NodeUnknown)
+    }
+
+    /// Whether the outages of the node that overlap `period` have used up the grace period by `at_us`.
+    fn is_away_too_long(&self, run: RunId, period: RangeInclusive<u64>, at_us: u64) -> bool {
+        let (from_us, report_us) = (*period.start(), REPORT_TRIPS * self.max_latency_us);
+        let outages = self.outages_between(run, from_us, at_us.min(*period.end()));
+        let away_us: u64 =
+            outages.map(|outage| outage.to_us.min(at_us) - outage.from_us.max(from_us).min(at_us) + report_us).sum();
+        away_us + RECONNECT_US + report_us >= GRACE_US
+    }
+
+    /// By how much outages can have delayed a command of the node that ran at `ran_us`, or its reply.
+    pub fn delay_us(&self, run: RunId, ran_us: u64) -> u64 {
+        let trip_us = 2 * self.max_latency_us;
+        let outages = self.outages_between(run, ran_us.saturating_sub(trip_us), ran_us + trip_us);
+        outages.map(|outage| outage.to_us - outage.from_us).sum()
     }
 
     /// Whether the node has granted its first lock while its messages did not reach a peer, and the new master may not list it.
@@ -276,13 +321,14 @@ impl Availability {
         failover.from_us <= at_us && (0..self.runs.len()).filter(is_running).any(has_missed_it)
     }
 
-    /// Whether another node has started against a master that does not make it wait for this one. If it heard no peer, it has granted at once.
+    /// Whether another node has started before the recovery of a master that does not make it wait for this one. If it heard no peer, it has
+    /// granted at once.
     fn may_be_unknown_to_new_node(&self, run: RunId, known_us: u64, at_us: u64) -> bool {
         let introduction_us = 2 * REPORT_TRIPS * self.max_latency_us;
         let mut failovers =
             self.failovers.iter().filter(|failover| !failover.awaits_earlier_nodes && failover.to_us >= known_us);
         failovers.any(|failover| {
-            let starts = failover.from_us.saturating_sub(introduction_us)..=at_us;
+            let starts = failover.from_us.saturating_sub(introduction_us)..=failover.recovered_us.min(at_us);
             self.runs
                 .iter()
                 .enumerate()
@@ -314,9 +360,25 @@ impl Availability {
         })
     }
 
-    /// Whether a recovery since `since_us` may have gone on without some node that had been running.
+    /// Whether a recovery since `since_us` may have gone on without what some node has learned since then.
     pub fn may_have_missed_a_node(&self, since_us: u64, now_us: u64) -> bool {
-        (0..self.runs.len()).any(|run| !self.is_in_time(run, since_us, now_us))
+        let may_be_missed = |(id, run): (RunId, &Run)| {
+            let known_us = since_us.max(run.started_us);
+            run.stopped_us.is_none_or(|stopped_us| stopped_us >= since_us)
+                && self.failovers_between(since_us, now_us).any(|failover| failover.recovered_us >= run.started_us)
+                && self.lease_limit(id, known_us.min(self.last_failover_us()), now_us).is_some()
+        };
+        self.runs.iter().enumerate().any(may_be_missed)
+    }
+
+    fn last_failover_us(&self) -> u64 {
+        self.failovers.last().map_or(0, |failover| failover.to_us)
+    }
+
+    /// Whether a recovery since `since_us` has gone on without a node that had crashed. Its peers cannot tell what it knew.
+    pub fn has_missed_a_crashed_node(&self, since_us: u64, now_us: u64) -> bool {
+        (0..self.runs.len())
+            .any(|run| !self.is_stopped_in_order(run) && self.stop_before_recovery(run, since_us, now_us).is_some())
     }
 }
 

@@ -48,6 +48,7 @@ impl Checker {
             )
         });
         self.mark_calls_may_end(&request.keys, &request.owner);
+        request.keys.iter().for_each(|key| self.on_key_used(request.run, key));
         if let (Some(value), Some(at_ms)) = (&request.value, request.expires_at_ms) {
             let earliest_ms = self.absolute_expiries.entry((request.keys[0].clone(), value.clone())).or_insert(at_ms);
             *earliest_ms = at_ms.min(*earliest_ms);

@@ -25,6 +25,9 @@ impl Checker {
         }
         self.advance_to(change.at_us);
         let writer = self.writer(change, via_lockgate);
+        if let Writer::Node(run) | Writer::Reclaim(run) = writer {
+            self.on_key_used(run, &change.key);
+        }
         if self.is_lock_write(change, writer) {
             self.check_recovered();
         }

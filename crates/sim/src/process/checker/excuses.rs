@@ -16,6 +16,8 @@ pub enum Check {
     LeaseSurvives,
     /// Counted for each ended hold that a failover brought back: it is gone before locks are granted again.
     ReleaseSurvives,
+    /// Counted for each lease that a recovery writes: it ends no later than it did, apart from the delay of its reply and of that write.
+    RestoredLease,
     /// Counted for each grant: no higher fence of its key was returned before the call.
     LatestFence,
     /// Counted for each new hold: it overtakes no waiter.
@@ -30,6 +32,10 @@ pub enum Check {
     OrphanedHold,
     /// Counted periodically for each waiting call.
     FreeKey,
+    /// Counted periodically for each call in a cycle.
+    DeadlockEnds,
+    /// Counted periodically for each unanswered call.
+    ReplyComes,
     /// A query shows every call that is certainly waiting.
     WaitersListed,
     /// Pipelined commands take effect in order.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::holds::{Hold, HoldId};
-use super::{Attention, Call, Check, Checker, ClientId, Key, RECOVERY_US, client_of_owner, format_keys};
+use super::{Attention, Call, Check, Checker, ClientId, Key, client_of_owner, format_keys};
 use lockgate_config::VictimConfig;
 
 /// The longest that a key with waiters may stay free when there are no faults.
@@ -39,7 +39,7 @@ impl Checker {
 
     pub(super) fn check_no_waiter_on_free_key(&self) {
         for call in self.calls.values().filter(|call| call.request.wait_us > 0) {
-            if !self.enforces(Check::FreeKey, !self.is_fault_free_for(FREE_KEY_WAIT_MAX_US)) {
+            if !self.enforces(Check::FreeKey, !self.is_undisturbed_for(&call.request.keys, FREE_KEY_WAIT_MAX_US)) {
                 continue;
             }
             let free_since = |key: &Key| match self.locks.get(key) {
@@ -67,11 +67,13 @@ impl Checker {
     pub(super) fn check_no_lasting_deadlock(&self) {
         let search_us = DEADLOCK_MAX_US + DEADLOCK_LATENCY_FACTOR * self.plan.max_latency_ms * 1000;
         let max_us = search_us + self.lock_count_max_us();
-        if !self.is_fault_free_for(max_us) {
-            return;
-        }
+        // A search follows the calls of other owners, on any key.
+        let is_excused = || !self.is_undisturbed_for(&self.plan.keys, max_us);
         for call in self.calls.values() {
-            if call.in_cycle_since_us.is_some_and(|since| self.now_us > since + max_us) {
+            if let Some(since_us) = call.in_cycle_since_us
+                && self.enforces(Check::DeadlockEnds, is_excused())
+                && self.now_us > since_us + max_us
+            {
                 let request = &call.request;
                 self.fail(format!(
                     "client {} waits for {:?} in a deadlock that lasts",
@@ -91,7 +93,7 @@ impl Checker {
                 || self.call_for_hold(key, &hold.hold_id).is_some();
             let is_excused = hold.may_be_orphaned
                 || (!is_known && lock.was_repeated_elsewhere(hold))
-                || !self.is_fault_free_for(ORPHANED_HOLD_MAX_US);
+                || !self.is_undisturbed_for(std::slice::from_ref(key), ORPHANED_HOLD_MAX_US);
             if !is_known
                 && self.enforces(Check::OrphanedHold, is_excused)
                 && self.now_us > hold.started_us.max(hold.abandoned_us) + ORPHANED_HOLD_MAX_US
@@ -102,11 +104,12 @@ impl Checker {
     }
 
     pub(super) fn check_no_overdue_replies(&self) {
-        if !self.is_fault_free_for(REPLY_DELAY_MAX_US) {
-            return;
-        }
         for call in self.calls.values() {
-            let until = call.sent_us.max(self.last_fault_us + RECOVERY_US) + call.request.wait_us + REPLY_DELAY_MAX_US;
+            let keys = &call.request.keys;
+            if !self.enforces(Check::ReplyComes, !self.is_undisturbed_for(keys, REPLY_DELAY_MAX_US)) {
+                continue;
+            }
+            let until = (call.sent_us + call.request.wait_us).max(self.disturbed_until_us(keys)) + REPLY_DELAY_MAX_US;
             if call.pending_until_us(self.now_us) > until {
                 self.fail(format!(
                     "client {} has no answer about {:?}",

@@ -5,6 +5,7 @@ mod availability;
 mod calls;
 mod changes;
 mod counts;
+mod disturbances;
 mod excuses;
 mod holds;
 mod key_state;
@@ -22,6 +23,7 @@ use async_calls::Attention;
 pub use availability::RunId;
 use availability::{Availability, GRACE_US};
 pub use counts::RunStats;
+use disturbances::{Disturbance, Disturbances};
 pub use excuses::Check;
 use excuses::UnknownOutcome;
 pub use holds::HoldId;
@@ -49,6 +51,7 @@ const POSITION_RETENTION_US: u64 = 5_000_000 + PROPAGATION_US;
 pub struct AcquireRequest {
     pub client_id: ClientId,
     pub connection_id: u64,
+    pub run: RunId,
     pub keys: Vec<Key>,
     pub owner: Vec<u8>,
     /// The value of a `SET NX`; `None` for `LOCK.*`.
@@ -174,6 +177,7 @@ pub struct Checker {
     has_lost_roster: bool,
     is_fault_active: bool,
     pub availability: Availability,
+    disturbances: Disturbances,
     /// What the last failover has lost, until its recovery is over.
     losses: Vec<(Key, HoldId, survival::Loss)>,
     plan: Plan,
@@ -221,6 +225,7 @@ impl Checker {
             has_lost_roster: false,
             is_fault_active: false,
             availability: Availability::new(plan.max_latency_ms),
+            disturbances: Disturbances::new(plan.max_latency_ms),
             losses: Vec::new(),
             plan,
             flushed_us: 0,
@@ -243,6 +248,9 @@ impl Checker {
     pub fn check_liveness(&mut self, now_us: u64) {
         self.now_us = now_us;
         self.expire_excuses();
+        for Call { request, .. } in self.calls.values() {
+            request.keys.iter().for_each(|key| self.disturbances.on_key_used(request.run, key, now_us));
+        }
         self.check_no_waiter_on_free_key();
         self.check_no_lasting_deadlock();
         self.check_no_orphaned_holds();
@@ -298,6 +306,9 @@ impl Checker {
             }
         }
         self.last_fault_us = self.last_fault_us.max(self.now_us);
+        if !is_fault_active {
+            self.disturbances.on_data_loss_ended(self.last_fault_us + RECOVERY_US);
+        }
     }
 
     /// Records that a new master has no roster. A new node waits there for `grace` before it starts to wait for a dead one.
@@ -308,10 +319,12 @@ impl Checker {
 
     pub fn on_node_started(&mut self, node_index: usize) {
         self.availability.on_started(node_index, self.now_us);
+        self.disturbances.add(Disturbance::Start(self.availability.run_of(node_index)), self.now_us, self.now_us);
     }
 
     pub fn on_node_stopped(&mut self, node_index: usize, is_orderly: bool) {
         self.availability.on_stopped(node_index, is_orderly, self.now_us);
+        self.disturbances.add(Disturbance::Stop(self.availability.run_of(node_index)), self.now_us, self.now_us);
         if is_orderly {
             self.on_connections_closing(self.availability.run_of(node_index));
         }
@@ -319,12 +332,38 @@ impl Checker {
 
     /// Records that a node, or every node, cannot reach the master from now on for `duration_ms`.
     pub fn on_outage(&mut self, node_index: Option<usize>, duration_ms: u64) {
-        self.availability.on_outage(node_index, self.now_us, self.now_us + duration_ms * 1000);
+        let end_us = self.now_us + duration_ms * 1000;
+        self.availability.on_outage(node_index, self.now_us, end_us);
+        let run = node_index.and_then(|node_index| self.availability.latest_run(node_index));
+        self.disturbances.add(Disturbance::Outage(run), self.now_us, end_us);
     }
 
     /// Records that another server starts to take over. `awaits_earlier_nodes` says that a new node waits there for all others.
     pub fn on_failover_begun(&mut self, awaits_earlier_nodes: bool) {
         self.availability.on_failover_begun(awaits_earlier_nodes, self.now_us);
+        self.disturbances.on_data_loss(self.now_us);
+    }
+
+    /// Records that the first round on the latest master is complete.
+    pub fn on_recovered(&mut self) {
+        self.trace(|| "---- the round is complete".into());
+        self.availability.on_recovered(self.now_us);
+    }
+
+    /// Records that a client has a call on `key` at the node.
+    pub fn on_key_used(&mut self, run: RunId, key: &[u8]) {
+        self.disturbances.on_key_used(run, key, self.now_us);
+    }
+
+    /// Whether no fault can have held up the calls on `keys` in the last `us`.
+    pub fn is_undisturbed_for(&self, keys: &[Key], us: u64) -> bool {
+        self.now_us >= self.disturbed_until_us(keys).saturating_add(us)
+    }
+
+    /// No fault excuses anything beyond `RECOVERY_US` after the last one.
+    fn disturbed_until_us(&self, keys: &[Key]) -> u64 {
+        let limit_us = if self.is_fault_active { u64::MAX } else { self.last_fault_us + RECOVERY_US };
+        self.disturbances.until_us(keys).min(limit_us)
     }
 
     pub fn on_clock_step(&mut self, node_index: usize, step_us: i64) {
@@ -389,7 +428,11 @@ impl Checker {
     pub fn new_fence_limit(&self, since_us: u64) -> Option<Limit> {
         let nodes = &self.availability;
         let is_excused = match self.plan.reclaims {
-            true => nodes.had_failover_since(since_us) && nodes.may_have_missed_a_node(since_us, self.now_us),
+            true if !nodes.had_failover_since(since_us) => false,
+            true => {
+                nodes.may_have_missed_a_node(since_us, self.now_us)
+                    || nodes.has_missed_a_crashed_node(since_us, self.now_us)
+            }
             // The nodes find out about a failover one by one.
             false => nodes.has_failovers() && self.had_fault_since(since_us),
         };

@@ -52,6 +52,7 @@ impl Checker {
     /// Records a flush. It is deliberate, so it also covers the leases that a recovery has not restored yet.
     pub fn on_flush(&mut self, have_nodes_met: bool) {
         self.flushed_us = self.now_us;
+        self.disturbances.on_data_loss(self.now_us);
         if self.availability.has_new_node() && self.availability.has_failovers() {
             self.on_master_without_roster();
         }
@@ -375,19 +376,23 @@ impl Checker {
     /// Checks that a recovery does not give a lease more time than it had.
     pub(super) fn check_restored_lease(&self, change: &Change, run: RunId, lock: &LockRecord) {
         let Some((hold_id, _)) = change.after.as_deref().map(HoldId::parse) else { return };
-        let Some(hold) = lock.find(&hold_id) else { return };
         // Of two overlapping requests a node keeps the longer lease, which may be that of a provisional hold.
         let is_same =
             |version: &&KeyVersion| version.value.as_deref().is_some_and(|value| HoldId::parse(value).0 == hold_id);
         let versions = lock.history.iter().filter(is_same);
-        let Some(longest_ms) = versions.filter_map(|version| version.expires_at_ms).max() else { return };
+        let delay_ms = |run, ran_us| self.availability.delay_us(run, ran_us).div_ceil(1000);
+        let recorded_end_ms = |version: &KeyVersion| match version.writer {
+            Writer::Node(writer) => Some(version.expires_at_ms? + delay_ms(writer, version.since_us)),
+            _ => version.expires_at_ms,
+        };
+        let Some(longest_ms) = versions.filter_map(recorded_end_ms).max() else { return };
         // The node counts a lease from its reply, and the master from the request that restores it.
         let slack_ms = RESTORE_TRIPS * (self.plan.max_latency_ms + 1) + ROUNDING_MS;
         // A lease that has run out during the recovery is written with a millisecond, which removes an older state.
         let longest_ms = longest_ms.max((change.at_us / 1000).saturating_sub(slack_ms) + 1);
-        if !self.availability.had_outage(run, hold.first_written_us, self.now_us)
-            && change.expires_at_ms.is_none_or(|until_ms| until_ms > longest_ms + slack_ms)
-        {
+        let longest_ms = longest_ms + delay_ms(run, change.at_us);
+        self.enforces(Check::RestoredLease, false);
+        if change.expires_at_ms.is_none_or(|until_ms| until_ms > longest_ms + slack_ms) {
             let (key, until_ms) = (change.key.escape_ascii(), change.expires_at_ms);
             self.fail(format!("{hold_id} is restored to {key} until {until_ms:?}, and had it until {longest_ms}"));
         }

@@ -171,6 +171,7 @@ impl Client {
         AcquireRequest {
             client_id: self.id,
             connection_id: self.connection_id,
+            run: self.run,
             keys,
             owner,
             value: None,

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::KEY_COUNT;
+use super::{KEY_COUNT, key_name};
 use crate::check_counts::CheckCounts;
 use crate::limits::Limit;
 use crate::process::World;
@@ -177,6 +177,15 @@ impl History {
         self.checker(|checker| checker.had_fault_since(since_us))
     }
 
+    /// Whether a fault can be holding up the calls on the lock.
+    pub fn is_disturbed(&self, key: usize) -> bool {
+        self.checker(|checker| !checker.is_undisturbed_for(&[key_name(key).into()], 0))
+    }
+
+    pub fn record_use(&self, call: &Call) {
+        self.world.checker(|checker| checker.on_key_used(call.run, key_name(call.key).as_bytes()));
+    }
+
     /// Counts one occasion for `check`, and returns whether it must be enforced.
     pub fn enforces(&mut self, check: Check, is_excused: bool) -> bool {
         self.current_counts().record(check, is_excused)
@@ -205,6 +214,7 @@ impl History {
 
     /// Records a call that is about to be sent, and returns its index.
     pub fn begin_call(&mut self, call: Call) -> usize {
+        self.record_use(&call);
         self.calls.push(call);
         self.mark_possible_cycles();
         self.calls.len() - 1

@@ -6,6 +6,7 @@ use super::{KEY_COUNT, LIMIT};
 
 impl History {
     pub fn check_liveness(&mut self) {
+        self.waiting_calls().for_each(|(_, call)| self.record_use(call));
         for key in 0..KEY_COUNT {
             let holds = self.upstream_holds(key);
             self.record_returned_holds(&holds);
@@ -46,7 +47,7 @@ impl History {
         let attended = waiters.iter().filter(|call| call.is_attended(now_us));
         let oldest_us = attended.map(|call| call.sent_us).min();
         let all_fit = waiters.into_iter().all(fits);
-        let is_enforced = oldest_us.is_some() && self.enforces(Check::RoomIsUsed, self.had_fault_since(now_us));
+        let is_enforced = oldest_us.is_some() && self.enforces(Check::RoomIsUsed, self.is_disturbed(key));
         self.unused_since_us[key] = (is_enforced && all_fit).then(|| self.unused_since_us[key].unwrap_or(now_us));
         if self.unused_since_us[key].max(oldest_us).is_some_and(|since_us| now_us > since_us + self.propagation_us())
             && self.unused_since_us[key].is_some()
@@ -58,7 +59,7 @@ impl History {
     /// A grant that races with the end of its call must be undone, even if its reply was lost.
     fn check_no_orphans(&mut self, key: usize, holds: &[UpstreamHold]) {
         let now_us = self.now_us();
-        if self.had_fault_since(now_us) {
+        if self.is_disturbed(key) {
             return;
         }
         for index in 0..self.calls.len() {
