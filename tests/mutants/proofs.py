@@ -38,7 +38,8 @@ EXACT = Proof("exact models", ("conformance::exact",))
 MODES = Proof("modes", ("process::modes",), cpu_s=300, limit_s=600)
 SHARED_QUORUM = Proof("readers on a quorum", ("quorum::shared",))
 BATCHES = Proof("batches", ("conformance::batches",))
-SCENARIOS = Proof("scenarios", tuple(f"process::{name}" for name in ("busy_key", "fences", "lease_loss", "panics", "recovery", "scripted")))
+SCRIPTED = ("busy_key", "fence", "lease_loss", "library_locks", "new_nodes", "panics", "recovery", "scripted", "stuck_locks")
+SCENARIOS = Proof("scenarios", tuple(f"process::{name}" for name in SCRIPTED))
 TWIN = Proof("twin", ("process::twin",), (("LOCKGATE_DAYS", "3"),), cpu_s=120)
 QUORUM = Proof("lives of a quorum", ("quorum::",), (("LOCKGATE_SEEDS", "15"),), cpu_s=120)
 FOR_LUA = [SCENARIOS, BATCHES, SCRIPTS, LIVES_BY_SCRIPTS, EXACT, TWIN, DAYS, MODES]
@@ -61,7 +62,6 @@ def for_lua(file: str) -> list[Proof]:
 UNITS = [Proof("unit tests", (), program=f"lockgate_{crate}") for crate in ("core", "store", "engine")]
 FEW_LIVES = Proof("lives", ("wait_queue::",), (("LOCKGATE_SEEDS", "300"),))
 FEW_DAYS = Proof("days", ("process::invariants_hold", "process::modes"), (("LOCKGATE_DAYS", "3"),), cpu_s=120)
-KNOWN_SEEDS = Proof("known seeds", ("process::known_seeds",), cpu_s=120)
 # What CI plays of lives and days.
 LIVES = Proof("more lives", ("wait_queue::",), cpu_s=120)
 MORE_DAYS = Proof("more days", ("process::invariants_hold",), cpu_s=300, limit_s=900)
@@ -72,7 +72,7 @@ def for_rust(file, is_brief):
     if "/quorum/" in file:
         return [*UNITS, QUORUM]
     of_scripts, of_lives = [SCRIPTS, LIVES_BY_SCRIPTS] * ("crates/store/" in file), [FEW_LIVES] * ("/locks/" in file)
-    whole = [] if is_brief else [LIVES] * ("/locks/" in file) + [KNOWN_SEEDS, MORE_DAYS]
+    whole = [] if is_brief else [LIVES] * ("/locks/" in file) + [MORE_DAYS]
     return [*UNITS, *of_scripts, *of_lives, SCENARIOS, TWIN, FEW_DAYS, *whole]
 
 

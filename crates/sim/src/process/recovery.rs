@@ -21,7 +21,7 @@ fn with_fair_rule(config: &mut Config) {
     config.lock_keys = vec![RuleConfig { fair: true, ..RuleConfig::for_pattern("private:*") }];
 }
 
-fn start_named(world: &World, node_index: usize, max_latency_ms: u64) {
+pub(super) fn start_named(world: &World, node_index: usize, max_latency_ms: u64) {
     let mut config = Config::default();
     config.nodes.id = Some(format!("n{node_index}"));
     world.start_node_with(node_index, config, 0);
@@ -43,11 +43,15 @@ async fn start_two_holders(world: &World) -> Snapshot {
 }
 
 /// Promotes a replica with this data.
-async fn fail_over(world: &World, data: Snapshot) {
-    world.checker(|checker| checker.on_failover_begun(false));
-    world.net.begin_failover(world.net.with_server(|server| server.successor(data, Succession::Promotion)), Vec::new());
-    world.net.complete_failover();
+pub(super) async fn fail_over(world: &World, data: Snapshot) {
+    replace_master(world, data, Succession::Promotion);
     sleep_ms(10).await;
+}
+
+pub(super) fn replace_master(world: &World, data: Snapshot, succession: Succession) {
+    world.checker(|checker| checker.on_failover_begun(false));
+    world.net.begin_failover(world.net.with_server(|server| server.successor(data, succession)), Vec::new());
+    world.net.complete_failover();
 }
 
 /// Returns node 0's reply to a call for `key` after a failover, and how long that took.

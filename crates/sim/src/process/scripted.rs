@@ -46,6 +46,14 @@ pub(super) async fn run(conn: &mut Connection, line: &str) -> Reply {
     conn.call(&args).await.expect("the connection is open")
 }
 
+/// Runs a command that must return a fence.
+pub(super) async fn acquire(conn: &mut Connection, line: &str) -> i64 {
+    match run(conn, line).await {
+        Reply::Integer(fence) => fence,
+        reply => panic!("{line}: {reply:?}"),
+    }
+}
+
 /// Sends a blocking command and gives it time to join the queue.
 pub(super) async fn send_blocking(conn: &Connection, line: &str) {
     let args: Vec<&str> = line.split(' ').collect();

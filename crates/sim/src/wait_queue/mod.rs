@@ -835,58 +835,6 @@ fn lock_invariants_hold_with_slot_moves() {
     run_seeds(RunKind::SlotMoves, SEEDS / 5);
 }
 
-/// Regression test: a hold was reported to its owner through one node, and another node undid it after losing the reply to a repeat.
-#[test]
-fn a_hold_reported_through_another_node_is_not_undone() {
-    Simulation::new(8356, RunKind::SlotMoves, false).run();
-}
-
-/// Two forced releases handed the key to the same call, and a later call that was never answered repeated the second grant.
-#[test]
-fn a_second_grant_to_an_answered_call_is_undone_after_a_repeat() {
-    Simulation::new(54_889, RunKind::SlotMoves, false).run();
-}
-
-/// Two scripts in flight granted the key to the same call, and the reply to the second was lost.
-#[test]
-fn a_second_grant_to_an_answered_call_is_undone_after_a_lost_reply() {
-    for seed in [1699, 5587] {
-        Simulation::new(seed, RunKind::Any, false).run();
-    }
-}
-
-/// The reply to a read on the old master arrived after the node had reconnected, so the node took the key for tracked.
-#[test]
-fn a_read_is_lost_with_its_watch_link() {
-    Simulation::new(98_600_065, RunKind::Failovers, false).run();
-}
-
-/// The key was forced free within a round trip of the repeat, before the node had registered its next waiter.
-#[test]
-fn a_repeat_that_takes_a_claim_leaves_its_node_unregistered_for_a_moment() {
-    Simulation::new(98_603_886, RunKind::SlotMoves, false).run();
-}
-
-/// The script's node had restarted with another clock, by which the checker took the script for a later one.
-#[test]
-fn the_order_is_judged_by_when_the_script_was_sent() {
-    Simulation::new(98_698_147, RunKind::SlotMoves, false).run();
-}
-
-/// A repeat overwrote an undelivered grant. The undo of that grant missed, and so did that of an older one, before the repeat's reply came.
-#[test]
-fn a_repeat_of_an_undelivered_grant_is_undone_after_several_missed_undos() {
-    for seed in [98_716_002, 98_728_288] {
-        Simulation::new(seed, RunKind::Any, false).run();
-    }
-}
-
-/// The call had inherited the position of its owner's older call, which was granted meanwhile.
-#[test]
-fn a_call_that_is_sent_again_with_a_lower_rank_leaves_a_better_waiter_unregistered_for_a_moment() {
-    Simulation::new(99_078_158, RunKind::Any, false).run();
-}
-
 /// Runs seeds until enough runs were of this kind. A run without the required failover or move is checked, but not counted.
 fn run_seeds(kind: RunKind, default_runs: u64) {
     if let Some(seed) = env_number("LOCKGATE_SEED") {
