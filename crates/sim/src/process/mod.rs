@@ -167,8 +167,8 @@ impl World {
         let weak = Rc::downgrade(&world);
         net.on_failover(move |loss| {
             if let Some(world) = weak.upgrade() {
+                world.checker(|checker| checker.on_failover(&loss));
                 world.data_losses.borrow_mut().push(loss);
-                world.checker(Checker::on_failover);
                 let now_us = world.net.unix_us();
                 if world.checker(|checker| checker.availability.has_uninformed_node(now_us)) {
                     let counter = world.net.with_server(|server| faults::fence_counter(server));
@@ -428,7 +428,7 @@ const MIN_ENFORCED_PERCENT: [(Check, u64); 8] = [
     (Check::GrantOptions, 30),
     (Check::RefusalCause, 15),
     (Check::OrphanedHold, 3),
-    (Check::FreeKey, 15),
+    (Check::FreeKey, 35),
     (Check::WaitersListed, 20),
 ];
 
@@ -475,7 +475,8 @@ fn invariants_hold_with_pipelines() {
 fn invariants_hold_with_failovers() {
     let (counts, _) = run_seeds(FIRST_FAILOVER_SEED, 60);
     if are_default_runs() {
-        for (check, percent) in [(Check::LeaseSurvives, 40), (Check::ReleaseSurvives, 40)] {
+        for (check, percent) in [(Check::LeaseSurvives, 50), (Check::ReleaseSurvives, 40), (Check::RestoredLease, 100)]
+        {
             counts.checks.borrow().assert_enforced_after_faults(check, percent);
         }
         assert_forms_used(&counts, &[RequestForm::PlainSetNx, RequestForm::BrieflyReadRelease]);

@@ -89,17 +89,20 @@ fn a_recovery_waits_for_a_node_that_was_only_seen_in_the_last_roster() {
 
 #[test]
 fn nodes_that_have_recovered_together_wait_for_each_other_in_the_next_failover() {
-    with_world(0, false, |world| async move {
-        start_named(&world, 0, 0);
-        acquire(&mut connect(&world, 0), "LOCK.ACQUIRE private:other cat TTL 60000").await;
-        sleep_ms(5000).await;
-        delay_subscription(&world, 1);
-        start_named(&world, 1, 0);
-        acquire(&mut connect(&world, 1), ACQUIRE).await;
-        fail_over(&world, world.net.with_server(|server| server.snapshot())).await;
-        acquire(&mut connect(&world, 0), WARM_UP).await;
-        assert!(!has_met(&world, 0, "n1"));
-        assert_lock_survives(&world, 1).await;
-        world.net.deliver_delayed(1);
-    });
+    // A node without a lease joins a round as done, and may never see the other one at work.
+    for first_lock in ["LOCK.ACQUIRE private:other cat TTL 60000", WARM_UP] {
+        with_world(0, false, |world| async move {
+            start_named(&world, 0, 0);
+            acquire(&mut connect(&world, 0), first_lock).await;
+            sleep_ms(5000).await;
+            delay_subscription(&world, 1);
+            start_named(&world, 1, 0);
+            acquire(&mut connect(&world, 1), ACQUIRE).await;
+            fail_over(&world, world.net.with_server(|server| server.snapshot())).await;
+            acquire(&mut connect(&world, 0), WARM_UP).await;
+            assert!(!has_met(&world, 0, "n1"));
+            assert_lock_survives(&world, 1).await;
+            world.net.deliver_delayed(1);
+        });
+    }
 }

@@ -95,6 +95,10 @@ struct Client {
 pub struct Snapshot(BTreeMap<Db, Database>);
 
 impl Snapshot {
+    pub fn key_names(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.0.values().flat_map(|data| data.key_names())
+    }
+
     /// A key of database 0.
     pub fn entry(&self, key: &[u8]) -> Option<&Entry> {
         self.0.get(&0)?.entry(key)

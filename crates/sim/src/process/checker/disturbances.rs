@@ -31,14 +31,17 @@ pub struct Disturbances {
     affected_until_us: BTreeMap<Key, u64>,
     /// When each node last had a call on a key, or wrote to it.
     last_used_us: BTreeMap<RunId, BTreeMap<Key, u64>>,
+    /// The keys whose queues the failover has changed. A waiter that has left may be registered again, until the leader removes it.
+    restored_queues: Vec<Key>,
+    recovery_until_us: u64,
     resume_us: u64,
 }
 
 impl Disturbances {
     pub fn new(max_latency_ms: u64) -> Self {
-        let (periods, affected_until_us, last_used_us) = Default::default();
+        let (periods, affected_until_us, last_used_us, restored_queues) = Default::default();
         let resume_us = RECONNECT_US + RESUME_TRIPS * (max_latency_ms + 1) * 1000;
-        Disturbances { periods, affected_until_us, last_used_us, resume_us }
+        Disturbances { periods, affected_until_us, last_used_us, restored_queues, recovery_until_us: 0, resume_us }
     }
 
     /// Records a fault that lasts from now until `end_us`.
@@ -47,6 +50,10 @@ impl Disturbances {
             Disturbance::Outage(run) => (run, end_us + self.resume_us),
             Disturbance::Start(run) | Disturbance::Stop(run) => (Some(run), end_us + RECOVERY_US),
         };
+        self.add_period(run, now_us, until_us);
+    }
+
+    fn add_period(&mut self, run: Option<RunId>, now_us: u64, until_us: u64) {
         let used = run.and_then(|run| self.last_used_us.get(&run)).into_iter().flatten();
         for (key, _) in used.filter(|(_, used_us)| now_us < **used_us + POSITION_RETENTION_US) {
             extend(&mut self.affected_until_us, key, until_us);
@@ -54,16 +61,30 @@ impl Disturbances {
         self.periods.push(Period { run, from_us: now_us, until_us });
     }
 
-    /// Records a failover or a flush, which holds up all keys until `on_data_loss_ended` sets a limit.
-    pub fn on_data_loss(&mut self, now_us: u64) {
-        self.periods.push(Period { run: None, from_us: now_us, until_us: u64::MAX });
+    /// Records a failover or a flush, which holds up all keys until the nodes have recovered.
+    pub fn on_data_loss(&mut self) {
+        self.recovery_until_us = u64::MAX;
     }
 
-    pub fn on_data_loss_ended(&mut self, until_us: u64) {
-        self.periods
-            .iter_mut()
-            .filter(|period| period.until_us == u64::MAX)
-            .for_each(|period| period.until_us = until_us);
+    pub fn on_queue_restored(&mut self, key: &[u8]) {
+        self.restored_queues.push(key.to_vec());
+    }
+
+    /// Records by when the recovery must be over.
+    pub fn limit_recovery(&mut self, until_us: u64) {
+        self.recovery_until_us = self.recovery_until_us.min(until_us);
+    }
+
+    /// Records that the recovery is over. A node that is still away has a round of its own to come.
+    pub fn on_recovered(&mut self, now_us: u64) {
+        self.limit_recovery(now_us + self.resume_us);
+        for key in self.restored_queues.drain(..) {
+            extend(&mut self.affected_until_us, &key, now_us + RECOVERY_US);
+        }
+        let late = self.periods.iter().filter(|period| period.until_us > now_us);
+        for (run, until_us) in Vec::from_iter(late.filter_map(|period| Some((period.run?, period.until_us)))) {
+            self.add_period(Some(run), now_us, until_us + RECOVERY_US);
+        }
     }
 
     pub fn on_key_used(&mut self, run: RunId, key: &[u8], now_us: u64) {
@@ -77,7 +98,8 @@ impl Disturbances {
 
     pub fn until_us(&self, keys: &[Key]) -> u64 {
         let on_all_keys = self.periods.iter().filter(|period| period.run.is_none()).map(|period| period.until_us);
-        on_all_keys.chain(keys.iter().filter_map(|key| self.affected_until_us.get(key).copied())).max().unwrap_or(0)
+        let on_these = keys.iter().filter_map(|key| self.affected_until_us.get(key).copied());
+        on_all_keys.chain(on_these).fold(self.recovery_until_us, u64::max)
     }
 }
 

@@ -307,7 +307,7 @@ impl Checker {
         }
         self.last_fault_us = self.last_fault_us.max(self.now_us);
         if !is_fault_active {
-            self.disturbances.on_data_loss_ended(self.last_fault_us + RECOVERY_US);
+            self.disturbances.limit_recovery(self.last_fault_us + RECOVERY_US);
         }
     }
 
@@ -341,13 +341,17 @@ impl Checker {
     /// Records that another server starts to take over. `awaits_earlier_nodes` says that a new node waits there for all others.
     pub fn on_failover_begun(&mut self, awaits_earlier_nodes: bool) {
         self.availability.on_failover_begun(awaits_earlier_nodes, self.now_us);
-        self.disturbances.on_data_loss(self.now_us);
+        self.disturbances.on_data_loss();
     }
 
     /// Records that the first round on the latest master is complete.
     pub fn on_recovered(&mut self) {
         self.trace(|| "---- the round is complete".into());
         self.availability.on_recovered(self.now_us);
+        // A flush has no round whose end could be seen.
+        if self.flushed_us == 0 || self.now_us > self.flushed_us + RECOVERY_US {
+            self.disturbances.on_recovered(self.now_us);
+        }
     }
 
     /// Records that a client has a call on `key` at the node.

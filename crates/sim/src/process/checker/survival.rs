@@ -8,7 +8,7 @@ use super::excuses::MAX_TRIPS;
 use super::holds::{EndCause, Hold, HoldEnd, HoldId, KeyVersion, LockRecord, Writer};
 use super::{Check, Checker, ClientId, client_of_owner};
 use crate::limits::Limit;
-use crate::redis::server::Change;
+use crate::redis::server::{Change, DataLoss};
 
 /// Leases are rounded to milliseconds on the node and on the master.
 const ROUNDING_MS: u64 = 3;
@@ -35,8 +35,13 @@ pub(super) enum Loss {
 
 impl Checker {
     /// Records that another server has taken over.
-    pub fn on_failover(&mut self) {
+    pub fn on_failover(&mut self, DataLoss { before, after, .. }: &DataLoss) {
         self.trace(|| "---- the old master is gone".into());
+        let is_changed =
+            |name: &&Vec<u8>| before.entry(name).map(|old| &old.value) != after.entry(name).map(|new| &new.value);
+        for key in after.key_names().filter(is_changed).filter_map(|name| name.strip_prefix(b"lockgate:q:")) {
+            self.disturbances.on_queue_restored(key);
+        }
         self.availability.on_failover_completed(self.now_us);
         self.locks.values_mut().filter_map(|lock| lock.hold.as_mut()).for_each(|hold| hold.predates_failover = true);
         let mut losses = Vec::new();
@@ -52,7 +57,7 @@ impl Checker {
     /// Records a flush. It is deliberate, so it also covers the leases that a recovery has not restored yet.
     pub fn on_flush(&mut self, have_nodes_met: bool) {
         self.flushed_us = self.now_us;
-        self.disturbances.on_data_loss(self.now_us);
+        self.disturbances.on_data_loss();
         if self.availability.has_new_node() && self.availability.has_failovers() {
             self.on_master_without_roster();
         }
