@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 # Tests that run side by side disturb each other's timers.
 .NOTPARALLEL:
-.PHONY: help run build install uninstall deb static test test-extra test-all test-release test-latest-release test-peers test-kubernetes test-budgets test-long test-repeat lint audit bench bench-tools docker clean
+.PHONY: help run build install uninstall deb static check test test-extra test-all test-release test-latest-release test-builds test-peers test-kubernetes test-budgets test-long test-repeat lint audit bench bench-tools docker clean
 
 # Where rustup puts cargo, for shells that have not heard of it yet, and where the set-up puts cargo-nextest.
 export PATH := $(PATH):$(HOME)/.cargo/bin:$(abspath $(or $(CARGO_TARGET_DIR),target))/cargo-tools/cargo-nextest/bin
@@ -42,11 +42,14 @@ static: ## Build target/static/lockgate, which needs no libraries of the system
 	@scripts/setup-rust.sh
 	@scripts/build-static.sh
 
-test: ## Run the tests that need only Rust, Redis, Python and Node.js
+check: ## Run the lints and unit tests of the crates that you have changed, or of CRATES
+	@CARGO=$(CARGO) scripts/check.sh $(CRATES)
+
+test: ## Run the unit tests, a slice of the simulations, the behaviour suite on every upstream, and real clients
 	@scripts/setup-tests.sh
 	tests/run --basic
 
-test-all: test test-extra ## Run those, and the tests with a browser, the deployment kit, other servers and other languages
+test-all: test test-extra ## Run those and all others: faults, operations, the browser, the deployment kit, other servers and languages
 
 test-extra: ## Run only what test-all adds
 	@scripts/setup-extra-tests.sh
@@ -71,6 +74,11 @@ test-latest-release: ## Build only the latest released commit, and run the tests
 	$(CARGO) test --locked --workspace --profile suite --test release -- --ignored --skip record_fixtures $(LATEST_RELEASE)::
 	$(RELEASED_BEHAVIOUR_TEST)
 	$(RELEASED_CLIENTS_TEST)
+
+# For .ci/run, which builds ahead of the tests.
+test-builds:
+	$(CARGO) test --locked --workspace --profile suite --no-run
+	@scripts/build-released.sh target/released $(LATEST_RELEASE)
 
 PEERS_PYTHON = PYTHONPATH=tests/clients/python $(or $(CARGO_TARGET_DIR),target)/peers/venv/bin/python -B
 

@@ -20,5 +20,5 @@ for commit in $commits; do
         grep -qx '\[workspace\]' "$folder.part/Cargo.toml" || printf '\n[workspace]\n' >>"$folder.part/Cargo.toml"
         mv -T "$folder.part" "$folder"
     fi
-    cargo build --locked --package lockgate --manifest-path "$folder/Cargo.toml" --target-dir "$folder/target"
+    CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false cargo build --locked --package lockgate --manifest-path "$folder/Cargo.toml" --target-dir "$folder/target"
 done

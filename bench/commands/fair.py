@@ -1,6 +1,6 @@
 """Measures lock libraries under `--fair '*'`, beside the same libraries directly on Redis.
 
-It needs the clients of scripts/setup-extra-tests.sh, and the rslock driver that `make test` and `make bench` build. With --docs the first table
+It needs the clients of scripts/setup-extra-tests.sh, and the rslock driver that `make test-all` and `make bench` build. With --docs the first table
 goes to docs/contributing/benchmarks/README.md, which describes the loads `short`, `long` and `hand-over`. The others are:
 
 bursts: Tasks that share one client ask at the same time, and hold the lock once for 10 ms, with the library's default pool, timeouts and retry
