@@ -32,6 +32,7 @@ limits! {
     InterruptedDowngrade: "that a failover interrupts can lose its lock",
     NewFence: "An owner that repeats its call after such a recovery, or after any failover without `failover.reclaim`, can get a new fence.",
     NewFenceAfterReturn: "So can the owner of a lock that was granted before the missing node came back.",
+    NewFenceAfterStop: "If the new master still lists a node that was stopping or had just stopped, a repeated call can get a new fence too.",
     OldFence: "If its owner then asks for the lock again, it can get that old fence too.",
     FenceCounterLost: "in which the fence counter is lost too, or a restore while all nodes are stopped",
 }

@@ -149,6 +149,9 @@ async fn replace_master(world: &World, replacement: Replacement, stale: Snapshot
     let waits_for_grace = !(has_new_node && matches!(replacement, Replacement::Switchover | Replacement::Failback));
     let awaits_earlier_nodes = if kept.is_empty() { waits_for_grace } else { lists_all_nodes };
     world.checker(|checker| checker.on_failover_begun(awaits_earlier_nodes));
+    if kept.difference(&listed).any(|field| field.starts_with(b"node:")) {
+        world.checker(|checker| checker.availability.on_departed_node_listed());
+    }
     if kept.is_empty() {
         world.checker(Checker::on_master_without_roster);
     }

@@ -54,6 +54,8 @@ struct Failover {
     awaits_earlier_nodes: bool,
     /// The old master was still being recovered, so each master may have had a round without the other's nodes.
     has_concurrent_rounds: bool,
+    /// The new master lists a node that had left the roster of the old one.
+    lists_departed_node: bool,
 }
 
 #[derive(Debug)]
@@ -148,11 +150,16 @@ impl Availability {
             recovered_us: u64::MAX,
             awaits_earlier_nodes,
             has_concurrent_rounds: false,
+            lists_departed_node: false,
         });
     }
 
     pub fn on_concurrent_rounds(&mut self) {
         self.failovers.last_mut().expect("a failover has begun").has_concurrent_rounds = true;
+    }
+
+    pub fn on_departed_node_listed(&mut self) {
+        self.failovers.last_mut().expect("a failover has begun").lists_departed_node = true;
     }
 
     pub fn on_failover_completed(&mut self, now_us: u64) {
@@ -373,6 +380,20 @@ impl Availability {
 
     fn last_failover_us(&self) -> u64 {
         self.failovers.last().map_or(0, |failover| failover.to_us)
+    }
+
+    /// Whether a new master since `since_us` may still list a node that has stopped in an orderly way.
+    pub fn may_list_a_stopped_node(&self, since_us: u64, now_us: u64) -> bool {
+        let has_interrupted_stop = |failover: &Failover| {
+            self.runs.iter().any(|run| {
+                let stop = run.stopped_us.zip(run.orderly_stop.as_ref());
+                stop.is_some_and(|(from_us, stop)| {
+                    from_us <= failover.recovered_us && stop.ended_us >= failover.from_us
+                })
+            })
+        };
+        self.failovers_between(since_us, now_us)
+            .any(|failover| failover.lists_departed_node || has_interrupted_stop(failover))
     }
 
     /// Whether a recovery since `since_us` has gone on without a node that had crashed. Its peers cannot tell what it knew.

@@ -109,7 +109,7 @@ impl Checker {
             if !self.enforces(Check::ReplyComes, !self.is_undisturbed_for(keys, REPLY_DELAY_MAX_US)) {
                 continue;
             }
-            let until = (call.sent_us + call.request.wait_us).max(self.disturbed_until_us(keys)) + REPLY_DELAY_MAX_US;
+            let until = call.sent_us.max(self.disturbed_until_us(keys)) + call.request.wait_us + REPLY_DELAY_MAX_US;
             if call.pending_until_us(self.now_us) > until {
                 self.fail(format!(
                     "client {} has no answer about {:?}",

@@ -296,6 +296,10 @@ impl Checker {
         self.counts.faults += u64::from(is_fault_active);
         self.counts.checks.get_mut().record_fault();
         self.is_fault_active = is_fault_active;
+        // A node that is interrupted in a recovery begins its wait for a dead one again.
+        if is_fault_active && self.plan.reclaims && self.availability.is_recovering() {
+            self.disturbances.on_data_loss();
+        }
         if !is_fault_active {
             for ended in self.ended_calls.values_mut().flatten() {
                 ended.noticed_us = ended.noticed_us.min(self.now_us);
@@ -440,7 +444,8 @@ impl Checker {
             // The nodes find out about a failover one by one.
             false => nodes.has_failovers() && self.had_fault_since(since_us),
         };
-        is_excused.then_some(Limit::NewFence).or_else(|| self.late_node_limit(since_us))
+        let after_stop = || nodes.may_list_a_stopped_node(since_us, self.now_us).then_some(Limit::NewFenceAfterStop);
+        is_excused.then_some(Limit::NewFence).or_else(|| self.late_node_limit(since_us)).or_else(after_stop)
     }
 
     fn late_node_limit(&self, since_us: u64) -> Option<Limit> {
