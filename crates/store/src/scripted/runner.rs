@@ -148,10 +148,12 @@ impl ScriptRunner {
         let start_wait = async {
             let Some(gate) = self.leases.gate() else { return pending().await };
             match (access, caller.wait_deadline()) {
-                (Access::ExistingHold, _) => gate.start_waits.until_still_waiting_in(epoch).await,
+                (Access::ExistingHold, _) => {
+                    gate.start_waits.until_still_waiting(|wait| epoch.is_kept_closed_by(wait)).await
+                }
                 (Access::Grant, Some(deadline)) => {
                     tokio::time::sleep_until(deadline).await;
-                    gate.start_waits.until_waiting_in(epoch).await;
+                    gate.start_waits.until_waiting(|wait| epoch.is_kept_closed_by(wait)).await;
                 }
                 (Access::Grant, None) => pending().await,
             }

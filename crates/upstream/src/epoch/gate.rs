@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::identity::MasterIdentity;
 use super::signal::{Signal, SignalListener};
-use super::start_waits::StartWaits;
+use super::start_waits::{StartWait, StartWaits};
 use lockgate_config::url::Address;
 
 const CLOSED: u8 = 0;
@@ -57,6 +57,10 @@ impl Epoch {
 
     pub fn is_ending(&self) -> bool {
         self.state.load(Ordering::SeqCst) >= DRAINING
+    }
+
+    pub fn is_kept_closed_by(&self, wait: &StartWait) -> bool {
+        wait.address == self.address && wait.identity == self.identity && !self.is_recovered()
     }
 
     pub fn is_recovered(&self) -> bool {

@@ -7,7 +7,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::gate::Epoch;
 use super::identity::MasterIdentity;
 use super::signal::Signal;
 use lockgate_config::url::Address;
@@ -71,23 +70,20 @@ impl StartWaits {
         self.waits.lock().iter().max_by_key(|wait| wait.until).cloned()
     }
 
-    /// Resolves when this node waits in `epoch`, which may be never.
-    pub async fn until_waiting_in(&self, epoch: &Epoch) {
-        self.until_confirmed(epoch, 0).await;
+    /// Resolves when there is a wait that `applies`, which may be never.
+    pub async fn until_waiting(&self, applies: impl Fn(&StartWait) -> bool) {
+        self.until_confirmed(applies, 0).await;
     }
 
-    /// Like [`Self::until_waiting_in`], and has the master checked once more. Another node may have just ended its own wait, and granted.
-    pub async fn until_still_waiting_in(&self, epoch: &Epoch) {
+    /// Like [`Self::until_waiting`], and has the master checked once more. Another node may have just ended its own wait, and granted.
+    pub async fn until_still_waiting(&self, applies: impl Fn(&StartWait) -> bool) {
         self.check_requested.raise();
-        self.until_confirmed(epoch, self.check_requested.count()).await;
+        self.until_confirmed(applies, self.check_requested.count()).await;
     }
 
-    async fn until_confirmed(&self, epoch: &Epoch, checks: u64) {
-        let is_confirmed = |wait: &StartWait| {
-            wait.address == epoch.address && wait.identity == epoch.identity && wait.confirmed_checks >= checks
-        };
+    async fn until_confirmed(&self, applies: impl Fn(&StartWait) -> bool, checks: u64) {
         let mut changes = self.changed.subscribe();
-        while epoch.is_recovered() || !self.waits.lock().iter().any(is_confirmed) {
+        while !self.waits.lock().iter().any(|wait| applies(wait) && wait.confirmed_checks >= checks) {
             changes.changed().await;
         }
     }
