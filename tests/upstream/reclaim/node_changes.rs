@@ -166,13 +166,15 @@ fn a_node_that_is_stopped_during_an_outage_restores_its_leases_first() {
 fn a_node_that_starts_with_an_empty_master_grants_nothing_that_a_running_node_has_leased() {
     // With the default backoff, the links of the running node reconnect only after seconds.
     let mut upstream = Upstream::start(Topology::Single);
-    let start_node = |url: &str| Lockgate::serve(&["--upstream", url], Some(LONG_GRACE));
-    let running = start_node(&upstream.master().url());
+    let arguments = ["--upstream", &upstream.master().url()];
+    let running = Lockgate::serve(&arguments, Some(LONG_GRACE));
     Client::new(&running).acquire("native", "ann");
     Client::new(&running).set_nx("library", TOKEN, LONG_MS);
     upstream.master_mut().kill();
     std::thread::sleep(LONG_OUTAGE);
-    let new = start_node(&upstream.master().url());
+    // A test build otherwise skips the wait for earlier nodes.
+    let new =
+        Lockgate::serve_with_env("127.0.0.1:0", &arguments, Some(LONG_GRACE), &[("LOCKGATE_TEST_REJOIN", "grace")]);
     upstream.fail(Failure::EmptyRestart);
     let mut rival = Client::new(&new);
     rival.assert_held("native", "ann");

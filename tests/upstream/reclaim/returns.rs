@@ -16,7 +16,7 @@ fn age_roster(server: &RedisServer) {
     wire.call(&["HSET", "lockgate:nodes", "first_round", &aged]);
 }
 
-/// A test build otherwise shortens the wait for earlier nodes, so that the other tests start quickly.
+/// A test build otherwise skips the wait for earlier nodes, so that the other tests start quickly.
 fn start_node_that_waits(deployment: &mut Deployment, number: usize, config: &str) {
     let variables = [("LOCKGATE_TEST_REJOIN", "grace")];
     let (url, config) = (deployment.upstream.url(number), format!("{config}nodes.id = 'n{number}'"));
