@@ -1,8 +1,7 @@
 //! Makes `WAITAOF` cover the writes that its client has sent on other links. It covers only its own connection's last write, and the
 //! `PUBLISH` that precedes a `WAIT` does not enter the append-only file.
 
-use crate::session::backend::ExpectedReply;
-use crate::session::{Connection, SerialError, SerialResult};
+use crate::session::{Connection, DedicatedBackend, SerialError, SerialResult};
 use crate::wire::{encoded, is_error};
 use lockgate_upstream::connect::LinkKey;
 use lockgate_upstream::router::Router;
@@ -18,9 +17,10 @@ pub async fn cover_earlier_writes(conn: &mut Connection, command: &[u8]) -> Seri
     reserve_link(conn, true);
     conn.drain_replies().await?;
     let is_written = !is_error(&conn.call_on_dedicated(&encoded(&SET_MARKER)).await?);
-    if let Some(dedicated) = conn.dedicated_mut().filter(|_| is_written) {
-        dedicated.send(&encoded(&DELETE_MARKER), ExpectedReply::Ignore);
-        dedicated.on_aof_marker_written();
+    if is_written {
+        // `WAITAOF` is not sent behind a pending reply of Lockgate's own, and the session would give up its link while it waited for that.
+        conn.call_on_dedicated(&encoded(&DELETE_MARKER)).await?;
+        conn.dedicated_mut().into_iter().for_each(DedicatedBackend::on_aof_marker_written);
         reserve_link(conn, false);
         return Ok(false);
     }
