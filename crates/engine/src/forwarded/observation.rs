@@ -351,7 +351,7 @@ impl Interests {
             if let Some(error) = effect.denial.as_ref().filter(|_| interest.learning.is_some() && reply.is_some()) {
                 targets.detection_table.report_denial(error.clone(), targets.clock.now());
             }
-            if let Some(script) = interest.unproven_script.filter(|_| effect.shows_write()) {
+            if let Some(script) = interest.unproven_script.filter(|_| effect.shows_write) {
                 targets.writing_scripts.insert(script);
             }
             let Some(after) = &effect.after else {

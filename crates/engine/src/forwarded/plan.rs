@@ -486,12 +486,14 @@ impl Planner<'_, '_> {
         };
         (before, after) = self.add_script_reads(script, &mut interest, (before, after));
         let needs_number_only_if_changed = interest.unproven_script.is_some();
+        let is_before_only_compared = needs_number_only_if_changed && before == KeyRead::Nothing;
         if needs_number_only_if_changed {
             after = after.max(before).max(KeyRead::ValueStart);
             before = after;
         }
         let key = || ObservedKey {
             needs_number_only_if_changed,
+            is_before_only_compared,
             key: LockKey::new(self.db, name),
             before,
             after,

@@ -239,6 +239,23 @@ fn a_holder_stays_released_although_a_lone_node_has_not_seen_it_join() {
 }
 
 #[test]
+fn a_holder_stays_released_if_its_node_sees_the_release_script_for_the_first_time() {
+    const TOKENS: [&str; 2] = ["token-0123456789abcdef-1", "token-0123456789abcdef-2"];
+    let with_rule = |config: &mut Config| config.lock_keys = vec![RuleConfig::for_pattern("private:*")];
+    with_nodes(1, with_rule, |world| async move {
+        let mut conn = connect(&world, 0);
+        for token in TOKENS {
+            conn.call(&["EVAL", TAKE_MEMBER, "1", "private:k", token, "60000"]).await;
+        }
+        let stale = world.net.with_server(|server| server.snapshot());
+        conn.call(&["EVAL", RELEASE_MEMBER, "1", "private:k", TOKENS[0]]).await;
+        conn.call(&["EVAL", RELEASE_MEMBER, "1", "private:k", TOKENS[1]]).await;
+        fail_over_and_acquire(&world, stale, "other").await;
+        assert_eq!(run(&mut connect(&world, 0), "ZCARD private:k").await, Reply::Integer(0));
+    });
+}
+
+#[test]
 fn restored_lock_replaces_a_value_that_was_written_around_lockgate() {
     with_world(0, false, |world| async move {
         let stale = start_two_holders(&world).await;

@@ -66,6 +66,8 @@ pub struct ObservedKey {
     pub epoch: Option<WriteEpoch>,
     /// The command may only read. The key is then read under a number only if `before` and `after` differ.
     pub needs_number_only_if_changed: bool,
+    /// `before` is read only for that comparison.
+    pub is_before_only_compared: bool,
     pub form: ReadForm,
     /// A bit for each token that holds this node's lease, which saves reading the key before.
     pub leased_tokens: u32,
@@ -86,6 +88,7 @@ impl ObservedKey {
             after,
             epoch: None,
             needs_number_only_if_changed: false,
+            is_before_only_compared: false,
             form,
             leased_tokens: 0,
             is_leased_collection: false,
@@ -128,6 +131,8 @@ pub struct WriteEffect {
     pub released_holders: u32,
     /// The upstream's error, if it has denied a read.
     pub denial: Option<String>,
+    /// The command has changed the key, or has used one whose changes the reads cannot show.
+    pub shows_write: bool,
 }
 
 impl WriteEffect {
@@ -147,10 +152,10 @@ impl WriteEffect {
         self.has_same_value() && left_ms(&self.before) <= left_ms(&self.after) + READ_GAP_MAX_MS
     }
 
-    /// Whether the command has changed the key, or has used one whose changes the reads cannot show. A shorter lease proves nothing, because
-    /// the reads may have been delayed.
-    pub fn shows_write(&self) -> bool {
-        self.before.is_some() && self.after.is_some() && !self.has_same_value()
+    /// Drops the reads that have taken a hash or sorted set for a string. The numbered read and the node's lease show its holders.
+    fn drop_reads_of_other_type(&mut self, key: &ObservedKey) {
+        self.before.take_if(|read| read.kind == KeyKind::Other && key.is_before_only_compared);
+        self.after.take_if(|read| read.kind == KeyKind::Other && key.after <= KeyRead::Value);
     }
 }
 
@@ -186,6 +191,13 @@ impl ObservedWrite {
         let mut outcome = Ok(());
         for ((key, effect), numbered) in self.keys.iter().zip(&mut effects).zip(numbered) {
             let read = numbered.as_ref().map(|(content, _)| self.to_probe(content));
+            if key.needs_number_only_if_changed {
+                // A shorter lease proves nothing, because the reads may have been delayed.
+                effect.shows_write = effect.before.is_some() && effect.after.is_some() && !effect.has_same_value();
+                if read.is_some() {
+                    effect.drop_reads_of_other_type(key);
+                }
+            }
             let released =
                 effect.after.as_ref().or(read.as_ref()).map_or(0, |after| self.released_tokens(key, effect, after));
             let was_collection = effect
