@@ -102,7 +102,7 @@ fn nodes_see_one_another_and_one_of_them_leads() {
     for (entry, name) in entries.iter().zip(["a", "b", "c", "d"]) {
         assert_eq!(field(entry, "is_self"), LockReply::Integer(i64::from(name == "a")));
         assert_eq!(text(entry, "version"), env!("CARGO_PKG_VERSION"));
-        assert_eq!(field(entry, "format"), LockReply::Integer(4));
+        assert_eq!(field(entry, "format"), LockReply::Integer(5));
         assert!(matches!(field(entry, "started_at"), LockReply::Integer(at) if at > 1_700_000_000_000));
         assert!(matches!(field(entry, "last_seen"), LockReply::Integer(ms) if ms < 1000), "{entry:?}");
     }
@@ -405,7 +405,7 @@ fn a_node_with_another_format_is_logged_and_not_queried() {
     let a = node(&server, "a");
     let b = lockgate(&server, "b");
     await_names(&a, &["a", "b"]);
-    let mut new = FakeNode::new(&server, "new", 5);
+    let mut new = FakeNode::new(&server, "new", 6);
     eventually("it is known", || {
         new.send_heartbeat();
         names(&a).contains(&"new".to_owned()).then_some(())

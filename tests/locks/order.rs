@@ -313,7 +313,7 @@ fn a_node_with_another_format_is_reported_and_order_is_kept() {
     std::thread::scope(|scope| {
         let _over = SetOnDrop(&should_stop);
         scope.spawn(|| {
-            let mut new = lockgate_testkit::FakeNode::new(&fixture.server, "new", 5);
+            let mut new = lockgate_testkit::FakeNode::new(&fixture.server, "new", 6);
             while !should_stop.load(Ordering::SeqCst) {
                 new.send_heartbeat();
             }

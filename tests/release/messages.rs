@@ -247,9 +247,7 @@ pub fn the_questions_of_a_released_node_are_answered_and_its_goodbye_is_heard(re
     }
     assert_eq!(eve.reply(), Reply::Nil, "the recorded LOCK.CANCEL");
     assert_eq!(node.wire().run("LOCK.CONFIG GET max_queue").field("max_queue"), Reply::bulk("77"));
-    if release.format >= 2 {
-        assert!(node.wire().run("LOCK.ACQUIRE frozen:1 ann").is_error("FROZEN incident"), "the recorded LOCK.FREEZE");
-    }
+    assert!(node.wire().run("LOCK.ACQUIRE frozen:1 ann").is_error("FROZEN incident"), "the recorded LOCK.FREEZE");
     recorded.say_goodbye();
     await_nodes(&node, 1);
 }
@@ -277,14 +275,23 @@ pub fn the_answers_of_a_released_node_are_understood(release: &Release) {
     let found = await_reply(&node, "LOCK.DEADLOCKS", |found| !found.items().is_empty());
     assert_eq!(found.items()[0].field("cycle"), Reply::bulk("bob -> left -> ann -> right -> bob"));
     await_reply(&node, "LOCK.CANCEL lock:1 eve", |reply| *reply == Reply::Int(1));
-    if release.format >= 2 {
-        await_reply(&node, "LOCK.QUEUE lock:1", |queue| {
-            queue.items().iter().any(|waiter| waiter.field("user") == Reply::bulk("default"))
-        });
-        await_reply(&node, "LOCK.HISTORY named", |events| {
-            events.items().iter().any(|event| event.field("client_name") == Reply::bulk("worker"))
-        });
-    }
+    await_reply(&node, "LOCK.QUEUE lock:1", |queue| {
+        queue.items().iter().any(|waiter| waiter.field("user") == Reply::bulk("default"))
+    });
+    await_reply(&node, "LOCK.HISTORY named", |events| {
+        events.items().iter().any(|event| event.field("client_name") == Reply::bulk("worker"))
+    });
+}
+
+pub fn a_node_of_the_release_is_named_in_health(release: &Release) {
+    let server = RedisServer::start();
+    let node = Build::today().serve(&server.url(), &config("a").replace("15s", "10m"));
+    let mut recorded = RecordedNode::join(release, "b", &server, &node);
+    let code = Reply::bulk(if release.format == 1 { "unprotected_format_1" } else { "mixed_formats" });
+    let names_it = |reason: &Reply| reason.field("code") == code && reason.field("says").text().contains("(b)");
+    await_reply(&node, "LOCK.HEALTH", |health| health.field("reasons").items().iter().any(names_it));
+    recorded.say_goodbye();
+    await_reply(&node, "LOCK.HEALTH", |health| !health.field("reasons").items().iter().any(names_it));
 }
 
 pub fn the_leases_that_a_released_node_passed_on_are_reclaimed(release: &Release) {
@@ -292,16 +299,6 @@ pub fn the_leases_that_a_released_node_passed_on_are_reclaimed(release: &Release
     let node = Build::today().serve(&server.url(), &config("a").replace("15s", "10m"));
     node.wire().acquires("first", "ann");
     let mut recorded = RecordedNode::join(release, "b", &server, &node);
-    for mut question in recording(release).into_iter().filter(|sent| sent.kind() == "leases") {
-        question.body[FIRST_ARGUMENT] = run_id(&server);
-        // The node checks what it inherits, and drops a lease that the server does not have.
-        for [_db, key, value, left_ms, _age_us, _ended_fence] in question.body[FIRST_ARGUMENT + 1..].as_chunks().0 {
-            if key.ends_with("named") {
-                server.wire().call(&["SET", key, value, "PX", left_ms].map(bytes));
-            }
-        }
-        assert_eq!(recorded.ask(&question), ["1"], "the leases are accepted");
-    }
     for mut question in recording(release).into_iter().filter(|sent| sent.kind() == "records") {
         question.body[FIRST_ARGUMENT] = run_id(&server);
         for [key, value, _numbers] in question.named_records() {
@@ -320,9 +317,6 @@ pub fn the_leases_that_a_released_node_passed_on_are_reclaimed(release: &Release
 /// One-way messages with further arguments at their end. Released nodes read arguments by position, and ignore the rest.
 const EXTENDED: [&str; 3] = ["detected", "poller", "size"];
 
-/// Questions that today's build asks only of released nodes. The tests beside their binaries show that they understand them.
-const FOR_RELEASES_ONLY: [&str; 1] = ["leases"];
-
 /// Later formats may add kinds of questions, but a released node must understand those that it knows.
 pub fn the_questions_of_the_release_keep_their_form(release: &Release) {
     let (released, today) = (
@@ -338,7 +332,7 @@ pub fn the_questions_of_the_release_keep_their_form(release: &Release) {
         };
         match today.get(kind) {
             Some(forms) => assert!(forms.iter().any(is_kept), "keep the form of {known:#?} instead of {forms:#?}"),
-            None => assert!(OCCASIONAL.contains(&kind) || FOR_RELEASES_ONLY.contains(&kind), "keep asking {kind:?}"),
+            None => assert!(OCCASIONAL.contains(&kind), "keep asking {kind:?}"),
         }
     }
 }

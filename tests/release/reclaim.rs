@@ -6,14 +6,12 @@ use crate::two_nodes::await_reply;
 use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually};
 
 /// A recovery that waited for this grace period would exceed every timeout of the test, so the nodes must understand each other.
-fn serve_pair(release: &Release, server: &RedisServer, builds: &[Build; 2]) -> [Lockgate; 2] {
-    if release.format >= 4 {
-        // Such nodes would wait for the whole grace period on a new server, unless a lock has been taken there before.
-        let first = builds[0].serve(&server.url(), "failover.grace = '1s'");
-        first.wire().acquires("first", "ann");
-        first.wire().releases("first", "ann");
-        stop(first);
-    }
+fn serve_pair(server: &RedisServer, builds: &[Build; 2]) -> [Lockgate; 2] {
+    // The nodes would wait for the whole grace period on a new server, unless a lock has been taken there before.
+    let first = builds[0].serve(&server.url(), "failover.grace = '1s'");
+    first.wire().acquires("first", "ann");
+    first.wire().releases("first", "ann");
+    stop(first);
     let nodes = [(&builds[0], "a"), (&builds[1], "b")].map(|(build, id)| {
         build.serve(&server.url(), &format!("failover.grace = '1h'\nnodes = {{ id = '{id}', timeout = '15s' }}"))
     });
@@ -67,9 +65,8 @@ fn await_recovery(node: &Lockgate) -> i64 {
 pub fn a_released_node_and_todays_reclaim_their_locks_together(release: &Release) {
     for builds in both_orders(release) {
         let mut server = RedisServer::start();
-        let [a, b] = serve_pair(release, &server, &builds);
+        let [a, b] = serve_pair(&server, &builds);
         let held = [Locks::take(&a, "ann"), Locks::take(&b, "bob")];
-        // The nodes do not understand each other's notes, so only a release through the granting node is certain to last.
         Locks::take(&a, "gone");
         a.wire().releases("job:gone", "gone");
         assert_eq!(a.wire().run("DEL lock:gone"), Reply::Int(1));
@@ -90,7 +87,7 @@ pub fn a_released_node_and_todays_reclaim_their_locks_together(release: &Release
 pub fn either_build_passes_its_leases_to_the_other_when_it_stops(release: &Release) {
     for builds in both_orders(release) {
         let mut server = RedisServer::start();
-        let [staying, leaving] = serve_pair(release, &server, &builds);
+        let [staying, leaving] = serve_pair(&server, &builds);
         let held = [Locks::take(&staying, "ann"), Locks::take(&leaving, "bob")];
         stop(leaving);
         await_nodes(&staying, 1);
@@ -108,7 +105,7 @@ pub fn either_build_passes_its_leases_to_the_other_when_it_stops(release: &Relea
 pub fn a_recovery_keeps_what_either_build_did_to_the_locks_of_the_other(release: &Release) {
     for builds in both_orders(release) {
         let mut server = RedisServer::start();
-        let [a, b] = serve_pair(release, &server, &builds);
+        let [a, b] = serve_pair(&server, &builds);
         let held = Locks::take(&b, "bob");
         for owner in ["gone", "longer", "giver"] {
             Locks::take(&a, owner);
@@ -142,7 +139,7 @@ pub fn a_recovery_keeps_what_either_build_did_to_the_locks_of_the_other(release:
 pub fn a_flush_through_either_build_ends_the_locks_of_the_other(release: &Release) {
     for builds in both_orders(release) {
         let mut server = RedisServer::start();
-        let [a, b] = serve_pair(release, &server, &builds);
+        let [a, b] = serve_pair(&server, &builds);
         Locks::take(&a, "ann");
         Locks::take(&b, "bob");
         assert_eq!(a.wire().run("FLUSHDB").text(), "OK");

@@ -47,24 +47,10 @@ macro_rules! every_format {
             files::an_export_file_imports_whole,
             keyspace::stored_locks_and_queue_entries_are_honoured,
             keyspace::what_the_release_stored_is_stored_in_the_same_form,
-            messages::the_questions_of_a_released_node_are_answered_and_its_goodbye_is_heard,
-            messages::the_answers_of_a_released_node_are_understood,
-            messages::the_questions_of_the_release_keep_their_form,
         }
         with_released_binary! {
             files::the_sample_configurations_of_the_release_still_load,
-            two_nodes::a_released_node_and_todays_cooperate,
-            two_nodes::a_released_node_and_todays_exclude_each_other_under_load,
-            two_nodes::either_build_takes_over_from_the_other_and_serves_its_exec,
-        }
-    };
-}
-
-macro_rules! only_format_1 {
-    () => {
-        with_released_binary! {
-            two_nodes::a_released_node_shows_in_health_and_a_recovery_does_not_wait_for_it,
-            two_nodes::shared_locks_begin_when_the_last_released_node_has_left,
+            two_nodes::the_exec_of_the_release_works_with_todays_node,
         }
     };
 }
@@ -73,11 +59,6 @@ macro_rules! since_format_2 {
     () => {
         with_fixtures! {
             keyspace::a_recovery_waits_for_the_node_in_a_stored_roster,
-            messages::the_leases_that_a_released_node_passed_on_are_reclaimed,
-        }
-        with_released_binary! {
-            reclaim::a_released_node_and_todays_reclaim_their_locks_together,
-            reclaim::either_build_passes_its_leases_to_the_other_when_it_stops,
         }
     };
 }
@@ -108,7 +89,32 @@ macro_rules! since_format_4 {
         with_fixtures! {
             stopped_node::a_stored_wide_family_covers_a_new_name,
         }
+    };
+}
+
+macro_rules! too_old_to_run_beside {
+    () => {
+        with_fixtures! {
+            messages::a_node_of_the_release_is_named_in_health,
+        }
+    };
+}
+
+/// For the format before today's.
+macro_rules! runs_beside {
+    () => {
+        with_fixtures! {
+            messages::the_questions_of_a_released_node_are_answered_and_its_goodbye_is_heard,
+            messages::the_answers_of_a_released_node_are_understood,
+            messages::the_questions_of_the_release_keep_their_form,
+            messages::the_leases_that_a_released_node_passed_on_are_reclaimed,
+        }
         with_released_binary! {
+            two_nodes::a_released_node_and_todays_cooperate,
+            two_nodes::a_released_node_and_todays_exclude_each_other_under_load,
+            two_nodes::either_build_takes_over_from_the_other,
+            reclaim::a_released_node_and_todays_reclaim_their_locks_together,
+            reclaim::either_build_passes_its_leases_to_the_other_when_it_stops,
             reclaim::a_recovery_keeps_what_either_build_did_to_the_locks_of_the_other,
             reclaim::a_flush_through_either_build_ends_the_locks_of_the_other,
         }

@@ -303,7 +303,7 @@ pub fn a_released_node_and_todays_exclude_each_other_under_load(release: &Releas
     }
 }
 
-pub fn either_build_takes_over_from_the_other_and_serves_its_exec(release: &Release) {
+pub fn either_build_takes_over_from_the_other(release: &Release) {
     for [old, new] in both_orders(release) {
         let server = RedisServer::start();
         let listen = format!("127.0.0.1:{}", lockgate_testkit::server::free_port());
@@ -313,54 +313,13 @@ pub fn either_build_takes_over_from_the_other_and_serves_its_exec(release: &Rele
         let after = new.serve_at(&listen, &arguments, "");
         assert!(before.exit().success());
         assert_eq!(after.wire().run("LOCK.ACQUIRE held ann"), Reply::Int(fence));
-        assert_eq!(old.output(&format!("exec job --ttl 2s --connect redis://{listen} -- sleep 3")), "");
-        assert_eq!(after.wire().run("EXISTS job"), Reply::Int(0));
     }
 }
 
-pub fn a_released_node_shows_in_health_and_a_recovery_does_not_wait_for_it(release: &Release) {
-    let mut server = RedisServer::start();
-    // Waiting for this grace period would exceed every timeout of the test.
-    let today = Build::today().serve(&server.url(), &format!("failover.grace = '1h'\n{}", config("new")));
-    let released = Build::released(release).serve(&server.url(), &config("old"));
-    [&today, &released].iter().for_each(|node| await_nodes(node, 2));
-    let fence = today.wire().run("LOCK.ACQUIRE protected ann TTL 600000").int();
-    let mut bob = released.wire();
-    bob.run("LOCK.ACQUIRE unprotected bob TTL 600000 KEEPALIVE").int();
-    let names_it = |reason: &Reply| reason.field("says").text().contains("format 1 (old)");
-    let health = await_reply(&today, "LOCK.HEALTH", |health| health.field("unprotected_locks") == Reply::Int(1));
-    assert!(health.field("reasons").items().iter().any(names_it), "{health:?}");
-
-    server.restart_empty();
-    await_reply(&today, "LOCK.ACQUIRE next cat", |reply| matches!(reply, Reply::Int(next) if *next > fence));
-    assert_eq!(today.wire().run("LOCK.INFO protected").field("fence"), Reply::Int(fence));
-    await_reply(&released, "LOCK.ACQUIRE protected bob", |reply| *reply == Reply::Nil);
-    stop(released);
-    await_reply(&today, "LOCK.HEALTH", |health| !health.field("reasons").items().iter().any(names_it));
-}
-
-pub fn shared_locks_begin_when_the_last_released_node_has_left(release: &Release) {
+pub fn the_exec_of_the_release_works_with_todays_node(release: &Release) {
     let server = RedisServer::start();
-    let today = Build::today().serve(&server.url(), &config("new"));
-    let released = Build::released(release).serve(&server.url(), &config("old"));
-    [&today, &released].iter().for_each(|node| await_nodes(node, 2));
-    released.wire().run("LOCK.ACQUIRE k writer TTL 600000").int();
-    assert!(today.wire().run("LOCK.ACQUIRE k ann SHARED").is_error("ERR node 'old' is of version 0.1.0"));
-    stop(released);
-    await_reply(&today, "LOCK.ACQUIRE k ann SHARED", |reply| *reply == Reply::Nil);
-    let mut ann = enqueue(&today, "LOCK.ACQUIRE k ann SHARED TTL 600000 WAIT 600000", 1);
-    ann.assert_waiting();
-    today.wire().releases("k", "writer");
-    let fence = ann.expect_grant();
-
-    // After a rollback, the released node sees a held lock and waits for it.
-    let released = Build::released(release).serve(&server.url(), &config("old"));
-    await_nodes(&released, 2);
-    for refused in ["LOCK.ACQUIRE k bob", "SET k token NX PX 1000"] {
-        assert_eq!(released.wire().run(refused), Reply::Nil);
-    }
-    assert_eq!(released.wire().run("LOCK.RELEASE k ann"), Reply::Int(0));
-    let mut bob = enqueue(&released, "LOCK.ACQUIRE k bob WAIT 600000", 1);
-    ann.releases("k", "ann");
-    assert!(bob.expect_grant() > fence);
+    let node = Build::today().serve(&server.url(), "");
+    let line = format!("exec job --ttl 2s --connect redis://{} -- sleep 3", node.addr());
+    assert_eq!(Build::released(release).output(&line), "");
+    assert_eq!(node.wire().run("EXISTS job"), Reply::Int(0));
 }

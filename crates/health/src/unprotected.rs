@@ -4,7 +4,7 @@ use super::{HealthReason, HealthReport};
 
 /// Points off the health score. Locks still work, so the status stays `ok` and the node stays ready.
 const UNPROTECTED_PENALTY: u8 = 15;
-/// Lower, because every rolling upgrade passes through this state.
+/// Lower, because it ends with the upgrade.
 const OLD_FORMAT_PENALTY: u8 = 5;
 /// Lower, because it ends by itself.
 const LOST_NODE_PENALTY: u8 = 5;
@@ -107,8 +107,8 @@ impl UnprotectedLocks {
         }
         if !self.unnumbered_nodes.is_empty() {
             let message = format!(
-                "beside nodes of format 2 or 3 ({}), a recovery restores a lock only where its key is free, and can bring back \
-                 one that was released; upgrade these nodes before a planned failover",
+                "the guarantees for a failover do not hold beside nodes of format 2 or 3 ({}), which are too old to recover a \
+                 master together with this one; upgrade these nodes",
                 list_nodes(&self.unnumbered_nodes)
             );
             reasons.push(HealthReason { code: "mixed_formats", penalty: OLD_FORMAT_PENALTY, message });

@@ -4,14 +4,13 @@ use super::entry::{Entry, Role};
 use super::ledger::Ledger;
 use super::record::{KeyState, NO_EXPIRY, Origin, Record};
 use super::released::ReleasedToken;
-use super::snapshot::Snapshot;
 use super::unprotected::Unprotected;
 use crate::domain::{Db, LockKey, MonotonicTime};
 
 /// A record is sent as its key's name, its value, and its other fields as `u64` in little endian.
 pub const INHERITANCE_FIELDS: usize = 3;
 
-/// A lease without its number, as it is stored upstream or sent to a node of an earlier format.
+/// A lease without its number, as it is stored upstream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldLease {
     pub key: LockKey,
@@ -20,13 +19,23 @@ pub struct HeldLease {
     pub left_ms: Option<u64>,
 }
 
-impl HeldLease {
-    /// Whether a node of format 2 or 3 would restore it as it is. Format 2 takes a snapshot for a string, and gives every lock an expiry.
-    pub fn is_restorable_by(&self, format: u64) -> bool {
-        match Snapshot::parse(&self.value) {
-            Some(lock) => format >= 3 && !lock.has_expiring_fields() && self.left_ms.is_some(),
-            None => format >= 3 || self.left_ms.is_some(),
-        }
+/// Nodes of other builds read these numbers, so they must not change.
+fn role_number(role: Role) -> u64 {
+    match role {
+        Role::Absent => 0,
+        Role::Unclaimed => 1,
+        Role::Lock => 2,
+    }
+}
+
+/// Like [`role_number`].
+fn reason_number(reason: Unprotected) -> u64 {
+    match reason {
+        Unprotected::Memory => 0,
+        Unprotected::Size => 1,
+        Unprotected::Type => 2,
+        Unprotected::Rule => 3,
+        Unprotected::Unreadable => 4,
     }
 }
 
@@ -42,8 +51,8 @@ fn encode(entry: &Entry, now: MonotonicTime) -> [Vec<u8>; INHERITANCE_FIELDS] {
     let words = [
         entry.db.into(),
         entry.number,
-        entry.role as u64,
-        entry.omitted.map_or(u64::MAX, |reason| reason as u64),
+        role_number(entry.role),
+        entry.omitted.map_or(u64::MAX, reason_number),
         left_ms(entry.until, now).unwrap_or(u64::MAX),
         entry.absent_at,
         entry.released_fence,
@@ -97,9 +106,9 @@ impl Ledger {
         let words: &[[u8; 8]; 9] = words.as_chunks().0.first_chunk()?;
         let [_, number, role, omitted, left_ms, absent_at, released_fence, has_released_token, keep_ms] =
             words.map(u64::from_le_bytes);
-        let omitted = usize::try_from(omitted).ok().and_then(|index| Unprotected::ALL.get(index));
-        let content = omitted.map_or(Ok(&value[..]), |reason| Err(*reason));
-        let state = match role == Role::Absent as u64 {
+        let omitted = Unprotected::ALL.into_iter().find(|reason| reason_number(*reason) == omitted);
+        let content = omitted.map_or(Ok(&value[..]), Err);
+        let state = match role == role_number(Role::Absent) {
             true => KeyState::Absent,
             false => KeyState::Present { content, left_ms: Some(left_ms).filter(|ms| *ms != u64::MAX) },
         };
@@ -107,7 +116,7 @@ impl Ledger {
         if let Some(at) = self.find(key).filter(|at| self.entries[*at].number < absent_at) {
             self.end_state(at, now);
         }
-        let origin = if role == Role::Lock as u64 { Origin::Take } else { Origin::Write };
+        let origin = if role == role_number(Role::Lock) { Origin::Take } else { Origin::Write };
         if number > 0 {
             self.record(key, Record { number, position: 0, state, origin }, now);
         }

@@ -647,20 +647,6 @@ fn a_record_that_becomes_a_lease_while_its_node_stops_is_passed_on() {
 }
 
 #[test]
-fn a_peer_of_an_earlier_format_gets_only_the_leases_that_it_can_restore() {
-    let hash = hash_of(&[ANN]);
-    for (value, left_ms, by_format) in [
-        (ANN, Some(LEASE_MS), [true, true]),
-        (ANN, None, [false, true]),
-        (&hash, Some(LEASE_MS), [false, true]),
-        (&hash, None, [false, false]),
-    ] {
-        let lease = HeldLease { key: key(), value: value.to_vec(), left_ms };
-        assert_eq!([2, 3].map(|format| lease.is_restorable_by(format)), by_format, "{lease:?}");
-    }
-}
-
-#[test]
 fn a_full_ledger_stays_within_its_limit_and_counts_the_other_locks() {
     const LOCKS: u64 = 2000;
     const BYTES_MAX: usize = 64 << 10;

@@ -12,13 +12,13 @@ use super::signing::MessageEnvelope;
 use super::wire::{encode_resp_array, parse_number};
 
 /// The version of the shared upstream data and node messages that this release writes. Announced as `writes`.
-pub const DATA_FORMAT_VERSION: u64 = 4;
-/// The format that a peer must understand to share an upstream with this node. Announced as `format`. Later formats only add keys
-/// and messages, which a node of format 1 ignores.
+pub const DATA_FORMAT_VERSION: u64 = 5;
+/// The format that a peer must understand to share an upstream with this node. Announced as `format`. It is the first one, so that
+/// nodes of all formats can query each other, and health can name those that are too old for a recovery.
 const REQUIRED_DATA_FORMAT: u64 = 1;
 /// The newest format that this release understands. Announced as `reads`. A format is read for one release before it is required, so that
 /// consecutive releases can share an upstream.
-const READABLE_DATA_FORMAT_MAX: u64 = 4;
+const READABLE_DATA_FORMAT_MAX: u64 = 5;
 
 /// Text fields of an announcement are truncated to this many bytes.
 const PRESENCE_FIELD_BYTES_MAX: usize = 256;

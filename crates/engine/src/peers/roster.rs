@@ -938,7 +938,7 @@ mod tests {
         let a = node("a", 1);
         let seal = SigningKey::default();
         let mut body = Vec::new();
-        encode_command(&["meet", "format", "5", "reads", "5", "and", "more", "knows", "1", "odd one out"], &mut body);
+        encode_command(&["meet", "format", "6", "reads", "6", "and", "more", "knows", "1", "odd one out"], &mut body);
         let subscription_id = a.roster().subscription_id;
         let to = Some(MessageRecipient { id: "a", subscription_id });
         let envelope = MessageEnvelope { from: "new", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
@@ -972,7 +972,7 @@ mod tests {
         let envelope = MessageEnvelope { from: "old", run_id: 1, subscription_id: 1, sequence: 1, to, body: &body };
         a.on_message(&SigningKey::default().sign(&envelope), at(0));
         let formats: Vec<_> = a.peers().iter().map(|(_, peer)| (peer.format_version, peer.is_compatible)).collect();
-        assert_eq!(formats, [(4, true), (1, true)]);
+        assert_eq!(formats, [(5, true), (1, true)]);
     }
 
     #[test]

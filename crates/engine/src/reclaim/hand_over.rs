@@ -7,12 +7,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::messages::{Inheritance, ReclaimPeers};
+use super::ledger_transfer::{Inheritance, LedgerTransfer};
+use super::messages::ReclaimPeers;
 use super::records::highest_numbers;
 use crate::clock::Clock;
 use crate::peers::Membership;
 use crate::query::LockDirectory;
-use crate::reclaim_state::NUMBERING_FORMAT;
 use crate::settings::LockSettings;
 use lockgate_core::reclaim::{LeaseChunk, STORED_CHUNKS_MAX};
 use lockgate_store::reclaim::{Access, MasterConnection, NotesChange, StoredLeases};
@@ -35,6 +35,7 @@ pub struct LeaseHandOver<'a> {
     pub membership: &'a Membership,
     pub clock: &'a Clock,
     pub peers: &'a ReclaimPeers,
+    pub transfer: &'a LedgerTransfer,
     pub directory: &'a LockDirectory,
 }
 
@@ -128,7 +129,7 @@ impl LeaseHandOver<'_> {
     async fn pass_to_a_peer(&self, gate: &EpochGate) -> bool {
         loop {
             let mut has_silent_peer = !self.can_reach_peers();
-            for peer in self.peers.reclaiming_peers() {
+            for peer in self.transfer.successors() {
                 match self.pass_to(gate, &peer).await {
                     Some(true) => {
                         tracing::info!(node = %peer, "passed this node's leases on");
@@ -148,23 +149,16 @@ impl LeaseHandOver<'_> {
     /// Returns whether `peer` has accepted them, or `None` if it does not answer.
     async fn pass_to(&self, gate: &EpochGate, peer: &Arc<str>) -> Option<bool> {
         let leases = self.store.leases();
-        let has_numbers = self.peers.format_of(peer) >= NUMBERING_FORMAT;
         let began_at = leases.now();
         // The leases go first, in case time runs out.
-        let parts = [true, false].into_iter().filter(|are_leases| *are_leases || has_numbers);
+        let parts = [true, false].into_iter();
         for (are_leases, ledger) in parts.flat_map(|part| leases.ledgers().iter().map(move |ledger| (part, ledger))) {
             loop {
-                let answer = if has_numbers {
-                    let (records, released) = match (ledger.lock(), leases.now()) {
-                        (ledger, now) if are_leases => (ledger.encode_leases(now), Vec::new()),
-                        (ledger, now) => (ledger.encode_other_records(began_at, now), ledger.encode_released(now)),
-                    };
-                    self.peers.send_records((gate, peer), records, released).await
-                } else {
-                    let held = ledger.lock().leases(leases.now());
-                    self.peers.send_leases((gate, peer), held).await
+                let (records, released) = match (ledger.lock(), leases.now()) {
+                    (ledger, now) if are_leases => (ledger.encode_leases(now), Vec::new()),
+                    (ledger, now) => (ledger.encode_other_records(began_at, now), ledger.encode_released(now)),
                 };
-                match answer? {
+                match self.transfer.send_records((gate, peer), records, released).await? {
                     Inheritance::Accepted => break,
                     Inheritance::Refused => return Some(false),
                     Inheritance::Later => tokio::time::sleep(RECOVERY_POLL_INTERVAL).await,

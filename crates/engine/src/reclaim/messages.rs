@@ -12,13 +12,10 @@ use crate::peers::{
 use crate::reclaim_state::{NUMBERING_FORMAT, ReclaimState};
 use crate::wait_queues::WaitQueues;
 use futures_util::future::{join, join_all};
-use lockgate_core::domain::LockKey;
-use lockgate_core::reclaim::{
-    HeldLease, INHERITANCE_FIELDS, KeyState, Ledger, NOTE_BYTES, Origin, Record, UNNUMBERED, encode_notes,
-};
+use lockgate_core::reclaim::{NOTE_BYTES, encode_notes};
 use lockgate_store::Store;
 use lockgate_upstream::cluster::slot::Slot;
-use lockgate_upstream::epoch::{EpochGate, LostSlots, SlotLoss};
+use lockgate_upstream::epoch::{LostSlots, SlotLoss};
 
 /// Says that the sender keeps leases from now on. The response is empty.
 const RPC_KEEPS_LEASES: &str = "keeps";
@@ -26,24 +23,14 @@ const RPC_KEEPS_LEASES: &str = "keeps";
 const RPC_ROUND_STARTED: &str = "round";
 /// Says that a database was flushed or swapped. The response is empty, and is sent when the peer has read its locks again.
 pub const RPC_CHECK_ALL: &str = "reread";
-/// Passes on a part of the ledger of a node that is stopping: its open epochs, released tokens, and then records. The response is an
-/// [`Inheritance`].
-const RPC_INHERIT_RECORDS: &str = "records";
-/// The same to or from a node of format 2 or 3: the open epochs, then the database, key, value, remaining ms, age in µs and ended fence
-/// (empty for a lease) of each hold.
-const RPC_INHERIT_LEASES: &str = "leases";
 /// Says that slots may have lost keys during a move: the ID of the loss, the slots (two bytes each), and 2 to get notes. The response is 1
 /// if the peer has restored its leases there, followed by its notes if those were asked for and fit. Format 3 asks for others with 1.
 const RPC_LOST_SLOTS: &str = "slots";
-/// Format 3 gives a lock without an expiry a lease of this length.
-const FORMAT_3_NO_EXPIRY_MS: u64 = 1 << 50;
 const CHECK_ALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node's first lock waits for its watch link, which may reconnect after the other links.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const SLOT_NOTES_MAX: usize = RPC_RESPONSE_BYTES_MAX / 2 / NOTE_BYTES;
-const INHERIT_RPC_BYTES_MAX: usize = 256 << 10;
 const SLOTS_RPC_TIMEOUT: Duration = Duration::from_millis(500);
-const INHERIT_RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// This node's side of those messages.
 pub struct ReclaimPeers {
@@ -163,54 +150,6 @@ impl ReclaimPeers {
         Some(response)
     }
 
-    /// Sends `records`, and `released` tokens, from a ledger. Returns `None` if the peer does not answer.
-    pub async fn send_records(
-        &self,
-        (gate, peer): (&EpochGate, &Arc<str>),
-        records: Vec<[Vec<u8>; INHERITANCE_FIELDS]>,
-        released: Vec<u8>,
-    ) -> Option<Inheritance> {
-        // The chunks are a multiple of a token's size.
-        let released = released.chunks(INHERIT_RPC_BYTES_MAX / 4 * 3).map(|tokens| vec![tokens.to_vec()]);
-        let records = pack(records).into_iter().map(|fields| [vec![Vec::new()], fields].concat());
-        self.send_inheritance((gate, peer), RPC_INHERIT_RECORDS, records.chain(released)).await
-    }
-
-    /// Like [`Self::send_records`], to a peer of format 2 or 3.
-    pub async fn send_leases(
-        &self,
-        (gate, peer): (&EpochGate, &Arc<str>),
-        mut leases: Vec<HeldLease>,
-    ) -> Option<Inheritance> {
-        let format = self.format_of(peer);
-        leases.retain(|lease| lease.is_restorable_by(format));
-        let encode = |HeldLease { key, value, left_ms }| {
-            let left_ms = encode_number(left_ms.unwrap_or(FORMAT_3_NO_EXPIRY_MS));
-            [encode_number(key.db), key.name.to_vec(), value, left_ms, encode_number(0), Vec::new()]
-        };
-        self.send_inheritance((gate, peer), RPC_INHERIT_LEASES, pack(leases.into_iter().map(encode)).into_iter()).await
-    }
-
-    async fn send_inheritance(
-        &self,
-        (gate, peer): (&EpochGate, &Arc<str>),
-        method: &'static str,
-        messages: impl Iterator<Item = RpcArgs>,
-    ) -> Option<Inheritance> {
-        for mut args in messages {
-            args.insert(0, open_epoch_names(gate).join(" ").into_bytes());
-            let responses =
-                self.rpc.query_nodes(INHERIT_RPC_TIMEOUT, vec![peer.clone()], &RpcRequest::new(method, args)).await;
-            match responses.sum_counts() {
-                _ if !responses.silent_peers.is_empty() => return None,
-                1 => {}
-                2 => return Some(Inheritance::Later),
-                _ => return Some(Inheritance::Refused),
-            }
-        }
-        Some(Inheritance::Accepted)
-    }
-
     pub fn answer_peer_rpc(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
         match &*request.method {
             RPC_KEEPS_LEASES => {
@@ -230,95 +169,13 @@ impl ReclaimPeers {
                 None
             }
             RPC_LOST_SLOTS => self.answer_lost_slots(&origin.router.cluster_state()?.lost_slots, &request.args),
-            RPC_INHERIT_RECORDS | RPC_INHERIT_LEASES => {
-                Some(vec![encode_number(self.inherit(request, origin).unwrap_or(Inheritance::Refused) as u8)])
-            }
             _ => None,
         }
     }
-
-    fn inherit(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<Inheritance> {
-        let leases = self.store.leases();
-        let (gate, (epoch_names, args)) =
-            leases.gate().filter(|_| !self.wait_queues.is_closing()).zip(request.args.split_first())?;
-        let (open_here, epoch_names) = (open_epoch_names(gate), String::from_utf8_lossy(epoch_names));
-        let has_numbers = request.method == RPC_INHERIT_RECORDS;
-        // This node redoes records only on a master that it has yet to recover, and only after it has known an earlier one.
-        let is_in_step = gate.epochs().len() == open_here.len()
-            && open_here.iter().all(|name| epoch_names.split(' ').any(|open| open == name))
-            && (!has_numbers || epoch_names.split(' ').all(|name| open_here.iter().any(|open| open == name)));
-        if !is_in_step || origin.router.cluster_state().is_some_and(|cluster| cluster.lost_slots.has_pending()) {
-            gate.request_opening();
-            return Some(Inheritance::Later);
-        }
-        if has_numbers { self.inherit_records(args) } else { self.inherit_leases(args) }?;
-        self.reclaim.mark_leases_inherited();
-        leases.request_lease_count();
-        gate.request_opening();
-        Some(Inheritance::Accepted)
-    }
-
-    fn inherit_records(&self, args: &[Vec<u8>]) -> Option<()> {
-        let leases = self.store.leases();
-        let (released, records) = args.split_first()?;
-        let ledgers = leases.ledgers();
-        ledgers[fastrand::usize(..ledgers.len())].lock().inherit_released(released, leases.now());
-        for record in records.as_chunks().0 {
-            let key = Ledger::inherited_key(record)?;
-            let number = leases.ledger(&key).inherit_record(&key, record, leases.now());
-            self.store.fences().observe_fence(number.unwrap_or(0), self.store.fences().upstream_now_us());
-        }
-        Some(())
-    }
-
-    /// These leases have no number, so their keys are read.
-    fn inherit_leases(&self, args: &[Vec<u8>]) -> Option<()> {
-        let leases = self.store.leases();
-        let held = args.as_chunks::<6>().0.iter().filter(|[.., ended_fence]| ended_fence.is_empty());
-        for [db, name, value, left_ms, ..] in held {
-            let key = LockKey::new(parse_number(db)?, name);
-            let left_ms = Some(parse_number(left_ms)?).filter(|left_ms| *left_ms < FORMAT_3_NO_EXPIRY_MS / 2);
-            let mut ledger = leases.ledger(&key);
-            let (number, state) =
-                (ledger.number_of(&key).max(UNNUMBERED), KeyState::Present { content: Ok(value), left_ms });
-            ledger.record(&key, Record { number, position: u8::MAX, state, origin: Origin::Take }, leases.now());
-            drop(ledger);
-            self.reclaim.request_checks_of([key]);
-        }
-        Some(())
-    }
-}
-
-/// Splits `items` into the arguments of several messages.
-fn pack<const FIELDS: usize>(items: impl IntoIterator<Item = [Vec<u8>; FIELDS]>) -> Vec<RpcArgs> {
-    let (mut messages, mut bytes) = (Vec::<RpcArgs>::new(), INHERIT_RPC_BYTES_MAX);
-    for fields in items {
-        if bytes >= INHERIT_RPC_BYTES_MAX {
-            messages.push(Vec::new());
-            bytes = 0;
-        }
-        bytes += fields.iter().map(Vec::len).sum::<usize>();
-        messages.last_mut().into_iter().zip([fields]).for_each(|(args, fields)| args.extend(fields));
-    }
-    messages
 }
 
 /// What a peer answers about lost slots.
 pub struct SlotReport {
     pub is_restored: bool,
     pub notes: Option<Vec<u8>>,
-}
-
-/// What a peer answers to a stopping node's leases.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Inheritance {
-    Refused = 0,
-    Accepted = 1,
-    /// One of the two nodes has yet to recover a new master. The peer would not restore the leases there.
-    Later = 2,
-}
-
-fn open_epoch_names(gate: &EpochGate) -> Vec<String> {
-    let open = gate.epochs().into_iter().filter(|epoch| epoch.is_open());
-    open.map(|epoch| epoch.identity.epoch_name.clone()).collect()
 }

@@ -261,6 +261,7 @@ impl LockService {
             .or_else(|| state.deletions.answer_peer_rpc(request))
             .or_else(|| queries.directory.answer_peer_rpc(request, origin))
             .or_else(|| answer_freeze_rpc(&state.store, request))
+            .or_else(|| node.ledger_transfer.answer_peer_rpc(request, origin))
             .or_else(|| node.leadership.answer_peer_rpc(request))
             .or_else(|| node.peer_config.answer_peer_rpc(request, origin))
     }

@@ -59,6 +59,7 @@ impl LockService {
                 membership: &self.state.membership,
                 clock: &self.state.clock,
                 peers: &self.node.peers,
+                transfer: &self.node.ledger_transfer,
                 directory: &self.queries.directory,
             };
             hand_over.run(router, outage_deadline).await;

@@ -31,7 +31,7 @@ use crate::peers::{
 use crate::query::{HistoryQuery, LocalWaiters, LockDirectory, LockListing, LockScanner, WaiterCommands, WaiterCounts};
 use crate::queue_driver::{PeerNotices, QueueDriver};
 use crate::quorum::QuorumWrites;
-use crate::reclaim::{ReclaimPeers, Reclaimer};
+use crate::reclaim::{LedgerTransfer, ReclaimPeers, Reclaimer};
 use crate::reclaim_state::ReclaimState;
 use crate::renewal::Renewals;
 use crate::settings::{LockKeyRules, LockSettings};
@@ -551,6 +551,7 @@ pub(super) struct Node {
     pub cleanup: Arc<DeadNodeCleanup>,
     pub leadership: Arc<Leadership>,
     pub peer_config: Arc<PeerConfigSync>,
+    pub ledger_transfer: LedgerTransfer,
     pub peers: Arc<ReclaimPeers>,
     pub reclaimer: Arc<Reclaimer>,
 }
@@ -591,6 +592,13 @@ impl Node {
             cleanup.clone(),
         ));
         let peer_config = Arc::new(PeerConfigSync::new(state.clock.clone(), state.events.clone(), state.rpc.clone()));
+        let ledger_transfer = LedgerTransfer {
+            store: state.store.clone(),
+            membership: state.membership.clone(),
+            rpc: state.rpc.clone(),
+            reclaim: state.reclaim.clone(),
+            wait_queues: state.wait_queues.clone(),
+        };
         let peers = Arc::new(ReclaimPeers::new(
             state.store.clone(),
             state.membership.clone(),
@@ -609,6 +617,6 @@ impl Node {
             compatibility: state.compatibility.clone(),
             events: state.events.clone(),
         });
-        Node { status, upstream_health, cleanup, leadership, peer_config, peers, reclaimer }
+        Node { status, upstream_health, cleanup, leadership, peer_config, ledger_transfer, peers, reclaimer }
     }
 }
