@@ -1,4 +1,4 @@
-"""Measures what reclaim costs while locks are held, and how long it takes after a planned failover and an empty restart.
+"""Measures what reclaim costs while locks are held, and in failovers, restarts, reshardings and orderly stops.
 
 With --docs the tables go to docs/contributing/benchmarks/README.md.
 """
@@ -8,7 +8,15 @@ import signal
 import sys
 from pathlib import Path
 
-from reclaim_figures import holding, planned_failover, recovery, report
+from reclaim_figures import (
+    holding,
+    messages,
+    orderly_stop,
+    planned_failover,
+    recovery,
+    report,
+    resharding,
+)
 from side_by_side import machine, servers
 from side_by_side.options import parse_with_binary
 from side_by_side.report import write_between_marks
@@ -16,37 +24,67 @@ from side_by_side.report import write_between_marks
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def measure(binary: Path, few: int, many: int, rounds: int, failovers: int) -> report.Results:
-    return report.Results(
+def measure_reclaim(binary: Path, options: argparse.Namespace) -> str:
+    few, many, rounds = options.few, options.many, options.rounds
+    return report.reclaim_tables(report.Results(
         few,
         many,
         holding=(holding.measure(binary, True, many), holding.measure(binary, False, many)),
         few_restored=(recovery.measure(binary, True, few, rounds), recovery.measure(binary, False, few, rounds)),
         many_restored=recovery.measure(binary, True, many, 1)[0],
-        planned={name: planned_failover.measure(binary, start, many, failovers) for name, start in planned_failover.SHARDS.items()},
-    )
+        planned={name: planned_failover.measure(binary, start, many, options.failovers) for name, start in planned_failover.SHARDS.items()},
+    ))
+
+
+def measure_resharding(binary: Path, options: argparse.Namespace) -> str:
+    return report.resharding_tables(options.moves, {method: resharding.measure(binary, method, options.moves) for method in resharding.METHODS})
+
+
+def measure_messages(binary: Path, options: argparse.Namespace) -> str:
+    cases = [(count, has_dead_node) for count in options.nodes for has_dead_node in (False, True)]
+    return report.messages_tables({case: messages.measure(binary, *case) for case in cases})
+
+
+def measure_stop(binary: Path, options: argparse.Namespace) -> str:
+    count = options.stop_locks
+    return report.stop_tables(count, orderly_stop.measure(binary, count, False), orderly_stop.measure(binary, count, True))
+
+
+PARTS = {"reclaim": measure_reclaim, "resharding": measure_resharding, "messages": measure_messages, "stop": measure_stop}
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="bench/run reclaim", description=__doc__.split("\n")[0])
+    parser.add_argument("--only", choices=PARTS, nargs="+", default=list(PARTS), help="the parts to measure (default all)")
+    parser.add_argument("--few", type=int, default=10_000, help="held locks for the delay of grants (default 10,000)")
+    parser.add_argument("--many", type=int, default=1_000_000, help="held locks for the other figures of the part `reclaim` (default 1,000,000)")
+    parser.add_argument("--rounds", type=int, default=3, help="restarts for the delay of grants (default 3)")
+    parser.add_argument("--failovers", type=int, default=2, help="planned failovers of each kind (default 2)")
+    parser.add_argument("--moves", type=int, default=48, help="slot moves of each kind in a resharding (default 48)")
+    parser.add_argument("--nodes", type=int, nargs="+", default=[2, 12, 48], help="nodes whose messages are counted (default 2 12 48)")
+    parser.add_argument("--stop-locks", type=int, default=200_000, help="held locks of the node that stops (default 200,000)")
+    parser.add_argument("--docs", action="store_true", help="write the tables into the docs")
+    options = parse_with_binary(parser)
+    if min(options.few, options.many, options.rounds, options.failovers, options.moves, options.stop_locks) < 1:
+        parser.error("--few, --many, --rounds, --failovers, --moves and --stop-locks must be at least 1")
+    if min(options.nodes) < 2:
+        parser.error("--nodes must be at least 2")
+    return options
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/run reclaim", description=__doc__.split("\n")[0])
-    parser.add_argument("--few", type=int, default=10_000, help="held locks for the delay of grants (default 10,000)")
-    parser.add_argument("--many", type=int, default=1_000_000, help="held locks for the other figures (default 1,000,000)")
-    parser.add_argument("--rounds", type=int, default=3, help="restarts for the delay of grants (default 3)")
-    parser.add_argument("--failovers", type=int, default=2, help="planned failovers of each kind (default 2)")
-    parser.add_argument("--docs", action="store_true", help="write the tables into the docs")
-    options = parse_with_binary(parser)
-    if min(options.few, options.many, options.rounds, options.failovers) < 1:
-        parser.error("--few, --many, --rounds and --failovers must be at least 1")
+    options = parse_options()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        results = measure(options.lockgate.resolve(), options.few, options.many, options.rounds, options.failovers)
-    except KeyboardInterrupt:
-        return 130
-    except (servers.StartFailed, OSError) as failed:
-        print(f"failed: {failed}", file=sys.stderr)
-        return 1
-    text = report.markdown(machine.describe(ROOT), results)
-    print(text)
-    if options.docs:
-        write_between_marks(ROOT / "docs/contributing/benchmarks/README.md", text, report.BEGIN, report.END)
+    header = report.header(machine.describe(ROOT))
+    for part in options.only:
+        try:
+            text = f"{header}\n\n{PARTS[part](options.lockgate.resolve(), options)}"
+        except KeyboardInterrupt:
+            return 130
+        except (servers.StartFailed, OSError) as failed:
+            print(f"failed: {failed}", file=sys.stderr)
+            return 1
+        print(text, end="\n\n", flush=True)
+        if options.docs:
+            write_between_marks(ROOT / "docs/contributing/benchmarks/README.md", text, *report.marks(part))
     return 0

@@ -43,6 +43,12 @@ class Nodes:
         """Kills Redis, and returns when a new one answers on its port."""
         self.redis = self.field.restart_redis(self.redis)
 
+    def count_stored(self) -> int:
+        """How many locks Redis has."""
+        side = wire.Client(self.redis)
+        with side.socket:
+            return int(side.call(b"DBSIZE")[1:]) - int(side.call(b"EVAL", b"return #redis.call('keys', 'lockgate:*')", b"0")[1:])
+
 
 @contextmanager
 def start(binary: Path, reclaims: bool) -> Iterator[Nodes]:
@@ -51,7 +57,7 @@ def start(binary: Path, reclaims: bool) -> Iterator[Nodes]:
         yield start_nodes(field, field.redis, f"redis://127.0.0.1:{field.redis.port}", reclaims)
 
 
-def start_nodes(field: servers.Field, redis: servers.Target, url: str, reclaims: bool) -> Nodes:
+def start_node(field: servers.Field, url: str, reclaims: bool) -> servers.Target:
     # Frequent reconnection keeps the random backoff out of the recovery times.
     settings = {
         "LOCKGATE_FAILOVER__RECLAIM": str(reclaims).lower(),
@@ -60,7 +66,11 @@ def start_nodes(field: servers.Field, redis: servers.Target, url: str, reclaims:
         "LOCKGATE_ADMIN": "off",
     }
     with patch.dict(os.environ, settings):
-        nodes = Nodes(field, redis, field.start_lockgate(url), field.start_lockgate(url))
+        return field.start_lockgate(url)
+
+
+def start_nodes(field: servers.Field, redis: servers.Target, url: str, reclaims: bool) -> Nodes:
+    nodes = Nodes(field, redis, start_node(field, url, reclaims), start_node(field, url, reclaims))
     for client in map(wire.Client, (nodes.holder, nodes.peer)):
         client.call(b"LOCK.ACQUIRE", b"first", OWNER)
         client.call(b"LOCK.RELEASE", b"first", OWNER)

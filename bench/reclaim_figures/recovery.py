@@ -36,15 +36,12 @@ def _restart(nodes: held_locks.Nodes) -> Recovery:
     nodes.restart_redis_empty()
     restarted_at = time.monotonic()
     with ThreadPoolExecutor() as threads:
-        grant = threads.submit(_await_grant, nodes.peer)
+        grant = threads.submit(await_grant, nodes.peer)
         get_times_s = _time_gets(nodes.holder, grant)
-    side = wire.Client(nodes.redis)
-    restored = int(side.call(b"DBSIZE")[1:]) - int(side.call(b"EVAL", b"return #redis.call('keys', 'lockgate:*')", b"0")[1:])
-    side.close()
-    return Recovery(grant.result() - restarted_at, restored, get_times_s)
+    return Recovery(grant.result() - restarted_at, nodes.count_stored(), get_times_s)
 
 
-def _await_grant(node: servers.Target) -> float:
+def await_grant(node: servers.Target) -> float:
     """Acquires and releases a free lock, and returns when it was granted."""
     client, give_up = wire.Client(node), time.monotonic() + GIVE_UP_S
     client.socket.settimeout(GIVE_UP_S)

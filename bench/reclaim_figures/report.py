@@ -1,16 +1,17 @@
 """The tables of a run."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 
 from lock_figures.report import table
 
 from .holding import Holding
+from .messages import Messages
+from .orderly_stop import Stop
 from .planned_failover import Pauses
 from .recovery import Recovery
-
-BEGIN = "<!-- reclaim: begin (written by bench/run reclaim; text outside these two marks is kept) -->"
-END = "<!-- reclaim: end -->"
+from .resharding import Method, Resharding
 
 
 @dataclass(frozen=True)
@@ -26,7 +27,59 @@ class Results:
     planned: dict[str, Pauses]
 
 
-def markdown(about: dict[str, str], results: Results) -> str:
+def marks(part: str) -> tuple[str, str]:
+    """The lines of the docs between which a part's tables stand."""
+    return f"<!-- {part}: begin (written by bench/run reclaim; text outside these two marks is kept) -->", f"<!-- {part}: end -->"
+
+
+def header(about: dict[str, str]) -> str:
+    return f"{about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}."
+
+
+def _targets_table(targets: Sequence[tuple[str, int, float]]) -> str:
+    return table("Targets", ("figure", "target", "measured", "reached"), [
+        (figure, f"≤ {target}", f"{measured:.1f}", "yes" if measured <= target else "**no**") for figure, target, measured in targets
+    ])
+
+
+def resharding_tables(moves: int, results: dict[Method, Resharding]) -> str:
+    def errors(one: Resharding) -> str:
+        return ", ".join(f"{count} {kind}" for kind, count in one.errors.most_common()) or "0"
+
+    return "\n\n".join([
+        _targets_table([
+            ("client errors in a resharding", 0, sum(one.errors.total() for one in results.values())),
+            ("ms for which a move stops a slot's locks", 100, 1000 * max(one.longest_pause_s for one in results.values())),
+        ]),
+        table(f"{moves} slot moves under lock traffic", ("", "client errors", "longest pause, ms", "before the moves, ms"), [
+            (str(method), errors(one), f"{1000 * one.longest_pause_s:.0f}", f"{1000 * one.longest_calm_pause_s:.0f}") for method, one in results.items()
+        ]),
+    ])
+
+
+def messages_tables(results: dict[tuple[int, bool], Messages]) -> str:
+    """A key of `results` has the number of nodes, and whether one of them is dead."""
+    return "\n\n".join([
+        _targets_table([("messages that a recovery adds for each node", 20, max(one.added_per_node for one in results.values()))]),
+        table("Messages of each node in a recovery", ("nodes", "messages", "without the usual heartbeats", "seconds counted"), [
+            (f"{count}{', one dead' if has_dead_node else ''}", f"{one.per_node:.1f}", f"{one.added_per_node:.1f}", f"{one.duration_s:.1f}")
+            for (count, has_dead_node), one in results.items()
+        ]),
+    ])
+
+
+def stop_tables(count: int, usual: Stop, after_recovery: Stop) -> str:
+    stops = (usual, after_recovery)
+    return "\n\n".join([
+        _targets_table([("locks that are unprotected after an orderly stop", 0, sum(one.unprotected for one in stops))]),
+        table(f"The orderly stop of a node with {count:,} locks", ("", "no recovery before", "just after a recovery"), [
+            ("seconds", *(f"{one.duration_s:.2f}" for one in stops)),
+            ("locks unprotected afterwards", *(f"{one.unprotected:,}" for one in stops)),
+        ]),
+    ])
+
+
+def reclaim_tables(results: Results) -> str:
     (on, off), many = results.holding, results.many_restored
     resume_ms = [1000 * median(one.first_grant_s for one in rounds) for rounds in results.few_restored]
     gets_ms = sorted(1000 * time_s for time_s in many.get_times_s)
@@ -43,10 +96,7 @@ def markdown(about: dict[str, str], results: Results) -> str:
         ("locks missing at the first grant", 0, missing),
     ]
     return "\n\n".join([
-        f"{about['cpu']}, {about['memory']}, {about['system']}.\nLockgate at commit {about['commit']}.",
-        table("Targets", ("figure", "target", "measured", "reached"), [
-            (figure, f"≤ {target}", f"{measured:.1f}", "yes" if measured <= target else "**no**") for figure, target, measured in targets
-        ]),
+        _targets_table(targets),
         table(f"Holding {results.many:,} locks", ("", "reclaim", "`reclaim = false`"), [
             ("the node's memory per lock, bytes", *(f"{one.bytes_per_lock:.0f}" for one in results.holding)),
             ("upstream key reads per lock", *(f"{one.reads_per_lock:.2f}" for one in results.holding)),

@@ -70,8 +70,9 @@ class Target:
 class Field:
     """The servers of one run. Leaving it stops them all, whatever the reason."""
 
-    def __init__(self, lockgate: Path, other: Path | None = None):
+    def __init__(self, lockgate: Path, other: Path | None = None, redis_program: str = "redis-server"):
         self.binaries = {LOCKGATE: lockgate, LOCKGATE_2: lockgate, OTHER: other}
+        self.redis_program = redis_program
         self.folder = Path(tempfile.mkdtemp(prefix="lockgate-bench-"))
         self.running: list[Target] = []
         self.redis: Target | None = None
@@ -121,7 +122,7 @@ class Field:
     def start_redis(self, *options: str, under: tuple[str, ...] = ()) -> Target:
         port = free_port()
         return self._spawn(DIRECT, port, [
-            *under, "redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no",
+            *under, self.redis_program, "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no",
             "--dir", str(self.folder), "--maxclients", str(CONNECTIONS_MAX), "--tcp-backlog", "4096",
             "--io-threads", "1", "--daemonize", "no", "--protected-mode", "no", *options,
         ])
@@ -136,7 +137,7 @@ class Field:
         port = free_port()
         config = self.folder / f"sentinel-{port}.conf"
         config.write_text(f"port {port}\nbind 127.0.0.1\n{settings}")
-        return self._spawn(DIRECT, port, ["redis-server", str(config), "--sentinel"])
+        return self._spawn(DIRECT, port, [self.redis_program, str(config), "--sentinel"])
 
     def start_lockgate(self, upstream: str, kind: Kind = LOCKGATE, under: tuple[str, ...] = (), options: tuple[str, ...] = ()) -> Target:
         port = free_port()
