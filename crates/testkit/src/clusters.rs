@@ -1,5 +1,7 @@
 //! Real Redis Cluster deployments on free ports, with helpers to move slots.
 
+use std::time::Duration;
+
 use super::server::{RedisServer, ServerKind, free_port};
 use super::wait::{eventually, poll_until};
 use super::wire::Wire;
@@ -8,11 +10,21 @@ use super::{Lockgate, Reply};
 /// The number of hash slots in a cluster.
 const SLOTS: usize = 16_384;
 const NODE_TIMEOUT_MS: &str = "1000";
+const ATOMIC_MOVE_RETRY: Duration = Duration::from_millis(200);
 
 /// A running cluster. `servers` lists the masters first, then their replicas in the same order.
 pub struct Cluster {
     pub servers: Vec<RedisServer>,
     pub masters: usize,
+}
+
+/// How a slot gets to another master.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MoveKind {
+    /// With `CLUSTER SETSLOT` and `MIGRATE`, as `redis-cli --cluster reshard` does it.
+    KeyByKey,
+    /// By the servers themselves, which needs Redis 8.4 or Valkey 9.
+    Atomic,
 }
 
 fn start_node(kind: ServerKind, extra: &[&str]) -> RedisServer {
@@ -153,7 +165,8 @@ impl Cluster {
     }
 
     pub fn slot(&self, key: &str) -> u16 {
-        let reply = self.servers[0].side_wire().call(&["CLUSTER", "KEYSLOT", key]);
+        let running = self.servers.iter().find_map(|server| Wire::try_connect_unix(&server.socket()));
+        let reply = running.expect("a server runs").call(&["CLUSTER", "KEYSLOT", key]);
         Reply::parse(&reply).int() as u16
     }
 
@@ -182,16 +195,29 @@ impl Cluster {
         })
     }
 
-    /// Returns true if all masters see the same, distinct configuration epochs, so that the next slot claim is newer than all others.
-    fn agree_on_epochs(&self) -> bool {
-        let views = self.servers[..self.masters].iter().map(|server| {
-            let nodes = server.side_wire().run("CLUSTER NODES").text();
-            let masters =
-                nodes.lines().map(|line| line.split(' ').collect::<Vec<_>>()).filter(|node| node[2].contains("master"));
+    /// Returns the indexes of the masters that have slots, as server `at` sees them.
+    fn masters_seen_by(&self, at: usize) -> Vec<usize> {
+        let nodes = self.servers[at].side_wire().run("CLUSTER NODES").text();
+        let has_slots = |at: &usize| {
+            let address = format!(" {}@", self.servers[*at].addr());
+            nodes.lines().any(|line| line.contains(&address) && line.split(' ').nth(8).is_some())
+        };
+        (0..self.servers.len()).filter(has_slots).collect()
+    }
+
+    /// Returns true if `masters` see the same, distinct configuration epochs, so that the next slot claim is newer than all others.
+    fn agree_on_epochs(&self, masters: &[usize]) -> bool {
+        let ids: Vec<String> = masters.iter().map(|at| self.id(*at)).collect();
+        let views = masters.iter().map(|at| {
+            let nodes = self.servers[*at].side_wire().run("CLUSTER NODES").text();
+            let masters = nodes
+                .lines()
+                .map(|line| line.split(' ').collect::<Vec<_>>())
+                .filter(|node| ids.iter().any(|id| id == node[0]));
             masters.map(|node| (node[6].to_owned(), node[0].to_owned())).collect::<std::collections::BTreeMap<_, _>>()
         });
         let views: Vec<_> = views.collect();
-        views.iter().all(|view| view.len() == self.masters && *view == views[0])
+        views.iter().all(|view| view.len() == masters.len() && *view == views[0])
     }
 
     /// Returns a key `name:N` in the slot range that master `at` was given at startup.
@@ -205,16 +231,63 @@ impl Cluster {
     pub fn begin_migration(&self, key: &str, to: usize) -> SlotMigration<'_> {
         let (slot, from) = (self.slot(key), self.master_of(key));
         let (from_id, to_id) = (self.id(from), self.id(to));
-        let mut target = self.servers[to].side_wire();
-        assert_eq!(target.run(&format!("CLUSTER SETSLOT {slot} IMPORTING {from_id}")).text(), "OK");
-        let mut source = self.servers[from].side_wire();
-        assert_eq!(source.run(&format!("CLUSTER SETSLOT {slot} MIGRATING {to_id}")).text(), "OK");
+        self.set_slot(to, slot, &format!("IMPORTING {from_id}"));
+        self.set_slot(from, slot, &format!("MIGRATING {to_id}"));
         SlotMigration { cluster: self, migrate_key: key.to_owned(), slot, from, to, to_id }
     }
 
     /// Migrates the slot of `key` to server `to`, with all its keys.
     pub fn migrate_slot(&self, key: &str, to: usize) {
         self.begin_migration(key, to).finish();
+    }
+
+    /// Moves the slot of `key` to server `to`, and waits until the replicas know that too.
+    #[track_caller]
+    pub fn move_slot(&self, key: &str, to: usize, kind: MoveKind) {
+        match kind {
+            MoveKind::KeyByKey => self.migrate_slot(key, to),
+            MoveKind::Atomic => self.move_slot_atomically(key, to),
+        }
+        self.await_owner_known(key, to);
+    }
+
+    #[track_caller]
+    fn move_slot_atomically(&self, key: &str, to: usize) {
+        let (slot, from) = (self.slot(key), self.master_of(key));
+        let (server, request) = match self.servers[to].kind() {
+            ServerKind::Valkey91 => {
+                (from, format!("CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {}", self.id(to)))
+            }
+            _ => (to, format!("CLUSTER MIGRATION IMPORT {slot} {slot}")),
+        };
+        // A server refuses the request while it is busy with this move or the previous one, and can give a move up.
+        let mut reply = Reply::Nil;
+        let moved = poll_until(super::TIMEOUT, || {
+            reply = self.servers[server].side_wire().run(&request);
+            poll_until(ATOMIC_MOVE_RETRY, || {
+                self.servers[to].side_wire().call(&["EXISTS", key]).starts_with(b":").then_some(())
+            })
+        });
+        assert!(moved.is_some(), "{request}: {reply:?}");
+    }
+
+    /// Waits until server `owner` serves the slot of `key`, and all other running servers redirect to it.
+    #[track_caller]
+    pub fn await_owner_known(&self, key: &str, owner: usize) {
+        let redirect = format!("MOVED {} {}", self.slot(key), self.servers[owner].addr());
+        let agrees = |at: usize| {
+            let Some(mut wire) = Wire::try_connect_unix(&self.servers[at].socket()) else { return true };
+            let reply = Reply::parse(&wire.call(&["EXISTS", key]));
+            if at == owner { matches!(reply, Reply::Int(_)) } else { reply.is_error(&redirect) }
+        };
+        eventually("all servers agree on the slot's master", || (0..self.servers.len()).all(agrees).then_some(()));
+    }
+
+    /// Repeats `CLUSTER SETSLOT`, which a server refuses until it has learnt that the other one was promoted.
+    #[track_caller]
+    fn set_slot(&self, at: usize, slot: u16, state: &str) {
+        let (mut wire, line) = (self.servers[at].side_wire(), format!("CLUSTER SETSLOT {slot} {state}"));
+        eventually(&line, || (wire.run(&line).text() == "OK").then_some(()));
     }
 }
 
@@ -252,16 +325,19 @@ impl SlotMigration<'_> {
         assert!(reply.starts_with(b"+"), "{}", reply.escape_ascii());
     }
 
+    /// Closes the slot on both masters. Keys that have been migrated stay on the target, where no client reaches them.
+    pub fn abandon(&self) {
+        [self.from, self.to].into_iter().for_each(|at| self.cluster.set_slot(at, self.slot, "STABLE"));
+    }
+
     /// Migrates the remaining keys, assigns the slot to the target, and waits until all masters agree.
     pub fn finish(self) {
         self.migrate_keys();
         // Notify every master, as `redis-cli --cluster reshard` does. One that learns of the move late can take the slot from the target
         // again, which leaves it unserved.
-        let others = (0..self.cluster.masters).filter(|at| ![self.to, self.from].contains(at));
-        for at in [self.to, self.from].into_iter().chain(others) {
-            let mut wire = self.cluster.servers[at].side_wire();
-            assert_eq!(wire.run(&format!("CLUSTER SETSLOT {} NODE {}", self.slot, self.to_id)).text(), "OK");
-        }
+        let mut masters = vec![self.to, self.from];
+        masters.extend(self.cluster.masters_seen_by(self.from).iter().filter(|at| ![self.to, self.from].contains(at)));
+        masters.iter().for_each(|at| self.cluster.set_slot(*at, self.slot, &format!("NODE {}", self.to_id)));
         let port = self.cluster.servers[self.to].port();
         let probe = |at: usize| self.cluster.servers[at].side_wire().call(&["EXISTS", &self.migrate_key]);
         eventually("all masters say that the target serves the slot", || {
@@ -273,7 +349,7 @@ impl SlotMigration<'_> {
                 output if at == self.to => output.starts_with(b":"),
                 output => output.starts_with(b"-MOVED") && output.ends_with(format!(":{port}\r\n").as_bytes()),
             };
-            ((0..self.cluster.masters).all(is_known) && self.cluster.agree_on_epochs()).then_some(())
+            (masters.iter().copied().all(is_known) && self.cluster.agree_on_epochs(&masters)).then_some(())
         });
     }
 }

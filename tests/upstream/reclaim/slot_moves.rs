@@ -1,6 +1,6 @@
 //! Locks in a slot that is being moved, and failures of the two masters that have its keys.
 
-use lockgate_testkit::{Reply, eventually};
+use lockgate_testkit::{RedisServer, Reply, eventually};
 
 use super::client::{Client, FAILOVER_TIMEOUT, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
 use super::deployment::{Deployment, LONG_GRACE};
@@ -8,20 +8,25 @@ use super::key_states::token;
 use super::upstream::{Failure, Topology, Upstream};
 
 /// The master that fails in a [`Topology::Cluster`], its replica, and a master that does not fail.
-const FAILING: usize = 0;
-const REPLICA: usize = 3;
-const HEALTHY: usize = 1;
+pub const FAILING: usize = 0;
+pub const REPLICA: usize = 3;
+pub const HEALTHY: usize = 1;
 
 /// A `LOCK.*` lock of the first node and a library's lock of the second one, in one slot.
-struct Locks {
-    fenced: String,
-    library: String,
+pub struct Locks {
+    pub fenced: String,
+    pub library: String,
     fence: Reply,
 }
 
 impl Locks {
-    fn take(deployment: &Deployment, master: usize) -> Locks {
-        let tag = deployment.upstream.cluster().key_on(master, "slot");
+    pub fn take(deployment: &Deployment, master: usize) -> Locks {
+        Self::take_in(deployment, master, "slot")
+    }
+
+    /// `slot_name` chooses among the slots of `master`.
+    pub fn take_in(deployment: &Deployment, master: usize, slot_name: &str) -> Locks {
+        let tag = deployment.upstream.cluster().key_on(master, slot_name);
         let [fenced, library] = ["fenced", "library"].map(|name| format!("lock:{{{tag}}}:{name}"));
         let fence = deployment.client(0).run(&format!("LOCK.ACQUIRE {fenced} ann TTL {LONG_MS}"));
         assert!(matches!(fence, Reply::Int(_)), "{fence:?}");
@@ -31,12 +36,45 @@ impl Locks {
 
     /// Asks each node for the other's lock, as a library does. That works while the slot is open too.
     #[track_caller]
-    fn assert_held(&self, deployment: &Deployment) {
+    pub fn assert_held(&self, deployment: &Deployment) {
         let [mut a, mut b] = deployment.clients();
-        assert_eq!(set_nx(&mut a, &self.library, "rival"), Reply::Nil, "the library's lock is granted twice");
         assert_eq!(set_nx(&mut b, &self.fenced, "rival"), Reply::Nil, "the fenced lock is granted twice");
+        assert_eq!(set_nx(&mut a, &self.library, "rival"), Reply::Nil, "the library's lock is granted twice");
         assert_eq!(a.run(&format!("GET {}", self.library)), Reply::bulk("token"));
         assert_eq!(b.run(&format!("LOCK.INFO {}", self.fenced)).field("fence"), self.fence);
+    }
+
+    /// Asserts that the holders can extend their locks through each node, without an error.
+    #[track_caller]
+    pub fn assert_extendable(&self, deployment: &Deployment) {
+        let ttl = LONG_MS.to_string();
+        for mut client in deployment.clients() {
+            assert_eq!(client.try_call(&["LOCK.EXTEND", &self.fenced, "ann", &ttl]), Ok(Reply::Int(1)));
+            assert_eq!(client.try_call(&["EVAL", RENEW_SCRIPT, "1", &self.library, "token", &ttl]), Ok(Reply::Int(1)));
+        }
+    }
+
+    /// Asserts that the first two nodes grant a new lock in the slot, without an error.
+    #[track_caller]
+    pub fn assert_slot_grants(&self, deployment: &Deployment) {
+        self.assert_node_grants(deployment, 0);
+        self.assert_node_grants(deployment, 1);
+    }
+
+    #[track_caller]
+    pub fn assert_node_grants(&self, deployment: &Deployment, node: usize) {
+        let key = format!("{}:{}", self.fenced, fastrand::u64(..));
+        let reply = deployment.client(node).try_call(&["LOCK.ACQUIRE", &key, "bob"]);
+        assert!(matches!(reply, Ok(Reply::Int(_))), "node {node}: {reply:?}");
+    }
+
+    pub fn keys(&self) -> [&str; 2] {
+        [&self.fenced, &self.library]
+    }
+
+    /// Returns how many of the two keys the slot's master has.
+    pub fn count_on(&self, master: &RedisServer) -> i64 {
+        master.side_wire().run(&format!("EXISTS {}", self.keys().join(" "))).int()
     }
 
     /// Opens the slot and moves its keys, but leaves it with its master.
@@ -52,7 +90,7 @@ fn set_nx(client: &mut Client, key: &str, token: &str) -> Reply {
 }
 
 #[track_caller]
-fn run_on(deployment: &Deployment, server: usize, line: &str) {
+pub fn run_on(deployment: &Deployment, server: usize, line: &str) {
     let mut wire = deployment.upstream.cluster().servers[server].side_wire();
     eventually(line, || (wire.run(line).text() == "OK").then_some(()));
 }

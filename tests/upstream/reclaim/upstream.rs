@@ -106,6 +106,11 @@ impl Upstream {
         &self.servers()[self.master]
     }
 
+    /// The master's index among the servers.
+    pub fn master_index(&self) -> usize {
+        self.master
+    }
+
     pub fn replica(&self) -> &RedisServer {
         self.replicas().next().expect("the topology has replicas")
     }
@@ -116,8 +121,8 @@ impl Upstream {
             return assert_eq!(self.master().side_wire().run("SAVE").text(), "OK");
         }
         let mut master = self.master().side_wire();
-        // `WAIT` covers all writes up to its own connection's last one.
-        master.run("SET {b}mark 1");
+        // `WAIT` covers all writes up to its own connection's last one. This key is in a slot that no test moves.
+        master.run("SET {f}mark 1");
         let count = self.replicas().count();
         assert_eq!(master.run(&format!("WAIT {count} 15000")), Reply::Int(count as i64));
         self.replicas().for_each(RedisServer::stop_replicating);
@@ -191,6 +196,9 @@ impl Upstream {
             // Sentinels that have failed over twice can name a replica, until they find it down.
             let is_stuck = started_at.elapsed() > SETTLE_TIME;
             self.set_down_after(if is_stuck { SHORT_DOWN_AFTER_MS } else { LONG_DOWN_AFTER_MS });
+            if is_cluster {
+                self.demote_masters_without_slots();
+            }
             self.shard.iter().copied().find(|at| self.is_settled_master(&self.servers()[*at]))
         });
         self.set_down_after(LONG_DOWN_AFTER_MS);
@@ -231,6 +239,13 @@ impl Upstream {
         }
     }
 
+    /// A former master does not follow its successor by itself if another shard has got one of its slots. One with slots refuses this.
+    fn demote_masters_without_slots(&self) {
+        for server in self.replicas().filter(|server| text_of(server, "INFO replication").contains("role:master")) {
+            try_run(server, &format!("CLUSTER REPLICATE {}", text_of(self.master(), "CLUSTER MYID")));
+        }
+    }
+
     /// Waits for a promotion. `request` is repeated, because Sentinels and clusters give up a failover if a server stalls.
     fn await_promotion(&mut self, request: impl Fn(&Self)) {
         let down_after_ms = self.shortest_down_after_ms();
@@ -247,6 +262,8 @@ impl Upstream {
             promoted
         });
         self.master = master;
+        // Valkey uses the same password to move a slot atomically.
+        self.master().resume_replicating();
     }
 
     /// Sentinels promote no replica that has been disconnected for ten times the timeout, which a test on a busy machine can reach.

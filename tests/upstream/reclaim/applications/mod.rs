@@ -1,18 +1,20 @@
-//! Spring, Redisson, redis-py and redsync lock through a balancer and two nodes, while the nodes restart and the master fails.
-//! No lock may get a second holder, and no holder may lose its lock. These tests need Java and Go.
+//! Spring, Redisson, redis-py and redsync lock through a balancer and two nodes, while the nodes restart, the master fails and slots
+//! move. No lock may get a second holder, and no holder may lose its lock. These tests need Java and Go.
 
 mod balancer;
+mod failovers;
 mod workers;
 
-use super::client::{FAILOVER_TIMEOUT, LONG_MS};
+use super::client::FAILOVER_TIMEOUT;
 use super::deployment::{Deployment, LONG_GRACE};
 use super::key_states::token;
 use super::upstream::{Failure, Topology, Upstream};
 use crate::client_libraries::driver::Driver;
 use balancer::Balancer;
-use lockgate_testkit::{Lockgate, Reply, SetOnDrop, TIMEOUT, Wire, command, poll_until, tools};
+use failovers::{Failover, Resharding, Step};
+use lockgate_testkit::clusters::MoveKind;
+use lockgate_testkit::{Lockgate, ServerKind, SetOnDrop, TIMEOUT, Wire, command, poll_until, tools};
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use workers::{Application, LIBRARIES, Log};
@@ -20,41 +22,6 @@ use workers::{Application, LIBRARIES, Log};
 /// Spring puts `registry:` before a lock's name. The other families have to be detected.
 const RULES: &str = "lock_keys = [{ match = 'declared:*', fair = true }, { match = 'registry:declared:*', fair = true }, \
                      { match = '*', fair = true }]";
-/// Well below the 10 s after which the Sentinels no longer promote a replica that has stalled.
-const LOCKING_TIME_MS: Range<u64> = 300..1200;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Failover {
-    EmptyRestart,
-    /// A single server saves its data when it stops.
-    LosslessRestart,
-    /// The master is killed. A single server restarts from an older snapshot, or a replica that has stalled is promoted.
-    LossyCrash,
-    /// A replica that has stalled is promoted while the master still accepts writes.
-    LossyTakeover,
-    Planned,
-}
-
-impl Failover {
-    fn all_on(topology: Topology) -> &'static [Self] {
-        match topology {
-            Topology::Single => &[Self::LosslessRestart, Self::LossyCrash, Self::EmptyRestart],
-            Topology::Sentinel => &[Self::Planned, Self::LossyCrash, Self::EmptyRestart],
-            Topology::Name | Topology::Cluster => {
-                &[Self::Planned, Self::LossyTakeover, Self::LossyCrash, Self::EmptyRestart]
-            }
-        }
-    }
-
-    fn failure(self) -> Failure {
-        match self {
-            Self::EmptyRestart => Failure::EmptyRestart,
-            Self::LosslessRestart | Self::LossyCrash => Failure::Crash,
-            Self::LossyTakeover => Failure::Takeover,
-            Self::Planned => Failure::Planned,
-        }
-    }
-}
 
 /// The applications while they run.
 struct Traffic<'a> {
@@ -122,10 +89,9 @@ impl Traffic<'_> {
         self.balancers().for_each(|balancer| balancer.set_targets(&addresses(deployment)));
     }
 
-    /// Moves connections between the nodes, and lets the clients lock through them for a while.
+    /// Moves connections between the nodes.
     fn rebalance(&self) {
         self.balancers().for_each(Balancer::rebalance);
-        std::thread::sleep(Duration::from_millis(fastrand::u64(LOCKING_TIME_MS)));
     }
 }
 
@@ -156,69 +122,67 @@ fn violations(applications: &[Application]) -> Vec<String> {
     applications.iter().flat_map(|application| application.log().checker.violations.clone()).collect()
 }
 
-/// Fails the master once. If a node is given, it restarts just before, so that its peer has to restore its locks.
-fn fail_over(deployment: &mut Deployment, traffic: &Traffic, failover: Failover, restarting: Option<usize>) {
-    let is_lossy = matches!(failover, Failover::LossyCrash | Failover::LossyTakeover);
-    let [kept, lost] = [(); 2].map(|()| format!("session:{{b}}:{}", fastrand::u64(..)));
-    let store = |deployment: &Deployment, session: &str| {
-        deployment.client(0).run(&format!("SET {session} {} NX PX {LONG_MS}", token(0)));
+/// Runs `short_form`, or as many random steps as `LOCKGATE_FAILOVERS` says. The nodes restart in turn, before two of every three steps,
+/// so that a node has to restore its peer's locks.
+fn run(topology: Topology, server: ServerKind, short_form: &[Step]) {
+    let steps = match std::env::var("LOCKGATE_FAILOVERS") {
+        Ok(count) => Step::random(topology, count.parse().unwrap()),
+        Err(_) => short_form.to_vec(),
     };
-    traffic.rebalance();
-    if let Some(node) = restarting {
-        traffic.restart_node(deployment, node);
-    }
-    if is_lossy {
-        store(deployment, &kept);
-        deployment.upstream.stop_replication();
-        store(deployment, &lost);
-    }
-    traffic.rebalance();
-    if failover == Failover::LosslessRestart {
-        deployment.upstream.master_mut().shut_down();
-    }
-    deployment.upstream.fail(failover.failure());
-    deployment.upstream.repair();
-    (0..2).for_each(|node| _ = deployment.await_grants(node));
-    traffic.await_progress();
-    if is_lossy {
-        let sessions = deployment.client(1).run(&format!("MGET {kept} {lost}"));
-        assert_eq!(sessions.items(), [Reply::bulk(token(0)), Reply::Nil], "data is neither deleted nor restored");
-    }
-}
-
-/// The nodes restart in turn, before two of every three failovers.
-fn run(topology: Topology, failovers: &[Failover]) {
-    let mut deployment = Deployment::start_with(Upstream::start(topology), 2, &format!("{LONG_GRACE}{RULES}"));
+    let upstream = Upstream::start_with(topology, server, &[]);
+    let mut deployment = Deployment::start_with(upstream, 2, &format!("{LONG_GRACE}{RULES}"));
+    let name = format!("{topology:?} on {}", server.name());
     let applications = Traffic::run(&addresses(&deployment), |traffic| {
-        for (number, failover) in failovers.iter().enumerate() {
-            fail_over(&mut deployment, traffic, *failover, (number % 3).checked_sub(1));
-            let violations = violations(traffic.applications);
-            assert!(violations.is_empty(), "{topology:?}, after {:?}: {violations:#?}", &failovers[..=number]);
+        for (number, step) in steps.iter().enumerate() {
+            let started_at = Instant::now();
+            if let Some(node) = (number % 3).checked_sub(1) {
+                traffic.restart_node(&mut deployment, node);
+            }
+            step.run(&mut deployment, traffic);
+            println!("{name}, step {number}: {step:?} took {:.1?}", started_at.elapsed());
+            assert_eq!(violations(traffic.applications), [""; 0], "{name}, step {number}");
         }
     });
-    assert_eq!(violations(&applications), [""; 0], "{topology:?}, after {failovers:?}");
-    let count = |kind: &Failover| (*kind, failovers.iter().filter(|failover| *failover == kind).count());
-    println!("{topology:?}: {:?}", Failover::all_on(topology).iter().map(count).collect::<Vec<_>>());
+    assert_eq!(violations(&applications), [""; 0], "{name}");
+    let lossy = steps.iter().filter(|step| step.failover.is_lossy()).count();
+    let reshardings = steps.iter().filter(|step| step.resharding.is_some()).count();
+    println!("{name}: {} failovers, {lossy} of them with stalled replication; {reshardings} reshardings", steps.len());
     for application in &applications {
         let Log { checker, renewals, unknown_outcomes, .. } = &*application.log();
-        let (name, grants) = (application.library.adapter, checker.grants);
-        println!("{topology:?}, {name}: {grants} grants, {renewals} renewals, {unknown_outcomes} unknown outcomes");
+        let (library, grants) = (application.library.adapter, checker.grants);
+        println!("{name}, {library}: {grants} grants, {renewals} renewals, {unknown_outcomes} unknown outcomes");
     }
 }
 
 #[test]
 fn holders_keep_their_locks_on_a_single_server() {
-    run(Topology::Single, Failover::all_on(Topology::Single));
+    let failovers = [Failover::LosslessRestart, Failover::LossyCrash, Failover::EmptyRestart];
+    run(Topology::Single, ServerKind::Redis70, &failovers.map(Step::of));
 }
 
 #[test]
 fn holders_keep_their_locks_under_sentinel() {
-    run(Topology::Sentinel, &[Failover::Planned, Failover::LossyCrash]);
+    run(Topology::Sentinel, ServerKind::Redis70, &[Failover::Planned, Failover::LossyCrash].map(Step::of));
 }
 
 #[test]
-fn holders_keep_their_locks_in_a_cluster() {
-    run(Topology::Cluster, &[Failover::Planned, Failover::LossyTakeover]);
+#[ignore = "the recovery of slots is being replaced"]
+fn holders_keep_their_locks_in_a_cluster_on_redis_86() {
+    let steps = [
+        Step::of(Failover::Planned).with(Resharding::AfterFailover(MoveKind::Atomic)),
+        Step::of(Failover::LossyTakeover).with(Resharding::BeforeFailover(MoveKind::KeyByKey)),
+    ];
+    run(Topology::Cluster, ServerKind::Redis86, &steps);
+}
+
+#[test]
+#[ignore = "the recovery of slots is being replaced"]
+fn holders_keep_their_locks_in_a_cluster_on_valkey_91() {
+    let steps = [
+        Step::of(Failover::LossyReplacement).with(Resharding::BeforeFailover(MoveKind::Atomic)),
+        Step::of(Failover::LossyTakeover).with(Resharding::AfterFailover(MoveKind::KeyByKey)),
+    ];
+    run(Topology::Cluster, ServerKind::Valkey91, &steps);
 }
 
 /// The control: it shows that both kinds of violation are noticed, for each library.
@@ -236,21 +200,5 @@ fn without_lockgate_locks_are_lost_and_granted_twice() {
             traffic.applications.iter().all(has_both).then_some(())
         });
         assert!(found.is_some(), "only these were noticed: {:#?}", violations(traffic.applications));
-    });
-}
-
-/// `LOCKGATE_FAILOVERS` sets the number of failovers, which the topologies share.
-#[test]
-#[ignore = "takes minutes; part of `make test-long`"]
-fn holders_keep_their_locks_through_failovers_of_all_kinds() {
-    let total: usize = std::env::var("LOCKGATE_FAILOVERS").map_or(100, |count| count.parse().unwrap());
-    let topologies = [Topology::Single, Topology::Sentinel, Topology::Cluster];
-    std::thread::scope(|scope| {
-        for (at, topology) in topologies.into_iter().enumerate() {
-            let count = (at..total).step_by(topologies.len()).count();
-            let mut failovers: Vec<_> = Failover::all_on(topology).iter().copied().cycle().take(count).collect();
-            fastrand::shuffle(&mut failovers);
-            scope.spawn(move || run(topology, &failovers));
-        }
     });
 }

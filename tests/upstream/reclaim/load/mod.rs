@@ -23,6 +23,8 @@ const CONTENDED_LEASE_MS: u64 = 3000;
 #[derive(Default)]
 pub struct Load {
     checker: Mutex<Checker>,
+    /// The error replies and closed connections that the clients have met.
+    errors: Mutex<Vec<String>>,
     should_stop: AtomicBool,
     last_owner: AtomicUsize,
     /// For each node, the last key that it granted.
@@ -52,6 +54,10 @@ impl Load {
     pub fn await_grants(&self, count: usize) {
         let target = self.checker().grants + count;
         eventually("the clients get locks", || (self.checker().grants >= target).then_some(()));
+    }
+
+    pub fn errors(&self) -> Vec<String> {
+        self.errors.lock().unwrap().clone()
     }
 
     /// Checks the locks on a master that has recovered. Returns the violations so far.
@@ -103,6 +109,11 @@ impl Worker<'_> {
         !self.load.should_stop.load(Ordering::SeqCst)
     }
 
+    fn try_call(&mut self, node: usize, args: &[&str]) -> Result<Reply, String> {
+        let record = |error: &String| self.load.errors.lock().unwrap().push(format!("{}: {error}", args[0]));
+        self.clients[node].try_call(args).inspect_err(record)
+    }
+
     fn hold_new_locks(&mut self) {
         let mut holds: Vec<Hold> = Vec::new();
         while self.next_step() {
@@ -148,7 +159,7 @@ impl Worker<'_> {
         };
         let (fence_floor, until) =
             (self.load.checker().highest_fence(), Instant::now() + Duration::from_millis(ttl_ms));
-        let fence = match self.clients[self.node].try_call(args) {
+        let fence = match self.try_call(self.node, args) {
             Ok(Reply::Nil) => return None,
             Ok(reply) => (!is_library).then(|| reply.int()),
             Err(_) => {
@@ -168,7 +179,7 @@ impl Worker<'_> {
             None => &["EVAL", RENEW_SCRIPT, "1", &hold.key, &hold.owner, &ttl],
             Some(_) => &["LOCK.EXTEND", &hold.key, &hold.owner, &ttl],
         };
-        match self.clients[fastrand::usize(..2)].try_call(args) {
+        match self.try_call(fastrand::usize(..2), args) {
             Ok(Reply::Int(1)) => {
                 hold.until = until;
                 self.load.checker().record_extension(hold);
@@ -180,13 +191,13 @@ impl Worker<'_> {
 
     fn release(&mut self, hold: &Hold) {
         let args = release_args(&hold.key, &hold.owner, hold.fence.is_none());
-        let client = &mut self.clients[fastrand::usize(..2)];
+        let node = fastrand::usize(..2);
         self.load.checker().begin_release(hold);
-        match client.try_call(&args) {
+        match self.try_call(node, &args) {
             Ok(Reply::Int(1)) => {}
             Ok(_) => self.load.checker().record_refusal(hold, "a release", Instant::now()),
             // The first call may have released the lock, so any answer will do.
-            Err(_) => drop(client.call(&args)),
+            Err(_) => drop(self.clients[node].call(&args)),
         }
         self.load.checker().record_release(hold);
     }
