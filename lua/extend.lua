@@ -7,7 +7,7 @@
 -- KEYS: lock
 -- ARGV: owner, fence ('' for any), lease in ms, 1 if a rule declares the key a lock, 1 to get the value,
 --   a fence whose grant has reached its client, so that its hold needs no mark ('' for none)
--- The group arguments of lib/group_hold.lua may follow.
+-- The group arguments of lib/group_hold.lua may follow. While the slot is moving their keys may be missing, and they are then ignored.
 -- Returns: 1, or the value; 0 if another owner or fence holds the lock; -1 if it is free; {'no lock'} for data; {'group'} if the group
 --   arguments are needed
 local Value = require('lib.value')
@@ -34,7 +34,7 @@ local value = target:read()
 if type(value) == 'table' then return value end
 if not value then return Holder.deny(target.key, target.stored, -1) end
 local hold = Value.parse(value)
-if hold and hold.is_marker and not has_group_args then return {'group'} end
+if hold and hold.is_marker and not has_group_args then return {'group', needs_number = false} end
 -- A claim is not a hold yet, and its short lease is what keeps a dead node from blocking the lock.
 if hold and hold.is_claim then return Holder.deny(target.key, true, 0) end
 local holder = Holder.classify(target.key, value, hold, owner, fence, rule_key == '1')

@@ -8,6 +8,7 @@
 -- Returns: what lib/hand_over.lua or lib/admit.lua does, or one of the following, where `registered` is this node's call in the queue
 --   'confirmed', registered
 --   'free', registered
+--   'group'                the lock has a group, and is the only key
 --   'held', value, pttl, registered
 --   'over', registered     the confirmed call wanted the lock only until a moment that has passed; its claim stays until it is taken back
 local Lock = require('lib.lock')
@@ -58,6 +59,8 @@ if type(value) == 'table' then
   if lock.queue then redis.pcall('HDEL', lock.queue, lock.node) end
   return value
 end
+
+if value and not lock.queue and require('lib.value').parse_marker(value) then return {'group', needs_number = false} end
 
 local best = waiters[1]
 if value then

@@ -1,8 +1,8 @@
 -- Reads holds of a group. Writes nothing.
--- KEYS: lock, the group's sorted set, the owner's guard key
+-- KEYS: lock, the group's sorted set, the owner's guard key. While the slot is moving there may be only the lock.
 -- ARGV: owner, this node, clock estimate (lib/clock.lua), which holds: '' for the owner's, 'f' and a fence, or 'n' and how many
 -- Returns: 'free' | 'held', value, pttl for a lock without a group | 'group', marker, pttl, holders, permits in use, then the value and
---   remaining lease of each hold
+--   remaining lease of each hold | only 'group' if its keys are missing
 local Group = require('lib.group')
 
 local owner, node, clock_estimate, selection = unpack(ARGV)
@@ -11,6 +11,7 @@ local marker, now_ms = group.marker, group.now_ms
 if type(group.stored) == 'table' then return group.stored end
 if not group.stored then return {'free'} end
 if not marker then return {'held', group.stored, redis.call('PTTL', KEYS[1])} end
+if not KEYS[2] then return {'group'} end
 
 local reply = {'group', group.stored, math.max(marker.last_end - now_ms, 0), marker.count, marker.used}
 local function report(hold)

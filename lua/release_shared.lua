@@ -1,11 +1,18 @@
 -- Ends a hold in any mode, of a lock that may have a group, and admits the waiters that then fit. A forced release ends all holds.
--- KEYS: lock, fence counter, queue, the group's sorted set, the owner's guard key
+-- KEYS: lock, fence counter, queue, the group's sorted set, the owner's guard key. While the slot is moving there may be only the lock,
+--   and the script then does what release.lua does.
 -- ARGV: fence floor, context, owner and terms as for release.lua, how many waiters may be admitted together, this node's best waiters
 -- Returns: what release.lua does. If a group remains, what follows the time is that of lib/admit.lua.
 local Group = require('lib.group')
 
 local key, queue = KEYS[1], KEYS[3]
 local floor, context, owner, terms, admissible, first = unpack(ARGV, 1, 6)
+if not queue then
+  local value = redis.pcall('GET', key)
+  if type(value) == 'table' then return value end
+  return require('lib.release').run(require('lib.lock').open(key, nil, nil, floor, context), owner, terms, value, {})
+end
+
 local clock_estimate, node = context:match('^%d+\31(%d*)\31[01]\31([^\31]*)')
 local fence, forced = terms:match('^(%d*)\31[01]\31([01])$')
 local group = Group.open(key, KEYS[4], KEYS[5], node, clock_estimate)

@@ -51,7 +51,7 @@ local function run(lock, owner, terms, value, waiters, hand_over)
   local Value = require('lib.value')
   local fence, rule_key, forced = terms:match('^(%d*)\31([01])\31([01])$')
   local hold = value and Value.parse(value)
-  if hold and hold.is_marker and not hand_over then return {'group'} end
+  if hold and hold.is_marker and not hand_over then return {'group', needs_number = false} end
   if not value then
     local demoted = Holder.deny(lock.key, false, nil)
     if demoted then return demoted end

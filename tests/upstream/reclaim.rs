@@ -31,6 +31,7 @@ mod shared_masters;
 mod slot_map_changes;
 mod slot_moves;
 mod stalled_master;
+mod stalled_moves;
 mod stop_in_outage;
 mod successive_holders;
 mod topologies;

@@ -97,6 +97,12 @@ pub(crate) fn shows_group(reply: &Reply) -> bool {
     }
 }
 
+/// Whether a script has met a group and done nothing. If it was sent with the group's keys, a stalled slot move has removed them.
+#[inline]
+pub(crate) fn asks_for_group_keys(reply: &Reply) -> bool {
+    matches!(reply, Reply::Array(parts) if matches!(&parts[..], [Text(status)] if status == b"group"))
+}
+
 /// `held`, with the same value on every master of a quorum if it is a marker.
 pub(crate) fn comparable(held: HeldLock) -> HeldLock {
     if is_group_marker(&held.value) { HeldLock { value: ANY_SHARED_GROUP.into(), ..held } } else { held }

@@ -111,7 +111,7 @@ impl ScriptEncoder {
             }
         });
         push_offered_waiters(&mut args, input.offered_waiters);
-        if !known.may_have_group && input.offered_waiters.iter().all(|offer| offer.value_spec.is_set_nx()) {
+        if input.offered_waiters.iter().all(|offer| offer.value_spec.is_set_nx()) {
             args.move_policy = MovePolicy::FirstKeySuffices;
         }
         Ok((args, confirmed))
@@ -128,9 +128,8 @@ impl ScriptEncoder {
         push_release_conditions(&mut args, hold, input.is_rule_key);
         if known.may_have_group {
             args.push_number(admissible_count(input.offered_waiters));
-        } else {
-            args.move_policy = MovePolicy::FirstKeySuffices;
         }
+        args.move_policy = MovePolicy::FirstKeySuffices;
         push_offered_waiters(&mut args, input.offered_waiters);
         (if known.may_have_group { &script::RELEASE_SHARED } else { &script::RELEASE }, args)
     }

@@ -10,7 +10,7 @@ use super::form::RequestForm;
 use super::runner::{Access, ScriptRunner, SendConditions, abandoned_error};
 use crate::any_caller::TypeErasedCaller;
 use crate::error::{Result, StoreError};
-use crate::group::{HoldSelection, LockHolds, shows_group};
+use crate::group::{HoldSelection, LockHolds, asks_for_group_keys, shows_group};
 use crate::lease_registry::Receipt;
 use crate::lock_store::LockStore;
 use crate::reply::Reply;
@@ -25,6 +25,7 @@ use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::reclaim::Release;
 use lockgate_core::value::{LockValue, mode_of, owner_of};
 use lockgate_upstream::call::{CallError, Caller};
+use lockgate_upstream::link::MovePolicy;
 
 /// Maximum number of lock calls in one batch script. The script blocks the upstream for about 3 µs per call.
 pub const MAX_BATCH_CALLS: usize = 64;
@@ -121,7 +122,8 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let encode = |conditions: SendConditions, may_have_group: bool| {
             conditions.ensure_not_abandoned(self.caller, input.key)?;
             let args = extend_script_args(input, true);
-            Ok((&*script::EXTEND, self.with_group_args(args, input.key, may_have_group.then_some(input.owner))))
+            let args = self.with_group_args(args, input.key, may_have_group.then_some(input.owner));
+            Ok((&*script::EXTEND, args.with_only_first_key_needed()))
         };
         let (reply, receipt) = self.run_with_group_if_needed((input.key, Access::ExistingHold), encode).await?;
         match reply? {
@@ -173,7 +175,13 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         self.wait_for_recovery(key).await?;
         let mut args = ScriptArgs::new(&[key.lock_name()], &[]);
         self.encoder.group_args(key).append_to(&mut args, &selection.to_options());
-        LockHolds::parse(&self.runner.run(&script::READ_GROUP, self.caller, &args).await?)
+        args.move_policy = MovePolicy::FirstKeySuffices;
+        let mut reply = self.runner.run(&script::READ_GROUP, self.caller, &args).await?;
+        if asks_for_group_keys(&reply) {
+            args.move_policy = MovePolicy::Wait;
+            reply = Box::pin(self.runner.run(&script::READ_GROUP, self.caller, &args)).await?;
+        }
+        LockHolds::parse(&reply)
     }
 
     async fn read_holder(self, key: &'a LockKey, mode: ReadMode, is_rule_key: bool) -> Result<Option<HeldLock>> {
@@ -240,22 +248,33 @@ impl<C: Caller> ScriptedStore<'_, C> {
 
     /// Runs the script that `encode` returns, which is told whether `key` may have a group. If the script meets an unexpected
     /// group, it is encoded and run again.
+    ///
+    /// A lock that may have a group often has none. So in a stalled slot move a script first runs without the group's keys, if its
+    /// policy allows that, and waits for them only when it has met a group.
     async fn run_with_group_if_needed(
         &self,
         (key, access): (&LockKey, Access),
         mut encode: impl FnMut(SendConditions, bool) -> Result<(&'static Script, ScriptArgs)>,
     ) -> Result<(Result<Reply>, Receipt)> {
         let mut may_have_group = self.runner.groups.contains(key);
+        let mut needs_all_keys = false;
         loop {
-            let (reply, receipt) = self
-                .runner
-                .run_admitted(self.caller, (key, access), |conditions| encode(conditions, may_have_group))
-                .await?;
-            if may_have_group || !reply.as_ref().is_ok_and(shows_group) {
+            let encode = |conditions| {
+                let (script, mut args) = encode(conditions, may_have_group)?;
+                if needs_all_keys {
+                    args.move_policy = MovePolicy::Wait;
+                }
+                Ok((script, args))
+            };
+            let (reply, receipt) = self.runner.run_admitted(self.caller, (key, access), encode).await?;
+            if !may_have_group && reply.as_ref().is_ok_and(shows_group) {
+                self.runner.groups.insert(key);
+                may_have_group = true;
+            } else if !needs_all_keys && reply.as_ref().is_ok_and(asks_for_group_keys) {
+                needs_all_keys = true;
+            } else {
                 return Ok((reply, receipt));
             }
-            self.runner.groups.insert(key);
-            may_have_group = true;
         }
     }
 
