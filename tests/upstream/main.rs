@@ -17,5 +17,6 @@ mod quorum;
 mod reclaim;
 mod sentinel;
 mod sentinel_clients;
+mod sentinel_outage;
 mod split_brain;
 mod unusable;

@@ -233,6 +233,13 @@ pub const PERMISSIONS: &[Permission] = &[
         cost: "it is restored without those expiries",
     },
     Permission {
+        rules: &[rule("&__sentinel__:hello", "")],
+        url_user: OnDemand,
+        client_user: No,
+        purpose: "hearing of a failover through the Redis servers, while most Sentinels cannot be reached",
+        cost: "the node follows a planned failover only when another server has followed it",
+    },
+    Permission {
         rules: &[
             rule("+client|id", "CLIENT ID"),
             rule("+client|list", "CLIENT LIST"),

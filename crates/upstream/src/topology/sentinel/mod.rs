@@ -1,9 +1,14 @@
 //! Follows the master that the Sentinels report. One worker polls each Sentinel: periodically, immediately after a failover event, and ten
 //! times a second while a failover is suspected. Each change of the master is published to all workers.
+//!
+//! While no majority of the Sentinels answers, `server_polls` asks the Redis servers, and `server_search` decides from their answers.
 
 mod majority;
 mod report;
 mod sentinel_set;
+mod server_polls;
+mod server_report;
+mod server_search;
 mod vote;
 
 use std::convert::Infallible;
@@ -18,6 +23,7 @@ use tokio::time::Instant;
 
 use self::report::SentinelReport;
 use self::sentinel_set::SentinelSet;
+use self::server_polls::ServerPolls;
 use super::master::Master;
 use crate::confirmation::MasterConfirmation;
 use crate::connect::attempts::AttemptRace;
@@ -52,8 +58,14 @@ pub(crate) async fn follow_sentinels(
     refresh: &Notify,
     confirmation: Arc<MasterConfirmation>,
 ) {
-    let sentinel_set = Rc::new(SentinelSet::new(sentinels, master));
+    let sentinel_set = Rc::new(SentinelSet::new(sentinels, master, confirmation.clone()));
     let mut pollers = JoinSet::new();
+    let server_polls = Rc::new(ServerPolls {
+        sentinel_set: sentinel_set.clone(),
+        settings: settings.clone(),
+        confirmation: confirmation.clone(),
+    });
+    pollers.spawn_local(restart_on_panic("looking for the master", async move || server_polls.clone().run().await));
     loop {
         for address in sentinel_set.awaiting_poller.take().into_iter().rev() {
             let sentinel_set = sentinel_set.clone();
@@ -127,9 +139,7 @@ async fn poll_until_disconnected(
         let (link, report) = attempts.run(|| poll_once(open_link.take(), sentinels, address, settings)).await?;
         let link = open_link.insert(link);
         sentinel_set.record_report(address, report.clone());
-        if let Some(layout) = sentinel_set.count_confirmation(address, report, sent_at) {
-            confirmation.set_only_layout(layout);
-        }
+        sentinel_set.count_confirmation(address, report, sent_at);
         loop {
             let every =
                 if sentinel_set.is_failover_suspected() { FAILOVER_POLL_INTERVAL } else { SENTINEL_POLL_INTERVAL };

@@ -1,6 +1,7 @@
 //! Combines the reports of all Sentinels and publishes the resulting master.
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
@@ -8,8 +9,9 @@ use tokio::time::Instant;
 
 use super::majority::{SENTINELS_MAX, SentinelMajority};
 use super::report::SentinelReport;
+use super::server_search::ServerSearch;
 use super::vote::{MasterVote, choose_master};
-use crate::confirmation::ShardLayout;
+use crate::confirmation::{MasterConfirmation, ShardLayout};
 use crate::topology::deployment::{TopologyReport, TopologyReports};
 use crate::topology::master::Master;
 use lockgate_config::url::{Address, Sentinels};
@@ -55,10 +57,19 @@ pub(super) struct SentinelSet {
     failover_suspected_at: Cell<Option<Instant>>,
     pub fast_polling_started: Notify,
     majority: RefCell<SentinelMajority>,
+    /// When a Sentinel first named a master. Until a majority has answered, its silence counts from then.
+    first_report_at: Cell<Option<MonotonicTime>>,
+    /// Set while no majority answers. Its master then counts instead of that of `accepted_report`.
+    search: RefCell<Option<ServerSearch>>,
+    confirmation: Arc<MasterConfirmation>,
 }
 
 impl SentinelSet {
-    pub(super) fn new(url_config: Sentinels, master_tx: watch::Sender<Master>) -> SentinelSet {
+    pub(super) fn new(
+        url_config: Sentinels,
+        master_tx: watch::Sender<Master>,
+        confirmation: Arc<MasterConfirmation>,
+    ) -> SentinelSet {
         let sentinel_set = SentinelSet {
             known_sentinels: RefCell::default(),
             awaiting_poller: RefCell::default(),
@@ -70,6 +81,9 @@ impl SentinelSet {
             failover_suspected_at: Cell::new(Some(Instant::now())),
             fast_polling_started: Notify::new(),
             majority: RefCell::default(),
+            first_report_at: Cell::default(),
+            search: RefCell::default(),
+            confirmation,
             url_config,
         };
         sentinel_set.url_config.addresses.iter().for_each(|address| sentinel_set.add_sentinel(address));
@@ -104,17 +118,58 @@ impl SentinelSet {
         self.record_poll_result(address, Ok(report));
     }
 
-    /// Counts a recorded report towards the confirmation of the master. Returns what is known then, if there is a master.
-    pub(super) fn count_confirmation(
-        &self,
-        address: &Address,
-        report: SentinelReport,
-        sent_at: MonotonicTime,
-    ) -> Option<ShardLayout> {
-        let (accepted_report, mut majority) = (self.accepted_report.borrow(), self.majority.borrow_mut());
-        let accepted = accepted_report.as_ref()?;
-        majority.record(address, report, sent_at, accepted);
-        Some(majority.layout(accepted, self.url_config.addresses.len()))
+    /// Counts a recorded report towards the confirmation of the master.
+    pub(super) fn count_confirmation(&self, address: &Address, report: SentinelReport, sent_at: MonotonicTime) {
+        if let Some(accepted) = &*self.accepted_report.borrow() {
+            self.first_report_at.set(self.first_report_at.get().or(Some(sent_at)));
+            self.majority.borrow_mut().record(address, report, sent_at, accepted);
+        }
+        self.publish_layout();
+    }
+
+    /// When a majority was last known to answer. `None` until a master is known.
+    pub(super) fn majority_at(&self) -> Option<MonotonicTime> {
+        self.reported_layout()?.majority_at.or(self.first_report_at.get())
+    }
+
+    /// Goes by the Redis servers' answers from now on.
+    pub(super) fn begin_search(&self) {
+        if let (Some(accepted), search @ None) = (&*self.accepted_report.borrow(), &mut *self.search.borrow_mut()) {
+            tracing::info!(name = %self.url_config.name, "no majority of the Sentinels answers; asking the Redis servers for the master");
+            *search = Some(ServerSearch::new(accepted));
+        }
+    }
+
+    /// Goes by the Sentinels' answers again.
+    pub(super) fn end_search(&self) {
+        if self.search.take().is_some() {
+            tracing::info!(name = %self.url_config.name, "a majority of the Sentinels answers again");
+            self.publish_layout();
+            self.publish_master();
+        }
+    }
+
+    pub(super) fn searched_servers(&self) -> Vec<Address> {
+        self.search.borrow().iter().flat_map(ServerSearch::servers).cloned().collect()
+    }
+
+    pub(super) fn update_search(&self, change: impl FnOnce(&mut ServerSearch)) {
+        self.search.borrow_mut().as_mut().map(change);
+        // The layout goes first, so that the old master's confirmation never covers a lease on the new one.
+        self.publish_layout();
+        self.publish_master();
+    }
+
+    fn reported_layout(&self) -> Option<ShardLayout> {
+        Some(self.majority.borrow().layout(self.accepted_report.borrow().as_ref()?, self.url_config.addresses.len()))
+    }
+
+    fn publish_layout(&self) {
+        let Some(reported) = self.reported_layout() else { return };
+        self.confirmation.set_only_layout(match &*self.search.borrow() {
+            Some(search) => search.correct_layout(reported),
+            None => reported,
+        });
     }
 
     /// Removes an unresponsive Sentinel that neither the URL nor a responding peer lists, and returns whether it did. If such Sentinels
@@ -144,6 +199,9 @@ impl SentinelSet {
             self.mark_other_deployments(&deployment);
             self.select_master();
             self.discover_peers();
+            if let (Some(search), Some(accepted)) = (&mut *self.search.borrow_mut(), &*self.accepted_report.borrow()) {
+                search.record_sentinel_report(accepted);
+            }
         }
         self.publish_master();
     }
@@ -168,6 +226,7 @@ impl SentinelSet {
             "most Sentinels in the upstream URL now monitor other servers; following them"
         );
         *accepted_report = None;
+        self.search.take();
         Some(replacement.clone())
     }
 
@@ -192,7 +251,7 @@ impl SentinelSet {
         if accepted_report.is_some() && self.is_all_unreachable.replace(is_all_unreachable) != is_all_unreachable {
             let name = &self.url_config.name;
             match is_all_unreachable {
-                true => tracing::error!(%name, "no Sentinel is reachable; a failover would not be detected"),
+                true => tracing::error!(%name, "no Sentinel is reachable; only the Redis servers can show a failover"),
                 false => tracing::info!(%name, "a Sentinel is reachable again"),
             }
         }
@@ -216,20 +275,27 @@ impl SentinelSet {
 
     fn publish_master(&self) {
         let known_sentinels = self.known_sentinels.borrow();
-        let now = match self.accepted_report.borrow().as_ref().map(|report| &report.vote) {
+        let accepted = self.accepted_report.borrow().as_ref().map(|report| report.vote.clone());
+        let found = self.search.borrow().as_ref().map(|search| search.master().clone());
+        let found = found.filter(|found| accepted.as_ref().is_some_and(|vote| vote.master != *found));
+        let now = match (&found, &accepted) {
+            (Some(found), _) => Master::At(found.clone()),
             // Publish no master during a promotion. If the failed master returned now, it would accept writes that are then lost.
-            Some(vote) if known_sentinels.iter().any(|known| known.is_failing_over(vote)) => {
+            (_, Some(vote)) if known_sentinels.iter().any(|known| known.is_failing_over(vote)) => {
                 Master::Unknown(format!("the Sentinels are replacing the master '{}'", self.url_config.name).into())
             }
-            Some(vote) => Master::At(vote.master.clone()),
+            (_, Some(vote)) => Master::At(vote.master.clone()),
             // Publish nothing yet, because some Sentinels have not replied.
-            None if known_sentinels.iter().any(|known| known.last_report.is_none()) => return,
-            None => Master::Unknown(self.no_master_reason(&known_sentinels).into()),
+            _ if known_sentinels.iter().any(|known| known.last_report.is_none()) => return,
+            _ => Master::Unknown(self.no_master_reason(&known_sentinels).into()),
         };
         self.master_tx.send_if_modified(|master| {
             let has_changed = *master != now;
             match &now {
                 _ if !has_changed => {}
+                Master::At(address) if found.is_some() => {
+                    tracing::warn!(name = %self.url_config.name, master = %address, "the Redis servers show a new master");
+                }
                 Master::At(address) => {
                     tracing::info!(name = %self.url_config.name, master = %address, "the Sentinels report a master");
                 }
@@ -285,7 +351,7 @@ mod tests {
             panic!("a URL")
         };
         let (master_tx, master) = watch::channel(crate::topology::sentinel::initial_unknown_master(&sentinels));
-        (SentinelSet::new(sentinels, master_tx), master)
+        (SentinelSet::new(sentinels, master_tx, Arc::default()), master)
     }
 
     #[test]
