@@ -20,6 +20,7 @@ mod library_locks;
 mod load;
 mod lossy_moves;
 mod lost_replies;
+mod message_counts;
 mod node_changes;
 mod orderly_stop;
 mod recovery;

@@ -16,6 +16,9 @@ use crate::upstream_clock::UpstreamClock;
 /// A fence that is ahead of the clock by up to this many µs is explained by clock skew, not by a failover.
 const MAX_CLOCK_SKEW_US: u64 = 60_000_000;
 
+/// How far the estimate of the upstream's clock is taken to lag at most, in µs. A fence can seem that much further ahead than it is.
+const MAX_ESTIMATE_LAG_US: u64 = 1_000_000;
+
 /// The lowest possible fence (September 2001 in Unix µs). A fence counter below this value must have been flushed.
 const MIN_FENCE: u64 = 1_000_000_000_000_000;
 
@@ -173,7 +176,9 @@ impl FenceAllocator {
         }
         self.raise_max_seen_fence(fence);
         let ahead_us = fence.saturating_sub(now_us);
-        if (MAX_CLOCK_SKEW_US..MAX_FENCE / 4).contains(&ahead_us) {
+        // Otherwise each of this node's own fences would add the lag to the offset, and each rise is announced to all peers.
+        let is_further_ahead = ahead_us > self.failover_offset_us() + MAX_ESTIMATE_LAG_US;
+        if is_further_ahead && (MAX_CLOCK_SKEW_US..MAX_FENCE / 4).contains(&ahead_us) {
             self.failover_offset_us.fetch_max(ahead_us, Ordering::Relaxed);
         }
     }
@@ -269,6 +274,14 @@ mod tests {
             fences.jump_past_listed_epoch("old", "new", None, first_offset_us);
             assert_eq!(fences.failover_offset_us(), 2 * FAILOVER_FENCE_JUMP_US);
         }
+    }
+
+    #[test]
+    fn an_estimate_that_lags_does_not_raise_the_offset() {
+        let fences = FenceAllocator::new(WallClock::new(|| NOW_US));
+        fences.raise_floor_on_connect(NOW_US, true);
+        fences.observe_fence(NOW_US + FAILOVER_FENCE_JUMP_US, NOW_US - 30_000);
+        assert_eq!(fences.failover_offset_us(), FAILOVER_FENCE_JUMP_US);
     }
 
     #[test]

@@ -272,7 +272,11 @@ impl GrantRecorder {
             let announcement = async {
                 // After a failover, a client's link can be back before the watch link.
                 self.rpc.wait_until_connected().await;
-                self.rpc.query_all(RpcRequest::new(RPC_ANNOUNCE_FENCE_OFFSET, args)).await
+                // After a failover every node jumps, and says so in a heartbeat.
+                let informed =
+                    self.membership.peers().into_iter().filter(|(_, peer)| peer.status.fence_offset_us >= ahead_us);
+                let informed: Vec<_> = informed.map(|(id, _)| id).collect();
+                self.rpc.query_all_except(RpcRequest::new(RPC_ANNOUNCE_FENCE_OFFSET, args), &informed).await
             };
             let _ = tokio::time::timeout(RPC_TIMEOUT, announcement).await;
             self.announced_fence_offset_us.fetch_max(ahead_us, Ordering::Relaxed);

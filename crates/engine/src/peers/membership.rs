@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::directory::{DirectoryEntry, DiscoveryClients, DiscoveryState};
-use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer, encode_presence};
+use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer, encode_introductions, encode_presence};
 use super::roster::{NodeMessageAction, PeerIntroduction, PeerRoster};
 use super::signing::{MessageEnvelope, MessageRecipient, SignatureError, SigningKey, SigningKeys};
 use crate::error::LockError;
@@ -163,10 +163,17 @@ impl Membership {
     }
 
     /// Builds a signed `alive` or `bye` broadcast. Messages must be published in the order of their creation.
-    pub(crate) fn presence_message(&self, kind: &str, load: NodeStatus, now: MonotonicTime) -> Vec<u8> {
+    pub(crate) fn presence_message(
+        &self,
+        kind: &str,
+        load: NodeStatus,
+        introductions: &[PeerIntroduction],
+        now: MonotonicTime,
+    ) -> Vec<u8> {
         let is_leader = self.roster().is_leader(now);
         let discovery = self.roster().discovery;
-        self.sign(None, &encode_presence(&self.local_node, kind, load, discovery, is_leader, false))
+        let further_fields = encode_introductions(introductions);
+        self.sign(None, &encode_presence(&self.local_node, kind, load, discovery, is_leader, false, &further_fields))
     }
 
     pub(crate) fn introduction_message(
@@ -180,12 +187,13 @@ impl Membership {
         let discovery = self.roster().discovery;
         self.sign(
             Some(to),
-            &encode_presence(&self.local_node, "meet", load, discovery, is_leader, recipient.knows_recipient),
+            &encode_presence(&self.local_node, "meet", load, discovery, is_leader, recipient.knows_recipient, &[]),
         )
     }
 
-    /// Signs an RPC message for the peer `to`. `None` if that peer is not alive.
-    pub(crate) fn sign_rpc_message(&self, to: &str, body: &[u8]) -> Option<Vec<u8>> {
+    /// Signs an RPC message for the peer `to`, or else for all. `None` if that peer is not alive.
+    pub(crate) fn sign_rpc_message(&self, to: Option<&str>, body: &[u8]) -> Option<Vec<u8>> {
+        let Some(to) = to else { return Some(self.sign(None, body)) };
         let subscription_id = self.roster().peers().get(to)?.subscription_id;
         Some(self.sign(Some(MessageRecipient { id: to, subscription_id }), body))
     }

@@ -8,6 +8,7 @@ use lockgate_core::locks::KeyMask;
 use lockgate_resp::protocol::args::args;
 
 use super::directory::{DiscoveryClients, DiscoveryState};
+use super::roster::PeerIntroduction;
 use super::signing::MessageEnvelope;
 use super::wire::{encode_resp_array, parse_number};
 
@@ -19,6 +20,9 @@ const REQUIRED_DATA_FORMAT: u64 = 1;
 /// The newest format that this release understands. Announced as `reads`. A format is read for one release before it is required, so that
 /// consecutive releases can share an upstream.
 const READABLE_DATA_FORMAT_MAX: u64 = 5;
+
+/// Nodes of this format and later ones read introductions and one-way requests on the channel of all nodes.
+pub(super) const BROADCAST_FORMAT: u64 = 5;
 
 /// Text fields of an announcement are truncated to this many bytes.
 const PRESENCE_FIELD_BYTES_MAX: usize = 256;
@@ -99,6 +103,7 @@ pub fn encode_presence(
     discovery: DiscoveryState,
     is_leader: bool,
     knows_recipient: bool,
+    further_fields: &[Vec<u8>],
 ) -> Vec<u8> {
     let flag = |condition: bool| if condition { "1" } else { "0" };
     let NodeStatus {
@@ -133,7 +138,17 @@ pub fn encode_presence(
         "asked_replicas", flag(discovery.clients.has_replica_readers), "asked_go", flag(discovery.clients.has_go_redis_cluster),
         "unawaited", &(!awaited_keys.0).to_string(), "detected", &stored_detections.to_string(),
     ];
-    encode_resp_array(&fields)
+    let fields = fields.into_iter().map(str::as_bytes).chain(further_fields.iter().map(Vec::as_slice));
+    encode_resp_array(&fields.collect::<Vec<_>>())
+}
+
+/// The field with which a heartbeat introduces its sender. It has a line for each recipient: its subscription ID, 1 if the sender knows
+/// it, and its ID, which has no control characters.
+pub fn encode_introductions(introductions: &[PeerIntroduction]) -> Vec<Vec<u8>> {
+    let line =
+        |to: &PeerIntroduction| format!("{} {} {}\n", to.subscription_id, u8::from(to.knows_recipient), to.recipient);
+    let lines: String = introductions.iter().map(line).collect();
+    if lines.is_empty() { Vec::new() } else { vec![b"meets".to_vec(), lines.into_bytes()] }
 }
 
 /// A message from another node, with a verified signature. An announcement has a kind and name-value pairs; unknown names are ignored.
@@ -151,8 +166,16 @@ impl<'a> NodeMessage<'a> {
         NodeMessage { envelope, kind, fields: values }
     }
 
-    pub fn sender_knows_recipient(&self) -> bool {
-        self.number_field("knows") == 1
+    /// `None` unless the message introduces its sender to this subscription of the node `id`. Otherwise, whether the sender knows that node.
+    pub fn introduction_to(&self, id: &str, subscription_id: u64) -> Option<bool> {
+        if let Some(to) = self.envelope.to {
+            let is_addressed = self.kind == b"meet" && to.id == id && to.subscription_id == subscription_id;
+            return is_addressed.then(|| self.number_field("knows") == 1);
+        }
+        let lines = str::from_utf8(self.fields.get(&b"meets"[..])?).ok()?;
+        let subscription = format!("{subscription_id} ");
+        let mut entries = lines.lines().filter_map(|line| line.strip_prefix(&subscription)?.split_once(' '));
+        entries.find(|(_, recipient)| *recipient == id).map(|(knows, _)| knows == "1")
     }
 
     pub fn text_field(&self, name: &str) -> Arc<str> {

@@ -1,6 +1,7 @@
-//! The membership protocol, without I/O. After subscribing, a node announces itself on `lockgate:nodes`, and each peer replies on that
-//! node's own channel. Nodes with peers send heartbeats, and a peer that is silent for the node timeout is declared dead. A lone node sends
-//! nothing once it has received its own announcement. No membership state is stored upstream.
+//! The membership protocol, without I/O. After subscribing, a node announces itself on `lockgate:nodes`, and each peer replies with
+//! an introduction: on that node's own channel, or [in a heartbeat](super::introductions) to several. Nodes with peers send heartbeats, and
+//! a peer that is silent for the node timeout is declared dead. A lone node sends nothing once it has received its own announcement. No
+//! membership state is stored upstream.
 //!
 //! A peer counts as alive only after it has addressed this node's current subscription, and its sequence numbers must increase. So a
 //! replayed message cannot revive a dead node, remove a live one or repeat a request.
@@ -15,7 +16,7 @@ use tokio::sync::Notify;
 
 use super::crashed_nodes::CrashedNodes;
 use super::directory::{DirectoryEntry, DiscoveryState};
-use super::presence::{LocalNode, NodeMessage, Peer};
+use super::presence::{BROADCAST_FORMAT, LocalNode, NodeMessage, Peer};
 use super::signing::MessageEnvelope;
 
 /// Nodes beyond this number of peers are ignored.
@@ -54,6 +55,7 @@ pub struct PeerRoster {
     subscribed_since: Option<MonotonicTime>,
     /// The start of the current rate-limit window, and the number of introductions in it.
     introduction_rate_window: (MonotonicTime, usize),
+    has_introduced_itself: bool,
     /// When a message last failed verification, and when that was last logged.
     last_auth_failure: Option<(MonotonicTime, MonotonicTime)>,
     /// When this node last received one of its own broadcasts, which proves that pub/sub works.
@@ -78,14 +80,17 @@ pub enum NodeMessageAction<'a> {
     Rpc { from: &'a str, body: &'a [u8] },
 }
 
-/// A request to send a peer an introduction: a direct message that proves that this node is alive.
+/// A request to send a peer an introduction: a message that proves that this node is alive.
 #[derive(Debug, PartialEq, Eq)]
 pub struct PeerIntroduction {
     pub recipient: Arc<str>,
+    pub run_id: u64,
     /// The subscription ID that the recipient announced.
     pub subscription_id: u64,
     /// If `false`, the recipient must introduce itself in return.
     pub knows_recipient: bool,
+    /// The recipient is a peer already, and reads an introduction that is part of a heartbeat.
+    pub can_be_joined: bool,
 }
 
 impl PeerRoster {
@@ -151,16 +156,24 @@ impl PeerRoster {
                 self.remember_unmet_node(&run_name(envelope.from, envelope.run_id), now);
             }
         }
+        // A node that has just started is answered at once, because no recovery would wait for it until then.
+        let can_be_joined = self
+            .peers
+            .get(envelope.from)
+            .is_some_and(|peer| peer.run_id == envelope.run_id && peer.format_version >= BROADCAST_FORMAT);
         let introduction = match (envelope.to, message.kind) {
             _ if !is_name || !is_for_me => None,
             _ if *envelope.from == *self.local_node.id => self.on_message_from_own_id(message, now),
+            (None, b"alive") | (Some(_), b"meet") if self.introduction_in(message).is_some() => {
+                self.on_introduction(message, now)
+            }
             (None, b"alive") => self.on_heartbeat(message, now),
             (None, b"bye") => {
                 self.on_goodbye(envelope);
                 None
             }
-            (Some(_), b"meet") => self.on_introduction(message, now),
-            (Some(_), _) => match self.peers.get_mut(envelope.from) {
+            (Some(_), b"meet") => None,
+            (Some(_), _) | (None, b"ask") => match self.peers.get_mut(envelope.from) {
                 Some(peer) if peer.is_fresh_message(envelope) => {
                     peer.last_sequence = envelope.sequence;
                     peer.last_seen = now;
@@ -174,24 +187,25 @@ impl PeerRoster {
         if let Some(peer) = self.peers.get(envelope.from) {
             self.discovery.clients.add(peer.discovery.clients);
         }
-        introduction
-            .filter(|_| self.try_count_introduction(now))
-            .map_or(NodeMessageAction::None, NodeMessageAction::Introduce)
+        let introduction = introduction.map(|to| PeerIntroduction { can_be_joined, ..to });
+        let introduction = introduction.filter(|_| can_be_joined || self.try_count_introduction(now));
+        self.has_introduced_itself |= introduction.is_some();
+        introduction.map_or(NodeMessageAction::None, NodeMessageAction::Introduce)
     }
 
     fn on_heartbeat(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<PeerIntroduction> {
         let envelope = &message.envelope;
         let Some(known) = self.peers.get_mut(envelope.from).filter(|peer| peer.run_id >= envelope.run_id) else {
-            return Some(introduction_for_sender(envelope, false));
+            return Some(introduction_for_sender(message, false));
         };
         if known.is_fresh_message(envelope) {
             let has_resubscribed = known.subscription_id != envelope.subscription_id;
             *known = message.to_peer(now, Some(known));
             // A peer that has resubscribed needs a new introduction from every node.
-            return has_resubscribed.then(|| introduction_for_sender(envelope, true));
+            return has_resubscribed.then(|| introduction_for_sender(message, true));
         }
         (known.run_id == envelope.run_id && known.last_sequence < envelope.sequence)
-            .then(|| introduction_for_sender(envelope, false))
+            .then(|| introduction_for_sender(message, false))
     }
 
     fn on_goodbye(&mut self, envelope: &MessageEnvelope<'_>) {
@@ -209,13 +223,11 @@ impl PeerRoster {
         }
     }
 
-    /// Handles a peer's introduction. The peer counts as alive if the message includes this node's current subscription ID.
+    /// Handles an introduction to this node's current subscription, which shows that its sender is alive.
     fn on_introduction(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<PeerIntroduction> {
         let envelope = &message.envelope;
         let is_full = self.peers.len() >= PEERS_MAX;
-        if self.is_replay(envelope) {
-            return None;
-        }
+        let sender_knows_this_node = self.introduction_in(message)?;
         if self.peers.get(envelope.from).is_some_and(|known| known.run_id < envelope.run_id) {
             self.record_departure(envelope.from);
             self.remember_lease_keeper(envelope.from, now);
@@ -238,7 +250,7 @@ impl PeerRoster {
                 self.peers_changed.notify_one();
             }
         }
-        (!message.sender_knows_recipient()).then(|| introduction_for_sender(envelope, true))
+        (!sender_knows_this_node).then(|| introduction_for_sender(message, true))
     }
 
     fn on_message_from_own_id(&mut self, message: &NodeMessage<'_>, now: MonotonicTime) -> Option<PeerIntroduction> {
@@ -250,18 +262,18 @@ impl PeerRoster {
             }
             return None;
         }
-        if message.kind != b"meet" || self.is_replay(envelope) {
+        let Some(sender_knows_this_node) = self.introduction_in(message) else {
             // The message is from another node with this ID, or is a replay from before a restart. Send a challenge: only a live node
             // replies.
-            return Some(introduction_for_sender(envelope, false));
-        }
+            return Some(introduction_for_sender(message, false));
+        };
         if std::mem::replace(&mut self.reported_duplicate_run_id, envelope.run_id) != envelope.run_id {
             tracing::error!(
                 id = %self.local_node.id, address = %message.text_field("address"),
                 "another node has the same ID; make nodes.id unique, or remove it"
             );
         }
-        (!message.sender_knows_recipient()).then(|| introduction_for_sender(envelope, true))
+        (!sender_knows_this_node).then(|| introduction_for_sender(message, true))
     }
 
     /// Records a message that failed verification, from a client or from a node with another secret. Returns whether to log it.
@@ -398,7 +410,7 @@ impl PeerRoster {
 
     /// Whether a peer may consider this node alive. True once this node has sent an introduction, even if it knows no peers yet.
     pub fn may_be_known_to_peers(&self) -> bool {
-        self.introduction_rate_window.1 > 0
+        self.has_introduced_itself
     }
 
     /// Whether `id` is this node or a live peer.
@@ -531,14 +543,20 @@ impl PeerRoster {
         self.peers_changed.notify_one();
     }
 
-    /// Whether the message lacks this node's current subscription ID, or was sent before its sender departed.
-    fn is_replay(&self, envelope: &MessageEnvelope<'_>) -> bool {
-        let last = self.departed_peer_sequences.get(&(envelope.from.into(), envelope.run_id));
-        envelope.to.is_none_or(|to| to.subscription_id != self.subscription_id)
-            || last.is_some_and(|last| envelope.sequence <= *last)
+    /// Whether the sender knows this node, if the message is an introduction and no replay: it has this node's current subscription ID,
+    /// and was not sent before its sender departed.
+    fn introduction_in(&self, message: &NodeMessage<'_>) -> Option<bool> {
+        let knows = message.introduction_to(&self.local_node.id, self.subscription_id)?;
+        let last = self.departed_peer_sequences.get(&(message.envelope.from.into(), message.envelope.run_id));
+        last.is_none_or(|last| message.envelope.sequence > *last).then_some(knows)
     }
 
-    /// Counts an outgoing introduction. Returns `false` if it exceeds the rate limit of `PEERS_MAX` per heartbeat interval.
+    /// Whether this run of the node `id` has introduced itself to this node's current subscription.
+    pub fn has_met(&self, id: &str, run_id: u64) -> bool {
+        self.peers.get(id).is_some_and(|peer| peer.run_id == run_id && peer.has_completed_handshake)
+    }
+
+    /// Counts an introduction that is sent alone. Returns `false` if it exceeds the rate limit of `PEERS_MAX` per heartbeat interval.
     fn try_count_introduction(&mut self, now: MonotonicTime) -> bool {
         if self.introduction_rate_window.0.plus_ms(self.local_node.heartbeat_interval_ms) <= now {
             self.introduction_rate_window = (now, 0);
@@ -553,8 +571,9 @@ pub fn run_name(id: &str, run_id: u64) -> String {
     format!("{id}:{run_id}")
 }
 
-fn introduction_for_sender(to: &MessageEnvelope<'_>, knows_recipient: bool) -> PeerIntroduction {
-    PeerIntroduction { recipient: to.from.into(), subscription_id: to.subscription_id, knows_recipient }
+fn introduction_for_sender(message: &NodeMessage<'_>, knows_recipient: bool) -> PeerIntroduction {
+    let MessageEnvelope { from, run_id, subscription_id, .. } = message.envelope;
+    PeerIntroduction { recipient: from.into(), run_id, subscription_id, knows_recipient, can_be_joined: false }
 }
 
 fn log_new_peer(node: &str, peer: &Peer) {
@@ -616,7 +635,7 @@ mod tests {
     };
 
     fn presence_of(node: &Membership, kind: &str) -> Vec<u8> {
-        node.presence_message(kind, LOAD, at(0))
+        node.presence_message(kind, LOAD, &[], at(0))
     }
 
     /// Delivers `message` and all resulting introductions between the two nodes. Returns the number of introductions.
@@ -642,7 +661,7 @@ mod tests {
     }
 
     fn request_from(node: &Membership, to: &str) -> Vec<u8> {
-        node.sign_rpc_message(to, b"*1\r\n$3\r\nask\r\n").expect("it is known")
+        node.sign_rpc_message(Some(to), b"*1\r\n$3\r\nask\r\n").expect("it is known")
     }
 
     fn is_accepted(news: &NodeMessageAction<'_>) -> bool {
@@ -672,7 +691,7 @@ mod tests {
     fn fences_are_adopted_from_a_node_that_is_no_peer_yet() {
         let (a, b) = (node("a", 1), node("b", 1));
         let status = NodeStatus { fence_offset_us: 7, max_fence: 9, ..LOAD };
-        a.on_message(&b.presence_message("alive", status, at(0)), at(0));
+        a.on_message(&b.presence_message("alive", status, &[], at(0)), at(0));
         a.on_message(&presence_of(&b, "alive"), at(1));
         let (offset_us, fence) = a.roster().announced_fences();
         assert_eq!((a.is_alone(), offset_us, fence), (true, 7, 9));
@@ -909,9 +928,9 @@ mod tests {
         assert_eq!(a.roster().leader(at(10)).as_deref(), Some("b"));
         assert!(a.leadership_status(at(10)).peer_is_leader && !a.roster().take_queue_cleanup_flag());
         c.roster().set_leader_until(Some(at(9000)), at(3100));
-        deliver(&a, &c, &c.presence_message("alive", LOAD, at(3100)), at(3100));
+        deliver(&a, &c, &c.presence_message("alive", LOAD, &[], at(3100)), at(3100));
         assert_eq!(a.roster().leader(at(3100)).as_deref(), Some("c"), "the latest leader wins");
-        a.on_message(&b.presence_message("alive", LOAD, at(3200)), at(3200));
+        a.on_message(&b.presence_message("alive", LOAD, &[], at(3200)), at(3200));
         assert_eq!(a.roster().leader(at(3200)).as_deref(), Some("c"), "an expired leader stops claiming leadership");
         assert!(a.roster().set_leader_until(Some(at(6000)), at(3300)));
         assert_eq!(a.roster().leader(at(3300)).as_deref(), Some("a"));
@@ -924,7 +943,7 @@ mod tests {
     fn a_new_introduction_keeps_the_leadership_start_time() {
         let (a, b) = pair();
         b.roster().set_leader_until(Some(at(60_000)), at(0));
-        a.on_message(&b.presence_message("alive", LOAD, at(10)), at(10));
+        a.on_message(&b.presence_message("alive", LOAD, &[], at(10)), at(10));
         a.roster().on_subscription_lost(MonotonicTime::default());
         a.roster().begin_subscription(500);
         a.roster().on_subscribed(at(1000));
@@ -959,6 +978,35 @@ mod tests {
             assert_eq!(a.on_message(odd, at(0)), NodeMessageAction::None);
         }
         assert_eq!(names(&a), ["new"]);
+    }
+
+    #[test]
+    fn one_heartbeat_introduces_a_node_to_those_that_it_names_and_only_once() {
+        let [a, b, c, d] = ["a", "b", "c c", "d"].map(|id| node(id, 1));
+        let introductions = [&b, &c].map(|peer| match a.on_message(&presence_of(peer, "alive"), at(0)) {
+            NodeMessageAction::Introduce(introduction) => introduction,
+            other => panic!("{other:?}"),
+        });
+        let heartbeat = a.presence_message("alive", LOAD, &introductions, at(0));
+        for peer in [&b, &c] {
+            assert_eq!(deliver(peer, &a, &heartbeat, at(0)), 1);
+            assert_eq!(names(peer), ["a"]);
+        }
+        d.on_message(&heartbeat, at(0));
+        assert!(names(&d).is_empty());
+
+        let request = a.sign_rpc_message(None, b"*1\r\n$3\r\nask\r\n").unwrap();
+        assert_eq!(
+            [&b, &b, &c, &d].map(|peer| is_accepted(&peer.on_message(&request, at(0)))),
+            [true, false, true, false]
+        );
+
+        b.on_message(&presence_of(&a, "bye"), at(0));
+        c.roster().begin_subscription(9);
+        for peer in [&b, &c] {
+            peer.on_message(&heartbeat, at(0));
+            assert!(!peer.roster().has_met("a", 1), "a replay");
+        }
     }
 
     #[test]

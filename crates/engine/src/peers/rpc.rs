@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::membership::Membership;
+use super::presence::BROADCAST_FORMAT;
 use super::wire::{RpcArgs, RpcRequest, encode_rpc_response, parse_number};
 use crate::clock::Clock;
 
@@ -22,6 +23,9 @@ const PENDING_RPCS_MAX: usize = 1024;
 /// Limit on queued outgoing messages. Further messages are dropped.
 const RPC_OUTBOX_MAX: usize = 8192;
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// An unsigned message and its recipient. `None` stands for all peers that read broadcasts.
+type OutgoingMessage = (Option<Arc<str>>, Vec<u8>);
 
 #[derive(Debug, Default)]
 pub struct RpcResponses {
@@ -42,8 +46,7 @@ impl RpcResponses {
 pub struct PeerRpc {
     clock: Clock,
     membership: Arc<Membership>,
-    /// Unsigned messages and their recipients.
-    outbox: Mutex<VecDeque<(Arc<str>, Vec<u8>)>>,
+    outbox: Mutex<VecDeque<OutgoingMessage>>,
     /// For each request ID: the responses received so far, and a `Notify` that wakes the caller after the last response.
     pending_requests: Mutex<HashMap<u64, (RpcResponses, Arc<Notify>)>>,
     pub message_queued: Notify,
@@ -140,36 +143,50 @@ impl PeerRpc {
             mut pending => pending.insert(request_id, (all_silent, notify.clone())),
         };
         let _guard = PendingRequestGuard { rpc: self, request_id };
-        if self.enqueue_message(nodes, request.encode(request_id)) {
+        if self.enqueue_message(nodes.into_iter().map(Some), request.encode(request_id)) {
             let _ = tokio::time::timeout(timeout, notify.notified()).await;
         }
         let finished = self.pending_requests.lock().remove(&request_id);
         finished.map(|(responses, _)| responses).unwrap_or_default()
     }
 
-    /// Sends all peers a request that has no response.
+    /// Sends all peers a request that has no response. Several peers share one message, unless their format is too old for that.
     pub fn broadcast(&self, request: &RpcRequest) {
-        self.send(self.split_by_reachability(&[]).0, request);
+        let (peers, _) = self.split_by_reachability(&[]);
+        let mut recipients: Vec<_> = peers.into_iter().map(Some).collect();
+        let roster = self.membership.roster();
+        let reads_broadcasts = |id: &Option<Arc<str>>| {
+            id.as_ref()
+                .and_then(|id| roster.peers().get(id))
+                .is_some_and(|peer| peer.format_version >= BROADCAST_FORMAT)
+        };
+        if recipients.iter().filter(|id| reads_broadcasts(id)).count() > 1 {
+            recipients.retain(|id| !reads_broadcasts(id));
+            recipients.push(None);
+        }
+        drop(roster);
+        let request_id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
+        self.enqueue_message(recipients.into_iter(), request.encode(request_id));
     }
 
     /// Sends `nodes` a request that has no response.
     pub fn send(&self, nodes: Vec<Arc<str>>, request: &RpcRequest) {
         let request_id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
-        self.enqueue_message(nodes, request.encode(request_id));
+        self.enqueue_message(nodes.into_iter().map(Some), request.encode(request_id));
     }
 
     pub fn respond(&self, to: &str, request_id: u64, fields: &[Vec<u8>]) {
-        self.enqueue_message(vec![to.into()], encode_rpc_response(request_id, fields));
+        self.enqueue_message([Some(to.into())].into_iter(), encode_rpc_response(request_id, fields));
     }
 
     /// Queues `body` for each of `nodes`. Returns `false`, and queues nothing, if the outbox has too little room.
-    fn enqueue_message(&self, nodes: Vec<Arc<str>>, body: Vec<u8>) -> bool {
+    fn enqueue_message(&self, nodes: impl ExactSizeIterator<Item = Option<Arc<str>>>, body: Vec<u8>) -> bool {
         let count = nodes.len();
         let mut outbox = self.outbox.lock();
         if outbox.len() + count > RPC_OUTBOX_MAX {
             return false;
         }
-        outbox.extend(nodes.into_iter().zip(std::iter::repeat_n(body, count)));
+        outbox.extend(nodes.zip(std::iter::repeat_n(body, count)));
         drop(outbox);
         self.message_queued.notify_one();
         true
@@ -186,7 +203,7 @@ impl PeerRpc {
         }
     }
 
-    pub fn take_outgoing(&self) -> Option<(Arc<str>, Vec<u8>)> {
+    pub fn take_outgoing(&self) -> Option<OutgoingMessage> {
         self.outbox.lock().pop_front()
     }
 
@@ -216,7 +233,7 @@ mod tests {
             rpc.message_queued.notified().await;
             for to in ["b", "c"] {
                 let (recipient, body) = rpc.take_outgoing().expect("both are asked");
-                assert_eq!(*recipient, *to);
+                assert_eq!(recipient.as_deref(), Some(to));
                 let Some(RpcMessage::Request { id, request: received }) = RpcMessage::decode(&body) else {
                     panic!("not a request")
                 };
@@ -246,7 +263,7 @@ mod tests {
         let rpc = endpoint();
         rpc.respond("a", 9, &[b"x".to_vec(), vec![]]);
         let (recipient, body) = rpc.take_outgoing().unwrap();
-        assert_eq!(&*recipient, "a");
+        assert_eq!(recipient.as_deref(), Some("a"));
         let fields = vec![b"x".to_vec(), vec![]];
         assert_eq!(RpcMessage::decode(&body), Some(RpcMessage::Response { id: 9, fields }));
         for odd in

@@ -139,7 +139,8 @@ impl WatchLinkDriver {
         // Ignore a peer's timeout if a probe has been sent since then. The probe's reply decides whether the peer is dead.
         let peer_timeout_at = self.membership.roster().next_peer_timeout();
         let peer_timeout_at = peer_timeout_at.filter(|at| self.users.probes.role_checked_at() < *at);
-        let wake_at = peer_timeout_at.into_iter().chain(delayed_until).fold(next_heartbeat, MonotonicTime::min);
+        let due_times = [peer_timeout_at, delayed_until, self.users.node_messages.introductions_due_at()];
+        let wake_at = due_times.into_iter().flatten().fold(next_heartbeat, MonotonicTime::min);
         tokio::select! {
             biased;
             first = connection.link.recv() => self.handle_buffered_events(connection, first).map_err(WatchLinkEnd::Lost)?,
@@ -192,6 +193,7 @@ impl WatchLinkDriver {
         self.users.node_messages.send_rpc_messages(link);
         self.users.node_messages.send_requested_heartbeat(link);
         let now = self.clock.now();
+        self.users.node_messages.send_due_introductions(link, now);
         self.store.set_keys_awaited_elsewhere(self.membership.roster().keys_awaited_elsewhere(now));
         self.users.event_publisher.send_events(link, now);
         self.users.probes.send_health_queries(link, now);
@@ -290,7 +292,7 @@ impl WatchLinkDriver {
     fn on_node_message(&mut self, WatchConnection { link, router, .. }: &mut WatchConnection<'_>, message: &[u8]) {
         match self.membership.on_message(message, self.clock.now()) {
             NodeMessageAction::None => {}
-            NodeMessageAction::Introduce(recipient) => self.users.node_messages.send_introduction(link, &recipient),
+            NodeMessageAction::Introduce(recipient) => self.users.node_messages.introduce(link, recipient),
             NodeMessageAction::Rpc { from, body } => {
                 return self.users.node_messages.on_rpc_message(from, body, router);
             }

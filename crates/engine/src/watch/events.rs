@@ -1,6 +1,6 @@
 //! Publishes this node's events, including those about peers that join or leave.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
@@ -14,7 +14,8 @@ use crate::peers::Membership;
 const EVENTS_IN_FLIGHT_MAX: usize = 1024;
 /// How long events are batched, in ms. The first event after a pause is sent immediately.
 const EVENT_BATCH_INTERVAL_MS: u64 = 5;
-/// Limit on the departed peers that are remembered in order to emit `NodeUp` when they return.
+/// Limit on the departed peers that are remembered in order to emit `NodeUp` when they return. The oldest is forgotten
+/// first, because most never return: a node without `nodes.id` gets a new ID with each start.
 const DOWN_PEERS_REMEMBERED_MAX: usize = 256;
 
 pub struct EventPublisher {
@@ -22,8 +23,8 @@ pub struct EventPublisher {
     next_batch_at: MonotonicTime,
     /// The peers at the last membership check.
     known_nodes: BTreeSet<Arc<str>>,
-    /// The peers for which a `NodeDown` event was published.
-    nodes_down: BTreeSet<Arc<str>>,
+    /// The peers for which a `NodeDown` event was published, oldest first.
+    nodes_down: VecDeque<Arc<str>>,
     clock: Clock,
     membership: Arc<Membership>,
     events: Arc<EventHub>,
@@ -35,7 +36,7 @@ impl EventPublisher {
             publishes_in_flight: 0,
             next_batch_at: MonotonicTime::default(),
             known_nodes: BTreeSet::new(),
-            nodes_down: BTreeSet::new(),
+            nodes_down: VecDeque::new(),
             clock,
             membership,
             events,
@@ -95,15 +96,22 @@ impl EventPublisher {
         let at_ms = self.clock.steady_unix_ms();
         for peer in names.difference(&self.known_nodes) {
             // Emit no `NodeUp` for a peer that was already running when this node started.
-            if self.nodes_down.remove(peer) || self.membership.roster().started_after_this_node(peer) {
+            let was_down = self
+                .nodes_down
+                .iter()
+                .position(|down| down == peer)
+                .and_then(|at| self.nodes_down.remove(at))
+                .is_some();
+            if was_down || self.membership.roster().started_after_this_node(peer) {
                 self.events.emit_system_event(&SystemEvent::NodeUp { peer }, at_ms);
             }
         }
         for peer in self.known_nodes.difference(&names) {
             self.events.emit_system_event(&SystemEvent::NodeDown { peer }, at_ms);
-            if self.nodes_down.len() < DOWN_PEERS_REMEMBERED_MAX {
-                self.nodes_down.insert(peer.clone());
+            if self.nodes_down.len() == DOWN_PEERS_REMEMBERED_MAX {
+                self.nodes_down.pop_front();
             }
+            self.nodes_down.push_back(peer.clone());
         }
         self.known_nodes = names;
     }

@@ -13,9 +13,11 @@ use super::link::{NodeWatchLink, WatchReply, retry_time_after_error};
 use crate::clock::Clock;
 use crate::detection::DetectionTable;
 use crate::local_status::LocalStatus;
-use crate::peers::{Membership, PeerIntroduction, PeerRpc, PeerRpcHandler, RpcMessage, RpcOrigin};
+use crate::peers::{
+    Membership, PeerIntroduction, PeerRpc, PeerRpcHandler, PendingIntroductions, RpcMessage, RpcOrigin,
+};
 
-/// The channel for announcements and heartbeats.
+/// The channel for announcements, heartbeats and one-way requests to all peers.
 const NODE_BROADCAST_CHANNEL: &[u8] = b"lockgate:nodes";
 
 /// The channel for introductions and RPC messages to `node`.
@@ -30,6 +32,9 @@ pub struct NodeMessenger {
     /// The earliest time at which a node without peers repeats its announcement.
     next_announcement_at: MonotonicTime,
     pub last_heartbeat_at: MonotonicTime,
+    /// The fence offset in the latest heartbeat.
+    published_fence_offset_us: u64,
+    introductions: PendingIntroductions,
     clock: Clock,
     store: Arc<Store>,
     membership: Arc<Membership>,
@@ -53,6 +58,8 @@ impl NodeMessenger {
             is_subscribed: false,
             next_announcement_at: MonotonicTime::default(),
             last_heartbeat_at: MonotonicTime::default(),
+            published_fence_offset_us: 0,
+            introductions: PendingIntroductions::default(),
             rpc_handler,
             clock,
             store,
@@ -70,8 +77,9 @@ impl NodeMessenger {
     }
 
     /// Subscribes to the node channels and announces this node, unless already subscribed.
-    pub fn subscribe(&self, link: &mut NodeWatchLink) {
+    pub fn subscribe(&mut self, link: &mut NodeWatchLink) {
         if !self.is_subscribed {
+            self.introductions = PendingIntroductions::default();
             self.membership.roster().begin_subscription(self.clock.now_unix_us());
             link.subscribe(
                 &[NODE_BROADCAST_CHANNEL, &node_channel_name(&self.membership.local_node().id)],
@@ -98,14 +106,17 @@ impl NodeMessenger {
     }
 
     /// A lone node keeps the request, because a peer that it has yet to meet may already have its earlier status.
-    pub fn send_requested_heartbeat(&self, link: &mut NodeWatchLink) {
-        if !self.membership.is_alone() && self.membership.take_heartbeat_request() {
+    ///
+    /// A jump of the fences is announced too, which spares each peer a query before its next grant.
+    pub fn send_requested_heartbeat(&mut self, link: &mut NodeWatchLink) {
+        let has_jumped = self.store.fences().failover_offset_us() > self.published_fence_offset_us;
+        if !self.membership.is_alone() && (self.membership.take_heartbeat_request() || has_jumped) {
             self.publish_presence(link, "alive");
         }
     }
 
     /// Removes the peers that had timed out at `sent_at`, the send time of a request that the upstream has now answered.
-    pub fn remove_dead_peers(&self, link: &mut NodeWatchLink, sent_at: MonotonicTime) {
+    pub fn remove_dead_peers(&mut self, link: &mut NodeWatchLink, sent_at: MonotonicTime) {
         let has_removed = self.membership.roster().remove_dead_peers(sent_at);
         if has_removed {
             self.membership.directory_changed.notify_one();
@@ -116,20 +127,65 @@ impl NodeMessenger {
         }
     }
 
-    pub fn publish_goodbye(&self, link: &mut NodeWatchLink) {
+    pub fn publish_goodbye(&mut self, link: &mut NodeWatchLink) {
+        // A peer that has subscribed again ignores the goodbye of a node that has yet to introduce itself.
+        if self.introductions.has_recipient(None) {
+            self.send_introductions(link);
+        }
         if self.membership.roster().may_be_known_to_peers() {
             self.publish_presence(link, "bye");
         }
     }
 
-    pub fn send_introduction(&self, link: &mut NodeWatchLink, recipient: &PeerIntroduction) {
+    /// Sends the introduction now, or leaves it to [`Self::send_due_introductions`].
+    pub fn introduce(&mut self, link: &mut NodeWatchLink, introduction: PeerIntroduction) {
+        if introduction.can_be_joined {
+            self.introductions.add(introduction);
+        } else {
+            self.send_introduction(link, &introduction);
+        }
+    }
+
+    pub fn introductions_due_at(&self) -> Option<MonotonicTime> {
+        self.introductions.due_at()
+    }
+
+    pub fn send_due_introductions(&mut self, link: &mut NodeWatchLink, now: MonotonicTime) {
+        if self.introductions.due_at().is_some_and(|at| at <= now) {
+            self.send_introductions(link);
+        }
+    }
+
+    fn send_introductions(&mut self, link: &mut NodeWatchLink) {
+        match &self.take_introductions()[..] {
+            [only] => self.send_introduction(link, only),
+            several => self.publish_presence_with(link, "alive", several),
+        }
+    }
+
+    /// A recipient may have introduced itself while its introduction waited.
+    fn take_introductions(&mut self) -> Vec<PeerIntroduction> {
+        let (mut introductions, roster) = (self.introductions.take(self.clock.now()), self.membership.roster());
+        introductions.iter_mut().for_each(|to| to.knows_recipient |= roster.has_met(&to.recipient, to.run_id));
+        introductions
+    }
+
+    fn send_introduction(&self, link: &mut NodeWatchLink, recipient: &PeerIntroduction) {
         let message = self.membership.introduction_message(recipient, self.status.snapshot(), self.clock.now());
         link.send(&[b"PUBLISH", &node_channel_name(&recipient.recipient), &message], WatchReply::Published);
     }
 
-    fn publish_presence(&self, link: &mut NodeWatchLink, kind: &str) {
+    /// A heartbeat takes the waiting introductions along.
+    fn publish_presence(&mut self, link: &mut NodeWatchLink, kind: &str) {
+        let introductions = if kind == "alive" { self.take_introductions() } else { Vec::new() };
+        self.publish_presence_with(link, kind, &introductions);
+    }
+
+    fn publish_presence_with(&mut self, link: &mut NodeWatchLink, kind: &str, introductions: &[PeerIntroduction]) {
         let now = self.clock.now();
-        let message = self.membership.presence_message(kind, self.status.announce(now), now);
+        let status = self.status.announce(now);
+        self.published_fence_offset_us = status.fence_offset_us;
+        let message = self.membership.presence_message(kind, status, introductions, now);
         link.send(&[b"PUBLISH", NODE_BROADCAST_CHANNEL, &message], WatchReply::Published);
     }
 
@@ -166,10 +222,15 @@ impl NodeMessenger {
         }
     }
 
-    pub fn send_rpc_messages(&self, link: &mut NodeWatchLink) {
+    pub fn send_rpc_messages(&mut self, link: &mut NodeWatchLink) {
         while let Some((to, body)) = self.rpc.take_outgoing() {
-            if let Some(message) = self.membership.sign_rpc_message(&to, &body) {
-                link.send(&[b"PUBLISH", &node_channel_name(&to), &message], WatchReply::Published);
+            // The recipient would drop a message that overtakes its introduction.
+            if self.introductions.has_recipient(to.as_deref()) {
+                self.send_introductions(link);
+            }
+            if let Some(message) = self.membership.sign_rpc_message(to.as_deref(), &body) {
+                let channel = to.map_or_else(|| NODE_BROADCAST_CHANNEL.to_vec(), |to| node_channel_name(&to));
+                link.send(&[b"PUBLISH", &channel, &message], WatchReply::Published);
             }
         }
     }
