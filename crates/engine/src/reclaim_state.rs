@@ -5,8 +5,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use lockgate_upstream::ordered_watch as watch;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::reclaim::{DueCheck, HeldLeases, PEER_RETENTION_MS, Roster, UnprotectedCounts};

@@ -15,6 +15,7 @@ pub mod epoch;
 pub mod link;
 pub mod links;
 pub mod lock_masters;
+pub mod ordered_watch;
 pub mod router;
 pub mod servers;
 pub mod topology;

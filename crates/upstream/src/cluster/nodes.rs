@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::flush::FlushTimer;
@@ -17,6 +16,7 @@ use crate::connect::{ConnectError, HandshakeMode};
 use crate::links::settings::RouterContext;
 use crate::links::upstream_info::UpstreamInfo;
 use crate::links::{LinkTarget, ServerLinks};
+use crate::ordered_watch;
 use lockgate_config::url::{Address, Endpoint};
 
 pub(crate) const NO_SLOT_MAP_REASON: &str = "no cluster node reported a slot map";
@@ -58,7 +58,7 @@ impl ClusterNode {
 pub(crate) struct Cluster {
     pub(super) context: Rc<RouterContext>,
     pub(super) state: Arc<ClusterState>,
-    slot_map_rx: RefCell<watch::Receiver<Arc<SlotMap>>>,
+    slot_map_rx: RefCell<ordered_watch::Receiver<Arc<SlotMap>>>,
     nodes: RefCell<NodeTable>,
     pub(super) upstream_info: RefCell<Rc<UpstreamInfo>>,
     /// Grows whenever a slot is routed to another node.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, oneshot};
 
 use super::announced::AnnouncedNode;
 use super::control::ConnectionRegistry;
@@ -13,13 +13,14 @@ use super::endpoint_type::EndpointType;
 use super::map::{ClusterView, SlotMap};
 use super::moves::SlotMoves;
 use crate::epoch::{LostSlots, ReplicationHistory};
+use crate::ordered_watch;
 use crate::wire::info_field;
 use lockgate_config::url::Address;
 
 /// The slot map, replication history and connection registry. One worker keeps the map up to date (`follow.rs`).
 #[derive(Default)]
 pub struct ClusterState {
-    map: watch::Sender<Arc<SlotMap>>,
+    map: ordered_watch::Sender<Arc<SlotMap>>,
     pub(super) map_stale_notify: Notify,
     /// Tasks that wait for the next slot map refresh. Each receives whether a slot is migrating.
     pub(super) refresh_waiters: Mutex<Vec<oneshot::Sender<bool>>>,
@@ -46,7 +47,7 @@ struct ReplicationIds {
 }
 
 impl ClusterState {
-    pub fn map(&self) -> watch::Receiver<Arc<SlotMap>> {
+    pub fn map(&self) -> ordered_watch::Receiver<Arc<SlotMap>> {
         self.map.subscribe()
     }
 

@@ -2,7 +2,6 @@
 //! where the master is discovered.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ use crate::connect::{ConnectError, ConnectResult, ConnectedLink, LinkKey};
 use crate::links::LinkSettings;
 use crate::wire::{command_bytes, denial_line};
 use lockgate_config::url::{Address, Endpoint};
-use lockgate_core::domain::MonotonicTime;
+use lockgate_core::domain::{FastMap, MonotonicTime};
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
 /// A connection that is silent for this long, and for longer than a confirmation lasts, is replaced.
@@ -50,7 +49,7 @@ impl ConfirmationMonitor {
 
     /// Runs until dropped. Calls `on_cut_off` when this node stops acknowledging leases on a master.
     pub async fn run(self: Rc<Self>, peers: &dyn Fn() -> Peers, on_cut_off: &dyn Fn()) {
-        let (mut tasks, mut probes) = (JoinSet::new(), HashMap::new());
+        let (mut tasks, mut probes) = (JoinSet::new(), FastMap::default());
         let (mut slot_maps, mut cut_off) = (self.cluster.as_ref().map(|cluster| cluster.map()), Vec::new());
         self.apply_cluster_views();
         loop {
@@ -81,7 +80,7 @@ impl ConfirmationMonitor {
         self: &Rc<Self>,
         servers: &[Address],
         tasks: &mut JoinSet<()>,
-        probes: &mut HashMap<Address, AbortHandle>,
+        probes: &mut FastMap<Address, AbortHandle>,
     ) {
         if probes.is_empty() && !servers.is_empty() {
             // The Sentinels were polled at their slower rate so far.

@@ -75,6 +75,7 @@ pub(crate) async fn follow_sentinels(
             pollers.spawn_local(restart_on_panic("talking to a Sentinel", poll));
         }
         tokio::select! {
+            biased;
             () = refresh.notified() => sentinel_set.mark_failover_suspected(),
             () = sentinel_set.sentinel_added.notified() => {}
         }
@@ -145,6 +146,7 @@ async fn poll_until_disconnected(
                 if sentinel_set.is_failover_suspected() { FAILOVER_POLL_INTERVAL } else { SENTINEL_POLL_INTERVAL };
             let every = confirmation.poll_interval().map_or(every, |needed| needed.min(every));
             tokio::select! {
+                biased;
                 event = link.recv() => match event? {
                     WatchEvent::Message { payload, .. } if event_mentions_master(&payload, &sentinels.name) => break,
                     _ => {}

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::listener::InvalidationListener;
@@ -22,6 +22,7 @@ use crate::cluster::map::SlotMap;
 use crate::cluster::nodes::{Cluster, ClusterNode};
 use crate::cluster::stream::ClusterStream;
 use crate::connect::LinkKey;
+use crate::ordered_watch;
 use crate::wire::command_bytes;
 use lockgate_core::domain::Resp;
 
@@ -43,7 +44,7 @@ pub(super) struct Tracking {
     listener: Rc<InvalidationListener>,
     /// Streams from before a `SELECT` or `AUTH`. They stay open, because a node sends an invalidation to the link that read the key.
     parked_streams: Vec<(LinkKey, Rc<ClusterStream>)>,
-    slot_map: watch::Receiver<Arc<SlotMap>>,
+    slot_map: ordered_watch::Receiver<Arc<SlotMap>>,
     /// Set while a broadcast lacks the link to a master.
     reconnect_at: Option<Instant>,
 }
