@@ -1,5 +1,6 @@
 //! Tests of `ServerLinks` against a simulated server.
 
+use crate::redis::address::SINGLE_SERVER;
 use crate::redis::net::{self, Network};
 use lockgate_upstream::link::{ReplyLoss, ReplySink};
 use lockgate_upstream::router::{Router, RouterContext};
@@ -37,7 +38,7 @@ fn link_delivers_all_replies_when_a_reply_demotes_its_server() {
     let tasks = Rc::new(tokio::task::LocalSet::new());
     tasks.block_on(&runtime, async {
         Network::install(&tasks, 1, 1_763_740_000_000_000);
-        let connector = Connector::new(|_| net::connect(0));
+        let connector = Connector::new(|_| net::connect(0, SINGLE_SERVER));
         let settings = LinkSettings { connector, ..LinkSettings::for_one_off_requests(Duration::from_secs(1)) };
         let endpoint = Endpoint::from_address(Address::Tcp { host: "upstream".into(), port: 6379 });
         let links = Router::for_single_server(RouterContext::for_single_server(endpoint, settings)).master();

@@ -9,6 +9,7 @@ mod batches;
 mod claims;
 mod coverage;
 mod denied_commands;
+mod deployments;
 mod exact;
 mod foreign_data;
 mod generate;

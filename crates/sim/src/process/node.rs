@@ -11,6 +11,7 @@ use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use super::connection::Connection;
+use crate::redis::address::server_at;
 use crate::redis::net;
 use lockgate_config::url::{Address, Endpoint, Upstream};
 use lockgate_config::{Config, LiveConfig};
@@ -52,7 +53,8 @@ impl Drop for Unaccepted {
 }
 
 impl Process {
-    /// Starts a process as node `node_index`, driven by a task in `world`. Its clock is offset by `skew_us`.
+    /// Starts a process as node `node_index`, driven by a task in `world`. Its clock is offset by `skew_us`. Unless `config` names
+    /// Sentinels or a cluster, its upstream is the single server.
     pub fn start(
         world: &LocalSet,
         node_index: net::NodeIndex,
@@ -72,18 +74,36 @@ impl Process {
         };
         let clock = clock(process.skew_us.clone(), origin_us);
         let slot = process.worker.clone();
-        let endpoint = Endpoint::from_address(Address::Tcp { host: "upstream".into(), port: 6379 });
-        let config = Config { upstream: Upstream::Standalone(endpoint.clone()), ..config };
+        let (upstream, master_source) = match config.upstream.clone() {
+            Upstream::Sentinel(all) => (Upstream::Sentinel(all.clone()), MasterSource::Sentinels(all)),
+            Upstream::Cluster(seeds) => (Upstream::Cluster(seeds.clone()), MasterSource::Cluster(seeds)),
+            _ => {
+                let endpoint = Endpoint::from_address(Address::Tcp { host: "upstream".into(), port: 6379 });
+                (Upstream::Standalone(endpoint.clone()), MasterSource::Single(endpoint))
+            }
+        };
+        let config = Config { upstream, ..config };
         tasks.spawn_local(async move {
             let mut locks = lock_settings(&config, &format!("node-{node_index}"));
             locks.clock = clock;
             // Builds for tests shorten this wait, and simulated time costs nothing.
             locks.failover.rejoin_ms = locks.failover.grace_ms;
             let mut links = link_settings(&config);
-            links.connector = Connector::new(move |_| net::connect(node_index));
+            links.connector = Connector::new(move |address| net::connect(node_index, server_at(address)));
             let live = Arc::new(LiveConfig::new(config.clone()));
-            let worker =
-                Worker::new(build_shared_state(&config, live, MasterSource::Single(endpoint), locks, links, None));
+            let has_one_address = matches!(master_source, MasterSource::Single(_));
+            let shared = build_shared_state(&config, live, master_source, locks, links, None);
+            let worker = Worker::new(shared.clone());
+            if !has_one_address {
+                let state = shared.clone();
+                tokio::task::spawn_local(async move {
+                    let confirmation = state.lock_service.master_confirmation();
+                    state.topology.follow_master(state.link_settings.clone(), confirmation).await;
+                });
+                tokio::task::spawn_local(async move {
+                    shared.lock_service.confirm_masters(&shared.topology, shared.link_settings.clone()).await;
+                });
+            }
             tokio::task::spawn_local(worker.run_notification_link());
             *slot.borrow_mut() = Some(worker);
         });

@@ -94,8 +94,12 @@ impl Database {
     }
 
     pub fn set(&mut self, key: &[u8], text: &[u8], expires_at_ms: Option<u64>) {
-        self.earliest_expiry_ms = self.earliest_expiry_ms.min(expires_at_ms.unwrap_or(u64::MAX));
-        self.keys.insert(key.to_vec(), Entry { value: StoredValue::Text(text.to_vec()), expires_at_ms });
+        self.insert(key, Entry { value: StoredValue::Text(text.to_vec()), expires_at_ms });
+    }
+
+    pub fn insert(&mut self, key: &[u8], entry: Entry) {
+        self.earliest_expiry_ms = self.earliest_expiry_ms.min(entry.expires_at_ms.unwrap_or(u64::MAX));
+        self.keys.insert(key.to_vec(), entry);
     }
 
     /// The key's expiry in Unix ms: `None` if the key is missing, `Some(None)` if it has no expiry.

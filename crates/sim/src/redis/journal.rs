@@ -20,5 +20,7 @@ pub struct Write {
     /// The encoded command.
     pub request: Vec<u8>,
     pub key: Vec<u8>,
+    /// `None` also if the command has not declared the key, and for Lockgate's own keys.
+    pub before: Option<Entry>,
     pub after: Option<Entry>,
 }

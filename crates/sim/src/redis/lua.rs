@@ -46,10 +46,10 @@ pub fn run(
     match engine.run(digest, text, (keys, args), call) {
         Ok(reply) => reply,
         Err(error) => {
-            let first = error.to_string().lines().next().unwrap_or_default().to_owned();
+            let first = error.to_string().lines().next().unwrap_or_default().replacen("runtime error: ", "", 1);
             let code = first.split(' ').next().unwrap_or_default();
             let has_code = !code.is_empty() && code.bytes().all(|byte| byte.is_ascii_uppercase());
-            Reply::Error(if has_code { first } else { format!("ERR {first} script: {digest}") })
+            Reply::Error(format!("{}{first} script: {digest}", if has_code { "" } else { "ERR " }))
         }
     }
 }

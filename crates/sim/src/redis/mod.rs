@@ -3,12 +3,18 @@
 //!
 //! `conformance` compares the model with a real redis-server.
 
+pub mod address;
+pub mod cluster_view;
+mod commands;
 pub mod data;
+pub mod deployment;
 mod hash;
 pub mod journal;
 pub mod lua;
 pub mod net;
+pub mod replication;
 pub mod reply;
 pub mod request_forms;
+pub mod sentinel_view;
 pub mod server;
 mod sorted_set;

@@ -2,7 +2,8 @@
 //!
 //! Data on one connection arrives in order. There is no ordering between connections.
 //!
-//! During a failover there are two servers. The old one stays the master, whose changes are reported, until a lock is used on its
+//! A Sentinel or cluster deployment has a server at each of several addresses. The methods that name no server are for a run with one
+//! address. During its failover there are two servers. The old one stays the master, whose changes are reported, until a lock is used on its
 //! successor. Locks therefore have a single history, although the nodes reach the successor at different times.
 
 use std::cell::{Cell, RefCell};
@@ -15,7 +16,8 @@ use tokio::sync::Notify;
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
-use super::server::{Change, DataLoss, Server};
+use super::address::{SERVERS_MAX, SINGLE_SERVER, ServerIndex};
+use super::server::{Change, DataLoss, Message, Server};
 use lockgate_upstream::transport::pipe::{PipeChannel, PipeEnd, pipe};
 use lockgate_upstream::transport::socket::Socket;
 
@@ -43,11 +45,13 @@ thread_local! {
     static NET: RefCell<Option<Rc<Network>>> = const { RefCell::new(None) };
 }
 
-/// The network conditions between one node and the server.
+/// The network conditions between one node and the servers.
 #[derive(Default)]
 struct Conditions {
     /// No data is delivered while this is set.
     is_stalled: Cell<bool>,
+    /// The servers to which no data is delivered, and which answer no connection attempt.
+    unreachable: RefCell<BTreeSet<ServerIndex>>,
     stall_changed: Notify,
     /// A connection attempt that begins while this is set never gets an answer.
     drops_attempts: Cell<bool>,
@@ -63,10 +67,25 @@ struct Conditions {
 /// The server's side of one connection.
 struct Connection {
     node_index: NodeIndex,
+    server: ServerIndex,
     client: u64,
     server_end: PipeEnd,
     output_ready: Notify,
     is_cut: Cell<bool>,
+}
+
+/// What is at one address.
+#[derive(Default)]
+struct Host {
+    server: RefCell<Server>,
+    /// By client ID.
+    connections: RefCell<BTreeMap<u64, Rc<Connection>>>,
+    /// The server processes no commands while this is set.
+    is_frozen: Cell<bool>,
+    /// The messages from other servers that have arrived meanwhile.
+    unread_messages: RefCell<Vec<Message>>,
+    /// New connections are refused while this is set.
+    is_refusing: Cell<bool>,
 }
 
 /// A server that is about to replace the master.
@@ -78,23 +97,18 @@ struct Successor {
     lock_patterns: Vec<Vec<u8>>,
 }
 
-/// A simulated server and all connections to it.
+/// The simulated servers and all connections to them.
 pub struct Network {
     /// Weak, because the tasks hold the network.
     tasks: Weak<LocalSet>,
-    server: RefCell<Server>,
+    hosts: [Host; SERVERS_MAX],
     successor: RefCell<Option<Successor>>,
     rng: RefCell<fastrand::Rng>,
-    connections: RefCell<BTreeMap<u64, Rc<Connection>>>,
     conditions: RefCell<BTreeMap<NodeIndex, Rc<Conditions>>>,
     on_change: RefCell<Option<ChangeCallback>>,
     on_failover: RefCell<Option<FailoverCallback>>,
-    /// The server processes no commands while this is set.
-    is_frozen: Cell<bool>,
     /// A connection stops at its first write while this is set.
     are_writes_paused: Cell<bool>,
-    /// New connections are refused while this is set.
-    is_refusing: Cell<bool>,
     resumed: Notify,
     origin: Instant,
     origin_us: u64,
@@ -103,10 +117,10 @@ pub struct Network {
     busy_instants: RefCell<BTreeSet<u64>>,
 }
 
-/// Connects a node to the server through this thread's network.
-pub async fn connect(node_index: NodeIndex) -> io::Result<Socket> {
+/// Connects a node to a server through this thread's network.
+pub async fn connect(node_index: NodeIndex, server: ServerIndex) -> io::Result<Socket> {
     match NET.with_borrow(|net| net.clone()) {
-        Some(net) => net.connect(node_index).await.map(Socket::Pipe),
+        Some(net) => net.connect(node_index, server).await.map(Socket::Pipe),
         None => Err(io::ErrorKind::NotConnected.into()),
     }
 }
@@ -131,16 +145,13 @@ impl Network {
     pub fn install(tasks: &Rc<LocalSet>, seed: u64, now_us: u64) -> Rc<Network> {
         let net = Rc::new(Network {
             tasks: Rc::downgrade(tasks),
-            server: RefCell::default(),
+            hosts: Default::default(),
             successor: RefCell::default(),
             rng: RefCell::new(fastrand::Rng::with_seed(seed)),
-            connections: RefCell::default(),
             conditions: RefCell::default(),
             on_change: RefCell::default(),
             on_failover: RefCell::default(),
-            is_frozen: Cell::new(false),
             are_writes_paused: Cell::new(false),
-            is_refusing: Cell::new(false),
             resumed: Notify::new(),
             origin: Instant::now(),
             origin_us: now_us,
@@ -173,7 +184,12 @@ impl Network {
 
     /// Runs `work` on the server immediately, then reports the data changes and wakes the connections that have output.
     pub fn with_server<T>(&self, work: impl FnOnce(&mut Server) -> T) -> T {
-        let mut server = self.server.borrow_mut();
+        self.with_server_at(SINGLE_SERVER, work)
+    }
+
+    /// Like `with_server`, for any server. It also passes on what that has published.
+    pub fn with_server_at<T>(&self, index: ServerIndex, work: impl FnOnce(&mut Server) -> T) -> T {
+        let mut server = self.hosts[index].server.borrow_mut();
         self.update_time(&mut server);
         let outcome = work(&mut server);
         let changes = server.take_changes();
@@ -182,9 +198,35 @@ impl Network {
         {
             callback(&changes, &server);
         }
+        let messages = std::mem::take(&mut server.published);
+        let receivers = if messages.is_empty() { Vec::new() } else { server.message_receivers.clone() };
         drop(server);
-        self.wake_connections();
+        self.wake_connections(index);
+        for receiver in receivers {
+            self.hosts[receiver].unread_messages.borrow_mut().extend_from_slice(&messages);
+            self.read_messages(receiver);
+        }
         outcome
+    }
+
+    /// Runs `work` on a server without advancing the time or reporting anything.
+    pub fn peek<T>(&self, index: ServerIndex, work: impl FnOnce(&mut Server) -> T) -> T {
+        work(&mut self.hosts[index].server.borrow_mut())
+    }
+
+    /// Sends a message to the subscribers of one server, as a Sentinel does.
+    pub fn publish(&self, server: ServerIndex, channel: &[u8], payload: &[u8]) {
+        self.hosts[server].unread_messages.borrow_mut().push((channel.to_vec(), payload.to_vec()));
+        self.read_messages(server);
+    }
+
+    fn read_messages(&self, index: ServerIndex) {
+        if !self.is_frozen(index) {
+            let deliver = |(channel, payload): Message| self.peek(index, |server| server.deliver(&channel, &payload));
+            if self.hosts[index].unread_messages.take().into_iter().map(deliver).sum::<i64>() > 0 {
+                self.wake_connections(index);
+            }
+        }
     }
 
     /// Runs `work` on the successor, or else on the master.
@@ -197,21 +239,22 @@ impl Network {
         self.update_time(server);
         let outcome = work(server);
         drop(slot);
-        self.wake_connections();
+        self.wake_connections(SINGLE_SERVER);
         outcome
     }
 
     /// Runs `work` on the server that the client is connected to.
-    fn with_server_of<T>(&self, client: u64, work: impl FnOnce(&mut Server) -> T) -> T {
-        let is_on_master = self.server.borrow().has_client(client);
-        if is_on_master { self.with_server(work) } else { self.with_successor(work) }
+    fn with_server_of<T>(&self, connection: &Connection, work: impl FnOnce(&mut Server) -> T) -> T {
+        let is_replaced = connection.server == SINGLE_SERVER
+            && !self.peek(SINGLE_SERVER, |server| server.has_client(connection.client));
+        if is_replaced { self.with_successor(work) } else { self.with_server_at(connection.server, work) }
     }
 
     /// Like `with_server_of`, without advancing the time or reporting anything.
-    fn peek_server_of<T>(&self, client: u64, work: impl FnOnce(&mut Server) -> T) -> T {
+    fn peek_server_of<T>(&self, connection: &Connection, work: impl FnOnce(&mut Server) -> T) -> T {
         match &mut *self.successor.borrow_mut() {
-            Some(Successor { server, .. }) if server.has_client(client) => work(server),
-            _ => work(&mut self.server.borrow_mut()),
+            Some(Successor { server, .. }) if server.has_client(connection.client) => work(server),
+            _ => self.peek(connection.server, work),
         }
     }
 
@@ -223,9 +266,9 @@ impl Network {
         server.remove_expired();
     }
 
-    fn wake_connections(&self) {
-        let (master, successor) = (self.server.borrow(), self.successor.borrow());
-        for (&client, connection) in self.connections.borrow().iter() {
+    fn wake_connections(&self, index: ServerIndex) {
+        let (master, successor) = (self.hosts[index].server.borrow(), self.successor.borrow());
+        for (&client, connection) in self.hosts[index].connections.borrow().iter() {
             if !master.is_idle(client) && !successor.as_ref().is_some_and(|next| next.server.is_idle(client)) {
                 connection.output_ready.notify_one();
             }
@@ -242,7 +285,7 @@ impl Network {
     pub fn move_to_successor(&self, node_index: NodeIndex, percent: u8) {
         if let Some(successor) = &mut *self.successor.borrow_mut() {
             successor.nodes.insert(node_index);
-            let master = self.server.borrow();
+            let master = self.hosts[SINGLE_SERVER].server.borrow();
             self.cut(|connection| connection.node_index == node_index && master.has_client(connection.client), percent);
         }
     }
@@ -280,6 +323,19 @@ impl Network {
         conditions.stall_changed.notify_waiters();
     }
 
+    /// Stalls or resumes the traffic between a node and one server. A connection attempt that begins meanwhile never gets an answer.
+    pub fn set_unreachable(&self, node_index: NodeIndex, server: ServerIndex, is_unreachable: bool) {
+        let conditions = self.conditions(node_index);
+        let mut unreachable = conditions.unreachable.borrow_mut();
+        _ = if is_unreachable { unreachable.insert(server) } else { unreachable.remove(&server) };
+        conditions.stall_changed.notify_waiters();
+    }
+
+    /// Breaks the connections between a node and one server.
+    pub fn cut_link(&self, node_index: NodeIndex, server: ServerIndex) {
+        self.cut(|connection| (connection.node_index, connection.server) == (node_index, server), 100);
+    }
+
     /// Drops or answers the node's new connection attempts, as a packet filter does.
     pub fn set_dropping_attempts(&self, node_index: NodeIndex, drops_attempts: bool) {
         self.conditions(node_index).drops_attempts.set(drops_attempts);
@@ -312,8 +368,17 @@ impl Network {
 
     /// Freezes or resumes the server.
     pub fn set_frozen(&self, is_frozen: bool) {
-        self.is_frozen.set(is_frozen);
+        self.set_server_frozen(SINGLE_SERVER, is_frozen);
+    }
+
+    pub fn set_server_frozen(&self, server: ServerIndex, is_frozen: bool) {
+        self.hosts[server].is_frozen.set(is_frozen);
+        self.read_messages(server);
         self.resumed.notify_waiters();
+    }
+
+    pub fn is_frozen(&self, server: ServerIndex) -> bool {
+        self.hosts[server].is_frozen.get()
     }
 
     /// Pauses or resumes writes, like `CLIENT PAUSE WRITE`.
@@ -324,7 +389,11 @@ impl Network {
 
     /// Makes the server refuse or accept new connections.
     pub fn set_refusing(&self, is_refusing: bool) {
-        self.is_refusing.set(is_refusing);
+        self.set_server_refusing(SINGLE_SERVER, is_refusing);
+    }
+
+    pub fn set_server_refusing(&self, server: ServerIndex, is_refusing: bool) {
+        self.hosts[server].is_refusing.set(is_refusing);
     }
 
     /// Breaks each connection of a node (of all nodes for `None`) with a probability of `percent`. Requests in flight may still reach the
@@ -334,8 +403,8 @@ impl Network {
     }
 
     fn cut(&self, is_target: impl Fn(&Connection) -> bool, percent: u8) {
-        for connection in self.connections.borrow().values() {
-            if is_target(connection) && self.rng.borrow_mut().u8(..100) < percent {
+        for connection in self.hosts.iter().flat_map(|host| host.connections.borrow().clone().into_values()) {
+            if is_target(&connection) && self.rng.borrow_mut().u8(..100) < percent {
                 connection.is_cut.set(true);
                 connection.server_end.close();
                 connection.output_ready.notify_one();
@@ -348,7 +417,7 @@ impl Network {
     }
 
     /// Waits for a random one-way latency, and for any stall to end.
-    async fn delay(&self, node_index: NodeIndex) {
+    async fn delay(&self, node_index: NodeIndex, server: ServerIndex) {
         let conditions = self.conditions(node_index);
         let (yields, ms) = {
             let (mut rng, max_ms) = (self.rng.borrow_mut(), conditions.max_latency_ms.get());
@@ -371,7 +440,7 @@ impl Network {
         if ms > 0 {
             tokio::time::sleep(Duration::from_millis(ms)).await;
         }
-        while conditions.is_stalled.get() {
+        while conditions.is_stalled.get() || conditions.unreachable.borrow().contains(&server) {
             conditions.stall_changed.notified().await;
         }
     }
@@ -385,33 +454,35 @@ impl Network {
         }
     }
 
-    async fn wait_until_resumed(&self) {
-        while self.is_frozen.get() {
+    async fn wait_until_resumed(&self, server: ServerIndex) {
+        while self.is_frozen(server) {
             self.resumed.notified().await;
         }
     }
 
-    async fn connect(self: Rc<Self>, node_index: NodeIndex) -> io::Result<PipeEnd> {
-        if self.conditions(node_index).drops_attempts.get() {
+    async fn connect(self: Rc<Self>, node_index: NodeIndex, server: ServerIndex) -> io::Result<PipeEnd> {
+        let conditions = self.conditions(node_index);
+        if conditions.drops_attempts.get() || conditions.unreachable.borrow().contains(&server) {
             std::future::pending::<()>().await;
         }
-        self.delay(node_index).await;
-        if self.is_refusing.get() {
+        self.delay(node_index, server).await;
+        if self.hosts[server].is_refusing.get() {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let tasks = self.tasks.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let (client_end, server_end) = pipe();
         let has_moved = self.successor.borrow().as_ref().is_some_and(|next| next.nodes.contains(&node_index));
         let connect = |server: &mut Server| server.connect_node(node_index);
-        let client = if has_moved { self.with_successor(connect) } else { self.with_server(connect) };
+        let client = if has_moved { self.with_successor(connect) } else { self.with_server_at(server, connect) };
         let connection = Rc::new(Connection {
             node_index,
+            server,
             client,
             server_end,
             output_ready: Notify::new(),
             is_cut: Cell::new(false),
         });
-        self.connections.borrow_mut().insert(client, connection.clone());
+        self.hosts[server].connections.borrow_mut().insert(client, connection.clone());
         tasks.spawn_local(self.clone().forward_requests(connection.clone()));
         tasks.spawn_local(self.clone().forward_replies(connection));
         Ok(client_end)
@@ -420,7 +491,7 @@ impl Network {
     /// Delivers a connection's requests to the server.
     async fn forward_requests(self: Rc<Self>, connection: Rc<Connection>) {
         while let Some(bytes) = connection.server_end.incoming.read_available().await {
-            self.delay(connection.node_index).await;
+            self.delay(connection.node_index, connection.server).await;
             if connection.is_cut.get() && self.rng.borrow_mut().bool() {
                 break;
             }
@@ -428,19 +499,19 @@ impl Network {
             while self.are_writes_paused.get() && has_write(&bytes) {
                 self.resumed.notified().await;
                 // The connections resume in any order.
-                self.delay(connection.node_index).await;
+                self.delay(connection.node_index, connection.server).await;
             }
-            self.wait_until_resumed().await;
+            self.wait_until_resumed(connection.server).await;
             if self.uses_lock_on_successor(connection.client, &bytes) {
                 self.complete_failover();
             }
-            if !self.with_server_of(connection.client, |server| server.receive(connection.client, &bytes)) {
+            if !self.with_server_of(&connection, |server| server.receive(connection.client, &bytes)) {
                 break;
             }
         }
-        self.delay(connection.node_index).await;
-        self.wait_until_resumed().await;
-        self.with_server_of(connection.client, |server| server.disconnect(connection.client));
+        self.delay(connection.node_index, connection.server).await;
+        self.wait_until_resumed(connection.server).await;
+        self.with_server_of(&connection, |server| server.disconnect(connection.client));
     }
 
     /// Delivers the server's output to a connection.
@@ -448,9 +519,9 @@ impl Network {
         loop {
             let client = connection.client;
             let (bytes, is_connected) =
-                self.peek_server_of(client, |server| (server.take_output(client), server.has_client(client)));
+                self.peek_server_of(&connection, |server| (server.take_output(client), server.has_client(client)));
             if !bytes.is_empty() {
-                self.delay(connection.node_index).await;
+                self.delay(connection.node_index, connection.server).await;
                 if connection.is_cut.get() || write_all(&connection.server_end.outgoing, &bytes).await.is_err() {
                     break;
                 }
@@ -460,7 +531,7 @@ impl Network {
                 connection.output_ready.notified().await;
             }
         }
-        self.connections.borrow_mut().remove(&connection.client);
+        self.hosts[connection.server].connections.borrow_mut().remove(&connection.client);
         connection.server_end.close();
     }
 }

@@ -7,10 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use super::address::{SINGLE_SERVER, ServerIndex};
+use super::cluster_view::{ClusterView, Flavor, slot_of};
+use super::commands::{is_write, keys_of, needs_memory};
 use super::data::{Database, Entry, StoredValue};
 use super::journal::{Event, Write};
+use super::replication::Replication;
 use super::reply::Reply;
 use super::request_forms::RequestForms;
+use super::sentinel_view::SentinelView;
 use super::{hash, lua, sorted_set};
 use lockgate_core::domain::{Db, FastMap, Resp};
 use lockgate_resp::protocol::args::args;
@@ -88,7 +93,13 @@ struct Client {
     queued: Option<Vec<CommandArgs>>,
     watched: BTreeSet<(Db, Vec<u8>)>,
     is_dirty: bool,
+    /// A command of its transaction was refused.
+    is_aborted: bool,
+    is_asking: bool,
 }
+
+/// A channel and a payload.
+pub type Message = (Vec<u8>, Vec<u8>);
 
 /// A copy of the server's data, as a replica would have it.
 #[derive(Debug, Clone, Default)]
@@ -152,10 +163,25 @@ pub struct Server {
     /// Print every command and reply.
     pub is_tracing: bool,
     pub request_forms: RequestForms,
+    pub index: ServerIndex,
+    pub replication: Replication,
+    pub cluster: Option<ClusterView>,
+    pub sentinel: Option<SentinelView>,
+    /// The servers whose subscribers also get what is published here.
+    pub message_receivers: Vec<ServerIndex>,
+    /// The messages that are yet to be passed on to those.
+    pub published: Vec<Message>,
+    /// When a node's call first got `ASK` or `TRYAGAIN` in each slot, in Unix µs.
+    pub first_redirects_us: BTreeMap<usize, u64>,
 }
+
+/// How far apart the identity numbers of the servers of a deployment are.
+const IDENTITY_NUMBER_GAP: u64 = 1 << 16;
 
 /// The error for a nested `EVAL`.
 const NOT_ALLOWED_IN_SCRIPT: &str = "ERR This Redis command is not allowed from script";
+
+const NON_LOCAL_KEY: &str = "ERR Script attempted to access a non local key in a cluster node";
 
 /// How far the client IDs of a successor start above those of its predecessor, so that an ID tells the two apart.
 const SUCCESSOR_CLIENT_ID_GAP: u64 = 10_000;
@@ -166,6 +192,13 @@ const TRACED_ARG_BYTES_MAX: usize = 120;
 const LIMITS: RequestLimits = RequestLimits { args_max: 1 << 20, bulk_max_bytes: 512 << 20, is_unauthenticated: false };
 
 impl Server {
+    /// Creates a server of a deployment.
+    pub fn deployed_at(index: ServerIndex) -> Server {
+        let number = index as u64 * IDENTITY_NUMBER_GAP;
+        let identity = Identity { run: number, replication: number, ..Identity::default() };
+        Server { index, identity, last_identity_number: number, ..Server::default() }
+    }
+
     /// Advances the server's clock to `now_us` (Unix µs). The clock never goes backwards.
     pub fn set_time(&mut self, now_us: u64) {
         self.now_us = self.now_us.max(now_us);
@@ -200,6 +233,11 @@ impl Server {
         for clients in self.tracked.values_mut() {
             clients.remove(&client);
         }
+    }
+
+    pub fn disconnect_all(&mut self) {
+        self.clients.clear();
+        self.tracked.clear();
     }
 
     pub fn has_client(&self, client: u64) -> bool {
@@ -310,6 +348,57 @@ impl Server {
         self.become_successor(self.successor(snapshot, Succession::Restart));
     }
 
+    /// Like `replace_with`, for a server of a deployment, which keeps its configuration.
+    pub fn restart(&mut self, snapshot: Snapshot) {
+        let successor = Server {
+            index: self.index,
+            replication: Replication { master: self.replication.master, ..Replication::default() },
+            cluster: self.cluster.take(),
+            first_redirects_us: std::mem::take(&mut self.first_redirects_us),
+            ..self.successor(snapshot, Succession::Restart)
+        };
+        self.become_successor(successor);
+    }
+
+    /// Makes a replica a master, with a new replication ID.
+    pub fn promote(&mut self) {
+        self.last_identity_number += 1;
+        self.identity.previous_replication = Some(self.identity.replication);
+        self.identity.replication = self.last_identity_number;
+        self.replication.master = None;
+    }
+
+    pub fn is_in_step_with(&self, master: &Server) -> bool {
+        (self.identity.replication, self.replication.offset) == (master.identity.replication, master.replication.offset)
+    }
+
+    /// Takes over the data of `master`. If that has another history, tracking clients are told of a flush.
+    pub fn replicate(&mut self, master: &Server) {
+        if self.identity.replication != master.identity.replication {
+            self.invalidate_all();
+        }
+        self.load_silently(master);
+    }
+
+    /// Like `replicate`, but leaves `invalidate_all` to the caller.
+    pub fn load_silently(&mut self, master: &Server) {
+        self.databases.clone_from(&master.databases);
+        self.identity.replication = master.identity.replication;
+        self.identity.previous_replication = None;
+        self.replication.offset = master.replication.offset;
+        self.clients.values_mut().for_each(|client| client.is_dirty |= !client.watched.is_empty());
+    }
+
+    /// Writes or deletes a key of database 0, as the move of a slot does. The journal does not list that.
+    pub fn put(&mut self, key: &[u8], entry: Option<Entry>) {
+        let data = self.databases.entry(0).or_default();
+        let is_removed = data.remove(key).is_some();
+        if is_removed || entry.is_some() {
+            entry.into_iter().for_each(|entry| data.insert(key, entry));
+            self.invalidate(0, key);
+        }
+    }
+
     /// Replaces this server, and records a change for each key of either.
     pub fn become_successor(&mut self, mut successor: Server) {
         successor.set_time(self.now_us);
@@ -358,6 +447,11 @@ impl Server {
                 self.record_change(db, name, data.get(name).cloned(), ChangeCause::Flush);
             }
         }
+        self.invalidate_all();
+    }
+
+    /// Tells the tracking clients that any key may have changed.
+    pub fn invalidate_all(&mut self) {
         self.tracked.clear();
         for client in self.clients.values_mut().filter(|client| client.is_tracking) {
             frame::write_push_header(Resp::V3, 2, &mut client.output);
@@ -383,8 +477,9 @@ impl Server {
             self.request.clone_from(&request);
             self.request_forms.record(client, &words);
             self.written.clear();
+            let before = self.entries_for_journal(client, &words);
             let reply = self.dispatch(client, &words);
-            self.append_to_journal(client);
+            self.append_to_journal(client, before);
             self.request.clear();
             if self.is_tracing {
                 let start = |arg: &&[u8]| arg[..arg.len().min(TRACED_ARG_BYTES_MAX)].escape_ascii().to_string();
@@ -392,16 +487,35 @@ impl Server {
                 let mut encoded = Vec::new();
                 reply.iter().for_each(|reply| reply.encode(Resp::V2, &mut encoded));
                 let reply = encoded.escape_ascii().to_string().replace("\\r\\n", " ");
-                eprintln!("{:>10}   {client} asks {} => {reply:.2000}", self.now_us % 1_000_000_000, words.join(" "));
+                let (at_us, index) = (self.now_us % 1_000_000_000, self.index);
+                eprintln!("{at_us:>10}   {client} asks server {index}: {} => {reply:.2000}", words.join(" "));
             }
             let Some(state) = self.clients.get_mut(&client) else { return false };
+            state.is_asking &= state.queued.is_some() || words.first().is_some_and(|name| *name == b"ASKING");
             if let Some(reply) = reply {
                 reply.encode(state.resp, &mut state.output);
             }
         }
     }
 
-    fn append_to_journal(&mut self, client: u64) {
+    /// The keys that a command declares. Those of `EXEC` are the transaction's.
+    fn declared_keys<'a>(&'a self, client: u64, name: &[u8], args: &'a [&'a [u8]]) -> Vec<&'a [u8]> {
+        match self.clients.get(&client).and_then(|client| client.queued.as_ref()) {
+            Some(queued) if name == b"EXEC" => {
+                queued.iter().flat_map(|words| keys_of(&words[0].to_ascii_uppercase(), &words[1..])).collect()
+            }
+            _ => keys_of(name, args),
+        }
+    }
+
+    fn entries_for_journal(&self, client: u64, words: &[&[u8]]) -> BTreeMap<Vec<u8>, Entry> {
+        let Some((name, args)) = words.split_first().filter(|_| self.journal.is_some()) else { return BTreeMap::new() };
+        let keys = self.declared_keys(client, &name.to_ascii_uppercase(), args).into_iter();
+        let keys = keys.filter(|key| !key.starts_with(b"lockgate:"));
+        keys.filter_map(|key| Some((key.to_vec(), self.entry(key)?.clone()))).collect()
+    }
+
+    fn append_to_journal(&mut self, client: u64, mut before: BTreeMap<Vec<u8>, Entry>) {
         let Some(journal) = &mut self.journal else { return };
         let node_index = self.clients.get(&client).and_then(|client| client.node_index);
         for key in std::mem::take(&mut self.written) {
@@ -410,16 +524,68 @@ impl Server {
                 at_us: self.now_us,
                 node_index,
                 request: self.request.clone(),
+                before: before.remove(&key),
                 key,
                 after,
             }));
         }
     }
 
+    /// Fails with the redirect that a command gets in a cluster.
+    fn route(&self, client: u64, name: &[u8], args: &[&[u8]]) -> Result<(), Reply> {
+        let Some(cluster) = &self.cluster else { return Ok(()) };
+        let Some(Client { is_asking, queued, .. }) = self.clients.get(&client) else { return Ok(()) };
+        // Valkey looks for the keys of a transaction only at `EXEC`.
+        let skips_lookup = cluster.flavor == Flavor::Valkey && queued.is_some() && name != b"EXEC";
+        cluster
+            .route(&self.declared_keys(client, name, args), *is_asking, |key| skips_lookup || self.entry(key).is_some())
+    }
+
+    /// Fails with the error that a client's command gets instead of being run or queued.
+    fn admit(&mut self, client: u64, name: &[u8], args: &[&[u8]]) -> Result<(), Reply> {
+        if let Err(error) = self.route(client, name, args) {
+            let is_open =
+                matches!(&error, Reply::Error(line) if line.starts_with("ASK") || line.starts_with("TRYAGAIN"));
+            if is_open && !self.is_listening(client) {
+                let slot = slot_of(self.declared_keys(client, name, args)[0]);
+                self.first_redirects_us.entry(slot).or_insert(self.now_us);
+            }
+            return Err(error);
+        }
+        match self.clients.get(&client).and_then(|client| client.queued.as_ref()) {
+            Some(queued) if name == b"EXEC" => {
+                let mut writes = queued.iter().map(|words| words[0].to_ascii_uppercase()).filter(|name| is_write(name));
+                writes.try_for_each(|name| self.replication.check_write(needs_memory(&name))).map_err(|error| {
+                    let Reply::Error(line) = error else { return error };
+                    Reply::Error(format!("EXECABORT Transaction discarded because of: {line}"))
+                })
+            }
+            _ if is_write(name) => self.replication.check_write(needs_memory(name)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Like `admit`, for a script's command. A script that has written is not stopped by `maxmemory`.
+    fn admit_in_script(&self, client: u64, words: &[&[u8]], has_written: bool) -> Result<(), Reply> {
+        let name = words[0].to_ascii_uppercase();
+        if is_write(&name) {
+            self.replication.check_write(needs_memory(&name) && !has_written)?;
+        }
+        self.route(client, &name, &words[1..]).map_err(|_| Reply::Error(NON_LOCAL_KEY.into()))
+    }
+
     /// Executes one command of a client. Returns `None` if the reply has already been written.
     fn dispatch(&mut self, client: u64, args: &[&[u8]]) -> Option<Reply> {
         let name = args.first()?.to_ascii_uppercase();
+        let admission = self.admit(client, &name, &args[1..]);
         let state = self.clients.get_mut(&client)?;
+        if let Err(error) = admission {
+            state.is_aborted = state.queued.is_some();
+            if name == b"EXEC" {
+                self.take_transaction(client);
+            }
+            return Some(error);
+        }
         if let Some(queued) = &mut state.queued
             && !matches!(name.as_slice(), b"EXEC" | b"DISCARD" | b"MULTI" | b"WATCH" | b"RESET")
         {
@@ -431,7 +597,17 @@ impl Server {
                 if version.first() == Some(&&b"3"[..]) {
                     state.resp = Resp::V3;
                 }
-                Reply::Map(vec![Reply::Bulk(b"server".to_vec()), Reply::Bulk(b"redis".to_vec())])
+                let role = if self.replication.master.is_some() { "replica" } else { "master" };
+                let role = self.sentinel.is_none().then_some(["role", role]);
+                let fields = ["server", "redis"].into_iter().chain(role.into_iter().flatten());
+                Reply::Map(fields.map(|text| Reply::Bulk(text.into())).collect())
+            }
+            (b"ASKING", []) => {
+                state.is_asking = true;
+                Reply::ok()
+            }
+            (b"SENTINEL", [query, master]) => {
+                self.sentinel.as_ref().map_or_else(|| unknown_command(&name), |view| view.answer(query, master))
             }
             (b"AUTH", _) => Reply::ok(),
             (b"RESET", []) => self.reset_client(client)?,
@@ -447,7 +623,7 @@ impl Server {
                 return None;
             }
             (b"MULTI", []) => {
-                state.queued = Some(Vec::new());
+                (state.queued, state.is_aborted) = (Some(Vec::new()), false);
                 Reply::ok()
             }
             (b"DISCARD", []) => {
@@ -478,9 +654,11 @@ impl Server {
     }
 
     fn exec_transaction(&mut self, client: u64) -> Option<Reply> {
+        let is_aborted = self.clients.get(&client)?.is_aborted;
         let (is_dirty, queued) = self.take_transaction(client)?;
         Some(match queued {
             None => Reply::Error("ERR EXEC without MULTI".into()),
+            Some(_) if is_aborted => Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()),
             Some(_) if is_dirty => Reply::Nil,
             Some(queued) => {
                 let run = |args: CommandArgs| {
@@ -533,12 +711,14 @@ impl Server {
                 let part = |part: u64| Reply::Bulk(part.to_string().into_bytes());
                 Reply::Array(vec![part(now_us / 1_000_000), part(now_us % 1_000_000)])
             }
-            (b"INFO", [section]) => {
-                if let Some(client) = self.clients.get_mut(&client).filter(|_| section == b"replication") {
+            (b"INFO", sections @ [_, ..]) => {
+                if let Some(client) = self.clients.get_mut(&client).filter(|_| sections.contains(&&b"replication"[..]))
+                {
                     client.has_read_replication_info = true;
                 }
-                Reply::Text(self.info(section))
+                Reply::Text(sections.iter().map(|section| self.info(section)).collect())
             }
+            (b"CLUSTER", [query]) => self.cluster.as_ref().ok_or_else(|| unknown_command(&name))?.answer(query),
             (b"FLUSHALL", _) => {
                 self.flush();
                 Reply::ok()
@@ -790,13 +970,34 @@ impl Server {
         let Some(text) = self.scripts.get(digest).cloned() else {
             return Err(Reply::Error("NOSCRIPT No matching script. Please use EVAL.".into()));
         };
+        // A script with a header counts as a write unless its flags say otherwise.
+        let header = text.strip_prefix(b"#!").and_then(|rest| rest.split(|byte| *byte == b'\n').next());
+        let header = header.map(String::from_utf8_lossy);
+        if let Some(header) = header.as_ref().filter(|header| !header.contains("no-writes")) {
+            self.replication.check_write(!header.contains("allow-oom"))?;
+        }
         self.is_in_script = true;
-        let reply = lua::run(digest, &text, (keys, args), &mut |words| self.execute(client, words));
+        let mut has_written = header.is_some();
+        let reply = lua::run(digest, &text, (keys, args), &mut |words| {
+            if let Err(error) = self.admit_in_script(client, words, has_written) {
+                return error;
+            }
+            has_written |= is_write(&words[0].to_ascii_uppercase());
+            self.execute(client, words)
+        });
         self.is_in_script = false;
         Ok(reply)
     }
 
-    fn publish(&mut self, channel: &[u8], payload: &[u8]) -> i64 {
+    pub fn publish(&mut self, channel: &[u8], payload: &[u8]) -> i64 {
+        if !self.message_receivers.is_empty() {
+            self.published.push((channel.to_vec(), payload.to_vec()));
+        }
+        self.deliver(channel, payload)
+    }
+
+    /// Sends a message to this server's subscribers, and returns their number.
+    pub fn deliver(&mut self, channel: &[u8], payload: &[u8]) -> i64 {
         let mut receivers = 0;
         for client in self.clients.values_mut().filter(|client| client.channels.contains(channel)) {
             receivers += 1;
@@ -812,13 +1013,20 @@ impl Server {
     fn info(&self, section: &[u8]) -> String {
         match section.to_ascii_lowercase().as_slice() {
             b"server" => format!(
-                "# Server\r\nredis_version:7.0.15\r\nrun_id:{:040x}\r\nserver_time_usec:{}\r\nuptime_in_seconds:{}\r\n",
+                "# Server\r\nredis_version:7.0.15\r\n{}run_id:{:040x}\r\nserver_time_usec:{}\r\nuptime_in_seconds:{}\r\n",
+                match self.cluster.as_ref().map(|cluster| cluster.flavor) {
+                    Some(Flavor::Redis) => "redis_mode:cluster\r\n",
+                    Some(Flavor::Valkey) => "valkey_version:9.1.0\r\nserver_mode:cluster\r\n",
+                    None if self.sentinel.is_some() => "redis_mode:sentinel\r\n",
+                    None => "",
+                },
                 self.identity.run + 1,
                 self.now_us,
                 self.now_us / 1_000_000 - self.identity.started_us / 1_000_000
             ),
-            b"replication" => format!(
-                "# Replication\r\nrole:master\r\nmaster_replid:{:040x}\r\nmaster_replid2:{:040x}\r\n",
+            b"replication" if self.sentinel.is_none() => format!(
+                "# Replication\r\n{}master_replid:{:040x}\r\nmaster_replid2:{:040x}\r\n",
+                if self.index == SINGLE_SERVER { "role:master\r\n".into() } else { self.replication.info() },
                 self.identity.replication + 1,
                 self.identity.previous_replication.map_or(0, |number| number + 1)
             ),
@@ -845,6 +1053,7 @@ impl Server {
 
     /// Sends invalidations to the clients that track the key, and aborts the transactions that watch it.
     fn invalidate(&mut self, db: Db, key: &[u8]) {
+        self.replication.offset += u64::from(self.replication.master.is_none());
         if db == 0 && self.journal.is_some() {
             self.written.insert(key.to_vec());
         }

@@ -59,6 +59,8 @@ pub struct KeyHistory {
     is_compared: bool,
     /// By how much a restored expiry may differ.
     slack_ms: u64,
+    /// By how much more it may be later, because the lease's reply or write was delayed.
+    delay_ms: u64,
 }
 
 impl KeyHistory {
@@ -71,6 +73,7 @@ impl KeyHistory {
             inherited_before: Vec::new(),
             is_compared: true,
             slack_ms,
+            delay_ms: 0,
         }
     }
 
@@ -92,8 +95,46 @@ impl KeyHistory {
         });
     }
 
+    /// Records what the server that serves the key has. Returns whether that is another state, which counts as a take-over.
+    pub fn observe(&mut self, entry: Option<Entry>, now_us: u64) -> bool {
+        let differs = live(entry.as_ref(), now_us) != self.current(now_us);
+        if differs {
+            self.take_over(entry);
+        }
+        differs
+    }
+
+    /// Whether the key has been neither taken over nor restored since `end_recovery`.
+    pub fn is_compared(&self) -> bool {
+        self.is_compared
+    }
+
+    /// Lets a restored lease be longer by the stalls that have ended since the last acknowledged write, given as their end and length.
+    pub fn allow_delays(&mut self, delays: &[(u64, u64)]) {
+        let last = self.versions.iter().rfind(|version| version.acknowledged.is_some());
+        let is_later = |(end_us, _): &&(u64, u64)| last.is_none_or(|last| last.at_us <= *end_us);
+        self.delay_ms = delays.iter().filter(is_later).map(|(_, length_ms)| length_ms).sum();
+    }
+
+    /// Accepts the master's state, which `judge` has not. The twin's state stays possible too.
+    pub fn excuse(&mut self, at_us: u64) {
+        self.versions.push(Version {
+            at_us,
+            entry: self.master.clone(),
+            replaces_lost_lock: true,
+            ..Version::default()
+        });
+    }
+
+    pub fn describe_difference(&self, name: &str, now_us: u64) -> String {
+        format!("{name} differs from its twin at {}\n{self}", now_us % 1_000_000_000)
+    }
+
     /// Records a write of a recovery, which the twin does not need.
     pub fn restore(&mut self, entry: Option<Entry>) {
+        if self.is_compared {
+            self.take_over(self.master.clone());
+        }
         self.master = entry;
     }
 
@@ -213,7 +254,8 @@ impl KeyHistory {
         let is_ending = |entry| live(entry, now_us + self.slack_ms * 1000).is_none();
         let is_equal = one.zip(other).is_some_and(|(one, other)| {
             let [one_ms, other_ms] = [one, other].map(|entry| entry.expires_at_ms.unwrap_or(u64::MAX));
-            has_same_content(&one.value, &other.value) && one_ms.abs_diff(other_ms) <= self.slack_ms
+            let delay_ms = if other_ms > one_ms { self.delay_ms } else { 0 };
+            has_same_content(&one.value, &other.value) && one_ms.abs_diff(other_ms) <= self.slack_ms + delay_ms
         });
         is_equal || (is_ending(one) && is_ending(other))
     }

@@ -2,8 +2,10 @@
 //! key must be the same on both.
 
 pub mod calls;
+mod deployed;
 mod faults;
 mod history;
+mod keys;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,8 +15,10 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use self::calls::{Call, Draw, KeyKind};
+use self::deployed::{Deployed, Exchange};
 use self::faults::Faults;
 use self::history::{KeyHistory, Verdict, abbreviate, describe};
+use self::keys::{Key, all_keys, key_name};
 use super::connection::{Connection, Reply};
 use super::faults::ms;
 use super::node::Process;
@@ -23,8 +27,9 @@ use super::{World, with_world};
 use crate::env::env_number;
 use crate::limits::Limit;
 use crate::process::seeds::{are_default_runs, run_count, run_each, seed_range};
-use crate::redis::journal::Event;
+use crate::redis::journal::{Event, Write};
 use crate::redis::server::Server;
+use lockgate_config::url::Upstream;
 use lockgate_config::{Config, RuleConfig};
 use lockgate_resp::protocol::args::args;
 use lockgate_store::is_reclaim_script_call;
@@ -41,22 +46,6 @@ const FLUSH_NOTICE_MS: u64 = 1500;
 /// Every node grants locks again within this time after a failover.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The keys, after `PRIVATE_PREFIX`. A plain rule declares `lock:*`, and a fair one `fair:*`.
-const KEYS: [(&str, KeyKind); 10] = [
-    ("native", KeyKind::Native),
-    ("lock:string", KeyKind::String),
-    ("lock:mixed", KeyKind::Mixed),
-    ("lock:hash", KeyKind::Hash),
-    ("lock:zset", KeyKind::SortedSet),
-    ("fair:string", KeyKind::String),
-    ("fair:other", KeyKind::String),
-    ("fair:mixed", KeyKind::Mixed),
-    ("fair:hash", KeyKind::Hash),
-    ("fair:zset", KeyKind::SortedSet),
-];
-/// The index of the key whose fence `LOCK.GUARD` uses.
-const GUARD_KEY: usize = 0;
-
 /// How often each verdict was reached after a recovery.
 type Verdicts = BTreeMap<Verdict, u64>;
 
@@ -65,7 +54,10 @@ struct Run {
     world: Rc<World>,
     node_count: usize,
     max_latency_ms: u64,
-    /// One for each of `KEYS`.
+    keys: Vec<Key>,
+    /// `None` in a run with one address.
+    deployed: Option<Deployed>,
+    /// One for each key.
     histories: RefCell<Vec<KeyHistory>>,
     /// The nodes and keys with a call in flight. There is one call for each at most, so a write on the master belongs to a known call.
     /// If that write has found the master unlike the twin, the difference follows, and the call must not be acknowledged.
@@ -79,10 +71,6 @@ struct Run {
     verdicts: RefCell<Verdicts>,
 }
 
-fn key_name(key: usize) -> String {
-    format!("{PRIVATE_PREFIX}{}", KEYS[key].0)
-}
-
 fn describe_reply(reply: Option<&Reply>) -> String {
     match reply {
         None => "no reply".into(),
@@ -92,7 +80,7 @@ fn describe_reply(reply: Option<&Reply>) -> String {
 }
 
 impl Run {
-    fn new(world: Rc<World>, rng: &mut Rng) -> Run {
+    fn new(world: Rc<World>, keys: Vec<Key>, deployed: Option<Deployed>, rng: &mut Rng) -> Run {
         let max_latency_ms = [0, 3, 20][rng.usize(..3)];
         let slack_ms = RESTORE_TRIPS * (max_latency_ms + 1) + UNCORRECTED_MS;
         world.net.with_server(Server::take_journal);
@@ -100,7 +88,9 @@ impl Run {
             world,
             node_count: [1, 2, 2, 3][rng.usize(..4)],
             max_latency_ms,
-            histories: RefCell::new(KEYS.iter().map(|_| KeyHistory::new(slack_ms)).collect()),
+            histories: RefCell::new(keys.iter().map(|_| KeyHistory::new(slack_ms)).collect()),
+            keys,
+            deployed,
             in_flight: RefCell::default(),
             late_write_until_us: RefCell::default(),
             is_recovering: Cell::new(false),
@@ -114,7 +104,16 @@ impl Run {
     }
 
     fn fail(&self, message: String) {
-        self.world.checker(|checker| checker.fail(message));
+        let faults = self.deployed.as_ref().map(|deployed| deployed.faults.borrow().join("\n")).unwrap_or_default();
+        self.world.checker(|checker| checker.fail(format!("{message}\n{faults}")));
+    }
+
+    fn trace_call(&self, node_index: usize, sent_us: u64, command: &[Vec<u8>], reply: Option<&Reply>) {
+        self.trace(|| {
+            let words: Vec<String> = command.iter().map(|word| abbreviate(word)).collect();
+            let sent_us = sent_us % 1_000_000_000;
+            format!("node {node_index}, sent at {sent_us}: {} => {}", words.join(" "), describe_reply(reply))
+        });
     }
 
     fn start_node(&self, node_index: usize, keeps_id: bool) {
@@ -123,6 +122,9 @@ impl Run {
         self.trace(|| format!("---- {id} starts as node {node_index}"));
         let mut config = Config::default();
         config.nodes.id = Some(id);
+        if let Some(deployed) = &self.deployed {
+            config.upstream = Upstream::parse(&deployed.deployment.url()).expect("the deployment has a valid URL");
+        }
         config.lock_keys = vec![
             RuleConfig::for_pattern(&format!("{PRIVATE_PREFIX}lock:*")),
             RuleConfig { fair: true, ..RuleConfig::for_pattern(&format!("{PRIVATE_PREFIX}fair:*")) },
@@ -135,42 +137,58 @@ impl Run {
         self.world.processes.borrow()[node_index].as_ref()?.connect()
     }
 
+    fn now_us(&self) -> u64 {
+        self.world.net.with_server(|server| server.now_us())
+    }
+
+    fn deployed(&self) -> &Deployed {
+        self.deployed.as_ref().expect("the run has several addresses")
+    }
+
     /// Passes the master's writes to the twin. The recovery must be over before an acknowledged write, so the keys are compared before each.
     fn follow_master(&self) {
+        if let Some(deployed) = &self.deployed {
+            return deployed.follow_masters(self);
+        }
         for event in self.world.net.with_server(Server::take_journal) {
             match event {
                 Event::Takeover(data) => {
                     self.is_recovering.set(true);
-                    for (key, history) in self.histories.borrow_mut().iter_mut().enumerate() {
-                        history.take_over(data.entry(key_name(key).as_bytes()).cloned());
+                    for (key, history) in self.keys.iter().zip(self.histories.borrow_mut().iter_mut()) {
+                        history.take_over(data.entry(key.name.as_bytes()).cloned());
                     }
                 }
-                Event::Write(write) if write.key.starts_with(PRIVATE_PREFIX.as_bytes()) => {
-                    let Some(key) = (0..KEYS.len()).find(|key| key_name(*key).as_bytes() == write.key) else {
-                        continue;
-                    };
-                    let is_recovery = is_reclaim_script_call(&args(&write.request).collect::<Vec<_>>());
-                    self.trace(|| {
-                        let (at_us, writer) =
-                            (write.at_us % 1_000_000_000, if is_recovery { "recovery" } else { "client" });
-                        let after = describe(write.after.as_ref());
-                        format!("{} -> {after} at {at_us} by a {writer} of node {:?}", KEYS[key].0, write.node_index)
-                    });
-                    if is_recovery {
-                        self.is_recovering.set(true);
-                        self.histories.borrow_mut()[key].restore(write.after);
-                    } else {
-                        if let Err(difference) = self.compare(write.at_us) {
-                            let mut in_flight = self.in_flight.borrow_mut();
-                            let call = write.node_index.and_then(|node_index| in_flight.get_mut(&(node_index, key)));
-                            call.into_iter().for_each(|found| *found = Some(difference.clone()));
-                        }
-                        self.histories.borrow_mut()[key].write(write.at_us, write.after, write.node_index);
+                Event::Write(write) => {
+                    if let Some(key) = self.key_of(&write) {
+                        self.record_write(key, write, |at_us| self.compare(at_us));
                     }
                 }
-                Event::Write(_) => {}
             }
         }
+    }
+
+    fn key_of(&self, write: &Write) -> Option<usize> {
+        self.keys.iter().position(|key| key.name.as_bytes() == write.key)
+    }
+
+    /// Passes one write to the twin. Before a client's, it calls `compare` with the time.
+    fn record_write(&self, key: usize, write: Write, compare: impl FnOnce(u64) -> Result<(), String>) {
+        let is_recovery = is_reclaim_script_call(&args(&write.request).collect::<Vec<_>>());
+        self.trace(|| {
+            let (at_us, writer) = (write.at_us % 1_000_000_000, if is_recovery { "recovery" } else { "client" });
+            let after = describe(write.after.as_ref());
+            format!("{} -> {after} at {at_us} by a {writer} of node {:?}", self.keys[key].name, write.node_index)
+        });
+        if is_recovery {
+            self.is_recovering.set(true);
+            return self.histories.borrow_mut()[key].restore(write.after);
+        }
+        if let Err(difference) = compare(write.at_us) {
+            let mut in_flight = self.in_flight.borrow_mut();
+            let call = write.node_index.and_then(|node_index| in_flight.get_mut(&(node_index, key)));
+            call.into_iter().for_each(|found| *found = Some(difference.clone()));
+        }
+        self.histories.borrow_mut()[key].write(write.at_us, write.after, write.node_index);
     }
 
     /// Compares each key with its twin, once after each recovery.
@@ -179,12 +197,10 @@ impl Run {
             return Ok(());
         }
         let mut histories = self.histories.borrow_mut();
-        let judge = |(history, (name, _)): (&KeyHistory, (&str, _))| {
-            history
-                .judge(now_us)
-                .ok_or_else(|| format!("{name} differs from its twin at {}\n{history}", now_us % 1_000_000_000))
+        let judge = |(history, key): (&KeyHistory, &Key)| {
+            history.judge(now_us).ok_or_else(|| history.describe_difference(&key.name, now_us))
         };
-        for verdict in histories.iter().zip(KEYS).map(judge).collect::<Result<Vec<_>, _>>()? {
+        for verdict in histories.iter().zip(&self.keys).map(judge).collect::<Result<Vec<_>, _>>()? {
             *self.verdicts.borrow_mut().entry(verdict).or_default() += 1;
         }
         histories.iter_mut().for_each(|history| history.end_recovery(now_us));
@@ -192,26 +208,29 @@ impl Run {
         Ok(())
     }
 
+    /// Asks a node for the lock `probe` until it grants it or is not running.
+    async fn await_grant(&self, node_index: usize, probe: &str, last_reply: &mut Option<Reply>) {
+        while let Some(mut connection) = self.connect(node_index) {
+            *last_reply = connection.call(&["LOCK.ACQUIRE", probe, "probe", "TTL", "1"]).await;
+            if matches!(last_reply, Some(Reply::Integer(_))) {
+                break;
+            }
+            ms(50).await;
+        }
+    }
+
     /// Waits until every running node grants a lock, and compares the keys unless a client's write has caused that already.
     async fn await_recovery(&self) {
         let all_grant = async {
             for node_index in 0..self.node_count {
-                while let Some(mut connection) = self.connect(node_index) {
-                    let probe = format!("{PRIVATE_PREFIX}probe");
-                    let reply = connection.call(&["LOCK.ACQUIRE", &probe, "probe", "TTL", "1"]).await;
-                    if matches!(reply, Some(Reply::Integer(_))) {
-                        break;
-                    }
-                    ms(50).await;
-                }
+                self.await_grant(node_index, &key_name("probe", None), &mut None).await;
             }
         };
         if tokio::time::timeout(RECOVERY_TIMEOUT, all_grant).await.is_err() {
             self.fail("a node grants no lock after the failover".into());
         }
         self.follow_master();
-        self.compare(self.world.net.with_server(|server| server.now_us()))
-            .unwrap_or_else(|difference| self.fail(difference));
+        self.compare(self.now_us()).unwrap_or_else(|difference| self.fail(difference));
     }
 
     /// Flushes the master, and gives the nodes the time to notice.
@@ -232,7 +251,7 @@ impl Run {
         while !self.world.is_finished() {
             // Calls on one key often follow each other closely.
             if rng.u8(..3) > 0 {
-                key = rng.usize(..KEYS.len());
+                key = rng.usize(..self.keys.len());
                 ms(rng.u64(1..200)).await;
             }
             let node_index = rng.usize(..self.node_count);
@@ -254,13 +273,14 @@ impl Run {
     }
 
     fn draw_call(&self, key: usize, rng: &mut Rng) -> Call {
-        if rng.u8(..100) == 0 {
+        if rng.u8(..100) == 0 && self.deployed.is_none() {
             return Call::flush_other_database();
         }
         self.follow_master();
         let (histories, now_us) = (self.histories.borrow(), self.world.net.unix_us());
-        let guard = (&key_name(GUARD_KEY)[..], histories[GUARD_KEY].current(now_us));
-        Draw { rng, key: &key_name(key), current: histories[key].current(now_us), guard }.call(KEYS[key].1)
+        let Key { name, kind, guard } = &self.keys[key];
+        let guard = (&self.keys[*guard].name[..], histories[*guard].current(now_us));
+        Draw { rng, key: name, current: histories[key].current(now_us), guard }.call(*kind)
     }
 
     /// Whether the node has neither met a peer nor been asked for a lock.
@@ -288,21 +308,23 @@ impl Run {
 
     /// Makes a call, and tells the twin if it is acknowledged. Returns `None` if it fails.
     async fn send(&self, connection: &mut Connection, node_index: usize, key: usize, call: Call) -> Option<()> {
-        let sent_us = self.world.net.with_server(|server| server.now_us());
+        let sent_us = self.now_us();
         let is_forwarded = !call.commands[0][0].starts_with(b"LOCK.");
         let start_limit = (is_forwarded && self.has_just_started(node_index)).then_some(Limit::NodeJustStarted);
         for command in &call.commands {
             let reply = connection.call(command).await;
             self.follow_master();
-            self.trace(|| {
-                let words: Vec<String> = command.iter().map(|word| abbreviate(word)).collect();
-                format!(
-                    "node {node_index}, sent at {}: {} => {}",
-                    sent_us % 1_000_000_000,
-                    words.join(" "),
-                    describe_reply(reply.as_ref())
-                )
-            });
+            self.trace_call(node_index, sent_us, command, reply.as_ref());
+            if let Some(deployed) = &self.deployed {
+                let Key { name, kind, .. } = &self.keys[key];
+                let keeps_exclusive_lock =
+                    *kind == KeyKind::Native && matches!(&command[0][..], b"LOCK.EXTEND" | b"LOCK.RELEASE");
+                let reply = reply.as_ref();
+                deployed.check_reply(
+                    self,
+                    &Exchange { node_index, key: name, command, sent_us, keeps_exclusive_lock, reply },
+                );
+            }
             let reply = reply.filter(|reply| !matches!(reply, Reply::Error(_)))?;
             // The node sends these again if their reply is lost. A refusal then says nothing about the first one.
             if matches!((&command[0][..], &reply), (b"LOCK.EXTEND", Reply::Integer(0)) | (b"LOCK.ACQUIRE", Reply::Nil))
@@ -331,7 +353,7 @@ impl Run {
 
 async fn run(world: Rc<World>) -> Verdicts {
     let mut rng = Rng::with_seed(world.seed ^ 0x7319);
-    let run = Rc::new(Run::new(world.clone(), &mut rng));
+    let run = Rc::new(Run::new(world.clone(), all_keys(), None, &mut rng));
     (0..run.node_count).for_each(|node_index| run.start_node(node_index, true));
     run.await_recovery().await;
     let mut tasks: Vec<_> =
@@ -348,23 +370,33 @@ async fn run(world: Rc<World>) -> Verdicts {
     run.verdicts.take()
 }
 
-#[test]
-#[ignore = "prints the trace of the seed in LOCKGATE_DAY"]
-fn replay() {
+/// Prints the trace of the seed in `LOCKGATE_DAY`.
+fn replay_seed<F: Future<Output = Verdicts>>(run: impl Fn(Rc<World>) -> F) {
     let seed = env_number("LOCKGATE_DAY").expect("LOCKGATE_DAY names a seed");
     eprintln!("{:?}", with_world(seed, true, run));
 }
 
-#[test]
-fn lock_keys_equal_their_twins_after_each_recovery() {
+/// Makes the runs of one test. `replay` is the test that prints a trace.
+fn check_seeds<F: Future<Output = Verdicts>>(default_count: u64, replay: &str, run: impl Fn(Rc<World>) -> F + Sync) {
     let merge = |sum: &mut Verdicts, counts: Verdicts| {
         counts.into_iter().for_each(|(verdict, count)| *sum.entry(verdict).or_default() += count);
     };
-    let seeds = seed_range(0, run_count(DEFAULT_RUN_COUNT));
-    let verdicts = run_each(seeds, "twin::replay", |seed| with_world(seed, false, run), merge);
+    let seeds = seed_range(0, run_count(default_count));
+    let verdicts = run_each(seeds, replay, |seed| with_world(seed, false, &run), merge);
     println!("{verdicts:?}");
     if are_default_runs() {
         let excused: u64 = verdicts.range(Verdict::UnknownOutcome..).map(|(_, count)| count).sum();
         assert!(verdicts[&Verdict::Redone] > 2 * excused, "too many differences are excused: {verdicts:?}");
     }
+}
+
+#[test]
+#[ignore = "prints the trace of the seed in LOCKGATE_DAY"]
+fn replay() {
+    replay_seed(run);
+}
+
+#[test]
+fn lock_keys_equal_their_twins_after_each_recovery() {
+    check_seeds(DEFAULT_RUN_COUNT, "twin::replay", run);
 }

@@ -1,0 +1,59 @@
+//! Passes the writes of several servers to the twin, and compares each key before a client's write.
+
+use super::Deployed;
+use crate::limits::Limit;
+use crate::process::twin::Run;
+use crate::process::twin::history::Verdict;
+use crate::redis::journal::Event;
+use crate::redis::server::Server;
+
+pub fn follow(run: &Run, deployed: &Deployed) {
+    let mut writes = Vec::new();
+    for server in deployed.deployment.servers().all.clone() {
+        for event in run.world.net.peek(server, Server::take_journal) {
+            if let Event::Write(write) = event {
+                writes.extend(run.key_of(&write).map(|key| (server, key, write)));
+            }
+        }
+    }
+    writes.sort_by_key(|(_, _, write)| write.at_us);
+    for (server, key, mut write) in writes {
+        let before = write.before.take();
+        if run.histories.borrow_mut()[key].observe(before, write.at_us) {
+            run.trace(|| format!("{} is taken over by server {server}", run.keys[key].name));
+        }
+        run.record_write(key, write, |at_us| compare(run, deployed, key, at_us));
+    }
+}
+
+/// Compares each key as a client would now find it.
+pub fn compare_all(run: &Run, deployed: &Deployed) -> Result<(), String> {
+    follow(run, deployed);
+    let now_us = run.now_us();
+    (0..run.keys.len()).try_for_each(|key| {
+        let name = run.keys[key].name.as_bytes();
+        let entry = run.world.net.peek(deployed.deployment.master_of(name), |server| server.entry(name).cloned());
+        run.histories.borrow_mut()[key].observe(entry, now_us);
+        compare(run, deployed, key, now_us)
+    })
+}
+
+/// Compares a key with its twin, if it has been taken over or restored since the last time.
+fn compare(run: &Run, deployed: &Deployed, key: usize, now_us: u64) -> Result<(), String> {
+    let (history, name) = (&mut run.histories.borrow_mut()[key], &run.keys[key].name);
+    if history.is_compared() {
+        return Ok(());
+    }
+    history.allow_delays(&deployed.delays.borrow());
+    let verdict = match history.judge(now_us) {
+        Some(verdict) => verdict,
+        None if deployed.unseen_moves.borrow().excuses(name, now_us) => {
+            history.excuse(now_us);
+            Verdict::Limited(Limit::UnseenMove)
+        }
+        None => return Err(history.describe_difference(name, now_us)),
+    };
+    *run.verdicts.borrow_mut().entry(verdict).or_default() += 1;
+    history.end_recovery(now_us);
+    Ok(())
+}
