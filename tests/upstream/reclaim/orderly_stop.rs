@@ -3,7 +3,7 @@
 use super::client::{Client, LONG_MS, key};
 use super::deployment::{Deployment, LONG_GRACE};
 use super::upstream::{Failure, Topology, Upstream};
-use lockgate_testkit::{Reply, eventually};
+use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually};
 
 const TOOK_OVER: &str = "took over the leases that a stopped node has stored";
 /// A peer that has not used locks yet forgets the ends of shorter values, which many clients may share.
@@ -113,4 +113,63 @@ fn a_key_that_changed_while_no_node_ran_is_not_taken_over() {
     let mut client = deployment.client(0);
     client.assert_held("kept", TOKEN);
     assert_eq!((client.get("released"), client.get("overwritten")), (Reply::Nil, Reply::Nil));
+}
+
+#[test]
+fn a_peer_counts_the_leases_that_were_neither_passed_on_nor_stored() {
+    let server = RedisServer::start();
+    let config = "nodes = { heartbeat = '200ms', timeout = '1s' }";
+    let [mut stopping, peer] = [(); 2].map(|()| Lockgate::for_server_with(&server, config));
+    stopping.await_log("discovered another node");
+    ["one", "two"].iter().for_each(|name| _ = Client::new(&stopping).acquire(name, "ann"));
+    let mut admin = server.side_wire();
+    eventually("the master has the number of leases", || {
+        let roster = admin.run("HVALS lockgate:nodes");
+        roster.items().iter().any(|value| value.text().contains(" 0 2 ")).then_some(())
+    });
+    // Messages to one node are refused, but the goodbye is not. The full master has no room for the names.
+    assert_eq!(admin.call(&["ACL", "SETUSER", "default", "-publish", "(+publish &lockgate:nodes)"]), b"+OK\r\n");
+    admin.run("CONFIG SET maxmemory 1");
+    stopping.terminate();
+    assert!(stopping.exit().success());
+    assert!(stopping.output().contains("could not store all leases"));
+    peer.await_log("a node has left");
+    let mut health = peer.wire();
+    let mut unprotected_locks = || health.run("LOCK.HEALTH").field("unprotected_locks").int();
+    assert_eq!(unprotected_locks(), 2, "the goodbye has the number");
+    admin.run("CONFIG RESETSTAT");
+    eventually("the peer has looked for stored names", || {
+        admin.run("INFO commandstats").text().contains("cmdstat_hgetall").then_some(())
+    });
+    assert_eq!(unprotected_locks(), 2, "the master has the number");
+}
+
+/// In a cluster each lease is checked by a command of its own, on the link that also carries the hand-over.
+#[test]
+fn a_node_checks_no_leases_while_it_passes_them_on() {
+    let config = format!("{LONG_GRACE}nodes.timeout = '1m'");
+    let mut deployment = Deployment::start_with(Upstream::start(Topology::Cluster), 2, &config);
+    deployment.client(1).acquire("of-peer", "bob");
+    let mut messages = deployment.upstream.master().side_wire();
+    messages.run("SUBSCRIBE lockgate:node:n1");
+    let mut monitor = deployment.upstream.master().side_wire();
+    monitor.run("MONITOR");
+    deployment.client(0).acquire("held", "ann");
+    let is_check = |line: &str| line.contains("\"GET\" \"lock:") && !line.contains(" lua]");
+    while !is_check(&monitor.reply().text()) {}
+    deployment.pause(1);
+    deployment.nodes[0].terminate();
+    let mut await_records = || while !messages.reply().items()[2].text().contains("\r\nrecords\r\n") {};
+    await_records();
+
+    // Redis reports this change, which makes a check due at once. The node then repeats its message to the silent peer.
+    let mut direct = deployment.upstream.master().side_wire();
+    direct.run(&format!("PEXPIRE {} {LONG_MS}", key("held")));
+    await_records();
+    direct.run("ECHO end");
+    let lines = std::iter::repeat_with(|| monitor.reply().text()).skip_while(|line| !line.contains("PEXPIRE"));
+    assert_eq!(lines.take_while(|line| !line.contains("ECHO")).find(|line| is_check(line)), None);
+    deployment.resume(1);
+    assert!(deployment.nodes[0].exit().success());
+    assert!(deployment.nodes[0].output().contains("passed this node's leases on"));
 }

@@ -154,13 +154,18 @@ impl UpstreamHealth {
     pub(crate) fn unprotected_locks(&self, status: &ReclaimStatus) -> UnprotectedLocks {
         let peers = if status.format_1_nodes.is_empty() { Vec::new() } else { self.membership.peers() };
         let of_format_1 = peers.iter().filter(|(id, _)| status.format_1_nodes.iter().any(|node| **node == **id));
+        let searches_leases = self.store.leases().gate().is_some() && !self.settings.is_upstream_embedded;
+        let unsearched_leases = if searches_leases { self.membership.roster().unsearched_leases() } else { 0 };
         UnprotectedLocks {
             over_memory: status.unprotected[Unprotected::Memory],
             oversized: status.unprotected[Unprotected::Size],
             of_other_type: status.unprotected[Unprotected::Type],
             left_out_by_rule: status.unprotected[Unprotected::Rule],
             unnumbered_nodes: status.unnumbered_nodes.clone(),
-            of_lost_nodes: self.reclaim.count_leases_of_lost_nodes(self.clock.now_unix_ms()),
+            of_lost_nodes: self
+                .reclaim
+                .count_leases_of_lost_nodes(self.clock.now_unix_ms())
+                .saturating_add(unsearched_leases),
             refusal: status.refusal.clone(),
             refused: status.unprotected[Unprotected::Unreadable]
                 + if status.refusal.is_some() { status.protected_locks } else { 0 },

@@ -12,6 +12,7 @@ use super::directory::{DirectoryEntry, DiscoveryClients, DiscoveryState};
 use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer, encode_introductions, encode_presence};
 use super::roster::{NodeMessageAction, PeerIntroduction, PeerRoster};
 use super::signing::{MessageEnvelope, MessageRecipient, SignatureError, SigningKey, SigningKeys};
+use super::wire::encode_number;
 use crate::error::LockError;
 
 /// A snapshot of who leads, which decides whether this node runs for leader or cleans up after dead nodes.
@@ -39,6 +40,9 @@ pub struct Membership {
     /// Notified when the [directory](Self::directory) may have changed. It has one listener.
     pub directory_changed: Notify,
     is_shutting_down: AtomicBool,
+    is_handing_over: AtomicBool,
+    /// The leases that no peer has accepted when this node stops.
+    remaining_leases: AtomicU64,
     is_heartbeat_due: AtomicBool,
     has_lock_traffic: AtomicBool,
 }
@@ -172,7 +176,10 @@ impl Membership {
     ) -> Vec<u8> {
         let is_leader = self.roster().is_leader(now);
         let discovery = self.roster().discovery;
-        let further_fields = encode_introductions(introductions);
+        let further_fields = match kind {
+            "bye" => vec![b"remaining".to_vec(), encode_number(self.remaining_leases.load(Ordering::Relaxed))],
+            _ => encode_introductions(introductions),
+        };
         self.sign(None, &encode_presence(&self.local_node, kind, load, discovery, is_leader, false, &further_fields))
     }
 
@@ -227,6 +234,20 @@ impl Membership {
 
     pub(crate) fn take_heartbeat_request(&self) -> bool {
         self.is_heartbeat_due.swap(false, Ordering::SeqCst)
+    }
+
+    /// Records that this node begins to pass its leases to a peer.
+    pub(crate) fn begin_hand_over(&self) {
+        self.is_handing_over.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.is_handing_over.load(Ordering::Relaxed)
+    }
+
+    /// Has the goodbye say that no peer has accepted this many leases.
+    pub(crate) fn set_remaining_leases(&self, count: u64) {
+        self.remaining_leases.store(count, Ordering::Relaxed);
     }
 
     pub(crate) fn is_shutting_down(&self) -> bool {

@@ -42,8 +42,11 @@ pub struct PeerRoster {
     dead_peers: VecDeque<(Arc<str>, MonotonicTime)>,
     /// By their [`run_name`]s. The next recovery counts them as missed.
     crashed_nodes: CrashedNodes,
-    /// The nodes that have said goodbye, as [`run_name`]s. Older data can still list them.
-    stopped_nodes: VecDeque<String>,
+    /// The nodes that have said goodbye, as [`run_name`]s, each with the number of its leases that no peer has accepted. Older data can
+    /// still list them.
+    stopped_nodes: VecDeque<(String, u64)>,
+    /// The sum of those numbers, until this node has looked for the leases upstream.
+    unsearched_leases: u64,
     clean_departures: FastSet<Arc<str>>,
     locks_lost_at: Option<MonotonicTime>,
     departure_count: u64,
@@ -169,7 +172,7 @@ impl PeerRoster {
             }
             (None, b"alive") => self.on_heartbeat(message, now),
             (None, b"bye") => {
-                self.on_goodbye(envelope);
+                self.on_goodbye(envelope, message.number_field("remaining"));
                 None
             }
             (Some(_), b"meet") => None,
@@ -208,7 +211,7 @@ impl PeerRoster {
             .then(|| introduction_for_sender(message, false))
     }
 
-    fn on_goodbye(&mut self, envelope: &MessageEnvelope<'_>) {
+    fn on_goodbye(&mut self, envelope: &MessageEnvelope<'_>, remaining_leases: u64) {
         if let Some(peer) = self.peers.get(envelope.from).filter(|peer| peer.is_fresh_message(envelope)) {
             tracing::info!(node = %envelope.from, "a node has left");
             let name = run_name(envelope.from, envelope.run_id);
@@ -216,7 +219,8 @@ impl PeerRoster {
             if self.stopped_nodes.len() == PEERS_MAX {
                 self.stopped_nodes.pop_front();
             }
-            self.stopped_nodes.push_back(name);
+            self.stopped_nodes.push_back((name, remaining_leases));
+            self.unsearched_leases = self.unsearched_leases.saturating_add(remaining_leases);
             // The peer answered its waiters at shutdown, but may have failed to remove their registrations.
             self.needs_queue_cleanup |= peer.status.waiters > 0;
             self.remove_peer(envelope.from);
@@ -459,7 +463,22 @@ impl PeerRoster {
 
     /// Whether the node with this [`run_name`] has stopped in an orderly way.
     pub fn has_stopped(&self, name: &str) -> bool {
-        self.stopped_nodes.iter().any(|stopped| stopped == name)
+        self.stopped_nodes.iter().any(|(stopped, _)| stopped == name)
+    }
+
+    /// Whether it has stopped, and a peer has accepted all its leases.
+    pub fn has_handed_over(&self, name: &str) -> bool {
+        self.stopped_nodes.iter().any(|(stopped, remaining_leases)| stopped == name && *remaining_leases == 0)
+    }
+
+    /// The leases that stopped nodes have left to no peer, and for which this node has yet to look upstream.
+    pub fn unsearched_leases(&self) -> u64 {
+        self.unsearched_leases
+    }
+
+    /// Records that `count` of those are taken over, or counted by a master's roster.
+    pub fn mark_leases_searched(&mut self, count: u64) {
+        self.unsearched_leases -= count;
     }
 
     /// Whether the node with this [`run_name`] has ended: a later process has its ID, or it has been lost for `silence_ms`.

@@ -73,6 +73,7 @@ impl<'a> DepartedNodes<'a> {
     async fn read_rosters(&mut self) -> Option<Duration> {
         // A peer that leaves during the read causes another.
         let peers = self.live_peers();
+        let unsearched_leases = self.reclaimer.membership.roster().unsearched_leases();
         let masters = self.router.lock_masters();
         let outcomes = join_all(masters.iter().map(|master| self.read_master(master))).await;
         let is_complete = !outcomes.is_empty() && outcomes.iter().all(Option::is_some);
@@ -96,14 +97,15 @@ impl<'a> DepartedNodes<'a> {
         if !is_complete || !undecided.is_empty() {
             return Some(Duration::ZERO);
         }
+        self.reclaimer.membership.roster().mark_leases_searched(unsearched_leases);
         (!lost.is_empty()).then_some(RECOUNT_INTERVAL)
     }
 
-    /// Whether `node` is this one, or has stopped in an orderly way.
+    /// Whether `node` is this one, or has stopped and left all its leases to another.
     fn is_protected(&self, node: &str) -> bool {
         node == self.reclaimer.peers.own_name()
             || self.relieved_nodes.contains(node)
-            || self.reclaimer.membership.roster().has_stopped(node)
+            || self.reclaimer.membership.roster().has_handed_over(node)
     }
 
     /// Whether `node`, which is no peer, cannot be one that has yet to introduce itself. A process whose ID this one has taken is never a peer.

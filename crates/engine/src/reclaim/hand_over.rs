@@ -1,12 +1,15 @@
 //! An orderly stop. The node's leases stay protected, and later recoveries do not wait for it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
+use super::lease_counts::held_leases;
 use super::ledger_transfer::{Inheritance, LedgerTransfer};
 use super::messages::ReclaimPeers;
 use super::records::highest_numbers;
@@ -14,7 +17,8 @@ use crate::clock::Clock;
 use crate::peers::Membership;
 use crate::query::LockDirectory;
 use crate::settings::LockSettings;
-use lockgate_core::reclaim::{LeaseChunk, STORED_CHUNKS_MAX};
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::reclaim::{HeldLeases, LeaseChunk, STORED_CHUNKS_MAX};
 use lockgate_store::reclaim::{Access, MasterConnection, NotesChange, StoredLeases};
 use lockgate_store::{Store, StoreError, companion};
 use lockgate_upstream::epoch::EpochGate;
@@ -22,12 +26,31 @@ use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
 const PASS_ON_TIMEOUT: Duration = Duration::from_secs(4);
+/// A successor's answer waits behind its checks of the leases that it has got so far, so several ledgers share that wait.
+const LEDGERS_IN_FLIGHT_MAX: usize = 8;
 const STORE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The stored leases use at most this fraction of the memory that a master has left.
 const STORE_MEMORY_DIVISOR: u64 = 8;
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(500);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LedgerPart {
+    Leases,
+    OtherRecords,
+}
+
+/// What one peer has accepted. An attempt that follows its silence sends only the rest.
+struct Progress {
+    began_at: MonotonicTime,
+    /// With the index of the ledger.
+    accepted_parts: BTreeSet<(LedgerPart, usize)>,
+    accepted_leases: u64,
+}
+
+/// By the peer's ID and run ID.
+type ProgressByPeer = BTreeMap<(Arc<str>, u64), Progress>;
 
 pub struct LeaseHandOver<'a> {
     pub settings: &'a LockSettings,
@@ -56,12 +79,18 @@ impl LeaseHandOver<'_> {
             );
         }
         let has_entries = !leases.is_empty();
-        let is_passed_on = !has_entries || self.try_pass_on(gate, outage_deadline).await;
+        let mut progress = ProgressByPeer::new();
+        self.membership.begin_hand_over();
+        let is_passed_on = !has_entries || self.try_pass_on(gate, &mut progress, outage_deadline).await;
         self.directory.announce_departure(is_passed_on).await;
-        gate.stop();
         let mut masters = router.lock_masters();
         masters.retain(|master| master.links.is_available() && gate.is_open_at(&master.links.endpoint().address));
-        if !is_passed_on && !self.settings.is_upstream_embedded {
+        let must_store = !is_passed_on && !self.settings.is_upstream_embedded;
+        if must_store {
+            self.report_remaining_leases(router, &masters, &progress).await;
+        }
+        gate.stop();
+        if must_store {
             // A node that stays in a roster counts as crashed, so health shows the leases that could not be stored.
             let stored = join_all(
                 masters.into_iter().map(async |master| self.try_store_leases(router, &master).await.then_some(master)),
@@ -111,11 +140,11 @@ impl LeaseHandOver<'_> {
     }
 
     /// Returns whether a peer has accepted the ledger. An outage can also begin now, and no peer accepts it before the recovery.
-    async fn try_pass_on(&self, gate: &EpochGate, outage_deadline: Instant) -> bool {
+    async fn try_pass_on(&self, gate: &EpochGate, progress: &mut ProgressByPeer, outage_deadline: Instant) -> bool {
         let lease_count = || self.store.leases().usage().leases;
         let deadline = Instant::now() + PASS_ON_TIMEOUT;
         let deadline = if lease_count() > 0 { deadline.max(outage_deadline) } else { deadline };
-        let outcome = tokio::time::timeout_at(deadline, self.pass_to_a_peer(gate)).await;
+        let outcome = tokio::time::timeout_at(deadline, self.pass_to_a_peer(gate, progress)).await;
         if outcome.is_err() && lease_count() > 0 {
             tracing::warn!(
                 leases = lease_count(),
@@ -126,11 +155,17 @@ impl LeaseHandOver<'_> {
     }
 
     /// Returns whether a peer has accepted them. One that is silent is asked again, because it may have yet to reconnect after an outage.
-    async fn pass_to_a_peer(&self, gate: &EpochGate) -> bool {
+    async fn pass_to_a_peer(&self, gate: &EpochGate, progress: &mut ProgressByPeer) -> bool {
         loop {
             let mut has_silent_peer = !self.can_reach_peers();
             for peer in self.transfer.successors() {
-                match self.pass_to(gate, &peer).await {
+                let Some(run_id) = self.run_id_of(&peer) else { continue };
+                let progress = progress.entry((peer.clone(), run_id)).or_insert_with(|| Progress {
+                    began_at: self.store.leases().now(),
+                    accepted_parts: BTreeSet::new(),
+                    accepted_leases: 0,
+                });
+                match self.pass_to(gate, &peer, progress).await {
                     Some(true) => {
                         tracing::info!(node = %peer, "passed this node's leases on");
                         return true;
@@ -147,25 +182,63 @@ impl LeaseHandOver<'_> {
     }
 
     /// Returns whether `peer` has accepted them, or `None` if it does not answer.
-    async fn pass_to(&self, gate: &EpochGate, peer: &Arc<str>) -> Option<bool> {
-        let leases = self.store.leases();
-        let began_at = leases.now();
+    async fn pass_to(&self, gate: &EpochGate, peer: &Arc<str>, progress: &mut Progress) -> Option<bool> {
+        let began_at = progress.began_at;
         // The leases go first, in case time runs out.
-        let parts = [true, false].into_iter();
-        for (are_leases, ledger) in parts.flat_map(|part| leases.ledgers().iter().map(move |ledger| (part, ledger))) {
-            loop {
-                let (records, released) = match (ledger.lock(), leases.now()) {
-                    (ledger, now) if are_leases => (ledger.encode_leases(now), Vec::new()),
-                    (ledger, now) => (ledger.encode_other_records(began_at, now), ledger.encode_released(now)),
-                };
-                match self.transfer.send_records((gate, peer), records, released).await? {
-                    Inheritance::Accepted => break,
-                    Inheritance::Refused => return Some(false),
-                    Inheritance::Later => tokio::time::sleep(RECOVERY_POLL_INTERVAL).await,
-                }
+        for part in [LedgerPart::Leases, LedgerPart::OtherRecords] {
+            let parts = (0..self.store.leases().ledgers().len()).map(|index| (part, index));
+            let missing: Vec<_> = parts.filter(|part| !progress.accepted_parts.contains(part)).collect();
+            let send = |part| async move { (part, self.send_part((gate, peer), part, began_at).await) };
+            let mut answers = stream::iter(missing).map(send).buffer_unordered(LEDGERS_IN_FLIGHT_MAX);
+            while let Some((sent, answer)) = answers.next().await {
+                let (Inheritance::Accepted, record_count) = answer? else { return Some(false) };
+                progress.accepted_parts.insert(sent);
+                progress.accepted_leases += if part == LedgerPart::Leases { record_count } else { 0 };
             }
         }
         Some(true)
+    }
+
+    /// Sends a part of one ledger until the peer accepts or refuses it. Returns that answer, and the number of records.
+    async fn send_part(
+        &self,
+        to: (&EpochGate, &Arc<str>),
+        (part, index): (LedgerPart, usize),
+        began_at: MonotonicTime,
+    ) -> Option<(Inheritance, u64)> {
+        let leases = self.store.leases();
+        loop {
+            let (records, released) = match (part, leases.ledgers()[index].lock(), leases.now()) {
+                (LedgerPart::Leases, ledger, now) => (ledger.encode_leases(now), Vec::new()),
+                (LedgerPart::OtherRecords, ledger, now) => {
+                    (ledger.encode_other_records(began_at, now), ledger.encode_released(now))
+                }
+            };
+            let record_count = records.len() as u64;
+            match self.transfer.send_records(to, records, released).await? {
+                Inheritance::Later => tokio::time::sleep(RECOVERY_POLL_INTERVAL).await,
+                answer => return Some((answer, record_count)),
+            }
+        }
+    }
+
+    fn run_id_of(&self, peer: &str) -> Option<u64> {
+        self.membership.roster().peers().get(peer).map(|peer| peer.run_id)
+    }
+
+    /// Has the other nodes' health count the leases that no peer has accepted. The goodbye tells them, and the masters keep the number
+    /// until the leases are stored. A master that has just been recovered may have no count of this node yet.
+    async fn report_remaining_leases(&self, router: &Rc<Router>, masters: &[LockMaster], progress: &ProgressByPeer) {
+        let of_live_peers = progress.iter().filter(|((peer, run_id), _)| self.run_id_of(peer) == Some(*run_id));
+        let accepted = of_live_peers.map(|(_, progress)| progress.accepted_leases).max().unwrap_or(0);
+        let held = held_leases(self.store, self.clock.now_unix_ms());
+        let remaining = HeldLeases { count: held.count.saturating_sub(accepted), ..held };
+        self.membership.set_remaining_leases(remaining.count);
+        let (store, name) = (self.store.reclaim_store(), self.peers.own_name());
+        let service = router.service_caller(router.default_db());
+        let writes =
+            masters.iter().map(|master| store.write_lease_count(&service, master.keys.first_slot(), &name, remaining));
+        let _ = tokio::time::timeout(LEAVE_TIMEOUT, join_all(writes)).await;
     }
 
     /// Returns whether all leases on `master` are stored there.

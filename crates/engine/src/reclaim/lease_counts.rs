@@ -37,7 +37,7 @@ pub async fn write_lease_counts(reclaimer: &Reclaimer, router: &Rc<Router>) {
     }
 }
 
-fn held_leases(store: &Store, now_unix_ms: u64) -> HeldLeases {
+pub(super) fn held_leases(store: &Store, now_unix_ms: u64) -> HeldLeases {
     let now = store.leases().now();
     let totals = store.leases().ledgers().iter().map(|ledger| ledger.lock().lease_totals());
     totals.filter(|(_, until)| *until > now).fold(HeldLeases::default(), |all, (count, until)| HeldLeases {

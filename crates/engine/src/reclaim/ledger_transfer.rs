@@ -16,7 +16,7 @@ const RPC_INHERIT_RECORDS: &str = "records";
 /// The first format that knows that message.
 const RECORDS_FORMAT: u64 = 4;
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a peer answers to a stopping node's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

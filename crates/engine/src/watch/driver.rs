@@ -187,7 +187,10 @@ impl WatchLinkDriver {
             self.users.probes.check_master_role(link);
         }
         self.users.key_tracking.send_key_reads(link);
-        self.users.key_tracking.send_lease_checks(link);
+        // The successor checks the leases that it gets. Checks here would only delay the messages that carry them.
+        if !self.membership.is_handing_over() {
+            self.users.key_tracking.send_lease_checks(link);
+        }
         #[cfg(any(test, feature = "testing"))]
         lockgate_telemetry::panic_guard::failpoint::hit("upstream watch");
         self.users.node_messages.send_rpc_messages(link);
