@@ -74,6 +74,17 @@ struct Connection {
     is_cut: Cell<bool>,
 }
 
+/// A period in which a server was frozen, or one node could not reach it.
+#[derive(Debug, Clone, Copy)]
+pub struct Stall {
+    pub server: ServerIndex,
+    /// `None` for all nodes.
+    pub node_index: Option<NodeIndex>,
+    pub from_us: u64,
+    /// `u64::MAX` while it lasts.
+    pub until_us: u64,
+}
+
 /// What is at one address.
 #[derive(Default)]
 struct Host {
@@ -110,6 +121,7 @@ pub struct Network {
     /// A connection stops at its first write while this is set.
     are_writes_paused: Cell<bool>,
     resumed: Notify,
+    stalls: RefCell<Vec<Stall>>,
     origin: Instant,
     origin_us: u64,
     last_us: Cell<u64>,
@@ -153,6 +165,7 @@ impl Network {
             on_failover: RefCell::default(),
             are_writes_paused: Cell::new(false),
             resumed: Notify::new(),
+            stalls: RefCell::default(),
             origin: Instant::now(),
             origin_us: now_us,
             last_us: Cell::new(0),
@@ -329,6 +342,18 @@ impl Network {
         let mut unreachable = conditions.unreachable.borrow_mut();
         _ = if is_unreachable { unreachable.insert(server) } else { unreachable.remove(&server) };
         conditions.stall_changed.notify_waiters();
+        self.record_stall(server, Some(node_index), is_unreachable);
+    }
+
+    fn record_stall(&self, server: ServerIndex, node_index: Option<NodeIndex>, is_stalled: bool) {
+        let (mut stalls, now_us) = (self.stalls.borrow_mut(), self.unix_us());
+        let same = stalls.iter_mut().filter(|stall| (stall.server, stall.node_index) == (server, node_index));
+        same.for_each(|stall| stall.until_us = stall.until_us.min(now_us));
+        stalls.extend(is_stalled.then_some(Stall { server, node_index, from_us: now_us, until_us: u64::MAX }));
+    }
+
+    pub fn stalls(&self) -> Vec<Stall> {
+        self.stalls.borrow().clone()
     }
 
     /// Breaks the connections between a node and one server.
@@ -373,6 +398,7 @@ impl Network {
 
     pub fn set_server_frozen(&self, server: ServerIndex, is_frozen: bool) {
         self.hosts[server].is_frozen.set(is_frozen);
+        self.record_stall(server, None, is_frozen);
         self.read_messages(server);
         self.resumed.notify_waiters();
     }

@@ -213,7 +213,8 @@ impl Draw<'_> {
     }
 }
 
-fn fence(entry: Option<&Entry>) -> u64 {
+/// The fence of a `LOCK.*` hold, or else one that no hold has.
+pub fn fence(entry: Option<&Entry>) -> u64 {
     match entry {
         Some(Entry { value: StoredValue::Text(text), .. }) => LockValue::parse(text).map_or(1, |hold| hold.fence.0),
         _ => 1,

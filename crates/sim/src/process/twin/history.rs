@@ -1,5 +1,6 @@
 //! The twin of one key: every state that clients have given it, none of which is ever lost.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::limits::Limit;
@@ -84,15 +85,18 @@ impl KeyHistory {
 
     /// Records a write that a node has made for a client. Without a node, it is a flush.
     pub fn write(&mut self, at_us: u64, entry: Option<Entry>, node_index: Option<usize>) {
-        self.inherited_before.extend((!self.is_compared).then(|| entry.clone()));
-        self.master.clone_from(&entry);
-        self.versions.push(Version {
-            at_us,
-            entry,
-            node_index,
-            is_flushed: node_index.is_none(),
-            ..Version::default()
-        });
+        self.push(Version { at_us, entry, node_index, is_flushed: node_index.is_none(), ..Version::default() });
+    }
+
+    /// Records a client's write that no reply will acknowledge.
+    pub fn write_given_up(&mut self, at_us: u64, entry: Option<Entry>) {
+        self.push(Version { at_us, entry, ..Version::default() });
+    }
+
+    fn push(&mut self, version: Version) {
+        self.inherited_before.extend((!self.is_compared).then(|| version.entry.clone()));
+        self.master.clone_from(&version.entry);
+        self.versions.push(version);
     }
 
     /// Records what the server that serves the key has. Returns whether that is another state, which counts as a take-over.
@@ -110,7 +114,7 @@ impl KeyHistory {
     }
 
     /// Lets a restored lease be longer by the stalls that have ended since the last acknowledged write, given as their end and length.
-    pub fn allow_delays(&mut self, delays: &[(u64, u64)]) {
+    pub fn allow_delays(&mut self, delays: &BTreeSet<(u64, u64)>) {
         let last = self.versions.iter().rfind(|version| version.acknowledged.is_some());
         let is_later = |(end_us, _): &&(u64, u64)| last.is_none_or(|last| last.at_us <= *end_us);
         self.delay_ms = delays.iter().filter(is_later).map(|(_, length_ms)| length_ms).sum();

@@ -71,6 +71,10 @@ struct Run {
     verdicts: RefCell<Verdicts>,
 }
 
+fn is_recovery(write: &Write) -> bool {
+    is_reclaim_script_call(&args(&write.request).collect::<Vec<_>>())
+}
+
 fn describe_reply(reply: Option<&Reply>) -> String {
     match reply {
         None => "no reply".into(),
@@ -173,7 +177,7 @@ impl Run {
 
     /// Passes one write to the twin. Before a client's, it calls `compare` with the time.
     fn record_write(&self, key: usize, write: Write, compare: impl FnOnce(u64) -> Result<(), String>) {
-        let is_recovery = is_reclaim_script_call(&args(&write.request).collect::<Vec<_>>());
+        let is_recovery = is_recovery(&write);
         self.trace(|| {
             let (at_us, writer) = (write.at_us % 1_000_000_000, if is_recovery { "recovery" } else { "client" });
             let after = describe(write.after.as_ref());

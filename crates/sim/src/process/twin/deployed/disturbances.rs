@@ -45,9 +45,6 @@ impl Cut {
 
     pub async fn apply(self, run: &Run, server: ServerIndex) {
         self.begin(run, server);
-        if !self.resets {
-            run.deployed().record_delay(run, self.duration_ms, self.duration_ms);
-        }
         ms(self.duration_ms).await;
         run.world.net.set_unreachable(self.node_index, server, false);
     }
@@ -93,7 +90,6 @@ pub fn set_refusal(run: &Run, server: ServerIndex, refusal: Option<WriteRefusal>
 
 pub async fn stall(run: &Run, server: ServerIndex, duration_ms: u64) {
     run.trace(|| format!("---- server {server} stalls for {duration_ms} ms"));
-    run.deployed().record_delay(run, duration_ms, duration_ms);
     run.world.net.set_server_frozen(server, true);
     ms(duration_ms).await;
     run.world.net.set_server_frozen(server, false);

@@ -1,9 +1,10 @@
 //! Passes the writes of several servers to the twin, and compares each key before a client's write.
 
-use super::Deployed;
+use super::{Deployed, stalls};
 use crate::limits::Limit;
-use crate::process::twin::Run;
+use crate::process::twin::calls::fence;
 use crate::process::twin::history::Verdict;
+use crate::process::twin::{Run, is_recovery};
 use crate::redis::journal::Event;
 use crate::redis::server::Server;
 
@@ -22,7 +23,12 @@ pub fn follow(run: &Run, deployed: &Deployed) {
         if run.histories.borrow_mut()[key].observe(before, write.at_us) {
             run.trace(|| format!("{} is taken over by server {server}", run.keys[key].name));
         }
-        run.record_write(key, write, |at_us| compare(run, deployed, key, at_us));
+        if stalls::is_given_up(run, server, key, &write) && !is_recovery(&write) {
+            run.trace(|| format!("{} gets a write that its node has given up", run.keys[key].name));
+            run.histories.borrow_mut()[key].write_given_up(write.at_us, write.after);
+        } else {
+            run.record_write(key, write, |at_us| compare(run, deployed, key, at_us));
+        }
     }
 }
 
@@ -44,7 +50,7 @@ fn compare(run: &Run, deployed: &Deployed, key: usize, now_us: u64) -> Result<()
     if history.is_compared() {
         return Ok(());
     }
-    history.allow_delays(&deployed.delays.borrow());
+    history.allow_delays(&stalls::delays(run, now_us));
     let verdict = match history.judge(now_us) {
         Some(verdict) => verdict,
         None if deployed.unseen_moves.borrow().excuses(name, now_us) => {
@@ -53,6 +59,9 @@ fn compare(run: &Run, deployed: &Deployed, key: usize, now_us: u64) -> Result<()
         }
         None => return Err(history.describe_difference(name, now_us)),
     };
+    if verdict == Verdict::Limited(Limit::RemovedWithoutToken) {
+        deployed.fences.borrow_mut().allow_repeat(name, fence(history.current(now_us)));
+    }
     *run.verdicts.borrow_mut().entry(verdict).or_default() += 1;
     history.end_recovery(now_us);
     Ok(())

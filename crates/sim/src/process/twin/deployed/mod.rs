@@ -9,6 +9,7 @@ mod journal;
 mod sentinel;
 mod shared_lock;
 mod slot_moves;
+mod stalls;
 mod unseen_moves;
 
 use std::cell::RefCell;
@@ -44,8 +45,6 @@ pub struct Deployed {
     availability: RefCell<Availability>,
     fences: RefCell<Fences>,
     unseen_moves: RefCell<UnseenMoves>,
-    /// The end in µs and the length in ms of each stall of a server or link.
-    delays: RefCell<Vec<(u64, u64)>>,
     /// The faults so far, for the message of a failure.
     pub faults: RefCell<Vec<String>>,
 }
@@ -77,8 +76,8 @@ impl Deployed {
                 notifiers[server.index].notify_waiters();
             }
         });
-        let (availability, fences, unseen_moves, delays, faults) = Default::default();
-        Deployed { deployment, slots, roster_written, availability, fences, unseen_moves, delays, faults }
+        let (availability, fences, unseen_moves, faults) = Default::default();
+        Deployed { deployment, slots, roster_written, availability, fences, unseen_moves, faults }
     }
 
     /// Checks what does not depend on the twin: that an error has a cause, and that fences rise.
@@ -100,11 +99,6 @@ impl Deployed {
     fn record_fault(&self, run: &Run, fault: impl std::fmt::Debug) {
         run.trace(|| format!("---- {fault:?}"));
         self.faults.borrow_mut().push(format!("{:>10} {fault:?}", run.now_us() % 1_000_000_000));
-    }
-
-    /// Records a stall that ends in `left_ms`.
-    fn record_delay(&self, run: &Run, length_ms: u64, left_ms: u64) {
-        self.delays.borrow_mut().push((run.now_us() + left_ms * 1000, length_ms));
     }
 
     /// Waits for a random step of the recovery on `server`, or for as long as that can take to begin.
@@ -175,7 +169,7 @@ async fn run_deployed(
         ms(START_MS).await;
         let spawn_client = |seed| run.world.tasks.spawn_local(run.clone().run_client(seed));
         let mut clients: Vec<_> = (0..rng.usize(2..6)).map(|_| spawn_client(rng.u64(..))).collect();
-        for slot in run.deployed().slots.iter().filter(|_| rng.u8(..3) == 0).collect::<Vec<_>>() {
+        for slot in run.deployed().slots.iter().filter(|_| rng.bool()).collect::<Vec<_>>() {
             clients.push(run.world.tasks.spawn_local(shared_lock::run_client(run.clone(), *slot, rng.fork())));
         }
         inject(run, rng).await;

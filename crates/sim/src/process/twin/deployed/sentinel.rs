@@ -16,7 +16,7 @@ use crate::redis::deployment::Deployment;
 use crate::redis::deployment::sentinels::{DATA_SERVERS, SENTINELS, Sentinels};
 use crate::redis::server::Server;
 
-const DEFAULT_RUN_COUNT: u64 = 40;
+const DEFAULT_RUN_COUNT: u64 = 100;
 const FAULTS_PER_RUN: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,7 +121,7 @@ impl Faults<'_> {
         }
         let mut replicas = servers.replicas_of(old);
         rng.shuffle(&mut replicas);
-        let (mut failed, failed_us) = (vec![old], run.now_us());
+        let mut failed = vec![old];
         let (mut step_rng, is_forced) = (rng.fork(), failure == Failure::Switchover);
         self.fail_over(replicas[0], is_forced, aftermath, rng, async {
             if failure == Failure::TwoCrashes {
@@ -139,10 +139,7 @@ impl Faults<'_> {
         for server in failed {
             match failure {
                 Failure::Crash { .. } | Failure::TwoCrashes => restart(run, server, rng.bool()),
-                Failure::Hang => {
-                    run.deployed().record_delay(run, (run.now_us() - failed_us) / 1000, 0);
-                    run.world.net.set_server_frozen(server, false);
-                }
+                Failure::Hang => run.world.net.set_server_frozen(server, false),
                 _ => servers.set_isolated(server, false),
             }
             self.sentinels.set_down(server, false);
