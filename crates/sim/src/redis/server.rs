@@ -171,7 +171,7 @@ pub struct Server {
     pub message_receivers: Vec<ServerIndex>,
     /// The messages that are yet to be passed on to those.
     pub published: Vec<Message>,
-    /// When a node's call first got `ASK` or `TRYAGAIN` in each slot, in Unix µs.
+    /// When a node's command on a lock first got `ASK` or `TRYAGAIN` in each slot, in Unix µs.
     pub first_redirects_us: BTreeMap<usize, u64>,
 }
 
@@ -546,8 +546,8 @@ impl Server {
         if let Err(error) = self.route(client, name, args) {
             let is_open =
                 matches!(&error, Reply::Error(line) if line.starts_with("ASK") || line.starts_with("TRYAGAIN"));
-            if is_open && !self.is_listening(client) {
-                let slot = slot_of(self.declared_keys(client, name, args)[0]);
+            let lock = self.declared_keys(client, name, args).into_iter().find(|key| !key.starts_with(b"lockgate:"));
+            if let Some(slot) = lock.filter(|_| is_open && !self.is_listening(client)).map(slot_of) {
                 self.first_redirects_us.entry(slot).or_insert(self.now_us);
             }
             return Err(error);
