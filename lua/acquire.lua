@@ -26,11 +26,13 @@ if existing == 0 and not first then
     local low = fence % 100000000
     local text = string.format('%d%08d', (fence - low) / 100000000, low)
     local last = redis.pcall('SET', counter, text, 'GET')
-    if not last or (type(last) == 'string' and #last <= #text and last < text) then
+    local is_known = type(last) == 'string' and #last == #text and last >= (ARGV.terms or ''):sub(1, 16)
+    local is_behind = not last or (type(last) == 'string' and #last <= #text and last < text)
+    if is_behind and (is_known or not require('lib.epoch').check(last, ARGV.terms)) then
       local written = redis.pcall('SET', key, head .. text .. tail, 'PX', lease_ms)
       return written.err and written or fence
     end
-    if type(last) == 'string' then redis.call('SET', counter, last) end
+    if type(last) == 'string' then redis.call('SET', counter, last) elseif not last then redis.call('DEL', counter) end
   end
 end
 

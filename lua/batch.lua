@@ -31,16 +31,17 @@ local ahead_us, clock_estimate = context:match('^(%d+)\31(%d*)')
 local time = clock_estimate == '' and redis_pcall('TIME')
 local now_us = time and not time.err and time[1] * 1000000 + time[2]
 
--- Raises the counter by `wanted` fences and returns the first. Returns nil, with the counter as it was, if it is ahead of the clock or
--- unusable, which lib/fence.lua deals with.
+-- Raises the counter by `wanted` fences and returns the first. Returns nil, with the counter as it was, if it is ahead of the clock,
+-- unusable, or of another epoch, which lib/fence.lua deals with.
 local function reserve_fences(wanted)
   if time and time.err then return nil end
   local first = math.max((now_us or clock_estimate) + ahead_us, floor)
   local low = (first + wanted - 1) % 100000000
   local last = redis_pcall('SET', counter, string.format('%d%08d', (first + wanted - 1 - low) / 100000000, low), 'GET')
   if type(last) == 'table' then return nil end
-  if not last or (tonumber(last) or 0) < first then return first end
-  redis_pcall('SET', counter, last)
+  local is_known = last and #last == 16 and last >= (args.terms or ''):sub(1, 16)
+  if (tonumber(last or 0) or 0) < first and (is_known or not require('lib.epoch').check(last, args.terms)) then return first end
+  if last then redis_pcall('SET', counter, last) else redis_pcall('DEL', counter) end
 end
 
 -- The next reserved fence. Formatting a number is slow, so the text of all but its last digit is kept.

@@ -6,9 +6,12 @@ local UNCHANGED, NO_NUMBER = 0, 1
 local FENCE_MIN, AHEAD_MAX_US = 1e15, 2 ^ 52
 
 local terms = table.remove(ARGV)
+-- A script that issues a fence has to check the counter before it raises it.
+ARGV.terms = terms
 local counter = KEYS[2] and table.remove(KEYS)
 local reply = require('script')
 
+local is_unchanged
 if type(reply) == 'table' then
   if reply.err then return reply end
   -- A script whose reply has one element for each key says itself whether it needs a number.
@@ -16,20 +19,30 @@ if type(reply) == 'table' then
   if needs_number == nil then
     needs_number = not (status == 'held' or status == 0 or status == 'in the way' or status == 'no lock' or status == nil)
   end
-  if not needs_number then return {UNCHANGED, reply} end
+  if not needs_number and status == 'held' then return {UNCHANGED, reply} end
+  is_unchanged = not needs_number
 elseif type(reply) == 'number' then
   -- A new fence is a number already.
   if reply > FENCE_MIN then return {reply, reply} end
-  if reply <= 0 then return {UNCHANGED, reply} end
+  is_unchanged = reply <= 0
 end
-if not counter then return {NO_NUMBER, reply} end
 
 -- The usual case loads no module, because Redis creates a module's functions anew on every call.
-if redis.acl_check_cmd and redis.acl_check_cmd('INCR', counter) then
+local last = false
+if counter and not is_unchanged and redis.acl_check_cmd and redis.acl_check_cmd('INCR', counter) then
   local number = redis.pcall('INCR', counter)
   local lead = type(number) == 'number' and number - terms:sub(1, 16)
-  if lead and lead >= 0 and lead < AHEAD_MAX_US then return {number, reply} end
+  if lead and lead > 0 and lead <= AHEAD_MAX_US then return {number, reply} end
+elseif counter then
+  last = redis.pcall('GET', counter)
+  if is_unchanged and type(last) == 'string' and #last == 16 and last >= terms:sub(1, 16) then return {UNCHANGED, reply} end
 end
+-- On a master that has lost its data, a holder must not hear that its lock is gone.
+local changed = require('lib.epoch').check(last, terms)
+if changed then return changed end
+ARGV.terms = nil
+if is_unchanged then return {UNCHANGED, reply} end
+if not counter then return {NO_NUMBER, reply} end
 -- The script may have written, so this must not fail.
 local has_run, number = pcall(require('lib.number').take, counter, terms)
 return {has_run and type(number) == 'number' and number or NO_NUMBER, reply}

@@ -25,6 +25,14 @@ local function issue(lock, previous)
     -- A key of another type is overwritten below.
     if not last.err:find('WRONGTYPE', 1, true) then return last end
   else
+    local terms = ARGV.terms
+    local is_low = terms and not (last and #last == 16 and last >= terms:sub(1, 16))
+    local changed = is_low and require('lib.epoch').check(last, terms)
+    if changed then
+      -- A raised counter would hide from the recovery what the master has lost.
+      if last then redis.call('SET', lock.counter, last) else redis.call('DEL', lock.counter) end
+      return changed
+    end
     -- A text that is no longer and sorts lower is not a higher number.
     local is_ahead = last and (#last > #text or last >= text) and #last <= 16 and last:find('^%d+$') and last - fence >= 0
     if not is_ahead or last - now_us >= AHEAD_MAX_US then return {number = fence, text = text} end

@@ -27,6 +27,7 @@ mod holders;
 mod holds;
 mod keepalives;
 mod local_status;
+mod missed_nodes;
 mod peers;
 mod query;
 mod queue_driver;

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lockgate_upstream::ordered_watch as watch;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
-use lockgate_core::reclaim::{DueCheck, HeldLeases, PEER_RETENTION_MS, Roster, UnprotectedCounts};
+use lockgate_core::reclaim::{DueCheck, HeldLeases, OpenedEpoch, PEER_RETENTION_MS, Roster, UnprotectedCounts};
 use lockgate_store::Store;
 use lockgate_upstream::cluster::slot::Slot;
 
+use crate::missed_nodes::MissedNodes;
 use crate::peers::Membership;
 
 /// When the first round of an epoch began, in Unix seconds, and the lowest number that the epoch can have.
@@ -21,14 +22,6 @@ use crate::peers::Membership;
 pub struct EpochStart {
     pub at_s: u64,
     pub first_fence: u64,
-}
-
-/// An epoch as its roster described it when this node opened it.
-#[derive(Debug, Clone)]
-pub struct OpenedEpoch {
-    pub name: String,
-    pub first_fence: u64,
-    pub first_round_at_s: Option<u64>,
 }
 
 /// Nodes of this format and later ones number their writes.
@@ -102,6 +95,7 @@ pub struct ReclaimState {
     /// The first epoch that this node has opened, by the slot of its roster.
     first_epochs: Mutex<BTreeMap<Option<Slot>, EpochStart>>,
     leases_of_lost_nodes: Mutex<Vec<HeldLeases>>,
+    missed_nodes: Mutex<MissedNodes>,
     /// Until then, a node that has missed a recovery takes this one's notes for complete if it returns.
     late_node_deadline: Mutex<MonotonicTime>,
     /// A server has stopped being a master. It may have had leases of this node even if the node never opened it, through a slot move.
@@ -127,6 +121,7 @@ impl ReclaimState {
             last_epoch: Mutex::default(),
             first_epochs: Mutex::default(),
             leases_of_lost_nodes: Mutex::default(),
+            missed_nodes: Mutex::default(),
             late_node_deadline: Mutex::default(),
             was_master_replaced: AtomicBool::new(false),
             min_trusted_fence: AtomicU64::new(0),
@@ -176,8 +171,8 @@ impl ReclaimState {
         }
     }
 
-    pub fn has_unnumbered_peers(&self) -> bool {
-        self.membership.roster().peers().values().any(|peer| peer.format_version < NUMBERING_FORMAT)
+    pub fn missed_nodes(&self) -> MutexGuard<'_, MissedNodes> {
+        self.missed_nodes.lock()
     }
 
     pub fn count_restored(&self, restored: u64, conflicts: u64) {

@@ -35,6 +35,8 @@ pub const IMPORTED_KEY: &[u8] = b"lockgate:imported";
 /// The hash in which a master lists the nodes that keep leases, and the hash with their notes during a recovery.
 const ROSTER_KEY: &[u8] = b"lockgate:nodes";
 const NOTES_KEY: &[u8] = b"lockgate:notes";
+const SLOT_ROSTER_KEY: &[u8] = b"lockgate:slots";
+const SLOT_NOTES_KEY: &[u8] = b"lockgate:slot-notes";
 
 /// Returns the names of a master's roster and notes. In a cluster they are in its `first_slot`.
 pub fn roster_keys(first_slot: Option<Slot>) -> [Vec<u8>; 2] {
@@ -42,6 +44,11 @@ pub fn roster_keys(first_slot: Option<Slot>) -> [Vec<u8>; 2] {
         Some(slot) => [name, b":{", slot.hash_tag().as_bytes(), b"}"].concat(),
         None => name.to_vec(),
     })
+}
+
+/// Returns the names of the roster and the notes of a master's rounds for slots. They are in its `steady_slot`, and soon expire.
+pub fn slot_roster_keys(steady_slot: Slot) -> [Vec<u8>; 2] {
+    [SLOT_ROSTER_KEY, SLOT_NOTES_KEY].map(|name| [name, b":{", steady_slot.hash_tag().as_bytes(), b"}"].concat())
 }
 
 /// Returns the name of one chunk of the leases that `node` has stored when it stopped. In a cluster it is in the roster's slot.
@@ -165,7 +172,7 @@ const QUORUM_FENCE_COUNTERS: u32 = 16;
 
 /// Returns a key in the slot of `key` that is never created, for writes that must have no effect.
 pub(crate) fn unused_slot_key(key: &[u8]) -> Vec<u8> {
-    [b"lockgate:absent:{", Slot::for_key(key).hash_tag().as_bytes(), b"}"].concat()
+    Slot::for_key(key).absent_key()
 }
 
 /// Returns the name of a marker key. A quorum master sets the marker if the lock's fence was not above the master's fence counter. The

@@ -54,6 +54,21 @@ impl StoreError {
         matches!(self, StoreError::Refused(refusal) if refusal.line.starts_with("ASK ") || refusal.line.starts_with("MOVED "))
     }
 
+    /// Whether the key has moved to the master that imports its slot, or would be created there.
+    pub fn is_ask(&self) -> bool {
+        matches!(self, StoreError::Refused(refusal) if refusal.line.starts_with("ASK "))
+    }
+
+    /// Whether a cluster node has refused the keys because their slot is moving, or has moved.
+    pub fn is_caused_by_move(&self) -> bool {
+        self.is_redirect() || matches!(self, StoreError::Refused(refusal) if refusal.line.starts_with("TRYAGAIN "))
+    }
+
+    /// Whether `lua/lib/epoch.lua` has found the master in an epoch that this node has not opened.
+    pub(crate) fn is_epoch_change(&self) -> bool {
+        matches!(self, StoreError::Refused(refusal) if refusal.line.starts_with("UNAVAILABLE the master has changed its epoch"))
+    }
+
     pub fn is_out_of_memory(&self) -> bool {
         matches!(self, StoreError::Refused(refusal) if refusal.line.starts_with("OOM "))
     }

@@ -217,6 +217,8 @@ impl LeaseRegistry {
             Numbering::Read => {}
             Numbering::Unchanged | Numbering::Failed => ledger.record_unreadable(key, origin, *replied_at),
         }
+        drop(ledger);
+        epoch.request_read_if_moved(key.lock_name());
         self.request_lease_count();
         Ok(())
     }
@@ -276,7 +278,7 @@ mod tests {
     use super::*;
     use lockgate_config::url::Address;
     use lockgate_upstream::cluster::slot::Slot;
-    use lockgate_upstream::epoch::{LostSlots, MasterIdentity};
+    use lockgate_upstream::epoch::{MasterIdentity, SlotGate};
 
     #[test]
     fn reply_from_an_epoch_that_the_node_has_left_is_not_acknowledged() {
@@ -300,9 +302,9 @@ mod tests {
         let leases = LeaseRegistry::new(1 << 20, 60_000, RecordRules::default());
         let gate = leases.gate().expect("reclaim is on");
         let epoch = gate.epoch(&Address::Tcp { host: "upstream".into(), port: 6379 }, MasterIdentity::default());
-        let slots = Arc::new(LostSlots::default());
+        let slots = Arc::new(SlotGate::default());
         let admit = || Receipt {
-            epoch: Some(WriteEpoch::in_cluster(epoch.clone(), slots.clone(), slots.loss_count())),
+            epoch: Some(WriteEpoch::in_cluster(epoch.clone(), slots.clone(), slots.version())),
             numbering: Numbering::Number(7),
             position: 0,
             replied_at: leases.now(),
@@ -311,9 +313,10 @@ mod tests {
             leases.record(&LockKey::new(0, name), (KeyState::Absent, Origin::Write), [], receipt).is_ok()
         };
         let in_flight = admit();
-        slots.add(1, [Slot::for_key(b"moving")].into());
-        assert!(!is_acknowledged(b"moving", &in_flight));
-        slots.remove(1);
+        let moving = [Slot::for_key(b"moving").number()].into_iter().collect();
+        slots.update(|table| table.mark_suspect(&moving));
+        assert!(is_acknowledged(b"moving", &in_flight), "the round has yet to read the ledger");
+        slots.update(|table| table.end_writes(&moving));
         assert!(!is_acknowledged(b"moving", &in_flight), "the recovery may have undone the write");
         assert!(is_acknowledged(b"other", &in_flight) && is_acknowledged(b"moving", &admit()));
     }

@@ -3,7 +3,10 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::cluster::map::SlotMap;
+use lockgate_config::url::Address;
+use lockgate_core::reclaim::{SLOT_COUNT, SlotSet};
+
+use crate::cluster::map::{SlotMap, SlotMaster};
 use crate::cluster::slot::Slot;
 use crate::cluster::state::ClusterState;
 use crate::links::ServerLinks;
@@ -22,14 +25,6 @@ impl KeyRange {
         self.0.as_ref().is_none_or(|(map, index)| map.master_index(slot) == Some(*index))
     }
 
-    /// Whether both are from the same reading of the slot map. If not, they may still have the same keys.
-    pub fn is_same(&self, other: &KeyRange) -> bool {
-        match (&self.0, &other.0) {
-            (Some((map, index)), Some((other_map, other_index))) => Arc::ptr_eq(map, other_map) && index == other_index,
-            (own, other) => own.is_none() && other.is_none(),
-        }
-    }
-
     /// Whether every key has a known master.
     pub fn is_from_complete_map(&self) -> bool {
         self.0.as_ref().is_none_or(|(map, _)| map.is_complete())
@@ -37,7 +32,32 @@ impl KeyRange {
 
     /// The master's lowest slot that is not being moved, if it is part of a cluster.
     pub fn first_slot(&self) -> Option<Slot> {
-        self.0.as_ref().map(|(map, index)| map.masters[*index].first_stable_slot)
+        self.master().map(|master| master.first_stable_slot)
+    }
+
+    /// A slot of the master that is not being moved, and that stays the same through most moves.
+    pub fn steady_slot(&self) -> Option<Slot> {
+        self.master().map(|master| master.steady_slot)
+    }
+
+    /// Whether the master has no slot that could take a roster.
+    pub fn are_all_moving(&self) -> bool {
+        self.0.as_ref().zip(self.first_slot()).is_some_and(|((map, _), slot)| map.open_slots.contains(&slot))
+    }
+
+    /// The master's ID in a cluster.
+    pub fn node_id(&self) -> Option<&str> {
+        self.master().map(|master| &*master.id)
+    }
+
+    pub fn slots(&self) -> SlotSet {
+        (0..SLOT_COUNT)
+            .filter(|slot| self.0.as_ref().is_none_or(|(map, index)| map.index_of(*slot) == Some(*index)))
+            .collect()
+    }
+
+    fn master(&self) -> Option<&SlotMaster> {
+        self.0.as_ref().map(|(map, index)| &map.masters[*index])
     }
 }
 
@@ -60,6 +80,11 @@ impl Router {
             None if links.connector.is_address_unknown() => Vec::new(),
             None => vec![LockMaster { links, keys: KeyRange::default() }],
         }
+    }
+
+    /// The links to the master that imports a slot, which need not own any.
+    pub fn importer_links(&self, address: &Address) -> Option<Rc<ServerLinks>> {
+        Some(self.master().cluster()?.importer_links(address))
     }
 
     /// `None` unless the upstream is a cluster.

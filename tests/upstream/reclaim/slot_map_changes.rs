@@ -46,7 +46,7 @@ impl Worker {
     fn publish_master(&self, master: &RedisServer) {
         let line = format!("n{} {}@1 master - 0 0 1 connected 0-16383", master.port(), master.addr());
         let view = ClusterView::parse(&line, &address_of(master), Default::default());
-        self.cluster.set_slot_map(SlotMap::from_views(&[view]));
+        self.cluster.set_slot_map(SlotMap::from_views(&[view]).into());
     }
 
     /// Opens the epoch of the present master, and returns it with a caller that it has admitted.

@@ -1,5 +1,6 @@
 //! The logic of reclaim. Every write to a lock has a number, and a node keeps the latest [`Record`] of each key in a [`Ledger`]. A recovery
-//! redoes the records above a new master's counter. [`Note`]s tell which node has the latest, and the [`Roster`] keeps the nodes in step.
+//! redoes the records above a new master's counter. [`Note`]s tell which node has the latest, and each node's [`Participant`] keeps in step
+//! with the others through the [`Roster`].
 
 mod check_queue;
 mod checks;
@@ -12,6 +13,9 @@ mod recovery;
 mod redo;
 mod released;
 mod roster;
+mod round;
+mod scope;
+mod slot_set;
 mod snapshot;
 mod stored_leases;
 #[cfg(test)]
@@ -30,9 +34,14 @@ pub use recovery::{Cutoffs, LostLease, RedoPhase, RedoStep, Trust, Verdict};
 pub use redo::Condition;
 pub use released::ReleasedTokens;
 pub use roster::{
-    HeldLeases, LeaseCount, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, RoundTrip, STORED_CHUNKS_MAX,
-    SilenceTimers, StoredList,
+    HeldLeases, LeaseCount, NodeRecord, Phase, Roster, RosterEdit, Round, RoundState, STORED_CHUNKS_MAX, StoredList,
 };
+pub use round::{
+    Basis, Effect, EpochFacts, Event, FenceState, LocalNode, NoteList, OpenedEpoch, Outcome, Participant, Preparation,
+    RoundTrip, Subject,
+};
+pub use scope::{MissedRound, Objections, SlotScope};
+pub use slot_set::{SLOT_COUNT, SlotSet};
 pub use snapshot::{Snapshot, is_snapshot};
 pub use stored_leases::{LeaseChunk, StoredLease};
 pub use unprotected::{Unprotected, UnprotectedCounts};

@@ -1,7 +1,7 @@
 //! What nodes tell each other in a recovery: the numbers of their records. From those, each finds the keys on which its own is the latest.
 
 use super::entry::{Entry, Role};
-use crate::domain::{LockKey, MonotonicTime};
+use crate::domain::MonotonicTime;
 use crate::hash::stable_key_hash;
 
 /// The size of one encoded note: the key's hash, and the number with the kind in its highest byte, both in little endian.
@@ -147,12 +147,6 @@ impl NoteSet {
     pub(super) fn was_noted_as_present(&self, entry: &Entry) -> bool {
         let is_present = |note: &Note| matches!(note.kind, NoteKind::Lock | NoteKind::Unclaimed);
         self.about(key_hash(entry)).any(|note| note.number == entry.number && is_present(note))
-    }
-
-    /// Whether the latest note on `key` is that of a lock.
-    pub fn has_lock(&self, key: &LockKey) -> bool {
-        let latest = self.latest(stable_key_hash(key.db, &key.name));
-        latest.is_some_and(|note| !matches!(note.kind, NoteKind::Ended | NoteKind::Omitted))
     }
 
     /// The highest number under which a node knows the key of `entry` as a lock.

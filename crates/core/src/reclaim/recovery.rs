@@ -20,12 +20,12 @@ pub type Cutoffs = FastMap<CounterId, u64>;
 pub enum Trust {
     /// Every node that takes part numbers its writes, and none has granted on this master.
     Full,
-    /// Like `Full`, but a counter of the master is above records that it lacks, so it cannot show that a step is outdated.
+    /// Like `Full`, but a counter can be above records that the master lacks, so it cannot show that a step is outdated.
     NotesOnly,
-    /// Like `Full`, but the slot has no counter to show what it has kept. That can be the extension of a `LOCK.*` hold by a node that has
-    /// crashed since, so no such hold is shortened.
+    /// Like `NotesOnly`, in a slot that has moved, and a node has been lost. The slot may have kept that node's extension of a `LOCK.*`
+    /// hold, so no such hold is shortened.
     MovingSlot,
-    /// Some node has not told its numbers, and may have a later record of any key.
+    /// This node recovers alone, and another may have a later record of any key.
     Partial,
     /// Other nodes have granted on this master, from `first_fence` on. Without `is_informed`, their notes may lack some of that.
     Late { first_fence: u64, is_informed: bool },
@@ -102,7 +102,7 @@ fn to_step(entry: &Entry, action: Action, trust: Trust) -> Option<RedoStep> {
         Action::Delete(content) => (Condition::Equals(content), None),
         Action::Keep | Action::GiveUp => return None,
     };
-    let number = if matches!(trust, Trust::Full | Trust::MovingSlot) { entry.number } else { 0 };
+    let number = if trust == Trust::Full { entry.number } else { 0 };
     Some(RedoStep { key: entry.key(), number, condition, lease })
 }
 
@@ -136,9 +136,16 @@ fn may_be_acknowledged(entry: &Entry, found: &[u8], hold: &LockValue<'_>, notes:
 }
 
 impl Ledger {
-    /// Raises each counter in `highest` to the highest number that this ledger has from it.
-    pub fn collect_highest_numbers(&self, highest: &mut FastMap<CounterId, u64>) {
-        for (_, entry) in &self.entries {
+    /// Raises each counter in `highest` to the highest number that this ledger has from it, in the slots that `has_slot` selects. With
+    /// `held_at`, only the leases count that last beyond that time.
+    pub fn collect_highest_numbers(
+        &self,
+        has_slot: impl Fn(u16) -> bool,
+        held_at: Option<MonotonicTime>,
+        highest: &mut FastMap<CounterId, u64>,
+    ) {
+        let entries = self.entries.iter().map(|(_, entry)| entry).filter(|entry| has_slot(entry.counter().slot));
+        for entry in entries.filter(|entry| held_at.is_none_or(|now| entry.is_lease() && entry.until > now)) {
             let number = highest.entry(entry.counter()).or_default();
             *number = entry.number.max(*number);
         }
@@ -276,6 +283,13 @@ impl Ledger {
             Action::GiveUp => self.lose_lease(at, true, now).map_or(Verdict::Keep, Verdict::Lost),
             action => to_step(entry, action, trust).map_or(Verdict::Keep, Verdict::Retry),
         }
+    }
+
+    /// This node's lease on `key`, which a recovery has failed to write. It stays, because the master may have it after all.
+    pub fn unrestored_lease(&self, key: &LockKey) -> Option<LostLease> {
+        let entry =
+            self.find(key).map(|at| &self.entries[at]).filter(|entry| entry.is_lease() && !entry.is_outranked)?;
+        Some(LostLease { key: key.clone(), value: entry.value().to_vec(), is_conflict: true })
     }
 
     /// Whether a value that the lease on `key` has replaced can only be that of a client which bypasses Lockgate. That is so if the master had

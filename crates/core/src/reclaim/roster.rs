@@ -5,12 +5,17 @@
 
 use std::collections::BTreeMap;
 
+use super::scope::{MissedRound, Objections, SlotScope};
 use crate::domain::MonotonicTime;
 use crate::value::MAX_FENCE;
 
 const ROUND_FIELD: &str = "round";
 const FIRST_ROUND_FIELD: &str = "first_round";
 const DATA_ROUND_FIELD: &str = "data_round";
+const SCOPE_FIELD: &str = "scope";
+const PREDECESSOR_FIELD: &str = "predecessor";
+const OBJECTIONS_FIELD_PREFIX: &str = "objects:";
+const MISSED_FIELD_PREFIX: &str = "missed:";
 const NODE_FIELD_PREFIX: &str = "node:";
 const COUNT_FIELD_PREFIX: &str = "mark:";
 const LIST_FIELD_PREFIX: &str = "stored:";
@@ -43,7 +48,7 @@ const PHASE_NAMES: [(Phase, &str); 5] = [
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Round {
-    /// The master's epoch.
+    /// The master's epoch. In a round for slots, their [masters](SlotScope::masters).
     pub epoch: String,
     pub number: u64,
     /// An earlier round was completed in this epoch, so nodes may have granted in it.
@@ -62,18 +67,11 @@ pub struct NodeRecord {
     pub phase: Phase,
     /// Increases while the node works or waits.
     pub progress: u64,
-    /// The node lacked memory for some of what it acknowledged, or knows of a node that restores nothing.
+    /// The node lacked memory for some of what it acknowledged, or for its notes.
     pub is_incomplete: bool,
     /// How far the node's fences are ahead of the clock, in µs.
     pub fence_offset_us: u64,
     pub fence_floor: u64,
-}
-
-/// When a request was sent and answered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct RoundTrip {
-    pub sent_at: MonotonicTime,
-    pub replied_at: MonotonicTime,
 }
 
 /// What a node has last reported about its leases.
@@ -132,7 +130,7 @@ impl LeaseCount {
 pub struct RoundState {
     pub is_late: bool,
     pub first_fence: u64,
-    /// Some leases are not written back, because a node is silent, of an earlier format, or lacked memory.
+    /// Some leases are not written back, because a node is silent, or lacked memory.
     pub has_missed_node: bool,
 }
 
@@ -270,6 +268,38 @@ impl Roster {
         self.nodes().filter(move |(_, record)| record.phase < phase)
     }
 
+    /// The nodes that have joined the round, and are not silent.
+    pub fn members(&self) -> impl Iterator<Item = &str> {
+        self.nodes().filter(|(_, record)| (Phase::Noted..=Phase::Done).contains(&record.phase)).map(|(node, _)| node)
+    }
+
+    pub fn silent_nodes(&self) -> impl Iterator<Item = &str> {
+        self.nodes().filter(|(_, record)| record.phase == Phase::Silent).map(|(node, _)| node)
+    }
+
+    /// `None` unless the round is for slots.
+    pub fn scope(&self) -> Option<SlotScope> {
+        SlotScope::parse(self.round()?.epoch, str::from_utf8(self.fields.get(SCOPE_FIELD.as_bytes())?).ok()?)
+    }
+
+    /// Those of all nodes in this round.
+    pub fn objections(&self) -> Objections {
+        let (round, mut all) = (self.round().unwrap_or_default().number, Objections::default());
+        let posted =
+            self.fields_by_node(OBJECTIONS_FIELD_PREFIX).filter_map(|(_, text)| Objections::parse(text, round));
+        posted.for_each(|objections| all.add(&objections));
+        all
+    }
+
+    /// The objections to the round for slots with this number, if it was complete when the listed one began.
+    pub(super) fn outcome_of_predecessor(&self, number: u64) -> Option<Objections> {
+        Objections::parse(self.fields.get(PREDECESSOR_FIELD.as_bytes())?, number)
+    }
+
+    pub(super) fn missed_round(&self, node: &str) -> Option<MissedRound> {
+        MissedRound::parse(self.fields.get(format!("{MISSED_FIELD_PREFIX}{node}").as_bytes())?)
+    }
+
     pub fn is_complete(&self) -> bool {
         self.nodes_before(Phase::Done).next().is_none()
     }
@@ -304,19 +334,19 @@ impl Roster {
         self.round().map_or(0, |round| round.min_trusted_fence).max(if has_missed_node { first_fence } else { 0 })
     }
 
-    /// The edits that start a round in `epoch`. With `is_return`, the node has opened a later epoch since the listed round. They drop
+    /// The edits that start a round in `epoch`. With `is_afresh`, it is not late even if the listed round was in the same. They drop
     /// the nodes that were silent in the last one, except `peers`. The floor and offset are this node's, and `min_trusted_fence` is what it
     /// remembers, in case the master has lost that.
     pub fn start_round(
         &self,
-        (epoch, is_return): (&str, bool),
+        (epoch, is_afresh): (&str, bool),
         peers: &[String],
         (fence_floor, fence_offset_us): (u64, u64),
         min_trusted_fence: u64,
         now_s: u64,
     ) -> (Round, Vec<RosterEdit>) {
         let before = self.round().unwrap_or_default();
-        let (is_same_epoch, number) = (before.epoch == epoch && !is_return, before.number % MAX_FENCE + 1);
+        let (is_same_epoch, number) = (before.epoch == epoch && !is_afresh, before.number % MAX_FENCE + 1);
         let is_late = is_same_epoch && self.has_been_completed();
         let first_fence = if is_same_epoch { before.first_fence } else { fence_floor };
         let round = Round {
@@ -335,7 +365,28 @@ impl Roster {
         let is_peer = |node: &str| peers.iter().any(|peer| peer == node);
         let silent = self.nodes().filter(|(node, record)| record.phase == Phase::Silent && !is_peer(node));
         edits.extend(silent.map(|(node, _)| self.remove_node(node)));
+        for prefix in [OBJECTIONS_FIELD_PREFIX, MISSED_FIELD_PREFIX] {
+            edits.extend(
+                self.fields_by_node(prefix).map(|(node, _)| self.edit(&format!("{prefix}{node}"), String::new())),
+            );
+        }
         (round, edits)
+    }
+
+    /// The edits that make a new round one for `scope`, and keep the outcome of the listed one.
+    pub(super) fn set_scope(&self, scope: &SlotScope) -> [RosterEdit; 2] {
+        let completed = self.round().filter(|_| self.is_complete());
+        let outcome = completed.map(|round| self.objections().encode(round.number)).unwrap_or_default();
+        [self.edit(SCOPE_FIELD, scope.encode()), self.edit(PREDECESSOR_FIELD, outcome)]
+    }
+
+    pub(super) fn set_objections(&self, node: &str, round: u64, objections: &Objections) -> Option<RosterEdit> {
+        (!objections.is_empty())
+            .then(|| self.edit(&format!("{OBJECTIONS_FIELD_PREFIX}{node}"), objections.encode(round)))
+    }
+
+    pub(super) fn set_missed_round(&self, node: &str, missed: MissedRound) -> RosterEdit {
+        self.edit(&format!("{MISSED_FIELD_PREFIX}{node}"), missed.encode())
     }
 
     /// The edits that make the round wait for those of `peers` that are not listed. The master may have lost their records.
@@ -356,7 +407,7 @@ impl Roster {
         done.map(|(node, record)| self.set_node(node, NodeRecord { phase: Phase::Expected, ..record })).collect()
     }
 
-    fn set_silent(&self, node: &str, record: NodeRecord) -> RosterEdit {
+    pub(super) fn set_silent(&self, node: &str, record: NodeRecord) -> RosterEdit {
         let round = self.round().unwrap_or_default().number;
         self.set_node(node, NodeRecord { round, phase: Phase::Silent, ..record })
     }
@@ -391,27 +442,5 @@ impl Roster {
     fn edit(&self, field: &str, new: String) -> RosterEdit {
         let expected = self.fields.get(field.as_bytes()).cloned().unwrap_or_default();
         RosterEdit { field: field.into(), expected, new: new.into() }
-    }
-}
-
-/// Measures on the local clock how long each node's record has been unchanged.
-#[derive(Debug, Default)]
-pub struct SilenceTimers(BTreeMap<String, (NodeRecord, MonotonicTime)>);
-
-impl SilenceTimers {
-    /// Returns the edits that mark nodes as silent. `roster` is the reply to the request `trip`.
-    pub fn mark_silent(&mut self, roster: &Roster, me: &str, trip: RoundTrip, grace_ms: u64) -> Vec<RosterEdit> {
-        let mut edits = Vec::new();
-        for (node, record) in roster.nodes_before(Phase::Done).filter(|(node, _)| *node != me) {
-            let (known, since) = self.0.entry(node.to_owned()).or_insert((record, trip.replied_at));
-            if *known != record {
-                (*known, *since) = (record, trip.replied_at);
-            }
-            // The send time counts, because this process may have been paused before it saw the reply.
-            if since.plus_ms(grace_ms) <= trip.sent_at {
-                edits.push(roster.set_silent(node, record));
-            }
-        }
-        edits
     }
 }

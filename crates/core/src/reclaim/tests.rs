@@ -684,11 +684,6 @@ fn a_lock_is_read_once_it_is_a_second_old_and_again_when_it_changes() {
     assert_eq!(due_at(&mut node, 3000), 1);
 }
 
-/// A request that is sent at `ms` and takes a millisecond.
-fn trip(ms: u64) -> RoundTrip {
-    RoundTrip { sent_at: MonotonicTime(ms * 1000), replied_at: MonotonicTime((ms + 1) * 1000) }
-}
-
 /// Applies `edits` as `lua/roster.lua` does.
 fn apply(fields: &mut std::collections::BTreeMap<Vec<u8>, Vec<u8>>, edits: Vec<RosterEdit>) -> Roster {
     for RosterEdit { field, expected, new } in edits {
@@ -699,8 +694,8 @@ fn apply(fields: &mut std::collections::BTreeMap<Vec<u8>, Vec<u8>>, edits: Vec<R
 }
 
 #[test]
-fn silent_node_is_passed_after_the_grace_period_and_lowers_the_trust_in_fences() {
-    let (fields, mut timers) = (&mut Default::default(), SilenceTimers::default());
+fn a_silent_node_lowers_the_trust_in_fences_in_this_and_later_rounds() {
+    let fields = &mut Default::default();
     let (round, edits) = Roster::default().start_round(("e1", false), &[], (900, 0), 0, 7);
     let roster = apply(fields, edits);
     let roster = apply(fields, roster.add_peers(&["b:1".into()]));
@@ -708,12 +703,8 @@ fn silent_node_is_passed_after_the_grace_period_and_lowers_the_trust_in_fences()
         fields,
         vec![roster.set_node("a:1", NodeRecord { round: round.number, phase: Phase::Done, ..Default::default() })],
     );
-    assert!(timers.mark_silent(&roster, "a:1", trip(0), 3000).is_empty());
-    // Progress restarts the timer.
-    let roster = apply(fields, vec![roster.set_node("b:1", NodeRecord { progress: 1, ..Default::default() })]);
-    assert!(timers.mark_silent(&roster, "a:1", trip(2000), 3000).is_empty());
-    assert!(timers.mark_silent(&roster, "a:1", trip(4000), 3000).is_empty() && roster.min_trusted_fence() == 0);
-    let roster = apply(fields, timers.mark_silent(&roster, "a:1", trip(5001), 3000));
+    assert_eq!(roster.min_trusted_fence(), 0);
+    let roster = apply(fields, roster.mark_gone(|node| node == "b:1"));
     assert!(roster.is_complete() && roster.min_trusted_fence() == 900);
 
     let (late, _) = roster.start_round(("e1", false), &[], (950, 0), 0, 7);

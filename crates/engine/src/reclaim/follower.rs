@@ -6,15 +6,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::connections::{Connections, master_changed};
+use super::epoch_round::{EpochRound, Precedent, Recovered, Report};
+use super::lookup::{master_at, wait_until};
 use super::reclaimer::Reclaimer;
-use super::recovery::{Recovery, Report};
-use super::round::WatchedRound;
+use super::slot_rounds::SlotRounds;
 use lockgate_config::url::Address;
 use lockgate_store::reclaim::MasterConnection;
 use lockgate_store::{READONLY_ERROR, StoreError, companion};
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::cluster::slot::Slot;
-use lockgate_upstream::epoch::{AdmissionError, EpochGate, MasterIdentity};
+use lockgate_upstream::cluster::state::ClusterState;
+use lockgate_upstream::epoch::{AdmissionError, Epoch, EpochGate, MasterIdentity};
 use lockgate_upstream::lock_masters::LockMaster;
 use lockgate_upstream::router::Router;
 
@@ -35,22 +38,30 @@ pub struct MasterFollower<'a> {
     report_at: Option<Instant>,
     /// The slot in which this node has joined the roster.
     roster_slot: Option<Slot>,
-    watched_round: WatchedRound,
+    /// The node has known all masters before this one was among them.
+    is_added: bool,
 }
 
 impl<'a> MasterFollower<'a> {
-    pub fn new(reclaimer: &'a Reclaimer, router: &'a Rc<Router>, gate: &'a EpochGate, address: &'a Address) -> Self {
-        let watched_round = WatchedRound::default();
-        MasterFollower { reclaimer, router, gate, address, report_at: None, roster_slot: None, watched_round }
+    pub fn new(
+        reclaimer: &'a Reclaimer,
+        router: &'a Rc<Router>,
+        gate: &'a EpochGate,
+        address: &'a Address,
+        is_added: bool,
+    ) -> Self {
+        MasterFollower { reclaimer, router, gate, address, report_at: None, roster_slot: None, is_added }
     }
 
     pub async fn run(self) {
         // The checks go on during a recovery, whose master may be replaced too.
         let checks = check_master_regularly(self.reclaimer, self.router, self.address);
+        let slot_rounds = SlotRounds::run(self.reclaimer, self.router, self.gate, self.address);
         tokio::select! {
             biased;
             () = self.open_epochs() => {}
             () = checks => {}
+            () = slot_rounds => {}
         }
     }
 
@@ -68,19 +79,23 @@ impl<'a> MasterFollower<'a> {
             let is_closed = self.gate.epochs_at(self.address).iter().any(|epoch| !epoch.is_open());
             let has_roster_moved = self.roster_slot.is_some_and(|slot| master.keys.first_slot() != Some(slot));
             let now = Instant::now();
-            let is_report_due = has_roster_moved || self.report_at.is_some_and(|at| at <= now);
+            let is_report_due = has_roster_moved || self.is_in_doubt() || self.report_at.is_some_and(|at| at <= now);
+            let mut has_succeeded = true;
             if ((is_closed && (is_requested || self.is_awaited())) || is_report_due)
                 && let Err(error) = self.refresh_and_open(&master, is_closed).await
             {
                 tracing::debug!(master = %self.address, %error, "could not recover a master; trying again");
                 self.gate.fail_waiting_calls(self.address, &to_admission_error(error, &master), now);
                 tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+                has_succeeded = false;
             }
             is_requested = false;
             tokio::select! {
                 biased;
                 _ = rounds.changed() => self.report_at = Some(Instant::now()),
                 () = requests.changed() => is_requested = true,
+                () = self.wait_until_in_doubt() => {}
+                () = std::future::ready(()), if self.report_at.is_some_and(|at| at <= Instant::now()) && has_succeeded => {}
                 () = self.identify(&master, identify_at) => {
                     identify_at = Instant::now() + master.links.settings().attempt_interval().unwrap_or(IDENTIFY_INTERVAL);
                 }
@@ -90,6 +105,31 @@ impl<'a> MasterFollower<'a> {
 
     fn master(&self) -> Option<LockMaster> {
         master_at(self.router, self.address)
+    }
+
+    /// Whether a poll of the cluster has shown a new epoch at this address, while the old one is still open.
+    fn is_in_doubt(&self) -> bool {
+        let awaits_round =
+            |cluster: Arc<ClusterState>| cluster.slots.read(|table| table.awaits_epoch_round(self.address));
+        self.router.cluster_state().is_some_and(awaits_round) && self.gate.is_open_at(self.address)
+    }
+
+    async fn wait_until_in_doubt(&self) {
+        let Some(cluster) = self.router.cluster_state() else { return std::future::pending().await };
+        let mut changes = cluster.slots.watch();
+        while !self.is_in_doubt() {
+            changes.changed().await;
+        }
+    }
+
+    /// Fails unless a poll has shown this epoch. Only then are the slots closed that its round must leave out.
+    async fn wait_for_poll(&self, master: &LockMaster, identity: &MasterIdentity) -> Result<(), StoreError> {
+        let Some((cluster, id)) = self.router.cluster_state().zip(master.keys.node_id()) else { return Ok(()) };
+        let is_polled = || cluster.slots.read(|table| table.identity_of(id).is_none_or(|polled| polled == identity));
+        if !is_polled() {
+            cluster.refresh_slot_map().await;
+        }
+        if is_polled() { Ok(()) } else { Err(master_changed()) }
     }
 
     /// In a cluster, slots may have moved to or from the master since the map was read, which also decides where its roster is.
@@ -153,6 +193,7 @@ impl<'a> MasterFollower<'a> {
             // A server that is full has to be asked again only if there is something to restore.
             Err(error) if error.is_permanent_refusal() || (error.is_max_clients() && !self.is_awaited()) => {
                 known.iter().for_each(|epoch| self.gate.open(epoch, None));
+                self.hand_over_to_slot_rounds();
                 self.on_refusal(Some(&error));
                 return Ok(());
             }
@@ -166,43 +207,72 @@ impl<'a> MasterFollower<'a> {
             self.reclaimer.state.remember_trusted_fence(other.min_trusted_fence());
             self.gate.leave(other);
         }
-        let recovery = Recovery::new(self.reclaimer, self.router, master, connection, &epoch);
-        let mut is_round_incomplete = false;
-        let refusal = if epoch.is_recovered() {
-            self.gate.open(&epoch, epoch.min_trusted_fence());
-            match recovery.report(&mut self.watched_round).await? {
-                Report::Listed => None,
-                Report::Incomplete => {
-                    is_round_incomplete = true;
-                    None
-                }
-                Report::Refused(error) => Some(error),
-                Report::Outdated => {
-                    self.reclaimer.state.remember_trusted_fence(epoch.min_trusted_fence());
-                    self.gate.leave(&epoch);
-                    self.report_at = Some(Instant::now());
-                    return Ok(());
-                }
-            }
-        } else {
-            let has_failed_over = self.gate.left_count() > 0 || self.reclaimer.state.was_master_replaced();
+        if !epoch.is_recovered() {
+            self.wait_for_poll(master, &epoch.identity).await?;
             // Fences have to jump before this node tells the others about them.
             self.jump_fences(&epoch.identity, &replication_info);
-            // Until the watch link is back, no other node would wait for this one in a further failover.
-            self.reclaimer.membership.reconnect_requested.notify_waiters();
-            let (min_trusted_fence, refusal) = recovery.run(has_failed_over).await?;
-            self.gate.open(&epoch, min_trusted_fence);
-            if !self.reclaimer.store.leases().is_empty() {
-                self.reclaimer.store.leases().request_lease_count();
-            }
-            refusal
-        };
-        self.roster_slot = master.keys.first_slot();
-        self.on_refusal(refusal.as_ref());
-        if is_round_incomplete {
-            self.report_at = Some(Instant::now() + Duration::from_millis(self.reclaimer.settings.failover.grace_ms));
         }
+        let (router, address, gate, was_open) = (self.router, self.address, self.gate, epoch.is_recovered());
+        // The other nodes look for the roster by the newest map. An open node's wait must not keep it from the next epoch.
+        let is_outdated = || {
+            master_at(router, address).is_some_and(|now| now.keys.first_slot() != master.keys.first_slot())
+                || (was_open && (gate.epochs_at(address).iter().any(|epoch| !epoch.is_open()) || self.is_in_doubt()))
+        };
+        let mut connections = Connections::new(self.reclaimer, connection);
+        let report = tokio::select! {
+            biased;
+            report = self.take_part(master, &epoch, &mut connections) => Some(report?),
+            () = wait_until(is_outdated) => None,
+        };
+        match report {
+            Some(Report::Listed) => self.on_refusal(None),
+            Some(Report::Refused(error)) => self.on_refusal(Some(&error)),
+            Some(Report::Outdated) | None => {
+                if report.is_some() {
+                    self.reclaimer.state.remember_trusted_fence(epoch.min_trusted_fence());
+                    self.gate.leave(&epoch);
+                }
+                self.report_at = Some(Instant::now());
+                return Ok(());
+            }
+        }
+        self.roster_slot = master.keys.first_slot();
         Ok(())
+    }
+
+    /// Opens `epoch`, which this node has just verified, and lists the node in its roster.
+    async fn take_part(
+        &self,
+        master: &LockMaster,
+        epoch: &Epoch,
+        connections: &mut Connections<'_>,
+    ) -> Result<Report, StoreError> {
+        let context = (self.reclaimer, self.router);
+        if epoch.is_recovered() {
+            self.gate.open(epoch, epoch.min_trusted_fence());
+            self.hand_over_to_slot_rounds();
+            return EpochRound::new(context, master, epoch, Precedent::None).report(connections).await;
+        }
+        let precedent = match self.gate.left_count() > 0 || self.reclaimer.state.was_master_replaced() {
+            true => Precedent::EarlierEpoch,
+            false if self.is_added && master.keys.first_slot().is_some() => Precedent::OtherMasters,
+            false => Precedent::None,
+        };
+        // Until the watch link is back, no other node would wait for this one in a further failover.
+        self.reclaimer.membership.reconnect_requested.notify_waiters();
+        let Recovered { min_trusted_fence, refusal } =
+            EpochRound::new(context, master, epoch, precedent).recover(connections).await?;
+        self.gate.open(epoch, min_trusted_fence);
+        if !self.reclaimer.store.leases().is_empty() {
+            self.reclaimer.store.leases().request_lease_count();
+        }
+        Ok(refusal.map_or(Report::Listed, Report::Refused))
+    }
+
+    /// The epoch is open without a new round, so the slots that wait for one need a round of their own.
+    fn hand_over_to_slot_rounds(&self) {
+        let cluster = self.router.cluster_state();
+        cluster.inspect(|cluster| cluster.slots.update(|table| table.reopen_by_slot_round(self.address)));
     }
 
     /// Shows in health what the master has refused, and schedules another attempt.
@@ -219,10 +289,6 @@ impl<'a> MasterFollower<'a> {
             _ => {}
         }
     }
-}
-
-fn master_at(router: &Router, address: &Address) -> Option<LockMaster> {
-    router.lock_masters().into_iter().find(|master| master.links.endpoint().address == *address)
 }
 
 /// Enters a new epoch at `address` into the gate in time for its round, even if no link shows it.

@@ -83,7 +83,12 @@ impl LedgerTransfer {
         let is_in_step = gate.epochs().len() == open_here.len()
             && open_here.iter().all(|name| epoch_names.split(' ').any(|open| open == name))
             && epoch_names.split(' ').all(|name| open_here.iter().any(|open| open == name));
-        if !is_in_step || origin.router.cluster_state().is_some_and(|cluster| cluster.lost_slots.has_pending()) {
+        if !is_in_step
+            || origin
+                .router
+                .cluster_state()
+                .is_some_and(|cluster| cluster.slots.read(|table| table.may_have_lost_keys()))
+        {
             gate.request_opening();
             return Some(Inheritance::Later);
         }

@@ -9,18 +9,16 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::earlier_nodes::check_first_masters;
 use super::follower::MasterFollower;
+use super::lookup::DRAIN_TIME;
 use super::reclaimer::Reclaimer;
-use super::slots::recover_lost_slots;
 use crate::reclaim_state::ReclaimState;
 
 use lockgate_config::url::Address;
 use lockgate_store::Store;
 use lockgate_telemetry::panic_guard::restart_on_panic;
-use lockgate_upstream::epoch::EpochGate;
+use lockgate_upstream::epoch::{EpochGate, SlotTable};
 use lockgate_upstream::router::Router;
 
-/// How long replies of a former master still count after the last script was sent to it.
-const DRAIN_TIME: Duration = Duration::from_millis(30);
 /// Another worker may know of a new master before this one does, so an epoch at an unknown address is kept this long.
 const UNKNOWN_MASTER_PATIENCE: Duration = Duration::from_secs(1);
 const MASTER_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,13 +33,9 @@ pub async fn wait_until_in_use(store: &Store) -> &Arc<EpochGate> {
     gate
 }
 
-/// Opens the epochs of all masters and the slots that have lost keys, until dropped.
+/// Opens the epochs of all masters and the slots that have moved, until dropped.
 pub async fn follow_masters(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
-    tokio::join!(
-        check_first_masters(reclaimer, router),
-        run_followers(reclaimer, router),
-        recover_lost_slots(reclaimer, router)
-    );
+    tokio::join!(check_first_masters(reclaimer, router), run_followers(reclaimer, router));
 }
 
 async fn run_followers(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
@@ -50,9 +44,10 @@ async fn run_followers(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
     let mut requests = gate.watch_requests();
     let mut tasks = JoinSet::new();
     let mut followers: HashMap<Address, AbortHandle> = HashMap::new();
+    let mut knows_first_masters = false;
     loop {
-        let addresses: Vec<Address> =
-            router.lock_masters().iter().map(|master| master.links.endpoint().address.clone()).collect();
+        let masters = router.lock_masters();
+        let addresses: Vec<Address> = masters.iter().map(|master| master.links.endpoint().address.clone()).collect();
         for (address, follower) in followers.extract_if(|address, _| !addresses.contains(address)) {
             follower.abort();
             reclaimer.state.mark_master_replaced();
@@ -68,10 +63,13 @@ async fn run_followers(reclaimer: &Arc<Reclaimer>, router: &Rc<Router>) {
                 let reclaimer = reclaimer.clone();
                 let router = router.clone();
                 let gate = gate.clone();
-                let follow = async move || MasterFollower::new(&reclaimer, &router, &gate, &address).run().await;
+                let follow = async move || {
+                    MasterFollower::new(&reclaimer, &router, &gate, &address, knows_first_masters).run().await
+                };
                 tasks.spawn_local(restart_on_panic("reclaim", follow))
             });
         }
+        knows_first_masters |= masters.first().is_some_and(|master| master.keys.is_from_complete_map());
         tokio::select! {
             biased;
             () = router.masters_changed() => {}
@@ -91,7 +89,9 @@ async fn leave_former_masters(reclaim: &ReclaimState, gate: &EpochGate, router: 
             gate.leave(&epoch);
         }
     }
-    if former.is_empty() {
+    // A master that has given away its last slot has admitted calls that still wait for that slot's round.
+    let is_resharding = |table: &SlotTable| table.has_closed() && !table.may_have_lost_keys();
+    if former.is_empty() || router.cluster_state().is_some_and(|cluster| cluster.slots.read(is_resharding)) {
         return false;
     }
     former.iter().for_each(|epoch| gate.drain(epoch));

@@ -1,21 +1,21 @@
-//! The node messages of reclaim. The recovery of a master does not depend on them; they only spare the other nodes a wait.
+//! The node messages of reclaim. A round keeps in step through its roster, and they only tell the other nodes of it.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::records::{all_records, collect_notes};
+use super::format_4::{KnownLosses, RPC_LOST_SLOTS};
 use crate::peers::{
-    Membership, PeerRpc, RPC_RESPONSE_BYTES_MAX, RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number,
-    parse_number, run_name,
+    Membership, PeerRpc, RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number, parse_number, run_name,
 };
 use crate::reclaim_state::{NUMBERING_FORMAT, ReclaimState};
 use crate::wait_queues::WaitQueues;
-use futures_util::future::{join, join_all};
-use lockgate_core::reclaim::{NOTE_BYTES, encode_notes};
+use futures_util::future::join;
+use lockgate_core::domain::MonotonicTime;
 use lockgate_store::Store;
 use lockgate_upstream::cluster::slot::Slot;
-use lockgate_upstream::epoch::{LostSlots, SlotLoss};
+
+/// Nodes of this format and later ones take part in rounds for slots.
+const SLOT_ROUNDS_FORMAT: u64 = 5;
 
 /// Says that the sender keeps leases from now on. The response is empty.
 const RPC_KEEPS_LEASES: &str = "keeps";
@@ -23,22 +23,20 @@ const RPC_KEEPS_LEASES: &str = "keeps";
 const RPC_ROUND_STARTED: &str = "round";
 /// Says that a database was flushed or swapped. The response is empty, and is sent when the peer has read its locks again.
 pub const RPC_CHECK_ALL: &str = "reread";
-/// Says that slots may have lost keys during a move: the ID of the loss, the slots (two bytes each), and 2 to get notes. The response is 1
-/// if the peer has restored its leases there, followed by its notes if those were asked for and fit. Format 3 asks for others with 1.
-const RPC_LOST_SLOTS: &str = "slots";
+/// The one-way RPC that says that a round for slots has begun. It has the slot of that round's roster.
+const RPC_SLOT_ROUND_STARTED: &str = "slot_round";
 const CHECK_ALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node's first lock waits for its watch link, which may reconnect after the other links.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const SLOT_NOTES_MAX: usize = RPC_RESPONSE_BYTES_MAX / 2 / NOTE_BYTES;
-const SLOTS_RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// This node's side of those messages.
 pub struct ReclaimPeers {
     store: Arc<Store>,
     membership: Arc<Membership>,
-    rpc: Arc<PeerRpc>,
+    pub(super) rpc: Arc<PeerRpc>,
     reclaim: Arc<ReclaimState>,
     wait_queues: Arc<WaitQueues>,
+    pub(super) known_losses: KnownLosses,
 }
 
 impl ReclaimPeers {
@@ -49,7 +47,7 @@ impl ReclaimPeers {
         reclaim: Arc<ReclaimState>,
         wait_queues: Arc<WaitQueues>,
     ) -> Self {
-        ReclaimPeers { store, membership, rpc, reclaim, wait_queues }
+        ReclaimPeers { store, membership, rpc, reclaim, wait_queues, known_losses: KnownLosses::default() }
     }
 
     /// The name of this run of the node in rosters.
@@ -79,10 +77,38 @@ impl ReclaimPeers {
         }
     }
 
-    pub fn announce_round(&self) {
-        if !self.membership.is_alone() {
-            self.rpc.broadcast(&RpcRequest::new(RPC_ROUND_STARTED, []));
+    /// `nodes` are names in a roster.
+    pub fn announce_round(&self, nodes: &[String]) {
+        self.send_to(nodes, &RpcRequest::new(RPC_ROUND_STARTED, []));
+    }
+
+    pub fn announce_slot_round(&self, nodes: &[String], roster_slot: Slot) {
+        self.send_to(nodes, &RpcRequest::new(RPC_SLOT_ROUND_STARTED, [encode_number(roster_slot.number())]));
+    }
+
+    fn send_to(&self, nodes: &[String], request: &RpcRequest) {
+        let (mut peers, _) = self.rpc.split_by_reachability(&[]);
+        peers.retain(|id| nodes.iter().any(|node| id_of(node) == &**id));
+        if !peers.is_empty() {
+            self.rpc.send(peers, request);
         }
+    }
+
+    /// Whether the node with this name in a roster is a peer that knows no rounds for slots.
+    pub fn is_of_earlier_format(&self, node: &str) -> bool {
+        (1..SLOT_ROUNDS_FORMAT).contains(&self.format_of(id_of(node)))
+    }
+
+    /// When the node with this name in a roster was last heard, if it is a peer.
+    pub fn last_heard(&self, node: &str) -> Option<MonotonicTime> {
+        let (roster, id) = (self.membership.roster(), id_of(node));
+        roster.peers().get(id).filter(|peer| run_name(id, peer.run_id) == node).map(|peer| peer.last_seen)
+    }
+
+    pub fn lease_keepers_of_format_4(&self) -> Vec<Arc<str>> {
+        let roster = self.membership.roster();
+        let peers = roster.peers().iter().filter(|(_, peer)| peer.status.keeps_leases);
+        peers.filter(|(_, peer)| peer.format_version == NUMBERING_FORMAT).map(|(id, _)| id.clone()).collect()
     }
 
     /// Has this node read its locks again. Resolves when it has, or after `CHECK_ALL_TIMEOUT`.
@@ -113,43 +139,6 @@ impl ReclaimPeers {
         self.membership.roster().peers().get(peer).map_or(0, |peer| peer.format_version)
     }
 
-    /// Tells the peers of `loss`, and returns the reports of those that answer.
-    pub async fn announce_lost_slots(
-        &self,
-        loss: &SlotLoss,
-        has_notes_of: impl Fn(&str) -> bool,
-    ) -> Vec<(Arc<str>, SlotReport)> {
-        let slots: Vec<u8> = loss.slots.iter().flat_map(|slot| (slot.index() as u16).to_be_bytes()).collect();
-        let ask = async |peer: Arc<str>| {
-            let request = RpcRequest::new(
-                RPC_LOST_SLOTS,
-                [encode_number(loss.id), slots.clone(), encode_number(if has_notes_of(&peer) { 0 } else { 2 })],
-            );
-            let (peer, fields) = self.rpc.query_nodes(SLOTS_RPC_TIMEOUT, vec![peer], &request).await.received.pop()?;
-            let mut fields = fields.into_iter();
-            Some((peer, SlotReport { is_restored: fields.next()? == b"1", notes: fields.next() }))
-        };
-        let mut peers = self.reclaiming_peers();
-        peers.retain(|id| self.format_of(id) >= 3);
-        join_all(peers.into_iter().map(ask)).await.into_iter().flatten().collect()
-    }
-
-    fn answer_lost_slots(&self, lost_slots: &LostSlots, args: &[Vec<u8>]) -> Option<RpcArgs> {
-        let [id, slots, wants_notes] = args else { return None };
-        let id = parse_number(id)?;
-        let numbers = slots.as_chunks().0.iter().map(|bytes| u16::from_be_bytes(*bytes));
-        let slots: BTreeSet<Slot> = numbers.filter_map(Slot::from_number).collect();
-        lost_slots.add(id, slots.clone());
-        let is_restored = lost_slots.pending().iter().all(|loss| loss.is_restored() || loss.slots.is_disjoint(&slots));
-        let mut response = vec![encode_number(u8::from(is_restored))];
-        if wants_notes == b"2" {
-            let leases = self.store.leases();
-            let notes = collect_notes(leases, &all_records(leases, |slot| slots.contains(&slot)));
-            response.extend((notes.len() <= SLOT_NOTES_MAX).then(|| encode_notes(&notes)));
-        }
-        Some(response)
-    }
-
     pub fn answer_peer_rpc(&self, request: &RpcRequest, origin: &RpcOrigin<'_>) -> Option<RpcArgs> {
         match &*request.method {
             RPC_KEEPS_LEASES => {
@@ -168,14 +157,21 @@ impl ReclaimPeers {
                 self.reclaim.rounds_announced.send_replace(());
                 None
             }
-            RPC_LOST_SLOTS => self.answer_lost_slots(&origin.router.cluster_state()?.lost_slots, &request.args),
+            RPC_SLOT_ROUND_STARTED => {
+                let cluster = origin.router.cluster_state()?;
+                let roster_slot = Slot::from_number(parse_number(request.args.first()?)?)?;
+                cluster.slots.update(|table| table.record_announcement(roster_slot.number()));
+                cluster.request_refresh();
+                None
+            }
+            RPC_LOST_SLOTS => {
+                self.known_losses.answer(&origin.router.cluster_state()?.slots, self.store.leases(), &request.args)
+            }
             _ => None,
         }
     }
 }
 
-/// What a peer answers about lost slots.
-pub struct SlotReport {
-    pub is_restored: bool,
-    pub notes: Option<Vec<u8>>,
+fn id_of(node: &str) -> &str {
+    node.rsplit_once(':').map_or(node, |(id, _)| id)
 }

@@ -1,7 +1,9 @@
-//! What the follower of a master, its recoveries and their rounds use.
+//! What the follower of a master and its rounds use.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use lockgate_core::reclaim::{Roster, Unprotected};
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
 
@@ -9,12 +11,13 @@ use super::messages::ReclaimPeers;
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
 use crate::keepalives::KeepaliveRegistry;
-use crate::peers::Membership;
+use crate::peers::{Membership, RPC_TIMEOUT};
 use crate::reclaim_state::ReclaimState;
 use crate::settings::LockSettings;
 
 /// A dead peer that stays silent for this long, and for the grace period, is taken to have ended.
 const GONE_AFTER_MS: u64 = 30_000;
+const INTRODUCTION_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 pub struct Reclaimer {
     pub clock: Clock,
@@ -37,5 +40,32 @@ impl Reclaimer {
             return node != own_name;
         }
         peers.is_gone(node, GONE_AFTER_MS + self.settings.failover.grace_ms, self.clock.now())
+    }
+
+    /// Whether the ledgers have dropped, for lack of memory, something that this node has acknowledged.
+    pub(super) fn lacks_records(&self) -> bool {
+        let usage = self.store.leases().usage();
+        usage.unprotected[Unprotected::Memory] > 0 || usage.has_forgotten_ends
+    }
+
+    /// A node that has just started knows no peers yet. The upstream says how many have heard its announcement, and those answer promptly.
+    pub(super) async fn wait_for_introductions(&self) {
+        let introduced = async {
+            while !self.membership.roster().has_met_subscribers() {
+                tokio::time::sleep(INTRODUCTION_POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(RPC_TIMEOUT, introduced).await;
+    }
+
+    /// Raises this node's fences above those of all listed nodes, and of all earlier epochs, whose nodes may have left.
+    pub(super) fn adopt_fences(&self, roster: &Roster) {
+        let fences = self.store.fences();
+        let first_fence = roster.round().map_or(0, |round| round.first_fence);
+        fences.observe_fence(first_fence.saturating_sub(1), fences.upstream_now_us());
+        for (_, record) in roster.nodes() {
+            fences.adopt_peer_offset(record.fence_offset_us, fences.upstream_now_us());
+            fences.observe_fence(record.fence_floor.saturating_sub(1), fences.upstream_now_us());
+        }
     }
 }

@@ -7,9 +7,15 @@ use lockgate_upstream::cluster::slot::Slot;
 
 /// The highest number that this node has from each counter of the slots that `has_slot` selects.
 pub fn highest_numbers(leases: &LeaseRegistry, has_slot: impl Fn(Slot) -> bool) -> FastMap<CounterId, u64> {
-    let mut highest = FastMap::default();
-    leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_highest_numbers(&mut highest));
-    highest.retain(|counter, _| Slot::from_number(counter.slot).is_some_and(&has_slot));
+    let (mut highest, has_slot) = (FastMap::default(), |slot| Slot::from_number(slot).is_some_and(&has_slot));
+    leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_highest_numbers(has_slot, None, &mut highest));
+    highest
+}
+
+/// Like [`highest_numbers`], of the leases that have time left.
+pub fn highest_lease_numbers(leases: &LeaseRegistry, has_slot: impl Fn(u16) -> bool) -> FastMap<CounterId, u64> {
+    let (mut highest, now) = (FastMap::default(), Some(leases.now()));
+    leases.ledgers().iter().for_each(|ledger| ledger.lock().collect_highest_numbers(&has_slot, now, &mut highest));
     highest
 }
 

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use lockgate_core::domain::LockKey;
+use lockgate_core::reclaim::SlotSet;
 
 use super::masters::wait_until_in_use;
 use super::set_locks::end_vanished_hold;
@@ -12,7 +13,7 @@ use crate::holds::Holds;
 use crate::reclaim_state::ReclaimState;
 use lockgate_store::Store;
 use lockgate_upstream::cluster::slot::Slot;
-use lockgate_upstream::lock_masters::LockMaster;
+use lockgate_upstream::epoch::SlotTable;
 use lockgate_upstream::router::Router;
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -29,20 +30,21 @@ pub async fn maintain_registry(
     wait_until_in_use(store).await;
     let checker = Checker { store, reclaim, holds, clock, router };
     tokio::join!(
-        sweep_periodically(store, reclaim),
+        sweep_periodically(store, reclaim, router),
         checker.check_changed_keys(),
         checker.check_all_on_request(),
         checker.check_moved_slots(),
     );
 }
 
-async fn sweep_periodically(store: &Store, reclaim: &ReclaimState) {
+async fn sweep_periodically(store: &Store, reclaim: &ReclaimState, router: &Router) {
     let leases = store.leases();
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         reclaim.report_peers_to_registry();
         // A round relies on a lock that it has noted, also if that expires before it is written.
-        let is_recovering = leases.gate().is_some_and(|gate| gate.epochs().iter().any(|epoch| !epoch.is_recovered()));
+        let is_recovering = leases.gate().is_some_and(|gate| gate.epochs().iter().any(|epoch| !epoch.is_recovered()))
+            || router.cluster_state().is_some_and(|cluster| cluster.slots.read(SlotTable::may_have_lost_keys));
         let keeps_expired = leases.has_peers() || is_recovering;
         leases.ledgers().iter().for_each(|ledger| ledger.lock().sweep(leases.now(), keeps_expired));
         if !leases.is_empty() {
@@ -61,19 +63,25 @@ struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    async fn check(&self, mut keys: Vec<LockKey>) {
+    /// Returns the slots of the keys that could not be read.
+    async fn check(&self, mut keys: Vec<LockKey>) -> SlotSet {
         keys.sort_by_key(|key| (key.db, key.holder().is_some()));
+        let mut failed_slots = SlotSet::default();
         for keys in keys.chunks(KEYS_IN_FLIGHT_MAX) {
-            self.store.reclaim_store().check(keys, |key| self.router.service_caller(key.db)).await;
+            let failed = self.store.reclaim_store().check(keys, |key| self.router.service_caller(key.db)).await;
+            failed_slots.extend(failed.iter().map(|key| Slot::for_key(key.lock_name()).number()));
             keys.iter().for_each(|key| end_vanished_hold(self.store.leases(), self.holds, key, self.clock.now()));
         }
+        failed_slots
     }
 
-    async fn check_slots(&self, has_slot: impl Fn(u16) -> bool) {
+    async fn check_slots(&self, has_slot: impl Fn(u16) -> bool) -> SlotSet {
+        let mut failed_slots = SlotSet::default();
         for ledger in self.store.leases().ledgers() {
             let keys = ledger.lock().lock_keys(&has_slot);
-            self.check(keys).await;
+            failed_slots.extend(self.check(keys).await.iter());
         }
+        failed_slots
     }
 
     async fn check_changed_keys(&self) {
@@ -98,30 +106,16 @@ impl Checker<'_> {
         }
     }
 
-    /// A slot's counter can move before its keys. A replica of the new master has all of them only if it has a number from after the move.
+    /// Gives the locks in moved slots numbers from after the move.
     async fn check_moved_slots(&self) {
-        let mut before = self.router.lock_masters();
-        while self.router.cluster_state().is_some() {
+        let Some(cluster) = self.router.cluster_state() else { return };
+        loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
-            let after = self.router.lock_masters();
-            if before.first().zip(after.first()).is_some_and(|(old, new)| !old.keys.is_same(&new.keys)) {
-                let has_moved: Vec<bool> =
-                    (0..).map_while(Slot::from_number).map(|slot| has_moved(slot, &before, &after)).collect();
-                if has_moved.contains(&true) {
-                    self.check_slots(|slot| has_moved[usize::from(slot)]).await;
-                }
+            let slots = cluster.slots.update(SlotTable::begin_reading);
+            if !slots.is_empty() {
+                let failed = self.check_slots(|slot| slots.contains(slot)).await;
+                cluster.slots.update(|table| table.finish_reading(&failed));
             }
-            before = after;
         }
     }
-}
-
-/// In a failover, the old master has stopped being one and the new one has just begun.
-fn has_moved(slot: Slot, before: &[LockMaster], after: &[LockMaster]) -> bool {
-    let is_same = |one: &LockMaster, other: &LockMaster| one.links.endpoint().address == other.links.endpoint().address;
-    let [old, new] = [before, after].map(|masters| masters.iter().find(|master| master.keys.has_slot(slot)));
-    old.zip(new).is_some_and(|(old, new)| {
-        !is_same(old, new)
-            && (after.iter().any(|master| is_same(master, old)) || before.iter().any(|master| is_same(master, new)))
-    })
 }

@@ -14,6 +14,7 @@ use crate::script::loader::assemble_script;
 use lockgate_core::decimal::parse_decimal;
 use lockgate_core::domain::{Db, MonotonicTime};
 use lockgate_core::reclaim::{Roster, RosterEdit, RoundTrip};
+use lockgate_resp::protocol::args::args;
 use lockgate_upstream::call::CallError;
 use lockgate_upstream::capabilities::Capability;
 use lockgate_upstream::cluster::slot::Slot;
@@ -40,6 +41,10 @@ pub struct MasterConnection {
     pub(super) leases: Arc<LeaseRegistry>,
     selected_db: Db,
     roster_keys: [Vec<u8>; 2],
+    /// Set for the roster of rounds for slots, which is not needed between them.
+    roster_lifetime_ms: Option<u64>,
+    /// The master imports the slots of the keys, so each request needs an `ASKING`.
+    is_importer: bool,
     /// The keys of one script must share a slot.
     pub(super) has_slots: bool,
     /// The master has the script that restores leases.
@@ -48,10 +53,20 @@ pub struct MasterConnection {
 
 impl MasterConnection {
     pub async fn open(master: &LockMaster, leases: Arc<LeaseRegistry>) -> Result<MasterConnection> {
-        let (links, capabilities) = (master.links.clone(), &master.links.settings().capabilities);
+        let capabilities = &master.links.settings().capabilities;
         capabilities.wait_for_probes().await;
         let is_sharded = capabilities.lacks(Capability::CrossSlotScripts);
         let first_slot = master.keys.first_slot().or(Slot::from_number(0).filter(|_| is_sharded));
+        MasterConnection::connect(master.links.clone(), first_slot, leases).await
+    }
+
+    /// A connection for the keys that have moved to the master of `links`. It has no use for a roster.
+    pub async fn open_to_importer(links: Rc<ServerLinks>, leases: Arc<LeaseRegistry>) -> Result<MasterConnection> {
+        let connection = MasterConnection::connect(links, Slot::from_number(0), leases).await?;
+        Ok(MasterConnection { is_importer: true, ..connection })
+    }
+
+    async fn connect(links: Rc<ServerLinks>, first_slot: Option<Slot>, leases: Arc<LeaseRegistry>) -> Result<Self> {
         if !links.is_available() {
             return Err(CallError::Unavailable("the master is down".into()).into());
         }
@@ -64,11 +79,18 @@ impl MasterConnection {
             link: WatchLink::new(connected),
             selected_db: links.default_db(),
             roster_keys: companion::roster_keys(first_slot),
+            roster_lifetime_ms: None,
+            is_importer: false,
             has_slots: first_slot.is_some(),
             has_reclaim_script: false,
             links,
             leases,
         })
+    }
+
+    /// Switches to the roster of the master's rounds for slots, which expires `lifetime_ms` after its last update.
+    pub fn use_slot_roster(&mut self, steady_slot: Slot, lifetime_ms: u64) {
+        (self.roster_keys, self.roster_lifetime_ms) = (companion::slot_roster_keys(steady_slot), Some(lifetime_ms));
     }
 
     /// Returns the master's identity and the text of `INFO replication`.
@@ -107,7 +129,7 @@ impl MasterConnection {
     /// A section of `INFO`; empty if the master denies it.
     async fn info(&mut self, section: &[u8]) -> Result<Vec<u8>> {
         match self.call(&[b"INFO", section]).await {
-            Ok((Reply::Text(info), _)) => Ok(info),
+            Ok(Reply::Text(info)) => Ok(info),
             Err(error) if !error.is_permanent_refusal() => Err(error),
             _ => Ok(Vec::new()),
         }
@@ -129,23 +151,39 @@ impl MasterConnection {
         let mut command: Vec<&[u8]> = vec![b"EVAL", ROSTER_SCRIPT.as_bytes(), b"2", &roster, &notes_key];
         command.extend(notes);
         command.extend(edits.iter().flat_map(|edit| [&edit.field[..], &edit.expected, &edit.new]));
-        let (reply, trip) = self.call(&command).await?;
+        let sent_at = self.send(&command);
+        let expiry = self.roster_lifetime_ms.filter(|_| !edits.is_empty());
+        expiry.inspect(|ms| _ = self.send(&[b"PEXPIRE", &roster, ms.to_string().as_bytes()]));
+        let reply = self.receive().await;
+        let trip = RoundTrip { sent_at, replied_at: self.leases.now() };
+        if expiry.is_some() && !matches!(reply, Err(StoreError::Call(_))) {
+            self.receive().await?;
+        }
+        let reply = reply?;
         let [Reply::Integer(is_applied), fields @ ..] = reply.as_array()? else { return Err(unexpected_reply()) };
         Ok((*is_applied == 1, parse_roster(fields), trip))
     }
 
     /// Reads the roster without a script, which a pause of writes would block.
     pub async fn read_roster(&mut self) -> Result<Roster> {
+        self.read_hash(&self.roster_keys[0].clone()).await
+    }
+
+    /// Like [`Self::read_roster`], for the master's rounds for slots.
+    pub async fn read_slot_roster(&mut self, steady_slot: Slot) -> Result<Roster> {
+        self.read_hash(&companion::slot_roster_keys(steady_slot)[0]).await
+    }
+
+    async fn read_hash(&mut self, key: &[u8]) -> Result<Roster> {
         self.select(self.links.default_db()).await?;
-        let key = self.roster_keys[0].clone();
-        Ok(parse_roster(self.call(&[b"HGETALL", &key]).await?.0.as_array()?))
+        Ok(parse_roster(self.call(&[b"HGETALL", key]).await?.as_array()?))
     }
 
     /// Reads the notes that `node` has posted; empty if there are none.
     pub async fn read_notes(&mut self, node: &str) -> Result<Vec<u8>> {
         self.select(self.links.default_db()).await?;
         let key = self.roster_keys[1].clone();
-        Ok(if let (Reply::Text(notes), _) = self.call(&[b"HGET", &key, node.as_bytes()]).await? {
+        Ok(if let Reply::Text(notes) = self.call(&[b"HGET", &key, node.as_bytes()]).await? {
             notes
         } else {
             Vec::new()
@@ -170,20 +208,37 @@ impl MasterConnection {
         Ok(())
     }
 
-    async fn call(&mut self, command: &[&[u8]]) -> Result<(Reply, RoundTrip)> {
-        let sent_at = self.send(command);
-        let reply = self.receive().await?;
-        Ok((reply, RoundTrip { sent_at, replied_at: self.leases.now() }))
+    async fn call(&mut self, command: &[&[u8]]) -> Result<Reply> {
+        self.send(command);
+        self.receive().await
+    }
+
+    /// Queues the encoded `request`, whose keys may have moved to this master.
+    pub(super) fn send_on_keys(&mut self, request: &[u8]) {
+        if self.is_importer {
+            self.send(&[b"ASKING"]);
+        }
+        self.send(&args(request).collect::<Vec<_>>());
+    }
+
+    /// Waits for the reply to [`Self::send_on_keys`].
+    pub(super) async fn receive_on_keys(&mut self) -> Result<Reply> {
+        if self.is_importer
+            && let Err(error @ StoreError::Call(_)) = self.receive().await
+        {
+            return Err(error);
+        }
+        self.receive().await
     }
 
     /// Queues `command`, and returns the time.
-    pub(super) fn send(&mut self, command: &[&[u8]]) -> MonotonicTime {
+    fn send(&mut self, command: &[&[u8]]) -> MonotonicTime {
         self.link.send(command, ());
         self.leases.now()
     }
 
     /// Waits for the next reply. An error reply is returned as `Err`.
-    pub(super) async fn receive(&mut self) -> Result<Reply> {
+    async fn receive(&mut self) -> Result<Reply> {
         let limit = self.links.connector.silence_timeout();
         let event = tokio::time::timeout(limit, self.link.recv())
             .await

@@ -74,15 +74,18 @@ impl ReclaimStore<'_> {
         keys.chunk_by(can_share_script).flat_map(|keys| keys.chunks(KEYS_PER_SCRIPT_MAX))
     }
 
-    /// Reads locks of this node again. `service` returns Lockgate's own caller in a key's database. A key that cannot be read is checked later.
-    pub async fn check(&self, keys: &[LockKey], service: impl Fn(&LockKey) -> LinkCaller) {
+    /// Reads locks of this node again. `service` returns Lockgate's own caller in a key's database. Returns the keys that could not be
+    /// read, which are checked later.
+    pub async fn check<'k>(&self, keys: &'k [LockKey], service: impl Fn(&LockKey) -> LinkCaller) -> Vec<&'k LockKey> {
         let leases = &self.runner.leases;
-        let check = async |keys: &[LockKey]| {
-            if self.read_and_record(&service(&keys[0]), keys, |_, _| Some(Origin::Check)).await.is_err() {
-                keys.iter().for_each(|key| leases.ledger(key).repeat_check(key, leases.now()));
-            }
+        let check = async |keys: &'k [LockKey]| {
+            let outcome = self.read_and_record(&service(&keys[0]), keys, |_, _| Some(Origin::Check)).await;
+            if outcome.is_ok() { &[] } else { keys }
         };
-        join_all(self.group_for_reads(keys, |key| key).map(check)).await;
+        let failed: Vec<_> =
+            join_all(self.group_for_reads(keys, |key| key).map(check)).await.into_iter().flatten().collect();
+        failed.iter().for_each(|key| leases.ledger(key).repeat_check(key, leases.now()));
+        failed
     }
 
     /// Reads one group of keys, and records those for whose index and state `origin_of` returns an origin.

@@ -7,16 +7,11 @@ use crate::error::{Result, StoreError, unexpected_reply};
 use crate::group::join_options;
 use crate::reply::Reply;
 use crate::script::{NUMBER, RECLAIM, ScriptArgs};
-use futures_util::future::join_all;
 use lockgate_core::decimal::parse_decimal;
-use lockgate_core::domain::{Db, MonotonicTime};
+use lockgate_core::domain::MonotonicTime;
 use lockgate_core::reclaim::{Condition, CounterId, KeyState, NO_EXPIRY, RedoStep, Unprotected};
 use lockgate_core::value::{MAX_FENCE, mode_of};
-use lockgate_resp::protocol::args::args;
-use lockgate_upstream::call::Caller;
-use lockgate_upstream::call::caller::LinkCaller;
 use lockgate_upstream::cluster::slot::Slot;
-use lockgate_upstream::link::MovePolicy;
 
 /// One script blocks the master for about a millisecond.
 const KEYS_PER_SCRIPT_MAX: usize = 256;
@@ -30,7 +25,7 @@ pub enum StepOutcome {
     Replaced,
     /// The key does not meet the step's condition.
     Found(Reply),
-    /// The master refuses this key for good, or the key's other master has failed.
+    /// The master refuses this key for good, or because its slot is moving.
     Refused(StoreError),
 }
 
@@ -61,12 +56,13 @@ impl MasterConnection {
         CounterId { slot: if self.has_slots { counter.slot } else { 0 }, ..counter }
     }
 
-    /// Returns the value of each of `counters`, which are sorted. It is 0 for one that is missing, damaged or on another master.
-    pub async fn read_counters(&mut self, counters: &[CounterId]) -> Result<Vec<u64>> {
+    /// Returns the value of each of `counters`, which are sorted, or the redirect for it. It is 0 for one that is missing or damaged.
+    pub async fn read_counters(&mut self, counters: &[CounterId]) -> Result<Vec<Result<u64>>> {
         let replies = self.call_on_counters(counters, |key| crate::reply::command_to_resp(&[b"GET", key])).await?;
-        let value = |reply: Option<Reply>| match reply {
-            Some(Reply::Text(text)) => parse_decimal(&text).filter(|value| *value <= MAX_FENCE).unwrap_or(0),
-            _ => 0,
+        let value = |reply: Result<Reply>| match reply {
+            Ok(Reply::Text(text)) => Ok(parse_decimal(&text).filter(|value| *value <= MAX_FENCE).unwrap_or(0)),
+            Err(error) if error.is_redirect() => Err(error),
+            _ => Ok(0),
         };
         Ok(replies.into_iter().map(value).collect())
     }
@@ -82,31 +78,31 @@ impl MasterConnection {
         self.call_on_counters(counters, encode).await.map(drop)
     }
 
-    /// Pipelines the request that `encode` returns for the key of each counter. A refusal gives `None`.
+    /// Pipelines the request that `encode` returns for the key of each counter. A refusal fails only its own.
     async fn call_on_counters(
         &mut self,
         counters: &[CounterId],
         mut encode: impl FnMut(&[u8]) -> Vec<u8>,
-    ) -> Result<Vec<Option<Reply>>> {
+    ) -> Result<Vec<Result<Reply>>> {
         let layout = if self.has_slots { KeyLayout::BySlot } else { KeyLayout::PerDatabase };
         let is_refusal = |error: &StoreError| error.is_permanent_refusal() || error.is_redirect();
         let mut replies = Vec::with_capacity(counters.len());
         for counters in counters.chunk_by(|one, next| one.db == next.db) {
             match self.select(counters[0].db).await {
                 Err(error) if is_refusal(&error) => {
-                    replies.extend(counters.iter().map(|_| None));
+                    replies.extend(counters.iter().map(|_| Err(error.clone())));
                     continue;
                 }
                 selected => selected?,
             }
             for counter in counters {
                 let request = encode(&layout.counter_key_of_slot(Slot::from_number(counter.slot)));
-                self.send(&args(&request).collect::<Vec<_>>());
+                self.send_on_keys(&request);
             }
             for _ in counters {
-                replies.push(match self.receive().await {
-                    Err(error) if is_refusal(&error) => None,
-                    reply => Some(reply?),
+                replies.push(match self.receive_on_keys().await {
+                    Err(error) if !is_refusal(&error) => return Err(error),
+                    reply => reply,
                 });
             }
         }
@@ -122,12 +118,8 @@ impl MasterConnection {
         self.has_slots.then(|| Slot::for_key(step.key.lock_name()))
     }
 
-    /// Runs `steps`, which must be in one database, and returns an outcome for each. `router` follows a key whose slot is being moved.
-    pub async fn run_steps(
-        &mut self,
-        steps: &[RedoStep],
-        (store, router): (&ReclaimStore<'_>, &LinkCaller),
-    ) -> Result<Vec<StepOutcome>> {
+    /// Runs `steps`, which must be in one database, and returns an outcome for each.
+    pub async fn run_steps(&mut self, steps: &[RedoStep], store: &ReclaimStore<'_>) -> Result<Vec<StepOutcome>> {
         let Some(first) = steps.first() else { return Ok(Default::default()) };
         let mut outcomes = Vec::with_capacity(steps.len());
         match self.select(first.key.db).await {
@@ -144,7 +136,7 @@ impl MasterConnection {
                     match reply {
                         Ok(replies) => outcomes.extend(replies),
                         // One key can fail the script, by its permissions or by being on another node.
-                        Err(_) => outcomes.extend(self.run_singly(steps, (store, router)).await?),
+                        Err(_) => outcomes.extend(self.run_singly(steps, store).await?),
                     }
                 }
             }
@@ -152,22 +144,16 @@ impl MasterConnection {
         Ok(outcomes)
     }
 
-    async fn run_singly(
-        &mut self,
-        steps: &[RedoStep],
-        (store, router): (&ReclaimStore<'_>, &LinkCaller),
-    ) -> Result<Vec<StepOutcome>> {
+    async fn run_singly(&mut self, steps: &[RedoStep], store: &ReclaimStore<'_>) -> Result<Vec<StepOutcome>> {
         let (scripts, mut outcomes): (Vec<_>, _) = (steps.chunks(1).collect(), Vec::new());
         // If the script was refused, the master may not have it.
         self.has_reclaim_script = false;
-        for (step, mut reply) in scripts.iter().zip(self.run_scripts(&scripts, store).await?) {
-            if reply.as_ref().is_err_and(|error| error.is_redirect() || error.to_string().starts_with("TRYAGAIN ")) {
-                // Trouble on another master must not keep this one closed.
-                reply = Ok(vec![store.run_routed_step(&step[0], router).await]);
-            }
+        for reply in self.run_scripts(&scripts, store).await? {
             match reply {
                 Ok(replies) => outcomes.extend(replies),
-                Err(error) if error.is_permanent_refusal() => outcomes.push(StepOutcome::Refused(error)),
+                Err(error) if error.is_permanent_refusal() || error.is_caused_by_move() => {
+                    outcomes.push(StepOutcome::Refused(error))
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -186,13 +172,10 @@ impl MasterConnection {
             let is_shared = steps[0].key.holder().is_some();
             let may_use_digest =
                 if is_shared { std::mem::replace(&mut has_shared_form, true) } else { self.has_reclaim_script };
-            self.send(
-                &args(&encode_request(store, steps, Form { uses_digest: may_use_digest, has_counter: true }, now))
-                    .collect::<Vec<_>>(),
-            );
+            self.send_on_keys(&encode_request(store, steps, may_use_digest, now));
         }
         for steps in scripts {
-            match self.receive().await {
+            match self.receive_on_keys().await {
                 Err(error @ StoreError::Call(_)) => return Err(error),
                 reply => replies.push(reply.and_then(|reply| parse_outcomes(reply, steps.len()))),
             }
@@ -200,20 +183,6 @@ impl MasterConnection {
         self.has_reclaim_script =
             scripts.iter().zip(&replies).any(|(steps, reply)| reply.is_ok() && steps[0].key.holder().is_none());
         Ok(replies)
-    }
-}
-
-impl ReclaimStore<'_> {
-    /// Runs each of `steps` on the master that has its key. `service` returns Lockgate's own caller for a database.
-    pub async fn run_routed_steps(&self, steps: &[RedoStep], service: impl Fn(Db) -> LinkCaller) -> Vec<StepOutcome> {
-        join_all(steps.iter().map(async |step| self.run_routed_step(step, &service(step.key.db)).await)).await
-    }
-
-    async fn run_routed_step(&self, step: &RedoStep, router: &LinkCaller) -> StepOutcome {
-        let request = encode_request(self, std::slice::from_ref(step), Form::default(), self.runner.leases.now());
-        let raw = router.call_with_policy(request, MovePolicy::Restore).await.map_err(StoreError::from);
-        let outcomes = raw.and_then(|raw| parse_outcomes(Reply::parse(&raw).ok_or_else(unexpected_reply)?, 1));
-        outcomes.map_or_else(StepOutcome::Refused, |mut outcomes| outcomes.remove(0))
     }
 }
 
@@ -225,16 +194,9 @@ fn parse_outcomes(reply: Reply, count: usize) -> Result<Vec<StepOutcome>> {
     }
 }
 
-#[derive(Clone, Copy, Default)]
-struct Form {
-    uses_digest: bool,
-    /// In a slot that is being moved, the counter may be on another master than the lock.
-    has_counter: bool,
-}
-
 /// The command that runs `steps`: one on a hold key, or several on locks that share a counter.
-fn encode_request(store: &ReclaimStore<'_>, steps: &[RedoStep], form: Form, now: MonotonicTime) -> Vec<u8> {
-    let has_counter = form.has_counter && steps.iter().any(|step| step.number > 0);
+fn encode_request(store: &ReclaimStore<'_>, steps: &[RedoStep], uses_digest: bool, now: MonotonicTime) -> Vec<u8> {
+    let has_counter = steps.iter().any(|step| step.number > 0);
     let names: Vec<&[u8]> = steps.iter().map(|step| step.key.lock_name()).collect();
     let mut args = ScriptArgs::new(&names, &[]);
     args.push_flag(has_counter);
@@ -264,5 +226,5 @@ fn encode_request(store: &ReclaimStore<'_>, steps: &[RedoStep], form: Form, now:
         let layout = store.runner.key_layout();
         args.add_keys(&[&layout.counter_key_of_slot(layout.counter_slot(key))]);
     }
-    RECLAIM.to_request(&args, form.uses_digest)
+    RECLAIM.to_request(&args, uses_digest)
 }

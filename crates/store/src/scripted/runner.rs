@@ -117,7 +117,10 @@ impl ScriptRunner {
             match caller.admission(key) {
                 Admission::Ungated => return Ok(Admitted { caller, epoch: None, was_held_back }),
                 Admission::Epoch(epoch) if epoch.is_open() => {
-                    return Ok(Admitted { caller, epoch: Some(epoch), was_held_back });
+                    // The router would notice that too, but only when the call has run.
+                    if !(epoch.is_moving(key) && caller.has_move_ended(key).await) {
+                        return Ok(Admitted { caller, epoch: Some(epoch), was_held_back });
+                    }
                 }
                 Admission::Epoch(epoch) => {
                     waiting_since.get_or_insert_with(Instant::now);
@@ -196,7 +199,7 @@ impl ScriptRunner {
     #[inline]
     pub fn write_number_terms(&self, out: &mut Vec<u8>, highest: u64) {
         let mut terms = FieldWriter(out);
-        terms.append_number(highest + 1).append(b" ").append_number(self.fences.failover_offset_us()).append(b" ");
+        terms.append_number(highest).append(b" ").append_number(self.fences.failover_offset_us()).append(b" ");
         terms.append_optional(self.clock_estimate_us());
     }
 
@@ -206,7 +209,11 @@ impl ScriptRunner {
         let layout = self.key_layout();
         let slot = layout.counter_slot(key);
         args.add_keys(&[&layout.counter_key_of_slot(slot)]);
-        args.push_with(|out| self.write_number_terms(out, self.leases.numbers().highest(key.db, slot)));
+        args.push_with(|out| {
+            self.write_number_terms(out, self.leases.numbers().highest(key.db, slot));
+            // The shards behind one endpoint have epochs that no node knows.
+            self.leases.gate().filter(|_| layout != KeyLayout::Sharded).inspect(|gate| gate.write_promotions(out));
+        });
     }
 
     /// The receipt for a request on `key` that has just been answered under `number`.
@@ -251,6 +258,13 @@ impl ScriptRunner {
         is_sharded
     }
 
+    /// The script may have run in part, so it counts as unanswered.
+    #[cold]
+    fn on_epoch_change(&self, epoch: &Epoch) -> StoreError {
+        self.leases.gate().inspect(|gate| gate.close(epoch));
+        CallError::Lost(MASTER_CHANGED_MESSAGE.into()).into()
+    }
+
     fn observe_replication_info(&self, info: &[u8]) -> Result<()> {
         if ErrorKind::from_raw_reply(info) == Some(ErrorKind::Busy) {
             return Err(StoreError::from_raw_reply(info));
@@ -286,6 +300,10 @@ impl ScriptRunner {
                 }
                 Ok(raw) => self.parse_reply(&raw),
                 Err(error) => Err(error.into()),
+            };
+            let reply = match epoch.as_ref().filter(|_| reply.as_ref().is_err_and(StoreError::is_epoch_change)) {
+                Some(epoch) => Err(self.on_epoch_change(epoch)),
+                None => reply,
             };
             // A link can close before the script is fully sent, for example after a long pause. In a cluster the script is returned if its
             // slot has failed over, but it must not be sent behind the client's later commands.

@@ -6,9 +6,10 @@ use std::rc::Rc;
 use super::identify::query_master_identity;
 use super::{AbandonCheck, Admission, BindToRunError, Caller, ServerRun};
 use crate::cluster::NO_SLOT_MAP_REASON;
+use crate::cluster::move_probe::MoveProbe;
 use crate::cluster::slot::Slot;
 use crate::connect::LinkKey;
-use crate::epoch::{AdmissionError, Epoch, WriteEpoch};
+use crate::epoch::{AdmissionError, Epoch, SlotState, WriteEpoch};
 use crate::link::reply_slot::{CallError, CallResult};
 use crate::link::scripts::PipelinePosition;
 use crate::link::{Link, MovePolicy};
@@ -135,11 +136,12 @@ impl LinkCaller {
         self.target = CallTarget::Fixed(links, pool);
     }
 
-    /// The epoch of the master for `key`, if that master is identified on an open link. Sends nothing.
+    /// The epoch of the master for `key`, if that master is identified on an open link, and the key's slot is not moving. Sends nothing.
     pub fn identified_epoch(&self, key: &[u8]) -> Option<WriteEpoch> {
         let (links, pool) = self.target.resolve();
         let pinned = self.pin_to_link();
         match pinned.admission(key) {
+            Admission::Epoch(epoch) if epoch.is_moving(key) => None,
             Admission::Epoch(epoch) if pinned.unidentified_master(&links, &pool, key).is_none() => Some(epoch),
             _ => None,
         }
@@ -348,13 +350,14 @@ impl Caller for LinkCaller {
         }
         let epoch = match links.cluster() {
             Some(cluster) => {
-                let slots = &cluster.state().lost_slots;
-                let loss_count = slots.loss_count();
-                if slots.has_pending() && slots.is_closed(Slot::for_key(key)) {
+                let (slots, version) = (&cluster.state().slots, cluster.state().slots.version());
+                let epoch = cluster.cached_master_for_key(key).and_then(|node| node.shared.epoch.borrow().clone());
+                // A call waits for the epoch first, which has no time limit.
+                if slots.state_for_key(key) == SlotState::Closed && epoch.as_ref().is_some_and(|epoch| epoch.is_open())
+                {
                     return Admission::SlotClosed;
                 }
-                let epoch = cluster.cached_master_for_key(key).and_then(|node| node.shared.epoch.borrow().clone());
-                epoch.map(|epoch| WriteEpoch::in_cluster(epoch, slots.clone(), loss_count))
+                epoch.map(|epoch| WriteEpoch::in_cluster(epoch, slots.clone(), version))
             }
             None => {
                 let link = self.link_for_next_command(&links, &pool).ok();
@@ -410,9 +413,23 @@ impl Caller for LinkCaller {
             let Some(state) = state else { return Ok(()) };
             tokio::select! {
                 biased;
-                () = state.lost_slots.wait_until_open(slot) => Ok(()),
-                () = hold => Err(CallError::Unavailable(format!("a master failed while slot {} was moving", slot.index()))),
+                () = state.slots.wait_until_open(slot) => Ok(()),
+                () = hold => Err(CallError::Unavailable(format!("slot {} has moved, and its locks cannot be recovered yet", slot.index()))),
             }
+        })
+    }
+
+    fn has_move_ended(&self, key: &[u8]) -> LocalBoxFuture<'static, bool> {
+        let (links, pool) = self.target.resolve();
+        let sent = links.cluster().and_then(|cluster| {
+            let owner = cluster.cached_master_for_key(key)?;
+            let (state, address) = (cluster.state().clone(), owner.endpoint().address.clone());
+            let probe = MoveProbe { state, slot: Slot::for_key(key), owner: address };
+            Some((owner.call_as_service(pool.key().db, &probe.request()), probe))
+        });
+        Box::pin(async move {
+            let Some((reply, probe)) = sent else { return false };
+            reply.await.is_ok_and(|reply| probe.on_reply(&reply))
         })
     }
 

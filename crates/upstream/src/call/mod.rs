@@ -41,7 +41,7 @@ pub enum Admission {
     Epoch(WriteEpoch),
     /// The master has changed since [`Caller::identify_master`].
     Unidentified,
-    /// The key's slot may have lost keys during a move, and is yet to be recovered.
+    /// The key's slot has moved, and the nodes have yet to check their records there.
     SlotClosed,
 }
 
@@ -161,6 +161,11 @@ pub trait Caller: Clone + 'static {
     /// Waits until the slot of `key` is open, for up to `links.hold`. It may stay closed until an operator finishes its move.
     fn wait_for_slot(&self, _key: &[u8]) -> LocalBoxFuture<'static, Result<(), CallError>> {
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Asks the owner of the moving slot of `key` whether it has given the move up, which closes the slot.
+    fn has_move_ended(&self, _key: &[u8]) -> LocalBoxFuture<'static, bool> {
+        Box::pin(std::future::ready(false))
     }
 
     /// Waits until replicas acknowledge all earlier writes, then reads `key` on the same connection, so no restart can come in between.

@@ -61,6 +61,10 @@ impl ClusterNodes for Cluster {
         Box::pin(self.wait_for_map_change())
     }
 
+    fn importer_links(&self, address: &Address) -> Rc<ServerLinks> {
+        self.mark_importing(address).links.clone()
+    }
+
     fn default_master(&self) -> Option<Rc<ServerLinks>> {
         Some(self.keyless_node()?.links.clone())
     }

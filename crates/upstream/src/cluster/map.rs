@@ -1,11 +1,13 @@
 //! The slot map, built from the nodes' `CLUSTER NODES` replies. No I/O.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::endpoint_type::EndpointType;
 use super::slot::{SLOT_COUNT, Slot};
+use crate::epoch::Importer;
 use crate::topology::deployment::TopologyReport;
 use lockgate_config::url::Address;
+use lockgate_core::reclaim::SlotSet;
 
 /// A master that serves slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +19,10 @@ pub struct SlotMaster {
     pub first_slot: Slot,
     /// Its lowest slot that is not being moved, or else its lowest one. A command with several keys may fail in a moving slot.
     pub(crate) first_stable_slot: Slot,
+    /// One of its slots that is not being moved, or else its lowest one. It is the first in a scrambled order, so it rarely changes
+    /// while ranges of slots come and go.
+    pub(crate) steady_slot: Slot,
+    pub(crate) config_epoch: u64,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -28,7 +34,14 @@ pub struct SlotMap {
     /// For each slot, the index of its master in `masters`, or [`UNASSIGNED_SLOT`].
     master_by_slot: Box<[u16]>,
     /// The slots that a node is migrating or importing.
-    pub(super) open_slots: BTreeSet<Slot>,
+    pub(crate) open_slots: BTreeSet<Slot>,
+    /// The slots that a master says it is importing.
+    pub(crate) imported_slots: SlotSet,
+    /// For each slot that its owner says it is migrating.
+    pub(crate) importers: BTreeMap<u16, Importer>,
+    /// The ID of each replica's master.
+    pub(crate) replicas: BTreeMap<Box<str>, Box<str>>,
+    node_ids: BTreeSet<Box<str>>,
     /// A checksum of the slot assignment. It always changes when a single slot moves; other changes collide 1 time in 251.
     pub(crate) fingerprint: u8,
 }
@@ -36,6 +49,8 @@ pub struct SlotMap {
 /// The largest prime that fits in a `u8`.
 const FINGERPRINT_MODULUS: u64 = 251;
 const UNASSIGNED_SLOT: u16 = u16::MAX;
+/// An odd number, so multiplying by it permutes the slots.
+const SLOT_SCRAMBLER: u16 = 40_503;
 
 impl Default for SlotMap {
     fn default() -> Self {
@@ -45,6 +60,10 @@ impl Default for SlotMap {
             slotless_nodes: Vec::new(),
             master_by_slot,
             open_slots: BTreeSet::new(),
+            imported_slots: SlotSet::default(),
+            importers: BTreeMap::new(),
+            replicas: BTreeMap::new(),
+            node_ids: BTreeSet::new(),
             fingerprint: 0,
         }
     }
@@ -58,76 +77,98 @@ impl std::fmt::Debug for SlotMap {
 }
 
 impl SlotMap {
-    /// Merges the topologies that several nodes report. Each slot goes to the claiming node with the highest config epoch.
+    /// Merges the topologies that several nodes report.
     pub fn from_views(views: &[ClusterView]) -> SlotMap {
-        let mut claims: Vec<Option<&ClusterNodesEntry>> = vec![None; SLOT_COUNT];
-        let mut known: HashMap<&str, &ClusterNodesEntry> = HashMap::new();
-        for reported in views.iter().flat_map(|view| &view.nodes) {
+        let entries = || views.iter().flat_map(|view| &view.nodes);
+        let mut known: BTreeMap<&str, &ClusterNodesEntry> = BTreeMap::new();
+        for reported in entries() {
             let newest = known.entry(&reported.id).or_insert(reported);
-            if reported.config_epoch > newest.config_epoch {
+            if (reported.is_myself, reported.config_epoch) > (newest.is_myself, newest.config_epoch) {
                 *newest = reported;
             }
-            for slot in reported.slots.iter().flat_map(|(first, last)| *first..=*last) {
-                let claim = &mut claims[usize::from(slot)];
-                if claim.is_none_or(|claimant| reported.config_epoch > claimant.config_epoch) {
-                    *claim = Some(reported);
+        }
+        let (claims, claim_by_slot) = find_claims(views);
+        let open_slots: BTreeSet<Slot> = entries().flat_map(|node| &node.moves).map(|open| open.slot).collect();
+        let mut map = SlotMap { open_slots, ..SlotMap::default() };
+        map.assign_slots(&claims, &claim_by_slot);
+        for reporter in entries().filter(|node| node.is_myself && node.master_id.is_none()) {
+            map.add_moves(reporter, &known);
+        }
+        let others = known.values().filter(|node| map.masters.iter().all(|master| master.id != node.id));
+        map.slotless_nodes = others.map(|node| node.address.clone()).collect();
+        map.slotless_nodes.sort_unstable_by_key(Address::to_string);
+        map.replicas = known.values().filter_map(|node| Some((node.id.clone(), node.master_id.clone()?))).collect();
+        map.node_ids = known.into_keys().map(Box::from).collect();
+        let ids = map.masters.iter().flat_map(|master| master.id.bytes().map(u16::from));
+        let parts = map.master_by_slot.iter().copied().chain(ids);
+        let weighted = parts.zip((1..FINGERPRINT_MODULUS).cycle()).map(|(part, weight)| u64::from(part) * weight);
+        map.fingerprint = (weighted.sum::<u64>() % FINGERPRINT_MODULUS) as u8;
+        map
+    }
+
+    /// `claim_by_slot` has an index into `claims` for each slot.
+    fn assign_slots(&mut self, claims: &[&ClusterNodesEntry], claim_by_slot: &[u16]) {
+        let runs = || {
+            let runs = claim_by_slot.chunk_by(|one, next| one == next);
+            let ranges = runs.scan(0, |end, run| Some((std::mem::replace(end, *end + run.len() as u16)..*end, run[0])));
+            ranges.filter_map(|(slots, claim)| Some((slots, *claims.get(usize::from(claim))?)))
+        };
+        let open: SlotSet = self.open_slots.iter().map(|slot| slot.number()).collect();
+        let scrambled = |slot: &u16| (slot + 1).wrapping_mul(SLOT_SCRAMBLER) % SLOT_COUNT as u16;
+        let ids: BTreeSet<&str> = runs().map(|(_, node)| &*node.id).collect();
+        for (index, id) in (0..).zip(ids) {
+            let own = || runs().filter(|(_, node)| *node.id == *id);
+            let slots = || own().flat_map(|(slots, _)| slots);
+            let stable = || slots().filter(|slot| !open.contains(*slot));
+            let newest = own().map(|(_, node)| node).max_by_key(|node| node.config_epoch);
+            let (Some(node), Some(first_slot)) = (newest, slots().next().and_then(Slot::from_number)) else { continue };
+            own().for_each(|(slots, _)| self.master_by_slot[slots.start.into()..slots.end.into()].fill(index));
+            self.masters.push(SlotMaster {
+                id: node.id.clone(),
+                address: node.address.clone(),
+                first_slot,
+                first_stable_slot: stable().next().and_then(Slot::from_number).unwrap_or(first_slot),
+                steady_slot: stable().min_by_key(scrambled).and_then(Slot::from_number).unwrap_or(first_slot),
+                config_epoch: node.config_epoch,
+            });
+        }
+    }
+
+    /// Adds what a master says about itself. Valkey's replicas list their masters' moves too, and keep them for a while after their end.
+    fn add_moves(&mut self, reporter: &ClusterNodesEntry, known: &BTreeMap<&str, &ClusterNodesEntry>) {
+        for OpenSlot { slot, is_importing, other_id } in &reporter.moves {
+            let is_owner = self.master_of(slot.number()).is_some_and(|owner| owner.id == reporter.id);
+            match known.get(&**other_id) {
+                _ if *is_importing => _ = self.imported_slots.insert(slot.number()),
+                Some(other) if is_owner => {
+                    self.importers
+                        .insert(slot.number(), Importer { id: other.id.clone(), address: other.address.clone() });
                 }
+                _ => {}
             }
         }
-        let open_slots: BTreeSet<Slot> = views.iter().flat_map(ClusterView::moves).map(|(slot, _)| slot).collect();
-        let mut masters: Vec<SlotMaster> = Vec::new();
-        for (slot, claim) in (0_u16..).zip(&claims) {
-            let (Some(node), Some(first_slot)) = (claim, Slot::from_number(slot)) else { continue };
-            match masters.binary_search_by(|master| master.id.cmp(&node.id)) {
-                Err(at) => masters.insert(
-                    at,
-                    SlotMaster {
-                        id: node.id.clone(),
-                        address: node.address.clone(),
-                        first_slot,
-                        first_stable_slot: first_slot,
-                    },
-                ),
-                Ok(at) if open_slots.contains(&masters[at].first_stable_slot) && !open_slots.contains(&first_slot) => {
-                    masters[at].first_stable_slot = first_slot
-                }
-                Ok(_) => {}
-            }
-        }
-        let index =
-            |node: &ClusterNodesEntry| u16::try_from(masters.iter().position(|master| master.id == node.id)?).ok();
-        let master_by_slot: Box<[u16]> =
-            claims.iter().map(|claim| claim.and_then(index).unwrap_or(UNASSIGNED_SLOT)).collect();
-        let others = known.values().filter(|node| index(node).is_none());
-        let mut others: Vec<Address> = others.map(|node| node.address.clone()).collect();
-        others.sort_unstable_by_key(Address::to_string);
-        let ids = masters.iter().flat_map(|master| master.id.bytes().map(u16::from));
-        let weighted = master_by_slot
-            .iter()
-            .copied()
-            .chain(ids)
-            .zip((1..FINGERPRINT_MODULUS).cycle())
-            .map(|(part, weight)| u64::from(part) * weight);
-        let fingerprint = (weighted.sum::<u64>() % FINGERPRINT_MODULUS) as u8;
-        SlotMap { masters, slotless_nodes: others, master_by_slot, open_slots, fingerprint }
     }
 
     /// The index in [`SlotMap::masters`] of the master of `slot`.
     pub fn master_index(&self, slot: Slot) -> Option<usize> {
-        Some(self.master_by_slot[slot.index()]).filter(|index| *index != UNASSIGNED_SLOT).map(usize::from)
+        self.index_of(slot.number())
+    }
+
+    #[inline]
+    pub(crate) fn index_of(&self, slot: u16) -> Option<usize> {
+        Some(self.master_by_slot[usize::from(slot)]).filter(|index| *index != UNASSIGNED_SLOT).map(usize::from)
+    }
+
+    pub(crate) fn master_of(&self, slot: u16) -> Option<&SlotMaster> {
+        self.masters.get(self.index_of(slot)?)
+    }
+
+    pub(crate) fn knows_node(&self, id: &str) -> bool {
+        self.node_ids.contains(id)
     }
 
     pub(crate) fn slots_of_master(&self, index: usize) -> impl Iterator<Item = Slot> {
         (0..).map_while(Slot::from_number).filter(move |slot| self.master_index(*slot) == Some(index))
-    }
-
-    /// The slots that have another master than in `before`, with the addresses of both. A failover is no move.
-    pub(super) fn moves_since<'a>(&'a self, before: &'a SlotMap) -> impl Iterator<Item = (Slot, [&'a Address; 2])> {
-        (0..).map_while(Slot::from_number).filter_map(|slot| {
-            let from = &before.masters[before.master_index(slot)?].address;
-            let to = &self.masters[self.master_index(slot)?].address;
-            (from != to && self.has_master(from)).then_some((slot, [from, to]))
-        })
     }
 
     pub(super) fn has_master(&self, address: &Address) -> bool {
@@ -140,6 +181,50 @@ impl SlotMap {
     }
 }
 
+/// Returns the distinct claims on slots, and for each slot the index of the one that wins, or [`UNASSIGNED_SLOT`].
+///
+/// The highest config epoch wins, but a claim that the node itself denies comes last. The source of a move may have been told of its end
+/// before it hears of the importer's new epoch, and would otherwise seem to have the slot back.
+fn find_claims(views: &[ClusterView]) -> (Vec<&ClusterNodesEntry>, Vec<u16>) {
+    let entries = || views.iter().flat_map(|view| &view.nodes);
+    let own_reports: HashMap<&str, &ClusterNodesEntry> =
+        entries().filter(|node| node.is_myself).map(|node| (&*node.id, node)).collect();
+    let mut claims: Vec<&ClusterNodesEntry> = Vec::new();
+    for node in entries().filter(|node| !node.slots.is_empty()) {
+        let is_same = |known: &&ClusterNodesEntry| {
+            known.id == node.id && known.config_epoch == node.config_epoch && known.slots == node.slots
+        };
+        if !claims.iter().any(is_same) {
+            claims.push(node);
+        }
+    }
+    // Of claims with the same epoch, the first wins.
+    claims.reverse();
+    claims.sort_by_key(|node| node.config_epoch);
+    let (mut by_slot, mut undenied) = (vec![UNASSIGNED_SLOT; SLOT_COUNT], Vec::new());
+    for (index, node) in (0..UNASSIGNED_SLOT).zip(&claims) {
+        let admitted = own_reports.get(&*node.id).map(|own| own.owned_or_imported_ranges());
+        for &(first, last) in &node.slots {
+            by_slot[first.into()..=last.into()].fill(index);
+            match &admitted {
+                None => undenied.push((first, last, index)),
+                Some(ranges) => undenied.extend(ranges.iter().map(|own| (first.max(own.0), last.min(own.1), index))),
+            }
+            undenied.retain(|(first, last, _)| first <= last);
+        }
+    }
+    undenied.into_iter().for_each(|(first, last, index)| by_slot[first.into()..=last.into()].fill(index));
+    (claims, by_slot)
+}
+
+/// A slot that a node is migrating or importing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct OpenSlot {
+    slot: Slot,
+    is_importing: bool,
+    other_id: Box<str>,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterNodesEntry {
     id: Box<str>,
@@ -147,13 +232,20 @@ struct ClusterNodesEntry {
     config_epoch: u64,
     /// Inclusive slot ranges; empty for a replica.
     slots: Vec<(u16, u16)>,
-    /// The ID of the master that this replica could replace. `None` if it never fails over, or if most masters report it as down.
-    promotable_for: Option<Box<str>>,
+    /// The ID of a replica's master.
+    master_id: Option<Box<str>>,
+    /// A replica could replace its master, unless it never fails over, or most masters report it as down.
+    is_promotable: bool,
     is_myself: bool,
-    /// It is a master that most masters can reach.
-    is_serving: bool,
-    /// The slots that it is migrating or importing, each with the ID of the other master. A node reports only its own.
-    moves: Vec<(Slot, Box<str>)>,
+    /// A node reports only its own.
+    moves: Vec<OpenSlot>,
+}
+
+impl ClusterNodesEntry {
+    fn owned_or_imported_ranges(&self) -> Vec<(u16, u16)> {
+        let imported = self.moves.iter().filter(|open| open.is_importing && self.master_id.is_none());
+        self.slots.iter().copied().chain(imported.map(|open| (open.slot.number(), open.slot.number()))).collect()
+    }
 }
 
 /// The cluster topology according to one node.
@@ -171,24 +263,21 @@ impl ClusterView {
         ClusterView { nodes, is_resharding: text.contains("->-") }
     }
 
-    /// Each slot that the reporting node is moving, once for either master.
-    pub(super) fn moves(&self) -> impl Iterator<Item = (Slot, &Address)> {
-        self.nodes.iter().flat_map(move |reporter| {
-            reporter.moves.iter().flat_map(move |(slot, other_id)| {
-                let other = self.nodes.iter().filter(move |node| node.id == *other_id);
-                other.chain([reporter]).map(|node| (*slot, &node.address))
-            })
-        })
+    /// The ID and address of the reporting node.
+    pub(super) fn reporter(&self) -> Option<(&str, &Address)> {
+        self.nodes.iter().find(|node| node.is_myself).map(|node| (&*node.id, &node.address))
     }
 
-    /// The address of the reporting node, and whether it is a master.
-    pub(super) fn own_role(&self) -> Option<(&Address, bool)> {
-        self.nodes.iter().find(|node| node.is_myself).map(|node| (&node.address, node.is_serving))
-    }
-
-    /// The addresses of replicas and of failed masters.
-    pub(super) fn nodes_out_of_service(&self) -> impl Iterator<Item = &Address> {
-        self.nodes.iter().filter(|node| !node.is_serving).map(|node| &node.address)
+    /// Whether the reporting master says something about itself that `map` lacks.
+    pub(crate) fn has_news_for(&self, map: &SlotMap) -> bool {
+        let Some(own) = self.nodes.iter().find(|node| node.is_myself) else { return false };
+        let Some(index) = map.masters.iter().position(|master| master.id == own.id) else { return false };
+        let slots = || own.slots.iter().flat_map(|(first, last)| &map.master_by_slot[(*first).into()..=(*last).into()]);
+        let migrating = own.moves.iter().filter(|open| !open.is_importing).map(|open| open.slot.number());
+        let known = map.importers.keys().copied().filter(|slot| map.index_of(*slot) == Some(index));
+        own.config_epoch != map.masters[index].config_epoch
+            || !migrating.eq(known)
+            || slots().any(|owner| usize::from(*owner) != index)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -200,7 +289,8 @@ impl ClusterView {
         let masters = self.nodes.iter().filter(|node| !node.slots.is_empty());
         let mut by_master: HashMap<_, _> = masters.map(|master| (master.id.clone(), Vec::new())).collect();
         for node in &self.nodes {
-            if let Some(replicas) = node.promotable_for.as_ref().and_then(|master| by_master.get_mut(master)) {
+            let master = node.master_id.as_ref().filter(|_| node.is_promotable);
+            if let Some(replicas) = master.and_then(|master| by_master.get_mut(master)) {
                 replicas.push(node.address.clone());
             }
         }
@@ -245,24 +335,27 @@ fn parse_node_line(line: &str, queried: &Address, endpoint_type: EndpointType) -
     let moves = slots.iter().filter_map(|entry| parse_move(entry)).collect();
     let slots =
         if has("master") { slots.iter().filter_map(|range| parse_slot_range(range)).collect() } else { Vec::new() };
-    let promotable_for = (has("slave") && !has("nofailover") && !has("fail")).then(|| (*master).into());
     Some(ClusterNodesEntry {
         id: (*id).into(),
         address,
         config_epoch: epoch.parse().unwrap_or(0),
         slots,
-        promotable_for,
+        master_id: has("slave").then(|| (*master).into()),
+        is_promotable: !has("nofailover") && !has("fail"),
         is_myself: has("myself"),
-        is_serving: has("master") && !has("fail"),
         moves,
     })
 }
 
 /// Parses `[5->-id]` or `[5-<-id]`.
-fn parse_move(entry: &str) -> Option<(Slot, Box<str>)> {
+fn parse_move(entry: &str) -> Option<OpenSlot> {
     let entry = entry.strip_prefix('[')?.strip_suffix(']')?;
     let (slot, id) = entry.split_once("->-").or_else(|| entry.split_once("-<-"))?;
-    Some((Slot::from_number(slot.parse().ok()?)?, id.into()))
+    Some(OpenSlot {
+        slot: Slot::from_number(slot.parse().ok()?)?,
+        is_importing: entry.contains("-<-"),
+        other_id: id.into(),
+    })
 }
 
 /// Parses `5` or `5-17`. Bracketed migration entries are ignored, because a migrating slot is also listed normally.
@@ -317,6 +410,28 @@ mod tests {
             assert_eq!((master_of(&map, 0), master_of(&map, 6000)), (Some(at(4)), Some(at(2))));
             assert_eq!(map.masters.len(), 3);
         }
+    }
+
+    #[test]
+    fn the_source_of_a_move_does_not_get_its_slot_back_by_its_higher_epoch() {
+        let source = view("a h:1@1 myself,master - 0 0 5 up 1\nb h:2@1 master - 0 0 3 up 0 2");
+        let importer = view("a h:1@1 master - 0 0 5 up 0-1\nb h:2@1 myself,master - 0 0 3 up 2 [0-<-a]");
+        let map = SlotMap::from_views(&[source, importer]);
+        assert_eq!([0, 1].map(|slot| map.master_of(slot).map(|master| &*master.id)), [Some("b"), Some("a")]);
+    }
+
+    #[test]
+    fn only_the_owner_of_a_slot_says_that_it_is_moving() {
+        let nodes = |flags: [&str; 2], open: [&str; 2]| {
+            let [[master, replica], [own, inherited]] = [flags, open];
+            view(&format!(
+                "a h:1@1 {master} - 0 0 1 up 0 {own}\nb h:2@1 master - 0 0 2 up 1\nc h:3@1 {replica} a 0 0 1 up {inherited}"
+            ))
+        };
+        let of_replica = nodes(["master", "myself,slave"], ["", "[0->-b]"]);
+        assert!(SlotMap::from_views(&[of_replica]).importers.is_empty());
+        let of_owner = nodes(["myself,master", "slave"], ["[0->-b]", ""]);
+        assert_eq!(&*SlotMap::from_views(&[of_owner]).importers[&0].id, "b");
     }
 
     #[test]

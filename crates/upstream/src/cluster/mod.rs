@@ -1,5 +1,5 @@
 //! Presents a cluster as one server. Each command goes to the node that serves its keys, and replies return in command order (`stream`).
-//! A stateful connection is served by `connection`. No layer above `upstream` knows about slots.
+//! A stateful connection is served by `connection`. Above `upstream`, only the recovery knows about slots.
 
 pub mod announced;
 mod connection;
@@ -12,7 +12,7 @@ pub mod identity;
 mod invalidations;
 pub mod map;
 mod merge;
-mod moves;
+pub(crate) mod move_probe;
 mod nodes;
 mod redirect;
 mod renewal_scripts;

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -80,6 +81,7 @@ struct NodeTable {
 
 impl Cluster {
     pub(crate) fn new(context: Rc<RouterContext>, state: Arc<ClusterState>) -> Rc<Cluster> {
+        context.epoch_gate.iter().for_each(|gate| _ = state.epoch_gate.set(gate.clone()));
         let mut map = state.map();
         map.mark_changed();
         let (slot_map_rx, upstream_info) = (RefCell::new(map), RefCell::new(Rc::new(UpstreamInfo::builtin_defaults())));
@@ -264,13 +266,27 @@ impl Cluster {
             self.nodes.borrow_mut().moved_slots.insert(slot, node);
             self.on_routes_changed();
         }
+        self.state.has_redirects.store(true, Ordering::SeqCst);
         self.state.mark_map_stale();
+    }
+
+    /// Whether the map, and no redirect, makes `node` the master of `slot`.
+    pub(super) fn is_mapped_to(&self, slot: Slot, node: &ClusterNode) -> bool {
+        self.nodes.borrow().slot_map.master_of(slot.number()).is_some_and(|master| master.address == node.address)
+    }
+
+    /// Records an `ASK` redirect. It closes the slot for locks if the move is not known.
+    pub(super) fn record_ask(&self, slot: Slot, sender: &Address, target: &Address) {
+        if self.state.slots.update(|table| table.record_ask(slot.number(), sender, target)) {
+            self.state.request_refresh();
+        }
+        self.record_open_slot(slot);
     }
 
     /// Requests a map refresh if a redirect shows a move that the map lacks.
     pub(super) fn record_open_slot(&self, slot: Slot) {
         if !self.nodes.borrow().slot_map.open_slots.contains(&slot) {
-            self.state.refresh_requested.notify_one();
+            self.state.request_refresh();
         }
     }
 

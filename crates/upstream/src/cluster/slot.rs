@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-pub(crate) const SLOT_COUNT: usize = 16_384;
+pub(crate) const SLOT_COUNT: usize = lockgate_core::reclaim::SLOT_COUNT as usize;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(u16);
@@ -15,6 +15,15 @@ impl Slot {
 
     pub fn from_number(number: u16) -> Option<Slot> {
         (usize::from(number) < SLOT_COUNT).then_some(Slot(number))
+    }
+
+    pub fn number(self) -> u16 {
+        self.0
+    }
+
+    /// A key in this slot that is never created.
+    pub fn absent_key(self) -> Vec<u8> {
+        [b"lockgate:absent:{", self.hash_tag().as_bytes(), b"}"].concat()
     }
 
     pub fn index(self) -> usize {

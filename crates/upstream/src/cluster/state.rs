@@ -1,7 +1,8 @@
 //! The cluster state that all workers share.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,9 +11,8 @@ use tokio::sync::{Notify, oneshot};
 use super::announced::AnnouncedNode;
 use super::control::ConnectionRegistry;
 use super::endpoint_type::EndpointType;
-use super::map::{ClusterView, SlotMap};
-use super::moves::SlotMoves;
-use crate::epoch::{LostSlots, ReplicationHistory};
+use super::map::SlotMap;
+use crate::epoch::{EpochGate, Poll, ReplicationHistory, SlotGate, Version};
 use crate::ordered_watch;
 use crate::wire::info_field;
 use lockgate_config::url::Address;
@@ -30,8 +30,11 @@ pub struct ClusterState {
     announced_nodes: Mutex<Vec<AnnouncedNode>>,
     pub(crate) endpoint_type: Mutex<EndpointType>,
     pub(super) connections: ConnectionRegistry,
-    pub(super) moves: Mutex<SlotMoves>,
-    pub lost_slots: Arc<LostSlots>,
+    /// A worker routes a slot by a `MOVED` reply, until it gets the next map.
+    pub(super) has_redirects: AtomicBool,
+    /// Unset without reclaim, and no slot is ever closed then.
+    pub(super) epoch_gate: OnceLock<Arc<EpochGate>>,
+    pub slots: Arc<SlotGate>,
 }
 
 const MAP_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,6 +59,11 @@ impl ClusterState {
         self.map_stale_notify.notify_one();
     }
 
+    /// Triggers one refresh.
+    pub fn request_refresh(&self) {
+        self.refresh_requested.notify_one();
+    }
+
     /// Refreshes the slot map now. Returns the new map, and whether a slot may be migrating.
     pub async fn refresh_slot_map(&self) -> (Arc<SlotMap>, bool) {
         let (is_resharding_tx, is_resharding_rx) = oneshot::channel();
@@ -65,30 +73,15 @@ impl ClusterState {
         (self.map.borrow().clone(), !is_stable)
     }
 
-    /// Applies one poll. If it has asked all nodes, the moving slots of failed servers are closed before the new map is used.
-    pub(super) fn apply_views(&self, views: &[ClusterView], has_asked_all: bool) {
-        let before = self.map.borrow().clone();
-        let map = SlotMap::from_views(views);
-        let now = tokio::time::Instant::now();
-        let mut moves = self.moves.lock();
-        // What a node says about itself is newer than what the others say about it.
-        let out_of_service = views.iter().flat_map(ClusterView::nodes_out_of_service).map(|address| (address, false));
-        let roles: HashMap<_, _> = out_of_service.chain(views.iter().filter_map(ClusterView::own_role)).collect();
-        roles.into_iter().for_each(|(address, is_serving)| moves.observe_role(address, is_serving));
-        let replaced = before.masters.iter().filter(|master| !map.has_master(&master.address));
-        replaced.for_each(|master| moves.mark_failed(&master.address));
-        let finished = map.moves_since(&before).flat_map(|(slot, masters)| masters.map(|address| (slot, address)));
-        for (slot, address) in views.iter().flat_map(ClusterView::moves).chain(finished) {
-            moves.observe_move(slot, address, now);
+    /// Applies a poll that began when the slots had this version. Those that have changed are closed before the new map is used.
+    pub(super) fn apply_poll(&self, poll: Poll, begun_at: Version) {
+        if let Some(gate) = self.epoch_gate.get() {
+            self.slots.update(|table| table.apply_poll(&poll, begun_at, gate.is_active()));
         }
-        if has_asked_all {
-            self.lost_slots.add(fastrand::u64(..), moves.take_lost_slots(now));
-        }
-        drop(moves);
-        self.set_slot_map(map);
+        self.set_slot_map(poll.map);
     }
 
-    pub fn set_slot_map(&self, map: SlotMap) {
+    pub fn set_slot_map(&self, map: Arc<SlotMap>) {
         let before = self.map.borrow().clone();
         let mut histories = self.replication_ids.lock();
         let mut has_lost_master = false;
@@ -99,12 +92,15 @@ impl ClusterState {
         histories.write_loss_epoch += u64::from(has_lost_master);
         drop(histories);
         self.map.send_if_modified(|known| {
-            let has_changed = **known != map;
-            if has_changed {
+            let has_changed = *known != map;
+            let addresses = |map: &SlotMap| map.masters.iter().map(|master| master.address.clone()).collect::<Vec<_>>();
+            if addresses(known) != addresses(&map) {
                 tracing::info!(masters = ?map, "cluster masters and their slot counts");
-                *known = Arc::new(map);
             }
-            has_changed
+            if has_changed {
+                *known = map;
+            }
+            self.has_redirects.swap(false, Ordering::SeqCst) || has_changed
         });
     }
 
@@ -164,10 +160,10 @@ mod tests {
         format!("role:master\r\nmaster_replid:{id}\r\nmaster_replid2:{before}\r\n").into_bytes()
     }
 
-    fn map(ports: &[u16]) -> SlotMap {
+    fn map(ports: &[u16]) -> Arc<SlotMap> {
         let lines: Vec<String> =
             ports.iter().map(|port| format!("n{port} h:{port}@1 master - 0 0 1 up {port}")).collect();
-        SlotMap::from_views(&[ClusterView::parse(&lines.join("\n"), &at(1), Default::default())])
+        SlotMap::from_views(&[ClusterView::parse(&lines.join("\n"), &at(1), Default::default())]).into()
     }
 
     #[test]

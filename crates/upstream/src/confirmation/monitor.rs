@@ -148,6 +148,8 @@ impl ConfirmationMonitor {
             let map = cluster.map().borrow().clone();
             if !self.views.borrow_mut().record(server, &view, sent_at, &map) {
                 cluster.mark_map_stale();
+            } else if view.has_news_for(&map) {
+                cluster.request_refresh();
             }
             // Counting the views is costly in a large cluster, so it waits for the next tick unless lock calls do.
             self.has_new_views.set(true);

@@ -4,13 +4,16 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use super::identity::MasterIdentity;
 use super::signal::{Signal, SignalListener};
 use super::start_waits::{StartWait, StartWaits};
 use lockgate_config::url::Address;
+
+/// How many digits of a replication ID tell it from another in `lua/lib/epoch.lua`.
+const REPLICATION_ID_DIGITS: usize = 6;
 
 const CLOSED: u8 = 0;
 const OPEN: u8 = 1;
@@ -85,6 +88,8 @@ pub struct EpochGate {
     is_active: AtomicBool,
     is_stopped: AtomicBool,
     left_count: AtomicU64,
+    /// See [`Self::write_promotions`].
+    promotions: RwLock<Vec<u8>>,
     pub start_waits: StartWaits,
 }
 
@@ -142,6 +147,11 @@ impl EpochGate {
         self.requests.subscribe()
     }
 
+    /// Notices when an epoch opens, fails or is left.
+    pub fn watch_decisions(&self) -> SignalListener<'_> {
+        self.decisions.subscribe()
+    }
+
     /// Resolves when `epoch` is open or has been left, or when an attempt to open it has failed.
     pub async fn wait_for_decision(&self, epoch: &Epoch) -> Result<(), AdmissionError> {
         let (mut decisions, failures_before) = (self.decisions.subscribe(), epoch.failures.lock().0);
@@ -182,8 +192,32 @@ impl EpochGate {
     pub fn open(&self, epoch: &Epoch, min_trusted_fence: Option<u64>) {
         epoch.min_trusted_fence.store(min_trusted_fence.unwrap_or(u64::MAX), Ordering::Relaxed);
         epoch.is_recovered.store(true, Ordering::SeqCst);
+        self.list_promotions();
         let _ = epoch.state.compare_exchange(CLOSED, OPEN, Ordering::SeqCst, Ordering::SeqCst);
         self.decisions.raise();
+    }
+
+    /// Holds scripts back from `epoch` until it has been verified again.
+    pub fn close(&self, epoch: &Epoch) {
+        let _ = epoch.state.compare_exchange(OPEN, CLOSED, Ordering::SeqCst, Ordering::SeqCst);
+        self.request_opening();
+    }
+
+    fn list_promotions(&self) {
+        let epochs = self.epochs.lock();
+        let recovered = || epochs.iter().filter(|epoch| epoch.is_recovered()).map(|epoch| &epoch.identity);
+        let ids = recovered().filter_map(|identity| identity.promoted_replication_id()?.get(..REPLICATION_ID_DIGITS));
+        *self.promotions.write() = match recovered().any(|identity| identity.epoch_name.is_empty()) {
+            true => Vec::new(),
+            false => format!("={}", ids.collect::<Vec<_>>().join(",")).into_bytes(),
+        };
+    }
+
+    /// Writes `=` and the start of the replication ID of each promoted master that this node has recovered, so that a script can notice
+    /// another promotion. Writes nothing if a master denies `INFO`.
+    #[inline]
+    pub fn write_promotions(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.promotions.read());
     }
 
     /// Fails the calls that are waiting for an epoch at `address`.

@@ -48,6 +48,10 @@ impl MasterIdentity {
         self.epoch_name.len() > self.run_id.len()
     }
 
+    pub(super) fn promoted_replication_id(&self) -> Option<&str> {
+        self.epoch_name.strip_prefix(&self.run_id)?.strip_prefix('-')
+    }
+
     /// Whether a server that later reports the epoch `name` is known to have left this one.
     pub fn is_other_epoch(&self, name: &str) -> bool {
         let own = &self.epoch_name;

@@ -3,14 +3,14 @@
 
 mod gate;
 mod identity;
-mod lost_slots;
 mod signal;
+mod slots;
 mod start_waits;
 mod write_epoch;
 
 pub use gate::{AdmissionError, Epoch, EpochGate};
 pub use identity::{MasterIdentity, ReplicationHistory};
-pub use lost_slots::{LostSlots, SlotLoss};
 pub use signal::SignalListener;
+pub use slots::{Importer, Poll, SlotGate, SlotState, SlotTable, Version};
 pub use start_waits::{StartWait, StartWaits};
 pub use write_epoch::WriteEpoch;

@@ -4,30 +4,51 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use super::gate::Epoch;
-use super::lost_slots::LostSlots;
+use super::slots::{SlotGate, SlotState, Version};
 use crate::cluster::slot::Slot;
 
-/// The epoch that admits a write. In a cluster it also ends for a key when that key's slot is closed.
+/// The epoch that admits a write. In a cluster it also ends for a key when a round redoes that key's slot.
 #[derive(Debug, Clone)]
 pub struct WriteEpoch {
     epoch: Arc<Epoch>,
-    /// A cluster's lost slots, and how many losses there had been when the write was admitted.
-    slots: Option<(Arc<LostSlots>, u64)>,
+    /// A cluster's slots, and their version when the write was admitted.
+    slots: Option<(Arc<SlotGate>, Version)>,
 }
 
 impl WriteEpoch {
-    /// `loss_count` must have been read before the key's slot was found open.
-    pub fn in_cluster(epoch: Arc<Epoch>, slots: Arc<LostSlots>, loss_count: u64) -> Self {
-        WriteEpoch { epoch, slots: Some((slots, loss_count)) }
+    /// `version` must have been read before the key's slot was found open.
+    pub fn in_cluster(epoch: Arc<Epoch>, slots: Arc<SlotGate>, version: Version) -> Self {
+        WriteEpoch { epoch, slots: Some((slots, version)) }
+    }
+
+    /// The slots, if any of them has changed since the admission.
+    #[inline]
+    fn changed_slots(&self) -> Option<(&SlotGate, Version)> {
+        let changed = self.slots.as_ref().filter(|(slots, version)| slots.version() != *version);
+        changed.map(|(slots, version)| (&**slots, *version))
     }
 
     /// Whether a recovery of `key` has begun since the admission. It does not know of the write, and may undo it.
     #[inline]
     pub fn has_ended_for(&self, key: &[u8]) -> bool {
-        let is_slot_lost = |(slots, count): &(Arc<LostSlots>, u64)| {
-            slots.loss_count() != *count && slots.was_lost_after(*count, Slot::for_key(key))
+        let has_slot_ended = |(slots, version): (&SlotGate, Version)| {
+            slots.read(|table| table.has_ended_after(Slot::for_key(key).number(), version))
         };
-        self.epoch.is_left() || self.slots.as_ref().is_some_and(is_slot_lost)
+        self.epoch.is_left() || self.changed_slots().is_some_and(has_slot_ended)
+    }
+
+    /// Has the locks in the slot of `key` read again if it has moved since the admission. The write's number may be from before the move.
+    #[inline]
+    pub fn request_read_if_moved(&self, key: &[u8]) {
+        if let Some((slots, version)) = self.changed_slots() {
+            let slot = Slot::for_key(key).number();
+            slots.update(|table| table.has_changed_after(slot, version).then(|| table.mark_unread(slot)));
+        }
+    }
+
+    #[inline]
+    pub fn is_moving(&self, key: &[u8]) -> bool {
+        self.slots.as_ref().is_some_and(|(slots, _)| slots.state_for_key(key) == SlotState::Moving)
     }
 
     pub fn into_epoch(self) -> Arc<Epoch> {

@@ -53,13 +53,11 @@ pub enum RetryPolicy {
 /// How a cluster treats one of Lockgate's own commands while its slot is moving.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MovePolicy {
-    /// The command waits until its keys are on one master, and until the slot has recovered from a failure.
+    /// The command waits until its keys are on one master.
     #[default]
     Wait,
     /// The command is a script that can also run with its first key alone.
     FirstKeySuffices,
-    /// The command restores a lease, so it does not wait for the slot's recovery.
-    Restore,
 }
 
 /// Routes one connection's commands to the nodes of a cluster, and returns their replies in order. A `Link` uses it in place of a socket.

@@ -77,6 +77,7 @@ pub trait ClusterNodes: ClusterTransport {
     fn default_master(&self) -> Option<Rc<ServerLinks>>;
     /// The master that serves `key`, according to the slot map that this worker last applied.
     fn cached_master_for_key(&self, key: &[u8]) -> Option<Rc<ServerLinks>>;
+    fn importer_links(&self, address: &Address) -> Rc<ServerLinks>;
     fn set_upstream_info(&self, upstream_info: Rc<UpstreamInfo>);
     /// Records a master's reply to `INFO replication`. Returns the reply with its replication ID replaced by one for the whole cluster.
     fn record_replication_info(&self, master: &Address, reply: &[u8]) -> Vec<u8>;

@@ -80,8 +80,12 @@ pub fn step(harness: &mut ScriptHarness, rng: &mut Rng) {
     }
     harness.choose_faults(rng, &[("get", Some("b")), ("pttl", None), ("incr", None)]);
     let (bytes_max, numbers_absence) = (one_of(rng, &[LIBRARY_VALUE_BYTES_MAX, SET_LOCK_VALUE_BYTES_MAX]), rng.bool());
-    let arguments =
-        [bytes_max.to_string(), u8::from(numbers_absence).to_string(), "0".into(), format!("{floor} {ahead_us} ")];
+    let arguments = [
+        bytes_max.to_string(),
+        u8::from(numbers_absence).to_string(),
+        "0".into(),
+        format!("{} {ahead_us} ", floor - 1),
+    ];
     harness.compare(&[&locks[..], &[COUNTER]].concat(), &arguments, |model| {
         let states: Result<Vec<_>, _> = locks.iter().map(|key| read(model, key, bytes_max)).collect();
         let states = states.inspect_err(|_| model.cover("fails"))?;

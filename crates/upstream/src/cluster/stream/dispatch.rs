@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use super::gating::Passage;
 use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, PendingCommand, ReplyState, SubrequestId};
 use super::silence::UNRESPONSIVE_NODE_REASON;
@@ -12,6 +13,7 @@ use crate::cluster::nodes::{ClusterNode, NO_SLOT_MAP_REASON};
 use crate::cluster::route::{Route, is_first_arg_only_key, route_command, scan_request_frame};
 use crate::cluster::scan::next_scan_request;
 use crate::cluster::slot::Slot;
+use crate::epoch::SlotState;
 use crate::link::{ReplyLoss, RetryPolicy};
 use crate::wire::ASKING_COMMAND;
 use lockgate_config::url::Address;
@@ -24,7 +26,7 @@ const CACHING_NO_COMMAND: &[u8] = b"*3\r\n$6\r\nCLIENT\r\n$7\r\nCACHING\r\n$2\r\
 pub(super) enum Checks {
     Never,
     /// For an admitted command on a lock. Another worker can publish a new slot map at any time after the admission.
-    UnlessEpochIsOpen,
+    UnlessOpen,
     Always,
 }
 
@@ -61,7 +63,13 @@ impl ClusterStream {
             }
             let part_id = SubrequestId { command_seq, index: 0 };
             let pipeline = slot
-                .filter(|_| checks != Checks::Always)
+                .filter(|slot| match checks {
+                    Checks::Never => true,
+                    Checks::UnlessOpen => {
+                        state.routes.slot_map.is_some() && self.cluster.state.slots.state_of(*slot) == SlotState::Open
+                    }
+                    Checks::Always => false,
+                })
                 .and_then(|slot| self.pipeline_for_slot(state, slot))
                 .filter(|at| checks == Checks::Never || state.pipelines[*at].node.links.has_open_epoch());
             if pipeline.is_none_or(|pipeline| {
@@ -127,11 +135,17 @@ impl ClusterStream {
             (None, Destination::Slot(slot)) => self.cluster.known_master_of(*slot),
             (None, Destination::DefaultNode) => self.cluster.keyless_node(),
         };
-        if let (Some(node), Destination::Slot(slot)) = (&node, &to)
-            && self.hold_for_recovery(state, part_id, *slot, node, ask_target.is_some())
-        {
-            return;
-        }
+        let passage = match (&node, &to) {
+            (Some(node), Destination::Slot(slot)) => {
+                self.pass_gate(state, part_id, (*slot, node), ask_target.is_some())
+            }
+            _ => Passage::Send,
+        };
+        let probe = match passage {
+            Passage::Send => None,
+            Passage::SendAfter(probe) => Some(probe),
+            Passage::Held => return,
+        };
         let can_skip =
             matches!(self.retry_policy.get(), RetryPolicy::Deadline(_)) || state.queue.is_reply_optional(part_id);
         if can_skip || to == Destination::DefaultNode {
@@ -148,8 +162,9 @@ impl ClusterStream {
                 // Each of these two commands cancels the other.
                 let prefix = ask_target.map(|_| ASKING_COMMAND).or(framing.is_untracked.then_some(CACHING_NO_COMMAND));
                 let mut discarded = prefix.into_iter().chain(std::iter::repeat_n(&[][..], framing.discarded_replies));
-                discarded
-                    .try_for_each(|bytes| pipeline.buffer_request(None, bytes, dedicated))
+                probe
+                    .map_or(Ok(()), |probe| pipeline.send_probe(probe, dedicated))
+                    .and_then(|()| discarded.try_for_each(|bytes| pipeline.buffer_request(None, bytes, dedicated)))
                     .and_then(|()| pipeline.buffer_request(Some(part_id), request, dedicated))
             }
         };

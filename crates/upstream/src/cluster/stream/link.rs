@@ -13,6 +13,7 @@ use super::node_pipeline::NodePipeline;
 use super::queue::SendOptions;
 use crate::cluster::nodes::SILENCE_CHECK_INTERVAL;
 use crate::cluster::slot::Slot;
+use crate::epoch::SlotState;
 use crate::link::{ClusterRouter, Link, MovePolicy, ReplySink, RetryPolicy};
 use crate::links::ServerLinks;
 
@@ -39,7 +40,7 @@ impl ClusterStream {
             let checks = match options.awaits_recovery {
                 _ if deadline.is_some() => Checks::Always,
                 true if is_outdated() => Checks::Always,
-                true => Checks::UnlessEpochIsOpen,
+                true => Checks::UnlessOpen,
                 false => Checks::Never,
             };
             state.queue.begin_batch(requests, sink.clone(), options, deadline);
@@ -136,9 +137,8 @@ impl ClusterRouter for Rc<ClusterStream> {
     fn is_ready_for_locks(&self, key: &[u8]) -> bool {
         let state = &mut *self.state.borrow_mut();
         self.update_routes(state);
-        let lost_slots = &self.cluster.state.lost_slots;
         let slot = Slot::for_key(key);
-        if state.retries.is_sending_paused() || (lost_slots.has_pending() && lost_slots.is_closed(slot)) {
+        if state.retries.is_sending_paused() || self.cluster.state.slots.state_of(slot) != SlotState::Open {
             return false;
         }
         let Some(at) = self.pipeline_for_slot(state, slot) else { return false };

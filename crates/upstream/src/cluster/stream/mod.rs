@@ -4,6 +4,7 @@
 //! pause until all pending replies have arrived, so that they cannot overtake the resent command.
 
 mod dispatch;
+mod gating;
 mod link;
 mod node_pipeline;
 mod pushes;

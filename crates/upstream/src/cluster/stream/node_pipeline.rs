@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::queue::{SubrequestId, recycle_buffer};
+use crate::cluster::move_probe::MoveProbe;
 use crate::cluster::nodes::ClusterNode;
 use crate::link::{Link, PushListener, ReplySink};
 use crate::links::pools::LinkPool;
@@ -29,6 +30,7 @@ pub(super) struct NodePipeline {
     link: Option<Rc<Link>>,
     /// The encoded requests that wait to be written together, and how many they are.
     unsent_requests: (Vec<u8>, u32),
+    follows_probe: bool,
     pub scanner: ReplyScanner,
     /// The start of an error reply. It may be a redirect, so it is buffered until it is complete.
     pub partial_error_reply: Vec<u8>,
@@ -48,6 +50,7 @@ impl NodePipeline {
             pool,
             link,
             unsent_requests,
+            follows_probe: false,
             scanner,
             partial_error_reply,
             is_setup_pending: false,
@@ -122,12 +125,25 @@ impl NodePipeline {
         request: &[u8],
         dedicated: Option<&DedicatedLinkSetup>,
     ) -> Result<(), Rc<str>> {
-        if self.unsent_requests.1 == 0 {
+        if self.unsent_requests.1 == 0 && !std::mem::take(&mut self.follows_probe) {
             self.ensure_link(dedicated)?;
         }
         self.unsent_requests.0.extend_from_slice(request);
         self.unsent_requests.1 += 1;
         self.in_flight.push_back(part_id);
+        Ok(())
+    }
+
+    /// Sends `probe`, and keeps its link for the request that is buffered next.
+    pub(super) fn send_probe(
+        &mut self,
+        probe: MoveProbe,
+        dedicated: Option<&DedicatedLinkSetup>,
+    ) -> Result<(), Rc<str>> {
+        self.send_buffered();
+        let request = probe.request();
+        self.ensure_link(dedicated)?.send(&request, &(Rc::new(probe) as Rc<dyn ReplySink>), 1);
+        self.follows_probe = true;
         Ok(())
     }
 

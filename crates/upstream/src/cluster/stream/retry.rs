@@ -7,18 +7,15 @@ use super::node_pipeline::NodePipeline;
 use super::queue::{Destination, ReplyQueue, SubrequestId};
 use super::retry_schedule::{RetryMode, RetrySchedule};
 use super::{ClusterStream, StreamState};
-use crate::cluster::nodes::ClusterNode;
 use crate::cluster::redirect::Redirect;
 use crate::cluster::route::{can_run_on_any_node, split_per_key, with_first_key_only};
-use crate::cluster::slot::Slot;
 use crate::link::{MovePolicy, ReplyLoss, RetryPolicy};
-use crate::links::MASTER_CHANGED_MESSAGE;
 use lockgate_config::url::Address;
 use lockgate_resp::commands::lock_writes::is_script_command;
 use lockgate_resp::protocol::args::args;
 
 /// A request fails if it is still being redirected after this long.
-const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REDIRECT_LOOP_ERROR: &[u8] =
     b"-CLUSTERDOWN the cluster nodes disagree on which one serves this key; try again\r\n";
 
@@ -46,8 +43,10 @@ impl ClusterStream {
             true => Redirect::parse_script_error(line, sender, slot),
             false => Redirect::parse(line, sender),
         };
-        if let (Some(Redirect::Ask(_) | Redirect::TryAgain), Some(slot)) = (&redirect, slot) {
-            self.cluster.record_open_slot(slot);
+        match (&redirect, slot) {
+            (Some(Redirect::Ask(target)), Some(slot)) => self.cluster.record_ask(slot, sender, target),
+            (Some(Redirect::TryAgain), Some(slot)) => self.cluster.record_open_slot(slot),
+            _ => {}
         }
         let (mode, limit, last_reply) = match redirect {
             None => return self.on_reply(queue, part_id, line, true, sender),
@@ -94,64 +93,6 @@ impl ClusterStream {
         }
     }
 
-    /// Keeps a command on a lock from being routed to a master or slot that has not recovered. Returns whether it has scheduled a
-    /// retry or failed the request instead.
-    pub(super) fn hold_for_recovery(
-        self: &Rc<Self>,
-        state: &mut StreamState,
-        part_id: SubrequestId,
-        slot: Slot,
-        node: &Rc<ClusterNode>,
-        is_asking: bool,
-    ) -> bool {
-        // `INFO` and the like read no key. Their slot only selects a master.
-        if state.queue.is_reply_optional(part_id) {
-            return false;
-        }
-        let batch = state.queue.batch_of(part_id.command_seq);
-        let gated = batch.filter(|batch| batch.epochs_left.is_some() || batch.awaits_recovery);
-        let is_restore = batch.is_some_and(|batch| batch.move_policy == MovePolicy::Restore);
-        let epochs_left = gated.map(|batch| batch.epochs_left);
-        let Some((gate, epochs_left)) = self.cluster.context.epoch_gate.as_ref().zip(epochs_left) else { return false };
-        // A master that imports its first slot has no locks to recover.
-        let is_open =
-            gate.is_open_at(&node.address) || (is_asking && !self.cluster.slot_map().has_master(&node.address));
-        // The run is checked first, because it becomes known only after the slots that it has lost are closed.
-        let is_recovered = is_open
-            && (!is_asking || self.check_run(state, node))
-            && (is_restore || !self.cluster.state.lost_slots.is_closed(slot));
-        // After a failover a lock script has to be encoded again, with the new master's fence floor.
-        let is_outdated = epochs_left.is_some_and(|count| count != gate.left_count());
-        if is_recovered && !is_outdated {
-            return false;
-        }
-        // A node that counts as down can still have a link that works.
-        if let Some(why) = node.links.reachability.unavailable_reason() {
-            self.on_request_lost(&mut state.queue, &mut state.retries, part_id, ReplyLoss::NotSent(why));
-            return true;
-        }
-        if !is_open {
-            gate.request_opening();
-        }
-        if is_outdated || !state.retries.add(&state.queue, part_id, RetryMode::Later, REDIRECT_TIMEOUT) {
-            self.fail_subrequest(&mut state.queue, part_id, ReplyLoss::NotSent(MASTER_CHANGED_MESSAGE.into()));
-        }
-        true
-    }
-
-    /// Whether the link to `node` leads to a run of the server that the slot map's poller knows. If not, asks for a poll.
-    fn check_run(self: &Rc<Self>, state: &mut StreamState, node: &Rc<ClusterNode>) -> bool {
-        let at = self.pipeline_for_node(state, node.clone());
-        let link = state.pipelines[at].ensure_link(self.dedicated_links.as_ref());
-        let Some(link) = link.ok().filter(|link| link.is_open()) else { return false };
-        let shared = &self.cluster.state;
-        let is_known = link.server_run_id.borrow().as_deref().is_none_or(|id| shared.moves.lock().is_run_known(id));
-        if !is_known {
-            shared.refresh_requested.notify_one();
-        }
-        is_known
-    }
-
     /// Lets a script that needs only its first key go on without the others, if the move of their slot takes long.
     fn drop_further_keys(&self, state: &mut StreamState, part_id: SubrequestId) {
         let policy = state.queue.batch_of(part_id.command_seq).map(|batch| batch.move_policy);
@@ -195,7 +136,13 @@ impl ClusterStream {
             }
             let pause = self.state.borrow_mut().retries.next_backoff();
             if !pause.is_zero() {
-                let _ = tokio::time::timeout(pause, self.cluster.wait_for_map_change()).await;
+                let mut slots = self.cluster.state.slots.watch();
+                tokio::select! {
+                    biased;
+                    () = self.cluster.wait_for_map_change() => {}
+                    () = slots.changed() => {}
+                    () = tokio::time::sleep(pause) => {}
+                }
             }
             self.update_and_flush(|state| self.resend(state));
         }

@@ -1,0 +1,78 @@
+//! What a round says about a cluster's slots: which it is for, and which of them must stay closed after it.
+
+use super::slot_set::SlotSet;
+
+/// The slots of a round that a move has caused. They have one owner, and one importing master or none.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SlotScope {
+    /// The IDs of those masters. A node for which a slot is elsewhere objects to it.
+    pub masters: String,
+    /// Keys may have been lost, whatever the counters say. Otherwise the round writes nothing, and only checks the counters.
+    pub redoes_all: bool,
+    pub slots: SlotSet,
+}
+
+impl SlotScope {
+    pub(super) fn encode(&self) -> String {
+        format!("{} {}", u8::from(self.redoes_all), self.slots)
+    }
+
+    pub(super) fn parse(masters: String, text: &str) -> Option<SlotScope> {
+        let (redoes_all, slots) = text.split_once(' ')?;
+        Some(SlotScope { masters, redoes_all: redoes_all == "1", slots: SlotSet::parse(slots)? })
+    }
+}
+
+/// The slots that a round does not open, on any node. They get another round, so that they hold up no other slot.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Objections {
+    /// A node could not check them, or knows other masters for them.
+    pub unchecked: SlotSet,
+    /// They may have lost keys, which only a round that redoes all records brings back.
+    pub suspect: SlotSet,
+}
+
+impl Objections {
+    pub fn is_empty(&self) -> bool {
+        self.unchecked.is_empty() && self.suspect.is_empty()
+    }
+
+    pub fn contains(&self, slot: u16) -> bool {
+        self.unchecked.contains(slot) || self.suspect.contains(slot)
+    }
+
+    pub fn add(&mut self, other: &Objections) {
+        self.unchecked.extend(other.unchecked.iter());
+        self.suspect.extend(other.suspect.iter());
+    }
+
+    /// With the number of their round.
+    pub(super) fn encode(&self, round: u64) -> String {
+        format!("{round} {};{}", self.unchecked, self.suspect)
+    }
+
+    pub(super) fn parse(text: &[u8], round: u64) -> Option<Objections> {
+        let (number, slots) = str::from_utf8(text).ok()?.split_once(' ')?;
+        let (unchecked, suspect) = slots.split_once(';').filter(|_| number.parse() == Ok(round))?;
+        Some(Objections { unchecked: SlotSet::parse(unchecked)?, suspect: SlotSet::parse(suspect)? })
+    }
+}
+
+/// Says that a round has redone slots without a node, so that others may have granted its locks since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MissedRound {
+    pub first_fence: u64,
+    /// By the master's clock, in Unix seconds.
+    pub at_s: u64,
+}
+
+impl MissedRound {
+    pub(super) fn encode(&self) -> String {
+        format!("{} {}", self.first_fence, self.at_s)
+    }
+
+    pub(super) fn parse(text: &[u8]) -> Option<MissedRound> {
+        let (first_fence, at_s) = str::from_utf8(text).ok()?.split_once(' ')?;
+        Some(MissedRound { first_fence: first_fence.parse().ok()?, at_s: at_s.parse().ok()? })
+    }
+}

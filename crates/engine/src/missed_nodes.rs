@@ -1,0 +1,71 @@
+//! The nodes that rounds for slots have gone on without. The roster of those rounds soon expires, so each node remembers them. No I/O.
+
+use std::collections::BTreeMap;
+
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::reclaim::{MissedRound, SlotSet};
+
+/// Beyond this number, the node that was marked first is forgotten.
+const NODES_MAX: usize = 256;
+
+#[derive(Debug)]
+struct MissedNode {
+    /// When it was last marked silent, unless it has taken part since.
+    silent_at: Option<MonotonicTime>,
+    /// These were redone without it, from this round on.
+    slots: SlotSet,
+    first_round: MissedRound,
+}
+
+#[derive(Debug, Default)]
+pub struct MissedNodes(BTreeMap<String, MissedNode>);
+
+impl MissedNodes {
+    pub fn record_silence(&mut self, node: &str, redone: &SlotSet, round: MissedRound, now: MonotonicTime) {
+        if self.0.len() >= NODES_MAX && !self.0.contains_key(node) {
+            let oldest = self.0.iter().min_by_key(|(_, missed)| missed.silent_at).map(|(name, _)| name.clone());
+            self.0.remove(&oldest.unwrap_or_default());
+        }
+        let new = || MissedNode { silent_at: None, slots: SlotSet::default(), first_round: round };
+        let missed = self.0.entry(node.to_owned()).or_insert_with(new);
+        if missed.slots.is_empty() {
+            missed.first_round = round;
+        }
+        missed.silent_at = Some(now);
+        missed.slots.extend(redone.iter());
+    }
+
+    pub fn record_presence(&mut self, node: &str, redone: &SlotSet) {
+        let Some(missed) = self.0.get_mut(node) else { return };
+        (missed.silent_at, missed.slots) = (None, missed.slots.filter(|slot| !redone.contains(slot)));
+        if missed.slots.is_empty() {
+            self.0.remove(node);
+        }
+    }
+
+    pub fn silent_at(&self, node: &str) -> Option<MonotonicTime> {
+        self.0.get(node)?.silent_at
+    }
+
+    /// The nodes that are late for any of `slots`.
+    pub fn missed(&self, slots: &SlotSet) -> Vec<(String, MissedRound)> {
+        let late = self.0.iter().filter(|(_, missed)| missed.slots.iter().any(|slot| slots.contains(slot)));
+        late.map(|(node, missed)| (node.clone(), missed.first_round)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_late_for_a_slot_until_it_has_taken_part_in_a_round_for_it() {
+        let (mut nodes, round) = (MissedNodes::default(), MissedRound { first_fence: 7, at_s: 1 });
+        let [first, second, both] = [&[1][..], &[2], &[1, 2]].map(|slots| slots.iter().copied().collect::<SlotSet>());
+        nodes.record_silence("b:1", &both, round, MonotonicTime(5));
+        assert_eq!(nodes.silent_at("b:1"), Some(MonotonicTime(5)));
+        nodes.record_presence("b:1", &first);
+        assert_eq!((nodes.missed(&first), nodes.missed(&second)), (vec![], vec![("b:1".to_owned(), round)]));
+        assert_eq!(nodes.silent_at("b:1"), None, "the next round waits for it again");
+    }
+}

@@ -1,0 +1,92 @@
+//! Sends a command on a lock only to a master whose epoch is open, and for which its slot is open.
+
+use std::rc::Rc;
+
+use super::queue::SubrequestId;
+use super::retry::REDIRECT_TIMEOUT;
+use super::retry_schedule::RetryMode;
+use super::{ClusterStream, StreamState};
+use crate::cluster::move_probe::MoveProbe;
+use crate::cluster::nodes::ClusterNode;
+use crate::cluster::slot::Slot;
+use crate::epoch::SlotState;
+use crate::link::ReplyLoss;
+use crate::links::MASTER_CHANGED_MESSAGE;
+
+/// What becomes of a request that is about to be sent.
+pub(super) enum Passage {
+    Send,
+    /// It goes to the owner of a moving slot, directly behind this probe.
+    SendAfter(MoveProbe),
+    /// A retry is scheduled, or it has failed.
+    Held,
+}
+
+impl ClusterStream {
+    pub(super) fn pass_gate(
+        self: &Rc<Self>,
+        state: &mut StreamState,
+        part_id: SubrequestId,
+        (slot, node): (Slot, &Rc<ClusterNode>),
+        is_asking: bool,
+    ) -> Passage {
+        // `INFO` and the like read no key. Their slot only selects a master.
+        if state.queue.is_reply_optional(part_id) {
+            return Passage::Send;
+        }
+        let batch = state.queue.batch_of(part_id.command_seq);
+        let gated = batch.filter(|batch| batch.epochs_left.is_some() || batch.awaits_recovery);
+        let Some((gate, epochs_left)) =
+            self.cluster.context.epoch_gate.as_ref().zip(gated.map(|batch| batch.epochs_left))
+        else {
+            return Passage::Send;
+        };
+        // A master that imports its first slot has no locks to recover.
+        let is_open =
+            gate.is_open_at(&node.address) || (is_asking && !self.cluster.slot_map().has_master(&node.address));
+        // After a failover a lock script has to be encoded again, with the new master's fence floor.
+        let is_outdated = epochs_left.is_some_and(|count| count != gate.left_count());
+        if is_open && !is_outdated {
+            match self.cluster.state.slots.state_of(slot) {
+                SlotState::Moving if is_asking && self.is_known_importer(state, slot, node) => return Passage::Send,
+                // A redirect is a change of the slot, also if no poll has shown it yet.
+                _ if is_asking || !self.cluster.is_mapped_to(slot, node) => {}
+                SlotState::Open => return Passage::Send,
+                SlotState::Moving => {
+                    let state = self.cluster.state.clone();
+                    return Passage::SendAfter(MoveProbe { state, slot, owner: node.address.clone() });
+                }
+                SlotState::Closed => {}
+            }
+        }
+        // A node that counts as down can still have a link that works.
+        if let Some(why) = node.links.reachability.unavailable_reason() {
+            self.on_request_lost(&mut state.queue, &mut state.retries, part_id, ReplyLoss::NotSent(why));
+            return Passage::Held;
+        }
+        if !is_open {
+            gate.request_opening();
+        }
+        if is_outdated || !state.retries.add(&state.queue, part_id, RetryMode::Later, REDIRECT_TIMEOUT) {
+            self.fail_subrequest(&mut state.queue, part_id, ReplyLoss::NotSent(MASTER_CHANGED_MESSAGE.into()));
+        }
+        Passage::Held
+    }
+
+    /// Whether the link to `node` leads to the run of the server for which `slot` is open. If it leads to another, asks for a poll.
+    fn is_known_importer(self: &Rc<Self>, state: &mut StreamState, slot: Slot, node: &Rc<ClusterNode>) -> bool {
+        let at = self.pipeline_for_node(state, node.clone());
+        let link = state.pipelines[at].ensure_link(self.dedicated_links.as_ref());
+        let Some(link) = link.ok().filter(|link| link.is_open()) else { return false };
+        let is_known = self.cluster.state.slots.read(|table| {
+            let importer = table.importer(slot.number()).filter(|importer| importer.address == node.address);
+            let identity = importer.and_then(|importer| table.identity_of(&importer.id));
+            identity
+                .is_some_and(|known| link.server_run_id.borrow().as_deref().is_none_or(|id| known.may_have_run_id(id)))
+        });
+        if !is_known {
+            self.cluster.state.request_refresh();
+        }
+        is_known
+    }
+}

@@ -1,0 +1,78 @@
+//! In a cluster, a slot is open for one owner, and for the master that imports it. Any change closes it until all nodes have checked their
+//! records there in a round. `placement` finds the changes in the polls of the cluster, and `table` has the state of each slot. Both are
+//! without I/O. This file shares them between the workers.
+
+mod placement;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+pub use self::placement::{Importer, Poll};
+pub use self::table::{SlotState, SlotTable, Version};
+use super::signal::{Signal, SignalListener};
+use crate::cluster::slot::Slot;
+
+#[derive(Debug, Default)]
+pub struct SlotGate {
+    table: Mutex<SlotTable>,
+    /// Copies from `table`, which spare lock calls the mutex while no slot is closed or moving.
+    is_irregular: AtomicBool,
+    version: AtomicU64,
+    changed: Signal,
+}
+
+impl SlotGate {
+    pub fn read<T>(&self, read: impl FnOnce(&SlotTable) -> T) -> T {
+        read(&self.table.lock())
+    }
+
+    pub fn update<T>(&self, change: impl FnOnce(&mut SlotTable) -> T) -> T {
+        let mut table = self.table.lock();
+        let outcome = change(&mut table);
+        // In this order, an admission that reads the new version also finds the slots closed.
+        self.is_irregular.store(table.is_irregular(), Ordering::SeqCst);
+        let has_changed = self.version.swap(table.version().0, Ordering::SeqCst) != table.version().0;
+        drop(table);
+        if has_changed {
+            self.changed.raise();
+        }
+        outcome
+    }
+
+    #[inline]
+    pub fn version(&self) -> Version {
+        Version(self.version.load(Ordering::SeqCst))
+    }
+
+    /// Whether any slot is closed or moving.
+    #[inline]
+    pub fn is_irregular(&self) -> bool {
+        self.is_irregular.load(Ordering::SeqCst)
+    }
+
+    #[inline]
+    pub fn state_of(&self, slot: Slot) -> SlotState {
+        if self.is_irregular() { self.read(|table| table.state_of(slot.number())) } else { SlotState::Open }
+    }
+
+    /// Like [`Self::state_of`], but usually need not find the slot of `key`.
+    #[inline]
+    pub fn state_for_key(&self, key: &[u8]) -> SlotState {
+        if self.is_irregular() { self.state_of(Slot::for_key(key)) } else { SlotState::Open }
+    }
+
+    pub fn watch(&self) -> SignalListener<'_> {
+        self.changed.subscribe()
+    }
+
+    pub(crate) async fn wait_until_open(&self, slot: Slot) {
+        let mut changes = self.watch();
+        while self.state_of(slot) == SlotState::Closed {
+            changes.changed().await;
+        }
+    }
+}

@@ -1,0 +1,304 @@
+//! Which slots are closed on this node, and what each needs in order to open. No I/O.
+
+use std::collections::BTreeMap;
+
+use lockgate_config::url::Address;
+use lockgate_core::reclaim::{Objections, SlotScope, SlotSet};
+
+use super::placement::{Change, Importer, Placement, Poll};
+use crate::epoch::MasterIdentity;
+
+/// Grows with each change of the table.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version(pub(super) u64);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SlotState {
+    Open,
+    /// It is open, and its keys are on two masters.
+    Moving,
+    Closed,
+}
+
+#[derive(Debug, Default)]
+pub struct SlotTable {
+    placement: Placement,
+    version: Version,
+    /// They wait for a round for slots.
+    closed: SlotSet,
+    /// Those of `closed` whose round has to redo all records.
+    suspect: SlotSet,
+    /// Those of `closed` that a round has failed to open, and that have not changed since.
+    deferred: SlotSet,
+    /// Their owner is in a new epoch, and they wait for its round.
+    unrecovered: SlotSet,
+    /// They have moved, and their locks have not been read since. A counter can move before a lock, so a replica can have the counter
+    /// and lack the lock. Only a number from after the move rules that out.
+    unread: SlotSet,
+    /// Those that are being read.
+    reading: SlotSet,
+    /// Their owner has answered `ASK` although no move was known. They wait for a poll that begins after this version.
+    asked: BTreeMap<u16, Version>,
+    /// The slots in which a peer has announced the roster of a round.
+    announced: SlotSet,
+    changed_at: BTreeMap<u16, Version>,
+    /// When a round last began to redo each slot. It does not know of the writes that were under way.
+    ended_at: BTreeMap<u16, Version>,
+}
+
+impl SlotTable {
+    pub fn version(&self) -> Version {
+        self.version
+    }
+
+    fn advance(&mut self) -> Version {
+        self.version.0 += 1;
+        self.version
+    }
+
+    pub fn state_of(&self, slot: u16) -> SlotState {
+        if self.closed.contains(slot) || self.unrecovered.contains(slot) || self.asked.contains_key(&slot) {
+            SlotState::Closed
+        } else if self.importer(slot).is_some() {
+            SlotState::Moving
+        } else {
+            SlotState::Open
+        }
+    }
+
+    pub(super) fn is_irregular(&self) -> bool {
+        self.has_closed() || self.placement.has_moves()
+    }
+
+    pub fn has_closed(&self) -> bool {
+        !self.closed.is_empty() || self.has_unrecovered() || !self.asked.is_empty()
+    }
+
+    pub fn has_unrecovered(&self) -> bool {
+        !self.unrecovered.is_empty()
+    }
+
+    pub fn may_have_lost_keys(&self) -> bool {
+        !self.suspect.is_empty() || self.has_unrecovered()
+    }
+
+    pub fn suspect(&self) -> &SlotSet {
+        &self.suspect
+    }
+
+    pub fn importer(&self, slot: u16) -> Option<&Importer> {
+        self.placement.importer(slot)
+    }
+
+    /// The identity that the last poll has found for the cluster node with this ID.
+    pub fn identity_of(&self, id: &str) -> Option<&MasterIdentity> {
+        self.placement.identity_of(id)
+    }
+
+    pub fn is_owner(&self, slot: u16, address: &Address) -> bool {
+        self.placement.map().master_of(slot).is_some_and(|master| master.address == *address)
+    }
+
+    /// The name of a slot's masters in a [`SlotScope`].
+    fn masters_of(&self, slot: u16) -> Option<String> {
+        let importer = self.importer(slot).map_or("", |importer| &importer.id);
+        Some(format!("{}>{importer}", self.placement.map().master_of(slot)?.id))
+    }
+
+    /// Whether waiting for more answers could show a move to be healthy.
+    pub fn lacks_answer(&self, poll: &Poll) -> bool {
+        self.placement.lacks_answer(poll)
+    }
+
+    /// Applies a poll that began at version `begun_at`. A node that is not `in_use` has no records, and needs no round for a move that
+    /// has ended well.
+    pub fn apply_poll(&mut self, poll: &Poll, begun_at: Version, is_in_use: bool) {
+        let due: SlotSet = self.asked.iter().filter(|(_, at)| **at <= begun_at).map(|(slot, _)| *slot).collect();
+        let mut unanswered = due.clone();
+        let changes = self.placement.apply(poll, &mut unanswered);
+        self.asked.retain(|slot, _| !due.contains(*slot) || unanswered.contains(*slot));
+        if !changes.is_empty() || due != unanswered {
+            self.advance();
+        }
+        for (slot, change) in changes {
+            match change {
+                Change::FailedOver { was_moving } => {
+                    let is_unproven = [&self.closed, &self.unread, &self.reading].iter().any(|set| set.contains(slot));
+                    if was_moving || is_unproven {
+                        self.close(slot, true);
+                    }
+                    self.unrecovered.insert(slot);
+                    self.changed_at.insert(slot, self.version);
+                }
+                // A slot that leaves a master before its recovery takes the loss with it.
+                Change::Moved if self.unrecovered.remove(slot) => self.close(slot, true),
+                Change::Moved if !is_in_use && self.importer(slot).is_none() && !self.suspect.contains(slot) => {
+                    self.closed.remove(slot);
+                }
+                Change::Moved => self.close(slot, false),
+                Change::Parted => {
+                    self.unrecovered.remove(slot);
+                    self.close(slot, true);
+                }
+            }
+        }
+    }
+
+    fn close(&mut self, slot: u16, is_suspect: bool) {
+        self.closed.insert(slot);
+        self.suspect.extend(is_suspect.then_some(slot));
+        self.deferred.remove(slot);
+        self.changed_at.insert(slot, self.version);
+    }
+
+    /// Closes `slots` until all their records have been redone.
+    pub fn mark_suspect(&mut self, slots: &SlotSet) {
+        let added = slots.filter(|slot| !self.suspect.contains(slot));
+        if !added.is_empty() {
+            self.advance();
+            added.iter().for_each(|slot| self.close(slot, true));
+        }
+    }
+
+    /// Handles an `ASK` from `sender`. Returns whether it shows a move that is not known.
+    pub fn record_ask(&mut self, slot: u16, sender: &Address, target: &Address) -> bool {
+        let is_news = self.is_owner(slot, sender) && self.importer(slot).is_none_or(|known| known.address != *target);
+        if is_news && !self.asked.contains_key(&slot) {
+            let version = self.advance();
+            self.asked.insert(slot, version);
+        }
+        is_news
+    }
+
+    /// Handles a server that has found an absent key in `slot`, where it was to answer `ASK`. Its move was given up.
+    pub fn record_missing_ask(&mut self, slot: u16, sender: &Address) {
+        if self.is_owner(slot, sender) && self.placement.end_move(slot) {
+            self.advance();
+            self.close(slot, true);
+        }
+    }
+
+    /// Makes the replies to all writes in `slots` that have been admitted so far count as lost.
+    pub fn end_writes(&mut self, slots: &SlotSet) {
+        let version = self.advance();
+        self.ended_at.extend(slots.iter().map(|slot| (slot, version)));
+    }
+
+    pub fn has_ended_after(&self, slot: u16, version: Version) -> bool {
+        self.ended_at.get(&slot).is_some_and(|at| *at > version)
+    }
+
+    pub fn has_changed_after(&self, slot: u16, version: Version) -> bool {
+        self.changed_at.get(&slot).is_some_and(|at| *at > version)
+    }
+
+    /// Whether the master at `address` has slots that wait for the round of its epoch.
+    pub fn awaits_epoch_round(&self, address: &Address) -> bool {
+        self.unrecovered.iter().any(|slot| self.is_owner(slot, address))
+    }
+
+    /// Splits a master's slots into those that the round of its epoch can recover by their counters, and this node's objections.
+    pub fn split_for_epoch_round(&self, owned: &SlotSet) -> (SlotSet, Objections) {
+        let objections =
+            Objections { suspect: self.suspect.filter(|slot| owned.contains(slot)), ..Objections::default() };
+        (owned.filter(|slot| !self.closed.contains(slot)), objections)
+    }
+
+    /// Ends the wait of a master's slots for the round of its epoch, which began at `begun_at`.
+    pub fn finish_epoch_round(&mut self, owned: &SlotSet, begun_at: Version, objections: &Objections) {
+        let recovered = self.unrecovered.filter(|slot| owned.contains(slot) && !self.has_changed_after(slot, begun_at));
+        if !recovered.is_empty() {
+            self.advance();
+            self.unrecovered = self.unrecovered.filter(|slot| !recovered.contains(slot));
+        }
+        self.mark_suspect(&objections.suspect);
+    }
+
+    /// Hands the slots that wait for an epoch's round at `address` to a round for slots, because that epoch is open already.
+    pub fn reopen_by_slot_round(&mut self, address: &Address) {
+        let slots = self.unrecovered.filter(|slot| self.is_owner(slot, address));
+        let objections = Objections { suspect: slots.clone(), ..Objections::default() };
+        self.finish_epoch_round(&slots, self.version, &objections);
+    }
+
+    pub fn record_announcement(&mut self, roster_slot: u16) {
+        self.announced.insert(roster_slot);
+        self.advance();
+    }
+
+    pub fn take_announcement(&mut self, roster_slot: u16) -> bool {
+        self.announced.remove(roster_slot)
+    }
+
+    /// The closed slots of the master at `address` that can share the next round.
+    pub fn next_scope(&self, address: &Address) -> Option<SlotScope> {
+        let is_due = |slot: u16| !self.deferred.contains(slot) && !self.unrecovered.contains(slot);
+        let due = self.closed.filter(|slot| is_due(slot) && self.is_owner(slot, address));
+        let class_of = |slot: u16| (self.suspect.contains(slot), self.importer(slot));
+        // A check is quick, and its slots are those that clients expect to be served.
+        let first = due.iter().min_by_key(|slot| (class_of(*slot).0, class_of(*slot).1.is_some()))?;
+        let slots = due.filter(|slot| class_of(slot) == class_of(first));
+        Some(SlotScope { masters: self.masters_of(first)?, redoes_all: self.suspect.contains(first), slots })
+    }
+
+    /// What this node has against opening the slots of `scope` after their round.
+    pub fn objections_to(&self, scope: &SlotScope) -> Objections {
+        let (owner, importer) = scope.masters.split_once('>').unwrap_or_default();
+        let is_in_place = |slot: u16| {
+            self.placement.map().master_of(slot).is_some_and(|master| *master.id == *owner)
+                && self.importer(slot).map_or("", |known| &known.id) == importer
+                && !self.unrecovered.contains(slot)
+        };
+        Objections {
+            unchecked: scope.slots.filter(|slot| !is_in_place(slot)),
+            suspect: self.suspect.filter(|slot| !scope.redoes_all && scope.slots.contains(slot)),
+        }
+    }
+
+    /// Opens the slots of a complete round, which this node has entered at `begun_at`. Returns whether some stay closed.
+    pub fn finish_slot_round(&mut self, scope: &SlotScope, begun_at: Version, objections: &Objections) -> bool {
+        let unchanged =
+            scope.slots.filter(|slot| self.closed.contains(slot) && !self.has_changed_after(slot, begun_at));
+        let opened = unchanged.filter(|slot| !objections.contains(slot));
+        assert!(scope.redoes_all || opened.iter().all(|slot| !self.suspect.contains(slot)), "a check restores nothing");
+        self.advance();
+        for set in [&mut self.closed, &mut self.suspect, &mut self.deferred] {
+            *set = set.filter(|slot| !opened.contains(slot));
+        }
+        self.unread.extend(opened.iter());
+        self.deferred.extend(unchanged.iter().filter(|slot| !opened.contains(*slot)));
+        self.mark_suspect(&objections.suspect);
+        opened != unchanged
+    }
+
+    /// Leaves the closed ones of `slots` out of the next rounds, until they change or [`Self::retry_deferred`].
+    pub fn defer(&mut self, slots: &SlotSet, unchanged_since: Version) {
+        let failed = slots.filter(|slot| self.closed.contains(slot) && !self.has_changed_after(slot, unchanged_since));
+        self.deferred.extend(failed.iter());
+    }
+
+    pub fn retry_deferred(&mut self, address: &Address) {
+        self.deferred = self.deferred.filter(|slot| !self.is_owner(slot, address));
+    }
+
+    pub fn deferred(&self, address: &Address) -> SlotSet {
+        self.deferred.filter(|slot| self.is_owner(slot, address))
+    }
+
+    pub fn mark_unread(&mut self, slot: u16) {
+        self.unread.insert(slot);
+    }
+
+    /// The slots whose locks have to be read again, and can be.
+    pub fn begin_reading(&mut self) -> SlotSet {
+        self.finish_reading(&self.reading.clone());
+        self.reading = self.unread.filter(|slot| self.state_of(slot) != SlotState::Closed);
+        self.unread = self.unread.filter(|slot| !self.reading.contains(slot));
+        self.reading.clone()
+    }
+
+    pub fn finish_reading(&mut self, failed: &SlotSet) {
+        self.unread.extend(failed.iter());
+        self.reading = SlotSet::default();
+    }
+}
