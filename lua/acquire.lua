@@ -28,7 +28,7 @@ if existing == 0 and not first then
     local last = redis.pcall('SET', counter, text, 'GET')
     local is_known = type(last) == 'string' and #last == #text and last >= (ARGV.terms or ''):sub(1, 16)
     local is_behind = not last or (type(last) == 'string' and #last <= #text and last < text)
-    if is_behind and (is_known or not require('lib.epoch').check(last, ARGV.terms)) then
+    if is_behind and (is_known or not require('lib.epoch').check(last, ARGV)) then
       local written = redis.pcall('SET', key, head .. text .. tail, 'PX', lease_ms)
       return written.err and written or fence
     end

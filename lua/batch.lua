@@ -40,7 +40,7 @@ local function reserve_fences(wanted)
   local last = redis_pcall('SET', counter, string.format('%d%08d', (first + wanted - 1 - low) / 100000000, low), 'GET')
   if type(last) == 'table' then return nil end
   local is_known = last and #last == 16 and last >= (args.terms or ''):sub(1, 16)
-  if (tonumber(last or 0) or 0) < first and (is_known or not require('lib.epoch').check(last, args.terms)) then return first end
+  if (tonumber(last or 0) or 0) < first and (is_known or not require('lib.epoch').check(last, args)) then return first end
   if last then redis_pcall('SET', counter, last) else redis_pcall('DEL', counter) end
 end
 

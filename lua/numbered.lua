@@ -1,7 +1,8 @@
 -- Runs a script, which the loader supplies as the module `script`, and gives its effect a number from the fence counter.
 -- KEYS: those of the script, then the counter. While the slot is moving there may be only the lock.
 -- ARGV: those of the script, then the terms of lib/number.lua
--- Returns: an error as it is, or {number, the script's reply}. The number is 0 if nothing has changed, and 1 if none could be taken.
+-- Returns: an error as it is, or {number, the script's reply}. The number is 0 if nothing has changed, and 1 if none could be taken, or if the
+--   node has to look at the cluster first (lib/epoch.lua).
 local UNCHANGED, NO_NUMBER = 0, 1
 local FENCE_MIN, AHEAD_MAX_US = 1e15, 2 ^ 52
 
@@ -10,6 +11,13 @@ local terms = table.remove(ARGV)
 ARGV.terms = terms
 local counter = KEYS[2] and table.remove(KEYS)
 local reply = require('script')
+
+if ARGV.unverified then
+  -- The counter stays low, so that every call in this slot finds out the same.
+  local before = ARGV.unverified.last
+  if before then redis.pcall('SET', counter, before) else redis.pcall('DEL', counter) end
+  return type(reply) == 'table' and reply.err and reply or {NO_NUMBER, reply}
+end
 
 local is_unchanged
 if type(reply) == 'table' then
@@ -38,9 +46,9 @@ elseif counter then
   if is_unchanged and type(last) == 'string' and #last == 16 and last >= terms:sub(1, 16) then return {UNCHANGED, reply} end
 end
 -- On a master that has lost its data, a holder must not hear that its lock is gone.
-local changed = require('lib.epoch').check(last, terms)
+local changed = require('lib.epoch').check(last, ARGV)
 if changed then return changed end
-ARGV.terms = nil
+if ARGV.unverified and not (is_unchanged and redis.pcall('EXISTS', KEYS[1]) == 1) then return {NO_NUMBER, reply} end
 if is_unchanged then return {UNCHANGED, reply} end
 if not counter then return {NO_NUMBER, reply} end
 -- The script may have written, so this must not fail.

@@ -27,7 +27,7 @@ local function issue(lock, previous)
   else
     local terms = ARGV.terms
     local is_low = terms and not (last and #last == 16 and last >= terms:sub(1, 16))
-    local changed = is_low and require('lib.epoch').check(last, terms)
+    local changed = is_low and require('lib.epoch').check(last, ARGV)
     if changed then
       -- A raised counter would hide from the recovery what the master has lost.
       if last then redis.call('SET', lock.counter, last) else redis.call('DEL', lock.counter) end

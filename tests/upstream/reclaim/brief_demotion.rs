@@ -56,25 +56,21 @@ fn set_nx(token: &str) -> String {
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn the_holders_node_refuses_a_rival() {
     assert_rival_is_refused(HOLDERS_NODE, lock_acquire);
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn another_node_refuses_a_rival() {
     assert_rival_is_refused(OTHER_NODE, lock_acquire);
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn the_holders_node_refuses_a_rivals_set_nx() {
     assert_rival_is_refused(HOLDERS_NODE, set_nx);
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn another_node_refuses_a_rivals_set_nx() {
     assert_rival_is_refused(OTHER_NODE, set_nx);
 }

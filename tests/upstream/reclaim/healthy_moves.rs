@@ -32,7 +32,6 @@ fn assert_moves_go_unnoticed(server: ServerKind, kind: MoveKind, round_trips: us
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn a_slot_moves_there_and_back_key_by_key_under_load_on_valkey_91() {
     assert_moves_go_unnoticed(ServerKind::Valkey91, MoveKind::KeyByKey, 16);
 }
@@ -43,7 +42,6 @@ fn a_slot_moves_there_and_back_atomically_under_load_on_redis_86() {
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn an_abandoned_move_that_has_lost_nothing_gives_clients_no_error_on_valkey_91() {
     let deployment = start(ServerKind::Valkey91);
     let locks = Locks::take(&deployment, FAILING);

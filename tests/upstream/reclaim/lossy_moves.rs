@@ -8,7 +8,6 @@ use super::slot_moves::{FAILING, HEALTHY, Locks, REPLICA, run_on};
 use super::upstream::{Failure, Topology};
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn locks_that_an_abandoned_move_leaves_on_the_importing_master_stay_held() {
     let deployment = Deployment::start(Topology::Cluster);
     let cluster = deployment.upstream.cluster();
@@ -25,7 +24,6 @@ fn locks_that_an_abandoned_move_leaves_on_the_importing_master_stay_held() {
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn locks_survive_a_slot_that_leaves_loses_its_keys_and_returns_while_the_nodes_do_not_look() {
     let mut deployment = Deployment::start(Topology::Cluster);
     let locks = Locks::take(&deployment, HEALTHY);

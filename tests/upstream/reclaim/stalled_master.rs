@@ -46,13 +46,11 @@ fn assert_stall_is_no_silence(topology: Topology, failure: Failure) {
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn a_peer_is_not_silent_while_the_new_master_stalls_under_sentinel() {
     assert_stall_is_no_silence(Topology::Sentinel, Failure::Planned);
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn a_peer_is_not_silent_while_the_new_master_stalls_in_a_cluster() {
     assert_stall_is_no_silence(Topology::Cluster, Failure::Takeover);
 }

@@ -52,39 +52,33 @@ fn assert_locks_survive_a_move_off_an_unrecovered_master(server: ServerKind, obs
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn locks_survive_a_move_key_by_key_off_a_promoted_replica_that_is_full() {
     assert_locks_survive_a_move_off_an_unrecovered_master(ServerKind::Redis70, Obstacle::Maxmemory, MoveKind::KeyByKey);
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn locks_survive_an_atomic_move_off_a_promoted_replica_that_is_full_on_valkey_91() {
     assert_locks_survive_a_move_off_an_unrecovered_master(ServerKind::Valkey91, Obstacle::Maxmemory, MoveKind::Atomic);
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn locks_survive_an_atomic_move_off_a_promoted_replica_with_too_few_replicas_on_redis_86() {
     let obstacle = Obstacle::MinReplicasToWrite;
     assert_locks_survive_a_move_off_an_unrecovered_master(ServerKind::Redis86, obstacle, MoveKind::Atomic);
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn locks_survive_an_atomic_move_off_a_promoted_replica_that_waits_for_a_dead_node_on_redis_86() {
     assert_locks_survive_a_move_off_an_unrecovered_master(ServerKind::Redis86, Obstacle::DeadNode, MoveKind::Atomic);
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn locks_survive_a_move_key_by_key_off_a_promoted_replica_that_waits_for_a_dead_node() {
     assert_locks_survive_a_move_off_an_unrecovered_master(ServerKind::Redis70, Obstacle::DeadNode, MoveKind::KeyByKey);
 }
 
 /// The restarted master reads from its configuration file that it is giving the slot away.
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn a_master_that_fails_while_it_gives_away_a_shared_lock_gets_the_locks_of_its_other_slots_back() {
     let mut deployment = Deployment::start_with(Upstream::start(Topology::Cluster), 2, "");
     let mut reader = deployment.client(0);

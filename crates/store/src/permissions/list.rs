@@ -201,8 +201,15 @@ pub const PERMISSIONS: &[Permission] = &[
         rules: &[rule("+info", "")],
         url_user: No,
         client_user: Optional,
-        purpose: "identifying the master on a new link",
-        cost: "each new link adds a denial to the ACL LOG, and asks again as the URL's user",
+        purpose: "identifying the master on a new link, and in a script that finds data lost",
+        cost: "each new link adds a denial to the ACL LOG, and a master that was a replica for a moment can grant a held lock",
+    },
+    Permission {
+        rules: &[rule("+cluster|info", "")],
+        url_user: No,
+        client_user: IfUsed,
+        purpose: "noticing in a script that a cluster's slot has been on another master",
+        cost: "that is noticed only at the next poll of the cluster",
     },
     Permission {
         rules: &[rule("+watch", "")],

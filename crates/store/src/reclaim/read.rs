@@ -110,6 +110,8 @@ impl KeyReader<'_> {
         if receipt.numbering != Numbering::Failed {
             return Ok((contents, receipt));
         }
+        // A low counter may mean that the slot has been away, and must not be raised before its round.
+        caller.refresh_slots(keys[0].lock_name()).await;
         // In a slot that is being moved, the counter can be on the other master. Otherwise this shows why it was refused.
         let number = self.take_number(caller, &keys[0]).await?;
         let (contents, receipt) = read().await?;

@@ -212,7 +212,7 @@ impl ScriptRunner {
         args.push_with(|out| {
             self.write_number_terms(out, self.leases.numbers().highest(key.db, slot));
             // The shards behind one endpoint have epochs that no node knows.
-            self.leases.gate().filter(|_| layout != KeyLayout::Sharded).inspect(|gate| gate.write_promotions(out));
+            self.leases.gate().filter(|_| layout != KeyLayout::Sharded).inspect(|gate| gate.write_known_epochs(out));
         });
     }
 

@@ -419,6 +419,16 @@ impl Caller for LinkCaller {
         })
     }
 
+    fn refresh_slots(&self, key: &[u8]) -> LocalBoxFuture<'static, ()> {
+        let state = self.target.resolve().0.cluster().map(|cluster| cluster.state().clone());
+        let state = state.filter(|state| state.slots.state_for_key(key) != SlotState::Moving);
+        Box::pin(async move {
+            if let Some(state) = state {
+                state.refresh_slot_map().await;
+            }
+        })
+    }
+
     fn has_move_ended(&self, key: &[u8]) -> LocalBoxFuture<'static, bool> {
         let (links, pool) = self.target.resolve();
         let sent = links.cluster().and_then(|cluster| {

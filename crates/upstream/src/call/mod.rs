@@ -163,6 +163,11 @@ pub trait Caller: Clone + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Resolves when a poll has closed the slots that have changed until now. It does nothing if the slot of `key` is known to be moving.
+    fn refresh_slots(&self, _key: &[u8]) -> LocalBoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// Asks the owner of the moving slot of `key` whether it has given the move up, which closes the slot.
     fn has_move_ended(&self, _key: &[u8]) -> LocalBoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))

@@ -12,7 +12,7 @@ use super::announced::AnnouncedNode;
 use super::control::ConnectionRegistry;
 use super::endpoint_type::EndpointType;
 use super::map::SlotMap;
-use crate::epoch::{EpochGate, Poll, ReplicationHistory, SlotGate, Version};
+use crate::epoch::{EpochGate, Poll, ReplicationHistory, SlotGate, SlotTable, Version};
 use crate::ordered_watch;
 use crate::wire::info_field;
 use lockgate_config::url::Address;
@@ -77,6 +77,7 @@ impl ClusterState {
     pub(super) fn apply_poll(&self, poll: Poll, begun_at: Version) {
         if let Some(gate) = self.epoch_gate.get() {
             self.slots.update(|table| table.apply_poll(&poll, begun_at, gate.is_active()));
+            gate.set_config_epochs(self.slots.read(SlotTable::config_epochs).into_iter());
         }
         self.set_slot_map(poll.map);
     }

@@ -88,8 +88,8 @@ pub struct EpochGate {
     is_active: AtomicBool,
     is_stopped: AtomicBool,
     left_count: AtomicU64,
-    /// See [`Self::write_promotions`].
-    promotions: RwLock<Vec<u8>>,
+    /// The two parts of [`Self::write_known_epochs`].
+    known_epochs: RwLock<[Vec<u8>; 2]>,
     pub start_waits: StartWaits,
 }
 
@@ -207,17 +207,26 @@ impl EpochGate {
         let epochs = self.epochs.lock();
         let recovered = || epochs.iter().filter(|epoch| epoch.is_recovered()).map(|epoch| &epoch.identity);
         let ids = recovered().filter_map(|identity| identity.promoted_replication_id()?.get(..REPLICATION_ID_DIGITS));
-        *self.promotions.write() = match recovered().any(|identity| identity.epoch_name.is_empty()) {
+        self.known_epochs.write()[0] = match recovered().any(|identity| identity.epoch_name.is_empty()) {
             true => Vec::new(),
             false => format!("={}", ids.collect::<Vec<_>>().join(",")).into_bytes(),
         };
     }
 
-    /// Writes `=` and the start of the replication ID of each promoted master that this node has recovered, so that a script can notice
-    /// another promotion. Writes nothing if a master denies `INFO`.
+    /// Call it when the slots are closed that these config epochs of a cluster's masters have changed.
+    pub(crate) fn set_config_epochs(&self, epochs: impl Iterator<Item = u64>) {
+        self.known_epochs.write()[1] =
+            epochs.fold(";".to_owned(), |list, epoch| format!("{list}{epoch};")).into_bytes();
+    }
+
+    /// Writes what `lua/lib/epoch.lua` compares a master with. That is nothing if a master denies `INFO`.
     #[inline]
-    pub fn write_promotions(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.promotions.read());
+    pub fn write_known_epochs(&self, out: &mut Vec<u8>) {
+        let [promotions, config_epochs] = &*self.known_epochs.read();
+        if !promotions.is_empty() {
+            out.extend_from_slice(promotions);
+            out.extend_from_slice(config_epochs);
+        }
     }
 
     /// Fails the calls that are waiting for an epoch at `address`.

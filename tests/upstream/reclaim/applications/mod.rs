@@ -166,7 +166,6 @@ fn holders_keep_their_locks_under_sentinel() {
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn holders_keep_their_locks_in_a_cluster_on_redis_86() {
     let steps = [
         Step::of(Failover::Planned).with(Resharding::AfterFailover(MoveKind::Atomic)),
@@ -176,7 +175,6 @@ fn holders_keep_their_locks_in_a_cluster_on_redis_86() {
 }
 
 #[test]
-#[ignore = "the recovery of slots is being replaced"]
 fn holders_keep_their_locks_in_a_cluster_on_valkey_91() {
     let steps = [
         Step::of(Failover::LossyReplacement).with(Resharding::BeforeFailover(MoveKind::Atomic)),

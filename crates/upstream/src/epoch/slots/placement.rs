@@ -9,7 +9,7 @@ use std::sync::Arc;
 use lockgate_config::url::Address;
 use lockgate_core::reclaim::{SLOT_COUNT, SlotSet};
 
-use crate::cluster::map::SlotMap;
+use crate::cluster::map::{SlotMap, SlotMaster};
 use crate::epoch::MasterIdentity;
 
 /// A cluster node's ID.
@@ -93,6 +93,11 @@ impl Placement {
 
     pub fn identity_of(&self, id: &str) -> Option<&MasterIdentity> {
         self.servers.get(id)?.identity.as_ref()
+    }
+
+    pub fn config_epochs(&self) -> impl Iterator<Item = u64> {
+        let last_answer = |master: &SlotMaster| self.servers.get(&*master.id)?.config_epoch;
+        self.map.masters.iter().map(move |master| last_answer(master).unwrap_or(master.config_epoch))
     }
 
     /// Whether `poll` shows a move, and lacks the answer of one of its masters.

@@ -95,6 +95,11 @@ impl SlotTable {
         self.placement.identity_of(id)
     }
 
+    /// Those whose changes have been applied.
+    pub fn config_epochs(&self) -> Vec<u64> {
+        self.placement.config_epochs().collect()
+    }
+
     pub fn is_owner(&self, slot: u16, address: &Address) -> bool {
         self.placement.map().master_of(slot).is_some_and(|master| master.address == *address)
     }
