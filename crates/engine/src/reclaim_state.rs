@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use lockgate_core::domain::{LockKey, MonotonicTime};
 use lockgate_core::reclaim::{DueCheck, HeldLeases, OpenedEpoch, PEER_RETENTION_MS, Roster, UnprotectedCounts};
-use lockgate_store::Store;
+use lockgate_store::{KeyLayout, Store};
 use lockgate_upstream::cluster::slot::Slot;
 
 use crate::missed_nodes::MissedNodes;
@@ -26,6 +26,8 @@ pub struct EpochStart {
 
 /// Nodes of this format and later ones number their writes.
 pub const NUMBERING_FORMAT: u64 = 4;
+/// Nodes of this format and later ones take part in rounds for slots.
+pub const SLOT_ROUNDS_FORMAT: u64 = 5;
 /// How long checks are screened after one has found its key absent.
 const SCREENING_MS: u64 = 60_000;
 /// Further requests to read all locks are served, but not answered.
@@ -49,8 +51,10 @@ pub struct ReclaimStatus {
     pub registry_bytes: u64,
     /// The locks that this node knows and cannot restore.
     pub unprotected: UnprotectedCounts,
-    /// The live peers of formats 2 and 3. Beside them, a node restores only where a key is free.
+    /// The live peers of formats 2 and 3. They are too old to recover a master together with this node.
     pub unnumbered_nodes: Vec<String>,
+    /// In a cluster, the live peers that take no part in rounds for slots.
+    pub format_4_nodes: Vec<String>,
     /// The live peers of format 1. A failover can lose the locks that they acknowledge.
     pub format_1_nodes: Vec<String>,
     /// Set while the upstream refuses a command that reclaim needs. The locks in the registry are then unprotected.
@@ -165,6 +169,10 @@ impl ReclaimState {
             registry_bytes: usage.bytes as u64,
             unprotected: usage.unprotected,
             unnumbered_nodes: of_formats(2..NUMBERING_FORMAT),
+            format_4_nodes: match self.store.key_layout() {
+                KeyLayout::BySlot => of_formats(NUMBERING_FORMAT..SLOT_ROUNDS_FORMAT),
+                _ => Vec::new(),
+            },
             format_1_nodes: of_formats(0..2),
             refusal: self.refusals.lock().values().next().cloned(),
             ..self.counters.lock().clone()

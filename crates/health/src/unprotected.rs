@@ -30,6 +30,8 @@ pub struct UnprotectedLocks {
     pub refused: u64,
     /// The IDs of the live peers of formats 2 and 3.
     pub unnumbered_nodes: Vec<String>,
+    /// In a cluster, the IDs of the live peers of format 4, which take no part in the rounds for slots that have moved.
+    pub format_4_nodes: Vec<String>,
     /// The IDs of the live peers of format 1.
     pub format_1_nodes: Vec<String>,
     /// A lower bound on those peers' locks: they report only the locks that they renew.
@@ -112,6 +114,12 @@ impl UnprotectedLocks {
                 list_nodes(&self.unnumbered_nodes)
             );
             reasons.push(HealthReason { code: "mixed_formats", penalty: OLD_FORMAT_PENALTY, message });
+        } else if !self.format_4_nodes.is_empty() {
+            let message = format!(
+                "nodes of format 4 ({}) can give a lock to two if its slot is moved; upgrade these nodes before you reshard",
+                list_nodes(&self.format_4_nodes)
+            );
+            reasons.push(HealthReason { code: "mixed_formats", penalty: OLD_FORMAT_PENALTY, message });
         }
         reasons
     }
@@ -162,6 +170,7 @@ mod tests {
             of_lost_nodes: 4000,
             refusal: Some("NOPERM info".into()),
             refused: 20,
+            format_4_nodes: vec!["recent".into()],
             format_1_nodes: (1..=7).map(|number| format!("n{number}")).collect(),
             on_format_1_nodes: 300,
         });

@@ -162,6 +162,7 @@ impl UpstreamHealth {
             of_other_type: status.unprotected[Unprotected::Type],
             left_out_by_rule: status.unprotected[Unprotected::Rule],
             unnumbered_nodes: status.unnumbered_nodes.clone(),
+            format_4_nodes: status.format_4_nodes.clone(),
             of_lost_nodes: self
                 .reclaim
                 .count_leases_of_lost_nodes(self.clock.now_unix_ms())

@@ -7,15 +7,12 @@ use super::format_4::{KnownLosses, RPC_LOST_SLOTS};
 use crate::peers::{
     Membership, PeerRpc, RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number, parse_number, run_name,
 };
-use crate::reclaim_state::{NUMBERING_FORMAT, ReclaimState};
+use crate::reclaim_state::{NUMBERING_FORMAT, ReclaimState, SLOT_ROUNDS_FORMAT};
 use crate::wait_queues::WaitQueues;
 use futures_util::future::join;
 use lockgate_core::domain::MonotonicTime;
 use lockgate_store::Store;
 use lockgate_upstream::cluster::slot::Slot;
-
-/// Nodes of this format and later ones take part in rounds for slots.
-const SLOT_ROUNDS_FORMAT: u64 = 5;
 
 /// Says that the sender keeps leases from now on. The response is empty.
 const RPC_KEEPS_LEASES: &str = "keeps";
@@ -89,8 +86,11 @@ impl ReclaimPeers {
     fn send_to(&self, nodes: &[String], request: &RpcRequest) {
         let (mut peers, _) = self.rpc.split_by_reachability(&[]);
         peers.retain(|id| nodes.iter().any(|node| id_of(node) == &**id));
-        if !peers.is_empty() {
-            self.rpc.send(peers, request);
+        // A broadcast is one message, but makes every node look at the roster.
+        match peers.len() {
+            0 => {}
+            1 | 2 => self.rpc.send(peers, request),
+            _ => self.rpc.broadcast(request),
         }
     }
 

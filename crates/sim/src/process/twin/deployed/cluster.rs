@@ -235,7 +235,6 @@ fn replay() {
 }
 
 #[test]
-#[ignore = "the nodes do not keep the guarantee on a cluster yet"]
 fn lock_keys_equal_their_twins_after_each_failover_and_move() {
     check_seeds(DEFAULT_RUN_COUNT, "cluster::replay", run);
 }

@@ -233,7 +233,6 @@ fn replay() {
 }
 
 #[test]
-#[ignore = "the nodes do not keep the guarantee on Sentinel yet"]
 fn lock_keys_equal_their_twins_after_each_failover() {
     check_seeds(DEFAULT_RUN_COUNT, "sentinel::replay", run);
 }
