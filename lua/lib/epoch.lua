@@ -10,7 +10,7 @@ local function ask(...)
 end
 
 -- `last` is the counter's value before this script, or false. `call` is ARGV, in which numbered.lua leaves its `terms`.
--- They end with `=` and the replication IDs of the promoted masters that the node has recovered, and in a cluster with the config epochs
+-- They end with `=` and the last digits of the replication IDs of the promoted masters that the node has recovered, and in a cluster with the config epochs
 -- that the node has seen, each between semicolons.
 -- Returns an error if the master is in another epoch. If it has taken slots since the node's last poll, the script may go on, and
 -- `call.unverified` is set to a table with `last`.
@@ -21,7 +21,7 @@ local function check(last, call)
   local info = ask('INFO', 'replication')
   -- Only a promoted master has a second replication ID.
   local id = info:find('master_replid2:0*[1-9a-f]') and info:match('master_replid:(%x+)')
-  if id and not promotions:find(id:sub(1, ID_DIGITS), 1, true) then return EPOCH_CHANGED end
+  if id and not promotions:find(id:sub(-ID_DIGITS), 1, true) then return EPOCH_CHANGED end
   local config_epoch = config_epochs ~= '' and ask('CLUSTER', 'INFO'):match('cluster_my_epoch:(%d+)')
   call.unverified = config_epoch and not config_epochs:find(';' .. config_epoch .. ';', 1, true) and {last = last}
   call.is_checked = true

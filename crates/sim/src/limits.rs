@@ -34,7 +34,8 @@ limits! {
     NewFenceAfterReturn: "So can the owner of a lock that was granted before the missing node came back.",
     NewFenceAfterStop: "If the new master still lists a node that was stopping or had just stopped, a repeated call can get a new fence too.",
     OldFence: "If its owner then asks for the lock again, it can get that old fence too.",
-    UnseenMove: "a moving slot can also give a lock to two",
+    UnseenMove: "with locks left on the importing master, before any node has seen that move",
+    DeletedOnFullMaster: "A plain `DEL` runs, and the recovery can bring that lock back.",
     FenceCounterLost: "in which the fence counter is lost too, or a restore while all nodes are stopped",
 }
 

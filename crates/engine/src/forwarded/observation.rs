@@ -20,6 +20,7 @@ use lockgate_upstream::epoch::WriteEpoch;
 use lockgate_upstream::link::{Link, ReplyLoss};
 use lockgate_upstream::router::Router;
 
+use super::command::WriteKind;
 use super::writing_scripts::WritingScripts;
 use crate::clock::Clock;
 use crate::detection::{DetectionTable, Learner, LearningCall};
@@ -124,6 +125,8 @@ pub struct Observation {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Subject {
     Write,
+    /// A write that only deletes its keys.
+    Deletion,
     /// The command only waits for the recovery, so that a holder does not find its lock missing.
     Read,
     WholeDatabase,
@@ -135,12 +138,13 @@ impl Observation {
         client: Arc<EventClient>,
         keys: Vec<(ObservedKey, KeyInterest)>,
         tokens: Vec<(u8, Arc<[u8]>)>,
-        is_release: bool,
+        kind: WriteKind,
     ) -> Observation {
+        let is_release = matches!(kind, WriteKind::Delete | WriteKind::Script | WriteKind::Conditional);
         let (keys, interests) = keys.into_iter().unzip();
         let write = ObservedWrite { keys, tokens: tokens.iter().map(|(_, token)| token.clone()).collect() };
         let interests = Interests { targets, client, keys: interests, tokens, is_release };
-        Observation { write, interests, subject: Subject::Write }
+        Observation { write, interests, subject: if kind == WriteKind::Delete { Subject::Deletion } else { Subject::Write } }
     }
 
     pub fn key_count(&self) -> usize {
@@ -155,7 +159,7 @@ impl Observation {
     pub(super) fn of_whole_database(targets: Arc<EffectTargets>, client: Arc<EventClient>) -> Observation {
         Observation {
             subject: Subject::WholeDatabase,
-            ..Observation::new(targets, client, Vec::new(), Vec::new(), false)
+            ..Observation::new(targets, client, Vec::new(), Vec::new(), WriteKind::Other)
         }
     }
 
@@ -164,12 +168,18 @@ impl Observation {
             ObservedKey::unread(key),
             KeyInterest { is_recorded: true, ..KeyInterest::new(KeyScope::Unmatched) },
         )];
-        Observation { subject: Subject::Read, ..Observation::new(targets, client, keys, Vec::new(), false) }
+        Observation { subject: Subject::Read, ..Observation::new(targets, client, keys, Vec::new(), WriteKind::Other) }
     }
 
     /// Whether nothing remains to be done once the masters have recovered.
     pub fn is_read(&self) -> bool {
         self.subject == Subject::Read
+    }
+
+    /// Whether the command may run on a master that cannot be recovered because of `error`. The recovery may undo it, so that is only for
+    /// one that reads, and for a deletion, which is what frees a master that is full.
+    pub fn may_run_without_recovery(&self, error: &StoreError) -> bool {
+        self.subject != Subject::Write || (error.is_permanent_refusal() && !error.is_out_of_memory())
     }
 
     /// Whether the command is a script that may only read. A pause of writes must then not hold it back.

@@ -170,8 +170,7 @@ impl WriteObserver {
             return WritePlan::Forward;
         }
         let tokens = command.carried_values().iter().map(|&(at, token)| (at, token.into())).collect();
-        let is_release = matches!(command.kind, WriteKind::Delete | WriteKind::Script | WriteKind::Conditional);
-        WritePlan::Observe(Box::new(Observation::new(self.targets.clone(), source.client(), keys, tokens, is_release)))
+        WritePlan::Observe(Box::new(Observation::new(self.targets.clone(), source.client(), keys, tokens, command.kind)))
     }
 }
 

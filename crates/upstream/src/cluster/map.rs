@@ -171,6 +171,11 @@ impl SlotMap {
         (0..).map_while(Slot::from_number).filter(move |slot| self.master_index(*slot) == Some(index))
     }
 
+    pub(super) fn has_same_owners(&self, other: &SlotMap) -> bool {
+        let [own, others] = [self, other].map(|map| map.masters.iter().map(|master| &master.address));
+        self.master_by_slot == other.master_by_slot && own.eq(others)
+    }
+
     pub(super) fn has_master(&self, address: &Address) -> bool {
         self.masters.iter().any(|master| master.address == *address)
     }

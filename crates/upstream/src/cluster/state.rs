@@ -94,8 +94,7 @@ impl ClusterState {
         drop(histories);
         self.map.send_if_modified(|known| {
             let has_changed = *known != map;
-            let addresses = |map: &SlotMap| map.masters.iter().map(|master| master.address.clone()).collect::<Vec<_>>();
-            if addresses(known) != addresses(&map) {
+            if !known.has_same_owners(&map) {
                 tracing::info!(masters = ?map, "cluster masters and their slot counts");
             }
             if has_changed {

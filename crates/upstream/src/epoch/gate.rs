@@ -206,7 +206,8 @@ impl EpochGate {
     fn list_promotions(&self) {
         let epochs = self.epochs.lock();
         let recovered = || epochs.iter().filter(|epoch| epoch.is_recovered()).map(|epoch| &epoch.identity);
-        let ids = recovered().filter_map(|identity| identity.promoted_replication_id()?.get(..REPLICATION_ID_DIGITS));
+        let ids = recovered().filter_map(MasterIdentity::promoted_replication_id);
+        let ids = ids.map(|id| &id[id.len().saturating_sub(REPLICATION_ID_DIGITS)..]);
         self.known_epochs.write()[0] = match recovered().any(|identity| identity.epoch_name.is_empty()) {
             true => Vec::new(),
             false => format!("={}", ids.collect::<Vec<_>>().join(",")).into_bytes(),

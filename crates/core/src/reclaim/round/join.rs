@@ -8,7 +8,6 @@ impl Participant {
         let Preparation { restores, is_incomplete, objections, missed_rounds } = preparation;
         let peers = node.lease_keepers();
         self.has_started_round = self.subject.needs_new_round(&self.roster, &self.name, restores);
-        self.was_complete = !self.has_started_round && self.roster.is_complete();
         let mut edits = Vec::new();
         // Whether the round is complete decides whether a new one is late, so that must not change unseen.
         let is_listed = self.roster.round().is_some_and(|round| round.epoch == self.round_name());
@@ -20,7 +19,7 @@ impl Participant {
             None => self.start_round(&peers, node),
         };
         edits.extend(round_edits);
-        if !self.was_complete {
+        if self.has_started_round || !self.roster.is_complete() {
             edits.extend(self.roster.add_peers(&peers));
         }
         edits.extend(self.remove_departed_nodes(&peers, node));

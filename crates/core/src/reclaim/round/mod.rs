@@ -161,8 +161,6 @@ pub struct Participant {
     record: NodeRecord,
     /// This node's own. They are in the roster before it reports the phase in which they arose.
     objections: Objections,
-    /// The round was over before this node listed itself, so its objections are outdated.
-    was_complete: bool,
     has_started_round: bool,
     /// The last round in which this node has asked for new notes. Two late nodes would otherwise keep asking each other.
     renewed_round: Option<Round>,
@@ -187,7 +185,6 @@ impl Participant {
             round: Round::default(),
             record: NodeRecord::default(),
             objections: Objections::default(),
-            was_complete: false,
             has_started_round: false,
             renewed_round: None,
             timers: SilenceTimers::default(),
@@ -433,7 +430,6 @@ impl Participant {
 
     fn finish(&self) -> Effect {
         assert!(self.roster.is_complete() && self.record.phase == Phase::Done, "nobody opens before all are done");
-        let objections = if self.was_complete { Objections::default() } else { self.roster.objections() };
-        Effect::Finish(Outcome::Complete(objections))
+        Effect::Finish(Outcome::Complete(self.roster.objections()))
     }
 }

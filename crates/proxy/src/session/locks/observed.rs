@@ -145,17 +145,22 @@ impl LockClient {
     }
 
     /// Waits until the masters of the locks in `observation` have recovered. Returns `false` if the command is to be forwarded as it is:
-    /// it only reads, or they refuse to recover, and a `DEL` is what frees a master that is full.
+    /// it only reads, or [may run without that](Observation::may_run_without_recovery).
     pub async fn wait_for_recovery(&mut self, conn: &Connection, observation: &mut Observation) -> SerialResult<bool> {
         let service = self.callers(&conn.client, &conn.auth).as_service.clone();
         let loss = match conn.while_connected(observation.wait_for_recovery(&service)).await? {
             Ok(()) => return Ok(!observation.is_read()),
             // The dedicated link may still work, and the write would then go unrecorded. An error would leave its transaction open.
-            Err(StoreError::Call(_)) if conn.dedicated().is_some() && !observation.is_read() => {
+            Err(error)
+                if conn.dedicated().is_some()
+                    && !observation.is_read()
+                    && (matches!(error, StoreError::Call(_)) || !observation.may_run_without_recovery(&error)) =>
+            {
                 conn.client.output.close();
                 return Err(SerialError::Disconnected);
             }
-            Err(error) if error.is_permanent_refusal() || conn.dedicated().is_some() => {
+            Err(error)
+ if (error.is_permanent_refusal() && observation.may_run_without_recovery(&error)) || conn.dedicated().is_some() => {
                 observation.give_up();
                 return Ok(false);
             }

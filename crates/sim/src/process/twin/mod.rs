@@ -315,6 +315,9 @@ impl Run {
         let sent_us = self.now_us();
         let is_forwarded = !call.commands[0][0].starts_with(b"LOCK.");
         let start_limit = (is_forwarded && self.has_just_started(node_index)).then_some(Limit::NodeJustStarted);
+        let is_deletion = call.commands.iter().any(|command| command[0] == b"DEL");
+        let deletion_limit = || (is_deletion && self.deployed.as_ref()?.has_full_master(self)).then_some(Limit::DeletedOnFullMaster);
+        let start_limit = start_limit.or_else(deletion_limit);
         for command in &call.commands {
             let reply = connection.call(command).await;
             self.follow_master();
@@ -336,7 +339,7 @@ impl Run {
                 return Some(());
             }
         }
-        if let Some(limit) = self.write_limit(node_index, sent_us).or(start_limit) {
+        if let Some(limit) = self.write_limit(node_index, sent_us).or(start_limit).or_else(deletion_limit) {
             self.trace(|| format!("a recovery may not know of that write: {limit:?}"));
             *self.verdicts.borrow_mut().entry(Verdict::Limited(limit)).or_default() += 1;
             if limit == Limit::NodeUnknown {

@@ -14,6 +14,8 @@ const RETRY_WINDOW_RESET_AFTER: Duration = Duration::from_secs(1);
 /// The initial retry backoff, which doubles with each retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
+/// After this many redirects in a row, each further one waits for the backoff too.
+const IMMEDIATE_REDIRECTS_MAX: u32 = 16;
 /// How long a command whose keys are on two nodes waits for the migration before it is split into single keys.
 const MIGRATION_WAIT_MAX: Duration = Duration::from_millis(50);
 
@@ -27,6 +29,7 @@ pub(super) struct RetrySchedule {
     pub paused_from_seq: Option<u64>,
     pub has_retry_task: bool,
     backoff_count: u32,
+    redirect_count: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +78,10 @@ impl RetrySchedule {
     }
 
     pub(super) fn next_backoff(&mut self) -> Duration {
-        if self.pending.values().all(|mode| matches!(mode, RetryMode::Reroute | RetryMode::Asking(_))) {
+        let are_redirects = self.pending.values().all(|mode| matches!(mode, RetryMode::Reroute | RetryMode::Asking(_)));
+        // Two masters can keep naming each other, as when the importer of a slot has been demoted.
+        self.redirect_count = self.redirect_count.saturating_add(u32::from(are_redirects));
+        if are_redirects && self.redirect_count <= IMMEDIATE_REDIRECTS_MAX {
             return Duration::ZERO;
         }
         self.backoff_count = self.backoff_count.saturating_add(1);

@@ -139,6 +139,7 @@ impl SlotTable {
                 Change::Moved if self.unrecovered.remove(slot) => self.close(slot, true),
                 Change::Moved if !is_in_use && self.importer(slot).is_none() && !self.suspect.contains(slot) => {
                     self.closed.remove(slot);
+                    self.unread.insert(slot);
                 }
                 Change::Moved => self.close(slot, false),
                 Change::Parted => {

@@ -29,6 +29,7 @@ use crate::process::faults::ms;
 use crate::redis::address::{SERVERS_MAX, ServerIndex};
 use crate::redis::deployment::{Deployment, TICK_MS};
 use crate::redis::net::Network;
+use crate::redis::replication::WriteRefusal;
 use crate::redis::server::Server;
 
 /// The nodes have met each other and begun to confirm their masters within this time.
@@ -94,6 +95,12 @@ impl Deployed {
         {
             run.fail(violation);
         }
+    }
+
+    /// Whether a promoted master is at `maxmemory`, and so cannot be recovered.
+    pub fn has_full_master(&self, run: &Run) -> bool {
+        let is_full = |server: &mut Server| server.replication.refusal == Some(WriteRefusal::OutOfMemory);
+        self.deployment.servers().all.clone().any(|server| run.world.net.peek(server, is_full))
     }
 
     fn record_fault(&self, run: &Run, fault: impl std::fmt::Debug) {
