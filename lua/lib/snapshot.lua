@@ -38,6 +38,17 @@ local function read(key, kind, left_ms)
   return table.concat(parts), left_ms
 end
 
+-- Removes the members that are not in `is_kept`. Returns false if the key is too large for that, or the user may not.
+local function trim(key, is_hash, is_kept)
+  local size = redis.pcall(is_hash and 'HLEN' or 'ZCARD', key)
+  if type(size) == 'table' or size > 2 * MEMBERS_MAX then return false end
+  local flat = is_hash and redis.pcall('HGETALL', key) or redis.pcall('ZRANGE', key, 0, -1, 'WITHSCORES')
+  for i = 1, #flat, 2 do
+    if not is_kept[flat[i]] and type(redis.pcall(is_hash and 'HDEL' or 'ZREM', key, flat[i])) == 'table' then return false end
+  end
+  return not flat.err
+end
+
 -- Replaces the key. `lease_ms` is '' for no expiry. Returns nil if `text` is no snapshot, and otherwise a table, which has `err` if the
 -- upstream refuses.
 local function write(key, text, lease_ms)
@@ -49,19 +60,26 @@ local function write(key, text, lease_ms)
     at = start + length
     table.insert(parts, text:sub(start, at - 1))
   end
-  local has_expiries, members = kind == 'hashx', {}
+  local has_expiries, members, is_kept = kind == 'hashx', {}, {}
   for i = has_expiries and 4 or 1, #parts, has_expiries and 3 or 2 do
+    is_kept[parts[i]] = true
     -- ZADD takes each score before its member.
     table.insert(members, parts[kind == 'zset' and i + 1 or i])
     table.insert(members, parts[kind == 'zset' and i or i + 1])
   end
   local command = kind == 'zset' and 'ZADD' or 'HSET'
-  -- The key must not be deleted if the write would then be denied.
-  local written = redis.pcall(command, key, members[1], members[2])
-  if type(written) == 'table' and not written.err:find('WRONGTYPE', 1, true) then return written end
-  redis.call('DEL', key)
-  redis.call(command, key, unpack(members))
   local needs_key_expiry = not has_expiries or parts[3] == '1'
+  local written = redis.pcall(command, key, unpack(members))
+  if type(written) == 'table' and not written.err:find('WRONGTYPE', 1, true) then return written end
+  -- The key is changed in place if possible, because a master that is migrating its slot refuses to create it again.
+  local is_changed = type(written) ~= 'table' and trim(key, kind ~= 'zset', is_kept)
+  if is_changed and (lease_ms == '' or not needs_key_expiry) and redis.call('PTTL', key) >= 0 then
+    is_changed = redis.pcall('PERSIST', key) == 1
+  end
+  if not is_changed then
+    redis.call('DEL', key)
+    redis.call(command, key, unpack(members))
+  end
   for i = 4, has_expiries and #parts or 0, 3 do
     local expired = parts[i + 2] ~= '' and redis.pcall('HPEXPIREAT', key, parts[i + 2], 'FIELDS', 1, parts[i])
     -- A lock must not become permanent.

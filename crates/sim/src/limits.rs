@@ -35,6 +35,8 @@ limits! {
     NewFenceAfterStop: "If the new master still lists a node that was stopping or had just stopped, a repeated call can get a new fence too.",
     OldFence: "If its owner then asks for the lock again, it can get that old fence too.",
     UnseenMove: "with locks left on the importing master, before any node has seen that move",
+    StaleCopy: "A move that is interrupted can leave a key on both masters.",
+    ShortenedLease: "a lease in a moved slot that was shortened just before the failover can keep its longer expiry",
     DeletedOnFullMaster: "A plain `DEL` runs, and the recovery can bring that lock back.",
     FenceCounterLost: "in which the fence counter is lost too, or a restore while all nodes are stopped",
 }

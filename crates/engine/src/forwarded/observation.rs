@@ -144,7 +144,11 @@ impl Observation {
         let (keys, interests) = keys.into_iter().unzip();
         let write = ObservedWrite { keys, tokens: tokens.iter().map(|(_, token)| token.clone()).collect() };
         let interests = Interests { targets, client, keys: interests, tokens, is_release };
-        Observation { write, interests, subject: if kind == WriteKind::Delete { Subject::Deletion } else { Subject::Write } }
+        Observation {
+            write,
+            interests,
+            subject: if kind == WriteKind::Delete { Subject::Deletion } else { Subject::Write },
+        }
     }
 
     pub fn key_count(&self) -> usize {

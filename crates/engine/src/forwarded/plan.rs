@@ -170,7 +170,13 @@ impl WriteObserver {
             return WritePlan::Forward;
         }
         let tokens = command.carried_values().iter().map(|&(at, token)| (at, token.into())).collect();
-        WritePlan::Observe(Box::new(Observation::new(self.targets.clone(), source.client(), keys, tokens, command.kind)))
+        WritePlan::Observe(Box::new(Observation::new(
+            self.targets.clone(),
+            source.client(),
+            keys,
+            tokens,
+            command.kind,
+        )))
     }
 }
 

@@ -91,6 +91,11 @@ impl<'a> SlotRounds<'a> {
                     continue;
                 }
                 retry = retry.filter(|_| !is_retry);
+                // The round of a slot's former master can defer it.
+                if retry.is_none() && !cluster.slots.read(|table| table.deferred(address)).is_empty() {
+                    retry = Some(rounds.schedule_retry(None, false));
+                    continue;
+                }
             }
             let due_at = retry.as_ref().map(|retry| retry.due_at).filter(|_| !is_retry);
             tokio::select! {
@@ -194,7 +199,12 @@ impl<'a> SlotRounds<'a> {
                 if !(scope.redoes_all && error.is_out_of_memory())
                     && is_roster_refused(self.router, self.address, &error).await =>
             {
-                runner.run_alone(self, Basis::Slots(scope)).await?
+                // A master whose last slots are moving has no key for a roster, so nothing shows when the other nodes are done.
+                let waits_for_peers =
+                    scope.redoes_all && error.is_caused_by_move() && reclaimer.membership.roster().has_lease_keepers();
+                let objections = runner.run_alone(self, Basis::Slots(scope)).await?;
+                tokio::time::sleep(Duration::from_millis(if waits_for_peers { grace_ms } else { 0 })).await;
+                objections
             }
             (Err(error), None) if error.is_permanent_refusal() && !error.is_redirect() => return Ok(connections),
             (Err(error), _) => return Err(error),

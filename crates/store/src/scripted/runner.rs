@@ -106,7 +106,11 @@ impl ScriptRunner {
     pub async fn admit<C: Caller>(&self, unpinned: &C, key: &[u8], access: Access) -> Result<Admitted<C>> {
         let mut waiting_since = None;
         for _ in 0..ADMISSION_ATTEMPTS_MAX {
-            let caller = self.pin_to_identified_master(unpinned, key).await?;
+            let caller = match self.pin_to_identified_master(unpinned, key).await {
+                // That master has given away its last slot, or was replaced. The map has the next one.
+                Err(error) if unpinned.is_cluster() && is_master_change(&error) => continue,
+                pinned => pinned?,
+            };
             if self.capabilities.is_probing() {
                 Box::pin(self.capabilities.wait_for_probes()).await;
             }
@@ -301,14 +305,20 @@ impl ScriptRunner {
                 Ok(raw) => self.parse_reply(&raw),
                 Err(error) => Err(error.into()),
             };
-            let reply = match epoch.as_ref().filter(|_| reply.as_ref().is_err_and(StoreError::is_epoch_change)) {
-                Some(epoch) => Err(self.on_epoch_change(epoch)),
-                None => reply,
+            let reply = match (&epoch, reply) {
+                (Some(epoch), Err(error)) if error.is_epoch_change() => Err(self.on_epoch_change(epoch)),
+                (Some(epoch), Ok(_)) if epoch.has_slot_ended(key.lock_name()) => {
+                    Err(CallError::Lost(MASTER_CHANGED_MESSAGE.into()).into())
+                }
+                (_, reply) => reply,
             };
             // A link can close before the script is fully sent, for example after a long pause. In a cluster the script is returned if its
             // slot has failed over, but it must not be sent behind the client's later commands.
             let is_in_order = || position.as_ref().is_none_or(|position| !position.needs_no_retry());
-            let may_retry = || caller.has_lost_link() || (epoch.is_some() && is_master_change(&reply) && is_in_order());
+            let may_retry = || {
+                caller.has_lost_link()
+                    || (epoch.is_some() && reply.as_ref().is_err_and(is_master_change) && is_in_order())
+            };
             let is_repeatable = match &reply {
                 Err(StoreError::Call(CallError::Unavailable(_))) => may_retry(),
                 Err(error) => self.learn_from(error, &caller) && is_in_order(),
@@ -352,6 +362,6 @@ impl ScriptRunner {
     }
 }
 
-fn is_master_change(reply: &Result<Reply>) -> bool {
-    matches!(reply, Err(StoreError::Call(CallError::Unavailable(why))) if why == MASTER_CHANGED_MESSAGE)
+fn is_master_change(error: &StoreError) -> bool {
+    matches!(error, StoreError::Call(CallError::Unavailable(why)) if why == MASTER_CHANGED_MESSAGE)
 }

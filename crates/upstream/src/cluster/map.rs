@@ -1,6 +1,7 @@
 //! The slot map, built from the nodes' `CLUSTER NODES` replies. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 
 use super::endpoint_type::EndpointType;
 use super::slot::{SLOT_COUNT, Slot};
@@ -108,11 +109,14 @@ impl SlotMap {
 
     /// `claim_by_slot` has an index into `claims` for each slot.
     fn assign_slots(&mut self, claims: &[&ClusterNodesEntry], claim_by_slot: &[u16]) {
-        let runs = || {
-            let runs = claim_by_slot.chunk_by(|one, next| one == next);
-            let ranges = runs.scan(0, |end, run| Some((std::mem::replace(end, *end + run.len() as u16)..*end, run[0])));
-            ranges.filter_map(|(slots, claim)| Some((slots, *claims.get(usize::from(claim))?)))
-        };
+        let mut end = 0;
+        let runs: Vec<(Range<u16>, &ClusterNodesEntry)> = (claim_by_slot.chunk_by(|one, next| *one == *next))
+            .filter_map(|run| {
+                end += run.len() as u16;
+                Some((end - run.len() as u16..end, *claims.get(usize::from(run[0]))?))
+            })
+            .collect();
+        let runs = || runs.iter().cloned();
         let open: SlotSet = self.open_slots.iter().map(|slot| slot.number()).collect();
         let scrambled = |slot: &u16| (slot + 1).wrapping_mul(SLOT_SCRAMBLER) % SLOT_COUNT as u16;
         let ids: BTreeSet<&str> = runs().map(|(_, node)| &*node.id).collect();

@@ -31,10 +31,15 @@ impl WriteEpoch {
     /// Whether a recovery of `key` has begun since the admission. It does not know of the write, and may undo it.
     #[inline]
     pub fn has_ended_for(&self, key: &[u8]) -> bool {
-        let has_slot_ended = |(slots, version): (&SlotGate, Version)| {
+        self.epoch.is_left() || self.has_slot_ended(key)
+    }
+
+    /// Whether the slot of `key` may have lost keys since the admission. Even a reply that has changed nothing may then be wrong.
+    #[inline]
+    pub fn has_slot_ended(&self, key: &[u8]) -> bool {
+        self.changed_slots().is_some_and(|(slots, version)| {
             slots.read(|table| table.has_ended_after(Slot::for_key(key).number(), version))
-        };
-        self.epoch.is_left() || self.changed_slots().is_some_and(has_slot_ended)
+        })
     }
 
     /// Has the locks in the slot of `key` read again if it has moved since the admission. The write's number may be from before the move.

@@ -17,7 +17,7 @@ use lockgate_resp::protocol::reply::ReplyScanner;
 use lockgate_resp::protocol::script_error::is_read_only_error;
 use lockgate_telemetry::panic_guard::{Panicked, catch_panic};
 
-/// A link that receives a reply larger than this stops accepting new requests.
+/// A shared link that receives a reply larger than this stops accepting new requests.
 const LARGE_REPLY_BYTES: u64 = 1 << 20;
 const LINK_PANIC_MESSAGE: &str = "an internal error closed the link to the upstream";
 /// Maximum socket reads before the link's task yields, so that one busy link cannot starve the others.
@@ -167,7 +167,7 @@ impl Link {
         Ok(())
     }
 
-    /// Stops new requests on a link that is receiving a large reply. Returns `true` if reading should pause, because the receiver of that
+    /// Stops new requests on a shared link that is receiving a large reply. Returns `true` if reading should pause, because the receiver of that
     /// reply is full and no other receiver has a reply pending.
     fn apply_backpressure(&self, cx: &mut Context<'_>, io: &LinkIo) -> bool {
         if io.scanner.is_between_frames() {
@@ -179,7 +179,8 @@ impl Link {
         if !is_big {
             return false;
         }
-        if !self.is_retired.replace(true) {
+        // A link of a single client delays nobody else, and what that client tracks would end with it.
+        if self.push_listener.is_none() && !self.is_retired.replace(true) {
             self.notify_reply_delayed();
         }
         if front.sink.has_room() || pending.iter().any(|other| !Rc::ptr_eq(&other.sink, &front.sink)) {

@@ -160,7 +160,9 @@ impl LockClient {
                 return Err(SerialError::Disconnected);
             }
             Err(error)
- if (error.is_permanent_refusal() && observation.may_run_without_recovery(&error)) || conn.dedicated().is_some() => {
+                if (error.is_permanent_refusal() && observation.may_run_without_recovery(&error))
+                    || conn.dedicated().is_some() =>
+            {
                 observation.give_up();
                 return Ok(false);
             }

@@ -207,6 +207,23 @@ impl KeyHistory {
         self.judge_latest_master(now_us).or_else(|| self.inherited_before.iter().find_map(after_earlier_master))
     }
 
+    /// Whether the twin has no lock, or may have none after a call whose outcome is unknown.
+    pub fn is_free(&self, now_us: u64) -> bool {
+        self.possible_versions().any(|version| live(version.entry.as_ref(), now_us).is_none())
+    }
+
+    /// Whether the master has the twin's content, but keeps it for longer.
+    pub fn differs_by_later_expiry(&self, now_us: u64) -> bool {
+        let Some(found) = self.current(now_us) else { return false };
+        let mut entries = self.possible_versions().filter_map(|version| version.entry.as_ref());
+        entries.any(|entry| entry.value == found.value && entry.expires_at_ms < found.expires_at_ms)
+    }
+
+    fn possible_versions(&self) -> impl Iterator<Item = &Version> {
+        let last = self.versions.iter().rposition(|version| version.acknowledged.is_some());
+        self.versions[last.unwrap_or(0)..].iter()
+    }
+
     fn judge_latest_master(&self, now_us: u64) -> Option<Verdict> {
         let last = self.versions.iter().rposition(|version| version.acknowledged.is_some()).unwrap_or(0);
         let is_same = |entry: &Option<Entry>| self.is_same(entry.as_ref(), self.master.as_ref(), now_us);

@@ -8,7 +8,7 @@ mod history;
 mod keys;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -62,6 +62,8 @@ struct Run {
     /// The nodes and keys with a call in flight. There is one call for each at most, so a write on the master belongs to a known call.
     /// If that write has found the master unlike the twin, the difference follows, and the call must not be acknowledged.
     in_flight: RefCell<BTreeMap<(usize, usize), Option<String>>>,
+    /// The keys whose latest write was that of a recovery.
+    restored_keys: RefCell<BTreeSet<usize>>,
     /// Until when a call that has failed on a node and key may still reach the master.
     late_write_until_us: RefCell<BTreeMap<(usize, usize), u64>>,
     /// The keys have not been compared since the master was replaced.
@@ -96,6 +98,7 @@ impl Run {
             keys,
             deployed,
             in_flight: RefCell::default(),
+            restored_keys: RefCell::default(),
             late_write_until_us: RefCell::default(),
             is_recovering: Cell::new(false),
             two_masters_until_us: Cell::new(0),
@@ -185,12 +188,13 @@ impl Run {
         });
         if is_recovery {
             self.is_recovering.set(true);
+            self.restored_keys.borrow_mut().insert(key);
             return self.histories.borrow_mut()[key].restore(write.after);
         }
-        if let Err(difference) = compare(write.at_us) {
-            let mut in_flight = self.in_flight.borrow_mut();
-            let call = write.node_index.and_then(|node_index| in_flight.get_mut(&(node_index, key)));
-            call.into_iter().for_each(|found| *found = Some(difference.clone()));
+        // A call that is repeated after a recovery has not counted on what its first attempt found.
+        let (difference, is_restored) = (compare(write.at_us).err(), self.restored_keys.borrow_mut().remove(&key));
+        if let Some(node_index) = write.node_index.filter(|_| difference.is_some() || is_restored) {
+            self.in_flight.borrow_mut().entry((node_index, key)).and_modify(|found| *found = difference);
         }
         self.histories.borrow_mut()[key].write(write.at_us, write.after, write.node_index);
     }
@@ -316,7 +320,8 @@ impl Run {
         let is_forwarded = !call.commands[0][0].starts_with(b"LOCK.");
         let start_limit = (is_forwarded && self.has_just_started(node_index)).then_some(Limit::NodeJustStarted);
         let is_deletion = call.commands.iter().any(|command| command[0] == b"DEL");
-        let deletion_limit = || (is_deletion && self.deployed.as_ref()?.has_full_master(self)).then_some(Limit::DeletedOnFullMaster);
+        let deletion_limit =
+            || (is_deletion && self.deployed.as_ref()?.has_full_master(self)).then_some(Limit::DeletedOnFullMaster);
         let start_limit = start_limit.or_else(deletion_limit);
         for command in &call.commands {
             let reply = connection.call(command).await;

@@ -134,6 +134,7 @@ impl Faults<'_> {
                 deployed.availability.borrow_mut().begin(Disturbance::Everywhere);
                 if refusal.is_none() {
                     stop_node(&run.world, run.node_count, false).await;
+                    deployed.slot_moved_without_node.set(Some(plan.slot));
                 }
                 let replaced = self.replace_master(plan.from, Failure::Crash { vanishes: false }, rng).await;
                 let promoted = self.cluster.master(plan.from);

@@ -3,8 +3,9 @@
 use super::{Deployed, stalls};
 use crate::limits::Limit;
 use crate::process::twin::calls::fence;
-use crate::process::twin::history::Verdict;
+use crate::process::twin::history::{KeyHistory, Verdict};
 use crate::process::twin::{Run, is_recovery};
+use crate::redis::cluster_view::slot_of;
 use crate::redis::journal::Event;
 use crate::redis::server::Server;
 
@@ -51,13 +52,13 @@ fn compare(run: &Run, deployed: &Deployed, key: usize, now_us: u64) -> Result<()
         return Ok(());
     }
     history.allow_delays(&stalls::delays(run, now_us));
-    let verdict = match history.judge(now_us) {
-        Some(verdict) => verdict,
-        None if deployed.unseen_moves.borrow().excuses(name, now_us) => {
+    let verdict = match (history.judge(now_us), limit_of_move(deployed, history, name, now_us)) {
+        (Some(verdict), _) => verdict,
+        (None, Some(limit)) => {
             history.excuse(now_us);
-            Verdict::Limited(Limit::UnseenMove)
+            Verdict::Limited(limit)
         }
-        None => return Err(history.describe_difference(name, now_us)),
+        (None, None) => return Err(history.describe_difference(name, now_us)),
     };
     if verdict == Verdict::Limited(Limit::RemovedWithoutToken) {
         deployed.fences.borrow_mut().allow_repeat(name, fence(history.current(now_us)));
@@ -65,4 +66,16 @@ fn compare(run: &Run, deployed: &Deployed, key: usize, now_us: u64) -> Result<()
     *run.verdicts.borrow_mut().entry(verdict).or_default() += 1;
     history.end_recovery(now_us);
     Ok(())
+}
+
+/// The limit that would allow the key `name` to differ from its twin.
+fn limit_of_move(deployed: &Deployed, history: &KeyHistory, name: &str, now_us: u64) -> Option<Limit> {
+    if deployed.unseen_moves.borrow().excuses(name, now_us) {
+        Some(Limit::UnseenMove)
+    } else if deployed.stale_copies.borrow().excuses(name, now_us) && history.is_free(now_us) {
+        Some(Limit::StaleCopy)
+    } else {
+        let has_moved = deployed.slot_moved_without_node.get() == Some(slot_of(name.as_bytes()));
+        (has_moved && history.differs_by_later_expiry(now_us)).then_some(Limit::ShortenedLease)
+    }
 }

@@ -4,23 +4,23 @@
 mod availability;
 mod cluster;
 mod disturbances;
+mod excused_keys;
 mod fences;
 mod journal;
 mod sentinel;
 mod shared_lock;
 mod slot_moves;
 mod stalls;
-mod unseen_moves;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use fastrand::Rng;
 use tokio::sync::Notify;
 
 use self::availability::{Availability, failure};
+use self::excused_keys::ExcusedKeys;
 use self::fences::Fences;
-use self::unseen_moves::UnseenMoves;
 use super::keys::key_name;
 use super::{RECOVERY_TIMEOUT, Run, Verdicts};
 use crate::process::ROSTER_KEY;
@@ -45,7 +45,12 @@ pub struct Deployed {
     roster_written: Rc<[Notify; SERVERS_MAX]>,
     availability: RefCell<Availability>,
     fences: RefCell<Fences>,
-    unseen_moves: RefCell<UnseenMoves>,
+    /// The keys that an abandoned move has taken away before the nodes could know of it.
+    unseen_moves: RefCell<ExcusedKeys>,
+    /// The keys that an interrupted move has left on both masters.
+    stale_copies: RefCell<ExcusedKeys>,
+    /// The slot that has moved off a master whose recovery a dead node delays.
+    slot_moved_without_node: Cell<Option<usize>>,
     /// The faults so far, for the message of a failure.
     pub faults: RefCell<Vec<String>>,
 }
@@ -77,8 +82,18 @@ impl Deployed {
                 notifiers[server.index].notify_waiters();
             }
         });
-        let (availability, fences, unseen_moves, faults) = Default::default();
-        Deployed { deployment, slots, roster_written, availability, fences, unseen_moves, faults }
+        let (availability, fences, unseen_moves, stale_copies, slot_moved_without_node, faults) = Default::default();
+        Deployed {
+            deployment,
+            slots,
+            roster_written,
+            availability,
+            fences,
+            unseen_moves,
+            stale_copies,
+            slot_moved_without_node,
+            faults,
+        }
     }
 
     /// Checks what does not depend on the twin: that an error has a cause, and that fences rise.
@@ -143,6 +158,7 @@ impl Deployed {
             ms(TICK_MS).await;
         }
         self.unseen_moves.borrow_mut().end(run.now_us());
+        self.stale_copies.borrow_mut().end(run.now_us());
         self.availability.borrow_mut().end_disturbances(run.now_us());
     }
 

@@ -118,6 +118,8 @@ impl<'a> SlotMove<'a> {
         }
         self.move_slot(rng).await;
         if plan.returns && cluster.shard_of(plan.slot) == plan.to {
+            // To a node that has not seen the move end, this looks like a move that was abandoned.
+            self.disturb(Disturbance::Slot(plan.slot));
             self.plan = MovePlan { from: plan.to, to: plan.from, trouble: None, ending: Ending::Finish, ..plan };
             self.move_slot(rng).await;
         }
@@ -230,6 +232,7 @@ impl<'a> SlotMove<'a> {
         {
             self.trace(&format!("{} is on both", key.escape_ascii()));
             cluster.copy_key(self.source(), self.target(), &key);
+            run.deployed().stale_copies.borrow_mut().add([key]);
         }
         ms(self.plan.pause_ms).await;
         if let Some(Trouble::SourceFails(failure)) = self.plan.trouble {
@@ -254,6 +257,9 @@ impl<'a> SlotMove<'a> {
         self.disturb(Disturbance::Everywhere);
         let old = self.faults.cluster.master(shard);
         self.replaced = Some(self.faults.replace_master(shard, failure, rng).await);
+        if matches!(self.plan.trouble, Some(Trouble::SourceFails(_))) {
+            self.excuse_stale_copies();
+        }
         self.faults.await_gossip(matches!(failure, Failure::Crash { .. }).then_some(old)).await;
         true
     }
@@ -282,6 +288,12 @@ impl<'a> SlotMove<'a> {
             ms(rng.u64(..3)).await;
         }
         cluster.set_open(self.target(), slot, None);
+    }
+
+    /// A source that has failed may have, or be given, each key that is on the target.
+    fn excuse_stale_copies(&self) {
+        let on_target = self.faults.cluster.keys(self.target(), self.plan.slot);
+        self.faults.run.deployed().stale_copies.borrow_mut().add(on_target);
     }
 
     /// Call it when the source stops to redirect. The nodes know of a move that one of their polls or redirects has shown.

@@ -1,4 +1,4 @@
-//! The keys that `Limit::UnseenMove` excuses: those that an abandoned move has taken away before the nodes could know of it.
+//! The keys that a limit excuses after a move has gone wrong.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,9 @@ use lockgate_store::companion::FENCE_COUNTER_KEY;
 
 /// Until when each such key is excused, which is until the next comparison of all keys.
 #[derive(Debug, Default)]
-pub struct UnseenMoves(BTreeMap<Vec<u8>, u64>);
+pub struct ExcusedKeys(BTreeMap<Vec<u8>, u64>);
 
-impl UnseenMoves {
+impl ExcusedKeys {
     pub fn add(&mut self, keys: impl IntoIterator<Item = Vec<u8>>) {
         self.0.extend(keys.into_iter().map(|key| (key, u64::MAX)));
     }
