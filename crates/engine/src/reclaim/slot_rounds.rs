@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockgate_config::url::Address;
+use lockgate_core::domain::MonotonicTime;
 use lockgate_core::reclaim::{
     Basis, CounterId, Cutoffs, MissedRound, Objections, Outcome, Participant, Preparation, Roster, SlotScope, Subject,
     Trust,
@@ -334,9 +335,11 @@ impl RoundKind for SlotRounds<'_> {
         !self.reclaimer.peers.is_of_earlier_format(node)
     }
 
-    /// A resharding has thousands of rounds, and waits for a dead node only in the first.
+    /// A resharding has thousands of rounds, and waits for a dead node only in the first. A node that sends heartbeats is not dead.
     fn has_given_up_on(&self, node: &str) -> bool {
-        let silent_at = self.reclaimer.state.missed_nodes().silent_at(node);
-        silent_at.is_some_and(|at| self.reclaimer.peers.last_heard(node).is_none_or(|heard_at| heard_at < at))
+        let Reclaimer { state, peers, membership, clock, .. } = self.reclaimer;
+        let heard_until = |at: MonotonicTime| at.plus_ms(membership.local_node().heartbeat_interval_ms * 3 / 2);
+        state.missed_nodes().silent_at(node).is_some()
+            && peers.last_heard(node).is_none_or(|at| heard_until(at) < clock.now())
     }
 }

@@ -74,7 +74,9 @@ impl ClusterView {
         sender.owners.keys().for_each(|first| self.split_at(*first));
         for (first, owner) in &mut self.owners {
             match member.master {
-                Some(master) if *owner == from => *owner = master,
+                Some(master) if *owner == from => {
+                    *owner = Some(sender.owner(*first)).filter(|next| *next != from).unwrap_or(master);
+                }
                 None if sender.owner(*first) == from && self.members[owner].config_epoch < member.config_epoch => {
                     *owner = from;
                 }

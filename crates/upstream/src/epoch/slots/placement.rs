@@ -145,7 +145,10 @@ impl Placement {
             let followed = self.servers.get(&*master.id).and_then(|server| server.replica_of.as_deref());
             followed.is_some_and(|old| self.is_successor(&master.id, old, &poll.map))
         });
-        if has_successor || !restarted.is_empty() {
+        // A master that was replaced long ago is seen again, as a replica, only when a poll asks all nodes.
+        let has_served =
+            |id: &&str| !poll.identities[*id].is_replica || self.map.masters.iter().any(|master| *master.id == **id);
+        if has_successor || restarted.iter().any(has_served) {
             self.failure_in = self.poll_count;
         }
         let has_taken_slots = poll.map.masters.iter().map(|master| {

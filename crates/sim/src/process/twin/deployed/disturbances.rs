@@ -3,6 +3,7 @@
 
 use fastrand::Rng;
 
+use super::journal;
 use crate::process::faults::ms;
 use crate::process::twin::Run;
 use crate::redis::address::ServerIndex;
@@ -98,6 +99,7 @@ pub async fn stall(run: &Run, server: ServerIndex, duration_ms: u64) {
 /// Crashes a server. If its machine `vanishes`, the nodes get no sign of that.
 pub fn crash(run: &Run, server: ServerIndex, vanishes: bool) {
     run.trace(|| format!("---- server {server} crashes"));
+    journal::observe_master(run, server);
     for node_index in (0..=run.node_count).filter(|_| vanishes) {
         run.world.net.set_unreachable(node_index, server, true);
     }

@@ -5,6 +5,7 @@ use crate::limits::Limit;
 use crate::process::twin::calls::fence;
 use crate::process::twin::history::{KeyHistory, Verdict};
 use crate::process::twin::{Run, is_recovery};
+use crate::redis::address::ServerIndex;
 use crate::redis::cluster_view::slot_of;
 use crate::redis::journal::Event;
 use crate::redis::server::Server;
@@ -29,6 +30,17 @@ pub fn follow(run: &Run, deployed: &Deployed) {
             run.histories.borrow_mut()[key].write_given_up(write.at_us, write.after);
         } else {
             run.record_write(key, write, |at_us| compare(run, deployed, key, at_us));
+        }
+    }
+}
+
+/// Records the keys of a master that is about to crash. The nodes may have read them, although no client has written them.
+pub fn observe_master(run: &Run, server: ServerIndex) {
+    follow(run, run.deployed());
+    for (key, history) in run.keys.iter().zip(run.histories.borrow_mut().iter_mut()) {
+        if run.deployed().deployment.master_of(key.name.as_bytes()) == server {
+            history
+                .observe(run.world.net.peek(server, |server| server.entry(key.name.as_bytes()).cloned()), run.now_us());
         }
     }
 }
@@ -60,7 +72,8 @@ fn compare(run: &Run, deployed: &Deployed, key: usize, now_us: u64) -> Result<()
         }
         (None, None) => return Err(history.describe_difference(name, now_us)),
     };
-    if verdict == Verdict::Limited(Limit::RemovedWithoutToken) {
+    // The hold that is back may be an earlier one, whose owner gets its old fence.
+    if matches!(verdict, Verdict::Limited(_)) {
         deployed.fences.borrow_mut().allow_repeat(name, fence(history.current(now_us)));
     }
     *run.verdicts.borrow_mut().entry(verdict).or_default() += 1;

@@ -10,7 +10,7 @@ use super::disturbances::stall;
 use crate::process::faults::ms;
 use crate::process::twin::Run;
 use crate::redis::address::ServerIndex;
-use crate::redis::cluster_view::{Flavor, OpenSlot};
+use crate::redis::cluster_view::{Flavor, OpenSlot, slot_of};
 use crate::redis::deployment::Deployment;
 
 /// How often a node with peers asks the masters for their slots, and how often one that is alone does.
@@ -236,6 +236,7 @@ impl<'a> SlotMove<'a> {
         }
         ms(self.plan.pause_ms).await;
         if let Some(Trouble::SourceFails(failure)) = self.plan.trouble {
+            self.excuse_stale_copies();
             // The replica of a Redis master does not know of the move, so its promotion abandons that.
             if cluster.flavor == Flavor::Redis && !matches!(failure, Failure::Restart { .. }) {
                 self.excuse_if_unseen();
@@ -257,9 +258,6 @@ impl<'a> SlotMove<'a> {
         self.disturb(Disturbance::Everywhere);
         let old = self.faults.cluster.master(shard);
         self.replaced = Some(self.faults.replace_master(shard, failure, rng).await);
-        if matches!(self.plan.trouble, Some(Trouble::SourceFails(_))) {
-            self.excuse_stale_copies();
-        }
         self.faults.await_gossip(matches!(failure, Failure::Crash { .. }).then_some(old)).await;
         true
     }
@@ -290,10 +288,11 @@ impl<'a> SlotMove<'a> {
         cluster.set_open(self.target(), slot, None);
     }
 
-    /// A source that has failed may have, or be given, each key that is on the target.
+    /// The next master of a source that fails can have an older copy of any key, or be given one by the recovery.
     fn excuse_stale_copies(&self) {
-        let on_target = self.faults.cluster.keys(self.target(), self.plan.slot);
-        self.faults.run.deployed().stale_copies.borrow_mut().add(on_target);
+        let (run, slot) = (self.faults.run, self.plan.slot);
+        let names = run.keys.iter().map(|key| key.name.as_bytes().to_vec());
+        run.deployed().stale_copies.borrow_mut().add(names.filter(|name| slot_of(name) == slot));
     }
 
     /// Call it when the source stops to redirect. The nodes know of a move that one of their polls or redirects has shown.
