@@ -8,7 +8,7 @@ local FENCE_MIN, AHEAD_MAX_US = 1e15, 2 ^ 52
 
 local terms = table.remove(ARGV)
 -- A script that issues a fence has to check the counter before it raises it.
-ARGV.terms = terms
+ARGV.terms = terms -- luacheck: ignore 122
 local counter = KEYS[2] and table.remove(KEYS)
 local reply = require('script')
 

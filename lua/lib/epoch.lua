@@ -10,8 +10,8 @@ local function ask(...)
 end
 
 -- `last` is the counter's value before this script, or false. `call` is ARGV, in which numbered.lua leaves its `terms`.
--- They end with `=` and the last digits of the replication IDs of the promoted masters that the node has recovered, and in a cluster with the config epochs
--- that the node has seen, each between semicolons.
+-- They end with `=` and the last digits of the replication IDs of the promoted masters that the node has recovered, and in a cluster with
+-- the config epochs that the node has seen, each between semicolons.
 -- Returns an error if the master is in another epoch. If it has taken slots since the node's last poll, the script may go on, and
 -- `call.unverified` is set to a table with `last`.
 local function check(last, call)

@@ -3,17 +3,17 @@
 use crate::Release;
 use crate::builds::{Build, await_nodes, both_orders, stop};
 use crate::two_nodes::await_reply;
-use lockgate_testkit::{Lockgate, RedisServer, Reply, eventually};
+use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, eventually};
 
 /// A recovery that waited for this grace period would exceed every timeout of the test, so the nodes must understand each other.
-fn serve_pair(server: &RedisServer, builds: &[Build; 2]) -> [Lockgate; 2] {
+fn serve_pair(url: &str, builds: &[Build; 2]) -> [Lockgate; 2] {
     // The nodes would wait for the whole grace period on a new server, unless a lock has been taken there before.
-    let first = builds[0].serve(&server.url(), "failover.grace = '1s'");
+    let first = builds[0].serve(url, "failover.grace = '1s'");
     first.wire().acquires("first", "ann");
     first.wire().releases("first", "ann");
     stop(first);
     let nodes = [(&builds[0], "a"), (&builds[1], "b")].map(|(build, id)| {
-        build.serve(&server.url(), &format!("failover.grace = '1h'\nnodes = {{ id = '{id}', timeout = '15s' }}"))
+        build.serve(url, &format!("failover.grace = '1h'\nnodes = {{ id = '{id}', timeout = '15s' }}"))
     });
     nodes.iter().for_each(|node| await_nodes(node, 2));
     nodes
@@ -65,7 +65,7 @@ fn await_recovery(node: &Lockgate) -> i64 {
 pub fn a_released_node_and_todays_reclaim_their_locks_together(release: &Release) {
     for builds in both_orders(release) {
         let mut server = RedisServer::start();
-        let [a, b] = serve_pair(&server, &builds);
+        let [a, b] = serve_pair(&server.url(), &builds);
         let held = [Locks::take(&a, "ann"), Locks::take(&b, "bob")];
         Locks::take(&a, "gone");
         a.wire().releases("job:gone", "gone");
@@ -87,7 +87,7 @@ pub fn a_released_node_and_todays_reclaim_their_locks_together(release: &Release
 pub fn either_build_passes_its_leases_to_the_other_when_it_stops(release: &Release) {
     for builds in both_orders(release) {
         let mut server = RedisServer::start();
-        let [staying, leaving] = serve_pair(&server, &builds);
+        let [staying, leaving] = serve_pair(&server.url(), &builds);
         let held = [Locks::take(&staying, "ann"), Locks::take(&leaving, "bob")];
         stop(leaving);
         await_nodes(&staying, 1);
@@ -105,7 +105,7 @@ pub fn either_build_passes_its_leases_to_the_other_when_it_stops(release: &Relea
 pub fn a_recovery_keeps_what_either_build_did_to_the_locks_of_the_other(release: &Release) {
     for builds in both_orders(release) {
         let mut server = RedisServer::start();
-        let [a, b] = serve_pair(&server, &builds);
+        let [a, b] = serve_pair(&server.url(), &builds);
         let held = Locks::take(&b, "bob");
         for owner in ["gone", "longer", "giver"] {
             Locks::take(&a, owner);
@@ -139,7 +139,7 @@ pub fn a_recovery_keeps_what_either_build_did_to_the_locks_of_the_other(release:
 pub fn a_flush_through_either_build_ends_the_locks_of_the_other(release: &Release) {
     for builds in both_orders(release) {
         let mut server = RedisServer::start();
-        let [a, b] = serve_pair(&server, &builds);
+        let [a, b] = serve_pair(&server.url(), &builds);
         Locks::take(&a, "ann");
         Locks::take(&b, "bob");
         assert_eq!(a.wire().run("FLUSHDB").text(), "OK");
@@ -147,5 +147,28 @@ pub fn a_flush_through_either_build_ends_the_locks_of_the_other(release: &Releas
         server.restart_empty();
         [&a, &b].iter().for_each(|node| _ = await_recovery(node));
         assert_eq!(server.wire().run("EXISTS job:ann lock:ann job:bob lock:bob readers"), Reply::Int(0));
+    }
+}
+
+pub fn both_builds_restore_the_locks_that_an_importing_master_has_lost(release: &Release) {
+    for builds in both_orders(release) {
+        let mut cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+        let nodes = serve_pair(&cluster.url(), &builds);
+        // On the other masters, which no lock has used, the nodes would wait for the whole grace period.
+        let keys = ["a", "b"].map(|name| format!("lock:{{first}}:{name}"));
+        let take = |node: &Lockgate, key: &str, owner: &str| {
+            let line = format!("SET {key} {} NX PX 600000", token(owner));
+            await_reply(node, &line, |reply| !matches!(reply, Reply::Error(_)))
+        };
+        nodes.iter().zip(&keys).for_each(|(node, key)| assert_eq!(take(node, key, "ann").text(), "OK"));
+        let importer = (cluster.master_of("first") + 1) % 3;
+        cluster.begin_migration("first", importer).migrate_keys();
+        nodes.iter().zip(&keys).for_each(|(node, key)| assert_eq!(take(node, key, "bob"), Reply::Nil));
+
+        assert_eq!(cluster.servers[importer].side_wire().run("CLUSTER SAVECONFIG").text(), "OK");
+        cluster.servers[importer].restart_empty();
+        for node in &nodes {
+            keys.iter().for_each(|key| assert_eq!(take(node, key, "bob"), Reply::Nil, "{key}"));
+        }
     }
 }

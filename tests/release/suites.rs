@@ -116,6 +116,7 @@ macro_rules! runs_beside {
             reclaim::a_released_node_and_todays_reclaim_their_locks_together,
             reclaim::either_build_passes_its_leases_to_the_other_when_it_stops,
             reclaim::a_recovery_keeps_what_either_build_did_to_the_locks_of_the_other,
+            reclaim::both_builds_restore_the_locks_that_an_importing_master_has_lost,
             reclaim::a_flush_through_either_build_ends_the_locks_of_the_other,
         }
     };

@@ -209,6 +209,19 @@ fn what_is_read_is_tracked_on_every_master() {
     }
 }
 
+#[test]
+fn reading_a_large_value_does_not_end_the_tracking() {
+    let cluster = Cluster::with(ServerKind::Redis70, 3, false, &[]);
+    let lockgate = cluster.lockgate();
+    let (mut ann, mut bob) = (lockgate.wire3(), lockgate.wire());
+    let value = "x".repeat(3 << 20);
+    assert_eq!(Reply::parse(&bob.call(&["SET", "large", &value])), OK());
+    assert_eq!(ann.run("CLIENT TRACKING ON"), OK());
+    assert_eq!(ann.run("GET large"), Reply::bulk(value));
+    assert_eq!(bob.run("SET large 1"), OK());
+    assert_eq!(ann.reply(), Reply::Push(vec![Reply::bulk("invalidate"), Reply::Array(vec![Reply::bulk("large")])]));
+}
+
 /// Increments `keys` on several connections while `meanwhile` runs, and asserts that no increment is lost.
 fn assert_no_lost_increment(lockgate: &Lockgate, keys: &[String], meanwhile: impl FnOnce()) {
     let should_stop = std::sync::atomic::AtomicBool::new(false);

@@ -36,7 +36,7 @@ limits! {
     OldFence: "If its owner then asks for the lock again, it can get that old fence too.",
     UnseenMove: "with locks left on the importing master, before any node has seen that move",
     StaleCopy: "A move that is interrupted can leave a key on both masters.",
-    ShortenedLease: "a lease in a moved slot that was shortened just before the failover can keep its longer expiry",
+    ShortenedLease: "a lease in that slot that was just shortened can keep its longer expiry",
     DeletedOnFullMaster: "A plain `DEL` runs, and the recovery can bring that lock back.",
     FenceCounterLost: "in which the fence counter is lost too, or a restore while all nodes are stopped",
 }

@@ -2,9 +2,10 @@
 
 use super::client::{self, Client, LONG_MS, RELEASE_SCRIPT};
 use super::deployment::{Deployment, LONG_GRACE};
+use super::slot_moves::run_on;
 use super::upstream::{Failure, Topology, Upstream};
 use crate::cluster::redisson::renewal_script;
-use lockgate_testkit::Reply;
+use lockgate_testkit::{Reply, eventually};
 
 /// A re-entrant lock with a count for its holder, like Redisson's.
 const HASH_TAKE: &str = "if redis.call('exists', KEYS[1]) == 1 and redis.call('hexists', KEYS[1], ARGV[1]) == 0 then return 0 end \
@@ -224,4 +225,25 @@ fn the_holds_of_scripts_are_in_events_and_statistics_whichever_node_ends_them() 
     assert_eq!(a.stat("released") + b.stat("released"), released_before + 2);
     a.call(&["EVAL", HASH_TAKE, "1", &key("job"), &token("cat"), "1000"]);
     assert_eq!(next_event(&["expired", "released"]), ["expired".into(), key("job"), token("cat")]);
+}
+
+/// That master would refuse to create the key again.
+#[test]
+fn a_sorted_set_is_corrected_on_a_master_that_is_migrating_its_slot() {
+    let mut deployment = start(Topology::Cluster, 2);
+    let ([mut a, mut b], semaphore) = (deployment.clients(), key("semaphore"));
+    ["ann", "bob"].into_iter().for_each(|name| assert_eq!(call(&mut a, PERMIT_TAKE, &[&semaphore], name), 1));
+    let source = deployment.upstream.cluster().master_of(&semaphore);
+    run_on(&deployment, source, "SAVE");
+    release_permit(&mut a, &semaphore, "bob");
+    assert_eq!(call(&mut b, PERMIT_TAKE, &[&semaphore], "cat"), 1);
+    deployment.upstream.cluster().begin_migration(&semaphore, (source + 1) % 3);
+    run_on(&deployment, source, "CLUSTER SAVECONFIG");
+
+    deployment.upstream.cluster_mut().servers[source].restart();
+    let mut direct = deployment.upstream.cluster().servers[source].side_wire();
+    let holders = Reply::Array(["ann", "cat"].map(|name| Reply::bulk(token(name))).to_vec());
+    eventually("the source has the holders", || {
+        (direct.run(&format!("ZRANGE {semaphore} 0 -1")) == holders).then_some(())
+    });
 }

@@ -1,6 +1,6 @@
 //! Locks in a slot that is being moved, and failures of the two masters that have its keys.
 
-use lockgate_testkit::{RedisServer, Reply, eventually};
+use lockgate_testkit::{MoveKind, RedisServer, Reply, eventually};
 
 use super::client::{Client, FAILOVER_TIMEOUT, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
 use super::deployment::{Deployment, LONG_GRACE};
@@ -218,6 +218,31 @@ fn moved_locks_survive_an_empty_restart_of_a_master_that_imports_its_first_slot(
     locks.move_keys(&deployment, added);
     run_on(&deployment, added, "CLUSTER SAVECONFIG");
     deployment.upstream.cluster_mut().servers[added].restart_empty();
+    locks.assert_held(&deployment);
+}
+
+/// That master has no slot for a roster of its own. A node that opened the slot after its own redo would grant the lock of the slower node.
+#[test]
+fn locks_survive_an_empty_restart_of_a_master_that_gives_away_its_last_slot() {
+    let mut deployment = Deployment::start(Topology::Cluster);
+    let added = deployment.upstream.cluster_mut().add_master();
+    let locks = Locks::take(&deployment, HEALTHY);
+    deployment.upstream.cluster().move_slot(&locks.fenced, added, MoveKind::KeyByKey);
+    locks.assert_slot_grants(&deployment);
+    deployment.upstream.cluster().begin_migration(&locks.fenced, HEALTHY);
+    run_on(&deployment, added, "CLUSTER SAVECONFIG");
+    deployment.pause(1);
+    deployment.upstream.cluster_mut().servers[added].restart_empty();
+    let cluster = deployment.upstream.cluster();
+    let find_roster = format!("KEYS lockgate:slots:*:{}", cluster.id(added));
+    eventually("the first node has begun a round", || {
+        cluster.servers[..3].iter().find(|master| !master.side_wire().run(&find_roster).items().is_empty())
+    });
+
+    let mut rival = deployment.nodes[0].wire();
+    rival.ask_line(&format!("SET {} rival NX PX {LONG_MS}", locks.library));
+    deployment.resume(1);
+    assert_ne!(rival.reply(), Reply::Simple("OK".into()), "the library's lock is granted twice");
     locks.assert_held(&deployment);
 }
 

@@ -23,6 +23,8 @@ pub struct ImportingMaster {
 
 pub struct Connections<'a> {
     pub owner: MasterConnection,
+    /// The master that keeps the roster, if that is not the owner.
+    pub roster_host: Option<MasterConnection>,
     /// `None` also once it has failed. The keys there then stay redirected.
     importer: Option<(ImportingMaster, Option<MasterConnection>)>,
     reclaimer: &'a Reclaimer,
@@ -30,15 +32,19 @@ pub struct Connections<'a> {
 
 impl<'a> Connections<'a> {
     pub fn new(reclaimer: &'a Reclaimer, owner: MasterConnection) -> Self {
-        Connections { owner, importer: None, reclaimer }
+        Connections { owner, roster_host: None, importer: None, reclaimer }
     }
 
     pub fn set_importer(&mut self, importer: Option<ImportingMaster>) {
         self.importer = importer.map(|importer| (importer, None));
     }
 
+    pub fn for_roster(&mut self) -> &mut MasterConnection {
+        self.roster_host.as_mut().unwrap_or(&mut self.owner)
+    }
+
     pub async fn read_roster(&mut self) -> Result<(Roster, RoundTrip), StoreError> {
-        self.owner.update_roster(&[], NotesChange::None).await.map(|(_, roster, trip)| (roster, trip))
+        self.for_roster().update_roster(&[], NotesChange::None).await.map(|(_, roster, trip)| (roster, trip))
     }
 
     /// The value of each of `counters`, which are sorted. `None` for one that is on a master which this round does not reach.

@@ -109,7 +109,8 @@ impl RoundRunner<'_, '_> {
                     let posted = notes.and_then(|list| self.encode_own_notes(list));
                     let change =
                         posted.as_ref().map_or(NotesChange::None, |(node, notes)| NotesChange::Post { node, notes });
-                    let (is_applied, roster, trip) = self.connections.owner.update_roster(&edits, change).await?;
+                    let (is_applied, roster, trip) =
+                        self.connections.for_roster().update_roster(&edits, change).await?;
                     self.learn_from(&roster);
                     Event::Roster { is_applied, roster, trip }
                 }
@@ -136,7 +137,7 @@ impl RoundRunner<'_, '_> {
                 }
                 // The notes also expire.
                 Effect::DeleteNotes(edit) => {
-                    let _ = self.connections.owner.update_roster(&[edit], NotesChange::DeleteAll).await;
+                    let _ = self.connections.for_roster().update_roster(&[edit], NotesChange::DeleteAll).await;
                     Event::Done
                 }
                 Effect::Finish(outcome) => return Ok(outcome),
@@ -195,7 +196,7 @@ impl RoundRunner<'_, '_> {
     async fn read_notes(&mut self, list: NoteList) -> Result<Vec<u8>, StoreError> {
         let (tag, mut notes) = (self.notes_tag(), Vec::new());
         for node in self.participant.other_nodes() {
-            let posted = self.connections.owner.read_notes(&notes_field(list, node)).await?;
+            let posted = self.connections.for_roster().read_notes(&notes_field(list, node)).await?;
             notes.extend_from_slice(posted.strip_prefix(tag.as_bytes()).unwrap_or_default());
         }
         Ok(notes)

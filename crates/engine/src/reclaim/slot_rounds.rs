@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::connections::{Connections, ImportingMaster, master_changed, verify};
 use super::format_4::SlotExchange;
-use super::lookup::{DRAIN_TIME, is_roster_refused, master_at, wait_until};
+use super::lookup::{DRAIN_TIME, master_at, wait_until};
 use super::reclaimer::Reclaimer;
 use super::records::{all_records, highest_lease_numbers};
 use super::redo::Redo;
@@ -140,12 +140,15 @@ impl<'a> SlotRounds<'a> {
     ) -> bool {
         (self.entered, self.roster_slot) = (None, master.keys.steady_slot());
         let (router, address, begun_at) = (self.router, self.address, self.cluster.slots.version());
-        let has_roster_moved =
-            || master_at(router, address).is_none_or(|now| now.keys.steady_slot() != master.keys.steady_slot());
+        let host = roster_host(router, master);
+        let place = |master: &LockMaster, host: &LockMaster| (master.keys.steady_slot(), host.keys.steady_slot());
+        let has_roster_moved = || {
+            master_at(router, address).is_none_or(|now| place(&now, &roster_host(router, &now)) != place(master, &host))
+        };
         let kept = connection.take().filter(|(known, _)| Arc::ptr_eq(known, epoch)).map(|(_, connections)| connections);
         let outcome = tokio::select! {
             biased;
-            outcome = self.connect_and_run(master, epoch, kept, wanted.clone()) => outcome,
+            outcome = self.connect_and_run((master, &host), epoch, kept, wanted.clone()) => outcome,
             () = wait_until(|| !epoch.is_open() || has_roster_moved()) => Err(master_changed()),
         };
         match outcome {
@@ -161,7 +164,7 @@ impl<'a> SlotRounds<'a> {
 
     async fn connect_and_run(
         &mut self,
-        master: &LockMaster,
+        (master, host): (&LockMaster, &LockMaster),
         epoch: &Epoch,
         kept: Option<Connections<'a>>,
         wanted: Option<SlotScope>,
@@ -175,9 +178,16 @@ impl<'a> SlotRounds<'a> {
         };
         verify(&mut connections.owner, &epoch.identity).await?;
         let grace_ms = reclaimer.settings.failover.grace_ms;
-        connections
-            .owner
-            .use_slot_roster(self.roster_slot.ok_or_else(master_changed)?, ROSTER_LIFETIME_GRACES * grace_ms);
+        let (roster_slot, lifetime_ms) =
+            (host.keys.steady_slot().ok_or_else(master_changed)?, ROSTER_LIFETIME_GRACES * grace_ms);
+        connections.roster_host = None;
+        match master.keys.node_id().filter(|id| Some(*id) != host.keys.node_id()) {
+            Some(id) => {
+                let connection = MasterConnection::open(host, reclaimer.store.leases().clone()).await?;
+                connections.roster_host.insert(connection).use_guest_roster(roster_slot, id, lifetime_ms);
+            }
+            None => connections.owner.use_slot_roster(roster_slot, lifetime_ms),
+        }
         if !std::mem::replace(&mut self.has_met_peers, true) {
             reclaimer.wait_for_introductions().await;
         }
@@ -198,14 +208,10 @@ impl<'a> SlotRounds<'a> {
             // A master that is full has to be able to give slots away, but must not open one that lacks locks.
             (Err(error), Some(scope))
                 if !(scope.redoes_all && error.is_out_of_memory())
-                    && is_roster_refused(self.router, self.address, &error).await =>
+                    && error.is_permanent_refusal()
+                    && !error.is_caused_by_move() =>
             {
-                // A master whose last slots are moving has no key for a roster, so nothing shows when the other nodes are done.
-                let waits_for_peers =
-                    scope.redoes_all && error.is_caused_by_move() && reclaimer.membership.roster().has_lease_keepers();
-                let objections = runner.run_alone(self, Basis::Slots(scope)).await?;
-                tokio::time::sleep(Duration::from_millis(if waits_for_peers { grace_ms } else { 0 })).await;
-                objections
+                runner.run_alone(self, Basis::Slots(scope)).await?
             }
             (Err(error), None) if error.is_permanent_refusal() && !error.is_redirect() => return Ok(connections),
             (Err(error), _) => return Err(error),
@@ -278,6 +284,12 @@ impl<'a> SlotRounds<'a> {
         })?;
         Some(ImportingMaster { links: self.router.importer_links(&address)?, identity })
     }
+}
+
+/// The master that keeps the roster for the slots of `master`. One whose last slots are moving cannot create keys, and uses that of another.
+fn roster_host(router: &Rc<Router>, master: &LockMaster) -> LockMaster {
+    let others = master.keys.are_all_moving().then(|| router.lock_masters());
+    others.into_iter().flatten().find(|other| !other.keys.are_all_moving()).unwrap_or_else(|| master.clone())
 }
 
 impl RoundKind for SlotRounds<'_> {

@@ -93,6 +93,12 @@ impl MasterConnection {
         (self.roster_keys, self.roster_lifetime_ms) = (companion::slot_roster_keys(steady_slot), Some(lifetime_ms));
     }
 
+    /// Like [`Self::use_slot_roster`], for the rounds of another master, which has the ID `guest_id`.
+    pub fn use_guest_roster(&mut self, steady_slot: Slot, guest_id: &str, lifetime_ms: u64) {
+        self.use_slot_roster(steady_slot, lifetime_ms);
+        self.roster_keys.iter_mut().for_each(|key| key.extend_from_slice(format!(":{guest_id}").as_bytes()));
+    }
+
     /// Returns the master's identity and the text of `INFO replication`.
     pub async fn identify(&mut self) -> Result<(MasterIdentity, Vec<u8>)> {
         self.send(&[b"INFO", b"server"]);

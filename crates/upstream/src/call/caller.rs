@@ -439,7 +439,12 @@ impl Caller for LinkCaller {
         });
         Box::pin(async move {
             let Some((reply, probe)) = sent else { return false };
-            reply.await.is_ok_and(|reply| probe.on_reply(&reply))
+            let has_ended = reply.await.is_ok_and(|reply| probe.on_reply(&reply));
+            // After a redirect, the new owner is asked before a poll has shown it.
+            if has_ended && probe.state.slots.state_of(probe.slot) == SlotState::Moving {
+                probe.state.refresh_slot_map().await;
+            }
+            has_ended
         })
     }
 

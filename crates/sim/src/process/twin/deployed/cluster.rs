@@ -1,5 +1,6 @@
 //! The twin on a cluster: the order of its faults, the failovers of its masters, and the tests.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use fastrand::Rng;
@@ -74,6 +75,8 @@ impl Failure {
 pub struct Faults<'a> {
     pub run: &'a Run,
     pub cluster: &'a Cluster,
+    /// A master without slots has restarted. The nodes find that out at the next move, and cannot tell whether it had the slot.
+    pub has_unseen_restart: Cell<bool>,
 }
 
 impl Faults<'_> {
@@ -134,8 +137,8 @@ impl Faults<'_> {
                 deployed.availability.borrow_mut().begin(Disturbance::Everywhere);
                 if refusal.is_none() {
                     stop_node(&run.world, run.node_count, false).await;
-                    deployed.slot_moved_without_node.set(Some(plan.slot));
                 }
+                deployed.slot_moved_in_failure.set(Some(plan.slot));
                 let replaced = self.replace_master(plan.from, Failure::Crash { vanishes: false }, rng).await;
                 let promoted = self.cluster.master(plan.from);
                 set_refusal(run, promoted, refusal);
@@ -173,6 +176,7 @@ impl Faults<'_> {
                 ms(rng.u64(..1000)).await;
                 restart(run, old, keeps_data);
                 cluster.rejoin(old);
+                self.has_unseen_restart.update(|earlier| earlier || shard == SPARE_SHARD);
                 return replaced;
             }
             Failure::Crash { vanishes } => {
@@ -214,7 +218,7 @@ async fn run(world: Rc<World>) -> Verdicts {
     let run = Run::new(world, keys_in_slots(&SLOTS, rng), Some(deployed), rng);
     let has_bystander = run.node_count == 2 && rng.u8(..6) == 0;
     run_deployed(run, rng, has_bystander, async move |run, rng| {
-        let faults = Faults { run, cluster: &cluster };
+        let faults = Faults { run, cluster: &cluster, has_unseen_restart: Cell::new(false) };
         run.deployed().record_fault(run, (cluster.flavor, "nodes", run.node_count));
         for left in (0..FAULTS_PER_RUN).rev() {
             ms(rng.u64(200..1500)).await;

@@ -88,7 +88,7 @@ fn limit_of_move(deployed: &Deployed, history: &KeyHistory, name: &str, now_us: 
     } else if deployed.stale_copies.borrow().excuses(name, now_us) && history.is_free(now_us) {
         Some(Limit::StaleCopy)
     } else {
-        let has_moved = deployed.slot_moved_without_node.get() == Some(slot_of(name.as_bytes()));
+        let has_moved = deployed.slot_moved_in_failure.get() == Some(slot_of(name.as_bytes()));
         (has_moved && history.differs_by_later_expiry(now_us)).then_some(Limit::ShortenedLease)
     }
 }

@@ -49,8 +49,8 @@ pub struct Deployed {
     unseen_moves: RefCell<ExcusedKeys>,
     /// The keys that an interrupted move has left on both masters.
     stale_copies: RefCell<ExcusedKeys>,
-    /// The slot that has moved off a master whose recovery a dead node delays.
-    slot_moved_without_node: Cell<Option<usize>>,
+    /// The slot whose move the latest failure of a master has met.
+    slot_moved_in_failure: Cell<Option<usize>>,
     /// The faults so far, for the message of a failure.
     pub faults: RefCell<Vec<String>>,
 }
@@ -82,7 +82,7 @@ impl Deployed {
                 notifiers[server.index].notify_waiters();
             }
         });
-        let (availability, fences, unseen_moves, stale_copies, slot_moved_without_node, faults) = Default::default();
+        let (availability, fences, unseen_moves, stale_copies, slot_moved_in_failure, faults) = Default::default();
         Deployed {
             deployment,
             slots,
@@ -91,7 +91,7 @@ impl Deployed {
             fences,
             unseen_moves,
             stale_copies,
-            slot_moved_without_node,
+            slot_moved_in_failure,
             faults,
         }
     }

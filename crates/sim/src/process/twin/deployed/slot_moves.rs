@@ -147,6 +147,9 @@ impl<'a> SlotMove<'a> {
 
     async fn move_slot(&mut self, rng: &mut Rng) {
         self.disturb(Disturbance::Move(self.plan.slot));
+        if self.faults.has_unseen_restart.take() {
+            self.disturb(Disturbance::Slot(self.plan.slot));
+        }
         // The operator removes what an abandoned move has left.
         self.faults.cluster.delete_keys(self.target(), self.plan.slot);
         if self.plan.is_atomic { self.move_atomically(rng).await } else { self.move_key_by_key(rng).await }
@@ -256,6 +259,7 @@ impl<'a> SlotMove<'a> {
             _ => return false,
         };
         self.disturb(Disturbance::Everywhere);
+        self.faults.run.deployed().slot_moved_in_failure.set(Some(self.plan.slot));
         let old = self.faults.cluster.master(shard);
         self.replaced = Some(self.faults.replace_master(shard, failure, rng).await);
         self.faults.await_gossip(matches!(failure, Failure::Crash { .. }).then_some(old)).await;
