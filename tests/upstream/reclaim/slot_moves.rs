@@ -1,6 +1,7 @@
 //! Locks in a slot that is being moved, and failures of the two masters that have its keys.
 
-use lockgate_testkit::{MoveKind, RedisServer, Reply, eventually};
+use lockgate_testkit::clusters::MoveKind;
+use lockgate_testkit::{RedisServer, Reply, eventually};
 
 use super::client::{Client, FAILOVER_TIMEOUT, LONG_MS, RELEASE_SCRIPT, RENEW_SCRIPT, key};
 use super::deployment::{Deployment, LONG_GRACE};

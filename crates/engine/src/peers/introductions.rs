@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use lockgate_core::domain::MonotonicTime;
 
-use super::roster::{PEERS_MAX, PeerIntroduction};
+use super::presence::PeerIntroduction;
+use super::roster::PEERS_MAX;
 
 const DELAY_MIN_MS: u64 = 5;
 const DELAY_MAX_MS: u64 = 500;

@@ -9,8 +9,10 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::directory::{DirectoryEntry, DiscoveryClients, DiscoveryState};
-use super::presence::{LocalNode, NodeMessage, NodeStatus, Peer, encode_introductions, encode_presence};
-use super::roster::{NodeMessageAction, PeerIntroduction, PeerRoster};
+use super::presence::{
+    LocalNode, NodeMessage, NodeStatus, Peer, PeerIntroduction, encode_introductions, encode_presence,
+};
+use super::roster::{NodeMessageAction, PeerRoster};
 use super::signing::{MessageEnvelope, MessageRecipient, SignatureError, SigningKey, SigningKeys};
 use super::wire::encode_number;
 use crate::error::LockError;

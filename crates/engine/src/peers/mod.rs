@@ -21,8 +21,8 @@ pub use inherited_positions::{InheritedQueuePositions, send_queue_positions};
 pub use introductions::PendingIntroductions;
 pub use leadership::Leadership;
 pub use membership::Membership;
-pub use presence::{DATA_FORMAT_VERSION, LocalNode, NodeStatus, Peer};
-pub use roster::{NodeMessageAction, PeerIntroduction, run_name};
+pub use presence::{DATA_FORMAT_VERSION, LocalNode, NodeStatus, Peer, PeerIntroduction};
+pub use roster::{NodeMessageAction, run_name};
 pub use rpc::{PeerRpc, RPC_COUNT_WAITERS, RPC_TIMEOUT, RpcResponses};
 pub use signing::SigningKey;
 pub use wire::{

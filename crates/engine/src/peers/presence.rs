@@ -8,7 +8,6 @@ use lockgate_core::locks::KeyMask;
 use lockgate_resp::protocol::args::args;
 
 use super::directory::{DiscoveryClients, DiscoveryState};
-use super::roster::PeerIntroduction;
 use super::signing::MessageEnvelope;
 use super::wire::{encode_resp_array, parse_number};
 
@@ -42,6 +41,19 @@ pub struct LocalNode {
     pub heartbeat_interval_ms: u64,
     /// A peer that is silent for this long is declared dead.
     pub peer_timeout_ms: u64,
+}
+
+/// A request to send a peer an introduction: a message that proves that this node is alive.
+#[derive(Debug, PartialEq, Eq)]
+pub struct PeerIntroduction {
+    pub recipient: Arc<str>,
+    pub run_id: u64,
+    /// The subscription ID that the recipient announced.
+    pub subscription_id: u64,
+    /// If `false`, the recipient must introduce itself in return.
+    pub knows_recipient: bool,
+    /// The recipient is a peer already, and reads an introduction that is part of a heartbeat.
+    pub can_be_joined: bool,
 }
 
 /// The statistics and fence state that a node sends its peers in each heartbeat.

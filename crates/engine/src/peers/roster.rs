@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use super::crashed_nodes::CrashedNodes;
 use super::directory::{DirectoryEntry, DiscoveryState};
-use super::presence::{BROADCAST_FORMAT, LocalNode, NodeMessage, Peer};
+use super::presence::{BROADCAST_FORMAT, LocalNode, NodeMessage, Peer, PeerIntroduction};
 use super::signing::MessageEnvelope;
 
 /// Nodes beyond this number of peers are ignored.
@@ -81,19 +81,6 @@ pub enum NodeMessageAction<'a> {
     None,
     Introduce(PeerIntroduction),
     Rpc { from: &'a str, body: &'a [u8] },
-}
-
-/// A request to send a peer an introduction: a message that proves that this node is alive.
-#[derive(Debug, PartialEq, Eq)]
-pub struct PeerIntroduction {
-    pub recipient: Arc<str>,
-    pub run_id: u64,
-    /// The subscription ID that the recipient announced.
-    pub subscription_id: u64,
-    /// If `false`, the recipient must introduce itself in return.
-    pub knows_recipient: bool,
-    /// The recipient is a peer already, and reads an introduction that is part of a heartbeat.
-    pub can_be_joined: bool,
 }
 
 impl PeerRoster {

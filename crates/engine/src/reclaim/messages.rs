@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::format_4::{KnownLosses, RPC_LOST_SLOTS};
+use super::format_4::answers::{KnownLosses, RPC_LOST_SLOTS};
 use crate::peers::{
     Membership, PeerRpc, RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest, encode_number, parse_number, run_name,
 };

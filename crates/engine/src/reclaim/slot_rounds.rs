@@ -20,7 +20,7 @@ use lockgate_upstream::router::Router;
 use tokio::time::Instant;
 
 use super::connections::{Connections, ImportingMaster, master_changed, verify};
-use super::format_4::SlotExchange;
+use super::format_4::questions::SlotExchange;
 use super::lookup::{DRAIN_TIME, master_at, wait_until};
 use super::reclaimer::Reclaimer;
 use super::records::{all_records, highest_lease_numbers};

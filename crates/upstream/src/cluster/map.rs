@@ -5,10 +5,16 @@ use std::ops::Range;
 
 use super::endpoint_type::EndpointType;
 use super::slot::{SLOT_COUNT, Slot};
-use crate::epoch::Importer;
 use crate::topology::deployment::TopologyReport;
 use lockgate_config::url::Address;
 use lockgate_core::reclaim::SlotSet;
+
+/// The master to which the owner of a slot sends calls on the keys that it lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Importer {
+    pub id: Box<str>,
+    pub address: Address,
+}
 
 /// A master that serves slots.
 #[derive(Clone, Debug, PartialEq, Eq)]

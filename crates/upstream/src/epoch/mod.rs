@@ -11,6 +11,6 @@ mod write_epoch;
 pub use gate::{AdmissionError, Epoch, EpochGate};
 pub use identity::{MasterIdentity, ReplicationHistory};
 pub use signal::SignalListener;
-pub use slots::{Importer, Poll, SlotGate, SlotState, SlotTable, Version};
+pub use slots::{Poll, SlotGate, SlotState, SlotTable, Version};
 pub use start_waits::{StartWait, StartWaits};
 pub use write_epoch::WriteEpoch;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-pub use self::placement::{Importer, Poll};
+pub use self::placement::Poll;
 pub use self::table::{SlotState, SlotTable, Version};
 use super::signal::{Signal, SignalListener};
 use crate::cluster::slot::Slot;

@@ -6,10 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use lockgate_config::url::Address;
 use lockgate_core::reclaim::{SLOT_COUNT, SlotSet};
 
-use crate::cluster::map::{SlotMap, SlotMaster};
+use crate::cluster::map::{Importer, SlotMap, SlotMaster};
 use crate::epoch::MasterIdentity;
 
 /// A cluster node's ID.
@@ -21,13 +20,6 @@ pub struct Poll {
     pub map: Arc<SlotMap>,
     /// Of each node that has answered, as read after its view of the cluster.
     pub identities: BTreeMap<Box<str>, MasterIdentity>,
-}
-
-/// The master to which the owner of a slot sends calls on the keys that it lacks.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Importer {
-    pub id: Box<str>,
-    pub address: Address,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use lockgate_config::url::Address;
 use lockgate_core::reclaim::{Objections, SlotScope, SlotSet};
 
-use super::placement::{Change, Importer, Placement, Poll};
+use super::placement::{Change, Placement, Poll};
+use crate::cluster::map::Importer;
 use crate::epoch::MasterIdentity;
 
 /// Grows with each change of the table.

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::report::SentinelReport;
-use self::sentinel_set::SentinelSet;
+use self::sentinel_set::{SENTINEL_POLL_INTERVAL, SentinelSet};
 use self::server_polls::ServerPolls;
 use super::master::Master;
 use crate::confirmation::MasterConfirmation;
@@ -34,7 +34,6 @@ use lockgate_config::url::{Address, Endpoint, Sentinels};
 use lockgate_core::domain::Resp;
 use lockgate_telemetry::panic_guard::restart_on_panic;
 
-const SENTINEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often each Sentinel is polled while a failover is suspected.
 const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A Sentinel that has not replied within this time counts as unreachable.

@@ -17,6 +17,8 @@ use crate::topology::master::Master;
 use lockgate_config::url::{Address, Sentinels};
 use lockgate_core::domain::MonotonicTime;
 
+pub(super) const SENTINEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How long fast polling continues after the last sign that the master may have changed.
 const FAST_POLL_DURATION: Duration = Duration::from_secs(10);
 

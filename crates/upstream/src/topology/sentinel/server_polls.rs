@@ -8,8 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::SENTINEL_POLL_INTERVAL;
-use super::sentinel_set::SentinelSet;
+use super::sentinel_set::{SENTINEL_POLL_INTERVAL, SentinelSet};
 use super::server_report::{HELLO_CHANNEL, ServerReport, parse_hello};
 use crate::confirmation::MasterConfirmation;
 use crate::connect::attempts::AttemptRace;
