@@ -23,6 +23,8 @@ use lockgate_resp::protocol::args::args;
 
 /// Pause before a retry after `TRYAGAIN` or `CLUSTERDOWN`.
 const TRANSACTION_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Later redirects pause too. Two masters can keep naming each other, and each attempt opens a connection.
+const IMMEDIATE_REDIRECTS_MAX: u32 = 4;
 const CROSS_SLOT_ERROR: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 /// The error when no node accepts the transaction before the retry timeout (the `links.hold` setting).
 const SLOT_MOVING_ERROR: &str = "TRYAGAIN the keys of this transaction are moving to another node; try again";
@@ -77,6 +79,7 @@ impl TransactionRunner<'_> {
     /// Runs the commands and replies to the client, following redirects.
     pub(super) async fn run(mut self, mut commands: &mut [TransactionCommand]) -> CommandResult {
         let until = Instant::now() + self.cluster.retry_timeout();
+        let mut redirect_count = 0;
         while !commands.is_empty() {
             let node = self.target_node().ok_or(CommandError::Closed)?;
             let is_keyless = self.state.slot.is_none() && !commands.iter().any(|command| command.name == b"exec");
@@ -88,6 +91,12 @@ impl TransactionRunner<'_> {
             let Some(redirect) = outcome.transpose()?.flatten() else { continue };
             // A retry is safe: closing the redirected connection discarded its queued commands, so none has run.
             self.state.importing_node = None;
+            if let Redirect::Moved(..) | Redirect::Ask(_) = redirect {
+                redirect_count += 1;
+                if redirect_count > IMMEDIATE_REDIRECTS_MAX {
+                    tokio::time::sleep(TRANSACTION_RETRY_DELAY).await;
+                }
+            }
             match redirect {
                 _ if Instant::now() > until => commands = self.reject_first_command(commands),
                 Redirect::Moved(slot, address) => self.cluster.record_moved(slot, &address),
