@@ -207,7 +207,7 @@ pub const PERMISSIONS: &[Permission] = &[
     Permission {
         rules: &[rule("+cluster|info", "")],
         url_user: No,
-        client_user: OnDemand,
+        client_user: Optional,
         purpose: "noticing in a script that a cluster's slot has been on another master",
         cost: "that is noticed only at the next poll of the cluster",
     },
