@@ -155,7 +155,8 @@ impl KeyReader<'_> {
             }
             Err(StoreError::Call(_)) => master_changed(),
             Err(error) if error.kind() == Some(ErrorKind::ReadOnly) => Err(error),
-            Err(_) if has_ended() => master_changed(),
+            // The counter is on a master that has failed. Without a record, another node's earlier one would end the lock.
+            Err(error) if has_ended() || error.kind() == Some(ErrorKind::TryAgain) => master_changed(),
             Err(error) => {
                 self.runner.leases.request_check(key);
                 if error.is_permission_denied() {

@@ -62,8 +62,8 @@ struct Run {
     /// The nodes and keys with a call in flight. There is one call for each at most, so a write on the master belongs to a known call.
     /// If that write has found the master unlike the twin, the difference follows, and the call must not be acknowledged.
     in_flight: RefCell<BTreeMap<(usize, usize), Option<String>>>,
-    /// The keys whose latest write was that of a recovery.
-    restored_keys: RefCell<BTreeSet<usize>>,
+    /// Those of `in_flight` whose key a recovery has written since their own last write.
+    restored_calls: RefCell<BTreeSet<(usize, usize)>>,
     /// Until when a call that has failed on a node and key may still reach the master.
     late_write_until_us: RefCell<BTreeMap<(usize, usize), u64>>,
     /// The keys have not been compared since the master was replaced.
@@ -98,7 +98,7 @@ impl Run {
             keys,
             deployed,
             in_flight: RefCell::default(),
-            restored_keys: RefCell::default(),
+            restored_calls: RefCell::default(),
             late_write_until_us: RefCell::default(),
             is_recovering: Cell::new(false),
             two_masters_until_us: Cell::new(0),
@@ -188,13 +188,13 @@ impl Run {
         });
         if is_recovery {
             self.is_recovering.set(true);
-            self.restored_keys.borrow_mut().insert(key);
+            self.restored_calls.borrow_mut().extend(self.in_flight.borrow().keys().filter(|call| call.1 == key));
             return self.histories.borrow_mut()[key].restore(write.after);
         }
         // A call that is repeated after a recovery has not counted on what its first attempt found.
-        let (difference, is_restored) = (compare(write.at_us).err(), self.restored_keys.borrow_mut().remove(&key));
-        if let Some(node_index) = write.node_index.filter(|_| difference.is_some() || is_restored) {
-            self.in_flight.borrow_mut().entry((node_index, key)).and_modify(|found| *found = difference);
+        let (difference, call) = (compare(write.at_us).err(), write.node_index.map(|node_index| (node_index, key)));
+        if let Some(call) = call.filter(|call| self.restored_calls.borrow_mut().remove(call) || difference.is_some()) {
+            self.in_flight.borrow_mut().entry(call).and_modify(|found| *found = difference);
         }
         self.histories.borrow_mut()[key].write(write.at_us, write.after, write.node_index);
     }
@@ -277,6 +277,7 @@ impl Run {
                 self.late_write_until_us.borrow_mut().insert((node_index, key), until_us);
             }
             self.in_flight.borrow_mut().remove(&(node_index, key));
+            self.restored_calls.borrow_mut().remove(&(node_index, key));
         }
     }
 

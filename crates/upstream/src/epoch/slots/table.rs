@@ -121,12 +121,22 @@ impl SlotTable {
     pub fn apply_poll(&mut self, poll: &Poll, begun_at: Version, is_in_use: bool) {
         let due: SlotSet = self.asked.iter().filter(|(_, at)| **at <= begun_at).map(|(slot, _)| *slot).collect();
         let mut unanswered = due.clone();
+        let has_new_owner = |slot: &u16| {
+            let [known, polled] =
+                [self.placement.map(), &poll.map].map(|map| map.master_of(*slot).map(|master| &master.id));
+            known != polled
+        };
+        let given_away: SlotSet = self.asked.keys().copied().filter(has_new_owner).collect();
         let changes = self.placement.apply(poll, &mut unanswered);
         self.asked.retain(|slot, _| !due.contains(*slot) || unanswered.contains(*slot));
         if !changes.is_empty() || due != unanswered {
             self.advance();
         }
         for (slot, change) in changes {
+            // The end of a move explains an `ASK`, also if this poll has begun before it.
+            if change == Change::Moved && given_away.contains(slot) {
+                self.asked.remove(&slot);
+            }
             match change {
                 Change::FailedOver { was_moving } => {
                     let is_unproven = [&self.closed, &self.unread, &self.reading].iter().any(|set| set.contains(slot));

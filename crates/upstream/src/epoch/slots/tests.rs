@@ -147,3 +147,13 @@ fn a_round_opens_no_slot_that_has_changed_meanwhile_or_to_which_a_node_objects()
     assert_eq!([5, 6, 7].map(|slot| table.state_of(slot)), [SlotState::Closed, SlotState::Closed, SlotState::Open]);
     assert_eq!(table.suspect().to_string(), "6");
 }
+
+#[test]
+fn a_poll_that_has_begun_before_an_ask_explains_it_if_it_shows_the_new_owner() {
+    let mut table = after(&[&STABLE]);
+    let begun_at = table.version();
+    assert!(table.record_ask(5, &address("a"), &address("b")));
+    table.apply_poll(&poll(&MOVED), begun_at, true);
+    apply(&mut table, &MOVED);
+    assert_eq!(next_round(&table, "b"), check_of("5"));
+}
