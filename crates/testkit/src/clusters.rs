@@ -248,7 +248,7 @@ impl Cluster {
             MoveKind::KeyByKey => self.migrate_slot(key, to),
             MoveKind::Atomic => self.move_slot_atomically(key, to),
         }
-        self.await_owner_known(key, to);
+        self.await_owner_known(key, to..to + 1);
     }
 
     #[track_caller]
@@ -271,16 +271,20 @@ impl Cluster {
         assert!(moved.is_some(), "{request}: {reply:?}");
     }
 
-    /// Waits until server `owner` serves the slot of `key`, and all other running servers redirect to it.
+    /// Waits until one of `candidates` serves the slot of `key`, and all other running servers redirect to it.
     #[track_caller]
-    pub fn await_owner_known(&self, key: &str, owner: usize) {
-        let redirect = format!("MOVED {} {}", self.slot(key), self.servers[owner].addr());
-        let agrees = |at: usize| {
-            let Some(mut wire) = Wire::try_connect_unix(&self.servers[at].socket()) else { return true };
-            let reply = Reply::parse(&wire.call(&["EXISTS", key]));
-            if at == owner { matches!(reply, Reply::Int(_)) } else { reply.is_error(&redirect) }
+    pub fn await_owner_known(&self, key: &str, candidates: std::ops::Range<usize>) {
+        let slot = self.slot(key);
+        let ask = |server: &RedisServer| {
+            Some(Reply::parse(&Wire::try_connect_unix(&server.socket())?.call(&["EXISTS", key])))
         };
-        eventually("all servers agree on the slot's master", || (0..self.servers.len()).all(agrees).then_some(()));
+        eventually("all servers agree on the slot's master", || {
+            let replies: Vec<Option<Reply>> = self.servers.iter().map(ask).collect();
+            let owner = candidates.clone().find(|at| matches!(replies[*at], Some(Reply::Int(_))))?;
+            let redirect = format!("MOVED {slot} {}", self.servers[owner].addr());
+            let agrees = |at: usize| at == owner || replies[at].as_ref().is_none_or(|reply| reply.is_error(&redirect));
+            (0..replies.len()).all(agrees).then_some(())
+        });
     }
 
     /// Repeats `CLUSTER SETSLOT`, which a server refuses until it has learnt that the other one was promoted.

@@ -56,7 +56,7 @@ fn moved_locks_survive_a_failover_to_a_replica_that_has_only_their_counter() {
     eventually("the replica has the counter", || (list_keys(REPLICA).len() == counters.len()).then_some(()));
     deployment.upstream.stop_replication();
     migration.finish();
-    cluster.await_owner_known(&locks.fenced, FAILING);
+    cluster.await_owner_known(&locks.fenced, FAILING..FAILING + 1);
     assert_eq!(list_keys(REPLICA).len(), counters.len(), "the replica has the locks");
     deployment.upstream.fail(Failure::Takeover);
     deployment.upstream.repair();

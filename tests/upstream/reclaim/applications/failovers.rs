@@ -118,7 +118,9 @@ impl Step {
         }
         self.failover.run(&mut deployment.upstream);
         if let Some(Resharding::AfterFailover(kind)) = self.resharding {
-            deployment.upstream.cluster().await_owner_known(&key(""), deployment.upstream.master_index());
+            // A replica can replace a master that restarts slowly.
+            let cluster = deployment.upstream.cluster();
+            cluster.await_owner_known(&key(""), 0..cluster.servers.len());
             move_locks(deployment, HEALTHY, kind);
         }
         deployment.upstream.repair();
