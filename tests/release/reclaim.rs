@@ -3,7 +3,7 @@
 use crate::Release;
 use crate::builds::{Build, await_nodes, both_orders, stop};
 use crate::two_nodes::await_reply;
-use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, eventually};
+use lockgate_testkit::{Cluster, Lockgate, RedisServer, Reply, ServerKind, TIMEOUT, eventually};
 
 /// A recovery that waited for this grace period would exceed every timeout of the test, so the nodes must understand each other.
 fn serve_pair(url: &str, builds: &[Build; 2]) -> [Lockgate; 2] {
@@ -158,7 +158,12 @@ pub fn both_builds_restore_the_locks_that_an_importing_master_has_lost(release: 
         let keys = ["a", "b"].map(|name| format!("lock:{{first}}:{name}"));
         let take = |node: &Lockgate, key: &str, owner: &str| {
             let line = format!("SET {key} {} NX PX 600000", token(owner));
-            await_reply(node, &line, |reply| !matches!(reply, Reply::Error(_)))
+            // A restarted master refuses all commands for two seconds, which can close the connection.
+            eventually(&line, || {
+                let mut wire = node.wire();
+                wire.ask_line(&line);
+                Some(Reply::parse(&wire.try_frame(TIMEOUT).ok()?)).filter(|reply| !matches!(reply, Reply::Error(_)))
+            })
         };
         nodes.iter().zip(&keys).for_each(|(node, key)| assert_eq!(take(node, key, "ann").text(), "OK"));
         let importer = (cluster.master_of("first") + 1) % 3;
