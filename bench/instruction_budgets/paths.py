@@ -143,8 +143,10 @@ ALL = [
     HotPath("a wait and its hand-over", 150, _hand_over),
     _pipelines("pairs with a subscriber", 16, [_acquire(), _release], is_heard=True),
     _pipelines("shared acquire and release", 1, [_acquire(b"SHARED"), _release], b"shared"),
+    # The first lock in a slot makes Redis run `INFO` and `CLUSTER INFO` (lua/lib/epoch.lua). In the next two paths, most locks are that.
     replace(_pipelines("pairs on a cluster", 16, [_acquire(), _release]), setup=Setup.CLUSTER),
     replace(_pipelines("pairs with WAIT on a cluster", 1, [_acquire(b"WAIT", LEASE), _release], b"deploy"), setup=Setup.CLUSTER),
+    replace(_pipelines("pairs in a used slot of a cluster", 16, [_acquire(), _release], b"lock:{used}"), setup=Setup.CLUSTER),
     *map(_on_two_nodes, [
         *(_pipelines("SET NX and a release script", depth, [_set(b"NX"), _release_by_script], b"order") for depth in (1, 16)),
         *(_pipelines("acquire with WAIT and release", depth, [_acquire(b"WAIT", LEASE), _release], b"deploy") for depth in (1, 16)),
