@@ -46,7 +46,8 @@ fn keys_that_the_owner_holds_keep_their_fence_and_stay_his_when_the_rest_fails(f
     assert!(fixture.lease_ms("b") <= 5000);
     assert_eq!(ann.run("LOCK.ACQUIREALL 3 a b c ann WAIT 50"), Reply::Nil);
     assert_eq!(fixture.holder("b").as_deref(), Some("ann"));
-    assert_eq!(fixture.holder("a"), None);
+    // In a cluster, what a refused call has taken is undone in the background.
+    fixture.await_free("a");
     bob.releases("c", "bob");
     // A release through the other node can still offer the key to the call that has just timed out.
     fixture.await_free("c");
