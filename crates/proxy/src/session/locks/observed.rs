@@ -147,7 +147,12 @@ impl LockClient {
     /// Waits until the masters of the locks in `observation` have recovered. Returns `false` if the command is to be forwarded as it is:
     /// it only reads, or [may run without that](Observation::may_run_without_recovery).
     pub async fn wait_for_recovery(&mut self, conn: &Connection, observation: &mut Observation) -> SerialResult<bool> {
-        let service = self.callers(&conn.client, &conn.auth).as_service.clone();
+        let mut service = self.callers(&conn.client, &conn.auth).as_service.clone();
+        // A worker identifies a cluster's master when it first uses it. On a link for locks, that query could be sent behind one of
+        // Lockgate's own writes, and a pause of writes would then hold back this read.
+        if service.is_cluster() && (observation.is_read() || observation.may_only_read()) {
+            service = conn.worker().admin_caller(conn.key().db);
+        }
         let loss = match conn.while_connected(observation.wait_for_recovery(&service)).await? {
             Ok(()) => return Ok(!observation.is_read()),
             // The dedicated link may still work, and the write would then go unrecorded. An error would leave its transaction open.
