@@ -30,7 +30,8 @@ static NODE: LazyLock<RunningNode> = LazyLock::new(|| {
     let flags =
         CliFlags { listen: Some("127.0.0.1:0".into()), admin: Some("127.0.0.1:0".into()), ..CliFlags::default() };
     let config = load(&ConfigSources { flags, ..ConfigSources::default() }).expect("a configuration").config;
-    let options = EmbeddedOptions { data_dir: Some(folder.path().join("data")), connections_max: 1000 };
+    let options =
+        EmbeddedOptions { data_dir: Some(folder.path().join("data")), connections_max: 1000, syncs_each_write: false };
     let server = embedded::start(&options).expect("a redis-server");
     let live = Arc::new(LiveConfig::new(config.clone()));
     let config = Arc::new(config);

@@ -39,6 +39,12 @@ pub(super) fn check_config(sources: &ConfigSources) -> CliResult {
     for note in &loaded.warnings {
         print_error(format_args!("note: {note}"));
     }
+    if let Some(wait) = loaded.config.restart_guard().map(humantime::format_duration) {
+        print_error(format_args!(
+            "note: failover.strict: no LOCK.* lock is granted for {wait} (the longest max_ttl) after a master fails together with a \
+             node, and until a new Redis has run that long"
+        ));
+    }
     let file_note = loaded.file.map(|file| format!(" ({})", file.display())).unwrap_or_default();
     print(&format!("the configuration is valid{}\n", escape(file_note)))
 }

@@ -135,6 +135,12 @@ settings! {
 }
 
 impl Config {
+    /// For how long `failover.strict` stops grants: the longest lease of a `LOCK.*` call. `None` if it never does.
+    pub fn restart_guard(&self) -> Option<Duration> {
+        let has_guard = self.failover.strict && !matches!(self.upstream, Upstream::Embedded | Upstream::Quorum(_));
+        has_guard.then(|| self.lock_keys.iter().filter_map(|rule| rule.max_ttl).fold(self.max_ttl, Duration::max))
+    }
+
     /// Threads to start: `workers`, or one per core that this process may use.
     pub fn worker_count(&self) -> usize {
         match self.workers {
@@ -199,6 +205,8 @@ settings! {
     pub struct FailoverConfig in [failover] {
         /// Writes acknowledged leases back to a new or restarted master; with false, what the upstream loses is lost.
         reclaim: bool = true;
+        /// After a failover that may have lost a LOCK.* lock, grants none until max_ttl has passed; the same on all nodes.
+        strict: bool = false;
         /// How long new grants wait for a silent node after a failover; the same on all nodes.
         grace: Duration = secs(3), range(millis(100), DAY);
         /// Memory for the leases that this node keeps in order to restore them; further locks are unprotected.

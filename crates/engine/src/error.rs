@@ -137,6 +137,20 @@ pub enum Unconfirmed {
     Call(#[from] CallError),
     #[error(transparent)]
     Master(#[from] MasterUnconfirmed),
+    #[error(transparent)]
+    Strict(#[from] StrictRefusal),
+}
+
+/// Why `failover.strict` lets no lease be acknowledged.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub enum StrictRefusal {
+    #[error(
+        "the restart guard of failover.strict lasts another {} s, as the master may have lost locks that no running node knows",
+        .left_ms.div_ceil(1000)
+    )]
+    RestartGuard { left_ms: u64 },
+    #[error("failover.strict has not registered this node with the master and the other nodes")]
+    NoGrantor,
 }
 
 impl Unconfirmed {
@@ -146,7 +160,7 @@ impl Unconfirmed {
         match self {
             Unconfirmed::TooFewReplicas { is_lease_gone, .. } => !is_lease_gone || may_have_expired,
             Unconfirmed::LeaseGone | Unconfirmed::Denied(_) => false,
-            Unconfirmed::Call(_) | Unconfirmed::Master(_) => true,
+            Unconfirmed::Call(_) | Unconfirmed::Master(_) | Unconfirmed::Strict(_) => true,
         }
     }
 }
@@ -166,7 +180,7 @@ pub enum UnconfirmedChange {
 impl UnconfirmedChange {
     fn error_line(self, key: &LockKey, why: &Unconfirmed) -> String {
         let (code, advice) = match why {
-            Unconfirmed::Master(_) => ("UNAVAILABLE", "LOCK.HEALTH"),
+            Unconfirmed::Master(_) | Unconfirmed::Strict(_) => ("UNAVAILABLE", "LOCK.HEALTH"),
             _ => ("NOREPLICAS", "INFO replication and wait_replicas"),
         };
         let not_granted = |consequence| format!("{code} '{key}' is not granted: {why}; {consequence}, check {advice}");

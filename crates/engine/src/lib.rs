@@ -42,6 +42,7 @@ mod settings;
 
 mod stats;
 mod stop_waiting;
+mod strict_status;
 mod tasks;
 mod value;
 mod wait_queues;

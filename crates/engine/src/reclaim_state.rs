@@ -16,6 +16,7 @@ use lockgate_upstream::cluster::slot::Slot;
 
 use crate::missed_nodes::MissedNodes;
 use crate::peers::Membership;
+use crate::strict_status::StrictStatus;
 
 /// When the first round of an epoch began, in Unix seconds, and the lowest number that the epoch can have.
 #[derive(Debug, Clone, Copy)]
@@ -67,6 +68,8 @@ pub struct RecoveryTotals {
     pub restored: u64,
     pub removed: u64,
     pub conflicts: u64,
+    /// A `LOCK.*` hold that had not ended is not back.
+    pub has_lost_hold: bool,
 }
 
 /// The upstream tracks a key that was read until it changes, which an absent key may never do. So while locks end unseen by this node, a
@@ -82,6 +85,7 @@ pub type OnChecked = Box<dyn FnOnce() + Send>;
 
 pub struct ReclaimState {
     counters: Mutex<ReclaimStatus>,
+    pub strict: StrictStatus,
     /// What each master refuses, by its address.
     refusals: Mutex<BTreeMap<String, String>>,
     /// Changes when a peer has started a round, or a roster has lost this node.
@@ -114,6 +118,7 @@ impl ReclaimState {
     pub fn new(store: Arc<Store>, membership: Arc<Membership>) -> Self {
         ReclaimState {
             counters: Mutex::default(),
+            strict: StrictStatus::default(),
             refusals: Mutex::default(),
             rounds_announced: watch::Sender::default(),
             keys_to_inspect: Mutex::default(),

@@ -12,6 +12,7 @@ mod probe;
 mod score;
 mod server_info;
 mod starting;
+mod strict;
 mod unconfirmed;
 mod unprotected;
 mod votes;
@@ -34,6 +35,7 @@ pub use probe::HealthProber;
 pub(crate) use score::compute_health_report;
 pub use score::{HealthReason, HealthReport, HealthStatus};
 pub use server_info::ServerInfo;
+pub use strict::{RestartGuard, StrictProblems};
 pub use unprotected::UnprotectedLocks;
 pub use votes::{QuorumVoteCheck, QuorumVoteProblem};
 

@@ -99,6 +99,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         required_replicas: config.wait_replicas,
         failover: FailoverSettings {
             reclaims: config.failover.reclaim,
+            is_strict: config.failover.strict,
             grace_ms: duration_ms(config.failover.grace),
             rejoin_ms: lockgate_engine::rejoin_ms(duration_ms(config.failover.grace)),
             memory_bytes: config.failover.memory.0 as u64,
@@ -126,6 +127,7 @@ pub fn lock_settings(config: &Config, address: &str) -> LockSettings {
         health_webhook: config.health.webhook.clone(),
         advertised_address: config.nodes.announce.clone().unwrap_or_else(|| address.to_owned()),
         host_id: host_id().unwrap_or_default(),
+        host_name: host_name(),
         may_mirror_users: config.acl.may_mirror_users(),
         signing_key: node_signing_secret(config)
             .map_or_else(SigningKey::default, |secret| SigningKey::from_secret(secret.as_bytes())),
@@ -158,8 +160,11 @@ pub fn announced_tls_address(config: &Config, bound: (&str, &str)) -> Option<Str
 
 /// The host name plus a random suffix, so that nodes on one host have different IDs.
 fn random_node_id() -> String {
-    let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
-    format!("{host}-{:08x}", RandomState::new().build_hasher().finish() as u32)
+    format!("{}-{:08x}", host_name(), RandomState::new().build_hasher().finish() as u32)
+}
+
+fn host_name() -> String {
+    nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default()
 }
 
 /// Identifies the running kernel and this process's network namespace. Only Linux reports them.

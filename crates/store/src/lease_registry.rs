@@ -9,8 +9,10 @@ use tokio::time::Instant;
 
 use crate::error::Result;
 use crate::reclaim::HighestNumbers;
+use crate::strict_gate::StrictGate;
 use lockgate_core::domain::Db;
 use lockgate_core::domain::{LockKey, MonotonicTime};
+use lockgate_core::reclaim::strict::StrictState;
 use lockgate_core::reclaim::{
     KeyState, KnownLock, Ledger, LedgerUsage, Origin, Record, RecordRules, Release, UNNUMBERED,
 };
@@ -61,6 +63,7 @@ pub struct Receipt {
 #[derive(Debug)]
 pub struct LeaseRegistry {
     gate: Option<Arc<EpochGate>>,
+    strict_gate: Option<StrictGate>,
     ledgers: Box<[Mutex<Ledger>]>,
     rules: RecordRules,
     numbers: HighestNumbers,
@@ -90,6 +93,7 @@ impl LeaseRegistry {
         let shard_bytes = usize::try_from(bytes_max).unwrap_or(usize::MAX) / shards;
         LeaseRegistry {
             gate: Some(Arc::default()),
+            strict_gate: None,
             ledgers: (0..shards).map(|_| Mutex::new(Ledger::new(shard_bytes, rules.clone()))).collect(),
             rules,
             numbers: HighestNumbers::default(),
@@ -102,6 +106,23 @@ impl LeaseRegistry {
             is_count_due: AtomicBool::new(false),
             count_requested: Notify::new(),
         }
+    }
+
+    /// Turns `failover.strict` on.
+    #[must_use]
+    pub fn with_strict_state(self, state: StrictState, is_cluster: bool) -> LeaseRegistry {
+        LeaseRegistry { strict_gate: Some(StrictGate::new(state, is_cluster, self.started_at)), ..self }
+    }
+
+    #[inline]
+    pub fn strict_gate(&self) -> Option<&StrictGate> {
+        self.strict_gate.as_ref()
+    }
+
+    /// For how many more ms a restart guard stops new `LOCK.*` holds of `key`.
+    #[inline]
+    pub fn guard_left_ms(&self, key: &LockKey) -> Option<u64> {
+        self.strict_gate.as_ref()?.guard_left_ms(key)
     }
 
     pub fn is_set_lock(&self, key: &LockKey) -> bool {

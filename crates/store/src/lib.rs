@@ -26,6 +26,7 @@ pub mod script;
 mod scripted;
 mod self_test;
 mod store;
+mod strict_gate;
 mod transition;
 pub mod unlisted;
 mod upstream_clock;
@@ -45,6 +46,7 @@ pub use script::inspect::{
 pub use scripted::store::MAX_BATCH_CALLS;
 pub use self_test::{SelfTest, SelfTestFailure};
 pub use store::Store;
+pub use strict_gate::StrictGate;
 pub use transition::{
     AcquireAllAttempt, AcquireAllReply, AcquireScriptReply, AcquiredLock, ArrivalTimeUs, BatchOperation,
     BatchScriptCall, ExtendLeaseInput, GroupStep, HandOverScriptReply, HeldLock, HolderOutcome, ReleaseScriptReply,

@@ -12,6 +12,7 @@ fn settings(sources: &SourcesBuilder) -> FailoverSettings {
 fn the_file_and_the_environment_reach_the_engine() {
     let expected = |reclaims, grace_ms, memory_bytes| FailoverSettings {
         reclaims,
+        is_strict: false,
         grace_ms,
         rejoin_ms: lockgate_engine::rejoin_ms(grace_ms),
         memory_bytes,

@@ -129,6 +129,10 @@ fn check_upstream(config: &Config, diagnostics: &mut Diagnostics) {
                        0, or set upstream to one master with replicas";
         diagnostics.add_error("wait_replicas", message);
     }
+    if config.failover.strict && !config.failover.reclaim && !is_quorum {
+        diagnostics
+            .add_error("failover.strict", "needs failover.reclaim to see a failover; enable that, or remove this key");
+    }
     if is_quorum && config.links.shared == 0 {
         let message = "is 0 (relay mode), but a quorum must send writes on lock keys to every master; use 1 or more";
         diagnostics.add_error("links.shared", message);

@@ -5,10 +5,13 @@ use super::diagnostics::Diagnostics;
 use crate::url::Upstream;
 use crate::{Config, ConfigProblem, DeadlockModeConfig, KEYS, Mode, ReloadPolicy, RuleConfig, SettingOrigin, units};
 
+const RESTART_GUARD_WARNING: std::time::Duration = std::time::Duration::from_secs(10 * 60);
+
 pub(super) fn add_warnings(config: &Config, diagnostics: &mut Diagnostics) {
     let Diagnostics { origins, lock_rule_origins, ignored_url_options, warnings, .. } = diagnostics;
     warn_about_exposed_listener(config, warnings);
     warn_about_unsigned_messages(config, warnings);
+    warn_about_long_guard(config, origins.get("failover.strict"), warnings);
     if !ignored_url_options.is_empty() {
         warnings.push(format!(
             "upstream: ignoring these options of client libraries: {}; timeouts and pool sizes are set in [links]",
@@ -33,6 +36,17 @@ pub(super) fn add_warnings(config: &Config, diagnostics: &mut Diagnostics) {
     let unimplemented: Vec<&str> = unimplemented.map(|key| key.name).collect();
     if !unimplemented.is_empty() {
         warnings.push(format!("these keys have no effect in this version: {}", unimplemented.join(", ")));
+    }
+}
+
+fn warn_about_long_guard(config: &Config, origin: Option<&SettingOrigin>, warnings: &mut Vec<String>) {
+    if let Some(wait) = config.restart_guard().filter(|wait| *wait > RESTART_GUARD_WARNING) {
+        let message = format!(
+            "would stop LOCK.* grants for {} after a double failure, which is too long for most applications; lower max_ttl, also \
+             in the rules, and renew longer holds with KEEPALIVE",
+            humantime::format_duration(wait)
+        );
+        warnings.push(ConfigProblem::new(origin, "failover.strict", message).to_string());
     }
 }
 
@@ -83,12 +97,15 @@ fn ineffective_settings(config: &Config) -> impl Iterator<Item = (&'static str, 
         Upstream::Quorum(_) => Some("a quorum keeps each lock on a majority and does not reclaim; remove this key"),
         _ => (!config.failover.reclaim).then_some("failover.reclaim is false; enable it, or remove this key"),
     };
+    let has_own_guard = matches!(config.upstream, Upstream::Quorum(_))
+        .then_some("a quorum has no failover, and a restart guard of its own; remove this key");
     let keys = [
         ("admin_token", no_admin),
         ("admin_benchmark", no_admin),
         ("data_dir", external),
         ("failover.grace", no_reclaim),
         ("failover.memory", no_reclaim),
+        ("failover.strict", has_own_guard),
         ("deadlock.victim", no_detection),
         ("limits.proxy_trusted", no_proxy),
         ("tls.client_crl", no_ca),

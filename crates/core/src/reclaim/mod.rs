@@ -18,6 +18,7 @@ mod scope;
 mod slot_set;
 mod snapshot;
 mod stored_leases;
+pub mod strict;
 #[cfg(test)]
 mod tests;
 mod unprotected;

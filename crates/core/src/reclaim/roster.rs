@@ -235,7 +235,11 @@ impl Roster {
         self.fields_by_node(NODE_FIELD_PREFIX).filter_map(|(node, text)| Some((node, NodeRecord::parse(text)?)))
     }
 
-    fn fields_by_node(&self, prefix: &'static str) -> impl Iterator<Item = (&str, &[u8])> {
+    pub(super) fn field(&self, name: &str) -> Option<&[u8]> {
+        self.fields.get(name.as_bytes()).map(Vec::as_slice)
+    }
+
+    pub(super) fn fields_by_node(&self, prefix: &'static str) -> impl Iterator<Item = (&str, &[u8])> {
         self.fields
             .iter()
             .filter_map(move |(field, text)| Some((str::from_utf8(field).ok()?.strip_prefix(prefix)?, &text[..])))
@@ -439,7 +443,7 @@ impl Roster {
         oldest.filter(|_| self.stored_records().count() >= NODES_MAX).map(|node| self.remove_node(node))
     }
 
-    fn edit(&self, field: &str, new: String) -> RosterEdit {
+    pub(super) fn edit(&self, field: &str, new: String) -> RosterEdit {
         let expected = self.fields.get(field.as_bytes()).cloned().unwrap_or_default();
         RosterEdit { field: field.into(), expected, new: new.into() }
     }

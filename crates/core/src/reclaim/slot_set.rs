@@ -49,6 +49,20 @@ impl SlotSet {
         was_present
     }
 
+    pub fn overlaps(&self, other: &SlotSet) -> bool {
+        self.words.iter().zip(&other.words).any(|(own, other)| own & other != 0)
+    }
+
+    pub fn extend_from(&mut self, other: &SlotSet) {
+        self.words.resize(self.words.len().max(other.words.len()), 0);
+        self.words.iter_mut().zip(&other.words).for_each(|(own, other)| *own |= other);
+    }
+
+    pub fn subtract(&mut self, other: &SlotSet) {
+        self.words.iter_mut().zip(&other.words).for_each(|(own, other)| *own &= !other);
+        self.words.truncate(self.words.iter().rposition(|word| *word != 0).map_or(0, |last| last + 1));
+    }
+
     /// In ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u16> {
         (0_u16..).zip(&self.words).flat_map(|(index, word)| {

@@ -83,6 +83,7 @@ pub fn begin(
         // The grant of the call before this one is not final until it is confirmed.
         || (follows_blocking_call && acquirer.grants.needs_grant_confirmation())
         || args.fence.is_some()
+        || acquirer.store.leases().guard_left_ms(key).is_some()
         || acquirer.settings.user_limits.has_lock_limit(user)
         || acquirer.keepalives.is_renewed(key, args.owner.as_bytes());
     if needs_future {
@@ -175,6 +176,10 @@ impl<C: Caller> AcquireCall<'_, C> {
             let answer = Box::pin(acquirer.updater.resume_hold(ctx, key, &args.owner, fence, lease_ms)).await?;
             return self.record_and_reply(lease, answer, acquirer.clock.now());
         }
+        // The script would grant a holder's repeat, although that hold may have ended before the failover.
+        if matches!(stage, CallStage::Admitted) && args.wait_ms == 0 {
+            acquirer.confirmation.ensure_not_guarded(key)?;
+        }
         let mut waiter = self.enter_queue(stage).await?;
         *lease = InitialLease::new(waiter.lease_ms(), args.binding, self.arrived_at);
         if args.wait_ms > 0 {
@@ -235,6 +240,7 @@ impl<C: Caller> AcquireCall<'_, C> {
             }
             AcquireResult::ShuttingDown if acquirer.wait_queues.is_closing() => Err(LockError::ShuttingDown),
             AcquireResult::NotGranted if args.fence.is_none() => {
+                acquirer.confirmation.ensure_not_guarded(key)?;
                 ensure_not_frozen(&acquirer.store, key).map(|()| LockReply::Nil)
             }
             // Without a shutdown, `ShuttingDown` means that a mode change disabled waiting. The client gets nil, as for a timeout.

@@ -169,6 +169,7 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
                     drop(provisional.take());
                     let left_ms = deadline.map_or(0, |deadline| deadline.micros_since(clock.now()) / 1000);
                     if left_ms == 0 {
+                        attempts.acquirer.confirmation.ensure_not_guarded(key)?;
                         return ensure_not_frozen(&attempts.acquirer.store, key).map(|()| LockReply::Nil);
                     }
                     provisional = match self.acquire_provisional(key, left_ms).await {
@@ -189,12 +190,15 @@ impl<'a, C: Caller> AcquireAllCall<'a, C> {
         }
     }
 
-    /// The index of the first key that is frozen, and that the owner does not hold already.
+    /// The index of the first key that is under a restart guard, or that is frozen and that the owner does not hold already.
     async fn find_frozen_key(&self) -> Option<usize> {
         let AcquireAllAttempts { acquirer, keys, args, .. } = &*self.attempts;
         let link = &self.ctx.service_link;
         let store = &acquirer.store;
         store.freezes().wait_until_loaded().await;
+        if let Some(index) = keys.iter().position(|key| store.leases().guard_left_ms(key).is_some()) {
+            return Some(index);
+        }
         for (index, key) in keys.iter().enumerate().filter(|(_, key)| store.freezes().is_frozen(key)) {
             let held = Box::pin(store.read_holder(link, key, true)).await.ok().flatten();
             if !matches!(held.and_then(|held| parse_holder(&held.value)), Some(HeldBy::Owner { owner, .. }) if owner == args.owner)

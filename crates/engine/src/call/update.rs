@@ -151,6 +151,7 @@ impl Updater {
         self.confirmation.ensure_not_cut_off(&key)?;
         self.store.freezes().wait_until_loaded().await;
         ensure_not_frozen(&self.store, &key)?;
+        self.confirmation.ensure_not_guarded(&key)?;
         let moved = self.send_transfer(ctx, key.clone(), args).await;
         let moved = moved.map_err(|error| LockError::from_unretried_script(error, "transferred"))?;
         let Some(TransferredLock { grant, left_ms, previous_acquired_at_ms: since_ms }) = moved else {

@@ -1,11 +1,14 @@
 //! The last check before a lease is acknowledged. With `wait_replicas`, enough replicas must have it. Under Sentinel or in a cluster, a
-//! node with peers must know that its master is [still the master](lockgate_upstream::confirmation).
+//! node with peers must know that its master is [still the master](lockgate_upstream::confirmation). With
+//! `failover.strict`, the node must have a permit.
 
 mod replicas;
+mod strict;
 
 pub use replicas::{GuardedWrite, WrittenLease};
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockgate_core::domain::{LockKey, MonotonicTime, ReplicaRequirement};
 use lockgate_resp::protocol::unavailable::CommandOutcome;
@@ -14,12 +17,14 @@ use lockgate_upstream::call::Caller;
 use lockgate_upstream::confirmation::{MasterConfirmation, MasterUnconfirmed, Peers};
 
 use crate::clock::Clock;
-use crate::error::{LockError, Unconfirmed};
+use crate::error::{LockError, StrictRefusal, Unconfirmed};
 use crate::peers::Membership;
 use crate::settings::LockSettings;
 
 /// The shortest interval between a waiter's attempts to have a grant confirmed.
 pub const UNCONFIRMED_RETRY_INTERVAL_MS: u64 = 200;
+/// A lease waits this fraction of the grace period for the permit of `failover.strict`.
+const PERMIT_WAIT_DIVISOR: u64 = 2;
 
 /// Decides whether a lease that the master has written may be acknowledged.
 pub struct LeaseConfirmation {
@@ -44,6 +49,7 @@ impl LeaseConfirmation {
     pub fn is_needed(&self) -> bool {
         self.settings.required_replicas != ReplicaRequirement::NotRequired
             || !self.master_confirmation.are_all_confirmed()
+            || self.store.leases().strict_gate().is_some_and(|gate| !gate.is_open())
     }
 
     /// Waits until `lease`, which the master has written to `key` (a lock or a hold key), may be acknowledged.
@@ -64,10 +70,22 @@ impl LeaseConfirmation {
             ))
             .await?;
         }
+        if let Some(gate) = self.store.leases().strict_gate().filter(|gate| !gate.is_open()) {
+            let limit = Duration::from_millis(self.settings.failover.grace_ms / PERMIT_WAIT_DIVISOR);
+            Box::pin(strict::wait_for_permit((gate, self.store.leases()), key, lease, limit)).await?;
+        }
         if !self.master_confirmation.are_all_confirmed() {
             Box::pin(self.master_confirmation.confirm(key.lock_name())).await?;
         }
         Ok(())
+    }
+
+    /// Refuses a new `LOCK.*` hold of `key` during a restart guard.
+    #[inline]
+    pub fn ensure_not_guarded(&self, key: &LockKey) -> Result<(), LockError> {
+        self.store.leases().guard_left_ms(key).map_or(Ok(()), |left_ms| {
+            Err(LockError::unavailable(StrictRefusal::RestartGuard { left_ms }, CommandOutcome::NotGranted))
+        })
     }
 
     /// Whether this node is cut off with the master of the lock `name`.

@@ -17,7 +17,7 @@ use lockgate_core::reclaim::Unprotected;
 use lockgate_core::text::escape;
 use lockgate_health::{
     Health, HealthProber, HealthReason, HealthReport, MultiMasterMode, ProbedMasters, QuorumVoteProblem,
-    UnprotectedLocks, combine_master_reports,
+    StrictProblems, UnprotectedLocks, combine_master_reports,
 };
 use lockgate_store::quorum::VoteEligibility;
 use lockgate_store::{ErrorKind, SelfTest, Store, StoreError, companion};
@@ -100,7 +100,16 @@ impl UpstreamHealth {
             .with_missing_capabilities(&self.store.capabilities().missing())
             .with_permission_problem(self.permissions.problem())
             .with_start_wait(self.start_wait())
+            .with_strict_problems(self.strict_problems())
             .with_detection_problems(&self.detection_table.problems(self.clock.now()))
+    }
+
+    fn strict_problems(&self) -> Option<StrictProblems> {
+        Some(self.reclaim.strict.problems(
+            self.store.leases().strict_gate()?,
+            &self.membership,
+            self.clock.now_unix_ms(),
+        ))
     }
 
     fn start_wait(&self) -> Option<String> {
@@ -132,6 +141,9 @@ impl UpstreamHealth {
     pub async fn grant_failure(&self, router: &Rc<Router>) -> Option<String> {
         if self.events.is_audit_blocked() {
             return Some("the audit log cannot be written, and audit.on_failure refuses locks".to_owned());
+        }
+        if let Some(reason) = self.reclaim.strict.hidden_failovers() {
+            return Some(reason);
         }
         let caller = router.service_caller(router.default_db());
         let test = SelfTest::new(&self.store);

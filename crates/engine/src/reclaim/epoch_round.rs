@@ -120,6 +120,9 @@ impl<'a> EpochRound<'a> {
         }
         let roster = if is_alone { Roster::default() } else { runner.participant.roster().clone() };
         let min_trusted_fence = (!is_alone).then(|| self.min_trusted_fence(&roster));
+        if self.precedent != Precedent::OtherMasters {
+            self.reclaimer.report_recovery(&self.master.keys, None, &roster, runner.redo.totals.has_lost_hold);
+        }
         self.record_completion(&roster, runner.redo.totals, started_at);
         Ok(Recovered { min_trusted_fence, refusal: runner.redo.refusal })
     }
@@ -295,7 +298,7 @@ impl<'a> EpochRound<'a> {
             state.record_opened_epoch(self.master.keys.first_slot(), EpochStart { at_s, first_fence });
         }
         if self.has_failed_over() {
-            let RecoveryTotals { restored, removed, conflicts } = totals;
+            let RecoveryTotals { restored, removed, conflicts, .. } = totals;
             let duration_us = clock.now().micros_since(started_at);
             state.count_recovery(duration_us);
             let upstream = &*self.epoch.address.to_string();

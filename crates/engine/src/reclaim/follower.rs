@@ -11,6 +11,7 @@ use super::epoch_round::{EpochRound, Precedent, Recovered, Report};
 use super::lookup::{master_at, wait_until};
 use super::reclaimer::Reclaimer;
 use super::slot_rounds::SlotRounds;
+use super::strict::keep_registered;
 use lockgate_config::url::Address;
 use lockgate_store::reclaim::MasterConnection;
 use lockgate_store::{READONLY_ERROR, StoreError, companion};
@@ -57,11 +58,13 @@ impl<'a> MasterFollower<'a> {
         // The checks go on during a recovery, whose master may be replaced too.
         let checks = check_master_regularly(self.reclaimer, self.router, self.address);
         let slot_rounds = SlotRounds::run(self.reclaimer, self.router, self.gate, self.address);
+        let registration = keep_registered(self.reclaimer, self.router, self.gate, self.address);
         tokio::select! {
             biased;
             () = self.open_epochs() => {}
             () = checks => {}
             () = slot_rounds => {}
+            () = registration => {}
         }
     }
 
@@ -148,7 +151,8 @@ impl<'a> MasterFollower<'a> {
 
     /// Whether a recovery has to happen even if no client asks for a lock.
     fn is_awaited(&self) -> bool {
-        !self.reclaimer.store.leases().is_empty() || self.reclaimer.store.leases().has_peers()
+        let leases = self.reclaimer.store.leases();
+        !leases.is_empty() || leases.has_peers() || leases.strict_gate().is_some()
     }
 
     /// Identifies the master at `at`, which enters a new epoch into the gate.
@@ -294,7 +298,7 @@ impl<'a> MasterFollower<'a> {
 /// Enters a new epoch at `address` into the gate in time for its round, even if no link shows it.
 async fn check_master_regularly(reclaimer: &Reclaimer, router: &Router, address: &Address) {
     let leases = reclaimer.store.leases();
-    let has_peers = || leases.has_peers();
+    let has_peers = || leases.has_peers() || leases.strict_gate().is_some();
     // A lone node without locks stays quiet. Nobody waits for it, and nobody can take a lock from it.
     let is_needed = || has_peers() || leases.usage().leases > 0;
     loop {

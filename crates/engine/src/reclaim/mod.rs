@@ -23,6 +23,7 @@ mod redo;
 mod round;
 mod set_locks;
 mod slot_rounds;
+mod strict;
 mod upkeep;
 
 pub use departed_nodes::DepartedNodes;
@@ -33,4 +34,5 @@ pub use masters::follow_masters;
 pub use messages::{RPC_CHECK_ALL, ReclaimPeers};
 pub use reclaimer::Reclaimer;
 pub use set_locks::adopt_set_locks;
+pub use strict::Registrars;
 pub use upkeep::maintain_registry;

@@ -6,8 +6,10 @@ use std::time::Duration;
 use lockgate_core::reclaim::{Roster, Unprotected};
 use lockgate_store::Store;
 use lockgate_telemetry::events::EventHub;
+use lockgate_upstream::confirmation::MasterConfirmation;
 
 use super::messages::ReclaimPeers;
+use super::strict::Registrars;
 use crate::clock::Clock;
 use crate::compatibility::UpstreamCompatibility;
 use crate::keepalives::KeepaliveRegistry;
@@ -29,6 +31,8 @@ pub struct Reclaimer {
     pub keepalives: Arc<KeepaliveRegistry>,
     pub compatibility: Arc<UpstreamCompatibility>,
     pub events: Arc<EventHub>,
+    pub master_confirmation: Arc<MasterConfirmation>,
+    pub registrars: Registrars,
 }
 
 impl Reclaimer {

@@ -7,7 +7,7 @@ use lockgate_core::reclaim::{
     Cutoffs, Ledger, LostLease, Note, NoteList, NoteSet, Objections, RedoPhase, RedoStep, ReleasedTokens, Roster,
     Snapshot, Trust, Verdict,
 };
-use lockgate_core::value::owner_of;
+use lockgate_core::value::{LockValue, owner_of};
 use lockgate_store::StoreError;
 use lockgate_store::reclaim::StepOutcome;
 use lockgate_upstream::cluster::slot::Slot;
@@ -240,6 +240,7 @@ impl<'a> Redo<'a> {
     fn on_lease_lost(&mut self, LostLease { key, value, is_conflict }: &LostLease, reason: &str) {
         let member = Snapshot::parse(value).and_then(|lock| lock.holders().next());
         self.reclaimer.keepalives.request_recheck(key, member.unwrap_or_else(|| owner_of(value)));
+        self.totals.has_lost_hold |= *is_conflict && LockValue::parse(value).is_some();
         if *is_conflict && self.count_conflict() {
             let owner = self.reclaimer.settings.lock_keys.owner_of(key, member.unwrap_or(value));
             let owner = owner.escape_ascii();

@@ -216,6 +216,10 @@ impl<'a> SlotRounds<'a> {
             (Err(error), None) if error.is_permanent_refusal() && !error.is_redirect() => return Ok(connections),
             (Err(error), _) => return Err(error),
         };
+        if let Some((scope, _)) = self.entered.as_ref().filter(|(scope, _)| scope.redoes_all) {
+            let (roster, has_lost_hold) = (runner.participant.roster(), runner.redo.totals.has_lost_hold);
+            reclaimer.report_recovery(&master.keys, Some(scope.slots.clone()), roster, has_lost_hold);
+        }
         self.finish(&objections, runner.redo.totals);
         connections.set_importer(None);
         Ok(connections)
@@ -230,7 +234,7 @@ impl<'a> SlotRounds<'a> {
         let slots = scope.slots.filter(|slot| !objections.contains(slot));
         if scope.redoes_all && !slots.is_empty() {
             self.format_4_peers = SlotExchange::default();
-            let RecoveryTotals { restored, removed, conflicts } = totals;
+            let RecoveryTotals { restored, removed, conflicts, .. } = totals;
             tracing::info!(slots = slots.len(), restored, removed, conflicts, "recovered the locks in moving slots");
         }
     }

@@ -262,6 +262,7 @@ impl LockService {
             .or_else(|| queries.directory.answer_peer_rpc(request, origin))
             .or_else(|| answer_freeze_rpc(&state.store, request))
             .or_else(|| node.ledger_transfer.answer_peer_rpc(request, origin))
+            .or_else(|| node.reclaimer.registrars.answer_peer_rpc(state.store.leases().strict_gate(), request, origin))
             .or_else(|| node.leadership.answer_peer_rpc(request))
             .or_else(|| node.peer_config.answer_peer_rpc(request, origin))
     }

@@ -13,7 +13,7 @@ use lockgate_telemetry::events::EventHub;
 use lockgate_telemetry::panic_guard::BoxedTask;
 use lockgate_upstream::call::Caller;
 use lockgate_upstream::capabilities::Capabilities;
-use lockgate_upstream::confirmation::MasterConfirmation;
+use lockgate_upstream::confirmation::{MasterConfirmation, Peers};
 use lockgate_upstream::links::LinkSettings;
 use lockgate_upstream::topology::Topology;
 
@@ -157,7 +157,9 @@ impl LockService {
         Box::pin(async move {
             // Without reclaim, no peer waits for this node, so stopping would protect nothing.
             if self.state.settings.failover.reclaims {
-                let peers = || peer_state(membership, clock.now());
+                // With `failover.strict`, a node that this one has not heard of may be granting on the next master.
+                let peers =
+                    || if self.state.settings.is_strict() { Peers::Live } else { peer_state(membership, clock.now()) };
                 let on_cut_off = || keepalives.request_deadline_checks();
                 topology.confirm_masters(settings, master_confirmation.clone(), &peers, &on_cut_off).await;
             }

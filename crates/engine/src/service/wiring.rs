@@ -25,19 +25,22 @@ use crate::holders::{HolderLookup, LockReader};
 use crate::holds::{Deletions, Holds};
 use crate::keepalives::KeepaliveRegistry;
 use crate::local_status::LocalStatus;
+use crate::peers::run_name;
 use crate::peers::{
     DeadNodeCleanup, InheritedQueuePositions, Leadership, LocalNode, Membership, PeerConfigSync, PeerRpc,
 };
 use crate::query::{HistoryQuery, LocalWaiters, LockDirectory, LockListing, LockScanner, WaiterCommands, WaiterCounts};
 use crate::queue_driver::{PeerNotices, QueueDriver};
 use crate::quorum::QuorumWrites;
-use crate::reclaim::{LedgerTransfer, ReclaimPeers, Reclaimer};
+use crate::reclaim::{LedgerTransfer, ReclaimPeers, Reclaimer, Registrars};
 use crate::reclaim_state::ReclaimState;
 use crate::renewal::Renewals;
 use crate::settings::{LockKeyRules, LockSettings};
 use crate::stats::{LockStats, ShadowModeEstimator};
 use crate::tasks::BackgroundTasks;
 use crate::wait_queues::WaitQueues;
+use lockgate_core::reclaim::strict::StrictState;
+use lockgate_store::KeyLayout;
 
 /// Renewed locks may use this multiple of the memory limit for waiting calls.
 pub(super) const RENEWAL_TO_WAITER_MEMORY_RATIO: u64 = 16;
@@ -74,9 +77,14 @@ impl State {
         let me = local_node(&settings, now_us);
         let detection_table = Arc::new(DetectionTable::new(settings.clone()));
         let families = detection_table.clone();
+        let mut leases = settings.lease_registry(move |key| families.token_form_of(key));
+        if settings.is_strict() {
+            let state = StrictState::new(run_name(&me.id, me.run_id), settings.failover.grace_ms);
+            leases = leases.with_strict_state(state, settings.key_layout == KeyLayout::BySlot);
+        }
         let store = Store::new(me.id.clone(), settings.clock.clone(), settings.queue_ttl_ms())
             .with_key_layout(settings.key_layout)
-            .with_lease_registry(settings.lease_registry(move |key| families.token_form_of(key)));
+            .with_lease_registry(leases);
         let store = Arc::new(store);
         store.freezes().require_load();
         if settings.is_upstream_embedded {
@@ -89,7 +97,8 @@ impl State {
         let events = EventHub::new(me.id.clone(), settings.event_buffer_size);
         let membership = Arc::new(Membership::new(me, settings.signing_key.clone()));
         let rpc = Arc::new(PeerRpc::new(clock.clone(), membership.clone()));
-        let master_confirmation = Arc::new(MasterConfirmation::new(clock.origin(), settings.failover.grace_ms));
+        let master_confirmation = MasterConfirmation::new(clock.origin(), settings.failover.grace_ms);
+        let master_confirmation = Arc::new(master_confirmation.with_exclusive_majority(settings.is_strict()));
         let keepalives =
             KeepaliveRegistry::new(settings.waiter_bytes_max.saturating_mul(RENEWAL_TO_WAITER_MEMORY_RATIO))
                 .with_confirmation(master_confirmation.clone(), settings.required_replicas);
@@ -616,6 +625,8 @@ impl Node {
             keepalives: state.keepalives.clone(),
             compatibility: state.compatibility.clone(),
             events: state.events.clone(),
+            master_confirmation: state.master_confirmation.clone(),
+            registrars: Registrars::new(&state.settings, &peers.own_name()),
         });
         Node { status, upstream_health, cleanup, leadership, peer_config, ledger_transfer, peers, reclaimer }
     }

@@ -51,6 +51,8 @@ pub enum MasterMode {
 pub struct FailoverSettings {
     /// Whether leases are kept, and written back to a new master.
     pub reclaims: bool,
+    /// Whether no `LOCK.*` lock is granted where a recovery may have missed one.
+    pub is_strict: bool,
     /// How long new grants wait for a silent node.
     pub grace_ms: u64,
     /// How long a server without a roster must have been the master before a node that knows no earlier one grants there.
@@ -70,7 +72,13 @@ pub fn rejoin_ms(grace_ms: u64) -> u64 {
 
 impl Default for FailoverSettings {
     fn default() -> Self {
-        FailoverSettings { reclaims: true, grace_ms: 3000, rejoin_ms: rejoin_ms(3000), memory_bytes: 512 << 20 }
+        FailoverSettings {
+            reclaims: true,
+            is_strict: false,
+            grace_ms: 3000,
+            rejoin_ms: rejoin_ms(3000),
+            memory_bytes: 512 << 20,
+        }
     }
 }
 
@@ -113,6 +121,8 @@ pub struct LockSettings {
     pub advertised_tls_address: String,
     /// The same for all nodes that share their network interfaces; empty if unknown.
     pub host_id: String,
+    /// Unlike `host_id`, it outlasts a restart of the machine or container. May be empty.
+    pub host_name: String,
     /// Lockgate has users of its own, for whose scripts it creates upstream users.
     pub may_mirror_users: bool,
     /// Authenticates messages between nodes.
@@ -164,6 +174,7 @@ impl Default for LockSettings {
             advertised_address: String::new(),
             advertised_tls_address: String::new(),
             host_id: String::new(),
+            host_name: String::new(),
             may_mirror_users: false,
             signing_key: SigningKey::default(),
             event_buffer_size: 1000,
@@ -281,6 +292,11 @@ impl LockSettings {
     /// A quorum does not reclaim: its other masters keep a lock that one of them loses.
     pub(crate) fn reclaims(&self) -> bool {
         self.failover.reclaims && self.master_mode == MasterMode::One
+    }
+
+    /// The embedded server needs no guard, because `failover.strict` makes it sync each write to disk.
+    pub(crate) fn is_strict(&self) -> bool {
+        self.failover.is_strict && self.reclaims() && !self.is_upstream_embedded
     }
 
     /// Whether sessions read what any command has done to a library's lock, also to its lease. On a quorum they only see it end.

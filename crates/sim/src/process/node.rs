@@ -86,6 +86,7 @@ impl Process {
         tasks.spawn_local(async move {
             let mut locks = lock_settings(&config, &format!("node-{node_index}"));
             locks.clock = clock;
+            locks.host_name.clear();
             // Builds for tests shorten this wait, and simulated time costs nothing.
             locks.failover.rejoin_ms = locks.failover.grace_ms;
             let mut links = link_settings(&config);

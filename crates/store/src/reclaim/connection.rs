@@ -124,6 +124,22 @@ impl MasterConnection {
         Ok(reported.map(|secs| Duration::from_secs(secs).max(observed.unwrap_or_default())))
     }
 
+    /// The master's time in Unix ms; `None` if it refuses to tell.
+    pub async fn read_clock(&mut self) -> Result<(Option<u64>, RoundTrip)> {
+        let sent_at = self.send(&[b"TIME"]);
+        let reply = match self.receive().await {
+            Err(error @ StoreError::Call(_)) => return Err(error),
+            reply => reply.ok(),
+        };
+        let unix_ms = reply.and_then(|reply| match reply.as_array().ok()? {
+            [Reply::Text(secs), Reply::Text(micros)] => {
+                parse_decimal(secs)?.checked_mul(1000)?.checked_add(parse_decimal(micros)? / 1000)
+            }
+            _ => None,
+        });
+        Ok((unix_ms, RoundTrip { sent_at, replied_at: self.leases.now() }))
+    }
+
     /// How many bytes the master can take before it reaches `maxmemory`. `None` without a known limit.
     pub async fn free_memory(&mut self) -> Result<Option<u64>> {
         let info = self.info(b"memory").await?;

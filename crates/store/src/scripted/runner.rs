@@ -234,7 +234,13 @@ impl ScriptRunner {
     /// Whether a call on `key` can do without its own script, which alone knows freezes and groups.
     #[inline]
     pub fn may_share_script(&self, key: &LockKey) -> bool {
-        self.freezes.is_loaded() && !self.freezes.is_frozen(key) && !self.groups.contains(key)
+        self.freezes.is_loaded() && !self.may_be_frozen(key) && !self.groups.contains(key)
+    }
+
+    /// Whether a freeze or a restart guard covers `key`.
+    #[inline]
+    pub fn may_be_frozen(&self, key: &LockKey) -> bool {
+        self.freezes.is_frozen(key) || self.leases.guard_left_ms(key).is_some()
     }
 
     /// The keys for which other nodes may have waiters.

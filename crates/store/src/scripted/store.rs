@@ -21,6 +21,7 @@ use lockgate_core::domain::{Fence, LockKey};
 use lockgate_core::grant::{AcquireAttempt, ScriptContext};
 use lockgate_core::group::is_group_marker;
 use lockgate_core::locks::HandOverTask;
+use lockgate_core::locks::ValueSpec;
 use lockgate_core::mode::HOLDERS_MAX;
 use lockgate_core::reclaim::Release;
 use lockgate_core::value::{LockValue, mode_of, owner_of};
@@ -46,7 +47,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         }
         let encode = |conditions: SendConditions, may_have_group| {
             conditions.ensure_not_abandoned(self.caller, input.key)?;
-            let known = self.known_state(input.key, may_have_group);
+            let known = self.known_state(input, Some(&attempt.value_spec), may_have_group);
             let context = ScriptContext { min_trusted_fence: conditions.min_trusted_fence, ..input.context };
             Ok(self.encoder.encode_acquire(&GrantInput { context, ..*input }, attempt, known))
         };
@@ -59,9 +60,10 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let mut confirmed = None;
         self.note_shared_waiters(input);
         let encode = |_, may_have_group| {
+            let offer = if let HandOverTask::Confirm { offer, .. } = task { Some(&offer.value_spec) } else { None };
             let args;
             (args, confirmed) =
-                self.encoder.encode_hand_over(input, task, self.known_state(input.key, may_have_group))?;
+                self.encoder.encode_hand_over(input, task, self.known_state(input, offer, may_have_group))?;
             Ok((&*script::HAND_OVER, args))
         };
         let (reply, receipt) = self.run_with_group_if_needed((input.key, Access::Grant), encode).await?;
@@ -80,7 +82,7 @@ impl<'a, C: Caller> LockStore<'a> for &'a ScriptedStore<'_, C> {
         let mut had_group_keys = false;
         let encode = |_, may_have_group| {
             had_group_keys = may_have_group;
-            Ok(self.encoder.encode_release(input, hold, self.known_state(input.key, may_have_group)))
+            Ok(self.encoder.encode_release(input, hold, self.known_state(input, None, may_have_group)))
         };
         let (reply, receipt) = self.run_with_group_if_needed((input.key, access), encode).await?;
         let raw = reply?;
@@ -208,7 +210,7 @@ impl<C: Caller> ScriptedStore<'_, C> {
                 }
             }
             // A freeze can begin while the batch waits for a recovery, and the batch script knows no freezes.
-            has_frozen_key = calls.iter().any(|call| self.runner.freezes.is_frozen(call.key));
+            has_frozen_key = calls.iter().any(|call| self.runner.may_be_frozen(call.key));
             if has_frozen_key {
                 return Err(CallError::Unavailable("a key of the batch is frozen".into()).into());
             }
@@ -241,9 +243,13 @@ impl<C: Caller> ScriptedStore<'_, C> {
         Ok(())
     }
 
+    /// A restart guard acts as a freeze on a script that could grant a `LOCK.*` hold, to the `caller` or to a waiter.
     #[inline]
-    fn known_state(&self, key: &LockKey, may_have_group: bool) -> KnownLockState {
-        KnownLockState { is_frozen: self.runner.freezes.is_frozen(key), may_have_group }
+    fn known_state(&self, input: &GrantInput<'_>, caller: Option<&ValueSpec>, may_have_group: bool) -> KnownLockState {
+        let offered = input.offered_waiters.iter().map(|offer| &offer.value_spec);
+        let is_guarded = self.runner.leases.guard_left_ms(input.key).is_some()
+            && caller.into_iter().chain(offered).any(|spec| !spec.is_set_nx());
+        KnownLockState { is_frozen: is_guarded || self.runner.freezes.is_frozen(input.key), may_have_group }
     }
 
     /// Runs the script that `encode` returns, which is told whether `key` may have a group. If the script meets an unexpected

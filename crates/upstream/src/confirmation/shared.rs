@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::shard::ShardLayout;
 use super::state::{ConfirmationReport, ConfirmationState, CutOff, Timing, Verdict};
+use lockgate_config::url::Address;
 use lockgate_core::domain::MonotonicTime;
 
 #[derive(Debug, Clone, Copy, thiserror::Error)]
@@ -22,6 +23,8 @@ pub struct MasterConfirmation {
     /// The start of [`MonotonicTime`].
     origin: Instant,
     pub(super) timing: Timing,
+    /// A majority confirms a master only if it names that master, so two masters are never confirmed for long.
+    pub(crate) is_exclusive: bool,
     state: Mutex<ConfirmationState>,
     /// Copies from `state`, which spare lock calls the mutex.
     all_valid_until: AtomicU64,
@@ -43,6 +46,7 @@ impl MasterConfirmation {
         MasterConfirmation {
             origin,
             timing,
+            is_exclusive: false,
             state: Mutex::new(ConfirmationState::new(timing)),
             all_valid_until: AtomicU64::new(u64::MAX),
             is_required: AtomicBool::new(false),
@@ -50,6 +54,16 @@ impl MasterConfirmation {
             state_changed: Notify::new(),
             poll_requested: Notify::new(),
         }
+    }
+
+    #[must_use]
+    pub fn with_exclusive_majority(self, is_exclusive: bool) -> Self {
+        MasterConfirmation { is_exclusive, ..self }
+    }
+
+    /// Whether the server at `master` is known to be a master right now, or nothing can tell.
+    pub fn is_confirmed(&self, master: &Address) -> bool {
+        self.state.lock().is_confirmed(master, self.now())
     }
 
     pub fn now(&self) -> MonotonicTime {

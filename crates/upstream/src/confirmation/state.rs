@@ -198,6 +198,11 @@ impl ConfirmationState {
         }
     }
 
+    pub fn is_confirmed(&self, master: &Address, now: MonotonicTime) -> bool {
+        let is_valid = |known: &TrackedShard| known.shard.master() == master && now < known.valid_until(&self.timing);
+        !self.is_required || self.shards.iter().any(is_valid)
+    }
+
     pub fn replicated_at(&self, key: &[u8]) -> Option<MonotonicTime> {
         self.shard_of(key)?.shard.replicated_at()
     }

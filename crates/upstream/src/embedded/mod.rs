@@ -30,6 +30,8 @@ pub struct EmbeddedOptions {
     pub data_dir: Option<PathBuf>,
     /// The number of connections that the server must accept.
     pub connections_max: usize,
+    /// Whether each write is on disk before it is answered.
+    pub syncs_each_write: bool,
 }
 
 /// The running embedded server. It is stopped by [`Self::stop`] or on drop.
@@ -48,7 +50,8 @@ pub fn start(options: &EmbeddedOptions) -> Result<EmbeddedUpstream, EmbeddedStar
     if orphan::server_pids_in_folder(&folder.path).is_empty() && orphan::responds_to_ping(&socket_path) {
         return Err(EmbeddedStartError::UnknownServer { socket: socket_path });
     }
-    let server = EmbeddedServer { program, data_folder: folder.path.clone(), socket_path, connections_max };
+    let (data_folder, syncs_each_write) = (folder.path.clone(), options.syncs_each_write);
+    let server = EmbeddedServer { program, data_folder, socket_path, connections_max, syncs_each_write };
     let supervisor = ServerSupervisor::start(server).map_err(EmbeddedStartError::Thread)?;
     if !supervisor.wait_until_responsive(SERVER_STARTUP_TIMEOUT) {
         tracing::warn!(folder = %folder.path.display(), "the embedded upstream has not answered yet; starting without it");

@@ -24,6 +24,7 @@ pub(super) struct EmbeddedServer {
     pub data_folder: PathBuf,
     pub socket_path: PathBuf,
     pub connections_max: usize,
+    pub syncs_each_write: bool,
 }
 
 /// Finds the first server program on the `PATH`, and checks its version.
@@ -74,7 +75,7 @@ impl EmbeddedServer {
             ("--daemonize", "no"),
             ("--supervised", "no"),
             ("--appendonly", "yes"),
-            ("--appendfsync", "everysec"),
+            ("--appendfsync", if self.syncs_each_write { "always" } else { "everysec" }),
             // A crash may truncate the last command. Load the complete ones; the truncated one was never acknowledged.
             ("--aof-load-truncated", "yes"),
             ("--save", ""),

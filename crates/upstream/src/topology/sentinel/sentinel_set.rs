@@ -124,7 +124,9 @@ impl SentinelSet {
     pub(super) fn count_confirmation(&self, address: &Address, report: SentinelReport, sent_at: MonotonicTime) {
         if let Some(accepted) = &*self.accepted_report.borrow() {
             self.first_report_at.set(self.first_report_at.get().or(Some(sent_at)));
-            self.majority.borrow_mut().record(address, report, sent_at, accepted);
+            if !self.confirmation.is_exclusive || report.vote.master == accepted.vote.master {
+                self.majority.borrow_mut().record(address, report, sent_at, accepted);
+            }
         }
         self.publish_layout();
     }

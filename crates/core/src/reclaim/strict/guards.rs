@@ -1,0 +1,140 @@
+//! The leases that no running node may know, and the slots that may have lost them.
+//!
+//! A guard begins without slots when a grantor disappears. Each recovery during its time adds the recovered slots, and nothing new is
+//! granted in those. Every node and every master has all guards, so a guard outlasts a further failover and follows a slot that moves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::register::{StoredGuard, StoredGuards};
+use crate::domain::MonotonicTime;
+use crate::reclaim::round::RoundTrip;
+use crate::reclaim::slot_set::SlotSet;
+
+/// Beyond this number, the guards that end first are merged into the one that ends last.
+const GUARDS_MAX: usize = 32;
+const ENDED_IDS_MAX: usize = 1024;
+/// A stored guard is deleted this long after its end, when it has ended on every node.
+const STORED_GUARD_KEPT_MS: u64 = 5000;
+
+/// A reading of the master's clock.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct MasterClock {
+    pub unix_ms: u64,
+    pub trip: RoundTrip,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Guard {
+    until: MonotonicTime,
+    length_ms: u64,
+    slots: SlotSet,
+}
+
+/// What the guards stop.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GuardStatus {
+    pub slots: SlotSet,
+    pub until: MonotonicTime,
+}
+
+/// A guard's ID is its end by the clock of the master on which it began.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Guards {
+    by_id: BTreeMap<u64, Guard>,
+    /// Those that a register has dropped. Another register must not bring them back.
+    ended_ids: BTreeSet<u64>,
+}
+
+/// Both conversions err towards the later time.
+impl MasterClock {
+    fn to_local(self, unix_ms: u64) -> MonotonicTime {
+        self.trip.replied_at.plus_ms(unix_ms.saturating_sub(self.unix_ms))
+    }
+
+    fn to_unix_ms(self, at: MonotonicTime) -> u64 {
+        self.unix_ms + at.micros_since(self.trip.sent_at).div_ceil(1000) + 1
+    }
+}
+
+impl Guards {
+    /// Begins a guard of `length_ms` in `slots`.
+    pub fn begin(&mut self, length_ms: u64, slots: &SlotSet, clock: MasterClock, now: MonotonicTime) {
+        let until = now.plus_ms(length_ms);
+        let id = (clock.to_unix_ms(until)..).find(|id| !self.ended_ids.contains(id)).expect("few IDs have ended");
+        self.insert(id, Guard { until, length_ms, slots: slots.clone() });
+    }
+
+    /// Adds `slots` to every guard, because they have lost writes while its leases may be held.
+    pub fn extend_to(&mut self, slots: &SlotSet) {
+        self.by_id.values_mut().for_each(|guard| guard.slots.extend_from(slots));
+    }
+
+    /// Adopts the guards of a register. `earlier` is what it had at the last reading.
+    pub fn adopt(&mut self, stored: &StoredGuards, earlier: &StoredGuards, clock: MasterClock) {
+        earlier.keys().filter(|id| !stored.contains_key(id)).for_each(|id| self.end(*id));
+        for (id, guard) in stored.iter().filter(|(_, guard)| guard.until_unix_ms > clock.unix_ms) {
+            let until = clock.to_local(guard.until_unix_ms.min(clock.unix_ms.saturating_add(guard.length_ms)));
+            let until = self.by_id.get(id).map_or(until, |known| known.until);
+            self.insert(*id, Guard { until, length_ms: guard.length_ms, slots: guard.slots.clone() });
+        }
+    }
+
+    pub fn merge(&mut self, other: Guards) {
+        other.by_id.into_iter().for_each(|(id, guard)| self.insert(id, guard));
+    }
+
+    fn insert(&mut self, id: u64, guard: Guard) {
+        if self.ended_ids.contains(&id) {
+            return;
+        }
+        let known = self.by_id.entry(id).or_insert_with(|| guard.clone());
+        known.until = known.until.max(guard.until);
+        known.slots.extend_from(&guard.slots);
+        if self.by_id.len() > GUARDS_MAX
+            && let Some((first_id, first)) = self.by_id.pop_first()
+            && let Some(mut last) = self.by_id.last_entry()
+        {
+            last.get_mut().slots.extend_from(&first.slots);
+            self.end(first_id);
+        }
+    }
+
+    fn end(&mut self, id: u64) {
+        self.by_id.remove(&id);
+        self.ended_ids.insert(id);
+        if self.ended_ids.len() > ENDED_IDS_MAX {
+            self.ended_ids.pop_first();
+        }
+    }
+
+    pub fn drop_expired(&mut self, now: MonotonicTime) {
+        self.by_id.retain(|_, guard| guard.until > now);
+    }
+
+    /// What a register that has `stored` should have.
+    pub fn to_stored(&self, stored: &StoredGuards, clock: MasterClock) -> StoredGuards {
+        let mut wanted = stored.clone();
+        wanted.retain(|id, guard| {
+            !self.ended_ids.contains(id) && clock.unix_ms < guard.until_unix_ms.saturating_add(STORED_GUARD_KEPT_MS)
+        });
+        for (id, Guard { until, length_ms, slots }) in &self.by_id {
+            let until_unix_ms = stored.get(id).map_or_else(|| clock.to_unix_ms(*until), |guard| guard.until_unix_ms);
+            wanted.insert(*id, StoredGuard { until_unix_ms, length_ms: *length_ms, slots: slots.clone() });
+        }
+        wanted
+    }
+
+    /// Until when nothing new is granted in `slot`.
+    pub fn end_in(&self, slot: u16, now: MonotonicTime) -> Option<MonotonicTime> {
+        let guards = self.by_id.values().filter(|guard| guard.slots.contains(slot));
+        guards.map(|guard| guard.until).max().filter(|until| *until > now)
+    }
+
+    pub fn status(&self, now: MonotonicTime) -> Option<GuardStatus> {
+        let active = || self.by_id.values().filter(|guard| guard.until > now && !guard.slots.is_empty());
+        let until = active().map(|guard| guard.until).max()?;
+        let mut slots = SlotSet::default();
+        active().for_each(|guard| slots.extend_from(&guard.slots));
+        Some(GuardStatus { slots, until })
+    }
+}

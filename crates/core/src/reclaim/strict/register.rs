@@ -1,0 +1,159 @@
+//! The fields of a roster that list the grantors and the restart guards.
+
+use std::collections::BTreeMap;
+
+use crate::reclaim::roster::{Roster, RosterEdit};
+use crate::reclaim::slot_set::SlotSet;
+
+const GRANTOR_FIELD_PREFIX: &str = "grantor:";
+/// Says that a grantor has decided what the master may have lost.
+const SETTLED_FIELD: &str = "strict";
+/// An operator deletes this field to end all guards.
+pub const GUARD_FIELD: &str = "guard";
+/// A stored length above a year is damaged.
+const LENGTH_MAX_MS: u64 = 366 * 86_400_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// It waits for a grantor to take note of it.
+    Joining,
+    Admitted,
+    /// Another node knows it from an earlier register, and it has yet to show up in this one.
+    Expected,
+    /// It has stored the names of its leases, and no node has taken them over yet.
+    Stopped,
+    /// It has stopped, and none of its leases depends on it.
+    Left,
+}
+
+const STANDING_NAMES: [(Standing, &str); 5] = [
+    (Standing::Joining, "joining"),
+    (Standing::Admitted, "admitted"),
+    (Standing::Expected, "expected"),
+    (Standing::Stopped, "stopped"),
+    (Standing::Left, "left"),
+];
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Grantor {
+    pub standing: Standing,
+    /// Changes with each refresh.
+    pub beat: u64,
+    /// None of its `LOCK.*` leases has more time left than this.
+    pub lease_max_ms: u64,
+    /// The host on which other nodes can check whether its process has ended; may be empty.
+    pub host: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct StoredGuard {
+    /// By the master's clock.
+    pub until_unix_ms: u64,
+    pub length_ms: u64,
+    pub slots: SlotSet,
+}
+
+pub(super) type StoredGuards = BTreeMap<u64, StoredGuard>;
+
+/// Each value begins with a tag for the master's data. One with another tag has come from before a failover, and counts as absent.
+#[derive(Debug, Clone)]
+pub(super) struct Register {
+    roster: Roster,
+    pub tag: String,
+}
+
+impl Grantor {
+    fn parse(text: &str) -> Option<Grantor> {
+        let mut words = text.splitn(4, ' ');
+        let name = words.next()?;
+        let standing = STANDING_NAMES.iter().find(|(_, known)| *known == name)?.0;
+        let (beat, lease_max_ms) = (words.next()?.parse().ok()?, parse_length(words.next()?)?);
+        Some(Grantor { standing, beat, lease_max_ms, host: words.next()?.to_owned() })
+    }
+}
+
+fn parse_length(word: &str) -> Option<u64> {
+    word.parse().ok().map(|ms: u64| ms.min(LENGTH_MAX_MS))
+}
+
+fn parse_guards(text: &str) -> StoredGuards {
+    let parse = |guard: &str| {
+        let mut parts = guard.split(':');
+        let (id, until_unix_ms) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let (length_ms, slots) = (parse_length(parts.next()?)?, SlotSet::parse(parts.next()?)?);
+        Some((id, StoredGuard { until_unix_ms, length_ms, slots }))
+    };
+    text.split(' ').filter_map(parse).collect()
+}
+
+fn split_tag(value: &[u8]) -> Option<(&str, &str)> {
+    str::from_utf8(value).ok()?.split_once(' ')
+}
+
+impl Register {
+    /// `None` if the roster is that of another epoch. A return to a former master keeps the epoch's name, and changes its first fence.
+    pub fn of(roster: Roster, epoch: &str) -> Option<Register> {
+        let first_fence =
+            roster.round().map_or(Some(0), |round| (round.epoch == epoch).then_some(round.first_fence))?;
+        Some(Register { roster, tag: format!("{epoch}/{first_fence}") })
+    }
+
+    pub fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    fn current<'a>(&self, value: &'a [u8]) -> Option<&'a str> {
+        split_tag(value).filter(|(tag, _)| *tag == self.tag).map(|(_, rest)| rest)
+    }
+
+    pub fn grantors(&self) -> impl Iterator<Item = (&str, Grantor)> {
+        let fields = self.roster.fields_by_node(GRANTOR_FIELD_PREFIX);
+        fields.filter_map(|(node, value)| Some((node, Grantor::parse(self.current(value)?)?)))
+    }
+
+    pub fn grantor(&self, node: &str) -> Option<Grantor> {
+        self.grantors().find(|(name, _)| *name == node).map(|(_, grantor)| grantor)
+    }
+
+    /// The nodes whose fields are from before a failover, or damaged.
+    pub fn outdated_nodes(&self) -> impl Iterator<Item = &str> {
+        let fields = self.roster.fields_by_node(GRANTOR_FIELD_PREFIX);
+        fields.filter(|(_, value)| self.current(value).and_then(Grantor::parse).is_none()).map(|(node, _)| node)
+    }
+
+    /// The longest lease of which any field tells, whatever its tag.
+    pub fn longest_lease_ms(&self) -> u64 {
+        let grantors = self.roster.fields_by_node(GRANTOR_FIELD_PREFIX);
+        let leases = grantors.filter_map(|(_, value)| Some(Grantor::parse(split_tag(value)?.1)?.lease_max_ms));
+        let guards = self.roster.field(GUARD_FIELD).and_then(split_tag).map(|(_, text)| parse_guards(text));
+        leases.chain(guards.into_iter().flatten().map(|(_, guard)| guard.length_ms)).max().unwrap_or(0)
+    }
+
+    pub fn is_settled(&self) -> bool {
+        self.roster.field(SETTLED_FIELD).and_then(|value| self.current(value)).is_some()
+    }
+
+    pub fn guards(&self) -> StoredGuards {
+        self.roster.field(GUARD_FIELD).and_then(|value| self.current(value)).map(parse_guards).unwrap_or_default()
+    }
+
+    pub fn set_grantor(&self, node: &str, grantor: Option<&Grantor>) -> RosterEdit {
+        let encode = |Grantor { standing, beat, lease_max_ms, host }: &Grantor| {
+            format!("{} {} {beat} {lease_max_ms} {host}", self.tag, STANDING_NAMES[*standing as usize].1)
+        };
+        self.roster.edit(&format!("{GRANTOR_FIELD_PREFIX}{node}"), grantor.map(encode).unwrap_or_default())
+    }
+
+    /// The value names `node`, so that only one of two such edits applies.
+    pub fn set_settled(&self, node: &str) -> RosterEdit {
+        self.roster.edit(SETTLED_FIELD, format!("{} {node}", self.tag))
+    }
+
+    pub fn set_guards(&self, guards: &StoredGuards) -> RosterEdit {
+        let encode = |(id, guard): (&u64, &StoredGuard)| {
+            format!(" {id}:{}:{}:{}", guard.until_unix_ms, guard.length_ms, guard.slots)
+        };
+        let list: String = guards.iter().map(encode).collect();
+        self.roster.edit(GUARD_FIELD, if list.is_empty() { list } else { format!("{}{list}", self.tag) })
+    }
+}

@@ -1,0 +1,87 @@
+//! What this node has seen of one master's register in one epoch.
+
+use std::collections::BTreeMap;
+
+use super::register::{Grantor, Register, Standing};
+use crate::domain::MonotonicTime;
+use crate::reclaim::round::RoundTrip;
+use crate::reclaim::slot_set::SlotSet;
+
+/// The time between two readings counts up to this fraction of the grace period, so that a master's stall is nobody's silence.
+const GAP_COUNTED_DIVISOR: u64 = 4;
+
+pub(super) type Grantors = BTreeMap<String, Grantor>;
+
+/// Another node's entry.
+#[derive(Debug, Clone)]
+pub(super) struct Observed {
+    pub grantor: Grantor,
+    unchanged_us: u64,
+    counted_until: MonotonicTime,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Registration {
+    /// Empty once this node has left it.
+    pub epoch: String,
+    /// The latest reading, and the slot of its roster.
+    pub register: Option<(Register, Option<u16>)>,
+    pub others: BTreeMap<String, Observed>,
+    /// The grantors that a flush or a move of the roster has dropped, until this node has listed them again.
+    pub unlisted: Grantors,
+    /// The slots whose grantors this registration knows. They stay until another one takes them over.
+    pub slots: SlotSet,
+    /// Until then no other node can have removed this one.
+    pub valid_until: MonotonicTime,
+    /// When this node was last a grantor of a master that was known to be the master.
+    pub confirmed_at: Option<MonotonicTime>,
+    pub refreshed_at: Option<MonotonicTime>,
+    /// When this node asked to be admitted, and how many recoveries it had had by then.
+    pub joined: Option<(MonotonicTime, u64)>,
+    pub has_been_settled: bool,
+}
+
+impl Observed {
+    pub fn is_unchanged_for(&self, ms: u64) -> bool {
+        self.unchanged_us / 1000 >= ms
+    }
+}
+
+impl Registration {
+    /// Whether `register` has everything that the latest reading had, unless a node or an operator has removed it on purpose.
+    pub fn is_continued_by(&self, register: &Register, roster_slot: Option<u16>, own_name: &str) -> bool {
+        self.register.as_ref().is_some_and(|(earlier, slot)| {
+            let is_flushed = !register.is_settled()
+                && (earlier.is_settled() || (earlier.grantor(own_name).is_some() && register.grantors().count() == 0));
+            *slot == roster_slot && earlier.tag == register.tag && !is_flushed
+        })
+    }
+
+    /// Replaces the latest reading with `register`, the reply to the request `trip`.
+    pub fn read(&mut self, (register, roster_slot): (Register, Option<u16>), trip: RoundTrip, me: &str, grace_ms: u64) {
+        if !self.is_continued_by(&register, roster_slot, me) {
+            self.unlisted = self.known_grantors().collect();
+            self.others.clear();
+        }
+        let mut earlier = std::mem::take(&mut self.others);
+        for (node, grantor) in register.grantors().filter(|(node, _)| *node != me) {
+            let begun = || Observed { grantor: grantor.clone(), unchanged_us: 0, counted_until: trip.replied_at };
+            let mut observed = earlier.remove(node).filter(|known| known.grantor == grantor).unwrap_or_else(begun);
+            // The send time counts, because this process may have been paused before it saw the reply.
+            let gap_us = trip.sent_at.micros_since(observed.counted_until);
+            observed.unchanged_us += gap_us.min(grace_ms * 1000 / GAP_COUNTED_DIVISOR);
+            observed.counted_until = observed.counted_until.max(trip.sent_at);
+            self.others.insert(node.to_owned(), observed);
+        }
+        self.has_been_settled |= register.is_settled();
+        self.register = Some((register, roster_slot));
+    }
+
+    /// The other nodes that may have leases here. One that is joining may have been admitted since.
+    pub fn known_grantors(&self) -> impl Iterator<Item = (String, Grantor)> {
+        let listed = self.others.iter().map(|(node, observed)| (node, &observed.grantor));
+        let unlisted = self.unlisted.iter().filter(|(node, _)| !self.others.contains_key(*node));
+        let all = unlisted.chain(listed).filter(|(_, grantor)| grantor.standing != Standing::Left);
+        all.map(|(node, grantor)| (node.clone(), grantor.clone()))
+    }
+}

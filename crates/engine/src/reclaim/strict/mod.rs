@@ -1,0 +1,160 @@
+//! The I/O of [`failover.strict`](lockgate_core::reclaim::strict). A `registrar` for each master keeps this node in that master's register.
+
+mod process_mark;
+mod registrar;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lockgate_core::domain::MonotonicTime;
+use lockgate_core::reclaim::strict::{Departure, GrantorNode, Recovery};
+use lockgate_core::reclaim::{Roster, SlotSet, Unprotected};
+use lockgate_store::StrictGate;
+use lockgate_upstream::lock_masters::KeyRange;
+use lockgate_upstream::router::Router;
+use parking_lot::Mutex;
+
+use self::process_mark::ProcessMark;
+pub use self::registrar::keep_registered;
+use super::reclaimer::Reclaimer;
+use crate::peers::{PeerRpc, RPC_TIMEOUT, RpcArgs, RpcOrigin, RpcRequest};
+use crate::settings::LockSettings;
+
+/// Says that a register has changed. The response is empty, and is sent when the peer has read all registers again.
+const RPC_READ_REGISTERS: &str = "grantors";
+/// How long a node that stops waits for its entries to be written.
+const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Further requests are served, but not answered.
+const WAITING_PEERS_MAX: usize = 256;
+
+/// What the registrars of all masters share.
+pub struct Registrars {
+    mark: Option<ProcessMark>,
+    state: Mutex<Progress>,
+}
+
+#[derive(Default)]
+struct Progress {
+    departure: Option<Departure>,
+    /// By the address of the master: when its register was last asked for, and which departure it had then.
+    readings: BTreeMap<String, (MonotonicTime, Option<Departure>)>,
+    /// The peers that await a reading after that time, with their request IDs.
+    waiting_peers: Vec<(MonotonicTime, String, u64)>,
+}
+
+impl Registrars {
+    pub fn new(settings: &LockSettings, own_name: &str) -> Registrars {
+        let mark = settings.is_strict().then(|| ProcessMark::set(&settings.host_name, own_name)).flatten();
+        Registrars { mark, state: Mutex::default() }
+    }
+
+    pub fn answer_peer_rpc(
+        &self,
+        gate: Option<&StrictGate>,
+        request: &RpcRequest,
+        origin: &RpcOrigin<'_>,
+    ) -> Option<RpcArgs> {
+        if request.method != RPC_READ_REGISTERS {
+            return None;
+        }
+        let Some(gate) = gate else { return Some(RpcArgs::new()) };
+        let waiting_peers = &mut self.state.lock().waiting_peers;
+        if request.arg(0).is_some() && waiting_peers.len() < WAITING_PEERS_MAX {
+            waiting_peers.push((gate.now(), origin.sender_id.to_owned(), origin.request_id));
+        }
+        gate.update_requests.send_replace(());
+        None
+    }
+
+    fn record_reading(&self, address: &str, reading: Option<(MonotonicTime, Option<Departure>)>, rpc: &PeerRpc) {
+        let Progress { readings, waiting_peers, .. } = &mut *self.state.lock();
+        match reading {
+            Some(reading) => readings.insert(address.to_owned(), reading),
+            None => readings.remove(address),
+        };
+        let is_served = |(asked_at, ..): &mut (MonotonicTime, _, _)| readings.values().all(|(at, _)| at >= asked_at);
+        waiting_peers.extract_if(.., is_served).for_each(|(_, peer, request_id)| rpc.respond(&peer, request_id, &[]));
+    }
+}
+
+/// The slots of a master, as guards count them.
+fn slots_of(keys: &KeyRange) -> SlotSet {
+    if keys.first_slot().is_some() { keys.slots() } else { SlotSet::from_iter([0]) }
+}
+
+impl Reclaimer {
+    /// Stops acknowledging `LOCK.*` leases in the recovered `slots` (all of `keys` if `None`) until it is known whether they need a guard.
+    pub(super) fn report_recovery(
+        &self,
+        keys: &KeyRange,
+        slots: Option<SlotSet>,
+        roster: &Roster,
+        has_lost_hold: bool,
+    ) {
+        let Some(gate) = self.store.leases().strict_gate() else { return };
+        let lacks_memory = self.store.leases().usage().unprotected[Unprotected::Memory] > 0;
+        let recovery = Recovery {
+            is_for_moved_slots: slots.is_some(),
+            slots: slots.unwrap_or_else(|| slots_of(keys)),
+            silent_nodes: roster.silent_nodes().map(str::to_owned).collect(),
+            has_lost_leases: has_lost_hold || lacks_memory,
+        };
+        gate.update(|state| state.on_recovery(recovery, self));
+        gate.update_requests.send_replace(());
+    }
+
+    /// Tells the masters and the other nodes how far this node's stop has come, so that a later failover does not miss it.
+    #[expect(dead_code, reason = "the orderly stop calls it next")]
+    pub(super) async fn report_departure(&self, router: &Router, departure: Departure) {
+        let Some(gate) = self.store.leases().strict_gate() else { return };
+        self.registrars.state.lock().departure = Some(departure);
+        gate.update_requests.send_replace(());
+        let is_written = || {
+            let readings = &self.registrars.state.lock().readings;
+            let reading_of = |address: String| readings.get(&address).and_then(|(_, written)| *written);
+            let mut masters = router.lock_masters().into_iter().filter(|master| master.links.is_available());
+            masters.all(|master| reading_of(master.links.endpoint().address.to_string()) == Some(departure))
+        };
+        let written = async {
+            while !is_written() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(DEPARTURE_TIMEOUT, written).await;
+        let (mut peers, _) = self.peers.rpc.split_by_reachability(&[]);
+        peers.retain(|id| !self.peers.is_of_earlier_format(id));
+        if departure == Departure::Left && !peers.is_empty() {
+            let request = RpcRequest::new(RPC_READ_REGISTERS, [b"respond".to_vec()]);
+            self.peers.rpc.query_nodes(RPC_TIMEOUT, peers, &request).await;
+        }
+    }
+}
+
+impl GrantorNode for Reclaimer {
+    fn now(&self) -> MonotonicTime {
+        self.store.leases().now()
+    }
+
+    fn lease_max_ms(&self) -> u64 {
+        self.settings.longest_lease_ms()
+    }
+
+    fn host(&self) -> &str {
+        if self.registrars.mark.is_some() { &self.settings.host_name } else { "" }
+    }
+
+    fn has_ended(&self, node: &str, host: &str) -> bool {
+        self.membership.roster().is_gone(node, u64::MAX, self.clock.now())
+            || (!host.is_empty() && host == self.host() && !ProcessMark::is_set(node))
+    }
+
+    fn has_taken_over(&self, node: &str) -> bool {
+        let _ = node;
+        false
+    }
+
+    fn departure(&self) -> Option<Departure> {
+        self.registrars.state.lock().departure
+    }
+}

@@ -1,0 +1,49 @@
+//! The health reasons of `failover.strict`. No I/O.
+
+use crate::{HealthReason, HealthReport};
+
+/// Points off the health score. The status is `degraded` and not `down`, because holders and data are served.
+const NO_GRANTS_PENALTY: u8 = 50;
+/// The status stays `ok`, because every update that turns the setting on passes through this state.
+const UNLISTED_NODES_PENALTY: u8 = 10;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StrictProblems {
+    /// Why this node cannot register with a master.
+    pub obstacle: Option<String>,
+    pub guard: Option<RestartGuard>,
+    /// The live peers that no master lists as grantors.
+    pub unlisted_nodes: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestartGuard {
+    pub left_ms: u64,
+    /// `None` outside a cluster.
+    pub slot_count: Option<usize>,
+    /// The command that ends it, and where to run that.
+    pub remedy: String,
+}
+
+impl HealthReport {
+    pub fn with_strict_problems(self, problems: Option<StrictProblems>) -> HealthReport {
+        let Some(StrictProblems { obstacle, guard, unlisted_nodes }) = problems else { return self };
+        let obstacle =
+            obstacle.map(|message| HealthReason { code: "strict_refused", penalty: NO_GRANTS_PENALTY, message });
+        let guard = guard.map(|RestartGuard { left_ms, slot_count, remedy }| {
+            let place = slot_count.map(|count| format!(" in {count} slots")).unwrap_or_default();
+            let message = format!(
+                "a master may have lost locks that no running node knows, so no LOCK.* lock is granted{place} for up to {} s \
+                 (failover.strict); if no holder is left, run {remedy}",
+                left_ms.div_ceil(1000)
+            );
+            HealthReason { code: "restart_guard", penalty: NO_GRANTS_PENALTY, message }
+        });
+        let unlisted = Some(unlisted_nodes).filter(|nodes| !nodes.is_empty()).map(|nodes| {
+            let message = format!("failover.strict does not hold until these nodes have it too: {}", nodes.join(", "));
+            HealthReason { code: "strict_partial", penalty: UNLISTED_NODES_PENALTY, message }
+        });
+        let reasons = self.reasons.iter().cloned().chain(obstacle).chain(guard).chain(unlisted).collect();
+        self.with_reasons(reasons)
+    }
+}
