@@ -29,6 +29,7 @@ mod plan;
 mod recovery;
 mod scripted;
 mod seeds;
+mod strict;
 mod stuck_locks;
 mod twin;
 

@@ -1,1 +1,270 @@
+use std::collections::BTreeMap;
 
+use super::*;
+use crate::domain::MonotonicTime;
+use crate::reclaim::{Roster, RoundTrip, SlotSet};
+
+const GRACE_MS: u64 = 3000;
+const TICK_MS: u64 = 500;
+const MAX_TTL_MS: u64 = 20_000;
+
+struct Facts {
+    now_ms: u64,
+    max_ttl_ms: u64,
+    ended_nodes: Vec<&'static str>,
+    departure: Option<Departure>,
+}
+
+impl GrantorNode for Facts {
+    fn now(&self) -> MonotonicTime {
+        MonotonicTime(self.now_ms * 1000)
+    }
+
+    fn lease_max_ms(&self) -> u64 {
+        self.max_ttl_ms
+    }
+
+    fn host(&self) -> &'static str {
+        "a host"
+    }
+
+    fn has_ended(&self, node: &str, _: &str) -> bool {
+        self.ended_nodes.contains(&node)
+    }
+
+    fn has_taken_over(&self, _: &str) -> bool {
+        false
+    }
+
+    fn departure(&self) -> Option<Departure> {
+        self.departure
+    }
+}
+
+struct Node {
+    state: StrictState,
+    id: RegistrationId,
+    facts: Facts,
+    is_paused: bool,
+}
+
+/// One master, which has run for longer than any lease, and its nodes.
+struct Deployment {
+    fields: BTreeMap<Vec<u8>, Vec<u8>>,
+    epoch: u64,
+    started_at_ms: u64,
+    now_ms: u64,
+    nodes: BTreeMap<&'static str, Node>,
+}
+
+fn slots() -> SlotSet {
+    SlotSet::from_iter([0])
+}
+
+impl Deployment {
+    fn with_nodes(names: &[&'static str]) -> Deployment {
+        let (fields, nodes) = Default::default();
+        let mut deployment = Deployment { fields, epoch: 0, started_at_ms: 0, now_ms: 1_000_000, nodes };
+        names.iter().for_each(|name| deployment.start(name, MAX_TTL_MS));
+        deployment.run_for(TICK_MS);
+        deployment
+    }
+
+    fn start(&mut self, name: &'static str, max_ttl_ms: u64) {
+        let mut state = StrictState::new(name.to_owned(), GRACE_MS);
+        let facts = Facts { now_ms: self.now_ms, max_ttl_ms, ended_nodes: Vec::new(), departure: None };
+        state.on_recovery(Recovery { slots: slots(), ..Recovery::default() }, &facts);
+        let id = state.register(&self.epoch.to_string());
+        self.nodes.insert(name, Node { state, id, facts, is_paused: false });
+    }
+
+    fn node(&mut self, name: &str) -> &mut Node {
+        self.nodes.get_mut(name).unwrap()
+    }
+
+    /// The master restarts empty, and all nodes that are left recover it.
+    fn restart_master(&mut self) {
+        (self.epoch, self.started_at_ms) = (self.epoch + 1, self.now_ms);
+        self.fields.clear();
+        for node in self.nodes.values_mut() {
+            (node.is_paused, node.facts.now_ms) = (false, self.now_ms);
+            node.state.unregister(node.id);
+            node.state.on_recovery(Recovery { slots: slots(), ..Recovery::default() }, &node.facts);
+            node.id = node.state.register(&self.epoch.to_string());
+        }
+    }
+
+    fn run_for(&mut self, ms: u64) {
+        for _ in 0..ms / TICK_MS {
+            self.now_ms += TICK_MS;
+            (0..6).for_each(|_| self.update_all());
+        }
+    }
+
+    fn update_all(&mut self) {
+        let now = MonotonicTime(self.now_ms * 1000);
+        let trip = RoundTrip { sent_at: now, replied_at: now };
+        let master = MasterFacts {
+            slots: slots(),
+            is_confirmed: true,
+            seen_at: MonotonicTime(self.started_at_ms * 1000),
+            clock: MasterClock { unix_ms: 1_700_000_000_000 + self.now_ms, trip },
+            ..MasterFacts::default()
+        };
+        for node in self.nodes.values_mut().filter(|node| !node.is_paused) {
+            node.facts.now_ms = self.now_ms;
+            let plan = node.state.plan(node.id, &master, &node.facts);
+            let is_applied =
+                plan.edits.iter().all(|edit| self.fields.get(&edit.field).cloned().unwrap_or_default() == edit.expected);
+            for edit in plan.edits.iter().filter(|_| is_applied) {
+                self.fields.insert(edit.field.clone(), edit.new.clone());
+            }
+            self.fields.retain(|_, value| !value.is_empty());
+            let roster = Roster::from_iter(self.fields.clone());
+            node.state.on_reply(node.id, plan, (is_applied, roster, trip), &master, &node.facts);
+        }
+    }
+
+    fn permit(&self, name: &str) -> Permit {
+        self.nodes[name].state.permit(0, MonotonicTime(self.now_ms * 1000))
+    }
+
+    /// Runs until `name` grants, and returns how long that took.
+    fn wait_ms(&mut self, name: &str) -> u64 {
+        let began_ms = self.now_ms;
+        while self.permit(name) != Permit::Full {
+            assert!(self.now_ms - began_ms < 20 * MAX_TTL_MS, "{name} never grants");
+            self.run_for(TICK_MS);
+        }
+        self.now_ms - began_ms
+    }
+}
+
+#[track_caller]
+fn assert_guard(wait_ms: u64, lease_ms: u64) {
+    assert!((lease_ms..=lease_ms + 2 * GRACE_MS).contains(&wait_ms), "{wait_ms} ms for a lease of {lease_ms} ms");
+}
+
+#[test]
+fn a_failover_with_all_nodes_has_no_guard() {
+    let mut deployment = Deployment::with_nodes(&["a", "b", "c"]);
+    deployment.restart_master();
+    assert_eq!(deployment.permit("a"), Permit::None);
+    deployment.run_for(TICK_MS);
+    assert_eq!(["a", "b", "c"].map(|name| deployment.permit(name)), [Permit::Full; 3]);
+}
+
+#[test]
+fn a_guard_lasts_for_the_longest_lease_of_the_missing_node() {
+    let mut deployment = Deployment::with_nodes(&["a"]);
+    deployment.start("b", 3 * MAX_TTL_MS);
+    deployment.run_for(TICK_MS);
+    deployment.nodes.remove("b");
+    deployment.restart_master();
+    assert_guard(deployment.wait_ms("a"), 3 * MAX_TTL_MS);
+}
+
+#[test]
+fn a_crash_counts_until_the_leases_of_that_node_have_ended() {
+    for (earlier_ms, lease_left_ms) in [(MAX_TTL_MS / 2, MAX_TTL_MS / 2), (MAX_TTL_MS + 2 * GRACE_MS, 0)] {
+        let mut deployment = Deployment::with_nodes(&["a", "b"]);
+        deployment.nodes.remove("b");
+        deployment.run_for(earlier_ms);
+        assert_eq!(deployment.permit("a"), Permit::Full);
+        deployment.restart_master();
+        assert_guard(deployment.wait_ms("a"), lease_left_ms);
+    }
+}
+
+#[test]
+fn a_guard_outlasts_a_second_failover_and_reaches_a_new_node() {
+    let mut deployment = Deployment::with_nodes(&["a", "b"]);
+    deployment.nodes.remove("b");
+    deployment.restart_master();
+    deployment.run_for(MAX_TTL_MS / 2);
+    deployment.restart_master();
+    deployment.run_for(TICK_MS);
+    deployment.start("c", 1000);
+    deployment.run_for(TICK_MS);
+    assert!(matches!(deployment.permit("c"), Permit::Guarded(_)));
+    assert_guard(deployment.wait_ms("c"), MAX_TTL_MS / 2 - 2 * TICK_MS);
+}
+
+#[test]
+fn a_node_that_has_left_is_not_missed_and_its_longer_leases_count_for_the_others() {
+    let mut deployment = Deployment::with_nodes(&["a", "b"]);
+    deployment.start("c", 3 * MAX_TTL_MS);
+    deployment.run_for(TICK_MS);
+    deployment.node("c").facts.departure = Some(Departure::Left);
+    deployment.run_for(TICK_MS);
+    deployment.nodes.remove("c");
+    deployment.restart_master();
+    assert_eq!(deployment.wait_ms("a"), TICK_MS);
+    deployment.nodes.remove("b");
+    deployment.restart_master();
+    assert_guard(deployment.wait_ms("a"), 3 * MAX_TTL_MS - 2 * TICK_MS);
+}
+
+#[test]
+fn a_new_node_waits_if_the_only_grantor_may_be_paused_and_not_if_it_has_ended() {
+    for (ended_nodes, lease_ms) in [(vec![], MAX_TTL_MS), (vec!["a"], 0)] {
+        let mut deployment = Deployment::with_nodes(&["a"]);
+        deployment.node("a").is_paused = true;
+        deployment.start("b", MAX_TTL_MS);
+        deployment.node("b").facts.ended_nodes = ended_nodes;
+        assert_guard(deployment.wait_ms("b"), lease_ms);
+        // Node a wakes after b has died with the master.
+        if lease_ms > 0 {
+            deployment.nodes.remove("b");
+            deployment.restart_master();
+            assert_guard(deployment.wait_ms("a"), MAX_TTL_MS);
+        }
+    }
+}
+
+#[test]
+fn a_node_that_misses_its_refresh_acknowledges_nothing_until_it_is_admitted_again() {
+    let mut deployment = Deployment::with_nodes(&["a", "b"]);
+    deployment.node("b").is_paused = true;
+    deployment.run_for(GRACE_MS / 2);
+    assert_eq!(deployment.permit("b"), Permit::None);
+    deployment.run_for(GRACE_MS);
+    (deployment.node("a").is_paused, deployment.node("b").is_paused) = (true, false);
+    deployment.run_for(GRACE_MS / 2);
+    assert_eq!(deployment.permit("b"), Permit::None);
+    deployment.node("a").is_paused = false;
+    assert_eq!(deployment.wait_ms("b"), TICK_MS);
+}
+
+#[test]
+fn deleting_the_field_ends_a_guard_for_good_and_a_flush_does_not() {
+    let mut deployment = Deployment::with_nodes(&["a", "b", "c"]);
+    deployment.nodes.remove("c");
+    deployment.restart_master();
+    deployment.run_for(2 * GRACE_MS);
+    deployment.fields.clear();
+    deployment.run_for(TICK_MS);
+    assert!(matches!(deployment.permit("a"), Permit::Guarded(_)));
+    assert!(deployment.fields.remove(GUARD_FIELD.as_bytes()).is_some());
+    deployment.run_for(TICK_MS);
+    assert_eq!(["a", "b"].map(|name| deployment.permit(name)), [Permit::Full; 2]);
+    deployment.restart_master();
+    assert_eq!(deployment.wait_ms("a"), TICK_MS);
+}
+
+#[test]
+fn many_crashes_leave_a_short_field_and_damaged_fields_stop_nobody() {
+    let mut deployment = Deployment::with_nodes(&["a"]);
+    for _ in 0..50 {
+        deployment.start("b", 10 * MAX_TTL_MS);
+        deployment.run_for(TICK_MS);
+        deployment.nodes.remove("b");
+        deployment.run_for(GRACE_MS + 2 * TICK_MS);
+    }
+    assert_eq!(deployment.fields[GUARD_FIELD.as_bytes()].iter().filter(|byte| **byte == b' ').count(), 32);
+    for field in [GUARD_FIELD, "grantor:a", "grantor:x", "strict"] {
+        deployment.fields.insert(field.into(), b"0/0 9:18446744073709551615:x \xff".to_vec());
+    }
+    deployment.run_for(TICK_MS);
+    assert_eq!(deployment.permit("a"), Permit::Full);
+}

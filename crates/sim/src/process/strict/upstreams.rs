@@ -1,0 +1,245 @@
+//! The three kinds of upstream, and the failures of their masters.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use fastrand::Rng;
+
+use super::Run;
+use crate::process::faults::ms;
+use crate::process::plan::PRIVATE_PREFIX;
+use crate::redis::address::{SINGLE_SERVER, ServerIndex};
+use crate::redis::cluster_view::{Flavor, OpenSlot};
+use crate::redis::deployment::cluster::{Cluster, MEMBERS, SPARE_SHARD, first_slot_of};
+use crate::redis::deployment::sentinels::{DATA_SERVERS, SENTINELS, Sentinels};
+use crate::redis::deployment::{Deployment, TICK_MS};
+use crate::redis::net::Network;
+use crate::redis::server::{Snapshot, Succession};
+use lockgate_upstream::cluster::slot::Slot;
+
+/// The slots with locks: one that has a roster, and one that has none.
+const SLOTS: [usize; 2] = [first_slot_of(0), 1000];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topology {
+    Single,
+    Sentinel,
+    Cluster,
+}
+
+pub enum Upstream {
+    Single,
+    Sentinel(Sentinels),
+    Cluster(Cluster),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Failure {
+    /// It is back before it can be replaced.
+    Restart { keeps_data: bool },
+    /// A replica is promoted, as in the next two.
+    Crash,
+    Hang,
+    /// It keeps serving the nodes that reach it.
+    Partition,
+}
+
+impl Topology {
+    pub const ALL: [Topology; 3] = [Topology::Single, Topology::Sentinel, Topology::Cluster];
+
+    pub fn first_seed(self) -> u64 {
+        self as u64 * 100_000_000
+    }
+}
+
+impl Upstream {
+    pub fn new(net: &Rc<Network>, topology: Topology, rng: &mut Rng) -> Upstream {
+        let upstream = match topology {
+            Topology::Single => Upstream::Single,
+            Topology::Sentinel => Upstream::Sentinel(Sentinels::new(net.clone())),
+            Topology::Cluster => {
+                Upstream::Cluster(Cluster::new(net.clone(), if rng.bool() { Flavor::Redis } else { Flavor::Valkey }))
+            }
+        };
+        let is_tracing = net.with_server(|server| server.is_tracing);
+        upstream.addresses().for_each(|server| net.peek(server, |server| server.is_tracing = is_tracing));
+        upstream
+    }
+
+    fn deployment(&self) -> Option<&dyn Deployment> {
+        match self {
+            Upstream::Single => None,
+            Upstream::Sentinel(sentinels) => Some(sentinels),
+            Upstream::Cluster(cluster) => Some(cluster),
+        }
+    }
+
+    pub fn url(&self) -> Option<lockgate_config::url::Upstream> {
+        Some(lockgate_config::url::Upstream::parse(&self.deployment()?.url()).expect("the deployment has a valid URL"))
+    }
+
+    pub fn addresses(&self) -> Range<ServerIndex> {
+        match self {
+            Upstream::Single => SINGLE_SERVER..SINGLE_SERVER + 1,
+            Upstream::Sentinel(_) => DATA_SERVERS.start..SENTINELS.end,
+            Upstream::Cluster(_) => MEMBERS,
+        }
+    }
+
+    /// One key with this name in each slot that has locks.
+    pub fn keys(&self, name: &'static str) -> impl Iterator<Item = String> + use<> {
+        let count = if matches!(self, Upstream::Cluster(_)) { SLOTS.len() } else { 1 };
+        let slots = SLOTS.into_iter().take(count).filter_map(|slot| Slot::from_number(u16::try_from(slot).ok()?));
+        slots.map(move |slot| format!("{PRIVATE_PREFIX}{name}:{{{}}}", slot.hash_tag()))
+    }
+
+    pub fn tick(&self, rng: &mut Rng) {
+        self.deployment().inspect(|deployment| deployment.tick(rng));
+    }
+
+    pub fn crash_all(&self) {
+        let servers = self.deployment().map(Deployment::servers);
+        servers.inspect(|servers| servers.all.clone().for_each(|server| servers.crash(server)));
+    }
+}
+
+impl Run {
+    /// Fails a master that has locks after `lag_ms`, in which its replicas receive nothing. Returns when all servers are back.
+    pub async fn fail_master(&self, lag_ms: u64, rng: &mut Rng) {
+        let failure = match rng.u8(..8) {
+            0..3 => Failure::Restart { keeps_data: rng.u8(..4) == 0 },
+            3..6 => Failure::Crash,
+            6 => Failure::Hang,
+            _ => Failure::Partition,
+        };
+        match &self.upstream {
+            Upstream::Single => self.fail_single_master(failure, lag_ms, rng).await,
+            Upstream::Sentinel(sentinels) => self.fail_sentinels_master(sentinels, failure, lag_ms, rng).await,
+            Upstream::Cluster(cluster) => self.fail_shard(cluster, failure, lag_ms, rng).await,
+        }
+        self.upstream.deployment().inspect(|deployment| deployment.servers().end_lags());
+        self.trace(|| "---- all servers are back".into());
+    }
+
+    /// One address never leads to two masters, so a partition is a crash here.
+    async fn fail_single_master(&self, failure: Failure, lag_ms: u64, rng: &mut Rng) {
+        let net = &self.world.net;
+        let stale = net.with_server(|server| server.snapshot());
+        ms(lag_ms).await;
+        self.trace(|| format!("---- the master fails: {failure:?}"));
+        net.set_frozen(failure == Failure::Hang);
+        net.set_refusing(failure != Failure::Hang);
+        (failure != Failure::Hang).then(|| net.cut_connections(None, 100));
+        ms(rng.u64(..3000)).await;
+        let successor = net.with_server(|master| match failure {
+            Failure::Restart { keeps_data: true } => master.successor(stale, Succession::Restart),
+            Failure::Restart { keeps_data: false } => master.successor(Snapshot::default(), Succession::Restart),
+            _ => master.successor(stale, Succession::Promotion),
+        });
+        self.world.checker(|checker| checker.on_failover_begun(false));
+        net.begin_failover(successor, vec![PRIVATE_PREFIX.into()]);
+        net.complete_failover();
+        net.set_frozen(false);
+        net.set_refusing(false);
+    }
+
+    async fn begin_failure(&self, deployment: &dyn Deployment, master: ServerIndex, failure: Failure, lag_ms: u64) {
+        deployment.servers().begin_lag(master);
+        ms(lag_ms).await;
+        self.trace(|| format!("---- server {master} fails: {failure:?}"));
+        match failure {
+            Failure::Restart { .. } | Failure::Crash => deployment.servers().crash(master),
+            Failure::Hang => self.world.net.set_server_frozen(master, true),
+            Failure::Partition => deployment.servers().set_isolated(master, true),
+        }
+    }
+
+    fn end_failure(&self, deployment: &dyn Deployment, master: ServerIndex, failure: Failure, rng: &mut Rng) {
+        self.trace(|| format!("---- server {master} is back"));
+        match failure {
+            Failure::Restart { keeps_data } => deployment.servers().restart(master, keeps_data),
+            Failure::Crash => deployment.servers().restart(master, rng.bool()),
+            Failure::Hang => self.world.net.set_server_frozen(master, false),
+            Failure::Partition => deployment.servers().set_isolated(master, false),
+        }
+    }
+
+    async fn fail_sentinels_master(&self, sentinels: &Sentinels, failure: Failure, lag_ms: u64, rng: &mut Rng) {
+        let old = sentinels.master();
+        self.begin_failure(sentinels, old, failure, lag_ms).await;
+        ms(rng.u64(100..2000)).await;
+        if !matches!(failure, Failure::Restart { .. }) {
+            let replica = rng.choice(sentinels.servers().replicas_of(old)).expect("the master has replicas");
+            let mut order: Vec<ServerIndex> = SENTINELS.collect();
+            rng.shuffle(&mut order);
+            sentinels.set_down(old, true);
+            sentinels.select(order[0], replica, false);
+            ms(rng.u64(..150)).await;
+            self.trace(|| format!("---- server {replica} is promoted"));
+            sentinels.promote(replica);
+            ms(rng.u64(..300)).await;
+            sentinels.announce(order[0]);
+            for sentinel in order[1..].iter().chain(&order[..1]) {
+                ms(rng.u64(..300)).await;
+                sentinels.switch(*sentinel);
+            }
+            sentinels.servers().replicas_of(old).into_iter().for_each(|other| sentinels.reconfigure(other));
+            ms(draw_absence_ms(rng)).await;
+        }
+        self.end_failure(sentinels, old, failure, rng);
+        sentinels.set_down(old, false);
+        ms(rng.u64(..1000)).await;
+        DATA_SERVERS.for_each(|server| sentinels.reconfigure(server));
+    }
+
+    /// A slot may move before the failure, or after it and so during a guard.
+    async fn fail_shard(&self, cluster: &Cluster, failure: Failure, lag_ms: u64, rng: &mut Rng) {
+        let slot = SLOTS[rng.usize(..SLOTS.len())];
+        if rng.u8(..5) == 0 {
+            self.move_slot(cluster, slot, rng).await;
+        }
+        let old = cluster.master(cluster.shard_of(slot));
+        self.begin_failure(cluster, old, failure, lag_ms).await;
+        ms(rng.u64(100..2000)).await;
+        if !matches!(failure, Failure::Restart { .. }) {
+            let replica = cluster.servers().replicas_of(old)[0];
+            cluster.mark_failed(old);
+            ms(rng.u64(..600)).await;
+            self.trace(|| format!("---- server {replica} is promoted"));
+            cluster.promote(replica);
+            ms(draw_absence_ms(rng)).await;
+        }
+        self.end_failure(cluster, old, failure, rng);
+        cluster.rejoin(old);
+        await_gossip(cluster).await;
+        if rng.u8(..4) == 0 {
+            self.move_slot(cluster, slot, rng).await;
+        }
+    }
+
+    async fn move_slot(&self, cluster: &Cluster, slot: usize, rng: &mut Rng) {
+        let shard = (cluster.shard_of(slot) + rng.usize(1..SPARE_SHARD)) % SPARE_SHARD;
+        let (source, target) = (cluster.master(cluster.shard_of(slot)), cluster.master(shard));
+        self.trace(|| format!("---- slot {slot} moves from server {source} to {target}"));
+        cluster.set_open(target, slot, Some(OpenSlot::Importing(source)));
+        cluster.set_open(source, slot, Some(OpenSlot::Migrating(target)));
+        while let Some(key) = rng.choice(cluster.keys(source, slot)) {
+            cluster.migrate_key(source, target, &key);
+            ms(rng.u64(..4)).await;
+        }
+        cluster.claim(shard, slot);
+        cluster.give_up(source, slot);
+        await_gossip(cluster).await;
+    }
+}
+
+fn draw_absence_ms(rng: &mut Rng) -> u64 {
+    let absence_max_ms = if rng.u8(..3) == 0 { 8000 } else { 500 };
+    rng.u64(..absence_max_ms)
+}
+
+async fn await_gossip(cluster: &Cluster) {
+    while !cluster.is_settled(None) {
+        ms(TICK_MS).await;
+    }
+}
