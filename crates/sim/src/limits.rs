@@ -2,7 +2,7 @@
 
 macro_rules! limits {
     ($($name:ident: $words:literal,)*) => {
-        /// A case in which Lockgate promises less, with the words in which docs/concepts/guarantees.md tells its users.
+        /// A case in which Lockgate promises less, with the words in which docs/reference/failure-cases.md tells its users.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Limit {
             $(#[doc = $words] $name,)*
@@ -28,7 +28,7 @@ limits! {
     TooLarge: "A node also cannot write back a library's lock that is too large",
     NoExpiry: "that has no expiry and no rule with `reclaim = \"all\"`",
     NotKnownAsLock: "a lock that Lockgate [does not know to be one](#by-the-kind-of-lock)",
-    RemovedWithoutToken: "a value which was [removed without its token](failover.md#released-locks) is not deleted again",
+    RemovedWithoutToken: "a value which was [removed without its token](../concepts/failover.md#released-locks) is not deleted again",
     InterruptedDowngrade: "that a failover interrupts can lose its lock",
     NewFence: "An owner that repeats its call after such a recovery, or after any failover without `failover.reclaim`, can get a new fence.",
     NewFenceAfterReturn: "So can the owner of a lock that was granted before the missing node came back.",
@@ -42,9 +42,10 @@ limits! {
 }
 
 #[test]
-fn the_guarantees_state_every_limit() {
-    let page = include_str!("../../../docs/concepts/guarantees.md").split_whitespace().collect::<Vec<_>>().join(" ");
+fn the_manual_states_every_limit() {
+    let page =
+        include_str!("../../../docs/reference/failure-cases.md").split_whitespace().collect::<Vec<_>>().join(" ");
     for (limit, words) in WORDS {
-        assert!(page.contains(words), "guarantees.md does not say what allows {limit:?}: {words}");
+        assert!(page.contains(words), "failure-cases.md does not say what allows {limit:?}: {words}");
     }
 }

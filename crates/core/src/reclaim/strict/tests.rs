@@ -114,8 +114,10 @@ impl Deployment {
         for node in self.nodes.values_mut().filter(|node| !node.is_paused) {
             node.facts.now_ms = self.now_ms;
             let plan = node.state.plan(node.id, &master, &node.facts);
-            let is_applied =
-                plan.edits.iter().all(|edit| self.fields.get(&edit.field).cloned().unwrap_or_default() == edit.expected);
+            let is_applied = plan
+                .edits
+                .iter()
+                .all(|edit| self.fields.get(&edit.field).cloned().unwrap_or_default() == edit.expected);
             for edit in plan.edits.iter().filter(|_| is_applied) {
                 self.fields.insert(edit.field.clone(), edit.new.clone());
             }

@@ -79,7 +79,9 @@ impl Client {
         let (keys, owner) = (self.keys.join(" "), self.owner());
         match () {
             () if self.keys.len() > 1 => (format!("LOCK.ACQUIREALL 2 {keys} {owner}"), 1),
-            () if keys.contains("counted") => (format!("LOCK.ACQUIRE {keys} {owner} LIMIT {COUNTED_LIMIT}"), COUNTED_LIMIT),
+            () if keys.contains("counted") => {
+                (format!("LOCK.ACQUIRE {keys} {owner} LIMIT {COUNTED_LIMIT}"), COUNTED_LIMIT)
+            }
             () if self.rng.u8(..5) == 0 => (format!("LOCK.ACQUIRE {keys} {owner} SHARED"), usize::MAX),
             () => (format!("LOCK.ACQUIRE {keys} {owner}"), 1),
         }
@@ -140,7 +142,8 @@ impl Client {
     async fn release(&mut self) {
         self.limit_holds(0);
         let command = format!("LOCK.RELEASEALL {} {} {}", self.keys.len(), self.keys.join(" "), self.owner());
-        let command = if self.keys.len() > 1 { command } else { format!("LOCK.RELEASE {} {}", self.keys[0], self.owner()) };
+        let command =
+            if self.keys.len() > 1 { command } else { format!("LOCK.RELEASE {} {}", self.keys[0], self.owner()) };
         let is_released = self.call(&command).await == Some(Reply::Integer(self.keys.len() as i64));
         self.name_count += u64::from(!is_released);
     }

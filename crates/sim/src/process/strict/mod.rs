@@ -63,7 +63,11 @@ impl Run {
     async fn await_grants(&self, limit: Duration) {
         let mut last_call = None;
         let all_grant = async {
-            for (node_index, key) in self.running_nodes().into_iter().flat_map(|node| self.upstream.keys("probe").map(move |key| (node, key))) {
+            for (node_index, key) in self
+                .running_nodes()
+                .into_iter()
+                .flat_map(|node| self.upstream.keys("probe").map(move |key| (node, key)))
+            {
                 while let Some(mut connection) = self.connect(node_index) {
                     let reply = connection.call(&["LOCK.ACQUIRE", &key, "probe", "TTL", "1"]).await;
                     if matches!(reply, Some(Reply::Integer(_))) {

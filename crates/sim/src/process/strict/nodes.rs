@@ -17,7 +17,11 @@ enum Fault {
     Stop,
     Pause(u64),
     /// From all servers, or from a random half. With `resets`, its connections break at once.
-    CutOff { duration_ms: u64, is_partial: bool, resets: bool },
+    CutOff {
+        duration_ms: u64,
+        is_partial: bool,
+        resets: bool,
+    },
 }
 
 impl Fault {
@@ -44,7 +48,8 @@ impl Run {
     }
 
     pub fn start_node(&self, node_index: usize, keeps_id: bool) {
-        let id = if keeps_id { format!("n{node_index}") } else { format!("n{node_index}-{}", self.world.start_count.get()) };
+        let id =
+            if keeps_id { format!("n{node_index}") } else { format!("n{node_index}-{}", self.world.start_count.get()) };
         self.trace(|| format!("---- {id} starts as node {node_index}"));
         let mut config = Config { max_ttl: Duration::from_millis(MAX_TTL_MS), ..Config::default() };
         (config.nodes.id, config.failover.strict) = (Some(id), self.is_strict);

@@ -36,7 +36,9 @@ pub enum Upstream {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Failure {
     /// It is back before it can be replaced.
-    Restart { keeps_data: bool },
+    Restart {
+        keeps_data: bool,
+    },
     /// A replica is promoted, as in the next two.
     Crash,
     Hang,
@@ -48,7 +50,7 @@ impl Topology {
     pub const ALL: [Topology; 3] = [Topology::Single, Topology::Sentinel, Topology::Cluster];
 
     pub fn first_seed(self) -> u64 {
-        self as u64 * 100_000_000
+        self as u64 * 1_000_000_000
     }
 }
 
