@@ -1,6 +1,6 @@
 -- Changes the roster of the nodes that keep leases, if every named field has the expected value, and reads it.
 -- KEYS: roster, notes
--- ARGV: what to do with the notes: '' | 'post' | 'delete', this node, its notes, then for each field: its name, the expected value and
+-- ARGV: what to do with the notes: '' | 'post' | 'delete' | 'exempt' (nothing, and ignore maxmemory), this node, its notes, then for each field: its name, the expected value and
 --   the new one ('' for no field)
 -- Returns: 1 changed or 0 not, followed by the roster's fields and values
 local roster, notes = KEYS[1], KEYS[2]
@@ -31,6 +31,9 @@ local function change()
   elseif ARGV[1] == 'delete' then
     local deleted = redis.pcall('DEL', notes)
     if is_error(deleted) then return deleted end
+  elseif ARGV[1] == 'exempt' then
+    -- Redis lets a script that has tried a deletion write at maxmemory.
+    redis.pcall('HDEL', roster, '')
   end
   for i = 4, #ARGV, 3 do
     local field, expected, new = ARGV[i], ARGV[i + 1], ARGV[i + 2]

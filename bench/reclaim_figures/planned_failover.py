@@ -116,19 +116,19 @@ def measure(binary: Path, start_shard: Callable[[servers.Field], Shard], count: 
         shard.await_replica()
         nodes = held_locks.start_nodes(field, shard.members[0], shard.url, reclaims=True)
         nodes.acquire(range(count))
-        through_lockgate_s = _pauses_s(shard, [nodes.peer], (b"LOCK.ACQUIRE", wire.OWNER, b"TTL", b"100"), rounds)
+        through_lockgate_s = pauses_s(shard, [nodes.peer], (b"LOCK.ACQUIRE", wire.OWNER, b"TTL", b"100"), rounds)
         for node in (nodes.holder, nodes.peer):
             node.process.kill()
-        direct_s = _pauses_s(shard, shard.members, (b"SET", wire.OWNER, b"NX", b"PX", b"100"), rounds)
+        direct_s = pauses_s(shard, shard.members, (b"SET", wire.OWNER, b"NX", b"PX", b"100"), rounds)
         return Pauses(through_lockgate_s, direct_s)
 
 
-def _pauses_s(shard: Shard, targets: list[servers.Target], command: tuple[bytes, ...], rounds: int) -> list[float]:
+def pauses_s(shard: Shard, targets: list[servers.Target], command: tuple[bytes, ...], rounds: int) -> list[float]:
     attempts = (_longest_pause_s(shard, targets, command) for _ in range(rounds + SPARE_FAILOVERS))
-    pauses_s = list(itertools.islice((pause_s for pause_s in attempts if pause_s is not None), rounds))
-    if len(pauses_s) < rounds:
+    found_s = list(itertools.islice((pause_s for pause_s in attempts if pause_s is not None), rounds))
+    if len(found_s) < rounds:
         raise OSError("Redis has abandoned too many failovers")
-    return pauses_s
+    return found_s
 
 
 def _longest_pause_s(shard: Shard, targets: list[servers.Target], command: tuple[bytes, ...]) -> float | None:

@@ -327,3 +327,17 @@ fn no_log_line_echoes_control_characters() {
         assert!(!lockgate.output().contains("\nforged"));
     }
 }
+
+#[test]
+fn config_check_says_how_long_strict_failover_waits() {
+    let folder = tempfile::tempdir().unwrap();
+    let check = |settings: &str| {
+        let (code, text) =
+            check_config(folder.path(), &format!("upstream = 'redis://a'\nfailover.strict = true\n{settings}"));
+        assert_eq!(code, 0, "{text}");
+        text
+    };
+    assert_says(&check(""), &["no LOCK.* lock is granted for 2h", "too long for most applications; lower max_ttl"]);
+    let text = check("max_ttl = '30s'\n[[lock_keys]]\npattern = 'job:*'\nmax_ttl = '1m'");
+    assert!(text.contains("no LOCK.* lock is granted for 1m ") && !text.contains("too long"), "{text}");
+}

@@ -34,6 +34,7 @@ fn a_bad_value_is_refused_with_its_key_and_the_fix() {
         ("grace = 3", "failover.grace: "),
         ("grace = '0s'", "failover.grace: \"0s\" is out of range; use \"100ms\" to"),
         ("memory = 512", "failover.memory: \"512b\" is out of range; use \"1kb\" to"),
+        ("strict = true\nreclaim = false", "failover.strict: needs failover.reclaim"),
         ("memroy = '1gb'", "memory?"),
     ] {
         file(&format!("[failover]\n{line}\n")).assert_refused(message);
@@ -48,6 +49,7 @@ fn a_key_without_effect_gets_a_warning() {
             "upstream = 'redis-quorum://a,b,c'\nfailover.memory = '1gb'",
             "failover.memory: has no effect because a quorum",
         ),
+        ("upstream = 'redis-quorum://a,b,c'\nfailover.strict = true", "failover.strict: has no effect because a quorum"),
     ] {
         let warnings = file(text).load().warnings;
         assert!(matches!(&warnings[..], [only] if only.contains(warning)), "{warnings:?}");

@@ -33,6 +33,8 @@ pub enum NotesChange<'a> {
     None,
     Post { node: &'a str, notes: &'a [u8] },
     DeleteAll,
+    /// Like `None`, and the edits apply on a master that is at `maxmemory` too.
+    NoneIgnoringMaxmemory,
 }
 
 pub struct MasterConnection {
@@ -168,6 +170,7 @@ impl MasterConnection {
             NotesChange::None => [b"", b"", b""],
             NotesChange::Post { node, notes } => [b"post", node.as_bytes(), notes],
             NotesChange::DeleteAll => [b"delete", b"", b""],
+            NotesChange::NoneIgnoringMaxmemory => [b"exempt", b"", b""],
         };
         let [roster, notes_key] = self.roster_keys.clone();
         let mut command: Vec<&[u8]> = vec![b"EVAL", ROSTER_SCRIPT.as_bytes(), b"2", &roster, &notes_key];

@@ -154,7 +154,8 @@ impl Registrar<'_> {
             return Ok(NextUpdate::Soon);
         }
         let plan = gate.read(|state| state.plan(id, facts, reclaimer));
-        let reply = connection.update_roster(&plan.edits, NotesChange::None).await?;
+        // A full master still extends leases.
+        let reply = connection.update_roster(&plan.edits, NotesChange::NoneIgnoringMaxmemory).await?;
         let (is_applied, sent_at) = (reply.0, reply.2.sent_at);
         let (concerns_peers, departure) = (plan.concerns_peers && is_applied, plan.departure.filter(|_| is_applied));
         gate.update(|state| state.on_reply(id, plan, reply, facts, reclaimer));
